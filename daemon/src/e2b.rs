@@ -10,6 +10,7 @@ mod errors;
 mod filesystem;
 mod interpreter;
 mod process;
+mod sudo;
 mod transfer;
 mod watch;
 
@@ -32,6 +33,7 @@ type Reply<T> = Result<T, ApiError>;
 /// The state that outlives a request. It owns no threads or tasks until an E2B client uses it.
 #[derive(Default)]
 pub struct E2b {
+    sudo: sudo::SudoCache,
     workers: caller::WorkerCache,
     processes: process::ProcessTable,
     watchers: watch::PolledWatchers,

@@ -1,7 +1,7 @@
 //! The Linux user on whose behalf a call runs.
 //!
 //! E2B lets each call choose any user, and accesses files with root's permissions. Atoll allows both only in a
-//! sandbox that may use `sudo`, or whose user is root.
+//! sandbox whose user is root or has passwordless `sudo`.
 
 use std::collections::VecDeque;
 use std::io;
@@ -14,6 +14,7 @@ use axum::http::{HeaderMap, header};
 use base64::prelude::{BASE64_STANDARD, Engine};
 
 use super::Reply;
+use super::sudo::may_act_as_root;
 use crate::exec::environment::{Variables, account_variables};
 use crate::files::parse_path;
 use crate::files::workers::{Permissions, Workers};
@@ -33,7 +34,8 @@ impl FromRequestParts<Arc<Daemon>> for Caller {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, daemon: &Arc<Daemon>) -> Reply<Caller> {
-        Caller::new(daemon.clone(), &basic_user(&parts.headers)?)
+        let name = basic_user(&parts.headers)?;
+        Caller::new(daemon.clone(), &name).await
     }
 }
 
@@ -47,21 +49,17 @@ fn basic_user(headers: &HeaderMap) -> Reply<String> {
     Ok(String::from_utf8_lossy(&decoded).split(':').next().unwrap_or_default().to_owned())
 }
 
-fn may_act_as_root(daemon: &Daemon) -> bool {
-    daemon.launcher.account().uid == 0 || rustix::thread::no_new_privs() == Ok(false)
-}
-
 impl Caller {
     /// An empty name selects the sandbox's user.
-    pub fn new(daemon: Arc<Daemon>, name: &str) -> Reply<Caller> {
+    pub async fn new(daemon: Arc<Daemon>, name: &str) -> Reply<Caller> {
         let default = daemon.launcher.account();
         let account = if name.is_empty() || name == default.name {
             default.clone()
-        } else if may_act_as_root(&daemon) {
+        } else if may_act_as_root(&daemon).await {
             daemon.accounts().resolve(name).map_err(|error| ApiError::unauthorized(error.to_string()))?
         } else {
             return Err(ApiError::forbidden(format!(
-                "cannot act as {name:?}, because this sandbox may not use sudo; omit the user, or use a template with sudo"
+                "cannot act as {name:?}, because the sandbox's user has no passwordless sudo; omit the user, or use a template with sudo"
             )));
         };
         // The system calls that set IDs take -1 to mean "unchanged".
@@ -98,8 +96,8 @@ impl Caller {
         self.daemon.environment.with(&variables)
     }
 
-    pub fn workers(&self) -> Reply<Workers> {
-        if !may_act_as_root(&self.daemon) {
+    pub async fn workers(&self) -> Reply<Workers> {
+        if !may_act_as_root(&self.daemon).await {
             return Ok(self.daemon.workers.clone());
         }
         let workers = self.daemon.e2b.workers.get(&self.account);
@@ -112,7 +110,7 @@ impl Caller {
         path: &str,
         work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> Reply<T> {
-        let (path, workers) = (self.resolve(path)?, self.workers()?);
+        let (path, workers) = (self.resolve(path)?, self.workers().await?);
         workers
             .run(move || work(&path).map_err(|error| ApiError::from_io(&error, &path.to_string_lossy())))
             .await

@@ -68,7 +68,7 @@ async fn create(
     JsonBody(request): JsonBody<CreateRequest>,
 ) -> Reply<Json<Value>> {
     let kernel = Kernel::parse(request.language.as_deref())?;
-    let cwd = Caller::new(daemon.clone(), "")?.resolve(&request.cwd.unwrap_or_default())?;
+    let cwd = Caller::new(daemon.clone(), "").await?.resolve(&request.cwd.unwrap_or_default())?;
     daemon.e2b.contexts.create(&daemon, kernel, cwd).await.map(Json)
 }
 

@@ -27,8 +27,8 @@ pub struct Query {
 }
 
 pub async fn download(State(daemon): State<Arc<Daemon>>, Params(query): Params<Query>) -> Reply<Response> {
-    let caller = Caller::new(daemon, &query.username)?;
-    routes::send(&caller.workers()?, caller.resolve(&query.path)?).await
+    let caller = Caller::new(daemon, &query.username).await?;
+    routes::send(&caller.workers().await?, caller.resolve(&query.path)?).await
 }
 
 pub async fn upload(
@@ -36,7 +36,7 @@ pub async fn upload(
     Params(query): Params<Query>,
     request: Request,
 ) -> Reply<Json<Vec<Uploaded>>> {
-    let caller = Caller::new(daemon, &query.username)?;
+    let caller = Caller::new(daemon, &query.username).await?;
     if request.headers().keys().any(|name| name.as_str().starts_with("x-metadata-")) {
         return Err(ApiError::unsupported("Atoll does not support file metadata; write the file without it"));
     }
@@ -73,7 +73,7 @@ async fn store(caller: &Caller, path: &str, chunks: BoxStream<'_, Reply<Bytes>>)
     }
     let path = caller.resolve(path)?;
     let display_path = path.to_string_lossy().into_owned();
-    routes::store(&caller.workers()?, path, &display_path, chunks).await?;
+    routes::store(&caller.workers().await?, path, &display_path, chunks).await?;
     Ok(Uploaded::new(display_path))
 }
 

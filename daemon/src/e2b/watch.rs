@@ -71,7 +71,7 @@ struct EventSource {
 impl EventSource {
     async fn start(caller: Caller, request: WatchRequest) -> Reply<EventSource> {
         let root = caller.resolve(&request.path)?;
-        let watcher = Watcher::start(caller.workers()?, root.clone(), request.recursive).await;
+        let watcher = Watcher::start(caller.workers().await?, root.clone(), request.recursive).await;
         let watcher = watcher.map_err(|error| ApiError::from_io(&error, &root.to_string_lossy()))?;
         Ok(EventSource { caller, root, watcher, include_entry: request.include_entry, is_committing: false })
     }
@@ -89,7 +89,7 @@ impl EventSource {
             return Ok(Some(events));
         }
         let (root, accounts, workers) =
-            (self.root.clone(), self.caller.daemon.accounts(), self.caller.workers()?);
+            (self.root.clone(), self.caller.daemon.accounts(), self.caller.workers().await?);
         let described = workers.run(move || {
             for event in &mut events {
                 event.entry = Entry::read(&root.join(&event.name), &accounts).ok();

@@ -1,7 +1,7 @@
 //! E2B's in-sandbox protocols at the wire level.
 
 use std::io::Write;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
 use axum::body::Body;
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -11,6 +11,18 @@ use serde_json::{Value, json};
 use crate::world::{TestResponse, UID, World, encoded, eventually};
 
 const AS_ROOT: (&str, &str) = ("authorization", "Basic cm9vdDo=");
+
+/// Starts a daemon whose `sudo` is a shell script.
+async fn world_with_sudo(script: &str) -> World {
+    let world = World::new().await;
+    let [usr, bin, sudo] = ["usr", "usr/bin", "usr/bin/sudo"].map(|path| world.dir.path().join(path));
+    std::fs::create_dir_all(&bin).unwrap();
+    std::fs::write(&sudo, format!("#!/bin/sh\n{script}\n")).unwrap();
+    for path in [usr, bin, sudo] {
+        std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
+    }
+    world
+}
 
 fn envelope(message: &Value) -> Vec<u8> {
     let text = message.to_string();
@@ -81,7 +93,7 @@ async fn execute(world: &World, request: Value, kind: &str) -> Vec<Value> {
 
 #[tokio::test]
 async fn command_runs_as_the_requested_user_and_its_exit_is_remembered() {
-    let world = World::new().await;
+    let world = world_with_sudo("exit 0").await;
     assert_eq!(output(&run(&world, "id -u; echo $HOME", &[AS_ROOT]).await, "stdout"), "0\n/root\n");
     assert_eq!(error_code(&run(&world, "", &[("authorization", "Basic bm86")]).await), "unauthenticated");
 
@@ -153,7 +165,7 @@ async fn malformed_and_oversized_envelopes_are_rejected() {
 
 #[tokio::test]
 async fn files_are_written_with_roots_permissions_and_belong_to_the_user() {
-    let world = World::new().await;
+    let world = world_with_sudo("exit 0").await;
     let dir = world.dir.path().join("app");
     let (file, text) = (dir.join("file"), "x".repeat(200_000));
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
@@ -178,16 +190,25 @@ async fn files_are_written_with_roots_permissions_and_belong_to_the_user() {
     filesystem(&world, "Stat", json!({ "path": "new" })).await.expect(404);
 }
 
+async fn assert_no_root_access(world: &World) {
+    assert_eq!(error_code(&run(world, "true", &[AS_ROOT]).await), "permission_denied");
+    upload(world, "../file", "x", &[]).await.expect(403);
+    upload(world, "file", "x", &[]).await.expect(200);
+}
+
+#[tokio::test]
+async fn root_access_is_denied_if_sudo_refuses_or_is_missing() {
+    assert_no_root_access(&world_with_sudo("exit 1").await).await;
+    assert_no_root_access(&World::new().await).await;
+}
+
 #[test]
 fn sandbox_without_sudo_grants_no_root_access() {
     // The daemon inherits the flag from this thread, which cannot clear it.
     let thread = std::thread::spawn(|| {
         rustix::thread::set_no_new_privs(true).unwrap();
         tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
-            let world = World::new().await;
-            assert_eq!(error_code(&run(&world, "true", &[AS_ROOT]).await), "permission_denied");
-            upload(&world, "../file", "x", &[]).await.expect(403);
-            upload(&world, "file", "x", &[]).await.expect(200);
+            assert_no_root_access(&world_with_sudo("exit 0").await).await;
         });
     });
     thread.join().unwrap();

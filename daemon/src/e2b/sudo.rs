@@ -1,0 +1,67 @@
+//! Decides whether E2B clients may act as root, by checking whether the sandbox's user can become root.
+
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+
+use crate::exec::environment::Variables;
+use crate::exec::launch::{Input, Launch, Output};
+use crate::exec::reaper::Exit;
+use crate::state::Daemon;
+use crate::sys::accounts::Account;
+
+/// Relative to the parent of `/etc`. `PATH` is not searched, because the user may control its directories.
+const SUDO_PATH: &str = "usr/bin/sudo";
+/// Starts a root shell without a password prompt or cached credentials.
+const PROBE_ARGS: [&str; 7] = ["-n", "-k", "-u", "#0", "/bin/sh", "-c", ":"];
+const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
+/// A change of `sudoers` takes effect within this time.
+const CACHE_TTL: Duration = Duration::from_secs(10);
+
+/// The result of the latest probe.
+#[derive(Default)]
+pub struct SudoCache(Mutex<Option<Probe>>);
+
+struct Probe {
+    account: Account,
+    finished: Instant,
+    is_allowed: bool,
+}
+
+pub async fn may_act_as_root(daemon: &Daemon) -> bool {
+    let account = daemon.launcher.account();
+    if account.uid == 0 {
+        return true;
+    }
+    if rustix::thread::no_new_privs() != Ok(false) {
+        return false;
+    }
+    let mut cached = daemon.e2b.sudo.0.lock().await;
+    if let Some(probe) = &*cached
+        && probe.account == *account
+        && probe.finished.elapsed() < CACHE_TTL
+    {
+        return probe.is_allowed;
+    }
+    let is_allowed = can_start_root_shell(daemon).await;
+    *cached = Some(Probe { account: account.clone(), finished: Instant::now(), is_allowed });
+    is_allowed
+}
+
+async fn can_start_root_shell(daemon: &Daemon) -> bool {
+    let launch = Launch {
+        program: daemon.etc_dir().with_file_name(SUDO_PATH),
+        arg0: None,
+        args: PROBE_ARGS.map(String::from).into(),
+        env: Variables::new(),
+        cwd: "/".into(),
+    };
+    let Ok(mut running) = daemon.launcher.start(launch, Input::Empty, Output::StdoutOnly) else {
+        return false;
+    };
+    let exit = timeout(PROBE_TIMEOUT, running.exit.exited()).await;
+    daemon.launcher.reaper.signal_group(running.pid, Signal::KILL);
+    exit == Ok(Exit::Code(0))
+}
