@@ -23,6 +23,8 @@ const THREADS: &str = "OMP_NUM_THREADS";
 
 pub struct Environment {
     variables: Mutex<Variables>,
+    /// The sandbox's variables as the node sent them.
+    sandbox: Mutex<Variables>,
 }
 
 /// The changes requested by `POST /env`. Removals are applied first.
@@ -57,7 +59,14 @@ impl Environment {
             variables.remove(inherited);
         }
         variables.extend(sandbox.clone());
-        Environment { variables: Mutex::new(variables) }
+        Environment { variables: Mutex::new(variables), sandbox: Mutex::new(sandbox.clone()) }
+    }
+
+    /// Returns an environment for `account` without the changes from `POST /env`. Those would let a toolbox
+    /// client run code as that account, for example through `LD_PRELOAD`.
+    pub fn without_updates(&self, account: &Account, shells: &Shells) -> Environment {
+        let sandbox = self.sandbox.lock().unwrap_or_else(PoisonError::into_inner);
+        Environment::for_user(account, shells, &sandbox)
     }
 
     /// Returns the environment for a new process, with `extra` taking precedence.
@@ -83,6 +92,7 @@ impl Environment {
     /// Applies a change of the sandbox's variables from `before` to `after`. A removed variable reverts to
     /// the image's value, unless the user has changed it.
     pub fn replace_sandbox_variables(&self, before: &Variables, after: &Variables) {
+        self.sandbox.lock().unwrap_or_else(PoisonError::into_inner).clone_from(after);
         let mut variables = self.variables.lock().unwrap_or_else(PoisonError::into_inner);
         for (name, value) in before.iter().filter(|(name, _)| !after.contains_key(*name)) {
             if variables.get(name) == Some(value) {
@@ -149,6 +159,7 @@ pub fn is_identifier(name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::sys::accounts::Accounts;
 
     fn environment() -> Environment {
         let account = Account {
@@ -200,6 +211,22 @@ mod tests {
         assert_eq!(variables.get("S1"), None);
         assert_eq!(variables.get("A"), None);
         assert_eq!(variables["S2"], "secret-3");
+    }
+
+    #[test]
+    fn other_accounts_get_sandbox_variables_but_not_client_updates() {
+        let environment = environment();
+        let one = |name: &str| Variables::from([(name.to_owned(), "1".to_owned())]);
+        environment.replace_sandbox_variables(&Variables::new(), &one("FROM_NODE"));
+        let unset = vec!["FROM_NODE".to_owned()];
+        environment.update(Update { set: one("FROM_CLIENT"), unset, unset_value_prefix: None });
+        let root = Accounts::default().resolve("root").unwrap();
+        let shells = Shells::read(std::path::Path::new("/nonexistent"), &root);
+
+        let variables = environment.without_updates(&root, &shells).with(&Variables::new());
+
+        assert_eq!(variables["FROM_NODE"], "1");
+        assert_eq!(variables.get("FROM_CLIENT"), None);
     }
 
     #[test]

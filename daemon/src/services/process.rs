@@ -51,17 +51,19 @@ impl Process {
         log: Option<Arc<Log>>,
     ) -> Result<Process> {
         let (mut launcher, mut env) = (daemon.launcher.clone(), Variables::new());
+        let mut inherited = daemon.environment.clone();
         if let Some(user) = spec.user.as_ref().filter(|user| **user != daemon.launcher.account().name) {
             ensure!(
                 only_root_can_modify(daemon.etc_dir()),
                 "cannot run as {user} unless only root can modify /etc, /etc/passwd and /etc/group"
             );
             launcher = launcher.for_account(daemon.accounts().resolve(user)?);
+            inherited = Arc::new(inherited.without_updates(launcher.account(), &daemon.shells));
             env = account_variables(launcher.account(), &daemon.shells.command().to_string_lossy());
         }
         env.extend(spec.env.clone());
         let cwd = daemon.resolve(spec.cwd.as_deref().unwrap_or_default());
-        let env = daemon.environment.with(&env);
+        let env = inherited.with(&env);
         let launch = command_line::launch(daemon.shells.command(), command.to_owned(), env, cwd.clone());
         let running = launcher.start(launch, Input::Empty, Output::Merged);
         let running = running.with_context(|| format!("cannot start the command in {}", cwd.display()))?;
