@@ -155,7 +155,7 @@ impl Enforcer {
 
     fn describe<B>(&self, original: &Request<B>) -> Admitted {
         let mut request = HttpRequest::new(original.method().as_str(), original.uri().path());
-        if OVERRIDE_HEADERS.iter().any(|name| original.headers().contains_key(*name)) {
+        if original.headers().keys().any(|name| is_override_header(name.as_str())) {
             request = request.into_ambiguous();
         }
         // A request for a host other than the verified one gets no secrets, which prevents domain fronting.
@@ -212,6 +212,11 @@ impl Denied {
     pub(crate) fn by(decision: &Decision<'_>) -> Denied {
         Denied(format!("egress denied by the {} rule \"{}\"", decision.source, decision.reason))
     }
+}
+
+/// Treats `_` as `-`, because CGI-style servers map both to the same variable name.
+fn is_override_header(name: &str) -> bool {
+    OVERRIDE_HEADERS.iter().any(|known| known.split('-').eq(name.split(['-', '_'])))
 }
 
 /// Returns the lowercase host, or `None` unless the URI and all `Host` headers agree on one.

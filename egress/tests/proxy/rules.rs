@@ -38,6 +38,7 @@ async fn only_allowed_requests_arrive_and_their_path_is_normalized() {
         (request("GET", HOST, "/docs/%2e%2e/admin"), "default deny"),
         (request("GET", HOST, "/docs//%70rivate"), "deny api.example.org/docs/private/**"),
         (request("GET", HOST, "/docs").header("x-http-method-override", "PUT"), "sandbox rule"),
+        (request("GET", HOST, "/docs").header("x_http_method-override", "PUT"), "sandbox rule"),
         (request("GET", HOST, "/docs").header("host", OTHER), "match the TLS server name"),
     ] {
         let (status, body) = send(&world, HOST, request).await;
