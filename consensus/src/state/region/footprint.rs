@@ -48,6 +48,12 @@ impl RegionState {
                     count * record_bytes(&template.spec, &template.labels),
                 ))
             }
+            // The new checkpoint evicts the oldest.
+            History { sandbox_id, command: HistoryCommand::Keep { .. }, .. }
+                if self.sandboxes.get(sandbox_id).is_some_and(|record| record.is_history_full()) =>
+            {
+                None
+            }
             History {
                 sandbox_id,
                 command: HistoryCommand::Create { .. } | HistoryCommand::Keep { .. },

@@ -131,6 +131,12 @@ impl SandboxRecord {
         history_length(&self.labels).unwrap_or_default()
     }
 
+    /// Returns whether the sandbox has the configured number of automatic checkpoints.
+    pub(super) fn is_history_full(&self) -> bool {
+        self.storage.history.entries.iter().filter(|entry| entry.is_automatic).count()
+            >= self.history_length()
+    }
+
     /// The ID and name of each manual checkpoint that the owner has not reported yet.
     pub fn pending_checkpoints(&self) -> impl Iterator<Item = (Uuid, &Option<String>)> {
         self.storage.captures.values().filter_map(|purpose| match purpose {

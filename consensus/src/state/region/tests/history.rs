@@ -124,6 +124,23 @@ fn the_automatic_history_evicts_only_automatic_checkpoints() {
 }
 
 #[test]
+fn a_full_automatic_history_rotates_at_the_footprint_limit() {
+    let keep = |n: u8| command(HistoryCommand::Keep { id: id(n) });
+    let mut world = with_checkpoints(0);
+    world.accept(RegionCommand::SetLabels {
+        sandbox_id: sandbox_id(1),
+        labels: [(CHECKPOINT_HISTORY.into(), "1".into())].into(),
+        now_ms: NOW_MS,
+    });
+    world.accept(periodic(1));
+    assert!(world.state.exceeds_footprint(&keep(1), Footprint::default()));
+
+    world.accept(keep(1));
+
+    assert!(!world.state.exceeds_footprint(&keep(2), Footprint::default()));
+}
+
+#[test]
 fn a_restored_backup_lists_only_checkpoints_that_it_contains() {
     let mut world = with_checkpoints(2);
     world.accept(periodic(3));
