@@ -109,6 +109,19 @@ impl Replicator {
         .await
     }
 
+    /// Like [`Replicator::copy_unnamed`], but on behalf of `owner`, so this node may be one of the targets.
+    pub async fn copy_for(
+        &self,
+        owner: NodeId,
+        reference: &str,
+        preferred: &BTreeSet<NodeId>,
+        count: usize,
+    ) -> BTreeSet<NodeId> {
+        let hold =
+            HoldRequest { reference: reference.to_owned(), is_unnamed: true, ..HoldRequest::default() };
+        self.copy_to_first(&self.targets(owner, preferred), count, &hold).await
+    }
+
     /// Makes a node fetch and unpack an image, so that a sandbox can start from it immediately.
     pub async fn prepare(&self, node_id: NodeId, reference: &str) -> Result<(), String> {
         let hold = HoldRequest {
@@ -126,12 +139,16 @@ impl Replicator {
         count: usize,
         hold: HoldRequest,
     ) -> BTreeSet<NodeId> {
+        self.copy_to_first(&self.targets(self.me, preferred), count, &hold).await
+    }
+
+    /// Returns the live nodes other than `owner`, best first.
+    fn targets(&self, owner: NodeId, preferred: &BTreeSet<NodeId>) -> Vec<NodeId> {
         let others: Vec<NodeId> = self.region.read(|state| {
             let up = state.nodes.iter().filter(|(_, node)| node.health != NodeHealth::Down);
-            up.map(|(node_id, _)| *node_id).filter(|node_id| *node_id != self.me).collect()
+            up.map(|(node_id, _)| *node_id).filter(|node_id| *node_id != owner).collect()
         });
-        let targets = self.rank(others, &[self.me].into(), preferred);
-        self.copy_to_first(&targets, count, &hold).await
+        self.rank(others, &[owner].into(), preferred)
     }
 
     /// Sorts the candidates for a new replica, best first. The `preferred` nodes already have most of the

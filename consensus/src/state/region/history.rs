@@ -32,6 +32,7 @@ pub struct HistoryEntry {
     pub name: Option<String>,
     /// Whether this is a periodic checkpoint, which newer ones evict.
     pub is_automatic: bool,
+    /// Replica repair does not update the holders, so they are only a hint.
     pub disk: Checkpoint,
     /// A memory image that is consistent with the disk.
     pub memory: Option<String>,
@@ -46,8 +47,8 @@ pub enum HistoryCommand {
     /// Succeeds if the checkpoint is already gone.
     Delete { id: Uuid },
     /// Restarts the sandbox from a checkpoint. Requires the next generation, on the same node unless the sandbox
-    /// is archived.
-    RollBack { id: Uuid, placement: Placement, with_memory: bool },
+    /// is archived. `holders` are the nodes that have just confirmed a replica of the checkpoint's disk.
+    RollBack { id: Uuid, placement: Placement, with_memory: bool, holders: BTreeSet<NodeId> },
 }
 
 impl HistoryEntry {
@@ -215,8 +216,8 @@ impl RegionState {
                     record.storage.history.entries.retain(|entry| entry.id != id)
                 });
             }
-            HistoryCommand::RollBack { id, placement, with_memory } => {
-                self.roll_back(sandbox_id, id, placement, with_memory, now_ms)?;
+            HistoryCommand::RollBack { id, placement, with_memory, holders } => {
+                self.roll_back(sandbox_id, id, placement, with_memory, holders, now_ms)?;
             }
         }
         Ok(())
@@ -261,6 +262,7 @@ impl RegionState {
         id: Uuid,
         placement: Placement,
         with_memory: bool,
+        holders: BTreeSet<NodeId>,
         now_ms: u64,
     ) -> ApplyResult {
         let record = self.live_record(sandbox_id)?;
@@ -278,6 +280,7 @@ impl RegionState {
         }
         self.check_affinity(sandbox_id, record, placement.node_id)?;
         self.check_restart(record, placement.node_id)?;
+        let disk = Checkpoint { holders, ..disk };
         let memory = memory.filter(|_| with_memory);
         self.update_record(sandbox_id, |record| record.restart_from(disk, memory, placement, now_ms));
         Ok(())

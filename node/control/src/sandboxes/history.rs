@@ -1,5 +1,6 @@
 //! Creates, deletes, restores and compares the checkpoints in a sandbox's history.
 
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use atoll_api::access::Caller;
@@ -10,6 +11,7 @@ use atoll_consensus::place::Requirements;
 use atoll_consensus::state::region::{HistoryCommand, HistoryEntry, RegionCommand, SandboxRecord};
 use atoll_images::history::diff;
 use atoll_ops::{OpError, SandboxView, regional as ops};
+use futures_util::future::join;
 use tracing::info;
 use uuid::Uuid;
 
@@ -74,16 +76,16 @@ impl RegionHandler {
         let view = self.follow_volumes(caller, view).await?;
         let (sandbox_id, record) = (view.sandbox_id, &view.record);
         let generation = Generation(record.placement.generation.0.saturating_add(1));
+        let holders = self.prepare_rollback(record, &entry).await?;
         let roll_back = |node_id| {
             let (placement, with_memory) = (Placement { node_id, generation }, memory != Some(false));
-            history_command(sandbox_id, HistoryCommand::RollBack { id: entry.id, placement, with_memory })
+            let (id, holders) = (entry.id, holders.clone());
+            history_command(sandbox_id, HistoryCommand::RollBack { id, placement, with_memory, holders })
         };
         if record.is_archived() {
-            self.prepare_rollback(self.peers.me(), &entry).await?;
             let constraint = self.placement_constraint(&view, self.peers.me())?;
             drop(self.place(Requirements::from(&record.spec), constraint, roll_back).await?);
         } else {
-            self.prepare_rollback(record.placement.node_id, &entry).await?;
             self.propose(roll_back(record.placement.node_id)).await?;
         }
         info!(%sandbox_id, checkpoint = %entry.id, "rolled back");
@@ -91,16 +93,31 @@ impl RegionHandler {
         self.wait_for(sandbox_id, remaining, has_launched).await?.ok_or_else(|| not_found(&sandbox))
     }
 
-    /// Unpacks the checkpoint on a node. A rollback discards the current disk, so it must not begin unless the
-    /// checkpoint is readable.
-    async fn prepare_rollback(&self, node_id: NodeId, entry: &HistoryEntry) -> Result<(), OpError> {
-        let prepared =
-            tokio::time::timeout(SETTLE_TIMEOUT, self.replicator.prepare(node_id, &entry.disk.image));
-        let prepared = prepared.await.unwrap_or_else(|_| Err("it is still being fetched".to_owned()));
-        prepared.map_err(|reason| OpError::Unavailable {
-            message: format!("the sandbox is unchanged, because the checkpoint is not ready: {reason}"),
-            retry_after_s: 5,
-        })
+    /// Unpacks the checkpoint on a node, replicates it and returns its holders. A rollback discards the current
+    /// disk, so the checkpoint must be readable, and must have a replica if the current disk has one.
+    async fn prepare_rollback(
+        &self,
+        record: &SandboxRecord,
+        entry: &HistoryEntry,
+    ) -> Result<BTreeSet<NodeId>, OpError> {
+        let node_id = if record.is_archived() { self.peers.me() } else { record.placement.node_id };
+        let (disk, copies) = (&entry.disk, record.durability().copies);
+        let preparing = join(
+            self.replicator.prepare(node_id, &disk.image),
+            self.replicator.copy_for(node_id, &disk.image, &disk.holders, copies),
+        );
+        let (unpacked, mut holders) = tokio::time::timeout(SETTLE_TIMEOUT, preparing)
+            .await
+            .map_err(|_| not_ready("it is still being fetched"))?;
+        unpacked.map_err(not_ready)?;
+        let is_replicated = record
+            .restore_point()
+            .is_some_and(|last| self.group.read(|state| state.has_other_replica(node_id, last)));
+        if holders.is_empty() && copies > 0 && is_replicated {
+            return Err(not_ready("no other node accepted a replica; check their logs and free disk space"));
+        }
+        holders.insert(node_id);
+        Ok(holders)
     }
 
     pub(crate) async fn diff_checkpoints(
@@ -140,6 +157,11 @@ fn previous_checkpoint(record: &SandboxRecord, id: Uuid) -> Result<&HistoryEntry
     previous.ok_or_else(|| {
         OpError::BadRequest("this is the oldest checkpoint; choose another to compare it with".into())
     })
+}
+
+fn not_ready(reason: impl std::fmt::Display) -> OpError {
+    let message = format!("the sandbox is unchanged, because the checkpoint is not ready: {reason}");
+    OpError::Unavailable { message, retry_after_s: 5 }
 }
 
 fn diff_failed(error: impl std::fmt::Display) -> OpError {

@@ -22,7 +22,8 @@ fn request(n: u8, name: &str) -> RegionCommand {
 }
 
 fn roll_back(n: u8, placement: Placement) -> RegionCommand {
-    command(HistoryCommand::RollBack { id: id(n), placement, with_memory: true })
+    let holders = [NodeId(1), NodeId(2)].into();
+    command(HistoryCommand::RollBack { id: id(n), placement, with_memory: true, holders })
 }
 
 fn periodic(n: u8) -> RegionCommand {
@@ -68,6 +69,16 @@ fn a_rollback_replaces_the_disk_and_rejects_reports_about_the_old_one() {
     assert_eq!(record.restore_point().unwrap().image, checkpoint(1).image);
     assert_eq!(record.storage.memory.as_deref(), Some("memory1"));
     assert_eq!(ids(&world), [id(1), id(2)]);
+}
+
+#[test]
+fn a_rollback_records_the_confirmed_holders() {
+    let mut world = with_checkpoints(1);
+    assert_eq!(world.record(1).storage.history.entries[0].disk.holders, [NodeId(1)].into());
+
+    world.accept(roll_back(1, at(1, 2)));
+
+    assert_eq!(world.record(1).restore_point().unwrap().holders, [NodeId(1), NodeId(2)].into());
 }
 
 #[test]
