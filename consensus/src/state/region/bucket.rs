@@ -21,6 +21,9 @@ pub struct BucketCopy {
     pub image: String,
     pub bytes: u64,
     pub taken_at_ms: u64,
+    /// Whether a rollback has discarded this disk. The copy remains as a last resort until the next upload.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_discarded: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,7 +40,12 @@ impl Checkpoint {
     }
 
     pub fn to_bucket_copy(&self) -> BucketCopy {
-        BucketCopy { image: self.image.clone(), bytes: self.bytes, taken_at_ms: self.taken_at_ms }
+        BucketCopy {
+            image: self.image.clone(),
+            bytes: self.bytes,
+            taken_at_ms: self.taken_at_ms,
+            is_discarded: false,
+        }
     }
 }
 
@@ -104,13 +112,14 @@ impl RegionState {
         Ok(())
     }
 
-    /// Returns whether a sandbox without other replicas may start from the bucket. The copy must be recent,
-    /// unless no node with newer data can return.
+    /// Returns whether a sandbox without other replicas may start from the bucket. The copy must be recent
+    /// and not discarded by a rollback, unless no node with newer data can return.
     pub(super) fn may_start_from_bucket(&self, checkpoint: &Checkpoint) -> bool {
         let may_return = |node_id: &NodeId| self.nodes.get(node_id).is_some_and(|node| !node.is_given_up);
         checkpoint.in_bucket.as_ref().is_some_and(|copy| {
+            let is_recent = checkpoint.taken_at_ms.saturating_sub(copy.taken_at_ms) <= BUCKET_LAG_MS_MAX;
             checkpoint.is_in_bucket()
-                || checkpoint.taken_at_ms.saturating_sub(copy.taken_at_ms) <= BUCKET_LAG_MS_MAX
+                || (is_recent && !copy.is_discarded)
                 || !checkpoint.holders.iter().any(may_return)
         })
     }
@@ -121,8 +130,9 @@ impl RegionState {
         let checkpoint = Checkpoint { mark: 0, ..checkpoint.clone() };
         match checkpoint.in_bucket.clone() {
             Some(copy) if !checkpoint.is_in_bucket() && !self.has_other_replica(owner, &checkpoint) => {
-                let BucketCopy { image, bytes, taken_at_ms } = copy;
-                Checkpoint { image, bytes, taken_at_ms, holders: BTreeSet::new(), ..checkpoint }
+                let in_bucket = Some(BucketCopy { is_discarded: false, ..copy.clone() });
+                let BucketCopy { image, bytes, taken_at_ms, .. } = copy;
+                Checkpoint { image, bytes, taken_at_ms, holders: BTreeSet::new(), in_bucket, ..checkpoint }
             }
             _ => checkpoint,
         }

@@ -14,7 +14,7 @@ use uuid::Uuid;
 use super::apply::ApplyResult;
 use super::capture::{CaptureReport, SHARES_KERNEL, check_capture};
 use super::{
-    CaptureOutcome, CapturePurpose, Checkpoint, Disk, MemoryOutcome, MemoryPolicy, NodeUsage,
+    BucketCopy, CaptureOutcome, CapturePurpose, Checkpoint, Disk, MemoryOutcome, MemoryPolicy, NodeUsage,
     RegionRejection, RegionState, SandboxRecord,
 };
 
@@ -177,7 +177,9 @@ impl SandboxRecord {
         // The restored disk is now the newest state, also for failovers and the bucket.
         let last = self.restore_point();
         disk.taken_at_ms = last.map_or(0, |last| last.taken_at_ms.saturating_add(1)).max(now_ms);
-        let in_bucket = last.and_then(|last| last.in_bucket.clone());
+        let in_bucket = last
+            .and_then(|last| last.in_bucket.clone())
+            .map(|copy| BucketCopy { is_discarded: copy.image != disk.image, ..copy });
         self.storage.checkpoint = Some(Checkpoint { in_bucket, ..disk.clone() });
         self.storage.disk = Disk::Checkpoint(disk);
         self.storage.memory = memory;

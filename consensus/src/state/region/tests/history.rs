@@ -5,6 +5,8 @@ use atoll_api::ids::NodeId;
 use atoll_api::sandbox::{Phase, Placement};
 use uuid::Uuid;
 
+use super::bucket::uploaded;
+use super::durability::declare_fencing;
 use super::world::*;
 use crate::state::region::RegionRejection::*;
 use crate::state::region::*;
@@ -79,6 +81,26 @@ fn a_rollback_records_the_confirmed_holders() {
     world.accept(roll_back(1, at(1, 2)));
 
     assert_eq!(world.record(1).restore_point().unwrap().holders, [NodeId(1), NodeId(2)].into());
+}
+
+#[test]
+fn the_bucket_copy_of_a_discarded_disk_is_a_last_resort() {
+    let mut world = World::with_nodes(5).running(1, 1);
+    world.accept(declare_fencing(1));
+    world.accept(request(1, "good"));
+    world.accept(world.capture_report(1, CaptureOutcome::Taken(checkpoint(1))));
+    world.accept(periodic(2));
+    world.accept(uploaded(1, (1, 1), &checkpoint(2)));
+    world.accept(roll_back(1, at(1, 2)));
+
+    let mut world = world.health(1, NodeHealth::Down).health(2, NodeHealth::Down);
+    assert!(!world.state.may_restart(world.record(1)), "a holder of the restored disk may return");
+
+    world.accept(RegionCommand::GiveUpNode { node_id: NodeId(1) });
+    world.accept(RegionCommand::WithdrawNode { node_id: NodeId(2) });
+    assert!(world.state.may_restart(world.record(1)));
+    world.accept(place(1, at(3, 3)));
+    assert_eq!(world.record(1).restore_point().unwrap().in_bucket, Some(checkpoint(2).to_bucket_copy()));
 }
 
 #[test]
