@@ -5,11 +5,16 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use atoll_images::store::InUseGuard;
 use atoll_runtime::{Incarnation, Layer};
+use tokio::time::Instant;
 
 use crate::assignment::CheckpointTaken;
+
+/// A merge is too expensive to retry in every round of every checkpoint.
+const COMPACTION_RETRY_DELAY: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Default)]
 pub(super) struct Chains(Arc<Mutex<HashMap<Incarnation, Chain>>>);
@@ -20,6 +25,8 @@ struct Chain {
     base: Vec<Layer>,
     /// The layers that replace `base` in images of the disk.
     compacted: Vec<Layer>,
+    /// When to compact again, if the last attempt failed.
+    retry_at: Option<Instant>,
     /// The guard keeps the image in the store even if no record references it.
     head: Option<(CheckpointTaken, Option<InUseGuard>)>,
 }
@@ -41,17 +48,26 @@ impl Chains {
         }
     }
 
-    /// Returns the compacted form of `base` that this sandbox uses, or else one that another sandbox uses.
+    /// Returns the compacted form of `base` that this sandbox uses, or else one that another sandbox uses. A
+    /// sandbox whose compaction has failed uses `base` itself until its retry is due.
     pub(super) fn compacted(&self, incarnation: Incarnation, base: &[Layer]) -> Option<Vec<Layer>> {
         let chains = self.lock();
-        let mut candidates = chains.get(&incarnation).into_iter().chain(chains.values());
+        let own =
+            chains.get(&incarnation).filter(|chain| chain.retry_at.is_none_or(|at| Instant::now() < at));
+        let mut candidates = own.into_iter().chain(chains.values().filter(|chain| chain.retry_at.is_none()));
         candidates.find(|chain| chain.base == base).map(|chain| chain.compacted.clone())
     }
 
     pub(super) fn set_compacted(&self, incarnation: Incarnation, base: Vec<Layer>, compacted: Vec<Layer>) {
         let mut chains = self.lock();
         let chain = chains.entry(incarnation).or_default();
+        // Reusing the unmerged layers after a failure must not cancel the retry.
+        chain.retry_at = chain.retry_at.filter(|_| compacted == base);
         (chain.base, chain.compacted) = (base, compacted);
+    }
+
+    pub(super) fn set_compaction_failed(&self, incarnation: Incarnation) {
+        self.lock().entry(incarnation).or_default().retry_at = Some(Instant::now() + COMPACTION_RETRY_DELAY);
     }
 
     pub(super) fn remove(&self, incarnation: Incarnation) {
@@ -60,5 +76,26 @@ impl Chains {
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Incarnation, Chain>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failed_compaction_is_retried_and_not_shared() {
+        let chains = Chains::default();
+        let (failed, other) = (Incarnation::for_build([1; 14]), Incarnation::for_build([2; 14]));
+        chains.set_compaction_failed(failed);
+        chains.set_compacted(failed, Vec::new(), Vec::new());
+        assert!(chains.compacted(failed, &[]).is_some());
+        assert!(chains.compacted(other, &[]).is_none());
+
+        tokio::time::advance(COMPACTION_RETRY_DELAY).await;
+        assert!(chains.compacted(failed, &[]).is_none());
+
+        chains.set_compacted(other, Vec::new(), Vec::new());
+        assert!(chains.compacted(failed, &[]).is_some(), "a success is shared");
     }
 }

@@ -248,6 +248,7 @@ impl Operations {
             Some(layers) if self.has_blobs(&merged(&layers)).await => layers,
             _ => self.images.compact(&base.layers).await.unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot merge the layers of the sandbox's image");
+                self.chains.set_compaction_failed(incarnation);
                 base.layers.clone()
             }),
         };
