@@ -3,6 +3,7 @@
 mod compact;
 mod diff;
 mod listing;
+mod organization_locks;
 #[cfg(test)]
 mod tests;
 mod tree;

@@ -133,8 +133,9 @@ impl RegionHandler {
         };
         let old = self.store.resolve(&from.disk.image).await.map_err(diff_failed)?;
         let new = self.store.resolve(&to.disk.image).await.map_err(diff_failed)?;
-        let diff =
-            diff(&self.store, &old.layers, &new.layers, &path, limit as usize).await.map_err(diff_failed)?;
+        let diff = diff(&self.store, record.organization_id, &old.layers, &new.layers, &path, limit as usize)
+            .await
+            .map_err(diff_failed)?;
         Ok(ops::CheckpointDiff { from: from.id, to: to.id, diff })
     }
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::io::{self, Write};
 use std::ops::Range;
 use std::rc::Rc;
+use std::time::Duration;
 
 use atoll_runtime::layer_tar::{
     EntryHeader, Kind, OPAQUE_NAME, TarWriter, Type, WHITEOUT_PREFIX, escape_path,
@@ -25,6 +26,8 @@ const UNMERGED_LAYERS: usize = 22;
 const MERGED_BYTES_MAX: u64 = 64 << 30;
 /// Limits concurrent merges, because each holds a file listing in memory.
 static MERGES: Semaphore = Semaphore::const_new(2);
+/// Bounds the wait for other merges.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// See [`crate::ImageSource::compact`]. The result is deterministic, so forks share their merged layers.
 pub(crate) async fn compact(store: &Store, layers: &[Layer]) -> Result<Vec<Layer>, RuntimeError> {
@@ -51,7 +54,7 @@ fn cheapest_range(layers: &[Layer]) -> Option<Range<usize>> {
 
 /// Replaces uncompressed layers with at most two that have the same effect on any lower layers.
 pub(super) async fn merge(store: &Store, layers: &[Layer]) -> Result<Vec<Layer>, RuntimeError> {
-    let (layers, permit) = open_layers(store, layers, &MERGES).await?;
+    let (layers, permit) = open_layers(store, layers, &MERGES, QUEUE_TIMEOUT).await?;
     let (store, runtime) = (store.clone(), Handle::current());
     blocking(move || {
         let _permit = permit;

@@ -3,13 +3,16 @@
 use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::rc::Rc;
+use std::time::Duration;
 
+use atoll_api::ids::OrganizationId;
 use atoll_runtime::layer_tar::{Kind, LayerError};
 use atoll_runtime::{Layer, RuntimeError, blocking};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
 use super::listing::{Content, Inode, Lister, open_layers};
+use super::organization_locks::OrganizationLocks;
 use super::tree::{Node, Tree, ancestors};
 use crate::ImageSource;
 
@@ -18,6 +21,10 @@ const PATHS_BYTES_MAX: usize = 4 << 20;
 const CHUNK_BYTES: u64 = 64 << 10;
 /// Limits concurrent comparisons, because each holds a file listing in memory.
 static COMPARISONS: Semaphore = Semaphore::const_new(2);
+/// Lets each organization hold or wait for only one permit, so that it cannot starve the others.
+static ORGANIZATIONS: OrganizationLocks = OrganizationLocks::new();
+/// Bounds the wait for the organization's lock, and then the wait for a permit.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Diff {
@@ -55,6 +62,7 @@ pub enum FileKind {
 /// Compares two stacks of layers, and returns up to `limit` changes at or below the path `scope`.
 pub async fn diff(
     source: &dyn ImageSource,
+    organization_id: OrganizationId,
     from: &[Layer],
     to: &[Layer],
     scope: &str,
@@ -63,11 +71,16 @@ pub async fn diff(
     if from == to {
         return Ok(Diff::default());
     }
+    let guard = ORGANIZATIONS.lock(organization_id, QUEUE_TIMEOUT).await.ok_or_else(|| {
+        RuntimeError::TimedOut("your organization has another diff in progress; try again later".into())
+    })?;
     let shared = from.iter().zip(to).take_while(|(from, to)| from == to).count();
-    let (layers, permit) = open_layers(source, &[from, &to[shared..]].concat(), &COMPARISONS).await?;
+    let (layers, permit) =
+        open_layers(source, &[from, &to[shared..]].concat(), &COMPARISONS, QUEUE_TIMEOUT).await?;
     let (from_end, scope) = (from.len(), scope.trim_matches('/').to_owned());
     blocking(move || {
-        let _permit = permit;
+        // The comparison continues even if the request is cancelled.
+        let _held = (permit, guard);
         let mut lister = Lister::default();
         let base = Tree::default().with_layers(&layers[..shared], &mut lister)?;
         let from = base.clone().with_layers(&layers[shared..from_end], &mut lister)?;

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, BufReader, Read, Seek};
 use std::os::unix::fs::FileExt;
 use std::rc::Rc;
+use std::time::Duration;
 
 use atoll_runtime::layer_tar::{BlobReader, Entry, LayerError, TarReader};
 use atoll_runtime::{Compression, Layer, RuntimeError};
@@ -28,12 +29,16 @@ pub(super) async fn open_layers(
     source: &dyn ImageSource,
     layers: &[Layer],
     permits: &'static Semaphore,
+    permit_timeout: Duration,
 ) -> Result<(Vec<OpenLayer>, SemaphorePermit<'static>), RuntimeError> {
     let mut opened = Vec::new();
     for layer in layers {
         opened.push(OpenLayer { blob: source.open(&layer.blob).await?, compression: layer.compression });
     }
-    Ok((opened, permits.acquire().await.expect("the semaphore is never closed")))
+    let permit = tokio::time::timeout(permit_timeout, permits.acquire())
+        .await
+        .map_err(|_| RuntimeError::TimedOut("the node is busy with other images; try again later".into()))?;
+    Ok((opened, permit.expect("the semaphore is never closed")))
 }
 
 /// A tar entry. Hard links share one inode.

@@ -1,12 +1,21 @@
 use std::io::Read;
+use std::time::Duration;
 
-use atoll_runtime::Layer;
+use atoll_api::ids::OrganizationId;
 use atoll_runtime::layer_tar::{EntryHeader, Kind, TarReader, TarWriter, Type};
+use atoll_runtime::{Layer, RuntimeError};
+use tokio::sync::Semaphore;
 
 use super::compact::{DEPTH_MAX, merge};
+use super::listing::open_layers;
+use super::organization_locks::OrganizationLocks;
 use super::*;
 use crate::ImageSource;
 use crate::store::{Registries, Store, StoreConfig};
+
+fn organization(n: u8) -> OrganizationId {
+    OrganizationId(format!("{n:032x}").parse().unwrap())
+}
 
 fn store(dir: &tempfile::TempDir) -> Store {
     Store::open(StoreConfig { dir: dir.path().to_owned(), seeds: vec![], registries: Registries::default() })
@@ -89,7 +98,7 @@ async fn compaction_bounds_the_depth_without_rewriting_a_large_layer() {
         assert!(compacted.len() <= 1 + DEPTH_MAX);
     }
     assert_eq!(compacted[..2], all[..2]);
-    assert_eq!(diff(&store, &all, &compacted, "/", 10).await.unwrap(), Diff::default());
+    assert_eq!(diff(&store, organization(1), &all, &compacted, "/", 10).await.unwrap(), Diff::default());
 }
 
 #[tokio::test]
@@ -100,8 +109,8 @@ async fn diff_compares_files_regardless_of_their_layers() {
     let from = layers(&store, &["d/ d/a=1 edited=1 kept=1", "same=1 undone=1"]).await;
     let to = layers(&store, &["d/ d/a=1 edited=1 kept=1", "same=1 .wh.d edited=2 dx=1"]).await;
 
-    let all = diff(&store, &from, &to, "/", 10).await.unwrap();
-    let scoped = diff(&store, &from, &to, "/d/", 1).await.unwrap();
+    let all = diff(&store, organization(2), &from, &to, "/", 10).await.unwrap();
+    let scoped = diff(&store, organization(2), &from, &to, "/d/", 1).await.unwrap();
 
     let changes: Vec<_> = all.changes.iter().map(|file| (file.path.as_str(), file.change)).collect();
     assert_eq!(
@@ -109,4 +118,23 @@ async fn diff_compares_files_regardless_of_their_layers() {
         [("/d", Deleted), ("/d/a", Deleted), ("/dx", Added), ("/edited", Modified), ("/undone", Deleted)]
     );
     assert_eq!((scoped.total, &scoped.changes[..]), (2, &all.changes[..1]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_organization_lock_blocks_only_that_organization() {
+    let (locks, timeout) = (OrganizationLocks::new(), Duration::from_secs(1));
+    let guard = locks.lock(organization(1), timeout).await.unwrap();
+
+    assert!(locks.lock(organization(1), timeout).await.is_none());
+    assert!(locks.lock(organization(2), timeout).await.is_some());
+    drop(guard);
+    assert!(locks.lock(organization(1), timeout).await.is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_wait_for_a_permit_times_out() {
+    static EXHAUSTED: Semaphore = Semaphore::const_new(0);
+    let dir = tempfile::tempdir().unwrap();
+    let opened = open_layers(&store(&dir), &[], &EXHAUSTED, Duration::from_secs(1)).await;
+    assert!(matches!(opened, Err(RuntimeError::TimedOut(_))));
 }
