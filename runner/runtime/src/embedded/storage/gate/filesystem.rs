@@ -43,6 +43,11 @@ impl Lookup {
     pub(super) fn release(self) {
         self.reply.entry(&OBJECT_TTL, &dir(NEGATIVE), Generation(0));
     }
+
+    /// Like [`Lookup::release`], but the kernel does not cache an error, so other threads still wait.
+    pub(super) fn cancel(self) {
+        self.reply.error(Errno::EIO);
+    }
 }
 
 impl Filesystem for GateFilesystem {

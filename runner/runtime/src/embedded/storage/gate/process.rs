@@ -82,8 +82,8 @@ impl Gate {
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
-            for mut waiter in std::mem::take(&mut self.waiters) {
-                if self.poll(&mut waiter) { waiter.lookup.release() } else { self.waiters.push(waiter) }
+            for waiter in std::mem::take(&mut self.waiters) {
+                self.poll(waiter);
             }
         }
     }
@@ -117,22 +117,24 @@ impl Gate {
         self.waiters.push(Waiter { lookup, since: now, timeout, next_request: now });
     }
 
-    /// Requests the object when that is due. Returns whether the wait is over.
-    fn poll(&self, waiter: &mut Waiter) -> bool {
+    /// Ends the wait or queues the waiter again. Requests the object when that is due.
+    fn poll(&mut self, mut waiter: Waiter) {
         let (layer, indexed) = &self.setup.layers[waiter.lookup.layer];
         if indexed.has_object(waiter.lookup.object) {
-            return true;
+            return waiter.lookup.release();
         }
         if waiter.since.elapsed() >= waiter.timeout {
             self.emit(&LayerEvent::TimedOut { sandbox_id: self.setup.sandbox_id, layer: *layer });
-            return true;
+            return waiter.lookup.release();
         }
-        if Instant::now() < waiter.next_request {
-            return false;
+        if Instant::now() >= waiter.next_request {
+            waiter.next_request = Instant::now() + REPEAT_INTERVAL;
+            self.emit(&LayerEvent::Miss { layer: *layer, object: waiter.lookup.object });
+            if is_killed(waiter.lookup.thread_id) {
+                return waiter.lookup.cancel();
+            }
         }
-        waiter.next_request = Instant::now() + REPEAT_INTERVAL;
-        self.emit(&LayerEvent::Miss { layer: *layer, object: waiter.lookup.object });
-        is_killed(waiter.lookup.thread_id)
+        self.waiters.push(waiter);
     }
 
     /// Writes a line atomically, or drops it if the FIFO is full.
