@@ -1,5 +1,6 @@
 //! Tests pushing and pulling images through any node's OCI registry with standard tools.
 
+use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
@@ -356,12 +357,28 @@ fn dead_node(world: &World) {
     let cluster = cluster.expect("the cluster starts");
     let archive = Archive::new(world, 1000);
     let registries = [0, 1, 2].map(|node| Registry::new(&cluster, node));
+    let accept_replicas = |accept| {
+        for node in [0, 2] {
+            cluster.set_store_writable(node, accept).unwrap();
+        }
+    };
+    // A push is replicated in the background, and a replica would keep the image available.
+    accept_replicas(false);
     registries[1].push(&archive.oci(), "lost:v1");
+    // Nodes cache the manifests that they serve, which a read-only store cannot do by itself.
+    let manifest =
+        |node: usize| cluster.node(node).data_dir.join("store/blobs/sha256").join(archive.digest.hex());
+    for node in [0, 2] {
+        std::fs::copy(manifest(1), manifest(node)).unwrap();
+        let owner = manifest(node).parent().unwrap().metadata().unwrap().uid();
+        chown(manifest(node), Some(owner), None).unwrap();
+    }
     let path = "lost/manifests/v1";
     world.send(request(world, &registries[0], Method::GET, path)).expect(200);
     world.send(request(world, &registries[2], Method::GET, path)).expect(200);
-    // Nodes cache the manifests that they serve, so only the tag and the blobs are lost with the node.
+    // Only the tag and the blobs are lost with the node.
     cluster.kill(1).unwrap();
+    accept_replicas(true);
 
     for registry in [&registries[0], &registries[2]] {
         let start = Instant::now();
