@@ -11,6 +11,7 @@ use atoll_mesh::link::{Link, LinkError};
 use atoll_mesh::stream::{StreamError, StreamHeader, read_message, write_message};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::io::AsyncWriteExt;
 
 /// Larger than any proposal batch or append request.
 pub const MESSAGE_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -85,9 +86,42 @@ where
     loop {
         let request = match read_message(&mut stream, MESSAGE_BYTES_MAX).await {
             Ok(request) => request,
-            Err(StreamError::Ended) => return Ok(()),
+            // Dropping an unfinished stream resets it, which discards a response that the peer has yet to
+            // read. Older releases finish their side of a heartbeat before they read the lease grant.
+            Err(StreamError::Ended) => {
+                // This fails only if the peer no longer reads.
+                let _ = stream.shutdown().await;
+                return Ok(());
+            }
             Err(error) => return Err(error),
         };
         write_message(&mut stream, &handler(request).await).await?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+    use std::io::Cursor;
+
+    use tokio::io::{duplex, join, split};
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_server_finishes_the_stream_after_the_last_response() {
+        let mut request: Vec<u8> = Vec::new();
+        write_message(&mut request, &1_u32).await.unwrap();
+        let (mut client, server) = duplex(1024);
+        // The read half keeps the pipe open, so only a shutdown ends the stream.
+        let (_read_half, write_half) = split(server);
+        let stream: ByteStream = Box::new(join(Cursor::new(request), write_half));
+
+        serve_requests(stream, |number: u32| ready(number + 1)).await.unwrap();
+
+        assert_eq!(read_message::<_, u32>(&mut client, MESSAGE_BYTES_MAX).await.unwrap(), 2);
+        let end = timeout(OPEN_TIMEOUT, read_message::<_, u32>(&mut client, MESSAGE_BYTES_MAX)).await;
+        assert!(matches!(end, Ok(Err(StreamError::Ended))), "{end:?}");
     }
 }
