@@ -359,16 +359,9 @@ pub enum OpError {
 }
 
 impl OpError {
-    /// Marks an `Unavailable` error as a node loss. Older nodes could not decode a new variant.
-    const NODE_LOST: &str = "the sandbox's node was lost";
-
     /// Returns the error for an operation that needs a lost node. `detail` completes the message.
     pub fn node_lost(detail: &str) -> OpError {
-        OpError::Unavailable { message: format!("{} {detail}", Self::NODE_LOST), retry_after_s: 5 }
-    }
-
-    pub fn is_node_lost(&self) -> bool {
-        matches!(self, OpError::Unavailable { message, .. } if message.starts_with(Self::NODE_LOST))
+        OpError::Unavailable { message: format!("the sandbox's node was lost {detail}"), retry_after_s: 5 }
     }
 }
 

@@ -27,7 +27,7 @@ class NodeLoss(ClusterTest):
     def assert_node_lost(self, status, function, *arguments):
         with self.assertRaisesRegex(ApiError, MESSAGE) as caught:
             function(*arguments)
-        self.assertEqual((caught.exception.status, caught.exception.code), (status, "NODE_LOST"))
+        self.assertEqual(caught.exception.status, status)
 
     def run_steps(self, number, sandbox):
         """Runs two commands, of which the second depends on a file of the first."""
@@ -40,7 +40,7 @@ class NodeLoss(ClusterTest):
                 self.kill_victim()
             result = self.execute(sandbox["id"], "sha256sum input")
         except ApiError as error:
-            self.assertEqual((error.code, sandbox["runnerId"]), ("NODE_LOST", self.victim["id"]), error)
+            self.assertEqual(sandbox["runnerId"], self.victim["id"], error)
             self.assertIn(MESSAGE, error.message)
             return "lost"
         self.assertEqual(result, hashlib.sha256(str(number).encode()).hexdigest() + "  input")

@@ -102,9 +102,8 @@ impl ApiError {
             ApiError::BodyTooSlow => no_retry(StatusCode::REQUEST_TIMEOUT, "REQUEST_TIMEOUT"),
             ApiError::Op(OpError::Conflict(_)) => no_retry(StatusCode::CONFLICT, "CONFLICT"),
             ApiError::Op(OpError::NoCapacity(_)) => retry_later("NO_ROOM", NO_CAPACITY_RETRY_AFTER_S),
-            ApiError::Op(error @ OpError::Unavailable { retry_after_s, .. }) => {
-                let code = if error.is_node_lost() { "NODE_LOST" } else { "UNAVAILABLE" };
-                retry_later(code, (*retry_after_s).max(1))
+            ApiError::Op(OpError::Unavailable { retry_after_s, .. }) => {
+                retry_later("UNAVAILABLE", (*retry_after_s).max(1))
             }
             ApiError::Unavailable(_) => retry_later("UNAVAILABLE", RETRY_AFTER_S),
             ApiError::TimedOut(_) | ApiError::Op(OpError::TimedOut(_)) => {

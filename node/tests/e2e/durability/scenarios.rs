@@ -219,7 +219,8 @@ pub fn interrupted_stop() {
         (response.body.contains("before its final checkpoint"), response.body)
     });
     let retried = cluster.try_post(&format!("/api/sandbox/{id}/stop"), &json!({})).expect(503);
-    assert_eq!(retried.json()["code"], "NODE_LOST");
+    assert_eq!(retried.json()["code"], "UNAVAILABLE");
+    assert!(retried.json()["message"].as_str().unwrap().starts_with("the sandbox's node was lost"));
 
     cluster.restart(node);
     cluster.act(&id, "start");
