@@ -3,6 +3,7 @@
 //! pass through unchanged.
 
 use atoll_api::ids::RequestId;
+use atoll_api::sandbox_token::SandboxToken;
 
 use crate::message::fields::{Fields, Name};
 use crate::message::target;
@@ -69,6 +70,10 @@ pub fn rewrite(fields: &mut Fields, audience: Audience, forwarded: &Forwarded<'_
 }
 
 fn rewrite_for_user_code(fields: &mut Fields, port: u16, forwarded: &Forwarded<'_>) {
+    // Applications use this header name for their own tokens too.
+    if fields.text(Name::E2bAccessToken).is_some_and(|text| text.parse::<SandboxToken>().is_ok()) {
+        fields.remove(Name::E2bAccessToken);
+    }
     if fields.has(Name::Cookie) {
         // Also joins the several headers that HTTP/2 clients send, because HTTP/1 programs expect one.
         match cookie::strip_edge_cookies(fields) {
@@ -187,6 +192,16 @@ mod tests {
         "x-forwarded-proto: https",
         "x-request-id: r1",
     ];
+
+    #[test]
+    fn user_code_receives_its_own_access_token_but_not_envds() {
+        let is_forwarded = |token| {
+            rewritten(&[("x-access-token", token)], USER_CODE).contains(&format!("x-access-token: {token}"))
+        };
+
+        assert!(is_forwarded("application-token"));
+        assert!(!is_forwarded("sbx_a.b"));
+    }
 
     #[test]
     fn user_code_receives_no_credentials_or_forged_headers() {
