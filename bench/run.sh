@@ -45,7 +45,7 @@ start_nodes() {
   chmod 0711 "$dir"
   # The idle sandboxes are spread evenly, and one node is filled on purpose beside them.
   "$ATOLL" dev --nodes 3 --runtime "$RUNTIME" --base-port "$BASE_PORT" --sandboxes-max $((MANY < 1900 ? MANY / 2 + 50 : 1024)) --data-dir "$dir/nodes" \
-    --ready-file "$dir/ready.json" >"$dir/dev.log" 2>&1 &
+    "$@" --ready-file "$dir/ready.json" >"$dir/dev.log" 2>&1 &
   dev=$!
   trap stop_nodes EXIT
   for _ in $(seq 600); do
@@ -86,7 +86,7 @@ failed=0
 for what in "$@"; do
   # As after a reboot. A program that was just linked lies in the page cache in large pieces, of which the kernel maps some 3 MiB more.
   if [ "$what" = mixed ]; then sync "$ATOLL" && dd if="$ATOLL" iflag=nocache count=0 status=none; fi
-  start_nodes
+  if [ "$what" = forks ]; then start_nodes --separate-layers; else start_nodes; fi
   if ! "$ATOLL_BENCH" run --ready-file "$dir/ready.json" --many "$MANY" --seed "$(cache_dir)/base/atoll-base.oci" ${SMOKE:+--smoke} "$what" >"$dir/figures.md"; then
     failed=1
     tail -n 15 "$dir"/nodes/*/node.log >&2
