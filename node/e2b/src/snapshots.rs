@@ -1,9 +1,8 @@
 //! Snapshots of sandboxes. Each one is a version of a [template](crate::templates).
 
-use atoll_api::permissions::Permission;
 use atoll_consensus::state::cluster::{SnapshotRecord, SnapshotSource, SnapshotState};
 use atoll_ops::{OpError, catalogue, regional as ops};
-use atoll_rest::adapter::{ApiError, Body, PathParams, QueryParams, Requester};
+use atoll_rest::adapter::{ApiError, Body, PathParams, QueryParams, Requester, authorize_snapshot_name};
 use axum::Json;
 use axum::response::Response;
 use http::StatusCode;
@@ -27,12 +26,13 @@ pub(crate) async fn create(
     Body(request): Body<SnapshotRequest>,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
     let deadline = readiness::deadline();
-    // A named snapshot can replace a template.
-    if request.name.is_some() && !requester.caller.has_permission(Permission::WriteSnapshots) {
-        return Err(ApiError::MissingPermission(Permission::WriteSnapshots.name().to_owned()));
-    }
+    let is_named = request.name.is_some();
     let template = request.name.unwrap_or_else(|| format!("snapshot-{:016x}", rand::random::<u64>()));
     let name = templates::version_name(&template, Uuid::new_v4())?;
+    // A random name cannot replace a template.
+    if is_named {
+        authorize_snapshot_name(&requester, &name)?;
+    }
     templates::prune(&requester, &template).await?;
     let memory = request.memory.or(Some(true));
     requester.perform(ops::Snapshot { sandbox: path.sandbox()?, name: name.clone(), memory }).await?;

@@ -6,10 +6,13 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::permissions::Permission;
 use atoll_api_rest::Timestamp;
 use atoll_consensus::state::cluster::{SnapshotRecord, SnapshotState};
 use atoll_ops::{OpError, catalogue as ops};
-use atoll_rest::adapter::{ApiError, PathParams, Requester, snapshot_name};
+use atoll_rest::adapter::{
+    ApiError, PathParams, Requester, VERSION_SEPARATOR, snapshot_name, versioned_template,
+};
 use axum::Json;
 use http::StatusCode;
 use serde_json::{Value, json};
@@ -19,7 +22,6 @@ use crate::present::{ENVD_VERSION, MIB_PER_GIB};
 
 /// E2B's default templates and their snapshots.
 const BUILT_IN: [(&str, &str); 2] = [("base", "atoll-e2b"), ("code-interpreter-v1", "atoll-e2b-interpreter")];
-const VERSION_SEPARATOR: &str = ".e2b-";
 /// Leaves room for the build ID in a snapshot's name.
 const NAME_BYTES_MAX: usize = 80;
 /// How many recent versions survive pruning. Clients may still be reading their status.
@@ -36,11 +38,6 @@ fn built_in(template: &str) -> Option<&'static str> {
         .into_iter()
         .find(|(name, _)| *name == without_default_tag(template))
         .map(|(_, snapshot)| snapshot)
-}
-
-fn versioned_template(snapshot: &str) -> Option<&str> {
-    let (template, build) = snapshot.rsplit_once(VERSION_SEPARATOR)?;
-    build.parse::<Uuid>().is_ok().then_some(template)
 }
 
 pub(crate) fn is_version(snapshot: &str) -> bool {
@@ -107,6 +104,9 @@ pub(crate) async fn all(requester: &Requester) -> Result<BTreeMap<String, Snapsh
 
 /// Deletes old versions, except the current one and unfinished builds. Call this before adding a version.
 pub(crate) async fn prune(requester: &Requester, template: &str) -> Result<(), ApiError> {
+    if !requester.caller.has_permission(Permission::DeleteSnapshots) {
+        return Ok(());
+    }
     let versions = versions(requester, template).await?;
     let current = versions.iter().position(is_active);
     for (index, (name, record)) in versions.iter().enumerate().skip(RECENT_VERSIONS) {

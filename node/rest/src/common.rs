@@ -11,5 +11,6 @@ mod permissions;
 pub(crate) mod present;
 mod sandbox_token;
 pub(crate) mod sdk_compat;
+pub(crate) mod template_versions;
 pub(crate) mod throttle;
 mod unsupported;

@@ -132,6 +132,7 @@ fn api(world: &World) {
     assert_eq!(created["envdAccessToken"], sandbox.access_token);
     assert_eq!(sandbox.statuses(), [200; 3]);
     check_credential_scopes(&sandbox);
+    check_template_permission(world, &tenant, id);
     assert!(!call(world, &tenant.key, Method::GET, &path, Value::Null).expect(200).body.contains("sbx_"));
     for action in ["connect", "pause", "timeout", "fork", "snapshots"] {
         let other_key = &world.cluster.ready.api_key;
@@ -160,6 +161,17 @@ fn api(world: &World) {
         let log = tenant.request(US, Method::GET, &format!("/audit{organization}?targetId={id}"), None).body;
         (["\"create\"", "set_ttl", "toolbox_files"].iter().all(|action| log.contains(action)), log)
     });
+}
+
+/// A key with only `write:sandboxes` cannot replace a template through either API.
+fn check_template_permission(world: &World, tenant: &Tenant<'_>, id: &str) {
+    let request = json!({ "name": "sandboxes-only", "permissions": ["write:sandboxes"] });
+    let created = tenant.request(US, Method::POST, "/api-keys", Some(request)).json();
+    let key = created["value"].as_str().unwrap();
+    call(world, key, Method::POST, &format!("/sandboxes/{id}/snapshots"), json!({ "name": "app" }))
+        .expect(403);
+    let snapshot = world.http.post(format!("{}/sandbox/{id}/snapshot", world.cluster.api(US)));
+    world.send(snapshot.bearer_auth(key).json(&json!({ "name": format!("app.e2b-{id}") }))).expect(403);
 }
 
 fn check_credential_scopes(sandbox: &Connection<'_>) {

@@ -10,6 +10,7 @@ use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, NAME_CHARS_MAX, PathParams, QueryParams};
 use crate::common::present;
+use crate::common::template_versions::authorize_snapshot_name;
 
 /// Creates a snapshot of the sandbox's files. Sandboxes can be created from it on any node.
 ///
@@ -33,6 +34,7 @@ pub(crate) async fn snapshot(
         ));
     }
     let name = snapshot_name(body.name)?;
+    authorize_snapshot_name(&requester, &name)?;
     perform_and_present(&requester, ops::Snapshot { sandbox: path.sandbox()?, name, memory: None }).await
 }
 

@@ -24,6 +24,7 @@ use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::idempotency;
 use crate::common::input::{Body, NAME_CHARS_MAX, PathParams, QueryParams};
+use crate::common::template_versions::authorize_snapshot_name;
 use crate::v1::create::{labels as checked_labels, non_empty, sandbox_name};
 
 /// A create request returns after this time, regardless of the sandbox's state.
@@ -306,6 +307,7 @@ pub(super) async fn capture_with(
         Some(name) => images::validate_name(name)?,
         None => format!("capture-{}", uuid::Uuid::new_v4().simple()),
     };
+    authorize_snapshot_name(&requester, &name)?;
     let captured = requester.perform(ops::Snapshot { sandbox, name: name.clone(), memory }).await;
     captured.map_err(images::name_taken)?;
     // The image is registered only after the files are read, which can outlast this request for a large
