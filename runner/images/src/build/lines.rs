@@ -78,10 +78,16 @@ pub fn join(text: &str) -> Result<Joined, BuildError> {
             }
         }
         at = extract_here_docs(&mut joined, &mut logical, &lines, first, at)?;
-        joined.text.push_str(&logical);
+        joined.text.push_str(rewrite_empty_entrypoint(&logical));
         joined.text.push_str(&"\n".repeat(at - first));
     }
     Ok(joined)
+}
+
+/// The parser crate rejects `ENTRYPOINT []`, so this substitutes the other form that clears the entrypoint.
+fn rewrite_empty_entrypoint(line: &str) -> &str {
+    let characters = line.chars().filter(|c| !c.is_whitespace()).map(|c| c.to_ascii_uppercase());
+    if characters.eq("ENTRYPOINT[]".chars()) { r#"ENTRYPOINT [""]"# } else { line }
 }
 
 fn is_comment(line: &str) -> bool {

@@ -180,7 +180,8 @@ impl Scope<'_> {
             InstructionKind::Run(run) => return self.run(run).map(Action::Run),
             InstructionKind::Copy(copy) => return self.copy(copy).map(Action::Copy),
             InstructionKind::Entrypoint(command) => {
-                self.config.image.entrypoint = self.argv(command);
+                let argv = self.argv(command);
+                self.config.image.entrypoint = if argv == [""] { Vec::new() } else { argv };
                 // The base's CMD was meant for the base's ENTRYPOINT.
                 if !self.cmd_set_in_stage {
                     self.config.image.cmd.clear();

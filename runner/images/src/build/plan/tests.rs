@@ -138,6 +138,9 @@ fn entrypoint_clears_only_inherited_cmd() {
     assert_eq!(words(config("ENTRYPOINT [\"e\"]")), (strings(&["e"]), vec![]));
     assert_eq!(words(config("CMD [\"c\"]\nENTRYPOINT [\"e\"]")), (strings(&["e"]), strings(&["c"])));
     assert_eq!(words(config("CMD c $X")), (vec![], strings(&["/bin/sh", "-c", "c $X"])));
+    for empty in ["ENTRYPOINT []", "entrypoint [ ]", "ENTRYPOINT [\"\"]"] {
+        assert_eq!(words(config(&format!("ENTRYPOINT e\n{empty}"))), (vec![], vec![]));
+    }
     assert_eq!(words(config("CMD []")), (vec![], vec![]));
 }
 
