@@ -34,6 +34,29 @@ class Failover(Model):
     checkpoint_created_at: datetime
 
 
+class SandboxTermination(Model):
+    """Why and when a sandbox last terminated. A restart does not clear it."""
+
+    at: datetime
+    reason: (
+        Literal[
+            "stopped",
+            "deleted",
+            "idle",
+            "ttl",
+            "oom",
+            "failed",
+            "node_lost",
+            "node_restarted",
+            "drained",
+            "queue_timeout",
+            "link_ended",
+            "organization_suspended",
+        ]
+        | str
+    )
+
+
 class SandboxVolume(Model):
     mount_path: str
     read_only: bool | None = None
@@ -83,6 +106,7 @@ class Sandbox(Model):
     last_activity_at: datetime
     last_failover: Failover | None = None
     """The latest restart from a checkpoint after the loss of a node."""
+    last_termination: SandboxTermination | None = None
     linked_sandbox_id: str | None = None
     """The linked sandbox, with which this sandbox shares a private network."""
     memory: int

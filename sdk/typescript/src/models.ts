@@ -25,6 +25,12 @@ export interface Failover {
   checkpointCreatedAt: string
 }
 
+/** Why and when a sandbox last terminated. A restart does not clear it. */
+export interface SandboxTermination {
+  at: string
+  reason: "stopped" | "deleted" | "idle" | "ttl" | "oom" | "failed" | "node_lost" | "node_restarted" | "drained" | "queue_timeout" | "link_ended" | "organization_suspended"
+}
+
 export interface SandboxVolume {
   mountPath: string
   /** Mounts the volume read-only in this sandbox. Other sandboxes can still write to it. */
@@ -73,6 +79,7 @@ export interface Sandbox {
   lastActivityAt: string
   /** The latest restart from a checkpoint after the loss of a node. */
   lastFailover?: Failover | null
+  lastTermination?: SandboxTermination | null
   /** The linked sandbox, with which this sandbox shares a private network. */
   linkedSandboxId?: string | null
   /** GiB. */
