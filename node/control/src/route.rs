@@ -184,7 +184,7 @@ impl ControlPlane {
     ) -> Result<OpResponse, OpError> {
         match &op {
             VolumeOp::CreateVolume(ops::CreateVolume { name, .. }) => {
-                self.bucket_handler.require_name_available(caller, name)?;
+                self.bucket_handler.require_name_available(caller, name).await?;
                 let region = default_region(&self.cluster, &self.home, caller);
                 self.perform_in(&region, caller, request_id, op.into()).await
             }

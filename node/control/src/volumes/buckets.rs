@@ -60,9 +60,17 @@ impl BucketHandler {
         })
     }
 
+    /// Like `find`, but checks that the bucket was not just deleted through another node.
+    async fn find_confirmed(&self, caller: &Caller, volume: &SandboxReference) -> Option<BucketView> {
+        self.find(caller, volume)?;
+        // Ignore errors, so that buckets stay readable while the cluster group has no leader.
+        let _ = self.linearize().await;
+        self.find(caller, volume)
+    }
+
     /// Fails if a bucket has this name. Volumes and buckets share one namespace.
-    pub(crate) fn require_name_available(&self, caller: &Caller, name: &str) -> Result<(), OpError> {
-        match self.find(caller, &SandboxReference::Name(name.to_owned())) {
+    pub(crate) async fn require_name_available(&self, caller: &Caller, name: &str) -> Result<(), OpError> {
+        match self.find_confirmed(caller, &SandboxReference::Name(name.to_owned())).await {
             None => Ok(()),
             Some(_) => Err(OpError::Conflict(format!("a volume named {name} already exists"))),
         }
@@ -204,7 +212,7 @@ impl ControlPlane {
         request_id: &RequestId,
         volume: &SandboxReference,
     ) -> Result<AnyVolume, OpError> {
-        if let Some(bucket) = self.bucket_handler.find(caller, volume) {
+        if let Some(bucket) = self.bucket_handler.find_confirmed(caller, volume).await {
             return Ok(AnyVolume::Bucket(bucket));
         }
         let op = Volume { volume: volume.clone() }.into();
