@@ -256,9 +256,19 @@ impl DevCluster {
         Ok(())
     }
 
-    /// Suspends the node with SIGSTOP until [`DevCluster::thaw`].
+    /// Suspends the node with SIGSTOP until [`DevCluster::thaw`]. Waits for every thread to stop, because
+    /// they all keep running until the one that received the signal is scheduled.
     pub fn freeze(&self, index: usize) -> Result<()> {
-        signal(self.pid(index), "STOP")
+        let pid = self.pid(index);
+        signal(pid, "STOP")?;
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        while !process_is_suspended(pid)? {
+            if Instant::now() > deadline {
+                bail!("node {index} still runs after SIGSTOP");
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
     }
 
     pub fn thaw(&self, index: usize) -> Result<()> {
@@ -446,6 +456,14 @@ pub fn process_has_exited(pid: u32) -> bool {
     // The main thread may be a zombie while other threads still hold files and locks.
     let threads = fs::read_dir(format!("/proc/{pid}/task")).map_or(0, |threads| threads.count());
     is_zombie && threads <= 1
+}
+
+/// Returns whether each thread of the process has stopped or exited.
+fn process_is_suspended(pid: u32) -> Result<bool> {
+    let threads = fs::read_dir(format!("/proc/{pid}/task"))?;
+    let mut stats =
+        threads.flatten().filter_map(|thread| fs::read_to_string(thread.path().join("stat")).ok());
+    Ok(stats.all(|stat| stat.rsplit_once(") ").is_some_and(|(_, state)| state.starts_with(['T', 'Z']))))
 }
 
 const PORT_RANGES: u32 = 125;
