@@ -16,6 +16,7 @@ use anyhow::Context;
 use atoll_api::file_link::SigningSecret;
 use atoll_mesh::dial::{Dial, Directory};
 use pingora::apps::{HttpServerApp, HttpServerOptions};
+use pingora::prelude::fast_timeout::set_fast_timeout_to_tokio_threshold;
 use pingora::proxy::HttpProxy;
 use pingora::server::configuration::ServerConf;
 use tokio::net::{TcpListener, TcpStream};
@@ -192,6 +193,9 @@ impl Edge {
             audit_sink,
             access_log,
         } = config;
+        // Pingora's own timers need a thread that wakes every 10 ms, even on an idle node. With this threshold,
+        // timeouts of a second or more use Tokio's timers. HTTP/2's idle timeout still starts the thread.
+        set_fast_timeout_to_tokio_threshold(Some(Duration::ZERO));
         anyhow::ensure!(
             https.is_some() == tls.is_some(),
             "an HTTPS address needs a TLS configuration, and the reverse"
