@@ -18,6 +18,7 @@ mod exhaustion;
 mod gvisor;
 mod host;
 mod idle;
+mod image_fallback;
 mod images;
 mod isolation;
 mod lifecycle;
@@ -69,6 +70,9 @@ fn main() -> ExitCode {
             }
         };
     }
+    if args.get(1).is_some_and(|mode| mode == image_fallback::GATE_MODE) {
+        return atoll_runtime::embedded::gate::run().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    }
     if std::env::var_os("RUST_LOG").is_some() {
         tracing_subscriber::fmt().with_env_filter(tracing_subscriber::EnvFilter::from_default_env()).init();
     }
@@ -83,6 +87,7 @@ fn main() -> ExitCode {
         volumes::TESTS,
         buckets::TESTS,
         idle::TESTS,
+        image_fallback::TESTS,
         images::TESTS,
         neighbours::TESTS,
         node::TESTS,

@@ -100,7 +100,8 @@ impl HostContext {
         let network = Arc::new(Network::new(config.network.clone()).map_err(io::Error::other)?);
         let zygote_client = ZygoteClient::new(config.zygote.clone(), state.clone(), config.uid_base);
         let mounter = Mounter::new(state.join("scratch"), config.attach_layers);
-        let gates = config.gate.clone().map(|gate| Gates::open(gate, state, &mounter)).transpose();
+        let gates =
+            config.gate.clone().map(|gate| Gates::open(gate, state, &mounter, config.uid_base)).transpose();
         let mut layers = LayerStore::open(&config.layers_dir).map_err(io::Error::other)?;
         if matches!(gates, Ok(Some(_))) {
             layers = layers.with_indexed_layers().map_err(io::Error::other)?;

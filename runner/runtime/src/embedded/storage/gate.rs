@@ -38,9 +38,10 @@ use tokio::sync::Mutex;
 use self::process::Setup;
 pub use self::process::run;
 use super::layers::LayerStore;
+use super::layers::indexed::IndexedLayer;
 use super::mounts::{DataLayers, Mounter, open_dir};
 use crate::embedded::spawn::channel;
-use crate::image::Image;
+use crate::image::{Image, Layer};
 use crate::layer_part::LayerEvent;
 
 /// The start of the finding that [`crate::Runtime::check`] returns if the host cannot mount indexed layers.
@@ -68,14 +69,27 @@ pub(crate) struct Gates {
 
 impl Gates {
     /// Fails if the host cannot mount indexed layers.
-    pub(crate) fn open(config: GateConfig, state_dir: &Path, mounter: &Mounter) -> io::Result<Gates> {
-        mounter.probe_data_layers()?;
-        open_device()?;
+    pub(crate) fn open(
+        config: GateConfig,
+        state_dir: &Path,
+        mounter: &Mounter,
+        root_id: u32,
+    ) -> io::Result<Gates> {
         let fifo = state_dir.join("layer-events");
         match mkfifoat(CWD, &fifo, Mode::RUSR | Mode::WUSR) {
-            Ok(()) | Err(Errno::EXIST) => Ok(Gates { config, fifo, events: Mutex::default() }),
-            Err(error) => Err(error.into()),
+            Ok(()) | Err(Errno::EXIST) => {}
+            Err(error) => return Err(error.into()),
         }
+        let gates = Gates { config, fifo, events: Mutex::default() };
+        mounter.probe_data_layers(root_id, |data| gates.probe_layers(data))?;
+        Ok(gates)
+    }
+
+    /// Puts `data` behind the failing layer, to check that objects stay readable after a gate has exited.
+    fn probe_layers(&self, data: OwnedFd) -> io::Result<DataLayers> {
+        let gate = self.spawn(None, Vec::new())?;
+        let dirs = vec![open_dir(&gate, WAIT_DIR)?, open_dir(&gate, FAIL_DIR)?, data];
+        Ok(DataLayers { dirs, _mount: Some(gate) })
     }
 
     /// Returns the data-only layers of a sandbox's root. They include a gate if a layer is incomplete, or to
@@ -95,14 +109,18 @@ impl Gates {
         if layers.is_empty() {
             return Ok(DataLayers { dirs: vec![data], _mount: None });
         }
-        let setup = Setup { sandbox_id, layers, fifo: self.fifo.clone(), timeout: self.config.timeout };
-        let gate = self.spawn(&setup)?;
+        let gate = self.spawn(Some(sandbox_id), layers)?;
         let dirs = vec![open_dir(&gate, WAIT_DIR)?, data, open_dir(&gate, FAIL_DIR)?];
         Ok(DataLayers { dirs, _mount: Some(gate) })
     }
 
     /// Returns a detached mount. The process exits at the latest when the kernel releases the mount.
-    fn spawn(&self, setup: &Setup) -> io::Result<OwnedFd> {
+    fn spawn(
+        &self,
+        sandbox_id: Option<SandboxId>,
+        layers: Vec<(Layer, IndexedLayer)>,
+    ) -> io::Result<OwnedFd> {
+        let setup = Setup { sandbox_id, layers, fifo: self.fifo.clone(), timeout: self.config.timeout };
         let device = open_device()?;
         let mount = mount(&device)?;
         let (program, args) = self.config.command.split_first().ok_or(io::ErrorKind::NotFound)?;
@@ -115,7 +133,7 @@ impl Gates {
             .env_clear()
             .spawn()?;
         std::thread::Builder::new().name("gate".into()).spawn(move || process.wait())?;
-        channel::send(&socket, setup, &[device.as_fd()])?;
+        channel::send(&socket, &setup, &[device.as_fd()])?;
         Ok(mount)
     }
 

@@ -1,6 +1,8 @@
 //! Creates a sandbox's mounts as the host's root user and returns them as file descriptors. Files on disk
 //! keep the image's user ids; idmapped mounts shift them into the sandbox's range.
 
+mod probe;
+
 use std::ffi::CString;
 use std::fs;
 use std::io;
@@ -18,11 +20,12 @@ use rustix::mount::{
 use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
 use rustix::thread::{CapabilitySets, capabilities, set_capabilities};
 
-use super::layers::indexed::redirect;
 use crate::embedded::sys;
 
 /// The first kernel version that accepts detached mounts as overlay layers.
 const DETACHED_LAYERS_SINCE: (u32, u32) = (6, 15);
+/// The first kernel version on which indexed layers are supported.
+const INDEXED_LAYERS_SINCE: (u32, u32) = (6, 16);
 
 /// Overlayfs options whose defaults depend on the kernel's configuration.
 pub(crate) struct RootOptions([(&'static str, &'static str); 3]);
@@ -53,17 +56,25 @@ pub(crate) struct Mounter {
     /// Temporary mount points for layers on older kernels.
     scratch: PathBuf,
     detached_layers: bool,
+    indexed_layers: bool,
     next: AtomicU64,
 }
 
 impl Mounter {
     /// `scratch` must be exclusive to this runtime. `attach_layers` forces the method for older kernels.
     pub(crate) fn new(scratch: PathBuf, attach_layers: bool) -> Mounter {
-        let release = rustix::system::uname().release().to_string_lossy().into_owned();
-        let detached_layers =
-            kernel_version(&release).is_some_and(|version| version >= DETACHED_LAYERS_SINCE);
-        let detached_layers = detached_layers && !attach_layers;
-        Mounter { scratch, detached_layers, next: AtomicU64::new(0) }
+        let version = kernel_version(&rustix::system::uname().release().to_string_lossy());
+        Mounter::for_kernel(scratch, version.filter(|_| !attach_layers))
+    }
+
+    /// An unknown version counts as the oldest.
+    fn for_kernel(scratch: PathBuf, version: Option<(u32, u32)>) -> Mounter {
+        Mounter {
+            scratch,
+            detached_layers: version >= Some(DETACHED_LAYERS_SINCE),
+            indexed_layers: version >= Some(INDEXED_LAYERS_SINCE),
+            next: AtomicU64::new(0),
+        }
     }
 
     /// Creates a detached overlay root. `layers` is non-empty and ordered lowest first. `disk` holds `upper`
@@ -92,52 +103,6 @@ impl Mounter {
                 let stacked = scope.spawn(|| self.stack_attached(&layers, &disk, options, root_id)).join();
                 stacked.unwrap_or_else(|_| Err(io::Error::other("stacking the layers panicked")))
             }),
-        }
-    }
-
-    /// Mounts an empty root file system, to check that this host supports ID-mapped overlay layers.
-    pub(crate) fn probe(&self, root_id: u32) -> io::Result<()> {
-        let root = self.scratch.join(format!("probe.{:016x}", rand::random::<u64>()));
-        let scratch = Attached { root, mount_points: Vec::new() };
-        for dir in ["layer", "disk/upper", "disk/work"] {
-            fs::create_dir_all(scratch.root.join(dir))?;
-        }
-        let user_namespace = super::volumes::create_user_namespace(&format!("0 {root_id} 1\n"))?;
-        self.root(
-            &[scratch.root.join("layer")],
-            &DataLayers::default(),
-            &scratch.root.join("disk"),
-            &RootOptions::new(true),
-            user_namespace.as_fd(),
-            root_id,
-        )
-        .map(drop)
-    }
-
-    /// Checks that overlayfs follows redirects to data-only layers, and that it skips a
-    /// data-only layer whose lookup fails.
-    pub(crate) fn probe_data_layers(&self) -> io::Result<()> {
-        const CONTENT: &str = "content";
-        if !self.detached_layers {
-            return Err(io::Error::other("the kernel is too old"));
-        }
-        let root = self.scratch.join(format!("probe.{:016x}", rand::random::<u64>()));
-        let scratch = Attached { root, mount_points: Vec::new() };
-        let path = |name: &str| scratch.root.join(name);
-        for dir in ["layer", "base", "failing", "data/key"] {
-            fs::create_dir_all(path(dir))?;
-        }
-        fs::write(path("failing/key"), "not a directory")?;
-        fs::write(path("data/key/0"), CONTENT)?;
-        let stub = fs::File::create(path("layer/stub"))?;
-        stub.set_len(CONTENT.len() as u64)?;
-        redirect(&stub, "/key/0")?;
-        let open = |name: &str| open_dir(CWD, path(name));
-        let image = merge_indexed(&[open("layer")?, open("base")?], &[open("failing")?, open("data")?])?;
-        let file = fs::File::from(openat(&image, "stub", OFlags::CLOEXEC, Mode::empty())?);
-        match io::read_to_string(file)? == CONTENT {
-            true => Ok(()),
-            false => Err(io::Error::other("overlayfs ignores data-only layers")),
         }
     }
 

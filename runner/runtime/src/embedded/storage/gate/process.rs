@@ -32,7 +32,8 @@ const LOOKUPS_QUEUED_MAX: usize = 256;
 /// Sent by the runner with the FUSE device. The gate may be of a newer release, so changes must be additive.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Setup {
-    pub(super) sandbox_id: SandboxId,
+    /// `None` for the gate that probes the host.
+    pub(super) sandbox_id: Option<SandboxId>,
     pub(super) layers: Vec<(Layer, IndexedLayer)>,
     pub(super) fifo: PathBuf,
     pub(super) timeout: Duration,
@@ -124,7 +125,9 @@ impl Gate {
             return waiter.lookup.release();
         }
         if waiter.since.elapsed() >= waiter.timeout {
-            self.emit(&LayerEvent::TimedOut { sandbox_id: self.setup.sandbox_id, layer: *layer });
+            if let Some(sandbox_id) = self.setup.sandbox_id {
+                self.emit(&LayerEvent::TimedOut { sandbox_id, layer: *layer });
+            }
             return waiter.lookup.release();
         }
         if Instant::now() >= waiter.next_request {

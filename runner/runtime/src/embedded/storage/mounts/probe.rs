@@ -1,0 +1,87 @@
+//! Checks what the host supports, by mounting a small root file system in the same way as a sandbox's.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
+
+use rustix::fs::{CWD, Mode, OFlags, openat};
+
+use super::{Attached, DataLayers, Mounter, RootOptions, open_dir};
+use crate::embedded::storage::layers::indexed::redirect;
+use crate::embedded::storage::volumes::create_user_namespace;
+
+const CONTENT: &str = "content";
+
+impl Mounter {
+    /// Checks that this host supports ID-mapped overlay layers.
+    pub(crate) fn probe(&self, root_id: u32) -> io::Result<()> {
+        let scratch = self.create_probe_dirs()?;
+        self.mount_probe(&scratch.root, &DataLayers::default(), root_id).map(drop)
+    }
+
+    /// Checks that a stub can be read through nested overlays. `with_gate` adds a gate to the data-only layer
+    /// that has the stub's object.
+    pub(crate) fn probe_data_layers(
+        &self,
+        root_id: u32,
+        with_gate: impl FnOnce(OwnedFd) -> io::Result<DataLayers>,
+    ) -> io::Result<()> {
+        if !self.indexed_layers {
+            return Err(io::Error::other("the kernel is too old"));
+        }
+        let scratch = self.create_probe_dirs()?;
+        fs::write(scratch.root.join("data/key/0"), CONTENT)?;
+        let stub = File::create(scratch.root.join("layer/stub"))?;
+        stub.set_len(CONTENT.len() as u64)?;
+        redirect(&stub, "/key/0").map_err(failed_to("create a stub"))?;
+        let data = with_gate(open_dir(CWD, scratch.root.join("data"))?)
+            .map_err(failed_to("start a FUSE process"))?;
+        let root =
+            self.mount_probe(&scratch.root, &data, root_id).map_err(failed_to("mount nested overlays"))?;
+        match read_stub(&root).map_err(failed_to("read from a data-only layer"))? == CONTENT {
+            true => Ok(()),
+            false => Err(io::Error::other("overlayfs ignores data-only layers")),
+        }
+    }
+
+    fn create_probe_dirs(&self) -> io::Result<Attached> {
+        let root = self.scratch.join(format!("probe.{:016x}", rand::random::<u64>()));
+        let scratch = Attached { root, mount_points: Vec::new() };
+        for dir in ["base", "layer", "data/key", "disk/upper", "disk/work"] {
+            fs::create_dir_all(scratch.root.join(dir))?;
+        }
+        Ok(scratch)
+    }
+
+    fn mount_probe(&self, dir: &Path, data: &DataLayers, root_id: u32) -> io::Result<OwnedFd> {
+        let user_namespace = create_user_namespace(&format!("0 {root_id} 1\n"))?;
+        let layers = [dir.join("base"), dir.join("layer")];
+        self.root(&layers, data, &dir.join("disk"), &RootOptions::new(true), user_namespace.as_fd(), root_id)
+    }
+}
+
+fn read_stub(root: &OwnedFd) -> io::Result<String> {
+    io::read_to_string(File::from(openat(root, "stub", OFlags::CLOEXEC, Mode::empty())?))
+}
+
+fn failed_to(action: &'static str) -> impl Fn(io::Error) -> io::Error {
+    move |error: io::Error| io::Error::new(error.kind(), format!("cannot {action}: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kernels_before_6_16_get_no_indexed_layers() {
+        let scratch = tempfile::tempdir().unwrap();
+        let mounter = |version| Mounter::for_kernel(scratch.path().to_owned(), version);
+
+        for version in [None, Some((5, 19)), Some((6, 15))] {
+            let error = mounter(version).probe_data_layers(0, |_| Ok(DataLayers::default())).unwrap_err();
+            assert_eq!(error.to_string(), "the kernel is too old");
+        }
+        assert!(mounter(Some((6, 16))).indexed_layers && mounter(Some((7, 0))).indexed_layers);
+    }
+}
