@@ -292,9 +292,12 @@ impl HostContext {
     /// Mounts a sandbox's disk, and returns the directories of its root file system.
     fn overlay_dirs(&self, sandbox: &Sandbox) -> Result<OverlayDirs, RuntimeError> {
         self.disks.mount(&sandbox.dir).map_err(host("mount a sandbox's disk"))?;
+        let image = sandbox.record().image;
         // Only renamed directories need the image, so a disk without any can be saved even if it is missing.
-        let lowers = self.layer_dirs(&sandbox.record().image).unwrap_or_default();
-        Ok(OverlayDirs { upper: fs_dir(&sandbox.dir).join("upper"), lowers })
+        let lowers = self.layer_dirs(&image).unwrap_or_default();
+        let gates = self.gates.as_ref().ok().and_then(Option::as_ref);
+        let requester = gates.map(|gates| gates.requester(&self.layers, image.layers));
+        Ok(OverlayDirs { upper: fs_dir(&sandbox.dir).join("upper"), lowers, requester })
     }
 
     /// The sandbox must be stopped or frozen.

@@ -38,7 +38,7 @@ use tokio::sync::Mutex;
 use self::process::Setup;
 pub use self::process::run;
 use super::layers::LayerStore;
-use super::layers::indexed::IndexedLayer;
+use super::layers::indexed::{IndexedLayer, ObjectRequester};
 use super::mounts::{DataLayers, Mounter, open_dir};
 use crate::embedded::spawn::channel;
 use crate::image::{Image, Layer};
@@ -112,6 +112,10 @@ impl Gates {
         let gate = self.spawn(Some(sandbox_id), layers)?;
         let dirs = vec![open_dir(&gate, WAIT_DIR)?, data, open_dir(&gate, FAIL_DIR)?];
         Ok(DataLayers { dirs, _mount: Some(gate) })
+    }
+
+    pub(crate) fn requester(&self, store: &LayerStore, layers: Vec<Layer>) -> ObjectRequester {
+        ObjectRequester { store: store.clone(), layers, fifo: self.fifo.clone() }
     }
 
     /// Returns a detached mount. The process exits at the latest when the kernel releases the mount.

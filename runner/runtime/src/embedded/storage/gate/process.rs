@@ -1,9 +1,8 @@
 //! The gate's main loop, which requests missing objects and releases the lookups that wait for them.
 
 use std::collections::HashSet;
-use std::fs::{self, File};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs;
+use std::io;
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::{Duration, Instant};
@@ -14,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::filesystem::{GateFilesystem, Lookup};
 use crate::embedded::spawn::channel;
+use crate::embedded::storage::event_sender::{EventSender, REPEAT_INTERVAL, poll_interval};
 use crate::embedded::storage::layers::indexed::IndexedLayer;
 use crate::embedded::sys;
 use crate::image::Layer;
@@ -21,10 +21,6 @@ use crate::layer_part::{LayerEvent, ObjectId};
 
 /// Objects that are opened within this time after the start are added to the layer's profile.
 const PROFILE_WINDOW: Duration = Duration::from_secs(10);
-/// Requests are repeated, because a restarting node or runner loses them.
-const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
-const POLL_INTERVAL_MIN: Duration = Duration::from_micros(500);
-const POLL_INTERVAL_MAX: Duration = Duration::from_millis(50);
 /// A large object gets the additional time that it needs at this transfer rate.
 const BYTES_PER_SECOND_MIN: u64 = 4 << 20;
 const LOOKUPS_QUEUED_MAX: usize = 256;
@@ -45,7 +41,7 @@ pub fn run() -> io::Result<()> {
     let device = fds.pop().ok_or(io::ErrorKind::InvalidInput)?;
     // Detach from the runner's controlling terminal.
     let _ = rustix::process::setsid();
-    let events = File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK).open(&setup.fifo)?;
+    let events = EventSender::open(&setup.fifo)?;
     let (sender, lookups) = sync_channel(LOOKUPS_QUEUED_MAX);
     let keys = setup.layers.iter().map(|(_, indexed)| indexed.key().to_owned()).collect();
     let filesystem = GateFilesystem { keys, lookups: sender };
@@ -58,7 +54,7 @@ pub fn run() -> io::Result<()> {
 
 struct Gate {
     setup: Setup,
-    events: File,
+    events: EventSender,
     profiles: Vec<HashSet<ObjectId>>,
     started_at: Instant,
     /// Oldest first. Each is a blocked thread, so the sandbox's process limit bounds their number.
@@ -75,7 +71,7 @@ struct Waiter {
 impl Gate {
     fn serve(&mut self, lookups: &Receiver<Lookup>) {
         if !self.is_complete() {
-            self.emit(&LayerEvent::Mounted);
+            self.events.send(&LayerEvent::Mounted);
         }
         while self.is_profiling() || !self.is_complete() {
             match lookups.recv_timeout(self.poll_interval()) {
@@ -97,11 +93,8 @@ impl Gate {
         self.setup.layers.iter().all(|(_, indexed)| indexed.is_complete())
     }
 
-    /// Backs off, so that polling adds about an eighth to a wait at most.
     fn poll_interval(&self) -> Duration {
-        let interval =
-            |newest: &Waiter| (newest.since.elapsed() / 8).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
-        self.waiters.last().map_or(REPEAT_INTERVAL, interval)
+        self.waiters.last().map_or(REPEAT_INTERVAL, |newest| poll_interval(newest.since.elapsed()))
     }
 
     fn admit(&mut self, lookup: Lookup) {
@@ -126,24 +119,18 @@ impl Gate {
         }
         if waiter.since.elapsed() >= waiter.timeout {
             if let Some(sandbox_id) = self.setup.sandbox_id {
-                self.emit(&LayerEvent::TimedOut { sandbox_id, layer: *layer });
+                self.events.send(&LayerEvent::TimedOut { sandbox_id, layer: *layer });
             }
             return waiter.lookup.release();
         }
         if Instant::now() >= waiter.next_request {
             waiter.next_request = Instant::now() + REPEAT_INTERVAL;
-            self.emit(&LayerEvent::Miss { layer: *layer, object: waiter.lookup.object });
+            self.events.send(&LayerEvent::Miss { layer: *layer, object: waiter.lookup.object });
             if is_killed(waiter.lookup.thread_id) {
                 return waiter.lookup.cancel();
             }
         }
         self.waiters.push(waiter);
-    }
-
-    /// Writes a line atomically, or drops it if the FIFO is full.
-    fn emit(&self, event: &LayerEvent) {
-        let line = serde_json::to_string(event).expect("events always serialize") + "\n";
-        let _ = (&self.events).write(line.as_bytes());
     }
 }
 

@@ -17,6 +17,7 @@ mod import;
 mod objects;
 mod profile;
 mod read_ahead;
+mod request;
 mod stub;
 mod table;
 mod transfer;
@@ -31,6 +32,7 @@ use serde::{Deserialize, Serialize};
 
 pub(super) use self::objects::ObjectPool;
 pub(crate) use self::profile::Profile;
+pub use self::request::ObjectRequester;
 pub(crate) use self::stub::redirect;
 pub(super) use self::stub::{Stubs, open_content};
 use self::table::Object;

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Dir, Mode, OFlags, ResolveFlags, fgetxattr, open, openat2};
 use rustix::io::Errno;
 
-use super::indexed::open_content;
+use super::indexed::{ObjectRequester, open_content};
 use super::unpack::OPAQUE_XATTR;
 use crate::layer_tar::PATH_BYTES_MAX;
 
@@ -26,12 +26,14 @@ pub struct OverlayDirs {
     pub upper: PathBuf,
     /// Unpacked layers, lowest first. Their directories have no redirects.
     pub lowers: Vec<PathBuf>,
+    /// Fetches the content that indexed layers among `lowers` still lack.
+    pub requester: Option<ObjectRequester>,
 }
 
 impl OverlayDirs {
     /// Describes an ordinary directory, which has no lower layers.
     pub fn plain(dir: &Path) -> OverlayDirs {
-        OverlayDirs { upper: dir.to_owned(), lowers: Vec::new() }
+        OverlayDirs { upper: dir.to_owned(), lowers: Vec::new(), requester: None }
     }
 }
 
@@ -47,6 +49,7 @@ pub(super) struct Origin {
 pub(super) struct OverlayReader<'a> {
     upper: OwnedFd,
     lowers: &'a [PathBuf],
+    requester: Option<&'a ObjectRequester>,
     /// The renamed directories found so far that have no upper directory, by their new path.
     lower_only: HashMap<Vec<u8>, Origin>,
 }
@@ -72,7 +75,12 @@ pub(super) struct EntrySource<'a> {
 impl<'a> OverlayReader<'a> {
     pub(super) fn open(dirs: &'a OverlayDirs) -> io::Result<OverlayReader<'a>> {
         let upper = open(&dirs.upper, DIRECTORY, Mode::empty())?;
-        Ok(OverlayReader { upper, lowers: &dirs.lowers, lower_only: HashMap::new() })
+        Ok(OverlayReader {
+            upper,
+            lowers: &dirs.lowers,
+            requester: dirs.requester.as_ref(),
+            lower_only: HashMap::new(),
+        })
     }
 
     /// Opens the directory at `path`, whose parent has the origin `parent`.
@@ -112,7 +120,7 @@ impl<'a> OverlayReader<'a> {
 
     /// Returns the file that has the content of `file`, which may be a stub of an indexed layer.
     pub(super) fn content(&self, file: File, source: EntrySource<'_>, path: &[u8]) -> io::Result<File> {
-        open_content(file, path, if source.is_lower { self.lowers } else { &[] })
+        open_content(file, path, if source.is_lower { self.lowers } else { &[] }, self.requester)
     }
 
     fn merge(

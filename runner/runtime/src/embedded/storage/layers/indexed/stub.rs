@@ -5,22 +5,18 @@ use std::fs::File;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
 use rustix::fs::{XattrFlags, fgetxattr, fsetxattr};
 use rustix::io::Errno;
 
-use super::DATA;
 use super::table::{Object, Table};
+use super::{DATA, ObjectRequester};
 use crate::image::Digest;
 
 const METACOPY_XATTR: &str = "trusted.overlay.metacopy";
 const REDIRECT_XATTR: &str = "trusted.overlay.redirect";
 /// The longest redirect that fits in a default ext4 inode. A digest would cost a block per stub.
 const REDIRECT_BYTES_MAX: usize = 24;
-/// How long a checkpoint waits for the background fetch of an object.
-const CONTENT_TIMEOUT: Duration = Duration::from_secs(30);
-const CONTENT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Numbers a layer's objects while its index is unpacked.
 pub struct Stubs<'a> {
@@ -43,7 +39,12 @@ pub fn redirect(file: &File, target: &str) -> io::Result<()> {
 
 /// Returns the file that has the content of `file`, because a stub that is read directly contains only zeros.
 /// `lowers` are the layers in which `file` was found, or empty for a file of the upper directory.
-pub fn open_content(file: File, path: &[u8], lowers: &[PathBuf]) -> io::Result<File> {
+pub fn open_content(
+    file: File,
+    path: &[u8],
+    lowers: &[PathBuf],
+    requester: Option<&ObjectRequester>,
+) -> io::Result<File> {
     match fgetxattr(&file, METACOPY_XATTR, &mut [0u8; 0]) {
         Err(Errno::NODATA | Errno::OPNOTSUPP) => return Ok(file),
         found => found?,
@@ -56,14 +57,15 @@ pub fn open_content(file: File, path: &[u8], lowers: &[PathBuf]) -> io::Result<F
     let length = fgetxattr(&file, REDIRECT_XATTR, &mut target)?;
     let mut object = store_dir.join(DATA).into_os_string();
     object.push(OsStr::from_bytes(&target[..length]));
-    let deadline = Instant::now() + CONTENT_TIMEOUT;
-    while Instant::now() < deadline {
-        match File::open(&object) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                std::thread::sleep(CONTENT_POLL_INTERVAL)
-            }
-            opened => return opened,
-        }
+    let object = PathBuf::from(object);
+    if let Some(requester) = requester.filter(|_| !object.exists()) {
+        requester.fetch(&object)?;
     }
-    Err(error("is part of the image, which is still being fetched; try again later"))
+    // Live checkpoints would mistake ENOENT for a deleted file.
+    File::open(&object).map_err(|cause| match cause.kind() {
+        io::ErrorKind::NotFound => {
+            error("is part of the image, which is still being fetched; try again later")
+        }
+        _ => cause,
+    })
 }

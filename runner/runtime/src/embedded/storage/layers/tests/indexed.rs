@@ -1,7 +1,8 @@
 //! Tests indexed layers without mounting them, so that the tests run on every kernel.
 
 use super::*;
-use crate::layer_part::{LayerPart, ObjectId};
+use crate::embedded::storage::layers::indexed::ObjectRequester;
+use crate::layer_part::{LayerEvent, LayerPart, ObjectId};
 
 fn node() -> Fixture {
     let fixture = Fixture::new();
@@ -40,9 +41,16 @@ impl Fixture {
     fn checkpoint_of_rename(&self, layer: &Layer) -> BTreeMap<Vec<u8>, String> {
         lsetxattr(self.subdir("upper/new"), "trusted.overlay.redirect", b"dir", XattrFlags::empty()).unwrap();
         let lowers = vec![self.store.path(&layer.diff_id).unwrap()];
+        let requester =
+            Some(ObjectRequester { store: self.store.clone(), layers: vec![*layer], fifo: self.events() });
         let mut tar = Vec::new();
-        diff::write_layer(&OverlayDirs { upper: self.subdir("upper"), lowers }, &mut tar).unwrap();
+        diff::write_layer(&OverlayDirs { upper: self.subdir("upper"), lowers, requester }, &mut tar).unwrap();
         tree(&self.add(&tar).unwrap().join("new/tree"))
+    }
+
+    /// A regular file that stands in for the FIFO.
+    fn events(&self) -> PathBuf {
+        self.dir.path().join("events")
     }
 
     fn count(&self, dir: &str) -> usize {
@@ -73,6 +81,31 @@ fn checkpoints_read_the_same_files_from_indexed_and_unpacked_layers() {
         assert_eq!(source.checkpoint_of_rename(&layer), expected, "seed {seed}");
         assert_eq!(lazy.checkpoint_of_rename(&layer), expected, "seed {seed}");
     }
+}
+
+#[test]
+fn checkpoints_request_the_objects_that_they_lack() {
+    let (source, lazy) = (node(), node());
+    fs::write(source.subdir("image").join("a"), "not renamed").unwrap();
+    fs::write(source.subdir("image/dir/tree").join("file"), "renamed").unwrap();
+    let layer = source.index(&diff_of(&source.subdir("image")));
+    lazy.fetch(&source, &layer, LayerPart::Index);
+    File::create(lazy.events()).unwrap();
+
+    std::thread::scope(|scope| {
+        let checkpoint = scope.spawn(|| lazy.checkpoint_of_rename(&layer));
+        let event: LayerEvent = loop {
+            assert!(!checkpoint.is_finished(), "the checkpoint sent no request");
+            if let Some((line, _)) = fs::read_to_string(lazy.events()).unwrap().split_once('\n') {
+                break serde_json::from_str(line).unwrap();
+            }
+            std::thread::sleep(std::time::Duration::from_millis(1));
+        };
+        let LayerEvent::Miss { layer: requested, object } = event else { panic!("{event:?}") };
+        lazy.fetch(&source, &requested, LayerPart::Objects(vec![object]));
+
+        assert_eq!(checkpoint.join().unwrap(), source.checkpoint_of_rename(&layer));
+    });
 }
 
 #[test]
