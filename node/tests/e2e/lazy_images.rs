@@ -61,6 +61,8 @@ fn scenario(world: &World) {
     });
     let sandbox = create();
     assert_eq!(sandbox.owner, owner);
+    let log = fs::read_to_string(cluster.node(owner).data_dir.join("node.log")).unwrap();
+    assert!(!log.contains("ImageMissing"), "fetching an image is not a failure");
     assert!(object(world, owner, "demand").is_none());
     assert_reads(world, &sandbox, "demand");
     assert_eq!(

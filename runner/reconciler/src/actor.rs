@@ -371,6 +371,7 @@ fn log_result<T>(result: &Result<T, OperationError>, start: Instant) {
     match result {
         Ok(_) => tracing::debug!(took_ms, "done"),
         Err(OperationError::Cancelled) => tracing::debug!(took_ms, "cancelled"),
+        Err(OperationError::ImageMissing) => tracing::debug!(took_ms, "the image must be fetched first"),
         Err(error) => tracing::warn!(took_ms, ?error, "failed"),
     }
 }
