@@ -1,7 +1,8 @@
-//! Shared code of the framing targets.
+//! Shared code of the fuzz targets.
 //!
 //! The edge's I/O-free modules are compiled from their source files, under the same module paths as in
-//! `atoll-edge`. Depending on that crate would build Pingora, and would need its internals to be public.
+//! `atoll-edge`. Depending on that crate would build Pingora, and would need its internals to be public. The
+//! runtime's tar parser is included in the same way.
 
 #[path = "../../edge/src"]
 mod edge {
@@ -13,6 +14,25 @@ mod edge {
 }
 
 pub use edge::{fast_path, message, refusal};
+
+#[path = "../../runner/runtime/src"]
+mod runtime {
+    pub mod image;
+    pub mod layer_tar {
+        mod entry_path;
+        mod error;
+        mod extended;
+        mod reader;
+        mod split;
+
+        pub use self::entry_path::*;
+        pub use self::error::LayerError;
+        pub use self::reader::TarReader;
+        pub use self::split::split;
+    }
+}
+
+pub use runtime::{image, layer_tar};
 
 #[path = "../../daemon/src/e2b/envelope.rs"]
 pub mod envelope;

@@ -1,4 +1,6 @@
 //! Reads untrusted tar archives of image layers within bounds, and writes such archives.
+//!
+//! The `layer_index` fuzz target includes the parsing modules by path.
 
 mod blob_reader;
 mod entry_path;

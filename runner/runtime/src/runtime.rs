@@ -1,6 +1,7 @@
 //! The [`Runtime`] trait, implemented by `embedded`, `docker`, the `remote` client, and `fake` for tests.
 
 use std::fs::File;
+use std::io;
 use std::net::SocketAddrV4;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use tokio::net::TcpStream;
 
 use crate::image::{CommittedImage, Digest, Image, Layer};
 use crate::layer_part::{LayerEvent, LayerPart, ObjectId};
+use crate::layer_tar::LayerError;
 use crate::mount_dir::MountDir;
 
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -314,4 +316,16 @@ pub enum RuntimeError {
     /// Too many requests at once. Nothing was done.
     #[error("too many connection attempts are queued")]
     Overloaded,
+}
+
+impl From<LayerError> for RuntimeError {
+    fn from(error: LayerError) -> RuntimeError {
+        match error {
+            LayerError::Bad(_) => RuntimeError::Spec(error.to_string()),
+            LayerError::Io(ref cause) if cause.kind() == io::ErrorKind::StorageFull => {
+                RuntimeError::Host(format!("{error}: free some disk space or lower the store's budget"))
+            }
+            LayerError::Io(_) => RuntimeError::Host(error.to_string()),
+        }
+    }
 }

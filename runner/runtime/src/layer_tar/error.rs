@@ -2,8 +2,6 @@
 
 use std::io;
 
-use crate::runtime::RuntimeError;
-
 #[derive(Debug, thiserror::Error)]
 pub enum LayerError {
     /// The image is at fault.
@@ -35,17 +33,5 @@ impl From<io::Error> for LayerError {
 impl From<rustix::io::Errno> for LayerError {
     fn from(error: rustix::io::Errno) -> LayerError {
         LayerError::Io(error.into())
-    }
-}
-
-impl From<LayerError> for RuntimeError {
-    fn from(error: LayerError) -> RuntimeError {
-        match error {
-            LayerError::Bad(_) => RuntimeError::Spec(error.to_string()),
-            LayerError::Io(ref cause) if cause.kind() == io::ErrorKind::StorageFull => {
-                RuntimeError::Host(format!("{error}: free some disk space or lower the store's budget"))
-            }
-            LayerError::Io(_) => RuntimeError::Host(error.to_string()),
-        }
     }
 }
