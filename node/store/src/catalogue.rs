@@ -26,6 +26,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use crate::layers::LayerCache;
+use crate::replicator::Replicator;
 
 /// Maximum number of snapshots that one node prepares concurrently.
 const MAX_CONCURRENT_JOBS: usize = 4;
@@ -52,6 +53,7 @@ pub struct Catalogue {
     pub cluster: ClusterGroup,
     pub region: RegionGroup,
     pub layers: Arc<LayerCache>,
+    pub replicator: Replicator,
     pub puller: Puller,
     pub builder: Builder,
 }
@@ -142,8 +144,10 @@ impl Catalogue {
         };
         match &report {
             SnapshotReport::Ready { image, size_bytes, .. } => {
-                // If this fails, the first create tries again and reports the error.
-                if let Err(error) = self.layers.index_fully(image).await {
+                let (indexed, ()) =
+                    tokio::join!(self.layers.index_fully(image), self.replicator.copy_pulled(image));
+                // If indexing fails, the first create tries again and reports the error.
+                if let Err(error) = indexed {
                     warn!(image, %error, "cannot index an image");
                 }
                 info!(snapshot = key.name, snapshot_id = %key.id, image, size_bytes, "snapshot ready");

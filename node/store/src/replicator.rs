@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::ids::NodeId;
+use atoll_consensus::Feature;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::region::NodeHealth;
 use atoll_images::store::{NameRecord, Origin, Progress, Reference, Store};
@@ -26,6 +27,8 @@ use crate::replication::Assessment;
 
 /// Timeout per target node.
 const COPY_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a new snapshot waits for the replica of its pulled image. The replication controller takes over after that.
+const PULLED_COPY_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of failed targets after which replication stops.
 const MAX_FAILURES: usize = 3;
@@ -59,6 +62,23 @@ impl Replicator {
             && self.copy_to(&BTreeSet::new(), 1, hold).await.is_empty()
         {
             warn!(reference, "a pushed image is on this node only");
+        }
+    }
+
+    /// Replicates an image from an external registry to one more node. Does nothing for an internal image.
+    pub(crate) async fn copy_pulled(&self, reference: &str) {
+        let is_external = reference.parse::<Reference>().is_ok_and(|name| !name.is_local());
+        // Older nodes accept only internal images.
+        if !is_external || !self.cluster.supports(Feature::LazyImages) {
+            return;
+        }
+        let hold = HoldRequest {
+            reference: reference.to_owned(),
+            replica_names: Some(Vec::new()),
+            ..HoldRequest::default()
+        };
+        if tokio::time::timeout(PULLED_COPY_TIMEOUT, self.copy_to(&BTreeSet::new(), 1, hold)).await.is_err() {
+            info!(reference, "a pulled image has no replica yet");
         }
     }
 
@@ -284,7 +304,8 @@ async fn hold(
     replica_names: Option<Vec<NameRecord>>,
 ) -> HoldResponse {
     let name: Reference = reference.parse().map_err(|error| format!("{error}"))?;
-    let Some(digest) = name.digest().filter(|_| name.is_local()) else {
+    // Only `fetch_replica` is sure not to contact the registry of an external image.
+    let Some(digest) = name.digest().filter(|_| name.is_local() || replica_names.is_some()) else {
         return Err("only internal images with a digest are replicated".to_owned());
     };
     if let Some(names) = replica_names {

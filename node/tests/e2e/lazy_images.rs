@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use atoll_testkit::Suite;
 use atoll_testkit::dev::{DevCluster, Runtime};
-use libtest_mimic::Trial;
+use libtest_mimic::{Failed, Trial};
 use reqwest::Method;
 use serde_json::json;
 
@@ -19,19 +19,40 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const FILLER_BYTES: usize = 8 << 20;
 
 pub fn tests() -> Vec<Trial> {
-    let test = |(suite, runtime): (Suite, Runtime)| {
-        suite.test("lazy_images::reads_survive_restarts_and_the_loss_of_sources", move || {
-            let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
-            let settings = [("ATOLL_RUNTIME_IMAGE_READ_TIMEOUT_S", "20".to_owned())];
-            let cluster = DevCluster::start_with_separate_layers(atoll, runtime, 3, &settings);
-            let world = World::new(cluster.map_err(|error| format!("{error:#}"))?);
-            catch_panic(|| scenario(&world)).inspect_err(|_| eprintln!("{}", world.cluster.logs()))
-        })
-    };
-    [(Suite::Faults, Runtime::Embedded), (Suite::Gvisor, Runtime::Gvisor)].map(test).into()
+    const READS: &str = "lazy_images::reads_survive_restarts_and_the_loss_of_sources";
+    const REPLICAS: &str =
+        "lazy_images::unpacking_nodes_start_a_pulled_image_without_its_registry_and_puller";
+    let read_timeout = ("ATOLL_RUNTIME_IMAGE_READ_TIMEOUT_S", "20");
+    let unpacking = ("ATOLL_RUNTIME_LAZY_IMAGES", "false");
+    vec![
+        Suite::Faults.test(READS, move || run(Runtime::Embedded, read_timeout, lazy_reads)),
+        Suite::Gvisor.test(READS, move || run(Runtime::Gvisor, read_timeout, lazy_reads)),
+        Suite::Faults.test(REPLICAS, move || run(Runtime::Embedded, unpacking, replicas)),
+    ]
 }
 
-fn scenario(world: &World) {
+fn run(runtime: Runtime, (setting, value): (&str, &str), scenario: fn(&World)) -> Result<(), Failed> {
+    let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
+    let cluster = DevCluster::start_with_separate_layers(atoll, runtime, 3, &[(setting, value.to_owned())]);
+    let world = World::new(cluster.map_err(|error| format!("{error:#}"))?);
+    catch_panic(|| scenario(&world)).inspect_err(|_| eprintln!("{}", world.cluster.logs()))
+}
+
+fn replicas(world: &World) {
+    pull_image(world);
+    let has_blob = |node: &usize| layer_blob(world, *node).is_some();
+    assert_eq!((0..3).filter(has_blob).count(), 2, "an active snapshot has a replica");
+    let puller = (0..3).find(|node| node_log(world, *node).contains("snapshot ready")).unwrap();
+
+    world.cluster.kill(puller).unwrap();
+
+    world.eventually(TIMEOUT, || ((0..3).all(|node| has_blob(&node)), "the lost replica is not replaced"));
+    let sandbox = world.create_and_wait((puller + 1) % 3, json!({ "snapshot": "lazy" }));
+    assert_reads(world, &sandbox, "demand");
+    assert!((0..3).all(|node| indexed_layer(world, node).is_none()));
+}
+
+fn lazy_reads(world: &World) {
     let cluster = &world.cluster;
     pull_image(world);
     let puller = (0..3).find(|node| indexed_layer(world, *node).is_some());
@@ -49,9 +70,9 @@ fn scenario(world: &World) {
     assert!(is_complete(world, warmed) && indexed_layer(world, owner).is_none());
 
     // Without the blob, the owner's image stays incomplete.
-    let blobs = [puller, warmed].map(|node| layer_blob(world, node));
-    let blob = fs::read(&blobs[0]).unwrap();
-    blobs.iter().for_each(|path| fs::remove_file(path).unwrap());
+    let blob_path = layer_blob(world, puller).unwrap();
+    let blob = fs::read(&blob_path).unwrap();
+    (0..3).filter_map(|node| layer_blob(world, node)).for_each(|path| fs::remove_file(path).unwrap());
     set("uncordon", owner);
     set("cordon", puller);
     set("cordon", warmed);
@@ -61,8 +82,7 @@ fn scenario(world: &World) {
     });
     let sandbox = create();
     assert_eq!(sandbox.owner, owner);
-    let log = fs::read_to_string(cluster.node(owner).data_dir.join("node.log")).unwrap();
-    assert!(!log.contains("ImageMissing"), "fetching an image is not a failure");
+    assert!(!node_log(world, owner).contains("ImageMissing"), "fetching an image is not a failure");
     assert!(object(world, owner, "demand").is_none());
     assert_reads(world, &sandbox, "demand");
     assert_eq!(
@@ -84,7 +104,7 @@ fn scenario(world: &World) {
     assert_read_fails(world, &sandbox);
     assert_reads(world, &sandbox, "demand");
 
-    fs::write(&blobs[0], blob).unwrap();
+    fs::write(blob_path, blob).unwrap();
     [puller, warmed].into_iter().for_each(|node| cluster.restart_runner(node).unwrap());
     world.eventually(TIMEOUT, || (is_complete(world, owner) && !has_gate(world, owner), ()));
     assert_reads(world, &sandbox, "lost");
@@ -139,6 +159,10 @@ fn assert_read_fails(world: &World, sandbox: &TestSandbox<'_>) {
     });
 }
 
+fn node_log(world: &World, node: usize) -> String {
+    fs::read_to_string(world.cluster.node(node).data_dir.join("node.log")).unwrap()
+}
+
 fn entries(dir: PathBuf) -> impl Iterator<Item = PathBuf> {
     fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }
@@ -157,9 +181,10 @@ fn object(world: &World, node: usize, content: &str) -> Option<PathBuf> {
         .find(|path| fs::read(path).unwrap() == content.as_bytes())
 }
 
-fn layer_blob(world: &World, node: usize) -> PathBuf {
-    let marker = entries(indexed_layer(world, node).unwrap().join("blobs")).next().unwrap();
-    world.cluster.node(node).data_dir.join("store/blobs/sha256").join(marker.file_name().unwrap())
+/// The layer is the only large blob, because the built-in snapshots are seeds.
+fn layer_blob(world: &World, node: usize) -> Option<PathBuf> {
+    entries(world.cluster.node(node).data_dir.join("store/blobs/sha256"))
+        .find(|path| fs::metadata(path).is_ok_and(|blob| blob.len() >= FILLER_BYTES as u64))
 }
 
 fn has_gate(world: &World, node: usize) -> bool {

@@ -391,6 +391,7 @@ impl Control {
             cluster: replicas.cluster.clone(),
             region: replicas.region.clone(),
             layers: sandboxes.layers.clone(),
+            replicator: self.copies.clone(),
             puller: Puller { store: store.clone(), passwords: passwords.clone(), own: own.clone() },
             builder: Builder {
                 builds: builds.as_ref().map(|images| images.builds.clone()),

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use atoll_api::ids::{NodeId, RegionName};
 
 use super::inventory::Inventory;
-use super::objects::Object;
+use super::objects::{Object, Referrer};
 
 /// A node in the scope of a survey.
 pub(super) struct Member {
@@ -40,7 +40,8 @@ impl Assessment {
     }
 }
 
-/// Assesses an object as if the node `leaving` were gone. Returns `None` if its departure cannot affect the object.
+/// Assesses an object as if the node `leaving` were gone. Returns `None` if its departure cannot affect the object,
+/// or if only an external registry has the object.
 pub(super) fn assess(object: Object, members: &[Member], leaving: Option<NodeId>) -> Option<Assessment> {
     let is_leaving = |member: &Member| Some(member.node_id) == leaving;
     if leaving.is_some()
@@ -54,6 +55,10 @@ pub(super) fn assess(object: Object, members: &[Member], leaving: Option<NodeId>
         .filter(|member| member.has(&object) == Some(true))
         .map(|member| &member.region)
         .collect();
+    // This is normal after a restore, because backups omit pulled images. The next start pulls the image again.
+    if regions.is_empty() && matches!(object.referrer, Referrer::PulledSnapshot) {
+        return None;
+    }
     let mut eligible: Vec<&Member> = members.iter().filter(|member| !is_leaving(member)).collect();
     if eligible.iter().any(|member| regions.contains(&member.region)) {
         eligible.retain(|member| regions.contains(&member.region));
@@ -75,14 +80,22 @@ mod tests {
     use atoll_api_rest::ObjectKind;
     use atoll_runtime::Digest;
 
-    use super::super::objects::Referrer;
     use super::*;
 
     /// Returns the missing replicas and the candidates. Each node is written as its region, followed by `+` (has a
     /// replica), `-` (has none) or `?` (does not respond). Nodes are numbered from 0.
     fn outcome(nodes: &str, leaving: Option<u64>) -> Option<(usize, Vec<u64>)> {
-        let image = format!("atoll.internal/org/app@{}", Digest::of(b"app"));
-        let object = Object::new(ObjectKind::Snapshot, "app", &image, Referrer::Snapshot).unwrap();
+        outcome_for("atoll.internal", Referrer::Snapshot, nodes, leaving)
+    }
+
+    fn outcome_for(
+        host: &str,
+        referrer: Referrer,
+        nodes: &str,
+        leaving: Option<u64>,
+    ) -> Option<(usize, Vec<u64>)> {
+        let image = format!("{host}/org/app@{}", Digest::of(b"app"));
+        let object = Object::new(ObjectKind::Snapshot, "app", &image, referrer).unwrap();
         let member = |(node, id): (&str, u64)| {
             let (region, state) = node.split_at(2);
             let manifests = (state == "+").then_some(object.manifest).into_iter().collect();
@@ -99,6 +112,17 @@ mod tests {
         assert_eq!(outcome("eu+ eu+ eu-", None), Some((0, vec![2])));
         assert_eq!(outcome("eu+ eu? eu- us-", None), Some((1, vec![2])));
         assert_eq!(outcome("eu+ eu?", None), Some((1, vec![])));
+    }
+
+    #[test]
+    fn a_pulled_image_is_replicated_but_never_reported_as_lost() {
+        let pulled =
+            |nodes, leaving| outcome_for("registry.example", Referrer::PulledSnapshot, nodes, leaving);
+
+        assert_eq!(pulled("eu+ eu? eu-", None), Some((1, vec![2])));
+        assert_eq!(pulled("eu+ eu-", Some(0)), Some((1, vec![1])));
+        assert_eq!(pulled("eu- eu-", None), None);
+        assert_eq!(pulled("eu? eu-", Some(0)), None);
     }
 
     #[test]

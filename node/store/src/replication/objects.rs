@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Desired, Placement};
 use atoll_api_rest::ObjectKind;
-use atoll_consensus::state::cluster::ClusterState;
+use atoll_consensus::state::cluster::{ClusterState, SnapshotSource};
 use atoll_consensus::state::region::{Checkpoint, RegionState, SandboxRecord};
 use atoll_images::store::{NameRecord, Reference};
 use atoll_runtime::Digest;
@@ -37,6 +37,8 @@ pub enum Referrer {
         checkpoint: Checkpoint,
     },
     Snapshot,
+    /// A snapshot whose image came from an external registry.
+    PulledSnapshot,
     /// A checkpoint that a sandbox can roll back to.
     History,
     /// Tags are not in Raft, so a replica includes the tag's record.
@@ -44,9 +46,11 @@ pub enum Referrer {
 }
 
 impl Object {
-    /// Returns `None` for an image that an external registry or Docker Engine stores.
+    /// Returns `None` for an image that is not in the nodes' stores, such as one in Docker Engine.
     pub(super) fn new(kind: ObjectKind, name: &str, image: &str, referrer: Referrer) -> Option<Object> {
-        let manifest = image.parse().ok().filter(Reference::is_local)?.digest()?;
+        let is_pulled = matches!(referrer, Referrer::PulledSnapshot);
+        let manifest =
+            image.parse::<Reference>().ok().filter(|image| is_pulled || image.is_local())?.digest()?;
         let (name, image) = (name.to_owned(), image.to_owned());
         Some(Object { kind, name, image, manifest, replicas: DEFAULT_REPLICAS, referrer })
     }
@@ -54,7 +58,9 @@ impl Object {
     pub fn tag(&self) -> Option<&NameRecord> {
         match &self.referrer {
             Referrer::Tag(tag) => Some(tag),
-            Referrer::Sandbox { .. } | Referrer::Snapshot | Referrer::History => None,
+            Referrer::Sandbox { .. } | Referrer::Snapshot | Referrer::PulledSnapshot | Referrer::History => {
+                None
+            }
         }
     }
 }
@@ -91,13 +97,16 @@ fn history(record: &SandboxRecord) -> impl Iterator<Item = Object> {
     })
 }
 
-/// The disk and memory images of snapshots, including built images.
+/// The disk and memory images of snapshots, including built and pulled images.
 pub(super) fn snapshots(state: &ClusterState) -> Vec<Object> {
     let mut objects = Vec::new();
     for (name, snapshot) in state.all_snapshots() {
+        let is_pulled = matches!(snapshot.source, SnapshotSource::Image { .. })
+            && snapshot.image.parse::<Reference>().is_ok_and(|image| !image.is_local());
+        let referrer = if is_pulled { Referrer::PulledSnapshot } else { Referrer::Snapshot };
         let images = snapshot.memory.iter().map(|memory| &memory.image).chain([&snapshot.image]);
         objects.extend(
-            images.filter_map(|image| Object::new(ObjectKind::Snapshot, name, image, Referrer::Snapshot)),
+            images.filter_map(|image| Object::new(ObjectKind::Snapshot, name, image, referrer.clone())),
         );
     }
     objects
