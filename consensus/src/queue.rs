@@ -6,10 +6,10 @@
 //! so that free capacity does not sit idle.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::iter::{Peekable, zip};
+use std::iter::zip;
 
 use atoll_api::ids::{Generation, NodeId, OrganizationId, SandboxId};
-use atoll_api::sandbox::{Desired, Phase, Placement, SandboxSpec};
+use atoll_api::sandbox::{Desired, Placement, SandboxSpec};
 
 use crate::place::{NodeLoadView, Requirements, ignoring_degradation, load_score, skip_reason};
 use crate::state::region::{NodeHealth, NodeUsage, RegionNode, RegionState, SandboxRecord, VolumeAffinity};
@@ -19,12 +19,14 @@ use crate::warm::plan_evictions;
 pub const QUEUE_DEPTH_MAX: u64 = 100_000;
 /// Maximum sandboxes placed per plan; the rest follow in the next one.
 pub const ADMISSIONS_MAX: usize = 64;
-/// A plan considers this many sandboxes of each organization. An organization with more has a backlog.
-const LOOKAHEAD: usize = 100;
+/// An organization with more queued sandboxes than this has a backlog.
+const BACKLOG_THRESHOLD: u64 = 100;
+/// A plan considers this many equivalence classes of each organization, however many sandboxes they contain.
+const CLASSES_MAX: usize = 256;
 /// Backlogs leave this much of the region free, so that other organizations' creates need not wait.
 const HEADROOM_PERCENT: u64 = 2;
-/// After this many distinct unschedulable requests, an organization's remaining sandboxes are skipped for
-/// this plan.
+/// After this many failed searches for a node, an organization's remaining sandboxes are skipped for this plan.
+/// A sandbox needs no search if one that is no larger has already failed.
 const UNSCHEDULABLE_MAX: usize = 32;
 
 /// Scheduling restrictions that are not part of the region's state.
@@ -79,7 +81,7 @@ fn schedule_on_healthy_nodes(
         Planner { region, loads, exclusions, capacity, planned: BTreeMap::new(), unschedulable: Vec::new() };
     let organizations = region.queued_organizations().filter(|id| !exclusions.organizations.contains(id));
     let tenant = |id| Tenant {
-        queue: region.queue_of(id).filter(|(_, record)| may_start(record)).take(LOOKAHEAD).peekable(),
+        candidates: region.class_heads(id).take(CLASSES_MAX).collect(),
         usage: region.active_usage(id),
         failures: 0,
     };
@@ -100,8 +102,9 @@ fn schedule_on_healthy_nodes(
 }
 
 /// An organization's progress within one plan.
-struct Tenant<Queue: Iterator> {
-    queue: Peekable<Queue>,
+struct Tenant {
+    /// The next sandbox of each class that may still fit, by sequence number.
+    candidates: BTreeMap<u64, SandboxId>,
     /// Includes this plan's admissions.
     usage: NodeUsage,
     failures: usize,
@@ -110,21 +113,24 @@ struct Tenant<Queue: Iterator> {
 /// An organization's dominant share, then the sequence number of its next sandbox. The lowest goes first.
 type Priority = (u64, u64);
 
-impl<'a, Queue: Iterator<Item = (SandboxId, &'a SandboxRecord)>> Tenant<Queue> {
+impl Tenant {
     /// Returns `None` if the queue is exhausted.
-    fn prioritized(mut self, capacity: NodeUsage) -> Option<(Priority, Self)> {
-        let number = self.queue.peek()?.1.waiting?.number;
+    fn prioritized(self, capacity: NodeUsage) -> Option<(Priority, Self)> {
+        let number = *self.candidates.keys().next()?;
         Some(((dominant_share(self.usage, capacity), number), self))
     }
 
     fn admit_next(&mut self, planner: &mut Planner<'_>) -> Option<Admission> {
+        let region = planner.region;
         while self.failures < UNSCHEDULABLE_MAX {
-            let (sandbox_id, record) = self.queue.next()?;
+            let (_, sandbox_id) = self.candidates.pop_first()?;
+            let record = region.sandboxes.get(&sandbox_id)?;
             let shape = planner.shape(sandbox_id, record, self.usage);
-            if planner.unschedulable.contains(&shape) {
+            if planner.unschedulable.iter().any(|failed| shape.needs_at_least(failed)) {
                 continue;
             }
             if let Some((node_id, evictions)) = planner.reserve(shape, &record.spec) {
+                self.candidates.extend(region.next_in_class(record));
                 self.usage = self.usage.plus(NodeUsage::of(record.spec.resources, Desired::Running));
                 let placement = Placement { node_id, generation: Generation::FIRST };
                 return Some(Admission { sandbox_id, placement, evictions });
@@ -144,6 +150,18 @@ struct Shape {
     needs_egress_control: bool,
     has_buckets: bool,
     leaves_headroom: bool,
+}
+
+impl Shape {
+    /// Returns whether this shape has the constraints of `other`, and requests at least as much of every resource.
+    fn needs_at_least(&self, other: &Shape) -> bool {
+        let (own, resources) = (self.requirements.resources, other.requirements.resources);
+        let resized = Shape { requirements: Requirements { resources, ..self.requirements }, ..*self };
+        resized == *other
+            && own.cpu >= resources.cpu
+            && own.memory_gib >= resources.memory_gib
+            && own.disk_gib >= resources.disk_gib
+    }
 }
 
 /// The region's capacity within one plan.
@@ -216,9 +234,9 @@ impl Planner<'_> {
     }
 }
 
-/// Returns whether the organization has queued more sandboxes than a plan considers.
+/// Returns whether the organization has queued so many sandboxes that it must leave headroom.
 pub fn has_backlog(region: &RegionState, organization_id: OrganizationId) -> bool {
-    region.queue_depth(organization_id) > LOOKAHEAD as u64
+    region.queue_depth(organization_id) > BACKLOG_THRESHOLD
 }
 
 /// Returns whether a queued sandbox can be placed now and has priority over a new create of the organization.
@@ -267,11 +285,6 @@ pub fn could_ever_fit(region: &RegionState, requirements: Requirements) -> bool 
             && requested.disk_gib <= capacity.disk_gib
             && requested.sandboxes <= capacity.sandboxes
     })
-}
-
-/// Returns whether the sandbox should still start. Its image build may have failed while it was queued.
-fn may_start(record: &SandboxRecord) -> bool {
-    record.desired == Desired::Running && record.phase == Phase::Pending
 }
 
 /// Returns the node's load score, or `None` if the node cannot run the sandbox.

@@ -60,6 +60,30 @@ fn small_sandbox_overtakes_unschedulable_one() {
 }
 
 #[test]
+fn order_is_kept_across_sizes() {
+    let mut world = World::with_nodes(3);
+    for (n, cpu) in [(1, 2), (2, 1), (3, 1), (4, 2), (5, 1)] {
+        world.accept(queue(n, with_cpus(&format!("s{n}"), cpu), 5));
+    }
+    assert_eq!(scheduled_ids(&world, &Exclusions::default()), [1, 2, 3, 4, 5].map(sandbox_id));
+
+    world.accept(world.set_desired(1, Desired::Deleted));
+    assert_eq!(scheduled_ids(&world, &Exclusions::default()), [2, 3, 4, 5].map(sandbox_id));
+}
+
+#[test]
+fn unmet_constraint_does_not_block_sandboxes_of_the_same_size() {
+    let mut world = World::with_nodes(1);
+    let mut secret = with_cpus("secret", 1);
+    secret.spec.secrets = [("KEY".to_owned(), uuid::Uuid::nil())].into();
+    world.accept(queue(1, secret, 5));
+    world.accept(queue(2, with_cpus("plain", 1), 5));
+    let exclusions = Exclusions { without_secrets: [NodeId(1)].into(), ..Exclusions::default() };
+
+    assert_eq!(scheduled_ids(&world, &exclusions), [sandbox_id(2)]);
+}
+
+#[test]
 fn unavailable_nodes_are_skipped() {
     let mut world = World::with_nodes(2);
     world.accept(queue(1, with_cpus("s1", 1), 5));
@@ -100,8 +124,9 @@ fn degraded_node_is_last_resort() {
 fn unschedulable_backlog_does_not_block_other_organizations() {
     let mut world = World::with_nodes(1);
     let limit = UNSCHEDULABLE_MAX as u8;
+    // Each sandbox is smaller than the previous one, so each needs its own search.
     for n in 1..=limit {
-        world.accept(queue(n, with_cpus(&format!("s{n}"), NODE_CAPACITY.cpu + u32::from(n)), 5));
+        world.accept(queue(n, with_cpus(&format!("s{n}"), NODE_CAPACITY.cpu + u32::from(limit + 1 - n)), 5));
     }
     world.accept(queue(limit + 1, with_cpus("late", 1), 5));
     let other = NewSandbox { organization_id: organization(2), ..with_cpus("other", 1) };

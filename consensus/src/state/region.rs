@@ -30,6 +30,7 @@ mod moves;
 mod nodes;
 mod query;
 mod queue;
+mod queue_classes;
 mod quota;
 mod record;
 mod resize;

@@ -158,3 +158,17 @@ fn job_that_fits_may_use_the_headroom() {
 
     assert_eq!(region.cpus(1), u64::from(SLOTS));
 }
+
+#[test]
+fn unschedulable_sandboxes_do_not_block_their_organization() {
+    let mut region = Region::new();
+    // There are more sizes than searches in a plan, and more sandboxes than classes in a plan.
+    for excess in 1..=2 * UNSCHEDULABLE_MAX as u32 {
+        region.submit(1, (CLASSES_MAX / UNSCHEDULABLE_MAX) as u32, SLOTS / NODES + excess);
+    }
+    region.submit(1, 3, 1);
+    region.schedule();
+
+    assert_eq!(region.cpus(1), 3);
+    assert_eq!(region.state.class_heads(organization(1)).count(), 2 * UNSCHEDULABLE_MAX);
+}

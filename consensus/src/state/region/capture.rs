@@ -454,6 +454,10 @@ impl RegionState {
             }
         }
         record.touch(now_ms);
+        // Forks are never queued, but a sandbox that reuses the id may be.
+        if let (Some(waiting), Phase::Failed { .. }) = (record.waiting, &record.phase) {
+            self.index.queue_classes.remove(waiting.number, record);
+        }
     }
 
     fn finish_archive(&mut self, sandbox_id: SandboxId, outcome: &CaptureOutcome, now_ms: u64) {

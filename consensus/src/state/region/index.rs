@@ -13,6 +13,7 @@ use super::footprint::{Footprint, stored_bytes};
 use super::itemized::DeletedItems;
 use super::query::Cursor;
 use super::queue::expiry_of;
+use super::queue_classes::QueueClasses;
 use super::stage::SandboxBefore;
 use super::{Issuer, PreviewTokenRecord, RegionState, SandboxRecord, SshTokenRecord};
 
@@ -93,7 +94,7 @@ pub(super) struct Index {
     pub(super) waiting: BTreeMap<OrganizationId, NodeUsage>,
     /// Queued sandboxes, by sequence number.
     pub(super) queue: BTreeMap<u64, SandboxId>,
-    pub(super) queue_by_organization: BTreeMap<(OrganizationId, u64), SandboxId>,
+    pub(super) queue_classes: QueueClasses,
     /// Queued sandboxes, by deadline.
     pub(super) queue_deadlines: BTreeSet<(u64, SandboxId)>,
     pub(super) forks: Dependents,
@@ -172,7 +173,7 @@ impl Index {
         footprint.bytes += stored_bytes(record);
         if let Some(waiting) = record.waiting {
             self.queue.insert(waiting.number, sandbox_id);
-            self.queue_by_organization.insert((record.organization_id, waiting.number), sandbox_id);
+            self.queue_classes.insert(waiting.number, sandbox_id, record);
             self.queue_deadlines.insert((waiting.until_ms, sandbox_id));
             let requested = self.waiting.entry(record.organization_id).or_default();
             *requested = requested.plus(NodeUsage::of(record.spec.resources, Desired::Running));
@@ -230,7 +231,7 @@ impl Index {
         let node_id = record.placement.node_id;
         if let Some(waiting) = record.waiting {
             self.queue.remove(&waiting.number);
-            self.queue_by_organization.remove(&(record.organization_id, waiting.number));
+            self.queue_classes.remove(waiting.number, record);
             self.queue_deadlines.remove(&(waiting.until_ms, sandbox_id));
             if let Some(requested) = self.waiting.get_mut(&record.organization_id) {
                 *requested = requested.minus(NodeUsage::of(record.spec.resources, Desired::Running));

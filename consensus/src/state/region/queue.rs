@@ -55,16 +55,6 @@ impl RegionState {
         sandbox_ids.filter_map(|sandbox_id| Some((*sandbox_id, self.sandboxes.get(sandbox_id)?)))
     }
 
-    /// Returns an organization's queued sandboxes in FIFO order.
-    pub fn queue_of(
-        &self,
-        organization_id: OrganizationId,
-    ) -> impl Iterator<Item = (SandboxId, &SandboxRecord)> {
-        let entries =
-            self.index.queue_by_organization.range((organization_id, 0)..=(organization_id, u64::MAX));
-        entries.filter_map(|(_, sandbox_id)| Some((*sandbox_id, self.sandboxes.get(sandbox_id)?)))
-    }
-
     /// Returns the organizations that have queued sandboxes.
     pub fn queued_organizations(&self) -> impl Iterator<Item = OrganizationId> {
         self.index.waiting.keys().copied()
