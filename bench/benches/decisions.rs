@@ -8,7 +8,7 @@ use std::hint::black_box;
 use atoll_api::ids::NodeId;
 use atoll_api::sandbox::Resources;
 use atoll_consensus::place::{NodeLoadView, PlaceRequest, place};
-use atoll_consensus::plan::{Cordoned, Liveness, PlanConfig, plan};
+use atoll_consensus::plan::{Cordoned, Loads, PlanConfig, plan};
 use atoll_consensus::queue::Exclusions;
 use atoll_consensus::state::cluster::ClusterState;
 use atoll_consensus::state::region::{NodeHealth, RegionCommand};
@@ -46,12 +46,13 @@ fn place_one(c: &mut Criterion) {
 
 fn plan_one(c: &mut Criterion) {
     let mut group = c.benchmark_group("plan");
-    let liveness: Liveness = (1..=NODES).map(|node| (NodeId(node), Some(100))).collect();
+    let heartbeat = |age_ms| NodeLoadView { heartbeat_age_ms: Some(age_ms), ..NodeLoadView::default() };
+    let loads: Loads = (1..=NODES).map(|node| (NodeId(node), heartbeat(100))).collect();
     let barred = Exclusions::default();
     for size in SIZES {
         let mut region = populated_region(size);
         group.bench_function(BenchmarkId::new("nothing to do", size), |bencher| {
-            bencher.iter(|| plan(black_box(&region), &liveness, &Cordoned::new(), &barred, NOW_MS, &CONFIG));
+            bencher.iter(|| plan(black_box(&region), &loads, &Cordoned::new(), &barred, NOW_MS, &CONFIG));
         });
 
         // Fail a node that has running sandboxes, which become `Lost`, and a burst of pending creates.
@@ -63,10 +64,10 @@ fn plan_one(c: &mut Criterion) {
             &mut region,
             RegionCommand::SetNodeHealth { node_id, health: NodeHealth::Down, now_ms: NOW_MS },
         );
-        let mut liveness = liveness.clone();
-        liveness.insert(node_id, Some(60_000));
+        let mut loads = loads.clone();
+        loads.insert(node_id, heartbeat(60_000));
         group.bench_function(BenchmarkId::new("a node is down", size), |bencher| {
-            bencher.iter(|| plan(black_box(&region), &liveness, &Cordoned::new(), &barred, NOW_MS, &CONFIG));
+            bencher.iter(|| plan(black_box(&region), &loads, &Cordoned::new(), &barred, NOW_MS, &CONFIG));
         });
     }
     group.finish();

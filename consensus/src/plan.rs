@@ -13,9 +13,8 @@ use crate::state::region::{
     NodeHealth, NodeUsage, RegionCommand, RegionNode, RegionState, SandboxRecord, VolumeAffinity,
 };
 
-/// Milliseconds since each node's last heartbeat. `None` or a missing entry means that none has arrived. The
-/// leader's own entry is 0.
-pub type Liveness = BTreeMap<NodeId, Option<u64>>;
+/// Each node's last heartbeat. A missing entry means that none has arrived.
+pub type Loads = BTreeMap<NodeId, NodeLoadView>;
 
 /// The nodes that must not receive new sandboxes.
 pub type Cordoned = BTreeSet<NodeId>;
@@ -44,14 +43,14 @@ pub const EXPIRE_LAG_MS: u64 = 30_000;
 /// [`REPLACEMENTS_MAX`] placements.
 pub fn plan(
     state: &RegionState,
-    liveness: &Liveness,
+    loads: &Loads,
     cordoned: &Cordoned,
     exclusions: &Exclusions,
     now_ms: u64,
     config: &PlanConfig,
 ) -> Vec<RegionCommand> {
     let mut commands = Vec::new();
-    update_node_health(state, liveness, cordoned, now_ms, config, &mut commands);
+    update_node_health(state, loads, cordoned, now_ms, config, &mut commands);
     if state.next_expiry_ms().is_some_and(|expiry_ms| expiry_ms.saturating_add(EXPIRE_LAG_MS) <= now_ms) {
         commands.push(RegionCommand::ExpireTokens { now_ms });
     }
@@ -71,14 +70,14 @@ pub fn plan(
         matches!(command, RegionCommand::SetNodeHealth { health: NodeHealth::Down, .. })
     };
     if !commands.iter().any(marks_down) {
-        reschedule(state, liveness, exclusions, now_ms, &mut commands);
+        reschedule(state, loads, exclusions, now_ms, &mut commands);
     }
     commands
 }
 
 fn update_node_health(
     state: &RegionState,
-    liveness: &Liveness,
+    loads: &Loads,
     cordoned: &Cordoned,
     now_ms: u64,
     config: &PlanConfig,
@@ -87,7 +86,7 @@ fn update_node_health(
     let leader_for_ms = now_ms.saturating_sub(config.leader_since_ms);
     for (node_id, node) in &state.nodes {
         // If a node has sent no heartbeat, measure its silence from when this node became the leader.
-        let silent_ms = liveness.get(node_id).copied().flatten().unwrap_or(u64::MAX);
+        let silent_ms = loads.get(node_id).and_then(|load| load.heartbeat_age_ms).unwrap_or(u64::MAX);
         // A node that announced a restart gets extra time.
         let timeout_ms = config.node_down_after_ms.saturating_add(node.away_ms);
         let is_dead = silent_ms >= timeout_ms && leader_for_ms >= timeout_ms;
@@ -109,7 +108,7 @@ fn update_node_health(
 /// and have a checkpoint.
 fn reschedule(
     state: &RegionState,
-    liveness: &Liveness,
+    loads: &Loads,
     exclusions: &Exclusions,
     now_ms: u64,
     commands: &mut Vec<RegionCommand>,
@@ -143,16 +142,8 @@ fn reschedule(
         let own = Requirements::from(&record.spec);
         let own = Requirements { isolation: own.isolation.max(isolation.unwrap_or_default()), ..own };
         let with_users = users.fold(own, |all, user| all.plus(Requirements::from(&user.spec)));
-        let holders = record.storage.checkpoint.as_ref().map(|checkpoint| &checkpoint.holders);
         let best = |requirements: Requirements| {
-            // Prefer nodes that already have the checkpoint.
-            let with_replica = holders.and_then(|with_replica| {
-                least_loaded(state, liveness, &planned, requirements, |node_id| {
-                    with_replica.contains(node_id) && is_allowed(node_id)
-                })
-            });
-            let node_id =
-                with_replica.or_else(|| least_loaded(state, liveness, &planned, requirements, is_allowed))?;
+            let node_id = best_node(state, loads, &planned, record, requirements, is_allowed)?;
             Some((node_id, requirements.resources))
         };
         // If no node fits all of the volume's sandboxes, place the volume anyway so that some can run.
@@ -169,7 +160,7 @@ fn reschedule(
 /// Chooses the node to move a sandbox and its `companions` to, preferably one that has its checkpoint.
 pub fn next_owner(
     state: &RegionState,
-    liveness: &Liveness,
+    loads: &Loads,
     exclusions: &Exclusions,
     record: &SandboxRecord,
     companions: &[&SandboxRecord],
@@ -182,36 +173,36 @@ pub fn next_owner(
         *node_id != record.placement.node_id
             && companions.iter().chain([&record]).all(|member| exclusions.can_run(node_id, &member.spec))
     };
-    let has_replica = |node_id: &NodeId| {
-        record.storage.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.holders.contains(node_id))
-    };
-    let with_replica = least_loaded(state, liveness, &planned, requirements, |node_id| {
-        is_other(node_id) && has_replica(node_id)
-    });
-    with_replica.or_else(|| least_loaded(state, liveness, &planned, requirements, is_other))
+    best_node(state, loads, &planned, record, requirements, is_other)
 }
 
-fn least_loaded(
+/// Prefers a node that has a working runner, then one that is not low on memory, then one that has the sandbox's
+/// checkpoint, and then the least loaded. Load never excludes a node, because the sandbox would stay down.
+fn best_node(
     state: &RegionState,
-    liveness: &Liveness,
+    loads: &Loads,
     planned: &BTreeMap<NodeId, NodeUsage>,
+    record: &SandboxRecord,
     requirements: Requirements,
     filter: impl Fn(&NodeId) -> bool,
 ) -> Option<NodeId> {
-    let score = |(node_id, node): (&NodeId, &RegionNode)| {
-        let heartbeat_age_ms = liveness.get(node_id).copied().flatten();
-        let load = NodeLoadView { heartbeat_age_ms, ..NodeLoadView::default() };
-        let usage = state.usage(*node_id).plus(planned.get(node_id).copied().unwrap_or_default());
-        let eligible = place::skip_reason(node, usage, &load, requirements).is_none();
-        eligible.then(|| (place::load_score(node, usage, &load, requirements.resources), *node_id))
+    let checkpoint = record.storage.checkpoint.as_ref();
+    let rank = |(node_id, node): (&NodeId, &RegionNode)| {
+        let mut load = loads.get(node_id).copied().unwrap_or_default();
+        let added = planned.get(node_id).copied().unwrap_or_default();
+        let usage = state.usage(*node_id).plus(added);
+        let unloaded = NodeLoadView { heartbeat_age_ms: load.heartbeat_age_ms, ..NodeLoadView::default() };
+        if place::skip_reason(node, usage, &unloaded, requirements).is_some() {
+            return None;
+        }
+        // Heartbeats do not reflect this plan yet, so the node with the least pressure would get every sandbox.
+        load.creates_in_flight = load.creates_in_flight.saturating_add(added.sandboxes as u32);
+        let score = place::load_score(node, usage, &load, requirements.resources);
+        let has_replica = checkpoint.is_some_and(|checkpoint| checkpoint.holders.contains(node_id));
+        Some((load.cannot_run, load.pressure.low_memory, !has_replica, score, *node_id))
     };
-    state
-        .nodes
-        .iter()
-        .filter(|(node_id, _)| filter(node_id))
-        .filter_map(score)
-        .min()
-        .map(|(_, node_id)| node_id)
+    let ranks = state.nodes.iter().filter(|(node_id, _)| filter(node_id)).filter_map(rank);
+    ranks.min().map(|(.., node_id)| node_id)
 }
 
 #[cfg(test)]

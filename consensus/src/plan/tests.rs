@@ -5,6 +5,7 @@ use atoll_api::ids::NodeId;
 use atoll_api::sandbox::{Link, Resources, VolumeMount};
 
 use super::*;
+use crate::place::Pressure;
 use crate::state::region::RegionOutcome;
 use crate::state::region::tests::bucket::uploaded;
 use crate::state::region::tests::durability::{
@@ -20,25 +21,29 @@ const CONFIG: PlanConfig = PlanConfig { node_down_after_ms: 6_000, leader_since_
 
 fn plan(
     state: &RegionState,
-    liveness: &Liveness,
+    loads: &Loads,
     cordoned: &Cordoned,
     now_ms: u64,
     config: &PlanConfig,
 ) -> Vec<RegionCommand> {
-    super::plan(state, liveness, cordoned, &Exclusions::default(), now_ms, config)
+    super::plan(state, loads, cordoned, &Exclusions::default(), now_ms, config)
 }
 
-fn heartbeats(ages_ms: &[(u64, u64)]) -> Liveness {
-    ages_ms.iter().map(|(node, ms)| (NodeId(*node), Some(*ms))).collect()
+fn heartbeat(age_ms: u64) -> NodeLoadView {
+    NodeLoadView { heartbeat_age_ms: Some(age_ms), ..NodeLoadView::default() }
+}
+
+fn heartbeats(ages_ms: &[(u64, u64)]) -> Loads {
+    ages_ms.iter().map(|(node, ms)| (NodeId(*node), heartbeat(*ms))).collect()
 }
 
 fn health_changes(
     state: &RegionState,
-    liveness: &Liveness,
+    loads: &Loads,
     now_ms: u64,
     config: &PlanConfig,
 ) -> Vec<(u64, NodeHealth)> {
-    plan(state, liveness, &Cordoned::new(), now_ms, config).into_iter().filter_map(health).collect()
+    plan(state, loads, &Cordoned::new(), now_ms, config).into_iter().filter_map(health).collect()
 }
 
 fn health(command: RegionCommand) -> Option<(u64, NodeHealth)> {
@@ -68,22 +73,22 @@ fn silent_node_is_marked_down() {
 fn new_leader_waits_before_marking_nodes_down() {
     let state = World::with_nodes(2).state;
     let config = PlanConfig { leader_since_ms: NOW_MS, ..CONFIG };
-    let never_heard = Liveness::from([(NodeId(1), Some(0)), (NodeId(2), None)]);
+    let never_heard = Loads::from([(NodeId(1), heartbeat(0)), (NodeId(2), NodeLoadView::default())]);
     let no_entry = heartbeats(&[(1, 0)]);
 
-    for liveness in [never_heard, no_entry, heartbeats(&[(1, 0), (2, 60_000)])] {
-        assert_eq!(health_changes(&state, &liveness, NOW_MS + 5_999, &config), []);
-        assert_eq!(health_changes(&state, &liveness, NOW_MS + 6_000, &config), [(2, NodeHealth::Down)]);
-        assert_eq!(health_changes(&state, &liveness, NOW_MS - 1, &config), [], "the clock went backwards");
+    for loads in [never_heard, no_entry, heartbeats(&[(1, 0), (2, 60_000)])] {
+        assert_eq!(health_changes(&state, &loads, NOW_MS + 5_999, &config), []);
+        assert_eq!(health_changes(&state, &loads, NOW_MS + 6_000, &config), [(2, NodeHealth::Down)]);
+        assert_eq!(health_changes(&state, &loads, NOW_MS - 1, &config), [], "the clock went backwards");
     }
 }
 
 #[test]
 fn cordon_is_applied_and_lifted() {
     let state = World::with_nodes(3).health(2, NodeHealth::Cordoned).health(3, NodeHealth::Down).state;
-    let changes = |cordoned: &[u64], liveness| {
+    let changes = |cordoned: &[u64], loads| {
         let cordoned = cordoned.iter().map(|node| NodeId(*node)).collect();
-        plan(&state, &liveness, &cordoned, NOW_MS, &CONFIG).into_iter().filter_map(health).collect::<Vec<_>>()
+        plan(&state, &loads, &cordoned, NOW_MS, &CONFIG).into_iter().filter_map(health).collect::<Vec<_>>()
     };
     let all_alive = || heartbeats(&[(1, 0), (2, 0), (3, 100)]);
     let third_silent = || heartbeats(&[(1, 0), (2, 0), (3, 60_000)]);
@@ -166,8 +171,8 @@ fn lost_with_checkpoint() -> World {
     world.health(1, NodeHealth::Down)
 }
 
-fn placed(state: &RegionState, liveness: &Liveness) -> Vec<RegionCommand> {
-    plan(state, liveness, &Cordoned::new(), NOW_MS + 4, &CONFIG)
+fn placed(state: &RegionState, loads: &Loads) -> Vec<RegionCommand> {
+    plan(state, loads, &Cordoned::new(), NOW_MS + 4, &CONFIG)
 }
 
 #[test]
@@ -187,6 +192,48 @@ fn failover_prefers_node_with_checkpoint() {
             "the next node with capacity is chosen"
         );
     }
+}
+
+fn using_memory(memory_percent: u8) -> NodeLoadView {
+    let pressure = Pressure { memory_percent, stall_percent: 0, low_memory: memory_percent >= 90 };
+    NodeLoadView { pressure, ..heartbeat(0) }
+}
+
+#[test]
+fn failover_and_drain_avoid_memory_pressure() {
+    let world = lost_with_checkpoint();
+    let without_runner = NodeLoadView { cannot_run: true, ..heartbeat(0) };
+
+    for (views, expected, why) in [
+        ([70, 30, 10].map(using_memory), 3, "the replica holder with more free memory wins"),
+        ([95, 95, 80].map(using_memory), 4, "low memory outweighs a replica"),
+        ([99, 95, 95].map(using_memory), 3, "a node that is low on memory is the last resort"),
+        ([without_runner, using_memory(70), using_memory(10)], 3, "a node without a runner only looks idle"),
+    ] {
+        let loads: Loads = [2, 3, 4].map(NodeId).into_iter().zip(views).collect();
+        assert_eq!(placed(&world.state, &loads), [place(1, at(expected, 2))], "{why}");
+        let target = next_owner(&world.state, &loads, &Exclusions::default(), world.record(1), &[]);
+        assert_eq!(target, Some(NodeId(expected)), "{why}");
+    }
+}
+
+#[test]
+fn failover_spreads_over_overcommitted_nodes_with_similar_pressure() {
+    let mut world = World::with_nodes(1).pending(1, 1).pending(2, 1);
+    for node in [2, 3] {
+        world.accept(RegionCommand::OfferNode {
+            node_id: NodeId(node),
+            total: Resources { cpu: 1_000, memory_gib: 1_000, disk_gib: 10_000 },
+            sandboxes_max: 1_000,
+            now_ms: NOW_MS,
+            fence: None,
+            isolation: None,
+        });
+    }
+    let world = world.health(1, NodeHealth::Down);
+    let loads = Loads::from([(NodeId(2), using_memory(41)), (NodeId(3), using_memory(40))]);
+
+    assert_eq!(placed(&world.state, &loads), [place(1, at(3, 2)), place(2, at(2, 2))]);
 }
 
 #[test]
@@ -295,7 +342,7 @@ fn silent_node_receives_no_sandboxes() {
     let config = PlanConfig { leader_since_ms: NOW_MS, ..CONFIG };
 
     assert_eq!(plan(&state, &heartbeats(&[(2, 3_000)]), &Cordoned::new(), NOW_MS, &config), []);
-    assert_eq!(plan(&state, &Liveness::new(), &Cordoned::new(), NOW_MS, &config), []);
+    assert_eq!(plan(&state, &Loads::new(), &Cordoned::new(), NOW_MS, &config), []);
 }
 
 #[test]

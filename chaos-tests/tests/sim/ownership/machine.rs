@@ -13,6 +13,7 @@ use async_trait::async_trait;
 use atoll_api::ids::{Generation, NodeId, SandboxId};
 use atoll_api::sandbox::{Phase, Placement};
 use atoll_consensus::lease::{Grant, Grants, LeaseHolder, heartbeat_relays, renew};
+use atoll_consensus::place::NodeLoadView;
 use atoll_consensus::plan::{Cordoned, PlanConfig, plan};
 use atoll_consensus::queue::Exclusions;
 use atoll_consensus::simulation::Simulation;
@@ -412,8 +413,12 @@ impl Process {
                     true => Some(0),
                     false => last_heartbeats.get(node).map(|at| (uptime - *at).as_millis() as u64),
                 };
-                let silences = state.nodes.keys().map(|node| (*node, silence(node))).collect();
-                plan(state, &silences, &Cordoned::new(), &Exclusions::default(), now_ms, &config)
+                let load = |node: &NodeId| NodeLoadView {
+                    heartbeat_age_ms: silence(node),
+                    ..NodeLoadView::default()
+                };
+                let loads = state.nodes.keys().map(|node| (*node, load(node))).collect();
+                plan(state, &loads, &Cordoned::new(), &Exclusions::default(), now_ms, &config)
             });
             for decision in decisions {
                 if self.region.propose(decision).await.is_err() {

@@ -1,7 +1,7 @@
 //! The region controller. Registers this node's capacity and, while this node is the leader, proposes the
 //! commands that [`plan`] produces.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -182,8 +182,7 @@ impl RegionController {
 
 impl RegionController {
     fn planned_commands(&self, leader_for: Duration) -> Vec<RegionCommand> {
-        let silence: BTreeMap<NodeId, Option<u64>> =
-            self.peers.heartbeat_ages_ms().into_iter().map(|(node_id, ms)| (node_id, Some(ms))).collect();
+        let loads = self.peers.loads();
         let now_ms = now_ms();
         let config = PlanConfig {
             node_down_after_ms: self.node_down_after_ms,
@@ -194,7 +193,7 @@ impl RegionController {
             cordoned.map(|(node_id, _)| *node_id).collect()
         });
         let exclusions = placement_exclusions(&self.cluster, &self.region, &self.peers);
-        self.region.read(|state| plan(state, &silence, &cordoned, &exclusions, now_ms, &config))
+        self.region.read(|state| plan(state, &loads, &cordoned, &exclusions, now_ms, &config))
     }
 
     /// Returns whether all commands were applied.

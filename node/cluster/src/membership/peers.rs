@@ -129,12 +129,6 @@ impl Peers {
         recent.map(|(node_id, status)| (*node_id, status.gaps)).collect()
     }
 
-    /// Returns the milliseconds since each node's last heartbeat.
-    pub fn heartbeat_ages_ms(&self) -> BTreeMap<NodeId, u64> {
-        let status = self.statuses.lock().expect("lock poisoned");
-        status.iter().map(|(node_id, status)| (*node_id, status.at.elapsed().as_millis() as u64)).collect()
-    }
-
     pub fn cannot_link(&self, node_id: NodeId) -> bool {
         let status = self.statuses.lock().expect("lock poisoned");
         status.get(&node_id).is_some_and(|status| status.load.cannot_link)

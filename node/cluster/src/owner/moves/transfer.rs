@@ -7,7 +7,7 @@ use atoll_api::ids::{Generation, NodeId, SandboxId};
 use atoll_api::sandbox::{Phase, Placement};
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
-use atoll_consensus::plan::{Liveness, next_owner};
+use atoll_consensus::plan::next_owner;
 use atoll_consensus::state::region::{Checkpoint, Move, RegionCommand, RegionOutcome, SandboxRecord};
 use atoll_ops::MovedSandbox;
 use atoll_reconciler::{MigrationScope, Released};
@@ -75,11 +75,10 @@ impl Mover {
     }
 
     fn choose_target(&self, record: &SandboxRecord, companions: &[Member]) -> Option<NodeId> {
-        let liveness: Liveness =
-            self.peers.heartbeat_ages_ms().into_iter().map(|(node_id, ms)| (node_id, Some(ms))).collect();
+        let loads = self.peers.loads();
         let exclusions = placement_exclusions(&self.owner.cluster, &self.owner.region, &self.peers);
         let companions: Vec<&SandboxRecord> = companions.iter().map(|(_, record)| record).collect();
-        self.owner.region.read(|state| next_owner(state, &liveness, &exclusions, record, &companions))
+        self.owner.region.read(|state| next_owner(state, &loads, &exclusions, record, &companions))
     }
 
     async fn freeze_and_commit(
