@@ -218,6 +218,24 @@ async fn errors_have_expected_codes() {
     assert_error(&response, 412, "STALE_NETWORK_POLICY_REVISION");
 }
 
+#[tokio::test(start_paused = true)]
+async fn restart_starts_the_sandbox_only_after_a_successful_stop() {
+    for (stop_fails, expected) in [(false, (202, true)), (true, (503, false))] {
+        let api = TestApi::new().with_script(move |op| match op {
+            Op::Region(RegionOp::Sandbox(SandboxOp::Stop(_))) if stop_fails => {
+                Err(OpError::node_lost("during the stop"))
+            }
+            op => healthy(op),
+        });
+
+        let response = api.request("POST", "/api/v2/sandboxes/box/restart", Value::Null).await;
+        tokio::time::sleep(Duration::from_secs(60)).await;
+
+        let has_started = matches!(api.last_op(), Some(Op::Region(RegionOp::Sandbox(SandboxOp::Start(_)))));
+        assert_eq!((response.status, has_started), expected, "{}", response.body);
+    }
+}
+
 /// The v1 equivalent is tested in `permissions`.
 #[tokio::test]
 async fn mutating_routes_require_permission() {

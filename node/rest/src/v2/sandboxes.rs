@@ -201,8 +201,13 @@ pub(crate) async fn restart(requester: Requester, path: PathParams) -> Accepted 
     // The task outlives the request. If this node exits first, the sandbox stays stopped, which clients can
     // observe.
     tokio::spawn(async move {
-        let _ = stopped_tx
-            .send(perform_change(&requester, ops::Stop { sandbox: sandbox.clone(), force: false }).await);
+        let response = perform_change(&requester, ops::Stop { sandbox: sandbox.clone(), force: false }).await;
+        let has_failed = response.is_err();
+        let _ = stopped_tx.send(response);
+        // If the stop lost its node, a start would discard the changes since the last checkpoint.
+        if has_failed {
+            return;
+        }
         tokio::time::sleep(RESTART_DELAY).await;
         if let Err(error) = requester.perform(ops::Start { sandbox }).await {
             tracing::warn!(sandbox_id = %view.sandbox_id, %error, "a sandbox failed to start during a restart");
