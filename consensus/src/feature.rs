@@ -61,6 +61,8 @@ pub enum Feature {
     Isolation,
     /// Webhooks.
     Webhooks,
+    /// Webhook resends that respect the queue limit.
+    BoundedResends,
     /// Certificates from a public CA.
     Acme,
     /// The journal of the Raft log.
@@ -174,6 +176,7 @@ impl Feature {
             | Self::KeyBoundTokens => 19,
             Self::RegionLifecycle
             | Self::LongQueues
+            | Self::BoundedResends
             | Self::RelayedHeartbeats
             | Self::CheckpointHistory
             | Self::LazyImages

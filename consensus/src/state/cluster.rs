@@ -639,6 +639,8 @@ pub enum ClusterRejection {
     TooManyUsers(u64),
     #[error("the organization already has {0} webhook endpoints: delete some first")]
     TooManyWebhooks(u64),
+    #[error("the webhook queue is full; resend the message when others have been delivered")]
+    WebhookQueueFull,
     #[error("a sandbox of this name is being created in region {0}")]
     NameReserved(RegionName),
     #[error(

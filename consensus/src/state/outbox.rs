@@ -166,6 +166,10 @@ pub enum OutboxCommand {
         number: u64,
         endpoint_id: Option<Uuid>,
         now_ms: u64,
+        /// Rejects the command if the queue is full. Older nodes ignore this field, so it requires
+        /// [`crate::Feature::BoundedResends`].
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_bounded: bool,
     },
     Test {
         organization_id: OrganizationId,
@@ -183,9 +187,12 @@ pub struct Report {
     pub deliveries: BTreeMap<Uuid, Delivery>,
 }
 
-/// There is no such message, endpoint or organization.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Unknown;
+pub enum OutboxRejection {
+    /// There is no such message, endpoint or organization.
+    Unknown,
+    QueueFull,
+}
 
 impl Delivery {
     /// Creates a delivery that is due at `at_ms`.
@@ -223,6 +230,10 @@ impl Mailbox {
 
     pub fn is_empty(&self) -> bool {
         self.len() == 0
+    }
+
+    fn is_full(&self) -> bool {
+        self.waiting.len() >= WAITING_PER_ORGANIZATION_MAX
     }
 
     fn take(&mut self, number: u64) -> Option<Message> {
@@ -297,7 +308,7 @@ impl Outbox {
             fullest.evict_one();
         }
         let Some(mailbox) = self.mailboxes.get_mut(&organization_id) else { return };
-        if mailbox.waiting.len() >= WAITING_PER_ORGANIZATION_MAX {
+        if mailbox.is_full() {
             mailbox.drop_waiting();
         }
         self.last_number = self.last_number.saturating_add(1);
@@ -305,7 +316,7 @@ impl Outbox {
         mailbox.waiting.insert(self.last_number, message);
     }
 
-    pub(super) fn apply(&mut self, command: OutboxCommand) -> Result<(), Unknown> {
+    pub(super) fn apply(&mut self, command: OutboxCommand) -> Result<(), OutboxRejection> {
         match command {
             OutboxCommand::Watch { organization_id } => self.watch(organization_id),
             OutboxCommand::Unwatch { organization_id } => self.unwatch(organization_id),
@@ -315,11 +326,15 @@ impl Outbox {
                 }
                 self.prune(now_ms);
             }
-            OutboxCommand::Resend { organization_id, number, endpoint_id, now_ms } => {
+            OutboxCommand::Resend { organization_id, number, endpoint_id, now_ms, is_bounded } => {
+                let mailbox = self.mailboxes.get(&organization_id).ok_or(OutboxRejection::Unknown)?;
+                if is_bounded && mailbox.is_full() && !mailbox.waiting.contains_key(&number) {
+                    return Err(OutboxRejection::QueueFull);
+                }
                 return self.resend(organization_id, number, endpoint_id, now_ms);
             }
             OutboxCommand::Test { organization_id, endpoint_id, test_id, now_ms } => {
-                let mailbox = self.mailboxes.get(&organization_id).ok_or(Unknown)?;
+                let mailbox = self.mailboxes.get(&organization_id).ok_or(OutboxRejection::Unknown)?;
                 let event = Event::Test { test_id, endpoint_id };
                 if mailbox.messages().all(|(_, message)| message.event != event) {
                     self.push(organization_id, now_ms, event);
@@ -363,13 +378,13 @@ impl Outbox {
         number: u64,
         endpoint_id: Option<Uuid>,
         now_ms: u64,
-    ) -> Result<(), Unknown> {
-        let mailbox = self.mailboxes.get_mut(&organization_id).ok_or(Unknown)?;
-        let existing = &mailbox.message(number).ok_or(Unknown)?.deliveries;
+    ) -> Result<(), OutboxRejection> {
+        let mailbox = self.mailboxes.get_mut(&organization_id).ok_or(OutboxRejection::Unknown)?;
+        let existing = &mailbox.message(number).ok_or(OutboxRejection::Unknown)?.deliveries;
         if endpoint_id.is_some_and(|endpoint_id| !existing.contains_key(&endpoint_id)) {
-            return Err(Unknown);
+            return Err(OutboxRejection::Unknown);
         }
-        let Some(mut message) = mailbox.take(number) else { return Err(Unknown) };
+        let Some(mut message) = mailbox.take(number) else { return Err(OutboxRejection::Unknown) };
         for (id, delivery) in &mut message.deliveries {
             let is_selected = match endpoint_id {
                 Some(endpoint_id) => *id == endpoint_id,

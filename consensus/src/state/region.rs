@@ -269,6 +269,8 @@ pub enum RegionRejection {
     NotFound,
     #[error("message not found; it may have expired")]
     MessageUnknown,
+    #[error("the webhook queue is full; resend the message when others have been delivered")]
+    WebhookQueueFull,
     #[error("a sandbox named {0} already exists")]
     NameTaken(String),
     #[error("at most {0} ports of a sandbox can be public")]

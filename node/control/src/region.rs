@@ -242,7 +242,7 @@ pub(crate) fn map_rejection(rejection: RegionRejection) -> OpError {
         RegionRejection::CheckpointNameTaken(_)
         | RegionRejection::TooManyCheckpoints(_)
         | RegionRejection::RollbackOfLinked => OpError::Conflict(message),
-        RegionRejection::VolumeInUse(_) => OpError::Conflict(message),
+        RegionRejection::VolumeInUse(_) | RegionRejection::WebhookQueueFull => OpError::Conflict(message),
         RegionRejection::TooManyVolumes(_) | RegionRejection::TooManyPorts(_) => OpError::BadRequest(message),
         RegionRejection::VolumeElsewhere(_) => OpError::Unavailable { message, retry_after_s: 1 },
         RegionRejection::NameTaken(_)

@@ -111,8 +111,10 @@ impl ControlPlane {
         let ops::ResendMessage { organization_id, message_id, webhook_id } = resend;
         require_owner(&self.cluster, caller, organization_id)?;
         let Some(ordinal) = message_id.region else {
-            let command =
-                self.cluster.read(|state| resend_command(state, organization_id, message_id, webhook_id))?;
+            let is_bounded = self.cluster.supports(Feature::BoundedResends);
+            let command = self
+                .cluster
+                .read(|state| resend_command(state, organization_id, message_id, webhook_id, is_bounded))?;
             return self.webhook_handler.propose(WebhookCommand::Outbox(command)).await;
         };
         let region = self.region_by_ordinal(ordinal).ok_or_else(|| message_not_found(message_id))?;
@@ -155,8 +157,10 @@ impl RegionHandler {
         let ResendInRegion { organization_id, message_id, webhook_id } = resend;
         require_owner(&self.cluster, caller, organization_id)?;
         self.linearize().await?;
-        let command =
-            self.group.read(|state| resend_command(state, organization_id, message_id, webhook_id))?;
+        let is_bounded = self.cluster.supports(Feature::BoundedResends);
+        let command = self
+            .group
+            .read(|state| resend_command(state, organization_id, message_id, webhook_id, is_bounded))?;
         self.propose(RegionCommand::Outbox(command)).await
     }
 }
@@ -187,6 +191,7 @@ fn resend_command(
     organization_id: OrganizationId,
     message_id: MessageId,
     endpoint_id: Option<Uuid>,
+    is_bounded: bool,
 ) -> Result<OutboxCommand, OpError> {
     let mailbox = state.outbox().mailboxes.get(&organization_id);
     let message = mailbox.and_then(|mailbox| mailbox.message(message_id.number));
@@ -203,7 +208,13 @@ fn resend_command(
         let reason = "every endpoint has received this message; set endpointId to resend it";
         return Err(OpError::BadRequest(reason.into()));
     }
-    Ok(OutboxCommand::Resend { organization_id, number: message_id.number, endpoint_id, now_ms: now_ms() })
+    Ok(OutboxCommand::Resend {
+        organization_id,
+        number: message_id.number,
+        endpoint_id,
+        now_ms: now_ms(),
+        is_bounded,
+    })
 }
 
 fn message_not_found(message_id: MessageId) -> OpError {

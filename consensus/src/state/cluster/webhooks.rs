@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{ApplyResult, ClusterCommand, ClusterRejection, ClusterState, Listing, SnapshotKey};
-use crate::state::outbox::{Event, OutboxCommand, SnapshotChange};
+use crate::state::outbox::{Event, OutboxCommand, OutboxRejection, SnapshotChange};
 
 pub const WEBHOOKS_PER_ORGANIZATION_MAX: usize = 10;
 
@@ -156,7 +156,10 @@ impl ClusterState {
             // The cluster's mailboxes are derived from its endpoints.
             WebhookCommand::Outbox(OutboxCommand::Watch { .. } | OutboxCommand::Unwatch { .. }) => Ok(()),
             WebhookCommand::Outbox(command) => {
-                self.outbox.apply(command).map_err(|_unknown| ClusterRejection::NotFound)
+                self.outbox.apply(command).map_err(|rejection| match rejection {
+                    OutboxRejection::Unknown => ClusterRejection::NotFound,
+                    OutboxRejection::QueueFull => ClusterRejection::WebhookQueueFull,
+                })
             }
         }
     }

@@ -47,7 +47,7 @@ fn report(number: u64, deliveries: &[(u128, Delivery)]) -> OutboxCommand {
 }
 
 fn resend(number: u64, endpoint_id: Option<Uuid>, now_ms: u64) -> OutboxCommand {
-    OutboxCommand::Resend { organization_id: organization(1), number, endpoint_id, now_ms }
+    OutboxCommand::Resend { organization_id: organization(1), number, endpoint_id, now_ms, is_bounded: true }
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn failed_message_can_be_resent_and_expires_after_a_week() {
         "a delivered message is only resent on explicit request"
     );
     for unknown in [resend(9, None, NOW_MS), resend(2, Some(endpoint(9)), NOW_MS)] {
-        assert_eq!(outbox.apply(unknown), Err(Unknown));
+        assert_eq!(outbox.apply(unknown), Err(OutboxRejection::Unknown));
     }
 
     let week_later = NOW_MS + GIVEN_UP_RETENTION_MS;
@@ -124,6 +124,32 @@ fn a_full_outbox_drops_the_oldest_and_counts_it() {
     let mailbox = &outbox.mailboxes[&organization(1)];
     assert_eq!((mailbox.waiting.len(), mailbox.dropped), (WAITING_PER_ORGANIZATION_MAX, surplus as u64));
     assert_eq!(mailbox.waiting.first_key_value().unwrap().0, &(surplus as u64 + 1));
+}
+
+#[test]
+fn resend_is_rejected_while_the_queue_is_full() {
+    let mut outbox = with_messages(WAITING_PER_ORGANIZATION_MAX as u128);
+    outbox.apply(report(1, &[(1, tried(1, DeliveryState::GivenUp))])).unwrap();
+    outbox.push(organization(1), NOW_MS, event(0));
+    let mut full = outbox.clone();
+
+    assert_eq!(outbox.apply(resend(1, None, NOW_MS)), Err(OutboxRejection::QueueFull));
+    assert_eq!(outbox, full);
+    assert_eq!(outbox.apply(resend(2, None, NOW_MS)), Ok(()), "a waiting message needs no more space");
+
+    outbox.apply(report(2, &[(1, tried(1, DeliveryState::Delivered))])).unwrap();
+    outbox.apply(resend(1, None, NOW_MS)).unwrap();
+    assert!(outbox.mailboxes[&organization(1)].waiting.contains_key(&1));
+    outbox.check();
+
+    let released = OutboxCommand::Resend {
+        organization_id: organization(1),
+        number: 1,
+        endpoint_id: None,
+        now_ms: NOW_MS,
+        is_bounded: false,
+    };
+    assert_eq!(full.apply(released), Ok(()), "the log of an earlier release replays unchanged");
 }
 
 #[test]
@@ -167,7 +193,7 @@ fn any_command() -> impl Strategy<Value = OutboxCommand> {
         }),
         6 => vec(a_report, 0..3).prop_map(|reports| OutboxCommand::Report { reports, now_ms: NOW_MS }),
         2 => (an_organization(), 1..8u64, prop::option::of(1..=2u128)).prop_map(|(organization_id, number, n)| {
-            OutboxCommand::Resend { organization_id, number, endpoint_id: n.map(endpoint), now_ms: NOW_MS }
+            OutboxCommand::Resend { organization_id, number, endpoint_id: n.map(endpoint), now_ms: NOW_MS, is_bounded: true }
         }),
     ]
 }

@@ -13,7 +13,7 @@ use super::{
     Disk, Intervals, Move, NewSandbox, PreviewTokenRecord, RegionCommand, RegionOutcome, RegionRejection,
     RegionState, SandboxRecord, SshTokenRecord,
 };
-use crate::state::outbox::Unknown;
+use crate::state::outbox::OutboxRejection;
 
 pub(super) type ApplyResult = Result<(), RegionRejection>;
 
@@ -157,7 +157,10 @@ impl RegionState {
                 self.set_default_quota(default);
                 Ok(())
             }
-            Outbox(command) => self.outbox.apply(command).map_err(|Unknown| RegionRejection::MessageUnknown),
+            Outbox(command) => self.outbox.apply(command).map_err(|rejection| match rejection {
+                OutboxRejection::Unknown => RegionRejection::MessageUnknown,
+                OutboxRejection::QueueFull => RegionRejection::WebhookQueueFull,
+            }),
         };
         self.emit_events();
         match result {
