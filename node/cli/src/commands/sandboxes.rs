@@ -1,5 +1,6 @@
 //! `atoll sandbox`.
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
@@ -17,6 +18,8 @@ use crate::client::{Client, str_field};
 use crate::output::{Table, print_line, print_output, show};
 use crate::progress::with_spinner;
 use crate::{interrupt, terminal, views};
+
+const UNREACHABLE_REGIONS_HEADER: &str = "x-atoll-unreachable-regions";
 
 pub async fn run(command: SandboxCommand) -> Result<ExitCode> {
     match command {
@@ -105,7 +108,7 @@ pub(super) fn path(sandbox: &str, suffix: &str) -> String {
 async fn list(client: &Client, output: Option<Output>) -> Result<()> {
     let (mut items, wants_view) = (Vec::new(), terminal::wants_view(output));
     let fields = ["id", "state", "target", "name"];
-    for_each_sandbox(client, "", |item| {
+    let unreachable_regions = for_each_sandbox(client, "", |item| {
         if wants_view || output.is_some() {
             items.push(item);
         } else {
@@ -122,23 +125,36 @@ async fn list(client: &Client, output: Option<Output>) -> Result<()> {
         let rows = items.iter().map(|item| fields.map(|field| cell(item, field)));
         show(output, &items, || Table::new(["ID", "STATE", "REGION", "NAME"], rows))?;
     }
+    for region in unreachable_regions {
+        terminal::warn(format!(
+            "region {region} is unreachable, so its sandboxes may be missing; try again later"
+        ));
+    }
     Ok(())
 }
 
-/// Calls `callback` for every sandbox that matches `filter`, in the API's order.
+/// Calls `callback` for every sandbox that matches `filter`, in the API's order. Returns the regions that are
+/// missing from any page.
 pub async fn for_each_sandbox(
     client: &Client,
     filter: &str,
     mut callback: impl FnMut(Value) -> Result<()>,
-) -> Result<()> {
-    let mut cursor = String::new();
+) -> Result<BTreeSet<String>> {
+    let (mut cursor, mut unreachable_regions) = (String::new(), BTreeSet::new());
     loop {
-        let mut page = client.send(Method::GET, &format!("/sandbox?limit=200{filter}{cursor}"), None).await?;
+        let url = client.url(&format!("/sandbox?limit=200{filter}{cursor}"));
+        let response = client.send_checked(client.request(Method::GET, &url), &url).await?;
+        if let Some(regions) = response.headers().get(UNREACHABLE_REGIONS_HEADER) {
+            unreachable_regions
+                .extend(String::from_utf8_lossy(regions.as_bytes()).split(',').map(str::to_owned));
+        }
+        let bytes = response.bytes().await.context("read the response")?;
+        let mut page: Value = serde_json::from_slice(&bytes).unwrap_or(Value::Null);
         let Value::Array(items) = page["items"].take() else { bail!("response has no items") };
         items.into_iter().try_for_each(&mut callback)?;
         match page["nextCursor"].as_str() {
             Some(next) => cursor = format!("&cursor={}", escaped(next.as_bytes())),
-            None => return Ok(()),
+            None => return Ok(unreachable_regions),
         }
     }
 }

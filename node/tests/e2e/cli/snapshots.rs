@@ -5,7 +5,7 @@ use std::fs;
 
 use atoll_api_rest::Timestamp;
 use atoll_common::clock::now_ms;
-use axum::http::{StatusCode, Uri};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri};
 use axum::{Json, Router};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
@@ -80,6 +80,23 @@ pub fn terminal() {
     assert_snapshot("terminal.txt", &transcript);
 }
 
+pub fn unreachable_regions() {
+    let mut headers = HeaderMap::new();
+    headers.insert("x-atoll-unreachable-regions", HeaderValue::from_static("us,ap"));
+    let [complete, partial] = [HeaderMap::new(), headers].map(|headers| {
+        let server = ReplayServer::with_headers(RESPONSES, headers);
+        server.user.run(&["sandbox", "list"], "")
+    });
+
+    assert!(partial.status.success(), "{partial:?}");
+    assert_eq!(partial.stdout, complete.stdout);
+    assert!(complete.stderr.is_empty(), "{complete:?}");
+    let warnings = String::from_utf8(partial.stderr).unwrap();
+    for region in ["us", "ap"] {
+        assert!(warnings.contains(&format!("region {region} is unreachable")), "{warnings}");
+    }
+}
+
 struct ReplayServer {
     url: String,
     user: User,
@@ -89,12 +106,17 @@ struct ReplayServer {
 impl ReplayServer {
     /// Serves a JSON object that maps paths to response bodies, and logs a user in.
     fn start(responses: &str) -> ReplayServer {
+        ReplayServer::with_headers(responses, HeaderMap::new())
+    }
+
+    fn with_headers(responses: &str, headers: HeaderMap) -> ReplayServer {
         let runtime = Runtime::new().unwrap();
         let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let responses: Value = serde_json::from_str(&responses.replace("SERVER", &url)).unwrap();
         let replay = move |uri: Uri| {
-            std::future::ready(responses.get(uri.path()).cloned().map(Json).ok_or(StatusCode::NOT_FOUND))
+            let body = responses.get(uri.path()).cloned().map(Json).ok_or(StatusCode::NOT_FOUND);
+            std::future::ready((headers.clone(), body))
         };
         runtime.spawn(axum::serve(listener, Router::new().fallback(replay)).into_future());
         let user = User::new();
