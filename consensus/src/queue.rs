@@ -11,7 +11,7 @@ use std::iter::zip;
 use atoll_api::ids::{Generation, NodeId, OrganizationId, SandboxId};
 use atoll_api::sandbox::{Desired, Placement, SandboxSpec};
 
-use crate::place::{NodeLoadView, Requirements, ignoring_degradation, load_score, skip_reason};
+use crate::place::{LOCAL_BONUS, NodeLoadView, Requirements, ignoring_degradation, load_score, skip_reason};
 use crate::state::region::{NodeHealth, NodeUsage, RegionNode, RegionState, SandboxRecord, VolumeAffinity};
 use crate::warm::plan_evictions;
 
@@ -62,12 +62,22 @@ pub fn schedule_queued(
     loads: &BTreeMap<NodeId, NodeLoadView>,
     exclusions: &Exclusions,
 ) -> Vec<Admission> {
-    let admissions = schedule_on_healthy_nodes(region, loads, exclusions);
+    schedule_near_images(region, loads, exclusions, &|_: &SandboxSpec| Vec::new())
+}
+
+/// Like [`schedule_queued`], but prefers the nodes that have a sandbox's image, unless they are clearly busier.
+pub fn schedule_near_images(
+    region: &RegionState,
+    loads: &BTreeMap<NodeId, NodeLoadView>,
+    exclusions: &Exclusions,
+    image_holders: &dyn Fn(&SandboxSpec) -> Vec<NodeId>,
+) -> Vec<Admission> {
+    let admissions = schedule_on_healthy_nodes(region, loads, exclusions, image_holders);
     if !admissions.is_empty() {
         return admissions;
     }
     ignoring_degradation(loads)
-        .map(|loads| schedule_on_healthy_nodes(region, &loads, exclusions))
+        .map(|loads| schedule_on_healthy_nodes(region, &loads, exclusions, image_holders))
         .unwrap_or_default()
 }
 
@@ -75,10 +85,18 @@ fn schedule_on_healthy_nodes(
     region: &RegionState,
     loads: &BTreeMap<NodeId, NodeLoadView>,
     exclusions: &Exclusions,
+    image_holders: &dyn Fn(&SandboxSpec) -> Vec<NodeId>,
 ) -> Vec<Admission> {
     let capacity = capacity(region);
-    let mut planner =
-        Planner { region, loads, exclusions, capacity, planned: BTreeMap::new(), unschedulable: Vec::new() };
+    let mut planner = Planner {
+        region,
+        loads,
+        exclusions,
+        image_holders,
+        capacity,
+        planned: BTreeMap::new(),
+        unschedulable: Vec::new(),
+    };
     let organizations = region.queued_organizations().filter(|id| !exclusions.organizations.contains(id));
     let tenant = |id| Tenant {
         candidates: region.class_heads(id).take(CLASSES_MAX).collect(),
@@ -169,6 +187,7 @@ struct Planner<'a> {
     region: &'a RegionState,
     loads: &'a BTreeMap<NodeId, NodeLoadView>,
     exclusions: &'a Exclusions,
+    image_holders: &'a dyn Fn(&SandboxSpec) -> Vec<NodeId>,
     capacity: NodeUsage,
     /// Usage added by this plan, which the state does not include yet.
     planned: BTreeMap<NodeId, NodeUsage>,
@@ -206,7 +225,10 @@ impl Planner<'_> {
                     *node_id,
                 ))
             });
-        if let Some((_, node_id)) = scores.min() {
+        let holders = (self.image_holders)(spec);
+        let penalty = |node_id: NodeId| if holders.contains(&node_id) { 0 } else { LOCAL_BONUS };
+        let best = scores.min_by_key(|&(score, node_id)| score.saturating_add(penalty(node_id)));
+        if let Some((_, node_id)) = best {
             if shape.leaves_headroom && !self.fits_beside_headroom(requested) {
                 return None;
             }

@@ -102,6 +102,20 @@ fn unavailable_nodes_are_skipped() {
 }
 
 #[test]
+fn node_with_the_image_is_preferred_until_it_is_clearly_busier() {
+    let mut world = World::with_nodes(2);
+    for n in [1, 2] {
+        world.accept(queue(n, with_cpus(&format!("s{n}"), 1), 5));
+    }
+    let (loads, holders) = (healthy_loads(&world.state), |_: &SandboxSpec| vec![NodeId(2)]);
+
+    let admissions = schedule_near_images(&world.state, &loads, &Exclusions::default(), &holders);
+
+    let nodes: Vec<NodeId> = admissions.iter().map(|admission| admission.placement.node_id).collect();
+    assert_eq!(nodes, [NodeId(2), NodeId(1)]);
+}
+
+#[test]
 fn degraded_node_is_last_resort() {
     let mut world = World::with_nodes(2);
     world.accept(queue(1, with_cpus("s1", 1), 5));

@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use atoll_api::ids::NodeId;
+use atoll_api::sandbox::SandboxSpec;
 use atoll_common::clock::now_ms;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
-use atoll_consensus::queue::{Admission, Exclusions, schedule_queued};
-use atoll_consensus::state::region::{RegionCommand, RegionOutcome};
+use atoll_consensus::queue::{Admission, Exclusions, schedule_near_images};
+use atoll_consensus::state::cluster::ClusterState;
+use atoll_consensus::state::region::{RegionCommand, RegionOutcome, RegionState};
 use futures_util::future::join_all;
 use tokio::sync::watch;
 use tracing::debug;
@@ -56,6 +58,14 @@ impl RegionController {
         outcomes.iter().all(|outcome| *outcome == Ok(RegionOutcome::Applied))
     }
 
+    /// Returns the nodes that have a queued sandbox's image. Any snapshot of that image leads to them.
+    fn image_holders(&self, cluster: &ClusterState, region: &RegionState, spec: &SandboxSpec) -> Vec<NodeId> {
+        let mut snapshots =
+            region.queued_organizations().filter_map(|id| cluster.snapshot_named(id, &spec.snapshot));
+        let snapshot = snapshots.find(|snapshot| snapshot.image == spec.image);
+        snapshot.map(|snapshot| self.layers.image_holders(cluster, snapshot, &self.home)).unwrap_or_default()
+    }
+
     fn queue_commands(&self, now_ms: u64) -> Vec<RegionCommand> {
         if self.region.read(|state| state.queue().next().is_none()) {
             return Vec::new();
@@ -63,7 +73,12 @@ impl RegionController {
         let (mut loads, exclusions) =
             (self.peers.loads(), placement_exclusions(&self.cluster, &self.region, &self.peers));
         loads.retain(|_, load| load.heartbeat_age_ms.is_some_and(|ms| ms <= MAX_HEARTBEAT_AGE_MS));
-        let placements = self.region.read(|state| schedule_queued(state, &loads, &exclusions));
+        let placements = self.cluster.read(|cluster| {
+            self.region.read(|region| {
+                let holders = |spec: &SandboxSpec| self.image_holders(cluster, region, spec);
+                schedule_near_images(region, &loads, &exclusions, &holders)
+            })
+        });
         let commands = |Admission { sandbox_id, placement, evictions: instead_of }| {
             let retire = |sandbox_id| RegionCommand::RetireWarm { sandbox_id, now_ms };
             let place = RegionCommand::PlaceSandbox { sandbox_id, placement, now_ms };

@@ -21,6 +21,7 @@ use atoll_consensus::state::region::{
 };
 use atoll_consensus::{Consensus, Feature, GroupError};
 use atoll_mesh::stream::GroupName;
+use atoll_store::layers::LayerCache;
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
@@ -40,6 +41,7 @@ pub struct RegionController {
     pub cluster: ClusterGroup,
     pub region: RegionGroup,
     pub peers: Arc<Peers>,
+    pub layers: Arc<LayerCache>,
     pub addresses: NodeAddresses,
     pub capacity: NodeCapacity,
     /// The strongest isolation level that this node's runtime supports.

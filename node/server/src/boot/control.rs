@@ -102,6 +102,7 @@ impl Control {
             cluster: replicas.cluster.clone(),
             region: replicas.region.clone(),
             peers: replicas.peers.clone(),
+            layers: sandboxes.layers.clone(),
             addresses: config.addresses(),
             capacity: config.capacity(),
             isolation: config.runtime.isolation(),

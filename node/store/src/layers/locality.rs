@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use atoll_api::ids::{NodeId, RegionName};
 use atoll_consensus::Feature;
-use atoll_consensus::state::cluster::SnapshotRecord;
+use atoll_consensus::state::cluster::{ClusterState, SnapshotRecord};
 use atoll_consensus::state::region::NodeHealth;
 use rand::seq::IndexedRandom;
 
@@ -57,15 +57,9 @@ impl LayerCache {
     /// Returns the node that placement should prefer: this node, unless only others have the snapshot's image.
     pub fn preferred_node(self: &Arc<Self>, snapshot: &SnapshotRecord, region: &RegionName) -> NodeId {
         let me = self.node.me;
-        let is_large = snapshot.size_bytes >= Some(IMAGE_BYTES_MIN);
-        let Some(worker) =
-            snapshot.worker.filter(|_| is_large && self.node.cluster.supports(Feature::LazyImages))
-        else {
+        let mut holders = self.node.cluster.read(|cluster| self.image_holders(cluster, snapshot, region));
+        if holders.is_empty() || holders.contains(&me) {
             return me;
-        };
-        let (mut holders, is_stale) = self.holders.get(&snapshot.image, worker, Instant::now());
-        if is_stale {
-            self.spawn(Box::pin(self.clone().refresh_holders(snapshot.image.clone(), region.clone())));
         }
         self.node.region.read(|state| {
             holders.retain(|holder| {
@@ -75,14 +69,31 @@ impl LayerCache {
         holders.choose(&mut rand::rng()).copied().unwrap_or(me)
     }
 
+    /// Returns the last known nodes that have the snapshot's image, or none if the image is too small to matter.
+    /// It locks no Raft state, so a planner may call it.
+    pub fn image_holders(
+        self: &Arc<Self>,
+        cluster: &ClusterState,
+        snapshot: &SnapshotRecord,
+        region: &RegionName,
+    ) -> Vec<NodeId> {
+        let is_large = snapshot.size_bytes >= Some(IMAGE_BYTES_MIN);
+        let Some(worker) = snapshot.worker.filter(|_| is_large && cluster.supports(Feature::LazyImages))
+        else {
+            return Vec::new();
+        };
+        let (holders, is_stale) = self.holders.get(&snapshot.image, worker, Instant::now());
+        if is_stale {
+            self.spawn(Box::pin(self.clone().refresh_holders(snapshot.image.clone(), region.clone())));
+        }
+        holders
+    }
+
     async fn refresh_holders(self: Arc<Self>, reference: String, region: RegionName) {
         let Ok(Ok(image)) = tokio::time::timeout(QUERY_TIMEOUT, self.node.source.resolve(&reference)).await
         else {
             return;
         };
-        if self.can_mount(image.layers.clone()).await {
-            return self.holders.set(&reference, vec![self.node.me]);
-        }
         let request = BlobRequest::HasLayers { layers: image.layers };
         let responses = self.node.peers.query(self.schedulable_nodes(&region), &request, QUERY_TIMEOUT).await;
         let holders = responses
