@@ -25,7 +25,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tracing::warn;
+use tracing::{debug, warn};
 
 pub use self::warming::WarmState;
 use crate::blobs::{Offer, PeerStores};
@@ -36,6 +36,8 @@ const INDEXED_BYTES_MIN: u64 = 1 << 20;
 const MAX_PARALLEL_LAYERS: usize = 4;
 /// Number of blobs that this node indexes concurrently.
 const MAX_PARALLEL_BLOBS: usize = 8;
+/// Number of blobs that this node indexes while their pulls continue. Further blobs are indexed afterwards.
+const MAX_EARLY_BLOBS: usize = 4;
 /// Number of nodes that may fail to deliver a part before the blob is used instead.
 const MAX_SOURCES: usize = 3;
 /// A node that sends nothing for this long is replaced by another.
@@ -61,6 +63,7 @@ pub struct LayerCache {
     is_enabled: bool,
     locks: FetchLocks,
     blob_permits: Semaphore,
+    early_permits: Semaphore,
     fills: fill::Triggers,
     holders: locality::Holders,
     warming: warming::Jobs,
@@ -73,6 +76,7 @@ impl LayerCache {
             is_enabled,
             locks: FetchLocks::default(),
             blob_permits: Semaphore::new(MAX_PARALLEL_BLOBS),
+            early_permits: Semaphore::new(MAX_EARLY_BLOBS),
             fills: fill::Triggers::default(),
             holders: locality::Holders::default(),
             warming: warming::Jobs::default(),
@@ -99,6 +103,15 @@ impl LayerCache {
     pub(crate) async fn index_fully(&self, reference: &str) -> Result<(), RuntimeError> {
         let image = self.node.source.resolve(reference).await?;
         self.import_blobs(self.layers_to_index(&image).await).await
+    }
+
+    /// Indexes a layer while the rest of its image is downloaded. The runtime imports each layer only once.
+    async fn index_early(self: Arc<Self>, layer: Layer) {
+        let layers = self.layers_to_index(&image_of(vec![layer])).await;
+        let Ok(_permit) = self.early_permits.try_acquire() else { return };
+        if let Err(error) = self.import_blobs(layers).await {
+            debug!(blob = %layer.blob, %error, "cannot index a layer during its pull");
+        }
     }
 
     async fn layers_to_index(&self, image: &Image) -> Vec<Layer> {
@@ -205,6 +218,10 @@ impl LayerIndexer for LayerCache {
             .buffer_unordered(MAX_PARALLEL_LAYERS)
             .try_collect()
             .await
+    }
+
+    fn layer_pulled(self: Arc<Self>, layer: Layer) {
+        self.spawn(Box::pin(self.clone().index_early(layer)));
     }
 }
 

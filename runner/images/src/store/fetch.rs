@@ -54,6 +54,8 @@ pub struct StoreConfig {
 #[async_trait]
 pub trait LayerIndexer: Send + Sync + 'static {
     async fn index(&self, image: &Image) -> Result<(), RuntimeError>;
+    /// Announces a layer whose blob a pull has stored and verified. The pull may still fail. Must not block.
+    fn layer_pulled(self: Arc<Self>, layer: Layer);
 }
 
 /// The other nodes' stores.
@@ -184,6 +186,10 @@ impl Store {
     /// Enables indexed layers. Only the first call has an effect.
     pub fn set_indexer(&self, indexer: Weak<dyn LayerIndexer>) {
         let _ = self.0.indexer.set(indexer);
+    }
+
+    pub(super) fn indexer(&self) -> Option<Arc<dyn LayerIndexer>> {
+        self.0.indexer.get().and_then(Weak::upgrade)
     }
 
     pub(super) fn peers(&self) -> Option<&Arc<dyn Peers>> {
@@ -685,7 +691,7 @@ impl ImageSource for Store {
     }
 
     async fn index(&self, image: &Image) -> Result<(), RuntimeError> {
-        let Some(indexer) = self.0.indexer.get().and_then(Weak::upgrade) else { return Ok(()) };
+        let Some(indexer) = self.indexer() else { return Ok(()) };
         indexer.index(image).await
     }
 

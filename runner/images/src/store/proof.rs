@@ -6,12 +6,13 @@
 
 use std::collections::BTreeSet;
 
-use atoll_runtime::Digest;
-use futures_util::stream::{self, StreamExt, TryStreamExt};
+use atoll_runtime::{Digest, Layer};
+use futures_util::TryFutureExt;
+use futures_util::stream::{self, StreamExt};
 
 use super::fetch::{MAX_PARALLEL_LAYERS, Progress, Store};
 use super::layout::read_small;
-use super::manifest::ManifestOrIndex;
+use super::manifest::{self, Manifest, ManifestOrIndex};
 use super::reference::{Reference, Version};
 use super::registry::RemoteRepository;
 use super::{CONFIG_BYTES_MAX, MANIFEST_BYTES_MAX, StoreError};
@@ -63,17 +64,53 @@ impl Store {
         if manifest.config.size > CONFIG_BYTES_MAX {
             return Ok(());
         }
+        self.download_blobs(name, remote, &manifest, progress).await
+    }
+
+    /// Downloads the unproven blobs. The configuration comes first, so that each layer can be indexed on arrival.
+    async fn download_blobs(
+        &self,
+        name: &Reference,
+        remote: &RemoteRepository,
+        manifest: &Manifest,
+        progress: &Progress,
+    ) -> Result<(), StoreError> {
         let (store, host) = (self.clone(), name.host.clone());
         let served = tokio::task::spawn_blocking(move || store.blobs_served_by(&host));
         let served = served.await.map_err(std::io::Error::other)??;
         let is_public = |digest: &Digest| self.seeds().iter().any(|seed| seed.open_blob(digest).is_some());
-        let parts =
-            std::iter::once(&manifest.config).chain(&manifest.layers).map(|part| (part.digest, part.size));
-        let unproven: Vec<_> = parts.filter(|(digest, _)| !is_public(digest)).collect();
-        let downloads = stream::iter(unproven).map(|(digest, bytes)| {
+        let download = |(digest, bytes): (Digest, u64)| {
             self.download_unless_proven(remote, digest, bytes, served.contains(&digest), progress)
-        });
-        downloads.buffer_unordered(MAX_PARALLEL_LAYERS).try_collect().await
+                .map_ok(move |()| digest)
+        };
+        if !is_public(&manifest.config.digest) {
+            download((manifest.config.digest, manifest.config.size)).await?;
+        }
+        let layers = self.layers_of(manifest).unwrap_or_default();
+        let unproven: Vec<(Digest, u64)> = manifest
+            .layers
+            .iter()
+            .map(|part| (part.digest, part.size))
+            .filter(|(digest, _)| !is_public(digest))
+            .collect();
+        let mut downloads = stream::iter(unproven).map(download).buffer_unordered(MAX_PARALLEL_LAYERS);
+        while let Some(downloaded) = downloads.next().await {
+            self.announce_layer(&layers, downloaded?);
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the configuration is invalid, which the subsequent `read_image` reports.
+    fn layers_of(&self, manifest: &Manifest) -> Option<Vec<Layer>> {
+        let config = &manifest.config.digest;
+        let json = read_small(self.open_local(config)?.0, config, CONFIG_BYTES_MAX).ok()?;
+        Some(manifest::image("", manifest, &json).ok()?.layers)
+    }
+
+    fn announce_layer(&self, layers: &[Layer], blob: Digest) {
+        if let Some((indexer, layer)) = self.indexer().zip(layers.iter().find(|layer| layer.blob == blob)) {
+            indexer.layer_pulled(*layer);
+        }
     }
 
     /// Returns the blobs of the images pulled from `host`, excluding other platforms listed in an index.

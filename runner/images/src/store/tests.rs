@@ -1,5 +1,6 @@
 mod abandoned;
 mod hosted;
+mod indexing;
 mod mirrors;
 mod peers;
 
