@@ -15,6 +15,7 @@ pub const TESTS: &[TestCase] = &[
     ("commands::uploads_and_moves_respect_existing_files", existing_files),
     ("commands::stdout_and_stderr_keep_their_order", output_order),
     ("commands::account_changes_apply_to_the_next_request", account_changes),
+    ("commands::directories_can_be_renamed_after_a_fork", rename_after_fork),
     ("commands::prompt_shows_the_sandbox_name", prompt),
 ];
 pub const SHARED_KERNEL_TESTS: &[TestCase] = &[("commands::process_limit_is_reported", process_limit)];
@@ -77,11 +78,15 @@ impl Toolbox<'_> {
         let path = format!("/sandbox/{}", self.sandbox.id);
         for (action, expected) in [("stop", "stopped"), ("start", "started")] {
             self.world.api(0, Method::POST, &format!("{path}/{action}"), None).expect(200);
-            self.world.eventually(TIMEOUT, || {
-                let info = self.world.get(0, &path).json();
-                (info["state"] == expected, info)
-            });
+            self.wait_for_state(expected);
         }
+    }
+
+    fn wait_for_state(&self, expected: &str) {
+        self.world.eventually(TIMEOUT, || {
+            let info = self.world.get(0, &format!("/sandbox/{}", self.sandbox.id)).json();
+            (info["state"] == expected, info)
+        });
     }
 }
 
@@ -170,6 +175,17 @@ fn existing_files(world: &World) {
     toolbox.run("sudo chown $USER: /etc /etc/hostname");
     toolbox.upload("/etc/hostname").expect(200);
     assert_eq!(toolbox.run("cat /etc/hostname"), "1");
+}
+
+fn rename_after_fork(world: &World) {
+    let parent = Toolbox::create(world, json!({}));
+    parent.run("git init -q repo && cd repo && mkdir src && echo kept >src/file && git add src");
+    let created =
+        world.api(0, Method::POST, &format!("/sandbox/{}/fork", parent.sandbox.id), Some(json!({})));
+    let fork = Toolbox { world, sandbox: world.track(&created.expect(200).json()) };
+    fork.wait_for_state("started");
+
+    assert_eq!(fork.run("cd repo && git mv src lib && ls && cat lib/file"), "lib\nkept\n");
 }
 
 fn output_order(world: &World) {
