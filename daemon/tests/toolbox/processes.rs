@@ -280,6 +280,7 @@ async fn timeout_kills_the_process_group() {
     let command = format!("sleep 300 & echo $! > {}; wait", marker.display());
     let response = world.post("/process/execute", json!({ "command": command, "timeout": 1 })).await;
 
+    assert!(response.text().contains("timeout of 1 s"), "{}", response.text());
     response.expect_error(408, "PROCESS_EXECUTION_TIMEOUT");
     let pid = std::fs::read_to_string(marker).unwrap();
     let process = format!("/proc/{}", pid.trim());
