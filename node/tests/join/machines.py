@@ -90,6 +90,7 @@ class ClusterTest(unittest.TestCase):
     def join(self, region, machine=None):
         machine = machine or self.machine()
         machine.run(self.join_line(region))
+        self.assertEqual(machine.run("ls /run/enabled").stdout.split(), ["atoll-node", "atoll-runner"])
         self.wait_until_ready(machine)
         return machine
 

@@ -62,6 +62,7 @@ class Faults(ClusterTest):
         first, unstarted = self.create_cluster(), self.machine()
         joined = unstarted.run(self.join_line("us").replace("--enable", "--no-start"))
         self.assertIn(f"{unstarted.name} at {unstarted.address}:9103", joined.stderr)
+        self.assertEqual(unstarted.run("ls /run/enabled").stdout, "")
         first.run(f"atoll cluster remove-node --force {unstarted.name}")
         self.assertIn("atoll node reset", unstarted.fails("atoll node start --config /var/lib/atoll/node.toml"))
         lost = self.join("us")
