@@ -6,7 +6,7 @@ metadata:
 spec:
   selector:
     matchLabels: {{- include "atoll.selector" . | nindent 6 }}
-  # Sandboxes end with their pod: `atoll node drain` moves them first, and then you delete the pod.
+  # Sandboxes end with their pod: `atoll node drain --strict` moves them first, and then you delete the pod.
   updateStrategy: { type: OnDelete }
   template:
     metadata:
