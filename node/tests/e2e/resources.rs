@@ -36,7 +36,7 @@ fn round_trip(world: &World) {
     });
     if world.cluster.runtime != Runtime::Docker {
         settings["networkAllowList"] = json!("192.168.1.0/16, 10.0.0.7/24,10.0.0.7/24");
-        settings["domainAllowList"] = json!("Example.ORG,*.pypi.org");
+        settings["domainAllowList"] = json!("Example.ORG,*.example.net");
     }
     let sandbox = world.create_with(0, settings.clone());
 
