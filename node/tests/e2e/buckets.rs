@@ -127,12 +127,14 @@ fn shared(world: &World) {
     drop((eu_sandbox, us_sandbox, reader));
     world.api(1, Method::DELETE, &path, None).expect(200);
     world.get(2, &path).expect(404);
+    assert!(!world.get(US, "/volumes").expect(200).body.contains(&volume.id));
     assert!(object.exists(), "the bucket keeps its files");
 }
 
 fn invalid_buckets(world: &World) {
     let service = Service::start();
     let locked = Volume::new(world, "locked", service.bucket(json!({ "readOnly": true })));
+    world.api(1, Method::POST, "/volumes", Some(json!({ "name": "locked" }))).expect(409);
     let create_volume = |name: &str, bucket: Value| {
         world.api(1, Method::POST, "/volumes", Some(json!({ "name": name, "bucket": bucket })))
     };
@@ -141,7 +143,6 @@ fn invalid_buckets(world: &World) {
     assert!(rejected.0 != 0 && rejected.1.contains("Read-only"), "{rejected:?}");
 
     create_volume("locked", service.bucket(json!({}))).expect(409);
-    world.api(1, Method::POST, "/volumes", Some(json!({ "name": "locked" }))).expect(409);
     for (overrides, expected) in [
         (json!({ "secretAccessKey": "another" }), "refuses this key"),
         (json!({ "bucket": "nobodys" }), "no bucket of this name"),

@@ -63,14 +63,14 @@ impl BucketHandler {
     /// Like `find`, but checks that the bucket was not just deleted through another node.
     async fn find_confirmed(&self, caller: &Caller, volume: &SandboxReference) -> Option<BucketView> {
         self.find(caller, volume)?;
-        // Ignore errors, so that buckets stay readable while the cluster group has no leader.
-        let _ = self.linearize().await;
+        self.catch_up().await;
         self.find(caller, volume)
     }
 
     /// Fails if a bucket has this name. Volumes and buckets share one namespace.
     pub(crate) async fn require_name_available(&self, caller: &Caller, name: &str) -> Result<(), OpError> {
-        match self.find_confirmed(caller, &SandboxReference::Name(name.to_owned())).await {
+        self.catch_up().await;
+        match self.find(caller, &SandboxReference::Name(name.to_owned())) {
             None => Ok(()),
             Some(_) => Err(OpError::Conflict(format!("a volume named {name} already exists"))),
         }
@@ -78,6 +78,12 @@ impl BucketHandler {
 
     async fn linearize(&self) -> Result<(), OpError> {
         self.cluster.linearize().await.map_err(unavailable)
+    }
+
+    /// Waits for changes made through other nodes. Ignores errors, so that volumes stay usable while the
+    /// cluster group has no leader.
+    async fn catch_up(&self) {
+        let _ = self.linearize().await;
     }
 
     async fn create(&self, caller: &Caller, spec: BucketSpec) -> Result<BucketView, OpError> {
@@ -195,6 +201,7 @@ impl ControlPlane {
         request_id: &RequestId,
     ) -> Result<Vec<AnyVolume>, OpError> {
         let disks = self.list_volumes(caller, request_id).await?;
+        self.bucket_handler.catch_up().await;
         let buckets = self.cluster.read(|state| {
             let own = state.buckets_of(caller.organization_id);
             let view = |(id, record): (&SandboxId, &BucketRecord)| BucketView {
@@ -293,10 +300,8 @@ impl ControlPlane {
         caller: &Caller,
         mut create: CreateSandbox,
     ) -> Result<CreateSandbox, OpError> {
-        let is_bucket = |spec: &MountSpec| self.bucket_handler.find(caller, &spec.volume).is_some();
-        if !create.volumes.is_empty() && !create.volumes.iter().all(is_bucket) {
-            // Ignore errors, so that volumes can be mounted while the cluster group has no leader.
-            let _ = self.bucket_handler.linearize().await;
+        if !create.volumes.is_empty() {
+            self.bucket_handler.catch_up().await;
         }
         let volumes = std::mem::take(&mut create.volumes);
         for spec in volumes {
