@@ -129,7 +129,7 @@ impl RegionHandler {
         self.propose(RegionCommand::SetDesired { sandbox_id, desired, now_ms: now_ms(), reason: None }).await
     }
 
-    fn deleted(&self, caller: &Caller, mut view: SandboxView) -> SandboxView {
+    pub(super) fn deleted(&self, caller: &Caller, mut view: SandboxView) -> SandboxView {
         view.record.desired = Desired::Deleted;
         view.record.termination = self.retained_termination(caller, &view.sandbox_id.into());
         view

@@ -151,12 +151,11 @@ impl RegionHandler {
 
     pub(crate) async fn set_timeout(&self, caller: &Caller, set: SetTimeout) -> Result<SandboxView, OpError> {
         let SetTimeout { sandbox, change } = set;
-        self.update_record(caller, sandbox, |sandbox_id, _| RegionCommand::SetTimeout {
-            sandbox_id,
-            change,
-            now_ms: now_ms(),
-        })
-        .await
+        let view = self.find_for_update(caller, &sandbox).await?;
+        let sandbox_id = view.sandbox_id;
+        self.propose(RegionCommand::SetTimeout { sandbox_id, change, now_ms: now_ms() }).await?;
+        // The leader may already have enforced a short timeout.
+        Ok(self.find(caller, &sandbox_id.into()).unwrap_or_else(|_| self.deleted(caller, view)))
     }
 
     pub(crate) async fn set_ttl(
