@@ -86,13 +86,16 @@ fn shared(world: &World) {
     assert_eq!(world.exec(1, &third, &format!("cat {DATA}/deep/in/file")).1, "from first\n");
     assert_eq!(world.exec(1, &third, &format!("fallocate -l 50M {DATA}/large")).0, 0);
     for node in [EU[0], EU[1], US] {
-        let listed = world.get(node, "/volumes").expect(200).json();
-        let listed: Vec<_> =
-            listed.as_array().unwrap().iter().filter(|listed| listed["id"] == volume.id).collect();
-        assert!(
-            listed.len() == 1 && (50 << 20..1 << 30).contains(&listed[0]["usedBytes"].as_u64().unwrap()),
-            "{listed:?}"
-        );
+        // A list omits the usage if the volume's node takes more than a second to report it.
+        let used = world.eventually(Duration::from_secs(30), || {
+            let all = world.get(node, "/volumes").expect(200).json();
+            let listed: Vec<_> =
+                all.as_array().unwrap().iter().filter(|listed| listed["id"] == volume.id).collect();
+            assert_eq!(listed.len(), 1, "{all}");
+            let used = listed[0]["usedBytes"].as_u64();
+            (used.is_some(), used)
+        });
+        assert!((50 << 20..1 << 30).contains(&used.unwrap()), "{used:?}");
         assert_eq!(world.get(node, "/volumes/by-name/shared").expect(200).json()["id"], volume.id);
         // The volume must not be visible as a sandbox.
         assert!(!world.get(node, "/sandbox").expect(200).body.contains(&volume.id));
