@@ -13,6 +13,9 @@ use serde_json::{Value, json};
 pub const EU: [usize; 3] = [0, 1, 2];
 pub const US: usize = 3;
 
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
+
 pub struct World {
     pub cluster: DevCluster,
     /// The suite being run, which determines the available fixtures.
@@ -228,16 +231,18 @@ impl World {
     }
 
     /// Polls until the condition holds. On timeout, panics with the last observed value.
+    ///
+    /// The interval grows with the time waited, so that long waits leave the CPU to other tests.
     #[track_caller]
     pub fn eventually<T: std::fmt::Debug>(&self, timeout: Duration, poll: impl Fn() -> (bool, T)) -> T {
-        let deadline = Instant::now() + timeout;
+        let started = Instant::now();
         loop {
             let (is_done, value) = poll();
             if is_done {
                 return value;
             }
-            assert!(Instant::now() < deadline, "timed out after {timeout:?}; last value: {value:?}");
-            std::thread::sleep(Duration::from_millis(20));
+            assert!(started.elapsed() < timeout, "timed out after {timeout:?}; last value: {value:?}");
+            std::thread::sleep((started.elapsed() / 10).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
         }
     }
 }
