@@ -5,8 +5,7 @@ use reqwest::Method;
 use crate::TestCase;
 use crate::world::World;
 
-pub const TESTS: &[TestCase] =
-    &[("termination::the_reason_outlasts_the_sandbox", reason_outlasts_the_sandbox)];
+pub const TESTS: &[TestCase] = &[("termination_reason_outlasts_the_sandbox", reason_outlasts_the_sandbox)];
 
 fn reason_outlasts_the_sandbox(world: &World) {
     let sandbox = world.create(0);
