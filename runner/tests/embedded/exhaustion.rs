@@ -78,8 +78,13 @@ const FILES: &[Stressor] = &[
         script: "ulimit -n $(ulimit -Hn); for i in $(seq 30); do timeout 6 probe -hold files 100000 & done; wait",
         limit: "held",
     },
-    Stressor { name: "inodes", script: "timeout 30 probe -hold inodes 1000000", limit: "ENOSPC" },
-    Stressor { name: "watches", script: "timeout 40 probe -hold watches 10000", limit: "held 10000 all" },
+    // These two scripts return when the probe reports. The probe holds its resources until the cleanup kills it.
+    Stressor { name: "inodes", script: "(probe -hold inodes 1000000 2>&1 &) | head -n 1", limit: "ENOSPC" },
+    Stressor {
+        name: "watches",
+        script: "(probe -hold watches 10000 2>&1 &) | head -n 1",
+        limit: "held 10000 all",
+    },
     Stressor { name: "syncs", script: "timeout 6 probe -hold syncs 4", limit: "" },
     Stressor { name: "flows", script: "timeout 6 probe -hold flows 400000", limit: "" },
 ];
