@@ -18,7 +18,7 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -34,10 +34,13 @@ SPLIT: dict[str, Callable[[str], str]] = {
     "atoll-runner-tests/embedded": lambda test: "exhaustion" if "exhaustion_of_" in test else "",
 }
 # These jobs exhaust the host's memory and disk on purpose, which can cost another job's cluster its Raft leader.
-# They run last and alone.
+# They run after all other tests.
 EXCLUSIVE = ["atoll-runner-tests/embedded exhaustion"]
 # The longest jobs start first, so that none of them runs alone at the end.
 LONGEST = ["atoll-node/e2e embedded", "atoll-runner-tests/embedded", "atoll-daemon/toolbox", "atoll-node/e2e"]
+# These jobs mostly wait for one-minute timers. They share an extra slot, which opens once the busiest job is done.
+MOSTLY_IDLE = ["atoll-node/e2e queue", "atoll-chaos-tests/real timers_fire_on_time_after_owner_loss"]
+BUSIEST = "atoll-node/e2e embedded"
 
 IN_NEW_NETWORK = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
 SUMMARY = re.compile(r"^test result: \w+\. (\d+) passed; (\d+) failed;", re.MULTILINE)
@@ -119,6 +122,17 @@ class Runner:
     def __init__(self, logs: Path) -> None:
         self.logs = logs
         self.interrupted = threading.Event()
+
+    def run_all(self, jobs: list[Job], slots: int) -> list[Result]:
+        exclusive = [job for job in jobs if job.name in EXCLUSIVE]
+        mostly_idle = [job for job in jobs if job.name in MOSTLY_IDLE and slots > 1]
+        regular = sorted((job for job in jobs if job not in exclusive + mostly_idle), key=start_order)
+        with ThreadPoolExecutor(slots) as pool:
+            futures = [(job, pool.submit(self.run, job)) for job in regular]
+            wait([future for job, future in futures if job.name == BUSIEST])
+            results = [self.run(job) for job in mostly_idle]
+        results += [future.result() for _, future in futures]
+        return results + [self.run(job) for job in exclusive]
 
     def run(self, job: Job) -> Result:
         if self.interrupted.is_set():
@@ -210,13 +224,12 @@ def main() -> int:
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: runner.interrupted.set())
     slots = 1 if arguments.host_network else int(os.environ.get("ATOLL_TEST_JOBS", 2))
-    with ThreadPoolExecutor(slots) as tests, ThreadPoolExecutor(1) as background:
-        futures = [tests.submit(runner.run, job) for job in sorted(jobs, key=start_order) if job.name not in EXCLUSIVE]
+    with ThreadPoolExecutor(1) as background:
+        checks = []
         if arguments.when_idle:
             check = Job(arguments.when_idle, ["chrt", "--idle", "0", arguments.when_idle], Path.cwd(), None)
-            futures.append(background.submit(runner.run, check))
-    results = [future.result() for future in futures]
-    results += [runner.run(job) for job in jobs if job.name in EXCLUSIVE]
+            checks.append(background.submit(runner.run, check))
+        results = runner.run_all(jobs, slots) + [future.result() for future in checks]
 
     passed = sum(result.passed for result in results)
     failed = sum(result.failed for result in results)
