@@ -68,15 +68,11 @@ impl Services {
         self.lock().routers = Weak::new();
     }
 
-    /// Applies new declarations, and restarts all services if the user or environment has changed. That
-    /// happens when a warm pool sandbox is claimed, and when the sandbox's secrets or proxy are replaced.
+    /// Applies new declarations, and restarts all services if the new identity requires it.
     pub fn update(self: &Arc<Self>, before: &Identity, after: &Identity) {
         self.declared.send_replace(after.services.clone());
         self.reconcile();
-        let is_relevant = |(name, _): &(&String, &String)| !SANDBOX_IDENTIFIERS.contains(&name.as_str());
-        if before.user != after.user
-            || before.env.iter().filter(is_relevant).ne(after.env.iter().filter(is_relevant))
-        {
+        if needs_restart(before, after) {
             self.list().iter().for_each(|supervisor| supervisor.restart());
         }
     }
@@ -129,5 +125,38 @@ impl Services {
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns whether the user or the environment has changed, or there is a new CA, which programs load only at
+/// startup. The root certificates are ignored, because they may differ after a move to another node.
+fn needs_restart(before: &Identity, after: &Identity) -> bool {
+    let is_relevant = |(name, _): &(&String, &String)| !SANDBOX_IDENTIFIERS.contains(&name.as_str());
+    let old_ca = before.trust.as_ref().map(|trust| &trust.authority_pem);
+    before.user != after.user
+        || before.env.iter().filter(is_relevant).ne(after.env.iter().filter(is_relevant))
+        || after.trust.as_ref().is_some_and(|trust| Some(&trust.authority_pem) != old_ca)
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_api::daemon::Trust;
+
+    use super::*;
+
+    #[test]
+    fn services_restart_to_trust_a_new_ca() {
+        let plain =
+            Identity { user: "root".into(), env: BTreeMap::new(), trust: None, services: Default::default() };
+        let trusting = |ca: &str, roots: &str| Identity {
+            trust: Some(Trust { authority_pem: ca.into(), roots_pem: roots.into() }),
+            ..plain.clone()
+        };
+        let parent = trusting("parent", "roots");
+
+        assert!(needs_restart(&plain, &parent));
+        assert!(needs_restart(&parent, &trusting("fork", "roots")));
+        assert!(!needs_restart(&parent, &trusting("parent", "other roots")));
+        assert!(!needs_restart(&parent, &plain));
     }
 }
