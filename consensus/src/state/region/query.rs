@@ -257,7 +257,11 @@ pub fn is_claimable_as(member: &SandboxSpec, requested: &SandboxSpec) -> bool {
         || (member.user == requested.user
             && member.env == requested.env
             && member.secrets == requested.secrets);
-    entrypoint_matches && *member == SandboxSpec { egress: member.egress.clone(), ..normalized }
+    // A policy must cover the entrypoint and the image's services from their first connection.
+    let policy_matches = member.egress.policy == requested.egress.policy;
+    entrypoint_matches
+        && policy_matches
+        && *member == SandboxSpec { egress: member.egress.clone(), ..normalized }
 }
 
 impl RegionNode {

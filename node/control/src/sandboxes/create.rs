@@ -205,8 +205,6 @@ impl RegionHandler {
         if linked_to.is_none()
             && memory.is_none()
             && can_claim_warm
-// A member's entrypoint is already running, without the policy and its CA.
-&& (spec.entrypoint.is_empty() || !spec.egress.has_policy())
             && let Some(view) = self.claim(caller.organization_id, &spec, &sandbox).await?
         {
             return Ok(view);

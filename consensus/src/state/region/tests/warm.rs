@@ -1,5 +1,6 @@
 //! Tests for warm pool members.
 
+use atoll_api::egress::{Action, EgressPolicy};
 use atoll_api::ids::{ClaimId, NodeId, WarmPoolId};
 use atoll_api::sandbox::{Desired, Egress, Phase, SandboxSpec};
 use atoll_api::tokens::TokenHash;
@@ -129,6 +130,15 @@ fn claim_rejects_immutable_differences() {
         change(&mut other);
         world_with_member(1).reject(claim(1, 1, other), NotClaimable);
     }
+}
+
+#[test]
+fn request_with_an_egress_policy_cannot_claim() {
+    let mut request = claim_request(1, "mine");
+    request.spec.egress.policy =
+        EgressPolicy { default: Action::Deny, ..EgressPolicy::default() }.non_empty();
+
+    world_with_member(1).reject(claim(1, 1, request), NotClaimable);
 }
 
 #[test]
