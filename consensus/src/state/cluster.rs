@@ -41,7 +41,9 @@ pub use invitations::{InvitationRecord, Invitee};
 pub use keys::KEYS_PER_ORGANIZATION_MAX;
 pub use members::{BUILT_IN_ROLES, BuiltInRole, MemberRecord, RoleRecord, UserRecord, built_in_role};
 pub use names::NameReservation;
-pub use organizations::{Collector, ORGANIZATIONS_MAX, OrganizationChange, OrganizationSettings, Suspension};
+pub use organizations::{
+    Collector, ORGANIZATIONS_MAX, OrganizationChange, OrganizationSettings, Suspension, UnknownOrganization,
+};
 pub use public_certificate::{AcmeAccountRecord, AcmeCommand, PublicCertificateRecord};
 pub use registries::{REGISTRIES_PER_ORGANIZATION_MAX, RegistryRecord};
 pub use secrets::{SECRETS_PER_ORGANIZATION_MAX, SecretRecord};

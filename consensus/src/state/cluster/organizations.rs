@@ -78,9 +78,18 @@ impl OrganizationRecord {
     }
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the organization was deleted, or has not been replicated to this node yet")]
+pub struct UnknownOrganization;
+
 impl ClusterState {
-    pub fn egress_policy(&self, organization_id: OrganizationId) -> Option<Box<EgressPolicy>> {
-        self.organizations.get(&organization_id)?.settings.egress_policy.clone()
+    /// Returns the organization's policy, which is the default policy if it has set none.
+    pub fn egress_policy(
+        &self,
+        organization_id: OrganizationId,
+    ) -> Result<EgressPolicy, UnknownOrganization> {
+        let organization = self.organizations.get(&organization_id).ok_or(UnknownOrganization)?;
+        Ok(organization.settings.egress_policy.as_deref().cloned().unwrap_or_default())
     }
 
     pub fn required_isolation(&self, organization_id: OrganizationId) -> Isolation {

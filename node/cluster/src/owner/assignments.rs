@@ -9,6 +9,7 @@ use atoll_api::durability::OnPartition;
 use atoll_api::egress::EgressPolicy;
 use atoll_api::ids::{Generation, OrganizationId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Volumes};
+use atoll_consensus::state::cluster::UnknownOrganization;
 use atoll_consensus::state::region::{ChangeCursor, RegionState, SandboxRecord, Warm};
 use atoll_reconciler::{Assignment, CaptureRequest, CheckpointPolicy, CheckpointTaken, Origin};
 use atoll_runtime::CommittedImage;
@@ -17,7 +18,7 @@ use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use super::Owner;
-use super::egress_policies::{ClusterInputs, intercept_http};
+use super::egress_policies::{ClusterInputs, intercept_http, with_organization_policy};
 use super::specs::SpecCache;
 use crate::ticker::ticker;
 
@@ -154,21 +155,22 @@ impl Owner {
     }
 
     /// Adds the organization's egress policy and the interception that the rules need. Returns `None` while a new
-    /// sandbox waits for its CA.
+    /// sandbox waits for its organization or its CA to be replicated.
     fn with_egress_policies(
         &self,
         mut assignment: Assignment,
         organization_id: OrganizationId,
     ) -> Option<Assignment> {
-        let (policy, is_deleted) = self.cluster.read(|state| {
-            (state.egress_policy(organization_id), state.deleted_organizations.contains_key(&organization_id))
-        });
-        // Sandboxes briefly outlive their organization, and must not escape its policy meanwhile.
-        if is_deleted {
-            Arc::make_mut(&mut assignment.spec).egress.block_all = true;
+        if assignment.spec.volumes == Volumes::Itself {
+            return Some(assignment);
         }
-        if policy.is_some() && assignment.spec.volumes != Volumes::Itself {
-            Arc::make_mut(&mut assignment.spec).egress.organization_policy = policy;
+        let own = &assignment.spec.egress;
+        match self.cluster.read(|state| with_organization_policy(state, organization_id, own)) {
+            Ok(egress) if egress == *own => {}
+            Ok(egress) => Arc::make_mut(&mut assignment.spec).egress = egress,
+            Err(UnknownOrganization) if is_new(&assignment) => return None,
+            // The runner would remove an existing sandbox that has no assignment.
+            Err(UnknownOrganization) => Arc::make_mut(&mut assignment.spec).egress.block_all = true,
         }
         if assignment.spec.egress.policies().any(EgressPolicy::needs_proxy) {
             let authority = self.secrets.authority(assignment.sandbox_id);

@@ -8,7 +8,7 @@ use atoll_api::ids::{OrganizationId, SandboxId};
 use atoll_api::sandbox::{Egress, Interception};
 use atoll_certs::sandbox_authority::SandboxAuthority;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
-use atoll_consensus::state::cluster::ClusterState;
+use atoll_consensus::state::cluster::{ClusterState, UnknownOrganization};
 use tokio::sync::watch;
 
 type Subscriptions = HashMap<SandboxId, watch::Sender<Arc<Ruleset>>>;
@@ -55,8 +55,8 @@ impl EgressPolicies {
                 .map(|record| (record.organization_id, record.spec.egress.clone()))
         });
         let rules = found.and_then(|(organization_id, egress)| {
-            let organization_policy = self.cluster.read(|state| state.egress_policy(organization_id));
-            Ruleset::new(&Egress { organization_policy, ..egress }).ok()
+            let egress = self.cluster.read(|state| with_organization_policy(state, organization_id, &egress));
+            Ruleset::new(&egress.ok()?).ok()
         });
         Arc::new(rules.unwrap_or_else(Ruleset::deny_all))
     }
@@ -70,6 +70,8 @@ impl EgressPolicies {
 #[derive(Default)]
 pub(super) struct ClusterInputs {
     policies: BTreeMap<OrganizationId, EgressPolicy>,
+    /// The numbers of existing and deleted organizations. Every creation or deletion changes this pair.
+    organization_counts: (usize, usize),
     authority_seed: Option<Vec<u8>>,
 }
 
@@ -82,13 +84,26 @@ impl ClusterInputs {
                 .iter()
                 .filter_map(|(id, it)| Some((id, it.settings.egress_policy.as_deref()?)))
         };
-        let has_changed = !policies().eq(&self.policies) || state.authority_seed != self.authority_seed;
+        let counts = (state.organizations.len(), state.deleted_organizations.len());
+        let has_changed = counts != self.organization_counts
+            || !policies().eq(&self.policies)
+            || state.authority_seed != self.authority_seed;
         if has_changed {
+            self.organization_counts = counts;
             self.policies = policies().map(|(id, policy)| (*id, policy.clone())).collect();
             self.authority_seed.clone_from(&state.authority_seed);
         }
         has_changed
     }
+}
+
+/// Adds the organization's policy to a sandbox's own settings. On an error, the caller must deny all traffic.
+pub(super) fn with_organization_policy(
+    state: &ClusterState,
+    organization_id: OrganizationId,
+    own: &Egress,
+) -> Result<Egress, UnknownOrganization> {
+    Ok(Egress { organization_policy: state.egress_policy(organization_id)?.non_empty(), ..own.clone() })
 }
 
 /// Sends the sandbox's HTTP ports through the proxy. Without a CA, blocks all traffic instead.
@@ -101,4 +116,35 @@ pub(super) fn intercept_http(egress: &mut Egress, authority: Option<&SandboxAuth
     ports.sort_unstable();
     ports.dedup();
     egress.interception = Some(Interception { ports, authority_pem: authority.certificate_pem() });
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_api::ids::UserId;
+    use atoll_consensus::state::cluster::OrganizationRecord;
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[test]
+    fn egress_is_unknown_until_the_organization_is_replicated() {
+        let (mut state, mut inputs) = (ClusterState::default(), ClusterInputs::default());
+        let (id, own) = (OrganizationId(Uuid::nil()), Egress::default());
+        assert_eq!(with_organization_policy(&state, id, &own), Err(UnknownOrganization));
+
+        let organization = OrganizationRecord {
+            name: "Default".into(),
+            created_by: UserId(Uuid::nil()),
+            created_at_ms: 0,
+            default_region: None,
+            suspension: None,
+            default_queue_minutes: None,
+            settings: Default::default(),
+        };
+        state.organizations.insert(id, organization);
+
+        assert_eq!(with_organization_policy(&state, id, &own), Ok(Egress::default()));
+        assert!(inputs.update(&state), "waiting sandboxes must be assigned");
+        assert!(!inputs.update(&state));
+    }
 }

@@ -34,10 +34,11 @@ pub(crate) fn unsupported_runtime() -> OpError {
     OpError::BadRequest(format!("cannot enforce egress policies: {NO_PROXY}"))
 }
 
-/// Returns the sandbox's egress settings together with its organization's policy.
+/// Returns the sandbox's egress settings together with its organization's policy, if this replica has it. The
+/// sandbox's owner enforces the policy in either case.
 pub(crate) fn effective_egress(cluster: &ClusterGroup, caller: &Caller, egress: &Egress) -> Egress {
-    let organization_policy = cluster.read(|state| state.egress_policy(caller.organization_id));
-    Egress { organization_policy, ..egress.clone() }
+    let policy = cluster.read(|state| state.egress_policy(caller.organization_id));
+    Egress { organization_policy: policy.ok().and_then(EgressPolicy::non_empty), ..egress.clone() }
 }
 
 impl ControlPlane {
