@@ -142,6 +142,35 @@ impl Ruleset {
     }
 }
 
+impl EgressPolicy {
+    /// Applies an organization's policy to a connection that the node makes on its behalf. `host` is a name or an
+    /// address. The name is not resolved, so the policy must allow it at every address, and for every request
+    /// unless `request` is given. The error explains the denial to the user.
+    pub fn check_host(&self, host: &str, request: Option<&HttpRequest>) -> Result<(), String> {
+        let traffic = Traffic { host: Some(host), address: host.parse().ok(), request };
+        let may_match = |rule: &Rule| match &rule.target {
+            Target::Network(_) => traffic.address.is_none(),
+            Target::Host(_) => false,
+            Target::Http(domain, _) => request.is_none() && domain.matches(host),
+        };
+        let decides =
+            |rule: &&Rule| matches(rule, traffic) || (rule.action == Action::Deny && may_match(rule));
+        match outcome(self, self.rules.iter().find(decides)) {
+            (Action::Allow, _) => Ok(()),
+            (Action::Deny, reason) => Err(format!(
+                "egress denied by the organization rule \"{reason}\": an owner can add \"allow {host}\" before it"
+            )),
+        }
+    }
+}
+
+fn outcome<'a>(policy: &EgressPolicy, matched: Option<&'a Rule>) -> (Action, Reason<'a>) {
+    match matched {
+        Some(rule) => (rule.action, Reason::Rule(rule)),
+        None => (policy.default, Reason::Default(policy.default)),
+    }
+}
+
 fn allowlist_policy(allowed: AllowedEgress) -> Option<EgressPolicy> {
     let (networks, domains) = match allowed {
         AllowedEgress::All => return None,
@@ -179,10 +208,7 @@ fn decide<'a>(
 fn evaluate<'a>(policy: &'a EgressPolicy, traffic: Traffic<'_>) -> (Verdict, Reason<'a>) {
     let position = policy.rules.iter().position(|rule| matches(rule, traffic));
     let (earlier, rest) = policy.rules.split_at(position.unwrap_or(policy.rules.len()));
-    let (action, reason) = match rest.first() {
-        Some(rule) => (rule.action, Reason::Rule(rule)),
-        None => (policy.default, Reason::Default(policy.default)),
-    };
+    let (action, reason) = outcome(policy, rest.first());
     // Until the request is known, an earlier HTTP rule for the host can still reverse the outcome.
     let may_reverse = |rule: &&Rule| match (&rule.target, traffic.host, traffic.request) {
         (Target::Http(domain, _), Some(host), None) => rule.action != action && domain.matches(host),
@@ -284,6 +310,25 @@ mod tests {
             let count = |networks: &[Network]| networks.iter().filter(|it| it.contains(address)).count();
             let expected = if matches!(host, 7 | 128..200 | 204..) { (1, 0) } else { (0, 1) };
             assert_eq!((count(&allowed), count(&denied)), expected, "{address}");
+        }
+    }
+
+    #[test]
+    fn unresolved_host_must_be_allowed_for_every_address_and_request() {
+        let get = HttpRequest::new("GET", "/");
+        for (rules, host, request, is_allowed) in [
+            (["allow a.org", "deny 192.0.2.1"], "a.org", None, true),
+            (["deny 192.0.2.1", "allow a.org"], "a.org", None, false),
+            (["allow 192.0.2.1", "allow b.org"], "a.org", None, false),
+            (["deny 192.0.2.1", "allow 0.0.0.0/0"], "192.0.2.2", None, true),
+            (["deny 192.0.2.1", "allow 0.0.0.0/0"], "::ffff:192.0.2.1", None, false),
+            (["deny PUT a.org", "allow a.org"], "a.org", None, false),
+            (["deny PUT a.org", "allow a.org"], "a.org", Some(&get), true),
+            (["allow GET a.org", "deny a.org"], "a.org", None, false),
+            (["allow GET a.org", "deny a.org"], "a.org", Some(&get), true),
+        ] {
+            let policy = EgressPolicy::parse(&rules, Action::Deny, false).unwrap();
+            assert_eq!(policy.check_host(host, request).is_ok(), is_allowed, "{rules:?} {host} {request:?}");
         }
     }
 }

@@ -615,6 +615,8 @@ pub enum ClusterRejection {
     BucketNameTaken(String),
     #[error("the organization already has {0} buckets: delete some first")]
     TooManyBuckets(u64),
+    #[error("the bucket volume {name} conflicts with the egress policy: {reason}")]
+    BucketEgressDenied { name: String, reason: String },
     #[error("an organization named {0} already exists")]
     OrganizationNameTaken(String),
     #[error("the cluster already has {0} organizations: delete some first")]

@@ -363,6 +363,7 @@ pub(crate) fn map_rejection(rejection: ClusterRejection) -> OpError {
         | ClusterRejection::TooManySnapshots(_)
         | ClusterRejection::TooManyRegistries(_)
         | ClusterRejection::TooManySecrets(_)
+        | ClusterRejection::BucketEgressDenied { .. }
         | ClusterRejection::TooManyBuckets(_) => OpError::BadRequest(message),
         other => OpError::Internal(other.to_string()),
     }

@@ -117,10 +117,20 @@ fn check_organization_policy(world: &World, sandbox: &TestSandbox<'_>) {
         wait_for(world, sandbox, &post, "denied by the organization rule");
         wait_for(world, sandbox, &format!("https://{OTHER_HOST}"), "}200");
     }
+    check_bucket(world);
     let error = world.atoll(&["sandbox", "egress", &without_policy.id]).unwrap_err();
     assert!(error.contains("--log on"), "{error}");
     world.atoll(&["organization", "egress-policy", "--clear"]).unwrap();
     wait_for(world, &without_policy, &format!("-k {post}"), "}200");
+}
+
+fn check_bucket(world: &World) {
+    let bucket = json!({
+        "endpoint": format!("https://{OTHER_HOST}"), "bucket": "data", "accessKeyId": "id", "secretAccessKey": "key",
+    });
+    let volume = json!({ "name": "denied", "bucket": bucket });
+    let rejected = world.api(0, Method::POST, "/volumes", Some(volume)).expect(400).body;
+    assert!(rejected.contains("denied by the organization rule"), "{rejected}");
 }
 
 #[track_caller]

@@ -4,6 +4,7 @@
 use std::fmt;
 
 use atoll_api::buckets::Endpoint;
+use atoll_api::egress::EgressPolicy;
 use atoll_api::ids::{OrganizationId, SandboxId};
 use serde::{Deserialize, Serialize};
 
@@ -34,6 +35,16 @@ enum Change {
     Deleted { at_ms: u64 },
 }
 
+impl BucketRecord {
+    /// The bucket client runs outside the sandbox's firewall, so the state never holds a bucket together with a
+    /// policy that denies its endpoint.
+    pub(super) fn check_egress(&self, policy: &EgressPolicy) -> ApplyResult {
+        policy
+            .check_host(&self.endpoint.host, None)
+            .map_err(|reason| ClusterRejection::BucketEgressDenied { name: self.name.clone(), reason })
+    }
+}
+
 impl fmt::Debug for BucketRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("BucketRecord")
@@ -47,9 +58,8 @@ impl fmt::Debug for BucketRecord {
 impl ClusterState {
     /// Creates or replaces a bucket. Its organization cannot change.
     pub(super) fn put_bucket(&mut self, bucket_id: SandboxId, bucket: BucketRecord) -> ApplyResult {
-        if !self.organizations.contains_key(&bucket.organization_id) {
-            return Err(ClusterRejection::NotFound);
-        }
+        let policy = self.egress_policy(bucket.organization_id).map_err(|_| ClusterRejection::NotFound)?;
+        bucket.check_egress(&policy)?;
         let existing = self.buckets.get(&bucket_id);
         if existing.is_some_and(|existing| existing.organization_id != bucket.organization_id) {
             return Err(ClusterRejection::NotFound);

@@ -139,6 +139,9 @@ impl ClusterState {
         organization_id: OrganizationId,
         change: OrganizationChange,
     ) -> ApplyResult {
+        if let OrganizationChange::EgressPolicy(Some(policy)) = &change {
+            self.buckets_of(organization_id).try_for_each(|(_, bucket)| bucket.check_egress(policy))?;
+        }
         let organization = self.organizations.get_mut(&organization_id).ok_or(ClusterRejection::NotFound)?;
         match change {
             OrganizationChange::DefaultRegion(region) => organization.default_region = region,

@@ -93,6 +93,10 @@ impl BucketHandler {
             Some(endpoint) => endpoint,
             None => aws_endpoint(&region)?,
         };
+        // `PutBucket` checks this too, but only after the node has contacted the endpoint.
+        let policy = self.cluster.read(|state| state.egress_policy(caller.organization_id));
+        let policy = policy.map_err(|error| OpError::NotFound(error.to_string()))?;
+        policy.check_host(&endpoint.host, None).map_err(OpError::BadRequest)?;
         let detail =
             if matches!(keys, BucketKeys::OfSecrets { .. }) { Detail::Summary } else { Detail::Full };
         let (access_key_id, secret_access_key) = self.keys(caller, keys, &endpoint)?;

@@ -1,5 +1,6 @@
 //! Tests for mountable buckets.
 
+use atoll_api::egress::{Action, EgressPolicy};
 use atoll_api::ids::SandboxId;
 
 use super::*;
@@ -53,4 +54,27 @@ fn buckets_are_scoped_and_uniquely_named() {
         world.accept(put(100 + n as u8, 1, &n.to_string()));
     }
     world.reject(put(3, 1, "b"), TooManyBuckets(BUCKETS_PER_ORGANIZATION_MAX as u64));
+}
+
+#[test]
+fn bucket_and_a_policy_that_denies_it_exclude_each_other() {
+    let mut world = World::bootstrapped(1);
+    world.accept(put_organization(1));
+    world.accept(put_organization(2));
+    let put = || ClusterCommand::PutBucket { bucket_id: bucket_id(1), bucket: Box::new(bucket(1, "a")) };
+    let set_policy = |org, rule: &str| ClusterCommand::ReviseOrganization {
+        organization_id: organization(org),
+        change: OrganizationChange::EgressPolicy(
+            EgressPolicy::parse(&[rule], Action::Deny, false).unwrap().non_empty(),
+        ),
+    };
+    let reason = r#"egress denied by the organization rule "default deny": an owner can add "allow s.example.org" before it"#;
+    let denied = || BucketEgressDenied { name: "a".into(), reason: reason.into() };
+
+    world.accept(set_policy(1, "allow example.com"));
+    world.reject(put(), denied());
+    world.accept(set_policy(1, "allow *.example.org"));
+    world.accept(put());
+    world.reject(set_policy(1, "allow example.com"), denied());
+    world.accept(set_policy(2, "allow example.com"));
 }
