@@ -15,8 +15,19 @@ impl GuardedClient {
         build: impl FnOnce(&Client) -> RequestBuilder,
         allows_plain_http: impl Fn(&Url) -> bool,
     ) -> Result<Response, String> {
+        self.fetch_checked(build, allows_plain_http, |_| Ok(())).await
+    }
+
+    /// Like [`GuardedClient::fetch`], but `check` must also accept each URL before its host is resolved.
+    pub async fn fetch_checked(
+        &self,
+        build: impl FnOnce(&Client) -> RequestBuilder,
+        allows_plain_http: impl Fn(&Url) -> bool,
+        check: impl Fn(&Url) -> Result<(), String>,
+    ) -> Result<Response, String> {
         let mut request = build(&self.direct).build().map_err(|error| root_cause(&error))?;
         for _ in 0..=REDIRECTS_MAX {
+            check(request.url())?;
             let client = self.client_for(request.url()).await?;
             let attempt = request.try_clone().expect("GET and HEAD requests have no body");
             let response = client.execute(attempt).await.map_err(|error| root_cause(&error))?;

@@ -45,7 +45,25 @@ impl EgressPolicy {
         self.has_http_rules() || self.rules.iter().any(denies_host)
     }
 
-    pub(super) fn has_http_rules(&self) -> bool {
+    /// Narrows the policy for a build step, which has neither the proxy nor a log.
+    pub fn without_proxy(&self) -> EgressPolicy {
+        let has_http_rules = self.has_http_rules();
+        let narrow = |rule: &Rule| match (rule.action, &rule.target) {
+            (Action::Deny, Target::Http(domain, _)) => {
+                Some(Rule { action: Action::Deny, target: Target::Host(domain.clone()) })
+            }
+            // An allowed host may share its server with a host that has HTTP rules.
+            (Action::Allow, Target::Host(_) | Target::Http(..)) if has_http_rules => None,
+            _ => Some(rule.clone()),
+        };
+        EgressPolicy {
+            rules: self.rules.iter().filter_map(narrow).collect(),
+            default: self.default,
+            log: false,
+        }
+    }
+
+    pub fn has_http_rules(&self) -> bool {
         self.rules.iter().any(|rule| matches!(rule.target, Target::Http(..)))
     }
 }
@@ -175,5 +193,14 @@ mod tests {
         }
         let rules = ["deny a.org"; RULES_MAX + 1];
         assert_eq!(EgressPolicy::parse(&rules, Action::Allow, false), Err(PolicyError::TooManyRules));
+    }
+
+    #[test]
+    fn http_rules_fail_closed_without_the_proxy() {
+        let policy = |rules: &[&str]| EgressPolicy::parse(rules, Action::Deny, false).unwrap();
+        let hosts = policy(&["deny x.a.org", "allow *.a.org"]);
+        assert_eq!(hosts.without_proxy(), hosts);
+        let http = policy(&["allow GET a.org", "deny PUT b.org", "allow c.org", "allow 192.0.2.1"]);
+        assert_eq!(http.without_proxy(), policy(&["deny b.org", "allow 192.0.2.1"]));
     }
 }

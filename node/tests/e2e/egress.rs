@@ -111,13 +111,15 @@ fn check_scoped_secret(internet: &Internet, world: &World, sandbox: &TestSandbox
 fn check_organization_policy(world: &World, sandbox: &TestSandbox<'_>) {
     let without_policy = world.create(0);
     world.atoll(&["sandbox", "egress-policy", &sandbox.id, "--rule", "allow *.example.org"]).unwrap();
-    world.atoll(&["organization", "egress-policy", "--rule", &format!("deny POST {OTHER_HOST}")]).unwrap();
+    let (by_method, by_path) = (format!("deny POST {OTHER_HOST}"), format!("deny {OTHER_HOST}/private"));
+    world.atoll(&["organization", "egress-policy", "--rule", &by_method, "--rule", &by_path]).unwrap();
     let post = format!("-d x https://{OTHER_HOST}");
     for sandbox in [sandbox, &without_policy] {
         wait_for(world, sandbox, &post, "denied by the organization rule");
         wait_for(world, sandbox, &format!("https://{OTHER_HOST}"), "}200");
     }
     check_bucket(world);
+    check_build(world);
     let error = world.atoll(&["sandbox", "egress", &without_policy.id]).unwrap_err();
     assert!(error.contains("--log on"), "{error}");
     world.atoll(&["organization", "egress-policy", "--clear"]).unwrap();
@@ -131,6 +133,21 @@ fn check_bucket(world: &World) {
     let volume = json!({ "name": "denied", "bucket": bucket });
     let rejected = world.api(0, Method::POST, "/volumes", Some(volume)).expect(400).body;
     assert!(rejected.contains("denied by the organization rule"), "{rejected}");
+}
+
+/// The build gets as far as its ADD only if RUN reaches the allowed host and not the denied one.
+fn check_build(world: &World) {
+    let dockerfile = format!(
+        "FROM {}\nRUN curl -fsS {HOST} && ! curl -sS -d x {OTHER_HOST}\nADD http://{OTHER_HOST}/private /file\n",
+        world.cluster.ready.default_snapshot
+    );
+    let body = json!({ "buildInfo": { "dockerfileContent": dockerfile } });
+    let sandbox = world.track(&world.api(0, Method::POST, "/sandbox", Some(body)).expect(200).json());
+    let failed = world.eventually(TIMEOUT, || {
+        let info = world.get(0, &format!("/sandbox/{}", sandbox.id)).expect(200).json();
+        (info["state"] == "build_failed", info)
+    });
+    assert!(failed["errorReason"].as_str().unwrap().contains("/private: egress denied"), "{failed}");
 }
 
 #[track_caller]

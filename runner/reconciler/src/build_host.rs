@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use atoll_api::egress::EgressPolicy;
 use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::Resources;
 use atoll_images::ImageSource;
@@ -173,8 +174,8 @@ impl BuildHost for SandboxBuildHost {
         self.store().finish_layer(writer).await.map_err(store_error)
     }
 
-    async fn fetch(&self, url: &str, mut into: File) -> Result<i64, BuildError> {
-        self.0.downloads.fetch(url, &mut into).await.map_err(BuildError::Host)
+    async fn fetch(&self, url: &str, egress: &EgressPolicy, mut into: File) -> Result<i64, BuildError> {
+        self.0.downloads.fetch(url, egress, &mut into).await.map_err(BuildError::Host)
     }
 
     fn cache_locks(&self) -> &CacheLocks {
@@ -186,8 +187,12 @@ impl BuildHost for SandboxBuildHost {
         image: &Image,
         run: &RunStep,
         isolation: Isolation,
+        egress: &EgressPolicy,
         log: &BuildLog,
     ) -> Result<RunOutput, BuildError> {
+        if egress.has_http_rules() {
+            log.line(" ---> The egress policy has HTTP rules, so RUN ignores its rules that allow hosts");
+        }
         let cancel = self.0.closing.child_token();
         let (output, mut output_rx) = mpsc::channel(OUTPUT_BUFFER_CHUNKS);
         let step = Step {
@@ -195,6 +200,7 @@ impl BuildHost for SandboxBuildHost {
             image: image.clone(),
             run: run.clone(),
             isolation,
+            policy: egress.without_proxy(),
             output,
             cancel: cancel.clone(),
         };

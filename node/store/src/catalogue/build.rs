@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use atoll_api::egress::EgressPolicy;
 use atoll_api::ids::OrganizationId;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::{SnapshotKey, SnapshotReport, SnapshotState};
@@ -172,5 +173,11 @@ impl BaseAccess for OrganizationImages {
         }
         let identities = self.passwords.for_image(self.organization_id, &image);
         Ok(AuthorizedBase { reference: image.to_string(), identities })
+    }
+
+    fn egress_policy(&self) -> Result<EgressPolicy, String> {
+        self.cluster
+            .read(|state| state.egress_policy(self.organization_id))
+            .map_err(|error| error.to_string())
     }
 }

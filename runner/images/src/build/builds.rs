@@ -288,7 +288,12 @@ mod tests {
             Err(BuildError::Host("no layers here".into()))
         }
 
-        async fn fetch(&self, _: &str, _: File) -> Result<i64, BuildError> {
+        async fn fetch(
+            &self,
+            _: &str,
+            _: &atoll_api::egress::EgressPolicy,
+            _: File,
+        ) -> Result<i64, BuildError> {
             Err(BuildError::Host("no network here".into()))
         }
 
@@ -301,6 +306,7 @@ mod tests {
             _: &Image,
             run: &RunStep,
             _: atoll_api::isolation::Isolation,
+            _: &atoll_api::egress::EgressPolicy,
             log: &BuildLog,
         ) -> Result<RunOutput, BuildError> {
             let running = self.running.fetch_add(1, Ordering::SeqCst) + 1;

@@ -1,9 +1,11 @@
-//! Downloads for ADD. Requests come from the node rather than a sandbox, so the registry host policy applies.
+//! Downloads for ADD. Requests come from the node rather than a sandbox, so the registry host policy applies
+//! in addition to the organization's egress policy.
 
 use std::io::Write;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use atoll_api::egress::{EgressPolicy, HTTP_PORTS, HttpRequest};
 use atoll_outbound::{GuardedClient, root_cause};
 use futures_util::StreamExt;
 use reqwest::Url;
@@ -31,11 +33,18 @@ impl Downloads {
     }
 
     /// Writes the whole response body to `out`. Returns `Last-Modified` in Unix seconds, or 0 if the server sends none.
-    pub async fn fetch(&self, url: &str, out: &mut (dyn Write + Send)) -> Result<i64, String> {
+    pub async fn fetch(
+        &self,
+        url: &str,
+        egress: &EgressPolicy,
+        out: &mut (dyn Write + Send),
+    ) -> Result<i64, String> {
         let url: Url = url.parse().map_err(|error| format!("{url} is not a URL: {error}"))?;
         let redacted = redact(&url);
         let failed = |reason: String| format!("{redacted}: {reason}");
-        let response = self.http.fetch(|http| http.get(url), |_| true).await.map_err(failed)?;
+        let check = |url: &Url| check_egress(egress, url);
+        let response =
+            self.http.fetch_checked(|http| http.get(url), |_| true, check).await.map_err(failed)?;
         if !response.status().is_success() {
             return Err(format!("{redacted} returned {}", response.status()));
         }
@@ -58,6 +67,14 @@ impl Downloads {
     }
 }
 
+fn check_egress(egress: &EgressPolicy, url: &Url) -> Result<(), String> {
+    let request = HttpRequest::new("GET", url.path());
+    // HTTP rules hold only on their ports, and only if the server receives the path that they matched.
+    let is_inspectable =
+        request.path() == url.path() && url.port().is_none_or(|port| HTTP_PORTS.contains(&port));
+    egress.check_host(url.host_str().unwrap_or_default(), is_inspectable.then_some(&request))
+}
+
 /// Formats `url` without its user, password and query, which may be secret.
 fn redact(url: &Url) -> String {
     let mut redacted = url.clone();
@@ -71,6 +88,7 @@ fn redact(url: &Url) -> String {
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
+    use atoll_api::egress::Action;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
@@ -109,7 +127,8 @@ mod tests {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let policy = HostPolicy::PublicOrListed(allowlist.iter().map(|host| (*host).to_owned()).collect());
         let mut out = Vec::new();
-        let modified = Downloads::new(policy).unwrap().fetch(&url, &mut out).await?;
+        let modified =
+            Downloads::new(policy).unwrap().fetch(&url, &EgressPolicy::default(), &mut out).await?;
         Ok((String::from_utf8(out).unwrap(), modified))
     }
 
@@ -142,5 +161,20 @@ mod tests {
 
         assert_eq!(error, format!("http://127.0.0.1:{port}/none returned 404 Not Found"));
         assert!(fetch(&[], "http://".into()).await.unwrap_err().contains("is not a URL"));
+    }
+
+    #[tokio::test]
+    async fn egress_policy_applies_to_downloads_and_their_redirects() {
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let (port, requests) = server().await;
+        let (allowed, denied) = (format!("http://127.0.0.1:{port}"), format!("http://localhost:{port}"));
+        let egress = EgressPolicy::parse(&["allow 127.0.0.1"], Action::Deny, false).unwrap();
+        let downloads = Downloads::new(HostPolicy::AllowAll).unwrap();
+
+        for url in [format!("{denied}/x"), format!("{allowed}/to?{denied}/x")] {
+            let error = downloads.fetch(&url, &egress, &mut std::io::sink()).await.unwrap_err();
+            assert!(error.contains("default deny"), "{error}");
+        }
+        assert_eq!(requests.load(Ordering::SeqCst), 1);
     }
 }

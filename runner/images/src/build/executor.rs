@@ -262,7 +262,8 @@ impl Executor<'_> {
             layers: layers.to_vec(),
             config: ImageConfig::default(),
         };
-        let result = self.host.run(&image, run, self.isolation, self.log).await?;
+        let egress = self.access.egress_policy().map_err(BuildError::Host)?;
+        let result = self.host.run(&image, run, self.isolation, &egress, self.log).await?;
         match result.exit_code {
             0 => Ok(result.layer),
             exit_code => Err(BuildError::Command { line: step.line, step: step.text.clone(), exit_code }),
@@ -428,7 +429,8 @@ impl Executor<'_> {
                 BuildError::at(line, format!("{url} names no file: end the destination with a name"))
             })?;
             let content = tempfile::tempfile_in(&self.scratch).map_err(scratch_error)?;
-            let fetched = self.host.fetch(url, content.try_clone().map_err(scratch_error)?).await;
+            let egress = self.access.egress_policy().map_err(BuildError::Host)?;
+            let fetched = self.host.fetch(url, &egress, content.try_clone().map_err(scratch_error)?).await;
             let mtime_s = fetched.map_err(|error| match error {
                 BuildError::Host(reason) => BuildError::at(line, format!("ADD: {reason}")),
                 error => error,

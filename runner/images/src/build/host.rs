@@ -4,6 +4,7 @@ use std::fmt;
 use std::fs::File;
 
 use async_trait::async_trait;
+use atoll_api::egress::EgressPolicy;
 use atoll_api::isolation::Isolation;
 use atoll_runtime::{Digest, Image, Layer};
 
@@ -13,12 +14,14 @@ use super::log::BuildLog;
 use super::plan::{RunStep, StageConfig};
 use crate::store::Credentials;
 
-/// Authorizes a build's use of images on behalf of the organization that requested the build.
+/// Authorizes a build's use of images and the network on behalf of the organization that requested the build.
 #[async_trait]
 pub trait BaseAccess: fmt::Debug + Send + Sync + 'static {
     /// Checks that the build may use an image named in FROM or `COPY --from`. The error message appears in
     /// the build log.
     async fn authorize(&self, reference: &str) -> Result<AuthorizedBase, String>;
+    /// Returns the organization's current egress policy. It is read again for each RUN and each download.
+    fn egress_policy(&self) -> Result<EgressPolicy, String>;
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,7 +32,7 @@ pub struct AuthorizedBase {
     pub identities: Vec<Credentials>,
 }
 
-/// Resolves image names unchanged and pulls without credentials.
+/// Resolves image names unchanged, pulls without credentials and has no egress rules.
 #[derive(Debug, Clone, Copy)]
 pub struct AnonymousAccess;
 
@@ -37,6 +40,10 @@ pub struct AnonymousAccess;
 impl BaseAccess for AnonymousAccess {
     async fn authorize(&self, reference: &str) -> Result<AuthorizedBase, String> {
         Ok(AuthorizedBase { reference: reference.to_owned(), identities: Vec::new() })
+    }
+
+    fn egress_policy(&self) -> Result<EgressPolicy, String> {
+        Ok(EgressPolicy::default())
     }
 }
 
@@ -73,7 +80,7 @@ pub trait BuildHost: Send + Sync + 'static {
     /// Adds an uncompressed OCI layer to the store.
     async fn add_layer(&self, tar: File) -> Result<Layer, BuildError>;
     /// Downloads a URL. Returns when its content was last modified, in Unix seconds, or 0 if that is unknown.
-    async fn fetch(&self, url: &str, into: File) -> Result<i64, BuildError>;
+    async fn fetch(&self, url: &str, egress: &EgressPolicy, into: File) -> Result<i64, BuildError>;
     /// Returns the locks for this host's cache mounts.
     fn cache_locks(&self) -> &CacheLocks;
     /// Runs a command on `image` until it exits, and writes its output to `log`. No process outlives the
@@ -83,6 +90,7 @@ pub trait BuildHost: Send + Sync + 'static {
         image: &Image,
         run: &RunStep,
         isolation: Isolation,
+        egress: &EgressPolicy,
         log: &BuildLog,
     ) -> Result<RunOutput, BuildError>;
     /// Returns the cached output of the step with this key, if its layer still exists.

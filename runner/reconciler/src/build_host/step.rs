@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use atoll_api::access::Target;
 use atoll_api::channel::RunProgram;
+use atoll_api::egress::EgressPolicy;
 use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::{Egress, Resources, SandboxSpec};
 use atoll_images::build::{BuildError, Network, RunOutput, RunStep};
@@ -61,6 +62,7 @@ pub(super) struct Step {
     pub(super) image: Image,
     pub(super) run: RunStep,
     pub(super) isolation: Isolation,
+    pub(super) policy: EgressPolicy,
     /// Closed when the program exits.
     pub(super) output: mpsc::Sender<Bytes>,
     pub(super) cancel: CancellationToken,
@@ -177,7 +179,7 @@ impl Step {
     }
 
     async fn run_in(self, incarnation: Incarnation) -> Result<RunOutput, BuildError> {
-        let Step { context, image, run, isolation, output, cancel } = self;
+        let Step { context, image, run, isolation, policy, output, cancel } = self;
         let runtime = &*context.runtime;
         cancellable(&cancel, async {
             if !context.supports_layers().await? {
@@ -190,7 +192,7 @@ impl Step {
         })
         .await?;
 
-        let spec = Arc::new(spec(&image, &run, isolation, context.resources));
+        let spec = Arc::new(spec(&image, &run, isolation, policy, context.resources));
         let mounts = context.mounts.clone();
         let mount_dir = blocking(move || MountDir::open(&mounts.prepare(incarnation)?)).await?;
         runtime.create(incarnation, &spec, &image, &mount_dir).await?;
@@ -297,7 +299,13 @@ async fn cancellable<T>(
     }
 }
 
-fn spec(image: &Image, run: &RunStep, isolation: Isolation, resources: Resources) -> SandboxSpec {
+fn spec(
+    image: &Image,
+    run: &RunStep,
+    isolation: Isolation,
+    policy: EgressPolicy,
+    resources: Resources,
+) -> SandboxSpec {
     SandboxSpec {
         snapshot: "build".to_owned(),
         image: image.reference.clone(),
@@ -306,7 +314,11 @@ fn spec(image: &Image, run: &RunStep, isolation: Isolation, resources: Resources
         env: BTreeMap::new(),
         entrypoint: Vec::new(),
         resources,
-        egress: Egress { block_all: run.network == Network::Blocked, ..Egress::default() },
+        egress: Egress {
+            block_all: run.network == Network::Blocked,
+            organization_policy: policy.non_empty(),
+            ..Egress::default()
+        },
         allow_sudo: true,
         link: None,
         volumes: Default::default(),

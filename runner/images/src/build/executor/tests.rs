@@ -48,7 +48,12 @@ impl BuildHost for FakeHost {
         Ok(self.layer(bytes))
     }
 
-    async fn fetch(&self, url: &str, mut into: File) -> Result<i64, BuildError> {
+    async fn fetch(
+        &self,
+        url: &str,
+        _: &atoll_api::egress::EgressPolicy,
+        mut into: File,
+    ) -> Result<i64, BuildError> {
         let text = self.pages.get(url).ok_or_else(|| BuildError::Host(format!("{url} returned 404")))?;
         into.write_all(text.as_bytes()).unwrap();
         Ok(1)
@@ -63,6 +68,7 @@ impl BuildHost for FakeHost {
         image: &Image,
         run: &RunStep,
         _: atoll_api::isolation::Isolation,
+        _: &atoll_api::egress::EgressPolicy,
         log: &BuildLog,
     ) -> Result<RunOutput, BuildError> {
         self.runs.fetch_add(1, Ordering::Relaxed);
