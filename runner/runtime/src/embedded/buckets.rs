@@ -251,6 +251,11 @@ impl Buckets {
         Ok((response, fds.pop()))
     }
 
+    /// Returns the directories of the write caches' disks.
+    pub(crate) fn cache_dirs(&self) -> io::Result<Vec<PathBuf>> {
+        Ok(self.bucket_ids()?.into_iter().map(|bucket_id| self.bucket_dir(bucket_id)).collect())
+    }
+
     /// Returns the size for a new cache, allowing for the growth of existing caches. Fails if there is no
     /// space.
     fn next_cache_gib(&self) -> io::Result<u32> {

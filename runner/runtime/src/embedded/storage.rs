@@ -10,4 +10,5 @@ pub(crate) mod layer_stream;
 pub mod layers;
 pub(crate) mod mounts;
 pub(crate) mod page_cache;
+pub(crate) mod trim;
 pub(crate) mod volumes;

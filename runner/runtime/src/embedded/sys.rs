@@ -280,6 +280,17 @@ pub fn inherited_fd(number: RawFd) -> io::Result<OwnedFd> {
     Ok(fd)
 }
 
+/// Discards a file system's free extents of at least `extent_bytes_min`, like fstrim(8).
+pub fn trim(mount_point: impl AsFd, extent_bytes_min: u64) -> io::Result<()> {
+    const FITRIM: c_ulong = 0xC018_5879;
+    let mut range = [0, u64::MAX, extent_bytes_min];
+    // SAFETY: `range` has the layout of `struct fstrim_range`: start, length and minimum extent.
+    match unsafe { libc::ioctl(mount_point.as_fd().as_raw_fd(), FITRIM as _, range.as_mut_ptr()) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
 /// Returns the number of a free loop device, creating one if needed.
 pub fn loop_get_free(control: impl AsFd) -> io::Result<u32> {
     const LOOP_CTL_GET_FREE: c_ulong = 0x4C82;

@@ -11,6 +11,7 @@ use crate::embedded::sandbox::Sandbox;
 use crate::embedded::sandbox::meminfo::{self, MemInfoUpdater};
 use crate::embedded::storage::disk_pressure::DiskPressureMonitor;
 use crate::embedded::storage::page_cache::PageCacheReclaimer;
+use crate::embedded::storage::trim::{TRIM_INTERVAL, Trimmer};
 use crate::runtime::Incarnation;
 
 /// Monitors disk pressure until the runtime is dropped.
@@ -70,6 +71,12 @@ pub(super) fn spawn_periodic_tasks(shared: &Arc<Shared>) {
     });
     spawn_periodic(shared, shared.context.config.idle_after, PageCacheReclaimer::reclaim);
     spawn_periodic(shared, meminfo::UPDATE_INTERVAL, MemInfoUpdater::update);
+    let context = Arc::downgrade(&shared.context);
+    spawn_periodic(shared, TRIM_INTERVAL, move |trimmer: &mut Trimmer, all| {
+        let Some(context) = context.upgrade() else { return };
+        let caches = context.buckets.cache_dirs().unwrap_or_default();
+        trimmer.run(&context.disks, all.iter().map(|(_, sandbox)| sandbox.dir.clone()).chain(caches));
+    });
     if let Some(allocator) = shared.context.cpu_allocator.clone() {
         spawn_periodic(shared, BALANCE_INTERVAL, move |samples, all| allocator.balance(samples, all));
     }

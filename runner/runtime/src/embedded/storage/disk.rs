@@ -17,7 +17,7 @@ use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, MoveMountFlags, UnmountFlags, fsconfig_create,
-    fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen, mount_remount, move_mount, unmount,
+    fsconfig_set_string, fsmount, fsopen, mount_remount, move_mount, unmount,
 };
 
 use crate::embedded::keyed_mutex::KeyedMutex;
@@ -91,8 +91,6 @@ impl Disks {
         let (device, _until_mounted) = attach_loop(&image)?;
         let context = fsopen("ext4", FsOpenFlags::FSOPEN_CLOEXEC)?;
         fsconfig_set_string(&context, "source", &device)?;
-        // Frees blocks on the host when they are freed in the sandbox.
-        fsconfig_set_flag(&context, "discard")?;
         fsconfig_create(&context)?;
         let attributes = MountAttrFlags::MOUNT_ATTR_NODEV | MountAttrFlags::MOUNT_ATTR_NOATIME;
         let mounted = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?;
@@ -114,6 +112,8 @@ impl Disks {
         if !image.exists() {
             return Ok(());
         }
+        // A concurrent trim would discard blocks that resize2fs has written.
+        let guard = self.mount_locks.lock(dir.to_owned());
         let mount_point = fs_dir(dir);
         if is_mounted(&mount_point)? {
             // Newer mount namespaces have copies of this mount that keep the file system in use. Remounting
@@ -131,7 +131,16 @@ impl Disks {
             run("e2fsck", &["-f", "-p"], &image)?;
             run("resize2fs", &[], &image)?;
         }
+        drop(guard);
         self.mount(dir)
+    }
+
+    /// Returns the disk's free extents of at least `extent_bytes_min` to the host, if it is mounted.
+    pub(crate) fn trim(&self, dir: &Path, extent_bytes_min: u64) -> io::Result<()> {
+        let _guard = self.mount_locks.lock(dir.to_owned());
+        let root = File::open(fs_dir(dir))?;
+        let is_host_file_system = root.metadata()?.dev() == fs::metadata(dir)?.dev();
+        if is_host_file_system { Ok(()) } else { sys::trim(&root, extent_bytes_min) }
     }
 
     /// Unmounts and deletes a sandbox's directory. Idempotent.
@@ -188,7 +197,7 @@ pub(crate) fn fs_dir(dir: &Path) -> PathBuf {
     dir.join("fs")
 }
 
-fn image(dir: &Path) -> PathBuf {
+pub(super) fn image(dir: &Path) -> PathBuf {
     dir.join("disk.img")
 }
 

@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::statvfs;
 
 use super::disk::fs_dir;
+use super::trim::footprint_bytes;
 use crate::embedded::sandbox::Sandbox;
 use crate::embedded::sandbox::live::Live;
 use crate::runtime::Incarnation;
@@ -92,7 +93,8 @@ impl DiskPressureMonitor {
                 continue;
             };
             // This includes blocks reserved for delayed allocation.
-            let bytes = disk.f_blocks.saturating_sub(disk.f_bfree).saturating_mul(disk.f_frsize);
+            let used_bytes = disk.f_blocks.saturating_sub(disk.f_bfree).saturating_mul(disk.f_frsize);
+            let bytes = footprint_bytes(&sandbox.dir, used_bytes);
             if self.used.get(&sandbox.dir).is_some_and(|before| *before < bytes) {
                 grown.push(*incarnation);
             }
