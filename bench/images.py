@@ -146,8 +146,8 @@ class Cluster:
         # The region applies a cordon asynchronously.
         time.sleep(3)
 
-    def disk_mib(self, suffix: str) -> int:
-        return disk_mib(*(path + suffix for path in self.dirs))
+    def data_dir(self, node_id: str) -> str:
+        return next(str(node["data_dir"]) for node in self.ready["nodes"] if node["id"] == node_id)
 
 
 def measure(cluster: Cluster, args: argparse.Namespace, image_bytes: int) -> Iterator[tuple[str, list[float]]]:
@@ -164,14 +164,15 @@ def measure(cluster: Cluster, args: argparse.Namespace, image_bytes: int) -> Ite
     docker_dir = run("docker", "info", "-f", "{{.DockerRootDir}}")
 
     def usage() -> list[int]:
-        return [cluster.disk_mib(".runner/layers"), cluster.disk_mib("/store"), disk_mib(docker_dir)]
+        node_dir = cluster.data_dir(holder)
+        return [disk_mib(f"{node_dir}.runner/layers"), disk_mib(f"{node_dir}/store"), disk_mib(docker_dir)]
 
     before = usage()
     cluster.pull("two", IMAGES[1])
     cluster.start("two", args.command)
     docker(IMAGES[1], args.command)
     layers, blobs, reference = (new - old for new, old in zip(usage(), before, strict=True))
-    yield "Extra disk for a second image (MiB)", [layers + blobs, reference]
+    yield "Extra disk for a second image, on one node (MiB)", [layers + blobs, reference]
     yield "… without the compressed blobs (MiB)", [layers, reference]
 
     cluster.start("one", "true")
