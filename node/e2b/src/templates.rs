@@ -64,7 +64,10 @@ pub(crate) fn version_name(template: &str, build: Uuid) -> Result<String, ApiErr
 pub(crate) fn not_found(template: &str) -> ApiError {
     ApiError::NotFound(match built_in(template) {
         Some(snapshot) => format!(
-            "the template {template} needs the snapshot {snapshot}; see /docs/get-started/from-e2b to add it"
+            "the template {template} needs the snapshot {snapshot}. To add it, run `sudo atoll image make {}`, \
+             `atoll image import /var/cache/atoll/base/{snapshot}.oci --name {snapshot}:1` and \
+             `atoll snapshot create {snapshot} --image {snapshot}:1`; see /docs/get-started/from-e2b",
+            snapshot.trim_start_matches("atoll-")
         ),
         None => format!("template {template} not found"),
     })
@@ -168,4 +171,20 @@ fn present(name: &str, record: &SnapshotRecord) -> Value {
         "spawnCount": 0,
         "buildCount": 0,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_built_in_template_names_the_documented_commands() {
+        let manual = include_str!("../../../docs/get-started/from-e2b.md");
+        let message = not_found("base").public_message();
+        let commands: Vec<&str> = message.split('`').skip(1).step_by(2).collect();
+        assert_eq!(commands.len(), 3, "{message}");
+        for command in commands {
+            assert!(manual.contains(command.trim_start_matches("sudo ")), "{command}");
+        }
+    }
 }
