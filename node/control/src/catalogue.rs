@@ -44,7 +44,16 @@ pub struct CatalogueHandler {
 impl CatalogueHandler {
     pub async fn perform(&self, caller: &Caller, op: CatalogueOp) -> Result<OpResponse, OpError> {
         Ok(match op {
-            CatalogueOp::ListSnapshots(_) => ops::ListSnapshots::reply(self.snapshots(caller).await?),
+            CatalogueOp::ListSnapshots(_) => {
+                self.linearize().await?;
+                ops::ListSnapshots::reply(self.snapshots(caller, ""))
+            }
+            CatalogueOp::FindSnapshots(ops::FindSnapshots { prefix, allow_stale }) => {
+                if !allow_stale {
+                    self.linearize().await?;
+                }
+                ops::FindSnapshots::reply(self.snapshots(caller, &prefix))
+            }
             CatalogueOp::GetSnapshot(ops::GetSnapshot { id_or_name }) => {
                 self.linearize().await?;
                 ops::GetSnapshot::reply(self.snapshot(caller, &id_or_name)?)
@@ -94,13 +103,14 @@ impl CatalogueHandler {
         })
     }
 
-    async fn snapshots(&self, caller: &Caller) -> Result<Vec<(String, SnapshotRecord)>, OpError> {
-        self.linearize().await?;
-        Ok(self.cluster.read(|state| {
-            let all = state.snapshots_of(caller.organization_id);
-            let listed = all.filter(|(_, snapshot)| snapshot.listing == Listing::Listed);
-            listed.map(|(name, snapshot)| (name.clone(), snapshot.clone())).collect()
-        }))
+    fn snapshots(&self, caller: &Caller, prefix: &str) -> Vec<(String, SnapshotRecord)> {
+        self.cluster.read(|state| {
+            state
+                .snapshots_of(caller.organization_id)
+                .filter(|(name, snapshot)| name.starts_with(prefix) && snapshot.listing == Listing::Listed)
+                .map(|(name, snapshot)| (name.clone(), snapshot.clone()))
+                .collect()
+        })
     }
 
     async fn warm_snapshot(

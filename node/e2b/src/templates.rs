@@ -73,13 +73,22 @@ pub(crate) fn not_found(template: &str) -> ApiError {
     })
 }
 
+/// Returns a query whose result includes all versions of a template.
+fn query(template: &str) -> ops::FindSnapshots {
+    let prefix = built_in(template).unwrap_or(without_default_tag(template));
+    ops::FindSnapshots { prefix: prefix.to_owned(), allow_stale: false }
+}
+
 /// Returns a template's versions, newest first.
 async fn versions(requester: &Requester, template: &str) -> Result<Vec<Snapshot>, ApiError> {
+    Ok(select_versions(requester.perform(query(template)).await?, template))
+}
+
+fn select_versions(mut snapshots: Vec<Snapshot>, template: &str) -> Vec<Snapshot> {
     let template = without_default_tag(template);
-    let mut all = requester.perform(ops::ListSnapshots {}).await?;
-    all.retain(|(name, _)| name == template || name_of(name) == template);
-    all.sort_by_key(|(_, record)| std::cmp::Reverse(record.created_at_ms));
-    Ok(all)
+    snapshots.retain(|(name, _)| name == template || name_of(name) == template);
+    snapshots.sort_by_key(|(_, record)| std::cmp::Reverse(record.created_at_ms));
+    snapshots
 }
 
 fn is_active((_, record): &Snapshot) -> bool {
@@ -90,12 +99,20 @@ pub(crate) async fn current(requester: &Requester, template: &str) -> Result<Sna
     versions(requester, template).await?.into_iter().find(is_active).ok_or_else(|| not_found(template))
 }
 
-/// Returns the snapshot for new sandboxes. A built-in template needs no read of the catalogue.
+/// Returns the snapshot for new sandboxes. An ordinary snapshot is read from this node's replica, as in the Daytona
+/// API. A template with builds needs a linearizable read, or a create could use the version that a build just replaced.
 pub(crate) async fn snapshot_of(requester: &Requester, template: &str) -> Result<String, ApiError> {
-    match built_in(template) {
-        Some(snapshot) => Ok(snapshot.to_owned()),
-        None => Ok(current(requester, template).await?.0),
+    if let Some(snapshot) = built_in(template) {
+        return Ok(snapshot.to_owned());
     }
+    let local = requester.perform(ops::FindSnapshots { allow_stale: true, ..query(template) }).await?;
+    if let [only] = select_versions(local, template).as_slice()
+        && is_active(only)
+        && !is_version(&only.0)
+    {
+        return Ok(only.0.clone());
+    }
+    Ok(current(requester, template).await?.0)
 }
 
 /// Returns the current version of every template.

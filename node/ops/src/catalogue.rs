@@ -12,6 +12,9 @@ operations! {
     CatalogueOp in Catalogue {
         /// Lists the organization's snapshots and shared snapshots, excluding unlisted ones.
         ListSnapshots {} -> Vec<(String, SnapshotRecord)>,
+        /// Lists only the snapshots whose names start with `prefix`. With `allow_stale`, the node reads its replica
+        /// without contacting the leader.
+        FindSnapshots { prefix: String, allow_stale: bool } -> Vec<(String, SnapshotRecord)>,
         GetSnapshot { id_or_name: String } -> (String, SnapshotRecord),
         CreateSnapshot(NewSnapshot) -> (String, SnapshotRecord),
         ActivateSnapshot { id_or_name: String, activation: Activation } -> (String, SnapshotRecord),

@@ -231,7 +231,7 @@ fn bucket() -> AnyVolume {
 
 pub fn healthy_catalogue(op: &CatalogueOp) -> OpResponse {
     match op {
-        CatalogueOp::ListSnapshots(_) => OpResponse::Snapshots(
+        CatalogueOp::ListSnapshots(_) | CatalogueOp::FindSnapshots(_) => OpResponse::Snapshots(
             [("base", 1), ("Alpine", 2), ("debian", 3)]
                 .map(|(name, n)| (name.to_owned(), snapshot_record(n)))
                 .to_vec(),
