@@ -34,6 +34,8 @@ mod runtime {
 
 pub use runtime::{image, layer_tar};
 
+#[path = "../../edge/src/policy/e2b/link.rs"]
+pub mod e2b_link;
 #[path = "../../daemon/src/e2b/envelope.rs"]
 pub mod envelope;
 pub mod reference;

@@ -1,9 +1,10 @@
 //! Routes and authorizes requests from E2B's clients. They address two ports of a sandbox, by host or by headers,
 //! and the daemon serves both.
 
+mod link;
+
 use atoll_api::access::Target;
 use atoll_api::e2b::{SignedLink, TokenKind};
-use atoll_api::file_link::FileOperation;
 use atoll_api::ids::SandboxId;
 use atoll_api::preview_host::{PreviewHost, PreviewSubject};
 use atoll_api::sandbox_token::SandboxToken;
@@ -18,6 +19,7 @@ use crate::policy::admission::unix_now;
 use crate::policy::cors::{self, Cors};
 use crate::policy::credentials::Presented;
 use crate::policy::destination::Destination;
+use crate::policy::e2b::link::{is_link, link_target, parse_link};
 use crate::policy::headers::Audience;
 use crate::policy::resolve::Resolution;
 use crate::policy::route::Route;
@@ -87,34 +89,6 @@ fn address(fields: &Fields) -> Result<(SandboxId, u16), Refusal> {
             "E2b-Sandbox-Port must be 49983 or 49999; use a preview URL for other ports",
         )),
     }
-}
-
-fn parameter(target: &[u8], key: &str) -> Option<String> {
-    let (_, value) = form_urlencoded::parse(split_query(target).1?).find(|(name, _)| name == key)?;
-    Some(value.into_owned())
-}
-
-fn is_link(target: &[u8]) -> bool {
-    target.starts_with(b"/files?") && parameter(target, "signature").is_some()
-}
-
-fn parse_link(method: &Method, target: &[u8]) -> Option<SignedLink> {
-    let operations = [FileOperation::Download, FileOperation::Upload];
-    Some(SignedLink {
-        operation: operations.into_iter().find(|operation| method == operation.method())?,
-        path: parameter(target, "path").unwrap_or_default(),
-        user: parameter(target, "username").unwrap_or_default(),
-        expires_at_s: parameter(target, "signature_expiration").map(|text| text.parse()).transpose().ok()?,
-        signature: parameter(target, "signature")?,
-    })
-}
-
-/// Returns the daemon's target for a link, with only the signed parameters.
-fn link_target(link: &SignedLink) -> Vec<u8> {
-    let signed = [("path", &link.path), ("username", &link.user)];
-    let mut query = form_urlencoded::Serializer::new(String::new());
-    query.extend_pairs(signed.into_iter().filter(|(_, value)| !value.is_empty()));
-    format!("/e2b/envd/files?{}", query.finish()).into_bytes()
 }
 
 fn is_audited(request: &Request, target: &[u8]) -> bool {

@@ -187,6 +187,8 @@ fn check_credential_scopes(sandbox: &Connection<'_>) {
     send(sandbox.world.preview(US, &format!("49999-{}", sandbox.id), Method::GET, "/contexts")).expect(502);
 
     let link = sandbox.link(u64::MAX);
+    let unaddressed = sandbox.world.http.get(format!("{}{link}", sandbox.world.cluster.node(US).http));
+    assert!(send(unaddressed).expect(400).body.contains("E2B_SANDBOX_URL is unset"));
     send(sandbox.request(Method::POST, 49983, &link)).expect(401);
     for invalid in [sandbox.link(1), link.replace("passwd", "group"), format!("{link}&username=root")] {
         send(sandbox.request(Method::GET, 49983, &invalid)).expect(401);
