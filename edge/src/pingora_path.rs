@@ -255,7 +255,9 @@ impl ProxyHttp for EdgeProxy {
             }
             return Ok(());
         }
-        if upstream_request.raw_path().first() != Some(&b'/')
+        if let Some(api_target) = &ctx.info.api_target {
+            upstream_request.set_raw_path(api_target)?;
+        } else if upstream_request.raw_path().first() != Some(&b'/')
             && let Some(origin_form) = target::origin_form(&ctx.request.target)
         {
             upstream_request.set_raw_path(&origin_form)?;

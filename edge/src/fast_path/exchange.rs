@@ -105,7 +105,10 @@ impl Forwarder {
             Some(destination) => destination.rewrite_request(&mut request.fields, info),
             None => self.gateway.rewrite_api_request(&mut request.fields, info),
         }
-        let target = destination.map_or(&request.target, |destination| &destination.target);
+        let target = match destination {
+            Some(destination) => &destination.target,
+            None => info.api_target.as_ref().unwrap_or(&request.target),
+        };
         let mut wire =
             Vec::with_capacity(REQUEST_LINE_BYTES + target.len() + request.fields.bytes() + body.len());
         request.write(target, &mut wire);

@@ -30,6 +30,8 @@ use crate::telemetry::request_info::RequestInfo;
 
 /// The path of `E2B_SANDBOX_URL`.
 const SANDBOX_PREFIX: &str = "/e2b/sandbox";
+/// The path of `atoll_store::s3::BUCKET`.
+const BUILD_CONTEXT_PREFIX: &[u8] = b"/atoll-contexts/";
 const ENVD_PORT: u16 = 49983;
 const INTERPRETER_PORT: u16 = 49999;
 /// These RPCs use POST but change nothing, so they are not audited.
@@ -64,6 +66,13 @@ pub fn route<'a>(route: &Route<'_>, request: &Request, target: &'a [u8]) -> Opti
         },
         _ => None,
     }
+}
+
+/// Returns the upstream target of a request to `api.{preview domain}`.
+pub fn api_target(method: &Method, target: &[u8]) -> Vec<u8> {
+    // A template's upload links lead to the object store, at the host that the client used for the API.
+    let is_upload = *method == Method::PUT && target.starts_with(BUILD_CONTEXT_PREFIX);
+    if is_upload { target.to_vec() } else { [b"/e2b".as_slice(), target].concat() }
 }
 
 fn has_credential(fields: &Fields, target: &[u8]) -> bool {

@@ -65,7 +65,7 @@ impl Gateway {
 
         let route = match route::route(host, &origin_form, &self.preview_domain) {
             // A custom domain is never under the preview domain.
-            Ok(preview @ Route::Preview(_)) => preview,
+            Ok(route @ (Route::Preview(_) | Route::E2bApi)) => route,
             route => match self.directory.domain(&host.name) {
                 Some((sandbox_id, port)) => route::for_custom_domain(sandbox_id, port, &origin_form),
                 None => route?,
@@ -78,7 +78,7 @@ impl Gateway {
         info.endpoint = match &route {
             Route::Preview(_) | Route::PreviewPath { .. } => Endpoint::PREVIEW,
             Route::Toolbox { .. } => Endpoint::TOOLBOX,
-            Route::Api => Endpoint::API,
+            Route::Api | Route::E2bApi => Endpoint::API,
         };
         info.span.record("atoll.door", info.endpoint.name());
         let destination = match route {
@@ -157,6 +157,11 @@ impl Gateway {
                 self.resolve_toolbox(request, sandbox_id, &target, prefix, info).await?
             }
             Route::Api => return Ok(Resolution::Api),
+            Route::E2bApi => {
+                info.is_e2b = true;
+                info.api_target = Some(e2b::api_target(&request.method, &origin_form));
+                return Ok(Resolution::Api);
+            }
         };
         let sandbox_id = destination.sandbox.sandbox_id();
         info.sandbox_id = Some(sandbox_id);

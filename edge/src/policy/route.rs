@@ -1,4 +1,5 @@
-//! Routes a request by its host and path alone. A request for a host below the preview domain never reaches the API.
+//! Routes a request by its host and path alone. Below the preview domain, only the host `api` reaches an API: E2B's,
+//! which accepts no cookies.
 
 use std::borrow::Cow;
 
@@ -20,6 +21,8 @@ pub enum Route<'a> {
     Toolbox { sandbox_id: SandboxId, path: ToolboxPath, target: Cow<'a, [u8]> },
     /// This node's API, dashboard and manual.
     Api,
+    /// The E2B API at the root of `api.{preview domain}`, where clients look for it by default.
+    E2bApi,
 }
 
 /// Routes a custom domain. All paths go to the sandbox, except ACME HTTP-01 challenges.
@@ -35,6 +38,7 @@ pub fn for_custom_domain(sandbox_id: SandboxId, port: u16, target: &[u8]) -> Rou
 pub fn route<'a>(host: &Host, target: &'a [u8], preview_domain: &str) -> Result<Route<'a>, Refusal> {
     match PreviewHost::parse(&host.name, preview_domain) {
         Ok(preview) => return Ok(Route::Preview(preview)),
+        Err(PreviewHostError::Malformed) if is_e2b_api(host, preview_domain) => return Ok(Route::E2bApi),
         Err(PreviewHostError::Malformed) => return Err(Refusal::NoSuchPreview),
         Err(PreviewHostError::NotPreview) => {}
     }
@@ -52,6 +56,10 @@ pub fn route<'a>(host: &Host, target: &'a [u8], preview_domain: &str) -> Result<
         }
         None => Ok(Route::Api),
     }
+}
+
+fn is_e2b_api(host: &Host, preview_domain: &str) -> bool {
+    host.name.strip_prefix("api.").is_some_and(|domain| domain.eq_ignore_ascii_case(preview_domain))
 }
 
 #[cfg(test)]
@@ -89,6 +97,15 @@ mod tests {
         {
             assert_eq!(routed(host, "/api/health"), Err(Refusal::NoSuchPreview), "{host}");
         }
+    }
+
+    #[test]
+    fn api_host_routes_every_path_to_the_e2b_api() {
+        for path in ["/v2/sandboxes", "/api/sandbox", "/dashboard", "/toolbox/x/files"] {
+            assert_eq!(routed("API.preview.localhost.:9101", path), Ok(Route::E2bApi), "{path}");
+        }
+        assert_eq!(routed("api.x.preview.localhost", "/"), Err(Refusal::NoSuchPreview));
+        assert_eq!(routed("api.example.org", "/"), Ok(Route::Api));
     }
 
     #[test]

@@ -29,6 +29,8 @@ pub struct RequestInfo {
     pub is_key_unknown: bool,
     /// Whether the client expects errors in E2B's format.
     pub is_e2b: bool,
+    /// Replaces the request's target when the request is forwarded to the API.
+    pub api_target: Option<Vec<u8>>,
     /// The exported trace span. Disabled if no collector is configured.
     pub span: Span,
 }
@@ -53,6 +55,7 @@ impl RequestInfo {
             sandbox_id: None,
             is_key_unknown: false,
             is_e2b: false,
+            api_target: None,
             span: Span::none(),
         }
     }

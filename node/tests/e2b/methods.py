@@ -54,6 +54,11 @@ Sandbox = Spy(e2b.AsyncSandbox if IS_ASYNC else e2b.Sandbox)
 Template = Spy(e2b.AsyncTemplate if IS_ASYNC else e2b.Template)
 
 
+def add_host(authority):
+    with open("hosts", "a") as hosts:
+        print("127.0.0.1", authority.split(":")[0], file=hosts)
+
+
 async def resolved(value):
     return await value if inspect.isawaitable(value) else value
 
@@ -208,9 +213,8 @@ class Methods(unittest.IsolatedAsyncioTestCase):
             with patch.dict(os.environ):
                 del os.environ["E2B_SANDBOX_URL"]
                 sandbox = await self.create(network={"allow_public_traffic": is_public})
-            with open("hosts", "a") as hosts:
-                for port in (49983, 8000):
-                    print("127.0.0.1", (await sandbox.get_host(port)).split(":")[0], file=hosts)
+            for port in (49983, 8000):
+                add_host(await sandbox.get_host(port))
             upload = await sandbox.upload_url("a b", use_signature_expiration=600)
             urlopen(Request(upload, b"linked", {"Content-Type": "application/octet-stream"})).close()
             self.assertEqual(urlopen(await sandbox.download_url("/home/user/a b", user="root")).read(), b"linked")
@@ -222,6 +226,16 @@ class Methods(unittest.IsolatedAsyncioTestCase):
                 self.assertRaisesRegex(HTTPError, "401", urlopen, request)
                 request.add_header("E2B-Traffic-Access-Token", sandbox.traffic_access_token)
             self.assertEqual(urlopen(request).read(), b"linked")
+
+    async def test_domain_without_urls(self):
+        self.enterContext(patch.dict(os.environ))
+        del os.environ["E2B_API_URL"], os.environ["E2B_SANDBOX_URL"]
+        add_host(f"api.{os.environ['E2B_DOMAIN']}")
+        Path("by-host").write_text("uploaded")
+        await Template.build(Template.target(file_context_path=".").from_base_image().copy("by-host", "a"), "by-host")
+        sandbox = await self.create("by-host")
+        add_host(await sandbox.get_host(49983))
+        self.assertEqual(await output(sandbox, "cat a"), "uploaded")
 
     async def test_network_rules(self):
         sandbox = await self.create(allow_internet_access=False)

@@ -22,6 +22,7 @@ pub const SDK_TESTS: &[TestCase] = &[
     ("older_python_sdk", |world| run_client(world, "ATOLL_OLDER_E2B_PYTHON", "methods.py", "older")),
     ("javascript_sdk", |world| run_client(world, "ATOLL_E2B_NODE", "methods.mjs", "javascript")),
     ("openai_agents_provider", |world| run_client(world, "ATOLL_E2B_PYTHON", "openai_agents.py", "agents")),
+    ("api_host_serves_the_routes_of_early_sdks_and_no_other_api", api_host),
 ];
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -30,6 +31,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 fn run_client(world: &World, interpreter: &str, script: &str, variant: &str) {
     let tenant = Tenant::new(world, variant);
     let (node, ready) = (world.cluster.node(US), &world.cluster.ready);
+    let (_, https_port) = node.https.rsplit_once(':').unwrap();
     let directory = tempfile::tempdir().unwrap();
     let setup = r#"cp /etc/hosts hosts && mount --bind hosts /etc/hosts && exec timeout 15m "$@""#;
     let output = Command::new("unshare")
@@ -42,7 +44,7 @@ fn run_client(world: &World, interpreter: &str, script: &str, variant: &str) {
         .env("E2B_API_KEY", tenant.key.replace("dtn_", "e2b_"))
         .envs(["E2B_API_URL", "E2B_VOLUME_API_URL"].map(|name| (name, format!("{}/e2b", node.http))))
         .env("E2B_SANDBOX_URL", format!("{}/e2b/sandbox", node.http))
-        .env("E2B_DOMAIN", &ready.preview_domain)
+        .env("E2B_DOMAIN", format!("{}:{https_port}", ready.preview_domain))
         .envs(["SSL_CERT_FILE", "NODE_EXTRA_CA_CERTS"].map(|name| (name, &ready.ca_cert)))
         .output()
         .unwrap();
@@ -161,6 +163,31 @@ fn api(world: &World) {
         let log = tenant.request(US, Method::GET, &format!("/audit{organization}?targetId={id}"), None).body;
         (["\"create\"", "set_ttl", "toolbox_files"].iter().all(|action| log.contains(action)), log)
     });
+}
+
+fn api_host(world: &World) {
+    let tenant = Tenant::new(world, "api-host");
+    let request =
+        |method: Method, path: &str| world.preview(US, "api", method, path).header("x-api-key", &tenant.key);
+    let get = |path: &str| world.send(request(Method::GET, path).bearer_auth(&tenant.key));
+    let post = |path: &str, body: Value| world.send(request(Method::POST, path).json(&body));
+    for path in ["/api/sandbox", "/dashboard/", "/v2/", "/atoll-contexts/a"] {
+        assert_eq!(get(path).json()["code"], 501, "{path}");
+    }
+    world.send(world.preview(US, "api", Method::GET, "/sandboxes")).expect(401);
+    assert!(get("/templates").expect(200).body.contains("code-interpreter-v1"));
+
+    let created = post("/sandboxes", json!({ "templateID": "base" })).expect(201).json();
+    let path = format!("/sandboxes/{}", created["sandboxID"].as_str().unwrap());
+    assert_eq!(get("/sandboxes").json()[0]["sandboxID"], created["sandboxID"]);
+    post(&format!("{path}/resume"), json!({})).expect(409);
+    post(&format!("{path}/pause"), json!({})).expect(204);
+    assert_eq!(get("/sandboxes").json(), json!([]));
+    let resumed = post(&format!("{path}/resume"), json!({})).expect(201).json();
+    for token in ["envdAccessToken", "trafficAccessToken"] {
+        assert_eq!(resumed[token], created[token]);
+    }
+    world.send(request(Method::DELETE, &path)).expect(204);
 }
 
 /// A key with only `write:sandboxes` cannot replace a template through either API.
