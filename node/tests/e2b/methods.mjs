@@ -1,5 +1,5 @@
 // Calls the public methods of E2B's JavaScript SDK, and fails if one is neither called nor listed in NOT_CALLED.
-import assert from 'node:assert/strict'
+import strict from 'node:assert/strict'
 import { appendFileSync, readFileSync, writeFileSync } from 'node:fs'
 import { createRequire } from 'node:module'
 import { test } from 'node:test'
@@ -16,6 +16,19 @@ const DECLARATIONS = ['e2b', '@e2b/code-interpreter']
   .join('\n')
 const spied = new Set()
 const uncalled = new Set()
+
+/** Assertions that do not end their test, so that one run reports every mismatch. The last test fails for them. */
+const assert = {}
+const mismatches = []
+for (const name of ['ok', 'equal', 'deepEqual', 'rejects']) {
+  assert[name] = async (...args) => {
+    try {
+      await strict[name](...args)
+    } catch (error) {
+      mismatches.push(error.stack)
+    }
+  }
+}
 
 /** Records the calls to the public methods of an object's class. */
 function spy(object, kind) {
@@ -43,7 +56,7 @@ async function create(t, ...args) {
 }
 
 async function until(condition) {
-  for (const deadline = Date.now() + 120_000; !(await condition()); await sleep(200)) assert.ok(Date.now() < deadline, `${condition}`)
+  for (const deadline = Date.now() + 120_000; !(await condition()); await sleep(200)) strict.ok(Date.now() < deadline, `${condition}`)
 }
 
 const output = async (sandbox, command, options) => (await sandbox.commands.run(command, options)).stdout.trim()
@@ -178,4 +191,6 @@ test('code interpreter', async (t) => {
   assert.ok((await sandbox.listCodeContexts()).every(({ id }) => id !== context.id))
 })
 
-test('every public method was called', () => assert.deepEqual([...uncalled].sort(), NOT_CALLED))
+test('every public method was called', () => strict.deepEqual([...uncalled].sort(), NOT_CALLED))
+
+test('every assertion held', () => strict.equal(mismatches.length, 0, mismatches.join('\n\n')))

@@ -92,7 +92,24 @@ async def stream_input(module, pid, data):
         await module.stream_input(pid, [data])
 
 
+def non_fatal(assertion):
+    """Makes a failed assertion fail its test without ending it, so that one run reports every mismatch."""
+
+    def check(self, *args):
+        with self.subTest(line=inspect.currentframe().f_back.f_lineno):
+            assertion(self, *args)
+
+    return check
+
+
 class Methods(unittest.IsolatedAsyncioTestCase):
+    assertEqual = non_fatal(unittest.TestCase.assertEqual)
+    assertTrue = non_fatal(unittest.TestCase.assertTrue)
+    assertFalse = non_fatal(unittest.TestCase.assertFalse)
+    assertIn = non_fatal(unittest.TestCase.assertIn)
+    assertNotIn = non_fatal(unittest.TestCase.assertNotIn)
+    assertGreater = non_fatal(unittest.TestCase.assertGreater)
+
     async def create(self, *args, factory=Sandbox, **options):
         sandbox = await factory.create(*args, **options)
         self.addAsyncCleanup(sandbox.kill)
@@ -142,7 +159,7 @@ class Methods(unittest.IsolatedAsyncioTestCase):
         sandbox = await self.create()
         commands = sandbox.commands
         self.assertEqual(await output(sandbox, "echo $(whoami) $PWD", user="root", cwd="/tmp"), "root /tmp")
-        with self.assertRaisesRegex(e2b.CommandExitException, "code 3"):
+        with self.subTest(), self.assertRaisesRegex(e2b.CommandExitException, "code 3"):
             await commands.run("exit 3")
         for by_handle in (True, False):
             cat = await commands.run("cat", background=True, stdin=True)
@@ -244,7 +261,7 @@ class Methods(unittest.IsolatedAsyncioTestCase):
             await sandbox.update_network({"allow_out": allowed, "deny_out": denied})
             network = (await sandbox.get_info()).network
             self.assertEqual((network["allow_out"], network["deny_out"]), (allowed, denied))
-        with self.assertRaisesRegex(e2b.SandboxException, "maskRequestHost is not supported"):
+        with self.subTest(), self.assertRaisesRegex(e2b.SandboxException, "maskRequestHost is not supported"):
             await Sandbox.create(network={"mask_request_host": "localhost"})
 
     async def test_snapshots_and_forks(self):
@@ -254,6 +271,8 @@ class Methods(unittest.IsolatedAsyncioTestCase):
             snapshot = (await sandbox.create_snapshot(name="saved")).snapshot_id
         self.assertEqual([item.snapshot_id for item in await items(sandbox.list_snapshots())], [snapshot])
         forks = [] if IS_OLDER else await sandbox.fork(count=2, timeout=600)
+        for fork in forks:
+            self.addAsyncCleanup(Spy(fork).kill)
         self.assertEqual(len(forks), 0 if IS_OLDER else 2)
         await sandbox.kill()
         for copy in [*map(Spy, forks), await self.create(snapshot)]:
@@ -274,7 +293,7 @@ class Methods(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(sum("built-user" in entry.message for entry in logs), 1)
 
         # A failed rebuild leaves the template unchanged.
-        with self.assertRaisesRegex(e2b.BuildException, "7"):
+        with self.subTest(), self.assertRaisesRegex(e2b.BuildException, "7"):
             await Template.build(await new().from_dockerfile("FROM e2bdev/base\nRUN exit 7"), "web")
         sandbox = await self.create("web")
         self.assertEqual(await output(sandbox, "curl -s 127.0.0.1:8000/a"), 'copied it\'s "quoted"')
@@ -288,7 +307,7 @@ class Methods(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(await output(await self.create("web:v2"), "echo $USER $(stat -c %U d)"), "other user")
 
         await Template.build((await new().from_template("web")).set_start_cmd("exit 9", "false"), "broken")
-        with self.assertRaisesRegex(e2b.SandboxException, "start command failed: exit code 9"):
+        with self.subTest(), self.assertRaisesRegex(e2b.SandboxException, "start command failed: exit code 9"):
             await Sandbox.create("broken")
         self.assertEqual(len(await items(Sandbox.list())), 2)
         await (Sandbox.delete_snapshot if IS_OLDER else Template.delete)("web")
@@ -324,4 +343,4 @@ def tearDownModule():
     assert not missing, f"never called: {sorted(missing)}"
 
 
-unittest.main(argv=[sys.argv[0], *sys.argv[2:]], warnings="ignore")
+unittest.main(argv=[sys.argv[0], *sys.argv[2:]], verbosity=2, warnings="ignore")
