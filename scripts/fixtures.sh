@@ -15,6 +15,7 @@ OLDER_PYTHON_SDKS=(daytona==0.150.0 daytona==0.115.2 daytona==0.110.2)
 E2B_PYTHON_SDK=(e2b==2.68.0 e2b-code-interpreter==2.11.15 openai-agents==0.30.0)
 OLDER_E2B_PYTHON_SDK=e2b==2.30.0
 E2B_NODE_SDK=(e2b@2.62.1 @e2b/code-interpreter@2.9.1)
+OLDER_E2B_NODE_SDK=e2b@2.31.0
 # TypeScript, a browser driver, an MCP client, an OpenID Connect provider and a mail server.
 NODE_TOOLS=(ts-node@10.9.2 typescript@5.9.3 puppeteer-core@24.10.0 @modelcontextprotocol/sdk@1.29.0
   oidc-provider@8.8.1 smtp-server@3.21.7)
@@ -164,6 +165,8 @@ with_e2b_sdks() {
   with_e2b_python_sdk
   cached pip_install "$OLDER_E2B_PYTHON_SDK"
   export ATOLL_OLDER_E2B_PYTHON=$fixture/bin/python
+  cached npm_install "$OLDER_E2B_NODE_SDK"
+  export ATOLL_OLDER_E2B_NODE_MODULES=$fixture/node/node_modules
   cached npm_install "${E2B_NODE_SDK[@]}"
   export ATOLL_E2B_NODE_MODULES=$fixture/node/node_modules ATOLL_E2B_NODE=node
   [ "$(node --print 'parseInt(process.versions.node)')" -lt 22 ] || return 0

@@ -7,11 +7,12 @@ import { setTimeout as sleep } from 'node:timers/promises'
 
 const require = createRequire(import.meta.url)
 const { Sandbox, Template, waitForPort } = require('e2b')
-const interpreter = require('@e2b/code-interpreter')
 
+/** Whether the SDK is a release before 2.51. */
+const IS_OLDER = process.argv[2] === 'older-javascript'
 const NOT_CALLED = ['Sandbox.getMcpToken', 'Sandbox.getMcpUrl']
 /** Only the type declarations say which methods are public. */
-const DECLARATIONS = ['e2b', '@e2b/code-interpreter']
+const DECLARATIONS = (IS_OLDER ? ['e2b'] : ['e2b', '@e2b/code-interpreter'])
   .map((name) => readFileSync(`${process.env.NODE_PATH}/${name}/dist/index.d.ts`, 'utf8'))
   .join('\n')
 const spied = new Set()
@@ -59,6 +60,12 @@ async function until(condition) {
   for (const deadline = Date.now() + 120_000; !(await condition()); await sleep(200)) strict.ok(Date.now() < deadline, `${condition}`)
 }
 
+async function streamInput(module, pid, data) {
+  const input = module.streamInput(pid)
+  await input.send(data)
+  await input.close()
+}
+
 const output = async (sandbox, command, options) => (await sandbox.commands.run(command, options)).stdout.trim()
 
 test('lifecycle', async (t) => {
@@ -83,9 +90,7 @@ test('commands', async (t) => {
   await cat.disconnect()
   const follower = await commands.connect(cat.pid)
   await follower.sendStdin('a')
-  const input = commands.streamInput(cat.pid)
-  await input.send('b')
-  await input.close()
+  await (IS_OLDER ? commands.sendStdin(cat.pid, 'b') : streamInput(commands, cat.pid, 'b'))
   await follower.closeStdin()
   assert.equal((await follower.wait()).stdout, 'ab')
   assert.ok(await (await commands.run('sleep 60', { background: true })).kill())
@@ -98,9 +103,7 @@ test('terminals', async (t) => {
   await pty.connect(pid, { onData: (data) => (screen += Buffer.from(data)) })
   await pty.resize(pid, { cols: 99, rows: 31 })
   await pty.sendInput(pid, Buffer.from('stty '))
-  const input = pty.streamInput(pid)
-  await input.send('size\n')
-  await input.close()
+  await (IS_OLDER ? pty.sendInput(pid, Buffer.from('size\n')) : streamInput(pty, pid, 'size\n'))
   await until(() => screen.includes('31 99'))
   assert.ok(await pty.kill(pid))
 })
@@ -164,9 +167,10 @@ test('snapshots and forks', async (t) => {
   await sandbox.files.write('a', 'saved')
   const { snapshotId } = await sandbox.createSnapshot()
   assert.equal((await sandbox.listSnapshots().nextItems())[0].snapshotId, snapshotId)
-  const [fork] = await sandbox.fork()
-  t.after(() => fork.kill())
-  for (const copy of [fork, await create(t, snapshotId)]) assert.equal(await copy.files.read('a'), 'saved')
+  const forks = IS_OLDER ? [] : await sandbox.fork()
+  for (const fork of forks) t.after(() => fork.kill())
+  assert.equal(forks.length, IS_OLDER ? 0 : 1)
+  for (const copy of [...forks, await create(t, snapshotId)]) assert.equal(await copy.files.read('a'), 'saved')
   assert.ok(await Sandbox.deleteSnapshot(snapshotId))
 })
 
@@ -180,7 +184,8 @@ test('templates', async (t) => {
   assert.deepEqual([await Template.exists('web'), await Template.aliasExists('missing')], [true, false])
 })
 
-test('code interpreter', async (t) => {
+test('code interpreter', { skip: IS_OLDER && 'the interpreter package requires a newer SDK' }, async (t) => {
+  const interpreter = require('@e2b/code-interpreter')
   const sandbox = spy(await interpreter.Sandbox.create({ requestTimeoutMs: 120_000 }), 'Sandbox')
   t.after(() => sandbox.kill())
   const context = await sandbox.createCodeContext()

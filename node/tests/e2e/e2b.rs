@@ -21,6 +21,7 @@ pub const SDK_TESTS: &[TestCase] = &[
     ("async_python_sdk", |world| run_client(world, "ATOLL_E2B_PYTHON", "methods.py", "async")),
     ("older_python_sdk", |world| run_client(world, "ATOLL_OLDER_E2B_PYTHON", "methods.py", "older")),
     ("javascript_sdk", |world| run_client(world, "ATOLL_E2B_NODE", "methods.mjs", "javascript")),
+    ("older_javascript_sdk", |world| run_client(world, "ATOLL_E2B_NODE", "methods.mjs", "older-javascript")),
     ("openai_agents_provider", |world| run_client(world, "ATOLL_E2B_PYTHON", "openai_agents.py", "agents")),
     ("api_host_serves_the_routes_of_early_sdks_and_no_other_api", api_host),
 ];
@@ -32,6 +33,10 @@ fn run_client(world: &World, interpreter: &str, script: &str, variant: &str) {
     let tenant = Tenant::new(world, variant);
     let (node, ready) = (world.cluster.node(US), &world.cluster.ready);
     let (_, https_port) = node.https.rsplit_once(':').unwrap();
+    let modules = match variant {
+        "older-javascript" => "ATOLL_OLDER_E2B_NODE_MODULES",
+        _ => "ATOLL_E2B_NODE_MODULES",
+    };
     let directory = tempfile::tempdir().unwrap();
     let setup = r#"cp /etc/hosts hosts && mount --bind hosts /etc/hosts && exec timeout 15m "$@""#;
     let output = Command::new("unshare")
@@ -40,7 +45,7 @@ fn run_client(world: &World, interpreter: &str, script: &str, variant: &str) {
         .current_dir(&directory)
         .env_clear()
         .env("PATH", std::env::var_os("PATH").unwrap())
-        .env("NODE_PATH", fixture("ATOLL_E2B_NODE_MODULES"))
+        .env("NODE_PATH", fixture(modules))
         .env("E2B_API_KEY", tenant.key.replace("dtn_", "e2b_"))
         .envs(["E2B_API_URL", "E2B_VOLUME_API_URL"].map(|name| (name, format!("{}/e2b", node.http))))
         .env("E2B_SANDBOX_URL", format!("{}/e2b/sandbox", node.http))
