@@ -1,16 +1,24 @@
 // Calls the public methods of E2B's JavaScript SDK, and fails if one is neither called nor listed in NOT_CALLED.
 import strict from 'node:assert/strict'
-import { appendFileSync, readFileSync, writeFileSync } from 'node:fs'
+import { appendFileSync, mkdirSync, readFileSync, writeFileSync } from 'node:fs'
 import { createRequire } from 'node:module'
+import { dirname } from 'node:path'
 import { test } from 'node:test'
 import { setTimeout as sleep } from 'node:timers/promises'
 
 const require = createRequire(import.meta.url)
-const { Sandbox, Template, waitForPort } = require('e2b')
+const { Sandbox, Template, waitForFile, waitForPort, waitForProcess, waitForURL } = require('e2b')
 
 /** Whether the SDK is a release before 2.51. */
 const IS_OLDER = process.argv[2] === 'older-javascript'
-const NOT_CALLED = ['Sandbox.getMcpToken', 'Sandbox.getMcpUrl']
+const NOT_CALLED = [
+  // Atoll does not support these.
+  /^Sandbox\.getMcp(Token|Url)$/,
+  // These only pass a public image's name to fromImage.
+  /^TemplateBase\.from(Alpine|Arch|Bun|Debian|Fedora|Node|Python|Ubuntu)Image$/,
+  // These pass a command to runCmd or setStartCmd, for a program that no built-in template has.
+  /^TemplateBase\.(addMcpServer|betaDevContainerPrebuild|betaSetDevContainerStart|bunInstall)$/,
+]
 /** Only the type declarations say which methods are public. */
 const DECLARATIONS = (IS_OLDER ? ['e2b'] : ['e2b', '@e2b/code-interpreter'])
   .map((name) => readFileSync(`${process.env.NODE_PATH}/${name}/dist/index.d.ts`, 'utf8'))
@@ -174,6 +182,30 @@ test('snapshots and forks', async (t) => {
   assert.ok(await Sandbox.deleteSnapshot(snapshotId))
 })
 
+test('template builder', async (t) => {
+  const { files, steps, outputs } = require('./template.json')
+  for (const [path, content] of Object.entries(files)) {
+    mkdirSync(dirname(path), { recursive: true })
+    writeFileSync(path, content)
+  }
+  const builder = spy(Template({ fileContextPath: '.' }), 'TemplateBase').fromDockerfile('FROM e2bdev/base')
+  for (const [method, ...args] of steps) builder[method.replace(/_(.)/g, (_, letter) => letter.toUpperCase())](...args)
+  builder.setStartCmd('sleep 2; touch up; python3 -m http.server', 'false')
+  const probes = [waitForFile('up'), waitForProcess('python3'), waitForURL('http://127.0.0.1:8000')]
+  builder.setReadyCmd(probes.map((probe) => probe.getCmd()).join(' && '))
+  await Template.build(builder, 'steps', { onBuildLogs: (entry) => t.diagnostic(entry.message) })
+  const sandbox = await create(t, 'steps')
+  assert.equal(await output(sandbox, 'curl -s 127.0.0.1:8000/link'), 'a')
+  for (const [command, expected] of Object.entries(outputs)) assert.equal(await output(sandbox, `${command} 2>&1 || true`), expected)
+})
+
+test('unsupported template methods', async () => {
+  for (const template of [
+    Template().fromAWSRegistry('atoll-base', { accessKeyId: 'id', secretAccessKey: 'secret', region: 'region' }),
+    Template().fromGCPRegistry('atoll-base', { serviceAccountJSON: { a: 'b' } }),
+  ]) await assert.rejects(Template.build(template, 'private'), /add the registry/)
+})
+
 test('templates', async (t) => {
   writeFileSync('a', 'copied')
   const template = Template({ fileContextPath: '.' }).fromBaseImage().copy('a', 'a')
@@ -196,6 +228,8 @@ test('code interpreter', { skip: IS_OLDER && 'the interpreter package requires a
   assert.ok((await sandbox.listCodeContexts()).every(({ id }) => id !== context.id))
 })
 
-test('every public method was called', () => strict.deepEqual([...uncalled].sort(), NOT_CALLED))
+test('every public method was called', () => {
+  strict.deepEqual([...uncalled].filter((name) => !NOT_CALLED.some((pattern) => pattern.test(name))), [])
+})
 
 test('every assertion held', () => strict.equal(mismatches.length, 0, mismatches.join('\n\n')))

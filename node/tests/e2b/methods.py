@@ -5,6 +5,7 @@ The argument selects the client: sync, async, or older for a release before 2.51
 
 import asyncio
 import inspect
+import json
 import os
 import subprocess
 import sys
@@ -21,10 +22,12 @@ IS_ASYNC, IS_OLDER = sys.argv[1] == "async", sys.argv[1] == "older"
 NOT_CALLED = {
     # Atoll does not support these.
     "Sandbox": "get_mcp_token get_mcp_url set_paused_retention",
-    "Template": "assign_tags get_tags remove_tags get_info list list_builds from_aws_registry from_gcp_registry "
+    "Template": "get_info list list_builds "
     # These make no request, or only pass a public image's name to from_image.
     "to_json to_dockerfile from_alpine_image from_arch_image from_bun_image from_debian_image from_fedora_image "
     "from_node_image from_python_image from_ubuntu_image",
+    # These pass a command to run_cmd or set_start_cmd, for a program that no built-in template has.
+    "TemplateBuilder": "add_mcp_server beta_dev_container_prebuild beta_set_dev_container_start bun_install",
 }
 public, called = set(), set()
 
@@ -280,6 +283,32 @@ class Methods(unittest.IsolatedAsyncioTestCase):
             await copy.kill()
         self.assertEqual([await Sandbox.delete_snapshot(snapshot) for _ in range(2)], [True, False])
 
+    async def test_template_builder(self):
+        recipe = json.loads(Path(__file__).with_name("template.json").read_text())
+        for path, content in recipe["files"].items():
+            Path(path).parent.mkdir(parents=True, exist_ok=True)
+            Path(path).write_text(content)
+        builder = Spy(Template.target(file_context_path=".").from_base_image())
+        for method, *args in recipe["steps"]:
+            await getattr(builder, method)(*args)
+        await builder.set_start_cmd("sleep 2; touch up; python3 -m http.server", "false")
+        probes = [e2b.wait_for_file("up"), e2b.wait_for_process("python3"), e2b.wait_for_url("http://127.0.0.1:8000")]
+        template = await builder.set_ready_cmd(" && ".join(probe.get_cmd() for probe in probes))
+        await Template.build(template, "steps", on_build_logs=print)
+        sandbox = await self.create("steps")
+        self.assertEqual(await output(sandbox, "curl -s 127.0.0.1:8000/link"), "a")
+        for command, expected in recipe["outputs"].items():
+            with self.subTest(command):
+                self.assertEqual(await output(sandbox, command), expected)
+
+    async def test_unsupported_template_methods(self):
+        for method, *args in [("assign_tags", "base", "a"), ("remove_tags", "base", "a"), ("get_tags", "base")]:
+            with self.subTest(method), self.assertRaisesRegex(Exception, "is not served by Atoll"):
+                await getattr(Template, method)(*args)
+        for method, *args in [("from_aws_registry", "id", "secret", "region"), ("from_gcp_registry", {"a": "b"})]:
+            with self.subTest(method), self.assertRaisesRegex(e2b.BuildException, "add the registry"):
+                await Template.build(await getattr(Spy(Template.target()), method)("atoll-base", *args), "private")
+
     async def test_templates(self):
         def new():
             return Spy(Template.target(file_context_path="."))
@@ -330,6 +359,9 @@ class Methods(unittest.IsolatedAsyncioTestCase):
         plot = await sandbox.run_code("import matplotlib.pyplot as plt\nframe.plot(title='T')\nplt.show()")
         figure = plot.results[0]
         self.assertEqual((figure.chart.type, figure.chart.title, figure.png[:5]), ("line", "T", "iVBOR"))
+        for language, code in [("js", "console.log(3)"), ("ts", "console.log(3 as number)"), ("bash", "echo 3")]:
+            with self.subTest(language):
+                self.assertEqual("".join((await sandbox.run_code(code, language=language)).logs.stdout), "3\n")
         context = await sandbox.create_code_context()
         self.assertEqual((await sandbox.run_code("x = 2; x", context=context)).text, "2")
         await sandbox.restart_code_context(context)
