@@ -1,11 +1,14 @@
 //! Tests the E2B API with plain HTTP, and with the real clients in `node/tests/e2b`. Sandboxes run in the EU, and
 //! every request goes through the US node.
 
+pub mod own_cluster;
+
 use std::process::Command;
 use std::time::Duration;
 
 use atoll_api::e2b::SignedLink;
 use atoll_api::file_link::FileOperation;
+use atoll_testkit::dev::ReadyNode;
 use atoll_testkit::fixture;
 use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json};
@@ -28,10 +31,15 @@ pub const SDK_TESTS: &[TestCase] = &[
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The US node is the last one, both in the shared cluster and in those of [`own_cluster`].
+fn us_node(world: &World) -> &ReadyNode {
+    world.cluster.ready.nodes.last().unwrap()
+}
+
 /// Runs a client with a private `/etc/hosts`, to which it adds its sandboxes in place of wildcard DNS.
 fn run_client(world: &World, interpreter: &str, script: &str, variant: &str) {
     let tenant = Tenant::new(world, variant);
-    let (node, ready) = (world.cluster.node(US), &world.cluster.ready);
+    let (node, ready) = (us_node(world), &world.cluster.ready);
     let (_, https_port) = node.https.rsplit_once(':').unwrap();
     let modules = match variant {
         "older-javascript" => "ATOLL_OLDER_E2B_NODE_MODULES",
@@ -57,7 +65,7 @@ fn run_client(world: &World, interpreter: &str, script: &str, variant: &str) {
 }
 
 pub fn call(world: &World, key: &str, method: Method, path: &str, body: Value) -> TestResponse {
-    let request = world.http.request(method, format!("{}/e2b{path}", world.cluster.node(US).http));
+    let request = world.http.request(method, format!("{}/e2b{path}", us_node(world).http));
     let request = request.header("x-api-key", key);
     world.send(if body.is_null() { request } else { request.json(&body) })
 }

@@ -87,6 +87,7 @@ fn main() -> ExitCode {
         queue::tests(),
         auto_stop::tests(),
         durability::tests(),
+        e2b::own_cluster::tests(),
         traces::tests(),
         upgrade::tests(),
         bucket::tests(),
