@@ -46,6 +46,8 @@ echo 'user ALL=(ALL) NOPASSWD:ALL' >"$rootfs/etc/sudoers.d/user"
 chmod 0440 "$rootfs/etc/sudoers.d/user"
 in_rootfs install -d -o user -g user /home/user/.local /home/user/.local/bin
 install -d -m 0777 "$rootfs/code"
+# Templates run `npm install -g` as root, and expect the result in every user's PATH.
+echo 'prefix=/usr/local' >"$rootfs/usr/etc/npmrc"
 if [ -n "$requirements" ]; then install_requirements; fi
 find "$rootfs/usr/local" -type d -exec chmod 0777 {} +
 

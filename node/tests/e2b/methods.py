@@ -291,13 +291,14 @@ class Methods(unittest.IsolatedAsyncioTestCase):
         builder = Spy(Template.target(file_context_path=".").from_base_image())
         for method, *args in recipe["steps"]:
             await getattr(builder, method)(*args)
+        await builder.npm_install(["--no-audit", "/srv/packages/npm"], g=True)
         await builder.set_start_cmd("sleep 2; touch up; python3 -m http.server", "false")
         probes = [e2b.wait_for_file("up"), e2b.wait_for_process("python3"), e2b.wait_for_url("http://127.0.0.1:8000")]
         template = await builder.set_ready_cmd(" && ".join(probe.get_cmd() for probe in probes))
         await Template.build(template, "steps", on_build_logs=print)
         sandbox = await self.create("steps")
         self.assertEqual(await output(sandbox, "curl -s 127.0.0.1:8000/link"), "a")
-        for command, expected in recipe["outputs"].items():
+        for command, expected in {**recipe["outputs"], "demo": "from npm"}.items():
             with self.subTest(command):
                 self.assertEqual(await output(sandbox, command), expected)
 
