@@ -68,19 +68,21 @@ impl Forwarder {
         })
     }
 
-    /// Sends an operation to a specific node. Returns `None` if the node does not respond.
+    /// Sends an operation to a specific node. Returns `None` if the node cannot be reached, or does not
+    /// respond within `timeout`.
     pub fn call_node<'a>(
         &'a self,
         node_id: NodeId,
         caller: &'a Caller,
         request_id: &'a RequestId,
         op: RegionOp,
+        timeout: Duration,
     ) -> BoxFuture<'a, Option<ForwardResponse>> {
         Box::pin(async move {
             let request = ForwardRequest { caller: caller.clone(), op };
             let header = StreamHeader::Forward { request_id: request_id.clone(), trace: traces::current() };
             let mut stream = self.link.open(node_id, header, CONNECT_TIMEOUT).await.ok()?;
-            tokio::time::timeout(CONNECT_TIMEOUT, round_trip(&mut stream, &request, MAX_FORWARD_BYTES))
+            tokio::time::timeout(timeout, round_trip(&mut stream, &request, MAX_FORWARD_BYTES))
                 .await
                 .ok()?
                 .ok()

@@ -121,7 +121,7 @@ impl ControlPlane {
             let op = ops::KeptOrder { number: parsed.number };
             if cached_on != self.me()
                 && let Some(Ok(response)) =
-                    self.forwarder.call_node(cached_on, caller, request_id, op.into()).await
+                    self.forwarder.call_node(cached_on, caller, request_id, op.into(), LIST_TIMEOUT).await
                 && let Ok(Some(order)) = ops::KeptOrder::read(response)
             {
                 let order = Arc::new(order);

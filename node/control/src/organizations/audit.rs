@@ -1,5 +1,7 @@
 //! Searches the audit logs of all nodes.
 
+use std::time::Duration;
+
 use atoll_api::access::Caller;
 use atoll_api::ids::{NodeId, RequestId};
 use atoll_consensus::Feature;
@@ -10,6 +12,9 @@ use atoll_ops::{OpError, TypedOp};
 use futures_util::future::join_all;
 
 use crate::plane::ControlPlane;
+
+/// Time limit for another node to scan its log files, including the wait behind other searches.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl ControlPlane {
     /// Merges search results from all nodes. Entries on unreachable nodes are omitted.
@@ -29,7 +34,8 @@ impl ControlPlane {
         let others: Vec<NodeId> =
             self.cluster.read(|state| state.nodes.keys().copied().filter(|node_id| *node_id != me).collect());
         let query_node = |node_id: &NodeId| {
-            self.forwarder.call_node(*node_id, caller, request_id, AuditOfNode(query.clone()).into())
+            let search = AuditOfNode(query.clone()).into();
+            self.forwarder.call_node(*node_id, caller, request_id, search, SEARCH_TIMEOUT)
         };
         let (local, remote) = tokio::join!(
             self.region_handler.audit.search(query.clone()),

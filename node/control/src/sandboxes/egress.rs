@@ -1,5 +1,7 @@
 //! Operations on egress policies and egress logs.
 
+use std::time::Duration;
+
 use atoll_api::access::Caller;
 use atoll_api::egress::{EgressLog, EgressPolicy};
 use atoll_api::ids::RequestId;
@@ -15,6 +17,9 @@ use atoll_ops::{OpError, OpResponse, SandboxView, TypedOp};
 use crate::organizations::secrets::{NO_PROXY, ensure_authority_seed};
 use crate::plane::ControlPlane;
 use crate::region::RegionHandler;
+
+/// Time limit for the owner to return a log. The owner may wait for its region's leader and for its runner.
+const LOG_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Checks that every node can enforce the policy, and creates the CA seed if the policy needs it. Call this before
 /// forwarding a policy, which an older node would ignore.
@@ -61,7 +66,8 @@ impl ControlPlane {
                 self.region_handler.local_egress_log(caller, read).await?
             }
             owner => {
-                let response = self.forwarder.call_node(owner, caller, request_id, read.into()).await;
+                let response =
+                    self.forwarder.call_node(owner, caller, request_id, read.into(), LOG_TIMEOUT).await;
                 ReadEgressLog::read(
                     response.ok_or_else(|| log_unavailable("the sandbox's node is unreachable"))??,
                 )?
