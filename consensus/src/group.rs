@@ -72,6 +72,12 @@ impl<S: Replicated> Group<S> {
             .map_err(|_elapsed| self.proposer.no_leader())
     }
 
+    /// A best-effort [`Group::linearize`], for reads that must stay available without a quorum. If no leader
+    /// responds within the request timeout, the local replica stays stale.
+    pub async fn catch_up(&self) {
+        let _ = self.linearize().await;
+    }
+
     /// Reads the local replica, which may be stale. The closure must not block, because it delays applying
     /// entries.
     pub fn read<T>(&self, f: impl FnOnce(&S) -> T) -> T {

@@ -151,6 +151,7 @@ impl CatalogueHandler {
         new: NewSnapshot,
     ) -> Result<(String, SnapshotRecord), OpError> {
         let NewSnapshot { name, source, entrypoint, cpu, memory_gib, disk_gib, region, isolation } = new;
+        self.linearize().await?;
         require_not_suspended(&self.cluster, caller)?;
         if !isolation.is_default() {
             self.cluster.require(Feature::SandboxClasses, "does not support sandbox classes")?;
@@ -222,8 +223,8 @@ impl CatalogueHandler {
         caller: &Caller,
         id_or_name: &str,
     ) -> Result<(String, SnapshotRecord), OpError> {
-        require_not_suspended(&self.cluster, caller)?;
         self.linearize().await?;
+        require_not_suspended(&self.cluster, caller)?;
         let (name, snapshot) = self.snapshot_for_update(caller, id_or_name)?;
         if let Some(command) = retry_command(snapshot.key(&name), &snapshot) {
             self.propose(command).await?;

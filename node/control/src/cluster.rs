@@ -73,6 +73,7 @@ pub struct ClusterHandler {
 
 impl ClusterHandler {
     pub async fn perform(&self, caller: &Caller, op: ClusterOp) -> Result<OpResponse, OpError> {
+        self.refresh_replica(&op).await?;
         Ok(match op {
             ClusterOp::ClusterStatus(_) => {
                 let mut view = self.status().await?;
@@ -174,6 +175,21 @@ impl ClusterHandler {
                 ops::DeleteWarmPool::reply(self.delete_warm_pool(caller, pool_id).await?)
             }
         })
+    }
+
+    /// Makes changes committed through other nodes visible to the operation (read-your-writes).
+    async fn refresh_replica(&self, op: &ClusterOp) -> Result<(), OpError> {
+        match op {
+            // The status is used to diagnose outages, so it never waits for a leader.
+            ClusterOp::ClusterStatus(_) => {}
+            // Without a quorum, these still work or explain how to recover.
+            ClusterOp::ListApiKeys(_)
+            | ClusterOp::DrainNode(_)
+            | ClusterOp::CheckReplication(_)
+            | ClusterOp::RemoveNode(_) => self.cluster.catch_up().await,
+            _ => self.cluster.linearize().await.map_err(unavailable)?,
+        }
+        Ok(())
     }
 
     /// Removes a node, after waiting for its groups to promote another voter if necessary.

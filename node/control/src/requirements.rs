@@ -6,6 +6,19 @@ use atoll_common::clock::now_ms;
 use atoll_consensus::group::ClusterGroup;
 use atoll_ops::OpError;
 
+/// Runs a check against the local replica, and repeats a failed check after catching up. A stale replica then
+/// causes no rejection, and an accepted request costs no round trip.
+pub(crate) async fn confirm_rejection<T>(
+    cluster: &ClusterGroup,
+    check: impl Fn() -> Result<T, OpError>,
+) -> Result<T, OpError> {
+    if let Ok(value) = check() {
+        return Ok(value);
+    }
+    cluster.catch_up().await;
+    check()
+}
+
 /// Fails if the caller's organization is suspended. It keeps its existing resources but cannot start new
 /// ones.
 pub(crate) fn require_not_suspended(cluster: &ClusterGroup, caller: &Caller) -> Result<(), OpError> {

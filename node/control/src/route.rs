@@ -12,7 +12,7 @@ use atoll_ops::{OpError, OpResponse, SandboxReference, SshValidity, TypedOp};
 
 use crate::organizations::default_region;
 use crate::plane::{ControlPlane, not_found};
-use crate::requirements::require_not_suspended;
+use crate::requirements::{confirm_rejection, require_not_suspended};
 use crate::sandboxes::create::isolation_of;
 use crate::sandboxes::egress::prepare_policy;
 
@@ -27,7 +27,7 @@ impl ControlPlane {
             self.cluster.require(Feature::Timeouts, "does not support sandbox timeouts")?;
         }
         if allocates_resources(&op) {
-            require_not_suspended(&self.cluster, caller)?;
+            confirm_rejection(&self.cluster, || require_not_suspended(&self.cluster, caller)).await?;
         }
         match op {
             RegionOp::Sandbox(op) => self.route_sandbox(caller, request_id, op).await,
@@ -62,7 +62,7 @@ impl ControlPlane {
         let sandbox = match &op {
             SandboxOp::Create(ops::Create(create)) => {
                 // Checked before forwarding, because the receiver may run an earlier release.
-                isolation_of(&self.cluster, caller, create)?;
+                confirm_rejection(&self.cluster, || isolation_of(&self.cluster, caller, create)).await?;
                 if let Some(policy) = &create.egress.policy {
                     prepare_policy(&self.cluster, &self.region_handler.secrets, policy).await?;
                 }

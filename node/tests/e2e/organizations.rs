@@ -117,6 +117,9 @@ fn revoked_keys(world: &World) {
     assert!(used["lastUsedAt"].is_string(), "{used}");
 
     tenant.request(EU[0], Method::DELETE, "/api-keys/deleted", None).expect(204);
+    tenant.request(US, Method::GET, "/api-keys/deleted", None).expect(404);
+    key(json!({ "name": "unused" }));
+    tenant.request(US, Method::DELETE, "/api-keys/unused", None).expect(204);
     world.eventually(PROPAGATION_TIMEOUT, || (statuses(&deleted) == [401; 4], statuses(&deleted)));
     std::thread::sleep((expires_at + EXPIRY_MARGIN).saturating_duration_since(Instant::now()));
     assert_eq!(statuses(&expiring), [401; 4]);
@@ -335,6 +338,7 @@ fn quotas(world: &World) {
     tenant.request(EU[0], Method::POST, &format!("{path}/stop"), None).expect(200);
     let suspension = json!({ "reason": "unpaid", "suspensionCleanupGracePeriodHours": 24 });
     world.api(EU[0], Method::POST, &format!("{base}/suspend"), Some(suspension)).expect(204);
+    assert_eq!(world.get(US, &base).expect(200).json()["suspended"], true);
     for node in [EU[1], US] {
         world.eventually(PROPAGATION_TIMEOUT, || {
             let response = tenant.request(node, Method::POST, &format!("{path}/start"), None);

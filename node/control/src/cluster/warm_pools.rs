@@ -21,7 +21,6 @@ use crate::region::unavailable;
 
 impl ClusterHandler {
     pub(crate) async fn list_warm_pools(&self, caller: &Caller) -> Result<WarmPools, OpError> {
-        self.cluster.linearize().await.map_err(unavailable)?;
         let own = |state: &ClusterState| -> Vec<(WarmPoolId, WarmPoolRecord)> {
             let pools = state.warm_pools.iter();
             let own = pools.filter(|(_, pool)| pool.organization_id == caller.organization_id);
@@ -39,7 +38,6 @@ impl ClusterHandler {
         create: CreateWarmPool,
     ) -> Result<WarmPoolView, OpError> {
         let CreateWarmPool { snapshot, size, target } = create;
-        self.cluster.linearize().await.map_err(unavailable)?;
         self.cluster.require(Feature::WarmPools, "does not support warm pools")?;
         let found = self
             .cluster
@@ -66,25 +64,24 @@ impl ClusterHandler {
         pool_id: WarmPoolId,
         size: u32,
     ) -> Result<WarmPoolView, OpError> {
-        self.find_warm_pool(caller, pool_id).await?;
+        self.find_warm_pool(caller, pool_id)?;
         self.propose_warm_pool(ClusterCommand::ResizeWarmPool { pool_id, size, now_ms: now_ms() }).await?;
         self.warm_pool_view(caller, pool_id).await
     }
 
     pub(crate) async fn delete_warm_pool(&self, caller: &Caller, pool_id: WarmPoolId) -> Result<(), OpError> {
-        self.find_warm_pool(caller, pool_id).await?;
+        self.find_warm_pool(caller, pool_id)?;
         self.propose_warm_pool(ClusterCommand::DeleteWarmPool { pool_id }).await
     }
 
     /// Another organization's pool is reported as not found.
-    async fn find_warm_pool(&self, caller: &Caller, pool_id: WarmPoolId) -> Result<WarmPoolRecord, OpError> {
-        self.cluster.linearize().await.map_err(unavailable)?;
+    fn find_warm_pool(&self, caller: &Caller, pool_id: WarmPoolId) -> Result<WarmPoolRecord, OpError> {
         let pool = self.cluster.read(|state| state.warm_pools.get(&pool_id).cloned());
         pool.filter(|pool| pool.organization_id == caller.organization_id).ok_or_else(|| not_found(pool_id))
     }
 
     async fn warm_pool_view(&self, caller: &Caller, pool_id: WarmPoolId) -> Result<WarmPoolView, OpError> {
-        let record = self.find_warm_pool(caller, pool_id).await?;
+        let record = self.find_warm_pool(caller, pool_id)?;
         let (mut pools, _) = self.warm_pool_views(vec![(pool_id, record)]).await;
         pools.pop().ok_or_else(|| not_found(pool_id))
     }

@@ -19,7 +19,7 @@ use futures_util::future::join_all;
 use super::orders::OrderCursor;
 use crate::listing::cursor::merge_pages;
 use crate::plane::ControlPlane;
-use crate::requirements::require_region;
+use crate::requirements::{confirm_rejection, require_region};
 
 /// A region that does not respond within this time is reported as unreachable.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,7 +34,7 @@ impl ControlPlane {
         list: ListSandboxes,
     ) -> Result<SandboxPage, OpError> {
         for region in &list.regions {
-            require_region(&self.cluster, region)?;
+            confirm_rejection(&self.cluster, || require_region(&self.cluster, region)).await?;
         }
         let has_order = list.cursor.as_deref().is_some_and(OrderCursor::has_prefix);
         let newest_first = list.sort == Sort::default() && list.page.is_none() && !list.bounds.with_warm;

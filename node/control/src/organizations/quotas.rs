@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 
 use crate::cluster::ClusterHandler;
 use crate::plane::ControlPlane;
-use crate::region::{RegionHandler, unavailable};
+use crate::region::RegionHandler;
 use crate::requirements::require_region;
 
 const UNSUPPORTED: &str = "does not support quotas";
@@ -46,6 +46,7 @@ impl ControlPlane {
         set: SetQuota,
     ) -> Result<Vec<RegionUsage>, OpError> {
         self.cluster.require(Feature::Members, UNSUPPORTED)?;
+        self.cluster.catch_up().await;
         self.cluster_handler.require_admin(caller)?;
         self.cluster_handler.require_organization(set.organization_id).await?;
         let regions = match &set.region {
@@ -71,7 +72,6 @@ impl ClusterHandler {
             self.cluster.require(Feature::DefaultQuota, "does not support a default quota")?;
             self.propose(ClusterCommand::ChangeDefaultQuota { change }).await?;
         }
-        self.cluster.linearize().await.map_err(unavailable)?;
         Ok(self.cluster.read(|state| state.default_quota.quota))
     }
 }

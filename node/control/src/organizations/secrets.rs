@@ -243,6 +243,8 @@ impl RegionHandler {
 
     pub(crate) async fn set_secrets(&self, caller: &Caller, set: SetSecrets) -> Result<SandboxView, OpError> {
         let SetSecrets { sandbox, secrets } = set;
+        // A name may have been deleted or reused through another node.
+        self.cluster.catch_up().await;
         let secrets = self.resolve_secrets(caller, &secrets).await?;
         if !secrets.is_empty() {
             let view = self.find_latest(caller, &sandbox).await?;

@@ -16,7 +16,6 @@ use uuid::Uuid;
 
 use crate::caller_key::CallerKey;
 use crate::cluster::ClusterHandler;
-use crate::region::unavailable;
 
 impl ClusterHandler {
     /// Creates a user. IDs are derived from the email address, so concurrent requests create one user and an
@@ -29,7 +28,6 @@ impl ClusterHandler {
         self.require_admin(caller)?;
         self.cluster.require(Feature::Members, "does not support users")?;
         let email = normalize_address(&create.email).map_err(OpError::BadRequest)?;
-        self.cluster.linearize().await.map_err(unavailable)?;
         let (user_id, organization_id) = self.ids_for(&email);
         let has_key = |key: &ApiKeyRecord| key.user_id == user_id && key.organization_id == organization_id;
         if self.cluster.read(|state| state.api_keys.values().any(has_key)) {

@@ -57,6 +57,7 @@ impl ControlPlane {
         self.cluster.require(Feature::EgressPolicies, "has no egress log")?;
         let get = Get { sandbox: read.sandbox.clone() }.into();
         let view = Get::read(self.perform_for(read.sandbox, caller, request_id, get).await?)?;
+        self.cluster.catch_up().await;
         let enabled =
             effective_egress(&self.cluster, caller, &view.record.spec.egress).policies().any(|it| it.log);
         let read = ReadEgressLog { sandbox: view.sandbox_id.into(), after_us: read.after_us };

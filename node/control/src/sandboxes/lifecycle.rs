@@ -101,7 +101,12 @@ impl RegionHandler {
         caller: &Caller,
         sandbox: SandboxReference,
     ) -> Result<SandboxView, OpError> {
-        let view = self.find_for_update(caller, &sandbox).await?;
+        let mut view = self.find_for_update(caller, &sandbox).await?;
+        if view.record.phase == Phase::Lost {
+            // This replica may not have the failover yet.
+            self.group.catch_up().await;
+            view = self.find(caller, &sandbox)?;
+        }
         let view = reject_if_lost(view)?;
         self.set_desired(view.sandbox_id, Desired::Paused).await?;
         let settled = self

@@ -10,7 +10,7 @@ use atoll_ops::*;
 use crate::organizations::default_region;
 use crate::plane::{ControlPlane, not_found};
 use crate::region::RegionHandler;
-use crate::requirements::require_region;
+use crate::requirements::{confirm_rejection, require_region};
 
 impl ControlPlane {
     /// Chooses the region for a new sandbox. In order of precedence: the region of its volumes, that of its
@@ -22,7 +22,7 @@ impl ControlPlane {
         create: &CreateSandbox,
     ) -> Result<RegionName, OpError> {
         if let Some(region) = &create.target {
-            require_region(&self.cluster, region)?;
+            confirm_rejection(&self.cluster, || require_region(&self.cluster, region)).await?;
         }
         if let Some(region) = self.region_of_volumes(caller, request_id, create).await? {
             return Ok(region);

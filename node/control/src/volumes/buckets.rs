@@ -28,7 +28,7 @@ use tracing::info;
 use crate::catalogue::map_rejection;
 use crate::plane::ControlPlane;
 use crate::region::{RegionHandler, unavailable};
-use crate::requirements::require_not_suspended;
+use crate::requirements::{confirm_rejection, require_not_suspended};
 
 use service::Detail;
 pub use service::destination_policy;
@@ -63,13 +63,13 @@ impl BucketHandler {
     /// Like `find`, but checks that the bucket was not just deleted through another node.
     async fn find_confirmed(&self, caller: &Caller, volume: &SandboxReference) -> Option<BucketView> {
         self.find(caller, volume)?;
-        self.catch_up().await;
+        self.cluster.catch_up().await;
         self.find(caller, volume)
     }
 
     /// Fails if a bucket has this name. Volumes and buckets share one namespace.
     pub(crate) async fn require_name_available(&self, caller: &Caller, name: &str) -> Result<(), OpError> {
-        self.catch_up().await;
+        self.cluster.catch_up().await;
         match self.find(caller, &SandboxReference::Name(name.to_owned())) {
             None => Ok(()),
             Some(_) => Err(OpError::Conflict(format!("a volume named {name} already exists"))),
@@ -78,12 +78,6 @@ impl BucketHandler {
 
     async fn linearize(&self) -> Result<(), OpError> {
         self.cluster.linearize().await.map_err(unavailable)
-    }
-
-    /// Waits for changes made through other nodes. Ignores errors, so that volumes stay usable while the
-    /// cluster group has no leader.
-    async fn catch_up(&self) {
-        let _ = self.linearize().await;
     }
 
     async fn create(&self, caller: &Caller, spec: BucketSpec) -> Result<BucketView, OpError> {
@@ -205,7 +199,7 @@ impl ControlPlane {
         request_id: &RequestId,
     ) -> Result<Vec<AnyVolume>, OpError> {
         let disks = self.list_volumes(caller, request_id).await?;
-        self.bucket_handler.catch_up().await;
+        self.cluster.catch_up().await;
         let buckets = self.cluster.read(|state| {
             let own = state.buckets_of(caller.organization_id);
             let view = |(id, record): (&SandboxId, &BucketRecord)| BucketView {
@@ -254,7 +248,7 @@ impl ControlPlane {
         spec: BucketSpec,
     ) -> Result<AnyVolume, OpError> {
         self.cluster.require(Feature::BucketMounts, UNSUPPORTED)?;
-        require_not_suspended(&self.cluster, caller)?;
+        confirm_rejection(&self.cluster, || require_not_suspended(&self.cluster, caller)).await?;
         let name = SandboxReference::Name(spec.name.clone());
         match Box::pin(self.find_volume(caller, request_id, &name)).await {
             Ok(_) => return Err(OpError::Conflict(format!("a volume named {name} already exists"))),
@@ -305,7 +299,7 @@ impl ControlPlane {
         mut create: CreateSandbox,
     ) -> Result<CreateSandbox, OpError> {
         if !create.volumes.is_empty() {
-            self.bucket_handler.catch_up().await;
+            self.cluster.catch_up().await;
         }
         let volumes = std::mem::take(&mut create.volumes);
         for spec in volumes {

@@ -8,9 +8,12 @@ use atoll_consensus::state::cluster::{
     ApiKeyRecord, ClusterState, DomainRecord, NodeRecord, OrganizationRecord, RegionRecord, UserRecord,
 };
 use atoll_ops::callers::{is_login, may_administer};
+use futures_util::future::BoxFuture;
 
 /// Non-blocking reads from this node's replica, which may be slightly stale.
 pub trait ClusterFacts: Send + Sync + 'static {
+    /// Waits for changes made through other nodes, unless the cluster has lost quorum.
+    fn refresh(&self) -> BoxFuture<'_, ()>;
     /// Returns the organizations visible to the caller: all of them for an administrator, the key's own for
     /// an API key, and the user's memberships for a login.
     fn organizations(&self, caller: &Caller) -> Vec<(OrganizationId, OrganizationRecord)>;
@@ -25,6 +28,10 @@ pub trait ClusterFacts: Send + Sync + 'static {
 }
 
 impl ClusterFacts for ClusterGroup {
+    fn refresh(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.catch_up())
+    }
+
     fn organizations(&self, caller: &Caller) -> Vec<(OrganizationId, OrganizationRecord)> {
         self.read(|state| ClusterFacts::organizations(state, caller))
     }
@@ -59,6 +66,10 @@ impl ClusterFacts for ClusterGroup {
 }
 
 impl ClusterFacts for ClusterState {
+    fn refresh(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
+    }
+
     fn organizations(&self, caller: &Caller) -> Vec<(OrganizationId, OrganizationRecord)> {
         let is_admin = may_administer(self, caller);
         let is_visible = |id: &OrganizationId| match is_login(caller) {

@@ -19,6 +19,7 @@ use crate::common::input::{Body, PathParams};
     responses((status = 200, body = [Domain]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn list(State(state): State<RestState>, requester: Requester) -> Json<Vec<Domain>> {
+    state.facts.refresh().await;
     let to_dto = |(name, record): (String, DomainRecord)| Domain {
         name,
         sandbox_id: record.sandbox_id.to_string(),

@@ -32,6 +32,7 @@ const REASON_CHARS_MAX: usize = 1_000;
     responses((status = 200, body = [Organization]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn list(State(state): State<RestState>, requester: Requester) -> Json<Vec<Organization>> {
+    state.facts.refresh().await;
     let organizations = state.facts.organizations(&requester.caller).into_iter();
     let personal_id = personal_organization(&state, &requester.caller);
     Json(organizations.map(|(id, record)| to_dto(personal_id, id, record, &state)).collect())
@@ -67,7 +68,7 @@ pub(crate) async fn read(
     requester: Requester,
     path: PathParams,
 ) -> Result<Json<Organization>, ApiError> {
-    Ok(Json(find_organization(&state, &requester.caller, organization_param(&path)?)?))
+    Ok(Json(find_organization(&state, &requester.caller, organization_param(&path)?).await?))
 }
 
 /// Deletes an organization with its sandboxes, volumes, keys and everything else, for administrators.
@@ -157,11 +158,12 @@ pub(crate) fn organization_param(path: &PathParams) -> Result<OrganizationId, Ap
     id.map_err(|_| ApiError::NotFound(format!("Organization {text} not found")))
 }
 
-pub(crate) fn find_organization(
+pub(crate) async fn find_organization(
     state: &RestState,
     caller: &Caller,
     id: OrganizationId,
 ) -> Result<Organization, ApiError> {
+    state.facts.refresh().await;
     let found = state.facts.organizations(caller).into_iter().find(|(candidate, _)| *candidate == id);
     found.map(|(id, record)| to_dto(personal_organization(state, caller), id, record, state)).ok_or(
         ApiError::Forbidden("Invalid authentication context: the API key belongs to another organization"),

@@ -33,6 +33,7 @@ pub(crate) async fn usage(
 ) -> Result<Json<OrganizationUsageOverview>, ApiError> {
     let organization_id = organization_param(&path)?;
     let usage = requester.perform(ops::Usage { organization_id }).await?;
+    state.facts.refresh().await;
     Ok(Json(OrganizationUsageOverview {
         total_snapshot_quota: SNAPSHOTS_PER_ORGANIZATION_MAX as u32,
         current_snapshot_usage: state.facts.snapshot_count(organization_id) as u32,
@@ -166,6 +167,7 @@ pub(crate) async fn classes(
     State(state): State<RestState>,
     _: Requester,
 ) -> Json<Vec<AvailableSandboxClass>> {
+    state.facts.refresh().await;
     let class = |(region, _): (atoll_api::ids::RegionName, _)| AvailableSandboxClass {
         region_id: region.to_string(),
         sandbox_class: CLASS.to_owned(),

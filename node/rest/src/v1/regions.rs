@@ -14,7 +14,7 @@ use crate::common::input::PathParams;
     responses((status = 200, body = [Region]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn list_regions(State(state): State<RestState>, _: Requester) -> Json<Vec<Region>> {
-    Json(regions(&state))
+    Json(regions(&state).await)
 }
 
 #[utoipa::path(
@@ -22,7 +22,7 @@ pub(crate) async fn list_regions(State(state): State<RestState>, _: Requester) -
     responses((status = 200, body = [Region]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn list_shared_regions(State(state): State<RestState>, _: Requester) -> Json<Vec<Region>> {
-    Json(regions(&state))
+    Json(regions(&state).await)
 }
 
 #[utoipa::path(
@@ -36,12 +36,13 @@ pub(crate) async fn read_region(
     path: PathParams,
 ) -> Result<Json<Region>, ApiError> {
     let id = path.text("id")?;
-    let found = regions(&state).into_iter().find(|region| region.id == id);
+    let found = regions(&state).await.into_iter().find(|region| region.id == id);
     found.map(Json).ok_or_else(|| ApiError::NotFound("region not found".to_owned()))
 }
 
 /// All regions are open to every organization.
-fn regions(state: &RestState) -> Vec<Region> {
+async fn regions(state: &RestState) -> Vec<Region> {
+    state.facts.refresh().await;
     let present =
         |(name, record): (atoll_api::ids::RegionName, atoll_consensus::state::cluster::RegionRecord)| {
             Region {

@@ -5,9 +5,11 @@ use atoll_api_rest::{ErrorBody, Runner, RunnerScheduling, RunnerState, Timestamp
 use atoll_consensus::state::region::NodeHealth;
 use atoll_ops::{NodeView, cluster as ops};
 use axum::Json;
+use axum::extract::State;
 use http::StatusCode;
 
 use super::cluster::node_id;
+use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, PathParams, QueryParams};
@@ -18,7 +20,12 @@ use crate::common::input::{Body, PathParams, QueryParams};
     params(("regionId" = Option<String>, Query)),
     responses((status = 200, body = [Runner]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn list(requester: Requester, queries: QueryParams) -> Result<Json<Vec<Runner>>, ApiError> {
+pub(crate) async fn list(
+    State(state): State<RestState>,
+    requester: Requester,
+    queries: QueryParams,
+) -> Result<Json<Vec<Runner>>, ApiError> {
+    state.facts.refresh().await;
     let mut nodes = requester.perform(ops::ClusterStatus {}).await?.nodes;
     if let Some(region) = queries.text("regionId")? {
         nodes.retain(|node| node.record.region.as_str() == region);
@@ -31,7 +38,12 @@ pub(crate) async fn list(requester: Requester, queries: QueryParams) -> Result<J
     params(("id" = String, Path)),
     responses((status = 200, body = Runner), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn read(requester: Requester, path: PathParams) -> Result<Json<Runner>, ApiError> {
+pub(crate) async fn read(
+    State(state): State<RestState>,
+    requester: Requester,
+    path: PathParams,
+) -> Result<Json<Runner>, ApiError> {
+    state.facts.refresh().await;
     find(&requester, node_id(&path)?).await.map(Json)
 }
 

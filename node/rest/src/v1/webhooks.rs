@@ -40,7 +40,7 @@ pub(crate) async fn portal(
     requester: Requester,
     path: PathParams,
 ) -> Result<Json<WebhookAppPortalAccess>, ApiError> {
-    find_organization(&state, &requester.caller, organization_param(&path)?)?;
+    find_organization(&state, &requester.caller, organization_param(&path)?).await?;
     let url = format!("{}/dashboard/webhooks", requester.base_url.base());
     Ok(Json(WebhookAppPortalAccess { token: String::new(), url }))
 }
@@ -55,7 +55,7 @@ pub(crate) async fn status(
     requester: Requester,
     path: PathParams,
 ) -> Result<Json<WebhookInitializationStatus>, ApiError> {
-    Ok(Json(initialization_status(&state, &requester, &path)?))
+    Ok(Json(initialization_status(&state, &requester, &path).await?))
 }
 
 /// Does nothing: every organization has webhooks from the beginning.
@@ -69,7 +69,7 @@ pub(crate) async fn initialize(
     requester: Requester,
     path: PathParams,
 ) -> Result<(StatusCode, Json<WebhookInitializationStatus>), ApiError> {
-    Ok((StatusCode::CREATED, Json(initialization_status(&state, &requester, &path)?)))
+    Ok((StatusCode::CREATED, Json(initialization_status(&state, &requester, &path).await?)))
 }
 
 /// Makes every region reload the organization's endpoints.
@@ -264,12 +264,12 @@ async fn list_messages(
     Ok(with_unreachable_regions(response.into_response(), &page.unreachable_regions))
 }
 
-fn initialization_status(
+async fn initialization_status(
     state: &RestState,
     requester: &Requester,
     path: &PathParams,
 ) -> Result<WebhookInitializationStatus, ApiError> {
-    let organization = find_organization(state, &requester.caller, organization_param(path)?)?;
+    let organization = find_organization(state, &requester.caller, organization_param(path)?).await?;
     Ok(WebhookInitializationStatus {
         organization_id: organization.id,
         svix_application_id: Some(organization.id.to_string()),
