@@ -2,6 +2,7 @@
 
 use std::io::Write;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::process::Command;
 
 use axum::body::Body;
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -17,7 +18,11 @@ async fn world_with_sudo(script: &str) -> World {
     let world = World::new().await;
     let [usr, bin, sudo] = ["usr", "usr/bin", "usr/bin/sudo"].map(|path| world.dir.path().join(path));
     std::fs::create_dir_all(&bin).unwrap();
-    std::fs::write(&sudo, format!("#!/bin/sh\n{script}\n")).unwrap();
+    // If this process wrote the executable, a child that another test is spawning could inherit the descriptor,
+    // and executing the file would fail with ETXTBSY.
+    let source = sudo.with_extension("sh");
+    std::fs::write(&source, format!("#!/bin/sh\n{script}\n")).unwrap();
+    assert!(Command::new("cp").arg(source).arg(&sudo).status().unwrap().success());
     for path in [usr, bin, sudo] {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
     }
