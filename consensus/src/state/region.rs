@@ -20,6 +20,7 @@ mod durability;
 mod footprint;
 mod fork_batch;
 mod history;
+mod history_size;
 mod index;
 mod invariants;
 mod itemized;
@@ -58,6 +59,7 @@ pub use command::{FencePromise, Intervals, NewSandbox, RegionCommand};
 pub use footprint::Footprint;
 pub use fork_batch::{FORK_BATCH_MAX, ForkBatch};
 pub use history::{History, HistoryCommand, HistoryEntry};
+pub use history_size::RetainedLayer;
 pub use index::NodeUsage;
 pub use itemized::{DELETED_RETENTION_DAYS, Item, Itemized, Span};
 pub use lifecycle::{PUBLIC_PORTS_MAX, RETRY_WINDOW_MS};
@@ -340,6 +342,10 @@ pub enum RegionRejection {
     CheckpointNameTaken(String),
     #[error("the sandbox already has {0} manual checkpoints; delete one first")]
     TooManyCheckpoints(usize),
+    #[error(
+        "the sandbox's checkpoints would take {needed_mib} MiB, above its limit of {limit_mib} MiB; delete manual checkpoints or resize its disk"
+    )]
+    CheckpointsTooLarge { needed_mib: u64, limit_mib: u64 },
     #[error("linked sandboxes cannot be rolled back; delete the sandboxes that have the link first")]
     RollbackOfLinked,
     #[error("a sandbox can only be linked to one that runs on the same node and is not linked itself")]

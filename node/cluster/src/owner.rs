@@ -6,6 +6,7 @@ pub mod buckets;
 pub mod build_watcher;
 pub mod captures;
 mod checkpoint_confirmation;
+pub mod checkpoint_size;
 pub mod checkpoint_trigger;
 pub mod claims;
 pub mod egress_policies;

@@ -241,6 +241,7 @@ pub(crate) fn map_rejection(rejection: RegionRejection) -> OpError {
         RegionRejection::CheckpointUnknown => OpError::NotFound(message),
         RegionRejection::CheckpointNameTaken(_)
         | RegionRejection::TooManyCheckpoints(_)
+        | RegionRejection::CheckpointsTooLarge { .. }
         | RegionRejection::RollbackOfLinked => OpError::Conflict(message),
         RegionRejection::VolumeInUse(_) | RegionRejection::WebhookQueueFull => OpError::Conflict(message),
         RegionRejection::TooManyVolumes(_) | RegionRejection::TooManyPorts(_) => OpError::BadRequest(message),

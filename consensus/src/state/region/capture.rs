@@ -16,7 +16,9 @@ use serde::{Deserialize, Serialize};
 use super::apply::ApplyResult;
 use super::index::NodeUsage;
 use super::queue::InitialPlacement;
-use super::{BucketCopy, CheckpointFailure, NewSandbox, RegionRejection, RegionState, SandboxRecord};
+use super::{
+    BucketCopy, CheckpointFailure, NewSandbox, RegionRejection, RegionState, RetainedLayer, SandboxRecord,
+};
 
 /// Maximum pending captures per sandbox. One read of the disk serves them all, but each uses memory in every
 /// replica.
@@ -77,6 +79,9 @@ pub enum CapturePurpose {
         id: uuid::Uuid,
         name: Option<String>,
         memory: MemoryPolicy,
+        /// Empty until the owner has measured the capture.
+        #[serde(default)]
+        layers: Vec<RetainedLayer>,
     },
 }
 
@@ -354,9 +359,9 @@ impl RegionState {
                 CapturePurpose::Forks { children, memory } => {
                     children.into_iter().for_each(|child| self.finish_fork(child, memory, report, now_ms));
                 }
-                CapturePurpose::Checkpoint { id, name, memory } => {
+                CapturePurpose::Checkpoint { id, name, memory, layers } => {
                     self.update_record(sandbox_id, |record| {
-                        record.storage.history.finish(id, name, memory, report)
+                        record.finish_checkpoint(id, name, memory, layers, report)
                     });
                 }
                 CapturePurpose::Archive => self.finish_archive(sandbox_id, outcome, now_ms),

@@ -13,7 +13,7 @@ use super::{HistoryCommand, RegionCommand, RegionState, SandboxRecord};
 
 /// The approximate memory that a string takes in addition to its text.
 const STRING_OVERHEAD_BYTES: usize = 32;
-/// The approximate memory of one checkpoint in a history.
+/// The approximate memory of one checkpoint in a history, without its list of layers.
 const HISTORY_ENTRY_BYTES: usize = 512;
 
 /// The number of sandbox and volume records, and the size of their user-supplied fields.
@@ -97,7 +97,10 @@ impl RegionState {
 }
 
 pub(super) fn stored_bytes(record: &SandboxRecord) -> usize {
-    record_bytes(&record.spec, &record.labels) + record.storage.history.entries.len() * HISTORY_ENTRY_BYTES
+    let entries = record.storage.history.entries.iter();
+    let history: usize =
+        entries.map(|entry| HISTORY_ENTRY_BYTES + size_of_val(entry.layers.as_slice())).sum();
+    record_bytes(&record.spec, &record.labels) + history
 }
 
 fn record_bytes(spec: &SandboxSpec, labels: &BTreeMap<String, String>) -> usize {

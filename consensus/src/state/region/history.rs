@@ -15,7 +15,7 @@ use super::apply::ApplyResult;
 use super::capture::{CaptureReport, SHARES_KERNEL, check_capture};
 use super::{
     BucketCopy, CaptureOutcome, CapturePurpose, Checkpoint, Disk, MemoryOutcome, MemoryPolicy, NodeUsage,
-    RegionRejection, RegionState, SandboxRecord,
+    RegionRejection, RegionState, RetainedLayer, SandboxRecord,
 };
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,14 +36,20 @@ pub struct HistoryEntry {
     pub disk: Checkpoint,
     /// A memory image that is consistent with the disk.
     pub memory: Option<String>,
+    /// The layers of the disk and the memory that count toward the size limit.
+    #[serde(default)]
+    pub layers: Vec<RetainedLayer>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HistoryCommand {
-    /// Requests a manual checkpoint from the owner. An archived sandbox gets it immediately.
-    Create { id: Uuid, name: Option<String>, memory: MemoryPolicy },
-    /// Retains the latest periodic checkpoint, unless the history has its image already.
-    Keep { id: Uuid },
+    /// Requests a manual checkpoint from the owner. An archived sandbox gets it immediately, with
+    /// `archive_layers` as its layers.
+    Create { id: Uuid, name: Option<String>, memory: MemoryPolicy, archive_layers: Vec<RetainedLayer> },
+    /// Records the layers of a pending manual checkpoint before it is replicated. Rejected if they do not fit.
+    Admit { id: Uuid, layers: Vec<RetainedLayer> },
+    /// Retains `image` if it is the latest periodic checkpoint, unless the history has it already.
+    Keep { id: Uuid, image: String, layers: Vec<RetainedLayer> },
     /// Succeeds if the checkpoint is already gone.
     Delete { id: Uuid },
     /// Restarts the sandbox from a checkpoint. Requires the next generation, on the same node unless the sandbox
@@ -77,20 +83,6 @@ impl History {
         // A checkpoint that replicates slowly is reported after newer ones.
         let index = self.entries.partition_point(|other| other.disk.taken_at_ms <= disk.taken_at_ms);
         self.entries.insert(index, HistoryEntry { disk, ..entry });
-    }
-
-    /// Records the result of a manual checkpoint.
-    pub(super) fn finish(
-        &mut self,
-        id: Uuid,
-        name: Option<String>,
-        policy: MemoryPolicy,
-        report: &CaptureReport,
-    ) {
-        match captured_images(id, policy, report) {
-            Ok((disk, memory)) => self.push(HistoryEntry { id, name, is_automatic: false, disk, memory }),
-            Err(reason) => self.failure = Some((id, reason)),
-        }
     }
 
     /// Keeps the checkpoints whose images a backup has restored on a node.
@@ -157,13 +149,55 @@ impl SandboxRecord {
         });
     }
 
-    fn keep_last_checkpoint(&mut self, id: Uuid) {
-        let history = &mut self.storage.history;
-        if let Some(disk) = self.storage.checkpoint.clone()
-            && !history.entries.iter().any(|entry| entry.id == id || entry.disk.image == disk.image)
-        {
-            history.push(HistoryEntry { id, name: None, is_automatic: true, disk, memory: None });
-            self.trim_history();
+    /// Adds a checkpoint that has passed [`SandboxRecord::check_history_size`].
+    fn add_to_history(&mut self, entry: HistoryEntry) {
+        self.storage.history.push(entry);
+        self.trim_history();
+        self.trim_history_to_size();
+    }
+
+    fn set_pending_layers(&mut self, checkpoint_id: Uuid, measured: Vec<RetainedLayer>) {
+        for purpose in self.storage.captures.values_mut() {
+            if let CapturePurpose::Checkpoint { id, layers, .. } = purpose
+                && *id == checkpoint_id
+            {
+                *layers = measured;
+                return;
+            }
+        }
+    }
+
+    /// Records the result of a manual checkpoint.
+    pub(super) fn finish_checkpoint(
+        &mut self,
+        id: Uuid,
+        name: Option<String>,
+        policy: MemoryPolicy,
+        layers: Vec<RetainedLayer>,
+        report: &CaptureReport,
+    ) {
+        // Another checkpoint may have completed since this one was admitted.
+        let fits = self.check_history_size(&layers).map_err(|rejection| rejection.to_string());
+        match captured_images(id, policy, report).and_then(|images| fits.map(|()| images)) {
+            Ok((disk, memory)) => {
+                self.add_to_history(HistoryEntry { id, name, is_automatic: false, disk, memory, layers });
+            }
+            Err(reason) => self.storage.history.failure = Some((id, reason)),
+        }
+    }
+
+    fn keep_last_checkpoint(&mut self, id: Uuid, image: &str, layers: Vec<RetainedLayer>) {
+        let is_kept =
+            self.storage.history.entries.iter().any(|entry| entry.id == id || entry.disk.image == image);
+        if let Some(disk) = self.storage.checkpoint.clone().filter(|disk| disk.image == image && !is_kept) {
+            self.add_to_history(HistoryEntry {
+                id,
+                name: None,
+                is_automatic: true,
+                disk,
+                memory: None,
+                layers,
+            });
         }
     }
 
@@ -207,11 +241,16 @@ impl RegionState {
             return Err(RegionRejection::Unclaimed);
         }
         match command {
-            HistoryCommand::Create { id, name, memory } => {
-                self.create_checkpoint(sandbox_id, id, name, memory, now_ms)?
+            HistoryCommand::Create { id, name, memory, archive_layers } => {
+                self.create_checkpoint(sandbox_id, id, name, memory, archive_layers, now_ms)?
             }
-            HistoryCommand::Keep { id } => {
-                self.update_record(sandbox_id, |record| record.keep_last_checkpoint(id))
+            HistoryCommand::Admit { id, layers } => {
+                self.live_record(sandbox_id)?.check_history_size(&layers)?;
+                self.update_record(sandbox_id, |record| record.set_pending_layers(id, layers));
+            }
+            HistoryCommand::Keep { id, image, layers } => {
+                self.live_record(sandbox_id)?.check_history_size(&layers)?;
+                self.update_record(sandbox_id, |record| record.keep_last_checkpoint(id, &image, layers));
             }
             HistoryCommand::Delete { id } => {
                 self.update_record(sandbox_id, |record| {
@@ -231,6 +270,7 @@ impl RegionState {
         id: Uuid,
         name: Option<String>,
         memory: MemoryPolicy,
+        archive_layers: Vec<RetainedLayer>,
         now_ms: u64,
     ) -> ApplyResult {
         let record = self.live_record(sandbox_id)?;
@@ -247,14 +287,16 @@ impl RegionState {
             return Err(RegionRejection::TooManyCheckpoints(HISTORY_MAX));
         }
         if let (Phase::Archived, Disk::Checkpoint(archive)) = (&record.phase, &record.storage.disk) {
+            record.check_history_size(&archive_layers)?;
             let disk = Checkpoint { taken_at_ms: now_ms, ..archive.clone() };
-            let entry = HistoryEntry { id, name, is_automatic: false, disk, memory: None };
-            self.update_record(sandbox_id, |record| record.storage.history.push(entry));
+            let entry =
+                HistoryEntry { id, name, is_automatic: false, disk, memory: None, layers: archive_layers };
+            self.update_record(sandbox_id, |record| record.add_to_history(entry));
             return Ok(());
         }
         check_capture(record)?;
         self.set_setting(sandbox_id, now_ms, |record| {
-            record.request_capture(CapturePurpose::Checkpoint { id, name, memory });
+            record.request_capture(CapturePurpose::Checkpoint { id, name, memory, layers: Vec::new() });
         })
     }
 

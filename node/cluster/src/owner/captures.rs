@@ -24,6 +24,8 @@ use atoll_store::bucket::Bucket;
 use atoll_store::replicator::{Replicator, retire_image, supersede};
 use tracing::{debug, info, warn};
 
+use super::checkpoint_size::{disk_layers, retained};
+
 /// A failure reason can quote a path in the sandbox, and every replica stores it.
 const MAX_REASON_CHARS: usize = 500;
 const NO_REPLICA: &str = "no other node accepted a replica; check their logs and free disk space";
@@ -119,18 +121,54 @@ impl Captures {
 
     /// Retains the recorded checkpoint if the sandbox has an automatic history.
     async fn keep_in_history(&self, sandbox_id: SandboxId) {
-        let command = HistoryCommand::Keep { id: uuid::Uuid::new_v4() };
-        let keep = RegionCommand::History { sandbox_id, command, now_ms: now_ms() };
-        let is_wanted = self.region.read(|state| {
-            state.sandboxes.get(&sandbox_id).is_some_and(|record| record.history_length() > 0)
-                && !state.exceeds_footprint(&keep, Footprint::LIMIT)
+        let wanted = self.region.read(|state| {
+            let record = state.sandboxes.get(&sandbox_id).filter(|record| record.history_length() > 0)?;
+            Some((record.spec.image.clone(), record.storage.checkpoint.clone()?))
         });
-        if is_wanted
-            && self.cluster.supports(Feature::CheckpointHistory)
-            && let Err(error) = self.region.propose(keep).await
-        {
-            warn!(%sandbox_id, %error, "cannot add a checkpoint to the history");
+        let Some((snapshot, last)) = wanted.filter(|_| self.cluster.supports(Feature::CheckpointHistory))
+        else {
+            return;
+        };
+        let layers = disk_layers(&self.store, &snapshot, &last.image, last.bytes).await;
+        let command = HistoryCommand::Keep { id: uuid::Uuid::new_v4(), image: last.image, layers };
+        let keep = RegionCommand::History { sandbox_id, command, now_ms: now_ms() };
+        if self.region.read(|state| state.exceeds_footprint(&keep, Footprint::LIMIT)) {
+            return;
         }
+        match self.region.propose(keep).await {
+            Ok(RegionOutcome::Applied) => {}
+            Ok(RegionOutcome::Rejected(rejection)) => {
+                info!(%sandbox_id, %rejection, "checkpoint not added to the history")
+            }
+            Err(error) => warn!(%sandbox_id, %error, "cannot add a checkpoint to the history"),
+        }
+    }
+
+    /// Checks a capture's manual checkpoints against the size limit. Returns the refused ones, with the reasons.
+    async fn admit_checkpoints(
+        &self,
+        sandbox_id: SandboxId,
+        record: &SandboxRecord,
+        purposes: &[&CapturePurpose],
+        result: &Result<Captured, String>,
+    ) -> Result<BTreeMap<uuid::Uuid, String>, GroupError> {
+        let mut refused = BTreeMap::new();
+        let Ok(Captured { disk, memory }) = result else { return Ok(refused) };
+        for purpose in purposes {
+            let CapturePurpose::Checkpoint { id, memory: policy, .. } = purpose else { continue };
+            let mut layers = disk_layers(&self.store, &record.spec.image, &disk.reference, disk.bytes).await;
+            if let Some(Ok(memory)) = memory
+                && !policy.is_nothing()
+            {
+                layers.push(retained(&memory.reference, memory.bytes));
+            }
+            let command = HistoryCommand::Admit { id: *id, layers };
+            let admit = RegionCommand::History { sandbox_id, command, now_ms: now_ms() };
+            if let RegionOutcome::Rejected(rejection) = self.region.propose(admit).await? {
+                refused.insert(*id, rejection.to_string());
+            }
+        }
+        Ok(refused)
     }
 
     fn is_replicated(&self, checkpoint: Option<&Checkpoint>) -> bool {
@@ -275,12 +313,23 @@ impl Captures {
         let Some(record) = self.region.read(|state| state.sandboxes.get(&sandbox_id).cloned()) else {
             return;
         };
-        let purposes: Vec<&CapturePurpose> =
+        let mut purposes: Vec<&CapturePurpose> =
             record.storage.captures.range(..=number).map(|(_, purpose)| purpose).collect();
         if purposes.is_empty() {
             return;
         }
-        let (mut refused, mut memory, mut retains_memory) = (BTreeMap::new(), None, false);
+        let mut refused = match self.admit_checkpoints(sandbox_id, &record, &purposes, &result).await {
+            Ok(refused) => refused,
+            Err(error) => {
+                warn!(%sandbox_id, number, %error, "cannot admit a checkpoint yet");
+                return;
+            }
+        };
+        // A refused checkpoint is neither replicated nor unpacked.
+        purposes.retain(
+            |purpose| !matches!(purpose, CapturePurpose::Checkpoint { id, .. } if refused.contains_key(id)),
+        );
+        let (mut memory, mut retains_memory) = (None, false);
         let outcome = match result {
             Err(reason) => CaptureOutcome::Failed { reason },
             Ok(Captured { disk: CommittedImage { reference, bytes }, memory: copied }) => {
@@ -308,7 +357,9 @@ impl Captures {
                     holders.is_empty() && self.is_replicated(record.storage.checkpoint.as_ref());
                 let loses_replica = lacks_replica && purposes.contains(&&CapturePurpose::Archive);
                 if lacks_replica {
-                    refused.extend(record.pending_checkpoints().map(|(id, _)| (id, NO_REPLICA.to_owned())));
+                    for (id, _) in record.pending_checkpoints() {
+                        refused.entry(id).or_insert_with(|| NO_REPLICA.to_owned());
+                    }
                 }
                 holders.insert(self.me);
                 let checkpoint =

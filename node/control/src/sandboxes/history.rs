@@ -5,10 +5,11 @@ use std::time::Instant;
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{Generation, NodeId, SandboxId};
-use atoll_api::sandbox::Placement;
+use atoll_api::sandbox::{Desired, Placement};
+use atoll_cluster::owner::checkpoint_size::disk_layers;
 use atoll_common::clock::now_ms;
 use atoll_consensus::place::Requirements;
-use atoll_consensus::state::region::{HistoryCommand, HistoryEntry, RegionCommand, SandboxRecord};
+use atoll_consensus::state::region::{Disk, HistoryCommand, HistoryEntry, RegionCommand, SandboxRecord};
 use atoll_images::history::diff;
 use atoll_ops::{OpError, SandboxView, regional as ops};
 use futures_util::future::join;
@@ -33,7 +34,14 @@ impl RegionHandler {
             return Err(OpError::BadRequest(message.into()));
         }
         let (id, memory) = (Uuid::new_v4(), self.memory_to_capture(&view.record, memory)?);
-        self.propose(history_command(view.sandbox_id, HistoryCommand::Create { id, name, memory })).await?;
+        let archive_layers = match (view.record.desired, &view.record.storage.disk) {
+            (Desired::Archived, Disk::Checkpoint(archive)) => {
+                disk_layers(&self.store, &view.record.spec.image, &archive.image, archive.bytes).await
+            }
+            _ => Vec::new(),
+        };
+        let create = HistoryCommand::Create { id, name, memory, archive_layers };
+        self.propose(history_command(view.sandbox_id, create)).await?;
         let is_reported = |record: &SandboxRecord| record.pending_checkpoints().all(|(other, _)| other != id);
         let settled = self.wait_for(view.sandbox_id, CAPTURE_TIMEOUT, is_reported).await?;
         let record = settled.ok_or_else(|| not_found(&sandbox))?.record;

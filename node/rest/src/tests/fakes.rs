@@ -151,6 +151,7 @@ pub fn healthy_sandboxes(op: &RegionOp) -> Result<OpResponse, OpError> {
                     is_automatic: false,
                     disk: checkpoint(),
                     memory: None,
+                    layers: Vec::new(),
                 })))
             }
             DiskOp::DiffCheckpoints(_) => {

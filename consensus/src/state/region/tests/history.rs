@@ -20,7 +20,32 @@ fn command(command: HistoryCommand) -> RegionCommand {
 }
 
 fn request(n: u8, name: &str) -> RegionCommand {
-    command(HistoryCommand::Create { id: id(n), name: Some(name.into()), memory: MemoryPolicy::BestEffort })
+    command(HistoryCommand::Create {
+        id: id(n),
+        name: Some(name.into()),
+        memory: MemoryPolicy::BestEffort,
+        archive_layers: Vec::new(),
+    })
+}
+
+/// Returns layers of 4 GiB each. The limit of the test sandbox allows four.
+fn layers(ids: &[u64]) -> Vec<RetainedLayer> {
+    ids.iter().map(|&id| RetainedLayer { id, bytes: 4 << 30 }).collect()
+}
+
+const FIVE_LAYERS: RegionRejection = CheckpointsTooLarge { needed_mib: 20 << 10, limit_mib: 16 << 10 };
+
+fn admit(n: u8, layer_ids: &[u64]) -> RegionCommand {
+    command(HistoryCommand::Admit { id: id(n), layers: layers(layer_ids) })
+}
+
+fn keep(n: u8, layer_ids: &[u64]) -> RegionCommand {
+    command(HistoryCommand::Keep { id: id(n), image: checkpoint(n).image, layers: layers(layer_ids) })
+}
+
+fn set_length(length: &str) -> RegionCommand {
+    let labels = [(CHECKPOINT_HISTORY.into(), length.into())].into();
+    RegionCommand::SetLabels { sandbox_id: sandbox_id(1), labels, now_ms: NOW_MS }
 }
 
 fn roll_back(n: u8, placement: Placement) -> RegionCommand {
@@ -138,18 +163,13 @@ fn pending_checkpoints_count_for_names_and_the_limit() {
 
 #[test]
 fn the_automatic_history_evicts_only_automatic_checkpoints() {
-    let set_length = |length: &str| RegionCommand::SetLabels {
-        sandbox_id: sandbox_id(1),
-        labels: [(CHECKPOINT_HISTORY.into(), length.into())].into(),
-        now_ms: NOW_MS,
-    };
     let mut world = with_checkpoints(1);
     world.accept(set_length("2"));
     for n in 2..=4 {
         world.accept(periodic(n));
-        world.accept(command(HistoryCommand::Keep { id: id(n) }));
+        world.accept(keep(n, &[]));
     }
-    world.accept(command(HistoryCommand::Keep { id: id(5) }));
+    world.accept(command(HistoryCommand::Keep { id: id(5), image: checkpoint(4).image, layers: Vec::new() }));
     assert_eq!(ids(&world), [id(1), id(3), id(4)]);
 
     world.accept(set_length("0"));
@@ -158,19 +178,58 @@ fn the_automatic_history_evicts_only_automatic_checkpoints() {
 
 #[test]
 fn a_full_automatic_history_rotates_at_the_footprint_limit() {
-    let keep = |n: u8| command(HistoryCommand::Keep { id: id(n) });
     let mut world = with_checkpoints(0);
-    world.accept(RegionCommand::SetLabels {
-        sandbox_id: sandbox_id(1),
-        labels: [(CHECKPOINT_HISTORY.into(), "1".into())].into(),
-        now_ms: NOW_MS,
-    });
+    world.accept(set_length("1"));
     world.accept(periodic(1));
-    assert!(world.state.exceeds_footprint(&keep(1), Footprint::default()));
+    assert!(world.state.exceeds_footprint(&keep(1, &[]), Footprint::default()));
 
-    world.accept(keep(1));
+    world.accept(keep(1, &[]));
 
-    assert!(!world.state.exceeds_footprint(&keep(2), Footprint::default()));
+    assert!(!world.state.exceeds_footprint(&keep(2, &[]), Footprint::default()));
+}
+
+#[test]
+fn the_size_limit_evicts_the_oldest_automatic_checkpoints() {
+    let mut world = with_checkpoints(0);
+    world.accept(set_length("10"));
+    for n in 1..=4 {
+        world.accept(periodic(n));
+        world.accept(keep(n, &[0, u64::from(n)]));
+    }
+    assert_eq!(ids(&world), [id(2), id(3), id(4)], "the shared layer counts once");
+
+    world.accept(request(5, "manual"));
+    world.accept(admit(5, &[0, 5, 6]));
+    let disk = Checkpoint { taken_at_ms: NOW_MS + 5, ..checkpoint(5) };
+    world.accept(world.capture_report(1, CaptureOutcome::Taken(disk)));
+    assert_eq!(ids(&world), [id(4), id(5)]);
+
+    world.accept(periodic(6));
+    world.reject(keep(6, &[7, 8]), FIVE_LAYERS);
+}
+
+#[test]
+fn the_size_limit_refuses_manual_checkpoints_until_one_is_deleted() {
+    let mut world = with_checkpoints(0);
+    world.accept(request(1, "first"));
+    world.accept(request(2, "concurrent"));
+    world.accept(admit(1, &[1, 2, 3]));
+    world.accept(admit(2, &[4, 5]));
+    world.accept(world.capture_report(1, CaptureOutcome::Taken(checkpoint(1))));
+    assert_eq!(ids(&world), [id(1)]);
+    assert_eq!(world.record(1).storage.history.failure, Some((id(2), FIVE_LAYERS.to_string())));
+
+    world.accept(request(3, "later"));
+    world.reject(admit(3, &[4, 5]), FIVE_LAYERS);
+    world.accept(command(HistoryCommand::Delete { id: id(1) }));
+    world.accept(admit(3, &[4, 5]));
+}
+
+#[test]
+fn the_size_limit_applies_to_checkpoints_of_an_archive() {
+    let (memory, archive_layers) = (MemoryPolicy::Nothing, layers(&[1, 2, 3, 4, 5]));
+    let create = HistoryCommand::Create { id: id(1), name: None, memory, archive_layers };
+    World::with_nodes(2).archived(1, 1).reject(command(create), FIVE_LAYERS);
 }
 
 #[test]
