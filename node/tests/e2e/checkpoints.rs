@@ -87,11 +87,19 @@ fn fork_batch(world: &World) {
     let first = world.track(&world.get(0, &format!("/sandbox/{}", first.trim())).json());
     let expected = run(world, &parent, "echo line > small; cksum large small");
     post(world, US, &parent, "forks", json!({ "count": 101 })).expect(400);
+    let fork_with_key = |node: usize, count: u32| {
+        let url = format!("{}/sandbox/{}/forks", world.cluster.api(node), parent.id);
+        let request = world.http.post(url).bearer_auth(&world.cluster.ready.api_key);
+        world.send(request.header("idempotency-key", "fork-batch").json(&json!({ "count": count })))
+    };
 
-    let batch = post(world, US, &parent, "forks", json!({ "count": 3 })).expect(200).json();
+    let batch = fork_with_key(US, 3).expect(200).json();
 
     let forks = [0, 1, 2].map(|index| world.track(&batch["results"][index]["sandbox"]));
-    for fork in &forks {
+    let repeated = fork_with_key(0, 3).expect(200).json();
+    assert!(fork_with_key(0, 2).expect(409).body.contains("this key and other options"));
+    for (index, fork) in forks.iter().enumerate() {
+        assert_eq!(repeated["results"][index]["sandbox"]["id"], fork.id);
         assert_eq!(run(world, fork, "cksum large small"), expected);
     }
     if world.cluster.runtime == Runtime::Docker {

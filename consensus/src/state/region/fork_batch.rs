@@ -1,12 +1,16 @@
 //! Creates several forks from one capture.
 
-use atoll_api::ids::{NodeId, SandboxId};
+use std::collections::BTreeMap;
+
+use atoll_api::ids::{NodeId, OrganizationId, SandboxId};
 use atoll_api::sandbox::Desired;
 use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
 use super::apply::ApplyResult;
-use super::{CapturePurpose, MemoryPolicy, NewSandbox, NodeUsage, RegionRejection, RegionState};
+use super::{
+    CapturePurpose, CreateRequest, MemoryPolicy, NewSandbox, NodeUsage, RegionRejection, RegionState,
+};
 
 /// The maximum number of forks in one request.
 pub const FORK_BATCH_MAX: u32 = 100;
@@ -14,7 +18,8 @@ pub const FORK_BATCH_MAX: u32 = 100;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForkBatch {
     pub parent: SandboxId,
-    /// The settings of every fork, except for its name, preview token and node.
+    /// The settings of every fork, except for its name, preview token and node. Its idempotency key is that of
+    /// the whole batch.
     pub template: NewSandbox,
     /// The ID of each fork, which is also its name, and the hash of its preview token.
     pub forks: Vec<(SandboxId, TokenHash)>,
@@ -23,26 +28,60 @@ pub struct ForkBatch {
     pub memory: MemoryPolicy,
 }
 
+/// Derives a fork's idempotency key from that of its batch. The first fork has the batch's own key, which detects
+/// reuse by a create. The other keys contain a line break, so no client can send them.
+fn fork_key(batch_key: TokenHash, position: usize) -> TokenHash {
+    match position {
+        0 => batch_key,
+        _ => TokenHash::of(&format!("{}\n{position}", batch_key.to_hex())),
+    }
+}
+
 impl RegionState {
+    /// Returns the live sandboxes that were created with this idempotency key, by their position in the batch.
+    pub fn batch_created_by(
+        &self,
+        organization_id: OrganizationId,
+        key: TokenHash,
+    ) -> BTreeMap<usize, SandboxId> {
+        let find = |position| Some((position, self.created_by(organization_id, fork_key(key, position))?));
+        (0..FORK_BATCH_MAX as usize).filter_map(find).collect()
+    }
+
     pub(super) fn fork_many(&mut self, batch: &ForkBatch, now_ms: u64) -> ApplyResult {
         let ForkBatch { parent, template, forks, nodes, memory } = batch;
         if let Some(existing) = forks.iter().find_map(|(sandbox_id, _)| self.sandboxes.get(sandbox_id)) {
             let is_duplicate = existing.origin.parent == Some(*parent);
             return if is_duplicate { Ok(()) } else { Err(RegionRejection::IdTaken) };
         }
+        if let Some(request) = template.request
+            && let Some((_, earlier)) =
+                self.batch_created_by(template.organization_id, request.key).pop_first()
+        {
+            return Err(RegionRejection::Repeated(earlier));
+        }
         let disk = self.disk_for_fork(*parent, template)?;
         let share = NodeUsage::of(template.spec.resources, Desired::Running);
         let (mut children, mut rotation) = (Vec::new(), nodes.iter().copied().cycle());
-        let result = forks.iter().try_for_each(|&(sandbox_id, preview_token_hash)| {
-            let has_capacity = |node_id: &NodeId| self.check_capacity(*node_id, share).is_ok();
-            let node_id = rotation.by_ref().take(nodes.len()).find(has_capacity);
-            let node_id = node_id.ok_or(RegionRejection::InsufficientCapacity)?;
-            let fork =
-                NewSandbox { name: sandbox_id.to_string(), preview_token_hash, node_id, ..template.clone() };
-            self.create_fork(*parent, sandbox_id, fork, disk.clone(), now_ms)?;
-            children.push(sandbox_id);
-            Ok(())
-        });
+        let result =
+            forks.iter().enumerate().try_for_each(|(position, &(sandbox_id, preview_token_hash))| {
+                let has_capacity = |node_id: &NodeId| self.check_capacity(*node_id, share).is_ok();
+                let node_id = rotation.by_ref().take(nodes.len()).find(has_capacity);
+                let node_id = node_id.ok_or(RegionRejection::InsufficientCapacity)?;
+                let request = template
+                    .request
+                    .map(|request| CreateRequest { key: fork_key(request.key, position), ..request });
+                let fork = NewSandbox {
+                    name: sandbox_id.to_string(),
+                    preview_token_hash,
+                    node_id,
+                    request,
+                    ..template.clone()
+                };
+                self.create_fork(*parent, sandbox_id, fork, disk.clone(), now_ms)?;
+                children.push(sandbox_id);
+                Ok(())
+            });
         if children.is_empty() {
             return result;
         }

@@ -9,7 +9,7 @@ use atoll_api::tokens::PreviewToken;
 use atoll_common::clock::now_ms;
 use atoll_consensus::place::{Requirements, is_eligible};
 use atoll_consensus::state::region::{
-    FORK_BATCH_MAX, ForkBatch, RegionCommand, RegionRejection, SandboxRecord,
+    CreateRequest, FORK_BATCH_MAX, ForkBatch, NewSandbox, RegionCommand, RegionRejection, SandboxRecord,
 };
 use atoll_ops::{OpError, SandboxView, regional as ops};
 use tracing::info;
@@ -17,23 +17,75 @@ use tracing::info;
 use super::create::PlacementConstraint;
 use crate::region::{RegionHandler, SETTLE_TIMEOUT, map_rejection};
 
+type ForkResults = Vec<Result<SandboxView, OpError>>;
+
+const FORK_MISSING: &str = "the first request with this idempotency key did not create this fork, or it was deleted; use a new key to create more";
+
 impl RegionHandler {
     pub(crate) async fn fork_many(
         &self,
         caller: &Caller,
-        ops::ForkMany { sandbox, count, memory }: ops::ForkMany,
-    ) -> Result<Vec<Result<SandboxView, OpError>>, OpError> {
+        batch: ops::ForkMany,
+    ) -> Result<ForkResults, OpError> {
+        let (count, request) = (batch.count, batch.request);
         if !(1..=FORK_BATCH_MAX).contains(&count) {
             return Err(OpError::BadRequest(format!("count must be from 1 to {FORK_BATCH_MAX}")));
         }
         let deadline = Instant::now() + SETTLE_TIMEOUT;
+        if let Some(results) = self.earlier_batch(caller, request, count, deadline).await? {
+            return Ok(results);
+        }
+        match self.create_batch(caller, batch, deadline).await {
+            // Another node may have just executed the same request.
+            Err(error @ (OpError::Conflict(_) | OpError::NoCapacity(_))) => {
+                self.earlier_batch(caller, request, count, deadline).await?.ok_or(error)
+            }
+            created => created,
+        }
+    }
+
+    /// Returns the results of an earlier request with the same idempotency key, if any of its forks still exists.
+    async fn earlier_batch(
+        &self,
+        caller: &Caller,
+        request: Option<CreateRequest>,
+        count: u32,
+        deadline: Instant,
+    ) -> Result<Option<ForkResults>, OpError> {
+        let Some(request) = request else { return Ok(None) };
+        self.linearize().await?;
+        let found = self.group.read(|state| {
+            let forks = state.batch_created_by(caller.organization_id, request.key);
+            let first = *forks.values().next()?;
+            Some((self.view(first, state.sandboxes.get(&first)?), forks))
+        });
+        let Some((first, forks)) = found else { return Ok(None) };
+        if first.record.origin.request.is_none_or(|earlier| earlier.content != request.content) {
+            return Ok(Some(vec![Ok(first)]));
+        }
+        let mut results = Vec::new();
+        for position in 0..count as usize {
+            results.push(match forks.get(&position) {
+                Some(sandbox_id) => self.wait_for_fork(*sandbox_id, deadline).await,
+                None => Err(OpError::Conflict(FORK_MISSING.to_owned())),
+            });
+        }
+        Ok(Some(results))
+    }
+
+    async fn create_batch(
+        &self,
+        caller: &Caller,
+        ops::ForkMany { sandbox, count, request, memory }: ops::ForkMany,
+        deadline: Instant,
+    ) -> Result<ForkResults, OpError> {
         let view = self.find_forkable(caller, &sandbox).await?;
         let memory = self.memory_to_capture(&view.record, memory)?;
         let constraint = self.batch_constraint(&view)?;
         let (parent, secret) = (view.sandbox_id, self.secrets.current());
         let ids = (0..count).map(|_| SandboxId::new(parent.region(), rand::random()));
         let forks: Vec<_> = ids.map(|id| (id, PreviewToken::derive(secret.reveal(), id).hash())).collect();
-        let template = self.fork_of(view.record, forks[0].0);
+        let template = NewSandbox { request, ..self.fork_of(view.record, forks[0].0) };
         let needs = Requirements::from(&template.spec);
         let placed = self.place(needs, constraint, |first| {
             let nodes = self.batch_nodes(first, needs, constraint);

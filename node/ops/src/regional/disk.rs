@@ -22,8 +22,14 @@ regional_operations! {
             memory: Option<bool>,
         } -> SandboxView,
         /// Creates `count` forks from one capture, spread over the region's nodes, and returns a result for
-        /// each. Fails if none can be created. A fork that fails to start is deleted.
-        ForkMany { sandbox: SandboxReference, count: u32, memory: Option<bool> } -> Vec<Result<SandboxView, OpError>>,
+        /// each. Fails if none can be created. A fork that fails to start is deleted. If `request` has the key
+        /// of a different request, the only result is a sandbox of that request.
+        ForkMany {
+            sandbox: SandboxReference,
+            count: u32,
+            request: Option<CreateRequest>,
+            memory: Option<bool>,
+        } -> Vec<Result<SandboxView, OpError>>,
         /// Adds a checkpoint to the sandbox's history, and returns once it is replicated. `memory` is as for
         /// [`Fork`].
         CreateCheckpoint { sandbox: SandboxReference, name: Option<String>, memory: Option<bool> } -> HistoryEntry,

@@ -135,7 +135,7 @@ fn route_cases() -> Vec<RouteCase> {
         ("GET", format!("/api/sandbox/{NAME}/termination"), Value::Null, 200, Some(regional::GetTermination { sandbox: by_name() }.into()), ""),
         ("GET", format!("/api/sandbox/{NAME}/parent"), Value::Null, 200, Some(regional::Ancestors { sandbox: by_name() }.into()), "Sandbox"),
         ("GET", format!("/api/sandbox/{NAME}/ancestors"), Value::Null, 200, Some(regional::Ancestors { sandbox: by_name() }.into()), "List[Sandbox]"),
-        ("POST", format!("/api/sandbox/{NAME}/forks"), json!({"count": 2}), 200, Some(regional::ForkMany { sandbox: by_name(), count: 2, memory: None }.into()), ""),
+        ("POST", format!("/api/sandbox/{NAME}/forks"), json!({"count": 2}), 200, Some(regional::ForkMany { sandbox: by_name(), count: 2, request: None, memory: None }.into()), ""),
         ("GET", format!("/api/sandbox/{NAME}/checkpoints"), Value::Null, 200, Some(regional::Get { sandbox: by_name() }.into()), ""),
         ("POST", format!("/api/sandbox/{NAME}/checkpoints"), json!({"name": "c"}), 200,
             Some(regional::CreateCheckpoint { sandbox: by_name(), name: Some("c".into()), memory: None }.into()), ""),

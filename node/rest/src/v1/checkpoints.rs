@@ -8,13 +8,15 @@ use atoll_consensus::state::region::HistoryEntry;
 use atoll_images::history::{Change, ChangeKind, FileKind};
 use atoll_ops::regional as ops;
 use axum::Json;
+use http::HeaderMap;
+use serde_json::json;
 
 use super::create::non_empty;
 use super::sandbox::perform_and_present;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, PathParams, QueryParams};
-use crate::common::present;
+use crate::common::{idempotency, present};
 
 const NAME_CHARS_MAX: usize = 64;
 const DEFAULT_DIFF_LIMIT: i64 = 1_000;
@@ -26,17 +28,25 @@ const DIFF_LIMIT_MAX: i64 = 10_000;
 /// for the others are errors. If none fits, the request fails.
 #[utoipa::path(
     post, path = "/sandbox/{sandboxIdOrName}/forks", operation_id = "createSandboxForks", tag = "checkpoints", security(("bearer" = [])),
-    params(("sandboxIdOrName" = String, Path)),
+    params(
+        ("sandboxIdOrName" = String, Path),
+        ("Idempotency-Key" = Option<String>, Header, description = "repeating a request with the same key returns the original forks")
+    ),
     request_body = CreateForks,
     responses((status = 200, body = ForkResults), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn fork_many(
     requester: Requester,
     path: PathParams,
+    headers: HeaderMap,
     Body(body): Body<CreateForks>,
 ) -> Result<Json<ForkResults>, ApiError> {
-    let fork = ops::ForkMany { sandbox: path.sandbox()?, count: body.count, memory: body.memory };
-    let results = requester.perform(fork).await?.into_iter().map(|result| match result {
+    let (sandbox, count, memory) = (path.sandbox()?, body.count, body.memory);
+    let request =
+        idempotency::fingerprint(&headers, &json!({ "forks": sandbox, "count": count, "memory": memory }))?;
+    let results = requester.perform(ops::ForkMany { sandbox, count, request, memory }).await?;
+    results.iter().flatten().try_for_each(|view| idempotency::check_key_reuse(view, request))?;
+    let results = results.into_iter().map(|result| match result {
         Ok(view) => {
             let sandbox = present::sandbox(view, &requester.base_url, requester.compat);
             ForkResult { sandbox: Some(sandbox), error: None }

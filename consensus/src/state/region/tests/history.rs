@@ -2,7 +2,7 @@
 
 use atoll_api::durability::{CHECKPOINT_HISTORY, HISTORY_MAX};
 use atoll_api::ids::NodeId;
-use atoll_api::sandbox::{Phase, Placement};
+use atoll_api::sandbox::{Desired, Phase, Placement};
 use uuid::Uuid;
 
 use super::bucket::uploaded;
@@ -268,4 +268,30 @@ fn a_batch_shares_one_capture_and_stops_when_the_nodes_are_full() {
     let forks: Vec<_> = world.state.forks(sandbox_id(1)).map(|(_, fork)| fork).collect();
     assert_eq!(forks.iter().map(|fork| fork.placement.node_id.0).collect::<Vec<_>>(), [1, 2, 1, 2, 1, 2, 2]);
     assert!(forks.iter().all(|fork| fork.storage.disk == Disk::Checkpoint(checkpoint(7))));
+}
+
+#[test]
+fn the_key_of_a_batch_is_taken_until_all_its_forks_are_deleted() {
+    let request = Some(CreateRequest { key: token(1), content: token(2) });
+    let batch = |first: u8| RegionCommand::ForkMany {
+        batch: Box::new(ForkBatch {
+            parent: sandbox_id(1),
+            template: NewSandbox { request, ..new_sandbox("fork", 1) },
+            forks: (first..first + 2).map(|n| (sandbox_id(n), token(n))).collect(),
+            nodes: vec![NodeId(2)],
+            memory: MemoryPolicy::Nothing,
+        }),
+        now_ms: NOW_MS,
+    };
+    let mut world = World::with_nodes(2).running(1, 1);
+    world.accept(batch(10));
+    world.reject(batch(20), Repeated(sandbox_id(10)));
+    assert!(world.state.batch_created_by(organization(2), token(1)).is_empty());
+
+    world.accept(world.set_desired(10, Desired::Deleted));
+    world.reject(batch(20), Repeated(sandbox_id(11)));
+    assert_eq!(world.state.batch_created_by(organization(1), token(1)), [(1, sandbox_id(11))].into());
+
+    world.accept(world.set_desired(11, Desired::Deleted));
+    world.accept(batch(20));
 }
