@@ -92,12 +92,12 @@ impl CaptureState {
 }
 
 impl Reconciler {
-    pub(super) fn may_capture(&self) -> bool {
+    pub(super) fn may_capture(&self, kind: Kind) -> bool {
         let running = self
             .operations
             .values()
             .filter_map(|incarnation| self.slots.get(incarnation)?.operation.as_ref())
-            .filter(|running| matches!(running.kind, Kind::Capture | Kind::Checkpoint));
+            .filter(|running| running.kind == kind);
         running.count() < MAX_CONCURRENT_CAPTURES
     }
 

@@ -89,7 +89,7 @@ impl Reconciler {
                 _ if others >= self.operations_max => continue,
                 _ => {}
             }
-            if matches!(kind, Kind::Capture | Kind::Checkpoint) && !self.may_capture() {
+            if matches!(kind, Kind::Capture | Kind::Checkpoint) && !self.may_capture(kind) {
                 continue;
             }
             self.begin(kind, incarnation, now, actions);

@@ -19,7 +19,7 @@ fn captured(number: u64) -> ReportKind {
 }
 
 impl Harness {
-    fn request_capture(&mut self, number: u8, capture: u64) -> &mut Harness {
+    pub(super) fn request_capture(&mut self, number: u8, capture: u64) -> &mut Harness {
         let request = CaptureRequest {
             number: capture,
             name: "atoll.internal/o/s".into(),

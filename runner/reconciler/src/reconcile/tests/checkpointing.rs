@@ -183,3 +183,18 @@ fn final_checkpoint_is_resent_until_recorded() {
     assert!(harness.complete_checkpoint(1, Ok(None)).reports().contains(&ReportKind::FinalCheckpoint(None)));
     assert_eq!(harness.seconds_until_operation(), Some(15));
 }
+
+#[test]
+fn a_capture_does_not_wait_for_checkpoints_of_other_sandboxes() {
+    let mut harness = Harness::new();
+    harness.running(4);
+    for number in 1..=3 {
+        harness.running(number).set_policy(number, Some(INTERVAL), None);
+    }
+    harness.advance(Duration::from_secs(5));
+    assert_eq!(harness.operations(), ["Checkpoint g1", "Checkpoint g1"]);
+
+    harness.request_capture(4, 1);
+
+    assert_eq!(harness.operations(), ["Capture g1"]);
+}
