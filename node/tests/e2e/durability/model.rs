@@ -14,6 +14,7 @@ use serde_json::json;
 use super::cluster::{Cluster, TIMEOUT};
 
 const MAX_SANDBOXES: usize = 6;
+const BATCH_SIZE: usize = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Operation {
@@ -25,6 +26,7 @@ enum Operation {
     Checkpoint,
     RollBack,
     Fork,
+    ForkBatch,
     Snapshot,
     CreateFromSnapshot,
     Archive,
@@ -36,7 +38,7 @@ enum Operation {
 }
 use Operation::*;
 
-const SANDBOX_OPERATIONS: [Operation; 15] = [
+const SANDBOX_OPERATIONS: [Operation; 16] = [
     Write,
     Write,
     Write,
@@ -48,6 +50,7 @@ const SANDBOX_OPERATIONS: [Operation; 15] = [
     Checkpoint,
     RollBack,
     Fork,
+    ForkBatch,
     Snapshot,
     CreateFromSnapshot,
     Archive,
@@ -152,6 +155,7 @@ impl Model {
                 let fork = self.cluster.act(&id, "fork")["id"].as_str().unwrap().to_owned();
                 self.add(fork, self.sandboxes[index].contents.clone());
             }
+            ForkBatch => self.fork_batch(index),
             CreateFromSnapshot if !self.snapshots.is_empty() => {
                 let snapshot = self.snapshots.choose(&mut self.rng).unwrap().clone();
                 self.create_from(snapshot);
@@ -190,6 +194,16 @@ impl Model {
             format!("head -c 500000 /dev/urandom > padding && echo {step} > new && mv new data/{step:06}");
         self.cluster.exec(&sandbox.id, &command);
         sandbox.contents += &format!("{step}\n");
+    }
+
+    fn fork_batch(&mut self, index: usize) {
+        let parent = &self.sandboxes[index];
+        let (path, contents) = (format!("/api/sandbox/{}/forks", parent.id), parent.contents.clone());
+        let batch = self.cluster.post(&path, json!({ "count": BATCH_SIZE }));
+        for position in 0..BATCH_SIZE {
+            let fork = batch["results"][position]["sandbox"]["id"].as_str();
+            self.add(fork.unwrap_or_else(|| panic!("a fork failed: {batch}")).to_owned(), contents.clone());
+        }
     }
 
     fn roll_back(&mut self, index: usize) {
