@@ -59,7 +59,7 @@ pub(crate) struct DiskActivity {
     since: Option<(u64, u64)>,
     /// Start time of the last sync. All earlier changes have been written back.
     synced_from: Option<SystemTime>,
-    /// A checkpoint mark and the size of the changes since then, as [`has_changed`] has just measured it.
+    /// A checkpoint mark and an upper bound for the size of the next layer, as [`has_changed`] has just measured it.
     measured: Option<(u64, u64)>,
 }
 
@@ -108,7 +108,8 @@ pub(crate) fn has_changed(sandbox: &Sandbox, overlay: &OverlayDirs, since: Optio
     let Some(stored) = since.and_then(|mark| StoredIndex::load(&sandbox.dir, mark)) else { return Ok(true) };
     let bytes = changed_bytes(overlay, &stored.index);
     if bytes > 0 {
-        sandbox.disk_activity().measured = since.map(|mark| (mark, bytes));
+        let bound = bytes.saturating_add(stored.merged_bytes(used_bytes(&mount_point)));
+        sandbox.disk_activity().measured = since.map(|mark| (mark, bound));
         return Ok(true);
     }
     sandbox.disk_activity().since = current;
@@ -155,11 +156,13 @@ pub(crate) fn read_ahead(
     overlay: OverlayDirs,
     since: Option<u64>,
 ) -> io::Result<Option<Changes>> {
-    let plan = LayerPlan::new(sandbox, since, ReadMode::Live);
     let measured = sandbox.disk_activity().measured.take().filter(|(mark, _)| Some(*mark) == since);
-    // This upper bound usually saves a scan of the disk.
-    let bound = measured.map_or(u64::MAX, |(_, bytes)| bytes.saturating_add(plan.merged_bytes));
-    if bound <= FROZEN_READ_BYTES_MAX || measure(&overlay, &plan.index, plan.from) <= FROZEN_READ_BYTES_MAX {
+    // This upper bound usually saves loading the index and scanning the disk.
+    if measured.is_some_and(|(_, bound)| bound <= FROZEN_READ_BYTES_MAX) {
+        return Ok(None);
+    }
+    let plan = LayerPlan::new(sandbox, since, ReadMode::Live);
+    if measure(&overlay, &plan.index, plan.from) <= FROZEN_READ_BYTES_MAX {
         return Ok(None);
     }
     // Otherwise, a large file that was written just now would be read again by the next checkpoint.
@@ -176,8 +179,6 @@ struct LayerPlan {
     /// The layers that are retained.
     below: Vec<Span>,
     replaces: Option<u32>,
-    /// The size of the layers that are replaced.
-    merged_bytes: u64,
     /// The new layer contains the changes after this checkpoint number.
     from: u32,
     ahead: Option<ReadAhead>,
@@ -192,12 +193,12 @@ impl LayerPlan {
         let replaces = stored.as_ref().map(|stored| (stored.layers.len() - retained) as u32);
         let StoredIndex { index, layers: mut below, ahead } = stored.unwrap_or_default();
         let from = below.get(retained).map_or(if retained == 0 { 0 } else { index.number }, |span| span.from);
-        let merged_bytes = below.drain(retained..).map(|span| span.bytes).sum();
-        LayerPlan { since, index, below, replaces, merged_bytes, from, ahead }
+        below.truncate(retained);
+        LayerPlan { since, index, below, replaces, from, ahead }
     }
 
     fn read(self, sandbox: &Arc<Sandbox>, overlay: OverlayDirs, mode: ReadMode) -> io::Result<Changes> {
-        let LayerPlan { since, index, below: mut layers, replaces, from, ahead, .. } = self;
+        let LayerPlan { since, index, below: mut layers, replaces, from, ahead } = self;
         let mount_point = fs_dir(&sandbox.dir);
         let before = ahead.and_then(|ahead| ahead.of);
         let ahead = (mode == ReadMode::Live).then_some(ReadAhead { of: before.or(since) });
@@ -248,6 +249,12 @@ impl StoredIndex {
             bytes <= merge_bytes
         });
         self.layers.len() - merged.count()
+    }
+
+    /// Returns the size of the layers that the next one replaces if it is read ahead.
+    fn merged_bytes(&self, used_bytes: Option<u64>) -> u64 {
+        let retained = self.retained_layers(used_bytes, ReadMode::Live);
+        self.layers[retained..].iter().map(|layer| layer.bytes).sum()
     }
 
     /// Returns `None` if the index is missing or unreadable, which results in a full checkpoint.
@@ -350,6 +357,13 @@ mod tests {
     fn a_shallow_stack_merges_only_tiny_layers() {
         assert_eq!(stack(&[270 << 20, 4 << 20, 10 << 10]).retained_layers(None, ReadMode::Quiesced), 2);
         assert_eq!(stack(&[1 << 20; DEEP_LAYERS]).retained_layers(None, ReadMode::Quiesced), 8);
+    }
+
+    #[test]
+    fn merged_bytes_include_the_rewrite_of_an_obsolete_stack() {
+        let stack = stack(&[270 << 20, 10 << 10]);
+        assert_eq!(stack.merged_bytes(Some(270 << 20)), 10 << 10);
+        assert_eq!(stack.merged_bytes(Some(1 << 20)), (270 << 20) + (10 << 10));
     }
 
     #[test]
