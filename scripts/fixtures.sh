@@ -11,6 +11,8 @@ NEWEST_PYTHON_SDK_2='daytona[v0-sdk]==2.17.0'
 NEWEST_NODE_SDK=@daytonaio/sdk@0.230.0
 # 0.110.2 is the last version that uses the API's own toolbox routes.
 OLDER_PYTHON_SDKS=(daytona==0.150.0 daytona==0.115.2 daytona==0.110.2)
+# Mastra and ComputeSDK pin these versions.
+OLDER_NODE_SDKS=(@daytonaio/sdk@0.143.0 @daytonaio/sdk@0.192.0)
 # E2B's clients, and a framework that uses them. Releases before 2.51 use older routes.
 E2B_PYTHON_SDK=(e2b==2.68.0 e2b-code-interpreter==2.11.15 openai-agents==0.30.0)
 OLDER_E2B_PYTHON_SDK=e2b==2.30.0
@@ -154,6 +156,15 @@ with_all_sdks() {
   ATOLL_SECOND_PYTHONS+=" $fixture/bin/python"
   cached npm_install "$NEWEST_NODE_SDK" "${NODE_TOOLS[@]}"
   export ATOLL_NODE_MODULES=$fixture/node/node_modules
+}
+
+with_older_node_sdks() {
+  local sdk
+  export ATOLL_OLDER_NODE_MODULES=
+  for sdk in "${OLDER_NODE_SDKS[@]}"; do
+    cached npm_install "$sdk"
+    ATOLL_OLDER_NODE_MODULES+=${ATOLL_OLDER_NODE_MODULES:+:}$fixture/node/node_modules
+  done
 }
 
 with_e2b_python_sdk() {

@@ -115,7 +115,7 @@ run_clients() {
   rust_tests clients "${options[@]}"
 }
 
-prepare_integrations() { with_snapshot; with_gvisor; with_pinned_sdks; with_integrations; }
+prepare_integrations() { with_snapshot; with_gvisor; with_pinned_sdks; with_older_node_sdks; with_integrations; }
 run_integrations() { rust_tests integrations; }
 
 prepare_faults() { with_snapshot; }

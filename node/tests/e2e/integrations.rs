@@ -39,7 +39,8 @@ pub fn tests() -> Vec<Trial> {
     let module = |(name, venv)| Suite::Integrations.test(name, move || catch_panic(|| pytest(name, venv)));
     let uploads =
         Suite::Integrations.test("printed_trust_command_enables_sdk_uploads", || catch_panic(sdk_uploads));
-    MODULES.into_iter().map(module).chain([uploads]).collect()
+    let logs = Suite::Integrations.test("older_npm_sdks_follow_a_long_log", || catch_panic(follow_log));
+    MODULES.into_iter().map(module).chain([uploads, logs]).collect()
 }
 
 fn pytest(module: &str, venv: &str) {
@@ -55,6 +56,15 @@ fn sdk_uploads() {
         let mut command = trusting_shell(&world, &user, r#"exec "$@""#);
         command.args([interpreter, &format!("{TESTS_DIR}/sdk/{script}"), &world.cluster.ready.api_key]);
         run(command.args([&world.cluster.node(0).http; 3]));
+    }
+}
+
+fn follow_log() {
+    let (world, user) = (start_cluster(), User::new());
+    for modules in fixture("ATOLL_OLDER_NODE_MODULES").split(':') {
+        let mut command = user.command("timeout");
+        command.args([TIMEOUT, "node", &format!("{TESTS_DIR}/sdk/follow_log.mjs"), modules]);
+        run(command.arg(world.cluster.api(0)).arg(&world.cluster.ready.api_key));
     }
 }
 
