@@ -77,6 +77,13 @@ unpack_package() (
   rm "$2"_*.deb
 )
 
+# Writes the files of Debian packages to files.tar, which a test unpacks in a sandbox.
+archive_packages() {
+  local package
+  for package in "${@:2}"; do unpack_package "$1" "$package"; done
+  tar -C "$1" -cf "$1/files.tar" usr
+}
+
 # Downloads a Maven artifact and its dependencies.
 maven_install() (
   cd "$1" || exit
@@ -272,6 +279,8 @@ with_integrations() {
   export ATOLL_OPENAI_AGENTS=$fixture
   cached npm_install "${CODING_AGENTS[@]}"
   export ATOLL_CODING_AGENTS=$fixture/node/node_modules
+  cached archive_packages bubblewrap strace libunwind8
+  export ATOLL_LINUX_TOOLS=$fixture/files.tar
   # Harbor needs Compose 2, which Debian 12 lacks.
   cached debian_image trixie docker.io,docker-cli,docker-buildx,docker-compose,iptables,busybox-static,bash-static
   export ATOLL_DOCKER_IMAGE=$fixture/image.tar

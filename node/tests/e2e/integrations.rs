@@ -36,17 +36,25 @@ sudo() { "$@"; }
 "#;
 
 pub fn tests() -> Vec<Trial> {
-    let module = |(name, venv)| Suite::Integrations.test(name, move || catch_panic(|| pytest(name, venv)));
+    let module = |(name, venv)| {
+        Suite::Integrations.test(name, move || catch_panic(|| pytest(&start_cluster(), name, venv)))
+    };
     let uploads =
         Suite::Integrations.test("printed_trust_command_enables_sdk_uploads", || catch_panic(sdk_uploads));
     let logs = Suite::Integrations.test("older_npm_sdks_follow_a_long_log", || catch_panic(follow_log));
-    MODULES.into_iter().map(module).chain([uploads, logs]).collect()
+    let tools = Suite::Integrations.test("linux_tools", || catch_panic(linux_tools));
+    MODULES.into_iter().map(module).chain([uploads, logs, tools]).collect()
 }
 
-fn pytest(module: &str, venv: &str) {
-    let (world, user) = (start_cluster(), User::new());
-    let mut command = trusting_shell(&world, &user, r#"PATH=$1/bin:$PATH exec pytest --quiet "$2""#);
+fn pytest(world: &World, module: &str, venv: &str) {
+    let user = User::new();
+    let mut command = trusting_shell(world, &user, r#"PATH=$1/bin:$PATH exec pytest --quiet "$2""#);
     run(command.args([fixture(venv), format!("{TESTS_DIR}/integrations/test_{module}.py")]));
+}
+
+fn linux_tools() {
+    let world = start_cluster_with(&[("ATOLL_RUNTIME_USER_NAMESPACES", "true".to_owned())]);
+    pytest(&world, "linux_tools", "ATOLL_OPENAI_AGENTS");
 }
 
 fn sdk_uploads() {
@@ -69,7 +77,12 @@ fn follow_log() {
 }
 
 fn start_cluster() -> World {
-    let cluster = DevCluster::start(Path::new(env!("CARGO_BIN_EXE_atoll")), Runtime::Embedded, 1, "eu");
+    start_cluster_with(&[])
+}
+
+fn start_cluster_with(variables: &[(&str, String)]) -> World {
+    let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
+    let cluster = DevCluster::start_with(atoll, Runtime::Embedded, 1, "eu", variables);
     World::new(cluster.expect("the cluster starts"))
 }
 
