@@ -14,6 +14,7 @@ use crate::world::{Harness, eventually, incarnation, spec};
 
 pub const TESTS: &[TestCase] = &[
     ("image_directory_is_renamed_in_place_and_checkpointed", rename),
+    ("image_with_an_owner_above_65535_runs", high_owner),
     ("shared_memory_is_half_of_the_limit_and_counts_as_used", memory),
     ("cpu_affinity_and_cgroup_files_match_the_size", cpus),
     ("root_inspects_user_processes_but_not_the_daemon", inspection),
@@ -46,6 +47,20 @@ fn rename(host: &Host) {
         harness.until_running(2).await;
         let script = "ls /usr; cmp /root/moved/sudo /bin/busybox && stat -c %a /root/moved/sudo";
         assert_eq!(run(&harness.runner, 2, script).await.output, "4755\n");
+    });
+}
+
+fn high_owner(host: &Host) {
+    let image = host.images.variant(host.dir.path(), "high-owner", |root| {
+        let path = root.join("var/file");
+        std::fs::write(&path, "first\n").unwrap();
+        std::os::unix::fs::chown(&path, Some(1_516_583_083), Some(65_536)).unwrap();
+    });
+    host.tokio.block_on(async {
+        let harness = start_sandbox(host, spec(&image)).await;
+
+        let script = "cd /var; echo second >> file; stat -c %u:%g file; cat file";
+        assert_eq!(output(&harness, script).await, "65534:65534\nfirst\nsecond\n");
     });
 }
 
