@@ -89,7 +89,7 @@ run_desktop() { rust_tests desktop; }
 prepare_acme() { with_snapshot; with_pebble; }
 run_acme() { rust_tests acme; }
 
-prepare_providers() { with_snapshot; with_new_rclone; install_packages tinyproxy-bin; }
+prepare_providers() { with_snapshot; with_new_rclone; with_registry_tools; install_packages tinyproxy-bin; }
 run_providers() {
   local options=()
   [ -n "${ATOLL_NEW_RCLONE:-}" ] || options+=(--unavailable new_rclone)

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use atoll_testkit::dev::{DevCluster, Runtime};
 use atoll_testkit::network::isolated;
@@ -25,6 +25,8 @@ use crate::world::World;
 const PUBLIC: Ipv4Addr = Ipv4Addr::new(192, 88, 99, 10);
 const GOOGLE_HOST: &str = "storage.googleapis.com";
 const WEB_HOST: &str = "www.example.org";
+const REGISTRY_HOST: &str = "registry.example.org";
+const PROXY_URL: &str = "http://atoll:secret@proxy.lan:3128";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub fn tests() -> Vec<Trial> {
@@ -43,11 +45,12 @@ pub fn tests() -> Vec<Trial> {
         test("google_bucket_can_be_mounted_with_new_rclone", google),
         test("google_bucket_reports_an_outdated_rclone", google_with_outdated_rclone),
         test("buckets_builds_and_webhooks_use_the_http_proxy", behind_proxy),
+        test("image_is_pulled_through_the_http_proxy", pull_behind_proxy),
     ]
 }
 
 fn set_up_hosts(dir: &Path) {
-    let names = format!("{AMAZON_HOST} {BUCKET}.{AMAZON_HOST} {GOOGLE_HOST} {WEB_HOST}");
+    let names = format!("{AMAZON_HOST} {BUCKET}.{AMAZON_HOST} {GOOGLE_HOST} {WEB_HOST} {REGISTRY_HOST}");
     fs::write(dir.join("hosts"), format!("127.0.0.1 localhost proxy.lan\n{PUBLIC} {names}\n")).unwrap();
     sh(&format!("ip address add {PUBLIC}/32 dev lo; mount --bind {}/hosts /etc/hosts", dir.display()));
 }
@@ -105,35 +108,41 @@ fn google_with_outdated_rclone(dir: &Path) {
     });
 }
 
-struct Tinyproxy(Child);
+/// A server process, which is killed on drop.
+struct Server(Child);
 
-impl Tinyproxy {
-    /// Starts the proxy, and blocks all other connections to the mocks.
-    fn start(dir: &Path) -> Tinyproxy {
-        let config = dir.join("tinyproxy.conf");
-        fs::write(
-            &config,
-            "Listen 127.0.0.1\nPort 3128\nBind 127.0.0.2\nTimeout 600\nBasicAuth atoll secret\n",
-        )
-        .unwrap();
-        sh(&format!("iptables -A OUTPUT -p tcp --syn -d {PUBLIC} ! -s 127.0.0.2 -j DROP"));
-        let process = Command::new("tinyproxy").arg("-dc").arg(config).stdout(Stdio::null()).spawn();
-        Tinyproxy(process.expect("tinyproxy starts"))
+impl Server {
+    /// Runs `command`, and waits until it listens on `address`.
+    fn start(command: &mut Command, address: (Ipv4Addr, u16)) -> Server {
+        let server = Server(command.stdout(Stdio::null()).spawn().expect("the server is installed"));
+        let started = Instant::now();
+        while TcpStream::connect(address).is_err() {
+            assert!(started.elapsed() < TIMEOUT, "{command:?} is not listening");
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        server
     }
 }
 
-impl Drop for Tinyproxy {
+impl Drop for Server {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
+/// Starts Tinyproxy, and blocks all other connections to the mocks.
+fn start_proxy(dir: &Path) -> Server {
+    let config = dir.join("tinyproxy.conf");
+    fs::write(&config, "Listen 127.0.0.1\nPort 3128\nBind 127.0.0.2\nTimeout 600\nBasicAuth atoll secret\n")
+        .unwrap();
+    sh(&format!("iptables -A OUTPUT -p tcp --syn -d {PUBLIC} ! -s 127.0.0.2 -j DROP"));
+    Server::start(Command::new("tinyproxy").arg("-dc").arg(config), (Ipv4Addr::LOCALHOST, 3128))
+}
+
 fn behind_proxy(dir: &Path) {
-    let _proxy = Tinyproxy::start(dir);
-    let world = start_node(&[("HTTP_PROXY", "http://atoll:secret@proxy.lan:3128".to_owned())]);
-    world
-        .eventually(TIMEOUT, || (TcpStream::connect("127.0.0.1:3128").is_ok(), "the proxy is not listening"));
+    let _proxy = start_proxy(dir);
+    let world = start_node(&[("HTTP_PROXY", PROXY_URL.to_owned())]);
     let (deliver, deliveries) = mpsc::channel();
     let site = get(async || "downloaded").post(move |body: String| async move { drop(deliver.send(body)) });
     let server = tokio::runtime::Runtime::new().unwrap();
@@ -151,4 +160,46 @@ fn behind_proxy(dir: &Path) {
 
     let delivery = deliveries.recv_timeout(TIMEOUT).expect("a webhook is delivered");
     assert!(delivery.contains(".created"), "{delivery}");
+}
+
+/// Starts an HTTPS registry with the image `tools:1`. Its CA is `ca.pem` in `dir`.
+fn start_registry(dir: &Path) -> Server {
+    sh(&format!(
+        "cd {}; new='openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes'
+        $new -subj /CN=CA -keyout ca.key -out ca.pem
+        $new -subj /CN={REGISTRY_HOST} -keyout host.key -out host.pem -CA ca.pem -CAkey ca.key \
+            -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:{REGISTRY_HOST}",
+        dir.display()
+    ));
+    let config = json!({
+        "version": "0.1",
+        "log": { "level": "error" },
+        "storage": { "inmemory": {} },
+        "http": { "addr": format!("{PUBLIC}:443"), "tls": { "certificate": "host.pem", "key": "host.key" } },
+    });
+    fs::write(dir.join("registry.json"), config.to_string()).unwrap();
+    let mut serve = Command::new("docker-registry");
+    let registry = Server::start(serve.args(["serve", "registry.json"]).current_dir(dir), (PUBLIC, 443));
+    // The path makes the layer unique, so no cache has it.
+    sh(&format!(
+        "cd {0}; mkdir -p image/bin image/etc image/root; mkdir -m 1777 image/tmp
+        cp /bin/busybox image/bin; ln -s busybox image/bin/sh; printf %s {0} > image/origin
+        echo root:x:0:0::/root:/bin/sh > image/etc/passwd
+        tar -C image -czf layer.tar.gz .
+        skopeo copy --dest-tls-verify=false tarball:layer.tar.gz docker://{REGISTRY_HOST}/tools:1",
+        dir.display()
+    ));
+    registry
+}
+
+fn pull_behind_proxy(dir: &Path) {
+    let _registry = start_registry(dir);
+    let _proxy = start_proxy(dir);
+    let ca = dir.join("ca.pem").display().to_string();
+    let world = start_node(&[("HTTPS_PROXY", PROXY_URL.to_owned()), ("SSL_CERT_FILE", ca)]);
+
+    let dockerfile = format!("FROM {REGISTRY_HOST}/tools:1");
+    let sandbox = world.create_and_wait(0, json!({ "buildInfo": { "dockerfileContent": dockerfile } }));
+
+    assert_eq!(world.exec(0, &sandbox, "/bin/busybox cat /origin"), (0, dir.display().to_string()));
 }
