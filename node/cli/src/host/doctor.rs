@@ -1,6 +1,7 @@
 //! `atoll doctor`: checks this machine, and reports what is missing and how to fix it, one line each.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::Result;
@@ -146,6 +147,8 @@ fn config_without_node(args: &DoctorArgs) -> Config {
     let runtime = RuntimeConfig {
         kind: args.runtime,
         image: args.image.clone(),
+        state_dir: Some(std::env::temp_dir()),
+        layers_dir: Some(std::env::temp_dir()),
         seeds: vec![base_layout(&args.cache_dir)],
         ..RuntimeConfig::default()
     };
@@ -182,14 +185,23 @@ fn config_without_node(args: &DoctorArgs) -> Config {
 /// Runs the check in this process, with temporary directories and a random node ID.
 async fn check_in_process(config: &Config, daemon: LoadDaemon) -> Vec<Finding> {
     let checked = async {
-        let scratch = tempfile::Builder::new().prefix("atoll-doctor-").tempdir()?;
-        let (state_dir, layers_dir) = (scratch.path().join("state"), scratch.path().join("layers"));
+        let (state, layers) = (scratch_dir(&config.state_dir())?, scratch_dir(&config.layers_dir())?);
+        let (state_dir, layers_dir) = (state.path().join("state"), layers.path().join("layers"));
         let runtime = runtimes::open_in(state_dir, layers_dir, config, NodeId(rand::random()), None, daemon)?;
         let findings = runtime.check().await;
         runner::teardown(&*runtime).await?;
         Ok::<_, anyhow::Error>(findings?)
     };
     checked.await.unwrap_or_else(|error| vec![Finding::Fault(format!("{error:#}"))])
+}
+
+/// Creates a temporary directory on the file system of `dir`, which need not exist yet. Only root can write there, so
+/// other users get the system's temporary directory.
+fn scratch_dir(dir: &Path) -> std::io::Result<tempfile::TempDir> {
+    let existing =
+        dir.ancestors().find(|path| path.is_dir()).filter(|_| rustix::process::geteuid().is_root());
+    let parent = existing.map_or_else(std::env::temp_dir, Path::to_path_buf);
+    tempfile::Builder::new().prefix("atoll-doctor-").tempdir_in(parent)
 }
 
 /// Reports a missing base image. The Docker runtime has its own image store and its own check.

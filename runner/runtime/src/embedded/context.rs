@@ -352,8 +352,8 @@ impl HostContext {
         let unbounded = self.disks.unbounded().map(|reason| {
             Finding::Limitation(format!("the disk limit of sandboxes is not enforced on this host: {reason}"))
         });
-        let overlay = self.mounter.probe(self.config.uid_base).err().map(|error| {
-            let hint = "use Linux 5.19 or later, or the Docker runtime";
+        let overlay = self.mounter.probe(&self.config.layers_dir, self.config.uid_base).err().map(|error| {
+            let hint = "use Linux 5.19 or later with ext4, xfs or btrfs, or the Docker runtime";
             Finding::Fault(format!("cannot mount an overlay of ID-mapped layers ({error}); {hint}"))
         });
         let unpacks = self.gates.as_ref().err().map(|error| {

@@ -7,15 +7,16 @@ use std::path::Path;
 
 use rustix::fs::{CWD, Mode, OFlags, openat};
 
-use super::{Attached, DataLayers, Mounter, RootOptions, open_dir};
+use super::{Attached, DataLayers, Mounter, RootOptions, idmapped, open_dir};
 use crate::embedded::storage::layers::indexed::redirect;
 use crate::embedded::storage::volumes::create_user_namespace;
 
 const CONTENT: &str = "content";
 
 impl Mounter {
-    /// Checks that this host supports ID-mapped overlay layers.
-    pub(crate) fn probe(&self, root_id: u32) -> io::Result<()> {
+    /// Checks that this host supports ID-mapped overlay layers, also on the file system of `layers_dir`.
+    pub(crate) fn probe(&self, layers_dir: &Path, root_id: u32) -> io::Result<()> {
+        idmapped(layers_dir, 0, root_only_namespace(root_id)?.as_fd())?;
         let scratch = self.create_probe_dirs()?;
         self.mount_probe(&scratch.root, &DataLayers::default(), root_id).map(drop)
     }
@@ -55,10 +56,14 @@ impl Mounter {
     }
 
     fn mount_probe(&self, dir: &Path, data: &DataLayers, root_id: u32) -> io::Result<OwnedFd> {
-        let user_namespace = create_user_namespace(&format!("0 {root_id} 1\n"))?;
+        let user_namespace = root_only_namespace(root_id)?;
         let layers = [dir.join("base"), dir.join("layer")];
         self.root(&layers, data, &dir.join("disk"), &RootOptions::new(true), user_namespace.as_fd(), root_id)
     }
+}
+
+fn root_only_namespace(root_id: u32) -> io::Result<OwnedFd> {
+    create_user_namespace(&format!("0 {root_id} 1\n"))
 }
 
 fn read_stub(root: &OwnedFd) -> io::Result<String> {
