@@ -16,6 +16,8 @@ use crate::world::spec;
 pub const TESTS: &[TestCase] = &[
     ("gvisor_is_used_when_requested", runs_on_gvisor),
     ("gvisor_root_cannot_change_host", changes_nothing_outside),
+    #[cfg(target_arch = "x86_64")]
+    ("gvisor_cpu_features_can_be_limited", limited_cpu_features),
     ("old_debian_runsc_is_supported", old_release),
     ("gvisor_exposes_no_host_files_sockets_or_descriptors", exposes_no_host_resources),
     ("gvisor_processes_are_unprivileged_and_filtered", is_confined),
@@ -64,7 +66,11 @@ pub const SHARED_KERNEL_ONLY: &[&str] = &[
 ];
 
 pub fn installed(always: bool) -> GvisorConfig {
-    GvisorConfig { runsc: installed_runsc().expect("runsc is not on the PATH; run deploy/gvisor.sh"), always }
+    GvisorConfig {
+        runsc: installed_runsc().expect("runsc is not on the PATH; run deploy/gvisor.sh"),
+        always,
+        cpu_features: Vec::new(),
+    }
 }
 
 fn runs_on_gvisor(host: &Host) {
@@ -84,9 +90,35 @@ fn runs_on_gvisor(host: &Host) {
     });
 }
 
+#[cfg(target_arch = "x86_64")]
+fn limited_cpu_features(host: &Host) {
+    use atoll_runtime::Runtime;
+
+    let listed = std::process::Command::new(installed(true).runsc).arg("cpu-features").output().unwrap();
+    let available = String::from_utf8(listed.stdout).unwrap();
+    assert!(available.contains(",aes,"), "{available}");
+    // Only Xeon Phi processors have avx512er.
+    let cpu_features =
+        available.trim().replace(",aes,", ",avx512er,").split(',').map(str::to_owned).collect();
+    let gvisor = Some(GvisorConfig { cpu_features, ..installed(true) });
+    host.tokio.block_on(async {
+        let runtime = EmbeddedRuntime::open(EmbeddedConfig { gvisor, ..host.config.clone() }).unwrap();
+        let findings = format!("{:?}", runtime.check().await.unwrap());
+        assert!(findings.contains("this CPU lacks avx512er;"), "{findings}");
+
+        let mut harness = host.harness(std::sync::Arc::new(runtime)).await;
+        harness.place(1, spec(IMAGE));
+        harness.until_running(1).await;
+        // The runtime overrides /proc/cpuinfo, so read gVisor's own file from a new mount.
+        let script = "unshare -rmpf sh -c 'mount -t proc proc /var && grep -m 1 ^flags /var/cpuinfo'";
+        let flags = run(&harness.runner, 1, script).await.output;
+        assert!(flags.contains(" sse2 ") && !flags.contains(" aes "), "{flags}");
+    });
+}
+
 fn old_release(host: &Host) {
     let runsc = atoll_testkit::fixture("ATOLL_OLD_RUNSC");
-    let gvisor = Some(GvisorConfig { runsc: runsc.into(), always: true });
+    let gvisor = Some(GvisorConfig { runsc: runsc.into(), always: true, cpu_features: Vec::new() });
     host.tokio.block_on(async {
         let runtime = EmbeddedRuntime::open(EmbeddedConfig { gvisor, ..host.config.clone() }).unwrap();
         let mut harness = host.harness(std::sync::Arc::new(runtime)).await;

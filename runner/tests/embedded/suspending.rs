@@ -202,7 +202,7 @@ fn fake_old_runsc(runsc: &Path, dir: &Path) -> GvisorConfig {
     std::fs::create_dir_all(runsc.parent().unwrap()).unwrap();
     std::fs::write(&runsc, program).unwrap();
     assert!(std::process::Command::new("chmod").arg("755").arg(&runsc).status().unwrap().success());
-    GvisorConfig { runsc, always: false }
+    GvisorConfig { runsc, always: false, cpu_features: Vec::new() }
 }
 
 fn is_frozen_instead(host: &Host) {

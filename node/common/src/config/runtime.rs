@@ -69,6 +69,10 @@ pub struct RuntimeConfig {
     pub builds_budget_gib: u32,
     /// The path of gVisor's `runsc`. Default: search `PATH`.
     pub runsc: Option<PathBuf>,
+    /// The CPU features that sandboxes on gVisor see, so that their memory can move between
+    /// [different CPU models](../operate/gvisor.md#different-cpu-models). Default: all features of the host.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub gvisor_cpu_features: Vec<String>,
     /// First host user id given to sandboxes, each of which gets 65536. Every node on one host needs its own range of
     /// `65536 × capacity.sandboxes_max` ids.
     pub uid_base: u32,
@@ -154,6 +158,7 @@ impl Default for RuntimeConfig {
             image_read_timeout_s: None,
             builds_budget_gib: 20,
             runsc: None,
+            gvisor_cpu_features: Vec::new(),
             uid_base: UID_BASE,
             pids_max: 2048,
             user_namespaces: false,
@@ -188,7 +193,7 @@ impl RuntimeConfig {
         let runsc = self.runsc.clone().or_else(installed_runsc);
         // If gVisor is required, fall back to the default path so that the missing binary is reported.
         let runsc = runsc.or_else(|| always.then(|| "/usr/local/bin/runsc".into()))?;
-        Some(GvisorConfig { runsc, always })
+        Some(GvisorConfig { runsc, always, cpu_features: self.gvisor_cpu_features.clone() })
     }
 
     /// Returns the strongest isolation that this node offers.

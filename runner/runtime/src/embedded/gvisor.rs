@@ -4,6 +4,7 @@
 //! The rest of the runtime uses this module through [`super::kernel`].
 
 mod control;
+mod cpu_features;
 pub(crate) mod init;
 pub(crate) mod memory;
 mod release;
@@ -71,6 +72,8 @@ pub struct GvisorConfig {
     pub runsc: PathBuf,
     /// Runs every sandbox on gVisor, regardless of the isolation that it requests.
     pub always: bool,
+    /// The CPU features that sandboxes see. If empty, they see all features of the host.
+    pub cpu_features: Vec<String>,
 }
 
 /// The host's `runsc` and its capabilities, which are detected lazily.
@@ -166,7 +169,7 @@ impl Gvisor {
         let has_sidecars = dir.join(SIDECAR_DIR).is_dir();
         let network = if program.docker { &NETSTACK_FLAGS[..] } else { &HOST_NETWORK_FLAGS };
         let arguments = arguments(&name, flags, network, has_sidecars, mode);
-        let spec = spec(program, root).to_string();
+        let spec = spec(program, root, &self.config.cpu_features).to_string();
         let (program, by_standard_streams) = (format!("/{BINARIES_DIR}/{name}"), !flags.contains(PASS_FD));
         Ok((GvisorCommand { program, arguments, spec, by_standard_streams }, mounts::read_only(&dir)?))
     }
@@ -175,6 +178,9 @@ impl Gvisor {
         if let Err(reason) = self.flags() {
             let text = format!("gVisor is unavailable: {reason}");
             return Some(if self.config.always { Finding::Fault(text) } else { Finding::Limitation(text) });
+        }
+        if let Err(reason) = cpu_features::check(&self.config.runsc, &self.config.cpu_features) {
+            return Some(Finding::Fault(format!("runtime.gvisor_cpu_features: {reason}")));
         }
         if !self.flags().is_ok_and(|flags| flags.contains(ALLOW_SUID)) {
             return Some(Finding::Limitation(format!(
@@ -259,7 +265,7 @@ fn arguments(
 }
 
 /// Builds the OCI runtime configuration.
-fn spec(program: &Program<'_>, root: &OwnedFd) -> Value {
+fn spec(program: &Program<'_>, root: &OwnedFd, features: &[String]) -> Value {
     let shared_memory = format!("size={}", program.shared_memory_bytes);
     let kernel = [
         mount("/proc", "proc", "proc", &[]),
@@ -290,13 +296,16 @@ fn spec(program: &Program<'_>, root: &OwnedFd) -> Value {
     let mut namespaces = ["pid", "mount", "ipc", "uts"].map(|kind| json!({ "type": kind })).to_vec();
     let capabilities = oci_names(if program.docker { WITH_DOCKER } else { COMMON });
     let mut annotations = BTreeMap::new();
+    if !features.is_empty() {
+        annotations.insert(cpu_features::ANNOTATION.to_owned(), features.join(","));
+    }
     if program.docker {
         mounts.push(mount("/sys/fs/cgroup", "cgroup", "cgroup", &[]));
         // Docker's layers only work on gVisor's own file system. These hints make gVisor back it with a file
         // instead of memory.
         mounts.push(mount(atoll_api::isolation::DOCKER_DATA, "bind", SCRATCH, &["bind", "rw"]));
         for (name, value) in [("source", SCRATCH), ("type", "tmpfs"), ("share", "container")] {
-            annotations.insert(format!("dev.gvisor.spec.mount.docker.{name}"), value);
+            annotations.insert(format!("dev.gvisor.spec.mount.docker.{name}"), value.to_owned());
         }
         // Without this, `runsc` creates an empty network namespace.
         namespaces.push(json!({ "type": "network", "path": "/proc/self/ns/net" }));
@@ -411,7 +420,8 @@ mod tests {
             (Some(new), Some(old.clone()), None)
         );
 
-        let finding = |runsc| format!("{:?}", Gvisor::new(GvisorConfig { runsc, always: false }).check());
+        let config = |runsc| GvisorConfig { runsc, always: false, cpu_features: Vec::new() };
+        let finding = |runsc| format!("{:?}", Gvisor::new(config(runsc)).check());
         assert!(finding(old).contains("sudo does not work"));
         assert!(finding(ancient).contains("gVisor is unavailable"));
     }
