@@ -15,7 +15,7 @@ pub const TESTS: &[TestCase] = &[
     ("commands::uploads_and_moves_respect_existing_files", existing_files),
     ("commands::stdout_and_stderr_keep_their_order", output_order),
     ("commands::account_changes_apply_to_the_next_request", account_changes),
-    ("commands::directories_can_be_renamed_after_a_fork", rename_after_fork),
+    ("commands::renames_and_hard_links_work_after_a_fork", rename_after_fork),
     ("commands::prompt_shows_the_sandbox_name", prompt),
 ];
 pub const SHARED_KERNEL_TESTS: &[TestCase] = &[("commands::process_limit_is_reported", process_limit)];
@@ -180,12 +180,14 @@ fn existing_files(world: &World) {
 fn rename_after_fork(world: &World) {
     let parent = Toolbox::create(world, json!({}));
     parent.run("git init -q repo && cd repo && mkdir src && echo kept >src/file && git add src");
+    parent.run("echo first >a && ln a b");
     let created =
         world.api(0, Method::POST, &format!("/sandbox/{}/fork", parent.sandbox.id), Some(json!({})));
     let fork = Toolbox { world, sandbox: world.track(&created.expect(200).json()) };
     fork.wait_for_state("started");
 
     assert_eq!(fork.run("cd repo && git mv src lib && ls && cat lib/file"), "lib\nkept\n");
+    assert_eq!(fork.run("echo second >>a && cat b"), "first\nsecond\n");
 }
 
 fn output_order(world: &World) {

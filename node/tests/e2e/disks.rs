@@ -189,13 +189,16 @@ fn archive(world: &World) {
     assert_eq!((&started["state"], &started["id"]), (&json!("started"), &json!(sandbox.id)));
     assert_eq!(hash(world, 2, &sandbox), before);
     assert_eq!(world.preview_token(&sandbox, 3000), token);
-    // Writes after a restore must be in the next archive. Check only this path, because overlayfs breaks a
-    // lower layer's hard links on copy-up.
+    // Writes after a restore must be in the next archive.
     world.exec(0, &sandbox, "echo again > /srv/data/a");
     post(world, 0, &sandbox, "stop", json!({})).expect(200);
     post(world, 0, &sandbox, "archive", json!({})).expect(200);
     post(world, 2, &sandbox, "start", json!({})).expect(200);
     assert_eq!(world.exec(1, &sandbox, "cat /srv/data/a"), (0, "again\n".into()));
+    // Docker separates hard links on the first write.
+    if world.cluster.runtime != Runtime::Docker {
+        assert_eq!(world.exec(1, &sandbox, "cat /srv/data/b"), (0, "again\n".into()));
+    }
 }
 
 fn invalid_requests(world: &World) {

@@ -97,6 +97,10 @@ pub struct Image {
 }
 
 impl Image {
+    /// Marks an image that was captured from a sandbox's disk. The value is the `diff_id` of its top layer, so the mark
+    /// does not apply to derived images, which inherit labels.
+    pub const CAPTURE_LABEL: &'static str = "atoll.captured-layer";
+
     /// An image that only the runtime's own engine knows.
     pub fn named(reference: &str) -> Image {
         Image {
@@ -105,6 +109,18 @@ impl Image {
             layers: Vec::new(),
             config: ImageConfig::default(),
         }
+    }
+
+    /// Returns the layers that may have come from sandboxes' disks, newest first. Such layers are uncompressed.
+    pub fn captured_layers(&self) -> impl Iterator<Item = &Layer> {
+        let marked =
+            self.config.labels.get(Image::CAPTURE_LABEL).and_then(|text| text.parse::<Digest>().ok());
+        let is_capture = marked == self.layers.last().map(|top| top.diff_id);
+        self.layers
+            .iter()
+            .skip(1)
+            .rev()
+            .take_while(move |layer| is_capture && layer.compression == Compression::None)
     }
 }
 

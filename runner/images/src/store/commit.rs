@@ -13,6 +13,8 @@ use super::{CONFIG_BYTES_MAX, StoreError};
 #[derive(Debug, Clone)]
 pub enum ConfigChange {
     Keep,
+    /// Sets one label.
+    Label(&'static str, String),
     Replace(ImageConfig),
 }
 
@@ -38,8 +40,12 @@ impl Store {
         if let Some(config) = config.as_object_mut() {
             config.remove("history");
         }
-        if let ConfigChange::Replace(new) = &change {
-            replace(&mut config, new);
+        match change {
+            ConfigChange::Keep => {}
+            ConfigChange::Label(name, value) => {
+                object(object(&mut config, "config"), "Labels")[name] = json!(value)
+            }
+            ConfigChange::Replace(new) => replace(&mut config, &new),
         }
         let config_json = serde_json::to_vec(&config).map_err(manifest::malformed)?;
         let layers: Vec<Layer> = all.into_iter().copied().collect();
@@ -86,14 +92,19 @@ impl Store {
 fn replace(config: &mut Value, new: &ImageConfig) {
     let list = |list: &[String]| if list.is_empty() { Value::Null } else { json!(list) };
     let text = |text: &Option<String>| json!(text.clone().unwrap_or_default());
-    if !config["config"].is_object() {
-        config["config"] = json!({});
-    }
-    let part = &mut config["config"];
+    let part = object(config, "config");
     part["Env"] = list(&new.env);
     part["Entrypoint"] = list(&new.entrypoint);
     part["Cmd"] = list(&new.cmd);
     part["WorkingDir"] = text(&new.work_dir);
     part["User"] = text(&new.user);
     part["Labels"] = if new.labels.is_empty() { Value::Null } else { json!(new.labels) };
+}
+
+/// Returns the object at `key`, which is created if necessary.
+fn object<'a>(parent: &'a mut Value, key: &str) -> &'a mut Value {
+    if !parent[key].is_object() {
+        parent[key] = json!({});
+    }
+    &mut parent[key]
 }

@@ -721,8 +721,10 @@ impl ImageSource for Store {
         name: &str,
     ) -> Result<CommittedImage, RuntimeError> {
         let name: Reference = name.parse()?;
-        let layers: Vec<Layer> = below.iter().copied().chain([self.finish_layer(layer).await?]).collect();
-        let (digest, _) = self.commit_image(Some(base), &layers, ConfigChange::Keep).await?;
+        let top = self.finish_layer(layer).await?;
+        let layers: Vec<Layer> = below.iter().copied().chain([top]).collect();
+        let mark = ConfigChange::Label(Image::CAPTURE_LABEL, top.diff_id.to_string());
+        let (digest, _) = self.commit_image(Some(base), &layers, mark).await?;
         self.unnamed().insert(&name.repository, digest);
         let bytes = layers.iter().map(|layer| layer.blob_bytes).sum();
         Ok(CommittedImage { reference: name.pinned(digest).to_string(), bytes })

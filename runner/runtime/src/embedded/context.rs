@@ -208,6 +208,8 @@ impl HostContext {
             self.disk_pool.claim(record.spec.resources.disk_gib.max(1), &dir)?;
             if record.spec.volumes == Volumes::Itself {
                 volumes::create(&self.mounter, &dir, &layers)?;
+            } else {
+                self.layers.restore_hard_links(&record.image, &layers, &fs_dir(&dir).join("upper"))?;
             }
             record.save(&dir)
         })();

@@ -8,6 +8,7 @@
 //!         about.json         size on disk; its mtime is the layer's last use
 //!         blobs/<hex>        compressed blobs verified to have this content; absent in older versions
 //!         unlisted           directories that exist only as parents of entries; absent in older versions
+//!         hard-links         the names of hard-linked files, if there are few; see hard_links.rs
 //!     <hex of a stack>/      the same for a stack's top layer (see unlisted.rs); root/ only if needed
 //!         top                marks a top layer, which no image may refer to
 //!     <hex>.indexed/         a layer whose content is in data/ and objects/; see indexed.rs
@@ -34,6 +35,7 @@ use indexed::{IndexedLayer, ObjectPool};
 use unlisted::Unlisted;
 
 mod budget;
+mod hard_links;
 mod index;
 mod lookup;
 mod sudo;
@@ -279,6 +281,7 @@ impl LayerStore {
         fs::create_dir(partial.join(BLOBS))?;
         verify_blob(layer, blob.digest(), partial)?;
         unlisted::write(&partial.join(UNLISTED), &unpacked.unlisted)?;
+        hard_links::record(partial, &unpacked.hard_links)?;
         write_info(
             partial,
             LayerInfo { disk_bytes: unpacked.disk_bytes, entries: unpacked.entries, object_bytes: 0 },

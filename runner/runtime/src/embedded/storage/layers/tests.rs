@@ -19,6 +19,7 @@ use crate::image::{Compression, ImageConfig};
 
 mod indexed;
 mod limits;
+mod linked_files;
 mod renames;
 mod store;
 

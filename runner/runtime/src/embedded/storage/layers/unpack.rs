@@ -12,6 +12,7 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
+use super::hard_links;
 use super::indexed::{Stubs, redirect};
 use super::unlisted::{self, Unlisted};
 use crate::layer_tar::{Entry, EntryPath, Kind, LayerError, PathKind, TarReader};
@@ -51,6 +52,8 @@ pub struct Unpacked {
     /// Approximate size on disk.
     pub disk_bytes: u64,
     pub unlisted: Unlisted,
+    /// The names of hard-linked files. Incomplete if there are more than [`hard_links::PATHS_MAX`].
+    pub(super) hard_links: hard_links::Paths,
 }
 
 /// Unpacks the tar into `root`, which must be empty and have no other writers. An index needs `stubs`.
@@ -270,6 +273,9 @@ impl Unpacker<'_> {
         self.create_or_replace(&parent, name, path, |parent, name| {
             linkat(&target_parent, target_name, parent, name, AtFlags::empty())
         })?;
+        if self.summary.hard_links.len() <= hard_links::PATHS_MAX {
+            self.summary.hard_links.extend([target.joined(), path.joined()]);
+        }
         self.cache_parent(path, parent);
         Ok(())
     }
