@@ -19,6 +19,7 @@ use atoll_api::egress::{EgressEvent, EgressLog};
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Egress, Resources, SandboxSpec, VolumeMount, Volumes};
 use bytes::Bytes;
+use futures_util::StreamExt;
 use ipnet::IpNet;
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
@@ -49,6 +50,8 @@ use crate::runtime::{
 /// Timeout for a volume's quiesce lock. A volume read waits for its users' operations, and a stop waits for
 /// the read.
 const QUIESCE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The kernel removes network devices one at a time, so hundreds of concurrent removals would time out.
+const TEARDOWN_CONCURRENCY: usize = 32;
 
 #[derive(Debug, Clone)]
 pub struct EmbeddedConfig {
@@ -732,8 +735,9 @@ impl Runtime for EmbeddedRuntime {
         self.ensure_loaded().await?;
         self.shared.context.pool.release_unused().await?;
         let all: Vec<Incarnation> = self.sandboxes().keys().copied().collect();
-        let removals = all.into_iter().map(|incarnation| self.remove(incarnation));
-        let removed: Vec<Result<(), RuntimeError>> = futures_util::future::join_all(removals).await;
+        let removals = futures_util::stream::iter(all).map(|incarnation| self.remove(incarnation));
+        let removed: Vec<Result<(), RuntimeError>> =
+            removals.buffer_unordered(TEARDOWN_CONCURRENCY).collect().await;
         // A sandbox that could not be removed may still be running, so keep its firewall rules and mounts for
         // the next attempt.
         removed.into_iter().collect::<Result<(), _>>()?;
