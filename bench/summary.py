@@ -15,7 +15,7 @@ END = "\n## Method\n"
 # The columns of a measurement table.
 MEDIAN, P99, REFERENCE = 1, 2, 5
 # The factors that convert to milliseconds and to bytes.
-UNITS = {"µs": 1e-3, "ms": 1, "s": 1e3, "KB": 1e3, "MB": 1e6, "KiB": 2**10, "MiB": 2**20, "/s": 1, "×": 1}
+UNITS = {"µs": 1e-3, "ms": 1, "s": 1e3, "KB": 1e3, "MB": 1e6, "KiB": 2**10, "MiB": 2**20, "/s": 1, "×": 1, "%": 1}
 
 
 @dataclass(frozen=True)
@@ -65,6 +65,22 @@ TARGETS = [
     Target("Downtime of a planned move", "loss", "planned move", "≤ 1 s"),
     Target("Write outage after a leader crash, p99", "loss", "leader", "≤ 1.5 s", column=P99),
     Target("API key revocation, p99", "keys", "delete", "≤ 1 s", column=P99),
+    Target("Fork after a small change", "forks", "one line", "≤ 200 ms"),
+    Target("100 forks, later batches", "forks", "later batches", "≤ 3 s"),
+    Target("100 forks, first batch", "forks", "first batch", "≤ 3 s"),
+    Target("Rollback", "forks", "rollback", "≤ 200 ms"),
+    Target("First command from a new image", "images", "new image", "≤ 0.15 ×", "Docker"),
+    Target("First command from a peer's image", "images", "another node", "≤ 1 s"),
+    Target("Share of a peer's image transferred", "images", "traffic", "≤ 15%"),
+    Target("Disk for a second image with the same files", "images", "extra disk", "≤ 0.1 ×", "Docker"),
+    Target("Copy, search and delete a tree", "images", "copy", "≤ 1.0 ×", "Docker"),
+    Target("Create with 50 nodes", "scale", "create with", "≤ 2 ×", "3 nodes"),
+    Target("Idle CPU per node", "scale", "idle CPU", "≤ 0.5%"),
+    Target("CPU for 1,000 idle sandboxes", "scale", "idle sandboxes", "≤ 5%"),
+    Target("Create, exec and delete throughput", "scale", "cycles", "≥ 2 ×", "release 0.2.0"),
+    Target("E2B create", "e2b", "create", "≤ 1.2 ×", "the Daytona API"),
+    Target("E2B command, as the SDKs send it", "e2b", "second exec", "≤ 1.2 ×", "the Daytona API"),
+    Target("E2B command, without a login shell", "e2b", "without a login", "≤ 1.2 ×", "the Daytona API"),
     Target("Pause on gVisor", "gvisor", "gVisor: pause", "≤ 46 ms"),
     Target("Resume on gVisor", "gvisor", "gVisor: start", "≤ 42 ms"),
 ]
