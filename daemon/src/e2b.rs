@@ -14,18 +14,18 @@ mod sudo;
 mod transfer;
 mod watch;
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
-use axum::extract::{Request, State};
+use axum::extract::State;
 use axum::http::StatusCode;
 use axum::middleware::from_fn;
-use axum::routing::{MethodRouter, any, get};
+use axum::routing::{MethodRouter, get};
 use axum::{Json, Router};
 use serde_json::Value;
-use tower_service::Service;
 
 use crate::exec::environment::Variables;
 use crate::http::errors::{ApiError, unknown_route};
+use crate::http::lazy;
 use crate::state::Daemon;
 
 type Reply<T> = Result<T, ApiError>;
@@ -42,8 +42,7 @@ pub struct E2b {
 
 /// Builds the router on the first request, so that it does not delay the daemon's start.
 pub fn service(daemon: Arc<Daemon>) -> MethodRouter {
-    let router = Arc::new(LazyLock::new(move || router(daemon)));
-    any(move |request: Request| Router::clone(&router).call(request))
+    lazy::service(move || router(daemon))
 }
 
 fn router(daemon: Arc<Daemon>) -> Router {

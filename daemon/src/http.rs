@@ -5,6 +5,7 @@ pub mod errors;
 pub mod identity;
 pub mod info;
 pub mod json_stream;
+pub mod lazy;
 pub mod linger;
 pub mod mcp;
 pub mod ports;

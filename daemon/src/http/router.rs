@@ -10,7 +10,7 @@ use axum::response::Response;
 use axum::routing::get;
 use tracing::Instrument;
 
-use super::{errors, v1, v2, waiters};
+use super::{errors, lazy, v1, v2, waiters};
 use crate::state::Daemon;
 use crate::{channel, e2b};
 
@@ -18,10 +18,14 @@ const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const REQUEST_ID_BYTES_MAX: usize = 128;
 
 pub fn router(daemon: Arc<Daemon>) -> Router {
-    let v1 = v1::router(daemon.clone());
-    Router::new()
+    let v1 = v1::service(&daemon);
+    let v2 = lazy::service({
+        let (v1, daemon) = (v1.clone(), daemon.clone());
         // Routes that are the same in both versions are served by v1.
-        .nest("/v2", v2::router().fallback_service(v1.clone()))
+        move || v2::router().fallback_service(v1).with_state(daemon)
+    });
+    Router::new()
+        .nest_service("/v2", v2)
         .route(atoll_api::channel::CHANNEL_PATH, get(channel::open))
         .nest_service("/e2b", e2b::service(daemon.clone()))
         .route("/waiters", get(waiters::count))

@@ -3,15 +3,46 @@
 use std::sync::Arc;
 
 use axum::Router;
-use axum::routing::{any, delete, get, post};
+use axum::extract::Request;
+use axum::routing::{MethodRouter, any, delete, get, post};
+use tower_service::Service;
 
-use super::{errors, info, ports, proxy};
+use super::{errors, info, lazy, ports, proxy};
 use crate::exec::{interpreter, process, pty, session};
 use crate::state::Daemon;
 use crate::{desktop, files, git, lsp, metrics};
 
-pub fn router(daemon: Arc<Daemon>) -> Router {
-    let files = Router::new()
+type Routes = Router<Arc<Daemon>>;
+
+/// Dispatches by path prefix to groups of routes, each of which is built on its first request.
+pub fn service(daemon: &Arc<Daemon>) -> MethodRouter {
+    let group = |routes: fn() -> Routes| {
+        let daemon = daemon.clone();
+        lazy::service(move || {
+            routes()
+                .fallback(errors::unknown_route)
+                .method_not_allowed_fallback(errors::unknown_method)
+                .with_state(daemon)
+        })
+    };
+    let groups = Arc::new([
+        ("/files", group(files)),
+        ("/process/session", group(sessions)),
+        ("/process/pty", group(terminals)),
+        ("/process/interpreter", group(interpreters)),
+        ("/git", group(git)),
+        ("/lsp", group(language_servers)),
+        ("/computeruse", group(desktop::routes::router)),
+    ]);
+    let default = Arc::new(group(general));
+    any(move |request: Request| {
+        let found = groups.iter().find(|(prefix, _)| request.uri().path().starts_with(*prefix));
+        found.map_or(&*default, |(_, service)| service).clone().call(request)
+    })
+}
+
+fn files() -> Routes {
+    Router::new()
         .route("/files", get(files::routes::list).delete(files::routes::delete))
         .route("/files/info", get(files::routes::info))
         .route("/files/folder", post(files::routes::create_dir))
@@ -28,8 +59,11 @@ pub fn router(daemon: Arc<Daemon>) -> Router {
         .route(
             "/files/{*path}",
             get(files::routes::get_tail).put(files::routes::put_tail).delete(files::routes::delete_tail),
-        );
-    let sessions = Router::new()
+        )
+}
+
+fn sessions() -> Routes {
+    Router::new()
         .route("/process/session", get(session::routes::list).post(session::routes::create))
         .route("/process/session/entrypoint/logs", get(session::routes::entrypoint_logs))
         .route(
@@ -42,14 +76,20 @@ pub fn router(daemon: Arc<Daemon>) -> Router {
         .route("/process/session/{session_id}/exec", post(session::routes::exec))
         .route("/process/session/{session_id}/command/{command_id}", get(session::routes::command))
         .route("/process/session/{session_id}/command/{command_id}/input", post(session::routes::input))
-        .route("/process/session/{session_id}/command/{command_id}/logs", get(session::routes::logs));
-    let terminals = Router::new()
+        .route("/process/session/{session_id}/command/{command_id}/logs", get(session::routes::logs))
+}
+
+fn terminals() -> Routes {
+    Router::new()
         .route("/process/pty", get(pty::routes::list).post(pty::routes::create))
         .route("/process/pty/create-connect", get(pty::routes::create_connect))
         .route("/process/pty/{session_id}", get(pty::routes::show).delete(pty::routes::delete))
         .route("/process/pty/{session_id}/resize", post(pty::routes::resize))
-        .route("/process/pty/{session_id}/connect", get(pty::routes::connect));
-    let git = Router::new()
+        .route("/process/pty/{session_id}/connect", get(pty::routes::connect))
+}
+
+fn git() -> Routes {
+    Router::new()
         .route("/git/clone", post(git::clone))
         .route("/git/init", post(git::changes::init))
         .route("/git/add", post(git::changes::add))
@@ -68,15 +108,21 @@ pub fn router(daemon: Arc<Daemon>) -> Router {
         .route("/git/remotes", get(git::remotes::list).post(git::remotes::add))
         .route("/git/config", get(git::config::show).post(git::config::set))
         .route("/git/config/user", post(git::config::set_user))
-        .route("/git/credentials", post(git::config::store_credentials));
-    let interpreters = Router::new()
+        .route("/git/credentials", post(git::config::store_credentials))
+}
+
+fn interpreters() -> Routes {
+    Router::new()
         .route(
             "/process/interpreter/context",
             get(interpreter::routes::list).post(interpreter::routes::create),
         )
         .route("/process/interpreter/context/{context_id}", delete(interpreter::routes::delete))
-        .route("/process/interpreter/execute", get(interpreter::routes::execute));
-    let language_servers = Router::new()
+        .route("/process/interpreter/execute", get(interpreter::routes::execute))
+}
+
+fn language_servers() -> Routes {
+    Router::new()
         .route("/lsp/start", post(lsp::routes::start))
         .route("/lsp/stop", post(lsp::routes::stop))
         .route("/lsp/did-open", post(lsp::routes::did_open))
@@ -85,7 +131,10 @@ pub fn router(daemon: Arc<Daemon>) -> Router {
         .route("/lsp/document-symbols", get(lsp::routes::document_symbols))
         .route("/lsp/workspacesymbols", get(lsp::routes::workspace_symbols))
         // The path that SDKs up to 0.110 use.
-        .route("/lsp/workspace-symbols", get(lsp::routes::workspace_symbols));
+        .route("/lsp/workspace-symbols", get(lsp::routes::workspace_symbols))
+}
+
+fn general() -> Routes {
     Router::new()
         .route("/version", get(info::version))
         .route("/work-dir", get(info::work_dir))
@@ -99,17 +148,7 @@ pub fn router(daemon: Arc<Daemon>) -> Router {
         .route("/process/execute", post(process::execute))
         .route("/process/code-run", post(process::code_run))
         .route("/process/code", post(process::code_run))
-        .merge(files)
-        .merge(sessions)
-        .merge(terminals)
-        .merge(git)
-        .merge(interpreters)
-        .merge(language_servers)
-        .merge(desktop::routes::router())
         .route("/proxy/{port}", any(proxy::forward))
         .route("/proxy/{port}/", any(proxy::forward))
         .route("/proxy/{port}/{*path}", any(proxy::forward))
-        .fallback(errors::unknown_route)
-        .method_not_allowed_fallback(errors::unknown_method)
-        .with_state(daemon)
 }
