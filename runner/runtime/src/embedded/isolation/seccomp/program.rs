@@ -1,11 +1,11 @@
-//! Compiles filter rules into a compact BPF program. The kernel verifies and compiles the program on every
-//! sandbox start, and seccompiler alone emits five instructions for each of about 300 system calls. This
-//! module matches unconditional calls by number ranges instead.
+//! Compiles filter rules into a compact BPF program. On every sandbox start, the kernel compiles the program
+//! and runs it once for each system call number to fill a cache. Seccompiler alone emits a linear search with
+//! five instructions for each of about 300 calls, so this module puts a binary search over ranges in front.
 
 use std::collections::BTreeMap;
 use std::io;
 
-use libc::{BPF_ABS, BPF_JGE, BPF_JGT, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W};
+use libc::{BPF_ABS, BPF_JGE, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W};
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter, SeccompRule, sock_filter};
 
 /// Rules by system call number. An empty list matches any arguments.
@@ -16,23 +16,69 @@ const ARCHITECTURE_CHECK: usize = 3;
 /// Offset of `nr` in `struct seccomp_data`.
 const NUMBER_OFFSET: u32 = 0;
 
-pub fn compile(rules: Rules, otherwise: SeccompAction, matching: SeccompAction) -> io::Result<BpfProgram> {
-    let (unconditional, conditional): (Rules, Rules) =
-        rules.into_iter().partition(|(_, rules)| rules.is_empty());
-    let rest = compile_unoptimized(conditional, otherwise, matching.clone())?;
-    let mut program = rest[..ARCHITECTURE_CHECK].to_vec();
+/// The result of the search. Its value is the offset of its code from the end of the search.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Outcome {
+    Mismatch = 0,
+    Match = 1,
+    CheckArguments = 2,
+}
+
+/// The system call numbers from `start` up to the start of the next range.
+struct Range {
+    start: u32,
+    outcome: Outcome,
+}
+
+pub fn compile(
+    mut rules: Rules,
+    otherwise: SeccompAction,
+    matching: SeccompAction,
+) -> io::Result<BpfProgram> {
+    let search = binary_search(&ranges(&rules)?, 0)?;
+    rules.retain(|_, rules| !rules.is_empty());
+    let argument_checks = compile_unoptimized(rules, otherwise.clone(), matching.clone())?;
+    let mut program = argument_checks[..ARCHITECTURE_CHECK].to_vec();
     program.push(instruction(BPF_LD | BPF_W | BPF_ABS, NUMBER_OFFSET, 0, 0));
-    let numbers: Vec<u32> =
-        unconditional.into_keys().map(u32::try_from).collect::<Result<_, _>>().map_err(io::Error::other)?;
-    for range in numbers.chunk_by(|number, next| number + 1 == *next) {
-        program.extend([
-            instruction(BPF_JMP | BPF_JGE | BPF_K, range[0], 0, 2),
-            instruction(BPF_JMP | BPF_JGT | BPF_K, range[range.len() - 1], 1, 0),
-            instruction(BPF_RET | BPF_K, matching.clone().into(), 0, 0),
-        ]);
-    }
-    program.extend(rest);
+    program.extend(search);
+    program.extend([otherwise, matching].map(|action| instruction(BPF_RET | BPF_K, action.into(), 0, 0)));
+    program.extend(argument_checks);
     Ok(program)
+}
+
+/// Partitions all system call numbers into ranges with the same outcome.
+fn ranges(rules: &Rules) -> io::Result<Vec<Range>> {
+    let end = rules.keys().next_back().map_or(0, |last| last + 1);
+    let outcome = |number: u32| match rules.get(&i64::from(number)) {
+        None => Outcome::Mismatch,
+        Some(rules) if rules.is_empty() => Outcome::Match,
+        Some(_) => Outcome::CheckArguments,
+    };
+    let numbers = 0..=u32::try_from(end).map_err(io::Error::other)?;
+    let mut ranges: Vec<Range> = numbers.map(|start| Range { start, outcome: outcome(start) }).collect();
+    ranges.dedup_by_key(|range| range.outcome);
+    Ok(ranges)
+}
+
+/// Emits a search tree in preorder. `following` counts the instructions between this subtree and the end of
+/// the whole search.
+fn binary_search(ranges: &[Range], following: usize) -> io::Result<BpfProgram> {
+    if ranges.len() < 2 {
+        return Ok(Vec::new());
+    }
+    let (low, high) = ranges.split_at(ranges.len() / 2);
+    let high_code = binary_search(high, following)?;
+    let low_code = binary_search(low, high_code.len() + following)?;
+    let jump = |half: &[Range], subtree_offset: usize| {
+        let offset = match half {
+            [range] => low_code.len() + high_code.len() + following + range.outcome as usize,
+            _ => subtree_offset,
+        };
+        u8::try_from(offset).map_err(|_| io::Error::other("the seccomp filter has too many ranges"))
+    };
+    let root =
+        instruction(BPF_JMP | BPF_JGE | BPF_K, high[0].start, jump(high, low_code.len())?, jump(low, 0)?);
+    Ok([vec![root], low_code, high_code].concat())
 }
 
 fn compile_unoptimized(
@@ -52,7 +98,7 @@ fn instruction(code: u32, k: u32, jt: u8, jf: u8) -> sock_filter {
 
 #[cfg(test)]
 mod tests {
-    use libc::{BPF_ALU, BPF_AND, BPF_JA, BPF_JEQ, SECCOMP_RET_KILL_PROCESS};
+    use libc::{BPF_ALU, BPF_AND, BPF_JA, BPF_JEQ, BPF_JGT, SECCOMP_RET_KILL_PROCESS};
 
     use super::super::{allowed, forbidden, listeners};
     use super::*;
