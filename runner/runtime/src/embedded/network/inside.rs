@@ -22,14 +22,19 @@ use super::netlink::{Request, Rtnetlink};
 pub(super) const LOOPBACK_INDEX: u32 = 1;
 
 /// `/proc/sys/net` shows the network namespace of the thread that opens it.
-const SYSCTLS: [(&str, &str); 3] = [
-    // Disable IPv6 addresses and neighbour discovery on eth0. `lo` already exists, so it keeps ::1 for
+const SYSCTLS: [(&str, &str); 2] = [
+    // Disable IPv6 addresses and neighbour discovery on later devices. `lo` already exists, so it keeps ::1 for
     // programs that need it.
     ("sys/net/ipv6/conf/default/disable_ipv6", "1"),
-    ("sys/net/ipv6/conf/eth0/disable_ipv6", "1"),
     // Any user may bind ports below 1024, since sandbox users are not host users.
     ("sys/net/ipv4/ip_unprivileged_port_start", "0"),
 ];
+
+/// Must run before eth0 is created, so that eth0 inherits `disable_ipv6`. Writing a device's own setting
+/// busy-waits for the host-wide RTNL lock, which is contended while sandboxes are created and deleted.
+pub(super) fn set_sysctls(netns: BorrowedFd<'_>) -> Result<(), LinkError> {
+    with_netns(netns, write_sysctls)
+}
 
 pub(super) fn configure(layout: &Layout, address: Ipv4Addr, netns: BorrowedFd<'_>) -> Result<(), LinkError> {
     with_netns(netns, || configure_current_netns(layout, address))
@@ -57,7 +62,7 @@ pub(super) fn with_netns(
     result
 }
 
-fn configure_current_netns(layout: &Layout, address: Ipv4Addr) -> Result<(), LinkError> {
+fn write_sysctls() -> Result<(), LinkError> {
     let dir_flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let proc =
         step("open /proc", mount_private_proc().or_else(|_| openat(CWD, "/proc", dir_flags, Mode::empty())))?;
@@ -70,6 +75,10 @@ fn configure_current_netns(layout: &Layout, address: Ipv4Addr) -> Result<(), Lin
             Err(error) => return Err(LinkError::Kernel("write a sandbox's network settings", error)),
         }
     }
+    Ok(())
+}
+
+fn configure_current_netns(layout: &Layout, address: Ipv4Addr) -> Result<(), LinkError> {
     let mut netlink = step("open a netlink socket in a sandbox", Rtnetlink::open())?;
     let requests = vec![
         up_loopback(),

@@ -69,6 +69,7 @@ pub(super) fn step<T, E: Into<io::Error>>(
 /// Panics if the thread cannot return, since it would keep running in the wrong namespace.
 pub fn attach(layout: &Layout, slot: u16, netns: BorrowedFd<'_>) -> Result<Lease, LinkError> {
     let address = layout.address(slot).ok_or_else(|| LinkError::NoSuchSlot(layout.range(), slot))?;
+    inside::set_sysctls(netns)?;
     let device = layout.device(slot);
     let mut host = step("open a netlink socket", Rtnetlink::open())?;
     if let Err(error) = host.perform(vec![veth_pair(&device, address, netns)]) {
