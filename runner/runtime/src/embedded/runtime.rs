@@ -638,6 +638,7 @@ impl Runtime for EmbeddedRuntime {
             sandbox => sandbox?,
         };
         let _guard = sandbox.lock_for_stop().await;
+        sandbox.begin_removal();
         terminate(&sandbox, Duration::ZERO).await?;
         discard_memory(&sandbox).await?;
         thaw_volume_users(&sandbox).await?;

@@ -44,6 +44,8 @@ pub(crate) struct VolumeFreeze {
 struct State {
     record: Record,
     live: Option<Arc<Live>>,
+    /// Whether the current run is being killed in order to remove the sandbox.
+    is_removing: bool,
 }
 
 impl Sandbox {
@@ -54,7 +56,7 @@ impl Sandbox {
 
     /// Returns a sandbox that a previous process created.
     pub(crate) fn existing(dir: PathBuf, record: Record, live: Option<Live>) -> Sandbox {
-        let state = Mutex::new(State { record, live: live.map(Arc::new) });
+        let state = Mutex::new(State { record, live: live.map(Arc::new), is_removing: false });
         Sandbox {
             dir,
             operation_lock: Arc::default(),
@@ -114,6 +116,13 @@ impl Sandbox {
         Ok(())
     }
 
+    /// Keeps the current run's exit from being written to a record that is about to be deleted. If the removal
+    /// is interrupted, the next runner finds that the process is gone.
+    pub(crate) fn begin_removal(&self) {
+        let mut state = self.state();
+        state.is_removing = state.live.is_some();
+    }
+
     /// Records that a run has exited. Does nothing if a later run has already started.
     pub(crate) fn record_exit(&self, exited: &Arc<Live>, exit: LastExit) -> io::Result<()> {
         let mut state = self.state();
@@ -124,7 +133,7 @@ impl Sandbox {
         state.record.run = None;
         state.record.last_exit = Some(exit);
         self.changed.send_replace(());
-        state.record.save(&self.dir)
+        if std::mem::take(&mut state.is_removing) { Ok(()) } else { state.record.save(&self.dir) }
     }
 
     pub(crate) fn volume_freeze(&self) -> MutexGuard<'_, Option<VolumeFreeze>> {
