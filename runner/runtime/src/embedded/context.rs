@@ -343,7 +343,7 @@ impl HostContext {
         }
         let disks = self.disks.clone();
         let destroy = move || {
-            if let Err(error) = disks.destroy(&trash) {
+            if let Err(error) = disks.destroy_without_flush(&trash) {
                 tracing::error!(dir = %trash.display(), %error, "cannot remove a sandbox's disk");
             }
         };

@@ -152,6 +152,14 @@ impl Disks {
         }
     }
 
+    /// Like [`Disks::destroy`], for a disk that is never used again, even after a crash. Skips the unmount's
+    /// flushes of the loop device, each of which is an fsync on the host.
+    pub(crate) fn destroy_without_flush(&self, dir: &Path) -> io::Result<()> {
+        // This fails harmlessly if the disk is not mounted.
+        let _ = mount_remount(fs_dir(dir), MountFlags::NODEV | MountFlags::NOATIME, "nobarrier");
+        self.destroy(dir)
+    }
+
     /// Returns the formatted image for this size, creating it on first use.
     fn template(&self, gib: u32) -> io::Result<PathBuf> {
         let path = self.templates.join(format!("ext4-{gib}g.img"));
