@@ -12,6 +12,7 @@ use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::{GroupName, StreamHeader};
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
@@ -113,6 +114,7 @@ struct Host {
     link: Arc<dyn Link>,
     disk: Arc<dyn Disk>,
     executor: DiskExecutor,
+    idle_epoch: watch::Sender<Option<Instant>>,
     failure: watch::Sender<Option<String>>,
     cancelled: CancellationToken,
     tasks: TaskTracker,
@@ -148,6 +150,7 @@ impl Consensus {
             link,
             disk,
             executor,
+            idle_epoch: watch::Sender::new(None),
             failure: watch::Sender::new(None),
             cancelled: CancellationToken::new(),
             tasks: TaskTracker::new(),
@@ -241,6 +244,12 @@ impl Consensus {
         self.node.host.executor.run(move || disk.upgrade_format()).await
     }
 
+    /// Lets the idle groups that this node leads send fewer heartbeats, on a schedule that starts at `epoch`.
+    /// Every node must support [`crate::Feature::IdleHeartbeats`]. `None`, the default, disables this.
+    pub fn set_idle_schedule(&self, epoch: Option<Instant>) {
+        self.node.host.idle_epoch.send_replace(epoch);
+    }
+
     pub fn statuses(&self) -> Vec<GroupStatus> {
         let regions = self.node.regions.read().unwrap_or_else(PoisonError::into_inner);
         std::iter::once(self.node.cluster.status()).chain(regions.values().map(Group::status)).collect()
@@ -290,6 +299,7 @@ impl Host {
             group: group.clone(),
             space: space.clone(),
             timings,
+            idle_epoch: self.idle_epoch.subscribe(),
             compaction: self.compaction,
             disk: Arc::clone(&self.disk),
             executor: self.executor,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use atoll_api::ids::NodeId;
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::consensus::Timings;
 use crate::membership::{self, GroupMembers, Member, MembershipChange};
@@ -15,7 +15,7 @@ use crate::raft::{Replica, View};
 
 /// A replica is checked when its next timeout could expire, within these bounds.
 const MIN_WATCH_INTERVAL: Duration = Duration::from_millis(50);
-const MAX_WATCH_INTERVAL: Duration = Duration::from_millis(600);
+const MAX_WATCH_INTERVAL: Duration = Duration::from_secs(3);
 /// The interval while no membership change is pending. It only covers missed notifications.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(2);
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(200);
@@ -92,8 +92,8 @@ impl Leadership {
     }
 }
 
-/// Tracks leadership, suspends heartbeats after quorum loss, starts overdue elections and reports when the
-/// replica stops.
+/// Drives ticks, tracks leadership, suspends heartbeats after quorum loss, starts overdue elections and reports
+/// when the replica stops.
 pub async fn watch_replica(
     name: String,
     replica: Replica,
@@ -108,7 +108,7 @@ pub async fn watch_replica(
     loop {
         let (view, now) = (replica.view(), Instant::now());
         leadership.update(&view);
-        if let Some(cause) = view.fatal_error {
+        if let Some(cause) = &view.fatal_error {
             let cause = format!("the replica of {name} has stopped: {cause}");
             failure.send_modify(|failure| *failure = failure.take().or(Some(cause)));
             return;
@@ -133,8 +133,14 @@ pub async fn watch_replica(
             true => watchdog.grace_period.saturating_sub(silent_for.unwrap_or_default()),
             false => replica.election_due_in().unwrap_or(MAX_WATCH_INTERVAL),
         };
-        // A timeout is handled like a change.
-        let _ = timeout(due_in.clamp(MIN_WATCH_INTERVAL, MAX_WATCH_INTERVAL), changes.changed()).await;
+        let check_at = now + due_in.clamp(MIN_WATCH_INTERVAL, MAX_WATCH_INTERVAL);
+        let wake_at = replica.tick_if_due(&view, now).map_or(check_at, |tick_at| tick_at.min(check_at));
+        tokio::select! {
+            biased;
+            () = changes.changed() => {}
+            () = replica.recheck_requested() => {}
+            () = sleep_until(wake_at) => {}
+        }
     }
 }
 

@@ -79,6 +79,8 @@ pub enum Feature {
     LongQueues,
     /// Heartbeats that the region's leader relays to the other nodes.
     RelayedHeartbeats,
+    /// Slower Raft heartbeats in idle groups.
+    IdleHeartbeats,
     /// Paused sandboxes whose memory is on disk.
     SuspendToDisk,
     /// Buckets that are mounted like volumes.
@@ -178,6 +180,7 @@ impl Feature {
             | Self::LongQueues
             | Self::BoundedResends
             | Self::RelayedHeartbeats
+            | Self::IdleHeartbeats
             | Self::CheckpointHistory
             | Self::LazyImages
             | Self::Services

@@ -6,6 +6,7 @@ mod log;
 mod machine;
 mod network;
 mod offline;
+mod pacer;
 mod parallel_sync;
 mod replica;
 mod runtime;

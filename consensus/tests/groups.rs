@@ -554,3 +554,28 @@ async fn idle_learner_applies_writes_promptly_and_recovers_from_a_restart() {
     learner.cluster().linearize().await.unwrap();
     assert!(has_organizations(&learner, 0..1));
 }
+
+#[tokio::test(start_paused = true)]
+async fn idle_group_survives_a_short_partition_and_replaces_a_crashed_leader() {
+    // Cover every phase of the idle heartbeat interval.
+    for seed in 0..5 {
+        let mut simulation = Simulation::cluster(seed, 3).await;
+        let leader = cluster_leader(&simulation).await;
+        let others: Vec<NodeId> = [N1, N2, N3].into_iter().filter(|node| *node != leader).collect();
+        let follower = simulation.node(others[0]).cluster();
+        let term = follower.status().term;
+
+        tokio::time::sleep(Duration::from_millis(4_000 + 100 * seed)).await;
+        simulation.network.partition(&[leader], &others);
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        simulation.network.heal();
+        tokio::time::sleep(Duration::from_secs(4)).await;
+        assert_eq!(follower.status().term, term, "seed {seed}");
+
+        simulation.crash(leader).await;
+        let crashed_at = Instant::now();
+        simulation.commit(others[0], put(0)).await;
+        let outage = crashed_at.elapsed();
+        assert!(outage < Duration::from_millis(1_500), "seed {seed}: {outage:?}");
+    }
+}

@@ -12,12 +12,16 @@ use std::time::Duration;
 
 use openraft::raft::{VoteRequest, VoteResponse};
 use openraft::{EmptyNode, Raft, RaftMetrics, ServerState};
+use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use super::types::{TypeConfig, Vote};
 
 /// Maximum consecutive attempts before falling back to openraft's own timers.
 const MAX_ATTEMPTS: usize = 4;
+/// Appends request a check of the replica at most this often. Each check postpones its timer, which therefore
+/// never wakes the thread while the leader is alive.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(400);
 
 pub struct ElectionTrigger {
     node_id: u64,
@@ -28,6 +32,7 @@ pub struct ElectionTrigger {
     heartbeat: Duration,
     /// Number of append requests that this replica is still persisting.
     appends_in_progress: AtomicUsize,
+    recheck: Arc<Notify>,
     state: Mutex<ElectionState>,
 }
 
@@ -37,6 +42,9 @@ pub struct AppendGuard<'c>(&'c AtomicUsize);
 #[derive(Default)]
 struct ElectionState {
     last_contact: Option<Instant>,
+    /// How much later than usual the leader may send its next heartbeat.
+    heartbeat_delay: Duration,
+    rechecked_at: Option<Instant>,
     /// The last committed vote seen by [`ElectionTrigger::tick`].
     elected: Option<Vote>,
     /// A candidate that was rejected because its log is behind this replica's.
@@ -58,6 +66,7 @@ impl ElectionTrigger {
         raft: Raft<TypeConfig>,
         lease: Duration,
         heartbeat: Duration,
+        recheck: Arc<Notify>,
     ) -> ElectionTrigger {
         ElectionTrigger {
             node_id,
@@ -65,6 +74,7 @@ impl ElectionTrigger {
             lease,
             heartbeat,
             appends_in_progress: AtomicUsize::new(0),
+            recheck,
             state: Mutex::default(),
         }
     }
@@ -75,10 +85,33 @@ impl ElectionTrigger {
         AppendGuard(&self.appends_in_progress)
     }
 
-    pub fn record_leader_contact(&self) {
+    pub fn record_leader_contact(&self, heartbeat_delay: Duration) {
         let mut state = self.state();
         state.last_contact = Some(Instant::now());
         state.stale_candidate = None;
+        let has_changed = std::mem::replace(&mut state.heartbeat_delay, heartbeat_delay) != heartbeat_delay;
+        if has_changed || state.rechecked_at.is_none_or(|at| at.elapsed() >= RECHECK_INTERVAL) {
+            state.rechecked_at = state.last_contact;
+            self.recheck.notify_one();
+        }
+    }
+
+    /// Requests a check of the replica after an append has found it stopped.
+    pub fn record_failure(&self) {
+        self.recheck.notify_one();
+    }
+
+    /// Returns whether the replica depends on openraft's ticks. Learners do not, and neither do followers whose
+    /// next election [`ElectionTrigger::tick`] starts. A sole voter needs a tick to take over from a demoted
+    /// leader, which keeps sending heartbeats.
+    pub fn needs_raft_ticks(&self) -> bool {
+        let had_contact = self.state().last_contact.is_some();
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow();
+        let is_voter = metrics.membership_config.voter_ids().any(|voter| voter == self.node_id);
+        let is_sole_voter = metrics.membership_config.voter_ids().eq([self.node_id]);
+        let is_following = had_contact && !is_sole_voter && rank_of(self.node_id, &metrics).is_some();
+        metrics.state == ServerState::Leader || (is_voter && !is_following)
     }
 
     pub fn on_vote_response(self: &Arc<Self>, request: &VoteRequest<u64>, response: &VoteResponse<u64>) {
@@ -93,7 +126,7 @@ impl ElectionTrigger {
     pub fn due_in(&self) -> Option<Duration> {
         let is_learner = self.raft.metrics().borrow().state == ServerState::Learner;
         let silent_for = self.state().silent_for().filter(|_| !is_learner)?;
-        Some((self.lease + self.heartbeat).saturating_sub(silent_for))
+        Some(self.first_timeout().saturating_sub(silent_for))
     }
 
     /// Starts an election if one is due.
@@ -110,14 +143,19 @@ impl ElectionTrigger {
             }
             state.silent_for()
         };
-        let Some(silent_for) = silent_for.filter(|silent_for| *silent_for > self.lease + self.heartbeat)
-        else {
+        let first_timeout = self.first_timeout();
+        let Some(silent_for) = silent_for.filter(|silent_for| *silent_for > first_timeout) else {
             return;
         };
         let rank = rank_of(self.node_id, &self.raft.metrics().borrow());
-        if rank.is_some_and(|rank| silent_for > self.lease + self.heartbeat * (1 + 2 * rank)) {
+        if rank.is_some_and(|rank| silent_for > first_timeout + self.heartbeat * 2 * rank) {
             self.start_campaign(None);
         }
+    }
+
+    /// Returns how long the voter with the first rank waits for a silent leader.
+    fn first_timeout(&self) -> Duration {
+        self.lease + self.heartbeat + self.state().heartbeat_delay
     }
 
     fn state(&self) -> MutexGuard<'_, ElectionState> {

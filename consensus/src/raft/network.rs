@@ -25,6 +25,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::election::ElectionTrigger;
+use super::pacer::Pacer;
 use super::parallel_sync::ParallelSync;
 use super::types::{LogId, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::disk::{Disk, DiskExecutor, SnapshotFile, SnapshotSink};
@@ -35,7 +36,7 @@ const CHUNK_BYTES: usize = 256 * 1024;
 const APPEND_HEARTBEATS_MAX: u32 = 20;
 const SNAPSHOT_OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Learners start no elections, so their heartbeats only repeat the commit index in case they have restarted.
-const LEARNER_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(1_500);
+const LEARNER_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(1_400);
 
 type Metrics = watch::Receiver<RaftMetrics<u64, openraft::EmptyNode>>;
 
@@ -43,6 +44,11 @@ type Metrics = watch::Receiver<RaftMetrics<u64, openraft::EmptyNode>>;
 enum RaftRequest {
     Append(AppendEntriesRequest<TypeConfig>),
     Vote(VoteRequest<u64>),
+    /// An append after which the next heartbeat may be late. Requires [`crate::Feature::IdleHeartbeats`].
+    IdleAppend {
+        rpc: AppendEntriesRequest<TypeConfig>,
+        heartbeat_delay_ms: u16,
+    },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -79,6 +85,7 @@ struct Shared {
     executor: DiskExecutor,
     retry_after: Duration,
     parallel_sync: ParallelSync,
+    pacer: Arc<Pacer>,
     /// Replication is suspended for leaders up to this term. Zero means that it is not suspended.
     suspended_term: AtomicU64,
     metrics: OnceLock<Metrics>,
@@ -91,6 +98,7 @@ impl GroupNetwork {
         executor: DiskExecutor,
         retry_after: Duration,
         parallel_sync: ParallelSync,
+        pacer: Arc<Pacer>,
     ) -> GroupNetwork {
         let client = RpcClient::new(Arc::clone(&link), StreamHeader::Raft { group: group.clone() });
         let suspended_term = AtomicU64::new(0);
@@ -102,6 +110,7 @@ impl GroupNetwork {
                 executor,
                 retry_after,
                 parallel_sync,
+                pacer,
                 suspended_term,
                 metrics: OnceLock::new(),
             }),
@@ -123,6 +132,21 @@ impl GroupNetwork {
 }
 
 impl Shared {
+    fn append_request(&self, rpc: AppendEntriesRequest<TypeConfig>) -> RaftRequest {
+        let Some(delay) = self.pacer.heartbeat_delay() else { return RaftRequest::Append(rpc) };
+        RaftRequest::IdleAppend {
+            rpc,
+            heartbeat_delay_ms: u16::try_from(delay.as_millis()).unwrap_or(u16::MAX),
+        }
+    }
+
+    fn is_voter(&self, node: NodeId) -> bool {
+        self.metrics
+            .get()
+            .map(Metrics::borrow)
+            .is_some_and(|metrics| metrics.membership_config.voter_ids().any(|voter| voter == node.0))
+    }
+
     /// Returns whether `node` is a learner and the log ends at `last`. The second condition rules out metrics
     /// that predate the node's promotion.
     fn is_learner_at(&self, node: NodeId, last: LogId) -> bool {
@@ -180,6 +204,43 @@ impl Peer {
         self.shared.client.call(self.target, &request).await.map_err(peer_error)
     }
 
+    async fn append(
+        &mut self,
+        rpc: AppendEntriesRequest<TypeConfig>,
+    ) -> Result<AppendEntriesResponse<u64>, PeerError<RaftError<u64>>> {
+        let synced = self.shared.parallel_sync.wait_until_synced(rpc.leader_commit).await;
+        synced.map_err(|error| Unreachable::new(&error))?;
+        self.shared.check_not_suspended(&rpc.vote)?;
+        if let Some((last, Ok(RaftResponse::Append(AppendEntriesResponse::Success)))) =
+            self.finish_append().await
+        {
+            self.acknowledged = Some(last);
+        }
+        let Some(last) = rpc.entries.last().map(|entry| entry.log_id) else {
+            return self.heartbeat(rpc).await;
+        };
+        // Leases are measured from the start of this call, so the late response must not count for it.
+        // Confirm the entries with an empty append instead, which needs no disk I/O on the peer.
+        if let Some(acknowledged) =
+            self.acknowledged.filter(|id| rpc.entries.iter().any(|entry| entry.log_id == *id))
+        {
+            let probe = AppendEntriesRequest {
+                vote: rpc.vote,
+                prev_log_id: Some(acknowledged),
+                leader_commit: rpc.leader_commit.min(Some(acknowledged)),
+                entries: Vec::new(),
+            };
+            let response = self.call(self.shared.append_request(probe)).await?;
+            self.acknowledged = None;
+            if matches!(response, RaftResponse::Append(AppendEntriesResponse::Success)) {
+                return Ok(AppendEntriesResponse::PartialSuccess(Some(acknowledged)));
+            }
+        }
+        self.begin_append(last, rpc);
+        let (_, response) = self.finish_append().await.expect("an append is in flight");
+        response.map_err(peer_error)?.into_append()
+    }
+
     /// Sends an empty append, unless it would tell a learner nothing new. No quorum includes a learner, so
     /// repeating its last response extends no lease.
     async fn heartbeat(
@@ -195,7 +256,7 @@ impl Peer {
             return Ok(AppendEntriesResponse::Success);
         }
         self.last_heartbeat = None;
-        let response = self.call(RaftRequest::Append(rpc)).await?;
+        let response = self.call(self.shared.append_request(rpc)).await?;
         if matches!(response, RaftResponse::Append(AppendEntriesResponse::Success)) {
             self.last_heartbeat = committed.map(|committed| (committed, Instant::now()));
         }
@@ -205,9 +266,9 @@ impl Peer {
     fn begin_append(&mut self, last: LogId, rpc: AppendEntriesRequest<TypeConfig>) {
         let (shared, target) = (Arc::clone(&self.shared), self.target);
         let response = async move {
+            let request = shared.append_request(rpc);
             let deadline = shared.retry_after * APPEND_HEARTBEATS_MAX;
-            let response =
-                tokio::time::timeout(deadline, shared.client.call(target, &RaftRequest::Append(rpc))).await;
+            let response = tokio::time::timeout(deadline, shared.client.call(target, &request)).await;
             response.unwrap_or(Err(LinkError::TimedOut(target)))
         };
         self.in_flight = Some(Append { last, response: Mutex::new(Box::pin(response)) });
@@ -247,37 +308,15 @@ impl RaftNetwork<TypeConfig> for Peer {
         rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, PeerError<RaftError<u64>>> {
-        let synced = self.shared.parallel_sync.wait_until_synced(rpc.leader_commit).await;
-        synced.map_err(|error| Unreachable::new(&error))?;
-        self.shared.check_not_suspended(&rpc.vote)?;
-        if let Some((last, Ok(RaftResponse::Append(AppendEntriesResponse::Success)))) =
-            self.finish_append().await
-        {
-            self.acknowledged = Some(last);
+        let shared = Arc::clone(&self.shared);
+        let mut pending = shared.pacer.begin_append();
+        // No election depends on a learner.
+        if !shared.is_voter(self.target) {
+            pending.succeed();
         }
-        let Some(last) = rpc.entries.last().map(|entry| entry.log_id) else {
-            return self.heartbeat(rpc).await;
-        };
-        // Leases are measured from the start of this call, so the late response must not count for it.
-        // Confirm the entries with an empty append instead, which needs no disk I/O on the peer.
-        if let Some(acknowledged) =
-            self.acknowledged.filter(|id| rpc.entries.iter().any(|entry| entry.log_id == *id))
-        {
-            let probe = AppendEntriesRequest {
-                vote: rpc.vote,
-                prev_log_id: Some(acknowledged),
-                leader_commit: rpc.leader_commit.min(Some(acknowledged)),
-                entries: Vec::new(),
-            };
-            let response = self.call(RaftRequest::Append(probe)).await?;
-            self.acknowledged = None;
-            if matches!(response, RaftResponse::Append(AppendEntriesResponse::Success)) {
-                return Ok(AppendEntriesResponse::PartialSuccess(Some(acknowledged)));
-            }
-        }
-        self.begin_append(last, rpc);
-        let (_, response) = self.finish_append().await.expect("an append is in flight");
-        response.map_err(peer_error)?.into_append()
+        let response = self.append(rpc).await?;
+        pending.succeed();
+        Ok(response)
     }
 
     async fn vote(
@@ -352,17 +391,9 @@ pub async fn serve_rpcs(
     stream: ByteStream,
 ) -> Result<(), StreamError> {
     serve_requests(stream, async |request| match request {
-        RaftRequest::Append(rpc) => {
-            let _guard = election.begin_append();
-            match raft.append_entries(rpc).await {
-                Ok(response) => {
-                    if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-                        election.record_leader_contact();
-                    }
-                    RaftResponse::Append(response)
-                }
-                Err(error) => RaftResponse::Stopped(error.to_string()),
-            }
+        RaftRequest::Append(rpc) => serve_append(raft, election, rpc, Duration::ZERO).await,
+        RaftRequest::IdleAppend { rpc, heartbeat_delay_ms } => {
+            serve_append(raft, election, rpc, Duration::from_millis(heartbeat_delay_ms.into())).await
         }
         RaftRequest::Vote(rpc) => match raft.vote(rpc.clone()).await {
             Ok(response) => {
@@ -373,6 +404,27 @@ pub async fn serve_rpcs(
         },
     })
     .await
+}
+
+async fn serve_append(
+    raft: &Raft<TypeConfig>,
+    election: &ElectionTrigger,
+    rpc: AppendEntriesRequest<TypeConfig>,
+    heartbeat_delay: Duration,
+) -> RaftResponse {
+    let _guard = election.begin_append();
+    match raft.append_entries(rpc).await {
+        Ok(response) => {
+            if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+                election.record_leader_contact(heartbeat_delay);
+            }
+            RaftResponse::Append(response)
+        }
+        Err(error) => {
+            election.record_failure();
+            RaftResponse::Stopped(error.to_string())
+        }
+    }
 }
 
 pub async fn serve_snapshot(

@@ -14,14 +14,17 @@ use openraft::metrics::RaftServerMetrics;
 use openraft::{
     ChangeMembers, Config, EmptyNode, LogIdOptionExt, Raft, RaftMetrics, ServerState, SnapshotPolicy,
 };
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 use super::election::ElectionTrigger;
 use super::growth::LogGrowth;
 use super::log::LogStore;
 use super::machine::Machine;
 use super::network::{GroupNetwork, serve_rpcs, serve_snapshot};
+use super::pacer::Pacer;
 use super::parallel_sync::ParallelSync;
+use super::runtime::with_ticks;
 use super::types::{Batch, TypeConfig};
 use crate::consensus::{Compaction, Timings};
 use crate::disk::{Disk, DiskExecutor};
@@ -36,6 +39,8 @@ pub struct ReplicaSetup {
     /// The group's space on the disk.
     pub space: String,
     pub timings: Timings,
+    /// See [`crate::Consensus::set_idle_schedule`].
+    pub idle_epoch: watch::Receiver<Option<Instant>>,
     pub compaction: Compaction,
     pub disk: Arc<dyn Disk>,
     pub executor: DiskExecutor,
@@ -47,6 +52,8 @@ pub struct ReplicaSetup {
 pub struct Replica {
     raft: Raft<TypeConfig>,
     election: Arc<ElectionTrigger>,
+    pacer: Arc<Pacer>,
+    recheck: Arc<Notify>,
     growth: Arc<LogGrowth>,
     network: GroupNetwork,
     node_id: NodeId,
@@ -91,7 +98,8 @@ pub enum ReplicaError {
 impl Replica {
     /// Opens the replica, which runs on the current runtime.
     pub async fn open<S: Replicated>(setup: ReplicaSetup) -> anyhow::Result<(Replica, Machine<S>)> {
-        let ReplicaSetup { node_id, group, space, timings, compaction, disk, executor, link } = setup;
+        let ReplicaSetup { node_id, group, space, timings, idle_epoch, compaction, disk, executor, link } =
+            setup;
         let config = Config {
             cluster_name: space.clone(),
             heartbeat_interval: timings.heartbeat_ms,
@@ -116,15 +124,22 @@ impl Replica {
         };
         let heartbeat = Duration::from_millis(timings.heartbeat_ms);
         let log = LogStore::new(Arc::clone(&disk), executor, &space, parallel_sync.clone());
-        let network = GroupNetwork::new(link, group, executor, heartbeat, parallel_sync);
-        let raft = Raft::new(node_id.0, config, network.clone(), log, machine.clone())
-            .await
-            .context("start Raft")?;
+        let (ticks, recheck) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
+        let pacer = Arc::new(Pacer::new(timings, idle_epoch, Arc::clone(&ticks), Arc::clone(&recheck)));
+        let network = GroupNetwork::new(link, group, executor, heartbeat, parallel_sync, Arc::clone(&pacer));
+        let raft: Raft<TypeConfig> =
+            with_ticks(ticks, Raft::new(node_id.0, config, network.clone(), log, machine.clone()))
+                .await
+                .context("start Raft")?;
         network.observe(raft.metrics());
         let lease = Duration::from_millis(timings.election_max_ms);
-        let election = Arc::new(ElectionTrigger::new(node_id.0, raft.clone(), lease, heartbeat));
+        let election =
+            Arc::new(ElectionTrigger::new(node_id.0, raft.clone(), lease, heartbeat, Arc::clone(&recheck)));
         let growth = machine.growth();
-        Ok((Replica { raft, election, growth, network, node_id, space, disk, executor }, machine))
+        Ok((
+            Replica { raft, election, pacer, recheck, growth, network, node_id, space, disk, executor },
+            machine,
+        ))
     }
 
     /// Initializes the group with this node as its only voter. Does nothing if the replica has any history.
@@ -218,6 +233,17 @@ impl Replica {
     /// Starts an election if one is overdue.
     pub fn elect_if_due(&self) {
         self.election.tick();
+    }
+
+    /// Drives heartbeats and election retries. Returns the time of the next tick, if the replica needs ticks.
+    pub fn tick_if_due(&self, view: &View, now: Instant) -> Option<Instant> {
+        let leader_log = view.last_log.filter(|_| view.is_leader);
+        self.election.needs_raft_ticks().then(|| self.pacer.tick_if_due(leader_log, now))
+    }
+
+    /// Waits until the next tick or election may have moved. Only one task may call this.
+    pub async fn recheck_requested(&self) {
+        self.recheck.notified().await;
     }
 
     /// Takes a snapshot if the log has grown enough. Entries since the previous snapshot are kept for lagging

@@ -1,17 +1,34 @@
-//! openraft on tokio, with a source of randomness that a simulation can seed.
+//! openraft on tokio, with external ticks and a source of randomness that a simulation can seed.
 
 use std::cell::Cell;
 use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
 use rand::RngCore;
+use tokio::sync::Notify;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ConsensusRuntime;
 
 thread_local! {
     static SEEDED: Cell<Option<u64>> = const { Cell::new(None) };
+}
+
+tokio::task_local! {
+    /// The tick source of the replica that spawned this task.
+    static TICKS: Option<Arc<Notify>>;
+}
+
+/// Makes the replica that `start` creates tick when `ticks` is notified. openraft cannot stop or change its timer.
+pub fn with_ticks<F: Future>(ticks: Arc<Notify>, start: F) -> impl Future<Output = F::Output> {
+    TICKS.scope(Some(ticks), start)
+}
+
+fn current_ticks() -> Option<Arc<Notify>> {
+    TICKS.try_with(|ticks| ticks.clone()).ok().flatten()
 }
 
 /// Seeds the election timeouts of all replicas that run on this thread.
@@ -60,7 +77,7 @@ impl RngCore for ThreadRandom {
 impl AsyncRuntime for ConsensusRuntime {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
-    type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
+    type Sleep = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
     type Instant = <TokioRuntime as AsyncRuntime>::Instant;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
@@ -74,15 +91,19 @@ impl AsyncRuntime for ConsensusRuntime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        TokioRuntime::spawn(future)
+        TokioRuntime::spawn(TICKS.scope(current_ticks(), future))
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
-        TokioRuntime::sleep(duration)
+        Box::pin(TokioRuntime::sleep(duration))
     }
 
+    /// In the pinned version of openraft, only the tick loop calls this.
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
-        TokioRuntime::sleep_until(deadline)
+        match current_ticks() {
+            Some(ticks) => Box::pin(async move { ticks.notified().await }),
+            None => Box::pin(TokioRuntime::sleep_until(deadline)),
+        }
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(

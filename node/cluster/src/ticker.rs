@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
-static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
+pub(crate) static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// Returns an interval that ticks immediately, and then at multiples of `period` on a process-wide schedule.
 pub(crate) fn ticker(period: Duration) -> Interval {

@@ -178,10 +178,11 @@ impl Capacity {
 }
 
 /// Timeouts and intervals in milliseconds. They must match on all nodes.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Timing {
-    /// Interval of a Raft leader's heartbeats. At most half of `election_min_ms`.
+    /// Interval of a Raft leader's heartbeats. At most half of `election_min_ms`. With the default timing, [idle
+    /// groups](../internals/state.md#idle-groups) send fewer.
     pub raft_heartbeat_ms: u64,
     /// The minimum election timeout. Raise it if links between voters are slow.
     pub election_min_ms: u64,
@@ -227,6 +228,13 @@ fn networks(setting: &str, texts: &[String]) -> Result<Vec<IpNet>> {
         network.map_err(|_| anyhow!("{setting}: \"{text}\" is neither an address nor a network"))
     };
     texts.iter().map(parse).collect()
+}
+
+impl Timing {
+    /// Returns whether any timeout or interval differs from its default.
+    pub fn is_tuned(&self) -> bool {
+        *self != Timing { region_round_trip_ms: self.region_round_trip_ms, ..Timing::default() }
+    }
 }
 
 impl Default for Timing {

@@ -10,6 +10,7 @@ use atoll_certs::identity::NodeIdentity;
 use atoll_certs::public_tls::{PublicCertificates, PublicName};
 use atoll_certs::seal::ClusterSecret;
 use atoll_certs::ssh_host_key::SshHostKeySeed;
+use atoll_cluster::leader::pacing;
 use atoll_cluster::leader::region::retry_until_decided;
 use atoll_cluster::membership::admission::{Admission, Membership};
 use atoll_cluster::membership::peers::Peers;
@@ -83,6 +84,11 @@ impl Replicas {
         let cluster = consensus.cluster();
         let region = consensus.region(&config.region).context("the region is hosted above")?;
         tasks.spawn(cancel.clone().run_until_cancelled_owned(membership.follow(cluster.clone())));
+        if !config.timing.is_tuned() {
+            tasks.spawn(
+                cancel.clone().run_until_cancelled_owned(pacing::slow_idle_heartbeats(consensus.clone())),
+            );
+        }
 
         let peers = Arc::new(Peers::new(me));
         let streams = Arc::new(Streams {
