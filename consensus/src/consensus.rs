@@ -216,7 +216,7 @@ impl Consensus {
                 match header {
                     StreamHeader::Raft { .. } => proposer.replica().serve_rpcs(stream).await,
                     StreamHeader::RaftSnapshot { .. } => proposer.replica().serve_snapshot(stream).await,
-                    _ => proposer.serve(stream).await,
+                    _ => proposer.serve(peer, stream).await,
                 }
             };
             if let Some(Err(error)) = cancelled.run_until_cancelled(served).await {

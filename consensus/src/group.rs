@@ -127,6 +127,12 @@ impl<S: Replicated> Group<S> {
         self.proposer.replica().is_leader()
     }
 
+    /// Tells the leader's replica that `node` needs the latest entries. A large region otherwise replicates to
+    /// learners in batches, except to those that are proposing or reading.
+    pub fn expedite(&self, node: NodeId) {
+        self.proposer.replica().expedite(node);
+    }
+
     /// Waits until this node leads the group.
     pub async fn wait_until_leader(&self) {
         let mut changes = self.proposer.replica().watch();

@@ -347,11 +347,13 @@ impl Proposer {
     }
 
     /// Serves the requests that peers forward to this node as the leader.
-    pub async fn serve(&self, stream: ByteStream) -> Result<(), StreamError> {
-        serve_requests(stream, |request| self.respond(request)).await
+    pub async fn serve(&self, peer: NodeId, stream: ByteStream) -> Result<(), StreamError> {
+        serve_requests(stream, |request| self.respond(peer, request)).await
     }
 
-    async fn respond(&self, request: ForwardRequest) -> ForwardResponse {
+    async fn respond(&self, peer: NodeId, request: ForwardRequest) -> ForwardResponse {
+        // The peer will wait until its replica has applied the returned index.
+        self.replica.expedite(peer);
         match request {
             ForwardRequest::ReadIndex => match enqueue(&self.readers, (), Origin::Peer).await {
                 Ok(index) => ForwardResponse::ReadIndex(index),

@@ -2,6 +2,7 @@
 
 mod election;
 mod growth;
+mod learner_delay;
 mod log;
 mod machine;
 mod network;

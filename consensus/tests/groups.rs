@@ -579,3 +579,32 @@ async fn idle_group_survives_a_short_partition_and_replaces_a_crashed_leader() {
         assert!(outage < Duration::from_millis(1_500), "seed {seed}: {outage:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn learner_of_a_large_region_lags_only_while_it_is_uninvolved() {
+    let simulation = Simulation::cluster(SEED, 6).await;
+    simulation.network.set_conditions(NetworkConditions { delay_ms: 1..=1, ..NetworkConditions::reliable() });
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let region = |node: NodeId| simulation.node(node).region(&Simulation::region()).unwrap();
+    let leader = region(simulation.region_leader().await);
+    let learner_id = leader.status().learners[0];
+    let learner = region(learner_id);
+    // A rejected command is a log entry too.
+    let write = || RegionCommand::WithdrawNode { node_id: NodeId(99) };
+    let is_current = || learner.status().last_applied == leader.status().last_applied;
+    let soon = Duration::from_millis(30);
+
+    leader.propose(write()).await.unwrap();
+    tokio::time::sleep(soon).await;
+    assert!(!is_current());
+    eventually(Duration::from_millis(100), "the learner has the write", is_current).await;
+
+    leader.propose(write()).await.unwrap();
+    leader.expedite(learner_id);
+    tokio::time::sleep(soon).await;
+    assert!(is_current());
+
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    leader.propose(write()).await.unwrap();
+    timeout(soon, learner.linearize()).await.expect("a read ends the delay").unwrap();
+}

@@ -25,9 +25,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::election::ElectionTrigger;
+use super::learner_delay::{LearnerDelay, can_wait};
 use super::pacer::Pacer;
 use super::parallel_sync::ParallelSync;
-use super::types::{LogId, Snapshot, SnapshotMeta, TypeConfig, Vote};
+use super::types::{Entry, LogId, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::disk::{Disk, DiskExecutor, SnapshotFile, SnapshotSink};
 use crate::rpc::{MESSAGE_BYTES_MAX, RpcClient, serve_requests};
 
@@ -86,6 +87,7 @@ struct Shared {
     retry_after: Duration,
     parallel_sync: ParallelSync,
     pacer: Arc<Pacer>,
+    learner_delay: LearnerDelay,
     /// Replication is suspended for leaders up to this term. Zero means that it is not suspended.
     suspended_term: AtomicU64,
     metrics: OnceLock<Metrics>,
@@ -111,6 +113,7 @@ impl GroupNetwork {
                 retry_after,
                 parallel_sync,
                 pacer,
+                learner_delay: LearnerDelay::new(retry_after),
                 suspended_term,
                 metrics: OnceLock::new(),
             }),
@@ -120,6 +123,10 @@ impl GroupNetwork {
     /// Provides the replica's metrics, which exist only after the network does.
     pub fn observe(&self, metrics: Metrics) {
         self.shared.metrics.get_or_init(|| metrics);
+    }
+
+    pub fn expedite(&self, node: NodeId) {
+        self.shared.learner_delay.expedite(node);
     }
 
     pub fn suspend(&self, term: u64) {
@@ -154,6 +161,13 @@ impl Shared {
             metrics.last_log_index == Some(last.index)
                 && metrics.membership_config.voter_ids().all(|voter| voter != node.0)
         })
+    }
+
+    /// The `cluster` group is exempt, because its writes are rare and every node uses them.
+    fn may_delay(&self, node: NodeId, entries: &[Entry]) -> bool {
+        matches!(self.group, GroupName::Region(_))
+            && !self.is_voter(node)
+            && self.metrics.get().is_some_and(|metrics| can_wait(entries, &metrics.borrow()))
     }
 
     fn check_not_suspended(&self, vote: &Vote) -> Result<(), Unreachable> {
@@ -235,6 +249,9 @@ impl Peer {
             if matches!(response, RaftResponse::Append(AppendEntriesResponse::Success)) {
                 return Ok(AppendEntriesResponse::PartialSuccess(Some(acknowledged)));
             }
+        }
+        if self.shared.may_delay(self.target, &rpc.entries) {
+            self.shared.learner_delay.wait(self.target).await;
         }
         self.begin_append(last, rpc);
         let (_, response) = self.finish_append().await.expect("an append is in flight");

@@ -270,6 +270,11 @@ impl Replica {
         self.network.resume();
     }
 
+    /// Replicates to the node without delay for a while, even if it is a learner.
+    pub fn expedite(&self, node: NodeId) {
+        self.network.expedite(node);
+    }
+
     pub async fn serve_rpcs(&self, stream: ByteStream) -> Result<(), StreamError> {
         serve_rpcs(&self.raft, &self.election, stream).await
     }

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use atoll_consensus::{Consensus, Feature};
+use atoll_consensus::state::region::ChangeCursor;
+use atoll_consensus::{Consensus, Feature, RegionGroup};
 use futures_util::future::BoxFuture;
 
 use crate::ticker::EPOCH;
@@ -14,6 +15,27 @@ pub fn slow_idle_heartbeats(consensus: Arc<Consensus>) -> BoxFuture<'static, ()>
         let mut changes = cluster.changes();
         loop {
             consensus.set_idle_schedule(cluster.supports(Feature::IdleHeartbeats).then_some(*EPOCH));
+            if changes.changed().await.is_err() {
+                return;
+            }
+        }
+    })
+}
+
+/// Replicates each change of a sandbox to its owner without delay.
+pub fn expedite_owners(region: RegionGroup) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let (mut changes, mut seen) = (region.changes(), ChangeCursor::default());
+        loop {
+            region.wait_until_leader().await;
+            seen = region.read(|state| {
+                let changed = state.changed_since(&seen).into_iter().flatten();
+                let records = changed.filter_map(|sandbox_id| state.sandboxes.get(&sandbox_id));
+                for record in records.filter(|record| record.has_node()) {
+                    region.expedite(record.placement.node_id);
+                }
+                state.change_cursor()
+            });
             if changes.changed().await.is_err() {
                 return;
             }

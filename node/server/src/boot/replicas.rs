@@ -84,6 +84,7 @@ impl Replicas {
         let cluster = consensus.cluster();
         let region = consensus.region(&config.region).context("the region is hosted above")?;
         tasks.spawn(cancel.clone().run_until_cancelled_owned(membership.follow(cluster.clone())));
+        tasks.spawn(cancel.clone().run_until_cancelled_owned(pacing::expedite_owners(region.clone())));
         if !config.timing.is_tuned() {
             tasks.spawn(
                 cancel.clone().run_until_cancelled_owned(pacing::slow_idle_heartbeats(consensus.clone())),
