@@ -54,7 +54,7 @@ pub struct MeshConfig {
     pub listen: SocketAddr,
     /// A connection that receives nothing for this long is closed, and its streams fail. Default 5 s.
     pub idle_timeout: Duration,
-    /// How often idle connections send a keep-alive. Must be well below `idle_timeout`. Default 1 s.
+    /// How often idle connections send a keep-alive. Must be well below `idle_timeout`. Default 1.6 s.
     pub keep_alive_interval: Duration,
     /// A bulk connection without streams may be closed after this long. Default 60 s.
     pub unused_timeout: Duration,
@@ -78,7 +78,7 @@ impl MeshConfig {
         MeshConfig {
             listen,
             idle_timeout: Duration::from_secs(5),
-            keep_alive_interval: Duration::from_secs(1),
+            keep_alive_interval: Duration::from_millis(1_600),
             unused_timeout: Duration::from_secs(60),
             streams_per_connection_max: 16_384,
             backlogged_streams_max: 256,

@@ -209,6 +209,7 @@ impl Acceptor {
         }
         info!(%peer, ?class, "peer connected");
         self.shared.dialer.reset_backoff(peer);
+        self.shared.dialer.detect_restart(peer);
         let reason = self.serve_streams(&connection, peer, class).await;
         info!(%peer, ?class, %reason, "peer disconnected");
     }

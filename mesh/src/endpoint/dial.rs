@@ -22,7 +22,7 @@ use tracing::{debug, info};
 
 use super::{Members, Shared, close_non_member, lock, not_a_member, warn_unusable_identity};
 use crate::link::LinkError;
-use crate::quic::transport::{Role, transport};
+use crate::quic::transport::{Role, probe, transport};
 use crate::quic::{CloseCode, alpn, link_error, stream_limit};
 use crate::stream::StreamClass;
 
@@ -157,6 +157,14 @@ impl Dialer {
     /// member.
     pub(super) fn reset_backoff(&self, peer: NodeId) {
         lock(&self.slots).retain(|(p, _), slot| *p != peer || !matches!(slot.state, State::Failed { .. }));
+    }
+
+    /// Probes the connections to a peer that just connected to us. If it has restarted, it resets them before
+    /// their next keep-alive.
+    pub(super) fn detect_restart(&self, peer: NodeId) {
+        for (_, _, connection) in self.live().iter().filter(|(node, ..)| *node == peer) {
+            probe(connection);
+        }
     }
 
     pub(super) fn live(&self) -> Vec<(NodeId, StreamClass, quinn::Connection)> {

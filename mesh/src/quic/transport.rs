@@ -45,7 +45,7 @@ pub(crate) fn transport(config: &MeshConfig, role: Role) -> Arc<TransportConfig>
     // The dialing side's keep-alives reset both timers, so the accepting side normally sends none.
     let keep_alive_interval = match role {
         Role::Dialing => config.keep_alive_interval,
-        Role::Accepting => config.keep_alive_interval * 2,
+        Role::Accepting => config.keep_alive_interval * 3 / 2,
     };
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(DATAGRAM_BYTES_MAX);
@@ -65,6 +65,12 @@ pub(crate) fn transport(config: &MeshConfig, role: Role) -> Arc<TransportConfig>
             SegmentationOffload::Off => false,
         });
     Arc::new(transport)
+}
+
+/// Sends a packet that the peer must acknowledge. quinn has no ping, but it announces a window that has grown.
+pub(crate) fn probe(connection: &quinn::Connection) {
+    connection.set_receive_window(VarInt::from_u32(CONNECTION_WINDOW_BYTES - 1));
+    connection.set_receive_window(VarInt::from_u32(CONNECTION_WINDOW_BYTES));
 }
 
 /// Builds a config that lets a restarted node send stateless resets, so peers need not wait for the idle

@@ -209,3 +209,24 @@ async fn unknown_address_causes_no_backoff() {
 
     assert_eq!(a.ping(b.id, "hello").await, Ok((a.id, "hello".into())));
 }
+
+#[tokio::test]
+async fn restarted_peer_that_connects_is_detected_without_a_keep_alive() {
+    let world = World::new();
+    let tune = |config| MeshConfig { idle_timeout: 6 * TIMEOUT, keep_alive_interval: 2 * TIMEOUT, ..config };
+    let a = world.node_at(world.identity(), "127.0.0.1:0".parse().unwrap(), tune);
+    let identity = world.identity();
+    let mut b = KillableNode::start(&world, identity.clone(), "127.0.0.1:0".parse().unwrap());
+    let (peer, address) = (b.node().id, b.node().address);
+    let mut stream = a.open(peer, ECHO).await.unwrap();
+    // Let MTU discovery and ACKs finish, because any packet would reveal the restart.
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    b.kill();
+    eventually("the port is free", || std::net::UdpSocket::bind(address).is_ok()).await;
+
+    let restarted = world.node_at(identity, address, |config| config);
+    restarted.ping(a.id, "hello").await.unwrap();
+
+    let end = timeout(TIMEOUT, stream.read(&mut [0])).await.expect("the connection ends");
+    assert!(end.unwrap_err().to_string().contains("reset"));
+}
