@@ -48,6 +48,11 @@ impl RpcClient {
         response.map_err(|error| LinkError::Broken { peer, cause: error.to_string() })
     }
 
+    /// Closes the pooled streams to all other peers, so that the mesh can close unused connections.
+    pub fn retain_peers(&self, peers: &[NodeId]) {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner).retain(|peer, _| peers.contains(peer));
+    }
+
     async fn call_on<Q: Serialize, A: DeserializeOwned>(
         &self,
         peer: NodeId,

@@ -56,7 +56,7 @@ pub struct MeshConfig {
     pub idle_timeout: Duration,
     /// How often idle connections send a keep-alive. Must be well below `idle_timeout`. Default 1.6 s.
     pub keep_alive_interval: Duration,
-    /// A bulk connection without streams may be closed after this long. Default 60 s.
+    /// A connection without streams may be closed after this long. Default 20 s.
     pub unused_timeout: Duration,
     /// The maximum number of concurrent streams per connection. Further streams wait. Default 16,384.
     pub streams_per_connection_max: u32,
@@ -79,7 +79,7 @@ impl MeshConfig {
             listen,
             idle_timeout: Duration::from_secs(5),
             keep_alive_interval: Duration::from_millis(1_600),
-            unused_timeout: Duration::from_secs(60),
+            unused_timeout: Duration::from_secs(20),
             streams_per_connection_max: 16_384,
             backlogged_streams_max: 256,
             segmentation_offload: SegmentationOffload::On,
@@ -288,7 +288,7 @@ impl MeshEndpoint {
     }
 
     async fn open_remote(&self, peer: NodeId, header: StreamHeader) -> Result<ByteStream, LinkError> {
-        let usage = (header.class() == StreamClass::Bulk).then(|| self.shared.usage.acquire(peer));
+        let usage = self.shared.usage.acquire(peer, header.class());
         let connection = Dialer::connection(&self.shared, peer, header.class()).await?;
         let stream = match open_on(&connection, peer, &header, &self.shared.backlog).await {
             // The connection closed since its last use, but the peer may be back. Retry once on a new

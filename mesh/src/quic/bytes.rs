@@ -26,8 +26,8 @@ impl QuicStream {
         QuicStream { send, inbox: Arc::new(Inbox::new(recv)), finished: false, _usage: None }
     }
 
-    pub(crate) fn with_usage(mut self, usage: Option<UsageGuard>) -> QuicStream {
-        self._usage = usage;
+    pub(crate) fn with_usage(mut self, usage: UsageGuard) -> QuicStream {
+        self._usage = Some(usage);
         self
     }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::endpoint::MeshConfig;
+use atoll_mesh::stream::StreamClass;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
@@ -39,4 +40,17 @@ async fn unused_connections_are_closed_and_redialed_but_silent_streams_survive()
     for stream in &mut streams {
         echo(stream).await;
     }
+}
+
+#[tokio::test]
+async fn an_unused_raft_connection_is_closed_and_redialed() {
+    let world = World::new();
+    let tune = |config| MeshConfig { unused_timeout: UNUSED_TIMEOUT, ..config };
+    let node = world.node_at(world.identity(), "127.0.0.1:0".parse().unwrap(), tune);
+    let peer = world.node();
+    node.ping(peer.id, "first").await.unwrap();
+
+    eventually("only the bulk connection remains", || node.dialed() == [StreamClass::Bulk]).await;
+
+    node.ping(peer.id, "second").await.unwrap();
 }

@@ -122,6 +122,10 @@ impl Heartbeats {
                     Some(relays) => (Route::Relayed, relays),
                     None => (Route::Direct, self.region_peers()),
                 };
+            if matches!(route, Route::Relayed) {
+                sender.direct.retain_peers(&[]);
+                sender.relayed.retain_peers(&receivers);
+            }
             for node_id in receivers.into_iter().filter(|node_id| *node_id != self.peers.me()) {
                 sending.spawn_on(sender.clone().send(node_id, route, load), &self.drivers);
             }
