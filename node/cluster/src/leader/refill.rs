@@ -73,13 +73,17 @@ impl WarmPoolController {
             let mut tracker = FailureTracker::default();
             let mut tick = ticker(POLL_INTERVAL);
             while cancel.run_until_cancelled(self.region.wait_until_leader()).await.is_some() {
-                tokio::select! {
+                let changed = tokio::select! {
                     _ = cancel.cancelled() => return,
-                    changed = region_changes.changed() => if changed.is_err() { return },
-                    changed = cluster_changes.changed() => if changed.is_err() { return },
-                    _ = tick.tick() => {}
+                    changed = region_changes.changed() => Some(changed),
+                    changed = cluster_changes.changed() => Some(changed),
+                    _ = tick.tick() => None,
+                };
+                match changed {
+                    Some(Ok(())) => tokio::time::sleep(DEBOUNCE).await,
+                    Some(Err(_closed)) => return,
+                    None => {}
                 }
-                tokio::time::sleep(DEBOUNCE).await;
                 region_changes.borrow_and_update();
                 cluster_changes.borrow_and_update();
                 // A new leader has no heartbeats yet, and would conclude that no node has capacity.

@@ -28,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use uuid::Uuid;
 
+use crate::ticker::ticker;
 use delivery_queue::{DeliveryJob, DeliveryQueue, DeliveryResult};
 use sender::{SendOutcome, Sender};
 
@@ -110,6 +111,7 @@ impl<S: HasOutbox> Dispatcher<S> {
         let mut cache =
             EndpointCache { changes: self.cluster.changes(), endpoints: self.endpoints(), synced_through: 0 };
         let mut work = LeaderWork::new();
+        let mut poll = ticker(POLL_INTERVAL);
         loop {
             if !self.group.is_leader() {
                 work = LeaderWork::new();
@@ -129,6 +131,7 @@ impl<S: HasOutbox> Dispatcher<S> {
             let LeaderWork { queue, sending, reporting, syncing, .. } = &mut work;
             let wakeup = tokio::select! {
                 _ = cancel.cancelled() => Wakeup::Stop,
+                _ = poll.tick() => continue,
                 _ = tokio::time::sleep_until(wake_at) => Wakeup::Scan,
                 changed = changes.changed() => if changed.is_err() { Wakeup::Stop } else { Wakeup::Scan },
                 Some(sent) = sending.join_next() => Wakeup::Sent(Box::new(sent.expect("sending never panics"))),
@@ -187,7 +190,7 @@ impl<S: HasOutbox> Dispatcher<S> {
             work.sending.spawn(self.send(job));
         }
         let delay = due.next_ms.map(|at_ms| Duration::from_millis(at_ms.saturating_sub(now_ms)));
-        let wake_at = now + delay.unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL);
+        let wake_at = now + delay.unwrap_or(EXPIRY_INTERVAL).min(EXPIRY_INTERVAL);
         if work.reporting.is_some() || !work.queue.has_unreported() && now < work.next_expiry {
             return wake_at;
         }

@@ -48,7 +48,6 @@ impl BuildWatcher {
             let (mut builds, mut sandboxes) = (self.cluster.changes(), self.region.changes());
             let mut tick = ticker(RESYNC_INTERVAL);
             let mut remote_builds = RemoteBuilds::default();
-            tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
             loop {
                 builds.borrow_and_update();
                 sandboxes.borrow_and_update();

@@ -57,7 +57,6 @@ impl CheckpointUploader {
     async fn upload(&self, cancel: &CancellationToken) {
         let Some(bucket) = &self.bucket else { return };
         let mut tick = ticker(POLL_INTERVAL);
-        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         // `busy` maps a sandbox to `None` during its upload, or to its retry time after a failure.
         let (mut in_flight, mut busy) = (FuturesUnordered::new(), BTreeMap::new());
         let mut paused_until = Instant::now();
