@@ -48,6 +48,7 @@ impl Server {
         let cancel = CancellationToken::new();
         let listener = bind(&socket).unwrap();
         let task = tokio::spawn(serve(listener, runtime, config, cancel.clone()));
+        tokio::spawn(cancel.clone().run_until_cancelled_owned(advance_clock_in_steps()));
         Server { socket, node_dir, cancel, task }
     }
 
@@ -60,5 +61,12 @@ impl Server {
         self.cancel.cancel();
         self.task.await.unwrap();
         std::fs::remove_file(&self.socket).unwrap();
+    }
+}
+
+/// Limits each jump of a paused clock, which would otherwise reach a call's timeout while the call waits for I/O.
+async fn advance_clock_in_steps() {
+    loop {
+        tokio::time::sleep(std::time::Duration::from_millis(250)).await;
     }
 }

@@ -13,11 +13,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
+use tokio::sync::Notify;
 
 use crate::runtime::{Found, FoundState, Incarnation, Runtime, RuntimeError};
-use crate::uptime::uptime;
+use crate::uptime::{sleep_until_uptime, uptime};
 
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 const FREEZE_CONCURRENCY: usize = 16;
 /// A restore can take minutes, which must not block a lease renewal. Such a sandbox is frozen when its
 /// restore finishes.
@@ -35,6 +36,8 @@ pub(super) struct Lease {
     /// Whether any sandbox may have been frozen since the last lease.
     has_frozen: AtomicBool,
     state: Mutex<LeaseState>,
+    /// Notified when the lease may expire before [`Lease::watch`] wakes.
+    shortened: Notify,
     /// Sandboxes that keep running without a lease.
     exempt: Mutex<BTreeSet<Incarnation>>,
 }
@@ -60,6 +63,7 @@ impl Lease {
             freeze_lock: tokio::sync::Mutex::default(),
             has_frozen: AtomicBool::new(false),
             state: Mutex::new(state),
+            shortened: Notify::new(),
             exempt: Mutex::default(),
         }
     }
@@ -79,6 +83,9 @@ impl Lease {
             self.update_marker(ttl.is_some())?;
         }
         self.set_state(next);
+        if !matches!((before, next), (LeaseState::Until(old), LeaseState::Until(new)) if old <= new) {
+            self.shortened.notify_one();
+        }
         let has_frozen = self.has_frozen.swap(false, Ordering::AcqRel);
         if self.is_expired() {
             self.freeze().await?;
@@ -104,18 +111,32 @@ impl Lease {
 
     pub(super) async fn watch(&self) {
         loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            tokio::select! {
+                () = self.shortened.notified() => continue,
+                () = self.wait_for_expiry() => {}
+            }
             if !matches!(self.state(), LeaseState::Until(_)) || !self.is_expired() {
                 continue;
             }
-            let _guard = self.freeze_lock.lock().await;
-            if !self.is_expired() {
+            let guard = self.freeze_lock.lock().await;
+            if !self.is_expired() || matches!(self.state(), LeaseState::Fenced) {
                 continue;
             }
             tracing::warn!("the node has no lease: its sandboxes are frozen until it has one again");
             if let Err(error) = self.freeze().await {
                 tracing::error!(%error, "cannot freeze every sandbox yet");
+                drop(guard);
+                tokio::time::sleep(RETRY_DELAY).await;
             }
+        }
+    }
+
+    /// Waits for the end of the current lease, which may be renewed meanwhile.
+    async fn wait_for_expiry(&self) {
+        let LeaseState::Until(end) = self.state() else { return std::future::pending().await };
+        // Without a free file descriptor, fall back to polling.
+        if sleep_until_uptime(end).await.is_err() {
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
@@ -218,6 +239,25 @@ mod tests {
 
         assert!(lease.set(minute, BTreeSet::new()).await.unwrap(), "others may have been frozen");
         assert!(!lease.set(minute, BTreeSet::new()).await.unwrap());
+    }
+
+    #[tokio::test]
+    async fn watcher_fences_when_a_shortened_lease_expires() {
+        let (lease, step) = (Lease::new(Arc::new(FakeRuntime::new()), None), Duration::from_millis(10));
+        let fenced = async {
+            for ttl in [Duration::from_secs(3600), 5 * step] {
+                tokio::time::sleep(step).await;
+                lease.set(Some(ttl), BTreeSet::new()).await.unwrap();
+            }
+            while !matches!(lease.state(), LeaseState::Fenced) {
+                tokio::time::sleep(step).await;
+            }
+        };
+
+        tokio::select! {
+            () = lease.watch() => unreachable!("the watcher never returns"),
+            fenced = tokio::time::timeout(Duration::from_secs(30), fenced) => fenced.unwrap(),
+        }
     }
 
     async fn start_sandbox(runtime: &FakeRuntime) {
