@@ -242,6 +242,18 @@ pub fn install_seccomp(program: &[seccompiler::sock_filter]) -> io::Result<()> {
     checked(result)
 }
 
+/// Attaches a classic BPF program that selects the messages that a socket receives.
+pub fn attach_socket_filter(socket: BorrowedFd<'_>, program: &[libc::sock_filter]) -> io::Result<()> {
+    let len = u16::try_from(program.len()).map_err(|_| io::Error::other("the filter is too long"))?;
+    let program = libc::sock_fprog { len, filter: program.as_ptr().cast_mut() };
+    let (value, size) = ((&raw const program).cast(), size_of::<libc::sock_fprog>() as libc::socklen_t);
+    // SAFETY: `filter` points to `len` instructions, which the kernel copies and does not write.
+    let result = unsafe {
+        libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, value, size)
+    };
+    checked(c_long::from(result))
+}
+
 /// Replaces the host's session keyring with a new one.
 pub fn join_new_session_keyring() -> io::Result<()> {
     const KEYCTL_JOIN_SESSION_KEYRING: c_int = 1;

@@ -2,6 +2,7 @@
 //! or a new router.
 
 use std::io;
+use std::os::fd::AsFd;
 
 use netlink_packet_core::{NetlinkMessage, NetlinkPayload};
 use netlink_packet_route::RouteNetlinkMessage;
@@ -9,6 +10,8 @@ use netlink_packet_route::route::{RouteAttribute, RouteMessage};
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
+
+use crate::embedded::sys::attach_socket_filter;
 
 /// `RTNLGRP_IPV4_ROUTE`.
 const ROUTES: u32 = 7;
@@ -19,6 +22,8 @@ impl RouteWatcher {
     pub(super) fn watch() -> io::Result<RouteWatcher> {
         let mut socket = Socket::new(NETLINK_ROUTE)?;
         socket.bind(&SocketAddr::new(0, 0))?;
+        // The filter only saves wakeups, so it is optional.
+        let _ = attach_socket_filter(socket.as_fd(), &sandbox_route_filter());
         socket.add_membership(ROUTES)?;
         socket.set_non_blocking(true)?;
         // This constructor is deprecated because some types can close or swap a registered descriptor. This
@@ -42,6 +47,26 @@ impl RouteWatcher {
             }
         }
     }
+}
+
+/// Returns a BPF program that drops notifications about on-link /32 routes. Every sandbox has such a route, which
+/// would wake every runner on the host.
+fn sandbox_route_filter() -> [libc::sock_filter; 6] {
+    // Offsets of `rtm_dst_len` and `rtm_scope`, including the netlink header.
+    const PREFIX_LENGTH: u32 = 17;
+    const SCOPE: u32 = 22;
+    let instruction = |code: u32, k: u32, jf: u8| libc::sock_filter { code: code as u16, jt: 0, jf, k };
+    let load_byte = |offset| instruction(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, offset, 0);
+    let skip_unless = |value, count| instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, value, count);
+    let keep_bytes = |count| instruction(libc::BPF_RET | libc::BPF_K, count, 0);
+    [
+        load_byte(PREFIX_LENGTH),
+        skip_unless(32, 3),
+        load_byte(SCOPE),
+        skip_unless(u32::from(libc::RT_SCOPE_LINK), 1),
+        keep_bytes(0),
+        keep_bytes(u32::MAX),
+    ]
 }
 
 fn has_uplink_change(mut bytes: &[u8]) -> bool {
