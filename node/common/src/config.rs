@@ -320,6 +320,10 @@ impl Config {
             self.runtime.image_read_timeout_s != Some(0),
             "runtime.image_read_timeout_s must be at least 1"
         );
+        ensure!(
+            self.runtime.blob_prune_interval_s != Some(0),
+            "runtime.blob_prune_interval_s must be at least 1"
+        );
         ensure!(self.layers_dir().is_absolute(), "runtime.layers_dir must be an absolute path");
         ensure!(
             !self.layers_dir().starts_with(&self.data_dir),

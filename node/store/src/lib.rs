@@ -14,6 +14,7 @@ pub mod names;
 pub mod registry;
 pub mod replication;
 pub mod replicator;
+pub mod retention;
 pub mod s3;
 pub mod scrub;
 

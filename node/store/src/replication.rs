@@ -5,8 +5,8 @@
 //! all use the same survey.
 
 mod assess;
-mod inventory;
-mod objects;
+pub(crate) mod inventory;
+pub(crate) mod objects;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

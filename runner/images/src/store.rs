@@ -27,6 +27,7 @@ mod manifest;
 mod names;
 mod naming;
 mod proof;
+mod prune;
 mod reference;
 mod registry;
 mod replica;

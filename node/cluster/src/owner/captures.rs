@@ -22,6 +22,7 @@ use atoll_reconciler::{Captured, CheckpointTaken};
 use atoll_runtime::CommittedImage;
 use atoll_store::bucket::Bucket;
 use atoll_store::replicator::{Replicator, retire_image, supersede};
+use atoll_store::retention::fetch_base;
 use tracing::{debug, info, warn};
 
 use super::checkpoint_size::{disk_layers, retained};
@@ -104,6 +105,7 @@ impl Captures {
         let taken_at_ms = last.as_ref().map_or(0, |last| last.taken_at_ms + 1).max(now_ms());
         let preferred = last.as_ref().map(|last| last.holders.clone()).unwrap_or_default();
         let old = last.as_ref().map(|last| last.image.clone());
+        fetch_base(&self.store, &reference).await;
         let mut holders =
             self.replicator.copy_unnamed(&reference, &preferred, replicas, old.as_deref()).await;
         // Replacing a replicated checkpoint with a local one would leave nothing to fail over to.
@@ -286,8 +288,10 @@ impl Captures {
             .any(|purpose| matches!(purpose, CapturePurpose::Snapshot { .. } | CapturePurpose::Archive))
         {
             self.tag_locally(image);
+            fetch_base(&self.store, image).await;
             self.replicator.copy_preferring(image, &preferred, copies).await
         } else if purposes.iter().any(|purpose| is_checkpoint(purpose)) {
+            fetch_base(&self.store, image).await;
             self.replicator.copy_unnamed(image, &preferred, copies, None).await
         } else {
             BTreeSet::new()

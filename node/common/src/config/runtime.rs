@@ -64,6 +64,9 @@ pub struct RuntimeConfig {
     /// How many seconds a process waits for a file of a lazily loaded image before it gets an I/O error. Each 4 MiB of the file adds a second.
     /// Default: 60.
     pub image_read_timeout_s: Option<u32>,
+    /// How many seconds a pulled image must be unused before this node deletes its compressed layers, and how often the node checks.
+    /// Two other nodes of the region must have them. Default: 3600.
+    pub blob_prune_interval_s: Option<u32>,
     /// Budget of the build cache in GiB, including `RUN --mount=type=cache`. Above it, the least recently used entries
     /// are deleted.
     pub builds_budget_gib: u32,
@@ -156,6 +159,7 @@ impl Default for RuntimeConfig {
             layers_budget_gib: None,
             lazy_images: None,
             image_read_timeout_s: None,
+            blob_prune_interval_s: None,
             builds_budget_gib: 20,
             runsc: None,
             gvisor_cpu_features: Vec::new(),
@@ -177,6 +181,11 @@ impl RuntimeConfig {
     pub fn image_read_timeout(&self) -> std::time::Duration {
         const DEFAULT_S: u32 = 60;
         std::time::Duration::from_secs(self.image_read_timeout_s.unwrap_or(DEFAULT_S).into())
+    }
+
+    pub fn blob_prune_interval(&self) -> std::time::Duration {
+        const DEFAULT_S: u32 = 3600;
+        std::time::Duration::from_secs(self.blob_prune_interval_s.unwrap_or(DEFAULT_S).into())
     }
 
     pub fn bucket_networks(&self) -> Result<Vec<IpNet>> {

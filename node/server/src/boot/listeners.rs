@@ -16,7 +16,7 @@ use atoll_cluster::membership::public_certificate::watch_certificates;
 use atoll_cluster::membership::trust::{
     ListenerKeys, TrustController, cookie_key, objects_key, signing_secret,
 };
-use atoll_common::config::{CertificateSource, Config};
+use atoll_common::config::{CertificateSource, Config, RuntimeKind};
 use atoll_common::tenant_pool::TenantPool;
 use atoll_common::traces;
 use atoll_consensus::{ClusterGroup, RegionGroup};
@@ -29,6 +29,7 @@ use atoll_ssh::{SshConfig, SshHandle, SshServer};
 use atoll_store::any_store::AnyStore;
 use atoll_store::gc::GarbageCollector;
 use atoll_store::registry::{self, Registry, Uploads};
+use atoll_store::retention::BlobRetention;
 use atoll_store::s3::{Issuer, ObjectStorage};
 use rustix::process::{Resource, getrlimit};
 use tokio::net::UnixListener;
@@ -273,6 +274,12 @@ fn registry(
         last_known_in_use: Default::default(),
     };
     tasks.spawn(collector.run(cancel.clone()));
+    // The Docker runtime deletes unused images, and loads them from their blobs again.
+    if config.runtime.kind != RuntimeKind::Docker {
+        let interval = config.runtime.blob_prune_interval();
+        let retention = BlobRetention { store: store.clone(), replicator: control.copies.clone(), interval };
+        tasks.spawn(retention.run(cancel.clone()));
+    }
     tasks.spawn(atoll_store::scrub::run(store.clone(), cancel.clone()));
     registry
 }

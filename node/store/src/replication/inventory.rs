@@ -19,9 +19,9 @@ const MANIFESTS_PER_REQUEST: usize = 500;
 
 /// The part of a node's store that a survey has asked about.
 #[derive(Debug, Default)]
-pub(super) struct Inventory {
+pub(crate) struct Inventory {
     pub(super) tags: BTreeMap<String, NameRecord>,
-    pub(super) manifests: BTreeSet<Digest>,
+    pub(crate) manifests: BTreeSet<Digest>,
 }
 
 impl Inventory {
@@ -40,7 +40,7 @@ impl Inventory {
     }
 
     /// Adds the objects that the node has completely. Returns `None` if the node does not respond.
-    pub(super) async fn with_objects(
+    pub(crate) async fn with_objects(
         mut self,
         link: &dyn Link,
         node_id: NodeId,

@@ -98,7 +98,7 @@ fn history(record: &SandboxRecord) -> impl Iterator<Item = Object> {
 }
 
 /// The disk and memory images of snapshots, including built and pulled images.
-pub(super) fn snapshots(state: &ClusterState) -> Vec<Object> {
+pub(crate) fn snapshots(state: &ClusterState) -> Vec<Object> {
     let mut objects = Vec::new();
     for (name, snapshot) in state.all_snapshots() {
         let is_pulled = matches!(snapshot.source, SnapshotSource::Image { .. })

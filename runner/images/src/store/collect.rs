@@ -225,7 +225,7 @@ impl Store {
         ManifestOrIndex::read(&read_small(file, digest, MANIFEST_BYTES_MAX).ok()?).ok()
     }
 
-    fn is_idle(&self, digest: &Digest, since: Duration) -> bool {
+    pub(super) fn is_idle(&self, digest: &Digest, since: Duration) -> bool {
         SystemTime::now().duration_since(self.last_use(digest)).is_ok_and(|ago| ago >= since)
     }
 

@@ -228,7 +228,7 @@ pub fn image(reference: &str, manifest: &Manifest, config_json: &[u8]) -> Result
     })
 }
 
-fn compression(media_type: &str) -> Result<Compression, StoreError> {
+pub fn compression(media_type: &str) -> Result<Compression, StoreError> {
     if media_type.contains("foreign") || media_type.contains("nondistributable") {
         return Err(StoreError::Invalid("the image has a layer that may not be distributed".to_owned()));
     }

@@ -3,6 +3,7 @@ mod hosted;
 mod indexing;
 mod mirrors;
 mod peers;
+mod pruning;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};

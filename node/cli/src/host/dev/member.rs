@@ -21,7 +21,8 @@ use crate::host::config_file;
 use crate::host::host_ranges::HostRanges;
 
 /// The settings that nodes take from the environment of `atoll dev`.
-const FORWARDED_SETTINGS: [&str; 4] = [
+const FORWARDED_SETTINGS: [&str; 5] = [
+    "ATOLL_RUNTIME_BLOB_PRUNE_INTERVAL_S",
     "ATOLL_RUNTIME_IMAGE_READ_TIMEOUT_S",
     "ATOLL_RUNTIME_LAZY_IMAGES",
     "ATOLL_RUNTIME_PIN_CPUS",

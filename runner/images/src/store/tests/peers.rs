@@ -9,8 +9,8 @@ use super::*;
 
 /// A fake that stands in for all other nodes.
 #[derive(Default)]
-struct FakePeers {
-    blobs: Mutex<HashMap<Digest, Vec<u8>>>,
+pub(super) struct FakePeers {
+    pub(super) blobs: Mutex<HashMap<Digest, Vec<u8>>>,
     names: Mutex<HashMap<String, NameRecord>>,
     /// Truncates the next response after this many bytes.
     truncate_after: Mutex<Option<usize>>,
@@ -40,7 +40,7 @@ fn local(tag: &str) -> Reference {
     Reference::local("org", "app", tag.parse().unwrap()).unwrap()
 }
 
-fn store_with_peers(dir: &Path) -> (Store, Arc<FakePeers>) {
+pub(super) fn store_with_peers(dir: &Path) -> (Store, Arc<FakePeers>) {
     let (store, peers) = (store_at(dir), Arc::new(FakePeers::default()));
     store.set_peers(peers.clone());
     (store, peers)
