@@ -89,10 +89,10 @@ impl Drop for ExtraNode {
     }
 }
 
-/// Reuses the cluster's layer directory, to avoid unpacking the base image again.
+/// Reuses the cluster's layer directory if its nodes share one, to avoid unpacking the base image again.
 fn share_layers(cluster: &DevCluster, config: &Path) -> Result<()> {
     let existing = fs::read_to_string(cluster.node(0).restart_command.last().context("no configuration")?)?;
-    let setting = existing.lines().find(|line| line.starts_with("layers_dir")).context("no layers_dir")?;
+    let Some(setting) = existing.lines().find(|line| line.starts_with("layers_dir")) else { return Ok(()) };
     let shared = fs::read_to_string(config)?.replace("[runtime]\n", &format!("[runtime]\n{setting}\n"));
     Ok(fs::write(config, shared)?)
 }

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod model;
+mod pulled_images;
 mod scenarios;
 
 use atoll_testkit::Suite;
@@ -21,5 +22,6 @@ pub fn tests() -> Vec<Trial> {
         test(Suite::Faults, "a_stop_that_loses_its_node_is_not_acknowledged", scenarios::interrupted_stop),
         test(Suite::Faults, "a_backup_restores_every_region", scenarios::restore_regions),
         test(Suite::Faults, "lost_replicas_are_reported_and_repaired", scenarios::repair),
+        test(Suite::Faults, "a_pruned_image_fails_over_and_is_restored", pulled_images::pruned_blobs),
     ]
 }

@@ -112,7 +112,7 @@ fn lazy_reads(world: &World) {
 }
 
 /// Creates the snapshot `lazy`, in which each file in `/data` contains its name. The registry then stops.
-fn pull_image(world: &World) {
+pub fn pull_image(world: &World) {
     let registry = ExternalRegistry::start();
     let image = registry.push_compressed(world, "lazy:1", |root| {
         use std::os::unix::fs::PermissionsExt;
@@ -122,6 +122,8 @@ fn pull_image(world: &World) {
             fs::write(data.join(name), name).unwrap();
             fs::set_permissions(data.join(name), fs::Permissions::from_mode(0o666)).unwrap();
         }
+        fs::create_dir_all(root.join("home/user")).unwrap();
+        fs::set_permissions(root.join("home/user"), fs::Permissions::from_mode(0o777)).unwrap();
         let mut random = std::io::Read::take(fs::File::open("/dev/urandom").unwrap(), FILLER_BYTES as u64);
         std::io::copy(&mut random, &mut fs::File::create(root.join("filler")).unwrap()).unwrap();
     });
@@ -182,7 +184,7 @@ fn object(world: &World, node: usize, content: &str) -> Option<PathBuf> {
 }
 
 /// The layer is the only large blob, because the built-in snapshots are seeds.
-fn layer_blob(world: &World, node: usize) -> Option<PathBuf> {
+pub fn layer_blob(world: &World, node: usize) -> Option<PathBuf> {
     entries(world.cluster.node(node).data_dir.join("store/blobs/sha256"))
         .find(|path| fs::metadata(path).is_ok_and(|blob| blob.len() >= FILLER_BYTES as u64))
 }

@@ -38,6 +38,10 @@ impl Cluster {
         let atoll =
             std::env::var_os("ATOLL_BINARY").map_or(env!("CARGO_BIN_EXE_atoll").into(), PathBuf::from);
         let dev = DevCluster::start(&atoll, Runtime::Embedded, regions.split(',').count(), regions).unwrap();
+        Cluster::new(dev)
+    }
+
+    pub fn new(dev: DevCluster) -> Cluster {
         let nodes = dev.ready.nodes.iter().enumerate().map(|(index, node)| Node {
             name: node.name.clone(),
             mesh: node.mesh.clone(),
