@@ -222,6 +222,17 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_active_image_mode_is_reported_once() {
+        let lazy = RuntimeConfig { kind: RuntimeKind::Embedded, ..RuntimeConfig::default() };
+        let disabled = RuntimeConfig { lazy_images: Some(false), ..RuntimeConfig::default() };
+        let fallback = Finding::Limitation(format!("{}: no FUSE", gate::UNSUPPORTED));
+
+        assert_eq!(image_mode(&lazy, &[]), Some("images are deduplicated and loaded lazily"));
+        assert_eq!(image_mode(&disabled, &[]), Some(gate::UNSUPPORTED));
+        assert_eq!(image_mode(&lazy, &[fallback]), None);
+    }
+
+    #[test]
     fn open_private_networks_and_public_plain_http_cause_warnings() {
         let dir = tempfile::tempdir().unwrap();
         let example = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/systemd/node.toml");
