@@ -1,11 +1,14 @@
 #!/usr/bin/env python3
 """Measures cold starts, deduplication and file operations on large images, interleaved with Docker.
 
-    bench/images.py [--atoll target/release/atoll] [--runtime gvisor] [--rounds 3] DIR...
+    bench/images.py [--atoll target/release/atoll] [--runtime gvisor] [--rounds 3] [--nodes 3] DIR...
 
 Needs root, Docker, docker-registry, skopeo and busybox-static. Each DIR becomes one layer, at the same path. The
-second image has the same files with other timestamps. Each round starts a new cluster of three nodes, each with
+second image has the same files with other timestamps. Each round starts a new cluster, in which each node has
 its own layer directory. The last DIR is the source tree that is copied, searched and deleted.
+
+A second cluster measures the disk of all nodes, with both images on every node and no sandboxes. Its nodes prune
+blobs after seconds instead of an hour. Its reference is the growth of one Docker host, times the number of nodes.
 """
 
 import argparse
@@ -19,7 +22,7 @@ import subprocess
 import tempfile
 import time
 import urllib.request
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -29,6 +32,9 @@ REGISTRY = f"127.0.0.1:{BASE_PORT - 1}"
 IMAGES = [f"{REGISTRY}/bench:{number}" for number in (1, 2)]
 TIMEOUT_S = 600
 MIB = 1 << 20
+REPLICAS = 2
+PRUNE_SOON = "ATOLL_RUNTIME_BLOB_PRUNE_INTERVAL_S=5"
+DISK_IN_USE = "Extra disk for a second image, on a node that runs it (MiB)"
 OCI = "application/vnd.oci.image"
 
 
@@ -130,6 +136,22 @@ class Cluster:
         self.call("POST", "/api/snapshots", {"name": snapshot, "imageName": image, "cpu": 1, "memory": 1})
         self.wait_for(f"/api/snapshots/{snapshot}", "active")
 
+    def warm(self, snapshot: str) -> None:
+        def is_warm() -> bool:
+            progress = self.call("POST", f"/api/snapshots/{snapshot}/warm?target=eu")
+            assert not progress["failures"], progress
+            return bool(progress["pending"] == 0)
+
+        wait_until(is_warm)
+
+    def is_pruned(self) -> bool:
+        blobs = (blob for path in self.dirs for blob in Path(path, "store/blobs/sha256").iterdir())
+        try:
+            copies = Counter(blob.name for blob in blobs if blob.stat().st_size >= MIB)
+        except FileNotFoundError:
+            return False
+        return all(count == REPLICAS for count in copies.values())
+
     def start(self, snapshot: str, command: str) -> None:
         self.sandbox = self.call("POST", "/api/sandbox", {"snapshot": snapshot})
         self.wait_for(f"/api/sandbox/{self.sandbox['id']}", "started")
@@ -172,7 +194,7 @@ def measure(cluster: Cluster, args: argparse.Namespace, image_bytes: int) -> Ite
     cluster.start("two", args.command)
     docker(IMAGES[1], args.command)
     layers, blobs, reference = (new - old for new, old in zip(usage(), before, strict=True))
-    yield "Extra disk for a second image, on one node (MiB)", [layers + blobs, reference]
+    yield DISK_IN_USE, [layers + blobs, reference]
     yield "… without the compressed blobs (MiB)", [layers, reference]
 
     cluster.start("one", "true")
@@ -193,16 +215,45 @@ def measure(cluster: Cluster, args: argparse.Namespace, image_bytes: int) -> Ite
     assert cluster.sandbox["runnerId"] != holder
 
 
+def measure_idle_disk(cluster: Cluster, docker_mib: float) -> Iterator[tuple[str, list[float]]]:
+    def usage_with(snapshot: str, image: str) -> list[int]:
+        cluster.pull(snapshot, image)
+        cluster.warm(snapshot)
+        wait_until(cluster.is_pruned)
+        return [disk_mib(f"{path}.runner/layers", f"{path}/store") for path in cluster.dirs]
+
+    before = usage_with("one", IMAGES[0])
+    growth = [new - old for new, old in zip(usage_with("two", IMAGES[1]), before, strict=True)]
+    nodes = len(growth)
+    yield f"Extra disk for an idle second image, on all {nodes} nodes (MiB)", [sum(growth), docker_mib * nodes]
+    yield f"… on each of the {REPLICAS} nodes that keep its blobs (MiB)", [max(growth), docker_mib]
+    yield "… on each other node (MiB)", [sorted(growth)[-REPLICAS - 1], docker_mib]
+
+
+@contextlib.contextmanager
+def dev_cluster(args: argparse.Namespace, work: Path, *variables: str) -> Iterator[Cluster]:
+    data, ready = work / "data", work / "ready.json"
+    dev = ["env", *variables, args.atoll, "dev", f"--nodes={args.nodes}", "--regions=eu", "--separate-layers"]
+    dev += [f"--runtime={args.runtime}", f"--base-port={BASE_PORT}"]
+    with background(*dev, "--data-dir", data, "--ready-file", ready):
+        yield Cluster(ready)
+    ready.unlink(missing_ok=True)
+    shutil.rmtree(data, ignore_errors=True)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--atoll", default="target/release/atoll")
     parser.add_argument("--runtime", default="embedded", choices=["embedded", "gvisor"])
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--root", type=Path, help="the root file system of the lowest layer (default: BusyBox)")
     parser.add_argument("--command", default="ls /", help="the first command")
     parser.add_argument("dirs", metavar="DIR", type=Path, nargs="+")
     args = parser.parse_args()
-    rows = defaultdict(list)
+    if args.nodes <= REPLICAS:
+        parser.error(f"--nodes must be more than {REPLICAS}")
+    rows: dict[str, list[list[float]]] = defaultdict(list)
     with contextlib.ExitStack() as stack:
         work = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="atoll-bench-")))
         work.chmod(0o755)
@@ -211,16 +262,16 @@ def main() -> None:
         stack.enter_context(background("docker-registry", "serve", work / "config"))
         write_busybox_root(work / "root")
         sizes = [push(work, args.root or work / "root", args.dirs, image, at + 1) for at, image in enumerate(IMAGES)]
-        dev = [args.atoll, "dev", "--nodes=3", "--regions=eu", "--separate-layers", f"--runtime={args.runtime}"]
-        for number in range(args.rounds):
-            data, ready = work / "data", work / f"ready{number}.json"
+        for _ in range(args.rounds):
             try:
-                with background(*dev, f"--base-port={BASE_PORT}", "--data-dir", data, "--ready-file", ready):
-                    for label, figures in measure(Cluster(ready), args, sizes[0]):
+                with dev_cluster(args, work) as cluster:
+                    for label, figures in measure(cluster, args, sizes[0]):
                         rows[label].append(figures)
             finally:
                 run("docker", "rmi", "-f", *IMAGES)
-            shutil.rmtree(data, ignore_errors=True)
+            with dev_cluster(args, work, PRUNE_SOON) as cluster:
+                for label, figures in measure_idle_disk(cluster, rows[DISK_IN_USE][-1][1]):
+                    rows[label].append(figures)
     print(f"Medians of {args.rounds} rounds. The compressed image has {sizes[0] // MIB} MiB.\n")
     print("| Measurement | Atoll | Docker |\n|---|---|---|")
     for label, rounds in rows.items():
