@@ -63,6 +63,8 @@ pub enum Feature {
     Webhooks,
     /// Webhook resends that respect the queue limit.
     BoundedResends,
+    /// Compare-and-swap updates of a sandbox's network rules and secrets.
+    ConditionalUpdates,
     /// Certificates from a public CA.
     Acme,
     /// The journal of the Raft log.
@@ -179,6 +181,7 @@ impl Feature {
             Self::RegionLifecycle
             | Self::LongQueues
             | Self::BoundedResends
+            | Self::ConditionalUpdates
             | Self::RelayedHeartbeats
             | Self::IdleHeartbeats
             | Self::CheckpointHistory

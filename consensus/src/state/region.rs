@@ -16,6 +16,7 @@ mod build;
 mod capture;
 mod change_log;
 mod command;
+mod conditional;
 mod durability;
 mod footprint;
 mod fork_batch;
@@ -301,6 +302,8 @@ pub enum RegionRejection {
     StaleReport,
     #[error("the signing key has version {current}")]
     StaleSigningKey { current: u32 },
+    #[error("the setting was modified concurrently; read it again")]
+    StaleSetting,
     #[error("the sandbox is being deleted")]
     Deleting,
     /// The owner is not down and may have started the sandbox.

@@ -67,14 +67,15 @@ impl RegionHandler {
         caller: &Caller,
         set: ops::SetEgress,
     ) -> Result<SandboxView, OpError> {
-        let ops::SetEgress { sandbox, block_all, networks, domains, proxy } = set;
+        let ops::SetEgress { sandbox, block_all, networks, domains, proxy, expected } = set;
+        let expected = expected.filter(|_| self.cluster.supports(Feature::ConditionalUpdates));
         let view = self.find_latest(caller, &sandbox).await?;
         let sandbox_id = view.sandbox_id;
         let (networks, domains, proxy) = (networks.as_deref(), domains.as_deref(), proxy.as_deref());
         let change = EgressUpdate { block_all, networks, domains, proxy };
         let egress = change.apply_to(&view.record.spec.egress).map_err(bad_request)?;
         self.validate_proxy(&egress, !view.record.spec.secrets.is_empty())?;
-        self.propose(RegionCommand::SetEgress { sandbox_id, egress, now_ms: now_ms() }).await?;
+        self.propose(RegionCommand::SetEgress { sandbox_id, egress, expected, now_ms: now_ms() }).await?;
         self.find(caller, &sandbox_id.into())
     }
 
@@ -269,6 +270,7 @@ pub(crate) fn map_rejection(rejection: RegionRejection) -> OpError {
         RegionRejection::InTransition
         | RegionRejection::NotArchived
         | RegionRejection::StaleSigningKey { .. }
+        | RegionRejection::StaleSetting
         | RegionRejection::StillWaiting
         | RegionRejection::TooManyCaptures(_) => OpError::Conflict(message),
         RegionRejection::InsufficientCapacity

@@ -86,6 +86,7 @@ pub(crate) async fn replace(
         networks: None,
         domains: None,
         proxy: None,
+        expected: None,
     };
     if block_all {
         requester.perform(set_block_all.clone()).await?;

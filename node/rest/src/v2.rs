@@ -13,6 +13,7 @@ mod images;
 mod lifecycle;
 mod model;
 mod network;
+mod precondition;
 mod present;
 mod registries;
 mod sandboxes;

@@ -23,6 +23,7 @@ pub const TESTS: &[TestCase] = &[
     ("invalid_credentials_are_rejected", bad_credentials),
     ("a_deleted_sandbox_is_gone_on_every_node", deleted),
     ("request_id_is_propagated", request_id),
+    ("one_of_several_conditional_updates_wins", conditional_updates),
 ];
 
 fn read_after_create(world: &World) {
@@ -226,4 +227,26 @@ fn request_id(world: &World) {
 
     let without_id = world.toolbox(other, &sandbox, Method::GET, "/version");
     assert!(!world.send(without_id).expect(200).headers["x-request-id"].is_empty());
+}
+
+fn conditional_updates(world: &World) {
+    let sandbox = world.create(0);
+    let path = format!("/v2/sandboxes/{}/network-policy", sandbox.id);
+    let etag = world.get(0, &path).expect(200).headers["etag"].clone();
+    let networks = |node: usize| json!([format!("192.0.2.{}/30", node * 4)]);
+    let put = |node: usize| {
+        let request = world.http.put(format!("{}{path}", world.cluster.api(node)));
+        let request = request.bearer_auth(&world.cluster.ready.api_key).header("if-match", etag.clone());
+        world.send(request.json(&json!({ "block_all": true, "allow_cidrs": networks(node) }))).status
+    };
+
+    let mut results = std::thread::scope(|scope| {
+        let writers = [EU[0], EU[1], EU[2], US].map(|node| scope.spawn(move || (put(node), node)));
+        writers.map(|writer| writer.join().unwrap())
+    });
+
+    results.sort_unstable();
+    assert_eq!(results.map(|(status, _)| status), [202, 412, 412, 412]);
+    let (_, winner) = results[0];
+    assert_eq!(world.get(0, &path).expect(200).json()["desired"]["allow_cidrs"], networks(winner));
 }

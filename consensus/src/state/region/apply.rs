@@ -52,15 +52,14 @@ impl RegionState {
                     PhaseReport { phase, reason, is_saved },
                     now_ms,
                 ),
-            SetEgress { sandbox_id, mut egress, now_ms } => self.set_setting(sandbox_id, now_ms, |record| {
-                egress.policy = record.spec.egress.policy.take();
-                record.spec.egress = egress;
-            }),
+            SetEgress { sandbox_id, egress, expected, now_ms } => {
+                self.set_egress(sandbox_id, egress, expected.as_deref(), now_ms)
+            }
             SetEgressPolicy { sandbox_id, policy, now_ms } => {
                 self.set_setting(sandbox_id, now_ms, |record| record.spec.egress.policy = policy)
             }
-            SetSecrets { sandbox_id, secrets, now_ms } => {
-                self.set_setting(sandbox_id, now_ms, |record| record.spec.secrets = secrets)
+            SetSecrets { sandbox_id, secrets, expected, now_ms } => {
+                self.set_secrets(sandbox_id, secrets, expected.as_ref(), now_ms)
             }
             ReportFault { sandbox_id, placement, reason } => self.report_fault(sandbox_id, placement, reason),
             ReportDeleted { sandbox_id, placement, now_ms } => {

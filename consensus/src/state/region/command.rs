@@ -159,12 +159,18 @@ pub enum RegionCommand {
     SetEgress {
         sandbox_id: SandboxId,
         egress: Egress,
+        /// The value that the proposer has read. Requires [`crate::Feature::ConditionalUpdates`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        expected: Option<Box<Egress>>,
         now_ms: u64,
     },
     /// Replaces the mapping from environment variables to secrets.
     SetSecrets {
         sandbox_id: SandboxId,
         secrets: BTreeMap<String, uuid::Uuid>,
+        /// The value that the proposer has read. Requires [`crate::Feature::ConditionalUpdates`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        expected: Option<BTreeMap<String, uuid::Uuid>>,
         now_ms: u64,
     },
     /// Declares or replaces a service, or removes it if `spec` is `None`.

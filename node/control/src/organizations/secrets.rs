@@ -242,7 +242,8 @@ impl RegionHandler {
     }
 
     pub(crate) async fn set_secrets(&self, caller: &Caller, set: SetSecrets) -> Result<SandboxView, OpError> {
-        let SetSecrets { sandbox, secrets } = set;
+        let SetSecrets { sandbox, secrets, expected } = set;
+        let expected = expected.filter(|_| self.cluster.supports(Feature::ConditionalUpdates));
         // A name may have been deleted or reused through another node.
         self.cluster.catch_up().await;
         let secrets = self.resolve_secrets(caller, &secrets).await?;
@@ -254,7 +255,8 @@ impl RegionHandler {
                 return Err(OpError::BadRequest(format!("this sandbox cannot have secrets: {NO_PROXY}")));
             }
         }
-        let command = |sandbox_id, _: &_| RegionCommand::SetSecrets { sandbox_id, secrets, now_ms: now_ms() };
+        let command =
+            |sandbox_id, _: &_| RegionCommand::SetSecrets { sandbox_id, secrets, expected, now_ms: now_ms() };
         self.update_record(caller, sandbox, command).await
     }
 }

@@ -2,22 +2,31 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::sandbox::Egress;
 use atoll_consensus::state::region::TimeoutChange;
+use uuid::Uuid;
 
 use crate::{IntervalChange, SandboxReference, SandboxView};
 
 regional_operations! {
     SettingsOp in Settings {
-        /// Changes the egress policy. Fields set to `None` are unchanged. See [`atoll_api::egress::Change`].
+        /// Changes the egress policy. Fields set to `None` are unchanged. See [`atoll_api::egress::EgressUpdate`].
+        /// Fails with a conflict if the current rules differ from `expected`.
         SetEgress {
             sandbox: SandboxReference,
             block_all: Option<bool>,
             networks: Option<String>,
             domains: Option<String>,
             proxy: Option<String>,
+            expected: Option<Box<Egress>>,
         } -> SandboxView,
         /// Replaces the sandbox's secrets. The map is from environment variable to secret name.
-        SetSecrets { sandbox: SandboxReference, secrets: BTreeMap<String, String> } -> SandboxView,
+        /// Fails with a conflict if the current secrets differ from `expected`.
+        SetSecrets {
+            sandbox: SandboxReference,
+            secrets: BTreeMap<String, String>,
+            expected: Option<BTreeMap<String, Uuid>>,
+        } -> SandboxView,
         SetLabels { sandbox: SandboxReference, labels: BTreeMap<String, String> } -> SandboxView,
         SetPublic { sandbox: SandboxReference, public: bool } -> SandboxView,
         SetPublicPort { sandbox: SandboxReference, port: u16, public: bool } -> SandboxView,

@@ -304,3 +304,27 @@ async fn sandbox_token_allows_only_granted_lifecycle_operations() {
         assert_eq!(response.status, status, "{method} {path}: {}", response.body);
     }
 }
+
+#[tokio::test]
+async fn conditional_update_that_loses_a_race_returns_412() {
+    let api = TestApi::new().with_script(|op| match op {
+        Op::Region(RegionOp::Settings(
+            SettingsOp::SetEgress(regional::SetEgress { expected: Some(_), .. })
+            | SettingsOp::SetSecrets(regional::SetSecrets { expected: Some(_), .. }),
+        )) => Err(OpError::Conflict("modified".into())),
+        op => healthy(op),
+    });
+    for (resource, body, code) in [
+        ("network-policy", json!({"block_all": true}), "STALE_NETWORK_POLICY_REVISION"),
+        ("secrets", json!({"secrets": []}), "STALE_SECRETS_REVISION"),
+    ] {
+        let path = format!("/api/v2/sandboxes/box/{resource}");
+        let put = |etag: &str| {
+            with_key("PUT", &path).header("if-match", etag).body(Body::from(body.to_string())).unwrap()
+        };
+        let read = api.request("GET", &path, Value::Null).await;
+
+        assert_error(&api.send(put(read.headers["etag"].to_str().unwrap())).await, 412, code);
+        assert_eq!(api.send(put("*")).await.status, 202);
+    }
+}

@@ -202,6 +202,7 @@ pub(crate) async fn update_network_settings(
         networks: network_allow_list,
         domains: domain_allow_list,
         proxy: outbound_proxy_url,
+        expected: None,
     };
     perform_and_present(&requester, op).await
 }
@@ -219,7 +220,8 @@ pub(crate) async fn set_secrets(
     Body(body): Body<UpdateSandboxSecrets>,
 ) -> Result<Json<Sandbox>, ApiError> {
     let secrets = secrets::by_variable(body.secrets)?;
-    perform_and_present(&requester, ops::SetSecrets { sandbox: path.sandbox()?, secrets }).await
+    perform_and_present(&requester, ops::SetSecrets { sandbox: path.sandbox()?, secrets, expected: None })
+        .await
 }
 
 /// Replaces all labels.

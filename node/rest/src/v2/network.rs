@@ -2,14 +2,14 @@
 //! the `ETag`.
 
 use atoll_api::sandbox::Egress;
-use atoll_api::tokens::TokenHash;
 use atoll_ops::regional as ops;
 use axum::Json;
 use axum::response::{IntoResponse, Response};
-use http::header::{ETAG, IF_MATCH};
-use http::{HeaderMap, HeaderValue, StatusCode};
+use http::header::ETAG;
+use http::{HeaderMap, StatusCode};
 
 use super::model::{NetworkPolicy, NetworkRequest, NetworkRules, OutboundProxy};
+use super::precondition::{Precondition, etag, revision};
 use super::sandboxes;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
@@ -78,8 +78,12 @@ pub(crate) async fn replace(
     let sandbox = sandboxes::id_param(&path)?;
     let PolicyUpdate { block_all, networks, domains, proxy } = to_update(request.unwrap_or_default())?;
     let before = requester.perform(ops::Get { sandbox: sandbox.clone() }).await?;
-    check_if_match(&headers, revision(&rules(&before.record.spec.egress)), "STALE_NETWORK_POLICY_REVISION")?;
-    let view = requester.perform(ops::SetEgress { sandbox, block_all, networks, domains, proxy }).await?;
+    let current = Egress { policy: None, ..before.record.spec.egress.clone() };
+    let precondition =
+        Precondition::check(&headers, revision(&rules(&current)), "STALE_NETWORK_POLICY_REVISION")?;
+    let expected = precondition.expected(Box::new(current));
+    let set = ops::SetEgress { sandbox, block_all, networks, domains, proxy, expected };
+    let view = requester.perform(set).await.map_err(|error| precondition.map_conflict(error))?;
     Ok((StatusCode::ACCEPTED, policy_response(&view.record.spec.egress)).into_response())
 }
 
@@ -104,38 +108,6 @@ fn rules(egress: &Egress) -> NetworkRules {
         allow_cidrs: egress.cidrs.clone(),
         allow_domains: Some(egress.domains.clone()).filter(|domains| !domains.is_empty()),
         outbound_proxy: egress.proxy.clone().map(|url| OutboundProxy { url, credentials_secret: None }),
-    }
-}
-
-/// Derives a revision from a hash of the content. Collisions are possible but unlikely.
-pub(super) fn revision(content: &impl std::fmt::Debug) -> u32 {
-    const DIGITS: usize = 7;
-    let hash = TokenHash::of(&format!("{content:?}")).to_hex();
-    u32::from_str_radix(&hash[..DIGITS], 16).unwrap_or_default() + 1
-}
-
-pub(super) fn etag(revision: u32) -> HeaderValue {
-    HeaderValue::from_str(&format!("\"{revision}\"")).expect("digits in quotes")
-}
-
-/// Fails unless `If-Match` matches the current revision.
-pub(super) fn check_if_match(
-    headers: &HeaderMap,
-    revision: u32,
-    stale_code: &'static str,
-) -> Result<(), ApiError> {
-    match headers.get(IF_MATCH) {
-        None => Err(ApiError::Coded {
-            status: StatusCode::PRECONDITION_REQUIRED,
-            code: "IF_MATCH_REQUIRED",
-            message: "If-Match is required: the ETag that was read last".to_owned(),
-        }),
-        Some(seen) if *seen == etag(revision) || seen == "*" => Ok(()),
-        Some(_) => Err(ApiError::Coded {
-            status: StatusCode::PRECONDITION_FAILED,
-            code: stale_code,
-            message: "the resource was modified concurrently; read it again".to_owned(),
-        }),
     }
 }
 

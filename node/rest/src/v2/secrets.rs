@@ -14,7 +14,7 @@ use uuid::Uuid;
 use super::create::by_variable;
 use super::images::Page;
 use super::model::{PutSecret, SandboxSecrets, Secret, SecretBinding, SecretPage, SetSandboxSecrets};
-use super::network::{check_if_match, etag, revision};
+use super::precondition::{Precondition, etag, revision};
 use super::sandboxes;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
@@ -171,8 +171,10 @@ pub(crate) async fn replace_attached(
     let sandbox = sandboxes::id_param(&path)?;
     let secrets = checked(vec![by_variable(secrets)])?;
     let before = requester.perform(ops::Get { sandbox: sandbox.clone() }).await?;
-    check_if_match(&headers, revision(&before.record.spec.secrets), "STALE_SECRETS_REVISION")?;
-    let view = requester.perform(ops::SetSecrets { sandbox, secrets }).await?;
+    let current = before.record.spec.secrets.clone();
+    let precondition = Precondition::check(&headers, revision(&current), "STALE_SECRETS_REVISION")?;
+    let set = ops::SetSecrets { sandbox, secrets, expected: precondition.expected(current) };
+    let view = requester.perform(set).await.map_err(|error| precondition.map_conflict(error))?;
     Ok((StatusCode::ACCEPTED, attached_response(&requester, &view).await?).into_response())
 }
 

@@ -1,7 +1,9 @@
 //! Tests for the sandbox lifecycle.
 
+use std::collections::BTreeMap;
+
 use atoll_api::ids::{NodeId, SandboxId};
-use atoll_api::sandbox::{Desired, Phase, Resources};
+use atoll_api::sandbox::{Desired, Egress, Phase, Resources};
 
 use super::world::*;
 use crate::state::region::RegionRejection::*;
@@ -567,9 +569,13 @@ fn paused_sandbox_is_lost_until_owner_reports() {
 #[test]
 fn egress_change_keeps_desired_version() {
     let mut world = World::with_nodes(1).running(1, 1);
-    let egress = atoll_api::sandbox::Egress { block_all: true, ..Default::default() };
-    let set =
-        RegionCommand::SetEgress { sandbox_id: sandbox_id(1), egress: egress.clone(), now_ms: NOW_MS + 5 };
+    let egress = Egress { block_all: true, ..Default::default() };
+    let set = RegionCommand::SetEgress {
+        sandbox_id: sandbox_id(1),
+        egress: egress.clone(),
+        expected: None,
+        now_ms: NOW_MS + 5,
+    };
 
     world.accept(set.clone());
 
@@ -579,4 +585,46 @@ fn egress_change_keeps_desired_version() {
     world.accept(create(1, new_sandbox("s1", 1)));
     World::with_nodes(1).deleting(1, 1).reject(set.clone(), Deleting);
     World::with_nodes(1).reject(set, NotFound);
+}
+
+#[test]
+fn conditional_egress_update_is_rejected_after_a_concurrent_change() {
+    let mut world = World::with_nodes(1).running(1, 1);
+    let allow = |domain: &str| Egress { domains: vec![domain.to_owned()], ..Egress::default() };
+    let swap = |expected: Egress, egress: Egress| RegionCommand::SetEgress {
+        sandbox_id: sandbox_id(1),
+        egress,
+        expected: Some(Box::new(expected)),
+        now_ms: NOW_MS,
+    };
+    let initial = world.record(1).spec.egress.clone();
+    let first = swap(initial.clone(), allow("a.example"));
+
+    world.accept(first.clone());
+    world.accept(first);
+    world.reject(swap(initial, allow("b.example")), StaleSetting);
+
+    // The egress policy is a separate setting.
+    let policy = Some(Box::default());
+    world.accept(RegionCommand::SetEgressPolicy { sandbox_id: sandbox_id(1), policy, now_ms: NOW_MS });
+    world.accept(swap(allow("a.example"), allow("b.example")));
+    assert_eq!(world.record(1).spec.egress.domains, ["b.example"]);
+}
+
+#[test]
+fn conditional_secrets_update_is_rejected_after_a_concurrent_change() {
+    let mut world = World::with_nodes(1).running(1, 1);
+    let secrets = |id: u128| BTreeMap::from([("KEY".to_owned(), uuid::Uuid::from_u128(id))]);
+    let swap = |expected: Option<u128>, new: u128| RegionCommand::SetSecrets {
+        sandbox_id: sandbox_id(1),
+        secrets: secrets(new),
+        expected: expected.map(secrets),
+        now_ms: NOW_MS,
+    };
+
+    world.accept(swap(None, 1));
+    world.accept(swap(Some(1), 2));
+    world.reject(swap(Some(1), 3), StaleSetting);
+
+    assert_eq!(world.record(1).spec.secrets, secrets(2));
 }

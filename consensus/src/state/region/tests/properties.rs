@@ -148,7 +148,7 @@ fn any_command() -> impl Strategy<Value = RegionCommand> {
             .prop_map(|(sandbox_id, now_ms)| SetLabels { sandbox_id, labels: Default::default(), now_ms }),
         1 => (a_sandbox(), any::<bool>(), a_time()).prop_map(|(sandbox_id, block_all, now_ms)| {
             let egress = atoll_api::sandbox::Egress { block_all, ..Default::default() };
-            SetEgress { sandbox_id, egress, now_ms }
+            SetEgress { sandbox_id, egress, expected: None, now_ms }
         }),
         1 => (a_sandbox(), any::<bool>(), a_time())
             .prop_map(|(sandbox_id, public, now_ms)| SetPublic { sandbox_id, public, now_ms }),

@@ -1,0 +1,51 @@
+//! Sandbox settings that support compare-and-swap updates.
+
+use std::collections::BTreeMap;
+
+use atoll_api::ids::SandboxId;
+use atoll_api::sandbox::Egress;
+use uuid::Uuid;
+
+use super::apply::ApplyResult;
+use super::{RegionRejection, RegionState};
+
+impl RegionState {
+    pub(super) fn set_egress(
+        &mut self,
+        sandbox_id: SandboxId,
+        mut egress: Egress,
+        expected: Option<&Egress>,
+        now_ms: u64,
+    ) -> ApplyResult {
+        let current = &self.live_record(sandbox_id)?.spec.egress;
+        require_unmodified(network_rules(current), expected.map(network_rules), network_rules(&egress))?;
+        self.set_setting(sandbox_id, now_ms, |record| {
+            egress.policy = record.spec.egress.policy.take();
+            record.spec.egress = egress;
+        })
+    }
+
+    pub(super) fn set_secrets(
+        &mut self,
+        sandbox_id: SandboxId,
+        secrets: BTreeMap<String, Uuid>,
+        expected: Option<&BTreeMap<String, Uuid>>,
+        now_ms: u64,
+    ) -> ApplyResult {
+        require_unmodified(&self.live_record(sandbox_id)?.spec.secrets, expected, &secrets)?;
+        self.set_setting(sandbox_id, now_ms, |record| record.spec.secrets = secrets)
+    }
+}
+
+/// Omits the fields that are only displayed, and the egress policy, which has its own command.
+fn network_rules(egress: &Egress) -> (bool, &[String], &[String], Option<&str>) {
+    (egress.block_all, egress.cidrs.as_slice(), egress.domains.as_slice(), egress.proxy.as_deref())
+}
+
+/// Also accepts a setting that already has the new value, which keeps the command idempotent.
+fn require_unmodified<T: PartialEq>(current: T, expected: Option<T>, new: T) -> ApplyResult {
+    match expected {
+        Some(expected) if current != expected && current != new => Err(RegionRejection::StaleSetting),
+        _ => Ok(()),
+    }
+}
