@@ -2,6 +2,7 @@
 
 pub mod address;
 pub mod config;
+pub mod partial;
 
 use std::fmt::{self, Display};
 use std::time::Duration;

@@ -43,22 +43,26 @@ fn not_found(volume: &SandboxReference) -> OpError {
 }
 
 impl ControlPlane {
-    /// Lists the volumes of all regions, omitting unreachable regions.
+    /// Lists the volumes of all regions, without buckets.
     pub(crate) async fn list_volumes(
         &self,
         caller: &Caller,
         request_id: &RequestId,
-    ) -> Result<Vec<VolumeView>, OpError> {
+    ) -> Result<VolumeList, OpError> {
         let mut volumes = self.region_handler.volumes(caller).await?;
         let others = self.other_regions();
         let requests = others
             .iter()
             .map(|region| self.forwarder.forward(region, caller, request_id, VolumesOfRegion {}.into()));
-        for response in join_all(requests).await.into_iter().flatten() {
-            volumes.extend(VolumesOfRegion::read(response)?);
+        let mut unreachable_regions = Vec::new();
+        for (region, response) in others.iter().zip(join_all(requests).await) {
+            match response {
+                Ok(response) => volumes.extend(VolumesOfRegion::read(response)?),
+                Err(_) => unreachable_regions.push(region.clone()),
+            }
         }
         volumes.sort_by_key(|VolumeView { disk, .. }| (disk.record.created_at_ms, disk.sandbox_id));
-        Ok(volumes)
+        Ok(VolumeList { volumes: volumes.into_iter().map(AnyVolume::Disk).collect(), unreachable_regions })
     }
 
     /// Returns the region of the volumes that a new sandbox mounts.

@@ -304,6 +304,13 @@ pub enum AnyVolume {
     Bucket(BucketView),
 }
 
+/// An organization's buckets, and its volumes in the regions that responded.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeList {
+    pub volumes: Vec<AnyVolume>,
+    pub unreachable_regions: Vec<RegionName>,
+}
+
 /// A build, as recorded in the catalogue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BuildView {

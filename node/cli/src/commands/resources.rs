@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::batch;
 use super::build_context::build_info;
 use crate::args::{BucketArgs, Output, SecretCommand, ShowArgs, SnapshotCommand, VolumeCommand};
-use crate::client::{Client, str_field};
+use crate::client::{Client, partial, str_field};
 use crate::output::{Table, print_line, print_output, show, state_name};
 use crate::{input, progress, terminal, views};
 
@@ -148,8 +148,9 @@ pub async fn volumes(command: VolumeCommand) -> Result<()> {
             terminal::success(format_args!("Created volume {name}"));
         }
         VolumeCommand::List(ShowArgs { output, api }) => {
-            let volumes: Vec<VolumeDto> =
-                parse(Client::new(&api)?.send(Method::GET, "/volumes", None).await?)?;
+            let (response, unreachable_regions) = Client::new(&api)?.get_list("/volumes").await?;
+            partial::warnings(&unreachable_regions, "volumes").for_each(terminal::warn);
+            let volumes: Vec<VolumeDto> = parse(response)?;
             if terminal::wants_view(output) {
                 views::resources::volumes(&volumes);
                 return Ok(());

@@ -14,12 +14,10 @@ use super::exec::{self, Streams};
 use super::ssh::{self, HOST, SshConfig};
 use super::{batch, egress, forward, sandbox_create};
 use crate::args::{Output, SandboxArgs, SandboxCommand, SandboxesArgs, ShowArgs};
-use crate::client::{Client, str_field};
+use crate::client::{Client, partial, str_field};
 use crate::output::{Table, print_line, print_output, show};
 use crate::progress::with_spinner;
 use crate::{interrupt, terminal, views};
-
-const UNREACHABLE_REGIONS_HEADER: &str = "x-atoll-unreachable-regions";
 
 pub async fn run(command: SandboxCommand) -> Result<ExitCode> {
     match command {
@@ -125,11 +123,7 @@ async fn list(client: &Client, output: Option<Output>) -> Result<()> {
         let rows = items.iter().map(|item| fields.map(|field| cell(item, field)));
         show(output, &items, || Table::new(["ID", "STATE", "REGION", "NAME"], rows))?;
     }
-    for region in unreachable_regions {
-        terminal::warn(format!(
-            "region {region} is unreachable, so its sandboxes may be missing; try again later"
-        ));
-    }
+    partial::warnings(&unreachable_regions, "sandboxes").for_each(terminal::warn);
     Ok(())
 }
 
@@ -142,14 +136,8 @@ pub async fn for_each_sandbox(
 ) -> Result<BTreeSet<String>> {
     let (mut cursor, mut unreachable_regions) = (String::new(), BTreeSet::new());
     loop {
-        let url = client.url(&format!("/sandbox?limit=200{filter}{cursor}"));
-        let response = client.send_checked(client.request(Method::GET, &url), &url).await?;
-        if let Some(regions) = response.headers().get(UNREACHABLE_REGIONS_HEADER) {
-            unreachable_regions
-                .extend(String::from_utf8_lossy(regions.as_bytes()).split(',').map(str::to_owned));
-        }
-        let bytes = response.bytes().await.context("read the response")?;
-        let mut page: Value = serde_json::from_slice(&bytes).unwrap_or(Value::Null);
+        let (mut page, regions) = client.get_list(&format!("/sandbox?limit=200{filter}{cursor}")).await?;
+        unreachable_regions.extend(regions);
         let Value::Array(items) = page["items"].take() else { bail!("response has no items") };
         items.into_iter().try_for_each(&mut callback)?;
         match page["nextCursor"].as_str() {

@@ -18,9 +18,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::sandboxes::for_each_sandbox;
 use crate::args::{Output, ShowArgs, TopArgs, TopSort};
-use crate::client::{Client, str_field};
+use crate::client::{Client, partial, str_field};
 use crate::output::{Table, format_size, sanitize, show};
 use crate::progress::with_spinner;
+use crate::terminal;
 use crate::terminal::keyboard::QuitKey;
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
@@ -51,27 +52,47 @@ struct Usage {
     disk_bytes: f64,
 }
 
+struct Sample {
+    usages: Vec<Usage>,
+    /// One line for each unreachable region.
+    warnings: Vec<String>,
+}
+
+impl Sample {
+    /// Puts the warnings first, because the end of a long table is cut off.
+    fn screen_text(&self) -> String {
+        let mut lines = self.warnings.clone();
+        if !self.usages.is_empty() {
+            lines.push(table(&self.usages).to_string());
+        } else if lines.is_empty() {
+            lines.push("No running sandboxes. Create one with `atoll sandbox create NAME`.".to_owned());
+        }
+        lines.join("\n")
+    }
+}
+
 pub async fn run(args: TopArgs) -> Result<()> {
     let TopArgs { sandboxes, sort, show: ShowArgs { output, api } } = args;
     let client = Client::new(&api)?;
     let sample = async || {
-        let mut usages = fetch_all(&client, &sandboxes).await?;
-        usages.sort_by(|a, b| compare(sort, a, b));
-        anyhow::Ok(usages)
+        let mut sample = fetch_all(&client, &sandboxes).await?;
+        sample.usages.sort_by(|a, b| compare(sort, a, b));
+        anyhow::Ok(sample)
     };
     if output.is_none() && io::stdout().is_terminal() {
         return watch(signals::stop_requested()?, sample).await;
     }
-    let usages = with_spinner("collecting metrics", async {
+    let sampled = with_spinner("collecting metrics", async {
         sample().await?;
         tokio::time::sleep(FIRST_SAMPLE_INTERVAL).await;
         sample().await
     });
-    let usages = usages.await?;
+    let Sample { usages, warnings } = sampled.await?;
+    warnings.iter().for_each(terminal::warn);
     show(output.unwrap_or(Output::Table), &usages, || table(&usages))
 }
 
-async fn watch(stop: CancellationToken, sample: impl AsyncFn() -> Result<Vec<Usage>>) -> Result<()> {
+async fn watch(stop: CancellationToken, sample: impl AsyncFn() -> Result<Sample>) -> Result<()> {
     // Sample before entering the alternate screen, so that an initial error stays visible.
     sample().await?;
     let _screen = Screen::enter()?;
@@ -84,16 +105,13 @@ async fn watch(stop: CancellationToken, sample: impl AsyncFn() -> Result<Vec<Usa
             tokio::time::sleep(wait).await;
             sample().await
         };
-        let usages = tokio::select! {
+        let sampled = tokio::select! {
             () = stop.cancelled() => return Ok(()),
-            usages = next => usages,
+            sampled = next => sampled,
         };
         // Show errors and keep polling, since the node may be only briefly unavailable.
-        let text = match usages {
-            Ok(usages) if usages.is_empty() => {
-                "No running sandboxes. Create one with `atoll sandbox create NAME`.".to_owned()
-            }
-            Ok(usages) => table(&usages).to_string(),
+        let text = match sampled {
+            Ok(sample) => sample.screen_text(),
             Err(error) => format!("{error:#}"),
         };
         draw([help.as_str(), ""].into_iter().chain(text.lines()).map(str::to_owned).collect())?;
@@ -160,14 +178,15 @@ fn table(usages: &[Usage]) -> Table {
     Table::new(["SANDBOX", "REGION", "CPU", "MEMORY", "DISK"], rows)
 }
 
-async fn fetch_all(client: &Client, names: &[String]) -> Result<Vec<Usage>> {
-    let mut sandboxes = Vec::new();
+async fn fetch_all(client: &Client, names: &[String]) -> Result<Sample> {
+    let (mut sandboxes, mut warnings) = (Vec::new(), Vec::new());
     if names.is_empty() {
-        for_each_sandbox(client, "&states=started", |sandbox| {
+        let unreachable_regions = for_each_sandbox(client, "&states=started", |sandbox| {
             sandboxes.push(sandbox);
             Ok(())
         })
         .await?;
+        warnings.extend(partial::warnings(&unreachable_regions, "sandboxes"));
     }
     for sandbox in names {
         let path = format!("/sandbox/{}", escaped(sandbox.as_bytes()));
@@ -175,7 +194,7 @@ async fn fetch_all(client: &Client, names: &[String]) -> Result<Vec<Usage>> {
     }
     let requests = futures_util::stream::iter(sandboxes.iter().map(|sandbox| fetch_usage(client, sandbox)));
     let usages: Vec<Option<Usage>> = requests.buffer_unordered(MAX_CONCURRENT_REQUESTS).collect().await;
-    Ok(usages.into_iter().flatten().collect())
+    Ok(Sample { usages: usages.into_iter().flatten().collect(), warnings })
 }
 
 /// Returns `None` if the sandbox has stopped or does not respond.
@@ -241,5 +260,14 @@ mod tests {
 
         assert_eq!(fit_to_screen(lines(3), 4, 3), ["line\x1b[K"; 3]);
         assert_eq!(fit_to_screen(lines(5), 20, 3)[2], "… and 3 more\x1b[K");
+    }
+
+    #[test]
+    fn screen_starts_with_unreachable_regions() {
+        let text = |usages| Sample { usages, warnings: vec!["warning".to_owned()] }.screen_text();
+
+        assert_eq!(text(Vec::new()), "warning");
+        let with_table = text(vec![test_usage("web", 1.0, 1.0)]);
+        assert!(with_table.starts_with("warning\n") && with_table.contains("web"), "{with_table}");
     }
 }

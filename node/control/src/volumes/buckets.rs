@@ -192,13 +192,13 @@ fn aws_endpoint(region: &str) -> Result<Endpoint, OpError> {
 }
 
 impl ControlPlane {
-    /// Lists buckets and the volumes of all regions, omitting unreachable regions.
+    /// Lists buckets and the volumes of all regions.
     pub(crate) async fn list_any_volumes(
         &self,
         caller: &Caller,
         request_id: &RequestId,
-    ) -> Result<Vec<AnyVolume>, OpError> {
-        let disks = self.list_volumes(caller, request_id).await?;
+    ) -> Result<VolumeList, OpError> {
+        let mut list = self.list_volumes(caller, request_id).await?;
         self.cluster.catch_up().await;
         let buckets = self.cluster.read(|state| {
             let own = state.buckets_of(caller.organization_id);
@@ -208,7 +208,8 @@ impl ControlPlane {
             };
             own.map(view).collect::<Vec<_>>()
         });
-        Ok(disks.into_iter().map(AnyVolume::Disk).chain(buckets.into_iter().map(AnyVolume::Bucket)).collect())
+        list.volumes.extend(buckets.into_iter().map(AnyVolume::Bucket));
+        Ok(list)
     }
 
     pub(crate) async fn find_volume(

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use atoll_api::ids::SandboxId;
 
-use crate::{AnyVolume, BucketSpec, SandboxReference, VolumeView};
+use crate::{AnyVolume, BucketSpec, SandboxReference, VolumeList, VolumeView};
 
 regional_operations! {
     VolumeOp in Volume {
@@ -19,7 +19,7 @@ regional_operations! {
         /// Finds a volume or a bucket.
         FindVolume { volume: SandboxReference } -> AnyVolume,
         /// Lists buckets and the volumes of all regions.
-        ListVolumes {} -> Vec<AnyVolume>,
+        ListVolumes {} -> VolumeList,
         /// Internal: lists the volumes of the receiver's region.
         VolumesOfRegion {} -> Vec<VolumeView>,
         /// Internal: returns the names of some sandboxes in the receiver's region that mount the bucket.

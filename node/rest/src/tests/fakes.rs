@@ -178,7 +178,10 @@ pub fn healthy_sandboxes(op: &RegionOp) -> Result<OpResponse, OpError> {
             VolumeOp::CreateVolume(_) | VolumeOp::Volume(_) => Ok(OpResponse::Volume(Box::new(volume()))),
             VolumeOp::FindVolume(_) => Ok(OpResponse::AnyVolume(Box::new(AnyVolume::Disk(volume())))),
             VolumeOp::CreateBucket(_) => Ok(OpResponse::AnyVolume(Box::new(bucket()))),
-            VolumeOp::ListVolumes(_) => Ok(OpResponse::AnyVolumes(vec![AnyVolume::Disk(volume()), bucket()])),
+            VolumeOp::ListVolumes(_) => Ok(OpResponse::VolumeList(VolumeList {
+                volumes: vec![AnyVolume::Disk(volume()), bucket()],
+                unreachable_regions: vec!["us".parse().unwrap(), "ap".parse().unwrap()],
+            })),
             VolumeOp::UsersOfBucket(_) | VolumeOp::VolumesOfRegion(_) => {
                 Err(OpError::Internal("no handler calls this operation".into()))
             }

@@ -133,6 +133,15 @@ fn only_first_start_is_reported_as_creating() {
 }
 
 #[tokio::test]
+async fn volume_and_v2_lists_report_unreachable_regions() {
+    let api = TestApi::new();
+    for path in ["volumes", "v2/volumes", "v2/volumes/search", "v2/sandboxes", "v2/sandboxes/search"] {
+        let response = api.request("GET", &format!("/api/{path}"), Value::Null).await;
+        assert_eq!(response.headers["x-atoll-unreachable-regions"], "us,ap", "{path}");
+    }
+}
+
+#[tokio::test]
 async fn list_reports_unreachable_regions() {
     let response = TestApi::new().request("GET", "/api/sandbox", Value::Null).await;
 

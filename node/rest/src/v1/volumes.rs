@@ -3,6 +3,7 @@
 use atoll_api_rest::{CreateVolume, ErrorBody, VolumeDto};
 use atoll_ops::{SandboxReference, regional as ops};
 use axum::Json;
+use axum::response::{IntoResponse, Response};
 use http::StatusCode;
 
 use super::buckets;
@@ -16,8 +17,10 @@ use crate::common::present;
     get, path = "/volumes", operation_id = "listVolumes", tag = "volumes", security(("bearer" = [])),
     responses((status = 200, body = [VolumeDto]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn list(requester: Requester) -> Result<Json<Vec<VolumeDto>>, ApiError> {
-    Ok(Json(requester.perform(ops::ListVolumes {}).await?.into_iter().map(present::any_volume).collect()))
+pub(crate) async fn list(requester: Requester) -> Result<Response, ApiError> {
+    let listed = requester.perform(ops::ListVolumes {}).await?;
+    let volumes: Vec<VolumeDto> = listed.volumes.into_iter().map(present::any_volume).collect();
+    Ok(present::with_unreachable_regions(Json(volumes).into_response(), &listed.unreachable_regions))
 }
 
 /// Creates a volume, and returns when it can be mounted.

@@ -9,6 +9,7 @@ use atoll_common::clock::now_ms;
 use atoll_ops::{SandboxReference, SandboxView, TypedOp, regional as ops};
 use axum::Json;
 use axum::extract::State;
+use axum::response::Response;
 use http::{HeaderMap, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -112,7 +113,7 @@ pub(crate) async fn list(
     state: State<RestState>,
     requester: Requester,
     queries: QueryParams,
-) -> Result<Json<SandboxPage>, ApiError> {
+) -> Result<Response, ApiError> {
     search::search(state, requester, queries).await
 }
 

@@ -5,6 +5,7 @@ use atoll_ops::public_state::ErrorCase;
 use atoll_ops::{Between, Bounds, Direction, ListSandboxes, Sort, SortBy, regional as ops};
 use axum::Json;
 use axum::extract::State;
+use axum::response::{IntoResponse, Response};
 
 use super::model::SandboxPage;
 use super::present::{self, CLASS, NAME_LABEL};
@@ -12,6 +13,7 @@ use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::QueryParams;
+use crate::common::present::with_unreachable_regions;
 
 const LIMIT_DEFAULT: u32 = 100;
 const LIMIT_MAX: i64 = 200;
@@ -45,7 +47,7 @@ pub(crate) async fn search(
     State(state): State<RestState>,
     requester: Requester,
     queries: QueryParams,
-) -> Result<Json<SandboxPage>, ApiError> {
+) -> Result<Response, ApiError> {
     let mut labels = queries.labels("labels")?;
     let name = labels.remove(NAME_LABEL);
     let mut list = parse_query(&queries)?;
@@ -62,12 +64,13 @@ pub(crate) async fn search(
     }
     let total_relation =
         if page.next_cursor.is_some() || queries.text("cursor")?.is_some() { "gte" } else { "eq" };
-    Ok(Json(SandboxPage {
+    let body = SandboxPage {
         total: page.items.len() as u64,
         sandboxes: page.items.into_iter().map(|view| present::sandbox(&state, &requester, view)).collect(),
         next_cursor: page.next_cursor,
         total_relation,
-    }))
+    };
+    Ok(with_unreachable_regions(Json(body).into_response(), &page.unreachable_regions))
 }
 
 fn parse_query(queries: &QueryParams) -> Result<ListSandboxes, ApiError> {

@@ -2,6 +2,7 @@
 
 use atoll_ops::{AnyVolume, BucketKeys, BucketSpec, OpError, regional as ops};
 use axum::Json;
+use axum::response::{IntoResponse, Response};
 use http::StatusCode;
 
 use super::images::Page;
@@ -68,7 +69,7 @@ fn bucket_spec(name: String, bucket: BucketOptions) -> Result<BucketSpec, ApiErr
     params(("cursor" = Option<String>, Query), ("limit" = Option<u32>, Query)),
     responses((status = 200, body = VolumePage), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn list(requester: Requester, queries: QueryParams) -> Result<Json<VolumePage>, ApiError> {
+pub(crate) async fn list(requester: Requester, queries: QueryParams) -> Result<Response, ApiError> {
     search(requester, queries).await
 }
 
@@ -80,12 +81,12 @@ pub(crate) async fn list(requester: Requester, queries: QueryParams) -> Result<J
     ),
     responses((status = 200, body = VolumePage), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn search(requester: Requester, queries: QueryParams) -> Result<Json<VolumePage>, ApiError> {
+pub(crate) async fn search(requester: Requester, queries: QueryParams) -> Result<Response, ApiError> {
     let (substring, prefix) =
         (queries.text("q")?.unwrap_or_default(), queries.text("name_prefix")?.unwrap_or_default());
     let name = queries.text("name")?;
-    let mut all: Vec<Volume> =
-        requester.perform(ops::ListVolumes {}).await?.into_iter().map(to_dto).collect();
+    let listed = requester.perform(ops::ListVolumes {}).await?;
+    let mut all: Vec<Volume> = listed.volumes.into_iter().map(to_dto).collect();
     all.retain(|volume| {
         volume.name.contains(substring)
             && volume.name.starts_with(prefix)
@@ -93,7 +94,8 @@ pub(crate) async fn search(requester: Requester, queries: QueryParams) -> Result
     });
     all.sort_by(|a, b| (b.created_at, &a.name).cmp(&(a.created_at, &b.name)));
     let Page { items, next_cursor, total } = Page::paginate(all, &queries)?;
-    Ok(Json(VolumePage { volumes: items, next_cursor, total, total_relation: "eq" }))
+    let body = VolumePage { volumes: items, next_cursor, total, total_relation: "eq" };
+    Ok(v1_view::with_unreachable_regions(Json(body).into_response(), &listed.unreachable_regions))
 }
 
 #[utoipa::path(

@@ -83,17 +83,18 @@ pub fn terminal() {
 pub fn unreachable_regions() {
     let mut headers = HeaderMap::new();
     headers.insert("x-atoll-unreachable-regions", HeaderValue::from_static("us,ap"));
-    let [complete, partial] = [HeaderMap::new(), headers].map(|headers| {
-        let server = ReplayServer::with_headers(RESPONSES, headers);
-        server.user.run(&["sandbox", "list"], "")
-    });
+    let servers = [HeaderMap::new(), headers].map(|headers| ReplayServer::with_headers(RESPONSES, headers));
+    for command in ["sandbox list", "volume list", "top"] {
+        let arguments: Vec<&str> = command.split(' ').collect();
+        let [complete, partial] = servers.each_ref().map(|server| server.user.run(&arguments, ""));
 
-    assert!(partial.status.success(), "{partial:?}");
-    assert_eq!(partial.stdout, complete.stdout);
-    assert!(complete.stderr.is_empty(), "{complete:?}");
-    let warnings = String::from_utf8(partial.stderr).unwrap();
-    for region in ["us", "ap"] {
-        assert!(warnings.contains(&format!("region {region} is unreachable")), "{warnings}");
+        assert!(partial.status.success(), "{partial:?}");
+        assert_eq!(partial.stdout, complete.stdout);
+        assert!(complete.stderr.is_empty(), "{complete:?}");
+        let warnings = String::from_utf8(partial.stderr).unwrap();
+        for region in ["us", "ap"] {
+            assert!(warnings.contains(&format!("region {region} is unreachable")), "{command}: {warnings}");
+        }
     }
 }
 
