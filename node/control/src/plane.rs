@@ -65,8 +65,8 @@ async fn with_op_timeout(
 impl ControlPlane {
     /// Executes an operation forwarded from another region. Never forwards it again.
     pub async fn perform_forwarded(&self, caller: &Caller, op: RegionOp) -> Result<OpResponse, OpError> {
-        // These authorize the caller again, whose key or organization may be new.
-        if matches!(op, RegionOp::Usage(_) | RegionOp::Outbox(_)) {
+        // Outbox operations authorize the caller again, whose key or organization may be new.
+        if matches!(op, RegionOp::Outbox(_)) {
             self.cluster.catch_up().await;
         }
         with_op_timeout(self.region_handler.perform(caller, op)).await

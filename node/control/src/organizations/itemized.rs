@@ -55,7 +55,7 @@ impl RegionHandler {
         caller: &Caller,
         UseOfSandbox { organization_id, sandbox_id, from_ms, until_ms }: UseOfSandbox,
     ) -> Result<Vec<Span>, OpError> {
-        self.require_usage_access(caller, organization_id)?;
+        self.require_usage_access(caller, organization_id).await?;
         self.linearize().await?;
         let item = self.group.read(|state| state.item(sandbox_id, now_ms()));
         let item = item.filter(|item| item.organization_id == organization_id);
@@ -69,7 +69,7 @@ impl RegionHandler {
         from_ms: u64,
         until_ms: u64,
     ) -> Result<ItemizedUse, OpError> {
-        self.require_usage_access(caller, organization_id)?;
+        self.require_usage_access(caller, organization_id).await?;
         self.linearize().await?;
         Ok(self.group.read(|state| {
             let used = state.items(organization_id, now_ms()).filter_map(|(sandbox_id, item)| {

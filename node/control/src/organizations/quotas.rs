@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use crate::cluster::ClusterHandler;
 use crate::plane::ControlPlane;
 use crate::region::RegionHandler;
-use crate::requirements::require_region;
+use crate::requirements::{confirm_rejection, require_region};
 
 const UNSUPPORTED: &str = "does not support quotas";
 
@@ -82,21 +82,29 @@ impl RegionHandler {
         caller: &Caller,
         organization_id: OrganizationId,
     ) -> Result<Vec<RegionUsage>, OpError> {
-        self.require_usage_access(caller, organization_id)?;
+        self.require_usage_access(caller, organization_id).await?;
         self.linearize().await?;
         Ok(vec![self.current_usage(&self.region, organization_id)])
     }
 
-    pub(crate) fn require_usage_access(
+    pub(crate) async fn require_usage_access(
         &self,
         caller: &Caller,
         organization_id: OrganizationId,
     ) -> Result<(), OpError> {
-        let is_member = caller.organization_id == organization_id;
-        if is_member || self.cluster.read(|state| may_administer(state, caller)) {
+        if caller.organization_id == organization_id {
             return Ok(());
         }
-        Err(OpError::Forbidden("your API key belongs to another organization".into()))
+        self.require_admin(caller, "your API key belongs to another organization").await
+    }
+
+    /// Catches up before a rejection, because the key of a forwarded operation may not have replicated yet.
+    async fn require_admin(&self, caller: &Caller, message: &str) -> Result<(), OpError> {
+        let check = || match self.cluster.read(|state| may_administer(state, caller)) {
+            true => Ok(()),
+            false => Err(OpError::Forbidden(message.to_owned())),
+        };
+        confirm_rejection(&self.cluster, check).await
     }
 
     fn current_usage(&self, region: &RegionName, organization_id: OrganizationId) -> RegionUsage {
@@ -114,9 +122,7 @@ impl RegionHandler {
         caller: &Caller,
         set: SetQuota,
     ) -> Result<Vec<RegionUsage>, OpError> {
-        if !self.cluster.read(|state| may_administer(state, caller)) {
-            return Err(OpError::Forbidden("only cluster administrators can set quotas".into()));
-        }
+        self.require_admin(caller, "only cluster administrators can set quotas").await?;
         let SetQuota { organization_id, region: _, change } = set;
         let stays = self.cluster.supports(Feature::DefaultQuota);
         self.propose(RegionCommand::ChangeQuota { organization_id, change, pinned: stays }).await?;
