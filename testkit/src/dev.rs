@@ -18,6 +18,11 @@ const READY_TIMEOUT: Duration = Duration::from_secs(120);
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// Sets `timing.no_leader_ms` on all nodes. An empty value selects the production default.
+pub const NO_LEADER_VARIABLE: &str = "ATOLL_TIMING_NO_LEADER_MS";
+/// Equal to `timing.node_down_after_ms`, so that requests outlast a stall of the machine for as long as nodes do.
+const NO_LEADER_MS: &str = "6000";
+
 /// The ready file that `atoll dev` writes.
 #[derive(Debug, Clone, Deserialize)]
 pub struct Ready {
@@ -120,11 +125,15 @@ impl DevCluster {
     }
 
     /// Starts a single-region cluster with each node's data directory on a [`FaultyDisk`].
-    pub fn start_on_faulty_disks(atoll: &Path, nodes: usize) -> Result<DevCluster> {
+    pub fn start_on_faulty_disks(
+        atoll: &Path,
+        nodes: usize,
+        variables: &[(&str, String)],
+    ) -> Result<DevCluster> {
         let dir = temp_dir()?;
         let disks = (1..=nodes).map(|number| faulty_disk(&dir.path().join(format!("data/n{number}"))));
         let disks = disks.collect::<Result<_>>()?;
-        DevCluster::start_in(dir, disks, atoll, Runtime::Embedded, nodes, "eu", &[], &[])
+        DevCluster::start_in(dir, disks, atoll, Runtime::Embedded, nodes, "eu", variables, &[])
     }
 
     #[allow(clippy::too_many_arguments, reason = "only called by the named constructors above")]
@@ -152,6 +161,7 @@ impl DevCluster {
             .arg(&ready_file)
             // Keep this cluster's login out of the developer's own CLI configuration.
             .env("XDG_CONFIG_HOME", dir.path().join("config"))
+            .env(NO_LEADER_VARIABLE, NO_LEADER_MS)
             .envs(variables.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)

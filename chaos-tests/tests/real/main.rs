@@ -21,7 +21,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use atoll_testkit::dev::{DevCluster, Runtime};
+use atoll_testkit::dev::{DevCluster, NO_LEADER_VARIABLE, Runtime};
 use atoll_testkit::{Suite, network};
 use libtest_mimic::{Arguments, Failed};
 
@@ -111,9 +111,13 @@ fn run_scenario(name: &str, scenario: Scenario, environment: Environment) -> Res
         Err(_) => rand::random::<u32>().into(),
     };
     let started_at = Instant::now();
+    // The scenarios check how quickly nodes reject requests with the production timeout.
+    let variables = [(NO_LEADER_VARIABLE, String::new())];
     let cluster = match environment {
-        Environment::FaultInjection { nodes } => DevCluster::start_on_faulty_disks(&atoll, nodes),
-        Environment::Plain | Environment::Drill => DevCluster::start(&atoll, Runtime::Embedded, 3, "eu"),
+        Environment::FaultInjection { nodes } => DevCluster::start_on_faulty_disks(&atoll, nodes, &variables),
+        Environment::Plain | Environment::Drill => {
+            DevCluster::start_with(&atoll, Runtime::Embedded, 3, "eu", &variables)
+        }
     };
     let cluster = cluster.context("start the cluster")?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;

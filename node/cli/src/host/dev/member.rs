@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use atoll_certs::identity::NodeIdentity;
 use atoll_common::account::Account;
-use atoll_common::config::{Capacity, Config};
+use atoll_common::config::{Capacity, Config, Settings};
 use atoll_process::runner;
 use atoll_process::runtimes::{self, LoadDaemon};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, geteuid, kill_process, waitid};
@@ -81,6 +81,12 @@ impl Member {
         // All regions are on this machine. A large cluster keeps the default, whose slower heartbeats need less CPU.
         if args.nodes <= SMALL_CLUSTER_NODES {
             config.timing.region_round_trip_ms = 0;
+        }
+        // Saved in the file, so that the timeout survives a restart and joining nodes inherit it.
+        if let Some(timeout) = Settings::from_environment()?.remove("timing.no_leader_ms") {
+            let timeout = timeout.as_integer().and_then(|ms| u64::try_from(ms).ok());
+            config.timing.no_leader_ms =
+                timeout.context("ATOLL_TIMING_NO_LEADER_MS must be a positive integer")?;
         }
         if !args.separate_layers {
             // Shared, so that layers are unpacked once for all nodes and for later clusters.
