@@ -44,6 +44,7 @@ mod organizations;
 mod processes;
 mod providers;
 mod queue;
+mod quorum;
 mod registry;
 mod resources;
 mod restarts;
@@ -85,6 +86,7 @@ fn main() -> ExitCode {
         certificate::tests(),
         cli::tests(),
         queue::tests(),
+        quorum::tests(),
         auto_stop::tests(),
         durability::tests(),
         e2b::own_cluster::tests(),
