@@ -18,7 +18,6 @@ export const PERMISSIONS = [
   'delete:volumes',
   'manage:secrets',
   'manage:api_keys',
-  'read:limits',
   'read:audit_logs',
 ]
 
