@@ -15,9 +15,12 @@ pub const TESTS: &[TestCase] = &[
     ("fork_copies_files_and_then_diverges", fork),
     ("archive_preserves_files_id_and_preview_token", archive),
     ("backup_takes_a_checkpoint_on_demand", backup),
-    ("deleting_a_sandbox_removes_its_checkpoints_from_all_nodes", checkpoint_gc),
     ("invalid_archive_and_snapshot_requests_are_rejected", invalid_requests),
 ];
+
+/// The Docker runtime takes no checkpoints.
+pub const CHECKPOINT_TESTS: &[TestCase] =
+    &[("deleting_a_sandbox_removes_its_checkpoints_from_all_nodes", checkpoint_gc)];
 
 /// Creates the cases that a copy can get wrong: deleted image files, hard links, sparse files, attributes and
 /// unusual names.
@@ -75,9 +78,6 @@ fn backup(world: &World) {
 }
 
 fn checkpoint_gc(world: &World) {
-    if world.cluster.runtime == Runtime::Docker {
-        return;
-    }
     let sandbox = world.create(0);
     let marker = format!("written by {}", sandbox.id);
     assert_eq!(world.exec(0, &sandbox, &format!("echo {marker} > /tmp/word")).0, 0);

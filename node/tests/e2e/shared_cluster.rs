@@ -31,7 +31,7 @@ pub fn groups() -> Vec<Group> {
         exclusive: exclusive.concat(),
     };
     let mut on_gvisor = [ON_EVERY_RUNTIME, &[builds::TESTS, links::TESTS, volumes::TESTS]].concat().concat();
-    on_gvisor.extend([commands::TESTS, commands::GVISOR_TESTS].concat());
+    on_gvisor.extend([commands::TESTS, commands::GVISOR_TESTS, disks::CHECKPOINT_TESTS].concat());
     on_gvisor.retain(|(name, _)| !NOT_ON_GVISOR.contains(name));
     let on_docker = [ON_EVERY_RUNTIME, RUNTIME_INDEPENDENT, ONLY_ON_DOCKER].concat().concat();
     let exclusive = processes::EXCLUSIVE_TESTS.to_vec();
@@ -118,6 +118,7 @@ const ONLY_ON_EMBEDDED: &[&[TestCase]] = &[
     termination::TESTS,
     coverage::TESTS,
     default_snapshot::TESTS,
+    disks::CHECKPOINT_TESTS,
     domains::TESTS,
     e2b::TESTS,
     catalogue::BUILD_TESTS,
