@@ -60,7 +60,7 @@ pub trait TypedOp: Into<Op> + Send {
 
 /// Declares a group of operations: a struct for each, and an enum that can be sent between nodes.
 macro_rules! operations {
-    ($(#[$about:meta])* $group:ident in $op:ident { $($(#[$doc:meta])* $name:ident $fields:tt -> $answer:ty,)* }) => {
+    ($(#[$about:meta])* $group:ident in $op:ident { $($(#[$doc:meta])* $name:ident $fields:tt -> $response:ty,)* }) => {
         $(#[$about])*
         #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
         pub enum $group {
@@ -77,7 +77,7 @@ macro_rules! operations {
         $(
             operations!(@declare $(#[$doc])* $name $fields);
             impl $crate::TypedOp for $name {
-                type Response = $answer;
+                type Response = $response;
             }
             impl From<$name> for $group {
                 fn from(op: $name) -> $group {
@@ -219,16 +219,16 @@ macro_rules! replies {
                 OpResponse::$variant($($boxed::new)?(self))
             }
 
-            fn unwrap(answer: OpResponse) -> Option<Self> {
-                match answer {
-                    OpResponse::$variant(answer) => Some(replies!(@unboxed $($boxed)? answer)),
+            fn unwrap(response: OpResponse) -> Option<Self> {
+                match response {
+                    OpResponse::$variant(response) => Some(replies!(@unboxed $($boxed)? response)),
                     _ => None,
                 }
             }
         }
     )*};
-    (@unboxed Box $answer:ident) => { *$answer };
-    (@unboxed $answer:ident) => { $answer };
+    (@unboxed Box $response:ident) => { *$response };
+    (@unboxed $response:ident) => { $response };
 }
 
 replies! {

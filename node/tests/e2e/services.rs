@@ -116,7 +116,9 @@ fn lifecycle(world: &World) {
 fn policies(world: &World) {
     let sandbox = world.create(EU[0]);
     let services = Services { world, node: EU[1], sandbox: &sandbox };
-    let cli = |verb, arguments: &[&str]| world.atoll(&[&["service", verb, &sandbox.id], arguments].concat());
+    let cli = |subcommand, arguments: &[&str]| {
+        world.atoll(&[&["service", subcommand, &sandbox.id], arguments].concat())
+    };
 
     let fails_once = "test -e ran && echo second || { touch ran; echo first >&2; exit 3; }";
     cli("set", &["retry", "--restart", "on-failure", fails_once]).unwrap();
