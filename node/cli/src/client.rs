@@ -53,6 +53,11 @@ pub fn error_status(error: &anyhow::Error) -> Option<StatusCode> {
     error.downcast_ref::<ClusterError>()?.status
 }
 
+/// Converts a JSON response to its type.
+pub fn parse<T: serde::de::DeserializeOwned>(response: Value) -> Result<T> {
+    serde_json::from_value(response).context("this version cannot parse the response")
+}
+
 /// Resolves the API URL without requiring a key.
 pub fn resolve_api_url(api: &ApiArgs) -> Result<String> {
     Ok(ClientConfig::resolve(api)?.base)
