@@ -9,7 +9,7 @@ use futures_util::future::LocalBoxFuture;
 
 use crate::args::{self, ClusterCommand, Command, NodeCommand, TokenCommand};
 use crate::client;
-use crate::commands::{self, backup};
+use crate::commands::{self, backup, cluster, sandboxes};
 use crate::host::{dev, doctor, reset};
 
 /// # Panics
@@ -19,25 +19,23 @@ pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Resu
     Box::pin(async move {
         match command {
             Command::Cluster(ClusterCommand::Token(TokenCommand::Create { ttl_s, uses, api })) => {
-                commands::join_token::create(ttl_s, uses, &api).await?;
+                cluster::join_token::create(ttl_s, uses, &api).await?;
             }
-            Command::Cluster(ClusterCommand::Status(show)) => commands::nodes::status(show).await?,
+            Command::Cluster(ClusterCommand::Status(show)) => cluster::nodes::status(show).await?,
             Command::Cluster(ClusterCommand::RemoveNode { node, force }) => {
-                commands::node_removal::remove(&node, force).await?;
+                cluster::node_removal::remove(&node, force).await?;
             }
             Command::Cluster(ClusterCommand::Rotate { key, dry_run, api }) => {
-                commands::rotate::run(key, dry_run, &api).await?;
+                cluster::rotate::run(key, dry_run, &api).await?;
             }
             Command::Cluster(ClusterCommand::Quota { quota, show }) => {
                 commands::organizations::quota(quota, show).await?;
             }
             Command::Cluster(ClusterCommand::UpgradeStatus(show)) => {
-                commands::nodes::upgrade_status(show).await?;
+                cluster::nodes::upgrade_status(show).await?;
             }
-            Command::Cluster(ClusterCommand::UpgradeHold(api)) => commands::nodes::hold(&api, true).await?,
-            Command::Cluster(ClusterCommand::UpgradeFinish(api)) => {
-                commands::nodes::hold(&api, false).await?
-            }
+            Command::Cluster(ClusterCommand::UpgradeHold(api)) => cluster::nodes::hold(&api, true).await?,
+            Command::Cluster(ClusterCommand::UpgradeFinish(api)) => cluster::nodes::hold(&api, false).await?,
             Command::Cluster(ClusterCommand::Backup { disks, dry_run: true, api, .. }) => {
                 backup::dry_run(disks, &api).await?
             }
@@ -45,32 +43,32 @@ pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Resu
                 backup::run(&file, &passphrase_file, disks, &api).await?;
             }
             Command::Node(NodeCommand::Leave { node, force }) => {
-                commands::node_removal::leave(&node, force).await?
+                cluster::node_removal::leave(&node, force).await?
             }
-            Command::Node(NodeCommand::Cordon(node)) => commands::nodes::cordon(&node, true).await?,
-            Command::Node(NodeCommand::Uncordon(node)) => commands::nodes::cordon(&node, false).await?,
+            Command::Node(NodeCommand::Cordon(node)) => cluster::nodes::cordon(&node, true).await?,
+            Command::Node(NodeCommand::Uncordon(node)) => cluster::nodes::cordon(&node, false).await?,
             Command::Node(NodeCommand::Drain { node, strict }) => {
-                commands::nodes::drain(&node, strict).await?
+                cluster::nodes::drain(&node, strict).await?
             }
             Command::Node(NodeCommand::Reset { config, yes }) => reset::run(&config, yes, daemon).await?,
-            Command::Region(command) => commands::regions::run(command).await?,
+            Command::Region(command) => cluster::regions::run(command).await?,
             Command::Dev(args) => dev::run(args, daemon, signals::stop_requested()?).await?,
             Command::Doctor(args) => return doctor::run(args, daemon).await,
-            Command::Sandbox(command) => return commands::sandboxes::run(command).await,
+            Command::Sandbox(command) => return sandboxes::run(command).await,
             Command::Checkpoint(command) => commands::checkpoints::run(command).await?,
             Command::Snapshot(command) => commands::snapshots::run(command).await?,
             Command::Volume(command) => commands::volumes::run(command).await?,
             Command::Secret(command) => commands::secrets::run(command).await?,
-            Command::Run(args) => return commands::run::run(*args).await,
+            Command::Run(args) => return sandboxes::run::run(*args).await,
             Command::Login { url, api } => commands::login::login(url, api).await?,
             Command::Whoami(show) => commands::whoami::run(show).await?,
-            Command::Status(show) => commands::nodes::status(show).await?,
-            Command::Node(NodeCommand::List(show)) => commands::nodes::list(show).await?,
+            Command::Status(show) => cluster::nodes::status(show).await?,
+            Command::Node(NodeCommand::List(show)) => cluster::nodes::list(show).await?,
             Command::Version => crate::output::print_output(&args::command().render_version()),
             Command::Logout { profile } => commands::login::logout(profile.as_ref())?,
             Command::Profiles { output } => commands::login::list(output)?,
             Command::Docs(api) => commands::manual::run(&api)?,
-            Command::Top(args) => commands::top::run(args).await?,
+            Command::Top(args) => sandboxes::top::run(args).await?,
             Command::Mcp(api) => {
                 let cluster = client::Client::without_timeout(&api)?.into_cluster();
                 atoll_mcp::serve_stdio(cluster).await.context("serve MCP on stdio")?;

@@ -1,5 +1,11 @@
 //! `atoll sandbox`.
 
+mod exec;
+mod forward;
+pub(crate) mod run;
+mod ssh;
+pub(crate) mod top;
+
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 
@@ -10,9 +16,9 @@ use reqwest::Method;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::exec::{self, Streams};
-use super::ssh::{self, HOST, SshConfig};
-use super::{batch, egress, forward, sandbox_create};
+use self::exec::Streams;
+use self::ssh::{HOST, SshConfig};
+use super::{batch, egress, sandbox_create};
 use crate::args::{Output, SandboxArgs, SandboxCommand, SandboxesArgs, ShowArgs};
 use crate::client::{Client, partial, str_field};
 use crate::output::{Table, print_line, print_output, show};

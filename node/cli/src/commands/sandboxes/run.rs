@@ -9,11 +9,11 @@ use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use super::exec::{self, Streams};
-use super::sandbox_create;
-use super::sandboxes::{path, shell_command, toolbox_url};
 use super::ssh::{self, HOST, SshConfig};
+use super::{path, shell_command, toolbox_url};
 use crate::args::RunArgs;
 use crate::client::{Client, error_status, str_field};
+use crate::commands::sandbox_create;
 use crate::{interrupt, terminal};
 
 /// If this process is killed, the cluster deletes the sandbox after this many idle minutes.

@@ -15,9 +15,9 @@ use atoll_common::percent::escaped;
 use reqwest::Method;
 use serde_json::Value;
 
-use super::{login, sandboxes};
 use crate::args::StdioArgs;
 use crate::client::{Client, str_field};
+use crate::commands::{login, sandboxes};
 
 /// The sandbox's host alias in the configuration file.
 pub const HOST: &str = "sandbox";

@@ -16,7 +16,7 @@ use serde::Serialize;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
-use super::sandboxes::for_each_sandbox;
+use super::for_each_sandbox;
 use crate::args::{Output, ShowArgs, TopArgs, TopSort};
 use crate::client::{Client, partial, str_field};
 use crate::output::{Table, format_size, sanitize, show};
