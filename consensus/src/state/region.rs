@@ -349,6 +349,10 @@ pub enum RegionRejection {
         "the sandbox's checkpoints would take {needed_mib} MiB, above its limit of {limit_mib} MiB; delete manual checkpoints or resize its disk"
     )]
     CheckpointsTooLarge { needed_mib: u64, limit_mib: u64 },
+    #[error(
+        "the organization's checkpoints in this region would take {needed_mib} MiB, above its limit of {limit_mib} MiB; delete checkpoints, or ask an administrator for a totalDiskQuota above that limit"
+    )]
+    CheckpointsOverQuota { needed_mib: u64, limit_mib: u64 },
     #[error("linked sandboxes cannot be rolled back; delete the sandboxes that have the link first")]
     RollbackOfLinked,
     #[error("a sandbox can only be linked to one that runs on the same node and is not linked itself")]

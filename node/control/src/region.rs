@@ -243,6 +243,7 @@ pub(crate) fn map_rejection(rejection: RegionRejection) -> OpError {
         RegionRejection::CheckpointNameTaken(_)
         | RegionRejection::TooManyCheckpoints(_)
         | RegionRejection::CheckpointsTooLarge { .. }
+        | RegionRejection::CheckpointsOverQuota { .. }
         | RegionRejection::RollbackOfLinked => OpError::Conflict(message),
         RegionRejection::VolumeInUse(_) | RegionRejection::WebhookQueueFull => OpError::Conflict(message),
         RegionRejection::TooManyVolumes(_) | RegionRejection::TooManyPorts(_) => OpError::BadRequest(message),

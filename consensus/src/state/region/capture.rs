@@ -360,8 +360,10 @@ impl RegionState {
                     children.into_iter().for_each(|child| self.finish_fork(child, memory, report, now_ms));
                 }
                 CapturePurpose::Checkpoint { id, name, memory, layers } => {
+                    // Another checkpoint may have completed since this one was admitted.
+                    let budget = self.check_history_size(sandbox_id, &layers);
                     self.update_record(sandbox_id, |record| {
-                        record.finish_checkpoint(id, name, memory, layers, report)
+                        record.finish_checkpoint(id, name, memory, layers, report, budget)
                     });
                 }
                 CapturePurpose::Archive => self.finish_archive(sandbox_id, outcome, now_ms),

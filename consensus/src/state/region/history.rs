@@ -13,6 +13,7 @@ use uuid::Uuid;
 
 use super::apply::ApplyResult;
 use super::capture::{CaptureReport, SHARES_KERNEL, check_capture};
+use super::history_size::HistoryBudget;
 use super::{
     BucketCopy, CaptureOutcome, CapturePurpose, Checkpoint, Disk, MemoryOutcome, MemoryPolicy, NodeUsage,
     RegionRejection, RegionState, RetainedLayer, SandboxRecord,
@@ -149,11 +150,11 @@ impl SandboxRecord {
         });
     }
 
-    /// Adds a checkpoint that has passed [`SandboxRecord::check_history_size`].
-    fn add_to_history(&mut self, entry: HistoryEntry) {
+    /// Adds a checkpoint that has passed [`RegionState::check_history_size`].
+    fn add_to_history(&mut self, entry: HistoryEntry, budget: &HistoryBudget) {
         self.storage.history.push(entry);
         self.trim_history();
-        self.trim_history_to_size();
+        budget.trim(&mut self.storage.history);
     }
 
     fn set_pending_layers(&mut self, checkpoint_id: Uuid, measured: Vec<RetainedLayer>) {
@@ -175,29 +176,30 @@ impl SandboxRecord {
         policy: MemoryPolicy,
         layers: Vec<RetainedLayer>,
         report: &CaptureReport,
+        budget: Result<HistoryBudget, RegionRejection>,
     ) {
-        // Another checkpoint may have completed since this one was admitted.
-        let fits = self.check_history_size(&layers).map_err(|rejection| rejection.to_string());
-        match captured_images(id, policy, report).and_then(|images| fits.map(|()| images)) {
-            Ok((disk, memory)) => {
-                self.add_to_history(HistoryEntry { id, name, is_automatic: false, disk, memory, layers });
+        let budget = budget.map_err(|rejection| rejection.to_string());
+        match captured_images(id, policy, report).and_then(|images| budget.map(|budget| (images, budget))) {
+            Ok(((disk, memory), budget)) => {
+                let entry = HistoryEntry { id, name, is_automatic: false, disk, memory, layers };
+                self.add_to_history(entry, &budget);
             }
             Err(reason) => self.storage.history.failure = Some((id, reason)),
         }
     }
 
-    fn keep_last_checkpoint(&mut self, id: Uuid, image: &str, layers: Vec<RetainedLayer>) {
+    fn keep_last_checkpoint(
+        &mut self,
+        id: Uuid,
+        image: &str,
+        layers: Vec<RetainedLayer>,
+        budget: &HistoryBudget,
+    ) {
         let is_kept =
             self.storage.history.entries.iter().any(|entry| entry.id == id || entry.disk.image == image);
         if let Some(disk) = self.storage.checkpoint.clone().filter(|disk| disk.image == image && !is_kept) {
-            self.add_to_history(HistoryEntry {
-                id,
-                name: None,
-                is_automatic: true,
-                disk,
-                memory: None,
-                layers,
-            });
+            let entry = HistoryEntry { id, name: None, is_automatic: true, disk, memory: None, layers };
+            self.add_to_history(entry, budget);
         }
     }
 
@@ -245,12 +247,14 @@ impl RegionState {
                 self.create_checkpoint(sandbox_id, id, name, memory, archive_layers, now_ms)?
             }
             HistoryCommand::Admit { id, layers } => {
-                self.live_record(sandbox_id)?.check_history_size(&layers)?;
+                self.check_history_size(sandbox_id, &layers)?;
                 self.update_record(sandbox_id, |record| record.set_pending_layers(id, layers));
             }
             HistoryCommand::Keep { id, image, layers } => {
-                self.live_record(sandbox_id)?.check_history_size(&layers)?;
-                self.update_record(sandbox_id, |record| record.keep_last_checkpoint(id, &image, layers));
+                let budget = self.check_history_size(sandbox_id, &layers)?;
+                self.update_record(sandbox_id, |record| {
+                    record.keep_last_checkpoint(id, &image, layers, &budget)
+                });
             }
             HistoryCommand::Delete { id } => {
                 self.update_record(sandbox_id, |record| {
@@ -287,11 +291,11 @@ impl RegionState {
             return Err(RegionRejection::TooManyCheckpoints(HISTORY_MAX));
         }
         if let (Phase::Archived, Disk::Checkpoint(archive)) = (&record.phase, &record.storage.disk) {
-            record.check_history_size(&archive_layers)?;
+            let budget = self.check_history_size(sandbox_id, &archive_layers)?;
             let disk = Checkpoint { taken_at_ms: now_ms, ..archive.clone() };
             let entry =
                 HistoryEntry { id, name, is_automatic: false, disk, memory: None, layers: archive_layers };
-            self.update_record(sandbox_id, |record| record.add_to_history(entry));
+            self.update_record(sandbox_id, |record| record.add_to_history(entry, &budget));
             return Ok(());
         }
         check_capture(record)?;

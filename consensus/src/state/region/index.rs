@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::change_log::ChangeLog;
 use super::footprint::{Footprint, stored_bytes};
+use super::history_size::HistoryUsage;
 use super::itemized::DeletedItems;
 use super::query::Cursor;
 use super::queue::expiry_of;
@@ -84,6 +85,8 @@ impl NodeUsage {
 pub(super) struct Index {
     /// Organizations without records have no entry.
     pub(super) footprints: BTreeMap<OrganizationId, Footprint>,
+    /// Organizations whose checkpoints retain no layers have no entry.
+    pub(super) histories: BTreeMap<OrganizationId, HistoryUsage>,
     /// Nodes without sandboxes have no entry. Excludes archived and queued sandboxes.
     pub(super) by_node: BTreeMap<NodeId, NodeIndex>,
     /// Usage per organization, excluding warm pool members. Organizations without usage have no entry.
@@ -171,6 +174,9 @@ impl Index {
         let footprint = self.footprints.entry(record.organization_id).or_default();
         footprint.records += 1;
         footprint.bytes += stored_bytes(record);
+        if record.storage.history.has_layers() {
+            self.histories.entry(record.organization_id).or_default().add(&record.storage.history);
+        }
         if let Some(waiting) = record.waiting {
             self.queue.insert(waiting.number, sandbox_id);
             self.queue_classes.insert(waiting.number, sandbox_id, record);
@@ -227,6 +233,12 @@ impl Index {
         {
             let bytes = bytes.saturating_sub(stored_bytes(record));
             self.footprints.insert(record.organization_id, Footprint { records: records - 1, bytes });
+        }
+        if let Some(usage) = self.histories.get_mut(&record.organization_id) {
+            usage.remove(&record.storage.history);
+            if usage.is_empty() {
+                self.histories.remove(&record.organization_id);
+            }
         }
         let node_id = record.placement.node_id;
         if let Some(waiting) = record.waiting {

@@ -232,6 +232,52 @@ fn the_size_limit_applies_to_checkpoints_of_an_archive() {
     World::with_nodes(2).archived(1, 1).reject(command(create), FIVE_LAYERS);
 }
 
+/// Returns a world in which sandbox 1 runs, and the archived sandbox 2 retains the layers 1 and 2.
+fn with_archived_history() -> World {
+    let mut world = World::with_nodes(3).running(1, 1).archived(2, 1);
+    let (memory, archive_layers) = (MemoryPolicy::Nothing, layers(&[1, 2]));
+    let command = HistoryCommand::Create { id: id(9), name: None, memory, archive_layers };
+    world.accept(RegionCommand::History { sandbox_id: sandbox_id(2), command, now_ms: NOW_MS });
+    world
+}
+
+#[test]
+fn the_organization_limit_covers_all_sandboxes_and_follows_the_disk_quota() {
+    let mut world = with_archived_history();
+    world.accept(request(1, "manual"));
+    world.accept(admit(1, &[1, 2, 3, 4]));
+    world.reject(admit(1, &[3, 4, 5]), CheckpointsOverQuota { needed_mib: 20 << 10, limit_mib: 16 << 10 });
+
+    let change = QuotaChange { total_disk_gib: Some(20), ..QuotaChange::default() };
+    world.accept(RegionCommand::ChangeQuota { organization_id: organization(1), change, pinned: false });
+    world.accept(admit(1, &[3, 4, 5]));
+    world.reject(admit(1, &[3, 4, 5, 6]), CheckpointsOverQuota { needed_mib: 24 << 10, limit_mib: 20 << 10 });
+
+    let command = HistoryCommand::Delete { id: id(9) };
+    world.accept(RegionCommand::History { sandbox_id: sandbox_id(2), command, now_ms: NOW_MS });
+    world.accept(admit(1, &[3, 4, 5, 6]));
+}
+
+#[test]
+fn an_automatic_history_rotates_at_the_organization_limit() {
+    let mut world = with_archived_history();
+    world.accept(set_length("10"));
+    for n in 3..=5 {
+        world.accept(periodic(n));
+        world.accept(keep(n, &[1, u64::from(n)]));
+    }
+    assert_eq!(ids(&world), [id(4), id(5)]);
+    assert_eq!(world.record(2).storage.history.entries.len(), 1);
+}
+
+#[test]
+fn the_organization_limit_ignores_other_organizations() {
+    let mut world = with_archived_history();
+    world.accept(create(3, NewSandbox { organization_id: organization(2), ..new_sandbox("other", 2) }));
+    let command = HistoryCommand::Admit { id: id(1), layers: layers(&[3, 4, 5, 6]) };
+    world.accept(RegionCommand::History { sandbox_id: sandbox_id(3), command, now_ms: NOW_MS });
+}
+
 #[test]
 fn a_restored_backup_lists_only_checkpoints_that_it_contains() {
     let mut world = with_checkpoints(2);
