@@ -30,6 +30,9 @@ use super::checkpoint_size::{disk_layers, retained};
 /// A failure reason can quote a path in the sandbox, and every replica stores it.
 const MAX_REASON_CHARS: usize = 500;
 const NO_REPLICA: &str = "no other node accepted a replica; check their logs and free disk space";
+/// Histories are never evicted, so they stop growing before the runner has to freeze sandboxes that write.
+const HISTORY_FREE_BYTES_MIN: u64 = 2 << 30;
+const LOW_DISK: &str = "the node's disk is nearly full; delete checkpoints or sandboxes, or add disk space";
 
 pub struct Captures {
     me: NodeId,
@@ -131,6 +134,10 @@ impl Captures {
         else {
             return;
         };
+        if self.is_low_on_disk() {
+            warn!(%sandbox_id, reason = LOW_DISK, "checkpoint not added to the history");
+            return;
+        }
         let layers = disk_layers(&self.store, &snapshot, &last.image, last.bytes).await;
         let command = HistoryCommand::Keep { id: uuid::Uuid::new_v4(), image: last.image, layers };
         let keep = RegionCommand::History { sandbox_id, command, now_ms: now_ms() };
@@ -158,6 +165,10 @@ impl Captures {
         let Ok(Captured { disk, memory }) = result else { return Ok(refused) };
         for purpose in purposes {
             let CapturePurpose::Checkpoint { id, memory: policy, .. } = purpose else { continue };
+            if self.is_low_on_disk() {
+                refused.insert(*id, LOW_DISK.to_owned());
+                continue;
+            }
             let mut layers = disk_layers(&self.store, &record.spec.image, &disk.reference, disk.bytes).await;
             if let Some(Ok(memory)) = memory
                 && !policy.is_nothing()
@@ -171,6 +182,10 @@ impl Captures {
             }
         }
         Ok(refused)
+    }
+
+    fn is_low_on_disk(&self) -> bool {
+        self.store.free_bytes().is_ok_and(|free| free < HISTORY_FREE_BYTES_MIN)
     }
 
     fn is_replicated(&self, checkpoint: Option<&Checkpoint>) -> bool {
