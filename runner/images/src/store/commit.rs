@@ -59,7 +59,7 @@ impl Store {
         config_json: &[u8],
         layers: &[Layer],
     ) -> Result<(Digest, Image), StoreError> {
-        let config_digest = self.put_bytes(config_json).await?;
+        let config_digest = Digest::of(config_json);
         let manifest = json!({
             "schemaVersion": 2,
             "mediaType": OCI_MANIFEST,
@@ -70,7 +70,10 @@ impl Store {
                 "size": layer.blob_bytes,
             })).collect::<Vec<_>>(),
         });
-        let digest = self.put_bytes(&serde_json::to_vec(&manifest).map_err(manifest::malformed)?).await?;
+        let manifest = serde_json::to_vec(&manifest).map_err(manifest::malformed)?;
+        // Nothing references the image yet, so its blobs may become durable in any order.
+        let (config, manifest) = tokio::join!(self.put_bytes(config_json), self.put_bytes(&manifest));
+        let digest = config.and(manifest)?;
         let (_, _, image) = self.read_image(&digest.to_string(), digest, None).await?;
         Ok((digest, image))
     }
@@ -83,9 +86,32 @@ impl Store {
 
     /// Stores an uncompressed layer that was written with [`Store::writer`], for [`Store::commit_image`].
     pub async fn finish_layer(&self, writer: BlobWriter) -> Result<Layer, StoreError> {
-        let (digest, blob_bytes) = writer.finish(None).await?;
-        Ok(Layer { diff_id: digest, blob: digest, blob_bytes, compression: Compression::None })
+        let layer = uncompressed_layer(&writer);
+        writer.finish(None).await?;
+        Ok(layer)
     }
+
+    /// Stores the layer in `writer` and an image of `base`, `below` and that layer. The blobs are synced
+    /// concurrently. Returns the manifest digest and the size of the layers above `base`.
+    pub(super) async fn commit_capture(
+        &self,
+        base: &Image,
+        below: &[Layer],
+        writer: BlobWriter,
+    ) -> Result<(Digest, u64), StoreError> {
+        let top = uncompressed_layer(&writer);
+        let layers: Vec<Layer> = below.iter().copied().chain([top]).collect();
+        let mark = ConfigChange::Label(Image::CAPTURE_LABEL, top.diff_id.to_string());
+        let (finished, committed) =
+            tokio::join!(writer.finish(None), self.commit_image(Some(base), &layers, mark));
+        let (digest, _) = finished.and(committed)?;
+        Ok((digest, layers.iter().map(|layer| layer.blob_bytes).sum()))
+    }
+}
+
+fn uncompressed_layer(writer: &BlobWriter) -> Layer {
+    let digest = writer.digest();
+    Layer { diff_id: digest, blob: digest, blob_bytes: writer.written(), compression: Compression::None }
 }
 
 /// Applies `new`, preserving the settings that [`ImageConfig`] lacks (ports, volumes, health checks).

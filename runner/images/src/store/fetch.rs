@@ -15,7 +15,6 @@ use tokio::sync::Semaphore;
 
 use super::access::{Credentials, Identity, KnownCredentials, Registries};
 use super::blobs::{BlobWriter, Blobs};
-use super::commit::ConfigChange;
 use super::fetch_locks::FetchLocks;
 use super::in_use::InUseSet;
 use super::layout::{Layout, read_small};
@@ -721,12 +720,8 @@ impl ImageSource for Store {
         name: &str,
     ) -> Result<CommittedImage, RuntimeError> {
         let name: Reference = name.parse()?;
-        let top = self.finish_layer(layer).await?;
-        let layers: Vec<Layer> = below.iter().copied().chain([top]).collect();
-        let mark = ConfigChange::Label(Image::CAPTURE_LABEL, top.diff_id.to_string());
-        let (digest, _) = self.commit_image(Some(base), &layers, mark).await?;
+        let (digest, bytes) = self.commit_capture(base, below, layer).await?;
         self.unnamed().insert(&name.repository, digest);
-        let bytes = layers.iter().map(|layer| layer.blob_bytes).sum();
         Ok(CommittedImage { reference: name.pinned(digest).to_string(), bytes })
     }
 
