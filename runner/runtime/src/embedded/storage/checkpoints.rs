@@ -43,6 +43,9 @@ const MERGE_BYTES_MIN: u64 = FROZEN_READ_BYTES_MAX;
 const MERGE_DIVISOR: u64 = 16;
 /// The index size for a few hundred files.
 const SMALL_INDEX_BYTES: u64 = 16 << 10;
+/// The changes are estimated if at most 512 KiB were written to the device. Every changed inode is written, so
+/// this limits the number of small files that the estimate can miss.
+const ESTIMATE_SECTORS_MAX: u64 = 1024;
 const LAYERS_MAX: usize = 48;
 /// The stack is rewritten when it exceeds twice the disk's usage by this much.
 const SLACK_BYTES: u64 = 64 << 20;
@@ -59,7 +62,7 @@ pub(crate) struct DiskActivity {
     since: Option<(u64, u64)>,
     /// Start time of the last sync. All earlier changes have been written back.
     synced_from: Option<SystemTime>,
-    /// A checkpoint mark and an upper bound for the size of the next layer, as [`has_changed`] has just measured it.
+    /// A checkpoint mark and the expected size of the next layer, as [`has_changed`] has just measured it.
     measured: Option<(u64, u64)>,
 }
 
@@ -102,14 +105,19 @@ pub(crate) fn has_changed(sandbox: &Sandbox, overlay: &OverlayDirs, since: Optio
     // Sync first, because the device's counter misses cached changes such as directory entries.
     sync(sandbox)?;
     let current = since.zip(sectors_written(&mount_point)?);
-    if current.is_some() && sandbox.disk_activity().since == current {
+    let last = sandbox.disk_activity().since;
+    if current.is_some() && last == current {
         return Ok(false);
     }
     let Some(stored) = since.and_then(|mark| StoredIndex::load(&sandbox.dir, mark)) else { return Ok(true) };
-    let bytes = changed_bytes(overlay, &stored.index);
+    let has_few_writes = last.zip(current).is_some_and(|((last_mark, before), (mark, now))| {
+        last_mark == mark && now.checked_sub(before).is_some_and(|sectors| sectors <= ESTIMATE_SECTORS_MAX)
+    });
+    let estimate = has_few_writes.then(|| estimated_bytes(overlay, &stored.index)).flatten();
+    let bytes = estimate.unwrap_or_else(|| changed_bytes(overlay, &stored.index));
     if bytes > 0 {
-        let bound = bytes.saturating_add(stored.merged_bytes(used_bytes(&mount_point)));
-        sandbox.disk_activity().measured = since.map(|mark| (mark, bound));
+        let expected = bytes.saturating_add(stored.merged_bytes(used_bytes(&mount_point)));
+        sandbox.disk_activity().measured = since.map(|mark| (mark, expected));
         return Ok(true);
     }
     sandbox.disk_activity().since = current;
@@ -129,14 +137,20 @@ fn sync(sandbox: &Sandbox) -> io::Result<()> {
 
 /// Measures the changes since the index was written. Concurrent changes may or may not be detected.
 fn changed_bytes(overlay: &OverlayDirs, index: &Index) -> u64 {
-    measure(overlay, index, index.number)
+    measure(overlay, index, index.number, ReadMode::SizeOnly)
+}
+
+/// Estimates small changes without a full scan. Returns `None` if it finds none, or cannot measure them.
+fn estimated_bytes(overlay: &OverlayDirs, index: &Index) -> Option<u64> {
+    let bytes = measure(overlay, index, index.number, ReadMode::Estimate);
+    (1..=FROZEN_READ_BYTES_MAX).contains(&bytes).then_some(bytes)
 }
 
 /// Returns the size of the changes after checkpoint `from`, or `u64::MAX` if they are too large to read while
 /// the sandbox is frozen, or cannot be measured.
-fn measure(overlay: &OverlayDirs, index: &Index, from: u32) -> u64 {
+fn measure(overlay: &OverlayDirs, index: &Index, from: u32, mode: ReadMode) -> u64 {
     let mut out = CountingWriter { out: LimitedSink { remaining: FROZEN_READ_BYTES_MAX as usize }, bytes: 0 };
-    let walked = write_changes(overlay, index, from, i64::MAX, ReadMode::SizeOnly, &mut out);
+    let walked = write_changes(overlay, index, from, i64::MAX, mode, &mut out);
     walked.map_or(u64::MAX, |_| out.bytes - EMPTY_LAYER_BYTES)
 }
 
@@ -157,12 +171,12 @@ pub(crate) fn read_ahead(
     since: Option<u64>,
 ) -> io::Result<Option<Changes>> {
     let measured = sandbox.disk_activity().measured.take().filter(|(mark, _)| Some(*mark) == since);
-    // This upper bound usually saves loading the index and scanning the disk.
-    if measured.is_some_and(|(_, bound)| bound <= FROZEN_READ_BYTES_MAX) {
+    // This usually saves loading the index and scanning the disk.
+    if measured.is_some_and(|(_, expected)| expected <= FROZEN_READ_BYTES_MAX) {
         return Ok(None);
     }
     let plan = LayerPlan::new(sandbox, since, ReadMode::Live);
-    if measure(&overlay, &plan.index, plan.from) <= FROZEN_READ_BYTES_MAX {
+    if measure(&overlay, &plan.index, plan.from, ReadMode::SizeOnly) <= FROZEN_READ_BYTES_MAX {
         return Ok(None);
     }
     // Otherwise, a large file that was written just now would be read again by the next checkpoint.
@@ -351,6 +365,32 @@ mod tests {
     fn stack(sizes: &[u64]) -> StoredIndex {
         let layers = sizes.iter().map(|&bytes| Span { from: 0, bytes }).collect();
         StoredIndex { layers, ..StoredIndex::default() }
+    }
+
+    #[test]
+    fn an_estimate_skips_only_small_files_that_were_not_edited_recently() {
+        let temp = tempfile::tempdir().unwrap();
+        let (overlay, dir) = (OverlayDirs::plain(temp.path()), temp.path().join("a/b"));
+        // Each write changes the size, so the test does not depend on the resolution of timestamps.
+        let write = |name: &str, bytes: usize| fs::write(dir.join(name), vec![1u8; bytes]).unwrap();
+        let checkpoint = |index: &Index| {
+            write_changes(&overlay, index, index.number, i64::MAX, ReadMode::Quiesced, io::sink()).unwrap()
+        };
+        fs::create_dir_all(&dir).unwrap();
+        write("small", 1);
+        write("large", 100_000);
+        let first = checkpoint(&Index::default());
+
+        write("small", 2);
+        assert_eq!(estimated_bytes(&overlay, &first), None);
+        assert!(changed_bytes(&overlay, &first) > 0);
+
+        let second = checkpoint(&first);
+        assert_eq!(estimated_bytes(&overlay, &second), None);
+        for (name, bytes) in [("small", 3), ("large", 100_001)] {
+            write(name, bytes);
+            assert_eq!(estimated_bytes(&overlay, &second), Some(changed_bytes(&overlay, &second)), "{name}");
+        }
     }
 
     #[test]

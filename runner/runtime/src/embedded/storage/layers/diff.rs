@@ -45,6 +45,9 @@ pub enum ReadMode {
     Live,
     /// Writes zeros instead of reading file contents, to measure the layer's size.
     SizeOnly,
+    /// Like `SizeOnly`, but skips most small files in unchanged directories. The size is a lower bound, and the
+    /// resulting index is incomplete.
+    Estimate,
 }
 
 /// Writes all changes in an overlay, whose sandbox must be stopped or frozen.
@@ -119,11 +122,13 @@ struct PendingDir {
     force_changed: bool,
     /// Whether an opaque ancestor hides older layers here.
     is_covered: bool,
+    /// Whether to examine only the names in [`Index::sample`].
+    is_sampled: bool,
 }
 
 impl<W: Write> Walk<'_, W> {
     fn visit_dir(&mut self, dir: &PendingDir, pending: &mut Vec<PendingDir>) -> io::Result<()> {
-        let PendingDir { path, parent_origin, replaces, force_changed, is_covered } = dir;
+        let PendingDir { path, parent_origin, replaces, force_changed, is_covered, is_sampled } = dir;
         let Some(dir) = self.skip_if_gone(self.reader.open_dir(path, parent_origin.as_ref()))? else {
             return Ok(());
         };
@@ -136,7 +141,9 @@ impl<W: Write> Walk<'_, W> {
             self.write_marker(path, OPAQUE_NAME)?;
         }
         let mut found = Vec::new();
-        for (name, source) in dir.entries()? {
+        let sample = is_sampled.then(|| dir.upper_entries(self.builder.before.sample(path)?)).flatten();
+        let is_complete = sample.is_none();
+        for (name, source) in sample.map_or_else(|| dir.entries(), Ok)? {
             let full_path = join(path, &name);
             if full_path.len() > PATH_BYTES_MAX {
                 return Err(io::Error::other(format!(
@@ -173,7 +180,7 @@ impl<W: Write> Walk<'_, W> {
             dir_index.entries.insert(name.clone(), index_entry);
             found.push((name, source, full_path, stat, index_entry.changed > self.from));
         }
-        if !force_changed {
+        if is_complete && !force_changed {
             dir_index.removed = self.builder.removed(path, &dir_index.entries);
         }
         // If no older layer has this directory, overlayfs would expose the whiteouts themselves.
@@ -197,6 +204,7 @@ impl<W: Write> Walk<'_, W> {
                     replaces,
                     force_changed,
                     is_covered,
+                    is_sampled: self.mode == ReadMode::Estimate && !has_changed,
                 });
             }
         }
@@ -248,7 +256,7 @@ impl<W: Write> Walk<'_, W> {
     fn append(&mut self, head: &EntryHeader, content: Option<&mut File>) -> io::Result<()> {
         self.budget.charge(head)?;
         match self.mode {
-            ReadMode::SizeOnly => self.tar.append_stored(head, io::repeat(0)),
+            ReadMode::SizeOnly | ReadMode::Estimate => self.tar.append_stored(head, io::repeat(0)),
             _ => self.tar.append(head, content),
         }
     }

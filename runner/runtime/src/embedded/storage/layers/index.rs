@@ -10,9 +10,13 @@ use std::collections::BTreeMap;
 use rustix::fs::Stat;
 use serde::{Deserialize, Serialize};
 
+use super::overlay::join;
+
 /// Sentinel ctime for an entry that could have changed again within the same timestamp. It never matches a
 /// real ctime.
 const RACY_CTIME: i64 = i64::MIN;
+/// An estimate examines every file above this size, because even a tiny change adds the whole file to the layer.
+const SMALL_FILE_BYTES: i64 = 32 << 10;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Index {
@@ -47,6 +51,22 @@ pub(super) struct IndexEntry {
     /// A write sets the ctime when it begins, so only the size shows that it was still in progress.
     #[serde(default)]
     size: Option<i64>,
+}
+
+impl Index {
+    /// Returns the names that an estimate examines in an unchanged directory: subdirectories, large files, and
+    /// files that were being edited at the last checkpoint.
+    pub(super) fn sample(&self, path: &[u8]) -> Option<Vec<Vec<u8>>> {
+        let dir = self.dirs.get(path)?;
+        let sampled = dir.entries.iter().filter(|(name, entry)| {
+            let was_edited = entry.changed == self.number && entry.changed > dir.since;
+            was_edited
+                || entry.changed_at_ns == RACY_CTIME
+                || entry.size.is_none_or(|size| size > SMALL_FILE_BYTES)
+                || self.dirs.contains_key(&join(path, name))
+        });
+        Some(sampled.map(|(name, _)| name.clone()).collect())
+    }
 }
 
 /// Builds the index for the next checkpoint.

@@ -186,6 +186,13 @@ impl OverlayDir {
         }
         Ok(entries)
     }
+
+    /// Like [`OverlayDir::entries`] for known names. Returns `None` if entries may come from lower directories.
+    pub(super) fn upper_entries(&self, names: Vec<Vec<u8>>) -> Option<BTreeMap<Vec<u8>, EntrySource<'_>>> {
+        let upper = self.upper.as_ref().filter(|_| self.origin.is_none())?;
+        let source = EntrySource { dir: upper.as_fd(), is_lower: false };
+        Some(names.into_iter().map(|name| (name, source)).collect())
+    }
 }
 
 pub(super) fn join(dir: &[u8], name: &[u8]) -> Vec<u8> {
