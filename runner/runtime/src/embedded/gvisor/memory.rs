@@ -43,10 +43,11 @@ use crate::embedded::sandbox::record::BinaryVersions;
 use crate::embedded::sandbox::start::limits;
 use crate::embedded::storage::disk::{SYSTEM_PATH, fs_dir};
 use crate::embedded::storage::layer_stream::stream;
+use crate::embedded::storage::layers::LayerStore;
 use crate::embedded::storage::layers::diff::write_layer;
 use crate::embedded::storage::layers::overlay::OverlayDirs;
 use crate::embedded::storage::mounts::idmapped;
-use crate::image::{Image, Layer};
+use crate::image::{Digest, Image, Layer};
 use crate::runtime::{LayerTar, RuntimeError};
 
 /// Timeout for commands that normally complete immediately.
@@ -55,6 +56,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 const SAVE_TIMEOUT: Duration = Duration::from_secs(120);
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How long an imported memory image stays unpacked, so that the other forks of a batch can use it.
+const DISCARD_DELAY: Duration = Duration::from_secs(5);
 /// Extra memory that lets gVisor save a sandbox that is at its limit.
 const HEADROOM_BYTES: u64 = 256 << 20;
 /// Metadata stored next to gVisor's files in an exported memory image.
@@ -294,12 +297,18 @@ pub(crate) fn import(context: &HostContext, sandbox: &Sandbox, memory: &Image) -
         false => import_layer(context, sandbox, layer),
     };
     // The layer is as large as the memory, so discard it unless the import will be retried.
-    if !matches!(result, Err(RuntimeError::Host(_)))
-        && let Err(error) = context.layers.discard(&layer.diff_id)
-    {
-        tracing::warn!(%error, "cannot remove a memory image; garbage collection will remove it");
+    if !matches!(result, Err(RuntimeError::Host(_))) {
+        tokio::spawn(discard_when_idle(context.layers.clone(), layer.diff_id));
     }
     result
+}
+
+/// Each import starts this task, and the task of the last import removes the layer.
+async fn discard_when_idle(layers: LayerStore, diff_id: Digest) {
+    tokio::time::sleep(DISCARD_DELAY).await;
+    if let Err(error) = crate::blocking(move || Ok(layers.discard(&diff_id, DISCARD_DELAY)?)).await {
+        tracing::warn!(%error, "cannot remove a memory image; garbage collection will remove it");
+    }
 }
 
 fn import_layer(context: &HostContext, sandbox: &Sandbox, layer: &Layer) -> Result<(), RuntimeError> {
@@ -307,7 +316,7 @@ fn import_layer(context: &HostContext, sandbox: &Sandbox, layer: &Layer) -> Resu
         return Err(RuntimeError::MemoryLost("the sandbox has run here already".into()));
     }
     let host_error = || host("import a sandbox's memory");
-    // Other sandboxes may be importing the same layer, and the first to finish discards it.
+    // An earlier import of the same layer may be about to discard it.
     let _guard =
         context.layers.hold(&layer.diff_id).map_err(|error| host_error()(io::Error::other(error)))?;
     let unpacked = context.layers.path(&layer.diff_id);

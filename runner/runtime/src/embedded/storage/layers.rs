@@ -423,14 +423,20 @@ impl LayerStore {
         Ok(layers)
     }
 
-    /// Prevents removal of the layer until the returned file is dropped. The layer may already be gone.
+    /// Records a use of the layer and prevents its removal until the returned file is dropped. The layer may
+    /// already be gone.
     pub fn hold(&self, diff_id: &Digest) -> Result<File, LayerError> {
-        self.lock(diff_id, FlockOperation::LockShared)
+        let lock = self.lock(diff_id, FlockOperation::LockShared)?;
+        let info = self.layer_dir(diff_id).join("about.json");
+        if info.exists() {
+            touch(&info);
+        }
+        Ok(lock)
     }
 
-    /// Removes an unpacked layer immediately, unless it is locked or already gone.
-    pub fn discard(&self, diff_id: &Digest) -> Result<(), LayerError> {
-        self.remove(diff_id, &self.dir.join(diff_id.hex()), Duration::ZERO).map(drop)
+    /// Removes an unpacked layer regardless of the budget, unless it is locked or was used within `grace`.
+    pub fn discard(&self, diff_id: &Digest, grace: Duration) -> Result<(), LayerError> {
+        self.remove(diff_id, &self.dir.join(diff_id.hex()), grace).map(drop)
     }
 
     /// Returns the size of the objects that became unused, or `None` if the layer is locked, gone, or was used

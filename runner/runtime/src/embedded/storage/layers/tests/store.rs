@@ -7,6 +7,24 @@ fn image_of(tars: &[&Vec<u8>]) -> Image {
     Image { reference: String::new(), id: None, layers, config: ImageConfig::default() }
 }
 
+#[test]
+fn a_layer_that_was_just_held_is_not_discarded() {
+    let (fixture, tar) = (Fixture::new(), Tar::new().file("pages.img", b"memory").end());
+    fixture.add(&tar).unwrap();
+    let (store, diff_id) = (&fixture.store, layer_of(&tar).diff_id);
+    let info = store.layer_dir(&diff_id).join("about.json");
+    let age = || File::open(&info).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+
+    age();
+    drop(store.hold(&diff_id).unwrap());
+    store.discard(&diff_id, GRACE).unwrap();
+    assert!(info.exists());
+
+    age();
+    store.discard(&diff_id, GRACE).unwrap();
+    assert!(!info.exists());
+}
+
 /// Matches the behaviour of containerd and Docker.
 #[test]
 fn unlisted_dirs_inherit_attributes_from_lower_layers() {
