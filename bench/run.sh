@@ -7,6 +7,7 @@
 #                                 (see ALL below; only when named: gvisor, which needs runsc, and mixed, which takes 80 minutes)
 #
 # RUNTIME=docker    measures the docker runtime's nodes instead of the embedded runtime's
+# RUNTIME=gvisor    runs the sandboxes on gVisor, which needs a recent runsc in PATH (deploy/gvisor.sh)
 # MANY=500          idle sandboxes kept at once
 # BASE_PORT=9400    the first of thirty ports for the nodes
 # SMOKE=1           a tenth of the samples, printed and not written: to see whether everything works
@@ -93,7 +94,8 @@ for what in "$@"; do
   elif [ -n "$SMOKE" ]; then
     cat "$dir/figures.md"
   else
-    write_section "$what"
+    # Forks are reported for both kernels.
+    if [ "$what $RUNTIME" = 'forks gvisor' ]; then write_section 'forks-gvisor'; else write_section "$what"; fi
   fi
   stop_nodes
 done

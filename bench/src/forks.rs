@@ -1,9 +1,9 @@
 //! Measures forks and rollbacks of a sandbox that has written many files. The baseline is `docker commit` and
 //! `docker run`.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -19,6 +19,8 @@ const FILE_BYTES: usize = 20_000;
 const ROUNDS: usize = 10;
 const BATCHES: usize = 5;
 const BATCH_SIZE: usize = 100;
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const SPOIL: &str = "echo spoiled > ~/line";
 
 /// A sandbox and a container with the same files.
@@ -94,11 +96,25 @@ impl Parents<'_> {
         Ok(serde_json::from_str(&send_ok(request).await?)?)
     }
 
+    /// The response to a slow batch, as on gVisor, lists forks that are still starting.
+    async fn wait_until_started(&self, created: &Value) -> Result<Sandbox> {
+        let path = format!("/sandbox/{}", created["id"].as_str().context("a fork was not created")?);
+        let (mut fork, deadline) = (created.clone(), Instant::now() + START_TIMEOUT);
+        while fork["state"] != "started" && fork["state"] != "error" && Instant::now() < deadline {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let request = self.cluster.api(self.sandbox.owner, Method::GET, &path);
+            fork = serde_json::from_str(&send_ok(request).await?)?;
+        }
+        // A fork that has lost its memory must not count as a fast one.
+        ensure!(fork["errorReason"].is_null(), "a fork reports an error: {fork}");
+        self.cluster.started(&fork)
+    }
+
     async fn fork(&self, count: usize, line: usize) -> Result<Duration> {
         self.run(&self.sandbox, &change(line)).await?;
         let verify = async |result: &Value| {
-            let fork =
-                self.cluster.started(&result["sandbox"]).with_context(|| result["error"].to_string())?;
+            let fork = self.wait_until_started(&result["sandbox"]).await;
+            let fork = fork.with_context(|| result["error"].to_string())?;
             self.run(&fork, &check(line)).await.map(|()| fork)
         };
         let (elapsed, forks) = timed(async {
