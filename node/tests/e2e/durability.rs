@@ -2,12 +2,14 @@
 
 mod cluster;
 mod model;
+mod pulled;
 mod pulled_images;
 mod scenarios;
 
 use atoll_testkit::Suite;
 use libtest_mimic::Trial;
 
+use self::model::Setup;
 use crate::catch_panic;
 
 pub fn tests() -> Vec<Trial> {
@@ -15,8 +17,11 @@ pub fn tests() -> Vec<Trial> {
         suite.test(&format!("durability::{name}"), move || catch_panic(body))
     };
     vec![
-        test(Suite::Default, "random_operations_match_the_model", || model::run(1, 30)),
-        test(Suite::Faults, "many_random_operations_match_the_model", || model::run(6, 300)),
+        test(Suite::Default, "random_operations_match_the_model", || model::run(Setup::Plain, 1, 30)),
+        test(Suite::Faults, "many_random_operations_match_the_model", || model::run(Setup::Plain, 6, 300)),
+        test(Suite::Faults, "pulled_snapshots_and_automatic_history_match_the_model", || {
+            model::run(Setup::PulledWithHistory, 2, 80)
+        }),
         test(Suite::Default, "checkpoints_succeed_or_fail_visibly", scenarios::checkpoint_failures),
         test(Suite::Default, "volumes_and_pushed_images_outlive_their_nodes", scenarios::volumes_and_images),
         test(Suite::Faults, "a_stop_that_loses_its_node_is_not_acknowledged", scenarios::interrupted_stop),

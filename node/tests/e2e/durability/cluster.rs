@@ -32,13 +32,24 @@ enum Process {
     Extra(ExtraNode),
 }
 
+/// Returns the binary under test. `ATOLL_BINARY` selects another build.
+fn binary() -> PathBuf {
+    std::env::var_os("ATOLL_BINARY").map_or(env!("CARGO_BIN_EXE_atoll").into(), PathBuf::from)
+}
+
 impl Cluster {
-    /// Starts one node for each of the comma-separated regions. `ATOLL_BINARY` selects another build.
+    /// Starts one node for each of the comma-separated regions.
     pub fn start(regions: &str) -> Cluster {
-        let atoll =
-            std::env::var_os("ATOLL_BINARY").map_or(env!("CARGO_BIN_EXE_atoll").into(), PathBuf::from);
-        let dev = DevCluster::start(&atoll, Runtime::Embedded, regions.split(',').count(), regions).unwrap();
-        Cluster::new(dev)
+        Cluster::new(
+            DevCluster::start(&binary(), Runtime::Embedded, regions.split(',').count(), regions).unwrap(),
+        )
+    }
+
+    /// Starts nodes that must fetch image content from each other, as on separate machines.
+    pub fn start_with_separate_layers(nodes: usize) -> Cluster {
+        Cluster::new(
+            DevCluster::start_with_separate_layers(&binary(), Runtime::Embedded, nodes, &[]).unwrap(),
+        )
     }
 
     pub fn new(dev: DevCluster) -> Cluster {

@@ -9,12 +9,23 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
 use reqwest::Method;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::cluster::{Cluster, TIMEOUT};
+use super::pulled;
 
 const MAX_SANDBOXES: usize = 6;
 const BATCH_SIZE: usize = 2;
+const HISTORY_LENGTH: usize = 10;
+const CHECKPOINTS_IN_FLIGHT_MAX: usize = 2;
+
+#[derive(Clone, Copy, PartialEq)]
+pub enum Setup {
+    /// Sandboxes start from the built-in snapshot.
+    Plain,
+    /// Sandboxes start from a lazily loaded snapshot and keep an automatic history.
+    PulledWithHistory,
+}
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Operation {
@@ -35,6 +46,8 @@ enum Operation {
     JoinOrLeave,
     Kill,
     StopAndKill,
+    AutomaticCheckpoint,
+    Undo,
 }
 use Operation::*;
 
@@ -56,6 +69,7 @@ const SANDBOX_OPERATIONS: [Operation; 16] = [
     Archive,
     Resize,
 ];
+const HISTORY_OPERATIONS: [Operation; 2] = [AutomaticCheckpoint, Undo];
 const NODE_OPERATIONS: [Operation; 4] = [Drain, JoinOrLeave, Kill, StopAndKill];
 
 struct Sandbox {
@@ -67,9 +81,12 @@ struct Sandbox {
     durable: Option<usize>,
     /// The name and the contents of each named checkpoint.
     checkpoints: Vec<(String, String)>,
+    /// The listed entry and the contents of some automatic checkpoints.
+    automatic: Vec<(Value, String)>,
 }
 
 struct Model {
+    setup: Setup,
     cluster: Cluster,
     rng: StdRng,
     sandboxes: Vec<Sandbox>,
@@ -79,19 +96,27 @@ struct Model {
 }
 
 /// Each round has every node operation once and every sandbox operation `repeats` times, in random order.
-pub fn run(repeats: usize, operations: usize) {
+pub fn run(setup: Setup, repeats: usize, operations: usize) {
     let setting = |name, default| std::env::var(name).map_or(default, |value| value.parse().unwrap());
     let (seed, operations) = (setting("ATOLL_MODEL_SEED", 1), setting("ATOLL_MODEL_OPERATIONS", operations));
     println!("seed {seed}, {operations} operations");
-    let (cluster, rng) = (Cluster::start("eu,eu,eu"), StdRng::seed_from_u64(seed as u64));
-    let mut model = Model { cluster, rng, sandboxes: Vec::new(), snapshots: Vec::new(), step: 0 };
+    let (cluster, snapshot, sandbox_operations) = match setup {
+        Setup::Plain => (Cluster::start("eu,eu,eu"), None, SANDBOX_OPERATIONS.to_vec()),
+        Setup::PulledWithHistory => {
+            let cluster = Cluster::start_with_separate_layers(3);
+            pulled::create_snapshot(&cluster);
+            (cluster, Some(pulled::SNAPSHOT), [&SANDBOX_OPERATIONS[..], &HISTORY_OPERATIONS].concat())
+        }
+    };
+    let rng = StdRng::seed_from_u64(seed as u64);
+    let mut model = Model { setup, cluster, rng, sandboxes: Vec::new(), snapshots: Vec::new(), step: 0 };
     for _ in 0..2 {
-        let id = model.cluster.create(json!({ "autoStopInterval": 0 }));
+        let id = model.create(snapshot);
         model.cluster.exec(&id, "mkdir -p data && touch data/0");
         model.add(id, String::new());
     }
     while model.step < operations {
-        let mut round = [&SANDBOX_OPERATIONS.repeat(repeats)[..], &NODE_OPERATIONS].concat();
+        let mut round = [&sandbox_operations.repeat(repeats)[..], &NODE_OPERATIONS].concat();
         round.shuffle(&mut model.rng);
         for operation in round.into_iter().take(operations - model.step) {
             let index = model.rng.random_range(0..model.sandboxes.len());
@@ -111,7 +136,7 @@ impl Model {
     fn apply(&mut self, operation: Operation, index: usize) {
         let id = self.sandboxes[index].id.clone();
         let must_run = match operation {
-            Write | Pause | Resize | Kill | StopAndKill => true,
+            Write | Pause | Resize | Kill | StopAndKill | AutomaticCheckpoint | Undo => true,
             Start | Drain | JoinOrLeave => false,
             // A sandbox whose node has left must be started on another node first.
             _ => self.sandboxes[index].state != "archived" && self.cluster.owner(&id).is_none(),
@@ -136,6 +161,8 @@ impl Model {
                 sandbox.checkpoints.push((name, sandbox.contents.clone()));
             }
             RollBack => self.roll_back(index),
+            AutomaticCheckpoint => self.automatic_checkpoint(index),
+            Undo => self.undo(index),
             Archive if state == "archived" => self.apply(Start, index),
             Archive => {
                 self.apply(Stop, index);
@@ -189,9 +216,12 @@ impl Model {
 
     fn write(&mut self, index: usize) {
         let (sandbox, step) = (&mut self.sandboxes[index], self.step);
+        // A step can write several times, so the files are named after their position.
+        let position = sandbox.contents.len();
         // The padding makes a checkpoint take longer than a kill. The rename makes the write atomic.
-        let command =
-            format!("head -c 500000 /dev/urandom > padding && echo {step} > new && mv new data/{step:06}");
+        let command = format!(
+            "head -c 500000 /dev/urandom > padding && echo {step} > new && mv new data/{position:06}"
+        );
         self.cluster.exec(&sandbox.id, &command);
         sandbox.contents += &format!("{step}\n");
     }
@@ -211,14 +241,64 @@ impl Model {
             self.apply(Checkpoint, index);
             self.apply(Write, index);
         }
+        let (name, contents) = self.sandboxes[index].checkpoints.choose(&mut self.rng).unwrap().clone();
+        self.restore(index, &name, contents);
+    }
+
+    /// Lists a sandbox's automatic checkpoints, oldest first.
+    fn history(&self, index: usize) -> Vec<Value> {
+        let listed = self.cluster.get(&format!("/api/sandbox/{}/checkpoints", self.sandboxes[index].id));
+        listed.as_array().unwrap().iter().filter(|entry| entry["automatic"] == true).cloned().collect()
+    }
+
+    fn automatic_checkpoint(&mut self, index: usize) {
+        self.write(index);
+        let saved = self.cluster.act(&self.sandboxes[index].id, "backup");
+        let saved_at = saved["backupCreatedAt"].as_str().unwrap();
+        let entry = self.cluster.world.eventually(TIMEOUT, || {
+            let newest = self.history(index).pop().unwrap_or_default();
+            let is_current = newest["createdAt"].as_str() >= Some(saved_at);
+            (is_current, newest)
+        });
         let sandbox = &mut self.sandboxes[index];
-        let (name, contents) = sandbox.checkpoints.choose(&mut self.rng).unwrap().clone();
+        sandbox.durable = Some(sandbox.contents.len());
+        sandbox.automatic.push((entry, sandbox.contents.clone()));
+    }
+
+    /// Rolls back to an automatic checkpoint. Only a full history may have dropped any, starting with the oldest.
+    fn undo(&mut self, index: usize) {
+        self.write(index);
+        let history = self.history(index);
+        assert!(history.len() <= HISTORY_LENGTH, "{history:?}");
+        // Checkpoints that are still being recorded may evict the oldest entries.
+        let is_evictable = |entry: &Value| {
+            let newer =
+                history.iter().filter(|other| other["createdAt"].as_str() > entry["createdAt"].as_str());
+            newer.count() + CHECKPOINTS_IN_FLIGHT_MAX >= HISTORY_LENGTH
+        };
+        self.sandboxes[index].automatic.retain(|(entry, _)| !is_evictable(entry));
+        for (entry, _) in &self.sandboxes[index].automatic {
+            assert!(history.iter().any(|other| other["id"] == entry["id"]), "{entry} is lost: {history:?}");
+        }
+        if self.sandboxes[index].automatic.is_empty() {
+            self.automatic_checkpoint(index);
+            self.write(index);
+        }
+        let (entry, contents) = self.sandboxes[index].automatic.choose(&mut self.rng).unwrap().clone();
+        self.restore(index, entry["id"].as_str().unwrap(), contents);
+    }
+
+    fn restore(&mut self, index: usize, name: &str, contents: String) {
+        let sandbox = &mut self.sandboxes[index];
         self.cluster.act(&sandbox.id, &format!("checkpoints/{name}/restore"));
         (sandbox.durable, sandbox.contents) = (Some(contents.len()), contents);
         self.apply(Start, index);
     }
 
     fn read(&self, id: &str) -> String {
+        if self.setup == Setup::PulledWithHistory {
+            pulled::assert_readable(&self.cluster, id, self.step);
+        }
         self.cluster.exec(id, "cat data/*")
     }
 
@@ -228,8 +308,19 @@ impl Model {
         (sandbox.state, sandbox.durable) = (state, Some(sandbox.contents.len()));
     }
 
+    fn create(&self, snapshot: Option<&str>) -> String {
+        let mut body = json!({ "autoStopInterval": 0 });
+        if let Some(name) = snapshot {
+            body["snapshot"] = json!(name);
+        }
+        if self.setup == Setup::PulledWithHistory {
+            body["labels"] = json!({ "atoll/checkpoint-history": HISTORY_LENGTH.to_string() });
+        }
+        self.cluster.create(body)
+    }
+
     fn create_from(&mut self, (name, contents): (String, String)) {
-        self.add(self.cluster.create(json!({ "snapshot": name, "autoStopInterval": 0 })), contents);
+        self.add(self.create(Some(name.as_str())), contents);
     }
 
     fn add(&mut self, id: String, contents: String) {
@@ -241,6 +332,7 @@ impl Model {
             contents,
             durable: None,
             checkpoints: Vec::new(),
+            automatic: Vec::new(),
         });
         if self.sandboxes.len() > MAX_SANDBOXES {
             // A sandbox that has forks cannot be deleted.
@@ -308,6 +400,9 @@ impl Model {
         }
         for index in 0..self.sandboxes.len() {
             self.apply(Start, index);
+            if !self.sandboxes[index].automatic.is_empty() {
+                self.undo(index);
+            }
             if !self.sandboxes[index].checkpoints.is_empty() {
                 self.roll_back(index);
             }
