@@ -73,6 +73,7 @@ pub const DASHBOARD_EXTENDED: &[TestCase] = &[
     ("dashboard_forms_editor_and_terminal_work", |world| {
         run_dashboard_script(world, "dashboard/workflows.mjs")
     }),
+    ("dashboard_checkpoint_timeline_works", |world| run_dashboard_script(world, "dashboard/checkpoints.mjs")),
     ("dashboard_pages_are_accessible", |world| run_dashboard_script(world, "dashboard/accessibility.mjs")),
 ];
 

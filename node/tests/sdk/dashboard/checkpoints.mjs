@@ -1,0 +1,55 @@
+// Creates, restores, compares and deletes checkpoints on a sandbox's timeline.
+import assert from 'node:assert/strict'
+
+import { PATIENCE, newPage, play } from '../chromium.mjs'
+import { api, base, driver, exec, key } from './driver.mjs'
+
+const page = await newPage(() => false)
+const { press, confirm, closed, write, shows, lacks, see, logInWith } = driver(page)
+
+async function createCheckpoint(name) {
+  await press('New checkpoint')
+  await write('Name', name)
+  await confirm('Create')
+  await closed()
+  await shows(name)
+}
+
+async function timeline(id) {
+  await logInWith(key)
+  await page.goto(`${base}/dashboard/sandboxes/${id}`, PATIENCE)
+  await see('Checkpoints')
+  await shows('No checkpoints yet.')
+  await exec(id, 'echo working > /tmp/config')
+  await createCheckpoint('before-edit')
+
+  await exec(id, 'echo broken > /tmp/config')
+  await press('Roll back')
+  await confirm('Roll back')
+  await closed()
+  await shows('Rolled back to before-edit')
+  assert.equal(await exec(id, 'cat /tmp/config'), 'working\n')
+
+  await exec(id, 'touch /tmp/added')
+  await createCheckpoint('after-edit')
+  await press('Changes')
+  await shows('/tmp/added')
+
+  // The newest checkpoint is first. The page has another Delete button, for the sandbox.
+  await page.locator('.mantine-Timeline-item:first-of-type ::-p-aria([name="Delete"][role="button"])').click()
+  await confirm('Delete')
+  await closed()
+  await lacks('after-edit')
+  const remaining = await api('GET', `/sandbox/${id}/checkpoints`)
+  assert.deepEqual(remaining.map(({ name }) => name), ['before-edit'])
+}
+
+await play(async () => {
+  const { id } = await api('POST', '/sandbox', {})
+  try {
+    await timeline(id)
+    await page.goto('about:blank')
+  } finally {
+    await api('DELETE', `/sandbox/${id}`)
+  }
+})
