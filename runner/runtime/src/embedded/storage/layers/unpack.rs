@@ -186,6 +186,7 @@ impl Unpacker<'_> {
             .create_or_replace(&parent, name, path, |parent, name| openat(parent, name, flags, Mode::RUSR))?;
         self.cache_parent(path, parent);
         let mut file = File::from(file);
+        let content_before = self.content;
         match (target, &entry.sparse) {
             (Some(target), _) => redirect(&file, target)?,
             (None, None) => self.copy(&mut file, entry.size, tar, path)?,
@@ -196,8 +197,10 @@ impl Unpacker<'_> {
                 }
             }
         }
-        // Includes a hole at the end.
-        file.set_len(entry.size)?;
+        // Only a stub or a file with holes can still be too short.
+        if entry.sparse.is_some() || self.content - content_before != entry.size {
+            file.set_len(entry.size)?;
+        }
         self.set_attributes(file.as_fd(), entry, owner, path)?;
         futimens(&file, &times(entry))?;
         Ok(())
