@@ -8,12 +8,15 @@ use std::time::{Duration, SystemTime};
 use atoll_runtime::Digest;
 use ring::digest::{Context, SHA256};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::task::JoinHandle;
 
 use super::StoreError;
 
 /// The last use of a blob is recorded at most this often.
 const USE_RESOLUTION: Duration = Duration::from_secs(60);
 const CHUNK_BYTES: usize = 128 * 1024;
+/// A large blob is written back in steps of this size, so that its final sync is short.
+const WRITEBACK_BYTES: u64 = 32 << 20;
 
 #[derive(Debug, Clone)]
 pub struct Blobs {
@@ -113,6 +116,7 @@ impl Blobs {
             written: 0,
             bytes_max,
             resumable: false,
+            writeback: None,
         })
     }
 
@@ -149,6 +153,7 @@ impl Blobs {
             written,
             bytes_max,
             resumable: true,
+            writeback: None,
         })
     }
 }
@@ -163,6 +168,7 @@ pub struct BlobWriter {
     written: u64,
     bytes_max: u64,
     resumable: bool,
+    writeback: Option<JoinHandle<()>>,
 }
 
 impl BlobWriter {
@@ -181,11 +187,25 @@ impl BlobWriter {
             self.resumable = false;
             return Err(StoreError::Invalid(format!("a blob is larger than {} bytes", self.bytes_max)));
         }
+        if self.written % WRITEBACK_BYTES < bytes.len() as u64 {
+            self.start_writeback();
+        }
         self.sha256.update(bytes);
         match &mut self.file {
             Some(file) => Ok(file.write_all(bytes).await?),
             None => Err(StoreError::Invalid("the blob is finished".to_owned())),
         }
+    }
+
+    fn start_writeback(&mut self) {
+        if self.writeback.as_ref().is_some_and(|task| !task.is_finished()) {
+            return;
+        }
+        // The kernel reports a write error once per open file, so a duplicated descriptor would hide it from `finish`.
+        let path = self.path.clone();
+        self.writeback = Some(tokio::task::spawn_blocking(move || {
+            let _ = File::open(path).and_then(|file| file.sync_data());
+        }));
     }
 
     pub async fn copy_from(&mut self, mut reader: impl AsyncRead + Unpin) -> Result<(), StoreError> {
