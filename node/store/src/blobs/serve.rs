@@ -31,7 +31,9 @@ const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// from its last offset.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(2);
-const CHUNK_BYTES: usize = 128 * 1024;
+const PART_CHUNK_BYTES: usize = 128 * 1024;
+/// Each read of a file costs two thread switches, so blobs use larger chunks.
+const BLOB_CHUNK_BYTES: u64 = 512 * 1024;
 
 pub struct BlobServer {
     store: Store,
@@ -123,7 +125,8 @@ impl BlobServer {
         let check = (from == 0).then(|| self.store.verifier(digest, bytes));
         let mut file = tokio::fs::File::from_std(file);
         file.seek(SeekFrom::Start(from)).await?;
-        send(&mut file, check, &mut stream).await.with_context(|| format!("send {digest}"))
+        let chunk_bytes = bytes.clamp(1, BLOB_CHUNK_BYTES) as usize;
+        send(&mut file, chunk_bytes, check, &mut stream).await.with_context(|| format!("send {digest}"))
     }
 
     async fn offer_part(&self, layer: Layer, part: LayerPart, mut stream: ByteStream) -> anyhow::Result<()> {
@@ -137,7 +140,9 @@ impl BlobServer {
         if make_offer(&mut stream, 0).await?.is_none() {
             return Ok(());
         }
-        send(&mut content, None, &mut stream).await.with_context(|| format!("send a part of {}", layer.blob))
+        send(&mut content, PART_CHUNK_BYTES, None, &mut stream)
+            .await
+            .with_context(|| format!("send a part of {}", layer.blob))
     }
 }
 
@@ -149,10 +154,11 @@ async fn make_offer(stream: &mut ByteStream, bytes: u64) -> anyhow::Result<Optio
 
 async fn send(
     content: &mut (dyn AsyncRead + Send + Unpin),
+    chunk_bytes: usize,
     mut check: Option<BlobVerifier>,
     stream: &mut ByteStream,
 ) -> anyhow::Result<()> {
-    let mut chunk = vec![0; CHUNK_BYTES];
+    let mut chunk = vec![0; chunk_bytes];
     loop {
         let count = content.read(&mut chunk).await?;
         if let Some(check) = &mut check {
