@@ -292,6 +292,15 @@ pub fn inherited_fd(number: RawFd) -> io::Result<OwnedFd> {
     Ok(fd)
 }
 
+/// Starts writing a file's dirty pages to disk. Does not make them durable.
+pub fn start_writeback(file: &File) -> io::Result<()> {
+    // SAFETY: takes no pointers.
+    match unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
 /// Discards a file system's free extents of at least `extent_bytes_min`, like fstrim(8).
 pub fn trim(mount_point: impl AsFd, extent_bytes_min: u64) -> io::Result<()> {
     const FITRIM: c_ulong = 0xC018_5879;

@@ -14,12 +14,16 @@ use rustix::io::Errno;
 
 use super::table::Object;
 use super::{IndexedLayer, OBJECTS};
+use crate::embedded::sys;
 use crate::image::Digest;
 use crate::layer_part::ObjectId;
 use crate::layer_tar::LayerError;
 
 /// Objects up to this size are hashed before they are written, so a duplicate is never written.
 const BUFFER_BYTES: usize = 1 << 20;
+/// Writeback of larger objects starts immediately, which shortens the layer's final sync. Smaller objects
+/// are left to that sync, which batches their I/O.
+const WRITEBACK_BYTES_MIN: u64 = 512 * 1024;
 /// An aligned run of this many zeros becomes a hole.
 static HOLE: [u8; 64 * 1024] = [0; _];
 
@@ -129,9 +133,13 @@ impl<'a> ObjectWriter<'a> {
             }
         };
         match linkat(&file, "", CWD, &path, AtFlags::EMPTY_PATH) {
-            Ok(()) | Err(Errno::EXIST) => Ok(object),
-            Err(error) => Err(error.into()),
+            Ok(()) | Err(Errno::EXIST) => {}
+            Err(error) => return Err(error.into()),
         }
+        if bytes >= WRITEBACK_BYTES_MIN {
+            sys::start_writeback(&file)?;
+        }
+        Ok(object)
     }
 
     fn read_chunk(&mut self, content: &mut dyn Read, remaining: u64) -> Result<&[u8], LayerError> {
