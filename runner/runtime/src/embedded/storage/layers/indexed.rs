@@ -15,6 +15,7 @@
 
 mod import;
 mod objects;
+mod pipeline;
 mod profile;
 mod read_ahead;
 mod request;

@@ -8,6 +8,7 @@ use std::path::Path;
 use rustix::fs::{FlockOperation, syncfs};
 
 use super::objects::ObjectWriter;
+use super::pipeline::{Tee, pipeline};
 use super::read_ahead::read_ahead;
 use super::table::{Object, Table};
 use super::transfer::compress;
@@ -21,6 +22,8 @@ use crate::layer_tar::{BlobReader, LayerError, TarReader, split};
 
 /// The index that is computed from the blob, for comparison with a peer's.
 const RECOMPUTED_INDEX: &str = "index.recomputed";
+/// Half of a pipe's capacity, so that both threads of the pipeline can make progress.
+const INDEX_BUFFER_BYTES: usize = 32 * 1024;
 
 impl LayerStore {
     /// Indexes the blob, or uses it to complete the layer.
@@ -32,8 +35,12 @@ impl LayerStore {
             let indexed = IndexedLayer::create(partial)?;
             fs::create_dir(partial.join(BLOBS))?;
             let mut table = Table::default();
-            self.split_blob(layer, blob, &indexed, INDEX, &mut |object| Some(table.insert(object)))?;
-            self.create_stubs(layer, &indexed)?;
+            let mut identify = |object: Object| Some(table.insert(object));
+            let info = pipeline(
+                |index| self.split_blob(layer, blob, &indexed, INDEX, index, &mut identify),
+                |index| self.create_stubs(&indexed, index),
+            )?;
+            write_indexed_info(partial, info)?;
             self.publish_objects(&indexed, &table)
         })
     }
@@ -45,7 +52,8 @@ impl LayerStore {
             let indexed = IndexedLayer::create(partial)?;
             indexed.mark_incomplete()?;
             io::copy(&mut index, &mut File::create(partial.join(INDEX))?)?;
-            self.create_stubs(layer, &indexed)?;
+            let info = self.create_stubs(&indexed, &mut self.open_index(layer, &partial.join(INDEX))?)?;
+            write_indexed_info(partial, info)?;
             fs::create_dir(partial.join(BLOBS))?;
             let marker = File::create(partial.join(BLOBS).join(layer.blob.hex()))?;
             Ok(syncfs(marker)?)
@@ -61,7 +69,9 @@ impl LayerStore {
         let table = Table::load(&indexed.dir.join(TABLE))?;
         let recomputed = indexed.dir.join(RECOMPUTED_INDEX);
         let expected = self
-            .split_blob(layer, blob, &indexed, RECOMPUTED_INDEX, &mut |object| table.id(object))
+            .split_blob(layer, blob, &indexed, RECOMPUTED_INDEX, &mut io::sink(), &mut |object| {
+                table.id(object)
+            })
             .and_then(|()| self.index_digest(layer, &recomputed));
         let removed = fs::remove_file(&recomputed);
         if expected? != self.index_digest(layer, &indexed.dir.join(INDEX))? {
@@ -77,18 +87,21 @@ impl LayerStore {
     }
 
     /// Verifies the blob while it stores the objects and writes the index, which begins with the `diff_id`.
+    /// `index_copy` receives the uncompressed index without that prefix.
     fn split_blob(
         &self,
         layer: &Layer,
         mut blob: &File,
         indexed: &IndexedLayer,
         index_name: &str,
+        index_copy: &mut dyn Write,
         identify: &mut dyn FnMut(Object) -> Option<ObjectId>,
     ) -> Result<(), LayerError> {
         io::Seek::rewind(&mut blob)?;
         let mut tar = self.reader(layer, blob.try_clone()?)?;
-        let mut index = BufWriter::new(compress(File::create(indexed.dir.join(index_name))?)?);
+        let mut index = compress(File::create(indexed.dir.join(index_name))?)?;
         index.write_all(layer.diff_id.as_bytes())?;
+        let mut index = BufWriter::with_capacity(INDEX_BUFFER_BYTES, Tee(index, index_copy));
         let mut objects = ObjectWriter::new(&self.pool, indexed, self.limits.bytes);
         let mut files = 0;
         let mut store = |content: &mut dyn Read, bytes| {
@@ -99,28 +112,27 @@ impl LayerStore {
             Ok(objects.write(content, bytes, &mut *identify)?.digest)
         };
         read_ahead(&mut tar, |tar| split(tar, &mut index, &mut store))?;
-        index.into_inner().map_err(io::Error::from)?.finish()?;
+        let Tee(encoder, _) = index.into_inner().map_err(io::Error::from)?;
+        encoder.finish()?;
         verify_blob(layer, tar.digest(), &indexed.dir)
     }
 
     /// Unpacks the index, with the same checks as any other untrusted tar.
-    fn create_stubs(&self, layer: &Layer, indexed: &IndexedLayer) -> Result<(), LayerError> {
+    fn create_stubs(&self, indexed: &IndexedLayer, index: &mut dyn Read) -> Result<LayerInfo, LayerError> {
         let dir = &indexed.dir;
-        let mut tar = TarReader::for_index(BufReader::new(self.open_index(layer, &dir.join(INDEX))?));
+        let mut tar = TarReader::for_index(BufReader::with_capacity(INDEX_BUFFER_BYTES, index));
         let mut stubs = Stubs { key: &indexed.key, table: Table::default() };
         let unpacked = unpack::unpack(&mut tar, create_root(dir)?.as_fd(), self.limits, Some(&mut stubs))?;
-        // Verifies the zstd checksum.
+        // Verifies the zstd checksum of a peer's index.
         tar.drain()?;
         stubs.table.save(&dir.join(TABLE))?;
         unlisted::write(&dir.join(UNLISTED), &unpacked.unlisted)?;
-        let metadata_bytes = fs::metadata(dir.join(INDEX))?.len() + fs::metadata(dir.join(TABLE))?.len();
         let object_bytes = stubs.table.iter().map(|(_, object)| object.bytes).fold(0, u64::saturating_add);
-        let info = LayerInfo {
-            disk_bytes: unpacked.disk_bytes + metadata_bytes,
+        Ok(LayerInfo {
+            disk_bytes: unpacked.disk_bytes,
             entries: unpacked.entries,
             object_bytes: object_bytes.min(self.limits.bytes),
-        };
-        write_info(dir, info)
+        })
     }
 
     fn publish_objects(&self, indexed: &IndexedLayer, table: &Table) -> Result<(), LayerError> {
@@ -145,4 +157,10 @@ impl LayerStore {
         io::copy(&mut index, &mut io::sink())?;
         Ok(index.digest())
     }
+}
+
+/// Writes `info` after adding the sizes of the finished index and table.
+fn write_indexed_info(dir: &Path, mut info: LayerInfo) -> Result<(), LayerError> {
+    info.disk_bytes += fs::metadata(dir.join(INDEX))?.len() + fs::metadata(dir.join(TABLE))?.len();
+    write_info(dir, info)
 }
