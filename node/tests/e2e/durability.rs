@@ -2,8 +2,8 @@
 
 mod cluster;
 mod model;
+mod pruning;
 mod pulled;
-mod pulled_images;
 mod scenarios;
 
 use atoll_testkit::Suite;
@@ -27,6 +27,6 @@ pub fn tests() -> Vec<Trial> {
         test(Suite::Faults, "a_stop_that_loses_its_node_is_not_acknowledged", scenarios::interrupted_stop),
         test(Suite::Faults, "a_backup_restores_every_region", scenarios::restore_regions),
         test(Suite::Faults, "lost_replicas_are_reported_and_repaired", scenarios::repair),
-        test(Suite::Faults, "a_pruned_image_fails_over_and_is_restored", pulled_images::pruned_blobs),
+        test(Suite::Faults, "a_pruned_image_fails_over_and_is_restored", pruning::pruned_blobs),
     ]
 }
