@@ -176,8 +176,9 @@ pub fn next_owner(
     best_node(state, loads, &planned, record, requirements, is_other)
 }
 
-/// Prefers a node that has a working runner, then one that is not low on memory, then one that has the sandbox's
-/// checkpoint, and then the least loaded. Load never excludes a node, because the sandbox would stay down.
+/// Prefers a node that has a working runner, then one that is not low on memory, not failing and not flapping,
+/// then one that has the sandbox's checkpoint, and then the least loaded. Load never excludes a node, because
+/// the sandbox would stay down.
 fn best_node(
     state: &RegionState,
     loads: &Loads,
@@ -199,7 +200,8 @@ fn best_node(
         load.creates_in_flight = load.creates_in_flight.saturating_add(added.sandboxes as u32);
         let score = place::load_score(node, usage, &load, requirements.resources);
         let has_replica = checkpoint.is_some_and(|checkpoint| checkpoint.holders.contains(node_id));
-        Some((load.cannot_run, load.pressure.low_memory, !has_replica, score, *node_id))
+        let faults = [load.cannot_run, load.pressure.low_memory, load.is_failing, load.is_flapping];
+        Some((faults, !has_replica, score, *node_id))
     };
     let ranks = state.nodes.iter().filter(|(node_id, _)| filter(node_id)).filter_map(rank);
     ranks.min().map(|(.., node_id)| node_id)

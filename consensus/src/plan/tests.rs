@@ -200,15 +200,19 @@ fn using_memory(memory_percent: u8) -> NodeLoadView {
 }
 
 #[test]
-fn failover_and_drain_avoid_memory_pressure() {
+fn failover_and_drain_avoid_memory_pressure_and_degraded_nodes() {
     let world = lost_with_checkpoint();
     let without_runner = NodeLoadView { cannot_run: true, ..heartbeat(0) };
+    let failing = NodeLoadView { is_failing: true, ..heartbeat(0) };
+    let flapping = NodeLoadView { is_flapping: true, ..heartbeat(0) };
 
     for (views, expected, why) in [
         ([70, 30, 10].map(using_memory), 3, "the replica holder with more free memory wins"),
         ([95, 95, 80].map(using_memory), 4, "low memory outweighs a replica"),
         ([99, 95, 95].map(using_memory), 3, "a node that is low on memory is the last resort"),
         ([without_runner, using_memory(70), using_memory(10)], 3, "a node without a runner only looks idle"),
+        ([failing, flapping, using_memory(70)], 4, "a healthy node outweighs a replica"),
+        ([failing, flapping, without_runner], 3, "a degraded node is better than none"),
     ] {
         let loads: Loads = [2, 3, 4].map(NodeId).into_iter().zip(views).collect();
         assert_eq!(placed(&world.state, &loads), [place(1, at(expected, 2))], "{why}");
