@@ -3,7 +3,9 @@
 //!
 //! Organizations share capacity by dominant resource fairness: the one with the smallest share of the region
 //! goes next. Each organization's queue is FIFO, but smaller sandboxes may overtake one that fits on no node,
-//! so that free capacity does not sit idle.
+//! so that free capacity does not sit idle. A reservation keeps them from starving it.
+
+mod reservation;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::zip;
@@ -14,6 +16,8 @@ use atoll_api::sandbox::{Desired, Placement, SandboxSpec};
 use crate::place::{LOCAL_BONUS, NodeLoadView, Requirements, ignoring_degradation, load_score, skip_reason};
 use crate::state::region::{NodeHealth, NodeUsage, RegionNode, RegionState, SandboxRecord, VolumeAffinity};
 use crate::warm::plan_evictions;
+use reservation::Reservation;
+pub use reservation::{RESERVE_AFTER_MS, is_behind_reservation};
 
 /// Maximum queued sandboxes per organization.
 pub const QUEUE_DEPTH_MAX: u64 = 100_000;
@@ -38,6 +42,8 @@ pub struct Exclusions {
     pub without_secrets: BTreeSet<NodeId>,
     /// Nodes that cannot mount buckets.
     pub without_buckets: BTreeSet<NodeId>,
+    /// Capacity is reserved for sandboxes that were queued before this time. See [`RESERVE_AFTER_MS`].
+    pub reserve_before_ms: u64,
 }
 
 impl Exclusions {
@@ -95,6 +101,7 @@ fn schedule_on_healthy_nodes(
         image_holders,
         capacity,
         planned: BTreeMap::new(),
+        reservations: BTreeMap::new(),
         unschedulable: Vec::new(),
     };
     let organizations = region.queued_organizations().filter(|id| !exclusions.organizations.contains(id));
@@ -143,16 +150,19 @@ impl Tenant {
         while self.failures < UNSCHEDULABLE_MAX {
             let (_, sandbox_id) = self.candidates.pop_first()?;
             let record = region.sandboxes.get(&sandbox_id)?;
-            let shape = planner.shape(sandbox_id, record, self.usage);
+            let reserved = planner.reserved_against(record.organization_id, self.usage);
+            let shape = planner.shape(sandbox_id, record, self.usage, &reserved);
             if planner.unschedulable.iter().any(|failed| shape.needs_at_least(failed)) {
+                planner.reserve_if_starved(record, shape, self.usage);
                 continue;
             }
-            if let Some((node_id, evictions)) = planner.reserve(shape, &record.spec) {
+            if let Some((node_id, evictions)) = planner.allocate(shape, &record.spec, &reserved) {
                 self.candidates.extend(region.next_in_class(record));
                 self.usage = self.usage.plus(NodeUsage::of(record.spec.resources, Desired::Running));
                 let placement = Placement { node_id, generation: Generation::FIRST };
                 return Some(Admission { sandbox_id, placement, evictions });
             }
+            planner.reserve_if_starved(record, shape, self.usage);
             planner.unschedulable.push(shape);
             self.failures += 1;
         }
@@ -168,6 +178,8 @@ struct Shape {
     needs_egress_control: bool,
     has_buckets: bool,
     leaves_headroom: bool,
+    /// Set if reservations apply, because they differ between organizations.
+    restricted_organization: Option<OrganizationId>,
 }
 
 impl Shape {
@@ -191,11 +203,18 @@ struct Planner<'a> {
     capacity: NodeUsage,
     /// Usage added by this plan, which the state does not include yet.
     planned: BTreeMap<NodeId, NodeUsage>,
+    reservations: BTreeMap<OrganizationId, (NodeId, Reservation)>,
     unschedulable: Vec<Shape>,
 }
 
 impl Planner<'_> {
-    fn shape(&self, sandbox_id: SandboxId, record: &SandboxRecord, tenant_usage: NodeUsage) -> Shape {
+    fn shape(
+        &self,
+        sandbox_id: SandboxId,
+        record: &SandboxRecord,
+        tenant_usage: NodeUsage,
+        reserved: &BTreeMap<NodeId, NodeUsage>,
+    ) -> Shape {
         Shape {
             requirements: Requirements::from(&record.spec),
             affinity: self.region.volume_affinity(sandbox_id, record),
@@ -203,40 +222,48 @@ impl Planner<'_> {
             has_buckets: !record.spec.buckets.is_empty(),
             // An organization that runs nothing may use the headroom, so that its backlog always advances.
             leaves_headroom: tenant_usage.cpu > 0 && has_backlog(self.region, record.organization_id),
+            restricted_organization: (!reserved.is_empty()).then_some(record.organization_id),
         }
     }
 
-    /// Reserves capacity for a sandbox. Returns its node, and the warm pool members to evict from it.
-    fn reserve(&mut self, shape: Shape, spec: &SandboxSpec) -> Option<(NodeId, Vec<SandboxId>)> {
-        let Planner { region, loads, exclusions, .. } = *self;
-        let is_allowed = |node_id: &NodeId| {
-            let matches_affinity = match shape.affinity {
-                VolumeAffinity::Any => true,
-                VolumeAffinity::Node(home) => *node_id == home,
-                VolumeAffinity::Blocked => false,
-            };
-            matches_affinity && exclusions.can_run(node_id, spec)
+    /// Returns whether the node meets the sandbox's constraints, regardless of capacity.
+    fn allows(&self, node_id: &NodeId, shape: Shape, spec: &SandboxSpec) -> bool {
+        let matches_affinity = match shape.affinity {
+            VolumeAffinity::Any => true,
+            VolumeAffinity::Node(home) => *node_id == home,
+            VolumeAffinity::Blocked => false,
         };
+        matches_affinity && self.exclusions.can_run(node_id, spec)
+    }
+
+    /// Allocates capacity to a sandbox. Returns its node, and the warm pool members to evict from it.
+    fn allocate(
+        &mut self,
+        shape: Shape,
+        spec: &SandboxSpec,
+        reserved: &BTreeMap<NodeId, NodeUsage>,
+    ) -> Option<(NodeId, Vec<SandboxId>)> {
+        let Planner { region, loads, .. } = *self;
         let requested = NodeUsage::of(spec.resources, Desired::Running);
-        let scores =
-            region.nodes.iter().filter(|(node_id, _)| is_allowed(node_id)).filter_map(|(node_id, node)| {
-                Some((
-                    score_if_eligible(node, self.usage(*node_id), loads.get(node_id), shape.requirements)?,
-                    *node_id,
-                ))
-            });
+        let allowed = region.nodes.iter().filter(|(node_id, _)| self.allows(node_id, shape, spec));
+        let scores = allowed.filter_map(|(node_id, node)| {
+            let usage = self.usage(*node_id, reserved);
+            Some((score_if_eligible(node, usage, loads.get(node_id), shape.requirements)?, *node_id))
+        });
         let holders = (self.image_holders)(spec);
         let penalty = |node_id: NodeId| if holders.contains(&node_id) { 0 } else { LOCAL_BONUS };
         let best = scores.min_by_key(|&(score, node_id)| score.saturating_add(penalty(node_id)));
         if let Some((_, node_id)) = best {
-            if shape.leaves_headroom && !self.fits_beside_headroom(requested) {
+            if shape.leaves_headroom && !self.fits_beside_headroom(requested, reserved) {
                 return None;
             }
             let planned = self.planned.entry(node_id).or_default();
             *planned = planned.plus(requested);
             return Some((node_id, Vec::new()));
         }
-        let excluded = region.nodes.keys().copied().filter(|node_id| !is_allowed(node_id)).collect();
+        let is_excluded =
+            |node_id: &NodeId| reserved.contains_key(node_id) || !self.allows(node_id, shape, spec);
+        let excluded = region.nodes.keys().copied().filter(is_excluded).collect();
         // Evictions are computed from the current state, so they are only valid if nothing else is planned.
         self.planned
             .is_empty()
@@ -244,13 +271,14 @@ impl Planner<'_> {
             .flatten()
     }
 
-    fn usage(&self, node_id: NodeId) -> NodeUsage {
-        self.region.usage(node_id).plus(self.planned.get(&node_id).copied().unwrap_or_default())
+    fn usage(&self, node_id: NodeId, reserved: &BTreeMap<NodeId, NodeUsage>) -> NodeUsage {
+        let added = self.planned.get(&node_id).into_iter().chain(reserved.get(&node_id));
+        added.copied().fold(self.region.usage(node_id), NodeUsage::plus)
     }
 
     /// Warm pool members count as free capacity, because any create may evict them.
-    fn fits_beside_headroom(&self, requested: NodeUsage) -> bool {
-        let free = ready_nodes(self.region).map(|(node_id, node)| node.free(self.usage(*node_id)));
+    fn fits_beside_headroom(&self, requested: NodeUsage, reserved: &BTreeMap<NodeId, NodeUsage>) -> bool {
+        let free = ready_nodes(self.region).map(|(node_id, node)| node.free(self.usage(*node_id, reserved)));
         let left = free.fold(self.region.warm_usage(), NodeUsage::plus).saturating_sub(requested);
         zip(amounts(left), amounts(self.capacity)).all(|(left, total)| left >= total * HEADROOM_PERCENT / 100)
     }

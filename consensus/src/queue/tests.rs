@@ -59,6 +59,26 @@ fn small_sandbox_overtakes_unschedulable_one() {
     assert_eq!(scheduled_ids(&world, &Exclusions::default()), [sandbox_id(3)]);
 }
 
+/// Makes every queued sandbox old enough for a reservation.
+fn after_long_wait() -> Exclusions {
+    Exclusions { reserve_before_ms: u64::MAX, ..Exclusions::default() }
+}
+
+#[test]
+fn reservation_does_not_block_organizations_with_a_smaller_share() {
+    let mut world = World::with_nodes(1).running(1, 1);
+    for (n, cpu) in [(2, NODE_CAPACITY.cpu), (3, 1)] {
+        let sandbox = NewSandbox { organization_id: organization(2), ..with_cpus(&format!("s{n}"), cpu) };
+        world.accept(queue(n, sandbox, 5));
+    }
+    let is_behind = |tenant| is_behind_reservation(&world.state, &after_long_wait(), organization(tenant));
+    assert_eq!([1, 2].map(is_behind), [false, true]);
+    assert!(!is_behind_reservation(&world.state, &Exclusions::default(), organization(2)));
+
+    world.accept(queue(4, with_cpus("s4", 1), 5));
+    assert_eq!(scheduled_ids(&world, &after_long_wait()), [sandbox_id(4)]);
+}
+
 #[test]
 fn order_is_kept_across_sizes() {
     let mut world = World::with_nodes(3);
@@ -186,6 +206,7 @@ fn exclusions_are_respected() {
         organizations: [organization(2)].into(),
         without_secrets: [NodeId(1)].into(),
         without_buckets: [NodeId(1)].into(),
+        ..Exclusions::default()
     };
 
     assert_eq!(scheduled_ids(&world, &Exclusions::default()), [1, 2, 3].map(sandbox_id));

@@ -57,8 +57,7 @@ impl Region {
 
     fn schedule(&mut self) {
         loop {
-            let admissions =
-                schedule_queued(&self.state, &healthy_loads(&self.state), &Exclusions::default());
+            let admissions = schedule_queued(&self.state, &healthy_loads(&self.state), &after_long_wait());
             if admissions.is_empty() {
                 return;
             }
@@ -148,6 +147,29 @@ fn backlog_does_not_delay_other_organizations() {
     let loads = healthy_loads(&region.state);
     let yields = |tenant| must_yield(&region.state, &loads, Exclusions::default(), organization(tenant));
     assert_eq!([1, 2].map(yields), [true, false]);
+}
+
+#[test]
+fn small_sandboxes_do_not_starve_a_large_one() {
+    const LARGE_CPUS: u32 = 40;
+    for tenant in [1, 2] {
+        let mut region = Region::new();
+        region.submit(1, SLOTS, 1);
+        region.schedule();
+        region.submit(tenant, 1, LARGE_CPUS);
+        let (large, _) = region.state.queue().next().unwrap();
+        region.submit(1, SLOTS, 1);
+
+        // No round frees enough capacity by itself.
+        for _ in 0..15 {
+            region.finish(20);
+            region.schedule();
+            let used = region.cpus(1) + region.cpus(2);
+            assert!(used >= JOB_SLOTS - u64::from(LARGE_CPUS), "only {used} CPUs are in use");
+        }
+
+        assert!(region.running.contains(&large), "the sandbox of organization {tenant} has starved");
+    }
 }
 
 #[test]

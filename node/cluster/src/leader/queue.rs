@@ -6,7 +6,7 @@ use atoll_api::ids::NodeId;
 use atoll_api::sandbox::SandboxSpec;
 use atoll_common::clock::now_ms;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
-use atoll_consensus::queue::{Admission, Exclusions, schedule_near_images};
+use atoll_consensus::queue::{Admission, Exclusions, RESERVE_AFTER_MS, schedule_near_images};
 use atoll_consensus::state::cluster::ClusterState;
 use atoll_consensus::state::region::{RegionCommand, RegionOutcome, RegionState};
 use futures_util::future::join_all;
@@ -34,7 +34,8 @@ pub fn placement_exclusions(cluster: &ClusterGroup, region: &RegionGroup, peers:
     };
     let without_secrets = nodes(&|node_id| peers.cannot_link(node_id));
     let without_buckets = nodes(&|node_id| !peers.mounts_buckets(node_id));
-    Exclusions { organizations, without_secrets, without_buckets }
+    let reserve_before_ms = now_ms.saturating_sub(RESERVE_AFTER_MS);
+    Exclusions { organizations, without_secrets, without_buckets, reserve_before_ms }
 }
 
 impl RegionController {

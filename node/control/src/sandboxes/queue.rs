@@ -8,7 +8,9 @@ use atoll_cluster::leader::queue::placement_exclusions;
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::place::Requirements;
-use atoll_consensus::queue::{QUEUE_DEPTH_MAX, could_ever_fit, has_backlog, must_yield};
+use atoll_consensus::queue::{
+    QUEUE_DEPTH_MAX, could_ever_fit, has_backlog, is_behind_reservation, must_yield,
+};
 use atoll_consensus::state::region::{NewSandbox, RegionCommand};
 use atoll_ops::*;
 use tokio::time::timeout;
@@ -54,13 +56,13 @@ impl RegionHandler {
     }
 
     /// Gives free capacity to the queued sandboxes that have priority over a new one. Fails if the new sandbox
-    /// belongs at the end of its organization's backlog.
+    /// belongs at the end of its organization's queue.
     pub(crate) async fn yield_to_queue(
         &self,
         new: &NewSandbox,
         queue_minutes: Option<u32>,
     ) -> Result<(), PlacementError> {
-        if queue_minutes.is_some() && self.joins_backlog(new) {
+        if queue_minutes.is_some() && self.must_queue(new) {
             return Err(PlacementError::Full(OpError::NoCapacity(
                 "earlier sandboxes are waiting for capacity".into(),
             )));
@@ -73,13 +75,16 @@ impl RegionHandler {
     }
 
     /// Returns `false` for a sandbox that no node supports, so that placement reports the reason.
-    fn joins_backlog(&self, new: &NewSandbox) -> bool {
-        if !self.group.read(|region| has_backlog(region, new.organization_id)) {
+    fn must_queue(&self, new: &NewSandbox) -> bool {
+        if self.group.read(|region| region.queue().next().is_none()) {
             return false;
         }
         let exclusions = placement_exclusions(&self.cluster, &self.group, &self.peers);
         self.group.read(|region| {
-            could_ever_fit(region, Requirements::from(&new.spec))
+            let has_predecessors = has_backlog(region, new.organization_id)
+                || is_behind_reservation(region, &exclusions, new.organization_id);
+            has_predecessors
+                && could_ever_fit(region, Requirements::from(&new.spec))
                 && region.nodes.keys().any(|node_id| exclusions.can_run(node_id, &new.spec))
         })
     }
