@@ -244,6 +244,7 @@ async fn serve(options: Options, handled: SigSet, write_sigset: SigSet) -> Resul
     daemon.services.stop_supervising();
     terminate_descendants().await;
     daemon.state_dir.remove();
+    daemon.services.save_logs(&daemon);
     Ok(())
 }
 

@@ -10,6 +10,7 @@ mod files;
 mod log;
 mod process;
 pub mod routes;
+mod saved_logs;
 mod supervisor;
 
 use std::collections::BTreeMap;
@@ -21,6 +22,7 @@ use tokio::sync::watch;
 
 use crate::http::identity::Routers;
 use crate::state::Daemon;
+use saved_logs::SavedLogs;
 use supervisor::Supervisor;
 
 /// The variables that differ between a sandbox and its fork. Services keep running when only these change.
@@ -61,11 +63,25 @@ impl Services {
         let files = files::read_all(daemon).await;
         self.lock().files = files;
         self.reconcile();
+        // The runtime is single-threaded, so no service has written to its log yet.
+        if let Err(error) = SavedLogs::beside(daemon.etc_dir()).restore(self.logs()) {
+            tracing::warn!(%error, "cannot remove the saved service logs");
+        }
     }
 
     /// Prevents restarts while the sandbox shuts down.
     pub fn stop_supervising(&self) {
         self.lock().routers = Weak::new();
+    }
+
+    /// Saves the logs for the sandbox's next start.
+    pub fn save_logs(&self, daemon: &Daemon) {
+        for (name, log) in self.logs() {
+            log.note("the sandbox stopped");
+            if let Err(error) = SavedLogs::beside(daemon.etc_dir()).save(&name, &log) {
+                tracing::warn!(%error, service = %name, "cannot save the service's log");
+            }
+        }
     }
 
     /// Applies new declarations, and restarts all services if the new identity requires it.
@@ -112,6 +128,10 @@ impl Services {
 
     fn list(&self) -> Vec<Arc<Supervisor>> {
         self.lock().supervisors.values().filter(|supervisor| !supervisor.is_removed()).cloned().collect()
+    }
+
+    fn logs(&self) -> Vec<(String, Arc<log::Log>)> {
+        self.list().iter().map(|supervisor| (supervisor.status().name, supervisor.log.clone())).collect()
     }
 
     fn find(&self, name: &str) -> Option<Arc<Supervisor>> {

@@ -1,5 +1,5 @@
-//! A ring buffer with a service's most recent output. It is kept in memory, because a log file would add to
-//! every checkpoint and could fill the disk.
+//! A ring buffer with a service's most recent output. It is kept in memory while the sandbox runs, because a
+//! log file would add to every checkpoint and could fill the disk.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -7,6 +7,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use atoll_api::services::ServiceLogs;
 
 const BYTES_MAX: usize = 256 * 1024;
+pub(super) const SAVED_BYTES_MAX: usize = 2 * size_of::<u64>() + BYTES_MAX;
+/// The largest integer that JavaScript clients represent exactly.
+const OFFSET_MAX: u64 = (1 << 53) - 1;
 
 pub(super) struct Log(Mutex<Buffer>);
 
@@ -19,11 +22,29 @@ struct Buffer {
 }
 
 impl Log {
-    /// Offsets start at a random value, so that an offset from before the sandbox restarted is recognized as
-    /// foreign. They stay below 2^53 for JavaScript clients.
+    /// Offsets start at a random value, so that an offset into a log that was lost is recognized as foreign.
+    /// They stay below [`OFFSET_MAX`].
     pub fn new() -> Log {
         let origin = uuid::Uuid::new_v4().as_u64_pair().0 >> 16;
         Log(Mutex::new(Buffer { bytes: VecDeque::new(), origin, start: origin }))
+    }
+
+    /// Serializes the log with its offsets, so that clients can continue to follow it after a restore.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let buffer = self.lock();
+        let mut saved = [buffer.origin.to_be_bytes(), buffer.start.to_be_bytes()].concat();
+        saved.extend(&buffer.bytes);
+        saved
+    }
+
+    /// Replaces the log with the result of [`Log::to_bytes`]. Invalid input is ignored.
+    pub fn restore(&self, saved: &[u8]) {
+        let Some((origin, rest)) = saved.split_first_chunk::<8>() else { return };
+        let Some((start, bytes)) = rest.split_first_chunk::<8>() else { return };
+        let (origin, start) = (u64::from_be_bytes(*origin), u64::from_be_bytes(*start));
+        if (origin..=OFFSET_MAX).contains(&start) {
+            *self.lock() = Buffer { bytes: bytes.to_vec().into(), origin, start };
+        }
     }
 
     pub fn push(&self, bytes: &[u8]) {
@@ -70,6 +91,21 @@ fn without_partial_character(bytes: &[u8]) -> &[u8] {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn restored_log_keeps_its_offsets() {
+        let (log, restored) = (Log::new(), Log::new());
+        log.push(b"one");
+        let offset = log.read(0).next_offset;
+        log.push(b"two");
+
+        restored.restore(&log.to_bytes());
+        restored.restore(b"too short");
+        restored.restore(&[0xff; 32]);
+
+        assert_eq!(restored.read(0).text, "onetwo");
+        assert_eq!(restored.read(offset).text, "two");
+    }
 
     #[test]
     fn reads_continue_at_character_boundaries_and_report_gaps() {

@@ -129,7 +129,7 @@ impl Supervisor {
                 (status.exit_code, status.error) = (outcome.clone().ok(), outcome.clone().err());
             });
             let summary = outcome.map_or_else(|error| error, |code| format!("exited with code {code}"));
-            if state != ServiceState::Backoff {
+            if state != ServiceState::Backoff || services.daemon().is_none() {
                 return self.log.note(&summary);
             }
             delay = next_delay(delay, started.elapsed());

@@ -102,6 +102,8 @@ fn lifecycle(world: &World) {
     services.request(Method::POST, "/services/web/restart", None).expect(409);
     services.post("/start");
     assert_eq!(services.preview().expect(200).body, "two\n");
+    let log = services.log("web");
+    assert!(log.contains("exited with code 137") && log.contains("[atoll] the sandbox stopped\n"), "{log}");
 
     let fork = world.track(&services.post("/fork"));
     services.request(Method::DELETE, "/services/web", None).expect(204);
