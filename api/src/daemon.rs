@@ -20,6 +20,8 @@ pub const MOUNT_DIR: &str = "/.atoll";
 pub const BINARY_PATH: &str = "/.atoll/atoll-daemon";
 pub const CONFIG_PATH: &str = "/.atoll/run/config.json";
 pub const HELLO_SOCKET_PATH: &str = "/.atoll/run/hello.sock";
+/// A second mount of gVisor's procfs, in which the runtime does not override `meminfo`.
+pub const GVISOR_PROC_DIR: &str = "/proc/.gvisor";
 
 /// Written by the runner (mode 0600, owner root) before the sandbox starts.
 #[derive(Clone, Serialize, Deserialize)]

@@ -2,12 +2,12 @@
 //! with it the whole sandbox.
 //!
 //! Like earlyoom, it polls more often as free memory shrinks, and kills the largest process shortly before the
-//! limit. The host's limit still applies if a process allocates faster than this task can react, or if
-//! several processes reach the limit only together.
+//! limit. The host's limit still applies if processes allocate faster than this task can react.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use atoll_api::daemon::GVISOR_PROC_DIR;
 use rustix::process::{Pid, Signal};
 
 use crate::exec::reaper::Reaper;
@@ -46,40 +46,60 @@ pub async fn run(reaper: Reaper) {
 
 /// Kills the largest process if memory use has reached `threshold`. Returns the bytes left below it.
 async fn enforce(threshold: u64) -> u64 {
-    let system = rustix::system::sysinfo();
-    let used = system.totalram.saturating_sub(system.freeram) * u64::from(system.mem_unit);
-    if used < threshold {
-        return threshold - used;
-    }
-    // That figure includes mapped files and freed pages, which the host can reclaim, so confirm it.
-    // Only the largest process counts, because gVisor reports copy-on-write pages in full for every fork, and
-    // a false kill is worse than a missed one.
-    let largest = process_table::descendants()
-        .into_iter()
-        .map(|pid| (pid, anonymous_bytes(pid)))
-        .max_by_key(|(_, bytes)| *bytes);
-    let used = largest.map_or(0, |(_, bytes)| bytes)
-        + anonymous_bytes(rustix::process::getpid())
-        + shared_memory_bytes();
+    let (used, largest) = measure(threshold);
     if used >= threshold
-        && let Some((victim, _)) = largest
+        && let Some(victim) = largest
     {
-        kill(victim).await;
+        kill(victim, threshold).await;
     }
     threshold.saturating_sub(used)
 }
 
-async fn kill(victim: Pid) {
+/// Returns the bytes in use, only as precisely as a comparison with `threshold` needs, and the largest process.
+/// The cheapest figures come first.
+fn measure(threshold: u64) -> (u64, Option<Pid>) {
+    let total = total_bytes();
+    if total < threshold {
+        return (total, None);
+    }
+    let processes: Vec<_> =
+        process_table::descendants().into_iter().map(|pid| (pid, anonymous_bytes(pid))).collect();
+    let largest = processes.iter().copied().max_by_key(|(_, bytes)| *bytes);
+    let base = anonymous_bytes(rustix::process::getpid()) + shared_memory_bytes();
+    let at_least = base + largest.map_or(0, |(_, bytes)| bytes);
+    // gVisor reports copy-on-write pages in full for every fork.
+    let at_most = base + processes.iter().map(|(_, bytes)| bytes).sum::<u64>();
+    let is_decided = at_least >= threshold || at_most < threshold;
+    let used = if is_decided { at_most } else { unreclaimable_bytes().unwrap_or(at_least) };
+    (used, largest.map(|(pid, _)| pid))
+}
+
+async fn kill(victim: Pid, threshold: u64) {
     if rustix::process::kill_process(victim, Signal::KILL).is_err() {
         return;
     }
     KILLS.fetch_add(1, Ordering::Relaxed);
     let released = async {
-        while anonymous_bytes(victim) > 0 {
+        while measure(threshold).0 >= threshold {
             tokio::time::sleep(POLL_INTERVAL_MIN).await;
         }
     };
     let _ = tokio::time::timeout(EXIT_TIMEOUT, released).await;
+}
+
+/// Includes mapped files, and freed pages that gVisor has not returned to the host yet.
+fn total_bytes() -> u64 {
+    let system = rustix::system::sysinfo();
+    system.totalram.saturating_sub(system.freeram) * u64::from(system.mem_unit)
+}
+
+/// Counts shared pages once, and excludes mapped files. `AnonPages` is no substitute, because it can lag by
+/// hundreds of milliseconds.
+fn unreclaimable_bytes() -> Option<u64> {
+    let before = total_bytes();
+    let meminfo = std::fs::read_to_string(format!("{GVISOR_PROC_DIR}/meminfo")).ok()?;
+    // A file may be mapped or unmapped during the read.
+    Some(before.min(total_bytes()).saturating_sub(metrics::field(&meminfo, "Mapped:")? * 1024))
 }
 
 /// Returns a process's resident anonymous memory, or an upper bound if the daemon may not inspect its mappings.

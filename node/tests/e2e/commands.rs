@@ -19,7 +19,10 @@ pub const TESTS: &[TestCase] = &[
     ("commands::prompt_shows_the_sandbox_name", prompt),
 ];
 pub const SHARED_KERNEL_TESTS: &[TestCase] = &[("commands::process_limit_is_reported", process_limit)];
-pub const GVISOR_TESTS: &[TestCase] = &[("commands::affinity_matches_the_cpu_count", affinity)];
+pub const GVISOR_TESTS: &[TestCase] = &[
+    ("commands::affinity_matches_the_cpu_count", affinity),
+    ("commands::oom_kill_counts_all_processes", combined_oom_kill),
+];
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -118,6 +121,21 @@ fn oom_kill(world: &World) {
     );
 
     assert_eq!(toolbox.execute("kill -9 $$")["result"], "", "not every SIGKILL is an OOM kill");
+}
+
+fn combined_oom_kill(world: &World) {
+    let toolbox = Toolbox::create(world, json!({ "memory": 1 }));
+    // Each process fits alone. The parent is the larger one when they reach the limit together.
+    let program = "import os, time
+heap = b'x' * (650 << 20)
+if os.fork(): os.wait()
+else: del heap; heap = [(b'y' * (10 << 20), time.sleep(0.1)) for _ in range(50)]";
+
+    let response = toolbox.execute(&format!("python3 -c \"{program}\""));
+
+    assert_eq!(response["exitCode"], 137, "{response}");
+    assert_contains(&text(&response["stderr"]), "was OOM-killed");
+    assert_eq!(toolbox.execute("echo alive")["result"], "alive\n");
 }
 
 fn process_limit(world: &World) {

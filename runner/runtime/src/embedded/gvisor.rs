@@ -269,6 +269,7 @@ fn spec(program: &Program<'_>, root: &OwnedFd, features: &[String]) -> Value {
     let shared_memory = format!("size={}", program.shared_memory_bytes);
     let kernel = [
         mount("/proc", "proc", "proc", &[]),
+        mount(atoll_api::daemon::GVISOR_PROC_DIR, "proc", "proc", &["ro"]),
         mount("/sys", "sysfs", "sysfs", &["ro"]),
         mount("/dev", "tmpfs", "tmpfs", &[]),
         mount("/dev/shm", "tmpfs", "tmpfs", &["mode=1777", &shared_memory]),
