@@ -6,6 +6,7 @@
 //! so that free capacity does not sit idle. A reservation keeps them from starving it.
 
 mod reservation;
+mod start_throttle;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::zip;
@@ -18,6 +19,7 @@ use crate::state::region::{NodeHealth, NodeUsage, RegionNode, RegionState, Sandb
 use crate::warm::plan_evictions;
 use reservation::Reservation;
 pub use reservation::{RESERVE_AFTER_MS, is_behind_reservation};
+pub use start_throttle::StartThrottle;
 
 /// Maximum queued sandboxes per organization.
 pub const QUEUE_DEPTH_MAX: u64 = 100_000;
@@ -44,6 +46,8 @@ pub struct Exclusions {
     pub without_buckets: BTreeSet<NodeId>,
     /// Capacity is reserved for sandboxes that were queued before this time. See [`RESERVE_AFTER_MS`].
     pub reserve_before_ms: u64,
+    /// How many sandboxes of backlogs each node may start now. Nodes without an entry have no limit.
+    pub start_slots: BTreeMap<NodeId, u64>,
 }
 
 impl Exclusions {
@@ -79,7 +83,8 @@ pub fn schedule_near_images(
     image_holders: &dyn Fn(&SandboxSpec) -> Vec<NodeId>,
 ) -> Vec<Admission> {
     let admissions = schedule_on_healthy_nodes(region, loads, exclusions, image_holders);
-    if !admissions.is_empty() {
+    // A throttled node is available again in a moment, which is no reason to use a degraded one.
+    if !admissions.is_empty() || exclusions.start_slots.values().any(|slots| *slots == 0) {
         return admissions;
     }
     ignoring_degradation(loads)
@@ -177,6 +182,7 @@ struct Shape {
     affinity: VolumeAffinity,
     needs_egress_control: bool,
     has_buckets: bool,
+    is_backlog: bool,
     leaves_headroom: bool,
     /// Set if reservations apply, because they differ between organizations.
     restricted_organization: Option<OrganizationId>,
@@ -215,13 +221,15 @@ impl Planner<'_> {
         tenant_usage: NodeUsage,
         reserved: &BTreeMap<NodeId, NodeUsage>,
     ) -> Shape {
+        let is_backlog = has_backlog(self.region, record.organization_id);
         Shape {
             requirements: Requirements::from(&record.spec),
             affinity: self.region.volume_affinity(sandbox_id, record),
             needs_egress_control: record.spec.needs_egress_control(),
             has_buckets: !record.spec.buckets.is_empty(),
+            is_backlog,
             // An organization that runs nothing may use the headroom, so that its backlog always advances.
-            leaves_headroom: tenant_usage.cpu > 0 && has_backlog(self.region, record.organization_id),
+            leaves_headroom: tenant_usage.cpu > 0 && is_backlog,
             restricted_organization: (!reserved.is_empty()).then_some(record.organization_id),
         }
     }
@@ -252,9 +260,16 @@ impl Planner<'_> {
         });
         let holders = (self.image_holders)(spec);
         let penalty = |node_id: NodeId| if holders.contains(&node_id) { 0 } else { LOCAL_BONUS };
-        let best = scores.min_by_key(|&(score, node_id)| score.saturating_add(penalty(node_id)));
-        if let Some((_, node_id)) = best {
-            if shape.leaves_headroom && !self.fits_beside_headroom(requested, reserved) {
+        let ranks = scores.map(|(score, node_id)| {
+            (
+                shape.is_backlog && !self.has_start_slot(node_id),
+                score.saturating_add(penalty(node_id)),
+                node_id,
+            )
+        });
+        let best = ranks.min();
+        if let Some((is_throttled, _, node_id)) = best {
+            if is_throttled || (shape.leaves_headroom && !self.fits_beside_headroom(requested, reserved)) {
                 return None;
             }
             let planned = self.planned.entry(node_id).or_default();
@@ -269,6 +284,11 @@ impl Planner<'_> {
             .is_empty()
             .then(|| plan_evictions(region, loads, shape.requirements, &excluded))
             .flatten()
+    }
+
+    fn has_start_slot(&self, node_id: NodeId) -> bool {
+        let planned = self.planned.get(&node_id).map_or(0, |planned| planned.sandboxes);
+        self.exclusions.start_slots.get(&node_id).is_none_or(|slots| planned < *slots)
     }
 
     fn usage(&self, node_id: NodeId, reserved: &BTreeMap<NodeId, NodeUsage>) -> NodeUsage {
@@ -301,7 +321,17 @@ pub fn must_yield(
     exclusions
         .organizations
         .extend(region.queued_organizations().filter(|id| share(*id) > share(organization_id)));
-    !schedule_queued(region, loads, &exclusions).is_empty()
+    needs_free_capacity(region, loads, &exclusions)
+}
+
+/// Returns whether queued sandboxes are about to take scarce capacity. Capacity for a whole plan is not scarce:
+/// a throttled backlog may leave it free for the length of its job.
+pub fn needs_free_capacity(
+    region: &RegionState,
+    loads: &BTreeMap<NodeId, NodeLoadView>,
+    exclusions: &Exclusions,
+) -> bool {
+    (1..ADMISSIONS_MAX).contains(&schedule_queued(region, loads, exclusions).len())
 }
 
 fn ready_nodes(region: &RegionState) -> impl Iterator<Item = (&NodeId, &RegionNode)> {

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use super::*;
+use crate::queue::start_throttle::{SLOW_START_MS, STARTS_MAX};
 use crate::state::region::RegionOutcome;
 
 const NODES: u32 = 5;
@@ -61,10 +62,14 @@ impl Region {
             if admissions.is_empty() {
                 return;
             }
-            for Admission { sandbox_id, placement, .. } in admissions {
-                self.apply(RegionCommand::PlaceSandbox { sandbox_id, placement, now_ms: NOW_MS });
-                self.running.push_back(sandbox_id);
-            }
+            self.admit(&admissions);
+        }
+    }
+
+    fn admit(&mut self, admissions: &[Admission]) {
+        for &Admission { sandbox_id, placement, .. } in admissions {
+            self.apply(RegionCommand::PlaceSandbox { sandbox_id, placement, now_ms: NOW_MS });
+            self.running.push_back(sandbox_id);
         }
     }
 
@@ -170,6 +175,33 @@ fn small_sandboxes_do_not_starve_a_large_one() {
 
         assert!(region.running.contains(&large), "the sandbox of organization {tenant} has starved");
     }
+}
+
+#[test]
+fn backlog_starts_a_few_sandboxes_per_node_at_a_time() {
+    let (mut region, mut throttle) = (Region::new(), StartThrottle::default());
+    let mut loads = healthy_loads(&region.state);
+    loads.get_mut(&NodeId(1)).unwrap().cpu_busy_permille = 1_000;
+    loads.get_mut(&NodeId(2)).unwrap().is_failing = true;
+    let slots = 1 + 3 * STARTS_MAX as usize;
+    let mut plan = |region: &mut Region, now_ms: u64| {
+        let start_slots = throttle.free_slots(&region.state, &loads, now_ms);
+        let admissions =
+            schedule_queued(&region.state, &loads, &Exclusions { start_slots, ..after_long_wait() });
+        throttle.record(&region.state, &admissions, now_ms);
+        region.admit(&admissions);
+        admissions.len()
+    };
+    region.submit(1, 300, 1);
+
+    assert_eq!(plan(&mut region, NOW_MS), slots);
+    assert_eq!(plan(&mut region, NOW_MS), 0);
+    region.submit(2, 40, 1);
+    assert_eq!(plan(&mut region, NOW_MS), 40, "a short queue is not throttled");
+    assert!(!must_yield(&region.state, &loads, Exclusions::default(), organization(2)));
+    region.finish(2);
+    assert_eq!(plan(&mut region, NOW_MS), 2);
+    assert_eq!(plan(&mut region, NOW_MS + SLOW_START_MS), slots);
 }
 
 #[test]

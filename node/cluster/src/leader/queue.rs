@@ -6,7 +6,7 @@ use atoll_api::ids::NodeId;
 use atoll_api::sandbox::SandboxSpec;
 use atoll_common::clock::now_ms;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
-use atoll_consensus::queue::{Admission, Exclusions, RESERVE_AFTER_MS, schedule_near_images};
+use atoll_consensus::queue::{Admission, Exclusions, RESERVE_AFTER_MS, StartThrottle, schedule_near_images};
 use atoll_consensus::state::cluster::ClusterState;
 use atoll_consensus::state::region::{RegionCommand, RegionOutcome, RegionState};
 use futures_util::future::join_all;
@@ -35,7 +35,7 @@ pub fn placement_exclusions(cluster: &ClusterGroup, region: &RegionGroup, peers:
     let without_secrets = nodes(&|node_id| peers.cannot_link(node_id));
     let without_buckets = nodes(&|node_id| !peers.mounts_buckets(node_id));
     let reserve_before_ms = now_ms.saturating_sub(RESERVE_AFTER_MS);
-    Exclusions { organizations, without_secrets, without_buckets, reserve_before_ms }
+    Exclusions { organizations, without_secrets, without_buckets, reserve_before_ms, ..Exclusions::default() }
 }
 
 impl RegionController {
@@ -50,12 +50,12 @@ impl RegionController {
     }
 
     /// Proposes the placements concurrently, so that they share log entries. Returns whether all were applied.
-    pub(super) async fn place_queued(&self) -> bool {
+    pub(super) async fn place_queued(&self, throttle: &mut StartThrottle) -> bool {
         let propose = |command: RegionCommand| {
             debug!(?command, "advancing the queue");
             self.region.propose(command)
         };
-        let outcomes = join_all(self.queue_commands(now_ms()).into_iter().map(propose)).await;
+        let outcomes = join_all(self.queue_commands(throttle, now_ms()).into_iter().map(propose)).await;
         outcomes.iter().all(|outcome| *outcome == Ok(RegionOutcome::Applied))
     }
 
@@ -67,17 +67,20 @@ impl RegionController {
         snapshot.map(|snapshot| self.layers.image_holders(cluster, snapshot, &self.home)).unwrap_or_default()
     }
 
-    fn queue_commands(&self, now_ms: u64) -> Vec<RegionCommand> {
+    fn queue_commands(&self, throttle: &mut StartThrottle, now_ms: u64) -> Vec<RegionCommand> {
         if self.region.read(|state| state.queue().next().is_none()) {
             return Vec::new();
         }
-        let (mut loads, exclusions) =
+        let (mut loads, mut exclusions) =
             (self.peers.loads(), placement_exclusions(&self.cluster, &self.region, &self.peers));
         loads.retain(|_, load| load.heartbeat_age_ms.is_some_and(|ms| ms <= MAX_HEARTBEAT_AGE_MS));
         let placements = self.cluster.read(|cluster| {
             self.region.read(|region| {
                 let holders = |spec: &SandboxSpec| self.image_holders(cluster, region, spec);
-                schedule_near_images(region, &loads, &exclusions, &holders)
+                exclusions.start_slots = throttle.free_slots(region, &loads, now_ms);
+                let admissions = schedule_near_images(region, &loads, &exclusions, &holders);
+                throttle.record(region, &admissions, now_ms);
+                admissions
             })
         });
         let commands = |Admission { sandbox_id, placement, evictions: instead_of }| {

@@ -12,7 +12,7 @@ use atoll_common::clock::now_ms;
 use atoll_common::secrets::Secrets;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::place::SILENT_AFTER_MS;
-use atoll_consensus::queue::schedule_queued;
+use atoll_consensus::queue::needs_free_capacity;
 use atoll_consensus::state::cluster::{ClusterCommand, ClusterState, WarmPoolRecord};
 use atoll_consensus::state::region::{
     Intervals, NewSandbox, RegionCommand, RegionOutcome, RegionRejection, RegionState,
@@ -115,7 +115,7 @@ impl WarmPoolController {
             .cluster
             .read(|cluster| self.region.read(|region| plan_warm(cluster, region, &loads, &pools, now_ms)));
         let exclusions = placement_exclusions(&self.cluster, &self.region, &self.peers);
-        if self.region.read(|region| !schedule_queued(region, &loads, &exclusions).is_empty()) {
+        if self.region.read(|region| needs_free_capacity(region, &loads, &exclusions)) {
             // Queued sandboxes have priority for free capacity.
             plan.steps.retain(|step| !matches!(step, WarmStep::Create { .. }));
         }

@@ -14,6 +14,7 @@ use atoll_common::clock::now_ms;
 use atoll_consensus::feature::COMMAND_VERSION;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::plan::{Cordoned, PlanConfig, plan};
+use atoll_consensus::queue::StartThrottle;
 use atoll_consensus::state::cluster::{ClusterCommand, NodeAddresses, NodeCapacity, OrganizationRecord};
 use atoll_consensus::state::outbox::OutboxCommand;
 use atoll_consensus::state::region::{
@@ -163,6 +164,7 @@ impl RegionController {
             let (mut tick, mut changes) = (ticker(RECONCILE_INTERVAL), self.region.changes());
             // A rejected command also counts as a change, so it is retried only on the next tick.
             let mut was_applied = true;
+            let mut throttle = StartThrottle::default();
             while cancel.run_until_cancelled(self.region.wait_until_leader()).await.is_some() {
                 let is_tick = tokio::select! {
                     _ = cancel.cancelled() => return,
@@ -173,7 +175,7 @@ impl RegionController {
                 changes.mark_unchanged();
                 // Sandboxes that fail over get free capacity before queued ones.
                 was_applied = self.propose_in_order(self.planned_commands(leader_since.elapsed())).await;
-                was_applied &= self.place_queued().await;
+                was_applied &= self.place_queued(&mut throttle).await;
                 if is_tick {
                     self.housekeeping().await;
                 }
