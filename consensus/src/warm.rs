@@ -287,6 +287,8 @@ pub fn plan_evictions(
     requirements: Requirements,
     rejected_by: &BTreeSet<NodeId>,
 ) -> Option<(NodeId, Vec<SandboxId>)> {
+    // A full region gets here in every plan of its queue, and the search reads every placed sandbox.
+    region.pools_with_members().next()?;
     let mut choices = Vec::new();
     for (node_id, node) in region.nodes.iter().filter(|(node_id, _)| !rejected_by.contains(node_id)) {
         let load = loads.get(node_id).copied().unwrap_or_default();
