@@ -8,6 +8,7 @@ import argparse
 import math
 import os
 import signal
+import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -24,6 +25,7 @@ SETTLE_S = 25
 # Time for a node to refill its pools after a create.
 REFILL_S = 0.2
 QUEUE_TIMEOUT_MINUTES = 600
+PROGRESS_TASKS = 1000
 
 
 def report(label: str, value: float, unit: str) -> None:
@@ -161,10 +163,14 @@ def job(args: argparse.Namespace) -> None:
             wait_until(lambda: clients[0].metric("atoll_queue_sandboxes") >= queued, "the metrics show the queue")
 
             latencies = []
-            for task in [pool.submit(run_task, *task) for task in zip(clients, sandboxes, strict=True)]:
+            tasks = [pool.submit(run_task, *task) for task in zip(clients, sandboxes, strict=True)]
+            for count, task in enumerate(tasks, 1):
                 while not task.done():
                     latencies.append(create_latency_ms(neighbor, queueTimeout=QUEUE_TIMEOUT_MINUTES))
                 task.result()
+                if count % PROGRESS_TASKS == 0:
+                    progress = f"{count} tasks in {time.monotonic() - start:.0f} s"
+                    print(f"{progress}; other organization: {median(latencies):.1f} ms", file=sys.stderr)
         finally:
             pool.shutdown(cancel_futures=True)
         report(f"{args.tasks} tasks completed", time.monotonic() - start, "s")
