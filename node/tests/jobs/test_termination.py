@@ -8,7 +8,7 @@ class Termination(ClusterTest):
         self.start_cluster("--sandboxes-max", "2")
         sandboxes = {
             "ttl": self.create(ttlMinutes=2),
-            "idle": self.create(autoStopInterval=1, autoDeleteInterval=0),
+            "idle": self.create(autoStopInterval=2, autoDeleteInterval=0),
             "queue_timeout": self.create(queueTimeout=1, cpu=2),
         }
         wait_until(lambda: not self.call("GET", "/api/sandbox")["items"])
