@@ -85,7 +85,7 @@ impl Services<'_> {
 }
 
 fn lifecycle(world: &World) {
-    let sandbox = world.create(EU[0]);
+    let sandbox = world.create_with(EU[0], json!({ "labels": { "atoll/wake-on-request": "true" } }));
     let services = Services { world, node: US, sandbox: &sandbox };
     services.serve("one");
     assert_eq!(services.preview().expect(200).body, "one\n");
@@ -104,6 +104,9 @@ fn lifecycle(world: &World) {
     assert_eq!(services.preview().expect(200).body, "two\n");
     let log = services.log("web");
     assert!(log.contains("exited with code 137") && log.contains("[atoll] the sandbox stopped\n"), "{log}");
+
+    services.post("/stop");
+    assert_eq!(services.preview().expect(200).body, "two\n", "the request wakes the sandbox");
 
     let fork = world.track(&services.post("/fork"));
     services.request(Method::DELETE, "/services/web", None).expect(204);
