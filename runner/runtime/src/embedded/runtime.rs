@@ -3,8 +3,8 @@
 mod background;
 mod lazy;
 mod lifecycle;
+mod table;
 
-use std::collections::HashMap;
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io;
@@ -27,6 +27,7 @@ use tokio_util::task::TaskTracker;
 
 use self::background::{spawn_periodic_tasks, watch_disk_pressure};
 use self::lifecycle::{discard_memory, lock_volumes, terminate, thaw_volume_users, watch};
+use self::table::{SandboxList, SandboxTable};
 use super::context::HostContext;
 use super::gvisor::GvisorConfig;
 use super::kernel::{StartMode, memory};
@@ -112,7 +113,7 @@ struct Shared {
     firewall_ready: AtomicBool,
     /// Notified after a sandbox is created or adopted.
     sandbox_added: tokio::sync::watch::Sender<()>,
-    sandboxes: Mutex<HashMap<Incarnation, Arc<Sandbox>>>,
+    sandboxes: Mutex<SandboxTable>,
     create_locks: KeyedMutex<Incarnation>,
     shutdown: CancellationToken,
     tasks: TaskTracker,
@@ -125,12 +126,12 @@ impl Drop for Shared {
 }
 
 impl Shared {
-    fn sandboxes(&self) -> MutexGuard<'_, HashMap<Incarnation, Arc<Sandbox>>> {
+    fn sandboxes(&self) -> MutexGuard<'_, SandboxTable> {
         self.sandboxes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn all(&self) -> Vec<(Incarnation, Arc<Sandbox>)> {
-        self.sandboxes().iter().map(|(incarnation, sandbox)| (*incarnation, sandbox.clone())).collect()
+    fn all(&self) -> SandboxList {
+        self.sandboxes().list()
     }
 
     /// Returns the volumes that a sandbox mounts, in the order of its spec.
@@ -172,7 +173,7 @@ impl EmbeddedRuntime {
         self.shared.context.timings.all()
     }
 
-    fn sandboxes(&self) -> MutexGuard<'_, HashMap<Incarnation, Arc<Sandbox>>> {
+    fn sandboxes(&self) -> MutexGuard<'_, SandboxTable> {
         self.shared.sandboxes()
     }
 

@@ -51,7 +51,7 @@ fn spawn_periodic<State: Default + Send + 'static>(
         while let Some(all) = weak.upgrade().map(|shared| shared.all()) {
             let (run, is_empty) = (run.clone(), all.is_empty());
             let task = tokio::task::spawn_blocking(move || {
-                run(&mut state, &all);
+                run(&mut state, &all[..]);
                 state
             });
             state = task.await.unwrap_or_default();

@@ -10,9 +10,9 @@ use crate::runtime::RuntimeError;
 
 impl Shared {
     pub(super) async fn incomplete_images(&self) -> Result<Vec<Image>, RuntimeError> {
-        let images = self.all().into_iter().map(|(_, sandbox)| sandbox.record().image);
+        let images: Vec<Image> = self.all().iter().map(|(_, sandbox)| sandbox.record().image).collect();
         let images: BTreeMap<_, _> =
-            images.map(|image| ((image.reference.clone(), image.id), image)).collect();
+            images.into_iter().map(|image| ((image.reference.clone(), image.id), image)).collect();
         let store = self.context.layers.clone();
         let incomplete = move |mut image: Image| {
             image.layers.retain(|layer| store.is_incomplete(layer));
