@@ -1,7 +1,11 @@
 //! Background tasks that cover all sandboxes.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::thread;
 use std::time::Duration;
+
+use tokio::runtime::Handle;
 
 use super::{Shared, host};
 use crate::blocking::blocking;
@@ -39,45 +43,53 @@ pub(super) async fn watch_disk_pressure(shared: Weak<Shared>) {
 }
 
 /// Runs a blocking task on all sandboxes periodically, until the runtime shuts down. It pauses while there are none.
-fn spawn_periodic<State: Default + Send + 'static>(
+///
+/// The task has its own thread, because a Tokio timer and a round trip to the blocking pool take several
+/// wakeups, which cost more than most rounds do.
+fn spawn_periodic<State: Default + 'static>(
     shared: &Arc<Shared>,
+    name: &str,
     interval: Duration,
-    run: impl Fn(&mut State, &[(Incarnation, Arc<Sandbox>)]) + Clone + Send + 'static,
+    run: impl Fn(&mut State, &[(Incarnation, Arc<Sandbox>)]) + Send + 'static,
 ) {
-    let weak = Arc::downgrade(shared);
+    let (weak, shutdown, handle) = (Arc::downgrade(shared), shared.shutdown.clone(), Handle::current());
     let mut added = shared.sandbox_added.subscribe();
-    let periodic = async move {
+    let periodic = move || {
+        let _context = handle.enter();
         let mut state = State::default();
-        while let Some(all) = weak.upgrade().map(|shared| shared.all()) {
-            let (run, is_empty) = (run.clone(), all.is_empty());
-            let task = tokio::task::spawn_blocking(move || {
-                run(&mut state, &all[..]);
-                state
-            });
-            state = task.await.unwrap_or_default();
-            if is_empty {
-                let _ = added.changed().await;
+        while !shutdown.is_cancelled() {
+            let Some(all) = weak.upgrade().map(|shared| shared.all()) else { return };
+            if catch_unwind(AssertUnwindSafe(|| run(&mut state, &all[..]))).is_err() {
+                state = State::default();
             }
-            tokio::time::sleep(interval).await;
+            if all.is_empty() {
+                let _ = handle.block_on(shutdown.run_until_cancelled(added.changed()));
+            }
+            drop(all);
+            thread::sleep(interval);
         }
     };
-    shared.tasks.spawn(shared.shutdown.clone().run_until_cancelled_owned(periodic));
+    if let Err(error) = thread::Builder::new().name(name.to_owned()).spawn(periodic) {
+        tracing::error!(task = name, %error, "cannot start a background task; restart the runner");
+    }
 }
 
 pub(super) fn spawn_periodic_tasks(shared: &Arc<Shared>) {
     let cgroup = shared.context.cgroups.memory_dir().to_owned();
-    spawn_periodic(shared, RECLAIM_INTERVAL, move |reclaimer, all| {
+    spawn_periodic(shared, "swap", RECLAIM_INTERVAL, move |reclaimer, all| {
         SwapReclaimer::reclaim(reclaimer, &cgroup, all)
     });
-    spawn_periodic(shared, shared.context.config.idle_after, PageCacheReclaimer::reclaim);
-    spawn_periodic(shared, meminfo::UPDATE_INTERVAL, MemInfoUpdater::update);
+    spawn_periodic(shared, "page-cache", shared.context.config.idle_after, PageCacheReclaimer::reclaim);
+    spawn_periodic(shared, "meminfo", meminfo::UPDATE_INTERVAL, MemInfoUpdater::update);
     let context = Arc::downgrade(&shared.context);
-    spawn_periodic(shared, TRIM_INTERVAL, move |trimmer: &mut Trimmer, all| {
+    spawn_periodic(shared, "trim", TRIM_INTERVAL, move |trimmer: &mut Trimmer, all| {
         let Some(context) = context.upgrade() else { return };
         let caches = context.buckets.cache_dirs().unwrap_or_default();
         trimmer.run(&context.disks, all.iter().map(|(_, sandbox)| sandbox.dir.clone()).chain(caches));
     });
     if let Some(allocator) = shared.context.cpu_allocator.clone() {
-        spawn_periodic(shared, BALANCE_INTERVAL, move |samples, all| allocator.balance(samples, all));
+        spawn_periodic(shared, "cpu-balance", BALANCE_INTERVAL, move |samples, all| {
+            allocator.balance(samples, all)
+        });
     }
 }
