@@ -105,6 +105,11 @@ impl Cgroups {
         &self.hierarchies.memory
     }
 
+    /// Opens a gauge for the memory usage of all slots together.
+    pub fn memory_gauge(&self) -> io::Result<MemoryGauge> {
+        MemoryGauge::open(&self.hierarchies.memory, self.hierarchies.version)
+    }
+
     /// Returns the slots that have cgroups.
     pub fn slots(&self) -> io::Result<Vec<u16>> {
         let mut slots = Vec::new();
@@ -138,6 +143,14 @@ pub fn enter(tasks: OwnedFd) -> io::Result<()> {
 pub struct MemoryGauge(File);
 
 impl MemoryGauge {
+    fn open(dir: &Path, version: Version) -> io::Result<MemoryGauge> {
+        let file = match version {
+            Version::V1 => "memory.usage_in_bytes",
+            Version::V2 => "memory.current",
+        };
+        File::open(dir.join(file)).map(MemoryGauge)
+    }
+
     pub fn bytes(&self) -> io::Result<u64> {
         let mut text = [0; 24];
         let length = self.0.read_at(&mut text, 0)?;
@@ -168,11 +181,7 @@ impl Cgroup {
     }
 
     pub fn memory_gauge(&self) -> io::Result<MemoryGauge> {
-        let file = match self.version {
-            Version::V1 => "memory.usage_in_bytes",
-            Version::V2 => "memory.current",
-        };
-        File::open(self.memory.join(file)).map(MemoryGauge)
+        MemoryGauge::open(&self.memory, self.version)
     }
 
     /// Returns the cumulative CPU time. With cgroup v1, this covers only live processes and their reaped

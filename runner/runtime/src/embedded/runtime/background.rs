@@ -80,7 +80,10 @@ pub(super) fn spawn_periodic_tasks(shared: &Arc<Shared>) {
         SwapReclaimer::reclaim(reclaimer, &cgroup, all)
     });
     spawn_periodic(shared, "page-cache", shared.context.config.idle_after, PageCacheReclaimer::reclaim);
-    spawn_periodic(shared, "meminfo", meminfo::UPDATE_INTERVAL, MemInfoUpdater::update);
+    let total = shared.context.cgroups.memory_gauge().ok();
+    spawn_periodic(shared, "meminfo", meminfo::UPDATE_INTERVAL, move |updater: &mut MemInfoUpdater, all| {
+        updater.update(total.as_ref().and_then(|total| total.bytes().ok()), all)
+    });
     let context = Arc::downgrade(&shared.context);
     spawn_periodic(shared, "trim", TRIM_INTERVAL, move |trimmer: &mut Trimmer, all| {
         let Some(context) = context.upgrade() else { return };

@@ -1,10 +1,13 @@
 //! Keeps each running sandbox's `/proc/meminfo` in step with its cgroup.
+//!
+//! Each round reads the sandboxes whose usage has changed recently, and the parent cgroup. The difference is
+//! the usage of all idle sandboxes together. A sweep reads them individually when that difference changes.
 
 use std::collections::HashMap;
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
 use super::Sandbox;
 use super::live::Live;
@@ -14,6 +17,12 @@ use crate::embedded::storage::disk::fs_dir;
 use crate::runtime::Incarnation;
 
 pub(crate) const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum time between sweeps, because simultaneous changes in idle sandboxes can cancel each other out.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+/// The change that triggers a sweep, which is the resolution of [`MemInfo`].
+const SWEEP_THRESHOLD_BYTES: u64 = 1 << 20;
+/// A sandbox is idle once its statistics have been constant for this long.
+const IDLE_AFTER: Duration = Duration::from_secs(5);
 
 /// Fields that parsers expect to find.
 const ZERO_FIELDS: [&str; 14] = [
@@ -59,6 +68,11 @@ impl MemInfo {
         overwrite(&dir.join("meminfo"), &self.text())
     }
 
+    /// Near the limit, the charge stays constant while programs displace the page cache.
+    fn is_near_limit(&self) -> bool {
+        self.charged_mib >= self.total_mib * 9 / 10
+    }
+
     fn text(&self) -> String {
         let free_mib = self.total_mib.saturating_sub(self.charged_mib);
         let fields = [
@@ -74,45 +88,115 @@ impl MemInfo {
 
 #[derive(Default)]
 pub(crate) struct MemInfoUpdater {
-    /// The last values written, by the PID of the sandbox's first process.
-    written: HashMap<i32, (MemoryGauge, MemInfo)>,
+    /// The running sandboxes, by the PID of their first process.
+    tracked: HashMap<i32, Tracked>,
+    /// The sandboxes that every round reads.
+    active: Vec<Weak<Sandbox>>,
+    /// `None` if the last sweep could not update every running sandbox.
+    last_sweep: Option<Sweep>,
+}
+
+#[derive(Clone, Copy)]
+struct Sweep {
+    at: Instant,
+    sandboxes: usize,
+    /// The usage of the parent cgroup without the active sandboxes.
+    idle_bytes: u64,
+}
+
+impl Sweep {
+    fn is_current(self, now: Instant, sandboxes: usize, idle_bytes: u64) -> bool {
+        now - self.at < SWEEP_INTERVAL
+            && self.sandboxes == sandboxes
+            && self.idle_bytes.abs_diff(idle_bytes) < SWEEP_THRESHOLD_BYTES
+    }
 }
 
 impl MemInfoUpdater {
-    /// Blocking. Skips sandboxes that exit meanwhile.
-    pub(crate) fn update(&mut self, sandboxes: &[(Incarnation, Arc<Sandbox>)]) {
-        let updated = sandboxes.iter().filter_map(|(_, sandbox)| {
-            let live = sandbox.live().filter(|live| !live.is_waiting_for_disk())?;
-            let (gauge, previous) = self.written.remove(&live.run.pid).unzip();
-            let gauge = gauge.or_else(|| live.cgroup.memory_gauge().ok())?;
-            let current = Self::update_one(sandbox, &live, &gauge, previous).ok()?;
-            Some((live.run.pid, (gauge, current)))
-        });
-        self.written = updated.collect();
+    /// Runs one round. `total_bytes` is the usage of the parent cgroup, if it is known. Blocking.
+    pub(crate) fn update(&mut self, total_bytes: Option<u64>, sandboxes: &[(Incarnation, Arc<Sandbox>)]) {
+        let now = Instant::now();
+        if let Some(sweep) = self.last_sweep
+            && let Some(idle_bytes) =
+                total_bytes.and_then(|total| total.checked_sub(self.update_active(now)?))
+            && sweep.is_current(now, sandboxes.len(), idle_bytes)
+        {
+            return;
+        }
+        let active_bytes = self.sweep(sandboxes, now);
+        let idle_bytes = total_bytes.and_then(|total| total.checked_sub(active_bytes?));
+        self.last_sweep =
+            idle_bytes.map(|idle_bytes| Sweep { at: now, sandboxes: sandboxes.len(), idle_bytes });
     }
 
-    fn update_one(
-        sandbox: &Sandbox,
-        live: &Live,
-        gauge: &MemoryGauge,
-        previous: Option<MemInfo>,
-    ) -> io::Result<MemInfo> {
-        let charged_mib = gauge.bytes()?.div_ceil(1 << 20);
-        // An idle sandbox costs one read. Near the limit, the charge stays constant while programs displace
-        // the page cache.
-        if let Some(previous) = previous
-            && previous.charged_mib == charged_mib
-            && charged_mib < previous.total_mib * 9 / 10
+    /// Updates the active sandboxes and returns their usage, or `None` if an update fails.
+    fn update_active(&mut self, now: Instant) -> Option<u64> {
+        let mut bytes = 0;
+        for sandbox in &self.active {
+            let sandbox = sandbox.upgrade()?;
+            let live = sandbox.live()?;
+            bytes += self.tracked.get_mut(&live.run.pid)?.update(&sandbox, &live, now)?;
+        }
+        Some(bytes)
+    }
+
+    /// Updates all sandboxes and returns the usage of the active ones, or `None` if an update fails.
+    fn sweep(&mut self, sandboxes: &[(Incarnation, Arc<Sandbox>)], now: Instant) -> Option<u64> {
+        let mut previous = std::mem::replace(&mut self.tracked, HashMap::with_capacity(sandboxes.len()));
+        self.active.clear();
+        let (mut active_bytes, mut is_complete) = (0, true);
+        for (_, sandbox) in sandboxes {
+            let Some(live) = sandbox.live() else { continue };
+            if let Some(mut tracked) = previous.remove(&live.run.pid).or_else(|| Tracked::open(&live, now))
+                && let Some(bytes) = tracked.update(sandbox, &live, now)
+            {
+                if tracked.is_active(now) {
+                    self.active.push(Arc::downgrade(sandbox));
+                    active_bytes += bytes;
+                }
+                self.tracked.insert(live.run.pid, tracked);
+            } else {
+                is_complete = false;
+            }
+        }
+        is_complete.then_some(active_bytes)
+    }
+}
+
+struct Tracked {
+    gauge: MemoryGauge,
+    written: Option<MemInfo>,
+    changed_at: Instant,
+}
+
+impl Tracked {
+    fn open(live: &Live, now: Instant) -> Option<Tracked> {
+        Some(Tracked { gauge: live.cgroup.memory_gauge().ok()?, written: None, changed_at: now })
+    }
+
+    fn is_active(&self, now: Instant) -> bool {
+        now - self.changed_at < IDLE_AFTER || self.written.is_some_and(|written| written.is_near_limit())
+    }
+
+    /// Updates the file and returns the sandbox's usage, or `None` if the sandbox is busy or has exited.
+    fn update(&mut self, sandbox: &Sandbox, live: &Live, now: Instant) -> Option<u64> {
+        if live.is_waiting_for_disk() {
+            return None;
+        }
+        let bytes = self.gauge.bytes().ok()?;
+        let charged_mib = bytes.div_ceil(1 << 20);
+        if self.written.is_some_and(|written| written.charged_mib == charged_mib && !written.is_near_limit())
         {
-            return Ok(previous);
+            return Some(bytes);
         }
         // A concurrent resize writes the file too.
-        let _guard = sandbox.operation_lock.try_lock().map_err(io::Error::other)?;
-        let current = MemInfo::read(&live.cgroup)?;
-        if previous != Some(current) {
-            current.write(&fs_dir(&sandbox.dir).join("etc"))?;
+        let _guard = sandbox.operation_lock.try_lock().ok()?;
+        let current = MemInfo::read(&live.cgroup).ok()?;
+        if self.written != Some(current) {
+            current.write(&fs_dir(&sandbox.dir).join("etc")).ok()?;
+            (self.written, self.changed_at) = (Some(current), now);
         }
-        Ok(current)
+        Some(bytes)
     }
 }
 
@@ -127,5 +211,17 @@ mod tests {
         let start = "MemTotal:        2097152 kB\nMemFree:         1048576 kB\nMemAvailable:    1572864 kB\n";
         assert!(text.starts_with(start), "{text}");
         assert!(text.contains("\nSwapTotal:             0 kB\n"), "{text}");
+    }
+
+    #[test]
+    fn a_sweep_is_repeated_after_a_change_or_its_interval() {
+        let sweep = Sweep { at: Instant::now(), sandboxes: 9, idle_bytes: 50 << 20 };
+        let next_round = sweep.at + UPDATE_INTERVAL;
+
+        assert!(sweep.is_current(next_round, 9, (50 << 20) + 4096));
+        assert!(!sweep.is_current(next_round, 9, 51 << 20));
+        assert!(!sweep.is_current(next_round, 9, 49 << 20));
+        assert!(!sweep.is_current(next_round, 8, 50 << 20));
+        assert!(!sweep.is_current(sweep.at + SWEEP_INTERVAL, 9, 50 << 20));
     }
 }
