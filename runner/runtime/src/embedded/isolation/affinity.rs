@@ -34,7 +34,7 @@ pub(crate) struct CpuAllocator {
 #[derive(Default)]
 pub(crate) struct Samples {
     cpus: BTreeMap<usize, Ticks>,
-    /// The sandboxes on saturated CPUs, by the PID of their first process.
+    /// The sandboxes that have been on saturated CPUs, by the PID of their first process.
     sandboxes: HashMap<i32, Sample>,
 }
 
@@ -43,18 +43,22 @@ struct Sample {
     at: Instant,
     cpu_time: Duration,
     active_at: Instant,
+    /// The number of samples since one of the sandbox's CPUs became saturated.
+    count: u8,
 }
 
 impl Sample {
+    /// Any sandbox may have caused a new saturation, so the backoff applies only after two samples.
     fn is_due(self, now: Instant) -> bool {
-        now - self.at >= ((self.at - self.active_at) / 10).min(IDLE_SAMPLE_INTERVAL_MAX)
+        self.count < 2 || now - self.at >= ((self.at - self.active_at) / 10).min(IDLE_SAMPLE_INTERVAL_MAX)
     }
 
-    /// Returns the following sample, and the CPU usage in between.
+    /// Returns the following sample, and the CPU usage in between. Usage from before the saturation is ignored.
     fn next(self, at: Instant, cpu_time: Duration) -> (Sample, f64) {
         let usage = cpu_time.saturating_sub(self.cpu_time).div_duration_f64(at - self.at);
         let active_at = if usage >= ACTIVE_USAGE_MIN { at } else { self.active_at };
-        (Sample { at, cpu_time, active_at }, usage)
+        let next = Sample { at, cpu_time, active_at, count: self.count.saturating_add(1) };
+        (next, if self.count == 0 { 0.0 } else { usage })
     }
 }
 
@@ -96,10 +100,11 @@ impl CpuAllocator {
         let loads = self.sample_loads(samples);
         let saturated: Cpus =
             loads.iter().filter(|(_, load)| **load >= SATURATED).map(|(cpu, _)| *cpu).collect();
-        let previous = std::mem::take(&mut samples.sandboxes);
         if saturated.is_empty() {
+            samples.sandboxes.values_mut().for_each(|sample| sample.count = 0);
             return;
         }
+        let previous = std::mem::replace(&mut samples.sandboxes, HashMap::with_capacity(sandboxes.len()));
         let measured = sandboxes.iter().filter_map(|(_, sandbox)| {
             let live = sandbox.live().filter(|live| live.run.kernel.exposes_host_affinity())?;
             let (now, previous) = (Instant::now(), previous.get(&live.run.pid));
@@ -107,9 +112,13 @@ impl CpuAllocator {
                 samples.sandboxes.insert(live.run.pid, *sample);
                 return None;
             }
-            let cpus = affinity(live.run.pid).ok().filter(|cpus| !cpus.is_disjoint(&saturated))?;
+            let cpus = affinity(live.run.pid).ok()?;
+            if cpus.is_disjoint(&saturated) {
+                samples.sandboxes.insert(live.run.pid, Sample { count: 0, ..*previous? });
+                return None;
+            }
             let cpu_time = live.cgroup.cpu_time().ok()?;
-            let first = (Sample { at: now, cpu_time, active_at: now }, 0.0);
+            let first = (Sample { at: now, cpu_time, active_at: now, count: 1 }, 0.0);
             let (sample, usage) = previous.map_or(first, |previous| previous.next(now, cpu_time));
             samples.sandboxes.insert(live.run.pid, sample);
             Some((live, Workload { cpus, usage }))
@@ -177,11 +186,24 @@ mod tests {
     fn sampling_backs_off_until_a_sandbox_becomes_active() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let first = Sample { at: start, cpu_time: Duration::ZERO, active_at: start };
+        let first = Sample { at: start, cpu_time: Duration::ZERO, active_at: start, count: 1 };
 
         let (idle, _) = first.next(at(600), Duration::ZERO);
         assert!(!idle.is_due(at(604)) && idle.is_due(at(605)));
         let (active, _) = idle.next(at(605), Duration::from_secs(1));
         assert!(active.is_due(at(605) + BALANCE_INTERVAL));
+    }
+
+    #[test]
+    fn a_new_saturation_measures_an_idle_sandbox_once_and_keeps_its_backoff() {
+        let start = Instant::now();
+        let at = |round: u32| start + Duration::from_secs(600) + BALANCE_INTERVAL * round;
+        let old = Sample { at: at(0), cpu_time: Duration::ZERO, active_at: start, count: 0 };
+
+        let (baseline, _) = old.next(at(2), Duration::ZERO);
+        assert!(old.is_due(at(2)) && baseline.is_due(at(3)));
+        assert!(baseline.next(at(3), BALANCE_INTERVAL).1 > SATURATED);
+        let (idle, _) = baseline.next(at(3), Duration::ZERO);
+        assert!(!idle.is_due(at(22)) && idle.is_due(at(23)));
     }
 }
