@@ -39,7 +39,11 @@ impl Trimmer {
 
 /// Returns the new residual excess.
 fn trim_if_needed(disks: &Disks, dir: &Path, residual: u64) -> io::Result<u64> {
-    let (allocated, used) = (allocated_bytes(dir)?, used_bytes(dir)?);
+    let allocated = allocated_bytes(dir)?;
+    if residual == 0 && allocated < BATCH_BYTES {
+        return Ok(0);
+    }
+    let used = used_bytes(dir)?;
     let excess = allocated.saturating_sub(used);
     if excess < residual + BATCH_BYTES {
         return Ok(residual.min(excess));
