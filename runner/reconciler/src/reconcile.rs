@@ -16,6 +16,7 @@ use atoll_runtime::{Exit, Found, FoundState, Incarnation};
 use crate::assignment::Assignment;
 
 mod capturing;
+mod check_batches;
 mod checkpointing;
 mod contract;
 mod dirty_set;
@@ -24,6 +25,7 @@ mod reports;
 mod resizing;
 mod slot;
 
+use check_batches::CheckBatches;
 pub use contract::*;
 use dirty_set::DirtySet;
 use next::{Goal, has_pre_claim_identity};
@@ -42,6 +44,7 @@ pub struct Reconciler {
     assignments: Option<BTreeMap<SandboxId, Arc<Assignment>>>,
     slots: BTreeMap<Incarnation, Slot>,
     dirty_set: DirtySet,
+    check_batches: CheckBatches,
     last_reports: BTreeMap<SandboxId, LastReport>,
     capture_reports: BTreeMap<SandboxId, (u64, Instant)>,
     operations: BTreeMap<OperationId, Incarnation>,
@@ -73,6 +76,7 @@ impl Reconciler {
             assignments: None,
             slots: BTreeMap::new(),
             dirty_set: DirtySet::default(),
+            check_batches: CheckBatches::default(),
             last_reports: BTreeMap::new(),
             capture_reports: BTreeMap::new(),
             operations: BTreeMap::new(),

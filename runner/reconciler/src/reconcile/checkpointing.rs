@@ -175,7 +175,11 @@ impl Reconciler {
             Ok(taken) => {
                 slot.not_before = now;
                 slot.checkpointing.failures = 0;
+                let is_idle = taken.is_none() && !slot.checkpointing.has_activity;
                 slot.checkpointing.schedule_next(slot.container, taken.is_some(), now);
+                if is_idle && let Some(at) = &mut slot.checkpointing.next_at {
+                    *at = self.check_batches.join(*at, now);
+                }
                 match taken {
                     taken if is_final => Some(ReportKind::FinalCheckpoint(taken)),
                     Some(taken) => Some(ReportKind::Checkpointed(taken)),
