@@ -64,5 +64,5 @@ async fn envs(State(daemon): State<Arc<Daemon>>) -> Json<Variables> {
 }
 
 async fn metrics(State(daemon): State<Arc<Daemon>>) -> Reply<Json<Value>> {
-    Ok(Json(crate::metrics::current(&daemon).await?.to_envd()))
+    Ok(Json(crate::metrics::current(&daemon)?.to_envd()))
 }

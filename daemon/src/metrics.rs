@@ -3,8 +3,8 @@
 //! If the runtime supplies limits, usage is summed over the sandbox's processes. Otherwise both come from the
 //! cgroup. Metrics are sampled on request, and every 30 seconds for the history.
 
+use std::cell::LazyCell;
 use std::collections::VecDeque;
-use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,8 @@ use time::format_description::well_known::Rfc3339;
 
 use crate::http::errors::ApiError;
 use crate::state::Daemon;
-use crate::sys::process_table;
+use crate::sys::process_table::Usage;
+use crate::sys::small_file::read_small;
 
 /// Requests within this interval reuse the previous CPU figure.
 const WINDOW_MIN: Duration = Duration::from_millis(200);
@@ -125,11 +126,11 @@ pub async fn show(
 ) -> Result<Json<Report>, ApiError> {
     let history = || daemon.metrics.history.lock().unwrap_or_else(PoisonError::into_inner).clone();
     let history = (query.as_deref() == Some("history")).then(history);
-    Ok(Json(Report { now: current(&daemon).await?, history }))
+    Ok(Json(Report { now: current(&daemon)?, history }))
 }
 
-pub async fn current(daemon: &Daemon) -> Result<Metrics, ApiError> {
-    measure(daemon, &daemon.metrics).await
+pub fn current(daemon: &Daemon) -> Result<Metrics, ApiError> {
+    measure(&daemon.metrics)
 }
 
 /// Records the history. Never returns.
@@ -139,7 +140,7 @@ pub async fn record_history(daemon: Arc<Daemon>) {
     sampler.used_pct(Instant::now(), Duration::ZERO, 1.0);
     loop {
         tokio::time::sleep(HISTORY_INTERVAL).await;
-        let Ok(metrics) = measure(&daemon, &sampler).await else { continue };
+        let Ok(metrics) = measure(&sampler) else { continue };
         let mut history = daemon.metrics.history.lock().unwrap_or_else(PoisonError::into_inner);
         if history.len() == HISTORY_SAMPLES_MAX {
             history.pop_front();
@@ -148,17 +149,18 @@ pub async fn record_history(daemon: Arc<Daemon>) {
     }
 }
 
-async fn measure(daemon: &Daemon, sampler: &Sampler) -> Result<Metrics, ApiError> {
-    let disk = daemon.workers.run(|| rustix::fs::statvfs("/")).await;
-    let disk = disk.map_err(|error| ApiError::internal(format!("statvfs: {error}")))?;
+fn measure(sampler: &Sampler) -> Result<Metrics, ApiError> {
+    // This call does no disk I/O, so it needs no worker.
+    let disk = rustix::fs::statvfs("/").map_err(|error| ApiError::internal(format!("statvfs: {error}")))?;
+    let usage: LazyCell<Usage> = LazyCell::new(Usage::read);
     let (limit, cpu_used) = match cpus() {
-        Some(cpus) => (cpus as f64, process_table::cpu_used()),
+        Some(cpus) => (cpus as f64, usage.cpu_time()),
         None => {
             let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get()) as f64;
             (cpu_limit().unwrap_or(cpus).min(cpus), cpu_used().unwrap_or_default())
         }
     };
-    let (mem_total, mem_used, mem_cache) = memory();
+    let (mem_total, mem_used, mem_cache) = memory(&usage);
     let now = OffsetDateTime::now_utc();
     Ok(Metrics {
         cpu_count: limit.ceil() as u64,
@@ -182,7 +184,11 @@ pub fn cpus() -> Option<u64> {
 /// Returns the bytes of memory that the runtime has allocated to the sandbox.
 pub fn memory_limit() -> Option<u64> {
     let initial = env_limit(MEMORY_VARIABLE)?;
-    if has_virtual_proc() { Some(field(&read("/proc/meminfo")?, "MemTotal:")? * 1024) } else { Some(initial) }
+    if has_virtual_proc() {
+        Some(field(&read_small("/proc/meminfo")?, "MemTotal:")? * 1024)
+    } else {
+        Some(initial)
+    }
 }
 
 /// Returns whether the runtime has replaced the files that describe the machine. Those files track resizes,
@@ -196,8 +202,12 @@ fn virtual_cpus() -> Option<u64> {
     if !has_virtual_proc() {
         return None;
     }
-    let last =
-        read("/sys/devices/system/cpu/online")?.trim().rsplit(['-', ',']).next()?.parse::<u64>().ok()?;
+    let last = read_small("/sys/devices/system/cpu/online")?
+        .trim()
+        .rsplit(['-', ','])
+        .next()?
+        .parse::<u64>()
+        .ok()?;
     Some(last + 1)
 }
 
@@ -207,7 +217,7 @@ fn env_limit(variable: &str) -> Option<u64> {
 
 /// Returns the cgroup's limit in CPUs, or `None` if it is unlimited.
 fn cpu_limit() -> Option<f64> {
-    if let Some(text) = read("/sys/fs/cgroup/cpu.max") {
+    if let Some(text) = read_small("/sys/fs/cgroup/cpu.max") {
         let (quota, period) = text.trim().split_once(' ')?;
         return Some(quota.parse::<f64>().ok()? / period.parse::<f64>().ok()?);
     }
@@ -216,24 +226,25 @@ fn cpu_limit() -> Option<f64> {
 }
 
 fn cpu_used() -> Option<Duration> {
-    if let Some(text) = read("/sys/fs/cgroup/cpu.stat") {
+    if let Some(text) = read_small("/sys/fs/cgroup/cpu.stat") {
         return field(&text, "usage_usec").map(Duration::from_micros);
     }
     number("/sys/fs/cgroup/cpuacct/cpuacct.usage").map(Duration::from_nanos)
 }
 
 /// Returns the total, used (excluding cache) and cached bytes.
-fn memory() -> (u64, u64, u64) {
-    let meminfo = read("/proc/meminfo").unwrap_or_default();
+fn memory(usage: &LazyCell<Usage>) -> (u64, u64, u64) {
+    let meminfo = read_small("/proc/meminfo").unwrap_or_default();
     let meminfo_bytes = |name| field(&meminfo, name).unwrap_or(0) * 1024;
     let total = meminfo_bytes("MemTotal:");
-    if let Some(limit) = memory_limit() {
+    if let Some(initial) = env_limit(MEMORY_VARIABLE) {
+        let limit = if has_virtual_proc() && total > 0 { total } else { initial };
         // Do not report the host's page cache as the sandbox's.
         let cache = if total <= limit { meminfo_bytes("Cached:") } else { 0 };
-        return (limit, process_table::memory_used_bytes().min(limit), cache);
+        return (limit, usage.memory_bytes().min(limit), cache);
     }
     let group = |prefix: &str, max: &str, current: &str| {
-        let stat = read(format!("{prefix}.stat"))?;
+        let stat = read_small(format!("{prefix}.stat"))?;
         let cache = field(&stat, "file").or_else(|| field(&stat, "total_cache")).unwrap_or(0);
         let limit =
             number(&format!("{prefix}.{max}")).filter(|limit| *limit < NO_LIMIT).unwrap_or(total).min(total);
@@ -244,12 +255,8 @@ fn memory() -> (u64, u64, u64) {
         .unwrap_or_else(|| (total, total - meminfo_bytes("MemAvailable:"), meminfo_bytes("Cached:")))
 }
 
-fn read(path: impl AsRef<Path>) -> Option<String> {
-    std::fs::read_to_string(path).ok()
-}
-
 fn number(path: &str) -> Option<u64> {
-    read(path)?.trim().parse().ok()
+    read_small(path)?.trim().parse().ok()
 }
 
 /// Parses the number that follows `name` at the start of a line.

@@ -8,3 +8,4 @@ pub mod inherited_fd;
 pub mod oom_score;
 pub mod path_lookup;
 pub mod process_table;
+pub mod small_file;

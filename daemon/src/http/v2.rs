@@ -79,7 +79,7 @@ async fn update_env(
 }
 
 async fn show_metrics(State(daemon): State<Arc<Daemon>>) -> Result<Json<Value>, ApiError> {
-    let now = metrics::current(&daemon).await?;
+    let now = metrics::current(&daemon)?;
     Ok(Json(now.to_v2()))
 }
 

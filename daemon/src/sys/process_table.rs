@@ -1,9 +1,12 @@
 //! Read-only queries of the process table, such as the members of a session and the daemon's descendants.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::time::Duration;
 
-use rustix::process::Pid;
+use rustix::io::Errno;
+use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
+
+use super::small_file::read_small;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Entry {
@@ -42,34 +45,48 @@ fn has_uid(status: &str, uid: u32) -> bool {
     uids.split_ascii_whitespace().any(|text| text.parse() == Ok(uid))
 }
 
-/// Returns the CPU time of the daemon and its descendants. An exited process's time is included in that of
-/// the parent that reaped it.
-pub fn cpu_used() -> Duration {
-    let own_pid = rustix::process::getpid().as_raw_nonzero().get();
-    let entries: Vec<Entry> = table().collect();
-    let counted: HashSet<i32> =
-        descendants_of(own_pid, &entries).map(|entry| entry.pid).chain([own_pid]).collect();
-    let ticks: u64 =
-        entries.iter().filter(|entry| counted.contains(&entry.pid)).map(|entry| entry.cpu_ticks).sum();
-    Duration::from_millis(ticks * 1000 / TICKS_PER_SECOND)
+/// The resource usage of the daemon and its descendants.
+pub struct Usage(Vec<Entry>);
+
+impl Usage {
+    pub fn read() -> Usage {
+        let own_pid = rustix::process::getpid().as_raw_nonzero().get();
+        if !has_children() {
+            return Usage(read_entry(own_pid).into_iter().collect());
+        }
+        let entries: Vec<Entry> = table().collect();
+        let others = descendants_of(own_pid, &entries).filter(|entry| entry.pid != own_pid);
+        Usage(others.chain(entries.iter().find(|entry| entry.pid == own_pid)).copied().collect())
+    }
+
+    /// An exited process's time is included in that of the parent that reaped it.
+    pub fn cpu_time(&self) -> Duration {
+        let ticks: u64 = self.0.iter().map(|entry| entry.cpu_ticks).sum();
+        Duration::from_millis(ticks * 1000 / TICKS_PER_SECOND)
+    }
+
+    /// Estimates the memory: all private memory, plus shared memory once. Copy-on-write pages count once per
+    /// process.
+    pub fn memory_bytes(&self) -> u64 {
+        let (mut private_kib, mut shared_kib) = (0, 0);
+        for entry in self.0.iter().filter(|entry| entry.state != b'Z') {
+            let status = read_small(format!("/proc/{}/status", entry.pid)).unwrap_or_default();
+            let field = |name| {
+                let line = status.lines().find_map(|line| line.strip_prefix(name))?;
+                line.split_ascii_whitespace().next()?.parse::<u64>().ok()
+            };
+            // gVisor does not distinguish anonymous from file-backed pages.
+            private_kib += field("RssAnon:").or_else(|| field("VmRSS:")).unwrap_or(0);
+            shared_kib = field("RssShmem:").unwrap_or(0).max(shared_kib);
+        }
+        (private_kib + shared_kib) * 1024
+    }
 }
 
-/// Estimates the memory of the daemon and its descendants: all private memory, plus shared memory once.
-/// Copy-on-write pages count once per process.
-pub fn memory_used_bytes() -> u64 {
-    let (mut private_kib, mut shared_kib) = (0, 0);
-    for pid in descendants().into_iter().chain([rustix::process::getpid()]) {
-        let status =
-            std::fs::read_to_string(format!("/proc/{}/status", pid.as_raw_nonzero())).unwrap_or_default();
-        let field = |name| {
-            let line = status.lines().find_map(|line| line.strip_prefix(name))?;
-            line.split_ascii_whitespace().next()?.parse::<u64>().ok()
-        };
-        // gVisor does not distinguish anonymous from file-backed pages.
-        private_kib += field("RssAnon:").or_else(|| field("VmRSS:")).unwrap_or(0);
-        shared_kib = field("RssShmem:").unwrap_or(0).max(shared_kib);
-    }
-    (private_kib + shared_kib) * 1024
+/// Returns whether the daemon has a child, without reaping any.
+fn has_children() -> bool {
+    let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    !matches!(waitid(WaitId::All, options), Err(Errno::CHILD))
 }
 
 /// Returns the [`descendants`] that lead a terminal session, which are usually shells.
@@ -111,10 +128,12 @@ fn descendants_of(ancestor: i32, entries: &[Entry]) -> impl Iterator<Item = &Ent
 }
 
 fn table() -> impl Iterator<Item = Entry> {
-    std::fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| {
-        entry.file_name().to_str()?.parse::<i32>().ok()?;
-        parse_stat(&std::fs::read_to_string(entry.path().join("stat")).ok()?)
-    })
+    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| read_entry(entry.file_name().to_str()?.parse().ok()?))
+}
+
+fn read_entry(pid: i32) -> Option<Entry> {
+    parse_stat(&read_small(format!("/proc/{pid}/stat"))?)
 }
 
 /// Parses `pid (name) state ppid pgrp session …`, with the CPU times from field 14. The name may contain
@@ -165,5 +184,13 @@ mod tests {
         found.sort();
 
         assert_eq!(found, [1, 2, 3, 4]);
+    }
+
+    #[test]
+    fn usage_counts_this_process_once() {
+        let usage = Usage::read();
+
+        assert_eq!(usage.0.iter().filter(|entry| entry.pid as u32 == std::process::id()).count(), 1);
+        assert!(usage.memory_bytes() > 0);
     }
 }
