@@ -18,6 +18,7 @@ use crate::http::errors::ApiError;
 use crate::state::Daemon;
 use crate::sys::process_table::Usage;
 use crate::sys::small_file::read_small;
+use crate::sys::ticker::Ticker;
 
 /// Requests within this interval reuse the previous CPU figure.
 const WINDOW_MIN: Duration = Duration::from_millis(200);
@@ -133,13 +134,20 @@ pub fn current(daemon: &Daemon) -> Result<Metrics, ApiError> {
     measure(&daemon.metrics)
 }
 
-/// Records the history. Never returns.
+/// Records the history for the lifetime of the daemon.
 pub async fn record_history(daemon: Arc<Daemon>) {
+    if let Err(error) = sample_periodically(&daemon).await {
+        tracing::error!(%error, "cannot record the metrics history");
+    }
+}
+
+async fn sample_periodically(daemon: &Daemon) -> std::io::Result<()> {
+    let ticker = Ticker::new(HISTORY_INTERVAL)?;
     // Use a separate sampler, so that each CPU figure covers the whole interval.
     let sampler = Sampler::default();
     sampler.used_pct(Instant::now(), Duration::ZERO, 1.0);
     loop {
-        tokio::time::sleep(HISTORY_INTERVAL).await;
+        ticker.tick().await?;
         let Ok(metrics) = measure(&sampler) else { continue };
         let mut history = daemon.metrics.history.lock().unwrap_or_else(PoisonError::into_inner);
         if history.len() == HISTORY_SAMPLES_MAX {

@@ -9,3 +9,4 @@ pub mod oom_score;
 pub mod path_lookup;
 pub mod process_table;
 pub mod small_file;
+pub mod ticker;
