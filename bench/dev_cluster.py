@@ -100,7 +100,7 @@ class Cluster:
         return [Client(node["http"], key["value"]) for node in self.nodes]
 
     def cpu_seconds(self) -> float:
-        """Returns the CPU time of the live nodes, runners and sandboxes."""
+        """Returns the CPU time of the live nodes, runners and sandboxes, which excludes kernel threads."""
         children: dict[int, list[int]] = {}
         for line in subprocess.check_output(["ps", "-e", "-o", "pid=,ppid="], text=True).splitlines():
             pid, parent = map(int, line.split())

@@ -20,8 +20,9 @@ from dev_cluster import ApiError, Client, Cluster, dev_cluster, wait_until
 BASELINE_NODES = 3
 CLIENTS = 16
 LATENCY_SAMPLES = 30
-# New sandboxes take their first checkpoint within this time.
-SETTLE_S = 25
+# New sandboxes have their disks checked after 5, 15 and 35 s, and from 75 s on once per minute. After this
+# delay, each minute contains one check of every sandbox.
+SETTLE_S = 40
 # Time for a node to refill its pools after a create.
 REFILL_S = 0.2
 QUEUE_TIMEOUT_MINUTES = 600
@@ -185,7 +186,7 @@ def main() -> None:
     parser.add_argument("--atoll", default="target/release/atoll", help="the build to measure")
     parser.add_argument("--reference", help="idle, churn: a build to compare with")
     parser.add_argument("--rounds", type=int, default=2, help="nodes, idle, churn: repetitions")
-    parser.add_argument("--seconds", type=float, default=30, help="nodes, idle, churn: length of a measurement")
+    parser.add_argument("--seconds", type=float, default=60, help="nodes, idle, churn: length of a measurement")
     parser.add_argument("--nodes", type=int, default=50, help="nodes: cluster size, at least 3 per region")
     parser.add_argument("--regions", type=int, default=5, help="nodes: number of regions")
     parser.add_argument("--sandboxes", type=int, default=1000, help="idle: number of sandboxes")
