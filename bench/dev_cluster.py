@@ -133,3 +133,4 @@ def dev_cluster(atoll: str, nodes: int, regions: int = 1, sandboxes_per_node: in
                 yield Cluster(dev.pid, json.loads(ready.read_text()))
             finally:
                 dev.terminate()
+        assert dev.returncode == 0, f"the cluster did not stop cleanly:\n{log.read_text()}"
