@@ -105,7 +105,9 @@ impl Pacer {
 
     fn next_idle_tick(&self, epoch: Instant, now: Instant) -> Instant {
         let phase = (now - epoch).as_nanos() % self.idle_interval.as_nanos();
-        now + (self.idle_interval - Duration::from_nanos(phase as u64))
+        // openraft sends no heartbeat on a tick that closely follows another, so the gap between heartbeats
+        // would exceed the announced delay.
+        now + (self.idle_interval - Duration::from_nanos(phase as u64)).max(self.interval)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -150,6 +152,9 @@ mod tests {
         assert_eq!(next_tick(Some(2), 9_000), 9_500);
         drop(pacer.begin_append());
         assert_eq!((next_tick(Some(2), 9_100), pacer.heartbeat_delay()), (9_150, None));
+
+        assert_eq!(next_tick(Some(2), 12_450), 12_600, "a tick at 12,500 would send no heartbeat");
+        assert_eq!(next_tick(Some(2), 12_600), 13_000);
 
         epoch.send_replace(None);
         assert_eq!(next_tick(Some(2), 20_000), 20_150);
