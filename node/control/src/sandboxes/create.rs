@@ -359,6 +359,7 @@ impl RegionHandler {
         refused_by: &BTreeSet<NodeId>,
         deadline: Instant,
     ) -> Result<NodeId, Unschedulable> {
+        let mut has_caught_up = false;
         loop {
             let request = PlaceRequest {
                 requirements: needs,
@@ -373,6 +374,11 @@ impl RegionHandler {
             match placed {
                 Err(unschedulable) if unschedulable.is_transient() && Instant::now() < deadline => {
                     sleep(PLACEMENT_POLL_INTERVAL).await;
+                }
+                // Learners receive entries in batches, and may have missed a stop that freed capacity.
+                Err(_) if !has_caught_up && self.group.status().learners.contains(&self.peers.me()) => {
+                    self.group.catch_up().await;
+                    has_caught_up = true;
                 }
                 placed => return placed,
             }
