@@ -48,6 +48,9 @@ pub struct Exclusions {
     pub reserve_before_ms: u64,
     /// How many sandboxes of backlogs each node may start now. Nodes without an entry have no limit.
     pub start_slots: BTreeMap<NodeId, u64>,
+    /// Organizations whose backlogs are starting a sandbox. Any other backlog may start one without a slot,
+    /// because an organization with a smaller share could take every slot for the length of its job.
+    pub starting: BTreeSet<OrganizationId>,
 }
 
 impl Exclusions {
@@ -106,6 +109,7 @@ fn schedule_on_healthy_nodes(
         image_holders,
         capacity,
         planned: BTreeMap::new(),
+        starting: exclusions.starting.clone(),
         reservations: BTreeMap::new(),
         unschedulable: Vec::new(),
     };
@@ -162,6 +166,7 @@ impl Tenant {
                 continue;
             }
             if let Some((node_id, evictions)) = planner.allocate(shape, &record.spec, &reserved) {
+                planner.starting.insert(record.organization_id);
                 self.candidates.extend(region.next_in_class(record));
                 self.usage = self.usage.plus(NodeUsage::of(record.spec.resources, Desired::Running));
                 let placement = Placement { node_id, generation: Generation::FIRST };
@@ -182,7 +187,7 @@ struct Shape {
     affinity: VolumeAffinity,
     needs_egress_control: bool,
     has_buckets: bool,
-    is_backlog: bool,
+    needs_start_slot: bool,
     leaves_headroom: bool,
     /// Set if reservations apply, because they differ between organizations.
     restricted_organization: Option<OrganizationId>,
@@ -209,6 +214,8 @@ struct Planner<'a> {
     capacity: NodeUsage,
     /// Usage added by this plan, which the state does not include yet.
     planned: BTreeMap<NodeId, NodeUsage>,
+    /// [`Exclusions::starting`], and the organizations with an admission in this plan.
+    starting: BTreeSet<OrganizationId>,
     reservations: BTreeMap<OrganizationId, (NodeId, Reservation)>,
     unschedulable: Vec<Shape>,
 }
@@ -227,7 +234,7 @@ impl Planner<'_> {
             affinity: self.region.volume_affinity(sandbox_id, record),
             needs_egress_control: record.spec.needs_egress_control(),
             has_buckets: !record.spec.buckets.is_empty(),
-            is_backlog,
+            needs_start_slot: is_backlog && self.starting.contains(&record.organization_id),
             // An organization that runs nothing may use the headroom, so that its backlog always advances.
             leaves_headroom: tenant_usage.cpu > 0 && is_backlog,
             restricted_organization: (!reserved.is_empty()).then_some(record.organization_id),
@@ -262,7 +269,7 @@ impl Planner<'_> {
         let penalty = |node_id: NodeId| if holders.contains(&node_id) { 0 } else { LOCAL_BONUS };
         let ranks = scores.map(|(score, node_id)| {
             (
-                shape.is_backlog && !self.has_start_slot(node_id),
+                shape.needs_start_slot && !self.has_start_slot(node_id),
                 score.saturating_add(penalty(node_id)),
                 node_id,
             )

@@ -3,9 +3,9 @@
 //! A node starts its sandboxes in FIFO order. Without this limit, a backlog that ends sandboxes faster than
 //! nodes start them would move into the nodes' queues, ahead of every other organization's next create.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_api::ids::{NodeId, SandboxId};
+use atoll_api::ids::{NodeId, OrganizationId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
 
 use super::{Admission, has_backlog};
@@ -54,6 +54,12 @@ impl StartThrottle {
             slots.entry(*node_id).and_modify(|free| *free = free.saturating_sub(1));
         }
         slots
+    }
+
+    /// Returns the organizations whose starts [`StartThrottle::free_slots`] has just counted.
+    pub fn organizations(&self, region: &RegionState) -> BTreeSet<OrganizationId> {
+        let records = self.starting.keys().filter_map(|sandbox_id| region.sandboxes.get(sandbox_id));
+        records.map(|record| record.organization_id).collect()
     }
 }
 

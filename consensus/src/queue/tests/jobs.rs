@@ -186,8 +186,12 @@ fn backlog_starts_a_few_sandboxes_per_node_at_a_time() {
     let slots = 1 + 3 * STARTS_MAX as usize;
     let mut plan = |region: &mut Region, now_ms: u64| {
         let start_slots = throttle.free_slots(&region.state, &loads, now_ms);
-        let admissions =
-            schedule_queued(&region.state, &loads, &Exclusions { start_slots, ..after_long_wait() });
+        let starting = throttle.organizations(&region.state);
+        let admissions = schedule_queued(
+            &region.state,
+            &loads,
+            &Exclusions { start_slots, starting, ..after_long_wait() },
+        );
         throttle.record(&region.state, &admissions, now_ms);
         region.admit(&admissions);
         admissions.len()
@@ -202,6 +206,10 @@ fn backlog_starts_a_few_sandboxes_per_node_at_a_time() {
     region.finish(2);
     assert_eq!(plan(&mut region, NOW_MS), 2);
     assert_eq!(plan(&mut region, NOW_MS + SLOW_START_MS), slots);
+
+    region.submit(3, 110, 1);
+    assert_eq!(plan(&mut region, NOW_MS + SLOW_START_MS), 1, "every backlog may start one sandbox");
+    assert_eq!(plan(&mut region, NOW_MS + SLOW_START_MS), 0);
 }
 
 #[test]

@@ -78,6 +78,7 @@ impl RegionController {
             self.region.read(|region| {
                 let holders = |spec: &SandboxSpec| self.image_holders(cluster, region, spec);
                 exclusions.start_slots = throttle.free_slots(region, &loads, now_ms);
+                exclusions.starting = throttle.organizations(region);
                 let admissions = schedule_near_images(region, &loads, &exclusions, &holders);
                 throttle.record(region, &admissions, now_ms);
                 admissions
