@@ -86,13 +86,16 @@ pub fn schedule_near_images(
     image_holders: &dyn Fn(&SandboxSpec) -> Vec<NodeId>,
 ) -> Vec<Admission> {
     let admissions = schedule_on_healthy_nodes(region, loads, exclusions, image_holders);
-    // A throttled node is available again in a moment, which is no reason to use a degraded one.
-    if !admissions.is_empty() || exclusions.start_slots.values().any(|slots| *slots == 0) {
+    if !admissions.is_empty() {
         return admissions;
     }
-    ignoring_degradation(loads)
-        .map(|loads| schedule_on_healthy_nodes(region, &loads, exclusions, image_holders))
-        .unwrap_or_default()
+    let Some(loads) = ignoring_degradation(loads) else { return Vec::new() };
+    let mut exclusions = exclusions.clone();
+    // A throttled node is available again in a moment, which is no reason for a backlog to use a degraded one.
+    if exclusions.start_slots.values().any(|slots| *slots == 0) {
+        exclusions.start_slots.values_mut().for_each(|slots| *slots = 0);
+    }
+    schedule_on_healthy_nodes(region, &loads, &exclusions, image_holders)
 }
 
 fn schedule_on_healthy_nodes(

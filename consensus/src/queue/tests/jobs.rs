@@ -210,6 +210,8 @@ fn backlog_starts_a_few_sandboxes_per_node_at_a_time() {
     region.submit(3, 110, 1);
     assert_eq!(plan(&mut region, NOW_MS + SLOW_START_MS), 1, "every backlog may start one sandbox");
     assert_eq!(plan(&mut region, NOW_MS + SLOW_START_MS), 0);
+    region.submit(4, 1, SLOTS / NODES);
+    assert_eq!(plan(&mut region, NOW_MS + SLOW_START_MS), 1, "only the degraded node fits this sandbox");
 }
 
 #[test]
