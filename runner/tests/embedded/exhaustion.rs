@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::{Desired, Resources, SandboxSpec};
 use atoll_reconciler::RunnerHandle;
-use atoll_runtime::{Finding, Runtime};
+use atoll_runtime::Runtime;
 use rustix::fs::FallocateFlags;
 
 use crate::TestCase;
@@ -211,19 +211,10 @@ fn full_disk(host: &Host) {
             harness.until_running(number).await;
         }
         let findings = format!("{:?}", runtime.check().await.unwrap());
-        if findings.contains("disk limit of sandboxes is not enforced") {
-            // This is reported as a limitation, so there is no limit to test.
-            println!("not enforced on this host: {findings}");
-            assert!(
-                runtime
-                    .check()
-                    .await
-                    .unwrap()
-                    .iter()
-                    .any(|finding| matches!(finding, Finding::Limitation(_)))
-            );
-            return;
-        }
+        assert!(
+            !findings.contains("disk limit of sandboxes is not enforced"),
+            "this test needs a host that enforces disk limits, which requires loop devices: {findings}"
+        );
         let mut samples = Vec::new();
         while samples.len() < MAX_ATTEMPTS && !samples.last().is_some_and(Latency::is_acceptable) {
             run(&harness.runner, 1, "rm -f /big /more").await;
