@@ -45,6 +45,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// created through another node may not have replicated here yet.
 const ABANDON_AFTER: Duration = Duration::from_secs(20);
 /// The failure reason of an abandoned build. The next request restarts the build.
+/// Do not reword it: nodes, including those of 0.2.0, compare the stored reason with this text.
 pub const ABANDONED_REASON: &str = "nobody waited for this build any more; create again to have it done";
 
 pub struct Catalogue {

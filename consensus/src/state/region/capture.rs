@@ -454,6 +454,7 @@ impl RegionState {
             (CaptureOutcome::Taken(checkpoint), policy, memory) => {
                 record.storage.disk = Disk::Checkpoint(checkpoint.clone());
                 if let (MemoryPolicy::BestEffort, Some(MemoryOutcome::Failed { reason })) = (policy, memory) {
+                    // This text is replicated state, so every release must produce the same wording.
                     record.stop_reason = Some(format!(
                         "the fork has its parent's files and starts anew, as memory was not copied: {reason}"
                     ));

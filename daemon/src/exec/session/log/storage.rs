@@ -26,18 +26,18 @@ impl Storage {
         Storage { file, file_bytes: 0, overflow: Vec::new() }
     }
 
-    /// Appends `bytes`, unless neither the disk nor the overflow has room. Returns whether it did.
+    /// Appends `bytes`, unless both the disk and the overflow buffer are full. Returns whether it did.
     pub fn try_append(&mut self, bytes: &[u8]) -> bool {
         if self.write_to_disk(bytes).is_ok() {
             return true;
         }
         let is_over_budget = TOTAL_BYTES.load(Ordering::Relaxed) >= TOTAL_BYTES_MAX;
         let bytes_max = if is_over_budget { OVER_BUDGET_BYTES_MAX } else { OVERFLOW_BYTES_MAX };
-        let has_room = self.overflow.len() + bytes.len() <= bytes_max;
-        if has_room {
+        let fits = self.overflow.len() + bytes.len() <= bytes_max;
+        if fits {
             self.append_in_memory(bytes);
         }
-        has_room
+        fits
     }
 
     /// Appends `bytes` regardless of the limits.

@@ -26,12 +26,12 @@ impl DigestEncoder {
         self.sent.retain(|_, (sent_at, _)| now - *sent_at < REFRESH_INTERVAL);
         let live = peers.last_heartbeats().into_iter().filter(|(_, at, _)| now - *at < HEARTBEAT_GAP);
         let entry = |(node_id, at, load): (NodeId, Instant, Load)| {
-            let is_news =
+            let should_send =
                 self.sent.get(&node_id).is_none_or(|(_, sent)| significant(*sent) != significant(load));
-            if is_news {
+            if should_send {
                 self.sent.insert(node_id, (now, load));
             }
-            (node_id, (now - at).as_micros().div_ceil(1_000) as u64, is_news.then_some(load))
+            (node_id, (now - at).as_micros().div_ceil(1_000) as u64, should_send.then_some(load))
         };
         Digest(live.map(entry).collect())
     }
