@@ -63,7 +63,7 @@ pub enum Feature {
     Webhooks,
     /// Webhook resends that respect the queue limit.
     BoundedResends,
-    /// Compare-and-swap updates of a sandbox's network rules and secrets.
+    /// Compare-and-swap updates of a sandbox's network rules, secrets and intervals.
     ConditionalUpdates,
     /// Certificates from a public CA.
     Acme,

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::access::{Caller, Credential, SandboxFacts, Target, authorize};
-use atoll_api::egress::EgressUpdate;
 use atoll_api::ids::{RegionName, RequestId, SandboxId};
 use atoll_api::isolation::{DOCKER, ISOLATION, Isolation, wants_docker};
 use atoll_cluster::audit::AuditLog;
@@ -20,7 +19,7 @@ use atoll_common::secrets::Secrets;
 use atoll_consensus::Feature;
 use atoll_consensus::group::{ClusterGroup, GroupError, RegionGroup};
 use atoll_consensus::state::region::{
-    Footprint, Intervals, RegionCommand, RegionOutcome, RegionRejection, SandboxRecord,
+    Footprint, RegionCommand, RegionOutcome, RegionRejection, SandboxRecord,
 };
 use atoll_images::store::Store;
 use atoll_mesh::dial::{ByteStream, Dial, DialError, IdleTimer};
@@ -61,24 +60,6 @@ pub struct RegionHandler {
 }
 
 impl RegionHandler {
-    /// Updates the egress policy. The command includes unchanged fields too, so the record must be current.
-    pub(crate) async fn set_egress(
-        &self,
-        caller: &Caller,
-        set: ops::SetEgress,
-    ) -> Result<SandboxView, OpError> {
-        let ops::SetEgress { sandbox, block_all, networks, domains, proxy, expected } = set;
-        let expected = expected.filter(|_| self.cluster.supports(Feature::ConditionalUpdates));
-        let view = self.find_latest(caller, &sandbox).await?;
-        let sandbox_id = view.sandbox_id;
-        let (networks, domains, proxy) = (networks.as_deref(), domains.as_deref(), proxy.as_deref());
-        let change = EgressUpdate { block_all, networks, domains, proxy };
-        let egress = change.apply_to(&view.record.spec.egress).map_err(bad_request)?;
-        self.validate_proxy(&egress, !view.record.spec.secrets.is_empty())?;
-        self.propose(RegionCommand::SetEgress { sandbox_id, egress, expected, now_ms: now_ms() }).await?;
-        self.find(caller, &sandbox_id.into())
-    }
-
     pub(crate) async fn set_labels(
         &self,
         caller: &Caller,
@@ -121,22 +102,6 @@ impl RegionHandler {
         let command =
             |sandbox_id, _: &_| RegionCommand::SetPublicPort { sandbox_id, port, public, now_ms: now_ms() };
         self.update_record(caller, sandbox, command).await
-    }
-
-    pub(crate) async fn set_intervals(
-        &self,
-        caller: &Caller,
-        set: ops::SetIntervals,
-    ) -> Result<SandboxView, OpError> {
-        // The command includes the unchanged intervals too, so they must be current.
-        self.linearize().await?;
-        let ops::SetIntervals { sandbox, change } = set;
-        self.update_record(caller, sandbox, |sandbox_id, record| RegionCommand::SetIntervals {
-            sandbox_id,
-            intervals: changed_intervals(record, change),
-            now_ms: now_ms(),
-        })
-        .await
     }
 
     /// Updates a sandbox's record. Does not wait for a report from the owner.
@@ -199,23 +164,6 @@ impl RegionHandler {
     pub(crate) async fn linearize(&self) -> Result<(), OpError> {
         self.group.linearize().await.map_err(unavailable)
     }
-}
-
-fn changed_intervals(record: &SandboxRecord, change: IntervalChange) -> Intervals {
-    let mut intervals = Intervals {
-        auto_stop_minutes: record.intervals.auto_stop_minutes,
-        auto_pause_minutes: record.intervals.auto_pause_minutes,
-        auto_archive_minutes: record.intervals.auto_archive_minutes,
-        auto_delete_minutes: record.intervals.auto_delete_minutes,
-        timeout: record.intervals.timeout,
-    };
-    match change {
-        IntervalChange::Stop(minutes) => intervals.auto_stop_minutes = minutes,
-        IntervalChange::Pause(minutes) => intervals.auto_pause_minutes = minutes,
-        IntervalChange::Archive(minutes) => intervals.auto_archive_minutes = minutes,
-        IntervalChange::Delete(minutes) => intervals.auto_delete_minutes = minutes,
-    }
-    intervals
 }
 
 pub(crate) fn bad_request(error: impl std::fmt::Display) -> OpError {

@@ -12,6 +12,7 @@ mod lifecycle;
 mod links;
 mod lookup;
 mod names;
+mod partial_update;
 mod queue;
 mod resources;
 mod services;

@@ -16,6 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub const TESTS: &[TestCase] = &[
     ("sandbox_settings_round_trip", round_trip),
+    ("concurrent_partial_updates_are_all_applied", concurrent_updates),
     ("outbound_requests_use_the_configured_proxy", proxied),
     ("wake_on_request_starts_an_inactive_sandbox", wake_on_request),
     ("running_sandbox_is_resized_without_a_restart", resized),
@@ -58,6 +59,35 @@ fn round_trip(world: &World) {
             world.api(1, Method::POST, &format!("{path}/network-settings"), Some(change)).expect(200).json();
         assert_eq!(changed["networkAllowList"], " 172.16.9.9/12 ");
         assert_eq!(changed["domainAllowList"], settings["domainAllowList"]);
+    }
+}
+
+fn concurrent_updates(world: &World) {
+    let sandbox = world.create_with(0, json!({}));
+    let path = format!("/sandbox/{}", sandbox.id);
+    let mut updates = vec![
+        ("autostop/101", None, "autoStopInterval", json!(101)),
+        ("autoarchive/102", None, "autoArchiveInterval", json!(102)),
+        ("autodelete/103", None, "autoDeleteInterval", json!(103)),
+    ];
+    if world.cluster.runtime != Runtime::Docker {
+        for (field, list) in [("networkAllowList", "192.0.2.0/24"), ("domainAllowList", "listed.test")] {
+            updates.push(("network-settings", Some(json!({ field: list })), field, json!(list)));
+        }
+    }
+
+    std::thread::scope(|scope| {
+        for (index, (route, body, _, _)) in updates.iter().enumerate() {
+            let route = format!("{path}/{route}");
+            scope.spawn(move || {
+                world.api(index % 2, Method::POST, &route, body.clone()).expect(200);
+            });
+        }
+    });
+
+    let info = world.get(0, &path).expect(200).json();
+    for (_, _, field, value) in updates {
+        assert_eq!(info[field], value, "{field}");
     }
 }
 

@@ -10,8 +10,8 @@ use super::index::NodeUsage;
 use super::lifecycle::PhaseReport;
 use super::queue::InitialPlacement;
 use super::{
-    Disk, Intervals, Move, NewSandbox, PreviewTokenRecord, RegionCommand, RegionOutcome, RegionRejection,
-    RegionState, SandboxRecord, SshTokenRecord,
+    Disk, Move, NewSandbox, PreviewTokenRecord, RegionCommand, RegionOutcome, RegionRejection, RegionState,
+    SandboxRecord, SshTokenRecord,
 };
 use crate::state::outbox::OutboxRejection;
 
@@ -73,8 +73,8 @@ impl RegionState {
             SetPublicPort { sandbox_id, port, public, now_ms } => {
                 self.set_public_port(sandbox_id, port, public, now_ms)
             }
-            SetIntervals { sandbox_id, intervals, now_ms } => {
-                self.set_intervals(sandbox_id, intervals, now_ms)
+            SetIntervals { sandbox_id, intervals, expected, now_ms } => {
+                self.set_intervals(sandbox_id, intervals, expected, now_ms)
             }
             RotateSigningKey { sandbox_id, version, now_ms } => {
                 self.rotate_signing_key(sandbox_id, version, now_ms)
@@ -181,15 +181,6 @@ impl RegionState {
             record.touch(now_ms);
         });
         Ok(())
-    }
-
-    fn set_intervals(&mut self, sandbox_id: SandboxId, intervals: Intervals, now_ms: u64) -> ApplyResult {
-        if self.live_record(sandbox_id)?.spec.link.is_some() && intervals.auto_delete_minutes != 0 {
-            return Err(RegionRejection::LinkedNotEphemeral);
-        }
-        self.set_setting(sandbox_id, now_ms, |record| {
-            record.intervals = Intervals { timeout: record.intervals.timeout, ..intervals }
-        })
     }
 
     /// Returns the record unless it is missing or marked deleted.

@@ -209,6 +209,9 @@ pub enum RegionCommand {
     SetIntervals {
         sandbox_id: SandboxId,
         intervals: Intervals,
+        /// The value that the proposer has read. Requires [`crate::Feature::ConditionalUpdates`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        expected: Option<Intervals>,
         now_ms: u64,
     },
     /// Invalidates all signed file URLs of the sandbox. `version` must be the current version plus one; the

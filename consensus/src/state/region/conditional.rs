@@ -7,7 +7,7 @@ use atoll_api::sandbox::Egress;
 use uuid::Uuid;
 
 use super::apply::ApplyResult;
-use super::{RegionRejection, RegionState};
+use super::{Intervals, RegionRejection, RegionState};
 
 impl RegionState {
     pub(super) fn set_egress(
@@ -34,6 +34,25 @@ impl RegionState {
     ) -> ApplyResult {
         require_unmodified(&self.live_record(sandbox_id)?.spec.secrets, expected, &secrets)?;
         self.set_setting(sandbox_id, now_ms, |record| record.spec.secrets = secrets)
+    }
+
+    pub(super) fn set_intervals(
+        &mut self,
+        sandbox_id: SandboxId,
+        intervals: Intervals,
+        expected: Option<Intervals>,
+        now_ms: u64,
+    ) -> ApplyResult {
+        let record = self.live_record(sandbox_id)?;
+        if record.spec.link.is_some() && intervals.auto_delete_minutes != 0 {
+            return Err(RegionRejection::LinkedNotEphemeral);
+        }
+        // The timeout has its own command, so it is neither compared nor changed.
+        let current = record.intervals;
+        let keep_timeout = |intervals: Intervals| Intervals { timeout: current.timeout, ..intervals };
+        let intervals = keep_timeout(intervals);
+        require_unmodified(current, expected.map(keep_timeout), intervals)?;
+        self.set_setting(sandbox_id, now_ms, |record| record.intervals = intervals)
     }
 }
 

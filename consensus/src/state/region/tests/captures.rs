@@ -305,7 +305,12 @@ fn running_or_ephemeral_sandbox_cannot_be_archived() {
         timeout: None,
     };
     let now_ms = NOW_MS;
-    ephemeral.accept(RegionCommand::SetIntervals { sandbox_id: sandbox_id(1), intervals, now_ms });
+    ephemeral.accept(RegionCommand::SetIntervals {
+        sandbox_id: sandbox_id(1),
+        intervals,
+        expected: None,
+        now_ms,
+    });
     ephemeral.reject_desired(1, Desired::Archived, Ephemeral);
 }
 

@@ -380,7 +380,7 @@ fn deleting_sandbox_rejects_changes() {
         place(1, at(2, 2)),
         RegionCommand::SetLabels { sandbox_id, labels: Default::default(), now_ms: NOW_MS },
         RegionCommand::SetPublic { sandbox_id, public: true, now_ms: NOW_MS },
-        RegionCommand::SetIntervals { sandbox_id, intervals, now_ms: NOW_MS },
+        RegionCommand::SetIntervals { sandbox_id, intervals, expected: None, now_ms: NOW_MS },
         RegionCommand::RotateSigningKey { sandbox_id, version: 1, now_ms: NOW_MS },
         ssh_token(1, 1, NOW_MS + 100),
         preview_token(1, 2, 3000, NOW_MS + 100),
@@ -488,7 +488,12 @@ fn settings_are_replaced_not_merged() {
 
     world.accept(set("a"));
     world.accept(set("b"));
-    world.accept(RegionCommand::SetIntervals { sandbox_id: sandbox_id(1), intervals, now_ms: NOW_MS });
+    world.accept(RegionCommand::SetIntervals {
+        sandbox_id: sandbox_id(1),
+        intervals,
+        expected: None,
+        now_ms: NOW_MS,
+    });
 
     let record = world.record(1);
     assert_eq!(record.labels.keys().collect::<Vec<_>>(), ["b"]);
@@ -627,4 +632,24 @@ fn conditional_secrets_update_is_rejected_after_a_concurrent_change() {
     world.reject(swap(Some(1), 3), StaleSetting);
 
     assert_eq!(world.record(1).spec.secrets, secrets(2));
+}
+
+#[test]
+fn conditional_intervals_update_is_rejected_after_a_concurrent_change() {
+    let mut world = World::with_nodes(1).running(1, 1);
+    let swap = |expected: Intervals, intervals: Intervals| RegionCommand::SetIntervals {
+        sandbox_id: sandbox_id(1),
+        intervals,
+        expected: Some(expected),
+        now_ms: NOW_MS,
+    };
+    let initial = world.record(1).intervals;
+    let first = Intervals { auto_stop_minutes: 101, ..initial };
+    let both = Intervals { auto_archive_minutes: 102, ..first };
+
+    world.accept(swap(initial, first));
+    world.reject(swap(initial, Intervals { auto_archive_minutes: 102, ..initial }), StaleSetting);
+    world.accept(swap(first, both));
+
+    assert_eq!(world.record(1).intervals, both);
 }

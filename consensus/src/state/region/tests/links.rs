@@ -23,7 +23,7 @@ fn world() -> World {
 
 fn intervals(auto_delete_minutes: i32) -> RegionCommand {
     let intervals = Intervals { auto_delete_minutes, ..new_sandbox("", 1).intervals };
-    RegionCommand::SetIntervals { sandbox_id: sandbox_id(2), intervals, now_ms: NOW_MS + 5 }
+    RegionCommand::SetIntervals { sandbox_id: sandbox_id(2), intervals, expected: None, now_ms: NOW_MS + 5 }
 }
 
 #[test]

@@ -44,7 +44,12 @@ fn extension_wins_over_a_delayed_enforcement() {
     let intervals = world.record(1).intervals;
     world.accept(set(TimeoutChange::Extend(20)));
     world.accept(set(TimeoutChange::Extend(1)));
-    world.accept(RegionCommand::SetIntervals { sandbox_id: sandbox_id(1), intervals, now_ms: NOW_MS });
+    world.accept(RegionCommand::SetIntervals {
+        sandbox_id: sandbox_id(1),
+        intervals,
+        expected: None,
+        now_ms: NOW_MS,
+    });
     world.accept(enforce(DEADLINE_MS));
     assert_eq!(world.record(1).desired, Desired::Running);
 }

@@ -1,0 +1,86 @@
+//! Partial updates of a sandbox's network rules and intervals. Their Raft commands replace the whole setting, so
+//! each update is a compare-and-swap that is retried after a concurrent change.
+
+use atoll_api::access::Caller;
+use atoll_api::egress::EgressUpdate;
+use atoll_api::ids::SandboxId;
+use atoll_api::sandbox::Egress;
+use atoll_common::clock::now_ms;
+use atoll_consensus::Feature;
+use atoll_consensus::state::region::{
+    Intervals, RegionCommand, RegionOutcome, RegionRejection, SandboxRecord,
+};
+use atoll_ops::regional::{SetEgress, SetIntervals};
+use atoll_ops::{IntervalChange, OpError, SandboxReference, SandboxView};
+
+use crate::region::{RegionHandler, bad_request, map_rejection, unavailable};
+
+/// An attempt fails only if another update succeeds, so this many simultaneous updates all succeed.
+const ATTEMPTS_MAX: usize = 32;
+
+impl RegionHandler {
+    pub(crate) async fn set_egress(&self, caller: &Caller, set: SetEgress) -> Result<SandboxView, OpError> {
+        let SetEgress { sandbox, block_all, networks, domains, proxy, expected } = set;
+        let (networks, domains, proxy) = (networks.as_deref(), domains.as_deref(), proxy.as_deref());
+        let change = EgressUpdate { block_all, networks, domains, proxy };
+        // A retry cannot satisfy the caller's own precondition.
+        let attempts = if expected.is_some() { 1 } else { ATTEMPTS_MAX };
+        self.compare_and_swap(caller, sandbox, attempts, |sandbox_id, record| {
+            let current = &record.spec.egress;
+            let egress = change.apply_to(current).map_err(bad_request)?;
+            self.validate_proxy(&egress, !record.spec.secrets.is_empty())?;
+            let expected =
+                expected.clone().unwrap_or_else(|| Box::new(Egress { policy: None, ..current.clone() }));
+            let expected = self.cluster.supports(Feature::ConditionalUpdates).then_some(expected);
+            Ok(RegionCommand::SetEgress { sandbox_id, egress, expected, now_ms: now_ms() })
+        })
+        .await
+    }
+
+    pub(crate) async fn set_intervals(
+        &self,
+        caller: &Caller,
+        set: SetIntervals,
+    ) -> Result<SandboxView, OpError> {
+        let SetIntervals { sandbox, change } = set;
+        self.compare_and_swap(caller, sandbox, ATTEMPTS_MAX, |sandbox_id, record| {
+            let intervals = changed_intervals(record.intervals, change);
+            let expected = self.cluster.supports(Feature::ConditionalUpdates).then_some(record.intervals);
+            Ok(RegionCommand::SetIntervals { sandbox_id, intervals, expected, now_ms: now_ms() })
+        })
+        .await
+    }
+
+    /// Builds a command from the latest record and proposes it, up to `attempts` times while it is rejected as stale.
+    async fn compare_and_swap(
+        &self,
+        caller: &Caller,
+        mut sandbox: SandboxReference,
+        attempts: usize,
+        build_command: impl Fn(SandboxId, &SandboxRecord) -> Result<RegionCommand, OpError>,
+    ) -> Result<SandboxView, OpError> {
+        for _ in 0..attempts {
+            let view = self.find_latest(caller, &sandbox).await?;
+            // The name may be reused between attempts.
+            sandbox = view.sandbox_id.into();
+            let command = build_command(view.sandbox_id, &view.record)?;
+            self.check_footprint(&command)?;
+            match self.group.propose(command).await.map_err(unavailable)? {
+                RegionOutcome::Applied => return self.find(caller, &sandbox),
+                RegionOutcome::Rejected(RegionRejection::StaleSetting) => {}
+                RegionOutcome::Rejected(rejection) => return Err(map_rejection(rejection)),
+            }
+        }
+        Err(map_rejection(RegionRejection::StaleSetting))
+    }
+}
+
+fn changed_intervals(mut intervals: Intervals, change: IntervalChange) -> Intervals {
+    match change {
+        IntervalChange::Stop(minutes) => intervals.auto_stop_minutes = minutes,
+        IntervalChange::Pause(minutes) => intervals.auto_pause_minutes = minutes,
+        IntervalChange::Archive(minutes) => intervals.auto_archive_minutes = minutes,
+        IntervalChange::Delete(minutes) => intervals.auto_delete_minutes = minutes,
+    }
+    intervals
+}
