@@ -74,6 +74,7 @@ pub const DASHBOARD_EXTENDED: &[TestCase] = &[
         run_dashboard_script(world, "dashboard/workflows.mjs")
     }),
     ("dashboard_checkpoint_timeline_works", |world| run_dashboard_script(world, "dashboard/checkpoints.mjs")),
+    ("dashboard_allows_a_denied_host", |world| run_dashboard_script(world, "dashboard/egress.mjs")),
     ("dashboard_pages_are_accessible", |world| run_dashboard_script(world, "dashboard/accessibility.mjs")),
 ];
 
