@@ -211,6 +211,10 @@ impl ControlPlane {
                 // An error in the local region fails the request. An unavailable remote region is only
                 // reported.
                 Ok(Err(error)) if region == self.home => return Err(error),
+                Err(_) if region == self.home => {
+                    let message = format!("region {region} did not respond in time; retry the request");
+                    return Err(OpError::Unavailable { message, retry_after_s: 1 });
+                }
                 Ok(Err(OpError::Unavailable { .. })) | Err(_) => unreachable_regions.push(region),
                 Ok(Err(error)) => return Err(error),
             }
