@@ -37,8 +37,8 @@ const LARGE_REGION_SIZE: u64 = 50;
 const MAX_REGION_SIZE: u64 = 200;
 /// A region with learners, in which heartbeats are relayed.
 const RELAYED_REGION_SIZE: u64 = 7;
-/// The smallest region in which the leader and one other node do not form a quorum.
-const TARGETED_REGION_SIZE: u64 = 5;
+/// The smallest region with five voters and a learner.
+const TARGETED_REGION_SIZE: u64 = 6;
 /// Long enough to elect a leader, mark a node down and fail over its sandboxes.
 const TARGETED_FAULT_DURATION: Duration = Duration::from_secs(14);
 /// Number of seeds within which each injected bug must be detected.
@@ -247,13 +247,18 @@ impl Region {
         sleep(pause).await;
     }
 
-    /// Returns the followers that run sandboxes, or all nodes if there are none.
+    /// Returns the followers that run sandboxes, or all nodes if there are none. Learners take precedence,
+    /// because a voter soon deposes a leader with which it is isolated.
     async fn follower_owners(&self) -> Vec<NodeId> {
         self.settle().await;
         let leader = self.simulation.region_leader().await;
         let instances = (0..SANDBOXES).flat_map(|sandbox| self.observer.live(sandbox_id(sandbox)));
         let owners: Vec<NodeId> = instances.map(|(_, node)| node).filter(|node| *node != leader).collect();
-        if owners.is_empty() { self.simulation.nodes() } else { owners }
+        let region = self.simulation.node(leader).region(&Simulation::region());
+        let voters = region.expect("every node hosts the region").status().voters;
+        let learners = owners.iter().copied().filter(|node| !voters.contains(node)).collect();
+        let preferred = [learners, owners].into_iter().find(|nodes: &Vec<NodeId>| !nodes.is_empty());
+        preferred.unwrap_or_else(|| self.simulation.nodes())
     }
 
     async fn settle(&self) {
