@@ -349,8 +349,13 @@ impl Cgroup {
 fn write(dir: &Path, file: &str, value: &impl std::fmt::Display) -> io::Result<()> {
     let path = dir.join(file);
     fs::write(&path, value.to_string()).map_err(|error| {
-        io::Error::new(error.kind(), format!("write {value} to {}: {error}", path.display()))
+        io::Error::new(error_kind(&error), format!("write {value} to {}: {error}", path.display()))
     })
+}
+
+/// A cgroup that is removed between the open and the write fails with `ENODEV` instead of `ENOENT`.
+fn error_kind(error: &io::Error) -> io::ErrorKind {
+    if error.raw_os_error() == Some(libc::ENODEV) { io::ErrorKind::NotFound } else { error.kind() }
 }
 
 /// Ignores errors about files that not every kernel has.
@@ -404,6 +409,14 @@ mod tests {
         };
         cgroup.dirs().iter().for_each(|dir| fs::create_dir_all(dir).unwrap());
         cgroup
+    }
+
+    #[test]
+    fn a_cgroup_that_is_removed_during_a_write_is_not_found() {
+        let kind = |code| error_kind(&io::Error::from_raw_os_error(code));
+
+        assert_eq!(kind(libc::ENODEV), io::ErrorKind::NotFound);
+        assert_eq!(kind(libc::EBUSY), io::ErrorKind::ResourceBusy);
     }
 
     #[test]
