@@ -167,6 +167,15 @@ async fn acknowledged_writes_survive_full_restart() {
     wait_for_replication(&simulation, 0..21).await;
 }
 
+async fn wait_for_purge(simulation: &Simulation, node: NodeId) {
+    let first_entry = [&b"log/"[..], &0u64.to_be_bytes()].concat();
+    eventually(Duration::from_secs(5), "the log is purged", || {
+        let log = simulation.disk(node).scan("cluster", b"log/".to_vec()..b"log0".to_vec(), 1).unwrap();
+        log.iter().all(|(key, _)| *key != first_entry)
+    })
+    .await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_wiped_node_catches_up_by_snapshot_when_the_log_is_purged() {
     let mut simulation = Simulation::new(SEED);
@@ -177,8 +186,7 @@ async fn a_wiped_node_catches_up_by_snapshot_when_the_log_is_purged() {
     put_all(&simulation, N1, 0..200).await;
 
     let leader = cluster_leader(&simulation).await;
-    let first = simulation.disk(leader).scan("cluster", b"log/".to_vec()..b"log0".to_vec(), 1).unwrap();
-    assert_ne!(first[0].0, [&b"log/"[..], &0u64.to_be_bytes()].concat(), "nothing was purged");
+    wait_for_purge(&simulation, leader).await;
     let follower = [N1, N2, N3].into_iter().find(|node| *node != leader).unwrap();
     simulation.wipe(follower).await;
     simulation.start(follower).await;
@@ -201,6 +209,9 @@ async fn nodes_restart_with_purged_log() {
 
     for round in 0..4u128 {
         put_all(&simulation, N2, round * 30..(round + 1) * 30).await;
+        for node in [N1, N2, N3] {
+            wait_for_purge(&simulation, node).await;
+        }
         for node in [N1, N2, N3] {
             simulation.crash(node).await;
         }

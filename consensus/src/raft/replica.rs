@@ -55,6 +55,7 @@ pub struct Replica {
     pacer: Arc<Pacer>,
     recheck: Arc<Notify>,
     growth: Arc<LogGrowth>,
+    entries_kept: u64,
     network: GroupNetwork,
     node_id: NodeId,
     space: String,
@@ -107,7 +108,8 @@ impl Replica {
             election_timeout_max: timings.election_max_ms,
             install_snapshot_timeout: u64::try_from(SNAPSHOT_TIMEOUT.as_millis()).unwrap_or(u64::MAX),
             snapshot_policy: SnapshotPolicy::LogsSinceLast(compaction.snapshot_every_entries),
-            max_in_snapshot_log_to_keep: compaction.entries_kept,
+            // Only `compact_if_due` purges. openraft's own policy would move a postponed purge backwards.
+            max_in_snapshot_log_to_keep: u64::MAX,
             replication_lag_threshold: compaction.snapshot_every_entries + compaction.entries_kept,
             ..Config::default()
         };
@@ -135,9 +137,21 @@ impl Replica {
         let lease = Duration::from_millis(timings.election_max_ms);
         let election =
             Arc::new(ElectionTrigger::new(node_id.0, raft.clone(), lease, heartbeat, Arc::clone(&recheck)));
-        let growth = machine.growth();
+        let (growth, entries_kept) = (machine.growth(), compaction.entries_kept);
         Ok((
-            Replica { raft, election, pacer, recheck, growth, network, node_id, space, disk, executor },
+            Replica {
+                raft,
+                election,
+                pacer,
+                recheck,
+                growth,
+                entries_kept,
+                network,
+                node_id,
+                space,
+                disk,
+                executor,
+            },
             machine,
         ))
     }
@@ -246,17 +260,24 @@ impl Replica {
         self.recheck.notified().await;
     }
 
-    /// Takes a snapshot if the log has grown enough. Entries since the previous snapshot are kept for lagging
-    /// followers. Call this frequently.
+    /// Takes a snapshot if the log has grown enough, and purges old entries. Lagging followers can still get
+    /// [`Compaction::entries_kept`] entries, or those since the previous snapshot if entries are large. Call
+    /// this frequently.
     pub async fn compact_if_due(&self) {
-        if !self.growth.is_snapshot_due() {
-            return;
-        }
-        let before = self.raft.metrics().borrow().snapshot;
-        // These calls only fail if the replica has stopped, which its view reports.
-        let _ = self.raft.trigger().snapshot().await;
-        if let Some(before) = before {
-            let _ = self.raft.trigger().purge_log(before.index).await;
+        let (snapshot, purged) = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow();
+            (metrics.snapshot.index(), metrics.purged.index())
+        };
+        // The triggers only fail if the replica has stopped, which its view reports.
+        let last_obsolete = if self.growth.is_snapshot_due() {
+            let _ = self.raft.trigger().snapshot().await;
+            snapshot
+        } else {
+            snapshot.and_then(|index| index.checked_sub(self.entries_kept))
+        };
+        if let Some(index) = last_obsolete.filter(|index| Some(*index) > purged) {
+            let _ = self.raft.trigger().purge_log(index).await;
         }
     }
 
