@@ -13,17 +13,51 @@ struct CgroupFiles {
     limit: &'static str,
     usage: &'static str,
     page_cache: [&'static str; 2],
+    swap_cache: SwapCacheFields,
 }
 
+/// The names of the statistics that measure swapped-out pages that are still in memory.
+struct SwapCacheFields {
+    cached: &'static str,
+    /// The LRU lists of all pages that can be swapped.
+    swappable: [&'static str; 2],
+    /// The swappable pages that are mapped or belong to a tmpfs.
+    in_use: [&'static str; 2],
+}
+
+impl SwapCacheFields {
+    /// The kernel frees these pages only on demand, and does not report them as available. Pages that were
+    /// read again also stay in the cache, and do not count.
+    fn reclaimable(&self, statistics: &str) -> u64 {
+        let unused = sum(statistics, self.swappable).saturating_sub(sum(statistics, self.in_use));
+        unused.min(field(statistics, self.cached).unwrap_or(0))
+    }
+}
+
+const HOST_SWAP_CACHE: SwapCacheFields = SwapCacheFields {
+    cached: "SwapCached:",
+    swappable: ["Active(anon):", "Inactive(anon):"],
+    in_use: ["AnonPages:", "Shmem:"],
+};
 const CGROUP_V1: CgroupFiles = CgroupFiles {
     limit: "memory.limit_in_bytes",
     usage: "memory.usage_in_bytes",
     page_cache: ["total_active_file", "total_inactive_file"],
+    swap_cache: SwapCacheFields {
+        cached: "total_swapcached",
+        swappable: ["total_active_anon", "total_inactive_anon"],
+        in_use: ["total_rss", "total_shmem"],
+    },
 };
 const CGROUP_V2: CgroupFiles = CgroupFiles {
     limit: "memory.max",
     usage: "memory.current",
     page_cache: ["active_file", "inactive_file"],
+    swap_cache: SwapCacheFields {
+        cached: "swapcached",
+        swappable: ["active_anon", "inactive_anon"],
+        in_use: ["anon", "shmem"],
+    },
 };
 
 /// Amounts are in bytes.
@@ -42,7 +76,7 @@ impl HostMemory {
         let bytes = |name| field(&meminfo, name)?.checked_mul(1024);
         Some(HostMemory {
             total: bytes("MemTotal:")?,
-            available: bytes("MemAvailable:")?,
+            available: bytes("MemAvailable:")? + HOST_SWAP_CACHE.reclaimable(&meminfo) * 1024,
             swap_total: bytes("SwapTotal:")?,
             swap_free: bytes("SwapFree:")?,
         })
@@ -98,7 +132,11 @@ impl HostMemory {
 fn unreclaimable_bytes(cgroup: &Path, files: &CgroupFiles) -> Option<u64> {
     let usage: u64 = fs::read_to_string(cgroup.join(files.usage)).ok()?.trim().parse().ok()?;
     let stat = fs::read_to_string(cgroup.join("memory.stat")).ok()?;
-    Some(usage.saturating_sub(files.page_cache.iter().filter_map(|name| field(&stat, name)).sum()))
+    Some(usage.saturating_sub(sum(&stat, files.page_cache) + files.swap_cache.reclaimable(&stat)))
+}
+
+fn sum(text: &str, names: [&str; 2]) -> u64 {
+    names.iter().filter_map(|name| field(text, name)).sum()
 }
 
 /// Returns the number that follows `name` at the start of a line.
@@ -109,6 +147,19 @@ fn field(text: &str, name: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn swapped_out_pages_are_available_until_they_are_read_again() {
+        let cgroup = tempfile::tempdir().unwrap();
+        fs::write(cgroup.path().join(CGROUP_V1.usage), "210").unwrap();
+        let used = |mapped: u64, cached: u64| {
+            let stat = format!("total_rss {mapped}\ntotal_swapcached {cached}\ntotal_inactive_anon 200\n");
+            fs::write(cgroup.path().join("memory.stat"), stat).unwrap();
+            unreclaimable_bytes(cgroup.path(), &CGROUP_V1).unwrap()
+        };
+
+        assert_eq!([used(200, 0), used(0, 200), used(150, 200)], [210, 10, 160]);
+    }
 
     #[test]
     fn an_ancestor_limit_applies_and_its_page_cache_is_available() {
