@@ -116,6 +116,13 @@ def idle(args: argparse.Namespace) -> None:
             report(f"{name}: added by {args.sandboxes} idle sandboxes", added, "% of a core")
 
 
+def create(args: argparse.Namespace) -> None:
+    """The latency of a create from a cached image."""
+    for name, atoll in interleaved_builds(args):
+        with dev_cluster(atoll, BASELINE_NODES) as cluster:
+            report(f"{name}: median create", median_create_ms(cluster), "ms")
+
+
 def run_task(client: Client, sandbox: Any) -> None:
     client.wait_until_started(sandbox)
     assert client.run(sandbox, "echo $HOSTNAME") == sandbox["id"]
@@ -180,12 +187,12 @@ def job(args: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    scenarios = {scenario.__name__: scenario for scenario in (nodes, idle, churn, job)}
+    scenarios = {scenario.__name__: scenario for scenario in (nodes, idle, create, churn, job)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("scenarios", nargs="+", choices=scenarios)
     parser.add_argument("--atoll", default="target/release/atoll", help="the build to measure")
-    parser.add_argument("--reference", help="idle, churn: a build to compare with")
-    parser.add_argument("--rounds", type=int, default=2, help="nodes, idle, churn: repetitions")
+    parser.add_argument("--reference", help="idle, create, churn: a build to compare with")
+    parser.add_argument("--rounds", type=int, default=2, help="nodes, idle, create, churn: repetitions")
     parser.add_argument("--seconds", type=float, default=60, help="nodes, idle, churn: length of a measurement")
     parser.add_argument("--nodes", type=int, default=50, help="nodes: cluster size, at least 3 per region")
     parser.add_argument("--regions", type=int, default=5, help="nodes: number of regions")
