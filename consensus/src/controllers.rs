@@ -106,7 +106,7 @@ pub async fn watch_replica(
     let mut watchdog = Watchdog::new(election_max);
     let mut changes = replica.watch();
     loop {
-        let (view, now) = (replica.view(), Instant::now());
+        let (view, now) = (replica.updated_view().await, Instant::now());
         leadership.update(&view);
         if let Some(cause) = &view.fatal_error {
             let cause = format!("the replica of {name} has stopped: {cause}");

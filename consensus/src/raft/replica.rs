@@ -197,6 +197,21 @@ impl Replica {
         View::from(&*self.raft.metrics().borrow())
     }
 
+    /// Returns a view that includes every change that [`Replica::watch`] has reported. openraft announces a
+    /// change before it updates the view, which another thread can observe.
+    pub async fn updated_view(&self) -> View {
+        let (server, mut metrics) = (self.raft.server_metrics(), self.raft.metrics());
+        let is_updated = |metrics: &RaftMetrics<u64, EmptyNode>| {
+            let server = server.borrow();
+            metrics.state == server.state
+                && metrics.vote == server.vote
+                && metrics.current_leader == server.current_leader
+                && metrics.membership_config.log_id() == server.membership_config.log_id()
+        };
+        let _ = metrics.wait_for(|metrics| metrics.running_state.is_err() || is_updated(metrics)).await;
+        self.view()
+    }
+
     /// Unlike [`Replica::view`], this takes constant time.
     pub fn is_leader(&self) -> bool {
         self.raft.server_metrics().borrow().state == ServerState::Leader
