@@ -1,4 +1,4 @@
-"""Checks that network rules from E2B's SDK are enforced, against the simulated host of `e2e/internet.rs`."""
+"""Checks that network rules from E2B's SDK are enforced, against the simulated host of `e2e/harness/internet.rs`."""
 
 import time
 import unittest

@@ -3,72 +3,29 @@
 //! Most tests share a cluster of four nodes in two regions, one for each suite and runtime
 //! (`shared_cluster.rs`). The others start their own cluster. `deploy/test.sh` runs the tests with the same
 //! path prefix in one process.
+//!
+//! The modules are grouped by subject. A test's name is set where the test is listed, and does not depend on
+//! its module.
 
-mod api;
-mod audits;
-mod auto_stop;
-mod bad_input;
-mod bucket;
-mod buckets;
-mod builds;
-mod catalogue;
-mod certificate;
-mod checkpoints;
-mod cli;
-mod commands;
-mod coverage;
-mod data_path;
-mod default_snapshot;
-mod disks;
-mod docker_inside;
-mod domains;
-mod durability;
-mod e2b;
-mod editors;
-mod egress;
-mod events;
-mod frameworks;
-mod integrations;
-mod internet;
-mod isolation;
-mod lazy_images;
-mod links;
-mod lists;
-mod logins;
-mod manual;
-mod membership;
-mod monitoring;
-mod moves;
-mod names;
-mod organizations;
-mod processes;
-mod providers;
-mod queue;
-mod quorum;
-mod registry;
-mod resources;
-mod restarts;
-mod sdk;
-mod secrets;
-mod services;
+mod auth;
+mod clients;
+mod cluster;
+mod harness;
+mod images;
+mod network;
+mod observability;
+mod rest;
+mod sandboxes;
 mod shared_cluster;
-mod ssh_certificates;
-mod telemetry;
-mod termination;
-mod toolbox;
-mod traces;
-mod upgrade;
-mod volumes;
-mod warm_pools;
-mod webhooks;
-mod world;
+mod storage;
 
 use std::process::ExitCode;
 
 use atoll_testkit::Suite;
 use libtest_mimic::{Arguments, Failed};
 
-use world::World;
+use harness::internet;
+use harness::world::World;
 
 /// A test's name and its body, which receives the cluster.
 type TestCase = (&'static str, fn(&World));
@@ -83,31 +40,31 @@ fn main() -> ExitCode {
         has_failed |= group.run(&arguments).is_err();
     }
     let with_own_cluster = [
-        certificate::tests(),
-        cli::tests(),
-        queue::tests(),
-        quorum::tests(),
-        auto_stop::tests(),
-        durability::tests(),
-        e2b::own_cluster::tests(),
-        traces::tests(),
-        upgrade::tests(),
-        bucket::tests(),
-        internet::tests(Suite::Default, secrets::TESTS),
-        internet::tests(Suite::Gvisor, secrets::GVISOR_TESTS),
-        internet::tests(Suite::Default, egress::TESTS),
-        internet::tests(Suite::Gvisor, egress::GVISOR_TESTS),
-        internet::tests(Suite::DockerInside, docker_inside::TESTS),
-        lazy_images::tests(),
-        logins::tests(),
-        providers::tests(),
-        manual::tests(),
-        webhooks::tests(),
-        moves::tests(),
-        restarts::tests(),
-        services::tests(),
-        frameworks::tests(),
-        integrations::tests(),
+        network::certificate::tests(),
+        clients::cli::tests(),
+        sandboxes::queue::tests(),
+        cluster::quorum::tests(),
+        sandboxes::auto_stop::tests(),
+        storage::durability::tests(),
+        clients::e2b::own_cluster::tests(),
+        observability::traces::tests(),
+        cluster::upgrade::tests(),
+        storage::bucket::tests(),
+        internet::tests(Suite::Default, network::secrets::TESTS),
+        internet::tests(Suite::Gvisor, network::secrets::GVISOR_TESTS),
+        internet::tests(Suite::Default, network::egress::TESTS),
+        internet::tests(Suite::Gvisor, network::egress::GVISOR_TESTS),
+        internet::tests(Suite::DockerInside, sandboxes::docker_inside::TESTS),
+        images::lazy_images::tests(),
+        auth::logins::tests(),
+        cluster::providers::tests(),
+        clients::manual::tests(),
+        observability::webhooks::tests(),
+        sandboxes::moves::tests(),
+        cluster::restarts::tests(),
+        sandboxes::services::tests(),
+        network::frameworks::tests(),
+        clients::integrations::tests(),
     ];
     let sequential = Arguments { test_threads: Some(1), ..arguments };
     has_failed |=

@@ -7,8 +7,17 @@ use atoll_testkit::Suite;
 use atoll_testkit::dev::{DevCluster, Runtime};
 use libtest_mimic::{Arguments, Trial};
 
-use crate::world::World;
-use crate::*;
+use crate::auth::{organizations, ssh_certificates};
+use crate::clients::{cli, e2b, editors, manual, sdk};
+use crate::cluster::{membership, processes};
+use crate::harness::world::World;
+use crate::images::{builds, catalogue, default_snapshot, registry};
+use crate::network::{audits, data_path, domains, links, secrets};
+use crate::observability::{events, monitoring, telemetry};
+use crate::rest::{api, bad_input, coverage, lists, names};
+use crate::sandboxes::{commands, isolation, resources, services, termination, toolbox, warm_pools};
+use crate::storage::{buckets, checkpoints, disks, volumes};
+use crate::{TestCase, catch_panic};
 
 /// The tests that run on one cluster.
 pub struct Group {

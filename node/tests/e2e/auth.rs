@@ -1,0 +1,5 @@
+//! Tests authentication, authorization and multi-tenancy.
+
+pub mod logins;
+pub mod organizations;
+pub mod ssh_certificates;

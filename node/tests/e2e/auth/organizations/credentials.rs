@@ -1,0 +1,283 @@
+//! Anything derived from a credential has at most its permissions and its lifetime.
+
+use std::io::Read;
+use std::process::Stdio;
+use std::time::{Duration, SystemTime};
+
+use atoll_api_rest::Timestamp;
+use futures_util::StreamExt;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use reqwest::Method;
+use serde_json::{Value, json};
+use tokio_tungstenite::tungstenite::client::IntoClientRequest;
+
+use super::Tenant;
+use crate::clients::e2b;
+use crate::harness::world::{TestResponse, US, World};
+use crate::network::data_path::{ECHO, Ssh};
+
+const KEY_LIFETIME: Duration = Duration::from_secs(15);
+const REVOCATION_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Sends requests through a node outside the sandboxes' region.
+struct Client<'w> {
+    world: &'w World,
+    token: String,
+}
+
+impl<'w> Client<'w> {
+    fn send(&self, method: Method, path: &str, body: Value) -> TestResponse {
+        let url = format!("{}{path}", self.world.cluster.node(US).http);
+        let request = self.world.http.request(method, url).bearer_auth(&self.token);
+        self.world.send(if body.is_null() { request } else { request.json(&body) })
+    }
+
+    fn get(&self, path: &str) -> TestResponse {
+        self.send(Method::GET, path, Value::Null)
+    }
+
+    #[track_caller]
+    fn post(&self, path: &str, body: Value) -> Value {
+        let response = self.send(Method::POST, path, body);
+        assert!(response.status < 300, "{path}: {}", response.body);
+        response.json()
+    }
+
+    fn with_token(&self, token: &Value) -> Client<'w> {
+        Client { world: self.world, token: text(token).to_owned() }
+    }
+
+    fn create_key(&self, body: Value) -> Client<'w> {
+        self.with_token(&self.post("/api/api-keys", body)["value"])
+    }
+
+    fn invite(&self, organization: &str, name: &str) -> String {
+        let body = json!({ "email": format!("{name}@example.org"), "role": "owner", "assignedRoleIds": [] });
+        let invitation = self.post(&format!("/api/organizations/{organization}/invitations"), body);
+        text(&invitation["link"]).split_once("#invitation=").unwrap().1.to_owned()
+    }
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap()
+}
+
+fn redeem(world: &World, invitation: &str) -> TestResponse {
+    let request = world.http.post(format!("{}/invitations/redeem", world.cluster.api(US)));
+    world.send(request.json(&json!({ "token": invitation, "name": "New" })))
+}
+
+fn after(duration: Duration) -> Timestamp {
+    Timestamp((SystemTime::UNIX_EPOCH.elapsed().unwrap() + duration).as_millis() as u64)
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Revocation {
+    KeyDeleted,
+    KeyExpired,
+    RoleLost,
+}
+
+pub fn lifetime(world: &World) {
+    std::thread::scope(|scope| {
+        for revocation in [Revocation::KeyDeleted, Revocation::KeyExpired, Revocation::RoleLost] {
+            std::thread::Builder::new()
+                .name(format!("{revocation:?}"))
+                .spawn_scoped(scope, move || check_lifetime(world, revocation))
+                .unwrap();
+        }
+    });
+}
+
+fn check_lifetime(world: &World, revocation: Revocation) {
+    let tenant = Tenant::new(world, &format!("{revocation:?}"));
+    let (owner, organization) = (Client { world, token: tenant.key.clone() }, tenant.id());
+    let id = text(&owner.post("/api/sandbox", json!({}))["id"]).to_owned();
+    let serve = format!(
+        "cat > echo.py <<'END'{ECHO}END\nsetsid python3 echo.py >/dev/null 2>&1 </dev/null &\n\
+         until bash -c ': </dev/tcp/127.0.0.1/8001'; do sleep 0.1; done"
+    );
+    owner.post(&format!("/toolbox/{id}/process/execute"), json!({ "command": serve }));
+    let member = owner.with_token(&redeem(world, &owner.invite(&organization, "member")).json()["key"]);
+    let user = member.get("/api/api-keys/current").json()["userId"].clone();
+    let expiry = (revocation == Revocation::KeyExpired).then(|| after(KEY_LIFETIME));
+    let key = member.create_key(json!({ "name": "issuer", "expiresAt": expiry }));
+
+    let token =
+        key.with_token(&key.post(&format!("/api/v2/sandboxes/{id}/access-token"), json!({}))["access_token"]);
+    let e2b = e2b::Connection::new(world, &key.token, &id);
+    assert_eq!(e2b.statuses(), [200; 3]);
+    let invitation = key.invite(&organization, "pending");
+    let invited = key.with_token(&redeem(world, &key.invite(&organization, "redeemed")).json()["key"]);
+    assert_eq!(invited.get("/api/api-keys/current").json()["expiresAt"], json!(expiry));
+    let link = json!({ "method": "GET", "path": "echo.py", "expires_at": after(Duration::from_secs(3600)) });
+    let link = key.post(&format!("/api/v2/sandboxes/{id}/files/sign"), link);
+    let signed =
+        key.get(&format!("/api/sandbox/{id}/ports/8001/signed-preview-url?expiresInSeconds=3600")).json();
+    let preview = format!("8001-{}", text(&signed["token"]));
+    let connect = |path: &str, header: &'static str, value: String| {
+        let url = format!("{}{path}", world.cluster.node(US).http.replace("http:", "ws:"));
+        let mut request = url.into_client_request().unwrap();
+        request.headers_mut().insert(header, value.parse().unwrap());
+        world.block_on(tokio_tungstenite::connect_async(request)).unwrap().0
+    };
+    let terminal = |name: &str, client: &Client<'_>| {
+        connect(
+            &format!("/toolbox/{id}/process/pty/create-connect?id={name}"),
+            "authorization",
+            format!("Bearer {}", client.token),
+        )
+    };
+    let sockets = [
+        ("the key's terminal", terminal("key", &key)),
+        ("the token's terminal", terminal("token", &token)),
+        (
+            "the signed preview",
+            connect("/", "host", format!("{preview}.{}", world.cluster.ready.preview_domain)),
+        ),
+    ];
+    let mut unrelated = terminal("owner", &owner);
+    let ssh = Ssh::with_access(world, &key.post(&format!("/api/sandbox/{id}/ssh-access"), Value::Null), US);
+    let mut session = ssh.command(&["echo; sleep 60"]).stdout(Stdio::piped()).spawn().unwrap();
+    session.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+
+    match revocation {
+        Revocation::KeyDeleted => {
+            drop(member.send(Method::DELETE, "/api/api-keys/issuer", Value::Null).expect(204))
+        }
+        Revocation::KeyExpired => {}
+        Revocation::RoleLost => {
+            let access = format!("/api/organizations/{organization}/users/{}/access", text(&user));
+            owner.post(&access, json!({ "role": "member", "assignedRoleIds": [] }));
+        }
+    }
+
+    assert!(!session.wait().unwrap().success(), "the SSH session stayed open");
+    for (name, mut socket) in sockets {
+        assert!(closes_within(world, &mut socket, REVOCATION_TIMEOUT), "{name} stayed open");
+    }
+    assert!(!closes_within(world, &mut unrelated, Duration::from_secs(1)));
+    assert!(!ssh.run(&["true"]).status.success());
+    token.get(&format!("/toolbox/{id}/version")).expect(401);
+    token.send(Method::POST, &format!("/api/v2/sandboxes/{id}/stop"), json!({})).expect(401);
+    assert!((400..500).contains(&world.send(world.preview(US, &preview, Method::GET, "/")).status));
+    redeem(world, &invitation).expect(404);
+    assert_eq!(e2b.statuses(), [401; 3]);
+    // File links are signed with the sandbox's key, so only their expiry follows the API key.
+    assert_eq!(
+        world.send(world.http.get(text(&link["url"]))).status != 200,
+        revocation == Revocation::KeyExpired
+    );
+}
+
+fn closes_within<T, E>(
+    world: &World,
+    socket: &mut (impl StreamExt<Item = Result<T, E>> + Unpin),
+    limit: Duration,
+) -> bool {
+    let closed = async { while let Some(Ok(_)) = socket.next().await {} };
+    world.block_on(async { tokio::time::timeout(limit, closed).await.is_ok() })
+}
+
+pub fn permissions(world: &World) {
+    const NAMES: [&str; 6] = [
+        "write:sandboxes",
+        "delete:sandboxes",
+        "write:snapshots",
+        "write:volumes",
+        "manage:api_keys",
+        "manage:secrets",
+    ];
+    let tenant = Tenant::new(world, "permissions");
+    let (owner, organization) = (Client { world, token: tenant.key.clone() }, tenant.id());
+    let id = text(&owner.post("/api/sandbox", json!({}))["id"]).to_owned();
+    owner.create_key(json!({ "name": "unrestricted" }));
+    let secret =
+        owner.post("/api/secret", json!({ "name": "s3", "value": "hidden-value", "hosts": ["s3.invalid"] }));
+    let secret = format!("/api/secret/{}", text(&secret["id"]));
+    let blob = format!("/v2/{organization}/app/blobs/sha256:{}", "0".repeat(64));
+    let bucket = |endpoint: &str| {
+        let credentials = json!({ "access_key_secret": "s3", "secret_key_secret": "s3" });
+        json!({ "name": "b", "type": "bucket", "bucket": { "name": "bucket", "endpoint": endpoint, "credentials": credentials } })
+    };
+
+    let mut rng = StdRng::seed_from_u64(1);
+    for (round, density) in [0.0, 1.0].into_iter().chain([0.5; 10]).enumerate() {
+        let granted: Vec<&str> = NAMES.into_iter().filter(|_| rng.random_bool(density)).collect();
+        let key = owner.create_key(json!({ "name": format!("key-{round}"), "permissions": granted }));
+        let has = |names: &[&str]| names.iter().all(|name| granted.contains(name));
+        let check = |allowed: bool, method, path: &str, body| {
+            let response = key.send(method, path, body);
+            assert!(
+                (response.status != 403) == allowed && response.status < 500,
+                "{granted:?} {path}: {}",
+                response.body
+            );
+        };
+        check_e2b_permissions(&key, &granted);
+        let (grant, child) = (format!("/api/v2/sandboxes/{id}/access-token"), NAMES[round % NAMES.len()]);
+        check(has(&NAMES[..1]), Method::POST, &grant, json!({}));
+        check(has(&NAMES[..2]), Method::POST, &grant, json!({ "operations": ["sandbox:delete"] }));
+        check(has(&NAMES[..1]), Method::POST, &format!("/api/sandbox/{id}/ssh-access"), Value::Null);
+        check(
+            has(&NAMES[..1]),
+            Method::GET,
+            &format!("/api/sandbox/{id}/ports/80/signed-preview-url"),
+            Value::Null,
+        );
+        check(has(&NAMES[..1]) || has(&["write:snapshots"]), Method::GET, &blob, Value::Null);
+        check(
+            has(&["manage:api_keys", child]),
+            Method::POST,
+            "/api/api-keys",
+            json!({ "name": format!("child-{round}"), "permissions": [child] }),
+        );
+        check(false, Method::DELETE, "/api/api-keys/unrestricted", Value::Null);
+        for wider in
+            [json!({ "hosts": ["other.invalid"] }), json!({ "hosts": [] }), json!({ "everywhere": true })]
+        {
+            check(false, Method::PATCH, &secret, wider);
+        }
+        check(has(&["manage:secrets"]), Method::PATCH, &secret, json!({ "hosts": ["s3.invalid"] }));
+        check(false, Method::POST, "/api/v2/volumes", bucket(&world.cluster.node(0).http));
+        check(
+            has(&["write:volumes", "manage:secrets"]),
+            Method::POST,
+            "/api/v2/volumes",
+            bucket(&world.cluster.node(0).https),
+        );
+    }
+    owner.with_token(&json!("sbx_a.b")).send(Method::POST, "/mcp", json!({})).expect(401);
+
+    let server = world.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+    let endpoint = format!("http://{}", server.local_addr().unwrap());
+    let echo = axum::Router::new().fallback(async |headers: axum::http::HeaderMap| {
+        (axum::http::StatusCode::FORBIDDEN, format!("{headers:?}"))
+    });
+    let mut servers = tokio::task::JoinSet::new();
+    world.block_on(async { servers.spawn(axum::serve(server, echo).into_future()) });
+    owner.send(Method::PATCH, &secret, json!({ "hosts": [] })).expect(200);
+    let error = owner.send(Method::POST, "/api/v2/volumes", bucket(&endpoint)).expect(400).body;
+    assert!(error.contains("access denied") && !error.contains("hidden-value"), "{error}");
+}
+
+/// The requests are incomplete or name missing objects, so the permitted ones change nothing.
+fn check_e2b_permissions(key: &Client<'_>, granted: &[&str]) {
+    let check = |permission: &str, method, path: &str| {
+        let response = e2b::call(key.world, &key.token, method, path, Value::Null);
+        let expected = if granted.contains(&permission) { &[400, 404][..] } else { &[403] };
+        assert!(expected.contains(&response.status), "{granted:?} {path}: {}", response.body);
+    };
+    for action in ["", "/x/connect", "/x/resume", "/x/pause", "/x/timeout", "/x/fork", "/x/snapshots"] {
+        check("write:sandboxes", Method::POST, &format!("/sandboxes{action}"));
+    }
+    check("write:sandboxes", Method::POST, "/v2/sandboxes");
+    check("write:sandboxes", Method::POST, "/v2/sandboxes/x/connect");
+    check("write:sandboxes", Method::PUT, "/sandboxes/x/network");
+    check("delete:sandboxes", Method::DELETE, "/sandboxes/x");
+    check("write:snapshots", Method::POST, "/v3/templates");
+    check("write:snapshots", Method::GET, "/templates/x/files/x");
+    check("write:snapshots", Method::POST, "/v2/templates/x/builds/x");
+    check("delete:snapshots", Method::DELETE, "/templates/x");
+}

@@ -1,0 +1,146 @@
+//! Snapshot tests of the CLI's output, against a server that replays API responses. `ATOLL_UPDATE_SNAPSHOTS=1`
+//! rewrites the snapshots. Scripts parse piped output, so existing lines in `pipe.txt` must not change.
+
+use std::fs;
+
+use atoll_api_rest::Timestamp;
+use atoll_common::clock::now_ms;
+use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri};
+use axum::{Json, Router};
+use serde_json::{Value, json};
+use tokio::runtime::Runtime;
+
+use super::{Terminal, User};
+
+const RESPONSES: &str = include_str!("snapshots/responses.json");
+const HOUR_MS: u64 = 3_600_000;
+
+/// Piped, these commands have different formats with and without `--output table`.
+const LISTS: &[&str] = &[
+    "sandbox list",
+    "snapshot list",
+    "volume list",
+    "secret list",
+    "image list",
+    "key list",
+    "organization list",
+    "cluster status",
+    "cluster upgrade-status",
+    "cluster quota",
+];
+const OTHER_COMMANDS: &[&str] = &[
+    "sandbox info web",
+    "snapshot info atoll-base",
+    "volume info data",
+    "domain list",
+    "organization usage",
+    "organization members",
+    "node list",
+    "profiles",
+    "whoami",
+    "sandbox ports web",
+    "sandbox stop no-such web",
+    // Like 0.1.0, the server lacks the streaming process API.
+    "sandbox exec web make",
+];
+
+pub fn pipe() {
+    let server = ReplayServer::start(RESPONSES);
+    let tables = LISTS.iter().map(|command| format!("{command} --output table"));
+    let mut transcript = String::new();
+    for command in LISTS.iter().chain(OTHER_COMMANDS).map(ToString::to_string).chain(tables) {
+        let output = server.user.run(&command.split(' ').collect::<Vec<_>>(), "");
+        let stdout = String::from_utf8(output.stdout).unwrap();
+        transcript += &format!("$ atoll {command}\n{stdout}[{}]\n\n", output.status);
+    }
+    assert_snapshot("pipe.txt", &transcript.replace(&server.url, "SERVER"));
+}
+
+pub fn terminal() {
+    let responses = RESPONSES
+        .replace("2026-01-01T00:00:00.000Z", &Timestamp(now_ms() - 3 * HOUR_MS).to_string())
+        .replace("2026-01-31T00:00:00.000Z", &Timestamp(now_ms() + 30 * 24 * HOUR_MS).to_string());
+    let server = ReplayServer::start(&responses);
+    let plain = LISTS.iter().chain(OTHER_COMMANDS).map(|command| format!("NO_COLOR=1 atoll {command}"));
+    let styled = ["stty cols 120; atoll sandbox ls", "stty cols 40; atoll sandbox ls", "atoll status"];
+    let mut transcript: String =
+        plain.chain(styled.map(str::to_owned)).map(|command| server.on_terminal(&command)).collect();
+
+    let empty = json!({
+        "/api/api-keys/current": { "name": "founder" },
+        "/api/sandbox": { "items": [] },
+        "/api/volumes": [],
+        "/api/secret": [],
+        "/api/domains": [],
+    });
+    let server = ReplayServer::start(&empty.to_string());
+    transcript.extend(
+        ["sandbox", "volume", "secret", "domain"].map(|kind| server.on_terminal(&format!("atoll {kind} ls"))),
+    );
+    assert_snapshot("terminal.txt", &transcript);
+}
+
+pub fn unreachable_regions() {
+    let mut headers = HeaderMap::new();
+    headers.insert("x-atoll-unreachable-regions", HeaderValue::from_static("us,ap"));
+    let servers = [HeaderMap::new(), headers].map(|headers| ReplayServer::with_headers(RESPONSES, headers));
+    for command in ["sandbox list", "volume list", "top"] {
+        let arguments: Vec<&str> = command.split(' ').collect();
+        let [complete, partial] = servers.each_ref().map(|server| server.user.run(&arguments, ""));
+
+        assert!(partial.status.success(), "{partial:?}");
+        assert_eq!(partial.stdout, complete.stdout);
+        assert!(complete.stderr.is_empty(), "{complete:?}");
+        let warnings = String::from_utf8(partial.stderr).unwrap();
+        for region in ["us", "ap"] {
+            assert!(warnings.contains(&format!("region {region} is unreachable")), "{command}: {warnings}");
+        }
+    }
+}
+
+struct ReplayServer {
+    url: String,
+    user: User,
+    _runtime: Runtime,
+}
+
+impl ReplayServer {
+    /// Serves a JSON object that maps paths to response bodies, and logs a user in.
+    fn start(responses: &str) -> ReplayServer {
+        ReplayServer::with_headers(responses, HeaderMap::new())
+    }
+
+    fn with_headers(responses: &str, headers: HeaderMap) -> ReplayServer {
+        let runtime = Runtime::new().unwrap();
+        let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let responses: Value = serde_json::from_str(&responses.replace("SERVER", &url)).unwrap();
+        let replay = move |uri: Uri| {
+            let body = responses.get(uri.path()).cloned().map(Json).ok_or(StatusCode::NOT_FOUND);
+            std::future::ready((headers.clone(), body))
+        };
+        runtime.spawn(axum::serve(listener, Router::new().fallback(replay)).into_future());
+        let user = User::new();
+        user.run_ok(&["login", &url, "--api-key", "key"]);
+        ReplayServer { url, user, _runtime: runtime }
+    }
+
+    fn on_terminal(&self, command: &str) -> String {
+        let screen = Terminal::start(&self.user, &format!("stty cols 80 rows 24; {command}")).finish();
+        // A slow machine shows a spinner, which is erased before the line is printed.
+        let lines: Vec<&str> = screen.lines().filter_map(|line| line.rsplit("\r\x1b[2K").next()).collect();
+        format!("$ {command}\n{}\n\n", lines.join("\n")).replace(&self.url, "SERVER").replace('\x1b', r"\e")
+    }
+}
+
+fn assert_snapshot(name: &str, actual: &str) {
+    let path = format!("{}/tests/e2e/clients/cli/snapshots/{name}", env!("CARGO_MANIFEST_DIR"));
+    if std::env::var_os("ATOLL_UPDATE_SNAPSHOTS").is_some() {
+        fs::write(&path, actual).unwrap();
+    }
+    let expected = fs::read_to_string(path).unwrap();
+    for (expected, actual) in expected.split("\n$ ").zip(actual.split("\n$ ")) {
+        assert!(expected == actual, "{name} expects:\n{expected}\nbut the output is:\n{actual}");
+    }
+    assert!(expected == actual, "{name} has a different number of commands");
+}

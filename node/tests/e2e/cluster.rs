@@ -1,0 +1,8 @@
+//! Tests cluster operation: membership, failures, restarts, upgrades and hosted services.
+
+pub mod membership;
+pub mod processes;
+pub mod providers;
+pub mod quorum;
+pub mod restarts;
+pub mod upgrade;

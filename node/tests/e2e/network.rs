@@ -1,0 +1,10 @@
+//! Tests traffic into, out of and between sandboxes.
+
+pub mod audits;
+pub mod certificate;
+pub mod data_path;
+pub mod domains;
+pub mod egress;
+pub mod frameworks;
+pub mod links;
+pub mod secrets;

@@ -1,0 +1,13 @@
+//! Tests a sandbox's lifecycle, limits and isolation, and the programs that run in it.
+
+pub mod auto_stop;
+pub mod commands;
+pub mod docker_inside;
+pub mod isolation;
+pub mod moves;
+pub mod queue;
+pub mod resources;
+pub mod services;
+pub mod termination;
+pub mod toolbox;
+pub mod warm_pools;

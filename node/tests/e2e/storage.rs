@@ -1,0 +1,8 @@
+//! Tests sandbox disks, checkpoints and volumes, and their durability.
+
+pub mod bucket;
+pub mod buckets;
+pub mod checkpoints;
+pub mod disks;
+pub mod durability;
+pub mod volumes;
