@@ -29,7 +29,7 @@ use crate::http::identity::Routers;
 use crate::http::{identity, info, server};
 use crate::state::Daemon;
 use crate::sys::accounts::Accounts;
-use crate::sys::{async_fd, inherited_fd, process_table};
+use crate::sys::{async_fd, inherited_fd, kernel, process_table};
 use crate::web_terminal;
 
 const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 2280);
@@ -196,7 +196,7 @@ async fn serve(options: Options, handled: SigSet, write_sigset: SigSet) -> Resul
     )?);
     // These tasks run until the process exits.
     tokio::spawn(crate::metrics::record_history(daemon.clone()));
-    if crate::sys::gvisor::is_gvisor() {
+    if !kernel::has_oom_killer() {
         tokio::spawn(crate::limits::oom_killer::run(daemon.launcher.reaper.clone()));
     }
 

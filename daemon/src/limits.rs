@@ -9,7 +9,7 @@ pub mod oom_killer;
 use std::io;
 
 use crate::metrics;
-use crate::sys::gvisor::is_gvisor;
+use crate::sys::kernel;
 
 const SIGKILL_EXIT_CODE: i32 = 137;
 /// File systems reject writes shortly before they run out of blocks.
@@ -107,7 +107,7 @@ fn gibibytes(bytes: u64) -> u64 {
 /// Reads the number that follows `key`. The visible cgroup is the sandbox's only if the daemon is PID 1 on the
 /// shared kernel.
 fn read_cgroup(file: CgroupFile, key: &str) -> Option<u64> {
-    if !rustix::process::getpid().is_init() || is_gvisor() {
+    if !rustix::process::getpid().is_init() || !kernel::exposes_host_cgroups() {
         return None;
     }
     let text = file.iter().find_map(|name| std::fs::read_to_string(format!("/sys/fs/cgroup/{name}")).ok())?;

@@ -3,8 +3,8 @@
 pub mod accounts;
 pub mod as_user;
 pub mod async_fd;
-pub mod gvisor;
 pub mod inherited_fd;
+pub mod kernel;
 pub mod oom_score;
 pub mod path_lookup;
 pub mod process_table;

@@ -19,8 +19,7 @@ use super::output::interleaved::{Interleaved, Pipes};
 use super::output::write_signals::WriteSignals;
 use super::reaper::{ExitWatch, Reaper};
 use crate::sys::accounts::Account;
-use crate::sys::gvisor;
-use crate::sys::oom_score;
+use crate::sys::{kernel, oom_score};
 use crate::{limits, metrics};
 
 /// Linux's limit for one argument or `NAME=value` string, including the terminating NUL.
@@ -211,10 +210,10 @@ impl Launcher {
 
     /// Spawns the child and registers it with the reaper, which requires that there is no await in between.
     fn fork(&self, command: &mut Command) -> io::Result<(Pid, ExitWatch, std::process::Child)> {
-        if gvisor::is_gvisor()
+        if kernel::has_virtual_cpus()
             && let Some(cpus) = metrics::cpus()
         {
-            gvisor::set_cpu_count(cpus);
+            kernel::set_cpu_count(cpus);
         }
         let spawned = oom_score::spawn(command).map_err(limits::explain_spawn_error)?;
         let pid = Pid::from_child(&spawned);

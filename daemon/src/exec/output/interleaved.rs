@@ -10,7 +10,7 @@ use std::os::fd::OwnedFd;
 
 use super::write_signals::WriteSignals;
 use crate::exec::reaper::ExitWatch;
-use crate::sys::gvisor::is_gvisor;
+use crate::sys::kernel;
 
 /// The largest size that needs no privileges (`fs.pipe-max-size`).
 const PIPE_BYTES: usize = 1024 * 1024;
@@ -38,7 +38,7 @@ pub enum ReadEnds {
 impl Pipes {
     pub fn new(signals: &WriteSignals) -> io::Result<Pipes> {
         // If this fails, the other method still delivers all output.
-        if is_gvisor()
+        if !kernel::has_packet_pipes()
             && let Ok((ends, [stdout, stderr])) = inotify::ReadEnds::new()
         {
             return Ok(Pipes { stdout, stderr, read_ends: ReadEnds::Inotify(ends) });

@@ -1,0 +1,46 @@
+//! The features in which Linux and gVisor differ. No other module detects the kernel.
+
+use std::sync::LazyLock;
+
+use rustix::thread::{CpuSet, sched_setaffinity};
+
+/// The fixed build date that gVisor reports.
+const GVISOR_VERSION: &std::ffi::CStr = c"#1 SMP Sun Jan 10 15:06:54 PST 2016";
+
+fn is_gvisor() -> bool {
+    static IS_GVISOR: LazyLock<bool> = LazyLock::new(|| {
+        let kernel = rustix::system::uname();
+        kernel.release().to_bytes().ends_with(b"gvisor") || kernel.version() == GVISOR_VERSION
+    });
+    *IS_GVISOR
+}
+
+/// Returns whether the kernel kills a process when the sandbox reaches its memory limit.
+pub fn has_oom_killer() -> bool {
+    !is_gvisor()
+}
+
+/// Returns whether `/sys/fs/cgroup` shows cgroups of the host, which enforce the sandbox's limits.
+pub fn exposes_host_cgroups() -> bool {
+    !is_gvisor()
+}
+
+/// Returns whether pipes support packet mode (`O_DIRECT`).
+pub fn has_packet_pipes() -> bool {
+    !is_gvisor()
+}
+
+/// Returns whether CPUs are virtual, so that an affinity mask does not pin a thread to CPUs of the host.
+pub fn has_virtual_cpus() -> bool {
+    is_gvisor()
+}
+
+/// Sets the CPU count that `sched_getaffinity` reports to the calling thread and its future children. Call this
+/// only if the kernel [has virtual CPUs](has_virtual_cpus).
+pub fn set_cpu_count(count: u64) {
+    let mut cpus = CpuSet::new();
+    (0..CpuSet::MAX_CPU.min(count as usize)).for_each(|cpu| cpus.set(cpu));
+    if let Err(error) = sched_setaffinity(None, &cpus) {
+        tracing::debug!(%error, "cannot set the CPU affinity");
+    }
+}
