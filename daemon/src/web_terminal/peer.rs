@@ -51,15 +51,14 @@ fn proc_format(address: SocketAddr) -> Option<String> {
     }
 }
 
+// The sample tables are in little-endian byte order.
 #[cfg(test)]
+#[cfg(target_endian = "little")]
 mod tests {
     use super::*;
 
     #[test]
     fn peer_is_found_in_ipv4_and_ipv6_tables() {
-        if cfg!(target_endian = "big") {
-            return;
-        }
         let (peer, local) = ("127.0.0.1:40000".parse().unwrap(), "127.0.0.1:22222".parse().unwrap());
         let server = "   0: 0100007F:56CE 0100007F:9C40 01 00000000:00000000 00:00000000 00000000     0        0 1 1\n";
         let client = "   1: 0100007F:9C40 0100007F:56CE 01 00000000:00000000 00:00000000 00000000  1000        0 2 1\n";
