@@ -252,11 +252,11 @@ impl Default for Timing {
     }
 }
 
-pub fn default_preview_domain() -> String {
+fn default_preview_domain() -> String {
     "preview.localhost".into()
 }
 
-pub fn default_snapshot() -> String {
+fn default_snapshot() -> String {
     "atoll-base".into()
 }
 
@@ -285,6 +285,38 @@ impl TracesConfig {
 }
 
 impl Config {
+    /// Creates a configuration from the required settings, with defaults for all others. Does not validate it.
+    pub fn new(name: String, region: RegionName, data_dir: PathBuf, listen: Listen) -> Config {
+        Config {
+            name,
+            region,
+            zone: None,
+            data_dir,
+            listen,
+            advertise: Advertise::default(),
+            preview_domain: default_preview_domain(),
+            preview_paths: false,
+            preview_warning: false,
+            preview_tcp: false,
+            names_per_region: false,
+            trusted_proxies: Vec::new(),
+            trust_forwarded_host: false,
+            default_snapshot: default_snapshot(),
+            default_labels: Vec::new(),
+            runtime: RuntimeConfig::default(),
+            capacity: Capacity::default(),
+            timing: Timing::default(),
+            traces: TracesConfig::default(),
+            access_log: None,
+            certificate: None,
+            bucket: None,
+            login: None,
+            mail: None,
+            webhooks: WebhooksConfig::default(),
+            rate_limits: RateLimits::default(),
+        }
+    }
+
     /// Loads the configuration from the environment, the file and the inherited settings, in that order of precedence.
     pub fn load(path: &Path) -> Result<Config> {
         Settings::load(path)?.resolve().with_context(|| format!("check {}", path.display()))

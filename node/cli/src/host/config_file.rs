@@ -7,10 +7,7 @@ use anyhow::{Context, Result, ensure};
 use atoll_api::ids::RegionName;
 use atoll_cluster::membership::bootstrap::ensure_uninitialized;
 use atoll_cluster::membership::joining::JoinTarget;
-use atoll_common::config::{
-    Advertise, Capacity, Config, Listen, RateLimits, RuntimeConfig, Settings, Timing, TracesConfig,
-    WebhooksConfig, default_preview_domain, default_snapshot, layouts,
-};
+use atoll_common::config::{Config, Listen, RuntimeConfig, Settings, layouts};
 use atoll_common::files::private_dir;
 
 use crate::args::GenerateConfigArgs;
@@ -107,42 +104,19 @@ pub(super) fn listen(address: IpAddr, base_port: u16) -> Result<Listen> {
 
 pub(super) fn from_options(options: &GenerateConfigArgs, region: &RegionName) -> Result<Config> {
     let ranges = HostRanges::find_free(options.base_port)?;
-    let config = Config {
-        name: options.name.clone().unwrap_or_else(host_name),
-        region: region.clone(),
-        zone: None,
-        data_dir: std::path::absolute(&options.data_dir).context("make --data-dir absolute")?,
-        listen: listen(options.address.unwrap_or(Ipv4Addr::LOCALHOST.into()), options.base_port)?,
-        advertise: Advertise::default(),
-        preview_domain: default_preview_domain(),
-        preview_paths: false,
-        preview_warning: false,
-        preview_tcp: false,
-        names_per_region: false,
-        trusted_proxies: Vec::new(),
-        trust_forwarded_host: false,
-        default_snapshot: default_snapshot(),
-        default_labels: Vec::new(),
-        runtime: RuntimeConfig {
-            kind: options.runtime,
-            image: options.image.clone(),
-            node_user: options.node_user.clone(),
-            network: ranges.node_network(0, 1).to_string(),
-            uid_base: ranges.node_uid_base(0),
-            seeds: layouts(&std::path::absolute(&options.cache_dir).context("make --cache-dir absolute")?),
-            ..RuntimeConfig::default()
-        },
-        capacity: Capacity::default(),
-        timing: Timing::default(),
-        traces: TracesConfig::default(),
-        access_log: None,
-        certificate: None,
-        bucket: None,
-        login: None,
-        mail: None,
-        webhooks: WebhooksConfig::default(),
-        rate_limits: RateLimits::default(),
+    let name = options.name.clone().unwrap_or_else(host_name);
+    let data_dir = std::path::absolute(&options.data_dir).context("make --data-dir absolute")?;
+    let listen = listen(options.address.unwrap_or(Ipv4Addr::LOCALHOST.into()), options.base_port)?;
+    let runtime = RuntimeConfig {
+        kind: options.runtime,
+        image: options.image.clone(),
+        node_user: options.node_user.clone(),
+        network: ranges.node_network(0, 1).to_string(),
+        uid_base: ranges.node_uid_base(0),
+        seeds: layouts(&std::path::absolute(&options.cache_dir).context("make --cache-dir absolute")?),
+        ..RuntimeConfig::default()
     };
+    let config = Config { runtime, ..Config::new(name, region.clone(), data_dir, listen) };
     config.check()?;
     Ok(config)
 }

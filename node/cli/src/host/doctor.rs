@@ -6,10 +6,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use atoll_api::ids::NodeId;
-use atoll_common::config::{
-    Advertise, BucketConfig, Capacity, Config, Listen, RateLimits, RuntimeConfig, RuntimeKind, Timing,
-    TracesConfig, WebhooksConfig, base_layout, default_preview_domain, default_snapshot,
-};
+use atoll_common::config::{BucketConfig, Config, Listen, RuntimeConfig, RuntimeKind, base_layout};
 use atoll_process::runner;
 use atoll_process::runtimes::{self, LoadDaemon};
 use atoll_runtime::embedded::gate;
@@ -152,34 +149,9 @@ fn config_without_node(args: &DoctorArgs) -> Config {
         seeds: vec![base_layout(&args.cache_dir)],
         ..RuntimeConfig::default()
     };
-    Config {
-        name: "doctor".into(),
-        region: "none".parse().expect("valid region name"),
-        zone: None,
-        data_dir: std::env::temp_dir(),
-        listen: Listen { http: unused_addr, https: None, ssh: unused_addr, mesh: unused_addr },
-        advertise: Advertise::default(),
-        preview_domain: default_preview_domain(),
-        preview_paths: false,
-        preview_warning: false,
-        preview_tcp: false,
-        names_per_region: false,
-        trusted_proxies: Vec::new(),
-        trust_forwarded_host: false,
-        default_snapshot: default_snapshot(),
-        default_labels: Vec::new(),
-        runtime,
-        capacity: Capacity::default(),
-        timing: Timing::default(),
-        traces: TracesConfig::default(),
-        access_log: None,
-        certificate: None,
-        bucket: None,
-        login: None,
-        mail: None,
-        webhooks: WebhooksConfig::default(),
-        rate_limits: RateLimits::default(),
-    }
+    let region = "none".parse().expect("valid region name");
+    let listen = Listen { http: unused_addr, https: None, ssh: unused_addr, mesh: unused_addr };
+    Config { runtime, ..Config::new("doctor".into(), region, std::env::temp_dir(), listen) }
 }
 
 /// Runs the check in this process, with temporary directories and a random node ID.
