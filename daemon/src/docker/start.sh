@@ -1,23 +1,23 @@
-# Becomes dockerd, as gVisor can run it. $1: the sandbox's address. Descriptor 0 is the socket.
+# Configures and executes dockerd on gVisor. $1 is the sandbox's address, and stdin is the listening socket.
 exec >>/var/log/dockerd.log 2>&1 3<&0 </dev/null
 command -v dockerd >/dev/null || { echo "The image has no dockerd. On Debian: apt-get install docker.io"; exit 1; }
 
-# gVisor has no nftables. Docker needs iptables for the names of containers.
+# gVisor has no nftables. Docker needs iptables to resolve container names.
 if legacy=$(command -v iptables-legacy); then
   mkdir -p /run/atoll-docker && ln -sf "$legacy" /run/atoll-docker/iptables
   PATH=/run/atoll-docker:$PATH
 fi
 
-# This folder is empty after each start of the sandbox.
+# This directory is empty after each start of the sandbox.
 if mkdir /var/lib/docker/volumes 2>/dev/null; then
   rm -rf /var/run/docker /var/run/docker.pid
   mkdir -p /var/lib/docker-volumes && mount -o bind /var/lib/docker-volumes /var/lib/docker/volumes
-  # gVisor has no MASQUERADE, so Docker is told to write no rules, and these lead containers out.
+  # gVisor has no MASQUERADE, so these SNAT rules replace Docker's own for outbound traffic.
   echo 1 >/proc/sys/net/ipv4/ip_forward
   for protocol in tcp udp; do
     iptables -t nat -A POSTROUTING -o eth0 -p $protocol -j SNAT --to-source "$1"
   done
-  # Its bridges also hand the router what they have delivered themselves, and the second copy resets connections.
+  # gVisor also routes packets that a bridge has already delivered. Drop the duplicates, which reset connections.
   iptables -A FORWARD -i eth0 -j ACCEPT
   iptables -A FORWARD -o eth0 -j ACCEPT
   iptables -A FORWARD -j DROP
