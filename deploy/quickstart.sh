@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# From a fresh Debian machine to a three-node mesh with a first sandbox, answering through a node that doesn't own it.
-# Can be run again; what is there already is kept. Ends with how long each part took, and leaves the mesh running.
+# Builds Atoll on Debian, starts a three-node cluster, and runs a command in a sandbox through a node that does not own it.
+# Prints the duration of each step and leaves the cluster running. A second run reuses the packages and the build.
 #
 #   deploy/quickstart.sh              NODES=3  REGIONS=local  BASE_PORT=9100  may be set
-#   deploy/quickstart.sh stop         stops that mesh and removes its sandboxes
+#   deploy/quickstart.sh stop         stops the cluster and removes its sandboxes
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
@@ -58,7 +58,7 @@ first_sandbox() {
   [ "$(jq -r .state <<<"$answer")" = started ] || die "the sandbox did not start: $answer"
   owner=$(jq -r .runnerId <<<"$answer")
   owner_pid=$(jq -r --arg owner "$owner" '.nodes[] | select(.id == $owner) | .pid' "$ready")
-  # Any node answers; to show it, ask one that doesn't own the sandbox.
+  # Use a node that does not own the sandbox, to show that any node can serve the request.
   other=$(jq -r --arg owner "$owner" '[.nodes[] | select(.id != $owner)][0] // .nodes[0] | .http' "$ready")
   note "sandbox $sandbox runs on node $owner; running a command through $other:"
   curl -fsS -X POST "$other/toolbox/$sandbox/process/execute" -H "Authorization: Bearer $key" \
