@@ -7,6 +7,8 @@ systemctl set-property --runtime user.slice CPUQuota=10000%
 mkdir -p /var/cache/atoll && ln -sfn /srv/atoll/base /var/cache/atoll/base
 api=http://127.0.0.1:9100
 note() { echo "   [$(cut -d. -f1 /proc/uptime) s up] $*"; }
+# Ends a trial that cannot run on this machine. scripts/vm/test.sh counts exit code 77 as skipped.
+skip() { echo "SKIPPED: $*"; exit 77; }
 fail() {
   echo "FAILED: $*"
   systemctl status --no-pager --lines=0 atoll-sandboxes atoll-runner atoll-node || true

@@ -34,7 +34,6 @@ try() {
   for trial in "$@"; do
     note "$trial"
     timed "vm $trial" drive "$trial"
-    passed=$((passed + 1))
   done
   end
 }
@@ -50,13 +49,20 @@ with_compose() {
   install "$(command -v docker-compose)" /bin/busybox "$1/"
 }
 drive() {
+  local status=0
   # Trials take their parameters from the variables ATOLL_VM_*.
   for name in "${!ATOLL_VM_@}"; do declare -p "$name"; done >"$work/parameters.sh"
-  "$here/drive.py" --timeout "$SECONDS_PER_TRIAL" "$work" "$work/parameters.sh" "$here/guest.sh" "$here/trials/$1.sh"
+  "$here/drive.py" --timeout "$SECONDS_PER_TRIAL" "$work" "$work/parameters.sh" "$here/guest.sh" "$here/trials/$1.sh" || status=$?
+  case $status in
+    0) ;;
+    77) skipped=$((skipped + 1)); return ;; # See `skip` in guest.sh.
+    *) return $status ;;
+  esac
   # What only a new boot shows; the trial has asked for it.
   if [ -e "$here/trials/$1.after.sh" ]; then
     "$here/drive.py" --timeout "$SECONDS_PER_TRIAL" --after 'Restarting system' "$work" "$here/guest.sh" "$here/trials/$1.after.sh"
   fi
+  passed=$((passed + 1))
 }
 end() {
   [ -n "${work:-}" ] || return 0
@@ -67,7 +73,7 @@ end() {
 need_root
 trap end EXIT
 install_packages "${BASE_PACKAGES[@]}" qemu-system-x86 qemu-utils e2fsprogs python3 binutils
-passed=0
+passed=0 skipped=0
 case ${1:-} in
   --all) for suite in bookworm trixie; do try "$suite" "${ALL[@]}"; try "$suite" upgrade; try "$suite" package; done; try bookworm container; try bookworm pod ;;
   upgrade | package | container | pod) try "${SUITE:-bookworm}" "$1" ;;
@@ -75,4 +81,4 @@ case ${1:-} in
   *) try "${SUITE:-bookworm}" install "$@" ;;
 esac
 print_timings
-echo "trials of an ordinary machine: $passed passed"
+echo "trials of an ordinary machine: $passed passed, $skipped skipped"

@@ -9,4 +9,4 @@ for setting in /proc/sys/kernel/apparmor_restrict_unprivileged_*; do
 done
 id=$(create)
 ask -X DELETE "$api/api/sandbox/$id" >/dev/null
-[ "$restricted" = 1 ] || note "this kernel has no such setting"
+[ "$restricted" = 1 ] || skip "this kernel has no AppArmor restriction on user namespaces"
