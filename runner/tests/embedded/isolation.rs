@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use atoll_api::access::Target;
@@ -79,12 +80,9 @@ fn root_is_unprivileged(host: &Host) {
         assert_eq!((ranges.len(), distinct.len()), (4, 2), "each sandbox has a range of its own: {ranges:?}");
         // Check the on-disk owner of a file that the sandbox creates.
         run(&harness.runner, 1, "touch /root/mine").await;
-        for upper in host.uppers() {
-            if let Ok(found) = std::fs::symlink_metadata(upper.join("root/mine")) {
-                use std::os::unix::fs::MetadataExt;
-                assert_eq!(found.uid(), 0, "IDs are stored unshifted and mapped by the mount");
-            }
-        }
+        let file = host.uppers().iter().find_map(|upper| upper.join("root/mine").symlink_metadata().ok());
+        let file = file.expect("the file is in the sandbox's writable layer");
+        assert_eq!(file.uid(), 0, "IDs are stored unshifted and mapped by the mount");
     });
 }
 
