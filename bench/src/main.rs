@@ -1,45 +1,9 @@
 //! End-to-end benchmarks. They drive a cluster as an external client, using the ready file of `atoll dev`.
 //! Samples of Atoll and its baseline are interleaved in the same run on the same machine.
 
-mod cluster;
-mod measure;
-mod report;
-
-mod background;
-mod docker;
-mod e2b;
-mod etcd;
-mod host_resources;
-mod nodes;
-mod ports;
-mod process;
-mod serve;
-
-mod standalone;
-
-mod burst;
-mod checkpoints;
-mod commit;
-mod connections;
-mod create;
-mod delete;
-mod exec;
-mod failover;
-mod files;
-mod forks;
-mod gvisor;
-mod hostile;
-mod idle;
-mod keys;
-mod mixed;
-mod month;
-mod preview;
-mod records;
-mod secrets;
-mod ssh;
-mod starts;
-mod streaming;
-mod warm;
+mod baselines;
+mod benchmarks;
+mod harness;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -47,11 +11,15 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
-use cluster::Cluster;
-use docker::Engine;
-use nodes::Processes;
-use report::Report;
-use standalone::StandaloneConfig;
+use baselines::docker::Engine;
+use benchmarks::control_plane::{commit, failover, keys, mixed, month, records};
+use benchmarks::data_path::{connections, exec, files, hostile, preview, secrets, ssh, streaming};
+use benchmarks::sandboxes::{burst, checkpoints, create, delete, e2b, forks, gvisor, idle, starts, warm};
+use harness::cluster::Cluster;
+use harness::nodes::Processes;
+use harness::report::{self, Report};
+use harness::serve;
+use harness::standalone::{self, StandaloneConfig};
 
 #[derive(Debug, Parser)]
 #[command(about = "Benchmark an Atoll cluster against Docker, etcd, nginx and OpenSSH")]

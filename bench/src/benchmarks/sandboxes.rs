@@ -1,0 +1,12 @@
+//! Measures the sandbox lifecycle, and the overhead of a running sandbox.
+
+pub mod burst;
+pub mod checkpoints;
+pub mod create;
+pub mod delete;
+pub mod e2b;
+pub mod forks;
+pub mod gvisor;
+pub mod idle;
+pub mod starts;
+pub mod warm;
