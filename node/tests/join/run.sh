@@ -9,5 +9,5 @@ ip link add lan address 02:00:00:00:00:01 type bridge
 ip address add 192.0.2.254/24 dev lan
 ip link set lan up
 # This shell stays PID 1, to reap orphaned processes.
-"$ATOLL_PYTHON" -B -m unittest --verbose "$@" &
+"$ATOLL_PYTHON" -B ../../../scripts/run_python_tests.py "$@" &
 wait $!
