@@ -11,71 +11,49 @@ use serde::{Deserialize, Serialize};
 use super::outbox::Outbox;
 
 mod apply;
-mod bucket;
-mod build;
-mod capture;
 mod change_log;
 mod command;
-mod conditional;
-mod durability;
-mod footprint;
-mod fork_batch;
-mod history;
-mod history_size;
 mod index;
 mod invariants;
-mod itemized;
-mod lifecycle;
-mod link;
-mod meter;
-mod moves;
-mod nodes;
 mod query;
-mod queue;
-mod queue_classes;
-mod quota;
 mod record;
-mod resize;
 mod restore;
-mod services;
-mod stage;
-mod termination;
-mod timeout;
-mod tokens;
-mod volumes;
-mod warm;
+mod sandbox;
+mod scheduling;
+mod storage;
+mod usage;
 
 #[cfg(test)]
 pub(crate) mod tests;
 
 pub use atoll_api::access::Issuer;
-pub use bucket::{BUCKET_LAG_MS_MAX, BucketCopy, BucketUpdate};
-pub use build::BuildOutcome;
-pub use capture::{
+pub use change_log::ChangeCursor;
+pub use command::{FencePromise, Intervals, NewSandbox, RegionCommand};
+pub use index::NodeUsage;
+pub use query::{Cursor, Page, SandboxFilter, is_claimable_as};
+pub use record::{Access, CheckpointFailure, Failover, Origin, RecordKind, Resize, SandboxRecord, Storage};
+pub use sandbox::build::BuildOutcome;
+pub use sandbox::lifecycle::{PUBLIC_PORTS_MAX, RETRY_WINDOW_MS};
+pub use sandbox::stage::{ActiveOperation, Stage, StartKind};
+pub use sandbox::termination::TerminationLog;
+pub use sandbox::timeout::{Timeout, TimeoutAction, TimeoutChange};
+pub use sandbox::tokens::PREVIEW_TOKENS_PER_SANDBOX_MAX;
+pub use scheduling::link::LINKED_MAX;
+pub use scheduling::moves::Move;
+pub use scheduling::queue::{TIMED_OUT_MAX, WAITING_MAX, Waiting};
+pub use storage::bucket::{BUCKET_LAG_MS_MAX, BucketCopy, BucketUpdate};
+pub use storage::capture::{
     CAPTURES_MAX, CaptureOutcome, CapturePurpose, Checkpoint, Disk, MemoryOutcome, MemoryPolicy,
     SnapshotTaken,
 };
-pub use change_log::ChangeCursor;
-pub use command::{FencePromise, Intervals, NewSandbox, RegionCommand};
-pub use footprint::Footprint;
-pub use fork_batch::{FORK_BATCH_MAX, ForkBatch};
-pub use history::{History, HistoryCommand, HistoryEntry};
-pub use history_size::RetainedLayer;
-pub use index::NodeUsage;
-pub use itemized::{DELETED_RETENTION_DAYS, Item, Itemized, Span};
-pub use lifecycle::{PUBLIC_PORTS_MAX, RETRY_WINDOW_MS};
-pub use link::LINKED_MAX;
-pub use meter::{Meter, Used};
-pub use moves::Move;
-pub use query::{Cursor, Page, SandboxFilter, is_claimable_as};
-pub use queue::{TIMED_OUT_MAX, WAITING_MAX, Waiting};
-pub use quota::{DefaultQuota, Quota, QuotaChange};
-pub use record::{Access, CheckpointFailure, Failover, Origin, RecordKind, Resize, SandboxRecord, Storage};
-pub use stage::{ActiveOperation, Stage, StartKind};
-pub use termination::TerminationLog;
-pub use timeout::{Timeout, TimeoutAction, TimeoutChange};
-pub use tokens::PREVIEW_TOKENS_PER_SANDBOX_MAX;
-pub use volumes::{VOLUMES_MAX, VolumeAffinity, summarize_names};
+pub use storage::fork_batch::{FORK_BATCH_MAX, ForkBatch};
+pub use storage::history::{History, HistoryCommand, HistoryEntry};
+pub use storage::history_size::RetainedLayer;
+pub use storage::volumes::{VOLUMES_MAX, VolumeAffinity, summarize_names};
+pub use usage::footprint::Footprint;
+pub use usage::itemized::{DELETED_RETENTION_DAYS, Item, Itemized, Span};
+pub use usage::meter::{Meter, Used};
+pub use usage::quota::{DefaultQuota, Quota, QuotaChange};
 
 /// One replica of a region's state. The same commands in the same order give equal states, byte for byte.
 /// Only [`RegionState::apply`] changes it; the fields are public for reading.

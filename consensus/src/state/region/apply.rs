@@ -5,10 +5,10 @@
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Desired, Phase, Placement, SandboxSpec};
 
-use super::capture::CaptureReport;
 use super::index::NodeUsage;
-use super::lifecycle::PhaseReport;
-use super::queue::InitialPlacement;
+use super::sandbox::lifecycle::PhaseReport;
+use super::scheduling::queue::InitialPlacement;
+use super::storage::capture::CaptureReport;
 use super::{
     Disk, Move, NewSandbox, PreviewTokenRecord, RegionCommand, RegionOutcome, RegionRejection, RegionState,
     SandboxRecord, SshTokenRecord,

@@ -9,13 +9,13 @@ use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
 use super::change_log::ChangeLog;
-use super::footprint::{Footprint, stored_bytes};
-use super::history_size::HistoryUsage;
-use super::itemized::DeletedItems;
 use super::query::Cursor;
-use super::queue::expiry_of;
-use super::queue_classes::QueueClasses;
-use super::stage::SandboxBefore;
+use super::sandbox::stage::SandboxBefore;
+use super::scheduling::queue::expiry_of;
+use super::scheduling::queue_classes::QueueClasses;
+use super::storage::history_size::HistoryUsage;
+use super::usage::footprint::{Footprint, stored_bytes};
+use super::usage::itemized::DeletedItems;
 use super::{Issuer, PreviewTokenRecord, RegionState, SandboxRecord, SshTokenRecord};
 
 /// Resources that are reserved on a node, for one sandbox or for all, or that an organization uses.

@@ -5,7 +5,7 @@ use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Desired, Phase};
 
 use super::index::Index;
-use super::queue::expiry_of;
+use super::scheduling::queue::expiry_of;
 use super::{Disk, RegionState, SandboxRecord, TIMED_OUT_MAX};
 
 impl RegionState {

@@ -5,7 +5,7 @@ use atoll_api::sandbox::{Desired, Phase, Resources};
 
 use super::warm::{claim, claim_request, create_warm};
 use super::world::*;
-use crate::state::region::itemized::{DELETED_RETENTION_DAYS, PERIODS_MAX};
+use crate::state::region::usage::itemized::{DELETED_RETENTION_DAYS, PERIODS_MAX};
 use crate::state::region::*;
 
 const HOUR: u64 = 3_600_000;

@@ -3,7 +3,7 @@
 use atoll_api::sandbox::{Desired, Phase, Resources};
 
 use super::world::*;
-use crate::state::region::queue::TIMED_OUT_RETENTION_MS;
+use crate::state::region::scheduling::queue::TIMED_OUT_RETENTION_MS;
 use crate::state::region::*;
 
 pub(crate) const MINUTE_MS: u64 = 60_000;

@@ -11,10 +11,10 @@ use atoll_api::sandbox::{Desired, Phase, Placement};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::apply::ApplyResult;
 use super::capture::{CaptureReport, SHARES_KERNEL, check_capture};
 use super::history_size::HistoryBudget;
-use super::{
+use crate::state::region::apply::ApplyResult;
+use crate::state::region::{
     BucketCopy, CaptureOutcome, CapturePurpose, Checkpoint, Disk, MemoryOutcome, MemoryPolicy, NodeUsage,
     RegionRejection, RegionState, RetainedLayer, SandboxRecord,
 };
@@ -87,7 +87,7 @@ impl History {
     }
 
     /// Keeps the checkpoints whose images a backup has restored on a node.
-    pub(super) fn restore_on(&mut self, node_id: NodeId, images: &BTreeSet<String>) {
+    pub(in crate::state::region) fn restore_on(&mut self, node_id: NodeId, images: &BTreeSet<String>) {
         self.entries.retain(|entry| images.contains(&entry.disk.image));
         for entry in &mut self.entries {
             entry.disk.holders = BTreeSet::from([node_id]);
@@ -126,7 +126,7 @@ impl SandboxRecord {
     }
 
     /// Returns whether the sandbox has the configured number of automatic checkpoints.
-    pub(super) fn is_history_full(&self) -> bool {
+    pub(in crate::state::region) fn is_history_full(&self) -> bool {
         self.storage.history.entries.iter().filter(|entry| entry.is_automatic).count()
             >= self.history_length()
     }
@@ -233,7 +233,7 @@ impl SandboxRecord {
 }
 
 impl RegionState {
-    pub(super) fn apply_history(
+    pub(in crate::state::region) fn apply_history(
         &mut self,
         sandbox_id: SandboxId,
         command: HistoryCommand,

@@ -6,8 +6,8 @@ use atoll_api::durability::{Durability, OnPartition};
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
 
-use super::apply::ApplyResult;
-use super::{
+use crate::state::region::apply::ApplyResult;
+use crate::state::region::{
     CapturePurpose, Checkpoint, Disk, Failover, NodeHealth, RegionRejection, RegionState, SandboxRecord,
 };
 
@@ -43,7 +43,7 @@ impl SandboxRecord {
 }
 
 impl RegionState {
-    pub(super) fn set_labels(
+    pub(in crate::state::region) fn set_labels(
         &mut self,
         sandbox_id: SandboxId,
         labels: BTreeMap<String, String>,
@@ -61,7 +61,11 @@ impl RegionState {
         })
     }
 
-    pub(super) fn archive_lost(&mut self, sandbox_id: SandboxId, now_ms: u64) -> ApplyResult {
+    pub(in crate::state::region) fn archive_lost(
+        &mut self,
+        sandbox_id: SandboxId,
+        now_ms: u64,
+    ) -> ApplyResult {
         let record = self.sandboxes.get(&sandbox_id).ok_or(RegionRejection::NotFound)?;
         let is_allowed = record.desired == Desired::Stopped && self.may_restart(record);
         let last =
@@ -70,7 +74,7 @@ impl RegionState {
         Ok(())
     }
 
-    /// Returns the sandboxes for which [`RegionCommand::CompleteArchive`](super::RegionCommand::CompleteArchive) is due.
+    /// Returns the sandboxes for which [`RegionCommand::CompleteArchive`](crate::state::region::RegionCommand::CompleteArchive) is due.
     pub fn interrupted_archives(&self) -> impl Iterator<Item = SandboxId> {
         let down = self.nodes.keys().filter(|node_id| !self.is_up(node_id));
         down.flat_map(|node_id| self.assignments(*node_id))
@@ -85,7 +89,11 @@ impl RegionState {
         record.restore_point().filter(|last| is_due && (is_given_up || self.has_other_replica(owner, last)))
     }
 
-    pub(super) fn complete_archive(&mut self, sandbox_id: SandboxId, now_ms: u64) -> ApplyResult {
+    pub(in crate::state::region) fn complete_archive(
+        &mut self,
+        sandbox_id: SandboxId,
+        now_ms: u64,
+    ) -> ApplyResult {
         let record = self.sandboxes.get(&sandbox_id).ok_or(RegionRejection::NotFound)?;
         let last = self.archive_source(record).ok_or(RegionRejection::InTransition)?;
         self.archive_from(sandbox_id, self.failover_checkpoint(record.placement.node_id, last), now_ms);

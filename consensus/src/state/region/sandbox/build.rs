@@ -10,9 +10,9 @@ use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Phase, SandboxSpec};
 use serde::{Deserialize, Serialize};
 
-use super::apply::ApplyResult;
-use super::queue::InitialPlacement;
-use super::{Disk, NewSandbox, RegionRejection, RegionState, SandboxRecord};
+use crate::state::region::apply::ApplyResult;
+use crate::state::region::scheduling::queue::InitialPlacement;
+use crate::state::region::{Disk, NewSandbox, RegionRejection, RegionState, SandboxRecord};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BuildOutcome {
@@ -28,7 +28,7 @@ pub enum BuildOutcome {
 }
 
 impl RegionState {
-    pub(super) fn create_unbuilt(
+    pub(in crate::state::region) fn create_unbuilt(
         &mut self,
         sandbox_id: SandboxId,
         snapshot_id: uuid::Uuid,
@@ -50,7 +50,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(super) fn report_build(
+    pub(in crate::state::region) fn report_build(
         &mut self,
         sandbox_id: SandboxId,
         snapshot_id: uuid::Uuid,

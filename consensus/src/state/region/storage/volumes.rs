@@ -5,8 +5,8 @@
 use atoll_api::ids::{NodeId, OrganizationId, SandboxId, WarmPoolId};
 use atoll_api::sandbox::{Desired, Phase};
 
-use super::apply::ApplyResult;
-use super::{NewSandbox, RegionRejection, RegionState, SandboxRecord};
+use crate::state::region::apply::ApplyResult;
+use crate::state::region::{NewSandbox, RegionRejection, RegionState, SandboxRecord};
 
 /// Maximum volumes that one sandbox mounts.
 pub const VOLUMES_MAX: usize = 8;
@@ -54,7 +54,11 @@ impl RegionState {
         self.sandboxes.values().filter(mounts).map(|record| record.name.as_str())
     }
 
-    pub(super) fn check_volumes(&self, sandbox: &NewSandbox, pool_id: Option<WarmPoolId>) -> ApplyResult {
+    pub(in crate::state::region) fn check_volumes(
+        &self,
+        sandbox: &NewSandbox,
+        pool_id: Option<WarmPoolId>,
+    ) -> ApplyResult {
         let mounted = sandbox.spec.volumes.mounted();
         if sandbox.spec.volumes.is_none() {
             return Ok(());
@@ -77,7 +81,11 @@ impl RegionState {
     }
 
     /// Rejects deleting a volume that is still mounted.
-    pub(super) fn check_unused(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> ApplyResult {
+    pub(in crate::state::region) fn check_unused(
+        &self,
+        sandbox_id: SandboxId,
+        record: &SandboxRecord,
+    ) -> ApplyResult {
         if !record.is_volume() {
             return Ok(());
         }
@@ -117,7 +125,7 @@ impl RegionState {
             && matches!(self.volume_affinity(sandbox_id, record), VolumeAffinity::Node(home) if home != owner)
     }
 
-    pub(super) fn check_affinity(
+    pub(in crate::state::region) fn check_affinity(
         &self,
         sandbox_id: SandboxId,
         record: &SandboxRecord,

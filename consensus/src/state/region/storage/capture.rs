@@ -13,10 +13,10 @@ use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement};
 use serde::{Deserialize, Serialize};
 
-use super::apply::ApplyResult;
-use super::index::NodeUsage;
-use super::queue::InitialPlacement;
-use super::{
+use crate::state::region::apply::ApplyResult;
+use crate::state::region::index::NodeUsage;
+use crate::state::region::scheduling::queue::InitialPlacement;
+use crate::state::region::{
     BucketCopy, CheckpointFailure, NewSandbox, RegionRejection, RegionState, RetainedLayer, SandboxRecord,
 };
 
@@ -112,7 +112,8 @@ pub enum MemoryOutcome {
 }
 
 /// The failure reason for shared-kernel sandboxes, which report no memory outcome.
-pub(super) const SHARES_KERNEL: &str = "it shares the kernel of its node, which cannot copy memory";
+pub(in crate::state::region) const SHARES_KERNEL: &str =
+    "it shares the kernel of its node, which cannot copy memory";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CaptureOutcome {
@@ -121,12 +122,12 @@ pub enum CaptureOutcome {
 }
 
 /// An owner's report, which completes all captures up to `number`.
-pub(super) struct CaptureReport {
-    pub(super) number: u64,
-    pub(super) outcome: CaptureOutcome,
+pub(in crate::state::region) struct CaptureReport {
+    pub(in crate::state::region) number: u64,
+    pub(in crate::state::region) outcome: CaptureOutcome,
     /// Snapshots that the catalogue rejected, and why.
-    pub(super) refused: BTreeMap<uuid::Uuid, String>,
-    pub(super) memory: Option<MemoryOutcome>,
+    pub(in crate::state::region) refused: BTreeMap<uuid::Uuid, String>,
+    pub(in crate::state::region) memory: Option<MemoryOutcome>,
 }
 
 impl CapturePurpose {
@@ -202,7 +203,7 @@ impl SandboxRecord {
         self.storage.disk == Disk::Awaited && self.desired != Desired::Deleted
     }
 
-    pub(super) fn request_capture(&mut self, purpose: CapturePurpose) {
+    pub(in crate::state::region) fn request_capture(&mut self, purpose: CapturePurpose) {
         self.storage.captures_asked = self.storage.captures_asked.saturating_add(1);
         self.storage.captures.insert(self.storage.captures_asked, purpose);
     }
@@ -216,7 +217,7 @@ impl RegionState {
         records.filter(|(_, record)| record.desired != Desired::Deleted)
     }
 
-    pub(super) fn fork_sandbox(
+    pub(in crate::state::region) fn fork_sandbox(
         &mut self,
         parent: SandboxId,
         sandbox_id: SandboxId,
@@ -277,7 +278,7 @@ impl RegionState {
         }
     }
 
-    pub(super) fn snapshot_sandbox(
+    pub(in crate::state::region) fn snapshot_sandbox(
         &mut self,
         sandbox_id: SandboxId,
         id: uuid::Uuid,
@@ -306,7 +307,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(super) fn report_capture(
+    pub(in crate::state::region) fn report_capture(
         &mut self,
         sandbox_id: SandboxId,
         placement: Placement,
@@ -331,7 +332,12 @@ impl RegionState {
 
     /// Fails pending snapshots and forks because the disk is unavailable. A pending archive keeps waiting for
     /// the owner.
-    pub(super) fn fail_captures(&mut self, sandbox_id: SandboxId, reason: &str, now_ms: u64) {
+    pub(in crate::state::region) fn fail_captures(
+        &mut self,
+        sandbox_id: SandboxId,
+        reason: &str,
+        now_ms: u64,
+    ) {
         let outcome = CaptureOutcome::Failed { reason: reason.to_owned() };
         let report = CaptureReport { number: u64::MAX, outcome, refused: BTreeMap::new(), memory: None };
         let is_not_archive = |_, purpose: &CapturePurpose| *purpose != CapturePurpose::Archive;
@@ -490,7 +496,7 @@ impl RegionState {
         });
     }
 
-    pub(super) fn restore_sandbox(
+    pub(in crate::state::region) fn restore_sandbox(
         &mut self,
         sandbox_id: SandboxId,
         placement: Placement,

@@ -7,7 +7,7 @@ use atoll_api::ids::{OrganizationId, SandboxId};
 use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::{Desired, Phase, Resources};
 
-use super::{RegionState, SandboxRecord};
+use crate::state::region::{RegionState, SandboxRecord};
 
 /// The fields of a record that decide where it can be placed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,7 +35,7 @@ impl Class {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct QueueClasses {
+pub(in crate::state::region) struct QueueClasses {
     /// Each class's members, by sequence number. Empty classes have no entry.
     members: BTreeMap<Class, BTreeMap<u64, SandboxId>>,
     /// The oldest member of each class.
@@ -44,7 +44,12 @@ pub(super) struct QueueClasses {
 
 impl QueueClasses {
     /// Ignores a sandbox that should no longer start, for example because its image build has failed.
-    pub(super) fn insert(&mut self, number: u64, sandbox_id: SandboxId, record: &SandboxRecord) {
+    pub(in crate::state::region) fn insert(
+        &mut self,
+        number: u64,
+        sandbox_id: SandboxId,
+        record: &SandboxRecord,
+    ) {
         if record.desired == Desired::Running && record.phase == Phase::Pending {
             self.update(Class::of(record), |members| {
                 members.insert(number, sandbox_id);
@@ -52,7 +57,7 @@ impl QueueClasses {
         }
     }
 
-    pub(super) fn remove(&mut self, number: u64, record: &SandboxRecord) {
+    pub(in crate::state::region) fn remove(&mut self, number: u64, record: &SandboxRecord) {
         self.update(Class::of(record), |members| {
             members.remove(&number);
         });

@@ -9,7 +9,7 @@ use atoll_api::egress::EgressPolicy;
 use atoll_api::sandbox::{Egress, SandboxSpec};
 use atoll_api::services::ServiceSpec;
 
-use super::{HistoryCommand, RegionCommand, RegionState, SandboxRecord};
+use crate::state::region::{HistoryCommand, RegionCommand, RegionState, SandboxRecord};
 
 /// The approximate memory that a string takes in addition to its text.
 const STRING_OVERHEAD_BYTES: usize = 32;
@@ -96,7 +96,7 @@ impl RegionState {
     }
 }
 
-pub(super) fn stored_bytes(record: &SandboxRecord) -> usize {
+pub(in crate::state::region) fn stored_bytes(record: &SandboxRecord) -> usize {
     let entries = record.storage.history.entries.iter();
     let history: usize =
         entries.map(|entry| HISTORY_ENTRY_BYTES + size_of_val(entry.layers.as_slice())).sum();

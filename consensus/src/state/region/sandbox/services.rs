@@ -3,11 +3,11 @@
 use atoll_api::ids::SandboxId;
 use atoll_api::services::{SERVICES_MAX, ServiceSpec};
 
-use super::apply::ApplyResult;
-use super::{RegionRejection, RegionState};
+use crate::state::region::apply::ApplyResult;
+use crate::state::region::{RegionRejection, RegionState};
 
 impl RegionState {
-    pub(super) fn set_service(
+    pub(in crate::state::region) fn set_service(
         &mut self,
         sandbox_id: SandboxId,
         name: String,

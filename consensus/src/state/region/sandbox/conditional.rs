@@ -6,11 +6,11 @@ use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::Egress;
 use uuid::Uuid;
 
-use super::apply::ApplyResult;
-use super::{Intervals, RegionRejection, RegionState};
+use crate::state::region::apply::ApplyResult;
+use crate::state::region::{Intervals, RegionRejection, RegionState};
 
 impl RegionState {
-    pub(super) fn set_egress(
+    pub(in crate::state::region) fn set_egress(
         &mut self,
         sandbox_id: SandboxId,
         mut egress: Egress,
@@ -25,7 +25,7 @@ impl RegionState {
         })
     }
 
-    pub(super) fn set_secrets(
+    pub(in crate::state::region) fn set_secrets(
         &mut self,
         sandbox_id: SandboxId,
         secrets: BTreeMap<String, Uuid>,
@@ -36,7 +36,7 @@ impl RegionState {
         self.set_setting(sandbox_id, now_ms, |record| record.spec.secrets = secrets)
     }
 
-    pub(super) fn set_intervals(
+    pub(in crate::state::region) fn set_intervals(
         &mut self,
         sandbox_id: SandboxId,
         intervals: Intervals,

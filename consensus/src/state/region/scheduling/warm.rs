@@ -4,12 +4,12 @@ use atoll_api::ids::{ClaimId, SandboxId};
 use atoll_api::sandbox::Desired;
 use atoll_api::termination::TerminationReason;
 
-use super::apply::ApplyResult;
-use super::index::NodeUsage;
-use super::{NewSandbox, NodeHealth, RegionRejection, RegionState, Warm, is_claimable_as};
+use crate::state::region::apply::ApplyResult;
+use crate::state::region::index::NodeUsage;
+use crate::state::region::{NewSandbox, NodeHealth, RegionRejection, RegionState, Warm, is_claimable_as};
 
 impl RegionState {
-    pub(super) fn claim_warm(
+    pub(in crate::state::region) fn claim_warm(
         &mut self,
         sandbox_id: SandboxId,
         claim_id: ClaimId,
@@ -61,7 +61,11 @@ impl RegionState {
         Ok(())
     }
 
-    pub(super) fn retire_warm(&mut self, sandbox_id: SandboxId, now_ms: u64) -> ApplyResult {
+    pub(in crate::state::region) fn retire_warm(
+        &mut self,
+        sandbox_id: SandboxId,
+        now_ms: u64,
+    ) -> ApplyResult {
         let record = self.sandboxes.get(&sandbox_id).ok_or(RegionRejection::NotFound)?;
         if record.warm_pool().is_none() {
             return Err(RegionRejection::Claimed);

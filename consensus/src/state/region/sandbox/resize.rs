@@ -3,12 +3,17 @@
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Phase, Placement, Resources};
 
-use super::apply::ApplyResult;
-use super::index::NodeUsage;
-use super::{RegionRejection, RegionState, SandboxRecord};
+use crate::state::region::apply::ApplyResult;
+use crate::state::region::index::NodeUsage;
+use crate::state::region::{RegionRejection, RegionState, SandboxRecord};
 
 impl RegionState {
-    pub(super) fn resize(&mut self, sandbox_id: SandboxId, resources: Resources, now_ms: u64) -> ApplyResult {
+    pub(in crate::state::region) fn resize(
+        &mut self,
+        sandbox_id: SandboxId,
+        resources: Resources,
+        now_ms: u64,
+    ) -> ApplyResult {
         let record = self.live_record(sandbox_id)?;
         if record.warm_pool().is_some() {
             return Err(RegionRejection::Unclaimed);
@@ -41,7 +46,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(super) fn report_resized(
+    pub(in crate::state::region) fn report_resized(
         &mut self,
         sandbox_id: SandboxId,
         placement: Placement,
@@ -67,7 +72,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(super) fn set_destroy_at(
+    pub(in crate::state::region) fn set_destroy_at(
         &mut self,
         sandbox_id: SandboxId,
         destroy_at_ms: Option<u64>,

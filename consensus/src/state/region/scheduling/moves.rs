@@ -6,9 +6,9 @@ use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Desired, Phase, Placement};
 use serde::{Deserialize, Serialize};
 
-use super::apply::ApplyResult;
-use super::index::NodeUsage;
-use super::{Checkpoint, Disk, RegionRejection, RegionState, SandboxRecord};
+use crate::state::region::apply::ApplyResult;
+use crate::state::region::index::NodeUsage;
+use crate::state::region::{Checkpoint, Disk, RegionRejection, RegionState, SandboxRecord};
 
 /// The move of one sandbox or volume, which its owner has frozen.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,12 +77,12 @@ impl RegionState {
         self.move_blocker(sandbox_id, record).is_none()
     }
 
-    pub(super) fn move_sandbox(&mut self, single: Move, now_ms: u64) -> ApplyResult {
+    pub(in crate::state::region) fn move_sandbox(&mut self, single: Move, now_ms: u64) -> ApplyResult {
         let is_movable = self.is_movable(single.sandbox_id, self.live_record(single.sandbox_id)?);
         self.apply_moves(vec![single], is_movable.then_some(()).ok_or(RegionRejection::InTransition), now_ms)
     }
 
-    pub(super) fn move_together(&mut self, moves: Vec<Move>, now_ms: u64) -> ApplyResult {
+    pub(in crate::state::region) fn move_together(&mut self, moves: Vec<Move>, now_ms: u64) -> ApplyResult {
         let first = moves.first().ok_or(RegionRejection::NotFound)?;
         // A sandbox that has mounted one of the volumes since the owner froze the group is not in the command.
         let is_complete = self.move_group(first.sandbox_id)

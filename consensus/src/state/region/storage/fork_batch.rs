@@ -7,8 +7,8 @@ use atoll_api::sandbox::Desired;
 use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
-use super::apply::ApplyResult;
-use super::{
+use crate::state::region::apply::ApplyResult;
+use crate::state::region::{
     CapturePurpose, CreateRequest, MemoryPolicy, NewSandbox, NodeUsage, RegionRejection, RegionState,
 };
 
@@ -48,7 +48,7 @@ impl RegionState {
         (0..FORK_BATCH_MAX as usize).filter_map(find).collect()
     }
 
-    pub(super) fn fork_many(&mut self, batch: &ForkBatch, now_ms: u64) -> ApplyResult {
+    pub(in crate::state::region) fn fork_many(&mut self, batch: &ForkBatch, now_ms: u64) -> ApplyResult {
         let ForkBatch { parent, template, forks, nodes, memory } = batch;
         if let Some(existing) = forks.iter().find_map(|(sandbox_id, _)| self.sandboxes.get(sandbox_id)) {
             let is_duplicate = existing.origin.parent == Some(*parent);

@@ -4,10 +4,10 @@ use atoll_api::ids::{Generation, SandboxId, WarmPoolId};
 use atoll_api::sandbox::{Desired, Phase, Placement};
 use atoll_api::termination::TerminationReason;
 
-use super::apply::ApplyResult;
-use super::index::{Expiring, NodeUsage};
-use super::queue::InitialPlacement;
-use super::{
+use crate::state::region::apply::ApplyResult;
+use crate::state::region::index::{Expiring, NodeUsage};
+use crate::state::region::scheduling::queue::InitialPlacement;
+use crate::state::region::{
     Access, CapturePurpose, Disk, Failover, NewSandbox, NodeHealth, Origin, RegionRejection, RegionState,
     Resize, SandboxRecord, Storage, Warm,
 };
@@ -19,15 +19,15 @@ pub const RETRY_WINDOW_MS: u64 = 120_000;
 /// Maximum public ports per sandbox.
 pub const PUBLIC_PORTS_MAX: usize = 64;
 
-/// The contents of an owner's [`super::RegionCommand::ReportPhase`].
-pub(super) struct PhaseReport {
-    pub(super) phase: Phase,
-    pub(super) reason: Option<String>,
-    pub(super) is_saved: Option<bool>,
+/// The contents of an owner's [`crate::state::region::RegionCommand::ReportPhase`].
+pub(in crate::state::region) struct PhaseReport {
+    pub(in crate::state::region) phase: Phase,
+    pub(in crate::state::region) reason: Option<String>,
+    pub(in crate::state::region) is_saved: Option<bool>,
 }
 
 impl RegionState {
-    pub(super) fn create_sandbox(
+    pub(in crate::state::region) fn create_sandbox(
         &mut self,
         sandbox_id: SandboxId,
         pool_id: Option<WarmPoolId>,
@@ -122,7 +122,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(super) fn set_public_port(
+    pub(in crate::state::region) fn set_public_port(
         &mut self,
         sandbox_id: SandboxId,
         port: u16,
@@ -141,13 +141,13 @@ impl RegionState {
         })
     }
 
-    pub(super) fn check_request(&self, sandbox: &NewSandbox) -> ApplyResult {
+    pub(in crate::state::region) fn check_request(&self, sandbox: &NewSandbox) -> ApplyResult {
         let earlier =
             sandbox.request.and_then(|request| self.created_by(sandbox.organization_id, request.key));
         earlier.map_or(Ok(()), |sandbox_id| Err(RegionRejection::Repeated(sandbox_id)))
     }
 
-    pub(super) fn place_sandbox(
+    pub(in crate::state::region) fn place_sandbox(
         &mut self,
         sandbox_id: SandboxId,
         placement: Placement,
@@ -209,7 +209,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(super) fn set_desired(
+    pub(in crate::state::region) fn set_desired(
         &mut self,
         sandbox_id: SandboxId,
         desired: Desired,
@@ -282,7 +282,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(super) fn report_fault(
+    pub(in crate::state::region) fn report_fault(
         &mut self,
         sandbox_id: SandboxId,
         placement: Placement,
@@ -293,7 +293,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(super) fn report_phase(
+    pub(in crate::state::region) fn report_phase(
         &mut self,
         sandbox_id: SandboxId,
         placement: Placement,
@@ -365,7 +365,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(super) fn report_deleted(
+    pub(in crate::state::region) fn report_deleted(
         &mut self,
         sandbox_id: SandboxId,
         placement: Placement,
@@ -385,7 +385,12 @@ impl RegionState {
 
     /// Marks a sandbox as deleted so that its owner removes it. Without an owner, the record is removed
     /// immediately.
-    pub(super) fn mark_deleted(&mut self, sandbox_id: SandboxId, reason: TerminationReason, now_ms: u64) {
+    pub(in crate::state::region) fn mark_deleted(
+        &mut self,
+        sandbox_id: SandboxId,
+        reason: TerminationReason,
+        now_ms: u64,
+    ) {
         self.delete_linked(sandbox_id, now_ms);
         self.fail_captures(sandbox_id, "the sandbox was deleted", now_ms);
         self.free_name(sandbox_id);
@@ -416,7 +421,7 @@ impl RegionState {
     }
 
     /// Removes the record of a sandbox that was marked deleted.
-    pub(super) fn remove_record(&mut self, sandbox_id: SandboxId) {
+    pub(in crate::state::region) fn remove_record(&mut self, sandbox_id: SandboxId) {
         self.track_change(sandbox_id);
         let Some(record) = self.sandboxes.remove(&sandbox_id) else { return };
         self.track_removal(sandbox_id, record.updated_at_ms);

@@ -7,8 +7,8 @@ use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::Placement;
 use serde::{Deserialize, Serialize};
 
-use super::apply::ApplyResult;
-use super::{Checkpoint, Disk, RegionState, SandboxRecord};
+use crate::state::region::apply::ApplyResult;
+use crate::state::region::{Checkpoint, Disk, RegionState, SandboxRecord};
 
 /// Maximum data loss accepted when failing over from the bucket while a node with newer data may still
 /// return.
@@ -80,7 +80,7 @@ impl RegionState {
         self.assignments(node_id).chain(archived.map(|(sandbox_id, record)| (*sandbox_id, record)))
     }
 
-    pub(super) fn record_bucket_copy(
+    pub(in crate::state::region) fn record_bucket_copy(
         &mut self,
         sandbox_id: SandboxId,
         placement: Placement,
@@ -125,7 +125,11 @@ impl RegionState {
     }
 
     /// Returns the best checkpoint to restore from when the owner is unavailable.
-    pub(super) fn failover_checkpoint(&self, owner: NodeId, checkpoint: &Checkpoint) -> Checkpoint {
+    pub(in crate::state::region) fn failover_checkpoint(
+        &self,
+        owner: NodeId,
+        checkpoint: &Checkpoint,
+    ) -> Checkpoint {
         // The mark is only meaningful to the previous owner.
         let checkpoint = Checkpoint { mark: 0, ..checkpoint.clone() };
         match checkpoint.in_bucket.clone() {

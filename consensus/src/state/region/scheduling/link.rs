@@ -5,8 +5,8 @@ use atoll_api::ids::{SandboxId, WarmPoolId};
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_api::termination::TerminationReason;
 
-use super::apply::ApplyResult;
-use super::{NewSandbox, RegionRejection, RegionState, SandboxRecord};
+use crate::state::region::apply::ApplyResult;
+use crate::state::region::{NewSandbox, RegionRejection, RegionState, SandboxRecord};
 
 /// Maximum sandboxes linked to the same one. The node's kernel needs an entry for each pair that may connect.
 pub const LINKED_MAX: usize = 32;
@@ -20,7 +20,11 @@ impl RegionState {
     }
 
     /// Checks that the new sandbox's link is valid on the chosen node.
-    pub(super) fn check_link(&self, sandbox: &NewSandbox, pool_id: Option<WarmPoolId>) -> ApplyResult {
+    pub(in crate::state::region) fn check_link(
+        &self,
+        sandbox: &NewSandbox,
+        pool_id: Option<WarmPoolId>,
+    ) -> ApplyResult {
         let Some(link) = &sandbox.spec.link else { return Ok(()) };
         if pool_id.is_some() {
             return Err(RegionRejection::NotLinkable);
@@ -46,7 +50,7 @@ impl RegionState {
     }
 
     /// Deletes the sandboxes linked to this one after it stops running or changes nodes.
-    pub(super) fn delete_linked(&mut self, sandbox_id: SandboxId, now_ms: u64) {
+    pub(in crate::state::region) fn delete_linked(&mut self, sandbox_id: SandboxId, now_ms: u64) {
         let linked: Vec<SandboxId> = self.linked_to(sandbox_id).map(|(linked, _)| linked).collect();
         for linked in linked {
             self.mark_deleted(linked, TerminationReason::LinkEnded, now_ms);

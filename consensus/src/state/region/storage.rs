@@ -1,0 +1,9 @@
+//! Disks and their copies: captures, checkpoints, forks, failover and volumes.
+
+pub(super) mod bucket;
+pub(super) mod capture;
+pub(super) mod durability;
+pub(super) mod fork_batch;
+pub(super) mod history;
+pub(super) mod history_size;
+pub(super) mod volumes;
