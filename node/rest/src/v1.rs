@@ -1,38 +1,14 @@
 //! API v1, served under `/api`: handlers grouped by resource, and the route table that generates the OpenAPI
 //! document.
 
-pub(crate) mod account;
-mod api_keys;
-pub(crate) mod audit;
-mod backup;
 pub(crate) mod buckets;
-mod build_logs;
-mod checkpoints;
-mod cluster;
-pub(crate) mod create;
-mod disk;
-mod domains;
-mod egress;
-mod invitations;
-mod listing;
-mod members;
-mod metrics;
-mod object_storage;
-mod organizations;
-mod push_access;
-mod quotas;
-mod regions;
-pub(crate) mod registries;
-mod runners;
-mod sandbox;
-mod sandbox_services;
+pub(crate) mod images;
+mod infrastructure;
+pub(crate) mod sandboxes;
 pub(crate) mod secrets;
 pub(crate) mod service;
-mod settings;
-pub(crate) mod snapshots;
-mod usage;
+pub(crate) mod tenancy;
 mod volumes;
-mod warm_pools;
 mod webhooks;
 
 use atoll_api_rest::{
@@ -45,6 +21,12 @@ use utoipa::OpenApi;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use self::images::{build_logs, object_storage, push_access, registries, snapshots};
+use self::infrastructure::{backup, cluster, regions, runners};
+use self::sandboxes::{
+    checkpoints, disk, domains, egress, listing, metrics, sandbox, sandbox_services, warm_pools,
+};
+use self::tenancy::{account, api_keys, audit, invitations, members, organizations, quotas, settings, usage};
 use crate::{RestState, bearer_scheme};
 
 #[derive(OpenApi)]

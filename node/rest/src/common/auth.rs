@@ -21,7 +21,7 @@ use super::sdk_compat::SdkCompat;
 use super::{permissions, sandbox_token, throttle};
 use crate::RestState;
 use crate::adapter::PolicyRoute;
-use crate::v1::audit::PendingAudit;
+use crate::v1::tenancy::audit::PendingAudit;
 
 const ORGANIZATION_HEADER: &str = "x-daytona-organization-id";
 

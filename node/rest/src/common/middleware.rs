@@ -23,8 +23,8 @@ use super::errors::{self, ApiError};
 use super::present;
 use super::throttle::{self, Kind, LimitStatus, Throttle};
 use crate::RestState;
-use crate::v1::audit::{AuditGuard, AuditSlot};
 use crate::v1::service;
+use crate::v1::tenancy::audit::{AuditGuard, AuditSlot};
 
 /// The operation timeout plus time to read the body.
 const REQUEST_TIMEOUT_MS: u64 = OP_TIMEOUT_MS + 10_000;

@@ -3,7 +3,7 @@
 use atoll_api_rest::VolumeBucket;
 use atoll_ops::{BucketKeys, BucketSpec, Password};
 
-use super::create::sandbox_name;
+use super::sandboxes::create::sandbox_name;
 use crate::common::errors::ApiError;
 
 const BUCKET_CHARS_MAX: usize = 255;

@@ -12,7 +12,7 @@ use http::{HeaderMap, StatusCode, header};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-use super::create::AUTO_ARCHIVE_MINUTES_MAX;
+use super::sandboxes::create::AUTO_ARCHIVE_MINUTES_MAX;
 use crate::common::auth::ClientBaseUrl;
 use crate::common::errors;
 use crate::{Component, Readiness, RestState};

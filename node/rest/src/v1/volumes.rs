@@ -7,7 +7,7 @@ use axum::response::{IntoResponse, Response};
 use http::StatusCode;
 
 use super::buckets;
-use super::create::{self, DISK_GIB_MAX, non_empty, resource, sandbox_name};
+use super::sandboxes::create::{self, DISK_GIB_MAX, non_empty, resource, sandbox_name};
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, PathParams};

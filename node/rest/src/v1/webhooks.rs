@@ -19,7 +19,7 @@ use axum::response::{IntoResponse, Response};
 use http::StatusCode;
 use uuid::Uuid;
 
-use super::organizations::{find_organization, organization_param};
+use super::tenancy::organizations::{find_organization, organization_param};
 use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;

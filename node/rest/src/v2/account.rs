@@ -12,7 +12,7 @@ use crate::RestState;
 use crate::common::auth::{self, BearerCredential, Requester};
 use crate::common::errors::ApiError;
 use crate::common::input::Body;
-use crate::v1::account::key_record;
+use crate::v1::tenancy::account::key_record;
 
 /// Every organization has a single project with this name.
 const PROJECT: &str = "default";

@@ -19,7 +19,7 @@ use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, PathParams};
-use crate::v1::create::{build_spec, non_empty};
+use crate::v1::sandboxes::create::{build_spec, non_empty};
 
 /// Matches the limit in clients.
 const CONTEXT_BYTES_MAX: u64 = 1 << 30;

@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::model::{CreateSandbox as CreateRequest, PortMapping, SecretAttachment, VolumeMount};
 use super::{lifecycle, network, present};
 use crate::common::errors::ApiError;
-use crate::v1::create;
+use crate::v1::sandboxes::create;
 
 const CPUS_PER_CORE: f64 = 2.0;
 const MIB_PER_GIB: i64 = 1024;

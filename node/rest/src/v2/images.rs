@@ -21,8 +21,8 @@ use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, NAME_CHARS_MAX, PathParams, QueryParams};
-use crate::v1::create::{build_spec, non_empty};
-use crate::v1::snapshots::snapshot_name;
+use crate::v1::images::snapshots::snapshot_name;
+use crate::v1::sandboxes::create::{build_spec, non_empty};
 
 /// Prefixes reserved for IDs.
 const RESERVED_PREFIXES: [&str; 5] = ["img_", "snap_", "sbx_", "vol_", "fn_"];

@@ -11,6 +11,7 @@ use super::{present, sandboxes};
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, PathParams};
+use crate::v1::sandboxes::create;
 
 const SECONDS_PER_MINUTE: i64 = 60;
 const NEVER: i64 = -1;
@@ -109,14 +110,14 @@ pub(crate) async fn update(
         intervals(&merge_with_current(request, &before))?;
     let mut view = before;
     let changes = [
-        stop_minutes.map(crate::v1::create::auto_stop).transpose()?.map(IntervalChange::Stop),
-        pause_minutes.map(crate::v1::create::auto_pause).transpose()?.map(IntervalChange::Pause),
-        delete_minutes.map(crate::v1::create::auto_delete).transpose()?.map(IntervalChange::Delete),
+        stop_minutes.map(create::auto_stop).transpose()?.map(IntervalChange::Stop),
+        pause_minutes.map(create::auto_pause).transpose()?.map(IntervalChange::Pause),
+        delete_minutes.map(create::auto_delete).transpose()?.map(IntervalChange::Delete),
     ];
     for change in changes.into_iter().flatten() {
         view = requester.perform(ops::SetIntervals { sandbox: sandbox.clone(), change }).await?;
     }
-    if let Some(minutes) = ttl_minutes.map(crate::v1::create::ttl).transpose()? {
+    if let Some(minutes) = ttl_minutes.map(create::ttl).transpose()? {
         view = requester.perform(ops::SetTtl { sandbox: sandbox.clone(), minutes }).await?;
     }
     let mut labels = view.record.labels.clone();

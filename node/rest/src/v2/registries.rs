@@ -11,7 +11,7 @@ use super::model::{PutRegistry, Registry, RegistryPage};
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, PathParams};
-use crate::v1::registries::parse_spec;
+use crate::v1::images::registries::parse_spec;
 
 /// All kinds authenticate with a username and password.
 const KINDS: [&str; 3] = ["basic", "ghcr", "gcr"];

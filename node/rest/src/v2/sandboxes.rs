@@ -26,7 +26,7 @@ use crate::common::errors::ApiError;
 use crate::common::idempotency;
 use crate::common::input::{Body, NAME_CHARS_MAX, PathParams, QueryParams};
 use crate::common::template_versions::authorize_snapshot_name;
-use crate::v1::create::{labels as checked_labels, non_empty, sandbox_name};
+use crate::v1::sandboxes::create::{labels as checked_labels, non_empty, sandbox_name};
 
 /// A create request returns after this time, regardless of the sandbox's state.
 const WAIT_CAP_S: u64 = 30;

@@ -13,7 +13,7 @@ use crate::common::errors::ApiError;
 use crate::common::input::{Body, PathParams, QueryParams};
 use crate::common::present as v1_view;
 use crate::v1::buckets;
-use crate::v1::create::{DISK_GIB_MAX, resource, sandbox_name};
+use crate::v1::sandboxes::create::{DISK_GIB_MAX, resource, sandbox_name};
 
 /// Creates a volume, and returns when it can be mounted.
 #[utoipa::path(

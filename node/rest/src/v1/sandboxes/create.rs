@@ -12,9 +12,9 @@ use atoll_api_rest::{CreateBuildInfo, CreateSandbox as CreateBody};
 use atoll_ops::{BuildSpec, CreateSandbox, SandboxReference};
 use atoll_store::s3::ContextHash;
 
-use super::secrets::by_variable;
 use crate::common::errors::ApiError;
 use crate::common::input::{NAME_CHARS_MAX, check_range};
+use crate::v1::secrets::by_variable;
 
 pub const CPU_MAX: u32 = 256;
 pub const MEMORY_GIB_MAX: u32 = 4_096;

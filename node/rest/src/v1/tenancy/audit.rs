@@ -316,7 +316,7 @@ fn to_dto(entry: AuditEntry) -> AuditLog {
 )]
 pub(crate) async fn scenarios(State(state): State<RestState>, _: Requester) -> Json<AuditScenarios> {
     let mut targets: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    for (method, route) in super::mutating_routes(&state.settings.version) {
+    for (method, route) in crate::v1::mutating_routes(&state.settings.version) {
         let (target, action) = target_and_action(&method, &route);
         targets.entry(target).or_default().insert(action);
     }

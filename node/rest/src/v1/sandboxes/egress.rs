@@ -6,10 +6,10 @@ use atoll_ops::{SandboxView, cluster, regional as ops};
 use axum::Json;
 use http::StatusCode;
 
-use super::organizations::organization_param;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, PathParams, QueryParams};
+use crate::v1::tenancy::organizations::organization_param;
 
 /// Returns a sandbox's own egress policy.
 #[utoipa::path(

@@ -4,11 +4,11 @@ use atoll_api_rest::{ErrorBody, GivenDomains, OtelConfig, RequiredIsolation, Ssh
 use atoll_ops::{Password, cluster as ops};
 use http::StatusCode;
 
-use super::domains::host_name;
 use super::organizations::organization_param;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, PathParams};
+use crate::v1::sandboxes::domains::host_name;
 
 const SSH_AUTHORITIES_MAX: usize = 8;
 const DOMAINS_MAX: usize = 100;

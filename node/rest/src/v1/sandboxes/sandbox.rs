@@ -13,12 +13,13 @@ use axum::extract::State;
 use http::{HeaderMap, StatusCode};
 use serde_json::json;
 
-use super::{create, secrets};
+use super::create;
 use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, PathParams, QueryParams};
 use crate::common::{idempotency, present};
+use crate::v1::secrets;
 
 const SSH_MINUTES_DEFAULT: i64 = 60;
 /// 30 days, matching the control plane's limit.

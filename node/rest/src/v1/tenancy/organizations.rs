@@ -17,12 +17,12 @@ use axum::extract::State;
 use http::StatusCode;
 
 use super::api_keys::validate_name;
-use super::create::{CPU_MAX, DISK_GIB_MAX, MEMORY_GIB_MAX, non_empty, queue_minutes};
-use super::secrets::SECRETS_PER_SANDBOX_MAX;
 use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, PathParams};
+use crate::v1::sandboxes::create::{CPU_MAX, DISK_GIB_MAX, MEMORY_GIB_MAX, non_empty, queue_minutes};
+use crate::v1::secrets::SECRETS_PER_SANDBOX_MAX;
 
 const REASON_CHARS_MAX: usize = 1_000;
 

@@ -1,0 +1,6 @@
+//! The cluster, with its regions, nodes and backups.
+
+pub(super) mod backup;
+pub(super) mod cluster;
+pub(super) mod regions;
+pub(super) mod runners;
