@@ -1,0 +1,55 @@
+//! URLs and tokens for a sandbox's previews, SSH and toolbox.
+
+use atoll_api::ids::SandboxId;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::Timestamp;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct PortPreviewUrl {
+    #[schema(value_type = String)]
+    pub sandbox_id: SandboxId,
+    pub url: String,
+    /// The value for the `X-Daytona-Preview-Token` header.
+    pub token: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct SignedPortPreviewUrl {
+    #[schema(value_type = String)]
+    pub sandbox_id: SandboxId,
+    pub port: u16,
+    pub token: String,
+    /// Grants access to the port until it expires.
+    pub url: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct SshAccessDto {
+    pub id: uuid::Uuid,
+    #[schema(value_type = String)]
+    pub sandbox_id: SandboxId,
+    pub token: String,
+    pub expires_at: Timestamp,
+    pub created_at: Timestamp,
+    pub updated_at: Timestamp,
+    /// The full command line. Clients split it at spaces and run it.
+    pub ssh_command: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct SshAccessValidationDto {
+    pub valid: bool,
+    /// Empty when the token is not valid.
+    pub sandbox_id: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ToolboxProxyUrl {
+    pub url: String,
+}
