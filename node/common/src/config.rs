@@ -1,23 +1,24 @@
 //! A node's configuration: read once, checked once, passed on as values.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow};
 use atoll_api::ids::RegionName;
 use atoll_api::sandbox::Resources;
-use atoll_consensus::state::cluster::{NodeAddresses, NodeCapacity};
 use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
 
 use crate::files::write_public;
-use crate::traces::Collector;
 
+mod addresses;
 mod bucket;
+mod capacity;
 mod certificate;
 mod default_labels;
 mod denied;
 mod environment;
+mod layout;
 mod rate_limits;
 #[cfg(test)]
 mod reference;
@@ -25,18 +26,28 @@ mod runtime;
 mod schema;
 mod settings;
 mod shared;
+mod timing;
+mod traces;
 mod users;
+mod validation;
+mod webhooks;
 
+pub use addresses::{Advertise, Listen};
 pub use bucket::BucketConfig;
+pub use capacity::Capacity;
 pub use certificate::{AcmeConfig, CertificateConfig, CertificateSource};
 pub use default_labels::LabelRule;
 pub use environment::setting_variables;
+pub use layout::Layout;
 pub use rate_limits::RateLimits;
 pub use runtime::{
     CACHE_DIR, EXTRA_SNAPSHOTS, RuntimeConfig, RuntimeKind, UID_BASE, base_layout, default_image, layouts,
 };
 pub use settings::{SYSTEM_CONFIG, Settings};
+pub use timing::Timing;
+pub use traces::TracesConfig;
 pub use users::{LoginConfig, MailConfig};
+pub use webhooks::WebhooksConfig;
 
 /// The resources of a snapshot that specifies none. Sandboxes default to their snapshot's resources.
 pub const DEFAULT_RESOURCES: Resources = Resources { cpu: 1, memory_gib: 1, disk_gib: 3 };
@@ -113,114 +124,6 @@ pub struct Config {
     pub rate_limits: RateLimits,
 }
 
-/// Addresses this node binds, as `ip:port`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Listen {
-    /// API, toolbox, registry and previews over plain HTTP. Default: `127.0.0.1:9100`, so other machines must use `https`.
-    #[serde(default = "default_http")]
-    pub http: SocketAddr,
-    /// The same services over TLS. Default: disabled.
-    #[serde(default)]
-    pub https: Option<SocketAddr>,
-    /// SSH into sandboxes.
-    pub ssh: SocketAddr,
-    /// QUIC between nodes: a UDP port that every other node must reach.
-    pub mesh: SocketAddr,
-}
-
-fn default_http() -> SocketAddr {
-    SocketAddr::from(([127, 0, 0, 1], 9100))
-}
-
-/// The addresses given to clients and other nodes. They default to `[listen]`, so set them if you listen on `0.0.0.0`
-/// or are behind NAT.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Advertise {
-    /// Base URL, such as `http://10.0.0.5:9100`.
-    pub http: Option<String>,
-    /// Base URL, such as `https://n1.example.org:9101`.
-    pub https: Option<String>,
-    /// `host:port`.
-    pub ssh: Option<String>,
-    /// `host:port`.
-    pub mesh: Option<String>,
-}
-
-/// The total resources that this node offers to sandboxes. The defaults overcommit the machine for mostly idle
-/// sandboxes; lower them for busy ones. The runner also rejects new sandboxes when the host is low on memory or disk
-/// space.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Capacity {
-    /// The number of CPUs. Default: 256 × the machine's.
-    pub cpu: Option<u32>,
-    /// Memory in GiB. Default: 32 × the machine's.
-    pub memory_gib: Option<u32>,
-    /// Disk space in GiB. Disks are sparse, so the default is 16 × the free space in `data_dir`, and at least 100.
-    pub disk_gib: Option<u32>,
-    /// The maximum number of running sandboxes. Default: 1000.
-    pub sandboxes_max: Option<u32>,
-}
-
-impl Capacity {
-    /// Returns the capacity for `count` sandboxes with [`DEFAULT_RESOURCES`].
-    pub fn for_default_sandboxes(count: u32) -> Capacity {
-        let Resources { cpu, memory_gib, disk_gib } = DEFAULT_RESOURCES;
-        Capacity {
-            cpu: Some(cpu.saturating_mul(count)),
-            memory_gib: Some(memory_gib.saturating_mul(count)),
-            disk_gib: Some(disk_gib.saturating_mul(count)),
-            sandboxes_max: Some(count),
-        }
-    }
-}
-
-/// Timeouts and intervals in milliseconds. They must match on all nodes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct Timing {
-    /// Interval of a Raft leader's heartbeats. At most half of `election_min_ms`. With the default timing, [idle
-    /// groups](../internals/state.md#idle-groups) send fewer.
-    pub raft_heartbeat_ms: u64,
-    /// The minimum election timeout. Raise it if links between voters are slow.
-    pub election_min_ms: u64,
-    /// The maximum election timeout, and the leader lease. A follower starts an election one heartbeat after the lease
-    /// expires.
-    pub election_max_ms: u64,
-    /// How long a request waits for a leader before it fails with 503. At least `2 × election_max_ms`, so that requests
-    /// survive a normal election.
-    pub no_leader_ms: u64,
-    /// The longest round trip between regions, or 0 for a single region. See [Multi-region
-    /// clusters](../operate/join.md#multi-region-clusters).
-    pub region_round_trip_ms: u64,
-    /// Interval in which a node reports its load and health to its region's leader.
-    pub node_heartbeat_ms: u64,
-    /// How long a node can be out of contact with its region before it freezes its sandboxes.
-    pub self_fence_after_ms: u64,
-    /// How long the leader waits for a heartbeat before it marks a node as down. Must exceed `self_fence_after_ms`.
-    pub node_down_after_ms: u64,
-}
-
-/// The allowlist for webhooks and metrics collectors. It must match on all nodes.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct WebhooksConfig {
-    /// Private networks in which endpoints are allowed. Any organization owner can make nodes send requests there.
-    pub allow: Vec<String>,
-}
-
-impl WebhooksConfig {
-    fn is_unset(&self) -> bool {
-        *self == WebhooksConfig::default()
-    }
-
-    pub fn networks(&self) -> Result<Vec<IpNet>> {
-        networks("webhooks.allow", &self.allow)
-    }
-}
-
 /// Parses a list of IP addresses and CIDR networks.
 fn networks(setting: &str, texts: &[String]) -> Result<Vec<IpNet>> {
     let parse = |text: &String| {
@@ -230,58 +133,12 @@ fn networks(setting: &str, texts: &[String]) -> Result<Vec<IpNet>> {
     texts.iter().map(parse).collect()
 }
 
-impl Timing {
-    /// Returns whether any timeout or interval differs from its default.
-    pub fn is_tuned(&self) -> bool {
-        *self != Timing { region_round_trip_ms: self.region_round_trip_ms, ..Timing::default() }
-    }
-}
-
-impl Default for Timing {
-    fn default() -> Self {
-        Timing {
-            raft_heartbeat_ms: 100,
-            election_min_ms: 300,
-            election_max_ms: 600,
-            no_leader_ms: 2_000,
-            region_round_trip_ms: 300,
-            node_heartbeat_ms: 500,
-            self_fence_after_ms: 4_000,
-            node_down_after_ms: 6_000,
-        }
-    }
-}
-
 fn default_preview_domain() -> String {
     "preview.localhost".into()
 }
 
 fn default_snapshot() -> String {
     "atoll-base".into()
-}
-
-/// The export of request traces to an OpenTelemetry collector.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct TracesConfig {
-    /// The collector's OTLP/HTTP URL, such as `http://127.0.0.1:4318`. Default: `OTEL_EXPORTER_OTLP_ENDPOINT`, or
-    /// disabled.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub endpoint: Option<Collector>,
-    /// The fraction of requests to trace, from 0 to 1. A client's `traceparent` overrides it.
-    pub sample_ratio: f64,
-}
-
-impl Default for TracesConfig {
-    fn default() -> TracesConfig {
-        TracesConfig { endpoint: None, sample_ratio: 1.0 }
-    }
-}
-
-impl TracesConfig {
-    fn is_unset(&self) -> bool {
-        *self == TracesConfig::default()
-    }
 }
 
 impl Config {
@@ -327,83 +184,6 @@ impl Config {
         write_public(path, text.as_bytes()).with_context(|| format!("write {}", path.display()))
     }
 
-    pub fn check(&self) -> Result<()> {
-        let name_ok = (1..=63).contains(&self.name.len())
-            && self.name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.'));
-        ensure!(name_ok, "name must be 1 to 63 of A-Z, a-z, 0-9, - and .");
-        ensure!(self.data_dir.is_absolute(), "data_dir must be an absolute path");
-        ensure!(
-            self.access_log.as_deref().is_none_or(Path::is_absolute),
-            "access_log must be an absolute path"
-        );
-        self.default_labels.iter().try_for_each(LabelRule::check)?;
-        let state_dir = self.state_dir();
-        ensure!(state_dir.is_absolute(), "runtime.state_dir must be an absolute path");
-        ensure!(
-            !state_dir.starts_with(&self.data_dir) && !self.data_dir.starts_with(&state_dir),
-            "runtime.state_dir and data_dir must not contain each other"
-        );
-        ensure!(self.socket().is_absolute(), "runtime.socket must be an absolute path");
-        ensure!(
-            self.runtime.seeds.iter().all(|seed| seed.is_absolute()),
-            "runtime.seeds must be absolute paths of directories with OCI layouts"
-        );
-        ensure!(
-            self.runtime.image_read_timeout_s != Some(0),
-            "runtime.image_read_timeout_s must be at least 1"
-        );
-        ensure!(
-            self.runtime.blob_prune_interval_s != Some(0),
-            "runtime.blob_prune_interval_s must be at least 1"
-        );
-        ensure!(self.layers_dir().is_absolute(), "runtime.layers_dir must be an absolute path");
-        ensure!(
-            !self.layers_dir().starts_with(&self.data_dir),
-            "runtime.layers_dir belongs to root and must be outside data_dir"
-        );
-        self.sandbox_network()?;
-        for (host, registry) in &self.runtime.registries {
-            registry.mirrors().with_context(|| format!("runtime.registries.\"{host}\""))?;
-            ensure!(
-                registry.username.is_some() == registry.password_file.is_some(),
-                "runtime.registries.\"{host}\": give username and password_file, or neither"
-            );
-        }
-        ensure!(
-            u64::from(self.runtime.uid_base) + (u64::from(self.slots_max()) << 16) <= u64::from(u32::MAX),
-            "runtime.uid_base is too high for {} ranges of 65536 user ids",
-            self.slots_max()
-        );
-        ensure!(self.runtime.pids_max >= 32, "runtime.pids_max must be at least 32");
-        ensure!(self.runtime.parked <= 256, "runtime.parked must be at most 256");
-        let domain_ok = !self.preview_domain.is_empty()
-            && self.preview_domain.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.'));
-        ensure!(domain_ok, "preview_domain must be a host name without a port");
-        self.trusted_proxies()?;
-        self.webhooks.networks()?;
-        self.runtime.bucket_networks()?;
-        self.denied()?;
-        let timing = &self.timing;
-        ensure!(
-            timing.self_fence_after_ms < timing.node_down_after_ms,
-            "timing.self_fence_after_ms must be below timing.node_down_after_ms, or two nodes could run one sandbox"
-        );
-        let elections_ok = timing.raft_heartbeat_ms * 2 <= timing.election_min_ms
-            && timing.election_min_ms < timing.election_max_ms
-            && timing.election_max_ms * 2 <= timing.no_leader_ms;
-        ensure!(
-            elections_ok,
-            "timing: 2 × raft_heartbeat_ms ≤ election_min_ms < election_max_ms ≤ ½ no_leader_ms must hold"
-        );
-        ensure!(timing.region_round_trip_ms <= 10_000, "timing.region_round_trip_ms must be at most 10000");
-        ensure!((0.0..=1.0).contains(&self.traces.sample_ratio), "traces.sample_ratio must be from 0 to 1");
-        self.bucket.as_ref().map_or(Ok(()), BucketConfig::check).context("bucket")?;
-        // An ACME certificate is cluster-wide, so even a node without HTTPS may have to request it.
-        let uses_files = matches!(self.certificate_source()?, Some(CertificateSource::Files { .. }));
-        ensure!(!uses_files || self.listen.https.is_some(), "certificate files require listen.https");
-        Ok(())
-    }
-
     pub fn certificate_source(&self) -> Result<Option<CertificateSource>> {
         self.certificate.as_ref().map(CertificateConfig::source).transpose().context("certificate")
     }
@@ -414,61 +194,6 @@ impl Config {
 
     pub fn trusted_proxies(&self) -> Result<Vec<IpNet>> {
         networks("trusted_proxies", &self.trusted_proxies)
-    }
-
-    pub fn addresses(&self) -> NodeAddresses {
-        let Advertise { http, https, ssh, mesh } = self.advertise.clone();
-        let https = https.or_else(|| self.listen.https.map(|address| format!("https://{address}")));
-        // Other machines cannot use a loopback listener, so they are sent to HTTPS.
-        let is_https_only = self.listen.http.ip().is_loopback()
-            && self.listen.https.is_some_and(|address| !address.ip().is_loopback());
-        let http = http.or_else(|| https.clone().filter(|_| is_https_only));
-        NodeAddresses {
-            mesh: mesh.unwrap_or_else(|| self.listen.mesh.to_string()),
-            http: http.unwrap_or_else(|| format!("http://{}", self.listen.http)),
-            https,
-            ssh: ssh.unwrap_or_else(|| self.listen.ssh.to_string()),
-        }
-    }
-
-    pub fn capacity(&self) -> NodeCapacity {
-        let cores = std::thread::available_parallelism().map_or(1, |n| n.get() as u32);
-        NodeCapacity {
-            total: Resources {
-                cpu: self.capacity.cpu.unwrap_or(cores.saturating_mul(CPU_OVERCOMMIT)),
-                memory_gib: self
-                    .capacity
-                    .memory_gib
-                    .unwrap_or_else(|| memory_total_gib().max(1).saturating_mul(MEMORY_OVERCOMMIT)),
-                disk_gib: self.capacity.disk_gib.unwrap_or_else(|| {
-                    free_disk_gib(&self.data_dir).saturating_mul(DISK_OVERCOMMIT).max(100)
-                }),
-            },
-            sandboxes_max: self.capacity.sandboxes_max.unwrap_or(SANDBOXES_MAX),
-        }
-    }
-
-    /// Returns the size budget of the image blob store.
-    pub fn store_budget_bytes(&self) -> u64 {
-        let quarter = || {
-            fs_stats(&self.data_dir).map_or(u64::MAX, |disk| disk.f_blocks.saturating_mul(disk.f_frsize) / 4)
-        };
-        self.runtime.store_budget_gib.map_or_else(quarter, |gib| u64::from(gib) << 30)
-    }
-
-    /// Returns the size budget for unpacked layers.
-    pub fn layers_budget_bytes(&self) -> u64 {
-        const MAX_DEFAULT_BYTES: u64 = 20 << 30;
-        let fifth = || {
-            let total = fs_stats(&self.layers_dir()).map(|disk| disk.f_blocks.saturating_mul(disk.f_frsize));
-            total.map_or(MAX_DEFAULT_BYTES, |total| MAX_DEFAULT_BYTES.min(total / 5))
-        };
-        self.runtime.layers_budget_gib.map_or_else(fifth, |gib| u64::from(gib) << 30)
-    }
-
-    /// Returns the free space on the file system of `data_dir`, which need not exist yet.
-    pub fn free_disk_gib(&self) -> u32 {
-        free_disk_gib(&self.data_dir)
     }
 
     /// Returns the runner's state directory.
@@ -502,127 +227,6 @@ impl Config {
             format!("runtime.network must be an IPv4 network like 10.88.0.0/16, and is {text:?}")
         })
     }
-
-    /// Returns the maximum number of running sandboxes.
-    pub fn slots_max(&self) -> u16 {
-        u16::try_from(self.capacity.sandboxes_max.unwrap_or(SANDBOXES_MAX)).unwrap_or(u16::MAX)
-    }
-
-    pub fn layout(&self) -> Layout {
-        Layout { root: self.data_dir.clone() }
-    }
-}
-
-const SANDBOXES_MAX: u32 = 1000;
-const CPU_OVERCOMMIT: u32 = 256;
-const MEMORY_OVERCOMMIT: u32 = 32;
-const DISK_OVERCOMMIT: u32 = 16;
-
-/// The paths inside `data_dir`.
-#[derive(Debug, Clone)]
-pub struct Layout {
-    root: PathBuf,
-}
-
-impl Layout {
-    pub fn root(&self) -> &Path {
-        &self.root
-    }
-    pub fn identity_dir(&self) -> PathBuf {
-        self.root.join("identity")
-    }
-    pub fn cluster_secret(&self) -> PathBuf {
-        self.root.join("identity/cluster.secret")
-    }
-    /// The initial state that the bootstrap node proposes on its first start. Deleted afterwards.
-    pub fn bootstrap_file(&self) -> PathBuf {
-        self.root.join("founding.bin")
-    }
-    /// The seed peers to dial until the node has a replica of the cluster state.
-    pub fn first_peers(&self) -> PathBuf {
-        self.root.join("first-peers.json")
-    }
-    /// The cluster-wide settings that the node received when it joined.
-    pub fn inherited_settings(&self) -> PathBuf {
-        self.root.join("inherited.toml")
-    }
-    /// Exists if `runtime.denied_networks` defaults to the private networks.
-    pub fn deny_private_marker(&self) -> PathBuf {
-        self.root.join("deny-private-networks")
-    }
-    pub fn consensus_dir(&self) -> PathBuf {
-        self.root.join("consensus")
-    }
-    pub fn runner_dir(&self) -> PathBuf {
-        self.root.join("runner")
-    }
-    /// The image store. See `atoll_images::store`.
-    pub fn store_dir(&self) -> PathBuf {
-        self.root.join("store")
-    }
-    /// Build logs.
-    pub fn builds_dir(&self) -> PathBuf {
-        self.root.join("builds")
-    }
-    /// Files shared with build sandboxes, and the cached results of build steps.
-    pub fn build_steps_dir(&self) -> PathBuf {
-        self.root.join("build-steps")
-    }
-    pub fn audit_dir(&self) -> PathBuf {
-        self.root().join("audit")
-    }
-    pub fn key_uses_file(&self) -> PathBuf {
-        self.root.join("key-uses.json")
-    }
-    pub fn api_socket(&self) -> PathBuf {
-        self.root.join("api.sock")
-    }
-    pub fn ca_certificate(&self) -> PathBuf {
-        self.root.join("ca.pem")
-    }
-    pub fn pid_file(&self) -> PathBuf {
-        self.root.join("node.pid")
-    }
-    pub fn lock_file(&self) -> PathBuf {
-        self.root.join("node.lock")
-    }
-    /// Everything that `atoll node reset` deletes, apart from the identity.
-    pub fn cluster_data(&self) -> Vec<PathBuf> {
-        vec![
-            self.bootstrap_file(),
-            self.first_peers(),
-            self.inherited_settings(),
-            self.deny_private_marker(),
-            self.consensus_dir(),
-            self.runner_dir(),
-            self.store_dir(),
-            self.builds_dir(),
-            self.build_steps_dir(),
-            self.audit_dir(),
-            self.key_uses_file(),
-            self.api_socket(),
-            self.ca_certificate(),
-            self.pid_file(),
-        ]
-    }
-}
-
-fn memory_total_gib() -> u32 {
-    let kib = std::fs::read_to_string("/proc/meminfo").ok().and_then(|text| {
-        let line = text.lines().find(|line| line.starts_with("MemTotal:"))?;
-        line.split_whitespace().nth(1)?.parse::<u64>().ok()
-    });
-    (kib.unwrap_or(0) / (1024 * 1024)) as u32
-}
-
-fn free_disk_gib(dir: &Path) -> u32 {
-    fs_stats(dir).map_or(0, |disk| (disk.f_bavail * disk.f_frsize / (1 << 30)) as u32)
-}
-
-/// Returns file system statistics for `dir`, or for its nearest existing ancestor.
-fn fs_stats(dir: &Path) -> Option<rustix::fs::StatVfs> {
-    let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
-    rustix::fs::statvfs(existing).ok()
 }
 
 #[cfg(test)]

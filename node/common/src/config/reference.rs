@@ -48,11 +48,16 @@ fn sections() -> [(&'static str, &'static str, Value); 14] {
 fn page() -> String {
     let sources = [
         include_str!("../config.rs"),
+        include_str!("addresses.rs"),
         include_str!("bucket.rs"),
+        include_str!("capacity.rs"),
         include_str!("certificate.rs"),
         include_str!("users.rs"),
         include_str!("rate_limits.rs"),
         include_str!("runtime.rs"),
+        include_str!("timing.rs"),
+        include_str!("traces.rs"),
+        include_str!("webhooks.rs"),
     ];
     let sources = sources.map(|source| syn::parse_file(source).expect("the source is valid Rust"));
     let structs: BTreeMap<String, &ItemStruct> = sources
