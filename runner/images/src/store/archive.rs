@@ -12,10 +12,11 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;
 use tokio_util::io::SyncIoBridge;
 
-use super::fetch::{Progress, Store};
+use super::handle::Store;
 use super::layout::{Layout, REF_NAME, names_of, read_small};
 use super::manifest::{Descriptor, Index, ManifestOrIndex, OCI_CONFIG, OCI_LAYER, OCI_MANIFEST, malformed};
 use super::names::Origin;
+use super::progress::Progress;
 use super::reference::Reference;
 use super::{CONFIG_BYTES_MAX, MANIFEST_BYTES_MAX, StoreError};
 

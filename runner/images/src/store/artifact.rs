@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use atoll_runtime::Digest;
 use serde_json::json;
 
-use super::fetch::Store;
+use super::handle::Store;
 use super::layout::read_small;
 use super::manifest::{ManifestOrIndex, OCI_MANIFEST};
 use super::names::{NameRecord, Origin};

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use atoll_runtime::Digest;
 
-use super::fetch::Store;
+use super::handle::Store;
 use super::in_use::InUseGuard;
 use super::layout::read_small;
 use super::manifest::ManifestOrIndex;

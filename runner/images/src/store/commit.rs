@@ -4,9 +4,10 @@ use atoll_runtime::{Compression, Digest, Image, ImageConfig, Layer};
 use serde_json::{Value, json};
 
 use super::blobs::BlobWriter;
-use super::fetch::{Progress, Store};
+use super::handle::Store;
 use super::layout::read_small;
 use super::manifest::{self, OCI_CONFIG, OCI_MANIFEST};
+use super::progress::Progress;
 use super::{CONFIG_BYTES_MAX, StoreError};
 
 /// Whether the new image keeps the configuration of its base.

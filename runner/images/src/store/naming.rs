@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use atoll_runtime::Digest;
 
 use super::StoreError;
-use super::fetch::Store;
+use super::handle::Store;
 use super::names::{NameRecord, Origin, now_ms};
 use super::reference::Reference;
 

@@ -10,9 +10,10 @@ use atoll_runtime::{Digest, Layer};
 use futures_util::TryFutureExt;
 use futures_util::stream::{self, StreamExt};
 
-use super::fetch::{MAX_PARALLEL_LAYERS, Progress, Store};
+use super::handle::{MAX_PARALLEL_LAYERS, Store};
 use super::layout::read_small;
 use super::manifest::{self, Manifest, ManifestOrIndex};
+use super::progress::Progress;
 use super::reference::{Reference, Version};
 use super::registry::RemoteRepository;
 use super::{CONFIG_BYTES_MAX, MANIFEST_BYTES_MAX, StoreError};

@@ -18,9 +18,9 @@ use serde::Deserialize;
 
 use super::access::{Credentials, Identity, KnownCredentials, Registries};
 use super::blobs::BlobWriter;
-use super::fetch::Progress;
 use super::host_policy::HostPolicy;
 use super::manifest::{DOCKER_LIST, DOCKER_MANIFEST, OCI_INDEX, OCI_MANIFEST};
+use super::progress::Progress;
 use super::reference::{Reference, Version};
 use super::{MANIFEST_BYTES_MAX, StoreError};
 

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use atoll_runtime::RuntimeError;
 
 use super::*;
-use crate::store::fetch::MAX_PARALLEL_LAYERS;
+use crate::store::handle::MAX_PARALLEL_LAYERS;
 
 /// Records how many of the layers were stored when each was announced.
 struct Recorder {
