@@ -28,7 +28,7 @@ pub enum BuildOutcome {
 }
 
 impl RegionState {
-    pub(in crate::state::region) fn create_unbuilt(
+    pub(crate) fn create_unbuilt(
         &mut self,
         sandbox_id: SandboxId,
         snapshot_id: uuid::Uuid,
@@ -50,7 +50,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(in crate::state::region) fn report_build(
+    pub(crate) fn report_build(
         &mut self,
         sandbox_id: SandboxId,
         snapshot_id: uuid::Uuid,

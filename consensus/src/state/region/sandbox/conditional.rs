@@ -10,7 +10,7 @@ use crate::state::region::apply::ApplyResult;
 use crate::state::region::{Intervals, RegionRejection, RegionState};
 
 impl RegionState {
-    pub(in crate::state::region) fn set_egress(
+    pub(crate) fn set_egress(
         &mut self,
         sandbox_id: SandboxId,
         mut egress: Egress,
@@ -25,7 +25,7 @@ impl RegionState {
         })
     }
 
-    pub(in crate::state::region) fn set_secrets(
+    pub(crate) fn set_secrets(
         &mut self,
         sandbox_id: SandboxId,
         secrets: BTreeMap<String, Uuid>,
@@ -36,7 +36,7 @@ impl RegionState {
         self.set_setting(sandbox_id, now_ms, |record| record.spec.secrets = secrets)
     }
 
-    pub(in crate::state::region) fn set_intervals(
+    pub(crate) fn set_intervals(
         &mut self,
         sandbox_id: SandboxId,
         intervals: Intervals,

@@ -20,14 +20,14 @@ pub const RETRY_WINDOW_MS: u64 = 120_000;
 pub const PUBLIC_PORTS_MAX: usize = 64;
 
 /// The contents of an owner's [`crate::state::region::RegionCommand::ReportPhase`].
-pub(in crate::state::region) struct PhaseReport {
-    pub(in crate::state::region) phase: Phase,
-    pub(in crate::state::region) reason: Option<String>,
-    pub(in crate::state::region) is_saved: Option<bool>,
+pub(crate) struct PhaseReport {
+    pub(crate) phase: Phase,
+    pub(crate) reason: Option<String>,
+    pub(crate) is_saved: Option<bool>,
 }
 
 impl RegionState {
-    pub(in crate::state::region) fn create_sandbox(
+    pub(crate) fn create_sandbox(
         &mut self,
         sandbox_id: SandboxId,
         pool_id: Option<WarmPoolId>,
@@ -122,7 +122,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(in crate::state::region) fn set_public_port(
+    pub(crate) fn set_public_port(
         &mut self,
         sandbox_id: SandboxId,
         port: u16,
@@ -141,13 +141,13 @@ impl RegionState {
         })
     }
 
-    pub(in crate::state::region) fn check_request(&self, sandbox: &NewSandbox) -> ApplyResult {
+    pub(crate) fn check_request(&self, sandbox: &NewSandbox) -> ApplyResult {
         let earlier =
             sandbox.request.and_then(|request| self.created_by(sandbox.organization_id, request.key));
         earlier.map_or(Ok(()), |sandbox_id| Err(RegionRejection::Repeated(sandbox_id)))
     }
 
-    pub(in crate::state::region) fn place_sandbox(
+    pub(crate) fn place_sandbox(
         &mut self,
         sandbox_id: SandboxId,
         placement: Placement,
@@ -209,7 +209,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(in crate::state::region) fn set_desired(
+    pub(crate) fn set_desired(
         &mut self,
         sandbox_id: SandboxId,
         desired: Desired,
@@ -282,7 +282,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(in crate::state::region) fn report_fault(
+    pub(crate) fn report_fault(
         &mut self,
         sandbox_id: SandboxId,
         placement: Placement,
@@ -293,7 +293,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(in crate::state::region) fn report_phase(
+    pub(crate) fn report_phase(
         &mut self,
         sandbox_id: SandboxId,
         placement: Placement,
@@ -365,7 +365,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(in crate::state::region) fn report_deleted(
+    pub(crate) fn report_deleted(
         &mut self,
         sandbox_id: SandboxId,
         placement: Placement,
@@ -385,12 +385,7 @@ impl RegionState {
 
     /// Marks a sandbox as deleted so that its owner removes it. Without an owner, the record is removed
     /// immediately.
-    pub(in crate::state::region) fn mark_deleted(
-        &mut self,
-        sandbox_id: SandboxId,
-        reason: TerminationReason,
-        now_ms: u64,
-    ) {
+    pub(crate) fn mark_deleted(&mut self, sandbox_id: SandboxId, reason: TerminationReason, now_ms: u64) {
         self.delete_linked(sandbox_id, now_ms);
         self.fail_captures(sandbox_id, "the sandbox was deleted", now_ms);
         self.free_name(sandbox_id);
@@ -421,7 +416,7 @@ impl RegionState {
     }
 
     /// Removes the record of a sandbox that was marked deleted.
-    pub(in crate::state::region) fn remove_record(&mut self, sandbox_id: SandboxId) {
+    pub(crate) fn remove_record(&mut self, sandbox_id: SandboxId) {
         self.track_change(sandbox_id);
         let Some(record) = self.sandboxes.remove(&sandbox_id) else { return };
         self.track_removal(sandbox_id, record.updated_at_ms);

@@ -8,12 +8,7 @@ use crate::state::region::index::NodeUsage;
 use crate::state::region::{RegionRejection, RegionState, SandboxRecord};
 
 impl RegionState {
-    pub(in crate::state::region) fn resize(
-        &mut self,
-        sandbox_id: SandboxId,
-        resources: Resources,
-        now_ms: u64,
-    ) -> ApplyResult {
+    pub(crate) fn resize(&mut self, sandbox_id: SandboxId, resources: Resources, now_ms: u64) -> ApplyResult {
         let record = self.live_record(sandbox_id)?;
         if record.warm_pool().is_some() {
             return Err(RegionRejection::Unclaimed);
@@ -46,7 +41,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(in crate::state::region) fn report_resized(
+    pub(crate) fn report_resized(
         &mut self,
         sandbox_id: SandboxId,
         placement: Placement,
@@ -72,7 +67,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(in crate::state::region) fn set_destroy_at(
+    pub(crate) fn set_destroy_at(
         &mut self,
         sandbox_id: SandboxId,
         destroy_at_ms: Option<u64>,

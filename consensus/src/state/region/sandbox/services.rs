@@ -7,7 +7,7 @@ use crate::state::region::apply::ApplyResult;
 use crate::state::region::{RegionRejection, RegionState};
 
 impl RegionState {
-    pub(in crate::state::region) fn set_service(
+    pub(crate) fn set_service(
         &mut self,
         sandbox_id: SandboxId,
         name: String,

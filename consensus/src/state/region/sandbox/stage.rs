@@ -69,7 +69,7 @@ impl SandboxRecord {
 
 /// A sandbox as it was before the current command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::state::region) struct SandboxBefore {
+pub(crate) struct SandboxBefore {
     organization_id: OrganizationId,
     volume: Option<String>,
     created_at_ms: u64,
@@ -95,7 +95,7 @@ impl SandboxBefore {
 
 impl RegionState {
     /// Saves a record's previous state. Call this before any change that can affect its stage.
-    pub(in crate::state::region) fn track_change(&mut self, sandbox_id: SandboxId) {
+    pub(crate) fn track_change(&mut self, sandbox_id: SandboxId) {
         let Some(record) = self.sandboxes.get(&sandbox_id) else { return };
         self.index.changes.push(sandbox_id);
         if self.outbox.watches(record.organization_id) {
@@ -120,7 +120,7 @@ impl RegionState {
     }
 
     /// Emits events for the tracked changes at the end of a command.
-    pub(in crate::state::region) fn emit_events(&mut self) {
+    pub(crate) fn emit_events(&mut self) {
         for (sandbox_id, previous) in std::mem::take(&mut self.index.previous_states) {
             let SandboxBefore {
                 organization_id,

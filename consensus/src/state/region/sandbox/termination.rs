@@ -34,7 +34,7 @@ impl TerminationLog {
         Some(entry.termination)
     }
 
-    pub(in crate::state::region) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
@@ -97,7 +97,7 @@ impl SandboxRecord {
     }
 
     /// Records a stop or delete. Cleaning up after a failure does not hide the failure.
-    pub(in crate::state::region) fn record_termination(&mut self, reason: TerminationReason, at_ms: u64) {
+    pub(crate) fn record_termination(&mut self, reason: TerminationReason, at_ms: u64) {
         let has_failed = matches!(self.phase, Phase::Failed { .. }) || self.was_lost_while_running();
         // A restart explains why the node was lost.
         if !has_failed || self.termination.is_none() || reason == TerminationReason::NodeRestarted {
@@ -106,7 +106,7 @@ impl SandboxRecord {
     }
 
     /// Records the termination, if any, that a change of phase implies.
-    pub(in crate::state::region) fn record_phase_change(&mut self, before: &Phase) {
+    pub(crate) fn record_phase_change(&mut self, before: &Phase) {
         use TerminationReason::*;
         if *before == self.phase || self.desired == Desired::Deleted {
             return;

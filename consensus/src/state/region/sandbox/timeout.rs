@@ -55,13 +55,13 @@ impl SandboxRecord {
     }
 
     /// Returns the deadline if the timeout's action is possible in the sandbox's current state.
-    pub(in crate::state::region) fn enforceable_deadline_ms(&self) -> Option<u64> {
+    pub(crate) fn enforceable_deadline_ms(&self) -> Option<u64> {
         let is_possible =
             self.intervals.timeout?.action == TimeoutAction::Delete || self.phase == Phase::Running;
         self.deadline_ms().filter(|_| is_possible && self.desired == Desired::Running)
     }
 
-    pub(in crate::state::region) fn restart_timeout(&mut self) {
+    pub(crate) fn restart_timeout(&mut self) {
         if let Some(timeout) = &mut self.intervals.timeout {
             timeout.since_ms = self.updated_at_ms;
             timeout.seconds = timeout.seconds.max(RESUMED_SECONDS_MIN);
@@ -76,7 +76,7 @@ impl RegionState {
         due.map(|(_, sandbox_id)| *sandbox_id)
     }
 
-    pub(in crate::state::region) fn set_timeout(
+    pub(crate) fn set_timeout(
         &mut self,
         sandbox_id: SandboxId,
         change: TimeoutChange,
@@ -96,11 +96,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(in crate::state::region) fn enforce_deadline(
-        &mut self,
-        sandbox_id: SandboxId,
-        now_ms: u64,
-    ) -> ApplyResult {
+    pub(crate) fn enforce_deadline(&mut self, sandbox_id: SandboxId, now_ms: u64) -> ApplyResult {
         let record = self.live_record(sandbox_id)?;
         let is_due = record.enforceable_deadline_ms().is_some_and(|deadline_ms| deadline_ms <= now_ms);
         let Some(timeout) = record.intervals.timeout.filter(|_| is_due) else { return Ok(()) };

@@ -13,10 +13,7 @@ use crate::state::region::{Issuer, PreviewTokenRecord, RegionRejection, RegionSt
 pub const PREVIEW_TOKENS_PER_SANDBOX_MAX: usize = 1_000;
 
 impl RegionState {
-    pub(in crate::state::region) fn replace_preview_tokens(
-        &mut self,
-        tokens: BTreeMap<SandboxId, TokenHash>,
-    ) {
+    pub(crate) fn replace_preview_tokens(&mut self, tokens: BTreeMap<SandboxId, TokenHash>) {
         for (sandbox_id, token_hash) in tokens {
             if let Some(record) = self.sandboxes.get_mut(&sandbox_id) {
                 record.access.preview_token_hash = token_hash;
@@ -25,7 +22,7 @@ impl RegionState {
         }
     }
 
-    pub(in crate::state::region) fn rotate_signing_key(
+    pub(crate) fn rotate_signing_key(
         &mut self,
         sandbox_id: SandboxId,
         version: u32,
@@ -41,11 +38,7 @@ impl RegionState {
         self.set_setting(sandbox_id, now_ms, |record| record.access.signing_key_version = version)
     }
 
-    pub(in crate::state::region) fn issue_ssh_token(
-        &mut self,
-        token_hash: TokenHash,
-        token: SshTokenRecord,
-    ) -> ApplyResult {
+    pub(crate) fn issue_ssh_token(&mut self, token_hash: TokenHash, token: SshTokenRecord) -> ApplyResult {
         let sandbox_id = token.sandbox_id;
         self.live_record(sandbox_id)?;
         match self.ssh_tokens.get(&token_hash) {
@@ -59,7 +52,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(in crate::state::region) fn revoke_ssh_tokens(
+    pub(crate) fn revoke_ssh_tokens(
         &mut self,
         sandbox_id: SandboxId,
         token_hash: Option<TokenHash>,
@@ -74,7 +67,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(in crate::state::region) fn issue_preview_token(
+    pub(crate) fn issue_preview_token(
         &mut self,
         token_hash: TokenHash,
         token: PreviewTokenRecord,
@@ -95,7 +88,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(in crate::state::region) fn revoke_preview_token(
+    pub(crate) fn revoke_preview_token(
         &mut self,
         sandbox_id: SandboxId,
         port: u16,
@@ -111,11 +104,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(in crate::state::region) fn revoke_preview_tokens(
-        &mut self,
-        sandbox_id: SandboxId,
-        now_ms: u64,
-    ) -> ApplyResult {
+    pub(crate) fn revoke_preview_tokens(&mut self, sandbox_id: SandboxId, now_ms: u64) -> ApplyResult {
         self.live_record(sandbox_id)?;
         self.drop_preview_tokens_of(sandbox_id);
         self.update_record(sandbox_id, |record| {
@@ -129,7 +118,7 @@ impl RegionState {
         self.index.issuers.keys().copied()
     }
 
-    pub(in crate::state::region) fn end_access(&mut self, issuers: &BTreeSet<Issuer>, now_ms: u64) {
+    pub(crate) fn end_access(&mut self, issuers: &BTreeSet<Issuer>, now_ms: u64) {
         let is_revoked = |issuer: &Option<Issuer>| issuer.is_some_and(|issuer| issuers.contains(&issuer));
         let ssh = self.ssh_tokens.iter().filter(|(_, token)| is_revoked(&token.issuer));
         let ssh: Vec<TokenHash> = ssh.map(|(token_hash, _)| *token_hash).collect();
@@ -148,7 +137,7 @@ impl RegionState {
         }
     }
 
-    pub(in crate::state::region) fn expire_tokens(&mut self, now_ms: u64) -> ApplyResult {
+    pub(crate) fn expire_tokens(&mut self, now_ms: u64) -> ApplyResult {
         self.terminations.expire(now_ms);
         while let Some((expires_at_ms, expiring)) = self.index.expiries.first().copied() {
             if expires_at_ms > now_ms {
@@ -170,7 +159,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(in crate::state::region) fn drop_tokens_of(&mut self, sandbox_id: SandboxId) {
+    pub(crate) fn drop_tokens_of(&mut self, sandbox_id: SandboxId) {
         self.drop_ssh_token_of(sandbox_id);
         self.drop_preview_tokens_of(sandbox_id);
     }
@@ -187,13 +176,13 @@ impl RegionState {
         }
     }
 
-    pub(in crate::state::region) fn drop_ssh_token(&mut self, token_hash: TokenHash) {
+    pub(crate) fn drop_ssh_token(&mut self, token_hash: TokenHash) {
         if let Some(token) = self.ssh_tokens.remove(&token_hash) {
             self.index.drop_ssh_token(token_hash, &token);
         }
     }
 
-    pub(in crate::state::region) fn drop_preview_token(&mut self, token_hash: TokenHash) {
+    pub(crate) fn drop_preview_token(&mut self, token_hash: TokenHash) {
         if let Some(token) = self.preview_tokens.remove(&token_hash) {
             self.index.drop_preview_token(token_hash, &token);
         }

@@ -20,11 +20,7 @@ impl RegionState {
     }
 
     /// Checks that the new sandbox's link is valid on the chosen node.
-    pub(in crate::state::region) fn check_link(
-        &self,
-        sandbox: &NewSandbox,
-        pool_id: Option<WarmPoolId>,
-    ) -> ApplyResult {
+    pub(crate) fn check_link(&self, sandbox: &NewSandbox, pool_id: Option<WarmPoolId>) -> ApplyResult {
         let Some(link) = &sandbox.spec.link else { return Ok(()) };
         if pool_id.is_some() {
             return Err(RegionRejection::NotLinkable);
@@ -50,7 +46,7 @@ impl RegionState {
     }
 
     /// Deletes the sandboxes linked to this one after it stops running or changes nodes.
-    pub(in crate::state::region) fn delete_linked(&mut self, sandbox_id: SandboxId, now_ms: u64) {
+    pub(crate) fn delete_linked(&mut self, sandbox_id: SandboxId, now_ms: u64) {
         let linked: Vec<SandboxId> = self.linked_to(sandbox_id).map(|(linked, _)| linked).collect();
         for linked in linked {
             self.mark_deleted(linked, TerminationReason::LinkEnded, now_ms);

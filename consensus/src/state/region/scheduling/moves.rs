@@ -77,12 +77,12 @@ impl RegionState {
         self.move_blocker(sandbox_id, record).is_none()
     }
 
-    pub(in crate::state::region) fn move_sandbox(&mut self, single: Move, now_ms: u64) -> ApplyResult {
+    pub(crate) fn move_sandbox(&mut self, single: Move, now_ms: u64) -> ApplyResult {
         let is_movable = self.is_movable(single.sandbox_id, self.live_record(single.sandbox_id)?);
         self.apply_moves(vec![single], is_movable.then_some(()).ok_or(RegionRejection::InTransition), now_ms)
     }
 
-    pub(in crate::state::region) fn move_together(&mut self, moves: Vec<Move>, now_ms: u64) -> ApplyResult {
+    pub(crate) fn move_together(&mut self, moves: Vec<Move>, now_ms: u64) -> ApplyResult {
         let first = moves.first().ok_or(RegionRejection::NotFound)?;
         // A sandbox that has mounted one of the volumes since the owner froze the group is not in the command.
         let is_complete = self.move_group(first.sandbox_id)

@@ -9,7 +9,7 @@ use crate::state::region::index::NodeUsage;
 use crate::state::region::{FencePromise, NodeHealth, RegionNode, RegionRejection, RegionState};
 
 impl RegionState {
-    pub(in crate::state::region) fn bootstrap_region(
+    pub(crate) fn bootstrap_region(
         &mut self,
         ordinal: RegionOrdinal,
         metered_since_ms: Option<u64>,
@@ -27,7 +27,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(in crate::state::region) fn offer_node(
+    pub(crate) fn offer_node(
         &mut self,
         node_id: NodeId,
         total: Resources,
@@ -56,7 +56,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(in crate::state::region) fn set_node_health(
+    pub(crate) fn set_node_health(
         &mut self,
         node_id: NodeId,
         health: NodeHealth,
@@ -108,7 +108,7 @@ impl RegionState {
         }
     }
 
-    pub(in crate::state::region) fn give_up_node(&mut self, node_id: NodeId) -> ApplyResult {
+    pub(crate) fn give_up_node(&mut self, node_id: NodeId) -> ApplyResult {
         let node = self.nodes.get_mut(&node_id).ok_or(RegionRejection::NodeUnknown)?;
         if node.health != NodeHealth::Down {
             return Err(RegionRejection::OwnerAlive);
@@ -117,7 +117,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(in crate::state::region) fn withdraw_node(&mut self, node_id: NodeId) -> ApplyResult {
+    pub(crate) fn withdraw_node(&mut self, node_id: NodeId) -> ApplyResult {
         let Some(node) = self.nodes.get(&node_id) else { return Ok(()) };
         let owner_is_down = node.health == NodeHealth::Down;
         let placed = self.assignments(node_id);
@@ -135,15 +135,11 @@ impl RegionState {
     }
 
     /// Checks that the node is ready and has the requested capacity.
-    pub(in crate::state::region) fn check_capacity(
-        &self,
-        node_id: NodeId,
-        requested: NodeUsage,
-    ) -> ApplyResult {
+    pub(crate) fn check_capacity(&self, node_id: NodeId, requested: NodeUsage) -> ApplyResult {
         self.check_capacity_excluding(node_id, requested, NodeUsage::default())
     }
 
-    pub(in crate::state::region) fn check_capacity_excluding(
+    pub(crate) fn check_capacity_excluding(
         &self,
         node_id: NodeId,
         requested: NodeUsage,
@@ -163,7 +159,7 @@ impl RegionState {
 
     /// Checks that a sandbox can resume on its current node, even if that node is cordoned. Its disk and slot
     /// are still reserved, so only CPU and memory are checked.
-    pub(in crate::state::region) fn check_resume_capacity(
+    pub(crate) fn check_resume_capacity(
         &self,
         node_id: NodeId,
         resources: Resources,

@@ -36,7 +36,7 @@ pub struct Waiting {
 
 /// Whether a new sandbox is placed immediately or queued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::state::region) enum InitialPlacement {
+pub(crate) enum InitialPlacement {
     OnNode,
     InQueue { minutes: u32, waiting_max: u64 },
 }
@@ -84,7 +84,7 @@ impl RegionState {
         self.timed_out.get(&organization_id)?.get(&sandbox_id)
     }
 
-    pub(in crate::state::region) fn queue_sandbox(
+    pub(crate) fn queue_sandbox(
         &mut self,
         sandbox_id: SandboxId,
         snapshot_id: Option<uuid::Uuid>,
@@ -102,7 +102,7 @@ impl RegionState {
     }
 
     /// Checks that the sandbox can be queued and returns its queue entry.
-    pub(in crate::state::region) fn queue_entry(
+    pub(crate) fn queue_entry(
         &self,
         sandbox: &NewSandbox,
         minutes: u32,
@@ -124,11 +124,7 @@ impl RegionState {
         })
     }
 
-    pub(in crate::state::region) fn time_out_sandbox(
-        &mut self,
-        sandbox_id: SandboxId,
-        now_ms: u64,
-    ) -> ApplyResult {
+    pub(crate) fn time_out_sandbox(&mut self, sandbox_id: SandboxId, now_ms: u64) -> ApplyResult {
         if self.timed_out.values().any(|records| records.contains_key(&sandbox_id)) {
             return Ok(());
         }
@@ -160,11 +156,7 @@ impl RegionState {
         }
     }
 
-    pub(in crate::state::region) fn remove_timed_out(
-        &mut self,
-        organization_id: OrganizationId,
-        sandbox_id: SandboxId,
-    ) {
+    pub(crate) fn remove_timed_out(&mut self, organization_id: OrganizationId, sandbox_id: SandboxId) {
         let Some(records) = self.timed_out.get_mut(&organization_id) else { return };
         if let Some(expiry) = records.remove(&sandbox_id).and_then(|record| expiry_of(sandbox_id, &record)) {
             self.index.expiries.remove(&expiry);
@@ -176,10 +168,7 @@ impl RegionState {
 }
 
 /// Returns the expiry entry for a timed-out record.
-pub(in crate::state::region) fn expiry_of(
-    sandbox_id: SandboxId,
-    record: &SandboxRecord,
-) -> Option<(u64, Expiring)> {
+pub(crate) fn expiry_of(sandbox_id: SandboxId, record: &SandboxRecord) -> Option<(u64, Expiring)> {
     let expires_at_ms = record.waiting?.timed_out_at_ms?.saturating_add(TIMED_OUT_RETENTION_MS);
     Some((expires_at_ms, Expiring::TimedOut(record.organization_id, sandbox_id)))
 }

@@ -35,7 +35,7 @@ impl Class {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(in crate::state::region) struct QueueClasses {
+pub(crate) struct QueueClasses {
     /// Each class's members, by sequence number. Empty classes have no entry.
     members: BTreeMap<Class, BTreeMap<u64, SandboxId>>,
     /// The oldest member of each class.
@@ -44,12 +44,7 @@ pub(in crate::state::region) struct QueueClasses {
 
 impl QueueClasses {
     /// Ignores a sandbox that should no longer start, for example because its image build has failed.
-    pub(in crate::state::region) fn insert(
-        &mut self,
-        number: u64,
-        sandbox_id: SandboxId,
-        record: &SandboxRecord,
-    ) {
+    pub(crate) fn insert(&mut self, number: u64, sandbox_id: SandboxId, record: &SandboxRecord) {
         if record.desired == Desired::Running && record.phase == Phase::Pending {
             self.update(Class::of(record), |members| {
                 members.insert(number, sandbox_id);
@@ -57,7 +52,7 @@ impl QueueClasses {
         }
     }
 
-    pub(in crate::state::region) fn remove(&mut self, number: u64, record: &SandboxRecord) {
+    pub(crate) fn remove(&mut self, number: u64, record: &SandboxRecord) {
         self.update(Class::of(record), |members| {
             members.remove(&number);
         });

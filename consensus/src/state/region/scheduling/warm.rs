@@ -9,7 +9,7 @@ use crate::state::region::index::NodeUsage;
 use crate::state::region::{NewSandbox, NodeHealth, RegionRejection, RegionState, Warm, is_claimable_as};
 
 impl RegionState {
-    pub(in crate::state::region) fn claim_warm(
+    pub(crate) fn claim_warm(
         &mut self,
         sandbox_id: SandboxId,
         claim_id: ClaimId,
@@ -61,11 +61,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(in crate::state::region) fn retire_warm(
-        &mut self,
-        sandbox_id: SandboxId,
-        now_ms: u64,
-    ) -> ApplyResult {
+    pub(crate) fn retire_warm(&mut self, sandbox_id: SandboxId, now_ms: u64) -> ApplyResult {
         let record = self.sandboxes.get(&sandbox_id).ok_or(RegionRejection::NotFound)?;
         if record.warm_pool().is_none() {
             return Err(RegionRejection::Claimed);

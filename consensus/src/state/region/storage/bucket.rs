@@ -80,7 +80,7 @@ impl RegionState {
         self.assignments(node_id).chain(archived.map(|(sandbox_id, record)| (*sandbox_id, record)))
     }
 
-    pub(in crate::state::region) fn record_bucket_copy(
+    pub(crate) fn record_bucket_copy(
         &mut self,
         sandbox_id: SandboxId,
         placement: Placement,
@@ -125,11 +125,7 @@ impl RegionState {
     }
 
     /// Returns the best checkpoint to restore from when the owner is unavailable.
-    pub(in crate::state::region) fn failover_checkpoint(
-        &self,
-        owner: NodeId,
-        checkpoint: &Checkpoint,
-    ) -> Checkpoint {
+    pub(crate) fn failover_checkpoint(&self, owner: NodeId, checkpoint: &Checkpoint) -> Checkpoint {
         // The mark is only meaningful to the previous owner.
         let checkpoint = Checkpoint { mark: 0, ..checkpoint.clone() };
         match checkpoint.in_bucket.clone() {

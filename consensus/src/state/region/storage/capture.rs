@@ -112,8 +112,7 @@ pub enum MemoryOutcome {
 }
 
 /// The failure reason for shared-kernel sandboxes, which report no memory outcome.
-pub(in crate::state::region) const SHARES_KERNEL: &str =
-    "it shares the kernel of its node, which cannot copy memory";
+pub(crate) const SHARES_KERNEL: &str = "it shares the kernel of its node, which cannot copy memory";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CaptureOutcome {
@@ -122,12 +121,12 @@ pub enum CaptureOutcome {
 }
 
 /// An owner's report, which completes all captures up to `number`.
-pub(in crate::state::region) struct CaptureReport {
-    pub(in crate::state::region) number: u64,
-    pub(in crate::state::region) outcome: CaptureOutcome,
+pub(crate) struct CaptureReport {
+    pub(crate) number: u64,
+    pub(crate) outcome: CaptureOutcome,
     /// Snapshots that the catalogue rejected, and why.
-    pub(in crate::state::region) refused: BTreeMap<uuid::Uuid, String>,
-    pub(in crate::state::region) memory: Option<MemoryOutcome>,
+    pub(crate) refused: BTreeMap<uuid::Uuid, String>,
+    pub(crate) memory: Option<MemoryOutcome>,
 }
 
 impl CapturePurpose {
@@ -203,7 +202,7 @@ impl SandboxRecord {
         self.storage.disk == Disk::Awaited && self.desired != Desired::Deleted
     }
 
-    pub(in crate::state::region) fn request_capture(&mut self, purpose: CapturePurpose) {
+    pub(crate) fn request_capture(&mut self, purpose: CapturePurpose) {
         self.storage.captures_asked = self.storage.captures_asked.saturating_add(1);
         self.storage.captures.insert(self.storage.captures_asked, purpose);
     }
@@ -217,7 +216,7 @@ impl RegionState {
         records.filter(|(_, record)| record.desired != Desired::Deleted)
     }
 
-    pub(in crate::state::region) fn fork_sandbox(
+    pub(crate) fn fork_sandbox(
         &mut self,
         parent: SandboxId,
         sandbox_id: SandboxId,
@@ -278,7 +277,7 @@ impl RegionState {
         }
     }
 
-    pub(in crate::state::region) fn snapshot_sandbox(
+    pub(crate) fn snapshot_sandbox(
         &mut self,
         sandbox_id: SandboxId,
         id: uuid::Uuid,
@@ -307,7 +306,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(in crate::state::region) fn report_capture(
+    pub(crate) fn report_capture(
         &mut self,
         sandbox_id: SandboxId,
         placement: Placement,
@@ -332,12 +331,7 @@ impl RegionState {
 
     /// Fails pending snapshots and forks because the disk is unavailable. A pending archive keeps waiting for
     /// the owner.
-    pub(in crate::state::region) fn fail_captures(
-        &mut self,
-        sandbox_id: SandboxId,
-        reason: &str,
-        now_ms: u64,
-    ) {
+    pub(crate) fn fail_captures(&mut self, sandbox_id: SandboxId, reason: &str, now_ms: u64) {
         let outcome = CaptureOutcome::Failed { reason: reason.to_owned() };
         let report = CaptureReport { number: u64::MAX, outcome, refused: BTreeMap::new(), memory: None };
         let is_not_archive = |_, purpose: &CapturePurpose| *purpose != CapturePurpose::Archive;
@@ -496,7 +490,7 @@ impl RegionState {
         });
     }
 
-    pub(in crate::state::region) fn restore_sandbox(
+    pub(crate) fn restore_sandbox(
         &mut self,
         sandbox_id: SandboxId,
         placement: Placement,

@@ -43,7 +43,7 @@ impl SandboxRecord {
 }
 
 impl RegionState {
-    pub(in crate::state::region) fn set_labels(
+    pub(crate) fn set_labels(
         &mut self,
         sandbox_id: SandboxId,
         labels: BTreeMap<String, String>,
@@ -61,11 +61,7 @@ impl RegionState {
         })
     }
 
-    pub(in crate::state::region) fn archive_lost(
-        &mut self,
-        sandbox_id: SandboxId,
-        now_ms: u64,
-    ) -> ApplyResult {
+    pub(crate) fn archive_lost(&mut self, sandbox_id: SandboxId, now_ms: u64) -> ApplyResult {
         let record = self.sandboxes.get(&sandbox_id).ok_or(RegionRejection::NotFound)?;
         let is_allowed = record.desired == Desired::Stopped && self.may_restart(record);
         let last =
@@ -89,11 +85,7 @@ impl RegionState {
         record.restore_point().filter(|last| is_due && (is_given_up || self.has_other_replica(owner, last)))
     }
 
-    pub(in crate::state::region) fn complete_archive(
-        &mut self,
-        sandbox_id: SandboxId,
-        now_ms: u64,
-    ) -> ApplyResult {
+    pub(crate) fn complete_archive(&mut self, sandbox_id: SandboxId, now_ms: u64) -> ApplyResult {
         let record = self.sandboxes.get(&sandbox_id).ok_or(RegionRejection::NotFound)?;
         let last = self.archive_source(record).ok_or(RegionRejection::InTransition)?;
         self.archive_from(sandbox_id, self.failover_checkpoint(record.placement.node_id, last), now_ms);

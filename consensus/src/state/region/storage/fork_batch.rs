@@ -48,7 +48,7 @@ impl RegionState {
         (0..FORK_BATCH_MAX as usize).filter_map(find).collect()
     }
 
-    pub(in crate::state::region) fn fork_many(&mut self, batch: &ForkBatch, now_ms: u64) -> ApplyResult {
+    pub(crate) fn fork_many(&mut self, batch: &ForkBatch, now_ms: u64) -> ApplyResult {
         let ForkBatch { parent, template, forks, nodes, memory } = batch;
         if let Some(existing) = forks.iter().find_map(|(sandbox_id, _)| self.sandboxes.get(sandbox_id)) {
             let is_duplicate = existing.origin.parent == Some(*parent);

@@ -87,7 +87,7 @@ impl History {
     }
 
     /// Keeps the checkpoints whose images a backup has restored on a node.
-    pub(in crate::state::region) fn restore_on(&mut self, node_id: NodeId, images: &BTreeSet<String>) {
+    pub(crate) fn restore_on(&mut self, node_id: NodeId, images: &BTreeSet<String>) {
         self.entries.retain(|entry| images.contains(&entry.disk.image));
         for entry in &mut self.entries {
             entry.disk.holders = BTreeSet::from([node_id]);
@@ -126,7 +126,7 @@ impl SandboxRecord {
     }
 
     /// Returns whether the sandbox has the configured number of automatic checkpoints.
-    pub(in crate::state::region) fn is_history_full(&self) -> bool {
+    pub(crate) fn is_history_full(&self) -> bool {
         self.storage.history.entries.iter().filter(|entry| entry.is_automatic).count()
             >= self.history_length()
     }
@@ -233,7 +233,7 @@ impl SandboxRecord {
 }
 
 impl RegionState {
-    pub(in crate::state::region) fn apply_history(
+    pub(crate) fn apply_history(
         &mut self,
         sandbox_id: SandboxId,
         command: HistoryCommand,

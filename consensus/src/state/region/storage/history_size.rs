@@ -29,7 +29,7 @@ pub struct RetainedLayer {
 
 /// The layers in all histories of an organization.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(in crate::state::region) struct HistoryUsage {
+pub(crate) struct HistoryUsage {
     /// The number of sandboxes that retain each layer.
     references: BTreeMap<RetainedLayer, usize>,
     /// Wide enough that no sum of layer sizes overflows.
@@ -37,11 +37,11 @@ pub(in crate::state::region) struct HistoryUsage {
 }
 
 impl HistoryUsage {
-    pub(in crate::state::region) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.references.is_empty()
     }
 
-    pub(in crate::state::region) fn add(&mut self, history: &History) {
+    pub(crate) fn add(&mut self, history: &History) {
         for layer in history.layers() {
             let count = self.references.entry(layer).or_default();
             *count += 1;
@@ -51,7 +51,7 @@ impl HistoryUsage {
         }
     }
 
-    pub(in crate::state::region) fn remove(&mut self, history: &History) {
+    pub(crate) fn remove(&mut self, history: &History) {
         for layer in history.layers() {
             let Some(count) = self.references.get_mut(&layer) else { continue };
             *count -= 1;
@@ -68,13 +68,13 @@ impl History {
         self.entries.iter().flat_map(|entry| &entry.layers).copied().collect()
     }
 
-    pub(in crate::state::region) fn has_layers(&self) -> bool {
+    pub(crate) fn has_layers(&self) -> bool {
         self.entries.iter().any(|entry| !entry.layers.is_empty())
     }
 }
 
 /// The space for one sandbox's history, given the histories of the organization's other sandboxes.
-pub(in crate::state::region) struct HistoryBudget {
+pub(crate) struct HistoryBudget {
     sandbox_limit: u64,
     organization_limit: u64,
     /// The bytes that the other sandboxes retain.

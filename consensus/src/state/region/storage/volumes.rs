@@ -54,11 +54,7 @@ impl RegionState {
         self.sandboxes.values().filter(mounts).map(|record| record.name.as_str())
     }
 
-    pub(in crate::state::region) fn check_volumes(
-        &self,
-        sandbox: &NewSandbox,
-        pool_id: Option<WarmPoolId>,
-    ) -> ApplyResult {
+    pub(crate) fn check_volumes(&self, sandbox: &NewSandbox, pool_id: Option<WarmPoolId>) -> ApplyResult {
         let mounted = sandbox.spec.volumes.mounted();
         if sandbox.spec.volumes.is_none() {
             return Ok(());
@@ -81,11 +77,7 @@ impl RegionState {
     }
 
     /// Rejects deleting a volume that is still mounted.
-    pub(in crate::state::region) fn check_unused(
-        &self,
-        sandbox_id: SandboxId,
-        record: &SandboxRecord,
-    ) -> ApplyResult {
+    pub(crate) fn check_unused(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> ApplyResult {
         if !record.is_volume() {
             return Ok(());
         }
@@ -125,7 +117,7 @@ impl RegionState {
             && matches!(self.volume_affinity(sandbox_id, record), VolumeAffinity::Node(home) if home != owner)
     }
 
-    pub(in crate::state::region) fn check_affinity(
+    pub(crate) fn check_affinity(
         &self,
         sandbox_id: SandboxId,
         record: &SandboxRecord,

@@ -96,7 +96,7 @@ impl RegionState {
     }
 }
 
-pub(in crate::state::region) fn stored_bytes(record: &SandboxRecord) -> usize {
+pub(crate) fn stored_bytes(record: &SandboxRecord) -> usize {
     let entries = record.storage.history.entries.iter();
     let history: usize =
         entries.map(|entry| HISTORY_ENTRY_BYTES + size_of_val(entry.layers.as_slice())).sum();

@@ -60,17 +60,17 @@ impl From<StoredItemized> for Itemized {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Item {
     pub organization_id: OrganizationId,
-    pub(in crate::state::region) since_ms: u64,
+    pub(crate) since_ms: u64,
     /// Contiguous periods, each starting where the previous one ends.
-    pub(in crate::state::region) periods: Vec<Period>,
+    pub(crate) periods: Vec<Period>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deleted_at_ms: Option<u64>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Period {
-    pub(in crate::state::region) until_ms: u64,
-    pub(in crate::state::region) used: Used,
+    pub(crate) until_ms: u64,
+    pub(crate) used: Used,
 }
 
 /// The total usage in a time range.
@@ -158,7 +158,7 @@ impl Item {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(in crate::state::region) struct DeletedItems {
+pub(crate) struct DeletedItems {
     ids: BTreeSet<SandboxId>,
     /// Record count per organization. Zero counts are removed.
     counts: BTreeMap<OrganizationId, usize>,
@@ -169,7 +169,7 @@ fn expiry_of(day_key: DayKey) -> (u64, Expiring) {
 }
 
 impl Index {
-    pub(in crate::state::region) fn add_items(&mut self, itemized: &Itemized) {
+    pub(crate) fn add_items(&mut self, itemized: &Itemized) {
         for (day_key, sandbox_id) in itemized.deleted.all() {
             self.add_item(day_key, sandbox_id);
         }
@@ -192,24 +192,19 @@ impl Index {
 }
 
 impl RegionState {
-    pub(in crate::state::region) fn begin_itemizing(&mut self, now_ms: u64) {
+    pub(crate) fn begin_itemizing(&mut self, now_ms: u64) {
         self.itemized.since_ms.get_or_insert(now_ms);
     }
 
     /// Accrues a sandbox's usage after it changes. Takes the updated record and the previous usage.
-    pub(in crate::state::region) fn accrue_item(
-        &mut self,
-        sandbox_id: SandboxId,
-        record: &SandboxRecord,
-        usage: NodeUsage,
-    ) {
+    pub(crate) fn accrue_item(&mut self, sandbox_id: SandboxId, record: &SandboxRecord, usage: NodeUsage) {
         let Some(since_ms) = self.itemized.since_ms.filter(|_| record.warm_pool().is_none()) else { return };
         let item = self.itemized.items.entry(sandbox_id).or_insert_with(|| Item::new(record, since_ms));
         item.accrue(usage, record.updated_at_ms);
     }
 
     /// Closes the usage record of a sandbox that was marked deleted.
-    pub(in crate::state::region) fn close_item(&mut self, sandbox_id: SandboxId) {
+    pub(crate) fn close_item(&mut self, sandbox_id: SandboxId) {
         let Some(deleted_at_ms) = self.sandboxes.get(&sandbox_id).map(|record| record.updated_at_ms) else {
             return;
         };
@@ -231,7 +226,7 @@ impl RegionState {
     }
 
     /// Removes the usage record of a deleted sandbox.
-    pub(in crate::state::region) fn remove_item(&mut self, sandbox_id: SandboxId) {
+    pub(crate) fn remove_item(&mut self, sandbox_id: SandboxId) {
         if let Some((day_key, _)) = self.deleted_item(sandbox_id) {
             self.remove_item_at(day_key, sandbox_id);
         }
@@ -244,7 +239,7 @@ impl RegionState {
         }
     }
 
-    pub(in crate::state::region) fn expire_items(&mut self, organization_id: OrganizationId, until_ms: u64) {
+    pub(crate) fn expire_items(&mut self, organization_id: OrganizationId, until_ms: u64) {
         for sandbox_id in self.itemized.deleted.clear(DayKey { organization_id, until_ms }) {
             self.index.drop_item(organization_id, sandbox_id);
         }
@@ -300,7 +295,7 @@ impl RegionState {
         live.chain(self.itemized.deleted.for_organization(organization_id))
     }
 
-    pub(in crate::state::region) fn check_items(&self) {
+    pub(crate) fn check_items(&self) {
         let DeletedItems { ids, counts } = &self.index.deleted_items;
         assert!(ids.len() <= DELETED_MAX, "too many usage records of deleted sandboxes");
         assert_eq!(ids.len(), counts.values().sum::<usize>(), "the counts must match the IDs");

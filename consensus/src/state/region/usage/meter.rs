@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::state::region::RegionState;
 use crate::state::region::index::NodeUsage;
 
-pub(in crate::state::region) const MS_PER_DAY: u64 = 24 * 3_600 * 1_000;
+pub(crate) const MS_PER_DAY: u64 = 24 * 3_600 * 1_000;
 pub const RETENTION_DAYS: usize = 100;
 
 /// Usage integrated over time: CPU milliseconds, memory GiB-milliseconds and disk GiB-milliseconds.
@@ -17,14 +17,14 @@ pub const RETENTION_DAYS: usize = 100;
 pub struct Used(pub u64, pub u64, pub u64);
 
 impl Used {
-    pub(in crate::state::region) fn add(&mut self, usage: NodeUsage, ms: u64) {
+    pub(crate) fn add(&mut self, usage: NodeUsage, ms: u64) {
         let Used(cpu, memory, disk) = self;
         for (sum, amount) in [(cpu, usage.cpu), (memory, usage.memory_gib), (disk, usage.disk_gib)] {
             *sum = sum.saturating_add(amount.saturating_mul(ms));
         }
     }
 
-    pub(in crate::state::region) fn plus(self, other: Used) -> Used {
+    pub(crate) fn plus(self, other: Used) -> Used {
         let Used(cpu, memory, disk) = other;
         Used(self.0.saturating_add(cpu), self.1.saturating_add(memory), self.2.saturating_add(disk))
     }
@@ -38,9 +38,9 @@ impl Used {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Meter {
-    pub(in crate::state::region) counted_until_ms: u64,
+    pub(crate) counted_until_ms: u64,
     /// Usage by UTC day since the Unix epoch. Days without usage are omitted.
-    pub(in crate::state::region) days: BTreeMap<u64, Used>,
+    pub(crate) days: BTreeMap<u64, Used>,
 }
 
 impl Meter {
@@ -66,7 +66,7 @@ impl Meter {
 impl RegionState {
     /// Starts metering. The start is explicit because earlier releases cannot meter, and all replicas must
     /// agree.
-    pub(in crate::state::region) fn begin_metering(&mut self, now_ms: u64) {
+    pub(crate) fn begin_metering(&mut self, now_ms: u64) {
         if self.metered_since_ms.is_some() {
             return;
         }
@@ -79,7 +79,7 @@ impl RegionState {
     }
 
     /// Records zero usage between a backup at `saved_at_ms` and its restore at `now_ms`.
-    pub(in crate::state::region) fn pause_meters(&mut self, saved_at_ms: u64, now_ms: u64) {
+    pub(crate) fn pause_meters(&mut self, saved_at_ms: u64, now_ms: u64) {
         for organization_id in self.meters.keys().copied().collect::<Vec<OrganizationId>>() {
             self.accrue_usage(organization_id, self.metered_usage(organization_id), saved_at_ms);
         }
@@ -90,12 +90,7 @@ impl RegionState {
     }
 
     /// Accrues the organization's previous usage. Call this whenever its usage changes.
-    pub(in crate::state::region) fn accrue_usage(
-        &mut self,
-        organization_id: OrganizationId,
-        usage: NodeUsage,
-        now_ms: u64,
-    ) {
+    pub(crate) fn accrue_usage(&mut self, organization_id: OrganizationId, usage: NodeUsage, now_ms: u64) {
         if self.metered_since_ms.is_none() {
             return;
         }
@@ -104,7 +99,7 @@ impl RegionState {
     }
 
     /// Returns the organization's current usage, including warm pools.
-    pub(in crate::state::region) fn metered_usage(&self, organization_id: OrganizationId) -> NodeUsage {
+    pub(crate) fn metered_usage(&self, organization_id: OrganizationId) -> NodeUsage {
         let warm = self.index.warm.get(&organization_id).copied().unwrap_or_default();
         self.active_usage(organization_id).plus(warm)
     }

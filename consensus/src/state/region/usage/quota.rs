@@ -63,7 +63,7 @@ impl QuotaChange {
 }
 
 impl RegionState {
-    pub(in crate::state::region) fn change_quota(
+    pub(crate) fn change_quota(
         &mut self,
         organization_id: OrganizationId,
         change: QuotaChange,
@@ -84,7 +84,7 @@ impl RegionState {
         self.quotas.get(&organization_id).copied().unwrap_or(self.default_quota.quota)
     }
 
-    pub(in crate::state::region) fn set_default_quota(&mut self, default: DefaultQuota) {
+    pub(crate) fn set_default_quota(&mut self, default: DefaultQuota) {
         if default.version > self.default_quota.version {
             self.default_quota = default;
         }
@@ -107,7 +107,7 @@ impl RegionState {
     }
 
     /// Checks the per-sandbox limits.
-    pub(in crate::state::region) fn check_sandbox_size(
+    pub(crate) fn check_sandbox_size(
         &self,
         organization_id: OrganizationId,
         wanted: Resources,
@@ -127,20 +127,12 @@ impl RegionState {
     }
 
     /// Checks that the quota allows the additional usage.
-    pub(in crate::state::region) fn check_quota(
-        &self,
-        organization_id: OrganizationId,
-        more: NodeUsage,
-    ) -> ApplyResult {
+    pub(crate) fn check_quota(&self, organization_id: OrganizationId, more: NodeUsage) -> ApplyResult {
         self.check_total(organization_id, self.quota_usage(organization_id), more)
     }
 
     /// Checks that a warm pool member fits in the unused quota.
-    pub(in crate::state::region) fn check_warm_quota(
-        &self,
-        organization_id: OrganizationId,
-        more: NodeUsage,
-    ) -> ApplyResult {
+    pub(crate) fn check_warm_quota(&self, organization_id: OrganizationId, more: NodeUsage) -> ApplyResult {
         let warm = self.index.warm.get(&organization_id).copied().unwrap_or_default();
         self.check_total(organization_id, self.quota_usage(organization_id).plus(warm), more)
     }
