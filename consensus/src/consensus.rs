@@ -11,6 +11,7 @@ use atoll_api::ids::{NodeId, RegionName};
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::{GroupName, StreamHeader};
+use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -130,7 +131,18 @@ impl Consensus {
     }
 
     /// Like [`Consensus::open`], but uses `disk` and ignores `data_dir`.
-    pub async fn open_on(
+    ///
+    /// The future is boxed so that openraft and the state decoders are compiled once, in this crate.
+    pub fn open_on(
+        config: ConsensusConfig,
+        link: Arc<dyn Link>,
+        disk: Arc<dyn Disk>,
+        executor: DiskExecutor,
+    ) -> BoxFuture<'static, anyhow::Result<Consensus>> {
+        Box::pin(Consensus::open_replicas(config, link, disk, executor))
+    }
+
+    async fn open_replicas(
         config: ConsensusConfig,
         link: Arc<dyn Link>,
         disk: Arc<dyn Disk>,
