@@ -69,9 +69,14 @@ impl SshServer {
             closing: closing.clone(),
             abort: abort.clone(),
         });
-        tasks.spawn(accept(listener, gateway, tasks.clone()));
+        spawn_accept_loop(listener, gateway, &tasks);
         Ok(SshHandle { local_addr, host_key, closing, abort, tasks })
     }
+}
+
+/// Not `async`, so that the server is compiled in this crate and not in the one that awaits `start`.
+fn spawn_accept_loop(listener: TcpListener, gateway: Arc<Gateway>, tasks: &TaskTracker) {
+    tasks.spawn(accept(listener, gateway, tasks.clone()));
 }
 
 impl SshHandle {
