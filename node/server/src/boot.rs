@@ -10,6 +10,7 @@ mod host;
 mod listeners;
 mod replicas;
 mod sandboxes;
+mod tasks;
 mod threads;
 
 use std::os::fd::AsFd;
@@ -21,13 +22,13 @@ use atoll_common::config::{Config, Layout};
 use atoll_common::files::private_dir;
 use futures_util::future::LocalBoxFuture;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tracing::info;
 
 use control::Control;
 use listeners::Listeners;
 use replicas::Replicas;
 use sandboxes::Sandboxes;
+use tasks::Tasks;
 
 /// How long a stopping node waits for requests in flight.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,7 +45,7 @@ pub struct Assets {
 struct Process {
     config: Config,
     layout: Layout,
-    tasks: TaskTracker,
+    tasks: Tasks,
     /// Cancels all tasks.
     cancel: CancellationToken,
 }
@@ -68,7 +69,7 @@ pub fn run(
                 cancel.cancel();
             }
         });
-        let process = Process { layout: config.layout(), config, tasks: TaskTracker::new(), cancel };
+        let process = Process { layout: config.layout(), config, tasks: Tasks::default(), cancel };
         let Process { config, layout, tasks, cancel } = &process;
         private_dir(&config.data_dir).context("create the data directory private")?;
         let _lock = lock(layout)?;
@@ -96,8 +97,8 @@ pub fn run(
         listeners.close(&control).await;
         cancel.cancel();
         sandboxes.stop().await;
-        tasks.close();
-        let _ = tokio::time::timeout(DRAIN_TIMEOUT, tasks.wait()).await;
+        tasks.tracker.close();
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, tasks.tracker.wait()).await;
         replicas.stop().await;
         let _ = std::fs::remove_file(layout.pid_file());
         match failure {

@@ -222,7 +222,7 @@ impl Control {
                 mover: replicas.streams.moves.clone(),
             },
             forwarder,
-            tasks: process.tasks.clone(),
+            tasks: process.tasks.tracker.clone(),
         });
         let build_logs = BuildLogs {
             cluster: cluster.clone(),

@@ -261,7 +261,7 @@ fn registry(
         blob_access: reach.clone(),
         uploads: Uploads::new(replicas.me),
         replicator: Some(control.copies.clone()),
-        tasks: tasks.clone(),
+        tasks: tasks.tracker.clone(),
     });
     let collector = GarbageCollector {
         store: store.clone(),

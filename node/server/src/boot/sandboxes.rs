@@ -74,7 +74,7 @@ impl Sandboxes {
             peers: peer_stores.clone(),
             cluster: cluster.clone(),
             region: replicas.region.clone(),
-            tasks: tasks.clone(),
+            tasks: tasks.tracker.clone(),
             cancel: cancel.clone(),
         };
         let layers = LayerCache::new(dependencies, config.runtime.has_lazy_images());
