@@ -219,20 +219,27 @@ impl<T: DeserializeOwned> FromRequest<RestState> for Body<T> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, _: &RestState) -> Result<Self, ApiError> {
-        let (parts, body) = request.into_parts();
-        let bytes = read(body).await?;
-        if bytes.is_empty() {
-            return parse(&Bytes::from_static(b"{}"));
-        }
-        if let Some(content_type) = parts.headers.get(CONTENT_TYPE)
-            && !is_json(content_type.as_bytes())
-        {
-            return Err(ApiError::Invalid(
-                "the body must be JSON: Content-Type: application/json".to_owned(),
-            ));
-        }
-        parse(&bytes)
+        parse(&read_json(request).await?)
     }
+}
+
+/// Reads and checks a JSON body. It is separate from `Body`, so that it is not compiled for each body type.
+async fn read_json(request: Request) -> Result<Bytes, ApiError> {
+    let (parts, body) = request.into_parts();
+    let bytes = read(body).await?;
+    if bytes.is_empty() {
+        return Ok(Bytes::from_static(b"{}"));
+    }
+    if let Some(content_type) = parts.headers.get(CONTENT_TYPE)
+        && !is_json(content_type.as_bytes())
+    {
+        return Err(ApiError::Invalid("the body must be JSON: Content-Type: application/json".to_owned()));
+    }
+    // Serde would also accept a list, with its items as the fields in order.
+    if bytes.trim_ascii_start().starts_with(b"[") {
+        return Err(ApiError::Invalid("the body must be a JSON object".to_owned()));
+    }
+    Ok(bytes)
 }
 
 pub(crate) async fn read(body: axum::body::Body) -> Result<Bytes, ApiError> {
@@ -246,10 +253,6 @@ pub(crate) async fn read(body: axum::body::Body) -> Result<Bytes, ApiError> {
 }
 
 fn parse<T: DeserializeOwned>(bytes: &Bytes) -> Result<Body<T>, ApiError> {
-    // Serde would also accept a list, with its items as the fields in order.
-    if bytes.trim_ascii_start().starts_with(b"[") {
-        return Err(ApiError::Invalid("the body must be a JSON object".to_owned()));
-    }
     let Json(value) =
         Json::from_bytes(bytes).map_err(|rejection| ApiError::Invalid(rejection.body_text()))?;
     Ok(Body(value))
