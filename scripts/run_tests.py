@@ -95,10 +95,13 @@ def find_binaries(cargo_options: list[str]) -> list[Binary]:
 def suite_of(binary: Binary, test: str, known_suites: list[str]) -> str:
     if not binary.tests[test]:
         return "default"
-    for segment in test.split("::"):
-        if segment in known_suites:
-            return segment
-    sys.exit(f"error: {binary.name} {test} is ignored but belongs to no suite; see testkit/src/suite.rs")
+    suites = set(test.split("::")).intersection(known_suites)
+    if len(suites) != 1:
+        sys.exit(
+            f"error: {binary.name} {test} is ignored, so its path must name exactly one suite that runs Rust tests; "
+            "see testkit/src/suite.rs"
+        )
+    return suites.pop()
 
 
 def plan(binary: Binary, selected: list[str], prefix: list[str]) -> list[Job]:

@@ -37,9 +37,17 @@ RELEASES=(8a9a4c5 72d8b7a)
 NEEDS_FUSE='^atoll-(faulty-disk/|consensus/durability )|_share_a_bucket|shared_bucket_maps|bucket_mount_failure|killed_bucket_client'
 NEEDS_FUSE+='|partitioned_node_catches_up_on_activity|acknowledged_writes_survive_power_loss'
 
+# Prints the suites that call rust_tests. A Rust test in any other suite would never run.
+rust_suites() {
+  local name
+  for name in "${SUITE_NAMES[@]}"; do
+    if [[ $(declare -f "run_$name") = *"rust_tests $name"* ]]; then echo "$name"; fi
+  done
+}
+
 # rust_tests SUITE [OPTION…]
 rust_tests() {
-  python3 scripts/run_tests.py --suite "$@" --known-suites "${SUITE_NAMES[*]}" --filter "${ATOLL_TEST_FILTER:-}" \
+  python3 scripts/run_tests.py --suite "$@" --known-suites "$(rust_suites)" --filter "${ATOLL_TEST_FILTER:-}" \
     --logs "$CARGO_TARGET_DIR/test-logs" -- "${FAST_BUILD[@]}"
 }
 

@@ -1,6 +1,6 @@
 //! Tests for scheduling queued sandboxes.
 
-mod jobs;
+mod backlog;
 
 use atoll_api::buckets::BucketMount;
 use atoll_api::isolation::Isolation;
