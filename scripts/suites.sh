@@ -17,7 +17,7 @@ SUITES=(
   integrations "Harbor, Inspect, LangChain, the OpenAI Agents SDK, Codex and Claude Code"
   faults "long fault scenarios"
   jobs "node loss during a job, memory pressure, the autoscaler, and overcommit with swap in QEMU"
-  scale "200 simulated nodes, 50 real nodes and a large job (ATOLL_SCALE_OPTIONS overrides options of bench/scale.py)"
+  scale "200 simulated nodes; 50 real nodes and a large job on a release build (ATOLL_SCALE_OPTIONS overrides options of bench/scale.py)"
   join "joining, replacing and resetting nodes, each in its own network namespace"
   fuzz "parser fuzzing, and more generated API requests"
   upgrade "rolling upgrades from each release (ATOLL_RELEASES=DIR has prebuilt atoll-COMMIT[.xz])"
@@ -140,8 +140,10 @@ run_scale() {
   local options
   read -ra options <<<"${ATOLL_SCALE_OPTIONS:-}"
   rust_tests scale
+  # Fifty unoptimized nodes saturate two cores, and the cluster loses its leader.
+  cargo build --release --locked -p atoll-node
   unshare --net sh -c 'ip link set lo up && exec "$@"' sh bench/scale.py nodes job \
-    --atoll "$CARGO_TARGET_DIR/debug/atoll" --rounds 1 --seconds 5 --tasks 2000 --capacity 150 "${options[@]}"
+    --atoll "$CARGO_TARGET_DIR/release/atoll" --rounds 1 --seconds 5 --tasks 2000 --capacity 150 "${options[@]}"
 }
 
 prepare_join() { with_snapshot; with_pinned_sdks; install_packages openssh-client; }
