@@ -116,11 +116,23 @@ def idle(args: argparse.Namespace) -> None:
             report(f"{name}: added by {args.sandboxes} idle sandboxes", added, "% of a core")
 
 
+def first_command_ms(client: Client) -> float:
+    start = time.monotonic()
+    sandbox = client.create()
+    assert client.run(sandbox, "echo ready") == "ready"
+    elapsed = time.monotonic() - start
+    client.delete(sandbox)
+    time.sleep(REFILL_S)
+    return elapsed * 1000
+
+
 def create(args: argparse.Namespace) -> None:
-    """The latency of a create from a cached image."""
+    """The latency of a create from a cached image, alone and with the first command."""
     for name, atoll in interleaved_builds(args):
         with dev_cluster(atoll, BASELINE_NODES) as cluster:
             report(f"{name}: median create", median_create_ms(cluster), "ms")
+            samples = [first_command_ms(cluster.client(number)) for number in range(LATENCY_SAMPLES)]
+            report(f"{name}: median create and first command", median(samples), "ms")
 
 
 def run_task(client: Client, sandbox: Any) -> None:
