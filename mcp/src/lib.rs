@@ -10,4 +10,4 @@ mod server;
 mod tools;
 
 pub use cluster::{Cluster, HttpClients};
-pub use server::{HttpService, http_service, serve_stdio};
+pub use server::{router, serve_stdio};

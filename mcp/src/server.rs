@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
+use axum::Router;
 use http::header::AUTHORIZATION;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName};
@@ -108,15 +109,15 @@ pub async fn serve_stdio(cluster: Cluster) -> io::Result<()> {
     running.waiting().await.map(drop).map_err(io::Error::other)
 }
 
-pub type HttpService = StreamableHttpService<Server, NeverSessionManager>;
-
-/// Returns the service for a node's `/mcp` route. It is stateless, so any node can handle any request.
-pub fn http_service(clients: HttpClients, shutdown: CancellationToken) -> HttpService {
+/// Returns a node's `/mcp` route. It is stateless, so any node can handle any request.
+pub fn router(clients: HttpClients, shutdown: CancellationToken) -> Router {
     let caller = Caller::PerRequest(clients);
     let config = StreamableHttpServerConfig::default()
         .with_legacy_session_mode(false)
         // Host checks are unnecessary because every request needs a key, which third-party pages do not have.
         .disable_allowed_hosts()
         .with_cancellation_token(shutdown);
-    StreamableHttpService::new(move || Ok(Server { caller: caller.clone() }), Arc::default(), config)
+    let sessions = Arc::<NeverSessionManager>::default();
+    let service = StreamableHttpService::new(move || Ok(Server { caller: caller.clone() }), sessions, config);
+    Router::new().route_service("/mcp", service)
 }

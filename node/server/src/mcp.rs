@@ -39,8 +39,7 @@ pub fn router(
         api_url: format!("http://{}/api", connect_address(http)),
     };
     let admission = Admission { directory, calls: TenantPool::new(CALLS_MAX) };
-    let service = atoll_mcp::http_service(clients, shutdown);
-    Ok(Router::new().route_service("/mcp", service).layer(from_fn_with_state(admission, admit)))
+    Ok(atoll_mcp::router(clients, shutdown).layer(from_fn_with_state(admission, admit)))
 }
 
 /// Replaces a wildcard listen address with loopback.
