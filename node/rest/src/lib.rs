@@ -18,6 +18,8 @@ mod tests;
 mod v1;
 mod v2;
 
+use std::borrow::Borrow;
+use std::ops::Deref;
 use std::sync::Arc;
 
 use atoll_api::file_link::SigningSecret;
@@ -48,8 +50,26 @@ pub use common::throttle::Throttle;
 pub use events::socket_io::{Event, SandboxEvent, SnapshotEvent};
 pub use serve::serve;
 
-/// An `Arc`, because axum clones the state several times per request.
-pub type RestState = Arc<RestParts>;
+/// A shared handle to [`RestParts`]. axum clones it several times per request.
+///
+/// The trait object shortens the build. With an `Arc<RestParts>`, the compiler proves that every nested field is
+/// `Send` and `Sync` again for each layer of each handler.
+#[derive(Clone)]
+pub struct RestState(Arc<dyn Borrow<RestParts> + Send + Sync>);
+
+impl From<RestParts> for RestState {
+    fn from(parts: RestParts) -> Self {
+        RestState(Arc::new(parts))
+    }
+}
+
+impl Deref for RestState {
+    type Target = RestParts;
+
+    fn deref(&self) -> &RestParts {
+        (*self.0).borrow()
+    }
+}
 
 /// The dependencies of the handlers.
 pub struct RestParts {

@@ -104,7 +104,7 @@ impl Listeners {
         };
         let registry = registry(process, replicas, sandboxes, control);
         let api = bind_private_socket(&layout.api_socket())?;
-        let state = Arc::new(state);
+        let state = atoll_rest::RestState::from(state);
         let mut router = atoll_rest::router(state.clone())
             .merge(atoll_e2b::router(state))
             .merge(registry::router(registry))
