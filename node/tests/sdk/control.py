@@ -23,6 +23,12 @@ def state(of: Watched) -> str:
     return str(getattr(of.state, "value", of.state))
 
 
+def is_now(held: Watched, expected: str) -> None:
+    assert (actual := api(f"/sandbox/{held.id}")["state"]) == expected, actual
+    # An event that arrives after the response briefly reverts the SDK's cached state.
+    until(lambda: state(held), expected)
+
+
 def shown() -> Any:
     return api(f"/sandbox/{sandbox.id}")
 
@@ -57,7 +63,8 @@ def always_listens() -> bool:
 
 unconnected = sockets()
 sandbox, other = (far.create(CreateSandboxFromSnapshotParams(name=name, labels=dict(LABELS))) for name in (NAME, f"{NAME}-2"))
-assert (sandbox.name, sandbox.target, state(sandbox)) == (NAME, REGION, "started")
+assert (sandbox.name, sandbox.target) == (NAME, REGION)
+is_now(sandbox, "started")
 assert far.get(NAME).id == sandbox.id
 if far.has("find_one"):
     assert far.find_one(labels=LABELS).id in (sandbox.id, other.id)
@@ -172,7 +179,8 @@ if sandbox.has("resize"):
     from daytona import Resources
 
     sandbox.resize(Resources(cpu=2, memory=2))
-    assert (sandbox.cpu, sandbox.memory, state(sandbox)) == (2, 2, "started")
+    assert (sandbox.cpu, sandbox.memory) == (2, 2)
+    is_now(sandbox, "started")
     assert "stop" in refused(sandbox.resize, Resources(memory=1))
     assert "grow" in refused(sandbox.resize, Resources(disk=sandbox.disk + 1))
     assert "grow" in refused(sandbox.resize, Resources(disk=1))
@@ -190,13 +198,6 @@ for method in filter(sandbox.has, ("fork", "_experimental_fork")):
     fork = getattr(sandbox, method)(f"{NAME}-fork")
     assert (fork.name, said(fork, f"cat {HOME}/kept")) == (f"{NAME}-fork", "kept")
     deleted(fork)
-
-
-def is_now(held: Watched, expected: str) -> None:
-    assert api(f"/sandbox/{held.id}")["state"] == expected
-    # The SDK takes each event as it comes, also one that the answer has overtaken.
-    until(lambda: state(held), expected)
-
 
 # its life
 if sandbox.has("pause"):
@@ -220,7 +221,8 @@ if sandbox.has("resize"):
     disk = sandbox.disk
     sandbox.resize(Resources(cpu=1, memory=1, disk=disk + 1))
     sandbox.wait_for_resize_complete()
-    assert (sandbox.cpu, sandbox.disk, state(sandbox)) == (1, disk + 1, "stopped")
+    assert (sandbox.cpu, sandbox.disk) == (1, disk + 1)
+    is_now(sandbox, "stopped")
 sandbox.archive()
 until(lambda: shown()["state"], "archived")
 sandbox.start()
@@ -235,10 +237,10 @@ far.stop(other)
 is_now(other, "stopped")
 api(f"/sandbox/{other.id}/start", "POST")
 other.wait_for_sandbox_start()
-assert state(other) == "started"
+is_now(other, "started")
 api(f"/sandbox/{other.id}/stop", "POST")
 other.wait_for_sandbox_stop()
-assert state(other) == "stopped"
+is_now(other, "stopped")
 far.start(other)
 is_now(other, "started")
 assert said(other, "echo again") == "again"
