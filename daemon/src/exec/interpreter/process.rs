@@ -376,9 +376,27 @@ impl Pipe {
         let mut remaining = rustix::io::ioctl_fionread(pipe).map_or(0, |bytes| bytes as usize);
         while remaining > 0 {
             let step = remaining.min(self.buffer.len());
-            let Ok(read @ 1..) = pipe.try_read(&mut self.buffer[..step]) else { return };
+            // `try_read` would return nothing until the reactor has seen that the pipe is readable.
+            let Ok(read @ 1..) = rustix::io::read(pipe, &mut self.buffer[..step]) else { return };
             self.framer.push(&self.buffer[..read], frames);
             remaining -= read;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn drain_reads_output_before_the_reactor_reports_it() {
+        let (sender, receiver) = pipe::pipe().unwrap();
+        let mut pipe = Pipe::new(receiver, Source::Stdout);
+        rustix::io::write(&sender, b"last line\n").unwrap();
+
+        let mut frames = VecDeque::new();
+        pipe.drain(&mut frames);
+
+        assert_eq!(frames, [Frame::Stdout { text: "last line\n".to_owned() }]);
     }
 }
