@@ -39,13 +39,18 @@ fn build(workspace: &Path, profile: &str) -> PathBuf {
     let target_dir = shared_dir("daemon-static");
     let arch = env::var("CARGO_CFG_TARGET_ARCH").expect("set by cargo");
     let triple = format!("{arch}-unknown-linux-gnu");
+    let mut flags = "-C target-feature=+crt-static".to_owned();
+    if supports_packed_relocations(&triple) {
+        // Every daemon reads its relocation table at startup, so a smaller table saves resident memory.
+        flags.push_str(" -C link-arg=-Wl,-z,pack-relative-relocs");
+    }
     let status = Command::new(env::var("CARGO").expect("set by cargo"))
         .current_dir(workspace)
         .args(["build", "--locked", "-p", "atoll-daemon", "--profile", profile, "--target", &triple])
         .arg("--target-dir")
         .arg(&target_dir)
-        .env("CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUSTFLAGS", "-C target-feature=+crt-static")
-        .env("CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUSTFLAGS", "-C target-feature=+crt-static")
+        .env("CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUSTFLAGS", &flags)
+        .env("CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUSTFLAGS", &flags)
         .env_remove("RUSTFLAGS")
         .env_remove("CARGO_ENCODED_RUSTFLAGS")
         // Under clippy, these wrappers would lint the daemon instead of building it.
@@ -55,4 +60,19 @@ fn build(workspace: &Path, profile: &str) -> PathBuf {
         .expect("cargo can be run");
     assert!(status.success(), "the sandbox daemon did not build");
     target_dir.join(&triple).join(profile).join("atoll-daemon")
+}
+
+/// A static executable relocates itself with code from glibc, which ignores packed relocations before 2.36.
+/// The version is only known for native builds. On arm64, the daemon is not position-independent.
+fn supports_packed_relocations(triple: &str) -> bool {
+    triple.starts_with("x86_64-")
+        && env::var("HOST").is_ok_and(|host| host == triple)
+        && host_glibc_version().is_some_and(|version| version >= (2, 36))
+}
+
+fn host_glibc_version() -> Option<(u32, u32)> {
+    let output = Command::new("getconf").arg("GNU_LIBC_VERSION").output().ok()?;
+    let text = String::from_utf8(output.stdout).ok()?;
+    let mut parts = text.trim().strip_prefix("glibc ")?.split('.');
+    Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
 }
