@@ -3,9 +3,11 @@
 The cluster's authority must be among the system's, as local files are uploaded."""
 
 import asyncio
+import json
 import os
 import sys
 import tempfile
+import urllib.request
 import uuid
 
 from daytona import (
@@ -59,7 +61,11 @@ sandbox = one.create(
     timeout=120,
     on_snapshot_create_logs=lines.append,
 )
-assert sandbox.state == "started" and sandbox.memory == 1, (sandbox.state, sandbox.memory)
+# The SDK's cached state is briefly reverted by an event that arrives after a response.
+request = urllib.request.Request(f"{first}/api/sandbox/{sandbox.id}", headers={"Authorization": f"Bearer {key}"})
+with urllib.request.urlopen(request, timeout=30) as response:
+    assert json.load(response)["state"] == "started"
+assert sandbox.memory == 1, sandbox.memory
 log = "\n".join(lines)
 assert "RUN mkdir -p /srv/app" in log and "Built" in log, log
 ran = two.get(sandbox.id).process.exec(proof)
