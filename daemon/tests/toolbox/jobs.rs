@@ -81,12 +81,14 @@ async fn timeout_kills_the_job_and_its_children() {
     let world = World::new().await;
     let command = "sleep 1234 & echo $! ; wait";
 
-    let process = start_job(&world, json!({ "shellCommand": command, "timeoutMs": 300 })).await;
+    // The timeout starts at launch, and the shell must fork before it expires, even on a busy machine.
+    let process = start_job(&world, json!({ "shellCommand": command, "timeoutMs": 3000 })).await;
     let end = world.get(&format!("{}/wait?timeoutMs=0", path(&process))).await.expect(200).json();
 
     assert_eq!(end["reason"], "timed_out");
     let log = world.get(&format!("{}/logs", path(&process))).await.expect(200).json();
-    let child = format!("kill -0 {}", log_text(&log).trim());
+    let pid: u32 = log_text(&log).trim().parse().expect("the shell printed its child's PID");
+    let child = format!("kill -0 {pid}");
     eventually("the child has exited", async || world.execute(&child).await["exitCode"] != 0).await;
 }
 
