@@ -171,14 +171,15 @@ async fn write_order_is_exact_for_rapid_writes() {
 async fn write_order_is_exact_after_the_daemon_is_suspended() {
     let world = World::new().await;
     for then in ["", "time.sleep(0.5)"] {
-        let started = world.home().join("started");
+        let (started, go) = (world.home().join("started"), world.home().join("go"));
         let code = format!(
-            "import time\nopen({started:?}, 'w').close()\ntime.sleep(0.2)\n{FAST_WRITES}\nopen({started:?} + '.done', 'w').close()\n{then}"
+            "import os, time\nopen({started:?}, 'w').close()\nwhile not os.path.exists({go:?}): time.sleep(0.01)\n{FAST_WRITES}\nopen({started:?} + '.done', 'w').close()\n{then}"
         );
         let run = world.post("/process/code-run", json!({ "code": code, "language": "python" }));
         let suspend = async {
             eventually("the program starts", async || started.exists()).await;
             world.signal(Signal::STOP);
+            std::fs::write(&go, "").unwrap();
             eventually("the program has written", async || started.with_extension("done").exists()).await;
             // Wait longer than the daemon's fallback polling interval.
             tokio::time::sleep(Duration::from_millis(300)).await;
@@ -188,6 +189,7 @@ async fn write_order_is_exact_after_the_daemon_is_suspended() {
 
         assert_fast_writes_order(&result.expect(200).json());
         std::fs::remove_file(&started).unwrap();
+        std::fs::remove_file(&go).unwrap();
         std::fs::remove_file(started.with_extension("done")).unwrap();
     }
 }
