@@ -404,7 +404,16 @@ async fn crash_is_reported_and_the_next_run_restarts() {
     assert_eq!(silent.code, 1011, "{silent:?}");
     assert_eq!(run("print('again')").await.stdout, "again\n");
     // An exit between runs is detected too.
-    run("import os, threading, time; threading.Timer(0.05, lambda: os._exit(1)).start()").await;
+    let go = world.home().join("go");
+    let exit_later = format!(
+        "import os, threading, time
+def exit_later():
+    while not os.path.exists({go:?}): time.sleep(0.01)
+    os._exit(1)
+threading.Thread(target=exit_later).start()"
+    );
+    assert_eq!(run(&exit_later).await.code, 1000);
+    std::fs::write(&go, "").unwrap();
     eventually("the context is listed as inactive", async || {
         world.get("/process/interpreter/context").await.json()["contexts"][0]["active"] == false
     })
