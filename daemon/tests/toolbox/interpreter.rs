@@ -442,7 +442,10 @@ async fn deleting_a_context_cancels_its_runs() {
     let mut running =
         submit(&world, &json!({ "code": "print('runs')\nwhile True: pass", "contextId": context })).await;
     next_frame(&mut running).await;
-    let waiting = submit(&world, &json!({ "code": "pass", "contextId": context })).await;
+    let mut waiting = submit(&world, &json!({ "code": "pass", "contextId": context })).await;
+    // The pong confirms that the daemon has queued the run.
+    waiting.send(Message::Ping("p".into())).await.unwrap();
+    assert_eq!(waiting.next().await.unwrap().unwrap(), Message::Pong("p".into()));
 
     world.delete(&format!("/process/interpreter/context/{context}")).await.expect(200);
 
