@@ -72,7 +72,7 @@ async fn killed_peer_times_out_and_becomes_unreachable() {
     let end = timeout(TIMEOUT, stream.read(&mut [0])).await.expect("the idle timeout fires");
     assert!(end.is_err());
     assert!(
-        matches!(a.ping(peer, "hello").await, Err(LinkError::Unreachable { .. })),
+        matches!(a.ping_fail_fast(peer, "hello").await, Err(LinkError::Unreachable { .. })),
         "the call should fail before its deadline"
     );
 }
@@ -109,7 +109,7 @@ async fn absent_peer_fails_fast_and_connects_once_up() {
     world.addresses.lock().unwrap().insert(late.node_id(), free.to_string());
 
     for _ in 0..3 {
-        let failed = a.ping(late.node_id(), "hello").await;
+        let failed = a.ping_fail_fast(late.node_id(), "hello").await;
         assert!(
             matches!(failed, Err(LinkError::Unreachable { .. })),
             "the call should fail before its deadline: {failed:?}"
@@ -118,7 +118,7 @@ async fn absent_peer_fails_fast_and_connects_once_up() {
 
     let late = world.node_at(late, free, |config| config);
     let found = async {
-        while a.ping(late.id, "hello").await.is_err() {
+        while a.ping_fail_fast(late.id, "hello").await.is_err() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };

@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use async_trait::async_trait;
 use atoll_api::access::Target;
@@ -112,10 +112,15 @@ pub struct Node {
 
 impl Node {
     pub async fn open(&self, peer: NodeId, header: StreamHeader) -> Result<ByteStream, LinkError> {
-        self.mesh.open(peer, header, TIMEOUT).await
+        after_handshake(|| self.mesh.open(peer, header.clone(), TIMEOUT)).await
     }
 
     pub async fn ping(&self, peer: NodeId, message: &str) -> Result<(NodeId, String), LinkError> {
+        after_handshake(|| self.ping_fail_fast(peer, message)).await
+    }
+
+    /// Pings without waiting for a handshake that outlasts the dialer's fail-fast timeout.
+    pub async fn ping_fail_fast(&self, peer: NodeId, message: &str) -> Result<(NodeId, String), LinkError> {
         call(&self.mesh, peer, StreamHeader::Heartbeat, message, TIMEOUT).await
     }
 
@@ -133,6 +138,23 @@ impl Node {
     pub async fn raw(&self, peer: &Node, alpn: &[u8]) -> quinn::Connection {
         let tls = tls::mesh_client_config(&self.identity, peer.id, alpn).unwrap();
         raw(tls, peer.address).await
+    }
+}
+
+/// Returns the result of `request` once its connection attempt has succeeded or failed. On a busy machine, a
+/// handshake can outlast the dialer's fail-fast timeout. The attempt continues, and the request is not sent.
+async fn after_handshake<T, F>(request: impl Fn() -> F) -> Result<T, LinkError>
+where
+    F: Future<Output = Result<T, LinkError>>,
+{
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        match request().await {
+            Err(LinkError::Unreachable { cause, .. }) if cause == "no response yet" => {}
+            result => return result,
+        }
+        assert!(Instant::now() < deadline, "timed out waiting for the handshake");
+        tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
