@@ -234,21 +234,20 @@ async fn closing_a_channel_hangs_up_its_program() {
     let world = World::new().await;
     let session = log_in(&world).await;
     let mut channel = session.channel_open_session().await.unwrap();
-    let marker = world.path("alive");
-    // The program keeps recreating the marker while it runs.
-    let program = format!("echo ready; while :; do touch {}; sleep 0.02; done", marker.display());
+    let pid_file = world.path("pid");
+    let program = format!("echo $$ > {}; echo ready; exec sleep 300", pid_file.display());
     channel.exec(true, program).await.unwrap();
     read_until(&mut channel, "ready").await;
+    let pid: u32 = std::fs::read_to_string(&pid_file).unwrap().trim().parse().unwrap();
+    let is_running =
+        || std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "));
+    assert!(is_running());
 
     channel.close().await.unwrap();
 
     with_timeout(async {
-        loop {
-            let _ = std::fs::remove_file(&marker);
-            tokio::time::sleep(std::time::Duration::from_millis(300)).await;
-            if !marker.exists() {
-                return;
-            }
+        while is_running() {
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
     })
     .await;
