@@ -44,7 +44,8 @@ async fn two_thousand_streams_at_once_share_one_connection() {
     for n in 0..STREAMS {
         let (mesh, peer, all_open) = (a.mesh.clone(), b.id, all_open.clone());
         tasks.spawn(async move {
-            let mut stream = mesh.open(peer, ECHO, Duration::from_secs(20)).await.unwrap();
+            let mut stream =
+                after_handshake(|| mesh.open(peer, ECHO, Duration::from_secs(20))).await.unwrap();
             all_open.wait().await;
             let text = format!("stream {n}");
             stream.write_all(text.as_bytes()).await.unwrap();

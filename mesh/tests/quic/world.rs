@@ -143,7 +143,7 @@ impl Node {
 
 /// Returns the result of `request` once its connection attempt has succeeded or failed. On a busy machine, a
 /// handshake can outlast the dialer's fail-fast timeout. The attempt continues, and the request is not sent.
-async fn after_handshake<T, F>(request: impl Fn() -> F) -> Result<T, LinkError>
+pub async fn after_handshake<T, F>(request: impl Fn() -> F) -> Result<T, LinkError>
 where
     F: Future<Output = Result<T, LinkError>>,
 {
