@@ -115,8 +115,11 @@ fn live_log(world: &World) {
     let mut viewer = follow(world, US, &path);
     let mut lines = BufReader::new(viewer.stdout.take().unwrap()).lines();
     assert!(lines.any(|line| line.unwrap() == "tick 3"));
-    // The log line arrived while the build was still running.
-    let state = world.get(EU[1], &path).expect(200).json();
+    // The log line arrived while the build was still running. This node's replica may lag behind the log.
+    let state = world.eventually(TIMEOUT, || {
+        let state = world.get(EU[1], &path).expect(200).json();
+        (state["state"] != "pending_build", state)
+    });
     assert_eq!(state["state"], "building_snapshot", "{state}");
     viewer.kill().unwrap();
     viewer.wait().unwrap();
