@@ -22,6 +22,7 @@ mod sandbox;
 mod scheduling;
 mod storage;
 mod usage;
+mod zero_as_none;
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -43,7 +44,7 @@ pub use scheduling::moves::Move;
 pub use scheduling::queue::{TIMED_OUT_MAX, WAITING_MAX, Waiting};
 pub use storage::bucket::{BUCKET_LAG_MS_MAX, BucketCopy, BucketUpdate};
 pub use storage::capture::{
-    CAPTURES_MAX, CaptureOutcome, CapturePurpose, Checkpoint, Disk, MemoryOutcome, MemoryPolicy,
+    CAPTURES_MAX, CaptureKind, CaptureOutcome, CapturePurpose, Checkpoint, Disk, MemoryOutcome, MemoryPolicy,
     SnapshotTaken,
 };
 pub use storage::fork_batch::{FORK_BATCH_MAX, ForkBatch};

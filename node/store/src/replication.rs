@@ -18,7 +18,7 @@ use atoll_api_rest::UnderReplicatedObject;
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::group::GroupError;
-use atoll_consensus::state::region::{CaptureOutcome, Checkpoint, RegionCommand};
+use atoll_consensus::state::region::{CaptureKind, CaptureOutcome, Checkpoint, RegionCommand};
 use atoll_runtime::Digest;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{self, StreamExt};
@@ -232,7 +232,7 @@ impl Replication {
         let report = RegionCommand::ReportCapture {
             sandbox_id,
             placement,
-            number: 0,
+            kind: CaptureKind::RestorePoint,
             outcome: CaptureOutcome::Taken(Checkpoint { holders, ..checkpoint }),
             refused: BTreeMap::new(),
             now_ms: now_ms(),

@@ -15,7 +15,9 @@ use atoll_api::ids::{NodeId, OrganizationId, RegionName, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement, Resources};
 use atoll_api::wire;
 use atoll_consensus::Offline;
-use atoll_consensus::state::region::{CaptureOutcome, Checkpoint, RegionCommand, RegionOutcome, RegionState};
+use atoll_consensus::state::region::{
+    CaptureKind, CaptureOutcome, Checkpoint, RegionCommand, RegionOutcome, RegionState,
+};
 use atoll_mesh::stream::GroupName;
 use futures_util::{SinkExt, StreamExt};
 use reqwest::Method;
@@ -305,7 +307,7 @@ fn commands(
             bytes: 1 << 20,
             taken_at_ms: now_ms,
             holders: [holder].into(),
-            mark: 0,
+            mark: None,
             in_bucket: None,
         };
         apply(RegionCommand::CreateSandbox { sandbox_id, sandbox, now_ms })?;
@@ -316,7 +318,7 @@ fn commands(
         apply(RegionCommand::ReportCapture {
             sandbox_id,
             placement,
-            number: 1,
+            kind: CaptureKind::Requested(1),
             outcome: CaptureOutcome::Taken(disk),
             refused: Default::default(),
             now_ms,

@@ -18,8 +18,8 @@ use atoll_consensus::plan::{Cordoned, PlanConfig, plan};
 use atoll_consensus::queue::Exclusions;
 use atoll_consensus::simulation::Simulation;
 use atoll_consensus::state::region::{
-    CaptureOutcome, Checkpoint, Disk, FencePromise, NodeHealth, RegionCommand, RegionNode, RegionOutcome,
-    SandboxRecord,
+    CaptureKind, CaptureOutcome, Checkpoint, Disk, FencePromise, NodeHealth, RegionCommand, RegionNode,
+    RegionOutcome, SandboxRecord,
 };
 use atoll_consensus::{Consensus, RegionGroup};
 use atoll_mesh::dial::ByteStream;
@@ -375,13 +375,13 @@ impl Process {
                     bytes: work,
                     taken_at_ms: self.machine.now_ms(),
                     holders: next.copied().into_iter().chain([me]).collect(),
-                    mark: work,
+                    mark: Some(work),
                     in_bucket: None,
                 };
                 let report = RegionCommand::ReportCapture {
                     sandbox_id,
                     placement: Placement { node_id: me, generation },
-                    number: 0,
+                    kind: CaptureKind::RestorePoint,
                     outcome: CaptureOutcome::Taken(checkpoint),
                     refused: Default::default(),
                     now_ms: self.machine.now_ms(),

@@ -114,9 +114,9 @@ impl RegionState {
             SnapshotSandbox { sandbox_id, id, name, now_ms, memory } => {
                 self.snapshot_sandbox(sandbox_id, id, name, memory, now_ms)
             }
-            ReportCapture { sandbox_id, placement, number, outcome, refused, now_ms, memory } => {
-                let report = CaptureReport { number, outcome, refused, memory };
-                self.report_capture(sandbox_id, placement, report, now_ms)
+            ReportCapture { sandbox_id, placement, kind, outcome, refused, now_ms, memory } => {
+                let report = CaptureReport { outcome, refused, memory };
+                self.report_capture(sandbox_id, placement, kind, report, now_ms)
             }
             RestoreSandbox { sandbox_id, placement, now_ms } => {
                 self.restore_sandbox(sandbox_id, placement, now_ms)

@@ -12,8 +12,8 @@ use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    BucketUpdate, BuildOutcome, CaptureOutcome, Checkpoint, CreateRequest, DefaultQuota, ForkBatch,
-    HistoryCommand, Issuer, MemoryOutcome, MemoryPolicy, Move, NodeHealth, QuotaChange, Timeout,
+    BucketUpdate, BuildOutcome, CaptureKind, CaptureOutcome, Checkpoint, CreateRequest, DefaultQuota,
+    ForkBatch, HistoryCommand, Issuer, MemoryOutcome, MemoryPolicy, Move, NodeHealth, QuotaChange, Timeout,
     TimeoutChange,
 };
 use crate::state::outbox::OutboxCommand;
@@ -328,15 +328,12 @@ pub enum RegionCommand {
         #[serde(default, skip_serializing_if = "MemoryPolicy::is_nothing")]
         memory: MemoryPolicy,
     },
-    /// Reports a capture and completes all requests up to `number`. A fork gets its disk or fails. An archive
-    /// gets its checkpoint or reverts to Stopped.
-    ///
-    /// Number 0 is an automatic checkpoint for failover. It completes no requests and does not count as a
-    /// change to the sandbox. Earlier releases ignore it.
+    /// Reports a capture. A fork gets its disk or fails. An archive gets its checkpoint or reverts to Stopped.
     ReportCapture {
         sandbox_id: SandboxId,
         placement: Placement,
-        number: u64,
+        #[serde(rename = "number")]
+        kind: CaptureKind,
         outcome: CaptureOutcome,
         /// Snapshots and checkpoints that were not created although the disk was captured, and why.
         #[serde(default)]

@@ -175,7 +175,7 @@ fn check_disk(state: &RegionState, sandbox_id: SandboxId, record: &SandboxRecord
     let newest = record.storage.captures.last_key_value().map_or(0, |(number, _)| *number);
     assert!(newest <= record.storage.captures_asked, "{sandbox_id} has a capture number beyond its counter");
     assert!(
-        record.storage.restored_version <= record.desired_version,
+        record.storage.restored_version <= Some(record.desired_version),
         "{sandbox_id} has a restored_version beyond its desired_version"
     );
 }

@@ -93,8 +93,8 @@ pub struct Storage {
     pub snapshot_taken: Option<SnapshotTaken>,
     /// Why the last attempt to archive the sandbox failed.
     pub archive_failure: Option<String>,
-    /// The `desired_version` of the last restore from a checkpoint, or 0 if there was none.
-    pub restored_version: u64,
+    /// The `desired_version` of the last restore from a checkpoint.
+    pub restored_version: Option<u64>,
     /// The checkpoints that the sandbox can roll back to.
     pub history: History,
 }

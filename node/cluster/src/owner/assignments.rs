@@ -200,7 +200,7 @@ impl Owner {
             desired: if has_stale_mounts { Desired::Stopped } else { record.desired },
             desired_version: record.desired_version,
             phase: record.phase.clone(),
-            created_at_version: record.storage.restored_version.max(1),
+            created_at_version: record.storage.restored_version.unwrap_or(1),
             capture: record.pending_capture().map(|number| CaptureRequest {
                 number,
                 name: image_name(record.organization_id, sandbox_id),
@@ -245,9 +245,9 @@ fn is_new(Assignment { generation, phase, desired, .. }: &Assignment) -> bool {
 
 /// Returns the recorded checkpoint, if it was taken from the sandbox's current disk.
 fn last_checkpoint(record: &SandboxRecord) -> Option<CheckpointTaken> {
-    let checkpoint = record.storage.checkpoint.as_ref().filter(|checkpoint| checkpoint.mark != 0)?;
+    let checkpoint = record.storage.checkpoint.as_ref()?;
     let image = CommittedImage { reference: checkpoint.image.clone(), bytes: checkpoint.bytes };
-    Some(CheckpointTaken { image, mark: checkpoint.mark })
+    Some(CheckpointTaken { image, mark: checkpoint.mark? })
 }
 
 fn is_dependent(record: &SandboxRecord) -> bool {

@@ -14,8 +14,8 @@ use atoll_consensus::state::cluster::{
     ClusterCommand, ClusterOutcome, ClusterState, SnapshotMemory, SnapshotRecord, SnapshotSource,
 };
 use atoll_consensus::state::region::{
-    CaptureOutcome, CapturePurpose, Checkpoint, Footprint, HistoryCommand, MemoryOutcome, RegionCommand,
-    RegionOutcome, SandboxRecord,
+    CaptureKind, CaptureOutcome, CapturePurpose, Checkpoint, Footprint, HistoryCommand, MemoryOutcome,
+    RegionCommand, RegionOutcome, SandboxRecord,
 };
 use atoll_images::store::{Origin, Reference, Store};
 use atoll_reconciler::{Captured, CheckpointTaken};
@@ -119,7 +119,8 @@ impl Captures {
         holders.insert(self.me);
         supersede(&self.store, old.as_deref());
         // The region state tracks which checkpoint is in the bucket.
-        let checkpoint = Checkpoint { image: reference, bytes, taken_at_ms, holders, mark, in_bucket: None };
+        let checkpoint =
+            Checkpoint { image: reference, bytes, taken_at_ms, holders, mark: Some(mark), in_bucket: None };
         self.report_checkpoint(sandbox_id, generation, checkpoint).await;
         self.keep_in_history(sandbox_id).await;
     }
@@ -256,7 +257,7 @@ impl Captures {
         let report = RegionCommand::ReportCapture {
             sandbox_id,
             placement,
-            number: 0,
+            kind: CaptureKind::RestorePoint,
             outcome,
             refused: BTreeMap::new(),
             now_ms: now_ms(),
@@ -382,7 +383,7 @@ impl Captures {
                 }
                 holders.insert(self.me);
                 let checkpoint =
-                    Checkpoint { image: reference, bytes, taken_at_ms, holders, mark: 0, in_bucket: None };
+                    Checkpoint { image: reference, bytes, taken_at_ms, holders, mark: None, in_bucket: None };
                 for purpose in purposes {
                     let CapturePurpose::Snapshot { id, name, memory } = purpose else { continue };
                     let memory = snapshot_memory.clone().filter(|_| !memory.is_nothing());
@@ -410,7 +411,7 @@ impl Captures {
         let report = RegionCommand::ReportCapture {
             sandbox_id,
             placement,
-            number,
+            kind: CaptureKind::Requested(number),
             outcome,
             refused,
             now_ms: now_ms(),

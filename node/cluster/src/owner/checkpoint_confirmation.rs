@@ -39,7 +39,7 @@ impl Owner {
                     let candidates = state.assignments(self.me).filter_map(|(sandbox_id, record)| {
                         let last = unconfirmed(record, started_at_ms)?.clone();
                         let incarnation = Incarnation { sandbox_id, generation: record.placement.generation };
-                        Some((incarnation, (record.updated_at_ms, last.mark), last))
+                        Some((incarnation, (record.updated_at_ms, last.mark?), last))
                     });
                     candidates.collect()
                 });
@@ -48,7 +48,7 @@ impl Owner {
                     let Incarnation { sandbox_id, generation } = incarnation;
                     // If the runner returns an error, retry on the next tick.
                     if known_changed.get(&sandbox_id) == Some(&version)
-                        || owner.runner.has_changed(incarnation, last.mark).await.ok()?
+                        || owner.runner.has_changed(incarnation, last.mark?).await.ok()?
                     {
                         return Some((sandbox_id, version));
                     }
@@ -73,7 +73,7 @@ fn unconfirmed(record: &SandboxRecord, now_ms: u64) -> Option<&Checkpoint> {
         && (&record.phase, record.desired) == (&Phase::Stopped, Desired::Stopped)
         && !record.is_ephemeral();
     let stopped_at_ms = record.last_user_change_ms();
-    let is_older = |last: &&Checkpoint| last.mark != 0 && last.taken_at_ms < stopped_at_ms;
+    let is_older = |last: &&Checkpoint| last.taken_at_ms < stopped_at_ms;
     record
         .storage
         .checkpoint

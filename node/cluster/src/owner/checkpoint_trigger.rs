@@ -33,8 +33,7 @@ impl CheckpointTrigger {
     /// current. The error is a message for the user.
     pub async fn trigger(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> Result<bool, String> {
         let placement = record.placement;
-        let mark =
-            record.storage.checkpoint.as_ref().map(|checkpoint| checkpoint.mark).filter(|mark| *mark > 0);
+        let mark = record.storage.checkpoint.as_ref().and_then(|checkpoint| checkpoint.mark);
         let request = CheckpointRequest { sandbox_id, generation: placement.generation, mark };
         if placement.node_id == self.link.local_node() {
             return self.trigger_local(request).await;

@@ -202,7 +202,7 @@ impl Mover {
             });
             staying
                 .map(|(sandbox_id, record)| {
-                    let mark = record.storage.checkpoint.as_ref().map(|checkpoint| checkpoint.mark);
+                    let mark = record.storage.checkpoint.as_ref().and_then(|checkpoint| checkpoint.mark);
                     (Incarnation { sandbox_id, generation: record.placement.generation }, mark)
                 })
                 .collect()

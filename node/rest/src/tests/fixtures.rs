@@ -90,7 +90,7 @@ pub fn checkpoint() -> Checkpoint {
         bytes: 5,
         taken_at_ms: NOW_MS + 7,
         holders: [NodeId(5), NodeId(6)].into(),
-        mark: 0,
+        mark: None,
         in_bucket: None,
     }
 }

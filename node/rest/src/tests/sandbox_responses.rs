@@ -107,7 +107,7 @@ fn state_reflects_disk_operations() {
     assert_eq!(state(&fork), SandboxState::Forking);
     let restored = |record: &mut SandboxRecord| {
         record.phase = Phase::Starting;
-        (record.desired_version, record.storage.restored_version) = (5, 5);
+        (record.desired_version, record.storage.restored_version) = (5, Some(5));
     };
     assert_eq!(state(&restored), SandboxState::Restoring);
     let restarted = |record: &mut SandboxRecord| {

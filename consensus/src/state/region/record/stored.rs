@@ -58,8 +58,8 @@ pub(super) struct StoredRecord {
     stop_reason: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     termination: Option<Termination>,
-    #[serde(default)]
-    restored_version: u64,
+    #[serde(default, with = "crate::state::region::zero_as_none")]
+    restored_version: Option<u64>,
     #[serde(default)]
     warm: Option<Warm>,
     #[serde(default)]

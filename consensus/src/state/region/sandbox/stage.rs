@@ -47,7 +47,7 @@ impl SandboxRecord {
             StartKind::Build
         } else if self.is_disk_awaited() {
             StartKind::Fork
-        } else if self.storage.restored_version == self.desired_version {
+        } else if self.storage.restored_version == Some(self.desired_version) {
             StartKind::Restore
         } else if untouched {
             StartKind::Create

@@ -110,7 +110,7 @@ impl RegionState {
         for Move { sandbox_id, placement, checkpoint, memory, .. } in moves {
             self.update_record(sandbox_id, |record| {
                 let in_bucket = record.storage.checkpoint.take().and_then(|last| last.in_bucket);
-                let checkpoint = Checkpoint { mark: 0, in_bucket, ..checkpoint };
+                let checkpoint = Checkpoint { mark: None, in_bucket, ..checkpoint };
                 record.placement = placement;
                 record.storage.disk = Disk::Checkpoint(checkpoint.clone());
                 record.storage.checkpoint = Some(checkpoint);

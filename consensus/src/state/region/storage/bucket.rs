@@ -127,7 +127,7 @@ impl RegionState {
     /// Returns the best checkpoint to restore from when the owner is unavailable.
     pub(crate) fn failover_checkpoint(&self, owner: NodeId, checkpoint: &Checkpoint) -> Checkpoint {
         // The mark is only meaningful to the previous owner.
-        let checkpoint = Checkpoint { mark: 0, ..checkpoint.clone() };
+        let checkpoint = Checkpoint { mark: None, ..checkpoint.clone() };
         match checkpoint.in_bucket.clone() {
             Some(copy) if !checkpoint.is_in_bucket() && !self.has_other_replica(owner, &checkpoint) => {
                 let in_bucket = Some(BucketCopy { is_discarded: false, ..copy.clone() });

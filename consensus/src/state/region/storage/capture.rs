@@ -46,9 +46,9 @@ pub struct Checkpoint {
     pub taken_at_ms: u64,
     /// Nodes that had a complete copy when this was proposed, always including the owner.
     pub holders: BTreeSet<NodeId>,
-    /// The owner's local marker for incremental checkpoints, or 0 if it has none.
-    #[serde(default)]
-    pub mark: u64,
+    /// The owner's local marker for incremental checkpoints, or `None` if this was not taken from its current disk.
+    #[serde(default, with = "crate::state::region::zero_as_none")]
+    pub mark: Option<u64>,
     /// The newest image of this disk in the region's bucket, which may be an earlier checkpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_bucket: Option<BucketCopy>,
@@ -120,9 +120,36 @@ pub enum CaptureOutcome {
     Failed { reason: String },
 }
 
-/// An owner's report, which completes all captures up to `number`.
+/// Why the owner has captured the disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "u64", into = "u64")]
+pub enum CaptureKind {
+    /// To advance the restore point. This completes no requests and does not count as a change to the sandbox.
+    RestorePoint,
+    /// To complete all requests up to this number. The first request has number 1.
+    Requested(u64),
+}
+
+impl From<u64> for CaptureKind {
+    fn from(number: u64) -> CaptureKind {
+        match number {
+            0 => CaptureKind::RestorePoint,
+            number => CaptureKind::Requested(number),
+        }
+    }
+}
+
+impl From<CaptureKind> for u64 {
+    fn from(kind: CaptureKind) -> u64 {
+        match kind {
+            CaptureKind::RestorePoint => 0,
+            CaptureKind::Requested(number) => number,
+        }
+    }
+}
+
+/// The result of a capture, as its owner reports it.
 pub(crate) struct CaptureReport {
-    pub(crate) number: u64,
     pub(crate) outcome: CaptureOutcome,
     /// Snapshots that the catalogue rejected, and why.
     pub(crate) refused: BTreeMap<uuid::Uuid, String>,
@@ -310,21 +337,24 @@ impl RegionState {
         &mut self,
         sandbox_id: SandboxId,
         placement: Placement,
+        kind: CaptureKind,
         report: CaptureReport,
         now_ms: u64,
     ) -> ApplyResult {
         self.reported_record(sandbox_id, placement)?;
-        match report {
-            CaptureReport { number: 0, outcome: CaptureOutcome::Taken(checkpoint), .. } => {
-                self.record_checkpoint(sandbox_id, checkpoint);
+        match (kind, report) {
+            (CaptureKind::Requested(last), report) => {
+                self.complete_captures(sandbox_id, |number, _| number <= last, &report, now_ms);
             }
-            CaptureReport { number: 0, outcome: CaptureOutcome::Failed { reason }, .. } => {
-                let failure = CheckpointFailure { reason, at_ms: now_ms };
-                self.update_record(sandbox_id, |record| record.storage.checkpoint_failure = Some(failure));
-            }
-            report => {
-                self.complete_captures(sandbox_id, |number, _| number <= report.number, &report, now_ms);
-            }
+            (CaptureKind::RestorePoint, report) => match report.outcome {
+                CaptureOutcome::Taken(checkpoint) => self.record_checkpoint(sandbox_id, checkpoint),
+                CaptureOutcome::Failed { reason } => {
+                    let failure = CheckpointFailure { reason, at_ms: now_ms };
+                    self.update_record(sandbox_id, |record| {
+                        record.storage.checkpoint_failure = Some(failure)
+                    });
+                }
+            },
         }
         Ok(())
     }
@@ -333,7 +363,7 @@ impl RegionState {
     /// the owner.
     pub(crate) fn fail_captures(&mut self, sandbox_id: SandboxId, reason: &str, now_ms: u64) {
         let outcome = CaptureOutcome::Failed { reason: reason.to_owned() };
-        let report = CaptureReport { number: u64::MAX, outcome, refused: BTreeMap::new(), memory: None };
+        let report = CaptureReport { outcome, refused: BTreeMap::new(), memory: None };
         let is_not_archive = |_, purpose: &CapturePurpose| *purpose != CapturePurpose::Archive;
         self.complete_captures(sandbox_id, is_not_archive, &report, now_ms);
     }
@@ -379,7 +409,7 @@ impl RegionState {
             let is_archive = record.desired == Desired::Archived && !record.is_archive_awaited();
             match &mut record.storage.disk {
                 // The replication controller reports new holders of an archive or of a fork's source.
-                Disk::Checkpoint(source) if source.image == checkpoint.image && checkpoint.mark == 0 => {
+                Disk::Checkpoint(source) if source.image == checkpoint.image && checkpoint.mark.is_none() => {
                     source.holders = checkpoint.holders;
                     return;
                 }
@@ -499,8 +529,8 @@ impl RegionState {
         let record = self.live_record(sandbox_id)?;
         let current = record.placement.generation;
         if !record.is_archived() {
-            let is_duplicate =
-                record.placement == placement && record.storage.restored_version == record.desired_version;
+            let is_duplicate = record.placement == placement
+                && record.storage.restored_version == Some(record.desired_version);
             return if is_duplicate { Ok(()) } else { Err(RegionRejection::NotArchived) };
         }
         if placement.generation.0.checked_sub(1) != Some(current.0) {
@@ -514,7 +544,7 @@ impl RegionState {
             record.placement = placement;
             record.desired = Desired::Running;
             record.desired_version = record.desired_version.saturating_add(1);
-            record.storage.restored_version = record.desired_version;
+            record.storage.restored_version = Some(record.desired_version);
             record.phase = Phase::Pending;
             record.touch(now_ms);
         });

@@ -148,7 +148,7 @@ impl RegionState {
     /// rescheduled or is eligible for failover.
     pub fn may_return(&self, record: &SandboxRecord) -> bool {
         let was_rescheduled = matches!(record.phase, Phase::Pending | Phase::Starting)
-            && record.storage.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.mark == 0);
+            && record.storage.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.mark.is_none());
         let may_fail_over =
             matches!(record.phase, Phase::Running | Phase::Lost) && self.can_fail_over(record);
         record.desired == Desired::Running && (was_rescheduled || may_fail_over)
@@ -167,7 +167,7 @@ impl RegionState {
             (Some(checkpoint), _) => has_replica(checkpoint),
             // A restored archive fails over to its archive. A new fork waits for its node, like any new sandbox.
             (None, Disk::Checkpoint(source)) => {
-                (is_given_up || record.storage.restored_version > 0)
+                (is_given_up || record.storage.restored_version.is_some())
                     && (self.has_other_replica(owner, source) || source.is_in_bucket())
             }
             (None, Disk::Image | Disk::Awaited) => false,

@@ -80,7 +80,7 @@ impl History {
 
     fn push(&mut self, entry: HistoryEntry) {
         // The mark and the bucket's copy belong to the sandbox's latest checkpoint.
-        let disk = Checkpoint { mark: 0, in_bucket: None, ..entry.disk };
+        let disk = Checkpoint { mark: None, in_bucket: None, ..entry.disk };
         // A checkpoint that replicates slowly is reported after newer ones.
         let index = self.entries.partition_point(|other| other.disk.taken_at_ms <= disk.taken_at_ms);
         self.entries.insert(index, HistoryEntry { disk, ..entry });
@@ -226,7 +226,7 @@ impl SandboxRecord {
         self.placement = placement;
         self.desired = Desired::Running;
         self.desired_version = self.desired_version.saturating_add(1);
-        self.storage.restored_version = self.desired_version;
+        self.storage.restored_version = Some(self.desired_version);
         self.stop_reason = None;
         self.touch(now_ms);
     }

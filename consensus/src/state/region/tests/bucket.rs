@@ -6,8 +6,8 @@ use atoll_api::sandbox::{Desired, Phase};
 use super::durability::{declare_fencing, held_by, report_checkpoint};
 use super::world::*;
 use crate::state::region::{
-    BUCKET_LAG_MS_MAX, BucketCopy, BucketUpdate, CaptureOutcome, Checkpoint, Disk, NodeHealth, RegionCommand,
-    RegionRejection, RegionState,
+    BUCKET_LAG_MS_MAX, BucketCopy, BucketUpdate, CaptureKind, CaptureOutcome, Checkpoint, Disk, NodeHealth,
+    RegionCommand, RegionRejection, RegionState,
 };
 
 pub(crate) fn uploaded(n: u8, owner: (u64, u64), checkpoint: &Checkpoint) -> RegionCommand {
@@ -70,7 +70,7 @@ fn sandbox_fails_over_from_bucket() {
     let Disk::Checkpoint(disk) = &world.record(1).storage.disk else {
         panic!("{:?}", world.record(1).storage.disk)
     };
-    assert_eq!((&disk.image, disk.mark), (&first.image, 0), "no live node has the second checkpoint");
+    assert_eq!((&disk.image, disk.mark), (&first.image, None), "no live node has the second checkpoint");
     assert_eq!(disk.holders, [].into());
     assert_eq!(Some(disk), world.record(1).storage.checkpoint.as_ref());
 }
@@ -100,7 +100,7 @@ fn newer_node_replica_is_preferred_over_bucket() {
 
     world.accept(place(1, at(3, 2)));
 
-    let disk = Checkpoint { mark: 0, in_bucket: Some(first.to_bucket_copy()), ..second };
+    let disk = Checkpoint { mark: None, in_bucket: Some(first.to_bucket_copy()), ..second };
     assert_eq!(world.record(1).storage.disk, Disk::Checkpoint(disk));
 }
 
@@ -155,11 +155,11 @@ fn bucket_suffices_without_second_replica() {
 fn first_live_holder_uploads_archive() {
     let mut world = World::with_nodes(3).stopped(1, 1);
     world.accept(world.set_desired(1, Desired::Archived));
-    let archive = Checkpoint { mark: 0, ..held_by(&[1, 2]) };
+    let archive = Checkpoint { mark: None, ..held_by(&[1, 2]) };
     world.accept(RegionCommand::ReportCapture {
         sandbox_id: sandbox_id(1),
         placement: at(1, 1),
-        number: 1,
+        kind: CaptureKind::Requested(1),
         outcome: CaptureOutcome::Taken(archive.clone()),
         refused: Default::default(),
         now_ms: NOW_MS,

@@ -53,7 +53,7 @@ impl World {
         RegionCommand::ReportCapture {
             sandbox_id: sandbox_id(n),
             placement: record.placement,
-            number: record.storage.captures_asked,
+            kind: CaptureKind::Requested(record.storage.captures_asked),
             outcome,
             refused: Default::default(),
             now_ms: NOW_MS,
@@ -261,7 +261,7 @@ fn report_from_previous_owner_is_rejected() {
     let late = RegionCommand::ReportCapture {
         sandbox_id: sandbox_id(1),
         placement: at(1, 1),
-        number: 9,
+        kind: CaptureKind::Requested(9),
         outcome: capture_failed("late"),
         refused: Default::default(),
         now_ms: NOW_MS,
@@ -352,7 +352,7 @@ fn restore_keeps_identity_and_increments_generation() {
         (&record.name, record.access.preview_token_hash),
         (&before.name, before.access.preview_token_hash)
     );
-    assert_eq!(record.storage.restored_version, record.desired_version);
+    assert_eq!(record.storage.restored_version, Some(record.desired_version));
     assert_eq!(world.state.usage(NodeId(2)).cpu, 1);
     world.reject(restore(1, 1, 3), NotArchived);
 }

@@ -5,14 +5,14 @@ use atoll_api::sandbox::{Desired, Phase};
 
 use super::world::*;
 use crate::state::region::{
-    CaptureOutcome, Checkpoint, Disk, FencePromise, NodeHealth, RegionCommand, RegionRejection,
+    CaptureKind, CaptureOutcome, Checkpoint, Disk, FencePromise, NodeHealth, RegionCommand, RegionRejection,
 };
 
 pub(crate) fn report_checkpoint(n: u8, owner: (u64, u64), checkpoint: Checkpoint) -> RegionCommand {
     RegionCommand::ReportCapture {
         sandbox_id: sandbox_id(n),
         placement: at(owner.0, owner.1),
-        number: 0,
+        kind: CaptureKind::RestorePoint,
         outcome: CaptureOutcome::Taken(checkpoint),
         refused: Default::default(),
         now_ms: NOW_MS,
@@ -34,7 +34,7 @@ pub(crate) fn announce_restart(node: u64, away_ms: u64) -> RegionCommand {
 
 pub(crate) fn held_by(nodes: &[u64]) -> Checkpoint {
     let holders = nodes.iter().map(|node| atoll_api::ids::NodeId(*node)).collect();
-    Checkpoint { holders, mark: 7, ..checkpoint(1) }
+    Checkpoint { holders, mark: Some(7), ..checkpoint(1) }
 }
 
 #[test]
@@ -57,7 +57,7 @@ fn rescheduled_sandbox_restores_from_checkpoint() {
     world.accept(set_health(1, NodeHealth::Down));
     world.accept(place(1, at(2, 2)));
 
-    let expected = Checkpoint { mark: 0, ..held_by(&[1, 2]) };
+    let expected = Checkpoint { mark: None, ..held_by(&[1, 2]) };
     assert_eq!(world.record(1).storage.disk, Disk::Checkpoint(expected.clone()));
     assert_eq!(world.record(1).storage.checkpoint, Some(expected), "the new owner does not know the mark");
 
@@ -93,7 +93,7 @@ fn archive_replaces_checkpoint() {
     world.accept(RegionCommand::ReportCapture {
         sandbox_id,
         placement,
-        number: 1,
+        kind: CaptureKind::Requested(1),
         outcome,
         refused,
         now_ms: NOW_MS,
@@ -231,7 +231,7 @@ fn move_requires_running_sandbox_and_current_owner() {
     world.accept(move_to(1, (1, 1), (2, 2)));
     world.accept(move_to(1, (1, 1), (2, 2)));
 
-    let expected = Checkpoint { mark: 0, ..held_by(&[1, 2]) };
+    let expected = Checkpoint { mark: None, ..held_by(&[1, 2]) };
     assert_eq!((world.record(1).placement, world.phase(1)), (at(2, 2), &Phase::Pending));
     assert_eq!(world.record(1).storage.disk, Disk::Checkpoint(expected));
 
@@ -268,7 +268,7 @@ fn the_holders_of_an_archive_can_be_updated_but_not_its_contents() {
     let mut world = stopped_with_reports(&[true]);
     world.accept(set_health(1, NodeHealth::Down));
     world.accept(RegionCommand::ArchiveLost { sandbox_id: sandbox_id(1), now_ms: NOW_MS });
-    let repaired = Checkpoint { mark: 0, ..held_by(&[2, 3]) };
+    let repaired = Checkpoint { mark: None, ..held_by(&[2, 3]) };
 
     world.accept(report_checkpoint(1, (1, 1), repaired.clone()));
     world.accept(report_checkpoint(1, (1, 1), Checkpoint { image: "delayed".into(), ..held_by(&[1]) }));
@@ -394,7 +394,7 @@ fn a_restored_archive_fails_over_before_its_first_checkpoint() {
     world.accept(set_health(1, NodeHealth::Down));
 
     assert!(!world.state.may_restart(world.record(1)), "a fork waits for its node");
-    world.state.sandboxes.get_mut(&sandbox_id(1)).unwrap().storage.restored_version = 1;
+    world.state.sandboxes.get_mut(&sandbox_id(1)).unwrap().storage.restored_version = Some(1);
     assert!(world.state.may_restart(world.record(1)));
     world.accept(place(1, at(2, 2)));
     assert_eq!(world.record(1).storage.failover.as_ref().unwrap().checkpoint_image, archive.image);

@@ -57,7 +57,7 @@ fn periodic(n: u8) -> RegionCommand {
     RegionCommand::ReportCapture {
         sandbox_id: sandbox_id(1),
         placement: at(1, 1),
-        number: 0,
+        kind: CaptureKind::RestorePoint,
         outcome: CaptureOutcome::Taken(Checkpoint { taken_at_ms: NOW_MS + u64::from(n), ..checkpoint(n) }),
         refused: Default::default(),
         now_ms: NOW_MS,

@@ -148,7 +148,7 @@ fn no_usage_between_backup_and_restore() {
     world.accept(RegionCommand::ReportCapture {
         sandbox_id: sandbox_id(1),
         placement: at(1, 1),
-        number: 0,
+        kind: CaptureKind::RestorePoint,
         outcome: CaptureOutcome::Taken(checkpoint(1)),
         refused: Default::default(),
         now_ms: after(0),

@@ -211,7 +211,7 @@ fn any_command() -> impl Strategy<Value = RegionCommand> {
                     true => MemoryOutcome::Taken { image: "memory".into() },
                     false => MemoryOutcome::Failed { reason: "reason".into() },
                 });
-                ReportCapture { sandbox_id, placement, number, outcome, refused: Default::default(), now_ms, memory }
+                ReportCapture { sandbox_id, placement, kind: number.into(), outcome, refused: Default::default(), now_ms, memory }
             }
         ),
         4 => (a_sandbox(), a_placement(), a_time())
@@ -274,7 +274,7 @@ fn archiving(sandbox_id: SandboxId) -> Vec<Step> {
         RegionCommand::ReportCapture {
             sandbox_id,
             placement,
-            number: u64::MAX,
+            kind: CaptureKind::Requested(u64::MAX),
             outcome: taken,
             refused: Default::default(),
             now_ms,

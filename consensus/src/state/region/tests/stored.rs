@@ -61,3 +61,16 @@ fn a_record_is_stored_with_the_flat_fields_of_format_2() {
     assert_eq!(serde_json::to_value(&record).unwrap(), stored);
     assert_eq!(wire::decode::<SandboxRecord>(&wire::encode(&record).unwrap()).unwrap(), record);
 }
+
+#[test]
+fn zero_in_stored_data_means_no_mark_and_no_request() {
+    let checkpoint = super::world::checkpoint(1);
+    let stored = serde_json::to_value(&checkpoint).unwrap();
+    assert_eq!((checkpoint.mark, &stored["mark"]), (None, &json!(0)));
+    assert_eq!(serde_json::from_value::<Checkpoint>(stored).unwrap(), checkpoint);
+
+    for (kind, number) in [(CaptureKind::RestorePoint, 0), (CaptureKind::Requested(3), 3)] {
+        assert_eq!(serde_json::to_value(kind).unwrap(), json!(number));
+        assert_eq!(serde_json::from_value::<CaptureKind>(json!(number)).unwrap(), kind);
+    }
+}

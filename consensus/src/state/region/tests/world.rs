@@ -54,7 +54,7 @@ pub(crate) fn checkpoint(n: u8) -> Checkpoint {
         bytes: u64::from(n),
         taken_at_ms: NOW_MS,
         holders: [NodeId(1)].into(),
-        mark: 0,
+        mark: None,
         in_bucket: None,
     }
 }

@@ -142,7 +142,7 @@ impl Mover {
                     bytes,
                     taken_at_ms: now_ms(),
                     holders: [from.node_id].into(),
-                    mark: 0,
+                    mark: None,
                     in_bucket: None,
                 }
             }
