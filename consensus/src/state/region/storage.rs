@@ -2,7 +2,7 @@
 
 pub(super) mod bucket;
 pub(super) mod capture;
-pub(super) mod durability;
+pub(super) mod failover;
 pub(super) mod fork_batch;
 pub(super) mod history;
 pub(super) mod history_size;

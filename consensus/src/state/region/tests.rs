@@ -16,6 +16,7 @@ mod properties;
 pub(crate) mod queue;
 mod quota;
 mod resources;
+mod rule;
 mod stored;
 mod timeouts;
 mod tokens;

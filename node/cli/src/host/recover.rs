@@ -9,7 +9,7 @@ use atoll_certs::identity::NodeIdentity;
 use atoll_common::clock::now_ms;
 use atoll_common::config::Config;
 use atoll_consensus::state::cluster::{ClusterCommand, ClusterState};
-use atoll_consensus::state::region::RegionState;
+use atoll_consensus::state::region::{Loss, RegionState};
 use atoll_consensus::{Offline, StoredReplica};
 use atoll_mesh::stream::GroupName;
 
@@ -78,13 +78,13 @@ impl Recovery {
         let lost: Vec<(NodeId, String)> = lost.iter().map(find).collect::<Result<_>>()?;
         let ids: BTreeSet<NodeId> = lost.iter().map(|(node_id, _)| *node_id).collect();
         let mut sandboxes = SandboxCounts::default();
-        for record in
-            ids.iter().flat_map(|node_id| region_group.state.assignments(*node_id)).map(|(_, record)| record)
-        {
-            let has_replica = record.storage.checkpoint.as_ref().is_some_and(|checkpoint| {
-                checkpoint.in_bucket.is_some() || !checkpoint.holders.is_subset(&ids)
-            });
-            if has_replica { sandboxes.recoverable += 1 } else { sandboxes.lost += 1 }
+        for (.., loss) in region_group.state.losses(&ids) {
+            match loss {
+                Loss::Everything => sandboxes.lost += 1,
+                Loss::Nothing | Loss::RecentChanges { .. } | Loss::RestorePoint { .. } => {
+                    sandboxes.recoverable += 1
+                }
+            }
         }
         let (cluster, region_group) = (Group::new(&cluster, &ids), Group::new(&region_group, &ids));
         if !cluster.has_lost_quorum() && !region_group.has_lost_quorum() {

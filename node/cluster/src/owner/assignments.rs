@@ -225,8 +225,7 @@ impl Owner {
         sandbox_id: SandboxId,
         record: &SandboxRecord,
     ) -> Option<CheckpointPolicy> {
-        let needs_checkpoints = record.warm_pool().is_none()
-            && record.spec.link.is_none()
+        let needs_checkpoints = record.takes_checkpoints()
             && !matches!(record.desired, Desired::Deleted | Desired::Archived)
             && self.captures.supports_checkpoints();
         let interval_s = record.durability().checkpoint_interval_s;

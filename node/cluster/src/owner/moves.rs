@@ -242,7 +242,7 @@ impl Mover {
                     || state.is_movable(*sandbox_id, record) && (moves_volumes || !record.is_volume())
             });
             let movable = movable.into_iter().map(|(sandbox_id, record)| (sandbox_id, record.clone()));
-            let only_here = state.lost_if_removed(self.owner.me).map(|(sandbox_id, _)| sandbox_id).collect();
+            let only_here = state.lost_if_removed(self.owner.me);
             let staying =
                 staying.iter().filter(|(_, record)| !record.is_volume() && record.warm_pool().is_none());
             (movable.collect(), staying.count() as u32, only_here)

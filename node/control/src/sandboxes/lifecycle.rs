@@ -89,11 +89,7 @@ impl RegionHandler {
     /// Returns whether a stop needs a lost node that may still return. This depends only on the replicated state, so
     /// that a retry gets the same response.
     fn is_stop_interrupted(&self, record: &SandboxRecord) -> bool {
-        let owner = record.placement.node_id;
-        record.phase == Phase::Lost
-            && record.desired == Desired::Stopped
-            && (record.was_lost_while_running() || record.storage.is_unsaved)
-            && self.group.read(|state| state.nodes.get(&owner).is_some_and(|node| !node.is_given_up))
+        record.desired == Desired::Stopped && self.group.read(|state| state.awaits_owner(record))
     }
 
     pub(crate) async fn pause(

@@ -7,7 +7,7 @@ use atoll_api_rest::{
     VolumeDto, VolumeState, WarmPool,
 };
 use atoll_consensus::state::cluster::{SnapshotRecord, SnapshotSource, SnapshotState as State};
-use atoll_consensus::state::region::{Checkpoint, Disk, SandboxRecord};
+use atoll_consensus::state::region::{BackupState, Checkpoint, SandboxRecord};
 use atoll_ops::builds::is_build;
 use atoll_ops::public_state::{is_recoverable, public_failover, state_of, volume_state};
 use atoll_ops::volume_names::volume_name;
@@ -36,18 +36,17 @@ fn build_info(build: BuildView) -> BuildInfo {
 
 /// Returns the public backup state, and the sandbox's archive or last checkpoint.
 fn backup(record: &SandboxRecord) -> (&'static str, Option<&Checkpoint>) {
-    match (record.desired, &record.storage.disk) {
-        (Desired::Archived, Disk::Checkpoint(last)) if !record.is_archive_awaited() => {
-            ("Completed", Some(last))
-        }
-        (Desired::Archived, _) => ("InProgress", None),
-        _ if record.storage.checkpoint_failure.is_some() => ("Error", record.storage.checkpoint.as_ref()),
-        _ if record.storage.is_unsaved => ("InProgress", record.storage.checkpoint.as_ref()),
-        _ => match &record.storage.checkpoint {
-            Some(last) => ("Completed", Some(last)),
-            None => ("None", None),
-        },
-    }
+    let state = match record.backup_state() {
+        BackupState::None => "None",
+        BackupState::InProgress => "InProgress",
+        BackupState::Completed => "Completed",
+        BackupState::Error(_) => "Error",
+    };
+    let last = match record.desired {
+        Desired::Archived => record.restore_point().filter(|_| !record.is_archive_awaited()),
+        _ => record.storage.checkpoint.as_ref(),
+    };
+    (state, last)
 }
 
 pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, compat: SdkCompat) -> Sandbox {

@@ -1,8 +1,6 @@
 //! Tracks the disk copies in a region's bucket. The bucket is a fallback for when no other node has a
 //! replica.
 
-use std::collections::BTreeSet;
-
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::Placement;
 use serde::{Deserialize, Serialize};
@@ -110,31 +108,5 @@ impl RegionState {
             }
         }
         Ok(())
-    }
-
-    /// Returns whether a sandbox without other replicas may start from the bucket. The copy must be recent
-    /// and not discarded by a rollback, unless no node with newer data can return.
-    pub(super) fn may_start_from_bucket(&self, checkpoint: &Checkpoint) -> bool {
-        let may_return = |node_id: &NodeId| self.nodes.get(node_id).is_some_and(|node| !node.is_given_up);
-        checkpoint.in_bucket.as_ref().is_some_and(|copy| {
-            let is_recent = checkpoint.taken_at_ms.saturating_sub(copy.taken_at_ms) <= BUCKET_LAG_MS_MAX;
-            checkpoint.is_in_bucket()
-                || (is_recent && !copy.is_discarded)
-                || !checkpoint.holders.iter().any(may_return)
-        })
-    }
-
-    /// Returns the best checkpoint to restore from when the owner is unavailable.
-    pub(crate) fn failover_checkpoint(&self, owner: NodeId, checkpoint: &Checkpoint) -> Checkpoint {
-        // The mark is only meaningful to the previous owner.
-        let checkpoint = Checkpoint { mark: None, ..checkpoint.clone() };
-        match checkpoint.in_bucket.clone() {
-            Some(copy) if !checkpoint.is_in_bucket() && !self.has_other_replica(owner, &checkpoint) => {
-                let in_bucket = Some(BucketCopy { is_discarded: false, ..copy.clone() });
-                let BucketCopy { image, bytes, taken_at_ms, .. } = copy;
-                Checkpoint { image, bytes, taken_at_ms, holders: BTreeSet::new(), in_bucket, ..checkpoint }
-            }
-            _ => checkpoint,
-        }
     }
 }

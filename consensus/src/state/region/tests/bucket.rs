@@ -124,7 +124,7 @@ fn stale_bucket_copy_is_last_resort() {
 
 #[test]
 fn bucket_suffices_without_second_replica() {
-    let lost = |state: &RegionState| state.lost_if_removed(NodeId(1)).count();
+    let lost = |state: &RegionState| state.lost_if_removed(NodeId(1)).len();
     let mut world = World::with_nodes(2).running(1, 1).stopped(2, 1);
     let last = held_by(&[1]);
     for n in [1, 2] {

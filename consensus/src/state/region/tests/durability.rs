@@ -250,7 +250,7 @@ fn losing_holder_makes_checkpoint_unreplicated() {
         let unreplicated = world.state.unreplicated_checkpoints(atoll_api::ids::NodeId(1));
         unreplicated.map(|(sandbox_id, _)| sandbox_id).collect::<Vec<_>>()
     };
-    let lost = |world: &World| world.state.lost_if_removed(atoll_api::ids::NodeId(1)).count();
+    let lost = |world: &World| world.state.lost_if_removed(atoll_api::ids::NodeId(1)).len();
     assert_eq!((unreplicated(&world), lost(&world)), (vec![], 0));
     world.accept(set_health(2, NodeHealth::Down));
     assert_eq!((unreplicated(&world), lost(&world)), (vec![sandbox_id(1)], 1));
@@ -344,7 +344,7 @@ fn lost_stopped_sandbox_is_archived_from_replica() {
 }
 
 /// Returns a region in which sandbox 1 has a replicated checkpoint and has then stopped with these reports.
-fn stopped_with_reports(reports: &[bool]) -> World {
+pub(crate) fn stopped_with_reports(reports: &[bool]) -> World {
     let mut world = World::with_nodes(3).running(1, 1);
     world.accept(declare_fencing(1));
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));

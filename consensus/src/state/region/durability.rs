@@ -1,0 +1,46 @@
+//! The durability rule: when an operation reports that it has saved data, that data survives the loss of any one
+//! node, and every later operation can find it.
+//!
+//! Every decision that the rule depends on is here, as a pure function of the region's state:
+//!
+//! | Question | Module | Asked by |
+//! |---|---|---|
+//! | What must be replicated before an operation succeeds? | `saving` | Stop, pause, checkpoint, snapshot and archive |
+//! | Which state is a disk restored from? | `restoring` | Failover, rollback, backups and replica repair |
+//! | What would the loss of a node lose? | `loss` | `leave`, `remove-node`, `recover` and `cluster status` |
+
+mod loss;
+mod restoring;
+mod saving;
+
+use atoll_api::durability::Durability;
+use atoll_api::ids::NodeId;
+
+pub use loss::Loss;
+pub use saving::{BackupState, LiveNodes, PendingSave, SaveNeed, SaveProgress};
+
+use super::{Checkpoint, NodeHealth, RegionState, SandboxRecord};
+
+impl SandboxRecord {
+    /// Returns the durability settings from the labels. New labels are validated before they are proposed;
+    /// invalid ones from an earlier release yield the defaults.
+    pub fn durability(&self) -> Durability {
+        Durability::from_labels(&self.labels).unwrap_or_default()
+    }
+}
+
+impl RegionState {
+    /// Returns whether a live node other than the owner has the checkpoint. The bucket does not count.
+    pub fn has_other_replica(&self, owner: NodeId, checkpoint: &Checkpoint) -> bool {
+        checkpoint.holders.iter().any(|node_id| *node_id != owner && self.is_up(node_id))
+    }
+
+    pub(super) fn is_up(&self, node_id: &NodeId) -> bool {
+        self.nodes.get(node_id).is_some_and(|node| node.health != NodeHealth::Down)
+    }
+
+    /// Returns whether an operator has removed the node, so that it can never return.
+    fn is_given_up(&self, node_id: &NodeId) -> bool {
+        self.nodes.get(node_id).is_some_and(|node| node.is_given_up)
+    }
+}

@@ -1,0 +1,90 @@
+//! What the permanent loss of nodes would lose.
+
+use std::collections::BTreeSet;
+
+use atoll_api::ids::{NodeId, SandboxId};
+use atoll_api::sandbox::{Desired, Phase};
+
+use crate::state::region::{Checkpoint, RegionState, SandboxRecord};
+
+/// What a sandbox or volume loses with its node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Loss {
+    Nothing,
+    /// The restore point survives. The disk may have changed since it was taken.
+    RecentChanges {
+        since_ms: u64,
+    },
+    /// The restore point is lost, but the bucket has an older copy.
+    RestorePoint {
+        since_ms: u64,
+    },
+    Everything,
+}
+
+impl Loss {
+    /// Returns whether data that was reported as saved would be lost, or the sandbox could never start again.
+    pub fn includes_restore_point(self) -> bool {
+        matches!(self, Loss::RestorePoint { .. } | Loss::Everything)
+    }
+}
+
+impl RegionState {
+    /// Returns what each user's sandbox and volume on `nodes` would lose if those nodes were removed now.
+    pub fn losses<'a>(
+        &'a self,
+        nodes: &'a BTreeSet<NodeId>,
+    ) -> impl Iterator<Item = (SandboxId, &'a SandboxRecord, Loss)> {
+        nodes
+            .iter()
+            .flat_map(|node_id| self.assignments(*node_id))
+            .filter(|(_, record)| record.desired != Desired::Deleted && record.warm_pool().is_none())
+            .map(|(sandbox_id, record)| (sandbox_id, record, self.loss(record, nodes)))
+    }
+
+    /// Returns the sandboxes and volumes of this node that have no restore point without it.
+    pub fn lost_if_removed(&self, owner: NodeId) -> BTreeSet<SandboxId> {
+        let nodes = BTreeSet::from([owner]);
+        let lost = self.losses(&nodes).filter(|(.., loss)| loss.includes_restore_point());
+        lost.map(|(sandbox_id, ..)| sandbox_id).collect()
+    }
+
+    /// Returns the nodes that are down, whose sandboxes wait for them unless they have failed over.
+    pub fn down_nodes(&self) -> BTreeSet<NodeId> {
+        self.nodes.keys().copied().filter(|node_id| !self.is_up(node_id)).collect()
+    }
+
+    /// Returns the node's sandboxes whose checkpoint has no replica on another live node.
+    pub fn unreplicated_checkpoints(
+        &self,
+        owner: NodeId,
+    ) -> impl Iterator<Item = (SandboxId, &SandboxRecord)> {
+        let is_unreplicated = move |checkpoint: &Checkpoint| !self.has_other_replica(owner, checkpoint);
+        self.assignments(owner)
+            .filter(move |(_, record)| record.storage.checkpoint.as_ref().is_some_and(is_unreplicated))
+    }
+
+    fn loss(&self, record: &SandboxRecord, nodes: &BTreeSet<NodeId>) -> Loss {
+        let Some(last) = record.restore_point().filter(|_| record.takes_checkpoints()) else {
+            return Loss::Everything;
+        };
+        let survives =
+            last.is_in_bucket() || last.holders.difference(nodes).any(|node_id| self.is_up(node_id));
+        match &last.in_bucket {
+            _ if survives && record.has_final_checkpoint() => Loss::Nothing,
+            _ if survives => Loss::RecentChanges { since_ms: last.taken_at_ms },
+            Some(older) => Loss::RestorePoint { since_ms: older.taken_at_ms },
+            None => Loss::Everything,
+        }
+    }
+}
+
+impl SandboxRecord {
+    /// Returns whether the sandbox has stopped and its restore point has all of its changes.
+    fn has_final_checkpoint(&self) -> bool {
+        matches!(self.desired, Desired::Stopped | Desired::Archived)
+            && matches!(self.phase, Phase::Stopped | Phase::Archiving | Phase::Lost)
+            && !self.storage.is_unsaved
+            && !self.was_lost_while_running()
+    }
+}

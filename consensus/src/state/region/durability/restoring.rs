@@ -1,0 +1,154 @@
+//! Which state a sandbox or volume is restored from, and when another node may restore it.
+
+use std::collections::BTreeSet;
+
+use atoll_api::ids::NodeId;
+use atoll_api::sandbox::{Desired, Phase};
+
+use crate::state::region::{
+    BUCKET_LAG_MS_MAX, BucketCopy, Checkpoint, Disk, NodeHealth, RegionState, SandboxRecord,
+};
+
+impl SandboxRecord {
+    /// Returns the newest recorded image of the current disk: the last checkpoint, or else the archive or fork that the
+    /// disk was created from. Failovers and backups restore this image.
+    pub fn restore_point(&self) -> Option<&Checkpoint> {
+        match (&self.storage.checkpoint, &self.storage.disk) {
+            (Some(checkpoint), _) | (None, Disk::Checkpoint(checkpoint)) => Some(checkpoint),
+            (None, Disk::Image | Disk::Awaited) => None,
+        }
+    }
+
+    /// Returns the phase shown to users. A stopped sandbox on a lost node still appears stopped if its disk
+    /// is available elsewhere.
+    pub fn phase_for_users(&self) -> &Phase {
+        let owner = self.placement.node_id;
+        let has_replica = |checkpoint: &Checkpoint| {
+            checkpoint.is_in_bucket() || checkpoint.holders.iter().any(|node_id| *node_id != owner)
+        };
+        let is_recoverable = self.phase == Phase::Lost
+            && self.desired == Desired::Stopped
+            && !self.storage.is_unsaved
+            && self.storage.checkpoint.as_ref().is_some_and(has_replica)
+            && self.durability().can_fail_over();
+        if is_recoverable { &Phase::Stopped } else { &self.phase }
+    }
+}
+
+impl RegionState {
+    /// Returns whether another node may start this sandbox from its checkpoint now.
+    pub fn may_restart(&self, record: &SandboxRecord) -> bool {
+        // A failed sandbox keeps its phase when its node goes down, so a later start finds it there.
+        let is_stranded = record.phase == Phase::Starting && !self.is_up(&record.placement.node_id);
+        (record.phase == Phase::Lost || is_stranded) && self.can_fail_over(record)
+    }
+
+    /// Returns whether an unreachable sandbox may soon be available on another node, because it was just
+    /// rescheduled or is eligible for failover.
+    pub fn may_return(&self, record: &SandboxRecord) -> bool {
+        let was_rescheduled = matches!(record.phase, Phase::Pending | Phase::Starting)
+            && record.storage.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.mark.is_none());
+        let may_fail_over =
+            matches!(record.phase, Phase::Running | Phase::Lost) && self.can_fail_over(record);
+        record.desired == Desired::Running && (was_rescheduled || may_fail_over)
+    }
+
+    /// Returns whether the sandbox is eligible for failover. Another node or the bucket must have its disk.
+    fn can_fail_over(&self, record: &SandboxRecord) -> bool {
+        let owner = record.placement.node_id;
+        let has_replica = |checkpoint: &Checkpoint| {
+            self.has_other_replica(owner, checkpoint) || self.may_start_from_bucket(checkpoint)
+        };
+        let is_given_up = self.is_given_up(&owner);
+        let can_restore = match (&record.storage.checkpoint, &record.storage.disk) {
+            (Some(checkpoint), _) => has_replica(checkpoint),
+            // A restored archive fails over to its archive. A new fork waits for its node, like any new sandbox.
+            (None, Disk::Checkpoint(source)) => {
+                (is_given_up || record.storage.restored_version.is_some())
+                    && (self.has_other_replica(owner, source) || source.is_in_bucket())
+            }
+            (None, Disk::Image | Disk::Awaited) => false,
+        };
+        can_restore && (is_given_up || !record.storage.is_unsaved) && self.may_replace_owner(record)
+    }
+
+    /// Returns whether the sandbox may get another owner once its node is down. The old instance must be unable to
+    /// run, because the node either fences it or is permanently gone.
+    fn may_replace_owner(&self, record: &SandboxRecord) -> bool {
+        let owner = record.placement.node_id;
+        let is_fenced = || {
+            self.nodes.get(&owner).is_some_and(|node| node.fences)
+                && !self.is_mostly_down()
+                && record.durability().can_fail_over()
+        };
+        record.takes_checkpoints() && (self.is_given_up(&owner) || is_fenced())
+    }
+
+    /// Returns whether a rollback may place the sandbox on any node. A rollback discards the current disk, so
+    /// unlike a failover it needs no replica of that disk.
+    pub fn may_roll_back_elsewhere(&self, record: &SandboxRecord) -> bool {
+        let is_stranded = !self.is_up(&record.placement.node_id) && record.desired != Desired::Archived;
+        record.is_archived() || is_stranded && self.may_replace_owner(record)
+    }
+
+    /// Returns the image of a sandbox whose node is down, if the sandbox had stopped and a live node has its final
+    /// contents. Forks, snapshots and checkpoints use this image instead of a capture.
+    pub fn disk_without_owner(&self, record: &SandboxRecord) -> Option<Checkpoint> {
+        let owner = record.placement.node_id;
+        let is_final = !self.is_up(&owner)
+            && (record.desired, &record.phase) == (Desired::Stopped, &Phase::Lost)
+            && !self.awaits_owner(record);
+        let last = record.restore_point().filter(|last| is_final && self.has_other_replica(owner, last))?;
+        Some(Checkpoint { mark: None, in_bucket: None, ..last.clone() })
+    }
+
+    /// Returns whether a lost node that may still return has the only copy of the sandbox's latest changes.
+    pub fn awaits_owner(&self, record: &SandboxRecord) -> bool {
+        record.phase == Phase::Lost
+            && (record.was_lost_while_running() || record.storage.is_unsaved)
+            && !self.is_given_up(&record.placement.node_id)
+    }
+
+    /// Returns whether at least half of the nodes are down, which suggests a network partition instead of
+    /// node failures.
+    fn is_mostly_down(&self) -> bool {
+        let members = || self.nodes.values().filter(|node| !node.is_given_up);
+        let down = members().filter(|node| node.health == NodeHealth::Down).count();
+        down * 2 >= members().count()
+    }
+
+    /// Returns the checkpoint that completes an archive whose node was lost.
+    pub(crate) fn archive_source<'a>(&self, record: &'a SandboxRecord) -> Option<&'a Checkpoint> {
+        let owner = record.placement.node_id;
+        let is_given_up = self.is_given_up(&owner);
+        let is_due = record.desired == Desired::Archived && self.may_restart(record);
+        // The bucket's copy may be older, so it is used only if the owner can never return.
+        record.restore_point().filter(|last| is_due && (is_given_up || self.has_other_replica(owner, last)))
+    }
+
+    /// Returns whether a sandbox without other replicas may start from the bucket. The copy must be recent
+    /// and not discarded by a rollback, unless no node with newer data can return.
+    fn may_start_from_bucket(&self, checkpoint: &Checkpoint) -> bool {
+        let may_return = |node_id: &NodeId| self.nodes.get(node_id).is_some_and(|node| !node.is_given_up);
+        checkpoint.in_bucket.as_ref().is_some_and(|copy| {
+            let is_recent = checkpoint.taken_at_ms.saturating_sub(copy.taken_at_ms) <= BUCKET_LAG_MS_MAX;
+            checkpoint.is_in_bucket()
+                || (is_recent && !copy.is_discarded)
+                || !checkpoint.holders.iter().any(may_return)
+        })
+    }
+
+    /// Returns the best checkpoint to restore from when the owner is unavailable.
+    pub(crate) fn failover_checkpoint(&self, owner: NodeId, checkpoint: &Checkpoint) -> Checkpoint {
+        // The mark is only meaningful to the previous owner.
+        let checkpoint = Checkpoint { mark: None, ..checkpoint.clone() };
+        match checkpoint.in_bucket.clone() {
+            Some(copy) if !checkpoint.is_in_bucket() && !self.has_other_replica(owner, &checkpoint) => {
+                let in_bucket = Some(BucketCopy { is_discarded: false, ..copy.clone() });
+                let BucketCopy { image, bytes, taken_at_ms, .. } = copy;
+                Checkpoint { image, bytes, taken_at_ms, holders: BTreeSet::new(), in_bucket, ..checkpoint }
+            }
+            _ => checkpoint,
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! What must be replicated before an operation reports that it has saved a sandbox.
+
+use std::collections::BTreeSet;
+
+use atoll_api::ids::{NodeId, SandboxId};
+use atoll_api::sandbox::{Desired, Phase, Placement};
+
+use crate::state::region::{Checkpoint, CheckpointFailure, Failover, RegionState, SandboxRecord};
+
+/// The number of nodes that must have an image for it to survive the loss of any one of them.
+const HOLDERS_MIN: usize = 2;
+
+/// The nodes of a region that can store a replica now.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LiveNodes(BTreeSet<NodeId>);
+
+impl LiveNodes {
+    pub fn can_replicate(&self) -> bool {
+        self.0.len() >= HOLDERS_MIN
+    }
+
+    /// Returns whether an image on these nodes survives the loss of any one node. One copy is enough in a region
+    /// that cannot replicate.
+    pub fn is_redundant(&self, holders: &BTreeSet<NodeId>) -> bool {
+        !self.can_replicate() || self.0.intersection(holders).count() >= HOLDERS_MIN
+    }
+
+    /// Returns whether a restore point counts as saved. Unlike snapshots and named checkpoints, a restore point may
+    /// rely on the bucket.
+    pub fn is_saved(&self, restore_point: &Checkpoint) -> bool {
+        restore_point.is_in_bucket() || self.is_redundant(&restore_point.holders)
+    }
+}
+
+/// What it takes to save a disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SaveNeed {
+    /// The disk cannot have changed since its restore point.
+    Nothing,
+    /// The owner must take a checkpoint.
+    Checkpoint,
+    /// The disk may have changes, and its node is lost.
+    NodeLost,
+    /// The owner takes no checkpoints while it archives the disk.
+    Archiving,
+    /// The sandbox never has checkpoints; see [`SandboxRecord::takes_checkpoints`].
+    Unsupported,
+}
+
+/// Whether the restore point is up to date, as the API reports it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BackupState<'a> {
+    /// There is no checkpoint yet.
+    None,
+    InProgress,
+    Completed,
+    Error(&'a CheckpointFailure),
+}
+
+/// A request to save a disk, which remembers the record as it was when the request was made.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PendingSave {
+    placement: Placement,
+    failure: Option<CheckpointFailure>,
+    failover: Option<Failover>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SaveProgress {
+    Saved,
+    Waiting,
+    /// A checkpoint has failed for this reason.
+    Failed(String),
+    /// The owner was lost, possibly with changes that the request had to save.
+    NodeLost,
+    /// A planned move or a rollback has replaced the instance. Nothing was lost, and the request must start over.
+    Replaced,
+}
+
+impl PendingSave {
+    pub fn new(record: &SandboxRecord) -> PendingSave {
+        PendingSave {
+            placement: record.placement,
+            failure: record.storage.checkpoint_failure.clone(),
+            failover: record.storage.failover.clone(),
+        }
+    }
+
+    /// Returns whether the disk was restored from a checkpoint since the request was made.
+    pub fn has_failed_over(&self, record: &SandboxRecord) -> bool {
+        record.storage.failover != self.failover
+    }
+
+    /// Returns the state of the request. `due_ms` comes from the owner: a checkpoint with that time or a later one was
+    /// read after the request was made.
+    pub fn progress(&self, record: &SandboxRecord, live: &LiveNodes, due_ms: u64) -> SaveProgress {
+        if self.has_failed_over(record) {
+            return SaveProgress::NodeLost;
+        }
+        if record.placement != self.placement {
+            return SaveProgress::Replaced;
+        }
+        // A stopped sandbox does not fail over until it is marked as saved.
+        let is_marked = !record.storage.is_unsaved || record.desired != Desired::Stopped;
+        if is_marked && record.is_saved_as_of(due_ms, live) {
+            return SaveProgress::Saved;
+        }
+        match &record.storage.checkpoint_failure {
+            _ if record.phase == Phase::Lost => SaveProgress::NodeLost,
+            Some(failure) if Some(failure) != self.failure.as_ref() => {
+                SaveProgress::Failed(failure.reason.clone())
+            }
+            _ => SaveProgress::Waiting,
+        }
+    }
+}
+
+impl SandboxRecord {
+    /// Returns `false` for the sandboxes that never fail over: warm pool members and linked sandboxes.
+    pub fn takes_checkpoints(&self) -> bool {
+        self.warm_pool().is_none() && self.spec.link.is_none()
+    }
+
+    /// Returns whether the restore point is saved, and has every change up to `time_ms` on the owner's clock.
+    pub fn is_saved_as_of(&self, time_ms: u64, live: &LiveNodes) -> bool {
+        self.restore_point().is_some_and(|last| last.taken_at_ms >= time_ms && live.is_saved(last))
+    }
+
+    pub fn backup_state(&self) -> BackupState<'_> {
+        match (self.desired, &self.storage.checkpoint_failure) {
+            (Desired::Archived, _) if self.is_archive_awaited() => BackupState::InProgress,
+            (Desired::Archived, _) => BackupState::Completed,
+            (_, Some(failure)) => BackupState::Error(failure),
+            _ if self.storage.is_unsaved => BackupState::InProgress,
+            _ if self.storage.checkpoint.is_some() => BackupState::Completed,
+            _ => BackupState::None,
+        }
+    }
+}
+
+impl RegionState {
+    /// Returns the nodes that are up. `is_member` excludes a node that has left the cluster, which the region learns
+    /// only when the node's heartbeats end.
+    pub fn live_nodes(&self, is_member: impl Fn(&NodeId) -> bool) -> LiveNodes {
+        LiveNodes(
+            self.nodes.keys().copied().filter(|node_id| self.is_up(node_id) && is_member(node_id)).collect(),
+        )
+    }
+
+    /// Returns the volumes that an operation must save together with the sandbox: those that it can write to.
+    pub fn volumes_to_save(
+        &self,
+        record: &SandboxRecord,
+    ) -> impl Iterator<Item = (SandboxId, &SandboxRecord)> {
+        let writable = record.spec.volumes.mounted().iter().filter(|mount| !mount.read_only);
+        let volumes: BTreeSet<SandboxId> = writable.map(|mount| mount.volume).collect();
+        volumes.into_iter().filter_map(|volume| Some((volume, self.sandboxes.get(&volume)?)))
+    }
+
+    pub fn save_need(&self, record: &SandboxRecord) -> SaveNeed {
+        match record.phase {
+            _ if !record.takes_checkpoints() => SaveNeed::Unsupported,
+            Phase::Archived | Phase::Pending => SaveNeed::Nothing,
+            _ if record.is_disk_awaited() => SaveNeed::Nothing,
+            Phase::Lost if record.desired == Desired::Running => SaveNeed::NodeLost,
+            Phase::Lost
+                if self.is_given_up(&record.placement.node_id) && record.restore_point().is_some() =>
+            {
+                SaveNeed::Nothing
+            }
+            Phase::Lost if *record.phase_for_users() == Phase::Stopped && !self.awaits_owner(record) => {
+                SaveNeed::Nothing
+            }
+            Phase::Lost => SaveNeed::NodeLost,
+            Phase::Archiving => SaveNeed::Archiving,
+            _ => SaveNeed::Checkpoint,
+        }
+    }
+}

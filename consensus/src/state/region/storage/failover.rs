@@ -1,0 +1,67 @@
+//! Applies the commands that change a sandbox's failover settings, or archive it without its node.
+
+use std::collections::BTreeMap;
+
+use atoll_api::durability::{Durability, OnPartition};
+use atoll_api::ids::SandboxId;
+use atoll_api::sandbox::{Desired, Phase};
+
+use crate::state::region::apply::ApplyResult;
+use crate::state::region::{CapturePurpose, Checkpoint, Disk, Failover, RegionRejection, RegionState};
+
+impl RegionState {
+    pub(crate) fn set_labels(
+        &mut self,
+        sandbox_id: SandboxId,
+        labels: BTreeMap<String, String>,
+        now_ms: u64,
+    ) -> ApplyResult {
+        let record = self.live_record(sandbox_id)?;
+        let on_partition = Durability::from_labels(&labels).unwrap_or_default().on_partition;
+        let is_unfenced = record.durability().on_partition == OnPartition::KeepRunning;
+        if is_unfenced && on_partition == OnPartition::Fence && record.phase != Phase::Stopped {
+            return Err(RegionRejection::RunningUnfenced);
+        }
+        self.set_setting(sandbox_id, now_ms, |record| {
+            record.labels = labels;
+            record.trim_history();
+        })
+    }
+
+    pub(crate) fn archive_lost(&mut self, sandbox_id: SandboxId, now_ms: u64) -> ApplyResult {
+        let record = self.sandboxes.get(&sandbox_id).ok_or(RegionRejection::NotFound)?;
+        let is_allowed = record.desired == Desired::Stopped && self.may_restart(record);
+        let last =
+            record.storage.checkpoint.as_ref().filter(|_| is_allowed).ok_or(RegionRejection::NotStopped)?;
+        self.archive_from(sandbox_id, self.failover_checkpoint(record.placement.node_id, last), now_ms);
+        Ok(())
+    }
+
+    /// Returns the sandboxes for which [`RegionCommand::CompleteArchive`](crate::state::region::RegionCommand::CompleteArchive) is due.
+    pub fn interrupted_archives(&self) -> impl Iterator<Item = SandboxId> {
+        let down = self.nodes.keys().filter(|node_id| !self.is_up(node_id));
+        down.flat_map(|node_id| self.assignments(*node_id))
+            .filter_map(|(sandbox_id, record)| self.archive_source(record).map(|_| sandbox_id))
+    }
+
+    pub(crate) fn complete_archive(&mut self, sandbox_id: SandboxId, now_ms: u64) -> ApplyResult {
+        let record = self.sandboxes.get(&sandbox_id).ok_or(RegionRejection::NotFound)?;
+        let last = self.archive_source(record).ok_or(RegionRejection::InTransition)?;
+        self.archive_from(sandbox_id, self.failover_checkpoint(record.placement.node_id, last), now_ms);
+        Ok(())
+    }
+
+    fn archive_from(&mut self, sandbox_id: SandboxId, last: Checkpoint, now_ms: u64) {
+        self.update_record(sandbox_id, |record| {
+            (record.desired, record.phase) = (Desired::Archived, Phase::Archived);
+            record.desired_version = record.desired_version.saturating_add(1);
+            record.storage.failover = Some(Failover::from_checkpoint(&last, now_ms));
+            (record.storage.disk, record.storage.checkpoint) = (Disk::Checkpoint(last), None);
+            (record.storage.memory, record.resize.previous, record.storage.archive_failure) =
+                (None, None, None);
+            record.storage.is_unsaved = false;
+            record.storage.captures.retain(|_, purpose| *purpose != CapturePurpose::Archive);
+            record.touch(now_ms);
+        });
+    }
+}

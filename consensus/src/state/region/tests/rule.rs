@@ -1,0 +1,192 @@
+//! Table tests for the three questions of the durability rule.
+
+use std::collections::BTreeSet;
+
+use atoll_api::durability::ON_NODE_LOSS;
+use atoll_api::ids::NodeId;
+use atoll_api::sandbox::{Desired, VolumeMount, Volumes};
+
+use super::bucket::uploaded;
+use super::durability::{declare_fencing, held_by, report_checkpoint, stopped_with_reports};
+use super::volumes;
+use super::world::*;
+use crate::state::region::*;
+
+fn nodes(ids: &[u64]) -> BTreeSet<NodeId> {
+    ids.iter().copied().map(NodeId).collect()
+}
+
+fn newer(holders: &[u64]) -> Checkpoint {
+    Checkpoint { image: checkpoint(2).image, taken_at_ms: NOW_MS + 1, ..held_by(holders) }
+}
+
+fn with(mut world: World, command: RegionCommand) -> World {
+    world.accept(command);
+    world
+}
+
+/// Sandbox 1 runs on node 1, without a checkpoint.
+fn new() -> World {
+    with(World::with_nodes(3).running(1, 1), declare_fencing(1))
+}
+
+fn running() -> World {
+    with(new(), report_checkpoint(1, (1, 1), held_by(&[1, 2])))
+}
+
+fn saved() -> World {
+    stopped_with_reports(&[false, true])
+}
+
+fn unsaved() -> World {
+    stopped_with_reports(&[false])
+}
+
+/// The node was lost first, and a stop was requested afterwards.
+fn interrupted() -> World {
+    let world = lost(running());
+    let stop = world.set_desired(1, Desired::Stopped);
+    with(world, stop)
+}
+
+fn lost(world: World) -> World {
+    world.health(1, NodeHealth::Down)
+}
+
+fn removed(world: World) -> World {
+    with(lost(world), RegionCommand::GiveUpNode { node_id: NodeId(1) })
+}
+
+#[test]
+fn an_image_needs_two_live_holders_unless_the_region_cannot_replicate() {
+    // Each row has the region's size, its nodes that are down, those that have left, and the holders.
+    let table: [(u64, &[u64], &[u64], &[u64], bool); 7] = [
+        (3, &[], &[], &[1, 2], true),
+        (3, &[], &[], &[1], false),
+        (3, &[2], &[], &[1, 2], false),
+        (3, &[], &[2], &[1, 2], false),
+        (2, &[2], &[], &[1], true),
+        (2, &[], &[2], &[1], true),
+        (1, &[], &[], &[1], true),
+    ];
+    for row @ (size, down, left, holders, expected) in table {
+        let world =
+            down.iter().fold(World::with_nodes(size), |world, node| world.health(*node, NodeHealth::Down));
+        let live = world.state.live_nodes(|node_id| !left.contains(&node_id.0));
+        assert_eq!(live.is_redundant(&nodes(holders)), expected, "{row:?}");
+    }
+}
+
+#[test]
+fn a_save_needs_the_owner_unless_the_restore_point_is_final() {
+    let table = [
+        ("pending", World::with_nodes(3).pending(1, 1), SaveNeed::Nothing),
+        ("running", running(), SaveNeed::Checkpoint),
+        ("stopped", saved(), SaveNeed::Checkpoint),
+        ("archived", World::with_nodes(3).archived(1, 1), SaveNeed::Nothing),
+        ("lost while running", lost(running()), SaveNeed::NodeLost),
+        ("lost after its stop", lost(saved()), SaveNeed::Nothing),
+        ("lost before its final checkpoint", lost(unsaved()), SaveNeed::NodeLost),
+        ("stopped after its node was lost", interrupted(), SaveNeed::NodeLost),
+        ("removed with a checkpoint", removed(unsaved()), SaveNeed::Nothing),
+        ("removed without a checkpoint", removed(new()), SaveNeed::NodeLost),
+    ];
+    for (name, world, expected) in table {
+        assert_eq!(world.state.save_need(world.record(1)), expected, "{name}");
+    }
+}
+
+#[test]
+fn a_save_completes_only_with_a_later_checkpoint_that_is_replicated() {
+    let report = |checkpoint| with(running(), report_checkpoint(1, (1, 1), checkpoint));
+    let mut failure = report_checkpoint(1, (1, 1), checkpoint(1));
+    if let RegionCommand::ReportCapture { outcome, .. } = &mut failure {
+        *outcome = CaptureOutcome::Failed { reason: "full".into() };
+    }
+    let checkpoint = Box::new(newer(&[1, 2]));
+    let (sandbox_id, from, placement) = (sandbox_id(1), at(1, 1), at(2, 2));
+    let moved =
+        RegionCommand::MoveSandbox { sandbox_id, from, placement, checkpoint, now_ms: NOW_MS, memory: None };
+    let table = [
+        ("an earlier checkpoint", running(), SaveProgress::Waiting),
+        ("a later checkpoint", report(newer(&[1, 3])), SaveProgress::Saved),
+        ("no replica", report(newer(&[1])), SaveProgress::Waiting),
+        ("in the bucket", with(report(newer(&[1])), uploaded(1, (1, 1), &newer(&[1]))), SaveProgress::Saved),
+        ("not marked", with(unsaved(), report_checkpoint(1, (1, 1), newer(&[1, 2]))), SaveProgress::Waiting),
+        ("a failure", with(running(), failure), SaveProgress::Failed("full".into())),
+        ("a lost node", lost(running()), SaveProgress::NodeLost),
+        ("a failover", with(lost(running()), place(1, placement)), SaveProgress::NodeLost),
+        ("a move", with(running(), moved), SaveProgress::Replaced),
+    ];
+    let request = PendingSave::new(running().record(1));
+    for (name, world, expected) in table {
+        let live = world.state.live_nodes(|_| true);
+        assert_eq!(request.progress(world.record(1), &live, NOW_MS + 1), expected, "{name}");
+    }
+}
+
+#[test]
+fn operations_on_a_lost_sandbox_use_its_replica_only_if_that_is_safe() {
+    let labels = [(ON_NODE_LOSS.into(), "keep".into())].into();
+    let kept = with(saved(), RegionCommand::SetLabels { sandbox_id: sandbox_id(1), labels, now_ms: NOW_MS });
+    // Each row says whether the disk can be read without the owner, and whether a rollback may use another node.
+    let table = [
+        ("on a live node", saved(), false, false),
+        ("lost after its stop", lost(saved()), true, true),
+        ("lost while running", lost(running()), false, true),
+        ("lost without a checkpoint", lost(new()), false, true),
+        ("lost before its final checkpoint", lost(unsaved()), false, true),
+        ("stopped after its node was lost", interrupted(), false, true),
+        ("removed before its final checkpoint", removed(unsaved()), true, true),
+        ("waiting for its node by label", lost(kept), true, false),
+        ("on a node that does not fence", lost(World::with_nodes(3).running(1, 1)), false, false),
+        ("lost with its replica", lost(saved()).health(2, NodeHealth::Down), false, false),
+        ("on a node that has returned", lost(saved()).health(1, NodeHealth::Ready), false, false),
+    ];
+    for (name, world, is_readable, may_roll_back) in table {
+        let (state, record) = (&world.state, world.record(1));
+        assert_eq!(state.disk_without_owner(record).is_some(), is_readable, "{name}");
+        assert_eq!(state.may_roll_back_elsewhere(record), may_roll_back, "{name}");
+    }
+}
+
+#[test]
+fn the_loss_of_a_node_depends_on_the_replicas_and_the_last_stop() {
+    let recent = Loss::RecentChanges { since_ms: NOW_MS };
+    let in_bucket = || with(running(), uploaded(1, (1, 1), &held_by(&[1, 2])));
+    let behind = with(in_bucket(), report_checkpoint(1, (1, 1), newer(&[1])));
+    let table: [(&str, World, &[u64], Loss); 10] = [
+        ("no checkpoint", new(), &[1], Loss::Everything),
+        ("running", running(), &[1], recent),
+        ("stopped", saved(), &[1], Loss::Nothing),
+        ("lost after its stop", lost(saved()), &[1], Loss::Nothing),
+        ("before its final checkpoint", unsaved(), &[1], recent),
+        ("stopped after its node was lost", interrupted(), &[1], recent),
+        ("both holders", saved(), &[1, 2], Loss::Everything),
+        ("the other holder is down", saved().health(2, NodeHealth::Down), &[1], Loss::Everything),
+        ("in the bucket", in_bucket(), &[1, 2], recent),
+        ("the bucket is behind", behind, &[1], Loss::RestorePoint { since_ms: NOW_MS }),
+    ];
+    for (name, world, removed, expected) in table {
+        let losses: Vec<Loss> = world.state.losses(&nodes(removed)).map(|(.., loss)| loss).collect();
+        assert_eq!(losses, [expected], "{name}");
+    }
+}
+
+#[test]
+fn the_backup_state_follows_the_final_checkpoint() {
+    assert_eq!(new().record(1).backup_state(), BackupState::None);
+    assert_eq!(unsaved().record(1).backup_state(), BackupState::InProgress);
+    assert_eq!(saved().record(1).backup_state(), BackupState::Completed);
+}
+
+#[test]
+fn only_writable_volumes_are_saved_with_a_sandbox() {
+    let mut world = volumes::world(1);
+    let mut reader = volumes::user(3, &[], 1);
+    reader.spec.volumes = Volumes::Mounted(vec![VolumeMount { read_only: true, ..volumes::mount(1) }]);
+    world.accept(create(3, reader));
+
+    let saved = |n| world.state.volumes_to_save(world.record(n)).map(|(id, _)| id).collect::<Vec<_>>();
+    assert_eq!((saved(2), saved(3)), (vec![sandbox_id(1)], vec![]));
+}
