@@ -139,6 +139,8 @@ pub enum Feature {
     TerminationReasons,
     /// Join tokens that carry mesh addresses.
     JoinTokenPeers,
+    /// Requests for a checkpoint that say which checkpoint satisfies them.
+    ConfirmedSaves,
 }
 
 impl Feature {
@@ -191,6 +193,7 @@ impl Feature {
             | Self::TerminationReasons
             | Self::JoinTokenPeers
             | Self::EgressPolicies => 20,
+            Self::ConfirmedSaves => 21,
         }
     }
 }

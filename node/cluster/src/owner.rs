@@ -29,8 +29,9 @@ use atoll_api::termination::TerminationReason;
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
-use atoll_consensus::state::region::{NodeHealth, RegionCommand, RegionOutcome, SandboxRecord};
+use atoll_consensus::state::region::{CaptureOutcome, RegionCommand, RegionOutcome, SandboxRecord};
 use atoll_reconciler::{Report, ReportKind, RunnerHandle};
+use atoll_runtime::Incarnation;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::mpsc;
@@ -124,12 +125,10 @@ impl Owner {
                         (Desired::Deleted, _) => state.forks(*id).next().is_none(),
                         (Desired::Archived, Some(record)) if record.phase == Phase::Lost => {
                             // Require a replica on a live node, because the copy in the bucket may be older.
-                            let is_up = |holder| {
-                                state.nodes.get(holder).is_some_and(|node| node.health != NodeHealth::Down)
-                            };
-                            let has_live_replica =
-                                record.storage.checkpoint.iter().flat_map(|last| &last.holders).any(is_up);
-                            archives_lost && has_live_replica && state.may_restart(record)
+                            let has_replica = |last| state.has_other_replica(record.placement.node_id, last);
+                            archives_lost
+                                && record.storage.checkpoint.as_ref().is_some_and(has_replica)
+                                && state.may_restart(record)
                         }
                         _ => true,
                     });
@@ -187,6 +186,7 @@ impl Owner {
     async fn propose(&self, report: Report) {
         let Report { sandbox_id, generation, desired_version, kind } = report;
         let placement = Placement { node_id: self.me, generation };
+        let incarnation = Incarnation { sandbox_id, generation };
         let report_phase = |phase, reason, is_saved| RegionCommand::ReportPhase {
             sandbox_id,
             placement,
@@ -209,8 +209,12 @@ impl Owner {
                 None,
                 self.cluster.supports(Feature::CheckpointStatus).then_some(false),
             ),
-            ReportKind::FinalCheckpoint(taken) => {
-                if !self.captures.commit_final_checkpoint(sandbox_id, generation, taken).await {
+            ReportKind::FinalCheckpoint { checkpoint, taken_at_ms } => {
+                if !self
+                    .captures
+                    .commit_final_checkpoint(incarnation, desired_version, checkpoint, taken_at_ms)
+                    .await
+                {
                     return;
                 }
                 report_phase(Phase::Stopped, None, Some(true))
@@ -244,16 +248,13 @@ impl Owner {
                 )
             }
             ReportKind::Captured { number, result } => {
-                return self.captures.complete(sandbox_id, generation, number, result).await;
+                return self.captures.complete(incarnation, number, result).await;
             }
             ReportKind::CheckpointFailed { reason } => {
-                return self.captures.report_failure(sandbox_id, generation, reason).await;
+                return self.captures.report_outcome(incarnation, CaptureOutcome::Failed { reason }).await;
             }
-            ReportKind::CheckpointUnchanged => {
-                return self.captures.report_unchanged(sandbox_id, generation).await;
-            }
-            ReportKind::Checkpointed(taken) => {
-                return self.captures.commit_checkpoint(sandbox_id, generation, taken).await;
+            ReportKind::Checkpointed { checkpoint, taken_at_ms } => {
+                return self.captures.commit_checkpoint(incarnation, checkpoint, taken_at_ms).await;
             }
         };
         match self.region.propose(command).await {

@@ -21,10 +21,12 @@ use atoll_ops::*;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use serde::Deserialize;
+use tokio::time::Instant;
 
 use crate::plane::ControlPlane;
 use crate::region::RegionHandler;
 use crate::sandboxes::create::PlacementConstraint;
+use crate::sandboxes::disk::CAPTURE_TIMEOUT;
 
 /// A volume's process is idle, so only disk space is reserved.
 const RESOURCES: Resources = Resources { cpu: 0, memory_gib: 0, disk_gib: 10 };
@@ -315,11 +317,10 @@ impl RegionHandler {
         if !self.is_separated_from_volumes(&view) {
             return Ok(view);
         }
-        let sandbox = SandboxReference::from(view.sandbox_id);
         match view.record.phase {
             Phase::Stopped => {
-                self.stop(caller, sandbox.clone()).await?;
-                let view = self.archive(caller, &sandbox).await?;
+                self.stop(caller, view.sandbox_id.into()).await?;
+                let view = self.archive_disk(view.sandbox_id, Instant::now() + CAPTURE_TIMEOUT).await?;
                 if view.record.is_archived() { Ok(view) } else { Err(moving()) }
             }
             Phase::Archiving => Err(moving()),

@@ -2,6 +2,7 @@
 
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_consensus::state::region::TimeoutChange;
+use atoll_ops::public_state::require_saved;
 use atoll_ops::{OpError, SandboxView, regional as ops};
 use atoll_rest::RestState;
 use atoll_rest::adapter::{ApiError, Body, PathParams, Requester, check_range};
@@ -62,10 +63,14 @@ pub(crate) async fn pause(
 ) -> Result<StatusCode, ApiError> {
     let view = find(&requester, &path).await?;
     if is_paused(&view.record) {
+        // Clients take this conflict for a success, and may be repeating a pause that did not save the files.
+        if view.record.takes_checkpoints() && view.record.desired != Desired::Running {
+            requester.perform(ops::Save { sandbox: view.sandbox_id.into() }).await?;
+        }
         return Err(OpError::Conflict("the sandbox is already paused".to_owned()).into());
     }
     let paused = match request.memory {
-        Some(false) => stop(&requester, &view).await,
+        Some(false) => stop(&requester, &view).await.and_then(|stopped| Ok(require_saved(stopped)?)),
         _ => requester.perform(ops::Pause { sandbox: view.sandbox_id.into() }).await,
     };
     match paused.map(|view| view.record.phase) {

@@ -2,11 +2,13 @@
 
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_api_rest::{BuildProgress, SandboxState, StartProgress, Timestamp, VolumeState};
-use atoll_consensus::state::region::{ActiveOperation, Disk, Failover, SandboxRecord, Stage, StartKind};
+use atoll_consensus::state::region::{
+    ActiveOperation, BackupState, Disk, Failover, SandboxRecord, Stage, StartKind,
+};
 use atoll_reconciler::DISK_GONE;
 use serde::{Deserialize, Serialize};
 
-use crate::SandboxView;
+use crate::{OpError, SandboxView};
 
 /// The public state of a sandbox, which is also what a list filters by.
 /// `progress` matters only while the sandbox waits for a build.
@@ -59,6 +61,19 @@ pub fn is_recoverable(record: &SandboxRecord) -> bool {
         },
         _ => false,
     }
+}
+
+/// Fails unless the response to a stop says that the sandbox and its volumes are saved. This is for APIs whose responses
+/// have no backup state.
+pub fn require_saved(stopped: SandboxView) -> Result<SandboxView, OpError> {
+    let message = match stopped.record.backup_state() {
+        BackupState::None | BackupState::Completed => return Ok(stopped),
+        BackupState::InProgress => "the sandbox's files are still being saved; repeat the request".to_owned(),
+        BackupState::Error(failure) => {
+            format!("the sandbox has stopped, but its files are not saved: {}", failure.reason)
+        }
+    };
+    Err(OpError::Unavailable { message, retry_after_s: 5 })
 }
 
 /// Returns the public state of a [`SandboxView`].

@@ -8,7 +8,7 @@ mod assess;
 pub(crate) mod inventory;
 pub(crate) mod objects;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -17,8 +17,9 @@ use atoll_api::ids::{NodeId, RegionName};
 use atoll_api_rest::UnderReplicatedObject;
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
+use atoll_consensus::capture::report_restore_point;
 use atoll_consensus::group::GroupError;
-use atoll_consensus::state::region::{CaptureKind, CaptureOutcome, Checkpoint, RegionCommand};
+use atoll_consensus::state::region::{CaptureOutcome, Checkpoint};
 use atoll_runtime::Digest;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{self, StreamExt};
@@ -229,15 +230,8 @@ impl Replication {
             return;
         }
         // The state machine ignores this report if the sandbox has a newer checkpoint or owner by now.
-        let report = RegionCommand::ReportCapture {
-            sandbox_id,
-            placement,
-            kind: CaptureKind::RestorePoint,
-            outcome: CaptureOutcome::Taken(Checkpoint { holders, ..checkpoint }),
-            refused: BTreeMap::new(),
-            now_ms: now_ms(),
-            memory: None,
-        };
+        let outcome = CaptureOutcome::Taken(Checkpoint { holders, ..checkpoint });
+        let report = report_restore_point(sandbox_id, placement, outcome, now_ms());
         if let Err(error) = self.replicator.region.propose(report).await {
             debug!(%sandbox_id, %error, "holders not recorded; the next survey retries");
         }

@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use atoll_api::ids::NodeId;
 use atoll_consensus::Feature;
+use atoll_consensus::capture::{Replicas, Retention};
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
-use atoll_consensus::state::region::NodeHealth;
+use atoll_consensus::state::region::{LiveNodes, NodeHealth};
 use atoll_images::store::{NameRecord, Origin, Progress, Reference, Store};
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
@@ -97,49 +98,28 @@ impl Replicator {
     /// Replicates an image to up to `count` nodes and returns them. An empty result is not an error; the
     /// image then remains only on this node.
     pub async fn copy(&self, reference: &str, count: usize) -> BTreeSet<NodeId> {
-        self.copy_preferring(reference, &BTreeSet::new(), count).await
+        let replicas = Replicas { count, preferred: BTreeSet::new(), retention: Retention::Named };
+        self.copy_for(self.me, reference, &replicas).await
     }
 
-    /// Like [`Replicator::copy`], but tries the `preferred` nodes first.
-    pub async fn copy_preferring(
-        &self,
-        reference: &str,
-        preferred: &BTreeSet<NodeId>,
-        count: usize,
-    ) -> BTreeSet<NodeId> {
-        let hold = HoldRequest { reference: reference.to_owned(), ..HoldRequest::default() };
-        self.copy_to(preferred, count, hold).await
+    /// Replicates an image to nodes other than `owner`, and returns those that have confirmed it.
+    pub async fn copy_for(&self, owner: NodeId, reference: &str, replicas: &Replicas) -> BTreeSet<NodeId> {
+        let hold = HoldRequest::new(reference, &replicas.retention);
+        self.copy_to_first(&self.targets(Some(owner), &replicas.preferred), replicas.count, &hold).await
     }
 
-    /// Like [`Replicator::copy_preferring`], but the replica supersedes `old`, and is
-    /// retained only while the cluster state references it.
-    pub async fn copy_unnamed(
-        &self,
-        reference: &str,
-        preferred: &BTreeSet<NodeId>,
-        count: usize,
-        old: Option<&str>,
-    ) -> BTreeSet<NodeId> {
-        let (reference, old) = (reference.to_owned(), old.map(str::to_owned));
-        self.copy_to(
-            preferred,
-            count,
-            HoldRequest { reference, old, is_unnamed: true, ..HoldRequest::default() },
-        )
-        .await
+    /// Like [`Replicator::copy_for`], for an image without an owner. It needs one more replica in the owner's place.
+    pub async fn copy_ownerless(&self, reference: &str, replicas: &Replicas) -> BTreeSet<NodeId> {
+        let hold = HoldRequest::new(reference, &replicas.retention);
+        self.copy_to_first(&self.targets(None, &replicas.preferred), replicas.count + 1, &hold).await
     }
 
-    /// Like [`Replicator::copy_unnamed`], but on behalf of `owner`, so this node may be one of the targets.
-    pub async fn copy_for(
-        &self,
-        owner: NodeId,
-        reference: &str,
-        preferred: &BTreeSet<NodeId>,
-        count: usize,
-    ) -> BTreeSet<NodeId> {
-        let hold =
-            HoldRequest { reference: reference.to_owned(), is_unnamed: true, ..HoldRequest::default() };
-        self.copy_to_first(&self.targets(owner, preferred), count, &hold).await
+    /// Returns the nodes of the region that can store a replica now.
+    pub fn live_nodes(&self) -> LiveNodes {
+        // Lock order: the cluster's state, then the region's.
+        self.cluster.read(|cluster| {
+            self.region.read(|region| region.live_nodes(|node_id| cluster.nodes.contains_key(node_id)))
+        })
     }
 
     /// Makes a node fetch and unpack an image, so that a sandbox can start from it immediately.
@@ -159,16 +139,16 @@ impl Replicator {
         count: usize,
         hold: HoldRequest,
     ) -> BTreeSet<NodeId> {
-        self.copy_to_first(&self.targets(self.me, preferred), count, &hold).await
+        self.copy_to_first(&self.targets(Some(self.me), preferred), count, &hold).await
     }
 
     /// Returns the live nodes other than `owner`, best first.
-    fn targets(&self, owner: NodeId, preferred: &BTreeSet<NodeId>) -> Vec<NodeId> {
+    fn targets(&self, owner: Option<NodeId>, preferred: &BTreeSet<NodeId>) -> Vec<NodeId> {
         let others: Vec<NodeId> = self.region.read(|state| {
             let up = state.nodes.iter().filter(|(_, node)| node.health != NodeHealth::Down);
-            up.map(|(node_id, _)| *node_id).filter(|node_id| *node_id != owner).collect()
+            up.map(|(node_id, _)| *node_id).filter(|node_id| Some(*node_id) != owner).collect()
         });
-        self.rank(others, &[owner].into(), preferred)
+        self.rank(others, &owner.into_iter().collect(), preferred)
     }
 
     /// Sorts the candidates for a new replica, best first. The `preferred` nodes already have most of the
@@ -247,6 +227,18 @@ struct HoldRequest {
     /// If set, the receiver fetches every platform of the image and stores these name records.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     replica_names: Option<Vec<NameRecord>>,
+}
+
+impl HoldRequest {
+    fn new(reference: &str, retention: &Retention) -> HoldRequest {
+        let hold = HoldRequest { reference: reference.to_owned(), ..HoldRequest::default() };
+        match retention {
+            Retention::Named => hold,
+            Retention::Unnamed { supersedes } => {
+                HoldRequest { old: supersedes.clone(), is_unnamed: true, ..hold }
+            }
+        }
+    }
 }
 
 type HoldResponse = Result<(), String>;

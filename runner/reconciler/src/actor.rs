@@ -287,11 +287,12 @@ impl Actor {
                     Event::Captured { operation_id, result }
                 }
                 Operation::Checkpoint { policy: request, mode } => {
+                    let taken_at_ms = operations.chains.advance_time(incarnation, request.restore_point_ms);
                     let checkpoint = operations.checkpoint(incarnation, &request, mode);
                     let result = run_with_deadline(checkpoint, deadline, &cancel, name).await;
                     log_result(&result, start);
                     durations.observe(name, &result, start.elapsed());
-                    Event::Checkpointed { operation_id, result }
+                    Event::Checkpointed { operation_id, result, taken_at_ms }
                 }
                 operation => {
                     let (is_start, is_create) =
@@ -435,9 +436,10 @@ fn log_report(report: &Report) {
             tracing::info!(%sandbox_id, %generation, number, ?result, "captured")
         }
         ReportKind::StoppedUnsaved => tracing::info!(%sandbox_id, "stopped; saving the disk"),
-        ReportKind::CheckpointUnchanged | ReportKind::FinalCheckpoint(None) => {}
+        ReportKind::FinalCheckpoint { checkpoint: None, .. } => {}
         ReportKind::CheckpointFailed { reason } => tracing::warn!(%sandbox_id, reason, "checkpoint failed"),
-        ReportKind::Checkpointed(checkpoint) | ReportKind::FinalCheckpoint(Some(checkpoint)) => {
+        ReportKind::Checkpointed { checkpoint, .. }
+        | ReportKind::FinalCheckpoint { checkpoint: Some(checkpoint), .. } => {
             tracing::debug!(%sandbox_id, %generation, bytes = checkpoint.image.bytes, "checkpoint taken")
         }
         ReportKind::Resized { resources, result } => {

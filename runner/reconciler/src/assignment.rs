@@ -47,12 +47,18 @@ pub struct CaptureRequest {
     pub with_memory: bool,
     /// The checkpoint in the record.
     pub last: Option<CheckpointTaken>,
+    /// See [`CheckpointPolicy::restore_point_ms`].
+    pub restore_point_ms: u64,
 }
 
 /// The result of a [`CaptureRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Captured {
     pub disk: CommittedImage,
+    /// See [`CheckpointTaken::mark`]. `None` if the runtime has no checkpoints, and keeps the image in its own engine.
+    pub mark: Option<u64>,
+    /// See [`ReportKind::Checkpointed`].
+    pub taken_at_ms: u64,
     /// The memory image for a fork's [`Assignment::memory`], or the reason it is unavailable. `None` if it
     /// was not requested or the sandbox uses the shared kernel.
     pub memory: Option<Result<CommittedImage, String>>,
@@ -68,6 +74,9 @@ pub struct CheckpointPolicy {
     pub interval: Option<Duration>,
     /// The checkpoint in the record.
     pub last: Option<CheckpointTaken>,
+    /// The time of the record's restore point. Later images get later times, even if the clock of an earlier owner was
+    /// ahead of this one's.
+    pub restore_point_ms: u64,
     /// Whether the record marks `last` as stale. If so, the next check is reported even if it finds no
     /// changes.
     pub is_stale: bool,
@@ -129,14 +138,19 @@ pub enum ReportKind {
         number: u64,
         result: Result<Captured, String>,
     },
-    /// The disk's changes since the recorded checkpoint are stored on this node.
-    Checkpointed(CheckpointTaken),
-    /// The recorded checkpoint is up to date; see [`CheckpointPolicy::is_stale`].
-    CheckpointUnchanged,
+    /// This image has every change made to the disk before `taken_at_ms`. It is the recorded checkpoint if nothing has
+    /// changed. The times of one disk increase strictly, so they order reports that arrive late or twice.
+    Checkpointed {
+        checkpoint: CheckpointTaken,
+        taken_at_ms: u64,
+    },
     /// The sandbox has stopped, and a [`ReportKind::FinalCheckpoint`] will follow.
     StoppedUnsaved,
-    /// The checkpoint of a stopped sandbox, or `None` if the one in the record already has all changes.
-    FinalCheckpoint(Option<CheckpointTaken>),
+    /// Like [`ReportKind::Checkpointed`], for a stopped sandbox. `checkpoint` is `None` if the runtime takes none.
+    FinalCheckpoint {
+        checkpoint: Option<CheckpointTaken>,
+        taken_at_ms: u64,
+    },
     /// A checkpoint failed and will be retried. The reason is user-facing.
     CheckpointFailed {
         reason: String,

@@ -322,15 +322,31 @@ impl RunnerHandle {
     /// changed.
     pub async fn save(&self, incarnation: Incarnation, since: Option<u64>) -> Result<bool, RuntimeError> {
         let has_changed = self.runtime.has_changed(incarnation, since).await?;
-        if has_changed && self.save_requests.send(incarnation).await.is_err() {
-            return Err(RuntimeError::Host("the node is stopping".into()));
+        if has_changed {
+            self.request_checkpoint(incarnation, 0).await?;
         }
         Ok(has_changed)
     }
 
-    /// Returns whether the disk has changed since the checkpoint with this mark.
-    pub async fn has_changed(&self, incarnation: Incarnation, mark: u64) -> Result<bool, RuntimeError> {
-        self.runtime.has_changed(incarnation, Some(mark)).await
+    /// Requests an immediate checkpoint, which is reported even if the disk has not changed. Returns a time: reports
+    /// with that time or a later one have every change made before this call.
+    pub async fn request_checkpoint(
+        &self,
+        incarnation: Incarnation,
+        restore_point_ms: u64,
+    ) -> Result<u64, RuntimeError> {
+        let due_ms = self.operations.chains.next_time(incarnation, restore_point_ms);
+        let sent = self.save_requests.send(incarnation).await;
+        sent.map(|()| due_ms).map_err(|_| RuntimeError::Host("the node is stopping".into()))
+    }
+
+    /// See [`Runtime::has_changed`].
+    pub async fn has_changed(
+        &self,
+        incarnation: Incarnation,
+        since: Option<u64>,
+    ) -> Result<bool, RuntimeError> {
+        self.runtime.has_changed(incarnation, since).await
     }
 
     /// Cancels a [`RunnerHandle::release`] and resumes the sandbox.

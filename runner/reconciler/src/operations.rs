@@ -45,7 +45,7 @@ pub(crate) struct Operations {
     pub(crate) dial_targets: Arc<DialTargets>,
     images: Arc<dyn ImageSource>,
     mounts: Mounts,
-    chains: Chains,
+    pub(crate) chains: Chains,
     dial_deadline: Duration,
     pub(crate) metrics: OperationMetrics,
     pub(crate) breaker: Breaker,

@@ -119,8 +119,8 @@ impl Reconciler {
                 self.on_completed(operation_id, result, now, &mut actions)
             }
             Event::Captured { operation_id, result } => self.on_captured(operation_id, result, now),
-            Event::Checkpointed { operation_id, result } => {
-                self.on_checkpointed(operation_id, result, now, &mut actions)
+            Event::Checkpointed { operation_id, result, taken_at_ms } => {
+                self.on_checkpointed(operation_id, result, taken_at_ms, now, &mut actions)
             }
             Event::Ended { watch, ended } => {
                 let verified = self.slots.get(&watch.incarnation).and_then(|slot| slot.verified_by);
@@ -134,7 +134,7 @@ impl Reconciler {
             Event::Save(incarnation) => {
                 self.dirty_set.mark(incarnation.sandbox_id);
                 if let Some(slot) = self.slots.get_mut(&incarnation) {
-                    slot.checkpointing.schedule_now(now);
+                    slot.checkpointing.request(now);
                 }
             }
             Event::Used(incarnations) => {
@@ -388,6 +388,7 @@ impl Reconciler {
                     }
                     Kind::Pause => {
                         slot.container = Container::Frozen;
+                        slot.checkpointing.schedule_now(now);
                         slot.attempts = 0;
                     }
                     // The sandbox is running again. The adoption that follows checks that its daemon
@@ -411,7 +412,7 @@ impl Reconciler {
                     Kind::Capture | Kind::Checkpoint | Kind::Resize => {}
                     Kind::Stop => {
                         slot.container = Container::Stopped;
-                        slot.checkpointing.on_stopped(now);
+                        slot.checkpointing.schedule_now(now);
                         // A stop during a launch is part of a retry, so the attempts are not reset.
                         if slot.launch_since.is_none() {
                             slot.attempts = 0;
@@ -444,6 +445,7 @@ impl Reconciler {
             Err(OperationError::MemoryKept(reason)) => {
                 slot.container = Container::Frozen;
                 slot.attempts = 0;
+                slot.checkpointing.schedule_now(now);
                 slot.memory_kept_reason = Some(format!("it is frozen, and keeps its memory: {reason}"));
             }
             Err(OperationError::Vanished) => {
@@ -484,7 +486,7 @@ impl Reconciler {
         match ended {
             Ended::Exited(exit) => {
                 slot.container = Container::Stopped;
-                slot.checkpointing.on_stopped(now);
+                slot.checkpointing.schedule_now(now);
                 slot.fail(desired_version, &describe_exit(&exit));
             }
             Ended::Vanished => {

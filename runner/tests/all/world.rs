@@ -190,6 +190,7 @@ impl Harness {
             name: "atoll.internal/o/s".into(),
             with_memory: false,
             last: None,
+            restore_point_ms: 0,
         };
         self.assignments.get_mut(&number).unwrap().capture = Some(request);
         self.sync();

@@ -304,11 +304,11 @@ fn is_forked(host: &Host) {
 
         let name = "atoll.internal/o/s".to_owned();
         harness.assignments.get_mut(&1).unwrap().capture =
-            Some(CaptureRequest { number: 1, name, with_memory: true, last: None });
+            Some(CaptureRequest { number: 1, name, with_memory: true, last: None, restore_point_ms: 0 });
         harness.sync();
         let report = harness.until(1, |kind| matches!(kind, ReportKind::Captured { .. })).await;
 
-        let ReportKind::Captured { result: Ok(Captured { disk, memory: Some(Ok(memory)) }), .. } = report
+        let ReportKind::Captured { result: Ok(Captured { disk, memory: Some(Ok(memory)), .. }), .. } = report
         else {
             panic!("{report:?}");
         };

@@ -206,6 +206,7 @@ impl Owner {
                 name: image_name(record.organization_id, sandbox_id),
                 with_memory: record.is_memory_requested(),
                 last: last_checkpoint(record),
+                restore_point_ms: restore_point_ms(record),
             }),
             checkpoint: self.checkpoint_policy(sandbox_id, record),
             resizing: record.resize.previous.is_some(),
@@ -233,6 +234,7 @@ impl Owner {
             name: image_name(record.organization_id, sandbox_id),
             interval: (interval_s > 0).then(|| Duration::from_secs(interval_s.into())),
             last: last_checkpoint(record),
+            restore_point_ms: restore_point_ms(record),
             is_stale: record.storage.is_unsaved || record.storage.checkpoint_failure.is_some(),
         })
     }
@@ -247,6 +249,10 @@ fn last_checkpoint(record: &SandboxRecord) -> Option<CheckpointTaken> {
     let checkpoint = record.storage.checkpoint.as_ref()?;
     let image = CommittedImage { reference: checkpoint.image.clone(), bytes: checkpoint.bytes };
     Some(CheckpointTaken { image, mark: checkpoint.mark? })
+}
+
+pub(super) fn restore_point_ms(record: &SandboxRecord) -> u64 {
+    record.restore_point().map_or(0, |last| last.taken_at_ms)
 }
 
 fn is_dependent(record: &SandboxRecord) -> bool {

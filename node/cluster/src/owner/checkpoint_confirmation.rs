@@ -9,7 +9,7 @@ use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
-use atoll_consensus::state::region::{Checkpoint, SandboxRecord};
+use atoll_consensus::state::region::{CaptureOutcome, Checkpoint, SandboxRecord};
 use atoll_runtime::Incarnation;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
@@ -45,16 +45,16 @@ impl Owner {
                 });
                 let (owner, known_changed) = (&self, &changed);
                 let confirm = |(incarnation, version, last): (Incarnation, Version, Checkpoint)| async move {
-                    let Incarnation { sandbox_id, generation } = incarnation;
+                    let sandbox_id = incarnation.sandbox_id;
                     // If the runner returns an error, retry on the next tick.
                     if known_changed.get(&sandbox_id) == Some(&version)
-                        || owner.runner.has_changed(incarnation, last.mark?).await.ok()?
+                        || owner.runner.has_changed(incarnation, last.mark).await.ok()?
                     {
                         return Some((sandbox_id, version));
                     }
                     // Any write after this check goes into a checkpoint with a later timestamp.
                     let confirmed = Checkpoint { taken_at_ms: started_at_ms, ..last };
-                    owner.captures.report_checkpoint(sandbox_id, generation, confirmed).await;
+                    owner.captures.report_outcome(incarnation, CaptureOutcome::Taken(confirmed)).await;
                     None
                 };
                 let checks = stream::iter(candidates)

@@ -1,4 +1,4 @@
-//! On-demand checkpoints, for users who do not want to wait for the next scheduled one.
+//! Asks the owner of a sandbox or volume for an immediate checkpoint.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,8 +9,11 @@ use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamHeader, call, read_message, respond};
 use atoll_reconciler::RunnerHandle;
-use atoll_runtime::Incarnation;
+use atoll_runtime::{Incarnation, RuntimeError};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+
+use super::assignments::restore_point_ms;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_REQUEST_BYTES: usize = 1024;
@@ -21,6 +24,36 @@ struct CheckpointRequest {
     generation: Generation,
     /// The mark of the last checkpoint.
     mark: Option<u64>,
+    /// Set by [`CheckpointTrigger::request`], whose response has another type.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    restore_point_ms: Option<u64>,
+}
+
+impl CheckpointRequest {
+    fn new(sandbox_id: SandboxId, record: &SandboxRecord) -> CheckpointRequest {
+        let mark = record.storage.checkpoint.as_ref().and_then(|checkpoint| checkpoint.mark);
+        CheckpointRequest {
+            sandbox_id,
+            generation: record.placement.generation,
+            mark,
+            restore_point_ms: None,
+        }
+    }
+
+    fn incarnation(&self) -> Incarnation {
+        Incarnation { sandbox_id: self.sandbox_id, generation: self.generation }
+    }
+}
+
+/// An owner's response to a request for a checkpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Scheduled {
+    /// Checkpoints with this time or a later one have every change made before the request.
+    DueAt(u64),
+    /// The runtime takes no checkpoints.
+    Unsupported,
+    /// The owner has not created the disk yet, or has lost it.
+    NoDisk,
 }
 
 pub struct CheckpointTrigger {
@@ -29,34 +62,68 @@ pub struct CheckpointTrigger {
 }
 
 impl CheckpointTrigger {
-    /// Requests a checkpoint. Returns `true` if one is in progress, or `false` if the last checkpoint is
-    /// current. The error is a message for the user.
-    pub async fn trigger(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> Result<bool, String> {
-        let placement = record.placement;
-        let mark = record.storage.checkpoint.as_ref().and_then(|checkpoint| checkpoint.mark);
-        let request = CheckpointRequest { sandbox_id, generation: placement.generation, mark };
-        if placement.node_id == self.link.local_node() {
-            return self.trigger_local(request).await;
+    /// Requests a checkpoint, which also confirms the replicas of an unchanged disk. Requires
+    /// [`atoll_consensus::Feature::ConfirmedSaves`]. The error is a message for the user.
+    pub async fn request(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> Result<Scheduled, String> {
+        let (owner, restore_point_ms) = (record.placement.node_id, restore_point_ms(record));
+        let request = CheckpointRequest {
+            restore_point_ms: Some(restore_point_ms),
+            ..CheckpointRequest::new(sandbox_id, record)
+        };
+        match owner == self.link.local_node() {
+            true => self.schedule(request, restore_point_ms).await,
+            false => self.call(owner, request).await,
         }
-        self.trigger_remote(placement.node_id, request).await
     }
 
-    async fn trigger_remote(&self, node_id: NodeId, request: CheckpointRequest) -> Result<bool, String> {
-        let result: Result<Result<bool, String>, _> =
-            call(self.link.as_ref(), node_id, StreamHeader::Checkpoint, &request, REQUEST_TIMEOUT).await;
-        result.unwrap_or_else(|error| Err(format!("its node was not reached: {error}")))
+    /// Requests a checkpoint from an owner of any release, unless the last one is current. Returns whether one is in
+    /// progress.
+    pub async fn request_if_changed(
+        &self,
+        sandbox_id: SandboxId,
+        record: &SandboxRecord,
+    ) -> Result<bool, String> {
+        let (owner, request) = (record.placement.node_id, CheckpointRequest::new(sandbox_id, record));
+        match owner == self.link.local_node() {
+            true => self.schedule_if_changed(request).await,
+            false => self.call(owner, request).await,
+        }
     }
 
     pub async fn serve(&self, mut stream: ByteStream) -> anyhow::Result<()> {
         let request: CheckpointRequest = read_message(&mut stream, MAX_REQUEST_BYTES).await?;
-        Ok(respond(&mut stream, &self.trigger_local(request).await).await?)
+        match request.restore_point_ms {
+            Some(time_ms) => respond(&mut stream, &self.schedule(request, time_ms).await).await?,
+            None => respond(&mut stream, &self.schedule_if_changed(request).await).await?,
+        }
+        Ok(())
     }
 
-    async fn trigger_local(
+    async fn call<T: DeserializeOwned>(
         &self,
-        CheckpointRequest { sandbox_id, generation, mark }: CheckpointRequest,
-    ) -> Result<bool, String> {
-        let incarnation = Incarnation { sandbox_id, generation };
-        self.runner.save(incarnation, mark).await.map_err(|error| error.to_string())
+        owner: NodeId,
+        request: CheckpointRequest,
+    ) -> Result<T, String> {
+        let result =
+            call(self.link.as_ref(), owner, StreamHeader::Checkpoint, &request, REQUEST_TIMEOUT).await;
+        result.unwrap_or_else(|error| Err(format!("its node was not reached: {error}")))
+    }
+
+    async fn schedule(&self, request: CheckpointRequest, restore_point_ms: u64) -> Result<Scheduled, String> {
+        // Without a mark, any runtime with checkpoints reports changes.
+        if request.mark.is_none() {
+            match self.runner.has_changed(request.incarnation(), None).await {
+                Ok(true) => {}
+                Ok(false) => return Ok(Scheduled::Unsupported),
+                Err(RuntimeError::NotFound) => return Ok(Scheduled::NoDisk),
+                Err(error) => return Err(error.to_string()),
+            }
+        }
+        let due_ms = self.runner.request_checkpoint(request.incarnation(), restore_point_ms).await;
+        due_ms.map(Scheduled::DueAt).map_err(|error| error.to_string())
+    }
+
+    async fn schedule_if_changed(&self, request: CheckpointRequest) -> Result<bool, String> {
+        self.runner.save(request.incarnation(), request.mark).await.map_err(|error| error.to_string())
     }
 }

@@ -13,14 +13,16 @@ use atoll_consensus::Feature;
 use atoll_consensus::place::Requirements;
 use atoll_consensus::state::region::{Disk, MemoryPolicy, NewSandbox, RegionCommand, SandboxRecord};
 use atoll_ops::{OpError, SandboxReference, SandboxView, regional as ops};
+use tokio::time::Instant;
 use tracing::info;
 
+use super::saving;
 use crate::plane::not_found;
 use crate::region::{RegionHandler, unavailable};
 
 /// A request returns after this time even if the capture is unfinished. The sandbox's state shows that it is
 /// in progress.
-pub(super) const CAPTURE_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const CAPTURE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time limit for taking and replicating a checkpoint.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(20);
 const FORK_WITHOUT_MEMORY: &str =
@@ -50,6 +52,7 @@ impl RegionHandler {
         if self.cluster.read(|state| snapshot_named(state, &view.record, &name)).is_some() {
             return Err(OpError::Conflict(format!("a snapshot named {name} already exists")));
         }
+        let deadline = self.save_before_capture(&view).await?;
         let (sandbox_id, id) = (view.sandbox_id, uuid::Uuid::new_v4());
         if let (Phase::Archived, Disk::Checkpoint(checkpoint)) =
             (&view.record.phase, &view.record.storage.disk)
@@ -66,7 +69,7 @@ impl RegionHandler {
             record.storage.snapshot_taken.as_ref().filter(|taken| taken.id == id).cloned()
         };
         let settled =
-            self.wait_for(sandbox_id, CAPTURE_TIMEOUT, |record| capture_result(record).is_some()).await?;
+            self.wait_for(sandbox_id, remaining(deadline), |record| capture_result(record).is_some()).await?;
         let view = settled.ok_or_else(|| not_found(sandbox))?;
         match capture_result(&view.record).and_then(|taken| taken.failure) {
             None => Ok(view),
@@ -219,13 +222,27 @@ impl RegionHandler {
         if view.record.desired == Desired::Archived {
             return Err(OpError::BadRequest("the sandbox is archived already".to_owned()));
         }
-        self.set_desired(view.sandbox_id, Desired::Archived).await?;
+        let deadline = Instant::now() + CAPTURE_TIMEOUT;
+        // The state machine rejects any other phase, which should not cost a checkpoint.
+        if *view.record.phase_for_users() == Phase::Stopped {
+            self.save_disks(self.volumes_to_save(&view.record), deadline).await?;
+        }
+        self.archive_disk(view.sandbox_id, deadline).await
+    }
+
+    /// Archives a stopped sandbox without saving its volumes.
+    pub(crate) async fn archive_disk(
+        &self,
+        sandbox_id: SandboxId,
+        deadline: Instant,
+    ) -> Result<SandboxView, OpError> {
+        self.set_desired(sandbox_id, Desired::Archived).await?;
         let settled = self
-            .wait_for(view.sandbox_id, CAPTURE_TIMEOUT, |record| {
+            .wait_for(sandbox_id, remaining(deadline), |record| {
                 record.is_archived() || record.desired != Desired::Archived
             })
             .await?;
-        let view = settled.ok_or_else(|| not_found(sandbox))?;
+        let view = settled.ok_or_else(|| not_found(&sandbox_id))?;
         match &view.record.storage.archive_failure {
             Some(reason) if view.record.desired == Desired::Stopped => Err(OpError::Unavailable {
                 message: format!("the sandbox was not archived and is stopped as before: {reason}"),
@@ -266,55 +283,29 @@ impl RegionHandler {
         sandbox: &SandboxReference,
     ) -> Result<SandboxView, OpError> {
         let view = self.find_latest(caller, sandbox).await?;
-        let (sandbox_id, record) = (view.sandbox_id, &view.record);
         self.cluster.require(Feature::Checkpoints, "does not support checkpoints")?;
-        match record.phase {
-            // There is no disk that could have changed.
-            Phase::Archived | Phase::Pending => return Ok(view),
-            Phase::Lost if *record.phase_for_users() == Phase::Stopped => return Ok(view),
-            Phase::Lost => {
-                return Err(OpError::node_lost("and cannot be reached, so the disk cannot be saved"));
-            }
-            Phase::Archiving => {
-                let message = "the disk cannot be saved while the sandbox is being archived";
-                return Err(OpError::Unavailable { message: message.into(), retry_after_s: 5 });
-            }
-            _ => {}
+        if !view.record.takes_checkpoints() {
+            return Err(OpError::BadRequest(
+                "a linked sandbox has no checkpoints; take a snapshot instead".into(),
+            ));
         }
-        let saved =
-            tokio::time::timeout(CHECKPOINT_TIMEOUT, self.wait_until_saved(sandbox_id, record.clone())).await;
-        let saved = saved.unwrap_or_else(|_| Err("its disk is still being saved".to_owned()));
-        saved.map_err(|message| OpError::Unavailable { message, retry_after_s: 5 })?;
+        let mut disks = self.volumes_to_save(&view.record);
+        disks.insert(0, saving::Disk::new(view.sandbox_id, &view.record));
+        self.save_disks(disks, Instant::now() + CHECKPOINT_TIMEOUT).await?;
         self.find(caller, sandbox)
     }
 
-    async fn wait_until_saved(&self, sandbox_id: SandboxId, mut record: SandboxRecord) -> Result<(), String> {
-        let taken_at = |record: &SandboxRecord| {
-            record.storage.checkpoint.as_ref().map(|checkpoint| checkpoint.taken_at_ms)
-        };
-        let mut changes = self.group.changes();
-        // The first checkpoint to complete may have started before this request.
-        for _ in 0..2 {
-            if !self.checkpoint_trigger.trigger(sandbox_id, &record).await? {
-                return Ok(());
-            }
-            let (before, earlier_failure) = (taken_at(&record), record.storage.checkpoint_failure.clone());
-            loop {
-                changes.borrow_and_update();
-                let current = self.group.read(|state| state.sandboxes.get(&sandbox_id).cloned());
-                record = current.ok_or("it was deleted meanwhile")?;
-                if taken_at(&record) != before {
-                    break;
-                }
-                if let Some(failure) = &record.storage.checkpoint_failure
-                    && Some(failure) != earlier_failure.as_ref()
-                {
-                    return Err(format!("the checkpoint failed: {}", failure.reason));
-                }
-                changes.changed().await.map_err(|_| "the node is stopping")?;
-            }
+    /// Saves what a capture of the sandbox leaves out, and returns the deadline for that capture. This comes first, so
+    /// that a failure leaves no snapshot, checkpoint or archive behind.
+    pub(super) async fn save_before_capture(&self, view: &SandboxView) -> Result<Instant, OpError> {
+        let deadline = Instant::now() + CAPTURE_TIMEOUT;
+        let mut disks = self.volumes_to_save(&view.record);
+        // Only its final checkpoint lets a stopped sandbox fail over.
+        if view.record.storage.is_unsaved && self.can_replicate() {
+            disks.push(saving::Disk::new(view.sandbox_id, &view.record));
         }
-        Ok(())
+        self.save_disks(disks, deadline).await?;
+        Ok(deadline)
     }
 
     /// Finds a sandbox to delete, and fails if it has forks.
@@ -352,4 +343,8 @@ impl RegionHandler {
             _ => Ok(view),
         }
     }
+}
+
+pub(super) fn remaining(deadline: Instant) -> Duration {
+    deadline.saturating_duration_since(Instant::now())
 }

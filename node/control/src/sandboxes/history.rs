@@ -8,6 +8,7 @@ use atoll_api::ids::{Generation, NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Placement};
 use atoll_cluster::owner::checkpoint_size::disk_layers;
 use atoll_common::clock::now_ms;
+use atoll_consensus::capture::{NO_REPLICA, Replicas};
 use atoll_consensus::place::Requirements;
 use atoll_consensus::state::region::{Disk, HistoryCommand, HistoryEntry, RegionCommand, SandboxRecord};
 use atoll_images::history::diff;
@@ -16,7 +17,7 @@ use futures_util::future::join;
 use tracing::info;
 use uuid::Uuid;
 
-use super::disk::CAPTURE_TIMEOUT;
+use super::disk::remaining;
 use super::fork_batch::has_launched;
 use crate::plane::not_found;
 use crate::region::{RegionHandler, SETTLE_TIMEOUT};
@@ -34,6 +35,7 @@ impl RegionHandler {
             return Err(OpError::BadRequest(message.into()));
         }
         let (id, memory) = (Uuid::new_v4(), self.memory_to_capture(&view.record, memory)?);
+        let deadline = self.save_before_capture(&view).await?;
         let archive_layers = match (view.record.desired, &view.record.storage.disk) {
             (Desired::Archived, Disk::Checkpoint(archive)) => {
                 disk_layers(&self.store, &view.record.spec.image, &archive.image, archive.bytes).await
@@ -43,7 +45,7 @@ impl RegionHandler {
         let create = HistoryCommand::Create { id, name, memory, archive_layers };
         self.propose(history_command(view.sandbox_id, create)).await?;
         let is_reported = |record: &SandboxRecord| record.pending_checkpoints().all(|(other, _)| other != id);
-        let settled = self.wait_for(view.sandbox_id, CAPTURE_TIMEOUT, is_reported).await?;
+        let settled = self.wait_for(view.sandbox_id, remaining(deadline), is_reported).await?;
         let record = settled.ok_or_else(|| not_found(&sandbox))?.record;
         if !is_reported(&record) {
             return Err(OpError::TimedOut(format!(
@@ -102,29 +104,27 @@ impl RegionHandler {
     }
 
     /// Unpacks the checkpoint on a node, replicates it and returns its holders. A rollback discards the current
-    /// disk, so the checkpoint must be readable, and must have a replica if the current disk has one.
+    /// disk, so the checkpoint must be readable and have a replica.
     async fn prepare_rollback(
         &self,
         record: &SandboxRecord,
         entry: &HistoryEntry,
     ) -> Result<BTreeSet<NodeId>, OpError> {
         let node_id = if record.is_archived() { self.peers.me() } else { record.placement.node_id };
-        let (disk, copies) = (&entry.disk, record.durability().copies);
+        let disk = &entry.disk;
+        let replicas = Replicas { preferred: disk.holders.clone(), ..Replicas::of_history_entry(record) };
         let preparing = join(
             self.replicator.prepare(node_id, &disk.image),
-            self.replicator.copy_for(node_id, &disk.image, &disk.holders, copies),
+            self.replicator.copy_for(node_id, &disk.image, &replicas),
         );
         let (unpacked, mut holders) = tokio::time::timeout(SETTLE_TIMEOUT, preparing)
             .await
             .map_err(|_| not_ready("it is still being fetched"))?;
         unpacked.map_err(not_ready)?;
-        let is_replicated = record
-            .restore_point()
-            .is_some_and(|last| self.group.read(|state| state.has_other_replica(node_id, last)));
-        if holders.is_empty() && copies > 0 && is_replicated {
-            return Err(not_ready("no other node accepted a replica; check their logs and free disk space"));
-        }
         holders.insert(node_id);
+        if !self.replicator.live_nodes().is_redundant(&holders) {
+            return Err(not_ready(NO_REPLICA));
+        }
         Ok(holders)
     }
 

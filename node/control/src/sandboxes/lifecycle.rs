@@ -6,15 +6,19 @@ use atoll_api::access::Caller;
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_common::clock::now_ms;
-use atoll_consensus::state::region::{RegionCommand, SandboxRecord};
+use atoll_consensus::state::region::{BackupState, CheckpointFailure, RegionCommand, SandboxRecord};
 use atoll_ops::*;
-use tracing::info;
+use tokio::time::Instant;
+use tracing::{info, warn};
 
+use super::saving::{Cause, Disk, Unsaved};
 use crate::plane::not_found;
 use crate::region::{RegionHandler, SETTLE_TIMEOUT};
 
 /// Includes the grace period that the sandbox's processes get, and the replication of its final checkpoint.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a delete waits for the volumes of its sandbox.
+const DELETE_SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl RegionHandler {
     pub(crate) async fn start(
@@ -66,8 +70,10 @@ impl RegionHandler {
         caller: &Caller,
         sandbox: SandboxReference,
     ) -> Result<SandboxView, OpError> {
+        let deadline = Instant::now() + STOP_TIMEOUT;
         let view = self.find_for_update(caller, &sandbox).await?;
         self.set_desired(view.sandbox_id, Desired::Stopped).await?;
+        let mut disks = self.volumes_to_save(&view.record);
         let settled = self
             .wait_for(view.sandbox_id, STOP_TIMEOUT, |record| {
                 let is_saving = record.storage.is_unsaved && record.storage.checkpoint_failure.is_none();
@@ -82,8 +88,46 @@ impl RegionHandler {
                           latest changes";
             return Err(OpError::node_lost(detail));
         }
-        // An ephemeral sandbox is deleted when it stops. Return its last record, marked as deleted.
-        Ok(settled.unwrap_or_else(|| self.deleted(caller, view)))
+        let unsaved = settled.as_ref().filter(|current| self.stop_needs_checkpoint(&current.record));
+        disks.extend(unsaved.map(|current| Disk::new(current.sandbox_id, &current.record)));
+        let has_saved = !disks.is_empty();
+        let saved = self.save_disks(disks, deadline).await;
+        let mut view = match settled {
+            Some(current) if has_saved => self.find(caller, &current.sandbox_id.into()).unwrap_or(current),
+            Some(current) => current,
+            // An ephemeral sandbox is deleted when it stops. Return its last record, marked as deleted.
+            None => {
+                let mut view = self.deleted(caller, view);
+                (view.record.storage.checkpoint_failure, view.record.storage.is_unsaved) = (None, false);
+                view
+            }
+        };
+        // The sandbox has stopped in any case, so the response's backup state reports what is not saved.
+        match saved {
+            Ok(()) => {
+                view.record.storage.is_unsaved |=
+                    view.record.phase == Phase::Stopping && view.record.desired == Desired::Stopped
+            }
+            Err(Unsaved { cause: Cause::InProgress, .. }) => view.record.storage.is_unsaved = true,
+            Err(lost @ Unsaved { cause: Cause::NodeLost, .. }) if view.record.desired != Desired::Deleted => {
+                return Err(lost.into());
+            }
+            Err(unsaved) => {
+                let failure = CheckpointFailure { reason: unsaved.to_string(), at_ms: now_ms() };
+                view.record.storage.checkpoint_failure = Some(failure);
+            }
+        }
+        Ok(view)
+    }
+
+    /// Returns whether a stop cannot rely on its final checkpoint: a start has cancelled that, or the sandbox had
+    /// already stopped and has lost a replica since.
+    fn stop_needs_checkpoint(&self, record: &SandboxRecord) -> bool {
+        let live = self.replicator.live_nodes();
+        let lacks_replica = record.phase == Phase::Stopped
+            && record.backup_state() == BackupState::Completed
+            && record.restore_point().is_some_and(|last| !live.is_saved(last));
+        (record.desired == Desired::Running || lacks_replica) && self.can_replicate()
     }
 
     /// Returns whether a stop needs a lost node that may still return. This depends only on the replicated state, so
@@ -97,6 +141,7 @@ impl RegionHandler {
         caller: &Caller,
         sandbox: SandboxReference,
     ) -> Result<SandboxView, OpError> {
+        let deadline = Instant::now() + STOP_TIMEOUT;
         let mut view = self.find_for_update(caller, &sandbox).await?;
         if view.record.phase == Phase::Lost {
             // This replica may not have the failover yet.
@@ -105,6 +150,7 @@ impl RegionHandler {
         }
         let view = reject_if_lost(view)?;
         self.set_desired(view.sandbox_id, Desired::Paused).await?;
+        let mut disks = self.volumes_to_save(&view.record);
         let settled = self
             .wait_for(view.sandbox_id, STOP_TIMEOUT, |record| {
                 // It may have been resumed already.
@@ -112,7 +158,13 @@ impl RegionHandler {
                     || matches!(record.phase, Phase::Paused | Phase::Failed { .. } | Phase::Lost)
             })
             .await?;
-        reject_if_lost(settled.ok_or_else(|| not_found(&sandbox))?)
+        let view = reject_if_lost(settled.ok_or_else(|| not_found(&sandbox))?)?;
+        if matches!(view.record.phase, Phase::Failed { .. }) || !self.can_replicate() {
+            return Ok(view);
+        }
+        disks.push(Disk::new(view.sandbox_id, &view.record));
+        self.save_disks(disks, deadline).await?;
+        self.find(caller, &view.sandbox_id.into())
     }
 
     pub(crate) async fn delete(
@@ -123,6 +175,11 @@ impl RegionHandler {
         let view = self.find_without_forks(caller, &sandbox).await?;
         self.set_desired(view.sandbox_id, Desired::Deleted).await?;
         info!(sandbox_id = %view.sandbox_id, "deleted");
+        // Volumes outlive the sandbox. The deletion cannot be undone, so it succeeds even if they are not saved.
+        let volumes = self.volumes_to_save(&view.record);
+        if let Err(unsaved) = self.save_disks(volumes, Instant::now() + DELETE_SAVE_TIMEOUT).await {
+            warn!(sandbox_id = %view.sandbox_id, %unsaved, "a deleted sandbox's changes to a volume are not saved yet");
+        }
         Ok(self.deleted(caller, view))
     }
 

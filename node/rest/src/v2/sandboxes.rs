@@ -6,6 +6,7 @@ use std::time::Duration;
 use atoll_api::durability::WAKE_ON_REQUEST;
 use atoll_api_rest::Timestamp;
 use atoll_common::clock::now_ms;
+use atoll_ops::public_state::require_saved;
 use atoll_ops::{SandboxReference, SandboxView, TypedOp, regional as ops};
 use axum::Json;
 use axum::extract::State;
@@ -163,7 +164,8 @@ pub(crate) async fn start(requester: Requester, path: PathParams) -> Accepted {
     responses((status = 202, body = Operation), (status = "4XX"), (status = "5XX"))
 )]
 pub(crate) async fn stop(requester: Requester, path: PathParams) -> Accepted {
-    perform_change(&requester, ops::Stop { sandbox: id_param(&path)?, force: false }).await
+    let stopped = requester.perform(ops::Stop { sandbox: id_param(&path)?, force: false }).await?;
+    accepted(&require_saved(stopped)?)
 }
 
 #[utoipa::path(
@@ -336,8 +338,11 @@ pub(super) async fn capture_with(
 pub(super) type Accepted = Result<(StatusCode, Json<Operation>), ApiError>;
 
 async fn perform_change(requester: &Requester, op: impl TypedOp<Response = SandboxView>) -> Accepted {
-    let view = requester.perform(op).await?;
-    let operation = Operation { id: view.sandbox_id.to_string(), status: present::status(&view) };
+    accepted(&requester.perform(op).await?)
+}
+
+fn accepted(view: &SandboxView) -> Accepted {
+    let operation = Operation { id: view.sandbox_id.to_string(), status: present::status(view) };
     Ok((StatusCode::ACCEPTED, Json(operation)))
 }
 

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use atoll_images::store::InUseGuard;
 use atoll_runtime::{Incarnation, Layer};
@@ -17,7 +17,7 @@ use crate::assignment::CheckpointTaken;
 const COMPACTION_RETRY_DELAY: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Default)]
-pub(super) struct Chains(Arc<Mutex<HashMap<Incarnation, Chain>>>);
+pub(crate) struct Chains(Arc<Mutex<HashMap<Incarnation, Chain>>>);
 
 #[derive(Default)]
 struct Chain {
@@ -29,9 +29,26 @@ struct Chain {
     retry_at: Option<Instant>,
     /// The guard keeps the image in the store even if no record references it.
     head: Option<(CheckpointTaken, Option<InUseGuard>)>,
+    /// The time of the latest capture or checkpoint, in Unix milliseconds.
+    time_ms: u64,
 }
 
 impl Chains {
+    /// Returns the earliest time that the next capture or checkpoint can have. It is later than all earlier ones, even
+    /// if the clock has been set back.
+    pub(crate) fn next_time(&self, incarnation: Incarnation, restore_point_ms: u64) -> u64 {
+        let last_ms = self.lock().get(&incarnation).map_or(0, |chain| chain.time_ms);
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        last_ms.max(restore_point_ms).saturating_add(1).max(now.as_millis() as u64)
+    }
+
+    /// Returns the time of a capture or checkpoint that is about to read the disk.
+    pub(crate) fn advance_time(&self, incarnation: Incarnation, restore_point_ms: u64) -> u64 {
+        let time_ms = self.next_time(incarnation, restore_point_ms);
+        self.lock().entry(incarnation).or_default().time_ms = time_ms;
+        time_ms
+    }
+
     pub(super) fn head(&self, incarnation: Incarnation) -> Option<CheckpointTaken> {
         self.lock().get(&incarnation)?.head.as_ref().map(|(head, _)| head.clone())
     }
@@ -82,6 +99,16 @@ impl Chains {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn times_increase_strictly_beyond_a_restore_point_from_the_future() {
+        let (chains, incarnation) = (Chains::default(), Incarnation::for_build([1; 14]));
+        let future_ms = u64::MAX / 2;
+
+        assert_eq!(chains.advance_time(incarnation, future_ms), future_ms + 1);
+        assert_eq!(chains.next_time(incarnation, 0), future_ms + 2);
+        assert_eq!(chains.advance_time(incarnation, 0), future_ms + 2);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_failed_compaction_is_retried_and_not_shared() {

@@ -39,13 +39,15 @@ impl Operations {
         mode: Quiesce,
     ) -> Result<Captured, OperationError> {
         let name = &request.name;
-        let last = request.last.clone();
-        let policy = CheckpointPolicy { name: name.clone(), interval: None, last, is_stale: false };
+        let (last, restore_point_ms) = (request.last.clone(), request.restore_point_ms);
+        let policy =
+            CheckpointPolicy { name: name.clone(), interval: None, last, restore_point_ms, is_stale: false };
+        let taken_at_ms = self.chains.advance_time(incarnation, restore_point_ms);
         let memory = match request.with_memory {
             false => None,
             true => self.copy_memory(incarnation).await?,
         };
-        let disk = match memory {
+        let (disk, mark) = match memory {
             None => self.capture_disk(incarnation, &policy, mode).await?,
             // The memory copy has paused the sandbox, which must resume even if its disk is unchanged.
             Some(_) => {
@@ -67,7 +69,7 @@ impl Operations {
         if let Some(Err(reason)) = &memory {
             tracing::warn!(reason, "cannot copy the sandbox's memory");
         }
-        Ok(Captured { disk, memory })
+        Ok(Captured { disk, mark, taken_at_ms, memory })
     }
 
     /// Returns `None` on the shared kernel. The inner error is a message for the user.
@@ -83,21 +85,24 @@ impl Operations {
         }
     }
 
+    /// Returns an image of the disk, and its mark if the runtime has checkpoints.
     async fn capture_disk(
         &self,
         incarnation: Incarnation,
         policy: &CheckpointPolicy,
         mode: Quiesce,
-    ) -> Result<CommittedImage, OperationError> {
+    ) -> Result<(CommittedImage, Option<u64>), OperationError> {
         let policy = self.at_head(incarnation, policy);
-        if let Some(taken) = self.extend_chain(incarnation, &policy, mode).await? {
-            return Ok(taken.image);
-        }
-        match &policy.last {
-            Some(last) if self.is_intact(incarnation, &policy).await? => Ok(last.image.clone()),
-            Some(_) => Ok(self.checkpoint_quiesced(incarnation, &policy, mode).await?.image),
-            None => self.while_quiesced(incarnation, mode, self.commit(incarnation, &policy.name)).await,
-        }
+        let taken = match (self.extend_chain(incarnation, &policy, mode).await?, &policy.last) {
+            (Some(taken), _) => taken,
+            (None, Some(last)) if self.is_intact(incarnation, &policy).await? => last.clone(),
+            (None, Some(_)) => self.checkpoint_quiesced(incarnation, &policy, mode).await?,
+            (None, None) => {
+                let commit = self.commit(incarnation, &policy.name);
+                return Ok((self.while_quiesced(incarnation, mode, commit).await?, None));
+            }
+        };
+        Ok((taken.image, Some(taken.mark)))
     }
 
     /// Returns an image of the disk, or `None` if the checkpoint in `policy` is still current.
@@ -109,11 +114,13 @@ impl Operations {
     ) -> Result<Option<CheckpointTaken>, OperationError> {
         let head = self.at_head(incarnation, policy);
         let taken = self.extend_chain(incarnation, &head, mode).await?;
-        if taken.is_some() || head.last == policy.last {
+        let is_recorded = head.last == policy.last;
+        // A stale checkpoint is replicated again, which is impossible if one of its layers is gone.
+        if taken.is_some() || head.last.is_none() || is_recorded && !policy.is_stale {
             return Ok(taken);
         }
         match self.is_intact(incarnation, &head).await? {
-            true => Ok(head.last),
+            true => Ok(head.last.filter(|_| !is_recorded)),
             false => self.checkpoint_quiesced(incarnation, &head, mode).await.map(Some),
         }
     }

@@ -1,9 +1,9 @@
-//! Schedules disk checkpoints: after a sandbox stops, and periodically while it runs.
+//! Schedules disk checkpoints: after a sandbox stops or pauses, on request, and periodically while it runs.
 //!
 //! ```text
 //!  serving ──(exponential backoff, up to the interval)──▶ checked ──changed──▶ taken ──▶ reported
 //!     └───────────(sooner after a connection)────────────▶┤
-//!  stopped ────────────────(immediately)─────────────────▶┘
+//!  stopped, paused or requested ──────(immediately)──────▶┘
 //! ```
 //! The record holds the last stored checkpoint. If a report is lost, the next check reports the
 //! checkpoint again.
@@ -43,6 +43,10 @@ pub(super) struct CheckpointSchedule {
     has_activity: bool,
     /// Consecutive failures. They cause backoff, because each attempt freezes the sandbox.
     failures: u32,
+    /// Whether a caller waits for a checkpoint that has not begun yet.
+    is_requested: bool,
+    /// Whether a caller waits for the checkpoint that is in flight.
+    began_requested: bool,
     /// Whether the sandbox was stopped when the latest checkpoint began.
     began_stopped: bool,
     /// The `desired_version` for which the checkpoint of the stopped sandbox was last attempted.
@@ -79,6 +83,7 @@ impl CheckpointSchedule {
 
     pub(super) fn begin(&mut self, container: Container) -> Option<Operation> {
         self.began_stopped = container == Container::Stopped;
+        self.began_requested = std::mem::take(&mut self.is_requested);
         let mode = match container {
             Container::Serving => Quiesce::ByFreezing,
             _ => Quiesce::Already,
@@ -89,8 +94,8 @@ impl CheckpointSchedule {
     pub(super) fn on_serving(&mut self, now: Instant) {
         let interval = self.policy.as_ref().and_then(|policy| policy.interval);
         let has_checkpoint = self.policy.as_ref().is_some_and(|policy| policy.last.is_some());
-        // The sandbox was resumed after a failed checkpoint, so keep the backoff.
-        if self.failures > 0 {
+        // The sandbox was resumed after a failed checkpoint, so keep the backoff. A request also stays due.
+        if self.failures > 0 || self.is_requested {
             return;
         }
         self.delay = if has_checkpoint { interval.unwrap_or_default() } else { INITIAL_DELAY };
@@ -125,8 +130,9 @@ impl CheckpointSchedule {
         self.next_at = Some(now);
     }
 
-    pub(super) fn on_stopped(&mut self, now: Instant) {
-        self.next_at = Some(now);
+    pub(super) fn request(&mut self, now: Instant) {
+        self.is_requested = true;
+        self.schedule_now(now);
     }
 
     pub(super) fn next_wake(&self) -> Option<Instant> {
@@ -158,6 +164,7 @@ impl Reconciler {
         &mut self,
         operation_id: OperationId,
         result: Result<Option<CheckpointTaken>, OperationError>,
+        taken_at_ms: u64,
         now: Instant,
         actions: &mut Vec<Action>,
     ) {
@@ -170,6 +177,7 @@ impl Reconciler {
         let Some(running) = slot.operation.take() else { return };
         slot.waiting_since = now;
         let is_final = stays_stopped && slot.checkpointing.began_stopped && !running.cancelled;
+        let is_first_final = is_final && slot.checkpointing.final_version != desired_version;
         slot.checkpointing.final_version = desired_version.filter(|_| is_final);
         let report = match result {
             Ok(taken) => {
@@ -180,10 +188,15 @@ impl Reconciler {
                 if is_idle && let Some(at) = &mut slot.checkpointing.next_at {
                     *at = self.check_batches.join(*at, now);
                 }
-                match taken {
-                    taken if is_final => Some(ReportKind::FinalCheckpoint(taken)),
-                    Some(taken) => Some(ReportKind::Checkpointed(taken)),
-                    None => slot.checkpointing.is_stale().then_some(ReportKind::CheckpointUnchanged),
+                let schedule = &slot.checkpointing;
+                let is_awaited = is_first_final || schedule.began_requested || schedule.is_stale();
+                let is_reported = taken.is_some() || is_awaited;
+                match taken.or_else(|| schedule.policy.as_ref()?.last.clone()) {
+                    _ if !is_reported => None,
+                    checkpoint if is_final => Some(ReportKind::FinalCheckpoint { checkpoint, taken_at_ms }),
+                    checkpoint => {
+                        checkpoint.map(|checkpoint| ReportKind::Checkpointed { checkpoint, taken_at_ms })
+                    }
                 }
             }
             // The exit watch detects whether the sandbox is gone.
@@ -194,8 +207,10 @@ impl Reconciler {
                     _ => slot.state_after_failure(running.kind),
                 };
                 let checkpointing = &mut slot.checkpointing;
-                if !matches!(error, OperationError::Cancelled | OperationError::LeaseExpired) {
-                    checkpointing.failures += 1;
+                match error {
+                    OperationError::Cancelled => checkpointing.is_requested |= checkpointing.began_requested,
+                    OperationError::LeaseExpired => {}
+                    _ => checkpointing.failures += 1,
                 }
                 let delay = RETRY_DELAY * (1 << checkpointing.failures.min(MAX_BACKOFF_EXPONENT));
                 checkpointing.next_at = Some(now + delay);
@@ -207,6 +222,10 @@ impl Reconciler {
                 }
             }
         };
+        // The checkpoint that has just ended began before the request, so it may lack some changes.
+        if slot.checkpointing.is_requested {
+            slot.checkpointing.schedule_now(now);
+        }
         if let (Some(kind), Some(desired_version)) = (report, desired_version) {
             let Incarnation { sandbox_id, generation } = incarnation;
             actions.push(Action::Send(Report { sandbox_id, generation, desired_version, kind }));

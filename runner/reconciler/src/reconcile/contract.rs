@@ -60,6 +60,8 @@ pub enum Event {
     Checkpointed {
         operation_id: OperationId,
         result: Result<Option<CheckpointTaken>, OperationError>,
+        /// When the operation began; see [`crate::ReportKind::Checkpointed`].
+        taken_at_ms: u64,
     },
     /// A watched container has exited or disappeared.
     Ended {
@@ -76,7 +78,7 @@ pub enum Event {
         incarnation: Incarnation,
         is_migrating: bool,
     },
-    /// The next checkpoint of this sandbox is due now.
+    /// A caller waits for a checkpoint of this sandbox that begins after now. It is reported even without changes.
     Save(Incarnation),
     /// Clients have connected to these sandboxes and may modify their disks.
     Used(Vec<Incarnation>),

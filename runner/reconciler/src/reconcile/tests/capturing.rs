@@ -6,6 +6,8 @@ use crate::assignment::{CaptureRequest, Captured};
 fn capture_result() -> Captured {
     Captured {
         disk: CommittedImage { reference: "atoll.internal/o/s@sha256:1".into(), bytes: 5 },
+        mark: Some(1),
+        taken_at_ms: 1,
         memory: None,
     }
 }
@@ -25,6 +27,7 @@ impl Harness {
             name: "atoll.internal/o/s".into(),
             with_memory: false,
             last: None,
+            restore_point_ms: 0,
         };
         self.assignments.get_mut(&sandbox(number)).unwrap().capture = Some(request);
         self.sync()

@@ -4,6 +4,11 @@ use super::*;
 use crate::assignment::{CheckpointPolicy, CheckpointTaken};
 
 const INTERVAL: Duration = Duration::from_secs(60);
+const TAKEN_AT_MS: u64 = 1_000;
+
+fn final_report(checkpoint: Option<CheckpointTaken>) -> ReportKind {
+    ReportKind::FinalCheckpoint { checkpoint, taken_at_ms: TAKEN_AT_MS }
+}
 
 fn checkpoint(mark: u64) -> CheckpointTaken {
     let image = CommittedImage { reference: "atoll.internal/o/s@sha256:1".into(), bytes: 5 };
@@ -17,7 +22,13 @@ impl Harness {
         interval: Option<Duration>,
         last: Option<CheckpointTaken>,
     ) -> &mut Harness {
-        let policy = CheckpointPolicy { name: "atoll.internal/o/s".into(), interval, last, is_stale: false };
+        let policy = CheckpointPolicy {
+            name: "atoll.internal/o/s".into(),
+            interval,
+            last,
+            restore_point_ms: 0,
+            is_stale: false,
+        };
         self.assignments.get_mut(&sandbox(number)).unwrap().checkpoint = Some(policy);
         self.sync()
     }
@@ -30,7 +41,7 @@ impl Harness {
         let incarnation = incarnation(number, 1);
         let operation_id =
             *self.core.operations.iter().find(|(_, target)| **target == incarnation).unwrap().0;
-        self.handle(Event::Checkpointed { operation_id, result })
+        self.handle(Event::Checkpointed { operation_id, result, taken_at_ms: TAKEN_AT_MS })
     }
 
     /// Ticks once per second, and returns the number of seconds until a checkpoint starts.
@@ -98,11 +109,7 @@ fn stop_triggers_checkpoint_until_recorded() {
     harness.set_desired(1, Desired::Stopped).ok(1);
     assert_eq!(harness.operations(), ["Stop g1", "Checkpoint g1"]);
     harness.complete_checkpoint(1, Ok(Some(checkpoint(7))));
-    assert!(
-        harness
-            .reports()
-            .ends_with(&[ReportKind::StoppedUnsaved, ReportKind::FinalCheckpoint(Some(checkpoint(7)))])
-    );
+    assert!(harness.reports().ends_with(&[ReportKind::StoppedUnsaved, final_report(Some(checkpoint(7)))]));
     harness.record_phase(1, Phase::Stopped).set_policy(1, None, Some(checkpoint(7)));
 
     assert_eq!(
@@ -180,7 +187,7 @@ fn final_checkpoint_is_resent_until_recorded() {
     harness.record_phase(1, Phase::Stopped);
 
     assert_eq!(harness.operations(), ["Checkpoint g1"]);
-    assert!(harness.complete_checkpoint(1, Ok(None)).reports().contains(&ReportKind::FinalCheckpoint(None)));
+    assert!(harness.complete_checkpoint(1, Ok(None)).reports().contains(&final_report(None)));
     assert_eq!(harness.seconds_until_operation(), Some(15));
 }
 
@@ -197,4 +204,31 @@ fn a_capture_does_not_wait_for_checkpoints_of_other_sandboxes() {
     harness.request_capture(4, 1);
 
     assert_eq!(harness.operations(), ["Capture g1"]);
+}
+
+#[test]
+fn a_pause_triggers_a_checkpoint() {
+    let mut harness = Harness::new();
+    harness.running(1).set_policy(1, None, None);
+
+    harness.set_desired(1, Desired::Paused).ok(1);
+
+    assert_eq!(harness.operations(), ["Pause g1", "Checkpoint g1"]);
+}
+
+#[test]
+fn a_request_gets_a_checkpoint_that_begins_after_it_and_is_reported_without_changes() {
+    let mut harness = Harness::new();
+    harness.running(1).set_policy(1, Some(INTERVAL), Some(checkpoint(7)));
+    harness.seconds_until_operation().unwrap();
+    harness.reports();
+    let confirmation = ReportKind::Checkpointed { checkpoint: checkpoint(7), taken_at_ms: TAKEN_AT_MS };
+
+    harness.handle(Event::Save(incarnation(1, 1))).complete_checkpoint(1, Ok(None));
+    assert!(!harness.reports().contains(&confirmation), "that checkpoint began before the request");
+    assert_eq!(harness.operations(), ["Checkpoint g1"]);
+
+    harness.complete_checkpoint(1, Ok(None));
+    assert!(harness.reports().contains(&confirmation));
+    assert_eq!(harness.operations(), Vec::<String>::new());
 }

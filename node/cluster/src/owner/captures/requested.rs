@@ -1,0 +1,163 @@
+//! Completes the captures that snapshots, checkpoints, forks and archives have requested, by the steps of their
+//! [`CapturePlan`]. After a failure, every step is retried when the runner repeats its report.
+
+use std::sync::PoisonError;
+
+use atoll_api::ids::SandboxId;
+use atoll_common::clock::now_ms;
+use atoll_consensus::capture::CapturePlan;
+use atoll_consensus::group::GroupError;
+use atoll_consensus::state::cluster::SnapshotMemory;
+use atoll_consensus::state::region::{
+    Checkpoint, HistoryCommand, MemoryOutcome, RegionCommand, RegionOutcome, SandboxRecord,
+};
+use atoll_reconciler::Captured;
+use atoll_runtime::{CommittedImage, Incarnation};
+use atoll_store::replicator::retire_image;
+use tracing::{debug, info, warn};
+
+use super::{Captures, LOW_DISK, register_snapshot};
+use crate::owner::checkpoint_size::{disk_layers, retained};
+
+impl Captures {
+    pub(in crate::owner) async fn complete(
+        &self,
+        incarnation: Incarnation,
+        number: u64,
+        result: Result<Captured, String>,
+    ) {
+        let key = (incarnation.sandbox_id, number);
+        if !self.in_progress.lock().unwrap_or_else(PoisonError::into_inner).insert(key) {
+            return;
+        }
+        if let Err(error) = self.execute(incarnation, number, result).await {
+            warn!(sandbox_id = %incarnation.sandbox_id, number, %error, "cannot complete a capture yet; will retry");
+        }
+        self.in_progress.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
+    }
+
+    async fn execute(
+        &self,
+        incarnation: Incarnation,
+        number: u64,
+        result: Result<Captured, String>,
+    ) -> Result<(), GroupError> {
+        let sandbox_id = incarnation.sandbox_id;
+        let Some(record) = self.record(incarnation) else { return Ok(()) };
+        let Some(mut plan) = CapturePlan::new(sandbox_id, &record, number) else { return Ok(()) };
+        let Captured { disk, mark, taken_at_ms, memory } = match result {
+            Ok(captured) => captured,
+            Err(reason) => {
+                return self.propose(sandbox_id, plan.report(Err(reason), None, now_ms())).await.map(drop);
+            }
+        };
+        let mut disk = self.local_checkpoint(disk, mark, taken_at_ms);
+        let memory_image = memory.as_ref().and_then(|memory| memory.as_ref().ok());
+
+        self.admit_checkpoints(sandbox_id, &record, &mut plan, &disk, memory_image).await?;
+        self.replicate_capture(&mut plan, &mut disk, memory_image).await;
+        let mut has_advanced = false;
+        if plan.advances_restore_point() && mark.is_some() && self.supports_checkpoints() {
+            has_advanced = self.advance_restore_point(incarnation, disk.clone()).await?;
+            let Some(current) = self.record(incarnation) else { return Ok(()) };
+            plan.check_restore_point(&current, &disk, &self.replicator.live_nodes());
+        }
+        self.register_snapshots(sandbox_id, &record, &mut plan, &disk, memory_image).await?;
+
+        // The memory image is large, and forks need it only until they have started.
+        let temporary = memory_image.filter(|_| plan.memory_replicas().is_none());
+        let outcome = memory.as_ref().map(|memory| match memory {
+            Ok(image) => MemoryOutcome::Taken { image: image.reference.clone() },
+            Err(reason) => MemoryOutcome::Failed { reason: reason.clone() },
+        });
+        if self.propose(sandbox_id, plan.report(Ok(disk), outcome, now_ms())).await?
+            && let Some(image) = temporary
+        {
+            retire_image(&self.store, &image.reference).await;
+        }
+        if has_advanced {
+            self.keep_in_history(incarnation).await;
+        }
+        Ok(())
+    }
+
+    /// Checks the manual checkpoints against the size limit before they take space on other nodes.
+    async fn admit_checkpoints(
+        &self,
+        sandbox_id: SandboxId,
+        record: &SandboxRecord,
+        plan: &mut CapturePlan<'_>,
+        disk: &Checkpoint,
+        memory: Option<&CommittedImage>,
+    ) -> Result<(), GroupError> {
+        for (id, policy) in plan.checkpoints() {
+            if self.is_low_on_disk() {
+                plan.refuse(id, LOW_DISK.to_owned());
+                continue;
+            }
+            let mut layers = disk_layers(&self.store, &record.spec.image, &disk.image, disk.bytes).await;
+            let memory = memory.filter(|_| !policy.is_nothing());
+            layers.extend(memory.map(|memory| retained(&memory.reference, memory.bytes)));
+            let command = HistoryCommand::Admit { id, layers };
+            let admit = RegionCommand::History { sandbox_id, command, now_ms: now_ms() };
+            if let RegionOutcome::Rejected(rejection) = self.region.propose(admit).await? {
+                plan.refuse(id, rejection.to_string());
+            }
+        }
+        Ok(())
+    }
+
+    /// Replicates the images and records the disk's holders.
+    async fn replicate_capture(
+        &self,
+        plan: &mut CapturePlan<'_>,
+        disk: &mut Checkpoint,
+        memory: Option<&CommittedImage>,
+    ) {
+        if let Some(memory) = memory {
+            let holders = self.replicate(&memory.reference, plan.memory_replicas()).await;
+            plan.check_memory(&holders, &self.replicator.live_nodes());
+        }
+        // A rollback should not have to wait for the unpacking.
+        let unpack = async {
+            if !plan.checkpoints().is_empty()
+                && let Err(error) = self.replicator.prepare(self.me, &disk.image).await
+            {
+                warn!(image = disk.image, error, "cannot unpack a checkpoint; a rollback will retry");
+            }
+        };
+        let (holders, ()) = tokio::join!(self.replicate(&disk.image, plan.disk_replicas()), unpack);
+        // A runtime without checkpoints keeps the image in its own engine, which cannot replicate it.
+        if disk.mark.is_some() {
+            plan.check_disk(&holders, &self.replicator.live_nodes());
+        }
+        disk.holders = holders;
+    }
+
+    async fn register_snapshots(
+        &self,
+        sandbox_id: SandboxId,
+        record: &SandboxRecord,
+        plan: &mut CapturePlan<'_>,
+        disk: &Checkpoint,
+        memory: Option<&CommittedImage>,
+    ) -> Result<(), GroupError> {
+        for (id, name, policy) in plan.snapshots() {
+            let memory = memory
+                .filter(|_| !policy.is_nothing())
+                .map(|memory| SnapshotMemory { image: memory.reference.clone(), bytes: memory.bytes });
+            match register_snapshot(&self.cluster, sandbox_id, record, id, name, disk, memory).await? {
+                Ok(()) => info!(%sandbox_id, name, "snapshot created"),
+                Err(reason) => plan.refuse(id, reason),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the report was applied.
+    async fn propose(&self, sandbox_id: SandboxId, report: RegionCommand) -> Result<bool, GroupError> {
+        let RegionOutcome::Rejected(rejection) = self.region.propose(report).await? else { return Ok(true) };
+        debug!(%sandbox_id, %rejection, "capture report rejected");
+        Ok(false)
+    }
+}

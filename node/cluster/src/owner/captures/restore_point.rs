@@ -1,0 +1,140 @@
+//! Advances a sandbox's restore point. After a failure, the next checkpoint includes the same changes.
+
+use atoll_api::ids::SandboxId;
+use atoll_common::clock::now_ms;
+use atoll_consensus::Feature;
+use atoll_consensus::capture::{Replicas, is_stop_saved, judge_checkpoint, report_restore_point};
+use atoll_consensus::group::GroupError;
+use atoll_consensus::state::region::{
+    CaptureOutcome, Checkpoint, Footprint, HistoryCommand, RegionCommand, RegionOutcome,
+};
+use atoll_reconciler::CheckpointTaken;
+use atoll_runtime::Incarnation;
+use atoll_store::replicator::supersede;
+use tracing::{debug, info, warn};
+
+use super::{Captures, LOW_DISK};
+use crate::owner::checkpoint_size::disk_layers;
+
+/// A failure reason can quote a path in the sandbox, and every replica stores it.
+const MAX_REASON_CHARS: usize = 500;
+
+impl Captures {
+    /// Replicates a checkpoint and records it. If the image is already recorded, this confirms its replicas.
+    pub(in crate::owner) async fn commit_checkpoint(
+        &self,
+        incarnation: Incarnation,
+        CheckpointTaken { image, mark }: CheckpointTaken,
+        taken_at_ms: u64,
+    ) {
+        let checkpoint = self.local_checkpoint(image, Some(mark), taken_at_ms);
+        match self.advance_restore_point(incarnation, checkpoint).await {
+            Ok(true) => self.keep_in_history(incarnation).await,
+            Ok(false) => {}
+            Err(error) => log_undelivered(incarnation.sandbox_id, &error),
+        }
+    }
+
+    /// Records the checkpoint of a stopped sandbox. Returns whether the sandbox must now be marked as saved.
+    pub(in crate::owner) async fn commit_final_checkpoint(
+        &self,
+        incarnation: Incarnation,
+        desired_version: u64,
+        checkpoint: Option<CheckpointTaken>,
+        taken_at_ms: u64,
+    ) -> bool {
+        let final_ms = checkpoint.as_ref().map(|_| taken_at_ms);
+        if let Some(checkpoint) = checkpoint {
+            // The disk has not changed while the sandbox was stopped. A time after the report of the stop spares the
+            // checkpoint a separate confirmation.
+            let is_still_stopped =
+                self.record(incarnation).is_some_and(|record| record.desired_version == desired_version);
+            let current_ms = if is_still_stopped { taken_at_ms.max(now_ms()) } else { taken_at_ms };
+            self.commit_checkpoint(incarnation, checkpoint, current_ms).await;
+        }
+        let live = self.replicator.live_nodes();
+        self.record(incarnation).is_some_and(|record| is_stop_saved(&record, &live, final_ms))
+    }
+
+    /// Replicates a checkpoint, and records either it or the failure. Returns whether a new image was recorded.
+    pub(super) async fn advance_restore_point(
+        &self,
+        incarnation: Incarnation,
+        checkpoint: Checkpoint,
+    ) -> Result<bool, GroupError> {
+        let Some(before) = self.record(incarnation) else { return Ok(false) };
+        let replicas = Replicas::of_restore_point(&before, &checkpoint.image);
+        let holders = self.replicate(&checkpoint.image, Some(replicas)).await;
+        let Some(record) = self.record(incarnation) else { return Ok(false) };
+        let old = record.restore_point().map(|last| last.image.as_str());
+        let is_new = old != Some(&checkpoint.image);
+        let live = self.replicator.live_nodes();
+        let outcome = judge_checkpoint(&record, Checkpoint { holders, ..checkpoint }, &live, self.has_bucket);
+        let is_recorded = match &outcome {
+            CaptureOutcome::Taken(_) => true,
+            CaptureOutcome::Failed { reason } => {
+                warn!(sandbox_id = %incarnation.sandbox_id, reason, "checkpoint failed");
+                false
+            }
+        };
+        supersede(&self.store, old.filter(|_| is_recorded && is_new));
+        self.report(incarnation, outcome).await?;
+        Ok(is_recorded && is_new)
+    }
+
+    /// Retains the recorded checkpoint if the sandbox has an automatic history.
+    pub(super) async fn keep_in_history(&self, incarnation: Incarnation) {
+        let sandbox_id = incarnation.sandbox_id;
+        let Some(record) = self.record(incarnation).filter(|record| record.history_length() > 0) else {
+            return;
+        };
+        let is_supported = self.cluster.supports(Feature::CheckpointHistory);
+        let Some(last) = record.storage.checkpoint.as_ref().filter(|_| is_supported) else { return };
+        if self.is_low_on_disk() {
+            warn!(%sandbox_id, reason = LOW_DISK, "checkpoint not added to the history");
+            return;
+        }
+        let layers = disk_layers(&self.store, &record.spec.image, &last.image, last.bytes).await;
+        let command = HistoryCommand::Keep { id: uuid::Uuid::new_v4(), image: last.image.clone(), layers };
+        let keep = RegionCommand::History { sandbox_id, command, now_ms: now_ms() };
+        if self.region.read(|state| state.exceeds_footprint(&keep, Footprint::LIMIT)) {
+            return;
+        }
+        match self.region.propose(keep).await {
+            Ok(RegionOutcome::Applied) => {}
+            Ok(RegionOutcome::Rejected(rejection)) => {
+                info!(%sandbox_id, %rejection, "checkpoint not added to the history")
+            }
+            Err(error) => warn!(%sandbox_id, %error, "cannot add a checkpoint to the history"),
+        }
+    }
+
+    /// Records the outcome of a checkpoint without replicating anything.
+    pub(in crate::owner) async fn report_outcome(&self, incarnation: Incarnation, outcome: CaptureOutcome) {
+        if let Err(error) = self.report(incarnation, outcome).await {
+            log_undelivered(incarnation.sandbox_id, &error);
+        }
+    }
+
+    async fn report(&self, incarnation: Incarnation, outcome: CaptureOutcome) -> Result<(), GroupError> {
+        let outcome = match outcome {
+            CaptureOutcome::Failed { .. } if !self.cluster.supports(Feature::CheckpointStatus) => {
+                return Ok(());
+            }
+            CaptureOutcome::Failed { reason } => {
+                CaptureOutcome::Failed { reason: reason.chars().take(MAX_REASON_CHARS).collect() }
+            }
+            taken @ CaptureOutcome::Taken(_) => taken,
+        };
+        let sandbox_id = incarnation.sandbox_id;
+        let report = report_restore_point(sandbox_id, self.placement(incarnation), outcome, now_ms());
+        if let RegionOutcome::Rejected(rejection) = self.region.propose(report).await? {
+            debug!(%sandbox_id, %rejection, "checkpoint report rejected");
+        }
+        Ok(())
+    }
+}
+
+fn log_undelivered(sandbox_id: SandboxId, error: &GroupError) {
+    debug!(%sandbox_id, %error, "checkpoint report not delivered; the next checkpoint supersedes it");
+}

@@ -1,0 +1,50 @@
+//! Registers captured disks as snapshots in the catalogue.
+
+use atoll_api::ids::SandboxId;
+use atoll_common::clock::now_ms;
+use atoll_consensus::group::{ClusterGroup, GroupError};
+use atoll_consensus::state::cluster::{
+    ClusterCommand, ClusterOutcome, ClusterState, SnapshotMemory, SnapshotRecord, SnapshotSource,
+};
+use atoll_consensus::state::region::{Checkpoint, SandboxRecord};
+use tracing::debug;
+
+/// Looks up a snapshot by name in the sandbox's organization.
+pub fn snapshot_named(state: &ClusterState, record: &SandboxRecord, name: &str) -> Option<SnapshotRecord> {
+    state.snapshot_named(record.organization_id, name).cloned()
+}
+
+/// Registers a disk as a snapshot in the catalogue. Idempotent. The inner error is a message for the user.
+pub async fn register_snapshot(
+    cluster: &ClusterGroup,
+    sandbox_id: SandboxId,
+    record: &SandboxRecord,
+    id: uuid::Uuid,
+    name: &str,
+    checkpoint: &Checkpoint,
+    memory: Option<SnapshotMemory>,
+) -> Result<Result<(), String>, GroupError> {
+    cluster.linearize().await?;
+    match cluster.read(|state| snapshot_named(state, record, name)) {
+        Some(snapshot) if snapshot.id == id => return Ok(Ok(())),
+        Some(_) => return Ok(Err(format!("a snapshot named {name} already exists"))),
+        None => {}
+    }
+    let base = SnapshotRecord::preloaded(id, checkpoint.image.clone(), record.spec.resources, now_ms());
+    let snapshot = SnapshotRecord {
+        entrypoint: record.spec.entrypoint.clone(),
+        default_user: record.spec.user.clone(),
+        allow_sudo: record.spec.allow_sudo,
+        source: SnapshotSource::Sandbox { sandbox_id },
+        organization_id: Some(record.organization_id),
+        size_bytes: Some(checkpoint.bytes),
+        memory,
+        ..base
+    };
+    debug!(%sandbox_id, name, image = snapshot.image, "registering a snapshot");
+    let command = ClusterCommand::CreateSnapshot { name: name.to_owned(), snapshot: Box::new(snapshot) };
+    Ok(match cluster.propose(command).await? {
+        ClusterOutcome::Applied => Ok(()),
+        ClusterOutcome::Rejected(rejection) => Err(rejection.to_string()),
+    })
+}

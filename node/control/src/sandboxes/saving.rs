@@ -1,0 +1,159 @@
+//! Waits until the disks of sandboxes and their volumes are saved, so that operations keep the durability rule.
+
+use atoll_api::ids::SandboxId;
+use atoll_api::sandbox::{Desired, Phase};
+use atoll_cluster::owner::checkpoint_trigger::Scheduled;
+use atoll_consensus::Feature;
+use atoll_consensus::state::region::{PendingSave, RegionState, SandboxRecord, SaveNeed, SaveProgress};
+use atoll_ops::OpError;
+use atoll_ops::volume_names::volume_name;
+use futures_util::future::join_all;
+use tokio::time::{Instant, timeout_at};
+
+use crate::region::RegionHandler;
+
+/// A disk that an operation must save.
+pub(crate) struct Disk {
+    id: SandboxId,
+    /// Names the disk in messages.
+    subject: String,
+    save: PendingSave,
+}
+
+impl Disk {
+    pub(crate) fn new(id: SandboxId, record: &SandboxRecord) -> Disk {
+        let subject = match record.is_volume() {
+            true => format!("volume {}", volume_name(record)),
+            false => "the sandbox's disk".to_owned(),
+        };
+        Disk { id, subject, save: PendingSave::new(record) }
+    }
+}
+
+/// A disk that is not saved.
+#[derive(Debug, thiserror::Error)]
+#[error("{subject} {cause}")]
+pub(crate) struct Unsaved {
+    subject: String,
+    pub(crate) cause: Cause,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Cause {
+    #[error("is still being saved")]
+    InProgress,
+    #[error("was not saved: {0}")]
+    Failed(String),
+    #[error("was not saved before its node was lost")]
+    NodeLost,
+}
+
+impl From<Unsaved> for OpError {
+    fn from(unsaved: Unsaved) -> OpError {
+        match unsaved.cause {
+            Cause::NodeLost => OpError::node_lost(&format!("before {} was saved", unsaved.subject)),
+            Cause::InProgress | Cause::Failed(_) => {
+                OpError::Unavailable { message: unsaved.to_string(), retry_after_s: 5 }
+            }
+        }
+    }
+}
+
+impl RegionHandler {
+    /// Returns whether a saved disk survives the loss of its node. Otherwise only an explicit request waits for a
+    /// checkpoint.
+    pub(crate) fn can_replicate(&self) -> bool {
+        self.cluster.supports(Feature::Checkpoints) && self.replicator.live_nodes().can_replicate()
+    }
+
+    /// Returns the volumes to save together with a sandbox.
+    pub(crate) fn volumes_to_save(&self, record: &SandboxRecord) -> Vec<Disk> {
+        let volumes: Vec<Disk> = self
+            .group
+            .read(|state| state.volumes_to_save(record).map(|(id, volume)| Disk::new(id, volume)).collect());
+        if volumes.is_empty() || self.can_replicate() { volumes } else { Vec::new() }
+    }
+
+    /// Saves every change made to the disks before this call. Tries all of them, and returns the first failure.
+    pub(crate) async fn save_disks(&self, disks: Vec<Disk>, deadline: Instant) -> Result<(), Unsaved> {
+        let saves = disks.into_iter().map(|Disk { id, subject, save }| async move {
+            let saving = self.draining.run_until_cancelled(self.save_disk(id, &save));
+            let saved = timeout_at(deadline, saving).await.ok().flatten().unwrap_or(Err(Cause::InProgress));
+            saved.map_err(|cause| Unsaved { subject, cause })
+        });
+        join_all(saves).await.into_iter().collect()
+    }
+
+    async fn save_disk(&self, id: SandboxId, first_request: &PendingSave) -> Result<(), Cause> {
+        loop {
+            let (record, need) =
+                self.read_disk(id, |state, record| (record.clone(), state.save_need(record)))?;
+            match need {
+                _ if first_request.has_failed_over(&record) => return Err(Cause::NodeLost),
+                SaveNeed::Nothing | SaveNeed::Unsupported => return Ok(()),
+                SaveNeed::NodeLost => return Err(Cause::NodeLost),
+                SaveNeed::Archiving => return Err(Cause::InProgress),
+                SaveNeed::Checkpoint if self.cluster.supports(Feature::ConfirmedSaves) => {}
+                SaveNeed::Checkpoint => return self.save_during_upgrade(id, record).await,
+            }
+            let due_ms = match (self.checkpoint_trigger.request(id, &record).await, &record.phase) {
+                (Ok(Scheduled::DueAt(due_ms)), _) => due_ms,
+                (Ok(Scheduled::NoDisk), Phase::Failed { reason }) => {
+                    return Err(Cause::Failed(reason.clone()));
+                }
+                (Ok(Scheduled::NoDisk | Scheduled::Unsupported), _) => return Ok(()),
+                (Err(reason), _) => return Err(Cause::Failed(reason)),
+            };
+            if self.wait_for_checkpoint(id, &record, due_ms).await? == SaveProgress::Saved {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Saves a disk whose owner may run a release before 0.4.0, which does not say which checkpoint to wait for.
+    async fn save_during_upgrade(&self, id: SandboxId, mut record: SandboxRecord) -> Result<(), Cause> {
+        // The first checkpoint to complete may have started before this request.
+        for _ in 0..2 {
+            if !self.checkpoint_trigger.request_if_changed(id, &record).await.map_err(Cause::Failed)? {
+                break;
+            }
+            let due_ms = record.restore_point().map_or(0, |last| last.taken_at_ms.saturating_add(1));
+            self.wait_for_checkpoint(id, &record, due_ms).await?;
+            record = self.read_disk(id, |_, record| record.clone())?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the disk is [`SaveProgress::Saved`] or [`SaveProgress::Replaced`].
+    async fn wait_for_checkpoint(
+        &self,
+        id: SandboxId,
+        requested_for: &SandboxRecord,
+        due_ms: u64,
+    ) -> Result<SaveProgress, Cause> {
+        let (save, mut changes) = (PendingSave::new(requested_for), self.group.changes());
+        loop {
+            changes.borrow_and_update();
+            let live = self.replicator.live_nodes();
+            match self.read_disk(id, |_, record| save.progress(record, &live, due_ms))? {
+                done @ (SaveProgress::Saved | SaveProgress::Replaced) => return Ok(done),
+                SaveProgress::Failed(reason) => return Err(Cause::Failed(reason)),
+                SaveProgress::NodeLost => return Err(Cause::NodeLost),
+                SaveProgress::Waiting => changes.changed().await.map_err(|_| Cause::InProgress)?,
+            }
+        }
+    }
+
+    fn read_disk<T>(
+        &self,
+        id: SandboxId,
+        read: impl FnOnce(&RegionState, &SandboxRecord) -> T,
+    ) -> Result<T, Cause> {
+        self.group.read(|state| {
+            let record = state.sandboxes.get(&id).filter(|record| record.desired != Desired::Deleted);
+            record
+                .map(|record| read(state, record))
+                .ok_or_else(|| Cause::Failed("it was deleted meanwhile".into()))
+        })
+    }
+}
