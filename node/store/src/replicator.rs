@@ -124,13 +124,14 @@ impl Replicator {
 
     /// Makes a node fetch and unpack an image, so that a sandbox can start from it immediately.
     pub async fn prepare(&self, node_id: NodeId, reference: &str) -> Result<(), String> {
-        let hold = HoldRequest {
-            reference: reference.to_owned(),
-            is_unnamed: true,
-            is_unpacked: true,
-            ..HoldRequest::default()
-        };
-        self.request_hold(node_id, &hold).await
+        self.request_hold(node_id, &HoldRequest::unpacked(reference)).await
+    }
+
+    /// Like [`Replicator::prepare`], but fails if the node would then refuse to create a sandbox. Call this before
+    /// discarding the sandbox's current disk.
+    pub async fn prepare_start(&self, node_id: NodeId, reference: &str) -> Result<(), String> {
+        self.request_hold(node_id, &HoldRequest { is_for_start: true, ..HoldRequest::unpacked(reference) })
+            .await
     }
 
     async fn copy_to(
@@ -224,12 +225,22 @@ struct HoldRequest {
     /// Also unpack the image, so that sandboxes can start from it immediately.
     #[serde(default)]
     is_unpacked: bool,
+    /// Fail if the node has too little disk space or memory left to create a sandbox.
+    #[serde(default)]
+    is_for_start: bool,
     /// If set, the receiver fetches every platform of the image and stores these name records.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     replica_names: Option<Vec<NameRecord>>,
 }
 
 impl HoldRequest {
+    fn unpacked(reference: &str) -> HoldRequest {
+        HoldRequest {
+            is_unpacked: true,
+            ..HoldRequest::new(reference, &Retention::Unnamed { supersedes: None })
+        }
+    }
+
     fn new(reference: &str, retention: &Retention) -> HoldRequest {
         let hold = HoldRequest { reference: reference.to_owned(), ..HoldRequest::default() };
         match retention {
@@ -250,13 +261,16 @@ pub fn serve_hold<'a>(
     mut stream: ByteStream,
 ) -> BoxFuture<'a, anyhow::Result<()>> {
     Box::pin(async move {
-        let HoldRequest { reference, old, is_unnamed, is_unpacked, replica_names } =
+        let HoldRequest { reference, old, is_unnamed, is_unpacked, is_for_start, replica_names } =
             read_message(&mut stream, MAX_MESSAGE_BYTES).await?;
         let holding = async {
             hold(store, &reference, is_unnamed, replica_names).await?;
             supersede(store, old.as_deref());
             if is_unpacked {
                 runner.ensure_image(&reference).await.map_err(|error| error.to_string())?;
+            }
+            if is_for_start && let Some(reason) = runner.refusal().await {
+                return Err(reason);
             }
             Ok(())
         };

@@ -402,6 +402,11 @@ impl RunnerHandle {
         })
     }
 
+    /// See [`Runtime::refusal`]. Returns `None` if that is unknown, because the runner may be of an earlier release.
+    pub async fn refusal(&self) -> Option<String> {
+        self.runtime.refusal().await.ok()?
+    }
+
     /// Waits until the sandbox serves as specified, for this version of its desired state or a newer one, or has
     /// failed. Also waits for a sandbox that is not placed here yet, so the caller must set a deadline.
     pub async fn wait_until_ready(

@@ -387,6 +387,10 @@ impl Runtime for DockerRuntime {
         images::load(&self.engine, image, blobs).await
     }
 
+    async fn refusal(&self) -> Result<Option<String>, RuntimeError> {
+        Ok(None)
+    }
+
     async fn create(
         &self,
         incarnation: Incarnation,

@@ -318,6 +318,10 @@ impl Runtime for FakeRuntime {
         Ok(())
     }
 
+    async fn refusal(&self) -> Result<Option<String>, RuntimeError> {
+        Ok(None)
+    }
+
     async fn create(
         &self,
         incarnation: Incarnation,

@@ -121,6 +121,8 @@ pub trait Runtime: Send + Sync + 'static {
     async fn layer_events(&self) -> Result<Vec<LayerEvent>, RuntimeError> {
         std::future::pending().await
     }
+    /// Returns why [`Runtime::create`] would refuse any sandbox now, such as a lack of disk space.
+    async fn refusal(&self) -> Result<Option<String>, RuntimeError>;
     /// Creates the sandbox without starting it, unless it exists. `mount_dir` appears read-only inside.
     async fn create(
         &self,

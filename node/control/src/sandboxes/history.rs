@@ -114,7 +114,7 @@ impl RegionHandler {
         let disk = &entry.disk;
         let replicas = Replicas { preferred: disk.holders.clone(), ..Replicas::of_history_entry(record) };
         let preparing = join(
-            self.replicator.prepare(node_id, &disk.image),
+            self.replicator.prepare_start(node_id, &disk.image),
             self.replicator.copy_for(node_id, &disk.image, &replicas),
         );
         let (unpacked, mut holders) = tokio::time::timeout(SETTLE_TIMEOUT, preparing)
@@ -169,7 +169,8 @@ fn previous_checkpoint(record: &SandboxRecord, id: Uuid) -> Result<&HistoryEntry
 }
 
 fn not_ready(reason: impl std::fmt::Display) -> OpError {
-    let message = format!("the sandbox is unchanged, because the checkpoint is not ready: {reason}");
+    let message =
+        format!("the sandbox is unchanged, because it cannot start from the checkpoint now: {reason}");
     OpError::Unavailable { message, retry_after_s: 5 }
 }
 

@@ -192,6 +192,11 @@ impl HostContext {
         Ok(found)
     }
 
+    /// Fails if the host is too low on memory or disk space for another sandbox.
+    pub(crate) fn admit(&self) -> Result<(), RuntimeError> {
+        admission::check(&self.config.state_dir, self.cgroups.memory_dir())
+    }
+
     /// Creates a sandbox without starting it. Blocking.
     pub(crate) fn create_sandbox(
         &self,
@@ -200,7 +205,7 @@ impl HostContext {
     ) -> Result<Sandbox, RuntimeError> {
         let started_at = Instant::now();
         // Check before allocating anything.
-        admission::check(&self.config.state_dir, self.cgroups.memory_dir())?;
+        self.admit()?;
         let layers = self.layer_dirs(&record.image)?;
         let dir = self.sandboxes_dir().join(dir_name(incarnation));
         let result = (|| {

@@ -368,6 +368,11 @@ impl Runtime for EmbeddedRuntime {
         self.shared.layer_events().await
     }
 
+    async fn refusal(&self) -> Result<Option<String>, RuntimeError> {
+        let context = self.shared.context.clone();
+        blocking(move || Ok(context.admit().err().map(|error| error.to_string()))).await
+    }
+
     async fn create(
         &self,
         incarnation: Incarnation,

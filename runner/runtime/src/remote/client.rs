@@ -302,6 +302,13 @@ impl Runtime for RemoteRuntime {
         }
     }
 
+    async fn refusal(&self) -> Result<Option<String>, RuntimeError> {
+        match self.call(Call::Refusal).await?.reply {
+            Reply::Refusal { reason } => Ok(reason),
+            other => Err(unexpected(&other)),
+        }
+    }
+
     async fn create(
         &self,
         incarnation: Incarnation,

@@ -255,6 +255,7 @@ impl Server {
             Call::Commit { which } => {
                 return Ok(CallOutput::Layer(Reply::Layer, runtime.commit(which.into()).await?));
             }
+            Call::Refusal => Ok(Reply::Refusal { reason: runtime.refusal().await? }),
             Call::HasChanged { which, since } => {
                 Ok(Reply::HasChanged { changed: runtime.has_changed(which.into(), since).await? })
             }
@@ -359,6 +360,7 @@ fn mutated_sandbox(call: &Call) -> Option<Incarnation> {
         | Call::LayerEvents
         | Call::Commit { .. }
         | Call::Memory { .. }
+        | Call::Refusal
         | Call::HasChanged { .. }
         | Call::Changes { .. }
         | Call::ReadAhead { .. }

@@ -99,6 +99,7 @@ pub(super) enum Call {
         which: WireIncarnation,
         resources: Resources,
     },
+    Refusal,
     HasChanged {
         which: WireIncarnation,
         since: Option<u64>,
@@ -184,6 +185,9 @@ pub(super) enum Reply {
     /// Sent with the read end of a pipe. [`Reply::Done`] or [`Reply::Failed`] follows after EOF.
     Layer,
     Failed(Diagnostic),
+    Refusal {
+        reason: Option<String>,
+    },
     HasChanged {
         changed: bool,
     },
@@ -352,6 +356,7 @@ impl Call {
             Call::Check => "check",
             Call::Teardown => "teardown",
             Call::Resize { .. } => "resize",
+            Call::Refusal => "refusal",
             Call::HasChanged { .. } => "has_changed",
             Call::Changes { .. } => "changes",
             Call::ReadAhead { .. } => "read_ahead",

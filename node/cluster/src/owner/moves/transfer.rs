@@ -50,7 +50,7 @@ impl Mover {
         group.sort_by_key(|(_, record)| record.is_volume());
         for (_, record) in &group {
             if let Some(checkpoint) = &record.storage.checkpoint {
-                self.replicator.prepare(to, &checkpoint.image).await?;
+                self.replicator.prepare_start(to, &checkpoint.image).await?;
             }
         }
 
@@ -136,7 +136,7 @@ impl Mover {
         let mut checkpoint = match disk {
             Some(taken) => {
                 let CommittedImage { reference: image, bytes } = taken.image;
-                self.replicator.prepare(to, &image).await?;
+                self.replicator.prepare_start(to, &image).await?;
                 Checkpoint {
                     image,
                     bytes,
