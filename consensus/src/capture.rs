@@ -52,6 +52,11 @@ impl Replicas {
         Replicas::of(record, Retention::Unnamed { supersedes })
     }
 
+    /// Returns the replicas of an image that is to become a snapshot or an archive.
+    pub fn of_snapshot(record: &SandboxRecord) -> Replicas {
+        Replicas::of(record, Retention::Named)
+    }
+
     /// Returns the replicas of an image that is to be listed in the history.
     pub fn of_history_entry(record: &SandboxRecord) -> Replicas {
         Replicas::of(record, Retention::Unnamed { supersedes: None })

@@ -141,6 +141,8 @@ pub enum Feature {
     JoinTokenPeers,
     /// Requests for a checkpoint that say which checkpoint satisfies them.
     ConfirmedSaves,
+    /// Rollbacks, forks and checkpoints of a sandbox whose node is lost, and pruned images in histories.
+    OwnerlessDisks,
 }
 
 impl Feature {
@@ -193,7 +195,7 @@ impl Feature {
             | Self::TerminationReasons
             | Self::JoinTokenPeers
             | Self::EgressPolicies => 20,
-            Self::ConfirmedSaves => 21,
+            Self::ConfirmedSaves | Self::OwnerlessDisks => 21,
         }
     }
 }

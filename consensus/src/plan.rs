@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_api::ids::{Generation, NodeId};
+use atoll_api::ids::{Generation, NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement};
 
 use crate::place::{self, NodeLoadView, Requirements};
@@ -124,15 +124,7 @@ fn reschedule(
     let mut planned: BTreeMap<NodeId, NodeUsage> = BTreeMap::new();
     let placements = to_place.filter_map(|(sandbox_id, record)| {
         let generation = Generation(record.placement.generation.0.checked_add(1)?);
-        let affinity = state.volume_affinity(sandbox_id, record);
-        let is_allowed = |node_id: &NodeId| {
-            let matches_affinity = match affinity {
-                VolumeAffinity::Any => true,
-                VolumeAffinity::Node(home) => *node_id == home,
-                VolumeAffinity::Blocked => false,
-            };
-            matches_affinity && exclusions.can_run(node_id, &record.spec)
-        };
+        let is_allowed = allowed_nodes(state, exclusions, sandbox_id, record);
         // Sandboxes that mount a volume move with it.
         let users = state.users_of(sandbox_id).map(|(_, user)| user).filter(|user| {
             user.desired == Desired::Running && user.placement.node_id == record.placement.node_id
@@ -143,7 +135,7 @@ fn reschedule(
         let own = Requirements { isolation: own.isolation.max(isolation.unwrap_or_default()), ..own };
         let with_users = users.fold(own, |all, user| all.plus(Requirements::from(&user.spec)));
         let best = |requirements: Requirements| {
-            let node_id = best_node(state, loads, &planned, record, requirements, is_allowed)?;
+            let node_id = best_node(state, loads, &planned, record, requirements, &is_allowed)?;
             Some((node_id, requirements.resources))
         };
         // If no node fits all of the volume's sandboxes, place the volume anyway so that some can run.
@@ -155,6 +147,36 @@ fn reschedule(
     });
     // Sandboxes that no node can take now do not count against the limit: a later one may be smaller.
     commands.extend(placements.take(REPLACEMENTS_MAX));
+}
+
+/// Returns a filter for the nodes on which a sandbox can restart without its volumes moving.
+fn allowed_nodes(
+    state: &RegionState,
+    exclusions: &Exclusions,
+    sandbox_id: SandboxId,
+    record: &SandboxRecord,
+) -> impl Fn(&NodeId) -> bool {
+    let affinity = state.volume_affinity(sandbox_id, record);
+    move |node_id| {
+        let matches_affinity = match affinity {
+            VolumeAffinity::Any => true,
+            VolumeAffinity::Node(home) => *node_id == home,
+            VolumeAffinity::Blocked => false,
+        };
+        matches_affinity && exclusions.can_run(node_id, &record.spec)
+    }
+}
+
+/// Chooses the node for the rollback of a sandbox that has no live owner.
+pub fn rollback_target(
+    state: &RegionState,
+    loads: &Loads,
+    exclusions: &Exclusions,
+    sandbox_id: SandboxId,
+    record: &SandboxRecord,
+) -> Option<NodeId> {
+    let is_allowed = allowed_nodes(state, exclusions, sandbox_id, record);
+    best_node(state, loads, &BTreeMap::new(), record, Requirements::from(&record.spec), is_allowed)
 }
 
 /// Chooses the node to move a sandbox and its `companions` to, preferably one that has its checkpoint.
@@ -187,7 +209,7 @@ fn best_node(
     requirements: Requirements,
     filter: impl Fn(&NodeId) -> bool,
 ) -> Option<NodeId> {
-    let checkpoint = record.storage.checkpoint.as_ref();
+    let checkpoint = record.restore_point();
     let rank = |(node_id, node): (&NodeId, &RegionNode)| {
         let mut load = loads.get(node_id).copied().unwrap_or_default();
         let added = planned.get(node_id).copied().unwrap_or_default();

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use atoll_api::ids::{NodeId, SandboxId};
 use uuid::Uuid;
 
-use super::{NO_REPLICA, Replicas, Retention};
+use super::{NO_REPLICA, Replicas};
 use crate::state::region::{
     CaptureKind, CaptureOutcome, CapturePurpose, Checkpoint, LiveNodes, MemoryOutcome, MemoryPolicy,
     RegionCommand, SandboxRecord,
@@ -78,7 +78,7 @@ impl<'a> CapturePlan<'a> {
         let users = || self.purposes.iter().filter(|purpose| needs_image(purpose));
         if users().any(|purpose| matches!(purpose, CapturePurpose::Snapshot { .. } | CapturePurpose::Archive))
         {
-            return Some(Replicas::of(self.record, Retention::Named));
+            return Some(Replicas::of_snapshot(self.record));
         }
         let is_listed = users().any(|purpose| matches!(purpose, CapturePurpose::Checkpoint { .. }));
         is_listed.then(|| Replicas::of_history_entry(self.record))

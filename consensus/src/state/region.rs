@@ -46,8 +46,8 @@ pub use scheduling::moves::Move;
 pub use scheduling::queue::{TIMED_OUT_MAX, WAITING_MAX, Waiting};
 pub use storage::bucket::{BUCKET_LAG_MS_MAX, BucketCopy, BucketUpdate};
 pub use storage::capture::{
-    CAPTURES_MAX, CaptureKind, CaptureOutcome, CapturePurpose, Checkpoint, Disk, MemoryOutcome, MemoryPolicy,
-    SnapshotTaken,
+    CAPTURES_MAX, CaptureKind, CaptureOutcome, CapturePurpose, Checkpoint, Disk, ForkSource, MemoryOutcome,
+    MemoryPolicy, SnapshotTaken,
 };
 pub use storage::fork_batch::{FORK_BATCH_MAX, ForkBatch};
 pub use storage::history::{History, HistoryCommand, HistoryEntry};

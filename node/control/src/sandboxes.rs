@@ -5,6 +5,7 @@ pub mod claim;
 pub(crate) mod create;
 mod default_labels;
 pub(crate) mod disk;
+mod disk_source;
 pub(crate) mod egress;
 mod fork_batch;
 mod history;

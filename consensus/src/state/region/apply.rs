@@ -96,8 +96,8 @@ impl RegionState {
             RevokePreviewToken { sandbox_id, port, token_hash } => {
                 self.revoke_preview_token(sandbox_id, port, token_hash)
             }
-            ForkSandbox { parent, sandbox_id, sandbox, now_ms, memory } => {
-                self.fork_sandbox(parent, sandbox_id, *sandbox, memory, now_ms)
+            ForkSandbox { parent, sandbox_id, sandbox, now_ms, memory, source } => {
+                self.fork_sandbox(parent, sandbox_id, *sandbox, memory, source, now_ms)
             }
             ForkMany { batch, now_ms } => self.fork_many(&batch, now_ms),
             History { sandbox_id, command, now_ms } => self.apply_history(sandbox_id, command, now_ms),

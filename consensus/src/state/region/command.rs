@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     BucketUpdate, BuildOutcome, CaptureKind, CaptureOutcome, Checkpoint, CreateRequest, DefaultQuota,
-    ForkBatch, HistoryCommand, Issuer, MemoryOutcome, MemoryPolicy, Move, NodeHealth, QuotaChange, Timeout,
-    TimeoutChange,
+    ForkBatch, ForkSource, HistoryCommand, Issuer, MemoryOutcome, MemoryPolicy, Move, NodeHealth,
+    QuotaChange, Timeout, TimeoutChange,
 };
 use crate::state::outbox::OutboxCommand;
 
@@ -270,6 +270,8 @@ pub enum RegionCommand {
         now_ms: u64,
         #[serde(default, skip_serializing_if = "MemoryPolicy::is_nothing")]
         memory: MemoryPolicy,
+        #[serde(default, skip_serializing_if = "ForkSource::is_owner")]
+        source: ForkSource,
     },
     /// Creates forks that share one capture, in order, until the quota or the nodes are full. Rejected only if none
     /// can be created. Proposed only if every node supports it.

@@ -10,12 +10,16 @@ use atoll_api::tokens::PreviewToken;
 use atoll_cluster::owner::captures::{register_snapshot, snapshot_named};
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
+use atoll_consensus::capture::{Replicas, report_restore_point};
 use atoll_consensus::place::Requirements;
-use atoll_consensus::state::region::{Disk, MemoryPolicy, NewSandbox, RegionCommand, SandboxRecord};
+use atoll_consensus::state::region::{
+    CaptureOutcome, Checkpoint, Disk, MemoryPolicy, NewSandbox, RegionCommand, SandboxRecord,
+};
 use atoll_ops::{OpError, SandboxReference, SandboxView, regional as ops};
 use tokio::time::Instant;
 use tracing::info;
 
+use super::disk_source::{DiskSource, fork_source};
 use super::saving;
 use crate::plane::not_found;
 use crate::region::{RegionHandler, unavailable};
@@ -40,7 +44,7 @@ impl RegionHandler {
         name: String,
         memory: Option<bool>,
     ) -> Result<SandboxView, OpError> {
-        let view = self.find_reachable(caller, sandbox).await?;
+        let (view, source) = self.find_disk(caller, sandbox).await?;
         // Mounts are not part of a snapshot, so restored processes would lose access to them.
         let has_mounts =
             !view.record.spec.volumes.mounted().is_empty() || !view.record.spec.buckets.is_empty();
@@ -54,10 +58,9 @@ impl RegionHandler {
         }
         let deadline = self.save_before_capture(&view).await?;
         let (sandbox_id, id) = (view.sandbox_id, uuid::Uuid::new_v4());
-        if let (Phase::Archived, Disk::Checkpoint(checkpoint)) =
-            (&view.record.phase, &view.record.storage.disk)
-        {
-            register_snapshot(&self.cluster, sandbox_id, &view.record, id, &name, checkpoint, None)
+        if let DiskSource::Image(disk) = source {
+            self.confirm_replicas(&disk, &Replicas::of_snapshot(&view.record), deadline).await?;
+            register_snapshot(&self.cluster, sandbox_id, &view.record, id, &name, &disk, None)
                 .await
                 .map_err(unavailable)?
                 .map_err(OpError::Conflict)?;
@@ -94,7 +97,7 @@ impl RegionHandler {
         let view = self.find_forkable(caller, &sandbox).await?;
         let memory = self.memory_to_capture(&view.record, memory)?;
         let near = self.placement_constraint(&view, view.record.placement.node_id);
-        let (parent, record) = (view.sandbox_id, view.record);
+        let (parent, source, record) = (view.sandbox_id, fork_source(&view.record), view.record);
         let sandbox_id = SandboxId::new(parent.region(), rand::random());
         let name = name.unwrap_or_else(|| sandbox_id.to_string());
         let new = NewSandbox { name, request, ..self.fork_of(record, sandbox_id) };
@@ -106,6 +109,7 @@ impl RegionHandler {
             sandbox: Box::new(NewSandbox { node_id, ..new.clone() }),
             now_ms: now_ms(),
             memory,
+            source,
         });
         let _trace_guard = placed.await?;
         info!(%parent, %sandbox_id, ?memory, "forked");
@@ -126,7 +130,7 @@ impl RegionHandler {
         caller: &Caller,
         sandbox: &SandboxReference,
     ) -> Result<SandboxView, OpError> {
-        let view = self.find_reachable(caller, sandbox).await?;
+        let (view, _) = self.find_disk(caller, sandbox).await?;
         if view.record.spec.isolation
             < self.cluster.read(|state| state.required_isolation(caller.organization_id))
         {
@@ -218,7 +222,7 @@ impl RegionHandler {
         caller: &Caller,
         sandbox: &SandboxReference,
     ) -> Result<SandboxView, OpError> {
-        let view = self.find_reachable(caller, sandbox).await?;
+        let (view, source) = self.find_disk(caller, sandbox).await?;
         if view.record.desired == Desired::Archived {
             return Err(OpError::BadRequest("the sandbox is archived already".to_owned()));
         }
@@ -227,7 +231,17 @@ impl RegionHandler {
         if *view.record.phase_for_users() == Phase::Stopped {
             self.save_disks(self.volumes_to_save(&view.record), deadline).await?;
         }
-        self.archive_disk(view.sandbox_id, deadline).await
+        let DiskSource::Image(disk) = source else {
+            return self.archive_disk(view.sandbox_id, deadline).await;
+        };
+        if !self.group.read(|state| state.may_restart(&view.record)) {
+            return Err(self.unreachable(&view.record));
+        }
+        let holders = self.confirm_replicas(&disk, &Replicas::of_snapshot(&view.record), deadline).await?;
+        let (sandbox_id, outcome) = (view.sandbox_id, CaptureOutcome::Taken(Checkpoint { holders, ..disk }));
+        self.propose(report_restore_point(sandbox_id, view.record.placement, outcome, now_ms())).await?;
+        self.propose(RegionCommand::ArchiveLost { sandbox_id, now_ms: now_ms() }).await?;
+        self.find(caller, sandbox)
     }
 
     /// Archives a stopped sandbox without saving its volumes.
@@ -329,19 +343,6 @@ impl RegionHandler {
         let more = if forks.len() > MAX_LISTED_FORKS { " and others" } else { "" };
         let named = forks[..forks.len().min(MAX_LISTED_FORKS)].join(", ");
         Err(OpError::BadRequest(format!("the sandbox has forks: delete {named}{more} first")))
-    }
-
-    /// Finds a sandbox, and fails if its node is lost, because only that node has the disk.
-    pub(super) async fn find_reachable(
-        &self,
-        caller: &Caller,
-        sandbox: &SandboxReference,
-    ) -> Result<SandboxView, OpError> {
-        let view = self.find_latest(caller, sandbox).await?;
-        match view.record.phase {
-            Phase::Lost => Err(OpError::node_lost("and cannot be reached; try again when the node is back")),
-            _ => Ok(view),
-        }
     }
 }
 

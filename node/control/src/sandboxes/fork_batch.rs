@@ -15,6 +15,7 @@ use atoll_ops::{OpError, SandboxView, regional as ops};
 use tracing::info;
 
 use super::create::PlacementConstraint;
+use super::disk_source::fork_source;
 use crate::region::{RegionHandler, SETTLE_TIMEOUT, map_rejection};
 
 type ForkResults = Vec<Result<SandboxView, OpError>>;
@@ -85,11 +86,13 @@ impl RegionHandler {
         let (parent, secret) = (view.sandbox_id, self.secrets.current());
         let ids = (0..count).map(|_| SandboxId::new(parent.region(), rand::random()));
         let forks: Vec<_> = ids.map(|id| (id, PreviewToken::derive(secret.reveal(), id).hash())).collect();
+        let source = fork_source(&view.record);
         let template = NewSandbox { request, ..self.fork_of(view.record, forks[0].0) };
         let needs = Requirements::from(&template.spec);
         let placed = self.place(needs, constraint, |first| {
             let nodes = self.batch_nodes(first, needs, constraint);
-            let batch = ForkBatch { parent, template: template.clone(), forks: forks.clone(), nodes, memory };
+            let batch =
+                ForkBatch { parent, template: template.clone(), forks: forks.clone(), nodes, memory, source };
             RegionCommand::ForkMany { batch: Box::new(batch), now_ms: now_ms() }
         });
         drop(placed.await?);

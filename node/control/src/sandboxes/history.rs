@@ -5,12 +5,17 @@ use std::time::Instant;
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{Generation, NodeId, SandboxId};
-use atoll_api::sandbox::{Desired, Placement};
+use atoll_api::sandbox::{Phase, Placement};
+use atoll_cluster::leader::queue::placement_exclusions;
 use atoll_cluster::owner::checkpoint_size::disk_layers;
 use atoll_common::clock::now_ms;
+use atoll_consensus::Feature;
 use atoll_consensus::capture::{NO_REPLICA, Replicas};
 use atoll_consensus::place::Requirements;
-use atoll_consensus::state::region::{Disk, HistoryCommand, HistoryEntry, RegionCommand, SandboxRecord};
+use atoll_consensus::plan::rollback_target;
+use atoll_consensus::state::region::{
+    Checkpoint, HistoryCommand, HistoryEntry, RegionCommand, RegionRejection, SandboxRecord,
+};
 use atoll_images::history::diff;
 use atoll_ops::{OpError, SandboxView, regional as ops};
 use futures_util::future::join;
@@ -18,9 +23,10 @@ use tracing::info;
 use uuid::Uuid;
 
 use super::disk::remaining;
+use super::disk_source::DiskSource;
 use super::fork_batch::has_launched;
 use crate::plane::not_found;
-use crate::region::{RegionHandler, SETTLE_TIMEOUT};
+use crate::region::{RegionHandler, SETTLE_TIMEOUT, map_rejection};
 
 impl RegionHandler {
     pub(crate) async fn create_checkpoint(
@@ -28,21 +34,35 @@ impl RegionHandler {
         caller: &Caller,
         ops::CreateCheckpoint { sandbox, name, memory }: ops::CreateCheckpoint,
     ) -> Result<HistoryEntry, OpError> {
-        let view = self.find_reachable(caller, &sandbox).await?;
+        let (view, source) = self.find_disk(caller, &sandbox).await?;
         // Only nodes with the Docker runtime cannot link sandboxes.
         if self.peers.cannot_link(view.record.placement.node_id) {
             let message = "the Docker runtime does not support checkpoints; take a snapshot instead";
             return Err(OpError::BadRequest(message.into()));
         }
+        // The archive could be complete before the command is applied, and its layers are not measured yet.
+        if view.record.phase == Phase::Archiving {
+            return Err(map_rejection(RegionRejection::InTransition));
+        }
         let (id, memory) = (Uuid::new_v4(), self.memory_to_capture(&view.record, memory)?);
         let deadline = self.save_before_capture(&view).await?;
-        let archive_layers = match (view.record.desired, &view.record.storage.disk) {
-            (Desired::Archived, Disk::Checkpoint(archive)) => {
-                disk_layers(&self.store, &view.record.spec.image, &archive.image, archive.bytes).await
+        let create = match source {
+            DiskSource::Owner => HistoryCommand::Create { id, name, memory, archive_layers: Vec::new() },
+            DiskSource::Image(disk) => {
+                let holders =
+                    self.confirm_replicas(&disk, &Replicas::of_history_entry(&view.record), deadline).await?;
+                let layers = disk_layers(&self.store, &view.record.spec.image, &disk.image, disk.bytes).await;
+                match self.cluster.supports(Feature::OwnerlessDisks) {
+                    true => HistoryCommand::Add {
+                        id,
+                        name,
+                        disk: Box::new(Checkpoint { holders, ..disk }),
+                        layers,
+                    },
+                    false => HistoryCommand::Create { id, name, memory, archive_layers: layers },
+                }
             }
-            _ => Vec::new(),
         };
-        let create = HistoryCommand::Create { id, name, memory, archive_layers };
         self.propose(history_command(view.sandbox_id, create)).await?;
         let is_reported = |record: &SandboxRecord| record.pending_checkpoints().all(|(other, _)| other != id);
         let settled = self.wait_for(view.sandbox_id, remaining(deadline), is_reported).await?;
@@ -77,7 +97,7 @@ impl RegionHandler {
         ops::RestoreCheckpoint { sandbox, checkpoint, memory }: ops::RestoreCheckpoint,
     ) -> Result<SandboxView, OpError> {
         let started = Instant::now();
-        let view = self.find_reachable(caller, &sandbox).await?;
+        let view = self.find_latest(caller, &sandbox).await?;
         let entry = find_checkpoint(&view.record, &checkpoint)?.clone();
         if memory == Some(true) && entry.memory.is_none() {
             let message = format!("checkpoint {checkpoint} has no memory; omit memory to restore its files");
@@ -86,31 +106,53 @@ impl RegionHandler {
         let view = self.follow_volumes(caller, view).await?;
         let (sandbox_id, record) = (view.sandbox_id, &view.record);
         let generation = Generation(record.placement.generation.0.saturating_add(1));
-        let holders = self.prepare_rollback(record, &entry).await?;
+        let target = self.rollback_node(sandbox_id, record)?;
+        let holders = self.prepare_rollback(target.unwrap_or(self.peers.me()), record, &entry).await?;
         let roll_back = |node_id| {
             let (placement, with_memory) = (Placement { node_id, generation }, memory != Some(false));
             let (id, holders) = (entry.id, holders.clone());
             history_command(sandbox_id, HistoryCommand::RollBack { id, placement, with_memory, holders })
         };
-        if record.is_archived() {
-            let constraint = self.placement_constraint(&view, self.peers.me())?;
-            drop(self.place(Requirements::from(&record.spec), constraint, roll_back).await?);
-        } else {
-            self.propose(roll_back(record.placement.node_id)).await?;
+        match target {
+            Some(node_id) => self.propose(roll_back(node_id)).await?,
+            // This evicts members of warm pools, or explains why no node has capacity.
+            None => {
+                let constraint = self.placement_constraint(&view, self.peers.me())?;
+                drop(self.place(Requirements::from(&record.spec), constraint, roll_back).await?);
+            }
         }
         info!(%sandbox_id, checkpoint = %entry.id, "rolled back");
         let remaining = SETTLE_TIMEOUT.saturating_sub(started.elapsed());
         self.wait_for(sandbox_id, remaining, has_launched).await?.ok_or_else(|| not_found(&sandbox))
     }
 
+    /// Returns the node on which the sandbox restarts, or `None` if it needs a new node and none has capacity.
+    fn rollback_node(
+        &self,
+        sandbox_id: SandboxId,
+        record: &SandboxRecord,
+    ) -> Result<Option<NodeId>, OpError> {
+        let may_move = self.group.read(|state| state.may_roll_back_elsewhere(record))
+            && (record.is_archived() || self.cluster.supports(Feature::OwnerlessDisks));
+        match record.phase {
+            _ if may_move => {
+                let loads = self.peers.loads();
+                let exclusions = placement_exclusions(&self.cluster, &self.group, &self.peers);
+                Ok(self.group.read(|state| rollback_target(state, &loads, &exclusions, sandbox_id, record)))
+            }
+            Phase::Lost => Err(self.unreachable(record)),
+            _ => Ok(Some(record.placement.node_id)),
+        }
+    }
+
     /// Unpacks the checkpoint on a node, replicates it and returns its holders. A rollback discards the current
     /// disk, so the checkpoint must be readable and have a replica.
     async fn prepare_rollback(
         &self,
+        node_id: NodeId,
         record: &SandboxRecord,
         entry: &HistoryEntry,
     ) -> Result<BTreeSet<NodeId>, OpError> {
-        let node_id = if record.is_archived() { self.peers.me() } else { record.placement.node_id };
         let disk = &entry.disk;
         let replicas = Replicas { preferred: disk.holders.clone(), ..Replicas::of_history_entry(record) };
         let preparing = join(

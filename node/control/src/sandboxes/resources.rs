@@ -36,7 +36,7 @@ impl RegionHandler {
         let view = self.find_latest(caller, &sandbox).await?;
         let (sandbox_id, record) = (view.sandbox_id, &view.record);
         if record.phase == Phase::Lost {
-            return Err(OpError::node_lost("and cannot be reached; it can be resized when the node is back"));
+            return Err(self.unreachable(record));
         }
         let before = record.spec.resources;
         let resources = Resources {

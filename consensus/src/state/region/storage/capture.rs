@@ -99,6 +99,23 @@ pub enum MemoryPolicy {
     Required,
 }
 
+/// Where a fork gets its disk from, unless its parent is archived.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ForkSource {
+    /// A capture by the parent's owner.
+    #[default]
+    Owner,
+    /// The restore point of a parent that had stopped before its node was lost. Requires
+    /// [`crate::Feature::OwnerlessDisks`].
+    RestorePoint,
+}
+
+impl ForkSource {
+    pub fn is_owner(&self) -> bool {
+        *self == ForkSource::Owner
+    }
+}
+
 /// The result of capturing memory for forks that resume from it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemoryOutcome {
@@ -249,15 +266,16 @@ impl RegionState {
         sandbox_id: SandboxId,
         sandbox: NewSandbox,
         memory: MemoryPolicy,
+        source: ForkSource,
         now_ms: u64,
     ) -> ApplyResult {
         if let Some(record) = self.sandboxes.get(&sandbox_id) {
             let is_duplicate = record.origin.parent == Some(parent) && record.matches_request(&sandbox);
             return if is_duplicate { Ok(()) } else { Err(RegionRejection::IdTaken) };
         }
-        let disk = self.disk_for_fork(parent, &sandbox)?;
-        self.create_fork(parent, sandbox_id, sandbox, disk, now_ms)?;
-        self.request_fork_capture(parent, CapturePurpose::Fork { child: sandbox_id, memory });
+        let disk = self.disk_for_fork(parent, &sandbox, source)?;
+        self.create_fork(parent, sandbox_id, sandbox, disk.clone(), now_ms)?;
+        self.request_fork_capture(parent, &disk, CapturePurpose::Fork { child: sandbox_id, memory });
         Ok(())
     }
 
@@ -266,17 +284,22 @@ impl RegionState {
         &self,
         parent: SandboxId,
         fork: &NewSandbox,
+        source: ForkSource,
     ) -> Result<Disk, RegionRejection> {
-        let source = self.live_record(parent)?;
-        if source.organization_id != fork.organization_id {
+        let parent = self.live_record(parent)?;
+        if parent.organization_id != fork.organization_id {
             return Err(RegionRejection::NotFound);
         }
-        if source.warm_pool().is_some() {
+        if parent.warm_pool().is_some() {
             return Err(RegionRejection::Unclaimed);
         }
-        match (&source.phase, &source.storage.disk) {
-            (Phase::Archived, archive @ Disk::Checkpoint(_)) => Ok(archive.clone()),
-            _ => check_capture(source).map(|()| Disk::Awaited),
+        match (&parent.phase, &parent.storage.disk, source) {
+            (Phase::Archived, archive @ Disk::Checkpoint(_), _) => Ok(archive.clone()),
+            (Phase::Lost, _, ForkSource::RestorePoint) if parent.desired == Desired::Stopped => {
+                let last = parent.restore_point().ok_or(RegionRejection::NoDisk)?;
+                Ok(Disk::Checkpoint(Checkpoint { mark: None, in_bucket: None, ..last.clone() }))
+            }
+            _ => check_capture(parent).map(|()| Disk::Awaited),
         }
     }
 
@@ -296,9 +319,9 @@ impl RegionState {
         Ok(())
     }
 
-    /// An archived parent needs no capture, because its forks start from the archive.
-    pub(super) fn request_fork_capture(&mut self, parent: SandboxId, purpose: CapturePurpose) {
-        if let Some(source) = self.sandboxes.get_mut(&parent).filter(|source| !source.is_archived()) {
+    /// Requests a capture, unless the forks start from an existing image.
+    pub(super) fn request_fork_capture(&mut self, parent: SandboxId, disk: &Disk, purpose: CapturePurpose) {
+        if let Some(source) = self.sandboxes.get_mut(&parent).filter(|_| *disk == Disk::Awaited) {
             source.request_capture(purpose);
             self.index.changes.push(parent);
         }

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::state::region::apply::ApplyResult;
 use crate::state::region::{
-    CapturePurpose, CreateRequest, MemoryPolicy, NewSandbox, NodeUsage, RegionRejection, RegionState,
+    CapturePurpose, CreateRequest, ForkSource, MemoryPolicy, NewSandbox, NodeUsage, RegionRejection,
+    RegionState,
 };
 
 /// The maximum number of forks in one request.
@@ -26,6 +27,8 @@ pub struct ForkBatch {
     /// The nodes that receive the forks in round-robin order. Full nodes are skipped.
     pub nodes: Vec<NodeId>,
     pub memory: MemoryPolicy,
+    #[serde(default, skip_serializing_if = "ForkSource::is_owner")]
+    pub source: ForkSource,
 }
 
 /// Derives a fork's idempotency key from that of its batch. The first fork has the batch's own key, which detects
@@ -49,7 +52,7 @@ impl RegionState {
     }
 
     pub(crate) fn fork_many(&mut self, batch: &ForkBatch, now_ms: u64) -> ApplyResult {
-        let ForkBatch { parent, template, forks, nodes, memory } = batch;
+        let ForkBatch { parent, template, forks, nodes, memory, source } = batch;
         if let Some(existing) = forks.iter().find_map(|(sandbox_id, _)| self.sandboxes.get(sandbox_id)) {
             let is_duplicate = existing.origin.parent == Some(*parent);
             return if is_duplicate { Ok(()) } else { Err(RegionRejection::IdTaken) };
@@ -60,7 +63,7 @@ impl RegionState {
         {
             return Err(RegionRejection::Repeated(earlier));
         }
-        let disk = self.disk_for_fork(*parent, template)?;
+        let disk = self.disk_for_fork(*parent, template, *source)?;
         let share = NodeUsage::of(template.spec.resources, Desired::Running);
         let (mut children, mut rotation) = (Vec::new(), nodes.iter().copied().cycle());
         let result =
@@ -85,7 +88,7 @@ impl RegionState {
         if children.is_empty() {
             return result;
         }
-        self.request_fork_capture(*parent, CapturePurpose::Forks { children, memory: *memory });
+        self.request_fork_capture(*parent, &disk, CapturePurpose::Forks { children, memory: *memory });
         Ok(())
     }
 

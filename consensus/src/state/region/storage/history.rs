@@ -47,14 +47,17 @@ pub enum HistoryCommand {
     /// Requests a manual checkpoint from the owner. An archived sandbox gets it immediately, with
     /// `archive_layers` as its layers.
     Create { id: Uuid, name: Option<String>, memory: MemoryPolicy, archive_layers: Vec<RetainedLayer> },
+    /// Adds a manual checkpoint that the proposer has replicated, because the sandbox is archived or its node is lost.
+    /// Requires [`crate::Feature::OwnerlessDisks`].
+    Add { id: Uuid, name: Option<String>, disk: Box<Checkpoint>, layers: Vec<RetainedLayer> },
     /// Records the layers of a pending manual checkpoint before it is replicated. Rejected if they do not fit.
     Admit { id: Uuid, layers: Vec<RetainedLayer> },
     /// Retains `image` if it is the latest periodic checkpoint, unless the history has it already.
     Keep { id: Uuid, image: String, layers: Vec<RetainedLayer> },
     /// Succeeds if the checkpoint is already gone.
     Delete { id: Uuid },
-    /// Restarts the sandbox from a checkpoint. Requires the next generation, on the same node unless the sandbox
-    /// is archived. `holders` are the nodes that have just confirmed a replica of the checkpoint's disk.
+    /// Restarts the sandbox from a checkpoint. Requires the next generation, on the same node unless
+    /// [`RegionState::may_roll_back_elsewhere`]. `holders` are the nodes that have just confirmed a replica of the checkpoint's disk.
     RollBack { id: Uuid, placement: Placement, with_memory: bool, holders: BTreeSet<NodeId> },
 }
 
@@ -94,6 +97,27 @@ impl History {
             entry.memory.take_if(|image| !images.contains(image));
         }
     }
+}
+
+/// Checks the name and the number of manual checkpoints. Returns `false` for a repeated request.
+fn is_new_checkpoint(
+    record: &SandboxRecord,
+    id: Uuid,
+    name: &Option<String>,
+) -> Result<bool, RegionRejection> {
+    let manual = record.storage.history.entries.iter().filter(|entry| !entry.is_automatic);
+    let manual: Vec<_> =
+        manual.map(|entry| (entry.id, &entry.name)).chain(record.pending_checkpoints()).collect();
+    if manual.iter().any(|(other, _)| *other == id) {
+        return Ok(false);
+    }
+    if let Some(taken) = name.as_ref().filter(|_| manual.iter().any(|(_, other)| *other == name)) {
+        return Err(RegionRejection::CheckpointNameTaken(taken.clone()));
+    }
+    if manual.len() >= HISTORY_MAX {
+        return Err(RegionRejection::TooManyCheckpoints(HISTORY_MAX));
+    }
+    Ok(true)
 }
 
 fn captured_images(
@@ -222,7 +246,8 @@ impl SandboxRecord {
         self.storage.checkpoint_failure = None;
         self.storage.is_unsaved = false;
         // A pending sandbox is rescheduled without fencing, which is unsafe while its old incarnation may run.
-        self.phase = if self.is_archived() { Phase::Pending } else { Phase::Starting };
+        let has_moved = self.is_archived() || placement.node_id != self.placement.node_id;
+        self.phase = if has_moved { Phase::Pending } else { Phase::Starting };
         self.placement = placement;
         self.desired = Desired::Running;
         self.desired_version = self.desired_version.saturating_add(1);
@@ -245,6 +270,15 @@ impl RegionState {
         match command {
             HistoryCommand::Create { id, name, memory, archive_layers } => {
                 self.create_checkpoint(sandbox_id, id, name, memory, archive_layers, now_ms)?
+            }
+            HistoryCommand::Add { id, name, disk, layers } => {
+                let record = self.live_record(sandbox_id)?;
+                if !record.is_archived() && record.phase != Phase::Lost {
+                    return Err(RegionRejection::InTransition);
+                }
+                if is_new_checkpoint(record, id, &name)? {
+                    self.add_checkpoint(sandbox_id, id, name, *disk, layers, now_ms)?;
+                }
             }
             HistoryCommand::Admit { id, layers } => {
                 self.check_history_size(sandbox_id, &layers)?;
@@ -278,30 +312,33 @@ impl RegionState {
         now_ms: u64,
     ) -> ApplyResult {
         let record = self.live_record(sandbox_id)?;
-        let manual = record.storage.history.entries.iter().filter(|entry| !entry.is_automatic);
-        let manual: Vec<_> =
-            manual.map(|entry| (entry.id, &entry.name)).chain(record.pending_checkpoints()).collect();
-        if manual.iter().any(|(other, _)| *other == id) {
+        if !is_new_checkpoint(record, id, &name)? {
             return Ok(());
-        }
-        if let Some(taken) = name.as_ref().filter(|_| manual.iter().any(|(_, other)| **other == name)) {
-            return Err(RegionRejection::CheckpointNameTaken(taken.clone()));
-        }
-        if manual.len() >= HISTORY_MAX {
-            return Err(RegionRejection::TooManyCheckpoints(HISTORY_MAX));
         }
         if let (Phase::Archived, Disk::Checkpoint(archive)) = (&record.phase, &record.storage.disk) {
-            let budget = self.check_history_size(sandbox_id, &archive_layers)?;
-            let disk = Checkpoint { taken_at_ms: now_ms, ..archive.clone() };
-            let entry =
-                HistoryEntry { id, name, is_automatic: false, disk, memory: None, layers: archive_layers };
-            self.update_record(sandbox_id, |record| record.add_to_history(entry, &budget));
-            return Ok(());
+            return self.add_checkpoint(sandbox_id, id, name, archive.clone(), archive_layers, now_ms);
         }
         check_capture(record)?;
         self.set_setting(sandbox_id, now_ms, |record| {
             record.request_capture(CapturePurpose::Checkpoint { id, name, memory, layers: Vec::new() });
         })
+    }
+
+    /// Adds a manual checkpoint from an existing image.
+    fn add_checkpoint(
+        &mut self,
+        sandbox_id: SandboxId,
+        id: Uuid,
+        name: Option<String>,
+        disk: Checkpoint,
+        layers: Vec<RetainedLayer>,
+        now_ms: u64,
+    ) -> ApplyResult {
+        let budget = self.check_history_size(sandbox_id, &layers)?;
+        let disk = Checkpoint { taken_at_ms: now_ms, ..disk };
+        let entry = HistoryEntry { id, name, is_automatic: false, disk, memory: None, layers };
+        self.update_record(sandbox_id, |record| record.add_to_history(entry, &budget));
+        Ok(())
     }
 
     fn roll_back(
@@ -337,17 +374,18 @@ impl RegionState {
     /// Checks that the sandbox may run on the node after a rollback.
     fn check_restart(&self, record: &SandboxRecord, node_id: NodeId) -> ApplyResult {
         let share = NodeUsage::of(record.spec.resources, Desired::Running);
-        if record.is_archived() {
-            self.check_quota(record.organization_id, share)?;
+        let reserved = NodeUsage::for_record(record);
+        let is_elsewhere = record.is_archived() || node_id != record.placement.node_id;
+        if is_elsewhere && self.may_roll_back_elsewhere(record) {
+            self.check_quota(record.organization_id, share.saturating_sub(reserved))?;
             return self.check_capacity(node_id, share);
         }
-        if record.desired == Desired::Archived || node_id != record.placement.node_id {
+        if record.desired == Desired::Archived || is_elsewhere {
             return Err(RegionRejection::InTransition);
         }
         if record.phase == Phase::Lost || !self.is_up(&node_id) {
             return Err(RegionRejection::NodeNotReady);
         }
-        let reserved = NodeUsage::of(record.spec.resources, record.desired);
         self.check_quota(record.organization_id, share.saturating_sub(reserved))?;
         self.check_resume_capacity(node_id, record.spec.resources, reserved)
     }

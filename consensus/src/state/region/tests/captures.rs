@@ -19,6 +19,7 @@ fn fork_with(parent: u8, child: u8, memory: MemoryPolicy) -> RegionCommand {
         sandbox,
         now_ms: NOW_MS,
         memory,
+        source: Default::default(),
     }
 }
 
@@ -224,6 +225,7 @@ fn cross_organization_fork_is_rejected() {
         sandbox: Box::new(foreign),
         now_ms: NOW_MS,
         memory: MemoryPolicy::Nothing,
+        source: Default::default(),
     };
 
     world.reject(fork, NotFound);

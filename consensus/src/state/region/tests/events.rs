@@ -90,6 +90,7 @@ fn fork_and_volume_each_emit_one_create_event() {
         sandbox: Box::new(new_sandbox("fork", 1)),
         now_ms: NOW_MS,
         memory: MemoryPolicy::Nothing,
+        source: Default::default(),
     });
     world.accept(create(3, volume));
 

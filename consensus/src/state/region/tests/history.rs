@@ -300,6 +300,7 @@ fn a_batch_shares_one_capture_and_stops_when_the_nodes_are_full() {
             forks: (first..first + 10).map(|n| (sandbox_id(n), token(n))).collect(),
             nodes: vec![NodeId(1), NodeId(2)],
             memory: MemoryPolicy::Nothing,
+            source: Default::default(),
         }),
         now_ms: NOW_MS,
     };
@@ -326,6 +327,7 @@ fn the_key_of_a_batch_is_taken_until_all_its_forks_are_deleted() {
             forks: (first..first + 2).map(|n| (sandbox_id(n), token(n))).collect(),
             nodes: vec![NodeId(2)],
             memory: MemoryPolicy::Nothing,
+            source: Default::default(),
         }),
         now_ms: NOW_MS,
     };
@@ -340,4 +342,59 @@ fn the_key_of_a_batch_is_taken_until_all_its_forks_are_deleted() {
 
     world.accept(world.set_desired(11, Desired::Deleted));
     world.accept(batch(20));
+}
+
+/// Sandbox 1 has checkpoint 1, and had stopped with the restore point 2 before its node was lost.
+fn stopped_on_lost_node() -> World {
+    let mut world = with_checkpoints(1);
+    world.accept(declare_fencing(1));
+    world.accept(periodic(2));
+    world.accept(world.set_desired(1, Desired::Stopped));
+    world.accept(world.report(1, Phase::Stopped));
+    world.health(1, NodeHealth::Down)
+}
+
+#[test]
+fn a_sandbox_of_a_lost_node_rolls_back_on_another_node() {
+    let mut world = stopped_on_lost_node();
+    world.reject(roll_back(1, at(1, 2)), NodeNotReady);
+
+    world.accept(roll_back(1, at(2, 2)));
+
+    assert_eq!((world.phase(1), world.record(1).placement), (&Phase::Pending, at(2, 2)));
+    assert_eq!(world.record(1).image(), Some(checkpoint(1).image.as_str()));
+    assert_eq!(world.record(1).storage.failover, None);
+}
+
+#[test]
+fn a_rollback_stays_on_a_lost_node_that_does_not_fence() {
+    with_checkpoints(1).health(1, NodeHealth::Down).reject(roll_back(1, at(2, 2)), InTransition);
+}
+
+#[test]
+fn a_stopped_sandbox_of_a_lost_node_is_forked_and_checkpointed_from_its_restore_point() {
+    let fork = |source| RegionCommand::ForkSandbox {
+        parent: sandbox_id(1),
+        sandbox_id: sandbox_id(2),
+        sandbox: Box::new(new_sandbox("fork", 2)),
+        now_ms: NOW_MS,
+        memory: MemoryPolicy::Nothing,
+        source,
+    };
+    let add = |n, name: &str| {
+        let (name, disk) = (Some(name.to_owned()), Box::new(checkpoint(2)));
+        command(HistoryCommand::Add { id: id(n), name, disk, layers: Vec::new() })
+    };
+    let mut world = stopped_on_lost_node();
+    world.reject(fork(ForkSource::Owner), NoDisk);
+    world.reject(add(2, "c1"), CheckpointNameTaken("c1".into()));
+
+    world.accept(fork(ForkSource::RestorePoint));
+    world.accept(add(2, "c2"));
+    world.accept(add(2, "c2"));
+
+    assert_eq!(world.record(2).image(), Some(checkpoint(2).image.as_str()));
+    assert_eq!(ids(&world), [id(1), id(2)]);
+    assert!(world.record(1).storage.captures.is_empty());
+    with_checkpoints(0).reject(add(2, "c2"), InTransition);
 }

@@ -178,7 +178,7 @@ fn any_command() -> impl Strategy<Value = RegionCommand> {
         }),
         4 => (a_sandbox(), a_sandbox(), a_new_sandbox(), a_time(), a_memory_policy()).prop_map(
             |(parent, sandbox_id, sandbox, now_ms, memory)| {
-                ForkSandbox { parent, sandbox_id, sandbox, now_ms, memory }
+                ForkSandbox { parent, sandbox_id, sandbox, now_ms, memory, source: Default::default() }
             }
         ),
         4 => (a_sandbox(), 1..=2u128, a_new_sandbox(), a_time()).prop_map(|(sandbox_id, id, sandbox, now_ms)| {

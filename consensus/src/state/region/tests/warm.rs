@@ -217,6 +217,7 @@ fn unclaimed_member_only_allows_delete() {
         sandbox: Box::new(new_sandbox("s2", 1)),
         now_ms: NOW_MS,
         memory: MemoryPolicy::Nothing,
+        source: Default::default(),
     };
     let id = uuid::Uuid::from_u128(9);
     let snapshot = RegionCommand::SnapshotSandbox {

@@ -56,7 +56,8 @@ impl RegionState {
             }
             History {
                 sandbox_id,
-                command: HistoryCommand::Create { .. } | HistoryCommand::Keep { .. },
+                command:
+                    HistoryCommand::Create { .. } | HistoryCommand::Add { .. } | HistoryCommand::Keep { .. },
                 ..
             } => {
                 self.sandboxes.get(sandbox_id).map(|record| (record.organization_id, 0, HISTORY_ENTRY_BYTES))
