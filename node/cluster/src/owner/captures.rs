@@ -21,6 +21,8 @@ use atoll_store::replicator::Replicator;
 use atoll_store::retention::fetch_base;
 use tracing::warn;
 
+use super::checkpoint_size::HistoryMeter;
+
 pub use snapshots::{register_snapshot, snapshot_named};
 
 /// Histories are never evicted, so they stop growing before the runner has to freeze sandboxes that write.
@@ -82,6 +84,10 @@ impl Captures {
                 .filter(|record| record.placement == placement)
                 .cloned()
         })
+    }
+
+    fn meter<'a>(&'a self, sandbox_id: SandboxId, record: &'a SandboxRecord) -> HistoryMeter<'a> {
+        HistoryMeter { store: &self.store, region: &self.region, sandbox_id, record }
     }
 
     /// Describes an image that only this node has.

@@ -2,25 +2,61 @@
 
 use std::time::Duration;
 
+use atoll_api::ids::SandboxId;
 use atoll_api::tokens::TokenHash;
-use atoll_consensus::state::region::RetainedLayer;
+use atoll_consensus::group::RegionGroup;
+use atoll_consensus::state::region::{Checkpoint, RetainedLayer, SandboxRecord};
+use atoll_images::history::{Pruned, prune};
 use atoll_images::store::Store;
-use atoll_runtime::{Compression, Layer};
+use atoll_runtime::{Compression, Image, Layer};
+use tracing::warn;
 
 /// Bounds the wait for a manifest that is not on this node.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the layers that `image` adds to `snapshot`. If either manifest is unavailable, the image counts as one
-/// unshared layer of `written_bytes`, so that the checkpoint still succeeds.
-pub async fn disk_layers(
-    store: &Store,
-    snapshot: &str,
-    image: &str,
-    written_bytes: u64,
-) -> Vec<RetainedLayer> {
-    match tokio::join!(layers_of(store, snapshot), layers_of(store, image)) {
-        (Some(base), Some(layers)) => added_layers(&base, &layers),
-        _ => vec![retained(image, written_bytes)],
+/// Measures the images of one sandbox.
+pub struct HistoryMeter<'a> {
+    pub store: &'a Store,
+    pub region: &'a RegionGroup,
+    pub sandbox_id: SandboxId,
+    pub record: &'a SandboxRecord,
+}
+
+impl HistoryMeter<'_> {
+    /// Returns the layers that a checkpoint adds to the sandbox's snapshot. If either manifest is unavailable, the image
+    /// counts as one unshared layer, so that the checkpoint still succeeds.
+    pub async fn layers(&self, disk: &Checkpoint) -> Vec<RetainedLayer> {
+        match self.resolve(disk).await {
+            Some((base, image)) => added_layers(&base.layers, &image.layers),
+            None => vec![retained(&disk.image, disk.bytes)],
+        }
+    }
+
+    /// Returns an image with the same files and without deleted data, if the checkpoint and its `memory` would
+    /// otherwise exceed the size limit. The caller must replicate that image.
+    pub async fn prune_to_fit(&self, disk: &Checkpoint, memory: Option<RetainedLayer>) -> Option<Pruned> {
+        let (base, image) = self.resolve(disk).await?;
+        let added = added_layers(&base.layers, &image.layers);
+        let layers: Vec<RetainedLayer> = added.iter().copied().chain(memory).collect();
+        if self.region.read(|state| state.fits_in_history(self.sandbox_id, &layers)) {
+            return None;
+        }
+        // The layers of manual checkpoints count in any case, so a pruned copy would only add to them.
+        let manual = self.record.storage.history.entries.iter().filter(|entry| !entry.is_automatic);
+        let counted: Vec<&RetainedLayer> = manual.flat_map(|entry| &entry.layers).collect();
+        let may_rewrite = |layer: &Layer| {
+            let layer = retained_layer(layer);
+            added.contains(&layer) && !counted.contains(&&layer)
+        };
+        let pruned = Box::pin(prune(self.store, &image, may_rewrite)).await;
+        pruned.inspect_err(|error| warn!(image = disk.image, %error, "cannot prune a checkpoint")).ok()?
+    }
+
+    /// Returns the sandbox's snapshot and the checkpoint's image.
+    async fn resolve(&self, disk: &Checkpoint) -> Option<(Image, Image)> {
+        let (base, image) =
+            tokio::join!(resolve(self.store, &self.record.spec.image), resolve(self.store, &disk.image));
+        base.zip(image)
     }
 }
 
@@ -31,16 +67,19 @@ pub(super) fn retained(name: &str, bytes: u64) -> RetainedLayer {
     RetainedLayer { id, bytes }
 }
 
-async fn layers_of(store: &Store, image: &str) -> Option<Vec<Layer>> {
-    let resolved = tokio::time::timeout(RESOLVE_TIMEOUT, Box::pin(store.resolve(image))).await;
-    Some(resolved.ok()?.ok()?.layers)
+fn retained_layer(layer: &Layer) -> RetainedLayer {
+    retained(&layer.blob.to_string(), layer.blob_bytes)
+}
+
+async fn resolve(store: &Store, image: &str) -> Option<Image> {
+    tokio::time::timeout(RESOLVE_TIMEOUT, Box::pin(store.resolve(image))).await.ok()?.ok()
 }
 
 fn added_layers(base: &[Layer], layers: &[Layer]) -> Vec<RetainedLayer> {
     // Captured layers are uncompressed.
     let captured = layers.iter().filter(|layer| layer.compression == Compression::None);
     let added = captured.filter(|layer| base.iter().all(|other| other.diff_id != layer.diff_id));
-    added.map(|layer| retained(&layer.blob.to_string(), layer.blob_bytes)).collect()
+    added.map(retained_layer).collect()
 }
 
 #[cfg(test)]

@@ -7,14 +7,14 @@ use atoll_api::access::Caller;
 use atoll_api::ids::{Generation, NodeId, SandboxId};
 use atoll_api::sandbox::{Phase, Placement};
 use atoll_cluster::leader::queue::placement_exclusions;
-use atoll_cluster::owner::checkpoint_size::disk_layers;
+use atoll_cluster::owner::checkpoint_size::HistoryMeter;
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::capture::{NO_REPLICA, Replicas};
 use atoll_consensus::place::Requirements;
 use atoll_consensus::plan::rollback_target;
 use atoll_consensus::state::region::{
-    Checkpoint, HistoryCommand, HistoryEntry, RegionCommand, RegionRejection, SandboxRecord,
+    Checkpoint, HistoryCommand, HistoryEntry, MemoryPolicy, RegionCommand, RegionRejection, SandboxRecord,
 };
 use atoll_images::history::diff;
 use atoll_ops::{OpError, SandboxView, regional as ops};
@@ -48,20 +48,7 @@ impl RegionHandler {
         let deadline = self.save_before_capture(&view).await?;
         let create = match source {
             DiskSource::Owner => HistoryCommand::Create { id, name, memory, archive_layers: Vec::new() },
-            DiskSource::Image(disk) => {
-                let holders =
-                    self.confirm_replicas(&disk, &Replicas::of_history_entry(&view.record), deadline).await?;
-                let layers = disk_layers(&self.store, &view.record.spec.image, &disk.image, disk.bytes).await;
-                match self.cluster.supports(Feature::OwnerlessDisks) {
-                    true => HistoryCommand::Add {
-                        id,
-                        name,
-                        disk: Box::new(Checkpoint { holders, ..disk }),
-                        layers,
-                    },
-                    false => HistoryCommand::Create { id, name, memory, archive_layers: layers },
-                }
-            }
+            DiskSource::Image(disk) => self.checkpoint_from_image(&view, id, name, disk, deadline).await?,
         };
         self.propose(history_command(view.sandbox_id, create)).await?;
         let is_reported = |record: &SandboxRecord| record.pending_checkpoints().all(|(other, _)| other != id);
@@ -78,6 +65,29 @@ impl RegionHandler {
             let reason = failure.map_or("try again", |(_, reason)| reason);
             OpError::Conflict(format!("the checkpoint was not created: {reason}"))
         })
+    }
+
+    /// Replicates the image of a sandbox without an owner, and returns the command that adds it to the history.
+    async fn checkpoint_from_image(
+        &self,
+        SandboxView { sandbox_id, record, .. }: &SandboxView,
+        id: Uuid,
+        name: Option<String>,
+        mut disk: Checkpoint,
+        deadline: tokio::time::Instant,
+    ) -> Result<HistoryCommand, OpError> {
+        let meter = HistoryMeter { store: &self.store, region: &self.group, sandbox_id: *sandbox_id, record };
+        if !self.cluster.supports(Feature::OwnerlessDisks) {
+            let archive_layers = meter.layers(&disk).await;
+            return Ok(HistoryCommand::Create { id, name, memory: MemoryPolicy::Nothing, archive_layers });
+        }
+        let pruned = meter.prune_to_fit(&disk, None).await;
+        if let Some(pruned) = &pruned {
+            disk.image.clone_from(&pruned.reference);
+        }
+        disk.holders = self.confirm_replicas(&disk, &Replicas::of_history_entry(record), deadline).await?;
+        let layers = meter.layers(&disk).await;
+        Ok(HistoryCommand::Add { id, name, disk: Box::new(disk), layers })
     }
 
     pub(crate) async fn delete_checkpoint(

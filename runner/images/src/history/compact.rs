@@ -25,9 +25,9 @@ const UNMERGED_LAYERS: usize = 22;
 /// Keeps a merged layer within the size that the runtime unpacks.
 const MERGED_BYTES_MAX: u64 = 64 << 30;
 /// Limits concurrent merges, because each holds a file listing in memory.
-static MERGES: Semaphore = Semaphore::const_new(2);
+pub(super) static MERGES: Semaphore = Semaphore::const_new(2);
 /// Bounds the wait for other merges.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const QUEUE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// See [`crate::ImageSource::compact`]. The result is deterministic, so forks share their merged layers.
 pub(crate) async fn compact(store: &Store, layers: &[Layer]) -> Result<Vec<Layer>, RuntimeError> {
@@ -59,16 +59,8 @@ pub(super) async fn merge(store: &Store, layers: &[Layer]) -> Result<Vec<Layer>,
     blocking(move || {
         let _permit = permit;
         let tree = without_redundant_whiteouts(Tree::default().with_layers(&layers, &mut Lister::default())?);
-        let store_layer = |tree: &Tree| {
-            let mut out = BlockingWriter { blob: store.writer()?, runtime: &runtime };
-            write_tar(tree, &mut out).map_err(StoreError::Io)?;
-            Ok(runtime.block_on(store.finish_layer(out.blob))?)
-        };
-        [whiteout_parents(&tree), tree]
-            .iter()
-            .filter(|tree| !tree.nodes.is_empty())
-            .map(store_layer)
-            .collect()
+        let store_tree = |tree: &Tree| store_layer(&store, &runtime, |out| write_tar(tree, out));
+        [whiteout_parents(&tree), tree].iter().filter(|tree| !tree.nodes.is_empty()).map(store_tree).collect()
     })
     .await
 }
@@ -126,7 +118,7 @@ fn marker(path: &[u8], node: &Node) -> Option<Vec<u8>> {
     }
 }
 
-fn header(path: Vec<u8>, Inode { entry, .. }: &Inode) -> EntryHeader {
+pub(super) fn header(path: Vec<u8>, Inode { entry, .. }: &Inode) -> EntryHeader {
     EntryHeader {
         kind: match entry.kind {
             Kind::Dir => Type::Dir,
@@ -146,6 +138,17 @@ fn header(path: Vec<u8>, Inode { entry, .. }: &Inode) -> EntryHeader {
         size: entry.size,
         sparse: entry.sparse.clone(),
     }
+}
+
+/// Stores the tar that `write` produces as a layer. Call this from a blocking task.
+pub(super) fn store_layer(
+    store: &Store,
+    runtime: &Handle,
+    write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+) -> Result<Layer, RuntimeError> {
+    let mut out = BlockingWriter { blob: store.writer()?, runtime };
+    write(&mut out).map_err(StoreError::Io)?;
+    Ok(runtime.block_on(store.finish_layer(out.blob))?)
 }
 
 /// Writes a blob from a blocking task.

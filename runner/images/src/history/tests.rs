@@ -9,6 +9,7 @@ use tokio::sync::Semaphore;
 use super::compact::{DEPTH_MAX, merge};
 use super::listing::open_layers;
 use super::organization_locks::OrganizationLocks;
+use super::prune::prune_layers;
 use super::*;
 use crate::ImageSource;
 use crate::store::{Registries, Store, StoreConfig};
@@ -99,6 +100,35 @@ async fn compaction_bounds_the_depth_without_rewriting_a_large_layer() {
     }
     assert_eq!(compacted[..2], all[..2]);
     assert_eq!(diff(&store, organization(1), &all, &compacted, "/", 10).await.unwrap(), Diff::default());
+}
+
+#[tokio::test]
+async fn pruning_empties_only_the_files_that_no_name_refers_to() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store(&dir);
+    // `BIG` stands for enough content to be worth a rewrite. The result is the lowest layer, if it has changed.
+    let cases: [(&[&str], Option<&str>); 7] = [
+        (&["a=BIG b=1", ".wh.a"], Some("a b=1")),
+        (&["a=BIG b=BIG", "a=2"], Some("a b=BIG")),
+        (&["d/ d/a=BIG .wh.x", "d/ d/.wh..wh..opq"], Some("d/ d/a .wh.x")),
+        (&["a=BIG b>a", ".wh.a .wh.b"], Some("a b>a")),
+        (&["a=BIG b>a", ".wh.a"], None),
+        (&["a=BIG b=1", ".wh.b"], None),
+        (&["a=BIG", "b=1"], None),
+    ];
+    let big = "x".repeat(1 << 20);
+    for (input, expected) in cases {
+        let expanded: Vec<String> = input.iter().map(|layer| layer.replace("BIG", &big)).collect();
+        let before = layers(&store, &expanded.iter().map(String::as_str).collect::<Vec<_>>()).await;
+        assert_eq!(prune_layers(&store, &before, |layer| *layer != before[0]).await.unwrap(), None);
+        let Some(after) = prune_layers(&store, &before, |_| true).await.unwrap() else {
+            assert_eq!(expected, None, "{input:?}");
+            continue;
+        };
+        assert_eq!(Some(describe(&store, &after[0]).await.replace(&big, "BIG").as_str()), expected);
+        assert_eq!(after[1], before[1]);
+        assert_eq!(diff(&store, organization(3), &before, &after, "/", 10).await.unwrap(), Diff::default());
+    }
 }
 
 #[tokio::test]

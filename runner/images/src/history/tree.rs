@@ -47,12 +47,16 @@ impl Tree {
         lister: &mut Lister,
     ) -> Result<Tree, LayerError> {
         for layer in layers {
-            let inodes = lister.list(layer)?;
-            // A marker applies only to lower layers, wherever it is in the tar.
-            inodes.iter().try_for_each(|inode| self.apply_marker(&inode.entry.path))?;
-            inodes.into_iter().try_for_each(|inode| self.add(Rc::new(inode)))?;
+            self.add_layer(&lister.list(layer)?.into_iter().map(Rc::new).collect::<Vec<_>>())?;
         }
         Ok(self)
+    }
+
+    /// Adds the entries of one layer on top. The tree keeps a reference to those that stay visible.
+    pub(super) fn add_layer(&mut self, inodes: &[Rc<Inode>]) -> Result<(), LayerError> {
+        // A marker applies only to lower layers, wherever it is in the tar.
+        inodes.iter().try_for_each(|inode| self.apply_marker(&inode.entry.path))?;
+        inodes.iter().try_for_each(|inode| self.add(Rc::clone(inode)))
     }
 
     fn apply_marker(&mut self, path: &[u8]) -> Result<(), LayerError> {

@@ -8,7 +8,7 @@ use super::handle::Store;
 use super::layout::read_small;
 use super::manifest::{self, OCI_CONFIG, OCI_MANIFEST};
 use super::progress::Progress;
-use super::{CONFIG_BYTES_MAX, StoreError};
+use super::{CONFIG_BYTES_MAX, InUseGuard, Reference, StoreError};
 
 /// Whether the new image keeps the configuration of its base.
 #[derive(Debug, Clone)]
@@ -90,6 +90,12 @@ impl Store {
         let layer = uncompressed_layer(&writer);
         writer.finish(None).await?;
         Ok(layer)
+    }
+
+    /// Records an unnamed image of the repository `name`, so that it is deleted with its sandbox.
+    pub(crate) fn keep_unnamed(&self, name: &Reference, manifest: Digest) -> InUseGuard {
+        self.unnamed().insert(&name.repository, manifest);
+        self.mark_in_use(manifest)
     }
 
     /// Stores the layer in `writer` and an image of `base`, `below` and that layer. The blobs are synced

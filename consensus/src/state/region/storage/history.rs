@@ -53,7 +53,14 @@ pub enum HistoryCommand {
     /// Records the layers of a pending manual checkpoint before it is replicated. Rejected if they do not fit.
     Admit { id: Uuid, layers: Vec<RetainedLayer> },
     /// Retains `image` if it is the latest periodic checkpoint, unless the history has it already.
-    Keep { id: Uuid, image: String, layers: Vec<RetainedLayer> },
+    Keep {
+        id: Uuid,
+        image: String,
+        layers: Vec<RetainedLayer>,
+        /// An image with the same files to retain instead. Requires [`crate::Feature::OwnerlessDisks`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pruned: Option<Box<Checkpoint>>,
+    },
     /// Succeeds if the checkpoint is already gone.
     Delete { id: Uuid },
     /// Restarts the sandbox from a checkpoint. Requires the next generation, on the same node unless
@@ -216,12 +223,14 @@ impl SandboxRecord {
         &mut self,
         id: Uuid,
         image: &str,
+        pruned: Option<Checkpoint>,
         layers: Vec<RetainedLayer>,
         budget: &HistoryBudget,
     ) {
-        let is_kept =
-            self.storage.history.entries.iter().any(|entry| entry.id == id || entry.disk.image == image);
-        if let Some(disk) = self.storage.checkpoint.clone().filter(|disk| disk.image == image && !is_kept) {
+        let Some(last) = self.storage.checkpoint.as_ref().filter(|last| last.image == image) else { return };
+        let disk = pruned.unwrap_or_else(|| last.clone());
+        if !self.storage.history.entries.iter().any(|entry| entry.id == id || entry.disk.image == disk.image)
+        {
             let entry = HistoryEntry { id, name: None, is_automatic: true, disk, memory: None, layers };
             self.add_to_history(entry, budget);
         }
@@ -284,10 +293,10 @@ impl RegionState {
                 self.check_history_size(sandbox_id, &layers)?;
                 self.update_record(sandbox_id, |record| record.set_pending_layers(id, layers));
             }
-            HistoryCommand::Keep { id, image, layers } => {
+            HistoryCommand::Keep { id, image, layers, pruned } => {
                 let budget = self.check_history_size(sandbox_id, &layers)?;
                 self.update_record(sandbox_id, |record| {
-                    record.keep_last_checkpoint(id, &image, layers, &budget)
+                    record.keep_last_checkpoint(id, &image, pruned.map(|disk| *disk), layers, &budget)
                 });
             }
             HistoryCommand::Delete { id } => {

@@ -108,6 +108,11 @@ impl HistoryBudget {
 }
 
 impl RegionState {
+    /// Returns whether a checkpoint with these layers would be admitted to the sandbox's history.
+    pub fn fits_in_history(&self, sandbox_id: SandboxId, layers: &[RetainedLayer]) -> bool {
+        self.check_history_size(sandbox_id, layers).is_ok()
+    }
+
     /// Returns the sandbox's budget if a new checkpoint fits beside its manual ones, which are never evicted.
     pub(super) fn check_history_size(
         &self,

@@ -40,7 +40,12 @@ fn admit(n: u8, layer_ids: &[u64]) -> RegionCommand {
 }
 
 fn keep(n: u8, layer_ids: &[u64]) -> RegionCommand {
-    command(HistoryCommand::Keep { id: id(n), image: checkpoint(n).image, layers: layers(layer_ids) })
+    command(HistoryCommand::Keep {
+        id: id(n),
+        image: checkpoint(n).image,
+        layers: layers(layer_ids),
+        pruned: None,
+    })
 }
 
 fn set_length(length: &str) -> RegionCommand {
@@ -169,7 +174,12 @@ fn the_automatic_history_evicts_only_automatic_checkpoints() {
         world.accept(periodic(n));
         world.accept(keep(n, &[]));
     }
-    world.accept(command(HistoryCommand::Keep { id: id(5), image: checkpoint(4).image, layers: Vec::new() }));
+    world.accept(command(HistoryCommand::Keep {
+        id: id(5),
+        image: checkpoint(4).image,
+        layers: Vec::new(),
+        pruned: None,
+    }));
     assert_eq!(ids(&world), [id(1), id(3), id(4)]);
 
     world.accept(set_length("0"));

@@ -9,7 +9,7 @@ use atoll_consensus::capture::CapturePlan;
 use atoll_consensus::group::GroupError;
 use atoll_consensus::state::cluster::SnapshotMemory;
 use atoll_consensus::state::region::{
-    Checkpoint, HistoryCommand, MemoryOutcome, RegionCommand, RegionOutcome, SandboxRecord,
+    Checkpoint, HistoryCommand, MemoryOutcome, RegionCommand, RegionOutcome, RetainedLayer, SandboxRecord,
 };
 use atoll_reconciler::Captured;
 use atoll_runtime::{CommittedImage, Incarnation};
@@ -17,7 +17,7 @@ use atoll_store::replicator::retire_image;
 use tracing::{debug, info, warn};
 
 use super::{Captures, LOW_DISK, register_snapshot};
-use crate::owner::checkpoint_size::{disk_layers, retained};
+use crate::owner::checkpoint_size::{HistoryMeter, retained};
 
 impl Captures {
     pub(in crate::owner) async fn complete(
@@ -51,14 +51,24 @@ impl Captures {
                 return self.propose(sandbox_id, plan.report(Err(reason), None, now_ms())).await.map(drop);
             }
         };
-        let mut disk = self.local_checkpoint(disk, mark, taken_at_ms);
+        let original = self.local_checkpoint(disk, mark, taken_at_ms);
         let memory_image = memory.as_ref().and_then(|memory| memory.as_ref().ok());
 
-        self.admit_checkpoints(sandbox_id, &record, &mut plan, &disk, memory_image).await?;
+        let meter = self.meter(sandbox_id, &record);
+        let mut disk = original.clone();
+        let pruned = match plan.checkpoints().is_empty() || self.is_low_on_disk() {
+            true => None,
+            false => meter.prune_to_fit(&disk, memory_image.map(retained_memory)).await,
+        };
+        if let Some(pruned) = &pruned {
+            disk.image.clone_from(&pruned.reference);
+        }
+        self.admit_checkpoints(&meter, &mut plan, &disk, memory_image).await?;
         self.replicate_capture(&mut plan, &mut disk, memory_image).await;
         let mut has_advanced = false;
         if plan.advances_restore_point() && mark.is_some() && self.supports_checkpoints() {
-            has_advanced = self.advance_restore_point(incarnation, disk.clone()).await?;
+            // Later checkpoints build on the layers of the original image.
+            has_advanced = self.advance_restore_point(incarnation, original).await?;
             let Some(current) = self.record(incarnation) else { return Ok(()) };
             plan.check_restore_point(&current, &disk, &self.replicator.live_nodes());
         }
@@ -84,8 +94,7 @@ impl Captures {
     /// Checks the manual checkpoints against the size limit before they take space on other nodes.
     async fn admit_checkpoints(
         &self,
-        sandbox_id: SandboxId,
-        record: &SandboxRecord,
+        meter: &HistoryMeter<'_>,
         plan: &mut CapturePlan<'_>,
         disk: &Checkpoint,
         memory: Option<&CommittedImage>,
@@ -95,11 +104,10 @@ impl Captures {
                 plan.refuse(id, LOW_DISK.to_owned());
                 continue;
             }
-            let mut layers = disk_layers(&self.store, &record.spec.image, &disk.image, disk.bytes).await;
-            let memory = memory.filter(|_| !policy.is_nothing());
-            layers.extend(memory.map(|memory| retained(&memory.reference, memory.bytes)));
+            let mut layers = meter.layers(disk).await;
+            layers.extend(memory.filter(|_| !policy.is_nothing()).map(retained_memory));
             let command = HistoryCommand::Admit { id, layers };
-            let admit = RegionCommand::History { sandbox_id, command, now_ms: now_ms() };
+            let admit = RegionCommand::History { sandbox_id: meter.sandbox_id, command, now_ms: now_ms() };
             if let RegionOutcome::Rejected(rejection) = self.region.propose(admit).await? {
                 plan.refuse(id, rejection.to_string());
             }
@@ -160,4 +168,8 @@ impl Captures {
         debug!(%sandbox_id, %rejection, "capture report rejected");
         Ok(false)
     }
+}
+
+fn retained_memory(memory: &CommittedImage) -> RetainedLayer {
+    retained(&memory.reference, memory.bytes)
 }

@@ -14,7 +14,6 @@ use atoll_store::replicator::supersede;
 use tracing::{debug, info, warn};
 
 use super::{Captures, LOW_DISK};
-use crate::owner::checkpoint_size::disk_layers;
 
 /// A failure reason can quote a path in the sandbox, and every replica stores it.
 const MAX_REASON_CHARS: usize = 500;
@@ -94,8 +93,22 @@ impl Captures {
             warn!(%sandbox_id, reason = LOW_DISK, "checkpoint not added to the history");
             return;
         }
-        let layers = disk_layers(&self.store, &record.spec.image, &last.image, last.bytes).await;
-        let command = HistoryCommand::Keep { id: uuid::Uuid::new_v4(), image: last.image.clone(), layers };
+        let meter = self.meter(sandbox_id, &record);
+        let smaller = match self.cluster.supports(Feature::OwnerlessDisks) {
+            true => meter.prune_to_fit(last, None).await,
+            false => None,
+        };
+        let mut pruned = smaller
+            .as_ref()
+            .map(|smaller| Box::new(Checkpoint { image: smaller.reference.clone(), ..last.clone() }));
+        let layers = meter.layers(pruned.as_deref().unwrap_or(last)).await;
+        if let Some(pruned) = &mut pruned
+            && self.region.read(|state| state.fits_in_history(sandbox_id, &layers))
+        {
+            pruned.holders = self.replicate(&pruned.image, Some(Replicas::of_history_entry(&record))).await;
+        }
+        let command =
+            HistoryCommand::Keep { id: uuid::Uuid::new_v4(), image: last.image.clone(), layers, pruned };
         let keep = RegionCommand::History { sandbox_id, command, now_ms: now_ms() };
         if self.region.read(|state| state.exceeds_footprint(&keep, Footprint::LIMIT)) {
             return;
