@@ -274,5 +274,8 @@ pub struct VolumeStateUpdatedWebhook {
     pub organization_id: OrganizationId,
     pub old_state: VolumeState,
     pub new_state: VolumeState,
+    /// Present if the volume is restarting from a checkpoint because its node was lost.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failover: Option<crate::Failover>,
     pub updated_at: Timestamp,
 }

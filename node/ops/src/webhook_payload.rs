@@ -40,6 +40,7 @@ impl Payload {
                         created_at: Timestamp(change.created_at_ms),
                         before: change.before.as_ref().map(state),
                         after: change.after.as_ref().map_or(VolumeState::Deleted, state),
+                        failover: change.failover.as_deref().map(public_failover),
                     };
                     volume.payload(organization, at)
                 }
@@ -52,7 +53,7 @@ impl Payload {
                 };
                 let (id, name) = (change.bucket_id, change.name.clone());
                 let created_at = Timestamp(change.created_at_ms);
-                Volume { id, name, created_at, before, after }.payload(organization, at)
+                Volume { id, name, created_at, before, after, failover: None }.payload(organization, at)
             }
             Event::Test { endpoint_id, .. } => {
                 let body = json!({
@@ -120,11 +121,12 @@ struct Volume {
     /// `None` if the volume was just created.
     before: Option<VolumeState>,
     after: VolumeState,
+    failover: Option<atoll_api_rest::Failover>,
 }
 
 impl Volume {
     fn payload(self, organization_id: OrganizationId, at: Timestamp) -> Option<Payload> {
-        let Volume { id, name, created_at, before, after } = self;
+        let Volume { id, name, created_at, before, after, failover } = self;
         match before {
             None => {
                 let event = WebhookEvent::VolumeCreated;
@@ -134,7 +136,7 @@ impl Volume {
                     VolumeCreatedWebhook { event, timestamp, id, name, organization_id, state, created_at },
                 )
             }
-            Some(old_state) if old_state == after => None,
+            Some(old_state) if old_state == after && failover.is_none() => None,
             Some(old_state) => {
                 let event = WebhookEvent::VolumeStateUpdated;
                 build_payload(
@@ -147,6 +149,7 @@ impl Volume {
                         organization_id,
                         old_state,
                         new_state: after,
+                        failover,
                         updated_at: at,
                     },
                 )

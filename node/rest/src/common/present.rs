@@ -156,6 +156,7 @@ fn bucket(BucketView { bucket_id, record }: BucketView) -> VolumeDto {
         target: String::new(),
         runner_id: String::new(),
         backup_created_at: None,
+        last_failover: None,
         bucket: Some(BucketOfVolume {
             endpoint: record.endpoint.to_string(),
             region: record.region,
@@ -195,6 +196,7 @@ pub(crate) fn volume(VolumeView { disk, used_bytes }: VolumeView) -> VolumeDto {
             .checkpoint
             .as_ref()
             .map(|checkpoint| Timestamp(checkpoint.taken_at_ms)),
+        last_failover: record.storage.failover.as_ref().map(public_failover),
         bucket: None,
     }
 }
