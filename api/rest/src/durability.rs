@@ -64,4 +64,24 @@ pub struct ReplicationStatus {
     pub objects: Vec<UnderReplicatedObject>,
     /// The regions whose sandboxes, volumes and archives could not be checked.
     pub unreachable_regions: Vec<String>,
+    /// The number of sandboxes and volumes that would lose data if the node in question were removed now. Without such
+    /// a node, this counts those of all nodes that are down.
+    #[serde(default)]
+    pub at_risk: usize,
+    /// Up to 1,000 of those sandboxes and volumes, those that would lose everything first.
+    #[serde(default)]
+    pub disks_at_risk: Vec<DiskAtRisk>,
+}
+
+/// A sandbox or volume whose node may have the only copy of some of its data.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct DiskAtRisk {
+    pub kind: ObjectKind,
+    pub name: String,
+    #[schema(value_type = String)]
+    pub node: NodeId,
+    /// The time of the checkpoint that it would restart from. Absent if it could never start again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub checkpoint_created_at: Option<Timestamp>,
 }

@@ -41,7 +41,7 @@ pub use checkpoint::{
     ForkError, ForkResult, ForkResults, RestoreCheckpoint,
 };
 pub use domain::{Domain, PointDomain};
-pub use durability::{Failover, ObjectKind, ReplicationStatus, UnderReplicatedObject};
+pub use durability::{DiskAtRisk, Failover, ObjectKind, ReplicationStatus, UnderReplicatedObject};
 pub use egress::EgressPolicyDto;
 pub use member::{
     AuditLog, AuditScenarios, AuditTargetScenario, AvailableSandboxClass, CreateOrganizationInvitation,

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use atoll_api::ids::{NodeId, RegionName};
-use atoll_api_rest::UnderReplicatedObject;
+use atoll_api_rest::{DiskAtRisk, UnderReplicatedObject};
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::capture::report_restore_point;
@@ -108,6 +108,19 @@ impl Replication {
                 .map(describe)
                 .collect())
         })
+    }
+
+    /// Lists the disks that would lose data without the node `leaving`, or else without the nodes that are down.
+    pub fn disks_at_risk(&self, leaving: Option<NodeId>) -> Vec<DiskAtRisk> {
+        match self.scope {
+            Scope::Cluster => Vec::new(),
+            Scope::Region => self.replicator.region.read(|state| {
+                objects::disks_at_risk(
+                    state,
+                    &leaving.map_or_else(|| state.down_nodes(), |node_id| [node_id].into()),
+                )
+            }),
+        }
     }
 
     pub fn run(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {

@@ -42,6 +42,8 @@ impl ClusterHandler {
             total.under_replicated += status.under_replicated;
             total.unavailable += status.unavailable;
             total.objects.extend(status.objects);
+            total.at_risk += status.at_risk;
+            total.disks_at_risk.extend(status.disks_at_risk);
         }
         Ok(truncated(total))
     }
@@ -67,16 +69,21 @@ async fn survey(replication: &Replication, check: &CheckReplication) -> Result<R
         replication.evacuate(node_id);
     }
     let objects = replication.report(check.leaving).await.map_err(unavailable)?;
+    let disks_at_risk = replication.disks_at_risk(check.leaving);
     Ok(truncated(ReplicationStatus {
         under_replicated: objects.len(),
         unavailable: objects.iter().filter(|object| object.nodes.is_empty()).count(),
         objects,
         unreachable_regions: Vec::new(),
+        at_risk: disks_at_risk.len(),
+        disks_at_risk,
     }))
 }
 
 fn truncated(mut status: ReplicationStatus) -> ReplicationStatus {
     status.objects.sort_by_key(|object| object.nodes.len());
     status.objects.truncate(MAX_LISTED_OBJECTS);
+    status.disks_at_risk.sort_by_key(|disk| disk.checkpoint_created_at.map(|time| time.0));
+    status.disks_at_risk.truncate(MAX_LISTED_OBJECTS);
     status
 }

@@ -1,12 +1,12 @@
 //! Lists the images that the cluster must not lose.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_api::ids::SandboxId;
+use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Placement};
-use atoll_api_rest::ObjectKind;
+use atoll_api_rest::{DiskAtRisk, ObjectKind, Timestamp};
 use atoll_consensus::state::cluster::{ClusterState, SnapshotSource};
-use atoll_consensus::state::region::{Checkpoint, RegionState, SandboxRecord};
+use atoll_consensus::state::region::{Checkpoint, Loss, RegionState, SandboxRecord};
 use atoll_images::store::{NameRecord, Reference};
 use atoll_runtime::Digest;
 
@@ -71,20 +71,37 @@ pub(super) fn disks(state: &RegionState) -> Vec<Object> {
     let histories = live.clone().flat_map(|(_, record)| history(record));
     live.filter_map(|(&sandbox_id, record)| {
         let checkpoint = record.restore_point()?;
-        let kind = if record.is_volume() {
-            ObjectKind::Volume
-        } else if record.is_archived() {
-            ObjectKind::Archive
-        } else {
-            ObjectKind::Sandbox
-        };
         let referrer =
             Referrer::Sandbox { sandbox_id, placement: record.placement, checkpoint: checkpoint.clone() };
-        let object = Object::new(kind, &record.name, &checkpoint.image, referrer)?;
+        let object = Object::new(kind_of(record), &record.name, &checkpoint.image, referrer)?;
         Some(Object { replicas: record.durability().copies + 1, ..object })
     })
     .chain(histories)
     .collect()
+}
+
+fn kind_of(record: &SandboxRecord) -> ObjectKind {
+    if record.is_volume() {
+        ObjectKind::Volume
+    } else if record.is_archived() {
+        ObjectKind::Archive
+    } else {
+        ObjectKind::Sandbox
+    }
+}
+
+/// The sandboxes and volumes that would lose data without `nodes`.
+pub(super) fn disks_at_risk(state: &RegionState, nodes: &BTreeSet<NodeId>) -> Vec<DiskAtRisk> {
+    let describe = |(_, record, loss): (SandboxId, &SandboxRecord, Loss)| {
+        let checkpoint_created_at = match loss {
+            Loss::Nothing => return None,
+            Loss::RecentChanges { since_ms } | Loss::RestorePoint { since_ms } => Some(Timestamp(since_ms)),
+            Loss::Everything => None,
+        };
+        let (kind, name, node) = (kind_of(record), record.name.clone(), record.placement.node_id);
+        Some(DiskAtRisk { kind, name, node, checkpoint_created_at })
+    };
+    state.losses(nodes).filter_map(describe).collect()
 }
 
 /// The disk and memory images of the checkpoints that a sandbox can roll back to.

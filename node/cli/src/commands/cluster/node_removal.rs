@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use atoll_api_rest::{Cluster, DrainStep, ReplicationStatus};
 use atoll_consensus::Feature;
+use atoll_ops::volume_names::strip_volume_prefix;
 use reqwest::Method;
 use serde_json::json;
 
@@ -84,6 +85,9 @@ pub async fn remove(args: &NodeArgs, force: bool) -> Result<()> {
     if !listed.is_empty() {
         eprintln!("warning: no other reachable node has these objects:{listed}");
     }
+    if lost.at_risk > 0 {
+        eprintln!("warning: removing {name} loses this data:{}", list_disks_at_risk(&lost));
+    }
     if !force && (health != "down" || sandboxes > 0 || !listed.is_empty()) {
         bail!(
             "{name} is {health} and has {sandboxes} sandboxes. Use `atoll node leave` while it runs, or --force to \
@@ -132,6 +136,18 @@ pub(super) fn list_objects(status: &ReplicationStatus) -> String {
         format!("{kind} {}: {replicas} of {} replicas", object.name, object.desired_replicas)
     });
     list(regions.chain(objects), status.unreachable_regions.len() + status.under_replicated)
+}
+
+/// Formats what each sandbox and volume would lose with its node, like [`list_objects`].
+pub(super) fn list_disks_at_risk(status: &ReplicationStatus) -> String {
+    let lines = status.disks_at_risk.iter().map(|disk| {
+        let (kind, name) = (disk.kind.name(), strip_volume_prefix(&disk.name));
+        match disk.checkpoint_created_at {
+            Some(time) => format!("{kind} {name}: any changes since {time}"),
+            None => format!("{kind} {name}: all files, because no other node has a checkpoint"),
+        }
+    });
+    list(lines, status.at_risk)
 }
 
 fn list(lines: impl Iterator<Item = String>, total: usize) -> String {

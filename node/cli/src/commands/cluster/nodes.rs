@@ -9,7 +9,7 @@ use atoll_api_rest::{Cluster, DrainStep, MovedSandbox, ReplicationStatus};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::node_removal::list_objects;
+use super::node_removal::{list_disks_at_risk, list_objects};
 use crate::args::{ApiArgs, NodeArgs, Output, ShowArgs};
 use crate::client::{Client, str_field};
 use crate::output::{Table, print_line, sanitize, show};
@@ -125,7 +125,7 @@ pub async fn status(ShowArgs { output, api }: ShowArgs) -> Result<()> {
         let replication: Option<ReplicationStatus> =
             replication.ok().map(serde_json::from_value).transpose()?;
         views::cluster::status(&client.describe(), &serde_json::from_value(response)?, replication.as_ref());
-        replication.iter().for_each(warn_if_under_replicated);
+        replication.iter().for_each(warn_about_replication);
         return Ok(());
     }
     let output = output.unwrap_or(Output::Json);
@@ -158,15 +158,18 @@ pub async fn status(ShowArgs { output, api }: ShowArgs) -> Result<()> {
         }),
     ));
     if let Ok(replication) = replication {
-        warn_if_under_replicated(&serde_json::from_value(replication)?);
+        warn_about_replication(&serde_json::from_value(replication)?);
     }
     Ok(())
 }
 
 /// Scripts may parse the status tables, so the warning goes to standard error.
-fn warn_if_under_replicated(replication: &ReplicationStatus) {
+fn warn_about_replication(replication: &ReplicationStatus) {
     if replication.under_replicated > 0 {
         eprintln!("\nThese objects have too few replicas:{}", list_objects(replication));
+    }
+    if replication.at_risk > 0 {
+        eprintln!("\nThis data is lost unless its node returns:{}", list_disks_at_risk(replication));
     }
 }
 
