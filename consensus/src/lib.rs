@@ -11,6 +11,7 @@ pub mod feature;
 pub mod group;
 pub mod lease;
 pub mod membership;
+pub mod moves;
 pub mod place;
 pub mod plan;
 mod proposer;

@@ -13,20 +13,19 @@
 
 mod transfer;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
-use atoll_consensus::Feature;
-use atoll_consensus::state::region::SandboxRecord;
+use atoll_consensus::moves::{Drain, MoveSupport};
+use atoll_consensus::state::region::{RegionState, SandboxRecord};
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamHeader, call, read_message, respond};
-use atoll_ops::DrainStep;
 use atoll_ops::volume_names::strip_volume_prefix;
+use atoll_ops::{DrainStep, MovedSandbox};
 use atoll_runtime::{Incarnation, RuntimeError};
 use atoll_store::replicator::Replicator;
 use futures_util::future::BoxFuture;
@@ -102,11 +101,6 @@ async fn request_step(
     result.unwrap_or_else(|error| Err(format!("the node was not reached: {error}")))
 }
 
-fn next_after(last: Option<SandboxId>, movable: &BTreeMap<SandboxId, SandboxRecord>) -> Option<SandboxId> {
-    let after = last.and_then(|last| movable.range((Bound::Excluded(last), Bound::Unbounded)).next());
-    after.or(movable.first_key_value()).map(|(sandbox_id, _)| *sandbox_id)
-}
-
 pub fn serve_drain(local: &LocalMover, mut stream: ByteStream) -> BoxFuture<'_, anyhow::Result<()>> {
     Box::pin(async move {
         let request = read_message(&mut stream, MAX_REQUEST_BYTES).await?;
@@ -122,37 +116,42 @@ impl Mover {
         let mover = local.get().ok_or("the node is still starting")?;
         let cursor = tokio::time::timeout(STEP_TIMEOUT, Arc::clone(&mover.cursor).lock_owned());
         let mut cursor = cursor.await.map_err(|_| "another sandbox of the node is still being moved")?;
-        let (mut movable, staying, mut only_here) =
-            mover.classify_sandboxes(only.is_none() && mover.owner.cluster.supports(Feature::GroupMoves));
-        let unmovable = mover.describe_unmovable(&movable);
         let (requested, to) = only.unzip();
-        let next = if dry_run { None } else { requested.or_else(|| next_after(*cursor, &movable)) };
-        let next = next.and_then(|sandbox_id| movable.remove_entry(&sandbox_id));
-        let group = next.as_ref().and_then(|(id, _)| mover.owner.region.read(|state| state.move_group(*id)));
-        let companions = group.iter().flatten().filter_map(|id| movable.remove_entry(id)).collect();
-        let left = movable.len() as u32;
-        let volumes_left = movable.values().filter(|record| record.is_volume()).count() as u32;
+        let mut support = mover.owner.cluster.read(MoveSupport::of);
+        support.groups &= requested.is_none();
+        let (next, drain, unmovable, volumes_left, mut only_here) = mover.owner.region.read(|state| {
+            let mut drain = Drain::of(state, mover.owner.me, support);
+            let unmovable = describe_unmovable(state, mover.owner.me, &drain.movable);
+            let next = requested.or_else(|| drain.next_after(*cursor)).filter(|_| !dry_run);
+            let next = next.and_then(|id| {
+                Some((id, state.sandboxes.get(&id)?.name.clone(), drain.take(state, id, support)?))
+            });
+            let volumes =
+                drain.movable.iter().filter_map(|id| state.sandboxes.get(id).filter(|it| it.is_volume()));
+            let volumes_left = volumes.count() as u32;
+            (next, drain, unmovable, volumes_left, state.lost_if_removed(mover.owner.me))
+        });
         let moved = match next {
             None => {
-                only_here.extend(mover.unsaved(&movable).await);
+                only_here.extend(mover.unsaved(&drain.movable).await);
                 None
             }
-            Some((sandbox_id, record)) => {
+            Some((sandbox_id, name, plan)) => {
                 *cursor = Some(sandbox_id);
-                let name = record.name.clone();
                 // Run in a separate task, so that a cancelled request cannot leave the sandbox frozen.
                 let mover = Arc::clone(mover);
                 let task = tokio::spawn(async move {
                     let _guard = cursor;
-                    mover.transfer((sandbox_id, record), companions, to).await
+                    mover.transfer(sandbox_id, plan, to).await
                 });
                 let moved = match tokio::time::timeout(STEP_TIMEOUT, task).await {
                     Ok(Ok(moved)) => moved,
                     Ok(Err(error)) => Err(error.to_string()),
                     Err(_) => Err("timed out".to_owned()),
                 };
-                let moved = moved.map_err(|reason| format!("cannot move {name} ({sandbox_id}): {reason}"))?;
-                Some(moved)
+                let (to, interruption_ms) =
+                    moved.map_err(|reason| format!("cannot move {name} ({sandbox_id}): {reason}"))?;
+                Some(MovedSandbox { sandbox_id, name, to, interruption_ms })
             }
         };
         let only_here_names = mover.owner.region.read(|state| {
@@ -161,42 +160,20 @@ impl Mover {
         });
         Ok(DrainStep {
             moved,
-            left,
+            left: drain.movable.len() as u32,
             volumes_left,
-            staying,
+            staying: drain.staying,
             unmovable,
             only_here: only_here.len() as u32,
             only_here_names,
         })
     }
 
-    /// Names the sandboxes and volumes that a shutdown of this machine would interrupt, and says why they stay.
-    fn describe_unmovable(&self, movable: &BTreeMap<SandboxId, SandboxRecord>) -> Vec<String> {
-        self.owner.region.read(|state| {
-            let active = state.assignments(self.owner.me).filter(|(sandbox_id, record)| {
-                let should_run = matches!(record.desired, Desired::Running | Desired::Paused)
-                    && !matches!(record.phase, Phase::Failed { .. });
-                (should_run || record.phase == Phase::Running)
-                    && record.warm_pool().is_none()
-                    && !movable.contains_key(sandbox_id)
-            });
-            let describe = |(sandbox_id, record): (SandboxId, &SandboxRecord)| {
-                let (kind, group_reason) = match record.is_volume() {
-                    true => ("volume", "a sandbox that mounts it cannot move"),
-                    false => ("sandbox", "it mounts a volume that cannot move"),
-                };
-                let reason = state.move_blocker(sandbox_id, record).unwrap_or(group_reason);
-                format!("{kind} {} ({sandbox_id}): {reason}", strip_volume_prefix(&record.name))
-            };
-            active.take(MAX_NAMES).map(describe).collect()
-        })
-    }
-
     /// Returns the sandboxes that stay here and have changed since their last checkpoint, and starts to save them.
-    async fn unsaved(&self, movable: &BTreeMap<SandboxId, SandboxRecord>) -> BTreeSet<SandboxId> {
+    async fn unsaved(&self, movable: &BTreeSet<SandboxId>) -> BTreeSet<SandboxId> {
         let staying: Vec<(Incarnation, Option<u64>)> = self.owner.region.read(|state| {
             let staying = state.assignments(self.owner.me).filter(|(sandbox_id, record)| {
-                !movable.contains_key(sandbox_id)
+                !movable.contains(sandbox_id)
                     && record.desired != Desired::Deleted
                     && record.warm_pool().is_none()
             });
@@ -218,34 +195,24 @@ impl Mover {
         }
         unsaved
     }
+}
 
-    /// Returns the movable sandboxes, the number of other running sandboxes, and the sandboxes that would be
-    /// lost with this node.
-    fn classify_sandboxes(
-        &self,
-        with_groups: bool,
-    ) -> (BTreeMap<SandboxId, SandboxRecord>, u32, BTreeSet<SandboxId>) {
-        let moves_volumes = self.owner.cluster.supports(Feature::VolumeMoves);
-        self.owner.region.read(|state| {
-            let running =
-                state.assignments(self.owner.me).filter(|(_, record)| record.phase == Phase::Running);
-            let mut grouped = BTreeSet::new();
-            for (id, _) in
-                state.assignments(self.owner.me).filter(|(_, record)| with_groups && record.is_volume())
-            {
-                if !grouped.contains(&id) {
-                    grouped.extend(state.move_group(id).into_iter().flatten());
-                }
-            }
-            let (movable, staying): (Vec<_>, Vec<_>) = running.partition(|(sandbox_id, record)| {
-                grouped.contains(sandbox_id)
-                    || state.is_movable(*sandbox_id, record) && (moves_volumes || !record.is_volume())
-            });
-            let movable = movable.into_iter().map(|(sandbox_id, record)| (sandbox_id, record.clone()));
-            let only_here = state.lost_if_removed(self.owner.me);
-            let staying =
-                staying.iter().filter(|(_, record)| !record.is_volume() && record.warm_pool().is_none());
-            (movable.collect(), staying.count() as u32, only_here)
-        })
-    }
+/// Names the sandboxes and volumes that a shutdown of this machine would interrupt, and says why they stay.
+fn describe_unmovable(state: &RegionState, owner: NodeId, movable: &BTreeSet<SandboxId>) -> Vec<String> {
+    let active = state.assignments(owner).filter(|(sandbox_id, record)| {
+        let should_run = matches!(record.desired, Desired::Running | Desired::Paused)
+            && !matches!(record.phase, Phase::Failed { .. });
+        (should_run || record.phase == Phase::Running)
+            && record.warm_pool().is_none()
+            && !movable.contains(sandbox_id)
+    });
+    let describe = |(sandbox_id, record): (SandboxId, &SandboxRecord)| {
+        let (kind, group_reason) = match record.is_volume() {
+            true => ("volume", "a sandbox that mounts it cannot move"),
+            false => ("sandbox", "it mounts a volume that cannot move"),
+        };
+        let reason = state.move_blocker(sandbox_id, record).unwrap_or(group_reason);
+        format!("{kind} {} ({sandbox_id}): {reason}", strip_volume_prefix(&record.name))
+    };
+    active.take(MAX_NAMES).map(describe).collect()
 }

@@ -3,13 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use atoll_api::ids::{Generation, NodeId, SandboxId};
-use atoll_api::sandbox::{Phase, Placement};
+use atoll_api::ids::{NodeId, SandboxId};
+use atoll_api::sandbox::Phase;
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
-use atoll_consensus::plan::next_owner;
-use atoll_consensus::state::region::{Checkpoint, Move, RegionCommand, RegionOutcome, SandboxRecord};
-use atoll_ops::MovedSandbox;
+use atoll_consensus::moves::{Handover, MovePlan};
+use atoll_consensus::state::region::{Move, RegionOutcome, SandboxRecord};
 use atoll_reconciler::{MigrationScope, Released};
 use atoll_runtime::{CommittedImage, Incarnation};
 use tracing::{info, warn};
@@ -27,28 +25,20 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 type Member = (SandboxId, SandboxRecord);
 
 impl Mover {
-    /// Moves the sandbox and its companions to the node `to`, or to the best node. On failure they all resume here.
+    /// Moves the plan's members to the node `to`, or to the best node. Returns that node, and for how many milliseconds
+    /// the members were interrupted. On failure they all resume here.
     pub(super) async fn transfer(
         &self,
-        (sandbox_id, record): Member,
-        companions: Vec<Member>,
+        sandbox_id: SandboxId,
+        plan: MovePlan,
         to: Option<NodeId>,
-    ) -> Result<MovedSandbox, String> {
-        let to = to
-            .or_else(|| self.choose_target(&record, &companions))
-            .ok_or("no other node has capacity for it")?;
-        let can_move_memory =
-            self.owner.cluster.supports(Feature::SuspendToDisk) && record.spec.volumes.is_none();
-        let contents = match can_move_memory && !self.disk_only().remove(&sandbox_id) {
+    ) -> Result<(NodeId, u64), String> {
+        let to = to.or_else(|| self.choose_target(&plan)).ok_or("no other node has capacity for it")?;
+        let contents = match plan.can_move_memory && !self.disk_only().remove(&sandbox_id) {
             true => MigrationScope::DiskAndMemory,
             false => MigrationScope::Disk,
         };
-        let name = record.name.clone();
-        let mut group = companions;
-        group.push((sandbox_id, record));
-        // Volumes are read last, when no sandbox can write to them.
-        group.sort_by_key(|(_, record)| record.is_volume());
-        for (_, record) in &group {
+        for (_, record) in &plan.members {
             if let Some(checkpoint) = &record.storage.checkpoint {
                 self.replicator.prepare_start(to, &checkpoint.image).await?;
             }
@@ -56,9 +46,9 @@ impl Mover {
 
         let started = Instant::now();
         let committed =
-            tokio::time::timeout(HANDOFF_TIMEOUT, self.freeze_and_commit(&group, to, contents)).await;
+            tokio::time::timeout(HANDOFF_TIMEOUT, self.freeze_and_commit(&plan, to, contents)).await;
         if let Err(reason) = committed.unwrap_or_else(|_| Err("the move timed out".to_owned()))
-            && self.resume_unmoved(&group).await
+            && self.resume_unmoved(&plan.members).await
         {
             warn!(%sandbox_id, reason, "sandbox move failed");
             if contents == MigrationScope::DiskAndMemory {
@@ -66,48 +56,31 @@ impl Mover {
             }
             return Err(reason);
         }
-        for (id, _) in &group {
+        for (id, _) in &plan.members {
             self.wait_until_running(*id, to).await?;
         }
         let interruption_ms = started.elapsed().as_millis() as u64;
         info!(%sandbox_id, %to, interruption_ms, "handed over");
-        Ok(MovedSandbox { sandbox_id, name, to, interruption_ms })
+        Ok((to, interruption_ms))
     }
 
-    fn choose_target(&self, record: &SandboxRecord, companions: &[Member]) -> Option<NodeId> {
+    fn choose_target(&self, plan: &MovePlan) -> Option<NodeId> {
         let loads = self.peers.loads();
         let exclusions = placement_exclusions(&self.owner.cluster, &self.owner.region, &self.peers);
-        let companions: Vec<&SandboxRecord> = companions.iter().map(|(_, record)| record).collect();
-        self.owner.region.read(|state| next_owner(state, &loads, &exclusions, record, &companions))
+        self.owner.region.read(|state| plan.target(state, &loads, &exclusions))
     }
 
     async fn freeze_and_commit(
         &self,
-        group: &[Member],
+        plan: &MovePlan,
         to: NodeId,
         contents: MigrationScope,
     ) -> Result<(), String> {
         let mut moves = Vec::new();
-        for (sandbox_id, record) in group {
+        for (sandbox_id, record) in &plan.members {
             moves.push(self.freeze_and_send(*sandbox_id, record, to, contents).await?);
         }
-        let now_ms = now_ms();
-        // Earlier releases understand only `MoveSandbox`.
-        let is_standalone =
-            self.owner.region.read(|state| group.iter().all(|(id, record)| state.is_movable(*id, record)));
-        let command = match moves
-            .pop_if(|_| is_standalone || !self.owner.cluster.supports(Feature::GroupMoves))
-        {
-            Some(Move { sandbox_id, from, placement, checkpoint, memory }) => RegionCommand::MoveSandbox {
-                sandbox_id,
-                from,
-                placement,
-                checkpoint: Box::new(checkpoint),
-                now_ms,
-                memory,
-            },
-            None => RegionCommand::MoveGroup { moves, now_ms },
-        };
+        let command = self.owner.region.read(|state| plan.commit(state, moves, now_ms()));
         match self.owner.region.propose(command).await {
             Ok(RegionOutcome::Applied) => Ok(()),
             Ok(RegionOutcome::Rejected(rejection)) => Err(rejection.to_string()),
@@ -122,41 +95,22 @@ impl Mover {
         to: NodeId,
         contents: MigrationScope,
     ) -> Result<Move, String> {
-        let from = record.placement;
         let policy = self
             .owner
             .checkpoint_policy(sandbox_id, record)
             .ok_or("some nodes do not support checkpoints yet")?;
-        let incarnation = Incarnation { sandbox_id, generation: from.generation };
+        let incarnation = Incarnation { sandbox_id, generation: record.placement.generation };
         let Released { disk, memory } = self.owner.runner.release(incarnation, &policy, contents).await?;
         let memory = match memory {
             Some(memory) => self.send_memory(sandbox_id, to, memory).await,
             None => None,
         };
-        let mut checkpoint = match disk {
-            Some(taken) => {
-                let CommittedImage { reference: image, bytes } = taken.image;
-                self.replicator.prepare_start(to, &image).await?;
-                Checkpoint {
-                    image,
-                    bytes,
-                    taken_at_ms: now_ms(),
-                    holders: [from.node_id].into(),
-                    mark: None,
-                    in_bucket: None,
-                }
-            }
-            // The disk has not changed since the last checkpoint.
-            None => record
-                .storage
-                .checkpoint
-                .clone()
-                .ok_or("it has no checkpoint; the Docker runtime does not take any")?,
-        };
-        checkpoint.holders.insert(to);
-        let placement =
-            Placement { node_id: to, generation: Generation(from.generation.0.saturating_add(1)) };
-        Ok(Move { sandbox_id, from, placement, checkpoint, memory })
+        let disk = disk.map(|taken| (taken.image.reference, taken.image.bytes));
+        if let Some((image, _)) = &disk {
+            self.replicator.prepare_start(to, image).await?;
+        }
+        let moved = Handover { disk, memory }.into_move(sandbox_id, record, to, now_ms());
+        moved.ok_or_else(|| "it has no checkpoint; the Docker runtime does not take any".to_owned())
     }
 
     /// Resumes the members that this node still owns, and returns whether there are any. A proposal that has failed may

@@ -1,0 +1,156 @@
+//! Plans the moves of running sandboxes and volumes to other nodes.
+//!
+//! These functions have no I/O. The node and the deterministic simulation both execute their plans.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::ops::Bound;
+
+use atoll_api::ids::{NodeId, SandboxId};
+use atoll_api::sandbox::{Phase, Placement};
+
+use crate::Feature;
+use crate::plan::{Loads, next_owner};
+use crate::queue::Exclusions;
+use crate::state::cluster::ClusterState;
+use crate::state::region::{Checkpoint, Move, RegionCommand, RegionState, SandboxRecord};
+
+/// What every node of the cluster can move, besides the disks of sandboxes without volumes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MoveSupport {
+    pub memory: bool,
+    /// Volumes that no sandbox mounts.
+    pub volumes: bool,
+    /// Volumes together with the sandboxes that mount them.
+    pub groups: bool,
+}
+
+impl MoveSupport {
+    pub const ALL: MoveSupport = MoveSupport { memory: true, volumes: true, groups: true };
+
+    pub fn of(cluster: &ClusterState) -> MoveSupport {
+        MoveSupport {
+            memory: cluster.supports(Feature::SuspendToDisk),
+            volumes: cluster.supports(Feature::VolumeMoves),
+            groups: cluster.supports(Feature::GroupMoves),
+        }
+    }
+}
+
+/// The running sandboxes and volumes of a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Drain {
+    pub movable: BTreeSet<SandboxId>,
+    /// The number of users' sandboxes that cannot move.
+    pub staying: u32,
+}
+
+impl Drain {
+    pub fn of(state: &RegionState, owner: NodeId, support: MoveSupport) -> Drain {
+        let mut grouped = BTreeSet::new();
+        for (id, _) in state.assignments(owner).filter(|(_, record)| support.groups && record.is_volume()) {
+            if !grouped.contains(&id) {
+                grouped.extend(state.move_group(id).into_iter().flatten());
+            }
+        }
+        let mut drain = Drain { movable: BTreeSet::new(), staying: 0 };
+        for (id, record) in state.assignments(owner).filter(|(_, record)| record.phase == Phase::Running) {
+            if grouped.contains(&id)
+                || state.is_movable(id, record) && (support.volumes || !record.is_volume())
+            {
+                drain.movable.insert(id);
+            } else if !record.is_volume() && record.warm_pool().is_none() {
+                drain.staying += 1;
+            }
+        }
+        drain
+    }
+
+    /// Returns the sandbox to move after `last`, so that one that keeps failing does not block the others.
+    pub fn next_after(&self, last: Option<SandboxId>) -> Option<SandboxId> {
+        let after =
+            last.and_then(|last| self.movable.range((Bound::Excluded(last), Bound::Unbounded)).next());
+        after.or(self.movable.first()).copied()
+    }
+
+    /// Removes a sandbox and everything that must move with it, and returns their plan. Returns `None` if it cannot
+    /// move.
+    pub fn take(
+        &mut self,
+        state: &RegionState,
+        sandbox_id: SandboxId,
+        support: MoveSupport,
+    ) -> Option<MovePlan> {
+        let record = state.sandboxes.get(&sandbox_id).filter(|_| self.movable.contains(&sandbox_id))?;
+        let group = state.move_group(sandbox_id)?.into_iter().filter(|id| self.movable.remove(id));
+        let mut members: Vec<_> =
+            group.filter_map(|id| Some((id, state.sandboxes.get(&id)?.clone()))).collect();
+        members.sort_by_key(|(_, record)| record.is_volume());
+        Some(MovePlan { members, can_move_memory: support.memory && record.spec.volumes.is_none() })
+    }
+}
+
+/// The sandboxes and volumes that move in one command.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MovePlan {
+    /// In the order in which they are frozen and read. Volumes come last, when no sandbox can write to them.
+    pub members: Vec<(SandboxId, SandboxRecord)>,
+    pub can_move_memory: bool,
+}
+
+impl MovePlan {
+    /// Chooses a node with capacity for all members.
+    pub fn target(&self, state: &RegionState, loads: &Loads, exclusions: &Exclusions) -> Option<NodeId> {
+        let records: Vec<&SandboxRecord> = self.members.iter().map(|(_, record)| record).collect();
+        // A volume is usually the largest member, so its replica decides.
+        let (last, others) = records.split_last()?;
+        next_owner(state, loads, exclusions, last, others)
+    }
+
+    /// Returns the command that commits the members' moves. Earlier releases understand only `MoveSandbox`.
+    pub fn commit(&self, state: &RegionState, mut moves: Vec<Move>, now_ms: u64) -> RegionCommand {
+        let is_standalone = matches!(&self.members[..], [(id, _)] if state.users_of(*id).next().is_none());
+        match moves.pop_if(|_| is_standalone) {
+            Some(Move { sandbox_id, from, placement, checkpoint, memory }) => {
+                let checkpoint = Box::new(checkpoint);
+                RegionCommand::MoveSandbox { sandbox_id, from, placement, checkpoint, now_ms, memory }
+            }
+            None => RegionCommand::MoveGroup { moves, now_ms },
+        }
+    }
+}
+
+/// The images of a frozen sandbox, which the target of its move has confirmed.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Handover {
+    /// The image of the disk and its size, or `None` if the disk has not changed since the last checkpoint.
+    pub disk: Option<(String, u64)>,
+    pub memory: Option<String>,
+}
+
+impl Handover {
+    /// Returns the member's move, or `None` if there is no image of its disk.
+    pub fn into_move(
+        self,
+        sandbox_id: SandboxId,
+        record: &SandboxRecord,
+        to: NodeId,
+        now_ms: u64,
+    ) -> Option<Move> {
+        let from = record.placement;
+        let mut checkpoint = match self.disk {
+            Some((image, bytes)) => {
+                // The restore point's time must not go back, although an earlier owner's clock may have been ahead.
+                let taken_at_ms = record.restore_point().map_or(0, |last| last.taken_at_ms.saturating_add(1));
+                let (taken_at_ms, holders) = (taken_at_ms.max(now_ms), BTreeSet::from([from.node_id]));
+                Checkpoint { image, bytes, taken_at_ms, holders, mark: None, in_bucket: None }
+            }
+            None => record.storage.checkpoint.clone()?,
+        };
+        checkpoint.holders.insert(to);
+        let placement = Placement { node_id: to, generation: from.generation.next() };
+        Some(Move { sandbox_id, from, placement, checkpoint, memory: self.memory })
+    }
+}
