@@ -122,6 +122,14 @@ impl MovePlan {
     }
 }
 
+/// Returns a command without an effect, which the owner commits before it resumes the members of a failed move.
+///
+/// A proposal that has timed out may still be committed, even after a linearizable read. The members would then lose the
+/// changes made since they resumed. It cannot follow a later proposal, which also expires it if it is still in transit.
+pub fn barrier() -> RegionCommand {
+    RegionCommand::ExpireTokens { now_ms: 0 }
+}
+
 /// The images of a frozen sandbox, which the target of its move has confirmed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Handover {

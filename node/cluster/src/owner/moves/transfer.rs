@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::Phase;
 use atoll_common::clock::now_ms;
-use atoll_consensus::moves::{Handover, MovePlan};
+use atoll_consensus::moves::{Handover, MovePlan, barrier};
 use atoll_consensus::state::region::{Move, RegionOutcome, SandboxRecord};
 use atoll_reconciler::{MigrationScope, Released};
 use atoll_runtime::{CommittedImage, Incarnation};
@@ -116,7 +116,7 @@ impl Mover {
     /// Resumes the members that this node still owns, and returns whether there are any. A proposal that has failed may
     /// have been committed anyway.
     async fn resume_unmoved(&self, group: &[Member]) -> bool {
-        while self.owner.region.linearize().await.is_err() {
+        while self.owner.region.propose(barrier()).await.is_err() {
             tokio::time::sleep(RETRY_DELAY).await;
         }
         let mut has_resumed = false;
