@@ -32,7 +32,7 @@ impl Endpoints {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = open.collect();
     }
 
-    fn get(&self, node: NodeId) -> Option<RegionGroup> {
+    pub fn get(&self, node: NodeId) -> Option<RegionGroup> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&node).cloned()
     }
 }

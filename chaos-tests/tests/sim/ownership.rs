@@ -1,11 +1,12 @@
-//! Simulates leases, fencing, failover and checkpoints in a region whose nodes crash, freeze and are
-//! partitioned. A sandbox must never have two live instances or lose checkpointed data, and must run exactly
-//! once after recovery.
+//! Simulates leases, fencing, failover, saves and moves in a region whose nodes crash, freeze, run out of disk space
+//! and are partitioned. A sandbox must never have two live instances or lose saved data, and must run exactly once
+//! after recovery.
 //!
 //! Each `InjectedBug` is a plausible implementation mistake that the simulation must detect.
 
 mod machine;
 mod observer;
+mod users;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,22 +14,29 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use atoll_api::ids::{NodeId, SandboxId};
-use atoll_api::sandbox::Phase;
+use atoll_api::sandbox::{Desired, Phase, VolumeMount, Volumes};
+use atoll_consensus::RegionGroup;
 use atoll_consensus::membership::voter_count;
-use atoll_consensus::simulation::Simulation;
+use atoll_consensus::simulation::{Simulation, eventually};
+use atoll_consensus::state::region::RegionCommand;
 use atoll_mesh::sim::NetworkConditions;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::clients::{create, sandbox_id};
+use crate::clients::{Endpoints, create, sandbox_id};
 use machine::{FENCE_AFTER, Machine, PeerHandler, Process, TICK_INTERVAL};
 use observer::Observer;
+use users::User;
 
+/// Includes the volume and the sandbox that mounts it.
 const SANDBOXES: u64 = 6;
+const VOLUME: u64 = SANDBOXES - 2;
+const VOLUME_USER: u64 = SANDBOXES - 1;
 const FAULTS: u64 = 6;
 /// Clock rates differ by up to 1%.
 const SKEW_PPM: u64 = 5_000;
 const DUPLICATES_PER_MILLE: u64 = 20;
+const IN_TRANSIT_MAX: Duration = Duration::from_secs(3);
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Default for `ATOLL_SIM_SEEDS`.
 const SEEDS: u64 = 10;
@@ -56,6 +64,12 @@ pub enum InjectedBug {
     RunnerIgnoresExpiry,
     /// A returning node resumes sandboxes from its local replica without catching up first.
     ResumesFromStaleReplica,
+    /// A named checkpoint does not become the restore point.
+    CaptureKeepsRestorePoint,
+    /// A stop does not wait for the sandbox's volumes.
+    StopIgnoresVolumes,
+    /// A pause returns without a replica.
+    PauseSavesNothing,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,10 +89,12 @@ enum Fault {
     /// The node is isolated, then receives delayed packets while its outbound traffic stays blocked.
     DelayedResponse,
     PacketLoss,
+    /// All other nodes refuse replicas.
+    FullDisks,
 }
 
 impl Fault {
-    const ALL: [Fault; 9] = [
+    const ALL: [Fault; 10] = [
         Fault::Crash,
         Fault::Freeze,
         Fault::Isolated,
@@ -88,6 +104,7 @@ impl Fault {
         Fault::OutboundBlocked,
         Fault::DelayedResponse,
         Fault::PacketLoss,
+        Fault::FullDisks,
     ];
 }
 
@@ -95,6 +112,7 @@ struct Region {
     simulation: Simulation,
     machines: BTreeMap<NodeId, Arc<Machine>>,
     processes: BTreeMap<NodeId, JoinSet<()>>,
+    endpoints: Endpoints,
     observer: Observer,
 }
 
@@ -102,15 +120,15 @@ fn default_size(seed: u64) -> u64 {
     3 + 2 * (seed % 2)
 }
 
-/// Runs a simulation and returns the violations. Faults are random unless `fault` is set, in which case they
-/// target sandbox owners.
+/// Runs a simulation and returns its observations. Faults are random and users are active, unless `fault` is set. That
+/// fault then targets the owners of running sandboxes.
 fn simulate(
     seed: u64,
     size: u64,
     faults: u64,
     bug: Option<InjectedBug>,
     fault: Option<Fault>,
-) -> Vec<String> {
+) -> Observer {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .start_paused(true)
@@ -118,14 +136,18 @@ fn simulate(
         .expect("build a current-thread runtime");
     runtime.block_on(async {
         let mut region = Region::start(seed, size, bug).await;
+        let users = fault.is_none().then(|| region.start_users(bug));
         for _ in 0..faults {
             region.inject_fault(fault).await;
             if !region.observer.violations().is_empty() {
-                return region.observer.violations();
+                return region.observer;
             }
         }
+        if users.map(drop).is_some() {
+            region.start_sandboxes().await;
+        }
         region.settle().await;
-        region.observer.violations()
+        region.observer
     })
 }
 
@@ -147,12 +169,18 @@ impl Region {
         simulation.bootstrap(nodes[0]).await;
         simulation.join(nodes[1..].to_vec()).await;
         simulation.wait_for_voters(voter_count(nodes.len()), Duration::from_secs(20)).await;
-        let mut region = Region { simulation, machines, processes: BTreeMap::new(), observer };
+        let mut region = Region {
+            simulation,
+            machines,
+            processes: BTreeMap::new(),
+            endpoints: Endpoints::default(),
+            observer,
+        };
         for node in nodes {
             region.start_process(node);
         }
         sleep(Duration::from_secs(2)).await;
-        for sandbox in 0..SANDBOXES {
+        for sandbox in 0..VOLUME {
             let group = region
                 .simulation
                 .node(NodeId(1))
@@ -161,6 +189,7 @@ impl Region {
             let created = group.propose(create(sandbox, 1 + sandbox % size, sandbox)).await;
             created.expect("no fault has been injected yet");
         }
+        region.create_volume_and_user().await;
         region.wait_for_convergence().await.expect("no fault has been injected yet");
         region
     }
@@ -168,6 +197,55 @@ impl Region {
     fn start_process(&mut self, node: NodeId) {
         let tasks = Process::start(&self.machines[&node], &self.simulation);
         self.processes.insert(node, tasks);
+        self.endpoints.update(&self.simulation);
+    }
+
+    /// Creates the volume on node 1, and then the sandbox that mounts it.
+    async fn create_volume_and_user(&self) {
+        let (name, path) = ("volume".to_owned(), "/mnt".to_owned());
+        let mount =
+            VolumeMount { volume: sandbox_id(VOLUME), name, path, sub_path: String::new(), read_only: false };
+        for (sandbox, volumes) in [(VOLUME, Volumes::Itself), (VOLUME_USER, Volumes::Mounted(vec![mount]))] {
+            let mut command = create(sandbox, 1, sandbox);
+            if let RegionCommand::CreateSandbox { sandbox, .. } = &mut command {
+                sandbox.spec.volumes = volumes;
+            }
+            self.group().propose(command).await.expect("no fault has been injected yet");
+            let is_running = || self.check_sandbox(sandbox_id(sandbox)).is_none();
+            eventually(SETTLE_TIMEOUT, "the sandbox runs", is_running).await;
+        }
+    }
+
+    /// Starts one user for each sandbox. Dropping the returned set stops them.
+    fn start_users(&self, bug: Option<InjectedBug>) -> JoinSet<()> {
+        let user = |sandbox| User {
+            sandbox_id: sandbox_id(sandbox),
+            machines: self.machines.clone(),
+            endpoints: self.endpoints.clone(),
+            network: self.simulation.network.clone(),
+            observer: self.observer.clone(),
+            bug,
+        };
+        (0..SANDBOXES).filter(|sandbox| *sandbox != VOLUME).map(|sandbox| user(sandbox).run()).collect()
+    }
+
+    /// Starts the sandboxes that their users have left stopped or paused.
+    async fn start_sandboxes(&self) {
+        // The users' last requests may still be in transit.
+        sleep(IN_TRANSIT_MAX).await;
+        for sandbox_id in (0..SANDBOXES).map(sandbox_id) {
+            let start = || RegionCommand::SetDesired {
+                sandbox_id,
+                desired: Desired::Running,
+                now_ms: 0,
+                reason: None,
+            };
+            while self.group().propose(start()).await.is_err() {}
+        }
+    }
+
+    fn group(&self) -> RegionGroup {
+        self.simulation.node(NodeId(1)).region(&Simulation::region()).expect("every node hosts the region")
     }
 
     /// Injects a fault on one node for several seconds.
@@ -187,6 +265,7 @@ impl Region {
             Fault::Crash => {
                 self.processes.remove(&victim);
                 self.simulation.crash(victim).await;
+                self.endpoints.update(&self.simulation);
                 sleep(duration).await;
                 self.simulation.start(victim).await;
                 self.start_process(victim);
@@ -237,6 +316,16 @@ impl Region {
                 others.iter().for_each(|other| network.cut_one_way(victim, *other));
                 sleep(duration).await;
             }
+            Fault::FullDisks => {
+                let set_full = |is_full| {
+                    others
+                        .iter()
+                        .for_each(|other| self.machines[other].is_full.store(is_full, Ordering::Relaxed));
+                };
+                set_full(true);
+                sleep(duration).await;
+                set_full(false);
+            }
             Fault::PacketLoss => {
                 network.set_conditions(NetworkConditions::lossy());
                 sleep(duration).await;
@@ -284,12 +373,7 @@ impl Region {
 
     fn check_sandbox(&self, sandbox_id: SandboxId) -> Option<String> {
         let live = self.observer.live(sandbox_id);
-        let region = self
-            .simulation
-            .node(NodeId(1))
-            .region(&Simulation::region())
-            .expect("every node hosts the region");
-        let record = region.read(|state| state.sandboxes.get(&sandbox_id).cloned());
+        let record = self.group().read(|state| state.sandboxes.get(&sandbox_id).cloned());
         let is_valid = record.as_ref().is_some_and(|record| {
             let instance = (record.placement.generation, record.placement.node_id);
             record.phase == Phase::Running && live == [instance]
@@ -308,16 +392,37 @@ fn no_duplicate_instances_or_lost_checkpoints() {
         Some(seed) => seed..seed + 1,
         None => 0..number("ATOLL_SIM_SEEDS").unwrap_or(SEEDS),
     };
+    let mut successes = BTreeMap::new();
     for seed in seeds {
         let size = number("ATOLL_SIM_NODES").unwrap_or(default_size(seed));
-        let violations = simulate(seed, size, FAULTS, None, None);
+        let observer = simulate(seed, size, FAULTS, None, None);
+        let violations = observer.violations();
         assert!(violations.is_empty(), "seed {seed} (ATOLL_SIM_SEED={seed}):\n{}", violations.join("\n"));
+        for (operation, count) in observer.successes() {
+            *successes.entry(operation).or_insert(0) += count;
+        }
+    }
+    println!("successful operations: {successes:?}");
+    assert_eq!(successes.len(), users::OPERATIONS, "some operations have never succeeded: {successes:?}");
+}
+
+#[test]
+fn every_injected_violation_of_the_durability_rule_is_detected() {
+    for (bug, operation) in [
+        (InjectedBug::CaptureKeepsRestorePoint, "Checkpoint"),
+        (InjectedBug::StopIgnoresVolumes, "Stop"),
+        (InjectedBug::PauseSavesNothing, "Pause"),
+    ] {
+        let first_violation =
+            |seed| simulate(seed, 3, FAULTS, Some(bug), None).violations().into_iter().next();
+        let violation = (0..DETECTION_SEEDS).find_map(first_violation).unwrap_or_default();
+        assert!(violation.contains(&format!("{operation} has saved")), "{bug:?}: {violation:?}");
     }
 }
 
 #[test]
 fn no_duplicate_instances_with_relayed_heartbeats() {
-    let violations = simulate(0, RELAYED_REGION_SIZE, 2, None, Some(Fault::IsolatedWithLeader));
+    let violations = simulate(0, RELAYED_REGION_SIZE, 2, None, Some(Fault::IsolatedWithLeader)).violations();
     assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
@@ -327,7 +432,7 @@ mod scale {
     #[test]
     #[ignore = "deploy/test.sh scale"]
     fn region_of_200_nodes_survives_losing_its_leader_and_an_owner() {
-        let violations = simulate(1, MAX_REGION_SIZE, 1, None, Some(Fault::IsolatedWithLeader));
+        let violations = simulate(1, MAX_REGION_SIZE, 1, None, Some(Fault::IsolatedWithLeader)).violations();
         assert!(violations.is_empty(), "{}", violations.join("\n"));
     }
 }
@@ -338,7 +443,7 @@ mod faults {
     #[test]
     #[ignore = "deploy/test.sh faults"]
     fn no_duplicate_instances_with_fifty_nodes() {
-        let violations = simulate(1, LARGE_REGION_SIZE, FAULTS / 3, None, None);
+        let violations = simulate(1, LARGE_REGION_SIZE, FAULTS / 3, None, None).violations();
         assert!(violations.is_empty(), "{}", violations.join("\n"));
     }
 }
@@ -355,8 +460,10 @@ fn every_injected_bug_is_detected() {
     let mut undetected = Vec::new();
     for (bug, fault) in bugs {
         let found = (0..DETECTION_SEEDS).find_map(|seed| {
-            let violation =
-                simulate(seed, TARGETED_REGION_SIZE, FAULTS, Some(bug), Some(fault)).into_iter().next()?;
+            let violation = simulate(seed, TARGETED_REGION_SIZE, FAULTS, Some(bug), Some(fault))
+                .violations()
+                .into_iter()
+                .next()?;
             Some((seed, violation))
         });
         match found {
@@ -368,7 +475,7 @@ fn every_injected_bug_is_detected() {
         }
         // Without the bug, the same fault must be harmless.
         assert_eq!(
-            simulate(0, TARGETED_REGION_SIZE, 1, None, Some(fault)),
+            simulate(0, TARGETED_REGION_SIZE, 1, None, Some(fault)).violations(),
             Vec::<String>::new(),
             "{fault:?}"
         );

@@ -1,25 +1,27 @@
 //! A simulated machine, with a runner that enforces the lease and a node process that can crash, freeze or be
 //! partitioned.
 //!
-//! Grants, leases, planning and the region's state use production code. The runner and the surrounding loops
-//! are models; the tests with real processes cover their implementations.
+//! Grants, leases, the region's state and all plans use production code. The runner and the loops that execute the
+//! plans are models; the tests with real processes cover their implementations.
 
-use std::collections::BTreeMap;
+mod captures;
+mod moves;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use atoll_api::ids::{Generation, NodeId, SandboxId};
-use atoll_api::sandbox::{Phase, Placement};
+use atoll_api::sandbox::{Desired, Phase};
 use atoll_consensus::lease::{Grant, Grants, LeaseHolder, heartbeat_relays, renew};
 use atoll_consensus::place::NodeLoadView;
-use atoll_consensus::plan::{Cordoned, PlanConfig, plan};
+use atoll_consensus::plan::{Cordoned, Loads, PlanConfig, plan};
 use atoll_consensus::queue::Exclusions;
 use atoll_consensus::simulation::Simulation;
 use atoll_consensus::state::region::{
-    CaptureKind, CaptureOutcome, Checkpoint, Disk, FencePromise, NodeHealth, RegionCommand, RegionNode,
-    RegionOutcome, SandboxRecord,
+    Disk, FencePromise, NodeHealth, RegionCommand, RegionNode, SandboxRecord,
 };
 use atoll_consensus::{Consensus, RegionGroup};
 use atoll_mesh::dial::ByteStream;
@@ -37,8 +39,7 @@ const NODE_DOWN_AFTER_MS: u64 = 6_000;
 pub const TICK_INTERVAL: Duration = Duration::from_millis(500);
 const RUNNER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(50);
-const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub struct Machine {
     pub id: NodeId,
@@ -50,6 +51,10 @@ pub struct Machine {
     runner: Mutex<Runner>,
     /// Whether the node process is frozen, as by SIGSTOP.
     pub is_stopped: AtomicBool,
+    /// Whether the image store refuses new replicas.
+    pub is_full: AtomicBool,
+    /// Whether an operator has asked for the next sandbox to be moved away.
+    pub is_draining: AtomicBool,
     /// Time of the last heartbeat from each node, on this machine's clock.
     last_heartbeats: Mutex<BTreeMap<NodeId, Duration>>,
 }
@@ -63,8 +68,14 @@ struct Runner {
 
 struct Instance {
     generation: Generation,
+    /// The version of the desired state that the instance has reached.
+    desired_version: u64,
     is_running: bool,
+    /// Whether the instance is frozen for a move.
+    is_released: bool,
+    /// The number of writes to the disk.
     work: u64,
+    schedule: captures::Schedule,
 }
 
 impl Machine {
@@ -77,6 +88,8 @@ impl Machine {
             observer,
             runner: Mutex::default(),
             is_stopped: AtomicBool::new(false),
+            is_full: AtomicBool::new(false),
+            is_draining: AtomicBool::new(false),
             last_heartbeats: Mutex::default(),
         });
         let runner = Arc::clone(&machine);
@@ -151,24 +164,37 @@ impl Machine {
                     Disk::Image | Disk::Awaited => 0,
                 };
                 self.observer.record_created(sandbox_id, instance_id, work);
-                Instance { generation: instance_id.0, is_running: false, work }
+                Instance {
+                    generation: instance_id.0,
+                    desired_version: 0,
+                    is_running: false,
+                    is_released: false,
+                    work,
+                    schedule: Default::default(),
+                }
             });
-            if !std::mem::replace(&mut instance.is_running, true) {
-                self.observer.record_running(sandbox_id, instance_id);
+            instance.desired_version = record.desired_version;
+            let should_run = record.desired == Desired::Running && !instance.is_released;
+            match (std::mem::replace(&mut instance.is_running, should_run), should_run) {
+                (false, true) => self.observer.record_running(sandbox_id, instance_id),
+                (true, false) => self.observer.record_stopped(sandbox_id, instance_id),
+                _ => {}
             }
         }
     }
 
-    /// Increments the work counter of every running sandbox and returns the new values.
-    fn work(&self) -> Vec<(SandboxId, Generation, u64)> {
+    /// Writes to the disk of a running sandbox or volume. Returns the instance's generation and its number of writes.
+    pub fn write(&self, sandbox_id: SandboxId) -> Option<(Generation, u64)> {
         let mut runner = self.runner();
-        let running = runner.instances.iter_mut().filter(|(_, instance)| instance.is_running);
-        running
-            .map(|(sandbox_id, instance)| {
-                instance.work += 1;
-                (*sandbox_id, instance.generation, instance.work)
-            })
-            .collect()
+        let instance = runner.instances.get_mut(&sandbox_id).filter(|instance| instance.is_running)?;
+        instance.work += 1;
+        Some((instance.generation, instance.work))
+    }
+
+    /// Returns the time since this machine received a heartbeat from `node`, if it has.
+    pub fn heartbeat_age_ms(&self, node: NodeId) -> Option<u64> {
+        let received = if node == self.id { self.uptime() } else { *self.last_heartbeats().get(&node)? };
+        Some(self.uptime().saturating_sub(received).as_millis() as u64)
     }
 
     async fn wait_while_stopped(&self) {
@@ -195,10 +221,13 @@ pub struct PeerHandler {
 #[async_trait]
 impl StreamHandler for PeerHandler {
     async fn handle(&self, peer: NodeId, header: StreamHeader, mut stream: ByteStream) {
-        if header != StreamHeader::Heartbeat {
-            return self.consensus.serve(peer, header, stream).await;
-        }
         let machine = &self.machine;
+        match header {
+            StreamHeader::Heartbeat => {}
+            StreamHeader::Hold => return machine.serve_hold(stream).await,
+            StreamHeader::Checkpoint => return machine.serve_checkpoint_request(stream).await,
+            _ => return self.consensus.serve(peer, header, stream).await,
+        }
         if read_message::<_, ()>(&mut stream, 64).await.is_err() {
             return;
         }
@@ -224,6 +253,8 @@ pub struct Process {
     grants: Arc<Grants>,
     is_fenced: AtomicBool,
     was_granted: AtomicBool,
+    /// The sandboxes whose requested capture is being completed.
+    completing: Mutex<BTreeSet<SandboxId>>,
 }
 
 impl Process {
@@ -231,6 +262,9 @@ impl Process {
     pub fn start(machine: &Arc<Machine>, simulation: &Simulation) -> JoinSet<()> {
         let consensus = simulation.node(machine.id);
         machine.last_heartbeats().clear();
+        for instance in machine.runner().instances.values_mut() {
+            (instance.is_released, instance.schedule) = (false, Default::default());
+        }
         let fence_after =
             if machine.has_bug(InjectedBug::LateFencing) { FENCE_AFTER * 3 } else { FENCE_AFTER };
         let process = Arc::new(Process {
@@ -241,13 +275,15 @@ impl Process {
             grants: Arc::new(Grants::new(fence_after)),
             is_fenced: AtomicBool::new(true),
             was_granted: AtomicBool::new(false),
+            completing: Mutex::default(),
         });
         let mut tasks = JoinSet::new();
         tasks.spawn(Arc::clone(&process).send_heartbeats());
         tasks.spawn(Arc::clone(&process).lease_loop());
         tasks.spawn(Arc::clone(&process).reconcile_loop());
         tasks.spawn(Arc::clone(&process).report_loop());
-        tasks.spawn(Arc::clone(&process).checkpoint_loop());
+        tasks.spawn(Arc::clone(&process).capture_loop());
+        tasks.spawn(Arc::clone(&process).drain_loop());
         tasks.spawn(process.leader_loop());
         tasks
     }
@@ -342,57 +378,60 @@ impl Process {
         loop {
             self.machine.wait_while_stopped().await;
             for (sandbox_id, record) in self.assignments() {
-                let instance_id = (record.placement.generation, self.machine.id);
-                if record.phase != Phase::Running
-                    && self.machine.observer.live(sandbox_id).contains(&instance_id)
-                {
-                    let report = RegionCommand::ReportPhase {
-                        sandbox_id,
-                        placement: record.placement,
-                        desired_version: record.desired_version,
-                        phase: Phase::Running,
-                        now_ms: self.machine.now_ms(),
-                        reason: None,
-                        is_saved: None,
-                    };
-                    let _ = timeout(REQUEST_TIMEOUT, self.region.propose(report)).await;
-                }
+                let Some(phase) = self.phase_of(sandbox_id, &record).filter(|phase| *phase != record.phase)
+                else {
+                    continue;
+                };
+                let is_saved = (phase == Phase::Stopped).then_some(false);
+                let report = self.phase_report(sandbox_id, &record, phase, is_saved);
+                let _ = timeout(REQUEST_TIMEOUT, self.region.propose(report)).await;
             }
             sleep(TICK_INTERVAL).await;
         }
     }
 
-    /// Takes periodic checkpoints, each with a replica on the next node.
-    async fn checkpoint_loop(self: Arc<Process>) {
-        loop {
-            sleep(CHECKPOINT_INTERVAL).await;
-            self.machine.wait_while_stopped().await;
-            for (sandbox_id, generation, work) in self.machine.work() {
-                let me = self.machine.id;
-                let next = self.peers.iter().find(|peer| **peer > me).or(self.peers.first());
-                let checkpoint = Checkpoint {
-                    image: format!("disk-{work}"),
-                    bytes: work,
-                    taken_at_ms: self.machine.now_ms(),
-                    holders: next.copied().into_iter().chain([me]).collect(),
-                    mark: Some(work),
-                    in_bucket: None,
-                };
-                let report = RegionCommand::ReportCapture {
-                    sandbox_id,
-                    placement: Placement { node_id: me, generation },
-                    kind: CaptureKind::RestorePoint,
-                    outcome: CaptureOutcome::Taken(checkpoint),
-                    refused: Default::default(),
-                    now_ms: self.machine.now_ms(),
-                    memory: None,
-                };
-                let saved = timeout(REQUEST_TIMEOUT, self.region.propose(report)).await;
-                if matches!(saved, Ok(Ok(RegionOutcome::Applied))) {
-                    self.machine.observer.record_checkpoint(sandbox_id, work);
-                }
-            }
+    /// Returns the phase that the instance has reached, unless it is fenced or in transition.
+    fn phase_of(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> Option<Phase> {
+        let runner = self.machine.runner();
+        let instance = runner.instances.get(&sandbox_id).filter(|instance| {
+            (instance.generation, instance.desired_version)
+                == (record.placement.generation, record.desired_version)
+        })?;
+        match record.desired {
+            _ if self.is_fenced.load(Ordering::Relaxed) => None,
+            Desired::Running => instance.is_running.then_some(Phase::Running),
+            Desired::Stopped => Some(Phase::Stopped),
+            Desired::Paused => Some(Phase::Paused),
+            Desired::Archived | Desired::Deleted => None,
         }
+    }
+
+    fn phase_report(
+        &self,
+        sandbox_id: SandboxId,
+        record: &SandboxRecord,
+        phase: Phase,
+        is_saved: Option<bool>,
+    ) -> RegionCommand {
+        let SandboxRecord { placement, desired_version, .. } = *record;
+        let now_ms = self.machine.now_ms();
+        RegionCommand::ReportPhase {
+            sandbox_id,
+            placement,
+            desired_version,
+            phase,
+            now_ms,
+            reason: None,
+            is_saved,
+        }
+    }
+
+    fn loads(&self) -> Loads {
+        let load = |node| NodeLoadView {
+            heartbeat_age_ms: self.machine.heartbeat_age_ms(node),
+            ..NodeLoadView::default()
+        };
+        self.peers.iter().chain([&self.machine.id]).map(|node| (*node, load(*node))).collect()
     }
 
     /// Runs the planner while this node leads the region.
@@ -401,25 +440,15 @@ impl Process {
             sleep(TICK_INTERVAL).await;
             self.machine.wait_while_stopped().await;
             let Some(leader_since) = self.region.leader_since() else { continue };
-            let (uptime, now_ms) = (self.machine.uptime(), self.machine.now_ms());
+            let (loads, now_ms) = (self.loads(), self.machine.now_ms());
             let led_for = leader_since.elapsed().as_millis() as u64;
             let config = PlanConfig {
                 node_down_after_ms: NODE_DOWN_AFTER_MS,
                 leader_since_ms: now_ms.saturating_sub(led_for),
             };
-            let decisions = self.region.read(|state| {
-                let last_heartbeats = self.machine.last_heartbeats();
-                let silence = |node: &NodeId| match *node == self.machine.id {
-                    true => Some(0),
-                    false => last_heartbeats.get(node).map(|at| (uptime - *at).as_millis() as u64),
-                };
-                let load = |node: &NodeId| NodeLoadView {
-                    heartbeat_age_ms: silence(node),
-                    ..NodeLoadView::default()
-                };
-                let loads = state.nodes.keys().map(|node| (*node, load(node))).collect();
-                plan(state, &loads, &Cordoned::new(), &Exclusions::default(), now_ms, &config)
-            });
+            let decisions = self
+                .region
+                .read(|state| plan(state, &loads, &Cordoned::new(), &Exclusions::default(), now_ms, &config));
             for decision in decisions {
                 if self.region.propose(decision).await.is_err() {
                     break;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use atoll_api::ids::{Generation, NodeId, SandboxId};
+use atoll_consensus::state::region::SandboxRecord;
 use tokio::time::Instant;
 
 /// Identifies one instance of a sandbox.
@@ -20,6 +21,10 @@ struct Observations {
     live: BTreeMap<SandboxId, BTreeSet<InstanceId>>,
     /// The highest work counter in an acknowledged checkpoint of each sandbox.
     saved: BTreeMap<SandboxId, u64>,
+    /// The nodes that store each image.
+    replicas: BTreeMap<String, BTreeSet<NodeId>>,
+    /// How often each kind of operation has succeeded.
+    successes: BTreeMap<String, u64>,
     violations: Vec<String>,
 }
 
@@ -48,6 +53,35 @@ impl Observer {
         let mut observations = self.observations();
         let newest = observations.saved.entry(sandbox_id).or_default();
         *newest = work.max(*newest);
+    }
+
+    /// Checks the durability rule when an operation reports success: the restore point has the user's write, and two
+    /// nodes store it.
+    pub fn record_saved(&self, operation: &str, sandbox_id: SandboxId, work: u64, record: &SandboxRecord) {
+        let found = record.restore_point().map(|last| (last.bytes, self.holders(&last.image)));
+        if !found.as_ref().is_some_and(|(saved, holders)| *saved >= work && holders.len() >= 2) {
+            self.record_violation(&format!(
+                "{operation} has saved write {work} of {sandbox_id}, but its restore point and holders are {found:?}"
+            ));
+        }
+        self.record_checkpoint(sandbox_id, work);
+        self.count(operation);
+    }
+
+    pub fn record_replica(&self, image: &str, node: NodeId) {
+        self.observations().replicas.entry(image.to_owned()).or_default().insert(node);
+    }
+
+    pub fn holders(&self, image: &str) -> BTreeSet<NodeId> {
+        self.observations().replicas.get(image).cloned().unwrap_or_default()
+    }
+
+    pub fn count(&self, operation: &str) {
+        *self.observations().successes.entry(operation.to_owned()).or_default() += 1;
+    }
+
+    pub fn successes(&self) -> BTreeMap<String, u64> {
+        self.observations().successes.clone()
     }
 
     /// Checks that a new instance starts with all checkpointed work.
