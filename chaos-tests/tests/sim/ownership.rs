@@ -122,13 +122,7 @@ fn default_size(seed: u64) -> u64 {
 
 /// Runs a simulation and returns its observations. Faults are random and users are active, unless `fault` is set. That
 /// fault then targets the owners of running sandboxes.
-fn simulate(
-    seed: u64,
-    size: u64,
-    faults: u64,
-    bug: Option<InjectedBug>,
-    fault: Option<Fault>,
-) -> Observer {
+fn simulate(seed: u64, size: u64, faults: u64, bug: Option<InjectedBug>, fault: Option<Fault>) -> Observer {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .start_paused(true)

@@ -1,6 +1,7 @@
 //! Finds the disk of a sandbox: on its owner, or in the replicas of an image if it has no owner.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use atoll_api::access::Caller;
 use atoll_api::ids::NodeId;
@@ -13,6 +14,9 @@ use atoll_ops::{OpError, SandboxReference, SandboxView};
 use tokio::time::{Instant, timeout_at};
 
 use crate::region::RegionHandler;
+
+/// Longer than the default `timing.node_down_after_ms`, and short enough to leave time for the operation itself.
+const DEPARTURE_TIMEOUT: Duration = Duration::from_secs(9);
 
 pub(super) enum DiskSource {
     /// The owner must capture the disk.
@@ -28,7 +32,7 @@ impl RegionHandler {
         caller: &Caller,
         sandbox: &SandboxReference,
     ) -> Result<(SandboxView, DiskSource), OpError> {
-        let view = self.find_latest(caller, sandbox).await?;
+        let view = self.find_after_departure(caller, sandbox).await?;
         let record = &view.record;
         let image = match record.phase {
             Phase::Archived => record.restore_point().cloned(),
@@ -40,6 +44,25 @@ impl RegionHandler {
             _ => None,
         };
         Ok((view, image.map_or(DiskSource::Owner, DiskSource::Image)))
+    }
+
+    /// Finds a sandbox. If its node has just left the cluster, first waits until the region has given up on that node,
+    /// which takes as long as the detection of a failure.
+    pub(super) async fn find_after_departure(
+        &self,
+        caller: &Caller,
+        sandbox: &SandboxReference,
+    ) -> Result<SandboxView, OpError> {
+        let view = self.find_latest(caller, sandbox).await?;
+        let owner = view.record.placement.node_id;
+        if !view.record.has_node() || !self.cluster.read(|state| state.removed_nodes.contains_key(&owner)) {
+            return Ok(view);
+        }
+        let (deadline, mut changes) = (Instant::now() + DEPARTURE_TIMEOUT, self.group.changes());
+        while self.group.read(|state| state.nodes.get(&owner).is_some_and(|node| !node.is_given_up))
+            && matches!(timeout_at(deadline, changes.changed()).await, Ok(Ok(())))
+        {}
+        self.find(caller, sandbox)
     }
 
     /// Returns the error for an operation that needs the sandbox's lost node.

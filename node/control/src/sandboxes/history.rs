@@ -107,7 +107,7 @@ impl RegionHandler {
         ops::RestoreCheckpoint { sandbox, checkpoint, memory }: ops::RestoreCheckpoint,
     ) -> Result<SandboxView, OpError> {
         let started = Instant::now();
-        let view = self.find_latest(caller, &sandbox).await?;
+        let view = self.find_after_departure(caller, &sandbox).await?;
         let entry = find_checkpoint(&view.record, &checkpoint)?.clone();
         if memory == Some(true) && entry.memory.is_none() {
             let message = format!("checkpoint {checkpoint} has no memory; omit memory to restore its files");

@@ -26,7 +26,7 @@ impl RegionHandler {
         caller: &Caller,
         sandbox: SandboxReference,
     ) -> Result<SandboxView, OpError> {
-        let mut view = self.find_latest(caller, &sandbox).await?;
+        let mut view = self.find_after_departure(caller, &sandbox).await?;
         loop {
             view = self.start_and_wait(&sandbox, self.follow_volumes(caller, view).await?).await?;
             // The sandbox's node may recover before the failover happens.
