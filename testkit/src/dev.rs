@@ -124,6 +124,12 @@ impl DevCluster {
         )
     }
 
+    /// Starts a single-region cluster whose nodes keep their data directories and sandboxes below `parent`.
+    pub fn start_below(parent: &Path, atoll: &Path, nodes: usize) -> Result<DevCluster> {
+        let dir = tempfile::tempdir_in(parent)?;
+        DevCluster::start_in(dir, Vec::new(), atoll, Runtime::Embedded, nodes, "eu", &[], &[])
+    }
+
     /// Starts a single-region cluster with each node's data directory on a [`FaultyDisk`].
     pub fn start_on_faulty_disks(
         atoll: &Path,

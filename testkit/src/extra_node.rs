@@ -67,8 +67,12 @@ impl ExtraNode {
         }
     }
 
+    pub fn data_dir(&self) -> PathBuf {
+        self.dir.path().join("data")
+    }
+
     pub fn config(&self) -> PathBuf {
-        self.dir.path().join("data/node.toml")
+        self.data_dir().join("node.toml")
     }
 
     fn log_file(&self) -> Result<File> {

@@ -68,6 +68,9 @@ macro_rules! operations {
         }
 
         impl $group {
+            /// The operations' names on the wire.
+            pub const NAMES: &[&str] = &[$(stringify!($name),)*];
+
             pub fn name(&self) -> &'static str {
                 match self {
                     $($group::$name(_) => stringify!($name),)*
@@ -128,6 +131,17 @@ pub enum Op {
 }
 
 impl Op {
+    /// Returns the names of all operations.
+    pub fn names() -> impl Iterator<Item = &'static str> {
+        let others = [
+            catalogue::CatalogueOp::NAMES,
+            cluster::ClusterOp::NAMES,
+            members::MemberOp::NAMES,
+            webhooks::WebhookOp::NAMES,
+        ];
+        regional::RegionOp::NAMES.iter().copied().chain(others).flatten().copied()
+    }
+
     pub fn name(&self) -> &'static str {
         match self {
             Op::Region(op) => op.name(),

@@ -25,8 +25,6 @@ macro_rules! regional_operations {
         )*
 
         impl super::Subject for $group {
-            const NAMES: &[&str] = &[$(stringify!($name),)*];
-
             fn decode<'de, A: serde::de::VariantAccess<'de>>(name: &str, fields: A) -> Result<Self, A::Error> {
                 match name {
                     $(stringify!($name) => fields.newtype_variant().map(Self::$name),)*
@@ -65,9 +63,6 @@ pub use volume::*;
 
 /// The enum of one subject's operations.
 trait Subject: Sized {
-    /// The operations' names on the wire.
-    const NAMES: &[&str];
-
     fn decode<'de, A: VariantAccess<'de>>(name: &str, fields: A) -> Result<Self, A::Error>;
 }
 
@@ -81,8 +76,7 @@ macro_rules! subjects {
         }
 
         impl RegionOp {
-            #[cfg(test)]
-            const NAMES: &[&[&str]] = &[$($group::NAMES,)*];
+            pub(crate) const NAMES: &[&[&str]] = &[$($group::NAMES,)*];
 
             pub fn name(&self) -> &'static str {
                 match self {

@@ -4,6 +4,7 @@ mod cluster;
 mod model;
 mod pruning;
 mod pulled;
+mod rollbacks;
 mod scenarios;
 
 use atoll_testkit::Suite;
@@ -18,7 +19,13 @@ pub fn tests() -> Vec<Trial> {
     };
     vec![
         test(Suite::Default, "random_operations_match_the_model", || model::run(Setup::Plain, 1, 30)),
-        test(Suite::Faults, "many_random_operations_match_the_model", || model::run(Setup::Plain, 6, 300)),
+        test(
+            Suite::Default,
+            "the_model_covers_every_operation",
+            model::coverage::every_operation_is_covered_or_exempt,
+        ),
+        test(Suite::Faults, "many_random_operations_match_the_model", || model::run(Setup::Full, 6, 400)),
+        test(Suite::Faults, "every_save_survives_the_loss_of_its_node", model::kill_after_each_save),
         test(Suite::Faults, "pulled_snapshots_and_automatic_history_match_the_model", || {
             model::run(Setup::PulledWithHistory, 2, 80)
         }),
@@ -27,6 +34,10 @@ pub fn tests() -> Vec<Trial> {
         test(Suite::Faults, "a_stop_that_loses_its_node_is_not_acknowledged", scenarios::interrupted_stop),
         test(Suite::Faults, "a_backup_restores_every_region", scenarios::restore_regions),
         test(Suite::Faults, "lost_replicas_are_reported_and_repaired", scenarios::repair),
+        test(Suite::Faults, "a_rollback_on_a_full_disk_changes_nothing", rollbacks::full_disk),
+        test(Suite::Faults, "deleted_data_does_not_count_toward_the_limit", rollbacks::deleted_data),
+        test(Suite::Faults, "a_stopped_sandbox_is_usable_after_its_node_has_left", rollbacks::after_leave),
+        test(Suite::Faults, "the_removal_of_a_node_names_what_it_loses", rollbacks::removal_warnings),
         test(Suite::Faults, "a_pruned_image_fails_over_and_is_restored", pruning::pruned_blobs),
     ]
 }

@@ -9,6 +9,7 @@ use atoll_testkit::extra_node::ExtraNode;
 use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json};
 
+use crate::harness::small_disk::SmallDisk;
 use crate::harness::world::{TestResponse, World};
 
 pub const TIMEOUT: Duration = Duration::from_secs(90);
@@ -23,6 +24,7 @@ pub struct Cluster {
 pub struct Node {
     pub name: String,
     pub mesh: String,
+    pub data_dir: PathBuf,
     http: String,
     process: Process,
 }
@@ -52,10 +54,16 @@ impl Cluster {
         )
     }
 
+    /// Starts nodes that share a small disk. Nodes that join later do not use it.
+    pub fn start_on(disk: &SmallDisk, nodes: usize) -> Cluster {
+        Cluster::new(DevCluster::start_below(&disk.path(), &binary(), nodes).unwrap())
+    }
+
     pub fn new(dev: DevCluster) -> Cluster {
         let nodes = dev.ready.nodes.iter().enumerate().map(|(index, node)| Node {
             name: node.name.clone(),
             mesh: node.mesh.clone(),
+            data_dir: node.data_dir.clone(),
             http: node.http.clone(),
             process: Process::Dev(index),
         });
@@ -64,32 +72,38 @@ impl Cluster {
 
     pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
         let url = format!("{}{path}", self.nodes[0].http);
-        self.world.http.request(method, url).bearer_auth(&self.world.cluster.ready.api_key)
+        let (request, key) = (self.world.http.request(method, url), &self.world.cluster.ready.api_key);
+        if path.starts_with("/e2b/") { request.header("x-api-key", key) } else { request.bearer_auth(key) }
     }
 
     pub fn try_post(&self, path: &str, body: &Value) -> TestResponse {
         self.world.send(self.request(Method::POST, path).json(body))
     }
 
-    /// Repeats a request while the response is 503, as the API asks clients to.
+    /// Repeats a request while the response is 503, as the API asks clients to. The request must succeed.
     #[track_caller]
-    fn call(&self, send: impl Fn() -> TestResponse) -> Value {
+    pub fn call(&self, method: Method, path: &str, body: Option<Value>) -> Value {
         let (status, body) = self.world.eventually(TIMEOUT, || {
-            let response = send();
+            let request = self.request(method.clone(), path);
+            let response = self.world.send(body.iter().fold(request, RequestBuilder::json));
             (response.status != 503, (response.status, response.body))
         });
-        assert_eq!(status, 200, "{body}");
-        serde_json::from_str(&body).unwrap()
+        assert!((200..300).contains(&status), "{method} {path}: {status} {body}");
+        if body.is_empty() { Value::Null } else { serde_json::from_str(&body).unwrap() }
     }
 
     #[track_caller]
     pub fn post(&self, path: &str, body: Value) -> Value {
-        self.call(|| self.try_post(path, &body))
+        self.call(Method::POST, path, Some(body))
     }
 
     #[track_caller]
     pub fn get(&self, path: &str) -> Value {
-        self.call(|| self.world.send(self.request(Method::GET, path)))
+        self.call(Method::GET, path, None)
+    }
+
+    pub fn volume(&self, name: &str) -> Value {
+        self.get(&format!("/api/volumes/by-name/{name}"))
     }
 
     pub fn create(&self, body: Value) -> String {
@@ -125,8 +139,13 @@ impl Cluster {
 
     /// Returns the name of the sandbox's node, or `None` if that node has left.
     pub fn owner(&self, id: &str) -> Option<String> {
-        let (owner, status) = (&self.sandbox(id)["runnerId"], self.get("/api/cluster"));
-        let node = status["nodes"].as_array().unwrap().iter().find(|node| node["id"] == *owner)?;
+        self.node_name(&self.sandbox(id)["runnerId"])
+    }
+
+    /// Returns `None` if the node has left.
+    pub fn node_name(&self, node_id: &Value) -> Option<String> {
+        let status = self.get("/api/cluster");
+        let node = status["nodes"].as_array().unwrap().iter().find(|node| node["id"] == *node_id)?;
         Some(node["name"].as_str().unwrap().to_owned())
     }
 
@@ -161,7 +180,13 @@ impl Cluster {
         self.joins += 1;
         let name = format!("extra-{}", self.joins);
         let extra = ExtraNode::create(&self.world.cluster, &name, arguments)?;
-        self.admit(Node { name, mesh: extra.mesh(), http: extra.http(), process: Process::Extra(extra) });
+        self.admit(Node {
+            name,
+            mesh: extra.mesh(),
+            data_dir: extra.data_dir(),
+            http: extra.http(),
+            process: Process::Extra(extra),
+        });
         Ok(())
     }
 
@@ -212,7 +237,7 @@ impl Cluster {
     }
 
     /// Waits until a single-region cluster has adapted its Raft groups to its members.
-    fn wait_for_voters(&self) {
+    pub fn wait_for_voters(&self) {
         self.world.eventually(TIMEOUT, || {
             let status = self.get("/api/cluster");
             let ready: Vec<&Value> = status["nodes"]

@@ -1,4 +1,4 @@
-//! A lazily loaded snapshot whose registry is gone.
+//! Snapshots from images that exist only in the cluster: a lazily loaded one whose registry is gone, and imported ones.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -6,8 +6,8 @@ use std::path::Path;
 
 use serde_json::json;
 
-use super::cluster::Cluster;
-use crate::images::catalogue::{ExternalRegistry, wait_for_snapshot};
+use super::cluster::{Cluster, TIMEOUT};
+use crate::images::catalogue::{ExternalRegistry, wait_for_snapshot, write_layout};
 
 pub const SNAPSHOT: &str = "pulled";
 const FILES: usize = 100;
@@ -20,6 +20,21 @@ pub fn create_snapshot(cluster: &Cluster) {
     cluster.post("/api/snapshots", json!({ "name": SNAPSHOT, "imageName": image }));
     let snapshot = wait_for_snapshot(&cluster.world, 0, SNAPSHOT);
     assert_eq!(snapshot["state"], "active", "{snapshot}");
+}
+
+/// Imports an image and creates a snapshot from it. Both are called `name`.
+pub fn import_snapshot(cluster: &Cluster, name: &str) {
+    let layout = tempfile::tempdir().unwrap();
+    populate(&layout.path().join("root"));
+    write_layout(layout.path(), name, if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" });
+    let (output, _) =
+        cluster.atoll(&["image", "import", layout.path().to_str().unwrap(), "--name", &format!("{name}:1")]);
+    let image = output.split_whitespace().find(|word| word.contains(name)).unwrap();
+    cluster.post("/api/snapshots", json!({ "name": name, "imageName": image }));
+    cluster.world.eventually(TIMEOUT, || {
+        let snapshot = cluster.get(&format!("/api/snapshots/{name}"));
+        (snapshot["state"] == "active", snapshot)
+    });
 }
 
 /// Reads another file of the image at each step, so that prefetching does not hide missing content.

@@ -51,7 +51,16 @@ pub fn checkpoint_failures() {
     cluster.world.cluster.set_store_writable(1, false).unwrap();
     cluster.exec(&id, "touch later");
     fails_with("no other node accepted");
+    let refuses = |path: String, status| {
+        let response = cluster.try_post(&path, &json!({ "name": "unsaved" })).expect(status);
+        assert!(response.body.contains("no other node accepted"), "{path}: {}", response.body);
+    };
+    refuses(format!("/api/sandbox/{id}/checkpoints"), 409);
+    refuses(format!("/api/sandbox/{id}/snapshot"), 503);
+    refuses(format!("/api/sandbox/{id}/pause"), 503);
+    refuses(format!("/e2b/sandboxes/{id}/pause"), 503);
     assert_eq!(cluster.act(&id, "stop")["backupState"], "Error");
+    refuses(format!("/api/v2/sandboxes/{id}/stop"), 503);
     let archive = cluster.try_post(&format!("/api/sandbox/{id}/archive"), &json!({})).expect(503);
     assert!(archive.body.contains("no other node accepted"), "{}", archive.body);
     cluster.world.cluster.set_store_writable(1, true).unwrap();
