@@ -9,6 +9,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::raft::random;
+
 pub mod export;
 mod journal;
 pub mod journaled;
@@ -110,8 +112,9 @@ impl fmt::Debug for SnapshotFile {
 pub enum DiskExecutor {
     /// On Tokio's blocking thread pool.
     Threads,
-    /// Inline, after a delay on the runtime's clock. Used with simulated time.
-    Simulated { latency: Duration },
+    /// Inline, after a delay on the runtime's clock. Used with simulated time. Each call waits up to `jitter`
+    /// longer, which reorders concurrent calls as the thread pool does.
+    Simulated { latency: Duration, jitter: Duration },
 }
 
 impl DiskExecutor {
@@ -121,8 +124,9 @@ impl DiskExecutor {
     ) -> io::Result<T> {
         match self {
             DiskExecutor::Threads => flatten(tokio::task::spawn_blocking(work)).await,
-            DiskExecutor::Simulated { latency } => {
-                tokio::time::sleep(latency).await;
+            DiskExecutor::Simulated { latency, jitter } => {
+                let extra = if jitter.is_zero() { jitter } else { jitter * (random() % 100) as u32 / 100 };
+                tokio::time::sleep(latency + extra).await;
                 work()
             }
         }

@@ -11,8 +11,10 @@ mod pacer;
 mod parallel_sync;
 mod replica;
 mod runtime;
+mod saved_snapshot;
 mod tail;
 mod types;
+mod vote_floor;
 
 #[cfg(test)]
 mod suite_test;

@@ -18,8 +18,8 @@ use atoll_mesh::stream::{GroupName, StreamHeader};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::consensus::{Compaction, Consensus, ConsensusConfig, Timings};
-use crate::disk::DiskExecutor;
 use crate::disk::memory::MemoryDisk;
+use crate::disk::{Disk, DiskExecutor};
 use crate::state::cluster::{
     ClusterCommand, ClusterIdentity, ClusterOutcome, NodeAddresses, NodeCapacity, NodeRecord,
 };
@@ -37,6 +37,8 @@ pub struct Simulation {
     pub compaction: Compaction,
     /// Applies to nodes started after it is set.
     pub disk_latency: Duration,
+    /// The maximum random addition to `disk_latency`, which reorders concurrent writes.
+    pub disk_jitter: Duration,
     started: Instant,
     make_handler: HandlerFactory,
     nodes: BTreeMap<NodeId, SimNode>,
@@ -70,6 +72,7 @@ impl Simulation {
             cluster_timings: Timings::default(),
             compaction: Compaction::default(),
             disk_latency: DISK_LATENCY,
+            disk_jitter: Duration::ZERO,
             started: Instant::now(),
             make_handler: Arc::new(|_, consensus| Arc::new(ConsensusHandler(consensus))),
             nodes: BTreeMap::new(),
@@ -84,14 +87,19 @@ impl Simulation {
         self.make_handler = Arc::new(make_handler);
     }
 
-    /// Starts a cluster of nodes 1 to `size` and waits for the full number of voters.
+    /// Creates a simulation with the default settings, and forms a cluster in it.
     pub async fn cluster(seed: u64, size: u64) -> Simulation {
         let mut simulation = Simulation::new(seed);
-        simulation.bootstrap(NodeId(1)).await;
-        simulation.join((2..=size).map(NodeId).collect()).await;
-        let voters = crate::membership::voter_count(size as usize);
-        simulation.wait_for_voters(voters, Duration::from_secs(10)).await;
+        simulation.form_cluster(size).await;
         simulation
+    }
+
+    /// Starts a cluster of nodes 1 to `size` and waits for the full number of voters.
+    pub async fn form_cluster(&mut self, size: u64) {
+        self.bootstrap(NodeId(1)).await;
+        self.join((2..=size).map(NodeId).collect()).await;
+        let voters = crate::membership::voter_count(size as usize);
+        self.wait_for_voters(voters, Duration::from_secs(10)).await;
     }
 
     pub fn region() -> RegionName {
@@ -126,9 +134,19 @@ impl Simulation {
         self.nodes().into_iter().filter(|node| self.is_up(*node)).collect()
     }
 
+    /// Replaces the disk that the node uses from its next start.
+    pub fn replace_disk(&mut self, node: NodeId, disk: MemoryDisk) {
+        self.nodes.entry(node).or_default().disk = disk;
+    }
+
     pub async fn start(&mut self, node: NodeId) -> Consensus {
+        let disk = self.nodes.entry(node).or_default().disk.reopen();
+        self.start_on(node, Arc::new(disk)).await
+    }
+
+    /// Starts the node on another kind of disk. [`Simulation::crash`] does not affect that disk.
+    pub async fn start_on(&mut self, node: NodeId, disk: Arc<dyn Disk>) -> Consensus {
         let sim_node = self.nodes.entry(node).or_default();
-        let disk = sim_node.disk.reopen();
         let config = ConsensusConfig {
             node_id: node,
             data_dir: Default::default(),
@@ -137,8 +155,8 @@ impl Simulation {
             compaction: self.compaction,
             runtime: tokio::runtime::Handle::current(),
         };
-        let executor = DiskExecutor::Simulated { latency: self.disk_latency };
-        let opened = Consensus::open_on(config, self.network.link(node), Arc::new(disk), executor).await;
+        let executor = DiskExecutor::Simulated { latency: self.disk_latency, jitter: self.disk_jitter };
+        let opened = Consensus::open_on(config, self.network.link(node), disk, executor).await;
         let consensus = opened.expect("a node can start from its synced data");
         consensus.set_idle_schedule(Some(Instant::now()));
         consensus.host(GroupName::Region(Simulation::region())).await.expect("a node can host its region");
@@ -199,10 +217,12 @@ impl Simulation {
         }
     }
 
-    /// Starts the nodes together and admits them to the cluster.
+    /// Starts those of the nodes that are down, and admits all of them to the cluster.
     pub async fn join(&mut self, nodes: Vec<NodeId>) {
         for node in &nodes {
-            self.start(*node).await;
+            if !self.is_up(*node) {
+                self.start(*node).await;
+            }
         }
         let member = self.running_nodes()[0];
         let region = self.node(member).region(&Simulation::region()).expect("the node hosts the region");

@@ -88,6 +88,11 @@ fn power_loss_preserves_acknowledged_writes() {
 }
 
 #[test]
+fn crash_during_snapshot_installation_preserves_writes() {
+    check(Scenario::SnapshotCrash, "crash_during_snapshot_installation_preserves_writes");
+}
+
+#[test]
 fn simulation_is_deterministic_per_seed() {
     // This scenario uses the most randomness, because any packet may be dropped or delayed.
     let run_seed = |seed| run(Scenario::LossyLinks, seed);

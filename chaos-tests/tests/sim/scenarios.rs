@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use atoll_api::ids::NodeId;
 use atoll_api::wire;
+use atoll_consensus::Compaction;
 use atoll_consensus::simulation::{Simulation, eventually};
 use atoll_consensus::state::region::RegionCommand;
 use atoll_mesh::sim::NetworkConditions;
@@ -22,6 +23,7 @@ pub enum Scenario {
     OneWayPartition,
     LossyLinks,
     PowerLoss,
+    SnapshotCrash,
 }
 
 const WORKLOAD_DURATION: Duration = Duration::from_secs(15);
@@ -42,7 +44,12 @@ pub async fn run(scenario: Scenario, seed: u64) -> History {
         Scenario::MinorityPartition | Scenario::BridgePartition => 5,
         _ => 3,
     };
-    let simulation = Simulation::cluster(seed, size).await;
+    let mut simulation = Simulation::new(seed);
+    if scenario == Scenario::SnapshotCrash {
+        simulation.compaction = Compaction { snapshot_every_entries: 10, entries_kept: 0 };
+        simulation.disk_jitter = Duration::from_millis(8);
+    }
+    simulation.form_cluster(size).await;
     let mut harness = Harness { simulation, endpoints: Endpoints::default(), recorder: Recorder::new() };
     harness.refresh_endpoints();
     let mut clients = JoinSet::new();
@@ -145,6 +152,23 @@ impl Harness {
                     for node in self.simulation.nodes() {
                         self.start(node).await;
                     }
+                }
+            }
+            Scenario::SnapshotCrash => {
+                for round in 0..10 {
+                    let follower = self.nodes_except(self.simulation.region_leader().await)[round % 2];
+                    self.crash(follower).await;
+                    sleep(Duration::from_secs(1)).await;
+                    // The follower now needs a snapshot, and installing it takes two durable writes.
+                    self.start(follower).await;
+                    let disk = self.simulation.disk(follower);
+                    disk.lose_power_after(1 + self.simulation.network.random_below(2) as usize);
+                    while disk.has_power() {
+                        self.assert_can_commit(self.nodes_except(follower)[0]).await;
+                    }
+                    self.crash(follower).await;
+                    self.start(follower).await;
+                    self.assert_can_commit(follower).await;
                 }
             }
         }

@@ -15,9 +15,11 @@ pub struct MemoryDisk {
     power_losses: u64,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct DiskState {
     power_losses: u64,
+    /// See [`MemoryDisk::lose_power_after`].
+    durable_writes_left: Option<usize>,
     visible: Spaces,
     durable: Spaces,
     unsynced: Vec<(String, Vec<Change>)>,
@@ -26,16 +28,44 @@ struct DiskState {
 
 type Spaces = BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>;
 
+impl DiskState {
+    fn lose_power(&mut self, surviving: usize) {
+        self.power_losses += 1;
+        self.durable_writes_left = None;
+        for (space, changes) in std::mem::take(&mut self.unsynced).into_iter().take(surviving) {
+            apply_changes(&mut self.durable, &space, changes);
+        }
+        self.visible = self.durable.clone();
+    }
+
+    fn count_durable_write(&mut self) {
+        self.durable_writes_left = self.durable_writes_left.map(|left| left.saturating_sub(1));
+        if self.durable_writes_left == Some(0) {
+            self.lose_power(0);
+        }
+    }
+}
+
 impl MemoryDisk {
     /// Simulates a power loss that only the first `surviving` unsynced writes survive.
     pub fn lose_power(&self, surviving: usize) {
-        let mut state = self.locked();
-        state.power_losses += 1;
-        let unsynced = std::mem::take(&mut state.unsynced);
-        for (space, changes) in unsynced.into_iter().take(surviving) {
-            apply_changes(&mut state.durable, &space, changes);
-        }
-        state.visible = state.durable.clone();
+        self.locked().lose_power(surviving);
+    }
+
+    /// Schedules a power loss for the moment at which `durable_writes` more syncs or snapshots have completed.
+    pub fn lose_power_after(&self, durable_writes: usize) {
+        self.locked().durable_writes_left = Some(durable_writes);
+    }
+
+    /// Returns whether this handle is still valid.
+    pub fn has_power(&self) -> bool {
+        self.state().is_ok()
+    }
+
+    /// Returns an independent disk with the same contents, like a snapshot of the machine.
+    pub fn duplicate(&self) -> MemoryDisk {
+        let state = self.locked().clone();
+        MemoryDisk { power_losses: state.power_losses, state: Arc::new(Mutex::new(state)) }
     }
 
     pub fn reopen(&self) -> MemoryDisk {
@@ -110,6 +140,7 @@ impl Disk for MemoryDisk {
         for (space, changes) in unsynced {
             apply_changes(&mut state.durable, &space, changes);
         }
+        state.count_durable_write();
         Ok(())
     }
 
@@ -128,6 +159,7 @@ impl Disk for MemoryDisk {
         if name >= current.0.as_str() {
             *current = (name.to_owned(), Arc::clone(&bytes));
         }
+        state.count_durable_write();
         Ok(SnapshotFile::new(MemoryBytes(bytes)))
     }
 

@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use super::types::{TypeConfig, Vote};
+use super::vote_floor::VoteFloor;
 
 /// Maximum consecutive attempts before falling back to openraft's own timers.
 const MAX_ATTEMPTS: usize = 4;
@@ -33,6 +34,7 @@ pub struct ElectionTrigger {
     /// Number of append requests that this replica is still persisting.
     appends_in_progress: AtomicUsize,
     recheck: Arc<Notify>,
+    vote_floor: VoteFloor,
     state: Mutex<ElectionState>,
 }
 
@@ -67,6 +69,7 @@ impl ElectionTrigger {
         lease: Duration,
         heartbeat: Duration,
         recheck: Arc<Notify>,
+        vote_floor: VoteFloor,
     ) -> ElectionTrigger {
         ElectionTrigger {
             node_id,
@@ -75,6 +78,7 @@ impl ElectionTrigger {
             heartbeat,
             appends_in_progress: AtomicUsize::new(0),
             recheck,
+            vote_floor,
             state: Mutex::default(),
         }
     }
@@ -114,6 +118,13 @@ impl ElectionTrigger {
         metrics.state == ServerState::Leader || (is_voter && !is_following)
     }
 
+    /// Returns the rejection for a candidate whose log is below the [`VoteFloor`].
+    pub fn reject_below_floor(&self, request: &VoteRequest<u64>) -> Option<VoteResponse<u64>> {
+        let last_lost = self.vote_floor.last_lost();
+        (request.last_log_id < last_lost)
+            .then(|| VoteResponse::new(self.raft.metrics().borrow().vote, last_lost, false))
+    }
+
     pub fn on_vote_response(self: &Arc<Self>, request: &VoteRequest<u64>, response: &VoteResponse<u64>) {
         let has_newer_log = !response.vote_granted && response.last_log_id > request.last_log_id;
         if has_newer_log && self.state().silent_for().is_none_or(|silent_for| silent_for > self.lease) {
@@ -131,6 +142,7 @@ impl ElectionTrigger {
 
     /// Starts an election if one is due.
     pub fn tick(self: &Arc<Self>) {
+        self.raft.runtime_config().elect(self.vote_floor.allows_campaign());
         if self.appends_in_progress.load(Ordering::Acquire) > 0 {
             return;
         }
@@ -163,6 +175,9 @@ impl ElectionTrigger {
     }
 
     fn start_campaign(self: &Arc<Self>, stale_candidate: Option<u64>) {
+        if !self.vote_floor.allows_campaign() {
+            return;
+        }
         let mut state = self.state();
         state.stale_candidate = stale_candidate.or(state.stale_candidate);
         if !std::mem::replace(&mut state.is_campaigning, true) {

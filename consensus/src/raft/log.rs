@@ -7,13 +7,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use atoll_api::wire;
 use openraft::storage::{LogFlushed, LogState, RaftLogReader, RaftLogStorage};
-use openraft::{EntryPayload, OptionalSend, RaftLogId, StorageIOError};
+use openraft::{EntryPayload, LogIdOptionExt, OptionalSend, RaftLogId, StorageIOError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::parallel_sync::ParallelSync;
+use super::saved_snapshot::SavedSnapshot;
 use super::tail::Tail;
 use super::types::{Entry, LogId, StorageError, TypeConfig, Vote};
+use super::vote_floor::VoteFloor;
 use crate::disk::{Change, Disk, DiskExecutor, LOG_ENTRY_PREFIX};
 
 /// Approximate size limit of the entries sent to a lagging follower in one message.
@@ -22,6 +24,8 @@ const READ_BYTES_MAX: usize = 1024 * 1024;
 const VOTE: &[u8] = b"meta/vote";
 const COMMITTED: &[u8] = b"meta/committed";
 const PURGED: &[u8] = b"meta/purged";
+/// See [`VoteFloor`].
+const LAST_LOST: &[u8] = b"meta/last-lost";
 const ENTRIES_END: &[u8] = b"log0";
 
 /// Clones read and write the same log.
@@ -32,6 +36,8 @@ pub struct LogStore {
     space: Arc<str>,
     tail: Arc<Mutex<Tail>>,
     parallel_sync: ParallelSync,
+    saved_snapshot: SavedSnapshot,
+    vote_floor: VoteFloor,
 }
 
 impl LogStore {
@@ -40,8 +46,11 @@ impl LogStore {
         executor: DiskExecutor,
         space: &str,
         parallel_sync: ParallelSync,
+        saved_snapshot: SavedSnapshot,
+        vote_floor: VoteFloor,
     ) -> LogStore {
-        LogStore { disk, executor, space: space.into(), tail: Arc::default(), parallel_sync }
+        let (space, tail) = (space.into(), Arc::default());
+        LogStore { disk, executor, space, tail, parallel_sync, saved_snapshot, vote_floor }
     }
 
     fn tail(&self) -> MutexGuard<'_, Tail> {
@@ -50,7 +59,7 @@ impl LogStore {
 
     async fn read<T: DeserializeOwned + Send + 'static>(&self, key: &'static [u8]) -> io::Result<Option<T>> {
         let (disk, space) = (Arc::clone(&self.disk), Arc::clone(&self.space));
-        self.executor.run(move || disk.get(&space, key)?.map(|bytes| decode(&bytes)).transpose()).await
+        self.executor.run(move || read(&*disk, &space, key)).await
     }
 
     async fn write_unsynced(&self, changes: Vec<Change>) -> io::Result<()> {
@@ -83,8 +92,20 @@ impl LogStore {
                 self.parallel_sync.begin(log_id.index, self.executor.run(move || disk.sync()));
                 Ok(())
             }
-            _ => self.write_synced(changes).await,
+            _ => self.extend_synced(changes, entries.last().map(|entry| entry.log_id)).await,
         }
+    }
+
+    /// Syncs changes after which the replica has every entry up to `last`, and clears a vote floor that they reach.
+    async fn extend_synced(&self, mut changes: Vec<Change>, last: Option<LogId>) -> io::Result<()> {
+        if self.vote_floor.last_lost().is_none_or(|last_lost| last < Some(last_lost)) {
+            return self.write_synced(changes).await;
+        }
+        changes.push(remove(LAST_LOST));
+        self.write_synced(changes).await?;
+        self.vote_floor.clear();
+        tracing::info!(group = &*self.space, "the replica has recovered its lost entries");
+        Ok(())
     }
 
     async fn entries(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<Entry>> {
@@ -126,17 +147,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError> {
         let (disk, space) = (Arc::clone(&self.disk), Arc::clone(&self.space));
-        let state = self
-            .executor
-            .run(move || {
-                let purged: Option<LogId> =
-                    disk.get(&space, PURGED)?.map(|bytes| decode(&bytes)).transpose()?;
-                let last = disk.last(&space, LOG_ENTRY_PREFIX.to_vec()..ENTRIES_END.to_vec())?;
-                let last =
-                    last.map(|(_, bytes)| decode::<Entry>(&bytes)).transpose()?.map(|entry| entry.log_id);
-                Ok(LogState { last_purged_log_id: purged, last_log_id: last.or(purged) })
-            })
-            .await;
+        let state = self.executor.run(move || log_state(&*disk, &space)).await;
         state.map_err(|error| StorageIOError::read_logs(&error).into())
     }
 
@@ -198,14 +209,53 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), StorageError> {
-        self.tail().clear();
-        let removed = Change::RemoveRange(LOG_ENTRY_PREFIX.to_vec()..end_key(upto.index + 1));
-        let purged = match put(PURGED, &upto) {
-            Ok(mark) => self.write_synced(vec![mark, removed]).await,
-            Err(error) => Err(error),
+        let purged = async {
+            self.saved_snapshot.wait_until_includes(upto).await?;
+            self.tail().clear();
+            let removed = Change::RemoveRange(LOG_ENTRY_PREFIX.to_vec()..end_key(upto.index + 1));
+            self.extend_synced(vec![put(PURGED, &upto)?, removed], Some(upto)).await
         };
-        purged.map_err(|error| StorageIOError::write_logs(&error).into())
+        purged.await.map_err(|error| StorageIOError::write_logs(&error).into())
     }
+}
+
+/// Makes the log contiguous with the snapshot that ends at `snapshot`, after a crash has interrupted a snapshot's
+/// installation. The replica must not be running.
+///
+/// If the new snapshot was saved, this completes the purge. Releases before 0.4.0 could also purge first. Such a
+/// replica falls back to its previous snapshot, and the leader sends the rest again.
+pub(super) fn repair(disk: &dyn Disk, space: &str, snapshot: Option<LogId>) -> io::Result<VoteFloor> {
+    let LogState { last_purged_log_id: purged, last_log_id: last } = log_state(disk, space)?;
+    let recorded: Option<LogId> = read(disk, space, LAST_LOST)?;
+    let has_lost_entries = purged.index() > snapshot.index();
+    let is_contiguous = !has_lost_entries && last.index() >= snapshot.index();
+    let mut changes = Vec::new();
+    if !is_contiguous {
+        changes.push(Change::RemoveRange(LOG_ENTRY_PREFIX.to_vec()..ENTRIES_END.to_vec()));
+        changes.push(snapshot.map_or_else(|| Ok(remove(PURGED)), |snapshot| put(PURGED, &snapshot))?);
+        changes.push(put(COMMITTED, &snapshot)?);
+    }
+    if has_lost_entries && let Some(vote) = vote(disk, space)? {
+        // A committed vote for this replica would make it resume as the leader.
+        changes.push(put(VOTE, &Vote { committed: false, ..vote })?);
+    }
+    let last_kept = if is_contiguous { last } else { snapshot };
+    let last_lost = recorded.max(last.filter(|_| has_lost_entries)).filter(|lost| Some(*lost) > last_kept);
+    if last_lost != recorded {
+        changes.push(last_lost.map_or_else(|| Ok(remove(LAST_LOST)), |lost| put(LAST_LOST, &lost))?);
+    }
+    if !changes.is_empty() {
+        disk.write(space, changes)?;
+        disk.sync()?;
+    }
+    Ok(VoteFloor::new(last_lost))
+}
+
+fn log_state(disk: &dyn Disk, space: &str) -> io::Result<LogState<TypeConfig>> {
+    let purged: Option<LogId> = read(disk, space, PURGED)?;
+    let last = disk.last(space, LOG_ENTRY_PREFIX.to_vec()..ENTRIES_END.to_vec())?;
+    let last = last.map(|(_, bytes)| decode::<Entry>(&bytes)).transpose()?.map(|entry| entry.log_id);
+    Ok(LogState { last_purged_log_id: purged, last_log_id: last.or(purged) })
 }
 
 /// Returns all entries starting at `index`.
@@ -215,7 +265,7 @@ pub(super) fn entries_from(disk: &dyn Disk, space: &str, index: u64) -> io::Resu
 }
 
 pub(super) fn vote(disk: &dyn Disk, space: &str) -> io::Result<Option<Vote>> {
-    disk.get(space, VOTE)?.map(|bytes| decode(&bytes)).transpose()
+    read(disk, space, VOTE)
 }
 
 /// Appends entries and saves the vote. The replica must not be running.
@@ -249,6 +299,15 @@ fn half_open(range: &impl RangeBounds<u64>) -> Range<u64> {
         Bound::Unbounded => u64::MAX,
     };
     start..end
+}
+
+fn read<T: DeserializeOwned>(disk: &dyn Disk, space: &str, key: &[u8]) -> io::Result<Option<T>> {
+    disk.get(space, key)?.map(|bytes| decode(&bytes)).transpose()
+}
+
+/// Removes `key`, which must not be a prefix of another key.
+fn remove(key: &[u8]) -> Change {
+    Change::RemoveRange(key.to_vec()..[key, &[u8::MAX]].concat())
 }
 
 fn put<T: Serialize>(key: &[u8], value: &T) -> io::Result<Change> {

@@ -1,8 +1,8 @@
 //! A group's in-memory state machine. Applies committed entries, and saves and loads snapshots.
 //!
 //! A snapshot file is `magic ‖ CRC-32 of the rest (u32) ‖ header length (u32) ‖ header ‖ state`, big-endian,
-//! with the header and state encoded by [`atoll_api::wire`]. The file is synced before it is reported to
-//! openraft, so purging the log is always safe.
+//! with the header and state encoded by [`atoll_api::wire`]. The log is purged only after the file is synced;
+//! see [`saved_snapshot`].
 
 use std::io;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
 use super::growth::LogGrowth;
+use super::saved_snapshot::{self, SavedSnapshot, SnapshotReporter};
 use super::tail::command_bytes;
 use super::types::{
     Batch, Entry, LogId, Outcomes, Proposal, Snapshot, SnapshotMeta, StorageError, StoredMembership,
@@ -33,6 +34,12 @@ const INLINE_APPLY_BYTES_MAX: usize = 64 * 1024;
 /// Clones are handles to the same replica's state.
 pub struct Machine<S: Replicated> {
     shared: Arc<Shared<S>>,
+}
+
+/// openraft's handle to a [`Machine`]. openraft drops it after an error, which ends the log's wait for a snapshot.
+pub struct StateMachine<S: Replicated> {
+    shared: Arc<Shared<S>>,
+    reporter: SnapshotReporter,
 }
 
 struct Shared<S> {
@@ -90,6 +97,16 @@ impl<S: Replicated> Machine<S> {
             growth,
         };
         Ok(Machine { shared: Arc::new(shared) })
+    }
+
+    /// Returns the handles for openraft and for the log. Call this before any entry is applied.
+    pub(super) fn connect(&self) -> (StateMachine<S>, SavedSnapshot) {
+        let (reporter, saved) = saved_snapshot::channel(self.last_applied());
+        (StateMachine { shared: Arc::clone(&self.shared), reporter }, saved)
+    }
+
+    pub(super) fn last_applied(&self) -> Option<LogId> {
+        self.shared.applied().last
     }
 
     pub fn read<T>(&self, f: impl FnOnce(&S) -> T) -> T {
@@ -248,7 +265,7 @@ impl<S: Replicated> Contents<S> {
     }
 }
 
-impl<S: Replicated> RaftStateMachine<TypeConfig> for Machine<S> {
+impl<S: Replicated> RaftStateMachine<TypeConfig> for StateMachine<S> {
     type SnapshotBuilder = Builder<S>;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
@@ -279,7 +296,7 @@ impl<S: Replicated> RaftStateMachine<TypeConfig> for Machine<S> {
     async fn get_snapshot_builder(&mut self) -> Builder<S> {
         let shared = Arc::clone(&self.shared);
         let applied = self.shared.executor.run(move || Ok(shared.applied().clone())).await;
-        Builder { shared: Arc::clone(&self.shared), applied: applied.ok() }
+        Builder { shared: Arc::clone(&self.shared), reporter: self.reporter.clone(), applied: applied.ok() }
     }
 
     async fn begin_receiving_snapshot(&mut self) -> Result<Box<SnapshotFile>, StorageError> {
@@ -304,10 +321,13 @@ impl<S: Replicated> RaftStateMachine<TypeConfig> for Machine<S> {
                 let replaced = std::mem::replace(&mut *shared.applied_mut(), applied);
                 shared.notify(index_of(meta.last_log_id));
                 drop(replaced);
-                Ok(())
+                Ok(meta.last_log_id)
             })
             .await;
-        installed.map_err(|error| StorageIOError::write_snapshot(Some(meta.signature()), &error).into())
+        self.reporter.report(installed.as_ref().copied());
+        installed
+            .map(drop)
+            .map_err(|error| StorageIOError::write_snapshot(Some(meta.signature()), &error).into())
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, StorageError> {
@@ -328,6 +348,7 @@ impl<S: Replicated> RaftStateMachine<TypeConfig> for Machine<S> {
 /// Holds a copy of the state, so that entries can be applied while the snapshot is written.
 pub struct Builder<S: Replicated> {
     shared: Arc<Shared<S>>,
+    reporter: SnapshotReporter,
     applied: Option<Applied<S>>,
 }
 
@@ -336,6 +357,7 @@ impl<S: Replicated> RaftSnapshotBuilder<TypeConfig> for Builder<S> {
         let shared = Arc::clone(&self.shared);
         let applied = self.applied.take().unwrap_or_else(|| shared.applied().clone());
         let built = self.shared.executor.run(move || applied.save(&*shared.disk, &shared.space)).await;
+        self.reporter.report(built.as_ref().map(|built| built.meta.last_log_id));
         let built = built.inspect(|built| self.shared.growth.record_snapshot(built.snapshot.bytes_total()));
         built.map_err(|error| StorageIOError::write_snapshot(None, &error).into())
     }

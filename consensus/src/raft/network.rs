@@ -412,15 +412,26 @@ pub async fn serve_rpcs(
         RaftRequest::IdleAppend { rpc, heartbeat_delay_ms } => {
             serve_append(raft, election, rpc, Duration::from_millis(heartbeat_delay_ms.into())).await
         }
-        RaftRequest::Vote(rpc) => match raft.vote(rpc.clone()).await {
-            Ok(response) => {
-                election.on_vote_response(&rpc, &response);
-                RaftResponse::Vote(response)
-            }
-            Err(error) => RaftResponse::Stopped(error.to_string()),
-        },
+        RaftRequest::Vote(rpc) => serve_vote(raft, election, rpc).await,
     })
     .await
+}
+
+async fn serve_vote(
+    raft: &Raft<TypeConfig>,
+    election: &Arc<ElectionTrigger>,
+    rpc: VoteRequest<u64>,
+) -> RaftResponse {
+    if let Some(rejection) = election.reject_below_floor(&rpc) {
+        return RaftResponse::Vote(rejection);
+    }
+    match raft.vote(rpc.clone()).await {
+        Ok(response) => {
+            election.on_vote_response(&rpc, &response);
+            RaftResponse::Vote(response)
+        }
+        Err(error) => RaftResponse::Stopped(error.to_string()),
+    }
 }
 
 async fn serve_append(

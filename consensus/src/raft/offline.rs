@@ -110,6 +110,7 @@ impl Offline {
 
     fn applied<S: Replicated>(&self, space: &str) -> io::Result<Applied<S>> {
         let mut applied = Applied::load(&*self.disk, space)?;
+        log::repair(&*self.disk, space, applied.last)?;
         let next = applied.last.map_or(0, |last| last.index + 1);
         for entry in log::entries_from(&*self.disk, space, next)? {
             applied.apply(&entry)?;

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::election::ElectionTrigger;
 use super::growth::LogGrowth;
-use super::log::LogStore;
+use super::log::{self, LogStore};
 use super::machine::Machine;
 use super::network::{GroupNetwork, serve_rpcs, serve_snapshot};
 use super::pacer::Pacer;
@@ -113,11 +113,23 @@ impl Replica {
             replication_lag_threshold: compaction.snapshot_every_entries + compaction.entries_kept,
             ..Config::default()
         };
-        let config = Arc::new(config.validate().context("the Raft timings contradict each other")?);
-        let machine = {
+        let config = config.validate().context("the Raft timings contradict each other")?;
+        let (machine, vote_floor) = {
             let (disk, space) = (Arc::clone(&disk), space.clone());
-            executor.run(move || Machine::open(disk, executor, &space)).await.context("load the snapshot")?
+            let load = move || {
+                let machine = Machine::open(Arc::clone(&disk), executor, &space)?;
+                log::repair(&*disk, &space, machine.last_applied()).map(|vote_floor| (machine, vote_floor))
+            };
+            executor.run(load).await.context("load the snapshot and the log")?
         };
+        if let Some(last_lost) = vote_floor.last_lost() {
+            tracing::warn!(
+                group = space,
+                last_lost = last_lost.index,
+                "an interrupted snapshot installation lost log entries; waiting for the leader to resend them"
+            );
+        }
+        let config = Arc::new(Config { enable_elect: vote_floor.allows_campaign(), ..config });
         let parallel_sync = match group {
             GroupName::Region(_) => ParallelSync::new(node_id.0),
             // Disabled here: a leader restart would force an election lasting seconds, and this group's
@@ -125,18 +137,32 @@ impl Replica {
             GroupName::Cluster => ParallelSync::default(),
         };
         let heartbeat = Duration::from_millis(timings.heartbeat_ms);
-        let log = LogStore::new(Arc::clone(&disk), executor, &space, parallel_sync.clone());
+        let (state_machine, saved_snapshot) = machine.connect();
+        let log = LogStore::new(
+            Arc::clone(&disk),
+            executor,
+            &space,
+            parallel_sync.clone(),
+            saved_snapshot,
+            vote_floor.clone(),
+        );
         let (ticks, recheck) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
         let pacer = Arc::new(Pacer::new(timings, idle_epoch, Arc::clone(&ticks), Arc::clone(&recheck)));
         let network = GroupNetwork::new(link, group, executor, heartbeat, parallel_sync, Arc::clone(&pacer));
         let raft: Raft<TypeConfig> =
-            with_ticks(ticks, Raft::new(node_id.0, config, network.clone(), log, machine.clone()))
+            with_ticks(ticks, Raft::new(node_id.0, config, network.clone(), log, state_machine))
                 .await
                 .context("start Raft")?;
         network.observe(raft.metrics());
         let lease = Duration::from_millis(timings.election_max_ms);
-        let election =
-            Arc::new(ElectionTrigger::new(node_id.0, raft.clone(), lease, heartbeat, Arc::clone(&recheck)));
+        let election = Arc::new(ElectionTrigger::new(
+            node_id.0,
+            raft.clone(),
+            lease,
+            heartbeat,
+            Arc::clone(&recheck),
+            vote_floor,
+        ));
         let (growth, entries_kept) = (machine.growth(), compaction.entries_kept);
         Ok((
             Replica {

@@ -4,5 +4,6 @@ pub mod membership;
 pub mod processes;
 pub mod providers;
 pub mod quorum;
+pub mod raft_snapshots;
 pub mod restarts;
 pub mod upgrade;

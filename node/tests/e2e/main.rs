@@ -62,6 +62,7 @@ fn main() -> ExitCode {
         observability::webhooks::tests(),
         sandboxes::moves::tests(),
         cluster::restarts::tests(),
+        cluster::raft_snapshots::tests(),
         sandboxes::services::tests(),
         network::frameworks::tests(),
         clients::integrations::tests(),
