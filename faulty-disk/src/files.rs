@@ -100,6 +100,18 @@ impl Files {
         }
     }
 
+    /// Simulates a power loss during writeback. Directory entries, lengths and every other dirty page survive.
+    pub(crate) fn tear(&mut self) {
+        for node in self.inodes.values_mut() {
+            match &mut node.kind {
+                Kind::File(bytes) => bytes.write_back_partially(),
+                Kind::Dir(names) => names.synced.clone_from(&names.visible),
+                Kind::Symlink(_) | Kind::Socket => {}
+            }
+        }
+        self.lose_power();
+    }
+
     pub(crate) fn fill(&mut self) {
         self.reserved_pages += self.free_pages();
     }
@@ -337,6 +349,11 @@ impl FileData {
 
     fn sync(&mut self) {
         self.undo_pages.clear();
+        self.synced_length = self.length;
+    }
+
+    fn write_back_partially(&mut self) {
+        self.undo_pages = std::mem::take(&mut self.undo_pages).into_iter().step_by(2).collect();
         self.synced_length = self.length;
     }
 

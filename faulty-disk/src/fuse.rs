@@ -26,15 +26,25 @@ pub(crate) struct FuseServer(Arc<Disk>);
 struct Disk {
     files: Mutex<Files>,
     sync_latency: Mutex<Duration>,
+    /// The state before each sync, while recording.
+    crash_points: Mutex<Option<Vec<Files>>>,
 }
 
 impl FuseServer {
     pub(crate) fn new(files: Files) -> FuseServer {
-        FuseServer(Arc::new(Disk { files: Mutex::new(files), sync_latency: Mutex::default() }))
+        FuseServer(Arc::new(Disk {
+            files: Mutex::new(files),
+            sync_latency: Mutex::default(),
+            crash_points: Mutex::default(),
+        }))
     }
 
     pub(crate) fn files(&self) -> MutexGuard<'_, Files> {
         locked(&self.0.files)
+    }
+
+    pub(crate) fn crash_points(&self) -> MutexGuard<'_, Option<Vec<Files>>> {
+        locked(&self.0.crash_points)
     }
 
     pub(crate) fn set_sync_latency(&self, time: Duration) {
@@ -44,7 +54,11 @@ impl FuseServer {
     fn sync(&self, node: INodeNo) -> Result<(), Errno> {
         let time = *locked(&self.0.sync_latency);
         std::thread::sleep(time);
-        self.files().sync(node)
+        let mut files = self.files();
+        if let Some(crash_points) = &mut *self.crash_points() {
+            crash_points.push(files.clone());
+        }
+        files.sync(node)
     }
 }
 

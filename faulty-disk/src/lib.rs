@@ -24,6 +24,33 @@ pub struct FaultyDisk {
     _session: BackgroundSession,
 }
 
+/// The state of a disk just before one of its syncs.
+pub struct CrashPoint(Files);
+
+/// What happens to unsynced changes at a [`CrashPoint`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Crash {
+    /// The process is killed. The changes stay visible, but a later power loss can still discard them.
+    Kill,
+    /// All changes are lost.
+    PowerLoss,
+    /// The power fails during writeback. Each file loses every other dirty page, starting with the first.
+    TornWrite,
+}
+
+impl CrashPoint {
+    /// Mounts a copy of the disk at `path`, as it would be after the crash.
+    pub fn mount(&self, crash: Crash, path: &Path) -> io::Result<FaultyDisk> {
+        let mut files = self.0.clone();
+        match crash {
+            Crash::Kill => {}
+            Crash::PowerLoss => files.lose_power(),
+            Crash::TornWrite => files.tear(),
+        }
+        FaultyDisk::mount_with(files, path)
+    }
+}
+
 impl FaultyDisk {
     /// Mounts an empty disk at `path`.
     pub fn mount(path: &Path) -> io::Result<FaultyDisk> {
@@ -55,6 +82,22 @@ impl FaultyDisk {
         let mut files = self.server.files().clone();
         files.lose_power();
         FaultyDisk::mount_with(files, path)
+    }
+
+    /// Starts to record a [`CrashPoint`] at each sync. Each one is a copy of the whole disk.
+    pub fn record_crash_points(&self) {
+        *self.server.crash_points() = Some(Vec::new());
+    }
+
+    pub fn crash_point_count(&self) -> usize {
+        self.server.crash_points().as_ref().map_or(0, Vec::len)
+    }
+
+    /// Stops recording. Returns the recorded crash points, followed by one for the current state.
+    pub fn take_crash_points(&self) -> Vec<CrashPoint> {
+        let current = self.server.files().clone();
+        let recorded = self.server.crash_points().take().unwrap_or_default();
+        recorded.into_iter().chain([current]).map(CrashPoint).collect()
     }
 
     /// Sets the minimum duration of each sync.

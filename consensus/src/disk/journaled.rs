@@ -67,7 +67,8 @@ impl JournaledDisk {
         JournaledDisk::open_with_segment_size(SEGMENT_BYTES, dir)
     }
 
-    fn open_with_segment_size(segment_bytes: u64, dir: &Path) -> anyhow::Result<JournaledDisk> {
+    /// Like [`JournaledDisk::open`]. Tests use small segments to make the journal rotate.
+    pub fn open_with_segment_size(segment_bytes: u64, dir: &Path) -> anyhow::Result<JournaledDisk> {
         let sled = SledDisk::open(dir)?;
         let disk = JournaledDisk {
             dir: dir.to_owned(),

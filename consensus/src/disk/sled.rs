@@ -1,9 +1,10 @@
 //! Storage in one sled database per node, with snapshots in separate files.
 //!
-//! This module works around three problems in sled:
+//! This module works around four problems in sled:
 //! - `flush` uses `sync_file_range`, which is not durable, so [`Disk::sync`] adds an fdatasync.
 //! - Pages over 128 KiB go to files that sled never syncs. A page holds several values, so values are split
 //!   into 4 KiB chunks.
+//! - A crash can leave its own metadata files incomplete, and it then refuses to open, so they are removed first.
 //! - Its lock error is obscure, so a separate lock file is acquired first.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -32,6 +33,8 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const SNAPSHOT_SUFFIX: &str = ".snapshot";
 const TEMPORARY_SUFFIX: &str = ".tmp";
+const SLED_CONFIG: &str = "conf";
+const SLED_TEMPORARY_SUFFIX: &str = ".generating";
 
 /// Values are stored in chunks: `key ‖ chunk number (u16)` → `continuation flag (u8) ‖ bytes`.
 const LAST_CHUNK: u8 = 0;
@@ -52,8 +55,12 @@ impl SledDisk {
         fs::create_dir_all(data_dir).with_context(|| format!("create {}", data_dir.display()))?;
         let lock = lock(data_dir)?;
         let sled_dir = data_dir.join("sled");
+        remove_incomplete_metadata(&sled_dir).with_context(|| format!("clean up {}", sled_dir.display()))?;
         let db =
             open_sled(&sled_dir).with_context(|| format!("open the Raft log in {}", sled_dir.display()))?;
+        File::open(sled_dir.join(SLED_CONFIG))
+            .and_then(|file| file.sync_all())
+            .context("sync sled's settings")?;
         let data = File::open(sled_dir.join("db")).context("open sled's data file")?;
         let snapshots_dir = data_dir.join("snapshots");
         fs::create_dir_all(&snapshots_dir).with_context(|| format!("create {}", snapshots_dir.display()))?;
@@ -65,7 +72,7 @@ impl SledDisk {
         for dir in [sled_dir.as_path(), data_dir, data_dir.parent().unwrap_or(data_dir)] {
             sync_dir(dir).with_context(|| format!("sync {}", dir.display()))?;
         }
-        disk.remove_temp_files().context("remove unfinished snapshots")?;
+        disk.recover_snapshots().context("clean up after unfinished snapshots")?;
         Ok(disk)
     }
 
@@ -146,11 +153,14 @@ impl SledDisk {
         dir.join(format!("{number}{TEMPORARY_SUFFIX}"))
     }
 
-    fn remove_temp_files(&self) -> io::Result<()> {
+    fn recover_snapshots(&self) -> io::Result<()> {
         for space in fs::read_dir(&self.snapshots_dir)? {
-            for path in files_with_suffix(&space?.path(), TEMPORARY_SUFFIX)? {
+            let dir = space?.path();
+            for path in files_with_suffix(&dir, TEMPORARY_SUFFIX)? {
                 fs::remove_file(path)?;
             }
+            // A killed process may have renamed a snapshot without syncing it. The log is about to rely on it.
+            sync_dir(&dir)?;
         }
         Ok(())
     }
@@ -293,6 +303,19 @@ fn existing_chunks(tree: &sled::Tree, key: &[u8]) -> io::Result<Vec<sled::IVec>>
     let chunks = tree.range(key.to_vec()..successor(key)).keys();
     let ours = |chunk_key: &sled::IVec| chunk_key.len() == key.len() + 2;
     Ok(chunks.collect::<Result<Vec<_>, _>>()?.into_iter().filter(ours).collect())
+}
+
+/// Removes files that sled can recreate. It mistakes the temporary file of its page table for the finished one, and
+/// never syncs its settings.
+fn remove_incomplete_metadata(sled_dir: &Path) -> io::Result<()> {
+    for path in files_with_suffix(sled_dir, SLED_TEMPORARY_SUFFIX)? {
+        fs::remove_file(path)?;
+    }
+    let config = sled_dir.join(SLED_CONFIG);
+    if fs::read(&config).is_ok_and(|bytes| bytes.iter().all(|byte| *byte == 0)) {
+        fs::remove_file(config)?;
+    }
+    Ok(())
 }
 
 /// Opens sled, retrying while it is locked. Its background threads may hold the lock briefly after this

@@ -1,6 +1,7 @@
 //! Tests that a replica starts again after a crash at any of its durable writes, and loses nothing that it has
 //! acknowledged.
 
+mod every_sync;
 mod lost_entries;
 
 use std::ops::Range;
