@@ -68,8 +68,13 @@ impl Docker {
             }
             self.state.send_replace(EngineState::Exited);
             self.reject_pending().await;
-            if let Ok(mut ready) = self.clients.readable().await {
-                ready.clear_ready();
+            match self.clients.readable().await {
+                Ok(mut ready) if !ready.ready().is_read_closed() => ready.clear_ready(),
+                // A socket that was shut down stays ready, but no client can connect to it.
+                Ok(_) | Err(_) => {
+                    tracing::warn!("Docker's socket was shut down; restart the sandbox to use Docker again");
+                    return std::future::pending().await;
+                }
             }
             self.state.send_replace(EngineState::Starting);
         }

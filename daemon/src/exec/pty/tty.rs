@@ -43,6 +43,8 @@ impl Size {
     }
 }
 
+/// After a hangup, Tokio reports the master as ready forever, although reads and writes can still return `EAGAIN`.
+/// Retrying would then never yield, and would block the daemon's only event loop.
 pub struct Master {
     terminal: AsyncFd<OwnedFd>,
     resized: Mutex<Option<Resized>>,
@@ -76,20 +78,29 @@ impl Master {
     pub async fn read(&self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
             let mut ready = self.terminal.readable().await?;
-            if let Ok(read) = ready.try_io(|master| Ok(rustix::io::read(master, &mut *buffer)?)) {
-                self.restore_size();
-                return read;
+            let has_hung_up = ready.ready().is_read_closed();
+            match ready.try_io(|master| Ok(rustix::io::read(master, &mut *buffer)?)) {
+                Ok(read) => {
+                    self.restore_size();
+                    return read;
+                }
+                // A process has reopened the slave since the hangup.
+                Err(_would_block) if has_hung_up => return Ok(0),
+                Err(_would_block) => {}
             }
         }
     }
 
-    /// Writes input, waiting while the terminal's buffer is full.
+    /// Writes input, waiting while the terminal's buffer is full. Fails if it is full after a hangup.
     pub async fn write_all(&self, mut bytes: &[u8]) -> io::Result<()> {
         self.restore_size();
         while !bytes.is_empty() {
             let mut ready = self.terminal.writable().await?;
-            if let Ok(written) = ready.try_io(|master| Ok(rustix::io::write(master, bytes)?)) {
-                bytes = &bytes[written?..];
+            let has_hung_up = ready.ready().is_write_closed();
+            match ready.try_io(|master| Ok(rustix::io::write(master, bytes)?)) {
+                Ok(written) => bytes = &bytes[written?..],
+                Err(_would_block) if has_hung_up => return Err(io::ErrorKind::BrokenPipe.into()),
+                Err(_would_block) => {}
             }
         }
         Ok(())
@@ -124,7 +135,54 @@ impl Master {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::mpsc;
+
+    use rustix::termios::{OptionalActions, tcgetattr, tcsetattr};
+
     use super::*;
+
+    /// Runs the test on another thread, because a loop that never yields would also block a Tokio timeout.
+    fn run_with_watchdog(test: impl AsyncFnOnce(Master, OwnedFd) + Send + 'static) {
+        let (done, is_done) = mpsc::channel();
+        std::thread::spawn(move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            runtime.block_on(async {
+                let (master, slave) = open(rustix::process::getuid().as_raw(), Size::DEFAULT).unwrap();
+                test(master, slave).await;
+            });
+            done.send(()).unwrap();
+        });
+        is_done.recv_timeout(Duration::from_secs(20)).expect("the test finishes");
+    }
+
+    #[test]
+    fn blocked_write_fails_when_the_terminal_hangs_up() {
+        run_with_watchdog(async |master, slave| {
+            // In canonical mode, the kernel discards excess input instead of blocking.
+            let mut modes = tcgetattr(&slave).unwrap();
+            modes.make_raw();
+            tcsetattr(&slave, OptionalActions::Now, &modes).unwrap();
+            let input = vec![b'x'; 1_000_000];
+            let mut write = std::pin::pin!(master.write_all(&input));
+            assert!(tokio::time::timeout(Duration::from_millis(50), &mut write).await.is_err());
+
+            drop(slave);
+
+            assert!(write.await.is_err());
+        });
+    }
+
+    #[test]
+    fn read_ends_after_a_hangup_even_if_the_slave_is_reopened() {
+        run_with_watchdog(async |master, slave| {
+            drop(slave);
+            assert!(master.terminal.readable().await.unwrap().ready().is_read_closed());
+            let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
+            let _reopened = ioctl_tiocgptpeer(&master.terminal, flags).unwrap();
+
+            assert_eq!(master.read(&mut [0; 16]).await.unwrap(), 0);
+        });
+    }
 
     #[test]
     fn size_is_validated_and_clamped() {
