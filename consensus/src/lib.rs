@@ -4,9 +4,11 @@
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 
 pub mod capture;
+pub mod clock;
 pub mod consensus;
 mod controllers;
 pub mod disk;
+pub mod expiry;
 pub mod feature;
 pub mod group;
 pub mod lease;

@@ -32,15 +32,8 @@ pub struct PlanConfig {
 
 /// Maximum sandboxes rescheduled per plan; the rest follow on the next tick.
 pub const REPLACEMENTS_MAX: usize = 64;
-/// Maximum deletions per plan, applied separately to TTLs, deadlines and queue timeouts; the rest follow on
-/// the next tick.
-pub const DELETIONS_MAX: usize = 64;
-/// Delay before expired tokens are removed, so that one log entry removes many. Lookups check the expiry
-/// themselves.
-pub const EXPIRE_LAG_MS: u64 = 30_000;
 
-/// Returns at most one command per node, one for tokens, three times [`DELETIONS_MAX`] deletes and
-/// [`REPLACEMENTS_MAX`] placements.
+/// Returns at most one command per node, and [`REPLACEMENTS_MAX`] placements.
 pub fn plan(
     state: &RegionState,
     loads: &Loads,
@@ -51,20 +44,6 @@ pub fn plan(
 ) -> Vec<RegionCommand> {
     let mut commands = Vec::new();
     update_node_health(state, loads, cordoned, now_ms, config, &mut commands);
-    if state.next_expiry_ms().is_some_and(|expiry_ms| expiry_ms.saturating_add(EXPIRE_LAG_MS) <= now_ms) {
-        commands.push(RegionCommand::ExpireTokens { now_ms });
-    }
-    let expired = state.overdue(now_ms).take(DELETIONS_MAX);
-    commands.extend(expired.map(|sandbox_id| RegionCommand::SetDesired {
-        sandbox_id,
-        desired: Desired::Deleted,
-        now_ms,
-        reason: None,
-    }));
-    let past_deadline = state.past_deadline(now_ms).take(DELETIONS_MAX);
-    commands.extend(past_deadline.map(|sandbox_id| RegionCommand::EnforceDeadline { sandbox_id, now_ms }));
-    let timed_out = state.past_queue_deadline(now_ms).take(DELETIONS_MAX);
-    commands.extend(timed_out.map(|sandbox_id| RegionCommand::TimeOutSandbox { sandbox_id, now_ms }));
     // Failover depends on how many nodes are down, so commit those changes first.
     let marks_down = |command: &RegionCommand| {
         matches!(command, RegionCommand::SetNodeHealth { health: NodeHealth::Down, .. })

@@ -27,6 +27,11 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations: { summary: "Node {{ $labels.node }} has frozen its sandboxes" }
+      - alert: AtollClockSkew
+        expr: atoll_timers_suspended == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations: { summary: "The clock of node {{ $labels.node }} disagrees with its peers, so its sandbox timers are suspended" }
       - alert: AtollElections
         expr: changes(atoll_raft_term[10m]) > 3
         labels: { severity: warning }

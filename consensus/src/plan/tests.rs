@@ -14,7 +14,6 @@ use crate::state::region::tests::durability::{
 use crate::state::region::tests::volumes;
 use crate::state::region::tests::world::{
     NODE_CAPACITY, NOW_MS, SMALL, World, at, create, new_sandbox, offer, place, sandbox_id, set_health,
-    ssh_token,
 };
 
 const CONFIG: PlanConfig = PlanConfig { node_down_after_ms: 6_000, leader_since_ms: 0 };
@@ -108,20 +107,6 @@ fn node_near_timeout_does_not_flap() {
         assert_eq!(health_changes(&ready, &heartbeats(&[(1, ms)]), NOW_MS, &CONFIG), []);
         assert_eq!(health_changes(&down, &heartbeats(&[(1, ms)]), NOW_MS, &CONFIG), []);
     }
-}
-
-#[test]
-fn token_expiry_is_batched() {
-    let mut world = World::with_nodes(1).running(1, 1);
-    world.accept(ssh_token(1, 1, NOW_MS));
-    let alive = heartbeats(&[(1, 0)]);
-    let drop_ms = NOW_MS + EXPIRE_LAG_MS;
-
-    assert_eq!(plan(&world.state, &alive, &Cordoned::new(), drop_ms - 1, &CONFIG), []);
-    assert_eq!(
-        plan(&world.state, &alive, &Cordoned::new(), drop_ms, &CONFIG),
-        [RegionCommand::ExpireTokens { now_ms: drop_ms }]
-    );
 }
 
 #[test]
@@ -419,31 +404,6 @@ fn large_failover_is_split_across_plans() {
 
     assert_eq!(planned_counts, [REPLACEMENTS_MAX, 10, 0]);
     assert_eq!(state.sandboxes[&sandbox_id(0)].placement, at(2, 2));
-}
-
-#[test]
-fn expired_sandbox_is_deleted() {
-    let mut world = World::with_nodes(1).running(1, 1).stopped(2, 1);
-    for n in [1, 2] {
-        let destroy_at_ms = Some(NOW_MS + u64::from(n));
-        world.accept(RegionCommand::SetDestroyAt {
-            sandbox_id: sandbox_id(n),
-            destroy_at_ms,
-            now_ms: NOW_MS,
-        });
-    }
-    let planned =
-        |state: &RegionState, now_ms| plan(state, &heartbeats(&[(1, 0)]), &Cordoned::new(), now_ms, &CONFIG);
-    let deleted = |n, now_ms| RegionCommand::SetDesired {
-        sandbox_id: sandbox_id(n),
-        desired: Desired::Deleted,
-        now_ms,
-        reason: None,
-    };
-
-    assert_eq!(planned(&world.state, NOW_MS), []);
-    assert_eq!(planned(&world.state, NOW_MS + 1), [deleted(1, NOW_MS + 1)]);
-    assert_eq!(planned(&world.state, NOW_MS + 2), [1, 2].map(|n| deleted(n, NOW_MS + 2)));
 }
 
 #[test]

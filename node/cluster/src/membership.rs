@@ -2,6 +2,7 @@
 
 pub mod admission;
 pub mod bootstrap;
+mod clock_monitor;
 pub mod heartbeat;
 pub mod joining;
 pub mod peers;

@@ -38,6 +38,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
+use crate::membership::peers::Peers;
 use crate::owner::buckets::SandboxBuckets;
 use crate::owner::captures::Captures;
 use crate::owner::egress_policies::EgressPolicies;
@@ -63,6 +64,7 @@ pub struct Owner {
     pub region: RegionGroup,
     pub runner: RunnerHandle,
     pub activity: Arc<Activity>,
+    pub peers: Arc<Peers>,
     pub captures: Captures,
     pub secrets: Arc<SandboxSecrets>,
     pub egress_policies: Arc<EgressPolicies>,
@@ -96,7 +98,8 @@ impl Owner {
                 // Earlier activity is unknown, so the idle timers of running sandboxes start at this time.
                 let known_since_ms = self.activity.known_since_ms();
                 let archives_lost = self.cluster.supports(Feature::LostNodeArchives);
-                let checked_at_ms = now_ms();
+                let clock = self.peers.timer_clock();
+                let checked_at_ms = clock.now_ms;
                 let idle: Vec<(SandboxId, Desired)> = self.region.read(|state| {
                     let transition = |(sandbox_id, record): (SandboxId, &SandboxRecord)| {
                         let fallback_ms = (record.phase == Phase::Running).then_some(known_since_ms);
@@ -107,7 +110,7 @@ impl Owner {
                             .filter(|_| assignments::is_fencing_exempt(record))
                             .map(|_| started_at_ms);
                         let used_at_ms = used_at_ms.max(unfenced_floor_ms);
-                        Some((sandbox_id, idle_target(record, used_at_ms, now_ms())?))
+                        Some((sandbox_id, idle_target(record, used_at_ms, &clock)?))
                     };
                     let mut idle: Vec<_> = state.assignments(self.me).filter_map(transition).collect();
                     // Archived and lost sandboxes have no live owner, so the region leader handles them.
@@ -117,7 +120,7 @@ impl Owner {
                         let ownerless = state.sandboxes.iter().filter(|(_, record)| is_ownerless(record));
                         idle.extend(
                             ownerless
-                                .filter_map(|(id, record)| Some((*id, idle_target(record, None, now_ms())?))),
+                                .filter_map(|(id, record)| Some((*id, idle_target(record, None, &clock)?))),
                         );
                     }
                     idle.retain(|(id, desired)| match (desired, state.sandboxes.get(id)) {

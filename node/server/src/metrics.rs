@@ -13,6 +13,7 @@ use atoll_api::ids::NodeId;
 use atoll_api::sandbox::Phase;
 use atoll_certs::identity::NodeIdentity;
 use atoll_certs::public_tls::PublicCertificates;
+use atoll_cluster::membership::peers::Peers;
 use atoll_common::clock::now_ms;
 use atoll_common::config::Layout;
 use atoll_consensus::state::outbox::{Mailbox, Outbox};
@@ -41,6 +42,7 @@ pub struct NodeCollector {
     pub layout: Layout,
     pub consensus: Consensus,
     pub region: RegionGroup,
+    pub peers: Arc<Peers>,
     pub runner: RunnerHandle,
     pub bucket: Option<Bucket>,
     pub replication: [Arc<Replication>; 2],
@@ -78,6 +80,7 @@ impl Collector for NodeCollector {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let mut writer = MetricWriter(encoder);
         self.node(&mut writer)?;
+        self.clock(&mut writer)?;
         self.groups(&mut writer)?;
         self.region.read(|state| self.sandboxes(state, &mut writer))?;
         self.region.read(|state| queue(state, &mut writer))?;
@@ -129,6 +132,22 @@ impl NodeCollector {
             "Whether this node's lease has expired and its sandboxes are frozen",
             None,
             fenced,
+        )
+    }
+
+    fn clock(&self, writer: &mut MetricWriter<'_>) -> fmt::Result {
+        let clock = self.peers.timer_clock();
+        writer.scalar(
+            "atoll_clock_offset",
+            "How far this node's clock is ahead of the median of its region's other nodes",
+            Some(Unit::Seconds),
+            clock.skew.unwrap_or_default().offset_ms as f64 / 1_000.0,
+        )?;
+        writer.scalar(
+            "atoll_timers_suspended",
+            "Whether this node enforces no idle intervals or deadlines, because it does not trust its clock",
+            None,
+            f64::from(u8::from(clock.region_now_ms().is_none())),
         )
     }
 

@@ -1,5 +1,6 @@
 //! Tests cluster operation: membership, failures, restarts, upgrades and hosted services.
 
+pub mod clock_skew;
 pub mod membership;
 pub mod processes;
 pub mod providers;

@@ -44,6 +44,7 @@ fn main() -> ExitCode {
         clients::cli::tests(),
         sandboxes::queue::tests(),
         cluster::quorum::tests(),
+        cluster::clock_skew::tests(),
         sandboxes::auto_stop::tests(),
         storage::durability::tests(),
         clients::e2b::own_cluster::tests(),

@@ -1,5 +1,5 @@
 //! The region controller. Registers this node's capacity and, while this node is the leader, proposes the
-//! commands that [`plan`] produces.
+//! commands that [`plan`] and [`plan_expiry`] produce.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,6 +11,7 @@ use atoll_api::permissions::Permission;
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_api::termination::TerminationReason;
 use atoll_common::clock::now_ms;
+use atoll_consensus::expiry::plan_expiry;
 use atoll_consensus::feature::COMMAND_VERSION;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::plan::{Cordoned, PlanConfig, plan};
@@ -187,7 +188,8 @@ impl RegionController {
 impl RegionController {
     fn planned_commands(&self, leader_for: Duration) -> Vec<RegionCommand> {
         let loads = self.peers.loads();
-        let now_ms = now_ms();
+        let clock = self.peers.timer_clock();
+        let now_ms = clock.now_ms;
         let config = PlanConfig {
             node_down_after_ms: self.node_down_after_ms,
             leader_since_ms: now_ms.saturating_sub(leader_for.as_millis() as u64),
@@ -197,7 +199,11 @@ impl RegionController {
             cordoned.map(|(node_id, _)| *node_id).collect()
         });
         let exclusions = placement_exclusions(&self.cluster, &self.region, &self.peers);
-        self.region.read(|state| plan(state, &loads, &cordoned, &exclusions, now_ms, &config))
+        self.region.read(|state| {
+            let mut commands = plan(state, &loads, &cordoned, &exclusions, now_ms, &config);
+            commands.extend(plan_expiry(state, &clock));
+            commands
+        })
     }
 
     /// Returns whether all commands were applied.
@@ -221,7 +227,7 @@ impl RegionController {
         let mut decisions = self.withdrawals();
         decisions.extend(self.interrupted_archives(now_ms));
         decisions.extend(self.delete_orphans(now_ms));
-        decisions.extend(self.stop_suspended(now_ms));
+        decisions.extend(self.stop_suspended());
         decisions.extend(self.enable_metering(now_ms));
         decisions.extend(self.enable_itemized_usage(now_ms));
         decisions.extend(self.sync_default_quota());
@@ -331,11 +337,12 @@ impl RegionController {
     }
 
     /// Returns commands that stop the sandboxes of suspended organizations after the grace period.
-    fn stop_suspended(&self, now_ms: u64) -> Vec<RegionCommand> {
+    fn stop_suspended(&self) -> Vec<RegionCommand> {
         const MS_PER_HOUR: u64 = 3_600_000;
+        let clock = self.peers.timer_clock();
         let is_due = |organization: &OrganizationRecord| {
-            let suspension = organization.suspension(now_ms);
-            suspension.is_some_and(|it| now_ms >= it.at_ms + u64::from(it.grace_hours) * MS_PER_HOUR)
+            let suspension = organization.suspension(clock.now_ms);
+            suspension.is_some_and(|it| clock.has_elapsed(it.at_ms, u64::from(it.grace_hours) * MS_PER_HOUR))
         };
         let due: BTreeSet<OrganizationId> = self.cluster.read(|state| {
             state.organizations.iter().filter(|(_, record)| is_due(record)).map(|(id, _)| *id).collect()

@@ -1,4 +1,4 @@
-//! Exchanges heartbeats within the region. They carry node liveness, load and sandbox activity.
+//! Exchanges heartbeats within the region. They carry node liveness, load, clocks and sandbox activity.
 
 mod relay;
 
@@ -114,6 +114,7 @@ impl Heartbeats {
             }
             self.broadcast_activity(&mut sending);
             let load = (self.load)();
+            let load = Load { clock_ms: Some(self.peers.timer_clock().now_ms), ..load };
             self.peers.record_heartbeat(self.peers.me(), load);
             while sending.try_join_next().is_some() {}
             let relays = heartbeat_relays(&self.region, sender.was_granted.swap(false, Ordering::Relaxed));

@@ -7,11 +7,18 @@ use std::time::{Duration, Instant};
 
 use atoll_api::ids::NodeId;
 use atoll_api_rest::HostResources;
+use atoll_common::clock::now_ms;
+use atoll_consensus::clock::TimerClock;
 use atoll_consensus::place::{NodeLoadView, Pressure, SILENT_AFTER_MS};
+use atoll_runtime::uptime;
 use serde::{Deserialize, Serialize};
+
+use super::clock_monitor::ClockMonitor;
 
 /// If no heartbeat arrives for this long, other messages may have been dropped too.
 pub const HEARTBEAT_GAP: Duration = Duration::from_secs(2);
+/// How long a silent peer's clock still counts.
+const CLOCK_RETENTION: Duration = Duration::from_secs(60);
 
 /// The status that a node sends in each heartbeat.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +46,16 @@ pub struct Load {
     /// Older releases omit this.
     #[serde(default)]
     pub host: Option<HostResources>,
+    /// The node's wall clock at the time of the heartbeat, in Unix milliseconds. Older releases omit this.
+    #[serde(default)]
+    pub clock_ms: Option<u64>,
+}
+
+impl Load {
+    /// Returns the load with its clock moved forward by `elapsed`.
+    fn after(self, elapsed: Duration) -> Load {
+        Load { clock_ms: self.clock_ms.map(|ms| ms.saturating_add(elapsed.as_millis() as u64)), ..self }
+    }
 }
 
 struct PeerStatus {
@@ -81,11 +98,12 @@ impl FlapDamper {
 pub struct Peers {
     me: NodeId,
     statuses: Mutex<BTreeMap<NodeId, PeerStatus>>,
+    clock: Mutex<ClockMonitor>,
 }
 
 impl Peers {
     pub fn new(me: NodeId) -> Peers {
-        Peers { me, statuses: Mutex::default() }
+        Peers { me, statuses: Mutex::default(), clock: Mutex::default() }
     }
 
     pub fn me(&self) -> NodeId {
@@ -102,15 +120,37 @@ impl Peers {
         statuses.iter().map(|(node_id, status)| (*node_id, status.at, status.load)).collect()
     }
 
-    pub(super) fn load(&self, node_id: NodeId) -> Option<Load> {
-        self.statuses.lock().expect("lock poisoned").get(&node_id).map(|status| status.load)
+    /// Returns the node's last load, as if the node had repeated it at the given time.
+    pub(super) fn load_at(&self, node_id: NodeId, at: Instant) -> Option<Load> {
+        let statuses = self.statuses.lock().expect("lock poisoned");
+        let status = statuses.get(&node_id)?;
+        let behind_ms = status.at.saturating_duration_since(at).as_millis() as u64;
+        let load = status.load.after(at.saturating_duration_since(status.at));
+        Some(Load { clock_ms: load.clock_ms.map(|ms| ms.saturating_sub(behind_ms)), ..load })
+    }
+
+    /// Reads this node's clock, and compares it with the clocks in the peers' heartbeats.
+    pub fn timer_clock(&self) -> TimerClock {
+        let mut monitor = self.clock.lock().expect("lock poisoned");
+        let peers_ms = self.clocks_at(Instant::now());
+        monitor.observe(now_ms(), uptime(), &peers_ms)
+    }
+
+    /// Extrapolates the peers' clocks with the monotonic clock, so that a local step shows immediately.
+    pub(super) fn clocks_at(&self, now: Instant) -> Vec<u64> {
+        let statuses = self.statuses.lock().expect("lock poisoned");
+        let recent = statuses
+            .iter()
+            .filter(|(node_id, status)| **node_id != self.me && now - status.at < CLOCK_RETENTION);
+        recent.filter_map(|(_, status)| status.load.after(now - status.at).clock_ms).collect()
     }
 
     /// Never moves a node's last heartbeat back in time, because its lease may depend on that heartbeat.
-    pub(super) fn record_heartbeat_at(&self, node_id: NodeId, load: Load, now: Instant) {
+    pub(super) fn record_heartbeat_at(&self, node_id: NodeId, load: Load, at: Instant) {
         let mut statuses = self.statuses.lock().expect("lock poisoned");
         let previous = statuses.get(&node_id);
-        let now = previous.map_or(now, |previous| previous.at.max(now));
+        let now = previous.map_or(at, |previous| previous.at.max(at));
+        let load = load.after(now - at);
         let mut damper = previous.map(|previous| previous.damper).unwrap_or_default();
         if previous.is_some_and(|previous| now - previous.at > Duration::from_millis(SILENT_AFTER_MS)) {
             damper = damper.record_reconnect(now);

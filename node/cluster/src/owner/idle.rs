@@ -7,6 +7,7 @@
 //! - A failed volume is restarted.
 
 use atoll_api::sandbox::{Desired, Phase};
+use atoll_consensus::clock::TimerClock;
 use atoll_consensus::state::region::SandboxRecord;
 use atoll_reconciler::DISK_GONE;
 
@@ -16,9 +17,11 @@ const VOLUME_RETRY_DELAY_MS: u64 = 10_000;
 
 /// Returns the desired state to propose, if any. `used_at_ms` is the last activity known to this node.
 /// Changes to the record also count as activity, except for node loss and moves.
-pub fn idle_target(record: &SandboxRecord, used_at_ms: Option<u64>, now_ms: u64) -> Option<Desired> {
-    let used_at_ms = used_at_ms.unwrap_or(0).max(record.last_user_change_ms());
-    let idle_for = |minutes: u64| now_ms.saturating_sub(used_at_ms) >= minutes * MINUTE_MS;
+pub fn idle_target(record: &SandboxRecord, used_at_ms: Option<u64>, clock: &TimerClock) -> Option<Desired> {
+    // Only the greatest timestamp of activity is kept, which need not be the latest once the clock has stepped.
+    let stepped_at_ms = clock.stepped_at_ms().filter(|_| record.phase == Phase::Running);
+    let used_at_ms = used_at_ms.max(stepped_at_ms).unwrap_or(0).max(record.last_user_change_ms());
+    let idle_for = |minutes: u64| clock.has_elapsed(used_at_ms, minutes * MINUTE_MS);
     match (&record.phase, record.desired) {
         (Phase::Running, Desired::Running) => {
             let due = |minutes: u32| (minutes > 0 && idle_for(u64::from(minutes))).then_some(minutes);
@@ -42,7 +45,7 @@ pub fn idle_target(record: &SandboxRecord, used_at_ms: Option<u64>, now_ms: u64)
         (Phase::Failed { .. } | Phase::Stopped, Desired::Running) if record.is_volume() => {
             // A volume whose disk is gone would restart empty.
             let is_gone = record.phase == Phase::Failed { reason: DISK_GONE.to_owned() };
-            let is_due = now_ms.saturating_sub(record.updated_at_ms) >= VOLUME_RETRY_DELAY_MS;
+            let is_due = clock.now_ms.saturating_sub(record.updated_at_ms) >= VOLUME_RETRY_DELAY_MS;
             (is_due && !is_gone).then_some(Desired::Running)
         }
         _ => None,
@@ -70,9 +73,14 @@ mod tests {
     use atoll_api::ids::{Generation, NodeId, OrganizationId};
     use atoll_api::sandbox::{Placement, Resources, SandboxSpec, Volumes};
     use atoll_api::tokens::TokenHash;
+    use atoll_consensus::clock::Skew;
     use atoll_consensus::state::region::{Access, Checkpoint, Intervals};
 
     use super::*;
+
+    fn idle_target(record: &SandboxRecord, used_at_ms: Option<u64>, now_ms: u64) -> Option<Desired> {
+        super::idle_target(record, used_at_ms, &TimerClock::synchronized(now_ms))
+    }
 
     fn record(
         phase: Phase,
@@ -134,6 +142,38 @@ mod tests {
         assert_eq!(idle_target(&sandbox, None, 15 * MINUTE_MS - 1), None);
         assert_eq!(idle_target(&sandbox, None, 15 * MINUTE_MS), Some(Desired::Stopped));
         assert_eq!(idle_target(&sandbox, Some(MINUTE_MS), 15 * MINUTE_MS), None);
+    }
+
+    #[test]
+    fn a_wrong_clock_expires_no_interval_early() {
+        let mut archivable = record(Phase::Stopped, Desired::Stopped, 0, -1);
+        archivable.intervals.auto_archive_minutes = 15;
+        let sandboxes = [
+            record(Phase::Running, Desired::Running, 15, -1),
+            archivable,
+            record(Phase::Stopped, Desired::Stopped, 0, 15),
+            record(Phase::Stopped, Desired::Stopped, 0, 0),
+        ];
+        let hour_ms = 60 * MINUTE_MS;
+        let skew = Some(Skew::measure(hour_ms, &[0, 0]));
+        let mut stepped = TimerClock::synchronized(hour_ms);
+        stepped.steps.observe(0, 0);
+        stepped.steps.observe(hour_ms, 0);
+        let all = [Desired::Stopped, Desired::Archived, Desired::Deleted, Desired::Deleted].map(Some);
+        let only_ephemeral = [None, None, None, Some(Desired::Deleted)];
+
+        for (clock, expected) in [
+            (TimerClock::synchronized(hour_ms), all),
+            (TimerClock { skew, ..TimerClock::synchronized(hour_ms) }, only_ephemeral),
+            (TimerClock { now_ms: hour_ms + 14 * MINUTE_MS, ..stepped.clone() }, only_ephemeral),
+            (TimerClock { now_ms: hour_ms + 15 * MINUTE_MS, ..stepped }, all),
+        ] {
+            assert_eq!(
+                sandboxes.each_ref().map(|it| super::idle_target(it, None, &clock)),
+                expected,
+                "{clock:?}"
+            );
+        }
     }
 
     #[test]

@@ -17,6 +17,8 @@ const MAX_TRACKED: usize = 100_000;
 const MAX_REPORT_ENTRIES: usize = 2_000;
 /// How long an unresponsive peer may delay [`Activity::touch_and_broadcast`].
 const BROADCAST_TIMEOUT: Duration = Duration::from_secs(1);
+/// Reports are sent within seconds, so an older timestamp in one means that the sender's clock is behind.
+const REPORT_AGE_MAX_MS: u64 = 10_000;
 
 /// The activity that a node has recorded since its last report.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -112,12 +114,12 @@ impl Activity {
         Some(ActivityReport { used_at_ms })
     }
 
-    /// Merges a peer's report. Future timestamps, caused by clock skew, are clamped to now.
+    /// Merges a peer's report. Timestamps that clock skew has moved are clamped to the recent past.
     pub fn merge_report(&self, report: ActivityReport) {
         let now_ms = now_ms();
         let mut inner = self.inner.lock().expect("lock poisoned");
         for (sandbox_id, at_ms) in report.used_at_ms {
-            inner.record(sandbox_id, at_ms.min(now_ms));
+            inner.record(sandbox_id, at_ms.clamp(now_ms.saturating_sub(REPORT_AGE_MAX_MS), now_ms));
         }
     }
 
@@ -234,6 +236,15 @@ mod tests {
         activity.merge_report(ActivityReport { used_at_ms: vec![(sandbox(1), 5)] });
 
         assert_eq!(activity.last_ms(sandbox(1)), Some(last_ms));
+    }
+
+    #[test]
+    fn activity_from_a_peer_whose_clock_is_behind_counts_as_recent() {
+        let (activity, before_ms) = (Activity::default(), now_ms());
+
+        activity.merge_report(ActivityReport { used_at_ms: vec![(sandbox(1), before_ms - 3_600_000)] });
+
+        assert!(activity.last_ms(sandbox(1)) >= Some(before_ms - REPORT_AGE_MAX_MS));
     }
 
     #[tokio::test]

@@ -303,6 +303,7 @@ impl Control {
             region: replicas.region.clone(),
             runner: sandboxes.runner.clone(),
             activity: sandboxes.activity.clone(),
+            peers: replicas.peers.clone(),
             captures: Captures::new(
                 replicas.cluster.clone(),
                 self.copies.clone(),

@@ -236,6 +236,7 @@ fn metrics(
         layout: process.layout.clone(),
         consensus: (*replicas.consensus).clone(),
         region: replicas.region.clone(),
+        peers: replicas.peers.clone(),
         runner: sandboxes.runner.clone(),
         bucket: sandboxes.bucket.clone(),
         public: replicas.public.clone(),

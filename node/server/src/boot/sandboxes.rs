@@ -181,6 +181,7 @@ fn load_reporter(runner: RunnerHandle, config: &Config) -> Box<dyn Fn() -> Load 
             mounts_buckets: runtime != RuntimeKind::Docker && buckets::is_client_installed(),
             is_failing: runner.is_failing(),
             host: sample.resources,
+            clock_ms: None,
         }
     })
 }

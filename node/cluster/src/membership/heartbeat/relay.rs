@@ -39,7 +39,7 @@ impl DigestEncoder {
 
 /// Clears the measurements that fluctuate even on an idle node.
 fn significant(load: Load) -> Load {
-    Load { cpu_busy_permille: 0, host: None, ..load }
+    Load { cpu_busy_permille: 0, host: None, clock_ms: None, ..load }
 }
 
 impl Digest {
@@ -48,7 +48,7 @@ impl Digest {
         for (node_id, age_ms, load) in self.0 {
             if node_id != peers.me()
                 && let Some(at) = requested_at.checked_sub(Duration::from_millis(age_ms))
-                && let Some(load) = load.or_else(|| peers.load(node_id))
+                && let Some(load) = load.or_else(|| peers.load_at(node_id, at))
             {
                 peers.record_heartbeat_at(node_id, load, at);
             }
@@ -78,6 +78,19 @@ mod tests {
             relay.record_heartbeat_at(SENDER, sent, now);
             encoder.encode(&relay, now).merge_into(&receiver, now);
             assert_eq!(receiver.last_heartbeats(), [(SENDER, now, expected)]);
+        }
+    }
+
+    #[test]
+    fn a_relayed_clock_stays_current_between_refreshes() {
+        let (relay, receiver) = (Peers::new(NodeId(1)), Peers::new(NodeId(2)));
+        let (mut encoder, start) = (DigestEncoder::default(), Instant::now());
+
+        for seconds in 0..4 {
+            let (now, clock_ms) = (start + seconds * SECOND, u64::from(seconds) * 1_000);
+            relay.record_heartbeat_at(SENDER, Load { clock_ms: Some(clock_ms), ..Load::default() }, now);
+            encoder.encode(&relay, now).merge_into(&receiver, now);
+            assert_eq!(receiver.clocks_at(now + SECOND), [clock_ms + 1_000]);
         }
     }
 
