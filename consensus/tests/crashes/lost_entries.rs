@@ -14,7 +14,7 @@ use atoll_mesh::stream::GroupName;
 use tokio::time::sleep;
 
 use crate::{
-    N1, N2, N3, TIMEOUT, WRITES_UNTIL_PURGE, put, put_and_purge, simulation, wait_for_writes,
+    N1, N2, N3, TIMEOUT, WRITES_UNTIL_PURGE, put, put_all, put_and_purge, simulation, wait_for_writes,
     writes_in,
 };
 
@@ -111,4 +111,34 @@ async fn recovery_from_quorum_loss_ignores_entries_after_a_gap() {
 
     simulation.commit(N3, put(kept)).await;
     assert_eq!(simulation.node(N3).cluster().read(writes_in), kept + 1);
+}
+
+/// Pins the reason for a rule in the manual. No node in the new quorum has any trace of the write.
+#[tokio::test(start_paused = true)]
+async fn voter_restored_from_a_machine_snapshot_keeps_writes_only_if_it_is_removed() {
+    for is_removed in [false, true] {
+        let mut simulation = simulation(1);
+        simulation.form_cluster(3).await;
+        let machine_snapshot = simulation.disk(N3).duplicate();
+        simulation.crash(N2).await;
+        put_all(&simulation, N1, 0..1).await;
+        simulation.crash(N3).await;
+        if is_removed {
+            simulation.start(N2).await;
+            simulation.commit(N1, ClusterCommand::RemoveNode { node_id: N3, now_ms: 1 }).await;
+            simulation.join(vec![NodeId(4)]).await;
+            simulation.wait_for_voters(3, TIMEOUT).await;
+            sleep(Duration::from_secs(2)).await;
+            simulation.crash(N1).await;
+        } else {
+            simulation.crash(N1).await;
+            simulation.replace_disk(N3, machine_snapshot);
+            simulation.start(N2).await;
+            simulation.start(N3).await;
+        }
+
+        simulation.node(N2).cluster().linearize().await.unwrap();
+
+        assert_eq!(simulation.node(N2).cluster().read(writes_in), u128::from(is_removed));
+    }
 }
