@@ -2,8 +2,32 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The start of the failure message of an OOM-killed sandbox. Owners of all releases report this text.
+/// The start of the failure message of an OOM-killed sandbox. Releases before 0.4.0 match on this text.
 pub const OUT_OF_MEMORY: &str = "the sandbox ran out of memory";
+/// The failure message of a sandbox whose disk is lost. Releases before 0.4.0 match on this text.
+pub const DISK_GONE: &str =
+    "the sandbox's container is no longer on its node; starting it again makes an empty one";
+
+/// Why a sandbox is in the failed phase. Code decides by this value, and the message is only for people.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FailureCause {
+    OutOfMemory,
+    /// The sandbox's disk is no longer on its node.
+    DiskGone,
+    #[serde(other)]
+    Other,
+}
+
+impl FailureCause {
+    /// Classifies a failure that was recorded without a cause, as in releases before 0.4.0.
+    pub fn from_legacy_message(message: &str) -> FailureCause {
+        match message {
+            DISK_GONE => FailureCause::DiskGone,
+            _ if message.starts_with(OUT_OF_MEMORY) => FailureCause::OutOfMemory,
+            _ => FailureCause::Other,
+        }
+    }
+}
 
 /// Why a sandbox's processes were terminated, or why the sandbox was deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,4 +78,24 @@ impl TerminationReason {
 pub struct Termination {
     pub reason: TerminationReason,
     pub at_ms: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::FailureCause::{self, *};
+
+    #[test]
+    fn messages_of_earlier_releases_keep_their_causes() {
+        for (message, cause) in [
+            ("the sandbox ran out of memory", OutOfMemory),
+            ("the sandbox ran out of memory before it was ready", OutOfMemory),
+            (
+                "the sandbox's container is no longer on its node; starting it again makes an empty one",
+                DiskGone,
+            ),
+            ("the sandbox was killed (exit code 137)", Other),
+        ] {
+            assert_eq!(FailureCause::from_legacy_message(message), cause, "{message}");
+        }
+    }
 }

@@ -55,6 +55,8 @@ pub enum Feature {
     OutboundProxies,
     /// Egress policies, egress logs and scoped secrets.
     EgressPolicies,
+    /// Typed causes beside the failure messages of sandboxes and snapshots.
+    FailureCauses,
     /// Members, logins, invitations and quotas.
     Members,
     /// Sandboxes that require gVisor.
@@ -159,6 +161,7 @@ impl Feature {
             Self::Secrets => 9,
             Self::Organizations | Self::SandboxTokens | Self::OutboundProxies => 10,
             Self::Members => 11,
+            Self::FailureCauses => 21,
             Self::Isolation | Self::Webhooks => 12,
             Self::Acme
             | Self::Journal

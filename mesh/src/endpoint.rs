@@ -327,12 +327,13 @@ fn server_config(config: &MeshConfig, identity: &NodeIdentity) -> Result<quinn::
     Ok(server)
 }
 
-/// The reason with which a connection to or from a non-member is refused.
-pub fn not_a_member(node: NodeId) -> String {
+/// The reason with which a connection to or from a non-member is refused. Releases before 0.4.0 match on this
+/// text.
+fn not_a_member(node: NodeId) -> String {
     format!("node {node} is not a member of this cluster")
 }
 
-/// Closes a connection because `node`, which may be either end, is not a member.
+/// Closes a connection because `node`, its remote end, is not a member.
 fn close_non_member(connection: &quinn::Connection, node: NodeId) {
     info!(node_id = %node, "closed the connection of a node that is not a member");
     connection.close(CloseCode::NotAMember.into(), not_a_member(node).as_bytes());

@@ -51,12 +51,19 @@ pub enum LinkError {
     /// The peer did not respond or refused the connection. Retry with backoff.
     #[error("node {peer} cannot be reached: {cause}")]
     Unreachable { peer: NodeId, cause: String },
-    /// The peer or this node is not a cluster member.
+    /// The connection was rejected, by the peer or by this node.
     #[error("refused by node {peer}: {cause}")]
-    Refused { peer: NodeId, cause: String },
+    Refused { peer: NodeId, kind: RefusalKind, cause: String },
     #[error("node {0} did not respond in time")]
     TimedOut(NodeId),
     /// An established stream broke.
     #[error("stream to node {peer} broke: {cause}")]
     Broken { peer: NodeId, cause: String },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RefusalKind {
+    /// The peer does not consider this node a cluster member.
+    NotAMember,
+    Other,
 }

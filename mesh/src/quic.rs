@@ -9,7 +9,7 @@ pub(crate) mod transport;
 use atoll_api::ids::NodeId;
 use quinn::{ConnectionError, VarInt};
 
-use crate::link::LinkError;
+use crate::link::{LinkError, RefusalKind};
 use crate::stream::StreamClass;
 
 pub(crate) const ALPN_RAFT: &[u8] = b"atoll-raft/1";
@@ -52,15 +52,18 @@ pub(crate) const STREAM_DROPPED: VarInt = VarInt::from_u32(1);
 
 /// Maps the failure of a connection to `peer` to a [`LinkError`].
 pub(crate) fn link_error(peer: NodeId, error: &ConnectionError) -> LinkError {
-    let refused = |cause: String| LinkError::Refused { peer, cause };
+    let refused = |cause: String| LinkError::Refused { peer, kind: RefusalKind::Other, cause };
     let unreachable = |cause: String| LinkError::Unreachable { peer, cause };
     match error {
         ConnectionError::ApplicationClosed(close) => {
             let reason = reason_text(&close.reason);
-            let is_rejection = [CloseCode::NotAMember, CloseCode::ProtocolError]
-                .iter()
-                .any(|code| close.error_code == VarInt::from(*code));
-            if is_rejection { refused(reason) } else { unreachable(reason) }
+            if close.error_code == VarInt::from(CloseCode::NotAMember) {
+                LinkError::Refused { peer, kind: RefusalKind::NotAMember, cause: reason }
+            } else if close.error_code == VarInt::from(CloseCode::ProtocolError) {
+                refused(reason)
+            } else {
+                unreachable(reason)
+            }
         }
         ConnectionError::TransportError(e) if is_tls_alert(e.code) => refused(e.reason.clone()),
         ConnectionError::ConnectionClosed(close) if is_tls_alert(close.error_code) => {

@@ -48,9 +48,9 @@ pub use public_certificate::{AcmeAccountRecord, AcmeCommand, PublicCertificateRe
 pub use registries::{REGISTRIES_PER_ORGANIZATION_MAX, RegistryRecord};
 pub use secrets::{SECRETS_PER_ORGANIZATION_MAX, SecretRecord};
 pub use snapshots::{
-    Activation, Listing, OwnSnapshots, SNAPSHOTS_PER_ORGANIZATION_MAX, SnapshotKey, SnapshotMemory,
-    SnapshotRecord, SnapshotReport, SnapshotSource, SnapshotState, UNLISTED_PER_ORGANIZATION_MAX,
-    USE_RESOLUTION_MS,
+    ABANDONED_REASON, Activation, Listing, OwnSnapshots, SNAPSHOTS_PER_ORGANIZATION_MAX,
+    SnapshotFailureCause, SnapshotKey, SnapshotMemory, SnapshotRecord, SnapshotReport, SnapshotSource,
+    SnapshotState, UNLISTED_PER_ORGANIZATION_MAX, USE_RESOLUTION_MS,
 };
 pub use trust::{CaChange, NodeCas, Resealed, Sealed};
 pub use warm_pools::{WARM_PER_ORGANIZATION_MAX, WARM_PER_POOL_MAX, WARM_PER_REGION_MAX, WarmPoolRecord};

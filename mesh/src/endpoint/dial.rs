@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
 use super::{Members, Shared, close_non_member, lock, not_a_member, warn_unusable_identity};
-use crate::link::LinkError;
+use crate::link::{LinkError, RefusalKind};
 use crate::quic::transport::{Role, probe, transport};
 use crate::quic::{CloseCode, alpn, link_error, stream_limit};
 use crate::stream::StreamClass;
@@ -243,7 +243,11 @@ async fn connect(shared: &Shared, peer: NodeId, class: StreamClass) -> Outcome {
 }
 
 fn check_member(members: &dyn Members, peer: NodeId) -> Result<(), LinkError> {
-    if members.admits(peer) { Ok(()) } else { Err(LinkError::Refused { peer, cause: not_a_member(peer) }) }
+    if members.admits(peer) {
+        Ok(())
+    } else {
+        Err(LinkError::Refused { peer, kind: RefusalKind::Other, cause: not_a_member(peer) })
+    }
 }
 
 async fn resolve(shared: &Shared, peer: NodeId, address: &str) -> Result<Vec<SocketAddr>, LinkError> {
@@ -300,7 +304,11 @@ async fn connect_to(
                 return Err(link_error(peer, &closed));
             }
             connection.close(CloseCode::ProtocolError.into(), b"the welcome was not understood");
-            Err(LinkError::Refused { peer, cause: "it uses an incompatible protocol version".into() })
+            Err(LinkError::Refused {
+                peer,
+                kind: RefusalKind::Other,
+                cause: "it uses an incompatible protocol version".into(),
+            })
         }
     }
 }

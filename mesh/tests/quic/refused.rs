@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_certs::tls;
+use atoll_mesh::link::{LinkError, RefusalKind};
 use atoll_mesh::stream::{StreamHeader, encode_header};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
@@ -71,6 +72,8 @@ async fn removed_node_is_disconnected_and_rejected() {
             &format!("node {} is not a member of this cluster", a.id),
         );
     }
+    let refused = a.ping(b.id, "hello").await;
+    assert!(matches!(refused, Err(LinkError::Refused { kind: RefusalKind::NotAMember, .. })));
     assert!(b.mesh.connections().is_empty());
 }
 

@@ -187,7 +187,7 @@ impl Owner {
     }
 
     async fn propose(&self, report: Report) {
-        let Report { sandbox_id, generation, desired_version, kind } = report;
+        let Report { sandbox_id, generation, desired_version, kind, failure_cause } = report;
         let placement = Placement { node_id: self.me, generation };
         let incarnation = Incarnation { sandbox_id, generation };
         let report_phase = |phase, reason, is_saved| RegionCommand::ReportPhase {
@@ -206,6 +206,19 @@ impl Owner {
             in_phase(phase, Some(reason).filter(|_| is_supported))
         };
         let command = match kind {
+            ReportKind::Phase(Phase::Failed { reason }) => {
+                match failure_cause.filter(|_| self.cluster.supports(Feature::FailureCauses)) {
+                    Some(cause) => RegionCommand::ReportFailure {
+                        sandbox_id,
+                        placement,
+                        desired_version,
+                        reason,
+                        cause,
+                        now_ms: now_ms(),
+                    },
+                    None => in_phase(Phase::Failed { reason }, None),
+                }
+            }
             ReportKind::Phase(phase) => in_phase(phase, None),
             ReportKind::StoppedUnsaved => report_phase(
                 Phase::Stopped,

@@ -1,11 +1,11 @@
 //! The state of a sandbox as the public API names it, for responses, filters and events.
 
 use atoll_api::sandbox::{Desired, Phase};
+use atoll_api::termination::FailureCause;
 use atoll_api_rest::{BuildProgress, SandboxState, StartProgress, Timestamp, VolumeState};
 use atoll_consensus::state::region::{
     ActiveOperation, BackupState, Disk, Failover, SandboxRecord, Stage, StartKind,
 };
-use atoll_reconciler::DISK_GONE;
 use serde::{Deserialize, Serialize};
 
 use crate::{OpError, SandboxView};
@@ -54,10 +54,10 @@ pub fn volume_state(desired: Desired, phase: &Phase) -> VolumeState {
 pub fn is_recoverable(record: &SandboxRecord) -> bool {
     match &record.phase {
         Phase::Lost => true,
-        Phase::Failed { reason } => match &record.storage.disk {
+        Phase::Failed { .. } => match &record.storage.disk {
             Disk::Awaited => false,
             Disk::Checkpoint(_) => true,
-            Disk::Image => reason != DISK_GONE,
+            Disk::Image => record.failure_cause() != Some(FailureCause::DiskGone),
         },
         _ => false,
     }

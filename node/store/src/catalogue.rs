@@ -14,8 +14,11 @@ use std::time::Duration;
 
 use atoll_api::ids::{NodeId, RegionName};
 use atoll_common::clock::now_ms;
+use atoll_consensus::Feature;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
-use atoll_consensus::state::cluster::{ClusterCommand, ClusterOutcome, SnapshotReport, SnapshotSource};
+use atoll_consensus::state::cluster::{
+    ABANDONED_REASON, ClusterCommand, ClusterOutcome, SnapshotFailureCause, SnapshotReport, SnapshotSource,
+};
 pub use build::Builder;
 use futures_util::future::BoxFuture;
 use plan::{ActiveAttempts, Task};
@@ -44,9 +47,6 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an unnamed build continues without waiters. A client may retry immediately, and a sandbox just
 /// created through another node may not have replicated here yet.
 const ABANDON_AFTER: Duration = Duration::from_secs(20);
-/// The failure reason of an abandoned build. The next request restarts the build.
-/// Do not reword it: nodes, including those of 0.2.0, compare the stored reason with this text.
-pub const ABANDONED_REASON: &str = "nobody waited for this build any more; create again to have it done";
 
 pub struct Catalogue {
     pub me: NodeId,
@@ -139,9 +139,12 @@ impl Catalogue {
             }
         }
         info!(snapshot = key.name, snapshot_id = %key.id, attempt, "preparing a snapshot");
-        let report = tokio::select! {
+        let mut report = tokio::select! {
             report = self.prepare(&task) => report,
-            () = abandon.cancelled() => failed(ABANDONED_REASON),
+            () = abandon.cancelled() => SnapshotReport::Failed {
+                reason: ABANDONED_REASON.to_owned(),
+                cause: Some(SnapshotFailureCause::Abandoned),
+            },
         };
         match &report {
             SnapshotReport::Ready { image, size_bytes, .. } => {
@@ -153,9 +156,12 @@ impl Catalogue {
                 }
                 info!(snapshot = key.name, snapshot_id = %key.id, image, size_bytes, "snapshot ready");
             }
-            SnapshotReport::Failed { reason } => {
+            SnapshotReport::Failed { reason, .. } => {
                 info!(snapshot = key.name, snapshot_id = %key.id, reason, "snapshot failed");
             }
+        }
+        if let SnapshotReport::Failed { cause, .. } = &mut report {
+            *cause = cause.filter(|_| self.cluster.supports(Feature::FailureCauses));
         }
         let command = ClusterCommand::ReportSnapshot { key, attempt, report, now_ms: now_ms() };
         if tokio::time::timeout(REPORT_TIMEOUT, self.propose_with_retry(command)).await.is_err() {
@@ -167,9 +173,9 @@ impl Catalogue {
     async fn prepare(&self, task: &Task) -> SnapshotReport {
         let Task { key, attempt, tries, source } = task;
         match (source, key.organization_id) {
-            _ if *tries > MAX_ATTEMPTS => SnapshotReport::Failed {
-                reason: format!("{MAX_ATTEMPTS} consecutive attempts were interrupted on their nodes"),
-            },
+            _ if *tries > MAX_ATTEMPTS => {
+                failed(&format!("{MAX_ATTEMPTS} consecutive attempts were interrupted on their nodes"))
+            }
             (SnapshotSource::Image { name }, Some(organization_id)) => {
                 self.puller.pull(organization_id, name).await
             }
@@ -200,7 +206,10 @@ impl Catalogue {
 }
 
 fn failed(reason: &str) -> SnapshotReport {
-    SnapshotReport::Failed { reason: reason.chars().take(MAX_REASON_CHARS).collect() }
+    SnapshotReport::Failed {
+        reason: reason.chars().take(MAX_REASON_CHARS).collect(),
+        cause: Some(SnapshotFailureCause::Other),
+    }
 }
 
 #[derive(Default)]

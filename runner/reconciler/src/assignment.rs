@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use atoll_api::ids::{Generation, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Resources, SandboxSpec};
+use atoll_api::termination::FailureCause;
 
 use atoll_runtime::{CommittedImage, Incarnation};
 
@@ -113,6 +114,8 @@ pub struct Report {
     /// The version of the desired state that this report applies to.
     pub desired_version: u64,
     pub kind: ReportKind,
+    /// Accompanies the failed phase, unless this process took that phase from the record.
+    pub failure_cause: Option<FailureCause>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -34,4 +34,4 @@ pub use handle::{
 };
 pub use operations::import_image;
 pub use parent_spans::{ParentSpanGuard, ParentSpans};
-pub use reconcile::{AfterRestart, Counts, DISK_GONE};
+pub use reconcile::{AfterRestart, Counts};

@@ -370,8 +370,10 @@ async fn import_missing(
 }
 
 fn exited_before_ready(exit: Result<Exit, RuntimeError>) -> OperationError {
+    let reason = |exit| format!("{} before it was ready", describe_exit(exit));
     match exit {
-        Ok(exit) => OperationError::Permanent(format!("{} before it was ready", describe_exit(&exit))),
+        Ok(ref exit) if exit.out_of_memory => OperationError::OutOfMemory(reason(exit)),
+        Ok(ref exit) => OperationError::Permanent(reason(exit)),
         Err(error) => error.into(),
     }
 }

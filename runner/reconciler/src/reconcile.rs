@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use atoll_api::ids::{Generation, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
+use atoll_api::termination::{DISK_GONE, FailureCause};
 use atoll_runtime::{Exit, Found, FoundState, Incarnation};
 
 use crate::assignment::Assignment;
@@ -30,7 +31,6 @@ pub use contract::*;
 use dirty_set::DirtySet;
 use next::{Goal, has_pre_claim_identity};
 use reports::LastReport;
-pub use slot::DISK_GONE;
 pub(crate) use slot::describe_exit;
 use slot::{Container, FailureKind, IMAGE_GONE, ImageStatus, Kind, MEMORY_GONE, Ownership, Slot, backoff};
 
@@ -450,11 +450,15 @@ impl Reconciler {
             }
             Err(OperationError::Vanished) => {
                 slot.container = Container::Absent;
-                slot.fail(desired_version, DISK_GONE);
+                slot.fail_without_disk(desired_version);
             }
             Err(OperationError::Permanent(reason)) => {
                 slot.container = slot.state_after_failure(running.kind);
                 slot.fail(desired_version, &reason);
+            }
+            Err(OperationError::OutOfMemory(reason)) => {
+                slot.container = slot.state_after_failure(running.kind);
+                slot.fail_with_cause(desired_version, &reason, Some(FailureCause::OutOfMemory));
             }
             Err(OperationError::ImageMissing) => {
                 slot.image = ImageStatus::Unknown;
@@ -487,11 +491,12 @@ impl Reconciler {
             Ended::Exited(exit) => {
                 slot.container = Container::Stopped;
                 slot.checkpointing.schedule_now(now);
-                slot.fail(desired_version, &describe_exit(&exit));
+                let cause = if exit.out_of_memory { FailureCause::OutOfMemory } else { FailureCause::Other };
+                slot.fail_with_cause(desired_version, &describe_exit(&exit), Some(cause));
             }
             Ended::Vanished => {
                 slot.container = Container::Absent;
-                slot.fail(desired_version, DISK_GONE);
+                slot.fail_without_disk(desired_version);
             }
         }
     }

@@ -279,6 +279,8 @@ pub enum Finding {
     Fault(String),
     /// Sandboxes can run, but a feature is unavailable on this host.
     Limitation(String),
+    /// The limitation that images cannot be loaded lazily.
+    NoLazyImages(String),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

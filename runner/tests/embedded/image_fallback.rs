@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_images::ImageSource;
-use atoll_runtime::embedded::gate::{GateConfig, UNSUPPORTED};
+use atoll_runtime::embedded::gate::GateConfig;
 use atoll_runtime::embedded::{EmbeddedConfig, EmbeddedRuntime};
 use atoll_runtime::{Finding, LayerPart, Runtime};
 
@@ -64,7 +64,7 @@ async fn index_image(host: &Host, runtime: &EmbeddedRuntime) -> bool {
 }
 
 fn is_fallback(finding: &Finding) -> bool {
-    matches!(finding, Finding::Limitation(text) if text.starts_with(UNSUPPORTED))
+    matches!(finding, Finding::NoLazyImages(_))
 }
 
 fn host_supports_indexing() -> bool {

@@ -27,6 +27,8 @@ pub const SNAPSHOTS_PER_ORGANIZATION_MAX: usize = 1_000;
 pub const UNLISTED_PER_ORGANIZATION_MAX: usize = 200;
 /// Minimum interval between updates of a snapshot's last-use time.
 pub const USE_RESOLUTION_MS: u64 = 60 * 60 * 1_000;
+/// The failure message of an abandoned build. Releases before 0.4.0 match on this text.
+pub const ABANDONED_REASON: &str = "nobody waited for this build any more; create again to have it done";
 
 /// An organization's snapshots, by name.
 pub type OwnSnapshots = BTreeMap<String, SnapshotRecord>;
@@ -80,6 +82,18 @@ pub struct SnapshotRecord {
     /// Minimum isolation for its sandboxes. Set only if every node supports it.
     #[serde(default, skip_serializing_if = "Isolation::is_default")]
     pub isolation: Isolation,
+    /// The cause that the worker reported with the last failure.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reported_cause: Option<SnapshotFailureCause>,
+}
+
+/// Why an attempt to prepare a snapshot has failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SnapshotFailureCause {
+    /// No client waited for the build any more. The next request restarts it.
+    Abandoned,
+    #[serde(other)]
+    Other,
 }
 
 /// A sandbox's memory at the time of the snapshot. New sandboxes on gVisor can resume from it.
@@ -190,6 +204,9 @@ pub enum SnapshotReport {
     },
     Failed {
         reason: String,
+        /// Requires [`crate::Feature::FailureCauses`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        cause: Option<SnapshotFailureCause>,
     },
 }
 
@@ -229,6 +246,7 @@ impl SnapshotRecord {
             worker: None,
             memory: None,
             isolation: Isolation::default(),
+            reported_cause: None,
         }
     }
 
@@ -250,6 +268,14 @@ impl SnapshotRecord {
 
     pub fn key(&self, name: &str) -> SnapshotKey {
         SnapshotKey { organization_id: self.organization_id, name: name.to_owned(), id: self.id }
+    }
+
+    /// Returns whether the snapshot has failed only because its build was abandoned.
+    pub fn is_abandoned(&self) -> bool {
+        self.state.reason().is_some_and(|reason| match self.reported_cause {
+            Some(cause) => cause == SnapshotFailureCause::Abandoned,
+            None => reason == ABANDONED_REASON,
+        })
     }
 
     fn is_usable_in(&self, region: &RegionName) -> bool {
@@ -378,7 +404,7 @@ impl ClusterState {
             SnapshotReport::Ready { image, .. } => {
                 snapshot.state == SnapshotState::Active && snapshot.image == *image
             }
-            SnapshotReport::Failed { reason } => snapshot.state.reason() == Some(reason),
+            SnapshotReport::Failed { reason, .. } => snapshot.state.reason() == Some(reason),
         };
         if is_repeated {
             return Ok(());
@@ -398,7 +424,10 @@ impl ClusterState {
                     snapshot.entrypoint = entrypoint;
                 }
             }
-            SnapshotReport::Failed { reason } => snapshot.state = snapshot.failed_state(reason),
+            SnapshotReport::Failed { reason, cause } => {
+                snapshot.state = snapshot.failed_state(reason);
+                snapshot.reported_cause = cause;
+            }
         }
         snapshot.updated_at_ms = now_ms;
         Ok(())

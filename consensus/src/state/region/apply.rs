@@ -49,9 +49,14 @@ impl RegionState {
                     sandbox_id,
                     placement,
                     desired_version,
-                    PhaseReport { phase, reason, is_saved },
+                    PhaseReport { phase, reason, is_saved, cause: None },
                     now_ms,
                 ),
+            ReportFailure { sandbox_id, placement, desired_version, reason, cause, now_ms } => {
+                let phase = Phase::Failed { reason };
+                let report = PhaseReport { phase, reason: None, is_saved: None, cause: Some(cause) };
+                self.report_phase(sandbox_id, placement, desired_version, report, now_ms)
+            }
             SetEgress { sandbox_id, egress, expected, now_ms } => {
                 self.set_egress(sandbox_id, egress, expected.as_deref(), now_ms)
             }

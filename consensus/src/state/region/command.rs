@@ -7,7 +7,7 @@ use atoll_api::ids::{ClaimId, NodeId, OrganizationId, RegionOrdinal, SandboxId, 
 use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::{Desired, Egress, Phase, Placement, Resources, SandboxSpec};
 use atoll_api::services::ServiceSpec;
-use atoll_api::termination::TerminationReason;
+use atoll_api::termination::{FailureCause, TerminationReason};
 use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
@@ -141,6 +141,15 @@ pub enum RegionCommand {
         /// With `Stopped`: whether the recorded checkpoint has the final contents of the disk. Earlier releases ignore it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         is_saved: Option<bool>,
+    },
+    /// A [`RegionCommand::ReportPhase`] of the failed phase, with its cause. Requires [`crate::Feature::FailureCauses`].
+    ReportFailure {
+        sandbox_id: SandboxId,
+        placement: Placement,
+        desired_version: u64,
+        reason: String,
+        cause: FailureCause,
+        now_ms: u64,
     },
     /// Records a problem that has not changed the sandbox's phase, in [`SandboxRecord::stop_reason`]. Requires
     /// [`crate::Feature::LazyImages`].

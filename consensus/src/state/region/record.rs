@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::ids::{OrganizationId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement, Resources, SandboxSpec, Volumes};
-use atoll_api::termination::Termination;
+use atoll_api::termination::{FailureCause, Termination};
 use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
@@ -31,6 +31,8 @@ pub struct SandboxRecord {
     pub stop_reason: Option<String>,
     /// The most recent termination. It outlasts a restart, so that clients can detect one.
     pub termination: Option<Termination>,
+    /// The cause that the owner reported with the failed phase. Read it with [`SandboxRecord::failure_cause`].
+    pub reported_cause: Option<FailureCause>,
     pub placement: Placement,
     /// Set while no node has capacity for the sandbox. `placement` then has generation 0 and no meaning.
     pub waiting: Option<Waiting>,

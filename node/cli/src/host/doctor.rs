@@ -67,7 +67,7 @@ pub async fn run(args: DoctorArgs, daemon: LoadDaemon) -> Result<ExitCode> {
                 faults += 1;
                 println!("wrong   {line}");
             }
-            Finding::Limitation(line) => println!("note    {line}"),
+            Finding::Limitation(line) | Finding::NoLazyImages(line) => println!("note    {line}"),
         }
     }
     if faults > 0 {
@@ -79,9 +79,7 @@ pub async fn run(args: DoctorArgs, daemon: LoadDaemon) -> Result<ExitCode> {
 
 /// Describes how images are loaded, unless a finding already does or the check has failed.
 fn image_mode(config: &RuntimeConfig, findings: &[Finding]) -> Option<&'static str> {
-    let is_capable = findings
-        .iter()
-        .all(|finding| matches!(finding, Finding::Limitation(text) if !text.starts_with(gate::UNSUPPORTED)));
+    let is_capable = findings.iter().all(|finding| matches!(finding, Finding::Limitation(_)));
     let mode = if config.has_lazy_images() {
         "images are deduplicated and loaded lazily"
     } else {
@@ -197,7 +195,7 @@ mod tests {
     fn the_active_image_mode_is_reported_once() {
         let lazy = RuntimeConfig { kind: RuntimeKind::Embedded, ..RuntimeConfig::default() };
         let disabled = RuntimeConfig { lazy_images: Some(false), ..RuntimeConfig::default() };
-        let fallback = Finding::Limitation(format!("{}: no FUSE", gate::UNSUPPORTED));
+        let fallback = Finding::NoLazyImages("no FUSE".to_owned());
 
         assert_eq!(image_mode(&lazy, &[]), Some("images are deduplicated and loaded lazily"));
         assert_eq!(image_mode(&disabled, &[]), Some(gate::UNSUPPORTED));

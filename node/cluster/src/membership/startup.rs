@@ -7,8 +7,7 @@ use atoll_api::ids::{NodeId, RegionName};
 use atoll_common::clock::now_ms;
 use atoll_consensus::state::cluster::{ClusterCommand, ClusterState};
 use atoll_consensus::{ClusterGroup, Feature, RegionGroup};
-use atoll_mesh::endpoint::not_a_member;
-use atoll_mesh::link::{Link, LinkError};
+use atoll_mesh::link::{Link, LinkError, RefusalKind};
 use atoll_mesh::stream::StreamHeader;
 use futures_util::future::{BoxFuture, join_all};
 use tracing::debug;
@@ -47,10 +46,11 @@ pub fn detect_removal<'a>(
 }
 
 async fn is_refused(link: &dyn Link, peers: &[NodeId]) -> bool {
-    let reason = not_a_member(link.local_node());
     let dials = join_all(peers.iter().map(|peer| link.open(*peer, StreamHeader::Status, DIAL_TIMEOUT))).await;
     dials.iter().all(Result::is_err)
-        && dials.iter().any(|dial| matches!(dial, Err(LinkError::Refused { cause, .. }) if *cause == reason))
+        && dials
+            .iter()
+            .any(|dial| matches!(dial, Err(LinkError::Refused { kind: RefusalKind::NotAMember, .. })))
 }
 
 /// Waits until a joining node is in its region's Raft group, or is the node that creates that group.

@@ -15,7 +15,6 @@ use atoll_consensus::state::cluster::{
 };
 use atoll_consensus::state::region::{BuildOutcome, RegionCommand, RegionOutcome, SandboxRecord};
 use atoll_store::build_logs::{BuildLogSource, BuildLogs, LogReadMode};
-use atoll_store::catalogue::ABANDONED_REASON;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use tokio::task::JoinSet;
@@ -94,7 +93,7 @@ impl BuildWatcher {
     }
 
     async fn retry_abandoned(&self) {
-        let abandoned = self.awaited(|snapshot| is_abandoned(&snapshot.state));
+        let abandoned = self.awaited(SnapshotRecord::is_abandoned);
         for (key, attempt) in abandoned {
             let retry = ClusterCommand::RetrySnapshot { key, attempt, now_ms: now_ms() };
             if let Err(error) = self.cluster.propose(retry).await {
@@ -156,10 +155,6 @@ impl BuildWatcher {
     }
 }
 
-fn is_abandoned(state: &SnapshotState) -> bool {
-    state.reason() == Some(ABANDONED_REASON)
-}
-
 /// Returns `None` while the build is unfinished, and `Some(None)` if there is no such build.
 fn outcome(
     cluster: &ClusterState,
@@ -171,7 +166,7 @@ fn outcome(
     };
     match &snapshot.state {
         // An abandoned build will be retried.
-        state if is_abandoned(state) => None,
+        _ if snapshot.is_abandoned() => None,
         SnapshotState::Active | SnapshotState::Inactive => Some(Some(BuildOutcome::Built {
             image: snapshot.image.clone(),
             user: snapshot.default_user.clone(),

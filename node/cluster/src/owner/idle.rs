@@ -7,9 +7,9 @@
 //! - A failed volume is restarted.
 
 use atoll_api::sandbox::{Desired, Phase};
+use atoll_api::termination::FailureCause;
 use atoll_consensus::clock::TimerClock;
 use atoll_consensus::state::region::SandboxRecord;
-use atoll_reconciler::DISK_GONE;
 
 const MINUTE_MS: u64 = 60_000;
 /// Delay between attempts to restart a failed volume.
@@ -44,7 +44,7 @@ pub fn idle_target(record: &SandboxRecord, used_at_ms: Option<u64>, clock: &Time
         // Nothing else restarts a volume.
         (Phase::Failed { .. } | Phase::Stopped, Desired::Running) if record.is_volume() => {
             // A volume whose disk is gone would restart empty.
-            let is_gone = record.phase == Phase::Failed { reason: DISK_GONE.to_owned() };
+            let is_gone = record.failure_cause() == Some(FailureCause::DiskGone);
             let is_due = clock.now_ms.saturating_sub(record.updated_at_ms) >= VOLUME_RETRY_DELAY_MS;
             (is_due && !is_gone).then_some(Desired::Running)
         }
@@ -126,6 +126,7 @@ mod tests {
             desired_version: 1,
             stop_reason: None,
             termination: None,
+            reported_cause: None,
             destroy_at_ms: None,
             storage: Default::default(),
             origin: Default::default(),
@@ -242,7 +243,7 @@ mod tests {
         assert_eq!(idle_target(&sandbox, None, MINUTE_MS), None);
         assert_eq!(idle_target(&volume, None, VOLUME_RETRY_DELAY_MS - 1), None);
         assert_eq!(idle_target(&volume, None, VOLUME_RETRY_DELAY_MS), Some(Desired::Running));
-        volume.phase = Phase::Failed { reason: DISK_GONE.into() };
+        volume.reported_cause = Some(FailureCause::DiskGone);
         assert_eq!(idle_target(&volume, None, VOLUME_RETRY_DELAY_MS), None);
     }
 

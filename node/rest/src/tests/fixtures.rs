@@ -74,6 +74,7 @@ pub fn view() -> SandboxView {
             desired_version: 1,
             stop_reason: None,
             termination: None,
+            reported_cause: None,
             destroy_at_ms: None,
             storage: Default::default(),
             origin: Default::default(),

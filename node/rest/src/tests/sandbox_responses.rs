@@ -36,7 +36,7 @@ async fn failed_sandbox_reports_error_reason() {
     for (phase, recoverable, needle) in [
         (Phase::Lost, true, "cannot be reached"),
         (Phase::Failed { reason: "it was killed".into() }, true, "killed"),
-        (Phase::Failed { reason: atoll_reconciler::DISK_GONE.into() }, false, "no longer on its node"),
+        (Phase::Failed { reason: atoll_api::termination::DISK_GONE.into() }, false, "no longer on its node"),
     ] {
         let api = TestApi::new().with_script(move |_| {
             let mut view = view();

@@ -235,6 +235,7 @@ async fn start(
             Err(
                 OperationError::Transient(reason)
                 | OperationError::Permanent(reason)
+                | OperationError::OutOfMemory(reason)
                 | OperationError::Unreadable(reason),
             ) => {
                 return Err(BuildError::Host(format!("the step's sandbox did not start: {reason}")));

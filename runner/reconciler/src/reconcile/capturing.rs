@@ -139,9 +139,11 @@ impl Reconciler {
                 slot.container = Container::Absent;
                 slot.capturing.fail(DISK_GONE);
                 let desired_version = slot.desired_version;
-                slot.fail(desired_version, DISK_GONE);
+                slot.fail_without_disk(desired_version);
             }
-            OperationError::Permanent(reason) => slot.capturing.fail(&reason),
+            OperationError::Permanent(reason) | OperationError::OutOfMemory(reason) => {
+                slot.capturing.fail(&reason)
+            }
             OperationError::Transient(reason) | OperationError::Unreadable(reason) => {
                 slot.capturing.attempts += 1;
                 if slot.capturing.attempts >= ATTEMPTS_MAX {
@@ -188,6 +190,7 @@ impl Reconciler {
                 generation: assignment.generation,
                 desired_version: assignment.desired_version,
                 kind: ReportKind::Captured { number, result },
+                failure_cause: None,
             }));
         }
     }

@@ -216,6 +216,7 @@ impl Reconciler {
                 checkpointing.next_at = Some(now + delay);
                 match error {
                     OperationError::Permanent(reason)
+                    | OperationError::OutOfMemory(reason)
                     | OperationError::Transient(reason)
                     | OperationError::Unreadable(reason) => Some(ReportKind::CheckpointFailed { reason }),
                     _ => None,
@@ -228,7 +229,13 @@ impl Reconciler {
         }
         if let (Some(kind), Some(desired_version)) = (report, desired_version) {
             let Incarnation { sandbox_id, generation } = incarnation;
-            actions.push(Action::Send(Report { sandbox_id, generation, desired_version, kind }));
+            actions.push(Action::Send(Report {
+                sandbox_id,
+                generation,
+                desired_version,
+                kind,
+                failure_cause: None,
+            }));
         }
     }
 }

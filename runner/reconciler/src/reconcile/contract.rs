@@ -100,6 +100,8 @@ pub enum Ended {
 pub enum OperationError {
     /// Retrying cannot help.
     Permanent(String),
+    /// The sandbox was OOM-killed while it started. Retrying cannot help.
+    OutOfMemory(String),
     /// A retry may succeed, for example after an engine restart, a busy host or a timeout.
     Transient(String),
     /// The disk could not be read for a capture or a checkpoint. The sandbox is in the same state as before.

@@ -24,6 +24,7 @@ impl LastReport {
                 generation: assignment.generation,
                 desired_version: assignment.desired_version,
                 kind: ReportKind::Phase(assignment.phase.clone()),
+                failure_cause: None,
             },
             at: None,
         }
@@ -66,11 +67,14 @@ impl Reconciler {
                 }
             };
             let recorded = kind == ReportKind::Phase(assignment.phase.clone());
+            let slot = self.slots.get(&assignment.incarnation());
+            let failure = slot.and_then(|slot| slot.failed_at(assignment.desired_version));
             let report = Report {
                 sandbox_id: assignment.sandbox_id,
                 generation: assignment.generation,
                 desired_version: assignment.desired_version,
                 kind,
+                failure_cause: failure.and_then(|failure| failure.cause),
             };
             let last =
                 self.last_reports.get_mut(&assignment.sandbox_id).expect("inserted with the assignment");
@@ -82,7 +86,6 @@ impl Reconciler {
             let repeat = !recorded && last.at.is_none_or(|at| now >= at + REPORT_RETRY_INTERVAL);
             if last.report != report || repeat {
                 *last = LastReport { report: report.clone(), at: (!recorded).then_some(now) };
-                let slot = self.slots.get(&assignment.incarnation());
                 let awaits_checkpoint = !recorded
                     && report.kind == ReportKind::Phase(Phase::Stopped)
                     && assignment.checkpoint.is_some()

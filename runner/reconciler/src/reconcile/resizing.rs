@@ -39,7 +39,7 @@ impl ResizeState {
         }
         self.result = match result {
             Ok(()) => Some(Ok(())),
-            Err(OperationError::Permanent(reason)) => Some(Err(reason)),
+            Err(OperationError::Permanent(reason) | OperationError::OutOfMemory(reason)) => Some(Err(reason)),
             Err(OperationError::Transient(reason) | OperationError::Unreadable(reason)) => {
                 self.attempts += 1;
                 (self.attempts >= ATTEMPTS_MAX).then_some(Err(reason))
@@ -70,7 +70,7 @@ impl Reconciler {
         if result == Err(OperationError::Vanished) {
             slot.container = Container::Absent;
             let desired_version = slot.desired_version;
-            slot.fail(desired_version, DISK_GONE);
+            slot.fail_without_disk(desired_version);
         }
         let failed = result.is_err();
         slot.resizing.completed(attempted, result);
@@ -96,6 +96,7 @@ impl Reconciler {
                 generation: assignment.generation,
                 desired_version: assignment.desired_version,
                 kind: ReportKind::Resized { resources: assignment.spec.resources, result },
+                failure_cause: None,
             }));
         }
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use atoll_api::sandbox::{Desired, Egress, Phase, Resources, SandboxSpec};
-use atoll_api::termination::OUT_OF_MEMORY;
+use atoll_api::termination::{DISK_GONE, FailureCause, OUT_OF_MEMORY};
 use atoll_runtime::{Exit, FoundState};
 
 use super::capturing::CaptureState;
@@ -14,9 +14,6 @@ use super::resizing::ResizeState;
 use super::{ATTEMPTS_MAX, AfterRestart, BACKOFF_MAX, BACKOFF_MIN, LAUNCH_DEADLINE, OperationId};
 use crate::assignment::Assignment;
 
-/// Failure reason for a sandbox whose disk is lost.
-pub const DISK_GONE: &str =
-    "the sandbox's container is no longer on its node; starting it again makes an empty one";
 pub(super) const IMAGE_GONE: &str = "the image was removed from the node while the sandbox was being made";
 pub(super) const RESTARTED: &str =
     "the machine that runs this sandbox was restarted; its files are kept, start it again";
@@ -114,6 +111,8 @@ pub(super) struct Failure {
     pub(super) desired_version: u64,
     pub(super) reason: String,
     pub(super) kind: FailureKind,
+    /// `None` for an interruption, and for a failure that was taken from the record.
+    pub(super) cause: Option<FailureCause>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -218,15 +217,15 @@ impl Slot {
             | Phase::Pausing
             | Phase::Paused
             | Phase::Resuming
-            | Phase::Lost => slot.fail(Some(assignment.desired_version), DISK_GONE),
+            | Phase::Lost => slot.fail_without_disk(Some(assignment.desired_version)),
             // Its checkpoint exists by now, or the capture will fail, which is reported separately.
             Phase::Archiving | Phase::Archived => {}
             // This is a restart, so the sandbox had a disk. Do not replace the missing disk with an empty
             // one.
             Phase::Starting if assignment.desired_version > assignment.created_at_version => {
-                slot.fail(Some(assignment.desired_version), DISK_GONE)
+                slot.fail_without_disk(Some(assignment.desired_version))
             }
-            Phase::Failed { reason } => slot.fail(Some(assignment.desired_version), reason),
+            Phase::Failed { reason } => slot.fail_with_cause(Some(assignment.desired_version), reason, None),
             Phase::Pending | Phase::Starting => {}
         }
         slot
@@ -261,7 +260,9 @@ impl Slot {
                     let exit = Exit { code: exit_code, out_of_memory: false };
                     self.fail(Some(assignment.desired_version), &describe_exit(&exit));
                 }
-                Phase::Failed { reason } => self.fail(Some(assignment.desired_version), reason),
+                Phase::Failed { reason } => {
+                    self.fail_with_cause(Some(assignment.desired_version), reason, None)
+                }
                 Phase::Pending
                 | Phase::Starting
                 | Phase::Stopping
@@ -290,18 +291,32 @@ impl Slot {
     /// Marks the sandbox as failed. `desired_version` is `None` if the sandbox should not be running, in
     /// which case no failure is recorded.
     pub(super) fn fail(&mut self, desired_version: Option<u64>, reason: &str) {
+        self.fail_with_cause(desired_version, reason, Some(FailureCause::Other));
+    }
+
+    pub(super) fn fail_without_disk(&mut self, desired_version: Option<u64>) {
+        self.fail_with_cause(desired_version, DISK_GONE, Some(FailureCause::DiskGone));
+    }
+
+    pub(super) fn fail_with_cause(
+        &mut self,
+        desired_version: Option<u64>,
+        reason: &str,
+        cause: Option<FailureCause>,
+    ) {
         let kind = FailureKind::Fault;
         self.failure = desired_version.map(|desired_version| Failure {
             desired_version,
             reason: reason.to_owned(),
             kind,
+            cause,
         });
         self.launch_since = None;
     }
 
     pub(super) fn interrupt(&mut self, desired_version: u64, reason: &str) {
         let kind = FailureKind::Interruption;
-        self.failure = Some(Failure { desired_version, reason: reason.to_owned(), kind });
+        self.failure = Some(Failure { desired_version, reason: reason.to_owned(), kind, cause: None });
     }
 
     /// Schedules a retry, or gives up after too many attempts.

@@ -353,6 +353,30 @@ fn lost_container_fails_and_is_recreated_only_on_request() {
 }
 
 #[test]
+fn failures_are_reported_with_their_causes() {
+    let cause_after = |fault: fn(&mut Harness)| {
+        let mut harness = Harness::new();
+        fault(&mut harness);
+        harness.actions.iter().rev().find_map(|action| match action {
+            Action::Send(report) => Some(report.failure_cause),
+            _ => None,
+        })?
+    };
+
+    let causes = [
+        cause_after(|harness| _ = harness.running(1).exits(1, Exit { code: Some(137), out_of_memory: true })),
+        cause_after(|harness| _ = harness.place(1).fails(1, OperationError::OutOfMemory("early".into()))),
+        cause_after(|harness| _ = harness.assign(1, 1, Desired::Running, Phase::Running)),
+        cause_after(|harness| {
+            _ = harness.running(1).exits(1, Exit { code: Some(137), out_of_memory: false })
+        }),
+    ];
+
+    use FailureCause::{DiskGone, Other, OutOfMemory};
+    assert_eq!(causes, [OutOfMemory, OutOfMemory, DiskGone, Other].map(Some));
+}
+
+#[test]
 fn unexpected_exit_is_reported_without_restart() {
     for (exit, reason) in [
         (Exit { code: Some(2), out_of_memory: false }, "the sandbox exited unexpectedly (exit code 2)"),

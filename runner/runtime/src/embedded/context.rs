@@ -365,7 +365,7 @@ impl HostContext {
         });
         let unpacks = self.gates.as_ref().err().map(|error| {
             let hint = "lazy loading needs Linux 6.16 and FUSE";
-            Finding::Limitation(format!("{}: {hint} ({error})", gate::UNSUPPORTED))
+            Finding::NoLazyImages(format!("{}: {hint} ({error})", gate::UNSUPPORTED))
         });
         let storage = overlay.into_iter().chain(unbounded).chain(unpacks);
         storage.chain(self.kernels.check()).chain(self.buckets.check()).collect()

@@ -232,6 +232,15 @@ pub(super) struct Diagnostic {
     pub(super) kind: String,
     #[serde(default)]
     pub(super) text: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    cause: Option<LimitationCause>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum LimitationCause {
+    NoLazyImages,
+    #[serde(other)]
+    Other,
 }
 
 impl From<Incarnation> for WireIncarnation {
@@ -288,7 +297,7 @@ impl From<RuntimeError> for Diagnostic {
             RuntimeError::Unleased => ("unleased", error.to_string()),
             RuntimeError::Overloaded => ("overloaded", String::new()),
         };
-        Diagnostic { kind: kind.to_owned(), text }
+        Diagnostic { kind: kind.to_owned(), text, cause: None }
     }
 }
 
@@ -309,21 +318,28 @@ pub(super) fn runtime_error(diagnostic: Diagnostic) -> RuntimeError {
     }
 }
 
+/// The start of [`Finding::NoLazyImages`] from a runner before 0.4.0, which sends no cause.
+const LEGACY_NO_LAZY_IMAGES: &str = "images are fetched and unpacked in full";
+
 impl From<Finding> for Diagnostic {
     fn from(finding: Finding) -> Diagnostic {
-        let (kind, text) = match finding {
-            Finding::Fault(text) => ("fault", text),
-            Finding::Limitation(text) => ("limitation", text),
+        let (kind, cause, text) = match finding {
+            Finding::Fault(text) => ("fault", None, text),
+            Finding::Limitation(text) => ("limitation", Some(LimitationCause::Other), text),
+            Finding::NoLazyImages(text) => ("limitation", Some(LimitationCause::NoLazyImages), text),
         };
-        Diagnostic { kind: kind.to_owned(), text }
+        Diagnostic { kind: kind.to_owned(), text, cause }
     }
 }
 
 impl From<Diagnostic> for Finding {
     fn from(diagnostic: Diagnostic) -> Finding {
-        match diagnostic.kind.as_str() {
-            "limitation" => Finding::Limitation(diagnostic.text),
-            _ => Finding::Fault(diagnostic.text),
+        let Diagnostic { kind, text, cause } = diagnostic;
+        match (kind.as_str(), cause) {
+            ("limitation", Some(LimitationCause::NoLazyImages)) => Finding::NoLazyImages(text),
+            ("limitation", None) if text.starts_with(LEGACY_NO_LAZY_IMAGES) => Finding::NoLazyImages(text),
+            ("limitation", _) => Finding::Limitation(text),
+            _ => Finding::Fault(text),
         }
     }
 }
@@ -381,6 +397,17 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_lack_of_lazy_images_is_recognized_by_its_cause_or_by_the_text_of_an_earlier_runner() {
+        let legacy = "images are fetched and unpacked in full: lazy loading needs Linux 6.16 and FUSE";
+        for finding in [Finding::NoLazyImages("reworded".into()), Finding::Limitation(legacy.into())] {
+            let sent = encode(&Diagnostic::from(finding.clone())).unwrap();
+            assert_eq!(Finding::from(decode::<Diagnostic>(&sent).unwrap()), finding);
+        }
+        let from_earlier_runner = Diagnostic { kind: "limitation".into(), text: legacy.into(), cause: None };
+        assert_eq!(Finding::from(from_earlier_runner), Finding::NoLazyImages(legacy.into()));
+    }
+
+    #[test]
     fn errors_round_trip() {
         let errors = [
             RuntimeError::Refused,
@@ -418,7 +445,7 @@ mod tests {
 
         assert!(matches!(decode::<Request>(&known).unwrap().call, Call::Prepare));
         assert!(decode::<Request>(&unknown).unwrap_err().to_string().contains("Checkpoint"));
-        let diagnostic = Diagnostic { kind: "on fire".into(), text: "the rack".into() };
+        let diagnostic = Diagnostic { kind: "on fire".into(), text: "the rack".into(), cause: None };
         assert_eq!(runtime_error(diagnostic), RuntimeError::Host("on fire: the rack".into()));
     }
 }

@@ -49,7 +49,7 @@ fn ready(image: &str) -> SnapshotReport {
 }
 
 fn failed() -> SnapshotReport {
-    SnapshotReport::Failed { reason: "no such host".into() }
+    SnapshotReport::Failed { reason: "no such host".into(), cause: None }
 }
 
 fn set(key: &SnapshotKey, activation: Activation) -> ClusterCommand {
@@ -144,6 +144,27 @@ fn user_settings_override_image_defaults() {
 
     assert_eq!(world.snapshot(&key).entrypoint, ["sleep"]);
     assert_eq!(world.snapshot(&key).default_user, "daytona");
+}
+
+#[test]
+fn abandoned_build_is_recognized_by_its_cause_or_by_the_message_of_an_earlier_release() {
+    use crate::state::cluster::SnapshotFailureCause::{Abandoned, Other};
+    let legacy = "nobody waited for this build any more; create again to have it done";
+    for (reason, cause, is_abandoned) in [
+        (legacy, None, true),
+        ("reworded", Some(Abandoned), true),
+        (legacy, Some(Other), false),
+        ("x", None, false),
+    ] {
+        let (mut world, key) = (catalogue(), key("a", 1));
+        world.accept(create(&key, build()));
+        world.accept(claim(&key, 1, ME));
+
+        world.accept(report(&key, 1, SnapshotReport::Failed { reason: reason.into(), cause }));
+        assert_eq!(world.snapshot(&key).is_abandoned(), is_abandoned, "{reason} {cause:?}");
+        world.accept(retry(&key, 1));
+        assert!(!world.snapshot(&key).is_abandoned());
+    }
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::ids::{OrganizationId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement, Resources, SandboxSpec};
-use atoll_api::termination::Termination;
+use atoll_api::termination::{FailureCause, Termination};
 use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
@@ -60,6 +60,8 @@ pub(super) struct StoredRecord {
     termination: Option<Termination>,
     #[serde(default, with = "crate::state::region::zero_as_none")]
     restored_version: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    reported_cause: Option<FailureCause>,
     #[serde(default)]
     warm: Option<Warm>,
     #[serde(default)]
@@ -130,6 +132,7 @@ impl From<SandboxRecord> for StoredRecord {
             archive_failure: record.storage.archive_failure,
             stop_reason: record.stop_reason,
             termination: record.termination,
+            reported_cause: record.reported_cause,
             restored_version: record.storage.restored_version,
             warm: record.origin.warm,
             signing_key_version: record.access.signing_key_version,
@@ -161,6 +164,7 @@ impl From<StoredRecord> for SandboxRecord {
             desired_version: stored.desired_version,
             stop_reason: stored.stop_reason,
             termination: stored.termination,
+            reported_cause: stored.reported_cause,
             destroy_at_ms: stored.destroy_at_ms,
             untouched_since_ms: stored.untouched_since_ms,
             waiting: stored.waiting,

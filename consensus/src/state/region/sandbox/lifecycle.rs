@@ -2,7 +2,7 @@
 
 use atoll_api::ids::{Generation, SandboxId, WarmPoolId};
 use atoll_api::sandbox::{Desired, Phase, Placement};
-use atoll_api::termination::TerminationReason;
+use atoll_api::termination::{FailureCause, TerminationReason};
 
 use crate::state::region::apply::ApplyResult;
 use crate::state::region::index::{Expiring, NodeUsage};
@@ -24,6 +24,7 @@ pub(crate) struct PhaseReport {
     pub(crate) phase: Phase,
     pub(crate) reason: Option<String>,
     pub(crate) is_saved: Option<bool>,
+    pub(crate) cause: Option<FailureCause>,
 }
 
 impl RegionState {
@@ -97,6 +98,7 @@ impl RegionState {
             phase: Phase::Pending,
             stop_reason: None,
             termination: None,
+            reported_cause: None,
             placement: Placement { node_id, generation },
             created_at_ms: now_ms,
             updated_at_ms: now_ms,
@@ -298,7 +300,7 @@ impl RegionState {
         sandbox_id: SandboxId,
         placement: Placement,
         desired_version: u64,
-        PhaseReport { phase, reason, is_saved }: PhaseReport,
+        PhaseReport { phase, reason, is_saved, cause }: PhaseReport,
         now_ms: u64,
     ) -> ApplyResult {
         let record = self.reported_record(sandbox_id, placement)?;
@@ -343,6 +345,7 @@ impl RegionState {
         if is_transition {
             self.update_record(sandbox_id, |record| {
                 record.phase = phase;
+                record.reported_cause = cause;
                 record.storage.is_unsaved &= record.phase != Phase::Running;
                 record.stop_reason = reason.or(record.stop_reason.take());
                 if !matches!(record.phase, Phase::Starting | Phase::Resuming) {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use atoll_api::ids::{OrganizationId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
-use atoll_api::termination::{OUT_OF_MEMORY, Termination, TerminationReason};
+use atoll_api::termination::{FailureCause, Termination, TerminationReason};
 use serde::{Deserialize, Serialize};
 
 use crate::state::region::{RegionState, SandboxRecord};
@@ -81,6 +81,12 @@ impl SandboxRecord {
         self.phase == Phase::Lost && self.terminated_by(TerminationReason::NodeLost)
     }
 
+    /// Returns why the sandbox has failed, or `None` if it has not.
+    pub fn failure_cause(&self) -> Option<FailureCause> {
+        let Phase::Failed { reason } = &self.phase else { return None };
+        Some(self.reported_cause.unwrap_or_else(|| FailureCause::from_legacy_message(reason)))
+    }
+
     fn terminated_by(&self, reason: TerminationReason) -> bool {
         self.termination.is_some_and(|termination| termination.reason == reason)
     }
@@ -108,11 +114,14 @@ impl SandboxRecord {
     /// Records the termination, if any, that a change of phase implies.
     pub(crate) fn record_phase_change(&mut self, before: &Phase) {
         use TerminationReason::*;
+        if !matches!(self.phase, Phase::Failed { .. }) {
+            self.reported_cause = None;
+        }
         if *before == self.phase || self.desired == Desired::Deleted {
             return;
         }
         let reason = match (before, &self.phase) {
-            (_, Phase::Failed { reason }) if reason.starts_with(OUT_OF_MEMORY) => Some(Oom),
+            _ if self.failure_cause() == Some(FailureCause::OutOfMemory) => Some(Oom),
             (_, Phase::Failed { .. }) => Some(Failed),
             (Phase::Stopped | Phase::Archiving, Phase::Lost) => return,
             (_, Phase::Lost) => Some(NodeLost),
@@ -132,6 +141,7 @@ impl SandboxRecord {
 #[cfg(test)]
 mod tests {
     use TerminationReason::*;
+    use atoll_api::termination::OUT_OF_MEMORY;
 
     use super::*;
     use crate::state::region::tests::world::{NOW_MS, World, sandbox_id};
@@ -195,6 +205,32 @@ mod tests {
             assert_eq!(reason_after_removal(world), expected);
         }
         assert_eq!(reason_after_removal(running().health(1, NodeHealth::Down)), NodeLost);
+    }
+
+    #[test]
+    fn a_reported_cause_overrides_the_message_until_the_next_start() {
+        for (message, cause, expected) in [
+            ("reworded", FailureCause::OutOfMemory, Oom),
+            ("reworded", FailureCause::DiskGone, Failed),
+            (OUT_OF_MEMORY, FailureCause::Other, Failed),
+        ] {
+            let mut world = running();
+            let SandboxRecord { placement, desired_version, .. } = *world.record(1);
+            let (sandbox_id, now_ms) = (sandbox_id(1), NOW_MS);
+            world.accept(RegionCommand::ReportFailure {
+                sandbox_id,
+                placement,
+                desired_version,
+                reason: message.into(),
+                cause,
+                now_ms,
+            });
+            assert_eq!((reason(&world), world.record(1).failure_cause()), (Some(expected), Some(cause)));
+
+            world.accept(world.set_desired(1, Desired::Running));
+            world.accept(world.report(1, Phase::Running));
+            assert_eq!(world.record(1).reported_cause, None);
+        }
     }
 
     #[test]
