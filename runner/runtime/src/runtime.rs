@@ -188,7 +188,7 @@ pub trait Runtime: Send + Sync + 'static {
     ) -> Result<bool, RuntimeError> {
         Ok(false)
     }
-    /// Pre-copies most of the changes since the checkpoint `since` without pausing the sandbox. Returns
+    /// Pre-copies most of the changes since the checkpoint `since` while the sandbox runs. Returns
     /// `None` if they are small. Call [`Runtime::has_changed`] immediately before.
     ///
     /// The result is a consistent checkpoint only if [`Runtime::has_changed`] then reports no changes since

@@ -20,7 +20,7 @@ pub const TESTS: &[TestCase] = &[
 
 pub struct Checkpoint {
     pub tar: Vec<u8>,
-    mark: u64,
+    pub mark: u64,
     replaces: Option<u32>,
 }
 
@@ -32,7 +32,7 @@ pub async fn take_checkpoint(runtime: &dyn Runtime, since: Option<u64>) -> Check
     checkpoint
 }
 
-async fn read(Changes { mut layer, mark, replaces }: Changes) -> Checkpoint {
+pub async fn read(Changes { mut layer, mark, replaces }: Changes) -> Checkpoint {
     let mut tar = Vec::new();
     layer.read_to_end(&mut tar).await.unwrap();
     Checkpoint { tar, mark, replaces }
@@ -167,7 +167,7 @@ fn sees_mapped_writes(host: &Host) {
     });
 }
 
-fn content_of(tar: &[u8], path: &str) -> Vec<u8> {
+pub fn content_of(tar: &[u8], path: &str) -> Vec<u8> {
     let mut archive = tar::Archive::new(tar);
     let found =
         archive.entries().unwrap().map(Result::unwrap).find(|entry| entry.path_bytes() == path.as_bytes());

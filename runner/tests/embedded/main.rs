@@ -26,6 +26,7 @@ mod linux;
 mod neighbours;
 mod node;
 mod refused;
+mod slow_writes;
 mod suspending;
 mod volumes;
 
@@ -80,6 +81,7 @@ fn main() -> ExitCode {
     let shared = [
         lifecycle::TESTS,
         checkpoints::TESTS,
+        slow_writes::TESTS,
         linux::TESTS,
         builds::TESTS,
         isolation::TESTS,

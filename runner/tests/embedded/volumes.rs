@@ -18,13 +18,13 @@ pub const TESTS: &[TestCase] = &[
     ("volume_mounts_cannot_be_redirected", malicious_paths),
 ];
 
-const VOLUME: u8 = 9;
+pub const VOLUME: u8 = 9;
 
-fn volume_spec(image: &str) -> SandboxSpec {
+pub fn volume_spec(image: &str) -> SandboxSpec {
     SandboxSpec { volumes: Volumes::Itself, ..spec(image) }
 }
 
-fn spec_with_mount(user: &str, path: &str, sub_path: &str) -> SandboxSpec {
+pub fn spec_with_mount(user: &str, path: &str, sub_path: &str) -> SandboxSpec {
     let (path, sub_path) = (path.to_owned(), sub_path.to_owned());
     let volume =
         VolumeMount { volume: sandbox(VOLUME), name: "data".into(), path, sub_path, read_only: false };

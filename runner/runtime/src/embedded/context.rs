@@ -327,9 +327,11 @@ impl HostContext {
         &self,
         sandbox: &Arc<Sandbox>,
         since: Option<u64>,
+        wait_for_writes: impl FnOnce() -> io::Result<()>,
     ) -> Result<Option<Changes>, RuntimeError> {
         let overlay = self.overlay_dirs(sandbox)?;
-        checkpoints::read_ahead(sandbox, overlay, since).map_err(host("start reading a sandbox's disk"))
+        checkpoints::read_ahead(sandbox, overlay, since, wait_for_writes)
+            .map_err(host("start reading a sandbox's disk"))
     }
 
     pub(crate) fn has_changed(&self, sandbox: &Sandbox, since: Option<u64>) -> Result<bool, RuntimeError> {

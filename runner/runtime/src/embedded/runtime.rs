@@ -22,6 +22,8 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use ipnet::IpNet;
 use tokio::net::TcpStream;
+use tokio::runtime::Handle;
+use tokio::sync::OwnedRwLockWriteGuard;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -182,6 +184,20 @@ impl EmbeddedRuntime {
         if sandbox.volume_freeze().is_some() {
             return Ok(());
         }
+        let (guard, users) = self.lock_volume_users(volume, sandbox).await?;
+        let freeze = move || users.into_iter().map(Live::freeze_for_volume).collect::<io::Result<Vec<_>>>();
+        let users =
+            blocking(move || freeze().map_err(host("freeze the sandboxes that mount a volume"))).await?;
+        *sandbox.volume_freeze() = Some(VolumeFreeze { _users: users, _guard: guard });
+        Ok(())
+    }
+
+    /// Returns the running sandboxes that mount a volume. None starts or stops until the guard is dropped.
+    async fn lock_volume_users(
+        &self,
+        volume: SandboxId,
+        sandbox: &Sandbox,
+    ) -> Result<(OwnedRwLockWriteGuard<()>, Vec<Arc<Live>>), RuntimeError> {
         let guard = tokio::time::timeout(QUIESCE_TIMEOUT, sandbox.quiesce_lock.clone().write_owned());
         let guard = guard.await.map_err(|_| {
             RuntimeError::TimedOut("sandboxes that mount the volume are still starting or stopping".into())
@@ -189,13 +205,24 @@ impl EmbeddedRuntime {
         let mounts = |sandbox: &&Arc<Sandbox>| {
             sandbox.record().spec.volumes.mounted().iter().any(|mounted| mounted.volume == volume)
         };
-        let users: Vec<Arc<Live>> =
-            self.sandboxes().values().filter(mounts).filter_map(|user| user.live()).collect();
-        let freeze = move || users.into_iter().map(Live::freeze_for_volume).collect::<io::Result<Vec<_>>>();
-        let users =
-            blocking(move || freeze().map_err(host("freeze the sandboxes that mount a volume"))).await?;
-        *sandbox.volume_freeze() = Some(VolumeFreeze { _users: users, _guard: guard });
-        Ok(())
+        Ok((guard, self.sandboxes().values().filter(mounts).filter_map(|user| user.live()).collect()))
+    }
+
+    /// Waits for the writes that are in progress on the disk of a sandbox or volume. Blocking.
+    ///
+    /// Every write ends with its system call, because the seccomp filter denies AIO and io_uring. gVisor
+    /// emulates them with ordinary writes, from processes in the same cgroup.
+    fn wait_for_writes(&self, sandbox_id: SandboxId, sandbox: &Sandbox) -> io::Result<()> {
+        let _guard = sandbox.operation_lock.blocking_lock();
+        if sandbox.record().spec.volumes != Volumes::Itself {
+            return sandbox.live().map_or(Ok(()), |live| live.wait_for_syscalls());
+        }
+        if sandbox.volume_freeze().is_some() {
+            return Ok(());
+        }
+        let locked = Handle::current().block_on(self.lock_volume_users(sandbox_id, sandbox));
+        let (_users_guard, users) = locked.map_err(io::Error::other)?;
+        users.iter().try_for_each(|user| user.wait_for_syscalls())
     }
 
     async fn sandbox(&self, incarnation: Incarnation) -> Result<Arc<Sandbox>, RuntimeError> {
@@ -577,8 +604,12 @@ impl Runtime for EmbeddedRuntime {
         incarnation: Incarnation,
         since: Option<u64>,
     ) -> Result<Option<Changes>, RuntimeError> {
-        let (context, sandbox) = (self.shared.context.clone(), self.sandbox(incarnation).await?);
-        blocking(move || context.read_ahead(&sandbox, since)).await
+        let (runtime, sandbox) = (self.clone(), self.sandbox(incarnation).await?);
+        blocking(move || {
+            let wait_for_writes = || runtime.wait_for_writes(incarnation.sandbox_id, &sandbox);
+            runtime.shared.context.read_ahead(&sandbox, since, wait_for_writes)
+        })
+        .await
     }
 
     async fn changes(&self, incarnation: Incarnation, since: Option<u64>) -> Result<Changes, RuntimeError> {

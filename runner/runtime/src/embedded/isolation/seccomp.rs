@@ -272,7 +272,8 @@ const FORBIDDEN: &[i64] = &[
 ];
 
 /// Calls used by ordinary programs, compilers, databases, browsers and debuggers. Deliberately omitted:
-/// - `io_setup`, because one sandbox could exhaust its host-wide limit
+/// - `io_setup`, because one sandbox could exhaust its host-wide limit, and because checkpoints need every write
+///   to end with its system call
 /// - `ustat`, which reports on any host file system
 /// - `modify_ldt`
 const ALLOWED: &[i64] = &[

@@ -3,7 +3,7 @@
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use rustix::process::{
@@ -28,6 +28,8 @@ pub(crate) struct Live {
     pub(crate) handles: Arc<NamespaceHandle>,
     pidfd: OwnedFd,
     freeze_reasons: Mutex<FreezeReasons>,
+    /// Write-locked while [`Live::wait_for_syscalls`] freezes the sandbox.
+    barrier: RwLock<()>,
     /// Whether the sandbox is frozen because the host's disk is nearly full.
     is_waiting_for_disk: AtomicBool,
     /// Whether gVisor has paused the guest, independently of the cgroup freezer.
@@ -67,6 +69,7 @@ impl Live {
             handles,
             pidfd,
             freeze_reasons,
+            barrier: RwLock::default(),
             is_waiting_for_disk,
             is_guest_paused,
             stop_requested,
@@ -131,8 +134,26 @@ impl Live {
         self.is_waiting_for_disk.load(Ordering::Acquire)
     }
 
-    /// Returns whether a caller paused the sandbox and must resume it. A disk pressure freeze does not count.
+    /// Waits until the system calls and page faults that are in progress have ended, by freezing the sandbox
+    /// for a moment. The freezer stops a thread only outside of disk I/O.
+    pub(crate) fn wait_for_syscalls(&self) -> io::Result<()> {
+        let reasons = self.freeze_reasons.lock().unwrap_or_else(PoisonError::into_inner);
+        // Another sandbox may have taken over the cgroup of a run that has exited.
+        if self.exit.borrow().is_some() || self.cgroup.is_frozen()? {
+            return Ok(());
+        }
+        if *reasons != FreezeReasons::default() {
+            return Err(io::Error::other("the sandbox is being frozen or stopped"));
+        }
+        let _barrier = self.barrier.write().unwrap_or_else(PoisonError::into_inner);
+        let frozen = self.cgroup.freeze();
+        self.cgroup.thaw().and(frozen)
+    }
+
+    /// Returns whether a caller paused the sandbox and must resume it. A freeze that ends by itself does not
+    /// count, because fencing skips paused sandboxes.
     pub(crate) fn is_paused(&self) -> io::Result<bool> {
+        let Ok(_no_barrier) = self.barrier.try_read() else { return Ok(false) };
         match self.is_waiting_for_disk() {
             // If the lock is contended, the state is being changed, so assume paused.
             true => Ok(self.freeze_reasons.try_lock().map_or(true, |reasons| reasons.paused)),

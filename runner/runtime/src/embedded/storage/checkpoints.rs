@@ -6,7 +6,8 @@
 //! ```
 //!
 //! Large changes are mostly read ahead, while the sandbox keeps running. Only the files that change in the
-//! meantime are read while it is frozen.
+//! meantime are read while it is frozen. A write sets the ctime when it begins, so a read-ahead first waits for
+//! the writes in progress: every write then either precedes the read, or marks its file as changed.
 //!
 //! A checkpoint is a stack of layers on top of the sandbox's image. To keep the stack shallow, each new layer
 //! absorbs the small layers before it. Once most of the stack is obsolete, one layer of the whole disk
@@ -160,15 +161,17 @@ pub(crate) fn changes(
     overlay: OverlayDirs,
     since: Option<u64>,
 ) -> io::Result<Changes> {
-    LayerPlan::new(sandbox, since, ReadMode::Quiesced).read(sandbox, overlay, ReadMode::Quiesced)
+    LayerPlan::new(sandbox, since, ReadMode::Quiesced).read(sandbox, overlay, None)
 }
 
 /// Streams most of a running sandbox's changes, or returns `None` if they are small. Call [`has_changed`]
-/// immediately before. Blocking.
+/// immediately before. `wait_for_writes` must return only after the writes that were in progress have ended.
+/// Blocking.
 pub(crate) fn read_ahead(
     sandbox: &Arc<Sandbox>,
     overlay: OverlayDirs,
     since: Option<u64>,
+    wait_for_writes: impl FnOnce() -> io::Result<()>,
 ) -> io::Result<Option<Changes>> {
     let measured = sandbox.disk_activity().measured.take().filter(|(mark, _)| Some(*mark) == since);
     // This usually saves loading the index and scanning the disk.
@@ -181,8 +184,10 @@ pub(crate) fn read_ahead(
     }
     // Otherwise, a large file that was written just now would be read again by the next checkpoint.
     std::thread::sleep(FILE_CLOCK_LAG);
+    let barrier_at = SystemTime::now();
+    wait_for_writes()?;
     sync(sandbox)?;
-    plan.read(sandbox, overlay, ReadMode::Live).map(Some)
+    plan.read(sandbox, overlay, Some(barrier_at)).map(Some)
 }
 
 /// The plan for the next checkpoint layer.
@@ -211,7 +216,14 @@ impl LayerPlan {
         LayerPlan { since, index, below, replaces, from, ahead }
     }
 
-    fn read(self, sandbox: &Arc<Sandbox>, overlay: OverlayDirs, mode: ReadMode) -> io::Result<Changes> {
+    /// `barrier_at` is set if the sandbox is running. All writes that began before that time have ended.
+    fn read(
+        self,
+        sandbox: &Arc<Sandbox>,
+        overlay: OverlayDirs,
+        barrier_at: Option<SystemTime>,
+    ) -> io::Result<Changes> {
+        let mode = if barrier_at.is_some() { ReadMode::Live } else { ReadMode::Quiesced };
         let LayerPlan { since, index, below: mut layers, replaces, from, ahead } = self;
         let mount_point = fs_dir(&sandbox.dir);
         let before = ahead.and_then(|ahead| ahead.of);
@@ -223,6 +235,7 @@ impl LayerPlan {
             Some(begin) => begin - FILE_CLOCK_LAG,
             None => SystemTime::now() - WRITEBACK_DELAY_MAX,
         };
+        let racy_since = barrier_at.map_or(racy_since, |at| racy_since.min(at - FILE_CLOCK_LAG));
         let racy_since = racy_since.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let racy_since_ns = racy_since.as_nanos() as i64;
         let mark: u64 = rand::random();
