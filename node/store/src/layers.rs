@@ -159,6 +159,7 @@ impl LayerCache {
             self.node.runtime.import_part(layer, LayerPart::Blob, blob).await.map(drop)
         };
         match import().await {
+            Err(error @ RuntimeError::DiskFull(_)) => Err(error),
             Err(_) if self.node.store.remove_if_corrupt(layer.blob).await => import().await,
             result => result,
         }
@@ -186,13 +187,17 @@ impl LayerCache {
     /// The runtime verifies the file, which also detects an interrupted transfer.
     async fn download(&self, offer: Offer) -> anyhow::Result<File> {
         let mut content = offer.accept(0).await?.take(BLOB_BYTES_MAX);
-        let mut file = tokio::fs::File::from_std(self.node.store.temporary_file()?);
+        let (file, mut meter) = self.node.store.temporary_file()?;
+        let mut file = tokio::fs::File::from_std(file);
         let mut chunk = vec![0; CHUNK_BYTES];
         loop {
             let read = tokio::time::timeout(STALL_TIMEOUT, content.read(&mut chunk));
             match read.await.context("the transfer stalled")?? {
                 0 => break,
-                count => file.write_all(&chunk[..count]).await?,
+                count => {
+                    meter.charge(count as u64)?;
+                    file.write_all(&chunk[..count]).await?;
+                }
             }
         }
         ensure!(content.limit() > 0, "the part is larger than {BLOB_BYTES_MAX} bytes");

@@ -3,7 +3,7 @@
 use std::fs::File;
 
 use async_trait::async_trait;
-use atoll_runtime::{CommittedImage, Digest, Image, Layer, LayerTar, RuntimeError};
+use atoll_runtime::{CommittedImage, Digest, DiskSpace, Image, Layer, LayerTar, RuntimeError};
 
 use crate::store::{BlobWriter, InUseGuard, Reference, Store};
 
@@ -22,6 +22,10 @@ pub trait ImageSource: Send + Sync + 'static {
     /// [`ImageSource::open`] fetches it again.
     async fn remove_if_corrupt(&self, _blob: &Digest) -> bool {
         false
+    }
+    /// Returns the space on the disk to which [`ImageSource::read_layer`] writes, if it is known.
+    fn disk_space(&self) -> Option<DiskSpace> {
+        None
     }
     /// Reads a layer into a pending blob. Nothing is persisted until [`ImageSource::stack`].
     async fn read_layer(&self, layer: LayerTar) -> Result<BlobWriter, RuntimeError>;

@@ -253,6 +253,7 @@ impl From<RuntimeError> for RunnerDialError {
             RuntimeError::Overloaded => RunnerDialError::Overloaded,
             RuntimeError::Spec(text)
             | RuntimeError::Host(text)
+            | RuntimeError::DiskFull(text)
             | RuntimeError::MemoryLost(text)
             | RuntimeError::MemoryKept(text) => RunnerDialError::Host(text),
         }

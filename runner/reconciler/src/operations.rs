@@ -345,7 +345,10 @@ pub async fn import_image(
     image: &Image,
 ) -> Result<(), RuntimeError> {
     images.index(image).await?;
-    let Err(error) = import_missing(runtime, images, image).await else { return Ok(()) };
+    let error = match import_missing(runtime, images, image).await {
+        result @ (Ok(()) | Err(RuntimeError::DiskFull(_))) => return result,
+        Err(error) => error,
+    };
     let mut was_corrupt = false;
     for blob in runtime.missing_blobs(image).await.unwrap_or_default() {
         was_corrupt |= images.remove_if_corrupt(&blob).await;
@@ -383,7 +386,7 @@ impl From<RuntimeError> for OperationError {
         match error {
             RuntimeError::Spec(text) => OperationError::Permanent(text),
             RuntimeError::NotFound => OperationError::Vanished,
-            RuntimeError::Host(text) => OperationError::Transient(text),
+            RuntimeError::Host(text) | RuntimeError::DiskFull(text) => OperationError::Transient(text),
             RuntimeError::TimedOut(text) => OperationError::Transient(format!("timed out: {text}")),
             RuntimeError::MemoryLost(text) => OperationError::MemoryLost(text),
             RuntimeError::MemoryKept(text) => OperationError::MemoryKept(text),

@@ -12,6 +12,7 @@ pub mod layer_tar;
 pub mod remote;
 
 mod blocking;
+mod disk_space;
 mod host_memory;
 mod image;
 mod layer_part;
@@ -21,6 +22,7 @@ mod runtime;
 mod uptime;
 
 pub use blocking::blocking;
+pub use disk_space::{DiskSpace, NoSpace, SpaceMeter};
 pub use host_memory::HostMemory;
 pub use image::{CommittedImage, Compression, Digest, Image, ImageConfig, Layer, NotADigest};
 pub use layer_part::{LayerEvent, LayerPart, OBJECTS_PER_PART_MAX, ObjectId};

@@ -188,6 +188,16 @@ pub trait Runtime: Send + Sync + 'static {
     ) -> Result<bool, RuntimeError> {
         Ok(false)
     }
+    /// Returns the size of the next layer after the checkpoint `since` if it is known to exceed `bytes_max`. This is
+    /// cheap if the changes are small, or if the whole disk is within the limit.
+    async fn oversized_changes(
+        &self,
+        _incarnation: Incarnation,
+        _since: Option<u64>,
+        _bytes_max: u64,
+    ) -> Result<Option<u64>, RuntimeError> {
+        Ok(None)
+    }
     /// Pre-copies most of the changes since the checkpoint `since` while the sandbox runs. Returns
     /// `None` if they are small. Call [`Runtime::has_changed`] immediately before.
     ///
@@ -303,9 +313,12 @@ pub enum RuntimeError {
     /// The user's image or spec is at fault.
     #[error("{0}")]
     Spec(String),
-    /// The operator must act: engine down, disk full, image missing.
+    /// The operator must act: engine down, image missing.
     #[error("{0}")]
     Host(String),
+    /// A blob or layer does not fit on the node's disk. Nothing of it was kept.
+    #[error("{0}")]
+    DiskFull(String),
     #[error("timed out: {0}")]
     TimedOut(String),
     /// A suspended sandbox's memory cannot be restored.
@@ -322,12 +335,18 @@ pub enum RuntimeError {
     Overloaded,
 }
 
+impl RuntimeError {
+    pub fn disk_full(cause: &dyn std::fmt::Display) -> RuntimeError {
+        RuntimeError::DiskFull(format!("{cause}; free disk space on the node, or lower its disk budgets"))
+    }
+}
+
 impl From<LayerError> for RuntimeError {
     fn from(error: LayerError) -> RuntimeError {
         match error {
             LayerError::Bad(_) => RuntimeError::Spec(error.to_string()),
             LayerError::Io(ref cause) if cause.kind() == io::ErrorKind::StorageFull => {
-                RuntimeError::Host(format!("{error}: free some disk space or lower the store's budget"))
+                RuntimeError::disk_full(&error)
             }
             LayerError::Io(_) => RuntimeError::Host(error.to_string()),
         }

@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use atoll_runtime::Digest;
+use atoll_runtime::{Digest, SpaceMeter};
 use ring::digest::{Context, SHA256};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinHandle;
@@ -115,6 +115,7 @@ impl Blobs {
             sha256: Context::new(&SHA256),
             written: 0,
             bytes_max,
+            meter: SpaceMeter::new(&self.ingest),
             resumable: false,
             writeback: None,
         })
@@ -130,6 +131,7 @@ impl Blobs {
     }
 
     /// Resumes an interrupted download of `digest`, or begins a new one. Only one caller at a time may do so.
+    /// If the rest of the blob does not fit on the disk, fails and deletes the partial download.
     pub async fn resume_writer(&self, digest: &Digest, bytes_max: u64) -> io::Result<BlobWriter> {
         let path = self.partial(digest);
         let file = fs::OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path)?;
@@ -145,20 +147,25 @@ impl Blobs {
             sha256.update(&chunk[..count]);
             written += count as u64;
         }
-        Ok(BlobWriter {
+        let mut writer = BlobWriter {
             file: Some(file),
             path,
             blobs: self.clone(),
             sha256,
             written,
             bytes_max,
-            resumable: true,
+            meter: SpaceMeter::new(&self.ingest),
+            resumable: false,
             writeback: None,
-        })
+        };
+        writer.meter.ensure(bytes_max.saturating_sub(written))?;
+        writer.resumable = true;
+        Ok(writer)
     }
 }
 
 /// A blob that is being written. Dropping it unfinished removes its file, unless it is a download that can be resumed.
+/// A write fails with [`io::ErrorKind::StorageFull`] before it reaches the disk reserve.
 pub struct BlobWriter {
     /// `None` once the blob is finished.
     file: Option<tokio::fs::File>,
@@ -167,6 +174,7 @@ pub struct BlobWriter {
     sha256: Context,
     written: u64,
     bytes_max: u64,
+    meter: SpaceMeter,
     resumable: bool,
     writeback: Option<JoinHandle<()>>,
 }
@@ -191,10 +199,15 @@ impl BlobWriter {
             self.start_writeback();
         }
         self.sha256.update(bytes);
-        match &mut self.file {
-            Some(file) => Ok(file.write_all(bytes).await?),
-            None => Err(StoreError::Invalid("the blob is finished".to_owned())),
-        }
+        let Some(file) = &mut self.file else {
+            return Err(StoreError::Invalid("the blob is finished".to_owned()));
+        };
+        let written = match self.meter.charge(bytes.len() as u64) {
+            Ok(()) => file.write_all(bytes).await,
+            no_space => no_space,
+        };
+        self.resumable &= written.is_ok();
+        Ok(written?)
     }
 
     fn start_writeback(&mut self) {
@@ -246,11 +259,14 @@ impl BlobWriter {
             let expected = expected.map(Digest::to_string).unwrap_or_default();
             return Err(StoreError::Invalid(format!("expected digest {expected}, but got {digest}")));
         }
-        let Some(mut file) = self.file.take() else {
+        let Some(file) = &mut self.file else {
             return Err(StoreError::Invalid("the blob is finished".to_owned()));
         };
-        file.flush().await?;
-        file.sync_all().await?;
+        // After a failed sync, the content on the disk is unknown.
+        let synced = file.flush().await.and(file.sync_all().await);
+        self.resumable &= synced.is_ok();
+        synced?;
+        self.file = None;
         tokio::fs::rename(&self.path, self.blobs.path(&digest)).await?;
         tokio::fs::File::open(&self.blobs.dir).await?.sync_all().await?;
         Ok((digest, self.written))

@@ -22,6 +22,12 @@ pub enum StoreError {
     Io(#[from] io::Error),
 }
 
+impl StoreError {
+    pub fn is_disk_full(&self) -> bool {
+        matches!(self, StoreError::Io(cause) if cause.kind() == io::ErrorKind::StorageFull)
+    }
+}
+
 impl From<StoreError> for RuntimeError {
     fn from(error: StoreError) -> RuntimeError {
         match error {
@@ -29,9 +35,7 @@ impl From<StoreError> for RuntimeError {
                 RuntimeError::Spec(text)
             }
             StoreError::Unreachable(text) => RuntimeError::Host(text),
-            StoreError::Io(ref cause) if cause.kind() == io::ErrorKind::StorageFull => {
-                RuntimeError::Host(format!("{error}: free some space or lower the store's budget"))
-            }
+            StoreError::Io(ref cause) if error.is_disk_full() => RuntimeError::disk_full(cause),
             StoreError::Io(_) => RuntimeError::Host(error.to_string()),
         }
     }

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
 use async_trait::async_trait;
-use atoll_runtime::{Digest, Image, Layer, RuntimeError};
+use atoll_runtime::{Digest, Image, Layer, RuntimeError, SpaceMeter};
 use tokio::sync::Semaphore;
 
 use super::access::{KnownCredentials, Registries};
@@ -168,9 +168,9 @@ impl Store {
         Ok(self.0.blobs.writer(BLOB_BYTES_MAX)?)
     }
 
-    /// Creates a file without a name on the store's disk.
-    pub fn temporary_file(&self) -> std::io::Result<File> {
-        self.0.blobs.temporary_file()
+    /// Creates a file without a name on the store's disk, and the meter to which its writes must be charged.
+    pub fn temporary_file(&self) -> std::io::Result<(File, SpaceMeter)> {
+        Ok((self.0.blobs.temporary_file()?, SpaceMeter::new(self.0.blobs.dir())))
     }
 
     pub async fn put_bytes(&self, bytes: &[u8]) -> Result<Digest, StoreError> {

@@ -250,6 +250,8 @@ impl RegistryClient {
                     )));
                     writer.restart().await?;
                 }
+                // No other source can help, and the writer has missed a chunk.
+                Err(error @ StoreError::Io(_)) => return Err(error),
                 Err(error) => last_error = source.log_mirror_failure(error),
             }
         }

@@ -151,6 +151,7 @@ impl Operations {
         if !self.runtime.has_changed(incarnation, since).await.map_err(unreadable)? {
             return Ok(None);
         }
+        self.ensure_space(incarnation, since).await.map_err(unreadable)?;
         let precopied = match mode {
             Quiesce::Already => policy.clone(),
             Quiesce::ByFreezing => self.precopy(incarnation, policy).await,
@@ -161,6 +162,16 @@ impl Operations {
             return Ok(precopied.last);
         }
         self.checkpoint_quiesced(incarnation, &precopied, mode).await.map(Some)
+    }
+
+    /// Fails if the changes cannot fit in the store, before the sandbox is frozen or anything is written.
+    async fn ensure_space(&self, incarnation: Incarnation, since: Option<u64>) -> Result<(), RuntimeError> {
+        let Some(space) = self.images.disk_space() else { return Ok(()) };
+        match self.runtime.oversized_changes(incarnation, since, space.writable_bytes()).await {
+            Ok(Some(bytes)) => space.ensure(bytes).map_err(|error| RuntimeError::disk_full(&error)),
+            // An older runner does not know this call. The store still stops the write at the reserve.
+            Ok(None) | Err(_) => Ok(()),
+        }
     }
 
     /// Saves the bulk of a large change set while the sandbox keeps running. The next checkpoint builds on
@@ -201,7 +212,7 @@ impl Operations {
         let read = match changes {
             Ok(read) => read,
             // Fall back to a full read, as in `read_changes`.
-            Err(error) if parent.mark.is_some() => {
+            Err(error) if parent.mark.is_some() && !matches!(error, RuntimeError::DiskFull(_)) => {
                 tracing::debug!(%error, "falling back to a full pre-copy");
                 match self.runtime.read_ahead(incarnation, None).await? {
                     None => return Ok(None),
@@ -316,7 +327,7 @@ impl Operations {
     ) -> Result<DiskDiff, RuntimeError> {
         let read = async |since| self.read(self.runtime.changes(incarnation, since).await?).await;
         match read(since).await {
-            Err(error) if since.is_some() => {
+            Err(error) if since.is_some() && !matches!(error, RuntimeError::DiskFull(_)) => {
                 tracing::debug!(%error, "falling back to a full disk read");
                 read(None).await
             }

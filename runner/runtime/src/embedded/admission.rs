@@ -5,10 +5,8 @@ use std::io;
 use std::path::Path;
 
 use crate::HostMemory;
+use crate::disk_space::RESERVE_BYTES;
 use crate::runtime::RuntimeError;
-
-/// Reserved for running sandboxes and for the node itself.
-const DISK_FREE_BYTES_MIN: u64 = 1 << 30;
 
 /// Fails with a [`RuntimeError::Host`] that names the exhausted resource. Takes a few microseconds.
 pub(crate) fn check(state_dir: &Path, cgroup: &Path) -> Result<(), RuntimeError> {
@@ -20,7 +18,7 @@ pub(crate) fn check(state_dir: &Path, cgroup: &Path) -> Result<(), RuntimeError>
 /// Returns the free disk space in excess of the reserve.
 pub(crate) fn usable_disk_bytes(state_dir: &Path) -> io::Result<u64> {
     let stat = rustix::fs::statvfs(state_dir)?;
-    Ok(stat.f_bavail.saturating_mul(stat.f_frsize).saturating_sub(DISK_FREE_BYTES_MIN))
+    Ok(stat.f_bavail.saturating_mul(stat.f_frsize).saturating_sub(RESERVE_BYTES))
 }
 
 /// Fails unless `bytes` can be written without using the reserve.
@@ -36,7 +34,7 @@ fn admit(memory: Option<HostMemory>, disk_bytes: Option<u64>) -> Result<(), Runt
     if let Some(memory) = memory.filter(HostMemory::is_exhausted) {
         return Err(exhausted("memory", memory.available));
     }
-    if let Some(bytes) = disk_bytes.filter(|bytes| *bytes < DISK_FREE_BYTES_MIN) {
+    if let Some(bytes) = disk_bytes.filter(|bytes| *bytes < RESERVE_BYTES) {
         return Err(exhausted("disk", bytes));
     }
     Ok(())

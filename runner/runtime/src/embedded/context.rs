@@ -334,6 +334,19 @@ impl HostContext {
             .map_err(host("start reading a sandbox's disk"))
     }
 
+    pub(crate) fn oversized_changes(
+        &self,
+        sandbox: &Sandbox,
+        since: Option<u64>,
+        bytes_max: u64,
+    ) -> Result<Option<u64>, RuntimeError> {
+        if checkpoints::is_known_to_fit(sandbox, since, bytes_max) {
+            return Ok(None);
+        }
+        let bytes = checkpoints::next_layer_bytes(sandbox, &self.overlay_dirs(sandbox)?, since);
+        Ok(bytes.filter(|bytes| *bytes > bytes_max))
+    }
+
     pub(crate) fn has_changed(&self, sandbox: &Sandbox, since: Option<u64>) -> Result<bool, RuntimeError> {
         let overlay = self.overlay_dirs(sandbox)?;
         checkpoints::has_changed(sandbox, &overlay, since).map_err(host("scan a sandbox's disk"))

@@ -599,6 +599,16 @@ impl Runtime for EmbeddedRuntime {
         blocking(move || context.has_changed(&sandbox, since)).await
     }
 
+    async fn oversized_changes(
+        &self,
+        incarnation: Incarnation,
+        since: Option<u64>,
+        bytes_max: u64,
+    ) -> Result<Option<u64>, RuntimeError> {
+        let (context, sandbox) = (self.shared.context.clone(), self.sandbox(incarnation).await?);
+        blocking(move || context.oversized_changes(&sandbox, since, bytes_max)).await
+    }
+
     async fn read_ahead(
         &self,
         incarnation: Incarnation,

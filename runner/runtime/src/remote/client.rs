@@ -393,6 +393,18 @@ impl Runtime for RemoteRuntime {
         }
     }
 
+    async fn oversized_changes(
+        &self,
+        incarnation: Incarnation,
+        since: Option<u64>,
+        bytes_max: u64,
+    ) -> Result<Option<u64>, RuntimeError> {
+        match self.call(Call::OversizedChanges { which: incarnation.into(), since, bytes_max }).await?.reply {
+            Reply::Size { bytes } => Ok(bytes),
+            other => Err(unexpected(&other)),
+        }
+    }
+
     async fn changes(&self, incarnation: Incarnation, since: Option<u64>) -> Result<Changes, RuntimeError> {
         let call = Call::Changes { which: incarnation.into(), since };
         let Response { reply, mut fds, stream } = self.call(call).await?;

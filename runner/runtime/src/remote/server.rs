@@ -259,6 +259,9 @@ impl Server {
             Call::HasChanged { which, since } => {
                 Ok(Reply::HasChanged { changed: runtime.has_changed(which.into(), since).await? })
             }
+            Call::OversizedChanges { which, since, bytes_max } => {
+                Ok(Reply::Size { bytes: runtime.oversized_changes(which.into(), since, bytes_max).await? })
+            }
             Call::Changes { which, since } => {
                 let Changes { layer, mark, replaces } = runtime.changes(which.into(), since).await?;
                 return Ok(CallOutput::Layer(Reply::Changes { mark, replaces }, layer));
@@ -362,6 +365,7 @@ fn mutated_sandbox(call: &Call) -> Option<Incarnation> {
         | Call::Memory { .. }
         | Call::Refusal
         | Call::HasChanged { .. }
+        | Call::OversizedChanges { .. }
         | Call::Changes { .. }
         | Call::ReadAhead { .. }
         | Call::Base { .. }

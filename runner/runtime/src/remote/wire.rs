@@ -144,6 +144,11 @@ pub(super) enum Call {
     CopyMemory {
         which: WireIncarnation,
     },
+    OversizedChanges {
+        which: WireIncarnation,
+        since: Option<u64>,
+        bytes_max: u64,
+    },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -207,6 +212,9 @@ pub(super) enum Reply {
         names: Vec<String>,
     },
     EgressLog(EgressLog),
+    Size {
+        bytes: Option<u64>,
+    },
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -291,6 +299,7 @@ impl From<RuntimeError> for Diagnostic {
             RuntimeError::NotRunning => ("not running", String::new()),
             RuntimeError::Spec(text) => ("spec", text),
             RuntimeError::Host(text) => ("host", text),
+            RuntimeError::DiskFull(text) => ("disk full", text),
             RuntimeError::TimedOut(text) => ("timed out", text),
             RuntimeError::MemoryLost(text) => ("memory lost", text),
             RuntimeError::MemoryKept(text) => ("memory kept", text),
@@ -308,6 +317,7 @@ pub(super) fn runtime_error(diagnostic: Diagnostic) -> RuntimeError {
         "not found" => RuntimeError::NotFound,
         "not running" => RuntimeError::NotRunning,
         "spec" => RuntimeError::Spec(diagnostic.text),
+        "disk full" => RuntimeError::DiskFull(diagnostic.text),
         "timed out" => RuntimeError::TimedOut(diagnostic.text),
         "memory lost" => RuntimeError::MemoryLost(diagnostic.text),
         "memory kept" => RuntimeError::MemoryKept(diagnostic.text),
@@ -386,6 +396,7 @@ impl Call {
             Call::Memory { .. } => "memory",
             Call::Recall { .. } => "recall",
             Call::CopyMemory { .. } => "copy_memory",
+            Call::OversizedChanges { .. } => "oversized_changes",
         }
     }
 }
@@ -418,6 +429,7 @@ mod tests {
             RuntimeError::TimedOut("c".into()),
             RuntimeError::MemoryLost("d".into()),
             RuntimeError::MemoryKept("e".into()),
+            RuntimeError::DiskFull("f".into()),
             RuntimeError::Unleased,
             RuntimeError::Overloaded,
         ];

@@ -98,7 +98,7 @@ impl Store {
                         "the only copy that is left is damaged: {text}"
                     )));
                 }
-                Err(error) if *source == BlobSource::Backup => return Err(error),
+                Err(error) if *source == BlobSource::Backup || error.is_disk_full() => return Err(error),
                 Err(error) => tracing::info!(%digest, %error, "cannot fetch blob from peers"),
                 Ok(()) => {}
             }

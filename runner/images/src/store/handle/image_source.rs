@@ -3,7 +3,7 @@
 use std::fs::File;
 
 use async_trait::async_trait;
-use atoll_runtime::{CommittedImage, Digest, Image, Layer, LayerTar, RuntimeError};
+use atoll_runtime::{CommittedImage, Digest, DiskSpace, Image, Layer, LayerTar, RuntimeError};
 
 use super::Store;
 use crate::source::ImageSource;
@@ -27,6 +27,10 @@ impl ImageSource for Store {
 
     async fn remove_if_corrupt(&self, blob: &Digest) -> bool {
         Store::remove_if_corrupt(self, *blob).await
+    }
+
+    fn disk_space(&self) -> Option<DiskSpace> {
+        DiskSpace::of(self.0.blobs.dir()).ok()
     }
 
     async fn read_layer(&self, layer: LayerTar) -> Result<BlobWriter, RuntimeError> {

@@ -155,6 +155,26 @@ fn measure(overlay: &OverlayDirs, index: &Index, from: u32, mode: ReadMode) -> u
     walked.map_or(u64::MAX, |_| out.bytes - EMPTY_LAYER_BYTES)
 }
 
+/// Returns whether the next layer is within `bytes_max`, judging only by the last [`has_changed`] and the disk's
+/// usage. The usage omits the image's files in renamed directories.
+pub(crate) fn is_known_to_fit(sandbox: &Sandbox, since: Option<u64>, bytes_max: u64) -> bool {
+    let measured = sandbox.disk_activity().measured.filter(|(mark, _)| Some(*mark) == since);
+    // A plain directory has no usage of its own, but cannot exceed the usage of the host's file system.
+    let used =
+        rustix::fs::statvfs(fs_dir(&sandbox.dir)).map(|stat| (stat.f_blocks - stat.f_bfree) * stat.f_frsize);
+    measured.is_some_and(|(_, expected)| expected <= bytes_max) || used.is_ok_and(|used| used <= bytes_max)
+}
+
+/// Scans the disk for the size of the next layer. Returns `None` if the scan fails, for example because of a
+/// concurrent change.
+pub(crate) fn next_layer_bytes(sandbox: &Sandbox, overlay: &OverlayDirs, since: Option<u64>) -> Option<u64> {
+    let mode = if sandbox.live().is_some() { ReadMode::Live } else { ReadMode::Quiesced };
+    let plan = LayerPlan::new(sandbox, since, mode);
+    let mut out = CountingWriter { out: io::sink(), bytes: 0 };
+    write_changes(overlay, &plan.index, plan.from, i64::MAX, ReadMode::SizeOnly, &mut out).ok()?;
+    Some(out.bytes)
+}
+
 /// The disk must be mounted, and the sandbox stopped or frozen until the layer has been read. Blocks.
 pub(crate) fn changes(
     sandbox: &Arc<Sandbox>,

@@ -21,13 +21,13 @@ use rustix::fs::statvfs;
 
 use super::disk::fs_dir;
 use super::trim::footprint_bytes;
+use crate::disk_space::{FREEZE_THRESHOLD_BYTES, RESERVE_BYTES};
 use crate::embedded::sandbox::Sandbox;
 use crate::embedded::sandbox::live::Live;
 use crate::runtime::Incarnation;
 
-const FREEZE_THRESHOLD_BYTES: u64 = 512 << 20;
 /// Also the level below which [`crate::embedded::admission`] rejects new sandboxes.
-const THAW_THRESHOLD_BYTES: u64 = 1 << 30;
+const THAW_THRESHOLD_BYTES: u64 = RESERVE_BYTES;
 /// More than sandboxes can write between two checks.
 const FAST_CHECK_THRESHOLD_BYTES: u64 = 8 << 30;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -29,15 +29,18 @@ use std::time::{Duration, SystemTime};
 use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
 
+use crate::disk_space::{DiskSpace, SpaceMeter};
 use crate::image::{Digest, Image, Layer};
 use crate::layer_tar::{BlobReader, LayerError, TarReader};
 use indexed::{IndexedLayer, ObjectPool};
+use oversized::OversizedLayers;
 use unlisted::Unlisted;
 
 mod budget;
 mod hard_links;
 mod index;
 mod lookup;
+mod oversized;
 mod sudo;
 mod unlisted;
 mod unpack;
@@ -73,6 +76,7 @@ pub struct LayerStore {
     limits: Limits,
     has_indexed_layers: bool,
     pool: ObjectPool,
+    oversized: OversizedLayers,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -104,6 +108,7 @@ impl LayerStore {
             limits: Limits::default(),
             has_indexed_layers: false,
             pool: ObjectPool::new(dir),
+            oversized: OversizedLayers::default(),
         })
     }
 
@@ -186,6 +191,9 @@ impl LayerStore {
             return Err(LayerError::Bad(format!("{} is not the digest of a layer", layer.diff_id)));
         }
         blob.rewind()?;
+        if self.path(&layer.diff_id).is_none() {
+            DiskSpace::of(&self.dir)?.ensure(blob.metadata()?.len())?;
+        }
         self.ensure(&layer.diff_id, |partial| self.unpack(layer, blob.try_clone()?, partial))?;
         if self.is_verified(layer) {
             return Ok(());
@@ -215,6 +223,7 @@ impl LayerStore {
         let hex = digest.hex();
         let partial = self.dir.join(format!(".{hex}.partial"));
         remove_tree(&partial)?;
+        DiskSpace::of(&self.dir)?.ensure(self.oversized.bytes_needed(digest))?;
         fs::DirBuilder::new().mode(0o700).create(&partial)?;
         match fill(&partial) {
             Ok(()) => {
@@ -224,6 +233,7 @@ impl LayerStore {
                 Ok(())
             }
             Err(error) => {
+                self.oversized.record(*digest, &error);
                 if let Err(error) = remove_tree(&partial) {
                     tracing::warn!(path = %partial.display(), %error, "cannot remove a half-unpacked layer");
                 }
@@ -276,7 +286,8 @@ impl LayerStore {
         let root = create_root(partial)?;
         let mut blob = self.reader(layer, blob)?;
         let mut tar = TarReader::new(&mut blob);
-        let unpacked = unpack::unpack(&mut tar, root.as_fd(), self.limits, None)?;
+        let unpacked =
+            unpack::unpack(&mut tar, root.as_fd(), self.limits, None, Some(SpaceMeter::new(partial)))?;
         tar.drain()?;
         fs::create_dir(partial.join(BLOBS))?;
         verify_blob(layer, blob.digest(), partial)?;

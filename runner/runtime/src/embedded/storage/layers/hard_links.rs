@@ -80,7 +80,7 @@ impl LayerStore {
             let mut tar = vec![0_u8; TAR_BYTES_MAX];
             write_tar(&files, stack, tar.as_mut_slice())?;
             let upper = File::open(upper)?;
-            unpack(&mut TarReader::new(tar.as_slice()), upper.as_fd(), Limits::default(), None)?;
+            unpack(&mut TarReader::new(tar.as_slice()), upper.as_fd(), Limits::default(), None, None)?;
         }
         Ok(files.len())
     }

@@ -15,6 +15,7 @@ use rustix::io::Errno;
 use super::hard_links;
 use super::indexed::{Stubs, redirect};
 use super::unlisted::{self, Unlisted};
+use crate::disk_space::SpaceMeter;
 use crate::layer_tar::{Entry, EntryPath, Kind, LayerError, PathKind, TarReader};
 
 pub const OPAQUE_XATTR: &str = "trusted.overlay.opaque";
@@ -26,6 +27,8 @@ const LINK_BYTES_MAX: usize = 4095;
 /// Maximum total length of directory paths. They are kept in memory to set timestamps at the end and to track
 /// unlisted directories.
 pub(super) const DIR_PATH_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The approximate size of an inode and its directory entry.
+const ENTRY_BYTES: u64 = 512;
 const CHUNK_BYTES: usize = 64 * 1024;
 
 /// Limits for one layer.
@@ -56,16 +59,19 @@ pub struct Unpacked {
     pub(super) hard_links: hard_links::Paths,
 }
 
-/// Unpacks the tar into `root`, which must be empty and have no other writers. An index needs `stubs`.
+/// Unpacks the tar into `root`, which must be empty and have no other writers. An index needs `stubs`, and a
+/// directory on the host's disk needs `meter`.
 pub fn unpack<R: Read>(
     tar: &mut TarReader<R>,
     root: BorrowedFd<'_>,
     limits: Limits,
     mut stubs: Option<&mut Stubs<'_>>,
+    meter: Option<SpaceMeter>,
 ) -> Result<Unpacked, LayerError> {
     let mut unpacker = Unpacker {
         root,
         limits,
+        meter,
         parent: None,
         dirs: Vec::new(),
         dir_path_bytes: 0,
@@ -81,6 +87,7 @@ pub fn unpack<R: Read>(
         let target = entry.object.map(|digest| {
             stubs.as_mut().expect("an index is unpacked with stubs").target(digest, entry.size)
         });
+        unpacker.charge(ENTRY_BYTES)?;
         unpacker.add(&entry, target.as_deref(), tar)?;
     }
     unpacker.set_dir_times()?;
@@ -90,6 +97,7 @@ pub fn unpack<R: Read>(
 struct Unpacker<'a> {
     root: BorrowedFd<'a>,
     limits: Limits,
+    meter: Option<SpaceMeter>,
     /// Caches the last entry's parent directory, which the next entry usually shares.
     parent: Option<(Vec<u8>, OwnedFd)>,
     dirs: Vec<(Vec<u8>, Timestamps)>,
@@ -100,6 +108,16 @@ struct Unpacker<'a> {
 }
 
 impl Unpacker<'_> {
+    fn charge(&mut self, bytes: u64) -> io::Result<()> {
+        self.meter.as_mut().map_or(Ok(()), |meter| meter.charge(bytes))
+    }
+
+    /// Counts blocks on the disk.
+    fn allocate(&mut self, bytes: u64) -> io::Result<()> {
+        self.summary.disk_bytes += bytes;
+        self.charge(bytes)
+    }
+
     /// `target` is the redirect of a file that becomes a stub.
     fn add<R: Read>(
         &mut self,
@@ -145,7 +163,7 @@ impl Unpacker<'_> {
     ) -> Result<(), LayerError> {
         let parent = self.open_parent(path)?;
         match mkdirat(&parent, name, Mode::RWXU) {
-            Ok(()) => self.summary.disk_bytes += 4096,
+            Ok(()) => self.allocate(4096)?,
             Err(Errno::EXIST) => match kind_at(&parent, name)? {
                 FileType::Directory => {}
                 FileType::CharacterDevice => replace_whiteout(&parent, name)?,
@@ -230,8 +248,8 @@ impl Unpacker<'_> {
             if self.content > self.limits.bytes {
                 return Err(LayerError::Bad(format!("it holds more than {} bytes", self.limits.bytes)));
             }
-            self.summary.disk_bytes += (count as u64).next_multiple_of(4096);
-            file.write_all(chunk)?;
+            self.allocate((count as u64).next_multiple_of(4096))?;
+            file.write_all(&self.chunk[..count])?;
         }
         Ok(())
     }
@@ -374,7 +392,7 @@ impl Unpacker<'_> {
                     self.count_path(dir.len())?;
                     self.summary.unlisted.insert(dir.to_vec());
                     self.summary.entries += 1;
-                    self.summary.disk_bytes += 4096;
+                    self.allocate(4096)?;
                     if self.summary.entries > self.limits.entries {
                         return Err(LayerError::Bad(format!(
                             "it has more than {} entries",

@@ -13,6 +13,7 @@ use super::read_ahead::read_ahead;
 use super::table::{Object, Table};
 use super::transfer::compress;
 use super::{INCOMPLETE, INDEX, IndexedLayer, Stubs, TABLE};
+use crate::disk_space::{DiskSpace, SpaceMeter};
 use crate::embedded::storage::layers::{
     BLOBS, LayerInfo, LayerStore, UNLISTED, create_root, unlisted, unpack, verify_blob, write_info,
 };
@@ -51,6 +52,7 @@ impl LayerStore {
         self.ensure(&layer.diff_id, |partial| {
             let indexed = IndexedLayer::create(partial)?;
             indexed.mark_incomplete()?;
+            DiskSpace::of(partial)?.ensure(index.metadata()?.len())?;
             io::copy(&mut index, &mut File::create(partial.join(INDEX))?)?;
             let info = self.create_stubs(&indexed, &mut self.open_index(layer, &partial.join(INDEX))?)?;
             write_indexed_info(partial, info)?;
@@ -122,7 +124,8 @@ impl LayerStore {
         let dir = &indexed.dir;
         let mut tar = TarReader::for_index(BufReader::with_capacity(INDEX_BUFFER_BYTES, index));
         let mut stubs = Stubs { key: &indexed.key, table: Table::default() };
-        let unpacked = unpack::unpack(&mut tar, create_root(dir)?.as_fd(), self.limits, Some(&mut stubs))?;
+        let (root, meter) = (create_root(dir)?, SpaceMeter::new(dir));
+        let unpacked = unpack::unpack(&mut tar, root.as_fd(), self.limits, Some(&mut stubs), Some(meter))?;
         // Verifies the zstd checksum of a peer's index.
         tar.drain()?;
         stubs.table.save(&dir.join(TABLE))?;

@@ -14,6 +14,7 @@ use rustix::io::Errno;
 
 use super::table::Object;
 use super::{IndexedLayer, OBJECTS};
+use crate::disk_space::SpaceMeter;
 use crate::embedded::sys;
 use crate::image::Digest;
 use crate::layer_part::ObjectId;
@@ -95,12 +96,14 @@ pub(super) struct ObjectWriter<'a> {
     buffer: Vec<u8>,
     bytes: u64,
     bytes_max: u64,
+    meter: SpaceMeter,
 }
 
 impl<'a> ObjectWriter<'a> {
     /// `bytes_max` limits the total size without holes.
     pub(super) fn new(pool: &'a ObjectPool, layer: &'a IndexedLayer, bytes_max: u64) -> ObjectWriter<'a> {
-        ObjectWriter { pool, layer, buffer: vec![0; BUFFER_BYTES], bytes: 0, bytes_max }
+        let meter = SpaceMeter::new(&layer.dir);
+        ObjectWriter { pool, layer, buffer: vec![0; BUFFER_BYTES], bytes: 0, bytes_max, meter }
     }
 
     /// Reads an object, and stores it under the ID that `identify` returns, if any.
@@ -110,13 +113,17 @@ impl<'a> ObjectWriter<'a> {
         bytes: u64,
         identify: impl FnOnce(Object) -> Option<ObjectId>,
     ) -> Result<Object, LayerError> {
+        if bytes > BUFFER_BYTES as u64 {
+            self.meter.ensure(bytes.min(self.bytes_max))?;
+        }
         let mut sha256 = Context::new(&SHA256);
         let spilled = (bytes > BUFFER_BYTES as u64).then(|| self.create_unnamed()).transpose()?;
         for offset in (0..bytes).step_by(BUFFER_BYTES) {
-            let chunk = self.read_chunk(content, bytes - offset)?;
+            let length = self.read_chunk(content, bytes - offset)?;
+            let chunk = &self.buffer[..length];
             sha256.update(chunk);
             if let Some(file) = &spilled {
-                write_sparse(file, offset, chunk)?;
+                write_sparse(file, offset, chunk, &mut self.meter)?;
             }
         }
         let object = Object { digest: Digest::from_context(sha256), bytes };
@@ -128,7 +135,7 @@ impl<'a> ObjectWriter<'a> {
             Some(file) => file,
             None => {
                 let file = self.create_unnamed()?;
-                write_sparse(&file, 0, &self.buffer[..bytes as usize])?;
+                write_sparse(&file, 0, &self.buffer[..bytes as usize], &mut self.meter)?;
                 file
             }
         };
@@ -142,14 +149,15 @@ impl<'a> ObjectWriter<'a> {
         Ok(object)
     }
 
-    fn read_chunk(&mut self, content: &mut dyn Read, remaining: u64) -> Result<&[u8], LayerError> {
+    /// Fills the buffer, and returns the length of the chunk.
+    fn read_chunk(&mut self, content: &mut dyn Read, remaining: u64) -> Result<usize, LayerError> {
         let chunk = &mut self.buffer[..remaining.min(BUFFER_BYTES as u64) as usize];
         content.read_exact(chunk)?;
         self.bytes += extents(chunk).map(|(_, data)| data.len() as u64).sum::<u64>();
         if self.bytes > self.bytes_max {
             return Err(LayerError::Bad(format!("it holds more than {} bytes", self.bytes_max)));
         }
-        Ok(chunk)
+        Ok(chunk.len())
     }
 
     fn create_unnamed(&self) -> io::Result<File> {
@@ -163,9 +171,12 @@ fn extents(chunk: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
     (0..).step_by(HOLE.len()).zip(chunk.chunks(HOLE.len())).filter(|(_, data)| *data != HOLE)
 }
 
-fn write_sparse(file: &File, offset: u64, chunk: &[u8]) -> io::Result<()> {
+fn write_sparse(file: &File, offset: u64, chunk: &[u8], meter: &mut SpaceMeter) -> io::Result<()> {
     if chunk.ends_with(&HOLE) {
         file.set_len(offset + chunk.len() as u64)?;
     }
-    extents(chunk).try_for_each(|(at, data)| file.write_all_at(data, offset + at))
+    extents(chunk).try_for_each(|(at, data)| {
+        meter.charge(data.len().next_multiple_of(4096) as u64)?;
+        file.write_all_at(data, offset + at)
+    })
 }
