@@ -131,6 +131,7 @@ pub enum Feature {
     KeyBoundTokens,
     /// Indexed layers that are fetched on demand, and warming of images.
     LazyImages,
+    DiskPressureReports,
     /// Timeouts that delete, pause or stop a running sandbox.
     Timeouts,
     /// Removing and resetting regions, and nodes that do not vote until they have started.
@@ -178,6 +179,7 @@ impl Feature {
             Self::DockerInSandbox | Self::SandboxClasses => 16,
             Self::LastUses | Self::ClassFilter | Self::VolumeMoves => 17,
             Self::LostNodeArchives => 18,
+            Self::DiskPressureReports => 21,
             Self::CheckpointStatus
             | Self::Inventories
             | Self::GroupMoves

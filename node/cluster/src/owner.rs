@@ -9,6 +9,7 @@ mod checkpoint_confirmation;
 pub mod checkpoint_size;
 pub mod checkpoint_trigger;
 pub mod claims;
+mod disk_pressure;
 pub mod egress_policies;
 pub mod egress_proxy;
 mod idle;

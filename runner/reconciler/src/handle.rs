@@ -349,6 +349,11 @@ impl RunnerHandle {
         self.runtime.has_changed(incarnation, since).await
     }
 
+    /// See [`Runtime::frozen_for_disk`].
+    pub async fn frozen_for_disk(&self, known: Vec<Incarnation>) -> Result<Vec<Incarnation>, RuntimeError> {
+        self.runtime.frozen_for_disk(known).await
+    }
+
     /// Cancels a [`RunnerHandle::release`] and resumes the sandbox.
     pub async fn cancel_release(&self, incarnation: Incarnation) {
         self.set_migrating(incarnation, false).await;

@@ -241,6 +241,11 @@ pub trait Runtime: Send + Sync + 'static {
     /// Waits for the sandbox's init process to exit and returns its status. A suspend does not count as an
     /// exit. Fails with `NotFound` if the sandbox is gone.
     async fn wait(&self, incarnation: Incarnation) -> Result<Exit, RuntimeError>;
+    /// Waits until the sandboxes that are frozen for lack of disk space differ from `known`, and returns them in
+    /// order. Never completes if the runtime does not freeze sandboxes for that reason.
+    async fn frozen_for_disk(&self, _known: Vec<Incarnation>) -> Result<Vec<Incarnation>, RuntimeError> {
+        std::future::pending().await
+    }
     /// Renews the node's lease for `ttl`, or indefinitely if `None`. Returns whether any sandboxes were
     /// frozen since the previous lease.
     ///

@@ -66,6 +66,9 @@ impl RegionState {
             SetSecrets { sandbox_id, secrets, expected, now_ms } => {
                 self.set_secrets(sandbox_id, secrets, expected.as_ref(), now_ms)
             }
+            ReportDiskPressure { sandbox_id, placement, is_frozen } => {
+                self.report_disk_pressure(sandbox_id, placement, is_frozen)
+            }
             ReportFault { sandbox_id, placement, reason } => self.report_fault(sandbox_id, placement, reason),
             ReportDeleted { sandbox_id, placement, now_ms } => {
                 self.report_deleted(sandbox_id, placement, now_ms)

@@ -158,6 +158,13 @@ pub enum RegionCommand {
         placement: Placement,
         reason: String,
     },
+    /// Records whether the owner has frozen the sandbox for lack of disk space. Requires
+    /// [`crate::Feature::DiskPressureReports`].
+    ReportDiskPressure {
+        sandbox_id: SandboxId,
+        placement: Placement,
+        is_frozen: bool,
+    },
     /// Replaces the sandbox's egress policy.
     SetEgressPolicy {
         sandbox_id: SandboxId,

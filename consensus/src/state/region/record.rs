@@ -93,6 +93,8 @@ pub struct Storage {
     pub captures_asked: u64,
     /// The result of the last snapshot that has finished.
     pub snapshot_taken: Option<SnapshotTaken>,
+    /// The placement at which the sandbox is frozen for lack of disk space. See [`SandboxRecord::is_frozen_for_disk`].
+    pub frozen_at: Option<Placement>,
     /// Why the last attempt to archive the sandbox failed.
     pub archive_failure: Option<String>,
     /// The `desired_version` of the last restore from a checkpoint.
@@ -162,6 +164,11 @@ impl Access {
 }
 
 impl SandboxRecord {
+    /// Returns whether the current owner has reported that it froze the sandbox for lack of disk space.
+    pub fn is_frozen_for_disk(&self) -> bool {
+        self.storage.frozen_at == Some(self.placement)
+    }
+
     /// The stored format keeps the kind in `spec.volumes`, from where it also reaches the runner.
     pub fn kind(&self) -> RecordKind {
         match self.spec.volumes {

@@ -49,6 +49,9 @@ fn backup(record: &SandboxRecord) -> (&'static str, Option<&Checkpoint>) {
     (state, last)
 }
 
+const FROZEN_FOR_DISK: &str = "the sandbox is frozen, because its node is almost out of disk space; it resumes when \
+                               the node has 1 GiB free, so delete sandboxes or snapshots, or enlarge the node's disk";
+
 pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, compat: SdkCompat) -> Sandbox {
     let (state, desired_state) = compat.sandbox(state_of(&view), view.record.desired.into());
     let SandboxView { sandbox_id, region, record, last_activity_at_ms, build } = view;
@@ -57,6 +60,7 @@ pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, compat: SdkCompat) 
     let backup_copies = last_backup.map(|last| u32::try_from(last.holders.len()).unwrap_or(u32::MAX));
     let backup_bytes = last_backup.map(|last| last.bytes);
     let (error_reason, recoverable) = match &record.phase {
+        Phase::Running if record.is_frozen_for_disk() => (Some(FROZEN_FOR_DISK.to_owned()), None),
         Phase::Stopped | Phase::Running | Phase::Paused => (record.stop_reason.clone(), None),
         _ if !matches!(state, SandboxState::Error | SandboxState::BuildFailed) => (None, None),
         Phase::Lost => (

@@ -115,6 +115,8 @@ struct Shared {
     firewall_ready: AtomicBool,
     /// Notified after a sandbox is created or adopted.
     sandbox_added: tokio::sync::watch::Sender<()>,
+    /// See [`Runtime::frozen_for_disk`].
+    frozen_for_disk: tokio::sync::watch::Sender<Vec<Incarnation>>,
     sandboxes: Mutex<SandboxTable>,
     create_locks: KeyedMutex<Incarnation>,
     shutdown: CancellationToken,
@@ -162,6 +164,7 @@ impl EmbeddedRuntime {
                 initialized: tokio::sync::Mutex::default(),
                 firewall_ready: AtomicBool::new(false),
                 sandbox_added: Default::default(),
+                frozen_for_disk: Default::default(),
                 sandboxes: Mutex::default(),
                 create_locks: KeyedMutex::default(),
                 shutdown: CancellationToken::new(),
@@ -728,6 +731,12 @@ impl Runtime for EmbeddedRuntime {
         }
         let last = sandbox.last_exit().unwrap_or(LastExit { code: None, out_of_memory: false });
         Ok(Exit { code: last.code, out_of_memory: last.out_of_memory })
+    }
+
+    async fn frozen_for_disk(&self, known: Vec<Incarnation>) -> Result<Vec<Incarnation>, RuntimeError> {
+        let mut frozen = self.shared.frozen_for_disk.subscribe();
+        let changed = frozen.wait_for(|frozen| *frozen != known).await;
+        Ok(changed.expect("the runtime owns the sender").clone())
     }
 
     async fn dial(&self, incarnation: Incarnation, port: u16) -> Result<TcpStream, RuntimeError> {

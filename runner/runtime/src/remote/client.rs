@@ -190,7 +190,7 @@ impl RemoteRuntime {
 
 fn call_timeout(call: &Call) -> Option<Duration> {
     let seconds = match call {
-        Call::Wait { .. } | Call::Outgoing | Call::LayerEvents => return None,
+        Call::Wait { .. } | Call::Outgoing | Call::LayerEvents | Call::FrozenForDisk { .. } => return None,
         Call::Dial { .. } => 15,
         // The lease duration is relative, so late delivery would extend it. On timeout, the runner enforces
         // the previous lease.
@@ -486,6 +486,14 @@ impl Runtime for RemoteRuntime {
                 Err(RuntimeError::Overloaded) => tokio::time::sleep(RETRY_BACKOFF_MAX).await,
                 Err(error) => return Err(error),
             }
+        }
+    }
+
+    async fn frozen_for_disk(&self, known: Vec<Incarnation>) -> Result<Vec<Incarnation>, RuntimeError> {
+        let known = known.into_iter().map(WireIncarnation::from).collect();
+        match self.call(Call::FrozenForDisk { known }).await?.reply {
+            Reply::Frozen { sandboxes } => Ok(sandboxes.into_iter().map(Incarnation::from).collect()),
+            other => Err(unexpected(&other)),
         }
     }
 

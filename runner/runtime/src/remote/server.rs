@@ -285,6 +285,11 @@ impl Server {
                 Ok(Reply::Found { sandboxes })
             }
             Call::Wait { which } => Ok(Reply::from(runtime.wait(which.into()).await?)),
+            Call::FrozenForDisk { known } => {
+                let frozen =
+                    runtime.frozen_for_disk(known.into_iter().map(Incarnation::from).collect()).await?;
+                Ok(Reply::Frozen { sandboxes: frozen.into_iter().map(Into::into).collect() })
+            }
             Call::Dial { which, port } => {
                 let stream = runtime.dial(which.into(), port).await?;
                 return Ok(CallOutput::Connected(Reply::Connected, into_fd(stream)?));
@@ -372,6 +377,7 @@ fn mutated_sandbox(call: &Call) -> Option<Incarnation> {
         | Call::CommitImage { .. }
         | Call::List
         | Call::Wait { .. }
+        | Call::FrozenForDisk { .. }
         | Call::Dial { .. }
         | Call::Check
         | Call::Lease { .. }

@@ -144,6 +144,9 @@ pub(super) enum Call {
     CopyMemory {
         which: WireIncarnation,
     },
+    FrozenForDisk {
+        known: Vec<WireIncarnation>,
+    },
     OversizedChanges {
         which: WireIncarnation,
         since: Option<u64>,
@@ -212,6 +215,9 @@ pub(super) enum Reply {
         names: Vec<String>,
     },
     EgressLog(EgressLog),
+    Frozen {
+        sandboxes: Vec<WireIncarnation>,
+    },
     Size {
         bytes: Option<u64>,
     },
@@ -396,6 +402,7 @@ impl Call {
             Call::Memory { .. } => "memory",
             Call::Recall { .. } => "recall",
             Call::CopyMemory { .. } => "copy_memory",
+            Call::FrozenForDisk { .. } => "frozen_for_disk",
             Call::OversizedChanges { .. } => "oversized_changes",
         }
     }

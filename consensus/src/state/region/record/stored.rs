@@ -62,6 +62,8 @@ pub(super) struct StoredRecord {
     restored_version: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     reported_cause: Option<FailureCause>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    frozen_at: Option<Placement>,
     #[serde(default)]
     warm: Option<Warm>,
     #[serde(default)]
@@ -129,6 +131,7 @@ impl From<SandboxRecord> for StoredRecord {
             captures: record.storage.captures,
             captures_asked: record.storage.captures_asked,
             snapshot_taken: record.storage.snapshot_taken,
+            frozen_at: record.storage.frozen_at,
             archive_failure: record.storage.archive_failure,
             stop_reason: record.stop_reason,
             termination: record.termination,
@@ -193,6 +196,7 @@ impl From<StoredRecord> for SandboxRecord {
                 captures: stored.captures,
                 captures_asked: stored.captures_asked,
                 snapshot_taken: stored.snapshot_taken,
+                frozen_at: stored.frozen_at,
                 archive_failure: stored.archive_failure,
                 restored_version: stored.restored_version,
             },

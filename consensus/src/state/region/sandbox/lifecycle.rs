@@ -295,6 +295,17 @@ impl RegionState {
         Ok(())
     }
 
+    pub(crate) fn report_disk_pressure(
+        &mut self,
+        sandbox_id: SandboxId,
+        placement: Placement,
+        is_frozen: bool,
+    ) -> ApplyResult {
+        self.reported_record(sandbox_id, placement)?;
+        self.update_record(sandbox_id, |record| record.storage.frozen_at = is_frozen.then_some(placement));
+        Ok(())
+    }
+
     pub(crate) fn report_phase(
         &mut self,
         sandbox_id: SandboxId,

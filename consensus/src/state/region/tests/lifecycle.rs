@@ -304,6 +304,24 @@ fn stop_reason_is_cleared_by_next_desired_state() {
 }
 
 #[test]
+fn disk_pressure_applies_to_one_placement_until_it_is_cleared() {
+    let mut world = World::with_nodes(1).running(1, 1);
+    let RegionCommand::ReportPhase { sandbox_id, placement, .. } = world.report(1, Phase::Running) else {
+        unreachable!()
+    };
+    let report = |is_frozen| RegionCommand::ReportDiskPressure { sandbox_id, placement, is_frozen };
+
+    world.accept(report(true));
+    let mut moved = world.record(1).clone();
+    assert!(moved.is_frozen_for_disk());
+    moved.placement.generation.0 += 1;
+    assert!(!moved.is_frozen_for_disk());
+
+    world.accept(report(false));
+    assert!(!world.record(1).is_frozen_for_disk());
+}
+
+#[test]
 fn stale_report_is_rejected() {
     let mut world = World::with_nodes(1).running(1, 1);
     let late = world.report(1, Phase::Running);

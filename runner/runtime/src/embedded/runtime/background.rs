@@ -25,11 +25,16 @@ pub(super) async fn watch_disk_pressure(shared: Weak<Shared>) {
     while let Some(shared) = shared.upgrade() {
         let (context, monitor) = (shared.context.clone(), monitor.clone());
         let (mut added, all) = (shared.sandbox_added.subscribe(), shared.all());
-        let is_empty = all.is_empty();
+        let (is_empty, published) = (all.is_empty(), shared.frozen_for_disk.clone());
         drop(shared);
         let task = blocking(move || {
             let mut monitor = monitor.lock().unwrap_or_else(PoisonError::into_inner);
-            monitor.check(&context.config.state_dir, &all).map_err(host("check free disk space"))
+            let delay = monitor.check(&context.config.state_dir, &all);
+            let frozen = monitor.frozen();
+            if *published.borrow() != frozen {
+                published.send_replace(frozen);
+            }
+            delay.map_err(host("check free disk space"))
         });
         let delay = task.await.unwrap_or_else(|error| {
             tracing::error!(%error, "cannot monitor free disk space; writers will not be frozen when it runs out");

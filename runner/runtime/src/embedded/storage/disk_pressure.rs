@@ -39,7 +39,7 @@ const SLEEP_FACTOR: u32 = 10;
 pub(crate) struct DiskPressureMonitor {
     /// Disk usage at the last check, by sandbox directory.
     used: HashMap<PathBuf, u64>,
-    frozen: Vec<(Arc<Sandbox>, Arc<Live>)>,
+    frozen: Vec<(Incarnation, Arc<Sandbox>, Arc<Live>)>,
 }
 
 impl DiskPressureMonitor {
@@ -80,6 +80,14 @@ impl DiskPressureMonitor {
             }
         }
         Ok(FAST_CHECK_INTERVAL.max(start.elapsed() * SLEEP_FACTOR))
+    }
+
+    /// Returns the sandboxes that are frozen, in order.
+    pub(crate) fn frozen(&self) -> Vec<Incarnation> {
+        let running = self.frozen.iter().filter(|(.., live)| live.exit.borrow().is_none());
+        let mut frozen: Vec<Incarnation> = running.map(|(incarnation, ..)| *incarnation).collect();
+        frozen.sort_unstable();
+        frozen
     }
 
     /// Returns the sandboxes and volumes whose disk usage has grown since the last check.
@@ -124,7 +132,7 @@ impl DiskPressureMonitor {
             left_mib = available >> 20,
             "the disk is nearly full; freezing a sandbox that writes until space is available"
         );
-        self.frozen.push((sandbox.clone(), live));
+        self.frozen.push((incarnation, sandbox.clone(), live));
         result
     }
 
@@ -135,7 +143,7 @@ impl DiskPressureMonitor {
                 "disk space is available again; resuming sandboxes"
             );
         }
-        for (sandbox, live) in self.frozen.drain(..) {
+        for (_, sandbox, live) in self.frozen.drain(..) {
             // If the run has exited, another sandbox may have reused its cgroup.
             if sandbox.live().is_some_and(|current| Arc::ptr_eq(&current, &live))
                 && let Err(error) = live.set_waiting_for_disk(false)
