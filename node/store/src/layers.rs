@@ -6,6 +6,7 @@
 mod demand;
 mod fill;
 mod locality;
+mod verify;
 mod warming;
 
 use std::fs::File;
@@ -67,6 +68,7 @@ pub struct LayerCache {
     fills: fill::Triggers,
     holders: locality::Holders,
     warming: warming::Jobs,
+    fresh: verify::FreshLayers,
 }
 
 impl LayerCache {
@@ -80,6 +82,7 @@ impl LayerCache {
             fills: fill::Triggers::default(),
             holders: locality::Holders::default(),
             warming: warming::Jobs::default(),
+            fresh: verify::FreshLayers::default(),
         });
         cache.node.store.set_indexer(Arc::<LayerCache>::downgrade(&cache));
         cache
@@ -102,6 +105,7 @@ impl LayerCache {
     /// Indexes all suitable layers from their blobs, so that other nodes can start from this one.
     pub(crate) async fn index_fully(&self, reference: &str) -> Result<(), RuntimeError> {
         let image = self.node.source.resolve(reference).await?;
+        self.verify_reused_layers(&image).await;
         self.import_blobs(self.layers_to_index(&image).await).await
     }
 
@@ -109,6 +113,7 @@ impl LayerCache {
     async fn index_early(self: Arc<Self>, layer: Layer) {
         let layers = self.layers_to_index(&image_of(vec![layer])).await;
         let Ok(_permit) = self.early_permits.try_acquire() else { return };
+        self.fresh.insert(&layers);
         if let Err(error) = self.import_blobs(layers).await {
             debug!(blob = %layer.blob, %error, "cannot index a layer during its pull");
         }

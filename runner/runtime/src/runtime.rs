@@ -117,6 +117,15 @@ pub trait Runtime: Send + Sync + 'static {
     async fn incomplete_images(&self) -> Result<Vec<Image>, RuntimeError> {
         Ok(Vec::new())
     }
+    /// Returns the `diff_id` of every indexed layer on this host.
+    async fn indexed_layers(&self) -> Result<Vec<Digest>, RuntimeError> {
+        Ok(Vec::new())
+    }
+    /// Verifies the objects of an indexed layer, and returns the number of corrupt ones. If there are any, the layer
+    /// becomes incomplete. Returns 0 for any other layer.
+    async fn verify_layer(&self, _diff_id: Digest) -> Result<u64, RuntimeError> {
+        Err(RuntimeError::Host("this runtime does not support indexed layers".into()))
+    }
     /// Waits for the next events in sandboxes whose image is incomplete.
     async fn layer_events(&self) -> Result<Vec<LayerEvent>, RuntimeError> {
         std::future::pending().await

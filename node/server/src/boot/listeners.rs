@@ -281,7 +281,7 @@ fn registry(
         let retention = BlobRetention { store: store.clone(), replicator: control.copies.clone(), interval };
         tasks.spawn(retention.run(cancel.clone()));
     }
-    tasks.spawn(atoll_store::scrub::run(store.clone(), cancel.clone()));
+    tasks.spawn(atoll_store::scrub::run(store.clone(), sandboxes.layers.clone(), cancel.clone()));
     registry
 }
 

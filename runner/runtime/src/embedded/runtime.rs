@@ -394,6 +394,16 @@ impl Runtime for EmbeddedRuntime {
         self.shared.incomplete_images().await
     }
 
+    async fn indexed_layers(&self) -> Result<Vec<Digest>, RuntimeError> {
+        let context = self.shared.context.clone();
+        blocking(move || Ok(context.layers.list_indexed()?)).await
+    }
+
+    async fn verify_layer(&self, diff_id: Digest) -> Result<u64, RuntimeError> {
+        let context = self.shared.context.clone();
+        blocking(move || Ok(context.layers.verify(&diff_id)?)).await
+    }
+
     async fn layer_events(&self) -> Result<Vec<LayerEvent>, RuntimeError> {
         self.shared.layer_events().await
     }

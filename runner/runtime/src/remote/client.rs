@@ -195,8 +195,10 @@ fn call_timeout(call: &Call) -> Option<Duration> {
         // The lease duration is relative, so late delivery would extend it. On timeout, the runner enforces
         // the previous lease.
         Call::Lease { .. } => 2,
-        // Unpacks whole layers, and copies a whole volume.
-        Call::Import { .. } | Call::ImportPart { .. } | Call::Create { .. } => 3600,
+        // These read whole layers, or copy a whole volume.
+        Call::Import { .. } | Call::ImportPart { .. } | Call::VerifyLayer { .. } | Call::Create { .. } => {
+            3600
+        }
         Call::Stop { grace_ms, .. } => 120 + grace_ms.div_ceil(1000),
         // These save or load a sandbox's entire memory.
         Call::Suspend { .. } | Call::Resume { .. } | Call::Recall { .. } | Call::CopyMemory { .. } => 300,
@@ -291,6 +293,20 @@ impl Runtime for RemoteRuntime {
     async fn incomplete_images(&self) -> Result<Vec<Image>, RuntimeError> {
         match self.call(Call::IncompleteImages).await?.reply {
             Reply::Images { images } => Ok(images),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn indexed_layers(&self) -> Result<Vec<Digest>, RuntimeError> {
+        match self.call(Call::IndexedLayers).await?.reply {
+            Reply::Blobs { digests } => Ok(digests),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn verify_layer(&self, diff_id: Digest) -> Result<u64, RuntimeError> {
+        match self.call(Call::VerifyLayer { diff_id }).await?.reply {
+            Reply::Verified { corrupt } => Ok(corrupt),
             other => Err(unexpected(&other)),
         }
     }

@@ -221,6 +221,10 @@ impl Server {
                 None => Ok(Reply::Done),
             },
             Call::IncompleteImages => Ok(Reply::Images { images: runtime.incomplete_images().await? }),
+            Call::IndexedLayers => Ok(Reply::Blobs { digests: runtime.indexed_layers().await? }),
+            Call::VerifyLayer { diff_id } => {
+                Ok(Reply::Verified { corrupt: runtime.verify_layer(diff_id).await? })
+            }
             Call::LayerEvents => Ok(Reply::LayerEvents { events: runtime.layer_events().await? }),
             Call::Create { which, spec, image, mount_dir } => {
                 let mount_dir = MountDir::beneath(&self.config.node_dir, &mount_dir, self.config.node_uid)?;
@@ -365,6 +369,8 @@ fn mutated_sandbox(call: &Call) -> Option<Incarnation> {
         | Call::ImportPart { .. }
         | Call::ExportPart { .. }
         | Call::IncompleteImages
+        | Call::IndexedLayers
+        | Call::VerifyLayer { .. }
         | Call::LayerEvents
         | Call::Commit { .. }
         | Call::Memory { .. }

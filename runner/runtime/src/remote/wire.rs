@@ -147,6 +147,10 @@ pub(super) enum Call {
     FrozenForDisk {
         known: Vec<WireIncarnation>,
     },
+    IndexedLayers,
+    VerifyLayer {
+        diff_id: Digest,
+    },
     OversizedChanges {
         which: WireIncarnation,
         since: Option<u64>,
@@ -217,6 +221,9 @@ pub(super) enum Reply {
     EgressLog(EgressLog),
     Frozen {
         sandboxes: Vec<WireIncarnation>,
+    },
+    Verified {
+        corrupt: u64,
     },
     Size {
         bytes: Option<u64>,
@@ -402,6 +409,8 @@ impl Call {
             Call::Memory { .. } => "memory",
             Call::Recall { .. } => "recall",
             Call::CopyMemory { .. } => "copy_memory",
+            Call::IndexedLayers => "indexed_layers",
+            Call::VerifyLayer { .. } => "verify_layer",
             Call::FrozenForDisk { .. } => "frozen_for_disk",
             Call::OversizedChanges { .. } => "oversized_changes",
         }

@@ -7,13 +7,14 @@
 //!     index                  see layer_tar::split; compressed with zstd
 //!     table                  the digest and size of each object
 //!     profile                the objects that sandboxes opened soon after they started
-//!     incomplete             exists until the blob has been imported; contains a boot ID
+//!     incomplete             exists while the layer needs its blob; contains a boot ID
 //!     data -> ../data/<key>
 //! <dir>/data/<key>/<object>  the overlay's data-only layer; hard links into objects/
 //! <dir>/objects/<sha256>     verified and synced objects
 //! ```
 
 mod import;
+mod integrity;
 mod objects;
 mod pipeline;
 mod profile;

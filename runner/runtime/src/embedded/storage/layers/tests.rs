@@ -17,6 +17,7 @@ use super::overlay::OverlayDirs;
 use super::*;
 use crate::image::{Compression, ImageConfig};
 
+mod corruption;
 mod indexed;
 mod limits;
 mod linked_files;

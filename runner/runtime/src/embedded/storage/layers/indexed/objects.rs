@@ -1,5 +1,7 @@
 //! Stores file contents once per host. Layers hold hard links, so an object's link count is its reference
 //! count, and no race with garbage collection can take an object from a layer.
+//!
+//! An object is verified before another layer links to it, so that damage does not spread to new images.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -12,6 +14,7 @@ use ring::digest::{Context, SHA256};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat, open};
 use rustix::io::Errno;
 
+use super::integrity::{is_intact, repair};
 use super::table::Object;
 use super::{IndexedLayer, OBJECTS};
 use crate::disk_space::SpaceMeter;
@@ -40,16 +43,19 @@ impl ObjectPool {
         ObjectPool { dir: store_dir.join(OBJECTS), swept: Arc::default() }
     }
 
-    /// Links the object to `path`. Returns false if the pool cannot provide it.
+    /// Links the object to `path`. Returns false if the pool has no intact copy.
     pub(super) fn link(&self, object: Object, path: &Path) -> bool {
-        let pooled = self.dir.join(object.digest.hex());
-        fs::metadata(&pooled).is_ok_and(|found| found.len() == object.bytes)
-            && fs::hard_link(pooled, path).is_ok()
+        let pooled = self.path(object);
+        is_intact(object, &pooled).unwrap_or(false) && fs::hard_link(pooled, path).is_ok()
+    }
+
+    fn path(&self, object: Object) -> PathBuf {
+        self.dir.join(object.digest.hex())
     }
 
     /// Shares the object at `path`, which must be synced. If the pool has another copy, that copy replaces it.
     pub(super) fn publish(&self, object: Object, path: &Path) -> io::Result<()> {
-        match fs::hard_link(path, self.dir.join(object.digest.hex())) {
+        match fs::hard_link(path, self.path(object)) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             linked => return linked,
         }
@@ -128,7 +134,7 @@ impl<'a> ObjectWriter<'a> {
         }
         let object = Object { digest: Digest::from_context(sha256), bytes };
         let Some(path) = identify(object).map(|id| self.layer.object_path(id)) else { return Ok(object) };
-        if path.exists() || self.pool.link(object, &path) {
+        if is_intact(object, &path)? || self.pool.link(object, &path) {
             return Ok(object);
         }
         let file = match spilled {
@@ -139,6 +145,9 @@ impl<'a> ObjectWriter<'a> {
                 file
             }
         };
+        for copy in [&path, &self.pool.path(object)] {
+            repair(object, copy, &file)?;
+        }
         match linkat(&file, "", CWD, &path, AtFlags::EMPTY_PATH) {
             Ok(()) | Err(Errno::EXIST) => {}
             Err(error) => return Err(error.into()),
@@ -161,7 +170,7 @@ impl<'a> ObjectWriter<'a> {
     }
 
     fn create_unnamed(&self) -> io::Result<File> {
-        let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+        let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
         Ok(open(self.layer.data_dir(), flags, Mode::from_raw_mode(0o444))?.into())
     }
 }

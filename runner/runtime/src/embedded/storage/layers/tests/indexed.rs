@@ -4,12 +4,12 @@ use super::*;
 use crate::embedded::storage::layers::indexed::ObjectRequester;
 use crate::layer_part::{LayerEvent, LayerPart, ObjectId};
 
-fn node() -> Fixture {
+pub(super) fn node() -> Fixture {
     let fixture = Fixture::new();
     Fixture { store: fixture.store.with_indexed_layers().unwrap(), dir: fixture.dir }
 }
 
-fn tar_with(contents: &[&[u8]]) -> Vec<u8> {
+pub(super) fn tar_with(contents: &[&[u8]]) -> Vec<u8> {
     let dir = tempfile::tempdir().unwrap();
     for (number, content) in contents.iter().enumerate() {
         fs::write(dir.path().join(number.to_string()), content).unwrap();
@@ -17,23 +17,23 @@ fn tar_with(contents: &[&[u8]]) -> Vec<u8> {
     diff_of(dir.path())
 }
 
-fn objects(ids: &[u32]) -> LayerPart {
+pub(super) fn objects(ids: &[u32]) -> LayerPart {
     LayerPart::Objects(ids.iter().copied().map(ObjectId).collect())
 }
 
 impl Fixture {
-    fn index(&self, tar: &[u8]) -> Layer {
+    pub(super) fn index(&self, tar: &[u8]) -> Layer {
         self.store.import(&layer_of(tar), &LayerPart::Blob, file_of(tar)).unwrap();
         layer_of(tar)
     }
 
-    fn export(&self, layer: &Layer, part: LayerPart) -> Vec<u8> {
+    pub(super) fn export(&self, layer: &Layer, part: LayerPart) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.store.export(layer, part).unwrap()(&mut bytes).unwrap();
         bytes
     }
 
-    fn fetch(&self, source: &Fixture, layer: &Layer, part: LayerPart) -> Vec<ObjectId> {
+    pub(super) fn fetch(&self, source: &Fixture, layer: &Layer, part: LayerPart) -> Vec<ObjectId> {
         self.store.import(layer, &part, file_of(&source.export(layer, part.clone()))).unwrap()
     }
 
@@ -53,7 +53,7 @@ impl Fixture {
         self.dir.path().join("events")
     }
 
-    fn count(&self, dir: &str) -> usize {
+    pub(super) fn count(&self, dir: &str) -> usize {
         fs::read_dir(self.store.dir.join(dir)).unwrap().count()
     }
 }
