@@ -14,9 +14,10 @@ use atoll_runtime::Digest;
 use futures_util::future::BoxFuture;
 use tokio::time::Interval;
 use tokio_util::sync::CancellationToken;
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 use crate::blobs::{PeerStores, name_prefix};
+use crate::layers::LayerCache;
 use crate::names::sandbox_of;
 use crate::registry::Registry;
 
@@ -30,6 +31,7 @@ const ROUNDS_PER_RECONCILE: u32 = 6;
 
 pub struct GarbageCollector {
     pub store: Store,
+    pub layers: Arc<LayerCache>,
     pub peers: PeerStores,
     pub registry: Arc<Registry>,
     pub cluster: ClusterGroup,
@@ -59,6 +61,7 @@ impl GarbageCollector {
                     }
                 }
                 self.collect().await;
+                cancel.run_until_cancelled(self.discard_layers()).await;
             }
         })
     }
@@ -71,6 +74,13 @@ impl GarbageCollector {
                 self.collect().await;
             }
             cooldown = EARLY_GC_INTERVAL.max(started.elapsed() * COOLDOWN_FACTOR);
+            self.discard_layers().await;
+        }
+    }
+
+    async fn discard_layers(&self) {
+        if let Err(error) = self.layers.discard_collected().await {
+            debug!(%error, "cannot remove the layers of collected blobs; will retry");
         }
     }
 

@@ -24,6 +24,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{debug, warn};
@@ -43,6 +44,8 @@ const MAX_EARLY_BLOBS: usize = 4;
 const MAX_SOURCES: usize = 3;
 /// A node that sends nothing for this long is replaced by another.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Keeps a request to the runner below its size limit.
+const DISCARD_BATCH_MAX: usize = 10_000;
 const CHUNK_BYTES: usize = 128 * 1024;
 
 /// The components that a [`LayerCache`] uses.
@@ -100,6 +103,20 @@ impl LayerCache {
 
     pub(crate) async fn export(&self, layer: Layer, part: LayerPart) -> Option<LayerTar> {
         self.node.runtime.export_part(layer, part).await.ok().flatten()
+    }
+
+    /// Has the runtime remove the layers whose blobs the store has collected.
+    pub(crate) async fn discard_collected(&self) -> anyhow::Result<()> {
+        loop {
+            let store = self.node.store.clone();
+            let blobs = spawn_blocking(move || store.collected_blobs(DISCARD_BATCH_MAX)).await??;
+            if blobs.is_empty() {
+                return Ok(());
+            }
+            self.node.runtime.discard_layers(blobs.clone()).await?;
+            let store = self.node.store.clone();
+            spawn_blocking(move || store.forget_collected(&blobs)).await??;
+        }
     }
 
     /// Indexes all suitable layers from their blobs, so that other nodes can start from this one.

@@ -4,6 +4,7 @@
 //! ```text
 //! <dir>/blobs/sha256/<hex>     complete blob, verified against its digest
 //! <dir>/names/<hex>            one name as JSON, with its target and origin
+//! <dir>/collected/<hex>        a removed blob whose layer the runtime may still have
 //! <dir>/ingest/                writes in progress; <hex>.partial is a resumable download
 //! ```
 //!
@@ -15,6 +16,7 @@ mod archive;
 mod artifact;
 mod blobs;
 mod collect;
+mod collected;
 mod commit;
 mod error;
 mod fetch_locks;

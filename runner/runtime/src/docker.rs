@@ -548,6 +548,11 @@ impl Runtime for DockerRuntime {
         self.namespaces.connect(&live, port).await
     }
 
+    /// The engine's images are deleted whenever they have no containers.
+    async fn discard_layers(&self, _blobs: Vec<Digest>) -> Result<(), RuntimeError> {
+        Ok(())
+    }
+
     async fn check(&self) -> Result<Vec<Finding>, RuntimeError> {
         host::check(&self.config, &self.engine, &self.firewall).await
     }

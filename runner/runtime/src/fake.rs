@@ -530,6 +530,11 @@ impl Runtime for FakeRuntime {
         Ok(client)
     }
 
+    /// The fake stores no files of layers.
+    async fn discard_layers(&self, _blobs: Vec<Digest>) -> Result<(), RuntimeError> {
+        Ok(())
+    }
+
     async fn check(&self) -> Result<Vec<Finding>, RuntimeError> {
         let faults = self.host().faults.clone();
         let found = |(operation, fault): (&FakeCall, &Fault)| {

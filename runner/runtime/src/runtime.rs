@@ -95,6 +95,8 @@ pub trait Runtime: Send + Sync + 'static {
     /// Imports the blobs listed by [`Runtime::missing_blobs`] and verifies each layer against its `diff_id`.
     /// Each file must be positioned at its start.
     async fn import(&self, image: &Image, blobs: Vec<(Digest, File)>) -> Result<(), RuntimeError>;
+    /// Removes the layers that were imported from these blobs, now or as soon as no sandbox on this host uses them.
+    async fn discard_layers(&self, blobs: Vec<Digest>) -> Result<(), RuntimeError>;
     /// Returns the image's layers that [`Runtime::import_part`] can add or complete. Always empty for runtimes
     /// without indexed layers.
     async fn importable_layers(&self, _image: &Image) -> Result<Vec<Layer>, RuntimeError> {

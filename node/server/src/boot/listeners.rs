@@ -266,6 +266,7 @@ fn registry(
     });
     let collector = GarbageCollector {
         store: store.clone(),
+        layers: sandboxes.layers.clone(),
         peers: peer_stores.clone(),
         registry: registry.clone(),
         cluster: replicas.cluster.clone(),

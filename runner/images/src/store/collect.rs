@@ -190,6 +190,13 @@ impl Store {
                 stats.remaining_bytes += bytes;
                 continue;
             }
+            // The runtime may have a manifest's layers even if their blobs were pruned or never fetched.
+            let parts = self.parse_local_manifest(&digest).map(|manifest| manifest.references());
+            let unused = parts
+                .into_iter()
+                .flatten()
+                .filter(|part| !marked.contains(part) && !preferred.contains(part));
+            unused.chain([digest]).for_each(|blob| self.journal().record(&blob));
             self.blobs().remove(&digest)?;
             stats.blobs += 1;
             stats.bytes += bytes;

@@ -16,6 +16,7 @@ use tokio::sync::Semaphore;
 
 use super::access::{KnownCredentials, Registries};
 use super::blobs::{BlobWriter, Blobs};
+use super::collected::Journal;
 use super::fetch_locks::FetchLocks;
 use super::in_use::InUseSet;
 use super::layout::Layout;
@@ -57,6 +58,7 @@ pub struct Store(Arc<Inner>);
 struct Inner {
     blobs: Blobs,
     names: Names,
+    journal: Journal,
     unnamed: UnnamedImages,
     uses: InUseSet,
     seeds: Vec<Layout>,
@@ -90,6 +92,7 @@ impl Store {
         Ok(Store(Arc::new(Inner {
             blobs: Blobs::open(&config.dir)?,
             names: Names::open(&config.dir)?,
+            journal: Journal::open(&config.dir)?,
             unnamed: UnnamedImages::default(),
             uses: InUseSet::default(),
             seeds: config.seeds.iter().map(|dir| Layout::new(dir)).collect(),
@@ -143,6 +146,10 @@ impl Store {
 
     pub(super) fn names(&self) -> &Names {
         &self.0.names
+    }
+
+    pub(super) fn journal(&self) -> &Journal {
+        &self.0.journal
     }
 
     pub(super) fn unnamed(&self) -> &UnnamedImages {

@@ -14,7 +14,7 @@ impl Store {
     }
 
     /// Unlike opening the blob, this does not count as a use.
-    fn has_blob(&self, digest: &Digest) -> bool {
+    pub(super) fn has_blob(&self, digest: &Digest) -> bool {
         self.blobs().path(digest).exists() || self.seeds().iter().any(|seed| seed.open_blob(digest).is_some())
     }
 

@@ -11,7 +11,6 @@
 //!     staging/ scratch/  empty mount points for the zygote, and for kernels before 6.15
 //! ```
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::net::IpAddr;
@@ -51,7 +50,7 @@ use super::storage::layers::diff::write_layer;
 use super::storage::layers::overlay::OverlayDirs;
 use super::storage::mounts::{DataLayers, Mounter};
 use super::storage::volumes;
-use crate::image::{Digest, Image};
+use crate::image::Image;
 use crate::namespace::Namespaces;
 use crate::runtime::{Changes, Finding, Incarnation, LayerTar, RuntimeError};
 
@@ -206,20 +205,37 @@ impl HostContext {
         let started_at = Instant::now();
         // Check before allocating anything.
         self.admit()?;
-        let layers = self.layer_dirs(&record.image)?;
-        let dir = self.sandboxes_dir().join(dir_name(incarnation));
-        let result = (|| {
-            self.disks.destroy(&dir)?;
-            self.disk_pool.claim(record.spec.resources.disk_gib.max(1), &dir)?;
-            if record.spec.volumes == Volumes::Itself {
-                volumes::create(&self.mounter, &dir, &layers)?;
-            } else {
-                self.layers.restore_hard_links(&record.image, &layers, &fs_dir(&dir).join("upper"))?;
-            }
-            record.save(&dir)
-        })();
-        result.map_err(host("create a sandbox's disk"))?;
+        let (holder, name) = (self.config.node_id.to_string(), dir_name(incarnation));
+        let used = LayerStore::used_by(&record.image);
+        let claimed = self.layers.claim_for_sandbox(&holder, &self.config.state_dir, &name, &used);
+        claimed.map_err(host("claim a sandbox's layers"))?;
+        let dir = self.sandboxes_dir().join(name);
+        self.create_disk(&dir, &record).inspect_err(|_| self.release_layers(incarnation))?;
         Ok(Sandbox::new(dir, record, micros(started_at)))
+    }
+
+    /// Drops the claim of a sandbox that does not exist.
+    pub(crate) fn release_layers(&self, incarnation: Incarnation) {
+        if let Err(error) =
+            self.layers.release_sandbox(&self.config.node_id.to_string(), &dir_name(incarnation))
+        {
+            tracing::warn!(%error, "cannot release a sandbox's layers; its claim will expire");
+        }
+    }
+
+    fn create_disk(&self, dir: &Path, record: &Record) -> Result<(), RuntimeError> {
+        let layers = self.layer_dirs(&record.image)?;
+        let result = (|| {
+            self.disks.destroy(dir)?;
+            self.disk_pool.claim(record.spec.resources.disk_gib.max(1), dir)?;
+            if record.spec.volumes == Volumes::Itself {
+                volumes::create(&self.mounter, dir, &layers)?;
+            } else {
+                self.layers.restore_hard_links(&record.image, &layers, &fs_dir(dir).join("upper"))?;
+            }
+            record.save(dir)
+        })();
+        result.map_err(host("create a sandbox's disk"))
     }
 
     /// Returns the image's layer directories, lowest first.
@@ -245,11 +261,17 @@ impl HostContext {
         gates.data_layers(&self.layers, image, sandbox_id).map_err(host("mount an image's content"))
     }
 
-    /// Removes unpacked layers over the budget that no sandbox of this or another runtime needs.
-    pub(crate) fn collect_layers(&self, used: &BTreeSet<Digest>) -> Result<(), RuntimeError> {
+    /// Removes the layers that no sandbox of this or another runtime needs, if they are orphaned or over the budget.
+    pub(crate) fn collect_layers(
+        &self,
+        sandboxes: &[(Incarnation, Arc<Sandbox>)],
+    ) -> Result<(), RuntimeError> {
+        let used = sandboxes.iter().flat_map(|(_, sandbox)| LayerStore::used_by(&sandbox.record().image));
         let holder = self.config.node_id.to_string();
         let (context, budget_bytes) = (&self.config.state_dir, self.config.layers_budget_bytes);
-        let freed_bytes = self.layers.collect(&holder, context, used, budget_bytes)?;
+        let freed_bytes = self.layers.collect(&holder, context, &used.collect(), budget_bytes)?;
+        let names = sandboxes.iter().map(|(incarnation, _)| dir_name(*incarnation)).collect();
+        self.layers.merge_sandbox_claims(&holder, &names).map_err(host("update the claims on layers"))?;
         if freed_bytes > 0 {
             tracing::info!(freed_bytes, "removed unpacked layers that no sandbox needs");
         }

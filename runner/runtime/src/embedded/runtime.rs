@@ -41,7 +41,6 @@ use super::sandbox::timings::StartTimings;
 use super::sandbox::{Sandbox, VolumeFreeze};
 use super::storage::gate::GateConfig;
 use super::storage::layer_stream::stream;
-use super::storage::layers::LayerStore;
 use crate::blocking::blocking;
 use crate::image::{Digest, Image, Layer};
 use crate::layer_part::{LayerEvent, LayerPart, ObjectId};
@@ -119,6 +118,8 @@ struct Shared {
     frozen_for_disk: tokio::sync::watch::Sender<Vec<Incarnation>>,
     sandboxes: Mutex<SandboxTable>,
     create_locks: KeyedMutex<Incarnation>,
+    /// Keeps an older list of sandboxes from replacing the layer claims of a newer one.
+    collect_lock: Mutex<()>,
     shutdown: CancellationToken,
     tasks: TaskTracker,
 }
@@ -167,6 +168,7 @@ impl EmbeddedRuntime {
                 frozen_for_disk: Default::default(),
                 sandboxes: Mutex::default(),
                 create_locks: KeyedMutex::default(),
+                collect_lock: Mutex::default(),
                 shutdown: CancellationToken::new(),
                 tasks: TaskTracker::new(),
             }),
@@ -311,10 +313,12 @@ impl EmbeddedRuntime {
     }
 
     async fn collect_layers(&self) -> Result<(), RuntimeError> {
-        let records: Vec<_> = self.sandboxes().values().map(|sandbox| sandbox.record()).collect();
-        let used = records.iter().flat_map(|record| LayerStore::used_by(&record.image));
-        let (context, used) = (self.shared.context.clone(), used.collect());
-        blocking(move || context.collect_layers(&used)).await
+        let shared = self.shared.clone();
+        blocking(move || {
+            let _guard = shared.collect_lock.lock().unwrap_or_else(PoisonError::into_inner);
+            shared.context.collect_layers(&shared.all())
+        })
+        .await
     }
 }
 
@@ -366,6 +370,13 @@ impl Runtime for EmbeddedRuntime {
             Ok(())
         })
         .await
+    }
+
+    async fn discard_layers(&self, blobs: Vec<Digest>) -> Result<(), RuntimeError> {
+        self.ensure_loaded().await?;
+        let context = self.shared.context.clone();
+        blocking(move || Ok(context.layers.mark_orphaned(&blobs.into_iter().collect())?)).await?;
+        self.collect_layers().await
     }
 
     async fn importable_layers(&self, image: &Image) -> Result<Vec<Layer>, RuntimeError> {
@@ -703,7 +714,12 @@ impl Runtime for EmbeddedRuntime {
         discard_memory(&sandbox).await?;
         thaw_volume_users(&sandbox).await?;
         let (context, task_sandbox) = (self.shared.context.clone(), sandbox.clone());
-        blocking(move || context.discard(&task_sandbox).map_err(host("remove a sandbox's disk"))).await?;
+        blocking(move || {
+            context.discard(&task_sandbox).map_err(host("remove a sandbox's disk"))?;
+            context.release_layers(incarnation);
+            Ok(())
+        })
+        .await?;
         self.sandboxes().remove(&incarnation);
         self.shared.context.network.remove_egress_log(incarnation.sandbox_id);
         Ok(())

@@ -267,6 +267,10 @@ impl Runtime for RemoteRuntime {
         }
     }
 
+    async fn discard_layers(&self, blobs: Vec<Digest>) -> Result<(), RuntimeError> {
+        self.call_unit(Call::DiscardLayers { blobs }).await
+    }
+
     async fn importable_layers(&self, image: &Image) -> Result<Vec<Layer>, RuntimeError> {
         match self.call(Call::ImportableLayers { image: image.clone() }).await?.reply {
             Reply::Layers { layers } => Ok(layers),

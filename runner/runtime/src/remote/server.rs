@@ -221,6 +221,7 @@ impl Server {
                 None => Ok(Reply::Done),
             },
             Call::IncompleteImages => Ok(Reply::Images { images: runtime.incomplete_images().await? }),
+            Call::DiscardLayers { blobs } => done(runtime.discard_layers(blobs).await),
             Call::IndexedLayers => Ok(Reply::Blobs { digests: runtime.indexed_layers().await? }),
             Call::VerifyLayer { diff_id } => {
                 Ok(Reply::Verified { corrupt: runtime.verify_layer(diff_id).await? })
@@ -369,6 +370,7 @@ fn mutated_sandbox(call: &Call) -> Option<Incarnation> {
         | Call::ImportPart { .. }
         | Call::ExportPart { .. }
         | Call::IncompleteImages
+        | Call::DiscardLayers { .. }
         | Call::IndexedLayers
         | Call::VerifyLayer { .. }
         | Call::LayerEvents

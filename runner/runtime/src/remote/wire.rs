@@ -147,6 +147,9 @@ pub(super) enum Call {
     FrozenForDisk {
         known: Vec<WireIncarnation>,
     },
+    DiscardLayers {
+        blobs: Vec<Digest>,
+    },
     IndexedLayers,
     VerifyLayer {
         diff_id: Digest,
@@ -409,6 +412,7 @@ impl Call {
             Call::Memory { .. } => "memory",
             Call::Recall { .. } => "recall",
             Call::CopyMemory { .. } => "copy_memory",
+            Call::DiscardLayers { .. } => "discard_layers",
             Call::IndexedLayers => "indexed_layers",
             Call::VerifyLayer { .. } => "verify_layer",
             Call::FrozenForDisk { .. } => "frozen_for_disk",

@@ -84,3 +84,24 @@ async fn capture_is_retained_during_grace_period_and_while_needed() {
     assert_eq!(collect_without(&store, "gone", NONE), 3);
     assert_eq!(store.local_names().unwrap(), []);
 }
+
+#[tokio::test]
+async fn collected_layers_are_listed_across_restarts_until_they_are_forgotten() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store_at(dir.path());
+    let (_, gone) = checkpoint(&store, "gone", &[("shared", b"shared"), ("a", b"a"), ("pruned", b"p")]).await;
+    checkpoint(&store, "lives", &[("shared", b"shared")]).await;
+    let [shared, own, pruned] = [0, 1, 2].map(|at| gone.layers[at].blob);
+    store.blobs().remove(&pruned).unwrap();
+
+    collect_without(&store, "gone", NONE);
+
+    let store = store_at(dir.path());
+    let collected = store.collected_blobs(usize::MAX).unwrap();
+    assert_eq!([shared, own, pruned].map(|blob| collected.contains(&blob)), [false, true, true]);
+    layer(&store, "a", b"a").await;
+    let collected = store.collected_blobs(usize::MAX).unwrap();
+    assert!(!collected.contains(&own), "it was stored again");
+    store.forget_collected(&collected).unwrap();
+    assert_eq!(store.collected_blobs(usize::MAX).unwrap(), []);
+}

@@ -9,6 +9,7 @@
 //!         blobs/<hex>        compressed blobs verified to have this content; absent in older versions
 //!         unlisted           directories that exist only as parents of entries; absent in older versions
 //!         hard-links         the names of hard-linked files, if there are few; see hard_links.rs
+//!         orphaned           its blob was deleted; see orphans.rs
 //!     <hex of a stack>/      the same for a stack's top layer (see unlisted.rs); root/ only if needed
 //!         top                marks a top layer, which no image may refer to
 //!     <hex>.indexed/         a layer whose content is in data/ and objects/; see indexed.rs
@@ -16,6 +17,7 @@
 //!     .<hex>.removed/        being removed
 //!     locks/<hex>            locked while a layer is created or removed
 //!     holders/<name>         one process's state directory, and the layers of its sandboxes (running or not)
+//!     holders/<name>-<sandbox>   the same for one new sandbox
 //! ```
 
 use std::collections::BTreeSet;
@@ -40,6 +42,7 @@ mod budget;
 mod hard_links;
 mod index;
 mod lookup;
+mod orphans;
 mod oversized;
 mod sudo;
 mod unlisted;
@@ -251,8 +254,8 @@ impl LayerStore {
         Ok(sudo::has_sudo(&paths)?)
     }
 
-    /// Replaces the claims of `holder`, then evicts unclaimed layers, least recently used first, until the
-    /// store fits in `budget_bytes`. Returns the number of bytes freed.
+    /// Replaces the claims of `holder`, and removes unclaimed orphans. Then evicts other unclaimed layers, least
+    /// recently used first, until the store fits in `budget_bytes`. Returns the number of bytes that this frees.
     ///
     /// `holder` identifies a process across restarts, and `home` is its state directory. Call this first at
     /// startup, and then periodically.
@@ -265,7 +268,12 @@ impl LayerStore {
     ) -> Result<u64, LayerError> {
         self.claim(holder, home, used)?;
         let needed = self.claimed()?;
-        let mut layers = self.list()?;
+        let mut layers = Vec::new();
+        for layer in self.list()? {
+            if needed.contains(&layer.diff_id) || !self.remove_if_orphaned(&layer.diff_id, &layer.dir)? {
+                layers.push(layer);
+            }
+        }
         layers.sort_by_key(|layer| layer.used);
         let total = layers.iter().map(|layer| layer.bytes).sum::<u64>() + self.pool.sweep()?;
         let mut freed = 0;
@@ -377,11 +385,9 @@ impl LayerStore {
     fn claim(&self, holder: &str, home: &Path, used: &BTreeSet<Digest>) -> Result<(), LayerError> {
         let name = hex::encode(holder);
         let temp_path = self.dir.join("holders").join(format!(".{name}"));
-        let digests: String = used.iter().map(|digest| format!("{digest}\n")).collect();
-        let lines = format!("{HOME}{}\n{digests}", home.display());
         let mut file =
             fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temp_path)?;
-        file.write_all(lines.as_bytes())?;
+        file.write_all(claim_text(home, used).as_bytes())?;
         file.sync_all()?;
         fs::rename(&temp_path, self.dir.join("holders").join(name))?;
         Ok(())
@@ -472,10 +478,14 @@ impl LayerStore {
 
     /// The caller must hold the layer's lock.
     fn remove_dir(&self, diff_id: &Digest, dir: &Path) -> io::Result<()> {
-        let removed = self.dir.join(format!(".{}.removed", diff_id.hex()));
+        let removed = self.removed_dir(diff_id);
         remove_tree(&removed)?;
         fs::rename(dir, &removed)?;
         remove_tree(&removed)
+    }
+
+    fn removed_dir(&self, diff_id: &Digest) -> PathBuf {
+        self.dir.join(format!(".{}.removed", diff_id.hex()))
     }
 
     /// Removes temporary directories left by crashed processes.
@@ -494,6 +504,11 @@ impl LayerStore {
         }
         Ok(())
     }
+}
+
+fn claim_text(home: &Path, used: &BTreeSet<Digest>) -> String {
+    let digests: String = used.iter().map(|digest| format!("{digest}\n")).collect();
+    format!("{HOME}{}\n{digests}", home.display())
 }
 
 fn create_root(partial: &Path) -> io::Result<File> {

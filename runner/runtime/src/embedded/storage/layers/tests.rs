@@ -21,6 +21,7 @@ mod corruption;
 mod indexed;
 mod limits;
 mod linked_files;
+mod orphans;
 mod renames;
 mod store;
 
