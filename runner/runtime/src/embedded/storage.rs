@@ -12,3 +12,6 @@ pub(crate) mod mounts;
 pub(crate) mod page_cache;
 pub(crate) mod trim;
 pub(crate) mod volumes;
+
+#[cfg(test)]
+mod test_mount;

@@ -273,11 +273,19 @@ fn copy_sparse(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Before Linux 6.15, btrfs stores a wrong checksum if a page changes during a direct write, as a sandbox's pages do
+/// during writeback. NOCOW would disable the checksums, but cannot be set on an existing disk.
+fn is_on_btrfs(file: &File) -> io::Result<bool> {
+    const BTRFS_SUPER_MAGIC: u32 = 0x9123_683e;
+    Ok(rustix::fs::fstatfs(file)?.f_type as u32 == BTRFS_SUPER_MAGIC)
+}
+
 /// Returns the device's path, and a descriptor to keep open until the device is mounted: without users, it detaches
 /// from the image.
 fn attach_loop(image: &Path) -> io::Result<(String, File)> {
     let file = File::options().read(true).write(true).open(image)?;
     let control = File::options().read(true).write(true).open("/dev/loop-control")?;
+    let direct_io = !is_on_btrfs(&file)?;
     for _ in 0..LOOP_TRIES {
         let path = format!("/dev/loop{}", sys::loop_get_free(&control)?);
         let device = match File::options().read(true).write(true).open(&path) {
@@ -289,7 +297,7 @@ fn attach_loop(image: &Path) -> io::Result<(String, File)> {
             return Err(io::Error::other(format!("{path} is not a device")));
         }
         // Direct I/O avoids caching everything twice, but not every file system supports it.
-        let configured = sys::loop_configure(&device, &file, true).or_else(|error| {
+        let configured = sys::loop_configure(&device, &file, direct_io).or_else(|error| {
             if error.raw_os_error() == Some(libc::EINVAL) {
                 sys::loop_configure(&device, &file, false)
             } else {
@@ -328,5 +336,32 @@ mod tests {
         assert_eq!(fs::read(fs_dir(&disk).join("upper/kept")).unwrap(), b"kept");
         disks.unmount(&disk).unwrap();
         run("e2fsck", &["-f", "-n"], &image(&disk)).unwrap();
+    }
+
+    mod faults {
+        use super::*;
+        use crate::embedded::storage::test_mount::TestMount;
+
+        #[test]
+        #[ignore = "needs btrfs-progs"]
+        fn disks_use_direct_io_except_on_btrfs() {
+            for (file_system, direct_io) in [("ext4", "1\n"), ("btrfs", "0\n")] {
+                let host = TestMount::format(file_system, 256 << 20);
+                let disks = Disks::open(host.path().join("templates")).unwrap();
+                let (disk, content) = (host.path().join("disk"), vec![7; 8 << 20]);
+                let file = fs_dir(&disk).join("upper/file");
+                disks.create(&disk, 1).unwrap();
+                fs::write(&file, &content).unwrap();
+                disks.unmount(&disk).unwrap();
+                disks.mount(&disk).unwrap();
+
+                let device = fs::metadata(&file).unwrap().dev();
+                let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+                let found = fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/loop/dio")).unwrap();
+                let is_intact = fs::read(&file).unwrap() == content;
+                disks.destroy(&disk).unwrap();
+                assert_eq!((found.as_str(), is_intact), (direct_io, true), "{file_system}");
+            }
+        }
     }
 }

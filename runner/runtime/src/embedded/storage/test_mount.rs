@@ -1,0 +1,50 @@
+//! Temporary file systems for tests.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use rustix::mount::{UnmountFlags, unmount};
+
+use super::disk::SYSTEM_PATH;
+
+/// A file system that stays mounted until dropped.
+pub(super) struct TestMount {
+    dir: tempfile::TempDir,
+}
+
+impl TestMount {
+    /// Mounts a new file system on a loop device.
+    pub(super) fn format(file_system: &str, bytes: u64) -> TestMount {
+        let image = tempfile::NamedTempFile::new().unwrap();
+        format(image.path(), file_system, bytes);
+        TestMount::new(image.path(), &["-o", "loop"])
+    }
+
+    /// Runs `mount ARGUMENTS… SOURCE`.
+    pub(super) fn new(source: &Path, arguments: &[&str]) -> TestMount {
+        let mount = TestMount { dir: tempfile::tempdir().unwrap() };
+        run(Command::new("mount").args(arguments).arg(source).arg(mount.path()));
+        mount
+    }
+
+    pub(super) fn path(&self) -> PathBuf {
+        self.dir.path().to_owned()
+    }
+}
+
+impl Drop for TestMount {
+    fn drop(&mut self) {
+        let _ = unmount(self.dir.path(), UnmountFlags::DETACH);
+    }
+}
+
+pub(super) fn format(image: &Path, file_system: &str, bytes: u64) {
+    File::create(image).unwrap().set_len(bytes).unwrap();
+    run(Command::new(format!("mkfs.{file_system}")).arg("-q").arg(image));
+}
+
+fn run(command: &mut Command) {
+    let output = command.env("PATH", SYSTEM_PATH).output().unwrap();
+    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+}
