@@ -1,4 +1,5 @@
 mod abandoned;
+mod crashes;
 mod hosted;
 mod indexing;
 mod mirrors;

@@ -426,6 +426,33 @@ mod tests {
         }
     }
 
+    /// The index is not synced, so a crash can leave any prefix of it, possibly followed by zeros.
+    #[test]
+    fn an_index_that_a_crash_has_cut_short_is_ignored_and_replaced() {
+        let (disk, sandbox) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (overlay, dir) = (OverlayDirs::plain(disk.path()), sandbox.path());
+        fs::create_dir(disk.path().join("dir")).unwrap();
+        fs::write(disk.path().join("dir/file"), "content").unwrap();
+        let index =
+            write_changes(&overlay, &Index::default(), 0, i64::MAX, ReadMode::Quiesced, io::sink()).unwrap();
+        let stored = StoredIndex { index, ..stack(&[4096]) };
+        stored.save(dir, 1, [None; 2]).unwrap();
+        let complete = fs::read(path(dir, 1)).unwrap();
+
+        for length in 0..complete.len() {
+            for zeros in [0, complete.len() - length] {
+                let torn = [&complete[..length], &vec![0; zeros]].concat();
+                fs::write(path(dir, 2).with_extension("partial"), &torn).unwrap();
+                fs::write(path(dir, 2), &torn).unwrap();
+                assert!(StoredIndex::load(dir, 2).is_none(), "{length} bytes and {zeros} zeros");
+            }
+        }
+
+        stored.save(dir, 3, [Some(1), None]).unwrap();
+        assert!([1, 3].iter().all(|mark| StoredIndex::load(dir, *mark).unwrap().index == stored.index));
+        assert_eq!(fs::read_dir(dir.join(INDEX_DIR)).unwrap().count(), 2);
+    }
+
     #[test]
     fn a_shallow_stack_merges_only_tiny_layers() {
         assert_eq!(stack(&[270 << 20, 4 << 20, 10 << 10]).retained_layers(None, ReadMode::Quiesced), 2);

@@ -18,6 +18,7 @@ use super::*;
 use crate::image::{Compression, ImageConfig};
 
 mod corruption;
+mod crashes;
 mod indexed;
 mod limits;
 mod linked_files;
