@@ -51,6 +51,7 @@ fn main() -> ExitCode {
         observability::traces::tests(),
         cluster::upgrade::tests(),
         storage::bucket::tests(),
+        storage::node_disk::tests(),
         internet::tests(Suite::Default, network::secrets::TESTS),
         internet::tests(Suite::Gvisor, network::secrets::GVISOR_TESTS),
         internet::tests(Suite::Default, network::egress::TESTS),

@@ -5,4 +5,5 @@ pub mod buckets;
 pub mod checkpoints;
 pub mod disks;
 pub mod durability;
+pub mod node_disk;
 pub mod volumes;

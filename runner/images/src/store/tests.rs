@@ -1,5 +1,6 @@
 mod abandoned;
 mod crashes;
+mod full_disk;
 mod hosted;
 mod indexing;
 mod mirrors;

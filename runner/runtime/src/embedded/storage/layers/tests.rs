@@ -19,6 +19,7 @@ use crate::image::{Compression, ImageConfig};
 
 mod corruption;
 mod crashes;
+mod full_disk;
 mod indexed;
 mod limits;
 mod linked_files;
