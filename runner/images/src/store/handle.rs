@@ -89,9 +89,18 @@ impl Store {
 
     /// Opens the store. Blocks briefly on disk I/O.
     pub fn open(config: StoreConfig) -> Result<Store, StoreError> {
+        let (blobs, names) = (Blobs::open(&config.dir)?, Names::open(&config.dir)?);
+        // The directories may be new, and a killed process may have left entries that it had not synced.
+        for dir in blobs.dir().ancestors().take(3).chain([names.dir()]) {
+            File::open(dir)?.sync_all()?;
+        }
+        // The parent may belong to another user.
+        if let Ok(parent) = File::open(config.dir.join("..")) {
+            parent.sync_all()?;
+        }
         Ok(Store(Arc::new(Inner {
-            blobs: Blobs::open(&config.dir)?,
-            names: Names::open(&config.dir)?,
+            blobs,
+            names,
             journal: Journal::open(&config.dir)?,
             unnamed: UnnamedImages::default(),
             uses: InUseSet::default(),

@@ -44,10 +44,21 @@ pub struct Names {
 }
 
 impl Names {
+    /// Opens the directory and removes incomplete writes of earlier processes.
     pub fn open(store_dir: &Path) -> io::Result<Names> {
         let dir = store_dir.join("names");
         fs::create_dir_all(&dir)?;
+        for entry in fs::read_dir(&dir)? {
+            let path = entry?.path();
+            if path.extension().is_some_and(|extension| extension == "new") {
+                fs::remove_file(path)?;
+            }
+        }
         Ok(Names { dir, update_lock: Arc::default() })
+    }
+
+    pub fn dir(&self) -> &Path {
+        &self.dir
     }
 
     pub fn get(&self, name: &Reference) -> Option<NameRecord> {

@@ -85,7 +85,9 @@ impl LayerStore {
         }
         removed?;
         self.publish_objects(&indexed, &table)?;
-        Ok(fs::remove_file(indexed.dir.join(INCOMPLETE))?)
+        fs::remove_file(indexed.dir.join(INCOMPLETE))?;
+        // A marker that reappeared after a power loss would discard the layer's objects.
+        Ok(File::open(&indexed.dir)?.sync_all()?)
     }
 
     /// Verifies the blob while it stores the objects and writes the index, which begins with the `diff_id`.

@@ -68,7 +68,6 @@ fn layers() -> Vec<TestLayer> {
     lazy.arrival = Arrival::Lazy(parts.into());
     vec![
         TestLayer::new(&[b"synced", b"file by file"], Arrival::Unpacked),
-        TestLayer::new(&[&b"synced at once"[..]; FSYNC_ENTRIES_MAX as usize + 1], Arrival::Unpacked),
         TestLayer::new(&[b"shared", b"first"], Arrival::Indexed),
         TestLayer::new(&[b"shared", b"second"], Arrival::Indexed),
         lazy,
@@ -89,13 +88,13 @@ fn open_after_reboot(mount: &TestMount) -> LayerStore {
     open(mount)
 }
 
-fn crash_at_every_flush(mount_options: &str) {
+fn crash_at_every_flush(mount_options: &str, layers: Vec<TestLayer>) {
     let dir = tempfile::tempdir().unwrap();
     let disk = FaultyDisk::mount(dir.path()).expect("this test needs FUSE");
     test_mount::format(&dir.path().join(IMAGE), "ext4", 16 << 20);
     File::open(dir.path()).unwrap().sync_all().unwrap();
     let mount = TestMount::new(&dir.path().join(IMAGE), &["-o", mount_options]);
-    let (layers, orphan) = (layers(), TestLayer::new(&[b"shared", b"deleted"], Arrival::Indexed));
+    let orphan = TestLayer::new(&[b"shared", b"deleted"], Arrival::Indexed);
     let collect = |store: &LayerStore| store.collect("node", dir.path(), &BTreeSet::new(), u64::MAX).unwrap();
 
     disk.record_crash_points();
@@ -135,13 +134,18 @@ mod faults {
     #[test]
     #[ignore = "mounts a file system for each crash point"]
     fn a_power_loss_at_any_flush_loses_no_acknowledged_layer() {
-        crash_at_every_flush("loop");
+        let mut layers = layers();
+        layers.insert(
+            0,
+            TestLayer::new(&[&b"synced at once"[..]; FSYNC_ENTRIES_MAX as usize + 1], Arrival::Unpacked),
+        );
+        crash_at_every_flush("loop", layers);
     }
 
     /// Every change to a directory is flushed, so this also covers a process that is killed between two changes.
     #[test]
     #[ignore = "mounts a file system for each crash point"]
     fn a_crash_after_any_directory_change_loses_no_acknowledged_layer() {
-        crash_at_every_flush("loop,dirsync");
+        crash_at_every_flush("loop,dirsync", layers());
     }
 }
