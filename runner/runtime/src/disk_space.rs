@@ -110,7 +110,12 @@ pub struct SpaceMeter {
 
 impl SpaceMeter {
     pub fn new(dir: &Path) -> SpaceMeter {
-        SpaceMeter { dir: dir.to_owned(), written: 0, checked: 0 }
+        SpaceMeter::resume(dir, 0)
+    }
+
+    /// Continues a blob of which `written` bytes are already on the disk.
+    pub fn resume(dir: &Path, written: u64) -> SpaceMeter {
+        SpaceMeter { dir: dir.to_owned(), written, checked: 0 }
     }
 
     /// Fails unless `bytes` more would fit. Call this as soon as a size is known.

@@ -154,7 +154,7 @@ impl Blobs {
             sha256,
             written,
             bytes_max,
-            meter: SpaceMeter::new(&self.ingest),
+            meter: SpaceMeter::resume(&self.ingest, written),
             resumable: false,
             writeback: None,
         };
@@ -248,6 +248,7 @@ impl BlobWriter {
             file.rewind().await?;
         }
         (self.sha256, self.written) = (Context::new(&SHA256), 0);
+        self.meter = SpaceMeter::new(&self.blobs.ingest);
         Ok(())
     }
 
