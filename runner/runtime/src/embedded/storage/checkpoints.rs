@@ -155,7 +155,7 @@ fn measure(overlay: &OverlayDirs, index: &Index, from: u32, mode: ReadMode) -> u
     walked.map_or(u64::MAX, |_| out.bytes - EMPTY_LAYER_BYTES)
 }
 
-/// Returns whether the next layer is within `bytes_max`, judging only by the last [`has_changed`] and the disk's
+/// Returns whether the next layer is within `bytes_max`, based only on the last [`has_changed`] and the disk's
 /// usage. The usage omits the image's files in renamed directories.
 pub(crate) fn is_known_to_fit(sandbox: &Sandbox, since: Option<u64>, bytes_max: u64) -> bool {
     let measured = sandbox.disk_activity().measured.filter(|(mark, _)| Some(*mark) == since);
