@@ -43,7 +43,7 @@ pub enum ReadMode {
     /// The sandbox keeps writing. Deleted files are skipped and truncated files are zero-padded. The next
     /// layer corrects both.
     Live,
-    /// Writes zeros instead of reading file contents, to measure the layer's size.
+    /// Writes arbitrary bytes instead of reading file contents, to measure the layer's size.
     SizeOnly,
     /// Like `SizeOnly`, but skips most small files in unchanged directories. The size is a lower bound, and the
     /// resulting index is incomplete.
@@ -104,6 +104,16 @@ struct Walk<'a, W: Write> {
     from: u32,
     /// Directories already written. Parents must precede their entries.
     listed: HashSet<Vec<u8>>,
+}
+
+/// Endless content for a size measurement. It leaves the buffer as it is, because filling it with zeros takes
+/// seconds for a large layer.
+struct Placeholder;
+
+impl io::Read for Placeholder {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        Ok(buffer.len())
+    }
 }
 
 struct HardLinks {
@@ -256,7 +266,7 @@ impl<W: Write> Walk<'_, W> {
     fn append(&mut self, head: &EntryHeader, content: Option<&mut File>) -> io::Result<()> {
         self.budget.charge(head)?;
         match self.mode {
-            ReadMode::SizeOnly | ReadMode::Estimate => self.tar.append_stored(head, io::repeat(0)),
+            ReadMode::SizeOnly | ReadMode::Estimate => self.tar.append_stored(head, Placeholder),
             _ => self.tar.append(head, content),
         }
     }
