@@ -4,7 +4,8 @@
 //! endian. The key is derived with PBKDF2-HMAC-SHA-256. Each chunk authenticates its index and whether it is
 //! the last, so omission, reordering and truncation are detected.
 
-use std::io::{self, Read, Write};
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::num::NonZeroU32;
 
 use ring::pbkdf2;
@@ -19,6 +20,8 @@ const ROUNDS_MAX: u32 = 10_000_000;
 const CHUNK_BYTES: usize = 1024 * 1024;
 /// Version, nonce and tag: see [`ClusterSecret::seal`].
 const SEAL_OVERHEAD_BYTES: usize = 1 + 12 + 16;
+/// The size of a full chunk in the file, including its length.
+const FRAME_BYTES: usize = 4 + CHUNK_BYTES + SEAL_OVERHEAD_BYTES;
 
 pub struct Sealer<W: Write> {
     writer: W,
@@ -53,6 +56,28 @@ impl<W: Write> Sealer<W> {
     }
 }
 
+/// A position in a sealed file that [`Sealer::rewind`] returns to.
+pub struct Savepoint {
+    offset: u64,
+    index: u64,
+    chunk: Vec<u8>,
+}
+
+impl Sealer<File> {
+    pub fn savepoint(&mut self) -> io::Result<Savepoint> {
+        Ok(Savepoint { offset: self.writer.stream_position()?, index: self.index, chunk: self.chunk.clone() })
+    }
+
+    /// Discards everything that was written since the savepoint. Nonces are random, so sealing another chunk with
+    /// the same index is safe.
+    pub fn rewind(&mut self, savepoint: Savepoint) -> io::Result<()> {
+        self.writer.set_len(savepoint.offset)?;
+        self.writer.seek(SeekFrom::Start(savepoint.offset))?;
+        (self.index, self.chunk) = (savepoint.index, savepoint.chunk);
+        Ok(())
+    }
+}
+
 impl<W: Write> Write for Sealer<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.chunk.len() == CHUNK_BYTES {
@@ -75,6 +100,8 @@ pub struct Unsealer<R: Read> {
     index: u64,
     chunk: io::Cursor<Vec<u8>>,
     finished: bool,
+    /// Whether `reader` has reached its end.
+    is_exhausted: bool,
 }
 
 impl<R: Read> Unsealer<R> {
@@ -88,7 +115,14 @@ impl<R: Read> Unsealer<R> {
             return Err(corrupt("its key derivation cost is too high"));
         }
         let key = derive_key(passphrase, salt, rounds)?;
-        let mut unsealer = Unsealer { reader, key, index: 0, chunk: io::Cursor::default(), finished: false };
+        let mut unsealer = Unsealer {
+            reader,
+            key,
+            index: 0,
+            chunk: io::Cursor::default(),
+            finished: false,
+            is_exhausted: false,
+        };
         // Decrypting the first chunk verifies the passphrase.
         unsealer
             .read_chunk()
@@ -96,20 +130,37 @@ impl<R: Read> Unsealer<R> {
         Ok(unsealer)
     }
 
+    /// Continues after a failed read with the next intact chunk. Returns `false` if the file has none.
+    pub fn skip_damage(&mut self) -> io::Result<bool> {
+        while !self.is_exhausted {
+            match self.read_chunk() {
+                Ok(()) => return Ok(true),
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(false)
+    }
+
     fn read_chunk(&mut self) -> io::Result<()> {
-        let length = u32::from_be_bytes(read_array(&mut self.reader)?) as usize;
+        // Only the last chunk is shorter, so a damaged length does not hide where the next chunk begins.
+        let mut frame = Vec::new();
+        self.reader.by_ref().take(FRAME_BYTES as u64).read_to_end(&mut frame)?;
+        self.is_exhausted = frame.len() < FRAME_BYTES;
+        let index = self.index;
+        self.index += 1;
+        let (length, rest) = frame.split_first_chunk().ok_or_else(|| corrupt("it ends too early"))?;
+        let length = u32::from_be_bytes(*length) as usize;
         if length > CHUNK_BYTES + SEAL_OVERHEAD_BYTES {
             return Err(corrupt("a part is too long"));
         }
-        let mut sealed = vec![0; length];
-        self.reader.read_exact(&mut sealed).map_err(|_| corrupt("it ends too early"))?;
-        let unseal = |is_last| self.key.unseal(&purpose(self.index, is_last), &sealed);
+        let sealed = rest.get(..length).ok_or_else(|| corrupt("it ends too early"))?;
+        let unseal = |is_last| self.key.unseal(&purpose(index, is_last), sealed);
         let (chunk, is_last) = match unseal(false) {
             Ok(chunk) => (chunk, false),
             Err(_) => (unseal(true).map_err(|_| corrupt("a part was changed"))?, true),
         };
         (self.chunk, self.finished) = (io::Cursor::new(chunk), is_last);
-        self.index += 1;
         Ok(())
     }
 }
@@ -177,6 +228,27 @@ mod tests {
         let mut sealer = Sealer::new(Vec::new(), "open").unwrap();
         sealer.write_all(b"in full").unwrap();
         assert_eq!(unsealed(&sealer.finish().unwrap(), "open").unwrap(), b"in full");
+    }
+
+    #[test]
+    fn reading_continues_after_a_damaged_chunk() {
+        let text: Vec<u8> = [1, 2, 3].iter().flat_map(|byte| vec![*byte; CHUNK_BYTES]).collect();
+        // The first offset is in the second chunk's length, and the other is in its content.
+        for offset in [2, 100] {
+            let mut file = sealed(&text);
+            file[28 + FRAME_BYTES + offset] ^= 1;
+            let (mut unsealer, mut read) = (Unsealer::new(file.as_slice(), "open").unwrap(), Vec::new());
+
+            assert!(unsealer.read_to_end(&mut read).is_err());
+            assert!(unsealer.skip_damage().unwrap());
+            unsealer.read_to_end(&mut read).unwrap();
+
+            assert!(read == [&text[..CHUNK_BYTES], &text[2 * CHUNK_BYTES..]].concat(), "{offset}");
+        }
+        let file = sealed(&text);
+        let mut truncated = Unsealer::new(&file[..28 + FRAME_BYTES + 100], "open").unwrap();
+        assert!(truncated.read_to_end(&mut Vec::new()).is_err());
+        assert!(!truncated.skip_damage().unwrap());
     }
 
     #[test]

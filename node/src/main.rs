@@ -15,12 +15,13 @@ use anyhow::{Context, Result};
 use atoll_api::trace::SPANS;
 use atoll_assets::{dashboard, manual};
 use atoll_cli::args::{ClusterCommand, Command, JoinArgs, LifecycleArgs, NodeCommand};
+use atoll_cli::backup_file::BackupFile;
 use atoll_cli::commands::backup;
 use atoll_cli::host::addresses::join_target;
 use atoll_cli::host::config_file::{NewConfig, load_or_generate};
 use atoll_cli::host::enable;
 use atoll_cli::host::recover::Recovery;
-use atoll_cli::host::restore::{BackupFile, restore, restore_region};
+use atoll_cli::host::restore::{self, restore, restore_region};
 use atoll_cli::output::sanitize;
 use atoll_cluster::membership::bootstrap;
 use atoll_common::config::Config;
@@ -98,8 +99,11 @@ fn run_without_node(command: Command) -> Result<ExitCode> {
             let file = std::fs::File::open(&file).with_context(|| format!("read {}", file.display()))?;
             let backup = BackupFile::open(std::io::BufReader::new(file), &passphrase)?;
             if dry_run {
-                println!("{}\nDry run: nothing was changed.", backup.dry_run(&region)?);
-                return Ok(ExitCode::SUCCESS);
+                return block_on(Threads::OnePerCore, async {
+                    let outcome = restore::dry_run(backup, &region).await?;
+                    println!("{outcome}\nDry run: nothing was changed.");
+                    Ok(if outcome.is_damaged { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+                });
             }
             let target = token.map(|token| join_target(&token, peer.as_deref())).transpose()?;
             let NewConfig { mut config, explicit, path } =

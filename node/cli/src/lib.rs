@@ -3,6 +3,7 @@
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 
 pub mod args;
+pub mod backup_file;
 mod client;
 pub mod commands;
 pub mod dispatch;

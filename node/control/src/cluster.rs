@@ -18,6 +18,7 @@ use atoll_certs::join_token::JoinToken;
 use atoll_cluster::leader::webhooks::destination_policy::DestinationPolicy;
 use atoll_cluster::membership::bootstrap::hint;
 use atoll_cluster::membership::peers::Peers;
+use atoll_cluster::owner::checkpoint_trigger::CheckpointTrigger;
 use atoll_cluster::owner::moves::{LocalMover, move_next};
 use atoll_cluster::routing::forward::Forwarder;
 use atoll_cluster::routing::key_uses::KeyUses;
@@ -63,6 +64,7 @@ pub struct ClusterHandler {
     pub link: Arc<dyn Link>,
     pub mesh: MeshEndpoint,
     pub mover: LocalMover,
+    pub checkpoint_trigger: Arc<CheckpointTrigger>,
     pub disk_replication: Arc<Replication>,
     pub image_replication: Arc<Replication>,
     pub key_uses: Arc<KeyUses>,
@@ -123,9 +125,9 @@ impl ClusterHandler {
                 self.require_admin(caller)?;
                 ops::DefaultQuota::reply(self.default_quota(change).await?)
             }
-            ClusterOp::BackUp(ops::BackUp { partial }) => {
+            ClusterOp::BackUp(request) => {
                 self.require_admin(caller)?;
-                ops::BackUp::reply(self.back_up(partial).await?)
+                ops::BackUp::reply(self.back_up(request).await?)
             }
             ClusterOp::CreateOrganization(create) => {
                 ops::CreateOrganization::reply(self.create_organization(caller, create).await?)

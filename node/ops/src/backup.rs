@@ -1,13 +1,17 @@
 //! A cluster's state as one value: everything except the images of disks and snapshots.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
-use atoll_api::ids::RegionName;
+use atoll_api::ids::{NodeId, OrganizationId, RegionName, SandboxId};
+use atoll_api::sandbox::{Desired, Phase};
 use atoll_certs::seal::ClusterSecret;
-use atoll_consensus::state::cluster::ClusterState;
-use atoll_consensus::state::region::{Disk, RegionState};
-use atoll_images::store::LOCAL_HOST;
+use atoll_consensus::state::cluster::{ClusterState, SnapshotRecord, SnapshotSource};
+use atoll_consensus::state::region::{Disk, RegionState, SandboxRecord};
+use atoll_images::store::{LOCAL_HOST, NameRecord};
 use serde::{Deserialize, Serialize};
+
+use crate::volume_names::volume_name;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backup {
@@ -18,6 +22,64 @@ pub struct Backup {
     pub secret: ClusterSecret,
     pub cluster: ClusterState,
     pub regions: BTreeMap<RegionName, RegionState>,
+    /// `None` if the node's release is older than 0.4.0.
+    #[serde(default)]
+    pub tags: Option<BackupTags>,
+    /// The sandboxes and volumes with an unsaved disk for which a checkpoint is on its way.
+    #[serde(default)]
+    pub checkpoints_awaited: BTreeSet<SandboxId>,
+}
+
+/// The tags of pushed and imported images, which nodes store outside of Raft.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupTags {
+    pub records: Vec<NameRecord>,
+    /// The nodes that did not list their tags.
+    pub unreachable: BTreeSet<NodeId>,
+}
+
+/// An object that holds user data. It keeps its identity when its image is replaced.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum BackupObject {
+    Sandbox {
+        id: SandboxId,
+        name: String,
+    },
+    Volume {
+        id: SandboxId,
+        name: String,
+    },
+    /// A checkpoint in a sandbox's history, by name or else by ID.
+    Checkpoint {
+        sandbox_id: SandboxId,
+        name: String,
+    },
+    CheckpointMemory {
+        sandbox_id: SandboxId,
+        name: String,
+    },
+    Snapshot {
+        organization_id: Option<OrganizationId>,
+        name: String,
+    },
+    SnapshotMemory {
+        organization_id: Option<OrganizationId>,
+        name: String,
+    },
+    /// A pushed or imported image.
+    Image {
+        tag: String,
+    },
+}
+
+/// Why a backup cannot have the current contents of a disk.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Unsaved {
+    Linked,
+    CheckpointFails { reason: String },
+    NoFinalCheckpoint,
+    NodeLost,
+    NoCheckpoint,
 }
 
 impl Backup {
@@ -26,20 +88,156 @@ impl Backup {
         self.cluster.active_regions().filter(|region| !self.regions.contains_key(region))
     }
 
-    /// Returns the images that exist only in the cluster's own registry: disks and locally created snapshots.
-    pub fn images(&self) -> BTreeSet<&str> {
-        let sandboxes = self.regions.values().flat_map(|region| region.sandboxes.values());
-        let disks = sandboxes.flat_map(|record| {
-            let in_disk = match &record.storage.disk {
-                Disk::Checkpoint(checkpoint) => Some(checkpoint),
-                Disk::Image | Disk::Awaited => None,
-            };
-            let current = record.storage.checkpoint.iter().chain(in_disk);
-            current.map(|checkpoint| checkpoint.image.as_str()).chain(record.storage.history.images())
-        });
-        let cluster = &self.cluster;
-        let own = cluster.own_snapshots.values().flat_map(|own| own.values());
-        let snapshots = cluster.snapshots.values().chain(own).map(|snapshot| snapshot.image.as_str());
-        disks.chain(snapshots.filter(|image| image.starts_with(LOCAL_HOST))).collect()
+    /// Returns the sandboxes and volumes of users.
+    pub fn records(&self) -> impl Iterator<Item = (SandboxId, &SandboxRecord)> {
+        self.regions.values().flat_map(user_records)
+    }
+
+    /// Returns the sandboxes and volumes whose disks have no checkpoint, or only one that is known to be outdated.
+    pub fn unsaved(&self) -> impl Iterator<Item = (SandboxId, &SandboxRecord, Unsaved)> {
+        self.records().filter_map(|(id, record)| Some((id, record, Unsaved::of(record)?)))
+    }
+
+    /// Returns every object whose image exists only in the cluster, with that image.
+    pub fn contents(&self) -> BTreeMap<BackupObject, String> {
+        let mut contents = self.shared_contents();
+        contents.extend(self.regions.values().flat_map(Backup::region_contents));
+        contents
+    }
+
+    /// Returns the part of [`Backup::contents`] that belongs to a region: disks and checkpoints.
+    pub fn region_contents(region: &RegionState) -> BTreeMap<BackupObject, String> {
+        let mut contents = BTreeMap::new();
+        for (sandbox_id, record) in user_records(region) {
+            if let Some(image) = disk_image(record) {
+                contents.insert(BackupObject::disk(sandbox_id, record), image.to_owned());
+            }
+            for entry in &record.storage.history.entries {
+                let name = entry.name.clone().unwrap_or_else(|| entry.id.to_string());
+                if let Some(image) = entry.memory.clone() {
+                    contents.insert(BackupObject::CheckpointMemory { sandbox_id, name: name.clone() }, image);
+                }
+                contents.insert(BackupObject::Checkpoint { sandbox_id, name }, entry.disk.image.clone());
+            }
+        }
+        contents
+    }
+
+    /// Returns the part of [`Backup::contents`] that belongs to no region: snapshots and tagged images.
+    pub fn shared_contents(&self) -> BTreeMap<BackupObject, String> {
+        let mut contents = BTreeMap::new();
+        for (name, snapshot) in self.cluster.all_snapshots() {
+            let organization_id = snapshot.organization_id;
+            if has_own_image(snapshot) {
+                let object = BackupObject::Snapshot { organization_id, name: name.clone() };
+                contents.insert(object, snapshot.image.clone());
+            }
+            if let Some(memory) = &snapshot.memory {
+                let object = BackupObject::SnapshotMemory { organization_id, name: name.clone() };
+                contents.insert(object, memory.image.clone());
+            }
+        }
+        for tag in self.tags.iter().flat_map(|tags| &tags.records) {
+            contents.insert(
+                BackupObject::Image { tag: tag.name.clone() },
+                format!("{}@{}", tag.name, tag.digest),
+            );
+        }
+        contents
+    }
+}
+
+/// Returns the image that a sandbox or volume is restored from.
+fn disk_image(record: &SandboxRecord) -> Option<&str> {
+    record.restore_point().map(|checkpoint| checkpoint.image.as_str())
+}
+
+fn user_records(region: &RegionState) -> impl Iterator<Item = (SandboxId, &SandboxRecord)> {
+    let records = region.sandboxes.iter().map(|(id, record)| (*id, record));
+    records.filter(|(_, record)| record.desired != Desired::Deleted && record.warm_pool().is_none())
+}
+
+/// Returns whether the snapshot has an image that no external registry or seed can supply.
+fn has_own_image(snapshot: &SnapshotRecord) -> bool {
+    match snapshot.source {
+        SnapshotSource::Build { .. } | SnapshotSource::Sandbox { .. } => !snapshot.image.is_empty(),
+        SnapshotSource::Given | SnapshotSource::Image { .. } => snapshot.image.starts_with(LOCAL_HOST),
+    }
+}
+
+impl Unsaved {
+    fn of(record: &SandboxRecord) -> Option<Unsaved> {
+        let storage = &record.storage;
+        // A sandbox that waits for capacity, for a build or for its parent's disk has no files yet.
+        if record.waiting.is_some() || storage.disk == Disk::Awaited {
+            return None;
+        }
+        let is_outdated =
+            !record.is_archived() && (storage.is_unsaved || storage.checkpoint_failure.is_some());
+        if disk_image(record).is_some() && !is_outdated {
+            return None;
+        }
+        Some(match &storage.checkpoint_failure {
+            _ if record.spec.link.is_some() => Unsaved::Linked,
+            _ if record.phase == Phase::Lost => Unsaved::NodeLost,
+            Some(failure) => Unsaved::CheckpointFails { reason: failure.reason.clone() },
+            None if disk_image(record).is_some() => Unsaved::NoFinalCheckpoint,
+            None => Unsaved::NoCheckpoint,
+        })
+    }
+
+    /// Returns whether asking the owner for a checkpoint can save the disk.
+    pub fn needs_checkpoint(&self) -> bool {
+        matches!(self, Unsaved::NoCheckpoint | Unsaved::NoFinalCheckpoint)
+    }
+}
+
+impl fmt::Display for Unsaved {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Unsaved::Linked => f.write_str("linked sandboxes have no checkpoints"),
+            Unsaved::CheckpointFails { reason } => {
+                write!(f, "its latest changes are missing, because its checkpoints fail: {reason}")
+            }
+            Unsaved::NoFinalCheckpoint => {
+                f.write_str("its latest changes are missing, because its final checkpoint is not complete")
+            }
+            Unsaved::NodeLost => f.write_str("its node was lost before its disk was saved"),
+            Unsaved::NoCheckpoint => f.write_str("it has no checkpoint, and its node did not take one"),
+        }
+    }
+}
+
+impl BackupObject {
+    pub fn disk(id: SandboxId, record: &SandboxRecord) -> BackupObject {
+        match record.is_volume() {
+            true => BackupObject::Volume { id, name: volume_name(record).to_owned() },
+            false => BackupObject::Sandbox { id, name: record.name.clone() },
+        }
+    }
+}
+
+impl fmt::Display for BackupObject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let owner =
+            |id: &Option<OrganizationId>| id.map(|id| format!(" of organization {id}")).unwrap_or_default();
+        match self {
+            BackupObject::Sandbox { id, name } if *name == id.to_string() => write!(f, "sandbox {id}"),
+            BackupObject::Sandbox { id, name } => write!(f, "sandbox {name} ({id})"),
+            BackupObject::Volume { id, name } => write!(f, "volume {name} ({id})"),
+            BackupObject::Checkpoint { sandbox_id, name } => {
+                write!(f, "checkpoint {name} of sandbox {sandbox_id}")
+            }
+            BackupObject::CheckpointMemory { sandbox_id, name } => {
+                write!(f, "the memory in checkpoint {name} of sandbox {sandbox_id}")
+            }
+            BackupObject::Snapshot { organization_id, name } => {
+                write!(f, "snapshot {name}{}", owner(organization_id))
+            }
+            BackupObject::SnapshotMemory { organization_id, name } => {
+                write!(f, "the memory in snapshot {name}{}", owner(organization_id))
+            }
+            BackupObject::Image { tag } => write!(f, "image {tag}"),
+        }
     }
 }

@@ -42,8 +42,8 @@ operations! {
         /// Administrators only.
         DefaultQuota { change: QuotaChange } -> Quota,
         /// Returns a backup of the replicated state. With `partial`, it omits unreachable regions instead of
-        /// failing. Administrators only.
-        BackUp { partial: bool } -> Backup,
+        /// failing. With `checkpoint`, it requests a checkpoint of each unsaved disk. Administrators only.
+        BackUp { partial: bool, checkpoint: bool } -> Backup,
         /// Creates a short-lived API key for pushing images to the caller's organization.
         GrantPush {} -> PushGrant,
         /// Lists the unexpired keys of the caller's organization, excluding push credentials.

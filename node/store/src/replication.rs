@@ -19,7 +19,10 @@ use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::capture::report_restore_point;
 use atoll_consensus::group::GroupError;
+use atoll_consensus::state::cluster::ClusterState;
 use atoll_consensus::state::region::{CaptureOutcome, Checkpoint};
+use atoll_images::store::NameRecord;
+use atoll_mesh::link::Link;
 use atoll_runtime::Digest;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{self, StreamExt};
@@ -46,6 +49,16 @@ pub enum Scope {
     Region,
     /// Snapshots and pushed images.
     Cluster,
+}
+
+/// Returns the latest record of each pushed or imported tag, and the nodes that did not list their tags.
+pub async fn list_tags(link: &dyn Link, state: &ClusterState) -> (Vec<NameRecord>, BTreeSet<NodeId>) {
+    let inventories = join_all(state.nodes.keys().map(|node_id| Inventory::fetch_tags(link, *node_id))).await;
+    let responses = state.nodes.keys().zip(&inventories);
+    let unreachable = responses.filter(|(_, inventory)| inventory.is_none()).map(|(node_id, _)| *node_id);
+    let records = inventories.iter().flatten().flat_map(|inventory| inventory.tags.values());
+    let latest = objects::tagged(state, records).iter().filter_map(|object| object.tag().cloned()).collect();
+    (latest, unreachable.collect())
 }
 
 /// The replication controller of one [`Scope`].

@@ -52,6 +52,7 @@ fn main() -> ExitCode {
         cluster::upgrade::tests(),
         storage::bucket::tests(),
         storage::node_disk::tests(),
+        storage::backups::tests(),
         internet::tests(Suite::Default, network::secrets::TESTS),
         internet::tests(Suite::Gvisor, network::secrets::GVISOR_TESTS),
         internet::tests(Suite::Default, network::egress::TESTS),

@@ -1,5 +1,6 @@
 //! Tests sandbox disks, checkpoints and volumes, and their durability.
 
+pub mod backups;
 pub mod bucket;
 pub mod buckets;
 pub mod checkpoints;

@@ -3,11 +3,40 @@
 use std::collections::BTreeSet;
 
 use atoll_api::ids::{NodeId, SandboxId};
-use atoll_api::sandbox::Desired;
+use atoll_api::sandbox::{Desired, Phase};
 
-use super::{Checkpoint, Disk, NodeHealth, RegionCommand, RegionState, SandboxRecord};
+use super::{
+    Checkpoint, Disk, Failover, HistoryEntry, NodeHealth, RegionCommand, RegionState, SandboxRecord, Storage,
+};
 
 impl RegionState {
+    /// Gives each sandbox whose disk is not among `images` the newest checkpoint of its history that is. Returns
+    /// those sandboxes with their checkpoints. Call this before [`RegionState::restored_on`].
+    pub fn fall_back_to_history(
+        &mut self,
+        images: &BTreeSet<String>,
+        now_ms: u64,
+    ) -> Vec<(SandboxId, HistoryEntry)> {
+        let fallback = |record: &SandboxRecord| {
+            let has_disk = record.restore_point().is_some_and(|disk| images.contains(&disk.image));
+            if has_disk || record.desired == Desired::Deleted {
+                return None;
+            }
+            record.storage.history.entries.iter().rfind(|entry| images.contains(&entry.disk.image)).cloned()
+        };
+        let fallbacks: Vec<(SandboxId, HistoryEntry)> =
+            self.sandboxes.iter().filter_map(|(id, record)| Some((*id, fallback(record)?))).collect();
+        for (sandbox_id, HistoryEntry { disk, .. }) in &fallbacks {
+            self.update_record(*sandbox_id, |record| {
+                record.storage.checkpoint = (!record.is_archived()).then(|| disk.clone());
+                record.storage.disk = Disk::Checkpoint(disk.clone());
+                record.storage.failover = Some(Failover::from_checkpoint(disk, now_ms));
+                record.storage.memory = None;
+            });
+        }
+        fallbacks
+    }
+
     /// Restores the state on a node that has `images`. Sandboxes whose disks are missing are deleted. The
     /// others start on that node once it leads, or on request.
     pub fn restored_on(
@@ -33,11 +62,14 @@ impl RegionState {
                 reason: None,
             });
         }
+        lost.retain(|sandbox_id| {
+            self.sandboxes.get(sandbox_id).is_some_and(|it| it.desired != Desired::Deleted)
+        });
         for sandbox_id in lost {
-            // A missing volume that is still mounted is restored empty.
-            if let Some(volume) = self.sandboxes.get_mut(&sandbox_id).filter(|record| record.is_volume()) {
-                (volume.storage.checkpoint, volume.storage.disk) = (None, Disk::Image);
-            }
+            // A missing volume that is still mounted is restored empty. The leader places it like a new volume.
+            self.update_record(sandbox_id, |volume| {
+                (volume.storage, volume.phase) = (Storage::default(), Phase::Pending);
+            });
         }
         for (sandbox_id, record) in &mut self.sandboxes {
             self.index.changes.push(*sandbox_id);

@@ -1,54 +1,225 @@
 //! `atoll cluster backup`: downloads the cluster's state from any node into an encrypted file.
 
-use std::collections::BTreeSet;
-use std::fs::{File, OpenOptions};
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+mod destination;
+mod images;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Error, Result, ensure};
-use atoll_api::ids::RegionName;
+use anyhow::{Context, Result, ensure};
+use atoll_api::ids::SandboxId;
 use atoll_api::wire;
 use atoll_certs::sealed_file::Sealer;
-use atoll_images::store::ManifestOrIndex;
-use atoll_ops::Backup;
-use atoll_runtime::Digest;
+use atoll_ops::{Backup, BackupObject};
 use bytes::Bytes;
-use futures_util::StreamExt;
 use reqwest::{Method, Response};
 
+use self::destination::{PartialFile, preserve_disks, with_suffix};
+use self::images::ImageSaver;
 use crate::args::ApiArgs;
+use crate::backup_file::{PROGRESS_INTERVAL, write_newer_state, write_state};
 use crate::client::Client;
-use crate::host::restore::{BackupFile, pinned_digest, write_blob_header, write_newer_state, write_state};
 
 /// The maximum number of passes over the images. If an image disappears before it is saved, the next pass
 /// uses a newer state.
 const MAX_ROUNDS: u32 = 4;
-pub const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// The backup stops waiting for checkpoints if none completes in this time.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(60);
+const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(4);
+/// Each tag is on this many nodes, so fewer unreachable nodes hide no replicated tag.
+const TAG_REPLICAS: usize = 2;
 
-pub async fn dry_run(with_disks: bool, api: &ApiArgs) -> Result<()> {
-    let (_, backup) = read_state(&Client::without_timeout(api)?).await?;
-    let images = if with_disks { backup.images().len() } else { 0 };
-    println!("A backup would contain {}", summary(&backup, images));
-    ensure_complete(&backup.missing_regions().cloned().collect(), &[])
+const STATE_PATH: &str = "/cluster/backup?partial=true";
+
+/// The cluster's state, with the bytes that the node sent. They may have fields that this release does not know.
+struct State {
+    encoded: Bytes,
+    backup: Backup,
 }
 
-fn ensure_complete(missing_regions: &BTreeSet<RegionName>, missing_images: &[String]) -> Result<()> {
-    let regions = missing_regions.iter().map(|region| format!("region {region} and its sandboxes"));
-    let missing: Vec<String> = regions.chain(missing_images.iter().cloned()).collect();
-    ensure!(
-        missing.is_empty(),
-        "the backup omits the following, and the objects that depend on them, because no reachable node has them:\n{}",
-        missing.join("\n")
-    );
+pub async fn dry_run(with_disks: bool, api: &ApiArgs) -> Result<()> {
+    let backup = read_state(&Client::without_timeout(api)?, STATE_PATH).await?.backup;
+    let (mut images, mut omissions) = (0, missing_regions(&backup));
+    if with_disks {
+        images = count_images(backup.contents().values());
+        omissions.extend(unlisted_tags(&backup));
+        // A real backup requests the checkpoints that the other disks lack.
+        let unsaved = backup.unsaved().filter(|(_, _, unsaved)| !unsaved.needs_checkpoint());
+        omissions
+            .extend(unsaved.map(|(id, record, why)| format!("{}: {why}", BackupObject::disk(id, record))));
+    }
+    println!("A backup would contain {}", summary(&backup, images));
+    ensure_complete(&omissions)
+}
+
+pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &ApiArgs) -> Result<()> {
+    let passphrase = passphrase(passphrase_file)?;
+    let client = Client::without_timeout(api)?;
+    let partial = PartialFile::create(file)?;
+    let (state, unsaved) = match with_disks {
+        true => read_checkpointed_state(&client).await?,
+        false => (read_state(&client, STATE_PATH).await?, BTreeSet::new()),
+    };
+    let mut out = Sealer::new(partial.writer()?, &passphrase).context("write the backup")?;
+    write_state(&mut out, &state.encoded).context("write the backup")?;
+    let mut backup = state.backup;
+    let (mut images, mut lost_images) = (0, Vec::new());
+    if with_disks {
+        (images, lost_images) = save_images(&client, &mut backup, &mut out).await?;
+        lost_images.extend(unlisted_tags(&backup));
+    }
+    out.finish().context("write the backup")?;
+    let bytes = partial.sync()?;
+
+    let mut omissions = missing_regions(&backup);
+    let mut destination = file.to_owned();
+    if !omissions.is_empty() && file.exists() {
+        eprintln!("warning: the new backup lacks a region, so it does not replace {}", file.display());
+        destination = with_suffix(file, ".incomplete");
+    }
+    if (!with_disks || !lost_images.is_empty())
+        && let Some(preserved) = preserve_disks(&destination, &passphrase)?
+    {
+        let problem =
+            if with_disks { "lacks some disks" } else { "has no disks (use --disks to include them)" };
+        eprintln!(
+            "warning: the new backup {problem}, so the previous file is kept as {}",
+            preserved.display()
+        );
+    }
+    partial.commit(&destination)?;
+    println!("{}: {}, {:.1} MB", destination.display(), summary(&backup, images), bytes as f64 / 1e6);
+    omissions.extend(lost_images);
+    let still_unsaved = backup.unsaved().filter(|(id, ..)| unsaved.contains(id));
+    omissions
+        .extend(still_unsaved.map(|(id, record, why)| format!("{}: {why}", BackupObject::disk(id, record))));
+    ensure_complete(&omissions)
+}
+
+/// Requests a checkpoint of each disk that is unsaved now, and waits for those checkpoints. Returns the state after
+/// that, and the disks that are still unsaved. Sandboxes that are created or stopped in the meantime are not awaited,
+/// or a backup of a busy cluster would never end.
+async fn read_checkpointed_state(client: &Client) -> Result<(State, BTreeSet<SandboxId>)> {
+    let path = format!("{STATE_PATH}&checkpoint=true");
+    let unsaved_in = |backup: &Backup| backup.unsaved().map(|(id, ..)| id).collect::<BTreeSet<_>>();
+    let mut state = read_state(client, &path).await?;
+    let mut unsaved = unsaved_in(&state.backup);
+    let (mut interval, mut last_progress) = (INITIAL_POLL_INTERVAL, Instant::now());
+    loop {
+        let awaited = unsaved.intersection(&state.backup.checkpoints_awaited).count();
+        if awaited == 0 || last_progress.elapsed() >= CHECKPOINT_TIMEOUT {
+            return Ok((state, unsaved));
+        }
+        if interval >= PROGRESS_INTERVAL {
+            eprintln!("Waiting for {awaited} checkpoints");
+        }
+        tokio::time::sleep(interval).await;
+        interval = MAX_POLL_INTERVAL.min(interval * 2);
+        let newer = read_state(client, &path).await?;
+        if !covers(&newer.backup, &state.backup) {
+            continue;
+        }
+        state = newer;
+        let remaining = &unsaved & &unsaved_in(&state.backup);
+        if remaining.len() < unsaved.len() {
+            (unsaved, last_progress) = (remaining, Instant::now());
+        }
+    }
+}
+
+/// Saves the images of `backup`, and replaces it with a newer state if some have disappeared. Returns the number
+/// of saved images, and a line for each object whose image is not saved.
+async fn save_images(
+    client: &Client,
+    backup: &mut Backup,
+    out: &mut Sealer<File>,
+) -> Result<(usize, Vec<String>)> {
+    let (mut saver, mut last_progress) = (ImageSaver::new(client), Instant::now());
+    let mut round = 1;
+    loop {
+        let (contents, mut saved, mut lost) = (backup.contents(), Vec::new(), BTreeMap::new());
+        for (object, image) in &contents {
+            if last_progress.elapsed() >= PROGRESS_INTERVAL {
+                eprintln!("Saved {} of {} images", saved.len(), contents.len());
+                last_progress = Instant::now();
+            }
+            match saver.save(image, out).await.context("write the backup")? {
+                Ok(()) => saved.push(image),
+                Err(reason) => drop(lost.insert(object, reason)),
+            }
+        }
+        let newer = match lost.is_empty() {
+            true => None,
+            false => {
+                Some(read_state(client, STATE_PATH).await?).filter(|newer| covers(&newer.backup, backup))
+            }
+        };
+        if let Some(newer) = &newer {
+            // Objects that were deleted during the backup are not missed.
+            let existing = newer.backup.contents();
+            lost.retain(|object, _| existing.contains_key(*object));
+        }
+        let Some(newer) = newer.filter(|_| !lost.is_empty() && round < MAX_ROUNDS) else {
+            let lost = lost.iter().map(|(object, reason)| format!("{object}: {reason}"));
+            return Ok((count_images(saved), lost.collect()));
+        };
+        // Newer checkpoints may have replaced the missing ones.
+        write_newer_state(out, &newer.encoded).context("write the backup")?;
+        *backup = newer.backup;
+        saver.forget_failures();
+        round += 1;
+    }
+}
+
+/// Returns whether every region and node that contributed to `older` has also contributed to `newer`. Only then is
+/// an object that `newer` lacks known to be deleted.
+fn covers(newer: &Backup, older: &Backup) -> bool {
+    let has_tags = match (&newer.tags, &older.tags) {
+        (Some(newer), Some(older)) => newer.unreachable.is_subset(&older.unreachable),
+        (_, older) => older.is_none(),
+    };
+    has_tags && older.regions.keys().all(|region| newer.regions.contains_key(region))
+}
+
+fn missing_regions(backup: &Backup) -> Vec<String> {
+    let line = |region| format!("region {region} and its sandboxes: the region is unreachable");
+    backup.missing_regions().map(line).collect()
+}
+
+/// Describes the pushed and imported images that the backup cannot know about. Only warns if those are limited to
+/// images that have no second replica yet.
+fn unlisted_tags(backup: &Backup) -> Option<String> {
+    let Some(tags) = &backup.tags else {
+        let version = &backup.version;
+        return Some(format!(
+            "any pushed and imported images: the node runs {version}, which cannot list them"
+        ));
+    };
+    let name = |id| backup.cluster.nodes.get(id).map_or_else(|| id.to_string(), |node| node.name.clone());
+    let nodes = tags.unreachable.iter().map(name).collect::<Vec<_>>().join(", ");
+    if tags.unreachable.len() >= TAG_REPLICAS {
+        return Some(format!(
+            "any pushed and imported images that only {nodes} have: these nodes did not list them"
+        ));
+    }
+    if !nodes.is_empty() {
+        eprintln!(
+            "warning: {nodes} did not list its images; a pushed image without a second replica may be missing"
+        );
+    }
+    None
+}
+
+fn ensure_complete(omissions: &[String]) -> Result<()> {
+    ensure!(omissions.is_empty(), "the backup omits the following:\n{}", omissions.join("\n"));
     Ok(())
 }
 
-fn with_suffix(file: &Path, suffix: &str) -> PathBuf {
-    let mut name = file.as_os_str().to_owned();
-    name.push(suffix);
-    name.into()
+fn count_images<'a>(images: impl IntoIterator<Item = &'a String>) -> usize {
+    images.into_iter().collect::<BTreeSet<_>>().len()
 }
 
 fn summary(backup: &Backup, images: usize) -> String {
@@ -59,103 +230,13 @@ fn summary(backup: &Backup, images: usize) -> String {
     )
 }
 
-pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &ApiArgs) -> Result<()> {
-    let passphrase = passphrase(passphrase_file)?;
-    let client = Client::without_timeout(api)?;
-    let (state, mut backup) = read_state(&client).await?;
-    let mut missing_regions: BTreeSet<RegionName> = backup.missing_regions().cloned().collect();
-
-    // Write to a temporary file, so that the previous backup survives until this one is complete.
-    let partial = with_suffix(file, ".partial");
-    let out = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&partial);
-    let mut out = Sealer::new(out.with_context(|| format!("create {}", partial.display()))?, &passphrase)?;
-    write_state(&mut out, &state)?;
-    let (mut images, mut saved, mut missing) = (0, BTreeSet::new(), Vec::new());
-    let mut last_progress = Instant::now();
-    for round in 1..=if with_disks { MAX_ROUNDS } else { 0 } {
-        images = 0;
-        missing.clear();
-        let references = backup.images();
-        for (index, image) in references.iter().enumerate() {
-            if last_progress.elapsed() >= PROGRESS_INTERVAL {
-                eprintln!("Saved {index} of {} images", references.len());
-                last_progress = Instant::now();
-            }
-            let saved = save_image(&client, image, &mut saved, &mut out).await;
-            match saved.with_context(|| format!("save {image}"))? {
-                Some(error) => missing.push(format!("{image}: {error:#}")),
-                None => images += 1,
-            }
-        }
-        if missing.is_empty() {
-            break;
-        }
-        let (state, newer) = read_state(&client).await?;
-        missing_regions.extend(newer.missing_regions().cloned());
-        ignore_deleted(&mut missing, &newer.images());
-        if missing.is_empty() || round == MAX_ROUNDS {
-            break;
-        }
-        // Newer checkpoints have replaced the missing ones.
-        write_newer_state(&mut out, &state)?;
-        backup = newer;
-    }
-    let out: File = out.finish().context("write the backup")?;
-    out.sync_all()?;
-    let bytes = out.metadata()?.len();
-    let mut destination = file.to_owned();
-    if !missing_regions.is_empty() && file.exists() {
-        eprintln!("warning: the new backup lacks a region, so it does not replace {}", file.display());
-        destination = with_suffix(file, ".incomplete");
-    }
-    let file = destination.as_path();
-    if (!with_disks || !missing.is_empty())
-        && let Some(preserved) = preserve_disks(file, &passphrase)?
-    {
-        let problem =
-            if with_disks { "lacks some disks" } else { "has no disks (use --disks to include them)" };
-        eprintln!(
-            "warning: the new backup {problem}, so the previous file is kept as {}",
-            preserved.display()
-        );
-    }
-    std::fs::rename(&partial, file).with_context(|| format!("rename it to {}", file.display()))?;
-    let directory = std::path::absolute(file)?.with_file_name(".");
-    File::open(directory)
-        .and_then(|directory| directory.sync_all())
-        .context("sync the backup's directory")?;
-    println!("{}: {}, {:.1} MB", file.display(), summary(&backup, images), bytes as f64 / 1e6);
-    ensure_complete(&missing_regions, &missing)
-}
-
-/// Renames an existing backup that may contain disks to an unused name, and returns that name.
-fn preserve_disks(file: &Path, passphrase: &str) -> Result<Option<PathBuf>> {
-    if !file.is_file() {
-        return Ok(None);
-    }
-    let has_disks = || BackupFile::open(File::open(file)?, passphrase)?.has_blobs();
-    // A file with another passphrase cannot be inspected.
-    if !has_disks().unwrap_or(true) {
-        return Ok(None);
-    }
-    let numbered = |number: u32| with_suffix(file, &format!(".previous-{number}"));
-    let preserved =
-        (1..u32::MAX).map(numbered).find(|name| !name.exists()).context("find an unused file name")?;
-    std::fs::rename(file, &preserved)
-        .with_context(|| format!("keep the previous backup as {}", preserved.display()))?;
-    Ok(Some(preserved))
-}
-
-async fn read_state(client: &Client) -> Result<(Bytes, Backup)> {
-    let state = client
-        .get_raw("/cluster/backup?partial=true")
-        .await?
-        .bytes()
-        .await
-        .context("read the cluster's state")?;
-    let backup = wire::decode(&state)
+async fn read_state(client: &Client, path: &str) -> Result<State> {
+    let response = client.get_raw(path).await?;
+    ensure!(response.status().is_success(), "{}", error_message(response).await);
+    let encoded = response.bytes().await.context("read the cluster's state")?;
+    let backup = wire::decode(&encoded)
         .context("invalid backup response; check that the node is at least as new as this CLI")?;
-    Ok((state, backup))
+    Ok(State { encoded, backup })
 }
 
 pub fn passphrase(file: &Path) -> Result<String> {
@@ -165,86 +246,16 @@ pub fn passphrase(file: &Path) -> Result<String> {
     Ok(passphrase.to_owned())
 }
 
-/// Removes from `missing` the disks of sandboxes that were deleted during the backup. Each entry starts with
-/// an image reference.
-fn ignore_deleted(missing: &mut Vec<String>, current_images: &BTreeSet<&str>) {
-    fn repository(image: &str) -> &str {
-        image.split_once('@').map_or(image, |(repository, _)| repository)
-    }
-    let alive: BTreeSet<&str> = current_images.iter().copied().map(repository).collect();
-    missing.retain(|image| alive.contains(repository(image)));
-}
-
-/// Saves an image with its manifest last, so that a restore never sees a partial image. Returns
-/// `Ok(Some(error))` if a blob is unavailable.
-async fn save_image(
-    client: &Client,
-    image: &str,
-    saved: &mut BTreeSet<Digest>,
-    out: &mut Sealer<File>,
-) -> Result<Option<Error>> {
-    let manifest = pinned_digest(image).context("the image is not pinned to a digest")?;
-    if saved.contains(&manifest) {
-        return Ok(None);
-    }
-    let json = match client.get_raw(&format!("/cluster/blobs/{manifest}")).await {
-        Ok(response) => response.bytes().await?,
-        Err(error) => return Ok(Some(error)),
-    };
-    for digest in ManifestOrIndex::read(&json)?.references() {
-        if saved.contains(&digest) {
-            continue;
-        }
-        match client.get_raw(&format!("/cluster/blobs/{digest}")).await {
-            Ok(response) => save_blob(response, &digest, out).await?,
-            Err(error) => return Ok(Some(error)),
-        }
-        saved.insert(digest);
-    }
-    write_blob_header(out, &manifest, json.len() as u64)?;
-    out.write_all(&json)?;
-    saved.insert(manifest);
-    Ok(None)
-}
-
-async fn save_blob(response: Response, digest: &Digest, out: &mut Sealer<File>) -> Result<()> {
-    let bytes = response.content_length().context("the response has no Content-Length")?;
-    write_blob_header(out, digest, bytes)?;
-    let (mut stream, mut read) = (response.bytes_stream(), 0);
-    while let Some(chunk) = stream.next().await {
-        let chunk = chunk.with_context(|| format!("read {digest}"))?;
-        out.write_all(&chunk)?;
-        read += chunk.len() as u64;
-    }
-    ensure!(read == bytes, "expected {bytes} bytes of {digest}, but received {read}");
-    Ok(())
-}
-
 impl Client {
-    /// Sends a GET request and returns the response without parsing its body.
+    /// Sends a GET request and returns the response without checking its status.
     async fn get_raw(&self, path: &str) -> Result<Response> {
         let response = self.request(Method::GET, &self.url(path)).send().await;
-        let response = response.with_context(|| format!("request {}", self.url(path)))?;
-        if response.status().is_success() {
-            return Ok(response);
-        }
-        let status = response.status();
-        let body: serde_json::Value = response.json().await.unwrap_or_default();
-        anyhow::bail!("{}", body["message"].as_str().unwrap_or(status.as_str()))
+        response.with_context(|| format!("request {}", self.url(path)))
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn disks_of_deleted_sandboxes_are_not_reported_missing() {
-        let mut missing =
-            ["a/sandbox-1@sha256:1: gone", "a/sandbox-2@sha256:2: gone"].map(str::to_owned).to_vec();
-
-        ignore_deleted(&mut missing, &["a/sandbox-2@sha256:3"].into());
-
-        assert_eq!(missing, ["a/sandbox-2@sha256:2: gone"]);
-    }
+async fn error_message(response: Response) -> String {
+    let status = response.status();
+    let body: serde_json::Value = response.json().await.unwrap_or_default();
+    body["message"].as_str().unwrap_or(status.as_str()).to_owned()
 }

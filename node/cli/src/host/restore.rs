@@ -1,20 +1,14 @@
 //! Restores a cluster offline from a backup, with this machine as its only node.
-//!
-//! The file is encrypted by [`Sealer`]. It contains the format version (u32), followed by records of `length
-//! (u64) ‖ bytes`, all big-endian. The first record is the [`Backup`]. The others are blobs, each preceded by
-//! its digest as text. A record preceded by [`NEWER_STATE_MARKER`] instead is a [`Backup`] that replaces the
-//! earlier one.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
-use std::io::{self, Read, Write};
-use std::time::{Instant, SystemTime};
+use std::io::{self, Read};
+use std::time::SystemTime;
 
 use anyhow::{Context, Result, ensure};
 use atoll_api::ids::{NodeId, RegionName};
-use atoll_api::wire;
+use atoll_api::sandbox::Desired;
 use atoll_certs::identity::NodeKey;
-use atoll_certs::sealed_file::{Sealer, Unsealer};
 use atoll_cluster::membership::bootstrap::{node_record, prepare_data_dir};
 use atoll_cluster::membership::joining::JoinTarget;
 use atoll_cluster::membership::trust::cluster_ca;
@@ -22,164 +16,78 @@ use atoll_common::clock::now_ms;
 use atoll_common::config::{Config, Layout, Settings};
 use atoll_consensus::Offline;
 use atoll_consensus::state::region::RegionState;
-use atoll_images::store::{Reference, Store, Version};
 use atoll_mesh::stream::GroupName;
-use atoll_ops::Backup;
-use atoll_runtime::Digest;
+use atoll_ops::{Backup, BackupObject};
 use atoll_store::open_store;
 
-use crate::commands::backup::PROGRESS_INTERVAL;
+use crate::backup_file::{BackupFile, Contents, pinned_digest};
 
-const FORMAT_VERSION: u32 = 1;
-/// Larger than the state of any cluster. A larger declared length is rejected before reading.
-const MAX_STATE_BYTES: u64 = 4 << 30;
-const CHUNK_BYTES: usize = 1 << 20;
-const DIGEST_BYTES: usize = "sha256:".len() + 64;
-const NEWER_STATE_MARKER: [u8; DIGEST_BYTES] = [b'+'; DIGEST_BYTES];
-
-pub fn write_state(writer: &mut Sealer<impl Write>, state: &[u8]) -> io::Result<()> {
-    writer.write_all(&FORMAT_VERSION.to_be_bytes())?;
-    writer.write_all(&(state.len() as u64).to_be_bytes())?;
-    writer.write_all(state)
+fn ensure_has_region(backup: &Backup, region: &RegionName) -> Result<()> {
+    let regions = &backup.regions;
+    let names = regions.keys().map(RegionName::to_string).collect::<Vec<_>>().join(", ");
+    ensure!(
+        regions.contains_key(region),
+        "the backup has no region {region}; pass one of {names} as --region"
+    );
+    Ok(())
 }
 
-pub fn write_newer_state(writer: &mut Sealer<impl Write>, state: &[u8]) -> io::Result<()> {
-    writer.write_all(&NEWER_STATE_MARKER)?;
-    writer.write_all(&(state.len() as u64).to_be_bytes())?;
-    writer.write_all(state)
+/// Verifies the file by reading it to the end, and reports what a restore would recover.
+pub async fn dry_run<R: Read>(file: BackupFile<R>, region_name: &RegionName) -> Result<Outcome> {
+    ensure_has_region(&file.backup, region_name)?;
+    Ok(restored_region(&mut file.read(None).await?, region_name, NodeId(1))?.1)
 }
 
-/// Writes a blob's digest and length. The caller must write its contents next.
-pub fn write_blob_header(writer: &mut Sealer<impl Write>, digest: &Digest, bytes: u64) -> io::Result<()> {
-    writer.write_all(digest.to_string().as_bytes())?;
-    writer.write_all(&bytes.to_be_bytes())
-}
-
-pub struct BackupFile<R: Read> {
-    pub backup: Backup,
-    reader: Unsealer<R>,
-}
-
-impl<R: Read> BackupFile<R> {
-    pub fn open(source: R, passphrase: &str) -> Result<BackupFile<R>> {
-        let mut reader = Unsealer::new(source, passphrase)?;
-        let version = u32::from_be_bytes(read_array(&mut reader)?);
-        ensure!(
-            version == FORMAT_VERSION,
-            "the backup has format {version}, but this version of atoll reads format {FORMAT_VERSION}"
-        );
-        Ok(BackupFile { backup: read_state(&mut reader)?, reader })
-    }
-
-    pub fn has_blobs(mut self) -> Result<bool> {
-        Ok(self.next_blob()?.is_some())
-    }
-
-    /// Advances to the next blob and returns its digest and length.
-    fn next_blob(&mut self) -> Result<Option<(Digest, u64)>> {
-        loop {
-            let mut first = [0; 1];
-            if self.reader.read(&mut first)? == 0 {
-                return Ok(None);
-            }
-            let rest: [u8; DIGEST_BYTES - 1] = read_array(&mut self.reader)?;
-            let name = [&first[..], &rest].concat();
-            if name == NEWER_STATE_MARKER {
-                self.backup = read_state(&mut self.reader)?;
-                continue;
-            }
-            let digest = String::from_utf8_lossy(&name).parse()?;
-            return Ok(Some((digest, u64::from_be_bytes(read_array(&mut self.reader)?))));
-        }
-    }
-
-    /// Extracts the blobs into `store` and returns their digests.
-    async fn unpack(&mut self, store: &Store) -> Result<BTreeSet<Digest>> {
-        let (mut unpacked, mut bytes, mut last_progress) = (BTreeSet::new(), 0, Instant::now());
-        let mut chunk = vec![0; CHUNK_BYTES];
-        while let Some((digest, mut remaining)) = self.next_blob()? {
-            let mut writer = store.writer()?;
-            while remaining > 0 {
-                let length = CHUNK_BYTES.min(usize::try_from(remaining).unwrap_or(CHUNK_BYTES));
-                self.reader.read_exact(&mut chunk[..length]).context("read an image of the backup")?;
-                writer.write(&chunk[..length]).await?;
-                remaining -= length as u64;
-                bytes += length as u64;
-                if last_progress.elapsed() >= PROGRESS_INTERVAL {
-                    eprintln!("Read {} MB", bytes / 1_000_000);
-                    last_progress = Instant::now();
-                }
-            }
-            writer.finish(Some(&digest)).await.context("extract an image from the backup")?;
-            unpacked.insert(digest);
-        }
-        Ok(unpacked)
-    }
-
-    fn ensure_has_region(&self, region: &RegionName) -> Result<()> {
-        let regions = &self.backup.regions;
-        let names = regions.keys().map(RegionName::to_string).collect::<Vec<_>>().join(", ");
-        ensure!(
-            regions.contains_key(region),
-            "the backup has no region {region}; pass one of {names} as --region"
-        );
-        Ok(())
-    }
-
-    /// Verifies the file by reading it to the end, and reports what a restore would recover.
-    pub fn dry_run(mut self, region_name: &RegionName) -> Result<Outcome> {
-        self.ensure_has_region(region_name)?;
-        let mut blobs = BTreeSet::new();
-        while let Some((digest, bytes)) = self.next_blob()? {
-            let read = io::copy(&mut (&mut self.reader).take(bytes), &mut io::sink())?;
-            ensure!(read == bytes, "the backup is truncated in {digest}");
-            blobs.insert(digest);
-        }
-        Ok(restored_region(&mut self.backup, region_name, NodeId(1), |manifest| blobs.contains(manifest))?.1)
-    }
-}
-
-/// Takes a region's state out of the backup. An image counts as complete if its manifest is present.
+/// Takes a region's state out of the backup, without the objects whose images are incomplete.
 fn restored_region(
-    backup: &mut Backup,
+    contents: &mut Contents,
     region_name: &RegionName,
     node_id: NodeId,
-    has_blob: impl Fn(&Digest) -> bool,
 ) -> Result<(RegionState, Outcome)> {
-    let is_complete = |image: &&str| pinned_digest(image).is_some_and(|manifest| has_blob(&manifest));
-    let images = backup.images().into_iter().filter(is_complete).map(str::to_owned).collect();
-    let region = backup
+    let Contents { backup, blobs, is_damaged } = contents;
+    let mut region = backup
         .regions
         .remove(region_name)
         .with_context(|| format!("the backup has no region {region_name}"))?;
-    let before = region.sandboxes.len();
+    let (mut images, mut skipped) = (BTreeSet::new(), BTreeSet::new());
+    for (object, image) in Backup::region_contents(&region).into_iter().chain(backup.shared_contents()) {
+        match pinned_digest(&image).map(|manifest| blobs.check_image(manifest)) {
+            Some(Ok(())) => images.insert(image),
+            Some(Err(_)) | None => skipped.insert(object),
+        };
+    }
+    let mut rolled_back = Vec::new();
+    for (sandbox_id, entry) in region.fall_back_to_history(&images, now_ms()) {
+        let object = BackupObject::disk(sandbox_id, &region.sandboxes[&sandbox_id]);
+        skipped.remove(&object);
+        rolled_back.push((object, entry.name.unwrap_or_else(|| entry.id.to_string())));
+    }
+    let of_users =
+        region.sandboxes.iter().filter(|(_, it)| it.desired != Desired::Deleted && it.warm_pool().is_none());
+    let before: Vec<_> = of_users.map(|(id, record)| (*id, BackupObject::disk(*id, record))).collect();
     let region = region.restored_on(node_id, &images, backup.taken_at_ms, now_ms());
-    let sandboxes = region.sandboxes.len();
-    let omitted_regions = backup.regions.keys().cloned().collect();
-    Ok((
-        region,
-        Outcome {
-            node_id: None,
-            has_joined: false,
-            sandboxes,
-            sandboxes_lost: before - sandboxes,
-            omitted_regions,
-        },
-    ))
-}
-
-fn read_state(source: &mut impl Read) -> Result<Backup> {
-    let length = u64::from_be_bytes(read_array(source)?);
-    ensure!(length <= MAX_STATE_BYTES, "the backup claims to have {length} bytes of state");
-    let mut state = Vec::new();
-    source.take(length).read_to_end(&mut state).context("read the backup")?;
-    wire::decode(&state).context("read the backup's state")
-}
-
-fn read_array<const N: usize>(source: &mut impl Read) -> io::Result<[u8; N]> {
-    let mut bytes = [0; N];
-    source.read_exact(&mut bytes)?;
-    Ok(bytes)
+    let mut sandboxes_lost = 0;
+    for (sandbox_id, object) in before {
+        if region.sandboxes.get(&sandbox_id).and_then(|record| record.restore_point()).is_none() {
+            sandboxes_lost += 1;
+            skipped.insert(object);
+        }
+    }
+    // A backup without disks lacks every image, which is not worth a list.
+    if blobs.is_empty() && !*is_damaged {
+        skipped.clear();
+    }
+    let outcome = Outcome {
+        node_id: None,
+        has_joined: false,
+        is_damaged: *is_damaged,
+        sandboxes: region.sandboxes.values().filter(|record| record.restore_point().is_some()).count(),
+        sandboxes_lost,
+        skipped,
+        rolled_back,
+        omitted_regions: backup.regions.keys().cloned().collect(),
+    };
+    Ok((region, outcome))
 }
 
 /// The result of a restore.
@@ -188,15 +96,21 @@ pub struct Outcome {
     pub node_id: Option<NodeId>,
     /// Whether the node joined a previously restored cluster.
     pub has_joined: bool,
+    pub is_damaged: bool,
     pub sandboxes: usize,
     /// The number of sandboxes whose disks are not in the backup.
     pub sandboxes_lost: usize,
+    /// The objects whose images are damaged or missing.
+    pub skipped: BTreeSet<BackupObject>,
+    /// The sandboxes that get a checkpoint of their history in place of their disk, with its name.
+    pub rolled_back: Vec<(BackupObject, String)>,
     pub omitted_regions: Vec<RegionName>,
 }
 
 impl Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Outcome { node_id, has_joined, sandboxes, sandboxes_lost, omitted_regions } = self;
+        let Outcome { node_id, has_joined, is_damaged, sandboxes, sandboxes_lost, omitted_regions, .. } =
+            self;
         match node_id {
             Some(node_id) if *has_joined => {
                 write!(f, "Node {node_id} has joined the cluster with {sandboxes} sandboxes.")?
@@ -205,12 +119,25 @@ impl Display for Outcome {
                 f,
                 "Node {node_id} is now the cluster's only node, with {sandboxes} sandboxes. Existing API keys remain valid."
             )?,
+            None if *is_damaged => write!(f, "The backup would restore {sandboxes} sandboxes.")?,
             None => write!(f, "The backup is intact and would restore {sandboxes} sandboxes.")?,
+        }
+        if *is_damaged {
+            write!(f, "\nThe backup is damaged. Use another copy of the file if you have one.")?;
         }
         if *sandboxes_lost > 0 {
             write!(
                 f,
                 "\n{sandboxes_lost} sandboxes cannot be restored because the backup does not contain their disks."
+            )?;
+        }
+        for object in &self.skipped {
+            write!(f, "\nSkipped {object}: its data is damaged or not in the backup.")?;
+        }
+        for (object, checkpoint) in &self.rolled_back {
+            write!(
+                f,
+                "\nRolled back {object} to checkpoint {checkpoint}: its disk is damaged or not in the backup."
             )?;
         }
         for region in omitted_regions {
@@ -220,20 +147,23 @@ impl Display for Outcome {
     }
 }
 
-pub async fn restore<R: Read>(config: &Config, mut file: BackupFile<R>) -> Result<Outcome> {
+pub async fn restore<R: Read>(config: &Config, file: BackupFile<R>) -> Result<Outcome> {
     let region_name = &config.region;
-    file.ensure_has_region(region_name)?;
+    ensure_has_region(&file.backup, region_name)?;
     prepare_data_dir(config)?;
     let layout = config.layout();
     let store = open_store(config)?;
-    file.unpack(&store).await?;
+    let mut contents = file.read(Some(&store)).await?;
 
     let (now, now_ms, key) = (SystemTime::now(), now_ms(), NodeKey::generate());
     let node_id = key.node_id();
-    let (region, outcome) = restored_region(&mut file.backup, region_name, node_id, |manifest| {
-        store.open_local(manifest).is_some()
-    })?;
-    let Backup { secret, cluster, .. } = file.backup;
+    let (region, outcome) = restored_region(&mut contents, region_name, node_id)?;
+    let Backup { secret, cluster, tags, .. } = contents.backup;
+    for tag in tags.iter().flat_map(|tags| &tags.records) {
+        if contents.blobs.check_image(tag.digest).is_ok() {
+            store.import_name(tag).with_context(|| format!("restore the tag {}", tag.name))?;
+        }
+    }
     let cluster_identity = cluster.identity.as_ref().context("the backup has no cluster identity")?;
     if cluster_identity.denies_private_networks {
         config.deny_private_networks_by_default()?;
@@ -259,21 +189,20 @@ pub async fn restore<R: Read>(config: &Config, mut file: BackupFile<R>) -> Resul
 /// Restores one more region, and joins the cluster that [`restore`] has started from the same backup.
 pub async fn restore_region<R: Read>(
     config: &Config,
-    mut file: BackupFile<R>,
+    file: BackupFile<R>,
     explicit: &Settings,
     target: &JoinTarget,
 ) -> Result<Outcome> {
     let (region_name, layout) = (&config.region, config.layout());
-    file.ensure_has_region(region_name)?;
+    ensure_has_region(&file.backup, region_name)?;
     prepare_data_dir(config)?;
-    let blobs = file.unpack(&open_store(config)?).await?;
+    let mut contents = file.read(Some(&open_store(config)?)).await?;
     let cluster_id =
-        file.backup.cluster.identity.as_ref().context("the backup has no cluster identity")?.cluster_id;
+        contents.backup.cluster.identity.as_ref().context("the backup has no cluster identity")?.cluster_id;
 
     let identity = target.request_admission(config, explicit, Some(cluster_id)).await?;
     let node_id = identity.node_id();
-    let (region, outcome) =
-        restored_region(&mut file.backup, region_name, node_id, |manifest| blobs.contains(manifest))?;
+    let (region, outcome) = restored_region(&mut contents, region_name, node_id)?;
     let group = GroupName::Region(region_name.clone());
     empty_storage(&layout)?
         .bootstrap_with_state(&group, node_id, region)
@@ -291,54 +220,4 @@ fn empty_storage(layout: &Layout) -> Result<Offline> {
         _ => {}
     }
     Offline::open(&layout.consensus_dir()).context("open the storage")
-}
-
-/// Returns the digest of a pinned image reference.
-pub fn pinned_digest(image: &str) -> Option<Digest> {
-    match image.parse::<Reference>().ok()?.version {
-        Version::Digest(digest) => Some(digest),
-        Version::Tag(_) => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use atoll_certs::seal::ClusterSecret;
-    use atoll_consensus::state::cluster::ClusterState;
-    use atoll_images::store::StoreConfig;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn unpack_uses_the_newest_state_and_extracts_all_blobs() {
-        let taken_at = |taken_at_ms| Backup {
-            taken_at_ms,
-            version: "1".into(),
-            secret: ClusterSecret::generate(),
-            cluster: ClusterState::default(),
-            regions: Default::default(),
-        };
-        let (older, newer) = (taken_at(1), taken_at(2));
-        let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(StoreConfig { dir: dir.path().into(), ..StoreConfig::default() }).unwrap();
-        let blobs = ["one", "two"].map(|content| (Digest::of(content.as_bytes()), content));
-
-        let mut sealed = Sealer::new(Vec::new(), "passphrase").unwrap();
-        write_state(&mut sealed, &wire::encode(&older).unwrap()).unwrap();
-        for (index, (digest, content)) in blobs.iter().enumerate() {
-            write_blob_header(&mut sealed, digest, content.len() as u64).unwrap();
-            sealed.write_all(content.as_bytes()).unwrap();
-            if index == 0 {
-                write_newer_state(&mut sealed, &wire::encode(&newer).unwrap()).unwrap();
-            }
-        }
-        let sealed = sealed.finish().unwrap();
-        let mut file = BackupFile::open(sealed.as_slice(), "passphrase").unwrap();
-        assert_eq!(file.backup, older);
-        let unpacked = file.unpack(&store).await.unwrap();
-
-        assert_eq!(file.backup, newer);
-        assert_eq!(unpacked, blobs.iter().map(|(digest, _)| *digest).collect());
-        assert!(blobs.iter().all(|(digest, _)| store.open_local(digest).is_some()));
-    }
 }

@@ -1,17 +1,21 @@
-//! Collects the state of every Raft group for a backup.
+//! Collects the state of every Raft group, and the tags of images, for a backup.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use atoll_api::ids::RegionName;
+use atoll_api::ids::{RegionName, SandboxId};
+use atoll_api::sandbox::Phase;
 use atoll_cluster::routing::forward::MAX_FORWARD_BYTES;
 use atoll_common::clock::now_ms;
 use atoll_common::secrets::newest;
 use atoll_consensus::state::cluster::ClusterState;
-use atoll_consensus::state::region::RegionState;
+use atoll_consensus::state::region::{RegionState, SandboxRecord};
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::stream::{StreamHeader, read_message, respond};
-use atoll_ops::{Backup, OpError};
+use atoll_ops::cluster::BackUp;
+use atoll_ops::{Backup, BackupTags, OpError};
+use atoll_store::replication::list_tags;
+use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, join_all};
 
 use super::ClusterHandler;
@@ -19,14 +23,18 @@ use crate::region::unavailable;
 
 /// Long enough to transfer a region with 100,000 sandboxes over a slow connection.
 const REGION_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time limit for sending all checkpoint requests of one backup request.
+const TRIGGER_TIMEOUT: Duration = Duration::from_secs(10);
+const CONCURRENT_TRIGGERS: usize = 32;
 
 impl ClusterHandler {
-    pub(crate) async fn back_up(&self, partial: bool) -> Result<Backup, OpError> {
+    pub(crate) async fn back_up(&self, BackUp { partial, checkpoint }: BackUp) -> Result<Backup, OpError> {
         let secret = self.secrets.current();
         self.cluster.linearize().await.map_err(unavailable)?;
         let cluster = self.cluster.read(ClusterState::clone);
         let names: Vec<RegionName> = cluster.active_regions().cloned().collect();
-        let states = join_all(names.iter().map(|region| self.region_state(region))).await;
+        let states = join_all(names.iter().map(|region| self.region_state(region)));
+        let (states, (records, unreachable)) = tokio::join!(states, list_tags(self.link.as_ref(), &cluster));
         let mut regions = BTreeMap::new();
         for (region, state) in names.into_iter().zip(states) {
             match state {
@@ -43,7 +51,53 @@ impl ClusterHandler {
         let version = env!("CARGO_PKG_VERSION").to_owned();
         // Use the secret that this state is sealed with, even if it was rotated concurrently.
         let secret = newest(&secret, &cluster.new_secrets);
-        Ok(Backup { taken_at_ms: now_ms(), version, secret, cluster, regions })
+        let mut backup = Backup {
+            taken_at_ms: now_ms(),
+            version,
+            secret,
+            cluster,
+            regions,
+            tags: Some(BackupTags { records, unreachable }),
+            checkpoints_awaited: BTreeSet::new(),
+        };
+        if checkpoint {
+            backup.checkpoints_awaited = self.request_checkpoints(&backup).await;
+        }
+        Ok(backup)
+    }
+
+    /// Asks the owners of unsaved disks for checkpoints. Returns the sandboxes for which one can be expected.
+    async fn request_checkpoints(&self, backup: &Backup) -> BTreeSet<SandboxId> {
+        let mut awaited = BTreeSet::new();
+        let mut requests = Vec::new();
+        for (sandbox_id, record, unsaved) in backup.unsaved() {
+            if unsaved.needs_checkpoint() {
+                awaited.insert(sandbox_id);
+                requests.push(self.request_checkpoint(sandbox_id, record));
+            }
+        }
+        let deadline = Box::pin(tokio::time::sleep(TRIGGER_TIMEOUT));
+        let mut responses =
+            futures_util::stream::iter(requests).buffer_unordered(CONCURRENT_TRIGGERS).take_until(deadline);
+        while let Some((sandbox_id, is_expected)) = responses.next().await {
+            if !is_expected {
+                awaited.remove(&sandbox_id);
+            }
+        }
+        awaited
+    }
+
+    async fn request_checkpoint(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> (SandboxId, bool) {
+        // The owner has no disk yet, or takes a checkpoint without being asked.
+        let is_due = matches!(record.phase, Phase::Pending | Phase::Starting) || record.storage.is_unsaved;
+        if is_due {
+            return (sandbox_id, true);
+        }
+        let triggered = self.checkpoint_trigger.request_if_changed(sandbox_id, record).await;
+        if let Err(reason) = &triggered {
+            tracing::info!(%sandbox_id, reason, "cannot request a checkpoint for a backup");
+        }
+        (sandbox_id, triggered == Ok(true))
     }
 
     async fn region_state(&self, region: &RegionName) -> Result<RegionState, String> {

@@ -265,6 +265,8 @@ pub fn backup() -> atoll_ops::Backup {
         secret: atoll_certs::seal::ClusterSecret::from_bytes([1; 32]),
         cluster: cluster_state(),
         regions: Default::default(),
+        tags: None,
+        checkpoints_awaited: Default::default(),
     }
 }
 

@@ -191,7 +191,7 @@ fn route_cases() -> Vec<RouteCase> {
         ("DELETE", "/api/cluster/hold".to_owned(), Value::Null, 204, Some(cluster::HoldVersion { held: false }.into()), ""),
         ("PATCH", "/api/cluster/quota".to_owned(), json!({"totalCpuQuota": 4}), 200,
             Some(cluster::DefaultQuota { change: QuotaChange { total_cpu: Some(4), ..Default::default() } }.into()), ""),
-        ("GET", "/api/cluster/backup".to_owned(), Value::Null, 200, Some(cluster::BackUp { partial: false }.into()), ""),
+        ("GET", "/api/cluster/backup".to_owned(), Value::Null, 200, Some(cluster::BackUp { partial: false, checkpoint: false }.into()), ""),
         ("DELETE", "/api/cluster/regions/us".to_owned(), Value::Null, 204, Some(cluster::RemoveRegion { name: "us".parse().unwrap() }.into()), ""),
         ("GET", format!("/api/cluster/blobs/sha256:{}", "0".repeat(64)), Value::Null, 403, None, ""),
         ("GET", "/api/snapshots".to_owned(), Value::Null, 200, Some(catalogue::ListSnapshots {}.into()), "PaginatedSnapshots"),

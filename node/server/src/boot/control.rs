@@ -176,6 +176,7 @@ impl Control {
                 link: link.clone(),
                 mesh: replicas.mesh.clone(),
                 mover: replicas.streams.moves.clone(),
+                checkpoint_trigger: checkpoints.clone(),
                 key_uses,
                 disk_replication,
                 image_replication,

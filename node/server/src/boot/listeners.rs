@@ -27,6 +27,7 @@ use atoll_rest::events::{publish_sandboxes, publish_snapshots};
 use atoll_rest::{Component, Readiness};
 use atoll_ssh::{SshConfig, SshHandle, SshServer};
 use atoll_store::any_store::AnyStore;
+use atoll_store::bucket::RemoteSources;
 use atoll_store::gc::GarbageCollector;
 use atoll_store::registry::{self, Registry, Uploads};
 use atoll_store::retention::BlobRetention;
@@ -78,7 +79,8 @@ impl Listeners {
             sandboxes.runner.clone(),
         );
         let metrics = metrics(process, replicas, sandboxes, control, &traffic, readiness.clone());
-        let blobs = AnyStore { store: sandboxes.store.clone(), peers: sandboxes.peer_stores.clone() };
+        let remote = RemoteSources { nodes: sandboxes.peer_stores.clone(), bucket: sandboxes.bucket.clone() };
+        let blobs = AnyStore { store: sandboxes.store.clone(), remote };
         let objects = Issuer::new(objects_key(&replicas.secrets.current()));
         let secrets = replicas.secrets.clone();
         let log = control.audit.clone();

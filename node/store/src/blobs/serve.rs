@@ -118,6 +118,10 @@ impl BlobServer {
         let Some((file, bytes)) = self.store.open_local(&digest) else {
             return Ok(respond(&mut stream, &BlobResponse::Nothing).await?);
         };
+        // A peer never accepts the offer of an empty file, so the transfer would not detect the truncation.
+        if bytes == 0 && self.store.remove_if_corrupt(digest).await {
+            return Ok(respond(&mut stream, &BlobResponse::Nothing).await?);
+        }
         let Ok(_permit) = timeout(PERMIT_TIMEOUT, self.transfers.acquire()).await else {
             return Ok(respond(&mut stream, &BlobResponse::Busy).await?);
         };

@@ -1,6 +1,6 @@
 //! Acknowledged data survives stops, node failures and changes of membership. Each test has its own cluster.
 
-mod cluster;
+pub(super) mod cluster;
 mod model;
 mod pruning;
 mod pulled;

@@ -162,6 +162,7 @@ fn restore_keeps_mounted_volume_as_empty() {
     let empty_volume = restored(&[&image]);
     assert_eq!([1, 2].map(|n| empty_volume.record(n).desired), [Desired::Running; 2]);
     assert_eq!(empty_volume.record(1).storage.checkpoint, None);
+    assert_eq!(empty_volume.phase(1), &Phase::Pending, "a lost volume without a checkpoint never starts");
 }
 
 #[test]

@@ -302,6 +302,23 @@ fn a_restored_backup_lists_only_checkpoints_that_it_contains() {
 }
 
 #[test]
+fn a_restore_replaces_a_missing_disk_with_the_newest_intact_checkpoint() {
+    for (intact, expected) in [(&[1, 2, 3][..], Some(3)), (&[1, 2], Some(2)), (&[1], Some(1)), (&[], None)] {
+        let mut world = with_checkpoints(2);
+        world.accept(periodic(3));
+        let images = intact.iter().map(|n| checkpoint(*n).image).collect();
+
+        let fallbacks = world.state.fall_back_to_history(&images, NOW_MS);
+        let state = world.state.clone().restored_on(NodeId(9), &images, NOW_MS, NOW_MS);
+
+        state.check_invariants();
+        let restored = state.sandboxes.get(&sandbox_id(1)).and_then(SandboxRecord::restore_point);
+        assert_eq!(restored.map(|disk| disk.image.clone()), expected.map(|n| checkpoint(n).image));
+        assert_eq!(fallbacks.len(), usize::from(matches!(expected, Some(1 | 2))), "{intact:?}");
+    }
+}
+
+#[test]
 fn a_batch_shares_one_capture_and_stops_when_the_nodes_are_full() {
     let batch = |first: u8| RegionCommand::ForkMany {
         batch: Box::new(ForkBatch {

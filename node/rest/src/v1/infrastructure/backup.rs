@@ -22,12 +22,16 @@ const BINARY: &str = "application/octet-stream";
 /// Returns all cluster state, including the cluster secret, for `atoll cluster restore`. For administrators.
 #[utoipa::path(
     get, path = "/cluster/backup", operation_id = "backUpCluster", tag = "cluster", security(("bearer" = [])),
-    params(("partial" = Option<bool>, Query, description = "Omit unreachable regions instead of failing.")),
+    params(
+        ("partial" = Option<bool>, Query, description = "Omit unreachable regions instead of failing."),
+        ("checkpoint" = Option<bool>, Query, description = "Request a checkpoint of each unsaved disk, without waiting for it."),
+    ),
     responses((status = 200, content_type = "application/octet-stream"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn state(requester: Requester, query: QueryParams) -> Result<Response, ApiError> {
     let partial = query.flag("partial")?.unwrap_or(false);
-    let backup = requester.perform(ops::BackUp { partial }).await?;
+    let checkpoint = query.flag("checkpoint")?.unwrap_or(false);
+    let backup = requester.perform(ops::BackUp { partial, checkpoint }).await?;
     let bytes = wire::encode(&backup).map_err(|error| ApiError::Bug(format!("the backup: {error}")))?;
     Ok(([(CONTENT_TYPE, BINARY)], bytes).into_response())
 }

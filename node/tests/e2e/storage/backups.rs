@@ -1,0 +1,252 @@
+//! A cluster backup saves or names all user data, and a restore skips only what is damaged.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use atoll_testkit::dev::{DevCluster, Runtime};
+use atoll_testkit::{Suite, fixture};
+use libtest_mimic::Trial;
+use reqwest::Method;
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+use super::durability::cluster::{Cluster, TIMEOUT};
+use crate::catch_panic;
+
+const ATOLL: &str = env!("CARGO_BIN_EXE_atoll");
+/// The variable with the path of the earlier release's binary.
+const RELEASED: &str = "ATOLL_RELEASED";
+/// The layers that the tests write are smaller than this, and those of the base image are larger.
+const MAX_LAYER_BYTES: u64 = 1 << 20;
+
+pub fn tests() -> Vec<Trial> {
+    let test = |suite: Suite, name: &str, body: fn()| {
+        suite.test(&format!("backups::{name}"), move || catch_panic(body))
+    };
+    let mut tests = vec![
+        test(Suite::Faults, "every_kind_of_data_is_saved_or_named", every_kind_of_data),
+        test(Suite::Faults, "corrupt_replicas_are_replaced_or_named", corrupt_replicas),
+    ];
+    // 0.1.0 cannot make backups.
+    let has_backups =
+        |atoll: std::ffi::OsString| run(Command::new(atoll).args(["cluster", "backup", "--help"])).0;
+    if std::env::var_os(RELEASED).is_none_or(has_backups) {
+        let name = "a_backup_of_an_earlier_release_restores_what_is_intact";
+        tests.push(test(Suite::Upgrade, name, earlier_release));
+    }
+    tests
+}
+
+struct BackupFile {
+    _dir: tempfile::TempDir,
+    path: String,
+    passphrase: String,
+}
+
+impl BackupFile {
+    fn new() -> BackupFile {
+        let dir = tempfile::tempdir().unwrap();
+        let [path, passphrase] =
+            ["backup", "passphrase"].map(|name| format!("{}/{name}", dir.path().display()));
+        fs::write(&passphrase, "correct horse").unwrap();
+        BackupFile { _dir: dir, path, passphrase }
+    }
+
+    /// Backs up the cluster through one of its initial nodes, with the cluster's own release.
+    fn write(&self, cluster: &Cluster, node: usize) -> (bool, String) {
+        let dev = &cluster.world.cluster;
+        run(Command::new(&dev.ready.join_command[0])
+            .args(["cluster", "backup", &self.path, "--passphrase-file", &self.passphrase, "--disks"])
+            .env("DAYTONA_API_URL", dev.api(node))
+            .env("DAYTONA_API_KEY", &dev.ready.api_key))
+    }
+
+    fn restore_arguments(&self) -> [&str; 7] {
+        ["cluster", "restore", &self.path, "--passphrase-file", &self.passphrase, "--region", "eu"]
+    }
+
+    fn dry_run(&self) -> (bool, String) {
+        run(Command::new(ATOLL).args(self.restore_arguments()).arg("--dry-run"))
+    }
+
+    /// Replaces all nodes with one that is restored from this file.
+    fn restore(&self, cluster: &mut Cluster) {
+        while let Some(name) = cluster.nodes.first().map(|node| node.name.clone()) {
+            cluster.kill(&name);
+        }
+        ATOLL.clone_into(&mut cluster.world.cluster.ready.join_command[0]);
+        cluster.add(&self.restore_arguments()).unwrap();
+    }
+}
+
+/// Returns whether the command has succeeded, and all of its output.
+fn run(command: &mut Command) -> (bool, String) {
+    let output = command.output().unwrap();
+    (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+}
+
+/// Creates a sandbox without periodic checkpoints, whose file has the content `NAME-content`.
+fn create(cluster: &Cluster, name: &str, mut body: Value) -> String {
+    body["name"] = name.into();
+    body["labels"] = json!({ "atoll/checkpoint-interval": "0" });
+    let id = cluster.create(body);
+    cluster.exec(&id, &format!("printf {name}-content > file"));
+    id
+}
+
+#[track_caller]
+fn assert_file(cluster: &Cluster, id: &str, expected: &str) {
+    cluster.world.eventually(TIMEOUT, || {
+        let sandbox = cluster.sandbox(id);
+        if sandbox["desiredState"] != "started" {
+            cluster.try_post(&format!("/api/sandbox/{id}/start"), &json!({}));
+        }
+        (sandbox["state"] == "started", sandbox)
+    });
+    assert_eq!(cluster.exec(id, "cat file"), expected);
+}
+
+/// Flips a bit in each layer on the node that contains `text`, and returns whether there was one.
+fn corrupt(cluster: &Cluster, node: usize, text: &str) -> bool {
+    let mut is_found = false;
+    for entry in fs::read_dir(cluster.world.cluster.node(node).data_dir.join("store/blobs/sha256")).unwrap() {
+        let path = entry.unwrap().path();
+        if path.metadata().is_ok_and(|metadata| metadata.len() <= MAX_LAYER_BYTES)
+            && let Ok(mut blob) = fs::read(&path)
+            && let Some(offset) = blob.windows(text.len()).position(|window| window == text.as_bytes())
+        {
+            blob[offset] ^= 1;
+            fs::write(&path, blob).unwrap();
+            is_found = true;
+        }
+    }
+    is_found
+}
+
+/// Writes an OCI layout with one image, and returns the digest of its layer.
+fn write_layout(dir: &Path) -> String {
+    fs::create_dir_all(dir.join("blobs/sha256")).unwrap();
+    let blob = |kind: &str, content: &[u8]| {
+        let hex = hex::encode(Sha256::digest(content));
+        fs::write(dir.join("blobs/sha256").join(&hex), content).unwrap();
+        let media_type = format!("application/vnd.oci.image.{kind}");
+        json!({ "mediaType": media_type, "digest": format!("sha256:{hex}"), "size": content.len() })
+    };
+    let layer = blob("layer.v1.tar", &[0; 1024]);
+    let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+    let rootfs = json!({ "type": "layers", "diff_ids": [layer["digest"]] });
+    let config = json!({ "os": "linux", "architecture": architecture, "rootfs": rootfs });
+    let config = blob("config.v1+json", config.to_string().as_bytes());
+    let manifest = json!({ "schemaVersion": 2, "config": config, "layers": [layer] });
+    let manifest = blob("manifest.v1+json", manifest.to_string().as_bytes());
+    fs::write(dir.join("index.json"), json!({ "schemaVersion": 2, "manifests": [manifest] }).to_string())
+        .unwrap();
+    fs::write(dir.join("oci-layout"), r#"{"imageLayoutVersion":"1.0.0"}"#).unwrap();
+    layer["digest"].as_str().unwrap().to_owned()
+}
+
+fn every_kind_of_data() {
+    let (mut cluster, file) = (Cluster::start("eu"), BackupFile::new());
+    let layout = tempfile::tempdir().unwrap();
+    let layer = write_layout(layout.path());
+    cluster.atoll(&["image", "import", layout.path().to_str().unwrap(), "--name", "imported:1"]);
+    let images = cluster.atoll(&["image", "list"]).0;
+    assert!(images.contains("imported"), "{images}");
+    cluster.post("/api/volumes", json!({ "name": "shared" }));
+    let running =
+        create(&cluster, "running", json!({ "volumes": [{ "volumeId": "shared", "mountPath": "/data" }] }));
+    cluster.exec(&running, "printf volume-content > /data/file");
+    let [paused, archived] = ["paused", "archived"].map(|name| create(&cluster, name, json!({})));
+    cluster.act(&paused, "pause");
+    cluster.post(&format!("/api/sandbox/{archived}/snapshot"), json!({ "name": "saved" }));
+    let fork = cluster.act(&archived, "fork")["id"].as_str().unwrap().to_owned();
+    cluster.wait_for(&fork, "started");
+    cluster.exec(&fork, "printf fork-content > file");
+    cluster.act(&fork, "stop");
+    cluster.act(&archived, "stop");
+    cluster.act(&archived, "archive");
+    cluster.wait_for(&archived, "archived");
+    assert_eq!(cluster.sandbox(&running)["backupState"], "None");
+
+    let (is_complete, output) = file.write(&cluster, 0);
+    assert!(is_complete, "{output}");
+
+    let linked = cluster.create(json!({ "linkedSandbox": running, "autoDeleteInterval": 0 }));
+    let (is_complete, output) = file.write(&cluster, 0);
+    assert!(!is_complete && output.contains(&linked) && !output.contains(&running), "{output}");
+
+    file.restore(&mut cluster);
+    for (id, name) in [(&running, "running"), (&paused, "paused"), (&archived, "archived"), (&fork, "fork")] {
+        assert_file(&cluster, id, &format!("{name}-content"));
+    }
+    assert_eq!(cluster.exec(&running, "cat /data/file"), "volume-content");
+    assert_file(&cluster, &cluster.create(json!({ "snapshot": "saved" })), "archived-content");
+    assert_eq!(cluster.atoll(&["image", "list"]).0, images);
+    let blob = cluster.request(Method::GET, &format!("/v2/docker.io/library/imported/blobs/{layer}"));
+    assert_eq!(cluster.world.send(blob).expect(200).body.len(), 1024);
+}
+
+fn corrupt_replicas() {
+    let (mut cluster, file) = (Cluster::start("eu,eu,eu"), BackupFile::new());
+    cluster.post("/api/volumes", json!({ "name": "shared" }));
+    let user =
+        create(&cluster, "user", json!({ "volumes": [{ "volumeId": "shared", "mountPath": "/data" }] }));
+    cluster.exec(&user, "printf volume-content > /data/file");
+    let [repaired, lost, rewound] =
+        ["repaired", "lost", "rewound"].map(|name| create(&cluster, name, json!({})));
+    cluster.post(&format!("/api/sandbox/{rewound}/checkpoints"), json!({ "name": "earlier" }));
+    cluster.exec(&rewound, "printf later-content > file");
+    for id in [&user, &repaired, &lost, &rewound] {
+        cluster.act(id, "stop");
+    }
+
+    let through = (0..3).find(|node| corrupt(&cluster, *node, "repaired-content")).unwrap();
+    let (is_complete, output) = file.write(&cluster, through);
+    assert!(is_complete, "{output}");
+    let (is_intact, output) = file.dry_run();
+    assert!(is_intact && output.contains("intact and would restore 5 sandboxes"), "{output}");
+
+    for text in ["lost-content", "later-content", "volume-content"] {
+        cluster
+            .world
+            .eventually(TIMEOUT, || ((0..3).filter(|node| corrupt(&cluster, *node, text)).count() > 0, text));
+    }
+    let (is_complete, output) = file.write(&cluster, through);
+    assert!(!is_complete && output.contains("backup.previous-1"), "{output}");
+    let (_, report) = file.dry_run();
+    for output in [&output, &report] {
+        let named =
+            [lost.as_str(), &rewound, "volume shared", &repaired, &user].map(|name| output.contains(name));
+        assert_eq!(named, [true, true, true, false, false], "{output}");
+    }
+
+    file.restore(&mut cluster);
+    assert_file(&cluster, &repaired, "repaired-content");
+    assert_file(&cluster, &rewound, "rewound-content");
+    assert_file(&cluster, &user, "user-content");
+    assert_eq!(cluster.exec(&user, "ls /data"), "");
+    cluster.world.send(cluster.request(Method::GET, &format!("/api/sandbox/{lost}"))).expect(404);
+}
+
+/// Earlier releases copy a corrupt replica into the backup.
+fn earlier_release() {
+    let dev = DevCluster::start(Path::new(&fixture(RELEASED)), Runtime::Embedded, 1, "eu").unwrap();
+    let (mut cluster, file) = (Cluster::new(dev), BackupFile::new());
+    let [intact, damaged] = ["intact", "damaged"].map(|name| create(&cluster, name, json!({})));
+    for id in [&intact, &damaged] {
+        cluster.act(id, "stop");
+        cluster.world.eventually(TIMEOUT, || {
+            let sandbox = cluster.sandbox(id);
+            (sandbox["backupState"] == "Completed", sandbox)
+        });
+    }
+    assert!(corrupt(&cluster, 0, "damaged-content"));
+    let (is_complete, output) = file.write(&cluster, 0);
+    assert!(is_complete, "{output}");
+
+    let (is_intact, output) = file.dry_run();
+    assert!(!is_intact && output.contains(&damaged) && !output.contains(&intact), "{output}");
+    file.restore(&mut cluster);
+    assert_file(&cluster, &intact, "intact-content");
+}
