@@ -13,6 +13,7 @@ pub mod egress;
 pub mod file_link;
 pub mod ids;
 pub mod isolation;
+pub mod labels;
 pub mod permissions;
 pub mod preview_host;
 pub mod public_address;

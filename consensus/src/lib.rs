@@ -7,6 +7,7 @@ pub mod capture;
 pub mod clock;
 pub mod consensus;
 mod controllers;
+pub mod create;
 pub mod disk;
 pub mod expiry;
 pub mod feature;

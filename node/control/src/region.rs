@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use atoll_api::access::{Caller, Credential, SandboxFacts, Target, authorize};
 use atoll_api::ids::{RegionName, RequestId, SandboxId};
-use atoll_api::isolation::{DOCKER, ISOLATION, Isolation, wants_docker};
+use atoll_api::isolation::{DOCKER, ISOLATION};
+use atoll_api::labels::LabelSettings;
 use atoll_cluster::audit::AuditLog;
 use atoll_cluster::membership::peers::Peers;
 use atoll_cluster::owner::checkpoint_trigger::CheckpointTrigger;
@@ -66,12 +67,12 @@ impl RegionHandler {
         set: ops::SetLabels,
     ) -> Result<SandboxView, OpError> {
         let ops::SetLabels { sandbox, labels } = set;
-        let requested = Isolation::from_labels(&labels).map_err(OpError::BadRequest)?;
+        let requested = LabelSettings::parse(&labels).map_err(OpError::BadRequest)?;
         let view = self.find_for_update(caller, &sandbox).await?;
         let spec = &view.record.spec;
         let changed = [
-            (DOCKER, wants_docker(&labels) == Ok(Some(!spec.docker))),
-            (ISOLATION, requested.is_some_and(|requested| requested != spec.isolation)),
+            (DOCKER, requested.docker == Some(!spec.docker)),
+            (ISOLATION, requested.isolation.is_some_and(|isolation| isolation != spec.isolation)),
         ];
         if let Some((label, _)) = changed.into_iter().find(|(_, is_changed)| *is_changed) {
             let message = format!("{label} can be set only when a sandbox is created");

@@ -13,7 +13,7 @@ use atoll_ops::{OpError, OpResponse, SandboxReference, SshValidity, TypedOp};
 use crate::organizations::default_region;
 use crate::plane::{ControlPlane, not_found};
 use crate::requirements::{confirm_rejection, require_not_suspended};
-use crate::sandboxes::create::isolation_of;
+use crate::sandboxes::create::validate_isolation;
 use crate::sandboxes::egress::prepare_policy;
 
 impl ControlPlane {
@@ -62,7 +62,8 @@ impl ControlPlane {
         let sandbox = match &op {
             SandboxOp::Create(ops::Create(create)) => {
                 // Checked before forwarding, because the receiver may run an earlier release.
-                confirm_rejection(&self.cluster, || isolation_of(&self.cluster, caller, create)).await?;
+                confirm_rejection(&self.cluster, || validate_isolation(&self.cluster, caller, create))
+                    .await?;
                 if let Some(policy) = &create.egress.policy {
                     prepare_policy(&self.cluster, &self.region_handler.secrets, policy).await?;
                 }

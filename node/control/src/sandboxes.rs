@@ -14,7 +14,7 @@ mod links;
 mod lookup;
 mod names;
 mod partial_update;
-mod queue;
+mod placement;
 mod resources;
 mod saving;
 mod services;

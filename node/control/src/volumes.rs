@@ -12,6 +12,7 @@ use atoll_api::tokens::PreviewToken;
 use atoll_cluster::owner::moves::move_volume;
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
+use atoll_consensus::create::{BESIDE_VOLUMES, PlacementConstraint};
 use atoll_consensus::place::{Requirements, is_eligible};
 use atoll_consensus::state::region::{Intervals, NewSandbox, RegionCommand, VolumeAffinity};
 use atoll_ops::regional::{CreateVolume, Volume, VolumesOfRegion};
@@ -25,7 +26,6 @@ use tokio::time::Instant;
 
 use crate::plane::ControlPlane;
 use crate::region::RegionHandler;
-use crate::sandboxes::create::PlacementConstraint;
 use crate::sandboxes::disk::CAPTURE_TIMEOUT;
 
 /// A volume's process is idle, so only disk space is reserved.
@@ -337,5 +337,3 @@ fn moving() -> OpError {
     let message = "the sandbox is moving to the node of its volumes; try again".into();
     OpError::Unavailable { message, retry_after_s: 5 }
 }
-
-pub(crate) const BESIDE_VOLUMES: &str = "its volumes";

@@ -29,13 +29,18 @@ pub fn placement_exclusions(cluster: &ClusterGroup, region: &RegionGroup, peers:
         let suspended = state.organizations.iter().filter(|(_, record)| record.suspension(now_ms).is_some());
         suspended.map(|(organization_id, _)| *organization_id).collect()
     });
+    let reserve_before_ms = now_ms.saturating_sub(RESERVE_AFTER_MS);
+    Exclusions { organizations, reserve_before_ms, ..node_exclusions(region, peers) }
+}
+
+/// Returns the part of [`placement_exclusions`] that matters while no sandbox is queued.
+pub fn node_exclusions(region: &RegionGroup, peers: &Peers) -> Exclusions {
     let nodes = |lacks: &dyn Fn(NodeId) -> bool| {
         region.read(|state| state.nodes.keys().copied().filter(|node_id| lacks(*node_id)).collect())
     };
     let without_secrets = nodes(&|node_id| peers.cannot_link(node_id));
     let without_buckets = nodes(&|node_id| !peers.mounts_buckets(node_id));
-    let reserve_before_ms = now_ms.saturating_sub(RESERVE_AFTER_MS);
-    Exclusions { organizations, without_secrets, without_buckets, reserve_before_ms, ..Exclusions::default() }
+    Exclusions { without_secrets, without_buckets, ..Exclusions::default() }
 }
 
 impl RegionController {

@@ -5,14 +5,13 @@ use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
-use atoll_api::ids::{ClaimId, NodeId, OrganizationId, SandboxId};
+use atoll_api::ids::{ClaimId, NodeId, SandboxId, WarmPoolId};
 use atoll_api::sandbox::{Desired, SandboxSpec};
 use atoll_cluster::owner::claims::{ClaimRequest, ClaimResponse};
 use atoll_common::clock::now_ms;
 use atoll_common::traces;
-use atoll_consensus::place::Requirements;
 use atoll_consensus::state::region::{NewSandbox, NodeUsage, RegionCommand, RegionOutcome, RegionRejection};
-use atoll_consensus::warm::{PickRequest, pick_member, plan_evictions, plan_evictions_on};
+use atoll_consensus::warm::{PickRequest, pick_member, plan_evictions_on};
 use atoll_ops::*;
 use futures_util::future::join_all;
 use tracing::{info, warn};
@@ -56,14 +55,10 @@ impl RegionHandler {
     /// sandbox must be created.
     pub(crate) async fn claim(
         &self,
-        organization_id: OrganizationId,
+        pool_id: WarmPoolId,
         requested: &SandboxSpec,
         sandbox: &(dyn Fn(SandboxId) -> NewSandbox + Sync),
     ) -> Result<Option<SandboxView>, OpError> {
-        let pool = |state: &atoll_consensus::state::cluster::ClusterState| {
-            state.warm_pool_for(organization_id, &requested.snapshot, &self.region)
-        };
-        let Some(pool_id) = self.cluster.read(pool) else { return Ok(None) };
         for _ in 0..MAX_CLAIM_ATTEMPTS {
             let started = Instant::now();
             let loads = self.peers.loads();
@@ -138,20 +133,6 @@ impl RegionHandler {
         Ok(None)
     }
 
-    /// Evicts members to free capacity for a new sandbox, and returns their node. Returns `None` if eviction
-    /// would not help.
-    pub(crate) async fn evict_warm(
-        &self,
-        needs: Requirements,
-        refused_by: &BTreeSet<NodeId>,
-    ) -> Option<NodeId> {
-        let loads = self.peers.loads();
-        let eviction = self.group.read(|region| plan_evictions(region, &loads, needs, refused_by));
-        let (node_id, members) = eviction?;
-        self.retire(node_id, members).await;
-        Some(node_id)
-    }
-
     /// Evicts members so that an existing sandbox can run on its node. Returns `false` if eviction would not
     /// help.
     pub(crate) async fn evict_warm_for(&self, view: &SandboxView) -> bool {
@@ -173,7 +154,7 @@ impl RegionHandler {
 
     /// Retires the members that are still unclaimed. If that frees too little capacity, `apply` rejects the
     /// next proposal.
-    async fn retire(&self, node_id: NodeId, members: Vec<SandboxId>) {
+    pub(super) async fn retire(&self, node_id: NodeId, members: Vec<SandboxId>) {
         info!(%node_id, members = members.len(), "evicting warm pool members to free capacity");
         let retired = members
             .into_iter()

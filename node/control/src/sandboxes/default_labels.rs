@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use atoll_api::isolation::{DOCKER, Isolation};
+use atoll_api::labels::LabelSettings;
 use atoll_common::config::LabelRule;
 use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::SnapshotSource;
@@ -69,13 +70,13 @@ fn apply_rules(labels: &mut Labels, rules: &[LabelRule], names: &[String]) {
     }
 }
 
-/// Adds a label unless it is already set or contradicts another label.
+/// Adds a label unless it is already set, is invalid or contradicts another label.
 fn add_default(labels: &mut Labels, key: &str, value: &str) {
     if labels.contains_key(key) {
         return;
     }
     labels.insert(key.to_owned(), value.to_owned());
-    if Isolation::from_labels(labels).is_err() {
+    if LabelSettings::parse(labels).is_err() {
         labels.remove(key);
     }
 }

@@ -6,7 +6,9 @@ use atoll_api::access::Caller;
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_api::tokens::PreviewToken;
+use atoll_cluster::leader::queue::node_exclusions;
 use atoll_common::clock::now_ms;
+use atoll_consensus::create::PlacementConstraint;
 use atoll_consensus::place::{Requirements, is_eligible};
 use atoll_consensus::state::region::{
     CreateRequest, FORK_BATCH_MAX, ForkBatch, NewSandbox, RegionCommand, RegionRejection, SandboxRecord,
@@ -14,7 +16,6 @@ use atoll_consensus::state::region::{
 use atoll_ops::{OpError, SandboxView, regional as ops};
 use tracing::info;
 
-use super::create::PlacementConstraint;
 use super::disk_source::fork_source;
 use crate::region::{RegionHandler, SETTLE_TIMEOUT, map_rejection};
 
@@ -128,7 +129,8 @@ impl RegionHandler {
     ) -> Vec<NodeId> {
         let loads = self.peers.loads();
         let mut nodes: Vec<NodeId> = loads.keys().copied().collect();
-        nodes.retain(|node_id| *node_id != first && self.satisfies(*node_id, constraint));
+        let exclusions = node_exclusions(&self.group, &self.peers);
+        nodes.retain(|node_id| *node_id != first && constraint.allows(*node_id, &exclusions));
         self.group.read(|state| {
             nodes.retain(|node_id| is_eligible(state, &loads, *node_id, needs));
             nodes.sort_by_key(|node_id| state.usage(*node_id).sandboxes);

@@ -38,6 +38,23 @@ impl RegionHandler {
         self.find_latest(caller, sandbox).await
     }
 
+    /// Finds a sandbox, including one that timed out in the queue, so that clients can see why it is gone.
+    pub(crate) async fn find_including_timed_out(
+        &self,
+        caller: &Caller,
+        sandbox: &SandboxReference,
+    ) -> Result<SandboxView, OpError> {
+        let found = self.find_latest(caller, sandbox).await;
+        let (Err(OpError::NotFound(_)), SandboxReference::Id(sandbox_id)) = (&found, sandbox) else {
+            return found;
+        };
+        let timed_out = self.group.read(|region| {
+            let record = region.timed_out(caller.organization_id, *sandbox_id)?;
+            Some(self.view(*sandbox_id, record))
+        });
+        timed_out.map_or(found, Ok)
+    }
+
     pub(crate) fn find(&self, caller: &Caller, sandbox: &SandboxReference) -> Result<SandboxView, OpError> {
         self.group
             .read(|state| {

@@ -4,9 +4,9 @@ mod mounts;
 
 use std::collections::BTreeMap;
 
-use atoll_api::durability::{self, Durability, wakes_on_request};
+use atoll_api::durability;
 use atoll_api::egress;
-use atoll_api::isolation::Isolation;
+use atoll_api::labels::LabelSettings;
 use atoll_api::sandbox::Egress;
 use atoll_api_rest::{CreateBuildInfo, CreateSandbox as CreateBody};
 use atoll_ops::{BuildSpec, CreateSandbox, SandboxReference};
@@ -286,11 +286,7 @@ pub(crate) fn labels(labels: BTreeMap<String, String>) -> Result<BTreeMap<String
             )));
         }
     }
-    let invalid = |error: String| ApiError::Invalid(format!("labels: {error}"));
-    Durability::from_labels(&labels).map_err(invalid)?;
-    wakes_on_request(&labels).map_err(invalid)?;
-    durability::history_length(&labels).map_err(invalid)?;
-    Isolation::from_labels(&labels).map_err(invalid)?;
+    LabelSettings::parse(&labels).map_err(|error| ApiError::Invalid(format!("labels: {error}")))?;
     Ok(labels)
 }
 
@@ -354,8 +350,9 @@ mod tests {
 
         let (on_node_loss, on_partition) =
             (durability::OnNodeLoss::Keep, durability::OnPartition::KeepRunning);
-        let expected = Durability { on_node_loss, on_partition, checkpoint_interval_s: 0, copies: 2 };
-        assert_eq!(Durability::from_labels(&labels), Ok(expected));
+        let expected =
+            durability::Durability { on_node_loss, on_partition, checkpoint_interval_s: 0, copies: 2 };
+        assert_eq!(LabelSettings::parse(&labels).map(|settings| settings.durability), Ok(expected));
     }
 
     #[test]

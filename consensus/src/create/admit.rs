@@ -1,0 +1,140 @@
+//! Validates a create request against its organization and snapshot, and completes the sandbox's spec.
+
+use std::path::Path;
+
+use atoll_api::egress::EgressPolicy;
+use atoll_api::ids::{NodeId, OrganizationId};
+use atoll_api::isolation::{DOCKER_DATA, Isolation};
+use atoll_api::labels::LabelSettings;
+use atoll_api::sandbox::SandboxSpec;
+use uuid::Uuid;
+
+use super::{BESIDE_VOLUMES, CreateRejection, PlacementConstraint};
+use crate::Feature;
+use crate::state::cluster::{ClusterState, SnapshotRecord, SnapshotState};
+use crate::state::region::{NodeHealth, RegionNode, RegionState};
+
+/// A create request in which all names are resolved.
+#[derive(Debug, Clone)]
+pub struct SandboxRequest<'a> {
+    pub organization_id: OrganizationId,
+    /// [`admit`] sets `isolation` and `docker`.
+    pub spec: SandboxSpec,
+    pub settings: LabelSettings,
+    pub snapshot: &'a SnapshotRecord,
+    /// Whether to resume from the snapshot's memory image if possible.
+    pub resume_memory: bool,
+    /// How long to wait for capacity. If `None`, the organization's default applies.
+    pub queue_minutes: Option<u32>,
+    /// The node to prefer.
+    pub near: NodeId,
+    /// The node of the sandbox to link to.
+    pub linked_node: Option<NodeId>,
+    /// Whether the sandbox's secrets are old enough for every node to have them.
+    pub are_secrets_replicated: bool,
+}
+
+/// A valid request, which only lacks a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Admitted {
+    pub organization_id: OrganizationId,
+    pub spec: SandboxSpec,
+    /// The memory image to resume from. The owner checks later whether its gVisor version is compatible.
+    pub memory: Option<String>,
+    /// The snapshot whose image is not built yet.
+    pub pending_build: Option<Uuid>,
+    /// The node of the sandbox's volumes. The caller sets it once it has moved them to one node.
+    pub volume_node: Option<NodeId>,
+    pub(super) queue_minutes: Option<u32>,
+    pub(super) near: NodeId,
+    pub(super) linked_node: Option<NodeId>,
+    /// Whether the sandbox has secrets or an egress policy, including that of its organization.
+    pub(super) needs_egress_control: bool,
+    pub(super) are_secrets_replicated: bool,
+}
+
+impl Admitted {
+    pub fn constraint(&self) -> PlacementConstraint {
+        match (self.linked_node, self.volume_node) {
+            (Some(node_id), _) => PlacementConstraint::Pinned(node_id, "the one that it is linked to"),
+            (None, Some(node_id)) => PlacementConstraint::Pinned(node_id, BESIDE_VOLUMES),
+            // A node that mounts buckets can also inject secrets.
+            (None, None) if !self.spec.buckets.is_empty() => PlacementConstraint::WithBuckets(self.near),
+            (None, None) if self.needs_egress_control => PlacementConstraint::WithSecrets(self.near),
+            (None, None) => PlacementConstraint::Near(self.near),
+        }
+    }
+}
+
+pub fn admit(
+    cluster: &ClusterState,
+    region: &RegionState,
+    request: SandboxRequest<'_>,
+) -> Result<Admitted, CreateRejection> {
+    let memory = memory_image(cluster, region, &request);
+    let SandboxRequest { organization_id, mut spec, settings, snapshot, near, linked_node, .. } = request;
+    spec.docker = settings.has_docker();
+    spec.isolation = match memory {
+        Some(_) => Isolation::Gvisor,
+        None => check_isolation(cluster, organization_id, &settings)?.max(snapshot.isolation),
+    };
+    if settings.isolation.is_some_and(|requested| requested < snapshot.isolation) {
+        return Err(CreateRejection::WeakerThanSnapshot(spec.snapshot));
+    }
+    let mut mounts = spec.volumes.mounted().iter().chain(spec.buckets.iter().map(|bucket| &bucket.mount));
+    if spec.docker && mounts.any(|mount| Path::new(&mount.path).starts_with(DOCKER_DATA)) {
+        return Err(CreateRejection::MountHidesDocker);
+    }
+    let default_minutes = || cluster.organizations.get(&organization_id)?.default_queue_minutes;
+    // A linked sandbox must be placed with a sandbox that is running now.
+    let can_queue = linked_node.is_none() && cluster.supports(Feature::CreateQueue);
+    // A replica that lacks the organization assumes no policy. The sandbox's owner enforces it in either case.
+    let organization_policy = cluster.egress_policy(organization_id).ok().and_then(EgressPolicy::non_empty);
+    Ok(Admitted {
+        organization_id,
+        needs_egress_control: spec.needs_egress_control() || organization_policy.is_some(),
+        spec,
+        memory,
+        pending_build: (snapshot.state != SnapshotState::Active).then_some(snapshot.id),
+        volume_node: None,
+        queue_minutes: request.queue_minutes.or_else(default_minutes).filter(|_| can_queue),
+        near,
+        linked_node,
+        are_secrets_replicated: request.are_secrets_replicated,
+    })
+}
+
+/// Returns the isolation level that the labels and the organization ask for. Fails if a node on an older release
+/// might ignore it.
+pub fn check_isolation(
+    cluster: &ClusterState,
+    organization_id: OrganizationId,
+    settings: &LabelSettings,
+) -> Result<Isolation, CreateRejection> {
+    let required = cluster.required_isolation(organization_id);
+    let isolation = settings.isolation.unwrap_or(required);
+    if isolation < required {
+        return Err(CreateRejection::WeakerThanOrganization);
+    }
+    if !isolation.is_default() {
+        cluster.require(Feature::Isolation, "does not support isolation levels")?;
+    }
+    if settings.has_docker() {
+        cluster.require(Feature::DockerInSandbox, "does not support Docker in sandboxes")?;
+    }
+    Ok(isolation)
+}
+
+fn memory_image(
+    cluster: &ClusterState,
+    region: &RegionState,
+    request: &SandboxRequest<'_>,
+) -> Option<String> {
+    let SandboxRequest { settings, snapshot, resume_memory, .. } = request;
+    let is_wanted =
+        *resume_memory && settings.isolation != Some(Isolation::SharedKernel) && !settings.has_docker();
+    let memory = snapshot.memory.as_ref().filter(|_| is_wanted)?;
+    let can_resume = |node: &RegionNode| !node.isolation.is_default() && node.health == NodeHealth::Ready;
+    (cluster.supports(Feature::MemoryForks) && region.nodes.values().any(can_resume))
+        .then(|| memory.image.clone())
+}
