@@ -122,7 +122,7 @@ pub fn sandbox_id(sandbox: u64) -> SandboxId {
     SandboxId::new(Simulation::ordinal(), random)
 }
 
-pub fn create(sandbox: u64, node: u64, unique: u64) -> RegionCommand {
+pub fn new_sandbox(sandbox: u64, node: u64, unique: u64) -> NewSandbox {
     let sandbox_spec = SandboxSpec {
         snapshot: "sim".to_owned(),
         image: "sim".to_owned(),
@@ -141,7 +141,7 @@ pub fn create(sandbox: u64, node: u64, unique: u64) -> RegionCommand {
         services: Default::default(),
         dir_redirects: false,
     };
-    let new = NewSandbox {
+    NewSandbox {
         organization_id: OrganizationId(Uuid::nil()),
         name: format!("{sandbox}-{unique}"),
         spec: sandbox_spec,
@@ -159,7 +159,11 @@ pub fn create(sandbox: u64, node: u64, unique: u64) -> RegionCommand {
         request: None,
         memory: None,
         node_id: NodeId(node),
-    };
+    }
+}
+
+pub fn create(sandbox: u64, node: u64, unique: u64) -> RegionCommand {
+    let new = new_sandbox(sandbox, node, unique);
     RegionCommand::CreateSandbox { sandbox_id: sandbox_id(sandbox), sandbox: Box::new(new), now_ms: 0 }
 }
 

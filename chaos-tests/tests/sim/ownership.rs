@@ -4,6 +4,7 @@
 //!
 //! Each `InjectedBug` is a plausible implementation mistake that the simulation must detect.
 
+mod creates;
 mod machine;
 mod observer;
 mod users;
@@ -175,12 +176,7 @@ impl Region {
         }
         sleep(Duration::from_secs(2)).await;
         for sandbox in 0..VOLUME {
-            let group = region
-                .simulation
-                .node(NodeId(1))
-                .region(&Simulation::region())
-                .expect("every node hosts the region");
-            let created = group.propose(create(sandbox, 1 + sandbox % size, sandbox)).await;
+            let created = region.create(sandbox, NodeId(1 + sandbox % size)).await;
             created.expect("no fault has been injected yet");
         }
         region.create_volume_and_user().await;
