@@ -12,6 +12,7 @@ use std::fmt;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 
+use crate::runner::RunnerEgress;
 use crate::sandbox::Egress;
 
 pub use log::{EgressEvent, EgressLog, Protocol, RuleSource};
@@ -47,7 +48,7 @@ pub enum AllowedEgress {
 
 impl AllowedEgress {
     /// Computes the policy. Fails only if `egress` was not produced by an [`EgressUpdate`].
-    pub fn from_egress(egress: &Egress) -> Result<AllowedEgress, EgressError> {
+    pub fn from_egress(egress: &RunnerEgress) -> Result<AllowedEgress, EgressError> {
         if egress.block_all {
             return Ok(AllowedEgress::Nothing);
         }
@@ -288,6 +289,10 @@ mod tests {
         Egress { cidrs_as_given: None, domains_as_given: None, ..changed }
     }
 
+    fn allowed(egress: &Egress) -> Result<AllowedEgress, EgressError> {
+        AllowedEgress::from_egress(&egress.clone().into())
+    }
+
     fn allow_lists(cidrs: &[&str], domains: &[&str]) -> Egress {
         let owned = |list: &[&str]| list.iter().map(|entry| (*entry).to_owned()).collect();
         Egress { cidrs: owned(cidrs), domains: owned(domains), ..Egress::default() }
@@ -462,9 +467,9 @@ mod tests {
             EgressUpdate { block_all: Some(false), networks: Some(""), domains: Some(""), proxy: None },
         ] {
             let egress = apply(&Egress::default(), change);
-            assert_eq!(AllowedEgress::from_egress(&egress), Ok(AllowedEgress::Nothing));
+            assert_eq!(allowed(&egress), Ok(AllowedEgress::Nothing));
             let opened = apply(&egress, EgressUpdate { block_all: Some(false), ..EgressUpdate::default() });
-            assert_eq!(AllowedEgress::from_egress(&opened), Ok(AllowedEgress::All));
+            assert_eq!(allowed(&opened), Ok(AllowedEgress::All));
         }
         // An empty list does not affect the entries of the other list.
         let egress = apply(
@@ -507,14 +512,14 @@ mod tests {
 
     #[test]
     fn egress_maps_to_effective_policy() {
-        assert_eq!(AllowedEgress::from_egress(&Egress::default()), Ok(AllowedEgress::All));
+        assert_eq!(allowed(&Egress::default()), Ok(AllowedEgress::All));
         let blocked = Egress { block_all: true, ..allow_lists(&["10.0.0.0/8"], &[]) };
-        assert_eq!(AllowedEgress::from_egress(&blocked), Ok(AllowedEgress::Nothing));
+        assert_eq!(allowed(&blocked), Ok(AllowedEgress::Nothing));
         let expected = AllowedEgress::Only {
             networks: vec!["10.0.0.0/8".parse().unwrap()],
             domains: vec![Domain::Wildcard("a.org".into())],
         };
-        assert_eq!(AllowedEgress::from_egress(&allow_lists(&["10.0.0.0/8"], &["*.a.org"])), Ok(expected));
-        assert!(AllowedEgress::from_egress(&allow_lists(&["nonsense"], &[])).is_err());
+        assert_eq!(allowed(&allow_lists(&["10.0.0.0/8"], &["*.a.org"])), Ok(expected));
+        assert!(allowed(&allow_lists(&["nonsense"], &[])).is_err());
     }
 }

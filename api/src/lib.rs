@@ -17,6 +17,7 @@ pub mod labels;
 pub mod permissions;
 pub mod preview_host;
 pub mod public_address;
+pub mod runner;
 pub mod sandbox;
 pub mod sandbox_token;
 pub mod secrets;

@@ -12,7 +12,7 @@ use crate::isolation::Isolation;
 use crate::services::DeclaredServices;
 
 /// Everything needed to recreate the sandbox on another node. Only `egress`, `resources`, `secrets` and
-/// `services` can change after creation.
+/// `services` can change after creation. The owner derives a [`crate::runner::RunnerSpec`] from it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SandboxSpec {
     /// Name of the snapshot in the catalogue, as the user gave it.
@@ -54,10 +54,6 @@ pub struct SandboxSpec {
     /// support this field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub docker: bool,
-    /// Whether the sandbox's disk may use overlayfs redirects for renamed directories. 0.2.0 cannot checkpoint
-    /// them, so the owner sets this for its runner only once a rollback is impossible.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub dir_redirects: bool,
 }
 
 impl SandboxSpec {
@@ -103,7 +99,7 @@ pub struct VolumeMount {
     pub read_only: bool,
 }
 
-fn yes() -> bool {
+pub(crate) fn yes() -> bool {
     true
 }
 
@@ -144,38 +140,11 @@ pub struct Egress {
     /// Applies in addition to the allow lists. Set only if all nodes support egress policies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<Box<EgressPolicy>>,
-    /// Set only in the spec that the owner sends to its runner, never in the sandbox record.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub organization_policy: Option<Box<EgressPolicy>>,
-    /// Set only in the spec that the owner sends to its runner, never in the sandbox record.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub interception: Option<Interception>,
-}
-
-/// The outbound connections that the node intercepts to inject secrets and enforce egress rules.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Interception {
-    /// The TCP ports to intercept, for destinations outside the host.
-    pub ports: Vec<u16>,
-    /// The certificate of the CA used to terminate TLS. Programs in the sandbox must trust it.
-    pub authority_pem: String,
 }
 
 impl Egress {
-    pub fn policies(&self) -> impl Iterator<Item = &EgressPolicy> {
-        self.organization_policy.as_deref().into_iter().chain(self.policy.as_deref())
-    }
-
     pub fn has_policy(&self) -> bool {
-        self.policies().next().is_some()
-    }
-
-    pub fn intercepted_ports(&self) -> &[u16] {
-        self.interception.as_ref().map_or(&[], |interception| &interception.ports)
-    }
-
-    pub fn authority_pem(&self) -> Option<&str> {
-        self.interception.as_ref().map(|interception| interception.authority_pem.as_str())
+        self.policy.is_some()
     }
 }
 

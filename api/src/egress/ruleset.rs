@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use super::{
     Action, AllowedEgress, EgressError, EgressPolicy, HttpRequest, Network, Rule, RuleSource, Target,
 };
-use crate::sandbox::Egress;
+use crate::runner::RunnerEgress;
 
 /// The ports on which HTTP rules apply.
 pub const HTTP_PORTS: [u16; 2] = [80, 443];
@@ -50,7 +50,7 @@ struct Traffic<'a> {
 
 impl Ruleset {
     /// Fails only if the allow lists were not produced by an [`super::EgressUpdate`].
-    pub fn new(egress: &Egress) -> Result<Ruleset, EgressError> {
+    pub fn new(egress: &RunnerEgress) -> Result<Ruleset, EgressError> {
         let layers = [
             (RuleSource::Organization, egress.organization_policy.as_deref().cloned()),
             (RuleSource::Allowlist, allowlist_policy(AllowedEgress::from_egress(egress)?)),
@@ -271,7 +271,7 @@ mod tests {
     fn ruleset(organization: &[&str], sandbox: &[&str]) -> Ruleset {
         let parse = |rules: &[&str]| EgressPolicy::parse(rules, Action::Allow, false).unwrap().non_empty();
         let (organization_policy, policy) = (parse(organization), parse(sandbox));
-        Ruleset::new(&Egress { organization_policy, policy, ..Egress::default() }).unwrap()
+        Ruleset::new(&RunnerEgress { organization_policy, policy, ..RunnerEgress::default() }).unwrap()
     }
 
     #[test]

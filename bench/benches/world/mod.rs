@@ -50,7 +50,6 @@ pub fn create(number: u64) -> RegionCommand {
             isolation: Default::default(),
             docker: false,
             services: Default::default(),
-            dir_redirects: false,
         },
         labels: [("team".into(), "research".into())].into(),
         public: false,

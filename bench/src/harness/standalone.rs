@@ -7,7 +7,8 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use atoll_api::access::Target;
 use atoll_api::ids::{Generation, NodeId, RegionOrdinal, SandboxId};
-use atoll_api::sandbox::{Desired, Egress, Phase, Resources, SandboxSpec};
+use atoll_api::runner::{RunnerEgress, RunnerSpec};
+use atoll_api::sandbox::{Desired, Phase, Resources};
 use atoll_images::store::{Store, StoreConfig};
 use atoll_reconciler::{Assignment, Origin, ReportKind, Runner, RunnerConfig, RunnerHandle};
 use atoll_runtime::ByteStream;
@@ -51,7 +52,7 @@ pub struct Standalone {
     pub runtime: Arc<EmbeddedRuntime>,
     runner: RunnerHandle,
     reports: mpsc::Receiver<atoll_reconciler::Report>,
-    spec: Arc<SandboxSpec>,
+    spec: Arc<RunnerSpec>,
     /// Declared last, so that it is deleted after everything in it is unmounted.
     _dir: tempfile::TempDir,
 }
@@ -99,14 +100,14 @@ impl Standalone {
         let runner = RunnerConfig::new(dir.path().join("data"), daemon);
         let runner = Runner::start(runner, runtime.clone(), store, sender).await?;
         runner.wait_until_scanned().await;
-        let spec = SandboxSpec {
+        let spec = RunnerSpec {
             snapshot: options.image.clone(),
             image: options.image.clone(),
             user: "daytona".into(),
             env: [("ATOLL_BENCH".to_owned(), "yes".to_owned())].into(),
             entrypoint: Vec::new(),
             resources: Resources { cpu: CPU, memory_gib: MEMORY_GIB, disk_gib: DISK_GIB },
-            egress: Egress::default(),
+            egress: RunnerEgress::default(),
             allow_sudo: true,
             link: None,
             volumes: Default::default(),

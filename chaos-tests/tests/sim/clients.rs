@@ -139,7 +139,6 @@ pub fn new_sandbox(sandbox: u64, node: u64, unique: u64) -> NewSandbox {
         isolation: Default::default(),
         docker: false,
         services: Default::default(),
-        dir_redirects: false,
     };
     NewSandbox {
         organization_id: OrganizationId(Uuid::nil()),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use atoll_api::egress::{Action, EgressPolicy, Ruleset};
-use atoll_api::sandbox::Egress;
+use atoll_api::runner::RunnerEgress;
 use http::Request;
 use hyper_util::rt::TokioIo;
 use tokio::io::AsyncReadExt;
@@ -15,7 +15,10 @@ const READ_DOCS: &str = "allow GET api.example.org/docs/**";
 
 fn set_rules(world: &World, rules: &[&str], default: Action) {
     let policy = EgressPolicy::parse(rules, default, true).unwrap().non_empty();
-    world.guest.rules.send_replace(Arc::new(Ruleset::new(&Egress { policy, ..Egress::default() }).unwrap()));
+    world
+        .guest
+        .rules
+        .send_replace(Arc::new(Ruleset::new(&RunnerEgress { policy, ..RunnerEgress::default() }).unwrap()));
 }
 
 fn request(method: &str, host: &str, path: &str) -> http::request::Builder {

@@ -34,6 +34,5 @@ pub fn spec_of(create: &CreateSandbox, snapshot_name: String, snapshot: Snapshot
         isolation: snapshot.isolation,
         docker: false,
         services: Default::default(),
-        dir_redirects: false,
     }
 }

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::ids::{Generation, SandboxId};
-use atoll_api::sandbox::{Desired, Phase, Resources, SandboxSpec};
+use atoll_api::runner::RunnerSpec;
+use atoll_api::sandbox::{Desired, Phase, Resources};
 use atoll_api::termination::FailureCause;
 
 use atoll_runtime::{CommittedImage, Incarnation};
@@ -14,7 +15,7 @@ use atoll_runtime::{CommittedImage, Incarnation};
 pub struct Assignment {
     pub sandbox_id: SandboxId,
     pub generation: Generation,
-    pub spec: Arc<SandboxSpec>,
+    pub spec: Arc<RunnerSpec>,
     pub desired: Desired,
     /// Counts changes of `desired`. A failed sandbox is retried when it grows.
     pub desired_version: u64,

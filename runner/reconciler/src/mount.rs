@@ -20,7 +20,8 @@ use std::time::Duration;
 
 use atoll_api::daemon::{DaemonConfig, Hello, Trust};
 use atoll_api::ids::Generation;
-use atoll_api::sandbox::{SandboxSpec, Volumes};
+use atoll_api::runner::RunnerSpec;
+use atoll_api::sandbox::Volumes;
 use rand::RngCore;
 use sha2::{Digest, Sha256};
 use tokio::io::AsyncReadExt;
@@ -104,7 +105,7 @@ impl Mounts {
     }
 
     /// Returns the CA certificates that the sandbox's programs must trust.
-    pub fn trust_of(&self, spec: &SandboxSpec) -> Option<Trust> {
+    pub fn trust_of(&self, spec: &RunnerSpec) -> Option<Trust> {
         let authority_pem = spec.egress.authority_pem()?.to_owned();
         Some(Trust { authority_pem, roots_pem: self.roots_pem.to_string() })
     }
@@ -140,7 +141,7 @@ impl Mounts {
     pub fn prepare_start(
         &self,
         incarnation: Incarnation,
-        spec: &SandboxSpec,
+        spec: &RunnerSpec,
     ) -> Result<HelloListener, RuntimeError> {
         let mount = self.prepare(incarnation)?;
         let secret = Secret::generate();

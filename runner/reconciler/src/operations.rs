@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use atoll_api::access::Target;
 use atoll_api::daemon::Identity;
-use atoll_api::sandbox::SandboxSpec;
+use atoll_api::runner::RunnerSpec;
 use atoll_images::ImageSource;
 use atoll_runtime::{CommittedImage, Exit, Image, Incarnation, MountDir, Runtime, RuntimeError, blocking};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -107,7 +107,7 @@ impl Operations {
         }
     }
 
-    async fn create(&self, incarnation: Incarnation, spec: &SandboxSpec) -> Result<(), OperationError> {
+    async fn create(&self, incarnation: Incarnation, spec: &RunnerSpec) -> Result<(), OperationError> {
         let mounts = self.mounts.clone();
         let (mount_dir, image) = tokio::join!(
             blocking(move || MountDir::open(&mounts.prepare(incarnation)?)),
@@ -153,7 +153,7 @@ impl Operations {
         import_image(&*self.runtime, &*self.images, &image).await
     }
 
-    async fn start(&self, incarnation: Incarnation, spec: Arc<SandboxSpec>) -> Result<(), OperationError> {
+    async fn start(&self, incarnation: Incarnation, spec: Arc<RunnerSpec>) -> Result<(), OperationError> {
         self.open_buckets(incarnation, &spec).await?;
         let launched = launch(&*self.runtime, &self.mounts, incarnation, spec).await;
         if matches!(launched, Err(OperationError::Transient(_))) {
@@ -175,14 +175,14 @@ impl Operations {
 
     /// Passes bucket credentials to the runtime, which holds them only in memory. Call this before any
     /// operation that may mount the buckets.
-    async fn open_buckets(&self, incarnation: Incarnation, spec: &SandboxSpec) -> Result<(), RuntimeError> {
+    async fn open_buckets(&self, incarnation: Incarnation, spec: &RunnerSpec) -> Result<(), RuntimeError> {
         if spec.buckets.is_empty() {
             return Ok(());
         }
         self.runtime.open_buckets(incarnation, &spec.buckets).await
     }
 
-    async fn adopt(&self, incarnation: Incarnation, spec: &SandboxSpec) -> Result<(), OperationError> {
+    async fn adopt(&self, incarnation: Incarnation, spec: &RunnerSpec) -> Result<(), OperationError> {
         let mounts = self.mounts.clone();
         let secrets =
             blocking(move || Ok((mounts.secret(incarnation), mounts.parent_secret(incarnation)))).await?;
@@ -228,7 +228,7 @@ impl Operations {
     async fn rekey_fork(
         &self,
         incarnation: Incarnation,
-        spec: &SandboxSpec,
+        spec: &RunnerSpec,
         parent_secret: &Secret,
         new_secret: &Secret,
     ) -> Result<(), OperationError> {
@@ -253,7 +253,7 @@ impl Operations {
         memory_image::save(&*self.runtime, &*self.images, &self.mounts, incarnation, name).await
     }
 
-    async fn identify(&self, incarnation: Incarnation, spec: &SandboxSpec) -> Result<(), OperationError> {
+    async fn identify(&self, incarnation: Incarnation, spec: &RunnerSpec) -> Result<(), OperationError> {
         let secret = self.dial_targets.secret(incarnation);
         let secret = secret.ok_or_else(|| OperationError::Transient("the sandbox is not ready".into()))?;
         self.update_identity(incarnation, spec, &secret).await
@@ -262,7 +262,7 @@ impl Operations {
     async fn update_identity(
         &self,
         incarnation: Incarnation,
-        spec: &SandboxSpec,
+        spec: &RunnerSpec,
         secret: &Secret,
     ) -> Result<(), OperationError> {
         let identity = Identity {
@@ -322,7 +322,7 @@ pub(crate) async fn launch(
     runtime: &dyn Runtime,
     mounts: &Mounts,
     incarnation: Incarnation,
-    spec: Arc<SandboxSpec>,
+    spec: Arc<RunnerSpec>,
 ) -> Result<Secret, OperationError> {
     let mounts = mounts.clone();
     let listener = blocking(move || mounts.prepare_start(incarnation, &spec)).await?;

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_api::sandbox::{Egress, Resources, SandboxSpec};
+use atoll_api::runner::{RunnerEgress, RunnerSpec};
+use atoll_api::sandbox::Resources;
 use atoll_runtime::{Incarnation, blocking};
 use tokio::time::{sleep, timeout};
 
@@ -68,15 +69,15 @@ async fn step(operations: &Operations, operation: Operation) -> Result<(), Opera
     }
 }
 
-fn spec(image: &str) -> SandboxSpec {
-    SandboxSpec {
+fn spec(image: &str) -> RunnerSpec {
+    RunnerSpec {
         snapshot: "probe".to_owned(),
         image: image.to_owned(),
         user: "root".to_owned(),
         env: BTreeMap::new(),
         entrypoint: Vec::new(),
         resources: Resources { cpu: 1, memory_gib: 1, disk_gib: 1 },
-        egress: Egress { block_all: true, ..Egress::default() },
+        egress: RunnerEgress { block_all: true, ..RunnerEgress::default() },
         allow_sudo: false,
         link: None,
         volumes: Default::default(),

@@ -22,7 +22,8 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use atoll_api::ids::{Generation, NodeId};
-use atoll_api::sandbox::{Egress, Resources, SandboxSpec};
+use atoll_api::runner::{RunnerEgress, RunnerSpec};
+use atoll_api::sandbox::Resources;
 use bollard::models::{ContainerSummary, ContainerSummaryStateEnum, NetworkCreateRequest};
 use bollard::query_parameters as query;
 use futures_util::{StreamExt, stream};
@@ -394,7 +395,7 @@ impl Runtime for DockerRuntime {
     async fn create(
         &self,
         incarnation: Incarnation,
-        spec: &SandboxSpec,
+        spec: &RunnerSpec,
         image: &Image,
         mount_dir: &MountDir,
     ) -> Result<(), RuntimeError> {
@@ -483,7 +484,7 @@ impl Runtime for DockerRuntime {
         commit::commit(&self.engine, &self.config.container_name(incarnation), name).await.map(Some)
     }
 
-    async fn set_egress(&self, incarnation: Incarnation, egress: &Egress) -> Result<(), RuntimeError> {
+    async fn set_egress(&self, incarnation: Incarnation, egress: &RunnerEgress) -> Result<(), RuntimeError> {
         let name = self.config.container_name(incarnation);
         egress::set(&self.engine, &self.config.network, &name, egress).await
     }

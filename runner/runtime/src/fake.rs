@@ -12,7 +12,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use atoll_api::access::DAEMON_PORT;
 use atoll_api::daemon::{DaemonConfig, Hello, Identity, PREAMBLE_BYTES, owner_preamble, preamble};
-use atoll_api::sandbox::{Egress, Resources, SandboxSpec};
+use atoll_api::runner::{RunnerEgress, RunnerSpec};
+use atoll_api::sandbox::Resources;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use sha2::{Digest as _, Sha256};
@@ -104,7 +105,7 @@ struct Host {
 }
 
 struct FakeSandbox {
-    spec: SandboxSpec,
+    spec: RunnerSpec,
     image: Image,
     mount_dir: PathBuf,
     paused: bool,
@@ -163,7 +164,7 @@ impl FakeRuntime {
     }
 
     /// Adds a stopped container of this node, as an earlier runner may have left it.
-    pub fn insert_stopped(&self, incarnation: Incarnation, spec: SandboxSpec) {
+    pub fn insert_stopped(&self, incarnation: Incarnation, spec: RunnerSpec) {
         self.host().sandboxes.insert(incarnation, FakeSandbox::new(spec, PathBuf::new()));
     }
 
@@ -184,7 +185,7 @@ impl FakeRuntime {
         self.host().sandboxes.get(&incarnation).is_some_and(|sandbox| sandbox.config.is_some())
     }
 
-    pub fn spec(&self, incarnation: Incarnation) -> Option<SandboxSpec> {
+    pub fn spec(&self, incarnation: Incarnation) -> Option<RunnerSpec> {
         self.host().sandboxes.get(&incarnation).map(|sandbox| sandbox.spec.clone())
     }
 
@@ -266,7 +267,7 @@ impl Host {
 }
 
 impl FakeSandbox {
-    fn new(spec: SandboxSpec, mount_dir: PathBuf) -> FakeSandbox {
+    fn new(spec: RunnerSpec, mount_dir: PathBuf) -> FakeSandbox {
         FakeSandbox {
             image: Image::named(&spec.image),
             spec,
@@ -325,7 +326,7 @@ impl Runtime for FakeRuntime {
     async fn create(
         &self,
         incarnation: Incarnation,
-        spec: &SandboxSpec,
+        spec: &RunnerSpec,
         image: &Image,
         mount_dir: &MountDir,
     ) -> Result<(), RuntimeError> {
@@ -428,7 +429,7 @@ impl Runtime for FakeRuntime {
         Ok(host.sandboxes.get(&incarnation).ok_or(RuntimeError::NotFound)?.image.clone())
     }
 
-    async fn set_egress(&self, incarnation: Incarnation, egress: &Egress) -> Result<(), RuntimeError> {
+    async fn set_egress(&self, incarnation: Incarnation, egress: &RunnerEgress) -> Result<(), RuntimeError> {
         self.record_call(FakeCall::SetEgress, Some(incarnation)).await?;
         let mut host = self.host();
         let sandbox = host.sandboxes.get_mut(&incarnation).ok_or(RuntimeError::NotFound)?;

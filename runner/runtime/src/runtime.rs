@@ -9,7 +9,8 @@ use async_trait::async_trait;
 use atoll_api::buckets::BucketMount;
 use atoll_api::egress::{EgressEvent, EgressLog};
 use atoll_api::ids::{Generation, RegionOrdinal, SandboxId};
-use atoll_api::sandbox::{Egress, Resources, SandboxSpec};
+use atoll_api::runner::{RunnerEgress, RunnerSpec};
+use atoll_api::sandbox::Resources;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
@@ -138,7 +139,7 @@ pub trait Runtime: Send + Sync + 'static {
     async fn create(
         &self,
         incarnation: Incarnation,
-        spec: &SandboxSpec,
+        spec: &RunnerSpec,
         image: &Image,
         mount_dir: &MountDir,
     ) -> Result<(), RuntimeError>;
@@ -239,7 +240,7 @@ pub trait Runtime: Send + Sync + 'static {
         Ok(None)
     }
     /// Replaces the egress policy, both immediately and for later starts.
-    async fn set_egress(&self, incarnation: Incarnation, egress: &Egress) -> Result<(), RuntimeError>;
+    async fn set_egress(&self, incarnation: Incarnation, egress: &RunnerEgress) -> Result<(), RuntimeError>;
     /// Replaces the resource limits, both immediately and for later starts. A disk never shrinks. Growing it
     /// fails with `Spec`, and changes nothing, unless the sandbox is stopped.
     async fn resize(&self, incarnation: Incarnation, resources: &Resources) -> Result<(), RuntimeError>;
@@ -268,7 +269,7 @@ pub trait Runtime: Send + Sync + 'static {
     /// Connects to a port on the sandbox's own loopback, from inside its network namespace. Returns the socket itself,
     /// so that it can be passed to another process.
     async fn dial(&self, incarnation: Incarnation, port: u16) -> Result<TcpStream, RuntimeError>;
-    /// Waits for a sandbox's next connection to one of its [`Egress::intercepted_ports`]. Never completes if
+    /// Waits for a sandbox's next connection to one of its [`RunnerEgress::intercepted_ports`]. Never completes if
     /// the runtime cannot intercept connections.
     async fn outgoing(&self) -> Result<Outgoing, RuntimeError> {
         std::future::pending().await

@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use atoll_api::access::Target;
 use atoll_api::ids::{Generation, NodeId};
-use atoll_api::sandbox::{Desired, Egress, Phase, Resources, SandboxSpec};
+use atoll_api::runner::{RunnerEgress, RunnerSpec};
+use atoll_api::sandbox::{Desired, Phase, Resources};
 use atoll_images::EngineImages;
 use atoll_images::store::{Reference, Registries, Store, StoreConfig};
 use atoll_reconciler::RunnerDialError;
@@ -174,7 +175,7 @@ async fn sandbox_has_limits_and_no_privileges() {
     let host = Host::new();
     let mut harness = host.harness().await;
     harness.place(1, spec(IMAGE));
-    harness.place(2, SandboxSpec { allow_sudo: false, ..spec(IMAGE) });
+    harness.place(2, RunnerSpec { allow_sudo: false, ..spec(IMAGE) });
     harness.until_running(1).await;
     eventually("both run", async || harness.runner.status().counts.serving == 2).await;
 
@@ -209,7 +210,7 @@ async fn sandbox_cannot_reach_host_neighbours_or_metadata() {
     let (host, other) = (Host::new(), Host::new());
     let (mut harness, mut other_harness) = (host.harness().await, other.harness().await);
     // Listen on all of the sandbox's addresses, so that only the firewall can block a connection.
-    let web = || SandboxSpec { env: [("PUBLIC_PORT".into(), "81".into())].into(), ..spec(IMAGE) };
+    let web = || RunnerSpec { env: [("PUBLIC_PORT".into(), "81".into())].into(), ..spec(IMAGE) };
     for number in [1, 2] {
         harness.place(number, web());
     }
@@ -290,9 +291,12 @@ fn host_address() -> String {
 async fn dial_reaches_localhost_with_and_without_network() {
     let host = Host::new();
     let mut harness = host.harness().await;
-    let listening = || SandboxSpec { env: [("LOCALHOST_PORT".into(), "3000".into())].into(), ..spec(IMAGE) };
+    let listening = || RunnerSpec { env: [("LOCALHOST_PORT".into(), "3000".into())].into(), ..spec(IMAGE) };
     harness.place(1, listening());
-    harness.place(2, SandboxSpec { egress: Egress { block_all: true, ..Egress::default() }, ..listening() });
+    harness.place(
+        2,
+        RunnerSpec { egress: RunnerEgress { block_all: true, ..RunnerEgress::default() }, ..listening() },
+    );
     eventually("both run", async || harness.runner.status().counts.serving == 2).await;
     harness.sync();
 
@@ -371,7 +375,7 @@ async fn resize_applies_to_running_and_stopped_sandboxes() {
 async fn sandbox_failure_is_reported_with_reason() {
     let host = Host::new();
     let mut harness = host.harness().await;
-    harness.place(1, SandboxSpec { env: [("QUIT".into(), "yes".into())].into(), ..spec(IMAGE) });
+    harness.place(1, RunnerSpec { env: [("QUIT".into(), "yes".into())].into(), ..spec(IMAGE) });
     let reason = harness.until_failed(1).await;
     assert!(reason.contains("exit code 3"), "{reason}");
 

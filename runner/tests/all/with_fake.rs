@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use atoll_api::access::Target;
 use atoll_api::ids::Generation;
-use atoll_api::sandbox::{Desired, Phase, SandboxSpec};
+use atoll_api::runner::RunnerSpec;
+use atoll_api::sandbox::{Desired, Phase};
 use atoll_images::store::{ConfigChange, Registries, Store, StoreConfig};
 use atoll_reconciler::{Origin, ReadyError, ReportKind, RunnerConfig, RunnerDialError};
 use atoll_runtime::fake::{FakeCall, FakeDaemon, FakeLayer, FakeRuntime, Fault};
@@ -17,7 +18,7 @@ use crate::world::{Harness, TestDir, eventually, incarnation, sandbox, spec};
 
 const DAEMON: &[u8] = b"not run by the fake";
 
-fn test_spec() -> SandboxSpec {
+fn test_spec() -> RunnerSpec {
     spec("image")
 }
 
@@ -482,7 +483,7 @@ async fn concurrent_creates_all_succeed() {
 
 fn claim(harness: &mut Harness, number: u8, user: &str) -> u64 {
     let assignment = harness.assignments.get_mut(&number).unwrap();
-    let mut spec = SandboxSpec::clone(&assignment.spec);
+    let mut spec = RunnerSpec::clone(&assignment.spec);
     spec.user = user.into();
     spec.env = [("COLOR".to_owned(), "blue".to_owned())].into();
     spec.egress.block_all = true;

@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use atoll_api::ids::{Generation, RegionOrdinal, SandboxId};
-use atoll_api::sandbox::{Desired, Phase, Resources, SandboxSpec};
+use atoll_api::runner::RunnerSpec;
+use atoll_api::sandbox::{Desired, Phase, Resources};
 use atoll_images::{EngineImages, ImageSource};
 use atoll_reconciler::{
     Assignment, CaptureRequest, Origin, Report, ReportKind, Runner, RunnerConfig, RunnerHandle,
@@ -34,8 +35,8 @@ pub fn incarnation(number: u8, generation: u64) -> Incarnation {
     Incarnation { sandbox_id: sandbox(number), generation: Generation(generation) }
 }
 
-pub fn spec(image: &str) -> SandboxSpec {
-    SandboxSpec {
+pub fn spec(image: &str) -> RunnerSpec {
+    RunnerSpec {
         snapshot: "test".into(),
         image: image.into(),
         user: "root".into(),
@@ -74,7 +75,7 @@ impl Harness {
     }
 
     /// Assigns a new sandbox with generation 1.
-    pub fn place(&mut self, number: u8, spec: SandboxSpec) {
+    pub fn place(&mut self, number: u8, spec: RunnerSpec) {
         self.place_as(number, 1, spec, Desired::Running, Phase::Pending);
     }
 
@@ -82,7 +83,7 @@ impl Harness {
         &mut self,
         number: u8,
         generation: u64,
-        spec: SandboxSpec,
+        spec: RunnerSpec,
         desired: Desired,
         phase: Phase,
     ) {

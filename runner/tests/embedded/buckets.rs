@@ -6,7 +6,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use atoll_api::buckets::{BucketAccess, BucketMount};
-use atoll_api::sandbox::{Desired, SandboxSpec, VolumeMount};
+use atoll_api::runner::RunnerSpec;
+use atoll_api::sandbox::{Desired, VolumeMount};
 use atoll_reconciler::ReportKind;
 use atoll_runtime::Runtime;
 use atoll_testkit::s3::{ACCESS_KEY_ID, BUCKET, S3, SECRET_KEY};
@@ -59,8 +60,8 @@ impl Service {
     }
 }
 
-fn spec_with_bucket(user: &str, bucket: BucketMount) -> SandboxSpec {
-    SandboxSpec { user: user.into(), buckets: vec![bucket], ..spec(IMAGE) }
+fn spec_with_bucket(user: &str, bucket: BucketMount) -> RunnerSpec {
+    RunnerSpec { user: user.into(), buckets: vec![bucket], ..spec(IMAGE) }
 }
 
 /// Returns the rclone processes that serve this test's buckets.

@@ -6,7 +6,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use atoll_api::isolation::Isolation;
-use atoll_api::sandbox::{Desired, Resources, SandboxSpec};
+use atoll_api::runner::RunnerSpec;
+use atoll_api::sandbox::{Desired, Resources};
 use atoll_reconciler::RunnerHandle;
 use atoll_runtime::Runtime;
 use rustix::fs::FallocateFlags;
@@ -110,8 +111,8 @@ async fn measure_latency(runner: &RunnerHandle, number: u8) -> (Duration, Durati
     (latencies[SAMPLES / 2], latencies[SAMPLES - 1])
 }
 
-fn small() -> SandboxSpec {
-    SandboxSpec { resources: Resources { cpu: 1, memory_gib: 1, disk_gib: 1 }, ..spec(IMAGE) }
+fn small() -> RunnerSpec {
+    RunnerSpec { resources: Resources { cpu: 1, memory_gib: 1, disk_gib: 1 }, ..spec(IMAGE) }
 }
 
 fn assert_contained(host: &Host, stressors: &'static [Stressor]) {
@@ -143,7 +144,7 @@ fn assert_contained_on_gvisor(host: &Host) {
         let files = Stressor { script, ..FILES[0] };
         for (number, Stressor { name, script, limit }) in (2..).zip([forks, Stressor { ..MEMORY[0] }, files])
         {
-            harness.place(number, SandboxSpec { isolation: Isolation::Gvisor, ..small() });
+            harness.place(number, RunnerSpec { isolation: Isolation::Gvisor, ..small() });
             harness.until_running(number).await;
             assert_eq!(run(&harness.runner, number, "echo armed").await.output, "armed\n");
             let runner = harness.runner.clone();
@@ -265,7 +266,7 @@ fn full_host(host: &Host) {
         for number in [1, 2] {
             harness.place(
                 number,
-                SandboxSpec { resources: Resources { disk_gib: 2, ..small().resources }, ..small() },
+                RunnerSpec { resources: Resources { disk_gib: 2, ..small().resources }, ..small() },
             );
             harness.until_running(number).await;
         }

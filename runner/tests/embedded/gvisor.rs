@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use atoll_api::isolation::Isolation;
-use atoll_api::sandbox::{Desired, Phase, SandboxSpec};
+use atoll_api::runner::RunnerSpec;
+use atoll_api::sandbox::{Desired, Phase};
 use atoll_reconciler::ReportKind;
 use atoll_runtime::embedded::gvisor::{GvisorConfig, installed_runsc};
 use atoll_runtime::embedded::zygote::IDS_PER_SANDBOX;
@@ -76,7 +77,7 @@ pub fn installed(always: bool) -> GvisorConfig {
 fn runs_on_gvisor(host: &Host) {
     host.tokio.block_on(async {
         let mut harness = host.harness(host.runtime()).await;
-        harness.place(1, SandboxSpec { isolation: Isolation::Gvisor, ..spec(IMAGE) });
+        harness.place(1, RunnerSpec { isolation: Isolation::Gvisor, ..spec(IMAGE) });
         harness.until_running(1).await;
         harness.place(2, spec(IMAGE));
         harness.until_running(2).await;
@@ -151,7 +152,7 @@ fn changes_nothing_outside(host: &Host) {
         || std::fs::read_to_string("/proc/self/mountinfo").unwrap().matches("of-the-sandbox").count();
     host.tokio.block_on(async {
         let mut harness = host.harness(host.runtime()).await;
-        harness.place(1, SandboxSpec { isolation: Isolation::Gvisor, ..spec(IMAGE) });
+        harness.place(1, RunnerSpec { isolation: Isolation::Gvisor, ..spec(IMAGE) });
         harness.until_running(1).await;
         let before = settings();
         let attempts = "for file in kernel/pid_max net/ipv4/ip_forward kernel/hostname; do echo 7 > /proc/sys/$file; done 2>/dev/null
@@ -167,7 +168,7 @@ fn exposes_no_host_resources(host: &Host) {
     std::fs::write(&marker, "secret").unwrap();
     host.tokio.block_on(async {
         let mut harness = host.harness(host.runtime()).await;
-        harness.place(1, SandboxSpec { isolation: Isolation::Gvisor, ..spec(IMAGE) });
+        harness.place(1, RunnerSpec { isolation: Isolation::Gvisor, ..spec(IMAGE) });
         harness.until_running(1).await;
         // Also try every descriptor, root and working directory. gVisor's bundle is next to the sandbox's
         // root.
@@ -190,7 +191,7 @@ fn exposes_no_host_resources(host: &Host) {
 fn stops_gracefully(host: &Host) {
     host.tokio.block_on(async {
         let mut harness = host.harness(host.runtime()).await;
-        harness.place(1, SandboxSpec { isolation: Isolation::Gvisor, ..spec(IMAGE) });
+        harness.place(1, RunnerSpec { isolation: Isolation::Gvisor, ..spec(IMAGE) });
         harness.until_running(1).await;
         let program = "sh -c 'trap \"echo asked > /root/said; exit\" TERM; touch /root/waits; while true; do sleep 0.1; done' >/dev/null 2>&1 &";
         run(&harness.runner, 1, &format!("{program} while ! [ -e /root/waits ]; do sleep 0.1; done")).await;
@@ -210,7 +211,7 @@ fn stops_gracefully(host: &Host) {
 fn is_confined(host: &Host) {
     host.tokio.block_on(async {
         let mut harness = host.harness(host.runtime()).await;
-        harness.place(1, SandboxSpec { isolation: Isolation::Gvisor, ..spec(IMAGE) });
+        harness.place(1, RunnerSpec { isolation: Isolation::Gvisor, ..spec(IMAGE) });
         harness.until_running(1).await;
         run(&harness.runner, 1, "sleep 60 >/dev/null 2>&1 &").await;
 

@@ -10,7 +10,7 @@ use std::path::Path;
 use atoll_api::access::Target;
 use atoll_api::channel::{CHANNEL_PATH, CHANNEL_UPGRADE, ChannelOpen, ChannelProgram, FrameKind};
 use atoll_api::ids::Generation;
-use atoll_api::sandbox::SandboxSpec;
+use atoll_api::runner::RunnerSpec;
 use sha2::{Digest as _, Sha256};
 use tokio::io::AsyncWriteExt;
 
@@ -38,7 +38,7 @@ pub const TESTS: &[TestCase] = &[
 /// SYS_PTRACE, AUDIT_WRITE and SETFCAP.
 const CAPABILITIES: u64 = 0xa00c_25fb;
 
-pub async fn start_sandbox(host: &Host, spec: SandboxSpec) -> Harness {
+pub async fn start_sandbox(host: &Host, spec: RunnerSpec) -> Harness {
     let mut harness = host.harness(host.runtime()).await;
     harness.place(1, spec);
     harness.until_running(1).await;
@@ -176,7 +176,7 @@ fn children_are_confined(host: &Host) {
             assert!(std::process::Command::new("chmod").arg("755").arg(root.join("bin/status")).status().unwrap().success());
         });
         let entrypoint = ["sh", "-c", "status > /tmp/entrypoint; sleep 1000"].map(str::to_owned).to_vec();
-        let harness = start_sandbox(host, SandboxSpec { entrypoint, ..spec(&image) }).await;
+        let harness = start_sandbox(host, RunnerSpec { entrypoint, ..spec(&image) }).await;
 
         run(&harness.runner, 1, "status > /tmp/exec").await;
         post(&harness.runner, 1, "/process/session", serde_json::json!({ "sessionId": "s" })).await.unwrap();
@@ -231,7 +231,7 @@ fn children_are_confined(host: &Host) {
 
 fn sudo_stays_inside(host: &Host) {
     host.tokio.block_on(async {
-        let harness = start_sandbox(host, SandboxSpec { user: "user".into(), ..spec(IMAGE) }).await;
+        let harness = start_sandbox(host, RunnerSpec { user: "user".into(), ..spec(IMAGE) }).await;
         // A setuid-root shell stands in for sudo.
         let output = run(
             &harness.runner,
@@ -249,7 +249,7 @@ fn sudo_stays_inside(host: &Host) {
 
 fn no_new_privileges(host: &Host) {
     host.tokio.block_on(async {
-        let strict = SandboxSpec { user: "user".into(), allow_sudo: false, ..spec(IMAGE) };
+        let strict = RunnerSpec { user: "user".into(), allow_sudo: false, ..spec(IMAGE) };
         let harness = start_sandbox(host, strict).await;
         let output = run(
             &harness.runner,

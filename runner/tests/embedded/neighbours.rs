@@ -3,7 +3,8 @@
 
 use std::net::{TcpListener, UdpSocket};
 
-use atoll_api::sandbox::{Egress, Link, SandboxSpec};
+use atoll_api::runner::{RunnerEgress, RunnerSpec};
+use atoll_api::sandbox::Link;
 
 use crate::TestCase;
 use crate::host::{Host, IMAGE, run};
@@ -96,9 +97,9 @@ fn other_sockets(host: &Host) {
 
 /// 1 and 2 are linked, 3 is not.
 fn links(host: &Host) {
-    let linked = SandboxSpec {
+    let linked = RunnerSpec {
         link: Some(Link { to: sandbox(1), to_name: "app".into(), name: "db".into() }),
-        egress: Egress { block_all: true, ..Egress::default() },
+        egress: RunnerEgress { block_all: true, ..RunnerEgress::default() },
         ..spec(IMAGE)
     };
     let specs = [(1, spec(IMAGE)), (2, linked), (3, spec(IMAGE))];

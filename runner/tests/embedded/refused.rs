@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_api::sandbox::SandboxSpec;
+use atoll_api::runner::RunnerSpec;
 
 use crate::TestCase;
 use crate::host::{Host, IMAGE, run};
@@ -156,7 +156,7 @@ fn all_denied_for_user(host: &Host) {
     let covered: BTreeSet<&str> =
         ALL.iter().copied().flatten().flat_map(|(names, _)| names.split(' ')).collect();
     let output = host.tokio.block_on(async {
-        let harness = start_sandbox(host, SandboxSpec { user: "user".into(), ..spec(IMAGE) }).await;
+        let harness = start_sandbox(host, RunnerSpec { user: "user".into(), ..spec(IMAGE) }).await;
         run(&harness.runner, 1, "cd /; id -u; probe").await.output
     });
     let rest = output.strip_prefix("1000\n").unwrap_or_else(|| panic!("{output}"));

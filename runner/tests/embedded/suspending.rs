@@ -7,7 +7,8 @@ use std::time::Duration;
 use atoll_api::access::Target;
 use atoll_api::ids::Generation;
 use atoll_api::isolation::Isolation;
-use atoll_api::sandbox::{Desired, Phase, SandboxSpec};
+use atoll_api::runner::RunnerSpec;
+use atoll_api::sandbox::{Desired, Phase};
 use atoll_images::ImageSource;
 use atoll_images::store::{Store, StoreConfig};
 use atoll_reconciler::{Assignment, CaptureRequest, Captured, ReportKind, RunnerHandle};
@@ -43,8 +44,8 @@ const PROGRAMS: &str = "echo here > /root/index.html
         for (i = 1000; ; i++) { print i, length(ballast) > \"/tmp/next\"; close(\"/tmp/next\"); system(\"mv /tmp/next /tmp/count; sleep 0.05\") } }' > /dev/null 2>&1 &
     while ! [ -e /tmp/count ]; do sleep 0.1; done";
 
-fn on_gvisor() -> SandboxSpec {
-    SandboxSpec { isolation: Isolation::Gvisor, ..spec(IMAGE) }
+fn on_gvisor() -> RunnerSpec {
+    RunnerSpec { isolation: Isolation::Gvisor, ..spec(IMAGE) }
 }
 
 async fn start_counter(harness: &mut Harness) {
@@ -285,7 +286,7 @@ fn is_forked(host: &Host) {
         add_base(&store, host).await;
         let config = host.dir.config(host.daemon.clone());
         let mut harness = Harness::start_with(config, runtime, Arc::new(store)).await.unwrap();
-        let spec_of = |name: &str, image: &str| SandboxSpec {
+        let spec_of = |name: &str, image: &str| RunnerSpec {
             env: [("WHO".to_owned(), name.to_owned())].into(),
             isolation: Isolation::Gvisor,
             ..spec(image)

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use atoll_api::sandbox::{Phase, SandboxSpec, VolumeMount, Volumes};
+use atoll_api::runner::RunnerSpec;
+use atoll_api::sandbox::{Phase, VolumeMount, Volumes};
 use atoll_reconciler::ReportKind;
 use atoll_runtime::{FoundState, Runtime};
 use tokio::io::AsyncReadExt;
@@ -20,15 +21,15 @@ pub const TESTS: &[TestCase] = &[
 
 pub const VOLUME: u8 = 9;
 
-pub fn volume_spec(image: &str) -> SandboxSpec {
-    SandboxSpec { volumes: Volumes::Itself, ..spec(image) }
+pub fn volume_spec(image: &str) -> RunnerSpec {
+    RunnerSpec { volumes: Volumes::Itself, ..spec(image) }
 }
 
-pub fn spec_with_mount(user: &str, path: &str, sub_path: &str) -> SandboxSpec {
+pub fn spec_with_mount(user: &str, path: &str, sub_path: &str) -> RunnerSpec {
     let (path, sub_path) = (path.to_owned(), sub_path.to_owned());
     let volume =
         VolumeMount { volume: sandbox(VOLUME), name: "data".into(), path, sub_path, read_only: false };
-    SandboxSpec { user: user.into(), volumes: Volumes::Mounted(vec![volume]), ..spec(IMAGE) }
+    RunnerSpec { user: user.into(), volumes: Volumes::Mounted(vec![volume]), ..spec(IMAGE) }
 }
 
 async fn with_volume(host: &Host) -> Harness {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_api::sandbox::{Egress, Interception};
+use atoll_api::runner::{Interception, RunnerEgress};
 use atoll_runtime::embedded::network::Network;
 use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;
@@ -12,8 +12,11 @@ use crate::world::*;
 pub const SITE_PORT: &str = "203.0.113.10:7";
 
 /// Returns `egress` with the echo port intercepted.
-pub fn intercepted(egress: Egress) -> Egress {
-    Egress { interception: Some(Interception { ports: vec![7], authority_pem: String::new() }), ..egress }
+pub fn intercepted(egress: RunnerEgress) -> RunnerEgress {
+    RunnerEgress {
+        interception: Some(Interception { ports: vec![7], authority_pem: String::new() }),
+        ..egress
+    }
 }
 
 async fn nothing_intercepted(network: &Network) -> bool {

@@ -1,7 +1,8 @@
 //! Tests for links between sandboxes.
 
 use atoll_api::ids::{RegionOrdinal, SandboxId};
-use atoll_api::sandbox::{Egress, Link};
+use atoll_api::runner::RunnerEgress;
+use atoll_api::sandbox::Link;
 use atoll_runtime::embedded::network::{Denied, Network, NetworkConfig};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
@@ -36,7 +37,7 @@ fn new_network() -> Network {
 }
 
 /// Creates an echoing sandbox whose ID is its slot number.
-async fn sandbox(network: &Network, slot: u8, egress: &Egress, link: Option<Link>) -> Namespace {
+async fn sandbox(network: &Network, slot: u8, egress: &RunnerEgress, link: Option<Link>) -> Namespace {
     sandbox_with_id(network, slot, slot, egress, link).await
 }
 
@@ -44,7 +45,7 @@ async fn sandbox_with_id(
     network: &Network,
     slot: u8,
     n: u8,
-    egress: &Egress,
+    egress: &RunnerEgress,
     link: Option<Link>,
 ) -> Namespace {
     let sandbox = Namespace::for_sandbox(network, slot.into(), egress).await;

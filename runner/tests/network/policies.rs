@@ -2,7 +2,7 @@
 
 use atoll_api::egress::{Action, EgressPolicy};
 use atoll_api::ids::{RegionOrdinal, SandboxId};
-use atoll_api::sandbox::{Egress, Interception};
+use atoll_api::runner::{Interception, RunnerEgress};
 use atoll_runtime::embedded::network::{Network, NetworkConfig};
 use hickory_proto::op::ResponseCode;
 
@@ -10,8 +10,11 @@ use crate::dns::*;
 use crate::domains::{ZONE, prepared};
 use crate::world::*;
 
-fn policy(rules: &[&str], default: Action) -> Egress {
-    Egress { policy: EgressPolicy::parse(rules, default, true).unwrap().non_empty(), ..Egress::default() }
+fn policy(rules: &[&str], default: Action) -> RunnerEgress {
+    RunnerEgress {
+        policy: EgressPolicy::parse(rules, default, true).unwrap().non_empty(),
+        ..RunnerEgress::default()
+    }
 }
 
 fn id(number: u8) -> SandboxId {
@@ -68,7 +71,7 @@ fn host_with_http_rules_is_reachable_only_through_the_proxy() {
         serve(&world.internet, ZONE);
         let network = prepared().await;
         let interception = Some(Interception { ports: vec![443, 8443], authority_pem: String::new() });
-        let egress = Egress { interception, ..policy(&["allow GET www.a.org"], Action::Deny) };
+        let egress = RunnerEgress { interception, ..policy(&["allow GET www.a.org"], Action::Deny) };
         let sandbox = Namespace::for_sandbox(&network, 0, &egress).await;
         network.register(0, id(1), None).unwrap();
 

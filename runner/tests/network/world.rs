@@ -13,7 +13,7 @@ use std::os::fd::AsFd;
 use std::time::Duration;
 
 use atoll_api::ids::NodeId;
-use atoll_api::sandbox::Egress;
+use atoll_api::runner::RunnerEgress;
 use atoll_runtime::embedded::network::{Layout, Network, NetworkConfig, link};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
@@ -95,7 +95,7 @@ impl Namespace {
     }
 
     /// Creates a sandbox in `slot` with the given egress policy.
-    pub async fn for_sandbox(network: &Network, slot: u16, egress: &Egress) -> Namespace {
+    pub async fn for_sandbox(network: &Network, slot: u16, egress: &RunnerEgress) -> Namespace {
         let namespace = Namespace::new();
         network.set_egress(slot, egress).await.unwrap();
         network.attach(slot, namespace.0.try_clone().unwrap()).await.unwrap();
@@ -150,15 +150,15 @@ async fn udp_echoes(socket: std::net::UdpSocket, address: &str) -> bool {
     matches!(timeout(REACH_TIMEOUT, round_trip).await, Ok(Ok(true)))
 }
 
-pub fn allow_all() -> Egress {
-    Egress::default()
+pub fn allow_all() -> RunnerEgress {
+    RunnerEgress::default()
 }
 
-pub fn block_all() -> Egress {
-    Egress { block_all: true, ..Egress::default() }
+pub fn block_all() -> RunnerEgress {
+    RunnerEgress { block_all: true, ..RunnerEgress::default() }
 }
 
-pub fn allow_only(cidrs: &[&str], domains: &[&str]) -> Egress {
+pub fn allow_only(cidrs: &[&str], domains: &[&str]) -> RunnerEgress {
     let owned = |list: &[&str]| list.iter().map(|entry| (*entry).to_owned()).collect();
-    Egress { cidrs: owned(cidrs), domains: owned(domains), ..Egress::default() }
+    RunnerEgress { cidrs: owned(cidrs), domains: owned(domains), ..RunnerEgress::default() }
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use atoll_api::egress::{EgressPolicy, HTTP_PORTS, Ruleset};
 use atoll_api::ids::{OrganizationId, SandboxId};
-use atoll_api::sandbox::{Egress, Interception};
+use atoll_api::runner::{Interception, RunnerEgress};
 use atoll_certs::sandbox_authority::SandboxAuthority;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::cluster::{ClusterState, UnknownOrganization};
@@ -52,7 +52,7 @@ impl EgressPolicies {
             state
                 .sandboxes
                 .get(&sandbox_id)
-                .map(|record| (record.organization_id, record.spec.egress.clone()))
+                .map(|record| (record.organization_id, RunnerEgress::from(record.spec.egress.clone())))
         });
         let rules = found.and_then(|(organization_id, egress)| {
             let egress = self.cluster.read(|state| with_organization_policy(state, organization_id, &egress));
@@ -101,13 +101,13 @@ impl ClusterInputs {
 pub(super) fn with_organization_policy(
     state: &ClusterState,
     organization_id: OrganizationId,
-    own: &Egress,
-) -> Result<Egress, UnknownOrganization> {
-    Ok(Egress { organization_policy: state.egress_policy(organization_id)?.non_empty(), ..own.clone() })
+    own: &RunnerEgress,
+) -> Result<RunnerEgress, UnknownOrganization> {
+    Ok(RunnerEgress { organization_policy: state.egress_policy(organization_id)?.non_empty(), ..own.clone() })
 }
 
 /// Sends the sandbox's HTTP ports through the proxy. Without a CA, blocks all traffic instead.
-pub(super) fn intercept_http(egress: &mut Egress, authority: Option<&SandboxAuthority>) {
+pub(super) fn intercept_http(egress: &mut RunnerEgress, authority: Option<&SandboxAuthority>) {
     let Some(authority) = authority else {
         egress.block_all = true;
         return;
@@ -129,7 +129,7 @@ mod tests {
     #[test]
     fn egress_is_unknown_until_the_organization_is_replicated() {
         let (mut state, mut inputs) = (ClusterState::default(), ClusterInputs::default());
-        let (id, own) = (OrganizationId(Uuid::nil()), Egress::default());
+        let (id, own) = (OrganizationId(Uuid::nil()), RunnerEgress::default());
         assert_eq!(with_organization_policy(&state, id, &own), Err(UnknownOrganization));
 
         let organization = OrganizationRecord {
@@ -143,7 +143,7 @@ mod tests {
         };
         state.organizations.insert(id, organization);
 
-        assert_eq!(with_organization_policy(&state, id, &own), Ok(Egress::default()));
+        assert_eq!(with_organization_policy(&state, id, &own), Ok(RunnerEgress::default()));
         assert!(inputs.update(&state), "waiting sandboxes must be assigned");
         assert!(!inputs.update(&state));
     }

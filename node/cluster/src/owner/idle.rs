@@ -107,7 +107,6 @@ mod tests {
                 isolation: Default::default(),
                 docker: false,
                 services: Default::default(),
-                dir_redirects: false,
             },
             labels: BTreeMap::new(),
             intervals: Intervals {

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use atoll_api::ids::SandboxId;
-use atoll_api::sandbox::{Interception, SandboxSpec};
+use atoll_api::runner::{Interception, RunnerSpec};
 use atoll_api::secrets::{HTTPS_PORT, SecretHost};
 use atoll_certs::sandbox_authority::SandboxAuthority;
 use atoll_certs::seal::ClusterSecret;
@@ -61,7 +61,7 @@ impl SandboxSecrets {
 
     /// Adds placeholders and interception settings to `spec`, skipping deleted secrets. Returns whether the
     /// sandbox may start, which is false while it waits for secrets to replicate.
-    pub(super) fn apply_to_spec(&self, sandbox_id: SandboxId, is_new: bool, spec: &mut SandboxSpec) -> bool {
+    pub(super) fn apply_to_spec(&self, sandbox_id: SandboxId, is_new: bool, spec: &mut RunnerSpec) -> bool {
         let mut ports: BTreeSet<u16> = BTreeSet::new();
         let mut is_complete = true;
         self.cluster.read(|state| {

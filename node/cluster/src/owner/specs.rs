@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use atoll_api::egress;
 use atoll_api::ids::{RegionName, SandboxId};
+use atoll_api::runner::RunnerSpec;
 use atoll_api::sandbox::SandboxSpec;
 use atoll_consensus::state::region::SandboxRecord;
 
@@ -18,7 +19,7 @@ pub struct SpecCache {
 struct CachedSpec {
     source: SandboxSpec,
     name: String,
-    spec: Arc<SandboxSpec>,
+    spec: Arc<RunnerSpec>,
     /// The round in which this entry was last used.
     round: u64,
 }
@@ -30,7 +31,7 @@ impl SpecCache {
         sandbox_id: SandboxId,
         record: &SandboxRecord,
         dir_redirects: bool,
-    ) -> Arc<SandboxSpec> {
+    ) -> Arc<RunnerSpec> {
         let image = record.image().unwrap_or(&record.spec.image);
         if let Some(cached) = self.entries.get_mut(&sandbox_id).filter(|cached| {
             cached.source == record.spec
@@ -41,7 +42,7 @@ impl SpecCache {
             cached.round = self.round;
             return cached.spec.clone();
         }
-        let spec = Arc::new(SandboxSpec { dir_redirects, ..effective_spec(home, sandbox_id, record) });
+        let spec = Arc::new(RunnerSpec { dir_redirects, ..effective_spec(home, sandbox_id, record) });
         self.entries.insert(
             sandbox_id,
             CachedSpec {
@@ -63,8 +64,8 @@ impl SpecCache {
 
 /// Returns the spec with the disk's current image, plus environment variables that describe the sandbox.
 /// User-set variables take precedence.
-fn effective_spec(home: &RegionName, sandbox_id: SandboxId, record: &SandboxRecord) -> SandboxSpec {
-    let mut spec = record.spec.clone();
+fn effective_spec(home: &RegionName, sandbox_id: SandboxId, record: &SandboxRecord) -> RunnerSpec {
+    let mut spec = RunnerSpec::from(record.spec.clone());
     if let Some(image) = record.image() {
         spec.image = image.to_owned();
     }

@@ -199,7 +199,6 @@ mod tests {
                     isolation: Default::default(),
                     docker: false,
                     services: Default::default(),
-                    dir_redirects: false,
                 },
                 labels: Default::default(),
                 public: false,

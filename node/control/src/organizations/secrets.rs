@@ -227,10 +227,12 @@ impl RegionHandler {
     pub(crate) fn validate_proxy(&self, egress: &Egress, has_secrets: bool) -> Result<(), OpError> {
         match &egress.proxy {
             None => Ok(()),
-            Some(_) if egress.policies().any(EgressPolicy::restricts) => Err(OpError::BadRequest(
-                "outboundProxyUrl cannot be used with egress rules, which apply only to direct requests"
-                    .into(),
-            )),
+            Some(_) if egress.policy.as_deref().is_some_and(EgressPolicy::restricts) => {
+                Err(OpError::BadRequest(
+                    "outboundProxyUrl cannot be used with egress rules, which apply only to direct requests"
+                        .into(),
+                ))
+            }
             Some(_) if has_secrets => Err(OpError::BadRequest(
                 "outboundProxyUrl cannot be used with secrets, which are injected only into direct requests"
                     .into(),

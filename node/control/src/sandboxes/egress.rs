@@ -39,13 +39,6 @@ pub(crate) fn unsupported_runtime() -> OpError {
     OpError::BadRequest(format!("cannot enforce egress policies: {NO_PROXY}"))
 }
 
-/// Returns the sandbox's egress settings together with its organization's policy, if this replica has it. The
-/// sandbox's owner enforces the policy in either case.
-pub(crate) fn effective_egress(cluster: &ClusterGroup, caller: &Caller, egress: &Egress) -> Egress {
-    let policy = cluster.read(|state| state.egress_policy(caller.organization_id));
-    Egress { organization_policy: policy.ok().and_then(EgressPolicy::non_empty), ..egress.clone() }
-}
-
 impl ControlPlane {
     /// Reads the log from the sandbox's owner.
     pub(crate) async fn egress_log(
@@ -58,8 +51,9 @@ impl ControlPlane {
         let get = Get { sandbox: read.sandbox.clone() }.into();
         let view = Get::read(self.perform_for(read.sandbox, caller, request_id, get).await?)?;
         self.cluster.catch_up().await;
-        let enabled =
-            effective_egress(&self.cluster, caller, &view.record.spec.egress).policies().any(|it| it.log);
+        let of_organization = self.cluster.read(|state| state.egress_policy(caller.organization_id));
+        let enabled = of_organization.is_ok_and(|policy| policy.log)
+            || view.record.spec.egress.policy.as_ref().is_some_and(|policy| policy.log);
         let read = ReadEgressLog { sandbox: view.sandbox_id.into(), after_us: read.after_us };
         let log = match view.record.placement.node_id {
             _ if !view.record.has_node() => EgressLog::default(),

@@ -55,7 +55,6 @@ pub fn view() -> SandboxView {
                 isolation: Default::default(),
                 docker: false,
                 services: Default::default(),
-                dir_redirects: false,
             },
             labels: [("code-toolbox-language".into(), "python".into())].into(),
             intervals: Intervals {

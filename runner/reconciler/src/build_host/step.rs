@@ -16,7 +16,8 @@ use atoll_api::access::Target;
 use atoll_api::channel::RunProgram;
 use atoll_api::egress::EgressPolicy;
 use atoll_api::isolation::Isolation;
-use atoll_api::sandbox::{Egress, Resources, SandboxSpec};
+use atoll_api::runner::{RunnerEgress, RunnerSpec};
+use atoll_api::sandbox::Resources;
 use atoll_images::build::{BuildError, Network, RunOutput, RunStep};
 use atoll_images::store::Store;
 use atoll_runtime::{
@@ -217,7 +218,7 @@ impl Step {
 async fn start(
     context: &StepContext,
     incarnation: Incarnation,
-    spec: Arc<SandboxSpec>,
+    spec: Arc<RunnerSpec>,
     cancel: &CancellationToken,
 ) -> Result<Secret, BuildError> {
     let mut attempts = 1;
@@ -306,8 +307,8 @@ fn spec(
     isolation: Isolation,
     policy: EgressPolicy,
     resources: Resources,
-) -> SandboxSpec {
-    SandboxSpec {
+) -> RunnerSpec {
+    RunnerSpec {
         snapshot: "build".to_owned(),
         image: image.reference.clone(),
         // The daemon's user. The step's user is sent with its program.
@@ -315,10 +316,10 @@ fn spec(
         env: BTreeMap::new(),
         entrypoint: Vec::new(),
         resources,
-        egress: Egress {
+        egress: RunnerEgress {
             block_all: run.network == Network::Blocked,
             organization_policy: policy.non_empty(),
-            ..Egress::default()
+            ..RunnerEgress::default()
         },
         allow_sudo: true,
         link: None,

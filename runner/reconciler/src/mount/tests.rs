@@ -31,8 +31,8 @@ fn incarnation(number: u8, generation: u64) -> Incarnation {
     Incarnation { sandbox_id, generation: Generation(generation) }
 }
 
-fn spec() -> SandboxSpec {
-    SandboxSpec {
+fn spec() -> RunnerSpec {
+    RunnerSpec {
         snapshot: "s".into(),
         image: "i".into(),
         user: "daytona".into(),

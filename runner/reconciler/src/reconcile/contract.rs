@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use atoll_api::sandbox::SandboxSpec;
+use atoll_api::runner::RunnerSpec;
 use atoll_runtime::{Exit, Found, Incarnation};
 
 use crate::assignment::{Assignment, CaptureRequest, Captured, CheckpointPolicy, CheckpointTaken, Report};
@@ -143,26 +143,26 @@ pub enum Action {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Operation {
     /// Fetch the image and unpack it.
-    Provide(Arc<SandboxSpec>),
-    Create(Arc<SandboxSpec>),
+    Provide(Arc<RunnerSpec>),
+    Create(Arc<RunnerSpec>),
     /// Create the sandbox and restore its memory from another node or from its parent, leaving it ready to
     /// resume.
     Recall {
-        spec: Arc<SandboxSpec>,
+        spec: Arc<RunnerSpec>,
         memory: String,
     },
     /// Start the sandbox with a new secret, and wait for the daemon's hello.
-    Start(Arc<SandboxSpec>),
+    Start(Arc<RunnerSpec>),
     /// Check that the daemon of a running container accepts the stored secret. A fork resumed from its
     /// parent's memory first receives its secret, user and environment.
-    Adopt(Arc<SandboxSpec>),
+    Adopt(Arc<RunnerSpec>),
     Pause,
     /// Resume the sandbox. The specification supplies bucket credentials, because restoring memory from disk
     /// remounts the buckets.
-    Resume(Arc<SandboxSpec>),
-    SetEgress(Arc<SandboxSpec>),
+    Resume(Arc<RunnerSpec>),
+    SetEgress(Arc<RunnerSpec>),
     /// Apply the resources of the current specification.
-    Resize(Arc<SandboxSpec>),
+    Resize(Arc<RunnerSpec>),
     /// Save the disk as an image, and optionally the memory as a second image.
     Capture {
         request: CaptureRequest,
@@ -174,7 +174,7 @@ pub enum Operation {
         mode: Quiesce,
     },
     /// Send the daemon the user and the environment.
-    Identify(Arc<SandboxSpec>),
+    Identify(Arc<RunnerSpec>),
     Stop,
     Remove,
 }

@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use atoll_api::sandbox::{Desired, Egress, Phase, Resources, SandboxSpec};
+use atoll_api::runner::{RunnerEgress, RunnerSpec};
+use atoll_api::sandbox::{Desired, Phase, Resources};
 use atoll_api::termination::{DISK_GONE, FailureCause, OUT_OF_MEMORY};
 use atoll_runtime::{Exit, FoundState};
 
@@ -39,7 +40,7 @@ pub(super) struct Slot {
     pub(super) waiting_since: Instant,
     pub(super) ownership: Ownership,
     /// The egress rules that the runtime received last, or `None` if they are unknown.
-    pub(super) egress: Option<Egress>,
+    pub(super) egress: Option<RunnerEgress>,
     pub(super) image: ImageStatus,
     pub(super) capturing: CaptureState,
     pub(super) checkpointing: CheckpointSchedule,
@@ -79,7 +80,7 @@ pub(super) struct InFlight {
     pub(super) operation_id: OperationId,
     pub(super) kind: Kind,
     /// The assignment's egress rules, identity and resources at the start of the operation.
-    pub(super) egress: Option<Egress>,
+    pub(super) egress: Option<RunnerEgress>,
     pub(super) identity: Option<Identity>,
     pub(super) resources: Option<Resources>,
     /// Whether a create also restores the memory of the sandbox or its parent.
@@ -142,7 +143,7 @@ pub(super) struct Identity {
 }
 
 impl Identity {
-    pub(super) fn from_spec(spec: &SandboxSpec) -> Identity {
+    pub(super) fn from_spec(spec: &RunnerSpec) -> Identity {
         Identity {
             user: spec.user.clone(),
             env: spec.env.clone(),
@@ -151,7 +152,7 @@ impl Identity {
         }
     }
 
-    pub(super) fn matches(&self, spec: &SandboxSpec) -> bool {
+    pub(super) fn matches(&self, spec: &RunnerSpec) -> bool {
         self.user == spec.user
             && self.env == spec.env
             && self.authority_pem.as_deref() == spec.egress.authority_pem()

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::ids::RegionOrdinal;
-use atoll_api::sandbox::{Resources, SandboxSpec};
+use atoll_api::runner::RunnerSpec;
+use atoll_api::sandbox::Resources;
 use atoll_runtime::CommittedImage;
 
 use super::slot::MEMORY_LOST;
@@ -37,8 +38,8 @@ fn incarnation(number: u8, generation: u64) -> Incarnation {
     Incarnation { sandbox_id: sandbox(number), generation: Generation(generation) }
 }
 
-fn spec() -> Arc<SandboxSpec> {
-    Arc::new(SandboxSpec {
+fn spec() -> Arc<RunnerSpec> {
+    Arc::new(RunnerSpec {
         snapshot: "s".into(),
         image: "i".into(),
         user: "u".into(),

@@ -4,7 +4,8 @@ use std::collections::HashMap;
 use std::path::Path;
 
 use atoll_api::daemon::{BINARY_PATH, MOUNT_DIR};
-use atoll_api::sandbox::{Resources, SandboxSpec};
+use atoll_api::runner::RunnerSpec;
+use atoll_api::sandbox::Resources;
 use bollard::models::{
     ContainerCreateBody, ContainerUpdateBody, HealthConfig, HostConfig, HostConfigLogConfig, Mount,
     MountType, ResourcesUlimits, RestartPolicy, RestartPolicyNameEnum,
@@ -63,7 +64,7 @@ pub(crate) fn create_body(
     config: &DockerConfig,
     facts: &HostFacts,
     incarnation: Incarnation,
-    spec: &SandboxSpec,
+    spec: &RunnerSpec,
     image: String,
     mount_dir: &Path,
 ) -> ContainerCreateBody {
@@ -127,7 +128,7 @@ fn limits_env(facts: &HostFacts, resources: &Resources) -> Vec<String> {
     ]
 }
 
-fn host_config(config: &DockerConfig, facts: &HostFacts, spec: &SandboxSpec, mount_dir: &Path) -> HostConfig {
+fn host_config(config: &DockerConfig, facts: &HostFacts, spec: &RunnerSpec, mount_dir: &Path) -> HostConfig {
     let memory_bytes = memory_bytes(&spec.resources);
     HostConfig {
         privileged: Some(false),
@@ -185,14 +186,15 @@ fn host_config(config: &DockerConfig, facts: &HostFacts, spec: &SandboxSpec, mou
 #[cfg(test)]
 mod tests {
     use atoll_api::ids::{Generation, NodeId, RegionOrdinal, SandboxId};
-    use atoll_api::sandbox::{Egress, Resources};
+    use atoll_api::runner::RunnerEgress;
+    use atoll_api::sandbox::Resources;
 
     use super::*;
 
     const FACTS: HostFacts = HostFacts { cpus: 2, cpu_quota: true, disk_quota: false };
 
-    fn spec() -> SandboxSpec {
-        SandboxSpec {
+    fn spec() -> RunnerSpec {
+        RunnerSpec {
             snapshot: "s".into(),
             image: "i".into(),
             user: "daytona".into(),
@@ -212,7 +214,7 @@ mod tests {
         }
     }
 
-    fn host_config_of(spec: &SandboxSpec, facts: &HostFacts) -> HostConfig {
+    fn host_config_of(spec: &RunnerSpec, facts: &HostFacts) -> HostConfig {
         let incarnation = Incarnation {
             sandbox_id: SandboxId::new(RegionOrdinal::new(0).unwrap(), [1; 14]),
             generation: Generation(3),
@@ -224,7 +226,7 @@ mod tests {
     #[test]
     fn no_new_privileges_is_set_unless_sudo_is_allowed() {
         let with_sudo = host_config_of(&spec(), &FACTS);
-        let without = host_config_of(&SandboxSpec { allow_sudo: false, ..spec() }, &FACTS);
+        let without = host_config_of(&RunnerSpec { allow_sudo: false, ..spec() }, &FACTS);
 
         assert_eq!(with_sudo.security_opt, None);
         assert_eq!(without.security_opt, Some(vec!["no-new-privileges".to_owned()]));
@@ -233,7 +235,7 @@ mod tests {
     #[test]
     fn block_all_disables_networking() {
         let blocked = host_config_of(
-            &SandboxSpec { egress: Egress { block_all: true, ..Egress::default() }, ..spec() },
+            &RunnerSpec { egress: RunnerEgress { block_all: true, ..RunnerEgress::default() }, ..spec() },
             &FACTS,
         );
 
@@ -262,7 +264,7 @@ mod tests {
 
         let update = update_body(&FACTS, &resources);
 
-        let created = host_config_of(&SandboxSpec { resources, ..spec() }, &FACTS);
+        let created = host_config_of(&RunnerSpec { resources, ..spec() }, &FACTS);
         assert_eq!(
             (update.memory, update.memory_swap, update.nano_cpus),
             (created.memory, created.memory_swap, created.nano_cpus)

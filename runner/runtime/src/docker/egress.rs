@@ -2,7 +2,7 @@
 //! attached to the node's network. Allowlists need per-sandbox firewall rules, which only the embedded
 //! runtime has.
 
-use atoll_api::sandbox::{Egress, SandboxSpec};
+use atoll_api::runner::{RunnerEgress, RunnerSpec};
 use bollard::models::{NetworkConnectRequest, NetworkDisconnectRequest};
 use bollard::query_parameters as query;
 
@@ -13,7 +13,7 @@ use crate::runtime::RuntimeError;
 const NO_NETWORK: &str = "none";
 
 /// Fails closed on allowlists and egress policies, which this runtime cannot enforce.
-pub(super) fn reject_allowlists(egress: &Egress) -> Result<(), RuntimeError> {
+pub(super) fn reject_allowlists(egress: &RunnerEgress) -> Result<(), RuntimeError> {
     if egress.has_policy() && !egress.block_all {
         return Err(RuntimeError::Spec(
             "the docker runtime cannot enforce egress policies: use nodes with the embedded runtime".into(),
@@ -29,7 +29,7 @@ pub(super) fn reject_allowlists(egress: &Egress) -> Result<(), RuntimeError> {
 }
 
 /// Rejects linked sandboxes. This is a safeguard, since the node rejects them earlier.
-pub(super) fn reject_links(spec: &SandboxSpec) -> Result<(), RuntimeError> {
+pub(super) fn reject_links(spec: &RunnerSpec) -> Result<(), RuntimeError> {
     match spec.link {
         None => Ok(()),
         Some(_) => Err(RuntimeError::Spec(
@@ -42,7 +42,7 @@ pub(super) async fn set(
     engine: &Engine,
     network: &str,
     container: &str,
-    egress: &Egress,
+    egress: &RunnerEgress,
 ) -> Result<(), RuntimeError> {
     reject_allowlists(egress)?;
     let inspected = engine

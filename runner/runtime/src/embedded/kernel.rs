@@ -7,7 +7,8 @@ use std::convert::Infallible;
 use std::os::fd::{OwnedFd, RawFd};
 
 use atoll_api::isolation::Isolation;
-use atoll_api::sandbox::{SandboxSpec, VolumeMount};
+use atoll_api::runner::RunnerSpec;
+use atoll_api::sandbox::VolumeMount;
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 
@@ -66,7 +67,7 @@ impl Kernels {
     }
 
     /// Chooses the kernel for a sandbox. Fails if the sandbox requires gVisor and this host has none.
-    pub(crate) fn select(&self, spec: &SandboxSpec) -> Result<Kernel, RuntimeError> {
+    pub(crate) fn select(&self, spec: &RunnerSpec) -> Result<Kernel, RuntimeError> {
         if spec.isolation == Isolation::Gvisor || self.gvisor().is_some_and(Gvisor::is_mandatory) {
             self.require_gvisor().map(|_| Kernel::Gvisor)
         } else {
@@ -142,7 +143,7 @@ impl Kernel {
         self,
         kernels: &Kernels,
         request: &mut StartRequest,
-        spec: &SandboxSpec,
+        spec: &RunnerSpec,
         volumes: &[VolumeMount],
         root: &OwnedFd,
         mode: StartMode,

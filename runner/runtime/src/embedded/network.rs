@@ -43,7 +43,8 @@ use std::time::Duration;
 
 use atoll_api::egress::{EgressEvent, EgressLog, Ruleset};
 use atoll_api::ids::{NodeId, SandboxId};
-use atoll_api::sandbox::{Egress, Link};
+use atoll_api::runner::RunnerEgress;
+use atoll_api::sandbox::Link;
 use ipnet::Ipv4Net;
 use tokio::net::TcpStream;
 
@@ -227,7 +228,7 @@ impl Network {
     }
 
     /// Restores the policy and intercepted ports that a previous process received through [`Network::set_egress`].
-    pub fn expect_interception(&self, slot: u16, egress: &Egress) -> Result<(), RuntimeError> {
+    pub fn expect_interception(&self, slot: u16, egress: &RunnerEgress) -> Result<(), RuntimeError> {
         let address = self.address(slot)?;
         self.restrictions.set_intercepted(address, egress.intercepted_ports());
         if egress.has_policy() {
@@ -249,7 +250,7 @@ impl Network {
 
     /// Replaces the sandbox's egress policy for both new and existing connections. Call this before a
     /// restricted sandbox runs, and again when adopting it. Returns `Spec` if `egress` is malformed.
-    pub async fn set_egress(&self, slot: u16, egress: &Egress) -> Result<(), RuntimeError> {
+    pub async fn set_egress(&self, slot: u16, egress: &RunnerEgress) -> Result<(), RuntimeError> {
         let rules = ruleset(egress)?;
         if rules.logs() {
             self.monitor.start().await?;
@@ -311,7 +312,7 @@ impl Network {
     }
 }
 
-fn ruleset(egress: &Egress) -> Result<Arc<Ruleset>, RuntimeError> {
+fn ruleset(egress: &RunnerEgress) -> Result<Arc<Ruleset>, RuntimeError> {
     Ruleset::new(egress).map(Arc::new).map_err(|error| RuntimeError::Spec(error.to_string()))
 }
 

@@ -17,7 +17,8 @@ use async_trait::async_trait;
 use atoll_api::buckets::BucketMount;
 use atoll_api::egress::{EgressEvent, EgressLog};
 use atoll_api::ids::{NodeId, SandboxId};
-use atoll_api::sandbox::{Egress, Resources, SandboxSpec, VolumeMount, Volumes};
+use atoll_api::runner::{RunnerEgress, RunnerSpec};
+use atoll_api::sandbox::{Resources, VolumeMount, Volumes};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use ipnet::IpNet;
@@ -276,7 +277,7 @@ impl EmbeddedRuntime {
     fn register_running(&self) -> Result<(), RuntimeError> {
         for (incarnation, sandbox) in self.sandboxes().iter() {
             if let Some(live) = sandbox.live() {
-                let SandboxSpec { link, egress, .. } = sandbox.record().spec;
+                let RunnerSpec { link, egress, .. } = sandbox.record().spec;
                 self.shared.context.network.register(live.run.slot, incarnation.sandbox_id, link.as_ref())?;
                 self.shared.context.network.expect_interception(live.run.slot, &egress)?;
             }
@@ -427,7 +428,7 @@ impl Runtime for EmbeddedRuntime {
     async fn create(
         &self,
         incarnation: Incarnation,
-        spec: &SandboxSpec,
+        spec: &RunnerSpec,
         image: &Image,
         mount_dir: &MountDir,
     ) -> Result<(), RuntimeError> {
@@ -656,7 +657,7 @@ impl Runtime for EmbeddedRuntime {
         Ok(self.sandbox(incarnation).await?.record().image)
     }
 
-    async fn set_egress(&self, incarnation: Incarnation, egress: &Egress) -> Result<(), RuntimeError> {
+    async fn set_egress(&self, incarnation: Incarnation, egress: &RunnerEgress) -> Result<(), RuntimeError> {
         let sandbox = self.sandbox(incarnation).await?;
         let _guard = sandbox.operation_lock.lock().await;
         if let Some(live) = sandbox.live() {

@@ -12,7 +12,8 @@ use async_trait::async_trait;
 use atoll_api::buckets::BucketMount;
 use atoll_api::egress::{EgressEvent, EgressLog};
 use atoll_api::ids::SandboxId;
-use atoll_api::sandbox::{Egress, Resources, SandboxSpec};
+use atoll_api::runner::{RunnerEgress, RunnerSpec};
+use atoll_api::sandbox::Resources;
 use atoll_api::wire::{decode, encode};
 use rustix::fs::{SeekFrom, seek};
 use tokio::net::{TcpStream, UnixStream};
@@ -173,7 +174,7 @@ impl RemoteRuntime {
     }
 
     /// Fails if the runner is too old to enforce the policy, whose fields it would silently ignore.
-    async fn require_support_for(&self, egress: &Egress) -> Result<(), RuntimeError> {
+    async fn require_support_for(&self, egress: &RunnerEgress) -> Result<(), RuntimeError> {
         match egress.has_policy() {
             true => self.call_unit(Call::RequireEgressPolicies).await,
             false => Ok(()),
@@ -332,7 +333,7 @@ impl Runtime for RemoteRuntime {
     async fn create(
         &self,
         incarnation: Incarnation,
-        spec: &SandboxSpec,
+        spec: &RunnerSpec,
         image: &Image,
         mount_dir: &MountDir,
     ) -> Result<(), RuntimeError> {
@@ -471,7 +472,7 @@ impl Runtime for RemoteRuntime {
         }
     }
 
-    async fn set_egress(&self, incarnation: Incarnation, egress: &Egress) -> Result<(), RuntimeError> {
+    async fn set_egress(&self, incarnation: Incarnation, egress: &RunnerEgress) -> Result<(), RuntimeError> {
         self.require_support_for(egress).await?;
         self.call_unit(Call::SetEgress { which: incarnation.into(), egress: egress.clone() }).await
     }

@@ -188,7 +188,8 @@ impl Lease {
 #[cfg(test)]
 mod tests {
     use atoll_api::ids::{Generation, RegionOrdinal, SandboxId};
-    use atoll_api::sandbox::{Resources, SandboxSpec};
+    use atoll_api::runner::RunnerSpec;
+    use atoll_api::sandbox::Resources;
 
     use super::*;
     use crate::fake::{FakeCall, FakeDaemon, FakeRuntime, Fault};
@@ -267,7 +268,7 @@ mod tests {
         std::fs::create_dir(dir.path().join("run")).unwrap();
         let config = r#"{"sandboxId": "s", "secret": "s", "user": "u", "env": {}}"#;
         std::fs::write(dir.path().join("run/config.json"), config).unwrap();
-        let spec = SandboxSpec {
+        let spec = RunnerSpec {
             snapshot: "s".into(),
             image: "i".into(),
             user: "u".into(),

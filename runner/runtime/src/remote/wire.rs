@@ -7,7 +7,8 @@ use std::path::PathBuf;
 use atoll_api::buckets::BucketMount;
 use atoll_api::egress::{EgressEvent, EgressLog};
 use atoll_api::ids::{Generation, SandboxId};
-use atoll_api::sandbox::{Egress, Resources, SandboxSpec};
+use atoll_api::runner::{RunnerEgress, RunnerSpec};
+use atoll_api::sandbox::Resources;
 use serde::{Deserialize, Serialize};
 
 use crate::image::{CommittedImage, Digest, Image, Layer};
@@ -50,7 +51,7 @@ pub(super) enum Call {
     LayerEvents,
     Create {
         which: WireIncarnation,
-        spec: Box<SandboxSpec>,
+        spec: Box<RunnerSpec>,
         image: Box<Image>,
         /// Relative to the node's data directory.
         mount_dir: PathBuf,
@@ -76,7 +77,7 @@ pub(super) enum Call {
     },
     SetEgress {
         which: WireIncarnation,
-        egress: Egress,
+        egress: RunnerEgress,
     },
     Stop {
         which: WireIncarnation,

@@ -79,7 +79,6 @@ pub(crate) fn new_sandbox(name: &str, node: u64) -> NewSandbox {
             isolation: Default::default(),
             docker: false,
             services: Default::default(),
-            dir_redirects: false,
         },
         labels: Default::default(),
         public: false,

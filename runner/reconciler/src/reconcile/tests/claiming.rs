@@ -5,7 +5,7 @@ use super::*;
 impl Harness {
     fn claim(&mut self, number: u8, user: &str) -> &mut Harness {
         let assignment = self.assignments.get_mut(&sandbox(number)).unwrap();
-        let mut spec = SandboxSpec::clone(&assignment.spec);
+        let mut spec = RunnerSpec::clone(&assignment.spec);
         spec.user = user.to_owned();
         assignment.spec = Arc::new(spec);
         assignment.origin = Origin::Claimed;
@@ -41,7 +41,7 @@ fn egress_is_applied_before_claim_completes() {
     let mut harness = Harness::new();
     harness.running(1);
     let assignment = harness.assignments.get_mut(&sandbox(1)).unwrap();
-    let mut spec = SandboxSpec::clone(&assignment.spec);
+    let mut spec = RunnerSpec::clone(&assignment.spec);
     spec.egress.block_all = true;
     assignment.spec = Arc::new(spec);
     harness.claim(1, "root");

@@ -9,7 +9,7 @@ fn nothing() -> Vec<String> {
 impl Harness {
     fn allow_cidr(&mut self, number: u8, cidr: &str) -> &mut Harness {
         let assignment = self.assignments.get_mut(&sandbox(number)).unwrap();
-        let mut spec = SandboxSpec::clone(&assignment.spec);
+        let mut spec = RunnerSpec::clone(&assignment.spec);
         spec.egress.cidrs = vec![cidr.to_owned()];
         assignment.spec = Arc::new(spec);
         self.sync()

@@ -11,7 +11,7 @@ fn resized(result: Result<(), String>) -> ReportKind {
 impl Harness {
     fn request_resize(&mut self, number: u8, resources: Resources) -> &mut Harness {
         let assignment = self.assignments.get_mut(&sandbox(number)).unwrap();
-        let mut spec = SandboxSpec::clone(&assignment.spec);
+        let mut spec = RunnerSpec::clone(&assignment.spec);
         spec.resources = resources;
         (assignment.spec, assignment.resizing) = (Arc::new(spec), true);
         self.sync()

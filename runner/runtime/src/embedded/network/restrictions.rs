@@ -42,7 +42,7 @@ pub(super) enum Restriction {
     Unknown,
 }
 
-/// A sandbox, and one of its [`atoll_api::sandbox::Egress::intercepted_ports`].
+/// A sandbox, and one of its [`atoll_api::runner::RunnerEgress::intercepted_ports`].
 type Port = (Ipv4Addr, u16);
 
 /// The state applied to the kernel. Its mutex serializes changes.

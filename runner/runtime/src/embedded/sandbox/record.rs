@@ -12,7 +12,7 @@ use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
 use atoll_api::ids::Generation;
-use atoll_api::sandbox::SandboxSpec;
+use atoll_api::runner::RunnerSpec;
 use serde::{Deserialize, Serialize};
 
 use crate::boot_id::BootId;
@@ -23,7 +23,7 @@ use crate::runtime::Incarnation;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Record {
-    pub(crate) spec: SandboxSpec,
+    pub(crate) spec: RunnerSpec,
     pub(crate) image: Image,
     pub(crate) mount_dir: StoredMountDir,
     pub(crate) run: Option<Run>,

@@ -7,7 +7,8 @@ use std::time::Instant;
 
 use atoll_api::daemon::BINARY_PATH;
 use atoll_api::ids::SandboxId;
-use atoll_api::sandbox::{SandboxSpec, VolumeMount};
+use atoll_api::runner::RunnerSpec;
+use atoll_api::sandbox::VolumeMount;
 
 use super::Sandbox;
 use super::live::Live;
@@ -92,7 +93,7 @@ async fn configure_network(
     context: &HostContext,
     init: &ParkedInit,
     sandbox_id: SandboxId,
-    spec: &SandboxSpec,
+    spec: &RunnerSpec,
 ) -> Result<(), RuntimeError> {
     let slot = init.slot;
     if spec.docker {
@@ -247,7 +248,7 @@ fn register_run(
     Ok(live)
 }
 
-pub(crate) fn limits(context: &HostContext, spec: &SandboxSpec) -> Limits {
+pub(crate) fn limits(context: &HostContext, spec: &RunnerSpec) -> Limits {
     Limits {
         memory_bytes: memory_bytes(spec),
         // The node may overcommit CPUs.
@@ -256,7 +257,7 @@ pub(crate) fn limits(context: &HostContext, spec: &SandboxSpec) -> Limits {
     }
 }
 
-fn memory_bytes(spec: &SandboxSpec) -> u64 {
+fn memory_bytes(spec: &RunnerSpec) -> u64 {
     u64::from(spec.resources.memory_gib.max(1)) * GIB
 }
 

@@ -1,4 +1,4 @@
-use atoll_api::sandbox::Egress;
+use atoll_api::runner::RunnerEgress;
 use hickory_proto::op::Query;
 use hickory_proto::rr::Record;
 use hickory_proto::rr::rdata::{A, CNAME};
@@ -15,7 +15,12 @@ fn question(name: &str, record_type: RecordType) -> Question {
 fn only(networks: &[&str], domains: &[&str]) -> Arc<Ruleset> {
     let owned = |list: &[&str]| list.iter().map(|entry| (*entry).to_owned()).collect();
     let block_all = networks.is_empty() && domains.is_empty();
-    let egress = Egress { block_all, cidrs: owned(networks), domains: owned(domains), ..Egress::default() };
+    let egress = RunnerEgress {
+        block_all,
+        cidrs: owned(networks),
+        domains: owned(domains),
+        ..RunnerEgress::default()
+    };
     Arc::new(Ruleset::new(&egress).unwrap())
 }
 
