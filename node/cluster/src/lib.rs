@@ -9,6 +9,7 @@
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 
 pub mod audit;
+pub mod context;
 pub mod leader;
 pub mod mail;
 pub mod membership;

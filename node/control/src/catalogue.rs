@@ -9,6 +9,7 @@ use atoll_api::access::Caller;
 use atoll_api::ids::RegionName;
 use atoll_api::sandbox::Resources;
 use atoll_api_rest::SnapshotWarming;
+use atoll_cluster::context::NodeContext;
 use atoll_common::clock::now_ms;
 use atoll_common::config::DEFAULT_RESOURCES;
 use atoll_common::secrets::Secrets;
@@ -34,14 +35,23 @@ use crate::organizations::default_region;
 use crate::region::unavailable;
 use crate::requirements::{require_not_suspended, require_region};
 
-pub struct CatalogueHandler {
-    pub home: RegionName,
-    pub cluster: ClusterGroup,
-    pub secrets: Arc<Secrets>,
-    pub layers: Arc<LayerCache>,
+pub(crate) struct CatalogueHandler {
+    pub(crate) home: RegionName,
+    pub(crate) cluster: ClusterGroup,
+    pub(crate) secrets: Arc<Secrets>,
+    pub(crate) layers: Arc<LayerCache>,
 }
 
 impl CatalogueHandler {
+    pub(crate) fn new(node: &NodeContext, layers: Arc<LayerCache>) -> CatalogueHandler {
+        CatalogueHandler {
+            home: node.home.clone(),
+            cluster: node.cluster.clone(),
+            secrets: node.secrets.clone(),
+            layers,
+        }
+    }
+
     pub async fn perform(&self, caller: &Caller, op: CatalogueOp) -> Result<OpResponse, OpError> {
         Ok(match op {
             CatalogueOp::ListSnapshots(_) => {

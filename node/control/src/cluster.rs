@@ -15,6 +15,7 @@ use atoll_api::permissions::Permission;
 use atoll_api::tokens::{ApiKey, TokenHash};
 use atoll_certs::ca::CaCertificate;
 use atoll_certs::join_token::JoinToken;
+use atoll_cluster::context::NodeContext;
 use atoll_cluster::leader::webhooks::destination_policy::DestinationPolicy;
 use atoll_cluster::membership::bootstrap::hint;
 use atoll_cluster::membership::peers::Peers;
@@ -35,9 +36,10 @@ use atoll_mesh::link::Link;
 use atoll_ops::callers::{PUSH_GRANT_NAME_PREFIX, may_administer};
 use atoll_ops::cluster::{self as ops, ClusterOp};
 use atoll_ops::*;
-use atoll_store::replication::Replication;
+use atoll_store::replication::{Replication, Scope};
 
 use crate::caller_key::CallerKey;
+use crate::plane::Dependencies;
 use crate::region::unavailable;
 
 const MAX_JOIN_TTL_S: u64 = 7 * 24 * 3600;
@@ -55,25 +57,51 @@ const VOTER_HANDOFF_TIMEOUT: Duration = Duration::from_secs(10);
 const VOTER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub struct ClusterHandler {
-    pub home: RegionName,
-    pub cluster: ClusterGroup,
-    pub region: RegionGroup,
-    pub consensus: Arc<Consensus>,
-    pub forwarder: Arc<Forwarder>,
-    pub secrets: Arc<Secrets>,
-    pub link: Arc<dyn Link>,
-    pub mesh: MeshEndpoint,
-    pub mover: LocalMover,
-    pub checkpoint_trigger: Arc<CheckpointTrigger>,
-    pub disk_replication: Arc<Replication>,
-    pub image_replication: Arc<Replication>,
-    pub key_uses: Arc<KeyUses>,
-    pub peers: Arc<Peers>,
+    pub(crate) home: RegionName,
+    pub(crate) cluster: ClusterGroup,
+    pub(crate) region: RegionGroup,
+    pub(crate) consensus: Arc<Consensus>,
+    pub(crate) forwarder: Arc<Forwarder>,
+    pub(crate) secrets: Arc<Secrets>,
+    pub(crate) link: Arc<dyn Link>,
+    pub(crate) mesh: MeshEndpoint,
+    pub(crate) mover: LocalMover,
+    pub(crate) checkpoint_trigger: Arc<CheckpointTrigger>,
+    pub(crate) disk_replication: Arc<Replication>,
+    pub(crate) image_replication: Arc<Replication>,
+    pub(crate) key_uses: Arc<KeyUses>,
+    pub(crate) peers: Arc<Peers>,
     /// Restricts the addresses of telemetry collectors.
-    pub destination_policy: Arc<DestinationPolicy>,
+    pub(crate) destination_policy: Arc<DestinationPolicy>,
 }
 
 impl ClusterHandler {
+    pub(crate) fn new(
+        node: &NodeContext,
+        dependencies: &Dependencies,
+        destination_policy: Arc<DestinationPolicy>,
+    ) -> ClusterHandler {
+        let replication =
+            |scope| Arc::new(Replication::new(scope, node.home.clone(), dependencies.replicator.clone()));
+        ClusterHandler {
+            home: node.home.clone(),
+            cluster: node.cluster.clone(),
+            region: node.region.clone(),
+            consensus: node.consensus.clone(),
+            secrets: node.secrets.clone(),
+            link: node.link.clone(),
+            peers: node.peers.clone(),
+            forwarder: dependencies.forwarder.clone(),
+            mesh: dependencies.mesh.clone(),
+            mover: dependencies.mover.clone(),
+            checkpoint_trigger: dependencies.checkpoint_trigger.clone(),
+            key_uses: dependencies.key_uses.clone(),
+            disk_replication: replication(Scope::Region),
+            image_replication: replication(Scope::Cluster),
+            destination_policy,
+        }
+    }
+
     pub async fn perform(&self, caller: &Caller, op: ClusterOp) -> Result<OpResponse, OpError> {
         self.refresh_replica(&op).await?;
         Ok(match op {

@@ -34,3 +34,13 @@ pub fn serve_status(control: &ControlPlane, mut stream: ByteStream) -> BoxFuture
         Ok(respond(&mut stream, &control.cluster_handler.local_status()).await?)
     })
 }
+
+/// Sends the state of this node's region for a backup.
+pub fn serve_backup(control: &ControlPlane, stream: ByteStream) -> BoxFuture<'_, anyhow::Result<()>> {
+    control.cluster_handler.serve_backup(stream)
+}
+
+/// Serves a request for a survey of replicas.
+pub fn serve_replication(control: &ControlPlane, stream: ByteStream) -> BoxFuture<'_, anyhow::Result<()>> {
+    control.cluster_handler.serve_replication(stream)
+}

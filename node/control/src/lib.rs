@@ -11,16 +11,19 @@
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 
 mod caller_key;
-pub mod catalogue;
-pub mod cluster;
+mod catalogue;
+mod cluster;
 mod execute;
 pub mod forward;
-pub mod listing;
-pub mod organizations;
+mod listing;
+mod organizations;
 pub mod plane;
-pub mod region;
+mod records;
+mod region;
 mod requirements;
 mod route;
-pub mod sandboxes;
-pub mod volumes;
-pub mod webhooks;
+mod sandboxes;
+mod volumes;
+mod webhooks;
+
+pub use sandboxes::telemetry::Telemetry;

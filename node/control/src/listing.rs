@@ -1,6 +1,7 @@
 //! Sandbox lists: filtering, sorting and pagination across regions.
 
 mod cursor;
-pub(crate) mod matching;
-pub mod orders;
+mod matching;
+mod orders;
 mod pages;
+pub(crate) mod regional;

@@ -5,35 +5,151 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use atoll_api::access::Caller;
-use atoll_api::ids::{RegionName, RegionOrdinal, RequestId};
+use atoll_api::ids::{NodeId, RegionName, RegionOrdinal, RequestId};
 use atoll_api::trace::SPANS;
+use atoll_cluster::audit::AuditLog;
+use atoll_cluster::context::NodeContext;
+use atoll_cluster::leader::webhooks::destination_policy::DestinationPolicy;
+use atoll_cluster::mail::Mailer;
+use atoll_cluster::owner::checkpoint_trigger::CheckpointTrigger;
+use atoll_cluster::owner::claims::Claims;
+use atoll_cluster::owner::moves::LocalMover;
+use atoll_cluster::routing::activity::Activity;
 use atoll_cluster::routing::forward::Forwarder;
+use atoll_cluster::routing::key_uses::KeyUses;
+use atoll_common::config::Config;
+use atoll_common::secrets::Secrets;
 use atoll_consensus::group::ClusterGroup;
+use atoll_images::store::Store;
+use atoll_mesh::dial::Dial;
+use atoll_mesh::endpoint::MeshEndpoint;
 use atoll_ops::regional::RegionOp;
 use atoll_ops::*;
+use atoll_reconciler::RunnerHandle;
+use atoll_store::layers::LayerCache;
+use atoll_store::replication::Replication;
+use atoll_store::replicator::Replicator;
 use futures_util::future::join_all;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{Instrument, info_span};
 
 use crate::catalogue::CatalogueHandler;
 use crate::cluster::ClusterHandler;
+use crate::listing::regional::ListHandler;
 use crate::organizations::members::MemberHandler;
+use crate::organizations::quotas::UsageHandler;
+use crate::records::Records;
 use crate::region::RegionHandler;
-use crate::volumes::buckets::BucketHandler;
+use crate::sandboxes::access::AccessHandler;
+use crate::sandboxes::daemons::Daemons;
+use crate::sandboxes::egress::EgressHandler;
+use crate::sandboxes::services::ServiceHandler;
+use crate::sandboxes::settings::SettingsHandler;
+use crate::volumes::buckets::{self, BucketHandler};
+use crate::webhooks::OutboxHandler;
 use crate::webhooks::endpoints::WebhookHandler;
 
-pub struct ControlPlane {
-    pub home: RegionName,
-    pub names_per_region: bool,
-    pub cluster: ClusterGroup,
-    pub cluster_handler: ClusterHandler,
-    pub catalogue_handler: CatalogueHandler,
-    pub member_handler: MemberHandler,
-    pub webhook_handler: WebhookHandler,
-    pub bucket_handler: BucketHandler,
-    pub region_handler: RegionHandler,
+/// The components that the control plane shares with the rest of the node.
+pub struct Dependencies {
+    pub activity: Arc<Activity>,
+    pub audit: AuditLog,
+    pub checkpoint_trigger: Arc<CheckpointTrigger>,
+    pub claims: Arc<Claims>,
+    pub dial: Arc<dyn Dial>,
+    /// Cancelled on shutdown. Waiting operations then return the current state.
+    pub draining: CancellationToken,
     pub forwarder: Arc<Forwarder>,
+    pub key_uses: Arc<KeyUses>,
+    pub layers: Arc<LayerCache>,
+    pub mesh: MeshEndpoint,
+    pub mover: LocalMover,
+    pub replicator: Replicator,
+    pub runner: RunnerHandle,
+    pub store: Store,
     pub tasks: TaskTracker,
+    /// Restricts the addresses of webhook endpoints and telemetry collectors.
+    pub webhook_policy: Arc<DestinationPolicy>,
+}
+
+pub struct ControlPlane {
+    pub(crate) me: NodeId,
+    pub(crate) home: RegionName,
+    pub(crate) names_per_region: bool,
+    pub(crate) cluster: ClusterGroup,
+    pub(crate) secrets: Arc<Secrets>,
+    pub(crate) records: Arc<Records>,
+    pub(crate) daemons: Daemons,
+    pub(crate) forwarder: Arc<Forwarder>,
+    pub(crate) audit: AuditLog,
+    pub(crate) tasks: TaskTracker,
+    pub(crate) webhook_policy: Arc<DestinationPolicy>,
+
+    // The handlers of cluster-wide operations.
+    pub(crate) bucket_handler: BucketHandler,
+    catalogue_handler: CatalogueHandler,
+    pub(crate) cluster_handler: ClusterHandler,
+    member_handler: MemberHandler,
+    pub(crate) webhook_handler: WebhookHandler,
+
+    // The handlers of operations in this node's region.
+    pub(crate) access_handler: AccessHandler,
+    pub(crate) egress_handler: EgressHandler,
+    pub(crate) list_handler: ListHandler,
+    pub(crate) outbox_handler: OutboxHandler,
+    pub(crate) region_handler: RegionHandler,
+    pub(crate) service_handler: ServiceHandler,
+    pub(crate) settings_handler: SettingsHandler,
+    pub(crate) usage_handler: UsageHandler,
+}
+
+impl ControlPlane {
+    pub fn new(
+        config: &Config,
+        node: &NodeContext,
+        dependencies: Dependencies,
+    ) -> anyhow::Result<ControlPlane> {
+        let Dependencies { activity, dial, draining, layers, runner, webhook_policy, .. } = &dependencies;
+        let records = Arc::new(Records::new(node, activity.clone(), draining.clone()));
+        let daemons = Daemons::new(records.clone(), dial.clone());
+        Ok(ControlPlane {
+            bucket_handler: BucketHandler::new(node, buckets::destination_policy(config)?, records.clone()),
+            catalogue_handler: CatalogueHandler::new(node, layers.clone()),
+            cluster_handler: ClusterHandler::new(node, &dependencies, webhook_policy.clone()),
+            member_handler: MemberHandler::new(node.cluster.clone(), mailer(config)?),
+            webhook_handler: WebhookHandler::new(node, webhook_policy.clone()),
+            access_handler: AccessHandler::new(records.clone(), node.secrets.clone()),
+            egress_handler: EgressHandler::new(records.clone(), node.peers.clone(), runner.clone()),
+            list_handler: ListHandler::new(records.clone()),
+            outbox_handler: OutboxHandler::new(records.clone()),
+            region_handler: RegionHandler::new(config, node, &dependencies, records.clone(), daemons.clone()),
+            service_handler: ServiceHandler::new(records.clone(), daemons.clone()),
+            settings_handler: SettingsHandler::new(records.clone(), node.peers.clone()),
+            usage_handler: UsageHandler::new(records.clone()),
+            me: node.me,
+            home: node.home.clone(),
+            names_per_region: config.names_per_region,
+            cluster: node.cluster.clone(),
+            secrets: node.secrets.clone(),
+            records,
+            daemons,
+            forwarder: dependencies.forwarder,
+            audit: dependencies.audit,
+            tasks: dependencies.tasks,
+            webhook_policy: dependencies.webhook_policy,
+        })
+    }
+
+    /// Returns the replication controllers of the region's disks and of the cluster's images.
+    pub fn replication(&self) -> [Arc<Replication>; 2] {
+        [self.cluster_handler.disk_replication.clone(), self.cluster_handler.image_replication.clone()]
+    }
+}
+
+fn mailer(config: &Config) -> anyhow::Result<Option<Mailer>> {
+    let own = config.addresses();
+    let own = own.https.unwrap_or(own.http);
+    config.mail.as_ref().map(|mail| Mailer::new(mail, &own)).transpose()
 }
 
 #[async_trait]
@@ -69,7 +185,7 @@ impl ControlPlane {
         if matches!(op, RegionOp::Outbox(_)) {
             self.cluster.catch_up().await;
         }
-        with_op_timeout(self.region_handler.perform(caller, op)).await
+        with_op_timeout(self.perform_local(caller, op)).await
     }
 
     pub(crate) async fn perform_in(
@@ -80,7 +196,7 @@ impl ControlPlane {
         op: RegionOp,
     ) -> Result<OpResponse, OpError> {
         if *region == self.home {
-            self.region_handler.perform(caller, op).await
+            self.perform_local(caller, op).await
         } else {
             self.forwarder.forward(region, caller, request_id, op).await
         }
@@ -94,7 +210,7 @@ impl ControlPlane {
         request_id: &RequestId,
         op: RegionOp,
     ) -> Result<OpResponse, OpError> {
-        let local_error = match self.region_handler.perform(caller, op.clone()).await {
+        let local_error = match self.perform_local(caller, op.clone()).await {
             Err(error @ OpError::NotFound(_)) => error,
             response => return response,
         };

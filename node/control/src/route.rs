@@ -48,7 +48,7 @@ impl ControlPlane {
                 self.audit(caller, request_id, &query).await.map(ops::Audit::reply)
             }
             RegionOp::Audit(AuditOp::AuditOfNode(_)) | RegionOp::Outbox(_) => {
-                self.region_handler.perform(caller, op).await
+                self.perform_local(caller, op).await
             }
         }
     }
@@ -65,7 +65,7 @@ impl ControlPlane {
                 confirm_rejection(&self.cluster, || validate_isolation(&self.cluster, caller, create))
                     .await?;
                 if let Some(policy) = &create.egress.policy {
-                    prepare_policy(&self.cluster, &self.region_handler.secrets, policy).await?;
+                    prepare_policy(&self.cluster, &self.secrets, policy).await?;
                 }
                 let create = Box::pin(self.with_buckets(caller, create.clone())).await?;
                 let region = self.region_of(caller, request_id, &create).await?;
@@ -98,7 +98,7 @@ impl ControlPlane {
     ) -> Result<OpResponse, OpError> {
         match op {
             EgressOp::SetEgressPolicy(set) => {
-                prepare_policy(&self.cluster, &self.region_handler.secrets, &set.policy).await?;
+                prepare_policy(&self.cluster, &self.secrets, &set.policy).await?;
                 self.perform_for(set.sandbox.clone(), caller, request_id, set.into()).await
             }
             EgressOp::ReadEgressLog(read) => self.egress_log(caller, request_id, read).await,
@@ -172,7 +172,7 @@ impl ControlPlane {
             ListOp::List(ops::List(list)) => self.list(caller, request_id, list).await.map(ops::List::reply),
             // Only nodes send these, and always about the receiver's region.
             ListOp::Order(_) | ListOp::Listed(_) | ListOp::KeptOrder(_) => {
-                self.region_handler.perform(caller, op.into()).await
+                self.perform_local(caller, op.into()).await
             }
         }
     }
@@ -207,7 +207,7 @@ impl ControlPlane {
                 deleted.map(ops::DeleteVolume::reply)
             }
             VolumeOp::VolumesOfRegion(_) | VolumeOp::UsersOfBucket(_) => {
-                self.region_handler.perform(caller, op.into()).await
+                self.perform_local(caller, op.into()).await
             }
         }
     }
@@ -228,7 +228,7 @@ impl ControlPlane {
             }
             UsageOp::SetQuota(set) => self.set_quota(caller, request_id, set).await.map(ops::SetQuota::reply),
             UsageOp::UsageOfRegion(_) | UsageOp::UseBySandboxInRegion(_) => {
-                self.region_handler.perform(caller, op.into()).await
+                self.perform_local(caller, op.into()).await
             }
         }
     }

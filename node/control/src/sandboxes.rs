@@ -1,8 +1,9 @@
 //! Operations on a single sandbox: creation, lifecycle, disk, resources and access.
 
-mod access;
-pub mod claim;
+pub(crate) mod access;
+pub(crate) mod claim;
 pub(crate) mod create;
+pub(crate) mod daemons;
 mod default_labels;
 pub(crate) mod disk;
 mod disk_source;
@@ -11,12 +12,10 @@ mod fork_batch;
 mod history;
 mod lifecycle;
 mod links;
-mod lookup;
 mod names;
-mod partial_update;
 mod placement;
 mod resources;
 mod saving;
-mod services;
+pub(crate) mod services;
+pub(crate) mod settings;
 pub mod telemetry;
-mod termination;

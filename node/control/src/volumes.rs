@@ -127,7 +127,7 @@ impl RegionHandler {
         // A caller who can read volumes does not necessarily have permission to connect to sandboxes.
         let caller = Caller { permissions: None, ..caller.clone() };
         let facts = disk.record.facts_of(disk.sandbox_id);
-        let result = tokio::time::timeout(USAGE_TIMEOUT, self.current_metrics(&caller, &facts)).await;
+        let result = tokio::time::timeout(USAGE_TIMEOUT, self.daemons.current_metrics(&caller, &facts)).await;
         let body = result.ok().and_then(Result::ok).and_then(|Metrics(body)| body);
         let usage = body.and_then(|body| serde_json::from_str::<Usage>(&body).ok());
         VolumeView { disk, used_bytes: usage.map(|usage| usage.disk_used) }

@@ -1,7 +1,9 @@
 //! Operations on webhooks. Endpoints are stored in the cluster group. Messages are stored in the region where
 //! the event occurred, except for snapshot and test messages, which are in the cluster group.
 
-pub mod endpoints;
+pub(crate) mod endpoints;
+
+use std::sync::Arc;
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, RegionName, RequestId};
@@ -12,7 +14,7 @@ use atoll_consensus::replicated::HasOutbox;
 use atoll_consensus::state::cluster::{ClusterCommand, WebhookCommand};
 use atoll_consensus::state::outbox::{DeliveryState, Message, OutboxCommand};
 use atoll_consensus::state::region::RegionCommand;
-use atoll_ops::regional::{MessagesOfRegion, ResendInRegion, WatchInRegion};
+use atoll_ops::regional::{MessagesOfRegion, OutboxOp, ResendInRegion, WatchInRegion};
 use atoll_ops::webhooks::{self as ops, WebhookOp};
 use atoll_ops::*;
 use futures_util::future::join_all;
@@ -21,7 +23,8 @@ use uuid::Uuid;
 
 use crate::organizations::members::{require_member, require_owner};
 use crate::plane::ControlPlane;
-use crate::region::{RegionHandler, unavailable};
+use crate::records::Records;
+use crate::region::unavailable;
 
 const UNSUPPORTED: &str = "does not support webhooks";
 
@@ -123,22 +126,44 @@ impl ControlPlane {
     }
 }
 
-impl RegionHandler {
+/// Reads and resends the webhook messages of this node's region.
+pub(crate) struct OutboxHandler {
+    records: Arc<Records>,
+}
+
+impl OutboxHandler {
+    pub(crate) fn new(records: Arc<Records>) -> OutboxHandler {
+        OutboxHandler { records }
+    }
+
+    pub(crate) async fn perform(&self, caller: &Caller, op: OutboxOp) -> Result<OpResponse, OpError> {
+        Ok(match op {
+            OutboxOp::WatchInRegion(WatchInRegion { organization_id }) => {
+                WatchInRegion::reply(self.watch(caller, organization_id).await?)
+            }
+            OutboxOp::MessagesOfRegion(MessagesOfRegion { organization_id, filter, limit }) => {
+                MessagesOfRegion::reply(self.messages(caller, organization_id, filter, limit).await?)
+            }
+            OutboxOp::ResendInRegion(resend) => ResendInRegion::reply(self.resend(caller, resend).await?),
+        })
+    }
+
     pub(crate) async fn watch(
         &self,
         caller: &Caller,
         organization_id: OrganizationId,
     ) -> Result<(), OpError> {
-        require_member(&self.cluster, caller, organization_id)?;
+        require_member(&self.records.cluster, caller, organization_id)?;
         // The new endpoint may not have replicated to this node yet.
-        self.cluster.linearize().await.map_err(unavailable)?;
-        let has_endpoints = self.cluster.read(|state| state.webhooks_of(organization_id).next().is_some());
+        self.records.cluster.linearize().await.map_err(unavailable)?;
+        let has_endpoints =
+            self.records.cluster.read(|state| state.webhooks_of(organization_id).next().is_some());
         if !has_endpoints {
             return Ok(());
         }
         // Propose even if the watch exists. The leader may be about to remove it because the previous
         // endpoint was deleted.
-        self.propose(RegionCommand::Outbox(OutboxCommand::Watch { organization_id })).await
+        self.records.propose(RegionCommand::Outbox(OutboxCommand::Watch { organization_id })).await
     }
 
     pub(crate) async fn messages(
@@ -148,20 +173,21 @@ impl RegionHandler {
         filter: MessageFilter,
         limit: u32,
     ) -> Result<MessagePage, OpError> {
-        require_owner(&self.cluster, caller, organization_id)?;
-        self.linearize().await?;
-        Ok(self.group.read(|state| page(state, organization_id, filter, limit)))
+        require_owner(&self.records.cluster, caller, organization_id)?;
+        self.records.linearize().await?;
+        Ok(self.records.group.read(|state| page(state, organization_id, filter, limit)))
     }
 
     pub(crate) async fn resend(&self, caller: &Caller, resend: ResendInRegion) -> Result<(), OpError> {
         let ResendInRegion { organization_id, message_id, webhook_id } = resend;
-        require_owner(&self.cluster, caller, organization_id)?;
-        self.linearize().await?;
-        let is_bounded = self.cluster.supports(Feature::BoundedResends);
+        require_owner(&self.records.cluster, caller, organization_id)?;
+        self.records.linearize().await?;
+        let is_bounded = self.records.cluster.supports(Feature::BoundedResends);
         let command = self
+            .records
             .group
             .read(|state| resend_command(state, organization_id, message_id, webhook_id, is_bounded))?;
-        self.propose(RegionCommand::Outbox(command)).await
+        self.records.propose(RegionCommand::Outbox(command)).await
     }
 }
 

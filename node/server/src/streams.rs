@@ -18,7 +18,7 @@ use atoll_cluster::routing::local::LocalSandboxes;
 use atoll_cluster::routing::tunnel::{TunnelExecutor, serve_tunnel};
 use atoll_common::traces;
 use atoll_consensus::{Consensus, RegionGroup};
-use atoll_control::forward::{serve_forward, serve_status};
+use atoll_control::forward::{serve_backup, serve_forward, serve_replication, serve_status};
 use atoll_control::plane::ControlPlane;
 use atoll_images::store::Store;
 use atoll_mesh::dial::ByteStream;
@@ -112,10 +112,8 @@ impl Streams {
                 let services = self.services()?;
                 serve_hold(&services.store, &services.sandboxes.runner, stream).await
             }
-            StreamHeader::Backup => self.services()?.control.cluster_handler.serve_backup(stream).await,
-            StreamHeader::Replication => {
-                self.services()?.control.cluster_handler.serve_replication(stream).await
-            }
+            StreamHeader::Backup => serve_backup(&self.services()?.control, stream).await,
+            StreamHeader::Replication => serve_replication(&self.services()?.control, stream).await,
             StreamHeader::Checkpoint => self.services()?.checkpoints.serve(stream).await,
             StreamHeader::Drain => serve_drain(&self.moves, stream).await,
             StreamHeader::Events => self.services()?.events.serve(stream).await,

@@ -10,8 +10,8 @@ use atoll_consensus::state::cluster::{
     Activation, ClusterCommand, ClusterOutcome, Listing, SnapshotKey, SnapshotRecord, SnapshotSource,
     SnapshotState,
 };
-use atoll_ops::builds::{build_name, build_of, is_build};
-use atoll_ops::{BuildSpec, OpError, SandboxView};
+use atoll_ops::builds::build_name;
+use atoll_ops::{BuildSpec, OpError};
 use tracing::info;
 
 use super::map_rejection;
@@ -70,14 +70,6 @@ impl RegionHandler {
         let snapshot =
             SnapshotRecord { listing: Listing::Unlisted, made_in: Some(self.region.clone()), ..pending };
         ClusterCommand::CreateSnapshot { name: name.to_owned(), snapshot: Box::new(snapshot) }
-    }
-
-    /// Adds the state of the sandbox's build from the catalogue.
-    pub(crate) fn with_build(&self, view: SandboxView) -> SandboxView {
-        match is_build(&view.record.spec.snapshot) {
-            true => SandboxView { build: self.cluster.read(|state| build_of(state, &view.record)), ..view },
-            false => view,
-        }
     }
 }
 

@@ -114,7 +114,7 @@ impl ControlPlane {
         if let Some(text) = &list.cursor {
             let parsed = text.parse::<OrderCursor>();
             let parsed = parsed.map_err(|error| OpError::BadRequest(error.to_string()))?;
-            if let Some(order) = self.region_handler.orders.find(organization_id, parsed.number, now) {
+            if let Some(order) = self.list_handler.orders.find(organization_id, parsed.number, now) {
                 return Ok((order, parsed.number, parsed.offset));
             }
             let cached_on = parsed.node_id;
@@ -125,14 +125,14 @@ impl ControlPlane {
                 && let Ok(Some(order)) = ops::KeptOrder::read(response)
             {
                 let order = Arc::new(order);
-                self.region_handler.orders.insert(parsed.number, organization_id, query, order.clone(), now);
+                self.list_handler.orders.insert(parsed.number, organization_id, query, order.clone(), now);
                 return Ok((order, parsed.number, parsed.offset));
             }
             cursor = Some(parsed);
         }
         let pages_before = list.page.map_or(0, |page| page.saturating_sub(1) as usize);
         let start = pages_before.saturating_mul(list.limit as usize);
-        let reused = if pages_before > 0 { self.region_handler.orders.latest(&query, now) } else { None };
+        let reused = if pages_before > 0 { self.list_handler.orders.latest(&query, now) } else { None };
         // The number is needed only for cursors, which clients of numbered pages never see.
         if let Some(order) = reused {
             return Ok((order, 0, start));
@@ -141,7 +141,7 @@ impl ControlPlane {
         let start = cursor.map_or(start, |cursor| cursor.offset_in(&order));
         let number = rand::random();
         if order.sandbox_ids.len() > list.limit as usize {
-            self.region_handler.orders.insert(number, organization_id, query, order.clone(), now);
+            self.list_handler.orders.insert(number, organization_id, query, order.clone(), now);
         }
         Ok((order, number, start))
     }
@@ -228,6 +228,6 @@ impl ControlPlane {
     }
 
     fn me(&self) -> atoll_api::ids::NodeId {
-        self.region_handler.peers.me()
+        self.me
     }
 }

@@ -30,17 +30,15 @@ impl ControlPlane {
         if !allowed {
             return Err(OpError::Forbidden("your API key belongs to another organization".into()));
         }
-        let me = self.region_handler.peers.me();
+        let me = self.me;
         let others: Vec<NodeId> =
             self.cluster.read(|state| state.nodes.keys().copied().filter(|node_id| *node_id != me).collect());
         let query_node = |node_id: &NodeId| {
             let search = AuditOfNode(query.clone()).into();
             self.forwarder.call_node(*node_id, caller, request_id, search, SEARCH_TIMEOUT)
         };
-        let (local, remote) = tokio::join!(
-            self.region_handler.audit.search(query.clone()),
-            join_all(others.iter().map(query_node))
-        );
+        let (local, remote) =
+            tokio::join!(self.audit.search(query.clone()), join_all(others.iter().map(query_node)));
         let pages =
             remote.into_iter().flatten().flatten().filter_map(|response| AuditOfNode::read(response).ok());
         Ok(AuditPage::merged(pages.chain([local]), query.limit))

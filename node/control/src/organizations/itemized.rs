@@ -9,8 +9,8 @@ use atoll_ops::regional::{UseBySandbox, UseBySandboxInRegion, UseOfSandbox};
 use atoll_ops::*;
 use futures_util::future::join_all;
 
+use super::quotas::UsageHandler;
 use crate::plane::{ControlPlane, not_found};
-use crate::region::RegionHandler;
 
 impl ControlPlane {
     pub(crate) async fn sandbox_usage(
@@ -33,8 +33,7 @@ impl ControlPlane {
         UseBySandbox { organization_id, from_ms, until_ms }: UseBySandbox,
     ) -> Result<ItemizedUse, OpError> {
         self.require_itemized_usage()?;
-        let mut all =
-            self.region_handler.usage_by_sandbox(caller, organization_id, from_ms, until_ms).await?;
+        let mut all = self.usage_handler.usage_by_sandbox(caller, organization_id, from_ms, until_ms).await?;
         let others = self.other_regions();
         let op = || UseBySandboxInRegion { organization_id, from_ms, until_ms }.into();
         let requests = others.iter().map(|region| self.forwarder.forward(region, caller, request_id, op()));
@@ -49,15 +48,15 @@ impl ControlPlane {
     }
 }
 
-impl RegionHandler {
+impl UsageHandler {
     pub(crate) async fn sandbox_usage(
         &self,
         caller: &Caller,
         UseOfSandbox { organization_id, sandbox_id, from_ms, until_ms }: UseOfSandbox,
     ) -> Result<Vec<Span>, OpError> {
         self.require_usage_access(caller, organization_id).await?;
-        self.linearize().await?;
-        let item = self.group.read(|state| state.item(sandbox_id, now_ms()));
+        self.records.linearize().await?;
+        let item = self.records.group.read(|state| state.item(sandbox_id, now_ms()));
         let item = item.filter(|item| item.organization_id == organization_id);
         Ok(item.ok_or_else(|| not_found(&sandbox_id))?.spans(from_ms, until_ms).collect())
     }
@@ -70,8 +69,8 @@ impl RegionHandler {
         until_ms: u64,
     ) -> Result<ItemizedUse, OpError> {
         self.require_usage_access(caller, organization_id).await?;
-        self.linearize().await?;
-        Ok(self.group.read(|state| {
+        self.records.linearize().await?;
+        Ok(self.records.group.read(|state| {
             let used = state.items(organization_id, now_ms()).filter_map(|(sandbox_id, item)| {
                 Some((sandbox_id, item.spans(from_ms, until_ms).reduce(Span::plus)?))
             });

@@ -23,12 +23,16 @@ use uuid::Uuid;
 use super::keys::visible_keys;
 use crate::region::unavailable;
 
-pub struct MemberHandler {
-    pub cluster: ClusterGroup,
-    pub mailer: Option<Arc<Mailer>>,
+pub(crate) struct MemberHandler {
+    pub(super) cluster: ClusterGroup,
+    pub(super) mailer: Option<Arc<Mailer>>,
 }
 
 impl MemberHandler {
+    pub(crate) fn new(cluster: ClusterGroup, mailer: Option<Mailer>) -> MemberHandler {
+        MemberHandler { cluster, mailer: mailer.map(Arc::new) }
+    }
+
     pub async fn perform(&self, caller: &Caller, op: MemberOp) -> Result<OpResponse, OpError> {
         // Make changes committed through other nodes visible (read-your-writes).
         self.cluster.linearize().await.map_err(unavailable)?;

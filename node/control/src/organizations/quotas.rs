@@ -1,5 +1,7 @@
 //! Organization usage and quotas. Administrators set quotas, and each region stores its own.
 
+use std::sync::Arc;
+
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, RegionName, RequestId};
 use atoll_common::clock::now_ms;
@@ -7,13 +9,13 @@ use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::ClusterCommand;
 use atoll_consensus::state::region::{Quota, RegionCommand};
 use atoll_ops::callers::may_administer;
-use atoll_ops::regional::{SetQuota, UsageOfRegion};
+use atoll_ops::regional::{self as ops, SetQuota, UsageOfRegion, UsageOp};
 use atoll_ops::*;
 use futures_util::future::join_all;
 
 use crate::cluster::ClusterHandler;
 use crate::plane::ControlPlane;
-use crate::region::RegionHandler;
+use crate::records::Records;
 use crate::requirements::{confirm_rejection, require_region};
 
 const UNSUPPORTED: &str = "does not support quotas";
@@ -27,7 +29,7 @@ impl ControlPlane {
         organization_id: OrganizationId,
     ) -> Result<Vec<RegionUsage>, OpError> {
         self.cluster.require(Feature::Members, UNSUPPORTED)?;
-        let mut all = self.region_handler.usage(caller, organization_id).await?;
+        let mut all = self.usage_handler.usage(caller, organization_id).await?;
         let others = self.other_regions();
         let op = UsageOfRegion { organization_id };
         let requests =
@@ -76,15 +78,48 @@ impl ClusterHandler {
     }
 }
 
-impl RegionHandler {
+/// Reports the usage and sets the quotas of organizations in this node's region.
+pub(crate) struct UsageHandler {
+    pub(super) records: Arc<Records>,
+}
+
+impl UsageHandler {
+    pub(crate) fn new(records: Arc<Records>) -> UsageHandler {
+        UsageHandler { records }
+    }
+
+    pub(crate) async fn perform(&self, caller: &Caller, op: UsageOp) -> Result<OpResponse, OpError> {
+        Ok(match op {
+            UsageOp::Usage(ops::Usage { organization_id }) => {
+                ops::Usage::reply(self.usage(caller, organization_id).await?)
+            }
+            UsageOp::UsageOfRegion(UsageOfRegion { organization_id }) => {
+                UsageOfRegion::reply(self.usage(caller, organization_id).await?)
+            }
+            UsageOp::UseOfSandbox(query) => {
+                ops::UseOfSandbox::reply(self.sandbox_usage(caller, query).await?)
+            }
+            UsageOp::UseBySandbox(ops::UseBySandbox { organization_id, from_ms, until_ms })
+            | UsageOp::UseBySandboxInRegion(ops::UseBySandboxInRegion {
+                organization_id,
+                from_ms,
+                until_ms,
+            }) => {
+                let used = self.usage_by_sandbox(caller, organization_id, from_ms, until_ms).await?;
+                ops::UseBySandboxInRegion::reply(used)
+            }
+            UsageOp::SetQuota(set) => SetQuota::reply(self.set_quota(caller, set).await?),
+        })
+    }
+
     pub(crate) async fn usage(
         &self,
         caller: &Caller,
         organization_id: OrganizationId,
     ) -> Result<Vec<RegionUsage>, OpError> {
         self.require_usage_access(caller, organization_id).await?;
-        self.linearize().await?;
-        Ok(vec![self.current_usage(&self.region, organization_id)])
+        self.records.linearize().await?;
+        Ok(vec![self.current_usage(&self.records.region, organization_id)])
     }
 
     pub(crate) async fn require_usage_access(
@@ -100,15 +135,15 @@ impl RegionHandler {
 
     /// Catches up before a rejection, because the key of a forwarded operation may not have replicated yet.
     async fn require_admin(&self, caller: &Caller, message: &str) -> Result<(), OpError> {
-        let check = || match self.cluster.read(|state| may_administer(state, caller)) {
+        let check = || match self.records.cluster.read(|state| may_administer(state, caller)) {
             true => Ok(()),
             false => Err(OpError::Forbidden(message.to_owned())),
         };
-        confirm_rejection(&self.cluster, check).await
+        confirm_rejection(&self.records.cluster, check).await
     }
 
     fn current_usage(&self, region: &RegionName, organization_id: OrganizationId) -> RegionUsage {
-        self.group.read(|state| RegionUsage {
+        self.records.group.read(|state| RegionUsage {
             region: region.clone(),
             quota: state.quota(organization_id),
             used: state.quota_usage(organization_id),
@@ -124,9 +159,9 @@ impl RegionHandler {
     ) -> Result<Vec<RegionUsage>, OpError> {
         self.require_admin(caller, "only cluster administrators can set quotas").await?;
         let SetQuota { organization_id, region: _, change } = set;
-        let stays = self.cluster.supports(Feature::DefaultQuota);
-        self.propose(RegionCommand::ChangeQuota { organization_id, change, pinned: stays }).await?;
-        self.linearize().await?;
-        Ok(vec![self.current_usage(&self.region, organization_id)])
+        let stays = self.records.cluster.supports(Feature::DefaultQuota);
+        self.records.propose(RegionCommand::ChangeQuota { organization_id, change, pinned: stays }).await?;
+        self.records.linearize().await?;
+        Ok(vec![self.current_usage(&self.records.region, organization_id)])
     }
 }

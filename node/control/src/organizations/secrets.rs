@@ -13,13 +13,11 @@ use atoll_common::secrets::Secrets;
 use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::{ClusterCommand, ClusterOutcome, ClusterRejection, SecretRecord};
-use atoll_consensus::state::region::RegionCommand;
-use atoll_ops::regional::SetSecrets;
-use atoll_ops::{OpError, Password, SandboxView, SecretSpec};
+use atoll_ops::{OpError, Password, SecretSpec};
 use uuid::Uuid;
 
 use crate::catalogue::{CatalogueHandler, map_rejection};
-use crate::region::{RegionHandler, unavailable};
+use crate::region::unavailable;
 
 /// Maximum attempts under concurrent modification.
 const MAX_ATTEMPTS: usize = 10;
@@ -184,82 +182,58 @@ fn adds_hosts(before: &[String], after: &[String]) -> bool {
     after.is_empty() && !before.is_empty() || !after.iter().all(was_allowed)
 }
 
-impl RegionHandler {
-    /// Resolves a map from environment variables to secret names into a map to secret IDs.
-    pub(crate) async fn resolve_secrets(
-        &self,
-        caller: &Caller,
-        names: &BTreeMap<String, String>,
-    ) -> Result<BTreeMap<String, Uuid>, OpError> {
-        if names.is_empty() {
-            return Ok(BTreeMap::new());
-        }
-        self.cluster.require(Feature::Secrets, "does not support secrets")?;
-        let lookup = || {
-            self.cluster.read(|state| {
-                let by_name: BTreeMap<&str, Uuid> = state
-                    .secrets_of(caller.organization_id)
-                    .map(|(id, secret)| (&*secret.name, *id))
-                    .collect();
-                let id_of = |(variable, name): (&String, &String)| {
-                    Ok((variable.clone(), *by_name.get(name.as_str()).ok_or_else(|| name.clone())?))
-                };
-                names.iter().map(id_of).collect::<Result<BTreeMap<_, _>, String>>()
-            })
-        };
-        if let Ok(found) = lookup() {
-            return Ok(found);
-        }
-        // The secret may have just been created through another node.
-        self.cluster.linearize().await.map_err(unavailable)?;
-        lookup().map_err(|name| OpError::BadRequest(format!("secrets: there is no secret named {name:?}")))
+/// Resolves a map from environment variables to secret names into a map to secret IDs.
+pub(crate) async fn resolve_secrets(
+    cluster: &ClusterGroup,
+    caller: &Caller,
+    names: &BTreeMap<String, String>,
+) -> Result<BTreeMap<String, Uuid>, OpError> {
+    if names.is_empty() {
+        return Ok(BTreeMap::new());
     }
-
-    /// Returns whether the secrets are old enough to have replicated to every node.
-    pub(crate) fn are_secrets_replicated(&self, secrets: &BTreeMap<String, Uuid>) -> bool {
-        let since_ms = now_ms().saturating_sub(REPLICATION_TIMEOUT.as_millis() as u64);
-        let is_old = |secret: &SecretRecord| secret.created_at_ms < since_ms;
-        self.cluster.read(|state| secrets.values().all(|id| state.secrets.get(id).is_some_and(is_old)))
+    cluster.require(Feature::Secrets, "does not support secrets")?;
+    let lookup = || {
+        cluster.read(|state| {
+            let by_name: BTreeMap<&str, Uuid> =
+                state.secrets_of(caller.organization_id).map(|(id, secret)| (&*secret.name, *id)).collect();
+            let id_of = |(variable, name): (&String, &String)| {
+                Ok((variable.clone(), *by_name.get(name.as_str()).ok_or_else(|| name.clone())?))
+            };
+            names.iter().map(id_of).collect::<Result<BTreeMap<_, _>, String>>()
+        })
+    };
+    if let Ok(found) = lookup() {
+        return Ok(found);
     }
+    // The secret may have just been created through another node.
+    cluster.linearize().await.map_err(unavailable)?;
+    lookup().map_err(|name| OpError::BadRequest(format!("secrets: there is no secret named {name:?}")))
+}
 
-    /// Validates the outbound proxy setting. Traffic through a user's proxy bypasses the node's proxy, which
-    /// injects secrets.
-    pub(crate) fn validate_proxy(&self, egress: &Egress, has_secrets: bool) -> Result<(), OpError> {
-        match &egress.proxy {
-            None => Ok(()),
-            Some(_) if egress.policy.as_deref().is_some_and(EgressPolicy::restricts) => {
-                Err(OpError::BadRequest(
-                    "outboundProxyUrl cannot be used with egress rules, which apply only to direct requests"
-                        .into(),
-                ))
-            }
-            Some(_) if has_secrets => Err(OpError::BadRequest(
-                "outboundProxyUrl cannot be used with secrets, which are injected only into direct requests"
-                    .into(),
-            )),
-            Some(_) => {
-                Ok(self.cluster.require(Feature::OutboundProxies, "does not support outbound proxies")?)
-            }
-        }
-    }
+/// Returns whether the secrets are old enough to have replicated to every node.
+pub(crate) fn are_secrets_replicated(cluster: &ClusterGroup, secrets: &BTreeMap<String, Uuid>) -> bool {
+    let since_ms = now_ms().saturating_sub(REPLICATION_TIMEOUT.as_millis() as u64);
+    let is_old = |secret: &SecretRecord| secret.created_at_ms < since_ms;
+    cluster.read(|state| secrets.values().all(|id| state.secrets.get(id).is_some_and(is_old)))
+}
 
-    pub(crate) async fn set_secrets(&self, caller: &Caller, set: SetSecrets) -> Result<SandboxView, OpError> {
-        let SetSecrets { sandbox, secrets, expected } = set;
-        let expected = expected.filter(|_| self.cluster.supports(Feature::ConditionalUpdates));
-        // A name may have been deleted or reused through another node.
-        self.cluster.catch_up().await;
-        let secrets = self.resolve_secrets(caller, &secrets).await?;
-        if !secrets.is_empty() {
-            let view = self.find_latest(caller, &sandbox).await?;
-            let node_id = view.record.placement.node_id;
-            self.validate_proxy(&view.record.spec.egress, true)?;
-            if view.record.has_node() && self.peers.cannot_link(node_id) {
-                return Err(OpError::BadRequest(format!("this sandbox cannot have secrets: {NO_PROXY}")));
-            }
-        }
-        let command =
-            |sandbox_id, _: &_| RegionCommand::SetSecrets { sandbox_id, secrets, expected, now_ms: now_ms() };
-        self.update_record(caller, sandbox, command).await
+/// Validates the outbound proxy setting. Traffic through a user's proxy bypasses the node's proxy, which
+/// injects secrets.
+pub(crate) fn validate_proxy(
+    cluster: &ClusterGroup,
+    egress: &Egress,
+    has_secrets: bool,
+) -> Result<(), OpError> {
+    match &egress.proxy {
+        None => Ok(()),
+        Some(_) if egress.policy.as_deref().is_some_and(EgressPolicy::restricts) => Err(OpError::BadRequest(
+            "outboundProxyUrl cannot be used with egress rules, which apply only to direct requests".into(),
+        )),
+        Some(_) if has_secrets => Err(OpError::BadRequest(
+            "outboundProxyUrl cannot be used with secrets, which are injected only into direct requests"
+                .into(),
+        )),
+        Some(_) => Ok(cluster.require(Feature::OutboundProxies, "does not support outbound proxies")?),
     }
 }
 

@@ -1,56 +1,101 @@
 //! Operations on the credentials for a sandbox: preview tokens, signing keys, SSH tokens.
 
+use std::sync::Arc;
+
 use atoll_api::access::Caller;
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox_token::{Claims, SandboxToken};
 use atoll_api::tokens::{PreviewToken, SignedPreviewToken, SshToken};
 use atoll_cluster::membership::trust::signing_secret;
 use atoll_common::clock::now_ms;
+use atoll_common::secrets::Secrets;
 use atoll_consensus::Feature;
 use atoll_consensus::state::region::{Issuer, RegionCommand};
-use atoll_ops::regional as ops;
+use atoll_ops::regional::{self as ops, AccessOp};
 use atoll_ops::*;
 
 use crate::caller_key::CallerKey;
-use crate::region::{RegionHandler, bad_request};
+use crate::records::Records;
+use crate::region::bad_request;
 
 const MAX_SSH_EXPIRY_MINUTES: u64 = 60 * 24 * 30;
 
-impl RegionHandler {
-    pub(crate) async fn preview_token(
+/// Issues and revokes the credentials of sandboxes.
+pub(crate) struct AccessHandler {
+    records: Arc<Records>,
+    secrets: Arc<Secrets>,
+}
+
+impl AccessHandler {
+    pub(crate) fn new(records: Arc<Records>, secrets: Arc<Secrets>) -> AccessHandler {
+        AccessHandler { records, secrets }
+    }
+
+    pub(crate) async fn perform(&self, caller: &Caller, op: AccessOp) -> Result<OpResponse, OpError> {
+        Ok(match op {
+            AccessOp::PreviewToken(ops::PreviewToken { sandbox, port }) => {
+                ops::PreviewToken::reply(self.preview_token(caller, &sandbox, port).await?)
+            }
+            AccessOp::SignPreview(ops::SignPreview { sandbox, port, expires_in_s }) => {
+                ops::SignPreview::reply(self.sign_preview(caller, sandbox, port, expires_in_s).await?)
+            }
+            AccessOp::ExpirePreview(ops::ExpirePreview { sandbox, port, token }) => {
+                ops::ExpirePreview::reply(self.expire_preview(caller, &sandbox, port, &token).await?)
+            }
+            AccessOp::ExpirePreviews(ops::ExpirePreviews { sandbox }) => {
+                ops::ExpirePreviews::reply(self.expire_previews(caller, &sandbox).await?)
+            }
+            AccessOp::SigningKey(ops::SigningKey { sandbox }) => {
+                ops::SigningKey::reply(self.signing_key(caller, &sandbox).await?)
+            }
+            AccessOp::GrantAccess(grant) => ops::GrantAccess::reply(self.grant_access(caller, grant).await?),
+            AccessOp::RotateSigningKey(ops::RotateSigningKey { sandbox }) => {
+                ops::RotateSigningKey::reply(self.rotate_signing_key(caller, &sandbox).await?)
+            }
+            AccessOp::IssueSsh(ops::IssueSsh { sandbox, expires_in_minutes }) => {
+                ops::IssueSsh::reply(self.issue_ssh(caller, sandbox, expires_in_minutes).await?)
+            }
+            AccessOp::RevokeSsh(ops::RevokeSsh { sandbox, token }) => {
+                ops::RevokeSsh::reply(self.revoke_ssh(caller, sandbox, token.as_deref()).await?)
+            }
+            AccessOp::ValidateSsh(ops::ValidateSsh { token }) => {
+                ops::ValidateSsh::reply(self.validate_ssh(caller, &token).await?)
+            }
+        })
+    }
+
+    async fn preview_token(
         &self,
         caller: &Caller,
         sandbox: &SandboxReference,
         port: u16,
     ) -> Result<PreviewAccess, OpError> {
-        let sandbox_id = self.find_latest(caller, sandbox).await?.sandbox_id;
+        let sandbox_id = self.records.find_latest(caller, sandbox).await?.sandbox_id;
         let token = PreviewToken::derive(self.secrets.current().reveal(), sandbox_id);
         Ok(PreviewAccess { sandbox_id, port, token: token.reveal().to_owned() })
     }
 
-    pub(crate) async fn expire_preview(
+    async fn expire_preview(
         &self,
         caller: &Caller,
         sandbox: &SandboxReference,
         port: u16,
         token: &str,
     ) -> Result<(), OpError> {
-        let sandbox_id = self.find_latest(caller, sandbox).await?.sandbox_id;
+        let sandbox_id = self.records.find_latest(caller, sandbox).await?.sandbox_id;
         let token: SignedPreviewToken = token.parse().map_err(bad_request)?;
-        self.propose(RegionCommand::RevokePreviewToken { sandbox_id, port, token_hash: token.hash() }).await
+        self.records
+            .propose(RegionCommand::RevokePreviewToken { sandbox_id, port, token_hash: token.hash() })
+            .await
     }
 
-    pub(crate) async fn expire_previews(
-        &self,
-        caller: &Caller,
-        sandbox: &SandboxReference,
-    ) -> Result<(), OpError> {
-        self.cluster.require(Feature::SandboxTokens, "cannot revoke all signed previews at once")?;
-        let sandbox_id = self.find_latest(caller, sandbox).await?.sandbox_id;
-        self.propose(RegionCommand::RevokePreviewTokens { sandbox_id, now_ms: now_ms() }).await
+    async fn expire_previews(&self, caller: &Caller, sandbox: &SandboxReference) -> Result<(), OpError> {
+        self.records.cluster.require(Feature::SandboxTokens, "cannot revoke all signed previews at once")?;
+        let sandbox_id = self.records.find_latest(caller, sandbox).await?.sandbox_id;
+        self.records.propose(RegionCommand::RevokePreviewTokens { sandbox_id, now_ms: now_ms() }).await
     }
 
-    pub(crate) async fn revoke_ssh(
+    async fn revoke_ssh(
         &self,
         caller: &Caller,
         sandbox: SandboxReference,
@@ -59,75 +104,69 @@ impl RegionHandler {
         let token = token.map(str::parse::<SshToken>).transpose().map_err(bad_request)?;
         let token_hash = token.map(|token| token.hash());
         let command = |sandbox_id, _: &_| RegionCommand::RevokeSshTokens { sandbox_id, token_hash };
-        self.update_record(caller, sandbox, command).await
+        self.records.update_record(caller, sandbox, command).await
     }
 
-    pub(crate) async fn sign_preview(
+    async fn sign_preview(
         &self,
         caller: &Caller,
         sandbox: SandboxReference,
         port: u16,
         expires_in_s: u64,
     ) -> Result<SignedPreview, OpError> {
-        let view = self.find_for_update(caller, &sandbox).await?;
-        let key = CallerKey::lookup(&self.cluster, caller).await?;
+        let view = self.records.find_for_update(caller, &sandbox).await?;
+        let key = CallerKey::lookup(&self.records.cluster, caller).await?;
         let token = SignedPreviewToken::from_random(view.sandbox_id.region(), rand::random());
-        self.propose(RegionCommand::IssuePreviewToken {
-            token_hash: token.hash(),
-            sandbox_id: view.sandbox_id,
-            port,
-            expires_at_ms: key.cap(now_ms() + expires_in_s * 1000),
-            issuer: self.issuer(caller, key),
-        })
-        .await?;
+        self.records
+            .propose(RegionCommand::IssuePreviewToken {
+                token_hash: token.hash(),
+                sandbox_id: view.sandbox_id,
+                port,
+                expires_at_ms: key.cap(now_ms() + expires_in_s * 1000),
+                issuer: self.issuer(caller, key),
+            })
+            .await?;
         Ok(SignedPreview { sandbox_id: view.sandbox_id, port, token: token.reveal().to_owned() })
     }
 
     fn issuer(&self, caller: &Caller, key: CallerKey) -> Option<Issuer> {
-        self.cluster.require(Feature::TokenIssuers, "does not record the issuers of tokens").ok()?;
+        self.records.cluster.require(Feature::TokenIssuers, "does not record the issuers of tokens").ok()?;
         Some(caller.issuer(key.hash))
     }
 
     fn require_signing_keys(&self) -> Result<(), OpError> {
-        Ok(self.cluster.require(Feature::SigningKeys, "does not support signed links to files")?)
+        Ok(self.records.cluster.require(Feature::SigningKeys, "does not support signed links to files")?)
     }
 
-    pub(crate) async fn rotate_signing_key(
+    async fn rotate_signing_key(
         &self,
         caller: &Caller,
         sandbox: &SandboxReference,
     ) -> Result<Password, OpError> {
         self.require_signing_keys()?;
-        let view = self.find_latest(caller, sandbox).await?;
+        let view = self.records.find_latest(caller, sandbox).await?;
         let version = view.record.access.signing_key_version.saturating_add(1);
-        self.propose(RegionCommand::RotateSigningKey {
-            sandbox_id: view.sandbox_id,
-            version,
-            now_ms: now_ms(),
-        })
-        .await?;
+        self.records
+            .propose(RegionCommand::RotateSigningKey {
+                sandbox_id: view.sandbox_id,
+                version,
+                now_ms: now_ms(),
+            })
+            .await?;
         Ok(self.derive_signing_key(view.sandbox_id, version))
     }
 
-    pub(crate) async fn signing_key(
-        &self,
-        caller: &Caller,
-        sandbox: &SandboxReference,
-    ) -> Result<Password, OpError> {
+    async fn signing_key(&self, caller: &Caller, sandbox: &SandboxReference) -> Result<Password, OpError> {
         self.require_signing_keys()?;
-        let view = self.find_latest(caller, sandbox).await?;
+        let view = self.records.find_latest(caller, sandbox).await?;
         Ok(self.derive_signing_key(view.sandbox_id, view.record.access.signing_key_version))
     }
 
-    pub(crate) async fn grant_access(
-        &self,
-        caller: &Caller,
-        grant: ops::GrantAccess,
-    ) -> Result<Password, OpError> {
-        self.cluster.require(Feature::SandboxTokens, "does not support sandbox tokens")?;
+    async fn grant_access(&self, caller: &Caller, grant: ops::GrantAccess) -> Result<Password, OpError> {
+        self.records.cluster.require(Feature::SandboxTokens, "does not support sandbox tokens")?;
         let ops::GrantAccess { sandbox, operations, ports, expires_at_ms } = grant;
-        let view = self.find_latest(caller, &sandbox).await?;
-        let key = CallerKey::lookup(&self.cluster, caller).await?;
+        let view = self.records.find_latest(caller, &sandbox).await?;
+        let key = CallerKey::lookup(&self.records.cluster, caller).await?;
         let claims = Claims {
             sandbox_id: view.sandbox_id,
             operations: operations.into_iter().collect(),
@@ -145,7 +184,7 @@ impl RegionHandler {
         Password(signing_secret(&self.secrets.current()).derive_key(sandbox_id, version).reveal().to_owned())
     }
 
-    pub(crate) async fn issue_ssh(
+    async fn issue_ssh(
         &self,
         caller: &Caller,
         sandbox: SandboxReference,
@@ -156,19 +195,20 @@ impl RegionHandler {
                 "expiresInMinutes must be 1 to {MAX_SSH_EXPIRY_MINUTES}"
             )));
         }
-        let view = self.find_for_update(caller, &sandbox).await?;
-        let key = CallerKey::lookup(&self.cluster, caller).await?;
+        let view = self.records.find_for_update(caller, &sandbox).await?;
+        let key = CallerKey::lookup(&self.records.cluster, caller).await?;
         let token = SshToken::from_random(view.sandbox_id.region(), rand::random());
         let created_at_ms = now_ms();
         let expires_at_ms = key.cap(created_at_ms + expires_in_minutes * 60_000);
-        self.propose(RegionCommand::IssueSshToken {
-            token_hash: token.hash(),
-            sandbox_id: view.sandbox_id,
-            expires_at_ms,
-            now_ms: created_at_ms,
-            issuer: self.issuer(caller, key),
-        })
-        .await?;
+        self.records
+            .propose(RegionCommand::IssueSshToken {
+                token_hash: token.hash(),
+                sandbox_id: view.sandbox_id,
+                expires_at_ms,
+                now_ms: created_at_ms,
+                issuer: self.issuer(caller, key),
+            })
+            .await?;
         Ok(SshAccess {
             id: uuid::Uuid::new_v4(),
             sandbox_id: view.sandbox_id,
@@ -178,12 +218,12 @@ impl RegionHandler {
         })
     }
 
-    pub(crate) async fn validate_ssh(&self, caller: &Caller, token: &str) -> Result<SshValidity, OpError> {
+    async fn validate_ssh(&self, caller: &Caller, token: &str) -> Result<SshValidity, OpError> {
         let Ok(token) = token.parse::<SshToken>() else {
             return Ok(SshValidity { sandbox_id: None });
         };
-        self.linearize().await?;
-        let sandbox_id = self.group.read(|state| {
+        self.records.linearize().await?;
+        let sandbox_id = self.records.group.read(|state| {
             let grant = state.ssh_grant(token.hash(), now_ms())?;
             let record = state.sandboxes.get(&grant.sandbox_id)?;
             (record.organization_id == caller.organization_id).then_some(grant.sandbox_id)

@@ -24,7 +24,8 @@ use tracing::{debug, info};
 use uuid::Uuid;
 
 use super::placement::map_create_rejection;
-use super::resources::expiry_after;
+use super::resources::{expiry_after, require_resizing};
+use crate::organizations::secrets::{are_secrets_replicated, resolve_secrets, validate_proxy};
 use crate::plane::not_found;
 use crate::region::{RegionHandler, SETTLE_TIMEOUT, unavailable};
 
@@ -42,7 +43,7 @@ impl RegionHandler {
                 return self.wait_until_created(sandbox_id).await;
             }
         }
-        self.validate_proxy(&create.egress, !create.secrets.is_empty())?;
+        validate_proxy(&self.cluster, &create.egress, !create.secrets.is_empty())?;
         let linked_to = match &create.linked_to {
             Some(sandbox) => Some(self.find_linkable(caller, sandbox).await?),
             None => None,
@@ -50,7 +51,7 @@ impl RegionHandler {
         let attachments = Attachments {
             linked_to,
             mounts: self.mounts(caller, &create.volumes).await?,
-            secrets: self.resolve_secrets(caller, &create.secrets).await?,
+            secrets: resolve_secrets(&self.cluster, caller, &create.secrets).await?,
         };
         let (snapshot_name, snapshot) = match &create.build {
             Some(params) => self.build(caller, params).await?,
@@ -98,7 +99,7 @@ impl RegionHandler {
             retry_after_s: 1,
         })?;
         if create.ttl_minutes.is_some() {
-            self.require_resizing()?;
+            require_resizing(&self.cluster)?;
         }
         let request = SandboxRequest {
             organization_id: caller.organization_id,
@@ -108,7 +109,7 @@ impl RegionHandler {
             queue_minutes: create.queue_minutes,
             near: self.layers.preferred_node(&snapshot, &self.region),
             linked_node: linked_to.as_ref().map(|view| view.record.placement.node_id),
-            are_secrets_replicated: self.are_secrets_replicated(&secrets),
+            are_secrets_replicated: are_secrets_replicated(&self.cluster, &secrets),
             spec: SandboxSpec {
                 volumes: if mounts.is_empty() { Volumes::None } else { Volumes::Mounted(mounts) },
                 secrets,

@@ -1,22 +1,25 @@
 //! Operations on egress policies and egress logs.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::access::Caller;
 use atoll_api::egress::{EgressLog, EgressPolicy};
 use atoll_api::ids::RequestId;
 use atoll_api::sandbox::Egress;
+use atoll_cluster::membership::peers::Peers;
 use atoll_common::clock::now_ms;
 use atoll_common::secrets::Secrets;
 use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::region::RegionCommand;
-use atoll_ops::regional::{Get, ReadEgressLog, SetEgressPolicy};
+use atoll_ops::regional::{EgressOp, Get, ReadEgressLog, SetEgressPolicy};
 use atoll_ops::{OpError, OpResponse, SandboxView, TypedOp};
+use atoll_reconciler::RunnerHandle;
 
-use crate::organizations::secrets::{NO_PROXY, ensure_authority_seed};
+use crate::organizations::secrets::{NO_PROXY, ensure_authority_seed, validate_proxy};
 use crate::plane::ControlPlane;
-use crate::region::RegionHandler;
+use crate::records::Records;
 
 /// Time limit for the owner to return a log. The owner may wait for its region's leader and for its runner.
 const LOG_TIMEOUT: Duration = Duration::from_secs(20);
@@ -57,9 +60,7 @@ impl ControlPlane {
         let read = ReadEgressLog { sandbox: view.sandbox_id.into(), after_us: read.after_us };
         let log = match view.record.placement.node_id {
             _ if !view.record.has_node() => EgressLog::default(),
-            owner if owner == self.region_handler.peers.me() => {
-                self.region_handler.local_egress_log(caller, read).await?
-            }
+            owner if owner == self.me => self.egress_handler.local_egress_log(caller, read).await?,
             owner => {
                 let response =
                     self.forwarder.call_node(owner, caller, request_id, read.into(), LOG_TIMEOUT).await;
@@ -72,30 +73,43 @@ impl ControlPlane {
     }
 }
 
-impl RegionHandler {
-    pub(crate) async fn set_egress_policy(
-        &self,
-        caller: &Caller,
-        set: SetEgressPolicy,
-    ) -> Result<SandboxView, OpError> {
-        let SandboxView { sandbox_id, record, .. } = self.find_latest(caller, &set.sandbox).await?;
+/// Sets the egress policies of sandboxes, and reads the egress logs of those on this node.
+pub(crate) struct EgressHandler {
+    records: Arc<Records>,
+    peers: Arc<Peers>,
+    runner: RunnerHandle,
+}
+
+impl EgressHandler {
+    pub(crate) fn new(records: Arc<Records>, peers: Arc<Peers>, runner: RunnerHandle) -> EgressHandler {
+        EgressHandler { records, peers, runner }
+    }
+
+    pub(crate) async fn perform(&self, caller: &Caller, op: EgressOp) -> Result<OpResponse, OpError> {
+        Ok(match op {
+            EgressOp::SetEgressPolicy(set) => {
+                SetEgressPolicy::reply(self.set_egress_policy(caller, set).await?)
+            }
+            EgressOp::ReadEgressLog(read) => ReadEgressLog::reply(self.local_egress_log(caller, read).await?),
+        })
+    }
+
+    async fn set_egress_policy(&self, caller: &Caller, set: SetEgressPolicy) -> Result<SandboxView, OpError> {
+        let SandboxView { sandbox_id, record, .. } = self.records.find_latest(caller, &set.sandbox).await?;
         let egress = Egress { policy: set.policy.non_empty(), ..record.spec.egress.clone() };
-        self.validate_proxy(&egress, false)?;
+        validate_proxy(&self.records.cluster, &egress, false)?;
         if egress.has_policy() && record.has_node() && self.peers.cannot_link(record.placement.node_id) {
             return Err(unsupported_runtime());
         }
-        self.propose(RegionCommand::SetEgressPolicy { sandbox_id, policy: egress.policy, now_ms: now_ms() })
+        self.records
+            .propose(RegionCommand::SetEgressPolicy { sandbox_id, policy: egress.policy, now_ms: now_ms() })
             .await?;
-        self.find(caller, &sandbox_id.into())
+        self.records.find(caller, &sandbox_id.into())
     }
 
-    pub(crate) async fn local_egress_log(
-        &self,
-        caller: &Caller,
-        read: ReadEgressLog,
-    ) -> Result<EgressLog, OpError> {
-        let view = self.find_for_update(caller, &read.sandbox).await?;
-        self.claims.runner.egress_log(view.sandbox_id, read.after_us).await.map_err(log_unavailable)
+    async fn local_egress_log(&self, caller: &Caller, read: ReadEgressLog) -> Result<EgressLog, OpError> {
+        let view = self.records.find_for_update(caller, &read.sandbox).await?;
+        self.runner.egress_log(view.sandbox_id, read.after_us).await.map_err(log_unavailable)
     }
 }
 

@@ -186,12 +186,6 @@ impl RegionHandler {
     pub(crate) async fn set_desired(&self, sandbox_id: SandboxId, desired: Desired) -> Result<(), OpError> {
         self.propose(RegionCommand::SetDesired { sandbox_id, desired, now_ms: now_ms(), reason: None }).await
     }
-
-    pub(super) fn deleted(&self, caller: &Caller, mut view: SandboxView) -> SandboxView {
-        view.record.desired = Desired::Deleted;
-        view.record.termination = self.retained_termination(caller, &view.sandbox_id.into());
-        view
-    }
 }
 
 fn reject_if_lost(view: SandboxView) -> Result<SandboxView, OpError> {

@@ -109,7 +109,7 @@ impl ControlPlane {
 
     /// Releases a reservation in the background, so that the client does not wait for it.
     fn release(&self, id: Uuid) {
-        let (cluster, draining) = (self.cluster.clone(), self.region_handler.draining.clone());
+        let (cluster, draining) = (self.cluster.clone(), self.records.draining.clone());
         self.tasks.spawn(async move {
             let releasing = cluster.propose(ClusterCommand::ReleaseName { id });
             if let Some(Err(error)) = draining.run_until_cancelled(releasing).await {

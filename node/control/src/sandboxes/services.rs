@@ -2,6 +2,7 @@
 //! the daemon. States and logs are read from the daemon.
 
 use std::fmt::Display;
+use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::access::Caller;
@@ -17,21 +18,28 @@ use atoll_ops::{OpError, OpResponse, SandboxView, TypedOp};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::region::RegionHandler;
+use super::daemons::Daemons;
+use crate::records::Records;
 
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(WAIT_SECONDS_MAX as u64 + 8);
 const MAX_RESPONSE_BYTES: u64 = 4 * 1024 * 1024;
 
-impl RegionHandler {
-    pub(crate) async fn perform_service(
-        &self,
-        caller: &Caller,
-        op: ServiceOp,
-    ) -> Result<OpResponse, OpError> {
+/// Declares services and reads their state.
+pub(crate) struct ServiceHandler {
+    records: Arc<Records>,
+    daemons: Daemons,
+}
+
+impl ServiceHandler {
+    pub(crate) fn new(records: Arc<Records>, daemons: Daemons) -> ServiceHandler {
+        ServiceHandler { records, daemons }
+    }
+
+    pub(crate) async fn perform(&self, caller: &Caller, op: ServiceOp) -> Result<OpResponse, OpError> {
         let (sandbox, name) = op.target();
         name.map(validate_name).transpose().map_err(OpError::BadRequest)?;
         let mut services =
-            SandboxServices { region: self, caller, view: self.find_latest(caller, sandbox).await? };
+            SandboxServices { handler: self, caller, view: self.records.find_latest(caller, sandbox).await? };
         Ok(match op {
             ServiceOp::ListServices(_) => ops::ListServices::reply(services.list().await?),
             ServiceOp::GetService(get) => ops::GetService::reply(services.get(&get.name, get.wait_s).await?),
@@ -54,7 +62,7 @@ impl RegionHandler {
 
 /// The services of a sandbox that the caller may access.
 struct SandboxServices<'a> {
-    region: &'a RegionHandler,
+    handler: &'a ServiceHandler,
     caller: &'a Caller,
     view: SandboxView,
 }
@@ -97,8 +105,11 @@ impl SandboxServices<'_> {
 
     async fn store(&mut self, name: &str, spec: Option<ServiceSpec>) -> Result<(), OpError> {
         let (sandbox_id, name) = (self.view.sandbox_id, name.to_owned());
-        self.region.propose(RegionCommand::SetService { sandbox_id, name, spec, now_ms: now_ms() }).await?;
-        self.view = self.region.find(self.caller, &sandbox_id.into())?;
+        self.handler
+            .records
+            .propose(RegionCommand::SetService { sandbox_id, name, spec, now_ms: now_ms() })
+            .await?;
+        self.view = self.handler.records.find(self.caller, &sandbox_id.into())?;
         Ok(())
     }
 
@@ -111,7 +122,8 @@ impl SandboxServices<'_> {
         query: &str,
     ) -> Result<Option<T>, OpError> {
         let facts = self.view.record.facts_of(self.view.sandbox_id);
-        let Some(stream) = self.region.dial_daemon(self.caller, &facts, IdleTimer::Ignore).await? else {
+        let Some(stream) = self.handler.daemons.dial_daemon(self.caller, &facts, IdleTimer::Ignore).await?
+        else {
             return Ok(None);
         };
         let path = format!("/services{path}?revision={}&{query}", self.view.record.spec.services.revision);

@@ -12,6 +12,7 @@ use atoll_api::sandbox::Phase;
 use atoll_certs::seal::ClusterSecret;
 use atoll_cluster::leader::webhooks::destination_policy::DestinationPolicy;
 use atoll_common::clock::now_ms;
+use atoll_common::secrets::Secrets;
 use atoll_consensus::state::cluster::Collector;
 use atoll_ops::{Metrics, Password};
 use atoll_outbound::GuardedClient;
@@ -24,7 +25,9 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
+use super::daemons::Daemons;
 use crate::plane::ControlPlane;
+use crate::records::Records;
 
 const EXPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// Time limit for one organization's export.
@@ -42,7 +45,9 @@ type Headers = BTreeMap<String, Password>;
 
 pub struct Telemetry {
     me: NodeId,
-    plane: Arc<ControlPlane>,
+    records: Arc<Records>,
+    daemons: Daemons,
+    secrets: Arc<Secrets>,
     policy: Arc<DestinationPolicy>,
     http: GuardedClient,
 }
@@ -55,9 +60,12 @@ struct Sandbox {
 }
 
 impl Telemetry {
-    pub fn new(me: NodeId, plane: Arc<ControlPlane>, policy: Arc<DestinationPolicy>) -> Result<Telemetry> {
+    pub fn new(plane: &ControlPlane) -> Result<Telemetry> {
+        let (records, daemons, secrets) =
+            (plane.records.clone(), plane.daemons.clone(), plane.secrets.clone());
+        let policy = plane.webhook_policy.clone();
         let http = GuardedClient::new(policy.clone(), |http| http).context("set up TLS")?;
-        Ok(Telemetry { me, plane, policy, http })
+        Ok(Telemetry { me: plane.me, records, daemons, secrets, policy, http })
     }
 
     pub fn run(self, cancel: CancellationToken) -> BoxFuture<'static, ()> {
@@ -85,8 +93,8 @@ impl Telemetry {
 
     fn targets(&self) -> BTreeMap<OrganizationId, (Collector, Vec<Sandbox>)> {
         let mut targets = BTreeMap::new();
-        self.plane.cluster.read(|cluster| {
-            self.plane.region_handler.group.read(|region| {
+        self.records.cluster.read(|cluster| {
+            self.records.group.read(|region| {
                 for (sandbox_id, record) in region.assignments(self.me) {
                     if let Some(organization) = cluster.organizations.get(&record.organization_id)
                         && let Some(collector) = &organization.settings.collector
@@ -117,8 +125,7 @@ impl Telemetry {
         let mut url = self.policy.validate_url(&collector.endpoint).map_err(|reason| anyhow!(reason))?;
         let path = format!("{}{PATH}", url.path().trim_end_matches('/').trim_end_matches(PATH));
         url.set_path(&path);
-        let headers =
-            unseal_headers(&self.plane.region_handler.secrets.current(), organization_id, &collector);
+        let headers = unseal_headers(&self.secrets.current(), organization_id, &collector);
         let http = self.http.client_for(&url).await.map_err(|reason| anyhow!(reason))?;
         let request = http.post(url).headers(headers.context("its headers cannot be read: set it again")?);
         let measured = stream::iter(sandboxes)
@@ -135,7 +142,7 @@ impl Telemetry {
     async fn measure(&self, Sandbox { facts, name, snapshot }: Sandbox) -> Option<Value> {
         let caller =
             Caller { organization_id: facts.organization_id, permissions: None, ..Caller::anonymous() };
-        let Metrics(report) = self.plane.region_handler.current_metrics(&caller, &facts).await.ok()?;
+        let Metrics(report) = self.daemons.current_metrics(&caller, &facts).await.ok()?;
         let report: Value = serde_json::from_str(&report?).ok()?;
         let at = format!("{}000000", now_ms());
         let gauge = |(name, field): &(&str, &str)| {
@@ -146,7 +153,7 @@ impl Telemetry {
             ("service.name", name),
             ("service.instance.id", facts.sandbox_id.to_string()),
             ("daytona_organization_id", facts.organization_id.to_string()),
-            ("daytona_region_id", self.plane.home.to_string()),
+            ("daytona_region_id", self.records.region.to_string()),
             ("daytona_snapshot", snapshot),
         ];
         let attributes =

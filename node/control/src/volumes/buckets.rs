@@ -11,6 +11,7 @@ use atoll_api::ids::{RegionName, RequestId, SandboxId};
 use atoll_api::permissions::Permission;
 use atoll_api::sandbox::VolumeMount;
 use atoll_api::secrets::{HTTPS_PORT, SecretHost};
+use atoll_cluster::context::NodeContext;
 use atoll_cluster::leader::webhooks::destination_policy::DestinationPolicy;
 use atoll_cluster::owner::buckets::seal_purpose;
 use atoll_cluster::owner::secrets::unseal_value;
@@ -27,7 +28,8 @@ use tracing::info;
 
 use crate::catalogue::map_rejection;
 use crate::plane::ControlPlane;
-use crate::region::{RegionHandler, unavailable};
+use crate::records::Records;
+use crate::region::unavailable;
 use crate::requirements::{confirm_rejection, require_not_suspended};
 
 use service::Detail;
@@ -40,14 +42,41 @@ const DEFAULT_REGION: &str = "us-east-1";
 const MAX_LISTED_USERS: usize = 10;
 pub(crate) const NO_CLIENT: &str = "no node here can mount a bucket; that requires the embedded runtime, /dev/fuse and rclone (`apt install rclone`)";
 
-pub struct BucketHandler {
-    pub home: RegionName,
-    pub cluster: ClusterGroup,
-    pub secrets: Arc<Secrets>,
-    pub destination_policy: Arc<DestinationPolicy>,
+pub(crate) struct BucketHandler {
+    home: RegionName,
+    cluster: ClusterGroup,
+    secrets: Arc<Secrets>,
+    destination_policy: Arc<DestinationPolicy>,
+    records: Arc<Records>,
 }
 
 impl BucketHandler {
+    pub(crate) fn new(
+        node: &NodeContext,
+        destination_policy: Arc<DestinationPolicy>,
+        records: Arc<Records>,
+    ) -> BucketHandler {
+        BucketHandler {
+            home: node.home.clone(),
+            cluster: node.cluster.clone(),
+            secrets: node.secrets.clone(),
+            destination_policy,
+            records,
+        }
+    }
+
+    pub(crate) async fn users_of_bucket(
+        &self,
+        caller: &Caller,
+        bucket_id: SandboxId,
+    ) -> Result<Vec<String>, OpError> {
+        self.records.linearize().await?;
+        Ok(self.records.group.read(|state| {
+            let users = state.users_of_bucket(caller.organization_id, bucket_id);
+            users.take(MAX_LISTED_USERS).map(str::to_owned).collect()
+        }))
+    }
+
     /// Looks up a bucket in the local replica.
     fn find(&self, caller: &Caller, volume: &SandboxReference) -> Option<BucketView> {
         self.cluster.read(|state| {
@@ -276,7 +305,7 @@ impl ControlPlane {
             }
         };
         let op = || UsersOfBucket { bucket_id }.into();
-        let mut users = UsersOfBucket::read(Box::pin(self.region_handler.perform(caller, op())).await?)?;
+        let mut users = UsersOfBucket::read(Box::pin(self.perform_local(caller, op())).await?)?;
         let others = self.other_regions();
         let requests = others.iter().map(|region| self.forwarder.forward(region, caller, request_id, op()));
         for response in join_all(requests).await {
@@ -318,19 +347,5 @@ impl ControlPlane {
             self.cluster.require(Feature::BucketMounts, UNSUPPORTED)?;
         }
         Ok(create)
-    }
-}
-
-impl RegionHandler {
-    pub(crate) async fn users_of_bucket(
-        &self,
-        caller: &Caller,
-        bucket_id: SandboxId,
-    ) -> Result<Vec<String>, OpError> {
-        self.linearize().await?;
-        Ok(self.group.read(|state| {
-            let users = state.users_of_bucket(caller.organization_id, bucket_id);
-            users.take(MAX_LISTED_USERS).map(str::to_owned).collect()
-        }))
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use atoll_api::access::Caller;
 use atoll_api::ids::OrganizationId;
 use atoll_api::webhooks::MessageId;
+use atoll_cluster::context::NodeContext;
 use atoll_cluster::leader::webhooks::destination_policy::DestinationPolicy;
 use atoll_cluster::leader::webhooks::signature::SigningKey;
 use atoll_common::clock::now_ms;
@@ -28,14 +29,18 @@ const ROTATION_GRACE_PERIOD_MS: u64 = 24 * 3_600 * 1_000;
 /// Maximum attempts when this secret or the cluster secret is rotated concurrently.
 const MAX_ATTEMPTS: usize = 10;
 
-pub struct WebhookHandler {
-    pub cluster: ClusterGroup,
-    pub secrets: Arc<Secrets>,
+pub(crate) struct WebhookHandler {
+    pub(super) cluster: ClusterGroup,
+    pub(super) secrets: Arc<Secrets>,
     /// This node's policy for endpoint addresses.
-    pub destination_policy: Arc<DestinationPolicy>,
+    pub(super) destination_policy: Arc<DestinationPolicy>,
 }
 
 impl WebhookHandler {
+    pub(crate) fn new(node: &NodeContext, destination_policy: Arc<DestinationPolicy>) -> WebhookHandler {
+        WebhookHandler { cluster: node.cluster.clone(), secrets: node.secrets.clone(), destination_policy }
+    }
+
     pub(super) async fn perform(&self, caller: &Caller, op: WebhookOp) -> Result<OpResponse, OpError> {
         Ok(match op {
             WebhookOp::ListWebhooks(ops::ListWebhooks { organization_id }) => {

@@ -13,7 +13,6 @@ use atoll_cluster::leader::region::RegionController;
 use atoll_cluster::leader::webhooks::destination_policy::DestinationPolicy;
 use atoll_cluster::leader::webhooks::dispatchers;
 use atoll_cluster::leader::webhooks::sender::Sender;
-use atoll_cluster::mail::Mailer;
 use atoll_cluster::owner::Owner;
 use atoll_cluster::owner::buckets::SandboxBuckets;
 use atoll_cluster::owner::build_watcher::BuildWatcher;
@@ -35,16 +34,8 @@ use atoll_cluster::routing::logins::Logins;
 use atoll_common::config::{Config, RuntimeKind};
 use atoll_consensus::state::cluster::ClusterState;
 use atoll_consensus::{ClusterGroup, Feature};
-use atoll_control::catalogue::CatalogueHandler;
-use atoll_control::cluster::ClusterHandler;
-use atoll_control::listing::orders::OrderCache;
-use atoll_control::organizations::members::MemberHandler;
-use atoll_control::plane::ControlPlane;
-use atoll_control::region::RegionHandler;
-use atoll_control::sandboxes::claim::PendingClaims;
-use atoll_control::sandboxes::telemetry::Telemetry;
-use atoll_control::volumes::buckets::{self, BucketHandler};
-use atoll_control::webhooks::endpoints::WebhookHandler;
+use atoll_control::Telemetry;
+use atoll_control::plane::{ControlPlane, Dependencies};
 use atoll_mesh::endpoint::MeshEndpoint;
 use atoll_reconciler::Report;
 use atoll_rest::events::EventBus;
@@ -54,7 +45,7 @@ use atoll_store::bucket::Sweep;
 use atoll_store::build_logs::BuildLogs;
 use atoll_store::catalogue::{Builder, Catalogue, Puller};
 use atoll_store::names::OwnImages;
-use atoll_store::replication::{Replication, Scope};
+use atoll_store::replication::Replication;
 use atoll_store::replicator::Replicator;
 use atoll_store::s3::Contexts;
 use tokio::sync::mpsc;
@@ -117,7 +108,7 @@ impl Control {
         control.spawn_owner_tasks(process, replicas, sandboxes, reports);
         control.spawn_leader_tasks(process, replicas, sandboxes, controller.clone());
         spawn_webhook_tasks(process, replicas)?;
-        let telemetry = Telemetry::new(replicas.me, control.plane.clone(), webhook_allowlist(config)?)?;
+        let telemetry = Telemetry::new(&control.plane)?;
         tasks.spawn(telemetry.run(cancel.clone()));
         control.spawn_snapshot_tasks(process, replicas, sandboxes);
         tasks.spawn(watch_members(replicas.mesh.clone(), replicas.cluster.clone(), cancel.clone()));
@@ -135,7 +126,8 @@ impl Control {
     /// Creates the control plane and its dependencies, and starts serving peer requests.
     fn new(process: &Process, replicas: &Replicas, sandboxes: &Sandboxes) -> Result<Control> {
         let Process { config, .. } = process;
-        let Replicas { me, secrets, link, consensus, cluster, region, peers, .. } = replicas;
+        let Replicas { me, link, cluster, region, .. } = replicas;
+        let node = replicas.context(config);
         let Sandboxes { runner, store, builds, reach, activity, .. } = sandboxes;
         let forwarder = Arc::new(Forwarder { cluster: cluster.clone(), link: link.clone() });
         let local = LocalSandboxes { runner: runner.clone(), activity: activity.clone() };
@@ -160,71 +152,25 @@ impl Control {
         process.tasks.spawn(audit_writer);
         let draining = CancellationToken::new();
         let copies = Replicator::new(*me, region.clone(), cluster.clone(), link.clone());
-        let [disk_replication, image_replication] = [Scope::Region, Scope::Cluster]
-            .map(|scope| Arc::new(Replication::new(scope, config.region.clone(), copies.clone())));
-        let plane = Arc::new(ControlPlane {
-            home: config.region.clone(),
-            names_per_region: config.names_per_region,
-            cluster: cluster.clone(),
-            cluster_handler: ClusterHandler {
-                home: config.region.clone(),
-                cluster: cluster.clone(),
-                region: region.clone(),
-                consensus: consensus.clone(),
-                secrets: secrets.clone(),
-                forwarder: forwarder.clone(),
-                link: link.clone(),
-                mesh: replicas.mesh.clone(),
-                mover: replicas.streams.moves.clone(),
-                checkpoint_trigger: checkpoints.clone(),
-                key_uses,
-                disk_replication,
-                image_replication,
-                peers: replicas.peers.clone(),
-                destination_policy: webhook_allowlist(config)?,
-            },
-            catalogue_handler: CatalogueHandler {
-                layers: sandboxes.layers.clone(),
-                home: config.region.clone(),
-                cluster: cluster.clone(),
-                secrets: secrets.clone(),
-            },
-            webhook_handler: WebhookHandler {
-                cluster: cluster.clone(),
-                secrets: secrets.clone(),
-                destination_policy: webhook_allowlist(config)?,
-            },
-            bucket_handler: BucketHandler {
-                home: config.region.clone(),
-                cluster: cluster.clone(),
-                secrets: secrets.clone(),
-                destination_policy: buckets::destination_policy(config)?,
-            },
-            member_handler: MemberHandler { cluster: cluster.clone(), mailer: mailer(config)?.map(Arc::new) },
-            region_handler: RegionHandler {
-                layers: sandboxes.layers.clone(),
-                region: config.region.clone(),
-                group: region.clone(),
-                cluster: cluster.clone(),
-                secrets: secrets.clone(),
-                peers: peers.clone(),
-                dial: dial.clone(),
-                draining: draining.clone(),
-                default_snapshot: config.default_snapshot.clone(),
-                default_labels: config.default_labels.clone(),
-                claims: claims.clone(),
-                checkpoint_trigger: checkpoints.clone(),
-                replicator: copies.clone(),
-                store: store.clone(),
-                pending_claims: PendingClaims::default(),
-                activity: activity.clone(),
-                orders: OrderCache::default(),
-                audit: audit.clone(),
-                mover: replicas.streams.moves.clone(),
-            },
+        let dependencies = Dependencies {
+            activity: activity.clone(),
+            audit: audit.clone(),
+            checkpoint_trigger: checkpoints.clone(),
+            claims: claims.clone(),
+            dial: dial.clone(),
+            draining: draining.clone(),
             forwarder,
+            key_uses,
+            layers: sandboxes.layers.clone(),
+            mesh: replicas.mesh.clone(),
+            mover: replicas.streams.moves.clone(),
+            replicator: copies.clone(),
+            runner: runner.clone(),
+            store: store.clone(),
             tasks: process.tasks.tracker.clone(),
-        });
+            webhook_policy: webhook_allowlist(config)?,
+        };
+        let plane = Arc::new(ControlPlane::new(config, &node, dependencies)?);
         let build_logs = BuildLogs {
             cluster: cluster.clone(),
             link: link.clone(),
@@ -263,8 +209,7 @@ impl Control {
     }
 
     pub(super) fn replication(&self) -> [Arc<Replication>; 2] {
-        let handler = &self.plane.cluster_handler;
-        [handler.disk_replication.clone(), handler.image_replication.clone()]
+        self.plane.replication()
     }
 
     /// Notifies the region of the shutdown while this node can still receive the response.
@@ -448,10 +393,4 @@ fn spawn_webhook_tasks(process: &Process, replicas: &Replicas) -> Result<()> {
         tasks.spawn(worker);
     }
     Ok(())
-}
-
-fn mailer(config: &Config) -> Result<Option<Mailer>> {
-    let own = config.addresses();
-    let own = own.https.unwrap_or(own.http);
-    config.mail.as_ref().map(|mail| Mailer::new(mail, &own)).transpose()
 }

@@ -10,6 +10,7 @@ use atoll_certs::identity::NodeIdentity;
 use atoll_certs::public_tls::{PublicCertificates, PublicName};
 use atoll_certs::seal::ClusterSecret;
 use atoll_certs::ssh_host_key::SshHostKeySeed;
+use atoll_cluster::context::NodeContext;
 use atoll_cluster::leader::pacing;
 use atoll_cluster::leader::region::retry_until_decided;
 use atoll_cluster::membership::admission::{Admission, Membership};
@@ -52,6 +53,19 @@ pub(super) struct Replicas {
 }
 
 impl Replicas {
+    pub(super) fn context(&self, config: &Config) -> NodeContext {
+        NodeContext {
+            me: self.me,
+            home: config.region.clone(),
+            consensus: self.consensus.clone(),
+            cluster: self.cluster.clone(),
+            region: self.region.clone(),
+            link: self.link.clone(),
+            peers: self.peers.clone(),
+            secrets: self.secrets.clone(),
+        }
+    }
+
     pub(super) async fn start(process: &Process) -> Result<Replicas> {
         let Process { config, layout, tasks, cancel } = process;
         let identity = NodeIdentity::load(&layout.identity_dir())?.with_context(|| {

@@ -1,12 +1,13 @@
 //! Looks up why a sandbox terminated, also after its deletion.
 
 use atoll_api::access::Caller;
+use atoll_api::sandbox::Desired;
 use atoll_api::termination::Termination;
-use atoll_ops::{OpError, SandboxReference};
+use atoll_ops::{OpError, SandboxReference, SandboxView};
 
-use crate::region::RegionHandler;
+use super::Records;
 
-impl RegionHandler {
+impl Records {
     pub(crate) async fn termination(
         &self,
         caller: &Caller,
@@ -36,6 +37,13 @@ impl RegionHandler {
             }
             (error, _) => error,
         }
+    }
+
+    /// Returns the view of a sandbox that has been deleted since.
+    pub(crate) fn deleted(&self, caller: &Caller, mut view: SandboxView) -> SandboxView {
+        view.record.desired = Desired::Deleted;
+        view.record.termination = self.retained_termination(caller, &view.sandbox_id.into());
+        view
     }
 
     pub(crate) fn retained_termination(

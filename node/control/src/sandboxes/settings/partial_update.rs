@@ -13,13 +13,15 @@ use atoll_consensus::state::region::{
 use atoll_ops::regional::{SetEgress, SetIntervals};
 use atoll_ops::{IntervalChange, OpError, SandboxReference, SandboxView};
 
-use crate::region::{RegionHandler, bad_request, map_rejection, unavailable};
+use super::SettingsHandler;
+use crate::organizations::secrets::validate_proxy;
+use crate::region::{bad_request, map_rejection, unavailable};
 
 /// An attempt fails only if another update succeeds, so this many simultaneous updates all succeed.
 const ATTEMPTS_MAX: usize = 32;
 
-impl RegionHandler {
-    pub(crate) async fn set_egress(&self, caller: &Caller, set: SetEgress) -> Result<SandboxView, OpError> {
+impl SettingsHandler {
+    pub(super) async fn set_egress(&self, caller: &Caller, set: SetEgress) -> Result<SandboxView, OpError> {
         let SetEgress { sandbox, block_all, networks, domains, proxy, expected } = set;
         let (networks, domains, proxy) = (networks.as_deref(), domains.as_deref(), proxy.as_deref());
         let change = EgressUpdate { block_all, networks, domains, proxy };
@@ -28,16 +30,16 @@ impl RegionHandler {
         self.compare_and_swap(caller, sandbox, attempts, |sandbox_id, record| {
             let current = &record.spec.egress;
             let egress = change.apply_to(current).map_err(bad_request)?;
-            self.validate_proxy(&egress, !record.spec.secrets.is_empty())?;
+            validate_proxy(&self.records.cluster, &egress, !record.spec.secrets.is_empty())?;
             let expected =
                 expected.clone().unwrap_or_else(|| Box::new(Egress { policy: None, ..current.clone() }));
-            let expected = self.cluster.supports(Feature::ConditionalUpdates).then_some(expected);
+            let expected = self.records.cluster.supports(Feature::ConditionalUpdates).then_some(expected);
             Ok(RegionCommand::SetEgress { sandbox_id, egress, expected, now_ms: now_ms() })
         })
         .await
     }
 
-    pub(crate) async fn set_intervals(
+    pub(super) async fn set_intervals(
         &self,
         caller: &Caller,
         set: SetIntervals,
@@ -45,7 +47,8 @@ impl RegionHandler {
         let SetIntervals { sandbox, change } = set;
         self.compare_and_swap(caller, sandbox, ATTEMPTS_MAX, |sandbox_id, record| {
             let intervals = changed_intervals(record.intervals, change);
-            let expected = self.cluster.supports(Feature::ConditionalUpdates).then_some(record.intervals);
+            let expected =
+                self.records.cluster.supports(Feature::ConditionalUpdates).then_some(record.intervals);
             Ok(RegionCommand::SetIntervals { sandbox_id, intervals, expected, now_ms: now_ms() })
         })
         .await
@@ -60,13 +63,13 @@ impl RegionHandler {
         build_command: impl Fn(SandboxId, &SandboxRecord) -> Result<RegionCommand, OpError>,
     ) -> Result<SandboxView, OpError> {
         for _ in 0..attempts {
-            let view = self.find_latest(caller, &sandbox).await?;
+            let view = self.records.find_latest(caller, &sandbox).await?;
             // The name may be reused between attempts.
             sandbox = view.sandbox_id.into();
             let command = build_command(view.sandbox_id, &view.record)?;
-            self.check_footprint(&command)?;
-            match self.group.propose(command).await.map_err(unavailable)? {
-                RegionOutcome::Applied => return self.find(caller, &sandbox),
+            self.records.check_footprint(&command)?;
+            match self.records.group.propose(command).await.map_err(unavailable)? {
+                RegionOutcome::Applied => return self.records.find(caller, &sandbox),
                 RegionOutcome::Rejected(RegionRejection::StaleSetting) => {}
                 RegionOutcome::Rejected(rejection) => return Err(map_rejection(rejection)),
             }

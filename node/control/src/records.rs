@@ -1,19 +1,40 @@
-//! Finds and lists sandboxes in the local replica, and waits for them to change.
+//! Finds sandboxes in the local replica of this node's region, changes them, and waits for them to change.
+
+mod termination;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use atoll_api::access::Caller;
-use atoll_api::ids::SandboxId;
+use atoll_api::ids::{RegionName, SandboxId};
 use atoll_api::sandbox::Desired;
-use atoll_consensus::state::region::{Cursor, SandboxRecord};
+use atoll_cluster::context::NodeContext;
+use atoll_cluster::routing::activity::Activity;
+use atoll_consensus::group::{ClusterGroup, RegionGroup};
+use atoll_consensus::state::region::{Footprint, RegionCommand, RegionOutcome, SandboxRecord};
+use atoll_ops::builds::{build_of, is_build};
 use atoll_ops::*;
+use tokio_util::sync::CancellationToken;
 
-use crate::listing::matching::{Matcher, sort_keys};
 use crate::plane::not_found;
-use crate::region::{RegionHandler, bad_request};
+use crate::region::{map_rejection, unavailable};
 
-impl RegionHandler {
+/// The region's sandbox records. Every regional handler reads and changes them through this type.
+pub(crate) struct Records {
+    pub(crate) region: RegionName,
+    pub(crate) group: RegionGroup,
+    pub(crate) cluster: ClusterGroup,
+    pub(crate) activity: Arc<Activity>,
+    /// Cancelled on shutdown. Waiting operations then return the current state.
+    pub(crate) draining: CancellationToken,
+}
+
+impl Records {
+    pub(crate) fn new(node: &NodeContext, activity: Arc<Activity>, draining: CancellationToken) -> Records {
+        let (region, group, cluster) = (node.home.clone(), node.region.clone(), node.cluster.clone());
+        Records { region, group, cluster, activity, draining }
+    }
+
     pub(crate) async fn find_latest(
         &self,
         caller: &Caller,
@@ -114,71 +135,53 @@ impl RegionHandler {
         }
     }
 
-    pub(crate) fn cached_order(&self, caller: &Caller, number: u64) -> Option<Order> {
-        self.orders.find(caller.organization_id, number, Instant::now()).map(Arc::unwrap_or_clone)
-    }
-
     pub(crate) fn last_use(&self) -> impl Fn(SandboxId, &SandboxRecord) -> u64 {
         move |sandbox_id, record| {
             record.last_user_change_ms().max(self.activity.last_ms(sandbox_id).unwrap_or(0))
         }
     }
 
-    pub(crate) async fn list(&self, caller: &Caller, list: ListSandboxes) -> Result<SandboxPage, OpError> {
-        self.linearize().await?;
-        let after = list.cursor.as_deref().map(str::parse::<Cursor>).transpose().map_err(bad_request)?;
-        let last_use = self.last_use();
-        let matcher = Matcher::new(&list, &last_use);
-        // Lock order: the cluster's state, then the region's.
-        let (items, next_cursor) = self.cluster.read(|cluster| {
-            self.group.read(|state| {
-                let is_match =
-                    |sandbox_id, record: &SandboxRecord| matcher.matches(cluster, sandbox_id, record);
-                let page = state.list(caller.organization_id, is_match, after, list.limit as usize);
-                let items = page
-                    .items
-                    .into_iter()
-                    .map(|(sandbox_id, record)| self.view(sandbox_id, record))
-                    .collect();
-                (items, page.next.map(|next| next.to_string()))
-            })
-        });
-        Ok(SandboxPage { items, next_cursor, unreachable_regions: Vec::new(), total: None })
-    }
-
-    pub(crate) async fn sort_keys(
+    /// Updates a sandbox's record. Does not wait for a report from the owner.
+    pub(crate) async fn update_record(
         &self,
         caller: &Caller,
-        list: &ListSandboxes,
-    ) -> Result<Vec<(SortKey, SandboxId)>, OpError> {
-        self.linearize().await?;
-        let last_use = self.last_use();
-        Ok(self.cluster.read(|cluster| {
-            self.group.read(|state| {
-                sort_keys(cluster, state, &self.region, caller.organization_id, list, &last_use)
-            })
-        }))
+        sandbox: SandboxReference,
+        command: impl FnOnce(SandboxId, &SandboxRecord) -> RegionCommand,
+    ) -> Result<SandboxView, OpError> {
+        let view = self.find_for_update(caller, &sandbox).await?;
+        self.propose(command(view.sandbox_id, &view.record)).await?;
+        self.find(caller, &view.sandbox_id.into())
     }
 
-    pub(crate) async fn fetch_matching(
-        &self,
-        caller: &Caller,
-        list: &ListSandboxes,
-        sandbox_ids: &[SandboxId],
-    ) -> Result<Vec<SandboxView>, OpError> {
-        self.linearize().await?;
-        let last_use = self.last_use();
-        let matcher = Matcher::new(list, &last_use);
-        Ok(self.cluster.read(|cluster| {
-            self.group.read(|state| {
-                let records = sandbox_ids.iter().filter_map(|id| Some((*id, state.sandboxes.get(id)?)));
-                records
-                    .filter(|(_, record)| record.organization_id == caller.organization_id)
-                    .filter(|(_, record)| list.bounds.with_warm || record.warm_pool().is_none())
-                    .filter(|(sandbox_id, record)| matcher.matches(cluster, *sandbox_id, record))
-                    .map(|(sandbox_id, record)| self.view(sandbox_id, record))
-                    .collect()
-            })
-        }))
+    pub(crate) fn check_footprint(&self, command: &RegionCommand) -> Result<(), OpError> {
+        if !self.group.read(|state| state.exceeds_footprint(command, Footprint::LIMIT)) {
+            return Ok(());
+        }
+        let Footprint { records, bytes } = Footprint::LIMIT;
+        Err(OpError::BadRequest(format!(
+            "an organization can have {records} sandboxes and volumes in a region, with {} MiB of labels, \
+             variables and network rules in total; delete archived sandboxes that you no longer need",
+            bytes >> 20
+        )))
+    }
+
+    pub(crate) async fn propose(&self, command: RegionCommand) -> Result<(), OpError> {
+        self.check_footprint(&command)?;
+        match self.group.propose(command).await.map_err(unavailable)? {
+            RegionOutcome::Applied => Ok(()),
+            RegionOutcome::Rejected(rejection) => Err(map_rejection(rejection)),
+        }
+    }
+
+    pub(crate) async fn linearize(&self) -> Result<(), OpError> {
+        self.group.linearize().await.map_err(unavailable)
+    }
+
+    /// Adds the state of the sandbox's build from the catalogue.
+    pub(crate) fn with_build(&self, view: SandboxView) -> SandboxView {
+        match is_build(&view.record.spec.snapshot) {
+            true => SandboxView { build: self.cluster.read(|state| build_of(state, &view.record)), ..view },
+            false => view,
+        }
     }
 }

@@ -1,0 +1,115 @@
+//! Requests that the control plane sends to the daemons of sandboxes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_api::access::{Caller, Credential, SandboxFacts, Target, authorize};
+use atoll_api::ids::RequestId;
+use atoll_cluster::routing::daemon_client::daemon_get;
+use atoll_common::clock::now_ms;
+use atoll_mesh::dial::{ByteStream, Dial, DialError, IdleTimer};
+use atoll_ops::{Metrics, OpError, SandboxReference};
+
+use crate::plane::not_found;
+use crate::records::Records;
+
+const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_METRICS_BYTES: u64 = 128 * 1024;
+const MAX_LOG_BYTES: u64 = 4 * 1024 * 1024;
+const LOG_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Connects to the daemon of any sandbox in the region.
+#[derive(Clone)]
+pub(crate) struct Daemons {
+    records: Arc<Records>,
+    dial: Arc<dyn Dial>,
+}
+
+impl Daemons {
+    pub(crate) fn new(records: Arc<Records>, dial: Arc<dyn Dial>) -> Daemons {
+        Daemons { records, dial }
+    }
+
+    /// Records activity. Also opens a connection, because only that resets the idle timer on the owner.
+    pub(crate) async fn touch(&self, caller: &Caller, sandbox: SandboxReference) -> Result<(), OpError> {
+        let view = self.records.find_latest(caller, &sandbox).await?;
+        self.records.activity.touch_and_broadcast(view.sandbox_id).await;
+        self.dial_daemon(caller, &view.record.facts_of(view.sandbox_id), IdleTimer::Reset).await.map(drop)
+    }
+
+    /// Connects to the sandbox's daemon; `None` if the sandbox is not running.
+    pub(crate) async fn dial_daemon(
+        &self,
+        caller: &Caller,
+        facts: &SandboxFacts,
+        idle_timer: IdleTimer,
+    ) -> Result<Option<ByteStream>, OpError> {
+        let credential = Credential::Caller(caller.clone());
+        let authorized = authorize(&credential, facts, Target::Daemon, now_ms())
+            .map_err(|_| not_found(&facts.sandbox_id))?;
+        match self.dial.dial(&authorized, &RequestId::from_random(rand::random()), idle_timer).await {
+            Ok(stream) => Ok(Some(stream)),
+            Err(DialError::NotRunning { .. }) => Ok(None),
+            Err(DialError::NodeLost) => Err(OpError::node_lost("and cannot be reached; try again later")),
+            Err(error) => Err(OpError::Unavailable { message: error.to_string(), retry_after_s: 1 }),
+        }
+    }
+
+    pub(crate) async fn metrics(
+        &self,
+        caller: &Caller,
+        sandbox: &SandboxReference,
+    ) -> Result<Metrics, OpError> {
+        let view = self.records.find_latest(caller, sandbox).await?;
+        self.metrics_at("/system/metrics?history", caller, &view.record.facts_of(view.sandbox_id)).await
+    }
+
+    /// Returns the current metrics, without history.
+    pub(crate) async fn current_metrics(
+        &self,
+        caller: &Caller,
+        facts: &SandboxFacts,
+    ) -> Result<Metrics, OpError> {
+        self.metrics_at("/system/metrics", caller, facts).await
+    }
+
+    async fn metrics_at(
+        &self,
+        path: &str,
+        caller: &Caller,
+        facts: &SandboxFacts,
+    ) -> Result<Metrics, OpError> {
+        let Some(stream) = self.dial_daemon(caller, facts, IdleTimer::Ignore).await? else {
+            return Ok(Metrics(None));
+        };
+        let unavailable = |message: String| OpError::Unavailable { message, retry_after_s: 1 };
+        let request = daemon_get(stream, path, MAX_METRICS_BYTES);
+        match tokio::time::timeout(METRICS_TIMEOUT, request).await {
+            Ok(Ok(body)) => Ok(Metrics(Some(body))),
+            Ok(Err(error)) => {
+                Err(unavailable(format!("cannot read metrics from the sandbox's daemon: {error}")))
+            }
+            Err(_) => Err(unavailable("timed out reading metrics from the sandbox's daemon".into())),
+        }
+    }
+
+    /// Returns the entrypoint's log. A long log is truncated at the end to fit in a response between nodes.
+    pub(crate) async fn entrypoint_logs(
+        &self,
+        caller: &Caller,
+        sandbox: &SandboxReference,
+    ) -> Result<Metrics, OpError> {
+        let view = self.records.find_latest(caller, sandbox).await?;
+        let facts = view.record.facts_of(view.sandbox_id);
+        let Some(stream) = self.dial_daemon(caller, &facts, IdleTimer::Ignore).await? else {
+            return Ok(Metrics(None));
+        };
+        let request = daemon_get(stream, "/process/session/entrypoint/logs", MAX_LOG_BYTES);
+        let body = tokio::time::timeout(LOG_TIMEOUT, request).await;
+        let body = body.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()));
+        body.map(|body| Metrics(Some(body))).map_err(|error| OpError::Unavailable {
+            message: format!("cannot read the log from the sandbox's daemon: {error}"),
+            retry_after_s: 1,
+        })
+    }
+}
