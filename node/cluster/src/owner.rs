@@ -39,6 +39,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
+use crate::context::NodeContext;
 use crate::membership::peers::Peers;
 use crate::owner::buckets::SandboxBuckets;
 use crate::owner::captures::Captures;
@@ -59,21 +60,45 @@ const MAX_PROPOSALS_IN_FLIGHT: usize = 64;
 const MAX_REPORTS_IN_FLIGHT: usize = 256;
 
 pub struct Owner {
-    pub me: NodeId,
-    pub home: RegionName,
-    pub cluster: ClusterGroup,
-    pub region: RegionGroup,
-    pub runner: RunnerHandle,
-    pub activity: Arc<Activity>,
-    pub peers: Arc<Peers>,
-    pub captures: Captures,
-    pub secrets: Arc<SandboxSecrets>,
-    pub egress_policies: Arc<EgressPolicies>,
-    pub buckets: SandboxBuckets,
-    pub specs: Mutex<SpecCache>,
+    pub(crate) me: NodeId,
+    pub(crate) home: RegionName,
+    pub(crate) cluster: ClusterGroup,
+    pub(crate) region: RegionGroup,
+    pub(crate) runner: RunnerHandle,
+    pub(crate) activity: Arc<Activity>,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) captures: Captures,
+    pub(crate) secrets: Arc<SandboxSecrets>,
+    pub(crate) egress_policies: Arc<EgressPolicies>,
+    pub(crate) buckets: SandboxBuckets,
+    pub(crate) specs: Mutex<SpecCache>,
 }
 
 impl Owner {
+    pub fn new(
+        node: &NodeContext,
+        runner: RunnerHandle,
+        activity: Arc<Activity>,
+        captures: Captures,
+        secrets: Arc<SandboxSecrets>,
+        egress_policies: Arc<EgressPolicies>,
+    ) -> Owner {
+        Owner {
+            me: node.me,
+            home: node.home.clone(),
+            cluster: node.cluster.clone(),
+            region: node.region.clone(),
+            runner,
+            activity,
+            peers: node.peers.clone(),
+            captures,
+            secrets,
+            egress_policies,
+            buckets: SandboxBuckets { cluster: node.cluster.clone(), secrets: node.secrets.clone() },
+            specs: Mutex::default(),
+        }
+    }
+
     /// Periodically removes the activity entries of deleted sandboxes.
     pub fn prune_activity(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {

@@ -82,10 +82,10 @@ pub trait BuildLogSource: Send + Sync + 'static {
 
 #[derive(Clone)]
 pub struct BuildLogs {
-    pub cluster: ClusterGroup,
-    pub link: Arc<dyn Link>,
+    pub(crate) cluster: ClusterGroup,
+    pub(crate) link: Arc<dyn Link>,
     /// `None` if this node builds no images.
-    pub builds: Option<Builds>,
+    pub(crate) builds: Option<Builds>,
 }
 
 type Chunks = BoxStream<'static, io::Result<Bytes>>;
@@ -105,6 +105,10 @@ impl BuildLogSource for BuildLogs {
 }
 
 impl BuildLogs {
+    pub fn new(cluster: ClusterGroup, link: Arc<dyn Link>, builds: Option<Builds>) -> BuildLogs {
+        BuildLogs { cluster, link, builds }
+    }
+
     /// Serves a `BuildLog` stream.
     pub fn serve(&self, mut stream: ByteStream) -> BoxFuture<'_, anyhow::Result<()>> {
         Box::pin(async move {

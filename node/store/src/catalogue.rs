@@ -49,17 +49,28 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const ABANDON_AFTER: Duration = Duration::from_secs(20);
 
 pub struct Catalogue {
-    pub me: NodeId,
-    pub home: RegionName,
-    pub cluster: ClusterGroup,
-    pub region: RegionGroup,
-    pub layers: Arc<LayerCache>,
-    pub replicator: Replicator,
-    pub puller: Puller,
-    pub builder: Builder,
+    me: NodeId,
+    home: RegionName,
+    cluster: ClusterGroup,
+    region: RegionGroup,
+    layers: Arc<LayerCache>,
+    replicator: Replicator,
+    puller: Puller,
+    builder: Builder,
 }
 
 impl Catalogue {
+    pub fn new(
+        home: RegionName,
+        layers: Arc<LayerCache>,
+        replicator: Replicator,
+        puller: Puller,
+        builder: Builder,
+    ) -> Catalogue {
+        let (me, cluster, region) = (replicator.me, replicator.cluster.clone(), replicator.region.clone());
+        Catalogue { me, home, cluster, region, layers, replicator, puller, builder }
+    }
+
     pub fn run(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let mut changes = self.cluster.changes();

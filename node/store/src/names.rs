@@ -9,11 +9,15 @@ use crate::blobs::{PeerStores, name_prefix};
 
 #[derive(Clone)]
 pub struct OwnImages {
-    pub store: Store,
-    pub peers: PeerStores,
+    pub(crate) store: Store,
+    pub(crate) peers: PeerStores,
 }
 
 impl OwnImages {
+    pub fn new(store: Store, peers: PeerStores) -> OwnImages {
+        OwnImages { store, peers }
+    }
+
     /// Checks that the digest in an internal reference belongs to one of the organization's images. The store
     /// itself would resolve any digest under any name.
     pub async fn check(&self, organization_id: OrganizationId, name: &Reference) -> Result<(), StoreError> {

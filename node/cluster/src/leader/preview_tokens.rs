@@ -16,6 +16,8 @@ use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
+use crate::context::NodeContext;
+
 const MAX_BATCH_SIZE: usize = 500;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A create request that started before the rotation may finish after the first pass, so a second pass
@@ -23,12 +25,20 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const RECHECK_DELAY: Duration = Duration::from_secs(60);
 
 pub struct PreviewTokenRotator {
-    pub cluster: ClusterGroup,
-    pub region: RegionGroup,
-    pub secrets: Arc<Secrets>,
+    cluster: ClusterGroup,
+    region: RegionGroup,
+    secrets: Arc<Secrets>,
 }
 
 impl PreviewTokenRotator {
+    pub fn new(node: &NodeContext) -> PreviewTokenRotator {
+        PreviewTokenRotator {
+            cluster: node.cluster.clone(),
+            region: node.region.clone(),
+            secrets: node.secrets.clone(),
+        }
+    }
+
     pub fn run(self, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let mut changes = self.cluster.changes();

@@ -24,6 +24,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
+use crate::context::NodeContext;
 use crate::leader::queue::placement_exclusions;
 use crate::membership::peers::Peers;
 use crate::ticker::ticker;
@@ -39,11 +40,11 @@ const MAX_BACKOFF_MS: u64 = 5 * 60 * 1_000;
 const ERROR_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 
 pub struct WarmPoolController {
-    pub home: RegionName,
-    pub cluster: ClusterGroup,
-    pub region: RegionGroup,
-    pub peers: Arc<Peers>,
-    pub secrets: Arc<Secrets>,
+    home: RegionName,
+    cluster: ClusterGroup,
+    region: RegionGroup,
+    peers: Arc<Peers>,
+    secrets: Arc<Secrets>,
 }
 
 /// The leader's in-memory state for failing pools.
@@ -67,6 +68,16 @@ impl Failures {
 }
 
 impl WarmPoolController {
+    pub fn new(node: &NodeContext) -> WarmPoolController {
+        WarmPoolController {
+            home: node.home.clone(),
+            cluster: node.cluster.clone(),
+            region: node.region.clone(),
+            peers: node.peers.clone(),
+            secrets: node.secrets.clone(),
+        }
+    }
+
     pub fn run(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let (mut region_changes, mut cluster_changes) = (self.region.changes(), self.cluster.changes());

@@ -11,6 +11,7 @@ use atoll_api::permissions::Permission;
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_api::termination::TerminationReason;
 use atoll_common::clock::now_ms;
+use atoll_common::config::Config;
 use atoll_consensus::expiry::plan_expiry;
 use atoll_consensus::feature::COMMAND_VERSION;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
@@ -29,6 +30,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use super::queue::placement_exclusions;
+use crate::context::NodeContext;
 use crate::membership::peers::Peers;
 use crate::termination::terminate;
 use crate::ticker::ticker;
@@ -37,23 +39,45 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 
 pub struct RegionController {
-    pub me: NodeId,
-    pub home: RegionName,
-    pub consensus: Arc<Consensus>,
-    pub cluster: ClusterGroup,
-    pub region: RegionGroup,
-    pub peers: Arc<Peers>,
-    pub layers: Arc<LayerCache>,
-    pub addresses: NodeAddresses,
-    pub capacity: NodeCapacity,
+    pub(crate) me: NodeId,
+    pub(crate) home: RegionName,
+    pub(crate) consensus: Arc<Consensus>,
+    pub(crate) cluster: ClusterGroup,
+    pub(crate) region: RegionGroup,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) layers: Arc<LayerCache>,
+    pub(crate) addresses: NodeAddresses,
+    pub(crate) capacity: NodeCapacity,
     /// The strongest isolation level that this node's runtime supports.
-    pub isolation: Isolation,
-    pub node_down_after_ms: u64,
+    pub(crate) isolation: Isolation,
+    pub(crate) node_down_after_ms: u64,
     /// Whether this node has never served requests.
-    pub is_joining: bool,
+    pub(crate) is_joining: bool,
 }
 
 impl RegionController {
+    pub fn new(
+        node: &NodeContext,
+        config: &Config,
+        layers: Arc<LayerCache>,
+        is_joining: bool,
+    ) -> RegionController {
+        RegionController {
+            me: node.me,
+            home: node.home.clone(),
+            consensus: node.consensus.clone(),
+            cluster: node.cluster.clone(),
+            region: node.region.clone(),
+            peers: node.peers.clone(),
+            layers,
+            addresses: config.addresses(),
+            capacity: config.capacity(),
+            isolation: config.runtime.isolation(),
+            node_down_after_ms: config.timing.node_down_after_ms,
+            is_joining,
+        }
+    }
+
     /// Registers this node's addresses with the cluster and its capacity with the region. The node must not
     /// serve requests until this returns.
     pub fn register<'a>(&'a self, cancel: &'a CancellationToken) -> BoxFuture<'a, anyhow::Result<()>> {

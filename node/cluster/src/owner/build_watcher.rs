@@ -21,17 +21,18 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
+use crate::context::NodeContext;
 use crate::ticker::ticker;
 
 /// The state is also checked on this tick, in case a change notification was missed.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(2);
 
 pub struct BuildWatcher {
-    pub me: NodeId,
-    pub cluster: ClusterGroup,
-    pub region: RegionGroup,
-    pub home: RegionName,
-    pub logs: BuildLogs,
+    me: NodeId,
+    cluster: ClusterGroup,
+    region: RegionGroup,
+    home: RegionName,
+    logs: BuildLogs,
 }
 
 /// Builds in other regions, by snapshot ID. Their logs are read only to keep the builds alive.
@@ -42,6 +43,16 @@ struct RemoteBuilds {
 }
 
 impl BuildWatcher {
+    pub fn new(node: &NodeContext, logs: BuildLogs) -> BuildWatcher {
+        BuildWatcher {
+            me: node.me,
+            cluster: node.cluster.clone(),
+            region: node.region.clone(),
+            home: node.home.clone(),
+            logs,
+        }
+    }
+
     pub fn run(self, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let (mut builds, mut sandboxes) = (self.cluster.changes(), self.region.changes());

@@ -17,6 +17,8 @@ use atoll_reconciler::{ReadyError, RunnerHandle};
 use serde::{Deserialize, Serialize};
 use tracing::{Instrument, info_span};
 
+use crate::context::NodeContext;
+
 /// Time limit for the owner to apply a claim. After that, a new sandbox is created instead.
 pub const CLAIM_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_REQUEST_BYTES: usize = 1024;
@@ -39,12 +41,16 @@ pub enum ClaimResponse {
 }
 
 pub struct Claims {
-    pub region: RegionGroup,
-    pub runner: RunnerHandle,
+    region: RegionGroup,
+    runner: RunnerHandle,
     pub link: Arc<dyn Link>,
 }
 
 impl Claims {
+    pub fn new(node: &NodeContext, runner: RunnerHandle) -> Claims {
+        Claims { region: node.region.clone(), link: node.link.clone(), runner }
+    }
+
     /// Waits up to [`CLAIM_TIMEOUT`] for confirmation from the owner, which may be this node.
     pub async fn confirm(&self, node_id: NodeId, request: ClaimRequest) -> ClaimResponse {
         if node_id == self.link.local_node() {

@@ -17,6 +17,7 @@ use atoll_reconciler::RunnerDialError;
 use tokio::time::Instant;
 use tracing::{Instrument, debug, info, info_span};
 
+use crate::context::NodeContext;
 use crate::routing::directory::{Freshness, MeshDirectory};
 use crate::routing::local::LocalSandboxes;
 
@@ -24,9 +25,9 @@ use crate::routing::local::LocalSandboxes;
 const MAX_ATTEMPTS: usize = 2;
 
 pub struct Dialer {
-    pub directory: Arc<MeshDirectory>,
-    pub sandboxes: LocalSandboxes,
-    pub link: Arc<dyn Link>,
+    directory: Arc<MeshDirectory>,
+    sandboxes: LocalSandboxes,
+    link: Arc<dyn Link>,
 }
 
 #[async_trait]
@@ -101,6 +102,10 @@ enum Attempt {
 }
 
 impl Dialer {
+    pub fn new(node: &NodeContext, directory: Arc<MeshDirectory>, sandboxes: LocalSandboxes) -> Dialer {
+        Dialer { link: node.link.clone(), directory, sandboxes }
+    }
+
     async fn dial_owner(
         &self,
         sandbox: &AuthorizedSandbox,

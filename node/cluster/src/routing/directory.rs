@@ -20,6 +20,7 @@ use atoll_mesh::stream::{StreamHeader, read_message, respond};
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
+use crate::context::NodeContext;
 use crate::routing::forward::Forwarder;
 use crate::routing::key_uses::KeyUses;
 use crate::routing::logins::Logins;
@@ -58,11 +59,11 @@ pub enum LocateResponse {
 }
 
 pub struct MeshDirectory {
-    pub home: RegionName,
-    pub cluster: ClusterGroup,
-    pub region: RegionGroup,
-    pub forwarder: Arc<Forwarder>,
-    pub remote_cache: Mutex<HashMap<SandboxId, (Instant, SandboxFacts)>>,
+    pub(crate) home: RegionName,
+    pub(crate) cluster: ClusterGroup,
+    pub(crate) region: RegionGroup,
+    pub(crate) forwarder: Arc<Forwarder>,
+    pub(crate) remote_cache: Mutex<HashMap<SandboxId, (Instant, SandboxFacts)>>,
     pub logins: Option<Logins>,
     pub key_uses: Arc<KeyUses>,
 }
@@ -177,6 +178,23 @@ pub struct PlacementStatus {
 }
 
 impl MeshDirectory {
+    pub fn new(
+        node: &NodeContext,
+        forwarder: Arc<Forwarder>,
+        logins: Option<Logins>,
+        key_uses: Arc<KeyUses>,
+    ) -> MeshDirectory {
+        MeshDirectory {
+            home: node.home.clone(),
+            cluster: node.cluster.clone(),
+            region: node.region.clone(),
+            forwarder,
+            remote_cache: Mutex::default(),
+            logins,
+            key_uses,
+        }
+    }
+
     /// Returns the placement status of a sandbox. Covers only this node's region.
     pub fn placement_status(&self, sandbox_id: SandboxId) -> PlacementStatus {
         self.region.read(|state| {

@@ -19,6 +19,8 @@ use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
 use tracing::{Instrument, info_span, warn};
 
+use crate::context::NodeContext;
+
 /// Maximum size of an operation or response. Fits a page of 200 sandboxes with all their labels.
 pub const MAX_FORWARD_BYTES: usize = 16 * 1024 * 1024;
 /// Maximum size of a backup response, which contains a region's entire state.
@@ -35,11 +37,15 @@ pub struct ForwardRequest {
 pub type ForwardResponse = Result<OpResponse, OpError>;
 
 pub struct Forwarder {
-    pub cluster: ClusterGroup,
-    pub link: Arc<dyn Link>,
+    pub(crate) cluster: ClusterGroup,
+    pub(crate) link: Arc<dyn Link>,
 }
 
 impl Forwarder {
+    pub fn new(node: &NodeContext) -> Forwarder {
+        Forwarder { cluster: node.cluster.clone(), link: node.link.clone() }
+    }
+
     pub fn forward<'a>(
         &'a self,
         region: &'a RegionName,

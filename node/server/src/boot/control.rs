@@ -1,12 +1,13 @@
 //! Third stage: the control plane, connections into sandboxes, peer services and the controllers.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Result, bail};
 use atoll_api::ids::NodeId;
 use atoll_cluster::audit::AuditLog;
+use atoll_cluster::context::NodeContext;
 use atoll_cluster::leader::preview_tokens::PreviewTokenRotator;
 use atoll_cluster::leader::refill::WarmPoolController;
 use atoll_cluster::leader::region::RegionController;
@@ -14,7 +15,6 @@ use atoll_cluster::leader::webhooks::destination_policy::DestinationPolicy;
 use atoll_cluster::leader::webhooks::dispatchers;
 use atoll_cluster::leader::webhooks::sender::Sender;
 use atoll_cluster::owner::Owner;
-use atoll_cluster::owner::buckets::SandboxBuckets;
 use atoll_cluster::owner::build_watcher::BuildWatcher;
 use atoll_cluster::owner::captures::Captures;
 use atoll_cluster::owner::checkpoint_trigger::CheckpointTrigger;
@@ -62,6 +62,7 @@ use crate::streams::Services;
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct Control {
+    node: NodeContext,
     pub(super) plane: Arc<ControlPlane>,
     pub(super) directory: Arc<MeshDirectory>,
     pub(super) dial: Arc<Dialer>,
@@ -86,20 +87,12 @@ impl Control {
     ) -> Result<(Control, Arc<RegionController>)> {
         let control = Control::new(process, replicas, sandboxes)?;
         let Process { config, tasks, cancel, .. } = process;
-        let controller = Arc::new(RegionController {
-            me: replicas.me,
-            home: config.region.clone(),
-            consensus: replicas.consensus.clone(),
-            cluster: replicas.cluster.clone(),
-            region: replicas.region.clone(),
-            peers: replicas.peers.clone(),
-            layers: sandboxes.layers.clone(),
-            addresses: config.addresses(),
-            capacity: config.capacity(),
-            isolation: config.runtime.isolation(),
-            node_down_after_ms: config.timing.node_down_after_ms,
-            is_joining: replicas.is_joining,
-        });
+        let controller = Arc::new(RegionController::new(
+            &control.node,
+            config,
+            sandboxes.layers.clone(),
+            replicas.is_joining,
+        ));
         controller.register(cancel).await?;
         let (task_controller, stop) = (controller.clone(), cancel.clone());
         process
@@ -110,7 +103,7 @@ impl Control {
         spawn_webhook_tasks(process, replicas)?;
         let telemetry = Telemetry::new(&control.plane)?;
         tasks.spawn(telemetry.run(cancel.clone()));
-        control.spawn_snapshot_tasks(process, replicas, sandboxes);
+        control.spawn_snapshot_tasks(process, sandboxes);
         tasks.spawn(watch_members(replicas.mesh.clone(), replicas.cluster.clone(), cancel.clone()));
         let (consensus, stop) = (replicas.consensus.clone(), cancel.clone());
         tasks.spawn(async move {
@@ -129,25 +122,17 @@ impl Control {
         let Replicas { me, link, cluster, region, .. } = replicas;
         let node = replicas.context(config);
         let Sandboxes { runner, store, builds, reach, activity, .. } = sandboxes;
-        let forwarder = Arc::new(Forwarder { cluster: cluster.clone(), link: link.clone() });
+        let forwarder = Arc::new(Forwarder::new(&node));
         let local = LocalSandboxes { runner: runner.clone(), activity: activity.clone() };
         let key_uses = Arc::new(KeyUses::open(process.layout.key_uses_file()));
-        let directory = Arc::new(MeshDirectory {
-            home: config.region.clone(),
-            cluster: cluster.clone(),
-            region: region.clone(),
-            forwarder: forwarder.clone(),
-            remote_cache: Mutex::new(HashMap::new()),
-            logins: config.login.as_ref().map(|login| Logins::new(login, cluster.clone())).transpose()?,
-            key_uses: key_uses.clone(),
-        });
+        let logins = config.login.as_ref().map(|login| Logins::new(login, cluster.clone())).transpose()?;
+        let directory = Arc::new(MeshDirectory::new(&node, forwarder.clone(), logins, key_uses.clone()));
         let (persisted_uses, task_cluster, stop) =
             (key_uses.clone(), cluster.clone(), process.cancel.clone());
         process.tasks.spawn(async move { persisted_uses.run_persistence(&task_cluster, stop).await });
-        let claims = Arc::new(Claims { region: region.clone(), runner: runner.clone(), link: link.clone() });
+        let claims = Arc::new(Claims::new(&node, runner.clone()));
         let checkpoints = Arc::new(CheckpointTrigger { runner: runner.clone(), link: link.clone() });
-        let dial =
-            Arc::new(Dialer { directory: directory.clone(), sandboxes: local.clone(), link: link.clone() });
+        let dial = Arc::new(Dialer::new(&node, directory.clone(), local.clone()));
         let (audit, audit_writer) = AuditLog::open(&process.layout.audit_dir(), process.cancel.clone())?;
         process.tasks.spawn(audit_writer);
         let draining = CancellationToken::new();
@@ -171,11 +156,11 @@ impl Control {
             webhook_policy: webhook_allowlist(config)?,
         };
         let plane = Arc::new(ControlPlane::new(config, &node, dependencies)?);
-        let build_logs = BuildLogs {
-            cluster: cluster.clone(),
-            link: link.clone(),
-            builds: builds.as_ref().map(|images| images.builds.clone()),
-        };
+        let build_logs = BuildLogs::new(
+            cluster.clone(),
+            link.clone(),
+            builds.as_ref().map(|images| images.builds.clone()),
+        );
         let events = EventBus::new(atoll_rest::EVENT_CHANNEL_CAPACITY);
         let services = Services {
             control: plane.clone(),
@@ -194,6 +179,7 @@ impl Control {
         let contexts = Contexts::new(store.clone());
         let (leaving, lease_task) = (CancellationToken::new(), Mutex::default());
         Ok(Control {
+            node,
             plane,
             directory,
             dial,
@@ -242,25 +228,20 @@ impl Control {
             sandboxes.roots.clone(),
             cancel.clone(),
         ));
-        let owner = Arc::new(Owner {
-            me: replicas.me,
-            home: config.region.clone(),
-            cluster: replicas.cluster.clone(),
-            region: replicas.region.clone(),
-            runner: sandboxes.runner.clone(),
-            activity: sandboxes.activity.clone(),
-            peers: replicas.peers.clone(),
-            captures: Captures::new(
-                replicas.cluster.clone(),
-                self.copies.clone(),
-                sandboxes.store.clone(),
-                sandboxes.bucket.as_ref(),
-            ),
-            buckets: SandboxBuckets { cluster: replicas.cluster.clone(), secrets: replicas.secrets.clone() },
+        let captures = Captures::new(
+            replicas.cluster.clone(),
+            self.copies.clone(),
+            sandboxes.store.clone(),
+            sandboxes.bucket.as_ref(),
+        );
+        let owner = Arc::new(Owner::new(
+            &self.node,
+            sandboxes.runner.clone(),
+            sandboxes.activity.clone(),
+            captures,
             secrets,
             egress_policies,
-            specs: Mutex::default(),
-        });
+        ));
         tasks.spawn(owner.clone().sync_assignments(cancel.clone()));
         tasks.spawn(owner.clone().enforce_idle_timeouts(cancel.clone()));
         tasks.spawn(owner.clone().prune_activity(cancel.clone()));
@@ -288,14 +269,8 @@ impl Control {
         let leasing = LeaseController::new(owner, cluster, grants, supports_checkpoints);
         let leasing = tasks.spawn(leasing.run(self.leaving.clone()));
         *self.lease_task.lock().unwrap_or_else(PoisonError::into_inner) = Some(leasing);
-        let unbuilt = BuildWatcher {
-            me: replicas.me,
-            cluster: replicas.cluster.clone(),
-            region: replicas.region.clone(),
-            home: config.region.clone(),
-            logs: self.build_logs.clone(),
-        };
-        tasks.spawn(unbuilt.run(cancel.clone()));
+        let build_watcher = BuildWatcher::new(&self.node, self.build_logs.clone());
+        tasks.spawn(build_watcher.run(cancel.clone()));
     }
 
     /// Starts the tasks of a region's leader. Each of them checks whether this node is the leader.
@@ -306,52 +281,34 @@ impl Control {
         sandboxes: &Sandboxes,
         controller: Arc<RegionController>,
     ) {
-        let Process { config, tasks, cancel, .. } = process;
+        let Process { tasks, cancel, .. } = process;
         tasks.spawn(controller.run(cancel.clone()));
         for replication in self.replication() {
             tasks.spawn(replication.run(cancel.clone()));
         }
-        let refill = Arc::new(WarmPoolController {
-            home: config.region.clone(),
-            cluster: replicas.cluster.clone(),
-            region: replicas.region.clone(),
-            peers: replicas.peers.clone(),
-            secrets: replicas.secrets.clone(),
-        });
-        tasks.spawn(refill.run(cancel.clone()));
-        let tokens = PreviewTokenRotator {
-            cluster: replicas.cluster.clone(),
-            region: replicas.region.clone(),
-            secrets: replicas.secrets.clone(),
-        };
+        let warm_pools = Arc::new(WarmPoolController::new(&self.node));
+        tasks.spawn(warm_pools.run(cancel.clone()));
+        let tokens = PreviewTokenRotator::new(&self.node);
         tasks.spawn(tokens.run(cancel.clone()));
         if let Some(bucket) = &sandboxes.bucket {
             tasks.spawn(Sweep::run(bucket.clone(), replicas.region.clone(), cancel.clone()));
         }
     }
 
-    fn spawn_snapshot_tasks(&self, process: &Process, replicas: &Replicas, sandboxes: &Sandboxes) {
+    fn spawn_snapshot_tasks(&self, process: &Process, sandboxes: &Sandboxes) {
         let Process { config, tasks, cancel, .. } = process;
         let Sandboxes { store, passwords, builds, peer_stores, .. } = sandboxes;
-        let own = OwnImages { store: store.clone(), peers: peer_stores.clone() };
-        let catalogue = Arc::new(Catalogue {
-            me: replicas.me,
-            home: config.region.clone(),
-            cluster: replicas.cluster.clone(),
-            region: replicas.region.clone(),
-            layers: sandboxes.layers.clone(),
-            replicator: self.copies.clone(),
-            puller: Puller { store: store.clone(), passwords: passwords.clone(), own: own.clone() },
-            builder: Builder {
-                builds: builds.as_ref().map(|images| images.builds.clone()),
-                store: store.clone(),
-                contexts: self.contexts.clone(),
-                replicator: self.copies.clone(),
-                cluster: replicas.cluster.clone(),
-                passwords: passwords.clone(),
-                own,
-            },
-        });
+        let own = OwnImages::new(store.clone(), peer_stores.clone());
+        let puller = Puller::new(store.clone(), passwords.clone(), own);
+        let builds = builds.as_ref().map(|images| images.builds.clone());
+        let builder = Builder::new(builds, self.contexts.clone(), self.copies.clone(), &puller);
+        let catalogue = Arc::new(Catalogue::new(
+            config.region.clone(),
+            sandboxes.layers.clone(),
+            self.copies.clone(),
+            puller,
+            builder,
+        ));
         tasks.spawn(catalogue.run(cancel.clone()));
         tasks.spawn(self.contexts.clone().expire(cancel.clone()));
     }

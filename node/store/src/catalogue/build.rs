@@ -14,6 +14,7 @@ use tracing::warn;
 
 use super::failed;
 use crate::build_logs::BuildId;
+use crate::catalogue::Puller;
 use crate::credentials::RegistryPasswords;
 use crate::names;
 use crate::replicator::Replicator;
@@ -21,16 +22,26 @@ use crate::s3::Contexts;
 
 pub struct Builder {
     /// `None` with the Docker runtime, which keeps its own images.
-    pub builds: Option<Builds>,
-    pub store: Store,
-    pub contexts: Contexts,
-    pub replicator: Replicator,
-    pub cluster: ClusterGroup,
-    pub passwords: RegistryPasswords,
-    pub own: names::OwnImages,
+    pub(crate) builds: Option<Builds>,
+    pub(crate) store: Store,
+    pub(crate) contexts: Contexts,
+    pub(crate) replicator: Replicator,
+    pub(crate) cluster: ClusterGroup,
+    pub(crate) passwords: RegistryPasswords,
+    pub(crate) own: names::OwnImages,
 }
 
 impl Builder {
+    pub fn new(
+        builds: Option<Builds>,
+        contexts: Contexts,
+        replicator: Replicator,
+        puller: &Puller,
+    ) -> Builder {
+        let (store, passwords, own) = (puller.store.clone(), puller.passwords.clone(), puller.own.clone());
+        Builder { builds, store, contexts, cluster: replicator.cluster.clone(), replicator, passwords, own }
+    }
+
     /// Returns whether any client is following the build log.
     pub fn has_viewers(&self, key: &SnapshotKey, attempt: u64) -> bool {
         let id = BuildId { snapshot_id: key.id, attempt }.to_string();

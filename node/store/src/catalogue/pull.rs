@@ -19,12 +19,16 @@ const MAX_ATTEMPTS: u32 = 3;
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 
 pub struct Puller {
-    pub store: Store,
-    pub passwords: RegistryPasswords,
-    pub own: names::OwnImages,
+    pub(crate) store: Store,
+    pub(crate) passwords: RegistryPasswords,
+    pub(crate) own: names::OwnImages,
 }
 
 impl Puller {
+    pub fn new(store: Store, passwords: RegistryPasswords, own: names::OwnImages) -> Puller {
+        Puller { store, passwords, own }
+    }
+
     pub async fn pull(&self, organization_id: OrganizationId, image: &str) -> SnapshotReport {
         let deadline = PULL_TIMEOUT;
         match tokio::time::timeout(deadline, self.pull_with_retry(organization_id, image)).await {
