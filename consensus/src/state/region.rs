@@ -31,7 +31,7 @@ pub(crate) mod tests;
 pub use atoll_api::access::Issuer;
 pub use change_log::ChangeCursor;
 pub use command::{FencePromise, Intervals, NewSandbox, RegionCommand};
-pub use durability::{BackupState, LiveNodes, Loss, PendingSave, SaveNeed, SaveProgress};
+pub use durability::{BackupGap, BackupState, LiveNodes, Loss, PendingSave, SaveNeed, SaveProgress};
 pub use index::NodeUsage;
 pub use query::{Cursor, Page, SandboxFilter, is_claimable_as};
 pub use record::{Access, CheckpointFailure, Failover, Origin, RecordKind, Resize, SandboxRecord, Storage};

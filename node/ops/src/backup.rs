@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use atoll_api::ids::{NodeId, OrganizationId, RegionName, SandboxId};
-use atoll_api::sandbox::{Desired, Phase};
+use atoll_api::sandbox::Desired;
 use atoll_certs::seal::ClusterSecret;
 use atoll_consensus::state::cluster::{ClusterState, SnapshotRecord, SnapshotSource};
-use atoll_consensus::state::region::{Disk, RegionState, SandboxRecord};
+use atoll_consensus::state::region::{BackupGap, RegionState, SandboxRecord};
 use atoll_images::store::{LOCAL_HOST, NameRecord};
 use serde::{Deserialize, Serialize};
 
@@ -72,16 +72,6 @@ pub enum BackupObject {
     },
 }
 
-/// Why a backup cannot have the current contents of a disk.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Unsaved {
-    Linked,
-    CheckpointFails { reason: String },
-    NoFinalCheckpoint,
-    NodeLost,
-    NoCheckpoint,
-}
-
 impl Backup {
     /// Returns the regions that had nodes but were unreachable when the backup was taken.
     pub fn missing_regions(&self) -> impl Iterator<Item = &RegionName> {
@@ -94,8 +84,8 @@ impl Backup {
     }
 
     /// Returns the sandboxes and volumes whose disks have no checkpoint, or only one that is known to be outdated.
-    pub fn unsaved(&self) -> impl Iterator<Item = (SandboxId, &SandboxRecord, Unsaved)> {
-        self.records().filter_map(|(id, record)| Some((id, record, Unsaved::of(record)?)))
+    pub fn unsaved(&self) -> impl Iterator<Item = (SandboxId, &SandboxRecord, BackupGap)> {
+        self.records().filter_map(|(id, record)| Some((id, record, record.backup_gap()?)))
     }
 
     /// Returns every object whose image exists only in the cluster, with that image.
@@ -109,8 +99,8 @@ impl Backup {
     pub fn region_contents(region: &RegionState) -> BTreeMap<BackupObject, String> {
         let mut contents = BTreeMap::new();
         for (sandbox_id, record) in user_records(region) {
-            if let Some(image) = disk_image(record) {
-                contents.insert(BackupObject::disk(sandbox_id, record), image.to_owned());
+            if let Some(restore_point) = record.restore_point() {
+                contents.insert(BackupObject::disk(sandbox_id, record), restore_point.image.clone());
             }
             for entry in &record.storage.history.entries {
                 let name = entry.name.clone().unwrap_or_else(|| entry.id.to_string());
@@ -147,11 +137,6 @@ impl Backup {
     }
 }
 
-/// Returns the image that a sandbox or volume is restored from.
-fn disk_image(record: &SandboxRecord) -> Option<&str> {
-    record.restore_point().map(|checkpoint| checkpoint.image.as_str())
-}
-
 fn user_records(region: &RegionState) -> impl Iterator<Item = (SandboxId, &SandboxRecord)> {
     let records = region.sandboxes.iter().map(|(id, record)| (*id, record));
     records.filter(|(_, record)| record.desired != Desired::Deleted && record.warm_pool().is_none())
@@ -162,49 +147,6 @@ fn has_own_image(snapshot: &SnapshotRecord) -> bool {
     match snapshot.source {
         SnapshotSource::Build { .. } | SnapshotSource::Sandbox { .. } => !snapshot.image.is_empty(),
         SnapshotSource::Given | SnapshotSource::Image { .. } => snapshot.image.starts_with(LOCAL_HOST),
-    }
-}
-
-impl Unsaved {
-    fn of(record: &SandboxRecord) -> Option<Unsaved> {
-        let storage = &record.storage;
-        // A sandbox that waits for capacity, for a build or for its parent's disk has no files yet.
-        if record.waiting.is_some() || storage.disk == Disk::Awaited {
-            return None;
-        }
-        let is_outdated =
-            !record.is_archived() && (storage.is_unsaved || storage.checkpoint_failure.is_some());
-        if disk_image(record).is_some() && !is_outdated {
-            return None;
-        }
-        Some(match &storage.checkpoint_failure {
-            _ if record.spec.link.is_some() => Unsaved::Linked,
-            _ if record.phase == Phase::Lost => Unsaved::NodeLost,
-            Some(failure) => Unsaved::CheckpointFails { reason: failure.reason.clone() },
-            None if disk_image(record).is_some() => Unsaved::NoFinalCheckpoint,
-            None => Unsaved::NoCheckpoint,
-        })
-    }
-
-    /// Returns whether asking the owner for a checkpoint can save the disk.
-    pub fn needs_checkpoint(&self) -> bool {
-        matches!(self, Unsaved::NoCheckpoint | Unsaved::NoFinalCheckpoint)
-    }
-}
-
-impl fmt::Display for Unsaved {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Unsaved::Linked => f.write_str("linked sandboxes have no checkpoints"),
-            Unsaved::CheckpointFails { reason } => {
-                write!(f, "its latest changes are missing, because its checkpoints fail: {reason}")
-            }
-            Unsaved::NoFinalCheckpoint => {
-                f.write_str("its latest changes are missing, because its final checkpoint is not complete")
-            }
-            Unsaved::NodeLost => f.write_str("its node was lost before its disk was saved"),
-            Unsaved::NoCheckpoint => f.write_str("it has no checkpoint, and its node did not take one"),
-        }
     }
 }
 

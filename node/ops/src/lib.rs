@@ -28,7 +28,7 @@ mod model;
 pub mod public_state;
 pub mod webhook_payload;
 
-pub use backup::{Backup, BackupObject, BackupTags, Unsaved};
+pub use backup::{Backup, BackupObject, BackupTags};
 pub use listing::*;
 pub use model::*;
 

@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | What must be replicated before an operation succeeds? | `saving` | Stop, pause, checkpoint, snapshot and archive |
 //! | Which state is a disk restored from? | `restoring` | Failover, rollback, backups and replica repair |
-//! | What would the loss of a node lose? | `loss` | `leave`, `remove-node`, `recover` and `cluster status` |
+//! | What would the loss of a node lose? | `loss` | `leave`, `remove-node`, `recover`, backups and `cluster status` |
 
 mod loss;
 mod restoring;
@@ -16,7 +16,7 @@ mod saving;
 use atoll_api::durability::Durability;
 use atoll_api::ids::NodeId;
 
-pub use loss::Loss;
+pub use loss::{BackupGap, Loss};
 pub use saving::{BackupState, LiveNodes, PendingSave, SaveNeed, SaveProgress};
 
 use super::{Checkpoint, NodeHealth, RegionState, SandboxRecord};

@@ -1,11 +1,11 @@
-//! What the permanent loss of nodes would lose.
+//! What the permanent loss of nodes, or a restore from a backup, would lose.
 
 use std::collections::BTreeSet;
 
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
 
-use crate::state::region::{Checkpoint, RegionState, SandboxRecord};
+use crate::state::region::{Checkpoint, Disk, RegionState, SandboxRecord};
 
 /// What a sandbox or volume loses with its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,6 +26,28 @@ impl Loss {
     /// Returns whether data that was reported as saved would be lost, or the sandbox could never start again.
     pub fn includes_restore_point(self) -> bool {
         matches!(self, Loss::RestorePoint { .. } | Loss::Everything)
+    }
+}
+
+/// Why a backup cannot have the current contents of a disk.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum BackupGap {
+    #[error("linked sandboxes have no checkpoints")]
+    Linked,
+    #[error("its latest changes are missing, because its checkpoints fail: {reason}")]
+    CheckpointFails { reason: String },
+    #[error("its latest changes are missing, because its final checkpoint is not complete")]
+    NoFinalCheckpoint,
+    #[error("its node was lost before its disk was saved")]
+    NodeLost,
+    #[error("it has no checkpoint, and its node did not take one")]
+    NoCheckpoint,
+}
+
+impl BackupGap {
+    /// Returns whether asking the owner for a checkpoint can close the gap.
+    pub fn needs_checkpoint(&self) -> bool {
+        matches!(self, BackupGap::NoCheckpoint | BackupGap::NoFinalCheckpoint)
     }
 }
 
@@ -80,6 +102,24 @@ impl RegionState {
 }
 
 impl SandboxRecord {
+    /// Returns why the disk has no restore point, or only one that is known to be outdated.
+    pub fn backup_gap(&self) -> Option<BackupGap> {
+        let storage = &self.storage;
+        // A sandbox that waits for capacity, for a build or for its parent's disk has no files yet.
+        if self.waiting.is_some() || storage.disk == Disk::Awaited {
+            return None;
+        }
+        let is_outdated = !self.is_archived() && (storage.is_unsaved || storage.checkpoint_failure.is_some());
+        Some(match (self.restore_point(), &storage.checkpoint_failure) {
+            (Some(_), _) if !is_outdated => return None,
+            _ if self.spec.link.is_some() => BackupGap::Linked,
+            _ if self.phase == Phase::Lost => BackupGap::NodeLost,
+            (_, Some(failure)) => BackupGap::CheckpointFails { reason: failure.reason.clone() },
+            (Some(_), None) => BackupGap::NoFinalCheckpoint,
+            (None, None) => BackupGap::NoCheckpoint,
+        })
+    }
+
     /// Returns whether the sandbox has stopped and its restore point has all of its changes.
     fn has_final_checkpoint(&self) -> bool {
         matches!(self.desired, Desired::Stopped | Desired::Archived)

@@ -174,6 +174,21 @@ fn the_loss_of_a_node_depends_on_the_replicas_and_the_last_stop() {
 }
 
 #[test]
+fn a_backup_lacks_the_disks_without_a_current_restore_point() {
+    for (name, world, expected) in [
+        ("no checkpoint", new(), Some(BackupGap::NoCheckpoint)),
+        ("running", running(), None),
+        ("stopped", saved(), None),
+        ("lost after its stop", lost(saved()), None),
+        ("before its final checkpoint", unsaved(), Some(BackupGap::NoFinalCheckpoint)),
+        ("lost before its final checkpoint", lost(unsaved()), Some(BackupGap::NodeLost)),
+        ("lost without a checkpoint", lost(new()), Some(BackupGap::NodeLost)),
+    ] {
+        assert_eq!(world.record(1).backup_gap(), expected, "{name}");
+    }
+}
+
+#[test]
 fn the_backup_state_follows_the_final_checkpoint() {
     assert_eq!(new().record(1).backup_state(), BackupState::None);
     assert_eq!(unsaved().record(1).backup_state(), BackupState::InProgress);
