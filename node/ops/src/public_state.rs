@@ -57,7 +57,9 @@ pub fn is_recoverable(record: &SandboxRecord) -> bool {
         Phase::Failed { .. } => match &record.storage.disk {
             Disk::Awaited => false,
             Disk::Checkpoint(_) => true,
-            Disk::Image => record.failure_cause() != Some(FailureCause::DiskGone),
+            Disk::Image => {
+                record.failure_cause() != Some(FailureCause::DiskGone) || record.replacement_disk().is_some()
+            }
         },
         _ => false,
     }
@@ -74,6 +76,16 @@ pub fn require_saved(stopped: SandboxView) -> Result<SandboxView, OpError> {
         }
     };
     Err(OpError::Unavailable { message, retry_after_s: 5 })
+}
+
+/// Returns the message for a sandbox or volume whose owner has reported a failure with this reason.
+pub fn failure_message(record: &SandboxRecord, reason: &str) -> String {
+    match record.replacement_disk() {
+        Some(_) => {
+            "the disk is no longer on its node; the next start restores its last checkpoint".to_owned()
+        }
+        None => reason.to_owned(),
+    }
 }
 
 /// Returns the public state of a [`SandboxView`].

@@ -43,10 +43,10 @@ pub fn idle_target(record: &SandboxRecord, used_at_ms: Option<u64>, clock: &Time
         (Phase::Archived, Desired::Archived) => delete_if_due(record, idle_for),
         // Nothing else restarts a volume.
         (Phase::Failed { .. } | Phase::Stopped, Desired::Running) if record.is_volume() => {
-            // A volume whose disk is gone would restart empty.
-            let is_gone = record.failure_cause() == Some(FailureCause::DiskGone);
+            let would_be_empty =
+                record.failure_cause() == Some(FailureCause::DiskGone) && record.replacement_disk().is_none();
             let is_due = clock.now_ms.saturating_sub(record.updated_at_ms) >= VOLUME_RETRY_DELAY_MS;
-            (is_due && !is_gone).then_some(Desired::Running)
+            (is_due && !would_be_empty).then_some(Desired::Running)
         }
         _ => None,
     }

@@ -9,7 +9,7 @@ use atoll_api_rest::{
 use atoll_consensus::state::cluster::{SnapshotRecord, SnapshotSource, SnapshotState as State};
 use atoll_consensus::state::region::{BackupState, Checkpoint, SandboxRecord};
 use atoll_ops::builds::is_build;
-use atoll_ops::public_state::{is_recoverable, public_failover, state_of, volume_state};
+use atoll_ops::public_state::{failure_message, is_recoverable, public_failover, state_of, volume_state};
 use atoll_ops::volume_names::volume_name;
 use atoll_ops::{AnyVolume, BucketView, BuildView, SandboxView, VolumeView, WarmPoolView};
 use axum::response::Response;
@@ -71,7 +71,7 @@ pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, compat: SdkCompat) 
             ),
             Some(true),
         ),
-        Phase::Failed { reason } => (Some(reason.clone()), Some(is_recoverable(&record))),
+        Phase::Failed { reason } => (Some(failure_message(&record, reason)), Some(is_recoverable(&record))),
         _ => (None, None),
     };
     Sandbox {
@@ -179,7 +179,7 @@ pub(crate) fn volume(VolumeView { disk, used_bytes }: VolumeView) -> VolumeDto {
             let failure = record.storage.checkpoint_failure.as_ref();
             failure.map(|failure| format!("checkpoints are failing: {}", failure.reason))
         }
-        Phase::Failed { reason } => Some(reason.clone()),
+        Phase::Failed { reason } => Some(failure_message(&record, reason)),
         _ => Some("its node cannot be reached, and no other one has its files".to_owned()),
     };
     VolumeDto {

@@ -226,6 +226,12 @@ impl Slot {
             Phase::Starting if assignment.desired_version > assignment.created_at_version => {
                 slot.fail_without_disk(Some(assignment.desired_version))
             }
+            // A checkpoint with a mark was read from a disk of this generation.
+            Phase::Failed { .. }
+                if assignment.checkpoint.as_ref().is_some_and(|policy| policy.last.is_some()) =>
+            {
+                slot.fail_without_disk(Some(assignment.desired_version))
+            }
             Phase::Failed { reason } => slot.fail_with_cause(Some(assignment.desired_version), reason, None),
             Phase::Pending | Phase::Starting => {}
         }

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use atoll_api::ids::NodeId;
 use atoll_api::sandbox::{Desired, Phase};
+use atoll_api::termination::FailureCause;
 
 use crate::state::region::{
-    BUCKET_LAG_MS_MAX, BucketCopy, Checkpoint, Disk, NodeHealth, RegionState, SandboxRecord,
+    BUCKET_LAG_MS_MAX, BucketCopy, Checkpoint, Disk, Failover, NodeHealth, RegionState, SandboxRecord,
 };
 
 impl SandboxRecord {
@@ -17,6 +18,26 @@ impl SandboxRecord {
             (Some(checkpoint), _) | (None, Disk::Checkpoint(checkpoint)) => Some(checkpoint),
             (None, Disk::Image | Disk::Awaited) => None,
         }
+    }
+
+    /// Returns the checkpoint that replaces a disk which has disappeared from a live node. A failure that an earlier
+    /// release has reported has none, because that release applies the next start differently.
+    pub fn replacement_disk(&self) -> Option<&Checkpoint> {
+        self.restore_point().filter(|_| self.reported_cause == Some(FailureCause::DiskGone))
+    }
+
+    /// Fails over to the [replacement disk](SandboxRecord::replacement_disk), if there is one, on the same node.
+    pub(crate) fn replace_missing_disk(&mut self, now_ms: u64) {
+        let Some(last) = self.replacement_disk().map(|last| Checkpoint { mark: None, ..last.clone() }) else {
+            return;
+        };
+        self.placement.generation = self.placement.generation.next();
+        self.storage.failover = Some(Failover::from_checkpoint(&last, now_ms));
+        self.storage.checkpoint = Some(last.clone());
+        self.storage.disk = Disk::Checkpoint(last);
+        self.storage.restored_version = Some(self.desired_version);
+        self.storage.checkpoint_failure = None;
+        self.storage.is_unsaved = false;
     }
 
     /// Returns the phase shown to users. A stopped sandbox on a lost node still appears stopped if its disk

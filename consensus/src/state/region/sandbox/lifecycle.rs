@@ -264,6 +264,7 @@ impl RegionState {
         self.update_record(sandbox_id, |record| {
             record.desired = desired;
             record.desired_version = record.desired_version.saturating_add(1);
+            record.replace_missing_disk(now_ms);
             record.stop_reason = message;
             if desired == Desired::Stopped {
                 record.record_termination(reason, now_ms);

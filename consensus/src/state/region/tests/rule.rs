@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use atoll_api::durability::ON_NODE_LOSS;
 use atoll_api::ids::NodeId;
 use atoll_api::sandbox::{Desired, VolumeMount, Volumes};
+use atoll_api::termination::FailureCause;
 
 use super::bucket::uploaded;
 use super::durability::{declare_fencing, held_by, report_checkpoint, stopped_with_reports};
@@ -204,4 +205,34 @@ fn only_writable_volumes_are_saved_with_a_sandbox() {
 
     let saved = |n| world.state.volumes_to_save(world.record(n)).map(|(id, _)| id).collect::<Vec<_>>();
     assert_eq!((saved(2), saved(3)), (vec![sandbox_id(1)], vec![]));
+}
+
+#[test]
+fn a_disk_that_disappears_is_replaced_by_its_restore_point() {
+    for (world, desired, is_replaced) in [
+        (running(), Desired::Running, true),
+        (running(), Desired::Stopped, true),
+        (new(), Desired::Running, false),
+    ] {
+        let SandboxRecord { placement, desired_version, .. } = *world.record(1);
+        let (sandbox_id, reason, cause) = (sandbox_id(1), String::new(), FailureCause::DiskGone);
+        let failure = RegionCommand::ReportFailure {
+            sandbox_id,
+            placement,
+            desired_version,
+            reason,
+            cause,
+            now_ms: NOW_MS,
+        };
+        let mut world = with(world, failure);
+
+        world.accept(world.set_desired(1, desired));
+
+        let record = world.record(1);
+        assert_eq!(record.image() == Some(&held_by(&[]).image), is_replaced, "{desired:?}");
+        assert_eq!(
+            (record.placement != placement, record.storage.failover.is_some()),
+            (is_replaced, is_replaced)
+        );
+    }
 }

@@ -236,3 +236,29 @@ pub fn interrupted_stop() {
     cluster.wait_for(&id, "started");
     assert_eq!(cluster.exec(&id, "cat file"), "kept\n");
 }
+
+/// The node returns without the disks of its sandboxes, as after the replacement of a drive.
+pub fn missing_disks() {
+    let mut cluster = Cluster::start("eu");
+    cluster.post("/api/volumes", json!({ "name": "data" }));
+    let id = cluster.create(json!({ "volumes": [{ "volumeId": "data", "mountPath": "/mnt/data" }] }));
+    cluster.exec(&id, "echo disk > file && echo volume > /mnt/data/file");
+    cluster.act(&id, "stop");
+    let node = cluster.kill("n1");
+    let dev = &cluster.world.cluster;
+    dev.kill_runner(0).unwrap();
+    for dir in std::fs::read_dir(dev.runner_dir(0).join("embedded/sandboxes")).unwrap() {
+        std::fs::remove_file(dir.unwrap().path().join("record.json")).unwrap();
+    }
+    dev.restart_runner(0).unwrap();
+    cluster.restart(node);
+
+    let failed = cluster.wait_for(&id, "error");
+    assert!(failed["errorReason"].as_str().unwrap().contains("restores its last checkpoint"), "{failed}");
+    cluster.world.eventually(TIMEOUT, || {
+        let volume = cluster.volume("data");
+        (volume["state"] == "ready" && volume["lastFailover"].is_object(), volume)
+    });
+    assert!(cluster.act(&id, "start")["lastFailover"].is_object());
+    assert_eq!(cluster.exec(&id, "cat file /mnt/data/file"), "disk\nvolume\n");
+}
