@@ -36,6 +36,7 @@ pub fn tests() -> Vec<Trial> {
         test(Suite::Faults, "lost_replicas_are_reported_and_repaired", scenarios::repair),
         test(Suite::Faults, "a_disk_that_disappears_is_restored", scenarios::missing_disks),
         test(Suite::Faults, "a_rollback_on_a_full_disk_changes_nothing", rollbacks::full_disk),
+        test(Suite::Faults, "a_rollback_survives_a_crash_of_its_node", rollbacks::crash),
         test(Suite::Faults, "deleted_data_does_not_count_toward_the_limit", rollbacks::deleted_data),
         test(Suite::Faults, "a_stopped_sandbox_is_usable_after_its_node_has_left", rollbacks::after_leave),
         test(Suite::Faults, "the_removal_of_a_node_names_what_it_loses", rollbacks::removal_warnings),

@@ -1,4 +1,6 @@
-//! Rollbacks and checkpoints on full disks, at the size limit, and after their node has left.
+//! Rollbacks and checkpoints on full disks, at the size limit, during a crash, and after their node has left.
+
+use std::time::Instant;
 
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -71,6 +73,48 @@ pub fn deleted_data() {
         cluster.act(&id, &format!("checkpoints/{name}/restore"));
         let files = cluster.exec(&id, "ls | grep -E 'first|second|small'; wc -c < second; head -n 1 second");
         assert_eq!(files, format!("second\n{small}{}\nsecond\n", 520 << 20));
+    }
+}
+
+/// Kills the node and its runner at evenly spaced moments of a rollback, and once just after it.
+pub fn crash() {
+    const MOMENTS: u32 = 8;
+    let mut cluster = Cluster::start("eu");
+    let id = cluster.create(without_periodic_checkpoints("crashed"));
+    cluster.exec(&id, "echo old > file");
+    checkpoint(&cluster, &id, "old");
+    let started_at = Instant::now();
+    cluster.act(&id, "checkpoints/old/restore");
+    let duration = started_at.elapsed();
+    for moment in 0..=MOMENTS {
+        cluster.exec(&id, "echo new > file");
+        cluster.act(&id, "backup");
+        let path = format!("/api/sandbox/{id}/checkpoints/old/restore");
+        let request = cluster.request(Method::POST, &path).json(&json!({}));
+        let (world, dev) = (&cluster.world, &cluster.world.cluster);
+
+        let response = std::thread::scope(|scope| {
+            let rollback = scope.spawn(|| world.try_send(request));
+            match moment {
+                MOMENTS => world.eventually(TIMEOUT, || (rollback.is_finished(), ())),
+                _ => std::thread::sleep(duration * moment / MOMENTS),
+            }
+            dev.kill_runner(0).unwrap();
+            dev.kill(0).unwrap();
+            rollback.join().unwrap()
+        });
+        let node = cluster.kill("n1");
+        cluster.world.cluster.restart_runner(0).unwrap();
+        cluster.restart(node);
+
+        cluster.world.eventually(TIMEOUT, || {
+            let sandbox = cluster.act(&id, "start");
+            (sandbox["state"] == "started", sandbox)
+        });
+        let is_acknowledged = response.is_ok_and(|response| response.status == 200);
+        let found = cluster.exec(&id, "cat file");
+        println!("moment {moment}: acknowledged: {is_acknowledged}, found {found:?}");
+        assert!(found == "old\n" || found == "new\n" && !is_acknowledged, "moment {moment}: {found:?}");
     }
 }
 
