@@ -64,7 +64,7 @@ impl Replicas {
 }
 
 /// Decides whether a checkpoint becomes the restore point, given the nodes that have confirmed it.
-pub fn judge_checkpoint(
+pub fn checkpoint_outcome(
     record: &SandboxRecord,
     checkpoint: Checkpoint,
     live: &LiveNodes,

@@ -122,7 +122,7 @@ fn a_checkpoint_without_a_replica_never_replaces_the_only_saved_copy() {
         if is_uploaded {
             world.accept(uploaded(1, (1, 1), &held_by(last)));
         }
-        let outcome = judge_checkpoint(world.record(1), held_by(holders), &live(nodes), has_bucket);
+        let outcome = checkpoint_outcome(world.record(1), held_by(holders), &live(nodes), has_bucket);
         assert_eq!(matches!(outcome, CaptureOutcome::Taken(_)), is_recorded, "{row:?}");
     }
 }

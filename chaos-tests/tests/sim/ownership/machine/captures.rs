@@ -10,7 +10,7 @@ use std::time::Duration;
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_consensus::capture::{
-    CapturePlan, Replicas, is_stop_saved, judge_checkpoint, report_restore_point,
+    CapturePlan, Replicas, checkpoint_outcome, is_stop_saved, report_restore_point,
 };
 use atoll_consensus::state::region::{
     CaptureOutcome, Checkpoint, LiveNodes, NodeHealth, RegionOutcome, SandboxRecord,
@@ -153,7 +153,7 @@ impl Process {
         let holders = self.replicate(&checkpoint.image, Some(replicas)).await;
         let (record, work) = (self.current(sandbox_id, taken_for)?, checkpoint.bytes);
         let outcome =
-            judge_checkpoint(&record, Checkpoint { holders, ..checkpoint }, &self.live_nodes(), false);
+            checkpoint_outcome(&record, Checkpoint { holders, ..checkpoint }, &self.live_nodes(), false);
         let is_taken = matches!(outcome, CaptureOutcome::Taken(_));
         let report = report_restore_point(sandbox_id, record.placement, outcome, self.machine.now_ms());
         let outcome = timeout(REQUEST_TIMEOUT, self.region.propose(report)).await.ok()?.ok()?;

@@ -3,7 +3,7 @@
 use atoll_api::ids::SandboxId;
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
-use atoll_consensus::capture::{Replicas, is_stop_saved, judge_checkpoint, report_restore_point};
+use atoll_consensus::capture::{Replicas, checkpoint_outcome, is_stop_saved, report_restore_point};
 use atoll_consensus::group::GroupError;
 use atoll_consensus::state::region::{
     CaptureOutcome, Checkpoint, Footprint, HistoryCommand, RegionCommand, RegionOutcome,
@@ -68,7 +68,8 @@ impl Captures {
         let old = record.restore_point().map(|last| last.image.as_str());
         let is_new = old != Some(&checkpoint.image);
         let live = self.replicator.live_nodes();
-        let outcome = judge_checkpoint(&record, Checkpoint { holders, ..checkpoint }, &live, self.has_bucket);
+        let outcome =
+            checkpoint_outcome(&record, Checkpoint { holders, ..checkpoint }, &live, self.has_bucket);
         let is_recorded = match &outcome {
             CaptureOutcome::Taken(_) => true,
             CaptureOutcome::Failed { reason } => {
