@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::ids::{Generation, NodeId, SandboxId};
-use atoll_consensus::state::region::SandboxRecord;
+use atoll_consensus::state::region::{LiveNodes, SandboxRecord};
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamHeader, call, read_message, respond};
@@ -22,7 +22,7 @@ const MAX_REQUEST_BYTES: usize = 1024;
 struct CheckpointRequest {
     sandbox_id: SandboxId,
     generation: Generation,
-    /// The mark of the last checkpoint.
+    /// The mark of the last checkpoint, if that is enough for an unchanged disk.
     mark: Option<u64>,
     /// Set by [`CheckpointTrigger::request`], whose response has another type.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -50,6 +50,8 @@ impl CheckpointRequest {
 pub enum Scheduled {
     /// Checkpoints with this time or a later one have every change made before the request.
     DueAt(u64),
+    /// The restore point is saved, and the disk has not changed since.
+    Unchanged,
     /// The runtime takes no checkpoints.
     Unsupported,
     /// The owner has not created the disk yet, or has lost it.
@@ -62,11 +64,17 @@ pub struct CheckpointTrigger {
 }
 
 impl CheckpointTrigger {
-    /// Requests a checkpoint, which also confirms the replicas of an unchanged disk. Requires
+    /// Requests a checkpoint, unless the restore point is saved and current. Requires
     /// [`atoll_consensus::Feature::ConfirmedSaves`]. The error is a message for the user.
-    pub async fn request(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> Result<Scheduled, String> {
+    pub async fn request(
+        &self,
+        sandbox_id: SandboxId,
+        record: &SandboxRecord,
+        live: &LiveNodes,
+    ) -> Result<Scheduled, String> {
         let (owner, restore_point_ms) = (record.placement.node_id, restore_point_ms(record));
         let request = CheckpointRequest {
+            mark: record.saved_mark(live),
             restore_point_ms: Some(restore_point_ms),
             ..CheckpointRequest::new(sandbox_id, record)
         };
@@ -110,14 +118,15 @@ impl CheckpointTrigger {
     }
 
     async fn schedule(&self, request: CheckpointRequest, restore_point_ms: u64) -> Result<Scheduled, String> {
-        // Without a mark, any runtime with checkpoints reports changes.
-        if request.mark.is_none() {
-            match self.runner.has_changed(request.incarnation(), None).await {
-                Ok(true) => {}
-                Ok(false) => return Ok(Scheduled::Unsupported),
-                Err(RuntimeError::NotFound) => return Ok(Scheduled::NoDisk),
-                Err(error) => return Err(error.to_string()),
-            }
+        match self.runner.has_changed(request.incarnation(), request.mark).await {
+            Ok(true) => {}
+            Ok(false) if request.mark.is_some() => return Ok(Scheduled::Unchanged),
+            // Without a mark, any runtime with checkpoints reports changes.
+            Ok(false) => return Ok(Scheduled::Unsupported),
+            // The disk of an earlier checkpoint is gone, which the request reports as a failure.
+            Err(RuntimeError::NotFound) if request.mark.is_some() => {}
+            Err(RuntimeError::NotFound) => return Ok(Scheduled::NoDisk),
+            Err(error) => return Err(error.to_string()),
         }
         let due_ms = self.runner.request_checkpoint(request.incarnation(), restore_point_ms).await;
         due_ms.map(Scheduled::DueAt).map_err(|error| error.to_string())

@@ -96,12 +96,13 @@ impl RegionHandler {
                 SaveNeed::Checkpoint if self.cluster.supports(Feature::ConfirmedSaves) => {}
                 SaveNeed::Checkpoint => return self.save_during_upgrade(id, record).await,
             }
-            let due_ms = match (self.checkpoint_trigger.request(id, &record).await, &record.phase) {
+            let live = self.replicator.live_nodes();
+            let due_ms = match (self.checkpoint_trigger.request(id, &record, &live).await, &record.phase) {
                 (Ok(Scheduled::DueAt(due_ms)), _) => due_ms,
                 (Ok(Scheduled::NoDisk), Phase::Failed { reason }) => {
                     return Err(Cause::Failed(reason.clone()));
                 }
-                (Ok(Scheduled::NoDisk | Scheduled::Unsupported), _) => return Ok(()),
+                (Ok(Scheduled::Unchanged | Scheduled::NoDisk | Scheduled::Unsupported), _) => return Ok(()),
                 (Err(reason), _) => return Err(Cause::Failed(reason)),
             };
             if self.wait_for_checkpoint(id, &record, due_ms).await? == SaveProgress::Saved {

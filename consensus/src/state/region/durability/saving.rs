@@ -126,6 +126,12 @@ impl SandboxRecord {
         self.restore_point().is_some_and(|last| last.taken_at_ms >= time_ms && live.is_saved(last))
     }
 
+    /// Returns the mark of a restore point that is saved. A disk without changes since that mark needs no checkpoint.
+    pub fn saved_mark(&self, live: &LiveNodes) -> Option<u64> {
+        let is_complete = self.backup_state() == BackupState::Completed;
+        self.storage.checkpoint.as_ref().filter(|last| is_complete && live.is_saved(last))?.mark
+    }
+
     pub fn backup_state(&self) -> BackupState<'_> {
         match (self.desired, &self.storage.checkpoint_failure) {
             (Desired::Archived, _) if self.is_archive_awaited() => BackupState::InProgress,

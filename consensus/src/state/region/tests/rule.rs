@@ -190,6 +190,22 @@ fn a_backup_lacks_the_disks_without_a_current_restore_point() {
 }
 
 #[test]
+fn an_unchanged_disk_needs_a_checkpoint_unless_its_restore_point_is_saved() {
+    for (name, world, is_saved) in [
+        ("running", running(), true),
+        ("no checkpoint", new(), false),
+        ("before its final checkpoint", unsaved(), false),
+        ("the other holder is down", running().health(2, NodeHealth::Down), false),
+    ] {
+        assert_eq!(
+            world.record(1).saved_mark(&world.state.live_nodes(|_| true)).is_some(),
+            is_saved,
+            "{name}"
+        );
+    }
+}
+
+#[test]
 fn the_backup_state_follows_the_final_checkpoint() {
     assert_eq!(new().record(1).backup_state(), BackupState::None);
     assert_eq!(unsaved().record(1).backup_state(), BackupState::InProgress);
