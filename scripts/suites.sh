@@ -35,7 +35,7 @@ RELEASES=(8a9a4c5 72d8b7a b3e536b)
 
 # The tests of the default suite that mount a FUSE file system.
 NEEDS_FUSE='^atoll-(faulty-disk/|consensus/durability )|_share_a_bucket|shared_bucket_maps|bucket_mount_failure|killed_bucket_client'
-NEEDS_FUSE+='|partitioned_node_catches_up_on_activity|acknowledged_writes_survive_power_loss|a_crash_at_any_sync'
+NEEDS_FUSE+='|partitioned_node_catches_up_on_activity|acknowledged_writes_survive_power_loss'
 
 # Prints the suites that call rust_tests. A Rust test in any other suite would never run.
 rust_suites() {
