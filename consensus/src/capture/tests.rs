@@ -63,7 +63,8 @@ fn only_forks_need_no_replica_and_leave_the_restore_point() {
 #[test]
 fn a_request_is_refused_if_an_image_that_it_saves_has_no_replica() {
     // Each row has the requests, the region's size, and the holders of the disk and of the memory.
-    let table: [(&str, u64, &[u64], &[u64], bool, &[u128]); 7] = [
+    type Case = (&'static str, u64, &'static [u64], &'static [u64], bool, &'static [u128]);
+    let table: [Case; 7] = [
         ("checkpoint+ snapshot", 3, &[1, 2], &[1, 3], true, &[]),
         ("checkpoint snapshot fork", 3, &[1], &[1], true, &[1, 2]),
         ("checkpoint snapshot+ fork+", 3, &[1, 2], &[1], true, &[2]),
@@ -107,7 +108,8 @@ fn a_plan_covers_neither_later_nor_refused_requests() {
 fn a_checkpoint_without_a_replica_never_replaces_the_only_saved_copy() {
     // Each row has the holders of the last checkpoint and whether the bucket has it, the region's size and whether
     // it has a bucket, and the holders of the new checkpoint.
-    let table: [(&[u64], bool, u64, bool, &[u64], bool); 7] = [
+    type Case = (&'static [u64], bool, u64, bool, &'static [u64], bool);
+    let table: [Case; 7] = [
         (&[1, 2], false, 3, false, &[1, 3], true),
         (&[1, 2], false, 3, false, &[1], false),
         (&[1], false, 3, false, &[1], false),

@@ -61,7 +61,8 @@ fn removed(world: World) -> World {
 #[test]
 fn an_image_needs_two_live_holders_unless_the_region_cannot_replicate() {
     // Each row has the region's size, its nodes that are down, those that have left, and the holders.
-    let table: [(u64, &[u64], &[u64], &[u64], bool); 7] = [
+    type Case = (u64, &'static [u64], &'static [u64], &'static [u64], bool);
+    let table: [Case; 7] = [
         (3, &[], &[], &[1, 2], true),
         (3, &[], &[], &[1], false),
         (3, &[2], &[], &[1, 2], false),
