@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
 # Installs what the tests need and runs them. Fails if a test fails or if none ran.
 #
-#   deploy/test.sh            the default suite, which must pass before a change lands
+#   deploy/test.sh            the default suite; it and `lint` must pass before a change lands
 #   deploy/test.sh SUITE…     the named suites
 #   deploy/test.sh --all      every suite
 #   deploy/test.sh --list     lists the suites
 #
-# ATOLL_TEST_FILTER=REGEX runs only the Rust tests whose "package/binary path" matches, and no linter.
+# ATOLL_TEST_FILTER=REGEX runs only the Rust tests whose "package/binary path" matches.
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the formatters, linters and type checkers. deploy/test.sh installs them and calls this script.
+# Runs the formatters, linters and type checkers. `deploy/test.sh lint` installs them and calls this script.
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/../deploy/lib.sh"
@@ -22,6 +22,9 @@ say "ruff and mypy"
 checked py | xargs ruff check --no-cache
 checked py | xargs ruff format --no-cache --check
 checked py | grep -v /tests/ | xargs mypy --strict --cache-dir "$CARGO_TARGET_DIR/mypy"
+
+say "the test runner"
+python3 -B -m unittest --quiet scripts/tests/test_run_tests.py
 
 say "the benchmark summary"
 python3 bench/summary.py --check

@@ -22,7 +22,9 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from pathlib import Path
 
-JOB_TIMEOUT_S = 30 * 60
+# A job is stopped when none of its tests has started or finished for this long. ATOLL_TEST_TIMEOUT_S overrides it.
+DEFAULT_SUITE_TIMEOUT_S = 6 * 60
+OTHER_SUITES_TIMEOUT_S = 30 * 60
 # How long a job has to stop its clusters after SIGTERM.
 STOP_TIMEOUT_S = 30
 LOG_LINES_SHOWN = 400
@@ -44,6 +46,9 @@ BUSIEST = "atoll-node/e2e embedded"
 
 IN_NEW_NETWORK = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
 SUMMARY = re.compile(r"^test result: \w+\. (\d+) passed; (\d+) failed;", re.MULTILINE)
+# With one thread, the harnesses print this when a test starts, and the result later. Otherwise they print both together.
+TEST_LINE = re.compile(r"^test (\S+)(?: - should panic)? +\.\.\. ", re.MULTILINE)
+TEST_RESULT = re.compile(r"^(ok|FAILED)$", re.MULTILINE)
 
 
 @dataclass(frozen=True)
@@ -60,8 +65,15 @@ class Job:
     name: str
     command: list[str]
     directory: Path
-    # The number of Rust tests that the job must report, or None for a job that only has an exit code.
-    test_count: int | None
+    tests: frozenset[str]
+
+
+@dataclass(frozen=True)
+class Exit:
+    code: int
+    cpu_s: float
+    # The tests that were unfinished when the job reached its timeout.
+    hung: list[str]
 
 
 @dataclass(frozen=True)
@@ -113,7 +125,7 @@ def plan(binary: Binary, selected: list[str], prefix: list[str]) -> list[Job]:
         # libtest-mimic accepts only one filter, but any number of exclusions.
         exclusions = [f"--skip={test}" for test in binary.tests if test not in tests]
         command = [*prefix, binary.executable, "--include-ignored", "--exact", *exclusions]
-        jobs.append(Job(f"{binary.name} {group}".strip(), command, binary.directory, len(tests)))
+        jobs.append(Job(f"{binary.name} {group}".strip(), command, binary.directory, frozenset(tests)))
     return jobs
 
 
@@ -122,8 +134,9 @@ def start_order(job: Job) -> tuple[int, str]:
 
 
 class Runner:
-    def __init__(self, logs: Path) -> None:
+    def __init__(self, logs: Path, timeout_s: float) -> None:
         self.logs = logs
+        self.timeout_s = timeout_s
         self.interrupted = threading.Event()
 
     def run_all(self, jobs: list[Job], slots: int) -> list[Result]:
@@ -142,45 +155,76 @@ class Runner:
             return Result(job, 0, 1)
         log = self.logs / (re.sub(r"\W+", "-", job.name) + ".log")
         started = time.monotonic()
-        exit_code, cpu_s = self.execute(job, log)
+        ended = self.execute(job, log)
         output = log.read_text(errors="replace")
         summaries = SUMMARY.findall(output)
         passed, failed = (sum(int(summary[column]) for summary in summaries) for column in range(2))
-        if exit_code != 0 or job.test_count not in (None, passed + failed):
+        if ended.code != 0 or len(job.tests) != passed + failed:
             failed = max(failed, 1)
-        report = f"{'FAIL' if failed else 'ok':4} {time.monotonic() - started:4.0f} s {cpu_s:4.0f} s CPU  {job.name}"
-        if job.test_count is not None:
-            report += f" ({passed} of {job.test_count} passed)"
+        times = f"{time.monotonic() - started:4.0f} s {ended.cpu_s:4.0f} s CPU"
+        report = [f"{'FAIL' if failed else 'ok':4} {times}  {job.name} ({passed} of {len(job.tests)} passed)"]
         if failed:
-            report = "\n".join([report, *excerpt(output), f"---- exit code {exit_code}; the whole log is {log}"])
-        print(report, flush=True)
+            report += excerpt(output)
+            report += [f"test {test} ... FAILED: not finished after {self.timeout_s:.0f} s" for test in ended.hung]
+            report.append(f"---- exit code {ended.code}; the whole log is {log}")
+        print("\n".join(report), flush=True)
         return Result(job, passed, failed)
 
-    def execute(self, job: Job, log: Path) -> tuple[int, float]:
-        """Returns the job's exit code and processor time. Ends its process group on a timeout or an interrupt."""
-        environment = {**os.environ, "CARGO_MANIFEST_DIR": str(job.directory)}
+    def execute(self, job: Job, log: Path) -> Exit:
+        """Runs the job until it exits. Ends its process group on a timeout or an interrupt."""
         with log.open("wb") as output:
             process = subprocess.Popen(
                 job.command,
                 cwd=job.directory,
-                env=os.environ if job.test_count is None else environment,
+                env={**os.environ, "CARGO_MANIFEST_DIR": str(job.directory)},
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
                 process_group=0,
             )
-        deadline = time.monotonic() + JOB_TIMEOUT_S
+        progress = Progress(log)
+        hung: list[str] = []
         signals = [signal.SIGTERM, signal.SIGKILL]
+        next_signal_at = 0.0
         while True:
             pid, status, usage = os.wait4(process.pid, os.WNOHANG)
             if pid:
                 process.returncode = os.waitstatus_to_exitcode(status)
-                return process.returncode, usage.ru_utime + usage.ru_stime
-            if signals and (time.monotonic() > deadline or (self.interrupted.is_set() and len(signals) == 2)):
+                return Exit(process.returncode, usage.ru_utime + usage.ru_stime, hung)
+            if not hung and progress.stalled_s() > self.timeout_s:
+                hung = unfinished_tests(job.tests, log.read_text(errors="replace")) or [job.name]
+            if signals and (hung or self.interrupted.is_set()) and time.monotonic() > next_signal_at:
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(process.pid, signals.pop(0))
-                deadline = time.monotonic() + STOP_TIMEOUT_S
+                next_signal_at = time.monotonic() + STOP_TIMEOUT_S
             time.sleep(0.05)
+
+
+class Progress:
+    """Follows a job's log, to tell how long ago a test last started or finished."""
+
+    def __init__(self, log: Path) -> None:
+        self.log = log
+        self.offset = 0
+        self.advanced_at = time.monotonic()
+
+    def stalled_s(self) -> float:
+        with self.log.open("rb") as output:
+            output.seek(self.offset)
+            added = output.read()
+        self.offset += len(added)
+        text = added.decode(errors="replace")
+        if TEST_LINE.search(text) or TEST_RESULT.search(text):
+            self.advanced_at = time.monotonic()
+        return time.monotonic() - self.advanced_at
+
+
+def unfinished_tests(tests: frozenset[str], output: str) -> list[str]:
+    """Returns the test that has started without a result, or else all tests that the output does not mention."""
+    lines = list(TEST_LINE.finditer(output))
+    if lines and not TEST_RESULT.search(output[lines[-1].end() :]):
+        return [lines[-1][1]]
+    return sorted(tests - {line[1] for line in lines})
 
 
 def excerpt(output: str) -> list[str]:
@@ -197,7 +241,6 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--unavailable", action="append", default=[], help="report the matching tests as skipped")
     parser.add_argument("--logs", required=True, type=Path, help="the directory for each job's output")
     parser.add_argument("--host-network", action="store_true", help="run one job at a time, in the host's network")
-    parser.add_argument("--when-idle", metavar="PROGRAM", help="also run this check, at idle priority")
     parser.add_argument("cargo_options", nargs="*")
     return parser.parse_args()
 
@@ -223,16 +266,12 @@ def main() -> int:
         sys.exit(f"error: no test of the suite '{arguments.suite}' is selected")
 
     arguments.logs.mkdir(parents=True, exist_ok=True)
-    runner = Runner(arguments.logs)
+    timeout_s = DEFAULT_SUITE_TIMEOUT_S if arguments.suite == "default" else OTHER_SUITES_TIMEOUT_S
+    runner = Runner(arguments.logs, float(os.environ.get("ATOLL_TEST_TIMEOUT_S", timeout_s)))
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: runner.interrupted.set())
     slots = 1 if arguments.host_network else int(os.environ.get("ATOLL_TEST_JOBS", 2))
-    with ThreadPoolExecutor(1) as background:
-        checks = []
-        if arguments.when_idle:
-            check = Job(arguments.when_idle, ["chrt", "--idle", "0", arguments.when_idle], Path.cwd(), None)
-            checks.append(background.submit(runner.run, check))
-        results = runner.run_all(jobs, slots) + [future.result() for future in checks]
+    results = runner.run_all(jobs, slots)
 
     passed = sum(result.passed for result in results)
     failed = sum(result.failed for result in results)

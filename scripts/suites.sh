@@ -4,7 +4,8 @@
 # shellcheck shell=bash
 
 SUITES=(
-  default "linters, unit tests, and real clusters with the embedded runtime and the pinned SDKs"
+  default "unit tests, and real clusters with the embedded runtime and the pinned SDKs"
+  lint "formatters, linters, type checkers, and the unit tests of the dashboard and the test runner"
   sdks "older and newest versions of the Daytona SDKs"
   e2b "the E2B SDKs, the code interpreter and a framework's E2B provider"
   docker "the Docker runtime"
@@ -66,14 +67,15 @@ prepare_default() {
   with_pinned_sdks
   with_schemathesis
   with_prometheus
-  with_linters
 }
 run_default() {
   local options=()
-  [ -n "${ATOLL_TEST_FILTER:-}" ] || options+=(--when-idle scripts/lint.sh)
   [ -c /dev/fuse ] || options+=(--unavailable "$NEEDS_FUSE")
   rust_tests default "${options[@]}"
 }
+
+prepare_lint() { with_linters; }
+run_lint() { scripts/lint.sh; }
 
 prepare_sdks() { with_snapshot desktop; with_registry_tools; with_all_sdks; }
 run_sdks() { rust_tests sdks; }
