@@ -321,29 +321,21 @@ async fn rapid_reset_does_not_affect_other_clients(via: ProxyPath) {
 on_both_paths!(continuation_flood_closes_connection);
 async fn continuation_flood_closes_connection(via: ProxyPath) {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    const SENT_BYTES_MAX: usize = 4 << 20;
+    /// About 1 MiB. The flood then pauses, because socket buffers could hide a much longer one from the edge.
+    const FRAMES: usize = 64;
     let world = World::with(via, Some(server()), EdgeLimits::default()).await;
     let host = preview(3000, PUBLIC);
     let (mut responses, mut writer) = tokio::io::split(connect(&world, &host, "h2").await);
-    // Send HEADERS for `GET /`, then endless CONTINUATION frames with `x: aaa…`.
+    // Send HEADERS for `GET /`, then CONTINUATION frames with `x: aaa…` that never end the header block.
     let begin = [PREFACE, &frame(4, 0, 0, &[]), &frame(1, 0, 1, &[0x82, 0x84, 0x87])];
     let field = [&[0, 1, b'x', 0x7f, 0x81, 0x7c][..], &[b'a'; 16_000]].concat();
     let continuation = frame(9, 0, 1, &field);
 
-    let flooding = async {
-        let mut sent = 0;
-        let _ = writer.write_all(&begin.concat()).await;
-        while writer.write_all(&continuation).await.is_ok() && writer.flush().await.is_ok() {
-            sent += continuation.len();
-            assert!(sent < SENT_BYTES_MAX, "the connection was not closed");
-        }
-    };
-    let ended = async { responses.read_to_end(&mut Vec::new()).await };
     let closed = async {
-        tokio::select! {
-            () = flooding => {}
-            _ = ended => {}
-        }
+        // Writing and reading can both fail once the edge has closed the connection.
+        let _ = writer.write_all(&[begin.concat(), continuation.repeat(FRAMES)].concat()).await;
+        let _ = writer.flush().await;
+        let _ = responses.read_to_end(&mut Vec::new()).await;
     };
     tokio::time::timeout(TIMEOUT, closed).await.expect("the connection is closed");
 }
