@@ -43,7 +43,7 @@ pub enum Refusal {
     Stopped { state: String },
     #[error("nothing listens on port {port} in the sandbox")]
     PortClosed { port: u16 },
-    #[error("the program in the sandbox closed the connection without a valid response")]
+    #[error("the connection to the sandbox was closed without a valid response")]
     InvalidResponse,
 
     // Transient errors: the client can retry later.
