@@ -17,6 +17,8 @@ use tokio::sync::watch;
 use crate::sys::process_table;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The reaper yields after this many children. A fork bomb can leave orphans faster than they are reaped.
+const BATCH_SIZE: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
@@ -123,28 +125,31 @@ impl Reaper {
     pub async fn run(self) -> std::io::Result<()> {
         let mut children = signal(SignalKind::child())?;
         loop {
-            self.reap();
+            while self.reap_batch() {
+                tokio::task::yield_now().await;
+            }
             if children.recv().await.is_none() {
                 return Ok(());
             }
         }
     }
 
-    fn reap(&self) {
-        loop {
+    /// Returns whether more children may have exited.
+    fn reap_batch(&self) -> bool {
+        for _ in 0..BATCH_SIZE {
             // Avoid nix's `waitpid`: it reaps a process that a real-time signal killed, then fails to decode
             // the status and loses the pid.
             let (pid, status) = match wait(WaitOptions::NOHANG) {
                 Ok(Some((pid, status))) => (pid.as_raw_nonzero().get(), status),
-                Ok(None) => return,
+                Ok(None) => return false,
                 Err(Errno::CHILD) => {
                     self.has_children.send_replace(false);
-                    return;
+                    return false;
                 }
                 Err(Errno::INTR) => continue,
                 Err(error) => {
                     tracing::error!(%error, "wait for children");
-                    return;
+                    return false;
                 }
             };
             let exit = status.exit_status().map(Exit::Code).or(status.terminating_signal().map(Exit::Signal));
@@ -155,6 +160,7 @@ impl Reaper {
                 None => tracing::trace!(pid, ?exit, "orphan reaped"),
             }
         }
+        true
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<i32, watch::Sender<Option<Exit>>>> {
@@ -190,7 +196,7 @@ mod tests {
             let deadline = Instant::now() + Duration::from_secs(10);
             while exit.status().is_none() && Instant::now() < deadline {
                 std::thread::sleep(POLL_INTERVAL);
-                reaper.reap();
+                reaper.reap_batch();
             }
             assert_eq!(exit.status(), Some(expected), "{script}");
         }

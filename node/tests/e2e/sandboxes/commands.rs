@@ -18,7 +18,10 @@ pub const TESTS: &[TestCase] = &[
     ("commands::renames_and_hard_links_work_after_a_fork", rename_after_fork),
     ("commands::prompt_shows_the_sandbox_name", prompt),
 ];
-pub const SHARED_KERNEL_TESTS: &[TestCase] = &[("commands::process_limit_is_reported", process_limit)];
+pub const SHARED_KERNEL_TESTS: &[TestCase] = &[
+    ("commands::process_limit_is_reported", process_limit),
+    ("commands::only_the_daemon_has_a_raised_priority", priorities),
+];
 pub const GVISOR_TESTS: &[TestCase] = &[
     ("commands::affinity_matches_the_cpu_count", affinity),
     ("commands::oom_kill_counts_all_processes", combined_oom_kill),
@@ -136,6 +139,13 @@ else: del heap; heap = [(b'y' * (10 << 20), time.sleep(0.1)) for _ in range(50)]
     assert_eq!(response["exitCode"], 137, "{response}");
     assert_contains(&text(&response["stderr"]), "was OOM-killed");
     assert_eq!(toolbox.execute("echo alive")["result"], "alive\n");
+}
+
+fn priorities(world: &World) {
+    let toolbox = Toolbox::create(world, json!({}));
+
+    // Field 19 is the nice value.
+    assert_eq!(toolbox.run("cut -d' ' -f19 /proc/1/stat /proc/self/stat"), "-20\n0\n");
 }
 
 fn process_limit(world: &World) {

@@ -21,10 +21,14 @@ use super::sandbox::record::BinaryVersions;
 use super::spawn::init::pseudo_fs::PseudoMounts;
 use super::spawn::init::{self, CONFIG_FD, Fault, HELLO_FD, root};
 use super::spawn::messages::StartRequest;
+use super::sys;
 use crate::runtime::{Finding, RuntimeError};
 
 /// Saving and restoring a sandbox's memory, for kernels that [support it](Kernel::can_save_memory).
 pub(crate) use super::gvisor::memory;
+
+/// The highest priority, with the weight of 87 ordinary processes.
+const DAEMON_NICE: i32 = -20;
 
 /// The kernels that this host offers.
 #[derive(Debug)]
@@ -103,6 +107,20 @@ impl Kernel {
     /// Whether programs see the CPU affinity of the sandbox's host processes. gVisor emulates affinity.
     pub(crate) fn exposes_host_affinity(self) -> bool {
         self == Kernel::Host
+    }
+
+    /// Schedules the daemon's event loop ahead of the sandbox's other processes, so that it responds however many of
+    /// them are runnable. The sandbox's share of the host does not change, because its cgroup determines that.
+    pub(crate) fn prioritize_daemon(self, init_pid: i32) {
+        match self {
+            Kernel::Host => {
+                if let Err(error) = sys::set_nice_until_fork(init_pid, DAEMON_NICE) {
+                    tracing::debug!(%error, "cannot raise the daemon's priority without CAP_SYS_NICE");
+                }
+            }
+            // The first process is gVisor, which does not run the daemon on a thread of its own.
+            Kernel::Gvisor => {}
+        }
     }
 
     pub(crate) fn daemon_access(self) -> DaemonAccess {

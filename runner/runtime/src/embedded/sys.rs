@@ -194,6 +194,17 @@ pub fn unshare(namespaces: c_int) -> io::Result<()> {
     checked(c_long::from(result))
 }
 
+/// Sets a thread's nice value. The threads and processes that it creates do not inherit a negative value.
+pub fn set_nice_until_fork(thread: i32, nice: i32) -> io::Result<()> {
+    // SAFETY: The struct has only integers, for which zero is valid.
+    let mut attributes: libc::sched_attr = unsafe { std::mem::zeroed() };
+    attributes.size = size_of::<libc::sched_attr>() as u32;
+    attributes.sched_flags = libc::SCHED_FLAG_RESET_ON_FORK as u64;
+    attributes.sched_nice = nice;
+    // SAFETY: The kernel reads `size` bytes of the struct, which outlives the call.
+    checked(unsafe { libc::syscall(libc::SYS_sched_setattr, thread, &raw const attributes, 0) })
+}
+
 /// Exits without running the exit handlers inherited from the parent.
 pub fn exit_now(code: c_int) -> ! {
     // SAFETY: `_exit` takes an integer and does not return.

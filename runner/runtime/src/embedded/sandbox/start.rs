@@ -209,6 +209,7 @@ fn launch(
         .chain(&binaries);
     let fds: Vec<BorrowedFd<'_>> = fds.map(|fd| fd.as_fd()).collect();
     context.pin_cpus(kernel, init.pid, &init.cgroup, limits.cpus);
+    kernel.prioritize_daemon(init.pid);
     init.start_sandbox(&request, &fds).map_err(|error| match error {
         InitError::Image(reason) => RuntimeError::Spec(reason),
         InitError::Host(reason) => RuntimeError::Host(reason),
