@@ -52,7 +52,7 @@ pub struct Timings {
     pub election_min_ms: u64,
     /// How long followers wait for a silent leader.
     pub election_max_ms: u64,
-    /// How long a proposal or linearizable read is retried, across elections, before it fails with
+    /// How long a proposal or linearizable read is retried without contact with a leader, before it fails with
     /// `NoLeader`.
     pub no_leader_after_ms: u64,
 }
@@ -116,6 +116,7 @@ struct Host {
     disk: Arc<dyn Disk>,
     executor: DiskExecutor,
     idle_epoch: watch::Sender<Option<Instant>>,
+    keepalives: watch::Sender<bool>,
     failure: watch::Sender<Option<String>>,
     cancelled: CancellationToken,
     tasks: TaskTracker,
@@ -163,6 +164,7 @@ impl Consensus {
             disk,
             executor,
             idle_epoch: watch::Sender::new(None),
+            keepalives: watch::Sender::new(false),
             failure: watch::Sender::new(None),
             cancelled: CancellationToken::new(),
             tasks: TaskTracker::new(),
@@ -262,6 +264,12 @@ impl Consensus {
         self.node.host.idle_epoch.send_replace(epoch);
     }
 
+    /// Lets the groups that this node leads survive a disk stall without an election. Every node must support
+    /// [`crate::Feature::Keepalives`]. This is off by default.
+    pub fn set_keepalives(&self, is_enabled: bool) {
+        self.node.host.keepalives.send_replace(is_enabled);
+    }
+
     pub fn statuses(&self) -> Vec<GroupStatus> {
         let regions = self.node.regions.read().unwrap_or_else(PoisonError::into_inner);
         std::iter::once(self.node.cluster.status()).chain(regions.values().map(Group::status)).collect()
@@ -312,9 +320,10 @@ impl Host {
             space: space.clone(),
             timings,
             idle_epoch: self.idle_epoch.subscribe(),
+            keepalives: self.keepalives.subscribe(),
             compaction: self.compaction,
             disk: Arc::clone(&self.disk),
-            executor: self.executor,
+            executor: self.executor.clone(),
             link: Arc::clone(&self.link),
         };
         // openraft spawns its tasks on the current runtime.

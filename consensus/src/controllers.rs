@@ -92,7 +92,7 @@ impl Leadership {
     }
 }
 
-/// Drives ticks, tracks leadership, suspends heartbeats after quorum loss, starts overdue elections and reports
+/// Drives ticks and keepalives, tracks leadership, suspends heartbeats after quorum loss, starts overdue elections and reports
 /// when the replica stops.
 pub async fn watch_replica(
     name: String,
@@ -127,6 +127,7 @@ pub async fn watch_replica(
             Some(HeartbeatAction::Resume) => replica.resume_replication(),
             None => {}
         }
+        replica.send_keepalives(now);
         replica.elect_if_due();
         replica.compact_if_due().await;
         let due_in = match view.is_leader {

@@ -7,13 +7,13 @@ use std::future::Future;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
-use crate::raft::random;
+use latency::SimulatedLatency;
 
 pub mod export;
 mod journal;
 pub mod journaled;
+pub mod latency;
 pub mod memory;
 mod memtable;
 pub mod sled;
@@ -108,26 +108,28 @@ impl fmt::Debug for SnapshotFile {
 }
 
 /// Determines where blocking [`Disk`] calls run.
-#[derive(Debug, Clone, Copy)]
+#[derive(Clone)]
 pub enum DiskExecutor {
     /// On Tokio's blocking thread pool.
     Threads,
-    /// Inline, after a delay on the runtime's clock. Used with simulated time. Each call waits up to `jitter`
-    /// longer, which reorders concurrent calls as the thread pool does.
-    Simulated { latency: Duration, jitter: Duration },
+    /// Inline, after a delay on the runtime's clock. Used with simulated time.
+    Simulated(Arc<SimulatedLatency>),
 }
 
 impl DiskExecutor {
-    pub async fn run<T: Send + 'static>(
-        self,
-        work: impl FnOnce() -> io::Result<T> + Send + 'static,
-    ) -> io::Result<T> {
-        match self {
-            DiskExecutor::Threads => flatten(tokio::task::spawn_blocking(work)).await,
-            DiskExecutor::Simulated { latency, jitter } => {
-                let extra = if jitter.is_zero() { jitter } else { jitter * (random() % 100) as u32 / 100 };
-                tokio::time::sleep(latency + extra).await;
-                work()
+    pub fn run<T, W>(&self, work: W) -> impl Future<Output = io::Result<T>> + use<T, W>
+    where
+        T: Send + 'static,
+        W: FnOnce() -> io::Result<T> + Send + 'static,
+    {
+        let executor = self.clone();
+        async move {
+            match executor {
+                DiskExecutor::Threads => flatten(tokio::task::spawn_blocking(work)).await,
+                DiskExecutor::Simulated(latency) => {
+                    latency.wait().await;
+                    work()
+                }
             }
         }
     }

@@ -146,6 +146,8 @@ pub enum Feature {
     ConfirmedSaves,
     /// Rollbacks, forks and checkpoints of a sandbox whose node is lost, and pruned images in histories.
     OwnerlessDisks,
+    /// Raft messages that keep a leader in place while a disk is slow.
+    Keepalives,
 }
 
 impl Feature {
@@ -200,7 +202,7 @@ impl Feature {
             | Self::TerminationReasons
             | Self::JoinTokenPeers
             | Self::EgressPolicies => 20,
-            Self::ConfirmedSaves | Self::OwnerlessDisks => 21,
+            Self::ConfirmedSaves | Self::OwnerlessDisks | Self::Keepalives => 21,
         }
     }
 }

@@ -6,7 +6,7 @@ use atoll_api::ids::NodeId;
 use atoll_api::trace::SPANS;
 use atoll_api::wire;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 use tracing::{Instrument, info_span};
 
 use crate::controllers::LeaderTerm;
@@ -53,10 +53,9 @@ impl<S: Replicated> Group<S> {
         let span = info_span!(target: SPANS, "propose", "atoll.group" = self.proposer.name());
         let committed = async {
             let committed = self.proposer.propose(command).await?;
-            let deadline = Instant::now() + self.proposer.request_timeout();
-            timeout_at(deadline, self.machine.wait_until_applied(committed.index))
-                .await
-                .map_err(|_elapsed| self.proposer.no_leader())?;
+            self.proposer
+                .with_deadline(Instant::now(), self.machine.wait_until_applied(committed.index))
+                .await?;
             Ok(committed)
         };
         let committed = committed.instrument(span).await?;
@@ -65,11 +64,9 @@ impl<S: Replicated> Group<S> {
 
     /// Waits until [`Group::read`] reflects every command acknowledged on any node before this call.
     pub async fn linearize(&self) -> Result<(), GroupError> {
-        let deadline = Instant::now() + self.proposer.request_timeout();
+        let started_at = Instant::now();
         let index = self.proposer.read_index().await?;
-        timeout_at(deadline, self.machine.wait_until_applied(index))
-            .await
-            .map_err(|_elapsed| self.proposer.no_leader())
+        self.proposer.with_deadline(started_at, self.machine.wait_until_applied(index)).await
     }
 
     /// A best-effort [`Group::linearize`], for reads that must stay available without a quorum. If no leader

@@ -19,11 +19,11 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::controllers::{Leader, Leadership};
 use crate::group::GroupError;
-use crate::raft::{Batch, OutcomeSource, Proposal, Replica, ReplicaError, random};
+use crate::raft::{Batch, OutcomeSource, Proposal, Replica, ReplicaError, STALL_MAX, random};
 use crate::rpc::{RpcClient, serve_requests};
 use crate::sessions::{Bytes, ProposalId};
 
@@ -48,7 +48,7 @@ pub struct Proposer {
     client: RpcClient,
     /// A random ID that distinguishes this process's proposals from all others.
     session_id: u64,
-    /// How long a request is retried before it fails with [`GroupError::NoLeader`].
+    /// How long a request is retried without contact with a leader, before it fails with [`GroupError::NoLeader`].
     request_timeout: Duration,
     is_command: fn(&[u8]) -> bool,
     numbers: Mutex<SequenceNumbers>,
@@ -171,7 +171,32 @@ impl Proposer {
         self.submit_with_retry(&self.readers, || ()).await
     }
 
-    pub fn no_leader(&self) -> GroupError {
+    /// Awaits a step of a request that began at `started_at`. The request keeps waiting while it has a leader, because
+    /// a slow disk may only delay it. A disk that stalls for longer causes an election, which the last timeout covers.
+    pub async fn with_deadline<T>(
+        &self,
+        started_at: Instant,
+        step: impl Future<Output = T>,
+    ) -> Result<T, GroupError> {
+        let expired = async {
+            sleep_until(started_at + self.request_timeout).await;
+            while self.deadline(started_at) > Instant::now() {
+                sleep_until(self.deadline(started_at)).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            done = step => Ok(done),
+            () = expired => Err(self.no_leader()),
+        }
+    }
+
+    fn deadline(&self, started_at: Instant) -> Instant {
+        let last_contact = self.replica.last_contact().unwrap_or(started_at);
+        last_contact.clamp(started_at, started_at + STALL_MAX) + self.request_timeout
+    }
+
+    fn no_leader(&self) -> GroupError {
         GroupError::NoLeader { group: self.name.clone() }
     }
 
@@ -192,24 +217,23 @@ impl Proposer {
         queue: &mpsc::Sender<Pending<Q, A>>,
         request: impl Fn() -> Q,
     ) -> Result<A, GroupError> {
-        let deadline = Instant::now() + self.request_timeout;
+        let started_at = Instant::now();
         let mut queue_full_error = Err(GroupError::Overloaded { group: self.name.clone() });
         loop {
             let leader = self.leadership.current();
-            match tokio::time::timeout_at(deadline, enqueue(queue, request(), Origin::Local)).await {
-                Ok(Ok(response)) => return Ok(response),
-                Ok(Err(RequestFailure::QueueFull)) => return queue_full_error,
-                Ok(Err(RequestFailure::NotDecided(ReplicaError::Stopped(cause)))) => {
+            match self.with_deadline(started_at, enqueue(queue, request(), Origin::Local)).await? {
+                Ok(response) => return Ok(response),
+                Err(RequestFailure::QueueFull) => return queue_full_error,
+                Err(RequestFailure::NotDecided(ReplicaError::Stopped(cause))) => {
                     return Err(GroupError::Stopped { group: self.name.clone(), cause });
                 }
-                Ok(Err(RequestFailure::NotDecided(cause))) => {
+                Err(RequestFailure::NotDecided(cause)) => {
                     tracing::debug!(group = self.name, ?cause, "the Raft request failed; retrying");
                     // The command may have been proposed by now, so `Overloaded` would be wrong.
                     queue_full_error = Err(self.no_leader());
                     // Retry after a leader change or the delay.
                     let _ = timeout(RETRY_DELAY, self.leadership.changed_from(leader)).await;
                 }
-                Err(_elapsed) => return Err(self.no_leader()),
             }
         }
     }
@@ -327,11 +351,11 @@ impl Proposer {
         leader: Leader,
         committed: impl Future<Output = Result<T, ReplicaError>>,
     ) -> Result<T, ReplicaError> {
-        let committed = timeout(self.request_timeout, committed);
+        let committed = self.with_deadline(Instant::now(), committed);
         tokio::select! {
             biased;
             committed = committed => {
-                committed.unwrap_or_else(|_elapsed| Err(ReplicaError::Unknown("timed out".to_owned())))
+                committed.unwrap_or_else(|_no_leader| Err(ReplicaError::Unknown("timed out".to_owned())))
             }
             () = self.leadership.changed_from(leader) => Err(ReplicaError::Unknown("the leader changed".to_owned())),
         }

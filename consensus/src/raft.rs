@@ -1,7 +1,9 @@
 //! The openraft adapter. No openraft types are used outside this module.
 
+mod contact;
 mod election;
 mod growth;
+mod latest_vote;
 mod learner_delay;
 mod log;
 mod machine;
@@ -19,6 +21,7 @@ mod vote_floor;
 #[cfg(test)]
 mod suite_test;
 
+pub use contact::STALL_MAX;
 pub use machine::{Machine, OutcomeSource, decodes};
 pub use offline::{Offline, StoredReplica};
 pub use replica::{Replica, ReplicaError, ReplicaSetup, View};

@@ -18,6 +18,7 @@ use atoll_mesh::stream::{GroupName, StreamHeader};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::consensus::{Compaction, Consensus, ConsensusConfig, Timings};
+use crate::disk::latency::SimulatedLatency;
 use crate::disk::memory::MemoryDisk;
 use crate::disk::{Disk, DiskExecutor};
 use crate::state::cluster::{
@@ -50,6 +51,7 @@ type HandlerFactory = Arc<dyn Fn(NodeId, Consensus) -> Arc<dyn StreamHandler> + 
 #[derive(Default)]
 struct SimNode {
     disk: MemoryDisk,
+    latency: Option<Arc<SimulatedLatency>>,
     running: Option<Consensus>,
 }
 
@@ -155,14 +157,22 @@ impl Simulation {
             compaction: self.compaction,
             runtime: tokio::runtime::Handle::current(),
         };
-        let executor = DiskExecutor::Simulated { latency: self.disk_latency, jitter: self.disk_jitter };
+        let latency =
+            sim_node.latency.insert(Arc::new(SimulatedLatency::new(self.disk_latency, self.disk_jitter)));
+        let executor = DiskExecutor::Simulated(Arc::clone(latency));
         let opened = Consensus::open_on(config, self.network.link(node), disk, executor).await;
         let consensus = opened.expect("a node can start from its synced data");
         consensus.set_idle_schedule(Some(Instant::now()));
+        consensus.set_keepalives(true);
         consensus.host(GroupName::Region(Simulation::region())).await.expect("a node can host its region");
         self.network.start(node, (self.make_handler)(node, consensus.clone()));
         sim_node.running = Some(consensus.clone());
         consensus
+    }
+
+    /// Makes the node's disk complete no new request for `duration`.
+    pub fn stall_disk(&self, node: NodeId, duration: Duration) {
+        self.nodes[&node].latency.as_ref().expect("the node was started").stall(duration);
     }
 
     /// Simulates a power loss on the node. A random suffix of its unsynced writes is lost.

@@ -1,6 +1,7 @@
 //! Disk faults: a full disk, slow fsync and power loss.
 
 use std::fs;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,12 +17,14 @@ use crate::world::{REGION, World, eventually};
 
 pub const ALL: &[(&str, Scenario)] = &[
     ("node_exits_on_full_disk_and_recovers", |world| Box::pin(full_disk(world))),
-    ("writes_continue_with_slow_leader_disk", |world| Box::pin(slow_disk(world))),
+    ("slow_disks_delay_writes_without_an_election", |world| Box::pin(slow_disk(world))),
     ("acknowledged_writes_survive_power_loss", |world| Box::pin(power_loss(world))),
 ];
 
 /// Kept small because the leader syncs each write separately.
 const WRITES_WHILE_SLOW: usize = 10;
+/// Longer than an election timeout.
+const SLOW_SYNC_MS: Range<u64> = 800..1_000;
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 async fn full_disk(world: Arc<World>) -> Result<()> {
@@ -53,19 +56,23 @@ async fn full_disk(world: Arc<World>) -> Result<()> {
 
 async fn slow_disk(world: Arc<World>) -> Result<()> {
     let load = Load::start(&world).await?;
-    // The leader survives the first latency range and is replaced under the second.
-    for sync_ms in [100..300, 900..1_000] {
-        let leader = world.leader(REGION).await?;
-        let time = Duration::from_millis(world.random(|random| random.random_range(sync_ms)));
+    let leader = world.leader(REGION).await?;
+    for slow_nodes in [vec![leader], world.nodes()] {
+        let time = Duration::from_millis(world.random(|random| random.random_range(SLOW_SYNC_MS)));
+        let set_sync_latency =
+            |time| slow_nodes.iter().for_each(|node| world.cluster.disk(*node).set_sync_latency(time));
         let slow_since = world.history.now();
 
-        world.cluster.disk(leader).set_sync_latency(time);
+        set_sync_latency(time);
 
         let last = load.wait_for_writes(WRITES_WHILE_SLOW, slow_since).await?;
         let took = (last - slow_since).as_millis();
-        world.log(&format!("with syncs of {time:?}: {WRITES_WHILE_SLOW} writes within {took} ms"));
-        world.cluster.disk(leader).set_sync_latency(Duration::ZERO);
+        world.log(&format!(
+            "with syncs of {time:?} on {slow_nodes:?}: {WRITES_WHILE_SLOW} writes within {took} ms"
+        ));
+        set_sync_latency(Duration::ZERO);
         wait_until_writable(&world).await?;
+        ensure!(world.leader(REGION).await? == leader, "slow disks on {slow_nodes:?} caused an election");
     }
     load.finish().await
 }

@@ -44,7 +44,7 @@ const LONG: &[&str] = &[
     "extra_replicas_survive_two_node_failures",
     "majority_partition_continues_without_duplicates",
     "node_exits_on_full_disk_and_recovers",
-    "writes_continue_with_slow_leader_disk",
+    "slow_disks_delay_writes_without_an_election",
     "writes_continue_with_leader_in_one_way_partition",
     "timers_fire_on_time_after_owner_restart",
     "expired_certificate_is_renewed_during_another_fault",

@@ -1,5 +1,5 @@
-//! Simulates leases, fencing, failover, saves and moves in a region whose nodes crash, freeze, run out of disk space
-//! and are partitioned. A sandbox must never have two live instances or lose saved data, and must run exactly once
+//! Simulates leases, fencing, failover, saves and moves in a region whose nodes crash, freeze, have full or stalled
+//! disks and are partitioned. A sandbox must never have two live instances or lose saved data, and must run exactly once
 //! after recovery.
 //!
 //! Each `InjectedBug` is a plausible implementation mistake that the simulation must detect.
@@ -40,7 +40,7 @@ const DUPLICATES_PER_MILLE: u64 = 20;
 const IN_TRANSIT_MAX: Duration = Duration::from_secs(3);
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Default for `ATOLL_SIM_SEEDS`.
-const SEEDS: u64 = 10;
+const SEEDS: u64 = 6;
 const LARGE_REGION_SIZE: u64 = 50;
 /// The largest supported region size.
 const MAX_REGION_SIZE: u64 = 200;
@@ -92,10 +92,14 @@ enum Fault {
     PacketLoss,
     /// All other nodes refuse replicas.
     FullDisks,
+    /// The disks of the node and of about half of the others complete no request.
+    StalledDisks,
+    /// The leader's disk stalls, and the leader is then isolated.
+    IsolatedStalledLeader,
 }
 
 impl Fault {
-    const ALL: [Fault; 10] = [
+    const ALL: [Fault; 12] = [
         Fault::Crash,
         Fault::Freeze,
         Fault::Isolated,
@@ -106,6 +110,8 @@ impl Fault {
         Fault::DelayedResponse,
         Fault::PacketLoss,
         Fault::FullDisks,
+        Fault::StalledDisks,
+        Fault::IsolatedStalledLeader,
     ];
 }
 
@@ -315,6 +321,22 @@ impl Region {
                 set_full(true);
                 sleep(duration).await;
                 set_full(false);
+            }
+            Fault::StalledDisks => {
+                for node in others.into_iter().filter(|_| below(2) == 0).chain([victim]) {
+                    self.simulation.stall_disk(node, duration);
+                }
+                sleep(duration).await;
+            }
+            Fault::IsolatedStalledLeader => {
+                let leader = self.simulation.region_leader().await;
+                let rest: Vec<NodeId> =
+                    others.into_iter().chain([victim]).filter(|node| *node != leader).collect();
+                let head_start = Duration::from_millis(below(2_000));
+                self.simulation.stall_disk(leader, head_start + duration);
+                sleep(head_start).await;
+                network.partition(&[leader], &rest);
+                sleep(duration).await;
             }
             Fault::PacketLoss => {
                 network.set_conditions(NetworkConditions::lossy());

@@ -15,7 +15,8 @@ use openraft::{EmptyNode, Raft, RaftMetrics, ServerState};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
-use super::types::{TypeConfig, Vote};
+use super::latest_vote::LatestVote;
+use super::types::{LeaderId, TypeConfig, Vote};
 use super::vote_floor::VoteFloor;
 
 /// Maximum consecutive attempts before falling back to openraft's own timers.
@@ -35,6 +36,7 @@ pub struct ElectionTrigger {
     appends_in_progress: AtomicUsize,
     recheck: Arc<Notify>,
     vote_floor: VoteFloor,
+    latest_vote: LatestVote,
     state: Mutex<ElectionState>,
 }
 
@@ -70,6 +72,7 @@ impl ElectionTrigger {
         heartbeat: Duration,
         recheck: Arc<Notify>,
         vote_floor: VoteFloor,
+        latest_vote: LatestVote,
     ) -> ElectionTrigger {
         ElectionTrigger {
             node_id,
@@ -79,6 +82,7 @@ impl ElectionTrigger {
             appends_in_progress: AtomicUsize::new(0),
             recheck,
             vote_floor,
+            latest_vote,
             state: Mutex::default(),
         }
     }
@@ -98,6 +102,20 @@ impl ElectionTrigger {
             state.rechecked_at = state.last_contact;
             self.recheck.notify_one();
         }
+    }
+
+    /// Returns whether the replica still follows `leader`, and if so postpones its next election.
+    pub fn accept_keepalive(&self, leader: LeaderId) -> bool {
+        let is_following = self.latest_vote.is_for(leader);
+        if is_following {
+            let heartbeat_delay = self.state().heartbeat_delay;
+            self.record_leader_contact(heartbeat_delay);
+        }
+        is_following
+    }
+
+    pub fn last_leader_contact(&self) -> Option<Instant> {
+        self.state().last_contact
     }
 
     /// Requests a check of the replica after an append has found it stopped.

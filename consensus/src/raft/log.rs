@@ -11,6 +11,7 @@ use openraft::{EntryPayload, LogIdOptionExt, OptionalSend, RaftLogId, StorageIOE
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::latest_vote::LatestVote;
 use super::parallel_sync::ParallelSync;
 use super::saved_snapshot::SavedSnapshot;
 use super::tail::Tail;
@@ -38,6 +39,7 @@ pub struct LogStore {
     parallel_sync: ParallelSync,
     saved_snapshot: SavedSnapshot,
     vote_floor: VoteFloor,
+    latest_vote: LatestVote,
 }
 
 impl LogStore {
@@ -49,8 +51,12 @@ impl LogStore {
         saved_snapshot: SavedSnapshot,
         vote_floor: VoteFloor,
     ) -> LogStore {
-        let (space, tail) = (space.into(), Arc::default());
-        LogStore { disk, executor, space, tail, parallel_sync, saved_snapshot, vote_floor }
+        let (space, tail, latest_vote) = (space.into(), Arc::default(), LatestVote::default());
+        LogStore { disk, executor, space, tail, parallel_sync, saved_snapshot, vote_floor, latest_vote }
+    }
+
+    pub fn latest_vote(&self) -> LatestVote {
+        self.latest_vote.clone()
     }
 
     fn tail(&self) -> MutexGuard<'_, Tail> {
@@ -156,6 +162,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
+        self.latest_vote.set(vote);
         let saved = match put(VOTE, &self.parallel_sync.on_vote(vote)) {
             Ok(change) => self.write_synced(vec![change]).await,
             Err(error) => Err(error),
@@ -164,7 +171,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        self.read(VOTE).await.map_err(|error| StorageIOError::read_vote(&error).into())
+        let vote: Option<Vote> = self.read(VOTE).await.map_err(|error| StorageIOError::read_vote(&error))?;
+        Ok(vote.inspect(|vote| self.latest_vote.set(vote)))
     }
 
     /// Records the commit index; openraft applies the entries once this returns. The index itself is not

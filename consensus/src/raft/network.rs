@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use atoll_api::ids::NodeId;
@@ -18,17 +18,18 @@ use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
 };
-use openraft::{AnyError, OptionalSend, Raft, RaftMetrics};
+use openraft::{AnyError, OptionalSend, Raft, RaftMetrics, ServerState};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::contact::Contacts;
 use super::election::ElectionTrigger;
 use super::learner_delay::{LearnerDelay, can_wait};
 use super::pacer::Pacer;
 use super::parallel_sync::ParallelSync;
-use super::types::{Entry, LogId, Snapshot, SnapshotMeta, TypeConfig, Vote};
+use super::types::{Entry, LeaderId, LogId, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::disk::{Disk, DiskExecutor, SnapshotFile, SnapshotSink};
 use crate::rpc::{MESSAGE_BYTES_MAX, RpcClient, serve_requests};
 
@@ -38,6 +39,12 @@ const APPEND_HEARTBEATS_MAX: u32 = 20;
 const SNAPSHOT_OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Learners start no elections, so their heartbeats only repeat the commit index in case they have restarted.
 const LEARNER_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(1_400);
+/// A voter that has been silent for this many heartbeat intervals gets a keepalive. Heartbeats are 1.5 intervals apart.
+const KEEPALIVE_AFTER_HEARTBEATS: u32 = 2;
+/// Learners need keepalives only so that their requests keep waiting for the leader.
+const LEARNER_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+/// Keepalive timeout, in heartbeat intervals.
+const KEEPALIVE_HEARTBEATS_MAX: u32 = 10;
 
 type Metrics = watch::Receiver<RaftMetrics<u64, openraft::EmptyNode>>;
 
@@ -50,6 +57,8 @@ enum RaftRequest {
         rpc: AppendEntriesRequest<TypeConfig>,
         heartbeat_delay_ms: u16,
     },
+    /// See [`super::contact`]. Requires [`crate::Feature::Keepalives`].
+    Keepalive(LeaderId),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -57,6 +66,7 @@ enum RaftResponse {
     Append(AppendEntriesResponse<u64>),
     Vote(VoteResponse<u64>),
     Stopped(String),
+    Keepalive { is_accepted: bool },
 }
 
 /// Sent before the snapshot's bytes.
@@ -91,6 +101,7 @@ struct Shared {
     /// Replication is suspended for leaders up to this term. Zero means that it is not suspended.
     suspended_term: AtomicU64,
     metrics: OnceLock<Metrics>,
+    contacts: Mutex<Contacts>,
 }
 
 impl GroupNetwork {
@@ -116,6 +127,7 @@ impl GroupNetwork {
                 learner_delay: LearnerDelay::new(retry_after),
                 suspended_term,
                 metrics: OnceLock::new(),
+                contacts: Mutex::default(),
             }),
         }
     }
@@ -136,9 +148,57 @@ impl GroupNetwork {
     pub fn resume(&self) {
         self.suspend(0);
     }
+
+    /// Returns when a quorum last accepted this replica as its leader, or `None` if it is not the leader.
+    pub fn quorum_at(&self, now: Instant) -> Option<Instant> {
+        let metrics = self.shared.metrics.get()?.borrow();
+        if metrics.state != ServerState::Leader {
+            return None;
+        }
+        let voter_sets = metrics.membership_config.membership().get_joint_config();
+        self.shared.contacts().quorum_at(metrics.vote.leader_id, voter_sets, now)
+    }
+
+    /// Sends a keepalive to each peer whose response to a heartbeat is overdue, if this replica is the leader.
+    pub fn send_keepalives(&self, now: Instant) {
+        let shared = &self.shared;
+        let Some(metrics) = shared.metrics.get().map(Metrics::borrow) else { return };
+        if metrics.state != ServerState::Leader || shared.check_not_suspended(&metrics.vote).is_err() {
+            return;
+        }
+        let (leader, membership) = (metrics.vote.leader_id, metrics.membership_config.membership());
+        let interval = shared.retry_after * KEEPALIVE_AFTER_HEARTBEATS
+            + shared.pacer.heartbeat_delay().unwrap_or_default();
+        let voters = membership.voter_ids().map(|voter| (voter, interval));
+        let learners =
+            membership.learner_ids().map(|learner| (learner, interval.max(LEARNER_KEEPALIVE_INTERVAL)));
+        let mut contacts = shared.contacts();
+        for (peer, interval) in voters.chain(learners) {
+            if contacts.begin_keepalive(leader, peer, interval, now) {
+                // The task has a timeout.
+                tokio::spawn(Arc::clone(shared).send_keepalive(leader, peer));
+            }
+        }
+    }
 }
 
 impl Shared {
+    fn contacts(&self) -> MutexGuard<'_, Contacts> {
+        self.contacts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn send_keepalive(self: Arc<Shared>, leader: LeaderId, peer: u64) {
+        // A stalled log does not grow, so the group would otherwise seem idle.
+        if self.is_voter(NodeId(peer)) {
+            self.pacer.activate();
+        }
+        let (request, sent_at) = (RaftRequest::Keepalive(leader), Instant::now());
+        let deadline = self.retry_after * KEEPALIVE_HEARTBEATS_MAX;
+        let response = tokio::time::timeout(deadline, self.client.call(NodeId(peer), &request)).await;
+        let is_accepted = matches!(response, Ok(Ok(RaftResponse::Keepalive { is_accepted: true })));
+        self.contacts().finish_keepalive(leader, peer, is_accepted.then_some(sent_at));
+    }
+
     fn append_request(&self, rpc: AppendEntriesRequest<TypeConfig>) -> RaftRequest {
         let Some(delay) = self.pacer.heartbeat_delay() else { return RaftRequest::Append(rpc) };
         RaftRequest::IdleAppend {
@@ -331,8 +391,12 @@ impl RaftNetwork<TypeConfig> for Peer {
         if !shared.is_voter(self.target) {
             pending.succeed();
         }
+        let (leader, sent_at) = (rpc.vote.leader_id, Instant::now());
         let response = self.append(rpc).await?;
         pending.succeed();
+        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+            shared.contacts().record_append(leader, self.target.0, sent_at);
+        }
         Ok(response)
     }
 
@@ -396,7 +460,9 @@ impl RaftResponse {
     fn unexpected<E: std::error::Error>(self) -> PeerError<E> {
         let cause = match self {
             RaftResponse::Stopped(cause) => format!("the peer's replica has stopped: {cause}"),
-            RaftResponse::Append(_) | RaftResponse::Vote(_) => "unexpected response from the peer".to_owned(),
+            RaftResponse::Append(_) | RaftResponse::Vote(_) | RaftResponse::Keepalive { .. } => {
+                "unexpected response from the peer".to_owned()
+            }
         };
         RPCError::Network(NetworkError::new(&AnyError::error(cause)))
     }
@@ -413,6 +479,9 @@ pub async fn serve_rpcs(
             serve_append(raft, election, rpc, Duration::from_millis(heartbeat_delay_ms.into())).await
         }
         RaftRequest::Vote(rpc) => serve_vote(raft, election, rpc).await,
+        RaftRequest::Keepalive(leader) => {
+            RaftResponse::Keepalive { is_accepted: election.accept_keepalive(leader) }
+        }
     })
     .await
 }

@@ -51,8 +51,7 @@ impl Pacer {
     ) -> Pacer {
         // This is the interval that openraft would use.
         let interval_ms = (timings.heartbeat_ms * 3 / 2).max(1);
-        // Ticks also refresh the time since the last quorum, which limits node leases. No other leader can be
-        // elected within `election_max_ms`, so that time may be stale by no more.
+        // Node leases ignore the additional delay, which is safe only as long as no other leader can be elected.
         let idle_ms = interval_ms.next_multiple_of(IDLE_STEP_MS).min(timings.election_max_ms);
         let (interval, now) = (Duration::from_millis(interval_ms), Instant::now());
         let idle_interval = Duration::from_millis(idle_ms).max(interval);
@@ -94,7 +93,8 @@ impl Pacer {
         PendingAppend(Some(self))
     }
 
-    fn activate(&self) {
+    /// Ends the idle mode.
+    pub fn activate(&self) {
         let mut state = self.state();
         state.active_at = Instant::now();
         if std::mem::take(&mut state.is_idle) {

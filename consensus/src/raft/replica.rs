@@ -41,6 +41,8 @@ pub struct ReplicaSetup {
     pub timings: Timings,
     /// See [`crate::Consensus::set_idle_schedule`].
     pub idle_epoch: watch::Receiver<Option<Instant>>,
+    /// See [`crate::Consensus::set_keepalives`].
+    pub keepalives: watch::Receiver<bool>,
     pub compaction: Compaction,
     pub disk: Arc<dyn Disk>,
     pub executor: DiskExecutor,
@@ -53,6 +55,7 @@ pub struct Replica {
     raft: Raft<TypeConfig>,
     election: Arc<ElectionTrigger>,
     pacer: Arc<Pacer>,
+    keepalives: watch::Receiver<bool>,
     recheck: Arc<Notify>,
     growth: Arc<LogGrowth>,
     entries_kept: u64,
@@ -77,8 +80,8 @@ pub struct View {
     pub last_applied: Option<u64>,
     /// The match index of each member. Empty unless this replica is the leader.
     pub matched: BTreeMap<NodeId, Option<u64>>,
-    /// Time since a quorum last acknowledged the leader. `None` on other replicas and before the first
-    /// acknowledgement.
+    /// Time since a quorum last acknowledged the leader, without the heartbeat delay of an idle group. `None` on
+    /// other replicas and before the first acknowledgement.
     pub quorum_silent_for: Option<Duration>,
     /// The fatal error that stopped the replica.
     pub fatal_error: Option<String>,
@@ -99,8 +102,18 @@ pub enum ReplicaError {
 impl Replica {
     /// Opens the replica, which runs on the current runtime.
     pub async fn open<S: Replicated>(setup: ReplicaSetup) -> anyhow::Result<(Replica, Machine<S>)> {
-        let ReplicaSetup { node_id, group, space, timings, idle_epoch, compaction, disk, executor, link } =
-            setup;
+        let ReplicaSetup {
+            node_id,
+            group,
+            space,
+            timings,
+            idle_epoch,
+            keepalives,
+            compaction,
+            disk,
+            executor,
+            link,
+        } = setup;
         let config = Config {
             cluster_name: space.clone(),
             heartbeat_interval: timings.heartbeat_ms,
@@ -115,9 +128,9 @@ impl Replica {
         };
         let config = config.validate().context("the Raft timings contradict each other")?;
         let (machine, vote_floor) = {
-            let (disk, space) = (Arc::clone(&disk), space.clone());
+            let (disk, space, machine_executor) = (Arc::clone(&disk), space.clone(), executor.clone());
             let load = move || {
-                let machine = Machine::open(Arc::clone(&disk), executor, &space)?;
+                let machine = Machine::open(Arc::clone(&disk), machine_executor, &space)?;
                 log::repair(&*disk, &space, machine.last_applied()).map(|vote_floor| (machine, vote_floor))
             };
             executor.run(load).await.context("load the snapshot and the log")?
@@ -140,15 +153,17 @@ impl Replica {
         let (state_machine, saved_snapshot) = machine.connect();
         let log = LogStore::new(
             Arc::clone(&disk),
-            executor,
+            executor.clone(),
             &space,
             parallel_sync.clone(),
             saved_snapshot,
             vote_floor.clone(),
         );
+        let latest_vote = log.latest_vote();
         let (ticks, recheck) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
         let pacer = Arc::new(Pacer::new(timings, idle_epoch, Arc::clone(&ticks), Arc::clone(&recheck)));
-        let network = GroupNetwork::new(link, group, executor, heartbeat, parallel_sync, Arc::clone(&pacer));
+        let network =
+            GroupNetwork::new(link, group, executor.clone(), heartbeat, parallel_sync, Arc::clone(&pacer));
         let raft: Raft<TypeConfig> =
             with_ticks(ticks, Raft::new(node_id.0, config, network.clone(), log, state_machine))
                 .await
@@ -162,6 +177,7 @@ impl Replica {
             heartbeat,
             Arc::clone(&recheck),
             vote_floor,
+            latest_vote,
         ));
         let (growth, entries_kept) = (machine.growth(), compaction.entries_kept);
         Ok((
@@ -169,6 +185,7 @@ impl Replica {
                 raft,
                 election,
                 pacer,
+                keepalives,
                 recheck,
                 growth,
                 entries_kept,
@@ -192,6 +209,8 @@ impl Replica {
 
     /// Commits a batch. Returns the outcomes in proposal order and the entry's log index. Leader only.
     pub async fn write(&self, batch: Batch) -> Result<(Vec<Bytes>, u64), ReplicaError> {
+        // The write may stall before the pacer sees it in the log, and keepalives must then follow promptly.
+        self.pacer.activate();
         match self.raft.client_write(batch).await {
             Ok(written) => Ok((written.data.0, written.log_id.index)),
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) => {
@@ -220,7 +239,8 @@ impl Replica {
     }
 
     pub fn view(&self) -> View {
-        View::from(&*self.raft.metrics().borrow())
+        let quorum_silent_for = self.quorum_silent_for();
+        View::new(&self.raft.metrics().borrow(), quorum_silent_for)
     }
 
     /// Returns a view that includes every change that [`Replica::watch`] has reported. openraft announces a
@@ -245,12 +265,21 @@ impl Replica {
 
     /// Returns [`View::quorum_silent_for`] in constant time.
     pub fn quorum_silent_for(&self) -> Option<Duration> {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
-        metrics
-            .millis_since_quorum_ack
-            .filter(|_| metrics.state == ServerState::Leader)
-            .map(Duration::from_millis)
+        let now = Instant::now();
+        let silent_for = now - self.network.quorum_at(now)?;
+        Some(silent_for.saturating_sub(self.pacer.heartbeat_delay().unwrap_or_default()))
+    }
+
+    /// Returns when this replica last heard from its leader or, if it is the leader, from a quorum.
+    pub fn last_contact(&self) -> Option<Instant> {
+        self.network.quorum_at(Instant::now()).max(self.election.last_leader_contact())
+    }
+
+    /// Sends the keepalives that are due. Call this at least on every tick.
+    pub fn send_keepalives(&self, now: Instant) {
+        if *self.keepalives.borrow() {
+            self.network.send_keepalives(now);
+        }
     }
 
     pub fn watch(&self) -> ViewWatch {
@@ -276,6 +305,7 @@ impl Replica {
     }
 
     async fn change(&self, changes: ChangeMembers<u64, EmptyNode>, demoted: Demoted) -> Result<(), String> {
+        self.pacer.activate();
         let retain = matches!(demoted, Demoted::StayLearners);
         self.raft.change_membership(changes, retain).await.map(|_| ()).map_err(|error| error.to_string())
     }
@@ -342,7 +372,8 @@ impl Replica {
     }
 
     pub async fn serve_snapshot(&self, stream: ByteStream) -> Result<(), StreamError> {
-        serve_snapshot(&self.raft, Arc::clone(&self.disk), self.executor, self.space.clone(), stream).await
+        serve_snapshot(&self.raft, Arc::clone(&self.disk), self.executor.clone(), self.space.clone(), stream)
+            .await
     }
 
     pub async fn shutdown(&self) {
@@ -369,8 +400,8 @@ impl ViewWatch {
     }
 }
 
-impl From<&RaftMetrics<u64, EmptyNode>> for View {
-    fn from(metrics: &RaftMetrics<u64, EmptyNode>) -> View {
+impl View {
+    fn new(metrics: &RaftMetrics<u64, EmptyNode>, quorum_silent_for: Option<Duration>) -> View {
         let membership = metrics.membership_config.membership();
         let nodes = |ids: &mut dyn Iterator<Item = u64>| ids.map(NodeId).collect();
         let matched = metrics.replication.iter().flatten();
@@ -384,7 +415,7 @@ impl From<&RaftMetrics<u64, EmptyNode>> for View {
             last_log: metrics.last_log_index,
             last_applied: metrics.last_applied.index(),
             matched: matched.map(|(node, matched)| (NodeId(*node), matched.index())).collect(),
-            quorum_silent_for: metrics.millis_since_quorum_ack.map(Duration::from_millis),
+            quorum_silent_for,
             fatal_error: metrics.running_state.as_ref().err().map(ToString::to_string),
         }
     }

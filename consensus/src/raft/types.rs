@@ -20,6 +20,7 @@ openraft::declare_raft_types!(
 
 pub type LogId = openraft::LogId<u64>;
 pub type Vote = openraft::Vote<u64>;
+pub type LeaderId = openraft::LeaderId<u64>;
 pub type Entry = openraft::Entry<TypeConfig>;
 pub type StorageError = openraft::StorageError<u64>;
 pub type StoredMembership = openraft::StoredMembership<u64, openraft::EmptyNode>;

@@ -1,20 +1,24 @@
-//! Tells the Raft groups that this node leads which messages can wait.
+//! Tells the Raft groups that this node leads when to send their messages.
 
 use std::sync::Arc;
 
+use atoll_common::config::Timing;
 use atoll_consensus::state::region::ChangeCursor;
 use atoll_consensus::{Consensus, Feature, RegionGroup};
 use futures_util::future::BoxFuture;
 
 use crate::ticker::EPOCH;
 
-/// Slows down the heartbeats of idle groups while every node supports that.
-pub fn slow_idle_heartbeats(consensus: Arc<Consensus>) -> BoxFuture<'static, ()> {
+/// Enables slower heartbeats in idle groups, and keepalives, while every node supports them.
+pub fn configure_heartbeats(consensus: Arc<Consensus>, timing: &Timing) -> BoxFuture<'static, ()> {
+    // An operator who has changed the timing expects failures to be detected accordingly.
+    let idle_epoch = (!timing.is_tuned()).then_some(*EPOCH);
     Box::pin(async move {
         let cluster = consensus.cluster();
         let mut changes = cluster.changes();
         loop {
-            consensus.set_idle_schedule(cluster.supports(Feature::IdleHeartbeats).then_some(*EPOCH));
+            consensus.set_idle_schedule(idle_epoch.filter(|_| cluster.supports(Feature::IdleHeartbeats)));
+            consensus.set_keepalives(cluster.supports(Feature::Keepalives));
             if changes.changed().await.is_err() {
                 return;
             }

@@ -99,11 +99,8 @@ impl Replicas {
         let region = consensus.region(&config.region).context("the region is hosted above")?;
         tasks.spawn(cancel.clone().run_until_cancelled_owned(membership.follow(cluster.clone())));
         tasks.spawn(cancel.clone().run_until_cancelled_owned(pacing::expedite_owners(region.clone())));
-        if !config.timing.is_tuned() {
-            tasks.spawn(
-                cancel.clone().run_until_cancelled_owned(pacing::slow_idle_heartbeats(consensus.clone())),
-            );
-        }
+        let heartbeats = pacing::configure_heartbeats(consensus.clone(), &config.timing);
+        tasks.spawn(cancel.clone().run_until_cancelled_owned(heartbeats));
 
         let peers = Arc::new(Peers::new(me));
         let streams = Arc::new(Streams {
