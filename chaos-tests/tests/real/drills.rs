@@ -42,34 +42,24 @@ async fn node_leave(world: Arc<World>) -> Result<()> {
 }
 
 async fn quorum_recovery(world: Arc<World>) -> Result<()> {
-    let running = checkpointed_sandbox(&world).await?;
-    let (lost, survivors) = (running.owner, world.others(running.owner));
-    world.kill(&[lost, survivors[0], survivors[1]]).await?;
-    let recover = |survivor: usize, yes: &'static [&'static str]| {
-        let other = survivors.iter().find(|node| **node != survivor).expect("two nodes survive");
-        let names = [lost, *other].map(|node| world.cluster.node(node).name.clone());
-        let config = world
-            .cluster
-            .node(survivor)
-            .restart_command
-            .last()
-            .expect("the last argument is the config path")
-            .clone();
-        let world = Arc::clone(&world);
-        async move {
-            let lost = ["--config", &config, "--lost", &names[0], "--lost", &names[1]];
-            atoll(&world, &[&["cluster", "recover"], &lost[..], yes].concat(), survivor).await
-        }
+    let running = world.create_started_with(world.random_node(), &[("atoll/copies", "2")]).await?;
+    let (lost, others) = (running.owner, world.others(running.owner));
+    let (survivor, path) = (others[0], format!("/sandbox/{}/backup", running.id));
+    world.exec(lost, &running.id, "sh -c 'echo kept > ~/file'").await?;
+    let on_all = || async {
+        let saved = world.api(survivor, Method::POST, &path, None).await.ok()?;
+        (saved.body["backupCopies"] == world.nodes().len()).then_some(())
     };
+    eventually(START_TIMEOUT, "every node has a replica", on_all).await?;
+    world.kill(&world.nodes()).await?;
+    let config =
+        world.cluster.node(survivor).restart_command.last().expect("the last argument is the config path");
+    let [first, second] = [lost, others[1]].map(|node| world.cluster.node(node).name.as_str());
+    let recover = ["cluster", "recover", "--config", config, "--lost", first, "--lost", second];
 
-    // Recover on the survivor that has the disk replicas.
-    let mut survivor = survivors[0];
-    let output = recover(survivor, &[]).await?;
+    let output = atoll(&world, &recover, survivor).await?;
     ensure!(output.contains("nothing was changed"), "{output}");
-    if output.contains(": 0 restart") {
-        survivor = survivors[1];
-    }
-    let output = recover(survivor, &["--yes"]).await?;
+    let output = atoll(&world, &[&recover[..], &["--yes"]].concat(), survivor).await?;
     world.log(&output);
     world.restart(&[survivor]).await?;
 

@@ -115,13 +115,18 @@ impl Region {
         }
     }
 
-    /// Creates a sandbox, writes `contents` to a file and takes a checkpoint.
-    fn checkpointed_sandbox(&self, contents: &str) -> TestSandbox<'_> {
+    /// Creates a sandbox, and writes `contents` to a file.
+    fn sandbox_with_file(&self, contents: &str) -> TestSandbox<'_> {
         let sandbox = self.world.create_with(0, json!({ "user": "root" }));
         assert_eq!(
             self.world.exec(sandbox.owner, &sandbox, &format!("sh -c 'echo {contents} > /srv/file'")).0,
             0
         );
+        sandbox
+    }
+
+    fn checkpointed_sandbox(&self, contents: &str) -> TestSandbox<'_> {
+        let sandbox = self.sandbox_with_file(contents);
         self.checkpoint(&sandbox);
         sandbox
     }
@@ -247,9 +252,14 @@ fn never_replicated(region: &Region) {
     cordon(0, &Method::PUT);
     let health = || region.metric(0, "atoll_region_nodes{health=\"cordoned\"}");
     region.world.eventually(FAILOVER_TIMEOUT, || (health() == 4.0, health()));
-    let sandbox = region.checkpointed_sandbox("alone");
+    let sandbox = region.sandbox_with_file("alone");
     assert_eq!(sandbox.owner, 0);
-    region.wait_for_upload(0);
+    // Only the bucket can save the checkpoint, and a node's first upload takes longer than a request waits.
+    region.world.eventually(UPLOAD_TIMEOUT, || {
+        let response = region.world.api(0, Method::POST, &format!("/sandbox/{}/backup", sandbox.id), None);
+        assert!(response.status == 200 || response.body.contains("still being saved"), "{}", response.body);
+        (response.status == 200, response.body)
+    });
     assert!(region.metric(0, "atoll_sandboxes_without_copy") >= 1.0);
     region.service.lock().unwrap().stop();
     let fetched = region.fetch_count();
