@@ -119,9 +119,6 @@ impl<'a> ObjectWriter<'a> {
         bytes: u64,
         identify: impl FnOnce(Object) -> Option<ObjectId>,
     ) -> Result<Object, LayerError> {
-        if bytes > BUFFER_BYTES as u64 {
-            self.meter.ensure(bytes.min(self.bytes_max))?;
-        }
         let mut sha256 = Context::new(&SHA256);
         let spilled = (bytes > BUFFER_BYTES as u64).then(|| self.create_unnamed()).transpose()?;
         for offset in (0..bytes).step_by(BUFFER_BYTES) {

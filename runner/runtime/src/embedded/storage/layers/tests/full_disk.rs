@@ -40,12 +40,21 @@ fn a_compressed_layer_stops_at_the_reserve_and_its_retry_fails_at_once() {
 }
 
 #[test]
-fn uncompressed_layers_and_lazy_files_that_cannot_fit_fail_before_they_are_written() {
+fn an_uncompressed_layer_is_refused_in_advance_and_a_lazy_file_stops_at_the_reserve() {
     let (tar, peer, (store, _mount)) = (tar_with(&[&vec![1; 10 << 20]]), node(), small_store());
     let layer = peer.index(&tar);
     let fetch = |part: LayerPart| store.import(&layer, &part, file_of(&peer.export(&layer, part.clone())));
 
     assert_eq!(refused(&store, store.add(&layer, file_of(&tar))), tar.len() as u64);
     fetch(LayerPart::Index).unwrap();
-    assert_eq!(refused(&store, fetch(objects(&[0]))), 10 << 20);
+    assert!(refused(&store, fetch(objects(&[0]))) < 8 << 20);
+}
+
+#[test]
+fn a_file_of_zeros_may_be_larger_than_the_disk() {
+    let (tar, (store, _mount)) = (tar_with(&[&vec![0; 10 << 20]]), small_store());
+    let blob = zstd::encode_all(&tar[..], 1).unwrap();
+    let layer = Layer { diff_id: layer_of(&tar).diff_id, compression: Compression::Zstd, ..layer_of(&blob) };
+
+    store.import(&layer, &LayerPart::Blob, file_of(&blob)).unwrap();
 }
