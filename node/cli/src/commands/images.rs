@@ -56,7 +56,7 @@ async fn import(file: &Path, name: Option<&str>, registry: &RegistryClient) -> R
     // A layout is read in place, and the registry verifies the blobs that it does not have yet.
     let seeds = Vec::from_iter(file.is_dir().then(|| file.to_owned()));
     let config = StoreConfig { dir: scratch.path().to_owned(), seeds, registries: Registries::default() };
-    let store = Store::open(config)?;
+    let store = Store::open_scratch(config)?;
     let error_context = || format!("read {}", file.display());
     let imported = match file.is_dir() {
         true => store.import_layout(file).await.with_context(error_context)?,

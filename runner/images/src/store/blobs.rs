@@ -22,12 +22,20 @@ const WRITEBACK_BYTES: u64 = 32 << 20;
 pub struct Blobs {
     dir: PathBuf,
     ingest: PathBuf,
+    reserve: Reserve,
+}
+
+/// Whether writes must leave the [disk reserve](SpaceMeter) free.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reserve {
+    Keep,
+    Ignore,
 }
 
 impl Blobs {
     /// Opens the directory and removes incomplete writes of earlier processes, except resumable downloads.
-    pub fn open(store_dir: &Path) -> io::Result<Blobs> {
-        let blobs = Blobs { dir: store_dir.join("blobs/sha256"), ingest: store_dir.join("ingest") };
+    pub fn open(store_dir: &Path, reserve: Reserve) -> io::Result<Blobs> {
+        let blobs = Blobs { dir: store_dir.join("blobs/sha256"), ingest: store_dir.join("ingest"), reserve };
         fs::create_dir_all(&blobs.dir)?;
         fs::create_dir_all(&blobs.ingest)?;
         for entry in fs::read_dir(&blobs.ingest)? {
@@ -202,7 +210,11 @@ impl BlobWriter {
         let Some(file) = &mut self.file else {
             return Err(StoreError::Invalid("the blob is finished".to_owned()));
         };
-        let written = match self.meter.charge(bytes.len() as u64) {
+        let charged = match self.blobs.reserve {
+            Reserve::Keep => self.meter.charge(bytes.len() as u64),
+            Reserve::Ignore => Ok(()),
+        };
+        let written = match charged {
             Ok(()) => file.write_all(bytes).await,
             no_space => no_space,
         };

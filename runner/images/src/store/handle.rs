@@ -15,7 +15,7 @@ use atoll_runtime::{Digest, Image, Layer, RuntimeError, SpaceMeter};
 use tokio::sync::Semaphore;
 
 use super::access::{KnownCredentials, Registries};
-use super::blobs::{BlobWriter, Blobs};
+use super::blobs::{BlobWriter, Blobs, Reserve};
 use super::collected::Journal;
 use super::fetch_locks::FetchLocks;
 use super::in_use::InUseSet;
@@ -89,7 +89,16 @@ impl Store {
 
     /// Opens the store. Blocks briefly on disk I/O.
     pub fn open(config: StoreConfig) -> Result<Store, StoreError> {
-        let (blobs, names) = (Blobs::open(&config.dir)?, Names::open(&config.dir)?);
+        Store::open_with(config, Reserve::Keep)
+    }
+
+    /// Opens a store for a client's imports. Its machine runs no sandboxes, and so needs no disk reserve.
+    pub fn open_scratch(config: StoreConfig) -> Result<Store, StoreError> {
+        Store::open_with(config, Reserve::Ignore)
+    }
+
+    fn open_with(config: StoreConfig, reserve: Reserve) -> Result<Store, StoreError> {
+        let (blobs, names) = (Blobs::open(&config.dir, reserve)?, Names::open(&config.dir)?);
         // The directories may be new, and a killed process may have left entries that it had not synced.
         for dir in blobs.dir().ancestors().take(3).chain([names.dir()]) {
             File::open(dir)?.sync_all()?;
