@@ -148,6 +148,8 @@ pub enum Feature {
     OwnerlessDisks,
     /// Raft messages that keep a leader in place while a disk is slow.
     Keepalives,
+    /// Runners claim the layers of a new sandbox at once, so that unused layers need no grace period.
+    SandboxLayerClaims,
 }
 
 impl Feature {
@@ -202,7 +204,7 @@ impl Feature {
             | Self::TerminationReasons
             | Self::JoinTokenPeers
             | Self::EgressPolicies => 20,
-            Self::ConfirmedSaves | Self::OwnerlessDisks | Self::Keepalives => 21,
+            Self::ConfirmedSaves | Self::OwnerlessDisks | Self::Keepalives | Self::SandboxLayerClaims => 21,
         }
     }
 }
