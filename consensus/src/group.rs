@@ -6,7 +6,7 @@ use atoll_api::ids::NodeId;
 use atoll_api::trace::SPANS;
 use atoll_api::wire;
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tracing::{Instrument, info_span};
 
 use crate::controllers::LeaderTerm;
@@ -46,8 +46,8 @@ impl<S: Replicated> Group<S> {
     }
 
     /// Commits the command through the leader and returns its outcome. Later calls to [`Group::read`] on this
-    /// node reflect it. The command is retried across elections for [`crate::Timings::no_leader_after_ms`]
-    /// and applied at most once.
+    /// node reflect it. The command is retried across elections and applied at most once. It fails after
+    /// [`crate::Timings::no_leader_after_ms`] without a leader, or if a disk stalls for much longer.
     pub async fn propose(&self, command: S::Command) -> Result<S::Outcome, GroupError> {
         let command = wire::encode(&command).map_err(|error| self.codec_error(&error))?;
         let span = info_span!(target: SPANS, "propose", "atoll.group" = self.proposer.name());
@@ -60,6 +60,26 @@ impl<S: Replicated> Group<S> {
         };
         let committed = committed.instrument(span).await?;
         wire::decode(&committed.outcome.0).map_err(|error| self.codec_error(&error))
+    }
+
+    /// Like [`Group::propose`], but does not wait for a slow disk, and discards the command if it is still queued. Use
+    /// this for decisions that depend on heartbeats or activity, which soon become outdated.
+    pub async fn propose_promptly(&self, command: S::Command) -> Result<S::Outcome, GroupError> {
+        self.promptly(self.propose(command)).await
+    }
+
+    /// Like [`Group::linearize`], but does not wait for a slow disk.
+    pub async fn linearize_promptly(&self) -> Result<(), GroupError> {
+        self.promptly(self.linearize()).await
+    }
+
+    async fn promptly<T>(
+        &self,
+        request: impl Future<Output = Result<T, GroupError>>,
+    ) -> Result<T, GroupError> {
+        timeout(self.proposer.request_timeout(), request)
+            .await
+            .map_err(|_elapsed| self.proposer.no_leader())?
     }
 
     /// Waits until [`Group::read`] reflects every command acknowledged on any node before this call.

@@ -49,7 +49,7 @@ pub fn plan(
         matches!(command, RegionCommand::SetNodeHealth { health: NodeHealth::Down, .. })
     };
     if !commands.iter().any(marks_down) {
-        reschedule(state, loads, exclusions, now_ms, &mut commands);
+        reschedule(state, loads, exclusions, now_ms, config, &mut commands);
     }
     commands
 }
@@ -90,9 +90,15 @@ fn reschedule(
     loads: &Loads,
     exclusions: &Exclusions,
     now_ms: u64,
+    config: &PlanConfig,
     commands: &mut Vec<RegionCommand>,
 ) {
-    let down = state.nodes.iter().filter(|(_, node)| node.health == NodeHealth::Down);
+    // A node may have renewed its lease while the command that marked it as down was being committed.
+    let may_have_lease = |node_id: &NodeId| {
+        let silent_ms = loads.get(node_id).and_then(|load| load.heartbeat_age_ms);
+        silent_ms.is_some_and(|silent_ms| silent_ms < config.node_down_after_ms)
+    };
+    let down = state.nodes.iter().filter(|(id, node)| node.health == NodeHealth::Down && !may_have_lease(id));
     let to_place = down
         .flat_map(|(node_id, _)| state.assignments(*node_id))
         .filter(|(_, record)| record.desired == Desired::Running)

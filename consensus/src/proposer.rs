@@ -196,7 +196,7 @@ impl Proposer {
         last_contact.clamp(started_at, started_at + STALL_MAX) + self.request_timeout
     }
 
-    fn no_leader(&self) -> GroupError {
+    pub fn no_leader(&self) -> GroupError {
         GroupError::NoLeader { group: self.name.clone() }
     }
 

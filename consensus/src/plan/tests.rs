@@ -449,3 +449,17 @@ fn gvisor_sandbox_requires_gvisor_node() {
         [RegionCommand::PlaceSandbox { sandbox_id: sandbox_id(1), placement: at(3, 2), now_ms: NOW_MS }]
     );
 }
+
+#[test]
+fn a_node_that_is_down_keeps_its_sandboxes_while_it_may_have_a_lease() {
+    let mut world = World::with_nodes(3).running(1, 1);
+    world.accept(declare_fencing(1));
+    world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
+    let world = world.health(1, NodeHealth::Down);
+    let after = |silent_ms| {
+        plan(&world.state, &heartbeats(&[(1, silent_ms), (2, 0), (3, 0)]), &Cordoned::new(), NOW_MS, &CONFIG)
+    };
+
+    assert_eq!(after(3_500), []);
+    assert!(matches!(after(6_000)[..], [RegionCommand::PlaceSandbox { .. }]));
+}

@@ -235,7 +235,7 @@ impl RegionController {
         let mut all_applied = true;
         for decision in decisions {
             info!(?decision, region = %self.home, "proposing");
-            match self.region.propose(decision).await {
+            match self.region.propose_promptly(decision).await {
                 Ok(outcome) => all_applied &= outcome == RegionOutcome::Applied,
                 Err(error) => {
                     debug!(%error, "proposal failed; will retry");
@@ -333,7 +333,7 @@ impl RegionController {
         if !watched.is_subset(&desired) {
             // This replica may be missing a newly created endpoint. Acting on stale state would drop queued
             // messages.
-            if self.cluster.linearize().await.is_err() {
+            if self.cluster.linearize_promptly().await.is_err() {
                 return Vec::new();
             }
             desired = with_endpoints();
@@ -355,7 +355,7 @@ impl RegionController {
             return None;
         }
         // This replica may be missing a member who has just joined.
-        self.cluster.linearize().await.ok()?;
+        self.cluster.linearize_promptly().await.ok()?;
         let issuers = revoked_issuers();
         (!issuers.is_empty()).then_some(RegionCommand::EndAccess { issuers, now_ms })
     }

@@ -111,7 +111,9 @@ impl RegionHandler {
                 }
             }
             let response = match early_response {
-                Some(response) => response,
+                Some(ClaimResponse::Granted) => ClaimResponse::Granted,
+                // The owner may have given up while a slow disk delayed the commit.
+                Some(ClaimResponse::Failed(_)) => self.claims.confirm(node_id, claim_request).await,
                 None => granted.await,
             };
             let took_us = started.elapsed().as_micros() as u64;
