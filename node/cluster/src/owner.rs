@@ -10,6 +10,7 @@ pub mod checkpoint_size;
 pub mod checkpoint_trigger;
 pub mod claims;
 mod disk_pressure;
+pub mod disk_saver;
 pub mod egress_policies;
 pub mod egress_proxy;
 mod idle;
@@ -19,6 +20,7 @@ pub mod secrets;
 mod specs;
 pub mod trace_context;
 pub mod uploads;
+mod volume_saves;
 mod waiters;
 
 use std::sync::{Arc, Mutex};
@@ -43,6 +45,7 @@ use crate::context::NodeContext;
 use crate::membership::peers::Peers;
 use crate::owner::buckets::SandboxBuckets;
 use crate::owner::captures::Captures;
+use crate::owner::disk_saver::DiskSaver;
 use crate::owner::egress_policies::EgressPolicies;
 use crate::owner::idle::idle_target;
 use crate::owner::secrets::SandboxSecrets;
@@ -68,6 +71,7 @@ pub struct Owner {
     pub(crate) activity: Arc<Activity>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) captures: Captures,
+    pub(crate) disks: Arc<DiskSaver>,
     pub(crate) secrets: Arc<SandboxSecrets>,
     pub(crate) egress_policies: Arc<EgressPolicies>,
     pub(crate) buckets: SandboxBuckets,
@@ -80,6 +84,7 @@ impl Owner {
         runner: RunnerHandle,
         activity: Arc<Activity>,
         captures: Captures,
+        disks: Arc<DiskSaver>,
         secrets: Arc<SandboxSecrets>,
         egress_policies: Arc<EgressPolicies>,
     ) -> Owner {
@@ -92,6 +97,7 @@ impl Owner {
             activity,
             peers: node.peers.clone(),
             captures,
+            disks,
             secrets,
             egress_policies,
             buckets: SandboxBuckets { cluster: node.cluster.clone(), secrets: node.secrets.clone() },
@@ -182,7 +188,7 @@ impl Owner {
                             RegionCommand::SetDesired { sandbox_id, desired, now_ms: now_ms(), reason: None }
                         }
                     };
-                    if let Err(error) = region.propose(transition).await {
+                    if let Err(error) = region.propose_promptly(transition).await {
                         warn!(%sandbox_id, %error, "proposal failed; will retry");
                     }
                 };
@@ -231,6 +237,7 @@ impl Owner {
             let is_supported = self.cluster.supports(Feature::SuspendToDisk);
             in_phase(phase, Some(reason).filter(|_| is_supported))
         };
+        let volumes = self.volumes_after(sandbox_id, &kind);
         let command = match kind {
             ReportKind::Phase(Phase::Failed { reason }) => {
                 match failure_cause.filter(|_| self.cluster.supports(Feature::FailureCauses)) {
@@ -252,11 +259,11 @@ impl Owner {
                 self.cluster.supports(Feature::CheckpointStatus).then_some(false),
             ),
             ReportKind::FinalCheckpoint { checkpoint, taken_at_ms } => {
-                if !self
+                let is_disk_saved = self
                     .captures
                     .commit_final_checkpoint(incarnation, desired_version, checkpoint, taken_at_ms)
-                    .await
-                {
+                    .await;
+                if !is_disk_saved || !self.save_volumes_of_stopped(incarnation, desired_version).await {
                     return;
                 }
                 report_phase(Phase::Stopped, None, Some(true))
@@ -300,7 +307,7 @@ impl Owner {
             }
         };
         match self.region.propose(command).await {
-            Ok(RegionOutcome::Applied) => {}
+            Ok(RegionOutcome::Applied) => self.save_volumes(sandbox_id, volumes).await,
             Ok(RegionOutcome::Rejected(rejection)) => {
                 debug!(%sandbox_id, %generation, %rejection, "report rejected")
             }

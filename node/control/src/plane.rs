@@ -13,6 +13,7 @@ use atoll_cluster::leader::webhooks::destination_policy::DestinationPolicy;
 use atoll_cluster::mail::Mailer;
 use atoll_cluster::owner::checkpoint_trigger::CheckpointTrigger;
 use atoll_cluster::owner::claims::Claims;
+use atoll_cluster::owner::disk_saver::DiskSaver;
 use atoll_cluster::owner::moves::LocalMover;
 use atoll_cluster::routing::activity::Activity;
 use atoll_cluster::routing::forward::Forwarder;
@@ -56,6 +57,7 @@ pub struct Dependencies {
     pub audit: AuditLog,
     pub checkpoint_trigger: Arc<CheckpointTrigger>,
     pub claims: Arc<Claims>,
+    pub disks: Arc<DiskSaver>,
     pub dial: Arc<dyn Dial>,
     /// Cancelled on shutdown. Waiting operations then return the current state.
     pub draining: CancellationToken,

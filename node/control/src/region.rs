@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use atoll_cluster::context::NodeContext;
 use atoll_cluster::membership::peers::Peers;
-use atoll_cluster::owner::checkpoint_trigger::CheckpointTrigger;
 use atoll_cluster::owner::claims::Claims;
+use atoll_cluster::owner::disk_saver::DiskSaver;
 use atoll_cluster::owner::moves::LocalMover;
 use atoll_common::config::{Config, LabelRule};
 use atoll_common::secrets::Secrets;
@@ -37,7 +37,7 @@ pub(crate) struct RegionHandler {
     pub(crate) default_labels: Vec<LabelRule>,
     pub(crate) claims: Arc<Claims>,
     pub(crate) pending_claims: PendingClaims,
-    pub(crate) checkpoint_trigger: Arc<CheckpointTrigger>,
+    pub(crate) disks: Arc<DiskSaver>,
     pub(crate) replicator: Replicator,
     pub(crate) store: Store,
     pub(crate) mover: LocalMover,
@@ -61,7 +61,7 @@ impl RegionHandler {
             default_labels: config.default_labels.clone(),
             claims: dependencies.claims.clone(),
             pending_claims: PendingClaims::default(),
-            checkpoint_trigger: dependencies.checkpoint_trigger.clone(),
+            disks: dependencies.disks.clone(),
             replicator: dependencies.replicator.clone(),
             store: dependencies.store.clone(),
             mover: dependencies.mover.clone(),

@@ -15,7 +15,6 @@ mod links;
 mod names;
 mod placement;
 mod resources;
-mod saving;
 pub(crate) mod services;
 pub(crate) mod settings;
 pub mod telemetry;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::ids::{Generation, NodeId, SandboxId};
-use atoll_consensus::state::region::{LiveNodes, SandboxRecord};
+use atoll_consensus::state::region::SandboxRecord;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamHeader, call, read_message, respond};
@@ -64,17 +64,17 @@ pub struct CheckpointTrigger {
 }
 
 impl CheckpointTrigger {
-    /// Requests a checkpoint, unless the restore point is saved and current. Requires
+    /// Requests a checkpoint, unless the disk is unchanged since [`SandboxRecord::saved_mark`]. Requires
     /// [`atoll_consensus::Feature::ConfirmedSaves`]. The error is a message for the user.
     pub async fn request(
         &self,
         sandbox_id: SandboxId,
         record: &SandboxRecord,
-        live: &LiveNodes,
+        saved_mark: Option<u64>,
     ) -> Result<Scheduled, String> {
         let (owner, restore_point_ms) = (record.placement.node_id, restore_point_ms(record));
         let request = CheckpointRequest {
-            mark: record.saved_mark(live),
+            mark: saved_mark,
             restore_point_ms: Some(restore_point_ms),
             ..CheckpointRequest::new(sandbox_id, record)
         };

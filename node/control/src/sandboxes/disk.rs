@@ -8,6 +8,7 @@ use atoll_api::ids::{Generation, NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement, SandboxSpec};
 use atoll_api::tokens::PreviewToken;
 use atoll_cluster::owner::captures::{register_snapshot, snapshot_named};
+use atoll_cluster::owner::disk_saver;
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::capture::{Replicas, report_restore_point};
@@ -20,7 +21,6 @@ use tokio::time::Instant;
 use tracing::info;
 
 use super::disk_source::{DiskSource, fork_source};
-use super::saving;
 use crate::plane::not_found;
 use crate::region::{RegionHandler, unavailable};
 
@@ -229,7 +229,7 @@ impl RegionHandler {
         let deadline = Instant::now() + CAPTURE_TIMEOUT;
         // The state machine rejects any other phase, which should not cost a checkpoint.
         if *view.record.phase_for_users() == Phase::Stopped {
-            self.save_disks(self.volumes_to_save(&view.record), deadline).await?;
+            self.disks.save(self.disks.volumes_to_save(&view.record), deadline).await?;
         }
         let DiskSource::Image(disk) = source else {
             return self.archive_disk(view.sandbox_id, deadline).await;
@@ -303,9 +303,9 @@ impl RegionHandler {
                 "a linked sandbox has no checkpoints; take a snapshot instead".into(),
             ));
         }
-        let mut disks = self.volumes_to_save(&view.record);
-        disks.insert(0, saving::Disk::new(view.sandbox_id, &view.record));
-        self.save_disks(disks, Instant::now() + CHECKPOINT_TIMEOUT).await?;
+        let mut disks = self.disks.volumes_to_save(&view.record);
+        disks.insert(0, disk_saver::Disk::new(view.sandbox_id, &view.record));
+        self.disks.save(disks, Instant::now() + CHECKPOINT_TIMEOUT).await?;
         self.find(caller, sandbox)
     }
 
@@ -313,12 +313,12 @@ impl RegionHandler {
     /// that a failure leaves no snapshot, checkpoint or archive behind.
     pub(super) async fn save_before_capture(&self, view: &SandboxView) -> Result<Instant, OpError> {
         let deadline = Instant::now() + CAPTURE_TIMEOUT;
-        let mut disks = self.volumes_to_save(&view.record);
+        let mut disks = self.disks.volumes_to_save(&view.record);
         // Only its final checkpoint lets a stopped sandbox fail over.
-        if view.record.storage.is_unsaved && self.can_replicate() {
-            disks.push(saving::Disk::new(view.sandbox_id, &view.record));
+        if view.record.storage.is_unsaved && self.disks.can_replicate() {
+            disks.push(disk_saver::Disk::new(view.sandbox_id, &view.record));
         }
-        self.save_disks(disks, deadline).await?;
+        self.disks.save(disks, deadline).await?;
         Ok(deadline)
     }
 

@@ -5,13 +5,13 @@ use std::time::Duration;
 use atoll_api::access::Caller;
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Desired, Phase};
+use atoll_cluster::owner::disk_saver::{Cause, Disk, Unsaved};
 use atoll_common::clock::now_ms;
 use atoll_consensus::state::region::{BackupState, CheckpointFailure, RegionCommand, SandboxRecord};
 use atoll_ops::*;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::saving::{Cause, Disk, Unsaved};
 use crate::plane::not_found;
 use crate::region::{RegionHandler, SETTLE_TIMEOUT};
 
@@ -73,7 +73,7 @@ impl RegionHandler {
         let deadline = Instant::now() + STOP_TIMEOUT;
         let view = self.find_for_update(caller, &sandbox).await?;
         self.set_desired(view.sandbox_id, Desired::Stopped).await?;
-        let mut disks = self.volumes_to_save(&view.record);
+        let mut disks = self.disks.volumes_to_save(&view.record);
         let settled = self
             .wait_for(view.sandbox_id, STOP_TIMEOUT, |record| {
                 let is_saving = record.storage.is_unsaved && record.storage.checkpoint_failure.is_none();
@@ -91,7 +91,7 @@ impl RegionHandler {
         let unsaved = settled.as_ref().filter(|current| self.stop_needs_checkpoint(&current.record));
         disks.extend(unsaved.map(|current| Disk::new(current.sandbox_id, &current.record)));
         let has_saved = !disks.is_empty();
-        let saved = self.save_disks(disks, deadline).await;
+        let saved = self.disks.save(disks, deadline).await;
         let mut view = match settled {
             Some(current) if has_saved => self.find(caller, &current.sandbox_id.into()).unwrap_or(current),
             Some(current) => current,
@@ -127,7 +127,7 @@ impl RegionHandler {
         let lacks_replica = record.phase == Phase::Stopped
             && record.backup_state() == BackupState::Completed
             && record.restore_point().is_some_and(|last| !live.is_saved(last));
-        (record.desired == Desired::Running || lacks_replica) && self.can_replicate()
+        (record.desired == Desired::Running || lacks_replica) && self.disks.can_replicate()
     }
 
     /// Returns whether a stop needs a lost node that may still return. This depends only on the replicated state, so
@@ -150,7 +150,7 @@ impl RegionHandler {
         }
         let view = reject_if_lost(view)?;
         self.set_desired(view.sandbox_id, Desired::Paused).await?;
-        let mut disks = self.volumes_to_save(&view.record);
+        let mut disks = self.disks.volumes_to_save(&view.record);
         let settled = self
             .wait_for(view.sandbox_id, STOP_TIMEOUT, |record| {
                 // It may have been resumed already.
@@ -159,11 +159,11 @@ impl RegionHandler {
             })
             .await?;
         let view = reject_if_lost(settled.ok_or_else(|| not_found(&sandbox))?)?;
-        if matches!(view.record.phase, Phase::Failed { .. }) || !self.can_replicate() {
+        if matches!(view.record.phase, Phase::Failed { .. }) || !self.disks.can_replicate() {
             return Ok(view);
         }
         disks.push(Disk::new(view.sandbox_id, &view.record));
-        self.save_disks(disks, deadline).await?;
+        self.disks.save(disks, deadline).await?;
         self.find(caller, &view.sandbox_id.into())
     }
 
@@ -176,8 +176,8 @@ impl RegionHandler {
         self.set_desired(view.sandbox_id, Desired::Deleted).await?;
         info!(sandbox_id = %view.sandbox_id, "deleted");
         // Volumes outlive the sandbox. The deletion cannot be undone, so it succeeds even if they are not saved.
-        let volumes = self.volumes_to_save(&view.record);
-        if let Err(unsaved) = self.save_disks(volumes, Instant::now() + DELETE_SAVE_TIMEOUT).await {
+        let volumes = self.disks.volumes_to_save(&view.record);
+        if let Err(unsaved) = self.disks.save(volumes, Instant::now() + DELETE_SAVE_TIMEOUT).await {
             warn!(sandbox_id = %view.sandbox_id, %unsaved, "a deleted sandbox's changes to a volume are not saved yet");
         }
         Ok(self.deleted(caller, view))

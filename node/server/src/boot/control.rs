@@ -19,6 +19,7 @@ use atoll_cluster::owner::build_watcher::BuildWatcher;
 use atoll_cluster::owner::captures::Captures;
 use atoll_cluster::owner::checkpoint_trigger::CheckpointTrigger;
 use atoll_cluster::owner::claims::Claims;
+use atoll_cluster::owner::disk_saver::DiskSaver;
 use atoll_cluster::owner::egress_policies::EgressPolicies;
 use atoll_cluster::owner::egress_proxy;
 use atoll_cluster::owner::lease::LeaseController;
@@ -69,6 +70,7 @@ pub(super) struct Control {
     pub(super) build_logs: BuildLogs,
     pub(super) contexts: Contexts,
     pub(super) copies: Replicator,
+    disks: Arc<DiskSaver>,
     pub(super) audit: AuditLog,
     /// Sandbox and snapshot events for this node's subscribers.
     pub(super) events: EventBus,
@@ -137,12 +139,14 @@ impl Control {
         process.tasks.spawn(audit_writer);
         let draining = CancellationToken::new();
         let copies = Replicator::new(*me, region.clone(), cluster.clone(), link.clone());
+        let disks = Arc::new(DiskSaver::new(&node, copies.clone(), checkpoints.clone(), draining.clone()));
         let dependencies = Dependencies {
             activity: activity.clone(),
             audit: audit.clone(),
             checkpoint_trigger: checkpoints.clone(),
             claims: claims.clone(),
             dial: dial.clone(),
+            disks: disks.clone(),
             draining: draining.clone(),
             forwarder,
             key_uses,
@@ -186,6 +190,7 @@ impl Control {
             build_logs,
             contexts,
             copies,
+            disks,
             audit,
             events,
             draining,
@@ -239,6 +244,7 @@ impl Control {
             sandboxes.runner.clone(),
             sandboxes.activity.clone(),
             captures,
+            self.disks.clone(),
             secrets,
             egress_policies,
         ));

@@ -30,6 +30,7 @@ pub fn tests() -> Vec<Trial> {
             model::run(Setup::PulledWithHistory, 2, 80)
         }),
         test(Suite::Default, "checkpoints_succeed_or_fail_visibly", scenarios::checkpoint_failures),
+        test(Suite::Default, "the_owner_saves_the_volumes_of_a_sandbox_that_ends", scenarios::volume_saves),
         test(Suite::Default, "volumes_and_pushed_images_outlive_their_nodes", scenarios::volumes_and_images),
         test(Suite::Faults, "a_stop_that_loses_its_node_is_not_acknowledged", scenarios::interrupted_stop),
         test(Suite::Faults, "a_backup_restores_every_region", scenarios::restore_regions),

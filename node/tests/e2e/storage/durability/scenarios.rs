@@ -6,6 +6,10 @@ use sha2::{Digest, Sha256};
 
 use super::cluster::{Cluster, TIMEOUT};
 
+/// Creates a path that is too long for a checkpoint.
+const MAKE_LONG_PATH: &str =
+    r#"python3 -c 'import os; [(os.mkdir("x" * 200), os.chdir("x" * 200)) for _ in range(21)]'"#;
+
 /// Sums a metric over the running nodes that `atoll dev` started.
 fn metric(cluster: &Cluster, name: &str) -> f64 {
     let (world, ready) = (&cluster.world, &cluster.world.cluster.ready);
@@ -40,10 +44,7 @@ pub fn checkpoint_failures() {
     assert_eq!(cluster.act(&id, "backup")["backupCopies"], 2, "the cordoned node has a replica");
     cluster.act(&id, "start");
 
-    cluster.exec(
-        &id,
-        r#"python3 -c 'import os; [(os.mkdir("x" * 200), os.chdir("x" * 200)) for _ in range(21)]'"#,
-    );
+    cluster.exec(&id, MAKE_LONG_PATH);
     fails_with("longer than 4095 bytes");
     cluster.exec(&id, "rm -r xxx*");
     assert_eq!(cluster.act(&id, "backup")["backupState"], "Completed");
@@ -215,6 +216,35 @@ pub fn restore_regions() {
     }
 }
 
+pub fn volume_saves() {
+    let cluster = Cluster::start("eu,eu");
+    cluster.atoll(&["node", "cordon", "n2"]);
+    let labels = json!({ "atoll/checkpoint-interval": "0" });
+    cluster.post("/api/volumes", json!({ "name": "data", "labels": labels }));
+    let body = json!({ "labels": labels, "volumes": [{ "volumeId": "data", "mountPath": "/mnt/data" }] });
+    let replica_blobs = cluster.world.cluster.node(1).data_dir.join("store/blobs/sha256");
+    let replicas = || std::fs::read_dir(&replica_blobs).unwrap().count();
+
+    // A timeout deletes this sandbox, so only its volume can be replicated.
+    let (expiring, before) = (cluster.create(body.clone()), replicas());
+    cluster.exec(&expiring, "echo kept > /mnt/data/file");
+    cluster.post(&format!("/e2b/sandboxes/{expiring}/timeout"), json!({ "timeout": 1 }));
+    cluster.world.eventually(TIMEOUT, || (replicas() > before, before));
+
+    let id = cluster.create(body);
+    cluster.exec(&id, &format!("cd /mnt/data && {MAKE_LONG_PATH}"));
+    for sandbox in [cluster.act(&id, "stop"), cluster.sandbox(&id), cluster.act(&id, "stop")] {
+        assert_eq!(sandbox["backupState"], "Error", "{sandbox}");
+        assert!(
+            sandbox["backupErrorReason"].as_str().unwrap().starts_with("volume data was not saved"),
+            "{sandbox}"
+        );
+    }
+    cluster.act(&id, "start");
+    cluster.exec(&id, "rm -r /mnt/data/xxx*");
+    assert_eq!(cluster.act(&id, "stop")["backupState"], "Completed");
+}
+
 pub fn interrupted_stop() {
     let mut cluster = Cluster::start("eu,eu,eu");
     let id = cluster.create(json!({}));
@@ -239,18 +269,21 @@ pub fn interrupted_stop() {
 
 /// The node returns without the disks of its sandboxes, as after the replacement of a drive.
 pub fn missing_disks() {
-    let mut cluster = Cluster::start("eu");
+    // Two nodes replicate, but never fail over.
+    let mut cluster = Cluster::start("eu,eu");
     cluster.post("/api/volumes", json!({ "name": "data" }));
     let id = cluster.create(json!({ "volumes": [{ "volumeId": "data", "mountPath": "/mnt/data" }] }));
     cluster.exec(&id, "echo disk > file && echo volume > /mnt/data/file");
     cluster.act(&id, "stop");
-    let node = cluster.kill("n1");
+    let owner = cluster.owner(&id).unwrap();
+    let node = cluster.kill(&owner);
     let dev = &cluster.world.cluster;
-    dev.kill_runner(0).unwrap();
-    for dir in std::fs::read_dir(dev.runner_dir(0).join("embedded/sandboxes")).unwrap() {
+    let index = dev.ready.nodes.iter().position(|node| node.name == owner).unwrap();
+    dev.kill_runner(index).unwrap();
+    for dir in std::fs::read_dir(dev.runner_dir(index).join("embedded/sandboxes")).unwrap() {
         std::fs::remove_file(dir.unwrap().path().join("record.json")).unwrap();
     }
-    dev.restart_runner(0).unwrap();
+    dev.restart_runner(index).unwrap();
     cluster.restart(node);
 
     let failed = cluster.wait_for(&id, "error");

@@ -1,19 +1,24 @@
 //! Waits until the disks of sandboxes and their volumes are saved, so that operations keep the durability rule.
 
+use std::sync::Arc;
+
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Desired, Phase};
-use atoll_cluster::owner::checkpoint_trigger::Scheduled;
 use atoll_consensus::Feature;
+use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::region::{PendingSave, RegionState, SandboxRecord, SaveNeed, SaveProgress};
 use atoll_ops::OpError;
 use atoll_ops::volume_names::volume_name;
-use futures_util::future::join_all;
+use atoll_store::replicator::Replicator;
+use futures_util::future::{BoxFuture, join_all};
 use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
 
-use crate::region::RegionHandler;
+use super::checkpoint_trigger::{CheckpointTrigger, Scheduled};
+use crate::context::NodeContext;
 
 /// A disk that an operation must save.
-pub(crate) struct Disk {
+pub struct Disk {
     id: SandboxId,
     /// Names the disk in messages.
     subject: String,
@@ -21,7 +26,7 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    pub(crate) fn new(id: SandboxId, record: &SandboxRecord) -> Disk {
+    pub fn new(id: SandboxId, record: &SandboxRecord) -> Disk {
         let subject = match record.is_volume() {
             true => format!("volume {}", volume_name(record)),
             false => "the sandbox's disk".to_owned(),
@@ -33,13 +38,13 @@ impl Disk {
 /// A disk that is not saved.
 #[derive(Debug, thiserror::Error)]
 #[error("{subject} {cause}")]
-pub(crate) struct Unsaved {
+pub struct Unsaved {
     subject: String,
-    pub(crate) cause: Cause,
+    pub cause: Cause,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Cause {
+pub enum Cause {
     #[error("is still being saved")]
     InProgress,
     #[error("was not saved: {0}")]
@@ -59,29 +64,53 @@ impl From<Unsaved> for OpError {
     }
 }
 
-impl RegionHandler {
+pub struct DiskSaver {
+    cluster: ClusterGroup,
+    region: RegionGroup,
+    replicator: Replicator,
+    checkpoint_trigger: Arc<CheckpointTrigger>,
+    /// Ends all waits when the node shuts down.
+    draining: CancellationToken,
+}
+
+impl DiskSaver {
+    pub fn new(
+        node: &NodeContext,
+        replicator: Replicator,
+        checkpoint_trigger: Arc<CheckpointTrigger>,
+        draining: CancellationToken,
+    ) -> DiskSaver {
+        DiskSaver {
+            cluster: node.cluster.clone(),
+            region: node.region.clone(),
+            replicator,
+            checkpoint_trigger,
+            draining,
+        }
+    }
+
     /// Returns whether a saved disk survives the loss of its node. Otherwise only an explicit request waits for a
     /// checkpoint.
-    pub(crate) fn can_replicate(&self) -> bool {
+    pub fn can_replicate(&self) -> bool {
         self.cluster.supports(Feature::Checkpoints) && self.replicator.live_nodes().can_replicate()
     }
 
     /// Returns the volumes to save together with a sandbox.
-    pub(crate) fn volumes_to_save(&self, record: &SandboxRecord) -> Vec<Disk> {
+    pub fn volumes_to_save(&self, record: &SandboxRecord) -> Vec<Disk> {
         let volumes: Vec<Disk> = self
-            .group
+            .region
             .read(|state| state.volumes_to_save(record).map(|(id, volume)| Disk::new(id, volume)).collect());
         if volumes.is_empty() || self.can_replicate() { volumes } else { Vec::new() }
     }
 
     /// Saves every change made to the disks before this call. Tries all of them, and returns the first failure.
-    pub(crate) async fn save_disks(&self, disks: Vec<Disk>, deadline: Instant) -> Result<(), Unsaved> {
-        let saves = disks.into_iter().map(|Disk { id, subject, save }| async move {
+    pub fn save(&self, disks: Vec<Disk>, deadline: Instant) -> BoxFuture<'_, Result<(), Unsaved>> {
+        let saves = disks.into_iter().map(move |Disk { id, subject, save }| async move {
             let saving = self.draining.run_until_cancelled(self.save_disk(id, &save));
             let saved = timeout_at(deadline, saving).await.ok().flatten().unwrap_or(Err(Cause::InProgress));
             saved.map_err(|cause| Unsaved { subject, cause })
         });
-        join_all(saves).await.into_iter().collect()
+        Box::pin(async move { join_all(saves).await.into_iter().collect() })
     }
 
     async fn save_disk(&self, id: SandboxId, first_request: &PendingSave) -> Result<(), Cause> {
@@ -96,8 +125,9 @@ impl RegionHandler {
                 SaveNeed::Checkpoint if self.cluster.supports(Feature::ConfirmedSaves) => {}
                 SaveNeed::Checkpoint => return self.save_during_upgrade(id, record).await,
             }
-            let live = self.replicator.live_nodes();
-            let due_ms = match (self.checkpoint_trigger.request(id, &record, &live).await, &record.phase) {
+            let saved_mark = record.saved_mark(&self.replicator.live_nodes());
+            let due_ms = match (self.checkpoint_trigger.request(id, &record, saved_mark).await, &record.phase)
+            {
                 (Ok(Scheduled::DueAt(due_ms)), _) => due_ms,
                 (Ok(Scheduled::NoDisk), Phase::Failed { reason }) => {
                     return Err(Cause::Failed(reason.clone()));
@@ -132,7 +162,7 @@ impl RegionHandler {
         requested_for: &SandboxRecord,
         due_ms: u64,
     ) -> Result<SaveProgress, Cause> {
-        let (save, mut changes) = (PendingSave::new(requested_for), self.group.changes());
+        let (save, mut changes) = (PendingSave::new(requested_for), self.region.changes());
         loop {
             changes.borrow_and_update();
             let live = self.replicator.live_nodes();
@@ -150,7 +180,7 @@ impl RegionHandler {
         id: SandboxId,
         read: impl FnOnce(&RegionState, &SandboxRecord) -> T,
     ) -> Result<T, Cause> {
-        self.group.read(|state| {
+        self.region.read(|state| {
             let record = state.sandboxes.get(&id).filter(|record| record.desired != Desired::Deleted);
             record
                 .map(|record| read(state, record))
