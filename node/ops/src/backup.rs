@@ -28,6 +28,9 @@ pub struct Backup {
     /// The sandboxes and volumes with an unsaved disk for which a checkpoint is on its way.
     #[serde(default)]
     pub checkpoints_awaited: BTreeSet<SandboxId>,
+    /// The sandboxes whose node has never created a disk, for example because of a failure. They have nothing to save.
+    #[serde(default)]
+    pub diskless: BTreeSet<SandboxId>,
 }
 
 /// The tags of pushed and imported images, which nodes store outside of Raft.
@@ -85,7 +88,8 @@ impl Backup {
 
     /// Returns the sandboxes and volumes whose disks have no checkpoint, or only one that is known to be outdated.
     pub fn unsaved(&self) -> impl Iterator<Item = (SandboxId, &SandboxRecord, BackupGap)> {
-        self.records().filter_map(|(id, record)| Some((id, record, record.backup_gap()?)))
+        let with_disk = self.records().filter(|(id, _)| !self.diskless.contains(id));
+        with_disk.filter_map(|(id, record)| Some((id, record, record.backup_gap()?)))
     }
 
     /// Returns every object whose image exists only in the cluster, with that image.

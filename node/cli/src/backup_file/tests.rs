@@ -14,6 +14,7 @@ fn state(taken_at_ms: u64) -> Vec<u8> {
         regions: BTreeMap::new(),
         tags: None,
         checkpoints_awaited: BTreeSet::new(),
+        diskless: BTreeSet::new(),
     };
     wire::encode(&backup).unwrap()
 }

@@ -5,9 +5,12 @@ use std::time::Duration;
 
 use atoll_api::ids::{RegionName, SandboxId};
 use atoll_api::sandbox::Phase;
+use atoll_api::termination::FailureCause;
+use atoll_cluster::owner::checkpoint_trigger::Scheduled;
 use atoll_cluster::routing::forward::MAX_FORWARD_BYTES;
 use atoll_common::clock::now_ms;
 use atoll_common::secrets::newest;
+use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::ClusterState;
 use atoll_consensus::state::region::{RegionState, SandboxRecord};
 use atoll_mesh::dial::ByteStream;
@@ -26,6 +29,13 @@ const REGION_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time limit for sending all checkpoint requests of one backup request.
 const TRIGGER_TIMEOUT: Duration = Duration::from_secs(10);
 const CONCURRENT_TRIGGERS: usize = 32;
+
+/// Whether a disk that is not saved will get a checkpoint.
+enum Prospect {
+    Awaited,
+    NoDisk,
+    Unavailable,
+}
 
 impl ClusterHandler {
     pub(crate) async fn back_up(&self, BackUp { partial, checkpoint }: BackUp) -> Result<Backup, OpError> {
@@ -59,45 +69,67 @@ impl ClusterHandler {
             regions,
             tags: Some(BackupTags { records, unreachable }),
             checkpoints_awaited: BTreeSet::new(),
+            diskless: BTreeSet::new(),
         };
         if checkpoint {
-            backup.checkpoints_awaited = self.request_checkpoints(&backup).await;
+            for (sandbox_id, prospect) in self.request_checkpoints(&backup).await {
+                match prospect {
+                    Prospect::Awaited => backup.checkpoints_awaited.insert(sandbox_id),
+                    Prospect::NoDisk => backup.diskless.insert(sandbox_id),
+                    Prospect::Unavailable => continue,
+                };
+            }
         }
         Ok(backup)
     }
 
-    /// Asks the owners of unsaved disks for checkpoints. Returns the sandboxes for which one can be expected.
-    async fn request_checkpoints(&self, backup: &Backup) -> BTreeSet<SandboxId> {
-        let mut awaited = BTreeSet::new();
+    /// Asks the owners of unsaved disks for checkpoints.
+    async fn request_checkpoints(&self, backup: &Backup) -> BTreeMap<SandboxId, Prospect> {
+        let mut prospects = BTreeMap::new();
         let mut requests = Vec::new();
         for (sandbox_id, record, unsaved) in backup.unsaved() {
             if unsaved.needs_checkpoint() {
-                awaited.insert(sandbox_id);
+                prospects.insert(sandbox_id, Prospect::Awaited);
                 requests.push(self.request_checkpoint(sandbox_id, record));
             }
         }
         let deadline = Box::pin(tokio::time::sleep(TRIGGER_TIMEOUT));
         let mut responses =
             futures_util::stream::iter(requests).buffer_unordered(CONCURRENT_TRIGGERS).take_until(deadline);
-        while let Some((sandbox_id, is_expected)) = responses.next().await {
-            if !is_expected {
-                awaited.remove(&sandbox_id);
-            }
+        while let Some((sandbox_id, prospect)) = responses.next().await {
+            prospects.insert(sandbox_id, prospect);
         }
-        awaited
+        prospects
     }
 
-    async fn request_checkpoint(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> (SandboxId, bool) {
+    async fn request_checkpoint(
+        &self,
+        sandbox_id: SandboxId,
+        record: &SandboxRecord,
+    ) -> (SandboxId, Prospect) {
         // The owner has no disk yet, or takes a checkpoint without being asked.
-        let is_due = matches!(record.phase, Phase::Pending | Phase::Starting) || record.storage.is_unsaved;
-        if is_due {
-            return (sandbox_id, true);
+        if matches!(record.phase, Phase::Pending | Phase::Starting) || record.storage.is_unsaved {
+            return (sandbox_id, Prospect::Awaited);
         }
-        let triggered = self.checkpoint_trigger.request_if_changed(sandbox_id, record).await;
-        if let Err(reason) = &triggered {
+        let trigger = &self.checkpoint_trigger;
+        let prospect = match self.cluster.supports(Feature::ConfirmedSaves) {
+            true => trigger.request(sandbox_id, record, None).await.map(|scheduled| match scheduled {
+                Scheduled::DueAt(_) => Prospect::Awaited,
+                Scheduled::NoDisk if record.failure_cause() != Some(FailureCause::DiskGone) => {
+                    Prospect::NoDisk
+                }
+                Scheduled::NoDisk | Scheduled::Unchanged | Scheduled::Unsupported => Prospect::Unavailable,
+            }),
+            false => trigger.request_if_changed(sandbox_id, record).await.map(|is_due| match is_due {
+                true => Prospect::Awaited,
+                false => Prospect::Unavailable,
+            }),
+        };
+        let prospect = prospect.unwrap_or_else(|reason| {
             tracing::info!(%sandbox_id, reason, "cannot request a checkpoint for a backup");
-        }
-        (sandbox_id, triggered == Ok(true))
+            Prospect::Unavailable
+        });
+        (sandbox_id, prospect)
     }
 
     async fn region_state(&self, region: &RegionName) -> Result<RegionState, String> {

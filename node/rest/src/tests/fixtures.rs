@@ -266,6 +266,7 @@ pub fn backup() -> atoll_ops::Backup {
         regions: Default::default(),
         tags: None,
         checkpoints_awaited: Default::default(),
+        diskless: Default::default(),
     }
 }
 

@@ -168,6 +168,9 @@ fn every_kind_of_data() {
     cluster.act(&archived, "archive");
     cluster.wait_for(&archived, "archived");
     assert_eq!(cluster.sandbox(&running)["backupState"], "None");
+    // A sandbox that cannot be created has nothing to lose.
+    cluster.try_post("/api/sandbox", &json!({ "name": "failed", "user": "missing" }));
+    cluster.wait_for("failed", "error");
 
     let (is_complete, output) = file.write(&cluster, 0);
     assert!(is_complete, "{output}");

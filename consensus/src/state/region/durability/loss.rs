@@ -110,7 +110,11 @@ impl SandboxRecord {
             return None;
         }
         let is_outdated = !self.is_archived() && (storage.is_unsaved || storage.checkpoint_failure.is_some());
-        Some(match (self.restore_point(), &storage.checkpoint_failure) {
+        // A sandbox may have changed the archive or fork that it started from. On Docker, that remains its restore point.
+        let has_started =
+            matches!(self.phase, Phase::Running | Phase::Paused | Phase::Stopped) && !self.is_archived();
+        let last = if has_started { storage.checkpoint.as_ref() } else { self.restore_point() };
+        Some(match (last, &storage.checkpoint_failure) {
             (Some(_), _) if !is_outdated => return None,
             _ if self.spec.link.is_some() => BackupGap::Linked,
             _ if self.phase == Phase::Lost => BackupGap::NodeLost,
@@ -124,6 +128,7 @@ impl SandboxRecord {
     fn has_final_checkpoint(&self) -> bool {
         matches!(self.desired, Desired::Stopped | Desired::Archived)
             && matches!(self.phase, Phase::Stopped | Phase::Archiving | Phase::Lost)
+            && self.storage.checkpoint.is_some()
             && !self.storage.is_unsaved
             && !self.was_lost_while_running()
     }

@@ -119,7 +119,11 @@ impl RegionState {
         let is_final = !self.is_up(&owner)
             && (record.desired, &record.phase) == (Desired::Stopped, &Phase::Lost)
             && !self.awaits_owner(record);
-        let last = record.restore_point().filter(|last| is_final && self.has_other_replica(owner, last))?;
+        let last = record
+            .storage
+            .checkpoint
+            .as_ref()
+            .filter(|last| is_final && self.has_other_replica(owner, last))?;
         Some(Checkpoint { mark: None, in_bucket: None, ..last.clone() })
     }
 

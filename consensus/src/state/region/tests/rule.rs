@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use atoll_api::durability::ON_NODE_LOSS;
 use atoll_api::ids::NodeId;
-use atoll_api::sandbox::{Desired, VolumeMount, Volumes};
+use atoll_api::sandbox::{Desired, Phase, VolumeMount, Volumes};
 use atoll_api::termination::FailureCause;
 
 use super::bucket::uploaded;
@@ -252,4 +252,21 @@ fn a_disk_that_disappears_is_replaced_by_its_restore_point() {
             (is_replaced, is_replaced)
         );
     }
+}
+
+/// The Docker runtime reports a stop as saved, although it takes no checkpoint.
+#[test]
+fn the_archive_that_a_sandbox_started_from_is_not_its_final_disk() {
+    let restore =
+        RegionCommand::RestoreSandbox { sandbox_id: sandbox_id(1), placement: at(3, 2), now_ms: NOW_MS };
+    let mut world = with(World::with_nodes(3).archived(1, 1), restore);
+    world.accept(world.report(1, Phase::Running));
+    world.accept(world.set_desired(1, Desired::Stopped));
+    world.accept(world.report(1, Phase::Stopped));
+
+    assert_eq!(world.record(1).backup_gap(), Some(BackupGap::NoCheckpoint));
+    let losses: Vec<Loss> = world.state.losses(&nodes(&[3])).map(|(.., loss)| loss).collect();
+    assert!(matches!(losses[..], [Loss::RecentChanges { .. }]), "{losses:?}");
+    let world = world.health(3, NodeHealth::Down);
+    assert_eq!(world.state.disk_without_owner(world.record(1)), None);
 }
