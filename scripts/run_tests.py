@@ -46,7 +46,7 @@ BUSIEST = "atoll-node/e2e embedded"
 
 IN_NEW_NETWORK = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
 SUMMARY = re.compile(r"^test result: \w+\. (\d+) passed; (\d+) failed;", re.MULTILINE)
-# With one thread, the harnesses print this when a test starts, and the result later. Otherwise they print both together.
+# With one thread, a harness prints this when a test starts, and the result later. Otherwise it prints both together.
 TEST_LINE = re.compile(r"^test (\S+)(?: - should panic)? +\.\.\. ", re.MULTILINE)
 TEST_RESULT = re.compile(r"^(ok|FAILED)$", re.MULTILINE)
 
