@@ -1,8 +1,8 @@
 //! A leader's record of its contact with each peer. It determines the time since the last quorum, which limits
 //! leases, and which peers need a keepalive.
 //!
-//! openraft handles no message while it waits for the disk. It then sends and answers no heartbeats, and does not
-//! update its own measure of that time. Keepalives bypass openraft, so a slow disk causes no election. They end
+//! openraft handles no message while it waits for the disk. Its heartbeats and responses then stop, as does
+//! its own measure of that time. Keepalives bypass openraft, so a slow disk causes no election. They end
 //! [`STALL_MAX`] after the peer's last response to an append, so a node whose disk hangs still loses its role.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -51,7 +51,7 @@ impl Pacer {
     ) -> Pacer {
         // This is the interval that openraft would use.
         let interval_ms = (timings.heartbeat_ms * 3 / 2).max(1);
-        // Node leases ignore the additional delay, which is safe only as long as no other leader can be elected.
+        // Node leases ignore one interval of silence, which is safe only as long as no other leader can be elected.
         let idle_ms = interval_ms.next_multiple_of(IDLE_STEP_MS).min(timings.election_max_ms);
         let (interval, now) = (Duration::from_millis(interval_ms), Instant::now());
         let idle_interval = Duration::from_millis(idle_ms).max(interval);
@@ -86,6 +86,11 @@ impl Pacer {
     /// Returns how much later than usual the next heartbeat may be sent, if the group is idle.
     pub fn heartbeat_delay(&self) -> Option<Duration> {
         self.state().is_idle.then(|| self.idle_interval - self.interval)
+    }
+
+    /// Returns the time between two heartbeats in the current mode.
+    pub fn current_interval(&self) -> Duration {
+        if self.state().is_idle { self.idle_interval } else { self.interval }
     }
 
     /// Tracks an append to a voter.

@@ -80,7 +80,7 @@ pub struct View {
     pub last_applied: Option<u64>,
     /// The match index of each member. Empty unless this replica is the leader.
     pub matched: BTreeMap<NodeId, Option<u64>>,
-    /// Time since a quorum last acknowledged the leader, without the heartbeat delay of an idle group. `None` on
+    /// Time since a quorum last acknowledged the leader, beyond the usual gap between heartbeats. `None` on
     /// other replicas and before the first acknowledgement.
     pub quorum_silent_for: Option<Duration>,
     /// The fatal error that stopped the replica.
@@ -267,7 +267,7 @@ impl Replica {
     pub fn quorum_silent_for(&self) -> Option<Duration> {
         let now = Instant::now();
         let silent_for = now - self.network.quorum_at(now)?;
-        Some(silent_for.saturating_sub(self.pacer.heartbeat_delay().unwrap_or_default()))
+        Some(silent_for.saturating_sub(self.pacer.current_interval()))
     }
 
     /// Returns when this replica last heard from its leader or, if it is the leader, from a quorum.
