@@ -62,6 +62,14 @@ impl<S: Replicated> Group<S> {
         wire::decode(&committed.outcome.0).map_err(|error| self.codec_error(&error))
     }
 
+    /// Like [`Group::propose`]. If this succeeds, none of this node's earlier proposals can be applied later, even one
+    /// that has failed and is still in transit.
+    pub async fn propose_barrier(&self, command: S::Command) -> Result<S::Outcome, GroupError> {
+        // A proposal expires only those that are older than every pending one.
+        self.proposer.wait_for_earlier_proposals().await;
+        self.propose(command).await
+    }
+
     /// Like [`Group::propose`], but does not wait for a slow disk, and discards the command if it is still queued. Use
     /// this for decisions that depend on heartbeats or activity, which soon become outdated.
     pub async fn propose_promptly(&self, command: S::Command) -> Result<S::Outcome, GroupError> {

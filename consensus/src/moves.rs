@@ -125,7 +125,7 @@ impl MovePlan {
 /// Returns a command without an effect, which the owner commits before it resumes the members of a failed move.
 ///
 /// A proposal that has timed out may still be committed, even after a linearizable read. The members would then lose the
-/// changes made since they resumed. It cannot follow a later proposal, which also expires it if it is still in transit.
+/// changes made since they resumed. Commit this command with [`crate::RegionGroup::propose_barrier`].
 pub fn barrier() -> RegionCommand {
     RegionCommand::ExpireTokens { now_ms: 0 }
 }

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::controllers::{Leader, Leadership};
 use crate::group::GroupError;
@@ -164,6 +164,14 @@ impl Proposer {
             Proposal { version: Proposal::VERSION, id, command: Bytes(command.clone()) }
         })
         .await
+    }
+
+    /// Waits until no proposal that began before this call is pending. Each of them has a deadline.
+    pub async fn wait_for_earlier_proposals(&self) {
+        let marker = SequenceGuard::new(&self.numbers);
+        while marker.done_below() < marker.number {
+            sleep(RETRY_DELAY).await;
+        }
     }
 
     /// Returns the index that the local replica must apply before a linearizable read.

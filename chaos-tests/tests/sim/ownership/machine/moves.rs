@@ -65,7 +65,7 @@ impl Process {
     }
 
     async fn resume_unmoved(&self, plan: &MovePlan) {
-        while self.region.propose(barrier()).await.is_err() {
+        while self.region.propose_barrier(barrier()).await.is_err() {
             sleep(TICK_INTERVAL).await;
         }
         self.machine.wait_while_stopped().await;
