@@ -57,6 +57,12 @@ impl Grant {
     }
 }
 
+/// Returns whether this node leads the region and may act on missing heartbeats. An isolated leader misses those of all
+/// other nodes, and its decisions could reach the next leader when the partition ends.
+pub fn leads_with_quorum(region: &RegionGroup) -> bool {
+    Grant::issue(region).is_some_and(Grant::has_recent_quorum)
+}
+
 /// Tracks the expiry of a node's lease. All times are on a local clock that keeps running while the machine
 /// is suspended.
 pub struct Grants {

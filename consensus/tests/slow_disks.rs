@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use atoll_api::ids::NodeId;
-use atoll_consensus::lease::Grant;
+use atoll_consensus::lease::{Grant, leads_with_quorum};
 use atoll_consensus::simulation::Simulation;
 use atoll_consensus::state::region::{RegionCommand, RegionOutcome};
 use atoll_consensus::{GroupError, RegionGroup};
@@ -125,7 +125,7 @@ async fn an_isolated_leader_with_a_stalled_disk_extends_no_lease() {
     };
     let (written, ()) = join(write(&simulation, leader), isolated).await;
 
-    assert!(written.is_err());
+    assert!(written.is_err() && !leads_with_quorum(&region(&simulation, leader)));
     let grant = Grant::issue(&region(&simulation, leader)).expect("the replica cannot step down");
     // No other leader can be elected within the election timeout.
     let silent_ms = grant.quorum_silent_ms + simulation.timings.election_max_ms;

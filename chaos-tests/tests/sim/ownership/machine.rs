@@ -15,7 +15,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use atoll_api::ids::{Generation, NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
-use atoll_consensus::lease::{Grant, Grants, LeaseHolder, heartbeat_relays, renew};
+use atoll_consensus::lease::{Grant, Grants, LeaseHolder, heartbeat_relays, leads_with_quorum, renew};
 use atoll_consensus::place::NodeLoadView;
 use atoll_consensus::plan::{Cordoned, Loads, PlanConfig, plan};
 use atoll_consensus::queue::Exclusions;
@@ -439,7 +439,8 @@ impl Process {
         loop {
             sleep(TICK_INTERVAL).await;
             self.machine.wait_while_stopped().await;
-            let Some(leader_since) = self.region.leader_since() else { continue };
+            let leader_since = self.region.leader_since().filter(|_| leads_with_quorum(&self.region));
+            let Some(leader_since) = leader_since else { continue };
             let (loads, now_ms) = (self.loads(), self.machine.now_ms());
             let led_for = leader_since.elapsed().as_millis() as u64;
             let config = PlanConfig {
@@ -450,7 +451,7 @@ impl Process {
                 .region
                 .read(|state| plan(state, &loads, &Cordoned::new(), &Exclusions::default(), now_ms, &config));
             for decision in decisions {
-                if self.region.propose(decision).await.is_err() {
+                if self.region.propose_promptly(decision).await.is_err() {
                     break;
                 }
             }

@@ -15,6 +15,7 @@ use atoll_common::config::Config;
 use atoll_consensus::expiry::plan_expiry;
 use atoll_consensus::feature::COMMAND_VERSION;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
+use atoll_consensus::lease::leads_with_quorum;
 use atoll_consensus::plan::{Cordoned, PlanConfig, plan};
 use atoll_consensus::queue::StartThrottle;
 use atoll_consensus::state::cluster::{ClusterCommand, NodeAddresses, NodeCapacity, OrganizationRecord};
@@ -196,8 +197,9 @@ impl RegionController {
                     _ = tick.tick() => true,
                     () = self.queue_may_advance(&mut changes), if was_applied => false,
                 };
-                let Some(leader_since) = self.region.leader_since() else { continue };
                 changes.mark_unchanged();
+                let leader_since = self.region.leader_since().filter(|_| leads_with_quorum(&self.region));
+                let Some(leader_since) = leader_since else { continue };
                 // Sandboxes that fail over get free capacity before queued ones.
                 was_applied = self.propose_in_order(self.planned_commands(leader_since.elapsed())).await;
                 was_applied &= self.place_queued(&mut throttle).await;
