@@ -9,20 +9,26 @@ use crate::state::region::{Checkpoint, CheckpointFailure, Failover, RegionState,
 
 /// The number of nodes that must have an image for it to survive the loss of any one of them.
 const HOLDERS_MIN: usize = 2;
+/// A region of this size commits nothing without two nodes, so a state in which only one is up is about to change.
+const QUORUM_REGION_SIZE: usize = 3;
 
 /// The nodes of a region that can store a replica now.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LiveNodes(BTreeSet<NodeId>);
+pub struct LiveNodes {
+    up: BTreeSet<NodeId>,
+    /// The number of nodes, including those that are down.
+    region_size: usize,
+}
 
 impl LiveNodes {
     pub fn can_replicate(&self) -> bool {
-        self.0.len() >= HOLDERS_MIN
+        self.up.len() >= HOLDERS_MIN || self.region_size >= QUORUM_REGION_SIZE
     }
 
     /// Returns whether an image on these nodes survives the loss of any one node. One copy is enough in a region
     /// that cannot replicate.
     pub fn is_redundant(&self, holders: &BTreeSet<NodeId>) -> bool {
-        !self.can_replicate() || self.0.intersection(holders).count() >= HOLDERS_MIN
+        !self.can_replicate() || self.up.intersection(holders).count() >= HOLDERS_MIN
     }
 
     /// Returns whether a restore point counts as saved. Unlike snapshots and named checkpoints, a restore point may
@@ -148,9 +154,11 @@ impl RegionState {
     /// Returns the nodes that are up. `is_member` excludes a node that has left the cluster, which the region learns
     /// only when the node's heartbeats end.
     pub fn live_nodes(&self, is_member: impl Fn(&NodeId) -> bool) -> LiveNodes {
-        LiveNodes(
-            self.nodes.keys().copied().filter(|node_id| self.is_up(node_id) && is_member(node_id)).collect(),
-        )
+        let members = self.nodes.keys().copied().filter(|node_id| is_member(node_id));
+        LiveNodes {
+            up: members.clone().filter(|node_id| self.is_up(node_id)).collect(),
+            region_size: members.filter(|node_id| !self.is_given_up(node_id)).count(),
+        }
     }
 
     /// Returns the volumes that an operation must save together with the sandbox: those that it can write to.
@@ -166,6 +174,12 @@ impl RegionState {
     pub fn save_need(&self, record: &SandboxRecord) -> SaveNeed {
         match record.phase {
             _ if !record.takes_checkpoints() => SaveNeed::Unsupported,
+            // A sandbox can write to a volume before the region has recorded that the volume is mounted again.
+            Phase::Pending
+                if record.is_volume() && record.has_node() && self.is_up(&record.placement.node_id) =>
+            {
+                SaveNeed::Checkpoint
+            }
             Phase::Archived | Phase::Pending => SaveNeed::Nothing,
             _ if record.is_disk_awaited() => SaveNeed::Nothing,
             Phase::Lost if record.desired == Desired::Running => SaveNeed::NodeLost,

@@ -62,11 +62,13 @@ fn removed(world: World) -> World {
 fn an_image_needs_two_live_holders_unless_the_region_cannot_replicate() {
     // Each row has the region's size, its nodes that are down, those that have left, and the holders.
     type Case = (u64, &'static [u64], &'static [u64], &'static [u64], bool);
-    let table: [Case; 7] = [
+    let table: [Case; 9] = [
         (3, &[], &[], &[1, 2], true),
         (3, &[], &[], &[1], false),
         (3, &[2], &[], &[1, 2], false),
         (3, &[], &[2], &[1, 2], false),
+        (3, &[2, 3], &[], &[1], false),
+        (3, &[2], &[3], &[1], true),
         (2, &[2], &[], &[1], true),
         (2, &[], &[2], &[1], true),
         (1, &[], &[], &[1], true),
@@ -83,6 +85,11 @@ fn an_image_needs_two_live_holders_unless_the_region_cannot_replicate() {
 fn a_save_needs_the_owner_unless_the_restore_point_is_final() {
     let table = [
         ("pending", World::with_nodes(3).pending(1, 1), SaveNeed::Nothing),
+        (
+            "a pending volume",
+            with(World::with_nodes(3), create(1, volumes::volume(1, 1))),
+            SaveNeed::Checkpoint,
+        ),
         ("running", running(), SaveNeed::Checkpoint),
         ("stopped", saved(), SaveNeed::Checkpoint),
         ("archived", World::with_nodes(3).archived(1, 1), SaveNeed::Nothing),
