@@ -230,6 +230,8 @@ def images(box) -> None:
     with tempfile.TemporaryDirectory() as folder:
         with open(os.path.join(folder, "Containerfile"), "w") as file:
             file.write("FROM atoll-base\nCOPY given /given\n")
+            # A build that nobody waits for is cancelled after 20 seconds.
+            file.write("RUN sleep 25\n" if mode == "sync" else "")
         with open(os.path.join(folder, "given"), "w") as file:
             file.write(f"given by {mode}")
         of_folder = two.images.build_from_context(folder, dockerfile="Containerfile")

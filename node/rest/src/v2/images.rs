@@ -6,8 +6,10 @@ use atoll_api_rest::Timestamp;
 use atoll_consensus::state::cluster::{Listing, SnapshotRecord, SnapshotSource, SnapshotState};
 use atoll_ops::builds::{build_name, is_build};
 use atoll_ops::{BuildSpec, NewSnapshot, OpError, catalogue as ops};
+use atoll_store::build_logs::LogReadMode;
 use axum::Json;
 use axum::extract::State;
+use futures_util::{StreamExt, stream};
 use http::StatusCode;
 use serde_json::json;
 use tokio::time::Instant;
@@ -253,13 +255,20 @@ pub(super) async fn when_ready(
     let timeout_ms =
         queries.number("timeout_ms", 0..=TIMEOUT_MS_MAX)?.unwrap_or(TIMEOUT_MS_MAX).unsigned_abs();
     let deadline = Instant::now() + Duration::from_millis(timeout_ms).min(MAX_LONG_POLL);
+    let mut log = None;
     loop {
         let (name, record) = find(requester, id_or_name.clone()).await?;
         let is_final = !matches!(status(&record.state), "pending" | "building");
         if !waits || is_final || Instant::now() >= deadline || state.shutdown.is_cancelled() {
             return Ok((name, record));
         }
-        tokio::time::sleep_until(deadline.min(Instant::now() + POLL_INTERVAL)).await;
+        // An anonymous build is cancelled unless a sandbox or a reader of its log waits for it.
+        let log = log.get_or_insert_with(|| match is_build(&name) {
+            true => state.build_logs.read(record.key(&name), LogReadMode::Follow).fuse(),
+            false => stream::empty().boxed().fuse(),
+        });
+        let next_poll = tokio::time::sleep_until(deadline.min(Instant::now() + POLL_INTERVAL));
+        log.by_ref().chain(stream::pending()).take_until(next_poll).count().await;
     }
 }
 
