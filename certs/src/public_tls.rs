@@ -10,10 +10,11 @@ use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use atoll_api::ids::ParseIdError;
+use parking_lot::RwLock;
 use rustls::ServerConfig;
 use rustls::client::verify_server_name;
 use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
@@ -223,20 +224,20 @@ impl PublicCertificates {
     /// Replaces the fallback certificate. On error, the current certificate stays in use.
     pub fn replace(&self, fallback: PublicCertificate) -> Result<(), TlsError> {
         let certified = fallback.certified()?;
-        *self.fallback.write().unwrap_or_else(PoisonError::into_inner) = certified;
+        *self.fallback.write() = certified;
         Ok(())
     }
 
     /// Sets the publicly trusted certificate, which overrides the fallback for the names it covers.
     pub fn set_trusted(&self, certificate: PublicCertificate) -> Result<(), TlsError> {
         let trusted = Trusted { certified: certificate.certified()?, certificate };
-        *self.trusted.write().unwrap_or_else(PoisonError::into_inner) = Some(trusted);
+        *self.trusted.write() = Some(trusted);
         Ok(())
     }
 
     /// Sets the certificate of a custom domain, or removes it if `certificate` is `None`.
     pub fn set_for_domain(&self, name: &str, certificate: Option<Arc<CertifiedKey>>) {
-        let mut custom_domains = self.custom_domains.write().unwrap_or_else(PoisonError::into_inner);
+        let mut custom_domains = self.custom_domains.write();
         match certificate {
             Some(certificate) => custom_domains.insert(name.to_owned(), certificate),
             None => custom_domains.remove(name),
@@ -254,21 +255,21 @@ impl PublicCertificates {
             // Skip validation, because rustls refuses to parse a certificate with the ACME extension.
             challenges.insert(name.clone(), Arc::new(CertifiedKey::new(vec![certificate], key)));
         }
-        *self.challenges.write().unwrap_or_else(PoisonError::into_inner) = challenges;
+        *self.challenges.write() = challenges;
         Ok(())
     }
 
     /// Returns the expiry time of the publicly trusted certificate.
     pub fn trusted_until(&self) -> Option<SystemTime> {
-        let trusted = self.trusted.read().unwrap_or_else(PoisonError::into_inner);
+        let trusted = self.trusted.read();
         trusted.as_ref().and_then(|trusted| trusted.certificate.expires_at())
     }
 
     fn trusted_for(&self, host: &str) -> Option<Arc<CertifiedKey>> {
-        if let Some(custom) = self.custom_domains.read().unwrap_or_else(PoisonError::into_inner).get(host) {
+        if let Some(custom) = self.custom_domains.read().get(host) {
             return Some(custom.clone());
         }
-        let trusted = self.trusted.read().unwrap_or_else(PoisonError::into_inner);
+        let trusted = self.trusted.read();
         let trusted = trusted.as_ref().filter(|trusted| trusted.certificate.covers(host))?;
         Some(trusted.certified.clone())
     }
@@ -277,11 +278,11 @@ impl PublicCertificates {
 impl ResolvesServerCert for PublicCertificates {
     fn resolve(&self, client_hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         if client_hello.alpn().is_some_and(|offered| offered.eq([ACME_PROTOCOL])) {
-            let challenges = self.challenges.read().unwrap_or_else(PoisonError::into_inner);
+            let challenges = self.challenges.read();
             return challenges.get(client_hello.server_name()?).cloned();
         }
         let trusted = client_hello.server_name().and_then(|host| self.trusted_for(host));
-        Some(trusted.unwrap_or_else(|| self.fallback.read().unwrap_or_else(PoisonError::into_inner).clone()))
+        Some(trusted.unwrap_or_else(|| self.fallback.read().clone()))
     }
 }
 

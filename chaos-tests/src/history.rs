@@ -5,8 +5,9 @@ pub mod checker;
 pub mod containers;
 
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// A client request and its outcome. Sandboxes are identified by name, because a create that gets no response
 /// yields no ID. Names are never reused.
@@ -75,16 +76,16 @@ impl Recorder {
     ) {
         let ended_at = self.now();
         let call = Call { node, sandbox: sandbox.to_owned(), operation, started_at, ended_at, outcome };
-        self.calls.lock().unwrap_or_else(PoisonError::into_inner).push(call);
+        self.calls.lock().push(call);
     }
 
     pub fn calls(&self) -> Vec<Call> {
-        self.calls.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.calls.lock().clone()
     }
 
     /// Returns the time by which `count` writes that started after `after` had been acknowledged.
     pub fn acknowledged_after(&self, after: Duration, count: usize) -> Option<Duration> {
-        let calls = self.calls.lock().unwrap_or_else(PoisonError::into_inner);
+        let calls = self.calls.lock();
         let acknowledged =
             calls.iter().filter(|call| call.outcome == Outcome::Acknowledged && call.started_at > after);
         let mut ends: Vec<Duration> = acknowledged.map(|call| call.ended_at).collect();

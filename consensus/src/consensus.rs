@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -12,6 +12,7 @@ use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::{GroupName, StreamHeader};
 use futures_util::future::BoxFuture;
+use parking_lot::RwLock;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -191,7 +192,7 @@ impl Consensus {
         let opened = self.node.host.open_group(&group).await?;
         let desired = RegionNodes { cluster: self.cluster(), region: region.clone() };
         self.node.host.spawn_membership_controller(&opened, desired);
-        self.node.regions.write().unwrap_or_else(PoisonError::into_inner).insert(region.clone(), opened);
+        self.node.regions.write().insert(region.clone(), opened);
         Ok(())
     }
 
@@ -208,7 +209,7 @@ impl Consensus {
 
     /// Returns the region's group if this node hosts it.
     pub fn region(&self, region: &RegionName) -> Option<RegionGroup> {
-        self.node.regions.read().unwrap_or_else(PoisonError::into_inner).get(region).cloned()
+        self.node.regions.read().get(region).cloned()
     }
 
     /// Serves a peer's `Raft`, `RaftSnapshot` or `Propose` stream until it closes.
@@ -271,7 +272,7 @@ impl Consensus {
     }
 
     pub fn statuses(&self) -> Vec<GroupStatus> {
-        let regions = self.node.regions.read().unwrap_or_else(PoisonError::into_inner);
+        let regions = self.node.regions.read();
         std::iter::once(self.node.cluster.status()).chain(regions.values().map(Group::status)).collect()
     }
 
@@ -289,8 +290,7 @@ impl Consensus {
     pub async fn shutdown(&self) {
         let host = &self.node.host;
         host.cancelled.cancel();
-        let regions: Vec<RegionGroup> =
-            self.node.regions.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect();
+        let regions: Vec<RegionGroup> = self.node.regions.read().values().cloned().collect();
         for region in regions {
             region.proposer().replica().shutdown().await;
         }

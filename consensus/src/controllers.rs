@@ -2,10 +2,11 @@
 //! everything from the replica's current view, so a leader change needs no handover.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::ids::NodeId;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -31,11 +32,11 @@ pub struct LeaderTerm(Arc<Mutex<Option<(u64, Instant)>>>);
 
 impl LeaderTerm {
     pub fn since(&self) -> Option<Instant> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).map(|(_, since)| since)
+        self.0.lock().map(|(_, since)| since)
     }
 
     fn update(&self, view: &View, now: Instant) {
-        let mut leader_term = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut leader_term = self.0.lock();
         *leader_term = match *leader_term {
             _ if !view.is_leader => None,
             Some((term, since)) if term == view.term => Some((term, since)),
@@ -63,7 +64,7 @@ pub struct Leader {
 
 impl Leadership {
     pub fn current(&self) -> Leader {
-        *self.current.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.current.lock()
     }
 
     /// Waits until the leader differs from `before`.
@@ -84,8 +85,7 @@ impl Leadership {
             term: view.term,
             stopped: view.fatal_error.is_some(),
         };
-        let before =
-            std::mem::replace(&mut *self.current.lock().unwrap_or_else(PoisonError::into_inner), now);
+        let before = std::mem::replace(&mut *self.current.lock(), now);
         if before != now {
             self.changed.notify_waiters();
         }

@@ -11,10 +11,10 @@
 //! ```
 
 use std::future::Future;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use atoll_api::ids::NodeId;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::group::RegionGroup;
@@ -78,13 +78,13 @@ impl Grants {
     pub fn record(&self, grant: Grant, sent_at: Duration) {
         let expires_at =
             (sent_at + self.fence_after).saturating_sub(Duration::from_millis(grant.quorum_silent_ms));
-        let mut current = self.expires_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.expires_at.lock();
         *current = expires_at.max(*current);
     }
 
     /// Returns the remaining lease time, or `None` if the lease has expired.
     pub fn remaining(&self, now: Duration) -> Option<Duration> {
-        let expires_at = *self.expires_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let expires_at = *self.expires_at.lock();
         expires_at.checked_sub(now).filter(|remaining| !remaining.is_zero())
     }
 }

@@ -9,12 +9,13 @@
 
 use std::collections::BTreeSet;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::ids::NodeId;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::stream::StreamError;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
@@ -514,5 +515,5 @@ impl Drop for SequenceGuard<'_> {
 }
 
 fn locked(numbers: &Mutex<SequenceNumbers>) -> MutexGuard<'_, SequenceNumbers> {
-    numbers.lock().unwrap_or_else(PoisonError::into_inner)
+    numbers.lock()
 }

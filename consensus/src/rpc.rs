@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::ids::NodeId;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::{Link, LinkError};
 use atoll_mesh::stream::{StreamError, StreamHeader, read_message, write_message};
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::AsyncWriteExt;
@@ -50,7 +51,7 @@ impl RpcClient {
 
     /// Closes the pooled streams to all other peers, so that the mesh can close unused connections.
     pub fn retain_peers(&self, peers: &[NodeId]) {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner).retain(|peer, _| peers.contains(peer));
+        self.idle.lock().retain(|peer, _| peers.contains(peer));
     }
 
     async fn call_on<Q: Serialize, A: DeserializeOwned>(
@@ -66,11 +67,11 @@ impl RpcClient {
     }
 
     fn take_idle(&self, peer: NodeId) -> Option<ByteStream> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner).get_mut(&peer)?.pop()
+        self.idle.lock().get_mut(&peer)?.pop()
     }
 
     fn return_to_pool(&self, peer: NodeId, stream: ByteStream) {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         let streams = idle.entry(peer).or_default();
         if streams.len() < IDLE_STREAMS_MAX {
             streams.push(stream);

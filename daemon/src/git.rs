@@ -25,9 +25,10 @@ pub use sync::{pull, push};
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tracing::Instrument;
 
@@ -89,8 +90,8 @@ impl Operations {
         is_free.then(|| Claim { operations: self.clone(), target: target.to_owned() })
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, HashSet<PathBuf>> {
-        self.cloning.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, HashSet<PathBuf>> {
+        self.cloning.lock()
     }
 }
 

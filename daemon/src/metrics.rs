@@ -5,11 +5,12 @@
 
 use std::cell::LazyCell;
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::Json;
 use axum::extract::{RawQuery, State};
+use parking_lot::Mutex;
 use serde::Serialize;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -95,7 +96,7 @@ struct Sample {
 impl Sampler {
     /// Returns CPU usage since the last sample. `used` is cumulative CPU time, and `limit` is in CPUs.
     fn used_pct(&self, now: Instant, used: Duration, limit: f64) -> f64 {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.lock();
         let used_pct = match *last {
             None => 0.0,
             Some(sample) if now - sample.at < WINDOW_MIN => return sample.used_pct,
@@ -125,7 +126,7 @@ pub async fn show(
     State(daemon): State<Arc<Daemon>>,
     RawQuery(query): RawQuery,
 ) -> Result<Json<Report>, ApiError> {
-    let history = || daemon.metrics.history.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let history = || daemon.metrics.history.lock().clone();
     let history = (query.as_deref() == Some("history")).then(history);
     Ok(Json(Report { now: current(&daemon)?, history }))
 }
@@ -149,7 +150,7 @@ async fn sample_periodically(daemon: &Daemon) -> std::io::Result<()> {
     loop {
         ticker.tick().await?;
         let Ok(metrics) = measure(&sampler) else { continue };
-        let mut history = daemon.metrics.history.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut history = daemon.metrics.history.lock();
         if history.len() == HISTORY_SAMPLES_MAX {
             history.pop_front();
         }

@@ -14,10 +14,11 @@ mod saved_logs;
 mod supervisor;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use atoll_api::daemon::Identity;
 use atoll_api::services::{DeclaredServices, ServiceSource, ServiceSpec};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use crate::http::identity::Routers;
@@ -144,7 +145,7 @@ impl Services {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 }
 

@@ -2,10 +2,11 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use atoll_certs::sandbox_authority::SandboxAuthority;
+use parking_lot::Mutex;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -67,7 +68,7 @@ impl Tls {
 
     fn leaf(&self, authority: &SandboxAuthority, host: &str) -> io::Result<Arc<CertifiedKey>> {
         let name = (authority.certificate().to_vec(), host.to_owned());
-        let leaves = || self.leaves.lock().unwrap_or_else(PoisonError::into_inner);
+        let leaves = || self.leaves.lock();
         if let Some(leaf) = leaves().get(&name).filter(|leaf| leaf.issued_at.elapsed() < LEAF_TTL) {
             return Ok(leaf.key.clone());
         }

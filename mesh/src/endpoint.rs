@@ -13,13 +13,14 @@ pub(crate) mod unused;
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use atoll_api::ids::NodeId;
 use atoll_certs::identity::NodeIdentity;
 use atoll_certs::tls::{self, TlsError};
+use parking_lot::{Mutex, RwLock};
 use quinn::crypto::rustls::QuicServerConfig;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -204,7 +205,7 @@ impl MeshEndpoint {
         joins: Arc<dyn JoinHandler>,
         cancel: CancellationToken,
     ) {
-        let inbox = lock(&self.shared.local_streams_inbox).take();
+        let inbox = self.shared.local_streams_inbox.lock().take();
         let inbox = inbox.expect("an endpoint is served once");
         accept::serve(&self.shared, inbox, handler, joins, cancel).await;
         self.close().await;
@@ -248,7 +249,7 @@ impl MeshEndpoint {
             "a node keeps its key when it renews its certificate"
         );
         self.shared.endpoint.set_server_config(Some(server_config(&self.shared.config, &identity)?));
-        *self.shared.identity.write().unwrap_or_else(PoisonError::into_inner) = identity;
+        *self.shared.identity.write() = identity;
         Ok(())
     }
 }
@@ -337,11 +338,6 @@ fn not_a_member(node: NodeId) -> String {
 fn close_non_member(connection: &quinn::Connection, node: NodeId) {
     info!(node_id = %node, "closed the connection of a node that is not a member");
     connection.close(CloseCode::NotAMember.into(), not_a_member(node).as_bytes());
-}
-
-/// Locks `mutex`, ignoring poisoning. The guarded tables are consistent after every statement.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn warn_unusable_identity(error: &TlsError) {

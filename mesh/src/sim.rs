@@ -7,11 +7,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use atoll_api::ids::NodeId;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -162,7 +163,7 @@ impl SimNetwork {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.shared.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.state.lock()
     }
 
     fn running_node(&self, node: NodeId) -> Option<RunningNode> {
@@ -412,7 +413,7 @@ mod tests {
                 .await
                 .is_ok_and(|message: String| message == "ping")
             {
-                *self.0.lock().unwrap() += 1;
+                *self.0.lock() += 1;
             }
         }
     }
@@ -427,7 +428,7 @@ mod tests {
         crate::stream::write_message(&mut stream, &"ping").await.unwrap();
         sleep(Duration::from_millis(MAX_DUPLICATE_DELAY_MS) + TIMEOUT).await;
 
-        assert_eq!(*count.0.lock().unwrap(), 2);
+        assert_eq!(*count.0.lock(), 2);
     }
 
     #[tokio::test]

@@ -1,11 +1,12 @@
 //! A cache of the provider's signing keys (JWKS). It is refreshed when a token names an unknown key, and
 //! stale keys stay in use while the provider is unreachable.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, JwkSet, PublicKeyUse};
 use jsonwebtoken::{Algorithm, DecodingKey};
+use parking_lot::{Mutex, MutexGuard};
 use tracing::{info, warn};
 
 use super::LoginError;
@@ -73,7 +74,7 @@ impl Keys {
     }
 
     fn cache(&self) -> MutexGuard<'_, Cache> {
-        self.cache.lock().expect("the lock is not poisoned")
+        self.cache.lock()
     }
 
     async fn fetch(&self) -> Result<Vec<Jwk>, String> {

@@ -1,9 +1,8 @@
 //! Tests against one local server, which acts as the proxy and as every origin.
 
-use std::sync::Mutex;
-
 use axum::extract::Request;
 use axum::response::{IntoResponse, Redirect};
+use parking_lot::Mutex;
 
 use super::*;
 
@@ -37,7 +36,7 @@ impl Server {
         let requests = server.requests.clone();
         let respond = move |request: Request| async move {
             let redirect = request.uri().query().map(Redirect::temporary);
-            requests.lock().unwrap().push(request.map(drop));
+            requests.lock().push(request.map(drop));
             redirect.map(Redirect::into_response).unwrap_or_default()
         };
         tokio::spawn(axum::serve(listener, axum::Router::new().fallback(respond)).into_future());
@@ -62,7 +61,7 @@ impl Server {
         let value = |request: &Request<()>| {
             request.headers().get(name).map_or("", |value| value.to_str().unwrap()).to_owned()
         };
-        self.requests.lock().unwrap().iter().map(value).collect()
+        self.requests.lock().iter().map(value).collect()
     }
 }
 

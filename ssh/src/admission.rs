@@ -2,7 +2,9 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 pub(crate) struct Admission {
     connections_max: usize,
@@ -36,7 +38,7 @@ impl Admission {
 
     pub(crate) fn admit(self: &Arc<Self>, address: IpAddr) -> Result<Permit, LimitReached> {
         let address = address.to_canonical();
-        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.counts.lock();
         if counts.total >= self.connections_max {
             return Err(LimitReached::Node);
         }
@@ -52,7 +54,7 @@ impl Admission {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let mut counts = self.admission.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.admission.counts.lock();
         counts.total -= 1;
         if let Some(count) = counts.by_address.get_mut(&self.address) {
             *count -= 1;
@@ -97,7 +99,7 @@ mod tests {
 
         drop(admission.admit(address(1)).unwrap());
 
-        assert!(admission.counts.lock().unwrap().by_address.is_empty());
+        assert!(admission.counts.lock().by_address.is_empty());
         assert!(admission.admit(address(2)).is_ok());
     }
 

@@ -2,8 +2,9 @@
 //! channel's task in either order, and both need the same channel state.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use russh::ChannelId;
 use tokio_util::sync::CancellationToken;
 
@@ -31,7 +32,7 @@ impl PendingChannels {
 
     /// Returns the channel's shared state. Each side calls this once.
     pub(crate) fn rendezvous(&self, channel: ChannelId) -> ChannelState {
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = self.waiting.lock();
         if let Some(state) = waiting.remove(&channel) {
             return state;
         }

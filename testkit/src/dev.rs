@@ -7,11 +7,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use atoll_faulty_disk::FaultyDisk;
+use parking_lot::{Mutex, MutexGuard};
 use serde::Deserialize;
 
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
@@ -357,7 +357,7 @@ impl DevCluster {
             .stderr(log)
             .spawn()
             .context("restart a runner")?;
-        self.runners.lock().unwrap_or_else(PoisonError::into_inner).push(child);
+        self.runners.lock().push(child);
         Ok(())
     }
 
@@ -394,7 +394,7 @@ impl DevCluster {
     }
 
     fn restarted(&self) -> MutexGuard<'_, Vec<(usize, Child)>> {
-        self.restarted.lock().unwrap_or_else(PoisonError::into_inner)
+        self.restarted.lock()
     }
 }
 
@@ -407,7 +407,7 @@ impl Drop for DevCluster {
         }
         let result = terminate(dev, || {
             reap(restarted);
-            for runner in runners.get_mut().unwrap_or_else(PoisonError::into_inner) {
+            for runner in runners.get_mut() {
                 let _ = runner.try_wait();
             }
         });
@@ -434,7 +434,7 @@ fn faulty_disk(data_dir: &Path) -> Result<FaultyDisk> {
 
 /// Reaps restarted nodes. They are children of this process, so `atoll dev` cannot reap them.
 fn reap(restarted: &Mutex<Vec<(usize, Child)>>) {
-    for (_, child) in restarted.lock().unwrap_or_else(PoisonError::into_inner).iter_mut() {
+    for (_, child) in restarted.lock().iter_mut() {
         let _ = child.try_wait();
     }
 }

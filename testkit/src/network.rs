@@ -4,10 +4,10 @@
 use std::io::Write;
 use std::panic::resume_unwind;
 use std::process::{Command, Stdio};
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 
 use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
 use rustix::mount::{MountPropagationFlags, mount_change};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
@@ -60,7 +60,7 @@ impl Links {
     }
 
     fn change(&self, cluster: &DevCluster, change: impl FnOnce(&mut Vec<Link>)) -> Result<()> {
-        let mut cut = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cut = self.0.lock();
         change(&mut cut);
         let port = |index: usize| cluster.node(index).mesh.rsplit_once(':').map_or("", |(_, port)| port);
         let mut ports: Vec<String> =

@@ -2,11 +2,12 @@
 //! an instance's last timestamp must precede the start of the next instance.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use atoll_testkit::host_sandboxes;
+use parking_lot::Mutex;
 use reqwest::Method;
 use tokio::task::JoinSet;
 
@@ -76,7 +77,7 @@ impl Canaries {
     }
 
     fn newest(&self, sandbox_id: &str) -> Option<Instance> {
-        let instances = self.instances.lock().unwrap_or_else(PoisonError::into_inner);
+        let instances = self.instances.lock();
         let newest = instances.iter().rfind(|((id, _), _)| id == sandbox_id);
         newest.map(|(_, instance)| *instance)
     }
@@ -104,7 +105,7 @@ impl Canaries {
                 self.saved
             );
         }
-        let instances = self.instances.lock().unwrap_or_else(PoisonError::into_inner);
+        let instances = self.instances.lock();
         for (old, new) in instances.iter().zip(instances.iter().skip(1)) {
             let ((id, _), (same_id, _)) = (old.0, new.0);
             ensure!(
@@ -124,7 +125,7 @@ async fn watch_instances(world: Arc<World>, sandboxes: Vec<Sandbox>, instances: 
                     continue;
                 }
                 let Ok(started_at) = host_sandboxes::start_time(&dir) else { continue };
-                let mut instances = instances.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut instances = instances.lock();
                 let instance = instances
                     .entry((id, generation))
                     .or_insert(Instance { started_at, last_heartbeat: None });

@@ -1,8 +1,8 @@
 //! The cluster under test, an API client for it, and the recorded history.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -12,6 +12,7 @@ use atoll_chaos_tests::history::{Operation, Outcome, Recorder};
 use atoll_testkit::dev::DevCluster;
 use atoll_testkit::host_sandboxes;
 use atoll_testkit::network::Links;
+use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use reqwest::Method;
@@ -444,7 +445,7 @@ impl World {
             for name in self.names() {
                 found.extend(self.read_with_retry(0, &name).await.ok()?);
             }
-            last.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&found);
+            last.lock().clone_from(&found);
             // A create that coincides with a full disk fails visibly, and the user must start the sandbox again.
             for sandbox in found.iter().filter(|sandbox| {
                 sandbox.state == "error" && sandbox.error_reason.contains("the disk is full")
@@ -507,5 +508,5 @@ pub async fn eventually<T, F: Future<Output = Option<T>>>(
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }

@@ -1,7 +1,7 @@
 //! Clients that create, label, move and delete a few sandboxes through any node, and read them.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::ids::{Generation, NodeId, OrganizationId, SandboxId};
@@ -10,6 +10,7 @@ use atoll_api::tokens::TokenHash;
 use atoll_consensus::RegionGroup;
 use atoll_consensus::simulation::Simulation;
 use atoll_consensus::state::region::{Intervals, NewSandbox, RegionCommand};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
@@ -29,11 +30,11 @@ impl Endpoints {
             .running_nodes()
             .into_iter()
             .filter_map(|node| Some((node, simulation.node(node).region(&region)?)));
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = open.collect();
+        *self.0.lock() = open.collect();
     }
 
     pub fn get(&self, node: NodeId) -> Option<RegionGroup> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&node).cloned()
+        self.0.lock().get(&node).cloned()
     }
 }
 

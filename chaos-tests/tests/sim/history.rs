@@ -1,10 +1,11 @@
 //! Records client requests and their outcomes in order.
 
 use std::fmt::Write;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_consensus::state::region::{RegionCommand, RegionOutcome, SandboxRecord};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 #[derive(Debug, Clone)]
@@ -69,11 +70,11 @@ impl Recorder {
         let now = self.log(&format!("{}@{} receives {outcome:?}", call.client, call.node));
         call.ended_at = if outcome == Outcome::Unknown { u64::MAX } else { now };
         call.outcome = outcome;
-        self.record.lock().unwrap_or_else(PoisonError::into_inner).history.calls.push(call);
+        self.record.lock().history.calls.push(call);
     }
 
     pub fn log(&self, message: &str) -> u64 {
-        let mut record = self.record.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut record = self.record.lock();
         record.clock += 1;
         let (clock, at_ms) = (record.clock, self.start.elapsed().as_millis());
         writeln!(record.history.lines, "{clock} {at_ms}ms {message}")
@@ -82,7 +83,7 @@ impl Recorder {
     }
 
     pub fn finish(self) -> History {
-        std::mem::take(&mut self.record.lock().unwrap_or_else(PoisonError::into_inner).history)
+        std::mem::take(&mut self.record.lock().history)
     }
 }
 

@@ -15,10 +15,11 @@
 use std::io;
 use std::ops::{Bound, Range};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
 use anyhow::Context;
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::journal::{Journal, Key};
 use super::memtable::{Memtable, Pairs, decode, encode};
@@ -131,18 +132,18 @@ impl JournaledDisk {
     }
 
     fn sync_state(&self) -> MutexGuard<'_, SyncState> {
-        self.sync_state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.sync_state.lock()
     }
 }
 
 impl Shared {
     // Poisoning is ignored: a change interrupted by a panic is not in the journal, so a restart discards it.
     fn memory(&self) -> RwLockReadGuard<'_, Memory> {
-        self.memory.read().unwrap_or_else(PoisonError::into_inner)
+        self.memory.read()
     }
 
     fn memory_mut(&self) -> RwLockWriteGuard<'_, Memory> {
-        self.memory.write().unwrap_or_else(PoisonError::into_inner)
+        self.memory.write()
     }
 
     /// Writes the memtable to sled and syncs it.

@@ -1,8 +1,8 @@
 //! The response time of a simulated disk.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 use crate::raft::random;
@@ -21,13 +21,13 @@ impl SimulatedLatency {
 
     /// Makes the calls that begin within `duration` wait until it is over.
     pub fn stall(&self, duration: Duration) {
-        *self.stalled_until.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now() + duration;
+        *self.stalled_until.lock() = Instant::now() + duration;
     }
 
     pub(super) async fn wait(&self) {
         let extra =
             if self.jitter.is_zero() { self.jitter } else { self.jitter * (random() % 100) as u32 / 100 };
-        let stalled_until = *self.stalled_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let stalled_until = *self.stalled_until.lock();
         sleep_until(stalled_until.max(Instant::now()) + self.base + extra).await;
     }
 }

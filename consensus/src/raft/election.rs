@@ -6,12 +6,13 @@
 //!   predecessor had time to win;
 //! - when it rejects a candidate with a shorter log, because that candidate cannot win.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use openraft::raft::{VoteRequest, VoteResponse};
 use openraft::{EmptyNode, Raft, RaftMetrics, ServerState};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
@@ -189,7 +190,7 @@ impl ElectionTrigger {
     }
 
     fn state(&self) -> MutexGuard<'_, ElectionState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn start_campaign(self: &Arc<Self>, stale_candidate: Option<u64>) {

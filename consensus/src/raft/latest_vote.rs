@@ -1,6 +1,8 @@
 //! The replica's vote, readable while openraft waits for the disk.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::types::{LeaderId, Vote};
 
@@ -10,11 +12,11 @@ pub struct LatestVote(Arc<Mutex<LeaderId>>);
 
 impl LatestVote {
     pub fn set(&self, vote: &Vote) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = vote.leader_id;
+        *self.0.lock() = vote.leader_id;
     }
 
     /// Returns whether the replica has voted for `leader`, and for no later candidate.
     pub fn is_for(&self, leader: LeaderId) -> bool {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) == leader
+        *self.0.lock() == leader
     }
 }

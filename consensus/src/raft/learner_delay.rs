@@ -2,11 +2,11 @@
 //! messages and syncs, unless its node is waiting for them.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use atoll_api::ids::NodeId;
 use openraft::{EmptyNode, EntryPayload, RaftMetrics};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
@@ -59,7 +59,7 @@ impl LearnerDelay {
     }
 
     fn nodes(&self) -> MutexGuard<'_, BTreeMap<NodeId, Instant>> {
-        self.expedited_until.lock().unwrap_or_else(PoisonError::into_inner)
+        self.expedited_until.lock()
     }
 }
 

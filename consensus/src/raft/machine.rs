@@ -5,12 +5,13 @@
 //! see [`saved_snapshot`].
 
 use std::io;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 
 use atoll_api::wire;
 use futures_util::future::BoxFuture;
 use openraft::storage::RaftStateMachine;
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageIOError};
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
@@ -191,11 +192,11 @@ impl<S: Replicated> Shared<S> {
 
     // Poisoning is ignored: a panic in `apply` stops the replica, and the process exits soon after.
     fn applied(&self) -> RwLockReadGuard<'_, Applied<S>> {
-        self.applied.read().unwrap_or_else(PoisonError::into_inner)
+        self.applied.read()
     }
 
     fn applied_mut(&self) -> RwLockWriteGuard<'_, Applied<S>> {
-        self.applied.write().unwrap_or_else(PoisonError::into_inner)
+        self.applied.write()
     }
 }
 

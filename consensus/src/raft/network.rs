@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use atoll_api::ids::NodeId;
@@ -19,6 +19,7 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
 };
 use openraft::{AnyError, OptionalSend, Raft, RaftMetrics, ServerState};
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
@@ -184,7 +185,7 @@ impl GroupNetwork {
 
 impl Shared {
     fn contacts(&self) -> MutexGuard<'_, Contacts> {
-        self.contacts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.contacts.lock()
     }
 
     async fn send_keepalive(self: Arc<Shared>, leader: LeaderId, peer: u64) {
@@ -353,8 +354,7 @@ impl Peer {
 
     /// Waits for the append in flight, if any. This method is cancel safe.
     async fn finish_append(&mut self) -> Option<(LogId, Result<RaftResponse, LinkError>)> {
-        let response =
-            self.in_flight.as_mut()?.response.get_mut().unwrap_or_else(PoisonError::into_inner).await;
+        let response = self.in_flight.as_mut()?.response.get_mut().await;
         Some((self.in_flight.take()?.last, response))
     }
 

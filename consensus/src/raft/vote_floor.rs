@@ -3,7 +3,9 @@
 //! A leader may have counted the lost entries towards a quorum. Until its log has caught up, the replica therefore
 //! votes as if it still had them. It also starts no election, because its log and its membership are outdated.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::types::LogId;
 
@@ -30,6 +32,6 @@ impl VoteFloor {
     }
 
     fn locked(&self) -> MutexGuard<'_, Option<LogId>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

@@ -1,7 +1,8 @@
 //! A ring buffer with a program's most recent output.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 const BYTES_MAX: usize = 64 * 1024;
 
@@ -12,14 +13,14 @@ pub struct Log {
 
 impl Log {
     pub fn push(&self, bytes: &[u8]) {
-        let mut buffer = self.bytes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut buffer = self.bytes.lock();
         buffer.extend(&bytes[bytes.len().saturating_sub(BYTES_MAX)..]);
         let excess = buffer.len().saturating_sub(BYTES_MAX);
         buffer.drain(..excess);
     }
 
     pub fn text(&self) -> String {
-        let mut buffer = self.bytes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut buffer = self.bytes.lock();
         String::from_utf8_lossy(buffer.make_contiguous()).into_owned()
     }
 

@@ -3,9 +3,10 @@
 //! A program that others depend on is not restarted here, because its dependents must be stopped first and
 //! started after it (see `session`).
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::process::{Pid, Signal};
 use tokio::task::AbortHandle;
 
@@ -160,5 +161,5 @@ async fn capture_output(running: Running, output: &Log, errors: &Log) -> i32 {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }

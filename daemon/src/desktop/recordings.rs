@@ -8,9 +8,10 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::process::{Pid, Signal};
 use serde::Serialize;
 use time::OffsetDateTime;
@@ -219,13 +220,13 @@ impl Recordings {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Entry>>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock()
     }
 }
 
 impl Entry {
     fn ended(&self) -> Option<Ended> {
-        *self.ended.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.ended.lock()
     }
 
     fn is_active(&self) -> bool {
@@ -305,7 +306,7 @@ async fn watch(running: Running, entry: Arc<Entry>) {
     // After SIGINT, ffmpeg finalizes the file and exits with code 255.
     let is_complete = matches!(exit.exited().await, Exit::Code(0 | 255));
     let ended = Ended { at: OffsetDateTime::now_utc(), is_complete };
-    *entry.ended.lock().unwrap_or_else(PoisonError::into_inner) = Some(ended);
+    *entry.ended.lock() = Some(ended);
 }
 
 async fn create_output_dir(daemon: &Daemon) -> Result<PathBuf, RecordingError> {

@@ -6,12 +6,13 @@
 use std::collections::VecDeque;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, header};
 use base64::prelude::{BASE64_STANDARD, Engine};
+use parking_lot::Mutex;
 
 use super::Reply;
 use super::sudo::may_act_as_root;
@@ -123,7 +124,7 @@ pub struct WorkerCache(Mutex<VecDeque<(Account, Workers)>>);
 
 impl WorkerCache {
     fn get(&self, account: &Account) -> io::Result<Workers> {
-        let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.0.lock();
         if let Some((_, workers)) = cache.iter().find(|(cached, _)| cached == account) {
             return Ok(workers.clone());
         }

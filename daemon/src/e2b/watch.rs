@@ -3,13 +3,14 @@
 use std::collections::HashMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
 use axum::response::Response;
 use futures_util::stream::{StreamExt, TryStreamExt, iter, try_unfold};
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot};
@@ -155,7 +156,7 @@ pub struct PolledWatchers(Mutex<HashMap<String, mpsc::Sender<Poll>>>);
 
 impl PolledWatchers {
     fn lock(&self) -> MutexGuard<'_, HashMap<String, mpsc::Sender<Poll>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -3,7 +3,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsString;
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::launch::is_variable_too_long;
 use super::shells::Shells;
@@ -65,13 +66,13 @@ impl Environment {
     /// Returns an environment for `account` without the changes from `POST /env`. Those would let a toolbox
     /// client run code as that account, for example through `LD_PRELOAD`.
     pub fn without_updates(&self, account: &Account, shells: &Shells) -> Environment {
-        let sandbox = self.sandbox.lock().unwrap_or_else(PoisonError::into_inner);
+        let sandbox = self.sandbox.lock();
         Environment::for_user(account, shells, &sandbox)
     }
 
     /// Returns the environment for a new process, with `extra` taking precedence.
     pub fn with(&self, extra: &Variables) -> Variables {
-        let mut variables = self.variables.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut variables = self.variables.lock().clone();
         variables.extend(extra.clone());
         if !variables.contains_key(THREADS)
             && let Some(cpus) = metrics::cpus()
@@ -92,8 +93,8 @@ impl Environment {
     /// Applies a change of the sandbox's variables from `before` to `after`. A removed variable reverts to
     /// the image's value, unless the user has changed it.
     pub fn replace_sandbox_variables(&self, before: &Variables, after: &Variables) {
-        self.sandbox.lock().unwrap_or_else(PoisonError::into_inner).clone_from(after);
-        let mut variables = self.variables.lock().unwrap_or_else(PoisonError::into_inner);
+        self.sandbox.lock().clone_from(after);
+        let mut variables = self.variables.lock();
         for (name, value) in before.iter().filter(|(name, _)| !after.contains_key(*name)) {
             if variables.get(name) == Some(value) {
                 match std::env::var(name) {
@@ -108,7 +109,7 @@ impl Environment {
 
     /// Applies a change of the user's account, except to variables that have been overridden.
     pub fn replace_account_variables(&self, before: &Variables, after: Variables) {
-        let mut variables = self.variables.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut variables = self.variables.lock();
         for (name, value) in after {
             if variables.get(&name) == before.get(&name) {
                 variables.insert(name, value);
@@ -118,7 +119,7 @@ impl Environment {
 
     /// Applies an update. Running processes are not affected.
     pub fn update(&self, update: Update) {
-        let mut variables = self.variables.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut variables = self.variables.lock();
         for name in &update.unset {
             variables.remove(name);
         }

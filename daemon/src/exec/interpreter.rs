@@ -25,10 +25,11 @@ mod socket;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::str::FromStr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::Deserialize;
 use time::OffsetDateTime;
 use tokio::sync::{mpsc, watch};
@@ -254,7 +255,7 @@ impl Interpreters {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Context>>> {
-        self.contexts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.contexts.lock()
     }
 }
 

@@ -6,9 +6,10 @@
 //! code in this process may call `wait`, including through tokio's or std's `Child`.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitOptions, wait};
 use tokio::signal::unix::{SignalKind, signal};
@@ -163,8 +164,8 @@ impl Reaper {
         true
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<i32, watch::Sender<Option<Exit>>>> {
-        self.adopted.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, HashMap<i32, watch::Sender<Option<Exit>>>> {
+        self.adopted.lock()
     }
 }
 

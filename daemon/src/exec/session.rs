@@ -21,10 +21,11 @@ mod shell;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::process::{Pid, Signal};
 use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
@@ -144,7 +145,7 @@ impl Sessions {
         let session = self.lock()[ENTRYPOINT].clone();
         let command = Arc::new(Command::running(ENTRYPOINT_COMMAND.into(), text, &self.state_dir, workers)?);
         let running = launcher.start(launch, Input::Empty, Output::Split)?;
-        session.commands.lock().unwrap_or_else(PoisonError::into_inner).push(command.clone());
+        session.commands.lock().push(command.clone());
         // The task exits with the program.
         tokio::spawn(shell::watch_program(running, command));
         Ok(())
@@ -176,7 +177,7 @@ impl Sessions {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Session>>> {
-        self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
+        self.sessions.lock()
     }
 }
 
@@ -186,7 +187,7 @@ impl Session {
     }
 
     pub fn commands(&self) -> Vec<Arc<Command>> {
-        self.commands.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.commands.lock().clone()
     }
 
     pub fn find(&self, command_id: &str) -> Option<Arc<Command>> {
@@ -255,7 +256,7 @@ impl Session {
             (account.uid, account.gid),
             workers,
         )?);
-        let mut commands = self.commands.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut commands = self.commands.lock();
         if commands.len() >= COMMANDS_MAX
             && let Some(oldest) = commands.iter().position(|command| command.exit_code().is_some())
         {

@@ -9,8 +9,8 @@ use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, Mode, OFlags, fallocate, listxattr};
 use rustix::io::Errno;
 
@@ -141,7 +141,7 @@ fn open_for_writing(path: &Path) -> io::Result<File> {
 }
 
 fn overwrite(mut source: File, mut target: File) -> io::Result<()> {
-    let _guard = OVERWRITE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    let _guard = OVERWRITE_LOCK.lock();
     let (length, old_length) = (source.metadata()?.len(), target.metadata()?.len());
     // Reserve the space if the file system supports that, so that a full disk leaves the old contents intact.
     if let Err(errno @ (Errno::NOSPC | Errno::DQUOT)) = fallocate(&target, FallocateFlags::empty(), 0, length)

@@ -6,9 +6,10 @@
 //! saved IDs remain root, so the user cannot signal or trace these threads.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use nix::unistd::{setfsgid, setfsuid};
+use parking_lot::Mutex;
 use rustix::process::Gid;
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities, set_thread_groups};
 use tokio::sync::{mpsc, oneshot};
@@ -107,7 +108,7 @@ impl<T> WorkHandle<T> {
 /// Runs jobs until the last handle is dropped.
 fn worker_loop(queue: &Mutex<mpsc::Receiver<Job>>) {
     loop {
-        let job = queue.lock().unwrap_or_else(PoisonError::into_inner).blocking_recv();
+        let job = queue.lock().blocking_recv();
         match job {
             Some(job) => job(),
             None => return,

@@ -8,13 +8,14 @@
 //!                          POST /secret   ─▶ replaces the secret for new connections
 //! ```
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use atoll_api::daemon::{IDENTITY_PATH, Identity, NewSecret, SECRET_PATH};
 use axum::Router;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::post;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::errors::JsonBody;
 use super::router;
@@ -81,7 +82,7 @@ impl Routers {
     }
 
     fn toolbox(&self) -> MutexGuard<'_, Toolbox> {
-        let mut toolbox = self.toolbox.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut toolbox = self.toolbox.lock();
         if let Err(error) = toolbox.reload_account() {
             tracing::warn!(%error, "cannot apply the changed account; the next request retries");
         }
@@ -128,7 +129,7 @@ async fn set_identity(
     State(toolbox): State<Arc<Mutex<Toolbox>>>,
     JsonBody(identity): JsonBody<Identity>,
 ) -> (StatusCode, String) {
-    let mut toolbox = toolbox.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut toolbox = toolbox.lock();
     // Services start on other tasks, which see the new identity because this function does not yield.
     toolbox.daemon.services.update(&toolbox.identity, &identity);
     toolbox.identity.services.clone_from(&identity.services);

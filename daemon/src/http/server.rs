@@ -7,13 +7,14 @@
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::daemon::{PREAMBLE_BYTES, owner_preamble, preamble};
 use axum::body::Body;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use rustix::net::RecvFlags;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
@@ -92,13 +93,13 @@ impl Secret {
         let preambles = Preambles::new(text);
         let is_valid = preambles.is_some();
         if let Some(preambles) = preambles {
-            *self.0.lock().unwrap_or_else(PoisonError::into_inner) = preambles;
+            *self.0.lock() = preambles;
         }
         is_valid
     }
 
     fn role(&self, received: &[u8]) -> Option<Role> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).role(received)
+        self.0.lock().role(received)
     }
 }
 

@@ -7,9 +7,10 @@ use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -159,7 +160,7 @@ impl Server {
     }
 
     fn recorded_exit_reason(&self) -> Option<String> {
-        self.exit_reason.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.exit_reason.lock().clone()
     }
 
     pub async fn request<T: serde::de::DeserializeOwned>(
@@ -308,7 +309,7 @@ async fn supervise(
     let stderr_tail = String::from_utf8_lossy(&stderr_tail);
     let stderr_tail = stderr_tail.trim();
     let text = if stderr_tail.is_empty() { reason } else { format!("{reason}; last output: {stderr_tail}") };
-    *exit_reason.lock().unwrap_or_else(PoisonError::into_inner) = Some(text);
+    *exit_reason.lock() = Some(text);
     // Fail the pending requests only after the reason has been recorded.
     drop(transport);
 }

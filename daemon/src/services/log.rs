@@ -2,9 +2,9 @@
 //! log file would add to every checkpoint and could fill the disk.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use atoll_api::services::ServiceLogs;
+use parking_lot::{Mutex, MutexGuard};
 
 const BYTES_MAX: usize = 256 * 1024;
 pub(super) const SAVED_BYTES_MAX: usize = 2 * size_of::<u64>() + BYTES_MAX;
@@ -78,7 +78,7 @@ impl Log {
     }
 
     fn lock(&self) -> MutexGuard<'_, Buffer> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -1,10 +1,11 @@
 //! A full-screen window on display `:1` that records input events.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use x11rb::connection::Connection;
 use x11rb::protocol::xproto::{
     ButtonPressEvent, ClientMessageEvent, ConfigureWindowAux, ConnectionExt, CreateWindowAux, EventMask,
@@ -101,7 +102,7 @@ impl Canvas {
 
     fn wait(&self, description: &str, condition: impl Fn(&Recorded) -> bool) {
         let deadline = Instant::now() + TIMEOUT;
-        while !condition(&self.recorded.lock().unwrap()) {
+        while !condition(&self.recorded.lock()) {
             assert!(Instant::now() < deadline, "timed out waiting for condition: {description}");
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -125,7 +126,7 @@ impl Canvas {
         self.connection.flush().unwrap();
         let marks = self.marks;
         self.wait("the barrier message arrives", |recorded| recorded.marks >= marks);
-        std::mem::take(&mut self.recorded.lock().unwrap().events)
+        std::mem::take(&mut self.recorded.lock().events)
     }
 
     pub fn clicks(&mut self) -> Vec<String> {
@@ -164,7 +165,7 @@ fn listen(connection: &RustConnection, recorded: &Mutex<Recorded>) {
     let mut map = Keymap::read(connection);
     loop {
         let Some(event) = connection.poll_for_event().unwrap() else {
-            if recorded.lock().unwrap().is_closed {
+            if recorded.lock().is_closed {
                 return;
             }
             std::thread::sleep(Duration::from_millis(1));
@@ -188,16 +189,16 @@ fn listen(connection: &RustConnection, recorded: &Mutex<Recorded>) {
                 continue;
             }
             Expose(_) => {
-                recorded.lock().unwrap().is_exposed = true;
+                recorded.lock().is_exposed = true;
                 continue;
             }
             ClientMessage(_) => {
-                recorded.lock().unwrap().marks += 1;
+                recorded.lock().marks += 1;
                 continue;
             }
             _ => continue,
         };
-        recorded.lock().unwrap().events.push(event);
+        recorded.lock().events.push(event);
     }
 }
 
@@ -224,7 +225,7 @@ impl Drop for Canvas {
     fn drop(&mut self) {
         let _ = self.connection.destroy_window(self.window);
         let _ = self.connection.get_input_focus().map(|cookie| cookie.reply());
-        self.recorded.lock().unwrap_or_else(PoisonError::into_inner).is_closed = true;
+        self.recorded.lock().is_closed = true;
         if let Some(listener) = self.listener.take() {
             let _ = listener.join();
         }

@@ -5,7 +5,6 @@ use std::future::poll_fn;
 use std::io;
 use std::mem::MaybeUninit;
 use std::pin::{Pin, pin};
-use std::sync::{Mutex, PoisonError};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
@@ -13,6 +12,7 @@ use atoll_api::access::Target;
 use atoll_api::ids::{Generation, SandboxId};
 use atoll_mesh::dial::{ByteStream, IdleTimer};
 use bytes::BytesMut;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadBuf};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
@@ -141,7 +141,7 @@ impl Pool {
 
     /// Takes the most recently used connection for `key`.
     pub fn take(&self, key: &PoolKey) -> Option<Upstream> {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         let connections = idle.get_mut(key)?;
         while let Some((since, mut upstream)) = connections.pop() {
             if since.elapsed() < IDLE_TIMEOUT && upstream.is_reusable() {
@@ -156,7 +156,7 @@ impl Pool {
             return;
         }
         upstream.buffer = BytesMut::new();
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         if idle.is_empty() {
             self.non_empty.notify_one();
         }
@@ -178,7 +178,7 @@ impl Pool {
 
     /// Closes stale connections and returns whether any connections remain.
     fn close_stale(&self) -> bool {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         idle.retain(|_, connections| {
             connections
                 .retain_mut(|(since, upstream)| since.elapsed() < IDLE_TIMEOUT && upstream.is_reusable());
@@ -274,6 +274,6 @@ mod tests {
         reaper.await;
 
         assert_eq!(far.read(&mut [0]).now_or_never().unwrap().unwrap(), 0);
-        assert!(pool.idle.lock().unwrap().is_empty());
+        assert!(pool.idle.lock().is_empty());
     }
 }

@@ -6,13 +6,14 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use atoll_api::access::AuthorizedSandbox;
 use atoll_mesh::dial::ByteStream;
+use parking_lot::Mutex;
 use pingora::connectors::l4::Connect;
 use pingora::protocols::l4::socket::SocketAddr as PeerAddr;
 use pingora::protocols::l4::stream::Stream;
@@ -85,7 +86,7 @@ struct OneShotConnector(Mutex<Option<Virtual>>);
 #[async_trait]
 impl Connect for OneShotConnector {
     async fn connect(&self, _addr: &PeerAddr) -> pingora::Result<Stream> {
-        let stream = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let stream = self.0.lock().take();
         let stream = stream
             .ok_or_else(|| Error::explain(ErrorType::ConnectError, "a dialed stream serves one request"))?;
         Ok(VirtualSocketStream::new(Box::new(stream)).into())
@@ -142,7 +143,7 @@ impl Virtual {
     }
 
     fn stream(&mut self) -> Pin<&mut ByteStream> {
-        Pin::new(self.stream.get_mut().unwrap_or_else(PoisonError::into_inner))
+        Pin::new(self.stream.get_mut())
     }
 }
 

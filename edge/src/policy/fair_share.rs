@@ -4,10 +4,11 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use atoll_api::ids::{OrganizationId, SandboxId};
+use parking_lot::Mutex;
 
 /// With this multiplier, a single organization can use about four fifths of the capacity.
 const FREE_CAPACITY_MULTIPLIER: usize = 4;
@@ -51,7 +52,7 @@ impl FairShare {
         if others < self.capacity / LOW_LOAD_DIVISOR {
             return Some(permit);
         }
-        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.counts.lock();
         let organization_count = counts.organizations.get(&organization_id).copied().unwrap_or(0);
         let sandbox_count = counts.sandboxes.get(&sandbox_id).copied().unwrap_or(0);
         // A sandbox's own requests count twice, which leaves capacity for the organization's other sandboxes.
@@ -69,7 +70,7 @@ impl FairShare {
 impl Drop for RequestPermit {
     fn drop(&mut self) {
         if let Some((organization_id, sandbox_id)) = self.tenant {
-            let mut counts = self.fair_share.counts.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut counts = self.fair_share.counts.lock();
             decrement(&mut counts.organizations, organization_id);
             decrement(&mut counts.sandboxes, sandbox_id);
         }
@@ -105,6 +106,6 @@ mod tests {
         assert_eq!(acquire_all(&fair_share, 2, 200).len(), 129);
         drop(greedy);
         assert_eq!(acquire_all(&fair_share, 1, 0).len(), 677);
-        assert!(fair_share.counts.lock().unwrap().sandboxes.is_empty());
+        assert!(fair_share.counts.lock().sandboxes.is_empty());
     }
 }

@@ -239,7 +239,7 @@ async fn daemon_port_is_private_and_channel_is_blocked(via: ProxyPath) {
         .await;
 
     assert_eq!((public.status, open.status, channel.status), (401, 200, 404));
-    assert_eq!(world.dial.dialed.lock().unwrap()[..], [(sandbox_id(PUBLIC), Target::Daemon)]);
+    assert_eq!(world.dial.dialed.lock()[..], [(sandbox_id(PUBLIC), Target::Daemon)]);
 }
 
 /// Returns the current toolbox path and the legacy path of SDKs up to 0.110. Both must behave the same.
@@ -268,7 +268,7 @@ async fn toolbox_preserves_path_and_query(via: ProxyPath) {
             assert_eq!(response.upstream_header("authorization"), None);
         }
     }
-    assert_eq!(world.dial.dialed.lock().unwrap()[0], (id, Target::Daemon));
+    assert_eq!(world.dial.dialed.lock()[0], (id, Target::Daemon));
 }
 
 on_both_paths!(toolbox_requires_credential_for_sandbox);
@@ -718,10 +718,10 @@ async fn request_resets_idle_timer_unless_opted_out(via: ProxyPath) {
     let host = preview(3000, PUBLIC);
 
     world.send(get_from(&host, "/").header("x-daytona-skip-last-activity-update", "true")).await;
-    assert_eq!(*world.dial.idle_timer.lock().unwrap(), IdleTimer::Ignore);
+    assert_eq!(*world.dial.idle_timer.lock(), IdleTimer::Ignore);
 
     world.send(get_from(&host, "/")).await;
-    assert_eq!(*world.dial.idle_timer.lock().unwrap(), IdleTimer::Reset);
+    assert_eq!(*world.dial.idle_timer.lock(), IdleTimer::Reset);
 }
 
 on_both_paths!(two_sandboxes_never_share_a_connection);

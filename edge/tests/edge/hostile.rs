@@ -77,7 +77,7 @@ async fn ambiguous_heads_are_rejected(via: ProxyPath) {
 
         assert_eq!(status(&response), expected, "{case}: {response}");
     }
-    assert!(world.dial.dialed.lock().unwrap().is_empty(), "a rejected request reached a sandbox");
+    assert!(world.dial.dialed.lock().is_empty(), "a rejected request reached a sandbox");
     assert_eq!(world.send(get_from(&host, "/")).await.status, 200);
 }
 

@@ -80,7 +80,7 @@ async fn other_clients_get_access_denied(via: ProxyPath) {
 
         assert!(error.to_string().contains("AccessDenied"), "{case}: {error}");
     }
-    assert!(world.dial.dialed.lock().unwrap().is_empty());
+    assert!(world.dial.dialed.lock().is_empty());
 }
 
 on_both_paths!(closed_port_gets_internal_error);

@@ -293,7 +293,7 @@ async fn hpack_amplification_is_rejected(via: ProxyPath) {
     let status =
         tokio::time::timeout(TIMEOUT, response).await.unwrap().map(|response| response.status().as_u16());
     assert!(matches!(status, Ok(431) | Err(_)), "{status:?}");
-    assert!(world.dial.dialed.lock().unwrap().is_empty());
+    assert!(world.dial.dialed.lock().is_empty());
     assert_eq!(send_h2(&h2(&world, &host).await, request().body(()).unwrap()).await.0.status, 200);
 }
 

@@ -2,8 +2,8 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -27,6 +27,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
@@ -78,7 +79,7 @@ pub struct MemoryAccessLog(Arc<Mutex<Vec<Access>>>);
 
 impl AccessLog for MemoryAccessLog {
     fn record(&self, access: Access) {
-        self.0.lock().unwrap().push(access);
+        self.0.lock().push(access);
     }
 }
 
@@ -87,7 +88,7 @@ impl MemoryAccessLog {
     pub async fn wait_for(&self, count: usize) -> Vec<Access> {
         let logged = async {
             loop {
-                let all = self.0.lock().unwrap().clone();
+                let all = self.0.lock().clone();
                 if all.len() >= count {
                     return all;
                 }
@@ -361,7 +362,7 @@ pub struct FakeDial {
 
 impl FakeDial {
     pub fn set(&self, sandbox: u8, port: u16, result: Result<SocketAddr, DialError>) {
-        self.upstreams.lock().unwrap().insert((sandbox_id(sandbox), Target::port(port)), result);
+        self.upstreams.lock().insert((sandbox_id(sandbox), Target::port(port)), result);
     }
 }
 
@@ -373,10 +374,10 @@ impl Dial for FakeDial {
         _request_id: &RequestId,
         idle_timer: IdleTimer,
     ) -> Result<ByteStream, DialError> {
-        *self.idle_timer.lock().unwrap() = idle_timer;
+        *self.idle_timer.lock() = idle_timer;
         let to = (sandbox.sandbox_id(), sandbox.target());
-        self.dialed.lock().unwrap().push(to);
-        let upstream = self.upstreams.lock().unwrap().get(&to).cloned();
+        self.dialed.lock().push(to);
+        let upstream = self.upstreams.lock().get(&to).cloned();
         let address = upstream.unwrap_or(self.fallback.ok_or(DialError::NotFound))?;
         let tcp =
             TcpStream::connect(address).await.map_err(|error| DialError::Unreachable(error.to_string()))?;

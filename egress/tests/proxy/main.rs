@@ -88,7 +88,7 @@ async fn basic_credentials_are_injected_and_masked() {
 #[tokio::test]
 async fn opted_in_secret_is_escaped_in_uri_and_body() {
     let mut world = World::new(&[HOST]).await;
-    world.guest.secrets.lock().unwrap()[0].everywhere = true;
+    world.guest.secrets.lock()[0].everywhere = true;
     let mut client = http1(world.tls(HOST, &["http/1.1"]).await.unwrap()).await;
     let mut outgoing =
         request(&world, &format!("/bot{PLACEHOLDER}/x"), &format!("{{\"key\": \"{PLACEHOLDER}\"}}"));
@@ -109,7 +109,7 @@ async fn secret_changes_apply_to_open_connections() {
     text(client.send_request(request(&world, "/", "")).await.unwrap()).await;
     assert_eq!(world.received.recv().await.unwrap().headers[AUTHORIZATION], format!("Bearer {VALUE}"));
 
-    world.guest.secrets.lock().unwrap().clear();
+    world.guest.secrets.lock().clear();
     client.ready().await.unwrap();
     text(client.send_request(request(&world, "/", "")).await.unwrap()).await;
 

@@ -59,7 +59,7 @@ async fn another_allowed_name_does_not_lift_http_rules() {
 
     // A client sends no SNI for an IP address.
     assert!(world.tls("127.0.0.1", &[]).await.is_err());
-    assert_eq!(world.guest.events.lock().unwrap()[0].action, Action::Deny);
+    assert_eq!(world.guest.events.lock()[0].action, Action::Deny);
     assert_eq!(send(&world, OTHER, request("PUT", OTHER, "/")).await.0, 403);
     world.resolved.push(OTHER.into());
     assert_eq!(send(&world, OTHER, request("PUT", OTHER, "/")).await.0, 200);
@@ -90,7 +90,7 @@ async fn secret_is_injected_only_in_scope_and_never_logged() {
     let mut world = World::new(&[HOST]).await;
     set_rules(&world, &[], Action::Allow);
     let scope = format!("GET {}/repos/a/**", world.authority_name());
-    world.guest.secrets.lock().unwrap()[0].hosts = vec![scope.parse().unwrap()];
+    world.guest.secrets.lock()[0].hosts = vec![scope.parse().unwrap()];
     let with_key = |method, path| request(method, HOST, path).header("x-key", PLACEHOLDER);
 
     for request in [with_key("PUT", "/repos/a"), with_key("GET", "/repos/a/../b")] {
@@ -102,6 +102,6 @@ async fn secret_is_injected_only_in_scope_and_never_logged() {
     assert!(received.path == "/repos/a?token=hidden" && received.headers["x-key"] == VALUE, "{received:?}");
     // Requests without the placeholder are unaffected.
     assert_eq!(send(&world, HOST, request("PUT", HOST, "/repos/b")).await.0, 200);
-    let log = format!("{:?}", world.guest.events.lock().unwrap());
+    let log = format!("{:?}", world.guest.events.lock());
     assert!(log.contains("\"/repos/a\"") && !log.contains("hidden") && !log.contains("sk-the"), "{log}");
 }

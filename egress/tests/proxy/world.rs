@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use atoll_api::egress::{EgressEvent, Ruleset};
@@ -18,6 +18,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::{Frame, Incoming};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use parking_lot::Mutex;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::CertificateDer;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -64,7 +65,7 @@ impl Guest for Sandbox {
     }
 
     fn secrets(&self) -> Vec<Secret> {
-        self.secrets.lock().unwrap().clone()
+        self.secrets.lock().clone()
     }
 
     fn rules(&self) -> watch::Receiver<Arc<Ruleset>> {
@@ -72,7 +73,7 @@ impl Guest for Sandbox {
     }
 
     fn record(&self, event: EgressEvent) {
-        self.events.lock().unwrap().push(event);
+        self.events.lock().push(event);
     }
 }
 

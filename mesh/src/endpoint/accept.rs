@@ -1,11 +1,12 @@
 //! Accepts inbound connections. A member with a valid certificate gets a welcome message, and each of its
 //! streams gets a task. A peer without a certificate may only join.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::ids::NodeId;
 use atoll_certs::tls;
+use parking_lot::Mutex;
 use quinn::crypto::rustls::HandshakeData;
 use rustls_pki_types::CertificateDer;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -15,7 +16,7 @@ use tokio_util::task::TaskTracker;
 use tracing::{Instrument, debug, debug_span, info, warn};
 
 use super::dial::WELCOME;
-use super::{LocalStream, Shared, close_non_member, lock};
+use super::{LocalStream, Shared, close_non_member};
 use crate::join::{self, JoinHandler};
 use crate::link::StreamHandler;
 use crate::quic::backlog::Backlog;
@@ -47,7 +48,7 @@ pub(super) struct Accepted {
 
 impl Accepted {
     pub(super) fn close_unless(&self, admits: impl Fn(NodeId) -> bool) {
-        for (peer, _, connection) in lock(&self.connections).iter() {
+        for (peer, _, connection) in self.connections.lock().iter() {
             if !admits(*peer) {
                 close_non_member(connection, *peer);
             }
@@ -55,11 +56,11 @@ impl Accepted {
     }
 
     pub(super) fn live(&self) -> Vec<(NodeId, StreamClass, quinn::Connection)> {
-        lock(&self.connections).clone()
+        self.connections.lock().clone()
     }
 
     fn register(&self, peer: NodeId, class: StreamClass, connection: &quinn::Connection) {
-        let mut connections = lock(&self.connections);
+        let mut connections = self.connections.lock();
         connections.push((peer, class, connection.clone()));
         let mut same_peer = connections.iter().filter(|(p, c, _)| *p == peer && *c == class);
         if same_peer.clone().count() > CONNECTIONS_PER_PEER_MAX
@@ -70,7 +71,7 @@ impl Accepted {
     }
 
     fn unregister(&self, connection: &quinn::Connection) {
-        lock(&self.connections).retain(|(_, _, c)| c.stable_id() != connection.stable_id());
+        self.connections.lock().retain(|(_, _, c)| c.stable_id() != connection.stable_id());
     }
 }
 

@@ -8,19 +8,20 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::ids::NodeId;
 use atoll_certs::ca::NODE_SERVER_NAME;
 use atoll_certs::tls;
+use parking_lot::Mutex;
 use quinn::crypto::rustls::QuicClientConfig;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
-use super::{Members, Shared, close_non_member, lock, not_a_member, warn_unusable_identity};
+use super::{Members, Shared, close_non_member, not_a_member, warn_unusable_identity};
 use crate::link::{LinkError, RefusalKind};
 use crate::quic::transport::{Role, probe, transport};
 use crate::quic::{CloseCode, alpn, link_error, stream_limit};
@@ -87,7 +88,7 @@ impl Dialer {
 
     /// Returns the connection's current state, starting an attempt if one is due.
     fn get_or_connect(shared: &Arc<Shared>, peer: NodeId, class: StreamClass) -> Lookup {
-        let mut slots = lock(&shared.dialer.slots);
+        let mut slots = shared.dialer.slots.lock();
         let slot = slots.entry((peer, class)).or_default();
         match &slot.state {
             State::Connected(connection) if connection.close_reason().is_none() => {
@@ -118,14 +119,14 @@ impl Dialer {
 
     /// Returns whether a connection of any class to the peer is up.
     fn is_connected(&self, peer: NodeId) -> bool {
-        lock(&self.slots).iter().any(|((p, _), slot)| {
+        self.slots.lock().iter().any(|((p, _), slot)| {
             *p == peer
                 && matches!(&slot.state, State::Connected(connection) if connection.close_reason().is_none())
         })
     }
 
     fn record_outcome(&self, peer: NodeId, class: StreamClass, outcome: &Outcome) {
-        let mut slots = lock(&self.slots);
+        let mut slots = self.slots.lock();
         let slot = slots.entry((peer, class)).or_default();
         match outcome {
             Ok(connection) => {
@@ -140,7 +141,7 @@ impl Dialer {
 
     /// Applies a membership change. In-flight attempts check membership again before they complete.
     pub(super) fn recheck(&self, admits: impl Fn(NodeId) -> bool) {
-        lock(&self.slots).retain(|(peer, _), slot| match &slot.state {
+        self.slots.lock().retain(|(peer, _), slot| match &slot.state {
             State::Connecting { .. } => true,
             State::Idle | State::Failed { .. } => false,
             State::Connected(connection) => {
@@ -156,7 +157,7 @@ impl Dialer {
     /// Clears the backoff for a peer that just connected to us, since it is evidently up and accepts us as a
     /// member.
     pub(super) fn reset_backoff(&self, peer: NodeId) {
-        lock(&self.slots).retain(|(p, _), slot| *p != peer || !matches!(slot.state, State::Failed { .. }));
+        self.slots.lock().retain(|(p, _), slot| *p != peer || !matches!(slot.state, State::Failed { .. }));
     }
 
     /// Probes the connections to a peer that just connected to us. If it has restarted, it resets them before
@@ -168,7 +169,7 @@ impl Dialer {
     }
 
     pub(super) fn live(&self) -> Vec<(NodeId, StreamClass, quinn::Connection)> {
-        let slots = lock(&self.slots);
+        let slots = self.slots.lock();
         let live = slots.iter().filter_map(|((peer, class), slot)| match &slot.state {
             State::Connected(connection) if connection.close_reason().is_none() => {
                 Some((*peer, *class, connection.clone()))
@@ -266,7 +267,7 @@ fn client_config(
     peer: NodeId,
     class: StreamClass,
 ) -> Result<quinn::ClientConfig, LinkError> {
-    let identity = shared.identity.read().unwrap_or_else(std::sync::PoisonError::into_inner).clone();
+    let identity = shared.identity.read().clone();
     let unusable = |cause: String| LinkError::Unreachable { peer, cause };
     let tls = tls::mesh_client_config(&identity, peer, alpn(class)).map_err(|e| {
         warn_unusable_identity(&e);

@@ -3,12 +3,13 @@
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use atoll_api::ids::NodeId;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::{Shared, lock};
+use super::Shared;
 use crate::quic::CloseCode;
 use crate::stream::StreamClass;
 
@@ -27,7 +28,7 @@ pub(super) struct Usage(Mutex<HashMap<ConnectionKey, (Instant, UsageGuard)>>);
 impl Usage {
     /// Call this before looking up the connection.
     pub(super) fn acquire(&self, peer: NodeId, class: StreamClass) -> UsageGuard {
-        let (mut uses, now) = (lock(&self.0), Instant::now());
+        let (mut uses, now) = (self.0.lock(), Instant::now());
         let (used_at, guard) = uses.entry((peer, class)).or_insert_with(|| (now, UsageGuard::default()));
         *used_at = now;
         guard.clone()
@@ -43,7 +44,7 @@ pub(super) async fn close_periodically(shared: Arc<Shared>) {
 }
 
 fn close_unused(shared: &Shared) {
-    let (mut uses, now) = (lock(&shared.usage.0), Instant::now());
+    let (mut uses, now) = (shared.usage.0.lock(), Instant::now());
     let mut connections = Vec::new();
     for (peer, class, connection) in shared.dialer.live() {
         let (used_at, guard) = uses.entry((peer, class)).or_insert_with(|| (now, UsageGuard::default()));

@@ -5,15 +5,15 @@
 //! backlogged streams are aborted, starting with the sandbox that has the most.
 
 use std::collections::{BinaryHeap, HashMap};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use atoll_api::ids::SandboxId;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tracing::warn;
 
 use super::inbox::Inbox;
-use crate::endpoint::lock;
 
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -26,14 +26,14 @@ pub(crate) struct Backlog {
 
 impl Backlog {
     pub(crate) fn track(&self, sandbox_id: SandboxId, inbox: &Arc<Inbox>) {
-        lock(&self.streams).push((sandbox_id, Arc::downgrade(inbox)));
+        self.streams.lock().push((sandbox_id, Arc::downgrade(inbox)));
         self.tracked.notify_one();
     }
 
     /// Periodically aborts backlogged streams in excess of `backlogged_max`. Never returns.
     pub(crate) async fn enforce_limit(&self, backlogged_max: usize) {
         loop {
-            if lock(&self.streams).len() <= backlogged_max {
+            if self.streams.lock().len() <= backlogged_max {
                 self.tracked.notified().await;
             }
             tokio::time::sleep(SWEEP_INTERVAL).await;
@@ -43,7 +43,7 @@ impl Backlog {
 
     fn sweep(&self, backlogged_max: usize) {
         let open = {
-            let mut streams = lock(&self.streams);
+            let mut streams = self.streams.lock();
             streams.retain(|(_, inbox)| inbox.strong_count() > 0);
             if streams.len() <= backlogged_max {
                 return;

@@ -3,14 +3,13 @@
 use std::collections::VecDeque;
 use std::io::{self, Read};
 use std::mem::MaybeUninit;
-use std::sync::Mutex;
 use std::task::{Context, Poll, Waker};
 
+use parking_lot::Mutex;
 use quinn::{ReadError, RecvStream};
 use tokio::io::ReadBuf;
 
 use super::bytes::connection_lost;
-use crate::endpoint::lock;
 
 /// A stream counts as backlogged once this much data is unread.
 const BACKLOG_THRESHOLD_BYTES: usize = 64 * 1024;
@@ -47,7 +46,7 @@ impl Inbox {
     }
 
     pub(crate) fn poll_read(&self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let state = &mut *lock(&self.0);
+        let state = &mut *self.0.lock();
         state.idle_sweeps = 0;
         if !state.buffer.is_empty() {
             let len = buf.remaining().min(state.buffer.len());
@@ -78,7 +77,7 @@ impl Inbox {
     /// If the stream is backlogged and its reader has not caught up since the last sweep, returns the number
     /// of sweeps since the last read.
     pub(crate) fn check_backlog(&self) -> Option<u32> {
-        let state = &mut *lock(&self.0);
+        let state = &mut *self.0.lock();
         state.idle_sweeps = state.idle_sweeps.saturating_add(1);
         if std::mem::take(&mut state.has_caught_up) {
             return None;
@@ -89,7 +88,7 @@ impl Inbox {
 
     /// Discards the buffered data and tells the sender to stop.
     pub(crate) fn abort(&self) {
-        let state = &mut *lock(&self.0);
+        let state = &mut *self.0.lock();
         (state.recv, state.buffer) = (Err(Ended::Aborted), VecDeque::new());
         state.wake();
     }

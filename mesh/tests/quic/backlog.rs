@@ -41,7 +41,7 @@ async fn only_most_backlogged_sandbox_loses_streams() {
     }
 
     let aborted = async {
-        while b.handler.recorded.lock().unwrap().len() < 5 {
+        while b.handler.recorded.lock().len() < 5 {
             sleep(Duration::from_millis(20)).await;
         }
     };

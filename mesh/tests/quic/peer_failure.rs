@@ -106,7 +106,7 @@ async fn absent_peer_fails_fast_and_connects_once_up() {
     let a = world.node();
     let late = world.identity();
     let free = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    world.addresses.lock().unwrap().insert(late.node_id(), free.to_string());
+    world.addresses.lock().insert(late.node_id(), free.to_string());
 
     for _ in 0..3 {
         let failed = a.ping_fail_fast(late.node_id(), "hello").await;
@@ -182,14 +182,14 @@ async fn renewed_certificate_applies_to_new_connections() {
 async fn inbound_connection_resets_backoff() {
     let world = World::new();
     let (a, b) = (world.node(), world.node());
-    b.view.removed.lock().unwrap().insert(a.id);
+    b.view.removed.lock().insert(a.id);
     // Long enough for the back-off to have grown: 50, 100, 200, 400, 800 ms.
     let started = Instant::now();
     while started.elapsed() < Duration::from_millis(1000) {
         assert_refused(a.ping(b.id, "hello").await, "not a member");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    b.view.removed.lock().unwrap().clear();
+    b.view.removed.lock().clear();
 
     b.ping(a.id, "you are in").await.unwrap();
 
@@ -200,12 +200,12 @@ async fn inbound_connection_resets_backoff() {
 async fn unknown_address_causes_no_backoff() {
     let world = World::new();
     let (a, b) = (world.node(), world.node());
-    let address = world.addresses.lock().unwrap().remove(&b.id).unwrap();
+    let address = world.addresses.lock().remove(&b.id).unwrap();
     for _ in 0..10 {
         assert_eq!(a.ping(b.id, "hello").await, Err(LinkError::UnknownPeer(b.id)));
     }
 
-    world.addresses.lock().unwrap().insert(b.id, address);
+    world.addresses.lock().insert(b.id, address);
 
     assert_eq!(a.ping(b.id, "hello").await, Ok((a.id, "hello".into())));
 }

@@ -45,7 +45,7 @@ async fn rejected_certificate_has_clear_error() {
 async fn another_member_at_the_dialed_address_is_refused() {
     let world = World::new();
     let (a, b, c) = (world.node(), world.node(), world.node());
-    world.addresses.lock().unwrap().insert(b.id, c.address.to_string());
+    world.addresses.lock().insert(b.id, c.address.to_string());
 
     let refused = a.ping(b.id, "hello").await;
 

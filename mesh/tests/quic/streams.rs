@@ -95,7 +95,7 @@ async fn either_half_of_a_stream_may_end_first() {
     assert_eq!(text, "that is all");
     stream.write_all(b"not for me").await.unwrap();
     stream.shutdown().await.unwrap();
-    eventually("the handler reads to EOF", || *b.handler.recorded.lock().unwrap() == ["not for me"]).await;
+    eventually("the handler reads to EOF", || *b.handler.recorded.lock() == ["not for me"]).await;
 }
 
 #[tokio::test]

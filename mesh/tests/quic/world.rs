@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use async_trait::async_trait;
@@ -21,6 +21,7 @@ use atoll_mesh::join::{
 };
 use atoll_mesh::link::{Link, LinkError, StreamHandler};
 use atoll_mesh::stream::{GroupName, StreamClass, StreamHeader, call, read_message, respond};
+use parking_lot::Mutex;
 use quinn::crypto::rustls::QuicClientConfig;
 use ring::digest::{Context, SHA256};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -39,11 +40,11 @@ pub struct View {
 
 impl Members for View {
     fn address(&self, peer: NodeId) -> Option<String> {
-        self.addresses.lock().unwrap().get(&peer).cloned()
+        self.addresses.lock().get(&peer).cloned()
     }
 
     fn admits(&self, peer: NodeId) -> bool {
-        !self.removed.lock().unwrap().contains(&peer)
+        !self.removed.lock().contains(&peer)
     }
 }
 
@@ -81,7 +82,7 @@ impl World {
         let config = tune(MeshConfig::listening_on(listen));
         let mesh = MeshEndpoint::bind(config, identity.clone(), Arc::new(view.clone())).unwrap();
         let address = mesh.local_address().unwrap();
-        self.addresses.lock().unwrap().insert(identity.node_id(), address.to_string());
+        self.addresses.lock().insert(identity.node_id(), address.to_string());
         let cancel = CancellationToken::new();
         let handler = Arc::new(Handler::default());
         let serving = tokio::spawn({
@@ -125,7 +126,7 @@ impl Node {
     }
 
     pub fn remove_member(&self, peer: NodeId) {
-        self.view.removed.lock().unwrap().insert(peer);
+        self.view.removed.lock().insert(peer);
         self.mesh.recheck();
     }
 
@@ -193,7 +194,7 @@ impl StreamHandler for Handler {
                 stream.shutdown().await.unwrap();
                 let mut text = String::new();
                 stream.read_to_string(&mut text).await.unwrap();
-                self.recorded.lock().unwrap().push(text);
+                self.recorded.lock().push(text);
             }
             // Writes, and drops the stream without finishing it.
             StreamHeader::Forward { .. } => {
@@ -216,7 +217,7 @@ impl StreamHandler for Handler {
                 if target != Target::Daemon =>
             {
                 if stream.write_all(&pattern(bytes)).await.is_err() {
-                    self.recorded.lock().unwrap().push("cut".to_owned());
+                    self.recorded.lock().push("cut".to_owned());
                 }
                 let _ = stream.shutdown().await;
             }

@@ -1,6 +1,5 @@
 //! Sends invitation emails.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
@@ -12,6 +11,7 @@ use lettre::message::Mailbox;
 use lettre::message::header::ContentType;
 use lettre::transport::smtp::authentication::Credentials;
 use lettre::{Address, AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executor};
+use parking_lot::Mutex;
 use tracing::{info, warn};
 use uuid::Uuid;
 
@@ -104,7 +104,7 @@ impl Mailer {
 
 impl Mailer {
     fn try_acquire_quota(&self, organization_id: OrganizationId) -> bool {
-        let mut sent = self.sent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sent = self.sent.lock();
         sent.retain(|(at, _)| at.elapsed() <= HOUR);
         let Some(permit) = self.quota.try_acquire(organization_id) else { return false };
         sent.push((Instant::now(), permit));

@@ -23,7 +23,7 @@ pub mod uploads;
 mod volume_saves;
 mod waiters;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::ids::{NodeId, RegionName, SandboxId};
@@ -37,6 +37,7 @@ use atoll_reconciler::{Report, ReportKind, RunnerHandle};
 use atoll_runtime::Incarnation;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};

@@ -2,10 +2,11 @@
 //! secret sealed with its predecessor. Removed nodes no longer receive the state, so they cannot follow a
 //! rotation.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use atoll_certs::seal::ClusterSecret;
 use atoll_consensus::ClusterGroup;
+use parking_lot::Mutex;
 use tracing::error;
 
 /// The purpose label used to seal a rotated secret.
@@ -30,7 +31,7 @@ impl Secrets {
 
     /// Returns the latest secret in the local replica.
     pub fn current(&self) -> Arc<ClusterSecret> {
-        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.cached.lock();
         let seen = cached.seen;
         let newer = self.cluster.read(|state| {
             let has_rotated = state.new_secrets.len() != seen;

@@ -1,9 +1,10 @@
 //! A limit on concurrent work that no single organization can exhaust.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use atoll_api::ids::OrganizationId;
+use parking_lot::Mutex;
 
 /// An organization may hold this multiple of the free capacity, which is four fifths of the pool if it is alone.
 const SHARE_OF_FREE: usize = 4;
@@ -32,7 +33,7 @@ impl TenantPool {
 
     /// Returns `None` if the organization has used its share.
     pub fn try_acquire(&self, organization_id: OrganizationId) -> Option<TenantPermit> {
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.0.lock();
         let held = counts.held.get(&organization_id).copied().unwrap_or(0);
         if held >= counts.free * SHARE_OF_FREE {
             return None;
@@ -45,7 +46,7 @@ impl TenantPool {
 
 impl Drop for TenantPermit {
     fn drop(&mut self) {
-        let mut counts = self.pool.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.pool.0.lock();
         counts.free += 1;
         if let Some(held @ 2..) = counts.held.remove(&self.organization_id) {
             counts.held.insert(self.organization_id, held - 1);

@@ -2,7 +2,7 @@
 //! dialer, but the API's own calls into sandboxes do not.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -12,6 +12,7 @@ use atoll_api::sandbox::{Desired, Phase};
 use atoll_mesh::dial::{ByteStream, DIAL_DEADLINE_MS, Dial, DialError, Directory, IdleTimer};
 use atoll_ops::regional::{Get, Start};
 use atoll_ops::{Control, OpError, TypedOp};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{info, warn};
 use uuid::Uuid;
@@ -127,7 +128,7 @@ impl WakingDialer {
     }
 
     fn wake_lock(&self, sandbox_id: SandboxId) -> Arc<WakeLock> {
-        let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.locks.lock();
         let has_failed = |lock: &WakeLock| {
             lock.try_lock().is_ok_and(|failed_at| failed_at.is_some_and(|at| at.elapsed() < FAILURE_COOLDOWN))
         };

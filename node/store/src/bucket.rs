@@ -14,7 +14,7 @@ mod upload;
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -31,6 +31,7 @@ use object_store::{
     BackoffConfig, ClientOptions, GetOptions, GetRange, ObjectStore, ObjectStoreExt, RetryConfig,
     StaticCredentialProvider, WriteMultipart,
 };
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::io::AsyncReadExt;
 use tokio::time::Instant;
@@ -181,7 +182,7 @@ impl Bucket {
     }
 
     fn failed_at(&self) -> Option<Instant> {
-        *self.0.failed_at.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.failed_at.lock()
     }
 
     /// Updates the bucket's health from the result of a request.
@@ -190,7 +191,7 @@ impl Bucket {
             result,
             Err(BucketError::Unreachable(_) | BucketError::Refused(_) | BucketError::NoBucket)
         );
-        let mut failed_at = self.0.failed_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failed_at = self.0.failed_at.lock();
         *failed_at = is_down.then(Instant::now);
         result
     }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -19,6 +19,7 @@ use atoll_images::build::{
 use atoll_images::store::{Progress, Store, StoreError};
 use atoll_runtime::{Digest, Image, Layer, Runtime, RuntimeError, blocking};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -254,11 +255,11 @@ struct PullProgress(Mutex<BTreeMap<Digest, (u64, u64)>>);
 
 impl PullProgress {
     fn update(&self, blob: &Digest, written: u64, bytes: u64) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(*blob, (written, bytes));
+        self.0.lock().insert(*blob, (written, bytes));
     }
 
     fn write_to(&self, log: &BuildLog) {
-        let blobs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let blobs = self.0.lock();
         if !blobs.is_empty() {
             let (written, bytes) = blobs.values().fold((0, 0), |sum, blob| (sum.0 + blob.0, sum.1 + blob.1));
             log.line(&format!(" ---> Pulled {:.1} of {:.1} MB", written as f64 / MB, bytes as f64 / MB));

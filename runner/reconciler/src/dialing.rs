@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -12,6 +12,7 @@ use atoll_api::access::{DAEMON_PORT, Target};
 use atoll_api::daemon::preamble;
 use atoll_api::ids::{Generation, SandboxId};
 use atoll_runtime::{ByteStream, Incarnation, Runtime, RuntimeError};
+use parking_lot::{Mutex, RwLock};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
@@ -81,12 +82,12 @@ impl DialTargets {
     }
 
     pub(crate) fn store_secret(&self, incarnation: Incarnation, secret: Secret) {
-        let mut secrets = self.secrets.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut secrets = self.secrets.lock();
         secrets.entry(incarnation.sandbox_id).or_default().insert(incarnation.generation, secret);
     }
 
     pub(crate) fn secret(&self, incarnation: Incarnation) -> Option<Secret> {
-        let secrets = self.secrets.lock().unwrap_or_else(PoisonError::into_inner);
+        let secrets = self.secrets.lock();
         secrets.get(&incarnation.sandbox_id)?.get(&incarnation.generation).cloned()
     }
 
@@ -101,7 +102,7 @@ impl DialTargets {
         loop {
             changes.borrow_and_update();
             {
-                let targets = self.targets.read().unwrap_or_else(PoisonError::into_inner);
+                let targets = self.targets.read();
                 match targets.get(&incarnation.sandbox_id) {
                     Some(entry)
                         if entry.incarnation == incarnation && entry.desired_version >= desired_version =>
@@ -133,8 +134,8 @@ impl DialTargets {
         changes: impl Iterator<Item = (SandboxId, Option<Reachability>)>,
         abort: bool,
     ) {
-        let mut secrets = self.secrets.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut targets = self.targets.write().unwrap_or_else(PoisonError::into_inner);
+        let mut secrets = self.secrets.lock();
+        let mut targets = self.targets.write();
         for (sandbox_id, reachable) in changes {
             let before = targets.remove(&sandbox_id);
             let generations = secrets.remove(&sandbox_id).unwrap_or_default();
@@ -168,8 +169,8 @@ impl DialTargets {
     }
 
     pub(crate) fn close_all(&self) {
-        self.secrets.lock().unwrap_or_else(PoisonError::into_inner).clear();
-        self.targets.write().unwrap_or_else(PoisonError::into_inner).clear();
+        self.secrets.lock().clear();
+        self.targets.write().clear();
         self.changes.send_modify(|count| *count += 1);
     }
 
@@ -180,7 +181,7 @@ impl DialTargets {
         target: Target,
     ) -> Result<ByteStream, RunnerDialError> {
         let entry = {
-            let targets = self.targets.read().unwrap_or_else(PoisonError::into_inner);
+            let targets = self.targets.read();
             targets.get(&incarnation.sandbox_id).cloned().ok_or(RunnerDialError::NotHere)?
         };
         let current = entry.incarnation.generation;
@@ -213,7 +214,7 @@ const ACTIVITY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl DialTargets {
     fn notify_activity(&self, incarnation: Incarnation, last_notified: &Mutex<Option<Instant>>) {
-        let mut last_notified = last_notified.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_notified = last_notified.lock();
         if last_notified.is_none_or(|at| at.elapsed() >= ACTIVITY_INTERVAL) {
             *last_notified = Some(Instant::now());
             let _ = self.used.try_send(incarnation);

@@ -2,9 +2,10 @@
 //! traces.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use atoll_api::ids::SandboxId;
+use parking_lot::{Mutex, MutexGuard};
 use tracing::Span;
 
 /// Parent spans by sandbox. Clones share state. Empty unless tracing is enabled.
@@ -33,7 +34,7 @@ impl ParentSpans {
     }
 
     fn spans(&self) -> MutexGuard<'_, HashMap<SandboxId, Span>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -16,8 +16,8 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
@@ -27,6 +27,7 @@ use atoll_api::sandbox::Resources;
 use bollard::models::{ContainerSummary, ContainerSummaryStateEnum, NetworkCreateRequest};
 use bollard::query_parameters as query;
 use futures_util::{StreamExt, stream};
+use parking_lot::Mutex;
 use tokio::net::TcpStream;
 
 use crate::docker::engine::{Engine, RequestError};
@@ -153,7 +154,7 @@ impl DockerRuntime {
 
     async fn try_prepare(&self) -> Result<(), RuntimeError> {
         let facts = HostFacts::read(&self.engine).await?;
-        *self.facts.lock().unwrap_or_else(PoisonError::into_inner) = Some(facts);
+        *self.facts.lock() = Some(facts);
         self.ensure_network().await?;
         host::require_bridge_filtering()?;
         self.firewall.ensure().await
@@ -230,7 +231,7 @@ impl DockerRuntime {
     }
 
     fn facts(&self) -> Result<HostFacts, RuntimeError> {
-        let facts = self.facts.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let facts = self.facts.lock().clone();
         facts.ok_or_else(|| RuntimeError::Host("the Docker engine was not prepared".into()))
     }
 
@@ -253,14 +254,14 @@ impl DockerRuntime {
         }
     }
 
-    fn live_map(&self) -> std::sync::MutexGuard<'_, HashMap<Incarnation, Arc<NamespaceHandle>>> {
-        self.live.lock().unwrap_or_else(PoisonError::into_inner)
+    fn live_map(&self) -> parking_lot::MutexGuard<'_, HashMap<Incarnation, Arc<NamespaceHandle>>> {
+        self.live.lock()
     }
 
     /// Removes images that have not been requested recently from the engine.
     async fn collect_images(&self) {
         {
-            let mut last_gc = self.last_gc.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut last_gc = self.last_gc.lock();
             if last_gc.elapsed() < IMAGE_GC_INTERVAL {
                 return;
             }
@@ -271,8 +272,8 @@ impl DockerRuntime {
         images::collect(&self.engine, &wanted).await;
     }
 
-    fn names(&self) -> std::sync::MutexGuard<'_, HashMap<Digest, (String, Instant)>> {
-        self.names.lock().unwrap_or_else(PoisonError::into_inner)
+    fn names(&self) -> parking_lot::MutexGuard<'_, HashMap<Digest, (String, Instant)>> {
+        self.names.lock()
     }
 
     fn forget(&self, incarnation: Incarnation) {

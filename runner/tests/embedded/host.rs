@@ -6,7 +6,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -20,6 +20,7 @@ use atoll_runtime::embedded::network::{Layout, NetworkConfig};
 use atoll_runtime::embedded::{EmbeddedConfig, EmbeddedRuntime};
 use atoll_runtime::{CommittedImage, Compression, Digest, Image, ImageConfig, Layer, LayerTar, RuntimeError};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -262,7 +263,7 @@ impl Busybox {
 
     /// Adds an image consisting of `base` and one more layer.
     pub fn extend(&self, base: &str, reference: &str, layer: Layer) -> Image {
-        let mut images = self.images.lock().unwrap();
+        let mut images = self.images.lock();
         let (mut image, path) = images[base].clone();
         image.reference = reference.to_owned();
         image.id = Some(layer.diff_id);
@@ -273,7 +274,7 @@ impl Busybox {
 
     /// Adds an image consisting of `base` and these tars.
     pub fn stack(&self, base: &str, reference: &str, tars: &[Vec<u8>]) {
-        let mut images = self.images.lock().unwrap();
+        let mut images = self.images.lock();
         let (mut image, path) = images[base].clone();
         image.reference = reference.to_owned();
         for tar in tars {
@@ -329,7 +330,7 @@ impl Busybox {
                 ..ImageConfig::default()
             },
         };
-        self.images.lock().unwrap().insert(reference.to_owned(), (image, blob));
+        self.images.lock().insert(reference.to_owned(), (image, blob));
     }
 }
 
@@ -344,11 +345,11 @@ fn write(path: &Path, text: &str) {
 #[async_trait]
 impl ImageSource for Busybox {
     async fn resolve(&self, reference: &str) -> Result<Image, RuntimeError> {
-        Ok(self.images.lock().unwrap()[reference].0.clone())
+        Ok(self.images.lock()[reference].0.clone())
     }
 
     async fn open(&self, blob: &Digest) -> Result<File, RuntimeError> {
-        let images = self.images.lock().unwrap();
+        let images = self.images.lock();
         let base = images.values().find(|(image, _)| image.layers[0].blob == *blob);
         let path = match base {
             Some((_, path)) => path.clone(),

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hickory_proto::op::{Message, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::A;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 
@@ -23,7 +24,7 @@ pub struct QueryLog(Arc<Mutex<Vec<String>>>);
 
 impl QueryLog {
     pub fn take(&self) -> Vec<String> {
-        std::mem::take(&mut self.0.lock().unwrap())
+        std::mem::take(&mut self.0.lock())
     }
 }
 
@@ -67,7 +68,7 @@ fn respond(zone: &BTreeMap<String, Vec<Ipv4Addr>>, queries: &QueryLog, question:
     let question = Message::from_vec(question).unwrap();
     let query = question.queries[0].clone();
     let name = query.name.to_lowercase().to_ascii();
-    queries.0.lock().unwrap().push(name.clone());
+    queries.0.lock().push(name.clone());
     let mut response = Message::response(question.metadata.id, OpCode::Query);
     match zone.get(&name) {
         Some(addresses) => {

@@ -118,7 +118,7 @@ async fn a_local_forward_reaches_a_port_of_the_sandbox() {
     .await;
 
     assert!(received == sent, "{} bytes came back", received.len());
-    assert_eq!(*world.sandbox.dialled.lock().unwrap(), [Target::Port(inside)]);
+    assert_eq!(*world.sandbox.dialled.lock(), [Target::Port(inside)]);
 }
 
 #[tokio::test]
@@ -131,7 +131,7 @@ async fn jump_resolves_host_inside_sandbox() {
     let output = run_with_input(command, b"over the hills".to_vec()).await;
 
     assert_eq!(text(&output.stdout), "over the hills");
-    assert_eq!(*world.sandbox.dialled.lock().unwrap(), [Target::Daemon]);
+    assert_eq!(*world.sandbox.dialled.lock(), [Target::Daemon]);
 }
 
 #[tokio::test]
@@ -144,7 +144,7 @@ async fn the_daemons_port_cannot_be_forwarded() {
 
     assert!(!output.status.success());
     assert!(text(&output.stderr).contains("belongs to its daemon"), "{}", text(&output.stderr));
-    assert!(world.sandbox.dialled.lock().unwrap().is_empty());
+    assert!(world.sandbox.dialled.lock().is_empty());
 }
 
 #[tokio::test]
@@ -358,7 +358,7 @@ async fn shutdown_asks_clients_to_reconnect() {
 #[tokio::test]
 async fn stopped_sandbox_is_reported() {
     let world = World::new().await;
-    *world.sandbox.not_running.lock().unwrap() = Some("stopped".into());
+    *world.sandbox.not_running.lock() = Some("stopped".into());
 
     let output = run(world.ssh(&[], "echo no")).await;
 

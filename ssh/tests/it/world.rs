@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::process::{Output, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -12,6 +12,7 @@ use atoll_api::sandbox::{Phase, Placement};
 use atoll_api::tokens::{ApiKey, SignedPreviewToken, SshToken, TokenHash};
 use atoll_mesh::dial::{ByteStream, Dial, DialError, Directory, DirectoryError, IdleTimer};
 use atoll_ssh::{SshConfig, SshHandle, SshLimits, SshServer};
+use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::process::Command;
@@ -191,8 +192,8 @@ impl Dial for FakeSandbox {
         _request_id: &RequestId,
         _idle_timer: IdleTimer,
     ) -> Result<ByteStream, DialError> {
-        self.dialled.lock().unwrap().push(sandbox.target());
-        if let Some(state) = self.not_running.lock().unwrap().clone() {
+        self.dialled.lock().push(sandbox.target());
+        if let Some(state) = self.not_running.lock().clone() {
             return Err(DialError::NotRunning { state });
         }
         match sandbox.target() {

@@ -8,8 +8,8 @@ mod captures;
 mod moves;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -27,6 +27,7 @@ use atoll_consensus::{Consensus, RegionGroup};
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::{Link, StreamHandler};
 use atoll_mesh::stream::{StreamHeader, call, read_message, respond};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -204,11 +205,11 @@ impl Machine {
     }
 
     fn runner(&self) -> MutexGuard<'_, Runner> {
-        self.runner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.runner.lock()
     }
 
     fn last_heartbeats(&self) -> MutexGuard<'_, BTreeMap<NodeId, Duration>> {
-        self.last_heartbeats.lock().unwrap_or_else(PoisonError::into_inner)
+        self.last_heartbeats.lock()
     }
 }
 

@@ -1,10 +1,11 @@
 //! A global observer of all sandbox instances, which records invariant violations.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use atoll_api::ids::{Generation, NodeId, SandboxId};
 use atoll_consensus::state::region::SandboxRecord;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 /// Identifies one instance of a sandbox.
@@ -114,6 +115,6 @@ impl Observer {
     }
 
     fn observations(&self) -> MutexGuard<'_, Observations> {
-        self.observations.lock().unwrap_or_else(PoisonError::into_inner)
+        self.observations.lock()
     }
 }

@@ -1,10 +1,10 @@
 //! Delivers a process's events to its connected clients. Output without a client is discarded.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc::error::SendTimeoutError;
 use tokio::sync::{mpsc, oneshot};
 
@@ -72,7 +72,7 @@ impl Fanout {
     }
 
     fn connected(&self) -> MutexGuard<'_, Vec<Subscriber>> {
-        let mut subscribers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut subscribers = self.0.lock();
         subscribers.retain(|subscriber| !subscriber.output.is_closed());
         subscribers
     }

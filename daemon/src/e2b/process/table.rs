@@ -1,10 +1,11 @@
 //! Finds running and recently ended processes by pid or tag. The newest match wins.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::child::Child;
 use super::fanout::Events;
@@ -80,7 +81,7 @@ impl ProcessTable {
     }
 
     fn lock(&self) -> MutexGuard<'_, Entries> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

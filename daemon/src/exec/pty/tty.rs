@@ -3,9 +3,9 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::fs::{Gid, Mode, OFlags, Uid};
 use rustix::process::Pid;
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
@@ -108,7 +108,7 @@ impl Master {
 
     pub fn resize(&self, size: Size) -> io::Result<()> {
         let requested = Winsize { ws_col: size.cols, ws_row: size.rows, ws_xpixel: 0, ws_ypixel: 0 };
-        let mut resized = self.resized.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut resized = self.resized.lock();
         let before = tcgetwinsize(&self.terminal)?;
         tcsetwinsize(&self.terminal, requested)?;
         *resized = Some(Resized { before, requested, at: Instant::now() });
@@ -117,7 +117,7 @@ impl Master {
 
     /// Reapplies a resize that readline has undone. See [`RESIZE_RACE_WINDOW`].
     fn restore_size(&self) {
-        let mut resized = self.resized.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut resized = self.resized.lock();
         let Some(Resized { before, requested, at }) = *resized else { return };
         if at.elapsed() > RESIZE_RACE_WINDOW {
             *resized = None;

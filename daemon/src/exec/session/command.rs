@@ -4,9 +4,10 @@ use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, chown};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 use tokio::io::AsyncWriteExt;
 use tokio::net::unix::pipe;
@@ -226,7 +227,7 @@ impl Command {
     }
 
     fn take_fifos(&self) -> Option<OutputFifos> {
-        self.fifos.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.fifos.lock().take()
     }
 }
 

@@ -7,9 +7,10 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::OpenOptionsExt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 
+use parking_lot::RwLock;
 use tokio::sync::{Mutex, watch};
 
 use crate::files::workers::Workers;
@@ -91,7 +92,7 @@ impl Log {
         }
         let (storage, framed) = (self.storage.clone(), writer.framer.frame(source, bytes));
         let write = move || {
-            let mut storage = storage.write().unwrap_or_else(PoisonError::into_inner);
+            let mut storage = storage.write();
             let is_too_long = storage.length() + framed.len() as u64 > LOG_BYTES_MAX;
             let is_full = is_too_long || !storage.try_append(&framed);
             if is_full {
@@ -146,7 +147,7 @@ impl Log {
     /// Reads `range`, which must lie within the log.
     pub async fn read(&self, range: Range<u64>) -> io::Result<Vec<u8>> {
         let storage = self.storage.clone();
-        self.workers.run(move || storage.read().unwrap_or_else(PoisonError::into_inner).read(range)).await
+        self.workers.run(move || storage.read().read(range)).await
     }
 }
 

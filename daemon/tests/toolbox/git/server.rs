@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Body;
@@ -11,6 +11,7 @@ use axum::response::Response;
 use base64::Engine;
 use hyper::StatusCode;
 use hyper::header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE, HeaderMap};
+use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
@@ -112,7 +113,7 @@ impl GitServer {
     }
 
     pub fn requests(&self) -> Vec<RecordedRequest> {
-        self.shared.requests.lock().unwrap().clone()
+        self.shared.requests.lock().clone()
     }
 }
 
@@ -158,7 +159,7 @@ async fn respond(State(shared): State<Arc<Shared>>, request: Request) -> Respons
     let authorization = request.headers().get(AUTHORIZATION).map(|value| value.to_str().unwrap().to_owned());
     let path = request.uri().path().to_owned();
     let is_authorized = authorization.as_deref() == Some(&*basic_auth());
-    shared.requests.lock().unwrap().push(RecordedRequest { path: path.clone(), authorization });
+    shared.requests.lock().push(RecordedRequest { path: path.clone(), authorization });
     let (mode, rest) = path[1..].split_once('/').unwrap_or((&path[1..], ""));
     match mode {
         "private" | "gated" if !is_authorized => {

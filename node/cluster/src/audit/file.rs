@@ -4,10 +4,11 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use atoll_ops::audit::AuditEntry;
+use parking_lot::Mutex;
 
 const MAX_FILE_BYTES: u64 = 8 << 20;
 /// Roughly 200,000 entries.
@@ -47,7 +48,7 @@ impl LogFiles {
             serde_json::to_writer(&mut lines, entry)?;
             lines.push(b'\n');
         }
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.lock();
         if current.bytes >= MAX_FILE_BYTES {
             *current = ActiveFile::open(&self.dir, current.number + 1)?;
             self.remove_old(&current, SystemTime::now())?;
@@ -63,7 +64,7 @@ impl LogFiles {
 
     /// Rotates and deletes old files. Must be called periodically, because appends may be rare.
     pub(super) fn expire(&self, now: SystemTime) -> io::Result<()> {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.lock();
         if current.bytes > 0 && current.created_at + ROTATION_INTERVAL <= now {
             *current = ActiveFile::open(&self.dir, current.number + 1)?;
         }

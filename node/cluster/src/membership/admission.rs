@@ -1,7 +1,7 @@
 //! Node admission: validates join tokens, signs certificates and decides which peers belong to the mesh.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
 use anyhow::{Context, Result};
@@ -20,6 +20,7 @@ use atoll_consensus::state::cluster::{
 };
 use atoll_mesh::endpoint::Members;
 use atoll_mesh::join::{JoinHandler, JoinPeer, JoinRefusal, JoinRequest, JoinResponse};
+use parking_lot::{Mutex, MutexGuard};
 use tracing::info;
 
 use crate::membership::startup::RESET_HINT;
@@ -62,7 +63,7 @@ impl Membership {
     }
 
     fn cache(&self) -> MutexGuard<'_, Option<BTreeMap<NodeId, String>>> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cache.lock()
     }
 }
 

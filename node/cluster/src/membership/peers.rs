@@ -2,7 +2,6 @@
 //! [`atoll_common::config::Timing::node_heartbeat_ms`].
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use atoll_api::ids::NodeId;
@@ -11,6 +10,7 @@ use atoll_common::clock::now_ms;
 use atoll_consensus::clock::TimerClock;
 use atoll_consensus::place::{NodeLoadView, Pressure, SILENT_AFTER_MS};
 use atoll_runtime::uptime;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::clock_monitor::ClockMonitor;
@@ -116,13 +116,13 @@ impl Peers {
 
     /// Returns the time and contents of each node's last heartbeat.
     pub(super) fn last_heartbeats(&self) -> Vec<(NodeId, Instant, Load)> {
-        let statuses = self.statuses.lock().expect("lock poisoned");
+        let statuses = self.statuses.lock();
         statuses.iter().map(|(node_id, status)| (*node_id, status.at, status.load)).collect()
     }
 
     /// Returns the node's last load, as if the node had repeated it at the given time.
     pub(super) fn load_at(&self, node_id: NodeId, at: Instant) -> Option<Load> {
-        let statuses = self.statuses.lock().expect("lock poisoned");
+        let statuses = self.statuses.lock();
         let status = statuses.get(&node_id)?;
         let behind_ms = status.at.saturating_duration_since(at).as_millis() as u64;
         let load = status.load.after(at.saturating_duration_since(status.at));
@@ -131,14 +131,14 @@ impl Peers {
 
     /// Reads this node's clock, and compares it with the clocks in the peers' heartbeats.
     pub fn timer_clock(&self) -> TimerClock {
-        let mut monitor = self.clock.lock().expect("lock poisoned");
+        let mut monitor = self.clock.lock();
         let peers_ms = self.clocks_at(Instant::now());
         monitor.observe(now_ms(), uptime(), &peers_ms)
     }
 
     /// Extrapolates the peers' clocks with the monotonic clock, so that a local step shows immediately.
     pub(super) fn clocks_at(&self, now: Instant) -> Vec<u64> {
-        let statuses = self.statuses.lock().expect("lock poisoned");
+        let statuses = self.statuses.lock();
         let recent = statuses
             .iter()
             .filter(|(node_id, status)| **node_id != self.me && now - status.at < CLOCK_RETENTION);
@@ -147,7 +147,7 @@ impl Peers {
 
     /// Never moves a node's last heartbeat back in time, because its lease may depend on that heartbeat.
     pub(super) fn record_heartbeat_at(&self, node_id: NodeId, load: Load, at: Instant) {
-        let mut statuses = self.statuses.lock().expect("lock poisoned");
+        let mut statuses = self.statuses.lock();
         let previous = statuses.get(&node_id);
         let now = previous.map_or(at, |previous| previous.at.max(at));
         let load = load.after(now - at);
@@ -162,7 +162,7 @@ impl Peers {
 
     /// Returns the reachable peers, each with a counter that increments after every [`HEARTBEAT_GAP`].
     pub fn reachable(&self) -> BTreeMap<NodeId, u32> {
-        let status = self.statuses.lock().expect("lock poisoned");
+        let status = self.statuses.lock();
         let recent = status
             .iter()
             .filter(|(node_id, status)| **node_id != self.me && status.at.elapsed() < HEARTBEAT_GAP);
@@ -170,24 +170,24 @@ impl Peers {
     }
 
     pub fn cannot_link(&self, node_id: NodeId) -> bool {
-        let status = self.statuses.lock().expect("lock poisoned");
+        let status = self.statuses.lock();
         status.get(&node_id).is_some_and(|status| status.load.cannot_link)
     }
 
     pub fn host(&self, node_id: NodeId) -> Option<HostResources> {
-        let status = self.statuses.lock().expect("lock poisoned");
+        let status = self.statuses.lock();
         status.get(&node_id).and_then(|status| status.load.host)
     }
 
     /// Returns whether the node can mount buckets. Assumes that it can until its first heartbeat.
     pub fn mounts_buckets(&self, node_id: NodeId) -> bool {
-        let status = self.statuses.lock().expect("lock poisoned");
+        let status = self.statuses.lock();
         status.get(&node_id).is_none_or(|status| status.load.mounts_buckets)
     }
 
     /// Returns each node's load for placement decisions.
     pub fn loads(&self) -> BTreeMap<NodeId, NodeLoadView> {
-        let status = self.statuses.lock().expect("lock poisoned");
+        let status = self.statuses.lock();
         let view = |status: &PeerStatus| NodeLoadView {
             heartbeat_age_ms: Some(status.at.elapsed().as_millis() as u64),
             creates_in_flight: status.load.creates_in_flight,

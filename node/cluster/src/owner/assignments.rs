@@ -2,7 +2,7 @@
 //! incremental, so creation latency does not grow with the number of sandboxes on the node.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use atoll_api::durability::OnPartition;
@@ -83,7 +83,7 @@ impl Owner {
     /// Updates the cache and returns whether it changed. See [`Owner::desired_assignments`] for the meaning
     /// of `None`.
     fn refresh(&self, cache: &mut AssignmentCache) -> Option<bool> {
-        let mut specs = self.specs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut specs = self.specs.lock();
         let (updates, is_full_resync) = self.region.read(|state| {
             state.ordinal?;
             // A node that the region does not know yet owns nothing, but must not remove its sandboxes for that reason.

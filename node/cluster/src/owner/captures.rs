@@ -6,7 +6,6 @@ mod restore_point;
 mod snapshots;
 
 use std::collections::BTreeSet;
-use std::sync::Mutex;
 
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::Placement;
@@ -19,6 +18,7 @@ use atoll_runtime::{CommittedImage, Incarnation};
 use atoll_store::bucket::Bucket;
 use atoll_store::replicator::Replicator;
 use atoll_store::retention::fetch_base;
+use parking_lot::Mutex;
 use tracing::warn;
 
 use super::checkpoint_size::HistoryMeter;

@@ -1,7 +1,7 @@
 //! Combines each sandbox's egress rules with its organization's policy, for the runner and for the egress proxy.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use atoll_api::egress::{EgressPolicy, HTTP_PORTS, Ruleset};
 use atoll_api::ids::{OrganizationId, SandboxId};
@@ -9,6 +9,7 @@ use atoll_api::runner::{Interception, RunnerEgress};
 use atoll_certs::sandbox_authority::SandboxAuthority;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::cluster::{ClusterState, UnknownOrganization};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 type Subscriptions = HashMap<SandboxId, watch::Sender<Arc<Ruleset>>>;
@@ -62,7 +63,7 @@ impl EgressPolicies {
     }
 
     fn lock(&self) -> MutexGuard<'_, Subscriptions> {
-        self.subscriptions.lock().unwrap_or_else(PoisonError::into_inner)
+        self.subscriptions.lock()
     }
 }
 

@@ -1,7 +1,7 @@
 //! Runs the egress proxy for the connections that the runner intercepts.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use atoll_api::egress::{EgressEvent, Ruleset};
@@ -12,6 +12,7 @@ use atoll_egress::{Destination, Guest, Proxy, Secret};
 use atoll_reconciler::RunnerHandle;
 use atoll_runtime::{Incarnation, Outgoing};
 use futures_util::future::{BoxFuture, join, join_all};
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -107,7 +108,7 @@ impl EgressProxy {
     }
 
     fn permits(&self, sandbox_id: SandboxId) -> Arc<Semaphore> {
-        let mut connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut connections = self.connections.lock();
         if let Some(permits) = connections.get(&sandbox_id).and_then(Weak::upgrade) {
             return permits;
         }

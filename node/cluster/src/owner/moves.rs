@@ -59,7 +59,7 @@ pub struct Mover {
     /// Serializes moves. Holds the last sandbox attempted, so that the others are tried first if it failed.
     pub cursor: Arc<Mutex<Option<SandboxId>>>,
     /// Sandboxes that failed to move with their memory. The next attempt transfers only the disk.
-    pub disk_only: std::sync::Mutex<BTreeSet<SandboxId>>,
+    pub disk_only: parking_lot::Mutex<BTreeSet<SandboxId>>,
 }
 
 /// Moves the next sandbox of a node, which may be this one. The error is for the operator.

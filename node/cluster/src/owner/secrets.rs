@@ -5,7 +5,7 @@
 //! the host.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use atoll_api::ids::SandboxId;
@@ -18,6 +18,7 @@ use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::cluster::SecretRecord;
 use atoll_egress::Secret;
 use atoll_runtime::Incarnation;
+use parking_lot::Mutex;
 use tracing::error;
 use uuid::Uuid;
 
@@ -88,7 +89,7 @@ impl SandboxSecrets {
         if !is_new {
             return true;
         }
-        let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pending = self.pending.lock();
         let since = pending.entry(sandbox_id).or_insert_with(|| Some(Instant::now()));
         // Once released, a sandbox is never blocked again.
         if is_complete || since.is_some_and(|since| since.elapsed() > REPLICATION_TIMEOUT) {
@@ -99,12 +100,12 @@ impl SandboxSecrets {
 
     /// Returns whether any sandbox is waiting for secrets to replicate.
     pub(super) fn has_waiters(&self) -> bool {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner).values().any(Option::is_some)
+        self.pending.lock().values().any(Option::is_some)
     }
 
     /// Returns the sandbox's CA, or `None` if the cluster has no CA seed yet.
     pub(super) fn authority(&self, sandbox_id: SandboxId) -> Option<Arc<SandboxAuthority>> {
-        let mut authorities = self.authorities.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut authorities = self.authorities.lock();
         if let Some(authority) = authorities.get(&sandbox_id) {
             return Some(authority.clone());
         }
@@ -118,8 +119,8 @@ impl SandboxSecrets {
 
     /// Drops the cached state of sandboxes that are no longer on this node.
     pub(super) fn retain(&self, is_local: impl Fn(&SandboxId) -> bool) {
-        self.authorities.lock().unwrap_or_else(PoisonError::into_inner).retain(|id, _| is_local(id));
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner).retain(|id, _| is_local(id));
+        self.authorities.lock().retain(|id, _| is_local(id));
+        self.pending.lock().retain(|id, _| is_local(id));
     }
 
     /// Decrypts the sandbox's secrets. A superseded incarnation has none.

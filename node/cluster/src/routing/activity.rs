@@ -3,11 +3,11 @@
 //! partition. Activity never enters a Raft log.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use atoll_api::ids::SandboxId;
 use atoll_common::clock::now_ms;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, oneshot};
 
@@ -85,7 +85,7 @@ impl Activity {
 
     fn record_local(&self, sandbox_id: SandboxId) -> MutexGuard<'_, Inner> {
         let now_ms = now_ms();
-        let mut inner = self.inner.lock().expect("lock poisoned");
+        let mut inner = self.inner.lock();
         inner.record(sandbox_id, now_ms);
         insert_bounded(&mut inner.unsent, sandbox_id, now_ms);
         inner
@@ -94,7 +94,7 @@ impl Activity {
     /// Takes the current waiters. Call this before [`Activity::take_report`], so that the report includes
     /// their updates.
     pub fn take_waiters(&self) -> Waiters {
-        std::mem::take(&mut self.inner.lock().expect("lock poisoned").waiters)
+        std::mem::take(&mut self.inner.lock().waiters)
     }
 
     /// Resolves when an update must be broadcast immediately.
@@ -104,7 +104,7 @@ impl Activity {
 
     /// Takes the next batch of unsent activity, if any.
     pub fn take_report(&self) -> Option<ActivityReport> {
-        let mut inner = self.inner.lock().expect("lock poisoned");
+        let mut inner = self.inner.lock();
         if inner.unsent.len() <= MAX_REPORT_ENTRIES {
             let used_at_ms: Vec<_> = std::mem::take(&mut inner.unsent).into_iter().collect();
             return (!used_at_ms.is_empty()).then_some(ActivityReport { used_at_ms });
@@ -117,21 +117,21 @@ impl Activity {
     /// Merges a peer's report. Timestamps that clock skew has moved are clamped to the recent past.
     pub fn merge_report(&self, report: ActivityReport) {
         let now_ms = now_ms();
-        let mut inner = self.inner.lock().expect("lock poisoned");
+        let mut inner = self.inner.lock();
         for (sandbox_id, at_ms) in report.used_at_ms {
             inner.record(sandbox_id, at_ms.clamp(now_ms.saturating_sub(REPORT_AGE_MAX_MS), now_ms));
         }
     }
 
     pub fn snapshot(&self) -> ActivitySnapshot {
-        let inner = self.inner.lock().expect("lock poisoned");
+        let inner = self.inner.lock();
         let used_at_ms = inner.last_ms.iter().map(|(sandbox_id, at_ms)| (*sandbox_id, *at_ms)).collect();
         ActivitySnapshot { since_ms: inner.since_ms, used_at_ms }
     }
 
     /// Merges peer snapshots atomically, because a single snapshot could make a sandbox appear idle.
     pub fn merge_snapshots(&self, snapshots: Vec<ActivitySnapshot>) {
-        let (now_ms, mut inner) = (now_ms(), self.inner.lock().expect("lock poisoned"));
+        let (now_ms, mut inner) = (now_ms(), self.inner.lock());
         inner.since_ms = snapshots.iter().map(|snapshot| snapshot.since_ms).fold(inner.since_ms, u64::min);
         for (sandbox_id, at_ms) in snapshots.into_iter().flat_map(|snapshot| snapshot.used_at_ms) {
             inner.record(sandbox_id, at_ms.min(now_ms));
@@ -140,9 +140,9 @@ impl Activity {
 
     /// Passes all tracked IDs to `deleted`, and removes the IDs that it returns.
     pub fn prune(&self, deleted: impl FnOnce(Vec<SandboxId>) -> Vec<SandboxId>) {
-        let known = self.inner.lock().expect("lock poisoned").last_ms.keys().copied().collect();
+        let known = self.inner.lock().last_ms.keys().copied().collect();
         let deleted = deleted(known);
-        let mut inner = self.inner.lock().expect("lock poisoned");
+        let mut inner = self.inner.lock();
         for sandbox_id in deleted {
             inner.last_ms.remove(&sandbox_id);
         }
@@ -151,11 +151,11 @@ impl Activity {
     /// Returns the time since which activity is fully known. Sandboxes without an entry have been idle since
     /// then.
     pub fn known_since_ms(&self) -> u64 {
-        self.inner.lock().expect("lock poisoned").since_ms
+        self.inner.lock().since_ms
     }
 
     pub fn last_ms(&self, sandbox_id: SandboxId) -> Option<u64> {
-        self.inner.lock().expect("lock poisoned").last_ms.get(&sandbox_id).copied()
+        self.inner.lock().last_ms.get(&sandbox_id).copied()
     }
 }
 

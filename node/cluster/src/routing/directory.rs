@@ -2,7 +2,7 @@
 //! Lookups for another region are forwarded to one of its nodes.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
@@ -18,6 +18,7 @@ use atoll_consensus::state::region::RegionState;
 use atoll_mesh::dial::{ByteStream, DialError, Directory, DirectoryError, no_identity_provider};
 use atoll_mesh::stream::{StreamHeader, read_message, respond};
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::context::NodeContext;
@@ -350,13 +351,13 @@ impl MeshDirectory {
     }
 
     fn cache_get(&self, sandbox_id: SandboxId) -> Option<SandboxFacts> {
-        let remote_cache = self.remote_cache.lock().expect("lock poisoned");
+        let remote_cache = self.remote_cache.lock();
         let (at, facts) = remote_cache.get(&sandbox_id)?;
         (at.elapsed() < REMOTE_CACHE_TTL).then(|| facts.clone())
     }
 
     fn cache_insert(&self, facts: &SandboxFacts) {
-        let mut remote_cache = self.remote_cache.lock().expect("lock poisoned");
+        let mut remote_cache = self.remote_cache.lock();
         if remote_cache.len() >= REMOTE_CACHE_CAPACITY {
             remote_cache.retain(|_, (at, _)| at.elapsed() < REMOTE_CACHE_TTL);
         }

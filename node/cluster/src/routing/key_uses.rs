@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use atoll_api::tokens::TokenHash;
@@ -17,6 +16,7 @@ use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamHeader, call, read_message, respond};
 use futures_util::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
@@ -117,7 +117,7 @@ impl KeyUses {
     }
 
     fn used(&self) -> MutexGuard<'_, BTreeMap<TokenHash, u64>> {
-        self.used.lock().unwrap_or_else(PoisonError::into_inner)
+        self.used.lock()
     }
 }
 

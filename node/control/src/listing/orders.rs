@@ -3,11 +3,12 @@
 
 use std::fmt;
 use std::str::FromStr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use atoll_api::ids::{NodeId, OrganizationId, ParseIdError, SandboxId};
 use atoll_ops::Order;
+use parking_lot::{Mutex, MutexGuard};
 
 const MAX_ORDERS: usize = 256;
 /// Total across all cached orders, at 16 bytes per ID. A larger order is cached as the only entry.
@@ -76,7 +77,7 @@ impl OrderCache {
     }
 
     fn entries(&self) -> MutexGuard<'_, Vec<CachedOrder>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock()
     }
 }
 

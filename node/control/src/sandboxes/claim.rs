@@ -2,7 +2,6 @@
 //! capacity.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 use atoll_api::ids::{ClaimId, NodeId, SandboxId, WarmPoolId};
@@ -14,6 +13,7 @@ use atoll_consensus::state::region::{NewSandbox, NodeUsage, RegionCommand, Regio
 use atoll_consensus::warm::{PickRequest, pick_member, plan_evictions_on};
 use atoll_ops::*;
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use tracing::{info, warn};
 use uuid::Uuid;
 
@@ -37,7 +37,7 @@ impl PendingClaims {
         &self,
         pick: impl FnOnce(&BTreeSet<SandboxId>) -> Option<(SandboxId, NodeId)>,
     ) -> Option<ClaimGuard<'_>> {
-        let mut taken = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut taken = self.0.lock();
         let (sandbox_id, node_id) = pick(&taken)?;
         taken.insert(sandbox_id);
         Some(ClaimGuard { sandbox_id, node_id, pending: self })
@@ -46,7 +46,7 @@ impl PendingClaims {
 
 impl Drop for ClaimGuard<'_> {
     fn drop(&mut self) {
-        self.pending.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.sandbox_id);
+        self.pending.0.lock().remove(&self.sandbox_id);
     }
 }
 

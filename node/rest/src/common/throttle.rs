@@ -4,13 +4,13 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::num::NonZeroU32;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use atoll_api::ids::OrganizationId;
 use atoll_common::config::RateLimits;
 use atoll_ops::audit::client_address;
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
+use parking_lot::Mutex;
 
 use super::errors::ApiError;
 
@@ -169,8 +169,7 @@ impl Throttle {
             return Vec::new();
         }
         let limited = kinds.filter_map(|kind| Some((kind, self.limit(kind)?.get())));
-        let Counters { windows, swept_at } =
-            &mut *self.counters.lock().unwrap_or_else(PoisonError::into_inner);
+        let Counters { windows, swept_at } = &mut *self.counters.lock();
         if windows.len() >= MAX_WINDOWS && swept_at.is_none_or(|at| now.duration_since(at) >= SWEEP_INTERVAL)
         {
             windows.retain(|_, window| now.duration_since(window.started_at) < MINUTE);
@@ -312,7 +311,7 @@ mod tests {
         let passed =
             (0..2 * MAX_WINDOWS).filter(|number| passes(&format!("2001:db8:1:{number:x}::"))).count();
         assert_eq!(passed, MAX_WINDOWS - 3, "four windows were already in use, and the overflow shares one");
-        assert_eq!(throttle.counters.lock().unwrap().windows.len(), MAX_WINDOWS + 1);
+        assert_eq!(throttle.counters.lock().windows.len(), MAX_WINDOWS + 1);
     }
 
     #[test]
@@ -322,7 +321,7 @@ mod tests {
             let now = started_at + Duration::from_secs(if number < 100 { 0 } else { 60 });
             throttle.count(organization(number), &Method::GET, "/api/sandbox", now);
         }
-        assert!(throttle.counters.lock().unwrap().windows.len() <= MAX_WINDOWS);
+        assert!(throttle.counters.lock().windows.len() <= MAX_WINDOWS);
         assert_eq!(Throttle::default().count(organization(1), &Method::GET, "/api/sandbox", started_at), []);
     }
 }

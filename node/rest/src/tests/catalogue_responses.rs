@@ -146,7 +146,7 @@ async fn registry_password_is_never_exposed() {
         assert!(!text.contains("hush") && !text.to_lowercase().contains("password"), "{text}");
     }
     assert!(
-        !format!("{:?}", api.control.calls.lock().unwrap()).contains("hush"),
+        !format!("{:?}", api.control.calls.lock()).contains("hush"),
         "debug output must not contain the password"
     );
 }
@@ -172,7 +172,7 @@ async fn secrets_are_paginated_without_values() {
     assert_eq!((&first["total"], &next["nextCursor"]), (&json!(3), &Value::Null));
     assert!(!first.to_string().contains("sealed"), "{first}");
     api.request("POST", "/api/secret", json!({"name": "a", "value": "hush"})).await;
-    assert!(!format!("{:?}", api.control.calls.lock().unwrap()).contains("hush"));
+    assert!(!format!("{:?}", api.control.calls.lock()).contains("hush"));
     for (query, needle) in
         [("cursor=x", "cursor must be"), ("sort=x", "sort must be"), ("order=x", "order must be")]
     {

@@ -260,7 +260,7 @@ async fn v2_subscriber_receives_current_state_then_changes() {
         let state = state.clone();
         move |op| match healthy(op)? {
             OpResponse::Sandbox(mut view) => {
-                (view.record.desired, view.record.phase) = state.lock().unwrap().clone();
+                (view.record.desired, view.record.phase) = state.lock().clone();
                 Ok(OpResponse::Sandbox(view))
             }
             other => Ok(other),
@@ -290,7 +290,7 @@ async fn v2_subscriber_receives_current_state_then_changes() {
     assert_eq!((&received[1]["type"], &received[1]["status"]), (&json!("snapshot"), &json!("deleted")));
     assert_eq!((&received[2]["id"], &received[2]["status"]), (&json!(NAME), &json!("running")));
 
-    *state.lock().unwrap() = (Desired::Paused, Phase::Paused);
+    *state.lock() = (Desired::Paused, Phase::Paused);
     let change = SandboxEvent::StateChanged { old: SandboxState::Started, sandbox: Arc::new(view()) };
     server.api.events.send(Event::Sandbox(change)).unwrap();
     let received = exchange(json!({"type": "ping"}), 2).await;

@@ -20,11 +20,11 @@ pub struct FakeControl {
 impl Control for FakeControl {
     async fn perform(&self, caller: &Caller, request_id: &RequestId, op: Op) -> Result<OpResponse, OpError> {
         assert!(caller.is_anonymous() || caller.organization_id == organization_id());
-        self.calls.lock().unwrap().push((request_id.clone(), op.clone()));
+        self.calls.lock().push((request_id.clone(), op.clone()));
         if matches!(op, Op::Region(RegionOp::Sandbox(SandboxOp::Start(_)))) {
             self.gate.notified().await;
         }
-        (self.script.lock().unwrap())(&op)
+        (self.script.lock())(&op)
     }
 }
 

@@ -47,7 +47,7 @@ impl TestApi {
             Arc::new(move || Readiness {
                 components: vec![
                     Component { name: "cluster".into(), down: None },
-                    Component { name: "runner".into(), down: down.lock().unwrap().clone() },
+                    Component { name: "runner".into(), down: down.lock().clone() },
                 ],
             })
         };
@@ -62,7 +62,7 @@ impl TestApi {
             issuer,
             signing_secret: Arc::new(|| SigningSecret::new(SIGNING_SECRET)),
             build_logs: Arc::new(FakeLogs),
-            record_audit: Arc::new(move |entry| recorded.lock().unwrap().push(entry)),
+            record_audit: Arc::new(move |entry| recorded.lock().push(entry)),
             control: control.clone(),
             directory: Arc::new(FakeDirectory),
             login_client: None,
@@ -97,7 +97,7 @@ impl TestApi {
         self,
         script: impl Fn(&Op) -> Result<OpResponse, OpError> + Send + Sync + 'static,
     ) -> TestApi {
-        *self.control.script.lock().unwrap() = Box::new(script);
+        *self.control.script.lock() = Box::new(script);
         self
     }
 
@@ -122,7 +122,7 @@ impl TestApi {
     }
 
     pub fn last_op(&self) -> Option<Op> {
-        self.control.calls.lock().unwrap().last().map(|(_, op)| op.clone())
+        self.control.calls.lock().last().map(|(_, op)| op.clone())
     }
 }
 

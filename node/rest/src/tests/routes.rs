@@ -480,7 +480,7 @@ async fn audit_log_records_actor_and_outcome() {
     .await;
     api.send(Request::post("/api/sandbox").body(Body::empty()).unwrap()).await;
 
-    let changes = api.audit_entries.lock().unwrap().clone();
+    let changes = api.audit_entries.lock().clone();
     let entry = |n: usize| {
         let AuditEntry { action, target_type, target_id, status, .. } = changes[n].clone();
         (action, target_type, target_id.unwrap_or_default(), status)
@@ -502,7 +502,7 @@ async fn audit_log_records_actor_and_outcome() {
         .clone()
         .oneshot(with_key("POST", &format!("/api/sandbox/{NAME}/start")).body(Body::empty()).unwrap());
     drop(tokio::time::timeout(Duration::from_millis(50), cancelled).await);
-    let last = api.audit_entries.lock().unwrap().last().cloned().unwrap();
+    let last = api.audit_entries.lock().last().cloned().unwrap();
     assert_eq!((last.action.as_str(), last.status), ("start", None));
     assert_eq!(changes[0].key, Some(("dtn".into(), key().reveal()[65..].into())));
 }

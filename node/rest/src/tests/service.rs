@@ -32,7 +32,7 @@ async fn api_key_is_masked() {
 #[tokio::test]
 async fn readiness_reports_failed_components() {
     let api = TestApi::new();
-    *api.down.lock().unwrap() = Some("no docker".into());
+    *api.down.lock() = Some("no docker".into());
 
     let response = api.request("GET", "/api/health/ready", Value::Null).await;
 
@@ -51,7 +51,7 @@ async fn request_id_is_preserved_or_generated() {
     let response = api.send(request.body(Body::empty()).unwrap()).await;
 
     assert_eq!(response.headers["x-request-id"], "abc-1");
-    assert_eq!(api.control.calls.lock().unwrap()[0].0.as_str(), "abc-1");
+    assert_eq!(api.control.calls.lock()[0].0.as_str(), "abc-1");
     for bad in ["", "a b", &"a".repeat(65)] {
         let request = with_key("GET", "/api/sandbox/missing").header("x-request-id", bad);
         let generated = api.send(request.body(Body::empty()).unwrap()).await;

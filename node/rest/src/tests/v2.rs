@@ -164,8 +164,7 @@ async fn idempotency_key_accepts_retry_and_rejects_reuse() {
         move |op| match op {
             Op::Region(RegionOp::Sandbox(SandboxOp::Create(regional::Create(create)))) => {
                 let mut view = view();
-                view.record.origin.request =
-                    Some(*first.lock().unwrap().get_or_insert(create.request.unwrap()));
+                view.record.origin.request = Some(*first.lock().get_or_insert(create.request.unwrap()));
                 Ok(OpResponse::Sandbox(Box::new(view)))
             }
             other => healthy(other),

@@ -1,7 +1,7 @@
 //! Third stage: the control plane, connections into sandboxes, peer services and the controllers.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
@@ -49,6 +49,7 @@ use atoll_store::names::OwnImages;
 use atoll_store::replication::Replication;
 use atoll_store::replicator::Replicator;
 use atoll_store::s3::Contexts;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -206,7 +207,7 @@ impl Control {
     /// Notifies the region of the shutdown while this node can still receive the response.
     pub(super) async fn leave(&self) {
         self.leaving.cancel();
-        let lease_task = self.lease_task.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let lease_task = self.lease_task.lock().take();
         if let Some(lease_task) = lease_task {
             let _ = tokio::time::timeout(LEAVE_TIMEOUT, lease_task).await;
         }
@@ -274,7 +275,7 @@ impl Control {
         let supports_checkpoints = config.runtime.kind != RuntimeKind::Docker;
         let leasing = LeaseController::new(owner, cluster, grants, supports_checkpoints);
         let leasing = tasks.spawn(leasing.run(self.leaving.clone()));
-        *self.lease_task.lock().unwrap_or_else(PoisonError::into_inner) = Some(leasing);
+        *self.lease_task.lock() = Some(leasing);
         let build_watcher = BuildWatcher::new(&self.node, self.build_logs.clone());
         tasks.spawn(build_watcher.run(cancel.clone()));
     }

@@ -2,12 +2,13 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::sync::{LazyLock, Mutex};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use atoll_api_rest::HostResources;
 use atoll_consensus::place::Pressure;
 use atoll_runtime::HostMemory;
+use parking_lot::Mutex;
 
 /// Heartbeats within this time share one sample.
 const SAMPLE_TTL: Duration = Duration::from_millis(900);
@@ -36,7 +37,7 @@ impl HostSampler {
     }
 
     pub(super) fn sample(&self) -> HostSample {
-        let mut last = self.last.lock().expect("lock poisoned");
+        let mut last = self.last.lock();
         last.take_if(|(at, _)| at.elapsed() >= SAMPLE_TTL);
         last.get_or_insert_with(|| (Instant::now(), self.measure())).1
     }

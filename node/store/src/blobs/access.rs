@@ -2,12 +2,13 @@
 //! that one of its images references, or that it has just pushed ahead of the manifest.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use atoll_api::ids::OrganizationId;
 use atoll_images::store::{Store, StoreError};
 use atoll_runtime::Digest;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{PeerStores, UnreachablePeers, name_prefix};
 
@@ -104,6 +105,6 @@ impl BlobAccess {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }

@@ -1,7 +1,7 @@
 //! The client side of a `Blob` stream: finds blobs and name records on other nodes.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -12,6 +12,7 @@ use atoll_mesh::link::{Link, LinkError};
 use atoll_mesh::stream::{StreamHeader, call, read_message, write_message};
 use atoll_runtime::{Digest, Layer, LayerPart};
 use futures_util::StreamExt;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::AsyncRead;
 use tokio::time::Instant;
 use tracing::debug;
@@ -283,7 +284,7 @@ impl PeerStores {
     }
 
     fn cache(&self) -> MutexGuard<'_, PeerCache> {
-        self.0.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.cache.lock()
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::io::Read;
 use std::path::Path as FilePath;
-use std::sync::Mutex as Shared;
 
 use atoll_api::ids::NodeId;
 use atoll_images::ImageSource;
@@ -11,6 +10,7 @@ use atoll_mesh::sim::{NetworkConditions, SimNetwork};
 use atoll_runtime::RuntimeError;
 use atoll_testkit::s3::{ACCESS_KEY_ID, BUCKET, Dialect, S3, SECRET_KEY};
 use futures_util::FutureExt;
+use parking_lot::Mutex as Shared;
 use serde_json::json;
 
 use super::*;
@@ -71,14 +71,14 @@ impl Fixture {
 
     async fn upload(&self, image: &str) {
         self.bucket.upload_image(&self.store, image, None).await.unwrap();
-        self.recorded.lock().unwrap().push(image.to_owned());
+        self.recorded.lock().push(image.to_owned());
         self.bucket.remove_upload_marker(image).await.unwrap();
     }
 
     fn sweep(&self) -> Sweep {
         let recorded = Arc::clone(&self.recorded);
         let copies = move || {
-            let recorded = recorded.lock().unwrap().iter().cloned().collect();
+            let recorded = recorded.lock().iter().cloned().collect();
             async move { Ok(recorded) }.boxed()
         };
         Sweep::new(self.bucket.clone(), Box::new(copies))
@@ -198,13 +198,13 @@ async fn sweep_keeps_referenced_and_uploading_blobs() {
 
     assert_eq!(sweep.round().await.unwrap(), 0, "the second one is still being uploaded");
 
-    *fixture.recorded.lock().unwrap() = vec![second.clone()];
+    *fixture.recorded.lock() = vec![second.clone()];
     fixture.bucket.remove_upload_marker(&second).await.unwrap();
     assert_eq!(sweep.round().await.unwrap(), 2);
     assert_eq!(fixture.count(), (4, 0));
     fetch(&fixture, &second).await.unwrap();
 
-    fixture.recorded.lock().unwrap().clear();
+    fixture.recorded.lock().clear();
     assert_eq!(sweep.round().await.unwrap(), 4);
 }
 

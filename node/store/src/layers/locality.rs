@@ -2,13 +2,14 @@
 //! holders, and refreshes them in the background.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use atoll_api::ids::{NodeId, RegionName};
 use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{ClusterState, SnapshotRecord};
 use atoll_consensus::state::region::NodeHealth;
+use parking_lot::{Mutex, MutexGuard};
 use rand::seq::IndexedRandom;
 
 use super::LayerCache;
@@ -26,7 +27,7 @@ pub(super) struct Holders(Mutex<HashMap<String, (Vec<NodeId>, Instant)>>);
 
 impl Holders {
     fn lock(&self) -> MutexGuard<'_, HashMap<String, (Vec<NodeId>, Instant)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns the holders, or `guess` for an unknown image, and whether the caller must refresh them.

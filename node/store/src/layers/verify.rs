@@ -1,9 +1,9 @@
 //! Has the runtime verify indexed layers, and fetches the files that it finds corrupt.
 
 use std::collections::HashSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use atoll_runtime::{Compression, Digest, Image, Layer, RuntimeError};
+use parking_lot::{Mutex, MutexGuard};
 use tracing::debug;
 
 use super::LayerCache;
@@ -25,7 +25,7 @@ impl FreshLayers {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashSet<Digest>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -2,7 +2,7 @@
 //! and clients repeat them until no node is pending, so nothing has to survive a restart.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::ids::RegionName;
@@ -10,6 +10,7 @@ use atoll_api_rest::{SnapshotWarming, WarmingFailure};
 use atoll_reconciler::import_image;
 use atoll_runtime::RuntimeError;
 use futures_util::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
@@ -47,7 +48,7 @@ impl Default for Jobs {
 
 impl Jobs {
     fn states(&self) -> MutexGuard<'_, HashMap<String, watch::Receiver<WarmState>>> {
-        self.states.lock().unwrap_or_else(PoisonError::into_inner)
+        self.states.lock()
     }
 }
 

@@ -6,11 +6,12 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::str::FromStr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use atoll_api::ids::{NodeId, OrganizationId};
 use atoll_images::store::BlobWriter;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::errors::RegistryError;
 use super::path::Repository;
@@ -73,7 +74,7 @@ impl Upload {
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+        self.progress.lock()
     }
 }
 
@@ -142,7 +143,7 @@ impl Uploads {
     }
 
     fn open(&self) -> MutexGuard<'_, HashMap<UploadId, Arc<Upload>>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::io::SeekFrom;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use atoll_api::ids::{OrganizationId, RequestId};
@@ -17,6 +17,7 @@ use futures_util::StreamExt;
 use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, EXPECT, LAST_MODIFIED};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, StatusCode};
+use parking_lot::Mutex;
 use time::OffsetDateTime;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
 use tokio::time::timeout;
@@ -61,7 +62,7 @@ pub(super) struct UploadPermit {
 
 impl Drop for UploadPermit {
     fn drop(&mut self) {
-        let mut uploads = self.uploads.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut uploads = self.uploads.lock();
         if let Some(count) = uploads.get_mut(&self.organization_id) {
             *count -= 1;
             if *count == 0 {
@@ -262,7 +263,7 @@ impl ObjectStorage {
     }
 
     pub(super) fn acquire_permit(&self, organization_id: OrganizationId) -> Result<UploadPermit, S3Error> {
-        let mut uploads = self.uploads.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut uploads = self.uploads.lock();
         let all: usize = uploads.values().sum();
         let own = uploads.get(&organization_id).copied().unwrap_or(0);
         if all >= MAX_UPLOADS || own >= MAX_UPLOADS_PER_ORGANIZATION {

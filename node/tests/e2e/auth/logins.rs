@@ -5,12 +5,12 @@ use std::fs::OpenOptions;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use atoll_testkit::dev::{DevCluster, Runtime};
 use atoll_testkit::{Suite, fixture};
 use libtest_mimic::Trial;
+use parking_lot::Mutex;
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -121,7 +121,7 @@ impl LoginEnv {
 
     fn next_message(&self) -> Value {
         let mut line = String::new();
-        self.provider_output.lock().unwrap().read_line(&mut line).expect("read the provider's output");
+        self.provider_output.lock().read_line(&mut line).expect("read the provider's output");
         serde_json::from_str(&line).expect("JSON")
     }
 

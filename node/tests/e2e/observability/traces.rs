@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use atoll_testkit::Suite;
@@ -17,6 +17,7 @@ use libtest_mimic::Trial;
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::common::v1::{KeyValue, any_value::Value as AttributeValue};
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
+use parking_lot::Mutex;
 use prost::Message;
 use reqwest::Method;
 use serde_json::json;
@@ -46,7 +47,7 @@ pub fn tests() -> Vec<Trial> {
     let make_test = |(name, test_fn): &TestCase| {
         let (traced, test_fn) = (traced.clone(), *test_fn);
         Suite::Default.test(&format!("traces::{name}"), move || {
-            let mut started = traced.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut started = traced.lock();
             let traced = started.get_or_insert_with(|| TracedCluster::start().map(Arc::new)).clone()?;
             catch_panic(|| test_fn(&traced))
         })
@@ -148,7 +149,7 @@ impl Collector {
         let runtime = runtime.expect("a thread starts");
         let received = Arc::<Mutex<Vec<Bytes>>>::default();
         let handler = |State(received): State<Arc<Mutex<Vec<Bytes>>>>, body: Bytes| async move {
-            received.lock().unwrap().push(body);
+            received.lock().push(body);
         };
         let router = Router::new().route("/v1/traces", post(handler)).with_state(received.clone());
         let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).expect("a free port");
@@ -158,7 +159,7 @@ impl Collector {
     }
 
     fn spans(&self) -> Vec<ReceivedSpan> {
-        let received = self.received.lock().unwrap();
+        let received = self.received.lock();
         let requests =
             received.iter().map(|body| ExportTraceServiceRequest::decode(&body[..]).expect("OTLP"));
         let mut spans = Vec::new();
@@ -321,7 +322,7 @@ fn secrets(traced: &TracedCluster) {
         traced.chain(|span| span.has_request_id(&format!("last-{}", node.name)), &[]);
     }
     let secrets = [&world.cluster.ready.api_key, &preview_token, &signed, &ssh.token].map(String::as_str);
-    let received = traced.collector.received.lock().unwrap().concat().to_ascii_lowercase();
+    let received = traced.collector.received.lock().concat().to_ascii_lowercase();
     let was_sent = |text: &str| {
         let text = text.to_ascii_lowercase();
         received.windows(text.len()).any(|bytes| bytes == text.as_bytes())

@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_testkit::Suite;
 use atoll_testkit::dev::{DevCluster, Runtime};
 use atoll_testkit::s3::{ACCESS_KEY_ID, BUCKET, S3, SECRET_KEY};
 use libtest_mimic::Trial;
+use parking_lot::{Mutex, MutexGuard};
 use reqwest::Method;
 use reqwest::header::{HeaderMap, HeaderName};
 use serde_json::{Value, json};
@@ -75,7 +76,7 @@ impl Receiver {
     }
 
     fn inbox(&self) -> MutexGuard<'_, Inbox> {
-        self.inbox.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inbox.lock()
     }
 
     /// Returns the accepted events. Events from the same region are in chronological order.
@@ -118,7 +119,7 @@ fn serve(stream: &TcpStream, inbox: &Mutex<Inbox>) -> Option<()> {
     let mut body = vec![0; headers.get("content-length")?.to_str().ok()?.parse().ok()?];
     reader.read_exact(&mut body).ok()?;
     let id = headers.get("webhook-id")?.to_str().ok()?.to_owned();
-    let mut inbox = inbox.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut inbox = inbox.lock();
     for secret in inbox.secrets.clone() {
         let verification = Webhook::new(&secret).expect("a secret").verify(&body, &headers);
         if let Err(error) = verification {

@@ -7,13 +7,14 @@ use std::fs::{self, OpenOptions};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use atoll_testkit::Suite;
 use atoll_testkit::dev::{DevCluster, Runtime};
 use atoll_testkit::s3::{ACCESS_KEY_ID, BUCKET, S3, SECRET_KEY};
 use libtest_mimic::Trial;
+use parking_lot::Mutex;
 use reqwest::Method;
 use serde_json::json;
 
@@ -44,7 +45,7 @@ pub fn tests() -> Vec<Trial> {
     let test = |suite: Suite, (name, test_fn): &TestCase| {
         let (region, test_fn) = (Arc::clone(&region), *test_fn);
         suite.test(&format!("bucket::{name}"), move || {
-            let mut region = region.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut region = region.lock();
             let region = region.get_or_insert_with(Region::start);
             let result = catch_panic(|| test_fn(region));
             if result.is_err() {
@@ -88,7 +89,7 @@ impl Region {
     }
 
     fn configure(&self, config: &Path, access_key_id: &str, key_file: &Path) {
-        let endpoint = self.service.lock().unwrap().endpoint();
+        let endpoint = self.service.lock().endpoint();
         let mut config = OpenOptions::new().append(true).open(config).unwrap();
         let key_file = key_file.display();
         write!(
@@ -153,7 +154,7 @@ impl Region {
     }
 
     fn bucket_blobs(&self) -> BTreeSet<PathBuf> {
-        self.service.lock().unwrap().objects("/blobs/").into_iter().collect()
+        self.service.lock().objects("/blobs/").into_iter().collect()
     }
 
     /// Returns the nodes, other than the owner, whose local store has any of `objects`.
@@ -261,7 +262,7 @@ fn never_replicated(region: &Region) {
         (response.status == 200, response.body)
     });
     assert!(region.metric(0, "atoll_sandboxes_without_copy") >= 1.0);
-    region.service.lock().unwrap().stop();
+    region.service.lock().stop();
     let fetched = region.fetch_count();
     region.world.cluster.kill(0).unwrap();
     accept_replicas(true);
@@ -271,7 +272,7 @@ fn never_replicated(region: &Region) {
         let owner = region.owner(1, &sandbox);
         (owner != 0 && region.metric(owner, "atoll_bucket_up") == 0.0, owner)
     });
-    region.service.lock().unwrap().resume().unwrap();
+    region.service.lock().resume().unwrap();
 
     assert_eq!(region.read_file(1, &sandbox), "alone\n");
     assert!(region.owner(1, &sandbox) != sandbox.owner && region.fetch_count() > fetched);
@@ -281,7 +282,7 @@ fn never_replicated(region: &Region) {
 fn unresponsive(region: &Region) {
     let sandbox = region.checkpointed_sandbox("first");
     region.wait_for_upload(sandbox.owner);
-    region.service.lock().unwrap().hang().unwrap();
+    region.service.lock().hang().unwrap();
 
     let start = Instant::now();
     region.world.exec(sandbox.owner, &sandbox, "sh -c 'echo second > /srv/file'");
@@ -296,7 +297,7 @@ fn unresponsive(region: &Region) {
     assert!(elapsed < Duration::from_secs(20), "{elapsed:?}");
     assert!(region.metric(sandbox.owner, "atoll_bucket_sandboxes_behind") >= 1.0);
 
-    region.service.lock().unwrap().resume().unwrap();
+    region.service.lock().resume().unwrap();
     // Pending S3 requests time out after a minute.
     region.world.eventually(UPLOAD_TIMEOUT, || {
         let behind = region.metric(sandbox.owner, "atoll_bucket_sandboxes_behind");

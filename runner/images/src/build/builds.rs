@@ -3,10 +3,11 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_runtime::Image;
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -225,8 +226,8 @@ impl Builds {
         self.0.dir.join(format!("{id}.log"))
     }
 
-    fn table(&self) -> std::sync::MutexGuard<'_, BuildTable> {
-        self.0.table.lock().unwrap_or_else(PoisonError::into_inner)
+    fn table(&self) -> parking_lot::MutexGuard<'_, BuildTable> {
+        self.0.table.lock()
     }
 }
 

@@ -1,8 +1,9 @@
 //! Locks for `RUN --mount=type=cache` directories. A lock exists only while it is in use.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
 use atoll_runtime::Digest;
@@ -23,7 +24,7 @@ impl CacheLocks {
     }
 
     fn get_or_create(&self, key: &Digest) -> Arc<Lock> {
-        let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.0.lock();
         locks.retain(|_, lock| lock.strong_count() > 0);
         if let Some(lock) = locks.get(key).and_then(Weak::upgrade) {
             return lock;
@@ -45,10 +46,10 @@ mod tests {
 
         assert!(locks.try_acquire(&key).is_none());
         let second = locks.try_acquire(&other).unwrap();
-        assert_eq!(locks.0.lock().unwrap().len(), 2);
+        assert_eq!(locks.0.lock().len(), 2);
         drop((first, second));
         drop(locks.try_acquire(&key).unwrap());
         drop(locks.acquire(&other).await);
-        assert_eq!(locks.0.lock().unwrap().len(), 1);
+        assert_eq!(locks.0.lock().len(), 1);
     }
 }

@@ -6,10 +6,11 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::stream::{self, Stream};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 pub const LOG_BYTES_MAX: u64 = 16 << 20;
@@ -63,7 +64,7 @@ impl BuildLog {
 
     /// Appends output. If the log or the disk is full, the output is dropped and the build continues.
     pub fn append(&self, output: &[u8]) {
-        let mut writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut writer = self.writer.lock();
         writer.update_tail(output);
         let before = self.progress.borrow().bytes;
         if self.progress.borrow().ended || before >= LOG_BYTES_MAX {
@@ -97,7 +98,7 @@ impl BuildLog {
 
     /// Returns the last non-blank lines, for use in a failure reason.
     pub fn tail(&self, lines: usize) -> String {
-        let writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let writer = self.writer.lock();
         let open = String::from_utf8_lossy(&writer.partial_line).into_owned();
         let recent = writer.tail.iter().cloned().chain((!open.trim().is_empty()).then_some(open));
         let recent: Vec<String> = recent.collect();

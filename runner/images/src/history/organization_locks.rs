@@ -1,10 +1,11 @@
 //! A mutex per organization, with a bounded wait.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::ids::OrganizationId;
+use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
 pub(super) struct OrganizationLocks(Mutex<BTreeMap<OrganizationId, Arc<AsyncMutex<()>>>>);
@@ -20,7 +21,7 @@ impl OrganizationLocks {
     }
 
     fn mutex(&self, id: OrganizationId) -> Arc<AsyncMutex<()>> {
-        let mut mutexes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut mutexes = self.0.lock();
         // Each guard and each waiter holds a reference.
         mutexes.retain(|_, mutex| Arc::strong_count(mutex) > 1);
         mutexes.entry(id).or_default().clone()

@@ -1,9 +1,10 @@
 //! A lock per blob, so that concurrent fetches download the blob once.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use atoll_runtime::Digest;
+use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
 /// Holds weak references, so a fetch needs no cleanup and can be cancelled at any point.
@@ -16,7 +17,7 @@ impl FetchLocks {
     }
 
     fn mutex(&self, digest: Digest) -> Arc<AsyncMutex<()>> {
-        let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.0.lock();
         locks.retain(|_, mutex| mutex.strong_count() > 0);
         let mutex = locks.get(&digest).and_then(Weak::upgrade).unwrap_or_default();
         locks.insert(digest, Arc::downgrade(&mutex));
@@ -41,6 +42,6 @@ mod tests {
             drop((holder, waiter));
         }
 
-        assert_eq!(locks.0.lock().unwrap().len(), 1);
+        assert_eq!(locks.0.lock().len(), 1);
     }
 }

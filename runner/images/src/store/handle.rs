@@ -8,10 +8,11 @@ use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::fs::File;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use async_trait::async_trait;
 use atoll_runtime::{Digest, Image, Layer, RuntimeError, SpaceMeter};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::access::{KnownCredentials, Registries};
@@ -218,11 +219,11 @@ impl Store {
 
 impl Inner {
     fn has_served(&self, remote: &RemoteRepository, digest: Digest) -> bool {
-        self.served.lock().unwrap_or_else(PoisonError::into_inner).contains(&(remote.host.clone(), digest))
+        self.served.lock().contains(&(remote.host.clone(), digest))
     }
 
     fn record_served(&self, remote: &RemoteRepository, digest: Digest) {
-        let mut served = self.served.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut served = self.served.lock();
         if served.len() >= MAX_TRACKED_BLOBS {
             served.clear();
         }
@@ -230,11 +231,11 @@ impl Inner {
     }
 
     fn take_partial_source(&self, digest: Digest) -> Option<RemoteRepository> {
-        self.partial_sources.lock().unwrap_or_else(PoisonError::into_inner).remove(&digest)
+        self.partial_sources.lock().remove(&digest)
     }
 
     fn record_partial_source(&self, remote: &RemoteRepository, digest: Digest) {
-        let mut partial_sources = self.partial_sources.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut partial_sources = self.partial_sources.lock();
         if partial_sources.len() >= MAX_TRACKED_BLOBS {
             partial_sources.clear();
         }
@@ -242,7 +243,7 @@ impl Inner {
     }
 
     fn record_remotes(&self, remote: &RemoteRepository, manifest: &Manifest) {
-        let mut blob_remotes = self.blob_remotes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut blob_remotes = self.blob_remotes.lock();
         if blob_remotes.len() + manifest.layers.len() > MAX_TRACKED_BLOBS {
             blob_remotes.clear();
         }
@@ -252,6 +253,6 @@ impl Inner {
     }
 
     fn remote_of(&self, digest: &Digest) -> Option<(RemoteRepository, u64)> {
-        self.blob_remotes.lock().unwrap_or_else(PoisonError::into_inner).get(digest).cloned()
+        self.blob_remotes.lock().get(digest).cloned()
     }
 }

@@ -1,9 +1,10 @@
 //! Tracks images that are being read or fetched. Garbage collection retains all their blobs, including blobs
 //! shared with a retired image.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use atoll_runtime::Digest;
+use parking_lot::{Mutex, MutexGuard};
 
 /// Protects an image from garbage collection until dropped.
 #[must_use]
@@ -28,6 +29,6 @@ impl InUseSet {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Weak<Digest>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

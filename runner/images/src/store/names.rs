@@ -3,10 +3,11 @@
 use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use atoll_runtime::Digest;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::reference::Reference;
@@ -71,7 +72,7 @@ impl Names {
         name: &Reference,
         f: impl FnOnce(Option<NameRecord>) -> Option<NameRecord>,
     ) -> io::Result<Option<NameRecord>> {
-        let _guard = self.update_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.update_lock.lock();
         let updated = f(self.get(name));
         if let Some(record) = &updated {
             self.set(record)?;

@@ -6,12 +6,13 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use atoll_outbound::{AddressPolicy, GuardedClient};
 use atoll_runtime::Digest;
 use futures_util::StreamExt;
+use parking_lot::Mutex;
 use reqwest::header::{ACCEPT, AUTHORIZATION, CONTENT_RANGE, RANGE, WWW_AUTHENTICATE};
 use reqwest::{Response, StatusCode};
 use serde::Deserialize;
@@ -432,7 +433,7 @@ impl RegistryClient {
                 let (token, ttl) = self.fetch_token(remote, credentials, &realm, service.as_deref()).await?;
                 let header = format!("Bearer {token}");
                 if let Some(ttl) = ttl.checked_sub(TOKEN_MARGIN) {
-                    let mut tokens = self.tokens.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut tokens = self.tokens.lock();
                     tokens.retain(|_, (_, expires_at)| *expires_at > Instant::now());
                     if tokens.len() < TOKENS_MAX {
                         tokens.insert(key.clone(), (header.clone(), Instant::now() + ttl));
@@ -489,7 +490,7 @@ impl RegistryClient {
     }
 
     fn cached_token(&self, key: &TokenKey) -> Option<String> {
-        let tokens = self.tokens.lock().unwrap_or_else(PoisonError::into_inner);
+        let tokens = self.tokens.lock();
         tokens.get(key).filter(|(_, expires_at)| *expires_at > Instant::now()).map(|(token, _)| token.clone())
     }
 

@@ -2,9 +2,9 @@
 //! cost two fsyncs. After a restart, they are collected like any other unreferenced blob.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use atoll_runtime::Digest;
+use parking_lot::{Mutex, MutexGuard};
 
 /// Images by repository, newest last.
 #[derive(Debug, Default)]
@@ -65,6 +65,6 @@ impl UnnamedImages {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Vec<Stored>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

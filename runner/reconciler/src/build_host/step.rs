@@ -8,8 +8,8 @@
 //! `create`, `start` and `stop` are never cancelled midway, because that could leak resources in the runtime.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use atoll_api::access::Target;
@@ -24,6 +24,7 @@ use atoll_runtime::{
     Compression, Digest, Image, ImageConfig, Incarnation, Layer, MountDir, Runtime, RuntimeError, blocking,
 };
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OnceCell, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -158,7 +159,7 @@ impl StepContext {
     }
 
     fn running(&self) -> MutexGuard<'_, BTreeSet<Incarnation>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+        self.running.lock()
     }
 }
 

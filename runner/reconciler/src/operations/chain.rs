@@ -4,11 +4,12 @@
 //! the whole disk.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use atoll_images::store::InUseGuard;
 use atoll_runtime::{Incarnation, Layer};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::assignment::CheckpointTaken;
@@ -92,7 +93,7 @@ impl Chains {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Incarnation, Chain>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

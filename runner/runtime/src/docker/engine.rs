@@ -2,10 +2,10 @@
 //! and classifies errors.
 
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
 
 use bollard::errors::Error;
 use bollard::{API_DEFAULT_VERSION, Docker};
+use parking_lot::Mutex;
 
 use crate::runtime::RuntimeError;
 
@@ -91,8 +91,8 @@ impl Engine {
         })
     }
 
-    fn cached(&self) -> std::sync::MutexGuard<'_, Option<Docker>> {
-        self.client.lock().unwrap_or_else(PoisonError::into_inner)
+    fn cached(&self) -> parking_lot::MutexGuard<'_, Option<Docker>> {
+        self.client.lock()
     }
 
     fn unreachable(&self, error: &Error) -> RuntimeError {

@@ -27,12 +27,13 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use atoll_api::buckets::{BucketAccess, BucketMount};
 use atoll_api::ids::SandboxId;
 use ipnet::IpNet;
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{FlockOperation, Mode, OFlags, flock, open};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 
@@ -125,7 +126,7 @@ impl Buckets {
     }
 
     fn access(&self) -> MutexGuard<'_, HashMap<SandboxId, BucketAccess>> {
-        self.access.lock().unwrap_or_else(PoisonError::into_inner)
+        self.access.lock()
     }
 
     /// Creates a detached mount in a sandbox's user namespace, with files owned by `owner`. Blocks until the
@@ -196,7 +197,7 @@ impl Buckets {
         if fs_dir(&dir).join("upper").exists() || dir.join("disk.img").exists() {
             self.disks.mount(&dir)?;
         } else {
-            let _allocation_guard = self.allocation_lock.lock().unwrap_or_else(PoisonError::into_inner);
+            let _allocation_guard = self.allocation_lock.lock();
             let gib = self.next_cache_gib().or_else(|_| {
                 self.sweep()?;
                 self.next_cache_gib()

@@ -1,7 +1,8 @@
 //! A mutex per key.
 
 use std::collections::BTreeSet;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 #[derive(Debug)]
 pub(crate) struct KeyedMutex<K> {
@@ -24,8 +25,9 @@ impl<K> Default for KeyedMutex<K> {
 impl<K: Ord + Clone> KeyedMutex<K> {
     /// Locks `key`, blocking while another thread holds it.
     pub(crate) fn lock(&self, key: K) -> KeyGuard<'_, K> {
-        let locked = self.unlocked.wait_while(self.locked(), |locked| locked.contains(&key));
-        locked.unwrap_or_else(PoisonError::into_inner).insert(key.clone());
+        let mut locked = self.locked();
+        self.unlocked.wait_while(&mut locked, |locked| locked.contains(&key));
+        locked.insert(key.clone());
         KeyGuard { mutex: self, key }
     }
 
@@ -37,7 +39,7 @@ impl<K: Ord + Clone> KeyedMutex<K> {
 
 impl<K> KeyedMutex<K> {
     fn locked(&self) -> MutexGuard<'_, BTreeSet<K>> {
-        self.locked.lock().unwrap_or_else(PoisonError::into_inner)
+        self.locked.lock()
     }
 }
 

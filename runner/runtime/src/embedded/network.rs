@@ -38,7 +38,7 @@ mod rules;
 
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::egress::{EgressEvent, EgressLog, Ruleset};
@@ -46,6 +46,7 @@ use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::runner::RunnerEgress;
 use atoll_api::sandbox::Link;
 use ipnet::Ipv4Net;
+use parking_lot::RwLock;
 use tokio::net::TcpStream;
 
 use self::interception::{Intercepted, Interception};
@@ -156,7 +157,7 @@ impl Network {
     async fn ensure_resolver(&self) -> Result<(), RuntimeError> {
         if self.configured_nameservers.is_empty() {
             let found = nameservers::from_host();
-            *self.nameservers.write().unwrap_or_else(PoisonError::into_inner) = found;
+            *self.nameservers.write() = found;
         }
         let mut resolver = self.resolver.lock().await;
         if !resolver.as_ref().is_some_and(Resolver::is_running) {

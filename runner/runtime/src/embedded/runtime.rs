@@ -9,8 +9,8 @@ use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -22,6 +22,7 @@ use atoll_api::sandbox::{Resources, VolumeMount, Volumes};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use ipnet::IpNet;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::OwnedRwLockWriteGuard;
@@ -133,7 +134,7 @@ impl Drop for Shared {
 
 impl Shared {
     fn sandboxes(&self) -> MutexGuard<'_, SandboxTable> {
-        self.sandboxes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.sandboxes.lock()
     }
 
     fn all(&self) -> SandboxList {
@@ -316,7 +317,7 @@ impl EmbeddedRuntime {
     async fn collect_layers(&self) -> Result<(), RuntimeError> {
         let shared = self.shared.clone();
         blocking(move || {
-            let _guard = shared.collect_lock.lock().unwrap_or_else(PoisonError::into_inner);
+            let _guard = shared.collect_lock.lock();
             shared.context.collect_layers(&shared.all())
         })
         .await

@@ -11,8 +11,9 @@ pub(crate) mod timings;
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use self::live::{FreezeGuard, Live};
@@ -137,14 +138,14 @@ impl Sandbox {
     }
 
     pub(crate) fn volume_freeze(&self) -> MutexGuard<'_, Option<VolumeFreeze>> {
-        self.volume_freeze.lock().unwrap_or_else(PoisonError::into_inner)
+        self.volume_freeze.lock()
     }
 
     pub(crate) fn disk_activity(&self) -> MutexGuard<'_, DiskActivity> {
-        self.disk_activity.lock().unwrap_or_else(PoisonError::into_inner)
+        self.disk_activity.lock()
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }

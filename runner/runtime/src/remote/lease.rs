@@ -8,11 +8,12 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::runtime::{Found, FoundState, Incarnation, Runtime, RuntimeError};
@@ -173,15 +174,15 @@ impl Lease {
     }
 
     fn exempt(&self) -> MutexGuard<'_, BTreeSet<Incarnation>> {
-        self.exempt.lock().unwrap_or_else(PoisonError::into_inner)
+        self.exempt.lock()
     }
 
     fn state(&self) -> LeaseState {
-        *self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.state.lock()
     }
 
     fn set_state(&self, state: LeaseState) {
-        *self.state.lock().unwrap_or_else(PoisonError::into_inner) = state;
+        *self.state.lock() = state;
     }
 }
 

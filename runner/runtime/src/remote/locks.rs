@@ -2,8 +2,9 @@
 //! notices.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
 use crate::runtime::Incarnation;
@@ -19,7 +20,7 @@ impl SandboxLocks {
     /// Locks the sandbox until the guard is dropped.
     pub(super) async fn lock(&self, incarnation: Incarnation) -> OwnedMutexGuard<()> {
         let lock = {
-            let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut locks = self.locks.lock();
             match locks.get(&incarnation).and_then(Weak::upgrade) {
                 Some(lock) => lock,
                 None => {

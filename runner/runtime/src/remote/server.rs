@@ -6,10 +6,11 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use atoll_api::wire::{decode, encode};
+use parking_lot::Mutex;
 use rustix::fs::{FileType, fstat};
 use tokio::net::{TcpStream, UnixListener, UnixStream};
 use tokio::sync::Semaphore;
@@ -139,7 +140,7 @@ impl Server {
         match uid {
             Ok(uid) if uid == 0 || uid == served => Ok(()),
             uid => {
-                let mut last = self.rejection_logged_at.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut last = self.rejection_logged_at.lock();
                 if last.is_none_or(|last| last.elapsed() > REJECTION_LOG_INTERVAL) {
                     *last = Some(Instant::now());
                     tracing::warn!(?uid, served, "rejected a connection from an unauthorized user");

@@ -3,8 +3,8 @@
 //! An image is named after its sandbox, generation and number of writes, and its size is that number.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use atoll_api::ids::{NodeId, SandboxId};
@@ -170,7 +170,7 @@ impl Process {
         number: u64,
         disk: Checkpoint,
     ) {
-        let completing = || self.completing.lock().unwrap_or_else(PoisonError::into_inner);
+        let completing = || self.completing.lock();
         if completing().insert(sandbox_id) {
             self.complete(sandbox_id, &record, number, disk).await;
             completing().remove(&sandbox_id);

@@ -1,8 +1,6 @@
 //! Completes the captures that snapshots, checkpoints, forks and archives have requested, by the steps of their
 //! [`CapturePlan`]. After a failure, every step is retried when the runner repeats its report.
 
-use std::sync::PoisonError;
-
 use atoll_api::ids::SandboxId;
 use atoll_common::clock::now_ms;
 use atoll_consensus::capture::CapturePlan;
@@ -27,13 +25,13 @@ impl Captures {
         result: Result<Captured, String>,
     ) {
         let key = (incarnation.sandbox_id, number);
-        if !self.in_progress.lock().unwrap_or_else(PoisonError::into_inner).insert(key) {
+        if !self.in_progress.lock().insert(key) {
             return;
         }
         if let Err(error) = self.execute(incarnation, number, result).await {
             warn!(sandbox_id = %incarnation.sandbox_id, number, %error, "cannot complete a capture yet; will retry");
         }
-        self.in_progress.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
+        self.in_progress.lock().remove(&key);
     }
 
     async fn execute(

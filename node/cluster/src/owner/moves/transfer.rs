@@ -147,8 +147,8 @@ impl Mover {
         }
     }
 
-    fn disk_only(&self) -> std::sync::MutexGuard<'_, BTreeSet<SandboxId>> {
-        self.disk_only.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    fn disk_only(&self) -> parking_lot::MutexGuard<'_, BTreeSet<SandboxId>> {
+        self.disk_only.lock()
     }
 
     async fn wait_until_running(&self, sandbox_id: SandboxId, to: NodeId) -> Result<(), String> {

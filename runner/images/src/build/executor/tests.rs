@@ -3,11 +3,11 @@
 
 use std::collections::HashMap;
 use std::io::Write;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use async_trait::async_trait;
 use atoll_runtime::layer_tar::{EntryHeader, TarWriter, Type};
+use parking_lot::Mutex;
 
 use super::*;
 use crate::build::cache_locks::CacheLocks;
@@ -39,7 +39,7 @@ impl BuildHost for FakeHost {
 
     async fn open(&self, layer: &Layer) -> Result<File, BuildError> {
         self.opened.fetch_add(1, Ordering::Relaxed);
-        Ok(file(&self.blobs.lock().unwrap()[&layer.blob]))
+        Ok(file(&self.blobs.lock()[&layer.blob]))
     }
 
     async fn add_layer(&self, mut tar: File) -> Result<Layer, BuildError> {
@@ -95,17 +95,17 @@ impl BuildHost for FakeHost {
     }
 
     async fn cached(&self, key: &Digest) -> Option<StepOutput> {
-        self.cache.lock().unwrap().get(key).copied()
+        self.cache.lock().get(key).copied()
     }
 
     async fn cache_step(&self, key: &Digest, output: &StepOutput) {
-        self.cache.lock().unwrap().insert(*key, *output);
+        self.cache.lock().insert(*key, *output);
     }
 
     async fn add_image(&self, config: Vec<u8>, layers: &[Layer]) -> Result<Image, BuildError> {
         let id = Digest::new(sha256_of(&mut config.as_slice()).unwrap());
         let read = read_config(&config).unwrap();
-        self.configs.lock().unwrap().insert(id, config);
+        self.configs.lock().insert(id, config);
         Ok(Image { reference: "built".into(), id: Some(id), layers: layers.to_vec(), config: read.image })
     }
 }
@@ -121,7 +121,7 @@ impl FakeHost {
     fn layer(&self, bytes: Vec<u8>) -> Layer {
         let digest = Digest::new(sha256_of(&mut bytes.as_slice()).unwrap());
         let blob_bytes = bytes.len() as u64;
-        self.blobs.lock().unwrap().insert(digest, bytes);
+        self.blobs.lock().insert(digest, bytes);
         Layer { diff_id: digest, blob: digest, blob_bytes, compression: Compression::None }
     }
 
@@ -151,7 +151,7 @@ impl FakeHost {
     fn listing(&self, layers: &[Layer]) -> Vec<String> {
         let mut tree = Tree::new(std::env::temp_dir());
         for layer in layers {
-            let blob = file(&self.blobs.lock().unwrap()[&layer.blob]);
+            let blob = file(&self.blobs.lock()[&layer.blob]);
             tree.apply_tar(blob, layer.compression, TarKind::Layer, Hashing::Disabled).unwrap();
         }
         let line = |(path, node): (&[u8], &crate::build::tree::Node)| {

@@ -50,7 +50,7 @@ async fn a_replica_that_cannot_fit_fails_before_it_is_written() {
     let blob = vec![1; 7 << 20];
     let digest = Digest::of(&blob);
     fs::write(disk.0.path().join(format!("ingest/{}.partial", digest.hex())), &blob[..100]).unwrap();
-    peers.blobs.lock().unwrap().insert(digest, blob);
+    peers.blobs.lock().insert(digest, blob);
 
     let Err(StoreError::Io(cause)) = store.fetch_by_digest(digest).await else { panic!("the error is lost") };
 

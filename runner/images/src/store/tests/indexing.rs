@@ -1,8 +1,7 @@
 //! Tests that indexing overlaps with a pull.
 
-use std::sync::Mutex;
-
 use atoll_runtime::RuntimeError;
+use parking_lot::Mutex;
 
 use super::*;
 use crate::store::handle::MAX_PARALLEL_LAYERS;
@@ -24,7 +23,7 @@ impl LayerIndexer for Recorder {
         let stored: Vec<&Layer> =
             self.layers.iter().filter(|layer| self.store.open_local(&layer.blob).is_some()).collect();
         assert!(stored.contains(&&layer));
-        self.stored.lock().unwrap().push(stored.len());
+        self.stored.lock().push(stored.len());
     }
 }
 
@@ -44,6 +43,6 @@ async fn layers_are_announced_before_the_pull_is_complete() {
 
     store.pull(&reference, credentials(), Progress::default()).await.unwrap();
 
-    let stored = recorder.stored.lock().unwrap();
+    let stored = recorder.stored.lock();
     assert!(stored.len() == files.len() && stored[0] < files.len(), "{stored:?}");
 }

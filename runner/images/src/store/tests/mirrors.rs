@@ -1,6 +1,6 @@
 //! Tests registry mirrors against real registries on this machine.
 
-use std::sync::Mutex;
+use parking_lot::Mutex;
 
 use super::*;
 
@@ -57,7 +57,7 @@ async fn mirrors_fall_back_to_registry_without_receiving_its_credentials() {
         while let Ok((mut stream, _)) = malicious.accept().await {
             let mut head = [0; 4096];
             let count = stream.read(&mut head).await.unwrap_or_default();
-            recorder.lock().unwrap().push_str(&String::from_utf8_lossy(&head[..count]));
+            recorder.lock().push_str(&String::from_utf8_lossy(&head[..count]));
             let response = "HTTP/1.1 401 Unauthorized\r\nwww-authenticate: Basic realm=\"x\"\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
             let _ = stream.write_all(response.as_bytes()).await;
         }
@@ -70,7 +70,7 @@ async fn mirrors_fall_back_to_registry_without_receiving_its_credentials() {
     let pulled = store.pull(&reference, credentials(), Progress::default()).await.unwrap();
 
     assert_eq!(pulled.digest, digest);
-    let received = received.lock().unwrap().to_lowercase();
+    let received = received.lock().to_lowercase();
     assert!(received.contains("get /v2/team/app/manifests/1 ") && received.contains("/blobs/"), "{received}");
     assert!(!received.contains("authorization"), "{received}");
     serving.abort();

@@ -1,9 +1,9 @@
 //! Tests fetching blobs and name records from peers.
 
 use std::collections::HashMap;
-use std::sync::Mutex;
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 
 use super::*;
 
@@ -21,18 +21,18 @@ pub(super) struct FakePeers {
 #[async_trait]
 impl Peers for FakePeers {
     async fn blob(&self, digest: &Digest, from: u64) -> Option<PeerBlob> {
-        let blob = self.blobs.lock().unwrap().get(digest).cloned()?;
+        let blob = self.blobs.lock().get(digest).cloned()?;
         let from = from.min(blob.len() as u64);
-        self.offsets.lock().unwrap().push(from);
+        self.offsets.lock().push(from);
         let mut content = blob[usize::try_from(from).unwrap()..].to_vec();
-        if let Some(after) = self.truncate_after.lock().unwrap().take() {
+        if let Some(after) = self.truncate_after.lock().take() {
             content.truncate(after);
         }
         Some(PeerBlob { bytes: blob.len() as u64, from, content: Box::new(std::io::Cursor::new(content)) })
     }
 
     async fn name(&self, name: &str) -> Option<NameRecord> {
-        self.names.lock().unwrap().get(name).cloned()
+        self.names.lock().get(name).cloned()
     }
 }
 
@@ -52,14 +52,14 @@ async fn interrupted_peer_download_resumes() {
     let (store, peers) = store_with_peers(dir.path());
     let blob = random_bytes(500_000);
     let digest = Digest::of(&blob);
-    peers.blobs.lock().unwrap().insert(digest, blob.clone());
-    *peers.truncate_after.lock().unwrap() = Some(200_000);
+    peers.blobs.lock().insert(digest, blob.clone());
+    *peers.truncate_after.lock() = Some(200_000);
 
     assert!(matches!(store.fetch_by_digest(digest).await, Err(StoreError::NotFound(_))));
     let (file, bytes) = store.fetch_by_digest(digest).await.unwrap();
 
     assert_eq!((content(file), bytes), (blob, 500_000));
-    assert_eq!(*peers.offsets.lock().unwrap(), [0, 200_000]);
+    assert_eq!(*peers.offsets.lock(), [0, 200_000]);
     assert_eq!(fs::read_dir(dir.path().join("ingest")).unwrap().count(), 0);
 }
 
@@ -68,7 +68,7 @@ async fn corrupt_peer_blob_is_discarded() {
     let dir = tempfile::tempdir().unwrap();
     let (store, peers) = store_with_peers(dir.path());
     let digest = Digest::of(b"the truth");
-    peers.blobs.lock().unwrap().insert(digest, b"something else".to_vec());
+    peers.blobs.lock().insert(digest, b"something else".to_vec());
 
     assert!(matches!(store.fetch_by_digest(digest).await, Err(StoreError::NotFound(_))));
 
@@ -82,7 +82,7 @@ async fn latest_record_wins_for_local_names() {
     let (store, peers) = store_with_peers(dir.path());
     let (one, two) = (Digest::of(b"1"), Digest::of(b"2"));
     let original = store.set_name(&local("v1"), one, Origin::Given).unwrap();
-    let publish = |record: NameRecord| peers.names.lock().unwrap().insert(record.name.clone(), record);
+    let publish = |record: NameRecord| peers.names.lock().insert(record.name.clone(), record);
     let resolve = async || store.latest_name(&local("v1")).await.map(|record| record.digest);
 
     assert_eq!(resolve().await, Some(one));

@@ -33,7 +33,7 @@ async fn pruned_image_resolves_and_is_no_replica_until_it_is_fetched_again() {
     assert!(!store.has_replica(pulled) && !store.has_prunable_blobs(&pulled));
     assert_eq!(store.resolve(&pulled.to_string()).await.unwrap().layers, layers);
     store.fetch_pruned(pulled).await.unwrap_err();
-    peers.blobs.lock().unwrap().insert(layers[0].blob, blob);
+    peers.blobs.lock().insert(layers[0].blob, blob);
     store.fetch_pruned(pulled).await.unwrap();
     assert!(store.has_replica(pulled) && store.has_prunable_blobs(&pulled));
 }

@@ -15,12 +15,13 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use atoll_api::buckets::BucketAccess;
 use ipnet::IpNet;
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{CWD, Dir, FileType, FlockOperation, Mode, OFlags, ResolveFlags, flock, openat2, statvfs};
 use rustix::mount::{OpenTreeFlags, open_tree};
 use rustix::net::sockopt::{set_socket_recv_buffer_size_force, set_socket_send_buffer_size_force};
@@ -238,7 +239,7 @@ impl Client {
 
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn handle_control(self: &Arc<Shared>, caller: &OwnedFd) -> io::Result<()> {

@@ -4,7 +4,8 @@ use std::fs::File;
 use std::io::{BufRead, BufReader, Read};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 const LINE_BYTES_MAX: u64 = 4096;
 const MESSAGE_CHARS_MAX: usize = 400;
@@ -50,7 +51,7 @@ impl LastError {
     }
 
     fn update(&self, change: impl FnOnce(&mut Errors)) {
-        let mut errors = self.errors.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut errors = self.errors.lock();
         change(&mut errors);
         let text = errors.proxy.as_ref().unwrap_or(&errors.client);
         let _ = self.file.set_len(0).and_then(|()| self.file.write_all_at(text.as_bytes(), 0));

@@ -4,8 +4,8 @@ use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 
 /// Part of an error message that only exists in releases that can restore sandboxes with host networking
@@ -44,7 +44,7 @@ impl ReleaseCache {
             paths.extend(found.into_iter().filter(|path| path.is_file()));
         }
         let stamps = paths.iter().map(|path| Stamp::from_path(path)).collect::<io::Result<Vec<_>>>()?;
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.lock();
         if let Some((_, release)) = last.as_ref().filter(|(seen, _)| *seen == stamps) {
             return Ok(release.clone());
         }

@@ -2,8 +2,9 @@
 //! gateway.
 
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustix::net::sockopt::ip_original_dst;
 use tokio::net::{TcpListener, TcpStream};
 
@@ -70,7 +71,7 @@ impl Interception {
         self.lock().clone()
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Option<Arc<TcpListener>>> {
-        self.listener.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, Option<Arc<TcpListener>>> {
+        self.listener.lock()
     }
 }

@@ -7,11 +7,12 @@ mod nflog;
 
 use std::collections::HashMap;
 use std::net::Ipv4Addr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use atoll_api::egress::{Action, Decision, EgressEvent, EgressLog, Protocol, Reason, Ruleset, Verdict};
 use atoll_api::ids::SandboxId;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 
@@ -145,7 +146,7 @@ impl Recorder {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 fn now_us() -> u64 {

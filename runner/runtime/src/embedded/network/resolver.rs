@@ -18,12 +18,13 @@ mod wire;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use atoll_api::egress::Action;
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::RecordType;
+use parking_lot::{Mutex, RwLock};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
@@ -81,7 +82,7 @@ struct Shared {
 
 impl Shared {
     fn admit(self: &Arc<Self>, sandbox: Ipv4Addr) -> Option<Permit> {
-        let mut limits = self.limits.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut limits = self.limits.lock();
         limits.admit(sandbox, Instant::now()).then(|| Permit { shared: self.clone(), sandbox })
     }
 }
@@ -94,7 +95,7 @@ struct Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.shared.limits.lock().unwrap_or_else(PoisonError::into_inner).release(self.sandbox);
+        self.shared.limits.lock().release(self.sandbox);
     }
 }
 
@@ -201,7 +202,7 @@ async fn resolve(permit: &Permit, question: &Question) -> Result<Message, Respon
         Verdict::NoData => return Ok(question.no_data()),
         Verdict::Forward(mode) => mode,
     };
-    let nameservers = nameservers.read().unwrap_or_else(PoisonError::into_inner).clone();
+    let nameservers = nameservers.read().clone();
     let response = upstream::resolve(&nameservers, question).await.map_err(|error| {
         tracing::debug!(%error, "all upstream nameservers failed");
         record(Action::Allow, &[]);

@@ -4,12 +4,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Instant;
 
 use atoll_api::egress::Ruleset;
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::Link;
+use parking_lot::RwLock;
 use serde_json::Value;
 
 use super::denied::Denied;
@@ -100,9 +101,9 @@ impl Restrictions {
         let mut rules = self.rules.lock().await;
         rules.in_sync = false;
         rules.ledger = Ledger::default();
-        *self.links.write().unwrap_or_else(PoisonError::into_inner) = Links::default();
-        self.intercepted.write().unwrap_or_else(PoisonError::into_inner).clear();
-        self.desired.write().unwrap_or_else(PoisonError::into_inner).clear();
+        *self.links.write() = Links::default();
+        self.intercepted.write().clear();
+        self.desired.write().clear();
         nft::apply(&rules::removal_script(&self.layout)).await
     }
 
@@ -142,7 +143,7 @@ impl Restrictions {
         rules.intercepted.clear();
         changes.extend(rules.link(self.pairs()));
         changes.extend(rules.intercept(self.intercepted_ports()));
-        let mut desired = self.desired.write().unwrap_or_else(PoisonError::into_inner);
+        let mut desired = self.desired.write();
         for address in rules.ledger.restricted() {
             desired.entry(address).or_insert(Restriction::Unknown);
         }
@@ -178,7 +179,7 @@ impl Restrictions {
 
     /// Registers a running or starting sandbox. Its links take effect on the next [`Restrictions::connect`].
     pub(super) fn register(&self, address: Ipv4Addr, sandbox_id: SandboxId, link: Option<&Link>) {
-        self.links.write().unwrap_or_else(PoisonError::into_inner).insert(address, sandbox_id, link);
+        self.links.write().insert(address, sandbox_id, link);
     }
 
     /// Lets sandboxes that share a private network reach each other, and disconnects those that no longer do.
@@ -191,7 +192,7 @@ impl Restrictions {
 
     /// Replaces the sandbox's intercepted ports. Takes effect on the next [`Restrictions::intercept`].
     pub(super) fn set_intercepted(&self, address: Ipv4Addr, ports: &[u16]) {
-        let mut intercepted = self.intercepted.write().unwrap_or_else(PoisonError::into_inner);
+        let mut intercepted = self.intercepted.write();
         intercepted.retain(|(other, _)| *other != address);
         intercepted.extend(ports.iter().map(|port| (address, *port)));
     }
@@ -208,25 +209,25 @@ impl Restrictions {
     }
 
     fn intercepted_ports(&self) -> BTreeSet<Port> {
-        self.intercepted.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.intercepted.read().clone()
     }
 
     /// Removes links and restrictions, so that the next sandbox at this address inherits none.
     pub(super) async fn forget(&self, address: Ipv4Addr) -> Result<(), RuntimeError> {
         self.set_intercepted(address, &[]);
         self.intercept().await?;
-        self.links.write().unwrap_or_else(PoisonError::into_inner).remove(address);
+        self.links.write().remove(address);
         self.connect().await?;
         self.unrestrict(address).await
     }
 
     /// Resolves a sandbox name within the private network of `source`.
     pub(super) fn find_linked(&self, source: Ipv4Addr, name: &str) -> Option<Ipv4Addr> {
-        self.links.read().unwrap_or_else(PoisonError::into_inner).find(source, name)
+        self.links.read().find(source, name)
     }
 
     pub(super) fn sandbox_at(&self, address: Ipv4Addr) -> Option<SandboxId> {
-        self.links.read().unwrap_or_else(PoisonError::into_inner).sandbox_at(address)
+        self.links.read().sandbox_at(address)
     }
 
     pub(super) async fn pinned_name(&self, sandbox: Ipv4Addr, address: Ipv4Addr) -> Option<String> {
@@ -235,7 +236,7 @@ impl Restrictions {
     }
 
     fn pairs(&self) -> BTreeSet<Pair> {
-        self.links.read().unwrap_or_else(PoisonError::into_inner).pairs()
+        self.links.read().pairs()
     }
 
     /// Allows the sandbox to reach the addresses that `name` resolved to. Fails if the name is no longer
@@ -289,12 +290,12 @@ impl Restrictions {
     }
 
     pub(super) fn restriction_for(&self, sandbox: Ipv4Addr) -> Option<Restriction> {
-        self.desired.read().unwrap_or_else(PoisonError::into_inner).get(&sandbox).cloned()
+        self.desired.read().get(&sandbox).cloned()
     }
 
     /// Sets the desired policy without changing the kernel's sets.
     pub(super) fn set_restriction(&self, address: Ipv4Addr, restriction: Option<Restriction>) {
-        let mut desired = self.desired.write().unwrap_or_else(PoisonError::into_inner);
+        let mut desired = self.desired.write();
         match restriction {
             Some(restriction) => drop(desired.insert(address, restriction)),
             None => drop(desired.remove(&address)),

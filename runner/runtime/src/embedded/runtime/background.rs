@@ -1,10 +1,11 @@
 //! Background tasks that cover all sandboxes.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::{Shared, host};
@@ -28,7 +29,7 @@ pub(super) async fn watch_disk_pressure(shared: Weak<Shared>) {
         let (is_empty, published) = (all.is_empty(), shared.frozen_for_disk.clone());
         drop(shared);
         let task = blocking(move || {
-            let mut monitor = monitor.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut monitor = monitor.lock();
             let delay = monitor.check(&context.config.state_dir, &all);
             let frozen = monitor.frozen();
             if *published.borrow() != frozen {

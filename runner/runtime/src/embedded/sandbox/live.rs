@@ -2,10 +2,11 @@
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
+use parking_lot::{Mutex, RwLock};
 use rustix::process::{
     Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, pidfd_open, pidfd_send_signal, waitid,
 };
@@ -122,7 +123,7 @@ impl Live {
     /// on I/O.
     pub(crate) fn set_waiting_for_disk(&self, waiting: bool) -> io::Result<()> {
         self.is_waiting_for_disk.store(waiting, Ordering::Release);
-        let mut reasons = self.freeze_reasons.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reasons = self.freeze_reasons.lock();
         reasons.disk_pressure = waiting;
         match *reasons == FreezeReasons::default() {
             true => self.cgroup.thaw(),
@@ -137,7 +138,7 @@ impl Live {
     /// Waits until the system calls and page faults that are in progress have ended, by freezing the sandbox
     /// for a moment. The freezer stops a thread only outside of disk I/O.
     pub(crate) fn wait_for_syscalls(&self) -> io::Result<()> {
-        let reasons = self.freeze_reasons.lock().unwrap_or_else(PoisonError::into_inner);
+        let reasons = self.freeze_reasons.lock();
         // Another sandbox may have taken over the cgroup of a run that has exited.
         if self.exit.borrow().is_some() || self.cgroup.is_frozen()? {
             return Ok(());
@@ -145,7 +146,7 @@ impl Live {
         if *reasons != FreezeReasons::default() {
             return Err(io::Error::other("the sandbox is being frozen or stopped"));
         }
-        let _barrier = self.barrier.write().unwrap_or_else(PoisonError::into_inner);
+        let _barrier = self.barrier.write();
         let frozen = self.cgroup.freeze();
         self.cgroup.thaw().and(frozen)
     }
@@ -156,7 +157,7 @@ impl Live {
         let Ok(_no_barrier) = self.barrier.try_read() else { return Ok(false) };
         match self.is_waiting_for_disk() {
             // If the lock is contended, the state is being changed, so assume paused.
-            true => Ok(self.freeze_reasons.try_lock().map_or(true, |reasons| reasons.paused)),
+            true => Ok(self.freeze_reasons.try_lock().is_none_or(|reasons| reasons.paused)),
             false => self.is_quiesced(),
         }
     }
@@ -187,7 +188,7 @@ impl Live {
 
     /// Updates the reasons, then freezes or thaws the sandbox. Blocks for a few milliseconds.
     fn update_freeze(&self, change: impl FnOnce(&mut FreezeReasons)) -> io::Result<()> {
-        let mut reasons = self.freeze_reasons.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reasons = self.freeze_reasons.lock();
         change(&mut reasons);
         match *reasons == FreezeReasons::default() {
             true => self.cgroup.thaw(),

@@ -1,8 +1,8 @@
 //! The duration of each step of a sandbox start.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use serde::Serialize;
 
 const HISTORY_MAX: usize = 4096;
@@ -41,7 +41,7 @@ pub(crate) struct Timings {
 
 impl Timings {
     pub(crate) fn record(&self, timings: StartTimings) {
-        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = self.recent.lock();
         if recent.len() == HISTORY_MAX {
             recent.pop_front();
         }
@@ -49,6 +49,6 @@ impl Timings {
     }
 
     pub(crate) fn all(&self) -> Vec<StartTimings> {
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner).iter().copied().collect()
+        self.recent.lock().iter().copied().collect()
     }
 }

@@ -6,8 +6,9 @@ use std::net::Ipv4Addr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use super::channel;
 use super::messages::{Failed, InitReady, Park, Parked, StartRequest};
@@ -124,7 +125,7 @@ impl ZygoteClient {
     }
 
     fn call(&self, request: &Park, fds: &[OwnedFd]) -> io::Result<(Parked, Vec<OwnedFd>)> {
-        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running = self.running.lock();
         if running.is_none() {
             *running = Some(self.start()?);
         }

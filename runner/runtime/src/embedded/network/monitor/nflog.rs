@@ -3,7 +3,6 @@
 use std::io::{self, ErrorKind};
 use std::net::Ipv4Addr;
 use std::ops::Range;
-use std::sync::{Mutex, PoisonError};
 
 use atoll_api::egress::{Action, Protocol};
 use netlink_packet_core::{NetlinkMessage, NetlinkPayload};
@@ -12,6 +11,7 @@ use netlink_packet_netfilter::{
     NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
 };
 use netlink_sys::{Socket, protocols::NETLINK_NETFILTER};
+use parking_lot::Mutex;
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -67,7 +67,7 @@ impl Nflog {
 
     /// Handles every packet that was logged before this call. Returns whether the socket is now empty.
     pub(super) fn drain(&self, handle: impl Fn(Packet)) -> bool {
-        let _guard = self.draining.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.draining.lock();
         for _ in 0..DRAIN_MAX {
             match self.socket.get_ref().recv_from_full() {
                 Ok((bytes, _)) => parse(&bytes).into_iter().for_each(&handle),

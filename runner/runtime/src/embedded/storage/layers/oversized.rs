@@ -2,8 +2,10 @@
 //! unpacked, so each retry would otherwise fill the disk up to the reserve again.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::disk_space::NoSpace;
 use crate::image::Digest;
@@ -32,7 +34,7 @@ impl OversizedLayers {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Digest, (u64, Instant)>> {
-        let mut layers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut layers = self.0.lock();
         layers.retain(|_, (_, failed_at)| failed_at.elapsed() < MAX_AGE);
         layers
     }

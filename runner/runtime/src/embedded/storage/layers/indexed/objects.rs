@@ -7,9 +7,10 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::SystemTime;
 
+use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat, open};
 use rustix::io::Errno;
@@ -73,7 +74,7 @@ impl ObjectPool {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
             metadata => metadata?.modified()?,
         };
-        let mut swept = self.swept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut swept = self.swept.lock();
         if let Some((_, bytes)) = swept.filter(|(at, _)| *at == modified) {
             return Ok(bytes);
         }
