@@ -15,7 +15,7 @@ use std::time::Duration;
 use atoll_api::ids::NodeId;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::stream::StreamError;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
@@ -495,7 +495,7 @@ impl ForwardResponse {
 
 impl SequenceGuard<'_> {
     fn new(numbers: &Mutex<SequenceNumbers>) -> SequenceGuard<'_> {
-        let mut all = locked(numbers);
+        let mut all = numbers.lock();
         let number = all.next;
         all.next += 1;
         all.pending.insert(number);
@@ -504,16 +504,12 @@ impl SequenceGuard<'_> {
     }
 
     fn done_below(&self) -> u64 {
-        locked(self.numbers).pending.first().copied().unwrap_or(self.number)
+        self.numbers.lock().pending.first().copied().unwrap_or(self.number)
     }
 }
 
 impl Drop for SequenceGuard<'_> {
     fn drop(&mut self) {
-        locked(self.numbers).pending.remove(&self.number);
+        self.numbers.lock().pending.remove(&self.number);
     }
-}
-
-fn locked(numbers: &Mutex<SequenceNumbers>) -> MutexGuard<'_, SequenceNumbers> {
-    numbers.lock()
 }

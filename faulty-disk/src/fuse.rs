@@ -41,19 +41,19 @@ impl FuseServer {
     }
 
     pub(crate) fn files(&self) -> MutexGuard<'_, Files> {
-        locked(&self.0.files)
+        self.0.files.lock()
     }
 
     pub(crate) fn crash_points(&self) -> MutexGuard<'_, Option<Vec<Files>>> {
-        locked(&self.0.crash_points)
+        self.0.crash_points.lock()
     }
 
     pub(crate) fn set_sync_latency(&self, time: Duration) {
-        *locked(&self.0.sync_latency) = time;
+        *self.0.sync_latency.lock() = time;
     }
 
     fn sync(&self, node: INodeNo) -> Result<(), Errno> {
-        let time = *locked(&self.0.sync_latency);
+        let time = *self.0.sync_latency.lock();
         std::thread::sleep(time);
         let mut files = self.files();
         if let Some(crash_points) = &mut *self.crash_points() {
@@ -61,10 +61,6 @@ impl FuseServer {
         }
         files.sync(node)
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
 }
 
 fn owner(request: &Request, mode: u32) -> Owner {

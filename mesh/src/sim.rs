@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use atoll_api::ids::NodeId;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -149,29 +149,25 @@ impl SimNetwork {
     /// several seconds later. Proposals are exempt, because a proposal that may have arrived is never
     /// retried.
     pub fn set_duplication(&self, per_mille: u64) {
-        self.state().duplicated_per_mille = per_mille;
+        self.shared.state.lock().duplicated_per_mille = per_mille;
     }
 
     /// Returns a seeded random number below `bound`.
     pub fn random_below(&self, bound: u64) -> u64 {
-        self.state().random.below(bound)
+        self.shared.state.lock().random.below(bound)
     }
 
     fn change(&self, change: impl FnOnce(&mut State)) {
-        change(&mut self.state());
+        change(&mut self.shared.state.lock());
         self.shared.changed.notify_waiters();
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.shared.state.lock()
-    }
-
     fn running_node(&self, node: NodeId) -> Option<RunningNode> {
-        self.state().nodes.get(&node).cloned()
+        self.shared.state.lock().nodes.get(&node).cloned()
     }
 
     fn packet_delay(&self) -> Duration {
-        let mut state = self.state();
+        let mut state = self.shared.state.lock();
         let NetworkConditions { delay_ms, lost_per_mille, retransmit_ms } = state.conditions.clone();
         let mut delay = state.random.within(&delay_ms);
         while state.random.below(1000) < lost_per_mille.min(900) {
@@ -185,7 +181,7 @@ impl SimNetwork {
         loop {
             let changed = self.shared.changed.notified();
             let open = {
-                let state = self.state();
+                let state = self.shared.state.lock();
                 state.nodes.contains_key(&to) && !state.cut.contains(&(from, to))
             };
             if open {
@@ -304,7 +300,7 @@ impl Wire {
     }
 
     fn maybe_duplicate(&self, packet: &[u8]) {
-        let per_mille = self.network.state().duplicated_per_mille;
+        let per_mille = self.network.shared.state.lock().duplicated_per_mille;
         let is_proposal = matches!(self.header, StreamHeader::Propose { .. });
         if per_mille == 0 || is_proposal || self.network.random_below(1000) >= per_mille {
             return;
@@ -314,7 +310,7 @@ impl Wire {
         let (header, packet) = (self.header.clone(), packet.to_vec());
         tokio::spawn(async move {
             sleep(delay).await;
-            let is_cut = network.state().cut.contains(&(from, to));
+            let is_cut = network.shared.state.lock().cut.contains(&(from, to));
             let Some(remote) = network.running_node(to).filter(|_| !is_cut) else { return };
             let (mut near, far) = memory::pair(STREAM_BYTES);
             if near.write_all(&packet).await.is_ok() && near.shutdown().await.is_ok() {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, JwkSet, PublicKeyUse};
 use jsonwebtoken::{Algorithm, DecodingKey};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tracing::{info, warn};
 
 use super::LoginError;
@@ -43,7 +43,7 @@ impl Keys {
         algorithm: Algorithm,
     ) -> Result<DecodingKey, LoginError> {
         let (is_cached, is_fresh) = {
-            let cache = self.cache();
+            let cache = self.cache.lock();
             (cache.matching(kid, algorithm).is_some(), is_within(cache.fetched_at, CACHE_TTL))
         };
         let fetch_guard = match (is_cached, is_fresh) {
@@ -52,18 +52,18 @@ impl Keys {
             (true, false) => self.fetch_lock.clone().try_lock_owned().ok(),
             (false, _) => Some(self.fetch_lock.clone().lock_owned().await),
         };
-        if fetch_guard.is_some() && !is_within(self.cache().attempted_at, MIN_FETCH_INTERVAL) {
-            self.cache().attempted_at = Some(Instant::now());
+        if fetch_guard.is_some() && !is_within(self.cache.lock().attempted_at, MIN_FETCH_INTERVAL) {
+            self.cache.lock().attempted_at = Some(Instant::now());
             // The fetch counts towards the rate limit, so it must finish even if this request is cancelled.
             let keys = self.clone();
             let refresh = tokio::spawn(async move {
                 let fetched = keys.fetch().await;
-                keys.cache().update(&keys.endpoints.issuer, fetched);
+                keys.cache.lock().update(&keys.endpoints.issuer, fetched);
                 drop(fetch_guard);
             });
             refresh.await.map_err(|error| LoginError::Unreachable(error.to_string()))?;
         }
-        let cache = self.cache();
+        let cache = self.cache.lock();
         match (cache.matching(kid, algorithm), &cache.failure) {
             (Some(jwk), _) => {
                 DecodingKey::from_jwk(jwk).map_err(|error| LoginError::Invalid(error.to_string()))
@@ -71,10 +71,6 @@ impl Keys {
             (None, Some(failure)) => Err(LoginError::Unreachable(failure.clone())),
             (None, None) => Err(LoginError::Invalid("the provider has no such key".to_owned())),
         }
-    }
-
-    fn cache(&self) -> MutexGuard<'_, Cache> {
-        self.cache.lock()
     }
 
     async fn fetch(&self) -> Result<Vec<Jwk>, String> {

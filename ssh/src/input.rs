@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use atoll_api::channel::PtySize;
 use bytes::{Bytes, BytesMut};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::memory::{Exhausted, MemoryBudget};
@@ -86,7 +86,7 @@ impl Input {
     }
 
     pub(crate) fn push_bytes(&self, bytes: &[u8]) -> Result<(), Overflow> {
-        let mut pending = self.lock();
+        let mut pending = self.pending.lock();
         pending.window.receive(bytes.len())?;
         if pending.eof == Eof::NotSeen {
             self.memory.reserve(bytes.len())?;
@@ -98,7 +98,7 @@ impl Input {
     }
 
     pub(crate) fn push_eof(&self) {
-        let mut pending = self.lock();
+        let mut pending = self.pending.lock();
         if pending.eof == Eof::NotSeen {
             pending.eof = Eof::Seen;
         }
@@ -107,12 +107,12 @@ impl Input {
     }
 
     pub(crate) fn push_resize(&self, size: PtySize) {
-        self.lock().resize = Some(size);
+        self.pending.lock().resize = Some(size);
         self.changed.notify_one();
     }
 
     pub(crate) fn push_signal(&self, name: String) {
-        let mut pending = self.lock();
+        let mut pending = self.pending.lock();
         if pending.signals.len() < SIGNALS_WAITING_MAX {
             pending.signals.push_back(name);
         }
@@ -124,7 +124,7 @@ impl Input {
     /// safe.
     pub(crate) async fn next(&self, bytes_max: usize) -> InputEvent {
         loop {
-            if let Some(event) = self.lock().take(bytes_max) {
+            if let Some(event) = self.pending.lock().take(bytes_max) {
                 if let InputEvent::Bytes(bytes) = &event {
                     self.memory.release(bytes.len());
                 }
@@ -137,17 +137,13 @@ impl Input {
     /// Records that `bytes` were delivered upstream. Returns a window adjustment once enough has accumulated.
     #[must_use]
     pub(crate) fn consumed(&self, bytes: usize) -> Option<u32> {
-        self.lock().window.consume(bytes)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Pending> {
-        self.pending.lock()
+        self.pending.lock().window.consume(bytes)
     }
 }
 
 impl Drop for Input {
     fn drop(&mut self) {
-        let unread = self.lock().bytes.len();
+        let unread = self.pending.lock().bytes.len();
         self.memory.release(unread);
     }
 }
@@ -261,7 +257,7 @@ mod tests {
             input.push_signal("USR1".into());
         }
 
-        assert_eq!(input.lock().signals.len(), SIGNALS_WAITING_MAX);
+        assert_eq!(input.pending.lock().signals.len(), SIGNALS_WAITING_MAX);
     }
 
     proptest! {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use atoll_faulty_disk::FaultyDisk;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::Deserialize;
 
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
@@ -232,7 +232,7 @@ impl DevCluster {
 
     /// Returns the node's current PID, which changes with [`DevCluster::restart`].
     pub fn pid(&self, index: usize) -> u32 {
-        let restarted = self.restarted();
+        let restarted = self.restarted.lock();
         let last = restarted.iter().rev().find(|(restarted, _)| *restarted == index);
         last.map_or(self.node(index).pid, |(_, child)| child.id())
     }
@@ -307,7 +307,7 @@ impl DevCluster {
             .stderr(log)
             .spawn()
             .with_context(|| format!("restart node {}", node.name))?;
-        self.restarted().push((index, child));
+        self.restarted.lock().push((index, child));
         Ok(())
     }
 
@@ -391,10 +391,6 @@ impl DevCluster {
             format!("--- {} ---\n{node_log}\n--- its runner ---\n{runner_log}\n", node.name)
         };
         self.ready.nodes.iter().enumerate().map(log).collect()
-    }
-
-    fn restarted(&self) -> MutexGuard<'_, Vec<(usize, Child)>> {
-        self.restarted.lock()
     }
 }
 

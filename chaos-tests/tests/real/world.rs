@@ -12,7 +12,7 @@ use atoll_chaos_tests::history::{Operation, Outcome, Recorder};
 use atoll_testkit::dev::DevCluster;
 use atoll_testkit::host_sandboxes;
 use atoll_testkit::network::Links;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use reqwest::Method;
@@ -84,7 +84,7 @@ impl World {
     }
 
     pub fn random<T>(&self, choose: impl FnOnce(&mut StdRng) -> T) -> T {
-        choose(&mut locked(&self.random))
+        choose(&mut self.random.lock())
     }
 
     /// Derives a separate random number generator for a client.
@@ -101,7 +101,7 @@ impl World {
     }
 
     pub fn set_live(&self, node: usize, live: bool) {
-        let mut all = locked(&self.live);
+        let mut all = self.live.lock();
         if live {
             all.insert(node)
         } else {
@@ -110,7 +110,7 @@ impl World {
     }
 
     pub fn live(&self) -> Vec<usize> {
-        locked(&self.live).iter().copied().collect()
+        self.live.lock().iter().copied().collect()
     }
 
     pub fn others(&self, except: usize) -> Vec<usize> {
@@ -118,7 +118,7 @@ impl World {
     }
 
     pub fn names(&self) -> Vec<String> {
-        locked(&self.names).keys().cloned().collect()
+        self.names.lock().keys().cloned().collect()
     }
 
     /// Returns a unique number for use in a label or name.
@@ -134,7 +134,7 @@ impl World {
     async fn create_with(&self, node: usize, labels: &[(&str, &str)]) -> Result<Option<Sandbox>> {
         let label = self.unique_number();
         let name = format!("s{label}");
-        locked(&self.names).insert(name.clone(), None);
+        self.names.lock().insert(name.clone(), None);
         let mut body = json!({ "name": name, "labels": { "w": label.to_string() } });
         for (key, value) in labels {
             body["labels"][key] = (*value).into();
@@ -236,7 +236,7 @@ impl World {
     /// Extracts the observed ID and label from a response. The response to a label update contains only the
     /// labels.
     fn observed(&self, name: &str, body: &Value) -> Option<Outcome> {
-        let known = || locked(&self.names).get(name).cloned().flatten();
+        let known = || self.names.lock().get(name).cloned().flatten();
         let id = body["id"].as_str().map(str::to_owned).or_else(known)?;
         Some(Outcome::Observed { id, label: body["labels"]["w"].as_str()?.parse().ok()? })
     }
@@ -252,13 +252,13 @@ impl World {
             state: text("state")?.to_owned(),
             error_reason: text("errorReason").unwrap_or_default().to_owned(),
         };
-        locked(&self.names).insert(name.to_owned(), Some(sandbox.id.clone()));
+        self.names.lock().insert(name.to_owned(), Some(sandbox.id.clone()));
         Ok(sandbox)
     }
 
     /// Returns the sandbox's ID or name at random, to exercise both lookup paths.
     fn id_or_name(&self, name: &str) -> String {
-        let id = locked(&self.names).get(name).cloned().flatten();
+        let id = self.names.lock().get(name).cloned().flatten();
         id.filter(|_| self.random(|random| random.random())).unwrap_or_else(|| name.to_owned())
     }
 
@@ -430,11 +430,11 @@ impl World {
         let poll = || async {
             let found = containers::find_violations(&host_sandboxes::all(&self.cluster).ok()?, &expected);
             let is_valid = found.is_empty();
-            *locked(&problems) = found;
+            *problems.lock() = found;
             is_valid.then_some(())
         };
         let result = eventually(RECOVERY_TIMEOUT, "every sandbox has exactly one container", poll).await;
-        result.map_err(|error| anyhow!("{error}:\n{}", locked(&problems).join("\n")))
+        result.map_err(|error| anyhow!("{error}:\n{}", problems.lock().join("\n")))
     }
 
     /// Waits until all existing sandboxes are started, and returns them.
@@ -455,7 +455,7 @@ impl World {
             found.iter().all(|sandbox| sandbox.state == "started").then_some(found)
         };
         let result = eventually(RECOVERY_TIMEOUT, "every sandbox is started", poll).await;
-        result.map_err(|error| anyhow!("{error}: {:?}", locked(&last)))
+        result.map_err(|error| anyhow!("{error}: {:?}", last.lock()))
     }
 
     /// Retries a read until it gets a definite response. Returns `None` if the sandbox does not exist.
@@ -505,8 +505,4 @@ pub async fn eventually<T, F: Future<Output = Option<T>>>(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
 }

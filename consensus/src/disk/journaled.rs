@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
 use anyhow::Context;
-use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::{Mutex, RwLock};
 
 use super::journal::{Journal, Key};
 use super::memtable::{Memtable, Pairs, decode, encode};
@@ -98,9 +98,9 @@ impl JournaledDisk {
 
     /// Starts a new journal with a new key. All earlier writes must already be in sled.
     fn begin_journal(&self) -> io::Result<()> {
-        let mut sync_state = self.sync_state();
+        let mut sync_state = self.sync_state.lock();
         // Block writes during the switch.
-        let mut memory = self.shared.memory_mut();
+        let mut memory = self.shared.memory.write();
         if memory.is_journaled {
             return Ok(());
         }
@@ -130,22 +130,9 @@ impl JournaledDisk {
             Ok(stored)
         })
     }
-
-    fn sync_state(&self) -> MutexGuard<'_, SyncState> {
-        self.sync_state.lock()
-    }
 }
 
 impl Shared {
-    // Poisoning is ignored: a change interrupted by a panic is not in the journal, so a restart discards it.
-    fn memory(&self) -> RwLockReadGuard<'_, Memory> {
-        self.memory.read()
-    }
-
-    fn memory_mut(&self) -> RwLockWriteGuard<'_, Memory> {
-        self.memory.write()
-    }
-
     /// Writes the memtable to sled and syncs it.
     fn flush(&self, memtable: &Memtable) -> io::Result<()> {
         for (space, pairs) in &memtable.spaces {
@@ -192,7 +179,7 @@ impl Memory {
 
 impl Disk for JournaledDisk {
     fn spaces(&self) -> io::Result<Vec<String>> {
-        let memory = self.shared.memory();
+        let memory = self.shared.memory.read();
         let mut names = self.shared.sled.spaces()?;
         names.extend(memory.memtable.spaces.keys().chain(memory.flushing.spaces.keys()).cloned());
         names.sort();
@@ -201,7 +188,7 @@ impl Disk for JournaledDisk {
     }
 
     fn get(&self, space: &str, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        let memory = self.shared.memory();
+        let memory = self.shared.memory.read();
         let in_memory = |pairs: Option<&Pairs>| pairs?.get(key).cloned();
         match in_memory(memory.memtable.spaces.get(space)).or_else(|| in_memory(memory.flushing_pairs(space)))
         {
@@ -214,7 +201,7 @@ impl Disk for JournaledDisk {
         if range.start >= range.end {
             return Ok(Vec::new());
         }
-        let memory = self.shared.memory();
+        let memory = self.shared.memory.read();
         let mut stored = self.shared.sled.pairs(space, range.clone())?.peekable();
         let (mut pairs, mut bytes) = (Vec::new(), 0);
         let mut from = Bound::Included(range.start.clone());
@@ -251,7 +238,7 @@ impl Disk for JournaledDisk {
         if range.start >= range.end {
             return Ok(None);
         }
-        let memory = self.shared.memory();
+        let memory = self.shared.memory.read();
         let in_memory = memory.in_memory(space, &range);
         let newest = in_memory.iter().rev().find_map(|(key, value)| Some((key.clone(), value.clone()?)));
         let mut stored = range;
@@ -269,7 +256,7 @@ impl Disk for JournaledDisk {
     }
 
     fn write(&self, space: &str, changes: Vec<Change>) -> io::Result<()> {
-        let mut memory = self.shared.memory_mut();
+        let mut memory = self.shared.memory.write();
         if !memory.is_journaled {
             return self.shared.sled.write(space, changes);
         }
@@ -288,8 +275,8 @@ impl Disk for JournaledDisk {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let target = self.shared.memory().writes;
-        let mut sync_state = self.sync_state();
+        let target = self.shared.memory.read().writes;
+        let mut sync_state = self.sync_state.lock();
         let SyncState { journal, writes, flusher } = &mut *sync_state;
         let Some(journal) = journal else { return self.shared.sled.sync() };
         if *writes >= target {
@@ -300,7 +287,7 @@ impl Disk for JournaledDisk {
             let flushed = flusher.join().unwrap_or_else(|_panicked| Err(io::Error::other("sled panicked")));
             flushed.inspect_err(|_| journal.poison())?;
         }
-        let mut memory = self.shared.memory_mut();
+        let mut memory = self.shared.memory.write();
         let pending = std::mem::take(&mut memory.pending);
         let written = memory.writes;
         // Take these under the same lock as the pending writes, because sled must only contain journaled
@@ -318,7 +305,7 @@ impl Disk for JournaledDisk {
             let shared = Arc::clone(&self.shared);
             let flush = move || {
                 shared.flush(&flushing)?;
-                shared.memory_mut().flushing = Arc::default();
+                shared.memory.write().flushing = Arc::default();
                 Ok(())
             };
             let spawned = thread::Builder::new().name("atoll-settle".to_owned()).spawn(flush);
@@ -347,7 +334,7 @@ impl Disk for JournaledDisk {
 impl Drop for JournaledDisk {
     /// Waits for a running flush, so that the directory can be reopened immediately.
     fn drop(&mut self) {
-        let flusher = self.sync_state().flusher.take();
+        let flusher = self.sync_state.lock().flusher.take();
         if let Some(Ok(Err(error))) = flusher.map(JoinHandle::join) {
             tracing::warn!(%error, "the journal is kept for the next start");
         }
@@ -438,7 +425,7 @@ mod tests {
         let put = |disk: &JournaledDisk, key: &[u8], bytes| {
             disk.write("cluster", vec![Change::Put { key: key.to_vec(), value: vec![1; bytes] }]).unwrap();
             disk.sync().unwrap();
-            let flusher = disk.sync_state().flusher.take();
+            let flusher = disk.sync_state.lock().flusher.take();
             flusher.into_iter().for_each(|flusher| flusher.join().unwrap().unwrap());
         };
         put(&disk, b"log/1", 100);
@@ -490,7 +477,7 @@ mod tests {
         let disk = JournaledDisk::open(dir.path()).unwrap();
         let changes = vec![Change::Put { key: b"key".to_vec(), value: b"value".to_vec() }];
 
-        let reading = disk.shared.memory();
+        let reading = disk.shared.memory.read();
         assert_eq!(disk.try_write("space", changes.clone()).unwrap(), Some(changes.clone()));
         drop(reading);
         assert_eq!(disk.get("space", b"key").unwrap(), None);

@@ -51,12 +51,12 @@ impl DiskState {
 impl MemoryDisk {
     /// Simulates a power loss that only the first `surviving` unsynced writes survive.
     pub fn lose_power(&self, surviving: usize) {
-        self.locked().lose_power(surviving);
+        self.state.lock().lose_power(surviving);
     }
 
     /// Schedules a power loss for the moment at which `durable_writes` more syncs or snapshots have completed.
     pub fn lose_power_after(&self, durable_writes: usize) {
-        self.locked().durable_writes_left = Some(durable_writes);
+        self.state.lock().durable_writes_left = Some(durable_writes);
     }
 
     /// Returns whether this handle is still valid.
@@ -66,35 +66,31 @@ impl MemoryDisk {
 
     /// Returns an independent disk with the same contents, like a snapshot of the machine.
     pub fn duplicate(&self) -> MemoryDisk {
-        let state = self.locked().clone();
+        let state = self.state.lock().clone();
         MemoryDisk { power_losses: state.power_losses, state: Arc::new(Mutex::new(state)) }
     }
 
     pub fn reopen(&self) -> MemoryDisk {
-        let power_losses = self.locked().power_losses;
+        let power_losses = self.state.lock().power_losses;
         MemoryDisk { state: Arc::clone(&self.state), power_losses }
     }
 
     pub fn unsynced_writes(&self) -> usize {
-        self.locked().unsynced.len()
+        self.state.lock().unsynced.len()
     }
 
     /// Erases all data, as if the machine had been replaced.
     pub fn wipe(&self) {
-        let mut state = self.locked();
+        let mut state = self.state.lock();
         *state = DiskState { power_losses: state.power_losses + 1, ..DiskState::default() };
     }
 
     fn state(&self) -> io::Result<MutexGuard<'_, DiskState>> {
-        let state = self.locked();
+        let state = self.state.lock();
         if state.power_losses != self.power_losses {
             return Err(io::Error::new(io::ErrorKind::BrokenPipe, "the disk has lost its power"));
         }
         Ok(state)
-    }
-
-    fn locked(&self) -> MutexGuard<'_, DiskState> {
-        self.state.lock()
     }
 }
 

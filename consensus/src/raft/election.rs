@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use openraft::raft::{VoteRequest, VoteResponse};
 use openraft::{EmptyNode, Raft, RaftMetrics, ServerState};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
@@ -95,7 +95,7 @@ impl ElectionTrigger {
     }
 
     pub fn record_leader_contact(&self, heartbeat_delay: Duration) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.last_contact = Some(Instant::now());
         state.stale_candidate = None;
         let has_changed = std::mem::replace(&mut state.heartbeat_delay, heartbeat_delay) != heartbeat_delay;
@@ -109,14 +109,14 @@ impl ElectionTrigger {
     pub fn accept_keepalive(&self, leader: LeaderId) -> bool {
         let is_following = self.latest_vote.is_for(leader);
         if is_following {
-            let heartbeat_delay = self.state().heartbeat_delay;
+            let heartbeat_delay = self.state.lock().heartbeat_delay;
             self.record_leader_contact(heartbeat_delay);
         }
         is_following
     }
 
     pub fn last_leader_contact(&self) -> Option<Instant> {
-        self.state().last_contact
+        self.state.lock().last_contact
     }
 
     /// Requests a check of the replica after an append has found it stopped.
@@ -128,7 +128,7 @@ impl ElectionTrigger {
     /// next election [`ElectionTrigger::tick`] starts. A sole voter needs a tick to take over from a demoted
     /// leader, which keeps sending heartbeats.
     pub fn needs_raft_ticks(&self) -> bool {
-        let had_contact = self.state().last_contact.is_some();
+        let had_contact = self.state.lock().last_contact.is_some();
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let is_voter = metrics.membership_config.voter_ids().any(|voter| voter == self.node_id);
@@ -146,7 +146,7 @@ impl ElectionTrigger {
 
     pub fn on_vote_response(self: &Arc<Self>, request: &VoteRequest<u64>, response: &VoteResponse<u64>) {
         let has_newer_log = !response.vote_granted && response.last_log_id > request.last_log_id;
-        if has_newer_log && self.state().silent_for().is_none_or(|silent_for| silent_for > self.lease) {
+        if has_newer_log && self.state.lock().silent_for().is_none_or(|silent_for| silent_for > self.lease) {
             self.start_campaign(request.vote.leader_id().voted_for());
         }
     }
@@ -155,7 +155,7 @@ impl ElectionTrigger {
     /// or has never heard from a leader.
     pub fn due_in(&self) -> Option<Duration> {
         let is_learner = self.raft.metrics().borrow().state == ServerState::Learner;
-        let silent_for = self.state().silent_for().filter(|_| !is_learner)?;
+        let silent_for = self.state.lock().silent_for().filter(|_| !is_learner)?;
         Some(self.first_timeout().saturating_sub(silent_for))
     }
 
@@ -167,7 +167,7 @@ impl ElectionTrigger {
         }
         let vote = self.raft.metrics().borrow().vote;
         let silent_for = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             // Reset the timer for a new leader, whose first append may not have been recorded yet.
             if vote.is_committed() && state.elected.replace(vote) != Some(vote) {
                 state.last_contact = state.last_contact.map(|_| Instant::now());
@@ -186,18 +186,14 @@ impl ElectionTrigger {
 
     /// Returns how long the voter with the first rank waits for a silent leader.
     fn first_timeout(&self) -> Duration {
-        self.lease + self.heartbeat + self.state().heartbeat_delay
-    }
-
-    fn state(&self) -> MutexGuard<'_, ElectionState> {
-        self.state.lock()
+        self.lease + self.heartbeat + self.state.lock().heartbeat_delay
     }
 
     fn start_campaign(self: &Arc<Self>, stale_candidate: Option<u64>) {
         if !self.vote_floor.allows_campaign() {
             return;
         }
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.stale_candidate = stale_candidate.or(state.stale_candidate);
         if !std::mem::replace(&mut state.is_campaigning, true) {
             let this = Arc::clone(self);
@@ -208,7 +204,7 @@ impl ElectionTrigger {
     async fn campaign(&self) {
         for tries_left in (0..MAX_ATTEMPTS).rev() {
             let outcome = self.run_election().await;
-            let mut state = self.state();
+            let mut state = self.state.lock();
             let should_retry = match outcome {
                 Outcome::Decided => false,
                 Outcome::Superseded(other) => state.stale_candidate == Some(other),

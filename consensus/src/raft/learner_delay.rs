@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use atoll_api::ids::NodeId;
 use openraft::{EmptyNode, EntryPayload, RaftMetrics};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
@@ -33,7 +33,7 @@ impl LearnerDelay {
 
     /// Ends the node's current delay, and skips its delays for [`EXPEDITE_FOR`].
     pub fn expedite(&self, node: NodeId) {
-        let (mut nodes, now) = (self.nodes(), Instant::now());
+        let (mut nodes, now) = (self.expedited_until.lock(), Instant::now());
         if nodes.insert(node, now + EXPEDITE_FOR).is_none_or(|until| until <= now) {
             nodes.retain(|_, until| *until > now);
             self.expedited.notify_waiters();
@@ -55,11 +55,7 @@ impl LearnerDelay {
     }
 
     fn is_expedited(&self, node: NodeId) -> bool {
-        self.nodes().get(&node).is_some_and(|until| *until > Instant::now())
-    }
-
-    fn nodes(&self) -> MutexGuard<'_, BTreeMap<NodeId, Instant>> {
-        self.expedited_until.lock()
+        self.expedited_until.lock().get(&node).is_some_and(|until| *until > Instant::now())
     }
 }
 

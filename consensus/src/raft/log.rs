@@ -8,7 +8,7 @@ use std::sync::Arc;
 use atoll_api::wire;
 use openraft::storage::{LogFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, LogIdOptionExt, OptionalSend, RaftLogId, StorageIOError};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -58,10 +58,6 @@ impl LogStore {
 
     pub fn latest_vote(&self) -> LatestVote {
         self.latest_vote.clone()
-    }
-
-    fn tail(&self) -> MutexGuard<'_, Tail> {
-        self.tail.lock()
     }
 
     async fn read<T: DeserializeOwned + Send + 'static>(&self, key: &'static [u8]) -> io::Result<Option<T>> {
@@ -119,7 +115,7 @@ impl LogStore {
         if range.is_empty() {
             return Ok(Vec::new());
         }
-        if let Some(entries) = self.tail().entries(&range) {
+        if let Some(entries) = self.tail.lock().entries(&range) {
             return Ok(entries);
         }
         let (disk, space) = (Arc::clone(&self.disk), Arc::clone(&self.space));
@@ -199,7 +195,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let entries: Vec<Entry> = entries.into_iter().collect();
         match self.write_entries(&entries).await {
             Ok(()) => {
-                self.tail().extend(entries);
+                self.tail.lock().extend(entries);
                 callback.log_io_completed(Ok(()));
                 Ok(())
             }
@@ -212,7 +208,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate(&mut self, since: LogId) -> Result<(), StorageError> {
-        self.tail().clear();
+        self.tail.lock().clear();
         let removed = Change::RemoveRange(entry_key(since.index)..ENTRIES_END.to_vec());
         self.write_synced(vec![removed]).await.map_err(|error| StorageIOError::write_logs(&error).into())
     }
@@ -220,7 +216,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn purge(&mut self, upto: LogId) -> Result<(), StorageError> {
         let purged = async {
             self.saved_snapshot.wait_until_includes(upto).await?;
-            self.tail().clear();
+            self.tail.lock().clear();
             let removed = Change::RemoveRange(LOG_ENTRY_PREFIX.to_vec()..end_key(upto.index + 1));
             self.extend_synced(vec![put(PURGED, &upto)?, removed], Some(upto)).await
         };

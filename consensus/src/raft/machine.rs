@@ -11,7 +11,7 @@ use atoll_api::wire;
 use futures_util::future::BoxFuture;
 use openraft::storage::RaftStateMachine;
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageIOError};
-use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::{RwLock, RwLockWriteGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
@@ -107,11 +107,11 @@ impl<S: Replicated> Machine<S> {
     }
 
     pub(super) fn last_applied(&self) -> Option<LogId> {
-        self.shared.applied().last
+        self.shared.applied.read().last
     }
 
     pub fn read<T>(&self, f: impl FnOnce(&S) -> T) -> T {
-        f(&self.shared.applied().contents.state)
+        f(&self.shared.applied.read().contents.state)
     }
 
     pub fn try_read<T>(&self, f: impl FnOnce(&S) -> T) -> Option<T> {
@@ -189,15 +189,6 @@ impl<S: Replicated> Shared<S> {
         self.changes.send_replace(index);
         self.changed.notify_waiters();
     }
-
-    // Poisoning is ignored: a panic in `apply` stops the replica, and the process exits soon after.
-    fn applied(&self) -> RwLockReadGuard<'_, Applied<S>> {
-        self.applied.read()
-    }
-
-    fn applied_mut(&self) -> RwLockWriteGuard<'_, Applied<S>> {
-        self.applied.write()
-    }
 }
 
 impl<S: Replicated> Applied<S> {
@@ -270,7 +261,7 @@ impl<S: Replicated> RaftStateMachine<TypeConfig> for StateMachine<S> {
     type SnapshotBuilder = Builder<S>;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
-        let applied = self.shared.applied();
+        let applied = self.shared.applied.read();
         Ok((applied.last, applied.membership.clone()))
     }
 
@@ -288,7 +279,7 @@ impl<S: Replicated> RaftStateMachine<TypeConfig> for StateMachine<S> {
         // The batch is large or a reader holds the lock. Offload it so that heartbeats are not delayed.
         let shared = Arc::clone(&self.shared);
         let applied =
-            self.shared.executor.run(move || Ok(shared.apply(shared.applied_mut(), &entries))).await;
+            self.shared.executor.run(move || Ok(shared.apply(shared.applied.write(), &entries))).await;
         applied.map_err(|error| StorageIOError::write_state_machine(&error))?
     }
 
@@ -296,7 +287,7 @@ impl<S: Replicated> RaftStateMachine<TypeConfig> for StateMachine<S> {
     /// entries are applied until this returns.
     async fn get_snapshot_builder(&mut self) -> Builder<S> {
         let shared = Arc::clone(&self.shared);
-        let applied = self.shared.executor.run(move || Ok(shared.applied().clone())).await;
+        let applied = self.shared.executor.run(move || Ok(shared.applied.read().clone())).await;
         Builder { shared: Arc::clone(&self.shared), reporter: self.reporter.clone(), applied: applied.ok() }
     }
 
@@ -319,7 +310,7 @@ impl<S: Replicated> RaftStateMachine<TypeConfig> for StateMachine<S> {
                 shared.growth.record_snapshot(snapshot.bytes_total());
                 shared.disk.save_snapshot(&shared.space, &file_name(&meta), &bytes)?;
                 let applied = Applied { last: meta.last_log_id, membership: meta.last_membership, contents };
-                let replaced = std::mem::replace(&mut *shared.applied_mut(), applied);
+                let replaced = std::mem::replace(&mut *shared.applied.write(), applied);
                 shared.notify(index_of(meta.last_log_id));
                 drop(replaced);
                 Ok(meta.last_log_id)
@@ -356,7 +347,7 @@ pub struct Builder<S: Replicated> {
 impl<S: Replicated> RaftSnapshotBuilder<TypeConfig> for Builder<S> {
     async fn build_snapshot(&mut self) -> Result<Snapshot, StorageError> {
         let shared = Arc::clone(&self.shared);
-        let applied = self.applied.take().unwrap_or_else(|| shared.applied().clone());
+        let applied = self.applied.take().unwrap_or_else(|| shared.applied.read().clone());
         let built = self.shared.executor.run(move || applied.save(&*shared.disk, &shared.space)).await;
         self.reporter.report(built.as_ref().map(|built| built.meta.last_log_id));
         let built = built.inspect(|built| self.shared.growth.record_snapshot(built.snapshot.bytes_total()));

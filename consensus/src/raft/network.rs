@@ -19,7 +19,7 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
 };
 use openraft::{AnyError, OptionalSend, Raft, RaftMetrics, ServerState};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
@@ -157,7 +157,7 @@ impl GroupNetwork {
             return None;
         }
         let voter_sets = metrics.membership_config.membership().get_joint_config();
-        self.shared.contacts().quorum_at(metrics.vote.leader_id, voter_sets, now)
+        self.shared.contacts.lock().quorum_at(metrics.vote.leader_id, voter_sets, now)
     }
 
     /// Sends a keepalive to each peer whose response to a heartbeat is overdue, if this replica is the leader.
@@ -173,7 +173,7 @@ impl GroupNetwork {
         let voters = membership.voter_ids().map(|voter| (voter, interval));
         let learners =
             membership.learner_ids().map(|learner| (learner, interval.max(LEARNER_KEEPALIVE_INTERVAL)));
-        let mut contacts = shared.contacts();
+        let mut contacts = shared.contacts.lock();
         for (peer, interval) in voters.chain(learners) {
             if contacts.begin_keepalive(leader, peer, interval, now) {
                 // The task has a timeout.
@@ -184,10 +184,6 @@ impl GroupNetwork {
 }
 
 impl Shared {
-    fn contacts(&self) -> MutexGuard<'_, Contacts> {
-        self.contacts.lock()
-    }
-
     async fn send_keepalive(self: Arc<Shared>, leader: LeaderId, peer: u64) {
         // A stalled log does not grow, so the group would otherwise seem idle.
         if self.is_voter(NodeId(peer)) {
@@ -197,7 +193,7 @@ impl Shared {
         let deadline = self.retry_after * KEEPALIVE_HEARTBEATS_MAX;
         let response = tokio::time::timeout(deadline, self.client.call(NodeId(peer), &request)).await;
         let is_accepted = matches!(response, Ok(Ok(RaftResponse::Keepalive { is_accepted: true })));
-        self.contacts().finish_keepalive(leader, peer, is_accepted.then_some(sent_at));
+        self.contacts.lock().finish_keepalive(leader, peer, is_accepted.then_some(sent_at));
     }
 
     fn append_request(&self, rpc: AppendEntriesRequest<TypeConfig>) -> RaftRequest {
@@ -395,7 +391,7 @@ impl RaftNetwork<TypeConfig> for Peer {
         let response = self.append(rpc).await?;
         pending.succeed();
         if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-            shared.contacts().record_append(leader, self.target.0, sent_at);
+            shared.contacts.lock().record_append(leader, self.target.0, sent_at);
         }
         Ok(response)
     }

@@ -11,7 +11,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -69,7 +69,7 @@ impl Pacer {
     /// Ticks if a tick is due, and returns the time of the next. `leader_log` is the last log index if this
     /// replica leads.
     pub fn tick_if_due(&self, leader_log: Option<u64>, now: Instant) -> Instant {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if leader_log.is_none() || leader_log != state.leader_log {
             state.leader_log = leader_log;
             state.active_at = now;
@@ -86,12 +86,12 @@ impl Pacer {
 
     /// Returns how much later than usual the next heartbeat may be sent, if the group is idle.
     pub fn heartbeat_delay(&self) -> Option<Duration> {
-        self.state().is_idle.then(|| self.idle_interval - self.interval)
+        self.state.lock().is_idle.then(|| self.idle_interval - self.interval)
     }
 
     /// Returns the time between two heartbeats in the current mode.
     pub fn current_interval(&self) -> Duration {
-        if self.state().is_idle { self.idle_interval } else { self.interval }
+        if self.state.lock().is_idle { self.idle_interval } else { self.interval }
     }
 
     /// Tracks an append to a voter.
@@ -101,7 +101,7 @@ impl Pacer {
 
     /// Ends the idle mode.
     pub fn activate(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.active_at = Instant::now();
         if std::mem::take(&mut state.is_idle) {
             state.next_tick = state.ticked_at + self.interval;
@@ -114,10 +114,6 @@ impl Pacer {
         // openraft sends no heartbeat on a tick that closely follows another, so the gap between heartbeats
         // would exceed the announced delay.
         now + (self.idle_interval - Duration::from_nanos(phase as u64)).max(self.interval)
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
     }
 }
 

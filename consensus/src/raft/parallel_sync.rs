@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::types::{LogId, Vote};
@@ -44,12 +44,12 @@ impl ParallelSync {
     pub fn on_vote(&self, vote: &Vote) -> Vote {
         let is_leader =
             vote.is_committed() && self.node_id.is_some() && vote.leader_id().voted_for() == self.node_id;
-        self.state().is_leader = is_leader;
+        self.state.lock().is_leader = is_leader;
         Vote { committed: vote.is_committed() && !is_leader, ..*vote }
     }
 
     pub fn is_allowed(&self) -> bool {
-        self.state().is_leader
+        self.state.lock().is_leader
     }
 
     /// Starts a background sync. The previous one must have finished.
@@ -58,7 +58,7 @@ impl ParallelSync {
             Ok(synced) => synced.map_err(|error| error.to_string()),
             Err(joined) => Err(joined.to_string()),
         });
-        self.state().sync = Some((first_index, synced.boxed().shared()));
+        self.state.lock().sync = Some((first_index, synced.boxed().shared()));
     }
 
     pub async fn wait_until_synced(&self, entry: Option<LogId>) -> io::Result<()> {
@@ -70,14 +70,10 @@ impl ParallelSync {
     }
 
     async fn wait_until_index_synced(&self, index: u64) -> io::Result<()> {
-        let sync = self.state().sync.clone().filter(|(first_index, _)| *first_index <= index);
+        let sync = self.state.lock().sync.clone().filter(|(first_index, _)| *first_index <= index);
         match sync {
             Some((_, synced)) => synced.await.map_err(io::Error::other),
             None => Ok(()),
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
     }
 }

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::types::LogId;
 
@@ -20,7 +20,7 @@ impl VoteFloor {
 
     /// Returns the entry that a candidate's log must reach to get this replica's vote.
     pub fn last_lost(&self) -> Option<LogId> {
-        *self.locked()
+        *self.0.lock()
     }
 
     pub fn allows_campaign(&self) -> bool {
@@ -28,10 +28,6 @@ impl VoteFloor {
     }
 
     pub fn clear(&self) {
-        *self.locked() = None;
-    }
-
-    fn locked(&self) -> MutexGuard<'_, Option<LogId>> {
-        self.0.lock()
+        *self.0.lock() = None;
     }
 }

@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
@@ -90,7 +90,7 @@ impl ConnectionLimiter {
                 freed.ok().flatten().ok_or(Rejected { _slot: slot })?
             }
         };
-        let mut active = self.active();
+        let mut active = self.active.lock();
         let id = active.next_id;
         active.next_id += 1;
         active.timers.insert(id, timer);
@@ -113,7 +113,7 @@ impl ConnectionLimiter {
 
     /// Evicts up to one idle connection per waiter, longest idle first.
     fn evict_idle(&self) {
-        let (now, mut active) = (Instant::now(), self.active());
+        let (now, mut active) = (Instant::now(), self.active.lock());
         if now < active.next_eviction_at {
             return;
         }
@@ -125,14 +125,10 @@ impl ConnectionLimiter {
             timer.evict(since);
         }
     }
-
-    fn active(&self) -> MutexGuard<'_, Active> {
-        self.active.lock()
-    }
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        self.limiter.active().timers.remove(&self.id);
+        self.limiter.active.lock().timers.remove(&self.id);
     }
 }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 /// A per-connection timer that runs while waiting for a request head and pauses during the request.
@@ -47,7 +47,7 @@ impl HeadTimer {
 
     /// Stops the clock, because a complete head was received.
     pub fn received(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         (state.deadline, state.idle_since, state.head_bytes) = (None, None, None);
         state.requests += 1;
         self.is_evicted.store(false, Ordering::Relaxed);
@@ -60,35 +60,35 @@ impl HeadTimer {
 
     /// Records the end of an HTTP/2 request. Sets no deadline, because HTTP/2 has its own idle timeout.
     pub fn stream_responded(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.requests = state.requests.saturating_sub(1);
         state.idle_since = (state.requests == 0).then(Instant::now);
     }
 
     /// Counts the bytes read from now until [`HeadTimer::received`] as one head.
     pub fn expect_head(&self) {
-        self.state().head_bytes = Some(0);
+        self.state.lock().head_bytes = Some(0);
     }
 
     /// Adds `bytes` to the current head and returns its size, or 0 if no head is being read.
     pub fn count_head(&self, bytes: usize) -> usize {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.head_bytes = state.head_bytes.map(|before| before + bytes);
         state.head_bytes.unwrap_or(0)
     }
 
     /// Returns the number of requests in flight.
     pub fn requests(&self) -> usize {
-        self.state().requests
+        self.state.lock().requests
     }
 
     pub fn idle_since(&self) -> Option<Instant> {
-        self.state().idle_since
+        self.state.lock().idle_since
     }
 
     /// Expires the timer now, unless a request has arrived since `idle_since`.
     pub fn evict(&self, idle_since: Instant) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.idle_since.take_if(|since| *since == idle_since).is_some() {
             self.is_evicted.store(true, Ordering::Relaxed);
             if let Some(waker) = &state.waker {
@@ -102,7 +102,7 @@ impl HeadTimer {
         let (mut overdue, mut waker_registered, mut was_evicted) = (pin!(self.overdue()), false, false);
         poll_fn(|cx| {
             if !std::mem::replace(&mut waker_registered, true) {
-                self.state().waker = Some(cx.waker().clone());
+                self.state.lock().waker = Some(cx.waker().clone());
             }
             let is_evicted = self.is_evicted.load(Ordering::Relaxed);
             match (std::mem::replace(&mut was_evicted, is_evicted), is_evicted) {
@@ -120,7 +120,7 @@ impl HeadTimer {
 
     async fn overdue(&self) {
         loop {
-            let (now, deadline) = (Instant::now(), self.state().deadline);
+            let (now, deadline) = (Instant::now(), self.state.lock().deadline);
             if deadline.is_some_and(|deadline| deadline <= now) {
                 return;
             }
@@ -131,11 +131,7 @@ impl HeadTimer {
     }
 
     fn arm(&self, timeout: Duration) {
-        let (now, mut state) = (Instant::now(), self.state());
+        let (now, mut state) = (Instant::now(), self.state.lock());
         (state.deadline, state.idle_since, state.requests) = (Some(now + timeout), Some(now), 0);
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
     }
 }

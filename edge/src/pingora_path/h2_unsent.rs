@@ -6,7 +6,7 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::task::Waker;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::pingora_path::h2_budget::Reservation;
 
@@ -30,11 +30,11 @@ impl UnsentResponses {
     }
 
     pub fn count(&self) -> usize {
-        self.state().responses.len()
+        self.state.lock().responses.len()
     }
 
     pub fn add(&self, response: Reservation) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.responses.push_back(response);
         if state.responses.len() > self.responses_max {
             state.responses.pop_front();
@@ -46,7 +46,7 @@ impl UnsentResponses {
 
     /// Records whether the last write to the connection was blocked.
     pub fn record_write(&self, is_blocked: bool) {
-        self.state().is_blocked = is_blocked;
+        self.state.lock().is_blocked = is_blocked;
     }
 
     /// Drives `connection`, and releases the reservations after each poll unless writes are blocked, because
@@ -55,7 +55,7 @@ impl UnsentResponses {
         let mut connection = pin!(connection);
         poll_fn(|cx| {
             let polled = connection.as_mut().poll(cx);
-            let mut state = self.state();
+            let mut state = self.state.lock();
             state.waker.get_or_insert_with(|| cx.waker().clone());
             if !state.is_blocked {
                 state.responses.clear();
@@ -63,10 +63,6 @@ impl UnsentResponses {
             polled
         })
         .await
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use atoll_api::ids::SandboxId;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tracing::Span;
 
 /// Parent spans by sandbox. Clones share state. Empty unless tracing is enabled.
@@ -24,23 +24,19 @@ impl ParentSpans {
     /// Registers `span` for a sandbox. Spans are dropped outside the lock, because dropping the last
     /// reference exports the span.
     pub fn register(&self, sandbox_id: SandboxId, span: Span) -> ParentSpanGuard {
-        let previous = self.spans().insert(sandbox_id, span);
+        let previous = self.0.lock().insert(sandbox_id, span);
         drop(previous);
         ParentSpanGuard { parent_spans: self.clone(), sandbox_id }
     }
 
     pub(crate) fn get(&self, sandbox_id: SandboxId) -> Option<Span> {
-        self.spans().get(&sandbox_id).cloned()
-    }
-
-    fn spans(&self) -> MutexGuard<'_, HashMap<SandboxId, Span>> {
-        self.0.lock()
+        self.0.lock().get(&sandbox_id).cloned()
     }
 }
 
 impl Drop for ParentSpanGuard {
     fn drop(&mut self) {
-        let span = self.parent_spans.spans().remove(&self.sandbox_id);
+        let span = self.parent_spans.0.lock().remove(&self.sandbox_id);
         drop(span);
     }
 }

@@ -209,7 +209,7 @@ impl DockerRuntime {
 
     /// Returns the sandbox's process and namespace handles. Queries the engine once per run.
     async fn live(&self, incarnation: Incarnation) -> Result<Arc<NamespaceHandle>, RuntimeError> {
-        if let Some(live) = self.live_map().get(&incarnation) {
+        if let Some(live) = self.live.lock().get(&incarnation) {
             return Ok(live.clone());
         }
         let name = &self.config.container_name(incarnation);
@@ -226,7 +226,7 @@ impl DockerRuntime {
             return Err(RuntimeError::NotRunning);
         };
         let live = Arc::new(NamespaceHandle::open(pid, &id)?);
-        self.live_map().insert(incarnation, live.clone());
+        self.live.lock().insert(incarnation, live.clone());
         Ok(live)
     }
 
@@ -254,10 +254,6 @@ impl DockerRuntime {
         }
     }
 
-    fn live_map(&self) -> parking_lot::MutexGuard<'_, HashMap<Incarnation, Arc<NamespaceHandle>>> {
-        self.live.lock()
-    }
-
     /// Removes images that have not been requested recently from the engine.
     async fn collect_images(&self) {
         {
@@ -267,17 +263,13 @@ impl DockerRuntime {
             }
             *last_gc = Instant::now();
         }
-        self.names().retain(|_, (_, requested_at)| requested_at.elapsed() < UNUSED_IMAGE_TTL);
-        let wanted = self.names().values().map(|(name, _)| name.clone()).collect();
+        self.names.lock().retain(|_, (_, requested_at)| requested_at.elapsed() < UNUSED_IMAGE_TTL);
+        let wanted = self.names.lock().values().map(|(name, _)| name.clone()).collect();
         images::collect(&self.engine, &wanted).await;
     }
 
-    fn names(&self) -> parking_lot::MutexGuard<'_, HashMap<Digest, (String, Instant)>> {
-        self.names.lock()
-    }
-
     fn forget(&self, incarnation: Incarnation) {
-        self.live_map().remove(&incarnation);
+        self.live.lock().remove(&incarnation);
     }
 
     /// Returns the exit status of a stopped container.
@@ -371,11 +363,11 @@ impl Runtime for DockerRuntime {
         let Some(id) = image.id else { return Ok(Vec::new()) };
         Ok(match found {
             Some(name) => {
-                self.names().insert(id, (name, Instant::now()));
+                self.names.lock().insert(id, (name, Instant::now()));
                 Vec::new()
             }
             None => {
-                self.names().remove(&id);
+                self.names.lock().remove(&id);
                 images::blobs(image)
             }
         })
@@ -408,7 +400,7 @@ impl Runtime for DockerRuntime {
             ));
         }
         let facts = self.facts()?;
-        let known = image.id.and_then(|id| Some(self.names().get(&id)?.0.clone()));
+        let known = image.id.and_then(|id| Some(self.names.lock().get(&id)?.0.clone()));
         let image = known.unwrap_or_else(|| image.reference.clone());
         let body = &container::create_body(&self.config, &facts, incarnation, spec, image, mount_dir.path());
         let name = &self.config.container_name(incarnation);
@@ -533,7 +525,7 @@ impl Runtime for DockerRuntime {
         match self.live(incarnation).await {
             Ok(live) => {
                 live.wait_for_exit().await?;
-                let mut map = self.live_map();
+                let mut map = self.live.lock();
                 // The entry may already belong to a later run.
                 if map.get(&incarnation).is_some_and(|current| Arc::ptr_eq(current, &live)) {
                     map.remove(&incarnation);
@@ -572,7 +564,7 @@ impl Runtime for DockerRuntime {
             self.remove_network().await
         };
         let removed = containers.await;
-        self.live_map().clear();
+        self.live.lock().clear();
         // The firewall rules must stay for as long as any sandbox is left.
         removed?;
         self.firewall.remove().await?;

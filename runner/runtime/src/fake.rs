@@ -16,7 +16,7 @@ use atoll_api::runner::{RunnerEgress, RunnerSpec};
 use atoll_api::sandbox::Resources;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -126,78 +126,78 @@ impl FakeRuntime {
 
     pub fn set_fault(&self, operation: FakeCall, fault: Option<Fault>) {
         match fault {
-            Some(fault) => self.host().faults.insert(operation, fault),
-            None => self.host().faults.remove(&operation),
+            Some(fault) => self.host.lock().faults.insert(operation, fault),
+            None => self.host.lock().faults.remove(&operation),
         };
     }
 
     pub fn set_layer(&self, layer: FakeLayer) {
-        self.host().layer = layer;
+        self.host.lock().layer = layer;
     }
 
     pub fn set_daemon(&self, daemon: FakeDaemon) {
-        self.host().daemon = daemon;
+        self.host.lock().daemon = daemon;
     }
 
     /// Serves `port` in every sandbox with `handler`. By default, the daemon's port responds with 200 to
     /// every request.
     pub fn serve(&self, port: u16, handler: Handler) {
-        self.host().handlers.insert(port, handler);
+        self.host.lock().handlers.insert(port, handler);
     }
 
     /// Simulates an exit of the sandbox's init process.
     pub fn simulate_exit(&self, incarnation: Incarnation, exit: Exit) {
-        if let Some(sandbox) = self.host().sandboxes.get_mut(&incarnation) {
+        if let Some(sandbox) = self.host.lock().sandboxes.get_mut(&incarnation) {
             sandbox.simulate_exit(exit);
         }
     }
 
     /// Simulates a write to the sandbox's disk.
     pub fn write(&self, incarnation: Incarnation) {
-        if let Some(sandbox) = self.host().sandboxes.get_mut(&incarnation) {
+        if let Some(sandbox) = self.host.lock().sandboxes.get_mut(&incarnation) {
             sandbox.writes += 1;
         }
     }
 
     /// Removes the sandbox behind the runner's back.
     pub fn remove_externally(&self, incarnation: Incarnation) {
-        self.host().sandboxes.remove(&incarnation);
+        self.host.lock().sandboxes.remove(&incarnation);
     }
 
     /// Adds a stopped container of this node, as an earlier runner may have left it.
     pub fn insert_stopped(&self, incarnation: Incarnation, spec: RunnerSpec) {
-        self.host().sandboxes.insert(incarnation, FakeSandbox::new(spec, PathBuf::new()));
+        self.host.lock().sandboxes.insert(incarnation, FakeSandbox::new(spec, PathBuf::new()));
     }
 
     pub fn existing(&self) -> Vec<Incarnation> {
-        self.host().sandboxes.keys().copied().collect()
+        self.host.lock().sandboxes.keys().copied().collect()
     }
 
     pub fn is_paused(&self, incarnation: Incarnation) -> bool {
-        self.host().sandboxes.get(&incarnation).is_some_and(|sandbox| sandbox.paused)
+        self.host.lock().sandboxes.get(&incarnation).is_some_and(|sandbox| sandbox.paused)
     }
 
     /// Returns the image that the sandbox was created from.
     pub fn image(&self, incarnation: Incarnation) -> Option<Image> {
-        self.host().sandboxes.get(&incarnation).map(|sandbox| sandbox.image.clone())
+        self.host.lock().sandboxes.get(&incarnation).map(|sandbox| sandbox.image.clone())
     }
 
     pub fn is_running(&self, incarnation: Incarnation) -> bool {
-        self.host().sandboxes.get(&incarnation).is_some_and(|sandbox| sandbox.config.is_some())
+        self.host.lock().sandboxes.get(&incarnation).is_some_and(|sandbox| sandbox.config.is_some())
     }
 
     pub fn spec(&self, incarnation: Incarnation) -> Option<RunnerSpec> {
-        self.host().sandboxes.get(&incarnation).map(|sandbox| sandbox.spec.clone())
+        self.host.lock().sandboxes.get(&incarnation).map(|sandbox| sandbox.spec.clone())
     }
 
     /// Returns how many times an operation was called, including failed calls.
     pub fn calls(&self, operation: FakeCall) -> usize {
-        self.host().calls.iter().filter(|(called, _)| *called == operation).count()
+        self.host.lock().calls.iter().filter(|(called, _)| *called == operation).count()
     }
 
     /// The identity that a running sandbox's daemon received last, at its start or since.
     pub fn identity(&self, incarnation: Incarnation) -> Option<Identity> {
-        let host = self.host();
+        let host = self.host.lock();
         let config = host.sandboxes.get(&incarnation)?.config.as_ref()?;
         Some(Identity {
             user: config.user.clone(),
@@ -225,7 +225,7 @@ impl FakeRuntime {
         let response = if identity.user == "ghost" {
             "HTTP/1.1 422 Unprocessable Entity\r\nConnection: close\r\n\r\nthe image has no user \"ghost\""
         } else {
-            if let Ok(FakeSandbox { config: Some(config), .. }) = self.host().running(incarnation) {
+            if let Ok(FakeSandbox { config: Some(config), .. }) = self.host.lock().running(incarnation) {
                 config.user = identity.user;
                 config.env = identity.env;
             }
@@ -234,17 +234,13 @@ impl FakeRuntime {
         let _ = stream.write_all(response.as_bytes()).await;
     }
 
-    fn host(&self) -> MutexGuard<'_, Host> {
-        self.host.lock()
-    }
-
     async fn record_call(
         &self,
         operation: FakeCall,
         incarnation: Option<Incarnation>,
     ) -> Result<(), RuntimeError> {
         let fault = {
-            let mut host = self.host();
+            let mut host = self.host.lock();
             host.calls.push((operation, incarnation));
             host.faults.get(&operation).cloned()
         };
@@ -298,7 +294,7 @@ impl Runtime for FakeRuntime {
 
     async fn missing_blobs(&self, image: &Image) -> Result<Vec<Digest>, RuntimeError> {
         self.record_call(FakeCall::MissingBlobs, None).await?;
-        let host = self.host();
+        let host = self.host.lock();
         let missing = image.layers.iter().filter(|layer| !host.layers.contains(&layer.diff_id));
         Ok(missing.map(|layer| layer.blob).collect())
     }
@@ -316,7 +312,7 @@ impl Runtime for FakeRuntime {
         }
         let given: Vec<Digest> = blobs.iter().map(|(digest, _)| *digest).collect();
         let imported = image.layers.iter().filter(|layer| given.contains(&layer.blob));
-        self.host().layers.extend(imported.map(|layer| layer.diff_id));
+        self.host.lock().layers.extend(imported.map(|layer| layer.diff_id));
         Ok(())
     }
 
@@ -336,14 +332,14 @@ impl Runtime for FakeRuntime {
             image: image.clone(),
             ..FakeSandbox::new(spec.clone(), mount_dir.path().to_owned())
         };
-        self.host().sandboxes.entry(incarnation).or_insert_with(fresh);
+        self.host.lock().sandboxes.entry(incarnation).or_insert_with(fresh);
         Ok(())
     }
 
     async fn start(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
         self.record_call(FakeCall::Start, Some(incarnation)).await?;
         let (daemon, config, run) = {
-            let mut host = self.host();
+            let mut host = self.host.lock();
             let daemon = host.daemon.clone();
             let sandbox = host.sandboxes.get_mut(&incarnation).ok_or(RuntimeError::NotFound)?;
             if sandbox.config.is_some() {
@@ -382,19 +378,19 @@ impl Runtime for FakeRuntime {
 
     async fn pause(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
         self.record_call(FakeCall::Pause, Some(incarnation)).await?;
-        self.host().running(incarnation)?.paused = true;
+        self.host.lock().running(incarnation)?.paused = true;
         Ok(())
     }
 
     async fn resume(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
         self.record_call(FakeCall::Resume, Some(incarnation)).await?;
-        self.host().running(incarnation)?.paused = false;
+        self.host.lock().running(incarnation)?.paused = false;
         Ok(())
     }
 
     async fn commit(&self, incarnation: Incarnation) -> Result<LayerTar, RuntimeError> {
         self.record_call(FakeCall::Commit, Some(incarnation)).await?;
-        let host = self.host();
+        let host = self.host.lock();
         let sandbox = host.sandboxes.get(&incarnation).ok_or(RuntimeError::NotFound)?;
         if sandbox.config.is_some() && !sandbox.paused {
             return Err(RuntimeError::Spec("stop or pause the sandbox first".into()));
@@ -413,26 +409,26 @@ impl Runtime for FakeRuntime {
 
     async fn has_changed(&self, incarnation: Incarnation, since: Option<u64>) -> Result<bool, RuntimeError> {
         self.record_call(FakeCall::HasChanged, Some(incarnation)).await?;
-        let host = self.host();
+        let host = self.host.lock();
         Ok(host.sandboxes.get(&incarnation).ok_or(RuntimeError::NotFound)?.writes != since.unwrap_or(0))
     }
 
     async fn changes(&self, incarnation: Incarnation, since: Option<u64>) -> Result<Changes, RuntimeError> {
         self.record_call(FakeCall::Changes, Some(incarnation)).await?;
         let layer = self.commit(incarnation).await?;
-        let host = self.host();
+        let host = self.host.lock();
         let sandbox = host.sandboxes.get(&incarnation).ok_or(RuntimeError::NotFound)?;
         Ok(Changes { layer, mark: sandbox.writes, replaces: since.map(|_| 0) })
     }
 
     async fn base(&self, incarnation: Incarnation) -> Result<Image, RuntimeError> {
-        let host = self.host();
+        let host = self.host.lock();
         Ok(host.sandboxes.get(&incarnation).ok_or(RuntimeError::NotFound)?.image.clone())
     }
 
     async fn set_egress(&self, incarnation: Incarnation, egress: &RunnerEgress) -> Result<(), RuntimeError> {
         self.record_call(FakeCall::SetEgress, Some(incarnation)).await?;
-        let mut host = self.host();
+        let mut host = self.host.lock();
         let sandbox = host.sandboxes.get_mut(&incarnation).ok_or(RuntimeError::NotFound)?;
         sandbox.spec.egress = egress.clone();
         Ok(())
@@ -440,7 +436,7 @@ impl Runtime for FakeRuntime {
 
     async fn resize(&self, incarnation: Incarnation, resources: &Resources) -> Result<(), RuntimeError> {
         self.record_call(FakeCall::Resize, Some(incarnation)).await?;
-        let mut host = self.host();
+        let mut host = self.host.lock();
         let sandbox = host.sandboxes.get_mut(&incarnation).ok_or(RuntimeError::NotFound)?;
         sandbox.spec.resources = *resources;
         Ok(())
@@ -448,7 +444,7 @@ impl Runtime for FakeRuntime {
 
     async fn stop(&self, incarnation: Incarnation, _grace_ms: u64) -> Result<(), RuntimeError> {
         self.record_call(FakeCall::Stop, Some(incarnation)).await?;
-        let mut host = self.host();
+        let mut host = self.host.lock();
         let sandbox = host.sandboxes.get_mut(&incarnation).ok_or(RuntimeError::NotFound)?;
         sandbox.simulate_exit(Exit { code: Some(143), out_of_memory: false });
         Ok(())
@@ -456,7 +452,7 @@ impl Runtime for FakeRuntime {
 
     async fn remove(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
         self.record_call(FakeCall::Remove, Some(incarnation)).await?;
-        self.host().sandboxes.remove(&incarnation);
+        self.host.lock().sandboxes.remove(&incarnation);
         Ok(())
     }
 
@@ -467,7 +463,7 @@ impl Runtime for FakeRuntime {
             (Some(_), _) => FoundState::Running,
             (None, exit) => FoundState::Stopped { exit_code: exit.as_ref().and_then(|exit| exit.code) },
         };
-        let host = self.host();
+        let host = self.host.lock();
         let found =
             host.sandboxes.iter().map(|(i, sandbox)| Found { incarnation: *i, state: state(sandbox) });
         Ok(found.collect())
@@ -477,7 +473,7 @@ impl Runtime for FakeRuntime {
         self.record_call(FakeCall::Wait, Some(incarnation)).await?;
         loop {
             let mut changes = {
-                let host = self.host();
+                let host = self.host.lock();
                 let sandbox = host.sandboxes.get(&incarnation).ok_or(RuntimeError::NotFound)?;
                 if sandbox.config.is_none() {
                     return Ok(sandbox
@@ -495,7 +491,7 @@ impl Runtime for FakeRuntime {
     async fn dial(&self, incarnation: Incarnation, port: u16) -> Result<TcpStream, RuntimeError> {
         self.record_call(FakeCall::Dial, Some(incarnation)).await?;
         let (config, handler) = {
-            let host = self.host();
+            let host = self.host.lock();
             let sandbox = host.sandboxes.get(&incarnation).ok_or(RuntimeError::NotFound)?;
             let config = sandbox.config.clone().ok_or(RuntimeError::NotRunning)?;
             (config, host.handlers.get(&port).cloned())
@@ -538,7 +534,7 @@ impl Runtime for FakeRuntime {
     }
 
     async fn check(&self) -> Result<Vec<Finding>, RuntimeError> {
-        let faults = self.host().faults.clone();
+        let faults = self.host.lock().faults.clone();
         let found = |(operation, fault): (&FakeCall, &Fault)| {
             Finding::Fault(format!("{operation:?} is set to {fault:?}"))
         };
@@ -547,7 +543,7 @@ impl Runtime for FakeRuntime {
 
     async fn teardown(&self) -> Result<(), RuntimeError> {
         self.record_call(FakeCall::Teardown, None).await?;
-        self.host().sandboxes.clear();
+        self.host.lock().sandboxes.clear();
         Ok(())
     }
 }

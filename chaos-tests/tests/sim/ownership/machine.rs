@@ -27,7 +27,7 @@ use atoll_consensus::{Consensus, RegionGroup};
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::{Link, StreamHandler};
 use atoll_mesh::stream::{StreamHeader, call, read_message, respond};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -119,7 +119,7 @@ impl Machine {
     }
 
     fn freeze_if_expired(&self) {
-        let (now, mut runner) = (self.uptime(), self.runner());
+        let (now, mut runner) = (self.uptime(), self.runner.lock());
         if runner.is_expired || now < runner.lease_expires_at {
             return;
         }
@@ -132,7 +132,7 @@ impl Machine {
 
     fn extend_lease(&self, remaining: Duration) -> bool {
         let had_expired = {
-            let mut runner = self.runner();
+            let mut runner = self.runner.lock();
             runner.lease_expires_at = self.uptime() + remaining;
             std::mem::take(&mut runner.is_expired)
         };
@@ -142,7 +142,7 @@ impl Machine {
 
     /// Runs the assigned sandboxes and removes all others.
     fn reconcile(&self, assignments: &[(SandboxId, SandboxRecord)]) {
-        let (now, mut runner) = (self.uptime(), self.runner());
+        let (now, mut runner) = (self.uptime(), self.runner.lock());
         if runner.is_expired || now >= runner.lease_expires_at {
             return;
         }
@@ -186,7 +186,7 @@ impl Machine {
 
     /// Writes to the disk of a running sandbox or volume. Returns the instance's generation and its number of writes.
     pub fn write(&self, sandbox_id: SandboxId) -> Option<(Generation, u64)> {
-        let mut runner = self.runner();
+        let mut runner = self.runner.lock();
         let instance = runner.instances.get_mut(&sandbox_id).filter(|instance| instance.is_running)?;
         instance.work += 1;
         Some((instance.generation, instance.work))
@@ -194,7 +194,8 @@ impl Machine {
 
     /// Returns the time since this machine received a heartbeat from `node`, if it has.
     pub fn heartbeat_age_ms(&self, node: NodeId) -> Option<u64> {
-        let received = if node == self.id { self.uptime() } else { *self.last_heartbeats().get(&node)? };
+        let received =
+            if node == self.id { self.uptime() } else { *self.last_heartbeats.lock().get(&node)? };
         Some(self.uptime().saturating_sub(received).as_millis() as u64)
     }
 
@@ -202,14 +203,6 @@ impl Machine {
         while self.is_stopped.load(Ordering::Relaxed) {
             sleep(Duration::from_millis(10)).await;
         }
-    }
-
-    fn runner(&self) -> MutexGuard<'_, Runner> {
-        self.runner.lock()
-    }
-
-    fn last_heartbeats(&self) -> MutexGuard<'_, BTreeMap<NodeId, Duration>> {
-        self.last_heartbeats.lock()
     }
 }
 
@@ -233,7 +226,7 @@ impl StreamHandler for PeerHandler {
             return;
         }
         machine.wait_while_stopped().await;
-        machine.last_heartbeats().insert(peer, machine.uptime());
+        machine.last_heartbeats.lock().insert(peer, machine.uptime());
         let region = self.consensus.region(&Simulation::region()).expect("every node hosts the region");
         let mut grant = Grant::issue(&region);
         if machine.has_bug(InjectedBug::GrantsWithoutQuorum)
@@ -262,8 +255,8 @@ impl Process {
     /// Starts the process. Dropping the returned set terminates it.
     pub fn start(machine: &Arc<Machine>, simulation: &Simulation) -> JoinSet<()> {
         let consensus = simulation.node(machine.id);
-        machine.last_heartbeats().clear();
-        for instance in machine.runner().instances.values_mut() {
+        machine.last_heartbeats.lock().clear();
+        for instance in machine.runner.lock().instances.values_mut() {
             (instance.is_released, instance.schedule) = (false, Default::default());
         }
         let fence_after =
@@ -393,7 +386,7 @@ impl Process {
 
     /// Returns the phase that the instance has reached, unless it is fenced or in transition.
     fn phase_of(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> Option<Phase> {
-        let runner = self.machine.runner();
+        let runner = self.machine.runner.lock();
         let instance = runner.instances.get(&sandbox_id).filter(|instance| {
             (instance.generation, instance.desired_version)
                 == (record.placement.generation, record.desired_version)

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use atoll_api::ids::{Generation, NodeId, SandboxId};
 use atoll_consensus::state::region::SandboxRecord;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Identifies one instance of a sandbox.
@@ -35,7 +35,7 @@ impl Observer {
     }
 
     pub fn record_running(&self, sandbox_id: SandboxId, instance: InstanceId) {
-        let mut observations = self.observations();
+        let mut observations = self.observations.lock();
         let live = observations.live.entry(sandbox_id).or_default();
         live.insert(instance);
         if live.len() > 1 {
@@ -45,13 +45,13 @@ impl Observer {
     }
 
     pub fn record_stopped(&self, sandbox_id: SandboxId, instance: InstanceId) {
-        if let Some(live) = self.observations().live.get_mut(&sandbox_id) {
+        if let Some(live) = self.observations.lock().live.get_mut(&sandbox_id) {
             live.remove(&instance);
         }
     }
 
     pub fn record_checkpoint(&self, sandbox_id: SandboxId, work: u64) {
-        let mut observations = self.observations();
+        let mut observations = self.observations.lock();
         let newest = observations.saved.entry(sandbox_id).or_default();
         *newest = work.max(*newest);
     }
@@ -70,24 +70,24 @@ impl Observer {
     }
 
     pub fn record_replica(&self, image: &str, node: NodeId) {
-        self.observations().replicas.entry(image.to_owned()).or_default().insert(node);
+        self.observations.lock().replicas.entry(image.to_owned()).or_default().insert(node);
     }
 
     pub fn holders(&self, image: &str) -> BTreeSet<NodeId> {
-        self.observations().replicas.get(image).cloned().unwrap_or_default()
+        self.observations.lock().replicas.get(image).cloned().unwrap_or_default()
     }
 
     pub fn count(&self, operation: &str) {
-        *self.observations().successes.entry(operation.to_owned()).or_default() += 1;
+        *self.observations.lock().successes.entry(operation.to_owned()).or_default() += 1;
     }
 
     pub fn successes(&self) -> BTreeMap<String, u64> {
-        self.observations().successes.clone()
+        self.observations.lock().successes.clone()
     }
 
     /// Checks that a new instance starts with all checkpointed work.
     pub fn record_created(&self, sandbox_id: SandboxId, instance: InstanceId, work: u64) {
-        let mut observations = self.observations();
+        let mut observations = self.observations.lock();
         let saved = observations.saved.get(&sandbox_id).copied().unwrap_or_default();
         if work < saved {
             let message = format!(
@@ -99,22 +99,18 @@ impl Observer {
 
     pub fn record_violation(&self, message: &str) {
         let message = self.timestamped(message);
-        self.observations().violations.push(message);
+        self.observations.lock().violations.push(message);
     }
 
     pub fn live(&self, sandbox_id: SandboxId) -> Vec<InstanceId> {
-        self.observations().live.get(&sandbox_id).into_iter().flatten().copied().collect()
+        self.observations.lock().live.get(&sandbox_id).into_iter().flatten().copied().collect()
     }
 
     pub fn violations(&self) -> Vec<String> {
-        self.observations().violations.clone()
+        self.observations.lock().violations.clone()
     }
 
     fn timestamped(&self, message: &str) -> String {
         format!("at {:.2} s: {message}", self.started_at.elapsed().as_secs_f64())
-    }
-
-    fn observations(&self) -> MutexGuard<'_, Observations> {
-        self.observations.lock()
     }
 }

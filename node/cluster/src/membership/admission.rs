@@ -20,7 +20,7 @@ use atoll_consensus::state::cluster::{
 };
 use atoll_mesh::endpoint::Members;
 use atoll_mesh::join::{JoinHandler, JoinPeer, JoinRefusal, JoinRequest, JoinResponse};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tracing::info;
 
 use crate::membership::startup::RESET_HINT;
@@ -59,11 +59,7 @@ impl Membership {
             let addresses = state.nodes.iter().map(|(node_id, node)| (*node_id, node.addresses.mesh.clone()));
             state.identity.is_some().then(|| addresses.collect())
         });
-        *self.cache() = members;
-    }
-
-    fn cache(&self) -> MutexGuard<'_, Option<BTreeMap<NodeId, String>>> {
-        self.cache.lock()
+        *self.cache.lock() = members;
     }
 }
 
@@ -72,7 +68,7 @@ impl Members for Membership {
         let known = self.cluster.get().and_then(|cluster| {
             let current =
                 cluster.try_read(|state| state.nodes.get(&node_id).map(|node| node.addresses.mesh.clone()));
-            current.unwrap_or_else(|| self.cache().as_ref()?.get(&node_id).cloned())
+            current.unwrap_or_else(|| self.cache.lock().as_ref()?.get(&node_id).cloned())
         });
         known.or_else(|| self.seed_peers.get(&node_id).cloned())
     }
@@ -88,7 +84,7 @@ impl Members for Membership {
                 self.seed_peers.contains_key(&node_id) && !state.removed_nodes.contains_key(&node_id);
             state.identity.is_none() || state.nodes.contains_key(&node_id) || is_seed
         });
-        current.unwrap_or_else(|| self.cache().as_ref().is_none_or(|nodes| nodes.contains_key(&node_id)))
+        current.unwrap_or_else(|| self.cache.lock().as_ref().is_none_or(|nodes| nodes.contains_key(&node_id)))
     }
 }
 

@@ -9,7 +9,7 @@ use atoll_api::runner::{Interception, RunnerEgress};
 use atoll_certs::sandbox_authority::SandboxAuthority;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::cluster::{ClusterState, UnknownOrganization};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 type Subscriptions = HashMap<SandboxId, watch::Sender<Arc<Ruleset>>>;
@@ -27,7 +27,8 @@ impl EgressPolicies {
     }
 
     pub(super) fn subscribe(&self, sandbox_id: SandboxId) -> watch::Receiver<Arc<Ruleset>> {
-        self.lock()
+        self.subscriptions
+            .lock()
             .entry(sandbox_id)
             .or_insert_with(|| watch::Sender::new(self.rules(sandbox_id)))
             .subscribe()
@@ -35,7 +36,7 @@ impl EgressPolicies {
 
     /// Updates the sandbox's open connections. Call this whenever its rules may have changed or it has left the node.
     pub(super) fn publish(&self, sandbox_id: SandboxId) {
-        let subscriptions = self.lock();
+        let subscriptions = self.subscriptions.lock();
         let Some(sender) = subscriptions.get(&sandbox_id) else { return };
         let rules = self.rules(sandbox_id);
         if *sender.borrow() != rules {
@@ -45,7 +46,7 @@ impl EgressPolicies {
 
     /// Forgets the sandboxes that have no open connections.
     pub(super) fn prune(&self) {
-        self.lock().retain(|_, sender| !sender.is_closed());
+        self.subscriptions.lock().retain(|_, sender| !sender.is_closed());
     }
 
     fn rules(&self, sandbox_id: SandboxId) -> Arc<Ruleset> {
@@ -60,10 +61,6 @@ impl EgressPolicies {
             Ruleset::new(&egress.ok()?).ok()
         });
         Arc::new(rules.unwrap_or_else(Ruleset::deny_all))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Subscriptions> {
-        self.subscriptions.lock()
     }
 }
 

@@ -16,7 +16,7 @@ use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamHeader, call, read_message, respond};
 use futures_util::future::join_all;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
@@ -83,7 +83,9 @@ impl KeyUses {
         loop {
             let running = cancel.run_until_cancelled(tokio::time::sleep(SAVE_INTERVAL)).await.is_some();
             if self.dirty.swap(false, Ordering::Relaxed) {
-                cluster.read(|state| self.used().retain(|key_hash, _| state.api_keys.contains_key(key_hash)));
+                cluster.read(|state| {
+                    self.used.lock().retain(|key_hash, _| state.api_keys.contains_key(key_hash))
+                });
                 if let Err(error) = self.save().await {
                     warn!(%error, "cannot save the last-use times of API keys");
                 }
@@ -95,13 +97,13 @@ impl KeyUses {
     }
 
     async fn save(&self) -> io::Result<()> {
-        let bytes = serde_json::to_vec(&self.used().iter().collect::<Vec<_>>())?;
+        let bytes = serde_json::to_vec(&self.used.lock().iter().collect::<Vec<_>>())?;
         let file = self.file.clone();
         tokio::task::spawn_blocking(move || write_private(&file, &bytes)).await?
     }
 
     fn merge(&self, uses: impl IntoIterator<Item = (TokenHash, u64)>) {
-        let mut used = self.used();
+        let mut used = self.used.lock();
         for (key_hash, at_ms) in uses {
             let last_ms = used.entry(key_hash).or_default();
             if *last_ms < at_ms {
@@ -112,12 +114,8 @@ impl KeyUses {
     }
 
     fn lookup(&self, keys: &[TokenHash]) -> Uses {
-        let used = self.used();
+        let used = self.used.lock();
         keys.iter().filter_map(|key_hash| Some((*key_hash, *used.get(key_hash)?))).collect()
-    }
-
-    fn used(&self) -> MutexGuard<'_, BTreeMap<TokenHash, u64>> {
-        self.used.lock()
     }
 }
 

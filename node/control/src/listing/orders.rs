@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use atoll_api::ids::{NodeId, OrganizationId, ParseIdError, SandboxId};
 use atoll_ops::Order;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 const MAX_ORDERS: usize = 256;
 /// Total across all cached orders, at 16 bytes per ID. A larger order is cached as the only entry.
@@ -42,7 +42,7 @@ impl OrderCache {
         order: Arc<Order>,
         now: Instant,
     ) {
-        let mut cached = self.entries();
+        let mut cached = self.entries.lock();
         cached.retain(|cached| now.duration_since(cached.used_at) < TTL);
         cached.push(CachedOrder { number, organization_id, query, order, used_at: now });
         let count = |cached: &[CachedOrder]| {
@@ -67,17 +67,13 @@ impl OrderCache {
     }
 
     fn find_and_touch(&self, now: Instant, predicate: impl Fn(&CachedOrder) -> bool) -> Option<Arc<Order>> {
-        let mut cached = self.entries();
+        let mut cached = self.entries.lock();
         let offset = cached.iter().rposition(predicate)?;
         let mut found = cached.remove(offset);
         found.used_at = now;
         let order = found.order.clone();
         cached.push(found);
         Some(order)
-    }
-
-    fn entries(&self) -> MutexGuard<'_, Vec<CachedOrder>> {
-        self.entries.lock()
     }
 }
 
@@ -172,7 +168,7 @@ mod tests {
             assert!(orders.find(organization(1), 0, now).is_some(), "a recently used order was evicted");
         }
 
-        assert_eq!(orders.entries().len(), MAX_ORDERS);
+        assert_eq!(orders.entries.lock().len(), MAX_ORDERS);
         assert_eq!(orders.find(organization(1), 1, now), None);
     }
 

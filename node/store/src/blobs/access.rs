@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use atoll_api::ids::OrganizationId;
 use atoll_images::store::{Store, StoreError};
 use atoll_runtime::Digest;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::{PeerStores, UnreachablePeers, name_prefix};
 
@@ -40,7 +40,7 @@ impl BlobAccess {
     /// Records that the organization has proved possession of the blob.
     pub fn record_push(&self, organization_id: OrganizationId, digest: Digest) {
         let now = Instant::now();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.pushed.len() >= MAX_PUSHED {
             state.pushed.retain(|_, since| now.duration_since(*since) < PUSHED_TTL);
         }
@@ -51,7 +51,7 @@ impl BlobAccess {
 
     /// Invalidates the cache. Call this when the organization's names change on this node.
     pub fn invalidate(&self, organization_id: OrganizationId) {
-        self.state().referenced.remove(&organization_id);
+        self.state.lock().referenced.remove(&organization_id);
     }
 
     /// Returns whether the organization may read the blob, based on local data.
@@ -61,7 +61,7 @@ impl BlobAccess {
         digest: Digest,
     ) -> Result<bool, StoreError> {
         let cached = {
-            let state = self.state();
+            let state = self.state.lock();
             let pushed = state.pushed.get(&(organization_id, digest));
             if pushed.is_some_and(|since| since.elapsed() < PUSHED_TTL) {
                 return Ok(true);
@@ -96,15 +96,11 @@ impl BlobAccess {
         let scan = move || store.digests_with_prefix(&name_prefix(organization_id));
         let referenced = tokio::task::spawn_blocking(scan).await.map_err(std::io::Error::other)??;
         let referenced = Arc::new(referenced);
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.referenced.len() >= MAX_CACHED_ORGANIZATIONS {
             state.referenced.clear();
         }
         state.referenced.insert(organization_id, (at, referenced.clone()));
         Ok(referenced)
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
     }
 }

@@ -12,7 +12,7 @@ use atoll_mesh::link::{Link, LinkError};
 use atoll_mesh::stream::{StreamHeader, call, read_message, write_message};
 use atoll_runtime::{Digest, Layer, LayerPart};
 use futures_util::StreamExt;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::io::AsyncRead;
 use tokio::time::Instant;
 use tracing::debug;
@@ -243,7 +243,8 @@ impl PeerStores {
     /// Returns the nodes to query for a blob, in order, and the nodes to skip.
     fn candidates(&self, digest: &Digest) -> (Vec<NodeId>, Vec<NodeId>) {
         let (mut members, skipped) = self.members();
-        let holder = self.cache().holders.get(digest).filter(|(_, at)| at.elapsed() < HOLDER_TTL).copied();
+        let holder =
+            self.0.cache.lock().holders.get(digest).filter(|(_, at)| at.elapsed() < HOLDER_TTL).copied();
         if let Some((holder, _)) = holder
             && let Some(at) = members.iter().position(|member| *member == holder)
         {
@@ -255,25 +256,25 @@ impl PeerStores {
     /// Returns the nodes to query, and the nodes skipped because they were recently unresponsive.
     fn members(&self) -> (Vec<NodeId>, Vec<NodeId>) {
         let members = (self.0.members)();
-        let mut cache = self.cache();
+        let mut cache = self.0.cache.lock();
         cache.unreachable.retain(|_, since| since.elapsed() < UNREACHABLE_BACKOFF);
         members.into_iter().partition(|member| !cache.unreachable.contains_key(member))
     }
 
     fn mark_unreachable(&self, peer: NodeId) {
-        self.cache().unreachable.insert(peer, Instant::now());
+        self.0.cache.lock().unreachable.insert(peer, Instant::now());
     }
 
     /// Removes a cached holder after it failed to deliver the blob.
     pub(super) fn evict_holder(&self, digest: &Digest, peer: NodeId) {
-        let mut cache = self.cache();
+        let mut cache = self.0.cache.lock();
         if cache.holders.get(digest).is_some_and(|(holder, _)| *holder == peer) {
             cache.holders.remove(digest);
         }
     }
 
     fn cache_holder(&self, digest: Digest, peer: NodeId) {
-        let mut cache = self.cache();
+        let mut cache = self.0.cache.lock();
         if cache.swept_at.is_none_or(|at| at.elapsed() >= HOLDER_TTL / 10) {
             cache.holders.retain(|_, (_, at)| at.elapsed() < HOLDER_TTL);
             cache.swept_at = Some(Instant::now());
@@ -281,10 +282,6 @@ impl PeerStores {
         if cache.holders.len() < MAX_CACHED_HOLDERS {
             cache.holders.insert(digest, (peer, Instant::now()));
         }
-    }
-
-    fn cache(&self) -> MutexGuard<'_, PeerCache> {
-        self.0.cache.lock()
     }
 }
 

@@ -10,7 +10,7 @@ use atoll_mesh::sim::{NetworkConditions, SimNetwork};
 use atoll_runtime::RuntimeError;
 use atoll_testkit::s3::{ACCESS_KEY_ID, BUCKET, Dialect, S3, SECRET_KEY};
 use futures_util::FutureExt;
-use parking_lot::Mutex as Shared;
+use parking_lot::Mutex;
 use serde_json::json;
 
 use super::*;
@@ -22,7 +22,7 @@ struct Fixture {
     /// The local store, which has all images.
     store: Store,
     /// The replicas recorded in the simulated region state.
-    recorded: Arc<Shared<Vec<String>>>,
+    recorded: Arc<Mutex<Vec<String>>>,
     _dir: tempfile::TempDir,
 }
 

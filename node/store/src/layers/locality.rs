@@ -9,7 +9,7 @@ use atoll_api::ids::{NodeId, RegionName};
 use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{ClusterState, SnapshotRecord};
 use atoll_consensus::state::region::NodeHealth;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rand::seq::IndexedRandom;
 
 use super::LayerCache;
@@ -26,13 +26,9 @@ const MAX_IMAGES: usize = 10_000;
 pub(super) struct Holders(Mutex<HashMap<String, (Vec<NodeId>, Instant)>>);
 
 impl Holders {
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, (Vec<NodeId>, Instant)>> {
-        self.0.lock()
-    }
-
     /// Returns the holders, or `guess` for an unknown image, and whether the caller must refresh them.
     fn get(&self, image: &str, guess: NodeId, now: Instant) -> (Vec<NodeId>, bool) {
-        let mut images = self.lock();
+        let mut images = self.0.lock();
         let holders = match images.get(image) {
             Some((holders, at)) if now.duration_since(*at) < REFRESH_INTERVAL => {
                 return (holders.clone(), false);
@@ -48,7 +44,7 @@ impl Holders {
     }
 
     fn set(&self, image: &str, found: Vec<NodeId>) {
-        if let Some((holders, _)) = self.lock().get_mut(image) {
+        if let Some((holders, _)) = self.0.lock().get_mut(image) {
             *holders = found;
         }
     }

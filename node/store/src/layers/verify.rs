@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use atoll_runtime::{Compression, Digest, Image, Layer, RuntimeError};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tracing::debug;
 
 use super::LayerCache;
@@ -16,16 +16,12 @@ pub(super) struct FreshLayers(Mutex<HashSet<Digest>>);
 
 impl FreshLayers {
     pub(super) fn insert(&self, layers: &[Layer]) {
-        let mut fresh = self.lock();
+        let mut fresh = self.0.lock();
         // A failed pull leaves its entries behind.
         if fresh.len() >= MAX_FRESH_LAYERS {
             fresh.clear();
         }
         fresh.extend(layers.iter().map(|layer| layer.diff_id));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashSet<Digest>> {
-        self.0.lock()
     }
 }
 
@@ -47,7 +43,7 @@ impl LayerCache {
     /// Verifies the layers that a new image shares with earlier ones.
     pub(super) async fn verify_reused_layers(&self, image: &Image) {
         for layer in image.layers.iter().filter(|layer| layer.compression != Compression::None) {
-            let is_fresh = self.fresh.lock().remove(&layer.diff_id);
+            let is_fresh = self.fresh.0.lock().remove(&layer.diff_id);
             // Docker and older runners do not support this.
             if !is_fresh && let Err(error) = self.verify(layer.diff_id).await {
                 debug!(diff_id = %layer.diff_id, %error, "cannot verify a layer");

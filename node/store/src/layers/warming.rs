@@ -10,7 +10,7 @@ use atoll_api_rest::{SnapshotWarming, WarmingFailure};
 use atoll_reconciler::import_image;
 use atoll_runtime::RuntimeError;
 use futures_util::future::BoxFuture;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
@@ -46,12 +46,6 @@ impl Default for Jobs {
     }
 }
 
-impl Jobs {
-    fn states(&self) -> MutexGuard<'_, HashMap<String, watch::Receiver<WarmState>>> {
-        self.states.lock()
-    }
-}
-
 impl LayerCache {
     /// Starts or continues warming, and returns its progress.
     pub fn warm_region(&self, reference: String, region: RegionName) -> BoxFuture<'_, SnapshotWarming> {
@@ -80,13 +74,13 @@ impl LayerCache {
         let _ = timeout(RESPONSE_DELAY_MAX, job.changed()).await;
         let state = job.borrow().clone();
         if matches!(state, WarmState::Failed(_)) {
-            self.warming.states().remove(reference);
+            self.warming.states.lock().remove(reference);
         }
         state
     }
 
     fn warming_job(self: &Arc<Self>, reference: &str) -> Option<watch::Receiver<WarmState>> {
-        let mut jobs = self.warming.states();
+        let mut jobs = self.warming.states.lock();
         let is_full = jobs.len() >= MAX_JOBS;
         jobs.retain(|_, job| match *job.borrow() {
             WarmState::Pending => true,

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use atoll_api::ids::{NodeId, OrganizationId};
 use atoll_images::store::BlobWriter;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::errors::RegistryError;
 use super::path::Repository;
@@ -66,15 +66,11 @@ struct Progress {
 
 impl Upload {
     pub fn written(&self) -> u64 {
-        self.progress().written
+        self.progress.lock().written
     }
 
     pub fn record_progress(&self, written: u64) {
-        *self.progress() = Progress { written, at: Instant::now() };
-    }
-
-    fn progress(&self) -> MutexGuard<'_, Progress> {
-        self.progress.lock()
+        *self.progress.lock() = Progress { written, at: Instant::now() };
     }
 }
 
@@ -94,8 +90,8 @@ impl Uploads {
         writer: BlobWriter,
         now: Instant,
     ) -> Result<Arc<Upload>, RegistryError> {
-        let mut open = self.open();
-        open.retain(|_, upload| now.saturating_duration_since(upload.progress().at) < IDLE_TIMEOUT);
+        let mut open = self.open.lock();
+        open.retain(|_, upload| now.saturating_duration_since(upload.progress.lock().at) < IDLE_TIMEOUT);
         let owner = repository.organization_id;
         let own = open.values().filter(|upload| upload.organization_id == owner).count();
         if open.len() >= MAX_UPLOADS || own >= MAX_UPLOADS_PER_ORGANIZATION {
@@ -122,7 +118,7 @@ impl Uploads {
                 id.node_id, self.node_id
             )));
         }
-        let found = self.open().get(&id).cloned().filter(|upload| {
+        let found = self.open.lock().get(&id).cloned().filter(|upload| {
             upload.organization_id == repository.organization_id && upload.path == repository.path
         });
         found.ok_or_else(|| {
@@ -134,16 +130,14 @@ impl Uploads {
 
     /// Removes an upload. Its file is deleted when the last request using it completes.
     pub fn remove(&self, upload: &Upload) {
-        self.open().remove(&upload.id);
+        self.open.lock().remove(&upload.id);
     }
 
     /// Drops uploads that have been idle for too long.
     pub fn expire(&self, now: Instant) {
-        self.open().retain(|_, upload| now.saturating_duration_since(upload.progress().at) < IDLE_TIMEOUT);
-    }
-
-    fn open(&self) -> MutexGuard<'_, HashMap<UploadId, Arc<Upload>>> {
-        self.open.lock()
+        self.open
+            .lock()
+            .retain(|_, upload| now.saturating_duration_since(upload.progress.lock().at) < IDLE_TIMEOUT);
     }
 }
 
@@ -217,7 +211,7 @@ mod tests {
         assert_eq!(fixture.begin(1, start).err(), Some(RegistryError::TooManyUploads));
         let used = fixture.begin(2, start).unwrap();
         assert_eq!(fixture.files(), MAX_UPLOADS_PER_ORGANIZATION + 1, "a refused upload leaves no file");
-        used.progress().at = later;
+        used.progress.lock().at = later;
         fixture.begin(1, later).unwrap();
 
         assert_eq!(fixture.files(), 2, "expired uploads are deleted from disk");

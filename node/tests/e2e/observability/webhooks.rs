@@ -12,7 +12,7 @@ use atoll_testkit::Suite;
 use atoll_testkit::dev::{DevCluster, Runtime};
 use atoll_testkit::s3::{ACCESS_KEY_ID, BUCKET, S3, SECRET_KEY};
 use libtest_mimic::Trial;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use reqwest::Method;
 use reqwest::header::{HeaderMap, HeaderName};
 use serde_json::{Value, json};
@@ -75,14 +75,10 @@ impl Receiver {
         receiver
     }
 
-    fn inbox(&self) -> MutexGuard<'_, Inbox> {
-        self.inbox.lock()
-    }
-
     /// Returns the accepted events. Events from the same region are in chronological order.
     fn accepted(&self) -> Vec<Value> {
         let number = |id: &str| id.split('_').nth(2).and_then(|number| number.parse::<u64>().ok());
-        let inbox = self.inbox();
+        let inbox = self.inbox.lock();
         let mut accepted: Vec<(Option<u64>, &Value)> =
             inbox.accepted.iter().map(|(id, event)| (number(id), event)).collect();
         accepted.sort_by_key(|(number, _)| *number);
@@ -161,13 +157,13 @@ fn run(world: &World) {
     let request = json!({ "url": receiver.url, "description": "the test" });
     let created =
         world.api(EU[0], Method::POST, &format!("{base}/endpoints"), Some(request)).expect(201).json();
-    receiver.inbox().secrets.push(created["secret"].as_str().expect("a secret").to_owned());
+    receiver.inbox.lock().secrets.push(created["secret"].as_str().expect("a secret").to_owned());
     let endpoint = format!("{base}/endpoints/{}", created["id"].as_str().expect("an id"));
 
     all_event_types(world, &receiver);
     failover(world, &receiver);
     management(world, &receiver, &base, &endpoint);
-    assert!(receiver.inbox().errors.is_empty(), "{:?}", receiver.inbox().errors);
+    assert!(receiver.inbox.lock().errors.is_empty(), "{:?}", receiver.inbox.lock().errors);
 }
 
 /// Checks the events for sandboxes in both regions, a volume, a bucket and a snapshot.
@@ -293,7 +289,7 @@ fn management(world: &World, receiver: &Receiver, base: &str, endpoint: &str) {
     // Both signing secrets stay valid after being re-encrypted with a new cluster secret.
     world.api(EU[0], Method::POST, "/cluster/rotate/secret", None).expect(204);
     assert_eq!(world.get(EU[1], &format!("{endpoint}/secret")).expect(200).json(), secret);
-    receiver.inbox().secrets.push(secret["secret"].as_str().expect("a secret").to_owned());
+    receiver.inbox.lock().secrets.push(secret["secret"].as_str().expect("a secret").to_owned());
     let test = world.api(EU[2], Method::POST, &format!("{endpoint}/test"), None).expect(202).json();
     let id = test["messageId"].as_str().expect("an id").to_owned();
     // A test message is attempted once, and only retried manually.
@@ -323,13 +319,13 @@ fn management(world: &World, receiver: &Receiver, base: &str, endpoint: &str) {
                 .expect(202);
         }
     }
-    assert_eq!(receiver.inbox().accepted[&id]["event"], "webhook.test");
+    assert_eq!(receiver.inbox.lock().accepted[&id]["event"], "webhook.test");
     let resend = |body| world.api(EU[0], Method::POST, &format!("{base}/messages/{id}/resend"), Some(body));
     assert!(resend(json!({})).expect(400).body.contains("endpointId"));
-    let attempt = receiver.inbox().attempts[&id];
+    let attempt = receiver.inbox.lock().attempts[&id];
     let endpoint_id = endpoint.rsplit('/').next();
     resend(json!({ "endpointId": endpoint_id })).expect(202);
-    world.eventually(DELIVERY_TIMEOUT, || (receiver.inbox().attempts[&id] > attempt, attempt));
+    world.eventually(DELIVERY_TIMEOUT, || (receiver.inbox.lock().attempts[&id] > attempt, attempt));
 
     world.api(EU[2], Method::DELETE, endpoint, None).expect(204);
     assert_eq!(world.get(EU[0], &format!("{base}/endpoints")).expect(200).json(), json!([]));

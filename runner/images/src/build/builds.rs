@@ -128,7 +128,7 @@ impl Builds {
         if self.0.stopping.is_cancelled() {
             return Err(StartError::Stopping);
         }
-        let mut table = self.table();
+        let mut table = self.0.table.lock();
         if let Some(entry) = table.builds.get(id)
             && !matches!(*entry.state.borrow(), BuildState::Failed(_))
         {
@@ -152,16 +152,16 @@ impl Builds {
     }
 
     pub fn state(&self, id: &str) -> Option<watch::Receiver<BuildState>> {
-        self.table().builds.get(id).map(|entry| entry.state.clone())
+        self.0.table.lock().builds.get(id).map(|entry| entry.state.clone())
     }
 
     pub fn log(&self, id: &str) -> Option<Arc<BuildLog>> {
-        self.table().builds.get(id).map(|entry| entry.log.clone())
+        self.0.table.lock().builds.get(id).map(|entry| entry.log.clone())
     }
 
     /// Cancels a build and its running command. Does nothing if the build does not exist.
     pub fn cancel(&self, id: &str) {
-        if let Some(entry) = self.table().builds.get(id) {
+        if let Some(entry) = self.0.table.lock().builds.get(id) {
             entry.cancel.cancel();
         }
     }
@@ -211,7 +211,7 @@ impl Builds {
     }
 
     fn record_finished(&self, id: String) {
-        let mut table = self.table();
+        let mut table = self.0.table.lock();
         table.finished.push_back(id);
         while table.finished.len() > MAX_FINISHED {
             if let Some(oldest) = table.finished.pop_front() {
@@ -224,10 +224,6 @@ impl Builds {
 
     fn log_path(&self, id: &str) -> PathBuf {
         self.0.dir.join(format!("{id}.log"))
-    }
-
-    fn table(&self) -> parking_lot::MutexGuard<'_, BuildTable> {
-        self.0.table.lock()
     }
 }
 

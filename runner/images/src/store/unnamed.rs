@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use atoll_runtime::Digest;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// Images by repository, newest last.
 #[derive(Debug, Default)]
@@ -18,14 +18,14 @@ struct Stored {
 
 impl UnnamedImages {
     pub(super) fn insert(&self, repository: &str, manifest: Digest) {
-        let mut all = self.lock();
+        let mut all = self.0.lock();
         let images = all.entry(repository.to_owned()).or_default();
         images.retain(|image| image.manifest != manifest);
         images.push(Stored { manifest, is_superseded: false });
     }
 
     pub(super) fn supersede(&self, repository: &str, manifest: Digest) {
-        let mut all = self.lock();
+        let mut all = self.0.lock();
         let older =
             all.get_mut(repository).and_then(|images| images.split_last_mut()).map(|(_, older)| older);
         for image in older.into_iter().flatten() {
@@ -34,7 +34,8 @@ impl UnnamedImages {
     }
 
     pub(super) fn superseded(&self) -> Vec<Digest> {
-        self.lock()
+        self.0
+            .lock()
             .values()
             .flatten()
             .filter(|image| image.is_superseded)
@@ -43,28 +44,24 @@ impl UnnamedImages {
     }
 
     pub(super) fn repositories(&self) -> Vec<String> {
-        self.lock().keys().cloned().collect()
+        self.0.lock().keys().cloned().collect()
     }
 
     pub(super) fn take(&self, repository: &str) -> Vec<Digest> {
-        self.lock().remove(repository).into_iter().flatten().map(|image| image.manifest).collect()
+        self.0.lock().remove(repository).into_iter().flatten().map(|image| image.manifest).collect()
     }
 
     /// Removes expired images and returns the newest remaining image of each repository. `is_expired` runs
     /// without the lock held.
     pub(super) fn prune(&self, is_expired: impl Fn(&Digest) -> bool) -> Vec<Digest> {
-        let mut expired: Vec<Digest> = self.lock().values().flatten().map(|image| image.manifest).collect();
+        let mut expired: Vec<Digest> = self.0.lock().values().flatten().map(|image| image.manifest).collect();
         expired.retain(is_expired);
         expired.sort_unstable();
-        let mut all = self.lock();
+        let mut all = self.0.lock();
         all.retain(|_, images| {
             images.retain(|image| expired.binary_search(&image.manifest).is_err());
             !images.is_empty()
         });
         all.values().filter_map(|images| Some(images.last()?.manifest)).collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Vec<Stored>>> {
-        self.0.lock()
     }
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use atoll_runtime::{Digest, Layer};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use atoll_images::build::StepOutput;
@@ -59,13 +59,13 @@ impl StepCache {
             }
         }
         let cache = StepCache { dir, limits, entries: Mutex::new(entries) };
-        cache.evict(&mut cache.entries());
+        cache.evict(&mut cache.entries.lock());
         Ok(cache)
     }
 
     /// Looks up a step and marks it as recently used.
     pub fn get(&self, key: &Digest) -> Option<StepOutput> {
-        let mut entries = self.entries();
+        let mut entries = self.entries.lock();
         let entry = entries.get_mut(key)?;
         entry.last_used = SystemTime::now();
         let touched = fs::File::open(self.path(key)).and_then(|file| file.set_modified(entry.last_used));
@@ -77,7 +77,7 @@ impl StepCache {
 
     pub fn put(&self, key: &Digest, output: &StepOutput) -> io::Result<()> {
         let json = serde_json::to_vec(&Record { layer: *output }).map_err(io::Error::other)?;
-        let mut entries = self.entries();
+        let mut entries = self.entries.lock();
         // If a crash leaves this file behind, the next `open` removes it, because its name is not a key.
         let temp_path = self.dir.join(format!("{}.new", key.hex()));
         fs::write(&temp_path, json)?;
@@ -88,12 +88,12 @@ impl StepCache {
     }
 
     pub fn invalidate(&self, key: &Digest) {
-        self.remove(&mut self.entries(), key);
+        self.remove(&mut self.entries.lock(), key);
     }
 
     /// The blobs of all layers in the cache.
     pub fn blobs(&self) -> BTreeSet<Digest> {
-        self.entries().values().filter_map(|entry| Some(entry.output?.blob)).collect()
+        self.entries.lock().values().filter_map(|entry| Some(entry.output?.blob)).collect()
     }
 
     fn evict(&self, entries: &mut HashMap<Digest, Entry>) {
@@ -127,10 +127,6 @@ impl StepCache {
     fn path(&self, key: &Digest) -> PathBuf {
         self.dir.join(key.hex())
     }
-
-    fn entries(&self) -> MutexGuard<'_, HashMap<Digest, Entry>> {
-        self.entries.lock()
-    }
 }
 
 fn read(path: &Path) -> Option<(Digest, Entry)> {
@@ -157,7 +153,7 @@ mod tests {
     }
 
     fn cached_keys(cache: &StepCache) -> Vec<u8> {
-        (0..10).filter(|number| cache.entries().contains_key(&key(*number))).collect()
+        (0..10).filter(|number| cache.entries.lock().contains_key(&key(*number))).collect()
     }
 
     #[test]

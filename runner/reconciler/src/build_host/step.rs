@@ -24,7 +24,7 @@ use atoll_runtime::{
     Compression, Digest, Image, ImageConfig, Incarnation, Layer, MountDir, Runtime, RuntimeError, blocking,
 };
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::{OnceCell, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -105,7 +105,7 @@ impl StepContext {
             found.into_iter().map(|found| found.incarnation).filter(Incarnation::is_build).collect();
         let mounts = self.mounts.clone();
         let mounted = blocking(move || mounts.list()).await?;
-        let running = self.running().clone();
+        let running = self.running.lock().clone();
         for incarnation in found.into_iter().chain(mounted).collect::<BTreeSet<_>>().difference(&running) {
             tracing::info!(sandbox_id = %incarnation.sandbox_id, "cleaning up after a build step");
             self.remove(*incarnation).await?;
@@ -135,7 +135,7 @@ impl StepContext {
                 }
             }
         }
-        self.running().remove(&incarnation);
+        self.running.lock().remove(&incarnation);
     }
 
     /// Returns whether the runtime can import layers. A runtime that cannot import reports no missing blobs,
@@ -157,10 +157,6 @@ impl StepContext {
         };
         self.supports_layers.get_or_try_init(probe).await.copied()
     }
-
-    fn running(&self) -> MutexGuard<'_, BTreeSet<Incarnation>> {
-        self.running.lock()
-    }
 }
 
 impl Step {
@@ -174,7 +170,7 @@ impl Step {
         rand::RngCore::fill_bytes(&mut rand::rng(), &mut random);
         let incarnation = Incarnation::for_build(random);
         let context = self.context.clone();
-        context.running().insert(incarnation);
+        context.running.lock().insert(incarnation);
         let result = self.run_in(incarnation).await;
         context.remove_with_retries(incarnation).await;
         result

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use atoll_images::store::InUseGuard;
 use atoll_runtime::{Incarnation, Layer};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::assignment::CheckpointTaken;
@@ -38,7 +38,7 @@ impl Chains {
     /// Returns the earliest time that the next capture or checkpoint can have. It is later than all earlier ones, even
     /// if the clock has been set back.
     pub(crate) fn next_time(&self, incarnation: Incarnation, restore_point_ms: u64) -> u64 {
-        let last_ms = self.lock().get(&incarnation).map_or(0, |chain| chain.time_ms);
+        let last_ms = self.0.lock().get(&incarnation).map_or(0, |chain| chain.time_ms);
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         last_ms.max(restore_point_ms).saturating_add(1).max(now.as_millis() as u64)
     }
@@ -46,12 +46,12 @@ impl Chains {
     /// Returns the time of a capture or checkpoint that is about to read the disk.
     pub(crate) fn advance_time(&self, incarnation: Incarnation, restore_point_ms: u64) -> u64 {
         let time_ms = self.next_time(incarnation, restore_point_ms);
-        self.lock().entry(incarnation).or_default().time_ms = time_ms;
+        self.0.lock().entry(incarnation).or_default().time_ms = time_ms;
         time_ms
     }
 
     pub(super) fn head(&self, incarnation: Incarnation) -> Option<CheckpointTaken> {
-        self.lock().get(&incarnation)?.head.as_ref().map(|(head, _)| head.clone())
+        self.0.lock().get(&incarnation)?.head.as_ref().map(|(head, _)| head.clone())
     }
 
     /// Does nothing if the sandbox was removed since [`Chains::set_compacted`].
@@ -61,7 +61,7 @@ impl Chains {
         head: CheckpointTaken,
         guard: Option<InUseGuard>,
     ) {
-        if let Some(chain) = self.lock().get_mut(&incarnation) {
+        if let Some(chain) = self.0.lock().get_mut(&incarnation) {
             chain.head = Some((head, guard));
         }
     }
@@ -69,7 +69,7 @@ impl Chains {
     /// Returns the compacted form of `base` that this sandbox uses, or else one that another sandbox uses. A
     /// sandbox whose compaction has failed uses `base` itself until its retry is due.
     pub(super) fn compacted(&self, incarnation: Incarnation, base: &[Layer]) -> Option<Vec<Layer>> {
-        let chains = self.lock();
+        let chains = self.0.lock();
         let own =
             chains.get(&incarnation).filter(|chain| chain.retry_at.is_none_or(|at| Instant::now() < at));
         let mut candidates = own.into_iter().chain(chains.values().filter(|chain| chain.retry_at.is_none()));
@@ -77,7 +77,7 @@ impl Chains {
     }
 
     pub(super) fn set_compacted(&self, incarnation: Incarnation, base: Vec<Layer>, compacted: Vec<Layer>) {
-        let mut chains = self.lock();
+        let mut chains = self.0.lock();
         let chain = chains.entry(incarnation).or_default();
         // Reusing the unmerged layers after a failure must not cancel the retry.
         chain.retry_at = chain.retry_at.filter(|_| compacted == base);
@@ -85,15 +85,12 @@ impl Chains {
     }
 
     pub(super) fn set_compaction_failed(&self, incarnation: Incarnation) {
-        self.lock().entry(incarnation).or_default().retry_at = Some(Instant::now() + COMPACTION_RETRY_DELAY);
+        self.0.lock().entry(incarnation).or_default().retry_at =
+            Some(Instant::now() + COMPACTION_RETRY_DELAY);
     }
 
     pub(super) fn remove(&self, incarnation: Incarnation) {
-        self.lock().remove(&incarnation);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<Incarnation, Chain>> {
-        self.0.lock()
+        self.0.lock().remove(&incarnation);
     }
 }
 

@@ -34,7 +34,7 @@ impl Engine {
     }
 
     pub(crate) async fn client(&self) -> Result<Docker, RuntimeError> {
-        if let Some(docker) = self.cached().clone() {
+        if let Some(docker) = self.client.lock().clone() {
             return Ok(docker);
         }
         let connected =
@@ -44,7 +44,7 @@ impl Engine {
             Err(error) => Err(error),
         };
         let docker = negotiated.map_err(|error| self.unreachable(&error))?;
-        *self.cached() = Some(docker.clone());
+        *self.client.lock() = Some(docker.clone());
         Ok(docker)
     }
 
@@ -54,7 +54,7 @@ impl Engine {
     where
         F: Future<Output = Result<T, Error>> + Send,
     {
-        let was_connected = self.cached().is_some();
+        let was_connected = self.client.lock().is_some();
         match self.request_once(&send).await {
             // Do not retry timeouts: the engine is reachable but slow, and the caller's time budget is spent.
             Err(RequestError::Unreachable(RuntimeError::Host(_))) if was_connected => {
@@ -72,7 +72,7 @@ impl Engine {
         send(docker).await.map_err(|error| match error {
             Error::DockerResponseServerError { message, .. } if message.contains("client version") => {
                 // The engine was replaced by another version.
-                self.cached().take();
+                self.client.lock().take();
                 RequestError::Unreachable(RuntimeError::Host(message))
             }
             Error::DockerResponseServerError { status_code, message } => match status_code {
@@ -85,14 +85,10 @@ impl Engine {
                 RequestError::Unreachable(RuntimeError::TimedOut("the Docker engine does not respond".into()))
             }
             error => {
-                self.cached().take();
+                self.client.lock().take();
                 RequestError::Unreachable(self.unreachable(&error))
             }
         })
-    }
-
-    fn cached(&self) -> parking_lot::MutexGuard<'_, Option<Docker>> {
-        self.client.lock()
     }
 
     fn unreachable(&self, error: &Error) -> RuntimeError {

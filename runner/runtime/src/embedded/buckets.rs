@@ -33,7 +33,7 @@ use std::time::{Duration, Instant, SystemTime};
 use atoll_api::buckets::{BucketAccess, BucketMount};
 use atoll_api::ids::SandboxId;
 use ipnet::IpNet;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, Mode, OFlags, flock, open};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 
@@ -116,17 +116,13 @@ impl Buckets {
 
     /// Stores the credentials for later mounts.
     pub(super) fn update_credentials(&self, mounts: &[BucketMount]) {
-        let mut known = self.access();
+        let mut known = self.access.lock();
         for BucketMount { mount, access } in mounts {
             match access {
                 Some(access) => known.insert(mount.volume, access.clone()),
                 None => known.remove(&mount.volume),
             };
         }
-    }
-
-    fn access(&self) -> MutexGuard<'_, HashMap<SandboxId, BucketAccess>> {
-        self.access.lock()
     }
 
     /// Creates a detached mount in a sandbox's user namespace, with files owned by `owner`. Blocks until the
@@ -138,7 +134,7 @@ impl Buckets {
         user_namespace: BorrowedFd<'_>,
     ) -> Result<OwnedFd, RuntimeError> {
         let (bucket_id, name) = (bucket.mount.volume, &bucket.mount.name);
-        let access = self.access().get(&bucket_id).cloned().ok_or_else(|| {
+        let access = self.access.lock().get(&bucket_id).cloned().ok_or_else(|| {
             RuntimeError::Host(format!("the volume {name} was deleted, or this node has not heard of it yet"))
         })?;
         let client =

@@ -79,20 +79,20 @@ impl Sandbox {
     }
 
     pub(crate) fn record(&self) -> Record {
-        self.state().record.clone()
+        self.state.lock().record.clone()
     }
 
     pub(crate) fn live(&self) -> Option<Arc<Live>> {
-        self.state().live.clone()
+        self.state.lock().live.clone()
     }
 
     pub(crate) fn last_exit(&self) -> Option<LastExit> {
-        self.state().record.last_exit
+        self.state.lock().record.last_exit
     }
 
     /// Changes the record, on disk first and then in memory.
     pub(crate) fn update_record(&self, change: impl FnOnce(&mut Record)) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let mut record = state.record.clone();
         change(&mut record);
         record.save(&self.dir)?;
@@ -113,20 +113,20 @@ impl Sandbox {
             record.last_exit = None;
             record.programs = programs;
         })?;
-        self.state().live = Some(live);
+        self.state.lock().live = Some(live);
         Ok(())
     }
 
     /// Keeps the current run's exit from being written to a record that is about to be deleted. If the removal
     /// is interrupted, the next runner finds that the process is gone.
     pub(crate) fn begin_removal(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.is_removing = state.live.is_some();
     }
 
     /// Records that a run has exited. Does nothing if a later run has already started.
     pub(crate) fn record_exit(&self, exited: &Arc<Live>, exit: LastExit) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if !state.live.as_ref().is_some_and(|live| Arc::ptr_eq(live, exited)) {
             return Ok(());
         }
@@ -143,9 +143,5 @@ impl Sandbox {
 
     pub(crate) fn disk_activity(&self) -> MutexGuard<'_, DiskActivity> {
         self.disk_activity.lock()
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
     }
 }

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::runtime::{Found, FoundState, Incarnation, Runtime, RuntimeError};
@@ -78,7 +78,7 @@ impl Lease {
         // Time spent waiting for the lock must not extend the lease.
         let next = ttl.map_or(LeaseState::Unlimited, |ttl| LeaseState::Until(uptime() + ttl));
         let _guard = self.freeze_lock.lock().await;
-        *self.exempt() = exempt;
+        *self.exempt.lock() = exempt;
         let before = self.state();
         if matches!(before, LeaseState::Unlimited) != matches!(next, LeaseState::Unlimited) {
             self.update_marker(ttl.is_some())?;
@@ -96,7 +96,7 @@ impl Lease {
 
     /// Fails with [`RuntimeError::Unleased`] unless the sandbox may run.
     pub(super) fn ensure(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
-        if !self.is_expired() || incarnation.is_build() || self.exempt().contains(&incarnation) {
+        if !self.is_expired() || incarnation.is_build() || self.exempt.lock().contains(&incarnation) {
             return Ok(());
         }
         Err(RuntimeError::Unleased)
@@ -171,10 +171,6 @@ impl Lease {
             false => std::fs::remove_file(marker),
         };
         written.map_err(|error| RuntimeError::Host(format!("cannot record the lease: {error}")))
-    }
-
-    fn exempt(&self) -> MutexGuard<'_, BTreeSet<Incarnation>> {
-        self.exempt.lock()
     }
 
     fn state(&self) -> LeaseState {

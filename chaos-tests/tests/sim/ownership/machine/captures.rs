@@ -78,7 +78,7 @@ impl Machine {
             return;
         };
         self.wait_while_stopped().await;
-        let due_ms = self.runner().instances.get_mut::<SandboxId>(&sandbox_id).map(|instance| {
+        let due_ms = self.runner.lock().instances.get_mut::<SandboxId>(&sandbox_id).map(|instance| {
             instance.schedule.is_requested = true;
             instance.schedule.next_time(restore_point_ms, self.now_ms())
         });
@@ -98,7 +98,7 @@ impl Process {
                 if self.phase_of(sandbox_id, &record).is_none() {
                     continue;
                 }
-                let mut runner = self.machine.runner();
+                let mut runner = self.machine.runner.lock();
                 let instance = runner.instances.get_mut(&sandbox_id).expect("it has a phase");
                 if let Some(number) = record.pending_capture() {
                     let earlier = instance.schedule.captured.take().filter(|(earlier, _)| *earlier == number);

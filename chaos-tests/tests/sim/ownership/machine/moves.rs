@@ -56,7 +56,7 @@ impl Process {
 
     /// Freezes a running instance and returns the image of its disk.
     fn release(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> Option<Checkpoint> {
-        let mut runner = self.machine.runner();
+        let mut runner = self.machine.runner.lock();
         let instance = runner.instances.get_mut(&sandbox_id)?;
         (instance.is_running && instance.generation == record.placement.generation).then_some(())?;
         (instance.is_running, instance.is_released) = (false, true);
@@ -71,7 +71,7 @@ impl Process {
         self.machine.wait_while_stopped().await;
         for (sandbox_id, _) in plan.members.iter().filter(|(id, record)| self.current(*id, record).is_some())
         {
-            if let Some(instance) = self.machine.runner().instances.get_mut(sandbox_id) {
+            if let Some(instance) = self.machine.runner.lock().instances.get_mut(sandbox_id) {
                 instance.is_released = false;
             }
         }

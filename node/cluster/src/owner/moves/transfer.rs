@@ -34,7 +34,7 @@ impl Mover {
         to: Option<NodeId>,
     ) -> Result<(NodeId, u64), String> {
         let to = to.or_else(|| self.choose_target(&plan)).ok_or("no other node has capacity for it")?;
-        let contents = match plan.can_move_memory && !self.disk_only().remove(&sandbox_id) {
+        let contents = match plan.can_move_memory && !self.disk_only.lock().remove(&sandbox_id) {
             true => MigrationScope::DiskAndMemory,
             false => MigrationScope::Disk,
         };
@@ -52,7 +52,7 @@ impl Mover {
         {
             warn!(%sandbox_id, reason, "sandbox move failed");
             if contents == MigrationScope::DiskAndMemory {
-                self.disk_only().insert(sandbox_id);
+                self.disk_only.lock().insert(sandbox_id);
             }
             return Err(reason);
         }
@@ -145,10 +145,6 @@ impl Mover {
                 None
             }
         }
-    }
-
-    fn disk_only(&self) -> parking_lot::MutexGuard<'_, BTreeSet<SandboxId>> {
-        self.disk_only.lock()
     }
 
     async fn wait_until_running(&self, sandbox_id: SandboxId, to: NodeId) -> Result<(), String> {

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use atoll_api::buckets::BucketAccess;
 use ipnet::IpNet;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustix::fs::{CWD, Dir, FileType, FlockOperation, Mode, OFlags, ResolveFlags, flock, openat2, statvfs};
 use rustix::mount::{OpenTreeFlags, open_tree};
 use rustix::net::sockopt::{set_socket_recv_buffer_size_force, set_socket_send_buffer_size_force};
@@ -208,12 +208,12 @@ impl Client {
                 let _ =
                     thread::Builder::new().name("call".into()).spawn(move || shared.handle_control(&caller));
             }
-            let server_closed = shared.state().server_closed;
+            let server_closed = shared.state.lock().server_closed;
             if server_closed || !shared.handle_timeouts() {
                 break;
             }
             let (has_mounts, is_busy, is_shutting_down) = {
-                let state = shared.state();
+                let state = shared.state.lock();
                 (state.relay.has_mounts(), state.relay.is_busy(), state.is_shutting_down)
             };
             if has_mounts {
@@ -238,19 +238,15 @@ impl Client {
 }
 
 impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     fn handle_control(self: &Arc<Shared>, caller: &OwnedFd) -> io::Result<()> {
         channel::set_receive_timeout(caller, REQUEST_TIMEOUT)?;
         let Some((call, mut fds)) = channel::receive::<ControlRequest>(caller)? else { return Ok(()) };
         match (call, fds.pop()) {
-            (ControlRequest::End, _) => self.state().is_shutting_down = true,
+            (ControlRequest::End, _) => self.state.lock().is_shutting_down = true,
             (ControlRequest::Serve { owner }, Some(device)) => {
                 let device = Arc::new(device);
                 let mount = {
-                    let mut state = self.state();
+                    let mut state = self.state.lock();
                     state.last_mount += 1;
                     let mount = state.last_mount;
                     state.relay.add_mount(mount, owner);
@@ -284,7 +280,7 @@ impl Shared {
                 Err(_) => break,
             };
             let request = &mut buffer[..length];
-            let action = self.state().relay.handle_request(mount, request, Instant::now());
+            let action = self.state.lock().relay.handle_request(mount, request, Instant::now());
             match action {
                 RequestAction::Forward if send(&self.server, request, SendFlags::NOSIGNAL).is_err() => break,
                 RequestAction::Forward | RequestAction::Drop => {}
@@ -298,7 +294,7 @@ impl Shared {
 
     fn remove_mount(&self, mount: u64) {
         let cleanup = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             state.mounts.remove(&mount);
             state.relay.remove_mount(mount, Instant::now())
         };
@@ -317,7 +313,7 @@ impl Shared {
             };
             let response = &mut buffer[..length];
             let (action, device) = {
-                let mut state = self.state();
+                let mut state = self.state.lock();
                 let action = state.relay.handle_response(response, Instant::now());
                 let device = match &action {
                     ResponseAction::Forward { mount } => state.mounts.get(mount).cloned(),
@@ -332,7 +328,7 @@ impl Shared {
                 (ResponseAction::Messages(messages), _) => self.send_all(messages),
             }
         }
-        self.state().server_closed = true;
+        self.state.lock().server_closed = true;
     }
 
     fn send_all(&self, messages: Vec<Message>) {
@@ -340,7 +336,7 @@ impl Shared {
             match message {
                 Message::ToServer(request) => drop(send(&self.server, &request, SendFlags::NOSIGNAL)),
                 Message::ToMount(mount, response) => {
-                    let device = self.state().mounts.get(&mount).cloned();
+                    let device = self.state.lock().mounts.get(&mount).cloned();
                     device.map(|device| rustix::io::write(&device, &response));
                 }
             }
@@ -349,7 +345,7 @@ impl Shared {
 
     /// Handles the relay's timeouts. Returns `false` if rclone is unresponsive.
     fn handle_timeouts(&self) -> bool {
-        let overdue = self.state().relay.tick(Instant::now());
+        let overdue = self.state.lock().relay.tick(Instant::now());
         match overdue {
             Ok(messages) => {
                 self.send_all(messages);

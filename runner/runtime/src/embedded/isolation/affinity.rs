@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rand::seq::SliceRandom;
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
@@ -84,7 +84,7 @@ impl CpuAllocator {
     }
 
     fn allocate(&self, count: usize) -> Cpus {
-        let mut loads = self.loads();
+        let mut loads = self.loads.lock();
         let mut ranked: Vec<_> = loads.iter_mut().collect();
         ranked.shuffle(&mut rand::rng());
         ranked.sort_by(|(_, left), (_, right)| left.total_cmp(right));
@@ -135,7 +135,7 @@ impl CpuAllocator {
         let current =
             fs::read_to_string("/proc/stat").unwrap_or_default().lines().filter_map(parse_ticks).collect();
         let previous = std::mem::replace(&mut samples.cpus, current);
-        let mut loads = self.loads();
+        let mut loads = self.loads.lock();
         for (cpu, load) in loads.iter_mut() {
             if let (Some(before), Some(now)) = (previous.get(cpu), samples.cpus.get(cpu))
                 && now.total > before.total
@@ -144,10 +144,6 @@ impl CpuAllocator {
             }
         }
         loads.clone()
-    }
-
-    fn loads(&self) -> MutexGuard<'_, Loads> {
-        self.loads.lock()
     }
 }
 

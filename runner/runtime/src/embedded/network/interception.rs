@@ -38,7 +38,7 @@ impl Interception {
             return;
         }
         match TcpListener::bind((self.gateway, PORT)).await {
-            Ok(listener) => *self.lock() = Some(Arc::new(listener)),
+            Ok(listener) => *self.listener.lock() = Some(Arc::new(listener)),
             Err(error) => {
                 tracing::warn!(%error, gateway = %self.gateway, port = PORT, "cannot listen for intercepted connections; secret injection is unavailable");
             }
@@ -46,7 +46,7 @@ impl Interception {
     }
 
     pub(super) fn stop(&self) {
-        *self.lock() = None;
+        *self.listener.lock() = None;
     }
 
     pub(super) async fn accept(&self) -> Result<Intercepted, RuntimeError> {
@@ -68,10 +68,6 @@ impl Interception {
     }
 
     fn listener(&self) -> Option<Arc<TcpListener>> {
-        self.lock().clone()
-    }
-
-    fn lock(&self) -> parking_lot::MutexGuard<'_, Option<Arc<TcpListener>>> {
-        self.listener.lock()
+        self.listener.lock().clone()
     }
 }

@@ -12,7 +12,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use atoll_api::egress::{Action, Decision, EgressEvent, EgressLog, Protocol, Reason, Ruleset, Verdict};
 use atoll_api::ids::SandboxId;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 
@@ -76,33 +76,33 @@ impl Monitor {
         if !rules.logs() && !rules.needs_proxy() {
             return None;
         }
-        let mut histories = lock(&self.histories);
+        let mut histories = self.histories.lock();
         let history = histories.entry(self.restrictions.sandbox_at(sandbox)?).or_default().clone();
         Some(Recorder { rules, history })
     }
 
     /// Appends an event from the proxy. Accepting the connection has already created the history.
     pub(super) fn append(&self, sandbox_id: SandboxId, event: EgressEvent) {
-        if let Some(history) = lock(&self.histories).get(&sandbox_id) {
-            lock(history).record(event, now_us());
+        if let Some(history) = self.histories.lock().get(&sandbox_id) {
+            history.lock().record(event, now_us());
         }
     }
 
     pub(super) fn read(&self, sandbox_id: SandboxId, after_us: u64) -> EgressLog {
         self.flush();
-        let history = lock(&self.histories).get(&sandbox_id).cloned();
-        history.map(|history| lock(&history).read(after_us)).unwrap_or_default()
+        let history = self.histories.lock().get(&sandbox_id).cloned();
+        history.map(|history| history.lock().read(after_us)).unwrap_or_default()
     }
 
     pub(super) fn remove(&self, sandbox_id: SandboxId) {
         // A pending event would create the history again.
         self.flush();
-        lock(&self.histories).remove(&sandbox_id);
+        self.histories.lock().remove(&sandbox_id);
     }
 
     fn record_packet(&self, Packet { action, protocol, from, to, port }: Packet) {
         let Some(recorder) = self.recorder(from) else { return };
-        let host = lock(&recorder.history).names(to).next().cloned();
+        let host = recorder.history.lock().names(to).next().cloned();
         // The kernel reports only the outcome, so the rules are evaluated again to find the reason.
         let decision = recorder.rules.connection(host.as_deref(), to);
         let decision = match (action, decision.verdict) {
@@ -127,7 +127,7 @@ impl Monitor {
 impl Recorder {
     pub(super) fn record_lookup(&self, name: &str, addresses: &[Ipv4Addr], decision: &Decision<'_>) {
         if decision.verdict != Verdict::Deny {
-            let mut history = lock(&self.history);
+            let mut history = self.history.lock();
             addresses.iter().for_each(|address| history.add_answer(name, *address));
         }
         let (host, address) = (Some(name.to_owned()), addresses.first().copied());
@@ -135,18 +135,14 @@ impl Recorder {
     }
 
     pub(super) fn names(&self, address: Ipv4Addr) -> Vec<String> {
-        lock(&self.history).names(address).cloned().collect()
+        self.history.lock().names(address).cloned().collect()
     }
 
     fn record(&self, event: EgressEvent) {
         if self.rules.logs() {
-            lock(&self.history).record(event, now_us());
+            self.history.lock().record(event, now_us());
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
 }
 
 fn now_us() -> u64 {

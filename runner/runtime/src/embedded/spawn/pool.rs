@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustix::process::{Signal, WaitId, WaitIdOptions, pidfd_send_signal, waitid};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -78,7 +78,7 @@ impl Pool {
 
     /// Reserves the slot of an adopted sandbox. Returns `false` if it is already in use.
     pub(crate) fn adopt(&self, slot: u16) -> bool {
-        self.slots().used.insert(slot)
+        self.slots.lock().used.insert(slot)
     }
 
     /// Returns a parked init, or creates one, which takes a few milliseconds.
@@ -86,10 +86,10 @@ impl Pool {
         let deadline = tokio::time::Instant::now() + SLOT_TIMEOUT;
         let init = loop {
             let available = self.available.notified();
-            if let Some(init) = self.ready().pop_front() {
+            if let Some(init) = self.ready.lock().pop_front() {
                 break init;
             }
-            let slot = self.slots().allocate();
+            let slot = self.slots.lock().allocate();
             match slot {
                 Ok(slot) => {
                     self.on_demand.fetch_add(1, Ordering::Relaxed);
@@ -109,12 +109,12 @@ impl Pool {
     /// Refills the pool until `shutdown` is cancelled. An init that is being created is always finished.
     pub(crate) async fn keep_full(self: Arc<Self>, shutdown: CancellationToken) {
         loop {
-            while self.ready().len() < self.target && !shutdown.is_cancelled() {
+            while self.ready.lock().len() < self.target && !shutdown.is_cancelled() {
                 if self.on_demand.load(Ordering::Relaxed) == 0 {
-                    let Ok(slot) = self.slots().allocate() else { break };
+                    let Ok(slot) = self.slots.lock().allocate() else { break };
                     match self.create_init(slot).await {
                         Ok(init) => {
-                            self.ready().push_back(init);
+                            self.ready.lock().push_back(init);
                             self.available.notify_waiters();
                         }
                         Err(error) => {
@@ -140,7 +140,7 @@ impl Pool {
         let detached = self.network.detach(slot).await;
         match removed.and(detached) {
             Ok(()) => {
-                self.slots().used.remove(&slot);
+                self.slots.lock().used.remove(&slot);
                 self.available.notify_waiters();
                 self.refill.notify_one();
             }
@@ -158,7 +158,7 @@ impl Pool {
             Ok(groups.into_iter().chain(veths).collect::<BTreeSet<_>>())
         });
         for slot in found.await? {
-            let in_use = self.slots().used.contains(&slot);
+            let in_use = self.slots.lock().used.contains(&slot);
             if !in_use {
                 self.release(slot).await;
             }
@@ -168,7 +168,7 @@ impl Pool {
 
     /// Kills all parked inits.
     pub(crate) async fn drain(&self) {
-        let ready: Vec<ParkedInit> = self.ready().drain(..).collect();
+        let ready: Vec<ParkedInit> = self.ready.lock().drain(..).collect();
         for init in ready {
             self.discard(init).await;
         }
@@ -214,14 +214,6 @@ impl Pool {
         }
         init.timings.network_us = u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX);
         Ok(init)
-    }
-
-    fn slots(&self) -> MutexGuard<'_, Slots> {
-        self.slots.lock()
-    }
-
-    fn ready(&self) -> MutexGuard<'_, VecDeque<ParkedInit>> {
-        self.ready.lock()
     }
 }
 

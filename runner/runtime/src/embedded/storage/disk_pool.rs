@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -58,7 +58,7 @@ impl DiskPool {
     pub(crate) fn claim(&self, gib: u32, to: &Path) -> io::Result<()> {
         self.gib.store(gib, Ordering::Relaxed);
         let matching = {
-            let mut ready = self.ready();
+            let mut ready = self.ready.lock();
             let index = ready.iter().position(|spare| spare.gib == gib);
             index.and_then(|index| ready.remove(index))
         };
@@ -82,7 +82,7 @@ impl DiskPool {
                 let disk_pool = self.clone();
                 let created = tokio::task::spawn_blocking(move || disk_pool.create(gib)).await;
                 match created.unwrap_or_else(|error| Err(io::Error::other(error))) {
-                    Ok(dir) => self.ready().push_back(SpareDisk { dir, gib }),
+                    Ok(dir) => self.ready.lock().push_back(SpareDisk { dir, gib }),
                     Err(error) => {
                         tracing::warn!(%error, "cannot create a disk ahead of time");
                         let _ = tokio::time::timeout(REFILL_RETRY, shutdown.cancelled()).await;
@@ -95,7 +95,7 @@ impl DiskPool {
 
     /// Destroys the disks that are ready. Blocks.
     pub(crate) fn drain(&self) -> io::Result<()> {
-        let ready: Vec<SpareDisk> = self.ready().drain(..).collect();
+        let ready: Vec<SpareDisk> = self.ready.lock().drain(..).collect();
         ready.iter().try_for_each(|spare| self.disks.destroy(&spare.dir))
     }
 
@@ -104,7 +104,7 @@ impl DiskPool {
     fn next_refill_size(&self) -> Option<u32> {
         let gib = self.gib.load(Ordering::Relaxed);
         let surplus = {
-            let mut ready = self.ready();
+            let mut ready = self.ready.lock();
             if gib == 0 || ready.iter().filter(|spare| spare.gib == gib).count() >= self.target {
                 return None;
             }
@@ -131,9 +131,5 @@ impl DiskPool {
                 Err(error)
             }
         }
-    }
-
-    fn ready(&self) -> MutexGuard<'_, VecDeque<SpareDisk>> {
-        self.ready.lock()
     }
 }
