@@ -16,19 +16,20 @@ use tokio::io::unix::AsyncFd;
 use tokio::net::{TcpListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 
+use crate::child::environment::{Environment, Variables};
+use crate::child::launch::Launcher;
+use crate::child::output::write_signals;
+use crate::child::output::write_signals::WriteSignals;
+use crate::child::reaper::Reaper;
+use crate::child::shells;
 use crate::docker::Docker;
 use crate::docker::relay;
-use crate::exec::environment::{Environment, Variables};
-use crate::exec::launch::Launcher;
-use crate::exec::output::write_signals;
-use crate::exec::output::write_signals::WriteSignals;
-use crate::exec::reaper::Reaper;
-use crate::exec::shells;
-use crate::files::workers::Workers;
-use crate::http::identity::Routers;
-use crate::http::{identity, info, server};
+use crate::server::identity::Routers;
+use crate::server::secret::Secret;
+use crate::server::{self, identity, info};
 use crate::state::Daemon;
 use crate::sys::accounts::Accounts;
+use crate::sys::workers::Workers;
 use crate::sys::{async_fd, inherited_fd, kernel, process_table};
 use crate::web_terminal;
 
@@ -162,7 +163,7 @@ async fn serve(options: Options, handled: SigSet, write_sigset: SigSet) -> Resul
     // handler is never called.
     let _handled = signal(SignalKind::terminate()).context("handle signals")?;
     let config = read_config(&options)?;
-    let secret = server::Secret::new(&config.secret);
+    let secret = Secret::new(&config.secret);
     let secret = secret.with_context(|| format!("the secret in {} is not 64 hex digits", options.config))?;
     let secret = Arc::new(secret);
     let accounts = Accounts::read(&options.accounts_dir);
@@ -234,7 +235,7 @@ async fn serve(options: Options, handled: SigSet, write_sigset: SigSet) -> Resul
         }
     };
     tokio::select! {
-        never = server::serve(listener, secret, routers.clone()) => match never {},
+        never = server::listener::serve(listener, secret, routers.clone()) => match never {},
         never = terminal_server => match never {},
         never = writes.run() => match never {},
         result = &mut reaper_task => result.context("reaper")?.context("wait for children")?,

@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 
 use atoll_api::daemon::Trust;
 
-use crate::exec::environment::Variables;
+use crate::child::environment::Variables;
 use crate::state_dir::ScratchDir;
 use crate::sys::accounts::Account;
 use crate::sys::as_user::set_effective_ids;

@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 
 use atoll_api::access::{NOVNC_PORT, VNC_PORT};
 
-use crate::exec::environment::Variables;
+use crate::child::environment::Variables;
 use crate::http::errors::ApiError;
 use crate::state::Daemon;
 pub use session::{Desktop, ProgramStatus, SIZE_VARIABLE, size};

@@ -22,8 +22,8 @@ use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::exec::environment::Variables;
-use crate::exec::launch::{Launch, Launcher};
+use crate::child::environment::Variables;
+use crate::child::launch::{Launch, Launcher};
 use crate::sys::async_fd;
 use status::EngineState;
 

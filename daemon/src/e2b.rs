@@ -23,7 +23,7 @@ use axum::routing::{MethodRouter, get};
 use axum::{Json, Router};
 use serde_json::Value;
 
-use crate::exec::environment::Variables;
+use crate::child::environment::Variables;
 use crate::http::errors::{ApiError, unknown_route};
 use crate::http::lazy;
 use crate::state::Daemon;

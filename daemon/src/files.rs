@@ -1,4 +1,5 @@
-//! `/files…`: file operations with the sandbox user's permissions. All file system calls run on [`workers`].
+//! `/files…`: file operations with the sandbox user's permissions. All file system calls run on
+//! [`crate::sys::workers`].
 
 mod download;
 mod edit;
@@ -13,7 +14,6 @@ pub mod tree;
 mod upload;
 pub mod walk;
 pub mod watch;
-pub mod workers;
 
 use std::path::{Component, Path, PathBuf};
 

@@ -8,8 +8,8 @@ pub mod oom_killer;
 
 use std::io;
 
-use crate::metrics;
-use crate::sys::kernel;
+use crate::sys::small_file::field;
+use crate::sys::{kernel, resources};
 
 const SIGKILL_EXIT_CODE: i32 = 137;
 /// File systems reject writes shortly before they run out of blocks.
@@ -55,7 +55,7 @@ impl LimitWatch {
     fn take_event(&mut self, victim: &str) -> Option<String> {
         let before = std::mem::replace(self, LimitWatch::start());
         if self.oom_kills > before.oom_kills {
-            let limit = gibibytes(read_cgroup(MEMORY_MAX, "").or_else(metrics::memory_limit)?);
+            let limit = gibibytes(read_cgroup(MEMORY_MAX, "").or_else(resources::memory_limit)?);
             return Some(format!(
                 "{victim} was OOM-killed: the sandbox reached its memory limit of {limit} GiB; use less memory or resize the sandbox"
             ));
@@ -111,5 +111,5 @@ fn read_cgroup(file: CgroupFile, key: &str) -> Option<u64> {
         return None;
     }
     let text = file.iter().find_map(|name| std::fs::read_to_string(format!("/sys/fs/cgroup/{name}")).ok())?;
-    metrics::field(&text, key)
+    field(&text, key)
 }

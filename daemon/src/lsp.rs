@@ -232,7 +232,7 @@ async fn launch(key: &Key, daemon: &Daemon) -> Result<Server, LspError> {
     let (names, args) = key.language.program();
     let found = crate::sys::path_lookup::first_in_path(daemon, &env, names).await;
     let (_, program) = found.ok_or(LspError::Missing(names[0], key.language.install_command()))?;
-    let launch = crate::exec::launch::Launch {
+    let launch = crate::child::launch::Launch {
         program,
         arg0: None,
         args: args.iter().map(|arg| (*arg).to_owned()).collect(),

@@ -1,14 +1,15 @@
 //! The daemon that runs as PID 1 inside each sandbox. It serves the toolbox HTTP API (commands, sessions,
 //! terminals, files) and SSH channels to the sandbox's node.
 //!
-//! The daemon knows only its own sandbox. Its async runtime is single-threaded, which [`exec::reaper`] relies
-//! on. File operations run on a few threads with the sandbox user's credentials (see [`files::workers`]).
+//! The daemon knows only its own sandbox. Its async runtime is single-threaded, which [`child::reaper`] relies
+//! on. File operations run on a few threads with the sandbox user's credentials (see [`sys::workers`]).
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 
 mod boot;
 mod ca_trust;
 mod channel;
+mod child;
 mod desktop;
 mod docker;
 mod e2b;
@@ -19,10 +20,12 @@ mod http;
 mod limits;
 mod lsp;
 mod metrics;
+mod server;
 mod services;
 mod state;
 mod state_dir;
 mod sys;
+mod utf8;
 mod web_terminal;
 
 use std::process::ExitCode;
@@ -38,7 +41,7 @@ fn main() -> ExitCode {
         Some("sftp-server") => channel::sftp::serve_stdio(),
         Some("desktop-agent") => desktop::agent::serve_stdio(),
         Some("--version") => {
-            println!("atoll-daemon {}", http::info::VERSION);
+            println!("atoll-daemon {}", server::info::VERSION);
             Ok(())
         }
         Some("--help" | "-h") => {

@@ -18,7 +18,8 @@ use time::format_description::well_known::Rfc3339;
 use crate::http::errors::ApiError;
 use crate::state::Daemon;
 use crate::sys::process_table::Usage;
-use crate::sys::small_file::read_small;
+use crate::sys::resources::{MEMORY_VARIABLE, cpus, env_limit, has_virtual_proc};
+use crate::sys::small_file::{field, read_small};
 use crate::sys::ticker::Ticker;
 
 /// Requests within this interval reuse the previous CPU figure.
@@ -28,11 +29,6 @@ const HISTORY_INTERVAL: Duration = Duration::from_secs(30);
 const HISTORY_SAMPLES_MAX: usize = 240;
 /// cgroup v1 reports "no limit" as a value above this.
 const NO_LIMIT: u64 = 1 << 60;
-
-/// Set only in the daemon's environment, and not passed to user processes.
-const CPUS_VARIABLE: &str = "ATOLL_CPUS";
-const MEMORY_VARIABLE: &str = "ATOLL_MEMORY_BYTES";
-pub const LIMIT_VARIABLES: [&str; 2] = [CPUS_VARIABLE, MEMORY_VARIABLE];
 
 #[derive(Clone, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -185,45 +181,6 @@ fn measure(sampler: &Sampler) -> Result<Metrics, ApiError> {
     })
 }
 
-/// Returns the number of CPUs that the runtime has allocated to the sandbox.
-pub fn cpus() -> Option<u64> {
-    virtual_cpus().or_else(|| env_limit(CPUS_VARIABLE))
-}
-
-/// Returns the bytes of memory that the runtime has allocated to the sandbox.
-pub fn memory_limit() -> Option<u64> {
-    let initial = env_limit(MEMORY_VARIABLE)?;
-    if has_virtual_proc() {
-        Some(field(&read_small("/proc/meminfo")?, "MemTotal:")? * 1024)
-    } else {
-        Some(initial)
-    }
-}
-
-/// Returns whether the runtime has replaced the files that describe the machine. Those files track resizes,
-/// while the environment has only the initial limits.
-fn has_virtual_proc() -> bool {
-    // Avoid comparing with `sysinfo`, which iterates over every disk of the host.
-    rustix::fs::statfs("/proc/meminfo").is_ok_and(|found| found.f_type != rustix::fs::PROC_SUPER_MAGIC)
-}
-
-fn virtual_cpus() -> Option<u64> {
-    if !has_virtual_proc() {
-        return None;
-    }
-    let last = read_small("/sys/devices/system/cpu/online")?
-        .trim()
-        .rsplit(['-', ','])
-        .next()?
-        .parse::<u64>()
-        .ok()?;
-    Some(last + 1)
-}
-
-fn env_limit(variable: &str) -> Option<u64> {
-    std::env::var(variable).ok()?.parse().ok().filter(|limit| *limit > 0)
-}
-
 /// Returns the cgroup's limit in CPUs, or `None` if it is unlimited.
 fn cpu_limit() -> Option<f64> {
     if let Some(text) = read_small("/sys/fs/cgroup/cpu.max") {
@@ -268,11 +225,6 @@ fn number(path: &str) -> Option<u64> {
     read_small(path)?.trim().parse().ok()
 }
 
-/// Parses the number that follows `name` at the start of a line.
-pub fn field(text: &str, name: &str) -> Option<u64> {
-    text.lines().find_map(|line| line.strip_prefix(name)?.split_ascii_whitespace().next()?.parse().ok())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -286,10 +238,5 @@ mod tests {
         assert_eq!(sampler.used_pct(at(10), Duration::from_secs(105), 2.0), 25.0);
         assert_eq!(sampler.used_pct(at(10) + WINDOW_MIN / 2, Duration::from_secs(200), 2.0), 25.0);
         assert_eq!(sampler.used_pct(at(20), Duration::from_secs(400), 2.0), 100.0);
-    }
-
-    #[test]
-    fn field_is_parsed_by_name() {
-        assert_eq!(field("MemTotal:       16 kB\nCached: 4 kB\n", "Cached:"), Some(4));
     }
 }

@@ -21,7 +21,7 @@ use atoll_api::services::{DeclaredServices, ServiceSource, ServiceSpec};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
-use crate::http::identity::Routers;
+use crate::server::identity::Routers;
 use crate::state::Daemon;
 use saved_logs::SavedLogs;
 use supervisor::Supervisor;

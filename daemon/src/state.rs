@@ -7,18 +7,17 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use tokio::sync::watch;
 
 use crate::channel::PendingConnections;
+use crate::child::environment::{Environment, Variables, account_variables};
+use crate::child::launch::{Launch, Launcher};
+use crate::child::shells::Shells;
 use crate::desktop::Desktop;
 use crate::docker::status::EngineState;
 use crate::e2b::E2b;
-use crate::exec::environment::{Environment, Variables, account_variables};
 use crate::exec::interpreter::Interpreters;
 use crate::exec::jobs::Jobs;
-use crate::exec::launch::{Launch, Launcher};
 use crate::exec::login_shell::LoginShells;
 use crate::exec::pty::Terminals;
 use crate::exec::session::Sessions;
-use crate::exec::shells::Shells;
-use crate::files::workers::Workers;
 use crate::git;
 use crate::http::waiters::Waiters;
 use crate::http::websocket::SocketLimiter;
@@ -27,6 +26,7 @@ use crate::metrics::Sampler;
 use crate::services::Services;
 use crate::state_dir::StateDir;
 use crate::sys::accounts::{Account, AccountError, Accounts, AccountsVersion, only_root_can_modify};
+use crate::sys::workers::Workers;
 
 pub struct Daemon {
     pub launcher: Launcher,

@@ -3,10 +3,13 @@
 pub mod accounts;
 pub mod as_user;
 pub mod async_fd;
+pub mod clock;
 pub mod inherited_fd;
 pub mod kernel;
 pub mod oom_score;
 pub mod path_lookup;
 pub mod process_table;
+pub mod resources;
 pub mod small_file;
 pub mod ticker;
+pub mod workers;

@@ -36,8 +36,8 @@ use tokio::task::JoinSet;
 use tower_service::Service;
 
 use crate::http::errors::{self, ApiError};
-use crate::http::identity::Routers;
 use crate::http::websocket::accept;
+use crate::server::identity::Routers;
 use crate::state::Daemon;
 
 const CONNECTIONS_MAX: usize = 64;

@@ -22,11 +22,11 @@ use uuid::Uuid;
 
 use super::frames::{Frame, FrameReader};
 use super::tunnel::Connection;
-use crate::files::workers::Workers;
 use crate::state::Daemon;
 use crate::state_dir::ScratchDir;
 use crate::sys::accounts::Account;
 use crate::sys::as_user::as_user;
+use crate::sys::workers::Workers;
 
 /// Maximum number of unclaimed connections per listener. Further ones wait in the kernel's backlog.
 const PENDING_MAX: usize = 16;

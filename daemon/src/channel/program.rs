@@ -12,13 +12,13 @@ use tokio::net::unix::pipe;
 use tokio::sync::mpsc;
 
 use super::frames::{Frame, FrameReader};
-use crate::exec::command_line;
-use crate::exec::launch::{Input, Launch, Output};
+use crate::child::command_line;
+use crate::child::launch::{Input, Launch, Output};
+use crate::child::output::Stream;
+use crate::child::output::terminal::PtyReader;
+use crate::child::reaper::{Exit, ExitWatch};
+use crate::child::tty::{self, Master, Size};
 use crate::exec::login_shell::ShellInput;
-use crate::exec::output::Stream;
-use crate::exec::pty::PtyReader;
-use crate::exec::pty::tty::{self, Master, Size};
-use crate::exec::reaper::{Exit, ExitWatch};
 use crate::limits::LimitWatch;
 use crate::state::Daemon;
 
@@ -106,7 +106,7 @@ fn start(daemon: &Daemon, open: &ChannelOpen) -> io::Result<Program> {
         &open
             .env
             .iter()
-            .filter(|(name, value)| crate::exec::environment::is_identifier(name) && !value.contains('\0'))
+            .filter(|(name, value)| crate::child::environment::is_identifier(name) && !value.contains('\0'))
             .map(|(name, value)| (name.clone(), value.clone()))
             .collect(),
     );

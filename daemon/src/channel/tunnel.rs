@@ -14,7 +14,7 @@ use tokio::sync::{Notify, mpsc};
 
 use super::frames::{Frame, FrameReader};
 use super::resolve::resolve;
-use crate::exec::output::CHUNK_BYTES;
+use crate::child::output::CHUNK_BYTES;
 use crate::sys::accounts::Account;
 use crate::sys::as_user::as_user;
 

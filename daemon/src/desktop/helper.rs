@@ -12,8 +12,8 @@ use serde_json::value::RawValue;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::pipe;
 
-use crate::exec::launch::{Input, Launch, Launcher, Output};
-use crate::exec::reaper::Reaper;
+use crate::child::launch::{Input, Launch, Launcher, Output};
+use crate::child::reaper::Reaper;
 
 /// Large enough for a Base64 screenshot of a large screen, and for the largest accessibility tree.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;

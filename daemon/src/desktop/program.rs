@@ -11,9 +11,9 @@ use rustix::process::{Pid, Signal};
 use tokio::task::AbortHandle;
 
 use super::log::Log;
-use crate::exec::launch::{Input, Launch, Launcher, Output, Running};
-use crate::exec::output::Stream;
-use crate::exec::reaper::{ExitWatch, Reaper};
+use crate::child::launch::{Input, Launch, Launcher, Output, Running};
+use crate::child::output::Stream;
+use crate::child::reaper::{ExitWatch, Reaper};
 
 /// Initial restart delay, doubled after each restart.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(500);

@@ -19,12 +19,12 @@ use time::format_description::well_known::Rfc3339;
 
 use super::log::Log;
 use super::session::RunningDesktop;
-use crate::exec::launch::{Input, Output, Running};
-use crate::exec::output::Stream;
-use crate::exec::output::utf8::floor_char_boundary;
-use crate::exec::reaper::{Exit, ExitWatch};
+use crate::child::launch::{Input, Output, Running};
+use crate::child::output::Stream;
+use crate::child::reaper::{Exit, ExitWatch};
 use crate::state::Daemon;
 use crate::sys::path_lookup::first_in_path;
+use crate::utf8::floor_char_boundary;
 
 /// Maximum number of recordings. Each file is kept until its recording is deleted.
 const RECORDINGS_MAX: usize = 100;

@@ -3,6 +3,7 @@
 pub mod accessibility;
 mod input;
 mod recordings;
+pub mod v2;
 
 use std::sync::Arc;
 

@@ -18,8 +18,8 @@ use super::program::{Program, Role};
 use super::recordings::Recordings;
 use super::settings;
 use super::{DISPLAY, Installed, NOVNC_PAGES, NOVNC_PORT, VNC_PORT, not_installed};
-use crate::exec::environment::{Update, Variables};
-use crate::exec::launch::Launch;
+use crate::child::environment::{Update, Variables};
+use crate::child::launch::Launch;
 use crate::http::errors::ApiError;
 use crate::state::Daemon;
 

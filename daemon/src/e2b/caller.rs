@@ -16,12 +16,12 @@ use parking_lot::Mutex;
 
 use super::Reply;
 use super::sudo::may_act_as_root;
-use crate::exec::environment::{Variables, account_variables};
+use crate::child::environment::{Variables, account_variables};
 use crate::files::parse_path;
-use crate::files::workers::{Permissions, Workers};
 use crate::http::errors::ApiError;
 use crate::state::Daemon;
 use crate::sys::accounts::Account;
+use crate::sys::workers::{Permissions, Workers};
 
 /// Maximum number of users whose file workers are kept between calls.
 const CACHED_USERS_MAX: usize = 4;

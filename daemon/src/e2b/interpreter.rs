@@ -16,7 +16,7 @@ use serde_json::Value;
 use super::Reply;
 use super::caller::Caller;
 use crate::exec::interpreter::RunRequest;
-use crate::exec::process::checked_envs;
+use crate::exec::request_env::checked_envs;
 use crate::http::errors::{ApiError, JsonBody};
 use crate::state::Daemon;
 pub use contexts::Contexts;

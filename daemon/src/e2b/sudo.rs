@@ -6,9 +6,9 @@ use rustix::process::Signal;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use crate::exec::environment::Variables;
-use crate::exec::launch::{Input, Launch, Output};
-use crate::exec::reaper::Exit;
+use crate::child::environment::Variables;
+use crate::child::launch::{Input, Launch, Output};
+use crate::child::reaper::Exit;
 use crate::state::Daemon;
 use crate::sys::accounts::Account;
 

@@ -34,7 +34,7 @@ use serde::Deserialize;
 use time::OffsetDateTime;
 use tokio::sync::{mpsc, watch};
 
-use super::environment::Variables;
+use crate::child::environment::Variables;
 use crate::state::Daemon;
 pub use driver::Driver;
 pub use frames::Frame;

@@ -29,10 +29,10 @@ use tokio::sync::watch;
 use log::LogBudget;
 pub use log::{Channel, CursorError, Encoding, Log};
 
-use super::launch::Launcher;
-use super::output::utf8::floor_char_boundary;
-use super::pty::tty::Master;
-use super::reaper::Exit;
+use crate::child::launch::Launcher;
+use crate::child::reaper::Exit;
+use crate::child::tty::Master;
+use crate::utf8::floor_char_boundary;
 
 /// Maximum number of running and retained jobs. The oldest finished job is evicted first.
 const JOBS_MAX: usize = 1_000;

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use super::environment::Variables;
-use super::launch::Launch;
-use super::shells::Family;
+use crate::child::environment::Variables;
+use crate::child::launch::Launch;
+use crate::child::shells::Family;
 use crate::state_dir::{ScratchDir, StateDir};
 
 const STARTUP: &str = include_str!("login_shell/startup.sh");

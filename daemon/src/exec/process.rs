@@ -27,11 +27,10 @@ use serde_json::json;
 use tokio::io::AsyncWriteExt;
 use tokio::net::unix::pipe;
 
-use super::environment::{first_invalid, first_too_long};
-use super::launch::{Input, Launch, Launcher};
-use super::output::Stream;
-use super::output::interleaved::{Interleaved, Source};
-use super::reaper::Reaper;
+use crate::child::launch::{Input, Launch, Launcher};
+use crate::child::output::Stream;
+use crate::child::output::interleaved::{Interleaved, Source};
+use crate::child::reaper::Reaper;
 use crate::http::errors::ApiError;
 use crate::http::json_stream::JsonStream;
 use crate::limits::LimitWatch;
@@ -159,28 +158,5 @@ fn parse_timeout(seconds: Option<i64>) -> Result<Option<Duration>, ApiError> {
             Ok(seconds) => Ok(Some(Duration::from_secs(seconds.into()))),
             Err(_) => Err(ApiError::bad_request("timeout must be a number of seconds")),
         },
-    }
-}
-
-pub fn checked_envs(
-    envs: Option<HashMap<String, String>>,
-) -> Result<super::environment::Variables, ApiError> {
-    let envs = envs.unwrap_or_default();
-    match first_invalid(&envs) {
-        Some(name) => Err(ApiError::bad_request(format!("invalid environment variable: {name:?}"))),
-        None => Ok(envs.into_iter().collect()),
-    }
-}
-
-/// Like [`checked_envs`], but also rejects oversized variables, which only a command's shell can receive.
-pub fn checked_program_envs(
-    envs: Option<HashMap<String, String>>,
-) -> Result<super::environment::Variables, ApiError> {
-    let envs = checked_envs(envs)?;
-    match first_too_long(&envs) {
-        Some(name) => Err(ApiError::too_large(format!(
-            "the environment variable {name} exceeds Linux's limit of 128 KiB; pass its value in a file"
-        ))),
-        None => Ok(envs),
     }
 }

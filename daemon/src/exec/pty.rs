@@ -8,10 +8,8 @@
 //! Output is sent at the pace of the slowest client. A client that blocks for longer than
 //! [`SLOW_CLIENT_TIMEOUT`] is disconnected.
 
-mod reader;
 pub mod routes;
 mod socket;
-pub mod tty;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -26,11 +24,11 @@ use rustix::process::{Pid, Signal};
 use time::OffsetDateTime;
 use tokio::sync::{mpsc, watch};
 
-use super::environment::Variables;
-use super::launch::{Launch, Launcher};
-use super::reaper::{Exit, ExitWatch};
-pub use reader::PtyReader;
-use tty::{Master, Size};
+use crate::child::environment::Variables;
+use crate::child::launch::{Launch, Launcher};
+use crate::child::output::terminal::PtyReader;
+use crate::child::reaper::{Exit, ExitWatch};
+use crate::child::tty::{self, Master, Size};
 
 const TERMINALS_MAX: usize = 128;
 const ID_BYTES_MAX: usize = 256;

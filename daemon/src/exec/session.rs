@@ -30,11 +30,11 @@ use rustix::process::{Pid, Signal};
 use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 
-use super::command_line;
-use super::launch::{Input, Launch, Launcher, Output};
-use super::reaper::{Exit, ExitWatch};
-use crate::files::workers::Workers;
+use crate::child::command_line;
+use crate::child::launch::{Input, Launch, Launcher, Output};
+use crate::child::reaper::{Exit, ExitWatch};
 use crate::state_dir::StateDir;
+use crate::sys::workers::Workers;
 pub use command::Command;
 use command::Stdin;
 pub use log::Source;

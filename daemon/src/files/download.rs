@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::Stream;
 use rustix::fs::OFlags;
 
-use super::workers::Workers;
+use crate::sys::workers::Workers;
 
 const CHUNK_BYTES: u64 = 64 * 1024;
 /// Files in `/proc` report a size of 0, so up to this much is read into memory to find the length.

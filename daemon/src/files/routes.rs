@@ -24,10 +24,10 @@ use super::search::Match;
 use super::tree::{self, Recursive};
 use super::upload::Upload;
 use super::walk::WalkOutcome;
-use super::workers::Workers;
 use super::{PATH_BYTES_MAX, base_name, edit, is_root, listing, parse_mode, parse_path, parse_tail, search};
 use crate::http::errors::{ApiError, JsonBody, Params, Verbatim, drain};
 use crate::state::Daemon;
+use crate::sys::workers::Workers;
 
 /// Maximum number of files per bulk request.
 pub const BULK_FILES_MAX: usize = 100_000;

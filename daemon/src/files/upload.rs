@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::staged::StagedFile;
-use super::workers::{WorkHandle, Workers};
+use crate::sys::workers::{WorkHandle, Workers};
 
 /// The size of a write batch. An upload buffers at most two batches.
 const BATCH_BYTES: usize = 256 * 1024;

@@ -22,11 +22,11 @@ use serde_json::{Value, json};
 use tokio::io::unix::AsyncFd;
 
 use super::parse_path;
-use super::workers::Workers;
-use crate::exec::jobs::start::now_ms;
 use crate::http::errors::{ApiError, Params};
 use crate::state::Daemon;
 use crate::sys::async_fd;
+use crate::sys::clock::now_ms;
+use crate::sys::workers::Workers;
 
 /// Maximum number of directories per watch, including the root. The kernel also has a per-user limit.
 const DIRS_MAX: usize = 4_096;

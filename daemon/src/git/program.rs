@@ -12,10 +12,10 @@ use tokio::time::Instant;
 use super::Kind;
 use super::credentials::{CredentialHelper, Credentials};
 use super::failure;
-use crate::exec::environment::Variables;
-use crate::exec::launch::{Input, Launch, Output};
-use crate::exec::output::{BoundedBuffer, Stream};
-use crate::exec::reaper::Reaper;
+use crate::child::environment::Variables;
+use crate::child::launch::{Input, Launch, Output};
+use crate::child::output::{BoundedBuffer, Stream};
+use crate::child::reaper::Reaper;
 use crate::files::parse_path;
 use crate::http::errors::ApiError;
 use crate::state::Daemon;
@@ -297,7 +297,7 @@ impl Leader<'_> {
     }
 
     /// Terminates the session and waits for its processes to exit, so that none is still writing files.
-    async fn terminate(&mut self, mut exit: crate::exec::reaper::ExitWatch) {
+    async fn terminate(&mut self, mut exit: crate::child::reaper::ExitWatch) {
         self.signal(Signal::TERM);
         let _ = tokio::time::timeout(GRACE, exit.exited()).await;
         self.signal(Signal::KILL);

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, Stream, StreamExt};
 use serde::Serialize;
 
-use crate::exec::output::utf8::Decoder;
+use crate::utf8::Decoder;
 
 /// Bodies up to this size are buffered and sent with a `Content-Length`.
 const BUFFERED_BYTES_MAX: usize = 256 * 1024;

@@ -9,7 +9,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::errors::ApiError;
 use super::waiters::Waiter;
-use crate::exec::output::utf8::floor_char_boundary;
+use crate::utf8::floor_char_boundary;
 
 /// Maximum number of open WebSockets across all routes. Upgraded connections no longer count towards the HTTP
 /// connection limit.

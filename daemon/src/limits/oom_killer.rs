@@ -10,10 +10,10 @@ use std::time::Duration;
 use atoll_api::daemon::GVISOR_PROC_DIR;
 use rustix::process::{Pid, Signal};
 
-use crate::exec::reaper::Reaper;
-use crate::metrics;
+use crate::child::reaper::Reaper;
 use crate::state_dir::MEMORY_DIR;
-use crate::sys::process_table;
+use crate::sys::small_file::field;
+use crate::sys::{process_table, resources};
 
 /// Memory left for gVisor itself and as a margin: a fixed amount, plus a share of the limit for page tables.
 const RESERVED_BYTES: u64 = 96 << 20;
@@ -37,7 +37,7 @@ pub async fn run(reaper: Reaper) {
     loop {
         reaper.wait_for_children().await;
         // The limit changes when the sandbox is resized.
-        let limit = metrics::memory_limit().filter(|limit| *limit > 2 * RESERVED_BYTES).unwrap_or(u64::MAX);
+        let limit = resources::memory_limit().filter(|limit| *limit > 2 * RESERVED_BYTES).unwrap_or(u64::MAX);
         let headroom = enforce(limit - RESERVED_BYTES - limit / RESERVED_DIVISOR).await;
         let interval = Duration::from_millis(headroom / FILL_BYTES_PER_MS);
         tokio::time::sleep(interval.clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)).await;
@@ -99,17 +99,17 @@ fn unreclaimable_bytes() -> Option<u64> {
     let before = total_bytes();
     let meminfo = std::fs::read_to_string(format!("{GVISOR_PROC_DIR}/meminfo")).ok()?;
     // A file may be mapped or unmapped during the read.
-    Some(before.min(total_bytes()).saturating_sub(metrics::field(&meminfo, "Mapped:")? * 1024))
+    Some(before.min(total_bytes()).saturating_sub(field(&meminfo, "Mapped:")? * 1024))
 }
 
 /// Returns a process's resident anonymous memory, or an upper bound if the daemon may not inspect its mappings.
 fn anonymous_bytes(pid: Pid) -> u64 {
     let read = |name| std::fs::read_to_string(format!("/proc/{}/{name}", pid.as_raw_nonzero()));
     let kib = match read("smaps") {
-        Ok(mappings) => mappings.lines().filter_map(|line| metrics::field(line, "Anonymous:")).sum(),
+        Ok(mappings) => mappings.lines().filter_map(|line| field(line, "Anonymous:")).sum(),
         Err(_) => {
             let status = read("status").unwrap_or_default();
-            metrics::field(&status, "VmRSS:").min(metrics::field(&status, "VmData:")).unwrap_or(0)
+            field(&status, "VmRSS:").min(field(&status, "VmData:")).unwrap_or(0)
         }
     };
     kib * 1024

@@ -19,10 +19,10 @@ use tokio::time::timeout;
 
 use super::connection::{CallError, Connection, Transport, pair};
 use super::{Language, LspError, uri};
-use crate::exec::launch::{Input, Launch, Launcher, Output, Running};
-use crate::exec::output::Stream;
-use crate::exec::reaper::{Exit, ExitWatch, Reaper};
-use crate::files::workers::Workers;
+use crate::child::launch::{Input, Launch, Launcher, Output, Running};
+use crate::child::output::Stream;
+use crate::child::reaper::{Exit, ExitWatch, Reaper};
+use crate::sys::workers::Workers;
 
 /// Time allowed from spawn until the response to `initialize`.
 const START_TIMEOUT: Duration = Duration::from_secs(30);

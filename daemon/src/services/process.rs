@@ -14,10 +14,10 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::log::Log;
-use crate::exec::command_line;
-use crate::exec::environment::{Variables, account_variables};
-use crate::exec::launch::{Input, Output};
-use crate::exec::reaper::{Exit, ExitWatch, Reaper};
+use crate::child::command_line;
+use crate::child::environment::{Variables, account_variables};
+use crate::child::launch::{Input, Output};
+use crate::child::reaper::{Exit, ExitWatch, Reaper};
 use crate::state::Daemon;
 use crate::sys::accounts::only_root_can_modify;
 

@@ -1,7 +1,7 @@
 //! Runs single operations with the sandbox user's credentials, where both the kernel and a socket's peer must
 //! see that user.
 //!
-//! The file workers cannot be used for this: they keep root's effective id (see `files::workers`), so a peer
+//! The file workers cannot be used for this: they keep root's effective id (see `sys::workers`), so a peer
 //! would identify them as root.
 
 use std::io;

@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use crate::exec::environment::Variables;
+use crate::child::environment::Variables;
 use crate::state::Daemon;
 
 /// Returns the first of `names` that is in PATH. Searches as the user, because PATH may contain root-only

@@ -14,3 +14,18 @@ pub fn read_small(path: impl AsRef<Path>) -> Option<String> {
     File::open(path).ok()?.take(BYTES_MAX).read_to_end(&mut bytes).ok()?;
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
+
+/// Parses the number that follows `name` at the start of a line.
+pub fn field(text: &str, name: &str) -> Option<u64> {
+    text.lines().find_map(|line| line.strip_prefix(name)?.split_ascii_whitespace().next()?.parse().ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn field_is_parsed_by_name() {
+        assert_eq!(field("MemTotal:       16 kB\nCached: 4 kB\n", "Cached:"), Some(4));
+    }
+}

@@ -9,11 +9,11 @@ use axum::extract::ws::{Message, WebSocket, close_code};
 use futures_util::{SinkExt, StreamExt};
 use serde::Deserialize;
 
-use crate::exec::output::utf8::Decoder;
-use crate::exec::pty::tty::Size;
+use crate::child::tty::Size;
 use crate::exec::pty::{Attached, PtyExit, Terminal, routes};
 use crate::http::websocket::close;
 use crate::state::Daemon;
+use crate::utf8::Decoder;
 
 /// Maximum size of a client message.
 pub const INPUT_BYTES_MAX: usize = 64 * 1024;

@@ -12,16 +12,16 @@ use tokio::sync::Mutex;
 
 use super::fanout::Fanout;
 use super::messages::{Config, InputData, StartRequest, data_event, end_event};
+use crate::child::launch::{Input, Launch, Output, Running};
+use crate::child::output::CHUNK_BYTES;
+use crate::child::output::drain::DrainOnDrop;
+use crate::child::output::terminal::PtyReader;
+use crate::child::reaper::{Exit, ExitWatch};
+use crate::child::tty::{self, Master, Size};
 use crate::e2b::Reply;
 use crate::e2b::caller::Caller;
 use crate::e2b::connect::Deadline;
-use crate::exec::launch::{Input, Launch, Output, Running};
-use crate::exec::output::CHUNK_BYTES;
-use crate::exec::output::drain::DrainOnDrop;
-use crate::exec::process::checked_program_envs;
-use crate::exec::pty::PtyReader;
-use crate::exec::pty::tty::{self, Master, Size};
-use crate::exec::reaper::{Exit, ExitWatch};
+use crate::exec::request_env::checked_program_envs;
 use crate::http::errors::ApiError;
 use crate::limits::LimitWatch;
 

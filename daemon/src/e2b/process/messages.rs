@@ -8,9 +8,9 @@ use rustix::process::Signal;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
 
+use crate::child::reaper::Exit;
+use crate::child::tty::Size;
 use crate::e2b::connect::message;
-use crate::exec::pty::tty::Size;
-use crate::exec::reaper::Exit;
 
 #[derive(Deserialize)]
 pub struct StartRequest {

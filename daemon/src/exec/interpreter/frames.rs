@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::exec::output::utf8::{Decoder, floor_char_boundary};
+use crate::utf8::{Decoder, floor_char_boundary};
 
 /// Maximum text per message. Even after escaping, this is far below the clients' limits.
 pub const TEXT_BYTES_MAX: usize = 64 * 1024;

@@ -23,10 +23,10 @@ use tokio::time::{Instant, sleep_until};
 
 use super::frames::{Control, Frame, Framer, Source};
 use super::{Driver, Language, Run, RunEnd, RunEvent, wait_for_close};
-use crate::exec::launch::{Input, Launch, Output};
-use crate::exec::output::CHUNK_BYTES;
-use crate::exec::output::drain::DrainOnDrop;
-use crate::exec::reaper::{Exit, ExitWatch, Reaper};
+use crate::child::launch::{Input, Launch, Output};
+use crate::child::output::CHUNK_BYTES;
+use crate::child::output::drain::DrainOnDrop;
+use crate::child::reaper::{Exit, ExitWatch, Reaper};
 use crate::limits::LimitWatch;
 use crate::state::Daemon;
 use crate::sys::path_lookup::first_in_path;

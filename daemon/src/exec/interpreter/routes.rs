@@ -1,5 +1,7 @@
 //! HTTP handlers for `/process/interpreter…`, backed by [`super::Interpreters`].
 
+pub mod v2;
+
 use std::sync::Arc;
 
 use axum::Json;

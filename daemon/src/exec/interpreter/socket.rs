@@ -16,7 +16,7 @@ use futures_util::{SinkExt, StreamExt};
 use serde::Deserialize;
 
 use super::{Language, RunEnd, RunEvent, RunRequest};
-use crate::exec::process::checked_envs;
+use crate::exec::request_env::checked_envs;
 use crate::http::websocket::close;
 use crate::state::Daemon;
 

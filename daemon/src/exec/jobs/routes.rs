@@ -20,8 +20,8 @@ use tokio::io::AsyncWriteExt;
 use super::log::Frame;
 use super::start::{Command, build_launch, resolve_program, run_on_terminal, run_program};
 use super::{CursorError, Encoding, Job, JobError, JobHandle, JobSpec, KeepLogs, Kind, follow, sources};
-use crate::exec::process::{checked_envs, checked_program_envs};
-use crate::exec::pty::tty::Size;
+use crate::child::tty::Size;
+use crate::exec::request_env::{checked_envs, checked_program_envs};
 use crate::http::errors::{ApiError, JsonBody, Params, Verbatim};
 use crate::state::Daemon;
 

@@ -8,13 +8,14 @@ use nix::sys::signal::Signal;
 use serde_json::json;
 use tokio::sync::{mpsc, watch};
 
-use super::start::{new_id, now_ms};
+use super::start::new_id;
 use super::{Channel, Job, JobExit, JobHandle, JobSpec, Reason};
-use crate::exec::environment::Variables;
+use crate::child::environment::Variables;
 use crate::exec::interpreter::{self, Frame, Language, RunEvent};
 use crate::exec::session::{Command, Demuxer, Source};
 use crate::http::errors::ApiError;
 use crate::state::Daemon;
+use crate::sys::clock::now_ms;
 
 /// How long to wait for a timed-out command to exit after SIGKILL.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -101,7 +102,7 @@ pub fn open_shell(
     daemon.jobs.admit(spec.name.as_deref())?;
     let id = new_id();
     let args = if is_login { vec!["-l".to_owned()] } else { Vec::new() };
-    let launch = crate::exec::launch::Launch { program: shell.clone(), arg0: None, args, env, cwd };
+    let launch = crate::child::launch::Launch { program: shell.clone(), arg0: None, args, env, cwd };
     daemon.sessions.create(&id, &daemon.launcher, &shell, launch)?;
     let job = daemon.jobs.add(id, spec, JobHandle::Shell);
     let (shell, daemon) = (job.clone(), daemon.clone());

@@ -2,26 +2,21 @@
 
 use rustix::process::Signal;
 use std::sync::Arc;
-use time::OffsetDateTime;
 
 use super::{Channel, Job, JobExit, JobHandle, JobSpec};
-use crate::exec::command_line;
-use crate::exec::environment::Variables;
-use crate::exec::launch::{Input, Launch};
+use crate::child::command_line;
+use crate::child::environment::Variables;
+use crate::child::launch::{Input, Launch};
+use crate::child::output::interleaved::{Interleaved, Source};
+use crate::child::output::terminal::PtyReader;
+use crate::child::reaper::ExitWatch;
+use crate::child::tty::{self, Master, Size};
 use crate::exec::login_shell::ShellInput;
-use crate::exec::output::interleaved::{Interleaved, Source};
-use crate::exec::pty::PtyReader;
-use crate::exec::pty::tty::{self, Master, Size};
-use crate::exec::reaper::ExitWatch;
 use crate::http::errors::ApiError;
 use crate::limits::LimitWatch;
 use crate::state::Daemon;
+use crate::sys::clock::now_ms;
 use crate::sys::path_lookup::in_path;
-
-pub fn now_ms() -> i64 {
-    let now = OffsetDateTime::now_utc();
-    now.unix_timestamp() * 1000 + i64::from(now.millisecond())
-}
 
 /// A shell command line, or a program with its arguments.
 pub enum Command {

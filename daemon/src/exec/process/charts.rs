@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::exec::output::Stream;
+use crate::child::output::Stream;
 
 pub const WRAPPER: &str = include_str!("charts.py");
 /// Only programs that mention one of these libraries are wrapped. A false positive is harmless.

@@ -15,10 +15,11 @@ use rustix::pipe::{PipeFlags, pipe_with};
 use serde::Deserialize;
 use tokio::net::unix::pipe;
 
-use super::{OUTPUT_BYTES_MAX, Run, charts, checked_program_envs, not_started, parse_timeout, run};
-use crate::exec::environment::Variables;
+use super::{OUTPUT_BYTES_MAX, Run, charts, not_started, parse_timeout, run};
+use crate::child::environment::Variables;
+use crate::child::launch::Launch;
 use crate::exec::interpreter::Language;
-use crate::exec::launch::Launch;
+use crate::exec::request_env::checked_program_envs;
 use crate::http::errors::{ApiError, JsonBody};
 use crate::state::Daemon;
 use crate::state_dir::MEMORY_DIR;

@@ -7,8 +7,9 @@ use axum::extract::State;
 use axum::response::Response;
 use serde::Deserialize;
 
-use super::{OUTPUT_BYTES_MAX, Run, checked_envs, parse_timeout, run};
-use crate::exec::command_line;
+use super::{OUTPUT_BYTES_MAX, Run, parse_timeout, run};
+use crate::child::command_line;
+use crate::exec::request_env::checked_envs;
 use crate::http::errors::{ApiError, JsonBody};
 use crate::state::Daemon;
 

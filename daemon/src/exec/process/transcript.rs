@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures_util::stream::{self, Stream};
 
-use crate::exec::output::interleaved::Source;
+use crate::child::output::interleaved::Source;
 
 /// Maximum output per command. Longer output keeps its head and tail, with half of the limit each.
 pub const OUTPUT_BYTES_MAX: usize = 32 * 1024 * 1024;

@@ -16,11 +16,11 @@ use serde_json::{Value, json};
 use time::format_description::well_known::Rfc3339;
 
 use super::socket::{self, ExitControl};
-use super::tty::Size;
 use super::{PtyError, StartMode, Terminal, TerminalSpec};
-use crate::exec::environment::Variables;
+use crate::child::environment::Variables;
+use crate::child::tty::Size;
 use crate::exec::login_shell::ShellInput;
-use crate::exec::process::checked_program_envs;
+use crate::exec::request_env::checked_program_envs;
 use crate::http::errors::{ApiError, JsonBody, Params};
 use crate::http::websocket::{SocketPermit, accept};
 use crate::state::Daemon;

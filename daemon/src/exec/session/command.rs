@@ -14,8 +14,8 @@ use tokio::net::unix::pipe;
 
 use super::log::{Log, Source};
 use super::watch;
-use crate::files::workers::Workers;
 use crate::state_dir::{ScratchDir, StateDir};
+use crate::sys::workers::Workers;
 
 /// Timeout for writing to a command that is not reading its input.
 const INPUT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::RwLock;
 use tokio::sync::{Mutex, watch};
 
-use crate::files::workers::Workers;
 use crate::state_dir::ScratchDir;
+use crate::sys::workers::Workers;
 use storage::Storage;
 
 /// Maximum log size per command. Further output is dropped after a final notice.

@@ -20,7 +20,7 @@ use super::log::{Log, Source, safe_prefix_len};
 use super::reply::{Part, Reply};
 use super::sdk::LogFormat;
 use super::{Command, ENTRYPOINT, Session, SessionError};
-use crate::exec::launch::Launch;
+use crate::child::launch::Launch;
 use crate::http::errors::{ApiError, JsonBody, Params};
 use crate::http::json_stream::{JsonStream, plain_text};
 use crate::http::websocket::{accept, choose_first_protocol, close};

@@ -11,11 +11,11 @@ use tokio::task::JoinSet;
 
 use super::command::{Command, OutputFifos, ShellCommand, Stdin};
 use super::log::{Log, Source};
-use crate::exec::environment::Variables;
-use crate::exec::launch::Running;
-use crate::exec::output::drain::DrainOnDrop;
-use crate::exec::output::{CHUNK_BYTES, Stream};
-use crate::exec::reaper::ExitWatch;
+use crate::child::environment::Variables;
+use crate::child::launch::Running;
+use crate::child::output::drain::DrainOnDrop;
+use crate::child::output::{CHUNK_BYTES, Stream};
+use crate::child::reaper::ExitWatch;
 use crate::limits::LimitWatch;
 
 /// A status line is `serial code`, which is far shorter than this.

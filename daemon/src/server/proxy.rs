@@ -12,7 +12,7 @@ use axum::response::Response;
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
-use super::errors::{ApiError, Verbatim};
+use crate::http::errors::{ApiError, Verbatim};
 use crate::state::Daemon;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

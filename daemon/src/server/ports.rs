@@ -7,7 +7,7 @@ use axum::Json;
 use axum::extract::{Path, State};
 use serde_json::{Value, json};
 
-use super::errors::ApiError;
+use crate::http::errors::ApiError;
 use crate::state::Daemon;
 
 /// The ports that can be queried individually.

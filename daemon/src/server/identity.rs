@@ -17,20 +17,13 @@ use axum::http::StatusCode;
 use axum::routing::post;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::errors::JsonBody;
 use super::router;
-use super::server::Secret;
+use super::secret::{Role, Secret};
 use crate::ca_trust;
-use crate::exec::environment::Variables;
+use crate::child::environment::Variables;
+use crate::http::errors::JsonBody;
 use crate::state::{Daemon, IdentityError};
 use crate::sys::accounts::{Accounts, AccountsVersion};
-
-/// The role that a connection authenticated as in its preamble.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Role {
-    Client,
-    Owner,
-}
 
 pub struct Routers {
     toolbox: Arc<Mutex<Toolbox>>,

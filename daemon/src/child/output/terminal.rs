@@ -5,9 +5,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::tty::Master;
-use crate::exec::output::CHUNK_BYTES;
-use crate::exec::reaper::ExitWatch;
+use crate::child::output::CHUNK_BYTES;
+use crate::child::reaper::ExitWatch;
+use crate::child::tty::Master;
 use crate::limits::{LimitWatch, Notice};
 
 /// If a child keeps the terminal open after the shell exits, reading stops after this much idle time.

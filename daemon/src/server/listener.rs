@@ -10,11 +10,10 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_api::daemon::{PREAMBLE_BYTES, owner_preamble, preamble};
+use atoll_api::daemon::PREAMBLE_BYTES;
 use axum::body::Body;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use parking_lot::Mutex;
 use rustix::net::RecvFlags;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
@@ -22,8 +21,9 @@ use tokio::task::{AbortHandle, JoinSet};
 use tower_service::Service;
 
 use super::connections::{ActivityGuard, ConnectionTable, TrackedBody};
-use super::identity::{Role, Routers};
+use super::identity::Routers;
 use super::linger::Lingering;
+use super::secret::{Role, Secret};
 
 const PREAMBLE_TIMEOUT: Duration = Duration::from_secs(5);
 const HANDSHAKES_MAX: usize = 64;
@@ -78,56 +78,6 @@ pub async fn serve(listener: TcpListener, secret: Arc<Secret>, routers: Arc<Rout
     }
 }
 
-/// The secret shared with the sandbox's node. See [`super::identity`] for when it changes.
-pub struct Secret(Mutex<Preambles>);
-
-impl Secret {
-    /// Returns `None` unless `text` is 64 hex digits.
-    pub fn new(text: &str) -> Option<Secret> {
-        Preambles::new(text).map(|preambles| Secret(Mutex::new(preambles)))
-    }
-
-    /// Replaces the secret for new connections. Returns `false` and changes nothing unless `text` is 64 hex
-    /// digits.
-    pub fn replace(&self, text: &str) -> bool {
-        let preambles = Preambles::new(text);
-        let is_valid = preambles.is_some();
-        if let Some(preambles) = preambles {
-            *self.0.lock() = preambles;
-        }
-        is_valid
-    }
-
-    fn role(&self, received: &[u8]) -> Option<Role> {
-        self.0.lock().role(received)
-    }
-}
-
-/// The valid preamble for each role.
-struct Preambles {
-    client: Vec<u8>,
-    owner: Vec<u8>,
-}
-
-impl Preambles {
-    fn new(secret: &str) -> Option<Preambles> {
-        let is_secret = secret.len() == 64 && secret.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let preambles = || Preambles {
-            client: preamble(secret).into_bytes(),
-            owner: owner_preamble(secret).into_bytes(),
-        };
-        is_secret.then(preambles)
-    }
-
-    fn role(&self, received: &[u8]) -> Option<Role> {
-        if equal_in_constant_time(received, &self.client) {
-            Some(Role::Client)
-        } else {
-            equal_in_constant_time(received, &self.owner).then_some(Role::Owner)
-        }
-    }
-}
-
 /// Returns whether enough bytes for a preamble have arrived. Peeks directly, because Tokio has no readiness
 /// information for a new connection yet.
 fn has_sent_preamble(stream: &TcpStream) -> bool {
@@ -143,12 +93,6 @@ async fn authenticate(mut stream: TcpStream, secret: Arc<Secret>) -> Option<(Tcp
         tracing::debug!("connection without the preamble closed");
     }
     Some((stream, role?))
-}
-
-/// Compares two slices in a time that depends only on their lengths.
-fn equal_in_constant_time(a: &[u8], b: &[u8]) -> bool {
-    let difference = a.iter().zip(b).fold(0, |difference, (a, b)| std::hint::black_box(difference | (a ^ b)));
-    a.len() == b.len() && difference == 0
 }
 
 async fn serve_connection(stream: TcpStream, role: Role, routers: Arc<Routers>, activity: ActivityGuard) {
@@ -168,18 +112,5 @@ async fn serve_connection(stream: TcpStream, role: Role, routers: Arc<Routers>, 
         .await;
     if let Err(error) = result {
         tracing::debug!(%error, "connection ended");
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::equal_in_constant_time;
-
-    #[test]
-    fn comparison_checks_contents_and_length() {
-        assert!(equal_in_constant_time(b"abc", b"abc"));
-        assert!(!equal_in_constant_time(b"abc", b"abd"));
-        assert!(!equal_in_constant_time(b"abc", b"abcd"));
-        assert!(!equal_in_constant_time(b"abcd", b"abc"));
     }
 }

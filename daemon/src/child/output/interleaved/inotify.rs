@@ -19,8 +19,8 @@ use tokio::io::unix::AsyncFd;
 
 use super::line_merge::Batch;
 use super::{BOTH, PIPE_BYTES, Source};
-use crate::exec::output::{CHUNK_BYTES, Tail, drain};
-use crate::exec::reaper::ExitWatch;
+use crate::child::output::{CHUNK_BYTES, Tail, drain};
+use crate::child::reaper::ExitWatch;
 use crate::state_dir::ScratchDir;
 use crate::sys::async_fd;
 
@@ -197,7 +197,7 @@ impl Reader {
     }
 }
 
-/// Drains the pipes of an exited process, like [`crate::exec::output::Stream`].
+/// Drains the pipes of an exited process, like [`crate::child::output::Stream`].
 impl Drop for Reader {
     fn drop(&mut self) {
         if self.tail.has_exited() {

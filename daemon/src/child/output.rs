@@ -3,7 +3,7 @@
 
 pub mod drain;
 pub mod interleaved;
-pub mod utf8;
+pub mod terminal;
 pub mod write_signals;
 
 use std::collections::VecDeque;

@@ -13,10 +13,10 @@
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 
-use super::environment::Variables;
-use super::launch::{ARG_BYTES_MAX, Launch, is_variable_too_long};
-use super::output::utf8::floor_char_boundary;
+use super::environment::{ARG_BYTES_MAX, Variables, is_variable_too_long};
+use super::launch::Launch;
 use super::shells::Family;
+use crate::utf8::floor_char_boundary;
 
 /// Builds the equivalent of `shell -c command`.
 pub fn launch(shell: &Path, command: String, mut env: Variables, cwd: PathBuf) -> Launch {

@@ -7,8 +7,9 @@ use axum::extract::Request;
 use axum::routing::{MethodRouter, any, delete, get, post};
 use tower_service::Service;
 
-use super::{errors, info, lazy, ports, proxy};
+use super::{info, ports, proxy};
 use crate::exec::{interpreter, process, pty, session};
+use crate::http::{errors, lazy};
 use crate::state::Daemon;
 use crate::{desktop, files, git, lsp, metrics};
 

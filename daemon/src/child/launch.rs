@@ -1,7 +1,7 @@
 //! Spawns processes as the sandbox user. Each process gets its own session, the user's credentials and an
 //! ordinary OOM score, and inherits only the file descriptors intended for it.
 
-mod child;
+mod setup;
 
 use std::ffi::CString;
 use std::io;
@@ -14,25 +14,18 @@ use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::process::Pid;
 use tokio::net::unix::pipe;
 
-use super::environment::Variables;
+use super::environment::{Variables, is_variable_too_long};
 use super::output::interleaved::{Interleaved, Pipes};
 use super::output::write_signals::WriteSignals;
 use super::reaper::{ExitWatch, Reaper};
+use crate::limits;
 use crate::sys::accounts::Account;
-use crate::sys::{kernel, oom_score};
-use crate::{limits, metrics};
+use crate::sys::{kernel, oom_score, resources};
 
-/// Linux's limit for one argument or `NAME=value` string, including the terminating NUL.
-pub const ARG_BYTES_MAX: usize = 128 * 1024;
 /// Above this total, the stack limit is raised. Linux limits arguments and variables to a quarter of the
 /// stack limit, and at most 6 MiB.
 const LARGE_ARGS_BYTES: u64 = 1024 * 1024;
 const LARGE_ARGS_STACK_BYTES: u64 = 32 * 1024 * 1024;
-
-/// Returns whether a variable exceeds the limit. Such variables are omitted when a process is spawned.
-pub fn is_variable_too_long(name: &str, value: &str) -> bool {
-    name.len() + "=".len() + value.len() >= ARG_BYTES_MAX
-}
 
 #[derive(Clone)]
 pub struct Launch {
@@ -124,7 +117,7 @@ impl Launcher {
         output: Output,
         extra_fd: Option<BorrowedFd<'_>>,
     ) -> io::Result<Running> {
-        let mut command = self.command(&launch, child::Terminal::None, extra_fd)?;
+        let mut command = self.command(&launch, setup::Terminal::None, extra_fd)?;
         command.stdin(input.stdio());
         let merged = match output {
             Output::Merged => {
@@ -164,7 +157,7 @@ impl Launcher {
         input: Input,
         extra_fd: Option<BorrowedFd<'_>>,
     ) -> io::Result<(Running, Interleaved)> {
-        let mut command = self.command(&launch, child::Terminal::None, extra_fd)?;
+        let mut command = self.command(&launch, setup::Terminal::None, extra_fd)?;
         let Pipes { stdout, stderr, read_ends } = Pipes::new(&self.writes)?;
         command.stdin(input.stdio()).stdout(stdout).stderr(stderr);
         let (pid, exit, mut spawned) = self.fork(&mut command)?;
@@ -175,7 +168,7 @@ impl Launcher {
 
     /// Spawns a process with `terminal` as the controlling terminal of its new session.
     pub fn start_on_terminal(&self, launch: Launch, terminal: OwnedFd) -> io::Result<Running> {
-        let mut command = self.command(&launch, child::Terminal::Controlling, None)?;
+        let mut command = self.command(&launch, setup::Terminal::Controlling, None)?;
         command.stdin(terminal.try_clone()?).stdout(terminal.try_clone()?).stderr(terminal);
         let (pid, exit, _) = self.fork(&mut command)?;
         Ok(Running { pid, exit, stdin: None, stdout: None, stderr: None })
@@ -183,7 +176,7 @@ impl Launcher {
 
     /// Spawns a process inetd-style, with a socket as stdin, and discards its output.
     pub fn start_on_socket(&self, launch: Launch, socket: OwnedFd) -> io::Result<ExitWatch> {
-        let mut command = self.command(&launch, child::Terminal::None, None)?;
+        let mut command = self.command(&launch, setup::Terminal::None, None)?;
         command.stdin(socket).stdout(Stdio::null()).stderr(Stdio::null());
         Ok(self.fork(&mut command)?.1)
     }
@@ -191,7 +184,7 @@ impl Launcher {
     fn command(
         &self,
         launch: &Launch,
-        terminal: child::Terminal,
+        terminal: setup::Terminal,
         extra_fd: Option<BorrowedFd<'_>>,
     ) -> io::Result<Command> {
         let mut command = Command::new(&launch.program);
@@ -202,16 +195,16 @@ impl Launcher {
         command.args(&launch.args).env_clear().envs(env);
         let extra_fd = extra_fd.map(|fd| fd.as_raw_fd());
         let stack_bytes = (launch.args_and_env_bytes() > LARGE_ARGS_BYTES).then_some(LARGE_ARGS_STACK_BYTES);
-        let setup =
-            child::ChildSetup::new(&self.account, c_path(&launch.cwd)?, terminal, extra_fd, stack_bytes);
-        child::prepare(&mut command, setup);
+        let child =
+            setup::ChildSetup::new(&self.account, c_path(&launch.cwd)?, terminal, extra_fd, stack_bytes);
+        setup::prepare(&mut command, child);
         Ok(command)
     }
 
     /// Spawns the child and registers it with the reaper, which requires that there is no await in between.
     fn fork(&self, command: &mut Command) -> io::Result<(Pid, ExitWatch, std::process::Child)> {
         if kernel::has_virtual_cpus()
-            && let Some(cpus) = metrics::cpus()
+            && let Some(cpus) = resources::cpus()
         {
             kernel::set_cpu_count(cpus);
         }

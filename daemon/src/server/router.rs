@@ -10,7 +10,8 @@ use axum::response::Response;
 use axum::routing::get;
 use tracing::Instrument;
 
-use super::{errors, lazy, v1, v2, waiters};
+use super::{v1, v2};
+use crate::http::{errors, lazy, waiters};
 use crate::state::Daemon;
 use crate::{channel, e2b};
 

@@ -6,12 +6,14 @@ use std::ffi::OsString;
 
 use parking_lot::Mutex;
 
-use super::launch::is_variable_too_long;
 use super::shells::Shells;
-use crate::metrics::{self, LIMIT_VARIABLES};
 use crate::sys::accounts::Account;
+use crate::sys::resources::{self, LIMIT_VARIABLES};
 
 pub type Variables = BTreeMap<String, String>;
+
+/// Linux's limit for one argument or `NAME=value` string, including the terminating NUL.
+pub const ARG_BYTES_MAX: usize = 128 * 1024;
 
 const DEFAULTS: [(&str, &str); 3] = [
     ("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"),
@@ -75,7 +77,7 @@ impl Environment {
         let mut variables = self.variables.lock().clone();
         variables.extend(extra.clone());
         if !variables.contains_key(THREADS)
-            && let Some(cpus) = metrics::cpus()
+            && let Some(cpus) = resources::cpus()
         {
             variables.insert(THREADS.to_owned(), cpus.to_string());
         }
@@ -149,6 +151,11 @@ pub fn first_invalid(variables: &HashMap<String, String>) -> Option<&str> {
 /// `command_line`).
 pub fn first_too_long(variables: &Variables) -> Option<&str> {
     variables.iter().find(|(name, value)| is_variable_too_long(name, value)).map(|(name, _)| name.as_str())
+}
+
+/// Returns whether a variable exceeds the limit. Such variables are omitted when a process is spawned.
+pub fn is_variable_too_long(name: &str, value: &str) -> bool {
+    name.len() + "=".len() + value.len() >= ARG_BYTES_MAX
 }
 
 pub fn is_identifier(name: &str) -> bool {

@@ -17,12 +17,12 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 use tokio::sync::Mutex;
 
-use super::errors::{ApiError, JsonBody, Params};
-use crate::exec::output::BoundedBuffer;
-use crate::exec::output::utf8::floor_char_boundary;
+use crate::child::output::BoundedBuffer;
 use crate::exec::process;
 use crate::files::routes as files;
+use crate::http::errors::{ApiError, JsonBody, Params};
 use crate::state::Daemon;
+use crate::utf8::floor_char_boundary;
 
 /// Supported protocol versions, newest first. A client accepts any version that it knows.
 const VERSIONS: [&str; 4] = ["2025-11-25", "2025-06-18", "2025-03-26", "2024-11-05"];

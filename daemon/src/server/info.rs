@@ -8,8 +8,8 @@ use axum::extract::State;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::errors::{ApiError, JsonBody};
-use crate::exec::environment::{Update, first_invalid};
+use crate::child::environment::{Update, first_invalid};
+use crate::http::errors::{ApiError, JsonBody};
 use crate::state::Daemon;
 
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -9,7 +9,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 
 use super::write_signals::WriteSignals;
-use crate::exec::reaper::ExitWatch;
+use crate::child::reaper::ExitWatch;
 use crate::sys::kernel;
 
 /// The largest size that needs no privileges (`fs.pipe-max-size`).

@@ -23,9 +23,9 @@ use rustix::io::Errno;
 use rustix::pipe::{PipeFlags, fcntl_setpipe_size, pipe_with};
 
 use super::{BOTH, PIPE_BYTES, Source};
-use crate::exec::output::write_signals::{Listener, WriteSignals};
-use crate::exec::output::{CHUNK_BYTES, Tail, drain};
-use crate::exec::reaper::ExitWatch;
+use crate::child::output::write_signals::{Listener, WriteSignals};
+use crate::child::output::{CHUNK_BYTES, Tail, drain};
+use crate::child::reaper::ExitWatch;
 
 /// The maximum size of a pipe packet.
 const PAGE_BYTES: usize = 4096;
@@ -206,7 +206,7 @@ impl Reader {
     }
 }
 
-/// Drains the pipes of an exited process, like [`crate::exec::output::Stream`].
+/// Drains the pipes of an exited process, like [`crate::child::output::Stream`].
 impl Drop for Reader {
     fn drop(&mut self) {
         if self.tail.has_exited() {

@@ -1,0 +1,9 @@
+//! Child processes: their environment, start, input, output and exit. Nothing here knows a client protocol.
+
+pub mod command_line;
+pub mod environment;
+pub mod launch;
+pub mod output;
+pub mod reaper;
+pub mod shells;
+pub mod tty;

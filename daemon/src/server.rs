@@ -1,0 +1,14 @@
+//! The toolbox's HTTP server: connection handling, the route tables and the small standalone endpoints.
+
+mod connections;
+pub mod identity;
+pub mod info;
+mod linger;
+pub mod listener;
+mod mcp;
+mod ports;
+mod proxy;
+mod router;
+pub mod secret;
+mod v1;
+mod v2;

@@ -1,0 +1,96 @@
+//! The routes that toolbox API v2 adds or changes. All other `/v2/…` requests fall through to v1.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::routing::{delete, get, post};
+use axum::{Json, Router};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::mcp;
+use crate::child::environment::{Update, first_invalid};
+use crate::desktop;
+use crate::desktop::routes::accessibility;
+use crate::exec::interpreter;
+use crate::exec::jobs::{follow, routes as jobs};
+use crate::files::routes as files;
+use crate::http::errors::{ApiError, JsonBody, unknown_method};
+use crate::metrics;
+use crate::state::Daemon;
+
+pub fn router() -> Router<Arc<Daemon>> {
+    Router::new()
+        .route("/processes", get(jobs::list).post(jobs::create))
+        .route("/processes:kill", post(jobs::kill_by_tag))
+        .route("/processes/{id}", get(jobs::show).delete(jobs::delete))
+        .route("/processes/{id}/wait", get(jobs::wait))
+        .route("/processes/{id}/logs", get(jobs::logs))
+        .route("/processes/{id}/signals", post(jobs::signal))
+        .route("/processes/{id}/stdin", post(jobs::stdin))
+        .route("/processes/{id}/resize", post(jobs::resize))
+        .route("/processes/{id}/attach", get(follow::attach))
+        .route("/sessions", get(interpreter::routes::v2::list).post(interpreter::routes::v2::create))
+        .route("/sessions/{id}", delete(interpreter::routes::v2::delete))
+        .route("/files", get(files::list_with_paths).delete(files::delete))
+        .route("/files/info", get(files::info_with_path))
+        .route("/files/search", get(files::search_with_skipped))
+        .route("/files/bulk-upload", post(files::bulk_upload_partial))
+        .route("/files/watch", get(crate::files::watch::watch))
+        .route("/env", post(update_env))
+        .route("/system/metrics", get(show_metrics))
+        .route("/computeruse/status", get(desktop::routes::v2::status))
+        .route("/computeruse/start", post(desktop::routes::v2::start))
+        .route("/computeruse/restart", post(desktop::routes::v2::restart))
+        .route("/computeruse/stop", post(desktop::routes::v2::stop))
+        .route("/computeruse/process-status", get(desktop::routes::v2::process_status))
+        .route("/computeruse/a11y/tree", get(accessibility::tree_with_bounds))
+        .route("/computeruse/a11y/find", post(accessibility::find_with_bounds))
+        .route("/docker/status", get(crate::docker::status::show))
+        .route("/mcp", post(mcp::handle))
+        .route("/volumes/{id}/pull", post(pull_volume))
+        .method_not_allowed_fallback(unknown_method)
+}
+
+#[derive(Deserialize)]
+struct EnvRequest {
+    env: Option<HashMap<String, String>>,
+    unset: Option<Vec<String>>,
+}
+
+async fn update_env(
+    State(daemon): State<Arc<Daemon>>,
+    JsonBody(request): JsonBody<EnvRequest>,
+) -> Result<StatusCode, ApiError> {
+    let set = request.env.unwrap_or_default();
+    if let Some(name) = first_invalid(&set) {
+        return Err(ApiError::bad_request(format!("invalid environment variable: {name:?}")));
+    }
+    daemon.environment.update(Update {
+        set: set.into_iter().collect(),
+        unset: request.unset.unwrap_or_default(),
+        unset_value_prefix: None,
+    });
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn show_metrics(State(daemon): State<Arc<Daemon>>) -> Result<Json<Value>, ApiError> {
+    let now = metrics::current(&daemon)?;
+    Ok(Json(now.to_v2()))
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct PullRequest {
+    request_id: Option<String>,
+}
+
+/// Does nothing, because all sandboxes always see a volume's current contents.
+async fn pull_volume(
+    Path(_volume): Path<String>,
+    JsonBody(PullRequest { request_id }): JsonBody<PullRequest>,
+) -> Json<Value> {
+    Json(json!({ "requestId": request_id.unwrap_or_default(), "manifestId": "", "status": "unchanged" }))
+}
