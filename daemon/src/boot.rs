@@ -16,20 +16,21 @@ use tokio::io::unix::AsyncFd;
 use tokio::net::{TcpListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::child::environment::{Environment, Variables};
+use crate::child::environment::Variables;
 use crate::child::launch::Launcher;
 use crate::child::output::write_signals;
 use crate::child::output::write_signals::WriteSignals;
 use crate::child::reaper::Reaper;
-use crate::child::shells;
 use crate::docker::Docker;
 use crate::docker::relay;
+use crate::sandbox::Sandbox;
+use crate::server::features::{Features, States};
 use crate::server::identity::Routers;
+use crate::server::ports::OwnPorts;
 use crate::server::secret::Secret;
 use crate::server::{self, identity, info};
-use crate::state::Daemon;
+use crate::state_dir::StateDir;
 use crate::sys::accounts::Accounts;
-use crate::sys::workers::Workers;
 use crate::sys::{async_fd, inherited_fd, kernel, process_table};
 use crate::web_terminal;
 
@@ -168,7 +169,7 @@ async fn serve(options: Options, handled: SigSet, write_sigset: SigSet) -> Resul
     let secret = Arc::new(secret);
     let accounts = Accounts::read(&options.accounts_dir);
     let account = accounts.resolve(&config.user).context("find the sandbox's user")?;
-    let shells = shells::Shells::read(&options.accounts_dir, &account);
+
     let identity = Identity {
         user: config.user.clone(),
         env: config.env.clone(),
@@ -176,7 +177,7 @@ async fn serve(options: Options, handled: SigSet, write_sigset: SigSet) -> Resul
         services: config.services.clone().unwrap_or_default(),
     };
     let variables = identity::variables(&identity, &accounts);
-    let environment = Environment::for_user(&account, &shells, &variables);
+
     let image_work_dir = config.work_dir.clone().map(PathBuf::from).or_else(initial_work_dir);
     // Leave the working directory, which otherwise could not be unmounted.
     std::env::set_current_dir("/").context("change to the root directory")?;
@@ -184,35 +185,35 @@ async fn serve(options: Options, handled: SigSet, write_sigset: SigSet) -> Resul
     let writes = WriteSignals::open(&write_sigset).context("listen for write notification signals")?;
     let reaper = Reaper::default();
     let mut reaper_task = tokio::spawn(reaper.clone().run());
-    let workers = Workers::start(&account).context("start file workers as the user")?;
-    let daemon = Arc::new(Daemon::new(
-        Launcher::new(account, reaper, writes.clone()),
-        options.accounts_dir,
-        environment,
-        shells,
-        workers,
-        image_work_dir,
-        options.listen.port(),
-        options.state_dir,
-    )?);
-    // These tasks run until the process exits.
-    tokio::spawn(crate::metrics::record_history(daemon.clone()));
-    if !kernel::has_oom_killer() {
-        tokio::spawn(crate::limits::oom_killer::run(daemon.launcher.reaper.clone()));
-    }
+    let launcher = Launcher::new(account, reaper.clone(), writes.clone());
+    let sandbox = Sandbox::new(launcher, options.accounts_dir, &variables, image_work_dir);
+    let sandbox = Arc::new(sandbox.context("start file workers as the user")?);
 
     let listener =
         TcpListener::bind(options.listen).await.with_context(|| format!("listen on {}", options.listen))?;
-    daemon.set_own_port(listener.local_addr().context("read the listening address")?.port());
     // Bind the port before a user process can take it.
-    let web_terminal = listen_for_web_terminal(options.listen.ip(), &daemon).await;
+    let web_terminal = listen_for_web_terminal(options.listen.ip()).await;
+    let ports = OwnPorts {
+        // This differs from the configured port if that is 0.
+        toolbox: listener.local_addr().context("read the listening address")?.port(),
+        web_terminal: web_terminal.is_some().then_some(WEB_TERMINAL_PORT),
+    };
+    let state_dir = StateDir::new(options.state_dir);
+    let features = Features::new(state_dir.clone(), ports);
+    let features = Arc::new(features.context("write the startup file of login shells")?);
+    // These tasks run until the process exits.
+    tokio::spawn(crate::metrics::record_history(features.metrics.clone()));
+    if !kernel::has_oom_killer() {
+        tokio::spawn(crate::limits::oom_killer::run(reaper.watch_children()));
+    }
     if config.docker {
-        start_docker(&daemon, &accounts, &variables).await?;
+        start_docker(&sandbox, &features, &accounts, &variables).await?;
     } else if std::process::id() == 1 {
         tokio::spawn(crate::docker::disabled::serve());
     }
-    if !config.entrypoint.is_empty() {
-        daemon.start_entrypoint(&config.entrypoint).await;
+    // The sandbox also runs without its entrypoint.
+    if let Err(error) = features.sessions.start_entrypoint(&sandbox, &config.entrypoint) {
+        tracing::warn!(%error, program = config.entrypoint.first(), "start the entrypoint");
     }
     let hello = Hello {
         sandbox_id: config.sandbox_id.clone(),
@@ -224,13 +225,16 @@ async fn serve(options: Options, handled: SigSet, write_sigset: SigSet) -> Resul
     send_hello(&options.hello, &hello).await;
     tracing::info!(sandbox_id = config.sandbox_id, listen = %listener.local_addr()?, "serving");
 
-    let routers = Arc::new(Routers::new(daemon.clone(), identity, variables, secret.clone()));
+    let states = States { sandbox: sandbox.clone(), features: features.clone() };
+    let routers = Arc::new(Routers::new(states, identity, variables, secret.clone()));
     if let Some(declared) = config.services {
-        daemon.services.start(&daemon, &routers, declared).await;
+        let routers = Arc::downgrade(&routers);
+        let current_sandbox = move || Some(routers.upgrade()?.states().sandbox);
+        features.services.start(&sandbox, Arc::new(current_sandbox), declared).await;
     }
     let terminal_server = async {
         match web_terminal {
-            Some(listener) => web_terminal::serve(listener, routers.clone()).await,
+            Some(listener) => web_terminal::serve(listener, || routers.states().terminals()).await,
             None => std::future::pending().await,
         }
     };
@@ -241,23 +245,29 @@ async fn serve(options: Options, handled: SigSet, write_sigset: SigSet) -> Resul
         result = &mut reaper_task => result.context("reaper")?.context("wait for children")?,
         signal = wait_for_stop_signal(&signals) => tracing::info!(signal, "stopping"),
     }
-    daemon.desktop.stop_supervising();
-    daemon.services.stop_supervising();
+    features.desktop.stop_supervising();
+    features.services.stop_supervising();
     terminate_descendants().await;
-    daemon.state_dir.remove();
-    daemon.services.save_logs(&daemon);
+    state_dir.remove();
+    features.services.save_logs(&sandbox);
     Ok(())
 }
 
 /// Spawns the relay and the Docker socket listener. Both tasks run until the process exits.
-async fn start_docker(daemon: &Daemon, accounts: &Accounts, variables: &Variables) -> Result<()> {
-    let address = SocketAddr::from((atoll_api::daemon::relay::SANDBOX, daemon.own_port()));
+async fn start_docker(
+    sandbox: &Sandbox,
+    features: &Features,
+    accounts: &Accounts,
+    variables: &Variables,
+) -> Result<()> {
+    let address = SocketAddr::from((atoll_api::daemon::relay::SANDBOX, features.ports.toolbox));
     tokio::spawn(relay::serve(
         TcpListener::bind(address).await.with_context(|| format!("listen on {address}"))?,
     ));
-    let as_root = daemon.launcher.for_account(accounts.resolve("0").context("find root")?);
+    let as_root = sandbox.launcher.for_account(accounts.resolve("0").context("find root")?);
     let env = std::env::vars().chain(variables.clone()).collect();
-    let docker = Docker::listen(as_root, env, daemon.docker.clone()).context("listen on Docker's socket")?;
+    let docker =
+        Docker::listen(as_root, env, features.docker.clone()).context("listen on Docker's socket")?;
     tokio::spawn(docker.run());
     Ok(())
 }
@@ -269,13 +279,10 @@ fn initial_work_dir() -> Option<PathBuf> {
 }
 
 /// Binds the web terminal's port. Failure is not fatal.
-async fn listen_for_web_terminal(ip: IpAddr, daemon: &Daemon) -> Option<TcpListener> {
+async fn listen_for_web_terminal(ip: IpAddr) -> Option<TcpListener> {
     let address = SocketAddr::new(ip, WEB_TERMINAL_PORT);
     match TcpListener::bind(address).await {
-        Ok(listener) => {
-            daemon.set_web_terminal_port(WEB_TERMINAL_PORT);
-            Some(listener)
-        }
+        Ok(listener) => Some(listener),
         Err(error) => {
             tracing::warn!(%error, %address, "no web terminal");
             None

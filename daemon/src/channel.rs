@@ -24,15 +24,30 @@ use axum::response::Response;
 use hyper_util::rt::TokioIo;
 use tokio::sync::mpsc;
 
+use crate::exec::login_shell::LoginShells;
 use crate::http::errors::ApiError;
-use crate::state::Daemon;
+use crate::http::waiters::Waiters;
+use crate::sandbox::Sandbox;
+use crate::state_dir::StateDir;
 use frames::{Frame, FrameReader, write_frames};
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of queued output frames, each of at most 16 KiB.
 const OUTPUT_FRAMES_MAX: usize = 4;
 
-pub async fn open(State(daemon): State<Arc<Daemon>>, mut request: Request) -> Result<Response, ApiError> {
+/// The state of the channel route.
+pub struct ChannelState {
+    pub sandbox: Arc<Sandbox>,
+    pub login_shells: LoginShells,
+    pub state_dir: StateDir,
+    pub pending_connections: Arc<PendingConnections>,
+    pub waiters: Arc<Waiters>,
+}
+
+pub async fn open(
+    State(state): State<Arc<ChannelState>>,
+    mut request: Request,
+) -> Result<Response, ApiError> {
     let protocol =
         request.headers().get(header::UPGRADE).and_then(|value| value.to_str().ok()).unwrap_or_default();
     if !protocol.eq_ignore_ascii_case(CHANNEL_UPGRADE) {
@@ -42,7 +57,7 @@ pub async fn open(State(daemon): State<Arc<Daemon>>, mut request: Request) -> Re
     // The task exits when the connection closes.
     tokio::spawn(async move {
         match upgrade.await {
-            Ok(upgraded) => serve(TokioIo::new(upgraded), &daemon).await,
+            Ok(upgraded) => serve(TokioIo::new(upgraded), &state).await,
             Err(error) => tracing::debug!(%error, "channel upgrade"),
         }
     });
@@ -53,7 +68,7 @@ pub async fn open(State(daemon): State<Arc<Daemon>>, mut request: Request) -> Re
     Ok(response)
 }
 
-async fn serve(stream: TokioIo<hyper::upgrade::Upgraded>, daemon: &Daemon) {
+async fn serve(stream: TokioIo<hyper::upgrade::Upgraded>, state: &ChannelState) {
     let (reader, writer) = tokio::io::split(stream);
     let mut frames = FrameReader::new(reader);
     let (output, output_rx) = mpsc::channel(OUTPUT_FRAMES_MAX);
@@ -66,19 +81,19 @@ async fn serve(stream: TokioIo<hyper::upgrade::Upgraded>, daemon: &Daemon) {
                     tunnel::run(tunnel::connect(host, *port), &mut frames, &output).await
                 }
                 ChannelProgram::ConnectUnix { path } => {
-                    let connecting = tunnel::connect_unix(daemon.launcher.account(), path);
+                    let connecting = tunnel::connect_unix(state.sandbox.launcher.account(), path);
                     tunnel::run(connecting, &mut frames, &output).await
                 }
                 ChannelProgram::Take { ticket } => {
-                    let accepted = async { daemon.pending_connections.take(ticket) };
+                    let accepted = async { state.pending_connections.take(ticket) };
                     tunnel::run(accepted, &mut frames, &output).await
                 }
-                ChannelProgram::Listen(at) => listen::run(daemon, at, &mut frames, &output).await,
+                ChannelProgram::Listen(at) => listen::run(state, at, &mut frames, &output).await,
                 ChannelProgram::Exec { .. } if open.pty.is_none() => {
-                    let _waiter = daemon.waiters.add();
-                    program::run(daemon, &open, &mut frames, &output).await
+                    let _waiter = state.waiters.add();
+                    program::run(state, &open, &mut frames, &output).await
                 }
-                _ => program::run(daemon, &open, &mut frames, &output).await,
+                _ => program::run(state, &open, &mut frames, &output).await,
             },
         };
         if let Err(reason) = result {

@@ -23,17 +23,24 @@ mod session;
 mod settings;
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use atoll_api::access::{NOVNC_PORT, VNC_PORT};
 
 use crate::child::environment::Variables;
 use crate::http::errors::ApiError;
-use crate::state::Daemon;
+use crate::sandbox::Sandbox;
 pub use session::{Desktop, ProgramStatus, SIZE_VARIABLE, size};
 
 const DISPLAY: &str = ":1";
 /// The location of noVNC's web files on Debian.
 const NOVNC_PAGES: &str = "/usr/share/novnc";
+
+/// The state of the `/computeruse/…` routes.
+pub struct DesktopState {
+    pub sandbox: Arc<Sandbox>,
+    pub desktop: Arc<Desktop>,
+}
 
 /// Paths of the desktop programs. A value exists only if all of them were found.
 pub struct Installed {
@@ -48,7 +55,7 @@ pub struct Installed {
 
 impl Installed {
     /// Looks up the programs as the user. On failure, returns the names of the missing ones.
-    async fn find(daemon: &Daemon, env: &Variables) -> Result<Installed, Vec<&'static str>> {
+    async fn find(sandbox: &Sandbox, env: &Variables) -> Result<Installed, Vec<&'static str>> {
         let path = env.get("PATH").cloned().unwrap_or_default();
         let find = move || {
             let mut missing = Vec::new();
@@ -79,7 +86,7 @@ impl Installed {
             }
             if missing.is_empty() { Ok(installed) } else { Err(missing) }
         };
-        daemon.workers.run(find).await
+        sandbox.workers.run(find).await
     }
 }
 

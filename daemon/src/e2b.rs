@@ -26,9 +26,19 @@ use serde_json::Value;
 use crate::child::environment::Variables;
 use crate::http::errors::{ApiError, unknown_route};
 use crate::http::lazy;
-use crate::state::Daemon;
+use crate::http::waiters::Waiters;
+use crate::metrics::{Sampler, measure};
+use crate::sandbox::Sandbox;
 
 type Reply<T> = Result<T, ApiError>;
+
+/// The state of the `/e2b/…` routes.
+pub struct E2bState {
+    pub sandbox: Arc<Sandbox>,
+    pub e2b: Arc<E2b>,
+    pub metrics: Arc<Sampler>,
+    pub waiters: Arc<Waiters>,
+}
 
 /// The state that outlives a request. It owns no threads or tasks until an E2B client uses it.
 #[derive(Default)]
@@ -41,11 +51,11 @@ pub struct E2b {
 }
 
 /// Builds the router on the first request, so that it does not delay the daemon's start.
-pub fn service(daemon: Arc<Daemon>) -> MethodRouter {
-    lazy::service(move || router(daemon))
+pub fn service(state: Arc<E2bState>) -> MethodRouter {
+    lazy::service(move || router(state))
 }
 
-fn router(daemon: Arc<Daemon>) -> Router {
+fn router(state: Arc<E2bState>) -> Router {
     Router::new()
         .route("/envd/health", get(async || StatusCode::NO_CONTENT))
         .route("/envd/envs", get(envs))
@@ -56,13 +66,13 @@ fn router(daemon: Arc<Daemon>) -> Router {
         .nest("/interpreter", interpreter::router())
         .fallback(unknown_route)
         .layer(from_fn(errors::render))
-        .with_state(daemon)
+        .with_state(state)
 }
 
-async fn envs(State(daemon): State<Arc<Daemon>>) -> Json<Variables> {
-    Json(daemon.environment.with(&Variables::new()))
+async fn envs(State(state): State<Arc<E2bState>>) -> Json<Variables> {
+    Json(state.sandbox.environment.with(&Variables::new()))
 }
 
-async fn metrics(State(daemon): State<Arc<Daemon>>) -> Reply<Json<Value>> {
-    Ok(Json(crate::metrics::current(&daemon)?.to_envd()))
+async fn metrics(State(state): State<Arc<E2bState>>) -> Reply<Json<Value>> {
+    Ok(Json(measure(&state.metrics)?.to_envd()))
 }

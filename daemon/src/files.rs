@@ -18,34 +18,34 @@ pub mod watch;
 use std::path::{Component, Path, PathBuf};
 
 use crate::http::errors::ApiError;
-use crate::state::Daemon;
+use crate::sandbox::Sandbox;
 
 /// The kernel's `PATH_MAX`.
 const PATH_BYTES_MAX: usize = 4096;
 
 /// Validates a client's path and resolves it against the working directory.
-pub fn parse_path(daemon: &Daemon, path: &str) -> Result<PathBuf, ApiError> {
+pub fn parse_path(sandbox: &Sandbox, path: &str) -> Result<PathBuf, ApiError> {
     if path.is_empty() {
         return Err(ApiError::invalid_path("path is empty"));
     }
     if path.contains('\0') || path.len() > PATH_BYTES_MAX {
         return Err(ApiError::invalid_path("invalid path"));
     }
-    Ok(daemon.resolve(path))
+    Ok(sandbox.resolve(path))
 }
 
 /// Resolves the path in `/files/{path}`. A leading slash, encoded or not, makes it absolute. Otherwise it is
 /// relative to the working directory, unless its first directory exists only in `/`: `/files/tmp/x` means
 /// `/tmp/x`.
-async fn parse_tail(daemon: &Daemon, tail: &str) -> Result<PathBuf, ApiError> {
-    let relative = parse_path(daemon, tail)?;
+async fn parse_tail(sandbox: &Sandbox, tail: &str) -> Result<PathBuf, ApiError> {
+    let relative = parse_path(sandbox, tail)?;
     if tail.starts_with('/') {
         return Ok(relative);
     }
     let Some((first, _)) = tail.split_once('/') else { return Ok(relative) };
-    let (in_work_dir, in_root) = (daemon.resolve(first), Path::new("/").join(first));
+    let (in_work_dir, in_root) = (sandbox.resolve(first), Path::new("/").join(first));
     let absolute = Path::new("/").join(tail);
-    let is_absolute = daemon.workers.run(move || !in_work_dir.exists() && in_root.is_dir()).await;
+    let is_absolute = sandbox.workers.run(move || !in_work_dir.exists() && in_root.is_dir()).await;
     Ok(if is_absolute { absolute } else { relative })
 }
 

@@ -33,11 +33,18 @@ use tokio::sync::Semaphore;
 use tracing::Instrument;
 
 use crate::http::errors::ApiError;
+use crate::sandbox::Sandbox;
 
 /// Concurrency limit per [`Kind`], so that stalled clones do not block local operations.
 const RUNNING_MAX: usize = 8;
 /// How long a request waits for a permit.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The state of the `/git…` routes.
+pub struct GitState {
+    pub sandbox: Arc<Sandbox>,
+    pub operations: Arc<Operations>,
+}
 
 /// Whether an operation contacts a remote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 
-use crate::state::Daemon;
+use crate::sandbox::Sandbox;
 use connection::CallError;
 use server::Server;
 
@@ -131,6 +131,12 @@ impl Key {
     }
 }
 
+/// The state of the `/lsp/…` routes.
+pub struct LspState {
+    pub sandbox: Arc<Sandbox>,
+    pub servers: Arc<LanguageServers>,
+}
+
 /// Locked while the server starts, so that concurrent requests wait for it.
 type Slot = tokio::sync::Mutex<Option<Arc<Server>>>;
 type SlotGuard = tokio::sync::OwnedMutexGuard<Option<Arc<Server>>>;
@@ -142,13 +148,13 @@ pub struct LanguageServers {
 
 impl LanguageServers {
     /// Starts a server, unless it is already running.
-    async fn start(&self, key: &Key, daemon: &Daemon) -> Result<(), LspError> {
+    async fn start(&self, key: &Key, sandbox: &Sandbox) -> Result<(), LspError> {
         let (slot, mut guard) = self.lock_slot(key).await?;
         if guard.as_ref().is_some_and(|server| !server.has_exited()) {
             return Ok(());
         }
         *guard = None;
-        let started = launch(key, daemon).await;
+        let started = launch(key, sandbox).await;
         match started {
             Ok(server) => *guard = Some(Arc::new(server)),
             Err(error) => {
@@ -227,10 +233,10 @@ impl LanguageServers {
     }
 }
 
-async fn launch(key: &Key, daemon: &Daemon) -> Result<Server, LspError> {
-    let env = daemon.environment.with(&Default::default());
+async fn launch(key: &Key, sandbox: &Sandbox) -> Result<Server, LspError> {
+    let env = sandbox.environment.with(&Default::default());
     let (names, args) = key.language.program();
-    let found = crate::sys::path_lookup::first_in_path(daemon, &env, names).await;
+    let found = sandbox.first_in_path(&env, names).await;
     let (_, program) = found.ok_or(LspError::Missing(names[0], key.language.install_command()))?;
     let launch = crate::child::launch::Launch {
         program,
@@ -239,7 +245,7 @@ async fn launch(key: &Key, daemon: &Daemon) -> Result<Server, LspError> {
         env,
         cwd: key.project.clone(),
     };
-    Server::start(&daemon.launcher, launch, key.language, &key.project).await
+    Server::start(&sandbox.launcher, launch, key.language, &key.project).await
 }
 
 #[cfg(test)]

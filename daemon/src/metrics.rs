@@ -16,7 +16,6 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use crate::http::errors::ApiError;
-use crate::state::Daemon;
 use crate::sys::process_table::Usage;
 use crate::sys::resources::{MEMORY_VARIABLE, cpus, env_limit, has_virtual_proc};
 use crate::sys::small_file::{field, read_small};
@@ -119,34 +118,30 @@ pub struct Report {
 }
 
 pub async fn show(
-    State(daemon): State<Arc<Daemon>>,
+    State(sampler): State<Arc<Sampler>>,
     RawQuery(query): RawQuery,
 ) -> Result<Json<Report>, ApiError> {
-    let history = || daemon.metrics.history.lock().clone();
+    let history = || sampler.history.lock().clone();
     let history = (query.as_deref() == Some("history")).then(history);
-    Ok(Json(Report { now: current(&daemon)?, history }))
-}
-
-pub fn current(daemon: &Daemon) -> Result<Metrics, ApiError> {
-    measure(&daemon.metrics)
+    Ok(Json(Report { now: measure(&sampler)?, history }))
 }
 
 /// Records the history for the lifetime of the daemon.
-pub async fn record_history(daemon: Arc<Daemon>) {
-    if let Err(error) = sample_periodically(&daemon).await {
+pub async fn record_history(sampler: Arc<Sampler>) {
+    if let Err(error) = sample_periodically(&sampler).await {
         tracing::error!(%error, "cannot record the metrics history");
     }
 }
 
-async fn sample_periodically(daemon: &Daemon) -> std::io::Result<()> {
+async fn sample_periodically(sampler: &Sampler) -> std::io::Result<()> {
     let ticker = Ticker::new(HISTORY_INTERVAL)?;
     // Use a separate sampler, so that each CPU figure covers the whole interval.
-    let sampler = Sampler::default();
-    sampler.used_pct(Instant::now(), Duration::ZERO, 1.0);
+    let periodic = Sampler::default();
+    periodic.used_pct(Instant::now(), Duration::ZERO, 1.0);
     loop {
         ticker.tick().await?;
-        let Ok(metrics) = measure(&sampler) else { continue };
-        let mut history = daemon.metrics.history.lock();
+        let Ok(metrics) = measure(&periodic) else { continue };
+        let mut history = sampler.history.lock();
         if history.len() == HISTORY_SAMPLES_MAX {
             history.pop_front();
         }
@@ -154,7 +149,7 @@ async fn sample_periodically(daemon: &Daemon) -> std::io::Result<()> {
     }
 }
 
-fn measure(sampler: &Sampler) -> Result<Metrics, ApiError> {
+pub fn measure(sampler: &Sampler) -> Result<Metrics, ApiError> {
     // This call does no disk I/O, so it needs no worker.
     let disk = rustix::fs::statvfs("/").map_err(|error| ApiError::internal(format!("statvfs: {error}")))?;
     let usage: LazyCell<Usage> = LazyCell::new(Usage::read);

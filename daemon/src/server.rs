@@ -1,12 +1,13 @@
 //! The toolbox's HTTP server: connection handling, the route tables and the small standalone endpoints.
 
 mod connections;
+pub mod features;
 pub mod identity;
 pub mod info;
 mod linger;
 pub mod listener;
 mod mcp;
-mod ports;
+pub mod ports;
 mod proxy;
 mod router;
 pub mod secret;

@@ -14,15 +14,14 @@ mod saved_logs;
 mod supervisor;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use atoll_api::daemon::Identity;
 use atoll_api::services::{DeclaredServices, ServiceSource, ServiceSpec};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
-use crate::server::identity::Routers;
-use crate::state::Daemon;
+use crate::sandbox::Sandbox;
 use saved_logs::SavedLogs;
 use supervisor::Supervisor;
 
@@ -36,6 +35,9 @@ struct Definition {
     spec: Result<ServiceSpec, String>,
 }
 
+/// Returns the sandbox with its current user and environment, or `None` if the daemon is stopping.
+pub type CurrentSandbox = Arc<dyn Fn() -> Option<Arc<Sandbox>> + Send + Sync>;
+
 #[derive(Default)]
 pub struct Services {
     declared: watch::Sender<DeclaredServices>,
@@ -44,8 +46,8 @@ pub struct Services {
 
 #[derive(Default)]
 struct Inner {
-    /// Provides the sandbox's current user and environment. No process is started while this is unset.
-    routers: Weak<Routers>,
+    /// No process is started while this is unset.
+    current_sandbox: Option<CurrentSandbox>,
     files: BTreeMap<String, Definition>,
     /// Includes removed services until their processes have exited, so that a name never runs twice.
     supervisors: BTreeMap<String, Arc<Supervisor>>,
@@ -55,31 +57,31 @@ impl Services {
     /// Starts the declared services and those in the sandbox's files.
     pub async fn start(
         self: &Arc<Self>,
-        daemon: &Daemon,
-        routers: &Arc<Routers>,
+        sandbox: &Sandbox,
+        current_sandbox: CurrentSandbox,
         declared: DeclaredServices,
     ) {
-        self.lock().routers = Arc::downgrade(routers);
+        self.lock().current_sandbox = Some(current_sandbox);
         self.declared.send_replace(declared);
-        let files = files::read_all(daemon).await;
+        let files = files::read_all(sandbox).await;
         self.lock().files = files;
         self.reconcile();
         // The runtime is single-threaded, so no service has written to its log yet.
-        if let Err(error) = SavedLogs::beside(daemon.etc_dir()).restore(self.logs()) {
+        if let Err(error) = SavedLogs::beside(sandbox.etc_dir()).restore(self.logs()) {
             tracing::warn!(%error, "cannot remove the saved service logs");
         }
     }
 
     /// Prevents restarts while the sandbox shuts down.
     pub fn stop_supervising(&self) {
-        self.lock().routers = Weak::new();
+        self.lock().current_sandbox = None;
     }
 
     /// Saves the logs for the sandbox's next start.
-    pub fn save_logs(&self, daemon: &Daemon) {
+    pub fn save_logs(&self, sandbox: &Sandbox) {
         for (name, log) in self.logs() {
             log.note("the sandbox stopped");
-            if let Err(error) = SavedLogs::beside(daemon.etc_dir()).save(&name, &log) {
+            if let Err(error) = SavedLogs::beside(sandbox.etc_dir()).save(&name, &log) {
                 tracing::warn!(%error, service = %name, "cannot save the service's log");
             }
         }
@@ -95,8 +97,8 @@ impl Services {
     }
 
     /// Rereads one service's file, which may have been added, changed or removed.
-    async fn reload(self: &Arc<Self>, daemon: &Daemon, name: &str) {
-        let mut files = files::read_all(daemon).await;
+    async fn reload(self: &Arc<Self>, sandbox: &Sandbox, name: &str) {
+        let mut files = files::read_all(sandbox).await;
         {
             // Dropping all removed files keeps the number of services within the limit.
             let mut inner = self.lock();
@@ -139,9 +141,9 @@ impl Services {
         self.lock().supervisors.get(name).filter(|supervisor| !supervisor.is_removed()).cloned()
     }
 
-    fn daemon(&self) -> Option<Arc<Daemon>> {
-        let routers = self.lock().routers.upgrade()?;
-        Some(routers.daemon())
+    fn sandbox(&self) -> Option<Arc<Sandbox>> {
+        let current_sandbox = self.lock().current_sandbox.clone()?;
+        current_sandbox()
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {

@@ -35,10 +35,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tower_service::Service;
 
+use crate::exec::pty::PtyState;
 use crate::http::errors::{self, ApiError};
 use crate::http::websocket::accept;
-use crate::server::identity::Routers;
-use crate::state::Daemon;
 
 const CONNECTIONS_MAX: usize = 64;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -46,14 +45,14 @@ const READ_BUFFER_BYTES_MAX: usize = 64 * 1024;
 /// Delay after `accept` fails, typically for lack of file descriptors or memory.
 const ACCEPT_BACK_OFF: Duration = Duration::from_millis(50);
 
-/// Serves connections until cancelled.
-pub async fn serve(listener: TcpListener, routers: Arc<Routers>) -> Infallible {
+/// Serves connections until cancelled. `current_state` reflects changes of the sandbox's user.
+pub async fn serve(listener: TcpListener, current_state: impl Fn() -> Arc<PtyState>) -> Infallible {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok((stream, peer)) if connections.len() < CONNECTIONS_MAX => {
-                    connections.spawn(serve_connection(stream, peer, routers.daemon()));
+                    connections.spawn(serve_connection(stream, peer, current_state()));
                 }
                 Ok(_) => tracing::debug!("the web terminal has {CONNECTIONS_MAX} connections already"),
                 Err(error) => {
@@ -66,14 +65,14 @@ pub async fn serve(listener: TcpListener, routers: Arc<Routers>) -> Infallible {
     }
 }
 
-async fn serve_connection(stream: TcpStream, peer: SocketAddr, daemon: Arc<Daemon>) {
+async fn serve_connection(stream: TcpStream, peer: SocketAddr, state: Arc<PtyState>) {
     let Ok(local) = stream.local_addr() else { return };
-    if !peer::is_authorized(peer, local, daemon.launcher.account().uid) {
+    if !peer::is_authorized(peer, local, state.sandbox.launcher.account().uid) {
         tracing::debug!("rejected an unauthorized web terminal peer");
         return;
     }
     let _ = stream.set_nodelay(true);
-    let router = router(daemon);
+    let router = router(state);
     let service = hyper::service::service_fn(move |request: hyper::Request<Incoming>| {
         router.clone().call(request.map(Body::new))
     });
@@ -89,17 +88,17 @@ async fn serve_connection(stream: TcpStream, peer: SocketAddr, daemon: Arc<Daemo
     }
 }
 
-fn router(daemon: Arc<Daemon>) -> Router {
+fn router(state: Arc<PtyState>) -> Router {
     pages::routes()
         .route("/ws", get(open))
         .fallback(errors::unknown_route)
         .method_not_allowed_fallback(errors::unknown_method)
         .layer(from_fn(errors::render_errors))
-        .with_state(daemon)
+        .with_state(state)
 }
 
 async fn open(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<PtyState>>,
     headers: HeaderMap,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
@@ -107,8 +106,8 @@ async fn open(
     if !is_same_origin(&headers) {
         return Err(ApiError::forbidden("the web terminal rejects cross-origin connections"));
     }
-    let permit = daemon.sockets.permit()?;
-    Ok(accept(upgrade, permit, socket::INPUT_BYTES_MAX, |socket| socket::serve(socket, daemon)))
+    let permit = state.sockets.permit()?;
+    Ok(accept(upgrade, permit, socket::INPUT_BYTES_MAX, |socket| socket::serve(socket, state)))
 }
 
 /// Checks the `Origin` header, because browsers send cookies with cross-site WebSocket requests. Other

@@ -20,9 +20,9 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use uuid::Uuid;
 
+use super::ChannelState;
 use super::frames::{Frame, FrameReader};
 use super::tunnel::Connection;
-use crate::state::Daemon;
 use crate::state_dir::ScratchDir;
 use crate::sys::accounts::Account;
 use crate::sys::as_user::as_user;
@@ -60,12 +60,12 @@ impl PendingConnections {
 
 /// Runs a listener until the channel closes. Fails only if it cannot listen.
 pub async fn run<R: AsyncRead + Unpin>(
-    daemon: &Daemon,
+    state: &ChannelState,
     at: &ListenAt,
     frames: &mut FrameReader<R>,
     output: &mpsc::Sender<Frame>,
 ) -> Result<(), String> {
-    let listener = Listener::open(daemon, at).await.map_err(|error| match at {
+    let listener = Listener::open(state, at).await.map_err(|error| match at {
         ListenAt::Tcp { port, .. } => format!("port {port}: {error}"),
         ListenAt::Unix { path } => format!("{path}: {error}"),
         ListenAt::Agent => format!("a socket for the agent: {error}"),
@@ -74,7 +74,7 @@ pub async fn run<R: AsyncRead + Unpin>(
     let _ = output.send(Frame::new(FrameKind::Opened, opened)).await;
     let queue = Queue {
         id: Uuid::new_v4(),
-        arrivals: daemon.pending_connections.clone(),
+        arrivals: state.pending_connections.clone(),
         permits: Semaphore::new(PENDING_MAX).into(),
     };
     let closed = async { while let Ok(Some(_)) = frames.next().await {} };
@@ -146,8 +146,8 @@ enum Listener {
 }
 
 impl Listener {
-    async fn open(daemon: &Daemon, at: &ListenAt) -> io::Result<Listener> {
-        let account = daemon.launcher.account();
+    async fn open(state: &ChannelState, at: &ListenAt) -> io::Result<Listener> {
+        let account = state.sandbox.launcher.account();
         match at {
             ListenAt::Tcp { host, port } => {
                 let (host, port) = (host.clone(), *port);
@@ -161,11 +161,11 @@ impl Listener {
                 let path = PathBuf::from(path);
                 let socket = path.clone();
                 let (bound, inode) = as_user(account, move || bind_unix(&socket)).await?;
-                let file = SocketFile { path, inode, user: Some(daemon.workers.clone()), _dir: None };
+                let file = SocketFile { path, inode, user: Some(state.sandbox.workers.clone()), _dir: None };
                 Ok(Listener::Unix(UnixListener::from_std(bound)?, file))
             }
             ListenAt::Agent => {
-                let (dir, bound) = daemon.state_dir.create(|dir| UnixListener::bind(dir.join("agent")))?;
+                let (dir, bound) = state.state_dir.create(|dir| UnixListener::bind(dir.join("agent")))?;
                 let path = dir.join("agent");
                 let file = SocketFile { inode: inode(&path), path, user: None, _dir: Some(dir) };
                 restrict_to_user(account, &file.path)?;

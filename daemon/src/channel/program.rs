@@ -11,6 +11,7 @@ use tokio::io::{AsyncRead, AsyncWriteExt};
 use tokio::net::unix::pipe;
 use tokio::sync::mpsc;
 
+use super::ChannelState;
 use super::frames::{Frame, FrameReader};
 use crate::child::command_line;
 use crate::child::launch::{Input, Launch, Output};
@@ -20,7 +21,6 @@ use crate::child::reaper::{Exit, ExitWatch};
 use crate::child::tty::{self, Master, Size};
 use crate::exec::login_shell::ShellInput;
 use crate::limits::LimitWatch;
-use crate::state::Daemon;
 
 /// Maximum number of queued input frames, each of at most 64 KiB.
 const INPUT_FRAMES_MAX: usize = 4;
@@ -45,14 +45,14 @@ struct Pipes {
 
 /// Runs the program until it exits or the channel closes. Fails only if the program cannot be started.
 pub async fn run<R: AsyncRead + Unpin>(
-    daemon: &Daemon,
+    state: &ChannelState,
     open: &ChannelOpen,
     frames: &mut FrameReader<R>,
     output: &mpsc::Sender<Frame>,
 ) -> Result<(), String> {
     let limits = LimitWatch::start();
     let Program { leader, mut exit, streams } =
-        start(daemon, open).map_err(|error| format!("could not start: {error}"))?;
+        start(state, open).map_err(|error| format!("could not start: {error}"))?;
     // A disconnected gateway is detected below.
     let _ = output.send(Frame::new(FrameKind::Opened, Bytes::new())).await;
 
@@ -81,28 +81,28 @@ pub async fn run<R: AsyncRead + Unpin>(
         }
         exit.exited().await
     };
-    let receive = handle_frames(daemon, leader, terminal.as_deref(), frames, input_tx);
+    let receive = handle_frames(state, leader, terminal.as_deref(), frames, input_tx);
     tokio::select! {
         status = forward_output => {
             let exit = serde_json::to_vec(&channel_exit(status)).expect("a number or a word is always JSON");
             let _ = output.send(Frame::new(FrameKind::Exit, exit)).await;
         }
-        () = receive => hang_up(daemon, leader, terminal.is_some()),
+        () = receive => hang_up(state, leader, terminal.is_some()),
         () = forward_input => unreachable!("pending"),
     }
     Ok(())
 }
 
 /// Sends SIGHUP to a terminal session. As with sshd, a program without a terminal only sees its pipes close.
-fn hang_up(daemon: &Daemon, leader: Pid, has_terminal: bool) {
+fn hang_up(state: &ChannelState, leader: Pid, has_terminal: bool) {
     if has_terminal {
-        daemon.launcher.reaper.signal_session(leader, Signal::HUP);
+        state.sandbox.launcher.reaper.signal_session(leader, Signal::HUP);
     }
 }
 
-fn start(daemon: &Daemon, open: &ChannelOpen) -> io::Result<Program> {
-    let login = daemon.shells.login();
-    let mut env = daemon.environment.with_defaults(
+fn start(state: &ChannelState, open: &ChannelOpen) -> io::Result<Program> {
+    let login = state.sandbox.shells.login();
+    let mut env = state.sandbox.environment.with_defaults(
         &open
             .env
             .iter()
@@ -116,11 +116,11 @@ fn start(daemon: &Daemon, open: &ChannelOpen) -> io::Result<Program> {
     {
         env.insert("TERM".into(), pty.term.clone());
     }
-    let home = &daemon.launcher.account().home;
+    let home = &state.sandbox.launcher.account().home;
     let cwd = if home.is_dir() { home.clone() } else { PathBuf::from("/") };
     let launch = match &open.program {
         ChannelProgram::Exec { command } => command_line::launch(login, command.clone(), env, cwd),
-        ChannelProgram::Run(run) => return start_run(daemon, run),
+        ChannelProgram::Run(run) => return start_run(state, run),
         // Use `/proc/self/exe`, because the user may have no access to the daemon binary's path.
         ChannelProgram::Sftp => Launch {
             program: "/proc/self/exe".into(),
@@ -136,18 +136,18 @@ fn start(daemon: &Daemon, open: &ChannelOpen) -> io::Result<Program> {
         | ChannelProgram::Listen(_)
         | ChannelProgram::Take { .. } => {
             let shell_input = if open.pty.is_some() { ShellInput::Terminal } else { ShellInput::Pipe };
-            daemon.login_shells.launch(login, shell_input, env, cwd)
+            state.login_shells.launch(login, shell_input, env, cwd)
         }
     };
     match &open.pty {
         Some(pty) => {
-            let (master, slave) = tty::open(daemon.launcher.account().uid, terminal_size(pty.size))?;
-            let running = daemon.launcher.start_on_terminal(launch, slave)?;
+            let (master, slave) = tty::open(state.sandbox.launcher.account().uid, terminal_size(pty.size))?;
+            let running = state.sandbox.launcher.start_on_terminal(launch, slave)?;
             let streams = Streams::Terminal(Arc::new(master));
             Ok(Program { leader: running.pid, exit: running.exit, streams })
         }
         None => {
-            let running = daemon.launcher.start(launch, Input::Piped, Output::Split)?;
+            let running = state.sandbox.launcher.start(launch, Input::Piped, Output::Split)?;
             let piped = |pipe: Option<pipe::Receiver>| {
                 Stream::new(pipe.expect("started with split output"), running.exit.clone())
             };
@@ -163,18 +163,18 @@ fn start(daemon: &Daemon, open: &ChannelOpen) -> io::Result<Program> {
 }
 
 /// Starts a build step. The caller acts for the node, not the sandbox user, so it may choose any account.
-fn start_run(daemon: &Daemon, run: &RunProgram) -> io::Result<Program> {
+fn start_run(state: &ChannelState, run: &RunProgram) -> io::Result<Program> {
     let [program, args @ ..] = run.argv.as_slice() else {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "argv is empty"));
     };
-    let account = daemon.accounts().resolve(&run.user).map_err(io::Error::other)?;
+    let account = state.sandbox.accounts().resolve(&run.user).map_err(io::Error::other)?;
     let mut env = run.env.clone();
     env.entry("HOME".to_owned()).or_insert_with(|| account.home.to_string_lossy().into_owned());
     let cwd = PathBuf::from(&run.work_dir);
     std::fs::create_dir_all(&cwd)
         .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", run.work_dir)))?;
     let launch = Launch { program: program.into(), arg0: None, args: args.to_vec(), env, cwd };
-    let launcher = daemon.launcher.for_account(account);
+    let launcher = state.sandbox.launcher.for_account(account);
     let running = launcher
         .start(launch, Input::Empty, Output::Merged)
         .map_err(|error| io::Error::new(error.kind(), format!("{program}: {error}")))?;
@@ -194,7 +194,7 @@ enum ClientInput {
 
 /// Handles incoming frames until the gateway disconnects or violates the protocol.
 async fn handle_frames<R: AsyncRead + Unpin>(
-    daemon: &Daemon,
+    state: &ChannelState,
     leader: Pid,
     terminal: Option<&Master>,
     frames: &mut FrameReader<R>,
@@ -217,7 +217,7 @@ async fn handle_frames<R: AsyncRead + Unpin>(
                     // group no longer exists.
                     match terminal.and_then(Master::foreground) {
                         Some(group) => drop(rustix::process::kill_process_group(group, signal)),
-                        None => daemon.launcher.reaper.signal_group(leader, signal),
+                        None => state.sandbox.launcher.reaper.signal_group(leader, signal),
                     }
                 }
                 continue;

@@ -70,10 +70,9 @@ impl Reaper {
         ExitWatch(receiver)
     }
 
-    /// Waits until the sandbox has a process other than the daemon.
-    pub async fn wait_for_children(&self) {
-        // The channel cannot close, because `self` owns the sender.
-        let _ = self.has_children.subscribe().wait_for(|has_children| *has_children).await;
+    /// Watches whether the sandbox has a process other than the daemon.
+    pub fn watch_children(&self) -> watch::Receiver<bool> {
+        self.has_children.subscribe()
     }
 
     /// Signals the process group of `leader`. Does nothing if the leader has already been reaped.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use super::helper::HelperError;
+use super::helper::{Helper, HelperError};
 use super::session::RunningDesktop;
 use crate::http::errors::ApiError;
 use crate::sys::path_lookup::in_path;
@@ -19,11 +19,15 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 const PYTHON: &str = "/usr/bin/python3";
 
 /// Sends `request`, which names one of the script's operations, and returns the result.
-pub async fn call(live: &RunningDesktop<'_>, request: &Value) -> Result<Box<RawValue>, ApiError> {
+pub async fn call(
+    helper: &Helper,
+    live: &RunningDesktop<'_>,
+    request: &Value,
+) -> Result<Box<RawValue>, ApiError> {
     let python = python(live).await?;
     let launch = || live.launch(python, &["-I", "-c", SCRIPT]);
-    let helper = &live.daemon.desktop.accessibility;
-    helper.call(&live.daemon.launcher, launch, request, REQUEST_TIMEOUT).await.map_err(|error| match error {
+
+    helper.call(&live.sandbox.launcher, launch, request, REQUEST_TIMEOUT).await.map_err(|error| match error {
         HelperError::Refused(message) => ApiError::bad_request(message),
         HelperError::Unknown(message) => ApiError::not_found(message),
         HelperError::Unavailable(message) => ApiError::a11y_unavailable(message),
@@ -36,7 +40,7 @@ async fn python(live: &RunningDesktop<'_>) -> Result<PathBuf, ApiError> {
         let system_python = Path::new(PYTHON);
         if system_python.is_file() { Some(system_python.to_owned()) } else { in_path(&path, "python3") }
     };
-    let found = live.daemon.workers.run(find).await;
+    let found = live.sandbox.workers.run(find).await;
     found.ok_or_else(|| {
         ApiError::a11y_unavailable("accessibility needs python3 and python3-gi, which this sandbox lacks")
     })

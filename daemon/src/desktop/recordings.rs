@@ -22,8 +22,7 @@ use super::session::RunningDesktop;
 use crate::child::launch::{Input, Output, Running};
 use crate::child::output::Stream;
 use crate::child::reaper::{Exit, ExitWatch};
-use crate::state::Daemon;
-use crate::sys::path_lookup::first_in_path;
+use crate::sandbox::Sandbox;
 use crate::utf8::floor_char_boundary;
 
 /// Maximum number of recordings. Each file is kept until its recording is deleted.
@@ -115,7 +114,7 @@ impl Recordings {
         if label.chars().count() > LABEL_CHARS_MAX || label.chars().any(char::is_control) {
             return Err(RecordingError::BadLabel);
         }
-        let daemon = live.daemon;
+        let sandbox = live.sandbox;
         let _starting = self.starting.lock().await;
         {
             let entries = self.lock();
@@ -126,14 +125,14 @@ impl Recordings {
                 return Err(RecordingError::TooManyActive);
             }
         }
-        let found = first_in_path(daemon, &live.environment, &["ffmpeg"]).await;
+        let found = sandbox.first_in_path(&live.environment, &["ffmpeg"]).await;
         let (_, program) = found.ok_or(RecordingError::NoFfmpeg)?;
         let id = uuid::Uuid::new_v4().to_string();
         let started = OffsetDateTime::now_utc();
-        let path = create_output_dir(daemon).await?.join(file_name(label, started, &id));
+        let path = create_output_dir(sandbox).await?.join(file_name(label, started, &id));
         let args = arguments(&path);
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
-        let running = daemon
+        let running = sandbox
             .launcher
             .start(live.launch(program, &args), Input::Empty, Output::Merged)
             .map_err(|error| RecordingError::StartFailed(error.to_string()))?;
@@ -150,44 +149,44 @@ impl Recordings {
         self.lock().insert(id.clone(), entry.clone());
         // The task exits with ffmpeg.
         tokio::spawn(watch(running, entry.clone()));
-        if let Err(error) = entry.wait_for_output(daemon).await {
-            daemon.launcher.reaper.signal_group(entry.leader, Signal::KILL);
+        if let Err(error) = entry.wait_for_output(sandbox).await {
+            sandbox.launcher.reaper.signal_group(entry.leader, Signal::KILL);
             self.lock().remove(&id);
             let path = entry.path.clone();
-            daemon.workers.detach(move || drop(std::fs::remove_file(path)));
+            sandbox.workers.detach(move || drop(std::fs::remove_file(path)));
             return Err(error);
         }
-        Ok(entry.describe(daemon).await)
+        Ok(entry.describe(sandbox).await)
     }
 
-    pub async fn stop(&self, id: &str, daemon: &Daemon) -> Result<Recording, RecordingError> {
+    pub async fn stop(&self, id: &str, sandbox: &Sandbox) -> Result<Recording, RecordingError> {
         let entry = self.find(id)?;
         if !entry.is_active() {
             return Err(RecordingError::Ended(id.to_owned()));
         }
-        entry.stop(daemon).await;
-        Ok(entry.describe(daemon).await)
+        entry.stop(sandbox).await;
+        Ok(entry.describe(sandbox).await)
     }
 
-    pub async fn stop_all(&self, daemon: &Daemon) {
+    pub async fn stop_all(&self, sandbox: &Sandbox) {
         let active: Vec<_> = self.lock().values().filter(|entry| entry.is_active()).cloned().collect();
         for entry in active {
-            entry.stop(daemon).await;
+            entry.stop(sandbox).await;
         }
     }
 
-    pub async fn list(&self, daemon: &Daemon) -> Vec<Recording> {
+    pub async fn list(&self, sandbox: &Sandbox) -> Vec<Recording> {
         let mut entries: Vec<_> = self.lock().values().cloned().collect();
         entries.sort_by_key(|entry| entry.started);
         let mut recordings = Vec::new();
         for entry in entries {
-            recordings.push(entry.describe(daemon).await);
+            recordings.push(entry.describe(sandbox).await);
         }
         recordings
     }
 
-    pub async fn show(&self, id: &str, daemon: &Daemon) -> Result<Recording, RecordingError> {
-        Ok(self.find(id)?.describe(daemon).await)
+    pub async fn show(&self, id: &str, sandbox: &Sandbox) -> Result<Recording, RecordingError> {
+        Ok(self.find(id)?.describe(sandbox).await)
     }
 
     /// Returns the path of a finished recording.
@@ -200,10 +199,10 @@ impl Recordings {
         }
     }
 
-    pub async fn delete(&self, id: &str, daemon: &Daemon) -> Result<(), RecordingError> {
+    pub async fn delete(&self, id: &str, sandbox: &Sandbox) -> Result<(), RecordingError> {
         let path = self.finished(id)?;
         let display_path = path.display().to_string();
-        let removed = daemon.workers.run(move || std::fs::remove_file(path)).await;
+        let removed = sandbox.workers.run(move || std::fs::remove_file(path)).await;
         match removed {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 Err(RecordingError::Io(error, display_path))
@@ -233,10 +232,10 @@ impl Entry {
         self.ended().is_none()
     }
 
-    async fn wait_for_output(&self, daemon: &Daemon) -> Result<(), RecordingError> {
+    async fn wait_for_output(&self, sandbox: &Sandbox) -> Result<(), RecordingError> {
         let writes = async {
             while self.is_active() {
-                if self.size_bytes(daemon).await.is_some_and(|bytes| bytes > 0) {
+                if self.size_bytes(sandbox).await.is_some_and(|bytes| bytes > 0) {
                     return true;
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -255,11 +254,11 @@ impl Entry {
         }
     }
 
-    async fn stop(&self, daemon: &Daemon) {
-        daemon.launcher.reaper.signal_group(self.leader, Signal::INT);
+    async fn stop(&self, sandbox: &Sandbox) {
+        sandbox.launcher.reaper.signal_group(self.leader, Signal::INT);
         let mut exit = self.exit.clone();
         if tokio::time::timeout(STOP_TIMEOUT, exit.exited()).await.is_err() {
-            daemon.launcher.reaper.signal_group(self.leader, Signal::KILL);
+            sandbox.launcher.reaper.signal_group(self.leader, Signal::KILL);
             exit.exited().await;
         }
         // Wait for `watch` to record the exit.
@@ -268,12 +267,12 @@ impl Entry {
         }
     }
 
-    async fn size_bytes(&self, daemon: &Daemon) -> Option<u64> {
+    async fn size_bytes(&self, sandbox: &Sandbox) -> Option<u64> {
         let path = self.path.clone();
-        daemon.workers.run(move || std::fs::metadata(path).ok().map(|metadata| metadata.len())).await
+        sandbox.workers.run(move || std::fs::metadata(path).ok().map(|metadata| metadata.len())).await
     }
 
-    async fn describe(&self, daemon: &Daemon) -> Recording {
+    async fn describe(&self, sandbox: &Sandbox) -> Recording {
         let ended = self.ended();
         let started_at = *self.capture_started.get().unwrap_or(&self.started);
         let until = ended.map_or_else(OffsetDateTime::now_utc, |ended| ended.at);
@@ -290,7 +289,7 @@ impl Entry {
                 Some(Ended { is_complete: false, .. }) => "failed",
             },
             duration_seconds: (until - started_at).as_seconds_f64().max(0.0),
-            size_bytes: self.size_bytes(daemon).await,
+            size_bytes: self.size_bytes(sandbox).await,
         }
     }
 }
@@ -309,10 +308,10 @@ async fn watch(running: Running, entry: Arc<Entry>) {
     *entry.ended.lock() = Some(ended);
 }
 
-async fn create_output_dir(daemon: &Daemon) -> Result<PathBuf, RecordingError> {
-    let dir = daemon.launcher.account().home.join(".daytona/recordings");
+async fn create_output_dir(sandbox: &Sandbox) -> Result<PathBuf, RecordingError> {
+    let dir = sandbox.launcher.account().home.join(".daytona/recordings");
     let path = dir.clone();
-    let result = daemon.workers.run(move || std::fs::create_dir_all(path)).await;
+    let result = sandbox.workers.run(move || std::fs::create_dir_all(path)).await;
     result.map_err(|error| RecordingError::Io(error, dir.display().to_string()))?;
     Ok(dir)
 }

@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
+use super::DesktopState;
 use super::agent::{AgentRequest, Format, Region, ScreenshotOptions};
 use crate::http::errors::{ApiError, Params};
-use crate::state::Daemon;
 
 type Reply<T> = Result<T, ApiError>;
 
@@ -24,7 +24,7 @@ const JPEG_QUALITY: u8 = 85;
 /// Smaller images are illegible, and upscaling adds no detail.
 const SCALES: std::ops::RangeInclusive<f32> = 0.1..=1.0;
 
-pub fn router() -> Router<Arc<Daemon>> {
+pub fn router() -> Router<Arc<DesktopState>> {
     let processes = Router::new()
         .route("/computeruse/start", post(start))
         .route("/computeruse/stop", post(stop))
@@ -69,42 +69,51 @@ pub fn router() -> Router<Arc<Daemon>> {
     processes.merge(screen).merge(input).merge(accessibility).merge(recordings)
 }
 
-async fn start(State(daemon): State<Arc<Daemon>>) -> Reply<Json<Value>> {
-    daemon.desktop.start(&daemon).await?;
-    Ok(Json(json!({ "message": "the desktop is running", "status": daemon.desktop.statuses() })))
+async fn start(State(state): State<Arc<DesktopState>>) -> Reply<Json<Value>> {
+    state.desktop.start(&state.sandbox).await?;
+    Ok(Json(json!({ "message": "the desktop is running", "status": state.desktop.statuses() })))
 }
 
-async fn stop(State(daemon): State<Arc<Daemon>>) -> Reply<Json<Value>> {
-    daemon.desktop.installed(&daemon).await?;
-    daemon.desktop.stop(&daemon).await;
-    Ok(Json(json!({ "message": "the desktop is stopped", "status": daemon.desktop.statuses() })))
+async fn stop(State(state): State<Arc<DesktopState>>) -> Reply<Json<Value>> {
+    state.desktop.installed(&state.sandbox).await?;
+    state.desktop.stop(&state.sandbox).await;
+    Ok(Json(json!({ "message": "the desktop is stopped", "status": state.desktop.statuses() })))
 }
 
-async fn status(State(daemon): State<Arc<Daemon>>) -> Reply<Json<Value>> {
-    daemon.desktop.installed(&daemon).await?;
-    Ok(Json(json!({ "status": daemon.desktop.status() })))
+async fn status(State(state): State<Arc<DesktopState>>) -> Reply<Json<Value>> {
+    state.desktop.installed(&state.sandbox).await?;
+    Ok(Json(json!({ "status": state.desktop.status() })))
 }
 
-async fn process_status(State(daemon): State<Arc<Daemon>>, Path(name): Path<String>) -> Reply<Json<Value>> {
-    daemon.desktop.installed(&daemon).await?;
-    let program = daemon.desktop.program(&name)?;
+async fn process_status(
+    State(state): State<Arc<DesktopState>>,
+    Path(name): Path<String>,
+) -> Reply<Json<Value>> {
+    state.desktop.installed(&state.sandbox).await?;
+    let program = state.desktop.program(&name)?;
     Ok(Json(json!({ "processName": program.name, "running": program.pid().is_some() })))
 }
 
-async fn process_logs(State(daemon): State<Arc<Daemon>>, Path(name): Path<String>) -> Reply<Json<Value>> {
-    daemon.desktop.installed(&daemon).await?;
-    let program = daemon.desktop.program(&name)?;
+async fn process_logs(
+    State(state): State<Arc<DesktopState>>,
+    Path(name): Path<String>,
+) -> Reply<Json<Value>> {
+    state.desktop.installed(&state.sandbox).await?;
+    let program = state.desktop.program(&name)?;
     Ok(Json(json!({ "processName": program.name, "logs": program.output.text() })))
 }
 
-async fn process_errors(State(daemon): State<Arc<Daemon>>, Path(name): Path<String>) -> Reply<Json<Value>> {
-    daemon.desktop.installed(&daemon).await?;
-    let program = daemon.desktop.program(&name)?;
+async fn process_errors(
+    State(state): State<Arc<DesktopState>>,
+    Path(name): Path<String>,
+) -> Reply<Json<Value>> {
+    state.desktop.installed(&state.sandbox).await?;
+    let program = state.desktop.program(&name)?;
     Ok(Json(json!({ "processName": program.name, "errors": program.errors.text() })))
 }
 
-async fn restart(State(daemon): State<Arc<Daemon>>, Path(name): Path<String>) -> Reply<Json<Value>> {
-    daemon.desktop.restart(&name, &daemon).await?;
+async fn restart(State(state): State<Arc<DesktopState>>, Path(name): Path<String>) -> Reply<Json<Value>> {
+    state.desktop.restart(&name, &state.sandbox).await?;
     Ok(Json(json!({ "message": format!("{name} runs again"), "processName": name })))
 }
 
@@ -148,34 +157,34 @@ impl RegionQuery {
 }
 
 async fn screenshot(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<DesktopState>>,
     Params(query): Params<CursorQuery>,
 ) -> Reply<Json<Box<RawValue>>> {
-    capture(&daemon, lossless(None, query.show_cursor)).await
+    capture(&state, lossless(None, query.show_cursor)).await
 }
 
 async fn region_screenshot(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<DesktopState>>,
     Params(query): Params<RegionQuery>,
 ) -> Reply<Json<Box<RawValue>>> {
-    capture(&daemon, lossless(Some(query.region()), query.show_cursor)).await
+    capture(&state, lossless(Some(query.region()), query.show_cursor)).await
 }
 
 async fn compressed_screenshot(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<DesktopState>>,
     Params(query): Params<CompressedQuery>,
 ) -> Reply<Json<Box<RawValue>>> {
     let CompressedQuery { show_cursor, format, quality, scale } = query;
-    capture(&daemon, compressed(None, show_cursor, format, quality, scale)?).await
+    capture(&state, compressed(None, show_cursor, format, quality, scale)?).await
 }
 
 async fn compressed_region_screenshot(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<DesktopState>>,
     Params(query): Params<RegionQuery>,
 ) -> Reply<Json<Box<RawValue>>> {
     let region = query.region();
     let RegionQuery { show_cursor, format, quality, scale, .. } = query;
-    capture(&daemon, compressed(Some(region), show_cursor, format, quality, scale)?).await
+    capture(&state, compressed(Some(region), show_cursor, format, quality, scale)?).await
 }
 
 fn lossless(region: Option<Region>, show_cursor: Option<bool>) -> ScreenshotOptions {
@@ -207,8 +216,8 @@ fn compressed(
     })
 }
 
-async fn capture(daemon: &Daemon, options: ScreenshotOptions) -> Reply<Json<Box<RawValue>>> {
-    call_agent(daemon, &AgentRequest::Picture(options)).await
+async fn capture(state: &DesktopState, options: ScreenshotOptions) -> Reply<Json<Box<RawValue>>> {
+    call_agent(state, &AgentRequest::Picture(options)).await
 }
 
 #[derive(Serialize)]
@@ -223,13 +232,13 @@ struct Windows {
     count: usize,
 }
 
-async fn display_info(State(daemon): State<Arc<Daemon>>) -> Reply<Json<Displays>> {
-    let Json(display) = call_agent(&daemon, &AgentRequest::Display).await?;
+async fn display_info(State(state): State<Arc<DesktopState>>) -> Reply<Json<Displays>> {
+    let Json(display) = call_agent(&state, &AgentRequest::Display).await?;
     Ok(Json(Displays { displays: [display] }))
 }
 
-async fn windows(State(daemon): State<Arc<Daemon>>) -> Reply<Json<Windows>> {
-    let Json(windows) = call_agent(&daemon, &AgentRequest::Windows).await?;
+async fn windows(State(state): State<Arc<DesktopState>>) -> Reply<Json<Windows>> {
+    let Json(windows) = call_agent(&state, &AgentRequest::Windows).await?;
     let windows: Vec<Box<RawValue>> = serde_json::from_str(windows.get()).map_err(|error| {
         ApiError::internal(format!("invalid window list from the desktop agent: {error}"))
     })?;
@@ -237,7 +246,7 @@ async fn windows(State(daemon): State<Arc<Daemon>>) -> Reply<Json<Windows>> {
 }
 
 /// Sends a request to the agent and returns its response unchanged.
-async fn call_agent(daemon: &Daemon, request: &AgentRequest) -> Reply<Json<Box<RawValue>>> {
-    let live = daemon.desktop.require_running(daemon).await?;
-    daemon.desktop.call_agent(&live, request).await.map(Json)
+async fn call_agent(state: &DesktopState, request: &AgentRequest) -> Reply<Json<Box<RawValue>>> {
+    let live = state.desktop.require_running(&state.sandbox).await?;
+    state.desktop.call_agent(&live, request).await.map(Json)
 }

@@ -21,7 +21,7 @@ use super::{DISPLAY, Installed, NOVNC_PAGES, NOVNC_PORT, VNC_PORT, not_installed
 use crate::child::environment::{Update, Variables};
 use crate::child::launch::Launch;
 use crate::http::errors::ApiError;
-use crate::state::Daemon;
+use crate::sandbox::Sandbox;
 
 /// Time allowed for each program to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -54,7 +54,7 @@ pub struct Desktop {
 
 /// Proof that the desktop was started and not stopped since.
 pub struct RunningDesktop<'a> {
-    pub daemon: &'a Daemon,
+    pub sandbox: &'a Sandbox,
     pub environment: Arc<Variables>,
 }
 
@@ -118,40 +118,41 @@ impl Desktop {
     }
 
     /// Returns the running desktop, or an error that explains how to start it.
-    pub async fn require_running<'a>(&self, daemon: &'a Daemon) -> Result<RunningDesktop<'a>, ApiError> {
+    pub async fn require_running<'a>(&self, sandbox: &'a Sandbox) -> Result<RunningDesktop<'a>, ApiError> {
         match self.environment() {
-            Some(environment) => Ok(RunningDesktop { daemon, environment }),
+            Some(environment) => Ok(RunningDesktop { sandbox, environment }),
             None => {
-                self.installed(daemon).await?;
+                self.installed(sandbox).await?;
                 Err(ApiError::conflict("the desktop is not running; start it with POST /computeruse/start"))
             }
         }
     }
 
     /// Checks that the desktop programs are installed. This error takes precedence over others.
-    pub async fn installed(&self, daemon: &Daemon) -> Result<Installed, ApiError> {
-        let env = daemon.environment.with(&Variables::new());
-        Installed::find(daemon, &env).await.map_err(|missing| not_installed(&missing))
+    pub async fn installed(&self, sandbox: &Sandbox) -> Result<Installed, ApiError> {
+        let env = sandbox.environment.with(&Variables::new());
+        Installed::find(sandbox, &env).await.map_err(|missing| not_installed(&missing))
     }
 
     /// Starts the programs that are not running yet. If one does not become ready, the earlier ones keep
     /// running for inspection.
-    pub async fn start(&self, daemon: &Arc<Daemon>) -> Result<(), ApiError> {
-        let installed = self.installed(daemon).await?;
+    pub async fn start(self: &Arc<Self>, sandbox: &Arc<Sandbox>) -> Result<(), ApiError> {
+        let installed = self.installed(sandbox).await?;
         let _guard = self.lifecycle_lock.lock().await;
-        let runtime_dir = runtime_dir(daemon).await?;
+        let runtime_dir = runtime_dir(sandbox).await?;
         let environment = match self.environment() {
             Some(environment) => environment,
             None => {
-                let environment = Arc::new(environment(daemon, &runtime_dir));
+                let environment = Arc::new(environment(sandbox, &runtime_dir));
                 *lock(&self.environment) = Some(environment.clone());
                 environment
             }
         };
-        let live = RunningDesktop { daemon, environment };
+        let live = RunningDesktop { sandbox, environment };
         self.start_in_order(&installed, &live, &runtime_dir).await?;
-        publish(daemon, &live.environment);
-        lock(&self.watchdog).get_or_insert_with(|| tokio::spawn(watchdog(daemon.clone())).abort_handle());
+        publish(sandbox, &live.environment);
+        lock(&self.watchdog)
+            .get_or_insert_with(|| tokio::spawn(watchdog(self.clone(), sandbox.clone())).abort_handle());
         Ok(())
     }
 
@@ -168,17 +169,17 @@ impl Desktop {
         Ok(())
     }
 
-    pub async fn stop(&self, daemon: &Daemon) {
+    pub async fn stop(&self, sandbox: &Sandbox) {
         // Abort the watchdog before locking. Otherwise a restart in progress would have to finish first.
         self.abort_watchdog();
         let _guard = self.lifecycle_lock.lock().await;
         self.abort_watchdog();
         let environment = lock(&self.environment).take();
         if let Some(environment) = environment {
-            unpublish(daemon, &environment);
+            unpublish(sandbox, &environment);
         }
-        self.recordings.stop_all(daemon).await;
-        self.stop_in_order(daemon).await;
+        self.recordings.stop_all(sandbox).await;
+        self.stop_in_order(sandbox).await;
     }
 
     /// Disables restarts during daemon shutdown, which terminates the programs along with all other
@@ -194,35 +195,35 @@ impl Desktop {
         }
     }
 
-    async fn stop_in_order(&self, daemon: &Daemon) {
+    async fn stop_in_order(&self, sandbox: &Sandbox) {
         self.accessibility.stop().await;
         self.agent.stop().await;
         for program in self.programs.iter().rev() {
-            program.stop(&daemon.launcher.reaper).await;
+            program.stop(&sandbox.launcher.reaper).await;
         }
     }
 
     /// Restarts all programs, because they cannot recover from losing the display or the bus.
-    async fn restart_all(&self, daemon: &Daemon) -> Result<(), ApiError> {
-        let installed = self.installed(daemon).await?;
+    async fn restart_all(&self, sandbox: &Sandbox) -> Result<(), ApiError> {
+        let installed = self.installed(sandbox).await?;
         let _guard = self.lifecycle_lock.lock().await;
-        let live = self.require_running(daemon).await?;
-        let runtime_dir = runtime_dir(daemon).await?;
-        self.stop_in_order(daemon).await;
+        let live = self.require_running(sandbox).await?;
+        let runtime_dir = runtime_dir(sandbox).await?;
+        self.stop_in_order(sandbox).await;
         self.start_in_order(&installed, &live, &runtime_dir).await
     }
 
     /// Restarts one program, or the whole desktop if others depend on that program.
-    pub async fn restart(&self, name: &str, daemon: &Daemon) -> Result<(), ApiError> {
+    pub async fn restart(&self, name: &str, sandbox: &Sandbox) -> Result<(), ApiError> {
         let program = self.program(name)?;
-        let installed = self.installed(daemon).await?;
+        let installed = self.installed(sandbox).await?;
         if program.role == Role::Required {
-            return self.restart_all(daemon).await;
+            return self.restart_all(sandbox).await;
         }
         let _guard = self.lifecycle_lock.lock().await;
-        let live = self.require_running(daemon).await?;
-        let runtime_dir = runtime_dir(daemon).await?;
-        program.stop(&daemon.launcher.reaper).await;
+        let live = self.require_running(sandbox).await?;
+        let runtime_dir = runtime_dir(sandbox).await?;
+        program.stop(&sandbox.launcher.reaper).await;
         self.start_one(program, &installed, &live, &runtime_dir).await
     }
 
@@ -238,7 +239,7 @@ impl Desktop {
         let ready = async {
             loop {
                 let launch = launch(program.name, installed, live, runtime_dir);
-                program.ensure_running(&live.daemon.launcher, launch);
+                program.ensure_running(&live.sandbox.launcher, launch);
                 if program.pid().is_some() && self.is_ready(program.name, live, runtime_dir).await {
                     return;
                 }
@@ -271,7 +272,7 @@ impl Desktop {
             _ => {
                 let socket = runtime_dir.join("bus");
                 let connect = move || std::os::unix::net::UnixStream::connect(socket).is_ok();
-                live.daemon.workers.run(connect).await
+                live.sandbox.workers.run(connect).await
             }
         }
     }
@@ -283,7 +284,7 @@ impl Desktop {
     ) -> Result<Box<RawValue>, ApiError> {
         let launch = || live.launch("/proc/self/exe".into(), &["desktop-agent"]);
         let payload = serde_json::to_value(request).expect("the request is serializable");
-        let response = self.agent.call(&live.daemon.launcher, launch, &payload, AGENT_TIMEOUT).await;
+        let response = self.agent.call(&live.sandbox.launcher, launch, &payload, AGENT_TIMEOUT).await;
         response.map_err(|error| match error {
             HelperError::Refused(message) | HelperError::Unknown(message) => ApiError::bad_request(message),
             HelperError::Unavailable(message) => {
@@ -298,8 +299,7 @@ impl Desktop {
 }
 
 /// Restarts the desktop when a required program exits. Runs until the desktop is stopped.
-async fn watchdog(daemon: Arc<Daemon>) {
-    let desktop = &daemon.desktop;
+async fn watchdog(desktop: Arc<Desktop>, sandbox: Arc<Sandbox>) {
     let required = || desktop.programs.iter().filter(|program| program.role == Role::Required);
     loop {
         let exits = required().map(|program| Box::pin(program.exited()));
@@ -310,7 +310,7 @@ async fn watchdog(daemon: Arc<Daemon>) {
             continue;
         }
         tracing::warn!("a required desktop process exited; restarting the desktop");
-        if let Err(error) = desktop.restart_all(&daemon).await {
+        if let Err(error) = desktop.restart_all(&sandbox).await {
             tracing::warn!(%error, "cannot restart the desktop");
         }
         tokio::time::sleep(RESTART_DELAY).await;
@@ -328,7 +328,7 @@ impl RunningDesktop<'_> {
             arg0: None,
             args: args.iter().map(|arg| (*arg).to_owned()).collect(),
             env: (*self.environment).clone(),
-            cwd: self.daemon.resolve(""),
+            cwd: self.sandbox.resolve(""),
         }
     }
 }
@@ -369,7 +369,7 @@ fn launch(name: &str, installed: &Installed, live: &RunningDesktop<'_>, runtime_
 }
 
 /// Builds the environment of the desktop programs.
-fn environment(daemon: &Daemon, runtime_dir: &Path) -> Variables {
+fn environment(sandbox: &Sandbox, runtime_dir: &Path) -> Variables {
     let bus = format!("unix:path={}/bus", runtime_dir.display());
     let overrides = [
         ("DISPLAY", DISPLAY.to_owned()),
@@ -382,7 +382,7 @@ fn environment(daemon: &Daemon, runtime_dir: &Path) -> Variables {
         ("QT_ACCESSIBILITY", "1".into()),
         ("QT_LINUX_ACCESSIBILITY_ALWAYS_ON", "1".into()),
     ];
-    let mut environment = daemon
+    let mut environment = sandbox
         .environment
         .with(&overrides.map(|(name, value)| (name.to_owned(), value)).into_iter().collect());
     for inherited in ["WAYLAND_DISPLAY", "XAUTHORITY", "SESSION_MANAGER", "NO_AT_BRIDGE"] {
@@ -392,18 +392,18 @@ fn environment(daemon: &Daemon, runtime_dir: &Path) -> Variables {
 }
 
 /// Adds the desktop's variables to the sandbox environment, unless the user has set them.
-fn publish(daemon: &Daemon, environment: &Variables) {
-    let present = daemon.environment.with(&Variables::new());
+fn publish(sandbox: &Sandbox, environment: &Variables) {
+    let present = sandbox.environment.with(&Variables::new());
     let set = PUBLISHED.into_iter().filter(|name| !present.contains_key(*name));
     let set = set.filter_map(|name| Some((name.to_owned(), environment.get(name)?.clone()))).collect();
-    daemon.environment.update(Update { set, unset: Vec::new(), unset_value_prefix: None });
+    sandbox.environment.update(Update { set, unset: Vec::new(), unset_value_prefix: None });
 }
 
-fn unpublish(daemon: &Daemon, environment: &Variables) {
-    let present = daemon.environment.with(&Variables::new());
+fn unpublish(sandbox: &Sandbox, environment: &Variables) {
+    let present = sandbox.environment.with(&Variables::new());
     let is_unchanged = |name: &&str| present.get(*name) == environment.get(*name);
     let unset = PUBLISHED.into_iter().filter(is_unchanged).map(str::to_owned).collect();
-    daemon.environment.update(Update { set: Variables::new(), unset, unset_value_prefix: None });
+    sandbox.environment.update(Update { set: Variables::new(), unset, unset_value_prefix: None });
 }
 
 /// Returns the screen size in pixels for the next desktop start.
@@ -417,9 +417,9 @@ pub fn size(environment: &Variables) -> (u32, u32) {
 }
 
 /// Creates the user's private runtime directory for sockets, and verifies its owner and mode.
-async fn runtime_dir(daemon: &Daemon) -> Result<PathBuf, ApiError> {
+async fn runtime_dir(sandbox: &Sandbox) -> Result<PathBuf, ApiError> {
     use std::os::unix::fs::{DirBuilderExt, MetadataExt};
-    let uid = daemon.launcher.account().uid;
+    let uid = sandbox.launcher.account().uid;
     let dir = std::env::temp_dir().join(format!("atoll-desktop-{uid}"));
     let created = dir.clone();
     let create = move || {
@@ -434,7 +434,7 @@ async fn runtime_dir(daemon: &Daemon) -> Result<PathBuf, ApiError> {
         }
         settings::write(&created.join(settings::CONFIG_DIR))
     };
-    let created = daemon.workers.run(create).await;
+    let created = sandbox.workers.run(create).await;
     created.map_err(|error| ApiError::unavailable(format!("cannot create {}: {error}", dir.display())))?;
     Ok(dir)
 }

@@ -7,11 +7,11 @@ use axum::Json;
 use axum::extract::State;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tokio::sync::watch;
 
 use super::disabled::{NOT_ENABLED, is_engine_installed};
 use crate::http::errors::Params;
-use crate::state::Daemon;
-use crate::sys::path_lookup::first_in_path;
+use crate::sandbox::Sandbox;
 
 const WAIT_MAX: Duration = Duration::from_secs(1);
 const EXITED: &str = "dockerd exited; see /var/log/dockerd.log. The next docker command restarts it";
@@ -25,6 +25,12 @@ pub enum EngineState {
     Exited,
 }
 
+/// The state of the status route.
+pub struct DockerState {
+    pub sandbox: Arc<Sandbox>,
+    pub engine: watch::Receiver<EngineState>,
+}
+
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Query {
@@ -33,21 +39,21 @@ pub struct Query {
     wait_ms: u64,
 }
 
-pub async fn show(State(daemon): State<Arc<Daemon>>, Params(query): Params<Query>) -> Json<Value> {
-    let mut states = daemon.docker.subscribe();
+pub async fn show(State(state): State<Arc<DockerState>>, Params(query): Params<Query>) -> Json<Value> {
+    let mut states = state.engine.clone();
     let wait = Duration::from_millis(query.wait_ms).min(WAIT_MAX);
     let _ = tokio::time::timeout(wait, states.wait_for(|state| *state != EngineState::Starting)).await;
-    let state = *states.borrow();
-    Json(match state {
+    let engine = *states.borrow();
+    Json(match engine {
         EngineState::Ready => json!({ "owner": "daemon", "state": "ready" }),
-        _ if !has_engine(&daemon).await => json!({ "owner": "none", "state": "not_present" }),
+        _ if !has_engine(&state).await => json!({ "owner": "none", "state": "not_present" }),
         EngineState::Starting => json!({ "owner": "daemon", "state": "starting" }),
         EngineState::Exited => json!({ "owner": "daemon", "state": "failed", "reason": EXITED }),
         EngineState::Disabled => json!({ "owner": "none", "state": "unmanaged", "reason": NOT_ENABLED }),
     })
 }
 
-async fn has_engine(daemon: &Daemon) -> bool {
-    let env = daemon.environment.with(&Default::default());
-    is_engine_installed() || first_in_path(daemon, &env, &["dockerd"]).await.is_some()
+async fn has_engine(state: &DockerState) -> bool {
+    let env = state.sandbox.environment.with(&Default::default());
+    is_engine_installed() || state.sandbox.first_in_path(&env, &["dockerd"]).await.is_some()
 }

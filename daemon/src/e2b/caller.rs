@@ -14,12 +14,11 @@ use axum::http::{HeaderMap, header};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use parking_lot::Mutex;
 
-use super::Reply;
 use super::sudo::may_act_as_root;
+use super::{E2bState, Reply};
 use crate::child::environment::{Variables, account_variables};
 use crate::files::parse_path;
 use crate::http::errors::ApiError;
-use crate::state::Daemon;
 use crate::sys::accounts::Account;
 use crate::sys::workers::{Permissions, Workers};
 
@@ -27,16 +26,16 @@ use crate::sys::workers::{Permissions, Workers};
 const CACHED_USERS_MAX: usize = 4;
 
 pub struct Caller {
-    pub daemon: Arc<Daemon>,
+    pub state: Arc<E2bState>,
     pub account: Account,
 }
 
-impl FromRequestParts<Arc<Daemon>> for Caller {
+impl FromRequestParts<Arc<E2bState>> for Caller {
     type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, daemon: &Arc<Daemon>) -> Reply<Caller> {
+    async fn from_request_parts(parts: &mut Parts, state: &Arc<E2bState>) -> Reply<Caller> {
         let name = basic_user(&parts.headers)?;
-        Caller::new(daemon.clone(), &name).await
+        Caller::new(state.clone(), &name).await
     }
 }
 
@@ -52,12 +51,16 @@ fn basic_user(headers: &HeaderMap) -> Reply<String> {
 
 impl Caller {
     /// An empty name selects the sandbox's user.
-    pub async fn new(daemon: Arc<Daemon>, name: &str) -> Reply<Caller> {
-        let default = daemon.launcher.account();
+    pub async fn new(state: Arc<E2bState>, name: &str) -> Reply<Caller> {
+        let default = state.sandbox.launcher.account();
         let account = if name.is_empty() || name == default.name {
             default.clone()
-        } else if may_act_as_root(&daemon).await {
-            daemon.accounts().resolve(name).map_err(|error| ApiError::unauthorized(error.to_string()))?
+        } else if may_act_as_root(&state).await {
+            state
+                .sandbox
+                .accounts()
+                .resolve(name)
+                .map_err(|error| ApiError::unauthorized(error.to_string()))?
         } else {
             return Err(ApiError::forbidden(format!(
                 "cannot act as {name:?}, because the sandbox's user has no passwordless sudo; omit the user, or use a template with sudo"
@@ -67,41 +70,43 @@ impl Caller {
         if account.uid == u32::MAX || account.gid == u32::MAX {
             return Err(ApiError::unauthorized(format!("{name:?} is not a valid user")));
         }
-        Ok(Caller { daemon, account })
+        Ok(Caller { state, account })
     }
 
     fn is_default_user(&self) -> bool {
-        self.account.uid == self.daemon.launcher.account().uid
+        self.account.uid == self.state.sandbox.launcher.account().uid
     }
 
     /// Resolves `~` and relative paths against the user's home. An empty path means the image's working
     /// directory, or the user's home if the image has none of its own.
     pub fn resolve(&self, path: &str) -> Reply<PathBuf> {
-        let Caller { daemon, account } = self;
+        let Caller { state, account } = self;
         let resolved = match path {
-            "" if daemon.work_dir != daemon.launcher.account().home => daemon.work_dir.clone(),
+            "" if state.sandbox.work_dir != state.sandbox.launcher.account().home => {
+                state.sandbox.work_dir.clone()
+            }
             "" | "~" => account.home.clone(),
             _ => account.home.join(path.strip_prefix("~/").map_or(path, |rest| rest.trim_start_matches('/'))),
         };
-        Ok(parse_path(daemon, &resolved.to_string_lossy())?.components().collect())
+        Ok(parse_path(&state.sandbox, &resolved.to_string_lossy())?.components().collect())
     }
 
     /// Returns the environment of a new process, in which `overrides` take precedence.
     pub fn environment(&self, overrides: Variables) -> Variables {
         let mut variables = Variables::new();
         if !self.is_default_user() {
-            let shell = self.account.shell.as_deref().unwrap_or(self.daemon.shells.login());
+            let shell = self.account.shell.as_deref().unwrap_or(self.state.sandbox.shells.login());
             variables = account_variables(&self.account, &shell.to_string_lossy());
         }
         variables.extend(overrides);
-        self.daemon.environment.with(&variables)
+        self.state.sandbox.environment.with(&variables)
     }
 
     pub async fn workers(&self) -> Reply<Workers> {
-        if !may_act_as_root(&self.daemon).await {
-            return Ok(self.daemon.workers.clone());
+        if !may_act_as_root(&self.state).await {
+            return Ok(self.state.sandbox.workers.clone());
         }
-        let workers = self.daemon.e2b.workers.get(&self.account);
+        let workers = self.state.e2b.workers.get(&self.account);
         workers.map_err(|error| ApiError::internal(format!("could not start file workers: {error}")))
     }
 

@@ -12,18 +12,17 @@ use serde_json::{Value, json};
 
 use super::caller::Caller;
 use super::entry::Entry;
-use super::{Reply, watch};
+use super::{E2bState, Reply, watch};
 use crate::files::is_root;
 use crate::files::tree::{self, Recursive};
 use crate::files::walk::{WalkControl, WalkOutcome, walk};
 use crate::http::errors::{ApiError, JsonBody};
-use crate::state::Daemon;
 use crate::sys::accounts::Accounts;
 
 /// A longer listing fails, because the response cannot be marked as truncated.
 const ENTRIES_MAX: usize = 100_000;
 
-pub fn router() -> Router<Arc<Daemon>> {
+pub fn router() -> Router<Arc<E2bState>> {
     Router::new()
         .route("/Stat", post(stat))
         .route("/ListDir", post(list_dir))
@@ -56,7 +55,7 @@ struct Listing {
 }
 
 async fn entry_response(caller: &Caller, path: &str) -> Reply<Json<Value>> {
-    let accounts = caller.daemon.accounts();
+    let accounts = caller.state.sandbox.accounts();
     let entry = caller.with_path(path, move |path| match Entry::read(path, &accounts) {
         Err(error) if error.kind() == ErrorKind::NotADirectory => Err(ErrorKind::NotFound.into()),
         entry => entry,
@@ -70,7 +69,7 @@ async fn stat(caller: Caller, JsonBody(request): JsonBody<PathRequest>) -> Reply
 }
 
 async fn list_dir(caller: Caller, JsonBody(request): JsonBody<PathRequest>) -> Reply<Json<Listing>> {
-    let (accounts, depth) = (caller.daemon.accounts(), request.depth.max(1));
+    let (accounts, depth) = (caller.state.sandbox.accounts(), request.depth.max(1));
     let entries = caller.with_path(&request.path, move |dir| list(dir, depth, &accounts)).await?;
     Ok(Json(Listing { entries }))
 }

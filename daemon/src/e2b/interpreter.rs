@@ -13,16 +13,15 @@ use axum::{Json, Router};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::Reply;
 use super::caller::Caller;
+use super::{E2bState, Reply};
 use crate::exec::interpreter::RunRequest;
 use crate::exec::request_env::checked_envs;
 use crate::http::errors::{ApiError, JsonBody};
-use crate::state::Daemon;
 pub use contexts::Contexts;
 use contexts::Kernel;
 
-pub fn router() -> Router<Arc<Daemon>> {
+pub fn router() -> Router<Arc<E2bState>> {
     Router::new()
         .route("/health", get(async || Json("OK")))
         .route("/execute", post(execute))
@@ -46,44 +45,44 @@ struct CreateRequest {
 }
 
 async fn execute(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<E2bState>>,
     JsonBody(request): JsonBody<ExecuteRequest>,
 ) -> Reply<Response> {
-    let contexts = &daemon.e2b.contexts;
+    let contexts = &state.e2b.contexts;
     let id = match (&request.context_id, &request.language) {
         (Some(_), Some(_)) => {
             return Err(ApiError::bad_request("set either context_id or language, not both"));
         }
         (Some(id), None) => id.as_str(),
-        (None, language) => contexts.ensure_default(&daemon, Kernel::parse(language.as_deref())?),
+        (None, language) => contexts.ensure_default(&state.sandbox, Kernel::parse(language.as_deref())?),
     };
     let envs = checked_envs(request.env_vars)?;
     let run = RunRequest { code: request.code, envs, cwd: None, timeout: None, report_results: true };
-    let (execution_count, events) = contexts.submit(&daemon, id, run)?;
-    Ok(lines::respond(execution_count, events, daemon.waiters.add()))
+    let (execution_count, events) = contexts.submit(&state.sandbox, id, run)?;
+    Ok(lines::respond(execution_count, events, state.waiters.add()))
 }
 
 async fn create(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<E2bState>>,
     JsonBody(request): JsonBody<CreateRequest>,
 ) -> Reply<Json<Value>> {
     let kernel = Kernel::parse(request.language.as_deref())?;
-    let cwd = Caller::new(daemon.clone(), "").await?.resolve(&request.cwd.unwrap_or_default())?;
-    daemon.e2b.contexts.create(&daemon, kernel, cwd).await.map(Json)
+    let cwd = Caller::new(state.clone(), "").await?.resolve(&request.cwd.unwrap_or_default())?;
+    state.e2b.contexts.create(&state.sandbox, kernel, cwd).await.map(Json)
 }
 
-async fn list(State(daemon): State<Arc<Daemon>>) -> Json<Vec<Value>> {
+async fn list(State(state): State<Arc<E2bState>>) -> Json<Vec<Value>> {
     // E2B starts these two with the sandbox. Here they have no process until their first run.
     for kernel in [Kernel::PYTHON, Kernel::JAVASCRIPT] {
-        daemon.e2b.contexts.ensure_default(&daemon, kernel);
+        state.e2b.contexts.ensure_default(&state.sandbox, kernel);
     }
-    Json(daemon.e2b.contexts.list())
+    Json(state.e2b.contexts.list())
 }
 
-async fn restart(State(daemon): State<Arc<Daemon>>, Path(id): Path<String>) -> Reply<()> {
-    daemon.e2b.contexts.restart(&id).await
+async fn restart(State(state): State<Arc<E2bState>>, Path(id): Path<String>) -> Reply<()> {
+    state.e2b.contexts.restart(&id).await
 }
 
-async fn remove(State(daemon): State<Arc<Daemon>>, Path(id): Path<String>) -> Reply<()> {
-    daemon.e2b.contexts.remove(&id).await
+async fn remove(State(state): State<Arc<E2bState>>, Path(id): Path<String>) -> Reply<()> {
+    state.e2b.contexts.remove(&id).await
 }

@@ -6,10 +6,10 @@ use rustix::process::Signal;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
+use super::E2bState;
 use crate::child::environment::Variables;
 use crate::child::launch::{Input, Launch, Output};
 use crate::child::reaper::Exit;
-use crate::state::Daemon;
 use crate::sys::accounts::Account;
 
 /// Relative to the parent of `/etc`. `PATH` is not searched, because the user may control its directories.
@@ -30,38 +30,38 @@ struct Probe {
     is_allowed: bool,
 }
 
-pub async fn may_act_as_root(daemon: &Daemon) -> bool {
-    let account = daemon.launcher.account();
+pub async fn may_act_as_root(state: &E2bState) -> bool {
+    let account = state.sandbox.launcher.account();
     if account.uid == 0 {
         return true;
     }
     if rustix::thread::no_new_privs() != Ok(false) {
         return false;
     }
-    let mut cached = daemon.e2b.sudo.0.lock().await;
+    let mut cached = state.e2b.sudo.0.lock().await;
     if let Some(probe) = &*cached
         && probe.account == *account
         && probe.finished.elapsed() < CACHE_TTL
     {
         return probe.is_allowed;
     }
-    let is_allowed = can_start_root_shell(daemon).await;
+    let is_allowed = can_start_root_shell(state).await;
     *cached = Some(Probe { account: account.clone(), finished: Instant::now(), is_allowed });
     is_allowed
 }
 
-async fn can_start_root_shell(daemon: &Daemon) -> bool {
+async fn can_start_root_shell(state: &E2bState) -> bool {
     let launch = Launch {
-        program: daemon.etc_dir().with_file_name(SUDO_PATH),
+        program: state.sandbox.etc_dir().with_file_name(SUDO_PATH),
         arg0: None,
         args: PROBE_ARGS.map(String::from).into(),
         env: Variables::new(),
         cwd: "/".into(),
     };
-    let Ok(mut running) = daemon.launcher.start(launch, Input::Empty, Output::StdoutOnly) else {
+    let Ok(mut running) = state.sandbox.launcher.start(launch, Input::Empty, Output::StdoutOnly) else {
         return false;
     };
     let exit = timeout(PROBE_TIMEOUT, running.exit.exited()).await;
-    daemon.launcher.reaper.signal_group(running.pid, Signal::KILL);
+    state.sandbox.launcher.reaper.signal_group(running.pid, Signal::KILL);
     exit == Ok(Exit::Code(0))
 }

@@ -13,11 +13,10 @@ use flate2::write::MultiGzDecoder;
 use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use serde::Deserialize;
 
-use super::Reply;
 use super::caller::Caller;
+use super::{E2bState, Reply};
 use crate::files::routes::{self, BULK_FILES_MAX, Uploaded, malformed_multipart};
 use crate::http::errors::{ApiError, Params};
-use crate::state::Daemon;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -26,17 +25,17 @@ pub struct Query {
     username: String,
 }
 
-pub async fn download(State(daemon): State<Arc<Daemon>>, Params(query): Params<Query>) -> Reply<Response> {
-    let caller = Caller::new(daemon, &query.username).await?;
+pub async fn download(State(state): State<Arc<E2bState>>, Params(query): Params<Query>) -> Reply<Response> {
+    let caller = Caller::new(state, &query.username).await?;
     routes::send(&caller.workers().await?, caller.resolve(&query.path)?).await
 }
 
 pub async fn upload(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<E2bState>>,
     Params(query): Params<Query>,
     request: Request,
 ) -> Reply<Json<Vec<Uploaded>>> {
-    let caller = Caller::new(daemon, &query.username).await?;
+    let caller = Caller::new(state, &query.username).await?;
     if request.headers().keys().any(|name| name.as_str().starts_with("x-metadata-")) {
         return Err(ApiError::unsupported("Atoll does not support file metadata; write the file without it"));
     }

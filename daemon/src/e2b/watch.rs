@@ -15,14 +15,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot};
 
-use super::Reply;
 use super::caller::Caller;
 use super::connect::{Messages, StreamOptions, message};
 use super::entry::Entry;
+use super::{E2bState, Reply};
 use crate::files::staged::is_temporary;
 use crate::files::watch::{Change, Watcher};
 use crate::http::errors::{ApiError, JsonBody};
-use crate::state::Daemon;
 
 const POLLED_WATCHERS_MAX: usize = 64;
 /// A polled watcher stops reading at this many undelivered events. Further events wait in the kernel's queue.
@@ -90,7 +89,7 @@ impl EventSource {
             return Ok(Some(events));
         }
         let (root, accounts, workers) =
-            (self.root.clone(), self.caller.daemon.accounts(), self.caller.workers().await?);
+            (self.root.clone(), self.caller.state.sandbox.accounts(), self.caller.workers().await?);
         let described = workers.run(move || {
             for event in &mut events {
                 event.entry = Entry::read(&root.join(&event.name), &accounts).ok();
@@ -183,9 +182,9 @@ async fn serve_polls(mut source: EventSource, mut polls: mpsc::Receiver<Poll>) {
 }
 
 pub async fn create(caller: Caller, JsonBody(request): JsonBody<WatchRequest>) -> Reply<Json<WatcherRef>> {
-    let daemon = caller.daemon.clone();
+    let state = caller.state.clone();
     let source = EventSource::start(caller, request).await?;
-    let mut watchers = daemon.e2b.watchers.lock();
+    let mut watchers = state.e2b.watchers.lock();
     if watchers.len() >= POLLED_WATCHERS_MAX {
         return Err(ApiError::too_many(format!(
             "a sandbox can have at most {POLLED_WATCHERS_MAX} watchers; stop one first"
@@ -199,10 +198,10 @@ pub async fn create(caller: Caller, JsonBody(request): JsonBody<WatchRequest>) -
 }
 
 pub async fn poll(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<E2bState>>,
     JsonBody(request): JsonBody<WatcherRef>,
 ) -> Reply<Json<Value>> {
-    let handle = daemon.e2b.watchers.lock().get(&request.watcher_id).cloned().ok_or_else(unknown_watcher)?;
+    let handle = state.e2b.watchers.lock().get(&request.watcher_id).cloned().ok_or_else(unknown_watcher)?;
     let (reply, events) = oneshot::channel();
     handle.send(reply).await.map_err(|_| unknown_watcher())?;
     let events = events.await.map_err(|_| unknown_watcher())??;
@@ -210,10 +209,10 @@ pub async fn poll(
 }
 
 pub async fn remove(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<E2bState>>,
     JsonBody(request): JsonBody<WatcherRef>,
 ) -> Reply<Json<Value>> {
-    daemon.e2b.watchers.lock().remove(&request.watcher_id).ok_or_else(unknown_watcher)?;
+    state.e2b.watchers.lock().remove(&request.watcher_id).ok_or_else(unknown_watcher)?;
     Ok(Json(json!({})))
 }
 

@@ -35,7 +35,9 @@ use time::OffsetDateTime;
 use tokio::sync::{mpsc, watch};
 
 use crate::child::environment::Variables;
-use crate::state::Daemon;
+use crate::http::waiters::Waiters;
+use crate::http::websocket::SocketLimiter;
+use crate::sandbox::Sandbox;
 pub use driver::Driver;
 pub use frames::Frame;
 use process::{Process, RunOutcome, StartError};
@@ -120,6 +122,14 @@ pub enum InterpreterError {
     Start(#[from] StartError),
 }
 
+/// The state of the `/process/interpreter…` and `/v2/sessions…` routes.
+pub struct InterpreterState {
+    pub sandbox: Arc<Sandbox>,
+    pub interpreters: Arc<Interpreters>,
+    pub sockets: Arc<SocketLimiter>,
+    pub waiters: Arc<Waiters>,
+}
+
 #[derive(Default)]
 pub struct Interpreters {
     contexts: Mutex<BTreeMap<String, Arc<Context>>>,
@@ -151,8 +161,8 @@ pub struct RunRequest {
 /// A queued or executing run.
 pub struct Run {
     pub params: RunRequest,
-    /// The daemon state at submission. A restarted interpreter uses its user and environment.
-    pub daemon: Arc<Daemon>,
+    /// The sandbox at submission. A restarted interpreter uses its user and environment.
+    pub sandbox: Arc<Sandbox>,
     frames: mpsc::Sender<RunEvent>,
 }
 
@@ -177,7 +187,7 @@ impl Interpreters {
     /// now.
     pub async fn create(
         &self,
-        daemon: &Daemon,
+        sandbox: &Sandbox,
         language: Language,
         id: Option<String>,
         cwd: PathBuf,
@@ -190,7 +200,7 @@ impl Interpreters {
         if self.list().len() >= CONTEXTS_MAX {
             return Err(InterpreterError::TooMany);
         }
-        let process = Process::start(daemon, language.into(), &cwd).await?;
+        let process = Process::start(sandbox, language.into(), &cwd).await?;
         let mut contexts = self.lock();
         // Check again, because other contexts may have been created meanwhile. Dropping the process kills it.
         if contexts.keys().filter(|id| !is_default(id)).count() >= CONTEXTS_MAX {
@@ -231,7 +241,7 @@ impl Interpreters {
     /// default context if there is no `id`.
     pub fn submit(
         &self,
-        daemon: &Arc<Daemon>,
+        sandbox: &Arc<Sandbox>,
         language: Language,
         id: Option<&str>,
         params: RunRequest,
@@ -244,14 +254,14 @@ impl Interpreters {
                 None => {
                     let language = Language::from_default_context(id)
                         .ok_or_else(|| InterpreterError::Unknown(id.to_owned()))?;
-                    let cwd = daemon.resolve("");
+                    let cwd = sandbox.resolve("");
                     let context = Context::lazy(id.to_owned(), language.into(), cwd);
                     contexts.insert(id.to_owned(), context.clone());
                     context
                 }
             }
         };
-        context.submit(daemon, params)
+        context.submit(sandbox, params)
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Context>>> {
@@ -267,12 +277,12 @@ impl Context {
 
     /// Creates a context and starts its process.
     pub async fn start(
-        daemon: &Daemon,
+        sandbox: &Sandbox,
         id: String,
         driver: Driver,
         cwd: PathBuf,
     ) -> Result<Arc<Context>, InterpreterError> {
-        let process = Process::start(daemon, driver, &cwd).await?;
+        let process = Process::start(sandbox, driver, &cwd).await?;
         Ok(Context::spawn(id, driver, cwd, Variables::new(), Some(process)))
     }
 
@@ -303,14 +313,14 @@ impl Context {
     /// Queues a run and returns its events. Dropping the receiver cancels the run.
     pub fn submit(
         &self,
-        daemon: &Arc<Daemon>,
+        sandbox: &Arc<Sandbox>,
         mut params: RunRequest,
     ) -> Result<mpsc::Receiver<RunEvent>, InterpreterError> {
         for (name, value) in &self.envs {
             params.envs.entry(name.clone()).or_insert_with(|| value.clone());
         }
         let (frames, events) = mpsc::channel(FRAMES_MAX);
-        let run = Run { params, daemon: daemon.clone(), frames };
+        let run = Run { params, sandbox: sandbox.clone(), frames };
         self.queue.try_send(run).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => InterpreterError::QueueFull,
             mpsc::error::TrySendError::Closed(_) => InterpreterError::Unknown(self.id.clone()),
@@ -372,7 +382,7 @@ async fn execute_run(
 ) -> RunEnd {
     let mut running = match process.take() {
         Some(running) => running,
-        None => match Process::start(&run.daemon, *driver, cwd).await {
+        None => match Process::start(&run.sandbox, *driver, cwd).await {
             Ok(started) => started,
             Err(error) => return RunEnd::Died(error.to_string()),
         },

@@ -29,9 +29,14 @@ use tokio::sync::watch;
 use log::LogBudget;
 pub use log::{Channel, CursorError, Encoding, Log};
 
+use super::interpreter::Interpreters;
+use super::login_shell::LoginShells;
+use super::session::Sessions;
 use crate::child::launch::Launcher;
 use crate::child::reaper::Exit;
 use crate::child::tty::Master;
+use crate::http::websocket::SocketLimiter;
+use crate::sandbox::Sandbox;
 use crate::utf8::floor_char_boundary;
 
 /// Maximum number of running and retained jobs. The oldest finished job is evicted first.
@@ -227,6 +232,16 @@ impl Job {
         self.spec.keep_logs != KeepLogs::UntilCleanup
             && ended_at.is_some_and(|at| at.elapsed() > FINISHED_JOB_TTL)
     }
+}
+
+/// The state of the `/v2/processes…` routes.
+pub struct JobState {
+    pub sandbox: Arc<Sandbox>,
+    pub jobs: Arc<Jobs>,
+    pub sessions: Arc<Sessions>,
+    pub interpreters: Arc<Interpreters>,
+    pub login_shells: LoginShells,
+    pub sockets: Arc<SocketLimiter>,
 }
 
 #[derive(Default)]

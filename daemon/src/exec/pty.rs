@@ -24,11 +24,14 @@ use rustix::process::{Pid, Signal};
 use time::OffsetDateTime;
 use tokio::sync::{mpsc, watch};
 
+use super::login_shell::LoginShells;
 use crate::child::environment::Variables;
 use crate::child::launch::{Launch, Launcher};
 use crate::child::output::terminal::PtyReader;
 use crate::child::reaper::{Exit, ExitWatch};
 use crate::child::tty::{self, Master, Size};
+use crate::http::websocket::SocketLimiter;
+use crate::sandbox::Sandbox;
 
 const TERMINALS_MAX: usize = 128;
 const ID_BYTES_MAX: usize = 256;
@@ -82,6 +85,14 @@ impl From<Exit> for PtyExit {
         };
         PtyExit { code, reason }
     }
+}
+
+/// The state of the `/process/pty…` routes and of the web terminal.
+pub struct PtyState {
+    pub sandbox: Arc<Sandbox>,
+    pub terminals: Arc<Terminals>,
+    pub login_shells: LoginShells,
+    pub sockets: Arc<SocketLimiter>,
 }
 
 #[derive(Default)]

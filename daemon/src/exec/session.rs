@@ -33,6 +33,9 @@ use tokio::task::AbortHandle;
 use crate::child::command_line;
 use crate::child::launch::{Input, Launch, Launcher, Output};
 use crate::child::reaper::{Exit, ExitWatch};
+use crate::http::waiters::Waiters;
+use crate::http::websocket::SocketLimiter;
+use crate::sandbox::Sandbox;
 use crate::state_dir::StateDir;
 use crate::sys::workers::Workers;
 pub use command::Command;
@@ -72,6 +75,14 @@ pub enum SessionError {
     /// A sandbox problem, such as a missing shell.
     #[error("{0}")]
     Io(#[from] io::Error),
+}
+
+/// The state of the `/process/session…` routes.
+pub struct SessionState {
+    pub sandbox: Arc<Sandbox>,
+    pub sessions: Arc<Sessions>,
+    pub sockets: Arc<SocketLimiter>,
+    pub waiters: Arc<Waiters>,
 }
 
 pub struct Sessions {
@@ -135,16 +146,23 @@ impl Sessions {
     }
 
     /// Runs the image's entrypoint without a shell, as the only command of a reserved session.
-    pub fn start_entrypoint(
-        &self,
-        launcher: &Launcher,
-        launch: Launch,
-        text: String,
-        workers: &Workers,
-    ) -> io::Result<()> {
+    pub fn start_entrypoint(&self, sandbox: &Sandbox, argv: &[String]) -> io::Result<()> {
+        let Some((program, args)) = argv.split_first() else { return Ok(()) };
+        let launch = Launch {
+            program: program.into(),
+            arg0: None,
+            args: args.to_vec(),
+            env: sandbox.environment.with(&Default::default()),
+            cwd: sandbox.resolve(""),
+        };
         let session = self.lock()[ENTRYPOINT].clone();
-        let command = Arc::new(Command::running(ENTRYPOINT_COMMAND.into(), text, &self.state_dir, workers)?);
-        let running = launcher.start(launch, Input::Empty, Output::Split)?;
+        let command = Arc::new(Command::running(
+            ENTRYPOINT_COMMAND.into(),
+            argv.join(" "),
+            &self.state_dir,
+            &sandbox.workers,
+        )?);
+        let running = sandbox.launcher.start(launch, Input::Empty, Output::Split)?;
         session.commands.lock().push(command.clone());
         // The task exits with the program.
         tokio::spawn(shell::watch_program(running, command));

@@ -26,7 +26,7 @@ use super::upload::Upload;
 use super::walk::WalkOutcome;
 use super::{PATH_BYTES_MAX, base_name, edit, is_root, listing, parse_mode, parse_path, parse_tail, search};
 use crate::http::errors::{ApiError, JsonBody, Params, Verbatim, drain};
-use crate::state::Daemon;
+use crate::sandbox::Sandbox;
 use crate::sys::workers::Workers;
 
 /// Maximum number of files per bulk request.
@@ -50,7 +50,7 @@ pub struct ListQuery {
 }
 
 pub async fn list(
-    State(daemon): State<Arc<Daemon>>,
+    State(sandbox): State<Arc<Sandbox>>,
     Params(query): Params<ListQuery>,
 ) -> Reply<Json<Vec<FileInfo>>> {
     let depth = match query.depth {
@@ -60,12 +60,12 @@ pub async fn list(
     };
     // Default to the working directory.
     let path = query.path.filter(|path| !path.is_empty()).unwrap_or_else(|| ".".into());
-    list_dir(&daemon, parse_path(&daemon, &path)?, depth).await.map(Json)
+    list_dir(&sandbox, parse_path(&sandbox, &path)?, depth).await.map(Json)
 }
 
 /// Lists a directory with the full path of each entry, for API v2.
 pub async fn list_with_paths(
-    state: State<Arc<Daemon>>,
+    state: State<Arc<Sandbox>>,
     Params(query): Params<ListQuery>,
 ) -> Reply<Json<Vec<FileInfo>>> {
     let dir = state.resolve(query.path.as_deref().unwrap_or_default());
@@ -77,7 +77,7 @@ pub async fn list_with_paths(
 }
 
 pub async fn info_with_path(
-    state: State<Arc<Daemon>>,
+    state: State<Arc<Sandbox>>,
     Params(query): Params<PathQuery>,
 ) -> Reply<Json<FileInfo>> {
     let path = state.resolve(&query.path).to_string_lossy().into_owned();
@@ -86,20 +86,21 @@ pub async fn info_with_path(
     Ok(Json(file))
 }
 
-async fn list_dir(daemon: &Daemon, dir: PathBuf, depth: usize) -> Reply<Vec<FileInfo>> {
-    let accounts = daemon.accounts();
-    run_file_op(daemon, dir, move |dir| listing::list(dir, depth, &accounts)).await
+async fn list_dir(sandbox: &Sandbox, dir: PathBuf, depth: usize) -> Reply<Vec<FileInfo>> {
+    let accounts = sandbox.accounts();
+    run_file_op(sandbox, dir, move |dir| listing::list(dir, depth, &accounts)).await
 }
 
 pub async fn info(
-    State(daemon): State<Arc<Daemon>>,
+    State(sandbox): State<Arc<Sandbox>>,
     Params(query): Params<PathQuery>,
 ) -> Reply<Json<FileInfo>> {
-    let accounts = daemon.accounts();
-    let path = parse_path(&daemon, &query.path)?;
-    let info =
-        run_file_op(&daemon, path, move |path| Ok(FileInfo::new(path, &std::fs::metadata(path)?, &accounts)))
-            .await?;
+    let accounts = sandbox.accounts();
+    let path = parse_path(&sandbox, &query.path)?;
+    let info = run_file_op(&sandbox, path, move |path| {
+        Ok(FileInfo::new(path, &std::fs::metadata(path)?, &accounts))
+    })
+    .await?;
     Ok(Json(info))
 }
 
@@ -110,12 +111,12 @@ pub struct DirectoryQuery {
 }
 
 pub async fn create_dir(
-    State(daemon): State<Arc<Daemon>>,
+    State(sandbox): State<Arc<Sandbox>>,
     Params(query): Params<DirectoryQuery>,
 ) -> Reply<StatusCode> {
     let mode = parse_mode(query.mode.as_deref().filter(|mode| !mode.is_empty()).unwrap_or("0755"))?;
-    let path = parse_path(&daemon, &query.path)?;
-    run_file_op(&daemon, path, move |path| tree::create_dir(path, mode)).await?;
+    let path = parse_path(&sandbox, &query.path)?;
+    run_file_op(&sandbox, path, move |path| tree::create_dir(path, mode)).await?;
     Ok(StatusCode::CREATED)
 }
 
@@ -126,18 +127,18 @@ pub struct DeleteQuery {
 }
 
 pub async fn delete(
-    State(daemon): State<Arc<Daemon>>,
+    State(sandbox): State<Arc<Sandbox>>,
     Params(query): Params<DeleteQuery>,
 ) -> Reply<StatusCode> {
     let recursive = if query.recursive == Some(true) { Recursive::Yes } else { Recursive::No };
-    remove(&daemon, parse_path(&daemon, &query.path)?, recursive).await
+    remove(&sandbox, parse_path(&sandbox, &query.path)?, recursive).await
 }
 
-async fn remove(daemon: &Daemon, path: PathBuf, recursive: Recursive) -> Reply<StatusCode> {
+async fn remove(sandbox: &Sandbox, path: PathBuf, recursive: Recursive) -> Reply<StatusCode> {
     if is_root(&path) {
         return Err(ApiError::invalid_path("the root directory can't be deleted"));
     }
-    run_file_op(daemon, path, move |path| {
+    run_file_op(sandbox, path, move |path| {
         tree::remove(path, recursive).map_err(|error| match error.kind() {
             io::ErrorKind::IsADirectory => {
                 io::Error::new(error.kind(), "deleting a directory requires recursive=true")
@@ -156,13 +157,13 @@ pub struct MoveQuery {
 }
 
 pub async fn rename(
-    State(daemon): State<Arc<Daemon>>,
+    State(sandbox): State<Arc<Sandbox>>,
     Params(query): Params<MoveQuery>,
 ) -> Reply<StatusCode> {
-    let source = parse_path(&daemon, &query.source)?;
-    let destination = parse_path(&daemon, &query.destination)?;
+    let source = parse_path(&sandbox, &query.source)?;
+    let destination = parse_path(&sandbox, &query.destination)?;
     let target = destination.clone();
-    let moved = daemon.workers.run(move || {
+    let moved = sandbox.workers.run(move || {
         // Check the source first, so that the error names the right path.
         std::fs::symlink_metadata(&source).map_err(|error| (error, source.clone()))?;
         tree::move_to(&source, &target).map_err(|error| (error, target.clone()))
@@ -180,10 +181,10 @@ pub struct PermissionsQuery {
 }
 
 pub async fn set_permissions(
-    State(daemon): State<Arc<Daemon>>,
+    State(sandbox): State<Arc<Sandbox>>,
     Params(query): Params<PermissionsQuery>,
 ) -> Reply<StatusCode> {
-    let accounts = daemon.accounts();
+    let accounts = sandbox.accounts();
     let non_empty = |value: Option<String>| value.filter(|value| !value.is_empty());
     let mode = non_empty(query.mode).map(|mode| parse_mode(&mode)).transpose()?;
     let owner = non_empty(query.owner)
@@ -196,8 +197,8 @@ pub async fn set_permissions(
             accounts.gid_of(&group).ok_or_else(|| ApiError::bad_request(format!("no group {group:?}")))
         })
         .transpose()?;
-    let path = parse_path(&daemon, &query.path)?;
-    run_file_op(&daemon, path, move |path| {
+    let path = parse_path(&sandbox, &query.path)?;
+    run_file_op(&sandbox, path, move |path| {
         use std::os::unix::fs::{PermissionsExt, chown};
         std::fs::metadata(path)?;
         // Change the owner first, because that clears the setuid and setgid bits.
@@ -219,12 +220,15 @@ pub struct SearchQuery {
     pattern: String,
 }
 
-pub async fn find(State(daemon): State<Arc<Daemon>>, Params(query): Params<SearchQuery>) -> Reply<Response> {
+pub async fn find(
+    State(sandbox): State<Arc<Sandbox>>,
+    Params(query): Params<SearchQuery>,
+) -> Reply<Response> {
     if query.pattern.is_empty() {
         return Err(ApiError::bad_request("pattern is empty"));
     }
-    let path = parse_path(&daemon, &query.path)?;
-    let (matches, outcome): (Vec<Match>, _) = run_file_op(&daemon, path, move |path| {
+    let path = parse_path(&sandbox, &query.path)?;
+    let (matches, outcome): (Vec<Match>, _) = run_file_op(&sandbox, path, move |path| {
         std::fs::metadata(path)?;
         Ok(search::find_text(path, &query.pattern))
     })
@@ -233,26 +237,26 @@ pub async fn find(State(daemon): State<Arc<Daemon>>, Params(query): Params<Searc
 }
 
 pub async fn search(
-    State(daemon): State<Arc<Daemon>>,
+    State(sandbox): State<Arc<Sandbox>>,
     Params(query): Params<SearchQuery>,
 ) -> Reply<Response> {
-    let (files, outcome) = search_names(&daemon, query).await?;
+    let (files, outcome) = search_names(&sandbox, query).await?;
     Ok(with_truncation_header(Json(BTreeMap::from([("files", files)])), outcome))
 }
 
 /// The API v2 search. Its response requires a `skipped` list, which is always empty.
 pub async fn search_with_skipped(
-    State(daemon): State<Arc<Daemon>>,
+    State(sandbox): State<Arc<Sandbox>>,
     Params(query): Params<SearchQuery>,
 ) -> Reply<Response> {
-    let (files, outcome) = search_names(&daemon, query).await?;
+    let (files, outcome) = search_names(&sandbox, query).await?;
     Ok(with_truncation_header(Json(BTreeMap::from([("files", files), ("skipped", Vec::new())])), outcome))
 }
 
-async fn search_names(daemon: &Daemon, query: SearchQuery) -> Reply<(Vec<String>, WalkOutcome)> {
+async fn search_names(sandbox: &Sandbox, query: SearchQuery) -> Reply<(Vec<String>, WalkOutcome)> {
     let glob = Glob::parse(&query.pattern).map_err(|error| ApiError::bad_request(error.to_string()))?;
-    let path = parse_path(daemon, &query.path)?;
-    run_file_op(daemon, path, move |path| {
+    let path = parse_path(sandbox, &query.path)?;
+    run_file_op(sandbox, path, move |path| {
         std::fs::metadata(path)?;
         Ok(search::find_names(path, &glob))
     })
@@ -284,7 +288,7 @@ pub struct ReplaceResult {
 }
 
 pub async fn replace(
-    State(daemon): State<Arc<Daemon>>,
+    State(sandbox): State<Arc<Sandbox>>,
     JsonBody(request): JsonBody<ReplaceRequest>,
 ) -> Reply<Json<Vec<ReplaceResult>>> {
     if request.pattern.is_empty() {
@@ -296,10 +300,10 @@ pub async fn replace(
     let (pattern, new_value) = (Arc::<str>::from(request.pattern), Arc::<str>::from(request.new_value));
     let mut results = Vec::with_capacity(request.files.len());
     for file in request.files {
-        let replaced = match parse_path(&daemon, &file) {
+        let replaced = match parse_path(&sandbox, &file) {
             Ok(path) => {
                 let (pattern, new_value) = (pattern.clone(), new_value.clone());
-                run_file_op(&daemon, path, move |path| edit::replace(path, &pattern, &new_value)).await
+                run_file_op(&sandbox, path, move |path| edit::replace(path, &pattern, &new_value)).await
             }
             Err(error) => Err(error),
         };
@@ -310,10 +314,10 @@ pub async fn replace(
 }
 
 pub async fn download(
-    State(daemon): State<Arc<Daemon>>,
+    State(sandbox): State<Arc<Sandbox>>,
     Params(query): Params<PathQuery>,
 ) -> Reply<Response> {
-    send(&daemon.workers, parse_path(&daemon, &query.path)?).await
+    send(&sandbox.workers, parse_path(&sandbox, &query.path)?).await
 }
 
 pub async fn send(workers: &Workers, path: PathBuf) -> Reply<Response> {
@@ -346,30 +350,30 @@ impl Uploaded {
 }
 
 pub async fn upload(
-    State(daemon): State<Arc<Daemon>>,
+    State(sandbox): State<Arc<Sandbox>>,
     Params(query): Params<PathQuery>,
     request: Request,
 ) -> Reply<Json<Uploaded>> {
-    let path = parse_path(&daemon, &query.path)?;
-    receive(&daemon, path, request).await.map(Json)
+    let path = parse_path(&sandbox, &query.path)?;
+    receive(&sandbox, path, request).await.map(Json)
 }
 
 /// Uploads a file and returns an empty body, as the Go client requires.
 pub async fn upload_for_older_clients(
-    State(daemon): State<Arc<Daemon>>,
+    State(sandbox): State<Arc<Sandbox>>,
     Params(query): Params<PathQuery>,
     request: Request,
 ) -> Reply<()> {
-    let path = parse_path(&daemon, &query.path)?;
-    receive(&daemon, path, request).await.map(drop)
+    let path = parse_path(&sandbox, &query.path)?;
+    receive(&sandbox, path, request).await.map(drop)
 }
 
 /// Stores the `file` field of a multipart body, or else the raw body.
-async fn receive(daemon: &Daemon, path: PathBuf, request: Request) -> Reply<Uploaded> {
+async fn receive(sandbox: &Sandbox, path: PathBuf, request: Request) -> Reply<Uploaded> {
     let display_path = path.to_string_lossy().into_owned();
     if !is_multipart(request.headers()) {
         let chunks = request.into_body().into_data_stream().map_err(|_| truncated_body());
-        store(&daemon.workers, path, &display_path, Box::pin(chunks)).await?;
+        store(&sandbox.workers, path, &display_path, Box::pin(chunks)).await?;
     } else {
         let mut parts = multipart(request).await?;
         let field = loop {
@@ -380,7 +384,7 @@ async fn receive(daemon: &Daemon, path: PathBuf, request: Request) -> Reply<Uplo
                 None => return Err(ApiError::bad_request("no field named file")),
             }
         };
-        store(&daemon.workers, path, &display_path, Box::pin(field.map_err(malformed_multipart))).await?;
+        store(&sandbox.workers, path, &display_path, Box::pin(field.map_err(malformed_multipart))).await?;
     }
     Ok(Uploaded::new(display_path))
 }
@@ -409,9 +413,9 @@ pub async fn store(
 }
 
 /// Creates or overwrites a file, and returns its length.
-pub async fn write_text(daemon: &Daemon, path: &str, text: String) -> Reply<u64> {
+pub async fn write_text(sandbox: &Sandbox, path: &str, text: String) -> Reply<u64> {
     let body = stream::once(std::future::ready(Ok(bytes::Bytes::from(text)))).boxed();
-    store(&daemon.workers, parse_path(daemon, path)?, path, body).await
+    store(&sandbox.workers, parse_path(sandbox, path)?, path, body).await
 }
 
 enum UploadError {
@@ -436,8 +440,8 @@ struct BulkFile {
 
 /// Stores pairs of `files[N].path` and `files[N].file`, continuing after failures. The whole body is read
 /// first, because a client that is still sending would see a reset instead of the response.
-pub async fn bulk_upload(State(daemon): State<Arc<Daemon>>, request: Request) -> Reply<Response> {
-    let result = receive_all(&daemon, request).await?;
+pub async fn bulk_upload(State(sandbox): State<Arc<Sandbox>>, request: Request) -> Reply<Response> {
+    let result = receive_all(&sandbox, request).await?;
     let status = if result.errors.is_empty() { StatusCode::OK } else { StatusCode::BAD_REQUEST };
     let mut response = (status, Json(result)).into_response();
     response.extensions_mut().insert(Verbatim);
@@ -445,12 +449,15 @@ pub async fn bulk_upload(State(daemon): State<Arc<Daemon>>, request: Request) ->
 }
 
 /// Like [`bulk_upload`], but responds with 200 even if some files failed.
-pub async fn bulk_upload_partial(State(daemon): State<Arc<Daemon>>, request: Request) -> Reply<Json<Value>> {
-    let BulkUploaded { errors, files } = receive_all(&daemon, request).await?;
+pub async fn bulk_upload_partial(
+    State(sandbox): State<Arc<Sandbox>>,
+    request: Request,
+) -> Reply<Json<Value>> {
+    let BulkUploaded { errors, files } = receive_all(&sandbox, request).await?;
     Ok(Json(json!({ "errors": errors, "files": files })))
 }
 
-async fn receive_all(daemon: &Daemon, request: Request) -> Reply<BulkUploaded> {
+async fn receive_all(sandbox: &Sandbox, request: Request) -> Reply<BulkUploaded> {
     if !is_multipart(request.headers()) {
         return Err(ApiError::bad_request("the body is not multipart/form-data"));
     }
@@ -478,7 +485,7 @@ async fn receive_all(daemon: &Daemon, request: Request) -> Reply<BulkUploaded> {
                 Err(error) => Err(format!("files[{index}].path: {error}")),
             },
             Some(BulkField::File(index)) => match paths.remove(&index) {
-                Some(path) => receive_one(daemon, &path, field).await,
+                Some(path) => receive_one(sandbox, &path, field).await,
                 None => Err(format!("files[{index}].file: its path must come before it")),
             },
             // Skip unknown fields.
@@ -527,10 +534,10 @@ async fn read_path(mut field: Field<'_>) -> Result<String, String> {
     String::from_utf8(bytes).map_err(|_| "not UTF-8".into())
 }
 
-async fn receive_one(daemon: &Daemon, path: &str, field: Field<'_>) -> Result<BulkFile, String> {
+async fn receive_one(sandbox: &Sandbox, path: &str, field: Field<'_>) -> Result<BulkFile, String> {
     let chunks = Box::pin(field.map_err(malformed_multipart));
-    let stored = match parse_path(daemon, path) {
-        Ok(target) => store(&daemon.workers, target, path, chunks).await,
+    let stored = match parse_path(sandbox, path) {
+        Ok(target) => store(&sandbox.workers, target, path, chunks).await,
         Err(error) => Err(error),
     };
     stored.map(|bytes| BulkFile { path: path.to_owned(), bytes }).map_err(|error| {
@@ -546,7 +553,7 @@ pub struct BulkDownloadRequest {
 }
 
 pub async fn bulk_download(
-    State(daemon): State<Arc<Daemon>>,
+    State(sandbox): State<Arc<Sandbox>>,
     JsonBody(request): JsonBody<BulkDownloadRequest>,
 ) -> Reply<Response> {
     if request.paths.is_empty() || request.paths.len() > BULK_FILES_MAX {
@@ -558,20 +565,20 @@ pub async fn bulk_download(
     let end = stream::once(std::future::ready(Ok(framing.end().into())));
     // Files are opened lazily. A read error aborts the response without the closing boundary.
     let parts =
-        stream::iter(request.paths).then(move |path| part(daemon.clone(), framing.clone(), path)).flatten();
+        stream::iter(request.paths).then(move |path| part(sandbox.clone(), framing.clone(), path)).flatten();
     let mut response = Response::new(Body::from_stream(parts.chain(end)));
     response.headers_mut().insert(header::CONTENT_TYPE, content_type);
     Ok(response)
 }
 
 async fn part(
-    daemon: Arc<Daemon>,
+    sandbox: Arc<Sandbox>,
     framing: Arc<Framing>,
     requested: String,
 ) -> BoxStream<'static, io::Result<bytes::Bytes>> {
-    let opened = match parse_path(&daemon, &requested) {
+    let opened = match parse_path(&sandbox, &requested) {
         Ok(path) => {
-            let opened = Download::open(&daemon.workers, path).await;
+            let opened = Download::open(&sandbox.workers, path).await;
             opened.map_err(|error| ApiError::from_io(&error, &requested))
         }
         Err(error) => Err(error),
@@ -593,22 +600,22 @@ async fn part(
 }
 
 /// `GET /files/{path}`: downloads a file or lists a directory.
-pub async fn get_tail(State(daemon): State<Arc<Daemon>>, Path(tail): Path<String>) -> Reply<Response> {
-    let path = parse_tail(&daemon, &tail).await?;
+pub async fn get_tail(State(sandbox): State<Arc<Sandbox>>, Path(tail): Path<String>) -> Reply<Response> {
+    let path = parse_tail(&sandbox, &tail).await?;
     let dir = path.clone();
-    if daemon.workers.run(move || dir.is_dir()).await {
-        return Ok(Json(list_dir(&daemon, path, 1).await?).into_response());
+    if sandbox.workers.run(move || dir.is_dir()).await {
+        return Ok(Json(list_dir(&sandbox, path, 1).await?).into_response());
     }
-    send(&daemon.workers, path).await
+    send(&sandbox.workers, path).await
 }
 
 pub async fn put_tail(
-    State(daemon): State<Arc<Daemon>>,
+    State(sandbox): State<Arc<Sandbox>>,
     Path(tail): Path<String>,
     request: Request,
 ) -> Reply<Json<Uploaded>> {
-    let path = parse_tail(&daemon, &tail).await?;
-    receive(&daemon, path, request).await.map(Json)
+    let path = parse_tail(&sandbox, &tail).await?;
+    receive(&sandbox, path, request).await.map(Json)
 }
 
 #[derive(Deserialize)]
@@ -617,21 +624,21 @@ pub struct RecursiveQuery {
 }
 
 pub async fn delete_tail(
-    State(daemon): State<Arc<Daemon>>,
+    State(sandbox): State<Arc<Sandbox>>,
     Path(tail): Path<String>,
     Params(query): Params<RecursiveQuery>,
 ) -> Reply<StatusCode> {
     let recursive = if query.recursive == Some(true) { Recursive::Yes } else { Recursive::No };
-    remove(&daemon, parse_tail(&daemon, &tail).await?, recursive).await
+    remove(&sandbox, parse_tail(&sandbox, &tail).await?, recursive).await
 }
 
 /// Runs `work` as the user and maps I/O errors to API errors.
 async fn run_file_op<T: Send + 'static>(
-    daemon: &Daemon,
+    sandbox: &Sandbox,
     path: PathBuf,
     work: impl FnOnce(&std::path::Path) -> io::Result<T> + Send + 'static,
 ) -> Reply<T> {
-    let result = daemon.workers.run(move || {
+    let result = sandbox.workers.run(move || {
         let result = work(&path);
         result.map_err(|error| ApiError::from_io(&error, &path.to_string_lossy()))
     });

@@ -23,7 +23,7 @@ use tokio::io::unix::AsyncFd;
 
 use super::parse_path;
 use crate::http::errors::{ApiError, Params};
-use crate::state::Daemon;
+use crate::sandbox::Sandbox;
 use crate::sys::async_fd;
 use crate::sys::clock::now_ms;
 use crate::sys::workers::Workers;
@@ -41,11 +41,11 @@ pub struct Query {
 }
 
 pub async fn watch(
-    State(daemon): State<Arc<Daemon>>,
+    State(sandbox): State<Arc<Sandbox>>,
     Params(query): Params<Query>,
 ) -> Result<Response, ApiError> {
-    let root = parse_path(&daemon, &query.path)?;
-    let watcher = Watcher::start(daemon.workers.clone(), root, query.recursive == Some(true)).await;
+    let root = parse_path(&sandbox, &query.path)?;
+    let watcher = Watcher::start(sandbox.workers.clone(), root, query.recursive == Some(true)).await;
     let watcher = watcher.map_err(|error| ApiError::from_io(&error, &query.path))?;
     let events = stream::unfold(watcher, next_events);
     let start = stream::once(std::future::ready(event("start", &json!({}))));

@@ -7,11 +7,10 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 
-use super::Kind;
 use super::names::{Branch, Revision};
 use super::program::{Call, Git};
+use super::{GitState, Kind};
 use crate::http::errors::{ApiError, JsonBody, Params};
-use crate::state::Daemon;
 
 #[derive(Deserialize)]
 pub struct Query {
@@ -38,12 +37,12 @@ pub struct Checkout {
 }
 
 pub async fn list(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<GitState>>,
     Params(query): Params<Query>,
 ) -> Result<Json<Branches>, ApiError> {
-    let state = daemon.clone();
+    let sandbox = state.sandbox.clone();
     let work = async move {
-        let git = Git::open(&state, &query.path, Kind::Local).await?;
+        let git = Git::open(&sandbox, &query.path, Kind::Local).await?;
         let output = git.run(Call::new(["for-each-ref", "--format=%(refname)", "refs/heads/"])).await?;
         if output.is_truncated {
             return Err(ApiError::unprocessable("too many branches to list them"));
@@ -52,52 +51,52 @@ pub async fn list(
         let branches = text.lines().map(|name| name.trim_start_matches("refs/heads/").to_owned()).collect();
         Ok(Json(Branches { branches, current: current(&git).await?.unwrap_or_default() }))
     };
-    daemon.git.run(Kind::Local, work).await
+    state.operations.run(Kind::Local, work).await
 }
 
 pub async fn create(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<GitState>>,
     JsonBody(request): JsonBody<BranchRequest>,
 ) -> Result<StatusCode, ApiError> {
-    let state = daemon.clone();
+    let sandbox = state.sandbox.clone();
     let work = async move {
-        let git = Git::open(&state, &request.path, Kind::Local).await?;
+        let git = Git::open(&sandbox, &request.path, Kind::Local).await?;
         if is_unborn(&git).await? {
             return Err(ApiError::conflict("the repository has no commit to branch from"));
         }
         git.run(Call::new(["branch", "--no-track", "--", request.name.as_str()])).await?;
         Ok(StatusCode::CREATED)
     };
-    daemon.git.run(Kind::Local, work).await
+    state.operations.run(Kind::Local, work).await
 }
 
 /// Deletes a branch even if it is unmerged, because the API has no force option.
 pub async fn delete(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<GitState>>,
     JsonBody(request): JsonBody<BranchRequest>,
 ) -> Result<StatusCode, ApiError> {
-    let state = daemon.clone();
+    let sandbox = state.sandbox.clone();
     let work = async move {
-        let git = Git::open(&state, &request.path, Kind::Local).await?;
+        let git = Git::open(&sandbox, &request.path, Kind::Local).await?;
         git.run(Call::new(["branch", "--delete", "--force", "--", request.name.as_str()])).await?;
         Ok(StatusCode::NO_CONTENT)
     };
-    daemon.git.run(Kind::Local, work).await
+    state.operations.run(Kind::Local, work).await
 }
 
 /// Checks out a local branch, a remote branch (creating a local one) or a commit.
 pub async fn checkout(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<GitState>>,
     JsonBody(request): JsonBody<Checkout>,
 ) -> Result<(), ApiError> {
-    let state = daemon.clone();
+    let sandbox = state.sandbox.clone();
     let work = async move {
-        let git = Git::open(&state, &request.path, Kind::Local).await?;
+        let git = Git::open(&sandbox, &request.path, Kind::Local).await?;
         // The trailing `--` stops git from treating the revision as a path.
         git.run(Call::new(["checkout", "--quiet", request.branch.as_str(), "--"])).await?;
         Ok(())
     };
-    daemon.git.run(Kind::Local, work).await
+    state.operations.run(Kind::Local, work).await
 }
 
 /// Returns the current branch, even if it has no commits yet.

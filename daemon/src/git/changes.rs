@@ -7,12 +7,11 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 
-use super::Kind;
 use super::names::{Branch, Files, Revision, check_identity, unless_empty};
 use super::program::{Call, Git};
+use super::{GitState, Kind};
 use crate::files::parse_path;
 use crate::http::errors::{ApiError, JsonBody};
-use crate::state::Daemon;
 
 /// Disables pathspec globbing. It precedes the subcommand, and is used only where needed because hooks
 /// inherit it.
@@ -81,13 +80,13 @@ pub struct Restore {
 }
 
 pub async fn init(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<GitState>>,
     JsonBody(request): JsonBody<Init>,
 ) -> Result<StatusCode, ApiError> {
-    let dir = parse_path(&daemon, &request.path)?;
-    let state = daemon.clone();
+    let dir = parse_path(&state.sandbox, &request.path)?;
+    let sandbox = state.sandbox.clone();
     let work = async move {
-        let git = Git::at(&state, "/".into(), Kind::Local).await?;
+        let git = Git::at(&sandbox, "/".into(), Kind::Local).await?;
         let mut call = Call::new(["init", "--quiet"]);
         if request.bare == Some(true) {
             call = call.arg("--bare");
@@ -98,25 +97,25 @@ pub async fn init(
         git.run(call.arg("--").arg(dir.to_string_lossy())).await?;
         Ok(StatusCode::CREATED)
     };
-    daemon.git.run(Kind::Local, work).await
+    state.operations.run(Kind::Local, work).await
 }
 
 pub async fn add(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<GitState>>,
     JsonBody(request): JsonBody<Add>,
 ) -> Result<(), ApiError> {
-    let state = daemon.clone();
+    let sandbox = state.sandbox.clone();
     let work = async move {
-        let git = Git::open(&state, &request.path, Kind::Local).await?;
+        let git = Git::open(&sandbox, &request.path, Kind::Local).await?;
         let call = Call::new([LITERAL_PATHSPECS, "add"].into_iter().chain(FILES_FROM_INPUT));
         git.run(call.input(request.files.to_input())).await?;
         Ok(())
     };
-    daemon.git.run(Kind::Local, work).await
+    state.operations.run(Kind::Local, work).await
 }
 
 pub async fn commit(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<GitState>>,
     JsonBody(request): JsonBody<Commit>,
 ) -> Result<Json<Committed>, ApiError> {
     let Commit { path, message, author, email, allow_empty } = request;
@@ -124,9 +123,9 @@ pub async fn commit(
     if message.trim().is_empty() || message.contains('\0') {
         return Err(ApiError::bad_request("message is empty or contains a NUL byte"));
     }
-    let state = daemon.clone();
+    let sandbox = state.sandbox.clone();
     let work = async move {
-        let git = Git::open(&state, &path, Kind::Local).await?;
+        let git = Git::open(&sandbox, &path, Kind::Local).await?;
         let mut call = Call::new(["commit", "--quiet", "--file=-"]).input(message.into_bytes());
         if allow_empty == Some(true) {
             call = call.arg("--allow-empty");
@@ -139,11 +138,11 @@ pub async fn commit(
         let output = git.run(Call::new(["rev-parse", "--verify", "HEAD"])).await?;
         Ok(Json(Committed { hash: String::from_utf8_lossy(&output.stdout).trim_end().to_owned() }))
     };
-    daemon.git.run(Kind::Local, work).await
+    state.operations.run(Kind::Local, work).await
 }
 
 pub async fn reset(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<GitState>>,
     JsonBody(request): JsonBody<Reset>,
 ) -> Result<(), ApiError> {
     let files = request.files.filter(|files| !files.is_empty()).map(Files::try_from).transpose();
@@ -152,9 +151,9 @@ pub async fn reset(
     if files.is_some() && mode.is_some_and(|mode| mode != "mixed") {
         return Err(ApiError::bad_request("files are reset in the index only: omit mode, or use restore"));
     }
-    let state = daemon.clone();
+    let sandbox = state.sandbox.clone();
     let work = async move {
-        let git = Git::open(&state, &request.path, Kind::Local).await?;
+        let git = Git::open(&sandbox, &request.path, Kind::Local).await?;
         let mut call = Call::new([LITERAL_PATHSPECS, "reset", "--quiet"]);
         match files {
             Some(files) => {
@@ -168,11 +167,11 @@ pub async fn reset(
         git.run(call.arg("--")).await?;
         Ok(())
     };
-    daemon.git.run(Kind::Local, work).await
+    state.operations.run(Kind::Local, work).await
 }
 
 pub async fn restore(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<GitState>>,
     JsonBody(request): JsonBody<Restore>,
 ) -> Result<(), ApiError> {
     let staged = request.staged.unwrap_or(false);
@@ -180,9 +179,9 @@ pub async fn restore(
     if !staged && !worktree {
         return Err(ApiError::bad_request("at least one of staged and worktree must be true"));
     }
-    let state = daemon.clone();
+    let sandbox = state.sandbox.clone();
     let work = async move {
-        let git = Git::open(&state, &request.path, Kind::Local).await?;
+        let git = Git::open(&sandbox, &request.path, Kind::Local).await?;
         let mut call =
             Call::new([LITERAL_PATHSPECS, "restore", "--quiet"].into_iter().chain(FILES_FROM_INPUT));
         for (is_set, flag) in [(staged, "--staged"), (worktree, "--worktree")] {
@@ -196,5 +195,5 @@ pub async fn restore(
         git.run(call.input(request.files.to_input())).await?;
         Ok(())
     };
-    daemon.git.run(Kind::Local, work).await
+    state.operations.run(Kind::Local, work).await
 }

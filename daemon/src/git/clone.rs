@@ -16,10 +16,9 @@ use super::credentials::{Credentials, Secret};
 use super::names::{Branch, CommitId, unless_empty};
 use super::program::{Call, Git};
 use super::remotes::credential_helper;
-use super::{Claim, Kind};
+use super::{Claim, GitState, Kind};
 use crate::files::parse_path;
 use crate::http::errors::{ApiError, JsonBody};
-use crate::state::Daemon;
 
 const REMOTE: &str = "origin";
 
@@ -46,7 +45,7 @@ enum TargetState {
 }
 
 pub async fn clone(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<GitState>>,
     JsonBody(request): JsonBody<Request>,
 ) -> Result<(), ApiError> {
     let Request { url, path, branch, commit_id, username, password, insecure_skip_tls, depth } = request;
@@ -58,19 +57,19 @@ pub async fn clone(
             Some(depth.ok_or_else(|| ApiError::bad_request("depth must be a number of commits"))?)
         }
     };
-    let target = parse_path(&daemon, &path)?;
-    let state = daemon.clone();
+    let target = parse_path(&state.sandbox, &path)?;
+    let (sandbox, operations) = (state.sandbox.clone(), state.operations.clone());
     let work = async move {
-        let claim = state.git.claim(&target);
+        let claim = operations.claim(&target);
         let _claim: Claim = claim.ok_or_else(|| {
             ApiError::conflict(format!("another clone into {} is in progress", target.display()))
         })?;
         let probe_path = target.clone();
-        let before = state.workers.run(move || inspect_target(&probe_path)).await?;
-        let work_dir = state.resolve("");
+        let before = sandbox.workers.run(move || inspect_target(&probe_path)).await?;
+        let work_dir = sandbox.resolve("");
         let probe_path = work_dir.clone();
-        let has_work_dir = state.workers.run(move || probe_path.is_dir()).await;
-        let git = Git::at(&state, if has_work_dir { work_dir } else { "/".into() }, Kind::Remote).await?;
+        let has_work_dir = sandbox.workers.run(move || probe_path.is_dir()).await;
+        let git = Git::at(&sandbox, if has_work_dir { work_dir } else { "/".into() }, Kind::Remote).await?;
         let clone = CloneOperation {
             git,
             url,
@@ -89,7 +88,7 @@ pub async fn clone(
             }
         }
     };
-    daemon.git.run(Kind::Remote, work).await
+    state.operations.run(Kind::Remote, work).await
 }
 
 enum Outcome {

@@ -6,13 +6,13 @@ use axum::Json;
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
 
-use super::Kind;
 use super::address::is_host;
 use super::credentials::{Credentials, Secret};
 use super::names::{ConfigKey, check_identity, unless_empty};
 use super::program::{Call, Git};
+use super::{GitState, Kind};
 use crate::http::errors::{ApiError, JsonBody, Params};
-use crate::state::Daemon;
+use crate::sandbox::Sandbox;
 
 /// Selects a git configuration file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,12 +86,12 @@ pub struct Store {
 }
 
 pub async fn show(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<GitState>>,
     Params(query): Params<Query>,
 ) -> Result<Json<Value>, ApiError> {
-    let state = daemon.clone();
+    let sandbox = state.sandbox.clone();
     let work = async move {
-        let (git, scope) = open(&state, query.scope, query.path.as_deref()).await?;
+        let (git, scope) = open(&sandbox, query.scope, query.path.as_deref()).await?;
         let call = Call::new(["config", scope.flag(), "--includes", "--null", "--get", query.key.as_str()]);
         let output = git.try_run(call).await?;
         match output.code {
@@ -103,39 +103,39 @@ pub async fn show(
             _ => Err(git.error_for(&output)),
         }
     };
-    daemon.git.run(Kind::Local, work).await
+    state.operations.run(Kind::Local, work).await
 }
 
 pub async fn set(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<GitState>>,
     JsonBody(request): JsonBody<Set>,
 ) -> Result<(), ApiError> {
-    let state = daemon.clone();
+    let sandbox = state.sandbox.clone();
     let work = async move {
-        let (git, scope) = open(&state, request.scope, request.path.as_deref()).await?;
+        let (git, scope) = open(&sandbox, request.scope, request.path.as_deref()).await?;
         write(&git, scope, request.key.as_str(), &request.value).await
     };
-    daemon.git.run(Kind::Local, work).await
+    state.operations.run(Kind::Local, work).await
 }
 
 pub async fn set_user(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<GitState>>,
     JsonBody(request): JsonBody<SetUser>,
 ) -> Result<(), ApiError> {
     check_identity(&request.name, &request.email)?;
-    let state = daemon.clone();
+    let sandbox = state.sandbox.clone();
     let work = async move {
-        let (git, scope) = open(&state, request.scope, request.path.as_deref()).await?;
+        let (git, scope) = open(&sandbox, request.scope, request.path.as_deref()).await?;
         write(&git, scope, "user.name", &request.name).await?;
         write(&git, scope, "user.email", &request.email).await
     };
-    daemon.git.run(Kind::Local, work).await
+    state.operations.run(Kind::Local, work).await
 }
 
 /// Stores credentials for all later operations. By design, they are kept in plain text in the user's home
 /// directory.
 pub async fn store_credentials(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<GitState>>,
     JsonBody(request): JsonBody<Store>,
 ) -> Result<(), ApiError> {
     let host = request.host.filter(|host| !host.is_empty()).unwrap_or_else(|| "github.com".into());
@@ -150,9 +150,9 @@ pub async fn store_credentials(
         return Err(ApiError::bad_request("username and password are needed"));
     }
     let credentials = Credentials::new(request.username.reveal().to_owned(), request.password)?;
-    let state = daemon.clone();
+    let sandbox = state.sandbox.clone();
     let work = async move {
-        let mut git = Git::at(&state, "/".into(), Kind::Local).await?;
+        let mut git = Git::at(&sandbox, "/".into(), Kind::Local).await?;
         git.register_secrets(&credentials);
         let all = Call::new(["config", "--global", "--null", "--get-all", "credential.helper"]);
         let helpers = git.try_run(all).await?.stdout;
@@ -168,21 +168,21 @@ pub async fn store_credentials(
         git.run(Call::new(["credential-store", "store"]).input(entry.into_bytes())).await?;
         Ok(())
     };
-    daemon.git.run(Kind::Local, work).await
+    state.operations.run(Kind::Local, work).await
 }
 
 async fn open(
-    daemon: &Arc<Daemon>,
+    sandbox: &Arc<Sandbox>,
     scope: Option<Scope>,
     path: Option<&str>,
 ) -> Result<(Git, Scope), ApiError> {
     let scope = scope.unwrap_or(Scope::Global);
     let git = match (scope, path.filter(|path| !path.is_empty())) {
-        (Scope::Local, Some(path)) => Git::open(daemon, path, Kind::Local).await?,
+        (Scope::Local, Some(path)) => Git::open(sandbox, path, Kind::Local).await?,
         (Scope::Local, None) => {
             return Err(ApiError::bad_request("scope \"local\" needs the path of a repository"));
         }
-        (Scope::Global | Scope::System, _) => Git::at(daemon, "/".into(), Kind::Local).await?,
+        (Scope::Global | Scope::System, _) => Git::at(sandbox, "/".into(), Kind::Local).await?,
     };
     Ok((git, scope))
 }

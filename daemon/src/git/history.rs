@@ -6,11 +6,10 @@ use axum::Json;
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
 
-use super::Kind;
 use super::branches;
 use super::program::{Call, Git};
+use super::{GitState, Kind};
 use crate::http::errors::{ApiError, Params};
-use crate::state::Daemon;
 
 /// The API has no pagination, so older commits are omitted.
 const COMMITS_MAX: usize = 10_000;
@@ -31,12 +30,12 @@ pub struct Commit {
 }
 
 pub async fn history(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<GitState>>,
     Params(query): Params<Query>,
 ) -> Result<Json<Vec<Commit>>, ApiError> {
-    let state = daemon.clone();
+    let sandbox = state.sandbox.clone();
     let work = async move {
-        let git = Git::open(&state, &query.path, Kind::Local).await?;
+        let git = Git::open(&sandbox, &query.path, Kind::Local).await?;
         if branches::is_unborn(&git).await? {
             return Ok(Json(Vec::new()));
         }
@@ -53,7 +52,7 @@ pub async fn history(
         }
         Ok(Json(commits.filter_map(parse).collect()))
     };
-    daemon.git.run(Kind::Local, work).await
+    state.operations.run(Kind::Local, work).await
 }
 
 fn parse(record: &[u8]) -> Option<Commit> {

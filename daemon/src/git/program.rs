@@ -18,7 +18,7 @@ use crate::child::output::{BoundedBuffer, Stream};
 use crate::child::reaper::Reaper;
 use crate::files::parse_path;
 use crate::http::errors::ApiError;
-use crate::state::Daemon;
+use crate::sandbox::Sandbox;
 use crate::sys::process_table;
 
 /// Total time for all processes of an operation. `TIMEOUT_VARIABLE` overrides it, in seconds, for large
@@ -79,7 +79,7 @@ const TRACE_PREFIX: &str = "GIT_TRACE";
 /// The context of one operation, including its working directory and deadline.
 #[derive(Clone)]
 pub struct Git {
-    daemon: Arc<Daemon>,
+    sandbox: Arc<Sandbox>,
     program: PathBuf,
     env: Variables,
     cwd: PathBuf,
@@ -142,22 +142,22 @@ impl Call {
 
 impl Git {
     /// Prepares to run git in a client-supplied directory. Git itself checks that it is a repository.
-    pub async fn open(daemon: &Arc<Daemon>, path: &str, kind: Kind) -> Result<Git, ApiError> {
-        Git::at(daemon, parse_path(daemon, path)?, kind).await
+    pub async fn open(sandbox: &Arc<Sandbox>, path: &str, kind: Kind) -> Result<Git, ApiError> {
+        Git::at(sandbox, parse_path(sandbox, path)?, kind).await
     }
 
-    pub async fn at(daemon: &Arc<Daemon>, cwd: PathBuf, kind: Kind) -> Result<Git, ApiError> {
-        let env = environment(daemon);
+    pub async fn at(sandbox: &Arc<Sandbox>, cwd: PathBuf, kind: Kind) -> Result<Git, ApiError> {
+        let env = environment(sandbox);
         let path = env.get("PATH").cloned().unwrap_or_default();
         let find = move || crate::sys::path_lookup::in_path(&path, "git");
-        let program = daemon.workers.run(find).await.ok_or_else(|| {
+        let program = sandbox.workers.run(find).await.ok_or_else(|| {
             ApiError::unprocessable(
                 "git is not in the sandbox's PATH: install it, or use an image that has it",
             )
         })?;
         let timeout = operation_timeout(&env, kind);
         let expires_at = Instant::now() + timeout;
-        Ok(Git { daemon: daemon.clone(), program, env, cwd, timeout, expires_at, secrets: Vec::new() })
+        Ok(Git { sandbox: sandbox.clone(), program, env, cwd, timeout, expires_at, secrets: Vec::new() })
     }
 
     /// Returns a copy with another working directory and the same deadline.
@@ -171,12 +171,12 @@ impl Git {
     }
 
     pub fn account(&self) -> &crate::sys::accounts::Account {
-        self.daemon.launcher.account()
+        self.sandbox.launcher.account()
     }
 
     /// Runs file I/O as the user.
     pub async fn on_worker<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        self.daemon.workers.run(work).await
+        self.sandbox.workers.run(work).await
     }
 
     /// Runs git to completion, and returns an error for a nonzero exit code.
@@ -222,12 +222,12 @@ impl Git {
         let input_mode = if input.is_empty() { Input::Empty } else { Input::Piped };
         let extra_fd = helper.as_ref().map(CredentialHelper::fd);
         let mut running = self
-            .daemon
+            .sandbox
             .launcher
             .start_with(launch, input_mode, Output::Split, extra_fd)
             .map_err(|error| self.start_error(&error))?;
         drop(helper);
-        let reaper = &self.daemon.launcher.reaper;
+        let reaper = &self.sandbox.launcher.reaper;
         let mut leader = Leader { reaper, pid: running.pid, has_exited: false };
         let stdin = running.stdin.take();
         let feed = async {
@@ -344,9 +344,9 @@ async fn capture_stderr(stream: Option<Stream>) -> BoundedBuffer {
     text
 }
 
-fn environment(daemon: &Daemon) -> Variables {
+fn environment(sandbox: &Sandbox) -> Variables {
     let owned = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
-    let mut env = daemon.environment.with_defaults(&DEFAULTS.map(owned).into());
+    let mut env = sandbox.environment.with_defaults(&DEFAULTS.map(owned).into());
     env.retain(|name, _| !REMOVED_VARIABLES.contains(&name.as_str()) && !name.starts_with(TRACE_PREFIX));
     env.extend(OVERRIDES.map(owned));
     env

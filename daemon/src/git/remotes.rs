@@ -7,13 +7,12 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 
-use super::Kind;
 use super::address::Address;
 use super::credentials::{CredentialHelper, Credentials};
 use super::names;
 use super::program::{Call, Git};
+use super::{GitState, Kind};
 use crate::http::errors::{ApiError, JsonBody, Params};
-use crate::state::Daemon;
 
 #[derive(Deserialize)]
 pub struct Query {
@@ -46,12 +45,12 @@ const EXISTS_CODE: i32 = 3;
 const UNSET_CODE: i32 = 5;
 
 pub async fn list(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<GitState>>,
     Params(query): Params<Query>,
 ) -> Result<Json<Remotes>, ApiError> {
-    let state = daemon.clone();
+    let sandbox = state.sandbox.clone();
     let work = async move {
-        let git = Git::open(&state, &query.path, Kind::Local).await?;
+        let git = Git::open(&sandbox, &query.path, Kind::Local).await?;
         let call =
             Call::new(["config", "--local", "--includes", "--null", "--get-regexp", r"^remote\..*\.url$"]);
         let output = git.try_run(call).await?;
@@ -61,7 +60,7 @@ pub async fn list(
             _ => Err(git.error_for(&output)),
         }
     };
-    daemon.git.run(Kind::Local, work).await
+    state.operations.run(Kind::Local, work).await
 }
 
 /// Parses `key\nvalue\0` records. If a remote has several URLs, git fetches from the first.
@@ -79,15 +78,15 @@ fn parse(records: &str) -> Vec<Remote> {
 
 /// Adds a remote. Credentials in the URL are used for the optional fetch but are not stored.
 pub async fn add(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<GitState>>,
     JsonBody(request): JsonBody<Add>,
 ) -> Result<StatusCode, ApiError> {
     let Add { path, name, url, fetch, overwrite } = request;
     let name = name.as_str().to_owned();
     let kind = if fetch == Some(true) { Kind::Remote } else { Kind::Local };
-    let state = daemon.clone();
+    let sandbox = state.sandbox.clone();
     let work = async move {
-        let mut git = Git::open(&state, &path, kind).await?;
+        let mut git = Git::open(&sandbox, &path, kind).await?;
         let added = git.try_run(Call::new(["remote", "add", "--", &name, url.url()])).await?;
         let is_new = added.code == 0;
         match added.code {
@@ -112,7 +111,7 @@ pub async fn add(
         }
         Ok(StatusCode::CREATED)
     };
-    daemon.git.run(kind, work).await
+    state.operations.run(kind, work).await
 }
 
 /// Changes a remote's URL, preserving its branches and their tracking configuration.

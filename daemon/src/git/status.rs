@@ -6,10 +6,9 @@ use axum::Json;
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
 
-use super::Kind;
 use super::program::{Call, Git};
+use super::{GitState, Kind};
 use crate::http::errors::{ApiError, Params};
-use crate::state::Daemon;
 
 #[derive(Deserialize)]
 pub struct Query {
@@ -56,12 +55,12 @@ enum FileState {
 }
 
 pub async fn status(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<GitState>>,
     Params(query): Params<Query>,
 ) -> Result<Json<Status>, ApiError> {
-    let state = daemon.clone();
+    let sandbox = state.sandbox.clone();
     let work = async move {
-        let git = Git::open(&state, &query.path, Kind::Local).await?;
+        let git = Git::open(&sandbox, &query.path, Kind::Local).await?;
         // Avoid taking locks that would disturb other git processes.
         let call = Call::new(["status", "--porcelain=v2", "-z", "--branch", "--untracked-files=all"])
             .env("GIT_OPTIONAL_LOCKS", "0");
@@ -80,7 +79,7 @@ pub async fn status(
         }
         Ok(Json(status))
     };
-    daemon.git.run(Kind::Local, work).await
+    state.operations.run(Kind::Local, work).await
 }
 
 /// Parses `--porcelain=v2 -z` records: `# name value`, `1 XY …`, `2 XY …` (followed by a record with the old

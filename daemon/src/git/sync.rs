@@ -6,14 +6,13 @@ use std::sync::Arc;
 use axum::extract::State;
 use serde::Deserialize;
 
-use super::Kind;
 use super::branches::current;
 use super::credentials::{CredentialHelper, Credentials, Secret};
 use super::names::{Branch, Remote, unless_empty};
 use super::program::{Call, Git};
 use super::remotes::{Direction, credential_helper, remote_address};
+use super::{GitState, Kind};
 use crate::http::errors::{ApiError, JsonBody};
-use crate::state::Daemon;
 
 const ORIGIN: &str = "origin";
 
@@ -30,14 +29,14 @@ pub struct Request {
 }
 
 pub async fn push(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<GitState>>,
     JsonBody(request): JsonBody<Request>,
 ) -> Result<(), ApiError> {
     let Request { path, username, password, branch, remote, set_upstream } = request;
     let credentials = Credentials::from_request(username, password)?;
-    let state = daemon.clone();
+    let sandbox = state.sandbox.clone();
     let work = async move {
-        let mut git = Git::open(&state, &path, Kind::Remote).await?;
+        let mut git = Git::open(&sandbox, &path, Kind::Remote).await?;
         let branch = match branch {
             Some(branch) => branch.full_ref(),
             None => format!("refs/heads/{}", current(&git).await?.ok_or_else(no_branch)?),
@@ -51,19 +50,19 @@ pub async fn push(
         git.run(call.arg("--").arg(remote).arg(format!("{branch}:{branch}"))).await?;
         Ok(())
     };
-    daemon.git.run(Kind::Remote, work).await
+    state.operations.run(Kind::Remote, work).await
 }
 
 /// Pulls a branch, merging unless the user has configured a strategy. Conflicts are left in the working tree.
 pub async fn pull(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<GitState>>,
     JsonBody(request): JsonBody<Request>,
 ) -> Result<(), ApiError> {
     let Request { path, username, password, branch, remote, set_upstream } = request;
     let credentials = Credentials::from_request(username, password)?;
-    let state = daemon.clone();
+    let sandbox = state.sandbox.clone();
     let work = async move {
-        let mut git = Git::open(&state, &path, Kind::Remote).await?;
+        let mut git = Git::open(&sandbox, &path, Kind::Remote).await?;
         let current_branch = current(&git).await?;
         let config = PullConfig::read(&git, current_branch.as_deref()).await?;
         let remote = match (&remote, &config.remote) {
@@ -89,7 +88,7 @@ pub async fn pull(
         git.run(call.arg("--").arg(remote).arg(branch)).await?;
         Ok(())
     };
-    daemon.git.run(Kind::Remote, work).await
+    state.operations.run(Kind::Remote, work).await
 }
 
 async fn helper_for_remote(

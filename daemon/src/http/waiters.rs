@@ -11,8 +11,6 @@ use axum::http::HeaderMap;
 use axum::middleware::Next;
 use axum::response::Response;
 
-use crate::state::Daemon;
-
 const SKIP_ACTIVITY_HEADER: &str = "x-daytona-skip-last-activity-update";
 
 #[derive(Default)]
@@ -44,6 +42,6 @@ pub async fn track(State(waiters): State<Arc<Waiters>>, request: Request, next: 
 }
 
 /// `GET /waiters`.
-pub async fn count(State(daemon): State<Arc<Daemon>>) -> Json<usize> {
-    Json(Arc::strong_count(&daemon.waiters.0) - 1)
+pub async fn count(State(waiters): State<Arc<Waiters>>) -> Json<usize> {
+    Json(Arc::strong_count(&waiters.0) - 1)
 }

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use atoll_api::daemon::GVISOR_PROC_DIR;
 use rustix::process::{Pid, Signal};
+use tokio::sync::watch;
 
-use crate::child::reaper::Reaper;
 use crate::state_dir::MEMORY_DIR;
 use crate::sys::small_file::field;
 use crate::sys::{process_table, resources};
@@ -33,9 +33,8 @@ pub fn kills() -> u64 {
 }
 
 /// Runs for the lifetime of the daemon. An idle sandbox is not polled.
-pub async fn run(reaper: Reaper) {
-    loop {
-        reaper.wait_for_children().await;
+pub async fn run(mut has_children: watch::Receiver<bool>) {
+    while has_children.wait_for(|has_children| *has_children).await.is_ok() {
         // The limit changes when the sandbox is resized.
         let limit = resources::memory_limit().filter(|limit| *limit > 2 * RESERVED_BYTES).unwrap_or(u64::MAX);
         let headroom = enforce(limit - RESERVED_BYTES - limit / RESERVED_DIVISOR).await;

@@ -13,10 +13,9 @@ use serde_json::json;
 use super::connection::CallError;
 use super::responses::{AnyCompletions, AnySymbol, Completions, Position, Symbol, completions, symbols};
 use super::server::Server;
-use super::{Key, Language, LspError, project, uri};
+use super::{Key, Language, LspError, LspState, project, uri};
 use crate::files::parse_path;
 use crate::http::errors::{ApiError, JsonBody, Params};
-use crate::state::Daemon;
 
 type Reply<T> = Result<T, ApiError>;
 
@@ -87,49 +86,50 @@ pub struct SymbolsQuery {
 }
 
 pub async fn start(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<LspState>>,
     JsonBody(request): JsonBody<ServerRequest>,
 ) -> Reply<StatusCode> {
-    let key = key(&daemon, &request.language_id, &request.path_to_project)?;
+    let key = key(&state, &request.language_id, &request.path_to_project)?;
     let project = key.project.clone();
-    let is_dir = daemon.workers.run(move || std::fs::metadata(project).map(|data| data.is_dir())).await;
+    let is_dir =
+        state.sandbox.workers.run(move || std::fs::metadata(project).map(|data| data.is_dir())).await;
     let display_path = key.project.display().to_string();
     if !is_dir.map_err(|error| ApiError::from_io(&error, &display_path))? {
         return Err(ApiError::invalid_path(format!("pathToProject is not a directory: {display_path}")));
     }
-    daemon.language_servers.start(&key, &daemon).await?;
+    state.servers.start(&key, &state.sandbox).await?;
     Ok(StatusCode::OK)
 }
 
 pub async fn stop(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<LspState>>,
     JsonBody(request): JsonBody<ServerRequest>,
 ) -> Reply<StatusCode> {
-    let key = key(&daemon, &request.language_id, &request.path_to_project)?;
-    daemon.language_servers.stop(&key).await?;
+    let key = key(&state, &request.language_id, &request.path_to_project)?;
+    state.servers.stop(&key).await?;
     Ok(StatusCode::OK)
 }
 
 pub async fn did_open(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<LspState>>,
     JsonBody(request): JsonBody<DocumentRequest>,
 ) -> Reply<StatusCode> {
-    let (server, path) = find(&daemon, &request).await?;
-    server.open(&path, &daemon.workers).await?;
+    let (server, path) = find(&state, &request).await?;
+    server.open(&path, &state.sandbox.workers).await?;
     Ok(StatusCode::OK)
 }
 
 pub async fn did_close(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<LspState>>,
     JsonBody(request): JsonBody<DocumentRequest>,
 ) -> Reply<StatusCode> {
-    let (server, path) = find(&daemon, &request).await?;
+    let (server, path) = find(&state, &request).await?;
     server.close(&path).await?;
     Ok(StatusCode::OK)
 }
 
 pub async fn complete(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<LspState>>,
     JsonBody(request): JsonBody<CompletionRequest>,
 ) -> Reply<Json<Completions>> {
     if request.context.as_ref().is_some_and(|context| !(1..=3).contains(&context.trigger_kind)) {
@@ -137,8 +137,8 @@ pub async fn complete(
     }
     let CompletionRequest { language_id, path_to_project, uri, position, context } = request;
     let document = DocumentRequest { language_id, path_to_project, uri };
-    let (server, path) = find(&daemon, &document).await?;
-    let uri = server.open(&path, &daemon.workers).await?;
+    let (server, path) = find(&state, &document).await?;
+    let uri = server.open(&path, &state.sandbox.workers).await?;
     let mut params = json!({ "textDocument": { "uri": uri }, "position": position });
     if let Some(context) = context {
         params["context"] = json!(context);
@@ -148,32 +148,32 @@ pub async fn complete(
 }
 
 pub async fn document_symbols(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<LspState>>,
     Params(query): Params<DocumentRequest>,
 ) -> Reply<Json<Vec<Symbol>>> {
-    let (server, path) = find(&daemon, &query).await?;
-    let uri = server.open(&path, &daemon.workers).await?;
+    let (server, path) = find(&state, &query).await?;
+    let uri = server.open(&path, &state.sandbox.workers).await?;
     Ok(Json(symbols_in(&server, &uri).await?))
 }
 
 pub async fn workspace_symbols(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<LspState>>,
     Params(query): Params<SymbolsQuery>,
 ) -> Reply<Json<Vec<Symbol>>> {
-    let key = key(&daemon, &query.language_id, &query.path_to_project)?;
-    let server = daemon.language_servers.find(&key).await?;
+    let key = key(&state, &query.language_id, &query.path_to_project)?;
+    let server = state.servers.find(&key).await?;
     let mut found = if server.supports_workspace_symbols() {
         // The server discovers a project through its open documents.
         if !server.has_open_documents().await
-            && let Some(first) = sources(&daemon, &key, 1).await.first()
+            && let Some(first) = sources(&state, &key, 1).await.first()
         {
-            server.open(first, &daemon.workers).await?;
+            server.open(first, &state.sandbox.workers).await?;
         }
         let response: Option<Vec<AnySymbol>> =
             server.request("workspace/symbol", json!({ "query": query.query })).await?;
         symbols(response, "")
     } else {
-        let files = sources(&daemon, &key, FILES_MAX).await;
+        let files = sources(&state, &key, FILES_MAX).await;
         search(&server, &files, &query.query).await?
     };
     found.truncate(SYMBOLS_MAX);
@@ -206,23 +206,23 @@ async fn symbols_in(server: &Server, uri: &str) -> Result<Vec<Symbol>, LspError>
     Ok(symbols(response, uri))
 }
 
-async fn sources(daemon: &Daemon, key: &Key, files_max: usize) -> Vec<PathBuf> {
+async fn sources(state: &LspState, key: &Key, files_max: usize) -> Vec<PathBuf> {
     let (project, extensions) = (key.project.clone(), key.language.extensions());
-    daemon.workers.run(move || project::sources(&project, extensions, files_max)).await
+    state.sandbox.workers.run(move || project::sources(&project, extensions, files_max)).await
 }
 
-async fn find(daemon: &Daemon, request: &DocumentRequest) -> Reply<(Arc<Server>, PathBuf)> {
-    let key = key(daemon, &request.language_id, &request.path_to_project)?;
+async fn find(state: &LspState, request: &DocumentRequest) -> Reply<(Arc<Server>, PathBuf)> {
+    let key = key(state, &request.language_id, &request.path_to_project)?;
     let in_project = uri::parse(&request.uri, &key.project)?;
-    let in_work_dir = uri::parse(&request.uri, &daemon.work_dir)?;
+    let in_work_dir = uri::parse(&request.uri, &state.sandbox.work_dir)?;
     // Clients also send paths that are relative to the working directory, like the project's own path.
     let choose = move || if !in_project.exists() && in_work_dir.exists() { in_work_dir } else { in_project };
-    let path = daemon.workers.run(choose).await;
-    Ok((daemon.language_servers.find(&key).await?, path))
+    let path = state.sandbox.workers.run(choose).await;
+    Ok((state.servers.find(&key).await?, path))
 }
 
-fn key(daemon: &Daemon, language: &str, project: &str) -> Reply<Key> {
+fn key(state: &LspState, language: &str, project: &str) -> Reply<Key> {
     let language = Language::parse(language)
         .ok_or_else(|| ApiError::bad_request("languageId must be python, typescript or javascript"))?;
-    Ok(Key { language, project: uri::normalize(&parse_path(daemon, project)?) })
+    Ok(Key { language, project: uri::normalize(&parse_path(&state.sandbox, project)?) })
 }

@@ -17,12 +17,13 @@ use axum::http::StatusCode;
 use axum::routing::post;
 use parking_lot::{Mutex, MutexGuard};
 
+use super::features::States;
 use super::router;
 use super::secret::{Role, Secret};
 use crate::ca_trust;
 use crate::child::environment::Variables;
 use crate::http::errors::JsonBody;
-use crate::state::{Daemon, IdentityError};
+use crate::sandbox::{IdentityError, Sandbox};
 use crate::sys::accounts::{Accounts, AccountsVersion};
 
 pub struct Routers {
@@ -34,26 +35,30 @@ struct Toolbox {
     identity: Identity,
     /// See [`variables`].
     variables: Variables,
-    daemon: Arc<Daemon>,
+    states: States,
     router: Router,
-    /// The version of the account files that `daemon` reflects.
+    /// The version of the account files that `states` reflects.
     accounts: AccountsVersion,
 }
 
 impl Toolbox {
-    fn new(daemon: Arc<Daemon>, identity: Identity, variables: Variables) -> Toolbox {
-        let router = router::router(daemon.clone());
-        Toolbox { identity, variables, daemon, router, accounts: AccountsVersion::default() }
+    fn new(states: States, identity: Identity, variables: Variables) -> Toolbox {
+        let router = router::router(&states);
+        Toolbox { identity, variables, states, router, accounts: AccountsVersion::default() }
+    }
+
+    fn states_for(&self, sandbox: Sandbox) -> States {
+        States { sandbox: Arc::new(sandbox), features: self.states.features.clone() }
     }
 
     /// Applies changes of the user's groups, home and shell to later requests, as `docker exec` does.
     fn reload_account(&mut self) -> std::io::Result<()> {
-        let version = self.daemon.accounts_version();
+        let version = self.states.sandbox.accounts_version();
         if version != self.accounts
-            && let Some(daemon) = self.daemon.with_reloaded_account(&self.identity.user)?
+            && let Some(sandbox) = self.states.sandbox.with_reloaded_account(&self.identity.user)?
         {
-            self.daemon = Arc::new(daemon);
-            self.router = router::router(self.daemon.clone());
+            self.states = self.states_for(sandbox);
+            self.router = router::router(&self.states);
         }
         self.accounts = version;
         Ok(())
@@ -61,13 +66,8 @@ impl Toolbox {
 }
 
 impl Routers {
-    pub fn new(
-        daemon: Arc<Daemon>,
-        identity: Identity,
-        variables: Variables,
-        secret: Arc<Secret>,
-    ) -> Routers {
-        let toolbox = Arc::new(Mutex::new(Toolbox::new(daemon, identity, variables)));
+    pub fn new(states: States, identity: Identity, variables: Variables, secret: Arc<Secret>) -> Routers {
+        let toolbox = Arc::new(Mutex::new(Toolbox::new(states, identity, variables)));
         let renewal = Router::new().route(SECRET_PATH, post(set_secret)).with_state(secret);
         let owner = Router::new().route(IDENTITY_PATH, post(set_identity)).with_state(toolbox.clone());
         let owner = owner.merge(renewal);
@@ -82,9 +82,9 @@ impl Routers {
         toolbox
     }
 
-    /// Returns the daemon state for the current identity.
-    pub fn daemon(&self) -> Arc<Daemon> {
-        self.toolbox().daemon.clone()
+    /// Returns the state for the current identity.
+    pub fn states(&self) -> States {
+        self.toolbox().states.clone()
     }
 
     /// Returns the current router. This is called per request, so open connections see identity changes.
@@ -124,22 +124,22 @@ async fn set_identity(
 ) -> (StatusCode, String) {
     let mut toolbox = toolbox.lock();
     // Services start on other tasks, which see the new identity because this function does not yield.
-    toolbox.daemon.services.update(&toolbox.identity, &identity);
+    toolbox.states.features.services.update(&toolbox.identity, &identity);
     toolbox.identity.services.clone_from(&identity.services);
     if toolbox.identity == identity {
         return (StatusCode::OK, String::new());
     }
-    let variables = variables(&identity, &toolbox.daemon.accounts());
+    let variables = variables(&identity, &toolbox.states.sandbox.accounts());
     if toolbox.identity.user == identity.user {
-        toolbox.daemon.change_environment(&toolbox.variables, &variables);
+        toolbox.states.sandbox.environment.replace_sandbox_variables(&toolbox.variables, &variables);
         (toolbox.identity, toolbox.variables) = (identity, variables);
         return (StatusCode::OK, String::new());
     }
-    match toolbox.daemon.with_identity(&identity.user, &variables) {
-        Ok(daemon) => {
-            let daemon = Arc::new(daemon);
+    match toolbox.states.sandbox.with_identity(&identity.user, &variables) {
+        Ok(sandbox) => {
+            let states = toolbox.states_for(sandbox);
             tracing::info!(user = identity.user, "the sandbox has a new identity");
-            *toolbox = Toolbox::new(daemon, identity, variables);
+            *toolbox = Toolbox::new(states, identity, variables);
             (StatusCode::OK, String::new())
         }
         Err(error @ IdentityError::Account(_)) => (StatusCode::UNPROCESSABLE_ENTITY, error.to_string()),

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::child::environment::{Update, first_invalid};
 use crate::http::errors::{ApiError, JsonBody};
-use crate::state::Daemon;
+use crate::sandbox::Sandbox;
 
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -23,12 +23,12 @@ pub async fn version() -> Json<Value> {
     Json(json!({ "version": format!("v{VERSION}") }))
 }
 
-pub async fn work_dir(State(daemon): State<Arc<Daemon>>) -> Json<Dir> {
-    Json(Dir { dir: daemon.work_dir.to_string_lossy().into_owned() })
+pub async fn work_dir(State(sandbox): State<Arc<Sandbox>>) -> Json<Dir> {
+    Json(Dir { dir: sandbox.work_dir.to_string_lossy().into_owned() })
 }
 
-pub async fn home_dir(State(daemon): State<Arc<Daemon>>) -> Json<Dir> {
-    Json(Dir { dir: daemon.launcher.account().home.to_string_lossy().into_owned() })
+pub async fn home_dir(State(sandbox): State<Arc<Sandbox>>) -> Json<Dir> {
+    Json(Dir { dir: sandbox.launcher.account().home.to_string_lossy().into_owned() })
 }
 
 #[derive(Deserialize)]
@@ -51,14 +51,14 @@ pub struct EnvRequest {
 }
 
 pub async fn update_env(
-    State(daemon): State<Arc<Daemon>>,
+    State(sandbox): State<Arc<Sandbox>>,
     JsonBody(request): JsonBody<EnvRequest>,
 ) -> Result<Json<Value>, ApiError> {
     let set = request.set.unwrap_or_default();
     if let Some(name) = first_invalid(&set) {
         return Err(ApiError::bad_request(format!("invalid environment variable: {name:?}")));
     }
-    daemon.environment.update(Update {
+    sandbox.environment.update(Update {
         set: set.into_iter().collect(),
         unset: request.unset.unwrap_or_default(),
         unset_value_prefix: request.unset_value_prefix,

@@ -21,7 +21,7 @@ use crate::child::output::BoundedBuffer;
 use crate::exec::process;
 use crate::files::routes as files;
 use crate::http::errors::{ApiError, JsonBody, Params};
-use crate::state::Daemon;
+use crate::sandbox::Sandbox;
 use crate::utf8::floor_char_boundary;
 
 /// Supported protocol versions, newest first. A client accepts any version that it knows.
@@ -158,7 +158,7 @@ impl Tool {
 }
 
 pub async fn handle(
-    State(daemon): State<Arc<Daemon>>,
+    State(sandbox): State<Arc<Sandbox>>,
     headers: HeaderMap,
     JsonBody(message): JsonBody<Value>,
 ) -> Result<Response, ApiError> {
@@ -172,7 +172,7 @@ pub async fn handle(
         )));
     }
     let Value::Array(messages) = message else {
-        return Ok(match reply(&daemon, message).await {
+        return Ok(match reply(&sandbox, message).await {
             Some(reply) => Json(reply).into_response(),
             None => StatusCode::ACCEPTED.into_response(),
         });
@@ -182,7 +182,7 @@ pub async fn handle(
     }
     let mut replies = Vec::new();
     for message in messages {
-        replies.extend(reply(&daemon, message).await);
+        replies.extend(reply(&sandbox, message).await);
     }
     Ok(match replies.is_empty() {
         true => StatusCode::ACCEPTED.into_response(),
@@ -191,7 +191,7 @@ pub async fn handle(
 }
 
 /// Handles one message. Returns `None` if it needs no response.
-async fn reply(daemon: &Arc<Daemon>, message: Value) -> Option<Value> {
+async fn reply(sandbox: &Arc<Sandbox>, message: Value) -> Option<Value> {
     let is_request = message.get("method").is_some();
     let id = match message.get("id") {
         Some(id) if is_request => id.clone(),
@@ -204,7 +204,7 @@ async fn reply(daemon: &Arc<Daemon>, message: Value) -> Option<Value> {
         Some("initialize") => Ok(initialize(&message["params"])),
         Some("ping") => Ok(json!({})),
         Some("tools/list") => Ok(json!({ "tools": TOOLS.iter().map(Tool::definition).collect::<Vec<_>>() })),
-        Some("tools/call") => call(daemon, &message["params"]).await,
+        Some("tools/call") => call(sandbox, &message["params"]).await,
         Some(method) => Err((NO_SUCH_METHOD, format!("there is no method {method}"))),
         None => Err((INVALID_REQUEST, "a message must have a method".to_owned())),
     };
@@ -228,11 +228,11 @@ fn initialize(params: &Value) -> Value {
 
 /// Calls a tool. Invalid arguments and tool failures are returned as results for the model, not as protocol
 /// errors.
-async fn call(daemon: &Arc<Daemon>, params: &Value) -> Result<Value, (i32, String)> {
+async fn call(sandbox: &Arc<Sandbox>, params: &Value) -> Result<Value, (i32, String)> {
     let name = params["name"].as_str().unwrap_or_default();
     let tool = TOOLS.iter().find(|tool| tool.name == name);
     let tool = tool.ok_or_else(|| (INVALID_ARGUMENTS, format!("there is no tool {name}")))?;
-    let (text, is_error) = match run_tool(daemon, tool.name, params["arguments"].clone()).await {
+    let (text, is_error) = match run_tool(sandbox, tool.name, params["arguments"].clone()).await {
         Ok(result) => result,
         Err(error) => (error.to_string(), true),
     };
@@ -241,11 +241,11 @@ async fn call(daemon: &Arc<Daemon>, params: &Value) -> Result<Value, (i32, Strin
 
 /// Runs a tool, and returns its text and whether it failed.
 async fn run_tool(
-    daemon: &Arc<Daemon>,
+    sandbox: &Arc<Sandbox>,
     tool: &str,
     mut arguments: Value,
 ) -> Result<(String, bool), ApiError> {
-    let state = State(daemon.clone());
+    let state = State(sandbox.clone());
     if tool.starts_with("run_") && arguments.is_object() {
         let requested = arguments["timeout"].as_u64().filter(|seconds| (1..TIMEOUT_S).contains(seconds));
         arguments["timeout"] = requested.unwrap_or(TIMEOUT_S).into();
@@ -266,7 +266,7 @@ async fn run_tool(
         }
         "write_file" => {
             let WriteArgs { path, content } = parse_args(arguments)?;
-            let bytes = files::write_text(daemon, &path, content).await?;
+            let bytes = files::write_text(sandbox, &path, content).await?;
             (format!("wrote {bytes} bytes to {path}"), false)
         }
         "edit_file" => {
@@ -283,7 +283,7 @@ async fn run_tool(
                 );
                 return Err(ApiError::bad_request(message));
             }
-            files::write_text(daemon, &path, before.replacen(&old, &new, 1)).await?;
+            files::write_text(sandbox, &path, before.replacen(&old, &new, 1)).await?;
             (format!("{path} is changed"), false)
         }
         "list_files" => {

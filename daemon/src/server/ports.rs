@@ -1,24 +1,29 @@
 //! Endpoints that list the sandbox's listening TCP ports, read from the kernel's socket table.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, State};
 use serde_json::{Value, json};
 
 use crate::http::errors::ApiError;
-use crate::state::Daemon;
 
 /// The ports that can be queried individually.
 const QUERYABLE_PORTS: std::ops::RangeInclusive<u16> = 3000..=9999;
 const LISTEN: &str = "0A";
 
-pub async fn list(State(daemon): State<Arc<Daemon>>) -> Json<Value> {
+/// The ports on which the daemon listens.
+#[derive(Clone, Copy)]
+pub struct OwnPorts {
+    pub toolbox: u16,
+    /// `None` if the web terminal is not running.
+    pub web_terminal: Option<u16>,
+}
+
+pub async fn list(State(own): State<OwnPorts>) -> Json<Value> {
     let mut ports = listening();
     // Hide the daemon's own ports.
-    ports.remove(&daemon.own_port());
-    ports.remove(&daemon.web_terminal_port());
+    ports.retain(|port| *port != own.toolbox && Some(*port) != own.web_terminal);
     Json(json!({ "ports": ports }))
 }
 

@@ -13,7 +13,7 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
 use crate::http::errors::{ApiError, Verbatim};
-use crate::state::Daemon;
+use crate::http::websocket::SocketLimiter;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Headers that apply to one connection and must not be forwarded.
@@ -25,9 +25,17 @@ const HOP_BY_HOP: [HeaderName; 5] = [
     header::TRANSFER_ENCODING,
 ];
 
-pub async fn forward(State(daemon): State<Arc<Daemon>>, mut request: Request) -> Result<Response, ApiError> {
+pub struct ProxyState {
+    pub own_port: u16,
+    pub sockets: Arc<SocketLimiter>,
+}
+
+pub async fn forward(
+    State(state): State<Arc<ProxyState>>,
+    mut request: Request,
+) -> Result<Response, ApiError> {
     let (port, uri) = target(request.uri())?;
-    if port == daemon.own_port() {
+    if port == state.own_port {
         return Err(ApiError::bad_request("this port is reserved for the daemon"));
     }
     let stream = connect(port).await?;
@@ -43,7 +51,7 @@ pub async fn forward(State(daemon): State<Arc<Daemon>>, mut request: Request) ->
     });
 
     let upgrade = request.headers().get(header::UPGRADE).cloned();
-    let permit = upgrade.as_ref().map(|_| daemon.sockets.permit()).transpose()?;
+    let permit = upgrade.as_ref().map(|_| state.sockets.permit()).transpose()?;
     let downstream = upgrade.is_some().then(|| hyper::upgrade::on(&mut request));
     let (mut parts, body) = request.into_parts();
     parts.uri = uri;

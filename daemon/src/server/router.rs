@@ -1,7 +1,5 @@
 //! The toolbox's top-level router: both API versions, the channel endpoint and the shared middleware.
 
-use std::sync::Arc;
-
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, Request};
 use axum::http::{HeaderName, HeaderValue};
@@ -10,33 +8,32 @@ use axum::response::Response;
 use axum::routing::get;
 use tracing::Instrument;
 
+use super::features::States;
 use super::{v1, v2};
 use crate::http::{errors, lazy, waiters};
-use crate::state::Daemon;
 use crate::{channel, e2b};
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const REQUEST_ID_BYTES_MAX: usize = 128;
 
-pub fn router(daemon: Arc<Daemon>) -> Router {
-    let v1 = v1::service(&daemon);
+pub fn router(states: &States) -> Router {
+    let v1 = v1::service(states);
     let v2 = lazy::service({
-        let (v1, daemon) = (v1.clone(), daemon.clone());
+        let (v1, states) = (v1.clone(), states.clone());
         // Routes that are the same in both versions are served by v1.
-        move || v2::router().fallback_service(v1).with_state(daemon)
+        move || v2::router(&states).fallback_service(v1)
     });
     Router::new()
         .nest_service("/v2", v2)
-        .route(atoll_api::channel::CHANNEL_PATH, get(channel::open))
-        .nest_service("/e2b", e2b::service(daemon.clone()))
-        .route("/waiters", get(waiters::count))
-        .merge(crate::services::routes::router())
-        .with_state(daemon.clone())
+        .route(atoll_api::channel::CHANNEL_PATH, get(channel::open).with_state(states.channels()))
+        .nest_service("/e2b", e2b::service(states.e2b()))
+        .route("/waiters", get(waiters::count).with_state(states.features.waiters.clone()))
+        .merge(crate::services::routes::router().with_state(states.services()))
         .fallback_service(v1)
         // JSON bodies have their own limit, and uploads are limited by disk space.
         .layer(DefaultBodyLimit::disable())
         .layer(from_fn(errors::render_errors))
-        .layer(from_fn_with_state(daemon.waiters.clone(), waiters::track))
+        .layer(from_fn_with_state(states.features.waiters.clone(), waiters::track))
         .layer(from_fn(trace))
 }
 

@@ -7,23 +7,20 @@ use axum::extract::Request;
 use axum::routing::{MethodRouter, any, delete, get, post};
 use tower_service::Service;
 
+use super::features::States;
 use super::{info, ports, proxy};
 use crate::exec::{interpreter, process, pty, session};
 use crate::http::{errors, lazy};
-use crate::state::Daemon;
 use crate::{desktop, files, git, lsp, metrics};
 
-type Routes = Router<Arc<Daemon>>;
-
 /// Dispatches by path prefix to groups of routes, each of which is built on its first request.
-pub fn service(daemon: &Arc<Daemon>) -> MethodRouter {
-    let group = |routes: fn() -> Routes| {
-        let daemon = daemon.clone();
+pub fn service(states: &States) -> MethodRouter {
+    let group = |routes: fn(&States) -> Router| {
+        let states = states.clone();
         lazy::service(move || {
-            routes()
+            routes(&states)
                 .fallback(errors::unknown_route)
                 .method_not_allowed_fallback(errors::unknown_method)
-                .with_state(daemon)
         })
     };
     let groups = Arc::new([
@@ -33,7 +30,7 @@ pub fn service(daemon: &Arc<Daemon>) -> MethodRouter {
         ("/process/interpreter", group(interpreters)),
         ("/git", group(git)),
         ("/lsp", group(language_servers)),
-        ("/computeruse", group(desktop::routes::router)),
+        ("/computeruse", group(|states| desktop::routes::router().with_state(states.desktop()))),
     ]);
     let default = Arc::new(group(general));
     any(move |request: Request| {
@@ -42,7 +39,7 @@ pub fn service(daemon: &Arc<Daemon>) -> MethodRouter {
     })
 }
 
-fn files() -> Routes {
+fn files(states: &States) -> Router {
     Router::new()
         .route("/files", get(files::routes::list).delete(files::routes::delete))
         .route("/files/info", get(files::routes::info))
@@ -61,9 +58,10 @@ fn files() -> Routes {
             "/files/{*path}",
             get(files::routes::get_tail).put(files::routes::put_tail).delete(files::routes::delete_tail),
         )
+        .with_state(states.sandbox.clone())
 }
 
-fn sessions() -> Routes {
+fn sessions(states: &States) -> Router {
     Router::new()
         .route("/process/session", get(session::routes::list).post(session::routes::create))
         .route("/process/session/entrypoint/logs", get(session::routes::entrypoint_logs))
@@ -78,18 +76,20 @@ fn sessions() -> Routes {
         .route("/process/session/{session_id}/command/{command_id}", get(session::routes::command))
         .route("/process/session/{session_id}/command/{command_id}/input", post(session::routes::input))
         .route("/process/session/{session_id}/command/{command_id}/logs", get(session::routes::logs))
+        .with_state(states.sessions())
 }
 
-fn terminals() -> Routes {
+fn terminals(states: &States) -> Router {
     Router::new()
         .route("/process/pty", get(pty::routes::list).post(pty::routes::create))
         .route("/process/pty/create-connect", get(pty::routes::create_connect))
         .route("/process/pty/{session_id}", get(pty::routes::show).delete(pty::routes::delete))
         .route("/process/pty/{session_id}/resize", post(pty::routes::resize))
         .route("/process/pty/{session_id}/connect", get(pty::routes::connect))
+        .with_state(states.terminals())
 }
 
-fn git() -> Routes {
+fn git(states: &States) -> Router {
     Router::new()
         .route("/git/clone", post(git::clone))
         .route("/git/init", post(git::changes::init))
@@ -110,9 +110,10 @@ fn git() -> Routes {
         .route("/git/config", get(git::config::show).post(git::config::set))
         .route("/git/config/user", post(git::config::set_user))
         .route("/git/credentials", post(git::config::store_credentials))
+        .with_state(states.git())
 }
 
-fn interpreters() -> Routes {
+fn interpreters(states: &States) -> Router {
     Router::new()
         .route(
             "/process/interpreter/context",
@@ -120,9 +121,10 @@ fn interpreters() -> Routes {
         )
         .route("/process/interpreter/context/{context_id}", delete(interpreter::routes::delete))
         .route("/process/interpreter/execute", get(interpreter::routes::execute))
+        .with_state(states.interpreters())
 }
 
-fn language_servers() -> Routes {
+fn language_servers(states: &States) -> Router {
     Router::new()
         .route("/lsp/start", post(lsp::routes::start))
         .route("/lsp/stop", post(lsp::routes::stop))
@@ -133,9 +135,19 @@ fn language_servers() -> Routes {
         .route("/lsp/workspacesymbols", get(lsp::routes::workspace_symbols))
         // The path that SDKs up to 0.110 use.
         .route("/lsp/workspace-symbols", get(lsp::routes::workspace_symbols))
+        .with_state(states.language_servers())
 }
 
-fn general() -> Routes {
+fn general(states: &States) -> Router {
+    let ports = Router::new()
+        .route("/port", get(ports::list))
+        .route("/port/{port}/in-use", get(ports::is_in_use))
+        .with_state(states.features.ports);
+    let proxy = Router::new()
+        .route("/proxy/{port}", any(proxy::forward))
+        .route("/proxy/{port}/", any(proxy::forward))
+        .route("/proxy/{port}/{*path}", any(proxy::forward))
+        .with_state(states.proxy());
     Router::new()
         .route("/version", get(info::version))
         .route("/work-dir", get(info::work_dir))
@@ -143,13 +155,11 @@ fn general() -> Routes {
         .route("/project-dir", get(info::home_dir))
         .route("/init", post(info::init))
         .route("/env", post(info::update_env))
-        .route("/system/metrics", get(metrics::show))
-        .route("/port", get(ports::list))
-        .route("/port/{port}/in-use", get(ports::is_in_use))
+        .route("/system/metrics", get(metrics::show).with_state(states.features.metrics.clone()))
         .route("/process/execute", post(process::execute))
         .route("/process/code-run", post(process::code_run))
         .route("/process/code", post(process::code_run))
-        .route("/proxy/{port}", any(proxy::forward))
-        .route("/proxy/{port}/", any(proxy::forward))
-        .route("/proxy/{port}/{*path}", any(proxy::forward))
+        .with_state(states.sandbox.clone())
+        .merge(ports)
+        .merge(proxy)
 }

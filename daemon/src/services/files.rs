@@ -10,7 +10,7 @@ use anyhow::{Error, Result, ensure};
 use atoll_api::services::{SERVICES_MAX, SPEC_BYTES_MAX, ServiceSource, ServiceSpec, validate_name};
 
 use super::Definition;
-use crate::state::Daemon;
+use crate::sandbox::Sandbox;
 use crate::sys::accounts::is_root_only;
 
 /// Relative to `/etc`.
@@ -20,11 +20,11 @@ const DIRECTORY_ENTRIES_MAX: usize = 1024;
 const FILE_BYTES_MAX: u64 = 4 * SPEC_BYTES_MAX as u64;
 
 /// Returns the definitions by name. The first file over the limit is included as an error.
-pub(super) async fn read_all(daemon: &Daemon) -> BTreeMap<String, Definition> {
+pub(super) async fn read_all(sandbox: &Sandbox) -> BTreeMap<String, Definition> {
     let mut definitions = BTreeMap::new();
-    for (name, path) in list(&daemon.etc_dir().join(DIRECTORY)).into_iter().take(SERVICES_MAX + 1) {
+    for (name, path) in list(&sandbox.etc_dir().join(DIRECTORY)).into_iter().take(SERVICES_MAX + 1) {
         let spec = if definitions.len() < SERVICES_MAX {
-            read(daemon, &name, path.clone()).await.map_err(|error| format!("{}: {error}", path.display()))
+            read(sandbox, &name, path.clone()).await.map_err(|error| format!("{}: {error}", path.display()))
         } else {
             Err(format!("only the first {SERVICES_MAX} service files are used; remove some"))
         };
@@ -45,14 +45,15 @@ fn list(directory: &Path) -> BTreeMap<String, PathBuf> {
 }
 
 /// Reads one file. A file that the sandbox's user could have written gets only that user's privileges.
-async fn read(daemon: &Daemon, name: &str, path: PathBuf) -> Result<ServiceSpec> {
+async fn read(sandbox: &Sandbox, name: &str, path: PathBuf) -> Result<ServiceSpec> {
     validate_name(name).map_err(Error::msg)?;
     // Check from the top down, so that a component cannot be replaced after its check.
-    let components: Vec<_> = path.ancestors().take_while(|path| path.starts_with(daemon.etc_dir())).collect();
+    let components: Vec<_> =
+        path.ancestors().take_while(|path| path.starts_with(sandbox.etc_dir())).collect();
     if components.into_iter().rev().all(is_root_only) {
         return parse(&path);
     }
-    let spec = daemon.workers.run(move || parse(&path)).await?;
+    let spec = sandbox.workers.run(move || parse(&path)).await?;
     ensure!(
         spec.user.is_none(),
         "\"user\" requires that only root can modify this file and its directories; use chown root and chmod go-w"

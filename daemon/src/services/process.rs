@@ -18,7 +18,7 @@ use crate::child::command_line;
 use crate::child::environment::{Variables, account_variables};
 use crate::child::launch::{Input, Output};
 use crate::child::reaper::{Exit, ExitWatch, Reaper};
-use crate::state::Daemon;
+use crate::sandbox::Sandbox;
 use crate::sys::accounts::only_root_can_modify;
 
 /// The grace period between SIGTERM and SIGKILL.
@@ -45,26 +45,26 @@ impl Process {
     /// Starts `command` with the user, directory and environment of `spec`. Without a log, the output is
     /// discarded.
     pub fn start(
-        daemon: &Daemon,
+        sandbox: &Sandbox,
         spec: &ServiceSpec,
         command: &str,
         log: Option<Arc<Log>>,
     ) -> Result<Process> {
-        let (mut launcher, mut env) = (daemon.launcher.clone(), Variables::new());
-        let mut inherited = daemon.environment.clone();
-        if let Some(user) = spec.user.as_ref().filter(|user| **user != daemon.launcher.account().name) {
+        let (mut launcher, mut env) = (sandbox.launcher.clone(), Variables::new());
+        let mut inherited = sandbox.environment.clone();
+        if let Some(user) = spec.user.as_ref().filter(|user| **user != sandbox.launcher.account().name) {
             ensure!(
-                only_root_can_modify(daemon.etc_dir()),
+                only_root_can_modify(sandbox.etc_dir()),
                 "cannot run as {user} unless only root can modify /etc, /etc/passwd and /etc/group"
             );
-            launcher = launcher.for_account(daemon.accounts().resolve(user)?);
-            inherited = Arc::new(inherited.without_updates(launcher.account(), &daemon.shells));
-            env = account_variables(launcher.account(), &daemon.shells.command().to_string_lossy());
+            launcher = launcher.for_account(sandbox.accounts().resolve(user)?);
+            inherited = Arc::new(inherited.without_updates(launcher.account(), &sandbox.shells));
+            env = account_variables(launcher.account(), &sandbox.shells.command().to_string_lossy());
         }
         env.extend(spec.env.clone());
-        let cwd = daemon.resolve(spec.cwd.as_deref().unwrap_or_default());
+        let cwd = sandbox.resolve(spec.cwd.as_deref().unwrap_or_default());
         let env = inherited.with(&env);
-        let launch = command_line::launch(daemon.shells.command(), command.to_owned(), env, cwd.clone());
+        let launch = command_line::launch(sandbox.shells.command(), command.to_owned(), env, cwd.clone());
         let running = launcher.start(launch, Input::Empty, Output::Merged);
         let running = running.with_context(|| format!("cannot start the command in {}", cwd.display()))?;
         // The task exits when the pipe's last writer does.
@@ -99,12 +99,12 @@ async fn read_output(mut pipe: pipe::Receiver, log: Option<Arc<Log>>) {
 }
 
 /// Waits until the service's port accepts connections and its readiness command succeeds.
-pub(super) async fn wait_until_ready(daemon: &Daemon, spec: &ServiceSpec) {
+pub(super) async fn wait_until_ready(sandbox: &Sandbox, spec: &ServiceSpec) {
     if let Some(port) = spec.port {
         wait_for_port(port).await;
     }
     if let Some(command) = &spec.ready_command {
-        poll(|| succeeds(daemon, spec, command)).await;
+        poll(|| succeeds(sandbox, spec, command)).await;
     }
 }
 
@@ -120,8 +120,8 @@ async fn poll<F: Future<Output = bool>>(probe: impl Fn() -> F) {
     }
 }
 
-async fn succeeds(daemon: &Daemon, spec: &ServiceSpec, command: &str) -> bool {
-    let Ok(mut process) = Process::start(daemon, spec, command, None) else { return false };
+async fn succeeds(sandbox: &Sandbox, spec: &ServiceSpec, command: &str) -> bool {
+    let Ok(mut process) = Process::start(sandbox, spec, command, None) else { return false };
     timeout(READY_COMMAND_TIMEOUT, process.exit.exited()).await == Ok(Exit::Code(0))
 }
 

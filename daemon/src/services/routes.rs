@@ -11,9 +11,10 @@ use serde::Deserialize;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use super::Services;
 use super::supervisor::Supervisor;
 use crate::http::errors::{ApiError, Params};
-use crate::state::Daemon;
+use crate::sandbox::Sandbox;
 
 const REVISION_TIMEOUT: Duration = Duration::from_secs(5);
 const WAIT_MAX: Duration = Duration::from_secs(WAIT_SECONDS_MAX as u64);
@@ -22,7 +23,13 @@ const PORT_WAITERS_MAX: usize = 256;
 
 static PORT_WAITERS: Semaphore = Semaphore::const_new(PORT_WAITERS_MAX);
 
-pub fn router() -> Router<Arc<Daemon>> {
+/// The state of these routes.
+pub struct ServicesState {
+    pub sandbox: Arc<Sandbox>,
+    pub services: Arc<Services>,
+}
+
+pub fn router() -> Router<Arc<ServicesState>> {
     Router::new()
         .route("/services", get(list))
         .route("/services/{name}", get(show))
@@ -42,53 +49,56 @@ struct Query {
 }
 
 async fn list(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<ServicesState>>,
     Params(query): Params<Query>,
 ) -> Result<Json<Vec<Service>>, ApiError> {
-    wait_for_revision(&daemon, query.revision).await?;
-    Ok(Json(daemon.services.list().iter().map(|supervisor| supervisor.status()).collect()))
+    wait_for_revision(&state, query.revision).await?;
+    Ok(Json(state.services.list().iter().map(|supervisor| supervisor.status()).collect()))
 }
 
 async fn show(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<ServicesState>>,
     Path(name): Path<String>,
     Params(query): Params<Query>,
 ) -> Result<Json<Service>, ApiError> {
-    wait_for_revision(&daemon, query.revision).await?;
-    let supervisor = find(&daemon, &name)?;
+    wait_for_revision(&state, query.revision).await?;
+    let supervisor = find(&state, &name)?;
     let settled = supervisor.wait_until(|status| !status.state.is_pending());
     let _ = timeout(Duration::from_secs(query.wait).min(WAIT_MAX), settled).await;
     Ok(Json(supervisor.status()))
 }
 
 async fn logs(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<ServicesState>>,
     Path(name): Path<String>,
     Params(query): Params<Query>,
 ) -> Result<Json<ServiceLogs>, ApiError> {
-    wait_for_revision(&daemon, query.revision).await?;
-    Ok(Json(find(&daemon, &name)?.log.read(query.offset)))
+    wait_for_revision(&state, query.revision).await?;
+    Ok(Json(find(&state, &name)?.log.read(query.offset)))
 }
 
 /// Rereads the service's file and restarts the service. If the file was removed, the service stops.
 async fn restart(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<ServicesState>>,
     Path(name): Path<String>,
     Params(query): Params<Query>,
 ) -> Result<Json<Service>, ApiError> {
-    wait_for_revision(&daemon, query.revision).await?;
-    let before = find(&daemon, &name);
-    daemon.services.reload(&daemon, &name).await;
-    let supervisor = find(&daemon, &name).or(before)?;
+    wait_for_revision(&state, query.revision).await?;
+    let before = find(&state, &name);
+    state.services.reload(&state.sandbox, &name).await;
+    let supervisor = find(&state, &name).or(before)?;
     supervisor.restart();
     Ok(Json(supervisor.status()))
 }
 
 /// Succeeds once the port accepts connections. Fails immediately if no service is going to open it.
-async fn wait_for_port(State(daemon): State<Arc<Daemon>>, Path(port): Path<u16>) -> Result<(), ApiError> {
+async fn wait_for_port(
+    State(state): State<Arc<ServicesState>>,
+    Path(port): Path<u16>,
+) -> Result<(), ApiError> {
     let _permit =
         PORT_WAITERS.try_acquire().map_err(|_| ApiError::conflict("too many requests are waiting"))?;
-    for supervisor in daemon.services.list() {
+    for supervisor in state.services.list() {
         let opened = timeout(WAIT_MAX, supervisor.wait_for_port(port)).await;
         if opened.map_err(|_| ApiError::request_timeout(format!("port {port} is still closed")))? {
             return Ok(());
@@ -97,8 +107,8 @@ async fn wait_for_port(State(daemon): State<Arc<Daemon>>, Path(port): Path<u16>)
     Err(ApiError::service_not_found(format!("no active service has port {port}")))
 }
 
-async fn wait_for_revision(daemon: &Daemon, revision: u64) -> Result<(), ApiError> {
-    let mut declared = daemon.services.declared.subscribe();
+async fn wait_for_revision(state: &ServicesState, revision: u64) -> Result<(), ApiError> {
+    let mut declared = state.services.declared.subscribe();
     let applied =
         timeout(REVISION_TIMEOUT, declared.wait_for(|declared| declared.revision >= revision)).await;
     applied
@@ -106,8 +116,8 @@ async fn wait_for_revision(daemon: &Daemon, revision: u64) -> Result<(), ApiErro
         .map_err(|_| ApiError::request_timeout("the latest change is not applied yet; try again"))
 }
 
-fn find(daemon: &Daemon, name: &str) -> Result<Arc<Supervisor>, ApiError> {
-    daemon
+fn find(state: &ServicesState, name: &str) -> Result<Arc<Supervisor>, ApiError> {
+    state
         .services
         .find(name)
         .ok_or_else(|| ApiError::service_not_found(format!("the sandbox has no service {name}")))

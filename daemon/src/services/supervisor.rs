@@ -14,7 +14,7 @@ use super::log::Log;
 use super::process::{self, Process};
 use super::{Definition, Services};
 use crate::limits::LimitWatch;
-use crate::state::Daemon;
+use crate::sandbox::Sandbox;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
@@ -120,16 +120,16 @@ impl Supervisor {
     /// caller can terminate it gracefully after cancelling this future.
     async fn keep_running(&self, services: &Services, spec: &ServiceSpec, slot: &mut Option<Process>) {
         let mut delay = Duration::ZERO;
-        while let Some(daemon) = services.daemon() {
+        while let Some(sandbox) = services.sandbox() {
             let started = Instant::now();
-            let outcome = self.run_once(&daemon, spec, slot).await.map_err(|error| format!("{error:#}"));
+            let outcome = self.run_once(&sandbox, spec, slot).await.map_err(|error| format!("{error:#}"));
             let state = state_after_exit(spec.restart, outcome == Ok(0));
             self.status.send_modify(|status| {
                 (status.state, status.pid) = (state, None);
                 (status.exit_code, status.error) = (outcome.clone().ok(), outcome.clone().err());
             });
             let summary = outcome.map_or_else(|error| error, |code| format!("exited with code {code}"));
-            if state != ServiceState::Backoff || services.daemon().is_none() {
+            if state != ServiceState::Backoff || services.sandbox().is_none() {
                 return self.log.note(&summary);
             }
             delay = next_delay(delay, started.elapsed());
@@ -140,16 +140,21 @@ impl Supervisor {
     }
 
     /// Runs the command and returns its exit code.
-    async fn run_once(&self, daemon: &Daemon, spec: &ServiceSpec, slot: &mut Option<Process>) -> Result<i32> {
+    async fn run_once(
+        &self,
+        sandbox: &Sandbox,
+        spec: &ServiceSpec,
+        slot: &mut Option<Process>,
+    ) -> Result<i32> {
         let limits = LimitWatch::start();
-        let process = slot.insert(Process::start(daemon, spec, &spec.command, Some(self.log.clone()))?);
+        let process = slot.insert(Process::start(sandbox, spec, &spec.command, Some(self.log.clone()))?);
         self.status.send_modify(|status| {
             (status.state, status.error) = (ServiceState::Starting, None);
             status.pid = Some(process.pid.as_raw_nonzero().get());
         });
         tokio::select! {
             _ = process.exit.exited() => {}
-            () = process::wait_until_ready(daemon, spec) => {
+            () = process::wait_until_ready(sandbox, spec) => {
                 self.status.send_modify(|status| status.state = ServiceState::Ready);
             }
         }

@@ -1,22 +1,7 @@
-//! Finds executables in `PATH`, as the sandbox user would.
+//! Finds executables in `PATH`.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-
-use crate::child::environment::Variables;
-use crate::state::Daemon;
-
-/// Returns the first of `names` that is in PATH. Searches as the user, because PATH may contain root-only
-/// directories.
-pub async fn first_in_path(
-    daemon: &Daemon,
-    env: &Variables,
-    names: &'static [&'static str],
-) -> Option<(&'static str, PathBuf)> {
-    let path = env.get("PATH")?.clone();
-    let find = move || names.iter().find_map(|name| Some((*name, in_path(&path, name)?)));
-    daemon.workers.run(find).await
-}
 
 /// Searches `path` for an executable. Call this with the user's credentials.
 pub fn in_path(path: &str, name: &str) -> Option<PathBuf> {

@@ -10,9 +10,8 @@ use futures_util::{SinkExt, StreamExt};
 use serde::Deserialize;
 
 use crate::child::tty::Size;
-use crate::exec::pty::{Attached, PtyExit, Terminal, routes};
+use crate::exec::pty::{Attached, PtyExit, PtyState, Terminal, routes};
 use crate::http::websocket::close;
-use crate::state::Daemon;
 use crate::utf8::Decoder;
 
 /// Maximum size of a client message.
@@ -29,22 +28,22 @@ struct Resize {
 
 /// Deletes the terminal and kills its processes when the page disconnects.
 struct TerminalGuard {
-    daemon: Arc<Daemon>,
+    state: Arc<PtyState>,
     terminal: Arc<Terminal>,
 }
 
 impl Drop for TerminalGuard {
     fn drop(&mut self) {
         // The shell may already have exited.
-        let _ = self.daemon.terminals.delete(&self.terminal.id, &self.daemon.launcher);
+        let _ = self.state.terminals.delete(&self.terminal.id, &self.state.sandbox.launcher);
     }
 }
 
-pub async fn serve(socket: WebSocket, daemon: Arc<Daemon>) {
+pub async fn serve(socket: WebSocket, state: Arc<PtyState>) {
     let id = format!("web-terminal-{}", uuid::Uuid::new_v4().simple());
-    let opened = routes::create_default(&daemon, id).and_then(|terminal| {
-        let opened = TerminalGuard { daemon: daemon.clone(), terminal };
-        let attached = daemon.terminals.attach(&opened.terminal, &daemon.launcher)?;
+    let opened = routes::create_default(&state, id).and_then(|terminal| {
+        let opened = TerminalGuard { state: state.clone(), terminal };
+        let attached = state.terminals.attach(&opened.terminal, &state.sandbox.launcher)?;
         Ok((opened, attached))
     });
     match opened {

@@ -10,6 +10,7 @@ mod e2b;
 mod files;
 mod git;
 mod identity;
+mod imports;
 mod interpreter;
 mod jobs;
 mod lengths;

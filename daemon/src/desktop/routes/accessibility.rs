@@ -9,9 +9,9 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::Reply;
+use crate::desktop::DesktopState;
 use crate::desktop::accessibility::call;
 use crate::http::errors::{ApiError, JsonBody, Params};
-use crate::state::Daemon;
 
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -51,32 +51,32 @@ pub struct SetValue {
 }
 
 pub async fn tree(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<DesktopState>>,
     Params(query): Params<Tree>,
 ) -> Reply<Json<Box<RawValue>>> {
-    run_operation(&daemon, "tree", &query).await.map(Json)
+    run_operation(&state, "tree", &query).await.map(Json)
 }
 
 pub async fn find(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<DesktopState>>,
     JsonBody(request): JsonBody<Find>,
 ) -> Reply<Json<Box<RawValue>>> {
-    run_operation(&daemon, "find", &request).await.map(Json)
+    run_operation(&state, "find", &request).await.map(Json)
 }
 
 /// API v2 clients require bounds for every node, including those that are not on screen.
 pub async fn tree_with_bounds(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<DesktopState>>,
     Params(query): Params<Tree>,
 ) -> Reply<Json<Box<RawValue>>> {
-    run_operation(&daemon, "tree", &WithBounds { request: query, all_have_bounds: true }).await.map(Json)
+    run_operation(&state, "tree", &WithBounds { request: query, all_have_bounds: true }).await.map(Json)
 }
 
 pub async fn find_with_bounds(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<DesktopState>>,
     JsonBody(request): JsonBody<Find>,
 ) -> Reply<Json<Box<RawValue>>> {
-    run_operation(&daemon, "find", &WithBounds { request, all_have_bounds: true }).await.map(Json)
+    run_operation(&state, "find", &WithBounds { request, all_have_bounds: true }).await.map(Json)
 }
 
 #[derive(Serialize)]
@@ -88,33 +88,38 @@ struct WithBounds<T> {
 }
 
 pub async fn focus(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<DesktopState>>,
     JsonBody(request): JsonBody<Node>,
 ) -> Reply<Json<Value>> {
-    run_operation(&daemon, "focus", &request).await.map(empty_response)
+    run_operation(&state, "focus", &request).await.map(empty_response)
 }
 
 pub async fn invoke(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<DesktopState>>,
     JsonBody(request): JsonBody<Invoke>,
 ) -> Reply<Json<Value>> {
-    run_operation(&daemon, "invoke", &request).await.map(empty_response)
+    run_operation(&state, "invoke", &request).await.map(empty_response)
 }
 
 pub async fn set_value(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<DesktopState>>,
     JsonBody(request): JsonBody<SetValue>,
 ) -> Reply<Json<Value>> {
-    run_operation(&daemon, "value", &request).await.map(empty_response)
+    run_operation(&state, "value", &request).await.map(empty_response)
 }
 
 fn empty_response(_: Box<RawValue>) -> Json<Value> {
     Json(json!({}))
 }
 
-async fn run_operation(daemon: &Daemon, operation: &str, request: &impl Serialize) -> Reply<Box<RawValue>> {
-    let live = daemon.desktop.require_running(daemon).await.map_err(ApiError::into_a11y_unavailable)?;
+async fn run_operation(
+    state: &DesktopState,
+    operation: &str,
+    request: &impl Serialize,
+) -> Reply<Box<RawValue>> {
+    let live =
+        state.desktop.require_running(&state.sandbox).await.map_err(ApiError::into_a11y_unavailable)?;
     let mut message = serde_json::to_value(request).expect("the request is serializable");
     message["op"] = operation.into();
-    call(&live, &message).await
+    call(&state.desktop.accessibility, &live, &message).await
 }

@@ -10,9 +10,9 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::{Reply, call_agent};
+use crate::desktop::DesktopState;
 use crate::desktop::agent::{self, AgentRequest, Button, Direction, Point, Press};
 use crate::http::errors::{ApiError, JsonBody};
-use crate::state::Daemon;
 
 const CLICKS_MAX: u32 = 10;
 const SCROLL_MAX: u32 = 100;
@@ -89,19 +89,19 @@ pub struct Key {
     key: String,
 }
 
-pub async fn position(State(daemon): State<Arc<Daemon>>) -> Reply<Json<Box<RawValue>>> {
-    call_agent(&daemon, &AgentRequest::Pointer).await
+pub async fn position(State(state): State<Arc<DesktopState>>) -> Reply<Json<Box<RawValue>>> {
+    call_agent(&state, &AgentRequest::Pointer).await
 }
 
 pub async fn move_mouse(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<DesktopState>>,
     JsonBody(request): JsonBody<Move>,
 ) -> Reply<Json<Box<RawValue>>> {
-    call_agent(&daemon, &AgentRequest::Move(point(request.x, request.y, "x and y")?)).await
+    call_agent(&state, &AgentRequest::Move(point(request.x, request.y, "x and y")?)).await
 }
 
 pub async fn click(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<DesktopState>>,
     JsonBody(request): JsonBody<Click>,
 ) -> Reply<Json<Box<RawValue>>> {
     let clicks = request.clicks.unwrap_or(if request.double == Some(true) { 2 } else { 1 });
@@ -111,22 +111,22 @@ pub async fn click(
     let at = optional_point(request.x, request.y)?;
     let button = request.button.unwrap_or_default();
     let modifiers = modifiers(request.modifiers)?;
-    call_agent(&daemon, &AgentRequest::Click { at, button, clicks, modifiers }).await
+    call_agent(&state, &AgentRequest::Click { at, button, clicks, modifiers }).await
 }
 
 pub async fn drag(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<DesktopState>>,
     JsonBody(request): JsonBody<Drag>,
 ) -> Reply<Json<Box<RawValue>>> {
     let from = point(request.start_x, request.start_y, "startX and startY")?;
     let to = point(request.end_x, request.end_y, "endX and endY")?;
     let button = request.button.unwrap_or_default();
     let modifiers = modifiers(request.modifiers)?;
-    call_agent(&daemon, &AgentRequest::Drag { from, to, button, modifiers }).await
+    call_agent(&state, &AgentRequest::Drag { from, to, button, modifiers }).await
 }
 
 pub async fn scroll(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<DesktopState>>,
     JsonBody(request): JsonBody<Scroll>,
 ) -> Reply<Json<Value>> {
     let direction = request
@@ -138,31 +138,35 @@ pub async fn scroll(
     }
     let at = optional_point(request.x, request.y)?;
     let modifiers = modifiers(request.modifiers)?;
-    send_to_agent(&daemon, &AgentRequest::Scroll { at, direction, amount, modifiers }).await?;
+    send_to_agent(&state, &AgentRequest::Scroll { at, direction, amount, modifiers }).await?;
     Ok(Json(json!({ "success": true })))
 }
 
 pub async fn mouse_down(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<DesktopState>>,
     JsonBody(request): JsonBody<ButtonRequest>,
 ) -> Reply<Json<Box<RawValue>>> {
-    press_button(&daemon, request, Press::Down).await
+    press_button(&state, request, Press::Down).await
 }
 
 pub async fn mouse_up(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<DesktopState>>,
     JsonBody(request): JsonBody<ButtonRequest>,
 ) -> Reply<Json<Box<RawValue>>> {
-    press_button(&daemon, request, Press::Up).await
+    press_button(&state, request, Press::Up).await
 }
 
-async fn press_button(daemon: &Daemon, request: ButtonRequest, press: Press) -> Reply<Json<Box<RawValue>>> {
+async fn press_button(
+    state: &DesktopState,
+    request: ButtonRequest,
+    press: Press,
+) -> Reply<Json<Box<RawValue>>> {
     let at = optional_point(request.x, request.y)?;
-    call_agent(daemon, &AgentRequest::Button { at, button: request.button.unwrap_or_default(), press }).await
+    call_agent(state, &AgentRequest::Button { at, button: request.button.unwrap_or_default(), press }).await
 }
 
 pub async fn type_text(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<DesktopState>>,
     JsonBody(request): JsonBody<Type>,
 ) -> Reply<Json<Value>> {
     let text = request.text.ok_or_else(|| ApiError::bad_request("text is required"))?;
@@ -182,59 +186,59 @@ pub async fn type_text(
     }
     let batch_size = if delay.is_zero() { TYPING_BATCH_CHARS } else { 1 };
     // Check that the desktop is running, even if the text is empty.
-    send_to_agent(&daemon, &AgentRequest::Type(String::new())).await?;
+    send_to_agent(&state, &AgentRequest::Type(String::new())).await?;
     for (index, batch) in chars.chunks(batch_size).enumerate() {
         if index > 0 && !delay.is_zero() {
             tokio::time::sleep(delay).await;
         }
-        send_to_agent(&daemon, &AgentRequest::Type(batch.iter().collect())).await?;
+        send_to_agent(&state, &AgentRequest::Type(batch.iter().collect())).await?;
     }
     Ok(empty())
 }
 
 pub async fn press_key(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<DesktopState>>,
     JsonBody(request): JsonBody<PressKey>,
 ) -> Reply<Json<Value>> {
     let key = request.key.ok_or_else(|| ApiError::bad_request("key is required"))?;
     agent::key(&key).map_err(ApiError::bad_request)?;
     let mut keys = modifiers(request.modifiers)?;
     keys.push(key);
-    send_to_agent(&daemon, &AgentRequest::Chord(keys)).await?;
+    send_to_agent(&state, &AgentRequest::Chord(keys)).await?;
     Ok(empty())
 }
 
 pub async fn press_hotkey(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<DesktopState>>,
     JsonBody(request): JsonBody<Hotkey>,
 ) -> Reply<Json<Value>> {
     let keys = request.keys.ok_or_else(|| ApiError::bad_request("keys must be a hotkey such as ctrl+c"))?;
-    send_to_agent(&daemon, &AgentRequest::Chord(agent::chord(&keys).map_err(ApiError::bad_request)?)).await?;
+    send_to_agent(&state, &AgentRequest::Chord(agent::chord(&keys).map_err(ApiError::bad_request)?)).await?;
     Ok(empty())
 }
 
 pub async fn key_down(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<DesktopState>>,
     JsonBody(request): JsonBody<Key>,
 ) -> Reply<Json<Value>> {
-    hold_key(&daemon, request.key, Press::Down).await
+    hold_key(&state, request.key, Press::Down).await
 }
 
 pub async fn key_up(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<DesktopState>>,
     JsonBody(request): JsonBody<Key>,
 ) -> Reply<Json<Value>> {
-    hold_key(&daemon, request.key, Press::Up).await
+    hold_key(&state, request.key, Press::Up).await
 }
 
-async fn hold_key(daemon: &Daemon, key: String, press: Press) -> Reply<Json<Value>> {
+async fn hold_key(state: &DesktopState, key: String, press: Press) -> Reply<Json<Value>> {
     agent::key(&key).map_err(ApiError::bad_request)?;
-    send_to_agent(daemon, &AgentRequest::Key { key, press }).await?;
+    send_to_agent(state, &AgentRequest::Key { key, press }).await?;
     Ok(empty())
 }
 
-async fn send_to_agent(daemon: &Daemon, request: &AgentRequest) -> Reply<()> {
-    call_agent(daemon, request).await.map(drop)
+async fn send_to_agent(state: &DesktopState, request: &AgentRequest) -> Reply<()> {
+    call_agent(state, request).await.map(drop)
 }
 
 fn empty() -> Json<Value> {

@@ -10,10 +10,10 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::Reply;
+use crate::desktop::DesktopState;
 use crate::desktop::recordings::{Recording, RecordingError};
 use crate::files;
 use crate::http::errors::{ApiError, JsonBody};
-use crate::state::Daemon;
 
 impl From<RecordingError> for ApiError {
     fn from(error: RecordingError) -> ApiError {
@@ -41,42 +41,45 @@ pub struct Stop {
 }
 
 pub async fn start(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<DesktopState>>,
     JsonBody(request): JsonBody<Option<Start>>,
 ) -> Reply<(StatusCode, Json<Recording>)> {
-    let live =
-        daemon.desktop.require_running(&daemon).await.map_err(ApiError::into_recording_capture_failed)?;
+    let live = state
+        .desktop
+        .require_running(&state.sandbox)
+        .await
+        .map_err(ApiError::into_recording_capture_failed)?;
     let label = request.unwrap_or_default().label;
-    let recording = daemon.desktop.recordings.start(label.as_deref(), &live).await?;
+    let recording = state.desktop.recordings.start(label.as_deref(), &live).await?;
     Ok((StatusCode::CREATED, Json(recording)))
 }
 
 pub async fn stop(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<DesktopState>>,
     JsonBody(request): JsonBody<Stop>,
 ) -> Reply<Json<Recording>> {
-    daemon.desktop.installed(&daemon).await?;
-    Ok(Json(daemon.desktop.recordings.stop(&request.id, &daemon).await?))
+    state.desktop.installed(&state.sandbox).await?;
+    Ok(Json(state.desktop.recordings.stop(&request.id, &state.sandbox).await?))
 }
 
-pub async fn list(State(daemon): State<Arc<Daemon>>) -> Reply<Json<Value>> {
-    daemon.desktop.installed(&daemon).await?;
-    Ok(Json(json!({ "recordings": daemon.desktop.recordings.list(&daemon).await })))
+pub async fn list(State(state): State<Arc<DesktopState>>) -> Reply<Json<Value>> {
+    state.desktop.installed(&state.sandbox).await?;
+    Ok(Json(json!({ "recordings": state.desktop.recordings.list(&state.sandbox).await })))
 }
 
-pub async fn show(State(daemon): State<Arc<Daemon>>, Path(id): Path<String>) -> Reply<Json<Recording>> {
-    daemon.desktop.installed(&daemon).await?;
-    Ok(Json(daemon.desktop.recordings.show(&id, &daemon).await?))
+pub async fn show(State(state): State<Arc<DesktopState>>, Path(id): Path<String>) -> Reply<Json<Recording>> {
+    state.desktop.installed(&state.sandbox).await?;
+    Ok(Json(state.desktop.recordings.show(&id, &state.sandbox).await?))
 }
 
-pub async fn delete(State(daemon): State<Arc<Daemon>>, Path(id): Path<String>) -> Reply<StatusCode> {
-    daemon.desktop.installed(&daemon).await?;
-    daemon.desktop.recordings.delete(&id, &daemon).await?;
+pub async fn delete(State(state): State<Arc<DesktopState>>, Path(id): Path<String>) -> Reply<StatusCode> {
+    state.desktop.installed(&state.sandbox).await?;
+    state.desktop.recordings.delete(&id, &state.sandbox).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-pub async fn download(State(daemon): State<Arc<Daemon>>, Path(id): Path<String>) -> Reply<Response> {
-    daemon.desktop.installed(&daemon).await?;
-    let path = daemon.desktop.recordings.finished(&id)?;
-    files::routes::send(&daemon.workers, path).await
+pub async fn download(State(state): State<Arc<DesktopState>>, Path(id): Path<String>) -> Reply<Response> {
+    state.desktop.installed(&state.sandbox).await?;
+    let path = state.desktop.recordings.finished(&id)?;
+    files::routes::send(&state.sandbox.workers, path).await
 }

@@ -8,9 +8,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::child::environment::Update;
-use crate::desktop::{self, ProgramStatus, SIZE_VARIABLE};
+use crate::desktop::{self, DesktopState, ProgramStatus, SIZE_VARIABLE};
 use crate::http::errors::{ApiError, JsonBody};
-use crate::state::Daemon;
 
 #[derive(Deserialize, Default)]
 pub struct DesktopRequest {
@@ -26,10 +25,10 @@ struct Resolution {
 
 const ENVIRONMENT: &str = "xfce";
 
-pub async fn status(State(daemon): State<Arc<Daemon>>) -> Result<Json<Value>, ApiError> {
-    daemon.desktop.installed(&daemon).await.map_err(ApiError::into_addon_unavailable)?;
-    let (width, height) = desktop::size(&daemon.environment.with(&Default::default()));
-    let (status, desktop) = match daemon.desktop.status() {
+pub async fn status(State(state): State<Arc<DesktopState>>) -> Result<Json<Value>, ApiError> {
+    state.desktop.installed(&state.sandbox).await.map_err(ApiError::into_addon_unavailable)?;
+    let (width, height) = desktop::size(&state.sandbox.environment.with(&Default::default()));
+    let (status, desktop) = match state.desktop.status() {
         "active" => ("active", "ready"),
         _ => ("inactive", "not_started"),
     };
@@ -39,7 +38,7 @@ pub async fn status(State(daemon): State<Arc<Daemon>>) -> Result<Json<Value>, Ap
     })))
 }
 
-fn programs(daemon: &Daemon) -> Value {
+fn programs(state: &DesktopState) -> Value {
     let program = |(name, status): (&'static str, ProgramStatus)| {
         let mut view = json!({
             "Running": status.running, "Failed": false, "Status": if status.running { "running" } else { "stopped" },
@@ -50,11 +49,11 @@ fn programs(daemon: &Daemon) -> Value {
         }
         (name.to_owned(), view)
     };
-    Value::Object(daemon.desktop.statuses().into_iter().map(program).collect())
+    Value::Object(state.desktop.statuses().into_iter().map(program).collect())
 }
 
 pub async fn start(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<DesktopState>>,
     JsonBody(request): JsonBody<Option<DesktopRequest>>,
 ) -> Result<Json<Value>, ApiError> {
     let DesktopRequest { environment, resolution } = request.unwrap_or_default();
@@ -66,21 +65,21 @@ pub async fn start(
         if desktop::size(&set) != (width, height) {
             return Err(ApiError::bad_request(format!("a desktop cannot have {width} x {height} pixels")));
         }
-        daemon.environment.update(Update { set, unset: Vec::new(), unset_value_prefix: None });
+        state.sandbox.environment.update(Update { set, unset: Vec::new(), unset_value_prefix: None });
     }
-    daemon.desktop.installed(&daemon).await.map_err(ApiError::into_addon_unavailable)?;
-    daemon.desktop.start(&daemon).await?;
-    Ok(Json(json!({ "message": "the desktop is running", "status": programs(&daemon) })))
+    state.desktop.installed(&state.sandbox).await.map_err(ApiError::into_addon_unavailable)?;
+    state.desktop.start(&state.sandbox).await?;
+    Ok(Json(json!({ "message": "the desktop is running", "status": programs(&state) })))
 }
 
-pub async fn stop(State(daemon): State<Arc<Daemon>>) -> Result<Json<Value>, ApiError> {
-    daemon.desktop.installed(&daemon).await.map_err(ApiError::into_addon_unavailable)?;
-    daemon.desktop.stop(&daemon).await;
-    Ok(Json(json!({ "message": "the desktop is stopped", "status": programs(&daemon) })))
+pub async fn stop(State(state): State<Arc<DesktopState>>) -> Result<Json<Value>, ApiError> {
+    state.desktop.installed(&state.sandbox).await.map_err(ApiError::into_addon_unavailable)?;
+    state.desktop.stop(&state.sandbox).await;
+    Ok(Json(json!({ "message": "the desktop is stopped", "status": programs(&state) })))
 }
 
 pub async fn restart(
-    state: State<Arc<Daemon>>,
+    state: State<Arc<DesktopState>>,
     request: JsonBody<Option<DesktopRequest>>,
 ) -> Result<Json<Value>, ApiError> {
     let _stopped = stop(State(state.0.clone())).await?;
@@ -88,7 +87,7 @@ pub async fn restart(
     Ok(Json(json!({ "message": "the desktop was restarted", "status": "active", "desktop": "ready" })))
 }
 
-pub async fn process_status(State(daemon): State<Arc<Daemon>>) -> Result<Json<Value>, ApiError> {
-    daemon.desktop.installed(&daemon).await.map_err(ApiError::into_addon_unavailable)?;
-    Ok(Json(programs(&daemon)))
+pub async fn process_status(State(state): State<Arc<DesktopState>>) -> Result<Json<Value>, ApiError> {
+    state.desktop.installed(&state.sandbox).await.map_err(ApiError::into_addon_unavailable)?;
+    Ok(Json(programs(&state)))
 }

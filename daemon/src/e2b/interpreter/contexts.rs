@@ -15,7 +15,7 @@ use crate::exec::interpreter::{
 };
 use crate::exec::process::charts;
 use crate::http::errors::ApiError;
-use crate::state::Daemon;
+use crate::sandbox::Sandbox;
 
 /// A language that E2B clients can select, and the driver that runs it.
 #[derive(Clone, Copy)]
@@ -72,15 +72,15 @@ pub struct Contexts(Mutex<BTreeMap<String, Entry>>);
 
 impl Contexts {
     /// Returns the ID of a language's default context, which is created if necessary.
-    pub fn ensure_default(&self, daemon: &Daemon, kernel: Kernel) -> &'static str {
+    pub fn ensure_default(&self, sandbox: &Sandbox, kernel: Kernel) -> &'static str {
         let id = kernel.name;
-        self.lock().entry(id.to_owned()).or_insert_with(|| Entry::lazy(id, kernel, daemon.work_dir.clone()));
+        self.lock().entry(id.to_owned()).or_insert_with(|| Entry::lazy(id, kernel, sandbox.work_dir.clone()));
         id
     }
 
-    pub async fn create(&self, daemon: &Daemon, kernel: Kernel, cwd: PathBuf) -> Reply<Value> {
+    pub async fn create(&self, sandbox: &Sandbox, kernel: Kernel, cwd: PathBuf) -> Reply<Value> {
         let id = uuid::Uuid::new_v4().to_string();
-        let context = Context::start(daemon, id.clone(), kernel.driver, cwd).await?;
+        let context = Context::start(sandbox, id.clone(), kernel.driver, cwd).await?;
         let mut entries = self.lock();
         if entries.len() >= CONTEXTS_MAX {
             // Dropping the context kills its process.
@@ -96,13 +96,13 @@ impl Contexts {
     /// Queues a run, and returns its number within the context and its events.
     pub fn submit(
         &self,
-        daemon: &Arc<Daemon>,
+        sandbox: &Arc<Sandbox>,
         id: &str,
         run: RunRequest,
     ) -> Reply<(u64, mpsc::Receiver<RunEvent>)> {
         let mut entries = self.lock();
         let entry = entries.get_mut(id).ok_or_else(|| unknown(id))?;
-        let events = entry.context.submit(daemon, run)?;
+        let events = entry.context.submit(sandbox, run)?;
         entry.execution_count += 1;
         Ok((entry.execution_count, events))
     }

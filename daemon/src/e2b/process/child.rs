@@ -196,7 +196,7 @@ fn start(
     launch: Launch,
     request: &StartRequest,
 ) -> io::Result<(Running, Option<Arc<Master>>)> {
-    let launcher = caller.daemon.launcher.for_account(caller.account.clone());
+    let launcher = caller.state.sandbox.launcher.for_account(caller.account.clone());
     let Some(pty) = &request.pty else {
         let input = if request.stdin == Some(false) { Input::Empty } else { Input::Piped };
         return Ok((launcher.start(launch, input, Output::Split)?, None));

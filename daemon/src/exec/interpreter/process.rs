@@ -28,8 +28,7 @@ use crate::child::output::CHUNK_BYTES;
 use crate::child::output::drain::DrainOnDrop;
 use crate::child::reaper::{Exit, ExitWatch, Reaper};
 use crate::limits::LimitWatch;
-use crate::state::Daemon;
-use crate::sys::path_lookup::first_in_path;
+use crate::sandbox::Sandbox;
 
 /// Grace period between SIGINT and SIGKILL.
 const INTERRUPT_GRACE: Duration = Duration::from_secs(2);
@@ -112,10 +111,10 @@ enum StopReason {
 }
 
 impl Process {
-    pub async fn start(daemon: &Daemon, driver: Driver, cwd: &Path) -> Result<Process, StartError> {
-        let env = daemon.environment.with(&Default::default());
+    pub async fn start(sandbox: &Sandbox, driver: Driver, cwd: &Path) -> Result<Process, StartError> {
+        let env = sandbox.environment.with(&Default::default());
         let (language, programs) = (driver.language, driver.programs());
-        let found = first_in_path(daemon, &env, programs).await;
+        let found = sandbox.first_in_path(&env, programs).await;
         let (_, program) = found.ok_or(StartError::NoInterpreter(programs))?;
         let failed = |error| StartError::Io(cwd.display().to_string(), error);
         let (parent_end, child_end) = std::os::unix::net::UnixStream::pair().map_err(failed)?;
@@ -130,7 +129,7 @@ impl Process {
             env,
             cwd: cwd.to_owned(),
         };
-        let mut running = daemon
+        let mut running = sandbox
             .launcher
             .start_with(launch, Input::Piped, Output::Split, Some(child_end.as_fd()))
             .map_err(failed)?;
@@ -138,7 +137,7 @@ impl Process {
         let process = Process {
             leader: running.pid,
             exit: running.exit,
-            reaper: daemon.launcher.reaper.clone(),
+            reaper: sandbox.launcher.reaper.clone(),
             requests,
             reports: Reports { stream: reports, buffer: Vec::new(), scanned: 0 },
             stdout: Pipe::new(running.stdout.take().expect("started with split output"), Source::Stdout),

@@ -15,10 +15,9 @@ use serde_json::{Value, json};
 use time::format_description::well_known::Rfc3339;
 
 use super::socket::{self, REQUEST_BYTES_MAX};
-use super::{Context, InterpreterError, Language};
+use super::{Context, InterpreterError, InterpreterState, Language};
 use crate::http::errors::{ApiError, JsonBody};
 use crate::http::websocket::{accept, choose_first_protocol};
-use crate::state::Daemon;
 
 impl From<InterpreterError> for ApiError {
     fn from(error: InterpreterError) -> ApiError {
@@ -65,38 +64,38 @@ impl ContextView {
 }
 
 pub async fn create(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<InterpreterState>>,
     JsonBody(request): JsonBody<CreateRequest>,
 ) -> Result<Json<ContextView>, ApiError> {
-    let cwd = daemon.resolve(request.cwd.as_deref().unwrap_or_default());
+    let cwd = state.sandbox.resolve(request.cwd.as_deref().unwrap_or_default());
     let language: Language = request.language.as_deref().unwrap_or_default().parse()?;
-    let created = daemon.interpreters.create(&daemon, language, None, cwd, Default::default());
+    let created = state.interpreters.create(&state.sandbox, language, None, cwd, Default::default());
     let context = created.await?;
     Ok(Json(ContextView::new(&context)))
 }
 
-pub async fn list(State(daemon): State<Arc<Daemon>>) -> Json<Value> {
+pub async fn list(State(state): State<Arc<InterpreterState>>) -> Json<Value> {
     let contexts: Vec<_> =
-        daemon.interpreters.list().iter().map(|context| ContextView::new(context)).collect();
+        state.interpreters.list().iter().map(|context| ContextView::new(context)).collect();
     Json(json!({ "contexts": contexts }))
 }
 
 pub async fn delete(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<InterpreterState>>,
     Path(id): Path<String>,
 ) -> Result<Json<Value>, ApiError> {
-    daemon.interpreters.delete(&id).await?;
+    state.interpreters.delete(&id).await?;
     Ok(Json(json!({ "message": "interpreter context is deleted" })))
 }
 
 pub async fn execute(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<InterpreterState>>,
     headers: HeaderMap,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
     let mut upgrade =
         upgrade.map_err(|_| ApiError::bad_request("this route requires a WebSocket upgrade"))?;
     choose_first_protocol(&mut upgrade);
-    let permit = daemon.sockets.permit()?.with_waiter(daemon.waiters.add_request(&headers));
-    Ok(accept(upgrade, permit, REQUEST_BYTES_MAX, |socket| socket::serve(socket, daemon)))
+    let permit = state.sockets.permit()?.with_waiter(state.waiters.add_request(&headers));
+    Ok(accept(upgrade, permit, REQUEST_BYTES_MAX, |socket| socket::serve(socket, state)))
 }

@@ -15,10 +15,9 @@ use axum::extract::ws::{Message, WebSocket, close_code};
 use futures_util::{SinkExt, StreamExt};
 use serde::Deserialize;
 
-use super::{Language, RunEnd, RunEvent, RunRequest};
+use super::{InterpreterState, Language, RunEnd, RunEvent, RunRequest};
 use crate::exec::request_env::checked_envs;
 use crate::http::websocket::close;
-use crate::state::Daemon;
 
 /// Larger programs are rejected, and should be uploaded as files.
 pub const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -67,10 +66,10 @@ impl From<RunEnd> for Close {
     }
 }
 
-pub async fn serve(mut socket: WebSocket, daemon: Arc<Daemon>) {
+pub async fn serve(mut socket: WebSocket, state: Arc<InterpreterState>) {
     let request = tokio::time::timeout(REQUEST_TIMEOUT, first_message(&mut socket)).await;
     let close_with = match request {
-        Ok(Some(Ok(request))) => match submit(&daemon, request) {
+        Ok(Some(Ok(request))) => match submit(&state, request) {
             Ok(events) => return stream_events(socket, events).await,
             Err(close) => close,
         },
@@ -98,7 +97,10 @@ async fn first_message(socket: &mut WebSocket) -> Option<Result<Request, Close>>
     }
 }
 
-fn submit(daemon: &Arc<Daemon>, request: Request) -> Result<tokio::sync::mpsc::Receiver<RunEvent>, Close> {
+fn submit(
+    state: &Arc<InterpreterState>,
+    request: Request,
+) -> Result<tokio::sync::mpsc::Receiver<RunEvent>, Close> {
     let reject = |error: &dyn std::fmt::Display| Close::new(close_code::POLICY, error.to_string());
     let envs = checked_envs(request.envs).map_err(|error| reject(&error))?;
     let timeout = match request.timeout {
@@ -111,7 +113,7 @@ fn submit(daemon: &Arc<Daemon>, request: Request) -> Result<tokio::sync::mpsc::R
     };
     let params = RunRequest { code: request.code, envs, cwd: None, timeout, report_results: false };
     let events =
-        daemon.interpreters.submit(daemon, Language::default(), request.context_id.as_deref(), params);
+        state.interpreters.submit(&state.sandbox, Language::default(), request.context_id.as_deref(), params);
     events.map_err(|error| reject(&error))
 }
 

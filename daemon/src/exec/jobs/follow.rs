@@ -17,10 +17,9 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::routes::{cursor, frame_json, write_input};
-use super::{CursorError, Encoding, Job};
+use super::{CursorError, Encoding, Job, JobState};
 use crate::http::errors::{ApiError, Params};
 use crate::http::websocket::{accept, choose_first_protocol, close};
-use crate::state::Daemon;
 
 /// Maximum number of frames per message. Clients reject large messages.
 const BATCH_FRAMES_MAX: usize = 64;
@@ -103,7 +102,7 @@ pub struct AttachQuery {
 }
 
 pub async fn attach(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<JobState>>,
     Path(id): Path<String>,
     Params(query): Params<AttachQuery>,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
@@ -111,9 +110,9 @@ pub async fn attach(
     let mut upgrade =
         upgrade.map_err(|_| ApiError::bad_request("this route requires a WebSocket upgrade"))?;
     choose_first_protocol(&mut upgrade);
-    let job = daemon.jobs.find(&id)?;
+    let job = state.jobs.find(&id)?;
     let cursor = cursor(query.cursor.as_deref())?;
-    let permit = daemon.sockets.permit()?;
+    let permit = state.sockets.permit()?;
     Ok(accept(upgrade, permit, INPUT_BYTES_MAX, move |socket| serve_socket(socket, job, cursor)))
 }
 

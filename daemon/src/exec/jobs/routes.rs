@@ -19,11 +19,12 @@ use tokio::io::AsyncWriteExt;
 
 use super::log::Frame;
 use super::start::{Command, build_launch, resolve_program, run_on_terminal, run_program};
-use super::{CursorError, Encoding, Job, JobError, JobHandle, JobSpec, KeepLogs, Kind, follow, sources};
+use super::{
+    CursorError, Encoding, Job, JobError, JobHandle, JobSpec, JobState, KeepLogs, Kind, follow, sources,
+};
 use crate::child::tty::Size;
 use crate::exec::request_env::{checked_envs, checked_program_envs};
 use crate::http::errors::{ApiError, JsonBody, Params, Verbatim};
-use crate::state::Daemon;
 
 const NAME_CHARS_MAX: usize = 128;
 const FRAMES_DEFAULT: usize = 10_000;
@@ -96,12 +97,12 @@ pub struct CreateQuery {
 }
 
 pub async fn create(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<JobState>>,
     Params(query): Params<CreateQuery>,
     JsonBody(request): JsonBody<CreateRequest>,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
     let logs = query.logs.as_deref().map(encoding).transpose()?;
-    let job = start(&daemon, request).await?;
+    let job = start(&state, request).await?;
     if let Some(wait_ms) = query.wait_ms {
         let _ = tokio::time::timeout(Duration::from_millis(wait_ms).min(WAIT_DEFAULT), job.ended()).await;
     }
@@ -112,8 +113,8 @@ pub async fn create(
     Ok((StatusCode::CREATED, Json(record)))
 }
 
-async fn start(daemon: &Arc<Daemon>, request: CreateRequest) -> Result<Arc<Job>, ApiError> {
-    let sandbox_user = &daemon.launcher.account().name;
+async fn start(state: &Arc<JobState>, request: CreateRequest) -> Result<Arc<Job>, ApiError> {
+    let sandbox_user = &state.sandbox.launcher.account().name;
     if let Some(user) = request.user.as_ref().filter(|user| !user.is_empty() && *user != sandbox_user) {
         let message = format!("programs run as {sandbox_user}: create a sandbox for the user {user}");
         return Err(ApiError::unsupported(message));
@@ -141,8 +142,8 @@ async fn start(daemon: &Arc<Daemon>, request: CreateRequest) -> Result<Arc<Job>,
             "specify exactly one of shellCommand, argv and code; a session takes none, and a terminal takes an optional command",
         ));
     }
-    let cwd = daemon.resolve(request.cwd.as_deref().unwrap_or_default());
-    let context = request.session_id.as_deref().and_then(|id| daemon.interpreters.language_of(id));
+    let cwd = state.sandbox.resolve(request.cwd.as_deref().unwrap_or_default());
+    let context = request.session_id.as_deref().and_then(|id| state.interpreters.language_of(id));
     let language = match context {
         Some(language) => language,
         None => {
@@ -175,34 +176,35 @@ async fn start(daemon: &Arc<Daemon>, request: CreateRequest) -> Result<Arc<Job>,
         Kind::Exec if spec.session_id.is_some() => {
             let line = spec.shell_command.clone();
             let line = line.ok_or_else(|| ApiError::bad_request("a session can run only a shellCommand"))?;
-            sources::run_in_shell(daemon, spec, line)
+            sources::run_in_shell(state, spec, line)
         }
         Kind::Exec => {
-            let env = daemon.environment.with(&checked_envs(request.env)?);
-            let launch = build_launch(daemon, command(), env, cwd).await?;
-            run_program(daemon, spec, launch)
+            let env = state.sandbox.environment.with(&checked_envs(request.env)?);
+            let launch = build_launch(state, command(), env, cwd).await?;
+            run_program(state, spec, launch)
         }
         Kind::Pty => {
             let size = request.terminal.as_ref().map_or(Ok(Size::DEFAULT), Terminal::size)?;
-            let mut env = daemon.environment.with(&[("TERM".to_owned(), "xterm-256color".to_owned())].into());
+            let mut env =
+                state.sandbox.environment.with(&[("TERM".to_owned(), "xterm-256color".to_owned())].into());
             env.extend(checked_program_envs(request.env)?);
-            let launch = build_launch(daemon, command(), env, cwd).await?;
-            run_on_terminal(daemon, spec, launch, size)
+            let launch = build_launch(state, command(), env, cwd).await?;
+            run_on_terminal(state, spec, launch, size)
         }
         Kind::Code => {
             let language =
                 spec.language.as_deref().unwrap_or_default().parse().map_err(ApiError::from_context_error)?;
             let code = request.code.unwrap_or_default();
             let cwd = request.cwd.is_some().then_some(cwd);
-            sources::run_code(daemon, spec, language, code, checked_envs(request.env)?, cwd)
+            sources::run_code(state, spec, language, code, checked_envs(request.env)?, cwd)
         }
         Kind::Session => {
-            let env = daemon.environment.with(&checked_envs(request.env)?);
+            let env = state.sandbox.environment.with(&checked_envs(request.env)?);
             let shell = match spec.shell.clone() {
-                None => daemon.shells.command().to_owned(),
-                Some(shell) => resolve_program(daemon, shell, &env).await?,
+                None => state.sandbox.shells.command().to_owned(),
+                Some(shell) => resolve_program(state, shell, &env).await?,
             };
-            sources::open_shell(daemon, spec, shell, request.login.unwrap_or_default(), env, cwd)
+            sources::open_shell(state, spec, shell, request.login.unwrap_or_default(), env, cwd)
         }
     }
 }
@@ -256,7 +258,7 @@ pub struct ListQuery {
 }
 
 pub async fn list(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<JobState>>,
     Params(query): Params<ListQuery>,
 ) -> Result<Json<Value>, ApiError> {
     let wants_ended = match query.state.as_deref() {
@@ -267,7 +269,7 @@ pub async fn list(
     };
     let matches_filter =
         |filter: &Option<String>, actual: &Option<String>| filter.is_none() || filter == actual;
-    let found = daemon.jobs.list().into_iter().filter(|job| {
+    let found = state.jobs.list().into_iter().filter(|job| {
         wants_ended.is_none_or(|ended| ended == job.end().is_some())
             && query.kind.is_none_or(|kind| kind == job.spec.kind)
             && matches_filter(&query.session_id, &job.spec.session_id)
@@ -281,25 +283,25 @@ pub async fn list(
 }
 
 pub async fn show(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<JobState>>,
     Path(id): Path<String>,
 ) -> Result<Json<Value>, ApiError> {
-    Ok(Json(record(&*daemon.jobs.find(&id)?)))
+    Ok(Json(record(&*state.jobs.find(&id)?)))
 }
 
 /// Deletes a job, killing it if it is still running.
 pub async fn delete(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<JobState>>,
     Path(id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    let job = daemon.jobs.find(&id)?;
+    let job = state.jobs.find(&id)?;
     if matches!(job.handle, JobHandle::Shell) {
         // The session may already have exited.
-        let _ = daemon.sessions.delete(&job.id, &daemon.launcher).await;
+        let _ = state.sessions.delete(&job.id, &state.sandbox.launcher).await;
     } else if job.end().is_none() {
-        job.kill(&daemon.launcher);
+        job.kill(&state.sandbox.launcher);
     }
-    daemon.jobs.remove(&job.id);
+    state.jobs.remove(&job.id);
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -310,11 +312,11 @@ pub struct WaitQuery {
 }
 
 pub async fn wait(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<JobState>>,
     Path(id): Path<String>,
     Params(query): Params<WaitQuery>,
 ) -> Result<Json<Value>, ApiError> {
-    let job = daemon.jobs.find(&id)?;
+    let job = state.jobs.find(&id)?;
     let end = match query.timeout_ms {
         Some(0) => Some(job.ended().await),
         ms => tokio::time::timeout(ms.map_or(WAIT_DEFAULT, Duration::from_millis), job.ended()).await.ok(),
@@ -338,12 +340,12 @@ pub struct LogsQuery {
 }
 
 pub async fn logs(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<JobState>>,
     Path(id): Path<String>,
     headers: HeaderMap,
     Params(query): Params<LogsQuery>,
 ) -> Result<Response, ApiError> {
-    let job = daemon.jobs.find(&id)?;
+    let job = state.jobs.find(&id)?;
     let encoding = query.encoding.as_deref().map_or(Ok(Encoding::Text), encoding)?;
     let last_event_id = headers.get("last-event-id").and_then(|id| id.to_str().ok()).map(str::to_owned);
     let is_followed = query.follow == Some(true) || last_event_id.is_some();
@@ -411,7 +413,7 @@ pub struct SignalRequest {
 }
 
 pub async fn signal(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<JobState>>,
     Path(id): Path<String>,
     JsonBody(request): JsonBody<SignalRequest>,
 ) -> Result<StatusCode, ApiError> {
@@ -423,16 +425,16 @@ pub async fn signal(
     };
     let signal = parse(request.signal, Signal::SIGTERM)?;
     let escalation = parse(request.escalate_to, Signal::SIGKILL)?;
-    let job = daemon.jobs.find(&id)?;
+    let job = state.jobs.find(&id)?;
     if job.end().is_some() {
         return Err(ApiError::process_terminal("the process has ended"));
     }
-    job.signal(&daemon.launcher, signal);
+    job.signal(&state.sandbox.launcher, signal);
     if let Some(after_ms) = request.escalate_after_ms {
         let after = Duration::from_millis(after_ms.min(ESCALATE_AFTER_MAX_MS));
         tokio::spawn(async move {
             if tokio::time::timeout(after, job.ended()).await.is_err() {
-                job.signal(&daemon.launcher, escalation);
+                job.signal(&state.sandbox.launcher, escalation);
             }
         });
     }
@@ -447,7 +449,7 @@ pub struct StdinRequest {
 }
 
 pub async fn stdin(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<JobState>>,
     Path(id): Path<String>,
     JsonBody(request): JsonBody<StdinRequest>,
 ) -> Result<StatusCode, ApiError> {
@@ -456,7 +458,7 @@ pub async fn stdin(
         Encoding::Text => data.into_bytes(),
         Encoding::Base64 => STANDARD.decode(data).map_err(|_| ApiError::bad_request("data is not base64"))?,
     };
-    let job = daemon.jobs.find(&id)?;
+    let job = state.jobs.find(&id)?;
     let written =
         tokio::time::timeout(INPUT_TIMEOUT, write_input(&job, &bytes, request.eof == Some(true))).await;
     written
@@ -497,12 +499,12 @@ fn terminal_closed() -> ApiError {
 }
 
 pub async fn resize(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<JobState>>,
     Path(id): Path<String>,
     JsonBody(terminal): JsonBody<Terminal>,
 ) -> Result<StatusCode, ApiError> {
     let size = terminal.size()?;
-    let job = daemon.jobs.find(&id)?;
+    let job = state.jobs.find(&id)?;
     let JobHandle::Terminal { master, .. } = &job.handle else {
         return Err(ApiError::bad_request("the process has no terminal"));
     };
@@ -520,16 +522,16 @@ pub struct KillRequest {
 
 /// Kills the jobs with a tag, and responds once they have exited.
 pub async fn kill_by_tag(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<JobState>>,
     JsonBody(request): JsonBody<KillRequest>,
 ) -> Result<Json<Value>, ApiError> {
     let is_selected = |job: &Arc<Job>| job.spec.tag.as_ref() == Some(&request.tag) && job.end().is_none();
-    let jobs: Vec<Arc<Job>> = daemon.jobs.list().into_iter().filter(is_selected).collect();
+    let jobs: Vec<Arc<Job>> = state.jobs.list().into_iter().filter(is_selected).collect();
     for job in &jobs {
         if matches!(job.handle, JobHandle::Shell) {
-            let _ = daemon.sessions.delete(&job.id, &daemon.launcher).await;
+            let _ = state.sessions.delete(&job.id, &state.sandbox.launcher).await;
         } else {
-            job.kill(&daemon.launcher);
+            job.kill(&state.sandbox.launcher);
         }
     }
     let timeout_ms = request.timeout_ms.unwrap_or(KILL_TIMEOUT_DEFAULT_MS).min(KILL_TIMEOUT_MAX_MS);

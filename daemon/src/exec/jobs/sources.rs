@@ -9,32 +9,31 @@ use serde_json::json;
 use tokio::sync::{mpsc, watch};
 
 use super::start::new_id;
-use super::{Channel, Job, JobExit, JobHandle, JobSpec, Reason};
+use super::{Channel, Job, JobExit, JobHandle, JobSpec, JobState, Reason};
 use crate::child::environment::Variables;
 use crate::exec::interpreter::{self, Frame, Language, RunEvent};
 use crate::exec::session::{Command, Demuxer, Source};
 use crate::http::errors::ApiError;
-use crate::state::Daemon;
 use crate::sys::clock::now_ms;
 
 /// How long to wait for a timed-out command to exit after SIGKILL.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub fn run_code(
-    daemon: &Arc<Daemon>,
+    state: &Arc<JobState>,
     spec: JobSpec,
     language: Language,
     code: String,
     envs: Variables,
     cwd: Option<PathBuf>,
 ) -> Result<Arc<Job>, ApiError> {
-    daemon.jobs.admit(spec.name.as_deref())?;
+    state.jobs.admit(spec.name.as_deref())?;
     let params = interpreter::RunRequest { code, envs, cwd, timeout: spec.timeout, report_results: true };
-    let events = daemon.interpreters.submit(daemon, language, spec.session_id.as_deref(), params);
+    let events = state.interpreters.submit(&state.sandbox, language, spec.session_id.as_deref(), params);
     let events = events.map_err(ApiError::from_context_error)?;
     let signals = watch::Sender::new(None);
     let stop = signals.subscribe();
-    let job = daemon.jobs.add(new_id(), spec, JobHandle::Hosted { signals });
+    let job = state.jobs.add(new_id(), spec, JobHandle::Hosted { signals });
     // The task exits when the run finishes.
     tokio::spawn(read_code(job.clone(), events, stop));
     Ok(job)
@@ -92,23 +91,23 @@ async fn read_code(
 
 /// Opens a shell session. Its commands run sequentially and share its working directory and variables.
 pub fn open_shell(
-    daemon: &Arc<Daemon>,
+    state: &Arc<JobState>,
     spec: JobSpec,
     shell: PathBuf,
     is_login: bool,
     env: Variables,
     cwd: PathBuf,
 ) -> Result<Arc<Job>, ApiError> {
-    daemon.jobs.admit(spec.name.as_deref())?;
+    state.jobs.admit(spec.name.as_deref())?;
     let id = new_id();
     let args = if is_login { vec!["-l".to_owned()] } else { Vec::new() };
     let launch = crate::child::launch::Launch { program: shell.clone(), arg0: None, args, env, cwd };
-    daemon.sessions.create(&id, &daemon.launcher, &shell, launch)?;
-    let job = daemon.jobs.add(id, spec, JobHandle::Shell);
-    let (shell, daemon) = (job.clone(), daemon.clone());
+    state.sessions.create(&id, &state.sandbox.launcher, &shell, launch)?;
+    let job = state.jobs.add(id, spec, JobHandle::Shell);
+    let (shell, state) = (job.clone(), state.clone());
     // The task exits with the session.
     tokio::spawn(async move {
-        let ended = match daemon.sessions.find(&shell.id) {
+        let ended = match state.sessions.find(&shell.id) {
             Ok(session) => session.ended().await.map_or(JobExit::failed(), JobExit::from_exit),
             Err(_) => JobExit::failed(),
         };
@@ -117,19 +116,19 @@ pub fn open_shell(
     Ok(job)
 }
 
-pub fn run_in_shell(daemon: &Arc<Daemon>, spec: JobSpec, line: String) -> Result<Arc<Job>, ApiError> {
-    daemon.jobs.admit(spec.name.as_deref())?;
+pub fn run_in_shell(state: &Arc<JobState>, spec: JobSpec, line: String) -> Result<Arc<Job>, ApiError> {
+    state.jobs.admit(spec.name.as_deref())?;
     let session_id = spec.session_id.clone().unwrap_or_default();
     let session =
-        daemon.sessions.find(&session_id).map_err(|error| ApiError::session_not_found(error.to_string()))?;
-    let command = session.run(line, &daemon.launcher, &daemon.workers)?;
+        state.sessions.find(&session_id).map_err(|error| ApiError::session_not_found(error.to_string()))?;
+    let command = session.run(line, &state.sandbox.launcher, &state.sandbox.workers)?;
     let signals = watch::Sender::new(None);
     let mut signal_rx = signals.subscribe();
-    let job = daemon.jobs.add(new_id(), spec, JobHandle::Hosted { signals });
-    let (running, daemon) = (job.clone(), daemon.clone());
+    let job = state.jobs.add(new_id(), spec, JobHandle::Hosted { signals });
+    let (running, state) = (job.clone(), state.clone());
     // The task exits with the command or its session.
     tokio::spawn(async move {
-        let stop = |signal| session.signal(&command, signal, &daemon.launcher);
+        let stop = |signal| session.signal(&command, signal, &state.sandbox.launcher);
         let forward_signals = async {
             while signal_rx.changed().await.is_ok() {
                 let signal = *signal_rx.borrow_and_update();
@@ -155,7 +154,7 @@ pub fn run_in_shell(daemon: &Arc<Daemon>, spec: JobSpec, line: String) -> Result
                     Ok(end) => end.timed_out(),
                     // The shell itself is busy, for example in a loop.
                     Err(_) => {
-                        session.kill(&daemon.launcher);
+                        session.kill(&state.sandbox.launcher);
                         reading.await.timed_out()
                     }
                 }

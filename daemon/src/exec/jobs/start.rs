@@ -3,7 +3,7 @@
 use rustix::process::Signal;
 use std::sync::Arc;
 
-use super::{Channel, Job, JobExit, JobHandle, JobSpec};
+use super::{Channel, Job, JobExit, JobHandle, JobSpec, JobState};
 use crate::child::command_line;
 use crate::child::environment::Variables;
 use crate::child::launch::{Input, Launch};
@@ -14,7 +14,6 @@ use crate::child::tty::{self, Master, Size};
 use crate::exec::login_shell::ShellInput;
 use crate::http::errors::ApiError;
 use crate::limits::LimitWatch;
-use crate::state::Daemon;
 use crate::sys::clock::now_ms;
 use crate::sys::path_lookup::in_path;
 
@@ -32,19 +31,19 @@ pub enum Command {
 
 /// Builds the launch parameters for a command. `env` is the complete environment.
 pub async fn build_launch(
-    daemon: &Daemon,
+    state: &JobState,
     command: Command,
     env: Variables,
     cwd: std::path::PathBuf,
 ) -> Result<Launch, ApiError> {
     match command {
         Command::LoginShell => {
-            Ok(daemon.login_shells.launch(daemon.shells.login(), ShellInput::Terminal, env, cwd))
+            Ok(state.login_shells.launch(state.sandbox.shells.login(), ShellInput::Terminal, env, cwd))
         }
         Command::Shell { line, shell, is_login } => {
             let shell = match shell {
-                None => daemon.shells.command().to_owned(),
-                Some(shell) => resolve_program(daemon, shell, &env).await?,
+                None => state.sandbox.shells.command().to_owned(),
+                Some(shell) => resolve_program(state, shell, &env).await?,
             };
             let mut launch = command_line::launch(&shell, line, env, cwd);
             if is_login {
@@ -54,14 +53,14 @@ pub async fn build_launch(
         }
         Command::Program(argv) => {
             let (name, args) = argv.split_first().ok_or_else(|| ApiError::bad_request("argv is empty"))?;
-            let program = resolve_program(daemon, name.clone(), &env).await?;
+            let program = resolve_program(state, name.clone(), &env).await?;
             Ok(Launch { program, arg0: Some(name.clone()), args: args.to_vec(), env, cwd })
         }
     }
 }
 
 pub async fn resolve_program(
-    daemon: &Daemon,
+    state: &JobState,
     name: String,
     env: &Variables,
 ) -> Result<std::path::PathBuf, ApiError> {
@@ -69,30 +68,30 @@ pub async fn resolve_program(
         return Err(ApiError::bad_request("the program name must not be empty"));
     }
     if name.contains('/') {
-        return Ok(daemon.resolve(&name));
+        return Ok(state.sandbox.resolve(&name));
     }
     let path = env.get("PATH").cloned().unwrap_or_default();
     let lookup_name = name.clone();
-    let found = daemon.workers.run(move || in_path(&path, &lookup_name)).await;
+    let found = state.sandbox.workers.run(move || in_path(&path, &lookup_name)).await;
     found.ok_or_else(|| ApiError::process_start_failed(format!("{name} is not in the sandbox's PATH")))
 }
 
-pub fn run_program(daemon: &Arc<Daemon>, spec: JobSpec, launch: Launch) -> Result<Arc<Job>, ApiError> {
-    daemon.jobs.admit(spec.name.as_deref())?;
+pub fn run_program(state: &Arc<JobState>, spec: JobSpec, launch: Launch) -> Result<Arc<Job>, ApiError> {
+    state.jobs.admit(spec.name.as_deref())?;
     let input = if spec.has_input { Input::Piped } else { Input::Empty };
     let description = describe(&launch);
     let limits = LimitWatch::start();
-    let started = daemon.launcher.start_interleaved(launch, input, None);
+    let started = state.sandbox.launcher.start_interleaved(launch, input, None);
     let (mut running, output) = started.map_err(|error| start_error(&description, &error))?;
     let input = tokio::sync::Mutex::new(running.stdin.take());
-    let job = daemon.jobs.add(new_id(), spec, JobHandle::Program { leader: running.pid, input });
+    let job = state.jobs.add(new_id(), spec, JobHandle::Program { leader: running.pid, input });
     // The task exits with the program.
-    tokio::spawn(read_program(daemon.clone(), job.clone(), output, running.exit, limits));
+    tokio::spawn(read_program(state.clone(), job.clone(), output, running.exit, limits));
     Ok(job)
 }
 
 async fn read_program(
-    daemon: Arc<Daemon>,
+    state: Arc<JobState>,
     job: Arc<Job>,
     mut output: Interleaved,
     mut exit: ExitWatch,
@@ -114,7 +113,7 @@ async fn read_program(
         }
         JobExit::from_exit(exit)
     };
-    let end = with_timeout(&daemon, &job, completion).await;
+    let end = with_timeout(&state, &job, completion).await;
     // Finish the job first, because a blocked writer holds the input lock until then.
     job.finish(end);
     if let JobHandle::Program { input, .. } = &job.handle {
@@ -123,43 +122,43 @@ async fn read_program(
 }
 
 /// Awaits `completion`, killing all of the job's processes if its timeout expires.
-async fn with_timeout(daemon: &Daemon, job: &Job, completion: impl Future<Output = JobExit>) -> JobExit {
+async fn with_timeout(state: &JobState, job: &Job, completion: impl Future<Output = JobExit>) -> JobExit {
     let mut completion = std::pin::pin!(completion);
     let Some(timeout) = job.spec.timeout else { return completion.await };
     match tokio::time::timeout(timeout, &mut completion).await {
         Ok(end) => end,
         Err(_) => {
-            job.kill(&daemon.launcher);
+            job.kill(&state.sandbox.launcher);
             completion.await.timed_out()
         }
     }
 }
 
 pub fn run_on_terminal(
-    daemon: &Arc<Daemon>,
+    state: &Arc<JobState>,
     spec: JobSpec,
     launch: Launch,
     size: Size,
 ) -> Result<Arc<Job>, ApiError> {
-    daemon.jobs.admit(spec.name.as_deref())?;
+    state.jobs.admit(spec.name.as_deref())?;
     let description = describe(&launch);
     let started = (|| {
-        let (master, slave) = tty::open(daemon.launcher.account().uid, size)?;
-        Ok((master, daemon.launcher.start_on_terminal(launch, slave)?))
+        let (master, slave) = tty::open(state.sandbox.launcher.account().uid, size)?;
+        Ok((master, state.sandbox.launcher.start_on_terminal(launch, slave)?))
     })();
     let (master, running) = started.map_err(|error| start_error(&description, &error))?;
     let master = Arc::new(master);
-    let job = daemon.jobs.add(
+    let job = state.jobs.add(
         new_id(),
         spec,
         JobHandle::Terminal { leader: running.pid, master: Arc::downgrade(&master) },
     );
     // The task exits with the terminal's last process, or soon after its shell.
-    tokio::spawn(read_terminal(daemon.clone(), job.clone(), master, running.exit));
+    tokio::spawn(read_terminal(state.clone(), job.clone(), master, running.exit));
     Ok(job)
 }
 
-async fn read_terminal(daemon: Arc<Daemon>, job: Arc<Job>, master: Arc<Master>, mut exit: ExitWatch) {
+async fn read_terminal(state: Arc<JobState>, job: Arc<Job>, master: Arc<Master>, mut exit: ExitWatch) {
     let mut reader = PtyReader::new(master, exit.clone());
     let completion = async {
         while let Some(bytes) = reader.next().await {
@@ -167,10 +166,10 @@ async fn read_terminal(daemon: Arc<Daemon>, job: Arc<Job>, master: Arc<Master>, 
         }
         JobExit::from_exit(exit.exited().await)
     };
-    let end = with_timeout(&daemon, &job, completion).await;
+    let end = with_timeout(&state, &job, completion).await;
     // As on any terminal, background processes receive SIGHUP when the shell exits.
     if let Some(leader) = job.leader() {
-        daemon.launcher.reaper.signal_session(leader, Signal::HUP);
+        state.sandbox.launcher.reaper.signal_session(leader, Signal::HUP);
     }
     drop(reader);
     job.finish(end);

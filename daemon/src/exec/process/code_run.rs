@@ -21,9 +21,8 @@ use crate::child::launch::Launch;
 use crate::exec::interpreter::Language;
 use crate::exec::request_env::checked_program_envs;
 use crate::http::errors::{ApiError, JsonBody};
-use crate::state::Daemon;
+use crate::sandbox::Sandbox;
 use crate::state_dir::MEMORY_DIR;
-use crate::sys::path_lookup::first_in_path;
 
 #[derive(Deserialize)]
 pub struct Request {
@@ -41,10 +40,10 @@ pub struct Request {
 const NOT_FOUND_CODE: i32 = 127;
 
 pub async fn code_run(
-    State(daemon): State<Arc<Daemon>>,
+    State(sandbox): State<Arc<Sandbox>>,
     JsonBody(request): JsonBody<Request>,
 ) -> Result<Response, ApiError> {
-    let env = daemon.environment.with(&checked_program_envs(request.envs)?);
+    let env = sandbox.environment.with(&checked_program_envs(request.envs)?);
     let timeout = parse_timeout(request.timeout)?;
     let output_bytes_max = request.output_bytes_max.unwrap_or(OUTPUT_BYTES_MAX);
     let mut source = None;
@@ -53,12 +52,12 @@ pub async fn code_run(
         Language::Javascript => &["node"],
         Language::Typescript => &["ts-node", "tsx", "bun"],
     };
-    let cwd = daemon.resolve("");
+    let cwd = sandbox.resolve("");
     let lookup_env = match request.language {
         Language::Python | Language::Javascript => env.clone(),
         Language::Typescript => with_project_bin(&env, &cwd),
     };
-    let Some((name, program)) = first_in_path(&daemon, &lookup_env, candidates).await else {
+    let Some((name, program)) = sandbox.first_in_path(&lookup_env, candidates).await else {
         let result = format!("none of {} is in the sandbox's PATH\n", candidates.join(", "));
         return Ok(not_started(NOT_FOUND_CODE, &result));
     };
@@ -77,7 +76,7 @@ pub async fn code_run(
         Language::Python => vec!["-u", "-"],
         Language::Javascript => vec!["-"],
         Language::Typescript => {
-            source = Some(SourceFile::write(&daemon, std::mem::take(&mut input)).await?);
+            source = Some(SourceFile::write(&sandbox, std::mem::take(&mut input)).await?);
             if name == "ts-node" { vec!["--compilerOptions", r#"{"module":"CommonJS"}"#] } else { vec![] }
         }
     };
@@ -90,7 +89,7 @@ pub async fn code_run(
         env,
         cwd,
     };
-    run(&daemon.launcher, Run { launch, input, timeout, output_bytes_max, charts }).await
+    run(&sandbox.launcher, Run { launch, input, timeout, output_bytes_max, charts }).await
 }
 
 /// Prepends the project's `node_modules/.bin` to PATH, as `npx` does.
@@ -108,23 +107,23 @@ fn charts_pipe() -> std::io::Result<(OwnedFd, pipe::Receiver)> {
 /// A temporary source file for interpreters that cannot read stdin. It is deleted on drop.
 struct SourceFile {
     path: PathBuf,
-    daemon: Arc<Daemon>,
+    sandbox: Arc<Sandbox>,
 }
 
 impl SourceFile {
-    async fn write(daemon: &Arc<Daemon>, code: Vec<u8>) -> Result<SourceFile, ApiError> {
+    async fn write(sandbox: &Arc<Sandbox>, code: Vec<u8>) -> Result<SourceFile, ApiError> {
         let code = Bytes::from(code);
-        match SourceFile::write_in(&std::env::temp_dir(), daemon, code.clone()).await {
+        match SourceFile::write_in(&std::env::temp_dir(), sandbox, code.clone()).await {
             // The disk may be full.
-            Err(_) => SourceFile::write_in(Path::new(MEMORY_DIR), daemon, code).await,
+            Err(_) => SourceFile::write_in(Path::new(MEMORY_DIR), sandbox, code).await,
             written => written,
         }
     }
 
-    async fn write_in(dir: &Path, daemon: &Arc<Daemon>, code: Bytes) -> Result<SourceFile, ApiError> {
+    async fn write_in(dir: &Path, sandbox: &Arc<Sandbox>, code: Bytes) -> Result<SourceFile, ApiError> {
         let path = dir.join(format!("atoll-code-{}.ts", uuid::Uuid::new_v4().simple()));
-        let source = SourceFile { path: path.clone(), daemon: daemon.clone() };
-        let written = daemon.workers.run(move || std::fs::write(&path, code)).await;
+        let source = SourceFile { path: path.clone(), sandbox: sandbox.clone() };
+        let written = sandbox.workers.run(move || std::fs::write(&path, code)).await;
         written.map_err(|error| ApiError::from_io(&error, &source.path.to_string_lossy()))?;
         Ok(source)
     }
@@ -133,6 +132,6 @@ impl SourceFile {
 impl Drop for SourceFile {
     fn drop(&mut self) {
         let path = std::mem::take(&mut self.path);
-        self.daemon.workers.detach(move || drop(std::fs::remove_file(path)));
+        self.sandbox.workers.detach(move || drop(std::fs::remove_file(path)));
     }
 }

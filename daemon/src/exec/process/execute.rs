@@ -11,7 +11,7 @@ use super::{OUTPUT_BYTES_MAX, Run, parse_timeout, run};
 use crate::child::command_line;
 use crate::exec::request_env::checked_envs;
 use crate::http::errors::{ApiError, JsonBody};
-use crate::state::Daemon;
+use crate::sandbox::Sandbox;
 
 #[derive(Deserialize)]
 pub struct Request {
@@ -25,16 +25,16 @@ pub struct Request {
 }
 
 pub async fn execute(
-    State(daemon): State<Arc<Daemon>>,
+    State(sandbox): State<Arc<Sandbox>>,
     JsonBody(request): JsonBody<Request>,
 ) -> Result<Response, ApiError> {
     if request.command.trim().is_empty() {
         return Err(ApiError::bad_request("command is empty"));
     }
-    let env = daemon.environment.with(&checked_envs(request.envs)?);
-    let cwd = daemon.resolve(request.cwd.as_deref().unwrap_or_default());
-    let launch = command_line::launch(daemon.shells.command(), request.command, env, cwd);
+    let env = sandbox.environment.with(&checked_envs(request.envs)?);
+    let cwd = sandbox.resolve(request.cwd.as_deref().unwrap_or_default());
+    let launch = command_line::launch(sandbox.shells.command(), request.command, env, cwd);
     let timeout = parse_timeout(request.timeout)?;
     let output_bytes_max = request.output_bytes_max.unwrap_or(OUTPUT_BYTES_MAX);
-    run(&daemon.launcher, Run { launch, input: Vec::new(), timeout, output_bytes_max, charts: None }).await
+    run(&sandbox.launcher, Run { launch, input: Vec::new(), timeout, output_bytes_max, charts: None }).await
 }

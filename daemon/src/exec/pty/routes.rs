@@ -16,14 +16,13 @@ use serde_json::{Value, json};
 use time::format_description::well_known::Rfc3339;
 
 use super::socket::{self, ExitControl};
-use super::{PtyError, StartMode, Terminal, TerminalSpec};
+use super::{PtyError, PtyState, StartMode, Terminal, TerminalSpec};
 use crate::child::environment::Variables;
 use crate::child::tty::Size;
 use crate::exec::login_shell::ShellInput;
 use crate::exec::request_env::checked_program_envs;
 use crate::http::errors::{ApiError, JsonBody, Params};
 use crate::http::websocket::{SocketPermit, accept};
-use crate::state::Daemon;
 
 const EXIT_CONTROL_PROTOCOL: &str = "X-Daytona-Pty-Exit-Control";
 const ENVS_PROTOCOL: &str = "X-Daytona-Pty-Envs~";
@@ -85,53 +84,57 @@ impl SessionInfo {
 }
 
 pub async fn create(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<PtyState>>,
     JsonBody(request): JsonBody<CreateRequest>,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
-    let terminal = create_terminal(&daemon, request)?;
+    let terminal = create_terminal(&state, request)?;
     Ok((StatusCode::CREATED, Json(json!({ "sessionId": terminal.id }))))
 }
 
 /// Creates a terminal with default settings.
-pub fn create_default(daemon: &Daemon, id: String) -> Result<Arc<Terminal>, ApiError> {
+pub fn create_default(state: &PtyState, id: String) -> Result<Arc<Terminal>, ApiError> {
     let request =
         CreateRequest { id: Some(id), cwd: None, envs: None, cols: None, rows: None, lazy_start: None };
-    create_terminal(daemon, request)
+    create_terminal(state, request)
 }
 
-fn create_terminal(daemon: &Daemon, request: CreateRequest) -> Result<Arc<Terminal>, ApiError> {
+fn create_terminal(state: &PtyState, request: CreateRequest) -> Result<Arc<Terminal>, ApiError> {
     let default = Size::DEFAULT;
     let (cols, rows) =
         (request.cols.unwrap_or(default.cols.into()), request.rows.unwrap_or(default.rows.into()));
     let size = Size::new(cols, rows).ok_or(PtyError::BadSize)?;
     let envs = checked_program_envs(request.envs)?;
-    let cwd = daemon.resolve(request.cwd.as_deref().unwrap_or_default());
+    let cwd = state.sandbox.resolve(request.cwd.as_deref().unwrap_or_default());
     let start = if request.lazy_start == Some(true) { StartMode::Lazy } else { StartMode::Immediate };
     let id = request.id.unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
-    let mut env = daemon.environment.with(&[("TERM".to_owned(), "xterm-256color".to_owned())].into());
+    let mut env = state.sandbox.environment.with(&[("TERM".to_owned(), "xterm-256color".to_owned())].into());
     env.extend(envs.clone());
-    let launch = daemon.login_shells.launch(daemon.shells.login(), ShellInput::Terminal, env, cwd.clone());
-    Ok(daemon.terminals.create(TerminalSpec { id, cwd, envs, size, start }, launch, &daemon.launcher)?)
+    let launch =
+        state.login_shells.launch(state.sandbox.shells.login(), ShellInput::Terminal, env, cwd.clone());
+    Ok(state.terminals.create(
+        TerminalSpec { id, cwd, envs, size, start },
+        launch,
+        &state.sandbox.launcher,
+    )?)
 }
 
-pub async fn list(State(daemon): State<Arc<Daemon>>) -> Json<Value> {
-    let sessions: Vec<_> =
-        daemon.terminals.list().iter().map(|terminal| SessionInfo::new(terminal)).collect();
+pub async fn list(State(state): State<Arc<PtyState>>) -> Json<Value> {
+    let sessions: Vec<_> = state.terminals.list().iter().map(|terminal| SessionInfo::new(terminal)).collect();
     Json(json!({ "sessions": sessions }))
 }
 
 pub async fn show(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<PtyState>>,
     Path(session_id): Path<String>,
 ) -> Result<Json<SessionInfo>, ApiError> {
-    Ok(Json(SessionInfo::new(&*daemon.terminals.find(&session_id)?)))
+    Ok(Json(SessionInfo::new(&*state.terminals.find(&session_id)?)))
 }
 
 pub async fn delete(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<PtyState>>,
     Path(session_id): Path<String>,
 ) -> Result<Json<Value>, ApiError> {
-    daemon.terminals.delete(&session_id, &daemon.launcher)?;
+    state.terminals.delete(&session_id, &state.sandbox.launcher)?;
     Ok(Json(json!({ "message": "PTY session is deleted" })))
 }
 
@@ -142,25 +145,25 @@ pub struct ResizeRequest {
 }
 
 pub async fn resize(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<PtyState>>,
     Path(session_id): Path<String>,
     JsonBody(request): JsonBody<ResizeRequest>,
 ) -> Result<Json<SessionInfo>, ApiError> {
     let size = Size::new(request.cols, request.rows).ok_or(PtyError::BadSize)?;
-    let terminal = daemon.terminals.find_live(&session_id)?;
+    let terminal = state.terminals.find_live(&session_id)?;
     terminal.resize(size)?;
     Ok(Json(SessionInfo::new(&terminal)))
 }
 
 pub async fn connect(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<PtyState>>,
     Path(session_id): Path<String>,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
     let (upgrade, offered) = negotiate(upgrade)?;
-    let permit = daemon.sockets.permit()?;
-    let found = daemon.terminals.find(&session_id).map_err(ApiError::from);
-    Ok(serve(upgrade, permit, offered.exit_control, daemon, found))
+    let permit = state.sockets.permit()?;
+    let found = state.terminals.find(&session_id).map_err(ApiError::from);
+    Ok(serve(upgrade, permit, offered.exit_control, state, found))
 }
 
 /// Parameters for creating and attaching to a terminal in one request. The environment is passed as a
@@ -174,21 +177,21 @@ pub struct CreateConnectQuery {
 }
 
 pub async fn create_connect(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<PtyState>>,
     Params(query): Params<CreateConnectQuery>,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
     let (upgrade, offered) = negotiate(upgrade)?;
-    let permit = daemon.sockets.permit()?;
+    let permit = state.sockets.permit()?;
     let created = match (query.id.filter(|id| !id.is_empty()), offered.envs) {
         (None, _) => Err(ApiError::bad_request("id is missing")),
         (_, Err(error)) => Err(error),
         (Some(id), Ok(envs)) => {
             let CreateConnectQuery { cwd, cols, rows, .. } = query;
-            create_terminal(&daemon, CreateRequest { id: Some(id), cwd, envs, cols, rows, lazy_start: None })
+            create_terminal(&state, CreateRequest { id: Some(id), cwd, envs, cols, rows, lazy_start: None })
         }
     };
-    Ok(serve(upgrade, permit, offered.exit_control, daemon, created))
+    Ok(serve(upgrade, permit, offered.exit_control, state, created))
 }
 
 /// Accepts the upgrade and reports any error over the socket, because WebSocket clients cannot read HTTP
@@ -197,12 +200,12 @@ fn serve(
     upgrade: WebSocketUpgrade,
     permit: SocketPermit,
     exit_control: ExitControl,
-    daemon: Arc<Daemon>,
+    state: Arc<PtyState>,
     terminal: Result<Arc<Terminal>, ApiError>,
 ) -> Response {
     accept(upgrade, permit, INPUT_BYTES_MAX, async move |socket| {
         let attached =
-            terminal.and_then(|terminal| Ok(daemon.terminals.attach(&terminal, &daemon.launcher)?));
+            terminal.and_then(|terminal| Ok(state.terminals.attach(&terminal, &state.sandbox.launcher)?));
         match attached {
             Ok(attached) => socket::serve(socket, attached, exit_control).await,
             Err(error) => socket::reject(socket, error.to_string()).await,

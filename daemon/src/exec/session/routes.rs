@@ -19,12 +19,11 @@ use super::command::{Echo, InputError, Stdin};
 use super::log::{Log, Source, safe_prefix_len};
 use super::reply::{Part, Reply};
 use super::sdk::LogFormat;
-use super::{Command, ENTRYPOINT, Session, SessionError};
+use super::{Command, ENTRYPOINT, Session, SessionError, SessionState};
 use crate::child::launch::Launch;
 use crate::http::errors::{ApiError, JsonBody, Params};
 use crate::http::json_stream::{JsonStream, plain_text};
 use crate::http::websocket::{accept, choose_first_protocol, close};
-use crate::state::Daemon;
 
 /// A follower that reads nothing for this long is disconnected.
 const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -96,42 +95,42 @@ pub struct LogsQuery {
 }
 
 pub async fn create(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<SessionState>>,
     JsonBody(request): JsonBody<CreateRequest>,
 ) -> Result<StatusCode, ApiError> {
-    let shell = daemon.shells.command();
+    let shell = state.sandbox.shells.command();
     let launch = Launch {
         program: shell.to_owned(),
         arg0: None,
         args: Vec::new(),
-        env: daemon.environment.with(&Default::default()),
-        cwd: daemon.resolve(""),
+        env: state.sandbox.environment.with(&Default::default()),
+        cwd: state.sandbox.resolve(""),
     };
-    daemon.sessions.create(&request.session_id, &daemon.launcher, shell, launch)?;
+    state.sessions.create(&request.session_id, &state.sandbox.launcher, shell, launch)?;
     Ok(StatusCode::CREATED)
 }
 
-pub async fn list(State(daemon): State<Arc<Daemon>>) -> Json<Vec<SessionView>> {
-    Json(daemon.sessions.list().iter().map(|session| view(session)).collect())
+pub async fn list(State(state): State<Arc<SessionState>>) -> Json<Vec<SessionView>> {
+    Json(state.sessions.list().iter().map(|session| view(session)).collect())
 }
 
 pub async fn show(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<SessionState>>,
     Path(session_id): Path<String>,
 ) -> Result<Json<SessionView>, ApiError> {
-    Ok(Json(view(&*daemon.sessions.find(&session_id)?)))
+    Ok(Json(view(&*state.sessions.find(&session_id)?)))
 }
 
 pub async fn delete(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<SessionState>>,
     Path(session_id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    daemon.sessions.delete(&session_id, &daemon.launcher).await?;
+    state.sessions.delete(&session_id, &state.sandbox.launcher).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 pub async fn exec(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<SessionState>>,
     Path(session_id): Path<String>,
     headers: HeaderMap,
     JsonBody(request): JsonBody<ExecRequest>,
@@ -139,11 +138,11 @@ pub async fn exec(
     if request.command.trim().is_empty() {
         return Err(ApiError::bad_request("command is empty"));
     }
-    let session = daemon.sessions.find(&session_id)?;
+    let session = state.sessions.find(&session_id)?;
     let is_async = request.run_async.or(request.r#async).unwrap_or(false);
     let echo = if request.suppress_input_echo == Some(true) { Echo::Off } else { Echo::ToLog };
     let stdin = if is_async { Stdin::Open { echo } } else { Stdin::Empty };
-    let command = session.submit(request.command, stdin, &daemon.launcher, &daemon.workers)?;
+    let command = session.submit(request.command, stdin, &state.sandbox.launcher, &state.sandbox.workers)?;
     if is_async {
         return Ok((StatusCode::ACCEPTED, Json(json!({ "cmdId": command.id }))).into_response());
     }
@@ -162,18 +161,18 @@ pub async fn exec(
 }
 
 pub async fn command(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<SessionState>>,
     Path((session_id, command_id)): Path<(String, String)>,
 ) -> Result<Json<CommandView>, ApiError> {
-    Ok(Json(command_view(&*find_command(&daemon, &session_id, &command_id)?)))
+    Ok(Json(command_view(&*find_command(&state, &session_id, &command_id)?)))
 }
 
 pub async fn input(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<SessionState>>,
     Path((session_id, command_id)): Path<(String, String)>,
     JsonBody(request): JsonBody<InputRequest>,
 ) -> Result<StatusCode, ApiError> {
-    let command = find_command(&daemon, &session_id, &command_id)?;
+    let command = find_command(&state, &session_id, &command_id)?;
     command.write_input(&request.data).await.map_err(|error| match error {
         InputError::Ended => ApiError::command_completed(error.to_string()),
         InputError::NoInput => ApiError::conflict(error.to_string()),
@@ -183,36 +182,36 @@ pub async fn input(
 }
 
 pub async fn logs(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<SessionState>>,
     Path((session_id, command_id)): Path<(String, String)>,
     headers: HeaderMap,
     Params(query): Params<LogsQuery>,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
-    let command = find_command(&daemon, &session_id, &command_id)?;
-    logs_response(&daemon, command, headers, query, upgrade.ok()).await
+    let command = find_command(&state, &session_id, &command_id)?;
+    logs_response(&state, command, headers, query, upgrade.ok()).await
 }
 
-pub async fn show_entrypoint(State(daemon): State<Arc<Daemon>>) -> Result<Json<SessionView>, ApiError> {
-    Ok(Json(view(&*daemon.sessions.find(ENTRYPOINT)?)))
+pub async fn show_entrypoint(State(state): State<Arc<SessionState>>) -> Result<Json<SessionView>, ApiError> {
+    Ok(Json(view(&*state.sessions.find(ENTRYPOINT)?)))
 }
 
 pub async fn entrypoint_logs(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<SessionState>>,
     headers: HeaderMap,
     Params(query): Params<LogsQuery>,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
-    let session = daemon.sessions.find(ENTRYPOINT)?;
+    let session = state.sessions.find(ENTRYPOINT)?;
     let command = match session.commands().into_iter().next() {
         Some(command) => command,
-        None => Arc::new(Command::empty(&daemon.workers)),
+        None => Arc::new(Command::empty(&state.sandbox.workers)),
     };
-    logs_response(&daemon, command, headers, query, upgrade.ok()).await
+    logs_response(&state, command, headers, query, upgrade.ok()).await
 }
 
-fn find_command(daemon: &Daemon, session_id: &str, command_id: &str) -> Result<Arc<Command>, ApiError> {
-    let session = daemon.sessions.find(session_id)?;
+fn find_command(state: &SessionState, session_id: &str, command_id: &str) -> Result<Arc<Command>, ApiError> {
+    let session = state.sessions.find(session_id)?;
     session.find(command_id).ok_or_else(|| ApiError::process_not_found(format!("no command {command_id:?}")))
 }
 
@@ -240,7 +239,7 @@ fn add_split_output(response: JsonStream, reply: &Reply) -> JsonStream {
 }
 
 async fn logs_response(
-    daemon: &Daemon,
+    state: &SessionState,
     command: Arc<Command>,
     headers: HeaderMap,
     query: LogsQuery,
@@ -252,7 +251,7 @@ async fn logs_response(
             return Err(ApiError::bad_request("a log WebSocket needs follow=true"));
         }
         choose_first_protocol(&mut upgrade);
-        let permit = daemon.sockets.permit()?.with_waiter(daemon.waiters.add_request(&headers));
+        let permit = state.sockets.permit()?.with_waiter(state.waiters.add_request(&headers));
         return Ok(accept(upgrade, permit, FOLLOWER_BYTES_MAX, |socket| send_log(socket, command)));
     }
     let reply = open_reply(&command.log).await?;

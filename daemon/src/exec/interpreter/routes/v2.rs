@@ -9,10 +9,9 @@ use axum::http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::exec::interpreter::{self, InterpreterError};
+use crate::exec::interpreter::{self, InterpreterError, InterpreterState};
 use crate::exec::request_env::checked_envs;
 use crate::http::errors::{ApiError, JsonBody};
-use crate::state::Daemon;
 
 #[derive(Deserialize)]
 pub struct ContextRequest {
@@ -49,31 +48,31 @@ fn context_view(context: &interpreter::Context) -> Value {
 }
 
 pub async fn create(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<InterpreterState>>,
     JsonBody(request): JsonBody<ContextRequest>,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
-    let cwd = daemon.resolve(request.cwd.as_deref().unwrap_or_default());
+    let cwd = state.sandbox.resolve(request.cwd.as_deref().unwrap_or_default());
     if request.id.as_ref().is_some_and(|id| !(1..=CONTEXT_ID_BYTES_MAX).contains(&id.len())) {
         return Err(ApiError::bad_request(format!("an id must have 1 to {CONTEXT_ID_BYTES_MAX} bytes")));
     }
     let envs = checked_envs(request.env)?;
     let language =
         request.kernel.as_deref().unwrap_or_default().parse().map_err(ApiError::from_context_error)?;
-    let created = daemon.interpreters.create(&daemon, language, request.id, cwd, envs);
+    let created = state.interpreters.create(&state.sandbox, language, request.id, cwd, envs);
     let context = created.await.map_err(ApiError::from_context_error)?;
     Ok((StatusCode::CREATED, Json(context_view(&context))))
 }
 
-pub async fn list(State(daemon): State<Arc<Daemon>>) -> Json<Value> {
-    let items: Vec<_> = daemon.interpreters.list().iter().map(|context| context_view(context)).collect();
+pub async fn list(State(state): State<Arc<InterpreterState>>) -> Json<Value> {
+    let items: Vec<_> = state.interpreters.list().iter().map(|context| context_view(context)).collect();
     Json(json!({ "items": items }))
 }
 
 pub async fn delete(
-    State(daemon): State<Arc<Daemon>>,
+    State(state): State<Arc<InterpreterState>>,
     Path(id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    let deleted = daemon.interpreters.delete(&id).await;
+    let deleted = state.interpreters.delete(&id).await;
     deleted.map_err(ApiError::from_context_error)?;
     Ok(StatusCode::NO_CONTENT)
 }
