@@ -3,10 +3,11 @@
 
 pub mod drain;
 pub mod interleaved;
+pub mod ring;
 pub mod terminal;
+pub mod transcript;
 pub mod write_signals;
 
-use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use tokio::io::AsyncReadExt;
@@ -119,75 +120,5 @@ impl Drop for Stream {
         {
             drain::discard_output(pipe);
         }
-    }
-}
-
-/// A bounded buffer that keeps the head and the tail of its input.
-pub struct BoundedBuffer {
-    half_max: usize,
-    head: Vec<u8>,
-    tail: VecDeque<u8>,
-    omitted: u64,
-}
-
-impl BoundedBuffer {
-    pub fn new(bytes_max: usize) -> BoundedBuffer {
-        BoundedBuffer { half_max: bytes_max / 2, head: Vec::new(), tail: VecDeque::new(), omitted: 0 }
-    }
-
-    pub fn push(&mut self, bytes: &[u8]) {
-        let (head, rest) = bytes.split_at(bytes.len().min(self.half_max - self.head.len()));
-        self.head.extend_from_slice(head);
-        let excess = (self.tail.len() + rest.len()).saturating_sub(self.half_max);
-        let from_tail = excess.min(self.tail.len());
-        self.tail.drain(..from_tail);
-        self.tail.extend(&rest[excess - from_tail..]);
-        self.omitted += excess as u64;
-    }
-
-    /// Converts the buffer to text. Invalid UTF-8 becomes U+FFFD, and a marker line reports omitted bytes.
-    pub fn into_text(self) -> String {
-        let mut bytes = self.head;
-        if self.omitted > 0 {
-            bytes.extend_from_slice(format!("\n[… {} bytes omitted …]\n", self.omitted).as_bytes());
-        }
-        bytes.extend(self.tail);
-        match String::from_utf8(bytes) {
-            Ok(text) => text,
-            Err(error) => String::from_utf8_lossy(error.as_bytes()).into_owned(),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn bounded(bytes_max: usize, pushes: &[&str]) -> String {
-        let mut output = BoundedBuffer::new(bytes_max);
-        for push in pushes {
-            output.push(push.as_bytes());
-        }
-        output.into_text()
-    }
-
-    #[test]
-    fn output_within_the_limit_is_complete() {
-        assert_eq!(bounded(8, &["abc", "", "defgh"]), "abcdefgh");
-    }
-
-    #[test]
-    fn oversized_output_keeps_head_and_tail() {
-        assert_eq!(bounded(8, &["abcdefghi"]), "abcd\n[… 1 bytes omitted …]\nfghi");
-        assert_eq!(bounded(8, &["abc", "de", "fg", "hijkl", "m"]), "abcd\n[… 5 bytes omitted …]\njklm");
-        assert_eq!(bounded(4, &["ab", &"x".repeat(1000), "yz"]), "ab\n[… 1000 bytes omitted …]\nyz");
-    }
-
-    #[test]
-    fn invalid_utf8_is_replaced() {
-        let mut output = BoundedBuffer::new(8);
-        output.push(b"a\xffb");
-
-        assert_eq!(output.into_text(), "a\u{fffd}b");
     }
 }

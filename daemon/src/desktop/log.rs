@@ -1,27 +1,21 @@
-//! A ring buffer with a program's most recent output.
-
-use std::collections::VecDeque;
+//! A desktop program's most recent output.
 
 use parking_lot::Mutex;
+
+use crate::child::output::ring::Ring;
 
 const BYTES_MAX: usize = 64 * 1024;
 
 #[derive(Default)]
-pub struct Log {
-    bytes: Mutex<VecDeque<u8>>,
-}
+pub struct Log(Mutex<Ring<BYTES_MAX>>);
 
 impl Log {
     pub fn push(&self, bytes: &[u8]) {
-        let mut buffer = self.bytes.lock();
-        buffer.extend(&bytes[bytes.len().saturating_sub(BYTES_MAX)..]);
-        let excess = buffer.len().saturating_sub(BYTES_MAX);
-        buffer.drain(..excess);
+        self.0.lock().push(bytes);
     }
 
     pub fn text(&self) -> String {
-        let mut buffer = self.bytes.lock();
-        String::from_utf8_lossy(buffer.make_contiguous()).into_owned()
+        self.0.lock().text()
     }
 
     /// Returns the program's last meaningful line, skipping the daemon's own notes in brackets.

@@ -9,7 +9,6 @@
 pub mod charts;
 mod code_run;
 mod execute;
-mod transcript;
 
 pub use code_run::{Request as CodeRun, code_run};
 pub use execute::{Request as Execute, execute};
@@ -30,12 +29,14 @@ use tokio::net::unix::pipe;
 use crate::child::launch::{Input, Launch, Launcher};
 use crate::child::output::Stream;
 use crate::child::output::interleaved::{Interleaved, Source};
+use crate::child::output::transcript::Transcript;
 use crate::child::reaper::Reaper;
 use crate::http::errors::ApiError;
 use crate::http::json_stream::JsonStream;
 use crate::limits::LimitWatch;
-pub use transcript::OUTPUT_BYTES_MAX;
-use transcript::Transcript;
+
+/// Maximum output per command. Longer output keeps its head and tail, with half of the limit each.
+pub const OUTPUT_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// Builds the response for a program that could not be started. `result` and `stderr` both contain the
 /// reason.
@@ -127,7 +128,7 @@ pub async fn run(launcher: &Launcher, run: Run) -> Result<Response, ApiError> {
     if let Some(notice) = limits.exit_notice(exit.shell_code()) {
         transcript.push(Source::Stderr, notice.after(transcript.last_byte()).as_bytes());
     }
-    let transcript = Arc::new(transcript);
+    let transcript = Arc::new(transcript.finish());
     let mut response = JsonStream::new()
         .field("exitCode", &exit.shell_code())
         .text("result", transcript.chunks(None))

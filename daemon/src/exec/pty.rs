@@ -27,6 +27,7 @@ use tokio::sync::{mpsc, watch};
 use super::login_shell::LoginShells;
 use crate::child::environment::Variables;
 use crate::child::launch::{Launch, Launcher};
+use crate::child::output::ring::Ring;
 use crate::child::output::terminal::PtyReader;
 use crate::child::reaper::{Exit, ExitWatch};
 use crate::child::tty::{self, Master, Size};
@@ -141,7 +142,7 @@ struct Running {
 struct Clients {
     last_id: u64,
     attached: Vec<Client>,
-    backlog: VecDeque<u8>,
+    backlog: Ring<BACKLOG_BYTES_MAX>,
 }
 
 #[derive(Clone)]
@@ -339,10 +340,10 @@ impl Terminal {
         }
         let (sender, output) = mpsc::channel(CLIENT_CHUNKS_MAX);
         let was_slow = Arc::new(AtomicBool::new(false));
-        if !clients.backlog.is_empty() {
-            let backlog: Vec<u8> = clients.backlog.iter().copied().collect();
+        let backlog = Bytes::copy_from_slice(clients.backlog.bytes());
+        if !backlog.is_empty() {
             // This cannot fail, because the channel is empty.
-            let _ = sender.try_send(backlog.into());
+            let _ = sender.try_send(backlog);
         }
         clients.last_id += 1;
         let client_id = clients.last_id;
@@ -353,9 +354,7 @@ impl Terminal {
     async fn broadcast(&self, chunk: Bytes) {
         let clients = {
             let mut clients = lock(&self.clients);
-            clients.backlog.extend(&chunk);
-            let excess = clients.backlog.len().saturating_sub(BACKLOG_BYTES_MAX);
-            clients.backlog.drain(..excess);
+            clients.backlog.push(&chunk);
             clients.attached.clone()
         };
         for client in clients {

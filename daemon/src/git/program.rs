@@ -14,7 +14,9 @@ use super::credentials::{CredentialHelper, Credentials};
 use super::failure;
 use crate::child::environment::Variables;
 use crate::child::launch::{Input, Launch, Output};
-use crate::child::output::{BoundedBuffer, Stream};
+use crate::child::output::Stream;
+use crate::child::output::interleaved::Source;
+use crate::child::output::transcript::Transcript;
 use crate::child::reaper::Reaper;
 use crate::files::parse_path;
 use crate::http::errors::ApiError;
@@ -272,8 +274,8 @@ impl Git {
     }
 
     pub fn error_for(&self, output: &GitOutput) -> ApiError {
-        let mut text = BoundedBuffer::new(ERROR_BYTES_MAX);
-        text.push(&output.stdout);
+        let mut text = Transcript::new(ERROR_BYTES_MAX);
+        text.push(Source::Stdout, &output.stdout);
         let text = self.redact(text.into_text());
         failure::classify(&format!("{}\n{text}", output.stderr), output.code)
     }
@@ -335,11 +337,11 @@ async fn capture(stream: Option<Stream>) -> (Vec<u8>, bool) {
     (bytes, is_truncated)
 }
 
-async fn capture_stderr(stream: Option<Stream>) -> BoundedBuffer {
-    let mut text = BoundedBuffer::new(ERROR_BYTES_MAX);
+async fn capture_stderr(stream: Option<Stream>) -> Transcript {
+    let mut text = Transcript::new(ERROR_BYTES_MAX);
     let Some(mut stream) = stream else { return text };
     while let Some(chunk) = stream.next().await {
-        text.push(chunk);
+        text.push(Source::Stderr, chunk);
     }
     text
 }

@@ -21,6 +21,7 @@ use super::connection::{CallError, Connection, Transport, pair};
 use super::{Language, LspError, uri};
 use crate::child::launch::{Input, Launch, Launcher, Output, Running};
 use crate::child::output::Stream;
+use crate::child::output::ring::Ring;
 use crate::child::reaper::{Exit, ExitWatch, Reaper};
 use crate::sys::workers::Workers;
 
@@ -271,13 +272,12 @@ async fn supervise(
     let (Some(stdin), Some(stdout), Some(stderr)) = (stdin, stdout, stderr) else {
         unreachable!("started with three pipes")
     };
-    let mut stderr_tail = VecDeque::new();
+    let mut stderr_tail = Ring::<STDERR_TAIL_BYTES>::default();
     let reason = {
         let mut errors = Stream::new(stderr, exit.clone());
         let read_stderr = async {
             while let Some(bytes) = errors.next().await {
-                stderr_tail.extend(bytes);
-                stderr_tail.drain(..stderr_tail.len().saturating_sub(STDERR_TAIL_BYTES));
+                stderr_tail.push(bytes);
             }
         };
         tokio::pin!(read_stderr);
@@ -305,8 +305,7 @@ async fn supervise(
             Err(_) => reason,
         }
     };
-    let stderr_tail: Vec<u8> = stderr_tail.into();
-    let stderr_tail = String::from_utf8_lossy(&stderr_tail);
+    let stderr_tail = stderr_tail.text();
     let stderr_tail = stderr_tail.trim();
     let text = if stderr_tail.is_empty() { reason } else { format!("{reason}; last output: {stderr_tail}") };
     *exit_reason.lock() = Some(text);

@@ -17,7 +17,8 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 use tokio::sync::Mutex;
 
-use crate::child::output::BoundedBuffer;
+use crate::child::output::interleaved::Source;
+use crate::child::output::transcript::Transcript;
 use crate::exec::process;
 use crate::files::routes as files;
 use crate::http::errors::{ApiError, JsonBody, Params};
@@ -347,13 +348,13 @@ async fn truncated_text(response: Response) -> Result<String, ApiError> {
         return Err(too_large());
     }
     let mut body = response.into_body().into_data_stream();
-    let mut text = BoundedBuffer::new(OUTPUT_BYTES_MAX);
+    let mut text = Transcript::new(OUTPUT_BYTES_MAX);
     while let Some(bytes) = body.next().await {
         let bytes = bytes.map_err(|error| ApiError::internal(format!("read the file: {error}")))?;
         if bytes.contains(&0) {
             return Err(not_text());
         }
-        text.push(&bytes);
+        text.push(Source::Stdout, &bytes);
     }
     Ok(text.into_text())
 }

@@ -1,10 +1,10 @@
 //! A ring buffer with a service's most recent output. It is kept in memory while the sandbox runs, because a
 //! log file would add to every checkpoint and could fill the disk.
 
-use std::collections::VecDeque;
-
 use atoll_api::services::ServiceLogs;
 use parking_lot::{Mutex, MutexGuard};
+
+use crate::child::output::ring::Ring;
 
 const BYTES_MAX: usize = 256 * 1024;
 pub(super) const SAVED_BYTES_MAX: usize = 2 * size_of::<u64>() + BYTES_MAX;
@@ -14,10 +14,10 @@ const OFFSET_MAX: u64 = (1 << 53) - 1;
 pub(super) struct Log(Mutex<Buffer>);
 
 struct Buffer {
-    bytes: VecDeque<u8>,
+    ring: Ring<BYTES_MAX>,
     /// The offset of the first byte that was ever written.
     origin: u64,
-    /// The offset of the first byte in `bytes`.
+    /// The offset of the first byte in `ring`.
     start: u64,
 }
 
@@ -26,14 +26,14 @@ impl Log {
     /// They stay below [`OFFSET_MAX`].
     pub fn new() -> Log {
         let origin = uuid::Uuid::new_v4().as_u64_pair().0 >> 16;
-        Log(Mutex::new(Buffer { bytes: VecDeque::new(), origin, start: origin }))
+        Log(Mutex::new(Buffer { ring: Ring::default(), origin, start: origin }))
     }
 
     /// Serializes the log with its offsets, so that clients can continue to follow it after a restore.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let buffer = self.lock();
+        let mut buffer = self.lock();
         let mut saved = [buffer.origin.to_be_bytes(), buffer.start.to_be_bytes()].concat();
-        saved.extend(&buffer.bytes);
+        saved.extend(buffer.ring.bytes());
         saved
     }
 
@@ -43,21 +43,19 @@ impl Log {
         let Some((start, bytes)) = rest.split_first_chunk::<8>() else { return };
         let (origin, start) = (u64::from_be_bytes(*origin), u64::from_be_bytes(*start));
         if (origin..=OFFSET_MAX).contains(&start) {
-            *self.lock() = Buffer { bytes: bytes.to_vec().into(), origin, start };
+            *self.lock() = Buffer { ring: Ring::default(), origin, start };
+            self.push(bytes);
         }
     }
 
     pub fn push(&self, bytes: &[u8]) {
         let mut buffer = self.lock();
-        buffer.bytes.extend(bytes);
-        let excess = buffer.bytes.len().saturating_sub(BYTES_MAX);
-        buffer.bytes.drain(..excess);
-        buffer.start += excess as u64;
+        buffer.start += buffer.ring.push(bytes) as u64;
     }
 
     /// Adds a message from the supervisor on its own line.
     pub fn note(&self, message: &str) {
-        if self.lock().bytes.back().is_some_and(|byte| *byte != b'\n') {
+        if self.lock().ring.last_byte().is_some_and(|byte| byte != b'\n') {
             self.push(b"\n");
         }
         self.push(format!("[atoll] {message}\n").as_bytes());
@@ -67,9 +65,10 @@ impl Log {
     pub fn read(&self, offset: u64) -> ServiceLogs {
         let mut buffer = self.lock();
         let Buffer { origin, start, .. } = *buffer;
-        let is_retained = (start..=start + buffer.bytes.len() as u64).contains(&offset);
+        let retained = buffer.ring.bytes();
+        let is_retained = (start..=start + retained.len() as u64).contains(&offset);
         let from = if is_retained { offset } else { start };
-        let bytes = without_partial_character(&buffer.bytes.make_contiguous()[(from - start) as usize..]);
+        let bytes = without_partial_character(&retained[(from - start) as usize..]);
         ServiceLogs {
             text: String::from_utf8_lossy(bytes).into_owned(),
             next_offset: from + bytes.len() as u64,
