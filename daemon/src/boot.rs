@@ -16,7 +16,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::net::{TcpListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::child::environment::Variables;
+use crate::child::environment::{ClientUpdates, Layers};
 use crate::child::launch::Launcher;
 use crate::child::output::write_signals;
 use crate::child::output::write_signals::WriteSignals;
@@ -207,7 +207,7 @@ async fn serve(options: Options, handled: SigSet, write_sigset: SigSet) -> Resul
         tokio::spawn(crate::limits::oom_killer::run(reaper.watch_children()));
     }
     if config.docker {
-        start_docker(&sandbox, &features, &accounts, &variables).await?;
+        start_docker(&sandbox, &features, &accounts).await?;
     } else if std::process::id() == 1 {
         tokio::spawn(crate::docker::disabled::serve());
     }
@@ -226,7 +226,7 @@ async fn serve(options: Options, handled: SigSet, write_sigset: SigSet) -> Resul
     tracing::info!(sandbox_id = config.sandbox_id, listen = %listener.local_addr()?, "serving");
 
     let states = States { sandbox: sandbox.clone(), features: features.clone() };
-    let routers = Arc::new(Routers::new(states, identity, variables, secret.clone()));
+    let routers = Arc::new(Routers::new(states, identity, secret.clone()));
     if let Some(declared) = config.services {
         let routers = Arc::downgrade(&routers);
         let current_sandbox = move || Some(routers.upgrade()?.states().sandbox);
@@ -254,18 +254,14 @@ async fn serve(options: Options, handled: SigSet, write_sigset: SigSet) -> Resul
 }
 
 /// Spawns the relay and the Docker socket listener. Both tasks run until the process exits.
-async fn start_docker(
-    sandbox: &Sandbox,
-    features: &Features,
-    accounts: &Accounts,
-    variables: &Variables,
-) -> Result<()> {
+async fn start_docker(sandbox: &Sandbox, features: &Features, accounts: &Accounts) -> Result<()> {
     let address = SocketAddr::from((atoll_api::daemon::relay::SANDBOX, features.ports.toolbox));
     tokio::spawn(relay::serve(
         TcpListener::bind(address).await.with_context(|| format!("listen on {address}"))?,
     ));
     let as_root = sandbox.launcher.for_account(accounts.resolve("0").context("find root")?);
-    let env = std::env::vars().chain(variables.clone()).collect();
+    let other_user = Some(sandbox.other_user(as_root.account(), ClientUpdates::Ignored));
+    let env = sandbox.environment.build(Layers { other_user, ..Layers::default() });
     let docker =
         Docker::listen(as_root, env, features.docker.clone()).context("listen on Docker's socket")?;
     tokio::spawn(docker.run());

@@ -22,7 +22,7 @@ use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::child::environment::Variables;
+use crate::child::environment::ProgramEnv;
 use crate::child::launch::{Launch, Launcher};
 use crate::sys::async_fd;
 use status::EngineState;
@@ -38,7 +38,7 @@ pub struct Docker {
     /// A duplicate of `socket`, used to wait for clients without accepting them.
     clients: AsyncFd<OwnedFd>,
     as_root: Launcher,
-    env: Variables,
+    env: ProgramEnv,
     state: watch::Sender<EngineState>,
 }
 
@@ -46,7 +46,7 @@ impl Docker {
     /// Binds the Docker socket, which every user in the sandbox may access.
     pub fn listen(
         as_root: Launcher,
-        env: Variables,
+        env: ProgramEnv,
         state: watch::Sender<EngineState>,
     ) -> io::Result<Docker> {
         let socket = bind()?;

@@ -70,7 +70,7 @@ fn router(state: Arc<E2bState>) -> Router {
 }
 
 async fn envs(State(state): State<Arc<E2bState>>) -> Json<Variables> {
-    Json(state.sandbox.environment.with(&Variables::new()))
+    Json(Variables::clone(&state.sandbox.environment.current()))
 }
 
 async fn metrics(State(state): State<Arc<E2bState>>) -> Reply<Json<Value>> {

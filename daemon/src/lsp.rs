@@ -234,7 +234,7 @@ impl LanguageServers {
 }
 
 async fn launch(key: &Key, sandbox: &Sandbox) -> Result<Server, LspError> {
-    let env = sandbox.environment.with(&Default::default());
+    let env = sandbox.environment.current();
     let (names, args) = key.language.program();
     let found = sandbox.first_in_path(&env, names).await;
     let (_, program) = found.ok_or(LspError::Missing(names[0], key.language.install_command()))?;

@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::child::environment::{Environment, Variables, account_variables};
+use crate::child::environment::{ClientUpdates, Environment, OtherUser, Variables, account_variables};
 use crate::child::launch::Launcher;
 use crate::child::shells::Shells;
 use crate::sys::accounts::{Account, AccountError, Accounts, AccountsVersion, only_root_can_modify};
@@ -63,7 +63,7 @@ impl Sandbox {
         let Some(account) = account else { return Ok(None) };
         let shells = self.shells.with_login_of(&self.accounts_dir, &account);
         let reloaded = self.with_account(account, shells, self.environment.clone())?;
-        self.environment.replace_account_variables(&self.account_variables(), reloaded.account_variables());
+        self.environment.replace_account_variables(reloaded.account_variables());
         Ok(Some(reloaded))
     }
 
@@ -92,6 +92,12 @@ impl Sandbox {
             image_work_dir: self.image_work_dir.clone(),
             accounts_dir: self.accounts_dir.clone(),
         })
+    }
+
+    /// Describes an account other than the sandbox user's, for the environment of its programs.
+    pub fn other_user(&self, account: &Account, updates: ClientUpdates) -> OtherUser {
+        let shells = Shells::read(&self.accounts_dir, account);
+        OtherUser { variables: account_variables(account, &shells.login().to_string_lossy()), updates }
     }
 
     /// Resolves a path against the working directory. An empty path means the working directory itself.

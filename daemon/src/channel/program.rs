@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 use super::ChannelState;
 use super::frames::{Frame, FrameReader};
 use crate::child::command_line;
+use crate::child::environment::{DEFAULT_TERM, Layers, ProgramEnv, is_identifier};
 use crate::child::launch::{Input, Launch, Output};
 use crate::child::output::Stream;
 use crate::child::output::terminal::PtyReader;
@@ -102,20 +103,14 @@ fn hang_up(state: &ChannelState, leader: Pid, has_terminal: bool) {
 
 fn start(state: &ChannelState, open: &ChannelOpen) -> io::Result<Program> {
     let login = state.sandbox.shells.login();
-    let mut env = state.sandbox.environment.with_defaults(
-        &open
-            .env
-            .iter()
-            .filter(|(name, value)| crate::child::environment::is_identifier(name) && !value.contains('\0'))
-            .map(|(name, value)| (name.clone(), value.clone()))
-            .collect(),
-    );
-    if let Some(pty) = &open.pty
-        && !pty.term.is_empty()
-        && !pty.term.contains('\0')
-    {
-        env.insert("TERM".into(), pty.term.clone());
-    }
+    let requested = open.env.iter().filter(|(name, value)| is_identifier(name) && !value.contains('\0'));
+    let terminal = open.pty.as_ref().map(|pty| match pty.term.as_str() {
+        term if term.is_empty() || term.contains('\0') => DEFAULT_TERM,
+        term => term,
+    });
+    // SSH clients send their locale unasked, and the image may lack it.
+    let defaults = requested.map(|(name, value)| (name.clone(), value.clone())).collect();
+    let env = state.sandbox.environment.build(Layers { defaults, terminal, ..Layers::default() });
     let home = &state.sandbox.launcher.account().home;
     let cwd = if home.is_dir() { home.clone() } else { PathBuf::from("/") };
     let launch = match &open.program {
@@ -168,8 +163,7 @@ fn start_run(state: &ChannelState, run: &RunProgram) -> io::Result<Program> {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "argv is empty"));
     };
     let account = state.sandbox.accounts().resolve(&run.user).map_err(io::Error::other)?;
-    let mut env = run.env.clone();
-    env.entry("HOME".to_owned()).or_insert_with(|| account.home.to_string_lossy().into_owned());
+    let env = ProgramEnv::for_build_step(run.env.clone(), &account);
     let cwd = PathBuf::from(&run.work_dir);
     std::fs::create_dir_all(&cwd)
         .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", run.work_dir)))?;

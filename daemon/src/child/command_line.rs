@@ -13,28 +13,20 @@
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 
-use super::environment::{ARG_BYTES_MAX, Variables, is_variable_too_long};
+use super::environment::{ARG_BYTES_MAX, ProgramEnv, Variables};
 use super::launch::Launch;
 use super::shells::Family;
 use crate::utf8::floor_char_boundary;
 
 /// Builds the equivalent of `shell -c command`.
-pub fn launch(shell: &Path, command: String, mut env: Variables, cwd: PathBuf) -> Launch {
-    let long = take_long_variables(&mut env);
+pub fn launch(shell: &Path, command: String, mut env: ProgramEnv, cwd: PathBuf) -> Launch {
+    let long = env.take_too_long();
     let is_short = command.len() < ARG_BYTES_MAX && long.is_empty();
     let args = match is_short || Family::detect(shell) == Family::Other {
         true => vec!["-c".into(), command],
         false => chunked_args(shell, &command, &long),
     };
     Launch { program: shell.to_owned(), arg0: None, args, env, cwd }
-}
-
-/// Removes and returns the variables that are too long for `execve`.
-pub fn take_long_variables(env: &mut Variables) -> Variables {
-    let (long, rest) =
-        std::mem::take(env).into_iter().partition(|(name, value)| is_variable_too_long(name, value));
-    *env = rest;
-    long
 }
 
 /// Replaces the inner `sh -c` with `eval`. Older SDKs wrap every command as `sh -c "echo '<base64>' | base64
@@ -76,9 +68,15 @@ fn chunked_args(shell: &Path, command: &str, variables: &Variables) -> Vec<Strin
 mod tests {
     use super::*;
 
+    fn environment(variables: Variables) -> ProgramEnv {
+        let mut env = ProgramEnv::empty();
+        variables.into_iter().for_each(|(name, value)| drop(env.set(&name, value)));
+        env
+    }
+
     #[test]
     fn short_command_is_passed_unchanged() {
-        let env: Variables = [("A".to_owned(), "b".to_owned())].into();
+        let env = environment([("A".to_owned(), "b".to_owned())].into());
 
         let launch = launch(Path::new("/bin/sh"), "x".repeat(ARG_BYTES_MAX - 1), env.clone(), "/".into());
 
@@ -89,7 +87,7 @@ mod tests {
     fn long_command_and_variables_are_reassembled() {
         let shell = Path::new("/bin/sh");
         let long = "ä'\"$x`\\\n".repeat(40_000);
-        let env: Variables = [("LONG".to_owned(), long.clone()), ("A".to_owned(), "b".to_owned())].into();
+        let env = environment([("LONG".to_owned(), long.clone()), ("A".to_owned(), "b".to_owned())].into());
         let command = format!(
             ": '{}'\nprintf %s \"$LONG\"; printf '|%s|' $# \"$0\" \"$A\"; exit 3",
             "x".repeat(300_000)
@@ -101,7 +99,7 @@ mod tests {
         let output = std::process::Command::new(shell)
             .args(&launch.args)
             .env_clear()
-            .envs(&launch.env)
+            .envs(launch.env.iter())
             .output()
             .unwrap();
         assert_eq!(output.status.code(), Some(3));

@@ -1,8 +1,14 @@
-//! Builds the environment of user processes. Later sources override earlier ones: the image, the account, the
-//! sandbox, the request.
+//! Builds the environment of every program that the daemon starts. Later layers override earlier ones:
+//!
+//! 1. [`Layers::defaults`]
+//! 2. [`DEFAULTS`], the image, the user's account, the sandbox, and `POST /env`
+//! 3. [`Layers::other_user`]
+//! 4. [`Layers::terminal`]
+//! 5. [`Layers::overrides`]
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsString;
+use std::ops::Deref;
 
 use parking_lot::Mutex;
 
@@ -15,19 +21,91 @@ pub type Variables = BTreeMap<String, String>;
 /// Linux's limit for one argument or `NAME=value` string, including the terminating NUL.
 pub const ARG_BYTES_MAX: usize = 128 * 1024;
 
+/// The terminal type for clients that do not name one.
+pub const DEFAULT_TERM: &str = "xterm-256color";
+
 const DEFAULTS: [(&str, &str); 3] = [
     ("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"),
     ("LANG", "C.UTF-8"),
-    ("TERM", "xterm-256color"),
+    ("TERM", DEFAULT_TERM),
 ];
 
 /// Read by OpenMP, BLAS and `nproc`. Defaults to the sandbox's current CPU count.
 const THREADS: &str = "OMP_NUM_THREADS";
 
-pub struct Environment {
-    variables: Mutex<Variables>,
+/// A program's complete environment. Only this module creates one, and a program cannot start without one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ProgramEnv(Variables);
+
+impl Deref for ProgramEnv {
+    type Target = Variables;
+
+    fn deref(&self) -> &Variables {
+        &self.0
+    }
+}
+
+impl ProgramEnv {
+    /// For a check whose result the sandbox's variables must not influence.
+    pub fn empty() -> ProgramEnv {
+        ProgramEnv(Variables::new())
+    }
+
+    /// As in Docker, a build step gets only the variables of the Dockerfile, and `HOME`.
+    pub fn for_build_step(mut variables: Variables, account: &Account) -> ProgramEnv {
+        variables.entry("HOME".to_owned()).or_insert_with(|| account.home.to_string_lossy().into_owned());
+        ProgramEnv(variables)
+    }
+
+    /// Sets a variable with which the daemon controls the program, and returns its previous value.
+    pub fn set(&mut self, name: &str, value: String) -> Option<String> {
+        self.0.insert(name.to_owned(), value)
+    }
+
+    /// Removes and returns the variables that are too long for `execve`.
+    pub fn take_too_long(&mut self) -> Variables {
+        self.0.extract_if(.., |name, value| is_variable_too_long(name, value)).collect()
+    }
+}
+
+/// What one way to start a program changes in the sandbox's environment.
+#[derive(Default)]
+pub struct Layers<'a> {
+    /// Variables that apply unless the sandbox sets them.
+    pub defaults: Variables,
+    /// Set if the program does not run as the sandbox's user.
+    pub other_user: Option<OtherUser>,
+    /// Selects variables that the program must not inherit.
+    pub removed: Option<fn(&str) -> bool>,
+    /// The type of the program's terminal. It describes the client, so the sandbox's `TERM` does not apply.
+    pub terminal: Option<&'a str>,
+    pub overrides: Variables,
+}
+
+pub struct OtherUser {
+    /// See [`account_variables`].
+    pub variables: Variables,
+    pub updates: ClientUpdates,
+}
+
+/// Whether another user's program gets the changes from `POST /env`. They let a toolbox client run code as
+/// that user, for example through `LD_PRELOAD`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClientUpdates {
+    /// The client may act as that user anyway.
+    Applied,
+    Ignored,
+}
+
+pub struct Environment(Mutex<Sources>);
+
+struct Sources {
+    /// [`DEFAULTS`], the image and the account.
+    base: Variables,
     /// The sandbox's variables as the node sent them.
-    sandbox: Mutex<Variables>,
+    sandbox: Variables,
+    /// Both of the above, with the changes from `POST /env`.
+    current: Variables,
 }
 
 /// The changes requested by `POST /env`. Removals are applied first.
@@ -61,67 +139,83 @@ impl Environment {
         for inherited in ["PWD", "OLDPWD", "SHLVL", "_"] {
             variables.remove(inherited);
         }
-        variables.extend(sandbox.clone());
-        Environment { variables: Mutex::new(variables), sandbox: Mutex::new(sandbox.clone()) }
+        let current = variables.clone().into_iter().chain(sandbox.clone()).collect();
+        Environment(Mutex::new(Sources { base: variables, sandbox: sandbox.clone(), current }))
     }
 
-    /// Returns an environment for `account` without the changes from `POST /env`. Those would let a toolbox
-    /// client run code as that account, for example through `LD_PRELOAD`.
-    pub fn without_updates(&self, account: &Account, shells: &Shells) -> Environment {
-        let sandbox = self.sandbox.lock();
-        Environment::for_user(account, shells, &sandbox)
-    }
-
-    /// Returns the environment for a new process, with `extra` taking precedence.
-    pub fn with(&self, extra: &Variables) -> Variables {
-        let mut variables = self.variables.lock().clone();
-        variables.extend(extra.clone());
+    /// Returns the environment for a new program.
+    pub fn build(&self, layers: Layers<'_>) -> ProgramEnv {
+        let Layers { defaults: mut variables, other_user, removed, terminal, overrides } = layers;
+        {
+            let sources = self.0.lock();
+            match other_user.as_ref().map(|user| user.updates) {
+                None | Some(ClientUpdates::Applied) => variables.extend(sources.current.clone()),
+                Some(ClientUpdates::Ignored) => {
+                    variables.extend(sources.base.clone());
+                    variables.extend(sources.sandbox.clone());
+                }
+            }
+        }
+        variables.extend(other_user.into_iter().flat_map(|user| user.variables));
+        if let Some(is_removed) = removed {
+            variables.retain(|name, _| !is_removed(name));
+        }
+        variables.extend(terminal.map(|term| ("TERM".to_owned(), term.to_owned())));
+        variables.extend(overrides);
         if !variables.contains_key(THREADS)
             && let Some(cpus) = resources::cpus()
         {
             variables.insert(THREADS.to_owned(), cpus.to_string());
         }
-        variables
+        ProgramEnv(variables)
     }
 
-    /// Returns the environment for a new process, using `defaults` only for variables that the sandbox does
-    /// not set.
-    pub fn with_defaults(&self, defaults: &Variables) -> Variables {
-        let mut variables = defaults.clone();
-        variables.extend(self.with(&Variables::new()));
-        variables
+    /// Returns the environment for a program that needs no changes.
+    pub fn current(&self) -> ProgramEnv {
+        self.build(Layers::default())
     }
 
-    /// Applies a change of the sandbox's variables from `before` to `after`. A removed variable reverts to
-    /// the image's value, unless the user has changed it.
-    pub fn replace_sandbox_variables(&self, before: &Variables, after: &Variables) {
-        self.sandbox.lock().clone_from(after);
-        let mut variables = self.variables.lock();
+    /// Returns the environment for a program with a request's variables.
+    pub fn with(&self, overrides: Variables) -> ProgramEnv {
+        self.build(Layers { overrides, ..Layers::default() })
+    }
+
+    /// Like [`Environment::with`], for a program on a terminal of the default type.
+    pub fn on_terminal(&self, overrides: Variables) -> ProgramEnv {
+        self.build(Layers { terminal: Some(DEFAULT_TERM), overrides, ..Layers::default() })
+    }
+
+    /// Applies a change of the sandbox's variables. A removed variable reverts to the value of the image or
+    /// the account, unless the user has changed it.
+    pub fn replace_sandbox_variables(&self, after: &Variables) {
+        let Sources { base, sandbox, current } = &mut *self.0.lock();
+        let before = std::mem::replace(sandbox, after.clone());
         for (name, value) in before.iter().filter(|(name, _)| !after.contains_key(*name)) {
-            if variables.get(name) == Some(value) {
-                match std::env::var(name) {
-                    Ok(image_value) => variables.insert(name.clone(), image_value),
-                    Err(_) => variables.remove(name),
+            if current.get(name) == Some(value) {
+                match base.get(name) {
+                    Some(original) => current.insert(name.clone(), original.clone()),
+                    None => current.remove(name),
                 };
             }
         }
         let changed = after.iter().filter(|(name, value)| before.get(*name) != Some(*value));
-        variables.extend(changed.map(|(name, value)| (name.clone(), value.clone())));
+        current.extend(changed.map(|(name, value)| (name.clone(), value.clone())));
     }
 
     /// Applies a change of the user's account, except to variables that have been overridden.
-    pub fn replace_account_variables(&self, before: &Variables, after: Variables) {
-        let mut variables = self.variables.lock();
+    pub fn replace_account_variables(&self, after: Variables) {
+        let Sources { base, current, .. } = &mut *self.0.lock();
         for (name, value) in after {
-            if variables.get(&name) == before.get(&name) {
-                variables.insert(name, value);
+            if current.get(&name) == base.get(&name) {
+                current.insert(name.clone(), value.clone());
             }
+            base.insert(name, value);
         }
     }
 
     /// Applies an update. Running processes are not affected.
     pub fn update(&self, update: Update) {
-        let mut variables = self.variables.lock();
+        let variables = &mut self.0.lock().current;
         for name in &update.unset {
             variables.remove(name);
         }
@@ -186,7 +280,7 @@ mod tests {
 
     #[test]
     fn later_layers_win() {
-        let variables = environment().with(&[("LANG".to_owned(), "de".to_owned())].into());
+        let variables = environment().with([("LANG".to_owned(), "de".to_owned())].into());
 
         let get = |name: &str| variables[name].as_str();
         assert_eq!((get("PATH"), get("HOME"), get("A"), get("LANG")), ("/image", "/home/u", "sandbox", "de"));
@@ -197,7 +291,7 @@ mod tests {
     fn client_defaults_do_not_override_the_sandbox() {
         let defaults = [("A".to_owned(), "wish".to_owned()), ("LC_TIME".to_owned(), "de".to_owned())].into();
 
-        let variables = environment().with_defaults(&defaults);
+        let variables = environment().build(Layers { defaults, ..Layers::default() });
 
         assert_eq!((variables["A"].as_str(), variables["LC_TIME"].as_str()), ("sandbox", "de"));
     }
@@ -215,7 +309,7 @@ mod tests {
             unset_value_prefix: Some("secret-".into()),
         });
 
-        let variables = environment.with(&Variables::new());
+        let variables = environment.current();
         assert_eq!(variables.get("S1"), None);
         assert_eq!(variables.get("A"), None);
         assert_eq!(variables["S2"], "secret-3");
@@ -225,16 +319,31 @@ mod tests {
     fn other_accounts_get_sandbox_variables_but_not_client_updates() {
         let environment = environment();
         let one = |name: &str| Variables::from([(name.to_owned(), "1".to_owned())]);
-        environment.replace_sandbox_variables(&Variables::new(), &one("FROM_NODE"));
+        environment.replace_sandbox_variables(&one("FROM_NODE"));
         let unset = vec!["FROM_NODE".to_owned()];
         environment.update(Update { set: one("FROM_CLIENT"), unset, unset_value_prefix: None });
         let root = Accounts::default().resolve("root").unwrap();
-        let shells = Shells::read(std::path::Path::new("/nonexistent"), &root);
+        let user =
+            OtherUser { variables: account_variables(&root, "/bin/sh"), updates: ClientUpdates::Ignored };
 
-        let variables = environment.without_updates(&root, &shells).with(&Variables::new());
+        let variables = environment.build(Layers { other_user: Some(user), ..Layers::default() });
 
+        assert_eq!(variables["USER"], root.name);
         assert_eq!(variables["FROM_NODE"], "1");
         assert_eq!(variables.get("FROM_CLIENT"), None);
+    }
+
+    #[test]
+    fn removed_sandbox_variable_reverts_to_the_default_image_or_account() {
+        let environment = environment();
+        let names = ["LANG", "PATH", "HOME", "NEW"];
+        environment.replace_sandbox_variables(&names.map(|name| (name.to_owned(), "x".to_owned())).into());
+
+        environment.replace_sandbox_variables(&Variables::new());
+
+        let variables = environment.current();
+        let values = names.map(|name| variables.get(name).map(String::as_str));
+        assert_eq!(values, [Some("C.UTF-8"), Some("/image"), Some("/home/u"), None]);
     }
 
     #[test]

@@ -14,7 +14,7 @@ use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::process::Pid;
 use tokio::net::unix::pipe;
 
-use super::environment::{Variables, is_variable_too_long};
+use super::environment::{ProgramEnv, is_variable_too_long};
 use super::output::interleaved::{Interleaved, Pipes};
 use super::output::write_signals::WriteSignals;
 use super::reaper::{ExitWatch, Reaper};
@@ -33,7 +33,7 @@ pub struct Launch {
     /// Overrides `argv[0]`, for example with the leading `-` of a login shell.
     pub arg0: Option<String>,
     pub args: Vec<String>,
-    pub env: Variables,
+    pub env: ProgramEnv,
     pub cwd: PathBuf,
 }
 

@@ -18,7 +18,7 @@ use super::program::{Program, Role};
 use super::recordings::Recordings;
 use super::settings;
 use super::{DISPLAY, Installed, NOVNC_PAGES, NOVNC_PORT, VNC_PORT, not_installed};
-use crate::child::environment::{Update, Variables};
+use crate::child::environment::{Layers, ProgramEnv, Update, Variables};
 use crate::child::launch::Launch;
 use crate::http::errors::ApiError;
 use crate::sandbox::Sandbox;
@@ -47,7 +47,7 @@ pub struct Desktop {
     /// Serializes start, stop and restart.
     lifecycle_lock: tokio::sync::Mutex<()>,
     /// The environment of all desktop programs. `None` while the desktop is stopped.
-    environment: Mutex<Option<Arc<Variables>>>,
+    environment: Mutex<Option<Arc<ProgramEnv>>>,
     /// The task that restarts the desktop when a required program exits.
     watchdog: Mutex<Option<AbortHandle>>,
 }
@@ -55,7 +55,7 @@ pub struct Desktop {
 /// Proof that the desktop was started and not stopped since.
 pub struct RunningDesktop<'a> {
     pub sandbox: &'a Sandbox,
-    pub environment: Arc<Variables>,
+    pub environment: Arc<ProgramEnv>,
 }
 
 #[derive(Serialize)]
@@ -130,7 +130,7 @@ impl Desktop {
 
     /// Checks that the desktop programs are installed. This error takes precedence over others.
     pub async fn installed(&self, sandbox: &Sandbox) -> Result<Installed, ApiError> {
-        let env = sandbox.environment.with(&Variables::new());
+        let env = sandbox.environment.current();
         Installed::find(sandbox, &env).await.map_err(|missing| not_installed(&missing))
     }
 
@@ -293,7 +293,7 @@ impl Desktop {
         })
     }
 
-    fn environment(&self) -> Option<Arc<Variables>> {
+    fn environment(&self) -> Option<Arc<ProgramEnv>> {
         lock(&self.environment).clone()
     }
 }
@@ -369,7 +369,7 @@ fn launch(name: &str, installed: &Installed, live: &RunningDesktop<'_>, runtime_
 }
 
 /// Builds the environment of the desktop programs.
-fn environment(sandbox: &Sandbox, runtime_dir: &Path) -> Variables {
+fn environment(sandbox: &Sandbox, runtime_dir: &Path) -> ProgramEnv {
     let bus = format!("unix:path={}/bus", runtime_dir.display());
     let overrides = [
         ("DISPLAY", DISPLAY.to_owned()),
@@ -382,25 +382,25 @@ fn environment(sandbox: &Sandbox, runtime_dir: &Path) -> Variables {
         ("QT_ACCESSIBILITY", "1".into()),
         ("QT_LINUX_ACCESSIBILITY_ALWAYS_ON", "1".into()),
     ];
-    let mut environment = sandbox
-        .environment
-        .with(&overrides.map(|(name, value)| (name.to_owned(), value)).into_iter().collect());
-    for inherited in ["WAYLAND_DISPLAY", "XAUTHORITY", "SESSION_MANAGER", "NO_AT_BRIDGE"] {
-        environment.remove(inherited);
-    }
-    environment
+    sandbox.environment.build(Layers {
+        removed: Some(|name| {
+            ["WAYLAND_DISPLAY", "XAUTHORITY", "SESSION_MANAGER", "NO_AT_BRIDGE"].contains(&name)
+        }),
+        overrides: overrides.map(|(name, value)| (name.to_owned(), value)).into(),
+        ..Layers::default()
+    })
 }
 
 /// Adds the desktop's variables to the sandbox environment, unless the user has set them.
 fn publish(sandbox: &Sandbox, environment: &Variables) {
-    let present = sandbox.environment.with(&Variables::new());
+    let present = sandbox.environment.current();
     let set = PUBLISHED.into_iter().filter(|name| !present.contains_key(*name));
     let set = set.filter_map(|name| Some((name.to_owned(), environment.get(name)?.clone()))).collect();
     sandbox.environment.update(Update { set, unset: Vec::new(), unset_value_prefix: None });
 }
 
 fn unpublish(sandbox: &Sandbox, environment: &Variables) {
-    let present = sandbox.environment.with(&Variables::new());
+    let present = sandbox.environment.current();
     let is_unchanged = |name: &&str| present.get(*name) == environment.get(*name);
     let unset = PUBLISHED.into_iter().filter(is_unchanged).map(str::to_owned).collect();
     sandbox.environment.update(Update { set: Variables::new(), unset, unset_value_prefix: None });

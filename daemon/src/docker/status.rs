@@ -54,6 +54,6 @@ pub async fn show(State(state): State<Arc<DockerState>>, Params(query): Params<Q
 }
 
 async fn has_engine(state: &DockerState) -> bool {
-    let env = state.sandbox.environment.with(&Default::default());
+    let env = state.sandbox.environment.current();
     is_engine_installed() || state.sandbox.first_in_path(&env, &["dockerd"]).await.is_some()
 }

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 
 use super::sudo::may_act_as_root;
 use super::{E2bState, Reply};
-use crate::child::environment::{Variables, account_variables};
+use crate::child::environment::{ClientUpdates, Layers, ProgramEnv, Variables};
 use crate::files::parse_path;
 use crate::http::errors::ApiError;
 use crate::sys::accounts::Account;
@@ -92,14 +92,11 @@ impl Caller {
     }
 
     /// Returns the environment of a new process, in which `overrides` take precedence.
-    pub fn environment(&self, overrides: Variables) -> Variables {
-        let mut variables = Variables::new();
-        if !self.is_default_user() {
-            let shell = self.account.shell.as_deref().unwrap_or(self.state.sandbox.shells.login());
-            variables = account_variables(&self.account, &shell.to_string_lossy());
-        }
-        variables.extend(overrides);
-        self.state.sandbox.environment.with(&variables)
+    pub fn environment(&self, terminal: Option<&str>, overrides: Variables) -> ProgramEnv {
+        let sandbox = &self.state.sandbox;
+        let other_user =
+            (!self.is_default_user()).then(|| sandbox.other_user(&self.account, ClientUpdates::Applied));
+        sandbox.environment.build(Layers { other_user, terminal, overrides, ..Layers::default() })
     }
 
     pub async fn workers(&self) -> Reply<Workers> {

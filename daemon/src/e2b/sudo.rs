@@ -7,7 +7,7 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use super::E2bState;
-use crate::child::environment::Variables;
+use crate::child::environment::ProgramEnv;
 use crate::child::launch::{Input, Launch, Output};
 use crate::child::reaper::Exit;
 use crate::sys::accounts::Account;
@@ -55,7 +55,7 @@ async fn can_start_root_shell(state: &E2bState) -> bool {
         program: state.sandbox.etc_dir().with_file_name(SUDO_PATH),
         arg0: None,
         args: PROBE_ARGS.map(String::from).into(),
-        env: Variables::new(),
+        env: ProgramEnv::empty(),
         cwd: "/".into(),
     };
     let Ok(mut running) = state.sandbox.launcher.start(launch, Input::Empty, Output::StdoutOnly) else {

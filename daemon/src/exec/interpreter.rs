@@ -139,7 +139,7 @@ pub struct Context {
     pub id: String,
     pub language: Language,
     pub cwd: PathBuf,
-    /// Variables that apply to every run.
+    /// Variables that the process starts with. Each run sets them again.
     envs: Variables,
     pub created_at: OffsetDateTime,
     queue: mpsc::Sender<Run>,
@@ -200,7 +200,7 @@ impl Interpreters {
         if self.list().len() >= CONTEXTS_MAX {
             return Err(InterpreterError::TooMany);
         }
-        let process = Process::start(sandbox, language.into(), &cwd).await?;
+        let process = Process::start(sandbox, language.into(), &cwd, &envs).await?;
         let mut contexts = self.lock();
         // Check again, because other contexts may have been created meanwhile. Dropping the process kills it.
         if contexts.keys().filter(|id| !is_default(id)).count() >= CONTEXTS_MAX {
@@ -282,7 +282,7 @@ impl Context {
         driver: Driver,
         cwd: PathBuf,
     ) -> Result<Arc<Context>, InterpreterError> {
-        let process = Process::start(sandbox, driver, &cwd).await?;
+        let process = Process::start(sandbox, driver, &cwd, &Variables::new()).await?;
         Ok(Context::spawn(id, driver, cwd, Variables::new(), Some(process)))
     }
 
@@ -297,7 +297,13 @@ impl Context {
         let (closing, is_closing) = watch::channel(false);
         let active = Arc::new(AtomicBool::new(process.is_some()));
         // The task runs until the context is deleted.
-        tokio::spawn(run_context(runs, is_closing, process, (driver, cwd.clone()), active.clone()));
+        tokio::spawn(run_context(
+            runs,
+            is_closing,
+            process,
+            (driver, cwd.clone(), envs.clone()),
+            active.clone(),
+        ));
         Arc::new(Context {
             id,
             language: driver.language,
@@ -345,7 +351,7 @@ async fn run_context(
     mut runs: mpsc::Receiver<Run>,
     mut closing: watch::Receiver<bool>,
     mut process: Option<Process>,
-    restart_params: (Driver, PathBuf),
+    restart_params: (Driver, PathBuf, Variables),
     active: Arc<AtomicBool>,
 ) {
     loop {
@@ -377,12 +383,12 @@ async fn execute_run(
     process: &mut Option<Process>,
     run: &Run,
     closing: &mut watch::Receiver<bool>,
-    (driver, cwd): &(Driver, PathBuf),
+    (driver, cwd, envs): &(Driver, PathBuf, Variables),
     active: &AtomicBool,
 ) -> RunEnd {
     let mut running = match process.take() {
         Some(running) => running,
-        None => match Process::start(&run.sandbox, *driver, cwd).await {
+        None => match Process::start(&run.sandbox, *driver, cwd, envs).await {
             Ok(started) => started,
             Err(error) => return RunEnd::Died(error.to_string()),
         },

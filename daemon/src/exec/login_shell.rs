@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use crate::child::environment::Variables;
+use crate::child::environment::ProgramEnv;
 use crate::child::launch::Launch;
 use crate::child::shells::Family;
 use crate::state_dir::{ScratchDir, StateDir};
@@ -33,7 +33,7 @@ impl LoginShells {
         Ok(LoginShells { dir: Arc::new(dir) })
     }
 
-    pub fn launch(&self, shell: &Path, input: ShellInput, mut env: Variables, cwd: PathBuf) -> Launch {
+    pub fn launch(&self, shell: &Path, input: ShellInput, mut env: ProgramEnv, cwd: PathBuf) -> Launch {
         let family = Family::detect(shell);
         let (arg0, args): (Option<String>, Vec<&str>) = match (family, input) {
             // This is the only way to make bash a login shell that reads a custom startup file and no other.
@@ -49,10 +49,10 @@ impl LoginShells {
         if matches!(family, Family::Bash | Family::Posix) {
             let path = env.get("PATH").cloned().unwrap_or_default();
             let startup = self.dir.join(STARTUP_FILE).to_string_lossy().into_owned();
-            if let Some(user_env) = env.insert("ENV".into(), startup) {
-                env.insert("ATOLL_ENV".into(), user_env);
+            if let Some(user_env) = env.set("ENV", startup) {
+                env.set("ATOLL_ENV", user_env);
             }
-            env.insert("ATOLL_PATH".into(), path);
+            env.set("ATOLL_PATH", path);
         }
         let args = args.into_iter().map(str::to_owned).collect();
         Launch { program: shell.to_owned(), arg0, args, env, cwd }

@@ -30,7 +30,6 @@ use rustix::process::{Pid, Signal};
 use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 
-use crate::child::command_line;
 use crate::child::launch::{Input, Launch, Launcher, Output};
 use crate::child::reaper::{Exit, ExitWatch};
 use crate::http::waiters::Waiters;
@@ -134,7 +133,7 @@ impl Sessions {
             return Err(SessionError::TooMany);
         }
         launch.args.push("-s".into());
-        let variables = command_line::take_long_variables(&mut launch.env);
+        let variables = launch.env.take_too_long();
         let running = launcher.start(launch, Input::Piped, Output::StdoutOnly)?;
         let (queue, queue_rx) = mpsc::channel(QUEUE_MAX);
         let (leader, exit) = (running.pid, running.exit.clone());
@@ -152,7 +151,7 @@ impl Sessions {
             program: program.into(),
             arg0: None,
             args: args.to_vec(),
-            env: sandbox.environment.with(&Default::default()),
+            env: sandbox.environment.current(),
             cwd: sandbox.resolve(""),
         };
         let session = self.lock()[ENTRYPOINT].clone();

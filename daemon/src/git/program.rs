@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::Kind;
 use super::credentials::{CredentialHelper, Credentials};
 use super::failure;
-use crate::child::environment::Variables;
+use crate::child::environment::{Layers, ProgramEnv, Variables};
 use crate::child::launch::{Input, Launch, Output};
 use crate::child::output::Stream;
 use crate::child::output::interleaved::Source;
@@ -83,7 +83,7 @@ const TRACE_PREFIX: &str = "GIT_TRACE";
 pub struct Git {
     sandbox: Arc<Sandbox>,
     program: PathBuf,
-    env: Variables,
+    env: ProgramEnv,
     cwd: PathBuf,
     timeout: Duration,
     expires_at: Instant,
@@ -191,7 +191,9 @@ impl Git {
     pub async fn try_run(&self, call: Call) -> Result<GitOutput, ApiError> {
         let Call { config, args, env: extra, input, credential_helper: helper } = call;
         let mut env = self.env.clone();
-        env.extend(extra);
+        for (name, value) in extra {
+            env.set(&name, value);
+        }
         let config = config.into_iter().chain(helper.iter().flat_map(|helper| helper.config.clone()));
         let config = config.flat_map(|setting| ["-c".to_owned(), setting]);
         let args: Vec<String> = config.chain(args).collect();
@@ -346,12 +348,14 @@ async fn capture_stderr(stream: Option<Stream>) -> Transcript {
     text
 }
 
-fn environment(sandbox: &Sandbox) -> Variables {
+fn environment(sandbox: &Sandbox) -> ProgramEnv {
     let owned = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
-    let mut env = sandbox.environment.with_defaults(&DEFAULTS.map(owned).into());
-    env.retain(|name, _| !REMOVED_VARIABLES.contains(&name.as_str()) && !name.starts_with(TRACE_PREFIX));
-    env.extend(OVERRIDES.map(owned));
-    env
+    sandbox.environment.build(Layers {
+        defaults: DEFAULTS.map(owned).into(),
+        removed: Some(|name| REMOVED_VARIABLES.contains(&name) || name.starts_with(TRACE_PREFIX)),
+        overrides: OVERRIDES.map(owned).into(),
+        ..Layers::default()
+    })
 }
 
 fn operation_timeout(env: &Variables, kind: Kind) -> Duration {

@@ -33,8 +33,7 @@ pub struct Routers {
 
 struct Toolbox {
     identity: Identity,
-    /// See [`variables`].
-    variables: Variables,
+
     states: States,
     router: Router,
     /// The version of the account files that `states` reflects.
@@ -42,9 +41,9 @@ struct Toolbox {
 }
 
 impl Toolbox {
-    fn new(states: States, identity: Identity, variables: Variables) -> Toolbox {
+    fn new(states: States, identity: Identity) -> Toolbox {
         let router = router::router(&states);
-        Toolbox { identity, variables, states, router, accounts: AccountsVersion::default() }
+        Toolbox { identity, states, router, accounts: AccountsVersion::default() }
     }
 
     fn states_for(&self, sandbox: Sandbox) -> States {
@@ -66,8 +65,8 @@ impl Toolbox {
 }
 
 impl Routers {
-    pub fn new(states: States, identity: Identity, variables: Variables, secret: Arc<Secret>) -> Routers {
-        let toolbox = Arc::new(Mutex::new(Toolbox::new(states, identity, variables)));
+    pub fn new(states: States, identity: Identity, secret: Arc<Secret>) -> Routers {
+        let toolbox = Arc::new(Mutex::new(Toolbox::new(states, identity)));
         let renewal = Router::new().route(SECRET_PATH, post(set_secret)).with_state(secret);
         let owner = Router::new().route(IDENTITY_PATH, post(set_identity)).with_state(toolbox.clone());
         let owner = owner.merge(renewal);
@@ -131,15 +130,15 @@ async fn set_identity(
     }
     let variables = variables(&identity, &toolbox.states.sandbox.accounts());
     if toolbox.identity.user == identity.user {
-        toolbox.states.sandbox.environment.replace_sandbox_variables(&toolbox.variables, &variables);
-        (toolbox.identity, toolbox.variables) = (identity, variables);
+        toolbox.states.sandbox.environment.replace_sandbox_variables(&variables);
+        toolbox.identity = identity;
         return (StatusCode::OK, String::new());
     }
     match toolbox.states.sandbox.with_identity(&identity.user, &variables) {
         Ok(sandbox) => {
             let states = toolbox.states_for(sandbox);
             tracing::info!(user = identity.user, "the sandbox has a new identity");
-            *toolbox = Toolbox::new(states, identity, variables);
+            *toolbox = Toolbox::new(states, identity);
             (StatusCode::OK, String::new())
         }
         Err(error @ IdentityError::Account(_)) => (StatusCode::UNPROCESSABLE_ENTITY, error.to_string()),

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::log::Log;
 use crate::child::command_line;
-use crate::child::environment::{Variables, account_variables};
+use crate::child::environment::{ClientUpdates, Layers};
 use crate::child::launch::{Input, Output};
 use crate::child::reaper::{Exit, ExitWatch, Reaper};
 use crate::sandbox::Sandbox;
@@ -50,20 +50,21 @@ impl Process {
         command: &str,
         log: Option<Arc<Log>>,
     ) -> Result<Process> {
-        let (mut launcher, mut env) = (sandbox.launcher.clone(), Variables::new());
-        let mut inherited = sandbox.environment.clone();
+        let (mut launcher, mut other_user) = (sandbox.launcher.clone(), None);
         if let Some(user) = spec.user.as_ref().filter(|user| **user != sandbox.launcher.account().name) {
             ensure!(
                 only_root_can_modify(sandbox.etc_dir()),
                 "cannot run as {user} unless only root can modify /etc, /etc/passwd and /etc/group"
             );
             launcher = launcher.for_account(sandbox.accounts().resolve(user)?);
-            inherited = Arc::new(inherited.without_updates(launcher.account(), &sandbox.shells));
-            env = account_variables(launcher.account(), &sandbox.shells.command().to_string_lossy());
+            other_user = Some(sandbox.other_user(launcher.account(), ClientUpdates::Ignored));
         }
-        env.extend(spec.env.clone());
         let cwd = sandbox.resolve(spec.cwd.as_deref().unwrap_or_default());
-        let env = inherited.with(&env);
+        let env = sandbox.environment.build(Layers {
+            other_user,
+            overrides: spec.env.clone(),
+            ..Layers::default()
+        });
         let launch = command_line::launch(sandbox.shells.command(), command.to_owned(), env, cwd.clone());
         let running = launcher.start(launch, Input::Empty, Output::Merged);
         let running = running.with_context(|| format!("cannot start the command in {}", cwd.display()))?;

@@ -11,10 +11,10 @@ use serde_json::{Value, json};
 
 use crate::world::{TestResponse, UID, World, encoded, eventually};
 
-const AS_ROOT: (&str, &str) = ("authorization", "Basic cm9vdDo=");
+pub const AS_ROOT: (&str, &str) = ("authorization", "Basic cm9vdDo=");
 
 /// Starts a daemon whose `sudo` is a shell script.
-async fn world_with_sudo(script: &str) -> World {
+pub async fn world_with_sudo(script: &str) -> World {
     let world = World::new().await;
     let [usr, bin, sudo] = ["usr", "usr/bin", "usr/bin/sudo"].map(|path| world.dir.path().join(path));
     std::fs::create_dir_all(&bin).unwrap();
@@ -29,13 +29,13 @@ async fn world_with_sudo(script: &str) -> World {
     world
 }
 
-fn envelope(message: &Value) -> Vec<u8> {
+pub fn envelope(message: &Value) -> Vec<u8> {
     let text = message.to_string();
     [&[0][..], &(text.len() as u32).to_be_bytes(), text.as_bytes()].concat()
 }
 
 /// Returns the messages of a streaming call, followed by its end-of-stream message.
-async fn stream(world: &World, method: &str, body: Vec<u8>, headers: &[(&str, &str)]) -> Vec<Value> {
+pub async fn stream(world: &World, method: &str, body: Vec<u8>, headers: &[(&str, &str)]) -> Vec<Value> {
     let headers = [headers, &[("content-type", "application/connect+json")]].concat();
     let path = format!("/e2b/envd/process.Process/{method}");
     let response = world.call(Method::POST, &path, body.into(), &headers).await.expect(200);

@@ -7,6 +7,7 @@ mod channels;
 mod charts;
 mod desktop;
 mod e2b;
+mod environment;
 mod files;
 mod git;
 mod identity;

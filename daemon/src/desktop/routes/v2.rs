@@ -27,7 +27,7 @@ const ENVIRONMENT: &str = "xfce";
 
 pub async fn status(State(state): State<Arc<DesktopState>>) -> Result<Json<Value>, ApiError> {
     state.desktop.installed(&state.sandbox).await.map_err(ApiError::into_addon_unavailable)?;
-    let (width, height) = desktop::size(&state.sandbox.environment.with(&Default::default()));
+    let (width, height) = desktop::size(&state.sandbox.environment.current());
     let (status, desktop) = match state.desktop.status() {
         "active" => ("active", "ready"),
         _ => ("inactive", "not_started"),

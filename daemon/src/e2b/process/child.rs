@@ -12,6 +12,7 @@ use tokio::sync::Mutex;
 
 use super::fanout::Fanout;
 use super::messages::{Config, InputData, StartRequest, data_event, end_event};
+use crate::child::environment::DEFAULT_TERM;
 use crate::child::launch::{Input, Launch, Output, Running};
 use crate::child::output::CHUNK_BYTES;
 use crate::child::output::drain::DrainOnDrop;
@@ -56,7 +57,8 @@ impl Child {
         }
         let Config { cmd, args, envs, cwd } = &request.process;
         let cwd = caller.resolve(cwd.as_deref().unwrap_or_default())?;
-        let env = caller.environment(checked_program_envs(Some(envs.clone()))?);
+        let terminal = request.pty.is_some().then_some(DEFAULT_TERM);
+        let env = caller.environment(terminal, checked_program_envs(Some(envs.clone()))?);
         let launch = Launch { program: cmd.into(), arg0: None, args: args.clone(), env, cwd: cwd.clone() };
         let limits = LimitWatch::start();
         let (Running { pid, exit, stdin, stdout, stderr }, terminal) = start(caller, launch, &request)

@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::frames::{Control, Frame, Framer, Source};
 use super::{Driver, Language, Run, RunEnd, RunEvent, wait_for_close};
+use crate::child::environment::Variables;
 use crate::child::launch::{Input, Launch, Output};
 use crate::child::output::CHUNK_BYTES;
 use crate::child::output::drain::DrainOnDrop;
@@ -111,10 +112,19 @@ enum StopReason {
 }
 
 impl Process {
-    pub async fn start(sandbox: &Sandbox, driver: Driver, cwd: &Path) -> Result<Process, StartError> {
-        let env = sandbox.environment.with(&Default::default());
+    pub async fn start(
+        sandbox: &Sandbox,
+        driver: Driver,
+        cwd: &Path,
+        envs: &Variables,
+    ) -> Result<Process, StartError> {
+        let env = sandbox.environment.with(envs.clone());
         let (language, programs) = (driver.language, driver.programs());
-        let found = sandbox.first_in_path(&env, programs).await;
+        let mut found = sandbox.first_in_path(&env, programs).await;
+        // The context's `PATH` may be meant only for the programs that its code runs.
+        if found.is_none() && envs.contains_key("PATH") {
+            found = sandbox.first_in_path(&sandbox.environment.current(), programs).await;
+        }
         let (_, program) = found.ok_or(StartError::NoInterpreter(programs))?;
         let failed = |error| StartError::Io(cwd.display().to_string(), error);
         let (parent_end, child_end) = std::os::unix::net::UnixStream::pair().map_err(failed)?;

@@ -179,15 +179,13 @@ async fn start(state: &Arc<JobState>, request: CreateRequest) -> Result<Arc<Job>
             sources::run_in_shell(state, spec, line)
         }
         Kind::Exec => {
-            let env = state.sandbox.environment.with(&checked_envs(request.env)?);
+            let env = state.sandbox.environment.with(checked_envs(request.env)?);
             let launch = build_launch(state, command(), env, cwd).await?;
             run_program(state, spec, launch)
         }
         Kind::Pty => {
             let size = request.terminal.as_ref().map_or(Ok(Size::DEFAULT), Terminal::size)?;
-            let mut env =
-                state.sandbox.environment.with(&[("TERM".to_owned(), "xterm-256color".to_owned())].into());
-            env.extend(checked_program_envs(request.env)?);
+            let env = state.sandbox.environment.on_terminal(checked_program_envs(request.env)?);
             let launch = build_launch(state, command(), env, cwd).await?;
             run_on_terminal(state, spec, launch, size)
         }
@@ -199,7 +197,7 @@ async fn start(state: &Arc<JobState>, request: CreateRequest) -> Result<Arc<Job>
             sources::run_code(state, spec, language, code, checked_envs(request.env)?, cwd)
         }
         Kind::Session => {
-            let env = state.sandbox.environment.with(&checked_envs(request.env)?);
+            let env = state.sandbox.environment.with(checked_envs(request.env)?);
             let shell = match spec.shell.clone() {
                 None => state.sandbox.shells.command().to_owned(),
                 Some(shell) => resolve_program(state, shell, &env).await?,

@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::start::new_id;
 use super::{Channel, Job, JobExit, JobHandle, JobSpec, JobState, Reason};
-use crate::child::environment::Variables;
+use crate::child::environment::{ProgramEnv, Variables};
 use crate::exec::interpreter::{self, Frame, Language, RunEvent};
 use crate::exec::session::{Command, Demuxer, Source};
 use crate::http::errors::ApiError;
@@ -95,7 +95,7 @@ pub fn open_shell(
     spec: JobSpec,
     shell: PathBuf,
     is_login: bool,
-    env: Variables,
+    env: ProgramEnv,
     cwd: PathBuf,
 ) -> Result<Arc<Job>, ApiError> {
     state.jobs.admit(spec.name.as_deref())?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::{Channel, Job, JobExit, JobHandle, JobSpec, JobState};
 use crate::child::command_line;
-use crate::child::environment::Variables;
+use crate::child::environment::{ProgramEnv, Variables};
 use crate::child::launch::{Input, Launch};
 use crate::child::output::interleaved::{Interleaved, Source};
 use crate::child::output::terminal::PtyReader;
@@ -33,7 +33,7 @@ pub enum Command {
 pub async fn build_launch(
     state: &JobState,
     command: Command,
-    env: Variables,
+    env: ProgramEnv,
     cwd: std::path::PathBuf,
 ) -> Result<Launch, ApiError> {
     match command {

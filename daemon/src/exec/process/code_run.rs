@@ -43,7 +43,7 @@ pub async fn code_run(
     State(sandbox): State<Arc<Sandbox>>,
     JsonBody(request): JsonBody<Request>,
 ) -> Result<Response, ApiError> {
-    let env = sandbox.environment.with(&checked_program_envs(request.envs)?);
+    let env = sandbox.environment.with(checked_program_envs(request.envs)?);
     let timeout = parse_timeout(request.timeout)?;
     let output_bytes_max = request.output_bytes_max.unwrap_or(OUTPUT_BYTES_MAX);
     let mut source = None;
@@ -54,7 +54,7 @@ pub async fn code_run(
     };
     let cwd = sandbox.resolve("");
     let lookup_env = match request.language {
-        Language::Python | Language::Javascript => env.clone(),
+        Language::Python | Language::Javascript => Variables::clone(&env),
         Language::Typescript => with_project_bin(&env, &cwd),
     };
     let Some((name, program)) = sandbox.first_in_path(&lookup_env, candidates).await else {

@@ -31,7 +31,7 @@ pub async fn execute(
     if request.command.trim().is_empty() {
         return Err(ApiError::bad_request("command is empty"));
     }
-    let env = sandbox.environment.with(&checked_envs(request.envs)?);
+    let env = sandbox.environment.with(checked_envs(request.envs)?);
     let cwd = sandbox.resolve(request.cwd.as_deref().unwrap_or_default());
     let launch = command_line::launch(sandbox.shells.command(), request.command, env, cwd);
     let timeout = parse_timeout(request.timeout)?;

@@ -107,8 +107,7 @@ fn create_terminal(state: &PtyState, request: CreateRequest) -> Result<Arc<Termi
     let cwd = state.sandbox.resolve(request.cwd.as_deref().unwrap_or_default());
     let start = if request.lazy_start == Some(true) { StartMode::Lazy } else { StartMode::Immediate };
     let id = request.id.unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
-    let mut env = state.sandbox.environment.with(&[("TERM".to_owned(), "xterm-256color".to_owned())].into());
-    env.extend(envs.clone());
+    let env = state.sandbox.environment.on_terminal(envs.clone());
     let launch =
         state.login_shells.launch(state.sandbox.shells.login(), ShellInput::Terminal, env, cwd.clone());
     Ok(state.terminals.create(

@@ -103,7 +103,7 @@ pub async fn create(
         program: shell.to_owned(),
         arg0: None,
         args: Vec::new(),
-        env: state.sandbox.environment.with(&Default::default()),
+        env: state.sandbox.environment.current(),
         cwd: state.sandbox.resolve(""),
     };
     state.sessions.create(&request.session_id, &state.sandbox.launcher, shell, launch)?;
