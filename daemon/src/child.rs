@@ -2,6 +2,7 @@
 
 pub mod command_line;
 pub mod environment;
+pub mod handle;
 pub mod launch;
 pub mod output;
 pub mod reaper;

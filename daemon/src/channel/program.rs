@@ -1,48 +1,29 @@
 //! Runs a shell, command, SFTP server or build step on a channel, attached to a PTY or to pipes.
 
+use std::convert::Infallible;
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use atoll_api::channel::{ChannelExit, ChannelOpen, ChannelProgram, FrameKind, PtySize, RunProgram};
 use bytes::Bytes;
-use rustix::process::{Pid, Signal};
-use tokio::io::{AsyncRead, AsyncWriteExt};
-use tokio::net::unix::pipe;
+use rustix::process::Signal;
+use tokio::io::AsyncRead;
 use tokio::sync::mpsc;
 
 use super::ChannelState;
 use super::frames::{Frame, FrameReader};
 use crate::child::command_line;
 use crate::child::environment::{DEFAULT_TERM, Layers, ProgramEnv, is_identifier};
-use crate::child::launch::{Input, Launch, Output};
-use crate::child::output::Stream;
-use crate::child::output::terminal::PtyReader;
-use crate::child::reaper::{Exit, ExitWatch};
-use crate::child::tty::{self, Master, Size};
+use crate::child::handle::{Process, ProcessOutput, Stdio, Target};
+use crate::child::launch::{Input, Launch};
+use crate::child::output::interleaved::Source;
+use crate::child::output::split::ReadUntil;
+use crate::child::reaper::Exit;
+use crate::child::tty::Size;
 use crate::exec::login_shell::ShellInput;
-use crate::limits::LimitWatch;
 
 /// Maximum number of queued input frames, each of at most 64 KiB.
 const INPUT_FRAMES_MAX: usize = 4;
-
-struct Program {
-    leader: Pid,
-    exit: ExitWatch,
-    streams: Streams,
-}
-
-enum Streams {
-    Pipes(Box<Pipes>),
-    Terminal(Arc<Master>),
-}
-
-struct Pipes {
-    stdin: Option<pipe::Sender>,
-    stdout: Stream,
-    /// `None` if stderr is merged into stdout.
-    stderr: Option<Stream>,
-}
 
 /// Runs the program until it exits or the channel closes. Fails only if the program cannot be started.
 pub async fn run<R: AsyncRead + Unpin>(
@@ -51,57 +32,30 @@ pub async fn run<R: AsyncRead + Unpin>(
     frames: &mut FrameReader<R>,
     output: &mpsc::Sender<Frame>,
 ) -> Result<(), String> {
-    let limits = LimitWatch::start();
-    let Program { leader, mut exit, streams } =
+    let (process, mut program_output) =
         start(state, open).map_err(|error| format!("could not start: {error}"))?;
     // A disconnected gateway is detected below.
     let _ = output.send(Frame::new(FrameKind::Opened, Bytes::new())).await;
 
     let (input_tx, input_rx) = mpsc::channel(INPUT_FRAMES_MAX);
-    let (terminal, stdin, output_pipes) = match streams {
-        Streams::Terminal(master) => (Some(master), None, None),
-        Streams::Pipes(pipes) => {
-            let Pipes { stdin, stdout, stderr } = *pipes;
-            (None, stdin, Some((stdout, stderr)))
-        }
+    let exit = tokio::select! {
+        exit = forward_output(&process, &mut program_output, output) => exit,
+        () = handle_frames(&process, frames, input_tx) => None,
+        never = forward_input(&process, input_rx) => match never {},
     };
-    let forward_input = async {
-        match &terminal {
-            Some(master) => feed_terminal(master, input_rx).await,
-            None => feed_pipe(stdin, input_rx).await,
-        }
-        std::future::pending::<()>().await;
-    };
-    let forward_output = async {
-        match (&terminal, output_pipes) {
-            (Some(master), _) => forward_terminal(PtyReader::new(master.clone(), exit.clone()), output).await,
-            (None, Some((stdout, stderr))) => {
-                forward_pipes(stdout, stderr, exit.clone(), limits, output).await
-            }
-            (None, None) => {}
-        }
-        exit.exited().await
-    };
-    let receive = handle_frames(state, leader, terminal.as_deref(), frames, input_tx);
-    tokio::select! {
-        status = forward_output => {
-            let exit = serde_json::to_vec(&channel_exit(status)).expect("a number or a word is always JSON");
+    match exit {
+        Some(exit) => {
+            let exit = serde_json::to_vec(&channel_exit(exit)).expect("a number or a word is always JSON");
             let _ = output.send(Frame::new(FrameKind::Exit, exit)).await;
         }
-        () = receive => hang_up(state, leader, terminal.is_some()),
-        () = forward_input => unreachable!("pending"),
+        None if process.has_terminal() => process.signal(Target::Session, Signal::HUP),
+        // As with sshd, a program without a terminal only sees its pipes close.
+        None => {}
     }
     Ok(())
 }
 
-/// Sends SIGHUP to a terminal session. As with sshd, a program without a terminal only sees its pipes close.
-fn hang_up(state: &ChannelState, leader: Pid, has_terminal: bool) {
-    if has_terminal {
-        state.sandbox.launcher.reaper.signal_session(leader, Signal::HUP);
-    }
-}
-
-fn start(state: &ChannelState, open: &ChannelOpen) -> io::Result<Program> {
+fn start(state: &ChannelState, open: &ChannelOpen) -> io::Result<(Process, ProcessOutput)> {
     let login = state.sandbox.shells.login();
     let requested = open.env.iter().filter(|(name, value)| is_identifier(name) && !value.contains('\0'));
     let terminal = open.pty.as_ref().map(|pty| match pty.term.as_str() {
@@ -134,31 +88,15 @@ fn start(state: &ChannelState, open: &ChannelOpen) -> io::Result<Program> {
             state.login_shells.launch(login, shell_input, env, cwd)
         }
     };
-    match &open.pty {
-        Some(pty) => {
-            let (master, slave) = tty::open(state.sandbox.launcher.account().uid, terminal_size(pty.size))?;
-            let running = state.sandbox.launcher.start_on_terminal(launch, slave)?;
-            let streams = Streams::Terminal(Arc::new(master));
-            Ok(Program { leader: running.pid, exit: running.exit, streams })
-        }
-        None => {
-            let running = state.sandbox.launcher.start(launch, Input::Piped, Output::Split)?;
-            let piped = |pipe: Option<pipe::Receiver>| {
-                Stream::new(pipe.expect("started with split output"), running.exit.clone())
-            };
-            let pipes = Pipes {
-                stdin: running.stdin,
-                stdout: piped(running.stdout),
-                stderr: Some(piped(running.stderr)),
-            };
-            let streams = Streams::Pipes(Box::new(pipes));
-            Ok(Program { leader: running.pid, exit: running.exit, streams })
-        }
-    }
+    let stdio = match &open.pty {
+        Some(pty) => Stdio::Terminal(terminal_size(pty.size)),
+        None => Stdio::Split(Input::Piped, ReadUntil::Exit),
+    };
+    Process::start(&state.sandbox.launcher, launch, stdio)
 }
 
 /// Starts a build step. The caller acts for the node, not the sandbox user, so it may choose any account.
-fn start_run(state: &ChannelState, run: &RunProgram) -> io::Result<Program> {
+fn start_run(state: &ChannelState, run: &RunProgram) -> io::Result<(Process, ProcessOutput)> {
     let [program, args @ ..] = run.argv.as_slice() else {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "argv is empty"));
     };
@@ -169,12 +107,8 @@ fn start_run(state: &ChannelState, run: &RunProgram) -> io::Result<Program> {
         .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", run.work_dir)))?;
     let launch = Launch { program: program.into(), arg0: None, args: args.to_vec(), env, cwd };
     let launcher = state.sandbox.launcher.for_account(account);
-    let running = launcher
-        .start(launch, Input::Empty, Output::Merged)
-        .map_err(|error| io::Error::new(error.kind(), format!("{program}: {error}")))?;
-    let stdout = running.stdout.expect("started with merged output");
-    let pipes = Pipes { stdin: None, stdout: Stream::new(stdout, running.exit.clone()), stderr: None };
-    Ok(Program { leader: running.pid, exit: running.exit, streams: Streams::Pipes(Box::new(pipes)) })
+    Process::start(&launcher, launch, Stdio::Merged(Input::Empty))
+        .map_err(|error| io::Error::new(error.kind(), format!("{program}: {error}")))
 }
 
 fn terminal_size(size: PtySize) -> Size {
@@ -188,9 +122,7 @@ enum ClientInput {
 
 /// Handles incoming frames until the gateway disconnects or violates the protocol.
 async fn handle_frames<R: AsyncRead + Unpin>(
-    state: &ChannelState,
-    leader: Pid,
-    terminal: Option<&Master>,
+    process: &Process,
     frames: &mut FrameReader<R>,
     input_tx: mpsc::Sender<ClientInput>,
 ) {
@@ -199,20 +131,15 @@ async fn handle_frames<R: AsyncRead + Unpin>(
             FrameKind::Stdin => ClientInput::Bytes(payload),
             FrameKind::StdinEof => ClientInput::Eof,
             FrameKind::Resize => {
-                if let (Some(master), Ok(size)) = (terminal, serde_json::from_slice(&payload)) {
-                    // The terminal may be closing.
-                    let _ = master.resize(terminal_size(size));
+                if let Ok(size) = serde_json::from_slice(&payload) {
+                    // The program may have no terminal, or the terminal may be closing.
+                    let _ = process.resize(terminal_size(size));
                 }
                 continue;
             }
             FrameKind::Signal => {
                 if let Some(signal) = std::str::from_utf8(&payload).ok().and_then(parse_signal) {
-                    // On a terminal, signal the foreground process group. The kernel reports an error if that
-                    // group no longer exists.
-                    match terminal.and_then(Master::foreground) {
-                        Some(group) => drop(rustix::process::kill_process_group(group, signal)),
-                        None => state.sandbox.launcher.reaper.signal_group(leader, signal),
-                    }
+                    process.signal(Target::Foreground, signal);
                 }
                 continue;
             }
@@ -227,72 +154,32 @@ async fn handle_frames<R: AsyncRead + Unpin>(
     }
 }
 
-/// Writes input to stdin. Once the program closes stdin or exits, input is discarded so that other frames are
-/// still processed.
-async fn feed_pipe(mut stdin: Option<pipe::Sender>, mut input_rx: mpsc::Receiver<ClientInput>) {
+/// Writes the client's input. Once the program stops accepting it, input is discarded so that other frames are
+/// still processed. As with sshd, EOF has no effect on a terminal, which only receives keystrokes.
+async fn forward_input(process: &Process, mut input_rx: mpsc::Receiver<ClientInput>) -> Infallible {
     while let Some(input) = input_rx.recv().await {
-        match (input, &mut stdin) {
-            (ClientInput::Bytes(bytes), Some(pipe)) => {
-                if pipe.write_all(&bytes).await.is_err() {
-                    stdin = None;
-                }
-            }
-            (ClientInput::Eof, _) => stdin = None,
-            (ClientInput::Bytes(_), None) => {}
+        match input {
+            ClientInput::Bytes(bytes) => drop(process.write(&bytes).await),
+            ClientInput::Eof => process.close_input().await,
         }
     }
+    std::future::pending().await
 }
 
-/// Writes input to the terminal. As with sshd, the client's EOF is ignored, because a terminal only receives
-/// keystrokes.
-async fn feed_terminal(master: &Master, mut input_rx: mpsc::Receiver<ClientInput>) {
-    let mut is_open = true;
-    while let Some(input) = input_rx.recv().await {
-        if let (ClientInput::Bytes(bytes), true) = (input, is_open) {
-            is_open = master.write_all(&bytes).await.is_ok();
-        }
+/// Forwards the output and returns the exit status, or `None` if the gateway has disconnected.
+async fn forward_output(
+    process: &Process,
+    output: &mut ProcessOutput,
+    frames: &mpsc::Sender<Frame>,
+) -> Option<Exit> {
+    while let Some((source, bytes)) = output.next().await {
+        let kind = match source {
+            Source::Stdout => FrameKind::Stdout,
+            Source::Stderr => FrameKind::Stderr,
+        };
+        frames.send(Frame::new(kind, bytes)).await.ok()?;
     }
-}
-
-/// Forwards both streams, followed by the notice for a limit that made the program fail.
-async fn forward_pipes(
-    stdout: Stream,
-    stderr: Option<Stream>,
-    mut exit: ExitWatch,
-    limits: LimitWatch,
-    output: &mpsc::Sender<Frame>,
-) {
-    let stdout = forward_pipe(stdout, FrameKind::Stdout, output);
-    let (kind, last_byte) = match stderr {
-        Some(stderr) => {
-            (FrameKind::Stderr, tokio::join!(stdout, forward_pipe(stderr, FrameKind::Stderr, output)).1)
-        }
-        None => (FrameKind::Stdout, stdout.await),
-    };
-    if let Some(notice) = limits.exit_notice(exit.exited().await.shell_code()) {
-        let _ = output.send(Frame::new(kind, notice.after(last_byte))).await;
-    }
-}
-
-/// Forwards a stream and returns its last byte.
-async fn forward_pipe(mut stream: Stream, kind: FrameKind, output: &mpsc::Sender<Frame>) -> Option<u8> {
-    let mut last_byte = None;
-    while let Some(chunk) = stream.next().await {
-        last_byte = chunk.last().copied();
-        if output.send(Frame::new(kind, chunk.to_vec())).await.is_err() {
-            // The receiver is gone. Closing the pipe notifies the program.
-            break;
-        }
-    }
-    last_byte
-}
-
-async fn forward_terminal(mut reader: PtyReader, output: &mpsc::Sender<Frame>) {
-    while let Some(bytes) = reader.next().await {
-        if output.send(Frame::new(FrameKind::Stdout, bytes.to_vec())).await.is_err() {
-            return;
-        }
-    }
+    Some(process.exited().await)
 }
 
 fn channel_exit(exit: Exit) -> ChannelExit {

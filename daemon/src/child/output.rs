@@ -4,6 +4,7 @@
 pub mod drain;
 pub mod interleaved;
 pub mod ring;
+pub mod split;
 pub mod terminal;
 pub mod transcript;
 pub mod write_signals;

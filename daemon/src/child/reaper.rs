@@ -83,14 +83,6 @@ impl Reaper {
         }
     }
 
-    /// Like [`Reaper::signal_group`], but takes a `nix` signal.
-    pub fn send_to_group(&self, leader: Pid, signal: nix::sys::signal::Signal) {
-        let pid = leader.as_raw_nonzero().get();
-        if self.lock().contains_key(&pid) {
-            let _ = nix::sys::signal::killpg(nix::unistd::Pid::from_raw(pid), signal);
-        }
-    }
-
     /// Signals every process in the session of `leader`, except the leader itself.
     pub fn signal_session_except_leader(&self, leader: Pid, signal: Signal) {
         for pid in process_table::session_members(leader).into_iter().filter(|pid| *pid != leader) {

@@ -16,14 +16,13 @@ mod sources;
 pub mod start;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use parking_lot::{Mutex, MutexGuard};
 use rustix::process::Pid;
 use time::OffsetDateTime;
-use tokio::net::unix::pipe;
 use tokio::sync::watch;
 
 use log::LogBudget;
@@ -32,9 +31,8 @@ pub use log::{Channel, CursorError, Encoding, Log};
 use super::interpreter::Interpreters;
 use super::login_shell::LoginShells;
 use super::session::Sessions;
-use crate::child::launch::Launcher;
+use crate::child::handle::{Process, Target};
 use crate::child::reaper::Exit;
-use crate::child::tty::Master;
 use crate::http::websocket::SocketLimiter;
 use crate::sandbox::Sandbox;
 use crate::utf8::floor_char_boundary;
@@ -157,19 +155,10 @@ pub struct Job {
 
 /// The resource behind a job, used for input and signals.
 pub enum JobHandle {
-    Program {
-        leader: Pid,
-        input: tokio::sync::Mutex<Option<pipe::Sender>>,
-    },
-    Terminal {
-        leader: Pid,
-        /// Weak, so that the terminal closes when the job finishes, even if background processes remain.
-        master: Weak<Master>,
-    },
+    /// A program on pipes or a terminal.
+    Process(Process),
     /// A run in an interpreter or shell session. The task that reads its output forwards signals.
-    Hosted {
-        signals: watch::Sender<Option<Signal>>,
-    },
+    Hosted { signals: watch::Sender<Option<Signal>> },
     /// A shell session, whose commands are separate jobs.
     Shell,
 }
@@ -197,22 +186,18 @@ impl Job {
 
     pub fn leader(&self) -> Option<Pid> {
         match &self.handle {
-            JobHandle::Program { leader, .. } | JobHandle::Terminal { leader, .. } => Some(*leader),
+            JobHandle::Process(process) => Some(process.pid()),
             JobHandle::Hosted { .. } | JobHandle::Shell => None,
         }
     }
 
     /// Signals the job's process group and, on a terminal, also the foreground process group.
-    pub fn signal(&self, launcher: &Launcher, signal: Signal) {
+    pub fn signal(&self, signal: Signal) {
         match &self.handle {
-            JobHandle::Program { leader, .. } => launcher.reaper.send_to_group(*leader, signal),
-            JobHandle::Terminal { leader, master } => {
-                let foreground = master.upgrade().and_then(|master| master.foreground());
-                if let Some(foreground) = foreground.filter(|foreground| foreground != leader) {
-                    let foreground = nix::unistd::Pid::from_raw(foreground.as_raw_nonzero().get());
-                    let _ = nix::sys::signal::killpg(foreground, signal);
+            JobHandle::Process(process) => {
+                if let Some(signal) = rustix::process::Signal::from_named_raw(signal as i32) {
+                    process.signal(Target::Groups, signal);
                 }
-                launcher.reaper.send_to_group(*leader, signal);
             }
             JobHandle::Hosted { signals } => drop(signals.send_replace(Some(signal))),
             JobHandle::Shell => {}
@@ -220,10 +205,10 @@ impl Job {
     }
 
     /// Kills all processes in the job's session.
-    pub fn kill(&self, launcher: &Launcher) {
-        self.signal(launcher, Signal::SIGKILL);
-        if let Some(leader) = self.leader() {
-            launcher.reaper.signal_session(leader, rustix::process::Signal::KILL);
+    pub fn kill(&self) {
+        match &self.handle {
+            JobHandle::Process(process) => process.kill(),
+            JobHandle::Hosted { .. } | JobHandle::Shell => self.signal(Signal::SIGKILL),
         }
     }
 

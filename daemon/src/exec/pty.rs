@@ -20,17 +20,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
-use rustix::process::{Pid, Signal};
+use rustix::process::Signal;
 use time::OffsetDateTime;
 use tokio::sync::{mpsc, watch};
 
 use super::login_shell::LoginShells;
 use crate::child::environment::Variables;
+use crate::child::handle::{Process, ProcessOutput, Stdio};
 use crate::child::launch::{Launch, Launcher};
 use crate::child::output::ring::Ring;
-use crate::child::output::terminal::PtyReader;
-use crate::child::reaper::{Exit, ExitWatch};
-use crate::child::tty::{self, Master, Size};
+use crate::child::reaper::Exit;
+use crate::child::tty::Size;
 use crate::http::websocket::SocketLimiter;
 use crate::sandbox::Sandbox;
 
@@ -132,9 +132,7 @@ pub struct Terminal {
 }
 
 struct Running {
-    leader: Pid,
-    exit: ExitWatch,
-    master: Arc<Master>,
+    process: Process,
     input: mpsc::Sender<Bytes>,
 }
 
@@ -215,13 +213,10 @@ impl Terminals {
     }
 
     /// Kills the terminal's processes. The ID can be reused immediately.
-    pub fn delete(&self, id: &str, launcher: &Launcher) -> Result<(), PtyError> {
+    pub fn delete(&self, id: &str) -> Result<(), PtyError> {
         let terminal = self.lock().remove(id).ok_or_else(|| PtyError::Unknown(id.to_owned()))?;
         match &*lock(&terminal.running) {
-            Some(running) => {
-                launcher.reaper.signal_group(running.leader, Signal::KILL);
-                launcher.reaper.signal_session(running.leader, Signal::KILL);
-            }
+            Some(running) => running.process.kill(),
             // The terminal never started, so no client is attached.
             None => terminal.finish(Exit::Signal(Signal::KILL.as_raw())),
         }
@@ -240,12 +235,8 @@ impl Terminals {
 
     fn start(self: &Arc<Self>, terminal: &Arc<Terminal>, launcher: &Launcher) -> Result<(), PtyError> {
         let Some(launch) = lock(&terminal.launch).take() else { return Ok(()) };
-        let started = (|| {
-            let (master, slave) = tty::open(launcher.account().uid, *lock(&terminal.size))?;
-            let running = launcher.start_on_terminal(launch, slave)?;
-            Ok((Arc::new(master), running))
-        })();
-        let (master, program) = match started {
+        let stdio = Stdio::Terminal(terminal.size());
+        let (process, output) = match Process::start(launcher, launch, stdio) {
             Ok(started) => started,
             Err(error) => {
                 self.lock().remove(&terminal.id);
@@ -253,9 +244,8 @@ impl Terminals {
             }
         };
         let (input, input_rx) = mpsc::channel(INPUT_MESSAGES_MAX);
-        *lock(&terminal.running) =
-            Some(Running { leader: program.pid, exit: program.exit.clone(), master: master.clone(), input });
-        tokio::spawn(self.clone().run(terminal.clone(), master, input_rx, program.exit));
+        *lock(&terminal.running) = Some(Running { process: process.clone(), input });
+        tokio::spawn(self.clone().run(terminal.clone(), process, output, input_rx));
         Ok(())
     }
 
@@ -263,22 +253,22 @@ impl Terminals {
     async fn run(
         self: Arc<Self>,
         terminal: Arc<Terminal>,
-        master: Arc<Master>,
+        process: Process,
+        mut output: ProcessOutput,
         mut input: mpsc::Receiver<Bytes>,
-        mut exit: ExitWatch,
     ) {
         let forward_input = async {
             while let Some(bytes) = input.recv().await {
-                if master.write_all(&bytes).await.is_err() {
+                if process.write(&bytes).await.is_err() {
                     break;
                 }
             }
             std::future::pending().await
         };
-        let mut reader = PtyReader::new(master.clone(), exit.clone());
+
         let forward_output = async {
-            while let Some(bytes) = reader.next().await {
-                terminal.broadcast(Bytes::copy_from_slice(bytes)).await;
+            while let Some((_, bytes)) = output.next().await {
+                terminal.broadcast(bytes).await;
             }
         };
         tokio::select! {
@@ -287,8 +277,8 @@ impl Terminals {
         }
         // If the shell is still running, closing the terminal makes it exit.
         lock(&terminal.running).take();
-        drop((master, reader));
-        let exit = exit.exited().await;
+        drop(output);
+        let exit = process.exited().await;
         {
             let mut terminals = self.lock();
             // The ID may have been reused by another terminal in the meantime.
@@ -315,7 +305,7 @@ impl Terminal {
     }
 
     pub fn is_active(&self) -> bool {
-        lock(&self.running).as_ref().is_some_and(|running| running.exit.status().is_none())
+        lock(&self.running).as_ref().is_some_and(|running| running.process.is_running())
     }
 
     pub fn resize(&self, size: Size) -> Result<(), PtyError> {
@@ -324,7 +314,7 @@ impl Terminal {
         }
         *lock(&self.size) = size;
         match &*lock(&self.running) {
-            Some(running) => running.master.resize(size).map_err(|_| PtyError::Ended),
+            Some(running) => running.process.resize(size).map_err(|_| PtyError::Ended),
             // A lazy terminal will start with this size.
             None if lock(&self.launch).is_some() => Ok(()),
             None => Err(PtyError::Ended),

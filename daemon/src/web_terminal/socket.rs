@@ -35,7 +35,7 @@ struct TerminalGuard {
 impl Drop for TerminalGuard {
     fn drop(&mut self) {
         // The shell may already have exited.
-        let _ = self.state.terminals.delete(&self.terminal.id, &self.state.sandbox.launcher);
+        let _ = self.state.terminals.delete(&self.terminal.id);
     }
 }
 

@@ -33,14 +33,14 @@ pub struct PtyReader {
 
 impl PtyReader {
     /// `exit` watches the terminal's shell.
-    pub fn new(master: Arc<Master>, exit: ExitWatch) -> PtyReader {
+    pub fn new(master: Arc<Master>, exit: ExitWatch, limits: LimitWatch) -> PtyReader {
         let deadline = Box::pin(sleep_after_exit(exit.clone(), AFTER_EXIT_TIMEOUT));
         PtyReader {
             master,
             exit,
             deadline,
             buffer: vec![0; CHUNK_BYTES],
-            limits: LimitWatch::start(),
+            limits,
             last_byte: None,
             is_finished: false,
         }

@@ -15,13 +15,14 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
-use tokio::io::AsyncWriteExt;
 
 use super::log::Frame;
-use super::start::{Command, build_launch, resolve_program, run_on_terminal, run_program};
+use super::start::{Command, build_launch, resolve_program, run_program};
 use super::{
     CursorError, Encoding, Job, JobError, JobHandle, JobSpec, JobState, KeepLogs, Kind, follow, sources,
 };
+use crate::child::handle::{HandleError, Stdio};
+use crate::child::launch::Input;
 use crate::child::tty::Size;
 use crate::exec::request_env::{checked_envs, checked_program_envs};
 use crate::http::errors::{ApiError, JsonBody, Params, Verbatim};
@@ -181,13 +182,14 @@ async fn start(state: &Arc<JobState>, request: CreateRequest) -> Result<Arc<Job>
         Kind::Exec => {
             let env = state.sandbox.environment.with(checked_envs(request.env)?);
             let launch = build_launch(state, command(), env, cwd).await?;
-            run_program(state, spec, launch)
+            let input = if spec.has_input { Input::Piped } else { Input::Empty };
+            run_program(state, spec, launch, Stdio::Interleaved(input))
         }
         Kind::Pty => {
             let size = request.terminal.as_ref().map_or(Ok(Size::DEFAULT), Terminal::size)?;
             let env = state.sandbox.environment.on_terminal(checked_program_envs(request.env)?);
             let launch = build_launch(state, command(), env, cwd).await?;
-            run_on_terminal(state, spec, launch, size)
+            run_program(state, spec, launch, Stdio::Terminal(size))
         }
         Kind::Code => {
             let language =
@@ -297,7 +299,7 @@ pub async fn delete(
         // The session may already have exited.
         let _ = state.sessions.delete(&job.id, &state.sandbox.launcher).await;
     } else if job.end().is_none() {
-        job.kill(&state.sandbox.launcher);
+        job.kill();
     }
     state.jobs.remove(&job.id);
     Ok(StatusCode::NO_CONTENT)
@@ -427,12 +429,12 @@ pub async fn signal(
     if job.end().is_some() {
         return Err(ApiError::process_terminal("the process has ended"));
     }
-    job.signal(&state.sandbox.launcher, signal);
+    job.signal(signal);
     if let Some(after_ms) = request.escalate_after_ms {
         let after = Duration::from_millis(after_ms.min(ESCALATE_AFTER_MAX_MS));
         tokio::spawn(async move {
             if tokio::time::timeout(after, job.ended()).await.is_err() {
-                job.signal(&state.sandbox.launcher, escalation);
+                job.signal(escalation);
             }
         });
     }
@@ -470,30 +472,22 @@ pub async fn write_input(job: &Job, bytes: &[u8], is_last: bool) -> Result<(), A
     if job.end().is_some() {
         return Err(ApiError::process_terminal("the process has ended"));
     }
-    match &job.handle {
-        JobHandle::Program { input, .. } => {
-            let mut input = input.lock().await;
-            let pipe = input.as_mut().ok_or_else(|| ApiError::stdin_closed("the process has no input"))?;
-            let written = pipe.write_all(bytes).await;
-            if is_last || written.is_err() {
-                input.take();
-            }
-            written.map_err(|_| ApiError::stdin_closed("the process has closed its input"))
-        }
-        JobHandle::Terminal { master, .. } => {
-            let master = master.upgrade().ok_or_else(terminal_closed)?;
-            let end = if is_last { END_OF_TRANSMISSION } else { &[] };
-            let written = master.write_all(&[bytes, end].concat()).await;
-            written.map_err(|_| ApiError::stdin_closed("the terminal is closed"))
-        }
-        JobHandle::Hosted { .. } | JobHandle::Shell => {
-            Err(ApiError::stdin_closed("the process has no input"))
-        }
+    let JobHandle::Process(process) = &job.handle else {
+        return Err(ApiError::stdin_closed(HandleError::NoInput.to_string()));
+    };
+    if process.has_terminal() {
+        let end = if is_last { END_OF_TRANSMISSION } else { &[] };
+        let written = process.write(&[bytes, end].concat()).await;
+        return written.map_err(|_| ApiError::stdin_closed("the terminal is closed"));
     }
-}
-
-fn terminal_closed() -> ApiError {
-    ApiError::process_terminal("the terminal is closed")
+    let written = process.write(bytes).await;
+    if is_last {
+        process.close_input().await;
+    }
+    written.map_err(|error| match error {
+        HandleError::Io(_) => ApiError::stdin_closed("the process has closed its input"),
+        error => ApiError::stdin_closed(error.to_string()),
+    })
 }
 
 pub async fn resize(
@@ -503,12 +497,15 @@ pub async fn resize(
 ) -> Result<StatusCode, ApiError> {
     let size = terminal.size()?;
     let job = state.jobs.find(&id)?;
-    let JobHandle::Terminal { master, .. } = &job.handle else {
-        return Err(ApiError::bad_request("the process has no terminal"));
+    let resized = match &job.handle {
+        JobHandle::Process(process) => process.resize(size),
+        JobHandle::Hosted { .. } | JobHandle::Shell => Err(HandleError::NoTerminal),
     };
-    let master = master.upgrade().ok_or_else(terminal_closed)?;
-    master.resize(size).map_err(|_| terminal_closed())?;
-    Ok(StatusCode::NO_CONTENT)
+    match resized {
+        Ok(()) => Ok(StatusCode::NO_CONTENT),
+        Err(error @ HandleError::NoTerminal) => Err(ApiError::bad_request(error.to_string())),
+        Err(_) => Err(ApiError::process_terminal("the terminal is closed")),
+    }
 }
 
 #[derive(Deserialize)]
@@ -529,7 +526,7 @@ pub async fn kill_by_tag(
         if matches!(job.handle, JobHandle::Shell) {
             let _ = state.sessions.delete(&job.id, &state.sandbox.launcher).await;
         } else {
-            job.kill(&state.sandbox.launcher);
+            job.kill();
         }
     }
     let timeout_ms = request.timeout_ms.unwrap_or(KILL_TIMEOUT_DEFAULT_MS).min(KILL_TIMEOUT_MAX_MS);

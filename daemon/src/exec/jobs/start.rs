@@ -6,14 +6,11 @@ use std::sync::Arc;
 use super::{Channel, Job, JobExit, JobHandle, JobSpec, JobState};
 use crate::child::command_line;
 use crate::child::environment::{ProgramEnv, Variables};
-use crate::child::launch::{Input, Launch};
-use crate::child::output::interleaved::{Interleaved, Source};
-use crate::child::output::terminal::PtyReader;
-use crate::child::reaper::ExitWatch;
-use crate::child::tty::{self, Master, Size};
+use crate::child::handle::{Process, ProcessOutput, Stdio, Target};
+use crate::child::launch::Launch;
+use crate::child::output::interleaved::Source;
 use crate::exec::login_shell::ShellInput;
 use crate::http::errors::ApiError;
-use crate::limits::LimitWatch;
 use crate::sys::clock::now_ms;
 use crate::sys::path_lookup::in_path;
 
@@ -76,103 +73,54 @@ pub async fn resolve_program(
     found.ok_or_else(|| ApiError::process_start_failed(format!("{name} is not in the sandbox's PATH")))
 }
 
-pub fn run_program(state: &Arc<JobState>, spec: JobSpec, launch: Launch) -> Result<Arc<Job>, ApiError> {
+pub fn run_program(
+    state: &JobState,
+    spec: JobSpec,
+    launch: Launch,
+    stdio: Stdio,
+) -> Result<Arc<Job>, ApiError> {
     state.jobs.admit(spec.name.as_deref())?;
-    let input = if spec.has_input { Input::Piped } else { Input::Empty };
     let description = describe(&launch);
-    let limits = LimitWatch::start();
-    let started = state.sandbox.launcher.start_interleaved(launch, input, None);
-    let (mut running, output) = started.map_err(|error| start_error(&description, &error))?;
-    let input = tokio::sync::Mutex::new(running.stdin.take());
-    let job = state.jobs.add(new_id(), spec, JobHandle::Program { leader: running.pid, input });
+    let started = Process::start(&state.sandbox.launcher, launch, stdio);
+    let (process, output) = started.map_err(|error| start_error(&description, &error))?;
+    let job = state.jobs.add(new_id(), spec, JobHandle::Process(process.clone()));
     // The task exits with the program.
-    tokio::spawn(read_program(state.clone(), job.clone(), output, running.exit, limits));
+    tokio::spawn(read_program(job.clone(), process, output));
     Ok(job)
 }
 
-async fn read_program(
-    state: Arc<JobState>,
-    job: Arc<Job>,
-    mut output: Interleaved,
-    mut exit: ExitWatch,
-    limits: LimitWatch,
-) {
+async fn read_program(job: Arc<Job>, process: Process, mut output: ProcessOutput) {
     let completion = async {
-        let mut last_byte = None;
         while let Some((source, bytes)) = output.next().await {
             let channel = match source {
+                _ if process.has_terminal() => Channel::Pty,
                 Source::Stdout => Channel::Stdout,
                 Source::Stderr => Channel::Stderr,
             };
-            job.log.push(channel, bytes, now_ms());
-            last_byte = bytes.last().copied();
+            job.log.push(channel, &bytes, now_ms());
         }
-        let exit = exit.exited().await;
-        if let Some(notice) = limits.exit_notice(exit.shell_code()) {
-            job.log.push(Channel::Stderr, notice.after(last_byte).as_bytes(), now_ms());
-        }
-        JobExit::from_exit(exit)
+        JobExit::from_exit(process.exited().await)
     };
-    let end = with_timeout(&state, &job, completion).await;
-    // Finish the job first, because a blocked writer holds the input lock until then.
-    job.finish(end);
-    if let JobHandle::Program { input, .. } = &job.handle {
-        input.lock().await.take();
+    let end = with_timeout(&job, completion).await;
+    // As on any terminal, background processes receive SIGHUP when the shell exits.
+    if process.has_terminal() {
+        process.signal(Target::Session, Signal::HUP);
     }
+    drop(output);
+    job.finish(end);
 }
 
 /// Awaits `completion`, killing all of the job's processes if its timeout expires.
-async fn with_timeout(state: &JobState, job: &Job, completion: impl Future<Output = JobExit>) -> JobExit {
+async fn with_timeout(job: &Job, completion: impl Future<Output = JobExit>) -> JobExit {
     let mut completion = std::pin::pin!(completion);
     let Some(timeout) = job.spec.timeout else { return completion.await };
     match tokio::time::timeout(timeout, &mut completion).await {
         Ok(end) => end,
         Err(_) => {
-            job.kill(&state.sandbox.launcher);
+            job.kill();
             completion.await.timed_out()
         }
     }
-}
-
-pub fn run_on_terminal(
-    state: &Arc<JobState>,
-    spec: JobSpec,
-    launch: Launch,
-    size: Size,
-) -> Result<Arc<Job>, ApiError> {
-    state.jobs.admit(spec.name.as_deref())?;
-    let description = describe(&launch);
-    let started = (|| {
-        let (master, slave) = tty::open(state.sandbox.launcher.account().uid, size)?;
-        Ok((master, state.sandbox.launcher.start_on_terminal(launch, slave)?))
-    })();
-    let (master, running) = started.map_err(|error| start_error(&description, &error))?;
-    let master = Arc::new(master);
-    let job = state.jobs.add(
-        new_id(),
-        spec,
-        JobHandle::Terminal { leader: running.pid, master: Arc::downgrade(&master) },
-    );
-    // The task exits with the terminal's last process, or soon after its shell.
-    tokio::spawn(read_terminal(state.clone(), job.clone(), master, running.exit));
-    Ok(job)
-}
-
-async fn read_terminal(state: Arc<JobState>, job: Arc<Job>, master: Arc<Master>, mut exit: ExitWatch) {
-    let mut reader = PtyReader::new(master, exit.clone());
-    let completion = async {
-        while let Some(bytes) = reader.next().await {
-            job.log.push(Channel::Pty, bytes, now_ms());
-        }
-        JobExit::from_exit(exit.exited().await)
-    };
-    let end = with_timeout(&state, &job, completion).await;
-    // As on any terminal, background processes receive SIGHUP when the shell exits.
-    if let Some(leader) = job.leader() {
-        state.sandbox.launcher.reaper.signal_session(leader, Signal::HUP);
-    }
-    drop(reader);
-    job.finish(end);
 }
 
 pub fn new_id() -> String {

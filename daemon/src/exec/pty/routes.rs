@@ -133,7 +133,7 @@ pub async fn delete(
     State(state): State<Arc<PtyState>>,
     Path(session_id): Path<String>,
 ) -> Result<Json<Value>, ApiError> {
-    state.terminals.delete(&session_id, &state.sandbox.launcher)?;
+    state.terminals.delete(&session_id)?;
     Ok(Json(json!({ "message": "PTY session is deleted" })))
 }
 
