@@ -212,7 +212,7 @@ async fn serve(options: Options, handled: SigSet, write_sigset: SigSet) -> Resul
         tokio::spawn(crate::docker::disabled::serve());
     }
     // The sandbox also runs without its entrypoint.
-    if let Err(error) = features.sessions.start_entrypoint(&sandbox, &config.entrypoint) {
+    if let Err(error) = features.sessions.start_entrypoint(&sandbox, &config.entrypoint).await {
         tracing::warn!(%error, program = config.entrypoint.first(), "start the entrypoint");
     }
     let hello = Hello {

@@ -6,5 +6,6 @@ pub mod handle;
 pub mod launch;
 pub mod output;
 pub mod reaper;
+pub mod reservations;
 pub mod shells;
 pub mod tty;

@@ -85,7 +85,7 @@ impl Docker {
             ["-c", START_SCRIPT, "start-dockerd", &outbound_address()?.to_string()].map(str::to_owned).into();
         let launch =
             Launch { program: "/bin/sh".into(), arg0: None, args, env: self.env.clone(), cwd: "/".into() };
-        let mut engine = self.as_root.start_on_socket(launch, self.socket.try_clone()?.into())?;
+        let mut engine = self.as_root.start_on_socket(launch, self.socket.try_clone()?.into()).await?;
         tokio::select! {
             _ = engine.exited() => Ok(()),
             never = self.report_readiness() => match never {},

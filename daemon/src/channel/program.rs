@@ -33,7 +33,7 @@ pub async fn run<R: AsyncRead + Unpin>(
     output: &mpsc::Sender<Frame>,
 ) -> Result<(), String> {
     let (process, mut program_output) =
-        start(state, open).map_err(|error| format!("could not start: {error}"))?;
+        start(state, open).await.map_err(|error| format!("could not start: {error}"))?;
     // A disconnected gateway is detected below.
     let _ = output.send(Frame::new(FrameKind::Opened, Bytes::new())).await;
 
@@ -55,7 +55,7 @@ pub async fn run<R: AsyncRead + Unpin>(
     Ok(())
 }
 
-fn start(state: &ChannelState, open: &ChannelOpen) -> io::Result<(Process, ProcessOutput)> {
+async fn start(state: &ChannelState, open: &ChannelOpen) -> io::Result<(Process, ProcessOutput)> {
     let login = state.sandbox.shells.login();
     let requested = open.env.iter().filter(|(name, value)| is_identifier(name) && !value.contains('\0'));
     let terminal = open.pty.as_ref().map(|pty| match pty.term.as_str() {
@@ -69,7 +69,7 @@ fn start(state: &ChannelState, open: &ChannelOpen) -> io::Result<(Process, Proce
     let cwd = if home.is_dir() { home.clone() } else { PathBuf::from("/") };
     let launch = match &open.program {
         ChannelProgram::Exec { command } => command_line::launch(login, command.clone(), env, cwd),
-        ChannelProgram::Run(run) => return start_run(state, run),
+        ChannelProgram::Run(run) => return start_run(state, run).await,
         // Use `/proc/self/exe`, because the user may have no access to the daemon binary's path.
         ChannelProgram::Sftp => Launch {
             program: "/proc/self/exe".into(),
@@ -92,11 +92,11 @@ fn start(state: &ChannelState, open: &ChannelOpen) -> io::Result<(Process, Proce
         Some(pty) => Stdio::Terminal(terminal_size(pty.size)),
         None => Stdio::Split(Input::Piped, ReadUntil::Exit),
     };
-    Process::start(&state.sandbox.launcher, launch, stdio)
+    Process::start(&state.sandbox.launcher, launch, stdio).await
 }
 
 /// Starts a build step. The caller acts for the node, not the sandbox user, so it may choose any account.
-fn start_run(state: &ChannelState, run: &RunProgram) -> io::Result<(Process, ProcessOutput)> {
+async fn start_run(state: &ChannelState, run: &RunProgram) -> io::Result<(Process, ProcessOutput)> {
     let [program, args @ ..] = run.argv.as_slice() else {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "argv is empty"));
     };
@@ -108,6 +108,7 @@ fn start_run(state: &ChannelState, run: &RunProgram) -> io::Result<(Process, Pro
     let launch = Launch { program: program.into(), arg0: None, args: args.to_vec(), env, cwd };
     let launcher = state.sandbox.launcher.for_account(account);
     Process::start(&launcher, launch, Stdio::Merged(Input::Empty))
+        .await
         .map_err(|error| io::Error::new(error.kind(), format!("{program}: {error}")))
 }
 

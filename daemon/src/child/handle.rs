@@ -104,7 +104,12 @@ enum Reader {
 }
 
 impl Process {
-    pub fn start(launcher: &Launcher, launch: Launch, stdio: Stdio) -> io::Result<(Process, ProcessOutput)> {
+    /// Cancelling the start kills the process.
+    pub async fn start(
+        launcher: &Launcher,
+        launch: Launch,
+        stdio: Stdio,
+    ) -> io::Result<(Process, ProcessOutput)> {
         let limits = LimitWatch::start();
         let split = |mut running: Running, until| {
             let pipes = Split::new([running.stdout.take(), running.stderr.take()], &running.exit, until);
@@ -112,15 +117,17 @@ impl Process {
         };
         let mut terminal = None;
         let (running, reader) = match stdio {
-            Stdio::Split(input, until) => split(launcher.start(launch, input, Output::Split)?, until),
-            Stdio::Merged(input) => split(launcher.start(launch, input, Output::Merged)?, ReadUntil::Exit),
+            Stdio::Split(input, until) => split(launcher.start(launch, input, Output::Split).await?, until),
+            Stdio::Merged(input) => {
+                split(launcher.start(launch, input, Output::Merged).await?, ReadUntil::Exit)
+            }
             Stdio::Interleaved(input) => {
-                let (running, pipes) = launcher.start_interleaved(launch, input, None)?;
+                let (running, pipes) = launcher.start_interleaved(launch, input, None).await?;
                 (running, Reader::Interleaved(Box::new(pipes)))
             }
             Stdio::Terminal(size) => {
                 let (master, slave) = tty::open(launcher.account().uid, size)?;
-                let running = launcher.start_on_terminal(launch, slave)?;
+                let running = launcher.start_on_terminal(launch, slave).await?;
                 let master = terminal.insert(Arc::new(master)).clone();
                 let reader = PtyReader::new(master, running.exit.clone(), limits);
                 (running, Reader::Terminal(reader))

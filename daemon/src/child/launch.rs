@@ -1,17 +1,25 @@
 //! Spawns processes as the sandbox user. Each process gets its own session, the user's credentials and an
 //! ordinary OOM score, and inherits only the file descriptors intended for it.
+//!
+//! Only the fork runs on the event loop. The child may then take long to execute its program, because it
+//! competes with the sandbox's processes for the CPU or reads from a slow file system, so that is awaited.
+//!
+//! A separate thread for the fork would not have the event loop's priority. Under load it could be preempted
+//! while it holds the locks of the allocator and of the address space, which the event loop also needs.
 
-mod setup;
+mod fork;
 
 use std::ffi::CString;
+use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
-use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
-use std::process::{ChildStdin, Command, Stdio};
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+use std::time::Duration;
 
 use rustix::pipe::{PipeFlags, pipe_with};
-use rustix::process::Pid;
+use rustix::process::{Gid, Pid, Signal, Uid, kill_process};
+use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 
 use super::environment::{ProgramEnv, is_variable_too_long};
@@ -21,7 +29,10 @@ use super::reaper::{ExitWatch, Reaper};
 use crate::limits;
 use crate::sys::accounts::Account;
 use crate::sys::{kernel, oom_score, resources};
+use fork::{ChildSetup, Streams};
 
+/// Time allowed from the fork until the program runs. It may have to be downloaded from a lazy image first.
+const START_TIMEOUT: Duration = Duration::from_secs(300);
 /// Above this total, the stack limit is raised. Linux limits arguments and variables to a quarter of the
 /// stack limit, and at most 6 MiB.
 const LARGE_ARGS_BYTES: u64 = 1024 * 1024;
@@ -55,10 +66,14 @@ pub enum Input {
 }
 
 impl Input {
-    fn stdio(self) -> Stdio {
+    /// Returns the child's end, and the parent's end of a pipe.
+    fn open(self) -> io::Result<(OwnedFd, Option<pipe::Sender>)> {
         match self {
-            Input::Empty => Stdio::null(),
-            Input::Piped => Stdio::piped(),
+            Input::Empty => Ok((File::open("/dev/null")?.into(), None)),
+            Input::Piped => {
+                let (reader, writer) = pipe_with(PipeFlags::CLOEXEC)?;
+                Ok((reader, Some(pipe::Sender::from_owned_fd(writer)?)))
+            }
         }
     }
 }
@@ -104,125 +119,152 @@ impl Launcher {
         &self.account
     }
 
-    /// Spawns a process. Fails if `fork`, `chdir` (as the user) or `exec` fails.
-    pub fn start(&self, launch: Launch, input: Input, output: Output) -> io::Result<Running> {
-        self.start_with(launch, input, output, None)
+    /// Spawns a process. Fails if `fork`, `chdir` (as the user) or `exec` fails. Cancelling a start, here and in
+    /// the methods below, kills the process.
+    pub async fn start(&self, launch: Launch, input: Input, output: Output) -> io::Result<Running> {
+        self.start_with(launch, input, output, None).await
     }
 
     /// Spawns a process that inherits `extra_fd` under the same number, as do its children.
-    pub fn start_with(
+    pub async fn start_with(
         &self,
         launch: Launch,
         input: Input,
         output: Output,
         extra_fd: Option<BorrowedFd<'_>>,
     ) -> io::Result<Running> {
-        let mut command = self.command(&launch, setup::Terminal::None, extra_fd)?;
-        command.stdin(input.stdio());
-        let merged = match output {
-            Output::Merged => {
-                let (reader, writer) = pipe_with(PipeFlags::CLOEXEC)?;
-                command.stdout(writer.try_clone()?).stderr(writer);
-                Some(reader)
-            }
-            Output::Split => {
-                command.stdout(Stdio::piped()).stderr(Stdio::piped());
-                None
-            }
-            Output::StdoutOnly => {
-                command.stdout(Stdio::piped()).stderr(Stdio::null());
-                None
-            }
+        let (child_stdin, stdin) = input.open()?;
+        let (child_stdout, stdout) = output_pipe()?;
+        let (child_stderr, stderr) = match output {
+            Output::Merged => (child_stdout.try_clone()?, None),
+            Output::Split => output_pipe().map(|(writer, reader)| (writer, Some(reader)))?,
+            Output::StdoutOnly => (null_output()?, None),
         };
-        let (pid, exit, mut spawned) = self.fork(&mut command)?;
-        // Close the parent's copies of the write ends. Otherwise readers would never see EOF.
-        drop(command);
-        let stdout = match merged {
-            Some(reader) => Some(pipe::Receiver::from_owned_fd(reader)?),
-            None => receiver(spawned.stdout.take().map(OwnedFd::from))?,
-        };
-        Ok(Running {
-            pid,
-            exit,
-            stdin: sender(spawned.stdin.take())?,
-            stdout,
-            stderr: receiver(spawned.stderr.take().map(OwnedFd::from))?,
-        })
+        let running =
+            self.spawn(launch, Streams::Files([child_stdin, child_stdout, child_stderr]), extra_fd).await?;
+        Ok(Running { stdin, stdout: Some(stdout), stderr, ..running })
     }
 
     /// Like [`Launcher::start_with`], but reads stdout and stderr separately in the order of writes.
-    pub fn start_interleaved(
+    pub async fn start_interleaved(
         &self,
         launch: Launch,
         input: Input,
         extra_fd: Option<BorrowedFd<'_>>,
     ) -> io::Result<(Running, Interleaved)> {
-        let mut command = self.command(&launch, setup::Terminal::None, extra_fd)?;
+        let (child_stdin, stdin) = input.open()?;
         let Pipes { stdout, stderr, read_ends } = Pipes::new(&self.writes)?;
-        command.stdin(input.stdio()).stdout(stdout).stderr(stderr);
-        let (pid, exit, mut spawned) = self.fork(&mut command)?;
-        drop(command);
-        let reader = Interleaved::new(read_ends, exit.clone());
-        Ok((Running { pid, exit, stdin: sender(spawned.stdin.take())?, stdout: None, stderr: None }, reader))
+        let running = self.spawn(launch, Streams::Files([child_stdin, stdout, stderr]), extra_fd).await?;
+        let reader = Interleaved::new(read_ends, running.exit.clone());
+        Ok((Running { stdin, ..running }, reader))
     }
 
     /// Spawns a process with `terminal` as the controlling terminal of its new session.
-    pub fn start_on_terminal(&self, launch: Launch, terminal: OwnedFd) -> io::Result<Running> {
-        let mut command = self.command(&launch, setup::Terminal::Controlling, None)?;
-        command.stdin(terminal.try_clone()?).stdout(terminal.try_clone()?).stderr(terminal);
-        let (pid, exit, _) = self.fork(&mut command)?;
-        Ok(Running { pid, exit, stdin: None, stdout: None, stderr: None })
+    pub async fn start_on_terminal(&self, launch: Launch, terminal: OwnedFd) -> io::Result<Running> {
+        self.spawn(launch, Streams::Terminal(terminal), None).await
     }
 
     /// Spawns a process inetd-style, with a socket as stdin, and discards its output.
-    pub fn start_on_socket(&self, launch: Launch, socket: OwnedFd) -> io::Result<ExitWatch> {
-        let mut command = self.command(&launch, setup::Terminal::None, None)?;
-        command.stdin(socket).stdout(Stdio::null()).stderr(Stdio::null());
-        Ok(self.fork(&mut command)?.1)
+    pub async fn start_on_socket(&self, launch: Launch, socket: OwnedFd) -> io::Result<ExitWatch> {
+        let streams = Streams::Files([socket, null_output()?, null_output()?]);
+        Ok(self.spawn(launch, streams, None).await?.exit)
     }
 
-    fn command(
+    /// Forks, and waits until the child has executed the program.
+    async fn spawn(
         &self,
-        launch: &Launch,
-        terminal: setup::Terminal,
+        launch: Launch,
+        streams: Streams,
         extra_fd: Option<BorrowedFd<'_>>,
-    ) -> io::Result<Command> {
-        let mut command = Command::new(&launch.program);
-        if let Some(arg0) = &launch.arg0 {
-            command.arg0(arg0);
+    ) -> io::Result<Running> {
+        let (status_writer, mut status) = output_pipe()?;
+        let (pid, exit) = self.fork(self.setup(launch, streams, extra_fd)?, status_writer)?;
+        let mut starting = KillOnDrop { reaper: &self.reaper, pid, exit: exit.clone(), is_armed: true };
+        let mut errno = [0; size_of::<i32>()];
+        let length = tokio::time::timeout(START_TIMEOUT, status.read(&mut errno)).await.map_err(|_| {
+            let seconds = START_TIMEOUT.as_secs();
+            let message =
+                format!("timed out after {seconds} s; check the sandbox's load and mounted file systems");
+            io::Error::new(io::ErrorKind::TimedOut, message)
+        })??;
+        starting.is_armed = false;
+        if length > 0 {
+            return Err(limits::explain_spawn_error(io::Error::from_raw_os_error(i32::from_ne_bytes(errno))));
         }
-        let env = launch.env.iter().filter(|(name, value)| !is_variable_too_long(name, value));
-        command.args(&launch.args).env_clear().envs(env);
-        let extra_fd = extra_fd.map(|fd| fd.as_raw_fd());
-        let stack_bytes = (launch.args_and_env_bytes() > LARGE_ARGS_BYTES).then_some(LARGE_ARGS_STACK_BYTES);
-        let child =
-            setup::ChildSetup::new(&self.account, c_path(&launch.cwd)?, terminal, extra_fd, stack_bytes);
-        setup::prepare(&mut command, child);
-        Ok(command)
+        if exit.status().is_none() {
+            oom_score::raise_after_exec(pid);
+        }
+        Ok(Running { pid, exit, stdin: None, stdout: None, stderr: None })
     }
 
-    /// Spawns the child and registers it with the reaper, which requires that there is no await in between.
-    fn fork(&self, command: &mut Command) -> io::Result<(Pid, ExitWatch, std::process::Child)> {
+    fn setup<'a>(
+        &self,
+        launch: Launch,
+        streams: Streams,
+        extra_fd: Option<BorrowedFd<'a>>,
+    ) -> io::Result<ChildSetup<'a>> {
+        let program = launch.program.as_os_str().as_bytes();
+        let arg0 = launch.arg0.as_ref().map_or(program, String::as_bytes);
+        let args = launch.args.iter().map(String::as_bytes);
+        let env = launch.env.iter().filter(|(name, value)| !is_variable_too_long(name, value));
+        Ok(ChildSetup {
+            program: c_string(program)?,
+            argv: std::iter::once(arg0).chain(args).map(c_string).collect::<io::Result<_>>()?,
+            env: env.map(|(name, value)| c_string(format!("{name}={value}"))).collect::<io::Result<_>>()?,
+            uid: Uid::from_raw(self.account.uid),
+            gid: Gid::from_raw(self.account.gid),
+            groups: self.account.groups.iter().copied().map(Gid::from_raw).collect(),
+            cwd: c_string(launch.cwd.as_os_str().as_bytes())?,
+            streams,
+            extra_fd,
+            stack_bytes: (launch.args_and_env_bytes() > LARGE_ARGS_BYTES).then_some(LARGE_ARGS_STACK_BYTES),
+        })
+    }
+
+    /// Forks the child and registers it with the reaper, which requires that there is no await in between. The
+    /// parent's copies of the child's descriptors are closed, or readers would never see EOF.
+    fn fork(&self, setup: ChildSetup<'_>, status: OwnedFd) -> io::Result<(Pid, ExitWatch)> {
         if kernel::has_virtual_cpus()
             && let Some(cpus) = resources::cpus()
         {
             kernel::set_cpu_count(cpus);
         }
-        let spawned = oom_score::spawn(command).map_err(limits::explain_spawn_error)?;
-        let pid = Pid::from_child(&spawned);
-        Ok((pid, self.reaper.adopt(pid), spawned))
+        let pid =
+            oom_score::while_forking(|| fork::fork(&setup, status)).map_err(limits::explain_spawn_error)?;
+        Ok((pid, self.reaper.adopt(pid)))
     }
 }
 
-fn sender(fd: Option<ChildStdin>) -> io::Result<Option<pipe::Sender>> {
-    fd.map(|fd| pipe::Sender::from_owned_fd(fd.into())).transpose()
+/// Kills a child whose start has timed out or was cancelled.
+struct KillOnDrop<'a> {
+    reaper: &'a Reaper,
+    pid: Pid,
+    exit: ExitWatch,
+    is_armed: bool,
 }
 
-fn receiver(fd: Option<OwnedFd>) -> io::Result<Option<pipe::Receiver>> {
-    fd.map(pipe::Receiver::from_owned_fd).transpose()
+impl Drop for KillOnDrop<'_> {
+    fn drop(&mut self) {
+        // The child may not have created its group yet, or its program may already have children.
+        if self.is_armed && self.exit.status().is_none() {
+            let _ = kill_process(self.pid, Signal::KILL);
+            self.reaper.signal_group(self.pid, Signal::KILL);
+        }
+    }
 }
 
-fn c_path(path: &Path) -> io::Result<CString> {
-    use std::os::unix::ffi::OsStrExt;
-    CString::new(path.as_os_str().as_bytes()).map_err(|_| io::ErrorKind::InvalidInput.into())
+/// Returns the child's end and the parent's end of a pipe.
+fn output_pipe() -> io::Result<(OwnedFd, pipe::Receiver)> {
+    let (reader, writer) = pipe_with(PipeFlags::CLOEXEC)?;
+    Ok((writer, pipe::Receiver::from_owned_fd(reader)?))
+}
+
+fn null_output() -> io::Result<OwnedFd> {
+    Ok(File::options().write(true).open("/dev/null")?.into())
+}
+
+fn c_string(bytes: impl Into<Vec<u8>>) -> io::Result<CString> {
+    CString::new(bytes).map_err(|_| {
+        io::Error::new(io::ErrorKind::InvalidInput, "an argument, variable or path contains a NUL byte")
+    })
 }

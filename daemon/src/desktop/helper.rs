@@ -74,7 +74,7 @@ impl Helper {
             let mut slot = self.child.lock().await;
             let mut child = match slot.take() {
                 Some(child) => child,
-                None => Child::start(launcher, launch())?,
+                None => Child::start(launcher, launch()).await?,
             };
             let response = match child.exchange(request).await {
                 Ok(response) => response,
@@ -106,10 +106,11 @@ impl Helper {
 }
 
 impl Child {
-    fn start(launcher: &Launcher, launch: Launch) -> Result<Child, HelperError> {
+    async fn start(launcher: &Launcher, launch: Launch) -> Result<Child, HelperError> {
         let program = launch.program.display().to_string();
         let running = launcher
             .start(launch, Input::Piped, Output::StdoutOnly)
+            .await
             .map_err(|error| HelperError::Unavailable(format!("could not start {program}: {error}")))?;
         let (Some(stdin), Some(stdout)) = (running.stdin, running.stdout) else {
             unreachable!("started with both pipes")

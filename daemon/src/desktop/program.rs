@@ -118,7 +118,7 @@ async fn supervise(
     let mut backoff = INITIAL_BACKOFF;
     loop {
         let started_at = Instant::now();
-        match launcher.start(launch.clone(), Input::Empty, Output::Split) {
+        match launcher.start(launch.clone(), Input::Empty, Output::Split).await {
             Ok(running) => {
                 *lock(&current) = Some(Current { leader: running.pid, exit: running.exit.clone() });
                 let leader = running.pid;

@@ -135,6 +135,7 @@ impl Recordings {
         let running = sandbox
             .launcher
             .start(live.launch(program, &args), Input::Empty, Output::Merged)
+            .await
             .map_err(|error| RecordingError::StartFailed(error.to_string()))?;
         let entry = Arc::new(Entry {
             id: id.clone(),

@@ -40,8 +40,8 @@ pub fn router() -> Router<Arc<E2bState>> {
 async fn start(caller: Caller, options: StreamOptions, body: Body) -> Reply<Response> {
     let request: StartRequest = Messages::single(body).await?;
     let state = caller.state.clone();
-    state.e2b.processes.check_capacity()?;
-    let (child, output) = Child::spawn(&caller, request)?;
+    let _reservation = caller.state.e2b.processes.reserve().await?;
+    let (child, output) = Child::spawn(&caller, request).await?;
     let response = respond(&state, options, child.pid(), child.events.subscribe()?);
     state.e2b.processes.insert(child.clone());
     tokio::spawn(async move {

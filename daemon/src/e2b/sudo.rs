@@ -58,7 +58,7 @@ async fn can_start_root_shell(state: &E2bState) -> bool {
         env: ProgramEnv::empty(),
         cwd: "/".into(),
     };
-    let Ok(mut running) = state.sandbox.launcher.start(launch, Input::Empty, Output::StdoutOnly) else {
+    let Ok(mut running) = state.sandbox.launcher.start(launch, Input::Empty, Output::StdoutOnly).await else {
         return false;
     };
     let exit = timeout(PROBE_TIMEOUT, running.exit.exited()).await;

@@ -33,6 +33,7 @@ use super::login_shell::LoginShells;
 use super::session::Sessions;
 use crate::child::handle::{Process, Target};
 use crate::child::reaper::Exit;
+use crate::child::reservations::{Reservation, Reservations};
 use crate::http::websocket::SocketLimiter;
 use crate::sandbox::Sandbox;
 use crate::utf8::floor_char_boundary;
@@ -233,6 +234,7 @@ pub struct JobState {
 pub struct Jobs {
     jobs: Mutex<BTreeMap<String, Arc<Job>>>,
     budget: Arc<LogBudget>,
+    starting: Reservations,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -246,15 +248,17 @@ pub enum JobError {
 }
 
 impl Jobs {
-    /// Checks the name and the job limit, and evicts old jobs and logs. Call this before starting a job.
-    pub fn admit(&self, name: Option<&str>) -> Result<(), JobError> {
+    /// Checks the name and the job limit, and evicts old jobs and logs. Call this before starting a job, and keep
+    /// the reservation until the job is added.
+    pub async fn admit(&self, name: Option<&str>) -> Result<Reservation<'_>, JobError> {
+        let reservation = self.starting.reserve(name).await;
         let mut jobs = lock(&self.jobs);
         jobs.retain(|_, job| !job.is_expired());
         let running = || jobs.values().filter(|job| job.end().is_none());
         if let Some(name) = name.filter(|name| running().any(|job| job.spec.name.as_deref() == Some(*name))) {
             return Err(JobError::NameTaken(name.to_owned()));
         }
-        if running().count() >= RUNNING_MAX {
+        if running().count() + reservation.others() >= RUNNING_MAX {
             return Err(JobError::TooMany);
         }
         let mut ended: Vec<_> = jobs.values().filter(|job| job.end().is_some()).cloned().collect();
@@ -268,7 +272,7 @@ impl Jobs {
                 break;
             }
         }
-        Ok(())
+        Ok(reservation)
     }
 
     pub fn add(&self, id: String, spec: JobSpec, handle: JobHandle) -> Arc<Job> {

@@ -25,6 +25,7 @@ use rustix::process::{Pid, Signal};
 use serde_json::json;
 use tokio::io::AsyncWriteExt;
 use tokio::net::unix::pipe;
+use tokio::time::Instant;
 
 use crate::child::launch::{Input, Launch, Launcher};
 use crate::child::output::Stream;
@@ -71,13 +72,29 @@ impl Drop for KillOnDrop<'_> {
     }
 }
 
+/// Awaits `work` within what remains of a command's timeout.
+async fn within<T>(
+    timeout: Option<Duration>,
+    since: Instant,
+    work: impl Future<Output = T>,
+) -> Result<T, ApiError> {
+    let Some(timeout) = timeout else { return Ok(work.await) };
+    tokio::time::timeout_at(since + timeout, work).await.map_err(|_| {
+        ApiError::execution_timeout(format!(
+            "the command exceeded its timeout of {} s and was killed",
+            timeout.as_secs()
+        ))
+    })
+}
+
 pub async fn run(launcher: &Launcher, run: Run) -> Result<Response, ApiError> {
+    let since = Instant::now();
     let input = if run.input.is_empty() { Input::Empty } else { Input::Piped };
     let description = format!("{} in {}", run.launch.program.display(), run.launch.cwd.display());
     let (charts_writer, charts_reader) = run.charts.unzip();
     let extra_fd = charts_writer.as_ref().map(|descriptor| descriptor.as_fd());
     let limits = LimitWatch::start();
-    let started = launcher.start_interleaved(run.launch, input, extra_fd);
+    let started = within(run.timeout, since, launcher.start_interleaved(run.launch, input, extra_fd)).await?;
     // Close the parent's copy of the write end, so that the reader sees EOF.
     drop(charts_writer);
     let (mut running, output) = match started {
@@ -114,15 +131,7 @@ pub async fn run(launcher: &Launcher, run: Run) -> Result<Response, ApiError> {
         };
         (exit.exited().await, collected)
     };
-    let (exit, collected) = match run.timeout {
-        None => completion.await,
-        Some(timeout) => tokio::time::timeout(timeout, completion).await.map_err(|_| {
-            ApiError::execution_timeout(format!(
-                "the command exceeded its timeout of {} s and was killed",
-                timeout.as_secs()
-            ))
-        })?,
-    };
+    let (exit, collected) = within(run.timeout, since, completion).await?;
     kill.disarmed = true;
     let (mut transcript, charts) = collected;
     if let Some(notice) = limits.exit_notice(exit.shell_code()) {

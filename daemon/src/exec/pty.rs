@@ -124,16 +124,38 @@ pub struct Terminal {
     pub envs: Variables,
     pub created_at: OffsetDateTime,
     pub start: StartMode,
-    launch: Mutex<Option<Launch>>,
+    /// Locked while the shell starts, so that other clients wait for it.
+    launch: tokio::sync::Mutex<Option<Launch>>,
     size: Mutex<Size>,
-    running: Mutex<Option<Running>>,
+    shell: Mutex<Shell>,
     clients: Mutex<Clients>,
     exited: watch::Sender<Option<PtyExit>>,
 }
 
-struct Running {
-    process: Process,
-    input: mpsc::Sender<Bytes>,
+enum Shell {
+    /// The terminal is lazy, or its shell is starting.
+    Pending,
+    Running {
+        process: Process,
+        input: mpsc::Sender<Bytes>,
+    },
+    Closed,
+}
+
+/// Removes a terminal whose start has failed or was cancelled.
+struct StartGuard<'a> {
+    terminals: &'a Terminals,
+    terminal: &'a Arc<Terminal>,
+}
+
+impl Drop for StartGuard<'_> {
+    fn drop(&mut self) {
+        let mut shell = lock(&self.terminal.shell);
+        if matches!(*shell, Shell::Pending) {
+            *shell = Shell::Closed;
+            self.terminals.remove(self.terminal);
+        }
+    }
 }
 
 #[derive(Default)]
@@ -159,7 +181,7 @@ pub struct Attached {
 }
 
 impl Terminals {
-    pub fn create(
+    pub async fn create(
         self: &Arc<Self>,
         spec: TerminalSpec,
         launch: Launch,
@@ -174,9 +196,9 @@ impl Terminals {
             envs: spec.envs,
             created_at: OffsetDateTime::now_utc(),
             start: spec.start,
-            launch: Mutex::new(Some(launch)),
+            launch: tokio::sync::Mutex::new(Some(launch)),
             size: Mutex::new(spec.size),
-            running: Mutex::default(),
+            shell: Mutex::new(Shell::Pending),
             clients: Mutex::default(),
             exited: watch::Sender::new(None),
         });
@@ -191,7 +213,7 @@ impl Terminals {
             terminals.insert(terminal.id.clone(), terminal.clone());
         }
         if terminal.start == StartMode::Immediate {
-            self.start(&terminal, launcher)?;
+            self.start(&terminal, launcher).await?;
         }
         Ok(terminal)
     }
@@ -215,38 +237,54 @@ impl Terminals {
     /// Kills the terminal's processes. The ID can be reused immediately.
     pub fn delete(&self, id: &str) -> Result<(), PtyError> {
         let terminal = self.lock().remove(id).ok_or_else(|| PtyError::Unknown(id.to_owned()))?;
-        match &*lock(&terminal.running) {
-            Some(running) => running.process.kill(),
-            // The terminal never started, so no client is attached.
-            None => terminal.finish(Exit::Signal(Signal::KILL.as_raw())),
+        let mut shell = lock(&terminal.shell);
+        match &*shell {
+            Shell::Running { process, .. } => process.kill(),
+            // The shell has not started or has closed the terminal, so it has no exit status yet.
+            Shell::Pending | Shell::Closed => {
+                *shell = Shell::Closed;
+                terminal.finish(Exit::Signal(Signal::KILL.as_raw()));
+            }
         }
         Ok(())
     }
 
     /// Attaches a client, starting a lazy terminal first. A terminal that fails to start is removed.
-    pub fn attach(
+    pub async fn attach(
         self: &Arc<Self>,
         terminal: &Arc<Terminal>,
         launcher: &Launcher,
     ) -> Result<Attached, PtyError> {
-        self.start(terminal, launcher)?;
+        self.start(terminal, launcher).await?;
         terminal.attach()
     }
 
-    fn start(self: &Arc<Self>, terminal: &Arc<Terminal>, launcher: &Launcher) -> Result<(), PtyError> {
-        let Some(launch) = lock(&terminal.launch).take() else { return Ok(()) };
-        let stdio = Stdio::Terminal(terminal.size());
-        let (process, output) = match Process::start(launcher, launch, stdio) {
-            Ok(started) => started,
-            Err(error) => {
-                self.lock().remove(&terminal.id);
-                return Err(PtyError::StartMode(error));
-            }
-        };
+    async fn start(self: &Arc<Self>, terminal: &Arc<Terminal>, launcher: &Launcher) -> Result<(), PtyError> {
+        let mut pending = terminal.launch.lock().await;
+        let Some(launch) = pending.take() else { return Ok(()) };
+        let _guard = StartGuard { terminals: self, terminal };
+        let size = terminal.size();
+        let started = Process::start(launcher, launch, Stdio::Terminal(size)).await;
+        let (process, output) = started.map_err(PtyError::StartMode)?;
+        // A client may have deleted or resized the terminal in the meantime.
+        if matches!(*lock(&terminal.shell), Shell::Closed) {
+            process.kill();
+            return Err(PtyError::Ended);
+        }
+        if terminal.size() != size {
+            let _ = process.resize(terminal.size());
+        }
         let (input, input_rx) = mpsc::channel(INPUT_MESSAGES_MAX);
-        *lock(&terminal.running) = Some(Running { process: process.clone(), input });
+        *lock(&terminal.shell) = Shell::Running { process: process.clone(), input };
         tokio::spawn(self.clone().run(terminal.clone(), process, output, input_rx));
         Ok(())
+    }
+
+    /// Removes a terminal, unless it was deleted and its ID may have been reused. Returns whether it did.
+    fn remove(&self, terminal: &Arc<Terminal>) -> bool {
+        let mut terminals = self.lock();
+        let is_current = terminals.get(&terminal.id).is_some_and(|current| Arc::ptr_eq(current, terminal));
+        is_current && terminals.remove(&terminal.id).is_some()
     }
 
     /// Forwards input and output until the shell exits, then notifies the clients.
@@ -276,19 +314,14 @@ impl Terminals {
             () = forward_input => {}
         }
         // If the shell is still running, closing the terminal makes it exit.
-        lock(&terminal.running).take();
+        *lock(&terminal.shell) = Shell::Closed;
         drop(output);
         let exit = process.exited().await;
-        {
-            let mut terminals = self.lock();
-            // The ID may have been reused by another terminal in the meantime.
-            if terminals.get(&terminal.id).is_some_and(|current| Arc::ptr_eq(current, &terminal)) {
-                terminals.remove(&terminal.id);
-                let mut ended = lock(&self.ended);
-                ended.push_back(terminal.id.clone());
-                if ended.len() > TERMINALS_MAX {
-                    ended.pop_front();
-                }
+        if self.remove(&terminal) {
+            let mut ended = lock(&self.ended);
+            ended.push_back(terminal.id.clone());
+            if ended.len() > TERMINALS_MAX {
+                ended.pop_front();
             }
         }
         terminal.finish(exit);
@@ -305,7 +338,7 @@ impl Terminal {
     }
 
     pub fn is_active(&self) -> bool {
-        lock(&self.running).as_ref().is_some_and(|running| running.process.is_running())
+        matches!(&*lock(&self.shell), Shell::Running { process, .. } if process.is_running())
     }
 
     pub fn resize(&self, size: Size) -> Result<(), PtyError> {
@@ -313,17 +346,19 @@ impl Terminal {
             return Err(PtyError::Ended);
         }
         *lock(&self.size) = size;
-        match &*lock(&self.running) {
-            Some(running) => running.process.resize(size).map_err(|_| PtyError::Ended),
-            // A lazy terminal will start with this size.
-            None if lock(&self.launch).is_some() => Ok(()),
-            None => Err(PtyError::Ended),
+        match &*lock(&self.shell) {
+            Shell::Running { process, .. } => process.resize(size).map_err(|_| PtyError::Ended),
+            // The shell gets this size when it has started.
+            Shell::Pending => Ok(()),
+            Shell::Closed => Err(PtyError::Ended),
         }
     }
 
     fn attach(&self) -> Result<Attached, PtyError> {
-        let input =
-            lock(&self.running).as_ref().map(|running| running.input.clone()).ok_or(PtyError::Ended)?;
+        let input = match &*lock(&self.shell) {
+            Shell::Running { input, .. } => input.clone(),
+            Shell::Pending | Shell::Closed => return Err(PtyError::Ended),
+        };
         let mut clients = lock(&self.clients);
         if clients.attached.len() >= CLIENTS_MAX {
             return Err(PtyError::TooManyClients);

@@ -32,6 +32,7 @@ use tokio::task::AbortHandle;
 
 use crate::child::launch::{Input, Launch, Launcher, Output};
 use crate::child::reaper::{Exit, ExitWatch};
+use crate::child::reservations::Reservations;
 use crate::http::waiters::Waiters;
 use crate::http::websocket::SocketLimiter;
 use crate::sandbox::Sandbox;
@@ -87,6 +88,7 @@ pub struct SessionState {
 pub struct Sessions {
     state_dir: StateDir,
     sessions: Mutex<BTreeMap<String, Arc<Session>>>,
+    starting: Reservations,
 }
 
 pub struct Session {
@@ -109,10 +111,14 @@ impl Sessions {
     pub fn new(state_dir: StateDir) -> Sessions {
         // Clients expect this session even if the image has no entrypoint.
         let entrypoint = Arc::new(Session::new(ENTRYPOINT, state_dir.clone(), None));
-        Sessions { state_dir, sessions: Mutex::new([(ENTRYPOINT.to_owned(), entrypoint)].into()) }
+        Sessions {
+            state_dir,
+            sessions: Mutex::new([(ENTRYPOINT.to_owned(), entrypoint)].into()),
+            starting: Reservations::default(),
+        }
     }
 
-    pub fn create(
+    pub async fn create(
         &self,
         id: &str,
         launcher: &Launcher,
@@ -125,27 +131,27 @@ impl Sessions {
         if id.is_empty() || id.len() > SESSION_ID_BYTES_MAX {
             return Err(SessionError::BadId);
         }
-        let mut sessions = self.lock();
-        if sessions.contains_key(id) {
+        let reservation = self.starting.reserve(Some(id)).await;
+        if self.lock().contains_key(id) {
             return Err(SessionError::Exists(id.to_owned()));
         }
-        if sessions.len() >= SESSIONS_MAX {
+        if self.lock().len() + reservation.others() >= SESSIONS_MAX {
             return Err(SessionError::TooMany);
         }
         launch.args.push("-s".into());
         let variables = launch.env.take_too_long();
-        let running = launcher.start(launch, Input::Piped, Output::StdoutOnly)?;
+        let running = launcher.start(launch, Input::Piped, Output::StdoutOnly).await?;
         let (queue, queue_rx) = mpsc::channel(QUEUE_MAX);
         let (leader, exit) = (running.pid, running.exit.clone());
         let dialect = shell::Dialect::detect(shell);
         let driver = tokio::spawn(shell::drive(running, dialect, variables, queue_rx)).abort_handle();
         let session = Session::new(id, self.state_dir.clone(), Some(Shell { queue, leader, exit, driver }));
-        sessions.insert(id.to_owned(), Arc::new(session));
+        self.lock().insert(id.to_owned(), Arc::new(session));
         Ok(())
     }
 
     /// Runs the image's entrypoint without a shell, as the only command of a reserved session.
-    pub fn start_entrypoint(&self, sandbox: &Sandbox, argv: &[String]) -> io::Result<()> {
+    pub async fn start_entrypoint(&self, sandbox: &Sandbox, argv: &[String]) -> io::Result<()> {
         let Some((program, args)) = argv.split_first() else { return Ok(()) };
         let launch = Launch {
             program: program.into(),
@@ -161,7 +167,7 @@ impl Sessions {
             &self.state_dir,
             &sandbox.workers,
         )?);
-        let running = sandbox.launcher.start(launch, Input::Empty, Output::Split)?;
+        let running = sandbox.launcher.start(launch, Input::Empty, Output::Split).await?;
         session.commands.lock().push(command.clone());
         // The task exits with the program.
         tokio::spawn(shell::watch_program(running, command));

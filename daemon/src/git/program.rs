@@ -229,6 +229,7 @@ impl Git {
             .sandbox
             .launcher
             .start_with(launch, input_mode, Output::Split, extra_fd)
+            .await
             .map_err(|error| self.start_error(&error))?;
         drop(helper);
         let reaper = &self.sandbox.launcher.reaper;

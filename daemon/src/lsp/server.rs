@@ -82,6 +82,7 @@ impl Server {
         let program = launch.program.display().to_string();
         let running = launcher
             .start(launch, Input::Piped, Output::Split)
+            .await
             .map_err(|error| LspError::StartFailed(format!("could not start {program}: {error}")))?;
         let (connection, transport) = pair(workspace.clone());
         let mut server = Server {

@@ -44,7 +44,7 @@ pub(super) struct Process {
 impl Process {
     /// Starts `command` with the user, directory and environment of `spec`. Without a log, the output is
     /// discarded.
-    pub fn start(
+    pub async fn start(
         sandbox: &Sandbox,
         spec: &ServiceSpec,
         command: &str,
@@ -66,7 +66,7 @@ impl Process {
             ..Layers::default()
         });
         let launch = command_line::launch(sandbox.shells.command(), command.to_owned(), env, cwd.clone());
-        let running = launcher.start(launch, Input::Empty, Output::Merged);
+        let running = launcher.start(launch, Input::Empty, Output::Merged).await;
         let running = running.with_context(|| format!("cannot start the command in {}", cwd.display()))?;
         // The task exits when the pipe's last writer does.
         let output = tokio::spawn(read_output(running.stdout.expect("merged output has a pipe"), log));
@@ -122,7 +122,7 @@ async fn poll<F: Future<Output = bool>>(probe: impl Fn() -> F) {
 }
 
 async fn succeeds(sandbox: &Sandbox, spec: &ServiceSpec, command: &str) -> bool {
-    let Ok(mut process) = Process::start(sandbox, spec, command, None) else { return false };
+    let Ok(mut process) = Process::start(sandbox, spec, command, None).await else { return false };
     timeout(READY_COMMAND_TIMEOUT, process.exit.exited()).await == Ok(Exit::Code(0))
 }
 

@@ -147,7 +147,8 @@ impl Supervisor {
         slot: &mut Option<Process>,
     ) -> Result<i32> {
         let limits = LimitWatch::start();
-        let process = slot.insert(Process::start(sandbox, spec, &spec.command, Some(self.log.clone()))?);
+        let process =
+            slot.insert(Process::start(sandbox, spec, &spec.command, Some(self.log.clone())).await?);
         self.status.send_modify(|status| {
             (status.state, status.error) = (ServiceState::Starting, None);
             status.pid = Some(process.pid.as_raw_nonzero().get());

@@ -2,15 +2,14 @@
 //!
 //! Normally a child raises its own score before exec. If the daemon's binary is execute-only, the files in
 //! `/proc/self` belong to the host's root until then. The child must instead inherit a score that the daemon
-//! raises for the duration of the spawn.
+//! raises for the duration of the fork.
 
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::process::{Child, Command};
 use std::sync::OnceLock;
 
-use rustix::process::{DumpableBehavior, set_dumpable_behavior};
+use rustix::process::{DumpableBehavior, Pid, set_dumpable_behavior};
 
 const OWN_SCORE: &str = "/proc/self/oom_score_adj";
 const DAEMON: &str = "-999";
@@ -33,11 +32,18 @@ pub fn init() -> io::Result<()> {
     Ok(())
 }
 
-/// Spawns a user process.
-pub fn spawn(command: &mut Command) -> io::Result<Child> {
-    let Some((file, usual)) = INHERITED.get() else { return command.spawn() };
+/// Calls `fork` with the score that a child must inherit, if it cannot raise its own.
+pub fn while_forking<T>(fork: impl FnOnce() -> T) -> T {
+    let Some((file, usual)) = INHERITED.get() else { return fork() };
     let _ = file.write_at(WHILE_SPAWNING.as_bytes(), 0);
-    let spawned = command.spawn();
+    let forked = fork();
     let _ = file.write_at(usual.as_bytes(), 0);
-    spawned.inspect(|child| drop(fs::write(format!("/proc/{}/oom_score_adj", child.id()), USER_PROCESS)))
+    forked
+}
+
+/// Raises an inherited score to that of user processes. The child must not have been reaped.
+pub fn raise_after_exec(child: Pid) {
+    if INHERITED.get().is_some() {
+        let _ = fs::write(format!("/proc/{}/oom_score_adj", child.as_raw_nonzero()), USER_PROCESS);
+    }
 }

@@ -11,6 +11,7 @@ use serde::Deserialize;
 
 use crate::child::tty::Size;
 use crate::exec::pty::{Attached, PtyExit, PtyState, Terminal, routes};
+use crate::http::errors::ApiError;
 use crate::http::websocket::close;
 use crate::utf8::Decoder;
 
@@ -41,12 +42,13 @@ impl Drop for TerminalGuard {
 
 pub async fn serve(socket: WebSocket, state: Arc<PtyState>) {
     let id = format!("web-terminal-{}", uuid::Uuid::new_v4().simple());
-    let opened = routes::create_default(&state, id).and_then(|terminal| {
+    let open = async {
+        let terminal = routes::create_default(&state, id).await?;
         let opened = TerminalGuard { state: state.clone(), terminal };
-        let attached = state.terminals.attach(&opened.terminal, &state.sandbox.launcher)?;
-        Ok((opened, attached))
-    });
-    match opened {
+        let attached = state.terminals.attach(&opened.terminal, &state.sandbox.launcher).await?;
+        Ok::<_, ApiError>((opened, attached))
+    };
+    match open.await {
         Ok((opened, attached)) => forward(socket, &opened.terminal, attached).await,
         Err(error) => close(socket, close_code::ERROR, error.to_string()).await,
     }

@@ -45,7 +45,7 @@ impl Channel {
         Channel(stream)
     }
 
-    async fn send(&mut self, kind: FrameKind, payload: &[u8]) {
+    pub async fn send(&mut self, kind: FrameKind, payload: &[u8]) {
         let mut frame = vec![kind as u8];
         frame.extend_from_slice(&(payload.len() as u32).to_be_bytes());
         frame.extend_from_slice(payload);

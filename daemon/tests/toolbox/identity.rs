@@ -8,7 +8,7 @@ use tokio::io::AsyncReadExt;
 
 use crate::world::{TestResponse, UID, USER, World};
 
-async fn set_identity(world: &World, user: &str, env: &[(&str, &str)]) -> TestResponse {
+pub async fn set_identity(world: &World, user: &str, env: &[(&str, &str)]) -> TestResponse {
     let env = env.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
     let identity =
         serde_json::to_vec(&Identity { user: user.into(), env, trust: None, services: Default::default() })

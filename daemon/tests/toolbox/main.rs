@@ -21,6 +21,7 @@ mod processes;
 mod protection;
 mod screen;
 mod sessions;
+mod starts;
 mod terminals;
 mod waiters;
 mod web_terminal;

@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use rustix::process::{WaitId, WaitIdOptions, getpid, waitid};
 use tokio::time::sleep;
@@ -138,7 +139,15 @@ impl Scenario {
         // The last byte follows all operations, so that the program outlives them.
         let input = random.bytes(self.operations.iter().map(length).sum::<usize>() + 1);
         let launch = self.launch(input.len());
-        let (process, mut output) = Process::start(launcher, launch, self.stdio).unwrap();
+        if random.below(4) == 0 {
+            // A client disconnects during the start. This program would outlast the test.
+            let abandoned = Launch { program: "sleep".into(), args: vec!["300".into()], ..launch.clone() };
+            if let Some(started) = Process::start(launcher, abandoned, self.stdio).now_or_never() {
+                started.unwrap().0.kill();
+            }
+        }
+        let (process, mut output) =
+            self.within("the start", Process::start(launcher, launch, self.stdio)).await.unwrap();
         let ready = self.within("the first read", output.next()).await;
         assert_eq!(ready, Some((Source::Stdout, Bytes::from_static(READY))), "{self:?}");
 

@@ -32,7 +32,7 @@ pub struct Child {
 }
 
 impl Child {
-    pub fn spawn(caller: &Caller, request: StartRequest) -> Reply<(Arc<Child>, ProcessOutput)> {
+    pub async fn spawn(caller: &Caller, request: StartRequest) -> Reply<(Arc<Child>, ProcessOutput)> {
         if request.tag.as_ref().is_some_and(|tag| tag.len() > TAG_BYTES_MAX) {
             return Err(ApiError::bad_request(format!("a tag can have at most {TAG_BYTES_MAX} bytes")));
         }
@@ -48,7 +48,7 @@ impl Child {
             None => Stdio::Split(input, ReadUntil::Eof),
         };
         let launcher = caller.state.sandbox.launcher.for_account(caller.account.clone());
-        let started = Process::start(&launcher, launch, stdio);
+        let started = Process::start(&launcher, launch, stdio).await;
         let (process, output) = started.map_err(|error| {
             ApiError::process_start_failed(format!("could not start {cmd:?} in {}: {error}", cwd.display()))
         })?;

@@ -10,6 +10,7 @@ use parking_lot::{Mutex, MutexGuard};
 use super::child::Child;
 use super::fanout::Events;
 use super::messages::Selector;
+use crate::child::reservations::{Reservation, Reservations};
 use crate::e2b::Reply;
 use crate::http::errors::ApiError;
 
@@ -18,7 +19,10 @@ const PROCESSES_MAX: usize = 1024;
 const ENDED_MAX: usize = 256;
 
 #[derive(Default)]
-pub struct ProcessTable(Mutex<Entries>);
+pub struct ProcessTable {
+    entries: Mutex<Entries>,
+    starting: Reservations,
+}
 
 #[derive(Default)]
 struct Entries {
@@ -35,13 +39,15 @@ struct Ended {
 }
 
 impl ProcessTable {
-    pub(super) fn check_capacity(&self) -> Reply<()> {
-        if self.lock().active.len() >= PROCESSES_MAX {
+    /// Reserves a place for a process that is about to start.
+    pub(super) async fn reserve(&self) -> Reply<Reservation<'_>> {
+        let reservation = self.starting.reserve(None).await;
+        if self.lock().active.len() + reservation.others() >= PROCESSES_MAX {
             return Err(ApiError::too_many(format!(
                 "a sandbox can run at most {PROCESSES_MAX} commands; kill one first"
             )));
         }
-        Ok(())
+        Ok(reservation)
     }
 
     pub(super) fn insert(&self, child: Arc<Child>) {
@@ -81,7 +87,7 @@ impl ProcessTable {
     }
 
     fn lock(&self) -> MutexGuard<'_, Entries> {
-        self.0.lock()
+        self.entries.lock()
     }
 }
 

@@ -142,6 +142,7 @@ impl Process {
         let mut running = sandbox
             .launcher
             .start_with(launch, Input::Piped, Output::Split, Some(child_end.as_fd()))
+            .await
             .map_err(failed)?;
         let mut stdin = running.stdin.take().expect("started with a piped input");
         let process = Process {

@@ -177,26 +177,26 @@ async fn start(state: &Arc<JobState>, request: CreateRequest) -> Result<Arc<Job>
         Kind::Exec if spec.session_id.is_some() => {
             let line = spec.shell_command.clone();
             let line = line.ok_or_else(|| ApiError::bad_request("a session can run only a shellCommand"))?;
-            sources::run_in_shell(state, spec, line)
+            sources::run_in_shell(state, spec, line).await
         }
         Kind::Exec => {
             let env = state.sandbox.environment.with(checked_envs(request.env)?);
             let launch = build_launch(state, command(), env, cwd).await?;
             let input = if spec.has_input { Input::Piped } else { Input::Empty };
-            run_program(state, spec, launch, Stdio::Interleaved(input))
+            run_program(state, spec, launch, Stdio::Interleaved(input)).await
         }
         Kind::Pty => {
             let size = request.terminal.as_ref().map_or(Ok(Size::DEFAULT), Terminal::size)?;
             let env = state.sandbox.environment.on_terminal(checked_program_envs(request.env)?);
             let launch = build_launch(state, command(), env, cwd).await?;
-            run_program(state, spec, launch, Stdio::Terminal(size))
+            run_program(state, spec, launch, Stdio::Terminal(size)).await
         }
         Kind::Code => {
             let language =
                 spec.language.as_deref().unwrap_or_default().parse().map_err(ApiError::from_context_error)?;
             let code = request.code.unwrap_or_default();
             let cwd = request.cwd.is_some().then_some(cwd);
-            sources::run_code(state, spec, language, code, checked_envs(request.env)?, cwd)
+            sources::run_code(state, spec, language, code, checked_envs(request.env)?, cwd).await
         }
         Kind::Session => {
             let env = state.sandbox.environment.with(checked_envs(request.env)?);
@@ -204,7 +204,7 @@ async fn start(state: &Arc<JobState>, request: CreateRequest) -> Result<Arc<Job>
                 None => state.sandbox.shells.command().to_owned(),
                 Some(shell) => resolve_program(state, shell, &env).await?,
             };
-            sources::open_shell(state, spec, shell, request.login.unwrap_or_default(), env, cwd)
+            sources::open_shell(state, spec, shell, request.login.unwrap_or_default(), env, cwd).await
         }
     }
 }

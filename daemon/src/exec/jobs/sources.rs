@@ -19,7 +19,7 @@ use crate::sys::clock::now_ms;
 /// How long to wait for a timed-out command to exit after SIGKILL.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub fn run_code(
+pub async fn run_code(
     state: &Arc<JobState>,
     spec: JobSpec,
     language: Language,
@@ -27,7 +27,7 @@ pub fn run_code(
     envs: Variables,
     cwd: Option<PathBuf>,
 ) -> Result<Arc<Job>, ApiError> {
-    state.jobs.admit(spec.name.as_deref())?;
+    let _reservation = state.jobs.admit(spec.name.as_deref()).await?;
     let params = interpreter::RunRequest { code, envs, cwd, timeout: spec.timeout, report_results: true };
     let events = state.interpreters.submit(&state.sandbox, language, spec.session_id.as_deref(), params);
     let events = events.map_err(ApiError::from_context_error)?;
@@ -90,7 +90,7 @@ async fn read_code(
 }
 
 /// Opens a shell session. Its commands run sequentially and share its working directory and variables.
-pub fn open_shell(
+pub async fn open_shell(
     state: &Arc<JobState>,
     spec: JobSpec,
     shell: PathBuf,
@@ -98,11 +98,11 @@ pub fn open_shell(
     env: ProgramEnv,
     cwd: PathBuf,
 ) -> Result<Arc<Job>, ApiError> {
-    state.jobs.admit(spec.name.as_deref())?;
+    let _reservation = state.jobs.admit(spec.name.as_deref()).await?;
     let id = new_id();
     let args = if is_login { vec!["-l".to_owned()] } else { Vec::new() };
     let launch = crate::child::launch::Launch { program: shell.clone(), arg0: None, args, env, cwd };
-    state.sessions.create(&id, &state.sandbox.launcher, &shell, launch)?;
+    state.sessions.create(&id, &state.sandbox.launcher, &shell, launch).await?;
     let job = state.jobs.add(id, spec, JobHandle::Shell);
     let (shell, state) = (job.clone(), state.clone());
     // The task exits with the session.
@@ -116,8 +116,8 @@ pub fn open_shell(
     Ok(job)
 }
 
-pub fn run_in_shell(state: &Arc<JobState>, spec: JobSpec, line: String) -> Result<Arc<Job>, ApiError> {
-    state.jobs.admit(spec.name.as_deref())?;
+pub async fn run_in_shell(state: &Arc<JobState>, spec: JobSpec, line: String) -> Result<Arc<Job>, ApiError> {
+    let _reservation = state.jobs.admit(spec.name.as_deref()).await?;
     let session_id = spec.session_id.clone().unwrap_or_default();
     let session =
         state.sessions.find(&session_id).map_err(|error| ApiError::session_not_found(error.to_string()))?;

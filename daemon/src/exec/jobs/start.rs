@@ -73,15 +73,15 @@ pub async fn resolve_program(
     found.ok_or_else(|| ApiError::process_start_failed(format!("{name} is not in the sandbox's PATH")))
 }
 
-pub fn run_program(
+pub async fn run_program(
     state: &JobState,
     spec: JobSpec,
     launch: Launch,
     stdio: Stdio,
 ) -> Result<Arc<Job>, ApiError> {
-    state.jobs.admit(spec.name.as_deref())?;
+    let _reservation = state.jobs.admit(spec.name.as_deref()).await?;
     let description = describe(&launch);
-    let started = Process::start(&state.sandbox.launcher, launch, stdio);
+    let started = Process::start(&state.sandbox.launcher, launch, stdio).await;
     let (process, output) = started.map_err(|error| start_error(&description, &error))?;
     let job = state.jobs.add(new_id(), spec, JobHandle::Process(process.clone()));
     // The task exits with the program.

@@ -87,18 +87,18 @@ pub async fn create(
     State(state): State<Arc<PtyState>>,
     JsonBody(request): JsonBody<CreateRequest>,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
-    let terminal = create_terminal(&state, request)?;
+    let terminal = create_terminal(&state, request).await?;
     Ok((StatusCode::CREATED, Json(json!({ "sessionId": terminal.id }))))
 }
 
 /// Creates a terminal with default settings.
-pub fn create_default(state: &PtyState, id: String) -> Result<Arc<Terminal>, ApiError> {
+pub async fn create_default(state: &PtyState, id: String) -> Result<Arc<Terminal>, ApiError> {
     let request =
         CreateRequest { id: Some(id), cwd: None, envs: None, cols: None, rows: None, lazy_start: None };
-    create_terminal(state, request)
+    create_terminal(state, request).await
 }
 
-fn create_terminal(state: &PtyState, request: CreateRequest) -> Result<Arc<Terminal>, ApiError> {
+async fn create_terminal(state: &PtyState, request: CreateRequest) -> Result<Arc<Terminal>, ApiError> {
     let default = Size::DEFAULT;
     let (cols, rows) =
         (request.cols.unwrap_or(default.cols.into()), request.rows.unwrap_or(default.rows.into()));
@@ -110,11 +110,10 @@ fn create_terminal(state: &PtyState, request: CreateRequest) -> Result<Arc<Termi
     let env = state.sandbox.environment.on_terminal(envs.clone());
     let launch =
         state.login_shells.launch(state.sandbox.shells.login(), ShellInput::Terminal, env, cwd.clone());
-    Ok(state.terminals.create(
-        TerminalSpec { id, cwd, envs, size, start },
-        launch,
-        &state.sandbox.launcher,
-    )?)
+    Ok(state
+        .terminals
+        .create(TerminalSpec { id, cwd, envs, size, start }, launch, &state.sandbox.launcher)
+        .await?)
 }
 
 pub async fn list(State(state): State<Arc<PtyState>>) -> Json<Value> {
@@ -188,6 +187,7 @@ pub async fn create_connect(
         (Some(id), Ok(envs)) => {
             let CreateConnectQuery { cwd, cols, rows, .. } = query;
             create_terminal(&state, CreateRequest { id: Some(id), cwd, envs, cols, rows, lazy_start: None })
+                .await
         }
     };
     Ok(serve(upgrade, permit, offered.exit_control, state, created))
@@ -203,9 +203,9 @@ fn serve(
     terminal: Result<Arc<Terminal>, ApiError>,
 ) -> Response {
     accept(upgrade, permit, INPUT_BYTES_MAX, async move |socket| {
-        let attached =
-            terminal.and_then(|terminal| Ok(state.terminals.attach(&terminal, &state.sandbox.launcher)?));
-        match attached {
+        let attach =
+            async { Ok::<_, ApiError>(state.terminals.attach(&terminal?, &state.sandbox.launcher).await?) };
+        match attach.await {
             Ok(attached) => socket::serve(socket, attached, exit_control).await,
             Err(error) => socket::reject(socket, error.to_string()).await,
         }

@@ -106,7 +106,7 @@ pub async fn create(
         env: state.sandbox.environment.current(),
         cwd: state.sandbox.resolve(""),
     };
-    state.sessions.create(&request.session_id, &state.sandbox.launcher, shell, launch)?;
+    state.sessions.create(&request.session_id, &state.sandbox.launcher, shell, launch).await?;
     Ok(StatusCode::CREATED)
 }
 
