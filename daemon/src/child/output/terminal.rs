@@ -5,6 +5,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
+
 use crate::child::output::CHUNK_BYTES;
 use crate::child::reaper::ExitWatch;
 use crate::child::tty::Master;
@@ -14,6 +16,9 @@ use crate::limits::{LimitWatch, Notice};
 const AFTER_EXIT_IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Time limit after the shell exits, even if a child keeps printing.
 const AFTER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// More than a terminal buffers. Up to this much waiting output is read after the time limit, so that a slow
+/// client still gets everything that the shell wrote.
+const LATE_BYTES_MAX: usize = 128 * 1024;
 /// How long to wait for the exit code after the terminal has closed, if a notice depends on it.
 const EXIT_CODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Parts of the messages with which shells report a killed job or a failed fork. An interactive shell outlives
@@ -28,6 +33,7 @@ pub struct PtyReader {
     buffer: Vec<u8>,
     limits: LimitWatch,
     last_byte: Option<u8>,
+    bytes_after_exit: usize,
     is_finished: bool,
 }
 
@@ -42,6 +48,7 @@ impl PtyReader {
             buffer: vec![0; CHUNK_BYTES],
             limits,
             last_byte: None,
+            bytes_after_exit: 0,
             is_finished: false,
         }
     }
@@ -51,11 +58,11 @@ impl PtyReader {
         if self.is_finished {
             return None;
         }
-        let mut length = tokio::select! {
-            biased;
-            () = &mut self.deadline => 0,
-            read = self.master.read(&mut self.buffer[..CHUNK_BYTES]) => read.unwrap_or(0),
-            () = sleep_after_exit(self.exit.clone(), AFTER_EXIT_IDLE_TIMEOUT) => 0,
+        let is_overdue =
+            self.bytes_after_exit > LATE_BYTES_MAX && self.deadline.as_mut().now_or_never().is_some();
+        let mut length = match is_overdue {
+            true => 0,
+            false => self.read().await,
         };
         if length == 0 {
             self.is_finished = true;
@@ -68,6 +75,19 @@ impl PtyReader {
         }
         self.last_byte = Some(self.buffer[length - 1]);
         Some(&self.buffer[..length])
+    }
+
+    async fn read(&mut self) -> usize {
+        let length = tokio::select! {
+            biased;
+            read = self.master.read(&mut self.buffer[..CHUNK_BYTES]) => read.unwrap_or(0),
+            () = &mut self.deadline => 0,
+            () = sleep_after_exit(self.exit.clone(), AFTER_EXIT_IDLE_TIMEOUT) => 0,
+        };
+        if self.exit.status().is_some() {
+            self.bytes_after_exit += length;
+        }
+        length
     }
 
     async fn exit_notice(&mut self) -> Option<Notice> {
@@ -95,4 +115,29 @@ fn shell_message_end(chunk: &[u8]) -> Option<usize> {
 async fn sleep_after_exit(mut exit: ExitWatch, delay: Duration) {
     exit.exited().await;
     tokio::time::sleep(delay).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::child::reaper::Reaper;
+    use crate::child::tty::{self, Size};
+
+    #[tokio::test]
+    async fn buffered_output_is_read_after_the_time_limit() {
+        let (master, slave) = tty::open(rustix::process::getuid().as_raw(), Size::DEFAULT).unwrap();
+        let written = rustix::io::write(&slave, &[b'x'; 6000]).unwrap();
+        drop(slave);
+        let reaper = Reaper::default();
+        let mut reader =
+            PtyReader::new(Arc::new(master), reaper.adopt(rustix::process::getpid()), LimitWatch::start());
+        let mut length = reader.next().await.unwrap().len();
+
+        reader.deadline = Box::pin(std::future::ready(()));
+        while let Some(chunk) = reader.next().await {
+            length += chunk.len();
+        }
+
+        assert_eq!(length, written);
+    }
 }
