@@ -11,9 +11,13 @@ use uuid::Uuid;
 
 use crate::buckets::BucketMount;
 use crate::egress::EgressPolicy;
+use crate::ids::OrganizationId;
 use crate::isolation::Isolation;
 use crate::sandbox::{Egress, Link, Resources, SandboxSpec, Volumes, yes};
 use crate::services::DeclaredServices;
+
+/// The environment variable that tells a sandbox its organization.
+pub const ORGANIZATION_VARIABLE: &str = "DAYTONA_ORGANIZATION_ID";
 
 /// Everything that a runner needs to create a sandbox. [`SandboxSpec`] describes the fields that both types have.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,6 +53,17 @@ pub struct RunnerSpec {
     /// them, so the owner sets this only once a rollback is impossible.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dir_redirects: bool,
+    /// Read it with [`RunnerSpec::organization`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub organization_id: Option<OrganizationId>,
+}
+
+impl RunnerSpec {
+    /// Returns the organization whose share of the node the sandbox uses. A spec from before 0.4.0 has it only in a
+    /// variable, which the sandbox's creator could override.
+    pub fn organization(&self) -> Option<OrganizationId> {
+        self.organization_id.or_else(|| self.env.get(ORGANIZATION_VARIABLE)?.parse().ok().map(OrganizationId))
+    }
 }
 
 /// All outbound network rules of a sandbox. [`Egress`] describes the fields that both types have.
@@ -139,6 +154,7 @@ impl From<SandboxSpec> for RunnerSpec {
             isolation,
             docker,
             dir_redirects: false,
+            organization_id: None,
         }
     }
 }
@@ -198,6 +214,17 @@ mod tests {
             assert_eq!(wire::encode(&converted).unwrap(), wire::encode(&stored).unwrap());
             assert_eq!(from_value::<RunnerSpec>(json).unwrap(), converted);
         }
+    }
+
+    #[test]
+    fn the_organization_variable_counts_only_in_specs_of_earlier_releases() {
+        let [claimed, actual] = [1, 2].map(|number| OrganizationId(Uuid::from_u128(number)));
+        let mut spec: RunnerSpec = from_value(minimal()).unwrap();
+        spec.env.insert(ORGANIZATION_VARIABLE.into(), claimed.to_string());
+        assert_eq!(spec.organization(), Some(claimed));
+
+        spec.organization_id = Some(actual);
+        assert_eq!(spec.organization(), Some(actual));
     }
 
     #[test]

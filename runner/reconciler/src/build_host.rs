@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use atoll_api::egress::EgressPolicy;
+use atoll_api::ids::OrganizationId;
 use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::Resources;
 use atoll_images::ImageSource;
@@ -188,6 +189,7 @@ impl BuildHost for SandboxBuildHost {
         image: &Image,
         run: &RunStep,
         isolation: Isolation,
+        organization_id: Option<OrganizationId>,
         egress: &EgressPolicy,
         log: &BuildLog,
     ) -> Result<RunOutput, BuildError> {
@@ -201,6 +203,7 @@ impl BuildHost for SandboxBuildHost {
             image: image.clone(),
             run: run.clone(),
             isolation,
+            organization_id,
             policy: egress.without_proxy(),
             output,
             cancel: cancel.clone(),

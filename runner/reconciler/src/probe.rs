@@ -87,5 +87,6 @@ fn spec(image: &str) -> RunnerSpec {
         docker: false,
         services: Default::default(),
         dir_redirects: false,
+        organization_id: None,
     }
 }

@@ -27,6 +27,8 @@ pub const TESTS: &[TestCase] = &[
 
 /// Tests that depend on the host kernel's behavior, or on limits that apply to a gVisor sandbox as a whole.
 pub const SHARED_KERNEL_ONLY: &[&str] = &[
+    // This makes processes compete for one CPU, but gVisor only emulates their affinity.
+    "organizations_get_equal_cpu_shares",
     // These expect Linux error codes. The tests above cover what gVisor allows instead.
     "mounting_is_denied",
     "device_node_access_is_denied",

@@ -14,6 +14,7 @@ mod seam;
 mod buckets;
 mod builds;
 mod checkpoints;
+mod cpu_shares;
 mod exhaustion;
 mod gvisor;
 mod host;
@@ -81,6 +82,7 @@ fn main() -> ExitCode {
     let shared = [
         lifecycle::TESTS,
         checkpoints::TESTS,
+        cpu_shares::TESTS,
         slow_writes::TESTS,
         linux::TESTS,
         builds::TESTS,

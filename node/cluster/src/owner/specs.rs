@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use atoll_api::egress;
 use atoll_api::ids::{RegionName, SandboxId};
-use atoll_api::runner::RunnerSpec;
+use atoll_api::runner::{ORGANIZATION_VARIABLE, RunnerSpec};
 use atoll_api::sandbox::SandboxSpec;
 use atoll_consensus::state::region::SandboxRecord;
 
@@ -66,6 +66,7 @@ impl SpecCache {
 /// User-set variables take precedence.
 fn effective_spec(home: &RegionName, sandbox_id: SandboxId, record: &SandboxRecord) -> RunnerSpec {
     let mut spec = RunnerSpec::from(record.spec.clone());
+    spec.organization_id = Some(record.organization_id);
     if let Some(image) = record.image() {
         spec.image = image.to_owned();
     }
@@ -73,7 +74,7 @@ fn effective_spec(home: &RegionName, sandbox_id: SandboxId, record: &SandboxReco
         ("DAYTONA_SANDBOX_ID", sandbox_id.to_string()),
         ("DAYTONA_SANDBOX_SNAPSHOT", spec.snapshot.clone()),
         ("DAYTONA_SANDBOX_USER", spec.user.clone()),
-        ("DAYTONA_ORGANIZATION_ID", record.organization_id.to_string()),
+        (ORGANIZATION_VARIABLE, record.organization_id.to_string()),
         ("DAYTONA_REGION_ID", home.to_string()),
     ] {
         spec.env.entry(name.to_owned()).or_insert(value);

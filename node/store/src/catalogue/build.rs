@@ -191,4 +191,8 @@ impl BaseAccess for OrganizationImages {
             .read(|state| state.egress_policy(self.organization_id))
             .map_err(|error| error.to_string())
     }
+
+    fn organization_id(&self) -> Option<OrganizationId> {
+        Some(self.organization_id)
+    }
 }

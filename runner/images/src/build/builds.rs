@@ -303,6 +303,7 @@ mod tests {
             _: &Image,
             run: &RunStep,
             _: atoll_api::isolation::Isolation,
+            _: Option<atoll_api::ids::OrganizationId>,
             _: &atoll_api::egress::EgressPolicy,
             log: &BuildLog,
         ) -> Result<RunOutput, BuildError> {

@@ -263,7 +263,8 @@ impl Executor<'_> {
             config: ImageConfig::default(),
         };
         let egress = self.access.egress_policy().map_err(BuildError::Host)?;
-        let result = self.host.run(&image, run, self.isolation, &egress, self.log).await?;
+        let organization_id = self.access.organization_id();
+        let result = self.host.run(&image, run, self.isolation, organization_id, &egress, self.log).await?;
         match result.exit_code {
             0 => Ok(result.layer),
             exit_code => Err(BuildError::Command { line: step.line, step: step.text.clone(), exit_code }),

@@ -5,6 +5,7 @@ use std::fs::File;
 
 use async_trait::async_trait;
 use atoll_api::egress::EgressPolicy;
+use atoll_api::ids::OrganizationId;
 use atoll_api::isolation::Isolation;
 use atoll_runtime::{Digest, Image, Layer};
 
@@ -22,6 +23,8 @@ pub trait BaseAccess: fmt::Debug + Send + Sync + 'static {
     async fn authorize(&self, reference: &str) -> Result<AuthorizedBase, String>;
     /// Returns the organization's current egress policy. It is read again for each RUN and each download.
     fn egress_policy(&self) -> Result<EgressPolicy, String>;
+    /// Returns the organization whose share of the CPU the build's commands use.
+    fn organization_id(&self) -> Option<OrganizationId>;
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,6 +47,10 @@ impl BaseAccess for AnonymousAccess {
 
     fn egress_policy(&self) -> Result<EgressPolicy, String> {
         Ok(EgressPolicy::default())
+    }
+
+    fn organization_id(&self) -> Option<OrganizationId> {
+        None
     }
 }
 
@@ -90,6 +97,7 @@ pub trait BuildHost: Send + Sync + 'static {
         image: &Image,
         run: &RunStep,
         isolation: Isolation,
+        organization_id: Option<OrganizationId>,
         egress: &EgressPolicy,
         log: &BuildLog,
     ) -> Result<RunOutput, BuildError>;

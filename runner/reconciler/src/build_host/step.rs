@@ -15,6 +15,7 @@ use std::time::Duration;
 use atoll_api::access::Target;
 use atoll_api::channel::RunProgram;
 use atoll_api::egress::EgressPolicy;
+use atoll_api::ids::OrganizationId;
 use atoll_api::isolation::Isolation;
 use atoll_api::runner::{RunnerEgress, RunnerSpec};
 use atoll_api::sandbox::Resources;
@@ -64,6 +65,7 @@ pub(super) struct Step {
     pub(super) image: Image,
     pub(super) run: RunStep,
     pub(super) isolation: Isolation,
+    pub(super) organization_id: Option<OrganizationId>,
     pub(super) policy: EgressPolicy,
     /// Closed when the program exits.
     pub(super) output: mpsc::Sender<Bytes>,
@@ -177,7 +179,7 @@ impl Step {
     }
 
     async fn run_in(self, incarnation: Incarnation) -> Result<RunOutput, BuildError> {
-        let Step { context, image, run, isolation, policy, output, cancel } = self;
+        let Step { context, image, run, isolation, organization_id, policy, output, cancel } = self;
         let runtime = &*context.runtime;
         cancellable(&cancel, async {
             if !context.supports_layers().await? {
@@ -190,7 +192,7 @@ impl Step {
         })
         .await?;
 
-        let spec = Arc::new(spec(&image, &run, isolation, policy, context.resources));
+        let spec = Arc::new(spec(&image, &run, isolation, organization_id, policy, context.resources));
         let mounts = context.mounts.clone();
         let mount_dir = blocking(move || MountDir::open(&mounts.prepare(incarnation)?)).await?;
         runtime.create(incarnation, &spec, &image, &mount_dir).await?;
@@ -302,6 +304,7 @@ fn spec(
     image: &Image,
     run: &RunStep,
     isolation: Isolation,
+    organization_id: Option<OrganizationId>,
     policy: EgressPolicy,
     resources: Resources,
 ) -> RunnerSpec {
@@ -327,5 +330,6 @@ fn spec(
         docker: false,
         services: Default::default(),
         dir_redirects: true,
+        organization_id,
     }
 }

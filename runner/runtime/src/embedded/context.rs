@@ -28,6 +28,7 @@ use super::buckets::Buckets;
 use super::daemon_binary;
 use super::isolation::affinity::CpuAllocator;
 use super::isolation::cgroup::{Cgroup, Cgroups};
+use super::isolation::cpu_shares::CpuShares;
 use super::kernel::{Kernel, Kernels, memory};
 use super::network::Network;
 use super::runtime::{EmbeddedConfig, ensure_private_dir, host};
@@ -60,6 +61,7 @@ pub(crate) struct HostContext {
     pub(crate) processors: Processors,
     /// `None` if sandboxes are not pinned.
     pub(crate) cpu_allocator: Option<Arc<CpuAllocator>>,
+    pub(crate) cpu_shares: Arc<CpuShares>,
     pub(crate) pool: Arc<Pool>,
     pub(crate) disk_pool: Arc<DiskPool>,
     pub(crate) network: Arc<Network>,
@@ -109,6 +111,7 @@ impl HostContext {
             cpus: std::thread::available_parallelism().map_or(1, |cpus| cpus.get() as u32),
             processors: Processors::from_host(),
             cpu_allocator: config.pin_cpus.then(CpuAllocator::new).transpose()?.map(Arc::new),
+            cpu_shares: Arc::default(),
             pool: Arc::new(Pool::new(
                 zygote_client,
                 cgroups.clone(),

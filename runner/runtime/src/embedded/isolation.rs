@@ -3,4 +3,6 @@
 pub(crate) mod affinity;
 pub(crate) mod capabilities;
 pub(crate) mod cgroup;
+pub(crate) mod cpu_load;
+pub(crate) mod cpu_shares;
 pub(crate) mod seccomp;

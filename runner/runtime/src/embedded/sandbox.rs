@@ -13,6 +13,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use atoll_api::ids::OrganizationId;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
@@ -80,6 +81,10 @@ impl Sandbox {
 
     pub(crate) fn record(&self) -> Record {
         self.state.lock().record.clone()
+    }
+
+    pub(crate) fn organization(&self) -> Option<OrganizationId> {
+        self.state.lock().record.spec.organization()
     }
 
     pub(crate) fn live(&self) -> Option<Arc<Live>> {

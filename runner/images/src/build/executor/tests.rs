@@ -68,6 +68,7 @@ impl BuildHost for FakeHost {
         image: &Image,
         run: &RunStep,
         _: atoll_api::isolation::Isolation,
+        _: Option<atoll_api::ids::OrganizationId>,
         _: &atoll_api::egress::EgressPolicy,
         log: &BuildLog,
     ) -> Result<RunOutput, BuildError> {

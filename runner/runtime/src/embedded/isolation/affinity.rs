@@ -6,10 +6,10 @@
 
 mod plan;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use std::{fs, io};
 
 use parking_lot::Mutex;
 use rand::seq::SliceRandom;
@@ -17,9 +17,10 @@ use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use super::cgroup::Cgroup;
+use super::cpu_load::{Loads, SATURATED};
 use crate::embedded::sandbox::Sandbox;
 use crate::runtime::Incarnation;
-use plan::{ACTIVE_USAGE_MIN, Cpus, Loads, SATURATED, Workload};
+use plan::{ACTIVE_USAGE_MIN, Cpus, Workload};
 
 pub(crate) const BALANCE_INTERVAL: Duration = Duration::from_millis(250);
 /// The load assumed for a new sandbox until the next sample, which spreads a burst of them.
@@ -34,7 +35,6 @@ pub(crate) struct CpuAllocator {
 /// The counters of the previous balancing round.
 #[derive(Default)]
 pub(crate) struct Samples {
-    cpus: BTreeMap<usize, Ticks>,
     /// The sandboxes that have been on saturated CPUs, by the PID of their first process.
     sandboxes: HashMap<i32, Sample>,
 }
@@ -61,12 +61,6 @@ impl Sample {
         let next = Sample { at, cpu_time, active_at, count: self.count.saturating_add(1) };
         (next, if self.count == 0 { 0.0 } else { usage })
     }
-}
-
-#[derive(Clone, Copy)]
-struct Ticks {
-    idle: u64,
-    total: u64,
 }
 
 impl CpuAllocator {
@@ -97,8 +91,13 @@ impl CpuAllocator {
     }
 
     /// Runs one balancing round. Sandboxes are inspected only while a CPU is saturated. Blocking.
-    pub(crate) fn balance(&self, samples: &mut Samples, sandboxes: &[(Incarnation, Arc<Sandbox>)]) {
-        let loads = self.sample_loads(samples);
+    pub(crate) fn balance(
+        &self,
+        measured: &Loads,
+        samples: &mut Samples,
+        sandboxes: &[(Incarnation, Arc<Sandbox>)],
+    ) {
+        let loads = self.update_loads(measured);
         let saturated: Cpus =
             loads.iter().filter(|(_, load)| **load >= SATURATED).map(|(cpu, _)| *cpu).collect();
         if saturated.is_empty() {
@@ -106,7 +105,7 @@ impl CpuAllocator {
             return;
         }
         let previous = std::mem::replace(&mut samples.sandboxes, HashMap::with_capacity(sandboxes.len()));
-        let measured = sandboxes.iter().filter_map(|(_, sandbox)| {
+        let sampled = sandboxes.iter().filter_map(|(_, sandbox)| {
             let live = sandbox.live().filter(|live| live.run.kernel.exposes_host_affinity())?;
             let (now, previous) = (Instant::now(), previous.get(&live.run.pid));
             if let Some(sample) = previous.filter(|sample| !sample.is_due(now)) {
@@ -124,36 +123,20 @@ impl CpuAllocator {
             samples.sandboxes.insert(live.run.pid, sample);
             Some((live, Workload { cpus, usage }))
         });
-        let (running, workloads): (Vec<_>, Vec<_>) = measured.unzip();
+        let (running, workloads): (Vec<_>, Vec<_>) = sampled.unzip();
         for (index, cpus) in plan::moves(&loads, &workloads) {
             // The sandbox may have exited.
             let _ = move_sandbox(running[index].run.pid, &running[index].cgroup, &cpus);
         }
     }
 
-    fn sample_loads(&self, samples: &mut Samples) -> Loads {
-        let current =
-            fs::read_to_string("/proc/stat").unwrap_or_default().lines().filter_map(parse_ticks).collect();
-        let previous = std::mem::replace(&mut samples.cpus, current);
+    fn update_loads(&self, measured: &Loads) -> Loads {
         let mut loads = self.loads.lock();
         for (cpu, load) in loads.iter_mut() {
-            if let (Some(before), Some(now)) = (previous.get(cpu), samples.cpus.get(cpu))
-                && now.total > before.total
-            {
-                *load = 1.0 - now.idle.saturating_sub(before.idle) as f64 / (now.total - before.total) as f64;
-            }
+            *load = measured.get(cpu).copied().unwrap_or(*load);
         }
         loads.clone()
     }
-}
-
-/// Parses a `cpuN` line of proc_stat(5).
-fn parse_ticks(line: &str) -> Option<(usize, Ticks)> {
-    let (cpu, fields) = line.strip_prefix("cpu")?.split_once(' ')?;
-    // The remaining fields count guest time, which user time already includes.
-    let ticks: Vec<u64> = fields.split_whitespace().take(8).map_while(|field| field.parse().ok()).collect();
-    let [_user, _nice, _system, idle, iowait, ..] = ticks[..] else { return None };
-    Some((cpu.parse().ok()?, Ticks { idle: idle + iowait, total: ticks.iter().sum() }))
 }
 
 fn affinity(pid: i32) -> io::Result<Cpus> {

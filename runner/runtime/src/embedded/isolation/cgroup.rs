@@ -11,6 +11,7 @@
 mod hierarchy;
 pub(crate) mod migration;
 mod swap;
+mod weight;
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -22,9 +23,14 @@ use std::time::{Duration, Instant};
 use atoll_api::ids::NodeId;
 
 use hierarchy::{Hierarchies, Version};
+pub use weight::CpuWeight;
 
-/// Timeout for a cgroup to become empty or frozen. It stays busy briefly after its last process exits.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for a cgroup to become empty. It stays busy briefly after its last process exits.
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for a cgroup to freeze. It waits for disk I/O, such as an fsync on a saturated disk.
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(10);
+/// If a freeze takes longer than this, the disk limits are lifted until it completes.
+const THROTTLED_FREEZE_TIMEOUT: Duration = Duration::from_millis(200);
 const SETTLE_POLL: Duration = Duration::from_millis(1);
 const CPU_PERIOD_US: u64 = 100_000;
 
@@ -69,7 +75,9 @@ impl Cgroups {
     ///
     /// Errors name the missing controller.
     pub fn open(node_id: NodeId, parent: Option<&Path>) -> io::Result<Cgroups> {
-        Ok(Cgroups { hierarchies: Hierarchies::open(&format!("atoll-{node_id}"), parent)? })
+        let hierarchies = Hierarchies::open(&format!("atoll-{node_id}"), parent)?;
+        CpuWeight::ALL_SANDBOXES.write_to(&hierarchies.cpu, hierarchies.version)?;
+        Ok(Cgroups { hierarchies })
     }
 
     /// Creates empty cgroups for the slot, first killing any processes left by a crash.
@@ -84,6 +92,8 @@ impl Cgroups {
                 _ => {}
             }
         }
+        // With the default weight, busy sandboxes would starve the init that prepares the next one.
+        cgroup.set_cpu_weight(CpuWeight::FULL)?;
         Ok(cgroup)
     }
 
@@ -184,8 +194,8 @@ impl Cgroup {
         MemoryGauge::open(&self.memory, self.version)
     }
 
-    /// Returns the cumulative CPU time. With cgroup v1, this covers only live processes and their reaped
-    /// children.
+    /// Returns the cumulative CPU time. With cgroup v1, unless `cpuacct` is mounted together with `cpu`, this covers
+    /// only live processes and their reaped children.
     pub fn cpu_time(&self) -> io::Result<Duration> {
         if self.version == Version::V2 {
             let stat = fs::read_to_string(self.cpu.join("cpu.stat"))?;
@@ -193,6 +203,9 @@ impl Cgroup {
             return micros
                 .map(Duration::from_micros)
                 .ok_or_else(|| io::Error::other("cpu.stat has no usage"));
+        }
+        if let Ok(nanos) = fs::read_to_string(self.cpu.join("cpuacct.usage")) {
+            return nanos.trim().parse().map(Duration::from_nanos).map_err(io::Error::other);
         }
         // Fields 14 to 17 in proc_pid_stat(5). Field 2 is a parenthesized name that may contain any
         // character.
@@ -444,6 +457,19 @@ mod tests {
         assert_eq!(read("memory/memory.memsw.limit_in_bytes"), "1073741824");
         assert_eq!(read("cpu/cpu.cfs_quota_us"), "200000");
         assert_eq!(read("pids/pids.max"), "256");
+    }
+
+    #[test]
+    fn weights_are_scaled_for_v1_and_stay_in_range() {
+        let root = tempfile::tempdir().unwrap();
+        let read = |file: &str| fs::read_to_string(root.path().join(file)).unwrap();
+
+        for (count, v2, v1) in [(1.0, "10000", "102400"), (100.0, "100", "1024"), (1e6, "1", "10")] {
+            for version in [Version::V2, Version::V1] {
+                fake(root.path(), version).set_cpu_weight(CpuWeight::FULL.divided_by(count)).unwrap();
+            }
+            assert_eq!([read("cpu.weight"), read("cpu/cpu.shares")], [v2, v1]);
+        }
     }
 
     #[test]

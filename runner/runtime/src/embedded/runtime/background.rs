@@ -10,7 +10,9 @@ use tokio::runtime::Handle;
 
 use super::{Shared, host};
 use crate::blocking::blocking;
-use crate::embedded::isolation::affinity::BALANCE_INTERVAL;
+use crate::embedded::isolation::affinity::{BALANCE_INTERVAL, Samples};
+use crate::embedded::isolation::cpu_load::{LoadMeter, SATURATED};
+use crate::embedded::isolation::cpu_shares::Rounds;
 use crate::embedded::reclaim::{RECLAIM_INTERVAL, SwapReclaimer};
 use crate::embedded::sandbox::Sandbox;
 use crate::embedded::sandbox::meminfo::{self, MemInfoUpdater};
@@ -96,9 +98,19 @@ pub(super) fn spawn_periodic_tasks(shared: &Arc<Shared>) {
         let caches = context.buckets.cache_dirs().unwrap_or_default();
         trimmer.run(&context.disks, all.iter().map(|(_, sandbox)| sandbox.dir.clone()).chain(caches));
     });
-    if let Some(allocator) = shared.context.cpu_allocator.clone() {
-        spawn_periodic(shared, "cpu-balance", BALANCE_INTERVAL, move |samples, all| {
-            allocator.balance(samples, all)
-        });
-    }
+    let (allocator, shares) = (shared.context.cpu_allocator.clone(), shared.context.cpu_shares.clone());
+    spawn_periodic(shared, "cpu-balance", BALANCE_INTERVAL, move |state: &mut CpuBalance, all| {
+        let loads = state.meter.sample();
+        if let Some(allocator) = &allocator {
+            allocator.balance(&loads, &mut state.affinity, all);
+        }
+        shares.update(loads.values().any(|load| *load >= SATURATED), &mut state.shares, all);
+    });
+}
+
+#[derive(Default)]
+struct CpuBalance {
+    meter: LoadMeter,
+    affinity: Samples,
+    shares: Rounds,
 }

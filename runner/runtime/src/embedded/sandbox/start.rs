@@ -120,6 +120,8 @@ fn launch(
     let step = Instant::now();
     let limits = limits(context, &record.spec);
     init.cgroup.limit(&limits).map_err(host("limit a sandbox"))?;
+    let weight = context.cpu_shares.weight(record.spec.organization());
+    init.cgroup.set_cpu_weight(weight).map_err(host("set a sandbox's CPU weight"))?;
     timings.limit_us = micros(step);
 
     let step = Instant::now();

@@ -1,12 +1,11 @@
 //! Decides which sandboxes move to which CPUs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+
+use crate::embedded::isolation::cpu_load::{Loads, SATURATED};
 
 pub(super) type Cpus = BTreeSet<usize>;
-/// The utilization of each CPU, from 0 to 1.
-pub(super) type Loads = BTreeMap<usize, f64>;
 
-pub(super) const SATURATED: f64 = 0.9;
 /// A sandbox that uses less of a CPU than this is idle.
 pub(super) const ACTIVE_USAGE_MIN: f64 = 0.02;
 /// If sandboxes use less of a saturated CPU than this, they compete with another process of the host.
