@@ -16,6 +16,7 @@ use atoll_runtime::{Exit, Found, FoundState, Incarnation};
 
 use crate::assignment::Assignment;
 
+mod capture_turns;
 mod capturing;
 mod check_batches;
 mod checkpointing;
@@ -26,6 +27,7 @@ mod reports;
 mod resizing;
 mod slot;
 
+use capture_turns::CaptureTurns;
 use check_batches::CheckBatches;
 pub use contract::*;
 use dirty_set::DirtySet;
@@ -45,6 +47,7 @@ pub struct Reconciler {
     slots: BTreeMap<Incarnation, Slot>,
     dirty_set: DirtySet,
     check_batches: CheckBatches,
+    capture_turns: CaptureTurns,
     last_reports: BTreeMap<SandboxId, LastReport>,
     capture_reports: BTreeMap<SandboxId, (u64, Instant)>,
     operations: BTreeMap<OperationId, Incarnation>,
@@ -77,6 +80,7 @@ impl Reconciler {
             slots: BTreeMap::new(),
             dirty_set: DirtySet::default(),
             check_batches: CheckBatches::default(),
+            capture_turns: CaptureTurns::default(),
             last_reports: BTreeMap::new(),
             capture_reports: BTreeMap::new(),
             operations: BTreeMap::new(),

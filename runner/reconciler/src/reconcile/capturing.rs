@@ -8,9 +8,8 @@
 use std::time::Instant;
 
 use super::{
-    ATTEMPTS_MAX, Action, BACKOFF_MIN, CAPTURE_REQUEST_TIMEOUT, Container, DISK_GONE, Goal, Kind,
-    MAX_CONCURRENT_CAPTURES, Operation, OperationError, OperationId, Quiesce, REPORT_RETRY_INTERVAL,
-    Reconciler, backoff,
+    ATTEMPTS_MAX, Action, BACKOFF_MIN, CAPTURE_REQUEST_TIMEOUT, Container, DISK_GONE, Goal, Kind, Operation,
+    OperationError, OperationId, Quiesce, REPORT_RETRY_INTERVAL, Reconciler, backoff,
 };
 use crate::assignment::{CaptureRequest, Captured, Report, ReportKind};
 
@@ -92,15 +91,6 @@ impl CaptureState {
 }
 
 impl Reconciler {
-    pub(super) fn may_capture(&self, kind: Kind) -> bool {
-        let running = self
-            .operations
-            .values()
-            .filter_map(|incarnation| self.slots.get(incarnation)?.operation.as_ref())
-            .filter(|running| running.kind == kind);
-        running.count() < MAX_CONCURRENT_CAPTURES
-    }
-
     pub(super) fn on_captured(
         &mut self,
         operation_id: OperationId,
@@ -132,6 +122,7 @@ impl Reconciler {
             // `ImageMissing` only comes from a create. A sandbox that lost its memory is restarted first.
             OperationError::Cancelled
             | OperationError::LeaseExpired
+            | OperationError::DaemonStarved
             | OperationError::ImageMissing
             | OperationError::MemoryLost(_)
             | OperationError::MemoryKept(_) => {}

@@ -74,7 +74,9 @@ impl Reconciler {
             .collect();
         // Prioritize operations that a client is waiting for or that free resources, then order by waiting
         // time.
-        due.sort_by_key(|(kind, since, incarnation)| (kind.rank(), *since, *incarnation));
+        due.sort_by_cached_key(|&(kind, since, incarnation)| {
+            (kind.rank(), self.last_turn(kind, incarnation), since, incarnation)
+        });
         // Fetches are slow, so they have a separate limit and do not block other operations.
         let fetching = self.dirty_slots().filter_map(|(_, slot)| slot.operation.as_ref());
         let mut fetching = fetching.filter(|running| running.kind == Kind::Provide).count();
@@ -89,7 +91,7 @@ impl Reconciler {
                 _ if others >= self.operations_max => continue,
                 _ => {}
             }
-            if matches!(kind, Kind::Capture | Kind::Checkpoint) && !self.may_capture(kind) {
+            if matches!(kind, Kind::Capture | Kind::Checkpoint) && !self.take_turn(kind, incarnation, now) {
                 continue;
             }
             self.begin(kind, incarnation, now, actions);

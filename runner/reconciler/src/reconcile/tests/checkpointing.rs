@@ -1,5 +1,7 @@
 //! Tests for checkpoint scheduling.
 
+use atoll_api::ids::OrganizationId;
+
 use super::*;
 use crate::assignment::{CheckpointPolicy, CheckpointTaken};
 
@@ -204,6 +206,31 @@ fn a_capture_does_not_wait_for_checkpoints_of_other_sandboxes() {
     harness.request_capture(4, 1);
 
     assert_eq!(harness.operations(), ["Capture g1"]);
+}
+
+#[test]
+fn organizations_take_turns_and_one_cannot_occupy_every_checkpoint() {
+    let mut harness = Harness::new();
+    // The sandboxes of the first organization have waited longest.
+    for (number, organization) in [(1, 1), (2, 1), (3, 1), (4, 1), (5, 2), (6, 3)] {
+        harness.running(number);
+        let spec = &mut harness.assignments.get_mut(&sandbox(number)).unwrap().spec;
+        Arc::make_mut(spec).organization_id =
+            Some(OrganizationId(format!("{organization:032}").parse().unwrap()));
+        harness.set_policy(number, Some(INTERVAL), None);
+    }
+    let running = |harness: &Harness| -> Vec<u8> {
+        (1..=6)
+            .filter(|number| harness.core.operations.values().any(|at| *at == incarnation(*number, 1)))
+            .collect()
+    };
+
+    harness.advance(Duration::from_secs(5));
+    assert_eq!(running(&harness), [1, 2, 5]);
+    harness.complete_checkpoint(1, Ok(None));
+    assert_eq!(running(&harness), [2, 5, 6]);
+    harness.complete_checkpoint(5, Ok(None)).complete_checkpoint(6, Ok(None));
+    assert_eq!(running(&harness), [2, 3]);
 }
 
 #[test]
