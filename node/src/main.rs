@@ -27,7 +27,7 @@ use atoll_cluster::membership::bootstrap;
 use atoll_common::config::Config;
 use atoll_common::log_line::LogLine;
 use atoll_common::traces::Traces;
-use atoll_process::{oom_score, parent, privileges, runner, service_manager, signals};
+use atoll_process::{oom_score, parent, priority, privileges, runner, service_manager, signals};
 use atoll_server::boot;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::layer::{Layer, SubscriberExt};
@@ -175,7 +175,7 @@ fn block_on(threads: Threads, work: impl Future<Output = Result<ExitCode>>) -> R
     if let Threads::Two = threads {
         builder.worker_threads(2);
     }
-    builder.thread_stack_size(STACK_BYTES);
+    builder.thread_stack_size(STACK_BYTES).on_thread_start(priority::reset);
     let runtime = builder.enable_all().build().context("start the Tokio runtime")?;
     let outcome = runtime.block_on(work);
     // A blocked thread (a stuck disk, say) must not keep a stopped process alive.
@@ -197,6 +197,7 @@ fn init_node_process(
         runner::spawn_child(path)?;
     }
     oom_score::protect();
+    priority::raise();
     privileges::switch_to_node_user(&mut config)?;
     Ok((config, traces))
 }

@@ -6,6 +6,7 @@
 
 pub mod oom_score;
 pub mod parent;
+pub mod priority;
 pub mod privileges;
 pub mod runner;
 pub mod runtimes;

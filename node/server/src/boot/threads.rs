@@ -28,7 +28,7 @@ pub(super) struct Threads {
 }
 
 impl Threads {
-    /// Must be called on the main runtime.
+    /// Must be called on the main runtime, by the main thread, whose [priority](atoll_process::priority) Raft inherits.
     pub(super) fn start() -> Result<Threads> {
         if std::thread::available_parallelism().is_ok_and(|cores| cores.get() > CORES_FOR_ONE_MESH_THREAD) {
             let (raft, _running) = start_thread("raft", async {})?;

@@ -12,6 +12,8 @@ use crate::runtime::LayerTar;
 /// Number of buffered chunks before backpressure blocks the writer.
 const CHANNEL_CAPACITY: usize = 4;
 const CHUNK_BYTES: usize = 256 * 1024;
+/// Checkpoints yield to the runner's other work, but not entirely, because the sandbox may be frozen.
+const WRITER_NICE: i32 = 5;
 
 /// Runs `write` on a dedicated thread and streams its output. The reader sees EOF only after `write` returns.
 /// Dropping the reader stops the thread.
@@ -20,6 +22,8 @@ pub(crate) fn stream(
 ) -> io::Result<LayerTar> {
     let (chunks, mut receiver) = mpsc::channel(CHANNEL_CAPACITY);
     std::thread::Builder::new().name("commit".into()).spawn(move || {
+        // On Linux, this affects only the calling thread. It fails only if the priority is lower already.
+        let _ = rustix::process::setpriority_process(None, WRITER_NICE);
         let mut out = io::BufWriter::with_capacity(CHUNK_BYTES, ChunkWriter { chunks: chunks.clone() });
         if let Err(error) = write(&mut out).and_then(|()| out.flush()) {
             // Fails only if the reader was dropped.
