@@ -140,8 +140,10 @@ pub(super) async fn watch(context: Arc<HostContext>, sandbox: Arc<Sandbox>, live
     }
     let last = LastExit { code: exit.code, out_of_memory: exit.out_of_memory };
     let (exited, volume) = (live.clone(), sandbox.clone());
-    let recorded =
-        blocking(move || sandbox.record_exit(&exited, last).map_err(host("record a sandbox's exit")));
+    let recorded = blocking(move || {
+        exited.leave_cgroup();
+        sandbox.record_exit(&exited, last).map_err(host("record a sandbox's exit"))
+    });
     if let Err(error) = recorded.await {
         tracing::error!(%error, "cannot update the record of an exited sandbox");
     }

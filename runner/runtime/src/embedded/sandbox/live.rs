@@ -33,6 +33,8 @@ pub(crate) struct Live {
     barrier: RwLock<()>,
     /// Whether the sandbox is frozen because the host's disk is nearly full.
     is_waiting_for_disk: AtomicBool,
+    /// Set under the lock of `freeze_reasons`, before another sandbox can take over the cgroup.
+    has_left_cgroup: AtomicBool,
     /// Whether gVisor has paused the guest, independently of the cgroup freezer.
     is_guest_paused: AtomicBool,
     /// Cancelled when a stop is requested, which aborts any memory save or restore.
@@ -72,6 +74,7 @@ impl Live {
             freeze_reasons,
             barrier: RwLock::default(),
             is_waiting_for_disk,
+            has_left_cgroup: AtomicBool::new(false),
             is_guest_paused,
             stop_requested,
             stderr_log,
@@ -126,6 +129,7 @@ impl Live {
         let mut reasons = self.freeze_reasons.lock();
         reasons.disk_pressure = waiting;
         match *reasons == FreezeReasons::default() {
+            _ if self.has_left_cgroup() => Ok(()),
             true => self.cgroup.thaw(),
             false => self.cgroup.begin_freeze(),
         }
@@ -139,8 +143,7 @@ impl Live {
     /// for a moment. The freezer stops a thread only outside of disk I/O.
     pub(crate) fn wait_for_syscalls(&self) -> io::Result<()> {
         let reasons = self.freeze_reasons.lock();
-        // Another sandbox may have taken over the cgroup of a run that has exited.
-        if self.exit.borrow().is_some() || self.cgroup.is_frozen()? {
+        if self.has_left_cgroup() || self.cgroup.is_frozen()? {
             return Ok(());
         }
         if *reasons != FreezeReasons::default() {
@@ -191,9 +194,21 @@ impl Live {
         let mut reasons = self.freeze_reasons.lock();
         change(&mut reasons);
         match *reasons == FreezeReasons::default() {
+            _ if self.has_left_cgroup() => Ok(()),
             true => self.cgroup.thaw(),
             false => self.cgroup.freeze(),
         }
+    }
+
+    /// Records that the run has exited. Its cgroup is never frozen or thawed again, because the slot's next sandbox
+    /// has the same one. Waits for a freeze in progress.
+    pub(crate) fn leave_cgroup(&self) {
+        let _reasons = self.freeze_reasons.lock();
+        self.has_left_cgroup.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn has_left_cgroup(&self) -> bool {
+        self.has_left_cgroup.load(Ordering::Acquire)
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
@@ -235,10 +250,40 @@ pub(crate) struct FreezeGuard(Arc<Live>);
 impl Drop for FreezeGuard {
     fn drop(&mut self) {
         let thawed = self.0.update_freeze(|reasons| reasons.volumes_read -= 1);
-        if let Err(error) = thawed
-            && self.0.exit.borrow().is_none()
-        {
+        if let Err(error) = thawed {
             tracing::error!(%error, "cannot thaw a sandbox after its volume was read");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+
+    use atoll_api::ids::NodeId;
+
+    use super::*;
+    use crate::embedded::isolation::cgroup::Cgroups;
+
+    /// Needs root, like the tests that run sandboxes.
+    #[test]
+    fn an_exited_run_does_not_freeze_or_thaw_the_next_sandbox_in_its_slot() {
+        let cgroups = Cgroups::open(NodeId(rand::random()), None).unwrap();
+        let run = serde_json::from_str(r#"{"slot":0,"pid":1,"started_at":0}"#).unwrap();
+        let handle = || File::open("/dev/null").unwrap().into();
+        let live = Arc::new(Live::new(run, handle(), cgroups.create(0).unwrap(), handle(), None).unwrap());
+        let guards = [live.clone().freeze_for_volume().unwrap(), live.clone().freeze_for_volume().unwrap()];
+        live.leave_cgroup();
+        let next = cgroups.create(0).unwrap();
+
+        let [first, last] = guards;
+        drop(first);
+        let was_frozen = next.is_frozen().unwrap();
+        next.freeze().unwrap();
+        drop(last);
+        let was_thawed = !next.is_frozen().unwrap();
+
+        next.remove().and_then(|()| cgroups.teardown()).unwrap();
+        assert_eq!((was_frozen, was_thawed), (false, false));
     }
 }

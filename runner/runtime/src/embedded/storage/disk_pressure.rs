@@ -39,7 +39,7 @@ const SLEEP_FACTOR: u32 = 10;
 pub(crate) struct DiskPressureMonitor {
     /// Disk usage at the last check, by sandbox directory.
     used: HashMap<PathBuf, u64>,
-    frozen: Vec<(Incarnation, Arc<Sandbox>, Arc<Live>)>,
+    frozen: Vec<(Incarnation, Arc<Live>)>,
 }
 
 impl DiskPressureMonitor {
@@ -73,7 +73,7 @@ impl DiskPressureMonitor {
         } else if available < FREEZE_THRESHOLD_BYTES {
             for (incarnation, sandbox) in sandboxes {
                 if let Some(live) = sandbox.live().filter(|_| is_writing(*incarnation, sandbox, &grown))
-                    && let Err(error) = self.freeze(sandbox, live, *incarnation, available)
+                    && let Err(error) = self.freeze(live, *incarnation, available)
                 {
                     tracing::error!(sandbox_id = %incarnation.sandbox_id, %error, "cannot freeze a sandbox that writes");
                 }
@@ -132,7 +132,7 @@ impl DiskPressureMonitor {
             left_mib = available >> 20,
             "the disk is nearly full; freezing a sandbox that writes until space is available"
         );
-        self.frozen.push((incarnation, sandbox.clone(), live));
+        self.frozen.push((incarnation, live));
         result
     }
 
@@ -143,11 +143,8 @@ impl DiskPressureMonitor {
                 "disk space is available again; resuming sandboxes"
             );
         }
-        for (_, sandbox, live) in self.frozen.drain(..) {
-            // If the run has exited, another sandbox may have reused its cgroup.
-            if sandbox.live().is_some_and(|current| Arc::ptr_eq(&current, &live))
-                && let Err(error) = live.set_waiting_for_disk(false)
-            {
+        for (_, live) in self.frozen.drain(..) {
+            if let Err(error) = live.set_waiting_for_disk(false) {
                 tracing::error!(%error, "cannot thaw a sandbox that was waiting for disk space");
             }
         }
