@@ -12,8 +12,8 @@ set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 . "$here/../../deploy/lib.sh"
 
-SHORT=(install restarts limits previews volumes reset)
-ALL=(install restarts limits previews ways reboot firewall apparmor session removal volumes reset)
+SHORT=(install restarts limits bandwidth previews volumes reset)
+ALL=(install restarts limits bandwidth previews ways reboot firewall apparmor session removal volumes reset)
 SECONDS_PER_TRIAL=${ATOLL_VM_TIMEOUT:-1800}
 program=${ATOLL_BINARY:-$CARGO_TARGET_DIR/release/atoll}
 

@@ -83,6 +83,7 @@ impl Standalone {
             network: NetworkConfig { range, ..NetworkConfig::new(node_id) },
             slots_max: SLOTS_MAX,
             pids_max: PIDS_MAX,
+            disk_bytes_per_s: None,
             user_namespaces: false,
             pin_cpus: true,
             attach_layers: false,

@@ -284,6 +284,24 @@ mod tests {
     }
 
     #[test]
+    fn bandwidth_limits_are_off_by_default_and_must_be_enforceable() {
+        let rates = |text: &str| {
+            let runtime = parsed(&format!("[runtime]\n{text}")).unwrap().runtime;
+            [runtime.disk_bytes_per_s(), runtime.network_bytes_per_s()]
+                .map(|rate| rate.unwrap().map(u64::from))
+        };
+
+        assert_eq!(rates(""), [None, None]);
+        assert_eq!(rates("disk_mib_per_s = 2\nnetwork_mbit_per_s = 8"), [Some(2 << 20), Some(1_000_000)]);
+        for setting in ["disk_mib_per_s", "network_mbit_per_s"] {
+            for wrong in ["0", "1\nkind = 'docker'"] {
+                let error = parsed(&format!("[runtime]\n{setting} = {wrong}")).unwrap_err();
+                assert!(format!("{error:#}").contains(&format!("runtime.{setting}")), "{error:#}");
+            }
+        }
+    }
+
+    #[test]
     fn mirror_example_is_valid_and_round_trips() {
         let page = include_str!("../../../docs/operate/images.md");
         let example = page.split("```toml").nth(1).and_then(|rest| rest.split("```").next()).unwrap();

@@ -74,9 +74,15 @@ pub fn open_in(
                 daemon_binary: Bytes::from_static(daemon()?),
                 cgroup_parent,
                 uid_base: runtime.uid_base,
-                network: NetworkConfig { range, denied: config.denied()?, ..NetworkConfig::new(node_id) },
+                network: NetworkConfig {
+                    range,
+                    denied: config.denied()?,
+                    bytes_per_s: runtime.network_bytes_per_s()?,
+                    ..NetworkConfig::new(node_id)
+                },
                 slots_max: config.slots_max(),
                 pids_max: runtime.pids_max,
+                disk_bytes_per_s: runtime.disk_bytes_per_s()?,
                 attach_layers: false,
                 parked: runtime.parked,
                 user_namespaces: runtime.user_namespaces,

@@ -65,6 +65,7 @@ impl Host {
             network: NetworkConfig { range, ..NetworkConfig::new(node_id) },
             slots_max: 1000,
             pids_max: 256,
+            disk_bytes_per_s: None,
             user_namespaces: false,
             pin_cpus: true,
             attach_layers: false,

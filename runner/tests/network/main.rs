@@ -1,6 +1,7 @@
 //! Tests the embedded runtime's networking in isolated network namespaces. Requires root.
 
 mod allowlists;
+mod bandwidth;
 mod dns;
 mod domains;
 mod interception;

@@ -1,6 +1,7 @@
 //! Settings for the sandbox runtime and image sources.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
@@ -81,6 +82,11 @@ pub struct RuntimeConfig {
     pub uid_base: u32,
     /// Maximum number of processes and threads of one sandbox.
     pub pids_max: u32,
+    /// How many MiB a sandbox may read, and how many it may write, per second on its disk and on each of its volumes. Needs cgroup v2. See
+    /// [Bandwidth limits](../operate/overload.md#bandwidth-limits). Default: no limit.
+    pub disk_mib_per_s: Option<u32>,
+    /// How many megabits a sandbox may send, and how many it may receive, per second over its network interface. Default: no limit.
+    pub network_mbit_per_s: Option<u32>,
     /// Whether sandboxes on the shared kernel may create user namespaces, as `bwrap` and `unshare` do. This exposes mount and network
     /// configuration code that has had many privilege escalation bugs. Sandboxes on gVisor can always create them.
     pub user_namespaces: bool,
@@ -165,6 +171,8 @@ impl Default for RuntimeConfig {
             gvisor_cpu_features: Vec::new(),
             uid_base: UID_BASE,
             pids_max: 2048,
+            disk_mib_per_s: None,
+            network_mbit_per_s: None,
             user_namespaces: false,
             pin_cpus: true,
             parked: 16,
@@ -186,6 +194,24 @@ impl RuntimeConfig {
     pub fn blob_prune_interval(&self) -> std::time::Duration {
         const DEFAULT_S: u32 = 3600;
         std::time::Duration::from_secs(self.blob_prune_interval_s.unwrap_or(DEFAULT_S).into())
+    }
+
+    pub fn disk_bytes_per_s(&self) -> Result<Option<NonZeroU64>> {
+        self.bytes_per_s("runtime.disk_mib_per_s", self.disk_mib_per_s, 1 << 20)
+    }
+
+    pub fn network_bytes_per_s(&self) -> Result<Option<NonZeroU64>> {
+        self.bytes_per_s("runtime.network_mbit_per_s", self.network_mbit_per_s, 1_000_000 / 8)
+    }
+
+    fn bytes_per_s(&self, setting: &str, rate: Option<u32>, unit_bytes: u64) -> Result<Option<NonZeroU64>> {
+        let Some(rate) = rate else { return Ok(None) };
+        ensure!(rate > 0, "{setting} must be at least 1; remove the setting for no limit");
+        ensure!(
+            self.kind != RuntimeKind::Docker,
+            "the Docker runtime cannot enforce {setting}; remove the setting"
+        );
+        Ok(NonZeroU64::new(u64::from(rate) * unit_bytes))
     }
 
     pub fn bucket_networks(&self) -> Result<Vec<IpNet>> {

@@ -62,6 +62,8 @@ impl Config {
         self.trusted_proxies()?;
         self.webhooks.networks()?;
         self.runtime.bucket_networks()?;
+        self.runtime.disk_bytes_per_s()?;
+        self.runtime.network_bytes_per_s()?;
         self.denied()?;
         let timing = &self.timing;
         ensure!(

@@ -42,7 +42,7 @@ use super::sandbox::timings::Timings;
 use super::spawn::pool::Pool;
 use super::spawn::zygote_client::ZygoteClient;
 use super::storage::checkpoints;
-use super::storage::disk::{Disks, fs_dir};
+use super::storage::disk::{Disks, device, fs_dir};
 use super::storage::disk_pool::DiskPool;
 use super::storage::gate::{self, Gates};
 use super::storage::layer_stream::stream;
@@ -98,6 +98,9 @@ impl HostContext {
         let daemon = daemon_binary::install(state, &config.daemon_binary)?;
         let cgroups = Arc::new(Cgroups::open(config.node_id, config.cgroup_parent.as_deref())?);
         let disks = Arc::new(Disks::open(state.join("templates"))?);
+        if config.disk_bytes_per_s.is_some() {
+            enable_disk_limits(&cgroups, &disks)?;
+        }
         let network = Arc::new(Network::new(config.network.clone()).map_err(io::Error::other)?);
         let zygote_client = ZygoteClient::new(config.zygote.clone(), state.clone(), config.uid_base);
         let mounter = Mounter::new(state.join("scratch"), config.attach_layers);
@@ -290,6 +293,23 @@ impl HostContext {
         }
     }
 
+    /// Applies the disk bandwidth limit, if there is one, to the mounted disks of a sandbox and its volumes.
+    pub(crate) fn limit_disks(
+        &self,
+        cgroup: &Cgroup,
+        sandbox: &Sandbox,
+        volumes: &[Arc<Sandbox>],
+    ) -> Result<(), RuntimeError> {
+        let Some(bytes_per_s) = self.config.disk_bytes_per_s else { return Ok(()) };
+        let limit = |disk: &Sandbox| match device(&disk.dir)? {
+            Some(device) => cgroup.limit_device(device, bytes_per_s.get()),
+            // The disk was created while the host had no loop devices.
+            None => Ok(()),
+        };
+        let mut disks = volumes.iter().map(Arc::as_ref).chain([sandbox]);
+        disks.try_for_each(limit).map_err(host("limit a sandbox's disk bandwidth"))
+    }
+
     pub(crate) fn nameservers(&self) -> Vec<IpAddr> {
         vec![self.network.layout().gateway().into()]
     }
@@ -434,6 +454,18 @@ impl HostContext {
     fn sandboxes_dir(&self) -> PathBuf {
         self.config.state_dir.join("sandboxes")
     }
+}
+
+fn enable_disk_limits(cgroups: &Cgroups, disks: &Disks) -> io::Result<()> {
+    let enabled = match disks.unbounded() {
+        Some(reason) => Err(io::Error::other(reason)),
+        None => cgroups.enable_disk_limits(),
+    };
+    enabled.map_err(|error| {
+        io::Error::other(format!(
+            "cannot limit disk bandwidth: {error}; remove runtime.disk_mib_per_s from the configuration"
+        ))
+    })
 }
 
 /// Makes the directory a mount point with private propagation.

@@ -14,6 +14,7 @@
 //! sandboxes can also reach each other by ID and name, which the resolver learns from [`Network::register`].
 
 mod anchor;
+mod bandwidth;
 mod carrier;
 mod check;
 mod conntrack;
@@ -37,6 +38,7 @@ mod route_watcher;
 mod rules;
 
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::num::NonZeroU64;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
@@ -70,11 +72,19 @@ pub struct NetworkConfig {
     /// Upstream servers of the node's own resolver, which the sandboxes use. Empty: the nameservers of the host.
     pub nameservers: Vec<SocketAddr>,
     pub denied: Denied,
+    /// The rate at which a sandbox may send, and at which it may receive.
+    pub bytes_per_s: Option<NonZeroU64>,
 }
 
 impl NetworkConfig {
     pub fn new(node_id: NodeId) -> NetworkConfig {
-        NetworkConfig { node_id, range: default_range(), nameservers: Vec::new(), denied: Denied::default() }
+        NetworkConfig {
+            node_id,
+            range: default_range(),
+            nameservers: Vec::new(),
+            denied: Denied::default(),
+            bytes_per_s: None,
+        }
     }
 }
 
@@ -85,6 +95,7 @@ pub fn default_range() -> Ipv4Net {
 
 pub struct Network {
     layout: Layout,
+    bytes_per_s: Option<NonZeroU64>,
     /// If empty, the host's nameservers are used.
     configured_nameservers: Vec<SocketAddr>,
     nameservers: Arc<RwLock<Vec<SocketAddr>>>,
@@ -102,6 +113,7 @@ impl Network {
         let restrictions = Arc::new(Restrictions::new(layout, config.denied));
         Ok(Network {
             layout,
+            bytes_per_s: config.bytes_per_s,
             nameservers: Arc::new(RwLock::new(config.nameservers.clone())),
             configured_nameservers: config.nameservers,
             monitor: Arc::new(Monitor::new(restrictions.clone())),
@@ -184,10 +196,17 @@ impl Network {
         format!("nameserver {}\n", self.layout.gateway())
     }
 
-    /// Connects a new network namespace. [`link::attach`] does the same and can be called from another process.
+    /// Connects a new network namespace, and limits its bandwidth.
     pub async fn attach(&self, slot: u16, netns: OwnedFd) -> Result<Lease, RuntimeError> {
-        let layout = self.layout;
-        on_dedicated_thread(move || link::attach(&layout, slot, netns.as_fd())).await
+        let (layout, bytes_per_s) = (self.layout, self.bytes_per_s);
+        on_dedicated_thread(move || {
+            let lease = link::attach(&layout, slot, netns.as_fd())?;
+            if let Some(bytes_per_s) = bytes_per_s {
+                bandwidth::limit(&layout, slot, netns.as_fd(), bytes_per_s)?;
+            }
+            Ok(lease)
+        })
+        .await
     }
 
     /// Adds the relay veth pair to an attached sandbox that will use gVisor's network stack.

@@ -8,6 +8,7 @@ mod table;
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io;
+use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -84,6 +85,8 @@ pub struct EmbeddedConfig {
     pub slots_max: u16,
     /// Maximum processes and threads per sandbox.
     pub pids_max: u32,
+    /// The rate at which a sandbox may read, and at which it may write, each of its disks.
+    pub disk_bytes_per_s: Option<NonZeroU64>,
     /// Whether sandboxes on the shared kernel may create user namespaces.
     pub user_namespaces: bool,
     /// Whether a sandbox's CPU affinity matches its number of CPUs.
@@ -297,6 +300,7 @@ impl EmbeddedRuntime {
         for (slot, egress) in running {
             self.shared.context.network.set_egress(slot, &egress).await?;
         }
+        self.limit_adopted_disks();
         self.shared.context.pool.release_unused().await?;
         let (context, shutdown) = (&self.shared.context, &self.shared.shutdown);
         self.shared.tasks.spawn(context.pool.clone().keep_full(shutdown.clone()));
@@ -312,6 +316,17 @@ impl EmbeddedRuntime {
                 .spawn(async move { stop.run_until_cancelled(watch_disk_pressure(shared)).await });
         }
         Ok(())
+    }
+
+    /// The setting may be new, or an earlier process may have exited while it had lifted a limit.
+    fn limit_adopted_disks(&self) {
+        for (incarnation, sandbox) in self.shared.all().iter() {
+            let Some(live) = sandbox.live() else { continue };
+            let volumes = self.shared.volumes_of(sandbox).unwrap_or_default();
+            if let Err(error) = self.shared.context.limit_disks(&live.cgroup, sandbox, &volumes) {
+                tracing::warn!(sandbox_id = %incarnation.sandbox_id, %error, "a sandbox has no disk limit until it restarts");
+            }
+        }
     }
 
     async fn collect_layers(&self) -> Result<(), RuntimeError> {

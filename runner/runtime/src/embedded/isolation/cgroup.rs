@@ -8,6 +8,7 @@
 //!
 //! Cgroups are named by slot, because they are created before a sandbox is assigned to them.
 
+mod bandwidth;
 mod hierarchy;
 pub(crate) mod migration;
 mod swap;
@@ -292,7 +293,18 @@ impl Cgroup {
     /// Returns when every process is frozen.
     pub fn freeze(&self) -> io::Result<()> {
         self.begin_freeze()?;
-        settle(|| {
+        match self.wait_until_frozen(THROTTLED_FREEZE_TIMEOUT) {
+            Err(error) if error.kind() == io::ErrorKind::TimedOut => {
+                let limits = self.lift_disk_limits();
+                let frozen = self.wait_until_frozen(FREEZE_TIMEOUT);
+                self.restore_disk_limits(&limits).and(frozen)
+            }
+            frozen => frozen,
+        }
+    }
+
+    fn wait_until_frozen(&self, timeout: Duration) -> io::Result<()> {
+        settle(timeout, || {
             let frozen = self.is_frozen()?;
             // Cgroup v1 gives up on a process that is forking; writing again makes it continue.
             if !frozen && self.version == Version::V1 {
@@ -340,7 +352,9 @@ impl Cgroup {
     /// Kills all processes in the cgroups. Frozen processes never run again, even once thawed.
     pub fn kill(&self) -> io::Result<()> {
         if self.version == Version::V2 && self.memory.exists() {
-            return optional(write(&self.memory, "cgroup.kill", &1));
+            let killed = optional(write(&self.memory, "cgroup.kill", &1));
+            self.lift_disk_limits();
+            return killed;
         }
         for dir in self.dirs() {
             let procs = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
@@ -383,15 +397,15 @@ fn optional(written: io::Result<()>) -> io::Result<()> {
 
 /// Removes a cgroup, waiting for exiting processes to leave it.
 fn remove_dir(dir: &Path) -> io::Result<()> {
-    settle(|| match fs::remove_dir(dir) {
+    settle(REMOVE_TIMEOUT, || match fs::remove_dir(dir) {
         Err(error) if error.raw_os_error() == Some(libc::EBUSY) => Ok(false),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
         other => other.map(|()| true),
     })
 }
 
-fn settle(mut done: impl FnMut() -> io::Result<bool>) -> io::Result<()> {
-    let deadline = Instant::now() + SETTLE_TIMEOUT;
+fn settle(timeout: Duration, mut done: impl FnMut() -> io::Result<bool>) -> io::Result<()> {
+    let deadline = Instant::now() + timeout;
     while !done()? {
         if Instant::now() > deadline {
             return Err(io::Error::new(io::ErrorKind::TimedOut, "a control group does not settle"));

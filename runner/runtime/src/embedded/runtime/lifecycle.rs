@@ -116,6 +116,9 @@ pub(super) async fn terminate(sandbox: &Sandbox, grace: Duration) -> Result<(), 
         }
     }
     live.signal(Signal::KILL);
+    if !live.has_left_cgroup() {
+        live.cgroup.lift_disk_limits();
+    }
     match live.wait_for_exit(KILL_TIMEOUT).await {
         true => Ok(()),
         false => Err(RuntimeError::TimedOut("a sandbox's processes did not exit after SIGKILL".into())),

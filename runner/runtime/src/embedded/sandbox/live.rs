@@ -135,6 +135,11 @@ impl Live {
         }
     }
 
+    /// Returns whether a freeze is in progress. It can take seconds, and other changes wait for it.
+    pub(crate) fn is_freezing(&self) -> bool {
+        self.freeze_reasons.is_locked()
+    }
+
     pub(crate) fn is_waiting_for_disk(&self) -> bool {
         self.is_waiting_for_disk.load(Ordering::Acquire)
     }
@@ -189,7 +194,7 @@ impl Live {
         Ok(guard)
     }
 
-    /// Updates the reasons, then freezes or thaws the sandbox. Blocks for a few milliseconds.
+    /// Updates the reasons, then freezes or thaws the sandbox. Blocks until its disk I/O in progress has ended.
     fn update_freeze(&self, change: impl FnOnce(&mut FreezeReasons)) -> io::Result<()> {
         let mut reasons = self.freeze_reasons.lock();
         change(&mut reasons);

@@ -205,6 +205,12 @@ pub(crate) fn fs_dir(dir: &Path) -> PathBuf {
     dir.join("fs")
 }
 
+/// Returns the number of the loop device, or `None` if no disk image is mounted.
+pub(crate) fn device(dir: &Path) -> io::Result<Option<u64>> {
+    let mount_point = fs_dir(dir);
+    is_mounted(&mount_point)?.then(|| Ok(fs::metadata(&mount_point)?.dev())).transpose()
+}
+
 pub(super) fn image(dir: &Path) -> PathBuf {
     dir.join("disk.img")
 }

@@ -112,14 +112,9 @@ impl DiskPressureMonitor {
         grown
     }
 
-    fn freeze(
-        &mut self,
-        sandbox: &Arc<Sandbox>,
-        live: Arc<Live>,
-        incarnation: Incarnation,
-        available: u64,
-    ) -> io::Result<()> {
-        if live.is_waiting_for_disk() || live.stop_requested.is_cancelled() {
+    fn freeze(&mut self, live: Arc<Live>, incarnation: Incarnation, available: u64) -> io::Result<()> {
+        // Waiting for another freeze would delay the other writers. A later check sees if this one continues.
+        if live.is_waiting_for_disk() || live.is_freezing() || live.stop_requested.is_cancelled() {
             return Ok(());
         }
         let result = live.set_waiting_for_disk(true);
