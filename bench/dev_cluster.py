@@ -1,21 +1,24 @@
-"""Starts `atoll dev` clusters and calls their API, for benchmarks that compare sizes or builds."""
+"""Starts `atoll dev` clusters and calls their API, for the benchmarks and the Python test suites."""
 
 import http.client
 import json
 import os
+import shutil
 import subprocess
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, closing, contextmanager
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
 TIMEOUT_S = 120
 STARTUP_TIMEOUT_S = 900
+STOP_TIMEOUT_S = 600
 POLL_INTERVAL_S = 0.1
+PANIC_CHARACTERS = 6000
 # Connections are reused for less time than a node keeps them open.
 KEEP_ALIVE_S = 2
 
@@ -44,6 +47,8 @@ class Client:
     def request(self, method: str, path: str, body: object = None) -> str:
         if time.monotonic() > getattr(self.local, "expires_at", 0):
             self.local.connection = self.connect()
+        # A request that fails leaves its connection unusable.
+        self.local.expires_at = 0
         headers = {"Authorization": f"Bearer {self.key}", "Content-Type": "application/json"}
         self.local.connection.request(method, path, None if body is None else json.dumps(body), headers)
         response = self.local.connection.getresponse()
@@ -86,9 +91,11 @@ class Client:
 
 
 class Cluster:
-    def __init__(self, pid: int, ready: Any) -> None:
-        self.pid, self.nodes = pid, ready["nodes"]
-        self.clients = [Client(node["http"], ready["api_key"]) for node in self.nodes]
+    """A running cluster. `nodes` are the entries of its ready file, and `directory` is deleted when it stops."""
+
+    def __init__(self, pid: int, directory: Path, ready: Any) -> None:
+        self.pid, self.directory, self.nodes, self.key = pid, directory, ready["nodes"], ready["api_key"]
+        self.clients = [Client(node["http"], self.key) for node in self.nodes]
 
     def client(self, number: int) -> Client:
         return self.clients[number % len(self.clients)]
@@ -120,17 +127,57 @@ def process_cpu_seconds(pid: int) -> float:
         return 0
 
 
+def runner_dir(node: Any) -> Path:
+    return Path(f"{node['data_dir']}.runner")
+
+
 @contextmanager
-def dev_cluster(atoll: str, nodes: int, regions: int = 1, sandboxes_per_node: int = 100) -> Iterator[Cluster]:
-    with tempfile.TemporaryDirectory(prefix="atoll-bench-") as directory:
-        ready, log = Path(directory, "ready.json"), Path(directory, "log")
-        command = [atoll, "dev", f"--nodes={nodes}", f"--sandboxes-max={sandboxes_per_node}", f"--ready-file={ready}"]
-        command.append("--regions=" + ",".join(f"r{number}" for number in range(regions)))
-        with log.open("w") as output, subprocess.Popen(command, stdout=output, stderr=output) as dev:
-            try:
-                wait_until(lambda: ready.exists() or dev.poll() is not None, "the cluster is ready", STARTUP_TIMEOUT_S)
-                assert dev.poll() is None, log.read_text()
-                yield Cluster(dev.pid, json.loads(ready.read_text()))
-            finally:
-                dev.terminate()
+def start_cluster(
+    atoll: str, *options: str, variables: Mapping[str, str] | None = None, save_logs_to: Path | None = None
+) -> Iterator[Cluster]:
+    """Runs `atoll dev` with these options. Fails if a process panics or the cluster does not stop cleanly."""
+    with tempfile.TemporaryDirectory(prefix="atoll-cluster-") as name:
+        directory = Path(name)
+        # Each node runs as a separate user.
+        directory.chmod(0o755)
+        ready, log = directory / "ready.json", directory / "dev.log"
+        command = [atoll, "dev", *options, f"--data-dir={directory}/data", f"--ready-file={ready}"]
+        # Keep this cluster's login out of the developer's own CLI configuration.
+        environment = {**os.environ, "XDG_CONFIG_HOME": f"{directory}/config", **(variables or {})}
+        with log.open("w") as output:
+            dev = subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+        try:
+            wait_until(lambda: ready.exists() or dev.poll() is not None, "the cluster is ready", STARTUP_TIMEOUT_S)
+            assert dev.poll() is None, f"the cluster did not start:\n{log.read_text()}"
+            yield Cluster(dev.pid, directory, json.loads(ready.read_text()))
+        finally:
+            stop(dev)
+            logs = [log, *directory.glob("data/*/*.log")]
+            if save_logs_to:
+                for path in logs:
+                    shutil.copy(path, save_logs_to / (path.name if path == log else f"{path.parent.name}.log"))
+            assert_no_panics(logs)
         assert dev.returncode == 0, f"the cluster did not stop cleanly:\n{log.read_text()}"
+
+
+def stop(dev: subprocess.Popen[bytes]) -> None:
+    dev.terminate()
+    try:
+        dev.wait(STOP_TIMEOUT_S)
+    except subprocess.TimeoutExpired:
+        dev.kill()
+        dev.wait()
+
+
+def assert_no_panics(logs: list[Path]) -> None:
+    for log in logs:
+        _, panic, details = log.read_text(errors="replace").partition("panicked at")
+        assert not panic, f"{log}: {panic}{details[:PANIC_CHARACTERS]}"
+
+
+def dev_cluster(
+    atoll: str, nodes: int, regions: int = 1, sandboxes_per_node: int = 100
+) -> AbstractContextManager[Cluster]:
+    """Starts a cluster whose capacity does not depend on the machine."""
+    names = ",".join(f"r{number}" for number in range(regions))
+    return start_cluster(atoll, f"--nodes={nodes}", f"--regions={names}", f"--sandboxes-max={sandboxes_per_node}")

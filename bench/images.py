@@ -27,13 +27,15 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import dev_cluster
+
 BASE_PORT = 12_500
 REGISTRY = f"127.0.0.1:{BASE_PORT - 1}"
 IMAGES = [f"{REGISTRY}/bench:{number}" for number in (1, 2)]
 TIMEOUT_S = 600
 MIB = 1 << 20
 REPLICAS = 2
-PRUNE_SOON = "ATOLL_RUNTIME_BLOB_PRUNE_INTERVAL_S=5"
+PRUNE_SOON = {"ATOLL_RUNTIME_BLOB_PRUNE_INTERVAL_S": "5"}
 DISK_IN_USE = "Extra disk for a second image, on a node that runs it (MiB)"
 OCI = "application/vnd.oci.image"
 
@@ -110,17 +112,16 @@ def push(work: Path, root: Path, dirs: list[Path], image: str, mtime: int) -> in
 
 
 class Cluster:
-    def __init__(self, ready_file: Path) -> None:
-        wait_until(ready_file.exists)
-        self.ready = json.loads(ready_file.read_text())
-        self.dirs = [node["data_dir"] for node in self.ready["nodes"]]
+    def __init__(self, dev: dev_cluster.Cluster) -> None:
+        self.nodes, self.key = dev.nodes, dev.key
+        self.dirs = [node["data_dir"] for node in self.nodes]
         # Each node unpacks the default snapshot at startup.
         wait_until(lambda: all("base image is" in Path(path, "node.log").read_text() for path in self.dirs))
 
     def call(self, method: str, path: str, body: object = None) -> Any:
-        headers = {"Authorization": f"Bearer {self.ready['api_key']}", "Content-Type": "application/json"}
+        headers = {"Authorization": f"Bearer {self.key}", "Content-Type": "application/json"}
         data = None if body is None else json.dumps(body).encode()
-        request = urllib.request.Request(self.ready["nodes"][0]["http"] + path, data, headers, method=method)
+        request = urllib.request.Request(self.nodes[0]["http"] + path, data, headers, method=method)
         with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=TIMEOUT_S) as response:
             return json.loads(response.read() or "null")
 
@@ -163,13 +164,13 @@ class Cluster:
         assert result["exitCode"] == 0, result
 
     def schedule_on(self, node_id: str) -> None:
-        for node in self.ready["nodes"]:
+        for node in self.nodes:
             self.call("PATCH", f"/api/runners/{node['id']}/scheduling", {"unschedulable": node["id"] != node_id})
         # The region applies a cordon asynchronously.
         time.sleep(3)
 
     def data_dir(self, node_id: str) -> str:
-        return next(str(node["data_dir"]) for node in self.ready["nodes"] if node["id"] == node_id)
+        return next(str(node["data_dir"]) for node in self.nodes if node["id"] == node_id)
 
 
 def measure(cluster: Cluster, args: argparse.Namespace, image_bytes: int) -> Iterator[tuple[str, list[float]]]:
@@ -207,7 +208,7 @@ def measure(cluster: Cluster, args: argparse.Namespace, image_bytes: int) -> Ite
     yield "Copy, search and delete a source tree (s)", [timed(lambda: cluster.execute(files)), in_docker]
     cluster.call("DELETE", f"/api/sandbox/{cluster.sandbox['id']}")
 
-    empty = (node for node in cluster.ready["nodes"] if node["id"] != holder)
+    empty = (node for node in cluster.nodes if node["id"] != holder)
     cluster.schedule_on(min(empty, key=lambda node: disk_mib(node["data_dir"] + ".runner/layers"))["id"])
     sent = loopback_bytes()
     yield "First command when another node has the image (s)", [timed(lambda: cluster.start("one", args.command))]
@@ -231,14 +232,11 @@ def measure_idle_disk(cluster: Cluster, docker_mib: float) -> Iterator[tuple[str
 
 
 @contextlib.contextmanager
-def dev_cluster(args: argparse.Namespace, work: Path, *variables: str) -> Iterator[Cluster]:
-    data, ready = work / "data", work / "ready.json"
-    dev = ["env", *variables, args.atoll, "dev", f"--nodes={args.nodes}", "--regions=eu", "--separate-layers"]
-    dev += [f"--runtime={args.runtime}", f"--base-port={BASE_PORT}"]
-    with background(*dev, "--data-dir", data, "--ready-file", ready):
-        yield Cluster(ready)
-    ready.unlink(missing_ok=True)
-    shutil.rmtree(data, ignore_errors=True)
+def new_cluster(args: argparse.Namespace, variables: dict[str, str] | None = None) -> Iterator[Cluster]:
+    options = [f"--nodes={args.nodes}", "--regions=eu", "--separate-layers"]
+    options += [f"--runtime={args.runtime}", f"--base-port={BASE_PORT}"]
+    with dev_cluster.start_cluster(args.atoll, *options, variables=variables) as dev:
+        yield Cluster(dev)
 
 
 def main() -> None:
@@ -264,12 +262,12 @@ def main() -> None:
         sizes = [push(work, args.root or work / "root", args.dirs, image, at + 1) for at, image in enumerate(IMAGES)]
         for _ in range(args.rounds):
             try:
-                with dev_cluster(args, work) as cluster:
+                with new_cluster(args) as cluster:
                     for label, figures in measure(cluster, args, sizes[0]):
                         rows[label].append(figures)
             finally:
                 run("docker", "rmi", "-f", *IMAGES)
-            with dev_cluster(args, work, PRUNE_SOON) as cluster:
+            with new_cluster(args, PRUNE_SOON) as cluster:
                 for label, figures in measure_idle_disk(cluster, rows[DISK_IN_USE][-1][1]):
                     rows[label].append(figures)
     print(f"Medians of {args.rounds} rounds. The compressed image has {sizes[0] // MIB} MiB.\n")

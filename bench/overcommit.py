@@ -12,7 +12,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from dev_cluster import Client, dev_cluster, wait_until
+from dev_cluster import Client, dev_cluster, runner_dir, wait_until
 
 QUEUE_TIMEOUT_MINUTES = 10
 REFERENCE_SAMPLES = 5
@@ -37,7 +37,7 @@ def free_swap_mib() -> int:
 
 def limit_memory(node: Any, mib: int) -> None:
     """Limits all sandboxes of the node together."""
-    cgroup = Path(f"{node['data_dir']}.runner", "runner.cgroup")
+    cgroup = runner_dir(node) / "runner.cgroup"
     limits = (cgroup / name for name in ("memory.max", "memory.limit_in_bytes"))
     next(limit for limit in limits if limit.exists()).write_text(f"{mib}M")
 

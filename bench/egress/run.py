@@ -11,13 +11,14 @@ import statistics
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+from dev_cluster import start_cluster
+
 HERE = Path(__file__).resolve().parent
 HOST = "api.example.org"
-START_TIMEOUT_S = 180
 HTTP_RULES = [f"--egress-rule=allow GET {HOST}/{number}/**" for number in range(20)]
 POLICIES = {
     "No policy": [],
@@ -64,21 +65,14 @@ def background(*command: str) -> Iterator[subprocess.Popen[bytes]]:
 
 @contextlib.contextmanager
 def cluster(atoll: str) -> Iterator[None]:
-    """Starts the server and a node in the working directory, and points the CLI at the node."""
+    """Starts the server in the working directory and a node, and points the CLI at the node."""
     run("sh", "-ec", CERTIFICATES)
     os.environ["SSL_CERT_FILE"] = os.path.abspath("ca.pem")
-    ready = Path("ready.json").absolute()
     with background("unshare", "--net", sys.executable, str(HERE / "server.py")) as server:
         run("sh", "-ec", NETWORK, "sh", str(server.pid))
-        with background(atoll, "dev", "--nodes=1", f"--data-dir={ready.parent}/data", f"--ready-file={ready}") as dev:
-            deadline = time.monotonic() + START_TIMEOUT_S
-            while not ready.exists():
-                if dev.poll() is not None or time.monotonic() > deadline:
-                    sys.exit("the cluster did not start")
-                time.sleep(0.2)
-            info = json.loads(ready.read_text())
+        with start_cluster(atoll, "--nodes=1") as dev:
             os.environ.pop("ATOLL_PROFILE", None)
-            os.environ.update(DAYTONA_API_URL=info["nodes"][0]["http"] + "/api", DAYTONA_API_KEY=info["api_key"])
+            os.environ.update(DAYTONA_API_URL=dev.nodes[0]["http"] + "/api", DAYTONA_API_KEY=dev.key)
             yield
 
 

@@ -2,15 +2,14 @@
 
 import json
 import subprocess
-import tempfile
 import time
 import unittest
 import urllib.error
 import urllib.request
-from pathlib import Path
+
+from dev_cluster import start_cluster
 
 TIMEOUT_S = 300
-PANIC_CHARACTERS = 6000
 
 
 def wait_until(condition):
@@ -28,22 +27,9 @@ class ApiError(Exception):
 
 class ClusterTest(unittest.TestCase):
     def start_cluster(self, *options):
-        work = tempfile.TemporaryDirectory(prefix="atoll-jobs-")
-        self.addCleanup(work.cleanup)
-        self.dir = Path(work.name)
-        self.dir.chmod(0o755)
-        self.addCleanup(self.assert_no_panics)
-        ready_file = self.dir / "ready.json"
-        dev = self.spawn(["atoll", "dev", "--data-dir", self.dir / "data", "--ready-file", ready_file, *options])
-        wait_until(lambda: ready_file.exists() or dev.poll() is not None)
-        ready = json.loads(ready_file.read_text())
-        self.key, self.nodes = ready["api_key"], ready["nodes"]
+        cluster = self.enterContext(start_cluster("atoll", *options))
+        self.dir, self.key, self.nodes = cluster.directory, cluster.key, cluster.nodes
         self.url = self.nodes[0]["http"]
-
-    def assert_no_panics(self):
-        for log in self.dir.glob("data/*/*.log"):
-            _, panic, details = log.read_text().partition("panicked at")
-            self.assertFalse(panic, f"{log}: {details[:PANIC_CHARACTERS]}")
 
     def spawn(self, command, **options):
         process = subprocess.Popen(command, stdout=subprocess.DEVNULL, **options)
