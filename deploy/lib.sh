@@ -11,6 +11,13 @@ say() { printf '\n== %s\n' "$*" >&2; }
 note() { printf '   %s\n' "$*" >&2; }
 die() { printf '\nerror: %s\n' "$*" >&2; exit 1; }
 
+# count_passed [COUNT] and count_skipped WHAT REASON add to the summary of deploy/test.sh. See scripts/suite_results.py.
+count_passed() { echo "passed ${1:-1}" >>"${ATOLL_TEST_RESULTS:-/dev/null}"; }
+count_skipped() {
+  note "SKIPPED: $1, because $2"
+  echo "skipped 1 $1, because $2" >>"${ATOLL_TEST_RESULTS:-/dev/null}"
+}
+
 # timed NAME COMMAND…: runs it and remembers how long it took.
 timings=()
 timed() {
@@ -48,7 +55,7 @@ provide() {
   command -v "$1" >/dev/null && return
   folder=$(cache_dir)/${2/=/-}
   if [ ! -x "$folder/bin/$1" ]; then
-    command -v micromamba >/dev/null || { note "SKIPPED: $1 is missing, and installing it requires micromamba"; return 1; }
+    command -v micromamba >/dev/null || { note "$1 is missing, and installing it requires micromamba"; return 1; }
     rm -rf "$folder"
     micromamba create --quiet --yes --prefix "$folder" --override-channels --channel conda-forge "$2" >&2 || die "could not install $2"
   fi

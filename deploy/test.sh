@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Installs what the tests need and runs them. Fails if a test fails or if none ran.
+# Installs what the tests need and runs them. Fails if a test fails or if a suite ran none.
+# Ends with each suite's counts, and with the reasons for the tests that this machine cannot run.
 #
 #   deploy/test.sh            the default suite; it and `lint` must pass before a change lands
 #   deploy/test.sh SUITE…     the named suites
@@ -35,22 +36,23 @@ install_fixtures() {
 run_suite() {
   say "suite $1"
   set +e
-  (set -e; "prepare_$1"; "run_$1")
-  local status=$?
+  (set -e; "prepare_$1"; ATOLL_TEST_RESULTS=$results/$1 "run_$1")
+  exit_codes+=("$1=$?")
   set -e
-  [ $status = 0 ] || failed+=("$1")
 }
 
 need_root
 timed packages install_packages "${BUILD_PACKAGES[@]}" python3 python3-venv
 install_npm
 install_rust
-trap stop_build EXIT
+results=$(mktemp -d)
+trap 'stop_build; rm -r "$results"' EXIT
 start_build build "${FAST_BUILD[@]}" --bins --tests
 timed fixtures install_fixtures
 say "waiting for the compiler"
 timed "rest of the build" finish_build
-failed=()
+exit_codes=()
 for suite in "${suites[@]}"; do timed "$suite" run_suite "$suite"; done
 print_timings
-[ ${#failed[@]} = 0 ] || die "failed suites: ${failed[*]}"
+say summary
+python3 -B scripts/suite_results.py "$results" "${exit_codes[@]}"

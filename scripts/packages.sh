@@ -57,7 +57,7 @@ with_fewer_privileges() {
   held=$(awk '$1 == "CapBnd:" { print $2 }' /proc/self/status)
   lacking=$((((2 << $(cat /proc/sys/kernel/cap_last_cap)) - 1) & ~16#$held))
   [ $lacking != 0 ] || return 0
-  note "this machine lacks a capability, so the container is not privileged, unlike in the Compose file"
+  count_skipped "running the container privileged, as the Compose file does" "this machine lacks a capability"
   cat <<EOF
     privileged: false
     cap_add: [ALL]
@@ -109,12 +109,13 @@ EOF
 # story VARIABLE COMMAND…: if that names the client.
 story() {
   if [ -z "${!1:-}" ]; then
-    note "SKIPPED: $1 is not set"
+    count_skipped "${3##*/}" "$1 is not set"
     return
   fi
   say "${3##*/}"
   env -u DAYTONA_API_KEY -u DAYTONA_API_URL TMPDIR="$work" timeout 600 "${@:2}" | tee "$work/said"
   grep -q '^STORY COMPLETE' "$work/said" || die "$3 did not finish"
+  count_passed
 }
 public_clients() {
   # The stories tell their second and third node apart.
@@ -148,10 +149,14 @@ unset ATOLL_PROFILE
 packages=${1:-$work/packages}
 if [ $# = 0 ]; then timed packages "$root/deploy/package.sh" ${ATOLL_BINARY:+--binary "$ATOLL_BINARY"} --out "$packages"; fi
 timed tarballs tarballs
+count_passed
 if provide docker-compose "$COMPOSE"; then
   start_docker
   [ -z "$(docker images --quiet atoll)" ] || die "Docker already has an image named atoll, which this test would replace and remove"
   timed container container
+  count_passed
   timed clients public_clients
+else
+  for part in "the container image" public_cli.py story.py story.mjs; do count_skipped "$part" "docker-compose is missing"; done
 fi
 print_timings

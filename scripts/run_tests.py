@@ -22,6 +22,8 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from pathlib import Path
 
+from suite_results import record
+
 # A job is stopped when none of its tests has started or finished for this long. ATOLL_TEST_TIMEOUT_S overrides it.
 DEFAULT_SUITE_TIMEOUT_S = 6 * 60
 OTHER_SUITES_TIMEOUT_S = 30 * 60
@@ -238,7 +240,14 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--suite", required=True)
     parser.add_argument("--known-suites", required=True, type=str.split)
     parser.add_argument("--filter", default="", help="run only the tests whose 'package/binary path' matches")
-    parser.add_argument("--unavailable", action="append", default=[], help="report the matching tests as skipped")
+    parser.add_argument(
+        "--unavailable",
+        action="append",
+        default=[],
+        nargs=2,
+        metavar=("REGEX", "REASON"),
+        help="report the matching tests as skipped, because this machine lacks what they need",
+    )
     parser.add_argument("--logs", required=True, type=Path, help="the directory for each job's output")
     parser.add_argument("--host-network", action="store_true", help="run one job at a time, in the host's network")
     parser.add_argument("cargo_options", nargs="*")
@@ -248,7 +257,8 @@ def parse_arguments() -> argparse.Namespace:
 def main() -> int:
     arguments = parse_arguments()
     jobs: list[Job] = []
-    skipped = 0
+    skip_reasons: list[str] = []
+    unselected = 0
     for binary in find_binaries(arguments.cargo_options):
         selected = [
             test
@@ -256,14 +266,17 @@ def main() -> int:
             if suite_of(binary, test, arguments.known_suites) == arguments.suite
             and re.search(arguments.filter, f"{binary.name} {test}")
         ]
+        unselected += len(binary.tests) - len(selected)
         for test in selected.copy():
-            if any(re.search(pattern, f"{binary.name} {test}") for pattern in arguments.unavailable):
-                print(f"skipped, because this machine cannot run it: {binary.name} {test}")
+            name = f"{binary.name} {test}"
+            if reason := next((reason for pattern, reason in arguments.unavailable if re.search(pattern, name)), None):
+                print(f"skipped, because {reason}: {name}")
+                skip_reasons.append(reason)
                 selected.remove(test)
-        skipped += len(binary.tests) - len(selected)
         jobs += plan(binary, selected, [] if arguments.host_network else IN_NEW_NETWORK)
     if not jobs:
-        sys.exit(f"error: no test of the suite '{arguments.suite}' is selected")
+        record(0, 0, skip_reasons)
+        sys.exit(f"error: no test of the suite '{arguments.suite}' is selected and can run on this machine")
 
     arguments.logs.mkdir(parents=True, exist_ok=True)
     timeout_s = DEFAULT_SUITE_TIMEOUT_S if arguments.suite == "default" else OTHER_SUITES_TIMEOUT_S
@@ -278,7 +291,9 @@ def main() -> int:
     for result in results:
         if result.failed:
             print(f"failed: {result.job.name}")
-    print(f"{arguments.suite}: {passed} passed, {failed} failed, {skipped} skipped")
+    print(f"{unselected} other tests belong to other suites or do not match the filter")
+    print(f"{arguments.suite}: {passed} passed, {failed} failed, {len(skip_reasons)} skipped")
+    record(passed, failed, skip_reasons)
     return 1 if failed or not passed else 0
 
 

@@ -1,6 +1,7 @@
 # The test suites. Sourced by deploy/test.sh, after deploy/lib.sh and scripts/fixtures.sh.
 # `prepare_SUITE` installs a suite's fixtures while Rust compiles, and `run_SUITE` runs its tests.
-# testkit/src/suite.rs explains how a Rust test joins a suite.
+# testkit/src/suite.rs explains how a Rust test joins a suite. Shell scripts count their own tests with `count_passed`
+# and `count_skipped`.
 # shellcheck shell=bash
 
 SUITES=(
@@ -70,12 +71,12 @@ prepare_default() {
 }
 run_default() {
   local options=()
-  [ -c /dev/fuse ] || options+=(--unavailable "$NEEDS_FUSE")
+  [ -c /dev/fuse ] || options+=(--unavailable "$NEEDS_FUSE" "/dev/fuse is missing")
   rust_tests default "${options[@]}"
 }
 
 prepare_lint() { with_linters; }
-run_lint() { scripts/lint.sh; }
+run_lint() { scripts/lint.sh; count_passed; }
 
 prepare_sdks() { with_snapshot desktop; with_registry_tools; with_all_sdks; }
 run_sdks() { rust_tests sdks; }
@@ -102,7 +103,7 @@ run_acme() { rust_tests acme; }
 prepare_providers() { with_snapshot; with_new_rclone; with_registry_tools; install_packages tinyproxy-bin; }
 run_providers() {
   local options=()
-  [ -n "${ATOLL_NEW_RCLONE:-}" ] || options+=(--unavailable new_rclone)
+  [ -n "${ATOLL_NEW_RCLONE:-}" ] || options+=(--unavailable new_rclone "a recent rclone needs micromamba")
   rust_tests providers "${options[@]}"
 }
 
@@ -119,9 +120,9 @@ prepare_clients() {
 }
 run_clients() {
   local options=()
-  [ -n "${ATOLL_INSPECTOR:-}" ] || options+=(--unavailable mcp_inspector)
+  [ -n "${ATOLL_INSPECTOR:-}" ] || options+=(--unavailable mcp_inspector "the MCP Inspector needs Node.js 20")
   # No package registry has Daytona's CLI.
-  [ -n "${ATOLL_PUBLIC_CLI:-}" ] || options+=(--unavailable public_cli)
+  [ -n "${ATOLL_PUBLIC_CLI:-}" ] || options+=(--unavailable public_cli "ATOLL_PUBLIC_CLI does not name Daytona's CLI")
   rust_tests clients "${options[@]}"
 }
 
@@ -146,13 +147,14 @@ run_scale() {
   cargo build --release --locked -p atoll-node
   unshare --net sh -c 'ip link set lo up && exec "$@"' sh bench/scale.py nodes job \
     --atoll "$CARGO_TARGET_DIR/release/atoll" --rounds 1 --seconds 5 --tasks 2000 --capacity 150 "${options[@]}"
+  count_passed 2
 }
 
 prepare_join() { with_snapshot; with_pinned_sdks; install_packages openssh-client; }
 run_join() { ATOLL_BINARY=$CARGO_TARGET_DIR/debug/atoll node/tests/join/run.sh -k "${ATOLL_TEST_FILTER:-test}"; }
 
 prepare_fuzz() { with_snapshot; with_schemathesis; }
-run_fuzz() { rust_tests fuzz; scripts/fuzz.sh; }
+run_fuzz() { rust_tests fuzz; scripts/fuzz.sh; count_passed "$(find fuzz/targets -maxdepth 1 -name '*.rs' | wc -l)"; }
 
 prepare_upgrade() { with_snapshot; install_packages xz-utils; }
 run_upgrade() {
@@ -179,7 +181,7 @@ prepare_kubelet() { with_snapshot; }
 run_kubelet() { build_portable; scripts/vm/test.sh pod; }
 
 prepare_arm64() { with_snapshot; }
-run_arm64() { scripts/vm/arm64.sh; }
+run_arm64() { scripts/vm/arm64.sh; count_passed; }
 
 prepare_sources() { :; }
-run_sources() { scripts/sources.sh; }
+run_sources() { scripts/sources.sh; count_passed 2; }

@@ -56,5 +56,5 @@ check_module() (
   tofu test -no-color
 )
 
-if provide helm $HELM; then check_chart; fi
-if provide tofu $TOFU; then check_module; fi
+if provide helm $HELM; then check_chart; count_passed; else count_skipped "the Helm chart" "helm is missing"; fi
+if provide tofu $TOFU; then check_module; count_passed; else count_skipped "the Terraform module" "tofu is missing"; fi

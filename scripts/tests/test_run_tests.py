@@ -1,14 +1,28 @@
-"""Tests that the runner stops and names a test that hangs."""
+"""Tests that the runner stops and names a test that hangs, and that the summary accounts for every test."""
 
 import contextlib
 import io
+import os
+import subprocess
+import sys
 import tempfile
 import unittest
 from pathlib import Path
+from unittest import mock
 
-from scripts.run_tests import Job, Runner
+import run_tests
+from run_tests import Binary, Job, Runner
+from suite_results import summarize
 
 TIMEOUT_S = 2
+ROOT = Path(__file__).parents[2]
+PYTHON_TESTS = """
+import unittest
+class Tests(unittest.TestCase):
+    def test_passes(self): pass
+    def test_fails(self): self.fail()
+    def test_skips(self): self.skipTest("swap is missing")
+"""
 
 
 def run(script):
@@ -34,3 +48,73 @@ class Timeouts(unittest.TestCase):
         result, hung = run(f"{tests}; echo 'test result: ok. 3 passed; 0 failed;'")
 
         self.assertEqual((result.passed, result.failed, hung), (3, 0, []))
+
+
+class Summary(unittest.TestCase):
+    def setUp(self):
+        self.directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.enterContext(mock.patch.dict(os.environ, ATOLL_TEST_RESULTS=str(self.directory / "suite")))
+
+    def summary(self, **exit_codes):
+        with contextlib.redirect_stdout(io.StringIO()) as report, contextlib.redirect_stderr(io.StringIO()):
+            status = summarize(self.directory, exit_codes)
+        return status, report.getvalue().splitlines()
+
+    def shell(self, script):
+        subprocess.run(["bash", "-ec", f". deploy/lib.sh; {script}"], cwd=ROOT, check=True, capture_output=True)
+
+    def rust_tests(self, *options):
+        executable = self.directory / "tests"
+        executable.write_text("#!/bin/sh\necho 'test result: ok. 1 passed; 0 failed;'")
+        executable.chmod(0o755)
+        tests = {"plain": False, "mounts": False, "docker::slow": True, "docker::mounts": True}
+        arguments = ["--suite=default", "--known-suites=default docker", "--host-network", f"--logs={self.directory}"]
+        with (
+            mock.patch("run_tests.find_binaries", return_value=[Binary("a/b", str(executable), ROOT, tests)]),
+            mock.patch("signal.signal"),
+            mock.patch("sys.argv", ["run_tests.py", *arguments, *options]),
+            contextlib.redirect_stdout(io.StringIO()) as report,
+        ):
+            return run_tests.main(), report.getvalue().splitlines()[-1]
+
+    def test_rust_tests_of_other_suites_do_not_count_as_skipped(self):
+        result = self.rust_tests("--unavailable", "mounts", "FUSE is missing")
+
+        self.assertEqual(result, (0, "default: 1 passed, 0 failed, 1 skipped"))
+        expected = ["suite: 1 passed, 0 failed, 1 skipped", "  1 skipped: FUSE is missing"]
+        self.assertEqual(self.summary(suite=0), (0, expected))
+
+    def test_a_suite_fails_if_all_of_its_rust_tests_are_skipped(self):
+        with self.assertRaisesRegex(SystemExit, "no test"):
+            self.rust_tests("--unavailable", ".", "FUSE is missing")
+
+        expected = ["suite: 0 passed, 1 failed, 2 skipped", "  2 skipped: FUSE is missing"]
+        self.assertEqual(self.summary(suite=1), (1, expected))
+
+    def test_python_tests_are_counted(self):
+        (self.directory / "test_example.py").write_text(PYTHON_TESTS)
+        command = [sys.executable, "-B", ROOT / "scripts/run_python_tests.py"]
+        status = subprocess.run(command, cwd=self.directory, check=False, capture_output=True).returncode
+
+        self.assertEqual(status, 1)
+        expected = ["suite: 1 passed, 1 failed, 1 skipped", "  1 skipped: swap is missing"]
+        self.assertEqual(self.summary(suite=status), (1, expected))
+
+    def test_the_counts_of_several_scripts_add_up(self):
+        self.shell("count_passed; count_skipped 'the chart' 'helm is missing'")
+        self.shell("count_passed 2")
+
+        expected = ["suite: 3 passed, 0 failed, 1 skipped", "  1 skipped: the chart, because helm is missing"]
+        self.assertEqual(self.summary(suite=0), (0, expected))
+
+    def test_a_script_that_exits_early_counts_as_a_failure(self):
+        self.shell("count_passed")
+
+        self.assertEqual(self.summary(suite=2), (1, ["suite: 1 passed, 1 failed, 0 skipped"]))
+
+    def test_a_suite_that_counts_nothing_fails(self):
+        self.shell("count_passed")
+        status, lines = self.summary(suite=0, silent=0)
+
+        self.assertEqual(status, 1)
+        self.assertEqual(lines[1:], ["silent: 0 passed, 1 failed, 0 skipped", "all: 1 passed, 1 failed, 0 skipped"])

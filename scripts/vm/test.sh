@@ -52,10 +52,15 @@ drive() {
   local status=0
   # Trials take their parameters from the variables ATOLL_VM_*.
   for name in "${!ATOLL_VM_@}"; do declare -p "$name"; done >"$work/parameters.sh"
-  "$here/drive.py" --timeout "$SECONDS_PER_TRIAL" "$work" "$work/parameters.sh" "$here/guest.sh" "$here/trials/$1.sh" || status=$?
+  "$here/drive.py" --timeout "$SECONDS_PER_TRIAL" "$work" "$work/parameters.sh" "$here/guest.sh" "$here/trials/$1.sh" |
+    tee "$work/trial.log" || status=$?
   case $status in
     0) ;;
-    77) skipped=$((skipped + 1)); return ;; # See `skip` in guest.sh.
+    77) # See `skip` in guest.sh.
+      count_skipped "the VM trial $1" "$(tr -d '\r' <"$work/trial.log" | sed -n 's/.*SKIPPED: //p' | tail -n 1)"
+      skipped=$((skipped + 1))
+      return
+      ;;
     *) return $status ;;
   esac
   # What only a new boot shows; the trial has asked for it.
@@ -63,6 +68,7 @@ drive() {
     "$here/drive.py" --timeout "$SECONDS_PER_TRIAL" --after 'Restarting system' "$work" "$here/guest.sh" "$here/trials/$1.after.sh"
   fi
   passed=$((passed + 1))
+  count_passed
 }
 end() {
   [ -n "${work:-}" ] || return 0

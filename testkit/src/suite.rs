@@ -2,7 +2,7 @@
 //!
 //! A test belongs to a suite if it is marked as ignored and the suite's name is a segment of its path, as in
 //! `docker::sudo_grants_root`. `deploy/test.sh SUITE` installs the suite's fixtures and runs its tests. Every
-//! other run reports them as skipped. A test never passes because a fixture is missing.
+//! other run leaves them out. A test never passes because a fixture is missing.
 
 use std::time::{Duration, Instant};
 
