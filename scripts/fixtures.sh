@@ -179,6 +179,12 @@ with_e2b_python_sdk() {
   export ATOLL_E2B_PYTHON=$fixture/bin/python
 }
 
+# One interpreter with both Python SDKs.
+with_soak_sdks() {
+  cached pip_install "$PYTHON_SDK" "${E2B_PYTHON_SDK[0]}"
+  export ATOLL_SOAK_PYTHON=$fixture/bin/python
+}
+
 with_e2b_sdks() {
   with_e2b_python_sdk
   cached pip_install "$OLDER_E2B_PYTHON_SDK"

@@ -26,6 +26,9 @@ checked py | grep -v /tests/ | xargs mypy --strict --cache-dir "$CARGO_TARGET_DI
 say "the test runner"
 PYTHONPATH=scripts python3 -B -m unittest --quiet scripts/tests/test_run_tests.py
 
+say "the soak test's file model"
+python3 -B -m unittest discover --quiet --start-directory node/tests/soak
+
 say "the benchmark summary"
 python3 bench/summary.py --check
 

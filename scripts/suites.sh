@@ -20,6 +20,7 @@ SUITES=(
   faults "long fault scenarios"
   jobs "node loss during a job, memory pressure, the autoscaler, and overcommit with swap in QEMU"
   scale "200 simulated nodes; 50 real nodes and a large job on a release build (ATOLL_SCALE_OPTIONS overrides options of bench/scale.py)"
+  soak "mixed work through the SDKs with random node faults, on a release build (ATOLL_SOAK_OPTIONS has options of node/tests/soak/soak.py)"
   join "joining, replacing and resetting nodes, each in its own network namespace"
   fuzz "parser fuzzing, and more generated API requests"
   upgrade "rolling upgrades from each release (ATOLL_RELEASES=DIR has prebuilt atoll-COMMIT[.xz])"
@@ -148,6 +149,16 @@ run_scale() {
   unshare --net sh -c 'ip link set lo up && exec "$@"' sh bench/scale.py nodes job \
     --atoll "$CARGO_TARGET_DIR/release/atoll" --rounds 1 --seconds 5 --tasks 2000 --capacity 150 "${options[@]}"
   count_passed 2
+}
+
+prepare_soak() { with_snapshot; with_soak_sdks; }
+run_soak() {
+  local options
+  read -ra options <<<"${ATOLL_SOAK_OPTIONS:-}"
+  [ -n "${ATOLL_BINARY:-}" ] || cargo build --release --locked -p atoll-node
+  ATOLL_BINARY=${ATOLL_BINARY:-$CARGO_TARGET_DIR/release/atoll} node/tests/soak/run.sh \
+    --logs "$CARGO_TARGET_DIR/test-logs/soak" "${options[@]}"
+  count_passed
 }
 
 prepare_join() { with_snapshot; with_pinned_sdks; install_packages openssh-client; }

@@ -1,0 +1,80 @@
+"""What a worker knows about its sandboxes and volumes."""
+
+import math
+import time
+from datetime import datetime
+
+from errors import Violation
+from file_model import FileModel, WrongFiles
+
+# The API's times have a resolution of a millisecond.
+CLOCK_MARGIN_S = 0.002
+
+
+class Disk:
+    def __init__(self, run, identifier, node_id, files):
+        self.run, self.id, self.node_id = run, identifier, node_id
+        self.model = FileModel(files)
+        self.failover = None
+        self.verified_at = time.time()
+
+    def has_failed_over(self, record):
+        return record.get("lastFailover") not in (None, self.failover)
+
+    def blame_fault(self, effect):
+        """Fails unless a fault of this disk's node since the last verification can have that effect."""
+        faults = self.run.timeline.since(self.verified_at)
+        faults = [fault for fault in faults if fault.node_id == self.node_id and not fault.is_harmless]
+        if not faults:
+            raise Violation(f"{self.id} {effect}, but its node {self.node_id} was not lost")
+        faults[-1].disrupted.append(self.id)
+        self.run.history.record(self.id, f"{effect} because of {faults[-1].name}")
+
+    def verify(self, record, found, read_at):
+        """Compares the files that were found with the model. `record` is the API's description of the disk."""
+        restored_from = None
+        if self.has_failed_over(record):
+            self.blame_fault(f"has failed over ({record['lastFailover']})")
+            self.run.history.count("failovers")
+            created_at = datetime.fromisoformat(record["lastFailover"]["checkpointCreatedAt"]).timestamp()
+            # After several faults, the time describes only the last failover.
+            is_single = len(self.run.timeline.since(self.verified_at)) == 1
+            restored_from = created_at - CLOCK_MARGIN_S if is_single else -math.inf
+        try:
+            lost = self.model.verify(found, time.time(), restored_from)
+        except WrongFiles as error:
+            raise Violation(f"{self.id}: {error}") from None
+        self.run.history.record(self.id, f"has {len(found)} files on {record['runnerId']}, and lost {lost} writes")
+        self.run.history.count("writes lost in failovers", lost)
+        self.failover, self.node_id, self.verified_at = record.get("lastFailover"), record["runnerId"], read_at
+
+
+class Volume(Disk):
+    directory = "/mnt/soak"
+
+    def __init__(self, run, record):
+        super().__init__(run, record["id"], record["runnerId"], {})
+        self.path = f"/volumes/{self.id}"
+
+
+class Sandbox(Disk):
+    directory = "/var/tmp/soak"
+    # This file is in memory. It disappears whenever the sandbox loses its processes.
+    marker = "/dev/shm/soak"
+
+    def __init__(self, run, record, files, volume=None, has_service=False):
+        super().__init__(run, record["id"], record["runnerId"], files)
+        self.path = f"/sandbox/{self.id}"
+        self.volume, self.has_service = volume, has_service
+        # The files of each named checkpoint.
+        self.checkpoints = {}
+        self.must_have_marker = False
+        self.parent_id, self.was_forked = record.get("parentId"), False
+        # Whether a call has failed, so that the sandbox is left alone until the fault has ended.
+        self.is_in_doubt = False
+        # "stopped" or "paused", if the worker has asked for that, and the time at which it may start the sandbox.
+        self.resting_state, self.resting_until = None, 0
+
+    @property
+    def disks(self):
+        return [self, self.volume] if self.volume else [self]

@@ -1,0 +1,87 @@
+"""Decides which errors a node fault can cause."""
+
+import http.client
+
+import daytona
+import e2b
+import httpx
+import httpx_ws
+import pyqwest
+import urllib3
+from connectrpc.code import Code
+from connectrpc.errors import ConnectError
+
+# The statuses in docs/guides/termination.md.
+NODE_LOSS_STATUSES = (502, 503)
+BROKEN_CONNECTIONS = (
+    ConnectionError,
+    http.client.IncompleteRead,
+    httpx.NetworkError,
+    httpx.RemoteProtocolError,
+    httpx_ws.WebSocketNetworkError,
+    urllib3.exceptions.ProtocolError,
+    pyqwest.ReadError,
+    pyqwest.WriteError,
+    pyqwest.StreamError,
+    daytona.DaytonaConnectionError,
+    e2b.exceptions.SandboxUnreachableException,
+)
+# A sandbox whose processes were killed, or whose node is down, is in a state that rejects some requests.
+WRONG_STATE_STATUSES = (400, 409)
+UNKNOWN_CREATE = "if a sandbox was created"
+
+
+class Violation(Exception):
+    """The cluster has broken a promise, and the test fails."""
+
+
+class Interrupted(Exception):
+    """A call has failed because of a fault. Its effect is unknown."""
+
+
+class Unavailable(Exception):
+    """A call has returned, but reports that a node or a connection was lost."""
+
+
+class HttpError(Exception):
+    def __init__(self, status_code, body):
+        super().__init__(f"{status_code} {body}")
+        self.status_code = status_code
+
+
+def causes(error):
+    while error is not None:
+        yield error
+        error = error.__cause__ or error.__context__
+
+
+def status_of(error):
+    statuses = (getattr(getattr(cause, "response", cause), "status_code", None) for cause in causes(error))
+    return next(filter(None, statuses), None)
+
+
+def is_node_loss(error):
+    if status := status_of(error):
+        # E2B's SDKs would retry a 503, so a create whose outcome is unknown fails with 500.
+        is_unknown_create = status == 500 and isinstance(error, e2b.SandboxException) and UNKNOWN_CREATE in str(error)
+        return status in NODE_LOSS_STATUSES or is_unknown_create
+    return any(
+        isinstance(cause, (Unavailable, *BROKEN_CONNECTIONS))
+        or (isinstance(cause, ConnectError) and cause.code == Code.UNAVAILABLE)
+        # The Daytona SDK raises this when a sandbox that it waits for enters the `error` state.
+        or (isinstance(cause, daytona.DaytonaError) and "the sandbox's node was lost" in str(cause))
+        for cause in causes(error)
+    )
+
+
+def is_wrong_state(error):
+    return status_of(error) in WRONG_STATE_STATUSES
+
+
+def describe(error):
+    return f"{type(error).__name__} ({status_of(error) or 'no status'}): {' '.join(str(error).split())}"
+
+
+def expect(actual, expected, description):
+    if actual != expected:
+        raise Violation(f"{description} is {actual!r:.500} instead of {expected!r:.500}")
