@@ -54,6 +54,20 @@ fn close_status(received: &Received) -> (u16, Value) {
 }
 
 #[tokio::test]
+async fn a_large_input_message_reaches_the_program() {
+    let world = World::new().await;
+    let mut socket = connect(&world, "/process/pty/create-connect?id=t", EXIT_CONTROL).await;
+    let command = "stty raw -echo; echo ready$((1 + 1)); head -c 200000 | tr -dc y | wc -c\n";
+    socket.send(Message::Text(command.into())).await.unwrap();
+    read_until(&mut socket, |text| text.contains("ready2")).await;
+
+    socket.send(Message::Binary(b"xy".repeat(100_000).into())).await.unwrap();
+
+    let received = read_until(&mut socket, |text| text.contains("100000")).await;
+    assert!(received.close.is_none() && received.text.contains("100000"), "{}", received.text);
+}
+
+#[tokio::test]
 async fn create_connect_terminal_lives_until_its_shell_exits() {
     let world = World::new().await;
     let envs = base64::engine::general_purpose::URL_SAFE_NO_PAD.encode(r#"{"PTYVAR":"v1"}"#);

@@ -27,7 +27,7 @@ use crate::http::websocket::{SocketPermit, accept};
 const EXIT_CONTROL_PROTOCOL: &str = "X-Daytona-Pty-Exit-Control";
 const ENVS_PROTOCOL: &str = "X-Daytona-Pty-Envs~";
 /// Maximum size of a client message.
-const INPUT_BYTES_MAX: usize = 64 * 1024;
+const INPUT_BYTES_MAX: usize = 1024 * 1024;
 
 impl From<PtyError> for ApiError {
     fn from(error: PtyError) -> ApiError {

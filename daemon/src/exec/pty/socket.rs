@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::extract::ws::{Message, WebSocket, close_code};
+use bytes::Bytes;
 use futures_util::{SinkExt, StreamExt};
 use serde_json::json;
 
@@ -12,6 +13,8 @@ use crate::http::websocket::close;
 
 /// A client that reads nothing for this long is disconnected.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
+/// Large messages are split, because the input queue is bounded by its number of entries.
+const INPUT_CHUNK_BYTES: usize = 64 * 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExitControl {
@@ -39,9 +42,11 @@ pub async fn serve(socket: WebSocket, attached: Attached, exit_control: ExitCont
                 Message::Ping(_) | Message::Pong(_) => continue,
                 Message::Close(_) => break,
             };
-            if input.send(bytes).await.is_err() {
-                // The terminal is closing. The write loop reports that to the client.
-                std::future::pending::<()>().await;
+            for chunk in bytes.chunks(INPUT_CHUNK_BYTES) {
+                if input.send(Bytes::copy_from_slice(chunk)).await.is_err() {
+                    // The terminal is closing. The write loop reports that to the client.
+                    std::future::pending::<()>().await;
+                }
             }
         }
     };
