@@ -58,9 +58,8 @@ async fn can_start_root_shell(state: &E2bState) -> bool {
         env: ProgramEnv::empty(),
         cwd: "/".into(),
     };
-    let Ok(mut running) = state.sandbox.launcher.start(launch, Input::Empty, Output::StdoutOnly).await else {
-        return false;
-    };
+    let started = state.sandbox.launcher.start(launch, Input::Empty, Output::StdoutOnly);
+    let Ok(Ok(mut running)) = timeout(PROBE_TIMEOUT, started).await else { return false };
     let exit = timeout(PROBE_TIMEOUT, running.exit.exited()).await;
     state.sandbox.launcher.reaper.signal_group(running.pid, Signal::KILL);
     exit == Ok(Exit::Code(0))

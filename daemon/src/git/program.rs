@@ -225,12 +225,10 @@ impl Git {
         }
         let input_mode = if input.is_empty() { Input::Empty } else { Input::Piped };
         let extra_fd = helper.as_ref().map(CredentialHelper::fd);
-        let mut running = self
-            .sandbox
-            .launcher
-            .start_with(launch, input_mode, Output::Split, extra_fd)
-            .await
-            .map_err(|error| self.start_error(&error))?;
+        let started = self.sandbox.launcher.start_with(launch, input_mode, Output::Split, extra_fd);
+        let started =
+            tokio::time::timeout_at(self.expires_at, started).await.map_err(|_| self.timed_out())?;
+        let mut running = started.map_err(|error| self.start_error(&error))?;
         drop(helper);
         let reaper = &self.sandbox.launcher.reaper;
         let mut leader = Leader { reaper, pid: running.pid, has_exited: false };
@@ -257,14 +255,18 @@ impl Git {
             tokio::time::timeout_at(self.expires_at, completion).await
         else {
             leader.terminate(running.exit).await;
-            return Err(ApiError::request_timeout(format!(
-                "git exceeded its timeout of {} s and was stopped; raise {TIMEOUT_VARIABLE} in the sandbox's environment",
-                self.timeout.as_secs()
-            )));
+            return Err(self.timed_out());
         };
         leader.has_exited = true;
         let stderr = self.redact(stderr.into_text());
         Ok(GitOutput { code: exit.shell_code(), stdout, is_truncated, stderr })
+    }
+
+    fn timed_out(&self) -> ApiError {
+        ApiError::request_timeout(format!(
+            "git exceeded its timeout of {} s and was stopped; raise {TIMEOUT_VARIABLE} in the sandbox's environment",
+            self.timeout.as_secs()
+        ))
     }
 
     fn start_error(&self, error: &io::Error) -> ApiError {
