@@ -118,12 +118,16 @@ impl Process {
         cwd: &Path,
         envs: &Variables,
     ) -> Result<Process, StartError> {
-        let env = sandbox.environment.with(envs.clone());
+        let mut env = sandbox.environment.with(envs.clone());
         let (language, programs) = (driver.language, driver.programs());
         let mut found = sandbox.first_in_path(&env, programs).await;
         // The context's `PATH` may be meant only for the programs that its code runs.
         if found.is_none() && envs.contains_key("PATH") {
-            found = sandbox.first_in_path(&sandbox.environment.current(), programs).await;
+            // The interpreter may be a script that needs the sandbox's `PATH`. Each run applies the context's.
+            let mut others = envs.clone();
+            others.remove("PATH");
+            env = sandbox.environment.with(others);
+            found = sandbox.first_in_path(&env, programs).await;
         }
         let (_, program) = found.ok_or(StartError::NoInterpreter(programs))?;
         let failed = |error| StartError::Io(cwd.display().to_string(), error);
