@@ -96,8 +96,8 @@ impl Sandbox {
 
     /// Describes an account other than the sandbox user's, for the environment of its programs.
     pub fn other_user(&self, account: &Account, updates: ClientUpdates) -> OtherUser {
-        let shells = Shells::read(&self.accounts_dir, account);
-        OtherUser { variables: account_variables(account, &shells.login().to_string_lossy()), updates }
+        let shell = self.shells.login_of(account);
+        OtherUser { variables: account_variables(account, &shell.to_string_lossy()), updates }
     }
 
     /// Resolves a path against the working directory. An empty path means the working directory itself.

@@ -25,9 +25,7 @@ impl Shells {
     }
 
     fn choose(listed: &str, account: Option<&Path>, exists: impl Fn(&Path) -> bool) -> Shells {
-        // An account with logins disabled may still run commands, because the client is already authorized.
-        let account =
-            account.filter(|shell| !shell.ends_with("nologin") && !shell.ends_with("false") && exists(shell));
+        let account = account.filter(|shell| allows_login(shell) && exists(shell));
         let named = |name: &str| {
             let lines = listed.lines().map(str::trim).filter(|line| line.starts_with('/'));
             lines.map(Path::new).find(|shell| shell.ends_with(name) && exists(shell))
@@ -46,6 +44,20 @@ impl Shells {
     pub fn login(&self) -> &Path {
         &self.login
     }
+
+    /// Returns the login shell of another account.
+    pub fn login_of<'a>(&'a self, account: &'a Account) -> &'a Path {
+        account
+            .shell
+            .as_deref()
+            .filter(|shell| allows_login(shell) && shell.exists())
+            .unwrap_or(&self.command)
+    }
+}
+
+/// An account with logins disabled may still run commands, in another shell, because the client is already authorized.
+fn allows_login(shell: &Path) -> bool {
+    !shell.ends_with("nologin") && !shell.ends_with("false")
 }
 
 /// A group of shells with the same options and syntax.
