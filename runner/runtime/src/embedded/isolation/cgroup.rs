@@ -31,7 +31,7 @@ const REMOVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a cgroup to freeze. It waits for disk I/O, such as an fsync on a saturated disk.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(10);
 /// If a freeze takes longer than this, the disk limits are lifted until it completes.
-const THROTTLED_FREEZE_TIMEOUT: Duration = Duration::from_millis(200);
+const THROTTLED_FREEZE_TIMEOUT: Duration = Duration::from_millis(100);
 const SETTLE_POLL: Duration = Duration::from_millis(1);
 const CPU_PERIOD_US: u64 = 100_000;
 
@@ -292,11 +292,15 @@ impl Cgroup {
 
     /// Returns when every process is frozen.
     pub fn freeze(&self) -> io::Result<()> {
+        self.freeze_within(FREEZE_TIMEOUT)
+    }
+
+    pub fn freeze_within(&self, timeout: Duration) -> io::Result<()> {
         self.begin_freeze()?;
         match self.wait_until_frozen(THROTTLED_FREEZE_TIMEOUT) {
             Err(error) if error.kind() == io::ErrorKind::TimedOut => {
                 let limits = self.lift_disk_limits();
-                let frozen = self.wait_until_frozen(FREEZE_TIMEOUT);
+                let frozen = self.wait_until_frozen(timeout.saturating_sub(THROTTLED_FREEZE_TIMEOUT));
                 self.restore_disk_limits(&limits).and(frozen)
             }
             frozen => frozen,
@@ -305,7 +309,8 @@ impl Cgroup {
 
     fn wait_until_frozen(&self, timeout: Duration) -> io::Result<()> {
         settle(timeout, || {
-            let frozen = self.is_frozen()?;
+            // A concurrent kill thaws the cgroup, which then never counts as frozen.
+            let frozen = self.is_frozen()? || self.version == Version::V2 && self.has_event("populated 0")?;
             // Cgroup v1 gives up on a process that is forking; writing again makes it continue.
             if !frozen && self.version == Version::V1 {
                 write(&self.freezer, "freezer.state", &"FROZEN")?;
@@ -323,9 +328,13 @@ impl Cgroup {
 
     pub fn is_frozen(&self) -> io::Result<bool> {
         match self.version {
-            Version::V2 => Ok(fs::read_to_string(self.freezer.join("cgroup.events"))?.contains("frozen 1")),
+            Version::V2 => self.has_event("frozen 1"),
             Version::V1 => Ok(fs::read_to_string(self.freezer.join("freezer.state"))?.trim() == "FROZEN"),
         }
+    }
+
+    fn has_event(&self, event: &str) -> io::Result<bool> {
+        Ok(fs::read_to_string(self.freezer.join("cgroup.events"))?.contains(event))
     }
 
     /// How many processes the OOM killer has killed in this group so far.
@@ -499,6 +508,14 @@ mod tests {
         assert_eq!(fs::read_to_string(root.path().join("cgroup.freeze")).unwrap(), "1");
         cgroup.thaw().unwrap();
         assert_eq!(fs::read_to_string(root.path().join("cgroup.freeze")).unwrap(), "0");
+    }
+
+    #[test]
+    fn a_freeze_does_not_wait_for_a_cgroup_that_was_killed() {
+        let root = tempfile::tempdir().unwrap();
+        fs::write(root.path().join("cgroup.events"), "populated 0\nfrozen 0\n").unwrap();
+
+        fake(root.path(), Version::V2).freeze().unwrap();
     }
 
     #[test]

@@ -22,6 +22,10 @@ use crate::embedded::isolation::cgroup::Cgroup;
 use crate::namespace::NamespaceHandle;
 use crate::runtime::Exit;
 
+/// Timeout for [`Live::wait_for_syscalls`]. It ends with a thaw that fencing cannot prevent, so it must not exceed the
+/// time between the expiry of a lease and a failover.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
+
 pub(crate) struct Live {
     pub(crate) run: Run,
     pub(crate) cgroup: Cgroup,
@@ -155,7 +159,7 @@ impl Live {
             return Err(io::Error::other("the sandbox is being frozen or stopped"));
         }
         let _barrier = self.barrier.write();
-        let frozen = self.cgroup.freeze();
+        let frozen = self.cgroup.freeze_within(BARRIER_TIMEOUT);
         self.cgroup.thaw().and(frozen)
     }
 
