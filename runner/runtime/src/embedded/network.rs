@@ -131,13 +131,14 @@ impl Network {
     /// Creates or adopts the shared network resources, preserving existing restrictions. Call this first, and
     /// then periodically to restore rules that were flushed externally.
     pub async fn prepare(&self) -> Result<(), RuntimeError> {
-        let layout = self.layout;
+        let (layout, bytes_per_s) = (self.layout, self.bytes_per_s);
         let routes = blocking(move || {
             let routes = link::step("list the host's routes", anchor::routes())?;
             if let Some(route) = anchor::overlapping(&layout, &routes) {
                 return Ok(Err(overlap_error(&layout, route)));
             }
             anchor::ensure(&layout)?;
+            bytes_per_s.map_or(Ok(()), |bytes_per_s| bandwidth::probe(&layout, bytes_per_s))?;
             Ok(Ok(routes))
         });
         let routes = routes.await??;

@@ -28,6 +28,14 @@ const BUFFERS_PER_SECOND: u64 = 10;
 const BUFFER_BYTES_MIN: u64 = 128 << 10;
 const BUFFER_BYTES_MAX: u64 = 16 << 20;
 
+const ACTION: &str = "apply runtime.network_mbit_per_s, which needs the kernel module sch_tbf";
+
+/// Fails if the kernel has no such filter. It is added to the anchor device, which transmits nothing.
+pub(super) fn probe(layout: &Layout, bytes_per_s: NonZeroU64) -> Result<(), LinkError> {
+    let index = step("look up the gateway's device", index_of(&layout.anchor()))?;
+    step(ACTION, add_filter(index, bytes_per_s.get()))
+}
+
 /// Limits each direction of an attached slot. The calling thread temporarily enters `netns`.
 pub(super) fn limit(
     layout: &Layout,
@@ -35,7 +43,6 @@ pub(super) fn limit(
     netns: BorrowedFd<'_>,
     bytes_per_s: NonZeroU64,
 ) -> Result<(), LinkError> {
-    const ACTION: &str = "limit a sandbox's bandwidth, which needs the kernel module sch_tbf";
     let index = step("look up a veth pair", index_of(&layout.device(slot)))?;
     step(ACTION, add_filter(index, bytes_per_s.get()))?;
     with_netns(netns, || step(ACTION, add_filter(INSIDE_INDEX, bytes_per_s.get())))
