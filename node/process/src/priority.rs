@@ -1,4 +1,4 @@
-//! Gives Raft, the mesh and the edge priority over the node's other work, such as checkpoints and builds.
+//! Gives Raft and the edge priority over the node's other work, such as checkpoints and builds.
 //!
 //! Only a privileged process can raise its priority, and new threads inherit it. The main thread therefore raises its
 //! own before the node switches to its user, and the threads of the main runtime return to the default. The systemd

@@ -19,7 +19,8 @@ sed -i 's/^\[runtime\]$/&\ndisk_mib_per_s = 1\nnetwork_mbit_per_s = 8/' /etc/ato
 systemctl restart atoll-runner
 volume=$(ask "$api/api/volumes" -d '{"name": "limited"}' | jq -r .id)
 until_prints 120 ready eval "ask $api/api/volumes/$volume | jq -r .state"
-id=$(create "{\"volumes\": [{\"volumeId\": \"$volume\", \"mountPath\": \"/volume\"}]}")
+# A checkpoint would lift the limit while it freezes the sandbox.
+id=$(create "{\"labels\": {\"atoll/checkpoint-interval\": \"0\"}, \"volumes\": [{\"volumeId\": \"$volume\", \"mountPath\": \"/volume\"}]}")
 
 # takes_long COMMAND: the command transfers 12 MB, which must take at least 10 seconds.
 takes_long() {
@@ -50,6 +51,6 @@ takes_long "$write of=file oflag=direct"
 note "a throttled sandbox pauses, and is limited again afterwards"
 
 for sandbox in "$server" "$id"; do ask -X DELETE "$api/api/sandbox/$sandbox" >/dev/null; done
-until_prints 120 204 ask -X DELETE -o /dev/null -w '%{http_code}' "$api/api/volumes/$volume"
+until_prints 120 200 ask -X DELETE -o /dev/null -w '%{http_code}' "$api/api/volumes/$volume"
 cp /root/node.toml /etc/atoll/node.toml
 systemctl restart atoll-runner

@@ -53,6 +53,8 @@ fn move_all(old_parent: &Path, new_parent: &Path) -> io::Result<usize> {
     }
     // Disable the controllers, so that systemd can place a process in this cgroup again. If the service is
     // stopped, systemd may be removing the empty cgroup concurrently.
+    // Not every kernel has this controller.
+    let _ = write(old_parent, "cgroup.subtree_control", &"-io");
     match write(old_parent, "cgroup.subtree_control", &"-memory -cpu -pids") {
         Err(_) if !old_parent.exists() => {}
         written => optional(written)?,
