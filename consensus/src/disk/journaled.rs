@@ -266,11 +266,11 @@ impl Disk for JournaledDisk {
     fn try_write(&self, space: &str, changes: Vec<Change>) -> io::Result<Option<Vec<Change>>> {
         let only_puts = changes.iter().all(|change| matches!(change, Change::Put { .. }));
         match self.shared.memory.try_write() {
-            Ok(mut memory) if memory.is_journaled && only_puts => {
+            Some(mut memory) if memory.is_journaled && only_puts => {
                 self.buffer(&mut memory, space, changes).map(|()| None)
             }
             // The lock holder may be blocked reading sled.
-            Ok(_) | Err(_) => Ok(Some(changes)),
+            Some(_) | None => Ok(Some(changes)),
         }
     }
 

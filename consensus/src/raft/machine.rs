@@ -115,7 +115,7 @@ impl<S: Replicated> Machine<S> {
     }
 
     pub fn try_read<T>(&self, f: impl FnOnce(&S) -> T) -> Option<T> {
-        Some(f(&self.shared.applied.try_read().ok()?.contents.state))
+        Some(f(&self.shared.applied.try_read()?.contents.state))
     }
 
     pub(super) fn growth(&self) -> Arc<LogGrowth> {
@@ -152,7 +152,7 @@ pub trait OutcomeSource: Send + Sync {
 impl<S: Replicated> OutcomeSource for Machine<S> {
     fn wait_for_outcomes<'a>(&'a self, proposals: &'a [ProposalId]) -> BoxFuture<'a, (Vec<Bytes>, u64)> {
         let lookup = move || {
-            let applied = self.shared.applied.try_read().ok()?;
+            let applied = self.shared.applied.try_read()?;
             let outcomes = proposals.iter().map(|id| applied.contents.sessions.outcome(id).cloned());
             Some((outcomes.collect::<Option<_>>()?, index_of(applied.last)))
         };
@@ -272,7 +272,7 @@ impl<S: Replicated> RaftStateMachine<TypeConfig> for StateMachine<S> {
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
         if entries.iter().map(command_bytes).sum::<usize>() <= INLINE_APPLY_BYTES_MAX
-            && let Ok(applied) = self.shared.applied.try_write()
+            && let Some(applied) = self.shared.applied.try_write()
         {
             return self.shared.apply(applied, &entries);
         }

@@ -1,6 +1,5 @@
 //! Transfers one sandbox, or a group that shares volumes, to another node.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use atoll_api::ids::{NodeId, SandboxId};

@@ -166,7 +166,7 @@ impl Live {
     /// Returns whether a caller paused the sandbox and must resume it. A freeze that ends by itself does not
     /// count, because fencing skips paused sandboxes.
     pub(crate) fn is_paused(&self) -> io::Result<bool> {
-        let Ok(_no_barrier) = self.barrier.try_read() else { return Ok(false) };
+        let Some(_no_barrier) = self.barrier.try_read() else { return Ok(false) };
         match self.is_waiting_for_disk() {
             // If the lock is contended, the state is being changed, so assume paused.
             true => Ok(self.freeze_reasons.try_lock().is_none_or(|reasons| reasons.paused)),
