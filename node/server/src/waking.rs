@@ -12,6 +12,7 @@ use atoll_api::sandbox::{Desired, Phase};
 use atoll_mesh::dial::{ByteStream, DIAL_DEADLINE_MS, Dial, DialError, Directory, IdleTimer};
 use atoll_ops::regional::{Get, Start};
 use atoll_ops::{Control, OpError, TypedOp};
+use atoll_runtime::AsyncKeyedMutex;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{info, warn};
@@ -29,11 +30,11 @@ pub struct WakingDialer {
     dial: Arc<dyn Dial>,
     directory: Arc<dyn Directory>,
     control: Arc<dyn Control>,
-    locks: Mutex<HashMap<SandboxId, Arc<WakeLock>>>,
+    /// Serializes the attempts to wake each sandbox.
+    locks: AsyncKeyedMutex<SandboxId>,
+    /// When each sandbox last failed to wake.
+    failures: Mutex<HashMap<SandboxId, Instant>>,
 }
-
-/// Serializes wake attempts for one sandbox, and stores the time of the last failed attempt.
-type WakeLock = tokio::sync::Mutex<Option<Instant>>;
 
 #[async_trait]
 impl Dial for WakingDialer {
@@ -80,7 +81,13 @@ impl WakingDialer {
         directory: Arc<dyn Directory>,
         control: Arc<dyn Control>,
     ) -> WakingDialer {
-        WakingDialer { dial, directory, control, locks: Mutex::default() }
+        WakingDialer {
+            dial,
+            directory,
+            control,
+            locks: AsyncKeyedMutex::default(),
+            failures: Mutex::default(),
+        }
     }
 
     /// Starts the sandbox if possible, and returns whether it is running.
@@ -92,9 +99,8 @@ impl WakingDialer {
             key_name: WAKER_KEY_NAME.to_owned(),
             permissions: None,
         };
-        let lock = self.wake_lock(sandbox_id);
-        let mut failed_at = lock.lock().await;
-        if failed_at.is_some_and(|at| at.elapsed() < FAILURE_COOLDOWN) {
+        let _guard = self.locks.lock(sandbox_id).await;
+        if self.has_failed_recently(sandbox_id) {
             return Ok(false);
         }
         loop {
@@ -111,7 +117,9 @@ impl WakingDialer {
         info!(%sandbox_id, %request_id, "waking a sandbox for an incoming request");
         let started = self.perform(&caller, request_id, Start { sandbox: sandbox_id.into() }).await;
         let is_running = started.map(|started| started.record.phase == Phase::Running);
-        *failed_at = (is_running != Ok(true)).then(Instant::now);
+        if is_running != Ok(true) {
+            self.failures.lock().insert(sandbox_id, Instant::now());
+        }
         if let Err(error) = &is_running {
             warn!(%sandbox_id, %error, "cannot wake a sandbox for an incoming request");
         }
@@ -127,12 +135,9 @@ impl WakingDialer {
         A::read(self.control.perform(caller, request_id, op.into()).await?)
     }
 
-    fn wake_lock(&self, sandbox_id: SandboxId) -> Arc<WakeLock> {
-        let mut locks = self.locks.lock();
-        let has_failed = |lock: &WakeLock| {
-            lock.try_lock().is_ok_and(|failed_at| failed_at.is_some_and(|at| at.elapsed() < FAILURE_COOLDOWN))
-        };
-        locks.retain(|id, lock| *id == sandbox_id || Arc::strong_count(lock) > 1 || has_failed(lock));
-        locks.entry(sandbox_id).or_default().clone()
+    fn has_failed_recently(&self, sandbox_id: SandboxId) -> bool {
+        let mut failures = self.failures.lock();
+        failures.retain(|_, failed_at| failed_at.elapsed() < FAILURE_COOLDOWN);
+        failures.contains_key(&sandbox_id)
     }
 }

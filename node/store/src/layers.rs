@@ -18,8 +18,10 @@ use async_trait::async_trait;
 use atoll_api::ids::{NodeId, RegionName};
 use atoll_consensus::{ClusterGroup, Feature, RegionGroup};
 use atoll_images::ImageSource;
-use atoll_images::store::{BLOB_BYTES_MAX, FetchLocks, LayerIndexer, Store};
-use atoll_runtime::{Compression, Image, Layer, LayerPart, LayerTar, ObjectId, Runtime, RuntimeError};
+use atoll_images::store::{BLOB_BYTES_MAX, LayerIndexer, Store};
+use atoll_runtime::{
+    AsyncKeyedMutex, Compression, Digest, Image, Layer, LayerPart, LayerTar, ObjectId, Runtime, RuntimeError,
+};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -65,7 +67,7 @@ pub struct LayerCache {
     node: Dependencies,
     /// Whether new layers are indexed. Existing ones are served and completed regardless.
     is_enabled: bool,
-    locks: FetchLocks,
+    locks: AsyncKeyedMutex<Digest>,
     blob_permits: Semaphore,
     early_permits: Semaphore,
     fills: fill::Triggers,
@@ -79,7 +81,7 @@ impl LayerCache {
         let cache = Arc::new(LayerCache {
             node,
             is_enabled,
-            locks: FetchLocks::default(),
+            locks: AsyncKeyedMutex::default(),
             blob_permits: Semaphore::new(MAX_PARALLEL_BLOBS),
             early_permits: Semaphore::new(MAX_EARLY_BLOBS),
             fills: fill::Triggers::default(),

@@ -29,7 +29,6 @@ mod pattern;
 mod tree;
 
 mod builds;
-mod cache_locks;
 mod executor;
 mod host;
 mod key;
@@ -55,7 +54,6 @@ pub fn base_image(dockerfile: &str) -> Result<Option<String>, BuildError> {
 }
 
 pub use builds::{BuildLimits, BuildState, Builds, StartError};
-pub use cache_locks::CacheLocks;
 pub use downloads::Downloads;
 pub use error::BuildError;
 pub use executor::{BuildRequest, build};

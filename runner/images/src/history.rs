@@ -3,7 +3,6 @@
 mod compact;
 mod diff;
 mod listing;
-mod organization_locks;
 mod prune;
 #[cfg(test)]
 mod tests;

@@ -14,11 +14,11 @@ use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::Resources;
 use atoll_images::ImageSource;
 use atoll_images::build::{
-    AuthorizedBase, BaseAccess, BaseImage, BuildError, BuildHost, BuildLog, CacheLocks, Downloads, RunOutput,
-    RunStep, StepOutput, read_config,
+    AuthorizedBase, BaseAccess, BaseImage, BuildError, BuildHost, BuildLog, Downloads, RunOutput, RunStep,
+    StepOutput, read_config,
 };
 use atoll_images::store::{Progress, Store, StoreError};
-use atoll_runtime::{Digest, Image, Layer, Runtime, RuntimeError, blocking};
+use atoll_runtime::{AsyncKeyedMutex, Digest, Image, Layer, Runtime, RuntimeError, blocking};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -77,7 +77,7 @@ struct Inner {
     steps: Arc<StepContext>,
     cache: Arc<StepCache>,
     downloads: Downloads,
-    cache_locks: CacheLocks,
+    cache_locks: AsyncKeyedMutex<Digest>,
     closing: CancellationToken,
     tasks: TaskTracker,
 }
@@ -112,7 +112,7 @@ impl SandboxBuildHost {
             };
             stop.run_until_cancelled(cleanup).await
         });
-        let (cache, cache_locks) = (Arc::new(cache), CacheLocks::default());
+        let (cache, cache_locks) = (Arc::new(cache), AsyncKeyedMutex::default());
         Ok(SandboxBuildHost(Arc::new(Inner { steps, cache, downloads, cache_locks, closing, tasks })))
     }
 
@@ -180,7 +180,7 @@ impl BuildHost for SandboxBuildHost {
         self.0.downloads.fetch(url, egress, &mut into).await.map_err(BuildError::Host)
     }
 
-    fn cache_locks(&self) -> &CacheLocks {
+    fn cache_locks(&self) -> &AsyncKeyedMutex<Digest> {
         &self.0.cache_locks
     }
 

@@ -22,7 +22,6 @@ mod context;
 mod daemon_binary;
 mod isolation;
 mod kernel;
-mod keyed_mutex;
 mod reclaim;
 mod runtime;
 mod sandbox;

@@ -15,6 +15,7 @@ mod blocking;
 mod disk_space;
 mod host_memory;
 mod image;
+mod keyed_mutex;
 mod layer_part;
 mod mount_dir;
 mod namespace;
@@ -25,6 +26,7 @@ pub use blocking::blocking;
 pub use disk_space::{DiskSpace, NoSpace, SpaceMeter};
 pub use host_memory::HostMemory;
 pub use image::{CommittedImage, Compression, Digest, Image, ImageConfig, Layer, NotADigest};
+pub use keyed_mutex::{AsyncKeyGuard, AsyncKeyedMutex};
 pub use layer_part::{LayerEvent, LayerPart, OBJECTS_PER_PART_MAX, ObjectId};
 pub use mount_dir::MountDir;
 pub use runtime::{

@@ -16,7 +16,6 @@ mod client;
 mod frames;
 mod layer;
 mod lease;
-mod locks;
 mod server;
 mod wire;
 

@@ -235,12 +235,11 @@ mod tests {
     use std::task::{Context, Wake, Waker};
 
     use async_trait::async_trait;
-    use atoll_runtime::{Compression, Digest, Layer};
+    use atoll_runtime::{AsyncKeyedMutex, Compression, Digest, Layer};
     use futures_util::TryStreamExt;
     use tokio::sync::Notify;
 
     use super::*;
-    use crate::build::cache_locks::CacheLocks;
     use crate::build::host::{AnonymousAccess, BaseAccess, BaseImage, RunOutput, StepOutput};
     use crate::build::plan::{RunStep, StageConfig};
 
@@ -251,7 +250,7 @@ mod tests {
         peak: AtomicUsize,
         started: Notify,
         resume: Notify,
-        cache_locks: CacheLocks,
+        cache_locks: AsyncKeyedMutex<Digest>,
     }
 
     struct RunningGuard<'a>(&'a BlockingHost);
@@ -294,7 +293,7 @@ mod tests {
             Err(BuildError::Host("no network here".into()))
         }
 
-        fn cache_locks(&self) -> &CacheLocks {
+        fn cache_locks(&self) -> &AsyncKeyedMutex<Digest> {
             &self.cache_locks
         }
 

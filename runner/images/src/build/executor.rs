@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use atoll_api::isolation::Isolation;
-use atoll_runtime::{Compression, Digest, Image, ImageConfig, Layer};
+use atoll_runtime::{AsyncKeyGuard, Compression, Digest, Image, ImageConfig, Layer};
 
 use super::BuildError;
 use super::archive::context_compression;
@@ -23,7 +23,6 @@ use super::pattern::{IGNORE_BYTES_MAX, IGNORE_FILE, Ignore};
 use super::plan::{Action, CopyStep, RunStep, StageConfig, Step};
 use super::program::{Base, InstructionKind, Program, read};
 use super::tree::{Hashing, Kind, TarKind, Tree, sha256_of};
-use tokio::sync::OwnedMutexGuard;
 
 #[derive(Debug)]
 pub struct BuildRequest {
@@ -339,7 +338,7 @@ impl Executor<'_> {
 
     /// Locks the caches of a RUN. Returns the guards, and the keys of the caches to save afterwards, by
     /// target.
-    async fn lock_caches(&self, run: &RunStep) -> (Vec<OwnedMutexGuard<()>>, BTreeMap<String, Digest>) {
+    async fn lock_caches(&self, run: &RunStep) -> (Vec<AsyncKeyGuard<Digest>>, BTreeMap<String, Digest>) {
         let named = run.mounts.iter().filter_map(|mount| match &mount.kind {
             MountKind::Cache { id, sharing, .. } => {
                 Some((Key::cache_mount(&self.owner, id), (*sharing, &mount.target)))
@@ -355,9 +354,9 @@ impl Executor<'_> {
         for (key, used) in by_key {
             let is = |wanted| used.iter().any(|(sharing, _)| *sharing == wanted);
             if is(Sharing::Locked) {
-                guards.push(self.host.cache_locks().acquire(&key).await);
+                guards.push(self.host.cache_locks().lock(key).await);
             } else if is(Sharing::Private) {
-                let Some(guard) = self.host.cache_locks().try_acquire(&key) else { continue };
+                let Some(guard) = self.host.cache_locks().try_lock(key) else { continue };
                 guards.push(guard);
             }
             caches.extend(used.into_iter().map(|(_, target)| (target.clone(), key)));
@@ -380,7 +379,7 @@ impl Executor<'_> {
 
     /// Merges a command's writes into the current contents of a cache.
     async fn save_cache(&self, key: &Digest, part: File) -> Result<(), BuildError> {
-        let _writing = self.host.cache_locks().acquire(&Key::after(key, &None)).await;
+        let _writing = self.host.cache_locks().lock(Key::after(key, &None)).await;
         let (cached, scratch) = (self.load_cache(key).await?, self.scratch.clone());
         let written = blocking(move || {
             let mut tree = cached.map_or_else(|| Tree::new(scratch), Arc::unwrap_or_clone);

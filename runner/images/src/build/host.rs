@@ -7,10 +7,9 @@ use async_trait::async_trait;
 use atoll_api::egress::EgressPolicy;
 use atoll_api::ids::OrganizationId;
 use atoll_api::isolation::Isolation;
-use atoll_runtime::{Digest, Image, Layer};
+use atoll_runtime::{AsyncKeyedMutex, Digest, Image, Layer};
 
 use super::BuildError;
-use super::cache_locks::CacheLocks;
 use super::log::BuildLog;
 use super::plan::{RunStep, StageConfig};
 use crate::store::Credentials;
@@ -89,7 +88,7 @@ pub trait BuildHost: Send + Sync + 'static {
     /// Downloads a URL. Returns when its content was last modified, in Unix seconds, or 0 if that is unknown.
     async fn fetch(&self, url: &str, egress: &EgressPolicy, into: File) -> Result<i64, BuildError>;
     /// Returns the locks for this host's cache mounts.
-    fn cache_locks(&self) -> &CacheLocks;
+    fn cache_locks(&self) -> &AsyncKeyedMutex<Digest>;
     /// Runs a command on `image` until it exits, and writes its output to `log`. No process outlives the
     /// step, even if the future is dropped.
     async fn run(

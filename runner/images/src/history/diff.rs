@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::rc::Rc;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use atoll_api::ids::OrganizationId;
 use atoll_runtime::layer_tar::{Kind, LayerError};
-use atoll_runtime::{Layer, RuntimeError, blocking};
+use atoll_runtime::{AsyncKeyedMutex, Layer, RuntimeError, blocking};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
 use super::listing::{Content, Inode, Lister, open_layers};
-use super::organization_locks::OrganizationLocks;
 use super::tree::{Node, Tree, ancestors};
 use crate::ImageSource;
 
@@ -22,7 +22,7 @@ const CHUNK_BYTES: u64 = 64 << 10;
 /// Limits concurrent comparisons, because each holds a file listing in memory.
 static COMPARISONS: Semaphore = Semaphore::const_new(2);
 /// Lets each organization hold or wait for only one permit, so that it cannot starve the others.
-static ORGANIZATIONS: OrganizationLocks = OrganizationLocks::new();
+static ORGANIZATIONS: LazyLock<AsyncKeyedMutex<OrganizationId>> = LazyLock::new(AsyncKeyedMutex::default);
 /// Bounds the wait for the organization's lock, and then the wait for a permit.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -71,9 +71,10 @@ pub async fn diff(
     if from == to {
         return Ok(Diff::default());
     }
-    let guard = ORGANIZATIONS.lock(organization_id, QUEUE_TIMEOUT).await.ok_or_else(|| {
-        RuntimeError::TimedOut("your organization has another diff in progress; try again later".into())
-    })?;
+    let guard =
+        tokio::time::timeout(QUEUE_TIMEOUT, ORGANIZATIONS.lock(organization_id)).await.map_err(|_| {
+            RuntimeError::TimedOut("your organization has another diff in progress; try again later".into())
+        })?;
     let shared = from.iter().zip(to).take_while(|(from, to)| from == to).count();
     let (layers, permit) =
         open_layers(source, &[from, &to[shared..]].concat(), &COMPARISONS, QUEUE_TIMEOUT).await?;

@@ -8,7 +8,6 @@ use tokio::sync::Semaphore;
 
 use super::compact::{DEPTH_MAX, merge};
 use super::listing::open_layers;
-use super::organization_locks::OrganizationLocks;
 use super::prune::prune_layers;
 use super::*;
 use crate::ImageSource;
@@ -148,17 +147,6 @@ async fn diff_compares_files_regardless_of_their_layers() {
         [("/d", Deleted), ("/d/a", Deleted), ("/dx", Added), ("/edited", Modified), ("/undone", Deleted)]
     );
     assert_eq!((scoped.total, &scoped.changes[..]), (2, &all.changes[..1]));
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_organization_lock_blocks_only_that_organization() {
-    let (locks, timeout) = (OrganizationLocks::new(), Duration::from_secs(1));
-    let guard = locks.lock(organization(1), timeout).await.unwrap();
-
-    assert!(locks.lock(organization(1), timeout).await.is_none());
-    assert!(locks.lock(organization(2), timeout).await.is_some());
-    drop(guard);
-    assert!(locks.lock(organization(1), timeout).await.is_some());
 }
 
 #[tokio::test(start_paused = true)]

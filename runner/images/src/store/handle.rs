@@ -11,14 +11,13 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
 
 use async_trait::async_trait;
-use atoll_runtime::{Digest, Image, Layer, RuntimeError, SpaceMeter};
+use atoll_runtime::{AsyncKeyedMutex, Digest, Image, Layer, RuntimeError, SpaceMeter};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::access::{KnownCredentials, Registries};
 use super::blobs::{BlobWriter, Blobs, Reserve};
 use super::collected::Journal;
-use super::fetch_locks::FetchLocks;
 use super::in_use::InUseSet;
 use super::layout::Layout;
 use super::manifest::{Manifest, ManifestOrIndex};
@@ -67,7 +66,7 @@ struct Inner {
     peers: OnceLock<Arc<dyn Peers>>,
     /// Weak, because the indexer reads from this store.
     indexer: OnceLock<Weak<dyn LayerIndexer>>,
-    fetch_locks: FetchLocks,
+    fetch_locks: AsyncKeyedMutex<Digest>,
     blob_remotes: Mutex<HashMap<Digest, (RemoteRepository, u64)>>,
     /// Blobs that each registry host has recently served.
     served: Mutex<HashSet<(String, Digest)>>,
@@ -118,7 +117,7 @@ impl Store {
             registry: RegistryClient::new(Arc::new(config.registries))?,
             peers: OnceLock::new(),
             indexer: OnceLock::new(),
-            fetch_locks: FetchLocks::default(),
+            fetch_locks: AsyncKeyedMutex::default(),
             blob_remotes: Mutex::default(),
             served: Mutex::default(),
             partial_sources: Mutex::default(),

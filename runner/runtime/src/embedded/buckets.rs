@@ -42,11 +42,11 @@ use self::http_proxy::HttpProxy;
 use self::mount::{Failure, MountRequest, Mounted};
 use self::providers::Provider;
 use super::admission;
-use super::keyed_mutex::KeyedMutex;
 use super::runtime::{ensure_private_dir, host};
 use super::spawn::channel;
 use super::spawn::zygote::IDS_PER_SANDBOX;
 use super::storage::disk::{Disks, fs_dir};
+use crate::keyed_mutex::KeyedMutex;
 use crate::runtime::{Finding, RuntimeError};
 
 const DEVICE: &str = "/dev/fuse";

@@ -36,7 +36,6 @@ use self::table::{SandboxList, SandboxTable};
 use super::context::HostContext;
 use super::gvisor::GvisorConfig;
 use super::kernel::{StartMode, memory};
-use super::keyed_mutex::KeyedMutex;
 use super::network::NetworkConfig;
 use super::sandbox::live::Live;
 use super::sandbox::record::{LastExit, Record, StoredMountDir};
@@ -46,6 +45,7 @@ use super::storage::gate::GateConfig;
 use super::storage::layer_stream::stream;
 use crate::blocking::blocking;
 use crate::image::{Digest, Image, Layer};
+use crate::keyed_mutex::KeyedMutex;
 use crate::layer_part::{LayerEvent, LayerPart, ObjectId};
 use crate::mount_dir::MountDir;
 use crate::runtime::{

@@ -18,9 +18,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::image::{Digest, Image};
+use crate::keyed_mutex::AsyncKeyedMutex;
 use crate::mount_dir::MountDir;
 use crate::remote::lease::Lease;
-use crate::remote::locks::SandboxLocks;
 use crate::remote::wire::{Call, Diagnostic, FoundSandbox, Reply, Request};
 use crate::remote::{frames, layer};
 use crate::runtime::{Changes, Incarnation, LayerTar, Outgoing, Runtime, RuntimeError};
@@ -69,7 +69,7 @@ pub async fn serve(
     let server = Arc::new(Server {
         runtime,
         config,
-        locks: SandboxLocks::default(),
+        locks: AsyncKeyedMutex::default(),
         lease,
         rejection_logged_at: Mutex::default(),
     });
@@ -119,7 +119,9 @@ async fn reject(stream: &UnixStream, error: RuntimeError) {
 struct Server {
     runtime: Arc<dyn Runtime>,
     config: ServeConfig,
-    locks: SandboxLocks,
+    /// Serializes mutating calls per sandbox, even if the node cancels one and sends another before the runner
+    /// notices.
+    locks: AsyncKeyedMutex<Incarnation>,
     lease: Arc<Lease>,
     rejection_logged_at: Mutex<Option<Instant>>,
 }

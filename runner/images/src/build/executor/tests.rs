@@ -6,11 +6,11 @@ use std::io::Write;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use async_trait::async_trait;
+use atoll_runtime::AsyncKeyedMutex;
 use atoll_runtime::layer_tar::{EntryHeader, TarWriter, Type};
 use parking_lot::Mutex;
 
 use super::*;
-use crate::build::cache_locks::CacheLocks;
 use crate::build::host::{AnonymousAccess, RunOutput};
 use crate::build::oci::read_config;
 use crate::build::tree::sha256_of;
@@ -22,7 +22,7 @@ struct FakeHost {
     cache: Mutex<HashMap<Digest, StepOutput>>,
     configs: Mutex<HashMap<Digest, Vec<u8>>>,
     pages: HashMap<String, String>,
-    cache_locks: CacheLocks,
+    cache_locks: AsyncKeyedMutex<Digest>,
     owner: String,
     runs: AtomicUsize,
     opened: AtomicUsize,
@@ -59,7 +59,7 @@ impl BuildHost for FakeHost {
         Ok(1)
     }
 
-    fn cache_locks(&self) -> &CacheLocks {
+    fn cache_locks(&self) -> &AsyncKeyedMutex<Digest> {
         &self.cache_locks
     }
 

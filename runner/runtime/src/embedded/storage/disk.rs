@@ -20,8 +20,8 @@ use rustix::mount::{
     fsconfig_set_string, fsmount, fsopen, mount_remount, move_mount, unmount,
 };
 
-use crate::embedded::keyed_mutex::KeyedMutex;
 use crate::embedded::sys;
+use crate::keyed_mutex::KeyedMutex;
 
 const GIB: u64 = 1 << 30;
 /// Sized for package trees, which have many small files.
