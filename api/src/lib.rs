@@ -14,6 +14,7 @@ pub mod file_link;
 pub mod ids;
 pub mod isolation;
 pub mod labels;
+pub mod percent;
 pub mod permissions;
 pub mod preview_host;
 pub mod public_address;

@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use atoll_api::percent;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use bytes::{Bytes, BytesMut};
@@ -35,21 +36,25 @@ impl Escaping {
     }
 
     pub(crate) fn escape(self, value: &str) -> String {
-        let mut escaped = String::with_capacity(value.len());
-        for char in value.chars() {
-            let added = match (self, char) {
-                (Escaping::Json, '"' | '\\') => write!(escaped, "\\{char}"),
-                (Escaping::Json, '\0'..='\x1f') => write!(escaped, "\\u{:04x}", u32::from(char)),
-                (Escaping::Url, char) if !(char.is_ascii_alphanumeric() || "-._~:".contains(char)) => {
-                    let mut utf8 = [0; 4];
-                    char.encode_utf8(&mut utf8).bytes().try_for_each(|byte| write!(escaped, "%{byte:02X}"))
-                }
-                (_, char) => write!(escaped, "{char}"),
-            };
-            added.expect("writing to a string cannot fail");
+        match self {
+            Escaping::Plain => value.to_owned(),
+            Escaping::Json => escape_json(value),
+            Escaping::Url => percent::encode_except(value.as_bytes(), b":"),
         }
-        escaped
     }
+}
+
+fn escape_json(value: &str) -> String {
+    let mut escaped = String::with_capacity(value.len());
+    for char in value.chars() {
+        let added = match char {
+            '"' | '\\' => write!(escaped, "\\{char}"),
+            '\0'..='\x1f' => write!(escaped, "\\u{:04x}", u32::from(char)),
+            char => write!(escaped, "{char}"),
+        };
+        added.expect("writing to a string cannot fail");
+    }
+    escaped
 }
 
 /// The secret is not a valid header value.

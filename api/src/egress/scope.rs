@@ -5,6 +5,7 @@
 
 use std::fmt;
 
+use crate::percent;
 use crate::secrets::PLACEHOLDER_PREFIX;
 
 const PATTERN_BYTES_MAX: usize = 256;
@@ -134,7 +135,7 @@ impl HttpRequest {
 fn normalize(path: &str) -> String {
     let (mut segments, mut is_directory) = (Vec::new(), false);
     for segment in path.split('/') {
-        let decoded = percent_decode(segment);
+        let decoded = percent::decode(segment);
         is_directory = matches!(decoded.as_deref(), Some("" | "." | ".."));
         if decoded.as_deref() == Some("..") {
             segments.pop();
@@ -148,11 +149,11 @@ fn normalize(path: &str) -> String {
 
 fn readings(path: &str) -> Option<[Vec<String>; 2]> {
     let segments = path.strip_prefix('/')?.split_terminator('/');
-    let strict: Vec<String> = segments.map(percent_decode).collect::<Option<_>>()?;
+    let strict: Vec<String> = segments.map(percent::decode).collect::<Option<_>>()?;
     let mut lenient = Vec::new();
     for part in strict.iter().flat_map(|segment| segment.split(['/', '\\'])) {
         let name = part.split([';', '?', '#']).next().unwrap_or_default().trim_end_matches([' ', '.']);
-        let is_encoded_twice = part.split('%').skip(1).any(|rest| hex_prefix(rest).is_some());
+        let is_encoded_twice = percent::contains_escape(part);
         // A placeholder is replaced after the rules are checked.
         if name.is_empty()
             || is_encoded_twice
@@ -164,22 +165,6 @@ fn readings(path: &str) -> Option<[Vec<String>; 2]> {
         lenient.push(name.to_owned());
     }
     Some([strict, lenient])
-}
-
-/// Returns `None` for a malformed escape or invalid UTF-8.
-fn percent_decode(text: &str) -> Option<String> {
-    let mut parts = text.split('%');
-    let mut bytes = parts.next()?.as_bytes().to_vec();
-    for part in parts {
-        bytes.push(hex_prefix(part)?);
-        bytes.extend(&part.as_bytes()[2..]);
-    }
-    String::from_utf8(bytes).ok()
-}
-
-fn hex_prefix(text: &str) -> Option<u8> {
-    let mut byte = [0];
-    hex::decode_to_slice(text.get(..2)?, &mut byte).ok().map(|()| byte[0])
 }
 
 #[cfg(test)]

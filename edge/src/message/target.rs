@@ -3,6 +3,8 @@
 
 use std::borrow::Cow;
 
+use atoll_api::percent;
+
 /// Returns the path and query of a target in origin or absolute form. Returns `None` for `*`, an authority or
 /// an empty target.
 pub fn origin_form(raw_target: &[u8]) -> Option<Cow<'_, [u8]>> {
@@ -46,9 +48,9 @@ pub fn take_query_parameter_if<'a>(
     let value_of = |parameter: &[u8]| {
         let end = parameter.iter().position(|b| *b == b'=').unwrap_or(parameter.len());
         let value = parameter.get(end + 1..).unwrap_or_default();
-        let is_named = percent_decode(&parameter[..end]) == name.as_bytes();
+        let is_named = percent::decode_lenient(&parameter[..end]) == name.as_bytes();
         is_named
-            .then(|| String::from_utf8_lossy(&percent_decode(value)).into_owned())
+            .then(|| String::from_utf8_lossy(&percent::decode_lenient(value)).into_owned())
             .filter(|value| predicate(value))
     };
     let is_match = |parameter: &&[u8]| value_of(parameter).is_some();
@@ -149,7 +151,7 @@ fn end_of_segment(tail: &[u8]) -> usize {
 /// which only a node may open.
 pub fn is_internal_path(target: &[u8]) -> bool {
     let (path, _) = split_query(target);
-    let decoded = percent_decode(&percent_decode(path));
+    let decoded = percent::decode_lenient(&percent::decode_lenient(path));
     let mut segments: Vec<&[u8]> = Vec::new();
     for segment in decoded.split(|b| matches!(b, b'/' | b'\\')) {
         match segment {
@@ -161,31 +163,6 @@ pub fn is_internal_path(target: &[u8]) -> bool {
         }
     }
     segments.first().is_some_and(|first| first.eq_ignore_ascii_case(b"atoll"))
-}
-
-/// Decodes percent escapes, leaving malformed escapes unchanged.
-fn percent_decode(bytes: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(bytes.len());
-    let mut rest = bytes;
-    while let Some((first, tail)) = rest.split_first() {
-        let escaped =
-            (*first == b'%').then(|| Some(hex_digit(*tail.first()?)? * 16 + hex_digit(*tail.get(1)?)?));
-        match escaped.flatten() {
-            Some(byte) => {
-                out.push(byte);
-                rest = &tail[2..];
-            }
-            None => {
-                out.push(*first);
-                rest = tail;
-            }
-        }
-    }
-    out
-}
-
-fn hex_digit(byte: u8) -> Option<u8> {
-    char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok())
 }
 
 #[cfg(test)]

@@ -9,7 +9,6 @@ pub mod clock;
 pub mod config;
 pub mod files;
 pub mod log_line;
-pub mod percent;
 pub mod secrets;
 pub mod tenant_pool;
 pub mod traces;

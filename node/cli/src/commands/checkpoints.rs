@@ -1,8 +1,8 @@
 //! `atoll checkpoint`: saves, compares and restores the states of a sandbox.
 
 use anyhow::{Context, Result, ensure};
+use atoll_api::percent;
 use atoll_api_rest::{Checkpoint, CheckpointDiff};
-use atoll_common::percent::escaped;
 use reqwest::Method;
 use serde_json::json;
 
@@ -48,7 +48,7 @@ pub async fn run(command: CheckpointCommand) -> Result<()> {
 fn path(sandbox: &str, checkpoint: &str, suffix: &str) -> Result<String> {
     // URL normalization would turn these into a request about the sandbox itself.
     ensure!(!matches!(checkpoint, "" | "." | ".."), "{checkpoint:?} is not a checkpoint's name or ID");
-    Ok(sandboxes::path(sandbox, &format!("/checkpoints/{}{suffix}", escaped(checkpoint.as_bytes()))))
+    Ok(sandboxes::path(sandbox, &format!("/checkpoints/{}{suffix}", percent::encode(checkpoint))))
 }
 
 async fn list(sandbox: &str, ShowArgs { output, api }: ShowArgs) -> Result<()> {
@@ -77,7 +77,7 @@ fn row(checkpoint: &Checkpoint) -> [String; 4] {
 async fn diff(args: DiffArgs) -> Result<()> {
     let mut path = path(&args.sandbox, &args.checkpoint, &format!("/diff?limit={DIFF_LIMIT}"))?;
     for (name, value) in [("from", &args.from), ("path", &args.path)] {
-        path.extend(value.iter().map(|value| format!("&{name}={}", escaped(value.as_bytes()))));
+        path.extend(value.iter().map(|value| format!("&{name}={}", percent::encode(value))));
     }
     let client = Client::new(&args.show.api)?;
     let diff = with_spinner("comparing", client.send(Method::GET, &path, None)).await?;

@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 
 use anyhow::{Context, Result};
+use atoll_api::percent;
 use atoll_api_rest::Domain;
-use atoll_common::percent::escaped;
 use futures_util::{StreamExt, stream};
 use reqwest::Method;
 use serde_json::json;
@@ -18,7 +18,7 @@ use crate::{terminal, views};
 const MAX_CONCURRENT_REQUESTS: usize = 16;
 
 pub async fn run(command: DomainCommand) -> Result<()> {
-    let path = |name: &str| format!("/domains/{}", escaped(name.as_bytes()));
+    let path = |name: &str| format!("/domains/{}", percent::encode(name));
     match command {
         DomainCommand::Set { name, sandbox, port, api } => {
             let body = json!({ "sandbox": sandbox, "port": port });

@@ -3,9 +3,9 @@
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result};
+use atoll_api::percent;
 use atoll_api::permissions::Permission;
 use atoll_api_rest::{ApiKeyList, Timestamp};
-use atoll_common::percent::escaped;
 use reqwest::Method;
 use serde_json::json;
 
@@ -58,7 +58,7 @@ pub async fn run(command: KeyCommand) -> Result<()> {
         KeyCommand::Delete { names, api } => {
             let client = Client::new(&api)?;
             batch::for_each(&names, "Deleted key", async |name| {
-                let path = format!("/api-keys/{}", escaped(name.as_bytes()));
+                let path = format!("/api-keys/{}", percent::encode(name));
                 client.send(Method::DELETE, &path, None).await.map(drop)
             })
             .await?;

@@ -11,7 +11,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 use atoll_api::durability::wakes_on_request;
-use atoll_common::percent::escaped;
+use atoll_api::percent;
 use reqwest::Method;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -106,7 +106,7 @@ async fn fork_many(client: &Client, sandbox: &str, count: u32, memory: bool) -> 
 }
 
 pub(super) fn path(sandbox: &str, suffix: &str) -> String {
-    format!("/sandbox/{}{suffix}", escaped(sandbox.as_bytes()))
+    format!("/sandbox/{}{suffix}", percent::encode(sandbox))
 }
 
 async fn list(client: &Client, output: Option<Output>) -> Result<()> {
@@ -147,7 +147,7 @@ pub async fn for_each_sandbox(
         let Value::Array(items) = page["items"].take() else { bail!("response has no items") };
         items.into_iter().try_for_each(&mut callback)?;
         match page["nextCursor"].as_str() {
-            Some(next) => cursor = format!("&cursor={}", escaped(next.as_bytes())),
+            Some(next) => cursor = format!("&cursor={}", percent::encode(next)),
             None => return Ok(unreachable_regions),
         }
     }

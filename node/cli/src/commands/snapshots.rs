@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use atoll_api::percent;
 use atoll_api_rest::{PaginatedSnapshots, SnapshotDto, SnapshotState, SnapshotWarming};
-use atoll_common::percent::escaped;
 use reqwest::Method;
 use serde_json::json;
 
@@ -69,7 +69,7 @@ pub async fn run(command: SnapshotCommand) -> Result<()> {
             }
         }
         SnapshotCommand::Info { name, show: ShowArgs { output, api } } => {
-            let path = format!("/snapshots/{}", escaped(name.as_bytes()));
+            let path = format!("/snapshots/{}", percent::encode(&name));
             let response = Client::new(&api)?.send(Method::GET, &path, None).await?;
             if terminal::wants_view(output) {
                 views::resources::snapshot(&parse(response)?);
@@ -79,22 +79,22 @@ pub async fn run(command: SnapshotCommand) -> Result<()> {
         }
         SnapshotCommand::Logs { name, follow, api } => {
             let client = Client::new(&api)?;
-            let path = format!("/snapshots/{}/build-logs?follow={follow}", escaped(name.as_bytes()));
+            let path = format!("/snapshots/{}/build-logs?follow={follow}", percent::encode(&name));
             client.follow(&client.url(&path), print_output).await?;
         }
         SnapshotCommand::Warm { names, region, api } => {
             let client = Client::new(&api)?;
             let query =
-                region.map(|region| format!("?target={}", escaped(region.as_bytes()))).unwrap_or_default();
+                region.map(|region| format!("?target={}", percent::encode(&region))).unwrap_or_default();
             batch::for_each(&names, "Warmed snapshot", async |name| {
-                warm(&client, &format!("/snapshots/{}/warm{query}", escaped(name.as_bytes()))).await
+                warm(&client, &format!("/snapshots/{}/warm{query}", percent::encode(name))).await
             })
             .await?;
         }
         SnapshotCommand::Delete { names, api } => {
             let client = Client::new(&api)?;
             batch::for_each(&names, "Deleted snapshot", async |name| {
-                let path = format!("/snapshots/{}", escaped(name.as_bytes()));
+                let path = format!("/snapshots/{}", percent::encode(name));
                 client.send(Method::DELETE, &path, None).await.map(drop)
             })
             .await?;

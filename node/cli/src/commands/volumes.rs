@@ -1,8 +1,8 @@
 //! `atoll volume`.
 
 use anyhow::Result;
+use atoll_api::percent;
 use atoll_api_rest::{VolumeBucket, VolumeDto};
-use atoll_common::percent::escaped;
 use reqwest::Method;
 use serde_json::json;
 
@@ -61,7 +61,7 @@ pub async fn run(command: VolumeCommand) -> Result<()> {
             }
         }
         VolumeCommand::Info { name, show: ShowArgs { output, api } } => {
-            let path = format!("/volumes/by-name/{}", escaped(name.as_bytes()));
+            let path = format!("/volumes/by-name/{}", percent::encode(&name));
             let response = Client::new(&api)?.send(Method::GET, &path, None).await?;
             if terminal::wants_view(output) {
                 views::resources::volume(&parse(response)?);
@@ -72,7 +72,7 @@ pub async fn run(command: VolumeCommand) -> Result<()> {
         VolumeCommand::Delete { names, api } => {
             let client = Client::new(&api)?;
             batch::for_each(&names, "Deleted volume", async |name| {
-                let path = format!("/volumes/by-name/{}", escaped(name.as_bytes()));
+                let path = format!("/volumes/by-name/{}", percent::encode(name));
                 let volume: VolumeDto = parse(client.send(Method::GET, &path, None).await?)?;
                 client.send(Method::DELETE, &format!("/volumes/{}", volume.id), None).await.map(drop)
             })

@@ -1,6 +1,7 @@
 //! Parses paths below `/v2/`. A repository's name may contain slashes, so paths are parsed from their end.
 
 use atoll_api::ids::OrganizationId;
+use atoll_api::percent;
 use atoll_images::store::{Reference, Version};
 use atoll_runtime::Digest;
 
@@ -127,22 +128,9 @@ pub fn query(text: &str) -> Result<Vec<(String, String)>, RegistryError> {
 
 /// Percent-decodes. A `+` is kept: none of our values contains a space, but media types contain a plus.
 fn percent_decode(text: &str) -> Result<String, RegistryError> {
-    let bad = || RegistryError::NameInvalid("the address is not valid percent-encoded UTF-8".to_owned());
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((first, after)) = rest.split_first() {
-        rest = after;
-        if *first != b'%' {
-            bytes.push(*first);
-            continue;
-        }
-        let mut byte = [0];
-        let digits = after.get(..2).ok_or_else(bad)?;
-        hex::decode_to_slice(digits, &mut byte).map_err(|_| bad())?;
-        bytes.push(byte[0]);
-        rest = &after[2..];
-    }
-    String::from_utf8(bytes).map_err(|_| bad())
+    percent::decode(text).ok_or_else(|| {
+        RegistryError::NameInvalid("the address is not valid percent-encoded UTF-8".to_owned())
+    })
 }
 
 fn no_such_path(path: &str) -> RegistryError {

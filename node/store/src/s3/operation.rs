@@ -1,13 +1,12 @@
 //! Parses the method, path and query of a request into an operation. Pure. Errors name what is unsupported.
 
 use atoll_api::ids::OrganizationId;
-use atoll_common::percent::escaped;
+use atoll_api::percent;
 use http::{Method, Uri};
 
 use super::BUCKET;
 use super::contexts::ContextHash;
 use super::errors::S3Error;
-use super::signature::unescaped;
 
 /// The name of the single file in a build context.
 pub(super) const FILE: &str = "context.tar";
@@ -23,7 +22,7 @@ pub(super) struct Query(Vec<(String, String)>);
 impl Query {
     pub(super) fn parse(query: &str) -> Result<Query, S3Error> {
         let decoded = |text: &str| {
-            String::from_utf8(unescaped(&text.replace('+', " ")))
+            String::from_utf8(percent::decode_lenient(text.replace('+', " ").as_bytes()))
                 .map_err(|_| S3Error::InvalidArgument("the query must be UTF-8".to_owned()))
         };
         let mut parameters = Vec::new();
@@ -47,7 +46,7 @@ impl Query {
             .0
             .iter()
             .filter(|(name, _)| name != "X-Amz-Signature")
-            .map(|(name, value)| (escaped(name.as_bytes()), escaped(value.as_bytes())))
+            .map(|(name, value)| (percent::encode(name), percent::encode(value)))
             .collect();
         pairs.sort();
         pairs.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join("&")
@@ -155,7 +154,7 @@ impl Operation {
             Some(key) => key.strip_prefix('/').ok_or(S3Error::NoSuchBucket)?,
             None => return Err(S3Error::NoSuchBucket),
         };
-        let key = String::from_utf8(unescaped(key));
+        let key = String::from_utf8(percent::decode_lenient(key.as_bytes()));
         let key = key.map_err(|_| S3Error::InvalidArgument("a key must be UTF-8".to_owned()))?;
         match dir_owner(&key) {
             Some(organization_id) => Operation::parse_dir(method, organization_id, query),

@@ -1,6 +1,6 @@
 //! Parses and verifies the S3 variant of AWS Signature Version 4, without I/O.
 
-use atoll_common::percent::escaped;
+use atoll_api::percent;
 use http::{HeaderMap, Method, Uri, header};
 use ring::{digest, hmac};
 
@@ -281,7 +281,7 @@ pub(super) fn presigned_put(
         ("X-Amz-Security-Token", &issued.session_token),
         ("X-Amz-SignedHeaders", "host"),
     ];
-    let query = fields.map(|(name, value)| format!("{name}={}", escaped(value.as_bytes()))).join("&");
+    let query = fields.map(|(name, value)| format!("{name}={}", percent::encode(value))).join("&");
     let canonical = format!("PUT\n{}\n{query}\nhost:{host}\n\nhost\n{sha256}", canonical_path(path));
     let key = signing_key(&issued.secret, &scope);
     let signature = hmac::sign(&key, text_to_sign(&amz_date, &scope, &canonical).as_bytes());
@@ -309,28 +309,8 @@ fn signing_key(secret: &str, scope: &str) -> hmac::Key {
 /// Normalizes percent-encoding. Clients escape paths differently on the wire, but all sign the canonical
 /// form.
 fn canonical_path(path: &str) -> String {
-    path.split('/').map(|segment| escaped(&unescaped(segment))).collect::<Vec<_>>().join("/")
-}
-
-/// Percent-decodes `text`, leaving malformed escapes unchanged.
-pub(super) fn unescaped(text: &str) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((first, tail)) = rest.split_first() {
-        let digits = (*first == b'%').then(|| tail.get(..2)).flatten();
-        let mut byte = [0];
-        match digits.filter(|digits| hex::decode_to_slice(digits, &mut byte).is_ok()) {
-            Some(_) => {
-                bytes.push(byte[0]);
-                rest = &tail[2..];
-            }
-            None => {
-                bytes.push(*first);
-                rest = tail;
-            }
-        }
-    }
-    bytes
+    let normalize = |segment: &str| percent::encode_except(&percent::decode_lenient(segment.as_bytes()), b"");
+    path.split('/').map(normalize).collect::<Vec<_>>().join("/")
 }
 
 fn amz_date(now_s: u64) -> String {

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use async_trait::async_trait;
 use atoll_api::ids::OrganizationId;
-use atoll_common::percent::escaped;
+use atoll_api::percent;
 use atoll_images::store::{NameRecord, PeerBlob, Peers, Store, StoreConfig, StoreError};
 use atoll_runtime::Digest;
 use axum::Router;
@@ -215,7 +215,7 @@ impl Signer {
         }
         self.headers.sort();
         self.query.sort();
-        let query = self.query.iter().map(|(name, value)| format!("{name}={}", escaped(value.as_bytes())));
+        let query = self.query.iter().map(|(name, value)| format!("{name}={}", percent::encode(value)));
         let query = query.collect::<Vec<_>>().join("&");
         let lines: String = self.headers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
         let names = self.headers.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(";");

@@ -10,8 +10,8 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use atoll_api::percent;
 use atoll_common::files::{private_dir, write_private};
-use atoll_common::percent::escaped;
 use reqwest::Method;
 use serde_json::Value;
 
@@ -31,7 +31,7 @@ pub struct SshConfig {
 
 impl SshConfig {
     pub async fn prepare(client: &Client, sandbox: &str) -> Result<SshConfig> {
-        let path = format!("/sandbox/{}", escaped(sandbox.as_bytes()));
+        let path = format!("/sandbox/{}", percent::encode(sandbox));
         let info = sandboxes::find_running(client, sandbox).await?;
         let sandbox_id = str_field(&info, "id")?;
         let service = client.send(Method::GET, "/config", None).await?;
@@ -91,7 +91,7 @@ pub fn options(stdio: StdioArgs) -> Option<&'static [&'static str]> {
 async fn cached_token(client: &Client, config: &Path, sandbox_id: &str) -> Option<String> {
     let contents = std::fs::read_to_string(config).ok()?;
     let token = contents.lines().find_map(|line| line.strip_prefix(USER_PREFIX))?;
-    let path = format!("/sandbox/ssh-access/validate?token={}", escaped(token.as_bytes()));
+    let path = format!("/sandbox/ssh-access/validate?token={}", percent::encode(token));
     let validation = client.send(Method::GET, &path, None).await.ok()?;
     (validation["valid"] == true && validation["sandboxId"] == sandbox_id).then(|| token.to_owned())
 }

@@ -6,8 +6,8 @@ use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use atoll_api::percent;
 use atoll_api_rest::MetricsResponse;
-use atoll_common::percent::escaped;
 use atoll_process::signals;
 use futures_util::StreamExt;
 use reqwest::Method;
@@ -189,7 +189,7 @@ async fn fetch_all(client: &Client, names: &[String]) -> Result<Sample> {
         warnings.extend(partial::warnings(&unreachable_regions, "sandboxes"));
     }
     for sandbox in names {
-        let path = format!("/sandbox/{}", escaped(sandbox.as_bytes()));
+        let path = format!("/sandbox/{}", percent::encode(sandbox));
         sandboxes.push(client.send(Method::GET, &path, None).await?);
     }
     let requests = futures_util::stream::iter(sandboxes.iter().map(|sandbox| fetch_usage(client, sandbox)));

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use atoll_api::percent;
 use futures_util::{SinkExt, StreamExt};
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -91,23 +92,14 @@ impl Call {
     }
 
     fn target(&self, template: &str) -> String {
-        let query = self.query.iter().map(|(name, value)| format!("{name}={}", percent_encode(value)));
+        let query = self
+            .query
+            .iter()
+            .map(|(name, value)| format!("{name}={}", percent::encode_except(value.as_bytes(), b"/")));
         let query = query.collect::<Vec<_>>().join("&");
         let path = self.path(template);
         if query.is_empty() { path } else { format!("{path}?{query}") }
     }
-}
-
-fn percent_encode(value: &str) -> String {
-    value
-        .bytes()
-        .map(|b| match b {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'/' | b'~' => {
-                char::from(b).to_string()
-            }
-            _ => format!("%{b:02X}"),
-        })
-        .collect()
 }
 
 /// The text received on a WebSocket, and its close code and reason.
