@@ -3,9 +3,8 @@
 use std::net::Ipv4Addr;
 
 use atoll_api::egress::{Network, Ruleset, Verdict};
+use atoll_api::public_address::is_public_or_documentation;
 use ipnet::Ipv4Net;
-
-use super::rules;
 
 /// The networks that a sandbox can reach without resolving a name: `allowed` minus `blocked`.
 pub(super) struct Networks {
@@ -33,7 +32,7 @@ impl Networks {
 /// Returns whether `name` may resolve to `address`. A name never grants access to a private address.
 pub(super) fn permits(ruleset: &Ruleset, name: &str, address: Ipv4Addr) -> bool {
     ruleset.connection(Some(name), address).verdict != Verdict::Deny
-        && (rules::is_public(address) || ruleset.allows_address(address))
+        && (is_public_or_documentation(address) || ruleset.allows_address(address))
 }
 
 /// Returns whether the address may be reached only through the proxy.

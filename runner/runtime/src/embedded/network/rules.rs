@@ -7,7 +7,6 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::net::Ipv4Addr;
 
 use atoll_api::egress::{Action, HTTP_PORTS};
 use atoll_api::public_address::METADATA_ADDRESSES;
@@ -262,55 +261,10 @@ pub(super) fn removal_script(layout: &Layout) -> String {
     format!("add table inet {table}\ndelete table inet {table}\n")
 }
 
-/// Returns whether a DNS response may pin this address. A domain must never grant access to the host's
-/// private networks.
-pub(super) fn is_public(address: Ipv4Addr) -> bool {
-    let [a, b, c, _] = address.octets();
-    let shared = a == 100 && (64..128).contains(&b);
-    let benchmark = a == 198 && (b == 18 || b == 19);
-    let protocol = (a, b, c) == (192, 0, 0);
-    !(a == 0
-        || a >= 224
-        || METADATA_ADDRESSES.contains(&address)
-        || shared
-        || benchmark
-        || protocol
-        || address.is_private()
-        || address.is_loopback()
-        || address.is_link_local())
-}
-
 fn quoted(devices: &BTreeSet<String>) -> Vec<String> {
     devices.iter().map(|device| format!("\"{device}\"")).collect()
 }
 
 fn strings(words: &[&str]) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn private_and_reserved_addresses_are_not_public() {
-        for inside in [
-            "0.0.0.0",
-            "10.1.2.3",
-            "100.64.0.1",
-            "127.0.0.53",
-            "169.254.169.254",
-            "172.31.0.1",
-            "192.0.0.8",
-            "192.168.1.1",
-            "198.18.0.1",
-            "224.0.0.1",
-            "255.255.255.255",
-        ] {
-            assert!(!is_public(inside.parse().unwrap()), "{inside}");
-        }
-        for outside in ["1.1.1.1", "93.184.216.34", "172.32.0.1", "100.128.0.1", "192.0.2.1"] {
-            assert!(is_public(outside.parse().unwrap()), "{outside}");
-        }
-    }
 }
