@@ -4,6 +4,7 @@
 
 pub mod build;
 pub mod history;
+mod overlay;
 mod source;
 pub mod store;
 pub mod text;

@@ -1,10 +1,9 @@
 //! A merged view of a stack of tars (an image, an uploaded context or an archive) that does not unpack them.
 //! It indexes the offset of each file's content in its tar. All functions may block on disk I/O.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, Read, Seek};
-use std::ops::Bound;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,11 +11,12 @@ use std::sync::{Arc, OnceLock};
 
 use atoll_runtime::Compression;
 use atoll_runtime::layer_tar::{
-    BlobReader, Entry, EntryPath, Kind as EntryKind, LayerError, PathKind, SparseMap, TarReader,
+    BlobReader, Entry, EntryPath, Kind as EntryKind, LayerError, SparseMap, TarReader,
 };
 use ring::digest::{Context, SHA256};
 
 use super::BuildError;
+use crate::overlay::{Overlay, added_path, ancestors};
 
 /// Maximum entries per tree, which keeps the index below a gigabyte of memory.
 pub const ENTRIES_MAX: usize = 2_000_000;
@@ -37,8 +37,6 @@ pub struct Node {
     pub mtime_s: i64,
     pub mtime_ns: u32,
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
-    /// Index of the tar that contains this entry.
-    origin: usize,
 }
 
 #[derive(Debug, Clone)]
@@ -89,7 +87,7 @@ pub enum TarKind {
 /// Paths are relative to the root and clean, without a slash at either end. The root is the empty path.
 #[derive(Debug, Clone)]
 pub struct Tree {
-    nodes: BTreeMap<Vec<u8>, Node>,
+    overlay: Overlay<Arc<Node>>,
     origins: Vec<Arc<Origin>>,
     cached_files: HashMap<Vec<u8>, Vec<u8>>,
     scratch: PathBuf,
@@ -106,13 +104,9 @@ struct Origin {
 impl Tree {
     /// Creates a tree with only its root. Decompressed copies are unnamed temporary files in `scratch`.
     pub fn new(scratch: PathBuf) -> Tree {
-        let root = Node::dir(0o755, 0, 0, 0);
-        Tree {
-            nodes: BTreeMap::from([(Vec::new(), root)]),
-            origins: Vec::new(),
-            cached_files: HashMap::new(),
-            scratch,
-        }
+        let mut overlay = Overlay::default();
+        overlay.add_dir(Vec::new(), Arc::new(Node::dir(0o755, 0, 0, 0)));
+        Tree { overlay, origins: Vec::new(), cached_files: HashMap::new(), scratch }
     }
 
     /// Applies a tar on top of the tree's current files.
@@ -145,17 +139,16 @@ impl Tree {
     }
 
     pub fn get(&self, path: &[u8]) -> Option<&Node> {
-        self.nodes.get(path)
+        self.overlay.nodes.get(path)?.inode().map(Arc::as_ref)
     }
 
     /// Returns all descendants of a directory with their full paths, parents first.
     pub fn descendants<'a>(&'a self, dir: &[u8]) -> impl Iterator<Item = (&'a [u8], &'a Node)> + use<'a> {
-        let (from, to) = range_below(dir);
-        self.nodes.range::<[u8], _>((as_ref(&from), as_ref(&to))).map(|(path, node)| (path.as_slice(), node))
+        self.overlay.descendants(dir).filter_map(|(path, node)| Some((path, &**node.inode()?)))
     }
 
     pub fn paths(&self) -> impl Iterator<Item = &[u8]> {
-        self.nodes.keys().map(Vec::as_slice)
+        self.overlay.nodes.iter().filter(|(_, node)| node.inode().is_some()).map(|(path, _)| path.as_slice())
     }
 
     /// Resolves symlinks in `path` without escaping the tree. Components that do not exist are left
@@ -211,37 +204,34 @@ impl Tree {
             decompressed: OnceLock::new(),
         }));
         let content = Content { origin, offset: 0, stored: size, size, sparse: None, sha256: None };
-        self.nodes.insert(
-            path.to_vec(),
-            Node { kind: Kind::File(content), origin, ..Node::dir(mode, 0, 0, mtime_s) },
-        );
+        let node = Node { kind: Kind::File(content), ..Node::dir(mode, 0, 0, mtime_s) };
+        self.overlay.add_leaf(path.to_vec(), Arc::new(node));
         Ok(())
     }
 
     pub fn retain(&mut self, mut keep: impl FnMut(&[u8], &Node) -> bool) {
-        self.nodes.retain(|path, node| path.is_empty() || keep(path, node));
+        self.overlay
+            .nodes
+            .retain(|path, node| path.is_empty() || node.inode().is_some_and(|node| keep(path, node)));
     }
 
-    /// Removes `path` and everything below it that comes from tars before `origin`.
-    fn whiteout(&mut self, path: &[u8], origin: usize) {
-        if self.nodes.get(path).is_some_and(|node| node.origin < origin) {
-            self.nodes.remove(path);
+    /// Adds a node, and the directories above it that are missing.
+    fn add(&mut self, path: Vec<u8>, node: Arc<Node>) {
+        for ancestor in ancestors(&path) {
+            if !self.get(ancestor).is_some_and(Node::is_dir) {
+                self.overlay.add_dir(ancestor.to_vec(), Arc::new(Node::dir(0o755, 0, 0, 0)));
+            }
         }
-        self.whiteout_children(path, origin);
-    }
-
-    fn whiteout_children(&mut self, dir: &[u8], origin: usize) {
-        let older =
-            self.descendants(dir).filter(|(_, node)| node.origin < origin).map(|(path, _)| path.to_vec());
-        for path in older.collect::<Vec<_>>() {
-            self.nodes.remove(&path);
+        match node.is_dir() {
+            true => self.overlay.add_dir(path, node),
+            false => self.overlay.add_leaf(path, node),
         }
     }
 }
 
 impl Node {
     pub fn dir(mode: u32, uid: u32, gid: u32, mtime_s: i64) -> Node {
-        Node { kind: Kind::Dir, mode, uid, gid, mtime_s, mtime_ns: 0, xattrs: Vec::new(), origin: 0 }
+        Node { kind: Kind::Dir, mode, uid, gid, mtime_s, mtime_ns: 0, xattrs: Vec::new() }
     }
 
     /// An empty file.
@@ -264,51 +254,70 @@ struct TarApplier<'a> {
     counter: Arc<AtomicU64>,
 }
 
+/// An entry that has been read, but not yet added to the tree.
+enum Addition {
+    Node(Arc<Node>),
+    HardLink { target: Vec<u8> },
+}
+
 impl TarApplier<'_> {
     fn run<R: Read>(&mut self, mut tar: TarReader<R>) -> io::Result<()> {
         let bad = |error: LayerError| io::Error::other(error.to_string());
+        // A layer's files are added after all of its markers.
+        let mut deferred = Vec::new();
         while let Some(entry) = tar.next_entry().map_err(bad)? {
-            if self.tree.nodes.len() >= ENTRIES_MAX {
-                return Err(io::Error::other(format!("more than {ENTRIES_MAX} files")));
+            check_entry_count(self.tree.overlay.nodes.len().max(deferred.len()))?;
+            if self.tar_kind == TarKind::Layer {
+                let parsed = EntryPath::parse(&entry.path).map_err(bad)?;
+                self.tree.overlay.apply_marker(&parsed).map_err(bad)?;
+                let Some(path) = added_path(&parsed).map_err(bad)? else { continue };
+                let addition = self.read_entry(&mut tar, &path, entry)?;
+                deferred.push((path, addition));
+            } else {
+                let path = clean(&entry.path);
+                let addition = self.read_entry(&mut tar, &path, entry)?;
+                self.add(path, addition)?;
             }
-            let path = match self.tar_kind {
-                TarKind::Archive | TarKind::Context => clean(&entry.path),
-                TarKind::Layer => {
-                    let path = EntryPath::parse(&entry.path).map_err(bad)?;
-                    let joined = match path.joined() {
-                        root if root == b"." => Vec::new(),
-                        joined => joined,
-                    };
-                    let parent = if path.parent() == b"." { Vec::new() } else { path.parent() };
-                    match path.kind().map_err(bad)? {
-                        PathKind::Root | PathKind::Entry(_) => joined,
-                        PathKind::Whiteout(name) => {
-                            self.tree.whiteout(&join(&parent, name), self.origin);
-                            continue;
-                        }
-                        PathKind::Opaque => {
-                            self.tree.whiteout_children(&parent, self.origin);
-                            continue;
-                        }
-                        PathKind::Ignored => continue,
-                    }
-                }
-            };
-            self.add_entry(&mut tar, path, entry)?;
         }
+        deferred.into_iter().try_for_each(|(path, addition)| self.add(path, addition))?;
         tar.drain()
     }
 
-    fn add_entry<R: Read>(&mut self, tar: &mut TarReader<R>, path: Vec<u8>, entry: Entry) -> io::Result<()> {
+    fn read_entry<R: Read>(
+        &mut self,
+        tar: &mut TarReader<R>,
+        path: &[u8],
+        entry: Entry,
+    ) -> io::Result<Addition> {
         let kind = match entry.kind {
-            EntryKind::File => Kind::File(self.content(tar, &path, &entry)?),
+            EntryKind::File => Kind::File(self.content(tar, path, &entry)?),
             EntryKind::Dir => Kind::Dir,
             EntryKind::Symlink => Kind::Symlink(entry.link.clone()),
             EntryKind::Fifo => Kind::Fifo,
             EntryKind::Device => Kind::Device,
-            EntryKind::HardLink => {
-                let target = clean(&entry.link);
-                let Some(first) = self.tree.nodes.get(&target).cloned() else {
+            EntryKind::HardLink => return Ok(Addition::HardLink { target: clean(&entry.link) }),
+        };
+        let id = |id: u64| match self.tar_kind {
+            TarKind::Context => 0,
+            _ => u32::try_from(id).unwrap_or(u32::MAX),
+        };
+        Ok(Addition::Node(Arc::new(Node {
+            kind,
+            mode: entry.mode & 0o7777,
+            uid: id(entry.uid),
+            gid: id(entry.gid),
+            mtime_s: entry.mtime_s,
+            mtime_ns: entry.mtime_ns,
+            xattrs: entry.xattrs,
+        })))
+    }
+
+    fn add(&mut self, path: Vec<u8>, addition: Addition) -> io::Result<()> {
+        check_entry_count(self.tree.overlay.nodes.len())?;
+        let node = match addition {
+            Addition::Node(node) => node,
+            Addition::HardLink { target } => {
+                let Some(first) = self.tree.overlay.link_target(&target) else {
                     let (path, target) = (display_path(&path), display_path(&target));
                     return Err(io::Error::other(format!(
                         "/{path} is a hard link to /{target}, which is missing"
@@ -317,25 +326,10 @@ impl TarApplier<'_> {
                 if let Some(bytes) = self.tree.cached_files.get(&target).cloned() {
                     self.cache_file(&path, bytes);
                 }
-                self.insert(path, Node { origin: self.origin, ..first });
-                return Ok(());
+                first
             }
         };
-        let id = |id: u64| match self.tar_kind {
-            TarKind::Context => 0,
-            _ => u32::try_from(id).unwrap_or(u32::MAX),
-        };
-        let node = Node {
-            kind,
-            mode: entry.mode & 0o7777,
-            uid: id(entry.uid),
-            gid: id(entry.gid),
-            mtime_s: entry.mtime_s,
-            mtime_ns: entry.mtime_ns,
-            xattrs: entry.xattrs,
-            origin: self.origin,
-        };
-        self.insert(path, node);
+        self.tree.add(path, node);
         Ok(())
     }
 
@@ -374,19 +368,13 @@ impl TarApplier<'_> {
             self.tree.cached_files.insert(path.to_vec(), content);
         }
     }
+}
 
-    fn insert(&mut self, path: Vec<u8>, node: Node) {
-        for end in (0..path.len()).filter(|at| path[*at] == b'/') {
-            if self.tree.nodes.get(&path[..end]).is_none_or(|parent| !parent.is_dir()) {
-                let parent = Node { origin: self.origin, ..Node::dir(0o755, 0, 0, 0) };
-                self.tree.nodes.insert(path[..end].to_vec(), parent);
-            }
-        }
-        if !node.is_dir() {
-            self.tree.whiteout_children(&path, usize::MAX);
-        }
-        self.tree.nodes.insert(path, node);
+fn check_entry_count(count: usize) -> io::Result<()> {
+    if count >= ENTRIES_MAX {
+        return Err(io::Error::other(format!("more than {ENTRIES_MAX} files")));
     }
+    Ok(())
 }
 
 impl Origin {
@@ -486,14 +474,65 @@ fn clean(path: &[u8]) -> Vec<u8> {
     parts.join(&b'/')
 }
 
-/// From `dir/` to just before `dir0`, because `0` follows `/` in ASCII.
-fn range_below(dir: &[u8]) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
-    match dir {
-        b"" => (Bound::Excluded(Vec::new()), Bound::Unbounded),
-        dir => (Bound::Included([dir, b"/"].concat()), Bound::Excluded([dir, b"0"].concat())),
-    }
-}
+#[cfg(test)]
+mod tests {
+    use atoll_runtime::layer_tar::{EntryHeader, TarWriter, Type};
 
-fn as_ref(bound: &Bound<Vec<u8>>) -> Bound<&[u8]> {
-    bound.as_ref().map(Vec::as_slice)
+    use super::*;
+
+    /// Applies tars whose entries are written as `dir/`, `file` or `link>target`, and lists the result.
+    fn stack(tar_kind: TarKind, tars: &[&str]) -> Result<String, BuildError> {
+        let mut tree = Tree::new(std::env::temp_dir());
+        for entries in tars {
+            let mut blob = tempfile::tempfile().unwrap();
+            let mut tar = TarWriter::new(&mut blob);
+            for entry in entries.split(' ') {
+                let (path, target) = entry.split_once('>').unwrap_or((entry, ""));
+                let mut head = EntryHeader::marker(path.trim_end_matches('/').as_bytes());
+                if path.ends_with('/') {
+                    head.kind = Type::Dir;
+                } else if !target.is_empty() {
+                    (head.kind, head.link) = (Type::HardLink, target.into());
+                }
+                tar.append(&head, None).unwrap();
+            }
+            tar.finish().unwrap();
+            tree.apply_tar(blob, Compression::None, tar_kind, Hashing::Disabled)?;
+        }
+        assert_eq!(tree.paths().count(), tree.descendants(b"").count() + 1);
+        let name = |(path, node): (&[u8], &Node)| display_path(path) + if node.is_dir() { "/" } else { "" };
+        Ok(tree.descendants(b"").map(name).collect::<Vec<_>>().join(" "))
+    }
+
+    #[test]
+    fn layers_stack_as_in_overlayfs() {
+        let cases: [(&[&str], &str); 10] = [
+            (&["d/ d/a d.x d0", ".wh.d"], "d.x d0"),
+            (&["d/a", "d/b"], "d/ d/a d/b"),
+            (&["d/a", "d"], "d"),
+            (&["d", "d/a"], "d/ d/a"),
+            (&["d/a", ".wh.d", "d/b"], "d/ d/b"),
+            (&["a", "b>a", ".wh.a"], "b"),
+            // A marker does not affect its own layer, even if it comes last.
+            (&["d/a", "d/b .wh.d"], "d/ d/b"),
+            (&["d/e/a", "d/e/b d/.wh..wh..opq"], "d/ d/e/ d/e/b"),
+            // The root cannot be opaque.
+            (&["a", ".wh..wh..opq b"], "a b"),
+            (&["a", ".wh..wh.atoll.wh.a"], ".wh.a a"),
+        ];
+        for (layers, expected) in cases {
+            assert_eq!(stack(TarKind::Layer, layers).unwrap(), expected, "{layers:?}");
+        }
+    }
+
+    #[test]
+    fn markers_in_an_archive_are_ordinary_files() {
+        assert_eq!(stack(TarKind::Archive, &["a", ".wh.a"]).unwrap(), ".wh.a a");
+    }
+
+    #[test]
+    fn hard_link_to_a_deleted_file_is_rejected() {
+        let error = stack(TarKind::Layer, &["a", ".wh.a", "b>a"]).unwrap_err().to_string();
+        assert!(error.contains("/b is a hard link to /a, which is missing"), "{error}");
+    }
 }

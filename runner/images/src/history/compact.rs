@@ -15,7 +15,8 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
 use super::listing::{Inode, Lister, open_layers};
-use super::tree::{Node, Tree, ancestors};
+use super::tree::{Node, Tree};
+use crate::overlay::ancestors;
 use crate::store::{BlobWriter, Store, StoreError};
 
 /// The number of captured layers above which some are merged.

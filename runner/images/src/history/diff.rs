@@ -13,8 +13,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
 use super::listing::{Content, Inode, Lister, open_layers};
-use super::tree::{Node, Tree, ancestors};
+use super::tree::{Node, Tree};
 use crate::ImageSource;
+use crate::overlay::ancestors;
 
 /// The total length of the paths in a result, which must fit into a message between nodes.
 const PATHS_BYTES_MAX: usize = 4 << 20;

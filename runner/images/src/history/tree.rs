@@ -1,43 +1,14 @@
-//! The combined effect of consecutive layers, by the rules of overlayfs.
+//! Stacks the listings of layers into one tree.
 
-use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use atoll_runtime::layer_tar::{EntryPath, Kind, LayerError, PathKind};
+use atoll_runtime::layer_tar::{EntryPath, Kind, LayerError};
 
 use super::listing::{Inode, Lister, OpenLayer};
+use crate::overlay::{self, Overlay, added_path};
 
-#[derive(Clone)]
-pub(super) enum Node {
-    Whiteout,
-    Dir {
-        /// `None` if no layer has an entry for the directory itself.
-        inode: Option<Rc<Inode>>,
-        /// Whether the directory hides the layers below the tree.
-        is_opaque: bool,
-    },
-    Leaf(Rc<Inode>),
-}
-
-impl Node {
-    pub(super) fn inode(&self) -> Option<&Rc<Inode>> {
-        match self {
-            Node::Whiteout => None,
-            Node::Dir { inode, .. } => inode.as_ref(),
-            Node::Leaf(inode) => Some(inode),
-        }
-    }
-
-    pub(super) fn hides_lower(&self) -> bool {
-        !matches!(self, Node::Dir { is_opaque: false, .. })
-    }
-}
-
-#[derive(Clone, Default)]
-pub(super) struct Tree {
-    /// By relative path, so a directory precedes its contents. The root's path is empty.
-    pub(super) nodes: BTreeMap<Vec<u8>, Node>,
-}
+pub(super) type Tree = Overlay<Rc<Inode>>;
+pub(super) type Node = overlay::Node<Rc<Inode>>;
 
 impl Tree {
     /// Adds layers on top, lowest first.
@@ -54,74 +25,25 @@ impl Tree {
 
     /// Adds the entries of one layer on top. The tree keeps a reference to those that stay visible.
     pub(super) fn add_layer(&mut self, inodes: &[Rc<Inode>]) -> Result<(), LayerError> {
-        // A marker applies only to lower layers, wherever it is in the tar.
-        inodes.iter().try_for_each(|inode| self.apply_marker(&inode.entry.path))?;
-        inodes.iter().try_for_each(|inode| self.add(Rc::clone(inode)))
+        inodes.iter().try_for_each(|inode| self.apply_marker(&EntryPath::parse(&inode.entry.path)?))?;
+        inodes.iter().try_for_each(|inode| self.add(inode))
     }
 
-    fn apply_marker(&mut self, path: &[u8]) -> Result<(), LayerError> {
-        let path = EntryPath::parse(path)?;
-        match path.kind()? {
-            PathKind::Whiteout(name) => self.replace(path.sibling(name), Node::Whiteout),
-            // Overlayfs ignores this marker on the root.
-            PathKind::Opaque if path.parent() != b"." => {
-                let inode = match self.nodes.get(&path.parent()) {
-                    Some(Node::Dir { inode, .. }) => inode.clone(),
-                    _ => None,
-                };
-                self.replace(path.parent(), Node::Dir { inode, is_opaque: true });
-            }
-            _ => {}
-        }
-        Ok(())
-    }
-
-    fn add(&mut self, inode: Rc<Inode>) -> Result<(), LayerError> {
+    fn add(&mut self, inode: &Rc<Inode>) -> Result<(), LayerError> {
         let parsed = EntryPath::parse(&inode.entry.path)?;
-        let path = match parsed.kind()? {
-            PathKind::Root if inode.entry.kind == Kind::Dir => Vec::new(),
-            PathKind::Entry(_) => parsed.joined(),
-            _ => return Ok(()),
-        };
+        let Some(path) = added_path(&parsed)? else { return Ok(()) };
         match inode.entry.kind {
-            Kind::Dir => {
-                let is_opaque = self.nodes.get(&path).is_some_and(Node::hides_lower);
-                self.insert(path, Node::Dir { inode: Some(inode), is_opaque });
+            Kind::Dir => self.add_dir(path, Rc::clone(inode)),
+            // Nothing but a directory replaces the root.
+            _ if path.is_empty() => {}
+            Kind::HardLink => {
+                let target = self.link_target(&EntryPath::parse(&inode.entry.link)?.joined());
+                self.add_leaf(path, target.ok_or_else(|| parsed.error("is a hard link to a missing file"))?);
             }
-            Kind::HardLink => match self.nodes.get(&EntryPath::parse(&inode.entry.link)?.joined()) {
-                Some(target @ Node::Leaf(_)) => self.replace(path, target.clone()),
-                _ => return Err(parsed.error("is a hard link to a missing file")),
-            },
-            Kind::File | Kind::Symlink | Kind::Fifo => self.replace(path, Node::Leaf(inode)),
+            Kind::File | Kind::Symlink | Kind::Fifo => self.add_leaf(path, Rc::clone(inode)),
             // The runtime does not unpack devices.
             Kind::Device => {}
         }
         Ok(())
     }
-
-    /// Inserts a node and removes everything below its path.
-    fn replace(&mut self, path: Vec<u8>, node: Node) {
-        // `0` is the byte after `/`.
-        let below = [&path[..], b"/"].concat()..[&path[..], b"0"].concat();
-        let hidden: Vec<Vec<u8>> = self.nodes.range(below).map(|(path, _)| path.clone()).collect();
-        for path in hidden {
-            self.nodes.remove(&path);
-        }
-        self.insert(path, node);
-    }
-
-    fn insert(&mut self, path: Vec<u8>, node: Node) {
-        for ancestor in ancestors(&path) {
-            if let Some(replaced @ (Node::Whiteout | Node::Leaf(_))) = self.nodes.get_mut(ancestor) {
-                *replaced = Node::Dir { inode: None, is_opaque: true };
-            }
-        }
-        self.nodes.insert(path, node);
-    }
-}
-
-/// Returns the directories that contain `path`, starting with the root.
-pub(super) fn ancestors(path: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let ends = path.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(end, _)| end);
-    std::iter::once(0).chain(ends).map(|end| &path[..end])
 }
