@@ -3,4 +3,6 @@
 
 pub mod cluster;
 pub mod outbox;
+#[cfg(test)]
+mod purity;
 pub mod region;
