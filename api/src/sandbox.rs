@@ -57,6 +57,27 @@ pub struct SandboxSpec {
 }
 
 impl SandboxSpec {
+    /// Returns a spec that uses no optional feature. Its snapshot is named after the image.
+    pub fn new(image: &str, user: &str, resources: Resources) -> SandboxSpec {
+        SandboxSpec {
+            snapshot: image.to_owned(),
+            image: image.to_owned(),
+            user: user.to_owned(),
+            env: BTreeMap::new(),
+            entrypoint: Vec::new(),
+            resources,
+            egress: Egress::default(),
+            allow_sudo: true,
+            link: None,
+            volumes: Volumes::None,
+            buckets: Vec::new(),
+            secrets: BTreeMap::new(),
+            services: DeclaredServices::default(),
+            isolation: Isolation::default(),
+            docker: false,
+        }
+    }
+
     /// Returns whether the sandbox has secrets or an egress policy, which the Docker runtime does not support.
     pub fn needs_egress_control(&self) -> bool {
         !self.secrets.is_empty() || self.egress.has_policy()

@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use atoll_api::access::Target;
 use atoll_api::ids::{Generation, NodeId, RegionOrdinal, SandboxId};
-use atoll_api::runner::{RunnerEgress, RunnerSpec};
-use atoll_api::sandbox::{Desired, Phase, Resources};
+use atoll_api::runner::RunnerSpec;
+use atoll_api::sandbox::{Desired, Phase, Resources, SandboxSpec};
 use atoll_images::store::{Store, StoreConfig};
 use atoll_reconciler::{Assignment, Origin, ReportKind, Runner, RunnerConfig, RunnerHandle};
 use atoll_runtime::ByteStream;
@@ -101,23 +101,11 @@ impl Standalone {
         let runner = RunnerConfig::new(dir.path().join("data"), daemon);
         let runner = Runner::start(runner, runtime.clone(), store, sender).await?;
         runner.wait_until_scanned().await;
+        let resources = Resources { cpu: CPU, memory_gib: MEMORY_GIB, disk_gib: DISK_GIB };
         let spec = RunnerSpec {
-            snapshot: options.image.clone(),
-            image: options.image.clone(),
-            user: "daytona".into(),
             env: [("ATOLL_BENCH".to_owned(), "yes".to_owned())].into(),
-            entrypoint: Vec::new(),
-            resources: Resources { cpu: CPU, memory_gib: MEMORY_GIB, disk_gib: DISK_GIB },
-            egress: RunnerEgress::default(),
-            allow_sudo: true,
-            link: None,
-            volumes: Default::default(),
-            secrets: Default::default(),
-            buckets: Default::default(),
-            isolation: Default::default(),
-            docker: false,
-            services: Default::default(),
             dir_redirects: true,
+            ..RunnerSpec::from(SandboxSpec::new(&options.image, "daytona", resources))
         };
         Ok(Standalone { runtime, runner, reports, spec: Arc::new(spec), _dir: dir })
     }

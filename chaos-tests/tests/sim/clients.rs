@@ -125,21 +125,8 @@ pub fn sandbox_id(sandbox: u64) -> SandboxId {
 
 pub fn new_sandbox(sandbox: u64, node: u64, unique: u64) -> NewSandbox {
     let sandbox_spec = SandboxSpec {
-        snapshot: "sim".to_owned(),
-        image: "sim".to_owned(),
-        user: "sim".to_owned(),
-        env: BTreeMap::new(),
-        entrypoint: Vec::new(),
-        resources: Resources { cpu: 1, memory_gib: 1, disk_gib: 1 },
-        egress: Default::default(),
         allow_sudo: false,
-        link: None,
-        volumes: Default::default(),
-        secrets: Default::default(),
-        buckets: Default::default(),
-        isolation: Default::default(),
-        docker: false,
-        services: Default::default(),
+        ..SandboxSpec::new("sim", "sim", Resources { cpu: 1, memory_gib: 1, disk_gib: 1 })
     };
     NewSandbox {
         organization_id: OrganizationId(Uuid::nil()),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use atoll_api::ids::{Generation, RegionOrdinal, SandboxId};
 use atoll_api::runner::RunnerSpec;
-use atoll_api::sandbox::{Desired, Phase, Resources};
+use atoll_api::sandbox::{Desired, Phase, Resources, SandboxSpec};
 use atoll_images::{EngineImages, ImageSource};
 use atoll_reconciler::{
     Assignment, CaptureRequest, Origin, Report, ReportKind, Runner, RunnerConfig, RunnerHandle,
@@ -36,23 +36,11 @@ pub fn incarnation(number: u8, generation: u64) -> Incarnation {
 }
 
 pub fn spec(image: &str) -> RunnerSpec {
+    let resources = Resources { cpu: 1, memory_gib: 1, disk_gib: 1 };
     RunnerSpec {
         snapshot: "test".into(),
-        image: image.into(),
-        user: "root".into(),
-        env: BTreeMap::new(),
-        entrypoint: Vec::new(),
-        resources: Resources { cpu: 1, memory_gib: 1, disk_gib: 1 },
-        egress: Default::default(),
-        allow_sudo: true,
-        link: None,
-        volumes: Default::default(),
-        secrets: Default::default(),
-        buckets: Default::default(),
-        isolation: Default::default(),
-        docker: false,
-        services: Default::default(),
         dir_redirects: true,
+        ..RunnerSpec::from(SandboxSpec::new(image, "root", resources))
     }
 }
 

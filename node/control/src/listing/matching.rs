@@ -183,23 +183,11 @@ mod tests {
             let new = NewSandbox {
                 organization_id: organization(u128::from(n % 2) + 1),
                 name: format!("s{n}"),
-                spec: SandboxSpec {
-                    snapshot: "base".into(),
-                    image: "base".into(),
-                    user: "daytona".into(),
-                    env: Default::default(),
-                    entrypoint: Vec::new(),
-                    resources: Resources { cpu: n % 7 + 1, memory_gib: 1, disk_gib: 1 },
-                    egress: Default::default(),
-                    allow_sudo: true,
-                    link: None,
-                    volumes: Default::default(),
-                    secrets: Default::default(),
-                    buckets: Default::default(),
-                    isolation: Default::default(),
-                    docker: false,
-                    services: Default::default(),
-                },
+                spec: SandboxSpec::new(
+                    "base",
+                    "daytona",
+                    Resources { cpu: n % 7 + 1, memory_gib: 1, disk_gib: 1 },
+                ),
                 labels: Default::default(),
                 public: false,
                 intervals: Intervals {

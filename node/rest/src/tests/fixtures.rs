@@ -31,6 +31,7 @@ pub fn unreachable_key() -> ApiKey {
 }
 
 pub fn view() -> SandboxView {
+    let resources = Resources { cpu: 1, memory_gib: 2, disk_gib: 3 };
     SandboxView {
         sandbox_id: sandbox_id(),
         region: "eu".parse().unwrap(),
@@ -41,20 +42,8 @@ pub fn view() -> SandboxView {
             name: NAME.into(),
             spec: SandboxSpec {
                 snapshot: "base".into(),
-                image: "atoll/base:1".into(),
-                user: "daytona".into(),
                 env: [("A".into(), "b".into())].into(),
-                entrypoint: vec![],
-                resources: Resources { cpu: 1, memory_gib: 2, disk_gib: 3 },
-                egress: Default::default(),
-                allow_sudo: true,
-                link: None,
-                volumes: Default::default(),
-                secrets: Default::default(),
-                buckets: Default::default(),
-                isolation: Default::default(),
-                docker: false,
-                services: Default::default(),
+                ..SandboxSpec::new("atoll/base:1", "daytona", resources)
             },
             labels: [("code-toolbox-language".into(), "python".into())].into(),
             intervals: Intervals {

@@ -3,7 +3,7 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use atoll_api::ids::{RegionOrdinal, SandboxId};
-use atoll_api::sandbox::Resources;
+use atoll_api::sandbox::{Resources, SandboxSpec};
 use tokio::io::AsyncWriteExt;
 
 use super::*;
@@ -32,23 +32,11 @@ fn incarnation(number: u8, generation: u64) -> Incarnation {
 }
 
 fn spec() -> RunnerSpec {
+    let resources = Resources { cpu: 1, memory_gib: 1, disk_gib: 1 };
     RunnerSpec {
-        snapshot: "s".into(),
-        image: "i".into(),
-        user: "daytona".into(),
         env: BTreeMap::from([("A".to_owned(), "b".to_owned())]),
         entrypoint: vec!["sleep".into()],
-        resources: Resources { cpu: 1, memory_gib: 1, disk_gib: 1 },
-        egress: Default::default(),
-        allow_sudo: true,
-        link: None,
-        volumes: Default::default(),
-        secrets: Default::default(),
-        buckets: Default::default(),
-        isolation: Default::default(),
-        docker: false,
-        services: Default::default(),
-        dir_redirects: false,
+        ..RunnerSpec::from(SandboxSpec::new("i", "daytona", resources))
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use atoll_api::ids::RegionOrdinal;
 use atoll_api::runner::RunnerSpec;
-use atoll_api::sandbox::Resources;
+use atoll_api::sandbox::{Resources, SandboxSpec};
 use atoll_runtime::CommittedImage;
 
 use super::slot::MEMORY_LOST;
@@ -39,24 +39,7 @@ fn incarnation(number: u8, generation: u64) -> Incarnation {
 }
 
 fn spec() -> Arc<RunnerSpec> {
-    Arc::new(RunnerSpec {
-        snapshot: "s".into(),
-        image: "i".into(),
-        user: "u".into(),
-        env: BTreeMap::new(),
-        entrypoint: Vec::new(),
-        resources: Resources { cpu: 1, memory_gib: 1, disk_gib: 1 },
-        egress: Default::default(),
-        allow_sudo: true,
-        link: None,
-        volumes: Default::default(),
-        secrets: Default::default(),
-        buckets: Default::default(),
-        isolation: Default::default(),
-        docker: false,
-        services: Default::default(),
-        dir_redirects: false,
-    })
+    Arc::new(RunnerSpec::from(SandboxSpec::new("i", "u", Resources { cpu: 1, memory_gib: 1, disk_gib: 1 })))
 }
 
 fn found(number: u8, generation: u64, state: FoundState) -> Found {

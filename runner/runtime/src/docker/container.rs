@@ -187,31 +187,14 @@ fn host_config(config: &DockerConfig, facts: &HostFacts, spec: &RunnerSpec, moun
 mod tests {
     use atoll_api::ids::{Generation, NodeId, RegionOrdinal, SandboxId};
     use atoll_api::runner::RunnerEgress;
-    use atoll_api::sandbox::Resources;
+    use atoll_api::sandbox::{Resources, SandboxSpec};
 
     use super::*;
 
     const FACTS: HostFacts = HostFacts { cpus: 2, cpu_quota: true, disk_quota: false };
 
     fn spec() -> RunnerSpec {
-        RunnerSpec {
-            snapshot: "s".into(),
-            image: "i".into(),
-            user: "daytona".into(),
-            env: Default::default(),
-            entrypoint: Vec::new(),
-            resources: Resources { cpu: 4, memory_gib: 2, disk_gib: 10 },
-            egress: Default::default(),
-            allow_sudo: true,
-            link: None,
-            volumes: Default::default(),
-            secrets: Default::default(),
-            buckets: Default::default(),
-            isolation: Default::default(),
-            docker: false,
-            services: Default::default(),
-            dir_redirects: false,
-        }
+        RunnerSpec::from(SandboxSpec::new("i", "daytona", Resources { cpu: 4, memory_gib: 2, disk_gib: 10 }))
     }
 
     fn host_config_of(spec: &RunnerSpec, facts: &HostFacts) -> HostConfig {

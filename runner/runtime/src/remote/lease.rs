@@ -186,7 +186,7 @@ impl Lease {
 mod tests {
     use atoll_api::ids::{Generation, RegionOrdinal, SandboxId};
     use atoll_api::runner::RunnerSpec;
-    use atoll_api::sandbox::Resources;
+    use atoll_api::sandbox::{Resources, SandboxSpec};
 
     use super::*;
     use crate::fake::{FakeCall, FakeDaemon, FakeRuntime, Fault};
@@ -265,24 +265,8 @@ mod tests {
         std::fs::create_dir(dir.path().join("run")).unwrap();
         let config = r#"{"sandboxId": "s", "secret": "s", "user": "u", "env": {}}"#;
         std::fs::write(dir.path().join("run/config.json"), config).unwrap();
-        let spec = RunnerSpec {
-            snapshot: "s".into(),
-            image: "i".into(),
-            user: "u".into(),
-            env: Default::default(),
-            entrypoint: Vec::new(),
-            resources: Resources { cpu: 1, memory_gib: 1, disk_gib: 1 },
-            egress: Default::default(),
-            allow_sudo: true,
-            link: None,
-            volumes: Default::default(),
-            secrets: Default::default(),
-            buckets: Default::default(),
-            isolation: Default::default(),
-            docker: false,
-            services: Default::default(),
-            dir_redirects: false,
-        };
+        let spec =
+            RunnerSpec::from(SandboxSpec::new("i", "u", Resources { cpu: 1, memory_gib: 1, disk_gib: 1 }));
         let mount_dir = MountDir::open(dir.path()).unwrap();
         runtime.set_daemon(FakeDaemon::Silent);
         runtime.create(incarnation, &spec, &Image::named("i"), &mount_dir).await.unwrap();
