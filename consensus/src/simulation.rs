@@ -15,7 +15,8 @@ use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::StreamHandler;
 use atoll_mesh::sim::{NetworkConditions, SimNetwork};
 use atoll_mesh::stream::{GroupName, StreamHeader};
-use tokio::time::{Instant, sleep, timeout};
+use atoll_wait::eventually;
+use tokio::time::Instant;
 
 use crate::consensus::{Compaction, Consensus, ConsensusConfig, Timings};
 use crate::disk::latency::SimulatedLatency;
@@ -250,7 +251,7 @@ impl Simulation {
 
     /// Waits until every running node sees a leader and this many voters in both groups.
     pub async fn wait_for_voters(&self, voters: usize, limit: Duration) {
-        eventually(limit, &format!("both groups have {voters} voters"), || {
+        eventually(limit, &format!("both groups have {voters} voters"), async || {
             self.running_nodes().into_iter().all(|node| {
                 let statuses = self.node(node).statuses();
                 statuses.iter().all(|group| group.voters.len() == voters && group.leader.is_some())
@@ -262,7 +263,7 @@ impl Simulation {
     /// Waits for a running node that considers itself the region's leader, and returns it.
     pub async fn region_leader(&self) -> NodeId {
         let leader = || self.running_nodes().into_iter().find(|node| self.leads_region(*node));
-        eventually(Duration::from_secs(20), "the region has a leader", || leader().is_some()).await;
+        eventually(Duration::from_secs(20), "the region has a leader", async || leader().is_some()).await;
         leader().expect("the region has a leader")
     }
 
@@ -303,14 +304,4 @@ impl Simulation {
             isolation: None,
         }
     }
-}
-
-/// Waits for the condition, and panics with `description` on timeout.
-pub async fn eventually(limit: Duration, description: &str, condition: impl Fn() -> bool) {
-    let met = timeout(limit, async {
-        while !condition() {
-            sleep(Duration::from_millis(10)).await;
-        }
-    });
-    assert!(met.await.is_ok(), "timed out after {limit:?} waiting until {description}");
 }

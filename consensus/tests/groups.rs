@@ -10,7 +10,7 @@ use atoll_api::ids::NodeId;
 use atoll_api::ids::{OrganizationId, UserId};
 use atoll_api::sandbox::Resources;
 use atoll_consensus::disk::Disk;
-use atoll_consensus::simulation::{Simulation, eventually};
+use atoll_consensus::simulation::Simulation;
 use atoll_consensus::state::cluster::{ClusterCommand, ClusterOutcome, ClusterState, OrganizationRecord};
 use atoll_consensus::state::region::RegionCommand;
 use atoll_consensus::{Compaction, Consensus, ConsensusConfig, GroupError, Offline, Timings};
@@ -18,6 +18,7 @@ use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::{Link, LinkError, StreamHandler};
 use atoll_mesh::sim::NetworkConditions;
 use atoll_mesh::stream::{GroupName, StreamHeader};
+use atoll_wait::eventually;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
@@ -58,7 +59,7 @@ async fn put_all(simulation: &Simulation, at: NodeId, numbers: std::ops::Range<u
 }
 
 async fn wait_for_replication(simulation: &Simulation, numbers: std::ops::Range<u128>) {
-    eventually(Duration::from_secs(20), "every node has everything", || {
+    eventually(Duration::from_secs(20), "every node has everything", async || {
         simulation
             .running_nodes()
             .into_iter()
@@ -70,7 +71,7 @@ async fn wait_for_replication(simulation: &Simulation, numbers: std::ops::Range<
 async fn cluster_leader(simulation: &Simulation) -> NodeId {
     let leader =
         || simulation.running_nodes().into_iter().find(|node| simulation.node(*node).cluster().is_leader());
-    eventually(Duration::from_secs(20), "the cluster group has a leader", || leader().is_some()).await;
+    eventually(Duration::from_secs(20), "the cluster group has a leader", async || leader().is_some()).await;
     leader().unwrap()
 }
 
@@ -169,7 +170,7 @@ async fn acknowledged_writes_survive_full_restart() {
 
 async fn wait_for_purge(simulation: &Simulation, node: NodeId) {
     let first_entry = [&b"log/"[..], &0u64.to_be_bytes()].concat();
-    eventually(Duration::from_secs(5), "the log is purged", || {
+    eventually(Duration::from_secs(5), "the log is purged", async || {
         let log = simulation.disk(node).scan("cluster", b"log/".to_vec()..b"log0".to_vec(), 1).unwrap();
         log.iter().all(|(key, _)| *key != first_entry)
     })
@@ -246,7 +247,7 @@ async fn a_removed_node_leaves_every_group() {
     simulation.commit(N1, ClusterCommand::RemoveNode { node_id: leader, now_ms: simulation.now_ms() }).await;
 
     let rest: Vec<NodeId> = [N1, N2, N3, N4].into_iter().filter(|node| *node != leader).collect();
-    eventually(Duration::from_secs(20), "the removed node is out", || {
+    eventually(Duration::from_secs(20), "the removed node is out", async || {
         rest.iter().flat_map(|node| simulation.node(*node).statuses()).all(|group| {
             group.voters.len() == 3 && !group.voters.contains(&leader) && !group.learners.contains(&leader)
         })
@@ -281,8 +282,10 @@ async fn leader_without_quorum_reports_no_leader() {
         simulation.crash(other).await;
     }
 
-    eventually(Duration::from_secs(10), "the node reports no leader", || cluster.status().leader.is_none())
-        .await;
+    eventually(Duration::from_secs(10), "the node reports no leader", async || {
+        cluster.status().leader.is_none()
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -449,7 +452,7 @@ async fn survivor_recovers_from_quorum_loss() {
     // Another survivor rejoins with its existing log.
     let other = NodeId(5);
     simulation.start(other).await;
-    eventually(Duration::from_secs(20), "the second survivor catches up", || {
+    eventually(Duration::from_secs(20), "the second survivor catches up", async || {
         has_organizations(&simulation.node(other), 0..21)
     })
     .await;
@@ -479,7 +482,7 @@ async fn replica_restored_from_state_accepts_writes() {
 async fn the_first_of_two_nodes_can_leave() {
     let mut simulation = Simulation::cluster(SEED, 2).await;
     simulation.commit(N2, ClusterCommand::CordonNode { node_id: N1, cordoned: true }).await;
-    eventually(Duration::from_secs(20), "the second node is the only voter", || {
+    eventually(Duration::from_secs(20), "the second node is the only voter", async || {
         simulation.node(N2).statuses().iter().all(|group| group.voters == [N2] && group.leader == Some(N2))
     })
     .await;
@@ -557,7 +560,7 @@ async fn idle_learner_applies_writes_promptly_and_recovers_from_a_restart() {
     tokio::time::sleep(Duration::from_secs(2)).await;
 
     put_all(&simulation, N1, 0..1).await;
-    let has_write = || has_organizations(&simulation.node(N2), 0..1);
+    let has_write = async || has_organizations(&simulation.node(N2), 0..1);
     eventually(Duration::from_millis(100), "the learner has the write", has_write).await;
     simulation.crash(N2).await;
     let learner = simulation.start(N2).await;
@@ -608,7 +611,7 @@ async fn learner_of_a_large_region_lags_only_while_it_is_uninvolved() {
     leader.propose(write()).await.unwrap();
     tokio::time::sleep(soon).await;
     assert!(!is_current());
-    eventually(Duration::from_millis(100), "the learner has the write", is_current).await;
+    eventually(Duration::from_millis(100), "the learner has the write", async || is_current()).await;
 
     leader.propose(write()).await.unwrap();
     leader.expedite(learner_id);

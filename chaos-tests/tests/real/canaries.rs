@@ -7,11 +7,12 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use atoll_testkit::host_sandboxes;
+use atoll_wait::poll_until;
 use parking_lot::Mutex;
 use reqwest::Method;
 use tokio::task::JoinSet;
 
-use crate::world::{Sandbox, World, eventually};
+use crate::world::{Sandbox, World};
 
 /// Starts the timestamp loop at most once per instance, using a directory in tmpfs as a lock.
 const HEARTBEAT_SCRIPT: &str = "(mkdir /dev/shm/beats && while :; do date +%s%N > ~/beat.new; mv ~/beat.new ~/beat; sleep 0.02; done) \
@@ -67,10 +68,10 @@ impl Canaries {
                 let response = self.world.api(node, Method::POST, &path, None).await.ok()?;
                 (response.status == 200 && response.body["backupCopies"].as_u64() >= Some(2)).then_some(())
             };
-            eventually(CHECKPOINT_TIMEOUT, &format!("{} is saved", sandbox.name), saved).await?;
+            poll_until(CHECKPOINT_TIMEOUT, &format!("{} is saved", sandbox.name), saved).await?;
             // A canary without timestamps could not detect duplicates.
             let has_heartbeat = || async { self.newest(&sandbox.id)?.last_heartbeat };
-            eventually(CHECKPOINT_TIMEOUT, &format!("{} writes a timestamp", sandbox.name), has_heartbeat)
+            poll_until(CHECKPOINT_TIMEOUT, &format!("{} writes a timestamp", sandbox.name), has_heartbeat)
                 .await?;
         }
         Ok(())
@@ -87,7 +88,7 @@ impl Canaries {
         let mut found = Vec::new();
         for sandbox in &self.sandboxes {
             let lookup = || async { self.world.read(node, &sandbox.name).await.ok().flatten() };
-            found.push(eventually(CHECKPOINT_TIMEOUT, &format!("{} is found", sandbox.name), lookup).await?);
+            found.push(poll_until(CHECKPOINT_TIMEOUT, &format!("{} is found", sandbox.name), lookup).await?);
         }
         Ok(found)
     }
@@ -97,7 +98,7 @@ impl Canaries {
         for sandbox in &self.sandboxes {
             // A request may fail just before the sandbox moves.
             let read_file = || async { self.world.exec(node, &sandbox.id, "sh -c 'cat ~/file'").await.ok() };
-            let file = eventually(RESPONSE_TIMEOUT, &format!("{} responds", sandbox.name), read_file).await?;
+            let file = poll_until(RESPONSE_TIMEOUT, &format!("{} responds", sandbox.name), read_file).await?;
             ensure!(
                 file == self.saved,
                 "the file in {} contains {file:?}, expected {:?}",

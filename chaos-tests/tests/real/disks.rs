@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use atoll_testkit::host_sandboxes;
+use atoll_wait::poll_until;
 use rand::Rng;
 use reqwest::Method;
 
 use crate::load::Load;
 use crate::partitions::wait_until_writable;
 use crate::scenarios::{Scenario, WRITES_PER_PHASE};
-use crate::world::{REGION, World, eventually};
+use crate::world::{REGION, World};
 
 pub const ALL: &[(&str, Scenario)] = &[
     ("node_exits_on_full_disk_and_recovers", |world| Box::pin(full_disk(world))),
@@ -36,10 +37,10 @@ async fn full_disk(world: Arc<World>) -> Result<()> {
     let filled_at = world.history.now();
 
     load.wait_for_writes(WRITES_PER_PHASE, filled_at).await?;
-    eventually(DETECTION_TIMEOUT, "the node exits", exited).await?;
+    poll_until(DETECTION_TIMEOUT, "the node exits", exited).await?;
     // Restart the node as a service manager would.
     world.cluster.restart(node)?;
-    eventually(DETECTION_TIMEOUT, "the node exits again", exited).await?;
+    poll_until(DETECTION_TIMEOUT, "the node exits again", exited).await?;
     let log = fs::read_to_string(world.cluster.node(node).data_dir.join("node.log"))?;
     let reasons: Vec<&str> = log.lines().filter(|line| line.starts_with("atoll: ")).collect();
     world.log(&reasons.join("\n"));
@@ -100,7 +101,7 @@ async fn power_loss(world: Arc<World>) -> Result<()> {
                 .filter(|response| response.status == 200)
                 .map(drop)
         };
-        eventually(DETECTION_TIMEOUT, &format!("{name} starts"), started).await?;
+        poll_until(DETECTION_TIMEOUT, &format!("{name} starts"), started).await?;
     }
     Ok(())
 }

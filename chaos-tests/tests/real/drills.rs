@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use atoll_testkit::dev::{free_base_port, process_has_exited};
+use atoll_wait::poll_until;
 use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::moves::checkpointed_sandbox;
 use crate::scenarios::Scenario;
-use crate::world::{REGION, Sandbox, World, eventually};
+use crate::world::{REGION, Sandbox, World};
 
 pub const ALL: &[(&str, Scenario)] = &[
     ("node_leave_preserves_sandboxes", |world| Box::pin(node_leave(world))),
@@ -50,7 +51,7 @@ async fn quorum_recovery(world: Arc<World>) -> Result<()> {
         let saved = world.api(survivor, Method::POST, &path, None).await.ok()?;
         (saved.body["backupCopies"] == world.nodes().len()).then_some(())
     };
-    eventually(START_TIMEOUT, "every node has a replica", on_all).await?;
+    poll_until(START_TIMEOUT, "every node has a replica", on_all).await?;
     world.kill(&world.nodes()).await?;
     let config =
         world.cluster.node(survivor).restart_command.last().expect("the last argument is the config path");
@@ -111,7 +112,7 @@ async fn backup_restore(world: Arc<World>) -> Result<()> {
 
     let is_ready =
         || async { (node.request(Method::GET, "/api/health/ready", None).await?.0 == 200).then_some(()) };
-    eventually(START_TIMEOUT, "the new node is ready", is_ready).await?;
+    poll_until(START_TIMEOUT, "the new node is ready", is_ready).await?;
     node.assert_has_file(&running).await?;
     let response = node.request(Method::POST, &format!("/api/sandbox/{}/start", stopped.id), None).await;
     ensure!(response.as_ref().is_some_and(|(status, _)| *status == 200), "{response:?}");
@@ -148,7 +149,7 @@ async fn concurrent_joins(world: Arc<World>) -> Result<()> {
         let up = cluster["nodes"].as_array()?.iter().filter(|node| node["health"] == "ready");
         (up.count() == 5).then_some(())
     };
-    eventually(START_TIMEOUT, "five nodes are up", all_are_up).await?;
+    poll_until(START_TIMEOUT, "five nodes are up", all_are_up).await?;
     ensure!(world.label(via, &running.name).await, "the cluster rejects writes");
     Ok(())
 }
@@ -197,7 +198,7 @@ impl ExtraNode {
                 self.request(Method::POST, &path, Some(json!({ "command": "sh -c 'cat ~/file'" }))).await?;
             (response.1["result"] == "kept\n").then_some(())
         };
-        eventually(START_TIMEOUT, &format!("{} has its file", sandbox.name), file_matches).await
+        poll_until(START_TIMEOUT, &format!("{} has its file", sandbox.name), file_matches).await
     }
 }
 
@@ -222,7 +223,7 @@ async fn stopped_with_file(world: &World, owner: usize) -> Result<Sandbox> {
         let details = world.api(owner, Method::GET, &path, None).await.ok()?.body;
         (details["state"] == "stopped" && details["backupCopies"].as_u64() >= Some(2)).then_some(())
     };
-    eventually(START_TIMEOUT, "the stopped sandbox has a replica", has_replica).await?;
+    poll_until(START_TIMEOUT, "the stopped sandbox has a replica", has_replica).await?;
     Ok(sandbox)
 }
 

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use atoll_wait::poll_until;
 use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::world::{Sandbox, World, eventually};
+use crate::world::{Sandbox, World};
 
 const WRITERS: usize = 3;
 const READERS: usize = 2;
@@ -61,7 +62,7 @@ impl Load {
     /// acknowledgement.
     pub async fn wait_for_writes(&self, count: usize, after: Duration) -> Result<Duration> {
         let description = format!("{count} more writes are acknowledged");
-        eventually(Duration::from_secs(20), &description, || async {
+        poll_until(Duration::from_secs(20), &description, || async {
             self.world.history.acknowledged_after(after, count)
         })
         .await

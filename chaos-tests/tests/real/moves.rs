@@ -7,13 +7,14 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use atoll_testkit::host_sandboxes;
+use atoll_wait::poll_until;
 use reqwest::Method;
 use serde_json::Value;
 use tokio::process::Command;
 
 use crate::drills::atoll;
 use crate::scenarios::{Scenario, assert_not_restarted, create_on_node};
-use crate::world::{REGION, Sandbox, World, eventually};
+use crate::world::{REGION, Sandbox, World};
 
 pub const ALL: &[(&str, Scenario)] = &[
     ("sandbox_fails_over_with_its_files", |world| Box::pin(owner_killed(world))),
@@ -76,7 +77,7 @@ async fn assert_tokens_still_work(world: &World, sandbox: &Sandbox, signed: &str
         let page = http.get(format!("{}/file", node.http)).header("host", &host).send().await.ok()?;
         (page.text().await.ok()? == "kept\n").then_some(())
     };
-    eventually(CHECKPOINT_TIMEOUT, "the signed URL serves the file", serves_file).await
+    poll_until(CHECKPOINT_TIMEOUT, "the signed URL serves the file", serves_file).await
 }
 
 /// Every node has a replica, but only the copy on the drained node is intact.
@@ -91,7 +92,7 @@ async fn corrupt_replica(world: Arc<World>) -> Result<()> {
         let response = world.api(sandbox.owner, Method::GET, &path, None).await.ok()?;
         (response.body["backupCopies"] == world.nodes().len()).then_some(())
     };
-    eventually(CHECKPOINT_TIMEOUT, "every node has a replica", on_all).await?;
+    poll_until(CHECKPOINT_TIMEOUT, "every node has a replica", on_all).await?;
     let others = world.others(sandbox.owner);
     let copies = others.iter().flat_map(|node| blobs(&world, *node)).filter(|blob| !before.contains(blob));
     // Manifests and configurations are JSON.
@@ -127,7 +128,7 @@ async fn owner_frozen(world: Arc<World>) -> Result<()> {
     world.cluster.thaw(sandbox.owner)?;
     // The node may initially still consider itself the leader.
     let writes = || async { world.label(sandbox.owner, &sandbox.name).await.then_some(()) };
-    eventually(FENCE_TIMEOUT, "the node accepts writes again", writes).await?;
+    poll_until(FENCE_TIMEOUT, "the node accepts writes again", writes).await?;
     world.set_live(sandbox.owner, true);
     moved
 }
@@ -217,7 +218,7 @@ async fn extra_replicas(world: Arc<World>) -> Result<()> {
         }
     };
     let on_all = || has_copies(sandbox.owner, world.nodes().len());
-    eventually(CHECKPOINT_TIMEOUT, "every node has a replica", on_all).await?;
+    poll_until(CHECKPOINT_TIMEOUT, "every node has a replica", on_all).await?;
     let lost = [sandbox.owner, world.others(sandbox.owner)[0]];
 
     world.kill(&lost).await?;
@@ -226,7 +227,7 @@ async fn extra_replicas(world: Arc<World>) -> Result<()> {
     let contents = world.exec_with_retry(via, &sandbox.id, "sh -c 'cat ~/file; echo >> ~/more'").await?;
     ensure!(contents == "kept\n", "unexpected file contents: {contents:?}");
     let on_the_rest = || has_copies(via, world.live().len());
-    eventually(CHECKPOINT_TIMEOUT, "every surviving node has a replica", on_the_rest).await?;
+    poll_until(CHECKPOINT_TIMEOUT, "every surviving node has a replica", on_the_rest).await?;
     world.restart(&lost).await
 }
 
@@ -270,7 +271,7 @@ async fn checkpointed_sandbox_on(world: &World, owner: usize) -> Result<Sandbox>
     for _ in 0..2 {
         let before = checkpoint_time().await.context("the sandbox is missing")?;
         let later = || async { checkpoint_time().await.filter(|at| *at != Value::Null && *at != before) };
-        eventually(CHECKPOINT_TIMEOUT, "the sandbox has a new checkpoint", later).await?;
+        poll_until(CHECKPOINT_TIMEOUT, "the sandbox has a new checkpoint", later).await?;
     }
     Ok(sandbox)
 }

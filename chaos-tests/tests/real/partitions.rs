@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use atoll_testkit::network::Link;
+use atoll_wait::poll_until;
 use rand::Rng;
 use rand::seq::SliceRandom;
 use reqwest::Method;
@@ -13,7 +14,7 @@ use reqwest::Method;
 use crate::canaries::Canaries;
 use crate::load::Load;
 use crate::scenarios::Scenario;
-use crate::world::{REGION, Sandbox, World, eventually};
+use crate::world::{REGION, Sandbox, World};
 
 pub const THREE_NODES: &[(&str, Scenario)] = &[
     ("sandbox_fails_over_once_in_one_way_partition", |world| Box::pin(partitioned_owner(world))),
@@ -109,7 +110,7 @@ async fn missed_activity(world: Arc<World>) -> Result<()> {
     wait_until_writable(&world).await?;
     let expected = used_at(leader).await;
     ensure!(expected.as_ref().is_some_and(|at| at.is_string()), "unexpected last activity: {expected:?}");
-    eventually(REJOIN_TIMEOUT, "the rejoined node reports the activity", || async {
+    poll_until(REJOIN_TIMEOUT, "the rejoined node reports the activity", || async {
         (used_at(isolated).await == expected).then_some(())
     })
     .await
@@ -137,7 +138,7 @@ async fn majority_partition(world: Arc<World>) -> Result<()> {
         (in_majority + lost == sandboxes.len()).then_some(in_majority)
     };
     let in_majority =
-        eventually(FAILOVER_TIMEOUT, "the majority has moved each sandbox or marked it lost", settled)
+        poll_until(FAILOVER_TIMEOUT, "the majority has moved each sandbox or marked it lost", settled)
             .await?;
     let after = world.history.now() - cut_at;
     world.log(&format!(
@@ -158,7 +159,7 @@ pub async fn wait_until_writable(world: &World) -> Result<()> {
         let description = format!("n{} accepts writes again", node + 1);
         let is_writable =
             || async { (world.is_ready(node).await && world.label(node, &name).await).then_some(()) };
-        eventually(REJOIN_TIMEOUT, &description, is_writable).await?;
+        poll_until(REJOIN_TIMEOUT, &description, is_writable).await?;
     }
     Ok(())
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use atoll_testkit::host_sandboxes::{self, Run};
+use atoll_wait::poll_until;
 use rand::seq::IndexedRandom;
 use reqwest::Method;
 use serde_json::json;
@@ -14,7 +15,7 @@ use tokio::process::Command;
 use tokio::task::JoinSet;
 
 use crate::load::Load;
-use crate::world::{CLUSTER, REGION, Sandbox, World, eventually};
+use crate::world::{CLUSTER, REGION, Sandbox, World};
 
 pub type Scenario = fn(Arc<World>) -> Pin<Box<dyn Future<Output = Result<()>>>>;
 
@@ -69,7 +70,7 @@ async fn kill_cluster_leader(world: Arc<World>) -> Result<()> {
     let killed_at = world.kill(&[leader]).await?;
 
     let others = world.live();
-    let created = eventually(Duration::from_secs(20), "a join token is created", || async {
+    let created = poll_until(Duration::from_secs(20), "a join token is created", || async {
         let node = world.random(|random| others.choose(random).copied())?;
         join_token(&world, node).await.transpose()
     });
@@ -128,7 +129,7 @@ async fn kill_owner(world: Arc<World>) -> Result<()> {
         }
         states.iter().all(|state| state == "error").then_some(())
     };
-    eventually(NODE_DOWN_TIMEOUT, "the sandboxes of a dead node are shown as lost", lost).await?;
+    poll_until(NODE_DOWN_TIMEOUT, "the sandboxes of a dead node are shown as lost", lost).await?;
     let requested_at = Instant::now();
     ensure!(world.exec(others[0], &owned[0].0.id, "true").await.is_err(), "exec succeeded on a dead node");
     ensure!(
@@ -144,7 +145,7 @@ async fn kill_owner(world: Arc<World>) -> Result<()> {
     for (sandbox, _) in &owned {
         let read_file = || async { world.exec(others[0], &sandbox.id, "cat /home/daytona/file").await.ok() };
         let contents =
-            eventually(NODE_DOWN_TIMEOUT, "a sandbox works again through another node", read_file).await?;
+            poll_until(NODE_DOWN_TIMEOUT, "a sandbox works again through another node", read_file).await?;
         ensure!(contents == "kept\n", "unexpected file contents: {contents:?}");
     }
     assert_not_restarted(&world, &owned).context("after the restart")
@@ -194,7 +195,7 @@ async fn no_quorum(world: Arc<World>) -> Result<()> {
 
     for node in world.nodes() {
         let description = format!("n{} accepts writes again", node + 1);
-        eventually(NODE_DOWN_TIMEOUT, &description, || async {
+        poll_until(NODE_DOWN_TIMEOUT, &description, || async {
             world.label(node, &written.name).await.then_some(())
         })
         .await?;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use atoll_wait::poll_until;
 use rand::Rng;
 use rand::rngs::StdRng;
 use tokio::task::JoinSet;
@@ -15,7 +16,7 @@ use crate::load::Load;
 use crate::partitions::{Cut, wait_until_writable};
 use crate::scenarios::{Scenario, join_tasks};
 use crate::trust::expire;
-use crate::world::{World, eventually};
+use crate::world::World;
 
 pub const ALL: &[(&str, Scenario)] = &[
     ("concurrent_faults_cause_no_loss_or_duplicates", |world| Box::pin(storm(world, None))),
@@ -223,7 +224,7 @@ async fn restart_until_ready(world: &World) -> Result<()> {
         }
         Some(())
     };
-    eventually(READY_TIMEOUT, "all nodes are ready", all).await
+    poll_until(READY_TIMEOUT, "all nodes are ready", all).await
 }
 
 impl std::fmt::Display for Injection {

@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use atoll_wait::poll_until;
 use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::scenarios::Scenario;
-use crate::world::{REGION, World, eventually};
+use crate::world::{REGION, World};
 
 pub const ALL: &[(&str, Scenario)] = &[
     ("timers_fire_on_time_after_owner_loss", |world| Box::pin(check_timers(world, false))),
@@ -65,11 +66,11 @@ async fn check_timers(world: Arc<World>, restart_owner: bool) -> Result<()> {
                 let details = world.api(owner, Method::GET, &format!("/sandbox/{id}"), None).await.ok()?.body;
                 details["backupCreatedAt"].is_string().then_some(())
             };
-            eventually(MAX_LATENESS, "the sandbox has a checkpoint", is_saved).await?;
+            poll_until(MAX_LATENESS, "the sandbox has a checkpoint", is_saved).await?;
             requested_at = Instant::now();
             world.api(owner, Method::POST, &format!("/sandbox/{id}/stop"), None).await?;
             let is_stopped = || async { (state(&world, owner, &id).await? == "stopped").then_some(()) };
-            eventually(MAX_LATENESS, "the sandbox stops", is_stopped).await?;
+            poll_until(MAX_LATENESS, "the sandbox stops", is_stopped).await?;
         }
         timers.push(Timer { name, id, started_between: (requested_at, Instant::now()), before, after });
     }
@@ -113,7 +114,7 @@ impl Timer {
             self.name
         );
         let is_done = || async { (state(world, via, &self.id).await.as_deref() == self.after).then_some(()) };
-        eventually(latest.saturating_duration_since(Instant::now()), self.name, is_done).await?;
+        poll_until(latest.saturating_duration_since(Instant::now()), self.name, is_done).await?;
         world.log(&format!("{} is done {:.1?} after it was due", self.name, earliest.elapsed()));
         Ok(())
     }

@@ -14,13 +14,14 @@ use atoll_certs::seal::ClusterSecret;
 use atoll_consensus::Offline;
 use atoll_consensus::state::cluster::ClusterState;
 use atoll_mesh::stream::GroupName;
+use atoll_wait::poll_until;
 use reqwest::Method;
 use tokio::process::Command;
 
 use crate::drills::{assert_has_file, atoll};
 use crate::moves::checkpointed_sandbox;
 use crate::scenarios::{Scenario, join_token};
-use crate::world::{CLUSTER, World, eventually};
+use crate::world::{CLUSTER, World};
 
 pub const ALL: &[(&str, Scenario)] = &[
     ("all_keys_are_replaced_while_sandboxes_run_and_a_stolen_node_stays_out", |world| {
@@ -59,14 +60,14 @@ async fn rotate_all(world: Arc<World>) -> Result<()> {
             let now = Credentials::load(&world, *node, &running.id).await.ok()?;
             now.is_all_new(&before).then_some(now)
         };
-        after.push(eventually(ROTATION_TIMEOUT, "all credentials are rotated", changed).await?);
+        after.push(poll_until(ROTATION_TIMEOUT, "all credentials are rotated", changed).await?);
     }
     ensure!(after[0] == after[1], "the nodes have different credentials");
     let is_rotated = || async {
         let now = after[0].preview_accepts_token(&world, remaining[1], &running.id).await.ok()?;
         (now && !before.preview_accepts_token(&world, remaining[1], &running.id).await.ok()?).then_some(())
     };
-    eventually(ROTATION_TIMEOUT, "the new token opens the preview and the old one does not", is_rotated)
+    poll_until(ROTATION_TIMEOUT, "the new token opens the preview and the old one does not", is_rotated)
         .await?;
     assert_has_file(&world, remaining[1], &running).await?;
 
@@ -115,7 +116,7 @@ async fn assert_node_can_join(world: &World, node: usize) -> Result<()> {
             client.get("http://127.0.0.1:30540/api/sandbox").bearer_auth(&world.cluster.ready.api_key);
         response.send().await.is_ok_and(|response| response.status().is_success()).then_some(())
     };
-    let served = eventually(ROTATION_TIMEOUT, "the new node is ready", is_ready).await;
+    let served = poll_until(ROTATION_TIMEOUT, "the new node is ready", is_ready).await;
     late.kill().await?;
     let output = fs::read_to_string(&log)?;
     fs::remove_file(log)?;

@@ -12,6 +12,7 @@ use atoll_chaos_tests::history::{Operation, Outcome, Recorder};
 use atoll_testkit::dev::DevCluster;
 use atoll_testkit::host_sandboxes;
 use atoll_testkit::network::Links;
+use atoll_wait::poll_until;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -27,7 +28,6 @@ const EXEC_DEADLINE: Duration = Duration::from_secs(17);
 const CREATE_DEADLINE: Duration = Duration::from_secs(40);
 /// Time allowed for the cluster to recover fully once all nodes are up.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(45);
-const POLL_INTERVAL: Duration = Duration::from_millis(30);
 pub const REGION: &str = "region/eu";
 pub const CLUSTER: &str = "cluster";
 
@@ -173,7 +173,7 @@ impl World {
     /// Waits for the region to elect a leader. A second election round can outlast a single request's wait.
     pub async fn wait_for_leader(&self, node: usize, any: &Sandbox) -> Result<()> {
         let is_read = || async { self.read(node, &any.name).await.ok().flatten().map(drop) };
-        eventually(Duration::from_secs(20), "the region has a leader", is_read).await
+        poll_until(Duration::from_secs(20), "the region has a leader", is_read).await
     }
 
     pub async fn delete(&self, node: usize, name: &str) -> bool {
@@ -299,7 +299,7 @@ impl World {
                 Err(error) => Some(Err(error)),
             }
         };
-        let result = eventually(RECOVERY_TIMEOUT, &description, poll).await?;
+        let result = poll_until(RECOVERY_TIMEOUT, &description, poll).await?;
         let retries = retries.into_inner();
         if retries > 0 {
             self.log(&format!(
@@ -330,7 +330,7 @@ impl World {
 
     async fn wait_until_ready(&self, node: usize) -> Result<()> {
         let description = format!("n{} is ready", node + 1);
-        eventually(RECOVERY_TIMEOUT, &description, || async { self.is_ready(node).await.then_some(()) }).await
+        poll_until(RECOVERY_TIMEOUT, &description, || async { self.is_ready(node).await.then_some(()) }).await
     }
 
     /// Returns the group's leader as reported by a live node.
@@ -342,7 +342,7 @@ impl World {
             let leader = groups.iter().find(|found| found["name"] == group)?["leader"].as_str()?;
             self.cluster.node_by_id(leader).map(|(index, _)| index)
         };
-        eventually(RECOVERY_TIMEOUT, &format!("{group} has a leader"), poll).await
+        poll_until(RECOVERY_TIMEOUT, &format!("{group} has a leader"), poll).await
     }
 
     pub async fn kill(self: &Arc<Self>, nodes: &[usize]) -> Result<Duration> {
@@ -433,7 +433,7 @@ impl World {
             *problems.lock() = found;
             is_valid.then_some(())
         };
-        let result = eventually(RECOVERY_TIMEOUT, "every sandbox has exactly one container", poll).await;
+        let result = poll_until(RECOVERY_TIMEOUT, "every sandbox has exactly one container", poll).await;
         result.map_err(|error| anyhow!("{error}:\n{}", problems.lock().join("\n")))
     }
 
@@ -454,7 +454,7 @@ impl World {
             }
             found.iter().all(|sandbox| sandbox.state == "started").then_some(found)
         };
-        let result = eventually(RECOVERY_TIMEOUT, "every sandbox is started", poll).await;
+        let result = poll_until(RECOVERY_TIMEOUT, "every sandbox is started", poll).await;
         result.map_err(|error| anyhow!("{error}: {:?}", last.lock()))
     }
 
@@ -474,7 +474,7 @@ impl World {
             self.history.end(node, name, Operation::Read, started_at, outcome);
             Some(found)
         };
-        let found = eventually(RECOVERY_TIMEOUT, &description, poll).await?;
+        let found = poll_until(RECOVERY_TIMEOUT, &description, poll).await?;
         found.map(|response| self.sandbox(name, &response.body)).transpose()
     }
 }
@@ -487,22 +487,4 @@ async fn send_request(request: reqwest::RequestBuilder) -> reqwest::Result<ApiRe
     let text = response.text().await?;
     let body = serde_json::from_str(&text).unwrap_or(Value::String(text));
     Ok(ApiResponse { status, retry_after, body })
-}
-
-/// Polls until `poll` returns a value or the timeout expires.
-pub async fn eventually<T, F: Future<Output = Option<T>>>(
-    timeout: Duration,
-    description: &str,
-    poll: impl Fn() -> F,
-) -> Result<T> {
-    let deadline = Instant::now() + timeout;
-    loop {
-        if let Some(found) = poll().await {
-            return Ok(found);
-        }
-        if Instant::now() > deadline {
-            bail!("timed out after {timeout:?} waiting until {description}");
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
 }

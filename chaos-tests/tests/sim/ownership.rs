@@ -18,9 +18,10 @@ use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, VolumeMount, Volumes};
 use atoll_consensus::RegionGroup;
 use atoll_consensus::membership::voter_count;
-use atoll_consensus::simulation::{Simulation, eventually};
+use atoll_consensus::simulation::Simulation;
 use atoll_consensus::state::region::RegionCommand;
 use atoll_mesh::sim::NetworkConditions;
+use atoll_wait::eventually;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -207,7 +208,7 @@ impl Region {
                 sandbox.spec.volumes = volumes;
             }
             self.group().propose(command).await.expect("no fault has been injected yet");
-            let is_running = || self.check_sandbox(sandbox_id(sandbox)).is_none();
+            let is_running = async || self.check_sandbox(sandbox_id(sandbox)).is_none();
             eventually(SETTLE_TIMEOUT, "the sandbox runs", is_running).await;
         }
     }

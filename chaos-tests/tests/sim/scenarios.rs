@@ -5,9 +5,10 @@ use std::time::Duration;
 use atoll_api::ids::NodeId;
 use atoll_api::wire;
 use atoll_consensus::Compaction;
-use atoll_consensus::simulation::{Simulation, eventually};
+use atoll_consensus::simulation::Simulation;
 use atoll_consensus::state::region::RegionCommand;
 use atoll_mesh::sim::NetworkConditions;
+use atoll_wait::eventually;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -215,7 +216,7 @@ impl Harness {
                 })
                 .collect()
         };
-        eventually(Duration::from_secs(10), "all replicas are equal, byte for byte", || {
+        eventually(Duration::from_secs(10), "all replicas are equal, byte for byte", async || {
             states().windows(2).all(|pair| pair[0] == pair[1])
         })
         .await;

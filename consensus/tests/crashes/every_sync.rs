@@ -12,10 +12,11 @@ use atoll_consensus::Offline;
 use atoll_consensus::disk::Disk;
 use atoll_consensus::disk::journaled::JournaledDisk;
 use atoll_consensus::disk::sled::SledDisk;
-use atoll_consensus::simulation::{Simulation, eventually};
+use atoll_consensus::simulation::Simulation;
 use atoll_consensus::state::cluster::ClusterState;
 use atoll_faulty_disk::{Crash, CrashPoint, FaultyDisk};
 use atoll_mesh::stream::GroupName;
+use atoll_wait::eventually;
 
 use crate::{
     N1, N2, N3, TIMEOUT, WRITES_UNTIL_PURGE, put, put_all, put_and_purge, simulation, wait_for_writes,
@@ -56,7 +57,7 @@ impl Workload {
         self.disk.as_ref().unwrap().upgrade_format().unwrap();
         self.simulation.crash(N1).await;
         self.simulation.start(N2).await;
-        eventually(TIMEOUT, "the node leads", || self.simulation.node(N3).cluster().is_leader()).await;
+        eventually(TIMEOUT, "the node leads", async || self.simulation.node(N3).cluster().is_leader()).await;
         self.write(3).await;
         self.simulation.start(N1).await;
         wait_for_writes(&self.simulation, N1, self.writes).await;
@@ -119,7 +120,7 @@ impl Workload {
         let writes = stored.map_or(0, |stored| writes_in(&stored.state));
         assert!(writes >= acknowledged.writes, "only {writes} writes are left");
         let cluster = simulation.start_on(N3, disk.clone()).await.cluster();
-        eventually(Duration::from_millis(50), "the vote is restored", || {
+        eventually(Duration::from_millis(50), "the vote is restored", async || {
             cluster.status().term >= acknowledged.term
         })
         .await;
@@ -145,7 +146,7 @@ fn open(mount_point: &Path) -> Arc<JournaledDisk> {
 /// Stops the third node and closes its disk.
 async fn stop(simulation: &mut Simulation, disk: Arc<JournaledDisk>) {
     simulation.crash(N3).await;
-    eventually(TIMEOUT, "the node has released its disk", || Arc::strong_count(&disk) == 1).await;
+    eventually(TIMEOUT, "the node has released its disk", async || Arc::strong_count(&disk) == 1).await;
 }
 
 /// `prepare` receives the empty data directory.

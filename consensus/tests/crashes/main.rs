@@ -11,8 +11,9 @@ use atoll_api::ids::{NodeId, OrganizationId, UserId};
 use atoll_consensus::Compaction;
 use atoll_consensus::disk::Disk;
 use atoll_consensus::disk::memory::MemoryDisk;
-use atoll_consensus::simulation::{Simulation, eventually};
+use atoll_consensus::simulation::Simulation;
 use atoll_consensus::state::cluster::{ClusterCommand, ClusterState, OrganizationRecord};
+use atoll_wait::eventually;
 use uuid::Uuid;
 
 const N1: NodeId = NodeId(1);
@@ -61,7 +62,7 @@ fn writes_in(state: &ClusterState) -> u128 {
 }
 
 async fn wait_for_writes(simulation: &Simulation, node: NodeId, writes: u128) {
-    let has_writes = || simulation.node(node).cluster().read(writes_in) >= writes;
+    let has_writes = async || simulation.node(node).cluster().read(writes_in) >= writes;
     eventually(TIMEOUT, &format!("{node} has {writes} writes"), has_writes).await;
 }
 
@@ -87,7 +88,7 @@ async fn follower_saves_a_snapshot_before_it_purges_its_log() {
             }
             let disk = simulation.disk(N3);
             disk.lose_power_after(durable_writes);
-            eventually(TIMEOUT, "the power fails", || !disk.has_power()).await;
+            eventually(TIMEOUT, "the power fails", async || !disk.has_power()).await;
             simulation.crash(N3).await;
 
             let (before, after) = (original.disk(N3), simulation.disk(N3));

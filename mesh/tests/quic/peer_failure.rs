@@ -8,6 +8,7 @@ use atoll_certs::identity::NodeIdentity;
 use atoll_mesh::endpoint::MeshConfig;
 use atoll_mesh::link::{Link, LinkError};
 use atoll_mesh::stream::StreamClass;
+use atoll_wait::eventually;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
@@ -90,7 +91,7 @@ async fn restarted_peer_is_detected_by_stateless_reset() {
     stream.write_all(b"x").await.unwrap();
     stream.read_exact(&mut [0]).await.unwrap();
     b.kill();
-    eventually("the port is free", || std::net::UdpSocket::bind(address).is_ok()).await;
+    eventually(TIMEOUT, "the port is free", async || std::net::UdpSocket::bind(address).is_ok()).await;
 
     let _restarted = KillableNode::start(&world, identity, address);
 
@@ -133,7 +134,7 @@ async fn connection_attempt_outlives_caller_deadline() {
     let first = a.mesh.open(b.id, ECHO, Duration::from_micros(1)).await;
 
     assert_eq!(first.err(), Some(LinkError::TimedOut(b.id)));
-    eventually("the connection attempt completes", || a.dialed() == [StreamClass::Bulk]).await;
+    eventually(TIMEOUT, "the connection attempt completes", async || a.dialed() == [StreamClass::Bulk]).await;
 }
 
 #[tokio::test]
@@ -222,7 +223,7 @@ async fn restarted_peer_that_connects_is_detected_without_a_keep_alive() {
     // Let MTU discovery and ACKs finish, because any packet would reveal the restart.
     tokio::time::sleep(Duration::from_millis(300)).await;
     b.kill();
-    eventually("the port is free", || std::net::UdpSocket::bind(address).is_ok()).await;
+    eventually(TIMEOUT, "the port is free", async || std::net::UdpSocket::bind(address).is_ok()).await;
 
     let restarted = world.node_at(identity, address, |config| config);
     restarted.ping(a.id, "hello").await.unwrap();

@@ -7,6 +7,7 @@ use atoll_api::ids::RequestId;
 use atoll_mesh::endpoint::MeshConfig;
 use atoll_mesh::link::{Link, LinkError};
 use atoll_mesh::stream::{GroupName, StreamClass, StreamHeader, read_message, write_message};
+use atoll_wait::eventually;
 use ring::digest::{Context, SHA256};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
@@ -95,7 +96,8 @@ async fn either_half_of_a_stream_may_end_first() {
     assert_eq!(text, "that is all");
     stream.write_all(b"not for me").await.unwrap();
     stream.shutdown().await.unwrap();
-    eventually("the handler reads to EOF", || *b.handler.recorded.lock() == ["not for me"]).await;
+    eventually(TIMEOUT, "the handler reads to EOF", async || *b.handler.recorded.lock() == ["not for me"])
+        .await;
 }
 
 #[tokio::test]

@@ -5,6 +5,7 @@ use std::time::Duration;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::endpoint::MeshConfig;
 use atoll_mesh::stream::StreamClass;
+use atoll_wait::eventually;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
@@ -50,7 +51,8 @@ async fn an_unused_raft_connection_is_closed_and_redialed() {
     let peer = world.node();
     node.ping(peer.id, "first").await.unwrap();
 
-    eventually("only the bulk connection remains", || node.dialed() == [StreamClass::Bulk]).await;
+    eventually(TIMEOUT, "only the bulk connection remains", async || node.dialed() == [StreamClass::Bulk])
+        .await;
 
     node.ping(peer.id, "second").await.unwrap();
 }

@@ -25,7 +25,6 @@ use parking_lot::Mutex;
 use quinn::crypto::rustls::QuicClientConfig;
 use ring::digest::{Context, SHA256};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -302,15 +301,6 @@ pub fn join_request(key: &NodeKey, token: &JoinToken, name: &str) -> JoinRequest
         settings: None,
         software_version: "test".into(),
     }
-}
-
-pub async fn eventually(description: &str, condition: impl Fn() -> bool) {
-    let holds = async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    timeout(TIMEOUT, holds).await.unwrap_or_else(|_| panic!("timed out waiting until {description}"));
 }
 
 pub fn assert_refused<T>(result: Result<T, LinkError>, expected: &str) {

@@ -249,12 +249,7 @@ impl Drop for TestDir {
     }
 }
 
-/// Polls until `condition` holds, and panics on timeout.
-pub async fn eventually(description: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let waiting = async {
-        while !condition().await {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    assert!(tokio::time::timeout(TIMEOUT, waiting).await.is_ok(), "timed out waiting until: {description}");
+/// Waits until `condition` holds. Panics after [`TIMEOUT`].
+pub async fn eventually(description: &str, condition: impl AsyncFnMut() -> bool) {
+    atoll_wait::eventually(TIMEOUT, description, condition).await;
 }
