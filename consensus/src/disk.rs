@@ -14,6 +14,7 @@ pub mod export;
 mod journal;
 pub mod journaled;
 pub mod latency;
+#[cfg(feature = "simulation")]
 pub mod memory;
 mod memtable;
 pub mod sled;
@@ -104,6 +105,21 @@ impl SnapshotFile {
 impl fmt::Debug for SnapshotFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "SnapshotFile({} bytes)", self.0.bytes_total())
+    }
+}
+
+/// Snapshot bytes in memory. Also used as an empty placeholder.
+pub(crate) struct MemoryBytes(pub(crate) Arc<Vec<u8>>);
+
+impl SnapshotBytes for MemoryBytes {
+    fn bytes_total(&self) -> u64 {
+        self.0.len() as u64
+    }
+
+    fn read_at(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
+        let from = usize::try_from(offset).map_err(io::Error::other)?;
+        let bytes = from.checked_add(length).and_then(|to| self.0.get(from..to));
+        bytes.map(<[u8]>::to_vec).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
 }
 

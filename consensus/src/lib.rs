@@ -23,6 +23,7 @@ mod raft;
 pub mod replicated;
 pub mod rpc;
 mod sessions;
+#[cfg(feature = "simulation")]
 pub mod simulation;
 pub mod state;
 pub mod warm;

@@ -13,6 +13,7 @@ pub mod tunnel;
 pub mod endpoint;
 pub mod join;
 pub mod memory;
+#[cfg(any(test, feature = "sim"))]
 pub mod sim;
 
 mod quic;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use super::{Change, Disk, Pair, SnapshotBytes, SnapshotFile, SnapshotSink};
+use super::{Change, Disk, MemoryBytes, Pair, SnapshotFile, SnapshotSink};
 
 /// Clones share the same disk. A power loss invalidates all existing handles; [`MemoryDisk::reopen`] returns
 /// a new one.
@@ -180,21 +180,6 @@ fn apply_changes(spaces: &mut Spaces, space: &str, changes: Vec<Change>) {
             }
             Change::RemoveRange(range) => pairs.retain(|key, _| !range.contains(key)),
         }
-    }
-}
-
-/// Snapshot bytes in memory. Also used as an empty placeholder.
-pub struct MemoryBytes(pub Arc<Vec<u8>>);
-
-impl SnapshotBytes for MemoryBytes {
-    fn bytes_total(&self) -> u64 {
-        self.0.len() as u64
-    }
-
-    fn read_at(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
-        let from = usize::try_from(offset).map_err(io::Error::other)?;
-        let bytes = from.checked_add(length).and_then(|to| self.0.get(from..to));
-        bytes.map(<[u8]>::to_vec).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
 }
 

@@ -22,8 +22,7 @@ use super::types::{
     Batch, Entry, LogId, Outcomes, Proposal, Snapshot, SnapshotMeta, StorageError, StoredMembership,
     TypeConfig,
 };
-use crate::disk::memory::MemoryBytes;
-use crate::disk::{Disk, DiskExecutor, SnapshotFile};
+use crate::disk::{Disk, DiskExecutor, MemoryBytes, SnapshotFile};
 use crate::replicated::Replicated;
 use crate::sessions::{Bytes, ProposalId, ProposalStatus, Sessions};
 

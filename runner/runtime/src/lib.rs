@@ -7,6 +7,7 @@
 pub mod boot_id;
 pub mod docker;
 pub mod embedded;
+#[cfg(any(test, feature = "fake"))]
 pub mod fake;
 pub mod layer_tar;
 pub mod remote;
