@@ -30,6 +30,7 @@ use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
 
+use crate::daemon_sample::DaemonSample;
 use crate::docker::engine::{Engine, RequestError};
 use crate::docker::firewall::Firewall;
 use crate::docker::host::HostFacts;
@@ -535,6 +536,24 @@ impl Runtime for DockerRuntime {
             Err(error) => return Err(error),
         }
         self.exit(incarnation).await
+    }
+
+    async fn sample_daemon(&self, incarnation: Incarnation) -> Result<DaemonSample, RuntimeError> {
+        let name = &self.config.container_name(incarnation);
+        let inspected = self
+            .engine
+            .request(|docker| async move {
+                docker.inspect_container(name, None::<query::InspectContainerOptions>).await
+            })
+            .await
+            .map_err(|error| error.into_sandbox_error("inspect"))?;
+        let state = inspected.state.unwrap_or_default();
+        if state.paused == Some(true) {
+            return Ok(DaemonSample::frozen());
+        }
+        let pid = state.pid.and_then(|pid| i32::try_from(pid).ok()).filter(|pid| *pid > 0);
+        let pid = pid.ok_or(RuntimeError::NotRunning)?;
+        crate::blocking::blocking(move || Ok(DaemonSample::of_threads(&[pid]))).await
     }
 
     async fn dial(&self, incarnation: Incarnation, port: u16) -> Result<TcpStream, RuntimeError> {

@@ -22,6 +22,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
+use crate::daemon_sample::DaemonSample;
 use crate::image::{Digest, Image};
 use crate::mount_dir::MountDir;
 use crate::runtime::{
@@ -215,6 +216,10 @@ impl FakeRuntime {
             match stream.read(&mut chunk).await {
                 Ok(count) if count > 0 => request.extend_from_slice(&chunk[..count]),
                 _ => return,
+            }
+            if request.starts_with(b"GET ") {
+                let _ = stream.write_all(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n").await;
+                return;
             }
             let body =
                 request.windows(4).position(|window| window == b"\r\n\r\n").map(|head| &request[head + 4..]);
@@ -486,6 +491,11 @@ impl Runtime for FakeRuntime {
             // An error means that the sandbox was removed, which the next iteration reports.
             let _ = changes.changed().await;
         }
+    }
+
+    async fn sample_daemon(&self, incarnation: Incarnation) -> Result<DaemonSample, RuntimeError> {
+        let mut host = self.host.lock();
+        Ok(DaemonSample { is_frozen: host.running(incarnation)?.paused, ..DaemonSample::default() })
     }
 
     async fn dial(&self, incarnation: Incarnation, port: u16) -> Result<TcpStream, RuntimeError> {

@@ -13,6 +13,7 @@ pub mod layer_tar;
 pub mod remote;
 
 mod blocking;
+mod daemon_sample;
 mod disk_space;
 mod host_memory;
 mod image;
@@ -24,6 +25,7 @@ mod runtime;
 mod uptime;
 
 pub use blocking::blocking;
+pub use daemon_sample::DaemonSample;
 pub use disk_space::{DiskSpace, NoSpace, SpaceMeter};
 pub use host_memory::HostMemory;
 pub use image::{CommittedImage, Compression, Digest, Image, ImageConfig, Layer, NotADigest};

@@ -14,6 +14,7 @@ use atoll_api::sandbox::Resources;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
+use crate::daemon_sample::DaemonSample;
 use crate::image::{CommittedImage, Digest, Image, Layer};
 use crate::layer_part::{LayerEvent, LayerPart, ObjectId};
 use crate::layer_tar::LayerError;
@@ -269,6 +270,8 @@ pub trait Runtime: Send + Sync + 'static {
     /// Connects to a port on the sandbox's own loopback, from inside its network namespace. Returns the socket itself,
     /// so that it can be passed to another process.
     async fn dial(&self, incarnation: Incarnation, port: u16) -> Result<TcpStream, RuntimeError>;
+    /// Samples the host threads that run the sandbox's daemon. Needs no cooperation from the sandbox.
+    async fn sample_daemon(&self, incarnation: Incarnation) -> Result<DaemonSample, RuntimeError>;
     /// Waits for a sandbox's next connection to one of its [`RunnerEgress::intercepted_ports`]. Never completes if
     /// the runtime cannot intercept connections.
     async fn outgoing(&self) -> Result<Outgoing, RuntimeError> {

@@ -123,6 +123,14 @@ impl Kernel {
         }
     }
 
+    /// Returns the host threads that may be running the daemon's event loop.
+    pub(crate) fn daemon_threads(self, live: &Live) -> std::io::Result<Vec<i32>> {
+        match self {
+            Kernel::Host => Ok(vec![live.run.pid]),
+            Kernel::Gvisor => live.cgroup.threads(),
+        }
+    }
+
     pub(crate) fn daemon_access(self) -> DaemonAccess {
         match self {
             Kernel::Host => DaemonAccess::ExecuteOnly,

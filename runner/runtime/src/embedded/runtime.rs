@@ -44,6 +44,7 @@ use super::sandbox::{Sandbox, VolumeFreeze};
 use super::storage::gate::GateConfig;
 use super::storage::layer_stream::stream;
 use crate::blocking::blocking;
+use crate::daemon_sample::DaemonSample;
 use crate::image::{Digest, Image, Layer};
 use crate::keyed_mutex::KeyedMutex;
 use crate::layer_part::{LayerEvent, LayerPart, ObjectId};
@@ -780,6 +781,11 @@ impl Runtime for EmbeddedRuntime {
         let mut frozen = self.shared.frozen_for_disk.subscribe();
         let changed = frozen.wait_for(|frozen| *frozen != known).await;
         Ok(changed.expect("the runtime owns the sender").clone())
+    }
+
+    async fn sample_daemon(&self, incarnation: Incarnation) -> Result<DaemonSample, RuntimeError> {
+        let live = self.running(incarnation).await?;
+        blocking(move || live.sample_daemon().map_err(host("sample a sandbox's daemon"))).await
     }
 
     async fn dial(&self, incarnation: Incarnation, port: u16) -> Result<TcpStream, RuntimeError> {

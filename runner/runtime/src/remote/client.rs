@@ -18,6 +18,7 @@ use atoll_api::wire::{decode, encode};
 use rustix::fs::{SeekFrom, seek};
 use tokio::net::{TcpStream, UnixStream};
 
+use crate::daemon_sample::DaemonSample;
 use crate::image::{CommittedImage, Digest, Image, Layer};
 use crate::layer_part::{LayerEvent, LayerPart, ObjectId};
 use crate::mount_dir::MountDir;
@@ -523,6 +524,13 @@ impl Runtime for RemoteRuntime {
         let spared = spared.into_iter().map(WireIncarnation::from).collect();
         match self.call(Call::Lease { ms, spared }).await?.reply {
             Reply::Leased { had_ended } => Ok(had_ended),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn sample_daemon(&self, incarnation: Incarnation) -> Result<DaemonSample, RuntimeError> {
+        match self.call(Call::SampleDaemon { which: incarnation.into() }).await?.reply {
+            Reply::DaemonSample(sample) => Ok(sample),
             other => Err(unexpected(&other)),
         }
     }

@@ -293,6 +293,9 @@ impl Server {
                 Ok(Reply::Found { sandboxes })
             }
             Call::Wait { which } => Ok(Reply::from(runtime.wait(which.into()).await?)),
+            Call::SampleDaemon { which } => {
+                Ok(Reply::DaemonSample(runtime.sample_daemon(which.into()).await?))
+            }
             Call::FrozenForDisk { known } => {
                 let frozen =
                     runtime.frozen_for_disk(known.into_iter().map(Incarnation::from).collect()).await?;
@@ -389,6 +392,7 @@ fn mutated_sandbox(call: &Call) -> Option<Incarnation> {
         | Call::List
         | Call::Wait { .. }
         | Call::FrozenForDisk { .. }
+        | Call::SampleDaemon { .. }
         | Call::Dial { .. }
         | Call::Check
         | Call::Lease { .. }

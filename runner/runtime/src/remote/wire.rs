@@ -11,6 +11,7 @@ use atoll_api::runner::{RunnerEgress, RunnerSpec};
 use atoll_api::sandbox::Resources;
 use serde::{Deserialize, Serialize};
 
+use crate::daemon_sample::DaemonSample;
 use crate::image::{CommittedImage, Digest, Image, Layer};
 use crate::layer_part::{LayerEvent, LayerPart, ObjectId};
 use crate::runtime::{Exit, Finding, Found, FoundState, Incarnation, RuntimeError};
@@ -160,6 +161,9 @@ pub(super) enum Call {
         since: Option<u64>,
         bytes_max: u64,
     },
+    SampleDaemon {
+        which: WireIncarnation,
+    },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -232,6 +236,7 @@ pub(super) enum Reply {
     Size {
         bytes: Option<u64>,
     },
+    DaemonSample(DaemonSample),
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -418,6 +423,7 @@ impl Call {
             Call::VerifyLayer { .. } => "verify_layer",
             Call::FrozenForDisk { .. } => "frozen_for_disk",
             Call::OversizedChanges { .. } => "oversized_changes",
+            Call::SampleDaemon { .. } => "sample_daemon",
         }
     }
 }

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::record::{Run, process_started_at};
 use super::stderr_log::StderrLog;
 use crate::boot_id::BootId;
+use crate::daemon_sample::DaemonSample;
 use crate::embedded::isolation::cgroup::Cgroup;
 use crate::namespace::NamespaceHandle;
 use crate::runtime::Exit;
@@ -177,6 +178,17 @@ impl Live {
     /// Returns whether all processes are frozen or paused by gVisor.
     pub(crate) fn is_quiesced(&self) -> io::Result<bool> {
         Ok(self.is_guest_paused() || self.cgroup.is_frozen()?)
+    }
+
+    /// See [`crate::Runtime::sample_daemon`]. Blocking.
+    pub(crate) fn sample_daemon(&self) -> io::Result<DaemonSample> {
+        // The lock is held during a freeze, which stops some threads before the cgroup counts as frozen.
+        let is_freezing =
+            self.freeze_reasons.try_lock().is_none_or(|reasons| *reasons != FreezeReasons::default());
+        if is_freezing || self.is_quiesced()? {
+            return Ok(DaemonSample::frozen());
+        }
+        Ok(DaemonSample::of_threads(&self.run.kernel.daemon_threads(self)?))
     }
 
     pub(crate) fn is_guest_paused(&self) -> bool {
