@@ -10,6 +10,7 @@
 //! a `POST` of [`Identity`] to [`IDENTITY_PATH`] or of [`NewSecret`] to [`SECRET_PATH`].
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
@@ -124,3 +125,23 @@ pub fn owner_preamble(secret: &str) -> String {
 
 /// `ATOLL/1 `, 64 hex digits, newline.
 pub const PREAMBLE_BYTES: usize = 8 + 64 + 1;
+
+/// The error for a daemon that its node has found to be hung. Open connections fail with it as the payload of an I/O
+/// error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the sandbox's daemon is not responding; restart the sandbox (stop it, then start it), which keeps its files"
+)]
+pub struct Unresponsive;
+
+impl Unresponsive {
+    pub fn is_cause_of(error: &io::Error) -> bool {
+        error.get_ref().is_some_and(|cause| cause.is::<Unresponsive>())
+    }
+}
+
+impl From<Unresponsive> for io::Error {
+    fn from(cause: Unresponsive) -> io::Error {
+        io::Error::other(cause)
+    }
+}

@@ -132,6 +132,8 @@ pub enum Feature {
     /// Indexed layers that are fetched on demand, and warming of images.
     LazyImages,
     DiskPressureReports,
+    /// Reports that a sandbox's daemon is not responding.
+    UnresponsiveReports,
     /// Timeouts that delete, pause or stop a running sandbox.
     Timeouts,
     /// Removing and resetting regions, and nodes that do not vote until they have started.
@@ -183,7 +185,7 @@ impl Feature {
             Self::DockerInSandbox | Self::SandboxClasses => 16,
             Self::LastUses | Self::ClassFilter | Self::VolumeMoves => 17,
             Self::LostNodeArchives => 18,
-            Self::DiskPressureReports => 21,
+            Self::DiskPressureReports | Self::UnresponsiveReports => 21,
             Self::CheckpointStatus
             | Self::Inventories
             | Self::GroupMoves

@@ -66,6 +66,9 @@ pub struct Sandbox {
     pub desired_state: SandboxDesiredState,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error_reason: Option<String>,
+    /// True while the sandbox is running but its daemon does not respond. Stop and start the sandbox to recover.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unresponsive: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_termination: Option<crate::SandboxTermination>,
     #[serde(skip_serializing_if = "Option::is_none")]

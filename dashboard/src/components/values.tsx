@@ -3,6 +3,8 @@
 import { Box, Text, Tooltip } from '@mantine/core'
 import { type ReactNode, useSyncExternalStore } from 'react'
 
+import type { Sandbox } from '../api/client'
+
 const STATE_COLORS: Record<string, string> = {
   started: 'teal',
   active: 'teal',
@@ -23,6 +25,7 @@ const STATE_COLORS: Record<string, string> = {
   build_failed: 'red',
   failed: 'red',
   down: 'red',
+  'started (unresponsive)': 'red',
 }
 
 /** Shows a state with a coloured dot. States missing from `STATE_COLORS` are transitional and appear blue. */
@@ -40,6 +43,11 @@ export function StateBadge({ state, reason }: { state: string; reason?: string |
   ) : (
     badge
   )
+}
+
+/** Shows a sandbox's state, and whether its daemon has stopped responding. */
+export function SandboxStateBadge({ sandbox }: { sandbox: Pick<Sandbox, 'state' | 'errorReason' | 'unresponsive'> }): ReactNode {
+  return <StateBadge state={sandbox.unresponsive ? `${sandbox.state} (unresponsive)` : sandbox.state} reason={sandbox.errorReason} />
 }
 
 const SECONDS_PER_UNIT: [Intl.RelativeTimeFormatUnit, number][] = [

@@ -160,6 +160,10 @@ class Sandbox(Model):
     """The region."""
     toolbox_proxy_url: str
     """Toolbox requests go to `{toolboxProxyUrl}/{id}/…`."""
+    unresponsive: bool | None = None
+    """True while the sandbox is running but its daemon does not respond. Stop and start the sandbox to
+    recover.
+    """
     updated_at: datetime
     user: str
     """The account that commands run as."""

@@ -109,6 +109,8 @@ export interface Sandbox {
   target: string
   /** Toolbox requests go to `{toolboxProxyUrl}/{id}/…`. */
   toolboxProxyUrl: string
+  /** True while the sandbox is running but its daemon does not respond. Stop and start the sandbox to recover. */
+  unresponsive?: boolean | null
   updatedAt: string
   /** The account that commands run as. */
   user: string

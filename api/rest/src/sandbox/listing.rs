@@ -32,6 +32,9 @@ pub struct SandboxListItem {
     pub user: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error_reason: Option<String>,
+    /// True while the sandbox is running but its daemon does not respond. Stop and start the sandbox to recover.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unresponsive: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_termination: Option<crate::SandboxTermination>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -88,6 +91,7 @@ impl From<Sandbox> for SandboxListItem {
             state,
             desired_state,
             error_reason,
+            unresponsive,
             last_termination,
             recoverable,
             warm_pool_id,
@@ -128,6 +132,7 @@ impl From<Sandbox> for SandboxListItem {
             snapshot,
             user,
             error_reason,
+            unresponsive,
             last_termination,
             recoverable,
             warm_pool_id,

@@ -69,6 +69,9 @@ impl RegionState {
             ReportDiskPressure { sandbox_id, placement, is_frozen } => {
                 self.report_disk_pressure(sandbox_id, placement, is_frozen)
             }
+            ReportUnresponsive { sandbox_id, placement, desired_version, is_unresponsive } => {
+                self.report_unresponsive(sandbox_id, placement, desired_version, is_unresponsive)
+            }
             ReportFault { sandbox_id, placement, reason } => self.report_fault(sandbox_id, placement, reason),
             ReportDeleted { sandbox_id, placement, now_ms } => {
                 self.report_deleted(sandbox_id, placement, now_ms)

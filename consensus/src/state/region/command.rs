@@ -165,6 +165,14 @@ pub enum RegionCommand {
         placement: Placement,
         is_frozen: bool,
     },
+    /// Records whether the sandbox's daemon has stopped responding. Requires
+    /// [`crate::Feature::UnresponsiveReports`].
+    ReportUnresponsive {
+        sandbox_id: SandboxId,
+        placement: Placement,
+        desired_version: u64,
+        is_unresponsive: bool,
+    },
     /// Replaces the sandbox's egress policy.
     SetEgressPolicy {
         sandbox_id: SandboxId,

@@ -33,6 +33,9 @@ pub struct SandboxRecord {
     pub termination: Option<Termination>,
     /// The cause that the owner reported with the failed phase. Read it with [`SandboxRecord::failure_cause`].
     pub reported_cause: Option<FailureCause>,
+    /// The placement and `desired_version` at which the daemon stopped responding. Read it with
+    /// [`SandboxRecord::is_unresponsive`].
+    pub unresponsive_at: Option<(Placement, u64)>,
     pub placement: Placement,
     /// Set while no node has capacity for the sandbox. `placement` then has generation 0 and no meaning.
     pub waiting: Option<Waiting>,
@@ -167,6 +170,12 @@ impl SandboxRecord {
     /// Returns whether the current owner has reported that it froze the sandbox for lack of disk space.
     pub fn is_frozen_for_disk(&self) -> bool {
         self.storage.frozen_at == Some(self.placement)
+    }
+
+    /// Returns whether the owner has reported that the daemon does not respond. The report expires when the sandbox
+    /// stops, pauses, moves or fails over.
+    pub fn is_unresponsive(&self) -> bool {
+        self.phase == Phase::Running && self.unresponsive_at == Some((self.placement, self.desired_version))
     }
 
     /// The stored format keeps the kind in `spec.volumes`, from where it also reaches the runner.

@@ -8,7 +8,7 @@ import { Link } from 'react-router'
 import { type Sandbox, api, unwrap } from '../../api/client'
 import { ErrorAlert } from '../../components/feedback'
 import { Panel } from '../../components/layout'
-import { StateBadge } from '../../components/values'
+import { SandboxStateBadge } from '../../components/values'
 
 /** The number of forks that a branch shows initially. */
 const INITIAL_FORK_LIMIT = 20
@@ -57,7 +57,7 @@ function Branch({ sandbox, lineage }: { sandbox: Sandbox; lineage: string[] }): 
             {sandbox.name}
           </Anchor>
         )}
-        <StateBadge state={sandbox.state} reason={sandbox.errorReason} />
+        <SandboxStateBadge sandbox={sandbox} />
         {isInLineage ? null : (
           <Button size="compact-xs" variant="subtle" aria-label={`Forks of ${sandbox.name}`} aria-expanded={isOpen} onClick={() => setOpen(!isOpen)}>
             {isOpen && forks?.length === 0 ? 'No forks' : 'Forks'}

@@ -9,9 +9,10 @@ import { Dialog } from '../../components/Dialog'
 import { ConfirmButton, ErrorAlert, useAction } from '../../components/feedback'
 import { EmptyState, Loading } from '../../components/layout'
 import { useNavigateIfMounted } from '../../components/hooks'
-import { StateBadge } from '../../components/values'
+import { SandboxStateBadge } from '../../components/values'
 import { shortName } from '../../format'
 import { ACTIONS, type ActionName, getTransitions } from '../sandboxes/actions'
+import { SANDBOX_POLL_MS } from '../sandboxes/list'
 import { Checkpoints } from './Checkpoints'
 import { Desktop } from './Desktop'
 import { Egress } from './egress/Egress'
@@ -42,6 +43,7 @@ export function SandboxPage(): ReactNode {
   const { data: sandbox, error } = useQuery({
     queryKey: ['sandboxes', 'one', id],
     queryFn: () => unwrap(api.GET('/sandbox/{sandboxIdOrName}', { params: { path: { sandboxIdOrName: id } } })),
+    refetchInterval: SANDBOX_POLL_MS,
   })
   // A sandbox keeps running while its disk is captured.
   const isRunning = sandbox?.desiredState === 'started' && ['started', 'snapshotting', 'forking', 'resizing'].includes(sandbox.state)
@@ -59,7 +61,7 @@ export function SandboxPage(): ReactNode {
           <Group justify="space-between">
             <Group>
               <Title order={2} style={{ overflowWrap: 'anywhere' }}>{sandbox.name}</Title>
-              <StateBadge state={sandbox.state} />
+              <SandboxStateBadge sandbox={sandbox} />
             </Group>
             <Actions sandbox={sandbox} />
           </Group>

@@ -11,11 +11,11 @@ import type { SandboxListItem, SandboxState } from '../../api/client'
 import { useNodeNames, useRegions } from '../../api/cluster'
 import { useAction } from '../../components/feedback'
 import { type Column, Listing } from '../../components/Listing'
-import { RelativeTime, StateBadge } from '../../components/values'
+import { RelativeTime, SandboxStateBadge } from '../../components/values'
 import { capitalize, shortName } from '../../format'
 import { BulkActions } from './BulkActions'
 import { CreateSandbox } from './CreateSandbox'
-import { DEFAULT_FILTER, type Filter, type Page, SORT_ORDERS, fetchAllSandboxes, fetchSandboxPage } from './list'
+import { DEFAULT_FILTER, type Filter, type Page, SANDBOX_POLL_MS, SORT_ORDERS, fetchAllSandboxes, fetchSandboxPage } from './list'
 import { RowActions } from './RowActions'
 
 const PAGE_SIZE = 50
@@ -35,6 +35,7 @@ export function Sandboxes(): ReactNode {
   const { data: page, error, isPlaceholderData } = useQuery({
     queryKey: ['sandboxes', 'page', filter, cursors.at(-1)],
     queryFn: () => fetchSandboxPage(filter, cursors.at(-1), PAGE_SIZE),
+    refetchInterval: SANDBOX_POLL_MS,
     // Keep the previous rows while the user types, so that they do not move under the pointer.
     placeholderData: keepPreviousData,
     structuralSharing: (previous, current) => reuseUnchangedRows(previous as Page | undefined, current as Page),
@@ -184,7 +185,7 @@ function useColumns(): Column<SandboxListItem>[] {
           </Anchor>
         ),
       },
-      { name: 'State', render: (row) => <StateBadge state={row.state} reason={row.errorReason} /> },
+      { name: 'State', render: (row) => <SandboxStateBadge sandbox={row} /> },
     ]
     const wideScreenColumns: Column<SandboxListItem>[] = [
       { name: 'Location', render: (row) => [row.target, getNodeName(row.runnerId ?? '')].filter(Boolean).join(' / ') },

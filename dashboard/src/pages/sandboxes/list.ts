@@ -57,3 +57,6 @@ export async function fetchAllSandboxes(filter: Filter): Promise<SandboxListItem
   } while (cursor)
   return sandboxes
 }
+
+/** No event reports that a sandbox has become unresponsive, so sandboxes are polled more often than other resources. */
+export const SANDBOX_POLL_MS = 5_000

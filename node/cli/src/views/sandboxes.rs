@@ -10,7 +10,7 @@ pub fn list(sandboxes: &[Value]) {
     let rows = sandboxes.iter().map(|sandbox| {
         [
             Cell::new(text(&sandbox["name"])),
-            Cell::state(text(&sandbox["state"])),
+            state(sandbox),
             Cell::new(text(&sandbox["target"])),
             time(&sandbox["createdAt"]),
             Cell::new(&sandbox["cpu"]),
@@ -34,7 +34,7 @@ pub fn info(sandbox: &Value) {
     Table::details([
         ("Name", Cell::new(text(&sandbox["name"]))),
         ("ID", Cell::new(text(&sandbox["id"]))),
-        ("State", Cell::state(text(&sandbox["state"]))),
+        ("State", state(sandbox)),
         ("Error", Cell::error(text(&sandbox["errorReason"]))),
         ("Last termination", Cell::new(text(&sandbox["lastTermination"]["reason"]))),
         ("Region", Cell::new(text(&sandbox["target"]))),
@@ -54,6 +54,15 @@ pub fn info(sandbox: &Value) {
         ("Checkpoint error", Cell::error(text(&sandbox["backupErrorReason"]))),
     ])
     .print();
+}
+
+fn state(sandbox: &Value) -> Cell {
+    let state = text(&sandbox["state"]);
+    if sandbox["unresponsive"] == true {
+        Cell::error(format!("{state} (unresponsive)"))
+    } else {
+        Cell::state(state)
+    }
 }
 
 fn text(value: &Value) -> &str {

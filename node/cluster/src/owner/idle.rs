@@ -110,6 +110,7 @@ mod tests {
             stop_reason: None,
             termination: None,
             reported_cause: None,
+            unresponsive_at: None,
             destroy_at_ms: None,
             storage: Default::default(),
             origin: Default::default(),

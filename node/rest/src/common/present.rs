@@ -1,5 +1,6 @@
 //! Converts operation responses to the types of the public API.
 
+use atoll_api::daemon::Unresponsive;
 use atoll_api::ids::RegionName;
 use atoll_api::sandbox::{Desired, Phase, VolumeMount};
 use atoll_api_rest::{
@@ -59,8 +60,10 @@ pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, compat: SdkCompat) 
     let backup_created_at = last_backup.map(|last| Timestamp(last.taken_at_ms));
     let backup_copies = last_backup.map(|last| u32::try_from(last.holders.len()).unwrap_or(u32::MAX));
     let backup_bytes = last_backup.map(|last| last.bytes);
+    let is_unresponsive = record.is_unresponsive();
     let (error_reason, recoverable) = match &record.phase {
         Phase::Running if record.is_frozen_for_disk() => (Some(FROZEN_FOR_DISK.to_owned()), None),
+        Phase::Running if is_unresponsive => (Some(Unresponsive.to_string()), None),
         Phase::Stopped | Phase::Running | Phase::Paused => (record.stop_reason.clone(), None),
         _ if !matches!(state, SandboxState::Error | SandboxState::BuildFailed) => (None, None),
         Phase::Lost => (
@@ -96,6 +99,7 @@ pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, compat: SdkCompat) 
         state,
         desired_state,
         error_reason,
+        unresponsive: is_unresponsive.then_some(true),
         recoverable,
         warm_pool_id: record.origin.warm.map(|warm| warm.pool_id.0),
         backup_state: backup_state.to_owned(),

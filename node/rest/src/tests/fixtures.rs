@@ -63,6 +63,7 @@ pub fn view() -> SandboxView {
             stop_reason: None,
             termination: None,
             reported_cause: None,
+            unresponsive_at: None,
             destroy_at_ms: None,
             storage: Default::default(),
             origin: Default::default(),

@@ -52,6 +52,20 @@ async fn failed_sandbox_reports_error_reason() {
 }
 
 #[tokio::test]
+async fn unresponsive_sandbox_stays_started_and_says_what_to_do() {
+    let api = TestApi::new().with_script(|_| {
+        let mut view = view();
+        view.record.unresponsive_at = Some((view.record.placement, view.record.desired_version));
+        Ok(OpResponse::Sandbox(Box::new(view)))
+    });
+
+    let body = api.request("GET", "/api/sandbox/box", Value::Null).await.body;
+
+    assert_eq!((&body["state"], &body["unresponsive"]), (&json!("started"), &json!(true)));
+    assert!(body["errorReason"].as_str().unwrap().contains("restart the sandbox"));
+}
+
+#[tokio::test]
 async fn sandbox_response_matches_record() {
     let body = TestApi::new().request("GET", "/api/sandbox/box", Value::Null).await.body;
 

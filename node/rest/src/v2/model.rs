@@ -175,6 +175,9 @@ pub struct Sandbox {
     pub image_build_id: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+    /// True while the sandbox is running but its daemon does not respond. Stop and start the sandbox to recover.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unresponsive: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_termination: Option<atoll_api_rest::SandboxTermination>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -81,6 +81,7 @@ pub(super) fn sandbox(state: &RestState, requester: &Requester, view: SandboxVie
         image,
         image_build_id,
         error: dto.error_reason,
+        unresponsive: dto.unresponsive,
         last_termination: dto.last_termination,
         forked_from: dto.parent_id,
         lifecycle_policy,

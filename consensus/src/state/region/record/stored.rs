@@ -64,6 +64,8 @@ pub(super) struct StoredRecord {
     reported_cause: Option<FailureCause>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     frozen_at: Option<Placement>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    unresponsive_at: Option<(Placement, u64)>,
     #[serde(default)]
     warm: Option<Warm>,
     #[serde(default)]
@@ -136,6 +138,7 @@ impl From<SandboxRecord> for StoredRecord {
             stop_reason: record.stop_reason,
             termination: record.termination,
             reported_cause: record.reported_cause,
+            unresponsive_at: record.unresponsive_at,
             restored_version: record.storage.restored_version,
             warm: record.origin.warm,
             signing_key_version: record.access.signing_key_version,
@@ -168,6 +171,7 @@ impl From<StoredRecord> for SandboxRecord {
             stop_reason: stored.stop_reason,
             termination: stored.termination,
             reported_cause: stored.reported_cause,
+            unresponsive_at: stored.unresponsive_at,
             destroy_at_ms: stored.destroy_at_ms,
             untouched_since_ms: stored.untouched_since_ms,
             waiting: stored.waiting,

@@ -99,6 +99,7 @@ impl RegionState {
             stop_reason: None,
             termination: None,
             reported_cause: None,
+            unresponsive_at: None,
             placement: Placement { node_id, generation },
             created_at_ms: now_ms,
             updated_at_ms: now_ms,
@@ -304,6 +305,19 @@ impl RegionState {
     ) -> ApplyResult {
         self.reported_record(sandbox_id, placement)?;
         self.update_record(sandbox_id, |record| record.storage.frozen_at = is_frozen.then_some(placement));
+        Ok(())
+    }
+
+    pub(crate) fn report_unresponsive(
+        &mut self,
+        sandbox_id: SandboxId,
+        placement: Placement,
+        desired_version: u64,
+        is_unresponsive: bool,
+    ) -> ApplyResult {
+        self.reported_record(sandbox_id, placement)?;
+        let run = is_unresponsive.then_some((placement, desired_version));
+        self.update_record(sandbox_id, |record| record.unresponsive_at = run);
         Ok(())
     }
 

@@ -322,6 +322,38 @@ fn disk_pressure_applies_to_one_placement_until_it_is_cleared() {
 }
 
 #[test]
+fn an_unresponsive_daemon_is_recorded_until_it_recovers_or_its_run_ends() {
+    let mut world = World::with_nodes(1).running(1, 1);
+    let RegionCommand::ReportPhase { sandbox_id, placement, desired_version, .. } =
+        world.report(1, Phase::Running)
+    else {
+        unreachable!()
+    };
+    let report = |is_unresponsive| RegionCommand::ReportUnresponsive {
+        sandbox_id,
+        placement,
+        desired_version,
+        is_unresponsive,
+    };
+
+    world.accept(report(true));
+    assert!(world.record(1).is_unresponsive());
+    let (mut moved, mut lost) = (world.record(1).clone(), world.record(1).clone());
+    moved.placement.generation.0 += 1;
+    lost.phase = Phase::Lost;
+    assert!(!moved.is_unresponsive() && !lost.is_unresponsive());
+    world.accept(report(false));
+    assert!(!world.record(1).is_unresponsive());
+
+    for (desired, phase) in [(Desired::Stopped, Phase::Stopped), (Desired::Running, Phase::Running)] {
+        world.accept(world.set_desired(1, desired));
+        world.accept(world.report(1, phase));
+    }
+    world.accept(report(true));
+    assert!(!world.record(1).is_unresponsive(), "a late report does not apply to the next run");
+}
+
+#[test]
 fn stale_report_is_rejected() {
     let mut world = World::with_nodes(1).running(1, 1);
     let late = world.report(1, Phase::Running);
