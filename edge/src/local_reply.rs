@@ -94,8 +94,14 @@ fn status(refusal: &Refusal) -> (u16, &'static str, &'static str) {
             (503, "Service Unavailable", "SERVICE_UNAVAILABLE")
         }
         Refusal::Overloaded | Refusal::Full => (503, "Service Unavailable", "OVERLOADED"),
+        Refusal::Unresponsive => (503, "Service Unavailable", "SANDBOX_UNRESPONSIVE"),
         Refusal::TimedOut => (504, "Gateway Timeout", "GATEWAY_TIMEOUT"),
     }
+}
+
+/// Returns whether a response with status 503 asks the client to retry.
+fn is_retryable(refusal: &Refusal) -> bool {
+    *refusal != Refusal::Unresponsive
 }
 
 /// Builds the error response. `path` must exclude the query, which may contain a secret.
@@ -123,7 +129,7 @@ pub fn refusal(refusal: &Refusal, path: &str, format: Format, now: OffsetDateTim
     match status {
         401 => headers.push(("www-authenticate", "Bearer".to_owned())),
         405 => headers.push(("allow", "GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS".to_owned())),
-        503 => headers.push(("retry-after", RETRY_AFTER_S.to_owned())),
+        503 if is_retryable(refusal) => headers.push(("retry-after", RETRY_AFTER_S.to_owned())),
         _ => {}
     }
     LocalReply { status, headers, body }
@@ -145,7 +151,8 @@ pub fn e2b_refusal(refusal: &Refusal) -> LocalReply {
         ("content-length", body.len().to_string()),
         ("cache-control", "no-store".to_owned()),
     ];
-    headers.extend((status == 503).then(|| ("retry-after", RETRY_AFTER_S.to_owned())));
+    headers
+        .extend((status == 503 && is_retryable(refusal)).then(|| ("retry-after", RETRY_AFTER_S.to_owned())));
     LocalReply { status, headers, body }
 }
 
@@ -244,6 +251,7 @@ mod tests {
             (Refusal::PortClosed { port: 1 }, 502),
             (Refusal::Unreachable, 503),
             (Refusal::NodeLost, 503),
+            (Refusal::Unresponsive, 503),
             (Refusal::NodeLostInFlight, 502),
             (Refusal::Overloaded, 503),
             (Refusal::TimedOut, 504),
@@ -269,6 +277,7 @@ mod tests {
     #[test]
     fn retry_after_and_www_authenticate_are_set() {
         assert_eq!(field(&reply_for(Refusal::Unreachable, Format::Json), "retry-after"), Some("1"));
+        assert_eq!(field(&reply_for(Refusal::Unresponsive, Format::Json), "retry-after"), None);
         assert_eq!(
             field(&reply_for(Refusal::Unauthorized, Format::Json), "www-authenticate"),
             Some("Bearer")

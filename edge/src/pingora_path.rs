@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use atoll_api::daemon::Unresponsive;
 use atoll_mesh::link::ConnectionLost;
 use bytes::Bytes;
 use http::{Method, header};
@@ -400,12 +401,14 @@ fn invalid_response(reason: &'static str) -> Box<Error> {
 fn classify_error(error: &Error, route: &UpstreamRoute) -> Option<Refusal> {
     let timed_out = matches!(error.etype(), ErrorType::ReadTimedout | ErrorType::WriteTimedout);
     let is_node_lost = error.root_cause().downcast_ref().is_some_and(ConnectionLost::is_cause_of);
+    let is_unresponsive = error.root_cause().downcast_ref().is_some_and(Unresponsive::is_cause_of);
     match (error.esource(), route) {
         (ErrorSource::Downstream, _) => match error.etype() {
             ErrorType::ReadTimedout => Some(Refusal::BodyTimedOut),
             ErrorType::ReadError | ErrorType::WriteError | ErrorType::ConnectionClosed => None,
             _ => Some(Refusal::BadRequest("malformed request")),
         },
+        (ErrorSource::Upstream, _) if is_unresponsive => Some(Refusal::Unresponsive),
         (ErrorSource::Upstream, _) if is_node_lost => Some(Refusal::NodeLostInFlight),
         (ErrorSource::Upstream, _) if timed_out => Some(Refusal::TimedOut),
         (ErrorSource::Upstream, UpstreamRoute::ToSandbox(..)) => Some(Refusal::InvalidResponse),

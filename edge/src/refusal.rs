@@ -45,6 +45,9 @@ pub enum Refusal {
     PortClosed { port: u16 },
     #[error("the connection to the sandbox was closed without a valid response")]
     InvalidResponse,
+    /// A request that was in flight may have been carried out, so the client is not asked to retry it.
+    #[error("{}", atoll_api::daemon::Unresponsive)]
+    Unresponsive,
 
     // Transient errors: the client can retry later.
     #[error("the sandbox cannot be reached now, try again")]
@@ -106,6 +109,7 @@ impl From<DialError> for Refusal {
             DialError::PortClosed { port } => Refusal::PortClosed { port },
             DialError::Unreachable(_) => Refusal::Unreachable,
             DialError::NodeLost => Refusal::NodeLost,
+            DialError::Unresponsive => Refusal::Unresponsive,
             DialError::Overloaded => Refusal::Overloaded,
             DialError::TimedOut => Refusal::TimedOut,
             DialError::Internal(_) => Refusal::Internal,

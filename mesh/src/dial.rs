@@ -71,6 +71,9 @@ pub enum DialError {
     /// The sandbox's node is down or no longer responds. It may return.
     #[error("the sandbox's node was lost and cannot be reached")]
     NodeLost,
+    /// The sandbox is running, but its daemon is hung. Other ports may still work.
+    #[error("{}", atoll_api::daemon::Unresponsive)]
+    Unresponsive,
     #[error("too many connections to this sandbox")]
     Overloaded,
     #[error("the sandbox did not accept the connection in time")]

@@ -25,12 +25,23 @@ pub enum TunnelResponse {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DialFault {
     NotFound,
-    NotRunning { state: String },
-    PortClosed { port: u16 },
-    Unreachable { cause: String },
+    NotRunning {
+        state: String,
+    },
+    PortClosed {
+        port: u16,
+    },
+    Unreachable {
+        cause: String,
+        /// Marks [`DialError::Unresponsive`]. Releases before 0.4.0 could not decode a new variant.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_unresponsive: bool,
+    },
     Overloaded,
     TimedOut,
-    Internal { cause: String },
+    Internal {
+        cause: String,
+    },
 }
 
 impl From<DialError> for DialFault {
@@ -39,8 +50,13 @@ impl From<DialError> for DialFault {
             DialError::NotFound => DialFault::NotFound,
             DialError::NotRunning { state } => DialFault::NotRunning { state },
             DialError::PortClosed { port } => DialFault::PortClosed { port },
-            DialError::Unreachable(cause) => DialFault::Unreachable { cause },
-            DialError::NodeLost => DialFault::Unreachable { cause: "it is down".to_owned() },
+            DialError::Unreachable(cause) => DialFault::Unreachable { cause, is_unresponsive: false },
+            DialError::NodeLost => {
+                DialFault::Unreachable { cause: "it is down".to_owned(), is_unresponsive: false }
+            }
+            DialError::Unresponsive => {
+                DialFault::Unreachable { cause: DialError::Unresponsive.to_string(), is_unresponsive: true }
+            }
             DialError::Overloaded => DialFault::Overloaded,
             DialError::TimedOut => DialFault::TimedOut,
             DialError::Internal(cause) => DialFault::Internal { cause },
@@ -54,7 +70,8 @@ impl From<DialFault> for DialError {
             DialFault::NotFound => DialError::NotFound,
             DialFault::NotRunning { state } => DialError::NotRunning { state },
             DialFault::PortClosed { port } => DialError::PortClosed { port },
-            DialFault::Unreachable { cause } => DialError::Unreachable(cause),
+            DialFault::Unreachable { is_unresponsive: true, .. } => DialError::Unresponsive,
+            DialFault::Unreachable { cause, .. } => DialError::Unreachable(cause),
             DialFault::Overloaded => DialError::Overloaded,
             DialFault::TimedOut => DialError::TimedOut,
             DialFault::Internal { cause } => DialError::Internal(cause),
@@ -69,12 +86,26 @@ mod tests {
     use atoll_api::wire;
 
     #[test]
+    fn earlier_releases_decode_an_unresponsive_daemon_as_unreachable() {
+        #[derive(Deserialize)]
+        enum Released {
+            Unreachable { cause: String },
+        }
+        let sent = wire::encode(&DialFault::from(DialError::Unresponsive)).unwrap();
+
+        let Released::Unreachable { cause } = wire::decode::<Released>(&sent).unwrap();
+
+        assert!(cause.contains("restart the sandbox"), "{cause}");
+    }
+
+    #[test]
     fn responses_and_errors_round_trip() {
         for error in [
             DialError::NotFound,
             DialError::NotRunning { state: "stopped".into() },
             DialError::PortClosed { port: 80 },
             DialError::Unreachable("x".into()),
+            DialError::Unresponsive,
             DialError::Overloaded,
             DialError::TimedOut,
             DialError::Internal("y".into()),

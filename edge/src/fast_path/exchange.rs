@@ -5,6 +5,7 @@ use std::future::pending;
 use std::pin::{Pin, pin};
 use std::time::Duration;
 
+use atoll_api::daemon::Unresponsive;
 use atoll_api::sandbox::Phase;
 use atoll_mesh::link::ConnectionLost;
 use bytes::Buf;
@@ -35,6 +36,8 @@ enum NoResponse {
     Malformed,
     /// The connection to the sandbox's node was lost before any bytes were received.
     NodeLost,
+    /// The sandbox's node has found that the daemon is hung.
+    Unresponsive,
     ClientGone,
 }
 
@@ -51,6 +54,7 @@ impl Forwarder {
         let InFlight { client, request, info, timer, .. } = in_flight;
         let failure = |reason| match (reason, destination) {
             (NoResponse::ClientGone, _) => Failure::ClientGone,
+            (NoResponse::Unresponsive, _) => Refusal::Unresponsive.into(),
             (NoResponse::NodeLost, _) => Refusal::NodeLostInFlight.into(),
             (NoResponse::Empty | NoResponse::Malformed, Some(_)) => Refusal::InvalidResponse.into(),
             (NoResponse::Empty | NoResponse::Malformed, None) => Refusal::ApiBroken.into(),
@@ -196,6 +200,7 @@ async fn read_response_head(
         };
         match filled {
             Ok(true) => received_any = true,
+            Err(error) if Unresponsive::is_cause_of(&error) => return Err(NoResponse::Unresponsive),
             Ok(false) | Err(_) if received_any => return Err(NoResponse::Malformed),
             Err(error) if ConnectionLost::is_cause_of(&error) => return Err(NoResponse::NodeLost),
             Ok(false) | Err(_) => return Err(NoResponse::Empty),

@@ -173,6 +173,7 @@ async fn dial_errors_map_to_status_and_message(via: ProxyPath) {
         ),
         (DialError::PortClosed { port: 3000 }, 502, "nothing listens on port 3000"),
         (DialError::Unreachable("node 7 at 10.0.0.7".into()), 503, "cannot be reached"),
+        (DialError::Unresponsive, 503, "restart the sandbox"),
         (DialError::Overloaded, 503, "too many connections"),
         (DialError::TimedOut, 504, "in time"),
         (DialError::Internal("secret detail".into()), 500, "internal error"),
@@ -186,7 +187,8 @@ async fn dial_errors_map_to_status_and_message(via: ProxyPath) {
         assert_eq!(response.status, status, "{error}");
         assert!(message.contains(expected), "{error}: {message}");
         assert!(!message.contains("10.0.0.7") && !message.contains("secret"), "{message}");
-        assert_eq!(response.header("retry-after").is_some(), status == 503, "{error}");
+        let is_retryable = status == 503 && error != DialError::Unresponsive;
+        assert_eq!(response.header("retry-after").is_some(), is_retryable, "{error}");
     }
     assert_eq!(world.send(get_from(&preview(3000, 99), "/")).await.status, 404);
     world.directory.region_down.store(true, Ordering::SeqCst);
