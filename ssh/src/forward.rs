@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use atoll_api::access::{DAEMON_PORT, Target};
 use atoll_api::channel::{ChannelProgram, FrameKind};
+use atoll_daemon_client::channel::{FrameReader, FrameWriter};
 use atoll_mesh::dial::ByteStream;
 use bytes::BytesMut;
 use russh::ChannelOpenFailure;
@@ -14,7 +15,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tracing::debug;
 
 use crate::access::{Access, new_request_id};
-use crate::daemon_channel::{FrameReader, FrameWriter};
 use crate::input::InputEvent;
 use crate::program::{self, ClientEnd, pump_input};
 use crate::refusal::Refusal;

@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use atoll_api::access::Target;
 use atoll_api::channel::{ChannelExit, ChannelOpen, ChannelProgram, FRAME_BYTES_MAX, FrameKind};
+use atoll_daemon_client::channel::{self, Channel, FrameReader, FrameWriter};
 use bytes::Bytes;
 use russh::server::{Handle, Msg};
 use russh::{ChannelWriteHalf, Sig};
 use tracing::debug;
 
 use crate::access::{Access, new_request_id};
-use crate::daemon_channel::{self, FrameReader, FrameWriter};
 use crate::input::{Input, InputEvent};
 use crate::refusal::{EXIT_NOT_RUN, Refusal};
 use crate::reverse::{AGENT_VARIABLE, Agent};
@@ -75,7 +75,8 @@ pub(crate) async fn connect(
 async fn start(access: &Access, open: &ChannelOpen) -> Result<(FrameReader, FrameWriter, Bytes), Refusal> {
     let request_id = new_request_id();
     let stream = access.dial(Target::Daemon, &request_id).await?;
-    daemon_channel::open(stream, &request_id, open).await
+    let Channel { reader, writer, opened } = channel::open(Box::new(stream), Some(&request_id), open).await?;
+    Ok((reader, writer, opened))
 }
 
 async fn serve(reader: FrameReader, writer: FrameWriter, client: &ClientEnd) -> Result<ChannelExit, Refusal> {
@@ -101,8 +102,8 @@ pub(crate) async fn pump_input(mut writer: FrameWriter, client: &ClientEnd) -> R
                 writer.write(FrameKind::Resize, &size).await
             }
         };
-        if let Err(refusal) = written {
-            return refusal;
+        if let Err(error) = written {
+            return error.into();
         }
         if let InputEvent::Bytes(bytes) = event {
             client.consumed(bytes.len());

@@ -1,6 +1,7 @@
 //! The client-facing error messages. Each says what went wrong and what to do.
 
 use atoll_api::access::Denied;
+use atoll_daemon_client::DaemonError;
 use atoll_mesh::dial::{DialError, DirectoryError};
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -75,6 +76,22 @@ impl From<Denied> for Refusal {
                 Refusal::WrongToken
             }
             Denied::NotFound => Refusal::SandboxGone,
+        }
+    }
+}
+
+impl From<DaemonError> for Refusal {
+    fn from(error: DaemonError) -> Refusal {
+        match error {
+            DaemonError::Unresponsive => Refusal::Dial(DialError::Unresponsive),
+            DaemonError::Closed => Refusal::Lost,
+            DaemonError::RequestTooLarge { .. } => Refusal::BadCommand,
+            DaemonError::Refused(reason) => Refusal::Daemon(reason),
+            DaemonError::Unsupported => Refusal::OlderDaemon,
+            DaemonError::TimedOut
+            | DaemonError::Malformed(_)
+            | DaemonError::ResponseTooLarge { .. }
+            | DaemonError::Status(_) => Refusal::Protocol(error.to_string()),
         }
     }
 }

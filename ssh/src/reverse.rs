@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use atoll_api::access::DAEMON_PORT;
 use atoll_api::channel::{ChannelProgram, FrameKind, IncomingConnection, ListenAt, Listening};
+use atoll_daemon_client::channel::{FrameReader, FrameWriter};
 use russh::server::{Handle, Msg};
 use russh::{Channel, Error};
 use tokio::sync::{Mutex, Semaphore};
@@ -19,7 +20,6 @@ use tokio_util::task::TaskTracker;
 use tracing::{Instrument, debug};
 
 use crate::access::Access;
-use crate::daemon_channel::{FrameReader, FrameWriter};
 use crate::forward::pump_framed;
 use crate::pending_channels::PendingChannels;
 use crate::program::{self, ClientEnd};

@@ -6,14 +6,14 @@ use anyhow::Result;
 use atoll_api::access::Target;
 use atoll_api::ids::{Generation, SandboxId};
 use atoll_api::sandbox::Phase;
+use atoll_daemon_client::{Limits, Request};
 use tokio::time::timeout;
 use tracing::debug;
 
 use super::Owner;
-use crate::routing::daemon_client::daemon_get;
 
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(5);
-const MAX_RESPONSE_BYTES: u64 = 4096;
+const LIMITS: Limits = Limits { timeout: DAEMON_TIMEOUT, body_bytes_max: 4096 };
 
 impl Owner {
     /// Returns whether a running sandbox that appeared idle at `idle_at_ms` is in use. A waiting client resets
@@ -36,7 +36,7 @@ impl Owner {
     async fn count_waiters(&self, sandbox_id: SandboxId, generation: Generation) -> Result<usize> {
         let request = async {
             let stream = self.runner.dial(sandbox_id, generation, Target::Daemon).await?;
-            Ok(daemon_get(Box::new(stream), "/waiters", MAX_RESPONSE_BYTES).await?.parse()?)
+            Ok(Request::get("/waiters", LIMITS).text(Box::new(stream)).await?.parse()?)
         };
         timeout(DAEMON_TIMEOUT, request).await?
     }

@@ -8,18 +8,18 @@ use std::time::{Duration, Instant};
 
 use atoll_api::access::Target;
 use atoll_api::ids::{Generation, SandboxId};
+use atoll_daemon_client::{Limits, Request};
 use atoll_mesh::dial::{ByteStream, DIAL_DEADLINE_MS, IdleTimer};
 use atoll_reconciler::{RunnerDialError, RunnerHandle};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::routing::activity::Activity;
-use crate::routing::daemon_client::daemon_get;
 
 /// Minimum interval between activity updates for one connection.
 const TOUCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Shorter than the dial deadline, so that the client learns that the port is closed.
 const SERVICE_PORT_TIMEOUT: Duration = Duration::from_millis(DIAL_DEADLINE_MS - 1_000);
-const MAX_RESPONSE_BYTES: u64 = 4096;
+const SERVICE_PORT_LIMITS: Limits = Limits { timeout: SERVICE_PORT_TIMEOUT, body_bytes_max: 4096 };
 
 #[derive(Clone)]
 pub struct LocalSandboxes {
@@ -61,7 +61,10 @@ impl LocalSandboxes {
     async fn wait_for_service(&self, sandbox_id: SandboxId, generation: Generation, port: u16) -> bool {
         let opened = async {
             let daemon = self.runner.dial(sandbox_id, generation, Target::Daemon).await.ok()?;
-            daemon_get(Box::new(daemon), &format!("/service-ports/{port}"), MAX_RESPONSE_BYTES).await.ok()
+            Request::get(&format!("/service-ports/{port}"), SERVICE_PORT_LIMITS)
+                .text(Box::new(daemon))
+                .await
+                .ok()
         };
         matches!(tokio::time::timeout(SERVICE_PORT_TIMEOUT, opened).await, Ok(Some(_)))
     }

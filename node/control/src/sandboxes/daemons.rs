@@ -5,18 +5,18 @@ use std::time::Duration;
 
 use atoll_api::access::{Caller, Credential, SandboxFacts, Target, authorize};
 use atoll_api::ids::RequestId;
-use atoll_cluster::routing::daemon_client::daemon_get;
 use atoll_common::clock::now_ms;
+use atoll_daemon_client::{Limits, Request};
 use atoll_mesh::dial::{ByteStream, Dial, DialError, IdleTimer};
 use atoll_ops::{Metrics, OpError, SandboxReference};
 
 use crate::plane::not_found;
 use crate::records::Records;
 
-const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
-const MAX_METRICS_BYTES: u64 = 128 * 1024;
-const MAX_LOG_BYTES: u64 = 4 * 1024 * 1024;
-const LOG_TIMEOUT: Duration = Duration::from_secs(10);
+const METRICS_LIMITS: Limits = Limits { timeout: Duration::from_secs(5), body_bytes_max: 128 * 1024 };
+const LOG_LIMITS: Limits = Limits { timeout: Duration::from_secs(10), body_bytes_max: 4 * 1024 * 1024 };
+/// An unresponsive daemon seldom recovers by itself, so clients should not retry soon.
+const UNRESPONSIVE_RETRY_AFTER_S: u32 = 30;
 
 /// Connects to the daemon of any sandbox in the region.
 #[derive(Clone)]
@@ -34,6 +34,10 @@ impl Daemons {
     pub(crate) async fn touch(&self, caller: &Caller, sandbox: SandboxReference) -> Result<(), OpError> {
         let view = self.records.find_latest(caller, &sandbox).await?;
         self.records.activity.touch_and_broadcast(view.sandbox_id).await;
+        if view.record.is_unresponsive() {
+            // The owner would refuse the connection, and learns of the activity from the broadcast.
+            return Ok(());
+        }
         self.dial_daemon(caller, &view.record.facts_of(view.sandbox_id), IdleTimer::Reset).await.map(drop)
     }
 
@@ -51,6 +55,10 @@ impl Daemons {
             Ok(stream) => Ok(Some(stream)),
             Err(DialError::NotRunning { .. }) => Ok(None),
             Err(DialError::NodeLost) => Err(OpError::node_lost("and cannot be reached; try again later")),
+            Err(error @ DialError::Unresponsive) => Err(OpError::Unavailable {
+                message: error.to_string(),
+                retry_after_s: UNRESPONSIVE_RETRY_AFTER_S,
+            }),
             Err(error) => Err(OpError::Unavailable { message: error.to_string(), retry_after_s: 1 }),
         }
     }
@@ -82,15 +90,11 @@ impl Daemons {
         let Some(stream) = self.dial_daemon(caller, facts, IdleTimer::Ignore).await? else {
             return Ok(Metrics(None));
         };
-        let unavailable = |message: String| OpError::Unavailable { message, retry_after_s: 1 };
-        let request = daemon_get(stream, path, MAX_METRICS_BYTES);
-        match tokio::time::timeout(METRICS_TIMEOUT, request).await {
-            Ok(Ok(body)) => Ok(Metrics(Some(body))),
-            Ok(Err(error)) => {
-                Err(unavailable(format!("cannot read metrics from the sandbox's daemon: {error}")))
-            }
-            Err(_) => Err(unavailable("timed out reading metrics from the sandbox's daemon".into())),
-        }
+        let body = Request::get(path, METRICS_LIMITS).text(Box::new(stream)).await;
+        body.map(|body| Metrics(Some(body))).map_err(|error| OpError::Unavailable {
+            message: format!("cannot read the sandbox's metrics: {error}"),
+            retry_after_s: 1,
+        })
     }
 
     /// Returns the entrypoint's log. A long log is truncated at the end to fit in a response between nodes.
@@ -104,11 +108,12 @@ impl Daemons {
         let Some(stream) = self.dial_daemon(caller, &facts, IdleTimer::Ignore).await? else {
             return Ok(Metrics(None));
         };
-        let request = daemon_get(stream, "/process/session/entrypoint/logs", MAX_LOG_BYTES);
-        let body = tokio::time::timeout(LOG_TIMEOUT, request).await;
-        let body = body.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()));
+        let body = Request::get("/process/session/entrypoint/logs", LOG_LIMITS)
+            .truncating()
+            .text(Box::new(stream))
+            .await;
         body.map(|body| Metrics(Some(body))).map_err(|error| OpError::Unavailable {
-            message: format!("cannot read the log from the sandbox's daemon: {error}"),
+            message: format!("cannot read the entrypoint's log: {error}"),
             retry_after_s: 1,
         })
     }

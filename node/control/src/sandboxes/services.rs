@@ -9,9 +9,9 @@ use atoll_api::access::Caller;
 use atoll_api::services::{
     Service, ServiceSource, ServiceSpec, ServiceState, WAIT_SECONDS_MAX, validate_name,
 };
-use atoll_cluster::routing::daemon_client::daemon_request;
 use atoll_common::clock::now_ms;
 use atoll_consensus::state::region::RegionCommand;
+use atoll_daemon_client::{Limits, Request, Response};
 use atoll_mesh::dial::IdleTimer;
 use atoll_ops::regional::{self as ops, ServiceOp};
 use atoll_ops::{OpError, OpResponse, SandboxView, TypedOp};
@@ -22,7 +22,7 @@ use super::daemons::Daemons;
 use crate::records::Records;
 
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(WAIT_SECONDS_MAX as u64 + 8);
-const MAX_RESPONSE_BYTES: u64 = 4 * 1024 * 1024;
+const LIMITS: Limits = Limits { timeout: DAEMON_TIMEOUT, body_bytes_max: 4 * 1024 * 1024 };
 
 /// Declares services and reads their state.
 pub(crate) struct ServiceHandler {
@@ -127,11 +127,9 @@ impl SandboxServices<'_> {
             return Ok(None);
         };
         let path = format!("/services{path}?revision={}&{query}", self.view.record.spec.services.revision);
-        let response =
-            tokio::time::timeout(DAEMON_TIMEOUT, daemon_request(stream, method, &path, MAX_RESPONSE_BYTES));
-        match response.await.map_err(unavailable)?.map_err(unavailable)? {
-            (200, body) => serde_json::from_str(&body).map(Some).map_err(unavailable),
-            (status, body) => Err(daemon_error(status, &body)),
+        match Request::new(method, &path, LIMITS).send(Box::new(stream)).await.map_err(unavailable)? {
+            Response { status: 200, body } => serde_json::from_str(&body).map(Some).map_err(unavailable),
+            Response { status, body } => Err(daemon_error(status, &body)),
         }
     }
 }

@@ -1,25 +1,15 @@
-//! Runs one program through a sandbox's daemon until it exits, and sends its output to a channel. Implements as much of
-//! the client side of [`atoll_api::channel`] as builds need.
+//! Runs one program through a sandbox's daemon until it exits, and sends its output to a channel.
 
 use std::io;
 use std::str::FromStr;
-use std::time::Duration;
 
-use atoll_api::channel::{
-    CHANNEL_PATH, CHANNEL_UPGRADE, ChannelExit, ChannelOpen, ChannelProgram, FrameKind, OPEN_BYTES_MAX,
-    RunProgram,
-};
+use atoll_api::channel::{ChannelExit, ChannelOpen, ChannelProgram, FrameKind, RunProgram};
+use atoll_daemon_client::{DaemonError, channel};
+use atoll_runtime::ByteStream;
 use bytes::Bytes;
 use nix::sys::signal::Signal;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::mpsc;
 
-use atoll_runtime::ByteStream;
-
-/// Timeout for starting the program once the stream is connected.
-const OPEN_DEADLINE: Duration = Duration::from_secs(30);
-const RESPONSE_HEAD_BYTES_MAX: usize = 8 * 1024;
-const HEADER_BYTES: usize = 5;
 /// The shell's exit code for "command not found", used here for any failure to start.
 const NOT_STARTED: i64 = 127;
 const SIGNALLED: i64 = 128;
@@ -31,75 +21,29 @@ pub async fn run_program(
     run: RunProgram,
     output: &mpsc::Sender<Bytes>,
 ) -> io::Result<i64> {
-    let mut stream = BufReader::new(stream);
-    let opened = tokio::time::timeout(OPEN_DEADLINE, open(&mut stream, run)).await;
-    let rejected = opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
-    if let Some(reason) = rejected {
-        send_output(output, format!("{reason}\n").into()).await?;
-        return Ok(NOT_STARTED);
-    }
-    loop {
-        let (kind, payload) = read_frame(&mut stream).await?;
-        match kind {
-            FrameKind::Stdout | FrameKind::Stderr => send_output(output, payload).await?,
-            FrameKind::Exit => return exit_code(&payload),
-            other => return Err(unexpected(&format!("the daemon sent {other:?}"))),
-        }
-    }
-}
-
-/// Starts the program. Returns `Some(reason)` if it was rejected.
-async fn open(stream: &mut BufReader<ByteStream>, run: RunProgram) -> io::Result<Option<String>> {
     let open = ChannelOpen { program: ChannelProgram::Run(run), env: Default::default(), pty: None };
-    let json = serde_json::to_vec(&open).map_err(io::Error::other)?;
-    if json.len() > OPEN_BYTES_MAX {
-        return Ok(Some(format!("the command and its environment are larger than {OPEN_BYTES_MAX} bytes")));
-    }
-    let request = format!(
-        "GET {CHANNEL_PATH} HTTP/1.1\r\nHost: daemon\r\nConnection: Upgrade\r\nUpgrade: {CHANNEL_UPGRADE}\r\n\r\n"
-    );
-    stream.write_all(request.as_bytes()).await?;
-    read_switching_protocols(stream).await?;
-    let mut frame = Vec::with_capacity(HEADER_BYTES + json.len());
-    frame.push(FrameKind::Open as u8);
-    frame.extend_from_slice(&u32::try_from(json.len()).map_err(io::Error::other)?.to_be_bytes());
-    frame.extend_from_slice(&json);
-    stream.write_all(&frame).await?;
-    stream.flush().await?;
-    match read_frame(stream).await? {
-        (FrameKind::Opened, _) => Ok(None),
-        (FrameKind::Refused, reason) => Ok(Some(String::from_utf8_lossy(&reason).into_owned())),
-        (other, _) => Err(unexpected(&format!("the daemon sent {other:?} first"))),
-    }
-}
-
-async fn read_switching_protocols(stream: &mut BufReader<ByteStream>) -> io::Result<()> {
-    let mut head = Vec::new();
-    while !head.ends_with(b"\r\n\r\n") {
-        if head.len() >= RESPONSE_HEAD_BYTES_MAX {
-            return Err(unexpected("the daemon's response is too long"));
+    let mut channel = match channel::open(Box::new(stream), None, &open).await {
+        Ok(channel) => channel,
+        Err(DaemonError::Refused(reason)) => return not_started(output, &reason).await,
+        Err(DaemonError::RequestTooLarge { bytes_max }) => {
+            let reason = format!("the command and its environment are larger than {bytes_max} bytes");
+            return not_started(output, &reason).await;
         }
-        head.push(stream.read_u8().await?);
-    }
-    match head.starts_with(b"HTTP/1.1 101 ") {
-        true => Ok(()),
-        false => Err(unexpected("the daemon does not run programs")),
+        Err(error) => return Err(io::Error::other(error)),
+    };
+    loop {
+        match channel.reader.next().await.map_err(io::Error::other)? {
+            Some((FrameKind::Stdout | FrameKind::Stderr, payload)) => send_output(output, payload).await?,
+            Some((FrameKind::Exit, payload)) => return exit_code(&payload),
+            Some((other, _)) => return Err(io::Error::other(format!("the daemon sent {other:?}"))),
+            None => return Err(io::Error::other(DaemonError::Closed)),
+        }
     }
 }
 
-async fn read_frame(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<(FrameKind, Bytes)> {
-    let mut header = [0; HEADER_BYTES];
-    stream.read_exact(&mut header).await?;
-    let [kind, length @ ..] = header;
-    let kind =
-        FrameKind::from_byte(kind).ok_or_else(|| unexpected("the daemon sent an unknown kind of frame"))?;
-    let length = u32::from_be_bytes(length) as usize;
-    if length > kind.max_payload_len() {
-        return Err(unexpected("the daemon sent a frame that is too long"));
-    }
-    let mut payload = vec![0; length];
-    stream.read_exact(&mut payload).await?;
-    Ok((kind, payload.into()))
+async fn not_started(output: &mpsc::Sender<Bytes>, reason: &str) -> io::Result<i64> {
+    send_output(output, format!("{reason}\n").into()).await?;
+    Ok(NOT_STARTED)
 }
 
 /// Sends output, waiting while the channel is full.
@@ -117,13 +61,9 @@ fn exit_code(json: &[u8]) -> io::Result<i64> {
     }
 }
 
-fn unexpected(message: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, message)
-}
-
 #[cfg(test)]
 mod tests {
-    use tokio::io::duplex;
+    use tokio::io::{AsyncWriteExt, duplex};
 
     use super::*;
 

@@ -3,21 +3,16 @@
 use atoll_api::channel::{FRAME_BYTES_MAX, FrameKind};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
+use crate::DaemonError;
+
 pub(crate) const FRAME_HEADER_BYTES: usize = 5;
 
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum FrameError {
-    #[error("unknown frame kind {0}")]
-    UnknownKind(u8),
-    #[error("a frame of {0} bytes is too long")]
-    TooLong(usize),
-}
-
-pub(crate) fn encode(kind: FrameKind, payload: &[u8], out: &mut BytesMut) -> Result<(), FrameError> {
-    if payload.len() > FRAME_BYTES_MAX {
-        return Err(FrameError::TooLong(payload.len()));
+pub(crate) fn encode(kind: FrameKind, payload: &[u8], out: &mut BytesMut) -> Result<(), DaemonError> {
+    let bytes_max = kind.max_payload_len();
+    if payload.len() > bytes_max {
+        return Err(DaemonError::RequestTooLarge { bytes_max });
     }
-    let length = u32::try_from(payload.len()).expect("FRAME_BYTES_MAX fits u32");
+    let length = u32::try_from(payload.len()).expect("the payload limits fit u32");
     out.reserve(FRAME_HEADER_BYTES + payload.len());
     out.put_u8(kind as u8);
     out.put_u32(length);
@@ -26,14 +21,15 @@ pub(crate) fn encode(kind: FrameKind, payload: &[u8], out: &mut BytesMut) -> Res
 }
 
 /// Removes the first complete frame from `buffer`. Returns `None` if more data is needed.
-pub(crate) fn decode(buffer: &mut BytesMut) -> Result<Option<(FrameKind, Bytes)>, FrameError> {
+pub(crate) fn decode(buffer: &mut BytesMut) -> Result<Option<(FrameKind, Bytes)>, DaemonError> {
     let Some((&[kind, a, b, c, d], _)) = buffer.split_first_chunk::<FRAME_HEADER_BYTES>() else {
         return Ok(None);
     };
-    let kind = FrameKind::from_byte(kind).ok_or(FrameError::UnknownKind(kind))?;
+    let kind = FrameKind::from_byte(kind)
+        .ok_or_else(|| DaemonError::Malformed(format!("unknown frame kind {kind}")))?;
     let length = usize::try_from(u32::from_be_bytes([a, b, c, d])).unwrap_or(usize::MAX);
     if length > FRAME_BYTES_MAX {
-        return Err(FrameError::TooLong(length));
+        return Err(DaemonError::ResponseTooLarge { bytes_max: FRAME_BYTES_MAX });
     }
     if buffer.len() < FRAME_HEADER_BYTES + length {
         return Ok(None);
@@ -78,7 +74,7 @@ mod tests {
     fn an_oversized_frame_is_refused_before_it_is_read() {
         let mut header = BytesMut::from(&[FrameKind::Stdout as u8, 0xff, 0xff, 0xff, 0xff][..]);
 
-        assert!(matches!(decode(&mut header), Err(FrameError::TooLong(_))));
+        assert!(matches!(decode(&mut header), Err(DaemonError::ResponseTooLarge { .. })));
         assert!(encode(FrameKind::Stdin, &vec![0; FRAME_BYTES_MAX + 1], &mut BytesMut::new()).is_err());
     }
 }
