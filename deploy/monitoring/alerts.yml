@@ -46,6 +46,11 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations: { summary: "Checkpoints fail for {{ $value }} sandboxes of node {{ $labels.node }}" }
+      - alert: AtollSandboxesUnresponsive
+        expr: atoll_sandboxes_unresponsive > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations: { summary: "{{ $value }} sandboxes of node {{ $labels.node }} have a daemon that is not responding" }
       - alert: AtollUnderReplicated
         expr: sum(atoll_objects_under_replicated) > 0
         for: 10m

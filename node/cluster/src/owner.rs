@@ -19,6 +19,7 @@ pub mod moves;
 pub mod secrets;
 mod specs;
 pub mod trace_context;
+mod unresponsive;
 pub mod uploads;
 mod volume_saves;
 mod waiters;

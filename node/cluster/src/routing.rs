@@ -2,7 +2,7 @@
 //! and a remote sandbox through one tunnel to its owner.
 
 pub mod activity;
-pub mod daemon_client;
+mod daemon_tunnel;
 pub mod dialer;
 pub mod directory;
 pub mod forward;

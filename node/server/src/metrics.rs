@@ -207,6 +207,12 @@ impl NodeCollector {
             None,
             failing.count() as f64,
         )?;
+        writer.scalar(
+            "atoll_sandboxes_unresponsive",
+            "Running sandboxes on this node whose daemon has stopped responding",
+            None,
+            self.runner.unresponsive().len() as f64,
+        )?;
 
         let bucket = self.bucket.as_ref();
         writer.scalar(

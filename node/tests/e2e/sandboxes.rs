@@ -10,4 +10,5 @@ pub mod resources;
 pub mod services;
 pub mod termination;
 pub mod toolbox;
+pub mod unresponsive;
 pub mod warm_pools;

@@ -409,7 +409,7 @@ fn timeout_message(name: &str) -> &'static str {
         "provide" => "the sandbox's image could not be fetched in time",
         "create" => "the sandbox could not be made within 30 s",
         "stop" => "the sandbox did not stop in time",
-        "adopt" => "the sandbox's daemon did not respond in time",
+        "adopt" => "the sandbox's daemon did not respond in time; stop the sandbox, then start it",
         "pause" => "the sandbox could not be paused in time",
         "resume" => "the sandbox could not be resumed in time",
         "capture" | "checkpoint" => "the sandbox's disk could not be copied in time",

@@ -1,7 +1,7 @@
 //! The table of dialable sandboxes, with their secrets and connection limits. It is read on every connection,
 //! so lookups never wait for the runner's task.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -9,8 +9,9 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use atoll_api::access::{DAEMON_PORT, Target};
-use atoll_api::daemon::preamble;
+use atoll_api::daemon::{owner_preamble, preamble};
 use atoll_api::ids::{Generation, SandboxId};
+use atoll_daemon_client::DaemonError;
 use atoll_runtime::{ByteStream, Incarnation, Runtime, RuntimeError};
 use parking_lot::{Mutex, RwLock};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
@@ -18,6 +19,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use crate::handle::RunnerDialError;
+use crate::liveness::{Liveness, Probes};
 use crate::mount::Secret;
 use crate::reconcile::{Reachability, StartProgress};
 
@@ -33,6 +35,8 @@ pub enum ReadyError {
 }
 
 pub(crate) struct DialTargets {
+    runtime: Arc<dyn Runtime>,
+    probes: Probes,
     connections_max: usize,
     dial_deadline: Duration,
     /// See [`crate::reconcile::Event::Used`].
@@ -49,6 +53,8 @@ struct DialTarget {
     incarnation: Incarnation,
     /// `None` while the sandbox is not serving.
     open: Option<OpenTarget>,
+    /// The daemon that served last. Its connections may outlast a pause.
+    last_served: Option<(Secret, Arc<Liveness>)>,
     is_recovering: bool,
     desired_version: u64,
     state: StartProgress,
@@ -62,16 +68,21 @@ struct OpenTarget {
     abort: CancellationToken,
     /// When activity was last sent on [`DialTargets::used`].
     last_notified: Arc<Mutex<Option<Instant>>>,
+    liveness: Arc<Liveness>,
 }
 
 impl DialTargets {
     pub(crate) fn new(
+        runtime: Arc<dyn Runtime>,
+        probes: Probes,
         connections_max: usize,
         dial_deadline: Duration,
         used: mpsc::Sender<Incarnation>,
     ) -> DialTargets {
         let (changes, _) = watch::channel(0);
         DialTargets {
+            runtime,
+            probes,
             connections_max,
             dial_deadline,
             used,
@@ -138,16 +149,22 @@ impl DialTargets {
         let mut targets = self.targets.write();
         for (sandbox_id, reachable) in changes {
             let before = targets.remove(&sandbox_id);
+            let liveness = before.as_ref().and_then(|entry| Some(entry.open.as_ref()?.liveness.clone()));
             let generations = secrets.remove(&sandbox_id).unwrap_or_default();
             let Some(Reachability { incarnation, serving, is_recovering, desired_version, state }) =
                 reachable
             else {
+                if let Some(liveness) = liveness {
+                    liveness.suspend();
+                }
                 continue;
             };
             let secret = generations.get(&incarnation.generation);
             secrets
                 .extend(secret.map(|secret| (sandbox_id, [(incarnation.generation, secret.clone())].into())));
-            let before = before.filter(|entry| entry.incarnation == incarnation).and_then(|entry| entry.open);
+            let before = before.filter(|entry| entry.incarnation == incarnation);
+            let (before, last_served) = before.map_or((None, None), |entry| (entry.open, entry.last_served));
+            let last_served = last_served.filter(|(served_with, _)| Some(served_with) == secret);
             if let Some(open) = before.as_ref().filter(|_| abort && !serving) {
                 open.abort.cancel();
             }
@@ -159,10 +176,26 @@ impl DialTargets {
                     permits: Arc::new(Semaphore::new(self.connections_max)),
                     abort: CancellationToken::new(),
                     last_notified: Arc::default(),
+                    liveness: match &last_served {
+                        Some((_, liveness)) => {
+                            liveness.resume();
+                            liveness.clone()
+                        }
+                        None => self.probes.track(self.runtime.clone(), incarnation, secret.clone()),
+                    },
                 }),
             };
-            targets
-                .insert(sandbox_id, DialTarget { incarnation, open, is_recovering, desired_version, state });
+            if let Some(liveness) = liveness
+                && open.as_ref().is_none_or(|open| !Arc::ptr_eq(&open.liveness, &liveness))
+            {
+                liveness.suspend();
+            }
+            let last_served =
+                open.as_ref().map(|open| (open.secret.clone(), open.liveness.clone())).or(last_served);
+            targets.insert(
+                sandbox_id,
+                DialTarget { incarnation, open, last_served, is_recovering, desired_version, state },
+            );
         }
         drop(targets);
         self.changes.send_modify(|count| *count += 1);
@@ -174,9 +207,20 @@ impl DialTargets {
         self.changes.send_modify(|count| *count += 1);
     }
 
+    /// Returns the serving sandboxes whose daemon is not responding.
+    pub(crate) fn unresponsive(&self) -> BTreeSet<Incarnation> {
+        let targets = self.targets.read();
+        let is_hung =
+            |entry: &&DialTarget| entry.open.as_ref().is_some_and(|open| open.liveness.is_unresponsive());
+        targets.values().filter(is_hung).map(|entry| entry.incarnation).collect()
+    }
+
+    pub(crate) fn unresponsive_changes(&self) -> watch::Receiver<()> {
+        self.probes.changes.subscribe()
+    }
+
     pub(crate) async fn dial(
         &self,
-        runtime: &dyn Runtime,
         incarnation: Incarnation,
         target: Target,
     ) -> Result<ByteStream, RunnerDialError> {
@@ -193,12 +237,25 @@ impl DialTargets {
         }
         let closed =
             if entry.is_recovering { RunnerDialError::Recovering } else { RunnerDialError::NotRunning };
-        let OpenTarget { secret, permits, abort, last_notified } = entry.open.ok_or(closed)?;
+        let OpenTarget { secret, permits, abort, last_notified, liveness } = entry.open.ok_or(closed)?;
+        let is_daemon = target == Target::Daemon;
+        if is_daemon && liveness.is_unresponsive() {
+            return Err(RunnerDialError::Unresponsive);
+        }
         let permit = permits.try_acquire_owned().map_err(|_| RunnerDialError::Overloaded)?;
-        let stream =
-            tokio::time::timeout(self.dial_deadline, dial_target(runtime, incarnation, target, &secret))
-                .await
-                .map_err(|_| RunnerDialError::TimedOut)??;
+        let dialling = dial_target(&*self.runtime, incarnation, target, &secret);
+        let dialled = tokio::time::timeout(self.dial_deadline, dialling).await;
+        let stream = match dialled.unwrap_or(Err(RunnerDialError::TimedOut)) {
+            Ok(stream) if is_daemon => liveness.watch(stream),
+            Ok(stream) => stream,
+            Err(error) => {
+                // If the sandbox has its own network stack, the daemon relays connections to the other ports.
+                if is_daemon || error == RunnerDialError::TimedOut {
+                    liveness.expect_response();
+                }
+                return Err(error);
+            }
+        };
         self.notify_activity(incarnation, &last_notified);
         // Use a child token to avoid contention, because every pending read locks its token.
         Ok(Box::new(LimitedStream {
@@ -242,6 +299,31 @@ pub(crate) async fn dial_target(
         written.map_err(|_| RunnerDialError::PortClosed)?;
     }
     Ok(stream)
+}
+
+/// Dials a daemon for one of the owner's own requests. The caller sets the timeout.
+pub(crate) async fn dial_as_owner(
+    runtime: &dyn Runtime,
+    incarnation: Incarnation,
+    secret: &Secret,
+) -> Result<ByteStream, RunnerDialError> {
+    let mut stream = runtime.dial(incarnation, DAEMON_PORT).await?;
+    let _ = stream.set_nodelay(true);
+    let written = stream.write_all(owner_preamble(secret.reveal()).as_bytes()).await;
+    written.map_err(|_| RunnerDialError::PortClosed)?;
+    Ok(Box::new(stream))
+}
+
+impl From<DaemonError> for RunnerDialError {
+    fn from(error: DaemonError) -> RunnerDialError {
+        match error {
+            DaemonError::Unresponsive => RunnerDialError::Unresponsive,
+            DaemonError::TimedOut => RunnerDialError::TimedOut,
+            // A daemon closes the connection if the secret is wrong.
+            DaemonError::Closed => RunnerDialError::PortClosed,
+            other => RunnerDialError::Host(other.to_string()),
+        }
+    }
 }
 
 impl From<RuntimeError> for RunnerDialError {

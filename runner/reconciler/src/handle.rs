@@ -1,5 +1,6 @@
 //! The runner's interface for the rest of the node. One task owns the state behind it.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +22,7 @@ use crate::assignment::{Assignment, CheckpointPolicy, CheckpointTaken, Report};
 use crate::dialing::{DialTargets, ReadyError};
 use crate::durations::OperationMetrics;
 use crate::last_boot::LastBoot;
+use crate::liveness::Probes;
 use crate::mount::Mounts;
 use crate::operations::Operations;
 use crate::parent_spans::ParentSpans;
@@ -88,6 +90,8 @@ pub enum RunnerDialError {
     /// The sandbox will run again soon, on this node or another.
     #[error("the sandbox is frozen, because its node is partitioned or out of disk space")]
     Recovering,
+    #[error("{}", atoll_api::daemon::Unresponsive)]
+    Unresponsive,
     #[error("nothing listens on that port of the sandbox")]
     PortClosed,
     #[error("the sandbox did not take the connection in time")]
@@ -157,14 +161,19 @@ impl Runner {
             blocking(move || Mounts::open(&data_dir, &binary)).await?.with_roots(config.roots_pem.clone())
         };
         let (used, used_rx) = mpsc::channel(ACTIVITY_CHANNEL_CAPACITY);
-        let dial_targets =
-            Arc::new(DialTargets::new(config.connections_per_sandbox_max, config.dial_deadline, used));
+        let (stopping, tasks) = (CancellationToken::new(), TaskTracker::new());
+        let dial_targets = Arc::new(DialTargets::new(
+            runtime.clone(),
+            Probes::new(tasks.clone(), stopping.clone()),
+            config.connections_per_sandbox_max,
+            config.dial_deadline,
+            used,
+        ));
         let (assignments, assignments_rx) = watch::channel(None);
         let (fenced, fenced_rx) = watch::channel(false);
         let (migrations, migrations_rx) = mpsc::channel(1);
         let (save_requests, save_rx) = mpsc::channel(1);
         let (status_tx, status) = watch::channel(RunnerStatus::default());
-        let (stopping, tasks) = (CancellationToken::new(), TaskTracker::new());
         let operations = Operations::new(
             runtime.clone(),
             images,
@@ -372,8 +381,7 @@ impl RunnerHandle {
         generation: Generation,
         target: Target,
     ) -> Result<ByteStream, RunnerDialError> {
-        let dialled =
-            self.dial_targets.dial(&*self.runtime, Incarnation { sandbox_id, generation }, target).await;
+        let dialled = self.dial_targets.dial(Incarnation { sandbox_id, generation }, target).await;
         match dialled {
             // The initial scan has not finished, so the sandbox may still turn out to be here.
             Err(RunnerDialError::NotHere) if !self.status.borrow().has_scanned => {
@@ -381,6 +389,17 @@ impl RunnerHandle {
             }
             dialled => dialled,
         }
+    }
+
+    /// Returns the sandboxes whose daemon has stopped responding. Only a request can reveal that, because idle
+    /// sandboxes are not probed.
+    pub fn unresponsive(&self) -> BTreeSet<Incarnation> {
+        self.dial_targets.unresponsive()
+    }
+
+    /// Subscribes to changes of [`RunnerHandle::unresponsive`].
+    pub fn unresponsive_changes(&self) -> watch::Receiver<()> {
+        self.dial_targets.unresponsive_changes()
     }
 
     /// Accepts the next outbound sandbox connection for the node to proxy. See [`Runtime::outgoing`].

@@ -1,16 +1,18 @@
 //! Updates the user and environment, or the secret, of a running sandbox's daemon. Each update is one request
 //! on a connection that starts with the owner preamble.
 
-use atoll_api::access::DAEMON_PORT;
-use atoll_api::daemon::{IDENTITY_PATH, Identity, NewSecret, SECRET_PATH, owner_preamble};
-use atoll_runtime::{Incarnation, Runtime};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use std::time::Duration;
 
+use atoll_api::daemon::{IDENTITY_PATH, Identity, NewSecret, SECRET_PATH};
+use atoll_daemon_client::{DaemonError, Limits, Request};
+use atoll_runtime::{Incarnation, Runtime};
+
+use crate::dialing::dial_as_owner;
 use crate::handle::RunnerDialError;
 use crate::mount::Secret;
 
-/// A response holds only a status and a short message.
-const MAX_RESPONSE_BYTES: u64 = 8 * 1024;
+/// The limits of the reconciler's requests, whose responses hold only a status and a short message.
+pub(crate) const LIMITS: Limits = Limits { timeout: Duration::from_secs(10), body_bytes_max: 8 * 1024 };
 
 /// The daemon's response.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,7 +22,7 @@ pub(crate) enum DaemonResponse {
     Rejected(String),
 }
 
-/// Sends the user and environment. The caller sets the timeout.
+/// Sends the user and environment. The caller sets the timeout for dialling.
 pub(crate) async fn send_identity(
     runtime: &dyn Runtime,
     incarnation: Incarnation,
@@ -32,7 +34,7 @@ pub(crate) async fn send_identity(
 }
 
 /// Replaces the daemon's secret. Fails with [`RunnerDialError::PortClosed`] if its current secret is not
-/// `old`. The caller sets the timeout.
+/// `old`. The caller sets the timeout for dialling.
 pub(crate) async fn rotate_secret(
     runtime: &dyn Runtime,
     incarnation: Incarnation,
@@ -51,50 +53,11 @@ async fn post(
     path: &str,
     body: Vec<u8>,
 ) -> Result<DaemonResponse, RunnerDialError> {
-    let mut request = format!(
-        "{}POST {path} HTTP/1.1\r\nHost: daemon\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
-        owner_preamble(secret.reveal()),
-        body.len()
-    )
-    .into_bytes();
-    request.extend(body);
-
-    let mut stream = runtime.dial(incarnation, DAEMON_PORT).await?;
-    let _ = stream.set_nodelay(true);
-    let mut response = Vec::new();
-    let exchange = async {
-        stream.write_all(&request).await?;
-        (&mut stream).take(MAX_RESPONSE_BYTES).read_to_end(&mut response).await
-    };
-    exchange.await.map_err(|_| RunnerDialError::PortClosed)?;
-    parse_response(&response).ok_or(RunnerDialError::PortClosed)
-}
-
-/// Parses a success or a rejection. Returns `None` for any other response.
-fn parse_response(response: &[u8]) -> Option<DaemonResponse> {
-    let response = std::str::from_utf8(response).ok()?;
-    let (head, body) = response.split_once("\r\n\r\n")?;
-    match head.strip_prefix("HTTP/1.1 ")?.get(..3)? {
-        "200" => Some(DaemonResponse::Accepted),
-        "422" => Some(DaemonResponse::Rejected(body.to_owned())),
-        _ => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn parses_accepted_rejected_and_invalid_responses() {
-        let parse = |response: &str| parse_response(response.as_bytes());
-
-        assert_eq!(parse("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"), Some(DaemonResponse::Accepted));
-        let rejected = "HTTP/1.1 422 Unprocessable Entity\r\nContent-Length: 4\r\n\r\nnobo";
-        assert_eq!(parse(rejected), Some(DaemonResponse::Rejected("nobo".into())));
-        for other in ["", "HTTP/1.1 200 OK\r\n", "HTTP/1.1 500 Oh\r\n\r\n", "HTTP/1.1 2", "SSH-2.0\r\n\r\n"] {
-            assert_eq!(parse(other), None, "{other}");
-        }
-        assert_eq!(parse_response(b"HTTP/1.1 200 OK\r\n\r\n\xff"), None);
+    let stream = dial_as_owner(runtime, incarnation, secret).await?;
+    let response = Request::post(path, body, LIMITS).send(Box::new(stream)).await?;
+    match response.status {
+        200 => Ok(DaemonResponse::Accepted),
+        422 => Ok(DaemonResponse::Rejected(response.body)),
+        status => Err(DaemonError::Status(status).into()),
     }
 }

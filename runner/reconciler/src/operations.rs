@@ -8,22 +8,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::access::Target;
-use atoll_api::daemon::Identity;
+use atoll_api::daemon::{Identity, Unresponsive};
 use atoll_api::runner::RunnerSpec;
+use atoll_daemon_client::Request;
 use atoll_images::ImageSource;
 use atoll_runtime::{CommittedImage, Exit, Image, Incarnation, MountDir, Runtime, RuntimeError, blocking};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use self::chain::Chains;
 use crate::breaker::Breaker;
 use crate::dialing::{DialTargets, dial_target};
 use crate::durations::OperationMetrics;
 use crate::handle::RunnerDialError;
-use crate::identity::{DaemonResponse, rotate_secret, send_identity};
+use crate::identity::{DaemonResponse, LIMITS, rotate_secret, send_identity};
+use crate::liveness::until_starved;
 use crate::memory_image;
 use crate::mount::{Mounts, Secret};
 use crate::parent_spans::ParentSpans;
-use crate::reconcile::{Ended, Operation, OperationError, describe_exit};
+use crate::reconcile::{ADOPT_DEADLINE, CHANGE_DEADLINE, Ended, Operation, OperationError, describe_exit};
 
 /// The grace period between SIGTERM and SIGKILL.
 pub const STOP_GRACE_MS: u64 = 5_000;
@@ -87,7 +88,9 @@ impl Operations {
                 self.restore_memory(incarnation, &memory).await
             }
             Operation::Start(spec) => self.start(incarnation, spec).await,
-            Operation::Adopt(spec) => self.adopt(incarnation, &spec).await,
+            Operation::Adopt(spec) => {
+                self.unless_starved(incarnation, ADOPT_DEADLINE, self.adopt(incarnation, &spec)).await
+            }
             Operation::Pause => Ok(self.runtime.suspend(incarnation).await?),
             Operation::Resume(spec) => {
                 self.open_buckets(incarnation, &spec).await?;
@@ -101,9 +104,26 @@ impl Operations {
             }
             Operation::SetEgress(spec) => Ok(self.runtime.set_egress(incarnation, &spec.egress).await?),
             Operation::Resize(spec) => Ok(self.runtime.resize(incarnation, &spec.resources).await?),
-            Operation::Identify(spec) => self.identify(incarnation, &spec).await,
+            Operation::Identify(spec) => {
+                self.unless_starved(incarnation, CHANGE_DEADLINE, self.identify(incarnation, &spec)).await
+            }
             Operation::Stop => Ok(self.runtime.stop(incarnation, STOP_GRACE_MS).await?),
             Operation::Remove => self.remove(incarnation).await,
+        }
+    }
+
+    /// Runs an operation that waits for the daemon. A few timeouts fail the sandbox, so the operation ends with a
+    /// different error before its deadline if the daemon has had no chance to respond.
+    async fn unless_starved(
+        &self,
+        incarnation: Incarnation,
+        deadline: Duration,
+        operation: impl Future<Output = Result<(), OperationError>>,
+    ) -> Result<(), OperationError> {
+        tokio::select! {
+            biased;
+            result = operation => result,
+            () = until_starved(&*self.runtime, incarnation, deadline) => Err(OperationError::DaemonStarved),
         }
     }
 
@@ -195,30 +215,11 @@ impl Operations {
             self.rekey_fork(incarnation, spec, &parent_secret, &secret).await?;
         }
         let response = async {
-            let mut stream = dial_target(&*self.runtime, incarnation, Target::Daemon, &secret).await?;
-            let request = b"GET /version HTTP/1.1\r\nHost: daemon\r\nConnection: close\r\n\r\n";
-            let mut status = [0u8; 12];
-            let exchange = async {
-                stream.write_all(request).await?;
-                stream.read_exact(&mut status).await
-            };
-            exchange.await.map_err(|_| RunnerDialError::PortClosed)?;
-            Ok::<_, RunnerDialError>(status)
+            let stream = dial_target(&*self.runtime, incarnation, Target::Daemon, &secret).await?;
+            Request::get("/version", LIMITS).text(Box::new(stream)).await?;
+            Ok::<_, RunnerDialError>(DaemonResponse::Accepted)
         };
-        let status = tokio::time::timeout(self.dial_deadline, response).await;
-        match status {
-            Ok(Ok(status)) if status.starts_with(b"HTTP/1.1 2") => {}
-            Ok(Err(RunnerDialError::NotRunning)) => return Err(OperationError::Vanished),
-            Ok(Err(RunnerDialError::Recovering)) => return Err(OperationError::LeaseExpired),
-            Ok(Err(error)) => {
-                return Err(OperationError::Transient(format!(
-                    "the sandbox's daemon does not respond: {error}"
-                )));
-            }
-            Ok(Ok(_)) | Err(_) => {
-                return Err(OperationError::Transient("the sandbox's daemon does not respond".into()));
-            }
-        }
+        check_response(tokio::time::timeout(self.dial_deadline, response).await)?;
         self.dial_targets.store_secret(incarnation, secret);
         Ok(())
     }
@@ -292,10 +293,12 @@ fn check_response(
         Ok(Ok(DaemonResponse::Rejected(reason))) => Err(OperationError::Permanent(reason)),
         Ok(Err(RunnerDialError::NotRunning)) => Err(OperationError::Vanished),
         Ok(Err(RunnerDialError::Recovering)) => Err(OperationError::LeaseExpired),
+        Ok(Err(RunnerDialError::TimedOut)) | Err(_) => {
+            Err(OperationError::Transient(Unresponsive.to_string()))
+        }
         Ok(Err(error)) => {
             Err(OperationError::Transient(format!("the sandbox's daemon does not respond: {error}")))
         }
-        Err(_) => Err(OperationError::Transient("the sandbox's daemon does not respond".into())),
     }
 }
 

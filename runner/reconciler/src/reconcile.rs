@@ -64,6 +64,8 @@ pub struct Reconciler {
 
 /// Retry delay after a lease error. The node learns that its lease has expired within this time.
 const LEASE_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Retry delay for a daemon that could not run. Meanwhile, other sandboxes can use its place among the operations.
+const STARVED_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 struct Listing {
@@ -433,6 +435,11 @@ impl Reconciler {
                 }
             }
             Err(OperationError::Cancelled) => slot.container = slot.state_after_failure(running.kind),
+            Err(OperationError::DaemonStarved) => {
+                slot.container = slot.state_after_failure(running.kind);
+                slot.not_before = now + STARVED_RETRY_DELAY;
+                slot.was_daemon_starved = true;
+            }
             Err(OperationError::ImageMissing) if slot.image != ImageStatus::Fetched => {
                 slot.container = slot.state_after_failure(running.kind);
                 slot.image = ImageStatus::Missing;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use atoll_api::access::{AuthorizedSandbox, DAEMON_PORT, Target};
-use atoll_api::ids::{NodeId, RequestId};
+use atoll_api::ids::{NodeId, RequestId, SandboxId};
 use atoll_api::sandbox::Placement;
 use atoll_api::trace::SPANS;
 use atoll_common::traces;
@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use tracing::{Instrument, debug, info, info_span};
 
 use crate::context::NodeContext;
+use crate::routing::daemon_tunnel::DaemonTunnel;
 use crate::routing::directory::{Freshness, MeshDirectory};
 use crate::routing::local::LocalSandboxes;
 
@@ -93,6 +94,8 @@ impl Dial for Dialer {
 const MOVE_WATCH_DELAY: Duration = Duration::from_millis(250);
 /// Timeout for an unresponsive owner when the sandbox cannot fail over.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for asking the owner why it has reset a tunnel.
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The result of one attempt to connect through a sandbox's owner.
@@ -175,8 +178,37 @@ impl Dialer {
             idle_timer,
             trace: traces::current(),
         };
-        open_tunnel(self.link.as_ref(), placement.node_id, header).await
+        match open_tunnel(self.link.as_ref(), placement.node_id, header).await? {
+            Attempt::Connected(tunnel) if sandbox.target() == Target::Daemon => {
+                let (link, sandbox_id, request_id) =
+                    (self.link.clone(), sandbox.sandbox_id(), request_id.clone());
+                let tunnel = DaemonTunnel::new(tunnel, move || {
+                    Box::pin(is_unresponsive(link.clone(), sandbox_id, placement, request_id.clone()))
+                });
+                Ok(Attempt::Connected(Box::new(tunnel)))
+            }
+            attempt => Ok(attempt),
+        }
     }
+}
+
+/// Returns whether the owner refuses a new tunnel to the daemon because the daemon is unresponsive.
+async fn is_unresponsive(
+    link: Arc<dyn Link>,
+    sandbox_id: SandboxId,
+    placement: Placement,
+    request_id: RequestId,
+) -> bool {
+    let header = StreamHeader::Tunnel {
+        sandbox_id,
+        generation: placement.generation,
+        target: Target::Daemon,
+        request_id,
+        idle_timer: IdleTimer::Ignore,
+        trace: traces::current(),
+    };
+    let attempt = open_tunnel(link.as_ref(), placement.node_id, header);
+    matches!(tokio::time::timeout(DIAGNOSIS_TIMEOUT, attempt).await, Ok(Err(DialError::Unresponsive)))
 }
 
 /// Opens a tunnel, and retries once if the stream breaks during the handshake.
@@ -222,6 +254,7 @@ pub fn dial_error(error: RunnerDialError, target: Target) -> DialError {
                 Target::Port(port) => port,
             },
         },
+        RunnerDialError::Unresponsive => DialError::Unresponsive,
         RunnerDialError::TimedOut => DialError::TimedOut,
         RunnerDialError::Overloaded => DialError::Overloaded,
         // Log the cause for the operator. The error is transient and clears when the runner is back.

@@ -253,6 +253,7 @@ impl Control {
         tasks.spawn(owner.clone().enforce_idle_timeouts(cancel.clone()));
         tasks.spawn(owner.clone().prune_activity(cancel.clone()));
         tasks.spawn(owner.clone().report_disk_pressure(cancel.clone()));
+        tasks.spawn(owner.clone().report_unresponsive(cancel.clone()));
         tasks.spawn(owner.clone().confirm_checkpoints(cancel.clone()));
         tasks.spawn(owner.clone().propose_reports(reports, cancel.clone()));
         let uploads = CheckpointUploader {

@@ -245,6 +245,7 @@ async fn start(
                 OperationError::Vanished
                 | OperationError::ImageMissing
                 | OperationError::LeaseExpired
+                | OperationError::DaemonStarved
                 | OperationError::MemoryLost(_)
                 | OperationError::MemoryKept(_)
                 | OperationError::Cancelled,

@@ -116,6 +116,8 @@ pub enum OperationError {
     ImageMissing,
     /// The lease has expired and all sandboxes are frozen, but [`Event::Fenced`] has not arrived yet.
     LeaseExpired,
+    /// The daemon has not responded because it could not run, for example while it is swapped in. This is not a failure.
+    DaemonStarved,
     /// The core cancelled it with [`Action::Cancel`].
     Cancelled,
 }

@@ -234,7 +234,7 @@ impl Reconciler {
                 Kind::Resize
             }
             (Container::Serving, Goal::Serving) if self.is_identity_stale(incarnation, slot) => {
-                Kind::Identify
+                copy().filter(|_| slot.was_daemon_starved).unwrap_or(Kind::Identify)
             }
             (Container::Serving, Goal::Serving) | (Container::Frozen, Goal::Frozen) => {
                 slot.resizing.due().or_else(copy)?

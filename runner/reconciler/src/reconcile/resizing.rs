@@ -48,6 +48,7 @@ impl ResizeState {
             Err(
                 OperationError::ImageMissing
                 | OperationError::LeaseExpired
+                | OperationError::DaemonStarved
                 | OperationError::Cancelled
                 | OperationError::MemoryLost(_)
                 | OperationError::MemoryKept(_),

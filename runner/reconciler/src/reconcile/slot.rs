@@ -35,6 +35,9 @@ pub(super) struct Slot {
     pub(super) failure: Option<Failure>,
     pub(super) attempts: u32,
     pub(super) not_before: Instant,
+    /// Whether an operation has ever ended because the daemon could not run. Such operations are retried without a
+    /// limit, so checkpoints then go first.
+    pub(super) was_daemon_starved: bool,
     /// When the launch for the current desired state began.
     pub(super) launch_since: Option<Instant>,
     pub(super) waiting_since: Instant,
@@ -182,6 +185,7 @@ impl Slot {
             failure: None,
             attempts: 0,
             not_before: now,
+            was_daemon_starved: false,
             launch_since: None,
             waiting_since: now,
             ownership,

@@ -301,6 +301,20 @@ fn unresponsive_container_is_stopped_and_fails() {
 }
 
 #[test]
+fn starved_container_is_adopted_however_long_that_takes() {
+    let mut harness = Harness::with_existing(vec![found(1, 1, FoundState::Running)]);
+    harness.assign(1, 1, Desired::Running, Phase::Running);
+
+    for _ in 0..2 * ATTEMPTS_MAX {
+        harness.fails(1, OperationError::DaemonStarved).advance(BACKOFF_MAX);
+    }
+    harness.ok(1);
+
+    assert_eq!(harness.reports(), []);
+    assert!(harness.core.reachable().all(|reachable| reachable.serving));
+}
+
+#[test]
 fn container_found_exited_is_reported_failed() {
     let mut harness = Harness::with_existing(vec![found(1, 1, EXITED)]);
 

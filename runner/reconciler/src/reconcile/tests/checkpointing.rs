@@ -234,6 +234,19 @@ fn organizations_take_turns_and_one_cannot_occupy_every_checkpoint() {
 }
 
 #[test]
+fn a_starved_daemon_is_retried_after_a_delay_and_does_not_block_checkpoints() {
+    let mut harness = Harness::new();
+    harness.running(1).set_policy(1, Some(INTERVAL), None);
+    Arc::make_mut(&mut harness.assignments.get_mut(&sandbox(1)).unwrap().spec).user = "other".into();
+    assert_eq!(harness.sync().operations(), ["Identify g1"]);
+
+    harness.fails(1, OperationError::DaemonStarved);
+    assert_eq!(harness.operations(), Vec::<String>::new());
+    assert_eq!(harness.advance(STARVED_RETRY_DELAY).operations(), ["Checkpoint g1"]);
+    assert_eq!(harness.complete_checkpoint(1, Ok(None)).operations(), ["Identify g1"]);
+}
+
+#[test]
 fn a_pause_triggers_a_checkpoint() {
     let mut harness = Harness::new();
     harness.running(1).set_policy(1, None, None);
