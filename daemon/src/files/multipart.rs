@@ -1,8 +1,6 @@
 //! Multipart framing for `POST /files/bulk-download`: one `file` or `error` part per path, then the closing
 //! boundary.
 
-use std::fmt::Write;
-
 pub struct Framing {
     boundary: String,
 }
@@ -45,14 +43,7 @@ pub fn filename(name: &str) -> String {
             char => quoted.push(char),
         }
     }
-    let mut encoded = String::with_capacity(name.len());
-    for byte in name.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~!#$&+^`|".contains(&byte) {
-            encoded.push(byte as char);
-        } else {
-            let _ = write!(encoded, "%{byte:02X}");
-        }
-    }
+    let encoded = atoll_api::percent::encode_except(name.as_bytes(), b"!#$&+^`|");
     format!("filename=\"{quoted}\"; filename*=utf-8''{encoded}")
 }
 

@@ -1,5 +1,6 @@
 //! Parses remote URLs and extracts their credentials, which must never appear in arguments or config files.
 
+use atoll_api::percent;
 use serde::Deserialize;
 
 use super::credentials::{Credentials, Secret};
@@ -102,25 +103,9 @@ impl TryFrom<String> for Address {
 fn parse_userinfo(user: &str) -> Result<Credentials, &'static str> {
     const BAD: &str = "the credentials in the url are not percent-encoded text";
     let (name, password) = user.split_once(':').unwrap_or((user, ""));
-    let name = percent_decode(name).ok_or(BAD)?;
-    let password = percent_decode(password).ok_or(BAD)?;
+    let name = percent::decode(name).ok_or(BAD)?;
+    let password = percent::decode(password).ok_or(BAD)?;
     Credentials::new(name, Secret::new(password)).map_err(|_| BAD)
-}
-
-fn percent_decode(text: &str) -> Option<String> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((&first, tail)) = rest.split_first() {
-        if first == b'%' {
-            let digits = std::str::from_utf8(tail.get(..2)?).ok()?;
-            bytes.push(u8::from_str_radix(digits, 16).ok().filter(|_| !digits.starts_with('+'))?);
-            rest = &tail[2..];
-        } else {
-            bytes.push(first);
-            rest = tail;
-        }
-    }
-    String::from_utf8(bytes).ok()
 }
 
 /// Detects remote helper syntax, such as `ext::sh -c …` and `https::https://user:password@…`.

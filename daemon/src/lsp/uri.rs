@@ -4,6 +4,8 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Component, Path, PathBuf};
 
+use atoll_api::percent;
+
 use crate::http::errors::ApiError;
 
 const PATH_BYTES_MAX: usize = 4096;
@@ -19,7 +21,7 @@ pub fn parse(uri: &str, base: &Path) -> Result<PathBuf, ApiError> {
         Some(path) if path.starts_with('/') => path,
         _ => rest,
     };
-    let bytes = decode(rest);
+    let bytes = percent::decode_lenient(rest.as_bytes());
     if bytes.is_empty() || bytes.contains(&0) || bytes.len() > PATH_BYTES_MAX {
         return Err(ApiError::invalid_path(format!("uri has no valid file path: {:?}", truncate(uri))));
     }
@@ -27,16 +29,7 @@ pub fn parse(uri: &str, base: &Path) -> Result<PathBuf, ApiError> {
 }
 
 pub fn from_path(path: &Path) -> String {
-    let mut uri = "file://".to_owned();
-    for byte in path.as_os_str().as_bytes() {
-        match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'/' | b'-' | b'_' | b'.' | b'~' => {
-                uri.push(*byte as char)
-            }
-            _ => uri.push_str(&format!("%{byte:02X}")),
-        }
-    }
-    uri
+    format!("file://{}", percent::encode_except(path.as_os_str().as_bytes(), b"/"))
 }
 
 /// Resolves `.` and `..` lexically, as servers do when they compare URIs.
@@ -50,25 +43,6 @@ pub fn normalize(path: &Path) -> PathBuf {
         }
     }
     normalized
-}
-
-fn decode(text: &str) -> Vec<u8> {
-    let digit = |byte: Option<&u8>| byte.and_then(|byte| (*byte as char).to_digit(16));
-    let bytes = text.as_bytes();
-    let (mut decoded, mut at) = (Vec::with_capacity(bytes.len()), 0);
-    while let Some(byte) = bytes.get(at) {
-        match (byte, digit(bytes.get(at + 1)), digit(bytes.get(at + 2))) {
-            (b'%', Some(high), Some(low)) => {
-                decoded.push((high * 16 + low) as u8);
-                at += 3;
-            }
-            _ => {
-                decoded.push(*byte);
-                at += 1;
-            }
-        }
-    }
-    decoded
 }
 
 fn truncate(text: &str) -> String {
