@@ -64,7 +64,10 @@ impl ProgramEnv {
 
     /// Removes and returns the variables that are too long for `execve`.
     pub fn take_too_long(&mut self) -> Variables {
-        self.0.extract_if(.., |name, value| is_variable_too_long(name, value)).collect()
+        let all = std::mem::take(&mut self.0).into_iter();
+        let too_long;
+        (too_long, self.0) = all.partition(|(name, value)| is_variable_too_long(name, value));
+        too_long
     }
 }
 

@@ -142,7 +142,8 @@ async fn every_way_to_start_a_program_gives_the_same_environment() {
     let on_terminal = [("TERM", TERMINAL_TERM)];
     let as_root = [("HOME", "/root"), ("USER", "root"), ("LOGNAME", "root")];
     let without_updates = [&as_root[..], &[("FROM_CLIENT", "(unset)")]].concat();
-    let groups: [(&[&str], &[(&str, &str)]); 4] = [
+    type Differences<'a> = &'a [(&'a str, &'a str)];
+    let groups: [(&[&str], Differences); 4] = [
         (&["code", "session", "job", "job-session", "interpreter", "ssh", "e2b", "service", "as-pylsp"], &[]),
         (&["job-terminal", "ssh-terminal", "e2b-terminal"], &on_terminal),
         (&["e2b-root"], &as_root),
