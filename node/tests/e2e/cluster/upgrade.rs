@@ -132,6 +132,13 @@ fn upgrade(world: &World, released: &OsStr) {
     world.api(0, Method::POST, &format!("/sandbox/{}/snapshot", running.id), Some(snapshot)).expect(200);
     let token = world.preview_token(&running, 7000);
     let host = format!("7000-{}", running.id);
+    let wait_for_preview = |entry_node| {
+        world.eventually(READY_TIMEOUT, || {
+            let request = world.preview(entry_node, &host, Method::GET, "/file");
+            let response = world.send(request.header("x-daytona-preview-token", &token));
+            (response.status == 200 && response.body == CONTENTS, response.body)
+        });
+    };
     let init_start_time = || world.exec(0, &running, "cut -d' ' -f22 /proc/1/stat").1;
     let original_start_time = init_start_time();
 
@@ -141,6 +148,8 @@ fn upgrade(world: &World, released: &OsStr) {
         if node == EU[0] {
             // Roll the node back, then upgrade it again.
             replace(world, node, Path::new(released));
+            // An earlier release may be ready before it can reach the sandbox.
+            wait_for_preview(node);
             assert_eq!(world.exec(node, &running, "cat /srv/file"), (0, CONTENTS.to_owned()));
             replace(world, node, current);
         }
@@ -155,11 +164,7 @@ fn upgrade(world: &World, released: &OsStr) {
         // Check the mixed-version cluster through every node.
         for entry_node in EU {
             wait_for_state(world, entry_node, &running, "started");
-            world.eventually(READY_TIMEOUT, || {
-                let request = world.preview(entry_node, &host, Method::GET, "/file");
-                let response = world.send(request.header("x-daytona-preview-token", &token));
-                (response.status == 200 && response.body == CONTENTS, response.body)
-            });
+            wait_for_preview(entry_node);
             assert_eq!(world.exec(entry_node, &running, "cat /srv/file"), (0, CONTENTS.to_owned()));
             let sandbox = world.create(entry_node);
             assert_eq!(world.exec(node, &sandbox, "echo new"), (0, "new\n".to_owned()));
