@@ -2,10 +2,10 @@
 //!
 //! Every connection to a daemon passes through its owner's runner, whichever node and protocol the client used. The
 //! kernel accepts connections for a hung daemon, so the only symptom is silence. When a request gets no response, a
-//! task probes the daemon on a new connection, and samples its threads until it answers or [`assess`] finds it hung.
-//! The daemon's connections then fail with [`atoll_api::daemon::Unresponsive`], until it answers a probe again.
+//! task probes the daemon on a new connection, and samples its threads until it responds or [`assess`] finds it hung.
+//! The daemon's connections then fail with [`atoll_api::daemon::Unresponsive`], until it responds to a probe again.
 //!
-//! No task runs for a sandbox that nobody is waiting for.
+//! No task runs for a sandbox that no request is waiting for.
 
 mod assess;
 mod stream;
@@ -69,7 +69,7 @@ impl Daemon for SandboxDaemon {
 
 /// Resolves shortly before `deadline` has passed if the daemon could hardly run until then. Otherwise never resolves.
 pub(crate) async fn until_starved(runtime: &dyn Runtime, incarnation: Incarnation, deadline: Duration) {
-    // Most requests are answered before the first sample.
+    // Most requests get a response before the first sample.
     sleep(deadline / 5).await;
     let (before, interval) = (runtime.sample_daemon(incarnation).await, deadline * 3 / 5);
     sleep(interval).await;
@@ -189,9 +189,9 @@ impl Liveness {
         (traffic.heard_at, traffic.unanswered_since) = (Instant::now(), None);
     }
 
-    /// Probes the daemon whenever that is due, until nobody is waiting for it.
+    /// Probes the daemon whenever that is due, until no request is waiting for it.
     async fn run(&self) {
-        // Most requests are answered by then, and the requests in between do not need to start a task.
+        // Most requests have a response by then, and the requests in between do not need to start a task.
         sleep(PROBE_DELAY).await;
         while let Some(due) = self.next_probe() {
             let now = Instant::now();
@@ -215,17 +215,17 @@ impl Liveness {
     /// Returns once the daemon has responded. Meanwhile, marks it as unresponsive if it is hung.
     async fn probe(&self) {
         let is_delivered = AtomicBool::new(false);
-        let mut answered = std::pin::pin!(self.until_answered(&is_delivered));
+        let mut response = std::pin::pin!(self.until_response(&is_delivered));
         let verdict = tokio::select! {
             biased;
-            () = &mut answered => return self.record_response(),
+            () = &mut response => return self.record_response(),
             verdict = self.assess(&is_delivered) => verdict,
         };
         if verdict == Verdict::Hung {
             warn!("the sandbox's daemon is not responding");
             self.state.lock().hung.cancel();
             self.probes.changes.send_replace(());
-            answered.await;
+            response.await;
             self.record_response();
             info!("the sandbox's daemon is responding again");
             self.state.lock().hung = CancellationToken::new();
@@ -233,8 +233,8 @@ impl Liveness {
         }
     }
 
-    /// Sends probes until one is answered. `is_delivered` says whether the last probe got as far as the sandbox.
-    async fn until_answered(&self, is_delivered: &AtomicBool) {
+    /// Sends probes until one gets a response. `is_delivered` says whether the last probe got as far as the sandbox.
+    async fn until_response(&self, is_delivered: &AtomicBool) {
         loop {
             match timeout(RUNTIME_TIMEOUT, self.daemon.connect()).await {
                 Ok(Ok(stream)) => {

@@ -1,4 +1,4 @@
-//! Decides when to probe a daemon, and whether a daemon that does not answer the probe is hung.
+//! Decides when to probe a daemon, and whether a daemon that does not respond to the probe is hung.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use tokio::time::Instant;
 pub(super) const PROBE_DELAY: Duration = Duration::from_secs(3);
 /// The interval between probes while a request, such as a long command, waits for its response.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
-/// A daemon is hung once it has been able to answer a probe for this long.
+/// A daemon is hung once it has been able to respond to a probe for this long.
 const HUNG_AFTER: Duration = Duration::from_secs(15);
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// A longer gap between two samples means that this process was stalled, and possibly the daemon too.
@@ -31,7 +31,7 @@ pub(super) struct Traffic {
 }
 
 impl Traffic {
-    /// Returns when to probe the daemon, or `None` if nobody is waiting for it.
+    /// Returns when to probe the daemon, or `None` if no request is waiting for it.
     pub(super) fn probe_at(&self) -> Option<Instant> {
         let after_request = self.unanswered_since.map(|since| since + PROBE_DELAY);
         after_request.or_else(|| (self.waiting > 0).then(|| self.heard_at + PROBE_INTERVAL))
@@ -44,11 +44,11 @@ pub(super) enum Verdict {
     Hung,
 }
 
-/// The evidence against a daemon that has not answered a probe.
+/// The evidence against a daemon that has not responded to a probe.
 #[derive(Debug, Default)]
 pub(super) struct Silence {
     last: Option<(Instant, DaemonSample)>,
-    /// The total time in which the daemon could have answered.
+    /// The total time in which the daemon could have responded.
     unexcused: Duration,
 }
 
@@ -64,12 +64,12 @@ impl Silence {
     }
 }
 
-/// Returns whether the daemon was unable to answer for most of the time between two samples.
+/// Returns whether the daemon was unable to respond for most of the time between two samples.
 pub(super) fn is_starved(before: &DaemonSample, after: &DaemonSample, elapsed: Duration) -> bool {
     unexcused_time(before, after, elapsed) < elapsed / 2
 }
 
-/// Returns the part of the time between two samples in which a healthy daemon could have answered.
+/// Returns the part of the time between two samples in which a healthy daemon could have responded.
 fn unexcused_time(before: &DaemonSample, after: &DaemonSample, elapsed: Duration) -> Duration {
     let is_paging = after.major_faults > before.major_faults;
     if before.is_frozen || after.is_frozen || is_paging {
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn only_time_in_which_the_daemon_could_answer_counts_against_it() {
+    fn only_time_in_which_the_daemon_could_respond_counts_against_it() {
         let cases: [(&str, Scenario, Option<u64>); 14] = [
             ("stopped or deadlocked", |_| Some(asleep()), Some(15)),
             ("spinning", |s| Some(running(1, s * 1_000)), Some(15)),
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_daemon_is_probed_only_while_somebody_waits_for_it() {
+    fn a_daemon_is_probed_only_while_a_request_waits_for_it() {
         let heard_at = Instant::now();
         let at = |seconds| heard_at + Duration::from_secs(seconds);
         for (name, unanswered_since, waiting, expected) in [
