@@ -4,7 +4,7 @@ use std::io;
 
 use atoll_api::channel::FrameKind;
 use bytes::Bytes;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::sync::mpsc;
 
 const HEADER_BYTES: usize = 5;
@@ -26,6 +26,13 @@ pub struct FrameReader<R>(BufReader<R>);
 impl<R: AsyncRead + Unpin> FrameReader<R> {
     pub fn new(reader: R) -> FrameReader<R> {
         FrameReader(BufReader::new(reader))
+    }
+
+    /// Completes if the connection closes before the next frame. Consumes nothing, and is cancel-safe.
+    pub async fn closed(&mut self) {
+        if self.0.fill_buf().await.is_ok_and(|bytes| !bytes.is_empty()) {
+            std::future::pending().await
+        }
     }
 
     /// Reads the next frame, or returns `None` on EOF at a frame boundary. Not cancel-safe: a partially read

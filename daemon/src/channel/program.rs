@@ -32,8 +32,10 @@ pub async fn run<R: AsyncRead + Unpin>(
     frames: &mut FrameReader<R>,
     output: &mpsc::Sender<Frame>,
 ) -> Result<(), String> {
-    let (process, mut program_output) =
-        start(state, open).await.map_err(|error| format!("could not start: {error}"))?;
+    let (process, mut program_output) = tokio::select! {
+        started = start(state, open) => started.map_err(|error| format!("could not start: {error}"))?,
+        () = frames.closed() => return Ok(()),
+    };
     // A disconnected gateway is detected below.
     let _ = output.send(Frame::new(FrameKind::Opened, Bytes::new())).await;
 

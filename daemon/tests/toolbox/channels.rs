@@ -19,7 +19,7 @@ pub fn exec(command: &str) -> ChannelOpen {
 }
 
 impl Channel {
-    async fn open(world: &World, open: &ChannelOpen) -> Channel {
+    pub async fn open(world: &World, open: &ChannelOpen) -> Channel {
         let mut channel = Channel::upgrade(world).await;
         channel.send(FrameKind::Open, &serde_json::to_vec(open).unwrap()).await;
         channel

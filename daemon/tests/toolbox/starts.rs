@@ -94,10 +94,12 @@ async fn disconnect_or_timeout_ends_a_blocked_start() {
         response = world.post("/process/pty", json!({ "id": "t" })) => panic!("{}", response.text()),
         () = lease.wait_until_blocking() => {}
     }
+    let channel = Channel::open(&world, &exec("true")).await;
     let command = json!({ "command": "true", "timeout": 1 });
     world.post("/process/execute", command).await.expect_error(408, "PROCESS_EXECUTION_TIMEOUT");
+    drop(channel);
 
-    eventually("both children are killed", async || children(&world) == 0).await;
+    eventually("all children are killed", async || children(&world) == 0).await;
     drop(lease);
     world.post("/process/pty", json!({ "id": "t" })).await.expect(201);
 }
