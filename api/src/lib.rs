@@ -26,5 +26,6 @@ pub mod services;
 pub mod termination;
 pub mod tokens;
 pub mod trace;
+pub mod warning;
 pub mod webhooks;
 pub mod wire;

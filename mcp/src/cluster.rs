@@ -1,8 +1,11 @@
 //! A client for the REST API and sandbox toolboxes that uses the caller's credentials.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_api::warning;
 use http::{HeaderMap, Method, StatusCode};
+use parking_lot::Mutex;
 use reqwest::header::LOCATION;
 use serde_json::Value;
 use uuid::Uuid;
@@ -29,6 +32,8 @@ pub struct Cluster {
     key: String,
     /// Additional headers for API requests.
     headers: HeaderMap,
+    /// The warnings in the API's successful responses.
+    warnings: Arc<Mutex<Vec<String>>>,
 }
 
 /// An error whose message is returned to the tool's caller.
@@ -53,6 +58,7 @@ pub struct Reply {
     pub bytes: Vec<u8>,
     /// Whether the toolbox truncated the results.
     pub is_truncated: bool,
+    pub warnings: Vec<String>,
 }
 
 impl Reply {
@@ -67,7 +73,7 @@ impl Reply {
 
 impl Cluster {
     pub fn new(clients: HttpClients, key: &str) -> Cluster {
-        Cluster { clients, key: key.to_owned(), headers: HeaderMap::new() }
+        Cluster { clients, key: key.to_owned(), headers: HeaderMap::new(), warnings: Arc::default() }
     }
 
     pub fn with_headers(mut self, headers: HeaderMap) -> Cluster {
@@ -75,9 +81,20 @@ impl Cluster {
         self
     }
 
+    /// Returns a client for one tool call, which does not share its warnings with concurrent calls.
+    pub(crate) fn for_call(&self) -> Cluster {
+        Cluster { warnings: Arc::default(), ..self.clone() }
+    }
+
+    pub(crate) fn take_warnings(&self) -> Vec<String> {
+        std::mem::take(&mut *self.warnings.lock())
+    }
+
     pub async fn api(&self, method: Method, path: &str, payload: Payload) -> Result<Value, ToolError> {
         let request = self.clients.api.request(method, format!("{}{path}", self.clients.api_url));
-        self.send(request.headers(self.headers.clone()), payload).await?.json()
+        let mut reply = self.send(request.headers(self.headers.clone()), payload).await?;
+        self.warnings.lock().append(&mut reply.warnings);
+        reply.json()
     }
 
     /// Sends a toolbox request. `sandbox` is an ID or a name.
@@ -124,6 +141,9 @@ impl Cluster {
         let mut response = request.send().await.map_err(transport_error)?;
         let status = response.status();
         let is_truncated = response.headers().contains_key("x-atoll-truncated");
+        let values = response.headers().get_all(warning::HEADER);
+        let warnings =
+            values.iter().filter_map(|value| value.to_str().ok()).flat_map(warning::decode).collect();
         let location =
             response.headers().get(LOCATION).and_then(|value| value.to_str().ok()).map(str::to_owned);
         let mut bytes = Vec::new();
@@ -134,7 +154,7 @@ impl Cluster {
             bytes.extend_from_slice(&chunk);
         }
         if status.is_success() {
-            return Ok(Reply { bytes, is_truncated });
+            return Ok(Reply { bytes, is_truncated, warnings });
         }
         if status.is_redirection() {
             let target = location.unwrap_or_default();

@@ -43,7 +43,7 @@ enum Caller {
 impl Caller {
     fn cluster(&self, context: &RequestContext<RoleServer>) -> Result<Cluster, ErrorData> {
         match self {
-            Caller::Fixed(cluster) => Ok(cluster.clone()),
+            Caller::Fixed(cluster) => Ok(cluster.for_call()),
             Caller::PerRequest(clients) => {
                 let empty = HeaderMap::new();
                 let headers = context.extensions.get::<Parts>().map_or(&empty, |parts| &parts.headers);
@@ -94,7 +94,11 @@ impl ServerHandler for Server {
             &context.ct,
         );
         Ok(match result.await {
-            Some(Ok(content)) => CallToolResult::success(content),
+            Some(Ok(mut content)) => {
+                let warnings = cluster.take_warnings().into_iter();
+                content.extend(warnings.map(|text| ContentBlock::text(format!("Warning: {text}"))));
+                CallToolResult::success(content)
+            }
             Some(Err(failure)) => CallToolResult::error(vec![ContentBlock::text(failure.to_string())]),
             None => CallToolResult::error(vec![ContentBlock::text("cancelled")]),
         }

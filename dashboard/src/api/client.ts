@@ -1,9 +1,11 @@
 // The API client. Its types are generated from OpenAPI, so a changed route fails the build.
 
+import { notifications } from '@mantine/notifications'
 import createClient, { type Middleware } from 'openapi-fetch'
 
 import { getAuthHeaders } from '../session'
 import type { components, paths } from './schema'
+import { parseWarnings } from './warnings'
 
 type Schemas = components['schemas']
 export type Sandbox = Schemas['Sandbox']
@@ -61,6 +63,9 @@ const middleware: Middleware = {
   },
   async onResponse({ response }) {
     if (!response.ok) throw await toApiError(response)
+    for (const message of parseWarnings(response.headers.get('warning'))) {
+      notifications.show({ id: message, color: 'yellow', title: 'Warning', message, autoClose: false, closeButtonProps: { 'aria-label': 'Dismiss' } })
+    }
     return undefined
   },
 }

@@ -3,6 +3,7 @@
 pub mod address;
 pub mod config;
 pub mod partial;
+mod warnings;
 
 use std::fmt::{self, Display};
 use std::time::Duration;
@@ -216,6 +217,10 @@ impl Client {
             response.headers().get(LOCATION).filter(|_| response.status().is_redirection())
         {
             bail!("{url} redirects to {}; use that address", String::from_utf8_lossy(location.as_bytes()));
+        }
+        // Toolbox responses come from the sandbox, which is untrusted.
+        if url.starts_with(&self.base) {
+            warnings::print(response.headers());
         }
         Ok(response)
     }

@@ -14,3 +14,4 @@ pub(crate) mod sdk_compat;
 pub(crate) mod template_versions;
 pub(crate) mod throttle;
 mod unsupported;
+mod warnings;

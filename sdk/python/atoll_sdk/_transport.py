@@ -1,7 +1,9 @@
 """Sends the requests of the generated clients."""
 
 import os
+import re
 import ssl
+import warnings
 from collections.abc import Mapping
 from typing import Any, Protocol, TypeVar
 from urllib.parse import quote
@@ -105,6 +107,9 @@ def _encode(fields: Fields) -> Any:
 
 
 def _decode(result: type[T], response: httpx.Response) -> T:
+    for text in re.findall(r'299 - "((?:[^"\\]|\\.)*)"', response.headers.get("warning", "")):
+        # The level skips the transport and the generated method.
+        warnings.warn(re.sub(r"\\(.)", r"\1", text), stacklevel=4)
     if response.is_success:
         return TypeAdapter(result).validate_json(response.content or b"null")
     try:

@@ -54,6 +54,9 @@ export class Transport {
       body: JSON.stringify(request.body),
       signal: AbortSignal.timeout(this.#timeoutMs),
     })
+    for (const [, text = ''] of (response.headers.get('warning') ?? '').matchAll(/299 - "((?:[^"\\]|\\.)*)"/g)) {
+      console.warn(`Atoll: ${text.replace(/\\(.)/g, '$1')}`)
+    }
     if (!response.ok) {
       const error: { message?: string; code?: string } | null = await response.json().catch(() => null)
       const message = error?.message ?? `${url} returned ${response.status} ${response.statusText}`

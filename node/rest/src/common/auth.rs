@@ -1,6 +1,7 @@
 //! Authentication. A handler that takes a [`Requester`] runs only with a valid API key, a valid login, or a
 //! sandbox token that grants the operation.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use atoll_api::access::Caller;
@@ -18,6 +19,7 @@ use super::base_url::BaseUrl;
 use super::errors::ApiError;
 use super::middleware::RequestContext;
 use super::sdk_compat::SdkCompat;
+use super::warnings::Warnings;
 use super::{permissions, sandbox_token, throttle};
 use crate::RestState;
 use crate::adapter::PolicyRoute;
@@ -32,7 +34,8 @@ pub struct Requester {
     pub base_url: BaseUrl,
     pub(crate) compat: SdkCompat,
     request_id: RequestId,
-    state: RestState,
+    pub(super) state: RestState,
+    warnings: Arc<Warnings>,
 }
 
 impl Requester {
@@ -47,6 +50,11 @@ impl Requester {
         Ok(A::read(response)?)
     }
 
+    /// Adds a warning to the response.
+    pub(crate) fn warn(&self, text: String) {
+        self.warnings.add(text);
+    }
+
     pub fn key_hash(&self) -> Option<TokenHash> {
         self.key.as_ref().map(ApiKey::hash)
     }
@@ -59,7 +67,8 @@ impl FromRequestParts<RestState> for Requester {
     /// it (Python's `revoke_ssh_access` sends the token in it). A logged-in user selects the organization
     /// with that header or the path.
     async fn from_request_parts(parts: &mut Parts, state: &RestState) -> Result<Self, ApiError> {
-        let RequestContext { request_id, base_url, audit_slot, rate_limits } = request_context(parts)?;
+        let RequestContext { request_id, base_url, audit_slot, rate_limits, warnings } =
+            request_context(parts)?;
         let path_params = RawPathParams::from_request_parts(parts, state).await.ok();
         let bearer = bearer(&parts.headers)?;
         let (method, route) = match parts.extensions.get::<PolicyRoute>() {
@@ -98,7 +107,7 @@ impl FromRequestParts<RestState> for Requester {
         let _ = rate_limits.set(statuses);
         limit_result?;
         let compat = SdkCompat::from_headers(&parts.headers);
-        Ok(Requester { caller, key, base_url, compat, request_id, state: state.clone() })
+        Ok(Requester { caller, key, base_url, compat, request_id, state: state.clone(), warnings })
     }
 }
 
@@ -125,7 +134,7 @@ impl FromRequestParts<RestState> for Unauthenticated {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, state: &RestState) -> Result<Self, ApiError> {
-        let RequestContext { request_id, base_url, .. } = request_context(parts)?;
+        let RequestContext { request_id, base_url, warnings, .. } = request_context(parts)?;
         let (caller, compat) = (Caller::anonymous(), SdkCompat::from_headers(&parts.headers));
         Ok(Unauthenticated(Requester {
             caller,
@@ -134,6 +143,7 @@ impl FromRequestParts<RestState> for Unauthenticated {
             compat,
             request_id,
             state: state.clone(),
+            warnings,
         }))
     }
 }

@@ -22,6 +22,7 @@ use super::base_url::BaseUrl;
 use super::errors::{self, ApiError};
 use super::present;
 use super::throttle::{self, Kind, LimitStatus, Throttle};
+use super::warnings::Warnings;
 use crate::RestState;
 use crate::v1::service;
 use crate::v1::tenancy::audit::{AuditGuard, AuditSlot};
@@ -37,6 +38,7 @@ pub(crate) struct RequestContext {
     pub(crate) audit_slot: Arc<AuditSlot>,
     /// The organization's rate limit status, set after authentication.
     pub(crate) rate_limits: Arc<OnceLock<Vec<LimitStatus>>>,
+    pub(crate) warnings: Arc<Warnings>,
 }
 
 pub(crate) async fn handle_request(
@@ -49,6 +51,7 @@ pub(crate) async fn handle_request(
     let base_url = BaseUrl::from_headers(request.headers(), &state.settings.http_base);
     let path = errors::truncated_path(request.uri());
     let span = tracing::info_span!("request", %request_id, method = %request.method(), path);
+    let warnings = Arc::<Warnings>::default();
     let response = if let Some(preflight_response) = preflight(&request) {
         preflight_response
     } else {
@@ -66,6 +69,7 @@ pub(crate) async fn handle_request(
             base_url,
             audit_slot,
             rate_limits: rate_limits.clone(),
+            warnings: warnings.clone(),
         };
         request.extensions_mut().insert(context);
         let mut response =
@@ -79,6 +83,7 @@ pub(crate) async fn handle_request(
     };
     let mut response = span.in_scope(|| errors::finish(response, &path, &request_id));
     let headers = response.headers_mut();
+    warnings.add_headers(headers);
     // A parsed ID contains only valid header characters.
     if let Ok(value) = HeaderValue::from_str(request_id.as_str()) {
         headers.insert(RequestId::HEADER, value);

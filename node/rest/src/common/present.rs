@@ -22,7 +22,7 @@ use super::sdk_compat::SdkCompat;
 /// Lists the regions whose sandboxes are missing from a response.
 pub(crate) const UNREACHABLE_REGIONS_HEADER: &str = "x-atoll-unreachable-regions";
 /// The response headers exposed through CORS.
-pub(crate) const EXPOSED_HEADERS: &str = "X-Request-Id, X-Atoll-Unreachable-Regions, Retry-After, \
+pub(crate) const EXPOSED_HEADERS: &str = "X-Request-Id, X-Atoll-Unreachable-Regions, Retry-After, Warning, \
     X-RateLimit-Limit-authenticated, X-RateLimit-Remaining-authenticated, X-RateLimit-Reset-authenticated";
 
 fn build_info(build: BuildView) -> BuildInfo {

@@ -44,6 +44,7 @@ pub fn tests() -> Vec<Trial> {
         test("cli_piped_output_matches_its_snapshot", snapshots::pipe),
         test("cli_terminal_output_matches_its_snapshot", snapshots::terminal),
         test("cli_list_warns_about_unreachable_regions", snapshots::unreachable_regions),
+        test("cli_prints_each_api_warning_once", snapshots::warnings),
         test("cli_dev_names_its_cluster_and_reports_a_dead_node", login::dev_clusters),
     ]
 }

@@ -98,6 +98,21 @@ pub fn unreachable_regions() {
     }
 }
 
+pub fn warnings() {
+    let mut headers = HeaderMap::new();
+    for value in [r#"299 - "first", 299 - "a \"second\"""#, r#"299 - "first""#] {
+        headers.append("warning", HeaderValue::from_static(value));
+    }
+    let servers = [HeaderMap::new(), headers].map(|headers| ReplayServer::with_headers(RESPONSES, headers));
+
+    let [plain, warned] = servers.each_ref().map(|server| server.user.run(&["sandbox", "list"], ""));
+
+    assert!(warned.status.success(), "{warned:?}");
+    assert_eq!(warned.stdout, plain.stdout);
+    let expected = "atoll: warning: first\natoll: warning: a \"second\"\n";
+    assert_eq!(String::from_utf8(warned.stderr).unwrap(), expected);
+}
+
 struct ReplayServer {
     url: String,
     user: User,
