@@ -1,9 +1,13 @@
 //! The settings of a sandbox that are stored in its labels, because all clients support labels.
 
+mod typos;
+
 use std::collections::BTreeMap;
 
 use crate::durability::{Durability, history_length, wakes_on_request};
 use crate::isolation::{Isolation, wants_docker};
+
+pub use typos::{Typo, find_typo};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LabelSettings {

@@ -6,6 +6,7 @@ pub(crate) mod errors;
 pub(crate) mod facts;
 pub(crate) mod idempotency;
 pub(crate) mod input;
+mod label_typos;
 pub(crate) mod middleware;
 mod permissions;
 pub(crate) mod present;

@@ -13,6 +13,7 @@ mod routes;
 mod sandbox_responses;
 mod service;
 mod v2;
+mod warnings;
 mod webhooks;
 
 use std::collections::BTreeMap;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use atoll_api::durability::{Durability, wakes_on_request};
 use atoll_api::isolation::Isolation;
+use atoll_api::labels::{Typo, find_typo};
 use globset::{Glob, GlobMatcher};
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +21,12 @@ impl LabelRule {
         Durability::from_labels(&self.labels).map_err(invalid)?;
         Isolation::from_labels(&self.labels).map_err(invalid)?;
         wakes_on_request(&self.labels).map_err(invalid)?;
+        for typo in self.labels.iter().filter_map(|(key, value)| find_typo(key, value)) {
+            match typo {
+                Typo::Unsafe(message) => return Err(invalid(message)),
+                Typo::Harmless(message) => tracing::warn!("{}", invalid(message)),
+            }
+        }
         Ok(())
     }
 }
@@ -61,5 +68,10 @@ mod tests {
         let rule: LabelRule = toml::from_str("image = 'ci-*'\nlabels = { 'atoll/docker' = 'yes' }").unwrap();
         let error = rule.check().unwrap_err().to_string();
         assert!(error.starts_with("default_labels for ci-*: atoll/docker must be"), "{error}");
+
+        let rule: LabelRule =
+            toml::from_str("image = '*'\nlabels = { 'atoll/isolaton' = 'gvisor' }").unwrap();
+        let error = rule.check().unwrap_err().to_string();
+        assert!(error.ends_with("did you mean atoll/isolation?"), "{error}");
     }
 }

@@ -8,9 +8,10 @@ use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, RequestId};
 use atoll_api::sandbox_token::SandboxToken;
 use atoll_api::tokens::{ApiKey, Login, TokenHash};
-use atoll_ops::TypedOp;
 use atoll_ops::callers::is_push_credential;
+use atoll_ops::{Op, OpResponse, TypedOp};
 use axum::extract::{FromRequestParts, MatchedPath, RawPathParams};
+use futures_util::future::BoxFuture;
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
 use http::request::Parts;
@@ -20,7 +21,7 @@ use super::errors::ApiError;
 use super::middleware::RequestContext;
 use super::sdk_compat::SdkCompat;
 use super::warnings::Warnings;
-use super::{permissions, sandbox_token, throttle};
+use super::{label_typos, permissions, sandbox_token, throttle};
 use crate::RestState;
 use crate::adapter::PolicyRoute;
 use crate::v1::tenancy::audit::PendingAudit;
@@ -46,8 +47,16 @@ impl Requester {
     }
 
     pub async fn perform<A: TypedOp>(&self, op: A) -> Result<A::Response, ApiError> {
-        let response = self.state.control.perform(&self.caller, &self.request_id, op.into()).await?;
-        Ok(A::read(response)?)
+        Ok(A::read(self.perform_checked(op.into()).await?)?)
+    }
+
+    /// Applies the checks that all APIs share. The future is boxed because a check may perform an operation.
+    fn perform_checked(&self, op: Op) -> BoxFuture<'_, Result<OpResponse, ApiError>> {
+        Box::pin(async move {
+            label_typos::check(self, &op).await?;
+            let response = self.state.control.perform(&self.caller, &self.request_id, op).await?;
+            Ok(response)
+        })
     }
 
     /// Adds a warning to the response.

@@ -1,0 +1,65 @@
+//! Tests of requests that are probably mistakes.
+
+use super::*;
+
+fn warnings(response: &TestResponse) -> Vec<String> {
+    let values = response.headers.get_all("warning");
+    values.iter().flat_map(|value| atoll_api::warning::decode(value.to_str().unwrap())).collect()
+}
+
+/// Every route that takes labels, with its other required fields.
+fn labelled_requests(labels: &Value) -> Vec<(&'static str, &'static str, Value)> {
+    let mut requests = vec![
+        ("POST", "/api/sandbox", json!({})),
+        ("PUT", "/api/sandbox/box/labels", json!({})),
+        ("POST", "/api/volumes", json!({ "name": "data" })),
+        ("POST", "/api/v2/sandboxes", json!({})),
+        ("POST", "/api/v2/sandboxes/from-snapshot", json!({ "snapshot": "captured" })),
+        ("PUT", "/api/v2/sandboxes/box/labels", json!({})),
+    ];
+    for (_, _, body) in &mut requests {
+        body["labels"] = labels.clone();
+    }
+    requests
+}
+
+#[tokio::test]
+async fn near_miss_of_a_security_label_is_rejected() {
+    for (method, path, body) in labelled_requests(&json!({ "atoll/isolaton": "gvisor" })) {
+        let api = TestApi::new();
+
+        let response = api.request(method, path, body).await;
+
+        assert!(assert_error(&response, 400, "BAD_REQUEST").contains("atoll/isolation?"), "{path}");
+        assert!(api.control.calls.lock().iter().all(|(_, op)| op.name().starts_with("Get")), "{path}");
+    }
+}
+
+#[tokio::test]
+async fn unknown_label_causes_a_warning() {
+    for (method, path, body) in labelled_requests(&json!({ "atoll/copie": "2", "team": "web" })) {
+        let response = TestApi::new().request(method, path, body).await;
+
+        assert!(response.status < 300, "{path}: {}", response.body);
+        assert_eq!(warnings(&response), ["the label atoll/copie has no effect; did you mean atoll/copies?"]);
+    }
+}
+
+#[tokio::test]
+async fn stored_near_miss_can_be_written_back_unchanged() {
+    let api = TestApi::new().with_script(|op| {
+        let mut response = healthy(op)?;
+        if let OpResponse::Sandbox(view) = &mut response {
+            view.record.labels.insert("Atoll/isolation".into(), "none".into());
+        }
+        Ok(response)
+    });
+    for path in ["/api/sandbox/box/labels", "/api/v2/sandboxes/box/labels"] {
+        let body = |value: &str| json!({ "labels": { "Atoll/isolation": value, "team": "web" } });
+
+        let unchanged = api.request("PUT", path, body("none")).await;
+
+        assert_eq!((unchanged.status, warnings(&unchanged).len()), (200, 1), "{}", unchanged.body);
+        assert_error(&api.request("PUT", path, body("gvisor")).await, 400, "BAD_REQUEST");
+    }
+}
