@@ -1,6 +1,7 @@
 //! Operations on the cluster itself: nodes, join tokens and credentials for pushes.
 
 mod backup;
+pub(crate) mod node_memory;
 mod replication;
 mod rotation;
 mod status;

@@ -37,6 +37,7 @@ use tracing::{Instrument, info_span};
 
 use crate::catalogue::CatalogueHandler;
 use crate::cluster::ClusterHandler;
+use crate::cluster::node_memory::NodeMemory;
 use crate::listing::regional::ListHandler;
 use crate::organizations::members::MemberHandler;
 use crate::organizations::quotas::UsageHandler;
@@ -86,6 +87,7 @@ pub struct ControlPlane {
     pub(crate) audit: AuditLog,
     pub(crate) tasks: TaskTracker,
     pub(crate) webhook_policy: Arc<DestinationPolicy>,
+    node_memory: NodeMemory,
 
     // The handlers of cluster-wide operations.
     pub(crate) bucket_handler: BucketHandler,
@@ -139,6 +141,7 @@ impl ControlPlane {
             audit: dependencies.audit,
             tasks: dependencies.tasks,
             webhook_policy: dependencies.webhook_policy,
+            node_memory: NodeMemory::default(),
         })
     }
 
@@ -169,6 +172,10 @@ impl Control for ControlPlane {
         })
         .instrument(span)
         .await
+    }
+
+    async fn largest_node_memory_mib(&self, region: Option<&RegionName>) -> Option<u64> {
+        self.node_memory.largest_mib(&self.cluster_handler, region).await
     }
 }
 

@@ -9,7 +9,7 @@
 use async_trait::async_trait;
 use atoll_api::access::Caller;
 use atoll_api::egress::EgressLog;
-use atoll_api::ids::{OrganizationId, RequestId, SandboxId};
+use atoll_api::ids::{OrganizationId, RegionName, RequestId, SandboxId};
 use atoll_api::services::{Service, ServiceLogs};
 use atoll_api::termination::Termination;
 use atoll_api::webhooks::MessageId;
@@ -36,6 +36,9 @@ pub use model::*;
 pub trait Control: Send + Sync + 'static {
     /// Executes an operation. Always returns within [`OP_TIMEOUT_MS`], even if other nodes fail.
     async fn perform(&self, caller: &Caller, request_id: &RequestId, op: Op) -> Result<OpResponse, OpError>;
+
+    /// Returns the real memory of the largest node in a region or in the cluster, if any node has reported it.
+    async fn largest_node_memory_mib(&self, region: Option<&RegionName>) -> Option<u64>;
 }
 
 /// Longer than the public API's limit for a cold create (30 s), and shorter than the SDK timeout (60 s).

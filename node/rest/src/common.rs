@@ -7,6 +7,7 @@ pub(crate) mod facts;
 pub(crate) mod idempotency;
 pub(crate) mod input;
 mod label_typos;
+mod memory_size;
 pub(crate) mod middleware;
 mod permissions;
 pub(crate) mod present;

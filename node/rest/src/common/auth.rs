@@ -21,7 +21,7 @@ use super::errors::ApiError;
 use super::middleware::RequestContext;
 use super::sdk_compat::SdkCompat;
 use super::warnings::Warnings;
-use super::{label_typos, permissions, sandbox_token, throttle};
+use super::{label_typos, memory_size, permissions, sandbox_token, throttle};
 use crate::RestState;
 use crate::adapter::PolicyRoute;
 use crate::v1::tenancy::audit::PendingAudit;
@@ -54,7 +54,11 @@ impl Requester {
     fn perform_checked(&self, op: Op) -> BoxFuture<'_, Result<OpResponse, ApiError>> {
         Box::pin(async move {
             label_typos::check(self, &op).await?;
+            let sets_memory = memory_size::is_set_by(&op);
             let response = self.state.control.perform(&self.caller, &self.request_id, op).await?;
+            if sets_memory {
+                memory_size::check(self, &response).await;
+            }
             Ok(response)
         })
     }

@@ -26,6 +26,10 @@ impl Control for FakeControl {
         }
         (self.script.lock())(&op)
     }
+
+    async fn largest_node_memory_mib(&self, _: Option<&atoll_api::ids::RegionName>) -> Option<u64> {
+        Some(24 * 1024)
+    }
 }
 
 /// Returns the response of a healthy cluster.

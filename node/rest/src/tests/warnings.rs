@@ -63,3 +63,37 @@ async fn stored_near_miss_can_be_written_back_unchanged() {
         assert_error(&api.request("PUT", path, body("gvisor")).await, 400, "BAD_REQUEST");
     }
 }
+
+#[tokio::test]
+async fn memory_beyond_the_largest_node_causes_a_warning() {
+    for (gib, is_too_large) in [(24, false), (25, true)] {
+        let api = TestApi::new().with_script(move |op| {
+            let mut response = healthy(op)?;
+            match &mut response {
+                OpResponse::Sandbox(view) => view.record.spec.resources.memory_gib = gib,
+                OpResponse::Snapshot(named) => named.1.default_resources.memory_gib = gib,
+                OpResponse::WarmPool(pool) => pool.resources.memory_gib = gib,
+                _ => {}
+            }
+            Ok(response)
+        });
+        for (path, body, sets_memory) in [
+            ("/api/sandbox", json!({ "memory": gib }), true),
+            ("/api/v2/sandboxes", json!({ "memory_mib": gib * 1024 }), true),
+            ("/api/sandbox/box/resize", json!({ "memory": gib }), true),
+            ("/api/sandbox/box/fork", json!({}), true),
+            ("/api/sandbox/box/snapshot", json!({ "name": "large" }), true),
+            ("/api/snapshots", json!({ "name": "large", "imageName": "alpine:3", "memory": gib }), true),
+            ("/api/warm-pools", json!({ "snapshot": "large", "pool": 1 }), true),
+            ("/api/sandbox/box/resize", json!({ "cpu": 2 }), false),
+            ("/api/sandbox/box/stop", json!({}), false),
+        ] {
+            let response = api.request("POST", path, body).await;
+
+            assert!(response.status < 300, "{path}: {}", response.body);
+            let found = warnings(&response);
+            assert_eq!(found.len(), usize::from(is_too_large && sets_memory), "{path}: {found:?}");
+            assert!(found.iter().all(|text| text.starts_with("25 GiB") && text.contains("(24.0 GiB)")));
+        }
+    }
+}
