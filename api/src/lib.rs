@@ -18,6 +18,7 @@ pub mod percent;
 pub mod permissions;
 pub mod preview_host;
 pub mod public_address;
+pub mod restrictions;
 pub mod runner;
 pub mod sandbox;
 pub mod sandbox_token;

@@ -88,11 +88,11 @@ impl ServerHandler for Server {
         let tool = tools::find(&call.name)
             .ok_or_else(|| ErrorData::invalid_params(format!("there is no tool {}", call.name), None))?;
         let cluster = self.caller.cluster(&context)?;
-        let arguments = tool.parse_arguments(call.arguments.unwrap_or_default());
-        let result = tokio_util::future::FutureExt::with_cancellation_token(
-            tool.call(&cluster, &arguments),
-            &context.ct,
-        );
+        let outcome = async {
+            let arguments = tool.parse_arguments(call.arguments.unwrap_or_default())?;
+            tool.call(&cluster, &arguments).await
+        };
+        let result = tokio_util::future::FutureExt::with_cancellation_token(outcome, &context.ct);
         Ok(match result.await {
             Some(Ok(mut content)) => {
                 let warnings = cluster.take_warnings().into_iter();

@@ -4,6 +4,7 @@
 use std::future::Future;
 use std::pin::Pin;
 
+use atoll_api::restrictions::{is_restriction, is_same_field};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::Method;
@@ -181,15 +182,24 @@ impl Tool {
     }
 
     /// Normalizes argument names, because models confuse `file_path` with `filePath`. Unknown arguments are
-    /// dropped.
-    pub fn parse_arguments(&self, input: JsonObject) -> Arguments {
-        let normalize = |name: &str| name.replace('_', "").to_lowercase();
-        let parse_entry = |(name, value): (String, Value)| {
-            let argument =
-                self.arguments.iter().find(|argument| normalize(argument.name) == normalize(&name))?;
-            Some((argument.name.to_owned(), argument.kind.coerce(&value)))
-        };
-        Arguments(input.into_iter().filter_map(parse_entry).collect())
+    /// dropped, unless they would restrict access.
+    pub fn parse_arguments(&self, input: JsonObject) -> Result<Arguments, ToolError> {
+        let mut arguments = JsonObject::new();
+        for (name, value) in input {
+            match self.arguments.iter().find(|argument| is_same_field(argument.name, &name)) {
+                Some(argument) => {
+                    arguments.insert(argument.name.to_owned(), argument.kind.coerce(&value));
+                }
+                None if is_restriction(&name) && !value.is_null() => {
+                    return Err(ToolError::Other(format!(
+                        "{} has no argument {name}, so that restriction would not apply; use the arguments in its schema",
+                        self.name
+                    )));
+                }
+                None => {}
+            }
+        }
+        Ok(Arguments(arguments))
     }
 
     pub async fn call(
@@ -388,6 +398,16 @@ mod tests {
         computer_use_keyboard_hotkey computer_use_display_info computer_use_windows computer_use_accessibility_tree computer_use_accessibility_find \
         computer_use_accessibility_focus computer_use_accessibility_invoke computer_use_accessibility_set_value computer_use_recording_start \
         computer_use_recording_stop computer_use_recording_list computer_use_recording_get computer_use_recording_delete";
+
+    #[test]
+    fn unknown_restrictions_are_not_dropped() {
+        let create = find("create_sandbox").unwrap();
+        let parse = |input: Value| create.parse_arguments(serde_json::from_value(input).unwrap());
+
+        let arguments = parse(json!({ "network_block_all": "true", "colour": "red" })).unwrap();
+        assert_eq!(Value::from(arguments.0), json!({ "networkBlockAll": true }));
+        assert!(parse(json!({ "allowInternetAccess": false })).is_err());
+    }
 
     #[test]
     fn all_daytona_tools_exist() {

@@ -226,6 +226,9 @@ pub struct UpdateOrganizationRegionQuota {
     pub max_cpu_per_sandbox: Option<u32>,
     pub max_memory_per_sandbox: Option<u32>,
     pub max_disk_per_sandbox: Option<u32>,
+    /// Ignored, because a quota applies to all sandbox classes together.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sandbox_class: Option<String>,
 }
 
 /// New quota values. Null or omitted fields stay unchanged, and 0 means unlimited.

@@ -13,7 +13,7 @@ use atoll_consensus::state::region::{CreateRequest, Timeout, TimeoutAction, Time
 use atoll_ops::{CreateSandbox, OpError, SandboxView, regional as ops};
 use atoll_rest::RestState;
 use atoll_rest::adapter::{
-    ApiError, Body, PathParams, Requester, check_key_reuse, check_range, fingerprint, parse_create,
+    ApiError, Body, PathParams, Requester, Strict, check_key_reuse, check_range, fingerprint, parse_create,
 };
 use axum::Json;
 use axum::extract::State;
@@ -51,6 +51,9 @@ struct NewSandbox {
     auto_resume: Option<AutoResume>,
     #[serde(rename = "allow_internet_access")]
     allow_internet_access: Option<bool>,
+    /// The spelling that responses use.
+    #[serde(rename = "allowInternetAccess")]
+    allow_internet_access_camel_case: Option<bool>,
     network: Option<Network>,
 }
 
@@ -62,8 +65,8 @@ struct AutoResume {
 /// Returns the template's name and the operation, which has no snapshot yet.
 fn parse(body: &Value) -> Result<(String, CreateSandbox), ApiError> {
     reject_fields(["mcp", "iam", "volumeMounts", "pausedRetentionSeconds"].map(|name| (name, &body[name])))?;
-    let new =
-        NewSandbox::deserialize(body).map_err(|error| ApiError::Invalid(format!("invalid body: {error}")))?;
+    let Strict(new) = Strict::<NewSandbox>::deserialize(body)
+        .map_err(|error| ApiError::Invalid(format!("invalid body: {error}")))?;
     if new.template.is_empty() {
         return Err(ApiError::Invalid("templateID is required".to_owned()));
     }
@@ -80,7 +83,9 @@ fn parse(body: &Value) -> Result<(String, CreateSandbox), ApiError> {
     env.insert("E2B_SANDBOX".to_owned(), "true".to_owned());
     env.insert("E2B_TEMPLATE_ID".to_owned(), new.template.clone());
     let mut network = new.network.unwrap_or_default();
-    network.allow_internet_access = new.allow_internet_access.or(network.allow_internet_access);
+    if [new.allow_internet_access, new.allow_internet_access_camel_case].contains(&Some(false)) {
+        network.allow_internet_access = Some(false);
+    }
     let validated = parse_create(atoll_api_rest::CreateSandbox {
         env: Some(env),
         labels: Some(labels),
@@ -217,6 +222,34 @@ mod tests {
     use std::cell::Cell;
 
     use super::*;
+
+    fn egress_of(mut body: Value) -> Result<atoll_api::sandbox::Egress, ApiError> {
+        body["templateID"] = "base".into();
+        parse(&body).map(|(_, create)| create.egress)
+    }
+
+    #[test]
+    fn either_spelling_blocks_the_internet_and_false_wins() {
+        for body in [
+            json!({ "allow_internet_access": false }),
+            json!({ "allowInternetAccess": false }),
+            json!({ "network": { "allowInternetAccess": false } }),
+            json!({ "allow_internet_access": true, "allowInternetAccess": false }),
+            json!({ "allow_internet_access": true, "network": { "allow_internet_access": false } }),
+        ] {
+            assert!(egress_of(body.clone()).unwrap().block_all, "{body}");
+        }
+        assert!(!egress_of(json!({ "allowInternetAccess": true, "newField": 1 })).unwrap().block_all);
+    }
+
+    #[test]
+    fn misplaced_restrictions_are_rejected() {
+        for field in ["allowPublicTraffic", "denyOut", "networkBlockAll", "public"] {
+            let error = egress_of(json!({ field: false })).unwrap_err().public_message();
+            assert!(error.contains(field), "{error}");
+        }
+        assert!(egress_of(json!({ "network": { "allow_public_traffic": false } })).is_err());
+    }
 
     /// Returns the response's status when the attempts fail with these errors and then succeed.
     async fn status_after(errors: &[OpError]) -> Value {

@@ -22,6 +22,9 @@ pub(crate) struct Network {
     pub(crate) allow_public_traffic: Option<bool>,
     #[serde(rename = "allow_internet_access")]
     pub(crate) allow_internet_access: Option<bool>,
+    /// The spelling that responses use.
+    #[serde(rename = "allowInternetAccess")]
+    allow_internet_access_camel_case: Option<bool>,
     allow_out: Option<Vec<String>>,
     deny_out: Option<Vec<String>>,
     expose_localhost_ports: Option<bool>,
@@ -39,7 +42,7 @@ impl Network {
         }
         let allowed = self.allow_out.as_deref().unwrap_or_default();
         let mut denied: Vec<&str> = self.deny_out.iter().flatten().map(String::as_str).collect();
-        if self.allow_internet_access == Some(false) {
+        if [self.allow_internet_access, self.allow_internet_access_camel_case].contains(&Some(false)) {
             denied.push(ALL_TRAFFIC);
         }
         // Unlike a policy, this also works with the Docker runtime.

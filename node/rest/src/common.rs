@@ -13,6 +13,7 @@ mod permissions;
 pub(crate) mod present;
 mod sandbox_token;
 pub(crate) mod sdk_compat;
+pub(crate) mod strict;
 pub(crate) mod template_versions;
 pub(crate) mod throttle;
 mod unsupported;

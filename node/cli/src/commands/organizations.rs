@@ -168,6 +168,7 @@ pub async fn quota(quota: QuotaArgs, ShowArgs { output, api }: ShowArgs) -> Resu
         max_cpu_per_sandbox: cpu_per_sandbox,
         max_memory_per_sandbox: memory_per_sandbox,
         max_disk_per_sandbox: disk_per_sandbox,
+        sandbox_class: None,
     };
     let body = serde_json::to_value(&change)?;
     let response = Client::new(&api)?.send(Method::PATCH, "/cluster/quota", Some(body)).await?;

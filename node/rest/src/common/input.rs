@@ -6,6 +6,7 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::time::Duration;
 
+use atoll_api::restrictions::{is_restriction, is_same_field};
 use atoll_api_rest::Timestamp;
 use atoll_common::body_limit::is_too_long;
 use atoll_ops::SandboxReference;
@@ -17,6 +18,7 @@ use http::request::Parts;
 use serde::de::DeserializeOwned;
 
 use super::errors::ApiError;
+use super::strict::{Strict, ignored_restriction};
 use crate::RestState;
 
 pub(crate) const BODY_BYTES_MAX: usize = 1 << 20;
@@ -86,6 +88,10 @@ impl FromRequestParts<RestState> for QueryParams {
 impl QueryParams {
     /// Returns the parameter's last value. An empty value counts as absent.
     pub fn text(&self, name: &str) -> Result<Option<&str>, ApiError> {
+        let misspelled = self.0.iter().find(|(key, _)| key != name && is_same_field(key, name));
+        if let Some((key, _)) = misspelled.filter(|_| is_restriction(name)) {
+            return Err(ApiError::Invalid(ignored_restriction(key)));
+        }
         let last = self.0.iter().rev().find(|(key, _)| key == name).map(|(_, value)| value.as_str());
         match last.filter(|value| !value.is_empty()) {
             Some(value) => validate_value(name, value).map(Some),
@@ -253,7 +259,7 @@ pub(crate) async fn read(body: axum::body::Body) -> Result<Bytes, ApiError> {
 }
 
 fn parse<T: DeserializeOwned>(bytes: &Bytes) -> Result<Body<T>, ApiError> {
-    let Json(value) =
+    let Json(Strict(value)) =
         Json::from_bytes(bytes).map_err(|rejection| ApiError::Invalid(rejection.body_text()))?;
     Ok(Body(value))
 }

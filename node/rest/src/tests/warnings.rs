@@ -97,3 +97,34 @@ async fn memory_beyond_the_largest_node_causes_a_warning() {
         }
     }
 }
+
+#[tokio::test]
+async fn restriction_that_would_be_ignored_is_rejected() {
+    let mount = json!([{ "volumeId": "data", "mountPath": "/data", "read_only": true }]);
+    for (path, body, field) in [
+        ("/api/sandbox", json!({ "network_block_all": true }), "network_block_all"),
+        ("/api/sandbox", json!({ "sandboxClass": "linux-vm" }), "sandboxClass"),
+        ("/api/sandbox", json!({ "volumes": mount }), "read_only"),
+        ("/api/sandbox/box/fork", json!({ "networkBlockAll": true }), "networkBlockAll"),
+        ("/api/sandbox/box/ssh-access?expires_in_minutes=1", json!({}), "expires_in_minutes"),
+        ("/api/api-keys", json!({ "name": "ci", "expires_at": "2030-01-01T00:00:00Z" }), "expires_at"),
+        ("/api/secret", json!({ "name": "a", "value": "b", "allowedHosts": ["a.example"] }), "allowedHosts"),
+        ("/api/v2/sandboxes", json!({ "networkPolicy": { "block_all": true } }), "networkPolicy"),
+        ("/api/v2/sandboxes", json!({ "network_policy": { "blockAll": true } }), "blockAll"),
+        (
+            "/api/v2/sandboxes/from-snapshot",
+            json!({ "snapshot": "a", "network_policy": {} }),
+            "network_policy",
+        ),
+        ("/api/v2/sandboxes/box/access-token", json!({ "ttlSeconds": 1 }), "ttlSeconds"),
+    ] {
+        let api = TestApi::new();
+
+        let message = assert_error(&api.request("POST", path, body).await, 400, "BAD_REQUEST");
+
+        assert!(message.contains(&format!("{field} would have no effect")), "{path}: {message}");
+        assert_eq!(api.last_op(), None, "{path}");
+    }
+    let body = json!({ "newField": 1, "labels": { "read_only": "x" }, "env": { "HOSTS": "a" } });
+    assert_eq!(TestApi::new().request("POST", "/api/sandbox", body).await.status, 200);
+}

@@ -12,6 +12,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::response::Response;
 use http::{HeaderMap, StatusCode};
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
@@ -26,6 +27,7 @@ use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::idempotency;
 use crate::common::input::{Body, NAME_CHARS_MAX, PathParams, QueryParams};
+use crate::common::strict::Strict;
 use crate::common::template_versions::authorize_snapshot_name;
 use crate::v1::sandboxes::create::{labels as checked_labels, non_empty, sandbox_name};
 
@@ -59,7 +61,8 @@ pub(super) enum StartMode {
 }
 
 pub(super) fn parse_body<T: DeserializeOwned>(body: &Value) -> Result<T, ApiError> {
-    T::deserialize(body).map_err(|error| ApiError::Invalid(format!("the body: {error}")))
+    let parsed = Strict::<T>::deserialize(body);
+    parsed.map(|Strict(value)| value).map_err(|error| ApiError::Invalid(format!("the body: {error}")))
 }
 
 /// Creates the sandbox. `body` is the raw request, used for the idempotency fingerprint.

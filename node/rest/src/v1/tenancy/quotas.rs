@@ -155,6 +155,7 @@ pub(crate) async fn set_default(
         max_cpu_per_sandbox: Some(per_sandbox.cpu),
         max_memory_per_sandbox: Some(per_sandbox.memory_gib),
         max_disk_per_sandbox: Some(per_sandbox.disk_gib),
+        sandbox_class: None,
     }))
 }
 
