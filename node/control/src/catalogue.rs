@@ -33,7 +33,7 @@ use uuid::Uuid;
 use crate::catalogue::build::retry_command;
 use crate::organizations::default_region;
 use crate::region::unavailable;
-use crate::requirements::{require_not_suspended, require_region};
+use crate::requirements::require_region;
 
 pub(crate) struct CatalogueHandler {
     pub(crate) home: RegionName,
@@ -130,7 +130,6 @@ impl CatalogueHandler {
     ) -> Result<SnapshotWarming, OpError> {
         self.cluster.require(Feature::LazyImages, "cannot warm snapshots")?;
         self.linearize().await?;
-        require_not_suspended(&self.cluster, caller)?;
         let (name, snapshot) = self.snapshot(caller, &warm.id_or_name)?;
         let region = warm.region.unwrap_or_else(|| default_region(&self.cluster, &self.home, caller));
         require_region(&self.cluster, &region)?;
@@ -162,7 +161,6 @@ impl CatalogueHandler {
     ) -> Result<(String, SnapshotRecord), OpError> {
         let NewSnapshot { name, source, entrypoint, cpu, memory_gib, disk_gib, region, isolation } = new;
         self.linearize().await?;
-        require_not_suspended(&self.cluster, caller)?;
         if !isolation.is_default() {
             self.cluster.require(Feature::SandboxClasses, "does not support sandbox classes")?;
         }
@@ -234,7 +232,6 @@ impl CatalogueHandler {
         id_or_name: &str,
     ) -> Result<(String, SnapshotRecord), OpError> {
         self.linearize().await?;
-        require_not_suspended(&self.cluster, caller)?;
         let (name, snapshot) = self.snapshot_for_update(caller, id_or_name)?;
         if let Some(command) = retry_command(snapshot.key(&name), &snapshot) {
             self.propose(command).await?;

@@ -43,6 +43,7 @@ use crate::organizations::members::MemberHandler;
 use crate::organizations::quotas::UsageHandler;
 use crate::records::Records;
 use crate::region::RegionHandler;
+use crate::requirements::{check_suspension, confirm_rejection};
 use crate::sandboxes::access::AccessHandler;
 use crate::sandboxes::daemons::Daemons;
 use crate::sandboxes::egress::EgressHandler;
@@ -162,6 +163,7 @@ impl Control for ControlPlane {
     async fn perform(&self, caller: &Caller, request_id: &RequestId, op: Op) -> Result<OpResponse, OpError> {
         let span = info_span!(target: SPANS, "verb", "otel.name" = op.name());
         with_op_timeout(async {
+            confirm_rejection(&self.cluster, || check_suspension(&self.cluster, caller, &op)).await?;
             match op {
                 Op::Region(op) => self.route(caller, request_id, op).await,
                 Op::Catalogue(op) => self.catalogue_handler.perform(caller, op).await,

@@ -4,7 +4,7 @@ use atoll_api::access::Caller;
 use atoll_api::ids::RegionName;
 use atoll_common::clock::now_ms;
 use atoll_consensus::group::ClusterGroup;
-use atoll_ops::OpError;
+use atoll_ops::{Op, OpError, suspension};
 
 /// Runs a check against the local replica, and repeats a failed check after catching up. A stale replica then
 /// causes no rejection, and an accepted request costs no round trip.
@@ -19,15 +19,13 @@ pub(crate) async fn confirm_rejection<T>(
     check()
 }
 
-/// Fails if the caller's organization is suspended. It keeps its existing resources but cannot start new
-/// ones.
-pub(crate) fn require_not_suspended(cluster: &ClusterGroup, caller: &Caller) -> Result<(), OpError> {
-    let suspended = cluster.read(|state| {
-        state.organizations.get(&caller.organization_id)?.suspension(now_ms()).map(|it| it.reason.clone())
-    });
-    match suspended {
-        None => Ok(()),
-        Some(reason) => Err(OpError::Forbidden(format!("Organization is suspended: {reason}"))),
+/// Fails if the caller's organization is suspended and may not perform the operation.
+pub(crate) fn check_suspension(cluster: &ClusterGroup, caller: &Caller, op: &Op) -> Result<(), OpError> {
+    let denial =
+        cluster.read(|state| suspension::denial(state.organizations.get(&caller.organization_id)?, now_ms()));
+    match denial {
+        Some(message) if !suspension::is_allowed(op) => Err(OpError::Forbidden(message)),
+        _ => Ok(()),
     }
 }
 

@@ -12,7 +12,7 @@ use atoll_ops::{OpError, OpResponse, SandboxReference, SshValidity, TypedOp};
 
 use crate::organizations::default_region;
 use crate::plane::{ControlPlane, not_found};
-use crate::requirements::{confirm_rejection, require_not_suspended};
+use crate::requirements::confirm_rejection;
 use crate::sandboxes::create::validate_isolation;
 use crate::sandboxes::egress::prepare_policy;
 
@@ -25,9 +25,6 @@ impl ControlPlane {
     ) -> Result<OpResponse, OpError> {
         if sets_timeout(&op) {
             self.cluster.require(Feature::Timeouts, "does not support sandbox timeouts")?;
-        }
-        if allocates_resources(&op) {
-            confirm_rejection(&self.cluster, || require_not_suspended(&self.cluster, caller)).await?;
         }
         match op {
             RegionOp::Sandbox(op) => self.route_sandbox(caller, request_id, op).await,
@@ -256,14 +253,4 @@ fn sets_timeout(op: &RegionOp) -> bool {
         RegionOp::Sandbox(SandboxOp::Create(ops::Create(create))) => create.timeout.is_some(),
         _ => matches!(op, RegionOp::Settings(SettingsOp::SetTimeout(_))),
     }
-}
-
-/// Whether a suspended organization is denied this operation.
-fn allocates_resources(op: &RegionOp) -> bool {
-    matches!(
-        op,
-        RegionOp::Sandbox(SandboxOp::Create(_) | SandboxOp::Start(_) | SandboxOp::Recover(_))
-            | RegionOp::Disk(DiskOp::Fork(_) | DiskOp::ForkMany(_) | DiskOp::RestoreCheckpoint(_))
-            | RegionOp::Volume(VolumeOp::CreateVolume(_))
-    )
 }

@@ -120,6 +120,7 @@ pub mod cluster;
 pub mod members;
 pub mod regional;
 pub mod spec;
+pub mod suspension;
 pub mod volume_names;
 pub mod webhooks;
 

@@ -32,7 +32,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_api::ids::RequestId;
+use atoll_api::ids::{OrganizationId, RequestId};
 use atoll_api::permissions::Permission;
 use atoll_images::store::Store;
 use atoll_mesh::dial::Directory;
@@ -61,6 +61,8 @@ const MAX_DRAIN_BYTES: usize = 16 << 20;
 /// State shared by the handlers.
 pub struct Registry {
     pub directory: Arc<dyn Directory>,
+    /// Returns the message for a denied push if the organization is suspended.
+    pub suspension: Box<dyn Fn(OrganizationId) -> Option<String> + Send + Sync>,
     pub store: Store,
     pub peers: PeerStores,
     pub blob_access: Arc<BlobAccess>,
@@ -152,6 +154,12 @@ impl Registry {
             && !required.iter().any(|permission| caller.has_permission(*permission))
         {
             return Err(RegistryError::Denied(format!("the API key needs the permission {first}")));
+        }
+        if !is_read
+            && *method != http::Method::DELETE
+            && let Some(message) = (self.suspension)(caller.organization_id)
+        {
+            return Err(RegistryError::Denied(message));
         }
         let query = path::query(parts.uri.query().unwrap_or_default())?;
         let request = RequestParts { method, headers: &parts.headers, query };

@@ -30,7 +30,6 @@ use crate::catalogue::map_rejection;
 use crate::plane::ControlPlane;
 use crate::records::Records;
 use crate::region::unavailable;
-use crate::requirements::{confirm_rejection, require_not_suspended};
 
 use service::Detail;
 pub use service::destination_policy;
@@ -278,7 +277,6 @@ impl ControlPlane {
         spec: BucketSpec,
     ) -> Result<AnyVolume, OpError> {
         self.cluster.require(Feature::BucketMounts, UNSUPPORTED)?;
-        confirm_rejection(&self.cluster, || require_not_suspended(&self.cluster, caller)).await?;
         let name = SandboxReference::Name(spec.name.clone());
         match Box::pin(self.find_volume(caller, request_id, &name)).await {
             Ok(_) => return Err(OpError::Conflict(format!("a volume named {name} already exists"))),

@@ -8,8 +8,9 @@ use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, RequestId};
 use atoll_api::sandbox_token::SandboxToken;
 use atoll_api::tokens::{ApiKey, Login, TokenHash};
+use atoll_common::clock::now_ms;
 use atoll_ops::callers::is_push_credential;
-use atoll_ops::{Op, OpResponse, TypedOp};
+use atoll_ops::{Op, OpError, OpResponse, TypedOp, suspension};
 use axum::extract::{FromRequestParts, MatchedPath, RawPathParams};
 use futures_util::future::BoxFuture;
 use http::HeaderMap;
@@ -61,6 +62,16 @@ impl Requester {
             }
             Ok(response)
         })
+    }
+
+    /// Checks that the organization may upload build contexts, which does not take an operation.
+    pub fn authorize_upload(&self) -> Result<(), ApiError> {
+        let organizations = self.state.facts.organizations(&self.caller);
+        let own = organizations.iter().find(|(id, _)| *id == self.caller.organization_id);
+        match own.and_then(|(_, organization)| suspension::denial(organization, now_ms())) {
+            Some(message) => Err(OpError::Forbidden(message).into()),
+            None => Ok(()),
+        }
     }
 
     /// Adds a warning to the response.

@@ -82,6 +82,7 @@ pub(crate) async fn begin(
     if verified_size(&state, &requester, &upload).await? == Some(bytes) {
         return Ok((StatusCode::OK, Json(to_dto(upload, bytes, region_id, None))));
     }
+    requester.authorize_upload()?;
     let url = state.objects.upload_url(
         &requester.base_url.base(),
         requester.caller.organization_id,

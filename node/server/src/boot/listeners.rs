@@ -16,11 +16,13 @@ use atoll_cluster::membership::public_certificate::watch_certificates;
 use atoll_cluster::membership::trust::{
     ListenerKeys, TrustController, cookie_key, objects_key, signing_secret,
 };
+use atoll_common::clock::now_ms;
 use atoll_common::config::{CertificateSource, Config, RuntimeKind};
 use atoll_common::tenant_pool::TenantPool;
 use atoll_common::traces;
 use atoll_consensus::{ClusterGroup, RegionGroup};
 use atoll_edge::{Edge, EdgeConfig, EdgeHandle, EdgeLimits, Traffic, TrustedProxies};
+use atoll_ops::suspension;
 use atoll_reconciler::RunnerHandle;
 use atoll_rest::events::remote::{EventSubscribers, RemoteEvents};
 use atoll_rest::events::{publish_sandboxes, publish_snapshots};
@@ -257,8 +259,12 @@ fn registry(
 ) -> Arc<Registry> {
     let Process { config, tasks, cancel, .. } = process;
     let Sandboxes { store, builds, peer_stores, reach, .. } = sandboxes;
+    let cluster = replicas.cluster.clone();
     let registry = Arc::new(Registry {
         directory: control.directory.clone(),
+        suspension: Box::new(move |id| {
+            cluster.read(|state| suspension::denial(state.organizations.get(&id)?, now_ms()))
+        }),
         store: store.clone(),
         peers: peer_stores.clone(),
         blob_access: reach.clone(),

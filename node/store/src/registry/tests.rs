@@ -32,8 +32,8 @@ fn key(n: u8) -> ApiKey {
     ApiKey::from_random([n; 32])
 }
 
-/// Keys 1 and 2 belong to organizations 1 and 2. Key 3 can only push to organization 1. Looking up key 9
-/// fails as unreachable.
+/// Keys 1 and 2 belong to organizations 1 and 2. Key 3 can only push to organization 1. Key 4 belongs to the
+/// suspended organization 4. Looking up key 9 fails as unreachable.
 struct FakeDirectory;
 
 #[async_trait]
@@ -54,7 +54,7 @@ impl Directory for FakeDirectory {
         if *presented == key(9) {
             return Err(DirectoryError::Unreachable("eu".into()));
         }
-        let n = [1, 2, 3].into_iter().find(|n| *presented == key(*n)).ok_or(DirectoryError::NotFound)?;
+        let n = [1, 2, 3, 4].into_iter().find(|n| *presented == key(*n)).ok_or(DirectoryError::NotFound)?;
         let (organization_id, permissions) = match n {
             3 => (organization(1), Some([Permission::WriteSnapshots].into())),
             n => (organization(n), None),
@@ -136,6 +136,7 @@ impl Fixture {
             let stored = store.clone();
             routers.push(router(Arc::new(Registry {
                 directory,
+                suspension: Box::new(|id| (id == organization(4)).then(|| "suspended".to_owned())),
                 store,
                 peers,
                 blob_access: reach,
@@ -245,6 +246,18 @@ async fn pushed_image_is_usable_by_sandboxes_on_any_node() {
         let mut blob = ImageSource::open(store, &layer).await.unwrap();
         std::io::Read::read_to_string(&mut blob, &mut content).unwrap();
         assert_eq!(content, "a layer");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn suspended_organization_can_read_but_not_push() {
+    let fixture = Fixture::new();
+    for (method, path, status) in [
+        ("POST", "/v2/app/blobs/uploads/", 403),
+        ("PUT", "/v2/app/manifests/1", 403),
+        ("GET", "/v2/_catalog", 200),
+    ] {
+        fixture.send(0, request(4, method, path), Body::empty()).await.expect(status);
     }
 }
 

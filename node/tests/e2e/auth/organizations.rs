@@ -345,6 +345,16 @@ fn quotas(world: &World) {
             (response.status == 403 && response.body.contains("unpaid"), response.body)
         });
     }
+    for (path, body) in [
+        (format!("{path}/checkpoints"), json!({})),
+        (format!("{path}/snapshot"), json!({ "name": "late" })),
+        (format!("{path}/resize"), json!({ "memory": 2 })),
+    ] {
+        let denied = tenant.request(US, Method::POST, &path, Some(body)).expect(403).body;
+        assert!(denied.contains("unpaid"), "{path}: {denied}");
+    }
+    tenant.request(US, Method::GET, "/object-storage/push-access", None).expect(403);
+    tenant.request(US, Method::GET, &path, None).expect(200);
     world.api(EU[2], Method::POST, &format!("{base}/unsuspend"), None).expect(204);
     world.eventually(PROPAGATION_TIMEOUT, || {
         let response = tenant.request(EU[0], Method::POST, &format!("{path}/start"), None);

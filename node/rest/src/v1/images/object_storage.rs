@@ -8,6 +8,7 @@ use axum::extract::State;
 use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::base_url::BaseUrl;
+use crate::common::errors::ApiError;
 
 /// Issues credentials for uploading build contexts, valid for 45 minutes on every node.
 #[utoipa::path(
@@ -17,10 +18,11 @@ use crate::common::base_url::BaseUrl;
 pub(crate) async fn push_access(
     State(state): State<RestState>,
     requester: Requester,
-) -> Json<StorageAccessDto> {
+) -> Result<Json<StorageAccessDto>, ApiError> {
+    requester.authorize_upload()?;
     let organization_id = requester.caller.organization_id;
     let Issued { access_key, secret, session_token } = state.objects.issue(organization_id);
-    Json(StorageAccessDto {
+    Ok(Json(StorageAccessDto {
         access_key,
         secret,
         session_token,
@@ -28,7 +30,7 @@ pub(crate) async fn push_access(
         organization_id,
         bucket: BUCKET.to_owned(),
         region: REGION.to_owned(),
-    })
+    }))
 }
 
 /// Prefers HTTPS, which the Python SDK requires for uploads: first the request's URL, then the node's own.
