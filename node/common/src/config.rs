@@ -41,7 +41,8 @@ pub use environment::setting_variables;
 pub use layout::Layout;
 pub use rate_limits::RateLimits;
 pub use runtime::{
-    CACHE_DIR, EXTRA_SNAPSHOTS, RuntimeConfig, RuntimeKind, UID_BASE, base_layout, default_image, layouts,
+    BASE_SNAPSHOT, CACHE_DIR, EXTRA_SNAPSHOTS, RuntimeConfig, RuntimeKind, UID_BASE, base_layout,
+    default_image, layouts,
 };
 pub use settings::{SYSTEM_CONFIG, Settings};
 pub use timing::Timing;
@@ -138,7 +139,7 @@ fn default_preview_domain() -> String {
 }
 
 fn default_snapshot() -> String {
-    "atoll-base".into()
+    BASE_SNAPSHOT.into()
 }
 
 impl Config {

@@ -31,7 +31,7 @@ pub(crate) async fn create(
     let name = templates::version_name(&template, Uuid::new_v4())?;
     // A random name cannot replace a template.
     if is_named {
-        authorize_snapshot_name(&requester, &name)?;
+        authorize_snapshot_name(&requester, &name).await?;
     }
     templates::prune(&requester, &template).await?;
     let memory = request.memory.or(Some(true));

@@ -258,6 +258,9 @@ pub fn layouts(cache_dir: &Path) -> Vec<PathBuf> {
     std::iter::once(base_layout(cache_dir)).chain(extra).collect()
 }
 
+/// The name of the default snapshot, unless the configuration changes it.
+pub const BASE_SNAPSHOT: &str = "atoll-base";
+
 /// The names of the snapshots and images for computer use, Docker in a sandbox, and E2B's templates.
 pub const EXTRA_SNAPSHOTS: [&str; 4] =
     ["atoll-desktop", "atoll-docker", "atoll-e2b", "atoll-e2b-interpreter"];

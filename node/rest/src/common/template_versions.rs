@@ -1,6 +1,8 @@
 //! Snapshots named `{template}.e2b-{build ID}`, which are the versions of an E2B template. Every API can create them.
 
 use atoll_api::permissions::Permission;
+use atoll_common::config::{BASE_SNAPSHOT, EXTRA_SNAPSHOTS};
+use atoll_ops::catalogue::FindSnapshots;
 use uuid::Uuid;
 
 use super::auth::Requester;
@@ -14,12 +16,23 @@ pub fn versioned_template(snapshot: &str) -> Option<&str> {
     build.parse::<Uuid>().is_ok().then_some(template)
 }
 
-/// Checks that the caller may save a sandbox under this name. A new version replaces its template for the whole
-/// organization, so `write:sandboxes` is not enough.
-pub fn authorize_snapshot_name(requester: &Requester, snapshot: &str) -> Result<(), ApiError> {
-    if versioned_template(snapshot).is_some() && !requester.caller.has_permission(Permission::WriteSnapshots)
-    {
+/// Checks that the caller may save a sandbox under this name. `write:sandboxes` is not enough if the snapshot would
+/// replace a template or a missing built-in snapshot, because that changes the whole organization's new sandboxes.
+pub async fn authorize_snapshot_name(requester: &Requester, snapshot: &str) -> Result<(), ApiError> {
+    if requester.caller.has_permission(Permission::WriteSnapshots) {
+        return Ok(());
+    }
+    let is_built_in = snapshot == BASE_SNAPSHOT
+        || snapshot == requester.state.settings.default_snapshot
+        || EXTRA_SNAPSHOTS.contains(&snapshot);
+    if is_built_in || versioned_template(snapshot).is_some() || is_template(requester, snapshot).await? {
         return Err(ApiError::MissingPermission(Permission::WriteSnapshots.name().to_owned()));
     }
     Ok(())
+}
+
+async fn is_template(requester: &Requester, name: &str) -> Result<bool, ApiError> {
+    let query = FindSnapshots { prefix: format!("{name}{VERSION_SEPARATOR}"), allow_stale: false };
+    let snapshots = requester.perform(query).await?;
+    Ok(snapshots.iter().any(|(snapshot, _)| versioned_template(snapshot) == Some(name)))
 }

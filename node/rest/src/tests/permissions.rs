@@ -252,6 +252,30 @@ async fn check_permission_matrix(base: &str, required: fn(&str) -> &'static [Per
 }
 
 #[tokio::test]
+async fn replacing_a_built_in_snapshot_or_template_requires_write_snapshots() {
+    let api = TestApi::new().with_script(|op| match op {
+        Op::Catalogue(CatalogueOp::FindSnapshots(_)) => {
+            Ok(OpResponse::Snapshots(vec![(format!("web.e2b-{}", "0".repeat(32)), snapshot_record(1))]))
+        }
+        _ => healthy(op),
+    });
+    for path in
+        ["/api/sandbox/box/snapshot", "/api/v2/sandboxes/box/images", "/api/v2/sandboxes/box/snapshots"]
+    {
+        for name in ["atoll-e2b", "atoll-desktop", "atoll-base", "base", "web", "mine"] {
+            let body = json!({ "name": name });
+            let authorization = format!("Bearer {}", key_with(WriteSandboxes).reveal());
+            let request = Request::post(path).header("authorization", authorization);
+
+            let limited = api.send(request.body(Body::from(body.to_string())).unwrap()).await;
+
+            assert_eq!(limited.status == 403, name != "mine", "{path} {name}: {}", limited.body);
+            assert!(api.request("POST", path, body).await.status < 300, "{path} {name}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn push_credential_cannot_use_the_api() {
     let api = TestApi::new();
     for path in ["/api/sandbox", "/api/docker-registry/registry-push-access"] {

@@ -34,7 +34,7 @@ pub(crate) async fn snapshot(
         ));
     }
     let name = snapshot_name(body.name)?;
-    authorize_snapshot_name(&requester, &name)?;
+    authorize_snapshot_name(&requester, &name).await?;
     perform_and_present(&requester, ops::Snapshot { sandbox: path.sandbox()?, name, memory: None }).await
 }
 
