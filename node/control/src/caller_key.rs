@@ -1,6 +1,7 @@
-//! Looks up the caller's API key, so that no credential derived from it outlives it.
+//! Looks up the caller's API key, so that no credential derived from it outlives it or has more permissions.
 
 use atoll_api::access::Caller;
+use atoll_api::permissions::Permissions;
 use atoll_api::tokens::TokenHash;
 use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
@@ -54,4 +55,14 @@ impl CallerKey {
     pub(crate) fn cap(self, expires_at_ms: u64) -> u64 {
         expires_at_ms.min(self.expires_at_ms.unwrap_or(u64::MAX))
     }
+}
+
+/// Returns the permissions that the caller's key is limited to in any organization, regardless of its user's role.
+pub(crate) fn key_permissions(cluster: &ClusterGroup, caller: &Caller) -> Permissions {
+    cluster.read(|state| {
+        match state.api_key_named(caller.organization_id, caller.user_id, &caller.key_name) {
+            Some((_, key)) => key.permissions.clone(),
+            None => caller.permissions.clone(),
+        }
+    })
 }

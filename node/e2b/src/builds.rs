@@ -76,7 +76,12 @@ pub(crate) async fn upload_link(
     let stored = state.objects.contexts().get(organization_id, &hash).await;
     let stored = stored.map_err(|error| ApiError::Unavailable(error.to_string()))?;
     requester.authorize_upload()?;
-    let url = state.objects.unverified_upload_url(&requester.base_url.base(), organization_id, &hash);
+    let url = state.objects.unverified_upload_url(
+        &requester.base_url.base(),
+        organization_id,
+        &hash,
+        requester.key_expiry_ms(),
+    );
     Ok((StatusCode::CREATED, Json(json!({ "present": stored.is_some(), "url": url }))))
 }
 

@@ -2,6 +2,7 @@
 //! sockets.
 
 mod catalogue_responses;
+mod credentials;
 mod error_responses;
 mod events;
 mod fakes;

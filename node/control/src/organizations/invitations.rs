@@ -1,7 +1,7 @@
 //! Operations on invitations. Anyone with the link can accept an invitation. Logged-in users also see the
 //! invitations sent to their email address.
 
-use crate::caller_key::CallerKey;
+use crate::caller_key::{CallerKey, key_permissions};
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, UserId};
 use atoll_api::tokens::{ApiKey, TokenHash};
@@ -156,7 +156,7 @@ impl MemberHandler {
     }
 
     /// Accepts an invitation by its token. Also issues an API key for the organization, unless the caller is
-    /// logged in.
+    /// logged in. A caller's own key limits the permissions and lifetime of the new key.
     pub(crate) async fn redeem_invitation(
         &self,
         caller: &Caller,
@@ -183,8 +183,15 @@ impl MemberHandler {
         let key = (!is_login(caller)).then(|| ApiKey::from_random(rand::random()));
         // Otherwise the holder of a temporary key could redeem their own invitation for a permanent key.
         let inviter_key = self.find_invitation(invitation.invitation_id, |_| true)?.inviter_key;
-        let expires_at_ms = self.cluster.read(|state| state.api_keys.get(&inviter_key?)?.expires_at_ms);
-        let record = |key: &ApiKey| first_key(key, organization_id, user_id, expires_at_ms);
+        let inviter_expiry = self.cluster.read(|state| state.api_keys.get(&inviter_key?)?.expires_at_ms);
+        let (permissions, own_expiry) = if caller.is_anonymous() {
+            (None, None)
+        } else {
+            let own_expiry = CallerKey::lookup(&self.cluster, caller).await?.expires_at_ms;
+            (key_permissions(&self.cluster, caller), own_expiry)
+        };
+        let expires_at_ms = inviter_expiry.into_iter().chain(own_expiry).min();
+        let record = |key: &ApiKey| first_key(key, organization_id, user_id, permissions, expires_at_ms);
         let joining = Invitee { user_id, user, key: key.as_ref().map(|key| (key.hash(), record(key))) };
         self.join(invitation.invitation_id, joining).await?;
         Ok(Joined {

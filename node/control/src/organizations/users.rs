@@ -2,6 +2,7 @@
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, UserId};
+use atoll_api::permissions::Permissions;
 use atoll_api::tokens::ApiKey;
 use atoll_cluster::mail::normalize_address;
 use atoll_cluster::membership::bootstrap::hint;
@@ -14,7 +15,7 @@ use atoll_ops::{NewApiKey, OpError, Password};
 use tracing::info;
 use uuid::Uuid;
 
-use crate::caller_key::CallerKey;
+use crate::caller_key::{CallerKey, key_permissions};
 use crate::cluster::ClusterHandler;
 
 impl ClusterHandler {
@@ -54,6 +55,7 @@ impl ClusterHandler {
             &key,
             organization_id,
             user_id,
+            key_permissions(&self.cluster, caller),
             CallerKey::lookup(&self.cluster, caller).await?.expires_at_ms,
         );
         self.propose(ClusterCommand::CreateApiKey { key_hash: key.hash(), key: record.clone() }).await?;
@@ -76,11 +78,12 @@ impl ClusterHandler {
     }
 }
 
-/// Builds the record of a user's first API key, which has all of the user's permissions.
+/// Builds the record of a user's first API key.
 pub(crate) fn first_key(
     key: &ApiKey,
     organization_id: OrganizationId,
     user_id: UserId,
+    permissions: Permissions,
     expires_at_ms: Option<u64>,
 ) -> ApiKeyRecord {
     ApiKeyRecord {
@@ -91,7 +94,7 @@ pub(crate) fn first_key(
         may_administer: false,
         created_at_ms: now_ms(),
         expires_at_ms,
-        permissions: None,
+        permissions,
         last_used_at_ms: None,
     }
 }

@@ -9,6 +9,7 @@ use atoll_api::ids::{OrganizationId, RequestId};
 use atoll_api::sandbox_token::SandboxToken;
 use atoll_api::tokens::{ApiKey, Login, TokenHash};
 use atoll_common::clock::now_ms;
+use atoll_consensus::state::cluster::ApiKeyRecord;
 use atoll_ops::callers::is_push_credential;
 use atoll_ops::{Op, OpError, OpResponse, TypedOp, suspension};
 use axum::extract::{FromRequestParts, MatchedPath, RawPathParams};
@@ -43,8 +44,15 @@ pub struct Requester {
 impl Requester {
     /// Limits the expiry time of a derived credential to that of the request's API key.
     pub(crate) fn cap_expiry(&self, expires_at_ms: u64) -> u64 {
-        let key = self.key_hash().and_then(|hash| self.state.facts.api_key(hash));
-        expires_at_ms.min(key.and_then(|key| key.expires_at_ms).unwrap_or(u64::MAX))
+        expires_at_ms.min(self.key_expiry_ms().unwrap_or(u64::MAX))
+    }
+
+    pub fn key_expiry_ms(&self) -> Option<u64> {
+        self.key_record()?.expires_at_ms
+    }
+
+    pub(crate) fn key_record(&self) -> Option<ApiKeyRecord> {
+        self.state.facts.api_key(self.key_hash()?)
     }
 
     pub async fn perform<A: TypedOp>(&self, op: A) -> Result<A::Response, ApiError> {

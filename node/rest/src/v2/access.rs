@@ -299,6 +299,6 @@ pub(crate) async fn signed_preview(
     let op = ops::SignPreview { sandbox: id_param(&path)?, port: path.port()?, expires_in_s };
     let signed = requester.perform(op).await?;
     let url = requester.base_url.signed_preview(signed.port, &signed.token, state.settings.preview_style());
-    let expires_at = Timestamp(now_ms() + expires_in_s * 1000);
+    let expires_at = Timestamp(requester.cap_expiry(now_ms() + expires_in_s * 1000));
     Ok((StatusCode::CREATED, Json(SignedPreview { url, token: signed.token, expires_at })))
 }

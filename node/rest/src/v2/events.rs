@@ -70,9 +70,11 @@ const POLL_WINDOW: Duration = Duration::from_secs(20);
     responses((status = 200, body = EventTicket), (status = "4XX"), (status = "5XX"))
 )]
 pub(crate) async fn ticket(State(state): State<RestState>, requester: Requester) -> Json<EventTicket> {
+    let now_ms = now_ms();
+    let expires_at_ms = requester.cap_expiry(now_ms + TICKET_TTL_MS);
     Json(EventTicket {
-        ticket: state.issuer.ticket(requester.caller.organization_id, now_ms() + TICKET_TTL_MS),
-        expires_in_ms: TICKET_TTL_MS,
+        ticket: state.issuer.ticket(requester.caller.organization_id, expires_at_ms),
+        expires_in_ms: expires_at_ms.saturating_sub(now_ms),
         subprotocol: PROTOCOL,
     })
 }

@@ -58,11 +58,11 @@ impl Issuer {
         self.0.store(Arc::new(hmac::Key::new(hmac::HMAC_SHA256, &key)));
     }
 
-    pub fn issue(&self, organization_id: OrganizationId, now_s: u64, salt: [u8; 8]) -> Issued {
+    pub fn issue(&self, organization_id: OrganizationId, expires_at_s: u64, salt: [u8; 8]) -> Issued {
         let mut claim = [0; CLAIM_BYTES];
         claim[0] = VERSION;
         claim[1..17].copy_from_slice(organization_id.0.as_bytes());
-        claim[17..25].copy_from_slice(&(now_s + CREDENTIALS_TTL.as_secs()).to_be_bytes());
+        claim[17..25].copy_from_slice(&expires_at_s.to_be_bytes());
         claim[25..].copy_from_slice(&salt);
         let token = [&claim[..], &self.sign("session", &[&claim])].concat();
         Issued {
@@ -161,8 +161,8 @@ mod tests {
 
     #[test]
     fn credentials_are_valid_on_any_node_until_expiry() {
-        let issued = issuer().issue(organization(), NOW_S, [1; 8]);
-        let expires_at_s = NOW_S + CREDENTIALS_TTL.as_secs();
+        let expires_at_s = NOW_S + 60;
+        let issued = issuer().issue(organization(), expires_at_s, [1; 8]);
 
         let verified =
             issuer().verify_session(&issued.access_key, &issued.session_token, expires_at_s - 1).unwrap();
@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn tampered_token_is_rejected() {
-        let issued = issuer().issue(organization(), NOW_S, [1; 8]);
+        let issued = issuer().issue(organization(), NOW_S + 60, [1; 8]);
         let token = URL_SAFE_NO_PAD.decode(&issued.session_token).unwrap();
 
         for at in 0..token.len() * 8 {
@@ -194,7 +194,7 @@ mod tests {
 
     #[test]
     fn foreign_cluster_or_wrong_access_key_is_rejected() {
-        let issued = issuer().issue(organization(), NOW_S, [1; 8]);
+        let issued = issuer().issue(organization(), NOW_S + 60, [1; 8]);
 
         let foreign = Issuer::new([8; 32]).verify_session(&issued.access_key, &issued.session_token, NOW_S);
         let other = issuer().verify_session("ATOLL0000000000000000", &issued.session_token, NOW_S);
@@ -210,7 +210,7 @@ mod tests {
         assert_eq!(issuer().verify_ticket(&ticket, 4), Some(organization()));
         assert_eq!(issuer().verify_ticket(&ticket, 5), None);
         assert_eq!(Issuer::new([8; 32]).verify_ticket(&ticket, 4), None);
-        let session = issuer().issue(organization(), NOW_S, [1; 8]).session_token;
+        let session = issuer().issue(organization(), NOW_S + 60, [1; 8]).session_token;
         for other in ["", "AAAA", &ticket[1..], &format!("{ticket}AAAA"), &session] {
             assert_eq!(issuer().verify_ticket(other, 4), None, "{other}");
         }

@@ -140,14 +140,22 @@ impl ObjectStorage {
         ObjectStorage { issuer, contexts, uploads: Arc::default() }
     }
 
-    /// Issues credentials for an organization's build contexts.
-    pub fn issue(&self, organization_id: OrganizationId) -> Issued {
-        self.issuer.issue(organization_id, now_s(), rand::random())
+    /// Issues credentials for an organization's build contexts. They expire no later than `not_after_ms`.
+    pub fn issue(&self, organization_id: OrganizationId, not_after_ms: Option<u64>) -> Issued {
+        let not_after_s = not_after_ms.map_or(u64::MAX, |at_ms| at_ms / 1000);
+        let expires_at_s = not_after_s.min(now_s() + CREDENTIALS_TTL.as_secs());
+        self.issuer.issue(organization_id, expires_at_s, rand::random())
     }
 
     /// Returns a presigned PUT URL for the context with this SHA-256. The URL expires with its credentials.
-    pub fn upload_url(&self, base: &str, organization_id: OrganizationId, hash: &ContextHash) -> String {
-        self.presign(base, organization_id, hash, &hash.to_string())
+    pub fn upload_url(
+        &self,
+        base: &str,
+        organization_id: OrganizationId,
+        hash: &ContextHash,
+        not_after_ms: Option<u64>,
+    ) -> String {
+        self.presign(base, organization_id, hash, &hash.to_string(), not_after_ms)
     }
 
     /// Like [`Self::upload_url`], for a context whose hash is not the SHA-256 of its archive.
@@ -156,8 +164,9 @@ impl ObjectStorage {
         base: &str,
         organization_id: OrganizationId,
         hash: &ContextHash,
+        not_after_ms: Option<u64>,
     ) -> String {
-        self.presign(base, organization_id, hash, "UNSIGNED-PAYLOAD")
+        self.presign(base, organization_id, hash, "UNSIGNED-PAYLOAD", not_after_ms)
     }
 
     fn presign(
@@ -166,13 +175,13 @@ impl ObjectStorage {
         organization_id: OrganizationId,
         hash: &ContextHash,
         payload: &str,
+        not_after_ms: Option<u64>,
     ) -> String {
         let key = Key { organization_id, hash: hash.clone() };
         let host = base.split_once("://").map_or(base, |(_, host)| host);
         let path = format!("/{BUCKET}/{key}");
-        let now_s = now_s();
-        let issued = self.issuer.issue(organization_id, now_s, rand::random());
-        let query = presigned_put(host, &path, payload, &issued, now_s, CREDENTIALS_TTL.as_secs());
+        let issued = self.issue(organization_id, not_after_ms);
+        let query = presigned_put(host, &path, payload, &issued, now_s(), CREDENTIALS_TTL.as_secs());
         format!("{base}{path}?{query}")
     }
 

@@ -17,6 +17,7 @@ pub const TESTS: &[TestCase] = &[
     ("organizations_are_isolated_from_each_other", isolation::check),
     ("derived_credentials_are_revoked_with_their_key_or_role", credentials::lifetime),
     ("a_key_gives_no_access_beyond_its_permissions", credentials::permissions),
+    ("first_keys_have_the_limits_of_the_callers_key", credentials::limited_key),
     ("deleted_and_expired_keys_are_rejected_on_every_node", revoked_keys),
     ("administrator_creates_users_without_an_identity_provider", create_user),
     ("only_administrators_reach_other_organizations", administrators_only),

@@ -21,7 +21,8 @@ pub(crate) async fn push_access(
 ) -> Result<Json<StorageAccessDto>, ApiError> {
     requester.authorize_upload()?;
     let organization_id = requester.caller.organization_id;
-    let Issued { access_key, secret, session_token } = state.objects.issue(organization_id);
+    let Issued { access_key, secret, session_token } =
+        state.objects.issue(organization_id, requester.key_expiry_ms());
     Ok(Json(StorageAccessDto {
         access_key,
         secret,

@@ -148,6 +148,8 @@ pub(crate) async fn read(
 }
 
 /// Accepts an invitation by its token. A request without a credential creates a new user.
+///
+/// A request with an API key returns a key with at most the same permissions and lifetime.
 #[utoipa::path(
     post, path = "/invitations/redeem", operation_id = "redeemInvitation", tag = "organizations", security((), ("bearer" = [])),
     request_body = RedeemInvitation,
@@ -159,6 +161,12 @@ pub(crate) async fn redeem(
 ) -> Result<Json<RedeemedInvitation>, ApiError> {
     let name = body.name.map(|name| validate_name(&name)).transpose()?;
     let joined = requester.perform(ops::RedeemInvitation { token: Password(body.token), name }).await?;
+    if requester.key_record().is_some_and(|key| key.permissions.is_some() || key.expires_at_ms.is_some()) {
+        requester.warn(
+            "the new API key has the same limits on its permissions and lifetime as the key that accepted the invitation"
+                .to_owned(),
+        );
+    }
     Ok(Json(RedeemedInvitation {
         organization_id: joined.organization_id,
         organization_name: joined.organization_name,

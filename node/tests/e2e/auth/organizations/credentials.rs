@@ -115,6 +115,8 @@ fn check_lifetime(world: &World, revocation: Revocation) {
     let link = key.post(&format!("/api/v2/sandboxes/{id}/files/sign"), link);
     let signed =
         key.get(&format!("/api/sandbox/{id}/ports/8001/signed-preview-url?expiresInSeconds=3600")).json();
+    let context = json!({ "bytes": 1, "sha256": "0".repeat(64) });
+    let upload = key.post("/api/v2/build-contexts", context)["parts"][0]["url"].clone();
     let preview = format!("8001-{}", text(&signed["token"]));
     let connect = |path: &str, header: &'static str, value: String| {
         let url = format!("{}{path}", world.cluster.node(US).http.replace("http:", "ws:"));
@@ -164,11 +166,38 @@ fn check_lifetime(world: &World, revocation: Revocation) {
     assert!((400..500).contains(&world.send(world.preview(US, &preview, Method::GET, "/")).status));
     redeem(world, &invitation).expect(404);
     assert_eq!(e2b.statuses(), [401; 3]);
+    let uploaded = world.send(world.http.put(text(&upload)).body("x")).body;
+    assert_eq!(uploaded.contains("ExpiredToken"), revocation == Revocation::KeyExpired, "{uploaded}");
     // File links are signed with the sandbox's key, so only their expiry follows the API key.
     assert_eq!(
         world.send(world.http.get(text(&link["url"]))).status != 200,
         revocation == Revocation::KeyExpired
     );
+}
+
+pub fn limited_key(world: &World) {
+    let tenants = ["own", "inviting"].map(|name| Tenant::new(world, &format!("{name}-limited-key")));
+    let [owner, inviter] = tenants.each_ref().map(|tenant| Client { world, token: tenant.key.clone() });
+    let (expiry, permissions) = (after(Duration::from_secs(600)), json!(["write:snapshots"]));
+    let key = owner.create_key(json!({ "name": "brief", "permissions": permissions, "expiresAt": expiry }));
+    let limits = |client: Client<'_>| {
+        let current = client.get("/api/api-keys/current").expect(200).json();
+        (current["permissions"].clone(), current["expiresAt"].clone())
+    };
+
+    let invitation = inviter.invite(&tenants[1].id(), "limited");
+    let joined = key.post("/api/invitations/redeem", json!({ "token": invitation }));
+    assert_eq!(limits(key.with_token(&joined["key"])), (permissions.clone(), json!(expiry)));
+
+    let administrator = Client { world, token: world.cluster.ready.api_key.clone() };
+    let body = json!({ "name": "limited-admin", "administrator": true, "permissions": permissions, "expiresAt": expiry });
+    let user = json!({ "name": "Limited", "email": "limited-user@example.org" });
+    let user = administrator.create_key(body).post("/api/users", user);
+    assert_eq!(limits(key.with_token(&user["apiKey"])), (permissions, json!(expiry)));
+    let organization = format!("/api/organizations/{}", text(&user["organizationId"]));
+    for path in [organization.as_str(), "/api/api-keys/limited-admin"] {
+        administrator.send(Method::DELETE, path, Value::Null).expect(204);
+    }
 }
 
 fn closes_within<T, E>(
