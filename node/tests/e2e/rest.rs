@@ -5,3 +5,4 @@ pub mod bad_input;
 pub mod coverage;
 pub mod lists;
 pub mod names;
+pub mod warnings;

@@ -14,7 +14,7 @@ use crate::harness::world::World;
 use crate::images::{builds, catalogue, default_snapshot, registry};
 use crate::network::{audits, data_path, domains, links, secrets};
 use crate::observability::{events, monitoring, telemetry};
-use crate::rest::{api, bad_input, coverage, lists, names};
+use crate::rest::{api, bad_input, coverage, lists, names, warnings};
 use crate::sandboxes::{commands, isolation, resources, services, termination, toolbox, warm_pools};
 use crate::storage::{buckets, checkpoints, disks, volumes};
 use crate::{TestCase, catch_panic};
@@ -136,6 +136,7 @@ const ONLY_ON_EMBEDDED: &[&[TestCase]] = &[
     membership::EMBEDDED_TESTS,
     monitoring::TESTS,
     names::TESTS,
+    warnings::TESTS,
     organizations::VOLUME_TESTS,
     services::EMBEDDED_TESTS,
     ssh_certificates::TESTS,
