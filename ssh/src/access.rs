@@ -9,6 +9,7 @@ use atoll_api::ids::{OrganizationId, RequestId, SandboxId};
 use atoll_api::tokens::SshToken;
 use atoll_mesh::dial::{ByteStream, DIAL_DEADLINE_MS, Dial, DialError, Directory, DirectoryError, IdleTimer};
 use russh::keys::Certificate;
+use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 use crate::certificate;
@@ -25,11 +26,14 @@ const CA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const DIRECTORY_DEADLINE_MS: u64 = 10_000;
 /// A backstop in case the dialer exceeds [`DIAL_DEADLINE_MS`].
 const DIAL_TIMEOUT_MS: u64 = DIAL_DEADLINE_MS + 2_000;
+/// The daemon closes connections if more than 64 have not sent their preamble, so a burst of channels must queue.
+const CONCURRENT_DAEMON_DIALS_MAX: usize = 32;
 
 /// Proof that a token or certificate was valid when the client logged in.
 pub(crate) struct Access {
     services: Services,
     grant: Grant,
+    daemon_dials: Semaphore,
 }
 
 enum Grant {
@@ -44,6 +48,10 @@ enum Grant {
 }
 
 impl Access {
+    fn new(services: Services, grant: Grant) -> Access {
+        Access { services, grant, daemon_dials: Semaphore::new(CONCURRENT_DAEMON_DIALS_MAX) }
+    }
+
     /// Authenticates a user name of the form `TOKEN` or `SANDBOX_ID#TOKEN`. Malformed and unknown tokens get
     /// the same error.
     pub(crate) async fn from_token(services: Services, user: &str) -> Result<Access, Refusal> {
@@ -56,7 +64,7 @@ impl Access {
         if sandbox_id.is_some_and(|id| id != grant.sandbox_id) {
             return Err(Refusal::WrongToken);
         }
-        let access = Access { services, grant: Grant::Token(grant) };
+        let access = Access::new(services, Grant::Token(grant));
         access.authorize(Target::Daemon).await?;
         Ok(access)
     }
@@ -73,7 +81,7 @@ impl Access {
         let organization_id = sandbox.organization_id;
         let is_trusted = |key: &str| services.directory.is_ssh_authority(organization_id, key);
         let authority = certificate::validate(presented, &sandbox, is_trusted, now_ms() / 1_000)?;
-        Ok(Access { services, grant: Grant::Certificate { sandbox_id, organization_id, authority } })
+        Ok(Access::new(services, Grant::Certificate { sandbox_id, organization_id, authority }))
     }
 
     pub(crate) fn sandbox_id(&self) -> SandboxId {
@@ -95,7 +103,13 @@ impl Access {
 
     pub(crate) async fn dial(&self, target: Target, request_id: &RequestId) -> Result<ByteStream, Refusal> {
         let authorized = self.authorize(target).await?;
-        let dialled = self.services.dial.dial(&authorized, request_id, IdleTimer::Reset);
+        let dialled = async {
+            let _permit = match target {
+                Target::Daemon => self.daemon_dials.acquire().await.ok(),
+                Target::Port(_) => None,
+            };
+            self.services.dial.dial(&authorized, request_id, IdleTimer::Reset).await
+        };
         match timeout(Duration::from_millis(DIAL_TIMEOUT_MS), dialled).await {
             Ok(stream) => Ok(stream?),
             Err(_) => Err(DialError::TimedOut.into()),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use russh::keys::{Algorithm, PrivateKey};
 use russh::{Limits, MethodSet, Preferred, SshId, cipher, compression, kex, mac};
 
-use crate::input::WINDOW_BYTES;
+use crate::window::{INITIAL_FORWARD_WINDOW_BYTES, WINDOW_BYTES};
 
 #[derive(Clone)]
 pub struct SshConfig {
@@ -30,11 +30,15 @@ pub struct SshLimits {
     pub connections_max: usize,
     /// Maximum open connections per client address.
     pub connections_per_address_max: usize,
-    /// Maximum open channels per connection. Each may buffer one window (2 MiB) of input.
-    pub channels_per_connection_max: usize,
+    /// Maximum shells, commands and file transfers per connection. Each may buffer one window (2 MiB) of input.
+    pub sessions_per_connection_max: usize,
+    /// Maximum forwarded connections per connection, in both directions. The default is half of a sandbox's
+    /// connection limit, so that a client that reaches it can still open a terminal.
+    pub tunnels_per_connection_max: usize,
     /// Maximum remote port and socket forwards per connection.
     pub forwards_per_connection_max: usize,
-    /// Maximum buffered input per connection. A client that exceeds it is disconnected.
+    /// Maximum buffered input per connection. A client that exceeds it is disconnected. The windows of
+    /// forwarded connections take at most two thirds of the default.
     pub input_bytes_per_connection_max: usize,
     /// Maximum buffered input across all connections. The client that exceeds it is disconnected.
     pub input_bytes_max: usize,
@@ -53,9 +57,10 @@ impl Default for SshLimits {
         SshLimits {
             connections_max: 4_096,
             connections_per_address_max: 256,
-            channels_per_connection_max: 64,
+            sessions_per_connection_max: 64,
+            tunnels_per_connection_max: 512,
             forwards_per_connection_max: 16,
-            input_bytes_per_connection_max: 32 * 1024 * 1024,
+            input_bytes_per_connection_max: 96 * 1024 * 1024,
             input_bytes_max: 1024 * 1024 * 1024,
             login_deadline_ms: 30_000,
             refusal_delay_ms: 250,
@@ -96,6 +101,7 @@ pub(crate) fn russh_config(limits: &SshLimits, host_key: PrivateKey) -> russh::s
         keys: vec![host_key],
         limits: Limits::default(),
         window_size: WINDOW_BYTES,
+        forwarding_window_size: Some(INITIAL_FORWARD_WINDOW_BYTES),
         grant_window_by_application: true,
         preferred: Preferred {
             kex: Cow::Borrowed(KEX),

@@ -94,6 +94,7 @@ pub(crate) fn open_failure(refusal: &Refusal) -> ChannelOpenFailure {
         Refusal::DaemonPort | Refusal::BadPort(_) | Refusal::BadSocketPath => {
             ChannelOpenFailure::AdministrativelyProhibited
         }
+        Refusal::TooManySessions | Refusal::TooManyTunnels => ChannelOpenFailure::ResourceShortage,
         _ => ChannelOpenFailure::ConnectFailed,
     };
     ChannelOpenFailure::Other { code: kind.code(), reason: refusal.to_string() }

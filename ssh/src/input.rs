@@ -11,11 +11,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::memory::{Exhausted, MemoryBudget};
+use crate::window::{Exceeded, Window};
 
-/// The receive window of a channel: how much a client may send before it is consumed.
-pub(crate) const WINDOW_BYTES: u32 = 2 * 1024 * 1024;
-/// Window adjustments are batched, so that each keystroke does not cost a packet.
-const GRANT_STEP_BYTES: u32 = WINDOW_BYTES / 4;
 /// The maximum number of queued signals. Further signals are dropped, much as a kernel coalesces pending
 /// signals.
 const SIGNALS_WAITING_MAX: usize = 16;
@@ -29,7 +26,6 @@ pub(crate) struct Input {
     is_upstream_eof: AtomicBool,
 }
 
-#[derive(Default)]
 struct Pending {
     bytes: BytesMut,
     window: Window,
@@ -38,9 +34,8 @@ struct Pending {
     signals: VecDeque<String>,
 }
 
-#[derive(Default, PartialEq, Eq)]
+#[derive(PartialEq, Eq)]
 enum Eof {
-    #[default]
     NotSeen,
     Seen,
     Delivered,
@@ -60,16 +55,23 @@ pub(crate) enum InputEvent {
 /// The client sent more than can be buffered.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Overflow {
-    #[error("the client exceeded the channel's window")]
-    Window,
+    #[error(transparent)]
+    Window(#[from] Exceeded),
     #[error(transparent)]
     Memory(#[from] Exhausted),
 }
 
 impl Input {
-    pub(crate) fn new(memory: Arc<MemoryBudget>) -> Input {
+    pub(crate) fn new(memory: Arc<MemoryBudget>, window: Window) -> Input {
+        let pending = Pending {
+            bytes: BytesMut::new(),
+            window,
+            eof: Eof::NotSeen,
+            resize: None,
+            signals: VecDeque::new(),
+        };
         Input {
-            pending: Mutex::default(),
+            pending: Mutex::new(pending),
             changed: Notify::new(),
             memory,
             is_upstream_eof: AtomicBool::new(false),
@@ -168,53 +170,19 @@ impl Pending {
     }
 }
 
-/// Receive window accounting. Invariant: `0 ≤ consumed ≤ ungranted ≤ WINDOW_BYTES`.
-#[derive(Default)]
-struct Window {
-    /// Bytes received but not yet credited back to the client.
-    ungranted: u32,
-    /// The part of `ungranted` that has been consumed.
-    consumed: u32,
-}
-
-impl Window {
-    fn receive(&mut self, bytes: usize) -> Result<(), Overflow> {
-        let total = u32::try_from(bytes).ok().and_then(|bytes| self.ungranted.checked_add(bytes));
-        match total {
-            Some(total) if total <= WINDOW_BYTES => {
-                self.ungranted = total;
-                Ok(())
-            }
-            _ => Err(Overflow::Window),
-        }
-    }
-
-    fn consume(&mut self, bytes: usize) -> Option<u32> {
-        let bytes = u32::try_from(bytes).expect("no more is consumed than one window holds");
-        self.consumed += bytes;
-        assert!(self.consumed <= self.ungranted, "only received bytes are consumed");
-        if self.consumed < GRANT_STEP_BYTES {
-            return None;
-        }
-        let grant = std::mem::take(&mut self.consumed);
-        self.ungranted -= grant;
-        Some(grant)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proptest::prelude::*;
+    use crate::window::WINDOW_BYTES;
 
     fn input() -> Input {
-        Input::new(MemoryBudget::new(usize::MAX))
+        Input::new(MemoryBudget::new(usize::MAX), Window::for_session())
     }
 
     #[tokio::test]
     async fn memory_is_released_on_read_and_drop() {
         let memory = MemoryBudget::new(4);
-        let input = Input::new(memory.clone());
+        let input = Input::new(memory.clone(), Window::for_session());
         input.push_bytes(b"abcd").unwrap();
         assert_eq!(input.push_bytes(b"e"), Err(Overflow::Memory(Exhausted)));
 
@@ -246,7 +214,7 @@ mod tests {
         let input = input();
         input.push_bytes(&vec![0; WINDOW_BYTES as usize]).unwrap();
 
-        assert_eq!(input.push_bytes(b"x"), Err(Overflow::Window));
+        assert_eq!(input.push_bytes(b"x"), Err(Overflow::Window(Exceeded)));
     }
 
     #[test]
@@ -258,25 +226,5 @@ mod tests {
         }
 
         assert_eq!(input.pending.lock().signals.len(), SIGNALS_WAITING_MAX);
-    }
-
-    proptest! {
-        /// A client that respects its window is never rejected, never deadlocks, and never has more than one
-        /// window buffered.
-        #[test]
-        fn compliant_client_always_makes_progress(steps in prop::collection::vec((1usize..200_000, 1usize..200_000), 1..200)) {
-            let (mut window, mut allowed, mut unread) = (Window::default(), WINDOW_BYTES as usize, 0usize);
-            for (send, consume) in steps {
-                let send = send.min(allowed);
-                prop_assert_eq!(window.receive(send), Ok(()));
-                allowed -= send;
-                unread += send;
-                prop_assert!(unread <= WINDOW_BYTES as usize);
-                let consume = consume.min(unread);
-                unread -= consume;
-                allowed += window.consume(consume).unwrap_or(0) as usize;
-                prop_assert!(unread > 0 || allowed > 0);
-            }
-        }
     }
 }

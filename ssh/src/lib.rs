@@ -30,6 +30,7 @@ mod refusal;
 mod reverse;
 mod server;
 mod session;
+mod window;
 
 pub use certificate::normalize_ca_key;
 pub use config::{SshConfig, SshLimits};

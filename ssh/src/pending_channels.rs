@@ -10,12 +10,22 @@ use tokio_util::sync::CancellationToken;
 
 use crate::input::Input;
 use crate::memory::MemoryBudget;
+use crate::window::{GROWTH_POOL_BYTES, Window};
 
 pub(crate) struct PendingChannels {
     memory: Arc<MemoryBudget>,
+    window_pool: Arc<MemoryBudget>,
     connection_ended: CancellationToken,
     /// Channels that only one of the two sides has claimed so far.
     waiting: Mutex<HashMap<ChannelId, ChannelState>>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum ChannelKind {
+    /// A shell, a command or a file transfer.
+    Session,
+    /// A forwarded connection.
+    Tunnel,
 }
 
 #[derive(Clone)]
@@ -27,7 +37,8 @@ pub(crate) struct ChannelState {
 
 impl PendingChannels {
     pub(crate) fn new(memory: Arc<MemoryBudget>, connection_ended: CancellationToken) -> PendingChannels {
-        PendingChannels { memory, connection_ended, waiting: Mutex::default() }
+        let window_pool = MemoryBudget::new(GROWTH_POOL_BYTES);
+        PendingChannels { memory, window_pool, connection_ended, waiting: Mutex::default() }
     }
 
     /// Returns the channel's shared state. Each side calls this once.
@@ -36,15 +47,19 @@ impl PendingChannels {
         if let Some(state) = waiting.remove(&channel) {
             return state;
         }
-        let state = self.new_channel();
+        let state = self.new_channel(ChannelKind::Tunnel);
         waiting.insert(channel, state.clone());
         state
     }
 
     /// Creates the state for a channel. Used directly for client-initiated channels.
-    pub(crate) fn new_channel(&self) -> ChannelState {
+    pub(crate) fn new_channel(&self, kind: ChannelKind) -> ChannelState {
+        let window = match kind {
+            ChannelKind::Session => Window::for_session(),
+            ChannelKind::Tunnel => Window::for_forward(self.window_pool.clone()),
+        };
         ChannelState {
-            input: Arc::new(Input::new(self.memory.clone())),
+            input: Arc::new(Input::new(self.memory.clone(), window)),
             ended: self.connection_ended.child_token(),
         }
     }

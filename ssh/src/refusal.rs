@@ -44,6 +44,10 @@ pub(crate) enum Refusal {
     BadSocketPath,
     #[error("At most {0} ports and sockets of one connection can be forwarded to its client.")]
     TooManyForwards(usize),
+    #[error("This SSH connection has too many sessions. Close some, or open another SSH connection.")]
+    TooManySessions,
+    #[error("This SSH connection forwards too many connections. Close some, or open another SSH connection.")]
+    TooManyTunnels,
     #[error(
         "The sandbox was started by an earlier release that does not support this. Stop and start it to upgrade it."
     )]

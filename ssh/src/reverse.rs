@@ -32,8 +32,9 @@ const SOCKET_PATH_BYTES_MAX: usize = 107;
 /// The per-connection state that remote forwarding needs.
 pub(crate) struct Connection {
     pub(crate) pending_channels: PendingChannels,
-    /// Limits open channels, regardless of which side opened them.
-    pub(crate) channel_permits: Arc<Semaphore>,
+    pub(crate) session_permits: Arc<Semaphore>,
+    /// Limits forwarded connections, regardless of which side opened them.
+    pub(crate) tunnel_permits: Arc<Semaphore>,
     pub(crate) tasks: TaskTracker,
     pub(crate) ended: CancellationToken,
     /// Cancelled when a remote forward's listener closes although the client did not cancel it.
@@ -193,7 +194,7 @@ impl Listener {
                 Ok(arrival) => arrival,
                 Err(error) => return debug!(%error, "malformed Arrived frame"),
             };
-            let Ok(permit) = connection.channel_permits.clone().acquire_owned().await else { return };
+            let Ok(permit) = connection.tunnel_permits.clone().acquire_owned().await else { return };
             let (client, ended) = (client.clone(), connection.ended.clone());
             let forwarding = async move {
                 let _permit = permit;

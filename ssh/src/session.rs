@@ -10,9 +10,7 @@ use std::time::Duration;
 use atoll_api::channel::{ChannelOpen, ChannelProgram, PtyRequest, PtySize};
 use atoll_api::ids::SandboxId;
 use russh::server::{Auth, ChannelOpenHandle, Handle, Msg, PublicKeyOffer, Response, VerifiedPublicKey};
-use russh::{
-    Channel, ChannelId, ChannelOpenFailure, ChannelWriteHalf, Error, MethodKind, MethodSet, Pty, Sig,
-};
+use russh::{Channel, ChannelId, ChannelWriteHalf, Error, MethodKind, MethodSet, Pty, Sig};
 use russh::{keys::Certificate, server};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, timeout};
@@ -24,7 +22,7 @@ use crate::access::{Access, Services};
 use crate::config::SshLimits;
 use crate::forward::{self, Destination};
 use crate::input::Input;
-use crate::pending_channels::ChannelState;
+use crate::pending_channels::{ChannelKind, ChannelState};
 use crate::program::{self, ClientEnd};
 use crate::refusal::Refusal;
 use crate::reverse::{Agent, Connection, Forwarded, Forwards};
@@ -159,13 +157,22 @@ impl Session {
         }
     }
 
-    /// Registers a channel, or returns `None` at the channel limit.
-    fn register_channel(&mut self, channel: ChannelId, stage: Stage) -> Option<&mut ChannelSlot> {
+    /// Registers a channel, unless the limit for its kind is reached.
+    fn register_channel(
+        &mut self,
+        channel: ChannelId,
+        kind: ChannelKind,
+        stage: Stage,
+    ) -> Result<&mut ChannelSlot, Refusal> {
         self.remove_finished();
-        let permit = self.connection.channel_permits.clone().try_acquire_owned().ok()?;
-        let ChannelState { input, ended } = self.connection.pending_channels.new_channel();
+        let (permits, refusal) = match kind {
+            ChannelKind::Session => (&self.connection.session_permits, Refusal::TooManySessions),
+            ChannelKind::Tunnel => (&self.connection.tunnel_permits, Refusal::TooManyTunnels),
+        };
+        let permit = permits.clone().try_acquire_owned().map_err(|_| refusal)?;
+        let ChannelState { input, ended } = self.connection.pending_channels.new_channel(kind);
         let slot = ChannelSlot { input, stage, ended, permit: Some(permit) };
-        Some(self.channels.entry(channel).insert_entry(slot).into_mut())
+        Ok(self.channels.entry(channel).insert_entry(slot).into_mut())
     }
 
     /// Removes finished channels. russh does not report the client's close if the server closed first.
@@ -245,12 +252,12 @@ impl Session {
         let id = channel.id();
         let (_queue, output) = channel.split();
         let tasks = self.connection.tasks.clone();
-        match self.register_channel(id, Stage::Running) {
-            Some(slot) => {
+        match self.register_channel(id, ChannelKind::Tunnel, Stage::Running) {
+            Ok(slot) => {
                 let client = ClientEnd { input: slot.input.clone(), output, session };
                 slot.spawn(&tasks, forward::run(access, destination, reply, client));
             }
-            None => reply.reject(ChannelOpenFailure::ResourceShortage).await,
+            Err(refusal) => reply.reject(forward::open_failure(&refusal)).await,
         }
         Ok(())
     }
@@ -328,9 +335,9 @@ impl server::Handler for Session {
         let (_queue, output) = channel.split();
         let preparation =
             Preparation { output, env: BTreeMap::new(), env_bytes: 0, pty: None, wants_agent: false };
-        match self.register_channel(id, Stage::Preparing(preparation)) {
-            Some(_) => reply.accept().await,
-            None => reply.reject(ChannelOpenFailure::ResourceShortage).await,
+        match self.register_channel(id, ChannelKind::Session, Stage::Preparing(preparation)) {
+            Ok(_) => reply.accept().await,
+            Err(refusal) => reply.reject(forward::open_failure(&refusal)).await,
         }
         Ok(())
     }

@@ -8,7 +8,7 @@ use russh::keys::ssh_key::private::{Ed25519Keypair, KeypairData};
 use russh::keys::{PrivateKey, PrivateKeyWithHashAlg};
 use russh::{ChannelMsg, Disconnect, Sig};
 use tokio::io::AsyncReadExt;
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
 
 use crate::world::{World, with_timeout};
 
@@ -194,8 +194,8 @@ async fn one_channel_runs_one_program() {
 }
 
 #[tokio::test]
-async fn channel_limit_is_enforced_and_released() {
-    let limits = atoll_ssh::SshLimits { channels_per_connection_max: 3, ..Default::default() };
+async fn session_limit_is_enforced_and_released() {
+    let limits = atoll_ssh::SshLimits { sessions_per_connection_max: 3, ..Default::default() };
     let world = World::with_limits(limits).await;
     let session = log_in(&world).await;
     let mut open = Vec::new();
@@ -213,20 +213,58 @@ async fn channel_limit_is_enforced_and_released() {
 }
 
 #[tokio::test]
-async fn finished_program_frees_permit_for_remote_forward() {
-    let limits = atoll_ssh::SshLimits { channels_per_connection_max: 1, ..Default::default() };
+async fn forwarded_connections_have_their_own_limit() {
+    let limits = atoll_ssh::SshLimits {
+        sessions_per_connection_max: 1,
+        tunnels_per_connection_max: 2,
+        ..Default::default()
+    };
+    let world = World::with_limits(limits).await;
+    let session = log_in(&world).await;
+    let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = server.local_addr().unwrap().port().into();
+    let forward = || session.channel_open_direct_tcpip("localhost", port, "127.0.0.1", 1);
+    let (first, _second) = (forward().await.unwrap(), forward().await.unwrap());
+
+    let refused = forward().await.map(drop).unwrap_err();
+    assert!(matches!(refused, russh::Error::ChannelOpenFailure(_)), "{refused:?}");
+    let _terminal = session.channel_open_session().await.unwrap();
+
+    first.close().await.unwrap();
+    with_timeout(async { while forward().await.is_err() {} }).await;
+}
+
+#[tokio::test]
+async fn remote_forward_works_at_the_session_limit() {
+    let limits = atoll_ssh::SshLimits { sessions_per_connection_max: 1, ..Default::default() };
     let world = World::with_limits(limits).await;
     let session = log_in(&world).await;
     let port = session.tcpip_forward("localhost", 0).await.unwrap() as u16;
-    let mut only = session.channel_open_session().await.unwrap();
-    only.exec(true, "exit 0").await.unwrap();
-    read_exit(&mut only).await;
+    let _only = session.channel_open_session().await.unwrap();
 
     let mut tcp = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
 
     // The channel is offered to the client, which rejects it. Without a free permit, the read would hang.
     let read = with_timeout(tcp.read(&mut [0])).await;
     assert!(read.is_err() || read.is_ok_and(|count| count == 0));
+}
+
+#[tokio::test]
+async fn upload_through_a_forward_outgrows_its_initial_window() {
+    const BYTES: usize = 5 * 1024 * 1024;
+    let world = World::new().await;
+    let session = log_in(&world).await;
+    let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = server.local_addr().unwrap().port().into();
+    let channel = session.channel_open_direct_tcpip("localhost", port, "127.0.0.1", 1).await.unwrap();
+    let (mut accepted, _) = server.accept().await.unwrap();
+    let (sent, mut received) = (vec![7; BYTES], vec![0; BYTES]);
+
+    let (written, read) =
+        with_timeout(async { tokio::join!(channel.data(&sent[..]), accepted.read_exact(&mut received)) })
+            .await;
+
+    assert!(written.is_ok() && read.is_ok() && received == sent, "{written:?} {read:?}");
 }
 
 #[tokio::test]

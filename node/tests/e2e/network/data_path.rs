@@ -26,6 +26,7 @@ pub const TESTS: &[TestCase] = &[
     ("ssh_allocates_a_pty", ssh_terminal),
     ("scp_and_sftp_transfer_files", ssh_files),
     ("ssh_forwards_local_ports", ssh_forward),
+    ("ssh_forwards_hundreds_of_connections_and_still_opens_a_terminal", ssh_many_connections),
     ("ssh_starts_and_reaches_a_server_as_remote_editors_do", ssh_editor),
     ("ssh_forwards_remote_ports", ssh_reverse),
     ("ssh_forwards_sockets_both_ways", ssh_sockets),
@@ -470,6 +471,55 @@ fn ssh_forward(world: &World) {
     tunnel.kill().unwrap();
     tunnel.wait().unwrap();
     assert_eq!(response.expect(200).json()["path"], "/through");
+}
+
+/// Connections to a port go directly to the sandbox, and those to a Unix socket pass through the daemon.
+fn ssh_many_connections(world: &World) {
+    use std::io::{Read, Write};
+    use std::net::{TcpListener, TcpStream};
+
+    const CONNECTIONS_PER_FORWARD: usize = 200;
+    const ECHO_SERVER: &str = r#"python3 -c "
+import asyncio
+async def echo(reader, writer):
+    while data := await reader.read(100): writer.write(data)
+async def main():
+    await asyncio.start_unix_server(echo, '/tmp/echo.sock', backlog=512)
+    await (await asyncio.start_server(echo, '127.0.0.1', 8000, backlog=512)).serve_forever()
+asyncio.run(main())""#;
+    let sandbox = world.create(0);
+    let service = serde_json::json!({ "command": ECHO_SERVER, "port": 8000 });
+    let path = format!("/sandbox/{}/services/echo", sandbox.id);
+    world.api(0, Method::PUT, &path, Some(service)).expect(200);
+    assert_eq!(world.get(0, &format!("{path}?wait=20")).expect(200).json()["state"], "ready");
+    let ssh = Ssh::new(world, &sandbox, world.non_owner(&sandbox));
+    let dir = tempfile::tempdir().unwrap();
+    let control = dir.path().join("control").display().to_string();
+    let ports = [(); 2]
+        .map(|()| TcpListener::bind("127.0.0.1:0").unwrap())
+        .map(|free| free.local_addr().unwrap().port());
+    let (to_port, to_socket) =
+        (format!("{}:localhost:8000", ports[0]), format!("{}:/tmp/echo.sock", ports[1]));
+    let mut master = ssh
+        .command(&["-NM", "-S", &control, "-L", &to_port, "-L", &to_socket, ""])
+        .spawn()
+        .expect("ssh runs");
+    // ssh creates the control socket after its listeners.
+    world.eventually(Duration::from_secs(60), || (std::path::Path::new(&control).exists(), ()));
+
+    let connect = |port: &u16| TcpStream::connect(("127.0.0.1", *port)).unwrap();
+    let open: Vec<_> = ports.repeat(CONNECTIONS_PER_FORWARD).iter().map(connect).collect();
+    let echoes = |mut stream: &TcpStream| {
+        stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+        stream.write_all(b"x").and_then(|()| stream.read_exact(&mut [0])).is_ok()
+    };
+    let working = open.iter().filter(|stream| echoes(stream)).count();
+    // Without the master's connection, the proxy command would fail.
+    let terminal = ssh.run(&["-tt", "-S", &control, "-o", "ProxyCommand=false", "echo opened"]);
+
+    master.kill().unwrap();
+    master.wait().unwrap();
+    assert_eq!((working, stdout(&terminal).as_str()), (open.len(), "opened\n"));
 }
 
 /// Returns a port that only the SSH client can reach directly: a node's API on the host's loopback.
