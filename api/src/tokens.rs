@@ -24,6 +24,12 @@ impl TokenHash {
     pub fn to_hex(self) -> String {
         hex::encode(self.0)
     }
+
+    /// Returns a public identifier of the token, from which neither the token nor its full hash can be recovered.
+    pub fn id(self) -> uuid::Uuid {
+        let prefix = self.0.first_chunk().expect("a hash is longer than a UUID");
+        uuid::Builder::from_random_bytes(*prefix).into_uuid()
+    }
 }
 
 impl fmt::Debug for TokenHash {

@@ -138,6 +138,8 @@ pub enum Feature {
     Timeouts,
     /// Removing and resetting regions, and nodes that do not vote until they have started.
     RegionLifecycle,
+    /// SSH tokens that do not replace each other, and their listing and revocation by ID.
+    ConcurrentSshTokens,
     /// Declared services.
     Services,
     /// Termination reasons for automatic stops, and for deleted sandboxes.
@@ -166,6 +168,7 @@ impl Feature {
             Self::Cordons | Self::Checkpoints => 7,
             Self::KeyRotation | Self::ApiKeys | Self::CheckpointBucket | Self::Volumes | Self::Traces => 8,
             Self::Secrets => 9,
+            Self::ConcurrentSshTokens => 21,
             Self::Organizations | Self::SandboxTokens | Self::OutboundProxies => 10,
             Self::Members => 11,
             Self::FailureCauses => 21,

@@ -57,7 +57,7 @@ pub use sandbox::{
     BuildProgress, CreateBuildInfo, CreateSandbox, CreateSandboxSnapshot, ForkSandbox, ListSandboxesResponse,
     MetricDataPoint, MetricSeries, MetricsResponse, PaginatedSandboxes, PortPreviewUrl, ResizeSandbox,
     Sandbox, SandboxDesiredState, SandboxLabels, SandboxListItem, SandboxState, SandboxVolume,
-    SignedPortPreviewUrl, SshAccessDto, SshAccessValidationDto, StartProgress, ToolboxProxyUrl,
+    SignedPortPreviewUrl, SshAccessDto, SshAccessValidationDto, SshTokenInfo, StartProgress, ToolboxProxyUrl,
     UpdateSandboxNetworkSettings, UpdateSandboxSecrets,
 };
 pub use secret::{CreateSecret, ListSecretsResponse, Secret, UpdateSecret};

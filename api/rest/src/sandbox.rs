@@ -16,7 +16,7 @@ mod requests;
 mod state;
 
 pub use access::{
-    PortPreviewUrl, SignedPortPreviewUrl, SshAccessDto, SshAccessValidationDto, ToolboxProxyUrl,
+    PortPreviewUrl, SignedPortPreviewUrl, SshAccessDto, SshAccessValidationDto, SshTokenInfo, ToolboxProxyUrl,
 };
 pub use listing::{ListSandboxesResponse, PaginatedSandboxes, SandboxListItem};
 pub use metrics::{MetricDataPoint, MetricSeries, MetricsResponse};

@@ -40,7 +40,7 @@ pub use sandbox::lifecycle::{PUBLIC_PORTS_MAX, RETRY_WINDOW_MS};
 pub use sandbox::stage::{ActiveOperation, Stage, StartKind};
 pub use sandbox::termination::TerminationLog;
 pub use sandbox::timeout::{Timeout, TimeoutAction, TimeoutChange};
-pub use sandbox::tokens::PREVIEW_TOKENS_PER_SANDBOX_MAX;
+pub use sandbox::tokens::{CONCURRENT_SSH_TOKENS_MAX, PREVIEW_TOKENS_PER_SANDBOX_MAX};
 pub use scheduling::link::LINKED_MAX;
 pub use scheduling::moves::Move;
 pub use scheduling::queue::{TIMED_OUT_MAX, WAITING_MAX, Waiting};
@@ -227,6 +227,9 @@ pub struct SshTokenRecord {
     /// `None` if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer: Option<Issuer>,
+    /// A concurrent token neither replaces another token nor is replaced.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_concurrent: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -361,6 +364,10 @@ pub enum RegionRejection {
     TokenTaken,
     #[error("the sandbox already has {0} preview links")]
     TooManyTokens(u64),
+    #[error(
+        "the sandbox already has {0} concurrent SSH tokens; revoke some with `atoll sandbox ssh-token revoke`"
+    )]
+    TooManySshTokens(u64),
     /// The sandbox is not a running warm pool member that matches the request.
     #[error("the sandbox cannot be claimed")]
     NotClaimable,

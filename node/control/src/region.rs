@@ -111,6 +111,7 @@ pub(crate) fn map_rejection(rejection: RegionRejection) -> OpError {
         RegionRejection::NameTaken(_)
         | RegionRejection::Repeated(_)
         | RegionRejection::Deleting
+        | RegionRejection::TooManySshTokens(_)
         | RegionRejection::TooManyTokens(_) => OpError::Conflict(message),
         RegionRejection::NotRunning
         | RegionRejection::NotStopped

@@ -117,6 +117,12 @@ impl ControlPlane {
                     None => Ok(ops::ValidateSsh::reply(SshValidity { sandbox_id: None })),
                 };
             }
+            AccessOp::ListSshTokens(ops::ListSshTokens { sandbox })
+            | AccessOp::RevokeSshById(ops::RevokeSshById { sandbox, .. }) => {
+                self.cluster
+                    .require(Feature::ConcurrentSshTokens, "cannot list SSH tokens or revoke them by ID")?;
+                sandbox.clone()
+            }
             AccessOp::PreviewToken(ops::PreviewToken { sandbox, .. })
             | AccessOp::SignPreview(ops::SignPreview { sandbox, .. })
             | AccessOp::ExpirePreview(ops::ExpirePreview { sandbox, .. })

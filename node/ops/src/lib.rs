@@ -13,7 +13,7 @@ use atoll_api::ids::{OrganizationId, RegionName, RequestId, SandboxId};
 use atoll_api::services::{Service, ServiceLogs};
 use atoll_api::termination::Termination;
 use atoll_api::webhooks::MessageId;
-use atoll_api_rest::{ReplicationStatus, SnapshotWarming};
+use atoll_api_rest::{ReplicationStatus, SnapshotWarming, SshTokenInfo};
 use atoll_consensus::feature::Unsupported;
 use atoll_consensus::state::cluster::{
     ApiKeyRecord, OrganizationRecord, RegistryRecord, SecretRecord, SnapshotRecord, WebhookRecord,
@@ -175,6 +175,7 @@ pub enum OpResponse {
     SignedPreview(SignedPreview),
     SigningKey(Password),
     SshAccess(SshAccess),
+    SshTokens(Vec<SshTokenInfo>),
     SshValidity(SshValidity),
     EgressLog(EgressLog),
     Snapshot(Box<(String, SnapshotRecord)>),
@@ -265,6 +266,7 @@ replies! {
     SignedPreview = SignedPreview,
     Password = SigningKey,
     SshAccess = SshAccess,
+    Vec<SshTokenInfo> = SshTokens,
     SshValidity = SshValidity,
     EgressLog = EgressLog,
     (String, SnapshotRecord) = Snapshot(Box),

@@ -215,6 +215,8 @@ pub struct SshAccess {
     pub token: String,
     pub created_at_ms: u64,
     pub expires_at_ms: u64,
+    #[serde(default)]
+    pub is_concurrent: bool,
 }
 
 /// The sandbox that an SSH token grants access to, if any.

@@ -20,7 +20,7 @@ const ALLOWED: &[&str] = &[
      DeleteVolume DeleteWarmPool DeleteWebhook Pause Save Stop",
     // They grant or revoke access to sandboxes, whose files can be exported during the grace period.
     "ExpirePreview ExpirePreviews GrantAccess IssueSsh PreviewToken RevokeSsh RotateSigningKey SigningKey SignPreview \
-     Touch",
+     ListSshTokens RevokeSshById Touch",
     // They change a setting. No timer extends the grace period, and warm pools stay empty.
     "ResizeWarmPool ReviseWebhook RotateSecret SetCollector SetDefaultQueue SetDefaultRegion SetEgress \
      SetEgressPolicy SetIntervals SetLabels SetOrganizationEgressPolicy SetPublic SetPublicPort SetSecrets \

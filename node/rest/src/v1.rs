@@ -24,7 +24,7 @@ use utoipa_axum::routes;
 use self::images::{build_logs, object_storage, push_access, registries, snapshots};
 use self::infrastructure::{backup, cluster, regions, runners};
 use self::sandboxes::{
-    checkpoints, disk, domains, egress, listing, metrics, sandbox, sandbox_services, warm_pools,
+    checkpoints, disk, domains, egress, listing, metrics, sandbox, sandbox_services, ssh_tokens, warm_pools,
 };
 use self::tenancy::{account, api_keys, audit, invitations, members, organizations, quotas, settings, usage};
 use crate::{RestState, bearer_scheme};
@@ -116,7 +116,8 @@ pub(crate) fn api(version: &str) -> (Router<RestState>, utoipa::openapi::OpenApi
         .routes(routes!(sandbox::preview_url))
         .routes(routes!(sandbox::signed_preview_url))
         .routes(routes!(sandbox::expire_signed_preview_url))
-        .routes(routes!(sandbox::issue_ssh, sandbox::revoke_ssh))
+        .routes(routes!(sandbox::issue_ssh, sandbox::revoke_ssh, ssh_tokens::list))
+        .routes(routes!(ssh_tokens::revoke))
         .routes(routes!(snapshots::create, snapshots::list))
         .routes(routes!(snapshots::read, snapshots::remove))
         .routes(routes!(snapshots::activate))

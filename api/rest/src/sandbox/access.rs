@@ -39,6 +39,23 @@ pub struct SshAccessDto {
     pub updated_at: Timestamp,
     /// The full command line. Clients split it at spaces and run it.
     pub ssh_command: String,
+    /// Whether the token is concurrent. Always false until every node of the cluster supports concurrent tokens.
+    #[serde(default)]
+    pub concurrent: bool,
+}
+
+/// A valid SSH token, without its secret.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct SshTokenInfo {
+    pub id: uuid::Uuid,
+    /// Whether the token stays valid when another token is created.
+    pub concurrent: bool,
+    /// The name or ID of the user who created the token. Absent if it was not recorded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created_by: Option<String>,
+    pub created_at: Timestamp,
+    pub expires_at: Timestamp,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

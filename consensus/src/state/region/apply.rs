@@ -90,8 +90,14 @@ impl RegionState {
             RotateSigningKey { sandbox_id, version, now_ms } => {
                 self.rotate_signing_key(sandbox_id, version, now_ms)
             }
-            IssueSshToken { token_hash, sandbox_id, expires_at_ms, now_ms, issuer } => {
-                let token = SshTokenRecord { sandbox_id, expires_at_ms, created_at_ms: now_ms, issuer };
+            IssueSshToken { token_hash, sandbox_id, expires_at_ms, now_ms, issuer, is_concurrent } => {
+                let token = SshTokenRecord {
+                    sandbox_id,
+                    expires_at_ms,
+                    created_at_ms: now_ms,
+                    issuer,
+                    is_concurrent,
+                };
                 self.issue_ssh_token(token_hash, token)
             }
             RevokeSshTokens { sandbox_id, token_hash } => self.revoke_ssh_tokens(sandbox_id, token_hash),

@@ -245,7 +245,7 @@ pub enum RegionCommand {
         version: u32,
         now_ms: u64,
     },
-    /// Replaces every earlier SSH token of the sandbox, as the public API specifies.
+    /// A token that is not concurrent replaces the sandbox's previous such token, as Daytona's API specifies.
     IssueSshToken {
         token_hash: TokenHash,
         sandbox_id: SandboxId,
@@ -254,6 +254,9 @@ pub enum RegionCommand {
         /// Set only if every node supports it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         issuer: Option<Issuer>,
+        /// Requires [`crate::Feature::ConcurrentSshTokens`].
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_concurrent: bool,
     },
     /// `None` revokes all SSH tokens of the sandbox.
     RevokeSshTokens {

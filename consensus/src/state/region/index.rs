@@ -109,7 +109,7 @@ pub(super) struct Index {
     pub(super) by_age: BTreeMap<OrganizationId, BTreeSet<Cursor>>,
     /// Pools without a member have no entry.
     pub(super) members: BTreeMap<WarmPoolId, BTreeSet<SandboxId>>,
-    pub(super) ssh_tokens: BTreeMap<SandboxId, TokenHash>,
+    pub(super) ssh_tokens: BTreeMap<SandboxId, BTreeSet<TokenHash>>,
     pub(super) preview_tokens: BTreeMap<SandboxId, BTreeSet<TokenHash>>,
     /// Number of existing tokens per issuer.
     pub(super) issuers: BTreeMap<Issuer, u64>,
@@ -314,13 +314,18 @@ impl Index {
     }
 
     pub(super) fn add_ssh_token(&mut self, token_hash: TokenHash, token: &SshTokenRecord) {
-        self.ssh_tokens.insert(token.sandbox_id, token_hash);
+        self.ssh_tokens.entry(token.sandbox_id).or_default().insert(token_hash);
         self.add_issuer(token.issuer);
         self.expiries.insert((token.expires_at_ms, Expiring::SshToken(token_hash)));
     }
 
     pub(super) fn drop_ssh_token(&mut self, token_hash: TokenHash, token: &SshTokenRecord) {
-        self.ssh_tokens.remove(&token.sandbox_id);
+        if let Some(hashes) = self.ssh_tokens.get_mut(&token.sandbox_id) {
+            hashes.remove(&token_hash);
+            if hashes.is_empty() {
+                self.ssh_tokens.remove(&token.sandbox_id);
+            }
+        }
         self.drop_issuer(token.issuer);
         self.expiries.remove(&(token.expires_at_ms, Expiring::SshToken(token_hash)));
     }

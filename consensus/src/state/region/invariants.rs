@@ -87,8 +87,12 @@ impl RegionState {
         };
         for (token_hash, token) in &self.ssh_tokens {
             assert!(alive(&token.sandbox_id), "{token_hash:?} refers to a deleted sandbox");
-            let indexed = self.index.ssh_tokens.get(&token.sandbox_id);
-            assert_eq!(indexed, Some(token_hash), "{} must have exactly one SSH token", token.sandbox_id);
+            let exclusive = self.ssh_tokens_of(token.sandbox_id).filter(|(_, other)| !other.is_concurrent);
+            assert!(
+                exclusive.count() <= 1,
+                "{} has several SSH tokens that are not concurrent",
+                token.sandbox_id
+            );
         }
         for (token_hash, token) in &self.preview_tokens {
             assert!(alive(&token.sandbox_id), "{token_hash:?} refers to a deleted sandbox");

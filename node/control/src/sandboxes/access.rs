@@ -1,11 +1,13 @@
 //! Operations on the credentials for a sandbox: preview tokens, signing keys, SSH tokens.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 use atoll_api::access::Caller;
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox_token::{Claims, SandboxToken};
 use atoll_api::tokens::{PreviewToken, SignedPreviewToken, SshToken};
+use atoll_api_rest::{SshTokenInfo, Timestamp};
 use atoll_cluster::membership::trust::signing_secret;
 use atoll_common::clock::now_ms;
 use atoll_common::secrets::Secrets;
@@ -52,8 +54,12 @@ impl AccessHandler {
             AccessOp::RotateSigningKey(ops::RotateSigningKey { sandbox }) => {
                 ops::RotateSigningKey::reply(self.rotate_signing_key(caller, &sandbox).await?)
             }
-            AccessOp::IssueSsh(ops::IssueSsh { sandbox, expires_in_minutes }) => {
-                ops::IssueSsh::reply(self.issue_ssh(caller, sandbox, expires_in_minutes).await?)
+            AccessOp::IssueSsh(issue) => ops::IssueSsh::reply(self.issue_ssh(caller, issue).await?),
+            AccessOp::ListSshTokens(ops::ListSshTokens { sandbox }) => {
+                ops::ListSshTokens::reply(self.list_ssh_tokens(caller, &sandbox).await?)
+            }
+            AccessOp::RevokeSshById(ops::RevokeSshById { sandbox, token_id }) => {
+                ops::RevokeSshById::reply(self.revoke_ssh_by_id(caller, &sandbox, token_id).await?)
             }
             AccessOp::RevokeSsh(ops::RevokeSsh { sandbox, token }) => {
                 ops::RevokeSsh::reply(self.revoke_ssh(caller, sandbox, token.as_deref()).await?)
@@ -184,12 +190,11 @@ impl AccessHandler {
         Password(signing_secret(&self.secrets.current()).derive_key(sandbox_id, version).reveal().to_owned())
     }
 
-    async fn issue_ssh(
-        &self,
-        caller: &Caller,
-        sandbox: SandboxReference,
-        expires_in_minutes: u64,
-    ) -> Result<SshAccess, OpError> {
+    async fn issue_ssh(&self, caller: &Caller, issue: ops::IssueSsh) -> Result<SshAccess, OpError> {
+        let ops::IssueSsh { sandbox, expires_in_minutes, concurrent } = issue;
+        // A node of an earlier release would ignore the option, so the response reports whether it was applied.
+        let is_concurrent =
+            concurrent == Some(true) && self.records.cluster.supports(Feature::ConcurrentSshTokens);
         if !(1..=MAX_SSH_EXPIRY_MINUTES).contains(&expires_in_minutes) {
             return Err(OpError::BadRequest(format!(
                 "expiresInMinutes must be 1 to {MAX_SSH_EXPIRY_MINUTES}"
@@ -206,16 +211,69 @@ impl AccessHandler {
                 sandbox_id: view.sandbox_id,
                 expires_at_ms,
                 now_ms: created_at_ms,
+                is_concurrent,
                 issuer: self.issuer(caller, key),
             })
             .await?;
         Ok(SshAccess {
-            id: uuid::Uuid::new_v4(),
+            id: token.hash().id(),
             sandbox_id: view.sandbox_id,
             token: token.reveal().to_owned(),
             created_at_ms,
             expires_at_ms,
+            is_concurrent,
         })
+    }
+
+    async fn list_ssh_tokens(
+        &self,
+        caller: &Caller,
+        sandbox: &SandboxReference,
+    ) -> Result<Vec<SshTokenInfo>, OpError> {
+        let sandbox_id = self.records.find_latest(caller, sandbox).await?.sandbox_id;
+        let now_ms = now_ms();
+        let mut tokens: Vec<_> = self.records.group.read(|state| {
+            let valid = state.ssh_tokens_of(sandbox_id).filter(|(_, token)| now_ms < token.expires_at_ms);
+            valid.map(|(token_hash, token)| (token_hash.id(), token.clone())).collect()
+        });
+        tokens.sort_by_key(|(_, token)| Reverse(token.created_at_ms));
+        let tokens = tokens.into_iter().map(|(id, token)| SshTokenInfo {
+            id,
+            concurrent: token.is_concurrent,
+            created_by: token.issuer.map(|issuer| self.user_name(issuer)),
+            created_at: Timestamp(token.created_at_ms),
+            expires_at: Timestamp(token.expires_at_ms),
+        });
+        Ok(tokens.collect())
+    }
+
+    /// Returns the name of the issuing user, or the user's ID if there is no name.
+    fn user_name(&self, Issuer { user_id, .. }: Issuer) -> String {
+        let name = self.records.cluster.read(|state| Some(state.users.get(&user_id)?.name.clone()));
+        name.filter(|name| !name.is_empty()).unwrap_or_else(|| user_id.0.to_string())
+    }
+
+    async fn revoke_ssh_by_id(
+        &self,
+        caller: &Caller,
+        sandbox: &SandboxReference,
+        token_id: uuid::Uuid,
+    ) -> Result<(), OpError> {
+        let sandbox_id = self.records.find_latest(caller, sandbox).await?.sandbox_id;
+        let token_hash = self.records.group.read(|state| {
+            state
+                .ssh_tokens_of(sandbox_id)
+                .map(|(token_hash, _)| token_hash)
+                .find(|hash| hash.id() == token_id)
+        });
+        let token_hash = token_hash.ok_or_else(|| {
+            OpError::NotFound(format!(
+                "the sandbox has no SSH token {token_id}; it may have expired or been revoked"
+            ))
+        })?;
+        self.records
+            .propose(RegionCommand::RevokeSshTokens { sandbox_id, token_hash: Some(token_hash) })
+            .await
     }
 
     async fn validate_ssh(&self, caller: &Caller, token: &str) -> Result<SshValidity, OpError> {

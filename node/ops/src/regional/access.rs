@@ -1,6 +1,8 @@
 //! Operations on a sandbox's credentials: preview tokens, signing keys and SSH tokens.
 
 use atoll_api::sandbox_token::Operation;
+use atoll_api_rest::SshTokenInfo;
+use uuid::Uuid;
 
 use crate::{Password, PreviewAccess, SandboxReference, SandboxView, SignedPreview, SshAccess, SshValidity};
 
@@ -21,8 +23,11 @@ regional_operations! {
             ports: Option<Vec<u16>>,
             expires_at_ms: u64,
         } -> Password,
-        /// Issues an SSH token and revokes earlier ones.
-        IssueSsh { sandbox: SandboxReference, expires_in_minutes: u64 } -> SshAccess,
+        /// Issues an SSH token. Unless it is concurrent, it replaces the previous token that was not concurrent.
+        IssueSsh { sandbox: SandboxReference, expires_in_minutes: u64, concurrent: Option<bool> } -> SshAccess,
+        /// Lists the valid SSH tokens, newest first.
+        ListSshTokens { sandbox: SandboxReference } -> Vec<SshTokenInfo>,
+        RevokeSshById { sandbox: SandboxReference, token_id: Uuid } -> (),
         /// Revokes one SSH token, or all of them if `token` is `None`.
         RevokeSsh { sandbox: SandboxReference, token: Option<String> } -> SandboxView,
         ValidateSsh { token: String } -> SshValidity,

@@ -28,6 +28,8 @@ fn required_permissions(method: &Method, path: &str) -> &'static [Permission] {
         "sandbox" if rest.contains("/services") => &[WriteSandboxes],
         // The egress log reveals what programs in the sandbox do.
         "sandbox" if rest.ends_with("/egress-log") => &[WriteSandboxes],
+        // The list of SSH tokens reveals who has access.
+        "sandbox" if rest.ends_with("/ssh-access") => &[WriteSandboxes],
         // A diff reveals file names.
         "sandbox" if rest.ends_with("/diff") => &[WriteSandboxes],
         "docker-registry" | "object-storage" if rest.ends_with("push-access") => {

@@ -115,7 +115,10 @@ pub fn healthy_sandboxes(op: &RegionOp) -> Result<OpResponse, OpError> {
             AccessOp::SignPreview(request) => Ok(OpResponse::SignedPreview(signed(request.port))),
             AccessOp::SigningKey(_) => Ok(OpResponse::SigningKey(Password("k".repeat(64)))),
             AccessOp::RotateSigningKey(_) => Ok(OpResponse::SigningKey(Password("n".repeat(64)))),
-            AccessOp::IssueSsh(_) => Ok(OpResponse::SshAccess(SshAccess {
+            AccessOp::ListSshTokens(_) => Ok(OpResponse::SshTokens(Vec::new())),
+            AccessOp::RevokeSshById(_) => Ok(OpResponse::Done),
+            AccessOp::IssueSsh(request) => Ok(OpResponse::SshAccess(SshAccess {
+                is_concurrent: request.concurrent == Some(true),
                 id: uuid::Uuid::from_u128(9),
                 sandbox_id: sandbox_id(),
                 token: "t".repeat(32),

@@ -43,6 +43,8 @@ fn required_v1(operation: &str) -> &'static [Permission] {
         | "updateLastActivity"
         | "createSshAccess"
         | "revokeSshAccess"
+        | "listSshTokens"
+        | "revokeSshToken"
         | "getPortPreviewUrl"
         | "getSignedPortPreviewUrl"
         | "expireSignedPortPreviewUrl"

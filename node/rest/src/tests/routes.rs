@@ -164,9 +164,11 @@ fn route_cases() -> Vec<RouteCase> {
             Some(regional::SignPreview { sandbox: by_name(), port: 3000, expires_in_s: 86_400 }.into()), "SignedPortPreviewUrl"),
         ("POST", format!("/api/sandbox/{NAME}/ports/3000/signed-preview-url/{token}/expire"), Value::Null, 200,
             Some(regional::ExpirePreview { sandbox: by_name(), port: 3000, token: token.clone() }.into()), ""),
-        ("POST", format!("/api/sandbox/{NAME}/ssh-access"), Value::Null, 200, Some(regional::IssueSsh { sandbox: by_name(), expires_in_minutes: 60 }.into()), "SshAccessDto"),
-        ("POST", format!("/api/sandbox/{NAME}/ssh-access?expiresInMinutes=1440"), Value::Null, 200,
-            Some(regional::IssueSsh { sandbox: by_name(), expires_in_minutes: 1_440 }.into()), "SshAccessDto"),
+        ("POST", format!("/api/sandbox/{NAME}/ssh-access"), Value::Null, 200, Some(regional::IssueSsh { sandbox: by_name(), expires_in_minutes: 60, concurrent: None }.into()), "SshAccessDto"),
+        ("POST", format!("/api/sandbox/{NAME}/ssh-access?expiresInMinutes=1440&concurrent=true"), Value::Null, 200,
+            Some(regional::IssueSsh { sandbox: by_name(), expires_in_minutes: 1_440, concurrent: Some(true) }.into()), "SshAccessDto"),
+        ("GET", format!("/api/sandbox/{NAME}/ssh-access"), Value::Null, 200, Some(regional::ListSshTokens { sandbox: by_name() }.into()), ""),
+        ("DELETE", format!("/api/sandbox/{NAME}/ssh-access/{}", uuid::Uuid::nil()), Value::Null, 204, Some(regional::RevokeSshById { sandbox: by_name(), token_id: uuid::Uuid::nil() }.into()), ""),
         ("DELETE", format!("/api/sandbox/{NAME}/ssh-access"), Value::Null, 200, Some(regional::RevokeSsh { sandbox: by_name(), token: None }.into()), "Sandbox"),
         ("DELETE", format!("/api/sandbox/{NAME}/ssh-access?token=abc"), Value::Null, 200, Some(regional::RevokeSsh { sandbox: by_name(), token: Some("abc".into()) }.into()), "Sandbox"),
         ("GET", "/api/sandbox/ssh-access/validate?token=ttt".to_owned(), Value::Null, 200, Some(regional::ValidateSsh { token: "ttt".into() }.into()), "SshAccessValidationDto"),
@@ -452,7 +454,7 @@ async fn openapi_operation_ids_match_reference() {
     // settings, domains, checkpoints, egress, services and webhooks) and the sandbox usage routes, whose reference
     // document has no operation IDs.
     let all: usize = paths.values().map(|item| item.as_object().unwrap().len()).sum();
-    assert_eq!(all, documented + 57);
+    assert_eq!(all, documented + 59);
 
     for (model, required) in Reference::load().required {
         let schema = &document["components"]["schemas"][&model]["required"];

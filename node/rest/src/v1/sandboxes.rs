@@ -9,4 +9,5 @@ pub(super) mod listing;
 pub(super) mod metrics;
 pub(super) mod sandbox;
 pub(super) mod sandbox_services;
+pub(super) mod ssh_tokens;
 pub(super) mod warm_pools;

@@ -88,7 +88,8 @@ async fn ssh(
     path: &PathParams,
     ttl_s: u64,
 ) -> Result<(StatusCode, Json<AccessToken>), ApiError> {
-    let op = ops::IssueSsh { sandbox: id_param(path)?, expires_in_minutes: ttl_s.div_ceil(60) };
+    let op =
+        ops::IssueSsh { sandbox: id_param(path)?, expires_in_minutes: ttl_s.div_ceil(60), concurrent: None };
     let issued = requester.perform(op).await?;
     let token = AccessToken {
         access_token: issued.token,

@@ -11,6 +11,8 @@ use crate::state::region::{Issuer, PreviewTokenRecord, RegionRejection, RegionSt
 
 /// Maximum signed preview links per sandbox that are valid at a time. Users issue them, so they need a bound.
 pub const PREVIEW_TOKENS_PER_SANDBOX_MAX: usize = 1_000;
+/// Maximum concurrent SSH tokens per sandbox that are valid at a time.
+pub const CONCURRENT_SSH_TOKENS_MAX: usize = 256;
 
 impl RegionState {
     pub(crate) fn replace_preview_tokens(&mut self, tokens: BTreeMap<SandboxId, TokenHash>) {
@@ -46,7 +48,17 @@ impl RegionState {
             Some(_) => return Err(RegionRejection::TokenTaken),
             None => {}
         }
-        self.drop_ssh_token_of(sandbox_id);
+        if token.is_concurrent {
+            let count = self
+                .ssh_tokens_of(sandbox_id)
+                .filter(|(_, other)| other.is_concurrent && token.created_at_ms < other.expires_at_ms)
+                .count();
+            if count >= CONCURRENT_SSH_TOKENS_MAX {
+                return Err(RegionRejection::TooManySshTokens(count as u64));
+            }
+        } else {
+            self.drop_ssh_tokens_where(sandbox_id, |_, other| !other.is_concurrent);
+        }
         self.index.add_ssh_token(token_hash, &token);
         self.ssh_tokens.insert(token_hash, token);
         Ok(())
@@ -60,11 +72,14 @@ impl RegionState {
         if !self.sandboxes.contains_key(&sandbox_id) {
             return Err(RegionRejection::NotFound);
         }
-        let current = self.index.ssh_tokens.get(&sandbox_id).copied();
-        if token_hash.is_none() || token_hash == current {
-            self.drop_ssh_token_of(sandbox_id);
-        }
+        self.drop_ssh_tokens_where(sandbox_id, |other, _| token_hash.is_none_or(|revoked| revoked == other));
         Ok(())
+    }
+
+    /// Returns a sandbox's SSH tokens, including expired tokens that have not been removed yet.
+    pub fn ssh_tokens_of(&self, sandbox_id: SandboxId) -> impl Iterator<Item = (TokenHash, &SshTokenRecord)> {
+        let hashes = self.index.ssh_tokens.get(&sandbox_id).into_iter().flatten();
+        hashes.filter_map(|token_hash| Some((*token_hash, self.ssh_tokens.get(token_hash)?)))
     }
 
     pub(crate) fn issue_preview_token(
@@ -160,7 +175,7 @@ impl RegionState {
     }
 
     pub(crate) fn drop_tokens_of(&mut self, sandbox_id: SandboxId) {
-        self.drop_ssh_token_of(sandbox_id);
+        self.drop_ssh_tokens_where(sandbox_id, |_, _| true);
         self.drop_preview_tokens_of(sandbox_id);
     }
 
@@ -170,8 +185,14 @@ impl RegionState {
         }
     }
 
-    pub(super) fn drop_ssh_token_of(&mut self, sandbox_id: SandboxId) {
-        if let Some(token_hash) = self.index.ssh_tokens.get(&sandbox_id).copied() {
+    fn drop_ssh_tokens_where(
+        &mut self,
+        sandbox_id: SandboxId,
+        matches: impl Fn(TokenHash, &SshTokenRecord) -> bool,
+    ) {
+        let tokens = self.ssh_tokens_of(sandbox_id).filter(|(token_hash, token)| matches(*token_hash, token));
+        let hashes: Vec<TokenHash> = tokens.map(|(token_hash, _)| token_hash).collect();
+        for token_hash in hashes {
             self.drop_ssh_token(token_hash);
         }
     }

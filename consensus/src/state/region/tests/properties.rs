@@ -161,8 +161,8 @@ fn any_command() -> impl Strategy<Value = RegionCommand> {
         }),
         1 => (a_sandbox(), 0..3u32, a_time())
             .prop_map(|(sandbox_id, version, now_ms)| RotateSigningKey { sandbox_id, version, now_ms }),
-        2 => (a_token(), a_sandbox(), a_time(), an_issuer()).prop_map(|(token_hash, sandbox_id, expires_at_ms, issuer)| {
-            IssueSshToken { token_hash, sandbox_id, expires_at_ms, now_ms: NOW_MS, issuer }
+        2 => (a_token(), a_sandbox(), a_time(), an_issuer(), any::<bool>()).prop_map(|(token_hash, sandbox_id, expires_at_ms, issuer, is_concurrent)| {
+            IssueSshToken { token_hash, sandbox_id, expires_at_ms, now_ms: NOW_MS, issuer, is_concurrent }
         }),
         1 => (an_issuer(), a_time())
             .prop_map(|(issuer, now_ms)| EndAccess { issuers: issuer.into_iter().collect(), now_ms }),

@@ -31,6 +31,49 @@ fn token_is_valid_until_expiry() {
     assert_eq!(ssh_target(&world, 2, NOW_MS), None, "a preview token does not grant SSH access");
 }
 
+/// Issues a token for sandbox 1 that is valid for 10 ms.
+fn concurrent_token(token_hash: TokenHash, now_ms: u64) -> RegionCommand {
+    RegionCommand::IssueSshToken {
+        token_hash,
+        sandbox_id: sandbox_id(1),
+        expires_at_ms: now_ms + 10,
+        now_ms,
+        issuer: None,
+        is_concurrent: true,
+    }
+}
+
+#[test]
+fn concurrent_ssh_tokens_neither_replace_nor_are_replaced() {
+    let mut world = World::with_nodes(1).running(1, 1);
+    let valid =
+        |world: &World| (1..=4).filter(|n| ssh_target(world, *n, NOW_MS).is_some()).collect::<Vec<u8>>();
+    world.accept(ssh_token(1, 1, NOW_MS + 10));
+    world.accept(concurrent_token(token(2), NOW_MS));
+    world.accept(concurrent_token(token(3), NOW_MS));
+    assert_eq!(valid(&world), [1, 2, 3]);
+
+    world.accept(ssh_token(1, 4, NOW_MS + 10));
+    assert_eq!(valid(&world), [2, 3, 4]);
+    world.accept(revoke(Some(2)));
+    assert_eq!(valid(&world), [3, 4]);
+    world.accept(revoke(None));
+    assert!(world.state.ssh_tokens.is_empty());
+}
+
+#[test]
+fn valid_concurrent_ssh_tokens_are_limited() {
+    let mut world = World::with_nodes(1).running(1, 1);
+    let numbered = |n: usize, now_ms| concurrent_token(TokenHash::of(&format!("concurrent {n}")), now_ms);
+    for n in 1..=CONCURRENT_SSH_TOKENS_MAX {
+        world.accept(numbered(n, NOW_MS));
+    }
+
+    world.reject(numbered(0, NOW_MS + 9), TooManySshTokens(CONCURRENT_SSH_TOKENS_MAX as u64));
+    world.accept(ssh_token(1, 1, NOW_MS + 10));
+    world.accept(numbered(0, NOW_MS + 10));
+}
+
 #[test]
 fn new_ssh_token_replaces_previous_for_same_sandbox() {
     let mut world = World::with_nodes(1).running(1, 1).running(2, 1);
@@ -115,6 +158,7 @@ fn end_access_revokes_only_issuers_tokens() {
                 expires_at_ms,
                 now_ms,
                 issuer: Some(issuer(user)),
+                is_concurrent: true,
             }
         }
         RegionCommand::IssuePreviewToken { token_hash, sandbox_id, port, expires_at_ms, .. } => {

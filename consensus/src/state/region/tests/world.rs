@@ -225,6 +225,7 @@ pub(crate) fn ssh_token(n: u8, token_number: u8, expires_at_ms: u64) -> RegionCo
         expires_at_ms,
         now_ms: NOW_MS,
         issuer: None,
+        is_concurrent: false,
     }
 }
 

@@ -430,12 +430,15 @@ pub(crate) async fn rotate_signing_key(
     Ok(Json(key.0))
 }
 
-/// Issues an SSH token for the sandbox, and revokes earlier ones.
+/// Issues an SSH token for the sandbox.
+///
+/// By default, this revokes the previous token. A concurrent token neither revokes another token nor is revoked by one.
 #[utoipa::path(
     post, path = "/sandbox/{sandboxIdOrName}/ssh-access", operation_id = "createSshAccess", tag = "sandbox", security(("bearer" = [])),
     params(
         ("sandboxIdOrName" = String, Path),
         ("expiresInMinutes" = Option<u32>, Query, minimum = 1, maximum = 43200, description = "default: 60"),
+        ("concurrent" = Option<bool>, Query, description = "default: false"),
     ),
     responses((status = 200, body = SshAccessDto), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
@@ -446,9 +449,14 @@ pub(crate) async fn issue_ssh(
     queries: QueryParams,
 ) -> Result<Json<SshAccessDto>, ApiError> {
     let minutes = queries.number("expiresInMinutes", 1..=SSH_MINUTES_MAX)?.unwrap_or(SSH_MINUTES_DEFAULT);
-    let op = ops::IssueSsh { sandbox: path.sandbox()?, expires_in_minutes: minutes.unsigned_abs() };
+    let op = ops::IssueSsh {
+        sandbox: path.sandbox()?,
+        expires_in_minutes: minutes.unsigned_abs(),
+        concurrent: queries.flag("concurrent")?,
+    };
     let settings = &state.settings;
-    let SshAccess { id, sandbox_id, token, created_at_ms, expires_at_ms } = requester.perform(op).await?;
+    let SshAccess { id, sandbox_id, token, created_at_ms, expires_at_ms, is_concurrent } =
+        requester.perform(op).await?;
     Ok(Json(SshAccessDto {
         id,
         sandbox_id,
@@ -457,6 +465,7 @@ pub(crate) async fn issue_ssh(
         expires_at: Timestamp(expires_at_ms),
         created_at: Timestamp(created_at_ms),
         updated_at: Timestamp(created_at_ms),
+        concurrent: is_concurrent,
     }))
 }
 

@@ -76,6 +76,7 @@ pub fn check(world: &World) {
             (Method::POST, "/checkpoints/c/restore"),
             (Method::GET, "/checkpoints/c/diff"),
             (Method::POST, "/ssh-access"),
+            (Method::GET, "/ssh-access"),
             (Method::GET, "/ports/3000/preview-url"),
             (Method::GET, "/signing-key"),
             (Method::GET, "/services"),

@@ -41,7 +41,7 @@ const EXEMPT: &[(&str, &str)] = &[
          ListApiKeys Listed ListInvitations ListMembers ListMessages ListOwnInvitations ListRegistries ListRoles \
          ListSecrets ListServices ListSnapshots ListVolumes ListWarmPools ListWebhooks MessagesOfRegion Metrics Order \
          PreviewToken ReadEgressLog ReadInvitation RevealSecret SigningKey Usage UsageOfRegion UseBySandbox \
-         UseBySandboxInRegion UseOfSandbox UsersOfBucket ValidateSsh Volume VolumesOfRegion",
+         UseBySandboxInRegion UseOfSandbox UsersOfBucket ValidateSsh Volume VolumesOfRegion ListSshTokens",
     ),
     (
         "they change only Raft state, whose durability the simulation and the crash tests check",
@@ -54,6 +54,7 @@ const EXEMPT: &[(&str, &str)] = &[
          SetEgress SetEgressPolicy SetLabels SetOrganizationEgressPolicy SetPublic SetPublicPort SetQuota SetSecrets \
          SetService SetSshAuthorities SignPreview TestWebhook UpdateRegistry UpdateSecret WatchInRegion",
     ),
+    ("it proposes the same command as RevokeSsh", "RevokeSshById"),
     ("they affect only processes or timers", "RestartService Touch"),
     (
         "they lead to a start, stop, archive or delete, and promise nothing themselves",
