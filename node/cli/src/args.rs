@@ -16,6 +16,7 @@ mod organization;
 #[cfg(test)]
 mod reference;
 mod service;
+mod ssh_token;
 mod user;
 mod values;
 
@@ -24,6 +25,7 @@ pub use egress::{EgressArgs, EgressLogArgs, EgressPolicyArgs};
 pub use help::{command, parse};
 pub use organization::{DomainCommand, KeyCommand, OrganizationCommand, UserCommand};
 pub use service::{ServiceArgs, ServiceCommand, SetServiceArgs};
+pub use ssh_token::SshTokenCommand;
 pub use user::{
     BucketArgs, CreateArgs, RunArgs, SandboxArgs, SandboxCommand, SandboxOptions, SandboxesArgs,
     SecretCommand, SnapshotCommand, StdioArgs, TopArgs, TopSort, VolumeCommand,

@@ -34,6 +34,8 @@ const EXAMPLES: &[&str] = &[
     "atoll sandbox exec web 'ls | wc -l'",
     "atoll sandbox exec -it web top",
     "atoll sandbox ssh web",
+    "atoll sandbox ssh-token create web --ttl-minutes 480",
+    "atoll sandbox ssh-token revoke web --all",
     "atoll sandbox cp ./src web:/tmp/",
     "atoll sandbox logs web",
     "atoll sandbox ports web",

@@ -42,6 +42,9 @@ pub enum SandboxCommand {
     },
     /// Open a shell with ssh.
     Ssh(SandboxArgs),
+    /// Create, list and revoke SSH tokens.
+    #[command(subcommand)]
+    SshToken(super::SshTokenCommand),
     /// Copy files or directories with scp.
     Cp {
         /// The source: a local path or SANDBOX:PATH.

@@ -4,6 +4,7 @@ mod exec;
 mod forward;
 pub(crate) mod run;
 mod ssh;
+mod ssh_tokens;
 pub(crate) mod top;
 
 use std::collections::BTreeSet;
@@ -56,6 +57,7 @@ pub async fn run(command: SandboxCommand) -> Result<ExitCode> {
         SandboxCommand::Ssh(SandboxArgs { sandbox, api }) => {
             return SshConfig::prepare(&Client::new(&api)?, &sandbox).await?.exec("ssh", &[], &[HOST]);
         }
+        SandboxCommand::SshToken(command) => ssh_tokens::run(command).await?,
         SandboxCommand::Cp { from, to, api } => return copy(&Client::new(&api)?, &from, &to).await,
         SandboxCommand::Logs(SandboxArgs { sandbox, api }) => {
             let client = Client::new(&api)?;

@@ -3,6 +3,7 @@
 mod login;
 mod run;
 mod snapshots;
+mod ssh_tokens;
 mod terminal;
 
 use std::io::Write;
@@ -23,6 +24,7 @@ pub const TESTS: &[TestCase] = &[
     ("cli_manages_the_sandbox_lifecycle", sandboxes),
     ("cli_shows_entrypoint_logs", logs),
     ("concurrent_cli_commands_keep_their_ssh_sessions", concurrent_sessions),
+    ("ssh_tokens_of_several_clients_coexist_until_revoked", ssh_tokens::several_clients),
     ("cli_manages_volumes_secrets_and_snapshots", resources),
     ("cli_builds_a_snapshot_with_a_build_context", context),
     ("cli_supports_table_json_and_yaml_output", outputs),

@@ -1,7 +1,7 @@
 //! Generates a configuration file that lets the system's ssh and scp connect to a sandbox.
 //!
 //! The token goes in a file because command lines are visible to all users. Later calls reuse the token,
-//! because creating a new one would close the sessions that use it.
+//! because a sandbox's tokens are limited, and on an older cluster a new token closes the previous one's sessions.
 
 use std::fs::File;
 use std::os::unix::process::CommandExt;
@@ -12,12 +12,14 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use atoll_api::percent;
 use atoll_common::files::{private_dir, write_private};
-use reqwest::Method;
+use reqwest::{Method, StatusCode};
 use serde_json::Value;
 
+use super::ssh_tokens::{self, Kind};
 use crate::args::StdioArgs;
-use crate::client::{Client, str_field};
+use crate::client::{Client, error_status, str_field};
 use crate::commands::{login, sandboxes};
+use crate::terminal;
 
 /// The sandbox's host alias in the configuration file.
 pub const HOST: &str = "sandbox";
@@ -31,7 +33,6 @@ pub struct SshConfig {
 
 impl SshConfig {
     pub async fn prepare(client: &Client, sandbox: &str) -> Result<SshConfig> {
-        let path = format!("/sandbox/{}", percent::encode(sandbox));
         let info = sandboxes::find_running(client, sandbox).await?;
         let sandbox_id = str_field(&info, "id")?;
         let service = client.send(Method::GET, "/config", None).await?;
@@ -44,15 +45,12 @@ impl SshConfig {
         private_dir(&dir).with_context(|| format!("create {}", dir.display()))?;
         remove_expired(&dir);
         let (config, known_hosts) = (dir.join(sandbox_id), dir.join(format!("{sandbox_id}.hosts")));
-        // Without the lock, two concurrent commands could revoke each other's tokens.
+        // Without the lock, two commands could each create a token.
         let lock_file = File::create(dir.join(format!("{sandbox_id}.lock")))?;
         lock_file.lock().context("wait for another command")?;
         let token = match cached_token(client, &config, sandbox_id).await {
             Some(token) => token,
-            None => {
-                let path = format!("{path}/ssh-access?expiresInMinutes={TOKEN_TTL_MINUTES}");
-                str_field(&client.send(Method::POST, &path, None).await?, "token")?.to_owned()
-            }
+            None => new_token(client, sandbox_id).await?,
         };
         let lines = format!(
             "Host {HOST}\nHostName {}\nPort {}\n{USER_PREFIX}{token}\nHostKeyAlias {HOST}\nUserKnownHostsFile \"{}\"\nStrictHostKeyChecking yes\n",
@@ -85,6 +83,23 @@ pub fn spawn_error(program: &str) -> String {
 /// Returns the ssh options for a remote command, or `None` if the command does not need ssh.
 pub fn options(stdio: StdioArgs) -> Option<&'static [&'static str]> {
     if stdio.tty { Some(&["-tt"]) } else { stdio.interactive.then_some(&[]) }
+}
+
+/// Creates a concurrent token. At the limit, which jobs with fresh home directories can reach, falls back to an
+/// exclusive token.
+async fn new_token(client: &Client, sandbox_id: &str) -> Result<String> {
+    let create = |kind| ssh_tokens::create(client, sandbox_id, TOKEN_TTL_MINUTES, kind);
+    let access = match create(Kind::Concurrent).await {
+        Err(error) if error_status(&error) == Some(StatusCode::CONFLICT) => {
+            let access = create(Kind::Exclusive).await?;
+            terminal::warn(format_args!(
+                "the sandbox has too many SSH tokens, so another client may disconnect this one; see `atoll sandbox ssh-token list {sandbox_id}`"
+            ));
+            access
+        }
+        created => created?,
+    };
+    Ok(access.token)
 }
 
 /// Returns the token from an earlier call, if it is still valid for this sandbox.
