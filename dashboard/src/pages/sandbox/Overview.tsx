@@ -1,21 +1,20 @@
 import { Anchor, Button, Card, Code, Group, SimpleGrid, Stack, Switch, Table, Text } from '@mantine/core'
 import { useQuery } from '@tanstack/react-query'
-import { type ReactNode, useState } from 'react'
+import type { ReactNode } from 'react'
 import { Link } from 'react-router'
 
 import { type Sandbox, api, createSignedPreviewUrl, fetchToolbox, unwrap } from '../../api/client'
 import { useNodeNames } from '../../api/cluster'
-import { CodeBlock } from '../../components/CodeBlock'
 import { ErrorAlert, useAction } from '../../components/feedback'
 import { Panel } from '../../components/layout'
 import { RelativeTime } from '../../components/values'
 import { formatNumber } from '../../format'
 import { Forks } from './Forks'
 import { Snapshots } from './Snapshots'
+import { SshAccess } from './SshAccess'
 
-/** The lifetime of the preview URLs and SSH commands that this page creates. */
+/** The lifetime of the preview URLs that this page creates. */
 const PREVIEW_URL_TTL_SECONDS = 3600
-const SSH_TTL_MINUTES = 60
 
 export function Overview({ sandbox }: { sandbox: Sandbox }): ReactNode {
   const getNodeName = useNodeNames()
@@ -63,12 +62,8 @@ export function Overview({ sandbox }: { sandbox: Sandbox }): ReactNode {
         </Table>
       </Card>
       <Stack>
-        {sandbox.state === 'started' ? (
-          <>
-            <Ports sandbox={sandbox} />
-            <SshAccess sandbox={sandbox} />
-          </>
-        ) : null}
+        {sandbox.state === 'started' ? <Ports sandbox={sandbox} /> : null}
+        <SshAccess key={sandbox.id} sandbox={sandbox} />
         <Forks sandbox={sandbox} />
         <Snapshots sandbox={sandbox} />
       </Stack>
@@ -127,35 +122,6 @@ function Ports({ sandbox }: { sandbox: Sandbox }): ReactNode {
         checked={sandbox.public}
         onChange={(event) => setPublic.mutate(event.currentTarget.checked)}
       />
-    </Panel>
-  )
-}
-
-function SshAccess({ sandbox }: { sandbox: Sandbox }): ReactNode {
-  const [command, setCommand] = useState<string>()
-  const createAccess = useAction(async () => {
-    const params = { path: { sandboxIdOrName: sandbox.id }, query: { expiresInMinutes: SSH_TTL_MINUTES } }
-    setCommand((await unwrap(api.POST('/sandbox/{sandboxIdOrName}/ssh-access', { params }))).sshCommand)
-  })
-  return (
-    <Panel title="SSH">
-      {command ? (
-        <>
-          <CodeBlock text={command} />
-          <Text c="dimmed">
-            Anyone with this command can connect for one hour.
-          </Text>
-        </>
-      ) : (
-        <Group>
-          <Button variant="default" size="compact-sm" loading={createAccess.isPending} onClick={() => createAccess.mutate()}>
-            Create SSH command
-          </Button>
-          <Text c="dimmed">
-            This revokes the previous one.
-          </Text>
-        </Group>
-      )}
     </Panel>
   )
 }

@@ -46,6 +46,18 @@ async function createFormSendsEveryField() {
   assert.equal(await exec(id, 'mountpoint -q /data && echo "$A|$TOKEN"'), `b c|${secret.placeholder}\n`)
 }
 
+async function sshTokensCoexistAndCanBeRevoked() {
+  const path = `/sandbox/${id}/ssh-access`
+  await press('Create SSH command')
+  await shows('Anyone with this command')
+  await press('Revoke')
+  const other = await api('POST', path)
+  assert.equal((await api('GET', path)).length, 2)
+  await confirm('Revoke')
+  await lacks('Anyone with this command')
+  assert.deepEqual((await api('GET', path)).map((token) => token.id), [other.id])
+}
+
 async function terminalBuffersInputAndReconnects() {
   let release
   const typed = new Promise((resolve) => (release = resolve))
@@ -180,6 +192,7 @@ await play(async () => {
   await logInWith(key)
   for (const step of [
     createFormSendsEveryField,
+    sshTokensCoexistAndCanBeRevoked,
     terminalBuffersInputAndReconnects,
     editorKeepsDraftsAndTheFileFormat,
     editorAsksBeforeOverwritingAChangedFile,
