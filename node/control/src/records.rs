@@ -11,7 +11,7 @@ use atoll_api::sandbox::Desired;
 use atoll_cluster::context::NodeContext;
 use atoll_cluster::routing::activity::Activity;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
-use atoll_consensus::state::region::{Footprint, RegionCommand, RegionOutcome, SandboxRecord};
+use atoll_consensus::state::region::{Footprint, RegionCommand, RegionOutcome, RegionState, SandboxRecord};
 use atoll_ops::builds::{build_of, is_build};
 use atoll_ops::*;
 use tokio_util::sync::CancellationToken;
@@ -71,7 +71,7 @@ impl Records {
         };
         let timed_out = self.group.read(|region| {
             let record = region.timed_out(caller.organization_id, *sandbox_id)?;
-            Some(self.view(*sandbox_id, record))
+            Some(self.view(region, *sandbox_id, record))
         });
         timed_out.map_or(found, Ok)
     }
@@ -88,7 +88,7 @@ impl Records {
                     && record.desired != Desired::Deleted
                     && record.warm_pool().is_none()
                     && !record.is_volume();
-                is_visible.then(|| self.view(sandbox_id, record))
+                is_visible.then(|| self.view(state, sandbox_id, record))
             })
             .map(|view| self.with_build(view))
             .ok_or_else(|| not_found(sandbox))
@@ -111,7 +111,7 @@ impl Records {
             // Every commit wakes every waiter, so the record is copied only once it is returned.
             let outcome = self.group.read(|state| match state.sandboxes.get(&sandbox_id) {
                 Some(record) if record.desired != Desired::Deleted => {
-                    (predicate(record) || is_last_check).then(|| Some(self.view(sandbox_id, record)))
+                    (predicate(record) || is_last_check).then(|| Some(self.view(state, sandbox_id, record)))
                 }
                 _ => Some(None),
             });
@@ -125,13 +125,19 @@ impl Records {
         }
     }
 
-    pub(crate) fn view(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> SandboxView {
+    pub(crate) fn view(
+        &self,
+        state: &RegionState,
+        sandbox_id: SandboxId,
+        record: &SandboxRecord,
+    ) -> SandboxView {
         SandboxView {
             sandbox_id,
             region: self.region.clone(),
             record: record.clone(),
             last_activity_at_ms: self.last_use()(sandbox_id, record),
             build: None,
+            is_failing_over: state.is_failing_over(record),
         }
     }
 

@@ -102,7 +102,7 @@ impl RegionHandler {
         let disks: Vec<SandboxView> = self.group.read(|state| {
             let volumes = state.volumes(caller.organization_id);
             let live = volumes.filter(|(_, record)| record.desired != Desired::Deleted);
-            live.map(|(sandbox_id, record)| self.view(sandbox_id, record)).collect()
+            live.map(|(sandbox_id, record)| self.view(state, sandbox_id, record)).collect()
         });
         let views = disks.into_iter().map(|disk| self.with_usage(caller, disk));
         Ok(stream::iter(views).buffered(MAX_CONCURRENT_USAGE_REQUESTS).collect().await)
@@ -149,7 +149,7 @@ impl RegionHandler {
             let is_visible = record.is_volume()
                 && record.organization_id == caller.organization_id
                 && record.desired != Desired::Deleted;
-            is_visible.then(|| self.view(sandbox_id, record))
+            is_visible.then(|| self.view(state, sandbox_id, record))
         });
         found.ok_or_else(|| not_found(volume))
     }

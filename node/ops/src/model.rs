@@ -283,6 +283,9 @@ pub struct SandboxView {
     /// Set if the sandbox was created from a Dockerfile.
     #[serde(default)]
     pub build: Option<BuildView>,
+    /// See [`atoll_consensus::state::region::RegionState::is_failing_over`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_failing_over: bool,
 }
 
 /// A volume: its backing sandbox, and its disk usage if its node reported it.

@@ -4,14 +4,25 @@ use atoll_api::sandbox::{Desired, Phase};
 use atoll_api::termination::FailureCause;
 use atoll_api_rest::{BuildProgress, SandboxState, StartProgress, Timestamp, VolumeState};
 use atoll_consensus::state::region::{
-    ActiveOperation, BackupState, Disk, Failover, SandboxRecord, Stage, StartKind,
+    ActiveOperation, BackupState, Disk, Failover, RegionState, SandboxRecord, Stage, StartKind,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::{OpError, SandboxView};
 
-/// The public state of a sandbox, which is also what a list filters by.
-/// `progress` matters only while the sandbox waits for a build.
+/// The state between the loss of a node and the failover. Clients that wait for a sandbox give up at `error`.
+const FAILING_OVER: SandboxState = SandboxState::Starting;
+
+/// The public state of a sandbox in its region, which is also what a list filters by.
+pub fn state_in_region(
+    region: &RegionState,
+    record: &SandboxRecord,
+    progress: BuildProgress,
+) -> SandboxState {
+    if region.is_failing_over(record) { FAILING_OVER } else { public_state(record, progress) }
+}
+
+/// The public state of a sandbox that is not failing over. `progress` matters only while it waits for a build.
 pub fn public_state(record: &SandboxRecord, progress: BuildProgress) -> SandboxState {
     state_at(&record.stage(), progress)
 }
@@ -91,7 +102,7 @@ pub fn failure_message(record: &SandboxRecord, reason: &str) -> String {
 /// Returns the public state of a [`SandboxView`].
 pub fn state_of(view: &SandboxView) -> SandboxState {
     let progress = view.build.as_ref().map_or(BuildProgress::Waiting, |build| build.progress);
-    public_state(&view.record, progress)
+    if view.is_failing_over { FAILING_OVER } else { public_state(&view.record, progress) }
 }
 
 /// The cases of the `error` state, for which API v2 has separate statuses.

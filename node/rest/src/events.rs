@@ -163,12 +163,14 @@ fn published_view(
         record: record.clone(),
         last_activity_at_ms: record.updated_at_ms,
         build: build_of(catalogue, record),
+        is_failing_over: state.is_failing_over(record),
     }))
 }
 
 /// Returns the final view of a removed sandbox, given its last published view.
 fn removed_view(state: &RegionState, view: &SandboxView) -> SandboxView {
-    let (mut removed, organization_id) = (view.clone(), view.record.organization_id);
+    let organization_id = view.record.organization_id;
+    let mut removed = SandboxView { is_failing_over: false, ..view.clone() };
     match state.timed_out(organization_id, view.sandbox_id) {
         Some(record) => removed.record = record.clone(),
         None => {

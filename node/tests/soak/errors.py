@@ -68,8 +68,6 @@ def is_node_loss(error):
     return any(
         isinstance(cause, (Unavailable, *BROKEN_CONNECTIONS))
         or (isinstance(cause, ConnectError) and cause.code == Code.UNAVAILABLE)
-        # The Daytona SDK raises this when a sandbox that it waits for enters the `error` state.
-        or (isinstance(cause, daytona.DaytonaError) and "the sandbox's node was lost" in str(cause))
         for cause in causes(error)
     )
 

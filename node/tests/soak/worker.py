@@ -8,9 +8,9 @@ import e2b
 import work_inside
 import work_lifecycle
 from clients import CLIENT_TIMEOUT_S
-from daytona import CreateSandboxFromSnapshotParams, VolumeMount
+from daytona import CreateSandboxFromSnapshotParams, DaytonaError, VolumeMount
 from disks import Sandbox, Volume
-from errors import Interrupted, Violation
+from errors import Interrupted, Unavailable, Violation
 from session import E2B_TIMEOUT_S, Session
 
 MAX_SANDBOXES = 5
@@ -92,7 +92,13 @@ class Worker:
             else:
                 mounts = [VolumeMount(volume_id=volume.id, mount_path=volume.directory)] if volume else []
                 parameters = CreateSandboxFromSnapshotParams(labels=labels, auto_stop_interval=0, volumes=mounts)
-                created = clients.daytona.create(parameters, timeout=CLIENT_TIMEOUT_S).id
+                try:
+                    created = clients.daytona.create(parameters, timeout=CLIENT_TIMEOUT_S).id
+                except DaytonaError as error:
+                    # A new sandbox has no checkpoint to fail over from, so it enters the `error` state.
+                    if "the sandbox's node was lost" in str(error):
+                        raise Unavailable(str(error)) from error
+                    raise
         self.adopt(created, kind + (f" {volume.id}" if volume else ""), {}, volume=volume)
         self.run.history.count(f"work: {kind}")
 

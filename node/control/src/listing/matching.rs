@@ -9,7 +9,7 @@ use atoll_api_rest::SandboxState;
 use atoll_consensus::state::cluster::ClusterState;
 use atoll_consensus::state::region::{RegionState, SandboxFilter, SandboxRecord};
 use atoll_ops::builds::progress;
-use atoll_ops::public_state::{ErrorCase, is_recoverable, public_state};
+use atoll_ops::public_state::{ErrorCase, is_recoverable, state_in_region};
 use atoll_ops::{Between, Bounds, ListSandboxes, SortBy, SortKey};
 use serde::Deserialize;
 use serde::de::IntoDeserializer;
@@ -41,7 +41,13 @@ impl<'a> Matcher<'a> {
         Matcher { filter, states, any_state: list.states.is_empty(), bounds: &list.bounds, last_use }
     }
 
-    pub fn matches(&self, cluster: &ClusterState, sandbox_id: SandboxId, record: &SandboxRecord) -> bool {
+    pub fn matches(
+        &self,
+        cluster: &ClusterState,
+        region: &RegionState,
+        sandbox_id: SandboxId,
+        record: &SandboxRecord,
+    ) -> bool {
         let Bounds {
             id_part,
             name_part,
@@ -79,7 +85,7 @@ impl<'a> Matcher<'a> {
             && id_part.as_ref().is_none_or(|part| contains(&sandbox_id.to_string(), part))
             && name_part.as_ref().is_none_or(|part| contains(&record.name, part))
             && recoverable.is_none_or(|recoverable| recoverable == is_recoverable(record))
-            && (self.any_state || is_requested(public_state(record, progress(cluster, record))))
+            && (self.any_state || is_requested(state_in_region(region, record, progress(cluster, record))))
     }
 }
 
@@ -100,7 +106,7 @@ pub fn sort_keys(
     region
         .organization_sandboxes(organization_id)
         .chain(members)
-        .filter(|(sandbox_id, record)| matcher.matches(cluster, *sandbox_id, record))
+        .filter(|(sandbox_id, record)| matcher.matches(cluster, region, *sandbox_id, record))
         .map(|(sandbox_id, record)| {
             let key = match list.sort.by {
                 SortBy::Created => SortKey::Number(record.created_at_ms),
@@ -109,9 +115,9 @@ pub fn sort_keys(
                 // The id breaks every tie.
                 SortBy::Id => SortKey::Number(0),
                 SortBy::Name => SortKey::Text(record.name.clone()),
-                SortBy::State => {
-                    SortKey::Text(public_state(record, progress(cluster, record)).name().to_owned())
-                }
+                SortBy::State => SortKey::Text(
+                    state_in_region(region, record, progress(cluster, record)).name().to_owned(),
+                ),
                 SortBy::Snapshot => SortKey::Text(record.spec.snapshot.clone()),
                 SortBy::Region => SortKey::Text(home.to_string()),
                 SortBy::Cpu => SortKey::Number(record.spec.resources.cpu.into()),

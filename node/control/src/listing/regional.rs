@@ -50,12 +50,12 @@ impl ListHandler {
         let (items, next_cursor) = self.records.cluster.read(|cluster| {
             self.records.group.read(|state| {
                 let is_match =
-                    |sandbox_id, record: &SandboxRecord| matcher.matches(cluster, sandbox_id, record);
+                    |sandbox_id, record: &SandboxRecord| matcher.matches(cluster, state, sandbox_id, record);
                 let page = state.list(caller.organization_id, is_match, after, list.limit as usize);
                 let items = page
                     .items
                     .into_iter()
-                    .map(|(sandbox_id, record)| self.records.view(sandbox_id, record))
+                    .map(|(sandbox_id, record)| self.records.view(state, sandbox_id, record))
                     .collect();
                 (items, page.next.map(|next| next.to_string()))
             })
@@ -92,8 +92,8 @@ impl ListHandler {
                 records
                     .filter(|(_, record)| record.organization_id == caller.organization_id)
                     .filter(|(_, record)| list.bounds.with_warm || record.warm_pool().is_none())
-                    .filter(|(sandbox_id, record)| matcher.matches(cluster, *sandbox_id, record))
-                    .map(|(sandbox_id, record)| self.records.view(sandbox_id, record))
+                    .filter(|(sandbox_id, record)| matcher.matches(cluster, state, *sandbox_id, record))
+                    .map(|(sandbox_id, record)| self.records.view(state, sandbox_id, record))
                     .collect()
             })
         }))

@@ -121,7 +121,7 @@ impl RegionHandler {
                 ClaimResponse::Granted => {
                     info!(%sandbox_id, %node_id, commit_us, took_us, "claimed");
                     let record = |state: &atoll_consensus::state::region::RegionState| {
-                        state.sandboxes.get(&sandbox_id).map(|record| self.view(sandbox_id, record))
+                        state.sandboxes.get(&sandbox_id).map(|record| self.view(state, sandbox_id, record))
                     };
                     Ok(self.group.read(record))
                 }

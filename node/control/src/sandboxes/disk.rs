@@ -195,7 +195,7 @@ impl RegionHandler {
         let forks = self.group.read(|state| {
             let forks =
                 state.forks(parent).filter(|(_, fork)| fork.organization_id == caller.organization_id);
-            forks.map(|(sandbox_id, record)| self.view(sandbox_id, record)).collect()
+            forks.map(|(sandbox_id, record)| self.view(state, sandbox_id, record)).collect()
         });
         Ok(forks)
     }

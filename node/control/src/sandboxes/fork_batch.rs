@@ -59,7 +59,7 @@ impl RegionHandler {
         let found = self.group.read(|state| {
             let forks = state.batch_created_by(caller.organization_id, request.key);
             let first = *forks.values().next()?;
-            Some((self.view(first, state.sandboxes.get(&first)?), forks))
+            Some((self.view(state, first, state.sandboxes.get(&first)?), forks))
         });
         let Some((first, forks)) = found else { return Ok(None) };
         if first.record.origin.request.is_none_or(|earlier| earlier.content != request.content) {

@@ -52,10 +52,11 @@ fn backup(record: &SandboxRecord) -> (&'static str, Option<&Checkpoint>) {
 
 const FROZEN_FOR_DISK: &str = "the sandbox is frozen, because its node is almost out of disk space; it resumes when \
                                the node has 1 GiB free, so delete sandboxes or snapshots, or enlarge the node's disk";
+const FAILING_OVER: &str = "the sandbox's node was lost; the sandbox restarts from its checkpoint as soon as another node has capacity";
 
 pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, compat: SdkCompat) -> Sandbox {
     let (state, desired_state) = compat.sandbox(state_of(&view), view.record.desired.into());
-    let SandboxView { sandbox_id, region, record, last_activity_at_ms, build } = view;
+    let SandboxView { sandbox_id, region, record, last_activity_at_ms, build, is_failing_over } = view;
     let (backup_state, last_backup) = backup(&record);
     let backup_created_at = last_backup.map(|last| Timestamp(last.taken_at_ms));
     let backup_copies = last_backup.map(|last| u32::try_from(last.holders.len()).unwrap_or(u32::MAX));
@@ -65,6 +66,7 @@ pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, compat: SdkCompat) 
         Phase::Running if record.is_frozen_for_disk() => (Some(FROZEN_FOR_DISK.to_owned()), None),
         Phase::Running if is_unresponsive => (Some(Unresponsive.to_string()), None),
         Phase::Stopped | Phase::Running | Phase::Paused => (record.stop_reason.clone(), None),
+        _ if is_failing_over => (Some(FAILING_OVER.to_owned()), None),
         _ if !matches!(state, SandboxState::Error | SandboxState::BuildFailed) => (None, None),
         Phase::Lost => (
             Some(
@@ -176,8 +178,8 @@ fn bucket(BucketView { bucket_id, record }: BucketView) -> VolumeDto {
 }
 
 pub(crate) fn volume(VolumeView { disk, used_bytes }: VolumeView) -> VolumeDto {
-    let SandboxView { sandbox_id, region, record, .. } = disk;
-    let state = volume_state(record.desired, &record.phase);
+    let SandboxView { sandbox_id, region, record, is_failing_over, .. } = disk;
+    let state = volume_state(record.desired, if is_failing_over { &Phase::Starting } else { &record.phase });
     let error_reason = match &record.phase {
         _ if state != VolumeState::Error => {
             let failure = record.storage.checkpoint_failure.as_ref();

@@ -36,6 +36,7 @@ pub fn view() -> SandboxView {
         sandbox_id: sandbox_id(),
         region: "eu".parse().unwrap(),
         last_activity_at_ms: NOW_MS + 2,
+        is_failing_over: false,
         build: None,
         record: SandboxRecord {
             organization_id: organization_id(),

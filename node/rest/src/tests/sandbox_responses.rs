@@ -52,6 +52,20 @@ async fn failed_sandbox_reports_error_reason() {
 }
 
 #[tokio::test]
+async fn sandbox_that_is_about_to_fail_over_is_starting() {
+    let api = TestApi::new().with_script(|_| {
+        let mut view = SandboxView { is_failing_over: true, ..view() };
+        view.record.phase = Phase::Lost;
+        Ok(OpResponse::Sandbox(Box::new(view)))
+    });
+
+    let body = api.request("GET", "/api/sandbox/box", Value::Null).await.body;
+
+    assert_eq!(body["state"], "starting");
+    assert!(body["errorReason"].as_str().unwrap().contains("restarts from its checkpoint"), "{body}");
+}
+
+#[tokio::test]
 async fn unresponsive_sandbox_stays_started_and_says_what_to_do() {
     let api = TestApi::new().with_script(|_| {
         let mut view = view();

@@ -74,6 +74,11 @@ impl RegionState {
         record.desired == Desired::Running && (was_rescheduled || may_fail_over)
     }
 
+    /// Returns whether the sandbox's node is down, and the region restarts it as soon as another node has capacity.
+    pub fn is_failing_over(&self, record: &SandboxRecord) -> bool {
+        record.phase == Phase::Lost && self.may_return(record)
+    }
+
     /// Returns whether the sandbox is eligible for failover. Another node or the bucket must have its disk.
     fn can_fail_over(&self, record: &SandboxRecord) -> bool {
         let owner = record.placement.node_id;

@@ -107,6 +107,21 @@ fn archive_replaces_checkpoint() {
 }
 
 #[test]
+fn only_a_lost_sandbox_that_can_restart_is_failing_over() {
+    let mut world = World::with_nodes(3).running(1, 1).running(2, 1);
+    let failing_over = |world: &World| [1, 2].map(|n| world.state.is_failing_over(world.record(n)));
+    world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
+    world.accept(declare_fencing(1));
+    assert_eq!(failing_over(&world), [false, false]);
+
+    world.accept(set_health(1, NodeHealth::Down));
+    assert_eq!(failing_over(&world), [true, false], "the second sandbox has no checkpoint");
+
+    world.accept(set_health(2, NodeHealth::Down));
+    assert_eq!(failing_over(&world), [false, false], "no live node has the checkpoint");
+}
+
+#[test]
 fn may_return_requires_failover_eligibility() {
     let may_return = |world: &World| world.state.may_return(world.record(1));
     let mut world = World::with_nodes(3).running(1, 1);
