@@ -140,6 +140,8 @@ pub enum Feature {
     RegionLifecycle,
     /// SSH tokens that do not replace each other, and their listing and revocation by ID.
     ConcurrentSshTokens,
+    /// Lookups with which another region learns whether a sandbox is about to fail over.
+    PlacementLookups,
     /// Declared services.
     Services,
     /// Termination reasons for automatic stops, and for deleted sandboxes.
@@ -168,7 +170,7 @@ impl Feature {
             Self::Cordons | Self::Checkpoints => 7,
             Self::KeyRotation | Self::ApiKeys | Self::CheckpointBucket | Self::Volumes | Self::Traces => 8,
             Self::Secrets => 9,
-            Self::ConcurrentSshTokens => 21,
+            Self::ConcurrentSshTokens | Self::PlacementLookups => 21,
             Self::Organizations | Self::SandboxTokens | Self::OutboundProxies => 10,
             Self::Members => 11,
             Self::FailureCauses => 21,

@@ -93,6 +93,7 @@ fn status(refusal: &Refusal) -> (u16, &'static str, &'static str) {
         Refusal::Unreachable | Refusal::ApiUnavailable | Refusal::NodeLost => {
             (503, "Service Unavailable", "SERVICE_UNAVAILABLE")
         }
+        Refusal::Starting => (503, "Service Unavailable", "SANDBOX_STARTING"),
         Refusal::Overloaded | Refusal::Full => (503, "Service Unavailable", "OVERLOADED"),
         Refusal::Unresponsive => (503, "Service Unavailable", "SANDBOX_UNRESPONSIVE"),
         Refusal::TimedOut => (504, "Gateway Timeout", "GATEWAY_TIMEOUT"),
@@ -182,7 +183,8 @@ fn page(refusal: &Refusal, status: u16, error: &str) -> String {
         Refusal::NoSuchPreview | Refusal::SandboxNotFound => {
             "Check the address: the sandbox may have been deleted."
         }
-        Refusal::Unreachable
+        Refusal::Starting
+        | Refusal::Unreachable
         | Refusal::NodeLost
         | Refusal::NodeLostInFlight
         | Refusal::Overloaded

@@ -50,6 +50,8 @@ pub enum Refusal {
     Unresponsive,
 
     // Transient errors: the client can retry later.
+    #[error("the sandbox is starting, try again")]
+    Starting,
     #[error("the sandbox cannot be reached now, try again")]
     Unreachable,
     #[error("the sandbox's node was lost and cannot be reached; the request was not sent")]
@@ -106,6 +108,7 @@ impl From<DialError> for Refusal {
         match error {
             DialError::NotFound => Refusal::SandboxNotFound,
             DialError::NotRunning { state } => Refusal::NotRunning { state },
+            DialError::Starting => Refusal::Starting,
             DialError::PortClosed { port } => Refusal::PortClosed { port },
             DialError::Unreachable(_) => Refusal::Unreachable,
             DialError::NodeLost => Refusal::NodeLost,

@@ -62,6 +62,9 @@ pub enum DialError {
     /// The sandbox is not running. Integrators match this message to restart it.
     #[error("sandbox is {state}. Is the Sandbox started?")]
     NotRunning { state: String },
+    /// The sandbox is not running yet, but will run without any further request.
+    #[error("the sandbox is starting; try again in a moment")]
+    Starting,
     /// The sandbox is running, but nothing listens on the port.
     #[error("nothing listens on port {port} in the sandbox")]
     PortClosed { port: u16 },

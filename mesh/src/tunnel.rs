@@ -49,6 +49,7 @@ impl From<DialError> for DialFault {
         match error {
             DialError::NotFound => DialFault::NotFound,
             DialError::NotRunning { state } => DialFault::NotRunning { state },
+            DialError::Starting => DialFault::NotRunning { state: "starting".to_owned() },
             DialError::PortClosed { port } => DialFault::PortClosed { port },
             DialError::Unreachable(cause) => DialFault::Unreachable { cause, is_unresponsive: false },
             DialError::NodeLost => {

@@ -171,6 +171,7 @@ async fn dial_errors_map_to_status_and_message(via: ProxyPath) {
             400,
             "sandbox is stopped. Is the Sandbox started?",
         ),
+        (DialError::Starting, 503, "is starting"),
         (DialError::PortClosed { port: 3000 }, 502, "nothing listens on port 3000"),
         (DialError::Unreachable("node 7 at 10.0.0.7".into()), 503, "cannot be reached"),
         (DialError::Unresponsive, 503, "restart the sandbox"),

@@ -1,5 +1,5 @@
-//! Wake-on-request: starts a sandbox when a client connects to it. The edge and the SSH gateway use this
-//! dialer, but the API's own calls into sandboxes do not.
+//! Wake-on-request: starts a sandbox when a client connects to it, and waits for a sandbox that is already
+//! starting. The edge and the SSH gateway use this dialer, but the API's own calls into sandboxes do not.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -45,7 +45,19 @@ impl Dial for WakingDialer {
         idle_timer: IdleTimer,
     ) -> Result<ByteStream, DialError> {
         let deadline = Instant::now() + Duration::from_millis(DIAL_DEADLINE_MS);
-        let dialled = self.dial.dial(sandbox, request_id, idle_timer).await;
+        let mut dialled = self.dial.dial(sandbox, request_id, idle_timer).await;
+        let was_starting = matches!(dialled, Err(DialError::Starting));
+        while matches!(dialled, Err(DialError::Starting)) {
+            let again = async {
+                sleep(POLL_INTERVAL).await;
+                self.dial.dial(sandbox, request_id, idle_timer).await
+            };
+            dialled = timeout_at(deadline, again).await.map_err(|_| DialError::Starting)?;
+        }
+        if was_starting && matches!(dialled, Err(DialError::PortClosed { .. })) {
+            let opened = timeout_at(deadline, self.dial_new_port(sandbox, request_id, idle_timer));
+            return opened.await.unwrap_or(dialled);
+        }
         // Passive connections do not wake a sandbox.
         if idle_timer == IdleTimer::Ignore || !matches!(dialled, Err(DialError::NotRunning { .. })) {
             return dialled;
@@ -60,15 +72,7 @@ impl Dial for WakingDialer {
                 Ok(false) => return dialled,
                 Err(error) => return Err(DialError::Unreachable(format!("it failed to wake: {error}"))),
             }
-            let port_deadline = Instant::now() + PORT_READY_TIMEOUT;
-            loop {
-                match self.dial.dial(sandbox, request_id, idle_timer).await {
-                    Err(DialError::PortClosed { .. }) if Instant::now() < port_deadline => {
-                        sleep(POLL_INTERVAL).await;
-                    }
-                    dialled => return dialled,
-                }
-            }
+            self.dial_new_port(sandbox, request_id, idle_timer).await
         };
         let result = timeout_at(deadline, wake_and_dial).await;
         result.unwrap_or_else(|_| Err(DialError::Unreachable("it is waking".to_owned())))
@@ -87,6 +91,24 @@ impl WakingDialer {
             control,
             locks: AsyncKeyedMutex::default(),
             failures: Mutex::default(),
+        }
+    }
+
+    /// Dials a sandbox that has just started, and retries while the port is closed.
+    async fn dial_new_port(
+        &self,
+        sandbox: &AuthorizedSandbox,
+        request_id: &RequestId,
+        idle_timer: IdleTimer,
+    ) -> Result<ByteStream, DialError> {
+        let port_deadline = Instant::now() + PORT_READY_TIMEOUT;
+        loop {
+            match self.dial.dial(sandbox, request_id, idle_timer).await {
+                Err(DialError::PortClosed { .. }) if Instant::now() < port_deadline => {
+                    sleep(POLL_INTERVAL).await
+                }
+                dialled => return dialled,
+            }
         }
     }
 

@@ -67,6 +67,7 @@ fn main() -> ExitCode {
         cluster::restarts::tests(),
         cluster::raft_snapshots::tests(),
         sandboxes::services::tests(),
+        sandboxes::remote_failover::tests(),
         sandboxes::unresponsive::tests(),
         network::frameworks::tests(),
         clients::integrations::tests(),

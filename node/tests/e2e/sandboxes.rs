@@ -6,6 +6,7 @@ pub mod docker_inside;
 pub mod isolation;
 pub mod moves;
 pub mod queue;
+pub mod remote_failover;
 pub mod resources;
 pub mod services;
 pub mod termination;

@@ -14,13 +14,14 @@ use atoll_mesh::link::{Link, LinkError};
 use atoll_mesh::stream::{StreamHeader, read_message};
 use atoll_mesh::tunnel::{TUNNEL_RESPONSE_BYTES_MAX, TunnelResponse};
 use atoll_reconciler::RunnerDialError;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{Instrument, debug, info, info_span};
 
 use crate::context::NodeContext;
 use crate::routing::daemon_tunnel::DaemonTunnel;
 use crate::routing::directory::{Freshness, MeshDirectory};
 use crate::routing::local::LocalSandboxes;
+use crate::routing::placement_status::DialProgress;
 
 /// The first attempt uses the local replica. If the sandbox has moved, a second follows a linearizable read.
 const MAX_ATTEMPTS: usize = 2;
@@ -41,53 +42,42 @@ impl Dial for Dialer {
     ) -> Result<ByteStream, DialError> {
         let deadline = Instant::now() + Duration::from_millis(DIAL_DEADLINE_MS);
         let sandbox_id = sandbox.sandbox_id();
-        loop {
-            let before = self.directory.placement_status(sandbox_id);
-            let moved = async {
-                tokio::time::sleep(MOVE_WATCH_DELAY).await;
-                self.directory.wait_until_moved(sandbox_id, &before).await;
-            };
-            let dialled = tokio::select! {
-                biased;
-                dialled = self.dial_owner(sandbox, request_id, idle_timer) => dialled,
-                // The old owner is unresponsive, and the sandbox has been reassigned.
-                () = moved => continue,
-                () = tokio::time::sleep_until(deadline) => Err(DialError::TimedOut),
-            };
-            // The region may have marked the owner down while this dial was waiting for it.
-            let dialled =
-                dialled.map_err(|error| match self.directory.placement_status(sandbox_id).is_lost {
-                    true if matches!(error, DialError::Unreachable(_) | DialError::TimedOut) => {
-                        DialError::NodeLost
-                    }
-                    _ => error,
-                });
-            let is_unavailable = |error: &DialError| {
-                matches!(
-                    error,
-                    DialError::Unreachable(_)
-                        | DialError::NodeLost
-                        | DialError::TimedOut
-                        | DialError::NotRunning { .. }
-                )
-            };
-            match dialled {
-                Err(error) if is_unavailable(&error) && before.may_return => {
-                    if Instant::now() + RETRY_DELAY >= deadline {
-                        return Err(match error {
-                            DialError::NodeLost => error,
-                            _ => {
-                                DialError::Unreachable("the sandbox is about to start on another node".into())
-                            }
-                        });
-                    }
-                    debug!(%sandbox_id, %error, "waiting for the sandbox to come back");
-                    tokio::time::sleep(RETRY_DELAY).await;
+        let (mut progress, mut status) = (DialProgress::default(), None);
+        let mut error = DialError::TimedOut;
+        let attempts = async {
+            let mut delay = RETRY_DELAY;
+            loop {
+                match self.dial_owner(sandbox, request_id, idle_timer, &mut progress.tried).await {
+                    Err(failure) if may_be_temporary(&failure) => error = failure,
+                    dialled => return Some(dialled),
                 }
-                dialled => return dialled,
+                status = Box::pin(self.directory.placement_status(sandbox_id)).await;
+                if !status.as_ref().map_or(progress.is_waiting, |status| status.should_retry(&progress)) {
+                    return None;
+                }
+                progress.is_waiting = true;
+                debug!(%sandbox_id, %error, "waiting for the sandbox to come back");
+                sleep(delay).await;
+                delay = (delay * 2).min(RETRY_DELAY_MAX);
             }
+        };
+        if let Ok(Some(dialled)) = timeout_at(deadline, attempts).await {
+            return dialled;
         }
+        // The region may have marked the owner down while the last attempt was waiting for it.
+        Err(match self.directory.local_status(sandbox_id).or(status) {
+            Some(status) => status.explain(error),
+            None => error,
+        })
     }
+}
+
+/// Returns whether a failover or a start can cause the error.
+fn may_be_temporary(error: &DialError) -> bool {
+    matches!(
+        error,
+        DialError::Unreachable(_) | DialError::NodeLost | DialError::TimedOut | DialError::NotRunning { .. }
+    )
 }
 
 /// Delay before watching for a move. Most dials finish in a millisecond and never need to.
@@ -97,6 +87,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for asking the owner why it has reset a tunnel.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Each waiting request asks the sandbox's region for its placement, so the retries slow down.
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(400);
 
 /// The result of one attempt to connect through a sandbox's owner.
 enum Attempt {
@@ -109,15 +101,19 @@ impl Dialer {
         Dialer { link: node.link.clone(), directory, sandboxes }
     }
 
+    /// Sets `tried` to the placement of the last attempt.
     async fn dial_owner(
         &self,
         sandbox: &AuthorizedSandbox,
         request_id: &RequestId,
         idle_timer: IdleTimer,
+        tried: &mut Option<Placement>,
     ) -> Result<ByteStream, DialError> {
         let mut freshness = Freshness::Replica;
         for _ in 0..MAX_ATTEMPTS {
+            *tried = None;
             let placement = self.directory.running_placement(sandbox.sandbox_id(), freshness).await?;
+            *tried = Some(placement);
             let span = info_span!(
                 "dial",
                 sandbox_id = %sandbox.sandbox_id(),
@@ -133,10 +129,20 @@ impl Dialer {
                 "atoll.node.id" = %placement.node_id
             );
             let attempt = self.attempt(sandbox, placement, request_id, idle_timer);
-            match attempt.instrument(span).instrument(traced).await? {
+            let moved = async {
+                sleep(MOVE_WATCH_DELAY).await;
+                Box::pin(self.directory.wait_until_moved(sandbox.sandbox_id(), placement)).await;
+            };
+            let attempt = tokio::select! {
+                biased;
+                attempt = attempt.instrument(span).instrument(traced) => attempt?,
+                // The old owner is unresponsive, and the sandbox has been reassigned.
+                () = moved => Attempt::Moved,
+            };
+            match attempt {
                 Attempt::Connected(stream) => return Ok(stream),
                 Attempt::Moved => {
-                    debug!(sandbox_id = %sandbox.sandbox_id(), generation = %placement.generation, "owner says moved");
+                    debug!(sandbox_id = %sandbox.sandbox_id(), generation = %placement.generation, "the sandbox has moved");
                     freshness = Freshness::Linearizable;
                 }
             }

@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use atoll_api::access::{Caller, Issuer, PreviewGrant, SandboxFacts, SshGrant};
-use atoll_api::ids::{OrganizationId, RegionName, RegionOrdinal, SandboxId};
+use atoll_api::ids::{NodeId, OrganizationId, RegionName, RegionOrdinal, SandboxId};
 use atoll_api::permissions::{Permission, intersect};
 use atoll_api::sandbox::{Phase, Placement};
 use atoll_api::tokens::{ApiKey, Login, SignedPreviewToken, SshToken, TokenHash};
 use atoll_common::clock::now_ms;
+use atoll_consensus::Feature;
 use atoll_consensus::group::{ClusterGroup, GroupError, RegionGroup};
 use atoll_consensus::state::cluster::ClusterState;
 use atoll_consensus::state::region::RegionState;
@@ -23,14 +24,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::context::NodeContext;
 use crate::routing::forward::Forwarder;
+use crate::routing::hedge::first_success;
 use crate::routing::key_uses::KeyUses;
 use crate::routing::logins::Logins;
+use crate::routing::placement_status::PlacementStatus;
 
 /// How long lookups from another region are cached. Stale placements are safe, because the owner checks the
 /// generation.
 const REMOTE_CACHE_TTL: Duration = Duration::from_secs(1);
 const REMOTE_CACHE_CAPACITY: usize = 10_000;
 const LOCATE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a lookup waits for a node of another region before it also asks the next node.
+const HEDGE_DELAY: Duration = Duration::from_millis(500);
+const LOCATE_ROUNDS_MAX: usize = 2;
+const REMOTE_MOVE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_LOCATE_BYTES: usize = 64 * 1024;
 /// How often to revalidate an active SSH token that belongs to another region.
 const REMOTE_TOKEN_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -48,6 +55,8 @@ pub enum LocateRequest {
     Sandbox(SandboxId),
     SignedPreview(TokenHash),
     SshToken(TokenHash),
+    /// Requires [`Feature::PlacementLookups`].
+    Placement(SandboxId),
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -55,6 +64,7 @@ pub enum LocateResponse {
     Sandbox(Box<SandboxFacts>),
     SignedPreview(PreviewGrant),
     SshToken(SshGrant),
+    Placement(PlacementStatus),
     NotFound,
     Unavailable(String),
 }
@@ -65,6 +75,8 @@ pub struct MeshDirectory {
     pub(crate) region: RegionGroup,
     pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) remote_cache: Mutex<HashMap<SandboxId, (Instant, SandboxFacts)>>,
+    /// The node of each other region that last responded to a lookup, which the next lookup asks first.
+    last_responders: Mutex<HashMap<RegionName, NodeId>>,
     pub logins: Option<Logins>,
     pub key_uses: Arc<KeyUses>,
 }
@@ -168,16 +180,6 @@ impl Directory for MeshDirectory {
     }
 }
 
-/// A sandbox's placement according to the local replica.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PlacementStatus {
-    placement: Option<Placement>,
-    /// See [`RegionState::may_return`].
-    pub may_return: bool,
-    /// Whether the sandbox's node is marked down.
-    pub is_lost: bool,
-}
-
 impl MeshDirectory {
     pub fn new(
         node: &NodeContext,
@@ -191,27 +193,50 @@ impl MeshDirectory {
             region: node.region.clone(),
             forwarder,
             remote_cache: Mutex::default(),
+            last_responders: Mutex::default(),
             logins,
             key_uses,
         }
     }
 
-    /// Returns the placement status of a sandbox. Covers only this node's region.
-    pub fn placement_status(&self, sandbox_id: SandboxId) -> PlacementStatus {
-        self.region.read(|state| {
-            let record = state.sandboxes.get(&sandbox_id);
-            PlacementStatus {
-                placement: record.map(|record| record.placement),
-                may_return: record.is_some_and(|record| state.may_return(record)),
-                is_lost: record.is_some_and(|record| record.phase == Phase::Lost),
-            }
-        })
+    /// Returns the status of a sandbox of this node's region, without waiting.
+    pub(super) fn local_status(&self, sandbox_id: SandboxId) -> Option<PlacementStatus> {
+        self.region.read(|state| Some(PlacementStatus::of(state, state.sandboxes.get(&sandbox_id)?)))
     }
 
-    /// Waits until the sandbox's placement differs from `before`.
-    pub async fn wait_until_moved(&self, sandbox_id: SandboxId, before: &PlacementStatus) {
+    /// Returns the status of a sandbox of any region, or `None` if it is unknown.
+    pub(super) async fn placement_status(&self, sandbox_id: SandboxId) -> Option<PlacementStatus> {
+        let region = self.region_of(sandbox_id.region()).ok()?;
+        if region == self.home {
+            return self.local_status(sandbox_id);
+        }
+        if !self.cluster.supports(Feature::PlacementLookups) {
+            return self.facts(sandbox_id, Freshness::Linearizable).await.ok().map(PlacementStatus::estimate);
+        }
+        let response = self.locate_remote(&region, &LocateRequest::Placement(sandbox_id)).await;
+        let Ok(LocateResponse::Placement(status)) = response else { return None };
+        if self.cache_get(sandbox_id).is_some_and(|facts| facts.placement != status.placement) {
+            self.remote_cache.lock().remove(&sandbox_id);
+        }
+        Some(status)
+    }
+
+    /// Waits until the sandbox has a newer placement.
+    pub(super) async fn wait_until_moved(&self, sandbox_id: SandboxId, from: Placement) {
+        let is_newer = |placement: Placement| placement.generation > from.generation;
+        if self.region_of(sandbox_id.region()).is_ok_and(|region| region != self.home) {
+            // The cache limits the lookups, however many dials are waiting.
+            while !self
+                .facts(sandbox_id, Freshness::Replica)
+                .await
+                .is_ok_and(|facts| is_newer(facts.placement))
+            {
+                tokio::time::sleep(REMOTE_MOVE_POLL_INTERVAL).await;
+            }
+            return;
+        }
         let mut changes = self.region.changes();
-        while self.placement_status(sandbox_id).placement == before.placement {
+        while self.local_status(sandbox_id).is_some_and(|status| !is_newer(status.placement)) {
             if changes.changed().await.is_err() {
                 std::future::pending().await
             }
@@ -286,14 +311,49 @@ impl MeshDirectory {
                 response => Ok(response),
             };
         }
-        let response =
-            self.forwarder.call_region(region, StreamHeader::Locate, &request, LOCATE_TIMEOUT).await;
-        match response {
-            Ok(Some(LocateResponse::Unavailable(cause))) | Err(cause) => {
-                Err(DirectoryError::Unreachable(cause))
+        self.locate_remote(region, &request).await
+    }
+
+    /// Asks the nodes of another region. The lookup survives the loss of any of them, including the leader.
+    async fn locate_remote(
+        &self,
+        region: &RegionName,
+        request: &LocateRequest,
+    ) -> Result<LocateResponse, DirectoryError> {
+        let mut cause = format!("no node of region {region} responds");
+        for _ in 0..LOCATE_ROUNDS_MAX {
+            let mut nodes = self.forwarder.nodes_of(region);
+            let preferred = self.last_responders.lock().get(region).copied();
+            nodes.sort_by_key(|node_id| Some(*node_id) != preferred);
+            let mut requests = Vec::new();
+            for node_id in nodes {
+                requests.push(self.ask(node_id, request));
             }
-            Ok(None) => Err(DirectoryError::Unreachable(format!("no node of region {region} responds"))),
-            Ok(Some(response)) => Ok(response),
+            match first_success(requests, HEDGE_DELAY).await {
+                Ok((node_id, response)) => {
+                    self.last_responders.lock().insert(region.clone(), node_id);
+                    return Ok(response);
+                }
+                // A node that responds without a result is waiting for an election.
+                Err(errors) => match errors.into_iter().flatten().next() {
+                    Some(reported) => cause = reported,
+                    None => break,
+                },
+            }
+        }
+        Err(DirectoryError::Unreachable(cause))
+    }
+
+    /// The error is the cause that the node has reported, or `None` if the node did not respond.
+    async fn ask(
+        &self,
+        node_id: NodeId,
+        request: &LocateRequest,
+    ) -> Result<(NodeId, LocateResponse), Option<String>> {
+        match self.forwarder.ask(node_id, StreamHeader::Locate, request, LOCATE_TIMEOUT).await {
+            Some(LocateResponse::Unavailable(cause)) => Err(Some(cause)),
+            Some(response) => Ok((node_id, response)),
+            None => Err(None),
         }
     }
 
@@ -374,6 +434,10 @@ fn look_up(state: &RegionState, request: &LocateRequest) -> LocateResponse {
             state.preview_grant(*hash, now_ms()).map(LocateResponse::SignedPreview)
         }
         LocateRequest::SshToken(hash) => state.ssh_grant(*hash, now_ms()).map(LocateResponse::SshToken),
+        LocateRequest::Placement(id) => state
+            .sandboxes
+            .get(id)
+            .map(|record| LocateResponse::Placement(PlacementStatus::of(state, record))),
     };
     found.unwrap_or(LocateResponse::NotFound)
 }

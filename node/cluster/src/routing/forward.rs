@@ -87,11 +87,7 @@ impl Forwarder {
         Box::pin(async move {
             let request = ForwardRequest { caller: caller.clone(), op };
             let header = StreamHeader::Forward { request_id: request_id.clone(), trace: traces::current() };
-            let mut stream = self.link.open(node_id, header, CONNECT_TIMEOUT).await.ok()?;
-            tokio::time::timeout(timeout, round_trip(&mut stream, &request, MAX_FORWARD_BYTES))
-                .await
-                .ok()?
-                .ok()
+            self.ask(node_id, header, &request, timeout).await
         })
     }
 
@@ -124,7 +120,19 @@ impl Forwarder {
         Ok(None)
     }
 
-    fn nodes_of(&self, region: &RegionName) -> Vec<NodeId> {
+    /// Sends a request to one node. Returns `None` if the node cannot be reached, or does not respond in time.
+    pub(super) async fn ask<Q: Serialize + Sync, A: serde::de::DeserializeOwned>(
+        &self,
+        node_id: NodeId,
+        header: StreamHeader,
+        request: &Q,
+        timeout: Duration,
+    ) -> Option<A> {
+        let mut stream = self.link.open(node_id, header, CONNECT_TIMEOUT).await.ok()?;
+        tokio::time::timeout(timeout, round_trip(&mut stream, request, MAX_FORWARD_BYTES)).await.ok()?.ok()
+    }
+
+    pub(super) fn nodes_of(&self, region: &RegionName) -> Vec<NodeId> {
         self.cluster.read(|state| {
             state
                 .nodes

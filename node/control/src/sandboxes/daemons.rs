@@ -53,7 +53,7 @@ impl Daemons {
             .map_err(|_| not_found(&facts.sandbox_id))?;
         match self.dial.dial(&authorized, &RequestId::from_random(rand::random()), idle_timer).await {
             Ok(stream) => Ok(Some(stream)),
-            Err(DialError::NotRunning { .. }) => Ok(None),
+            Err(DialError::NotRunning { .. } | DialError::Starting) => Ok(None),
             Err(DialError::NodeLost) => Err(OpError::node_lost("and cannot be reached; try again later")),
             Err(error @ DialError::Unresponsive) => Err(OpError::Unavailable {
                 message: error.to_string(),

@@ -1,0 +1,60 @@
+//! Hedged requests: sends a read to one node after another, without waiting for a silent node to time out.
+
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::sleep;
+
+/// Returns the first success, or all errors. The next request starts when one fails, or after `delay` without a
+/// response. Earlier requests keep running.
+pub(crate) async fn first_success<T, E>(
+    requests: Vec<impl Future<Output = Result<T, E>>>,
+    delay: Duration,
+) -> Result<T, Vec<E>> {
+    let (mut waiting, mut running, mut errors) = (requests.into_iter(), FuturesUnordered::new(), Vec::new());
+    loop {
+        running.extend(waiting.next());
+        tokio::select! {
+            biased;
+            response = running.next() => match response {
+                Some(Ok(response)) => return Ok(response),
+                Some(Err(error)) => errors.push(error),
+                None => return Err(errors),
+            },
+            () = sleep(delay), if !waiting.as_slice().is_empty() => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use super::*;
+
+    /// `None` stands for a node that never responds.
+    async fn ask(responses: &[Option<Result<u8, u8>>], delay: Duration) -> Result<u8, Vec<u8>> {
+        let request = |response: Option<Result<u8, u8>>| async move {
+            match response {
+                Some(response) => response,
+                None => pending().await,
+            }
+        };
+        first_success(responses.iter().copied().map(request).collect(), delay).await
+    }
+
+    #[tokio::test]
+    async fn a_silent_node_is_skipped_after_the_delay() {
+        assert_eq!(ask(&[None, None, Some(Ok(3))], Duration::from_millis(1)).await, Ok(3));
+    }
+
+    #[tokio::test]
+    async fn a_failure_starts_the_next_request_immediately() {
+        let never = Duration::from_secs(3600);
+
+        assert_eq!(ask(&[Some(Err(1)), Some(Ok(2)), Some(Ok(3))], never).await, Ok(2));
+        assert_eq!(ask(&[Some(Err(1)), Some(Err(2))], never).await, Err(vec![1, 2]));
+        assert_eq!(ask(&[], never).await, Err(vec![]));
+    }
+}
