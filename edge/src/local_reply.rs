@@ -107,6 +107,8 @@ fn is_retryable(refusal: &Refusal) -> bool {
 
 /// Builds the error response. `path` must exclude the query, which may contain a secret.
 pub fn refusal(refusal: &Refusal, path: &str, format: Format, now: OffsetDateTime) -> LocalReply {
+    // Only API clients depend on status 400 for a sandbox that is not running.
+    let refusal = &if format == Format::Html { refusal.for_v2() } else { refusal.clone() };
     let (status, error, code) = status(refusal);
     let (content_type, body) = match format {
         Format::Json => {
@@ -171,12 +173,12 @@ pub fn trailing_slash_redirect(prefix: &str, query: &[u8]) -> LocalReply {
 
 fn page(refusal: &Refusal, status: u16, error: &str) -> String {
     let help = match refusal {
+        Refusal::Stopped { state } => return stopped_page(state),
         Refusal::Unauthorized => {
             "Ask the sandbox's owner for a signed preview link, or send its token in the header \
              <code>X-Daytona-Preview-Token</code>."
         }
         Refusal::Expired => "Ask the sandbox's owner for a new preview link.",
-        Refusal::NotRunning { .. } | Refusal::Stopped { .. } => "Start the sandbox and load this page again.",
         Refusal::PortClosed { .. } => {
             "The sandbox is running, but nothing is listening on this port. Start your server and reload this page."
         }
@@ -195,6 +197,16 @@ fn page(refusal: &Refusal, status: u16, error: &str) -> String {
     };
     let message = escape_html(&refusal.to_string());
     document(&format!("{status} {error}"), &format!("<p>{message}</p><p>{help}</p>"))
+}
+
+/// The page omits the sandbox's ID, which a signed link or a custom domain does not reveal.
+fn stopped_page(state: &str) -> String {
+    document(
+        &format!("This sandbox is {}", escape_html(state)),
+        "<p>Start the sandbox in the dashboard or with <code>atoll sandbox start SANDBOX</code>, and load this \
+         page again.</p><p>A sandbox stops when it is idle for its auto-stop interval. With the label \
+         <code>atoll/wake-on-request=true</code>, a request to this address starts it again.</p>",
+    )
 }
 
 /// Builds an HTML response. `body` is inserted without escaping.
@@ -225,6 +237,8 @@ pub fn escape_html(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use atoll_api::durability::WAKE_ON_REQUEST;
+
     use super::*;
 
     fn reply_for(reason: Refusal, format: Format) -> LocalReply {
@@ -273,7 +287,9 @@ mod tests {
         assert_eq!(body["statusCode"], 400);
         assert_eq!(body["error"], "Bad Request");
         assert_eq!(body["source"], "DAYTONA_PROXY");
-        assert!(body["message"].as_str().unwrap().contains("Is the Sandbox started?"));
+        let message = body["message"].as_str().unwrap();
+        assert!(message.starts_with("sandbox is stopped. Is the Sandbox started?"), "{message}");
+        assert!(message.contains("atoll sandbox start") && message.contains(WAKE_ON_REQUEST), "{message}");
     }
 
     #[test]
@@ -292,7 +308,8 @@ mod tests {
 
         let page = String::from_utf8(reply.body.clone()).unwrap();
         assert!(page.contains("&lt;script&gt;") && !page.contains("<script"), "{page}");
-        assert!(page.contains("Start the sandbox"));
+        assert!(page.contains("atoll sandbox start") && page.contains(WAKE_ON_REQUEST), "{page}");
+        assert!(reply.status == 409 && !page.contains("Bad Request"), "{page}");
         assert!(field(&reply, "content-security-policy").is_some());
     }
 

@@ -3,6 +3,9 @@
 use atoll_api::access::Denied;
 use atoll_mesh::dial::{DialError, DirectoryError};
 
+const HOW_TO_START: &str = "Start it with `atoll sandbox start SANDBOX`. With the label \
+                            atoll/wake-on-request=true, a request starts a stopped or paused sandbox.";
+
 /// The reason for rejecting a request. Variants are grouped by who must act.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
@@ -36,7 +39,7 @@ pub enum Refusal {
     NotFound,
 
     // The sandbox's owner must act.
-    #[error("sandbox is {state}. Is the Sandbox started?")]
+    #[error("sandbox is {state}. Is the Sandbox started? {HOW_TO_START}")]
     NotRunning { state: String },
     /// The API v2 form of `NotRunning`.
     #[error("the sandbox is {state}: start it first")]
