@@ -25,6 +25,7 @@ pub mod sandbox_token;
 pub mod secrets;
 pub mod services;
 pub mod termination;
+pub mod text;
 pub mod tokens;
 pub mod trace;
 pub mod warning;

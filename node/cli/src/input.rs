@@ -20,7 +20,7 @@ fn decode(source: impl Read) -> Result<String> {
     let mut bytes = Vec::new();
     source.take(MAX_TEXT_BYTES + 1).read_to_end(&mut bytes)?;
     ensure!(bytes.len() as u64 <= MAX_TEXT_BYTES, "the text exceeds {} MiB", MAX_TEXT_BYTES >> 20);
-    atoll_images::text::decode(&bytes).map_err(anyhow::Error::msg)
+    atoll_api::text::decode(&bytes).map_err(anyhow::Error::msg)
 }
 
 pub fn can_prompt() -> bool {

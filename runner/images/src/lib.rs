@@ -7,6 +7,5 @@ pub mod history;
 mod overlay;
 mod source;
 pub mod store;
-pub mod text;
 
 pub use source::{EngineImages, ImageSource};

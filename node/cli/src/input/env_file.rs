@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
-use atoll_images::text::normalize_newlines;
+use atoll_api::text::normalize_newlines;
 
 pub fn read(path: &Path) -> Result<BTreeMap<String, String>> {
     parse(&super::read_text(path)?).with_context(|| path.display().to_string())

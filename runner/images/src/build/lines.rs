@@ -44,8 +44,11 @@ pub fn join(text: &str) -> Result<Joined, BuildError> {
     }
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     // In a file with LF line endings, a lone CR is data, such as an argument of `tr`.
-    let text =
-        &*if text.trim_end().contains('\n') { text.into() } else { crate::text::normalize_newlines(text) };
+    let text = &*if text.trim_end().contains('\n') {
+        text.into()
+    } else {
+        atoll_api::text::normalize_newlines(text)
+    };
     if let Some(at) = text.find(['\u{0}', '\u{1}']) {
         let line = 1 + text[..at].matches('\n').count();
         return Err(BuildError::at(line, "a control character in the text"));

@@ -3,7 +3,7 @@
 use globset::{GlobBuilder, GlobMatcher};
 
 use super::plan::clean;
-use crate::text::{decode, normalize_newlines};
+use atoll_api::text::{decode, normalize_newlines};
 
 /// Wildcards as in Go's `filepath.Match`: `*` and `?` do not match a slash.
 #[derive(Debug)]
