@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use atoll_api::daemon::Identity;
-use atoll_api::services::{DeclaredServices, ServiceSource, ServiceSpec};
+use atoll_api::services::{DeclaredServices, Service, ServiceSource, ServiceSpec};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
@@ -131,6 +131,12 @@ impl Services {
 
     fn list(&self) -> Vec<Arc<Supervisor>> {
         self.lock().supervisors.values().filter(|supervisor| !supervisor.is_removed()).cloned().collect()
+    }
+
+    /// Returns the status of every service, followed by the files that declare none.
+    fn statuses(&self, sandbox: &Sandbox) -> Vec<Service> {
+        let ignored = files::ignored(sandbox.etc_dir(), |name| self.lock().files.contains_key(name));
+        self.list().iter().map(|supervisor| supervisor.status()).chain(ignored).collect()
     }
 
     fn logs(&self) -> Vec<(String, Arc<log::Log>)> {

@@ -53,7 +53,7 @@ async fn list(
     Params(query): Params<Query>,
 ) -> Result<Json<Vec<Service>>, ApiError> {
     wait_for_revision(&state, query.revision).await?;
-    Ok(Json(state.services.list().iter().map(|supervisor| supervisor.status()).collect()))
+    Ok(Json(state.services.statuses(&state.sandbox)))
 }
 
 async fn show(

@@ -14,6 +14,9 @@ import { LogOutput } from './Logs'
 const POLL_INTERVAL_MS = 3_000
 const RESTART_POLICIES = ['always', 'on-failure', 'never'] as const
 
+/** The list reports an ignored file under its path, which is not a service's name. */
+const isIgnoredFile = (name: string): boolean => name.startsWith('/')
+
 /** Lists and manages the sandbox's services, and shows their output. */
 export function Services({ sandbox }: { sandbox: Sandbox }): ReactNode {
   const services = useQuery({
@@ -39,7 +42,7 @@ export function Services({ sandbox }: { sandbox: Sandbox }): ReactNode {
       name: '',
       render: ({ name, source }) => (
         <>
-          <Button size="compact-sm" variant="default" loading={restart.isPending && restart.variables === name} onClick={() => restart.mutate(name)}>
+          <Button size="compact-sm" variant="default" disabled={isIgnoredFile(name)} loading={restart.isPending && restart.variables === name} onClick={() => restart.mutate(name)}>
             Restart
           </Button>{' '}
           {source === 'api' ? <ConfirmButton label="Remove" message={`This stops ${name} and discards its log.`} onConfirm={() => remove.mutate(name)} /> : null}
@@ -47,6 +50,7 @@ export function Services({ sandbox }: { sandbox: Sandbox }): ReactNode {
       ),
     },
   ]
+  const names = services.data?.map(({ name }) => name).filter((name) => !isIgnoredFile(name)) ?? []
   return (
     <Stack>
       <Listing
@@ -61,7 +65,7 @@ export function Services({ sandbox }: { sandbox: Sandbox }): ReactNode {
         getRowKey={(row) => row.name}
         actions={<NewService onSubmit={set} />}
       />
-      {services.data?.length ? <ServiceLog sandboxId={sandbox.id} names={services.data.map(({ name }) => name)} /> : null}
+      {names.length ? <ServiceLog sandboxId={sandbox.id} names={names} /> : null}
     </Stack>
   )
 }

@@ -59,6 +59,14 @@ async fn list(sandbox: &str, ShowArgs { output, api }: ShowArgs) -> Result<()> {
     let services: Vec<Service> =
         serde_json::from_value(services).context("the response is not a list of services")?;
     if !terminal::wants_view(output) {
+        // The plain table has no column for errors.
+        for service in services.iter().filter(|service| service.spec.is_none()) {
+            terminal::warn(format_args!(
+                "{}: {}",
+                service.name,
+                service.error.as_deref().unwrap_or("invalid")
+            ));
+        }
         return show(output.unwrap_or(Output::Table), &services, || {
             Table::new(HEADINGS, services.iter().map(row))
         });

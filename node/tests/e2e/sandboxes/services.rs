@@ -171,7 +171,8 @@ fn files(world: &World) {
 USER root
 RUN mkdir -p /etc/atoll/services && cd /etc/atoll/services \
  && echo '{{"command": "id -un >> /runs; cat /runs", "user": "root", "restart": "never"}}' > setup.json \
- && cp setup.json writable.json && chmod 666 writable.json && echo '{{' > broken.json
+ && cp setup.json writable.json && chmod 666 writable.json && echo '{{' > broken.json \
+ && printf '\357\273\277{{"command": "sleep 999"}}\r\n' > Windows.JSON && cp setup.json setup.json.txt
 RUN sleep 0.2 && test ! -e /runs
 "#,
         world.cluster.ready.default_snapshot
@@ -187,6 +188,12 @@ RUN sleep 0.2 && test ! -e /runs
         let service = services.wait_for(name, "failed");
         assert!(service["error"].as_str().unwrap().contains(reason), "{service}");
     }
+
+    services.wait_for("windows", "ready");
+    let listed = services.get("/services");
+    let ignored = listed.as_array().unwrap().last().unwrap();
+    assert_eq!(ignored["name"], "/etc/atoll/services/setup.json.txt", "{listed}");
+    assert!(ignored["error"].as_str().unwrap().contains("does not end in .json"), "{ignored}");
 
     services.exec(r#"echo '{"command": "id -un", "restart": "never"}' > /etc/atoll/services/writable.json"#);
     services.post("/services/writable/restart");

@@ -11,6 +11,8 @@ use crate::common::errors::ApiError;
 use crate::common::input::{Body, PathParams, QueryParams};
 
 /// Lists a sandbox's services. Services from files are included only while the sandbox runs.
+///
+/// An ignored file in the services directory appears as a failed service whose name is the file's path.
 #[utoipa::path(
     get, path = "/sandbox/{sandboxIdOrName}/services", operation_id = "listServices", tag = "services", security(("bearer" = [])),
     params(("sandboxIdOrName" = String, Path)),
