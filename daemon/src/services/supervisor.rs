@@ -15,11 +15,15 @@ use super::process::{self, Process};
 use super::{Definition, Services};
 use crate::limits::LimitWatch;
 use crate::sandbox::Sandbox;
+use crate::sys::process_table::session_members;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// A run of this length resets the backoff.
 const STABLE_UPTIME: Duration = Duration::from_secs(10);
+/// How long a command must run before it can be ready. Its checks may pass although it is about to exit.
+const READY_UPTIME_MIN: Duration = Duration::from_secs(1);
+const LEFT_BACKGROUND_PROCESSES: &str = "the command exited, so its background processes were stopped; run the program in the foreground, without `&`";
 
 pub(super) struct Supervisor {
     pub log: Arc<Log>,
@@ -123,12 +127,17 @@ impl Supervisor {
         while let Some(sandbox) = services.sandbox() {
             let started = Instant::now();
             let outcome = self.run_once(&sandbox, spec, slot).await.map_err(|error| format!("{error:#}"));
-            let state = state_after_exit(spec.restart, outcome == Ok(0));
+            let (exit_code, error, summary) = match outcome {
+                Ok((code, mistake)) => {
+                    (Some(code), mistake.map(str::to_owned), format!("exited with code {code}"))
+                }
+                Err(error) => (None, Some(error.clone()), error),
+            };
+            let state = state_after_exit(spec.restart, exit_code == Some(0));
             self.status.send_modify(|status| {
                 (status.state, status.pid) = (state, None);
-                (status.exit_code, status.error) = (outcome.clone().ok(), outcome.clone().err());
+                (status.exit_code, status.error) = (exit_code, error);
             });
-            let summary = outcome.map_or_else(|error| error, |code| format!("exited with code {code}"));
             if state != ServiceState::Backoff || services.sandbox().is_none() {
                 return self.log.note(&summary);
             }
@@ -139,13 +148,13 @@ impl Supervisor {
         }
     }
 
-    /// Runs the command and returns its exit code.
+    /// Runs the command and returns its exit code, with an explanation if it should not have exited.
     async fn run_once(
         &self,
         sandbox: &Sandbox,
         spec: &ServiceSpec,
         slot: &mut Option<Process>,
-    ) -> Result<i32> {
+    ) -> Result<(i32, Option<&'static str>)> {
         let limits = LimitWatch::start();
         let process =
             slot.insert(Process::start(sandbox, spec, &spec.command, Some(self.log.clone())).await?);
@@ -153,19 +162,28 @@ impl Supervisor {
             (status.state, status.error) = (ServiceState::Starting, None);
             status.pid = Some(process.pid.as_raw_nonzero().get());
         });
+        let ready = async { tokio::join!(sleep(READY_UPTIME_MIN), process::wait_until_ready(sandbox, spec)) };
         tokio::select! {
+            biased;
             _ = process.exit.exited() => {}
-            () = process::wait_until_ready(sandbox, spec) => {
+            _ = ready => {
                 self.status.send_modify(|status| status.state = ServiceState::Ready);
             }
         }
         let code = process.exit.exited().await.shell_code();
+        // Stopping the remaining processes can take seconds, during which the service is not ready.
+        self.status.send_modify(|status| status.state = ServiceState::Starting);
+        let mistake =
+            (code == 0 && !session_members(process.pid).is_empty()).then_some(LEFT_BACKGROUND_PROCESSES);
         process.terminate().await;
         *slot = None;
+        if let Some(mistake) = mistake {
+            self.log.note(mistake);
+        }
         if let Some(notice) = limits.exit_notice(code) {
             self.log.push(notice.after(None).as_bytes());
         }
-        Ok(code)
+        Ok((code, mistake))
     }
 }
 

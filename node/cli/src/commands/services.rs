@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use atoll_api::services::{Service, ServiceLogs, ServiceState, WAIT_SECONDS_MAX, validate_name};
+use atoll_api::services::{Service, ServiceLogs, ServiceState, validate_name};
 use reqwest::Method;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -16,6 +16,10 @@ use crate::output::{Table, print_output, show, state_name};
 use crate::terminal::{self, Cell};
 
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(500);
+/// The longest wait per request, after which the command checks whether waiting is still useful.
+const WAIT_STEP_SECONDS: u64 = 2;
+/// A command that has exited successfully this often without becoming ready is not going to stay in the foreground.
+const EARLY_EXITS_MAX: u32 = 3;
 const HEADINGS: [&str; 6] = ["NAME", "STATE", "PORT", "RESTARTS", "SOURCE", "COMMAND"];
 
 pub async fn run(command: ServiceCommand) -> Result<()> {
@@ -93,6 +97,12 @@ fn row(service: &Service) -> [String; 6] {
     ]
 }
 
+fn keeps_exiting(service: &Service) -> bool {
+    service.state == ServiceState::Backoff
+        && service.exit_code == Some(0)
+        && service.restarts >= EARLY_EXITS_MAX
+}
+
 /// An API client for one service.
 struct ServiceClient {
     client: Client,
@@ -119,16 +129,23 @@ impl ServiceClient {
     async fn wait_until_ready(&self, mut service: Service, seconds: u32) -> Result<()> {
         let started = Instant::now();
         while service.state.is_pending()
+            && !keeps_exiting(&service)
             && let remaining @ 1.. = u64::from(seconds).saturating_sub(started.elapsed().as_secs())
         {
-            let query = format!("?wait={}", remaining.min(WAIT_SECONDS_MAX.into()));
+            let query = format!("?wait={}", remaining.min(WAIT_STEP_SECONDS));
             service = self.send(Method::GET, &query, None).await?;
         }
         let (ServiceClient { sandbox, name, .. }, state) = (self, state_name(service.state));
         if service.state == ServiceState::Failed || seconds > 0 && service.state.is_pending() {
-            let exit = service.exit_code.map(|code| format!("exit code {code}"));
+            let exit = service.exit_code.map(|code| match code {
+                0 => "exit code 0; the command must stay in the foreground".to_owned(),
+                _ => format!("exit code {code}"),
+            });
             let reason = service.error.or(exit).unwrap_or(state);
             bail!("service {name} is not ready ({reason}); see `atoll service logs {sandbox} {name}`");
+        }
+        if let Some(error) = service.error.filter(|_| service.state == ServiceState::Exited) {
+            terminal::warn(error);
         }
         terminal::success(format_args!("Service {name}: {state}"));
         Ok(())

@@ -149,6 +149,10 @@ fn policies(world: &World) {
     cli("delete", &["gated"]).unwrap();
     assert_eq!(cli("list", &[]).unwrap().lines().count(), 3);
 
+    let error = cli("set", &["background", "sleep 100 &"]).unwrap_err();
+    assert!(error.contains("is not ready") && error.contains("without `&`"), "{error}");
+    cli("delete", &["background"]).unwrap();
+
     services.set("lost", json!({ "command": "true", "cwd": "/missing" })).expect(200);
     assert!(services.wait_for("lost", "backoff")["error"].as_str().unwrap().contains("/missing"));
     services.set("a%20b", json!({ "command": "true" })).expect(400);
