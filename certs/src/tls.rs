@@ -10,11 +10,17 @@ use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
-use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme};
+use rustls::{
+    AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig,
+    SignatureScheme,
+};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use crate::ca::{CaCertificate, CaFingerprint, node_id_of_certificate};
 use crate::identity::NodeIdentity;
+
+/// rustls never reports this error itself, so its alert identifies a pin mismatch.
+const PIN_MISMATCH: CertificateError = CertificateError::ApplicationVerificationFailure;
 
 /// The node's certificate or CA is unusable. The operator must check the data directory.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -30,8 +36,6 @@ pub enum TlsError {
 pub enum WrongPeer {
     #[error("the peer is node {found}, not node {expected}")]
     OtherNode { expected: NodeId, found: NodeId },
-    #[error("the peer's cluster is not the one the join token names (CA {0})")]
-    OtherCluster(CaFingerprint),
     #[error("the peer's certificate is not a node's")]
     NotANode,
 }
@@ -74,6 +78,11 @@ pub fn mesh_client_config(
 pub fn join_client_config(pinned: CaFingerprint, alpn: &[u8]) -> ClientConfig {
     let config = client_builder(Arc::new(PinnedCaVerifier { pinned })).with_no_client_auth();
     without_resumption(config, alpn)
+}
+
+/// Returns the TLS alert with which a joining node ends the handshake if the peer lacks the pinned CA.
+pub fn pin_mismatch_alert() -> u8 {
+    AlertDescription::from(PIN_MISMATCH).into()
 }
 
 /// Returns the peer's node ID from a chain that TLS has already verified.
@@ -187,7 +196,7 @@ impl ServerCertVerifier for PinnedCaVerifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let other_cluster = || reject(WrongPeer::OtherCluster(self.pinned));
+        let other_cluster = || rustls::Error::InvalidCertificate(PIN_MISMATCH);
         let ca = intermediates
             .iter()
             .find(|certificate| CaFingerprint::of(certificate) == self.pinned)

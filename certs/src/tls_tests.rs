@@ -166,7 +166,7 @@ fn joining_node_trusts_only_pinned_ca() {
     let accepted = handshake(joining(), server(&node)).unwrap();
 
     assert!(accepted.peer_certificates().is_none());
-    assert_rejected(joining(), server(&outsider), "not the one the join token names");
+    assert_rejected(joining(), server(&outsider), "ApplicationVerificationFailure");
 }
 
 #[test]

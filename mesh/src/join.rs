@@ -14,9 +14,9 @@ use atoll_certs::ca::{CaCertificate, CaFingerprint, NODE_SERVER_NAME};
 use atoll_certs::identity::{IdentityError, NodeIdentity, NodeKey};
 use atoll_certs::join_token::{JoinSecret, JoinToken};
 use atoll_certs::seal::ClusterSecret;
-use atoll_certs::tls::{self, WrongPeer};
+use atoll_certs::tls;
 use quinn::crypto::rustls::QuicClientConfig;
-use quinn::{ConnectionError, VarInt};
+use quinn::{ConnectionError, TransportErrorCode, VarInt};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use tracing::{debug, info};
@@ -229,9 +229,10 @@ async fn connect(
 }
 
 fn connect_error(peer: &str, pin: CaFingerprint, error: &ConnectionError) -> JoinError {
-    let other_cluster = WrongPeer::OtherCluster(pin).to_string();
     match error {
-        ConnectionError::TransportError(e) if e.reason.contains(&other_cluster) => {
+        ConnectionError::TransportError(e)
+            if e.code == TransportErrorCode::crypto(tls::pin_mismatch_alert()) =>
+        {
             JoinError::PinMismatch { peer: peer.into(), pinned: pin }
         }
         other => JoinError::Unreachable { peer: peer.into(), cause: other.to_string() },
