@@ -165,6 +165,13 @@ pub enum JoinError {
     Protocol { peer: String, cause: String },
 }
 
+impl JoinError {
+    /// Returns whether a node of the cluster was reached but could not decide, as during a leader election.
+    pub fn is_transient(&self) -> bool {
+        matches!(self, JoinError::Refused(JoinRefusal::NotNow(_)) | JoinError::TimedOut { .. })
+    }
+}
+
 #[derive(Serialize, Deserialize)]
 enum JoinResult {
     Joined(Box<JoinResponse>),

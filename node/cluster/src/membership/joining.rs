@@ -1,7 +1,7 @@
 //! Joins a cluster: generates a key, sends a certificate signing request and receives a certificate.
 
 use std::collections::BTreeMap;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail, ensure};
 use atoll_api::ids::NodeId;
@@ -16,9 +16,15 @@ use atoll_mesh::join::{
 };
 use futures_util::future::BoxFuture;
 use tokio::net::UdpSocket;
+use tokio::time::{Instant, sleep};
+use tracing::info;
 
 use crate::membership::bootstrap::prepare_data_dir;
 use crate::membership::startup::RESET_HINT;
+
+/// A join starts no further attempts after this long.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The cluster to join.
 pub struct JoinTarget {
@@ -101,19 +107,44 @@ impl JoinTarget {
         }
     }
 
-    /// Sends the request to each peer until one of them decides.
     async fn send(&self, request: &JoinRequest) -> Result<JoinResponse> {
-        let mut failures = Vec::new();
-        for peer in &self.peers {
-            match join(peer, &self.token, request).await {
+        until_decided(&self.peers, |peer| join(peer, &self.token, request)).await
+    }
+}
+
+/// Asks each peer until one of them decides, and waits for a leader if none can. Repeating a join is safe, because
+/// the cluster recognizes the node's key.
+async fn until_decided<'a, T, F>(peers: &'a [String], ask: impl Fn(&'a str) -> F) -> Result<T>
+where
+    F: Future<Output = Result<T, JoinError>>,
+{
+    let deadline = Instant::now() + LEADER_TIMEOUT;
+    let mut is_waiting = false;
+    loop {
+        let (mut failures, mut is_transient) = (Vec::new(), false);
+        for peer in peers {
+            match ask(peer).await {
                 Ok(response) => return Ok(response),
                 Err(JoinError::Refused(refusal)) if !matches!(refusal, JoinRefusal::NotNow(_)) => {
                     bail!(refusal)
                 }
-                Err(error) => failures.push(format!("join through {peer}: {error}")),
+                Err(error) => {
+                    is_transient |= error.is_transient();
+                    failures.push(format!("join through {peer}: {error}"));
+                }
             }
         }
-        bail!("{}", failures.join("\n"))
+        let failures = failures.join("\n");
+        ensure!(is_transient, "{failures}");
+        let timeout_s = LEADER_TIMEOUT.as_secs();
+        ensure!(
+            Instant::now() < deadline,
+            "{failures}\nThe cluster did not decide within {timeout_s} s; check `atoll status`, and run this command again"
+        );
+        if !std::mem::replace(&mut is_waiting, true) {
+            info!(timeout_s, "waiting for the cluster to elect a leader");
+        }
+        sleep(RETRY_DELAY).await;
     }
 }
 
@@ -129,4 +160,53 @@ fn save_response(config: &Config, response: &JoinResponse) -> Result<()> {
     let peers: BTreeMap<NodeId, &str> =
         response.peers.iter().map(|peer| (peer.node_id, peer.mesh.as_str())).collect();
     write_private(&layout.first_peers(), &serde_json::to_vec_pretty(&peers)?).context("write the seed peers")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use super::*;
+
+    /// Joins through a dead leader and a follower. Returns the result and the time that it took.
+    async fn join_with(follower: impl Fn(Duration) -> Result<(), JoinError>) -> (Result<()>, Duration) {
+        let (peers, started) = (["leader", "follower"].map(String::from), Instant::now());
+        let ask =
+            |peer: &str| ready(if peer == "leader" { Err(dead()) } else { follower(started.elapsed()) });
+        (until_decided(&peers, ask).await, started.elapsed())
+    }
+
+    fn dead() -> JoinError {
+        JoinError::Unreachable { peer: "peer".into(), cause: "no response".into() }
+    }
+
+    fn no_leader() -> JoinError {
+        JoinRefusal::NotNow("no leader".into()).into()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn join_waits_for_an_election() {
+        let (result, _) =
+            join_with(|elapsed| if elapsed.as_secs() < 9 { Err(no_leader()) } else { Ok(()) }).await;
+
+        result.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn join_without_a_leader_fails_at_the_deadline() {
+        let (result, elapsed) = join_with(|_| Err(no_leader())).await;
+
+        assert!(result.unwrap_err().to_string().contains("no leader"));
+        assert!((LEADER_TIMEOUT..=LEADER_TIMEOUT + RETRY_DELAY).contains(&elapsed), "{elapsed:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn refusals_and_unreachable_clusters_fail_at_once() {
+        for error in [JoinRefusal::TokenExpired.into(), dead()] {
+            let (result, elapsed) = join_with(|_| Err(error.clone())).await;
+
+            assert!(result.unwrap_err().to_string().contains(&error.to_string()));
+            assert_eq!(elapsed, Duration::ZERO);
+        }
+    }
 }
