@@ -115,6 +115,9 @@ pub struct ClusterNode {
     pub version: u32,
     /// The number of sandboxes placed on the node.
     pub sandboxes: u32,
+    /// The number of volumes placed on the node. Absent if a release before 0.4.0 counted them as sandboxes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volumes: Option<u32>,
     /// The strongest isolation that the node offers. Absent if its region is unreachable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub isolation: Option<atoll_api::isolation::Isolation>,

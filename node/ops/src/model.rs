@@ -481,6 +481,9 @@ pub struct NodeView {
     /// Health as reported by the node's region, or `None` if the region did not respond.
     pub health: Option<NodeHealth>,
     pub sandboxes: u32,
+    /// `None` if the node's region did not report it.
+    #[serde(default)]
+    pub volumes: Option<u32>,
     /// The strongest isolation level that the node supports, or `None` if its region did not report it.
     #[serde(default)]
     pub isolation: Option<Isolation>,

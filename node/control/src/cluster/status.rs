@@ -6,7 +6,7 @@ use std::time::Duration;
 use atoll_api::ids::{NodeId, RegionName, WarmPoolId};
 use atoll_api::isolation::Isolation;
 use atoll_api_rest::{Allocation, NodeLoad, RegionLatency};
-use atoll_consensus::state::region::{NodeHealth, RegionNode};
+use atoll_consensus::state::region::{NodeHealth, NodeUsage, RegionNode};
 use atoll_mesh::stream::StreamHeader;
 use atoll_ops::*;
 use serde::{Deserialize, Serialize};
@@ -32,6 +32,9 @@ pub struct RegionStatus {
     pub loads: BTreeMap<NodeId, NodeLoad>,
     #[serde(default)]
     pub latencies: Vec<RegionLatency>,
+    /// Releases before 0.4.0 omit this, and include volumes in `sandboxes`.
+    #[serde(default)]
+    pub volumes: BTreeMap<NodeId, u32>,
 }
 
 impl ClusterHandler {
@@ -51,7 +54,9 @@ impl ClusterHandler {
         let others =
             regions.iter().filter(|region| **region != self.home).map(|region| self.remote_status(region));
         for status in futures_util::future::join_all(others).await.into_iter().flatten() {
-            let RegionStatus { health, sandboxes, groups, warm: _, isolation, loads, latencies } = status;
+            let RegionStatus { health, sandboxes, groups, warm: _, isolation, loads, latencies, volumes } =
+                status;
+            all.volumes.extend(volumes);
             all.latencies.extend(latencies);
             all.loads.extend(loads);
             all.isolation.extend(isolation);
@@ -64,6 +69,7 @@ impl ClusterHandler {
             record,
             health: all.health.get(&node_id).copied(),
             sandboxes: all.sandboxes.get(&node_id).copied().unwrap_or(0),
+            volumes: all.volumes.get(&node_id).copied(),
             isolation: all.isolation.get(&node_id).copied(),
             load: all.loads.remove(&node_id),
         });
@@ -80,15 +86,19 @@ impl ClusterHandler {
 
     /// The status of this node's region, from the local replica.
     pub fn local_status(&self) -> RegionStatus {
-        let (health, sandboxes, warm) = self.region.read(|state| {
+        let (health, sandboxes, volumes, warm) = self.region.read(|state| {
             let health = state.nodes.iter().map(|(node_id, node)| (*node_id, node.health)).collect();
-            let sandboxes = state
-                .nodes
-                .keys()
-                .map(|node_id| (*node_id, state.usage(*node_id).sandboxes as u32))
-                .collect();
+            let (mut sandboxes, mut volumes) = (BTreeMap::new(), BTreeMap::new());
+            for node_id in state.nodes.keys().copied() {
+                // A volume occupies the slot of a sandbox.
+                let records = state.assignments(node_id).filter(|(_, record)| record.is_volume());
+                let volume_slots: u64 =
+                    records.map(|(_, record)| NodeUsage::for_record(record).sandboxes).sum();
+                sandboxes.insert(node_id, state.usage(node_id).sandboxes.saturating_sub(volume_slots) as u32);
+                volumes.insert(node_id, volume_slots as u32);
+            }
             let ready = |pool_id| (pool_id, state.ready_members(pool_id) as u32);
-            (health, sandboxes, state.pools_with_members().map(ready).collect())
+            (health, sandboxes, volumes, state.pools_with_members().map(ready).collect())
         });
         let isolation = self
             .region
@@ -102,6 +112,7 @@ impl ClusterHandler {
             isolation,
             loads: self.loads(),
             latencies: self.latencies(),
+            volumes,
         }
     }
 

@@ -69,7 +69,7 @@ pub async fn leave(args: &NodeArgs, force: bool) -> Result<()> {
 
 pub async fn remove(args: &NodeArgs, force: bool) -> Result<()> {
     let client = Client::new(&args.api)?;
-    let Node { id, name, health, sandboxes } = Node::find(&client, &args.node).await?;
+    let Node { id, name, health, sandboxes, volumes } = Node::find(&client, &args.node).await?;
     let mut lost = match evacuate(&client, &id, true).await {
         Ok(status) => status,
         // A stolen machine must be removable whatever state the cluster is in.
@@ -88,15 +88,16 @@ pub async fn remove(args: &NodeArgs, force: bool) -> Result<()> {
     if lost.at_risk > 0 {
         eprintln!("warning: removing {name} loses this data:{}", list_disks_at_risk(&lost));
     }
-    if !force && (health != "down" || sandboxes > 0 || !listed.is_empty()) {
+    let and_volumes = if volumes > 0 { format!(" and {volumes} volumes") } else { String::new() };
+    if !force && (health != "down" || sandboxes + volumes > 0 || !listed.is_empty()) {
         bail!(
-            "{name} is {health} and has {sandboxes} sandboxes. Use `atoll node leave` while it runs, or --force to \
+            "{name} is {health} and has {sandboxes} sandboxes{and_volumes}. Use `atoll node leave` while it runs, or --force to \
              remove it now and lose the data that has no other replica"
         );
     }
     if args.dry_run {
         print_line(format_args!(
-            "{name} is {health}, has {sandboxes} sandboxes, and would be removed permanently"
+            "{name} is {health}, has {sandboxes} sandboxes{and_volumes}, and would be removed permanently"
         ));
         return Ok(());
     }

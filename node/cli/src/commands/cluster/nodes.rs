@@ -248,6 +248,7 @@ pub(super) struct Node {
     pub(super) name: String,
     pub(super) health: String,
     pub(super) sandboxes: u64,
+    pub(super) volumes: u64,
 }
 
 impl Node {
@@ -274,6 +275,7 @@ impl Node {
             name: str_field(node, "name")?.to_owned(),
             health: str_field(node, "health")?.to_owned(),
             sandboxes: node["sandboxes"].as_u64().context("the response has no number of sandboxes")?,
+            volumes: node["volumes"].as_u64().unwrap_or(0),
         })
     }
 }

@@ -45,7 +45,7 @@ pub(crate) async fn status(
 }
 
 fn node(view: NodeView, local_id: NodeId) -> ClusterNode {
-    let NodeView { node_id, record, health, sandboxes, isolation, load } = view;
+    let NodeView { node_id, record, health, sandboxes, volumes, isolation, load } = view;
     let health = match health {
         Some(NodeHealth::Ready) => "ready",
         Some(NodeHealth::Cordoned) => "cordoned",
@@ -60,6 +60,7 @@ fn node(view: NodeView, local_id: NodeId) -> ClusterNode {
         health: health.to_owned(),
         version: record.command_version,
         sandboxes,
+        volumes,
         isolation,
         load,
         http: record.addresses.http,
