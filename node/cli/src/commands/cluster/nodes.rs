@@ -1,5 +1,6 @@
 //! Node administration commands: `atoll node cordon | uncordon | drain`, and `atoll cluster status`.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -83,7 +84,7 @@ pub async fn drain(args: &NodeArgs, strict: bool) -> Result<()> {
         return report_unmovable(name, &plan, strict);
     }
     client.send(Method::PUT, &format!("/cluster/nodes/{id}/cordon"), None).await?;
-    let mut failures = 0;
+    let (mut failures, mut reported) = (0, BTreeSet::new());
     loop {
         match step(false).await {
             Ok(DrainStep { moved: Some(moved), left: still_remaining, .. }) => {
@@ -100,12 +101,17 @@ pub async fn drain(args: &NodeArgs, strict: bool) -> Result<()> {
                 print_line(format_args!("{name} is {state} and takes no new sandboxes"));
                 return report_unmovable(name, &last, strict);
             }
-            Err(error) if failures < remaining.clamp(MIN_RETRIES, MAX_RETRIES) => {
-                eprintln!("{}", sanitize(&format!("{error:#}")));
+            Err(error) => {
+                if reported.insert(format!("{error:#}")) {
+                    terminal::warn(error);
+                }
+                ensure!(
+                    failures < remaining.clamp(MIN_RETRIES, MAX_RETRIES),
+                    "{name} is not drained and stays cordoned; fix the error above and drain the node again"
+                );
                 failures += 1;
                 tokio::time::sleep(RETRY_DELAY).await;
             }
-            Err(error) => return Err(error),
         }
     }
 }
