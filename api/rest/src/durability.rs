@@ -71,6 +71,9 @@ pub struct ReplicationStatus {
     /// Up to 1,000 of those sandboxes and volumes, those that would lose everything first.
     #[serde(default)]
     pub disks_at_risk: Vec<DiskAtRisk>,
+    /// A summary of the problems, critical ones first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<crate::ClusterWarning>,
 }
 
 /// A sandbox or volume whose node may have the only copy of some of its data.

@@ -89,6 +89,27 @@ pub struct Cluster {
     /// Round-trip times within and between regions. Pairs without an open connection are omitted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub latencies: Vec<RegionLatency>,
+    /// The problems of nodes, regions and Raft groups, critical ones first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<ClusterWarning>,
+}
+
+/// A problem that needs an operator's attention.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ClusterWarning {
+    pub severity: Severity,
+    pub title: String,
+    pub advice: String,
+    /// The page under `/docs/` that explains the remedy.
+    pub page: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+#[schema(as = ClusterWarningSeverity)]
+pub enum Severity {
+    Critical,
+    Warning,
 }
 
 /// The lowest round-trip time from one node of a region to the nodes of the same or another region.
@@ -135,6 +156,18 @@ pub struct ClusterNode {
     /// Whether this node sent the response.
     #[serde(rename = "self")]
     pub is_self: bool,
+}
+
+impl ClusterNode {
+    /// Returns why the node receives no new sandboxes although it is up and not cordoned.
+    pub fn fault(&self) -> Option<&str> {
+        self.load.as_ref()?.fault.as_deref()
+    }
+
+    /// Returns whether the node accepts new sandboxes.
+    pub fn is_ready(&self) -> bool {
+        self.health == "ready" && self.fault().is_none()
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -93,7 +93,7 @@ pub enum Command {
     },
     /// Show the cluster, organization and API key in use.
     Whoami(ShowArgs),
-    /// Show the cluster's status.
+    /// Show the cluster's status and warnings.
     Status(ShowArgs),
     /// Delete a saved login.
     Logout {

@@ -4,7 +4,6 @@ import type { ReactNode } from 'react'
 
 import type { Cluster } from '../../api/client'
 import { useReplication } from '../../api/cluster'
-import { getWarnings } from './health'
 
 const STYLES = {
   critical: { color: 'red', icon: <OctagonAlert size={16} /> },
@@ -12,7 +11,9 @@ const STYLES = {
 }
 
 export function Warnings({ cluster }: { cluster: Cluster }): ReactNode {
-  const warnings = getWarnings(cluster, useReplication(cluster).data)
+  const replication = useReplication(cluster).data
+  const warnings = [...(cluster.warnings ?? []), ...(replication?.warnings ?? [])]
+  warnings.sort((a, b) => Number(b.severity === 'critical') - Number(a.severity === 'critical'))
   if (!warnings.length) return null
   return (
     <Stack gap="xs">

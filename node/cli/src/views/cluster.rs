@@ -8,7 +8,7 @@ use crate::output::print_line;
 use crate::terminal::{Cell, Table, count};
 
 pub fn status(description: &str, cluster: &Cluster, replication: Option<&ReplicationStatus>) {
-    let ready = cluster.nodes.iter().filter(|node| node.health == "ready").count();
+    let ready = cluster.nodes.iter().filter(|node| node.is_ready()).count();
     Table::details([
         ("Cluster", Cell::new(description)),
         ("Nodes", Cell::new(format!("{ready} of {} ready", cluster.nodes.len()))),
@@ -35,7 +35,7 @@ pub fn nodes(cluster: &Cluster) {
     let rows = cluster.nodes.iter().map(|node| {
         [
             Cell::new(&node.name),
-            Cell::state(&node.health),
+            if node.fault().is_some() { Cell::error("faulty") } else { Cell::state(&node.health) },
             Cell::new(&node.region),
             Cell::optional(node.zone.as_ref()),
             Cell::new(node.sandboxes),

@@ -77,6 +77,7 @@ async fn survey(replication: &Replication, check: &CheckReplication) -> Result<R
         unreachable_regions: Vec::new(),
         at_risk: disks_at_risk.len(),
         disks_at_risk,
+        warnings: Vec::new(),
     }))
 }
 

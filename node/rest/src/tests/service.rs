@@ -18,6 +18,11 @@ async fn cluster_status_marks_responding_node() {
         "version": 1, "held": false, "caAwaits": ["n1"],
     });
     expected["nodes"][0]["isolation"] = json!("gvisor");
+    expected["warnings"] = json!([
+        {"severity": "warning", "title": "A CA rotation is in progress", "advice": "It is waiting for n1.", "page": "key-rotation"},
+        {"severity": "warning", "title": "Region eu cannot survive a node failure", "advice": "Add 1 node to enable failover.",
+            "page": "failover"},
+    ]);
     assert_eq!(body, expected);
 }
 

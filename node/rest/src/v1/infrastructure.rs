@@ -4,3 +4,4 @@ pub(super) mod backup;
 pub(super) mod cluster;
 pub(super) mod regions;
 pub(super) mod runners;
+mod warnings;

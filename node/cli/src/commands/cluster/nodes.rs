@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use atoll_api::ids::NodeId;
 use atoll_api::isolation::Isolation;
-use atoll_api_rest::{Cluster, DrainStep, MovedSandbox, ReplicationStatus};
+use atoll_api_rest::{Cluster, ClusterWarning, DrainStep, MovedSandbox, ReplicationStatus, Severity};
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -127,11 +127,11 @@ pub async fn status(ShowArgs { output, api }: ShowArgs) -> Result<()> {
     if let (Some(fields), Ok(replication)) = (response.as_object_mut(), &replication) {
         fields.insert("replication".into(), replication.clone());
     }
+    let replication: Option<ReplicationStatus> = replication.ok().map(serde_json::from_value).transpose()?;
     if terminal::wants_view(output) {
-        let replication: Option<ReplicationStatus> =
-            replication.ok().map(serde_json::from_value).transpose()?;
-        views::cluster::status(&client.describe(), &serde_json::from_value(response)?, replication.as_ref());
-        replication.iter().for_each(warn_about_replication);
+        let cluster = serde_json::from_value(response)?;
+        views::cluster::status(&client.describe(), &cluster, replication.as_ref());
+        print_warnings(&client, &cluster, replication.as_ref());
         return Ok(());
     }
     let output = output.unwrap_or(Output::Json);
@@ -163,14 +163,25 @@ pub async fn status(ShowArgs { output, api }: ShowArgs) -> Result<()> {
             [group.name.clone(), leader, term, names(&group.voters), names(&group.learners)]
         }),
     ));
-    if let Ok(replication) = replication {
-        warn_about_replication(&serde_json::from_value(replication)?);
-    }
+    print_warnings(&client, &cluster, replication.as_ref());
     Ok(())
 }
 
-/// Scripts may parse the status tables, so the warning goes to standard error.
-fn warn_about_replication(replication: &ReplicationStatus) {
+/// Scripts may parse the status tables, so the warnings go to standard error.
+fn print_warnings(client: &Client, cluster: &Cluster, replication: Option<&ReplicationStatus>) {
+    let of_replication = replication.iter().flat_map(|replication| &replication.warnings);
+    let mut warnings: Vec<&ClusterWarning> = cluster.warnings.iter().chain(of_replication).collect();
+    warnings.sort_by_key(|warning| warning.severity);
+    let api = client.url("");
+    let root = api.strip_suffix("/api").unwrap_or(&api);
+    for ClusterWarning { severity, title, advice, page } in warnings {
+        let severity = match severity {
+            Severity::Critical => "critical",
+            Severity::Warning => "warning",
+        };
+        eprintln!("\n{}", sanitize(&format!("{severity}: {title}. {advice}\n  See {root}/docs/{page}")));
+    }
+    let Some(replication) = replication else { return };
     if replication.under_replicated > 0 {
         eprintln!("\nThese objects have too few replicas:{}", list_objects(replication));
     }

@@ -39,7 +39,7 @@ async fn list(ShowArgs { output, api }: ShowArgs) -> Result<()> {
         summaries.push(RegionSummary {
             name: name.to_owned(),
             nodes: nodes().count(),
-            ready: nodes().filter(|node| node.health == "ready").count(),
+            ready: nodes().filter(|node| node.is_ready()).count(),
             sandboxes: nodes().map(|node| node.sandboxes).sum(),
         });
     }

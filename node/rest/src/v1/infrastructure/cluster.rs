@@ -11,6 +11,7 @@ use axum::Json;
 use axum::extract::State;
 use http::StatusCode;
 
+use super::warnings;
 use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
@@ -33,7 +34,7 @@ pub(crate) async fn status(
     let local_id = state.settings.node_id;
     let pending = view.nodes.iter().filter(|node| view.ca_awaits.contains(&node.node_id));
     let ca_awaits = pending.map(|node| node.record.name.clone()).collect();
-    Ok(Json(Cluster {
+    let cluster = Cluster {
         cluster_id: view.cluster_id,
         nodes: view.nodes.into_iter().map(|view| node(view, local_id)).collect(),
         groups: view.groups.into_iter().map(group).collect(),
@@ -41,7 +42,9 @@ pub(crate) async fn status(
         held: view.is_held,
         ca_awaits,
         latencies: view.latencies,
-    }))
+        warnings: Vec::new(),
+    };
+    Ok(Json(Cluster { warnings: warnings::for_cluster(&cluster), ..cluster }))
 }
 
 fn node(view: NodeView, local_id: NodeId) -> ClusterNode {
@@ -227,7 +230,8 @@ pub(crate) async fn remove_region(requester: Requester, path: PathParams) -> Res
     responses((status = 200, body = ReplicationStatus), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn replication(requester: Requester) -> Result<Json<ReplicationStatus>, ApiError> {
-    Ok(Json(requester.perform(ops::CheckReplication { leaving: None, evacuate: false }).await?))
+    let status = requester.perform(ops::CheckReplication { leaving: None, evacuate: false }).await?;
+    Ok(Json(ReplicationStatus { warnings: warnings::for_replication(&status), ..status }))
 }
 
 /// Starts to copy a node's replicas to other nodes, and lists the objects that still depend on it. Repeat the request

@@ -2,10 +2,13 @@
 //! rewrites the snapshots. Scripts parse piped output, so existing lines in `pipe.txt` must not change.
 
 use std::fs;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use atoll_api_rest::Timestamp;
 use atoll_common::clock::now_ms;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri};
+use axum::routing::post;
 use axum::{Json, Router};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
@@ -113,6 +116,41 @@ pub fn warnings() {
     assert_eq!(String::from_utf8(warned.stderr).unwrap(), expected);
 }
 
+pub fn faulty_node() {
+    let mut responses: Value = serde_json::from_str(RESPONSES).unwrap();
+    let cluster = &mut responses["/api/cluster"];
+    cluster["nodes"][0]["load"]["fault"] = json!("cannot run sandboxes");
+    cluster["warnings"] = json!([{ "severity": "warning", "title": "Node n2 has a fault", "advice": "Repair it.", "page": "failover" }]);
+    let server = ReplayServer::start(&responses.to_string());
+
+    let screen = server.on_terminal("NO_COLOR=1 atoll status");
+
+    for text in
+        ["1 of 2 ready", "n2    faulty", "warning: Node n2 has a fault. Repair it.", "SERVER/docs/failover"]
+    {
+        assert!(screen.contains(text), "{text}: {screen}");
+    }
+}
+
+pub fn failed_drain() {
+    let plan = json!({ "left": 1, "staying": 0 });
+    let mut responses: Value = serde_json::from_str(RESPONSES).unwrap();
+    responses["/api/cluster/nodes/2b8590f3be45c357/cordon"] = json!({});
+    let steps = AtomicUsize::new(0);
+    // The first step is the dry run.
+    let step = Arc::new(move || match steps.fetch_add(1, Ordering::SeqCst) {
+        0 => (StatusCode::OK, Json(plan.clone())),
+        _ => (StatusCode::SERVICE_UNAVAILABLE, Json(json!({ "message": "no other node has capacity" }))),
+    });
+    let routes =
+        Router::new().route("/api/cluster/nodes/{id}/drain", post(move || std::future::ready(step())));
+    let server = ReplayServer::with_routes(&responses.to_string(), HeaderMap::new(), routes);
+
+    let stderr = server.user.run_err(&["node", "drain", "n2"]);
+
+    assert_eq!(stderr.matches("no other node has capacity").count(), 1, "{stderr}");
+}
+
 struct ReplayServer {
     url: String,
     user: User,
@@ -126,6 +164,10 @@ impl ReplayServer {
     }
 
     fn with_headers(responses: &str, headers: HeaderMap) -> ReplayServer {
+        ReplayServer::with_routes(responses, headers, Router::new())
+    }
+
+    fn with_routes(responses: &str, headers: HeaderMap, routes: Router) -> ReplayServer {
         let runtime = Runtime::new().unwrap();
         let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
@@ -134,7 +176,7 @@ impl ReplayServer {
             let body = responses.get(uri.path()).cloned().map(Json).ok_or(StatusCode::NOT_FOUND);
             std::future::ready((headers.clone(), body))
         };
-        runtime.spawn(axum::serve(listener, Router::new().fallback(replay)).into_future());
+        runtime.spawn(axum::serve(listener, routes.fallback(replay)).into_future());
         let user = User::new();
         user.run_ok(&["login", &url, "--api-key", "key"]);
         ReplayServer { url, user, _runtime: runtime }

@@ -1,0 +1,173 @@
+//! Derives the warnings that the dashboard and `atoll status` show.
+
+use std::collections::BTreeSet;
+
+use atoll_api_rest::{Cluster, ClusterGroup, ClusterNode, ClusterWarning, ReplicationStatus, Severity};
+
+const FAILOVER_NODES_MIN: usize = 3;
+
+/// Lists the problems of nodes, regions and Raft groups, critical ones first.
+pub(super) fn for_cluster(cluster: &Cluster) -> Vec<ClusterWarning> {
+    let mut warnings = Vec::new();
+    if find_group(cluster, "cluster").is_some_and(|group| spare_voters(group, cluster).is_none()) {
+        let advice = "Keys, snapshots and members cannot change until most voters are back.";
+        warnings.push(critical("The cluster has no quorum", advice, "quorum"));
+    }
+    if cluster.held {
+        let advice = "New features stay disabled until the hold is released.";
+        warnings.push(warning("An upgrade hold is active", advice, "upgrade"));
+    }
+    if !cluster.ca_awaits.is_empty() {
+        let advice = format!("It is waiting for {}.", cluster.ca_awaits.join(", "));
+        warnings.push(warning("A CA rotation is in progress", &advice, "key-rotation"));
+    }
+    let regions: BTreeSet<&str> = cluster.nodes.iter().map(|node| node.region.as_str()).collect();
+    warnings.extend(regions.into_iter().filter_map(|region| for_region(cluster, region)));
+    warnings.extend(cluster.nodes.iter().filter_map(for_node));
+    warnings.sort_by_key(|warning| warning.severity);
+    warnings
+}
+
+/// Lists the problems of stored objects, critical ones first.
+pub(super) fn for_replication(status: &ReplicationStatus) -> Vec<ClusterWarning> {
+    let mut warnings = Vec::new();
+    if status.unavailable > 0 {
+        let objects = pluralize(status.unavailable, "object has", "objects have");
+        let title = format!("{objects} no reachable replica");
+        warnings.push(critical(&title, "Bring back the missing nodes.", "durability"));
+    }
+    let repairable = status.under_replicated.saturating_sub(status.unavailable);
+    if repairable > 0 {
+        let title = format!("{} under-replicated", pluralize(repairable, "object is", "objects are"));
+        warnings.push(warning(&title, "Repair is automatic if enough nodes are up.", "durability"));
+    }
+    warnings
+}
+
+fn for_region(cluster: &Cluster, name: &str) -> Option<ClusterWarning> {
+    let Some(group) = find_group(cluster, &format!("region/{name}")) else {
+        let advice = "Check its nodes and the network between the regions.";
+        return Some(critical(&format!("Region {name} is unreachable"), advice, "troubleshooting"));
+    };
+    let Some(spare_voters) = spare_voters(group, cluster) else {
+        let advice = "It rejects writes until most voters are back.";
+        return Some(critical(&format!("Region {name} has no quorum"), advice, "quorum"));
+    };
+    let nodes: Vec<&ClusterNode> = cluster.nodes.iter().filter(|node| node.region == name).collect();
+    let ready = nodes.iter().filter(|node| node.is_ready()).count();
+    let title = format!("Region {name} cannot survive a node failure");
+    if ready == 0 {
+        let title = format!("Region {name} accepts no new sandboxes");
+        Some(critical(&title, "Repair, uncordon or add a node.", "maintenance"))
+    } else if nodes.len() < FAILOVER_NODES_MIN {
+        let missing = pluralize(FAILOVER_NODES_MIN - nodes.len(), "node", "nodes");
+        Some(warning(&title, &format!("Add {missing} to enable failover."), "failover"))
+    } else if spare_voters == 0 {
+        Some(warning(&title, "Losing another voter would end its quorum.", "failover"))
+    } else if ready == 1 {
+        let advice = "Only one node accepts sandboxes. Repair, uncordon or add a node.";
+        Some(warning(&title, advice, "maintenance"))
+    } else {
+        None
+    }
+}
+
+fn for_node(node: &ClusterNode) -> Option<ClusterWarning> {
+    if node.health == "down" {
+        let advice = "Restart the node, or remove it if it is permanently lost.";
+        return Some(critical(&format!("Node {} is down", node.name), advice, "maintenance"));
+    }
+    let advice = format!("Reason: {}.", node.fault()?);
+    Some(warning(&format!("Node {} accepts no new sandboxes", node.name), &advice, "troubleshooting"))
+}
+
+fn find_group<'a>(cluster: &'a Cluster, name: &str) -> Option<&'a ClusterGroup> {
+    cluster.groups.iter().find(|group| group.name == name)
+}
+
+/// Returns how many more voters can fail, or `None` if the group has no quorum.
+fn spare_voters(group: &ClusterGroup, cluster: &Cluster) -> Option<usize> {
+    let is_up = |node: &&ClusterNode| matches!(node.health.as_str(), "ready" | "cordoned");
+    let up = cluster.nodes.iter().filter(is_up).filter(|node| group.voters.contains(&node.id)).count();
+    group.leader.and(up.checked_sub(group.voters.len() / 2 + 1))
+}
+
+fn critical(title: &str, advice: &str, page: &str) -> ClusterWarning {
+    ClusterWarning { severity: Severity::Critical, ..warning(title, advice, page) }
+}
+
+fn warning(title: &str, advice: &str, page: &str) -> ClusterWarning {
+    ClusterWarning {
+        severity: Severity::Warning,
+        title: title.into(),
+        advice: advice.into(),
+        page: page.into(),
+    }
+}
+
+fn pluralize(count: usize, singular: &str, plural: &str) -> String {
+    format!("{count} {}", if count == 1 { singular } else { plural })
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_api::ids::NodeId;
+    use serde_json::json;
+
+    use super::*;
+
+    const FRAGILE: &str = "Region eu cannot survive a node failure";
+
+    /// Builds a cluster with one region, in which the first three nodes are voters. A `faulty` node is ready, but has
+    /// no runner.
+    fn cluster(health: &[&str]) -> Cluster {
+        let ids: Vec<NodeId> = (0..health.len() as u64).map(NodeId).collect();
+        let nodes = health.iter().zip(&ids).map(|(health, id)| {
+            let unused = json!({ "allocated": 0, "total": 1 });
+            let load = json!({ "cpu": unused, "memoryGib": unused, "diskGib": unused, "busyPercent": 0,
+                "fault": (*health == "faulty").then_some("cannot run sandboxes") });
+            json!({ "id": id, "name": format!("n{}", id.0), "region": "eu", "health": health.replace("faulty", "ready"),
+                "version": 1, "sandboxes": 0, "load": load, "http": "", "ssh": "", "mesh": "", "self": false })
+        });
+        let (voters, learners) = ids.split_at(ids.len().min(3));
+        let group = json!({ "name": "region/eu", "leader": ids[0], "term": 1, "voters": voters, "learners": learners });
+        let cluster = json!({ "clusterId": uuid::Uuid::nil(), "nodes": nodes.collect::<Vec<_>>(), "groups": [group],
+            "version": 1, "held": false });
+        serde_json::from_value(cluster).unwrap()
+    }
+
+    fn titles(health: &[&str]) -> Vec<String> {
+        for_cluster(&cluster(health)).into_iter().map(|warning| warning.title).collect()
+    }
+
+    #[test]
+    fn region_needs_a_spare_voter_and_a_spare_ready_node() {
+        assert!(titles(&["ready", "ready", "cordoned"]).is_empty());
+        assert_eq!(titles(&["ready"]), [FRAGILE]);
+        assert_eq!(titles(&["ready", "ready"]), [FRAGILE]);
+        assert_eq!(titles(&["ready", "cordoned", "cordoned"]), [FRAGILE]);
+        assert_eq!(titles(&["ready", "ready", "down", "ready"]), ["Node n2 is down", FRAGILE]);
+        assert_eq!(titles(&["ready", "ready", "ready", "down"]), ["Node n3 is down"]);
+    }
+
+    #[test]
+    fn node_without_a_runner_is_not_ready() {
+        assert_eq!(titles(&["ready", "ready", "faulty"]), ["Node n2 accepts no new sandboxes"]);
+        assert_eq!(titles(&["ready", "faulty", "faulty"])[0], FRAGILE);
+        assert_eq!(titles(&["faulty"])[0], "Region eu accepts no new sandboxes");
+    }
+
+    #[test]
+    fn lost_quorum_and_unreachable_regions_are_reported() {
+        assert_eq!(titles(&["ready", "down", "down"])[0], "Region eu has no quorum");
+        let unreachable = Cluster { groups: Vec::new(), ..cluster(&["unknown"]) };
+        assert_eq!(for_cluster(&unreachable)[0].title, "Region eu is unreachable");
+    }
+
+    #[test]
+    fn unavailable_objects_are_not_counted_twice() {
+        let status = ReplicationStatus { under_replicated: 3, unavailable: 1, ..Default::default() };
+        let titles: Vec<String> = for_replication(&status).into_iter().map(|warning| warning.title).collect();
+        assert_eq!(titles, ["1 object has no reachable replica", "2 objects are under-replicated"]);
+    }
+}
