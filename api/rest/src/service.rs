@@ -35,6 +35,12 @@ pub struct DaytonaConfiguration {
     pub ssh_gateway_host_keys: Vec<String>,
     /// `SHA256:…`, in the same order.
     pub ssh_gateway_host_key_fingerprints: Vec<String>,
+    /// The cluster's CA certificate, as PEM. Trust it only if the connection is secure or its fingerprint is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca_certificate: Option<String>,
+    /// An opaque value that changes with the addresses of the nodes, which `/cluster` lists.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nodes_digest: Option<String>,
 }
 
 /// The identity provider. The fields are empty if the cluster has none.

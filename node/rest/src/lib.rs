@@ -167,6 +167,8 @@ fn build_router(state: RestState) -> Router {
     let api = routes
         .route("/openapi.json", document)
         .route("/socket.io/", get(events::socket_io::listen))
+        // The CLI's probe. Like other health checks, it is exempt from rate limits.
+        .route("/health/config", get(service::config))
         .route("/login/metadata", get(login::metadata))
         .route("/login/token", post(login::token))
         // Otherwise these paths would be parsed as resource names.

@@ -23,6 +23,8 @@ pub trait ClusterFacts: Send + Sync + 'static {
     fn api_key(&self, key_hash: TokenHash) -> Option<ApiKeyRecord>;
     fn regions(&self) -> Vec<(RegionName, RegionRecord)>;
     fn nodes(&self) -> Vec<NodeRecord>;
+    /// Returns the cluster's CA certificate as PEM, or `None` while the replica is empty.
+    fn ca_certificate(&self) -> Option<String>;
     fn domains(&self, organization_id: OrganizationId) -> Vec<(String, DomainRecord)>;
     fn may_administer(&self, caller: &Caller) -> bool;
 }
@@ -54,6 +56,10 @@ impl ClusterFacts for ClusterGroup {
 
     fn nodes(&self) -> Vec<NodeRecord> {
         self.read(ClusterFacts::nodes)
+    }
+
+    fn ca_certificate(&self) -> Option<String> {
+        self.read(ClusterFacts::ca_certificate)
     }
 
     fn domains(&self, organization_id: OrganizationId) -> Vec<(String, DomainRecord)> {
@@ -98,6 +104,10 @@ impl ClusterFacts for ClusterState {
 
     fn nodes(&self) -> Vec<NodeRecord> {
         self.nodes.values().cloned().collect()
+    }
+
+    fn ca_certificate(&self) -> Option<String> {
+        self.identity.as_ref().map(|identity| identity.ca_certificate_pem.clone())
     }
 
     fn domains(&self, organization_id: OrganizationId) -> Vec<(String, DomainRecord)> {

@@ -65,7 +65,19 @@ pub(crate) async fn config(
         ssh_gateway_port: settings.ssh_port,
         ssh_gateway_host_key_fingerprints: fingerprint(&ssh_host_key).into_iter().collect(),
         ssh_gateway_host_keys: vec![ssh_host_key],
+        ca_certificate: state.facts.ca_certificate(),
+        nodes_digest: Some(nodes_digest(&state)),
     })
+}
+
+/// Callers need no key, so the digest includes the join times, which make the addresses harder to guess.
+fn nodes_digest(state: &RestState) -> String {
+    let mut digest = Sha256::new();
+    for node in state.facts.nodes() {
+        let (http, https) = (node.addresses.http, node.addresses.https.unwrap_or_default());
+        digest.update(format!("{} {http} {https}\n", node.joined_at_ms));
+    }
+    STANDARD_NO_PAD.encode(&digest.finalize()[..12])
 }
 
 /// A public key's fingerprint as `ssh-keygen -lf` prints it; `None` if the line holds no key.
