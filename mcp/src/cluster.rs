@@ -1,5 +1,7 @@
 //! A client for the REST API and sandbox toolboxes that uses the caller's credentials.
 
+use std::fmt;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +28,21 @@ pub struct HttpClients {
     pub api_url: String,
 }
 
+/// Sends requests in place of the [`HttpClients`], for example to another node.
+pub trait Transport: Send + Sync {
+    /// The error explains why there is no response.
+    fn execute(
+        &self,
+        request: reqwest::Request,
+    ) -> Pin<Box<dyn Future<Output = Result<reqwest::Response, String>> + Send + '_>>;
+}
+
+impl fmt::Debug for dyn Transport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Transport")
+    }
+}
+
 #[derive(Debug, Clone)]
 pub struct Cluster {
     clients: HttpClients,
@@ -34,6 +51,7 @@ pub struct Cluster {
     headers: HeaderMap,
     /// The warnings in the API's successful responses.
     warnings: Arc<Mutex<Vec<String>>>,
+    transport: Option<Arc<dyn Transport>>,
 }
 
 /// An error whose message is returned to the tool's caller.
@@ -73,7 +91,18 @@ impl Reply {
 
 impl Cluster {
     pub fn new(clients: HttpClients, key: &str) -> Cluster {
-        Cluster { clients, key: key.to_owned(), headers: HeaderMap::new(), warnings: Arc::default() }
+        Cluster {
+            clients,
+            key: key.to_owned(),
+            headers: HeaderMap::new(),
+            warnings: Arc::default(),
+            transport: None,
+        }
+    }
+
+    pub fn with_transport(mut self, transport: Arc<dyn Transport>) -> Cluster {
+        self.transport = Some(transport);
+        self
     }
 
     pub fn with_headers(mut self, headers: HeaderMap) -> Cluster {
@@ -134,11 +163,16 @@ impl Cluster {
             Payload::Json(body) => request.json(&body),
             Payload::Bytes(query, bytes) => request.query(&query).body(bytes),
         };
+        let unreachable = |cause: String| ToolError::Other(format!("cannot reach the cluster: {cause}"));
         // Omit the URL, which is of no use to the tool's caller.
-        let transport_error = |error: reqwest::Error| {
-            ToolError::Other(format!("cannot reach the cluster: {}", error.without_url()))
+        let transport_error = |error: reqwest::Error| unreachable(error.without_url().to_string());
+        let mut response = match &self.transport {
+            Some(transport) => {
+                let request = request.build().map_err(transport_error)?;
+                transport.execute(request).await.map_err(unreachable)?
+            }
+            None => request.send().await.map_err(transport_error)?,
         };
-        let mut response = request.send().await.map_err(transport_error)?;
         let status = response.status();
         let is_truncated = response.headers().contains_key("x-atoll-truncated");
         let values = response.headers().get_all(warning::HEADER);

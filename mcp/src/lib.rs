@@ -9,5 +9,5 @@ mod cluster;
 mod server;
 mod tools;
 
-pub use cluster::{Cluster, HttpClients};
+pub use cluster::{Cluster, HttpClients, Transport};
 pub use server::{router, serve_stdio};

@@ -2,24 +2,30 @@
 
 pub mod address;
 pub mod config;
+mod failover;
+pub mod http;
+pub mod known_nodes;
 pub mod partial;
+pub mod probe;
+mod transport;
 mod warnings;
 
 use std::fmt::{self, Display};
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use reqwest::StatusCode;
 use reqwest::header::LOCATION;
-use reqwest::redirect::Policy;
 use serde_json::{Value, json};
 
 use crate::args::ApiArgs;
 use crate::commands::login;
-use crate::input::read_text;
 use config::ClientConfig;
+use failover::Failover;
+pub use failover::MAX_ATTEMPTS;
+use http::Timeout;
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for requests that may run for a long time, such as uploads and log streams.
 pub const LONG_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 /// Longer lines are printed in chunks.
@@ -27,7 +33,7 @@ const MAX_LINE_BYTES: usize = 64 * 1024;
 const NO_KEY: &str = "there is no API key; run `atoll login`, or set --api-key or DAYTONA_API_KEY";
 
 pub struct Client {
-    http: reqwest::Client,
+    failover: Failover,
     base: String,
     source: String,
     key: String,
@@ -66,28 +72,29 @@ pub fn resolve_api_url(api: &ApiArgs) -> Result<String> {
 
 impl Client {
     pub fn new(api: &ApiArgs) -> Result<Client> {
-        Client::build(api, reqwest::Client::builder().timeout(REQUEST_TIMEOUT))
+        Client::build(ClientConfig::resolve(api)?, Timeout::Request)
     }
 
     /// Creates a client for long requests, with only a connect timeout.
     pub fn without_timeout(api: &ApiArgs) -> Result<Client> {
-        Client::build(api, reqwest::Client::builder().connect_timeout(REQUEST_TIMEOUT))
+        Client::build(ClientConfig::resolve(api)?, Timeout::Connect)
     }
 
     /// Converts this client into an MCP backend with the same credentials.
     pub fn into_cluster(self) -> atoll_mcp::Cluster {
-        let transport =
-            atoll_mcp::HttpClients { api: self.http.clone(), toolboxes: self.http, api_url: self.base };
-        atoll_mcp::Cluster::new(transport, &self.key)
+        let (http, key) = (self.failover.primary.http.clone(), self.key.clone());
+        let clients =
+            atoll_mcp::HttpClients { api: http.clone(), toolboxes: http, api_url: self.base.clone() };
+        atoll_mcp::Cluster::new(clients, &key).with_transport(Arc::new(self))
     }
 
     pub fn request(&self, method: reqwest::Method, url: &str) -> reqwest::RequestBuilder {
-        self.http.request(method, url).bearer_auth(&self.key)
+        self.request_without_auth(method, url).bearer_auth(&self.key)
     }
 
     /// Builds a request without the API key.
     pub fn request_without_auth(&self, method: reqwest::Method, url: &str) -> reqwest::RequestBuilder {
-        self.http.request(method, url)
+        self.failover.primary.http.request(method, url)
     }
 
     pub fn url(&self, path: &str) -> String {
@@ -112,24 +119,14 @@ impl Client {
         ClusterError { status, message, cluster }.into()
     }
 
-    fn build(api: &ApiArgs, builder: reqwest::ClientBuilder) -> Result<Client> {
-        let ClientConfig { base, source, key, ca_cert } = ClientConfig::resolve(api)?;
+    pub fn build(config: ClientConfig, timeout: Timeout) -> Result<Client> {
+        let ClientConfig { base, source, key, ca_cert, known_nodes } = config;
         let key = key.filter(|key| !key.is_empty()).with_context(|| format!("{base}: {NO_KEY}"))?;
         if let Some(c) = key.chars().find(|c| !c.is_ascii_graphic()) {
             bail!("the API key contains the invalid character {c:?}; copy the key again");
         }
-        let mut builder = builder.no_proxy().redirect(Policy::none());
-        if let Some(path) = ca_cert {
-            let certificates =
-                reqwest::Certificate::from_pem_bundle(read_text(&path)?.as_bytes()).unwrap_or_default();
-            ensure!(
-                !certificates.is_empty(),
-                "{} is not a PEM certificate; use the cluster's ca.pem",
-                path.display()
-            );
-            builder = builder.tls_certs_only(certificates);
-        }
-        Ok(Client { http: builder.build().context("create an HTTP client")?, base, source, key })
+        let ca_pem = ca_cert.as_deref().map(http::read_ca).transpose()?;
+        Ok(Client { failover: Failover::new(&base, ca_pem, known_nodes, timeout)?, base, source, key })
     }
 
     pub async fn join_token(&self, ttl_s: u64, uses: u32) -> Result<String> {
@@ -208,10 +205,7 @@ impl Client {
 
     /// Sends the request, and explains connection failures and redirects.
     pub async fn execute(&self, request: reqwest::RequestBuilder, url: &str) -> Result<reqwest::Response> {
-        let response = request.send().await.map_err(|error| {
-            let cause = anyhow::Error::new(error.without_url()).root_cause().to_string();
-            self.error(format!("no response from {url}: {cause}\n  {}", connection_hint(&cause)))
-        })?;
+        let response = self.send_with_failover(request, url).await?;
         // Do not follow redirects, which could leak the API key to another address.
         if let Some(location) =
             response.headers().get(LOCATION).filter(|_| response.status().is_redirection())

@@ -37,6 +37,15 @@ pub fn complete(address: &str, ca_cert: Option<&Path>) -> Result<String> {
     ))
 }
 
+/// Returns the URL under which a node serves its toolbox, registry and manual.
+pub fn root(api_url: &str) -> &str {
+    api_url.strip_suffix("/api").unwrap_or(api_url)
+}
+
+pub fn is_loopback_url(url: &str) -> bool {
+    Url::parse(url).is_ok_and(|url| is_loopback(&url))
+}
+
 fn is_loopback(url: &Url) -> bool {
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
     host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())

@@ -6,10 +6,12 @@ use std::path::PathBuf;
 use anyhow::{Result, ensure};
 
 use super::address;
+use super::known_nodes::{self, KnownNodes};
 use crate::args::ApiArgs;
 use crate::commands::login::{self, SavedLogin};
 
 pub const DEFAULT_API_URL: &str = "http://127.0.0.1:9100/api";
+const FROM_ENV: &str = "from DAYTONA_API_URL";
 
 pub struct ClientConfig {
     pub base: String,
@@ -17,6 +19,8 @@ pub struct ClientConfig {
     pub source: String,
     pub key: Option<String>,
     pub ca_cert: Option<PathBuf>,
+    /// The file that lists the other nodes. Only saved logins have one.
+    pub known_nodes: Option<PathBuf>,
 }
 
 impl ClientConfig {
@@ -57,11 +61,20 @@ impl ClientConfig {
         };
         let (saved, saved_source) = saved.unzip();
         let source = match typed_url {
-            Some(url) if is_from_env("--api-url", url, "DAYTONA_API_URL") => "from DAYTONA_API_URL",
+            Some(url) if is_from_env("--api-url", url, "DAYTONA_API_URL") => FROM_ENV,
             Some(_) => "from the command line",
             None => saved_source.as_deref().unwrap_or("the default"),
         };
+        let known_nodes = match (&saved, &key, &url) {
+            (Some(saved), ..) => known_nodes::file(&saved.api_key),
+            // The variables may name a saved login's key and any of its nodes.
+            (None, Some(key), Some(url)) if source == FROM_ENV => {
+                known_nodes::file(key).filter(|file| KnownNodes::load(file).api_urls.contains(url))
+            }
+            _ => None,
+        };
         Ok(ClientConfig {
+            known_nodes,
             base: saved
                 .as_ref()
                 .map(SavedLogin::url)

@@ -249,8 +249,8 @@ pub fn passphrase(file: &Path) -> Result<String> {
 impl Client {
     /// Sends a GET request and returns the response without checking its status.
     async fn get_raw(&self, path: &str) -> Result<Response> {
-        let response = self.request(Method::GET, &self.url(path)).send().await;
-        response.with_context(|| format!("request {}", self.url(path)))
+        let url = self.url(path);
+        self.execute(self.request(Method::GET, &url), &url).await
     }
 }
 

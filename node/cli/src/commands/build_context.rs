@@ -41,7 +41,7 @@ pub async fn build_info(client: &Client, dockerfile: &Path, context: Option<Path
             let dockerfile_ignore = with_suffix(dockerfile, IGNORE_FILE);
             let packing = tokio::task::spawn_blocking(move || pack(&dir, &dockerfile_ignore));
             let packed = progress::with_spinner("packing the build context", packing).await??;
-            vec![upload(client, packed).await?]
+            vec![client.idempotent(async || upload(client, &packed).await).await?]
         }
     };
     Ok(json!({ "dockerfileContent": text, "contextHashes": hashes }))
@@ -175,7 +175,9 @@ impl Write for HashingWriter {
 }
 
 /// Uploads the archive and returns its SHA-256 hash, which identifies it in build requests.
-async fn upload(client: &Client, PackedContext { tar, bytes, sha256 }: PackedContext) -> Result<String> {
+async fn upload(client: &Client, packed: &PackedContext) -> Result<String> {
+    let (mut tar, bytes, sha256) = (packed.tar.try_clone()?, packed.bytes, packed.sha256.clone());
+    tar.rewind()?;
     let spec = json!({ "bytes": bytes, "sha256": sha256 });
     let created = client.send(Method::POST, "/v2/build-contexts", Some(spec)).await?;
     if created["state"] == "ready" {
@@ -189,13 +191,14 @@ async fn upload(client: &Client, PackedContext { tar, bytes, sha256 }: PackedCon
     let chunks = ReaderStream::with_capacity(tokio::fs::File::from_std(tar), 256 * 1024)
         .inspect_ok(move |chunk| stream_bar.inc(chunk.len() as u64));
     // The URL is presigned, so the API key is not sent.
-    let put = client
-        .request_without_auth(Method::PUT, str_field(part, "url")?)
-        .header(CONTENT_LENGTH, bytes)
-        .timeout(LONG_TIMEOUT);
-    let response = put.body(Body::wrap_stream(chunks)).send().await;
+    let url = str_field(part, "url")?;
+    let put =
+        client.request_without_auth(Method::PUT, url).header(CONTENT_LENGTH, bytes).timeout(LONG_TIMEOUT);
+    // Errors name the URL, so its signature is omitted.
+    let unsigned = url.split_once('?').map_or(url, |(unsigned, _)| unsigned);
+    let response = client.execute(put.body(Body::wrap_stream(chunks)), unsigned).await;
     bar.finish_and_clear();
-    let response = response.map_err(reqwest::Error::without_url).context("send the build context")?;
+    let response = response.context("send the build context")?;
     ensure!(
         response.status().is_success(),
         "the build context was refused with status {}",

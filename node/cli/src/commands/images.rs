@@ -74,7 +74,8 @@ async fn import(file: &Path, name: Option<&str>, registry: &RegistryClient) -> R
         for name in names {
             let repository = imported_path(&name)?;
             let version = version(&name);
-            with_spinner(&format!("sending {name}"), registry.push(&store, &repository, digest, &version))
+            let push = async || registry.push(&store, &repository, digest, &version).await;
+            with_spinner(&format!("sending {name}"), registry.client.idempotent(push))
                 .await
                 .with_context(|| format!("import {name}"))?;
             print_line(format_args!("{name}  {digest}"));

@@ -14,8 +14,9 @@ use reqwest::Method;
 use serde::{Deserialize, Serialize};
 
 use crate::args::{ApiArgs, Output};
-use crate::client::config::{DEFAULT_API_URL, trim};
-use crate::client::{Client, address, error_status, resolve_api_url, str_field};
+use crate::client::config::{ClientConfig, DEFAULT_API_URL, trim};
+use crate::client::http::Timeout;
+use crate::client::{Client, address, error_status, known_nodes, resolve_api_url, str_field};
 use crate::output::{Table, print_line, show};
 use crate::{input, terminal};
 
@@ -81,7 +82,7 @@ impl fmt::Display for Profile {
 }
 
 /// Returns the CLI's configuration directory, or `None` if the user has no home directory.
-pub(super) fn config_dir() -> Option<PathBuf> {
+pub fn config_dir() -> Option<PathBuf> {
     let is_absolute = |path: &PathBuf| path.is_absolute();
     let config = std::env::var_os("XDG_CONFIG_HOME").map(PathBuf::from).filter(is_absolute);
     // `home_dir` also works in services, where `HOME` may be unset.
@@ -235,7 +236,10 @@ pub async fn login(url: Option<String>, mut api: ApiArgs) -> Result<()> {
     let ca_cert = api.ca_cert.as_ref().map(std::path::absolute).transpose().context("--ca-cert")?;
     // The configuration directory may not exist yet.
     private_dir(&dir).with_context(|| format!("create {}", dir.display()))?;
-    write(&path, &SavedLogin { api_url: api_url.clone(), api_key, ca_cert })?;
+    forget_nodes(&path);
+    let saved = SavedLogin { api_url: api_url.clone(), api_key, ca_cert };
+    write(&path, &saved)?;
+    remember_nodes(saved).await?;
     match terminal::is_attached() {
         true => terminal::success(format_args!("Logged in to {api_url} with the key {key_name}")),
         false => print_line(format_args!("logged in to {api_url} with the key {key_name}")),
@@ -243,9 +247,25 @@ pub async fn login(url: Option<String>, mut api: ApiArgs) -> Result<()> {
     Ok(())
 }
 
+/// Selecting a node fills the cache of known nodes.
+async fn remember_nodes(SavedLogin { api_url, api_key, ca_cert }: SavedLogin) -> Result<()> {
+    let known_nodes = known_nodes::file(&api_key);
+    let config =
+        ClientConfig { base: api_url, source: String::new(), key: Some(api_key), ca_cert, known_nodes };
+    Client::build(config, Timeout::Request)?.node().await;
+    Ok(())
+}
+
+fn forget_nodes(login_file: &Path) {
+    if let Ok(Some(saved)) = read(login_file) {
+        known_nodes::forget(&saved.api_key);
+    }
+}
+
 pub fn logout(profile: Option<&Profile>) -> Result<()> {
     let path =
         config_dir().map(|dir| profile.map_or_else(|| dir.join(LOGIN_FILE), |profile| profile.file(&dir)));
+    path.iter().for_each(|path| forget_nodes(path));
     match path.map(std::fs::remove_file) {
         Some(Err(error)) if error.kind() != std::io::ErrorKind::NotFound => Err(error).context("log out"),
         Some(Ok(())) => {
@@ -270,6 +290,7 @@ pub fn save_dev_login(api_url: String, api_key: String) {
 
 pub fn remove_dev_login() {
     if let Some(path) = dev_login_path() {
+        forget_nodes(&path);
         let _ = std::fs::remove_file(path);
     }
 }

@@ -1,5 +1,6 @@
 //! Tests the CLI as a user would run it: one login, then commands without a URL or key.
 
+mod failover;
 mod login;
 mod run;
 mod snapshots;
@@ -49,6 +50,9 @@ pub fn tests() -> Vec<Trial> {
         test("cli_prints_each_api_warning_once", snapshots::warnings),
         test("cli_status_shows_faults_and_warnings", snapshots::faulty_node),
         Suite::Clients.test("cli_drain_states_its_error_once", || catch_panic(snapshots::failed_drain)),
+        test("cli_uses_another_node_if_its_node_has_failed", failover::failed_node),
+        test("cli_learns_about_new_nodes", failover::new_node),
+        test("cli_repeats_only_reads_on_another_node", failover::interrupted_requests),
         test("cli_dev_names_its_cluster_and_reports_a_dead_node", login::dev_clusters),
     ]
 }

@@ -16,7 +16,7 @@ use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tokio_util::io::StreamReader;
 use tokio_util::sync::CancellationToken;
 
-use crate::client::{Client, error_status, str_field};
+use crate::client::{Client, MAX_ATTEMPTS, error_status, str_field};
 use crate::output::stream::{Filter, OutputStream};
 use crate::terminal;
 
@@ -138,22 +138,39 @@ async fn receive<'a>(
     space: &'a Semaphore,
     frames: mpsc::UnboundedSender<Frame<'a>>,
 ) -> Result<(ExitCode, Transfer)> {
-    let url = format!("{process}/logs?follow=true&encoding=base64&cursor=0");
-    let response = client.send_checked(client.request(Method::GET, &url).timeout(NO_TIMEOUT), &url).await?;
-    let mut events = StreamReader::new(response.bytes_stream().map_err(io::Error::other));
-    let mut transfer = Transfer::default();
+    let open = async |offset: u64| {
+        let url = format!("{process}/logs?follow=true&encoding=base64&cursor={offset}");
+        let response =
+            client.send_checked(client.request(Method::GET, &url).timeout(NO_TIMEOUT), &url).await?;
+        let events = StreamReader::new(response.bytes_stream().map_err(io::Error::other));
+        anyhow::Ok((events, client.node().await))
+    };
+    let (mut events, mut node) = open(0).await?;
+    let (mut transfer, mut offset, mut attempts) = (Transfer::default(), 0, 1);
     let total = loop {
-        let (kind, data) = next_event(&mut events).await.ok_or_else(|| client.error(CONNECTION_LOST))?;
+        let Some((kind, data)) = next_event(&mut events).await else {
+            // The command outlives a node that only relayed its output.
+            if attempts == MAX_ATTEMPTS || !client.fail_over(&node).await {
+                return Err(client.error(CONNECTION_LOST));
+            }
+            (events, node) = open(offset).await.map_err(|_| client.error(CONNECTION_LOST))?;
+            attempts += 1;
+            continue;
+        };
         match kind.as_str() {
             "log" => {
                 let bytes = STANDARD.decode(str_field(&data, "data")?).context("decode the output")?;
                 transfer.received += bytes.len() as u64;
+                offset += bytes.len() as u64;
                 let channel = if data["channel"] == "stderr" { "stderr" } else { "stdout" };
                 let permit = space.acquire_many(u32::try_from(bytes.len() + FRAME_OVERHEAD_BYTES)?).await?;
                 // The receiver outlives this function.
                 let _ = frames.send(Frame { channel, bytes, _space: permit });
             }
-            "warning" => transfer.skip_to(cursor(&data)?),
+            "warning" => {
+                offset = cursor(&data)?;
+                transfer.skip_to(offset);
+            }
             "eof" => break cursor(&data)?,
             "error" => bail!("read the output: {}", str_field(&data, "message")?),
             _ => {}
