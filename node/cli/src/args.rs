@@ -88,6 +88,9 @@ pub enum Command {
     Login {
         /// The address of any node. Without --api-key, the key is read from a prompt or stdin.
         url: Option<String>,
+        /// Trust the cluster's CA if it has this fingerprint, which `atoll cluster login-command` prints.
+        #[arg(long, value_name = "sha256:HEX", value_parser = crate::commands::login::parse_fingerprint)]
+        ca_fingerprint: Option<atoll_certs::ca::CaFingerprint>,
         #[command(flatten)]
         api: ApiArgs,
     },
@@ -313,6 +316,9 @@ pub enum ClusterCommand {
     /// Manage join tokens.
     #[command(subcommand)]
     Token(TokenCommand),
+    /// Print the command that logs in to this cluster from another machine.
+    #[command(name = "login-command")]
+    Login(ApiArgs),
     /// Show nodes, Raft groups and under-replicated objects.
     Status(ShowArgs),
     /// Permanently remove a failed node.

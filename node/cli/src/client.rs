@@ -249,7 +249,7 @@ const LIST_COMMANDS: [(&str, &str); 4] = [
 /// Chooses a hint by the error's text, because reqwest does not expose the kind of a TLS error.
 fn connection_hint(cause: &str) -> &'static str {
     if cause.contains("certificate") {
-        "check the host name, and pass the cluster's ca.pem with --ca-cert"
+        "check the host name, and log in with the output of `atoll cluster login-command` or with --ca-cert"
     } else if cause.contains("corrupt message") {
         "this port does not use TLS; use the HTTPS port, or start the URL with http://"
     } else if cause.contains("HTTP version") {

@@ -21,6 +21,7 @@ pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Resu
             Command::Cluster(ClusterCommand::Token(TokenCommand::Create { ttl_s, uses, api })) => {
                 cluster::join_token::create(ttl_s, uses, &api).await?;
             }
+            Command::Cluster(ClusterCommand::Login(api)) => cluster::login_command::run(&api).await?,
             Command::Cluster(ClusterCommand::Status(show)) => cluster::nodes::status(show).await?,
             Command::Cluster(ClusterCommand::RemoveNode { node, force }) => {
                 cluster::node_removal::remove(&node, force).await?;
@@ -60,7 +61,9 @@ pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Resu
             Command::Volume(command) => commands::volumes::run(command).await?,
             Command::Secret(command) => commands::secrets::run(command).await?,
             Command::Run(args) => return sandboxes::run::run(*args).await,
-            Command::Login { url, api } => commands::login::login(url, api).await?,
+            Command::Login { url, ca_fingerprint, api } => {
+                commands::login::login(url, ca_fingerprint, api).await?
+            }
             Command::Whoami(show) => commands::whoami::run(show).await?,
             Command::Status(show) => cluster::nodes::status(show).await?,
             Command::Node(NodeCommand::List(show)) => cluster::nodes::list(show).await?,

@@ -7,6 +7,7 @@ use anyhow::{Context, Result};
 use reqwest::Url;
 
 use super::config::trim;
+use crate::host::addresses::DEFAULT_BASE_PORT;
 
 /// Completes an address that has no scheme. A full URL is kept, because a reverse proxy may serve the API at
 /// any path.
@@ -35,6 +36,20 @@ pub fn complete(address: &str, ca_cert: Option<&Path>) -> Result<String> {
         url.origin().ascii_serialization(),
         prefix.chain(["api"]).collect::<Vec<_>>().join("/")
     ))
+}
+
+/// Returns the API URLs that an address may mean. Without a port, those are the scheme's port and Atoll's.
+pub fn candidates(address: &str, ca_cert: Option<&Path>) -> Result<Vec<String>> {
+    let mut candidates = vec![complete(address, ca_cert)?];
+    let mut url = Url::parse(&candidates[0])?;
+    let after_scheme = trim(address).split_once("://").map_or(trim(address), |(_, rest)| rest);
+    let authority = after_scheme.split('/').next().unwrap_or_default();
+    let has_port = authority.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    let port = DEFAULT_BASE_PORT + u16::from(url.scheme() == "https");
+    if !has_port && url.path() == "/api" && url.set_port(Some(port)).is_ok() {
+        candidates.push(url.into());
+    }
+    Ok(candidates)
 }
 
 /// Returns the URL under which a node serves its toolbox, registry and manual.
@@ -71,6 +86,16 @@ mod tests {
         for address in ["", "ssh://example.org", "a b", "host:port"] {
             assert!(complete(address, None).is_err(), "{address}");
         }
+    }
+
+    #[test]
+    fn only_an_address_without_a_port_has_two_candidates() {
+        let candidates = |address| candidates(address, None).unwrap();
+
+        assert_eq!(candidates("example.org"), ["https://example.org/api", "https://example.org:9101/api"]);
+        assert_eq!(candidates("[::1]"), ["http://[::1]/api", "http://[::1]:9100/api"]);
+        assert_eq!(candidates("https://example.org:443"), ["https://example.org/api"]);
+        assert_eq!(candidates("example.org/atoll"), ["https://example.org/atoll/api"]);
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Commands that administer the cluster, its regions and its nodes.
 
 pub(crate) mod join_token;
+pub(crate) mod login_command;
 pub(crate) mod node_removal;
 pub(crate) mod nodes;
 pub(crate) mod regions;

@@ -35,6 +35,7 @@ pub async fn run(command: KeyCommand) -> Result<()> {
             let key = client.send(Method::POST, "/api-keys", Some(body)).await?;
             print_line(str_field(&key, "value")?);
             terminal::success("Created the key. Copy it now; it is shown only once.");
+            super::cluster::login_command::suggest(&client).await;
         }
         KeyCommand::List(ShowArgs { output, api }) => {
             let keys = Client::new(&api)?.send(Method::GET, "/api-keys", None).await?;

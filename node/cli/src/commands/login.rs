@@ -3,12 +3,15 @@
 //! The default login takes precedence over the user's newest running `atoll dev`. A named profile is used
 //! only when it is selected.
 
+mod endpoint;
+
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::SystemTime;
 
 use anyhow::{Context, Result, bail};
+use atoll_certs::ca::CaFingerprint;
 use atoll_common::files::{private_dir, write_private};
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
@@ -19,6 +22,8 @@ use crate::client::http::Timeout;
 use crate::client::{Client, address, error_status, known_nodes, resolve_api_url, str_field};
 use crate::output::{Table, print_line, show};
 use crate::{input, terminal};
+use endpoint::Trust;
+pub use endpoint::parse_fingerprint;
 
 const LOGIN_FILE: &str = "login.json";
 /// The directory with one file per profile.
@@ -204,7 +209,7 @@ pub fn dev_clusters() -> Vec<SavedLogin> {
 }
 
 /// Saves the login after verifying that the cluster accepts the key.
-pub async fn login(url: Option<String>, mut api: ApiArgs) -> Result<()> {
+pub async fn login(url: Option<String>, pin: Option<CaFingerprint>, mut api: ApiArgs) -> Result<()> {
     let dir = config_dir().context("the user has no home directory")?;
     // The profile names the login to save, so the client must not load it.
     let path = api.profile.take().map_or_else(|| dir.join(LOGIN_FILE), |profile| profile.file(&dir));
@@ -216,24 +221,36 @@ pub async fn login(url: Option<String>, mut api: ApiArgs) -> Result<()> {
         }
         None => resolve_api_url(&api)?,
     };
-    let completed_url = address::complete(&url, api.ca_cert.as_deref())?;
+    let trust = match (pin, api.ca_cert.take()) {
+        (Some(pin), _) => Trust::Fingerprint(pin),
+        (None, Some(file)) => Trust::File(file),
+        (None, None) => Trust::Unspecified { previous: read(&path).ok().flatten() },
+    };
+    let (completed_url, ca_cert) = endpoint::locate(&url, trust, &dir).await?;
+    let is_typed_origin = address::complete(&url, ca_cert.as_deref())? == completed_url;
     let api_key = trim(&api.api_key.take().map_or_else(|| input::read_secret("API key"), Ok)?).to_owned();
     let verify = async |url: String| {
-        let client =
-            Client::new(&ApiArgs { api_url: Some(url), api_key: Some(api_key.clone()), ..api.clone() })?;
+        // The previous login's CA and nodes must not make up for what this login lacks.
+        let config = ClientConfig {
+            base: address::normalize(&url, ca_cert.as_deref())?,
+            source: "from the command line".to_owned(),
+            key: Some(api_key.clone()),
+            ca_cert: ca_cert.clone(),
+            known_nodes: None,
+        };
+        let client = Client::build(config, Timeout::Request)?;
         let key = client.send(Method::GET, "/api-keys/current", None).await?;
         let name = str_field(&key, "name").map_err(|_| client.error("the server is not an Atoll node"))?;
         anyhow::Ok((client.url(""), name.to_owned()))
     };
     let verified = match verify(completed_url.clone()).await {
         // A reverse proxy may serve the API at the path as typed.
-        Err(error) if url != completed_url && error_status(&error).is_some() => {
+        Err(error) if is_typed_origin && url != completed_url && error_status(&error).is_some() => {
             verify(url).await.or(Err(error))
         }
         result => result,
     };
     let (api_url, key_name) = verified?;
-    let ca_cert = api.ca_cert.as_ref().map(std::path::absolute).transpose().context("--ca-cert")?;
     // The configuration directory may not exist yet.
     private_dir(&dir).with_context(|| format!("create {}", dir.display()))?;
     forget_nodes(&path);

@@ -11,8 +11,10 @@ use crate::terminal;
 
 pub async fn run(UserCommand::Create { email, name, api }: UserCommand) -> Result<()> {
     let body = json!({ "name": name.as_ref().unwrap_or(&email), "email": email });
-    let user = Client::new(&api)?.send(Method::POST, "/users", Some(body)).await?;
+    let client = Client::new(&api)?;
+    let user = client.send(Method::POST, "/users", Some(body)).await?;
     print_line(str_field(&user, "apiKey")?);
     terminal::success("Created the user. Copy their API key now; it is shown only once.");
+    super::cluster::login_command::suggest(&client).await;
     Ok(())
 }

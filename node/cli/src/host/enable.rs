@@ -8,6 +8,7 @@ use std::process::{Command, ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use atoll_certs::ca::CaCertificate;
 use atoll_certs::identity::NodeIdentity;
 use atoll_cluster::membership::bootstrap::ensure_uninitialized;
 use atoll_cluster::membership::joining::JoinTarget;
@@ -18,6 +19,7 @@ use futures_util::future::LocalBoxFuture;
 use super::config_file::ensure_region;
 use super::{system_config, systemd};
 use crate::args::SetupArgs;
+use crate::commands::cluster::login_command;
 use crate::commands::login::{self, SavedLogin};
 use crate::output::print_line;
 
@@ -165,5 +167,8 @@ async fn start(config: &Config) -> Result<()> {
     eprintln!("  API:            {base}/api");
     eprintln!("  Dashboard:      {base}/dashboard/");
     eprintln!("  CA certificate: {}", config.layout().ca_certificate().display());
+    let ca = std::fs::read_to_string(config.layout().ca_certificate()).context("read the CA certificate")?;
+    let command = login_command::for_node(&base, &CaCertificate::from_pem(&ca)?).await;
+    eprintln!("To log in from another machine, run:\n  {command}");
     Ok(())
 }

@@ -36,6 +36,7 @@ pub const TESTS: &[TestCase] = &[
     ("cli_run_passes_streams_through_and_deletes_its_sandbox", run::one_off),
     ("cli_forwards_ports_of_a_running_sandbox", run::forward),
     ("cli_login_prompts_for_the_url_and_a_hidden_key", login::prompts),
+    ("cli_login_pins_the_ca_before_it_reads_the_key", login::pinned),
     ("cli_reads_credentials_saved_on_windows", login::saved_files),
     ("cli_marks_only_administrator_keys", login::administrator_keys),
 ];

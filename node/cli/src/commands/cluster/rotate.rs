@@ -30,7 +30,9 @@ impl Rotate {
                 "secret",
                 "preview tokens, signed file URLs and preview cookies; clients must request new ones",
             ),
-            Rotate::Ca => ("ca", "join tokens; clients need the new ca.pem from any node's data directory"),
+            Rotate::Ca => {
+                ("ca", "join tokens; clients need a new `atoll cluster login-command`, or the new ca.pem")
+            }
             Rotate::SshHostKey => {
                 ("ssh-host-key", "known_hosts entries; SSH clients warn until you run `ssh-keygen -R HOST`")
             }

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::process::Stdio;
 
 use atoll_testkit::dev::{DevCluster, Runtime};
 use reqwest::Method;
@@ -25,6 +26,42 @@ pub fn prompts(world: &World) {
     let screen = terminal.finish();
     assert!(screen.contains("Logged in") && !screen.contains(key), "{screen}");
     assert!(user.run_ok(&["whoami"]).contains(&world.cluster.api(US)));
+}
+
+pub fn pinned(world: &World) {
+    let (url, key) = (world.cluster.node(US).https.as_str(), &world.cluster.ready.api_key);
+    let line = User::logged_in(world).run_ok(&["cluster", "login-command"]);
+    let fingerprint = line.trim().strip_prefix(&format!("atoll login {url} --ca-fingerprint ")).expect(&line);
+    let atoll = |user: &User, args: &[&str]| {
+        user.command("atoll").env_remove("SSL_CERT_FILE").args(args).stdin(Stdio::null()).output().unwrap()
+    };
+    let user = User::new();
+
+    // Reading the key would fail with another error, because stdin is empty.
+    let wrong = format!("sha256:{}", "0".repeat(64));
+    for (args, expected) in [
+        (&["login", url, "--ca-fingerprint", wrong.as_str()][..], "does not match the fingerprint"),
+        (
+            &["login", world.cluster.node(US).http.as_str(), "--ca-fingerprint", fingerprint][..],
+            "needs HTTPS",
+        ),
+        (&["login", url][..], fingerprint),
+    ] {
+        let output = atoll(&user, args);
+        assert!(
+            !output.status.success() && String::from_utf8_lossy(&output.stderr).contains(expected),
+            "{output:?}"
+        );
+    }
+    user.run_with_input(&["login", url, "--ca-fingerprint", fingerprint], key);
+    assert!(atoll(&user, &["whoami"]).status.success());
+
+    let user = User::new();
+    let mut terminal =
+        Terminal::start(&user, &format!("env -u SSL_CERT_FILE atoll login {url} --api-key {key}"));
+    terminal.answer("Trust this CA?", "yes\n");
+    assert!(terminal.finish().contains(fingerprint));
+    assert!(atoll(&user, &["whoami"]).status.success());
 }
 
 pub fn saved_files(world: &World) {
