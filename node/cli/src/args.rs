@@ -94,6 +94,8 @@ pub enum Command {
         #[command(flatten)]
         api: ApiArgs,
     },
+    /// Print the shell variables that connect the Daytona and E2B SDKs to the cluster.
+    Env(ApiArgs),
     /// Show the cluster, organization and API key in use.
     Whoami(ShowArgs),
     /// Show the cluster's status and warnings.

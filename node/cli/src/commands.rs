@@ -7,6 +7,7 @@ pub(crate) mod checkpoints;
 pub(crate) mod cluster;
 pub(crate) mod domains;
 mod egress;
+pub(crate) mod env;
 pub(crate) mod images;
 pub(crate) mod keys;
 pub(crate) mod login;

@@ -64,6 +64,7 @@ pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Resu
             Command::Login { url, ca_fingerprint, api } => {
                 commands::login::login(url, ca_fingerprint, api).await?
             }
+            Command::Env(api) => commands::env::run(&api).await?,
             Command::Whoami(show) => commands::whoami::run(show).await?,
             Command::Status(show) => cluster::nodes::status(show).await?,
             Command::Node(NodeCommand::List(show)) => cluster::nodes::list(show).await?,

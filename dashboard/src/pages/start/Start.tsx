@@ -37,6 +37,7 @@ export function Start(): ReactNode {
         </Button>
       </Panel>
       <Panel title="From your own code" description={<>The Daytona SDKs work unmodified. {apiKeyHint}</>}>
+        {window.location.protocol === 'https:' ? <TrustStep /> : null}
         <Tabs defaultValue="0" keepMounted={false}>
           <Tabs.List>
             {EXAMPLES.map(({ name }, index) => (
@@ -53,10 +54,21 @@ export function Start(): ReactNode {
         </Tabs>
       </Panel>
       <Text c="dimmed">
-        Over HTTPS, your machine must <Anchor href="/docs/tls">trust the cluster’s certificate</Anchor>. Next, read how to{' '}
+        Next, read how to{' '}
         <Anchor href="/docs/run-code">run code</Anchor> or <Anchor href="/docs/mcp">connect an agent</Anchor>, or download the{' '}
         <Anchor href="/api/openapi.json">OpenAPI description</Anchor>.
       </Text>
+    </Stack>
+  )
+}
+
+function TrustStep(): ReactNode {
+  return (
+    <Stack gap="xs" mb="md">
+      <Text>
+        Unless the cluster has a public certificate, first <Anchor href="/docs/tls">trust its CA</Anchor> in your shell:
+      </Text>
+      <CodeBlock text={`atoll login ${window.location.origin}\neval "$(atoll env)"`} />
     </Stack>
   )
 }

@@ -8,7 +8,7 @@ use super::Cli;
 const GROUPS: [(&str, &[&str]); 4] = [
     ("Sandboxes", &["run", "sandbox", "service", "top", "mcp"]),
     ("Resources", &["snapshot", "checkpoint", "image", "volume", "secret", "domain"]),
-    ("Access", &["login", "logout", "whoami", "profiles", "key", "organization", "user"]),
+    ("Access", &["login", "logout", "env", "whoami", "profiles", "key", "organization", "user"]),
     ("Clusters", &["dev", "status", "cluster", "node", "region", "doctor", "runner"]),
 ];
 
@@ -24,6 +24,7 @@ const EXAMPLES: &[&str] = &[
     "atoll dev --nodes 3",
     "atoll login atoll.example.org",
     "atoll login https://10.0.0.1:9101 --ca-cert ca.pem --profile staging",
+    "atoll env --profile staging",
     "atoll run -- python3 -c 'print(6 * 7)'",
     "atoll run --image node:22 --memory 2G -- node --version",
     "atoll run -it bash",

@@ -93,7 +93,8 @@ pub fn trim(value: &str) -> &str {
     value.trim_matches(|c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '"' | '\''))
 }
 
-fn is_from_env(option: &str, value: &dyn AsRef<OsStr>, variable: &str) -> bool {
+/// Returns whether the option's value came from the environment variable.
+pub fn is_from_env(option: &str, value: &dyn AsRef<OsStr>, variable: &str) -> bool {
     std::env::var_os(variable).as_deref() == Some(value.as_ref()) && !has_flag(option, std::env::args_os())
 }
 

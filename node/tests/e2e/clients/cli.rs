@@ -37,6 +37,7 @@ pub const TESTS: &[TestCase] = &[
     ("cli_forwards_ports_of_a_running_sandbox", run::forward),
     ("cli_login_prompts_for_the_url_and_a_hidden_key", login::prompts),
     ("cli_login_pins_the_ca_before_it_reads_the_key", login::pinned),
+    ("cli_env_adds_the_ca_to_the_trusted_ones", login::env),
     ("cli_reads_credentials_saved_on_windows", login::saved_files),
     ("cli_marks_only_administrator_keys", login::administrator_keys),
 ];

@@ -64,6 +64,24 @@ pub fn pinned(world: &World) {
     assert!(atoll(&user, &["whoami"]).status.success());
 }
 
+pub fn env(world: &World) {
+    let (user, ready) = (User::new(), &world.cluster.ready);
+    let ca_cert = ready.ca_cert.to_str().unwrap();
+    user.run_with_input(&["login", &world.cluster.node(US).https, "--ca-cert", ca_cert], &ready.api_key);
+    let script = r#"
+        eval "$(atoll env)"
+        test "$(atoll env)" = "$(atoll env)"
+        python3 -c 'import os, urllib.request as r; r.urlopen(os.environ["DAYTONA_API_URL"] + "/health")'
+        curl -fsS -o /dev/null -H "X-API-Key: $E2B_API_KEY" "$E2B_API_URL/v2/sandboxes"
+        for file in "$SSL_CERT_FILE" "$REQUESTS_CA_BUNDLE"; do test "$(grep -c BEGIN "$file")" -gt 50; done
+        grep -qF "$(sed -n 2p "$0")" "$NODE_EXTRA_CA_CERTS"
+    "#;
+
+    let output = user.command("sh").env("no_proxy", "*").args(["-exc", script, ca_cert]).output().unwrap();
+
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
 pub fn saved_files(world: &World) {
     let (user, url, key) = (User::new(), &world.cluster.node(US).http, &world.cluster.ready.api_key);
     let login = || user.run_with_input(&["login", url], &format!("\u{feff}{key}\r\n"));
