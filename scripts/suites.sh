@@ -21,7 +21,7 @@ SUITES=(
   jobs "node loss during a job, memory pressure, the autoscaler, and overcommit with swap in QEMU"
   scale "200 simulated nodes; 50 real nodes and a large job on a release build (ATOLL_SCALE_OPTIONS overrides options of bench/scale.py)"
   soak "mixed work through the SDKs with random node faults, on a release build (ATOLL_SOAK_OPTIONS has options of node/tests/soak/soak.py)"
-  join "joining, replacing and resetting nodes, each in its own network namespace"
+  join "joining, replacing and resetting nodes, and clients on another machine, in network namespaces"
   fuzz "parser fuzzing, and more generated API requests"
   upgrade "rolling upgrades from each release (ATOLL_RELEASES=DIR has prebuilt atoll-COMMIT[.xz])"
   packages "Debian packages, tarballs, the container image, the Helm chart and the Terraform module"
@@ -161,7 +161,7 @@ run_soak() {
   count_passed
 }
 
-prepare_join() { with_snapshot; with_pinned_sdks; install_packages openssh-client; }
+prepare_join() { with_snapshot; with_pinned_sdks; with_e2b_sdks; install_packages openssh-client; }
 run_join() { ATOLL_BINARY=$CARGO_TARGET_DIR/debug/atoll node/tests/join/run.sh -k "${ATOLL_TEST_FILTER:-test}"; }
 
 prepare_fuzz() { with_snapshot; with_schemathesis; }

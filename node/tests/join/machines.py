@@ -45,9 +45,10 @@ class Machine:
         install = Path(__file__).with_name("install.sh")
         self.install_output = self.run(f"{install} {self.var_lib} {self.name} {self.address}").stdout
 
-    def spawn(self, script):
+    def spawn(self, script, interactive=False):
         command = ["nsenter", f"--target={self.init.pid}", "--net", "--mount", "--uts", "bash", "-ec", script]
-        pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+        stdin = subprocess.PIPE if interactive else subprocess.DEVNULL
+        pipes = {"stdin": stdin, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         return subprocess.Popen(command, env=self.environment, text=True, start_new_session=True, **pipes)
 
     def run(self, script, status=0):
