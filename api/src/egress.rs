@@ -6,6 +6,7 @@ mod log;
 mod policy;
 mod ruleset;
 mod scope;
+mod update;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,6 +20,7 @@ pub use log::{EgressEvent, EgressLog, Protocol, RuleSource};
 pub use policy::{Action, EgressPolicy, PolicyError, RULES_MAX, Rule, Target};
 pub use ruleset::{Decision, HTTP_PORTS, Reason, Ruleset, Verdict};
 pub use scope::{HttpRequest, Scope};
+pub use update::{PolicyUpdate, RulesUpdate};
 
 /// The maximum number of entries in each allow list.
 pub const ENTRIES_MAX: usize = 10;

@@ -55,6 +55,8 @@ pub enum Feature {
     OutboundProxies,
     /// Egress policies, egress logs and scoped secrets.
     EgressPolicies,
+    /// Compare-and-swap updates of egress policies.
+    EgressPolicyUpdates,
     /// Typed causes beside the failure messages of sandboxes and snapshots.
     FailureCauses,
     /// Members, logins, invitations and quotas.
@@ -190,6 +192,7 @@ impl Feature {
             Self::DockerInSandbox | Self::SandboxClasses => 16,
             Self::LastUses | Self::ClassFilter | Self::VolumeMoves => 17,
             Self::LostNodeArchives => 18,
+            Self::EgressPolicyUpdates => 21,
             Self::DiskPressureReports | Self::UnresponsiveReports => 21,
             Self::CheckpointStatus
             | Self::Inventories

@@ -1,6 +1,6 @@
 //! Egress policies.
 
-use atoll_api::egress::{Action, EgressPolicy, PolicyError};
+use atoll_api::egress::{Action, EgressPolicy, PolicyError, PolicyUpdate, Rule, RulesUpdate};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -26,4 +26,62 @@ impl From<EgressPolicy> for EgressPolicyDto {
     fn from(EgressPolicy { rules, default, log }: EgressPolicy) -> Self {
         EgressPolicyDto { rules: rules.into_iter().map(String::from).collect(), default, log }
     }
+}
+
+/// A change to an egress policy. Omitted fields stay unchanged, and unknown fields are rejected.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct UpdateEgressPolicy {
+    /// Rules that replace all current rules, such as `deny 10.0.0.0/8`. The first match decides.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rules: Option<Vec<String>>,
+    /// Rules to remove. The request fails if one of them does not exist.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub remove: Option<Vec<String>>,
+    /// Rules to insert before all other rules.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub add: Option<Vec<String>>,
+    /// Rules to insert after all other rules.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub append: Option<Vec<String>>,
+    /// The action if no rule matches.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub default: Option<Action>,
+    /// Whether to keep an egress log.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub log: Option<bool>,
+}
+
+impl UpdateEgressPolicy {
+    pub fn parse(&self) -> Result<PolicyUpdate, PolicyError> {
+        let rules = RulesUpdate {
+            replace: self.rules.as_deref().map(Rule::parse_all).transpose()?,
+            remove: parse_rules(self.remove.as_deref())?,
+            add: parse_rules(self.add.as_deref())?,
+            append: parse_rules(self.append.as_deref())?,
+        };
+        Ok(PolicyUpdate { rules, default: self.default, log: self.log })
+    }
+}
+
+impl From<&PolicyUpdate> for UpdateEgressPolicy {
+    fn from(PolicyUpdate { rules, default, log }: &PolicyUpdate) -> Self {
+        UpdateEgressPolicy {
+            rules: rules.replace.as_deref().map(format_rules),
+            remove: Some(format_rules(&rules.remove)),
+            add: Some(format_rules(&rules.add)),
+            append: Some(format_rules(&rules.append)),
+            default: *default,
+            log: *log,
+        }
+    }
+}
+
+fn parse_rules(rules: Option<&[String]>) -> Result<Vec<Rule>, PolicyError> {
+    Rule::parse_all(rules.unwrap_or_default())
+}
+
+fn format_rules(rules: &[Rule]) -> Vec<String> {
+    rules.iter().map(Rule::to_string).collect()
 }

@@ -22,11 +22,7 @@ pub struct EgressPolicy {
 
 impl EgressPolicy {
     pub fn parse(rules: &[impl AsRef<str>], default: Action, log: bool) -> Result<EgressPolicy, PolicyError> {
-        if rules.len() > RULES_MAX {
-            return Err(PolicyError::TooManyRules);
-        }
-        let rules = rules.iter().map(|rule| rule.as_ref().parse()).collect::<Result<_, _>>()?;
-        Ok(EgressPolicy { rules, default, log })
+        Ok(EgressPolicy { rules: Rule::parse_all(rules)?, default, log })
     }
 
     /// Returns the stored form, which is `None` for the default policy.
@@ -39,10 +35,8 @@ impl EgressPolicy {
         self.default == Action::Deny || self.rules.iter().any(|rule| rule.action == Action::Deny)
     }
 
-    /// Returns whether a rule needs the egress proxy, because the firewall sees neither names nor requests.
     pub fn needs_proxy(&self) -> bool {
-        let denies_host = |rule: &Rule| rule.action == Action::Deny && matches!(rule.target, Target::Host(_));
-        self.has_http_rules() || self.rules.iter().any(denies_host)
+        self.rules.iter().any(Rule::needs_proxy)
     }
 
     /// Narrows the policy for a build step, which has neither the proxy nor a log.
@@ -85,6 +79,21 @@ pub struct Rule {
     pub target: Target,
 }
 
+impl Rule {
+    /// Parses a list of at most [`RULES_MAX`] rules.
+    pub fn parse_all(rules: &[impl AsRef<str>]) -> Result<Vec<Rule>, PolicyError> {
+        if rules.len() > RULES_MAX {
+            return Err(PolicyError::TooManyRules);
+        }
+        rules.iter().map(|rule| rule.as_ref().parse()).collect()
+    }
+
+    /// Returns whether the rule needs the egress proxy, because the firewall sees neither names nor requests.
+    pub fn needs_proxy(&self) -> bool {
+        matches!((self.action, &self.target), (_, Target::Http(..)) | (Action::Deny, Target::Host(_)))
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Target {
     Network(Network),
@@ -100,6 +109,8 @@ pub enum PolicyError {
     InvalidRule { rule: String, hint: &'static str },
     #[error("an egress policy can have at most {RULES_MAX} rules")]
     TooManyRules,
+    #[error("cannot remove the egress rule {0:?}, because it is not among the current rules")]
+    NoSuchRule(String),
 }
 
 impl FromStr for Rule {

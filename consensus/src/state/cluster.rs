@@ -617,6 +617,8 @@ pub enum ClusterRejection {
     TooManyBuckets(u64),
     #[error("the bucket volume {name} conflicts with the egress policy: {reason}")]
     BucketEgressDenied { name: String, reason: String },
+    #[error("the setting was changed concurrently; try again")]
+    StaleSetting,
     #[error("an organization named {0} already exists")]
     OrganizationNameTaken(String),
     #[error("the cluster already has {0} organizations: delete some first")]

@@ -178,6 +178,9 @@ impl ClusterHandler {
             ClusterOp::SetOrganizationEgressPolicy(set) => {
                 ops::SetOrganizationEgressPolicy::reply(self.set_egress_policy(caller, set).await?)
             }
+            ClusterOp::UpdateOrganizationEgressPolicy(op) => {
+                ops::UpdateOrganizationEgressPolicy::reply(self.update_egress_policy(caller, op).await?)
+            }
             ClusterOp::SetSshAuthorities(set) => {
                 ops::SetSshAuthorities::reply(self.set_ssh_authorities(caller, set).await?)
             }

@@ -2,6 +2,7 @@
 
 mod audit;
 mod domains;
+mod egress;
 mod invitations;
 mod itemized;
 mod keys;

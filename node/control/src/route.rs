@@ -28,6 +28,9 @@ impl ControlPlane {
         }
         match op {
             RegionOp::Sandbox(op) => self.route_sandbox(caller, request_id, op).await,
+            RegionOp::Settings(SettingsOp::UpdateEgressPolicy(op)) => {
+                Box::pin(self.update_egress_policy(caller, request_id, op)).await
+            }
             RegionOp::Settings(op) => {
                 self.perform_for(op.sandbox().clone(), caller, request_id, op.into()).await
             }
@@ -62,7 +65,7 @@ impl ControlPlane {
                 confirm_rejection(&self.cluster, || validate_isolation(&self.cluster, caller, create))
                     .await?;
                 if let Some(policy) = &create.egress.policy {
-                    prepare_policy(&self.cluster, &self.secrets, policy).await?;
+                    prepare_policy(&self.cluster, &self.secrets, &policy.rules).await?;
                 }
                 let create = Box::pin(self.with_buckets(caller, create.clone())).await?;
                 let region = self.region_of(caller, request_id, &create).await?;
@@ -95,7 +98,7 @@ impl ControlPlane {
     ) -> Result<OpResponse, OpError> {
         match op {
             EgressOp::SetEgressPolicy(set) => {
-                prepare_policy(&self.cluster, &self.secrets, &set.policy).await?;
+                prepare_policy(&self.cluster, &self.secrets, &set.policy.rules).await?;
                 self.perform_for(set.sandbox.clone(), caller, request_id, set.into()).await
             }
             EgressOp::ReadEgressLog(read) => self.egress_log(caller, request_id, read).await,

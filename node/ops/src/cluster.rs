@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_api::egress::EgressPolicy;
+use atoll_api::egress::{EgressPolicy, PolicyUpdate};
 use atoll_api::ids::{NodeId, OrganizationId, RegionName, SandboxId, UserId, WarmPoolId};
 use atoll_api::isolation::Isolation;
 use atoll_api::permissions::Permissions;
@@ -67,6 +67,8 @@ operations! {
         SetSshAuthorities { organization_id: OrganizationId, keys: BTreeSet<String> } -> (),
         /// Replaces the egress policy that applies to all of the organization's sandboxes.
         SetOrganizationEgressPolicy { organization_id: OrganizationId, policy: EgressPolicy } -> (),
+        /// Changes parts of the organization's egress policy atomically, and returns the result. Requires owner rights.
+        UpdateOrganizationEgressPolicy { organization_id: OrganizationId, update: PolicyUpdate } -> EgressPolicy,
         /// Replaces the domains assigned to an organization. Administrators only.
         GiveDomains { organization_id: OrganizationId, domains: BTreeSet<String> } -> (),
         /// Routes a domain to a sandbox, which must belong to the caller's organization.

@@ -8,7 +8,7 @@
 
 use async_trait::async_trait;
 use atoll_api::access::Caller;
-use atoll_api::egress::EgressLog;
+use atoll_api::egress::{EgressLog, EgressPolicy};
 use atoll_api::ids::{OrganizationId, RegionName, RequestId, SandboxId};
 use atoll_api::services::{Service, ServiceLogs};
 use atoll_api::termination::Termination;
@@ -178,6 +178,7 @@ pub enum OpResponse {
     SshTokens(Vec<SshTokenInfo>),
     SshValidity(SshValidity),
     EgressLog(EgressLog),
+    EgressPolicy(EgressPolicy),
     Snapshot(Box<(String, SnapshotRecord)>),
     Snapshots(Vec<(String, SnapshotRecord)>),
     Registry(Box<(uuid::Uuid, RegistryRecord)>),
@@ -269,6 +270,7 @@ replies! {
     Vec<SshTokenInfo> = SshTokens,
     SshValidity = SshValidity,
     EgressLog = EgressLog,
+    EgressPolicy = EgressPolicy,
     (String, SnapshotRecord) = Snapshot(Box),
     Vec<(String, SnapshotRecord)> = Snapshots,
     (uuid::Uuid, RegistryRecord) = Registry(Box),

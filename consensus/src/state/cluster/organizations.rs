@@ -68,6 +68,11 @@ pub enum OrganizationChange {
     SshAuthorities(BTreeSet<String>),
     Domains(BTreeSet<String>),
     EgressPolicy(Option<Box<EgressPolicy>>),
+    /// Rejected if the current policy is neither `expected` nor `policy`.
+    SwapEgressPolicy {
+        expected: Box<EgressPolicy>,
+        policy: Box<EgressPolicy>,
+    },
 }
 
 impl OrganizationRecord {
@@ -139,7 +144,15 @@ impl ClusterState {
         organization_id: OrganizationId,
         change: OrganizationChange,
     ) -> ApplyResult {
-        if let OrganizationChange::EgressPolicy(Some(policy)) = &change {
+        if let OrganizationChange::SwapEgressPolicy { expected, policy } = &change {
+            let current = self.egress_policy(organization_id).map_err(|_| ClusterRejection::NotFound)?;
+            if current != **expected && current != **policy {
+                return Err(ClusterRejection::StaleSetting);
+            }
+        }
+        if let OrganizationChange::EgressPolicy(Some(policy))
+        | OrganizationChange::SwapEgressPolicy { policy, .. } = &change
+        {
             self.buckets_of(organization_id).try_for_each(|(_, bucket)| bucket.check_egress(policy))?;
         }
         let organization = self.organizations.get_mut(&organization_id).ok_or(ClusterRejection::NotFound)?;
@@ -155,6 +168,9 @@ impl ClusterState {
                 self.remove_ungranted_domains();
             }
             OrganizationChange::EgressPolicy(policy) => organization.settings.egress_policy = policy,
+            OrganizationChange::SwapEgressPolicy { policy, .. } => {
+                organization.settings.egress_policy = policy.non_empty()
+            }
             OrganizationChange::Suspension(suspension) => organization.suspension = suspension,
             OrganizationChange::DefaultQueueMinutes(minutes) => organization.default_queue_minutes = minutes,
         }

@@ -12,6 +12,7 @@ use super::*;
 
 mod buckets;
 mod catalogue;
+mod egress;
 mod keys;
 mod members;
 mod organizations;

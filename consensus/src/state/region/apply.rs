@@ -60,8 +60,8 @@ impl RegionState {
             SetEgress { sandbox_id, egress, expected, now_ms } => {
                 self.set_egress(sandbox_id, egress, expected.as_deref(), now_ms)
             }
-            SetEgressPolicy { sandbox_id, policy, now_ms } => {
-                self.set_setting(sandbox_id, now_ms, |record| record.spec.egress.policy = policy)
+            SetEgressPolicy { sandbox_id, policy, expected, now_ms } => {
+                self.set_egress_policy(sandbox_id, policy, expected.as_deref(), now_ms)
             }
             SetSecrets { sandbox_id, secrets, expected, now_ms } => {
                 self.set_secrets(sandbox_id, secrets, expected.as_ref(), now_ms)

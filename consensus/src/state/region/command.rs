@@ -177,6 +177,9 @@ pub enum RegionCommand {
     SetEgressPolicy {
         sandbox_id: SandboxId,
         policy: Option<Box<EgressPolicy>>,
+        /// The value that the proposer has read. Requires [`crate::Feature::EgressPolicyUpdates`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        expected: Option<Box<EgressPolicy>>,
         now_ms: u64,
     },
     /// Replaces the sandbox's allow lists and outbound proxy. The egress policy is unchanged.

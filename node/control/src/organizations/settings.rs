@@ -7,7 +7,7 @@ use atoll_consensus::state::cluster::OrganizationChange;
 use atoll_ops::{OpError, cluster as ops};
 
 use crate::cluster::ClusterHandler;
-use crate::sandboxes::{egress, telemetry};
+use crate::sandboxes::telemetry;
 
 impl ClusterHandler {
     pub(crate) async fn set_collector(&self, caller: &Caller, set: ops::SetCollector) -> Result<(), OpError> {
@@ -49,21 +49,6 @@ impl ClusterHandler {
     ) -> Result<(), OpError> {
         self.require_owner(caller, set.organization_id)?;
         self.update_setting(set.organization_id, OrganizationChange::SshAuthorities(set.keys)).await
-    }
-
-    pub(crate) async fn set_egress_policy(
-        &self,
-        caller: &Caller,
-        set: ops::SetOrganizationEgressPolicy,
-    ) -> Result<(), OpError> {
-        self.require_owner(caller, set.organization_id)?;
-        egress::prepare_policy(&self.cluster, &self.secrets, &set.policy).await?;
-        let policy = set.policy.non_empty();
-        let has_docker = self.cluster.read(|state| state.nodes.keys().any(|id| self.peers.cannot_link(*id)));
-        if policy.is_some() && has_docker {
-            return Err(egress::unsupported_runtime());
-        }
-        self.update_setting(set.organization_id, OrganizationChange::EgressPolicy(policy)).await
     }
 
     /// Assigns domains to an organization. Restricted to administrators, because a domain's holder receives

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::access::Caller;
-use atoll_api::egress::{EgressLog, EgressPolicy};
+use atoll_api::egress::{EgressLog, EgressPolicy, Rule};
 use atoll_api::ids::RequestId;
 use atoll_api::sandbox::Egress;
 use atoll_cluster::membership::peers::Peers;
@@ -12,27 +12,28 @@ use atoll_common::clock::now_ms;
 use atoll_common::secrets::Secrets;
 use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
-use atoll_consensus::state::region::RegionCommand;
-use atoll_ops::regional::{EgressOp, Get, ReadEgressLog, SetEgressPolicy};
+use atoll_consensus::state::region::{RegionCommand, SandboxRecord};
+use atoll_ops::regional::{EgressOp, Get, ReadEgressLog, SetEgressPolicy, UpdateEgressPolicy};
 use atoll_ops::{OpError, OpResponse, SandboxView, TypedOp};
 use atoll_reconciler::RunnerHandle;
 
 use crate::organizations::secrets::{NO_PROXY, ensure_authority_seed, validate_proxy};
 use crate::plane::ControlPlane;
 use crate::records::Records;
+use crate::region::bad_request;
 
 /// Time limit for the owner to return a log. The owner may wait for its region's leader and for its runner.
 const LOG_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Checks that every node can enforce the policy, and creates the CA seed if the policy needs it. Call this before
+/// Checks that every node can enforce the rules, and creates the CA seed if the rules need it. Call this before
 /// forwarding a policy, which an older node would ignore.
 pub(crate) async fn prepare_policy(
     cluster: &ClusterGroup,
     secrets: &Secrets,
-    policy: &EgressPolicy,
+    rules: &[Rule],
 ) -> Result<(), OpError> {
     cluster.require(Feature::EgressPolicies, "does not support egress policies")?;
-    match policy.needs_proxy() {
+    match rules.iter().any(Rule::needs_proxy) {
         true => ensure_authority_seed(cluster, secrets).await,
         false => Ok(()),
     }
@@ -42,7 +43,41 @@ pub(crate) fn unsupported_runtime() -> OpError {
     OpError::BadRequest(format!("cannot enforce egress policies: {NO_PROXY}"))
 }
 
+/// Checks that the sandbox can have the policy, and returns its stored form.
+pub(crate) fn validate_policy(
+    cluster: &ClusterGroup,
+    peers: &Peers,
+    record: &SandboxRecord,
+    policy: EgressPolicy,
+) -> Result<Option<Box<EgressPolicy>>, OpError> {
+    let egress = Egress { policy: policy.non_empty(), ..record.spec.egress.clone() };
+    validate_proxy(cluster, &egress, false)?;
+    if egress.has_policy() && record.has_node() && peers.cannot_link(record.placement.node_id) {
+        return Err(unsupported_runtime());
+    }
+    Ok(egress.policy)
+}
+
 impl ControlPlane {
+    pub(crate) async fn update_egress_policy(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        op: UpdateEgressPolicy,
+    ) -> Result<OpResponse, OpError> {
+        prepare_policy(&self.cluster, &self.secrets, &op.update.rules.new_rules()).await?;
+        if self.cluster.supports(Feature::EgressPolicyUpdates) {
+            return self.perform_for(op.sandbox.clone(), caller, request_id, op.into()).await;
+        }
+        // Older nodes can only replace a policy, so updates are not atomic during an upgrade.
+        let get = Get { sandbox: op.sandbox.clone() }.into();
+        let view = Get::read(self.perform_for(op.sandbox, caller, request_id, get).await?)?;
+        let current = view.record.spec.egress.policy.unwrap_or_default();
+        let policy = op.update.apply_to(&current).map_err(bad_request)?;
+        let set = SetEgressPolicy { sandbox: view.sandbox_id.into(), policy };
+        self.perform_for(set.sandbox.clone(), caller, request_id, set.into()).await
+    }
+
     /// Reads the log from the sandbox's owner.
     pub(crate) async fn egress_log(
         &self,
@@ -96,13 +131,9 @@ impl EgressHandler {
 
     async fn set_egress_policy(&self, caller: &Caller, set: SetEgressPolicy) -> Result<SandboxView, OpError> {
         let SandboxView { sandbox_id, record, .. } = self.records.find_latest(caller, &set.sandbox).await?;
-        let egress = Egress { policy: set.policy.non_empty(), ..record.spec.egress.clone() };
-        validate_proxy(&self.records.cluster, &egress, false)?;
-        if egress.has_policy() && record.has_node() && self.peers.cannot_link(record.placement.node_id) {
-            return Err(unsupported_runtime());
-        }
+        let policy = validate_policy(&self.records.cluster, &self.peers, &record, set.policy)?;
         self.records
-            .propose(RegionCommand::SetEgressPolicy { sandbox_id, policy: egress.policy, now_ms: now_ms() })
+            .propose(RegionCommand::SetEgressPolicy { sandbox_id, policy, expected: None, now_ms: now_ms() })
             .await?;
         self.records.find(caller, &sandbox_id.into())
     }

@@ -35,6 +35,9 @@ impl SettingsHandler {
             SettingsOp::SetTtl(ops::SetTtl { sandbox, minutes }) => {
                 ops::SetTtl::reply(self.set_ttl(caller, sandbox, minutes).await?)
             }
+            SettingsOp::UpdateEgressPolicy(op) => {
+                ops::UpdateEgressPolicy::reply(self.update_egress_policy(caller, op).await?)
+            }
             SettingsOp::SetEgress(set) => ops::SetEgress::reply(self.set_egress(caller, set).await?),
             SettingsOp::SetSecrets(set) => ops::SetSecrets::reply(self.set_secrets(caller, set).await?),
             SettingsOp::SetLabels(set) => ops::SetLabels::reply(self.set_labels(caller, set).await?),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::egress::PolicyUpdate;
 use atoll_api::sandbox::Egress;
 use atoll_consensus::state::region::TimeoutChange;
 use uuid::Uuid;
@@ -20,6 +21,8 @@ regional_operations! {
             proxy: Option<String>,
             expected: Option<Box<Egress>>,
         } -> SandboxView,
+        /// Changes parts of the egress policy atomically.
+        UpdateEgressPolicy { sandbox: SandboxReference, update: PolicyUpdate } -> SandboxView,
         /// Replaces the sandbox's secrets. The map is from environment variable to secret name.
         /// Fails with a conflict if the current secrets differ from `expected`.
         SetSecrets {
@@ -42,6 +45,7 @@ impl SettingsOp {
     pub fn sandbox(&self) -> &SandboxReference {
         match self {
             SettingsOp::SetEgress(SetEgress { sandbox, .. })
+            | SettingsOp::UpdateEgressPolicy(UpdateEgressPolicy { sandbox, .. })
             | SettingsOp::SetSecrets(SetSecrets { sandbox, .. })
             | SettingsOp::SetLabels(SetLabels { sandbox, .. })
             | SettingsOp::SetPublic(SetPublic { sandbox, .. })

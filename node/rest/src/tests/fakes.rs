@@ -89,6 +89,7 @@ pub fn healthy_sandboxes(op: &RegionOp) -> Result<OpResponse, OpError> {
             | SettingsOp::SetTimeout(_)
             | SettingsOp::SetIntervals(_)
             | SettingsOp::SetEgress(_)
+            | SettingsOp::UpdateEgressPolicy(_)
             | SettingsOp::SetSecrets(_) => sandbox(&|_| {}),
         },
         RegionOp::Service(op) => {
@@ -325,6 +326,7 @@ pub fn healthy_cluster(op: &ClusterOp) -> OpResponse {
         ClusterOp::DefaultQuota(cluster::DefaultQuota { change }) => {
             OpResponse::Quota(atoll_consensus::state::region::DefaultQuota::default().changed(*change).quota)
         }
+        ClusterOp::UpdateOrganizationEgressPolicy(_) => OpResponse::EgressPolicy(Default::default()),
         ClusterOp::BackUp(_) => OpResponse::Backup(Box::new(backup())),
         ClusterOp::RemoveNode(_)
         | ClusterOp::RemoveRegion(_)

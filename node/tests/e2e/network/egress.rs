@@ -78,6 +78,18 @@ fn check_updates(world: &World, sandbox: &TestSandbox<'_>, policy: &serde_json::
     let settings = format!("/sandbox/{}/network-settings", sandbox.id);
     world.api(0, Method::POST, &settings, Some(json!({ "networkBlockAll": false }))).expect(200);
     assert_eq!(world.get(0, &path).expect(200).json(), *policy);
+
+    let patch = |node, body| world.api(node, Method::PATCH, &path, Some(body));
+    let added: Vec<String> = (0..8).map(|n| format!("allow 192.0.2.{n}/32")).collect();
+    std::thread::scope(|scope| {
+        for (n, rule) in added.iter().enumerate() {
+            scope.spawn(move || patch(n % 2, json!({ "add": [rule] })).expect(200));
+        }
+    });
+    // The removal fails if a concurrent addition was lost.
+    assert_eq!(patch(0, json!({ "remove": added })).expect(200).json(), *policy);
+    patch(0, json!({ "remove": added })).expect(400);
+    assert_eq!(patch(1, json!({ "rules": policy["rules"] })).expect(200).json(), *policy);
 }
 
 fn check_follow(world: &World, sandbox: &TestSandbox<'_>) {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::egress::EgressPolicy;
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::Egress;
 use uuid::Uuid;
@@ -23,6 +24,19 @@ impl RegionState {
             egress.policy = record.spec.egress.policy.take();
             record.spec.egress = egress;
         })
+    }
+
+    pub(crate) fn set_egress_policy(
+        &mut self,
+        sandbox_id: SandboxId,
+        policy: Option<Box<EgressPolicy>>,
+        expected: Option<&EgressPolicy>,
+        now_ms: u64,
+    ) -> ApplyResult {
+        let empty = EgressPolicy::default();
+        let current = self.live_record(sandbox_id)?.spec.egress.policy.as_deref().unwrap_or(&empty);
+        require_unmodified(current, expected, policy.as_deref().unwrap_or(&empty))?;
+        self.set_setting(sandbox_id, now_ms, |record| record.spec.egress.policy = policy)
     }
 
     pub(crate) fn set_secrets(

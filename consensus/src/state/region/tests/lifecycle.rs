@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::egress::{Action, EgressPolicy};
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Egress, Phase, Resources};
 
@@ -643,6 +644,24 @@ fn egress_change_keeps_desired_version() {
 }
 
 #[test]
+fn conditional_policy_update_is_rejected_after_a_concurrent_change() {
+    let mut world = World::with_nodes(1).running(1, 1);
+    let policy = |rule: &str| EgressPolicy::parse(&[rule], Action::Deny, false).unwrap();
+    let swap = |expected: EgressPolicy, policy: EgressPolicy| RegionCommand::SetEgressPolicy {
+        sandbox_id: sandbox_id(1),
+        policy: policy.non_empty(),
+        expected: Some(Box::new(expected)),
+        now_ms: NOW_MS,
+    };
+
+    world.accept(swap(EgressPolicy::default(), policy("allow a.org")));
+    world.accept(swap(EgressPolicy::default(), policy("allow a.org")));
+    world.reject(swap(EgressPolicy::default(), policy("allow b.org")), StaleSetting);
+    world.accept(swap(policy("allow a.org"), EgressPolicy::default()));
+    assert_eq!(world.record(1).spec.egress.policy, None);
+}
+
+#[test]
 fn conditional_egress_update_is_rejected_after_a_concurrent_change() {
     let mut world = World::with_nodes(1).running(1, 1);
     let allow = |domain: &str| Egress { domains: vec![domain.to_owned()], ..Egress::default() };
@@ -661,7 +680,12 @@ fn conditional_egress_update_is_rejected_after_a_concurrent_change() {
 
     // The egress policy is a separate setting.
     let policy = Some(Box::default());
-    world.accept(RegionCommand::SetEgressPolicy { sandbox_id: sandbox_id(1), policy, now_ms: NOW_MS });
+    world.accept(RegionCommand::SetEgressPolicy {
+        sandbox_id: sandbox_id(1),
+        policy,
+        expected: None,
+        now_ms: NOW_MS,
+    });
     world.accept(swap(allow("a.example"), allow("b.example")));
     assert_eq!(world.record(1).spec.egress.domains, ["b.example"]);
 }

@@ -10,12 +10,13 @@ use atoll_consensus::Feature;
 use atoll_consensus::state::region::{
     Intervals, RegionCommand, RegionOutcome, RegionRejection, SandboxRecord,
 };
-use atoll_ops::regional::{SetEgress, SetIntervals};
+use atoll_ops::regional::{SetEgress, SetIntervals, UpdateEgressPolicy};
 use atoll_ops::{IntervalChange, OpError, SandboxReference, SandboxView};
 
 use super::SettingsHandler;
 use crate::organizations::secrets::validate_proxy;
 use crate::region::{bad_request, map_rejection, unavailable};
+use crate::sandboxes::egress::validate_policy;
 
 /// An attempt fails only if another update succeeds, so this many simultaneous updates all succeed.
 const ATTEMPTS_MAX: usize = 32;
@@ -35,6 +36,26 @@ impl SettingsHandler {
                 expected.clone().unwrap_or_else(|| Box::new(Egress { policy: None, ..current.clone() }));
             let expected = self.records.cluster.supports(Feature::ConditionalUpdates).then_some(expected);
             Ok(RegionCommand::SetEgress { sandbox_id, egress, expected, now_ms: now_ms() })
+        })
+        .await
+    }
+
+    pub(super) async fn update_egress_policy(
+        &self,
+        caller: &Caller,
+        op: UpdateEgressPolicy,
+    ) -> Result<SandboxView, OpError> {
+        let UpdateEgressPolicy { sandbox, update } = op;
+        self.compare_and_swap(caller, sandbox, ATTEMPTS_MAX, |sandbox_id, record| {
+            let current = record.spec.egress.policy.clone().unwrap_or_default();
+            let policy = update.apply_to(&current).map_err(bad_request)?;
+            let policy = validate_policy(&self.records.cluster, &self.peers, record, policy)?;
+            Ok(RegionCommand::SetEgressPolicy {
+                sandbox_id,
+                policy,
+                expected: Some(current),
+                now_ms: now_ms(),
+            })
         })
         .await
     }

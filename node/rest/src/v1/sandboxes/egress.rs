@@ -1,7 +1,7 @@
 //! Egress policies and egress logs.
 
-use atoll_api::egress::{EgressLog, EgressPolicy};
-use atoll_api_rest::{EgressPolicyDto, ErrorBody};
+use atoll_api::egress::{EgressLog, EgressPolicy, PolicyError};
+use atoll_api_rest::{EgressPolicyDto, ErrorBody, UpdateEgressPolicy};
 use atoll_ops::{SandboxView, cluster, regional as ops};
 use axum::Json;
 use http::StatusCode;
@@ -24,7 +24,7 @@ pub(crate) async fn read_policy(
     Ok(policy_of(requester.perform(ops::Get { sandbox: path.sandbox()? }).await?))
 }
 
-/// Replaces a sandbox's egress policy, even while it is running.
+/// Replaces a sandbox's egress policy, even while it is running. Omitted fields are reset to their defaults.
 #[utoipa::path(
     put, path = "/sandbox/{sandboxIdOrName}/egress-policy", operation_id = "setEgressPolicy", tag = "sandbox", security(("bearer" = [])),
     params(("sandboxIdOrName" = String, Path)), request_body = EgressPolicyDto,
@@ -36,6 +36,21 @@ pub(crate) async fn set_policy(
     Body(body): Body<EgressPolicyDto>,
 ) -> Result<Json<EgressPolicyDto>, ApiError> {
     let op = ops::SetEgressPolicy { sandbox: path.sandbox()?, policy: parse_policy(&body)? };
+    Ok(policy_of(requester.perform(op).await?))
+}
+
+/// Changes a sandbox's egress policy atomically, even while it is running. Omitted fields stay unchanged.
+#[utoipa::path(
+    patch, path = "/sandbox/{sandboxIdOrName}/egress-policy", operation_id = "updateEgressPolicy", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path)), request_body = UpdateEgressPolicy,
+    responses((status = 200, body = EgressPolicyDto), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn update_policy(
+    requester: Requester,
+    path: PathParams,
+    Body(body): Body<UpdateEgressPolicy>,
+) -> Result<Json<EgressPolicyDto>, ApiError> {
+    let op = ops::UpdateEgressPolicy { sandbox: path.sandbox()?, update: body.parse().map_err(invalid)? };
     Ok(policy_of(requester.perform(op).await?))
 }
 
@@ -70,8 +85,29 @@ pub(crate) async fn set_organization_policy(
     Ok(StatusCode::NO_CONTENT)
 }
 
+/// Changes the egress policy of all of the organization's sandboxes atomically. Omitted fields stay unchanged. For owners.
+#[utoipa::path(
+    patch, path = "/organizations/{organizationId}/egress-policy", operation_id = "updateOrganizationEgressPolicy", tag = "organizations", security(("bearer" = [])),
+    params(("organizationId" = String, Path)), request_body = UpdateEgressPolicy,
+    responses((status = 200, body = EgressPolicyDto), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn update_organization_policy(
+    requester: Requester,
+    path: PathParams,
+    Body(body): Body<UpdateEgressPolicy>,
+) -> Result<Json<EgressPolicyDto>, ApiError> {
+    let (organization_id, update) = (organization_param(&path)?, body.parse().map_err(invalid)?);
+    let policy =
+        requester.perform(cluster::UpdateOrganizationEgressPolicy { organization_id, update }).await?;
+    Ok(Json(policy.into()))
+}
+
 pub(super) fn parse_policy(body: &EgressPolicyDto) -> Result<EgressPolicy, ApiError> {
-    body.parse().map_err(|error| ApiError::Invalid(error.to_string()))
+    body.parse().map_err(invalid)
+}
+
+pub(super) fn invalid(error: PolicyError) -> ApiError {
+    ApiError::Invalid(error.to_string())
 }
 
 fn policy_of(view: SandboxView) -> Json<EgressPolicyDto> {

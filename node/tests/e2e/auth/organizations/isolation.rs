@@ -82,6 +82,7 @@ pub fn check(world: &World) {
             (Method::GET, "/services"),
             (Method::DELETE, "/services/web"),
             (Method::GET, "/egress-policy"),
+            (Method::PATCH, "/egress-policy"),
             (Method::GET, "/egress-log"),
             (Method::DELETE, ""),
         ] {

@@ -55,6 +55,10 @@ const EXEMPT: &[(&str, &str)] = &[
          SetService SetSshAuthorities SignPreview TestWebhook UpdateRegistry UpdateSecret WatchInRegion",
     ),
     ("it proposes the same command as RevokeSsh", "RevokeSshById"),
+    (
+        "they change only egress rules, which are Raft state",
+        "UpdateEgressPolicy UpdateOrganizationEgressPolicy",
+    ),
     ("they affect only processes or timers", "RestartService Touch"),
     (
         "they lead to a start, stop, archive or delete, and promise nothing themselves",

@@ -1,0 +1,85 @@
+//! Operations on the egress settings of an organization.
+
+use atoll_api::access::Caller;
+use atoll_api::egress::{EgressPolicy, Rule};
+use atoll_consensus::Feature;
+use atoll_consensus::state::cluster::{ClusterCommand, ClusterOutcome, ClusterRejection, OrganizationChange};
+use atoll_ops::{OpError, cluster as ops};
+
+use crate::cluster::ClusterHandler;
+use crate::region::{bad_request, unavailable};
+use crate::sandboxes::egress::{prepare_policy, unsupported_runtime};
+
+/// An attempt fails only if another update succeeds, so this many simultaneous updates all succeed.
+const ATTEMPTS_MAX: usize = 32;
+
+impl ClusterHandler {
+    pub(crate) async fn set_egress_policy(
+        &self,
+        caller: &Caller,
+        set: ops::SetOrganizationEgressPolicy,
+    ) -> Result<(), OpError> {
+        self.require_owner(caller, set.organization_id)?;
+        self.prepare_rules(&set.policy.rules).await?;
+        self.require_enforceable(&set.policy)?;
+        let change = OrganizationChange::EgressPolicy(set.policy.non_empty());
+        self.update_organization(set.organization_id, change).await
+    }
+
+    pub(crate) async fn update_egress_policy(
+        &self,
+        caller: &Caller,
+        op: ops::UpdateOrganizationEgressPolicy,
+    ) -> Result<EgressPolicy, OpError> {
+        let ops::UpdateOrganizationEgressPolicy { organization_id, update } = op;
+        self.require_owner(caller, organization_id)?;
+        self.require_organization(organization_id).await?;
+        self.prepare_rules(&update.rules.new_rules()).await?;
+        self.compare_and_swap(|| {
+            let current = self.cluster.read(|state| state.egress_policy(organization_id));
+            let current = current.map_err(|error| OpError::NotFound(error.to_string()))?;
+            let policy = update.apply_to(&current).map_err(bad_request)?;
+            self.require_enforceable(&policy)?;
+            let change = match self.cluster.supports(Feature::EgressPolicyUpdates) {
+                true => OrganizationChange::SwapEgressPolicy {
+                    expected: Box::new(current),
+                    policy: Box::new(policy.clone()),
+                },
+                false => OrganizationChange::EgressPolicy(policy.clone().non_empty()),
+            };
+            Ok((ClusterCommand::ReviseOrganization { organization_id, change }, policy))
+        })
+        .await
+    }
+
+    async fn prepare_rules(&self, rules: &[Rule]) -> Result<(), OpError> {
+        prepare_policy(&self.cluster, &self.secrets, rules).await
+    }
+
+    fn require_enforceable(&self, policy: &EgressPolicy) -> Result<(), OpError> {
+        let has_docker = self.cluster.read(|state| state.nodes.keys().any(|id| self.peers.cannot_link(*id)));
+        match has_docker && *policy != EgressPolicy::default() {
+            true => Err(unsupported_runtime()),
+            false => Ok(()),
+        }
+    }
+
+    /// Builds a command and its result from the replica and proposes the command, until it is not rejected as stale.
+    async fn compare_and_swap<T>(
+        &self,
+        build: impl Fn() -> Result<(ClusterCommand, T), OpError>,
+    ) -> Result<T, OpError> {
+        for _ in 0..ATTEMPTS_MAX {
+            let (command, result) = build()?;
+            let outcome = self.cluster.propose(command).await.map_err(unavailable)?;
+            match outcome {
+                ClusterOutcome::Applied => return Ok(result),
+                ClusterOutcome::Rejected(ClusterRejection::StaleSetting) => {
+                    self.cluster.linearize().await.map_err(unavailable)?;
+                }
+                ClusterOutcome::Rejected(rejection) => return Err(OpError::Conflict(rejection.to_string())),
+            }
+        }
+        Err(OpError::Conflict(ClusterRejection::StaleSetting.to_string()))
+    }
+}
