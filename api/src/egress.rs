@@ -2,6 +2,7 @@
 //! runtimes share this parser, so they accept the same input. It does no I/O: names are matched, never
 //! resolved.
 
+mod includes;
 mod log;
 mod policy;
 mod ruleset;
@@ -16,6 +17,7 @@ use std::str::FromStr;
 use crate::runner::RunnerEgress;
 use crate::sandbox::Egress;
 
+pub use includes::{INCLUDES_MAX, RuleSetName, RuleSets};
 pub use log::{EgressEvent, EgressLog, Protocol, RuleSource};
 pub use policy::{Action, EgressPolicy, PolicyError, RULES_MAX, Rule, Target};
 pub use ruleset::{Decision, HTTP_PORTS, Reason, Ruleset, Verdict};

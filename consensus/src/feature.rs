@@ -57,6 +57,8 @@ pub enum Feature {
     EgressPolicies,
     /// Compare-and-swap updates of egress policies.
     EgressPolicyUpdates,
+    /// Named sets of egress rules.
+    EgressRuleSets,
     /// Typed causes beside the failure messages of sandboxes and snapshots.
     FailureCauses,
     /// Members, logins, invitations and quotas.
@@ -192,7 +194,7 @@ impl Feature {
             Self::DockerInSandbox | Self::SandboxClasses => 16,
             Self::LastUses | Self::ClassFilter | Self::VolumeMoves => 17,
             Self::LostNodeArchives => 18,
-            Self::EgressPolicyUpdates => 21,
+            Self::EgressPolicyUpdates | Self::EgressRuleSets => 21,
             Self::DiskPressureReports | Self::UnresponsiveReports => 21,
             Self::CheckpointStatus
             | Self::Inventories

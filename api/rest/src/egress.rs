@@ -1,6 +1,6 @@
-//! Egress policies.
+//! Egress policies and rule sets.
 
-use atoll_api::egress::{Action, EgressPolicy, PolicyError, PolicyUpdate, Rule, RulesUpdate};
+use atoll_api::egress::{Action, EgressPolicy, PolicyError, PolicyUpdate, Rule, RuleSetName, RulesUpdate};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -8,7 +8,7 @@ use utoipa::ToSchema;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct EgressPolicyDto {
-    /// Rules such as `deny 10.0.0.0/8` or `allow GET example.org/docs/**`. The first match decides.
+    /// Rules such as `deny 10.0.0.0/8`, `allow GET example.org/docs/**` or `include RULE_SET`. The first match decides.
     pub rules: Vec<String>,
     /// The action if no rule matches.
     pub default: Action,
@@ -75,6 +75,49 @@ impl From<&PolicyUpdate> for UpdateEgressPolicy {
             default: *default,
             log: *log,
         }
+    }
+}
+
+/// A named list of egress rules. A sandbox's policy uses it with the rule `include NAME`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct EgressRuleSet {
+    pub name: String,
+    pub rules: Vec<String>,
+}
+
+impl EgressRuleSet {
+    pub fn new(name: &RuleSetName, rules: &[Rule]) -> EgressRuleSet {
+        EgressRuleSet { name: name.to_string(), rules: format_rules(rules) }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SetEgressRuleSet {
+    /// Rules such as `allow pypi.org`. The first match decides.
+    pub rules: Vec<String>,
+}
+
+/// A change to the rules of a rule set. Unknown fields are rejected.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct UpdateEgressRuleSet {
+    /// Rules to remove. The request fails if one of them does not exist.
+    pub remove: Option<Vec<String>>,
+    /// Rules to insert before all other rules.
+    pub add: Option<Vec<String>>,
+    /// Rules to insert after all other rules.
+    pub append: Option<Vec<String>>,
+}
+
+impl UpdateEgressRuleSet {
+    pub fn parse(&self) -> Result<RulesUpdate, PolicyError> {
+        Ok(RulesUpdate {
+            replace: None,
+            remove: parse_rules(self.remove.as_deref())?,
+            add: parse_rules(self.add.as_deref())?,
+            append: parse_rules(self.append.as_deref())?,
+        })
     }
 }
 

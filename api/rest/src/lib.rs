@@ -42,7 +42,7 @@ pub use checkpoint::{
 };
 pub use domain::{Domain, PointDomain};
 pub use durability::{DiskAtRisk, Failover, ObjectKind, ReplicationStatus, UnderReplicatedObject};
-pub use egress::{EgressPolicyDto, UpdateEgressPolicy};
+pub use egress::{EgressPolicyDto, EgressRuleSet, SetEgressRuleSet, UpdateEgressPolicy, UpdateEgressRuleSet};
 pub use member::{
     AuditLog, AuditScenarios, AuditTargetScenario, AvailableSandboxClass, CreateOrganizationInvitation,
     DayOfUse, InvitationToken, NewOrganizationInvitation, OrganizationInvitation, OrganizationRole,

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Domain, Network, Scope, truncate};
+use super::{Domain, INCLUDES_MAX, Network, RuleSetName, Scope, truncate};
 
 pub const RULES_MAX: usize = 100;
 
@@ -71,7 +71,7 @@ pub enum Action {
     Deny,
 }
 
-/// A rule such as `deny 10.0.0.0/8` or `allow GET example.org/docs/**`.
+/// A rule such as `deny 10.0.0.0/8`, `allow GET example.org/docs/**` or `include pypi`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Rule {
@@ -85,7 +85,17 @@ impl Rule {
         if rules.len() > RULES_MAX {
             return Err(PolicyError::TooManyRules);
         }
-        rules.iter().map(|rule| rule.as_ref().parse()).collect()
+        let rules = rules.iter().map(|rule| rule.as_ref().parse()).collect::<Result<Vec<Rule>, _>>()?;
+        Rule::check_limits(&rules)?;
+        Ok(rules)
+    }
+
+    pub(super) fn check_limits(rules: &[Rule]) -> Result<(), PolicyError> {
+        if rules.len() > RULES_MAX {
+            return Err(PolicyError::TooManyRules);
+        }
+        let includes = rules.iter().filter_map(Rule::included).count();
+        if includes > INCLUDES_MAX { Err(PolicyError::TooManyIncludes) } else { Ok(()) }
     }
 
     /// Returns whether the rule needs the egress proxy, because the firewall sees neither names nor requests.
@@ -101,16 +111,25 @@ pub enum Target {
     Host(Domain),
     /// Some HTTP requests to a host.
     Http(Domain, Scope),
+    /// The rules of a rule set. Until [`EgressPolicy::expand`] replaces it, such a rule denies all traffic. Releases
+    /// without rule sets cannot parse it, so they never enforce the policy without the set.
+    Include(RuleSetName),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PolicyError {
     #[error("invalid egress rule {rule:?}: {hint}")]
     InvalidRule { rule: String, hint: &'static str },
-    #[error("an egress policy can have at most {RULES_MAX} rules")]
+    #[error("an egress policy or rule set can have at most {RULES_MAX} rules")]
     TooManyRules,
     #[error("cannot remove the egress rule {0:?}, because it is not among the current rules")]
     NoSuchRule(String),
+    #[error("an egress policy can include at most {INCLUDES_MAX} rule sets")]
+    TooManyIncludes,
+    #[error(
+        "invalid rule set name {0:?}: use up to 63 lowercase letters, digits, '.', '_' and '-', starting with a letter or digit"
+    )]
+    InvalidRuleSetName(String),
 }
 
 impl FromStr for Rule {
@@ -121,7 +140,17 @@ impl FromStr for Rule {
         let (action, target) = match text.trim().split_once(' ') {
             Some(("allow", target)) => (Action::Allow, target),
             Some(("deny", target)) => (Action::Deny, target),
-            _ => return Err(invalid("write allow or deny, followed by a destination")),
+            Some(("include", name)) => {
+                return Ok(Rule {
+                    action: Action::Deny,
+                    target: Target::Include(name.trim_start().parse()?),
+                });
+            }
+            _ => {
+                return Err(invalid(
+                    "write allow or deny, followed by a destination, or include and a rule set's name",
+                ));
+            }
         };
         Ok(Rule { action, target: parse_target(target.trim_start()).map_err(invalid)? })
     }
@@ -163,7 +192,10 @@ impl fmt::Display for Action {
 
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.action, self.target)
+        match &self.target {
+            Target::Include(_) => self.target.fmt(f),
+            target => write!(f, "{} {target}", self.action),
+        }
     }
 }
 
@@ -173,6 +205,7 @@ impl fmt::Display for Target {
             Target::Network(network) => network.fmt(f),
             Target::Host(domain) => domain.fmt(f),
             Target::Http(domain, scope) => scope.write(f, domain),
+            Target::Include(name) => write!(f, "include {name}"),
         }
     }
 }

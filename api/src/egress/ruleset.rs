@@ -150,7 +150,7 @@ impl EgressPolicy {
         let traffic = Traffic { host: Some(host), address: host.parse().ok(), request };
         let may_match = |rule: &Rule| match &rule.target {
             Target::Network(_) => traffic.address.is_none(),
-            Target::Host(_) => false,
+            Target::Host(_) | Target::Include(_) => false,
             Target::Http(domain, _) => request.is_none() && domain.matches(host),
         };
         let decides =
@@ -185,7 +185,7 @@ fn allowlist_policy(allowed: AllowedEgress) -> Option<EgressPolicy> {
 fn network_of(rule: &Rule) -> Option<Network> {
     match rule.target {
         Target::Network(network) => Some(network),
-        Target::Host(_) | Target::Http(..) => None,
+        Target::Host(_) | Target::Http(..) | Target::Include(_) => None,
     }
 }
 
@@ -225,6 +225,7 @@ fn evaluate<'a>(policy: &'a EgressPolicy, traffic: Traffic<'_>) -> (Verdict, Rea
 fn matches(rule: &Rule, Traffic { host, address, request }: Traffic<'_>) -> bool {
     match &rule.target {
         Target::Network(network) => address.map_or(network.prefix_bits == 0, |it| network.contains(it)),
+        Target::Include(_) => true,
         Target::Host(domain) => host.is_some_and(|host| domain.matches(host)),
         Target::Http(domain, scope) => host.zip(request).is_some_and(|(host, request)| {
             domain.matches(host)

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Action, EgressPolicy, PolicyError, RULES_MAX, Rule};
+use super::{Action, EgressPolicy, PolicyError, Rule};
 
 /// A change to a list of rules. The fields apply in the order of their declaration.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,7 +27,8 @@ impl RulesUpdate {
         let is_kept = |rule: &&Rule| !self.remove.contains(rule) && !self.add.contains(rule);
         rules.extend(base.iter().filter(is_kept).cloned());
         extend_unique(&mut rules, &self.append);
-        if rules.len() > RULES_MAX { Err(PolicyError::TooManyRules) } else { Ok(rules) }
+        Rule::check_limits(&rules)?;
+        Ok(rules)
     }
 
     /// Returns the rules that the update may introduce.
@@ -65,6 +66,7 @@ impl PolicyUpdate {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::egress::RULES_MAX;
 
     fn rules(texts: &[&str]) -> Vec<Rule> {
         Rule::parse_all(texts).unwrap()

@@ -24,6 +24,7 @@ mod query;
 mod regions;
 mod registries;
 mod restore;
+mod rule_sets;
 mod secrets;
 mod snapshots;
 mod trust;
@@ -46,6 +47,7 @@ pub use organizations::{
 };
 pub use public_certificate::{AcmeAccountRecord, AcmeCommand, PublicCertificateRecord};
 pub use registries::{REGISTRIES_PER_ORGANIZATION_MAX, RegistryRecord};
+pub use rule_sets::{RULE_SETS_PER_ORGANIZATION_MAX, RuleSetSwap, RuleSetsRecord};
 pub use secrets::{SECRETS_PER_ORGANIZATION_MAX, SecretRecord};
 pub use snapshots::{
     ABANDONED_REASON, Activation, Listing, OwnSnapshots, SNAPSHOTS_PER_ORGANIZATION_MAX,
@@ -94,6 +96,8 @@ pub struct ClusterState {
     pub secrets: BTreeMap<uuid::Uuid, SecretRecord>,
     #[serde(default)]
     pub buckets: BTreeMap<SandboxId, BucketRecord>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub rule_sets: BTreeMap<OrganizationId, RuleSetsRecord>,
     /// The sealed seed from which sandbox CAs are derived. Set before the first secret is created.
     #[serde(default)]
     pub authority_seed: Option<Vec<u8>>,
@@ -481,6 +485,8 @@ pub enum ClusterCommand {
         organization_id: OrganizationId,
         change: OrganizationChange,
     },
+    /// Requires [`crate::Feature::EgressRuleSets`].
+    SwapRuleSet(Box<RuleSetSwap>),
     /// Creates the user and a personal organization on first login. Later logins only update the name and
     /// email address.
     LogIn {
@@ -619,6 +625,8 @@ pub enum ClusterRejection {
     BucketEgressDenied { name: String, reason: String },
     #[error("the setting was changed concurrently; try again")]
     StaleSetting,
+    #[error("the organization already has {0} egress rule sets: delete some first")]
+    TooManyRuleSets(u64),
     #[error("an organization named {0} already exists")]
     OrganizationNameTaken(String),
     #[error("the cluster already has {0} organizations: delete some first")]

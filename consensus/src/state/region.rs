@@ -79,6 +79,9 @@ pub struct RegionState {
     /// Organizations without an entry have the default quota.
     pub quotas: BTreeMap<OrganizationId, Quota>,
     pub default_quota: DefaultQuota,
+    /// See [`RegionCommand::RequireRuleSets`].
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub rule_set_revisions: BTreeMap<OrganizationId, u64>,
     /// See [`RegionCommand::BootstrapRegion`].
     pub metered_since_ms: Option<u64>,
     pub meters: BTreeMap<OrganizationId, Meter>,
@@ -110,6 +113,8 @@ struct StoredRegion {
     #[serde(default)]
     default_quota: DefaultQuota,
     #[serde(default)]
+    rule_set_revisions: BTreeMap<OrganizationId, u64>,
+    #[serde(default)]
     metered_since_ms: Option<u64>,
     #[serde(default)]
     meters: BTreeMap<OrganizationId, Meter>,
@@ -134,6 +139,7 @@ impl From<StoredRegion> for RegionState {
             timed_out,
             quotas,
             default_quota,
+            rule_set_revisions,
             metered_since_ms,
             meters,
             itemized,
@@ -152,6 +158,7 @@ impl From<StoredRegion> for RegionState {
             timed_out,
             quotas,
             default_quota,
+            rule_set_revisions,
             metered_since_ms,
             meters,
             itemized,

@@ -181,6 +181,13 @@ impl ClusterHandler {
             ClusterOp::UpdateOrganizationEgressPolicy(op) => {
                 ops::UpdateOrganizationEgressPolicy::reply(self.update_egress_policy(caller, op).await?)
             }
+            ClusterOp::ListRuleSets(_) => ops::ListRuleSets::reply(self.rule_sets(caller)),
+            ClusterOp::UpdateRuleSet(op) => {
+                ops::UpdateRuleSet::reply(self.update_rule_set(caller, op).await?)
+            }
+            ClusterOp::DeleteRuleSet(op) => {
+                ops::DeleteRuleSet::reply(self.delete_rule_set(caller, &op.name).await?)
+            }
             ClusterOp::SetSshAuthorities(set) => {
                 ops::SetSshAuthorities::reply(self.set_ssh_authorities(caller, set).await?)
             }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_api::egress::{EgressPolicy, PolicyUpdate};
+use atoll_api::egress::{EgressPolicy, PolicyUpdate, Rule, RuleSetName, RuleSets, RulesUpdate};
 use atoll_api::ids::{NodeId, OrganizationId, RegionName, SandboxId, UserId, WarmPoolId};
 use atoll_api::isolation::Isolation;
 use atoll_api::permissions::Permissions;
@@ -69,6 +69,13 @@ operations! {
         SetOrganizationEgressPolicy { organization_id: OrganizationId, policy: EgressPolicy } -> (),
         /// Changes parts of the organization's egress policy atomically, and returns the result. Requires owner rights.
         UpdateOrganizationEgressPolicy { organization_id: OrganizationId, update: PolicyUpdate } -> EgressPolicy,
+        /// Lists the egress rule sets of the caller's organization.
+        ListRuleSets {} -> RuleSets,
+        /// Changes a rule set atomically, and returns its rules. An update that replaces all rules creates a missing set.
+        /// Requires owner rights.
+        UpdateRuleSet { name: RuleSetName, update: RulesUpdate } -> Vec<Rule>,
+        /// Deletes a rule set, which cuts off the sandboxes that include it. Requires owner rights.
+        DeleteRuleSet { name: RuleSetName } -> (),
         /// Replaces the domains assigned to an organization. Administrators only.
         GiveDomains { organization_id: OrganizationId, domains: BTreeSet<String> } -> (),
         /// Routes a domain to a sandbox, which must belong to the caller's organization.

@@ -8,7 +8,7 @@
 
 use async_trait::async_trait;
 use atoll_api::access::Caller;
-use atoll_api::egress::{EgressLog, EgressPolicy};
+use atoll_api::egress::{EgressLog, EgressPolicy, Rule, RuleSets};
 use atoll_api::ids::{OrganizationId, RegionName, RequestId, SandboxId};
 use atoll_api::services::{Service, ServiceLogs};
 use atoll_api::termination::Termination;
@@ -179,6 +179,8 @@ pub enum OpResponse {
     SshValidity(SshValidity),
     EgressLog(EgressLog),
     EgressPolicy(EgressPolicy),
+    Rules(Vec<Rule>),
+    RuleSets(RuleSets),
     Snapshot(Box<(String, SnapshotRecord)>),
     Snapshots(Vec<(String, SnapshotRecord)>),
     Registry(Box<(uuid::Uuid, RegistryRecord)>),
@@ -271,6 +273,8 @@ replies! {
     SshValidity = SshValidity,
     EgressLog = EgressLog,
     EgressPolicy = EgressPolicy,
+    Vec<Rule> = Rules,
+    RuleSets = RuleSets,
     (String, SnapshotRecord) = Snapshot(Box),
     Vec<(String, SnapshotRecord)> = Snapshots,
     (uuid::Uuid, RegistryRecord) = Registry(Box),

@@ -25,6 +25,8 @@ const ALLOWED: &[&str] = &[
     "ResizeWarmPool ReviseWebhook RotateSecret SetCollector SetDefaultQueue SetDefaultRegion SetEgress \
      SetEgressPolicy SetIntervals SetLabels SetOrganizationEgressPolicy SetPublic SetPublicPort SetSecrets \
      SetSshAuthorities SetTimeout SetTtl UpdateRegistry UpdateSecret",
+    // They read or change egress rules.
+    "DeleteRuleSet ListRuleSets UpdateEgressPolicy UpdateOrganizationEgressPolicy UpdateRuleSet",
     // They deliver webhooks, which report what the suspension stops.
     "RefreshWebhooks ResendInRegion ResendMessage TestWebhook WatchInRegion",
     // They manage members and rotate keys, or concern the user's other organizations.

@@ -24,7 +24,8 @@ use utoipa_axum::routes;
 use self::images::{build_logs, object_storage, push_access, registries, snapshots};
 use self::infrastructure::{backup, cluster, regions, runners};
 use self::sandboxes::{
-    checkpoints, disk, domains, egress, listing, metrics, sandbox, sandbox_services, ssh_tokens, warm_pools,
+    checkpoints, disk, domains, egress, listing, metrics, rule_sets, sandbox, sandbox_services, ssh_tokens,
+    warm_pools,
 };
 use self::tenancy::{account, api_keys, audit, invitations, members, organizations, quotas, settings, usage};
 use crate::{RestState, bearer_scheme};
@@ -101,6 +102,8 @@ pub(crate) fn api(version: &str) -> (Router<RestState>, utoipa::openapi::OpenApi
         .routes(routes!(sandbox::update_network_settings))
         .routes(routes!(egress::read_policy, egress::set_policy, egress::update_policy))
         .routes(routes!(egress::read_log))
+        .routes(routes!(rule_sets::list))
+        .routes(routes!(rule_sets::read, rule_sets::set, rule_sets::update, rule_sets::delete))
         .routes(routes!(egress::set_organization_policy, egress::update_organization_policy))
         .routes(routes!(sandbox::replace_labels))
         .routes(routes!(sandbox::set_secrets))

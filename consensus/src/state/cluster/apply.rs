@@ -107,6 +107,7 @@ impl ClusterState {
             DeleteOrganization { organization_id, now_ms } => {
                 self.delete_organization(organization_id, now_ms)
             }
+            SwapRuleSet(swap) => self.swap_rule_set(*swap),
             ReviseOrganization { organization_id, change } => {
                 self.update_organization(organization_id, change)
             }

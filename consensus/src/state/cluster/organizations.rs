@@ -198,6 +198,7 @@ impl ClusterState {
         self.deleted_organizations.insert(organization_id, now_ms);
         self.api_keys.retain(|_, key| is_retained(key));
         self.own_snapshots.remove(&organization_id);
+        self.rule_sets.remove(&organization_id);
         self.warm_pools.retain(|_, pool| pool.organization_id != organization_id);
         self.registries.retain(|_, registry| registry.organization_id != organization_id);
         self.secrets.retain(|_, secret| secret.organization_id != organization_id);

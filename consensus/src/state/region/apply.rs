@@ -169,6 +169,11 @@ impl RegionState {
                 self.change_quota(organization_id, change, pinned);
                 Ok(())
             }
+            RequireRuleSets { organization_id, revision } => {
+                let required = self.rule_set_revisions.entry(organization_id).or_default();
+                *required = revision.max(*required);
+                Ok(())
+            }
             SetDefaultQuota(default) => {
                 self.set_default_quota(default);
                 Ok(())

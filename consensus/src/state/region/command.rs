@@ -479,6 +479,12 @@ pub enum RegionCommand {
     /// Copies the cluster's default quota into the region. Older versions are ignored. Proposed only if every
     /// node supports it.
     SetDefaultQuota(DefaultQuota),
+    /// Raises the lowest revision of the organization's egress rule sets that owners may enforce. An owner whose
+    /// cluster replica is older denies the traffic instead. Requires [`crate::Feature::EgressRuleSets`].
+    RequireRuleSets {
+        organization_id: OrganizationId,
+        revision: u64,
+    },
     /// Updates the webhook outbox. Proposed only if every node supports it.
     Outbox(OutboxCommand),
     /// `MoveSandbox` for volumes and the running sandboxes that mount them. Proposed only if every node supports it.

@@ -104,6 +104,11 @@ impl SandboxRecord {
 }
 
 impl RegionState {
+    /// Returns the lowest revision of the organization's egress rule sets that owners may enforce.
+    pub fn rule_sets_revision(&self, organization_id: OrganizationId) -> u64 {
+        self.rule_set_revisions.get(&organization_id).copied().unwrap_or_default()
+    }
+
     /// Returns the data needed for access control and routing. Returns `None` for deleted sandboxes, volumes
     /// and warm pool members, which accept no connections.
     pub fn facts(&self, sandbox_id: SandboxId) -> Option<SandboxFacts> {

@@ -257,6 +257,7 @@ impl RegionController {
         decisions.extend(self.enable_metering(now_ms));
         decisions.extend(self.enable_itemized_usage(now_ms));
         decisions.extend(self.sync_default_quota());
+        decisions.extend(self.sync_rule_set_revisions());
         self.propose_in_order(decisions).await;
         // These come last because they may block on the cluster leader.
         self.propose_in_order(self.sync_webhook_watches().await).await;
@@ -321,6 +322,18 @@ impl RegionController {
         let desired = self.cluster.read(|state| state.default_quota);
         let changed = self.region.read(|state| desired.version > state.default_quota.version);
         changed.then_some(RegionCommand::SetDefaultQuota(desired))
+    }
+
+    /// Keeps a fork, move or failover to a node with a stale cluster replica from undoing a change to a rule set.
+    fn sync_rule_set_revisions(&self) -> Vec<RegionCommand> {
+        let mut revisions: Vec<(OrganizationId, u64)> = self
+            .cluster
+            .read(|state| state.rule_sets.iter().map(|(id, record)| (*id, record.revision)).collect());
+        self.region
+            .read(|state| revisions.retain(|(id, revision)| *revision > state.rule_sets_revision(*id)));
+        let require =
+            |(organization_id, revision)| RegionCommand::RequireRuleSets { organization_id, revision };
+        revisions.into_iter().map(require).collect()
     }
 
     /// Returns commands that make the region record events for exactly the organizations that have webhooks.

@@ -154,8 +154,8 @@ impl Owner {
         self.secrets.apply_to_spec(*sandbox_id, is_new, Arc::make_mut(spec)).then_some(assignment)
     }
 
-    /// Adds the organization's egress policy and the interception that the rules need. Returns `None` while a new
-    /// sandbox waits for its organization or its CA to be replicated.
+    /// Adds the organization's egress policy, the included rule sets and the interception that the rules need. Returns
+    /// `None` while a new sandbox waits for its organization, its rule sets or its CA to be replicated.
     fn with_egress_policies(
         &self,
         mut assignment: Assignment,
@@ -171,6 +171,13 @@ impl Owner {
             Err(UnknownOrganization) if is_new(&assignment) => return None,
             // The runner would remove an existing sandbox that has no assignment.
             Err(UnknownOrganization) => Arc::make_mut(&mut assignment.spec).egress.block_all = true,
+        }
+        if assignment.spec.egress.policies().any(|policy| policy.includes().next().is_some()) {
+            let egress = &mut Arc::make_mut(&mut assignment.spec).egress;
+            if self.egress_policies.expand_rule_sets(organization_id, egress).is_err() && is_new(&assignment)
+            {
+                return None;
+            }
         }
         if assignment.spec.egress.policies().any(EgressPolicy::needs_proxy) {
             let authority = self.secrets.authority(assignment.sandbox_id);

@@ -1,9 +1,9 @@
-//! Combines each sandbox's egress rules with its organization's policy, for the runner and for the egress proxy.
+//! Combines each sandbox's egress rules with its organization's policy and rule sets, for the runner and for the egress proxy.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use atoll_api::egress::{EgressPolicy, HTTP_PORTS, Ruleset};
+use atoll_api::egress::{EgressPolicy, HTTP_PORTS, RuleSets, Ruleset};
 use atoll_api::ids::{OrganizationId, SandboxId};
 use atoll_api::runner::{Interception, RunnerEgress};
 use atoll_certs::sandbox_authority::SandboxAuthority;
@@ -58,16 +58,50 @@ impl EgressPolicies {
         });
         let rules = found.and_then(|(organization_id, egress)| {
             let egress = self.cluster.read(|state| with_organization_policy(state, organization_id, &egress));
-            Ruleset::new(&egress.ok()?).ok()
+            let mut egress = egress.ok()?;
+            self.expand_rule_sets(organization_id, &mut egress).ok()?;
+            Ruleset::new(&egress).ok()
         });
         Arc::new(rules.unwrap_or_else(Ruleset::deny_all))
     }
+
+    /// Replaces the `include` rules of the sandbox's policy. After an error, the policy denies all traffic.
+    pub(super) fn expand_rule_sets(
+        &self,
+        organization_id: OrganizationId,
+        egress: &mut RunnerEgress,
+    ) -> Result<(), StaleRuleSets> {
+        let Some(policy) = egress.policy.as_deref_mut().filter(|it| it.includes().next().is_some()) else {
+            return Ok(());
+        };
+        let required = self.region.read(|state| state.rule_sets_revision(organization_id));
+        self.cluster.read(|state| expand_rule_sets(state, organization_id, required, policy))
+    }
+}
+
+/// The cluster replica lacks a change to the rule sets that the region knows of.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct StaleRuleSets;
+
+fn expand_rule_sets(
+    state: &ClusterState,
+    organization_id: OrganizationId,
+    required_revision: u64,
+    policy: &mut EgressPolicy,
+) -> Result<(), StaleRuleSets> {
+    let is_current = state.rule_sets_revision(organization_id) >= required_revision;
+    *policy = match state.rule_sets.get(&organization_id).filter(|_| is_current) {
+        Some(record) => policy.expand(&record.sets),
+        None => policy.expand(&RuleSets::new()),
+    };
+    if is_current { Ok(()) } else { Err(StaleRuleSets) }
 }
 
 /// The part of the cluster state that sandboxes' egress settings depend on.
 #[derive(Default)]
 pub(super) struct ClusterInputs {
     policies: BTreeMap<OrganizationId, EgressPolicy>,
+    rule_set_revisions: Vec<(OrganizationId, u64)>,
     /// The numbers of existing and deleted organizations. Every creation or deletion changes this pair.
     organization_counts: (usize, usize),
     authority_seed: Option<Vec<u8>>,
@@ -82,13 +116,16 @@ impl ClusterInputs {
                 .iter()
                 .filter_map(|(id, it)| Some((id, it.settings.egress_policy.as_deref()?)))
         };
+        let revisions = || state.rule_sets.iter().map(|(id, record)| (*id, record.revision));
         let counts = (state.organizations.len(), state.deleted_organizations.len());
         let has_changed = counts != self.organization_counts
             || !policies().eq(&self.policies)
+            || !revisions().eq(self.rule_set_revisions.iter().copied())
             || state.authority_seed != self.authority_seed;
         if has_changed {
             self.organization_counts = counts;
             self.policies = policies().map(|(id, policy)| (*id, policy.clone())).collect();
+            self.rule_set_revisions = revisions().collect();
             self.authority_seed.clone_from(&state.authority_seed);
         }
         has_changed
@@ -118,8 +155,9 @@ pub(super) fn intercept_http(egress: &mut RunnerEgress, authority: Option<&Sandb
 
 #[cfg(test)]
 mod tests {
+    use atoll_api::egress::Action;
     use atoll_api::ids::UserId;
-    use atoll_consensus::state::cluster::OrganizationRecord;
+    use atoll_consensus::state::cluster::{OrganizationRecord, RuleSetsRecord};
     use uuid::Uuid;
 
     use super::*;
@@ -144,5 +182,27 @@ mod tests {
         assert_eq!(with_organization_policy(&state, id, &own), Ok(RunnerEgress::default()));
         assert!(inputs.update(&state), "waiting sandboxes must be assigned");
         assert!(!inputs.update(&state));
+    }
+
+    #[test]
+    fn stale_or_deleted_rule_sets_deny_all_traffic() {
+        let (mut state, mut inputs) = (ClusterState::default(), ClusterInputs::default());
+        let id = OrganizationId(Uuid::nil());
+        let policy = |rule: &str| EgressPolicy::parse(&[rule], Action::Allow, false).unwrap();
+        let expand = |state: &ClusterState, required| {
+            let mut expanded = policy("include a");
+            (expand_rule_sets(state, id, required, &mut expanded), expanded)
+        };
+        assert_eq!(expand(&state, 7), (Err(StaleRuleSets), policy("deny 0.0.0.0/0")));
+
+        let sets = [("a".parse().unwrap(), policy("allow a.org").rules)].into();
+        state.rule_sets.insert(id, RuleSetsRecord { revision: 7, sets });
+        assert!(inputs.update(&state), "waiting sandboxes must be assigned");
+        assert_eq!(expand(&state, 7), (Ok(()), policy("allow a.org")));
+        assert_eq!(expand(&state, 8), (Err(StaleRuleSets), policy("deny 0.0.0.0/0")));
+
+        state.rule_sets.insert(id, RuleSetsRecord { revision: 8, sets: RuleSets::new() });
+        assert!(inputs.update(&state), "running sandboxes must be updated");
+        assert_eq!(expand(&state, 7), (Ok(()), policy("deny 0.0.0.0/0")));
     }
 }

@@ -44,6 +44,9 @@ impl RegionHandler {
             }
         }
         validate_proxy(&self.cluster, &create.egress, !create.secrets.is_empty())?;
+        if let Some(policy) = &create.egress.policy {
+            self.confirm_rule_sets(caller, &policy.rules).await?;
+        }
         let linked_to = match &create.linked_to {
             Some(sandbox) => Some(self.find_linkable(caller, sandbox).await?),
             None => None,

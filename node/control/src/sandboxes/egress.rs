@@ -1,5 +1,6 @@
 //! Operations on egress policies and egress logs.
 
+use std::cmp::Ordering;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use atoll_reconciler::RunnerHandle;
 use crate::organizations::secrets::{NO_PROXY, ensure_authority_seed, validate_proxy};
 use crate::plane::ControlPlane;
 use crate::records::Records;
-use crate::region::bad_request;
+use crate::region::{bad_request, unavailable};
 
 /// Time limit for the owner to return a log. The owner may wait for its region's leader and for its runner.
 const LOG_TIMEOUT: Duration = Duration::from_secs(20);
@@ -33,9 +34,45 @@ pub(crate) async fn prepare_policy(
     rules: &[Rule],
 ) -> Result<(), OpError> {
     cluster.require(Feature::EgressPolicies, "does not support egress policies")?;
+    if rules.iter().any(|rule| rule.included().is_some()) {
+        require_rule_sets(cluster)?;
+    }
     match rules.iter().any(Rule::needs_proxy) {
         true => ensure_authority_seed(cluster, secrets).await,
         false => Ok(()),
+    }
+}
+
+pub(crate) fn require_rule_sets(cluster: &ClusterGroup) -> Result<(), OpError> {
+    Ok(cluster.require(Feature::EgressRuleSets, "does not support egress rule sets")?)
+}
+
+impl Records {
+    /// Checks that the rule sets that `rules` include exist, and records their revision in the region. The owner learns
+    /// that revision before the rules, so it cannot enforce an older version of a set.
+    pub(crate) async fn confirm_rule_sets(&self, caller: &Caller, rules: &[Rule]) -> Result<(), OpError> {
+        if rules.iter().all(|rule| rule.included().is_none()) {
+            return Ok(());
+        }
+        let organization_id = caller.organization_id;
+        let required = self.group.read(|state| state.rule_sets_revision(organization_id));
+        self.cluster.linearize().await.map_err(unavailable)?;
+        let revision = self.cluster.read(|state| {
+            let mut names = rules.iter().filter_map(Rule::included);
+            match names.find(|name| state.rule_set(organization_id, name).is_none()) {
+                Some(name) => Err(OpError::BadRequest(format!(
+                    "there is no egress rule set {name}; see `atoll rule-set list`"
+                ))),
+                None => Ok(state.rule_sets_revision(organization_id)),
+            }
+        })?;
+        match revision.cmp(&required) {
+            Ordering::Equal => Ok(()),
+            Ordering::Greater => self.propose(RegionCommand::RequireRuleSets { organization_id, revision }).await,
+            Ordering::Less => Err(OpError::Conflict(
+                "a restore or recovery has lost a change to the egress rule sets; an owner must check them and save one again".into(),
+            )),
+        }
     }
 }
 
@@ -131,6 +168,7 @@ impl EgressHandler {
 
     async fn set_egress_policy(&self, caller: &Caller, set: SetEgressPolicy) -> Result<SandboxView, OpError> {
         let SandboxView { sandbox_id, record, .. } = self.records.find_latest(caller, &set.sandbox).await?;
+        self.records.confirm_rule_sets(caller, &set.policy.rules).await?;
         let policy = validate_policy(&self.records.cluster, &self.peers, &record, set.policy)?;
         self.records
             .propose(RegionCommand::SetEgressPolicy { sandbox_id, policy, expected: None, now_ms: now_ms() })

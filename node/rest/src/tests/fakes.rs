@@ -327,6 +327,8 @@ pub fn healthy_cluster(op: &ClusterOp) -> OpResponse {
             OpResponse::Quota(atoll_consensus::state::region::DefaultQuota::default().changed(*change).quota)
         }
         ClusterOp::UpdateOrganizationEgressPolicy(_) => OpResponse::EgressPolicy(Default::default()),
+        ClusterOp::ListRuleSets(_) => OpResponse::RuleSets(BTreeMap::new()),
+        ClusterOp::UpdateRuleSet(op) => OpResponse::Rules(op.update.new_rules()),
         ClusterOp::BackUp(_) => OpResponse::Backup(Box::new(backup())),
         ClusterOp::RemoveNode(_)
         | ClusterOp::RemoveRegion(_)
@@ -341,6 +343,7 @@ pub fn healthy_cluster(op: &ClusterOp) -> OpResponse {
         | ClusterOp::RequireIsolation(_)
         | ClusterOp::SetSshAuthorities(_)
         | ClusterOp::SetOrganizationEgressPolicy(_)
+        | ClusterOp::DeleteRuleSet(_)
         | ClusterOp::GiveDomains(_)
         | ClusterOp::PointDomain(_)
         | ClusterOp::DeleteDomain(_)

@@ -413,6 +413,11 @@ fn route_cases() -> Vec<RouteCase> {
             Some(cluster::UpdateOrganizationEgressPolicy { organization_id: organization_id(), update: Default::default() }.into()), ""),
         ("PATCH", format!("/api/sandbox/{NAME}/egress-policy"), json!({}), 200,
             Some(regional::UpdateEgressPolicy { sandbox: by_name(), update: Default::default() }.into()), ""),
+        ("GET", "/api/egress-rule-sets".to_owned(), Value::Null, 200, Some(cluster::ListRuleSets {}.into()), ""),
+        ("PATCH", "/api/egress-rule-sets/pypi".to_owned(), json!({}), 200,
+            Some(cluster::UpdateRuleSet { name: "pypi".parse().unwrap(), update: Default::default() }.into()), ""),
+        ("DELETE", "/api/egress-rule-sets/pypi".to_owned(), Value::Null, 204,
+            Some(cluster::DeleteRuleSet { name: "pypi".parse().unwrap() }.into()), ""),
         ("GET", format!("/api/sandbox/{NAME}/egress-log?after=7"), Value::Null, 200,
             Some(regional::ReadEgressLog { sandbox: by_name(), after_us: 7 }.into()), ""),
         ("POST", format!("{organization}/unsuspend"), Value::Null, 204,
@@ -458,7 +463,7 @@ async fn openapi_operation_ids_match_reference() {
     // settings, domains, checkpoints, egress, services and webhooks) and the sandbox usage routes, whose reference
     // document has no operation IDs.
     let all: usize = paths.values().map(|item| item.as_object().unwrap().len()).sum();
-    assert_eq!(all, documented + 59);
+    assert_eq!(all, documented + 66);
 
     for (model, required) in Reference::load().required {
         let schema = &document["components"]["schemas"][&model]["required"];

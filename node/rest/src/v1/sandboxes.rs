@@ -7,6 +7,7 @@ pub(super) mod domains;
 pub(super) mod egress;
 pub(super) mod listing;
 pub(super) mod metrics;
+pub(super) mod rule_sets;
 pub(super) mod sandbox;
 pub(super) mod sandbox_services;
 pub(super) mod ssh_tokens;

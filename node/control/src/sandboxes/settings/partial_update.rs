@@ -46,6 +46,7 @@ impl SettingsHandler {
         op: UpdateEgressPolicy,
     ) -> Result<SandboxView, OpError> {
         let UpdateEgressPolicy { sandbox, update } = op;
+        self.records.confirm_rule_sets(caller, &update.rules.new_rules()).await?;
         self.compare_and_swap(caller, sandbox, ATTEMPTS_MAX, |sandbox_id, record| {
             let current = record.spec.egress.policy.clone().unwrap_or_default();
             let policy = update.apply_to(&current).map_err(bad_request)?;

@@ -197,6 +197,7 @@ fn target_and_action(method: &Method, route: &str) -> (String, String) {
         ("organizations", _) => ("organization", 1),
         ("users", _) => ("user", 1),
         ("domains", _) => ("domain", 1),
+        ("egress-rule-sets", _) => ("egress_rule_set", 1),
         ("api-keys", _) => ("api_key", 1),
         ("sandbox" | "sandboxes", _) => ("sandbox", 1),
         ("snapshots" | "images", _) => ("snapshot", 1),
@@ -363,6 +364,7 @@ mod tests {
                 "update_quota",
             ),
             (Method::POST, "/api/api-keys", "api_key", "create"),
+            (Method::PATCH, "/api/egress-rule-sets/{name}", "egress_rule_set", "update"),
             (Method::POST, "/api/webhooks/organizations/{organizationId}/endpoints", "webhook", "create"),
             (
                 Method::POST,

@@ -56,8 +56,8 @@ const EXEMPT: &[(&str, &str)] = &[
     ),
     ("it proposes the same command as RevokeSsh", "RevokeSshById"),
     (
-        "they change only egress rules, which are Raft state",
-        "UpdateEgressPolicy UpdateOrganizationEgressPolicy",
+        "they concern only egress rules, which are Raft state",
+        "DeleteRuleSet ListRuleSets UpdateEgressPolicy UpdateOrganizationEgressPolicy UpdateRuleSet",
     ),
     ("they affect only processes or timers", "RestartService Touch"),
     (
