@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_api::egress::{Action, EgressPolicy};
+use atoll_api::egress::{Action, EgressPolicy, PolicyUpdate, RulesUpdate};
 use atoll_api::sandbox::Egress;
 use atoll_consensus::state::region::SandboxRecord;
 use atoll_ops::regional as ops;
@@ -95,9 +95,11 @@ pub(crate) async fn replace(
         requester.perform(set_block_all.clone()).await?;
     }
     if policy != view.record.spec.egress.policy {
-        requester
-            .perform(ops::SetEgressPolicy { sandbox: sandbox(), policy: *policy.unwrap_or_default() })
-            .await?;
+        // E2B has no setting for the egress log, which therefore stays unchanged.
+        let EgressPolicy { rules, default, .. } = *policy.unwrap_or_default();
+        let rules = RulesUpdate { replace: Some(rules), ..RulesUpdate::default() };
+        let update = PolicyUpdate { rules, default: Some(default), log: None };
+        requester.perform(ops::UpdateEgressPolicy { sandbox: sandbox(), update }).await?;
     }
     let before = &view.record.spec.egress;
     if !block_all && (before.block_all || !before.cidrs.is_empty() || !before.domains.is_empty()) {
