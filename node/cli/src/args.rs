@@ -21,7 +21,7 @@ mod user;
 mod values;
 
 pub use checkpoint::{CheckpointCommand, DiffArgs};
-pub use egress::{EgressArgs, EgressLogArgs, EgressPolicyArgs};
+pub use egress::{EgressArgs, EgressLogArgs, EgressPolicyArgs, RuleSetCommand};
 pub use help::{command, parse};
 pub use organization::{DomainCommand, KeyCommand, OrganizationCommand, UserCommand};
 pub use service::{ServiceArgs, ServiceCommand, SetServiceArgs};
@@ -64,6 +64,9 @@ pub enum Command {
     /// Manage secrets that sandboxes can use but cannot read.
     #[command(subcommand)]
     Secret(SecretCommand),
+    /// Manage named sets of egress rules, which sandboxes include.
+    #[command(subcommand)]
+    RuleSet(RuleSetCommand),
     /// Import, build, list and remove images.
     #[command(subcommand)]
     Image(ImageCommand),

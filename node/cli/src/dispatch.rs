@@ -59,6 +59,7 @@ pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Resu
             Command::Checkpoint(command) => commands::checkpoints::run(command).await?,
             Command::Snapshot(command) => commands::snapshots::run(command).await?,
             Command::Volume(command) => commands::volumes::run(command).await?,
+            Command::RuleSet(command) => commands::rule_sets::run(command).await?,
             Command::Secret(command) => commands::secrets::run(command).await?,
             Command::Run(args) => return sandboxes::run::run(*args).await,
             Command::Login { url, ca_fingerprint, api } => {

@@ -1,6 +1,7 @@
 //! Reads user input: text files, stdin and prompts.
 
 pub mod env_file;
+pub mod rule_file;
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Read};
@@ -14,6 +15,11 @@ const MAX_TEXT_BYTES: u64 = 16 << 20;
 /// Reads a UTF-8 or UTF-16 file, without its byte order mark.
 pub fn read_text(path: &Path) -> Result<String> {
     File::open(path).map_err(Into::into).and_then(decode).with_context(|| format!("read {}", path.display()))
+}
+
+/// Like [`read_text`], but `-` stands for stdin.
+pub fn read_text_or_stdin(path: &Path) -> Result<String> {
+    if path == Path::new("-") { decode(io::stdin()).context("read stdin") } else { read_text(path) }
 }
 
 fn decode(source: impl Read) -> Result<String> {

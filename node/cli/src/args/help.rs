@@ -7,7 +7,7 @@ use super::Cli;
 /// The sections of `atoll --help`. The remaining commands follow under "Other".
 const GROUPS: [(&str, &[&str]); 4] = [
     ("Sandboxes", &["run", "sandbox", "service", "top", "mcp"]),
-    ("Resources", &["snapshot", "checkpoint", "image", "volume", "secret", "domain"]),
+    ("Resources", &["snapshot", "checkpoint", "image", "volume", "secret", "rule-set", "domain"]),
     ("Access", &["login", "logout", "env", "whoami", "profiles", "key", "organization", "user"]),
     ("Clusters", &["dev", "status", "cluster", "node", "region", "doctor", "runner"]),
 ];
@@ -58,6 +58,9 @@ const EXAMPLES: &[&str] = &[
     "atoll snapshot warm app tests",
     "atoll volume create data --size 20G",
     "atoll secret set github --host api.github.com",
+    "atoll sandbox egress-policy web --add 'allow example.org'",
+    "atoll sandbox egress-policy web --default deny --rule 'include pypi'",
+    "atoll rule-set set pypi --rule-file pypi.rules",
     "atoll image import python.tar --name python:3.12",
     "atoll domain set app.example.org web 3000",
     "atoll key create ci --permission write:sandboxes --days 90",

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use atoll_api::egress::{Action, EgressEvent, EgressLog};
-use atoll_api_rest::{EgressPolicyDto, Organization, Timestamp};
-use reqwest::Method;
+use atoll_api_rest::{EgressPolicyDto, Organization, Timestamp, UpdateEgressPolicy};
+use reqwest::{Method, StatusCode};
 use serde_json::json;
 
+use super::rule_sets;
 use super::sandboxes::path;
 use crate::args::{EgressLogArgs, EgressPolicyArgs};
-use crate::client::{Client, error_status};
+use crate::client::{Client, error_status, parse};
 use crate::output::{print_line, sanitize};
 use crate::terminal;
 
@@ -78,8 +79,11 @@ fn format_event(event: &EgressEvent) -> String {
 
 pub async fn sandbox_policy(sandbox: &str, args: &EgressPolicyArgs) -> Result<()> {
     let (client, path) = (Client::new(&args.api)?, path(sandbox, "/egress-policy"));
-    let current = serde_json::from_value(client.send(Method::GET, &path, None).await?);
-    update(&client, &path, &current.context("cannot parse the egress policy")?, args).await
+    let current = parse(client.send(Method::GET, &path, None).await?)?;
+    let policy = update(&client, &path, current, args).await?;
+    print_policy(&policy);
+    rule_sets::warn_about_missing(&client, &policy).await;
+    Ok(())
 }
 
 pub async fn organization_policy(
@@ -88,22 +92,32 @@ pub async fn organization_policy(
     args: &EgressPolicyArgs,
 ) -> Result<()> {
     let path = format!("/organizations/{}/egress-policy", organization.id);
-    update(client, &path, &organization.egress_policy.unwrap_or_default(), args).await
+    print_policy(&update(client, &path, organization.egress_policy.unwrap_or_default(), args).await?);
+    Ok(())
 }
 
-/// Applies the options, if there are any, and prints the resulting policy.
+/// Applies the options, if there are any, and returns the resulting policy.
 async fn update(
     client: &Client,
     path: &str,
-    current: &EgressPolicyDto,
+    current: EgressPolicyDto,
     args: &EgressPolicyArgs,
-) -> Result<()> {
-    let policy = args.apply_to(current);
-    if args.has_changes() {
-        client.send(Method::PUT, path, Some(json!(policy))).await?;
+) -> Result<EgressPolicyDto> {
+    let Some(update) = args.update()? else { return Ok(current) };
+    let body = json!(UpdateEgressPolicy::from(&update));
+    match client.send(Method::PATCH, path, Some(body)).await {
+        // Version 0.3.0 can only replace a policy.
+        Err(error) if error_status(&error) == Some(StatusCode::METHOD_NOT_ALLOWED) => {
+            let policy = EgressPolicyDto::from(update.apply_to(&current.parse()?)?);
+            client.send(Method::PUT, path, Some(json!(policy))).await?;
+            Ok(policy)
+        }
+        response => parse(response?),
     }
+}
+
+fn print_policy(policy: &EgressPolicyDto) {
     policy.rules.iter().for_each(print_line);
     print_line(format_args!("default {}", policy.default));
     print_line(if policy.log { "log on" } else { "log off" });
-    Ok(())
 }

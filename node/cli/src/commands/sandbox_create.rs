@@ -82,7 +82,7 @@ pub fn request(options: &SandboxOptions) -> Result<CreateSandbox> {
         labels: Some(parse_pairs(&options.labels)?),
         volumes: Some(options.volumes.iter().map(|volume| parse_mount(volume)).collect::<Result<_>>()?),
         secrets: (!secrets.is_empty()).then(|| vec![secrets]),
-        egress_policy: options.egress.policy(),
+        egress_policy: options.egress.policy()?,
         cpu: options.cpu.map(i64::from),
         memory: options.memory.map(|size| size.round_up("--memory").into()),
         disk: options.disk.map(|size| size.round_up("--disk").into()),

@@ -58,6 +58,7 @@ fn enforce(internet: &Internet, isolation: &str) {
     check_follow(&world, &sandbox);
     check_scoped_secret(internet, &world, &sandbox);
     check_organization_policy(&world, &sandbox);
+    check_rule_set(&world, isolation);
 
     let log = world.eventually(TIMEOUT, || {
         let log = world.atoll(&["sandbox", "egress", &sandbox.id]).unwrap();
@@ -136,6 +137,64 @@ fn check_organization_policy(world: &World, sandbox: &TestSandbox<'_>) {
     assert!(error.contains("--log on"), "{error}");
     world.atoll(&["organization", "egress-policy", "--clear"]).unwrap();
     wait_for(world, &without_policy, &format!("-k {post}"), "}200");
+}
+
+/// The default action is `allow`, so a set that is skipped would open the network.
+fn check_rule_set(world: &World, isolation: &str) {
+    let policy = json!({ "rules": ["include shared"] });
+    let body = json!({ "target": "us", "egressPolicy": policy, "labels": { "atoll/isolation": isolation } });
+    let rejected = world.api(0, Method::POST, "/sandbox", Some(body.clone())).expect(400).body;
+    assert!(rejected.contains("there is no egress rule set shared"), "{rejected}");
+
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, format!("\u{feff}# Shared\r\nallow {HOST} # API\r\ndeny 0.0.0.0/0\r\n")).unwrap();
+    let save = ["rule-set", "set", "shared", "--rule-file", file.path().to_str().unwrap()];
+    world.atoll(&save).unwrap();
+    let sandbox = world.create_with(0, body);
+    assert!(curl(world, &sandbox, HOST).ends_with("200"));
+    assert!(curl(world, &sandbox, OTHER_HOST).contains("Could not resolve"));
+    let fork = world.api(0, Method::POST, &format!("/sandbox/{}/fork", sandbox.id), Some(json!({})));
+    let fork = world.track(&fork.expect(200).json());
+
+    world.atoll(&["rule-set", "set", "shared", "--add", &format!("deny POST {HOST}")]).unwrap();
+    for sandbox in [&sandbox, &fork] {
+        wait_for(world, sandbox, &format!("-d x {HOST}"), "denied by the sandbox rule \"deny POST");
+    }
+    world.atoll(&["rule-set", "delete", "shared"]).unwrap();
+    for sandbox in [&sandbox, &fork] {
+        wait_for(world, sandbox, HOST, "Could not resolve");
+    }
+    world.atoll(&save).unwrap();
+    wait_for(world, &sandbox, HOST, "}200");
+
+    for nested in [&["rule-set", "set", "outer"][..], &["organization", "egress-policy"]] {
+        let error = world.atoll(&[nested, &["--rule", "include shared"]].concat()).unwrap_err();
+        assert!(error.contains("only a sandbox's policy"), "{error}");
+    }
+    check_rule_set_permissions(world);
+}
+
+fn check_rule_set_permissions(world: &World) {
+    let key = json!({ "name": "member", "permissions": ["write:sandboxes"] });
+    let key = world.api(0, Method::POST, "/api-keys", Some(key)).expect(201).json();
+    let url = format!("{}/egress-rule-sets/shared", world.cluster.api(1));
+    for (method, body, status) in [
+        (Method::GET, json!({}), 200),
+        (Method::PUT, json!({ "rules": [] }), 403),
+        (Method::PATCH, json!({ "add": ["allow a.org"] }), 403),
+        (Method::DELETE, json!({}), 403),
+    ] {
+        let request = world.http.request(method, &url).bearer_auth(key["value"].as_str().unwrap());
+        world.send(request.json(&body)).expect(status);
+    }
+    let organization_id = &world.cluster.ready.organization_id;
+    let audit = format!(
+        "/audit/organizations/{organization_id}?targetType=egress_rule_set&action=delete&statusCode=204"
+    );
+    world.eventually(TIMEOUT, || {
+        let entries = world.get(0, &audit).expect(200).json();
+        (entries["items"][0]["targetId"] == "shared", entries)
+    });
 }
 
 fn check_bucket(world: &World) {
