@@ -12,6 +12,7 @@ use crate::commands::login::Profile;
 mod checkpoint;
 mod egress;
 mod help;
+mod names;
 mod organization;
 #[cfg(test)]
 mod reference;
@@ -23,6 +24,7 @@ mod values;
 pub use checkpoint::{CheckpointCommand, DiffArgs};
 pub use egress::{EgressArgs, EgressLogArgs, EgressPolicyArgs, RuleSetCommand};
 pub use help::{command, parse};
+pub use names::is_blank_line;
 pub use organization::{DomainCommand, KeyCommand, OrganizationCommand, UserCommand};
 pub use service::{ServiceArgs, ServiceCommand, SetServiceArgs};
 pub use ssh_token::SshTokenCommand;

@@ -3,6 +3,7 @@
 use clap::{Command, CommandFactory, FromArgMatches};
 
 use super::Cli;
+use super::names::trim_names;
 
 /// The sections of `atoll --help`. The remaining commands follow under "Other".
 const GROUPS: [(&str, &[&str]); 4] = [
@@ -100,7 +101,7 @@ fn decorate(command: Command, parent: &str) -> Command {
         _ => command,
     };
     let examples: Vec<&str> = EXAMPLES.iter().copied().filter(|line| line.starts_with(&prefix)).collect();
-    with_examples(command, &examples)
+    with_examples(command.mut_args(trim_names), &examples)
 }
 
 fn with_examples(command: Command, examples: &[&str]) -> Command {
