@@ -16,6 +16,7 @@ mod names;
 mod organization;
 #[cfg(test)]
 mod reference;
+mod request;
 mod service;
 mod ssh_token;
 mod user;
@@ -26,6 +27,7 @@ pub use egress::{EgressArgs, EgressLogArgs, EgressPolicyArgs, RuleSetCommand};
 pub use help::{command, parse};
 pub use names::is_blank_line;
 pub use organization::{DomainCommand, KeyCommand, OrganizationCommand, UserCommand};
+pub use request::RequestArgs;
 pub use service::{ServiceArgs, ServiceCommand, SetServiceArgs};
 pub use ssh_token::SshTokenCommand;
 pub use user::{
@@ -119,6 +121,8 @@ pub enum Command {
     },
     /// Print the manual's URL and open it in a browser.
     Docs(ApiArgs),
+    /// Send an authenticated request to the REST API and print the response.
+    Api(Box<RequestArgs>),
     /// Run an MCP server for AI agents on stdio.
     Mcp(ApiArgs),
     /// Run a temporary cluster on this machine.

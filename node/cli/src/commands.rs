@@ -13,6 +13,7 @@ pub(crate) mod keys;
 pub(crate) mod login;
 pub(crate) mod manual;
 pub(crate) mod organizations;
+pub(crate) mod request;
 pub(crate) mod rule_sets;
 mod sandbox_create;
 pub(crate) mod sandboxes;

@@ -73,6 +73,7 @@ pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Resu
             Command::Logout { profile } => commands::login::logout(profile.as_ref())?,
             Command::Profiles { output } => commands::login::list(output)?,
             Command::Docs(api) => commands::manual::run(&api)?,
+            Command::Api(args) => commands::request::run(*args).await?,
             Command::Top(args) => sandboxes::top::run(args).await?,
             Command::Mcp(api) => {
                 let cluster = client::Client::without_timeout(&api)?.into_cluster();

@@ -22,11 +22,26 @@ pub fn read_text_or_stdin(path: &Path) -> Result<String> {
     if path == Path::new("-") { decode(io::stdin()).context("read stdin") } else { read_text(path) }
 }
 
+/// Reads a file, or stdin for `-`, without decoding it.
+pub fn read_bytes_or_stdin(path: &Path) -> Result<Vec<u8>> {
+    if path == Path::new("-") {
+        return read_limited(io::stdin()).context("read stdin");
+    }
+    File::open(path)
+        .map_err(Into::into)
+        .and_then(read_limited)
+        .with_context(|| format!("read {}", path.display()))
+}
+
 fn decode(source: impl Read) -> Result<String> {
+    atoll_api::text::decode(&read_limited(source)?).map_err(anyhow::Error::msg)
+}
+
+fn read_limited(source: impl Read) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     source.take(MAX_TEXT_BYTES + 1).read_to_end(&mut bytes)?;
     ensure!(bytes.len() as u64 <= MAX_TEXT_BYTES, "the text exceeds {} MiB", MAX_TEXT_BYTES >> 20);
-    atoll_api::text::decode(&bytes).map_err(anyhow::Error::msg)
+    Ok(bytes)
 }
 
 pub fn can_prompt() -> bool {

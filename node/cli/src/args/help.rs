@@ -73,6 +73,9 @@ const EXAMPLES: &[&str] = &[
     "atoll cluster token create --uses 3",
     "atoll cluster backup cluster.backup --passphrase-file passphrase.txt --disks",
     "atoll node drain n2 --dry-run",
+    "atoll api sandbox --paginate -f states=started",
+    "atoll api sandbox -f name=web -F cpu=2 -f 'labels[team]=search'",
+    "atoll api -X PUT sandbox/web/egress-policy --input policy.json",
     "atoll completion bash",
 ];
 

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::Client;
 
-const UNREACHABLE_REGIONS_HEADER: &str = "x-atoll-unreachable-regions";
+pub const UNREACHABLE_REGIONS_HEADER: &str = "x-atoll-unreachable-regions";
 
 impl Client {
     /// Fetches a list, and the names of the regions that are missing from it.

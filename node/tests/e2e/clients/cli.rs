@@ -2,6 +2,7 @@
 
 mod failover;
 mod login;
+mod request;
 mod run;
 mod snapshots;
 mod ssh_tokens;
@@ -32,6 +33,7 @@ pub const TESTS: &[TestCase] = &[
     ("cli_profiles_select_a_cluster", profiles),
     ("cli_escapes_untrusted_terminal_output", terminal),
     ("cli_errors_include_hints", error_hints),
+    ("cli_api_sends_fields_and_files_and_follows_pages", request::api),
     ("cli_exec_streams_output_and_is_interruptible", run::exec),
     ("cli_run_passes_streams_through_and_deletes_its_sandbox", run::one_off),
     ("cli_forwards_ports_of_a_running_sandbox", run::forward),
