@@ -24,10 +24,15 @@ OPERATIONS = [
     "getServiceLogs",
     "restartService",
     "deleteService",
-    "setEgressPolicy",
+    "updateEgressPolicy",
     "getEgressPolicy",
     "getEgressLog",
-    "setOrganizationEgressPolicy",
+    "updateOrganizationEgressPolicy",
+    "setEgressRuleSet",
+    "updateEgressRuleSet",
+    "getEgressRuleSet",
+    "listEgressRuleSets",
+    "deleteEgressRuleSet",
 ]
 
 

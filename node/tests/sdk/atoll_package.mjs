@@ -25,6 +25,10 @@ await atoll.setService(sandbox, 'job', { command: 'sleep 600' })
 assert.equal((await atoll.getService(sandbox, 'job', { wait: 20 })).state, 'ready')
 assert.equal(await atoll.deleteService(sandbox, 'job'), undefined)
 
+await atoll.setEgressPolicy(sandbox, { default: 'deny', log: true })
+await atoll.setEgressPolicy(sandbox, { rules: ['allow example.org'] })
+assert.deepEqual(await atoll.getEgressPolicy(sandbox), { rules: ['allow example.org'], default: 'deny', log: true })
+
 await assert.rejects(atoll.deleteCheckpoint(sandbox, '..'), TypeError)
 await assert.rejects(atoll.deleteCheckpoint(sandbox, `${good.id}?`), { statusCode: 404, code: 'NOT_FOUND' })
 assert.deepEqual(await atoll.listCheckpoints(sandbox.id), [good])

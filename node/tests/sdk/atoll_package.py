@@ -34,9 +34,17 @@ atoll.set_service(sandbox, "job", command="echo $my_word", env={"my_word": "hell
 assert [service.spec.env for service in atoll.list_services(sandbox)] == [{"my_word": "hello"}]
 assert atoll.delete_service(sandbox, "job") is None
 
-atoll.set_egress_policy(sandbox, rules=["deny example.org"], log=True)
-assert atoll.get_egress_policy(sandbox).rules == ["deny example.org"]
+atoll.set_egress_policy(sandbox, default="deny", log=True)
+atoll.set_egress_policy(sandbox, rules=["allow example.org"])
+policy = atoll.get_egress_policy(sandbox)
+assert (policy.rules, policy.default, policy.log) == (["allow example.org"], "deny", True)
 assert atoll.get_egress_log(sandbox).enabled
+
+rule_set = atoll.set_egress_rule_set(f"set-{sandbox.id}", rules=["allow example.com"])
+assert rule_set in atoll.list_egress_rule_sets()
+policy = atoll.set_egress_policy(sandbox, add=[f"include {rule_set.name}"], remove=["allow example.org"])
+assert policy.rules == [f"include {rule_set.name}"]
+atoll.delete_egress_rule_set(rule_set.name)
 
 with raises(ValueError):
     atoll.delete_checkpoint(sandbox, "..")
