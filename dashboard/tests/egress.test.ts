@@ -3,6 +3,7 @@ import { test } from 'node:test'
 
 import type { EgressEvent } from '../src/api/client'
 import { getAllowTarget, groupEvents } from '../src/pages/sandbox/egress/events'
+import { parseRules } from '../src/pages/sandbox/egress/rules'
 
 const denied: EgressEvent = { timeUs: 1, action: 'deny', protocol: 'dns', source: 'sandbox', rule: 'default deny', host: 'a.org' }
 
@@ -20,4 +21,8 @@ void test('patterns and other policies cannot be allowed', () => {
 void test('repeated events are counted in place', () => {
   const groups = groupEvents([denied, { ...denied, host: 'b.org' }, denied])
   assert.deepEqual(groups.map(({ host, count }) => [host, count]), [['b.org', 1], ['a.org', 2]])
+})
+
+void test('pasted rules lose comments, blank lines and a byte order mark', () => {
+  assert.deepEqual(parseRules('\ufeff# Packages\r\n\r\nallow\tGET  a.org # why\rinclude pypi\n'), ['allow GET a.org', 'include pypi'])
 })

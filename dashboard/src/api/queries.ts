@@ -15,3 +15,5 @@ export const membersQuery = defineQuery('members', async () => api.GET('/organiz
 export const rolesQuery = defineQuery('roles', async () => api.GET('/organizations/{organizationId}/roles', await organizationParams()))
 export const quotasQuery = defineQuery('quotas', async () => api.GET('/organizations/{organizationId}/usage', await organizationParams()))
 export const dailyUsageQuery = defineQuery('daily-usage', async () => api.GET('/organizations/{organizationId}/usage/days', await organizationParams()))
+
+export const ruleSetsQuery = { queryKey: ['egress', 'rule-sets'], queryFn: () => unwrap(api.GET('/egress-rule-sets')) }

@@ -1,6 +1,6 @@
 // The pages in the navigation.
 
-import { Box, Container, Gauge, HardDrive, KeyRound, Layers, LayoutDashboard, Lock, type LucideIcon, Network, Rocket, ScrollText, Users, Webhook } from 'lucide-react'
+import { Box, Container, Gauge, Globe, HardDrive, KeyRound, Layers, LayoutDashboard, Lock, type LucideIcon, Network, Rocket, ScrollText, Users, Webhook } from 'lucide-react'
 import type { ComponentType } from 'react'
 
 import { AuditLog } from '../pages/audit/AuditLog'
@@ -10,6 +10,7 @@ import { Limits } from '../pages/Limits'
 import { Members } from '../pages/members/Members'
 import { Overview } from '../pages/overview/Overview'
 import { Registries } from '../pages/Registries'
+import { RuleSets } from '../pages/RuleSets'
 import { Sandboxes } from '../pages/sandboxes/Sandboxes'
 import { Secrets } from '../pages/Secrets'
 import { Snapshots } from '../pages/Snapshots'
@@ -38,6 +39,7 @@ export const NAV_GROUPS: { title?: string; pages: Page[] }[] = [
       { path: '/snapshots', name: 'Snapshots', Icon: Layers, Component: Snapshots },
       { path: '/volumes', name: 'Volumes', Icon: HardDrive, Component: Volumes },
       { path: '/secrets', name: 'Secrets', Icon: Lock, Component: Secrets },
+      { path: '/rule-sets', name: 'Rule sets', Icon: Globe, Component: RuleSets },
       { path: '/registries', name: 'Registries', Icon: Container, Component: Registries },
     ],
   },
