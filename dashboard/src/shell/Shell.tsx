@@ -2,7 +2,7 @@
 
 import { AppShell, Box, Burger, Button, NavLink, Text } from '@mantine/core'
 import { useDisclosure, useDocumentTitle } from '@mantine/hooks'
-import { BookOpen } from 'lucide-react'
+import { BookOpen, Braces } from 'lucide-react'
 import { type ReactNode, useRef, useState } from 'react'
 import { Navigate, NavLink as PageLink, Route, Routes, useLocation, useParams } from 'react-router'
 
@@ -67,6 +67,7 @@ function Navigation({ onNavigate }: { onNavigate: () => void }): ReactNode {
         </Box>
       ))}
       <NavLink href="/docs/" target="_blank" label="Manual" leftSection={<BookOpen size={16} />} mt="auto" />
+      <NavLink href="/docs/rest-api" target="_blank" label="API reference" leftSection={<Braces size={16} />} />
     </>
   )
 }

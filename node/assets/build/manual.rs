@@ -54,6 +54,7 @@ pub fn pages(docs: &Path) -> Vec<File> {
         ("search.js", "text/javascript; charset=utf-8", include_bytes!("manual/search.js")),
         ("redirects.js", "text/javascript; charset=utf-8", include_bytes!("manual/redirects.js")),
         ("examples.js", "text/javascript; charset=utf-8", include_bytes!("manual/examples.js")),
+        ("rest-api.js", "text/javascript; charset=utf-8", include_bytes!("manual/rest-api.js")),
         ("theme.js", "text/javascript; charset=utf-8", include_bytes!("manual/theme.js")),
         ("tokens.css", "text/css; charset=utf-8", include_bytes!("../../../dashboard/src/theme/tokens.css")),
         ("style.css", "text/css; charset=utf-8", include_bytes!("manual/style.css")),

@@ -1,4 +1,4 @@
-// Searches the manual, follows old links and copies an example in Chromium. Argument: a node's base URL.
+// Searches the manual, follows old links, copies an example and reads the REST reference in Chromium. Argument: a node's base URL.
 import assert from 'node:assert/strict'
 
 import { PATIENCE, copiedBy, newPage, play } from './chromium.mjs'
@@ -33,4 +33,15 @@ await play(async () => {
   await page.goto(`${docs}/first-steps`, PATIENCE)
   const copied = await copiedBy(page, '.example button')
   assert.ok(copied.startsWith('atoll login') && copied.includes(process.argv[2]), copied)
+
+  await page.goto(`${docs}/rest-api#v1-createSandbox`, PATIENCE)
+  await page.locator('#v1-createSandbox[open] a[href="#v1-schema-Sandbox"]').setTimeout(PATIENCE.timeout).click()
+  await page.waitForSelector('#v1-schema-Sandbox[open] table', PATIENCE)
+  await page.$$eval('details', (entries) => entries.forEach((entry) => (entry.open = true)))
+  await page.waitForFunction(() => !document.querySelector('details:not(:has(> div))'), PATIENCE)
+  const brokenLinks = await page.$$eval('main a[href^="#"]', (links) => links.map((link) => link.hash).filter((hash) => !document.getElementById(hash.slice(1))))
+  assert.deepEqual(brokenLinks, [])
+  await page.locator('#rest-reference input').fill('patch sandbox egress-policy updateEgress')
+  assert.deepEqual(await page.$$eval('details:not([hidden])', (entries) => entries.map((entry) => entry.id)), ['v1-updateEgressPolicy'])
+  assert.ok(await page.$('#v2-createSandbox'))
 })

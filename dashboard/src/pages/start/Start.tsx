@@ -55,8 +55,8 @@ export function Start(): ReactNode {
       </Panel>
       <Text c="dimmed">
         Next, read how to{' '}
-        <Anchor href="/docs/run-code">run code</Anchor> or <Anchor href="/docs/mcp">connect an agent</Anchor>, or download the{' '}
-        <Anchor href="/api/openapi.json">OpenAPI description</Anchor>.
+        <Anchor href="/docs/run-code">run code</Anchor> or <Anchor href="/docs/mcp">connect an agent</Anchor>, or browse the{' '}
+        <Anchor href="/docs/rest-api">REST API reference</Anchor>.
       </Text>
     </Stack>
   )
