@@ -6,6 +6,7 @@
 pub mod access;
 pub mod buckets;
 pub mod channel;
+pub mod cluster_domain;
 pub mod daemon;
 pub mod durability;
 pub mod e2b;

@@ -105,6 +105,8 @@ pub enum Feature {
     OrganizationSettings,
     /// Custom domains.
     CustomDomains,
+    /// A domain for which the nodes answer DNS queries.
+    ClusterDomain,
     /// Docker inside sandboxes.
     DockerInSandbox,
     /// Snapshots whose sandboxes run under gVisor.
@@ -191,6 +193,7 @@ impl Feature {
             | Self::GlobalNames
             | Self::OrganizationSettings
             | Self::CustomDomains => 15,
+            Self::ClusterDomain => 21,
             Self::DockerInSandbox | Self::SandboxClasses => 16,
             Self::LastUses | Self::ClassFilter | Self::VolumeMoves => 17,
             Self::LostNodeArchives => 18,

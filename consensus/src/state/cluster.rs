@@ -13,6 +13,7 @@ use super::region::{DefaultQuota, QuotaChange};
 
 mod apply;
 mod buckets;
+mod cluster_domain;
 mod domains;
 mod invitations;
 mod keys;
@@ -37,6 +38,7 @@ mod tests;
 use apply::ApplyResult;
 pub use apply::JOIN_TOKEN_RETENTION_MS;
 pub use buckets::{BUCKETS_PER_ORGANIZATION_MAX, BucketRecord};
+pub use cluster_domain::{ClusterDomainCommand, ClusterDomainRecord, DomainAcme, DomainSettings};
 pub use domains::{DomainCommand, DomainRecord, is_within};
 pub use invitations::{InvitationRecord, Invitee};
 pub use keys::KEYS_PER_ORGANIZATION_MAX;
@@ -141,6 +143,8 @@ pub struct ClusterState {
     /// Custom domains, by host name.
     #[serde(default)]
     pub domains: BTreeMap<String, DomainRecord>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_domain: Option<ClusterDomainRecord>,
     /// Names reserved for sandboxes that are being created.
     #[serde(default)]
     pub reserved_names: BTreeMap<uuid::Uuid, NameReservation>,
@@ -541,6 +545,8 @@ pub enum ClusterCommand {
     Acme(Box<AcmeCommand>),
     /// Proposed only if every node supports it.
     Domain(Box<DomainCommand>),
+    /// Proposed only if every node supports it.
+    ClusterDomain(Box<ClusterDomainCommand>),
     /// Rejected while the name is reserved for another region. Proposed only if every node supports it.
     ReserveName {
         id: uuid::Uuid,
@@ -661,6 +667,8 @@ pub enum ClusterRejection {
         "the organization may not use the domain {0}; an administrator can grant it with `atoll organization domains`"
     )]
     DomainNotGiven(String),
+    #[error("the cluster already has the domain {0}; run `atoll cluster domain disable` first")]
+    OtherDomainEnabled(String),
     #[error("another organization uses {0}")]
     DomainTaken(String),
     #[error("the organization already has {0} domains: delete some first")]

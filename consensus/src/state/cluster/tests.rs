@@ -12,6 +12,7 @@ use super::*;
 
 mod buckets;
 mod catalogue;
+mod cluster_domain;
 mod egress;
 mod keys;
 mod members;

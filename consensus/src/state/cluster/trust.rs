@@ -63,6 +63,8 @@ pub enum Sealed {
     BucketKey(SandboxId),
     /// The data key for the headers sent to an organization's collector.
     Collector(OrganizationId),
+    /// The private key of the certificate for the cluster's domain.
+    DomainKey,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,6 +96,8 @@ impl ClusterState {
         all.extend(account.map(|account| (Sealed::AcmeAccount, account.sealed_credentials.clone())));
         let certificate = self.public_certificate.iter();
         all.extend(certificate.map(|certificate| (Sealed::PublicKey, certificate.sealed_key.clone())));
+        let certificate = self.cluster_domain.iter().flat_map(|domain| &domain.certificate);
+        all.extend(certificate.map(|certificate| (Sealed::DomainKey, certificate.sealed_key.clone())));
         all.extend(
             self.buckets.iter().map(|(id, bucket)| (Sealed::BucketKey(*id), bucket.sealed_key.clone())),
         );
@@ -122,6 +126,7 @@ impl ClusterState {
             Sealed::Secret(id) => Some(&mut self.secrets.get_mut(&id)?.sealed_key),
             Sealed::AcmeAccount => Some(&mut self.acme_account.as_mut()?.sealed_credentials),
             Sealed::PublicKey => Some(&mut self.public_certificate.as_mut()?.sealed_key),
+            Sealed::DomainKey => Some(&mut self.cluster_domain.as_mut()?.certificate.as_mut()?.sealed_key),
             Sealed::BucketKey(id) => Some(&mut self.buckets.get_mut(&id)?.sealed_key),
             Sealed::Collector(id) => {
                 Some(&mut self.organizations.get_mut(&id)?.settings.collector.as_mut()?.sealed_key)

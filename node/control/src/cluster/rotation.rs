@@ -70,7 +70,7 @@ impl ClusterHandler {
         let sealed = self.cluster.read(|state| state.sealed());
         let (old, new) = (self.secrets.current(), ClusterSecret::generate());
         let reseal = |(kind, before): (Sealed, Vec<u8>)| {
-            if matches!(kind, Sealed::AcmeAccount | Sealed::PublicKey) {
+            if matches!(kind, Sealed::AcmeAccount | Sealed::PublicKey | Sealed::DomainKey) {
                 // Anyone who knew the old secret could use these to impersonate the cluster, so they are not
                 // resealed. Once they cannot be decrypted, the leader obtains new ones through ACME.
                 return Resealed { id: kind, after: before.clone(), before };
@@ -98,7 +98,7 @@ fn purpose_of(kind: &Sealed) -> String {
         Sealed::Secret(secret_id) => seal_purpose(*secret_id),
         Sealed::AuthoritySeed => AUTHORITY_SEED.to_owned(),
         Sealed::AcmeAccount => ACME_ACCOUNT.to_owned(),
-        Sealed::PublicKey => PUBLIC_KEY.to_owned(),
+        Sealed::PublicKey | Sealed::DomainKey => PUBLIC_KEY.to_owned(),
         Sealed::Collector(organization_id) => telemetry::purpose(*organization_id),
         Sealed::BucketKey(bucket_id) => buckets::seal_purpose(*bucket_id),
         Sealed::Webhook(webhook_id) | Sealed::ReplacedWebhook(webhook_id) => signature::purpose(*webhook_id),
