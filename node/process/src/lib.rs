@@ -4,6 +4,7 @@
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 
+pub mod low_ports;
 pub mod oom_score;
 pub mod parent;
 pub mod priority;

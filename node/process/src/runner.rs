@@ -21,8 +21,10 @@ use clap::Args;
 use futures_util::future::LocalBoxFuture;
 use rustix::process::geteuid;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use tracing::{error, info};
 
+use crate::low_ports;
 use crate::parent::{self, Parent};
 use crate::runtimes::{self, LoadDaemon};
 use crate::service_manager;
@@ -97,6 +99,8 @@ async fn serve_node(
     let socket = Socket::open(config.socket(), node)?;
     publish_memory_cgroup(&*runtime, &config.memory_cgroup_link())?;
     let listener = socket.listen()?;
+    let ports_socket = Socket::open(low_ports::socket_path(config), node)?;
+    let ports = AbortOnDropHandle::new(tokio::spawn(low_ports::serve(ports_socket.listen()?, node.uid)));
     info!(socket = %socket.path.display(), %node_id, node_uid = node.uid, "runner listening");
     service_manager::notify_ready();
 
@@ -108,7 +112,7 @@ async fn serve_node(
     let served = tokio::spawn(serve(listener, runtime.clone(), serve_config, cancel.clone()));
     served.await.context("serve the node")?;
 
-    drop(socket);
+    drop((socket, ports_socket, ports));
     let _ = std::fs::remove_file(config.memory_cgroup_link());
     shut_down(&*runtime, parent, args).await
 }
@@ -198,7 +202,7 @@ async fn wait_for_identity(config: &Config, cancel: &CancellationToken) -> Resul
     }
 }
 
-/// The socket for the node. It is removed when this value is dropped.
+/// A socket for the node. It is removed when this value is dropped.
 struct Socket {
     path: PathBuf,
     node: Ids,

@@ -19,7 +19,7 @@ mod lease;
 mod server;
 mod wire;
 
-pub use address::bind;
+pub use address::{bind, connect};
 pub use client::{RemoteConfig, RemoteRuntime};
 pub use server::{ServeConfig, serve};
 

@@ -11,7 +11,7 @@ use tokio::net::{UnixListener, UnixStream};
 
 const ADDRESS_BYTES_MAX: usize = 107;
 
-pub(super) async fn connect(path: &Path) -> io::Result<UnixStream> {
+pub async fn connect(path: &Path) -> io::Result<UnixStream> {
     let (_dir_fd, path) = shorten(path)?;
     UnixStream::connect(path).await
 }
