@@ -4,9 +4,10 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use atoll_api::preview_host::{PreviewHost, PreviewHostError};
+use atoll_api::preview_host::PreviewHostError;
 use atoll_mesh::dial::{Dial, Directory};
 
+use crate::cluster_domain::PreviewDomains;
 use crate::local_reply::{self, Format, LocalReply};
 use crate::message::Request;
 use crate::message::target::{self, ToolboxPath};
@@ -36,7 +37,7 @@ pub struct Gateway {
     /// Whether this gateway serves connections over the limit, and therefore rejects every request.
     pub rejects_all: bool,
     pub preferred_path: ProxyPath,
-    pub preview_domain: String,
+    pub preview_domains: PreviewDomains,
     /// Whether browsers see a warning page before a preview.
     pub preview_warning: bool,
     /// Whether a signed link also allows non-HTTP traffic to its port.
@@ -72,9 +73,10 @@ impl Gateway {
         let path = String::from_utf8_lossy(&path[..path.len().min(1024)]).into_owned();
         let mut reply = local_reply::refusal(refusal, &path, format, time::OffsetDateTime::now_utc());
         // Cross-origin pages may read successful responses, so they may read errors too.
-        let is_preview = info.host.as_ref().is_some_and(|host| {
-            PreviewHost::parse(&host.name, &self.preview_domain) != Err(PreviewHostError::NotPreview)
-        });
+        let is_preview = info
+            .host
+            .as_ref()
+            .is_some_and(|host| self.preview_domains.parse(&host.name) != Err(PreviewHostError::NotPreview));
         if !is_preview {
             reply.headers.extend(cors::OPEN.map(|(name, value)| (name, value.to_owned())));
         }

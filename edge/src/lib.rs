@@ -13,6 +13,7 @@
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 
+mod cluster_domain;
 mod fast_path;
 mod gateway;
 mod listener;
@@ -25,6 +26,7 @@ mod server;
 mod tcp_proxy;
 mod telemetry;
 
+pub use cluster_domain::EdgeDomain;
 pub use gateway::ProxyPath;
 pub use policy::client_info::TrustedProxies;
 pub use policy::cookie::CookieKey;

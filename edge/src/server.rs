@@ -15,6 +15,7 @@ use std::time::Duration;
 use anyhow::Context;
 use atoll_api::file_link::SigningSecret;
 use atoll_mesh::dial::{Dial, Directory};
+use futures_util::future::join_all;
 use pingora::apps::{HttpServerApp, HttpServerOptions};
 use pingora::prelude::fast_timeout::set_fast_timeout_to_tokio_threshold;
 use pingora::proxy::HttpProxy;
@@ -24,6 +25,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::TaskTracker;
 
+use crate::cluster_domain::{EdgeDomain, PreviewDomains};
 use crate::fast_path::Forwarder;
 use crate::gateway::{Gateway, ProxyPath};
 use crate::listener::accepted::{AcceptedConnection, Handlers, Tls};
@@ -146,6 +148,7 @@ pub struct Edge;
 pub struct EdgeHandle {
     local_addrs: LocalAddrs,
     keys: EdgeKeys,
+    domain: EdgeDomain,
     stop: watch::Sender<bool>,
     deadline: watch::Sender<Option<Instant>>,
     threads: Vec<(oneshot::Receiver<()>, thread::JoinHandle<()>)>,
@@ -223,10 +226,11 @@ impl Edge {
         };
 
         let keys = EdgeKeys::new(cookie_key, signing_secret);
+        let domain = EdgeDomain::default();
         let gateway = Arc::new(Gateway {
             rejects_all: false,
             preferred_path: limits.preferred_path,
-            preview_domain,
+            preview_domains: PreviewDomains { configured: preview_domain, cluster: domain.clone() },
             preview_warning,
             preview_tcp,
             login_page,
@@ -248,7 +252,8 @@ impl Edge {
         let (deadline, drain_deadline) = watch::channel(None);
 
         let mut https_listeners = https_listeners.into_iter().flatten();
-        let mut handle = EdgeHandle { local_addrs, keys, stop, deadline, threads: Vec::with_capacity(count) };
+        let mut handle =
+            EdgeHandle { local_addrs, keys, domain, stop, deadline, threads: Vec::with_capacity(count) };
         for (index, http) in http_listeners.into_iter().enumerate() {
             let listeners = Listeners { http, https: https_listeners.next().zip(acceptor.clone()) };
             let worker = Worker {
@@ -284,6 +289,11 @@ impl EdgeHandle {
     /// Returns a handle for rotating the keys at runtime.
     pub fn keys(&self) -> EdgeKeys {
         self.keys.clone()
+    }
+
+    /// Returns a handle for enabling the cluster's domain at runtime.
+    pub fn domain(&self) -> EdgeDomain {
+        self.domain.clone()
     }
 
     pub fn local_addrs(&self) -> LocalAddrs {
@@ -374,7 +384,9 @@ impl Worker {
         let accepting = async {
             match https {
                 Some(https) => {
+                    let tls = https.tls.clone();
                     tokio::join!(
+                        self.accept_for_domain(tls, &handlers, &connections),
                         self.accept(http, &handlers, &connections),
                         self.accept(https, &handlers, &connections)
                     );
@@ -431,6 +443,43 @@ impl Worker {
         proxy.server_options = Some(options);
         proxy.handle_init_modules();
         proxy
+    }
+
+    /// Accepts connections on the current listeners of the cluster's domain, which all threads share, until the edge
+    /// stops.
+    async fn accept_for_domain(
+        &self,
+        tls: Option<Arc<Tls>>,
+        handlers: &HandlerSets,
+        connections: &TaskTracker,
+    ) {
+        let (mut listeners, mut stopping) =
+            (self.gateway.preview_domains.cluster.listeners(), self.stopping.clone());
+        loop {
+            let mut accepting = Vec::new();
+            for listener in listeners.borrow_and_update().iter() {
+                match listener.try_clone().and_then(TcpListener::from_std) {
+                    Ok(listener) => {
+                        accepting.push(self.accept(
+                            Port { listener, tls: tls.clone() },
+                            handlers,
+                            connections,
+                        ));
+                    }
+                    Err(error) => {
+                        tracing::error!(%error, "an edge thread cannot listen for the cluster's domain")
+                    }
+                }
+            }
+            let stopped = async {
+                join_all(accepting).await;
+                let _ = stopping.wait_for(|stop| *stop).await;
+            };
+            tokio::select! {
+                () = stopped => return,
+                _ = listeners.changed() => {}
+            }
+        }
     }
 
     /// Accepts connections until the edge stops, then closes the port.

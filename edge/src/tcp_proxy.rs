@@ -20,6 +20,7 @@ use pingora::protocols::l4::stream::Stream as L4Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
+use crate::cluster_domain::PreviewDomains;
 use crate::fast_path::framing::ReadLimit;
 use crate::gateway::Gateway;
 use crate::listener::client_stream::ClientStream;
@@ -69,7 +70,7 @@ struct OpenPort {
 
 /// Reads the ClientHello and rewinds the stream. Returns `None` if it is for HTTP, or if it is malformed,
 /// which the handshake then reports.
-pub async fn peek_hello(stream: &mut L4Stream, preview_domain: &str) -> io::Result<Option<TcpRequest>> {
+pub async fn peek_hello(stream: &mut L4Stream, domains: &PreviewDomains) -> io::Result<Option<TcpRequest>> {
     let (mut acceptor, mut read) = (rustls::server::Acceptor::default(), Vec::with_capacity(2048));
     let mut consumed = 0;
     // rustls refuses a hello of more than 64 KiB.
@@ -88,7 +89,7 @@ pub async fn peek_hello(stream: &mut L4Stream, preview_domain: &str) -> io::Resu
         let hello = accepted.client_hello();
         let host = hello.server_name()?.strip_prefix(LABEL_PREFIX)?;
         let protocols: Vec<&[u8]> = hello.alpn().into_iter().flatten().collect();
-        let preview = PreviewHost::parse(host, preview_domain).ok()?;
+        let preview = domains.parse(host).ok()?;
         Some(TcpRequest {
             preview: (!protocols.contains(&BROWSER_ALPN)).then_some(preview),
             protocol: protocols.first().map(|protocol| protocol.to_vec()),

@@ -107,7 +107,7 @@ impl Connection {
             if gateway.preferred_path == ProxyPath::Pingora && !client.unread().is_empty() {
                 return Some(Dispatch::Pingora(ReadLimit::Unlimited));
             }
-            if let Some(request) = scanner.request(client.unread_mut(), &gateway.preview_domain) {
+            if let Some(request) = scanner.request(client.unread_mut(), &gateway.preview_domains.primary()) {
                 return Some(request);
             }
             tokio::select! {

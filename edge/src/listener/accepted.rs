@@ -98,7 +98,7 @@ impl AcceptedConnection {
         let (gateway, deadline) = (&self.handlers.forwarder.gateway, Instant::now() + self.handshake_timeout);
         if gateway.preview_tcp {
             let hello =
-                timeout_at(deadline, tcp_proxy::peek_hello(&mut stream, &gateway.preview_domain)).await;
+                timeout_at(deadline, tcp_proxy::peek_hello(&mut stream, &gateway.preview_domains)).await;
             if let Some(requested) = hello.context("timed out waiting for the ClientHello")?? {
                 Box::pin(gateway.proxy_tcp(
                     stream,

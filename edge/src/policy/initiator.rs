@@ -4,6 +4,7 @@
 
 use atoll_api::preview_host::{PreviewHost, PreviewHostError, PreviewSubject};
 
+use crate::cluster_domain::PreviewDomains;
 use crate::message::fields::{Fields, Name};
 use crate::message::validation::parse_host;
 
@@ -23,7 +24,12 @@ pub enum Initiator {
 
 impl Initiator {
     /// Classifies a request. `public_host` is the host that the client requested.
-    pub fn classify(fields: &Fields, public_host: &str, preview: &PreviewHost, domain: &str) -> Initiator {
+    pub fn classify(
+        fields: &Fields,
+        public_host: &str,
+        preview: &PreviewHost,
+        domains: &PreviewDomains,
+    ) -> Initiator {
         let site = fields.text(Name::FetchSite);
         // Pages cannot forge this header. Check it first, because a page may hide its origin even from its
         // own host.
@@ -44,7 +50,7 @@ impl Initiator {
             return Initiator::SameOrigin;
         }
         let has_sandbox_id = matches!(preview.subject, PreviewSubject::Sandbox(_));
-        match PreviewHost::parse(&host.name, domain) {
+        match domains.parse(&host.name) {
             Ok(page) if has_sandbox_id && page.subject == preview.subject => Initiator::SameSandbox,
             Err(PreviewHostError::NotPreview) => Initiator::External,
             _ => Initiator::Foreign,
@@ -82,12 +88,16 @@ mod tests {
         let sibling = format!("https://3000-{ID}.{DOMAIN}");
         let foreign = format!("https://8000-{OTHER_ID}.{DOMAIN}");
         let (script, link) = (("sec-fetch-mode", "no-cors"), ("sec-fetch-mode", "navigate"));
+        let domains = PreviewDomains { configured: DOMAIN.into(), cluster: Default::default() };
+        domains.cluster.set_name(Some("box.example".parse().unwrap()));
+        let below_cluster_domain = format!("https://8000-{OTHER_ID}.preview.box.example");
         let evil = format!("{own}.evil");
         for (headers, expected) in [
             (vec![], Initiator::User),
             (vec![("origin", own.as_str())], Initiator::SameOrigin),
             (vec![("origin", &sibling)], Initiator::SameSandbox),
             (vec![("origin", &foreign)], Initiator::Foreign),
+            (vec![("origin", &below_cluster_domain)], Initiator::Foreign),
             (vec![("origin", &evil)], Initiator::Foreign),
             (vec![("origin", "https://shop.example")], Initiator::External),
             (vec![("origin", "null")], Initiator::Foreign),
@@ -106,7 +116,7 @@ mod tests {
             let host = format!("8000-{ID}.{DOMAIN}:8443");
             let preview = PreviewHost::parse(&parse_host(&host).unwrap().name, DOMAIN).unwrap();
             assert_eq!(
-                Initiator::classify(&Fields::from_pairs(&headers), &host, &preview, DOMAIN),
+                Initiator::classify(&Fields::from_pairs(&headers), &host, &preview, &domains),
                 expected,
                 "{headers:?}"
             );

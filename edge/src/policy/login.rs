@@ -46,7 +46,9 @@ impl Gateway {
             return None;
         }
         let path: String = byte_serialize(&take_query_parameter(target, QUERY_KEY).0).collect();
-        let host: String = byte_serialize(info.host.as_ref()?.name.as_bytes()).collect();
+        let host = &info.host.as_ref()?.name;
+        let page = self.preview_domains.login_page(host).unwrap_or_else(|| page.clone());
+        let host: String = byte_serialize(host.as_bytes()).collect();
         Some(redirect(307, format!("{page}/{sandbox_id}/{}?host={host}&path={path}", preview.port)))
     }
 

@@ -63,7 +63,8 @@ impl Gateway {
         let origin_form = target::origin_form(&request.target)
             .ok_or(Refusal::BadRequest("the request target must be a path"))?;
 
-        let route = match route::route(host, &origin_form, &self.preview_domain) {
+        let route = route::route(host, &origin_form, &self.preview_domains.for_host(&host.name));
+        let route = match route {
             // A custom domain is never under the preview domain.
             Ok(route @ (Route::Preview(_) | Route::E2bApi)) => route,
             route => match self.directory.domain(&host.name) {
@@ -89,7 +90,7 @@ impl Gateway {
             }
             Route::Preview(preview) => {
                 let initiator =
-                    Initiator::classify(&request.fields, info.public_host(), &preview, &self.preview_domain);
+                    Initiator::classify(&request.fields, info.public_host(), &preview, &self.preview_domains);
                 let host = self.preview_warning.then(|| info.public_host().to_owned());
                 let warning = host.as_deref().map(|host| Warning { host, prefix: "", keys: &self.keys });
                 if let Some(warning) = &warning
@@ -126,7 +127,7 @@ impl Gateway {
                     return Ok(Resolution::Reply(local_reply::trailing_slash_redirect(&prefix, rest)));
                 }
                 let initiator =
-                    Initiator::classify(&request.fields, info.public_host(), &preview, &self.preview_domain);
+                    Initiator::classify(&request.fields, info.public_host(), &preview, &self.preview_domains);
                 let host = info.public_host().to_owned();
                 let warning = Warning { host: &host, prefix: &prefix, keys: &self.keys };
                 if let Some(reply) =

@@ -5,6 +5,7 @@
 
 mod access_control;
 mod api;
+mod cluster_domain;
 mod connection_limit;
 mod drain;
 mod hostile;
