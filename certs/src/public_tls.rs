@@ -142,7 +142,7 @@ impl PublicCertificate {
         Some(not_before + lifetime * 2 / 3)
     }
 
-    fn expires_at(&self) -> Option<SystemTime> {
+    pub fn expires_at(&self) -> Option<SystemTime> {
         ca::validity(self.chain.first()?).ok().map(|(_, not_after)| not_after)
     }
 
@@ -199,6 +199,7 @@ impl fmt::Debug for CsrKey {
 pub struct PublicCertificates {
     fallback: RwLock<Arc<CertifiedKey>>,
     trusted: RwLock<Option<Trusted>>,
+    cluster_domain: RwLock<Option<Trusted>>,
     challenges: RwLock<ByName>,
     custom_domains: RwLock<ByName>,
 }
@@ -216,6 +217,7 @@ impl PublicCertificates {
         Ok(Arc::new(PublicCertificates {
             fallback: RwLock::new(fallback.certified()?),
             trusted: RwLock::new(None),
+            cluster_domain: RwLock::new(None),
             challenges: RwLock::default(),
             custom_domains: RwLock::default(),
         }))
@@ -232,6 +234,16 @@ impl PublicCertificates {
     pub fn set_trusted(&self, certificate: PublicCertificate) -> Result<(), TlsError> {
         let trusted = Trusted { certified: certificate.certified()?, certificate };
         *self.trusted.write() = Some(trusted);
+        Ok(())
+    }
+
+    /// Sets or removes the certificate of the cluster's own domain, which overrides the others for the names it covers.
+    pub fn set_for_cluster_domain(&self, certificate: Option<PublicCertificate>) -> Result<(), TlsError> {
+        let trusted = match certificate {
+            Some(certificate) => Some(Trusted { certified: certificate.certified()?, certificate }),
+            None => None,
+        };
+        *self.cluster_domain.write() = trusted;
         Ok(())
     }
 
@@ -259,19 +271,20 @@ impl PublicCertificates {
         Ok(())
     }
 
-    /// Returns the expiry time of the publicly trusted certificate.
+    /// Returns the earliest expiry time of the cluster's publicly trusted certificates.
     pub fn trusted_until(&self) -> Option<SystemTime> {
-        let trusted = self.trusted.read();
-        trusted.as_ref().and_then(|trusted| trusted.certificate.expires_at())
+        let slots = [&self.cluster_domain, &self.trusted];
+        slots.into_iter().filter_map(|slot| slot.read().as_ref()?.certificate.expires_at()).min()
     }
 
     fn trusted_for(&self, host: &str) -> Option<Arc<CertifiedKey>> {
         if let Some(custom) = self.custom_domains.read().get(host) {
             return Some(custom.clone());
         }
-        let trusted = self.trusted.read();
-        let trusted = trusted.as_ref().filter(|trusted| trusted.certificate.covers(host))?;
-        Some(trusted.certified.clone())
+        [&self.cluster_domain, &self.trusted].into_iter().find_map(|slot| {
+            let trusted = slot.read();
+            Some(trusted.as_ref().filter(|trusted| trusted.certificate.covers(host))?.certified.clone())
+        })
     }
 }
 
@@ -387,6 +400,21 @@ mod tests {
         assert!(handshake(&ca, &certificates, "a.example").is_err());
         assert!(handshake(&ca, &certificates, "localhost").is_ok());
         assert!(certificates.trusted_until().unwrap() > SystemTime::now());
+    }
+
+    #[test]
+    fn the_cluster_domain_has_its_own_certificate_until_it_is_removed() {
+        let [ca, files, acme] = [(); 3].map(|()| ClusterCa::generate(Uuid::nil(), SystemTime::now()));
+        let sign = |ca: &ClusterCa, hosts: &[&str]| ca.sign_server(&names(hosts), SystemTime::now()).unwrap();
+        let certificates = PublicCertificates::new(sign(&ca, &["box.example"])).unwrap();
+        certificates.set_trusted(sign(&files, &["a.example"])).unwrap();
+
+        certificates.set_for_cluster_domain(Some(sign(&acme, &["box.example"]))).unwrap();
+        assert!(handshake(&acme, &certificates, "box.example").is_ok());
+        assert!(handshake(&files, &certificates, "a.example").is_ok());
+
+        certificates.set_for_cluster_domain(None).unwrap();
+        assert!(handshake(&ca, &certificates, "box.example").is_ok());
     }
 
     #[test]

@@ -103,6 +103,8 @@ pub enum StreamHeader {
     KeyUses,
     /// A request to count the replicas in the receiver's region. Sent only to nodes that support it.
     Replication,
+    /// Asks whether the receiver serves the cluster's domain. Sent only while the cluster has one.
+    Domain,
 }
 
 impl StreamHeader {
@@ -110,6 +112,7 @@ impl StreamHeader {
         match self {
             StreamHeader::Raft { .. }
             | StreamHeader::Propose { .. }
+            | StreamHeader::Domain
             | StreamHeader::Heartbeat
             | StreamHeader::RelayedHeartbeat => StreamClass::Raft,
             StreamHeader::RaftSnapshot { .. }

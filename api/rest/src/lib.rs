@@ -12,6 +12,7 @@ use utoipa::ToSchema;
 mod account;
 mod catalogue;
 mod checkpoint;
+mod cluster_domain;
 mod domain;
 mod durability;
 mod egress;
@@ -39,6 +40,9 @@ pub use catalogue::{
 pub use checkpoint::{
     Checkpoint, CheckpointDiff, CreateCheckpoint, CreateForks, FileChange, FileChangeKind, FileType,
     ForkError, ForkResult, ForkResults, RestoreCheckpoint,
+};
+pub use cluster_domain::{
+    ClusterDomain, ClusterDomainAcme, ClusterDomainNode, ClusterDomainSettings, DelegationRecord,
 };
 pub use domain::{Domain, PointDomain};
 pub use durability::{DiskAtRisk, Failover, ObjectKind, ReplicationStatus, UnderReplicatedObject};

@@ -2,6 +2,7 @@
 //!
 //! - `membership`: bootstrap, joins, certificates and heartbeats.
 //! - `routing`: resolves an id or a token to a connection into a sandbox.
+//! - `domain`: the health and addresses of the nodes behind the cluster's domain.
 //! - `leader`: the loops that run on the leader of a Raft group.
 //! - `owner`: the loops that manage this node's sandboxes.
 //! - `audit`, `mail`: the audit log and invitation emails.
@@ -10,6 +11,7 @@
 
 pub mod audit;
 pub mod context;
+pub mod domain;
 pub mod leader;
 pub mod mail;
 pub mod membership;

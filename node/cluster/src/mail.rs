@@ -6,6 +6,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use atoll_api::ids::OrganizationId;
 use atoll_common::config::MailConfig;
 use atoll_common::tenant_pool::{TenantPermit, TenantPool};
+use atoll_consensus::ClusterGroup;
 use atoll_ops::InvitationView;
 use lettre::message::Mailbox;
 use lettre::message::header::ContentType;
@@ -27,6 +28,8 @@ pub struct Mailer {
     /// The dashboard URL for links. It never comes from the request, because the email is sent in the
     /// cluster's name.
     dashboard: String,
+    /// If set, links use the cluster's domain while it is active.
+    cluster: Option<ClusterGroup>,
     quota: TenantPool,
     /// Each email holds its permit for an hour.
     sent: Mutex<Vec<(Instant, TenantPermit)>>,
@@ -59,9 +62,15 @@ impl Mailer {
             server,
             from,
             dashboard: format!("{base}/dashboard/"),
+            cluster: None,
             quota: TenantPool::new(MAX_EMAILS_PER_HOUR),
             sent: Mutex::default(),
         })
+    }
+
+    /// Makes links use the cluster's domain while it is active.
+    pub fn with_cluster_domain(self, cluster: ClusterGroup) -> Mailer {
+        Mailer { cluster: Some(cluster), ..self }
     }
 
     /// Sends an invitation and returns whether the SMTP server accepted it.
@@ -70,7 +79,12 @@ impl Mailer {
             warn!(invitation_id = %invitation.invitation_id, "email not sent: hourly limit reached");
             return false;
         }
-        let link = format!("{}#invitation={token}", self.dashboard);
+        let domain_url =
+            |cluster: &ClusterGroup| cluster.read(|state| Some(state.active_domain()?.name.url()));
+        let link = match self.cluster.as_ref().and_then(domain_url) {
+            Some(url) => format!("{url}/dashboard/#invitation={token}"),
+            None => format!("{}#invitation={token}", self.dashboard),
+        };
         let InvitationView { email, organization_name, invited_by, .. } = invitation;
         let text = format!(
             "{invited_by} invites you to {organization_name}.\n\nTo accept, open this single-use link. Do not \

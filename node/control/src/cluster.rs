@@ -1,6 +1,7 @@
 //! Operations on the cluster itself: nodes, join tokens and credentials for pushes.
 
 mod backup;
+mod domain;
 pub(crate) mod node_memory;
 mod replication;
 mod rotation;
@@ -17,6 +18,7 @@ use atoll_api::tokens::{ApiKey, TokenHash};
 use atoll_certs::ca::CaCertificate;
 use atoll_certs::join_token::JoinToken;
 use atoll_cluster::context::NodeContext;
+use atoll_cluster::domain::Prober;
 use atoll_cluster::leader::webhooks::destination_policy::DestinationPolicy;
 use atoll_cluster::membership::bootstrap::hint;
 use atoll_cluster::membership::peers::Peers;
@@ -72,6 +74,7 @@ pub struct ClusterHandler {
     pub(crate) image_replication: Arc<Replication>,
     pub(crate) key_uses: Arc<KeyUses>,
     pub(crate) peers: Arc<Peers>,
+    pub(crate) domain_prober: Arc<Prober>,
     /// Restricts the addresses of telemetry collectors.
     pub(crate) destination_policy: Arc<DestinationPolicy>,
 }
@@ -96,6 +99,7 @@ impl ClusterHandler {
             mesh: dependencies.mesh.clone(),
             mover: dependencies.mover.clone(),
             checkpoint_trigger: dependencies.checkpoint_trigger.clone(),
+            domain_prober: dependencies.domain_prober.clone(),
             key_uses: dependencies.key_uses.clone(),
             disk_replication: replication(Scope::Region),
             image_replication: replication(Scope::Cluster),
@@ -126,6 +130,18 @@ impl ClusterHandler {
             ClusterOp::RemoveRegion(ops::RemoveRegion { name }) => {
                 self.require_admin(caller)?;
                 ops::RemoveRegion::reply(self.remove_region(name).await?)
+            }
+            ClusterOp::CheckClusterDomain(_) => {
+                self.require_admin(caller)?;
+                ops::CheckClusterDomain::reply(Box::pin(self.cluster_domain_status()).await?)
+            }
+            ClusterOp::EnableClusterDomain(ops::EnableClusterDomain { settings }) => {
+                self.require_admin(caller)?;
+                ops::EnableClusterDomain::reply(self.enable_cluster_domain(*settings).await?)
+            }
+            ClusterOp::DisableClusterDomain(_) => {
+                self.require_admin(caller)?;
+                ops::DisableClusterDomain::reply(self.disable_cluster_domain().await?)
             }
             ClusterOp::CordonNode(ops::CordonNode { node_id, cordoned }) => {
                 self.require_admin(caller)?;
@@ -225,6 +241,7 @@ impl ClusterHandler {
             ClusterOp::ClusterStatus(_) => {}
             // Without a quorum, these still work or explain how to recover.
             ClusterOp::ListApiKeys(_)
+            | ClusterOp::CheckClusterDomain(_)
             | ClusterOp::DrainNode(_)
             | ClusterOp::CheckReplication(_)
             | ClusterOp::RemoveNode(_) => self.cluster.catch_up().await,

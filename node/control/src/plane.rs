@@ -9,6 +9,7 @@ use atoll_api::ids::{NodeId, RegionName, RegionOrdinal, RequestId};
 use atoll_api::trace::SPANS;
 use atoll_cluster::audit::AuditLog;
 use atoll_cluster::context::NodeContext;
+use atoll_cluster::domain::Prober;
 use atoll_cluster::leader::webhooks::destination_policy::DestinationPolicy;
 use atoll_cluster::mail::Mailer;
 use atoll_cluster::owner::checkpoint_trigger::CheckpointTrigger;
@@ -61,6 +62,7 @@ pub struct Dependencies {
     pub claims: Arc<Claims>,
     pub disks: Arc<DiskSaver>,
     pub dial: Arc<dyn Dial>,
+    pub domain_prober: Arc<Prober>,
     /// Cancelled on shutdown. Waiting operations then return the current state.
     pub draining: CancellationToken,
     pub forwarder: Arc<Forwarder>,
@@ -121,7 +123,7 @@ impl ControlPlane {
             bucket_handler: BucketHandler::new(node, buckets::destination_policy(config)?, records.clone()),
             catalogue_handler: CatalogueHandler::new(node, layers.clone()),
             cluster_handler: ClusterHandler::new(node, &dependencies, webhook_policy.clone()),
-            member_handler: MemberHandler::new(node.cluster.clone(), mailer(config)?),
+            member_handler: MemberHandler::new(node.cluster.clone(), mailer(config, &node.cluster)?),
             webhook_handler: WebhookHandler::new(node, webhook_policy.clone()),
             access_handler: AccessHandler::new(records.clone(), node.secrets.clone()),
             egress_handler: EgressHandler::new(records.clone(), node.peers.clone(), runner.clone()),
@@ -152,10 +154,11 @@ impl ControlPlane {
     }
 }
 
-fn mailer(config: &Config) -> anyhow::Result<Option<Mailer>> {
+fn mailer(config: &Config, cluster: &ClusterGroup) -> anyhow::Result<Option<Mailer>> {
+    let Some(mail) = &config.mail else { return Ok(None) };
     let own = config.addresses();
-    let own = own.https.unwrap_or(own.http);
-    config.mail.as_ref().map(|mail| Mailer::new(mail, &own)).transpose()
+    let mailer = Mailer::new(mail, &own.https.unwrap_or(own.http))?;
+    Ok(Some(if mail.link_base.is_some() { mailer } else { mailer.with_cluster_domain(cluster.clone()) }))
 }
 
 #[async_trait]

@@ -71,6 +71,9 @@ pub(crate) fn connection(state: &RestState, requester: &Requester, view: &Sandbo
 
 /// Returns the preview domain with the HTTPS port, because clients always use HTTPS for a sandbox's hosts.
 fn domain(state: &RestState, requester: &Requester) -> String {
+    if let Some((name, _)) = state.facts.active_domain() {
+        return name.preview_domain();
+    }
     let https = state.settings.https_base.as_ref().filter(|_| !requester.base_url.is_secure());
     let port = https.unwrap_or(&requester.base_url).port().map(|port| format!(":{port}"));
     format!("{}{}", state.settings.preview_domain, port.unwrap_or_default())

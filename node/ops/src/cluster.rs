@@ -6,7 +6,7 @@ use atoll_api::egress::{EgressPolicy, PolicyUpdate, Rule, RuleSetName, RuleSets,
 use atoll_api::ids::{NodeId, OrganizationId, RegionName, SandboxId, UserId, WarmPoolId};
 use atoll_api::isolation::Isolation;
 use atoll_api::permissions::Permissions;
-use atoll_api_rest::ReplicationStatus;
+use atoll_api_rest::{ClusterDomain, ClusterDomainSettings, ReplicationStatus};
 use atoll_consensus::state::cluster::{ApiKeyRecord, OrganizationRecord, Suspension};
 use atoll_consensus::state::region::Quota;
 
@@ -24,6 +24,12 @@ operations! {
         RemoveNode { node_id: NodeId } -> (),
         /// Removes a region that has no nodes. Administrators only.
         RemoveRegion { name: RegionName } -> (),
+        /// Reports whether the cluster's domain works. Administrators only.
+        CheckClusterDomain {} -> ClusterDomain,
+        /// Enables the cluster's domain, or replaces its settings. Administrators only.
+        EnableClusterDomain { settings: Box<ClusterDomainSettings> } -> (),
+        /// Disables the cluster's domain, if it has one. Administrators only.
+        DisableClusterDomain {} -> (),
         /// Cordons or uncordons a node, and returns once its region has applied the change. Administrators
         /// only.
         CordonNode { node_id: NodeId, cordoned: bool } -> (),

@@ -13,7 +13,7 @@ use atoll_api::ids::{OrganizationId, RegionName, RequestId, SandboxId};
 use atoll_api::services::{Service, ServiceLogs};
 use atoll_api::termination::Termination;
 use atoll_api::webhooks::MessageId;
-use atoll_api_rest::{ReplicationStatus, SnapshotWarming, SshTokenInfo};
+use atoll_api_rest::{ClusterDomain, ReplicationStatus, SnapshotWarming, SshTokenInfo};
 use atoll_consensus::feature::Unsupported;
 use atoll_consensus::state::cluster::{
     ApiKeyRecord, OrganizationRecord, RegistryRecord, SecretRecord, SnapshotRecord, WebhookRecord,
@@ -188,6 +188,7 @@ pub enum OpResponse {
     Secret(Box<(uuid::Uuid, SecretRecord)>),
     Secrets(Vec<(uuid::Uuid, SecretRecord)>),
     Cluster(ClusterView),
+    ClusterDomain(Box<ClusterDomain>),
     JoinToken(Invitation),
     PushGrant(PushGrant),
     ApiKeys(Vec<ApiKeyRecord>),
@@ -296,6 +297,7 @@ replies! {
     ServiceLogs = ServiceLogs,
     Termination = Termination,
     DrainStep = Drain,
+    ClusterDomain = ClusterDomain(Box),
     SnapshotWarming = Warming,
     ReplicationStatus = Replication,
     Backup = Backup(Box),

@@ -134,9 +134,21 @@ pub struct RestSettings {
     pub ssh_host_key: Arc<dyn Fn() -> String + Send + Sync>,
 }
 
-impl RestSettings {
+impl RestParts {
     fn preview_style(&self) -> PreviewStyle<'_> {
-        if self.preview_paths { PreviewStyle::Path } else { PreviewStyle::Subdomain(&self.preview_domain) }
+        match self.facts.active_domain() {
+            Some((name, _)) => PreviewStyle::ClusterDomain(name),
+            None if self.settings.preview_paths => PreviewStyle::Path,
+            None => PreviewStyle::Subdomain(&self.settings.preview_domain),
+        }
+    }
+
+    /// Returns the host and port for SSH commands.
+    fn ssh_address(&self) -> (String, u16) {
+        match self.facts.active_domain() {
+            Some((name, port)) => (name.ssh_host(), port),
+            None => (self.settings.ssh_host.clone(), self.settings.ssh_port),
+        }
     }
 }
 

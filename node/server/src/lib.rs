@@ -5,6 +5,7 @@
 mod access_log;
 mod acme;
 pub mod boot;
+mod domain;
 mod mcp;
 mod metrics;
 mod streams;

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use async_trait::async_trait;
 use atoll_api::ids::NodeId;
 use atoll_api::trace::SPANS;
+use atoll_cluster::domain::Prober;
 use atoll_cluster::membership::heartbeat::{
     Route, serve_activity, serve_activity_snapshot, serve_heartbeats,
 };
@@ -55,6 +56,7 @@ pub struct Services {
     pub claims: Arc<Claims>,
     pub checkpoints: Arc<CheckpointTrigger>,
     pub events: EventServer,
+    pub domain: Arc<Prober>,
 }
 
 #[async_trait]
@@ -115,6 +117,7 @@ impl Streams {
             StreamHeader::Backup => serve_backup(&self.services()?.control, stream).await,
             StreamHeader::Replication => serve_replication(&self.services()?.control, stream).await,
             StreamHeader::Checkpoint => self.services()?.checkpoints.serve(stream).await,
+            StreamHeader::Domain => self.services()?.domain.serve(stream).await,
             StreamHeader::Drain => serve_drain(&self.moves, stream).await,
             StreamHeader::Events => self.services()?.events.serve(stream).await,
             StreamHeader::Cause => {

@@ -3,12 +3,14 @@
 //! (see `membership::public_certificate`).
 //!
 //! A renewal loads or creates the account, places an order and completes a challenge for each name. Any node
-//! can respond to HTTP and TLS challenges (see `atoll_server::acme`). DNS challenges use the operator's hook
-//! (see `dns_hook`). Failures are retried with exponential backoff.
+//! can respond to HTTP and TLS challenges (see `atoll_server::acme`). DNS challenges use the cluster's name
+//! servers (see `own_dns`) or the operator's hook (see `dns_hook`). Failures are retried with exponential backoff.
 
 mod acme_client;
+mod cluster_domain;
 mod dns_hook;
 mod domains;
+mod own_dns;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,8 +29,11 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use crate::domain::Prober;
 use crate::membership::public_certificate::{ACME_ACCOUNT, PUBLIC_KEY, unseal_certificate};
+use crate::ticker::ticker;
 use acme_client::{AcmeClient, ChallengeSolver, Credentials};
+use own_dns::OwnDns;
 
 /// Leadership changes do not trigger a state notification, so they are polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -42,41 +47,47 @@ const FIRST_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// CAs rate-limit failures: Let's Encrypt allows five per name per hour.
 const BASE_BACKOFF: Duration = Duration::from_secs(15 * 60);
 const MAX_BACKOFF: Duration = Duration::from_secs(24 * 3600);
+/// How much of a failure's message the cluster state keeps.
+const MAX_FAILURE_CHARS: usize = 400;
 
-pub struct CertificateRenewer {
-    pub config: AcmeConfig,
+/// Orders all of the cluster's certificates, one at a time, while this node leads the `cluster` group.
+pub struct CertificateController {
+    /// The ACME settings in this node's file.
+    pub configured: Option<AcmeConfig>,
     pub cluster: ClusterGroup,
     pub secrets: Arc<Secrets>,
+    pub prober: Arc<Prober>,
 }
 
-impl CertificateRenewer {
+impl CertificateController {
     pub fn run(self, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let (mut failures, mut next) = (0, Instant::now());
+            let (mut backoff, mut attempts) = (Backoff::default(), cluster_domain::Attempts::default());
             let mut orders = domains::OrderLimiter::default();
+            let mut tick = ticker(POLL_INTERVAL);
             let renewing = async {
                 loop {
-                    if Instant::now() >= next && self.is_responsible() && self.is_due(SystemTime::now()) {
-                        let issued = tokio::time::timeout(ISSUANCE_TIMEOUT, self.renew()).await;
-                        match issued.context("certificate issuance timed out").flatten() {
-                            Ok(()) => failures = 0,
-                            Err(error) => {
-                                failures += 1;
-                                let delay = retry_delay(failures);
-                                next = Instant::now() + delay;
-                                warn!(
-                                    error = format!("{error:#}"),
-                                    names = self.config.names.join(" "),
-                                    "no public certificate, trying again in {} s or when this node restarts",
-                                    delay.as_secs()
-                                );
-                            }
+                    tick.tick().await;
+                    if !self.is_responsible() {
+                        continue;
+                    }
+                    if let Some(config) = &self.configured {
+                        self.renewer(config).renew_if_due(&mut backoff).await;
+                    }
+                    let domain = self.cluster.read(|state| state.cluster_domain.clone());
+                    let config =
+                        domain.as_ref().and_then(|domain| cluster_domain::acme_config(&domain.settings));
+                    match domain.as_ref().zip(config.as_ref()) {
+                        Some((domain, config)) => {
+                            self.renewer(config).certify_cluster_domain(domain, &mut attempts).await
                         }
+                        None => attempts = cluster_domain::Attempts::default(),
                     }
-                    if self.is_responsible() {
-                        self.certify_next_domain(&mut orders).await;
+                    if let Some(config) = self.configured.as_ref().or(config.as_ref())
+                        && self.is_responsible()
+                    {
+                        self.renewer(config).certify_next_domain(&mut orders).await;
                     }
-                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
             };
             let _: Option<()> = cancel.run_until_cancelled(renewing).await;
@@ -88,9 +99,64 @@ impl CertificateRenewer {
         self.cluster.is_leader() && self.cluster.leader().is_some() && self.cluster.supports(Feature::Acme)
     }
 
+    fn renewer<'a>(&'a self, config: &'a AcmeConfig) -> CertificateRenewer<'a> {
+        CertificateRenewer { config, cluster: &self.cluster, secrets: &self.secrets, prober: &self.prober }
+    }
+}
+
+/// The delay before the next order for one certificate.
+#[derive(Default)]
+struct Backoff {
+    failures: u32,
+    until: Option<Instant>,
+}
+
+impl Backoff {
+    fn is_over(&self) -> bool {
+        self.until.is_none_or(|until| until <= Instant::now())
+    }
+
+    /// Records a failure and returns the delay.
+    fn fail(&mut self) -> Duration {
+        self.failures += 1;
+        let delay = retry_delay(self.failures);
+        self.until = Some(Instant::now() + delay);
+        delay
+    }
+}
+
+/// Orders certificates from one CA.
+struct CertificateRenewer<'a> {
+    config: &'a AcmeConfig,
+    cluster: &'a ClusterGroup,
+    secrets: &'a Secrets,
+    prober: &'a Prober,
+}
+
+impl CertificateRenewer<'_> {
+    /// Renews the certificate for the names in `[certificate]`.
+    async fn renew_if_due(&self, backoff: &mut Backoff) {
+        if !backoff.is_over() || !self.is_due(SystemTime::now()) {
+            return;
+        }
+        let issued = tokio::time::timeout(ISSUANCE_TIMEOUT, self.renew()).await;
+        match issued.context("certificate issuance timed out").flatten() {
+            Ok(()) => *backoff = Backoff::default(),
+            Err(error) => {
+                let delay = backoff.fail();
+                warn!(
+                    error = format!("{error:#}"),
+                    names = self.config.names.join(" "),
+                    "no public certificate, trying again in {} s or when this node restarts",
+                    delay.as_secs()
+                );
+            }
+        }
+    }
+
     fn is_due(&self, now: SystemTime) -> bool {
         let record = self.cluster.read(|state| state.public_certificate.clone());
-        let Some(record) = record.filter(|record| matches_config(record, &self.config)) else { return true };
+        let Some(record) = record.filter(|record| matches_config(record, self.config)) else { return true };
         self.needs_renewal(&record, now)
     }
 
@@ -100,16 +166,23 @@ impl CertificateRenewer {
     }
 
     async fn renew(&self) -> Result<()> {
-        let solver = self.config.dns_hook.as_deref().map_or_else(|| self.node_solver(), ChallengeSolver::Dns);
+        let solver = match self.config.dns_hook.as_deref() {
+            Some(hook) => ChallengeSolver::Dns { hook: Some(hook), own: self.own_dns() },
+            None => self.node_solver(),
+        };
         let record = self.obtain(&self.config.names, solver).await?;
-        propose(&self.cluster, AcmeCommand::PutCertificate(record)).await?;
+        propose(self.cluster, AcmeCommand::PutCertificate(record)).await?;
         // Treat this as a failure, or certificates would be ordered in a tight loop.
         ensure!(!self.is_due(SystemTime::now()), "the new certificate is already due for renewal");
         Ok(())
     }
 
     fn node_solver(&self) -> ChallengeSolver<'_> {
-        if self.config.tls_alpn { ChallengeSolver::Tls(&self.cluster) } else { ChallengeSolver::Http }
+        if self.config.tls_alpn { ChallengeSolver::Tls(self.cluster) } else { ChallengeSolver::Http }
+    }
+
+    fn own_dns(&self) -> OwnDns<'_> {
+        OwnDns { cluster: self.cluster, prober: self.prober }
     }
 
     async fn obtain(&self, names: &[String], solver: ChallengeSolver<'_>) -> Result<PublicCertificateRecord> {
@@ -140,14 +213,14 @@ impl CertificateRenewer {
         let sealed = account.map(|account| account.sealed_credentials);
         match sealed.and_then(|sealed| self.secrets.current().unseal(ACME_ACCOUNT, &sealed).ok()) {
             Some(credentials) => {
-                AcmeClient::from_credentials(&self.config, Credentials::from_bytes(credentials)).await
+                AcmeClient::from_credentials(self.config, Credentials::from_bytes(credentials)).await
             }
             None => self.create_account().await,
         }
     }
 
     async fn create_account(&self) -> Result<AcmeClient> {
-        let (client, credentials) = AcmeClient::new(&self.config).await?;
+        let (client, credentials) = AcmeClient::new(self.config).await?;
         let account = AcmeAccountRecord {
             directory: self.config.directory.clone(),
             thumbprint: client.thumbprint().to_owned(),
@@ -155,7 +228,7 @@ impl CertificateRenewer {
         };
         // Every node needs the account to respond to HTTP challenges. A lagging node costs one failed
         // attempt.
-        propose(&self.cluster, AcmeCommand::PutAccount(account)).await?;
+        propose(self.cluster, AcmeCommand::PutAccount(account)).await?;
         Ok(client)
     }
 }
@@ -168,7 +241,11 @@ async fn publish_challenges(cluster: &ClusterGroup, digests: BTreeMap<String, [u
 }
 
 async fn propose(cluster: &ClusterGroup, command: AcmeCommand) -> Result<()> {
-    match cluster.propose(ClusterCommand::Acme(Box::new(command))).await? {
+    commit(cluster, ClusterCommand::Acme(Box::new(command))).await
+}
+
+async fn commit(cluster: &ClusterGroup, command: ClusterCommand) -> Result<()> {
+    match cluster.propose(command).await? {
         ClusterOutcome::Applied => Ok(()),
         ClusterOutcome::Rejected(rejection) => bail!("the cluster rejected it: {rejection}"),
     }

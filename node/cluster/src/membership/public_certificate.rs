@@ -35,19 +35,21 @@ pub fn unseal_certificate(
 }
 
 pub fn watch_certificates(
-    source: CertificateSource,
+    source: Option<CertificateSource>,
     cluster: ClusterGroup,
     secrets: Arc<Secrets>,
     public: Arc<PublicCertificates>,
     cancel: CancellationToken,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let watching = async {
+        let configured = async {
             match source {
-                CertificateSource::Files { chain, key } => watch_files(chain, key, &public).await,
-                CertificateSource::Acme(_) => watch_cluster(&cluster, &secrets, &public).await,
+                Some(CertificateSource::Files { chain, key }) => watch_files(chain, key, &public).await,
+                Some(CertificateSource::Acme(_)) => watch_configured(&cluster, &secrets, &public).await,
+                None => {}
             }
         };
+        let watching = async { tokio::join!(configured, watch_domains(&cluster, &secrets, &public)) };
         cancel.run_until_cancelled(watching).await;
     })
 }
@@ -93,7 +95,8 @@ async fn read_files(chain: &Path, key: &Path) -> Result<PublicCertificate> {
     Ok(read().await??)
 }
 
-async fn watch_cluster(cluster: &ClusterGroup, secrets: &Secrets, public: &PublicCertificates) {
+/// Serves the certificates of the cluster's own domain and of custom domains, and TLS-ALPN-01 challenges.
+async fn watch_domains(cluster: &ClusterGroup, secrets: &Secrets, public: &PublicCertificates) {
     let mut changes = cluster.changes();
     let (mut seen, mut challenges, mut domains) = (None, BTreeMap::new(), BTreeMap::new());
     loop {
@@ -107,6 +110,38 @@ async fn watch_cluster(cluster: &ClusterGroup, secrets: &Secrets, public: &Publi
             }
         }
         sync_domains(cluster, secrets, public, &mut domains);
+        sync_cluster_domain(cluster, secrets, public, &mut seen);
+        if changes.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Reloads the certificate of the cluster's domain. `seen` is the record that was loaded last.
+fn sync_cluster_domain(
+    cluster: &ClusterGroup,
+    secrets: &Secrets,
+    public: &PublicCertificates,
+    seen: &mut Option<PublicCertificateRecord>,
+) {
+    let updated = cluster.read(|state| {
+        let record = state.cluster_domain.as_ref().and_then(|domain| domain.certificate.as_ref());
+        (record != seen.as_ref()).then(|| record.cloned())
+    });
+    let Some(record) = updated else { return };
+    let certificate =
+        record.as_ref().map(|record| unseal_certificate(record, &secrets.current())).transpose();
+    if let Err(error) = certificate.and_then(|certificate| Ok(public.set_for_cluster_domain(certificate)?)) {
+        error!(error = format!("{error:#}"), "the certificate of the cluster's domain cannot be used");
+    }
+    *seen = record;
+}
+
+/// Serves the ACME certificate for the names in `[certificate]`.
+async fn watch_configured(cluster: &ClusterGroup, secrets: &Secrets, public: &PublicCertificates) {
+    let (mut changes, mut seen) = (cluster.changes(), None);
+    loop {
+        changes.borrow_and_update();
         // The key is resealed whenever the cluster secret rotates, so compare only the chain to detect
         // changes.
         let updated = cluster.read(|state| {

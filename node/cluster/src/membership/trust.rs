@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail};
+use atoll_api::cluster_domain::DomainName;
 use atoll_api::file_link::SigningSecret;
 use atoll_api::ids::NodeId;
 use atoll_certs::ca::{CaCertificate, ClusterCa};
@@ -66,12 +67,14 @@ struct DesiredTrust {
     identity: ClusterIdentity,
     change: Option<CaChange>,
     cas: NodeCas,
+    domain: Option<DomainName>,
 }
 
 impl DesiredTrust {
     fn read(state: &ClusterState) -> Option<DesiredTrust> {
         let (identity, change) = (state.identity.clone()?, state.ca_change.clone());
-        Some(DesiredTrust { identity, change, cas: state.target_cas() })
+        let domain = state.cluster_domain.as_ref().map(|domain| domain.settings.name.clone());
+        Some(DesiredTrust { identity, change, cas: state.target_cas(), domain })
     }
 }
 
@@ -185,18 +188,23 @@ impl TrustController {
         self.keys.ssh.replace(ssh_host_key(&desired.identity, &secret)?.reveal())?;
         renew_node_certificate_if_due(&self.cluster, &secret, &self.layout, &self.mesh)?;
 
-        let has_same_ca = |applied: &AppliedTrust| {
+        let is_unchanged = |applied: &AppliedTrust| {
             applied.desired.identity.ca_certificate_pem == desired.identity.ca_certificate_pem
+                && applied.desired.domain == desired.domain
         };
         let is_fresh =
             |since: SystemTime| now.duration_since(since).is_ok_and(|age| age < PUBLIC_RENEW_AFTER);
         let public_issued_at =
-            applied.as_ref().filter(|applied| has_same_ca(applied)).map(|applied| applied.public_issued_at);
+            applied.as_ref().filter(|applied| is_unchanged(applied)).map(|applied| applied.public_issued_at);
         let public_issued_at = match public_issued_at.filter(|since| is_fresh(*since)) {
             Some(since) => since,
             None => {
                 let ca = cluster_ca(&desired.identity, &secret)?;
-                self.public.replace(ca.sign_server(&self.public_names, now)?)?;
+                let domain_names =
+                    desired.domain.iter().flat_map(DomainName::certificate_names).map(PublicName::Dns);
+                let mut names = self.public_names.clone();
+                names.extend(domain_names.filter(|name| !self.public_names.contains(name)));
+                self.public.replace(ca.sign_server(&names, now)?)?;
                 std::fs::write(self.layout.ca_certificate(), ca.certificate().to_pem())
                     .context("write the CA certificate")?;
                 now

@@ -45,6 +45,8 @@ pub struct AcmeConfig {
     pub tls_alpn: bool,
     pub email: Option<String>,
     pub ca_file: Option<PathBuf>,
+    /// The CA of a private ACME server, if it comes from the cluster state instead of a file.
+    pub ca_pem: Option<String>,
 }
 
 impl CertificateConfig {
@@ -109,6 +111,7 @@ impl CertificateConfig {
             tls_alpn: self.tls_alpn,
             email: self.email.clone(),
             ca_file: self.acme_ca_file.clone(),
+            ca_pem: None,
         })
     }
 }

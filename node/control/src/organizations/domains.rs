@@ -57,4 +57,5 @@ fn is_cluster_hostname(state: &ClusterState, name: &str) -> bool {
     let mut certified = state.public_certificate.iter().flat_map(|certificate| &certificate.names);
     urls.any(|url| Url::parse(url).is_ok_and(|url| url.host_str() == Some(name)))
         || certified.any(|own| own == name)
+        || state.cluster_domain.as_ref().is_some_and(|domain| domain.settings.name.contains(name))
 }

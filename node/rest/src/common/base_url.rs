@@ -4,6 +4,7 @@
 use std::fmt::Display;
 use std::str::FromStr;
 
+use atoll_api::cluster_domain::DomainName;
 use atoll_api::ids::{ParseIdError, SandboxId};
 use http::HeaderMap;
 
@@ -16,9 +17,11 @@ pub struct BaseUrl {
 }
 
 /// Where a preview URL names its sandbox and port.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 pub(crate) enum PreviewStyle<'a> {
     Subdomain(&'a str),
+    /// A host below the cluster's domain, which is served on port 443 whichever address the client used.
+    ClusterDomain(DomainName),
     Path,
 }
 
@@ -111,6 +114,9 @@ impl BaseUrl {
     fn preview_url(&self, port: impl Display, subject: impl Display, style: PreviewStyle<'_>) -> String {
         match style {
             PreviewStyle::Subdomain(domain) => self.subdomain_url(domain, &format!("{port}-{subject}")),
+            PreviewStyle::ClusterDomain(name) => {
+                format!("https://{port}-{subject}.{}", name.preview_domain())
+            }
             PreviewStyle::Path => format!("{}/preview/{subject}/{port}/", self.base()),
         }
     }
@@ -162,6 +168,10 @@ mod tests {
 
         assert_eq!(base_url.base(), base, "{proto} {host}");
         assert_eq!(base_url.preview(80, id, PreviewStyle::Path), format!("{base}/preview/{id}/80/"));
+        assert_eq!(
+            base_url.preview(80, id, PreviewStyle::ClusterDomain("box.example".parse().unwrap())),
+            format!("https://80-{id}.preview.box.example")
+        );
         assert_eq!(
             base_url.preview(80, id, PreviewStyle::Subdomain("p.example")),
             preview.replace("ID", &id.to_string()),

@@ -1,6 +1,7 @@
 //! The parts of the cluster's state that the API reads without an operation: organizations, API keys, regions and nodes.
 
 use atoll_api::access::Caller;
+use atoll_api::cluster_domain::DomainName;
 use atoll_api::ids::{OrganizationId, RegionName, UserId};
 use atoll_api::tokens::TokenHash;
 use atoll_consensus::group::ClusterGroup;
@@ -26,6 +27,8 @@ pub trait ClusterFacts: Send + Sync + 'static {
     /// Returns the cluster's CA certificate as PEM, or `None` while the replica is empty.
     fn ca_certificate(&self) -> Option<String>;
     fn domains(&self, organization_id: OrganizationId) -> Vec<(String, DomainRecord)>;
+    /// Returns the cluster's domain and its SSH port, if URLs and SSH commands use them.
+    fn active_domain(&self) -> Option<(DomainName, u16)>;
     fn may_administer(&self, caller: &Caller) -> bool;
 }
 
@@ -64,6 +67,10 @@ impl ClusterFacts for ClusterGroup {
 
     fn domains(&self, organization_id: OrganizationId) -> Vec<(String, DomainRecord)> {
         self.read(|state| ClusterFacts::domains(state, organization_id))
+    }
+
+    fn active_domain(&self) -> Option<(DomainName, u16)> {
+        self.read(<ClusterState as ClusterFacts>::active_domain)
     }
 
     fn may_administer(&self, caller: &Caller) -> bool {
@@ -113,6 +120,10 @@ impl ClusterFacts for ClusterState {
     fn domains(&self, organization_id: OrganizationId) -> Vec<(String, DomainRecord)> {
         let own = self.domains.iter().filter(|(_, domain)| domain.organization_id == organization_id);
         own.map(|(name, domain)| (name.clone(), domain.clone())).collect()
+    }
+
+    fn active_domain(&self) -> Option<(DomainName, u16)> {
+        ClusterState::active_domain(self).map(|settings| (settings.name.clone(), settings.ssh_port))
     }
 
     fn may_administer(&self, caller: &Caller) -> bool {

@@ -329,9 +329,12 @@ pub fn healthy_cluster(op: &ClusterOp) -> OpResponse {
         ClusterOp::UpdateOrganizationEgressPolicy(_) => OpResponse::EgressPolicy(Default::default()),
         ClusterOp::ListRuleSets(_) => OpResponse::RuleSets(BTreeMap::new()),
         ClusterOp::UpdateRuleSet(op) => OpResponse::Rules(op.update.new_rules()),
+        ClusterOp::CheckClusterDomain(_) => OpResponse::ClusterDomain(Box::default()),
         ClusterOp::BackUp(_) => OpResponse::Backup(Box::new(backup())),
         ClusterOp::RemoveNode(_)
         | ClusterOp::RemoveRegion(_)
+        | ClusterOp::EnableClusterDomain(_)
+        | ClusterOp::DisableClusterDomain(_)
         | ClusterOp::CordonNode(_)
         | ClusterOp::HoldVersion(_)
         | ClusterOp::Rotate(_)

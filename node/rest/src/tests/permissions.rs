@@ -183,6 +183,9 @@ fn required_v1(operation: &str) -> &'static [Permission] {
         | "releaseCluster"
         | "removeNode"
         | "removeRegion"
+        | "getClusterDomain"
+        | "enableClusterDomain"
+        | "disableClusterDomain"
         | "rotateClusterKey"
         | "updateDefaultQuota"
         | "uncordonNode" => &[],

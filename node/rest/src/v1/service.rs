@@ -48,21 +48,22 @@ pub(crate) async fn config(
 ) -> Json<DaytonaConfiguration> {
     let settings = &state.settings;
     let ssh_host_key = (settings.ssh_host_key)();
+    let (ssh_host, ssh_port) = state.ssh_address();
     Json(DaytonaConfiguration {
         version: settings.version.clone(),
         oidc: settings.login.clone(),
         linked_accounts_enabled: false,
         announcements: BTreeMap::new(),
-        proxy_template_url: base_url.preview_template(settings.preview_style()),
+        proxy_template_url: base_url.preview_template(state.preview_style()),
         proxy_toolbox_url: base_url.toolbox(),
         default_snapshot: settings.default_snapshot.clone(),
         dashboard_url: base_url.base(),
         max_auto_archive_interval: AUTO_ARCHIVE_MINUTES_MAX,
         maintenance_mode: false,
         environment: "production".to_owned(),
-        ssh_gateway_command: format!("ssh -p {} {{{{TOKEN}}}}@{}", settings.ssh_port, settings.ssh_host),
-        ssh_gateway_host: settings.ssh_host.clone(),
-        ssh_gateway_port: settings.ssh_port,
+        ssh_gateway_command: format!("ssh -p {ssh_port} {{{{TOKEN}}}}@{ssh_host}"),
+        ssh_gateway_host: ssh_host,
+        ssh_gateway_port: ssh_port,
         ssh_gateway_host_key_fingerprints: fingerprint(&ssh_host_key).into_iter().collect(),
         ssh_gateway_host_keys: vec![ssh_host_key],
         ca_certificate: state.facts.ca_certificate(),

@@ -258,7 +258,7 @@ fn to_dto(state: &RestState, requester: &Requester, view: &SandboxView, port: u1
     Port {
         port,
         public: view.record.access.public || view.record.access.public_ports.contains(&port),
-        url: requester.base_url.preview(port, view.sandbox_id, state.settings.preview_style()),
+        url: requester.base_url.preview(port, view.sandbox_id, state.preview_style()),
         created_at: Timestamp(view.record.created_at_ms),
     }
 }
@@ -276,7 +276,7 @@ pub(crate) async fn preview(
 ) -> Result<(StatusCode, Json<Preview>), ApiError> {
     let op = ops::PreviewToken { sandbox: id_param(&path)?, port: path.port()? };
     let PreviewAccess { sandbox_id, port, token } = requester.perform(op).await?;
-    let url = requester.base_url.preview(port, sandbox_id, state.settings.preview_style());
+    let url = requester.base_url.preview(port, sandbox_id, state.preview_style());
     Ok((StatusCode::CREATED, Json(Preview { url, token })))
 }
 
@@ -299,7 +299,7 @@ pub(crate) async fn signed_preview(
     let expires_in_s = seconds.unsigned_abs();
     let op = ops::SignPreview { sandbox: id_param(&path)?, port: path.port()?, expires_in_s };
     let signed = requester.perform(op).await?;
-    let url = requester.base_url.signed_preview(signed.port, &signed.token, state.settings.preview_style());
+    let url = requester.base_url.signed_preview(signed.port, &signed.token, state.preview_style());
     let expires_at = Timestamp(requester.cap_expiry(now_ms() + expires_in_s * 1000));
     Ok((StatusCode::CREATED, Json(SignedPreview { url, token: signed.token, expires_at })))
 }

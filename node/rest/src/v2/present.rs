@@ -56,6 +56,7 @@ pub(super) fn sandbox(state: &RestState, requester: &Requester, view: SandboxVie
     let image_build_id = view.build.as_ref().map(|build| build.snapshot_id.to_string());
     let image = image(&view);
     let labels = labels(&view.record);
+    let (ssh_gateway_host, ssh_gateway_port) = state.ssh_address();
     // Reuse the v1 representation, including its error reason.
     let dto = v1_view::sandbox(view, &requester.base_url, SdkCompat::LATEST);
     let cores = f64::from(dto.cpu) / 2.0;
@@ -89,8 +90,8 @@ pub(super) fn sandbox(state: &RestState, requester: &Requester, view: SandboxVie
         updated_at: dto.updated_at,
         last_activity_at: dto.last_activity_at,
         toolbox_proxy_url: requester.base_url.toolbox_v2(),
-        ssh_gateway_host: state.settings.ssh_host.clone(),
-        ssh_gateway_port: state.settings.ssh_port,
+        ssh_gateway_host,
+        ssh_gateway_port,
     }
 }
 

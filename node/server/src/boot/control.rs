@@ -8,6 +8,7 @@ use anyhow::{Result, bail};
 use atoll_api::ids::NodeId;
 use atoll_cluster::audit::AuditLog;
 use atoll_cluster::context::NodeContext;
+use atoll_cluster::domain::Prober;
 use atoll_cluster::leader::preview_tokens::PreviewTokenRotator;
 use atoll_cluster::leader::refill::WarmPoolController;
 use atoll_cluster::leader::region::RegionController;
@@ -68,6 +69,7 @@ pub(super) struct Control {
     pub(super) plane: Arc<ControlPlane>,
     pub(super) directory: Arc<MeshDirectory>,
     pub(super) dial: Arc<Dialer>,
+    pub(super) domain_prober: Arc<Prober>,
     pub(super) build_logs: BuildLogs,
     pub(super) contexts: Contexts,
     pub(super) copies: Replicator,
@@ -141,6 +143,7 @@ impl Control {
         let draining = CancellationToken::new();
         let copies = Replicator::new(*me, region.clone(), cluster.clone(), link.clone());
         let disks = Arc::new(DiskSaver::new(&node, copies.clone(), checkpoints.clone(), draining.clone()));
+        let domain_prober = Arc::new(Prober::new(*me, link.clone()));
         let dependencies = Dependencies {
             activity: activity.clone(),
             audit: audit.clone(),
@@ -148,6 +151,7 @@ impl Control {
             claims: claims.clone(),
             dial: dial.clone(),
             disks: disks.clone(),
+            domain_prober: domain_prober.clone(),
             draining: draining.clone(),
             forwarder,
             key_uses,
@@ -170,6 +174,7 @@ impl Control {
         let services = Services {
             control: plane.clone(),
             directory: directory.clone(),
+            domain: domain_prober.clone(),
             sandboxes: local,
             claims,
             checkpoints,
@@ -188,6 +193,7 @@ impl Control {
             plane,
             directory,
             dial,
+            domain_prober,
             build_logs,
             contexts,
             copies,

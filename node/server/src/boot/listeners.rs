@@ -11,7 +11,7 @@ use atoll_api::ids::NodeId;
 use atoll_api_rest::OidcConfig;
 use atoll_certs::public_tls::edge_server_config;
 use atoll_cluster::audit;
-use atoll_cluster::leader::certificate::CertificateRenewer;
+use atoll_cluster::leader::certificate::CertificateController;
 use atoll_cluster::membership::public_certificate::watch_certificates;
 use atoll_cluster::membership::trust::{
     ListenerKeys, TrustController, cookie_key, objects_key, signing_secret,
@@ -23,6 +23,7 @@ use atoll_common::traces;
 use atoll_consensus::{ClusterGroup, RegionGroup};
 use atoll_edge::{Edge, EdgeConfig, EdgeHandle, EdgeLimits, Traffic, TrustedProxies};
 use atoll_ops::suspension;
+use atoll_process::low_ports::LowPorts;
 use atoll_reconciler::RunnerHandle;
 use atoll_rest::events::remote::{EventSubscribers, RemoteEvents};
 use atoll_rest::events::{publish_sandboxes, publish_snapshots};
@@ -42,6 +43,7 @@ use super::replicas::{Replicas, public_names};
 use super::sandboxes::Sandboxes;
 use super::{DRAIN_TIMEOUT, Process};
 use crate::access_log::AccessLog;
+use crate::domain::{DomainController, allow_preview_frames};
 use crate::metrics::{Metrics, NodeCollector};
 use crate::waking::WakingDialer;
 use crate::{acme, mcp, traced};
@@ -113,7 +115,7 @@ impl Listeners {
             .merge(atoll_e2b::router(state))
             .merge(registry::router(registry))
             .merge(acme::router(replicas.cluster.clone()))
-            .merge(pages)
+            .merge(allow_preview_frames(pages, replicas.cluster.clone()))
             .merge(mcp::router(
                 config.listen.http,
                 &layout.api_socket(),
@@ -162,17 +164,18 @@ impl Listeners {
             keys: ListenerKeys { edge: edge.keys(), objects, ssh: ssh.host_key().clone() },
         };
         tasks.spawn(trust.run(cancel.clone()));
-        if let Some(source) = config.certificate_source()? {
-            let (cluster, secrets) = (replicas.cluster.clone(), replicas.secrets.clone());
-            // The CA validates domains through the edge, so start renewal only after the edge is listening.
-            if let CertificateSource::Acme(config) = source.clone() {
-                let renewal =
-                    CertificateRenewer { config, cluster: cluster.clone(), secrets: secrets.clone() };
-                tasks.spawn(renewal.run(cancel.clone()));
-            }
-            let public = replicas.public.clone();
-            tasks.spawn(watch_certificates(source, cluster, secrets, public, cancel.clone()));
-        }
+        let domain = DomainController {
+            me: replicas.me,
+            cluster: replicas.cluster.clone(),
+            region: replicas.region.clone(),
+            prober: control.domain_prober.clone(),
+            edge: edge.domain(),
+            ports: LowPorts::new(config),
+            https: config.listen.https,
+        };
+        tasks.spawn(domain.run(control.draining.clone()));
+        // The CA validates domains through the edge, so start renewal only after the edge is listening.
+        spawn_certificate_tasks(process, replicas, control)?;
         serving.store(true, Ordering::Release);
         Ok(Listeners { edge, ssh, serving })
     }
@@ -184,6 +187,22 @@ impl Listeners {
         self.edge.shutdown(DRAIN_TIMEOUT).await;
         self.ssh.shutdown(DRAIN_TIMEOUT).await;
     }
+}
+
+fn spawn_certificate_tasks(process: &Process, replicas: &Replicas, control: &Control) -> Result<()> {
+    let Process { config, tasks, cancel, .. } = process;
+    let Replicas { cluster, secrets, public, .. } = replicas;
+    let source = config.certificate_source()?;
+    let configured = match &source {
+        Some(CertificateSource::Acme(acme)) => Some(acme.clone()),
+        Some(CertificateSource::Files { .. }) | None => None,
+    };
+    let prober = control.domain_prober.clone();
+    let controller =
+        CertificateController { configured, cluster: cluster.clone(), secrets: secrets.clone(), prober };
+    tasks.spawn(controller.run(cancel.clone()));
+    tasks.spawn(watch_certificates(source, cluster.clone(), secrets.clone(), public.clone(), cancel.clone()));
+    Ok(())
 }
 
 /// Returns the preview login URL, preferring advertised addresses over listen addresses.

@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use atoll_api::cluster_domain::DnsChallenge;
 use atoll_common::config::AcmeConfig;
 use atoll_consensus::ClusterGroup;
 use bytes::{Bytes, BytesMut};
@@ -18,6 +19,7 @@ use instant_acme::{
 use reqwest::redirect::Policy;
 
 use super::dns_hook::DnsHook;
+use super::own_dns::OwnDns;
 use super::publish_challenges;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -37,8 +39,11 @@ pub enum ChallengeSolver<'a> {
     Http,
     /// TLS-ALPN-01. Challenges are distributed to all nodes through the cluster state.
     Tls(&'a ClusterGroup),
-    /// DNS-01, using the operator's hook program.
-    Dns(&'a Path),
+    /// DNS-01. The cluster's name servers publish the records in its domain, and the operator's hook program all others.
+    Dns {
+        hook: Option<&'a Path>,
+        own: OwnDns<'a>,
+    },
 }
 
 /// Serialized ACME account credentials.
@@ -100,13 +105,7 @@ impl AcmeClient {
                 publish_challenges(cluster, digests).await?;
                 validate(&mut order, ChallengeType::TlsAlpn01).await?;
             }
-            ChallengeSolver::Dns(hook) => {
-                let mut records = DnsHook::new(hook);
-                let result = solve_dns_challenges(&mut order, names, &mut records).await;
-                // Clean up the records even if validation failed, then report that failure.
-                records.remove_all().await;
-                result?;
-            }
+            ChallengeSolver::Dns { hook, own } => solve_dns_challenges(&mut order, names, hook, own).await?,
         }
         order.finalize_csr(request).await.context("finalize the order")?;
         order.poll_certificate(&POLL_POLICY).await.context("fetch the certificate")
@@ -119,11 +118,40 @@ pub fn is_unknown_account(error: &anyhow::Error) -> bool {
 }
 
 /// Completes DNS-01 challenges. Resolvers cache responses, so all records are added before validation starts.
-async fn solve_dns_challenges(order: &mut Order, names: &[String], records: &mut DnsHook) -> Result<()> {
+async fn solve_dns_challenges(
+    order: &mut Order,
+    names: &[String],
+    hook: Option<&Path>,
+    own: OwnDns<'_>,
+) -> Result<()> {
+    let (mut internal, mut external) = (Vec::new(), Vec::new());
     for (name, key_authorization) in key_authorizations(order, names, ChallengeType::Dns01).await? {
-        records.add(&name, &key_authorization.dns_value()).await?;
+        let challenge = DnsChallenge::new(&name, key_authorization.dns_value());
+        match own.is_authoritative(&challenge) {
+            true => internal.push(challenge),
+            false => external.push((name, challenge.value)),
+        }
     }
-    validate(order, ChallengeType::Dns01).await
+    let mut hook = hook.map(DnsHook::new);
+    let solving = async {
+        for (name, value) in &external {
+            let hook = hook.as_mut().with_context(|| format!("{name} is not in the cluster's domain"))?;
+            hook.add(name, value).await?;
+        }
+        if !internal.is_empty() {
+            own.publish(&internal).await?;
+        }
+        validate(order, ChallengeType::Dns01).await
+    };
+    let result = solving.await;
+    // Clean up the records even if validation failed, then report that failure.
+    if let Some(hook) = hook {
+        hook.remove_all().await;
+    }
+    if !internal.is_empty() {
+        own.clear().await;
+    }
+    result
 }
 
 /// Returns the key authorization of each name that is still pending.
@@ -193,6 +221,10 @@ fn builder(config: &AcmeConfig) -> Result<AccountBuilder> {
         let pem = std::fs::read(path).with_context(|| format!("read {}", path.display()))?;
         let ca = reqwest::Certificate::from_pem(&pem).with_context(|| format!("read {}", path.display()))?;
         http = http.tls_certs_only([ca]);
+    }
+    if let Some(pem) = &config.ca_pem {
+        let bundle = reqwest::Certificate::from_pem_bundle(pem.as_bytes());
+        http = http.tls_certs_only(bundle.context("read the ACME server's CA")?);
     }
     Ok(Account::builder_with_http(Box::new(Http(http.build().context("set up TLS")?))))
 }

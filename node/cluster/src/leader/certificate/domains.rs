@@ -10,14 +10,13 @@ use atoll_consensus::state::cluster::{ClusterCommand, DomainCommand};
 use tokio::time::{Instant, timeout};
 use tracing::warn;
 
-use super::{CertificateRenewer, retry_delay};
+use super::{CertificateRenewer, MAX_FAILURE_CHARS, retry_delay};
 
 const MAX_NEW_ORDERS_PER_DAY: usize = 20;
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// Kept short because an order blocks all other domains.
 const ISSUANCE_TIMEOUT: Duration = Duration::from_secs(120);
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
-const MAX_FAILURE_CHARS: usize = 400;
 
 /// Rate limit and backoff state for the orders this node has placed as leader.
 #[derive(Default)]
@@ -47,7 +46,7 @@ impl OrderLimiter {
     }
 }
 
-impl CertificateRenewer {
+impl CertificateRenewer<'_> {
     pub(super) async fn certify_next_domain(&self, orders: &mut OrderLimiter) {
         let Some(name) = self.next_domain(orders) else { return };
         let issued =

@@ -355,7 +355,7 @@ pub(crate) async fn preview_url(
 ) -> Result<Json<PortPreviewUrl>, ApiError> {
     let op = ops::PreviewToken { sandbox: path.sandbox()?, port: path.port()? };
     let PreviewAccess { sandbox_id, port, token } = requester.perform(op).await?;
-    let url = requester.base_url.preview(port, sandbox_id, state.settings.preview_style());
+    let url = requester.base_url.preview(port, sandbox_id, state.preview_style());
     Ok(Json(PortPreviewUrl { sandbox_id, url, token }))
 }
 
@@ -382,7 +382,7 @@ pub(crate) async fn signed_preview_url(
         expires_in_s: seconds.unsigned_abs(),
     };
     let SignedPreview { sandbox_id, port, token } = requester.perform(op).await?;
-    let url = requester.base_url.signed_preview(port, &token, state.settings.preview_style());
+    let url = requester.base_url.signed_preview(port, &token, state.preview_style());
     Ok(Json(SignedPortPreviewUrl { sandbox_id, port, token, url }))
 }
 
@@ -454,13 +454,13 @@ pub(crate) async fn issue_ssh(
         expires_in_minutes: minutes.unsigned_abs(),
         concurrent: queries.flag("concurrent")?,
     };
-    let settings = &state.settings;
+    let (host, port) = state.ssh_address();
     let SshAccess { id, sandbox_id, token, created_at_ms, expires_at_ms, is_concurrent } =
         requester.perform(op).await?;
     Ok(Json(SshAccessDto {
         id,
         sandbox_id,
-        ssh_command: format!("ssh -p {} {token}@{}", settings.ssh_port, settings.ssh_host),
+        ssh_command: format!("ssh -p {port} {token}@{host}"),
         token,
         expires_at: Timestamp(expires_at_ms),
         created_at: Timestamp(created_at_ms),

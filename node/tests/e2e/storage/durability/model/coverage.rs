@@ -59,6 +59,10 @@ const EXEMPT: &[(&str, &str)] = &[
         "they concern only egress rules, which are Raft state",
         "DeleteRuleSet ListRuleSets UpdateEgressPolicy UpdateOrganizationEgressPolicy UpdateRuleSet",
     ),
+    (
+        "they concern only the cluster's domain, which the domain suite checks",
+        "CheckClusterDomain DisableClusterDomain EnableClusterDomain",
+    ),
     ("they affect only processes or timers", "RestartService Touch"),
     (
         "they lead to a start, stop, archive or delete, and promise nothing themselves",
