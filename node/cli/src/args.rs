@@ -10,6 +10,7 @@ use clap::{Args, Parser, Subcommand};
 use crate::commands::login::Profile;
 
 mod checkpoint;
+mod cluster_domain;
 mod egress;
 mod help;
 mod names;
@@ -23,6 +24,7 @@ mod user;
 mod values;
 
 pub use checkpoint::{CheckpointCommand, DiffArgs};
+pub use cluster_domain::{ClusterDomainCommand, DomainStatusArgs, EnableDomainArgs};
 pub use egress::{EgressArgs, EgressLogArgs, EgressPolicyArgs, RuleSetCommand};
 pub use help::{command, parse};
 pub use names::is_blank_line;
@@ -332,6 +334,9 @@ pub enum ClusterCommand {
     Login(ApiArgs),
     /// Show nodes, Raft groups and under-replicated objects.
     Status(ShowArgs),
+    /// Serve the API, previews and SSH under one domain that survives the loss of a node.
+    #[command(subcommand)]
+    Domain(ClusterDomainCommand),
     /// Permanently remove a failed node.
     RemoveNode {
         #[command(flatten)]

@@ -22,6 +22,7 @@ pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Resu
                 cluster::join_token::create(ttl_s, uses, &api).await?;
             }
             Command::Cluster(ClusterCommand::Login(api)) => cluster::login_command::run(&api).await?,
+            Command::Cluster(ClusterCommand::Domain(command)) => cluster::domain::run(command).await?,
             Command::Cluster(ClusterCommand::Status(show)) => cluster::nodes::status(show).await?,
             Command::Cluster(ClusterCommand::RemoveNode { node, force }) => {
                 cluster::node_removal::remove(&node, force).await?;

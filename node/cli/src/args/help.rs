@@ -71,6 +71,7 @@ const EXAMPLES: &[&str] = &[
     "atoll status --output json",
     "atoll cluster init --region eu",
     "atoll cluster token create --uses 3",
+    "atoll cluster domain enable sandboxes.example.org --email admin@example.org",
     "atoll cluster backup cluster.backup --passphrase-file passphrase.txt --disks",
     "atoll node drain n2 --dry-run",
     "atoll api sandbox --paginate -f states=started",
