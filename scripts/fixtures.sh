@@ -214,6 +214,16 @@ with_pebble() {
   export ATOLL_PEBBLE=$fixture
 }
 
+# Both are only unpacked, because installing them would start a service on the host.
+with_unbound_and_haproxy() {
+  install_packages bind9-dnsutils openssh-client libevent-2.1-7 libnghttp2-14 libprotobuf-c1 libpython3.11 liblua5.3-0 \
+    libopentracing-c-wrapper0
+  cached unpack_package unbound
+  export ATOLL_UNBOUND=$fixture/usr/sbin/unbound
+  cached unpack_package haproxy
+  export ATOLL_HAPROXY=$fixture/usr/sbin/haproxy
+}
+
 # Debian 12's rclone is too old for Google Cloud Storage.
 install_rclone() { micromamba create --quiet --yes --prefix "$1/local" --override-channels --channel conda-forge "$2"; }
 with_new_rclone() {

@@ -14,6 +14,7 @@ SUITES=(
   docker_inside "Docker Engine inside a sandbox"
   desktop "computer use"
   acme "certificates from an ACME server"
+  domain "failover behind the cluster's domain, with Unbound and an ACME server, and behind HAProxy"
   providers "mocks of Amazon S3 and Google Cloud Storage, and a host behind an HTTP proxy"
   clients "the dashboard, VS Code, JetBrains Gateway, Java, the MCP Inspector, Vite, Django, h2spec and ssh-audit"
   integrations "Harbor, Inspect, LangChain, the OpenAI Agents SDK, Codex and Claude Code"
@@ -100,6 +101,9 @@ run_desktop() { rust_tests desktop; }
 
 prepare_acme() { with_snapshot; with_pebble; }
 run_acme() { rust_tests acme; }
+
+prepare_domain() { with_snapshot; with_pebble; with_browser; with_pinned_sdks; with_unbound_and_haproxy; }
+run_domain() { ATOLL_BINARY=$CARGO_TARGET_DIR/debug/atoll node/tests/domain/run.sh -k "${ATOLL_TEST_FILTER:-test}"; }
 
 prepare_providers() { with_snapshot; with_new_rclone; with_registry_tools; install_packages tinyproxy-bin; }
 run_providers() {
