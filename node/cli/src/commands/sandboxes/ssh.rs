@@ -25,6 +25,8 @@ use crate::terminal;
 pub const HOST: &str = "sandbox";
 const TOKEN_TTL_MINUTES: u32 = 24 * 60;
 const MAX_FILE_AGE: Duration = Duration::from_secs(TOKEN_TTL_MINUTES as u64 * 60);
+/// After this time, OpenSSH tries the host's next address, which under the cluster's domain is another node.
+const CONNECT_TIMEOUT_S: u32 = 10;
 const USER_PREFIX: &str = "User ";
 
 pub struct SshConfig {
@@ -53,7 +55,7 @@ impl SshConfig {
             None => new_token(client, sandbox_id).await?,
         };
         let lines = format!(
-            "Host {HOST}\nHostName {}\nPort {}\n{USER_PREFIX}{token}\nHostKeyAlias {HOST}\nUserKnownHostsFile \"{}\"\nStrictHostKeyChecking yes\n",
+            "Host {HOST}\nHostName {}\nPort {}\n{USER_PREFIX}{token}\nHostKeyAlias {HOST}\nUserKnownHostsFile \"{}\"\nStrictHostKeyChecking yes\nConnectTimeout {CONNECT_TIMEOUT_S}\n",
             str_field(&service, "sshGatewayHost")?,
             service["sshGatewayPort"],
             known_hosts.display()
