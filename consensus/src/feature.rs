@@ -158,6 +158,8 @@ pub enum Feature {
     ConfirmedSaves,
     /// Rollbacks, forks and checkpoints of a sandbox whose node is lost, and pruned images in histories.
     OwnerlessDisks,
+    /// Diffs with the live disk.
+    LiveDiffs,
     /// Raft messages that keep a leader in place while a disk is slow.
     Keepalives,
     /// Runners claim the layers of a new sandbox at once, so that unused layers need no grace period.
@@ -198,6 +200,7 @@ impl Feature {
             Self::LastUses | Self::ClassFilter | Self::VolumeMoves => 17,
             Self::LostNodeArchives => 18,
             Self::EgressPolicyUpdates | Self::EgressRuleSets => 21,
+            Self::LiveDiffs => 21,
             Self::DiskPressureReports | Self::UnresponsiveReports => 21,
             Self::CheckpointStatus
             | Self::Inventories

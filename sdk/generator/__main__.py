@@ -17,6 +17,7 @@ OPERATIONS = [
     "listCheckpoints",
     "restoreCheckpoint",
     "diffCheckpoints",
+    "diffSandbox",
     "deleteCheckpoint",
     "setService",
     "getService",

@@ -49,6 +49,18 @@ pub struct CheckpointDiff {
     pub changes: Vec<FileChange>,
 }
 
+/// The files that differ between a checkpoint and the live disk.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct SandboxDiff {
+    /// The ID of the checkpoint with the old files.
+    pub from: String,
+    /// The number of changes, including those beyond the limit.
+    pub total: u64,
+    /// Ordered by path.
+    pub changes: Vec<FileChange>,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct FileChange {
@@ -58,6 +70,21 @@ pub struct FileChange {
     pub file_type: FileType,
     /// The new size in bytes, or the last size of a deleted file.
     pub size: u64,
+    /// The hunks of a unified diff, if requested. Empty if the content is the same. A symbolic link's content is
+    /// the name of its target.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub patch: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub patch_omitted: Option<PatchOmitted>,
+}
+
+/// Why a file lacks the requested patch: it is not UTF-8 text, it exceeds 1 MiB, or the whole diff has reached a limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum PatchOmitted {
+    Binary,
+    TooLarge,
+    LimitReached,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

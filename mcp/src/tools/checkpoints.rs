@@ -46,6 +46,22 @@ pub const TOOLS: &[Tool] = &[
         handler: Handler::Custom(|cluster, arguments| Box::pin(diff(cluster, arguments))),
     },
     Tool {
+        name: "diff_sandbox",
+        description: "Lists the files that changed on a sandbox's disk since a checkpoint",
+        read_only: true,
+        arguments: &[
+            SANDBOX,
+            optional_arg(
+                "from",
+                Kind::Text,
+                "The checkpoint (default: the last one created or restored)",
+                "",
+            ),
+            optional_arg("path", Kind::Text, "An absolute path that limits the comparison", ""),
+        ],
+        handler: Handler::Custom(|cluster, arguments| Box::pin(diff_sandbox(cluster, arguments))),
+    },
+    Tool {
         name: "delete_checkpoint",
         description: "Deletes a checkpoint",
         read_only: false,
@@ -93,12 +109,19 @@ async fn restore(cluster: &Cluster, arguments: &Arguments) -> ToolResult {
 }
 
 async fn diff(cluster: &Cluster, arguments: &Arguments) -> ToolResult {
+    list_changes(cluster, arguments, &checkpoint_path(arguments, "/diff")?).await
+}
+
+async fn diff_sandbox(cluster: &Cluster, arguments: &Arguments) -> ToolResult {
+    list_changes(cluster, arguments, &sandbox_path(arguments, "/diff")?).await
+}
+
+async fn list_changes(cluster: &Cluster, arguments: &Arguments, path: &str) -> ToolResult {
     let mut query = vec![("limit".to_owned(), DIFF_LIMIT.to_owned())];
     for name in ["from", "path"] {
         query.extend(arguments.optional(name).map(|value| (name.to_owned(), value.to_owned())));
     }
-    let path = checkpoint_path(arguments, "/diff")?;
-    text_result(cluster.api(Method::GET, &path, Payload::Query(query)).await?.to_string())
+    text_result(cluster.api(Method::GET, path, Payload::Query(query)).await?.to_string())
 }
 
 async fn delete(cluster: &Cluster, arguments: &Arguments) -> ToolResult {

@@ -9,6 +9,7 @@ mod checkpoint_confirmation;
 pub mod checkpoint_size;
 pub mod checkpoint_trigger;
 pub mod claims;
+pub mod diff_marks;
 mod disk_pressure;
 pub mod disk_saver;
 pub mod egress_policies;
@@ -107,7 +108,7 @@ impl Owner {
         }
     }
 
-    /// Periodically removes the activity entries of deleted sandboxes.
+    /// Periodically removes the activity entries and diff marks of deleted sandboxes.
     pub fn prune_activity(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             while cancel.run_until_cancelled(tokio::time::sleep(PRUNE_INTERVAL)).await.is_some() {
@@ -115,6 +116,8 @@ impl Owner {
                     self.region.read(|state| known.retain(|sandbox_id| state.is_gone(*sandbox_id)));
                     known
                 });
+                self.region
+                    .read(|state| self.disks.diff_marks().prune(|sandbox_id| state.is_gone(sandbox_id)));
             }
         })
     }

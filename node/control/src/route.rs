@@ -155,6 +155,9 @@ impl ControlPlane {
             self.cluster
                 .require(Feature::CheckpointHistory, "does not support named checkpoints or fork counts")?;
         }
+        if matches!(&op, DiskOp::DiffCheckpoints(diff) if diff.to.is_none()) {
+            self.cluster.require(Feature::LiveDiffs, "cannot compare the live disk")?;
+        }
         let DiskOp::Fork(ops::Fork { sandbox, name: Some(_), .. }) = &op else {
             return self.perform_for(op.sandbox().clone(), caller, request_id, op.into()).await;
         };

@@ -5,6 +5,7 @@ pub(crate) mod claim;
 pub(crate) mod create;
 pub(crate) mod daemons;
 mod default_labels;
+mod diff;
 pub(crate) mod disk;
 mod disk_source;
 pub(crate) mod egress;

@@ -97,11 +97,11 @@ macro_rules! operations {
             }
         )*
     };
-    (@declare $(#[$doc:meta])* $name:ident { $($field:ident: $type:ty),* $(,)? }) => {
+    (@declare $(#[$doc:meta])* $name:ident { $($(#[$attribute:meta])* $field:ident: $type:ty),* $(,)? }) => {
         $(#[$doc])*
         #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
         pub struct $name {
-            $(pub $field: $type,)*
+            $($(#[$attribute])* pub $field: $type,)*
         }
     };
     (@declare $(#[$doc:meta])* $name:ident ($type:ty)) => {

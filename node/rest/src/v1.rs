@@ -24,8 +24,8 @@ use utoipa_axum::routes;
 use self::images::{build_logs, object_storage, push_access, registries, snapshots};
 use self::infrastructure::{backup, cluster, cluster_domain, regions, runners};
 use self::sandboxes::{
-    checkpoints, disk, domains, egress, listing, metrics, rule_sets, sandbox, sandbox_services, ssh_tokens,
-    warm_pools,
+    checkpoints, diffs, disk, domains, egress, listing, metrics, rule_sets, sandbox, sandbox_services,
+    ssh_tokens, warm_pools,
 };
 use self::tenancy::{account, api_keys, audit, invitations, members, organizations, quotas, settings, usage};
 use crate::{RestState, bearer_scheme};
@@ -94,7 +94,8 @@ pub(crate) fn api(version: &str) -> (Router<RestState>, utoipa::openapi::OpenApi
         .routes(routes!(checkpoints::list, checkpoints::create))
         .routes(routes!(checkpoints::delete))
         .routes(routes!(checkpoints::restore))
-        .routes(routes!(checkpoints::diff))
+        .routes(routes!(diffs::between_checkpoints))
+        .routes(routes!(diffs::with_live_disk))
         .routes(routes!(build_logs::sandbox_log_url))
         .routes(routes!(build_logs::sandbox_log))
         .routes(routes!(build_logs::snapshot_log_url))

@@ -19,6 +19,8 @@ sandbox = daytona.create()
 sandbox.fs.upload_file(b"working", "/tmp/state")
 good = atoll.create_checkpoint(sandbox, name="good")
 sandbox.fs.upload_file(b"broken", "/tmp/state")
+[change] = atoll.diff_sandbox(sandbox, path="/tmp/state", patch=True).changes
+assert "+broken" in change.patch
 bad = atoll.create_checkpoint(sandbox)
 diff = atoll.diff_checkpoints(sandbox, bad, from_="good", path="/tmp/state")
 assert (diff.from_, [change.change for change in diff.changes]) == (good.id, ["modified"])

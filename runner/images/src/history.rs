@@ -1,13 +1,16 @@
 //! Merges, prunes and compares the layers that are captured from sandboxes. It reads their tars and unpacks nothing.
 
 mod compact;
+mod contents;
 mod diff;
 mod listing;
+mod patch;
 mod prune;
 #[cfg(test)]
 mod tests;
 mod tree;
 
 pub(crate) use compact::compact;
-pub use diff::{Change, ChangeKind, Diff, FileKind, diff};
+pub use contents::Patch;
+pub use diff::{Change, ChangeKind, Diff, DiffOptions, FileKind, diff};
 pub use prune::{Pruned, prune};

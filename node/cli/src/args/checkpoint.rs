@@ -37,7 +37,7 @@ pub enum CheckpointCommand {
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// List the files that changed between two checkpoints.
+    /// Show the files that changed since a checkpoint, or between two checkpoints.
     Diff(DiffArgs),
     /// Delete checkpoints.
     Delete {
@@ -55,14 +55,18 @@ pub enum CheckpointCommand {
 pub struct DiffArgs {
     /// The sandbox's name or ID.
     pub sandbox: String,
-    /// The checkpoint with the new files.
-    pub checkpoint: String,
-    /// The checkpoint with the old files. Defaults to the previous one.
+    /// The checkpoint with the new files. Default: the live disk.
+    pub checkpoint: Option<String>,
+    /// The checkpoint with the old files. Default: the one before CHECKPOINT, or for the live disk the last one
+    /// that you created or restored.
     #[arg(long, value_name = "CHECKPOINT")]
     pub from: Option<String>,
     /// List only changes at or below this absolute path.
     #[arg(long)]
     pub path: Option<String>,
+    /// Show the changed lines of text files, as a unified diff.
+    #[arg(short, long)]
+    pub patch: bool,
     #[command(flatten)]
     pub show: ShowArgs,
 }

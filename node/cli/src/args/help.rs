@@ -48,6 +48,7 @@ const EXAMPLES: &[&str] = &[
     "atoll sandbox fork web --name experiment",
     "atoll sandbox fork web --count 20",
     "atoll checkpoint create web before-upgrade",
+    "atoll checkpoint diff web --patch --path /srv/app",
     "atoll checkpoint diff web after-upgrade --from before-upgrade",
     "atoll checkpoint restore web before-upgrade",
     "atoll sandbox delete web api",

@@ -1,20 +1,20 @@
 //! `atoll checkpoint`: saves, compares and restores the states of a sandbox.
 
+mod diff;
+
 use anyhow::{Context, Result, ensure};
 use atoll_api::percent;
-use atoll_api_rest::{Checkpoint, CheckpointDiff};
+use atoll_api_rest::Checkpoint;
 use reqwest::Method;
 use serde_json::json;
 
 use super::{batch, sandbox_create, sandboxes};
-use crate::args::{CheckpointCommand, DiffArgs, Output, ShowArgs};
+use crate::args::{CheckpointCommand, Output, ShowArgs};
 use crate::client::{Client, str_field};
-use crate::output::{Table, print_line, show, state_name};
+use crate::output::{Table, print_line, show};
 use crate::progress::with_spinner;
 use crate::terminal::{self, Cell};
 
-/// The most changes that the API returns.
-const DIFF_LIMIT: usize = 10_000;
 const HEADINGS: [&str; 4] = ["ID", "CREATED", "CONTENTS", "NAME"];
 
 pub async fn run(command: CheckpointCommand) -> Result<()> {
@@ -33,7 +33,7 @@ pub async fn run(command: CheckpointCommand) -> Result<()> {
             sandbox_create::check_error(&client, &restored)?;
             terminal::success(format_args!("Rolled {sandbox} back to {checkpoint}"));
         }
-        CheckpointCommand::Diff(args) => diff(args).await?,
+        CheckpointCommand::Diff(args) => diff::run(args).await?,
         CheckpointCommand::Delete { sandbox, checkpoints, api } => {
             let client = Client::new(&api)?;
             batch::for_each(&checkpoints, "Deleted checkpoint", async |checkpoint| {
@@ -72,28 +72,4 @@ fn row(checkpoint: &Checkpoint) -> [String; 4] {
     let contents = if checkpoint.has_memory { "files,memory" } else { "files" };
     let name = checkpoint.name.as_deref().unwrap_or(if checkpoint.automatic { "(automatic)" } else { "" });
     [checkpoint.id.clone(), checkpoint.created_at.to_string(), contents.to_owned(), name.to_owned()]
-}
-
-async fn diff(args: DiffArgs) -> Result<()> {
-    let mut path = path(&args.sandbox, &args.checkpoint, &format!("/diff?limit={DIFF_LIMIT}"))?;
-    for (name, value) in [("from", &args.from), ("path", &args.path)] {
-        path.extend(value.iter().map(|value| format!("&{name}={}", percent::encode(value))));
-    }
-    let client = Client::new(&args.show.api)?;
-    let diff = with_spinner("comparing", client.send(Method::GET, &path, None)).await?;
-    let diff: CheckpointDiff = serde_json::from_value(diff).context("the response is not a diff")?;
-    let rows = diff.changes.iter().map(|file| {
-        [state_name(file.change), state_name(file.file_type), file.size.to_string(), file.path.clone()]
-    });
-    show(args.show.output.unwrap_or(Output::Table), &diff, || {
-        Table::new(["CHANGE", "TYPE", "BYTES", "PATH"], rows)
-    })?;
-    if diff.total > diff.changes.len() as u64 {
-        terminal::warn(format_args!(
-            "showing {} of {} changes; narrow them with --path",
-            diff.changes.len(),
-            diff.total
-        ));
-    }
-    Ok(())
 }

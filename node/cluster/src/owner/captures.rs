@@ -6,6 +6,7 @@ mod restore_point;
 mod snapshots;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::Placement;
@@ -22,6 +23,7 @@ use parking_lot::Mutex;
 use tracing::warn;
 
 use super::checkpoint_size::HistoryMeter;
+use super::diff_marks::DiffMarks;
 
 pub use snapshots::{register_snapshot, snapshot_named};
 
@@ -37,6 +39,7 @@ pub struct Captures {
     store: Store,
     /// Whether a bucket receives each checkpoint that is recorded.
     has_bucket: bool,
+    diff_marks: Arc<DiffMarks>,
     /// Captures being completed. Used to deduplicate the runner's repeated reports.
     in_progress: Mutex<BTreeSet<(SandboxId, u64)>>,
 }
@@ -47,6 +50,7 @@ impl Captures {
         replicator: Replicator,
         store: Store,
         bucket: Option<&Bucket>,
+        diff_marks: Arc<DiffMarks>,
     ) -> Captures {
         let (me, region) = (replicator.me, replicator.region.clone());
         Captures {
@@ -56,6 +60,7 @@ impl Captures {
             replicator,
             store,
             has_bucket: bucket.is_some(),
+            diff_marks,
             in_progress: Mutex::default(),
         }
     }

@@ -14,6 +14,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::assignments::restore_point_ms;
+use super::diff_marks::DiffMarks;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_REQUEST_BYTES: usize = 1024;
@@ -27,6 +28,8 @@ struct CheckpointRequest {
     /// Set by [`CheckpointTrigger::request`], whose response has another type.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     restore_point_ms: Option<u64>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_for_diff: bool,
 }
 
 impl CheckpointRequest {
@@ -37,6 +40,7 @@ impl CheckpointRequest {
             generation: record.placement.generation,
             mark,
             restore_point_ms: None,
+            is_for_diff: false,
         }
     }
 
@@ -58,9 +62,18 @@ pub enum Scheduled {
     NoDisk,
 }
 
+/// Why a checkpoint is requested.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    Save,
+    /// The checkpoint is only read, and stays out of the sandbox's automatic history.
+    Diff,
+}
+
 pub struct CheckpointTrigger {
     pub runner: RunnerHandle,
     pub link: Arc<dyn Link>,
+    pub diff_marks: Arc<DiffMarks>,
 }
 
 impl CheckpointTrigger {
@@ -71,11 +84,13 @@ impl CheckpointTrigger {
         sandbox_id: SandboxId,
         record: &SandboxRecord,
         saved_mark: Option<u64>,
+        purpose: Purpose,
     ) -> Result<Scheduled, String> {
         let (owner, restore_point_ms) = (record.placement.node_id, restore_point_ms(record));
         let request = CheckpointRequest {
             mark: saved_mark,
             restore_point_ms: Some(restore_point_ms),
+            is_for_diff: purpose == Purpose::Diff,
             ..CheckpointRequest::new(sandbox_id, record)
         };
         match owner == self.link.local_node() {
@@ -127,6 +142,9 @@ impl CheckpointTrigger {
             Err(RuntimeError::NotFound) if request.mark.is_some() => {}
             Err(RuntimeError::NotFound) => return Ok(Scheduled::NoDisk),
             Err(error) => return Err(error.to_string()),
+        }
+        if request.is_for_diff {
+            self.diff_marks.request(request.sandbox_id);
         }
         let due_ms = self.runner.request_checkpoint(request.incarnation(), restore_point_ms).await;
         due_ms.map(Scheduled::DueAt).map_err(|error| error.to_string())

@@ -14,7 +14,8 @@ use futures_util::future::{BoxFuture, join_all};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::checkpoint_trigger::{CheckpointTrigger, Scheduled};
+use super::checkpoint_trigger::{CheckpointTrigger, Purpose, Scheduled};
+use super::diff_marks::DiffMarks;
 use crate::context::NodeContext;
 
 /// A disk that an operation must save.
@@ -23,6 +24,7 @@ pub struct Disk {
     /// Names the disk in messages.
     subject: String,
     save: PendingSave,
+    purpose: Purpose,
 }
 
 impl Disk {
@@ -31,7 +33,11 @@ impl Disk {
             true => format!("volume {}", volume_name(record)),
             false => "the sandbox's disk".to_owned(),
         };
-        Disk { id, subject, save: PendingSave::new(record) }
+        Disk { id, subject, save: PendingSave::new(record), purpose: Purpose::Save }
+    }
+
+    pub fn for_diff(id: SandboxId, record: &SandboxRecord) -> Disk {
+        Disk { purpose: Purpose::Diff, ..Disk::new(id, record) }
     }
 }
 
@@ -89,6 +95,10 @@ impl DiskSaver {
         }
     }
 
+    pub fn diff_marks(&self) -> &Arc<DiffMarks> {
+        &self.checkpoint_trigger.diff_marks
+    }
+
     /// Returns whether a saved disk survives the loss of its node. Otherwise only an explicit request waits for a
     /// checkpoint.
     pub fn can_replicate(&self) -> bool {
@@ -105,15 +115,20 @@ impl DiskSaver {
 
     /// Saves every change made to the disks before this call. Tries all of them, and returns the first failure.
     pub fn save(&self, disks: Vec<Disk>, deadline: Instant) -> BoxFuture<'_, Result<(), Unsaved>> {
-        let saves = disks.into_iter().map(move |Disk { id, subject, save }| async move {
-            let saving = self.draining.run_until_cancelled(self.save_disk(id, &save));
+        let saves = disks.into_iter().map(move |Disk { id, subject, save, purpose }| async move {
+            let saving = self.draining.run_until_cancelled(self.save_disk(id, &save, purpose));
             let saved = timeout_at(deadline, saving).await.ok().flatten().unwrap_or(Err(Cause::InProgress));
             saved.map_err(|cause| Unsaved { subject, cause })
         });
         Box::pin(async move { join_all(saves).await.into_iter().collect() })
     }
 
-    async fn save_disk(&self, id: SandboxId, first_request: &PendingSave) -> Result<(), Cause> {
+    async fn save_disk(
+        &self,
+        id: SandboxId,
+        first_request: &PendingSave,
+        purpose: Purpose,
+    ) -> Result<(), Cause> {
         loop {
             let (record, need) =
                 self.read_disk(id, |state, record| (record.clone(), state.save_need(record)))?;
@@ -126,8 +141,8 @@ impl DiskSaver {
                 SaveNeed::Checkpoint => return self.save_during_upgrade(id, record).await,
             }
             let saved_mark = record.saved_mark(&self.replicator.live_nodes());
-            let due_ms = match (self.checkpoint_trigger.request(id, &record, saved_mark).await, &record.phase)
-            {
+            let scheduled = self.checkpoint_trigger.request(id, &record, saved_mark, purpose).await;
+            let due_ms = match (scheduled, &record.phase) {
                 (Ok(Scheduled::DueAt(due_ms)), _) => due_ms,
                 (Ok(Scheduled::NoDisk), Phase::Failed { reason }) => {
                     return Err(Cause::Failed(reason.clone()));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use atoll_api::ids::{RegionName, SandboxId};
 use atoll_api::sandbox::Phase;
 use atoll_api::termination::FailureCause;
-use atoll_cluster::owner::checkpoint_trigger::Scheduled;
+use atoll_cluster::owner::checkpoint_trigger::{Purpose, Scheduled};
 use atoll_cluster::routing::forward::MAX_FORWARD_BYTES;
 use atoll_common::clock::now_ms;
 use atoll_common::secrets::newest;
@@ -112,19 +112,24 @@ impl ClusterHandler {
             return (sandbox_id, Prospect::Awaited);
         }
         let trigger = &self.checkpoint_trigger;
-        let prospect = match self.cluster.supports(Feature::ConfirmedSaves) {
-            true => trigger.request(sandbox_id, record, None).await.map(|scheduled| match scheduled {
-                Scheduled::DueAt(_) => Prospect::Awaited,
-                Scheduled::NoDisk if record.failure_cause() != Some(FailureCause::DiskGone) => {
-                    Prospect::NoDisk
-                }
-                Scheduled::NoDisk | Scheduled::Unchanged | Scheduled::Unsupported => Prospect::Unavailable,
-            }),
-            false => trigger.request_if_changed(sandbox_id, record).await.map(|is_due| match is_due {
-                true => Prospect::Awaited,
-                false => Prospect::Unavailable,
-            }),
-        };
+        let prospect =
+            match self.cluster.supports(Feature::ConfirmedSaves) {
+                true => trigger.request(sandbox_id, record, None, Purpose::Save).await.map(|scheduled| {
+                    match scheduled {
+                        Scheduled::DueAt(_) => Prospect::Awaited,
+                        Scheduled::NoDisk if record.failure_cause() != Some(FailureCause::DiskGone) => {
+                            Prospect::NoDisk
+                        }
+                        Scheduled::NoDisk | Scheduled::Unchanged | Scheduled::Unsupported => {
+                            Prospect::Unavailable
+                        }
+                    }
+                }),
+                false => trigger.request_if_changed(sandbox_id, record).await.map(|is_due| match is_due {
+                    true => Prospect::Awaited,
+                    false => Prospect::Unavailable,
+                }),
+            };
         let prospect = prospect.unwrap_or_else(|reason| {
             tracing::info!(%sandbox_id, reason, "cannot request a checkpoint for a backup");
             Prospect::Unavailable

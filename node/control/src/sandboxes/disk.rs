@@ -28,7 +28,7 @@ use crate::region::{RegionHandler, unavailable};
 /// in progress.
 pub(crate) const CAPTURE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time limit for taking and replicating a checkpoint.
-const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(20);
 const FORK_WITHOUT_MEMORY: &str =
     "omit memory to copy only the files; copying memory requires the label atoll/isolation: gvisor";
 /// Maximum forks named in an error message.

@@ -1,4 +1,4 @@
-//! Creates, deletes, restores and compares the checkpoints in a sandbox's history.
+//! Creates, deletes and restores the checkpoints in a sandbox's history.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -16,7 +16,6 @@ use atoll_consensus::plan::rollback_target;
 use atoll_consensus::state::region::{
     Checkpoint, HistoryCommand, HistoryEntry, MemoryPolicy, RegionCommand, RegionRejection, SandboxRecord,
 };
-use atoll_images::history::diff;
 use atoll_ops::{OpError, SandboxView, regional as ops};
 use futures_util::future::join;
 use tracing::info;
@@ -179,32 +178,16 @@ impl RegionHandler {
         }
         Ok(holders)
     }
-
-    pub(crate) async fn diff_checkpoints(
-        &self,
-        caller: &Caller,
-        ops::DiffCheckpoints { sandbox, from, to, path, limit }: ops::DiffCheckpoints,
-    ) -> Result<ops::CheckpointDiff, OpError> {
-        let record = self.find_latest(caller, &sandbox).await?.record;
-        let to = find_checkpoint(&record, &to)?;
-        let from = match from {
-            Some(from) => find_checkpoint(&record, &from)?,
-            None => previous_checkpoint(&record, to.id)?,
-        };
-        let old = self.store.resolve(&from.disk.image).await.map_err(diff_failed)?;
-        let new = self.store.resolve(&to.disk.image).await.map_err(diff_failed)?;
-        let diff = diff(&self.store, record.organization_id, &old.layers, &new.layers, &path, limit as usize)
-            .await
-            .map_err(diff_failed)?;
-        Ok(ops::CheckpointDiff { from: from.id, to: to.id, diff })
-    }
 }
 
 fn history_command(sandbox_id: SandboxId, command: HistoryCommand) -> RegionCommand {
     RegionCommand::History { sandbox_id, command, now_ms: now_ms() }
 }
 
-fn find_checkpoint<'a>(record: &'a SandboxRecord, id_or_name: &str) -> Result<&'a HistoryEntry, OpError> {
+pub(super) fn find_checkpoint<'a>(
+    record: &'a SandboxRecord,
+    id_or_name: &str,
+) -> Result<&'a HistoryEntry, OpError> {
     let history = &record.storage.history;
     let found = match id_or_name.parse() {
         Ok(id) => history.get(id),
@@ -213,19 +196,8 @@ fn find_checkpoint<'a>(record: &'a SandboxRecord, id_or_name: &str) -> Result<&'
     found.ok_or_else(|| OpError::NotFound(format!("sandbox {} has no checkpoint {id_or_name}", record.name)))
 }
 
-fn previous_checkpoint(record: &SandboxRecord, id: Uuid) -> Result<&HistoryEntry, OpError> {
-    let previous = record.storage.history.entries.iter().take_while(|entry| entry.id != id).last();
-    previous.ok_or_else(|| {
-        OpError::BadRequest("this is the oldest checkpoint; choose another to compare it with".into())
-    })
-}
-
 fn not_ready(reason: impl std::fmt::Display) -> OpError {
     let message =
         format!("the sandbox is unchanged, because it cannot start from the checkpoint now: {reason}");
     OpError::Unavailable { message, retry_after_s: 5 }
-}
-
-fn diff_failed(error: impl std::fmt::Display) -> OpError {
-    OpError::Unavailable { message: format!("cannot compare the checkpoints: {error}"), retry_after_s: 5 }
 }

@@ -37,13 +37,16 @@ regional_operations! {
         DeleteCheckpoint { sandbox: SandboxReference, checkpoint: String } -> HistoryEntry,
         /// Restarts the sandbox from a checkpoint. Returns when it is running or has failed, or after 30 s.
         RestoreCheckpoint { sandbox: SandboxReference, checkpoint: String, memory: Option<bool> } -> SandboxView,
-        /// Lists up to `limit` changes at or below `path`. `from` defaults to the checkpoint before `to`.
+        /// Lists up to `limit` changes at or below `path`. `from` defaults to the checkpoint before `to`. Without `to`,
+        /// the new files are those on the live disk.
         DiffCheckpoints {
             sandbox: SandboxReference,
             from: Option<String>,
-            to: String,
+            to: Option<String>,
             path: String,
             limit: u32,
+            #[serde(default)]
+            with_patches: bool,
         } -> CheckpointDiff,
         /// The sandboxes that were forked from this one.
         Forks { sandbox: SandboxReference } -> Vec<SandboxView>,
@@ -57,11 +60,12 @@ regional_operations! {
     }
 }
 
-/// The files that differ between two checkpoints.
+/// The files that differ between a checkpoint and another one or the live disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointDiff {
     pub from: Uuid,
-    pub to: Uuid,
+    /// `None` stands for the live disk.
+    pub to: Option<Uuid>,
     pub diff: Diff,
 }
 

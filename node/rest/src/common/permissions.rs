@@ -30,7 +30,7 @@ fn required_permissions(method: &Method, path: &str) -> &'static [Permission] {
         "sandbox" if rest.ends_with("/egress-log") => &[WriteSandboxes],
         // The list of SSH tokens reveals who has access.
         "sandbox" if rest.ends_with("/ssh-access") => &[WriteSandboxes],
-        // A diff reveals file names.
+        // A diff reveals the names and contents of files.
         "sandbox" if rest.ends_with("/diff") => &[WriteSandboxes],
         "docker-registry" | "object-storage" if rest.ends_with("push-access") => {
             &[WriteSnapshots, WriteSandboxes]

@@ -165,7 +165,7 @@ pub fn healthy_sandboxes(op: &RegionOp) -> Result<OpResponse, OpError> {
             DiskOp::DiffCheckpoints(_) => {
                 Ok(OpResponse::CheckpointDiff(atoll_ops::regional::CheckpointDiff {
                     from: uuid::Uuid::nil(),
-                    to: uuid::Uuid::nil(),
+                    to: Some(uuid::Uuid::nil()),
                     diff: Default::default(),
                 }))
             }

@@ -22,6 +22,7 @@ fn required_v1(operation: &str) -> &'static [Permission] {
         | "deleteCheckpoint"
         | "restoreCheckpoint"
         | "diffCheckpoints"
+        | "diffSandbox"
         | "archiveSandbox"
         | "createBackup"
         | "replaceLabels"

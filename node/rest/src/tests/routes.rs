@@ -143,7 +143,9 @@ fn route_cases() -> Vec<RouteCase> {
         ("POST", format!("/api/sandbox/{NAME}/checkpoints/c/restore"), json!({"memory": false}), 200,
             Some(regional::RestoreCheckpoint { sandbox: by_name(), checkpoint: "c".into(), memory: Some(false) }.into()), "Sandbox"),
         ("GET", format!("/api/sandbox/{NAME}/checkpoints/c/diff?from=b&path=/a//b/"), Value::Null, 200,
-            Some(regional::DiffCheckpoints { sandbox: by_name(), from: Some("b".into()), to: "c".into(), path: "/a/b".into(), limit: 1_000 }.into()), ""),
+            Some(regional::DiffCheckpoints { sandbox: by_name(), from: Some("b".into()), to: Some("c".into()), path: "/a/b".into(), limit: 1_000, with_patches: false }.into()), ""),
+        ("GET", format!("/api/sandbox/{NAME}/diff?patch=true&limit=5"), Value::Null, 200,
+            Some(regional::DiffCheckpoints { sandbox: by_name(), from: None, to: None, path: "/".into(), limit: 5, with_patches: true }.into()), ""),
         ("POST", format!("/api/sandbox/{NAME}/archive"), Value::Null, 200, Some(regional::Archive { sandbox: by_name() }.into()), "Sandbox"),
         ("POST", format!("/api/sandbox/{NAME}/backup"), Value::Null, 200, Some(regional::Save { sandbox: by_name() }.into()), "Sandbox"),
         ("PUT", format!("/api/sandbox/{NAME}/labels"), json!({"labels": {"x": "y"}}), 200,
@@ -466,7 +468,7 @@ async fn openapi_operation_ids_match_reference() {
     // settings, domains, checkpoints, egress, services and webhooks) and the sandbox usage routes, whose reference
     // document has no operation IDs.
     let all: usize = paths.values().map(|item| item.as_object().unwrap().len()).sum();
-    assert_eq!(all, documented + 69);
+    assert_eq!(all, documented + 70);
 
     for (model, required) in Reference::load().required {
         let schema = &document["components"]["schemas"][&model]["required"];

@@ -2,6 +2,7 @@
 
 pub(super) mod checkpoints;
 pub(crate) mod create;
+pub(super) mod diffs;
 pub(super) mod disk;
 pub(super) mod domains;
 pub(super) mod egress;

@@ -136,7 +136,11 @@ impl Control {
             (key_uses.clone(), cluster.clone(), process.cancel.clone());
         process.tasks.spawn(async move { persisted_uses.run_persistence(&task_cluster, stop).await });
         let claims = Arc::new(Claims::new(&node, runner.clone()));
-        let checkpoints = Arc::new(CheckpointTrigger { runner: runner.clone(), link: link.clone() });
+        let checkpoints = Arc::new(CheckpointTrigger {
+            runner: runner.clone(),
+            link: link.clone(),
+            diff_marks: Arc::default(),
+        });
         let dial = Arc::new(Dialer::new(&node, directory.clone(), local.clone()));
         let (audit, audit_writer) = AuditLog::open(&process.layout.audit_dir(), process.cancel.clone())?;
         process.tasks.spawn(audit_writer);
@@ -245,6 +249,7 @@ impl Control {
             self.copies.clone(),
             sandboxes.store.clone(),
             sandboxes.bucket.as_ref(),
+            self.disks.diff_marks().clone(),
         );
         let owner = Arc::new(Owner::new(
             &self.node,

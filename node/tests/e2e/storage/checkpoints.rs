@@ -5,6 +5,7 @@ use std::fs;
 use std::time::Duration;
 
 use atoll_testkit::dev::Runtime;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::TestCase;
@@ -17,9 +18,13 @@ pub const TESTS: &[TestCase] = &[
 ];
 
 pub const SLOW_TESTS: &[TestCase] = &[
+    ("live_diff_shows_changed_lines_and_adds_no_checkpoint", live_diff),
     ("repeated_rollbacks_keep_the_layer_depth_bounded", layer_depth),
     ("automatic_history_keeps_the_newest_checkpoints", automatic_history),
 ];
+
+/// A node runs one diff per organization at a time, and a debug build may exceed the timeout of that queue.
+static DIFFS: Mutex<()> = Mutex::new(());
 
 #[track_caller]
 fn run(world: &World, sandbox: &TestSandbox<'_>, command: &str) -> String {
@@ -29,6 +34,7 @@ fn run(world: &World, sandbox: &TestSandbox<'_>, command: &str) -> String {
 }
 
 fn cli(world: &World, command: &str, sandbox: &TestSandbox<'_>, rest: &[&str]) -> Result<String, String> {
+    let _guard = (command == "diff").then(|| DIFFS.lock());
     world.atoll(&[&["checkpoint", command, &sandbox.id], rest].concat())
 }
 
@@ -78,6 +84,35 @@ fn rollback(world: &World) {
     post(world, 0, &sandbox, "stop", json!({})).expect(200);
     cli(world, "restore", &sandbox, &["bad"]).unwrap();
     assert_eq!(run(world, &sandbox, "cat /srv/data/new"), "2\n");
+}
+
+fn live_diff(world: &World) {
+    if world.cluster.runtime == Runtime::Docker {
+        return;
+    }
+    let settings = json!({ "checkpointInterval": 0, "labels": { "atoll/checkpoint-history": "5" } });
+    let sandbox = world.create_with(0, settings);
+    assert!(cli(world, "diff", &sandbox, &[]).unwrap_err().contains("atoll checkpoint create"));
+    run(world, &sandbox, "mkdir /tmp/app; cd /tmp/app; printf 'a\\nb\\n' > text");
+    cli(world, "create", &sandbox, &["start", "--no-memory"]).unwrap();
+    run(
+        world,
+        &sandbox,
+        "cd /tmp/app; printf 'a\\nc\\n' > text; printf '\\0' > binary; ln -s /etc/passwd link",
+    );
+
+    let patch = cli(world, "diff", &sandbox, &["--patch", "--path", "/tmp/app"]).unwrap();
+
+    let expected = "# added file /tmp/app/binary (binary)\n# added symlink /tmp/app/link\n\
+        --- /dev/null\n+++ b/tmp/app/link\n@@ -0,0 +1 @@\n+/etc/passwd\n\\ No newline at end of file\n\
+        --- a/tmp/app/text\n+++ b/tmp/app/text\n@@ -1,2 +1,2 @@\n a\n-b\n+c\n";
+    assert_eq!(patch, expected);
+    run(world, &sandbox, "rm /tmp/app/text");
+    let path = format!("/sandbox/{}/diff?from=start&path=/tmp/app/text&patch=true", sandbox.id);
+    let _guard = DIFFS.lock();
+    assert_eq!(world.get(US, &path).expect(200).json()["changes"][0]["patch"], "@@ -1,2 +0,0 @@\n-a\n-b\n");
+    let listed = world.get(0, &format!("/sandbox/{}/checkpoints", sandbox.id)).json();
+    assert_eq!(listed.as_array().unwrap().len(), 1, "{listed}");
 }
 
 fn fork_batch(world: &World) {

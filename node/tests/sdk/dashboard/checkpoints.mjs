@@ -23,7 +23,11 @@ async function timeline(id) {
   await exec(id, 'echo working > /tmp/config')
   await createCheckpoint('before-edit')
 
-  await exec(id, 'echo broken > /tmp/config')
+  await exec(id, 'echo "<b>broken</b>" > /tmp/config')
+  await press('Compare with live disk')
+  await shows('-working')
+  await shows('+<b>broken</b>')
+  await press('Compare with live disk')
   await press('Roll back')
   await confirm('Roll back')
   await closed()

@@ -12,7 +12,8 @@ use atoll_runtime::{AsyncKeyedMutex, Layer, RuntimeError, blocking};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
-use super::listing::{Content, Inode, Lister, open_layers};
+use super::contents::{Patch, patches};
+use super::listing::{Content, Inode, Lister, OpenLayer, open_layers};
 use super::tree::{Node, Tree};
 use crate::ImageSource;
 use crate::overlay::ancestors;
@@ -43,6 +44,18 @@ pub struct Change {
     pub kind: FileKind,
     /// The new size, or the last size of a deleted file.
     pub size: u64,
+    /// Present for files and symbolic links if [`DiffOptions::with_patches`] is set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub patch: Option<Patch>,
+}
+
+#[derive(Debug, Clone)]
+pub struct DiffOptions {
+    /// Only changes at or below this path are considered.
+    pub scope: String,
+    /// The maximum number of changes to list.
+    pub limit: usize,
+    pub with_patches: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,14 +73,13 @@ pub enum FileKind {
     Other,
 }
 
-/// Compares two stacks of layers, and returns up to `limit` changes at or below the path `scope`.
+/// Compares two stacks of layers.
 pub async fn diff(
     source: &dyn ImageSource,
     organization_id: OrganizationId,
     from: &[Layer],
     to: &[Layer],
-    scope: &str,
-    limit: usize,
+    options: DiffOptions,
 ) -> Result<Diff, RuntimeError> {
     if from == to {
         return Ok(Diff::default());
@@ -79,7 +91,7 @@ pub async fn diff(
     let shared = from.iter().zip(to).take_while(|(from, to)| from == to).count();
     let (layers, permit) =
         open_layers(source, &[from, &to[shared..]].concat(), &COMPARISONS, QUEUE_TIMEOUT).await?;
-    let (from_end, scope) = (from.len(), scope.trim_matches('/').to_owned());
+    let from_end = from.len();
     blocking(move || {
         // The comparison continues even if the request is cancelled.
         let _held = (permit, guard);
@@ -87,17 +99,19 @@ pub async fn diff(
         let base = Tree::default().with_layers(&layers[..shared], &mut lister)?;
         let from = base.clone().with_layers(&layers[shared..from_end], &mut lister)?;
         let to = base.with_layers(&layers[from_end..], &mut lister)?;
-        Ok(compare(&from, &to, scope.as_bytes(), limit)?)
+        Ok(compare(&from, &to, &layers, &options)?)
     })
     .await
 }
 
-fn compare(from: &Tree, to: &Tree, scope: &[u8], limit: usize) -> Result<Diff, LayerError> {
+fn compare(from: &Tree, to: &Tree, layers: &[OpenLayer], options: &DiffOptions) -> Result<Diff, LayerError> {
+    let scope = options.scope.trim_matches('/').as_bytes();
     let in_scope = |path: &&Vec<u8>| *path == scope || ancestors(path).any(|dir| dir == scope);
     let paths: BTreeSet<&Vec<u8>> = from.nodes.keys().chain(to.nodes.keys()).filter(in_scope).collect();
-    let (mut diff, mut paths_bytes) = (Diff::default(), 0);
+    let (mut diff, mut listed, mut paths_bytes) = (Diff::default(), Vec::new(), 0);
     for path in paths.into_iter().filter(|path| !path.is_empty()) {
-        let (change, inode) = match [from, to].map(|tree| tree.nodes.get(path).and_then(Node::inode)) {
+        let versions = [from, to].map(|tree| tree.nodes.get(path).and_then(Node::inode));
+        let (change, inode) = match versions {
             [None, Some(new)] => (ChangeKind::Added, new),
             [Some(old), None] => (ChangeKind::Deleted, old),
             [Some(old), Some(new)] if !Rc::ptr_eq(old, new) && differs(old, new)? => {
@@ -108,13 +122,20 @@ fn compare(from: &Tree, to: &Tree, scope: &[u8], limit: usize) -> Result<Diff, L
         let path = format!("/{}", String::from_utf8_lossy(path));
         diff.total += 1;
         paths_bytes += path.len();
-        if diff.changes.len() < limit && paths_bytes <= PATHS_BYTES_MAX {
+        if diff.changes.len() < options.limit && paths_bytes <= PATHS_BYTES_MAX {
             diff.changes.push(Change {
                 path,
                 change,
                 kind: file_kind(inode.entry.kind),
                 size: inode.entry.size,
+                patch: None,
             });
+            listed.push(versions);
+        }
+    }
+    if options.with_patches {
+        for (change, patch) in diff.changes.iter_mut().zip(patches(&listed, layers)?) {
+            change.patch = patch;
         }
     }
     Ok(diff)

@@ -24,6 +24,15 @@ pub(super) struct OpenLayer {
     pub(super) compression: Compression,
 }
 
+impl OpenLayer {
+    /// Reads the layer from its beginning.
+    pub(super) fn stream(&self) -> io::Result<TarReader<BlobReader>> {
+        let mut blob = self.blob.try_clone()?;
+        blob.rewind()?;
+        Ok(TarReader::new(BlobReader::new(blob, self.compression, TAR_BYTES_MAX)?))
+    }
+}
+
 /// Opens the layers and then waits for a permit, so that a slow fetch does not delay other callers.
 pub(super) async fn open_layers(
     source: &dyn ImageSource,
@@ -46,6 +55,15 @@ pub(super) struct Inode {
     pub(super) entry: Entry,
     /// `None` if the layer is compressed.
     pub(super) content: Option<Content>,
+    pub(super) position: Position,
+}
+
+/// Identifies an entry among those that one [`Lister`] has listed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Position {
+    /// The number of layers that were listed earlier.
+    pub(super) layer: usize,
+    pub(super) entry: usize,
 }
 
 /// Reads the stored content of an entry.
@@ -70,27 +88,31 @@ impl Read for Content {
 #[derive(Default)]
 pub(super) struct Lister {
     used_bytes: usize,
+    listed_layers: usize,
 }
 
 impl Lister {
     pub(super) fn list(&mut self, layer: &OpenLayer) -> Result<Vec<Inode>, LayerError> {
-        let mut blob = layer.blob.try_clone()?;
-        blob.rewind()?;
-        let mut inodes = Vec::new();
+        let (mut inodes, index) = (Vec::new(), self.listed_layers);
+        self.listed_layers += 1;
         if layer.compression != Compression::None {
-            let mut tar = TarReader::new(BlobReader::new(blob, layer.compression, TAR_BYTES_MAX)?);
+            let mut tar = layer.stream()?;
             while let Some(entry) = tar.next_entry()? {
-                inodes.push(Inode { entry: self.charge(entry)?, content: None });
+                let position = Position { layer: index, entry: inodes.len() };
+                inodes.push(Inode { entry: self.charge(entry)?, content: None, position });
             }
             return Ok(inodes);
         }
+        let mut blob = layer.blob.try_clone()?;
+        blob.rewind()?;
         let blob = Rc::new(blob);
         let mut tar = TarReader::new(BufReader::new(&*blob));
         while let Some(entry) = tar.next_entry()? {
             let remaining =
                 entry.sparse.as_ref().map_or(entry.size, |map| map.0.iter().map(|(_, length)| length).sum());
             let content = Content { blob: blob.clone(), offset: tar.skip_content()?, remaining };
-            inodes.push(Inode { entry: self.charge(entry)?, content: Some(content) });
+            let position = Position { layer: index, entry: inodes.len() };
+            inodes.push(Inode { entry: self.charge(entry)?, content: Some(content), position });
         }
         Ok(inodes)
     }

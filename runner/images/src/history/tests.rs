@@ -3,10 +3,11 @@ use std::time::Duration;
 
 use atoll_api::ids::OrganizationId;
 use atoll_runtime::layer_tar::{EntryHeader, Kind, TarReader, TarWriter, Type};
-use atoll_runtime::{Layer, RuntimeError};
+use atoll_runtime::{Compression, Layer, RuntimeError};
 use tokio::sync::Semaphore;
 
 use super::compact::{DEPTH_MAX, merge};
+use super::contents::FILE_BYTES_MAX;
 use super::listing::open_layers;
 use super::prune::prune_layers;
 use super::*;
@@ -22,19 +23,26 @@ fn store(dir: &tempfile::TempDir) -> Store {
         .unwrap()
 }
 
-/// Stores layers whose entries are written as `dir/`, `file=content`, `link>target` or the name of a marker.
+fn options(scope: &str, limit: usize) -> DiffOptions {
+    DiffOptions { scope: scope.to_owned(), limit, with_patches: false }
+}
+
+/// Stores layers whose entries are written as `dir/`, `file=content`, `link>target`, `symlink@target` or the name of a
+/// marker.
 async fn layers(store: &Store, descriptions: &[&str]) -> Vec<Layer> {
     let mut layers = Vec::new();
     for description in descriptions {
         let mut bytes = Vec::new();
         let mut tar = TarWriter::new(&mut bytes);
         for entry in description.split(' ') {
-            let (path, value) = entry.split_once(['=', '>']).unwrap_or((entry, ""));
+            let (path, value) = entry.split_once(['=', '>', '@']).unwrap_or((entry, ""));
             let mut head = EntryHeader::marker(path.trim_end_matches('/').as_bytes());
             if entry.ends_with('/') {
                 head.kind = Type::Dir;
             } else if entry.contains('>') {
                 (head.kind, head.link) = (Type::HardLink, value.into());
+            } else if entry.contains('@') {
+                (head.kind, head.link) = (Type::Symlink, value.into());
             } else {
                 head.size = value.len() as u64;
             }
@@ -98,7 +106,10 @@ async fn compaction_bounds_the_depth_without_rewriting_a_large_layer() {
         assert!(compacted.len() <= 1 + DEPTH_MAX);
     }
     assert_eq!(compacted[..2], all[..2]);
-    assert_eq!(diff(&store, organization(1), &all, &compacted, "/", 10).await.unwrap(), Diff::default());
+    assert_eq!(
+        diff(&store, organization(1), &all, &compacted, options("/", 10)).await.unwrap(),
+        Diff::default()
+    );
 }
 
 #[tokio::test]
@@ -126,7 +137,10 @@ async fn pruning_empties_only_the_files_that_no_name_refers_to() {
         };
         assert_eq!(Some(describe(&store, &after[0]).await.replace(&big, "BIG").as_str()), expected);
         assert_eq!(after[1], before[1]);
-        assert_eq!(diff(&store, organization(3), &before, &after, "/", 10).await.unwrap(), Diff::default());
+        assert_eq!(
+            diff(&store, organization(3), &before, &after, options("/", 10)).await.unwrap(),
+            Diff::default()
+        );
     }
 }
 
@@ -138,8 +152,8 @@ async fn diff_compares_files_regardless_of_their_layers() {
     let from = layers(&store, &["d/ d/a=1 edited=1 kept=1", "same=1 undone=1"]).await;
     let to = layers(&store, &["d/ d/a=1 edited=1 kept=1", "same=1 .wh.d edited=2 dx=1"]).await;
 
-    let all = diff(&store, organization(2), &from, &to, "/", 10).await.unwrap();
-    let scoped = diff(&store, organization(2), &from, &to, "/d/", 1).await.unwrap();
+    let all = diff(&store, organization(2), &from, &to, options("/", 10)).await.unwrap();
+    let scoped = diff(&store, organization(2), &from, &to, options("/d/", 1)).await.unwrap();
 
     let changes: Vec<_> = all.changes.iter().map(|file| (file.path.as_str(), file.change)).collect();
     assert_eq!(
@@ -147,6 +161,59 @@ async fn diff_compares_files_regardless_of_their_layers() {
         [("/d", Deleted), ("/d/a", Deleted), ("/dx", Added), ("/edited", Modified), ("/undone", Deleted)]
     );
     assert_eq!((scoped.total, &scoped.changes[..]), (2, &all.changes[..1]));
+}
+
+async fn gzip(store: &Store, layer: &Layer) -> Layer {
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    std::io::copy(&mut ImageSource::open(store, &layer.blob).await.unwrap(), &mut encoder).unwrap();
+    let mut writer = store.writer().unwrap();
+    writer.write(&encoder.finish().unwrap()).await.unwrap();
+    Layer { compression: Compression::Gzip, ..store.finish_layer(writer).await.unwrap() }
+}
+
+async fn patches(store: &Store, from: &[Layer], to: &[Layer], owner: u8) -> Vec<Option<Patch>> {
+    let options = DiffOptions { with_patches: true, ..options("/", 100) };
+    let changes = diff(store, organization(owner), from, to, options).await.unwrap().changes;
+    changes.into_iter().map(|change| change.patch).collect()
+}
+
+#[tokio::test]
+async fn patches_show_text_from_any_layer_and_do_not_follow_symbolic_links() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store(&dir);
+    let host_file = dir.path().join("host-file");
+    std::fs::write(&host_file, "only on the host").unwrap();
+    let base = gzip(&store, &layers(&store, &["kept=1 a=one\ntwo\n b=gone\n"]).await[0]).await;
+    let large = "x".repeat(FILE_BYTES_MAX as usize + 1);
+    let top = format!("a=one\n2\n .wh.b c=\0 d/ e={large} f@{} g>a", host_file.display());
+    let to = [vec![base], layers(&store, &[&top]).await].concat();
+
+    let found = patches(&store, &to[..1], &to, 4).await;
+
+    let hunks = |text: &str| Some(Patch::Hunks(text.to_owned()));
+    let expected = [
+        hunks("@@ -1,2 +1,2 @@\n one\n-two\n+2\n"),
+        hunks("@@ -1 +0,0 @@\n-gone\n"),
+        Some(Patch::Binary),
+        None,
+        Some(Patch::TooLarge),
+        hunks(&format!("@@ -0,0 +1 @@\n+{}\n\\ No newline at end of file\n", host_file.display())),
+        hunks("@@ -0,0 +1,2 @@\n+one\n+2\n"),
+    ];
+    assert_eq!(found, expected);
+}
+
+#[tokio::test]
+async fn patches_beyond_the_total_size_are_omitted() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store(&dir);
+    let top = format!("a={} b>a c>a d>a e=small", "x".repeat(FILE_BYTES_MAX as usize));
+    let to = layers(&store, &["base=1", &top]).await;
+
+    let found = patches(&store, &to[..1], &to, 5).await;
+
+    let omitted: Vec<bool> = found.iter().map(|patch| *patch == Some(Patch::LimitReached)).collect();
+    assert_eq!(omitted, [false, false, false, true, false]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -88,6 +88,12 @@ impl History {
         self.entries.iter().flat_map(HistoryEntry::images)
     }
 
+    /// Returns the checkpoint that the live disk is compared with by default. Manual checkpoints come first, because
+    /// automatic ones follow the disk within seconds.
+    pub fn baseline(&self) -> Option<&HistoryEntry> {
+        self.entries.iter().rfind(|entry| !entry.is_automatic).or(self.entries.last())
+    }
+
     fn push(&mut self, entry: HistoryEntry) {
         // The mark and the bucket's copy belong to the sandbox's latest checkpoint.
         let disk = Checkpoint { mark: None, in_bucket: None, ..entry.disk };
@@ -160,6 +166,14 @@ impl SandboxRecord {
     pub(crate) fn is_history_full(&self) -> bool {
         self.storage.history.entries.iter().filter(|entry| entry.is_automatic).count()
             >= self.history_length()
+    }
+
+    /// Returns whether the sandbox takes periodic checkpoints, and its history has none from the last interval.
+    pub fn is_history_due(&self, now_ms: u64) -> bool {
+        let interval_ms = u64::from(self.durability().checkpoint_interval_s) * 1000;
+        let newest = self.storage.history.entries.iter().rfind(|entry| entry.is_automatic);
+        interval_ms > 0
+            && newest.is_none_or(|entry| now_ms.saturating_sub(entry.disk.taken_at_ms) >= interval_ms)
     }
 
     /// The ID and name of each manual checkpoint that the owner has not reported yet.

@@ -27,10 +27,19 @@ impl Captures {
         taken_at_ms: u64,
     ) {
         let checkpoint = self.local_checkpoint(image, Some(mark), taken_at_ms);
+        let sandbox_id = incarnation.sandbox_id;
+        let is_for_diff = self.diff_marks.take_request(sandbox_id);
+        let was_withheld = self.diff_marks.take_withheld(sandbox_id);
+        let is_due = || self.record(incarnation).is_some_and(|record| record.is_history_due(now_ms()));
+        // Without the diff, a periodic checkpoint would have added these files to the history by now.
+        if was_withheld && is_due() {
+            self.keep_in_history(incarnation).await;
+        }
         match self.advance_restore_point(incarnation, checkpoint).await {
-            Ok(true) => self.keep_in_history(incarnation).await,
-            Ok(false) => {}
-            Err(error) => log_undelivered(incarnation.sandbox_id, &error),
+            Ok(_) if is_for_diff && !is_due() => self.diff_marks.withhold(sandbox_id),
+            Ok(is_new) if is_new || was_withheld || is_for_diff => self.keep_in_history(incarnation).await,
+            Ok(_) => {}
+            Err(error) => log_undelivered(sandbox_id, &error),
         }
     }
 
@@ -50,6 +59,8 @@ impl Captures {
                 self.record(incarnation).is_some_and(|record| record.desired_version == desired_version);
             let current_ms = if is_still_stopped { taken_at_ms.max(now_ms()) } else { taken_at_ms };
             self.commit_checkpoint(incarnation, checkpoint, current_ms).await;
+        } else if self.diff_marks.take_withheld(incarnation.sandbox_id) {
+            self.keep_in_history(incarnation).await;
         }
         let live = self.replicator.live_nodes();
         self.record(incarnation).is_some_and(|record| is_stop_saved(&record, &live, final_ms))
@@ -125,6 +136,10 @@ impl Captures {
 
     /// Records the outcome of a checkpoint without replicating anything.
     pub(in crate::owner) async fn report_outcome(&self, incarnation: Incarnation, outcome: CaptureOutcome) {
+        if matches!(outcome, CaptureOutcome::Failed { .. }) {
+            // The next checkpoint is not for a diff that has failed.
+            self.diff_marks.take_request(incarnation.sandbox_id);
+        }
         if let Err(error) = self.report(incarnation, outcome).await {
             log_undelivered(incarnation.sandbox_id, &error);
         }

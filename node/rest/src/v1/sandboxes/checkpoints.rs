@@ -1,11 +1,10 @@
 //! Checkpoints, rollbacks and batches of forks. These routes are Atoll's own.
 
 use atoll_api_rest::{
-    Checkpoint, CheckpointDiff, CreateCheckpoint, CreateForks, ErrorBody, FileChange, FileChangeKind,
-    FileType, ForkResult, ForkResults, RestoreCheckpoint, Sandbox, Timestamp,
+    Checkpoint, CreateCheckpoint, CreateForks, ErrorBody, ForkResult, ForkResults, RestoreCheckpoint,
+    Sandbox, Timestamp,
 };
 use atoll_consensus::state::region::HistoryEntry;
-use atoll_images::history::{Change, ChangeKind, FileKind};
 use atoll_ops::regional as ops;
 use axum::Json;
 use http::HeaderMap;
@@ -15,12 +14,10 @@ use super::create::non_empty;
 use super::sandbox::perform_and_present;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, PathParams, QueryParams};
+use crate::common::input::{Body, PathParams};
 use crate::common::{idempotency, present};
 
 const NAME_CHARS_MAX: usize = 64;
-const DEFAULT_DIFF_LIMIT: i64 = 1_000;
-const DIFF_LIMIT_MAX: i64 = 10_000;
 
 /// Creates several forks from one capture, spread over the nodes of the sandbox's region.
 ///
@@ -115,42 +112,6 @@ pub(crate) async fn restore(
     perform_and_present(&requester, ops::RestoreCheckpoint { sandbox, checkpoint, memory: body.memory }).await
 }
 
-/// Lists the files that have changed between another checkpoint and this one.
-#[utoipa::path(
-    get, path = "/sandbox/{sandboxIdOrName}/checkpoints/{checkpoint}/diff", operation_id = "diffCheckpoints", tag = "checkpoints", security(("bearer" = [])),
-    params(
-        ("sandboxIdOrName" = String, Path), ("checkpoint" = String, Path, description = "ID or name"),
-        ("from" = Option<String>, Query, description = "The checkpoint to compare with; by default the previous one"),
-        ("path" = Option<String>, Query, description = "Lists only changes at or below this absolute path"),
-        ("limit" = Option<u32>, Query, description = "1,000 by default, and at most 10,000")
-    ),
-    responses((status = 200, body = CheckpointDiff), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
-)]
-pub(crate) async fn diff(
-    requester: Requester,
-    path: PathParams,
-    queries: QueryParams,
-) -> Result<Json<CheckpointDiff>, ApiError> {
-    let request = ops::DiffCheckpoints {
-        sandbox: path.sandbox()?,
-        from: queries.text("from")?.map(str::to_owned),
-        to: path.text("checkpoint")?.to_owned(),
-        path: diff_scope(queries.text("path")?.unwrap_or("/"))?,
-        limit: queries.number("limit", 1..=DIFF_LIMIT_MAX)?.unwrap_or(DEFAULT_DIFF_LIMIT) as u32,
-    };
-    let ops::CheckpointDiff { from, to, diff } = requester.perform(request).await?;
-    let changes = diff.changes.into_iter().map(present_change).collect();
-    Ok(Json(CheckpointDiff { from: from.to_string(), to: to.to_string(), total: diff.total, changes }))
-}
-
-fn diff_scope(path: &str) -> Result<String, ApiError> {
-    let names: Vec<&str> = path.split('/').filter(|name| !matches!(*name, "" | ".")).collect();
-    if !path.starts_with('/') || names.contains(&"..") {
-        return Err(ApiError::Invalid("path must be absolute and must not contain '..'".to_owned()));
-    }
-    Ok(format!("/{}", names.join("/")))
-}
-
 fn checkpoint_name(name: String) -> Result<String, ApiError> {
     let is_valid = name.len() <= NAME_CHARS_MAX
         && name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'))
@@ -171,19 +132,4 @@ fn present_checkpoint(entry: HistoryEntry) -> Checkpoint {
         has_memory: entry.memory.is_some(),
         created_at: Timestamp(entry.disk.taken_at_ms),
     }
-}
-
-fn present_change(Change { path, change, kind, size }: Change) -> FileChange {
-    let change = match change {
-        ChangeKind::Added => FileChangeKind::Added,
-        ChangeKind::Modified => FileChangeKind::Modified,
-        ChangeKind::Deleted => FileChangeKind::Deleted,
-    };
-    let file_type = match kind {
-        FileKind::File => FileType::File,
-        FileKind::Directory => FileType::Directory,
-        FileKind::Symlink => FileType::Symlink,
-        FileKind::Other => FileType::Other,
-    };
-    FileChange { path, change, file_type, size }
 }

@@ -1,17 +1,15 @@
 import { Badge, Button, Code, Group, Stack, Text, TextInput, Timeline } from '@mantine/core'
-import { useDisclosure } from '@mantine/hooks'
 import { notifications } from '@mantine/notifications'
 import { useQuery } from '@tanstack/react-query'
 import { Bookmark, Clock } from 'lucide-react'
-import type { ReactNode } from 'react'
+import { type ReactNode, useState } from 'react'
 
-import { type Checkpoint, type Sandbox, api, unwrap } from '../../api/client'
-import { Dialog } from '../../components/Dialog'
-import { ConfirmButton, ErrorAlert, useAction, useSubmit } from '../../components/feedback'
-import { EmptyState, Loading } from '../../components/layout'
-import { RelativeTime } from '../../components/values'
-
-const CHANGES_LIMIT = 200
+import { type Checkpoint, type Sandbox, api, unwrap } from '../../../api/client'
+import { Dialog } from '../../../components/Dialog'
+import { ConfirmButton, ErrorAlert, useAction, useSubmit } from '../../../components/feedback'
+import { EmptyState, Loading } from '../../../components/layout'
+import { RelativeTime } from '../../../components/values'
+import { Changes } from './Changes'
 
 /** Shows a sandbox's checkpoints as a timeline, newest first. */
 export function Checkpoints({ sandbox }: { sandbox: Sandbox }): ReactNode {
@@ -47,7 +45,12 @@ export function Checkpoints({ sandbox }: { sandbox: Sandbox }): ReactNode {
 }
 
 function Entry({ sandbox, checkpoint, previous }: { sandbox: Sandbox; checkpoint: Checkpoint; previous?: Checkpoint }): ReactNode {
-  const [showsChanges, { toggle }] = useDisclosure(false)
+  const [diff, setDiff] = useState<'previous' | 'live'>()
+  const diffButton = (kind: typeof diff, label: string): ReactNode => (
+    <Button variant="default" size="compact-sm" aria-expanded={diff === kind} onClick={() => setDiff(diff === kind ? undefined : kind)}>
+      {label}
+    </Button>
+  )
   const params = { path: { sandboxIdOrName: sandbox.id, checkpoint: checkpoint.id } }
   const name = checkpoint.name ?? checkpoint.id
   const restore = useAction(async () => {
@@ -64,11 +67,8 @@ function Entry({ sandbox, checkpoint, previous }: { sandbox: Sandbox; checkpoint
           <RelativeTime timestamp={checkpoint.createdAt} />
         </Group>
         <Group gap="xs">
-          {previous ? (
-            <Button variant="default" size="compact-sm" aria-expanded={showsChanges} onClick={toggle}>
-              Changes
-            </Button>
-          ) : null}
+          {previous ? diffButton('previous', 'Changes') : null}
+          {diffButton('live', 'Compare with live disk')}
           <ConfirmButton
             label="Roll back"
             message={`This restarts ${sandbox.name} from checkpoint ${name}. Changes that no checkpoint has saved are lost.`}
@@ -78,31 +78,8 @@ function Entry({ sandbox, checkpoint, previous }: { sandbox: Sandbox; checkpoint
           <ConfirmButton label="Delete" message={`This permanently deletes checkpoint ${name}.`} loading={remove.isPending} onConfirm={() => remove.mutate()} />
         </Group>
       </Group>
-      {showsChanges && previous ? <Changes sandboxId={sandbox.id} from={previous.id} to={checkpoint.id} /> : null}
-    </Stack>
-  )
-}
-
-function Changes({ sandboxId, from, to }: { sandboxId: string; from: string; to: string }): ReactNode {
-  const params = { path: { sandboxIdOrName: sandboxId, checkpoint: to }, query: { from, limit: CHANGES_LIMIT } }
-  const { data, error } = useQuery({
-    queryKey: ['checkpoint-diff', params],
-    queryFn: () => unwrap(api.GET('/sandbox/{sandboxIdOrName}/checkpoints/{checkpoint}/diff', { params })),
-    // Checkpoints are immutable.
-    staleTime: Infinity,
-    refetchInterval: false,
-  })
-  if (!data) return error ? <ErrorAlert error={error} /> : <Loading />
-  return (
-    <Stack gap={2}>
-      {data.changes.map(({ change, path }) => (
-        <Group key={path} gap="xs" wrap="nowrap" align="baseline">
-          <Text c="dimmed" w={64} flex="none">{change}</Text>
-          <Text ff="monospace" style={{ overflowWrap: 'anywhere' }}>{path}</Text>
-        </Group>
-      ))}
-      {data.total === 0 ? <Text c="dimmed">No files changed since the previous checkpoint.</Text> : null}
-      {data.total > data.changes.length ? <Text c="dimmed">{data.total - data.changes.length} more</Text> : null}
+      {diff === 'previous' && previous ? <Changes sandboxId={sandbox.id} from={previous.id} to={checkpoint.id} /> : null}
+      {diff === 'live' ? <Changes sandboxId={sandbox.id} from={checkpoint.id} /> : null}
     </Stack>
   )
 }

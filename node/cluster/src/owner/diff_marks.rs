@@ -1,0 +1,40 @@
+//! Tracks the restore points that were taken only for a diff, so that diffs do not evict a sandbox's automatic
+//! checkpoints. The marks are in memory: after a restart, one such restore point may enter the history or miss it.
+
+use std::collections::BTreeSet;
+
+use atoll_api::ids::SandboxId;
+use parking_lot::Mutex;
+
+#[derive(Default)]
+pub struct DiffMarks {
+    /// The sandboxes whose next checkpoint is for a diff.
+    requested: Mutex<BTreeSet<SandboxId>>,
+    /// The sandboxes whose restore point was left out of the history.
+    withheld: Mutex<BTreeSet<SandboxId>>,
+}
+
+impl DiffMarks {
+    pub(super) fn request(&self, sandbox_id: SandboxId) {
+        self.requested.lock().insert(sandbox_id);
+    }
+
+    pub(super) fn take_request(&self, sandbox_id: SandboxId) -> bool {
+        self.requested.lock().remove(&sandbox_id)
+    }
+
+    pub(super) fn withhold(&self, sandbox_id: SandboxId) {
+        self.withheld.lock().insert(sandbox_id);
+    }
+
+    pub(super) fn take_withheld(&self, sandbox_id: SandboxId) -> bool {
+        self.withheld.lock().remove(&sandbox_id)
+    }
+
+    /// Forgets the sandboxes that are gone.
+    pub(super) fn prune(&self, is_gone: impl Fn(SandboxId) -> bool) {
+        for marks in [&self.requested, &self.withheld] {
+            marks.lock().retain(|sandbox_id| !is_gone(*sandbox_id));
+        }
+    }
+}
