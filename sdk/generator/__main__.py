@@ -16,6 +16,7 @@ OPERATIONS = [
     "createCheckpoint",
     "listCheckpoints",
     "restoreCheckpoint",
+    "listRollbacks",
     "diffCheckpoints",
     "diffSandbox",
     "deleteCheckpoint",

@@ -35,6 +35,17 @@ pub struct RestoreCheckpoint {
     pub memory: Option<bool>,
 }
 
+/// A completed rollback.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Rollback {
+    /// The checkpoint that was restored. It may have been deleted since.
+    pub checkpoint_id: String,
+    #[schema(required)]
+    pub checkpoint_name: Option<String>,
+    pub created_at: Timestamp,
+}
+
 /// The files that differ between two checkpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]

@@ -39,7 +39,7 @@ pub use catalogue::{
 };
 pub use checkpoint::{
     Checkpoint, CheckpointDiff, CreateCheckpoint, CreateForks, FileChange, FileChangeKind, FileType,
-    ForkError, ForkResult, ForkResults, PatchOmitted, RestoreCheckpoint, SandboxDiff,
+    ForkError, ForkResult, ForkResults, PatchOmitted, RestoreCheckpoint, Rollback, SandboxDiff,
 };
 pub use cluster_domain::{
     ClusterDomain, ClusterDomainAcme, ClusterDomainNode, ClusterDomainSettings, DelegationRecord,

@@ -23,7 +23,7 @@ mod ssh_token;
 mod user;
 mod values;
 
-pub use checkpoint::{CheckpointCommand, DiffArgs};
+pub use checkpoint::{CheckpointCommand, DiffArgs, RestoreArgs};
 pub use cluster_domain::{ClusterDomainCommand, DomainStatusArgs, EnableDomainArgs};
 pub use egress::{EgressArgs, EgressLogArgs, EgressPolicyArgs, RuleSetCommand};
 pub use help::{command, parse};

@@ -54,6 +54,21 @@ pub fn prompt(label: &str, default: &str) -> Result<String> {
     Ok(if answer.trim().is_empty() { default.to_owned() } else { answer })
 }
 
+/// Asks a question until the answer is yes or no. An empty answer selects `default`.
+pub fn confirm(question: &str, default: bool) -> Result<bool> {
+    let choices = if default { "Y/n" } else { "y/N" };
+    loop {
+        match prompt(question, choices)?.trim() {
+            answer if answer == choices => return Ok(default),
+            answer => match answer.to_lowercase().as_str() {
+                "y" | "yes" => return Ok(true),
+                "n" | "no" => return Ok(false),
+                _ => {}
+            },
+        }
+    }
+}
+
 /// Reads a secret from a hidden prompt or from stdin. An argument would be visible in the process list and the
 /// shell's history.
 pub fn read_secret(name: &str) -> Result<String> {

@@ -94,6 +94,7 @@ pub(crate) fn api(version: &str) -> (Router<RestState>, utoipa::openapi::OpenApi
         .routes(routes!(checkpoints::list, checkpoints::create))
         .routes(routes!(checkpoints::delete))
         .routes(routes!(checkpoints::restore))
+        .routes(routes!(checkpoints::list_rollbacks))
         .routes(routes!(diffs::between_checkpoints))
         .routes(routes!(diffs::with_live_disk))
         .routes(routes!(build_logs::sandbox_log_url))

@@ -25,18 +25,8 @@ pub enum CheckpointCommand {
         #[command(flatten)]
         show: ShowArgs,
     },
-    /// Roll a sandbox back to a checkpoint, discarding its unsaved changes.
-    Restore {
-        /// The sandbox's name or ID.
-        sandbox: String,
-        /// The checkpoint's name or ID.
-        checkpoint: String,
-        /// Restore only the files, and restart the sandbox's processes.
-        #[arg(long)]
-        no_memory: bool,
-        #[command(flatten)]
-        api: ApiArgs,
-    },
+    /// Roll a sandbox back to a checkpoint. On a terminal, offers to save the current state first.
+    Restore(RestoreArgs),
     /// Show the files that changed since a checkpoint, or between two checkpoints.
     Diff(DiffArgs),
     /// Delete checkpoints.
@@ -49,6 +39,25 @@ pub enum CheckpointCommand {
         #[command(flatten)]
         api: ApiArgs,
     },
+}
+
+#[derive(Debug, Args)]
+pub struct RestoreArgs {
+    /// The sandbox's name or ID.
+    pub sandbox: String,
+    /// The checkpoint's name or ID.
+    pub checkpoint: String,
+    /// Restore only the files, and restart the sandbox's processes.
+    #[arg(long)]
+    pub no_memory: bool,
+    /// Save the current state as a checkpoint first, and print that checkpoint's name.
+    #[arg(long, conflicts_with = "no_save")]
+    pub save: bool,
+    /// Discard the current state without asking. This is the default outside a terminal.
+    #[arg(long)]
+    pub no_save: bool,
+    #[command(flatten)]
+    pub api: ApiArgs,
 }
 
 #[derive(Debug, Args)]

@@ -50,7 +50,7 @@ const EXAMPLES: &[&str] = &[
     "atoll checkpoint create web before-upgrade",
     "atoll checkpoint diff web --patch --path /srv/app",
     "atoll checkpoint diff web after-upgrade --from before-upgrade",
-    "atoll checkpoint restore web before-upgrade",
+    "atoll checkpoint restore web before-upgrade --save",
     "atoll sandbox delete web api",
     "atoll service set web app --port 8000 -- python3 -m http.server 8000",
     "atoll service logs web app --follow",

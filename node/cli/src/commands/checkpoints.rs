@@ -1,16 +1,17 @@
 //! `atoll checkpoint`: saves, compares and restores the states of a sandbox.
 
 mod diff;
+mod restore;
 
 use anyhow::{Context, Result, ensure};
 use atoll_api::percent;
-use atoll_api_rest::Checkpoint;
-use reqwest::Method;
+use atoll_api_rest::{Checkpoint, Rollback};
+use reqwest::{Method, StatusCode};
 use serde_json::json;
 
-use super::{batch, sandbox_create, sandboxes};
+use super::{batch, sandboxes};
 use crate::args::{CheckpointCommand, Output, ShowArgs};
-use crate::client::{Client, str_field};
+use crate::client::{Client, error_status, parse, str_field};
 use crate::output::{Table, print_line, show};
 use crate::progress::with_spinner;
 use crate::terminal::{self, Cell};
@@ -26,13 +27,7 @@ pub async fn run(command: CheckpointCommand) -> Result<()> {
             print_line(str_field(&created, "id")?);
         }
         CheckpointCommand::List { sandbox, show } => list(&sandbox, show).await?,
-        CheckpointCommand::Restore { sandbox, checkpoint, no_memory, api } => {
-            let (client, path) = (Client::new(&api)?, path(&sandbox, &checkpoint, "/restore")?);
-            let body = json!({ "memory": no_memory.then_some(false) });
-            let restored = with_spinner("rolling back", client.send(Method::POST, &path, Some(body))).await?;
-            sandbox_create::check_error(&client, &restored)?;
-            terminal::success(format_args!("Rolled {sandbox} back to {checkpoint}"));
-        }
+        CheckpointCommand::Restore(args) => restore::run(args).await?,
         CheckpointCommand::Diff(args) => diff::run(args).await?,
         CheckpointCommand::Delete { sandbox, checkpoints, api } => {
             let client = Client::new(&api)?;
@@ -51,19 +46,39 @@ fn path(sandbox: &str, checkpoint: &str, suffix: &str) -> Result<String> {
     Ok(sandboxes::path(sandbox, &format!("/checkpoints/{}{suffix}", percent::encode(checkpoint))))
 }
 
+async fn fetch_all(client: &Client, sandbox: &str) -> Result<Vec<Checkpoint>> {
+    let listed = client.send(Method::GET, &sandboxes::path(sandbox, "/checkpoints"), None).await?;
+    serde_json::from_value(listed).context("the response is not a list of checkpoints")
+}
+
+/// Prints the checkpoints and rollbacks in the order of their times.
+async fn print_timeline(client: &Client, sandbox: &str, checkpoints: &[Checkpoint]) -> Result<()> {
+    let rollbacks: Vec<Rollback> =
+        match client.send(Method::GET, &sandboxes::path(sandbox, "/rollbacks"), None).await {
+            // Nodes before 0.4.0 do not list rollbacks.
+            Err(error) if error_status(&error) == Some(StatusCode::NOT_FOUND) => Vec::new(),
+            listed => parse(listed?)?,
+        };
+    let checkpoints = checkpoints.iter().map(|checkpoint| {
+        let ([id, _, contents, name], at) = (row(checkpoint), checkpoint.created_at);
+        (at.0, [Cell::new(id), Cell::time(at), Cell::new(contents), Cell::new(name)])
+    });
+    let rollbacks = rollbacks.into_iter().map(|Rollback { checkpoint_id, checkpoint_name, created_at }| {
+        let mark = Cell::dim(format!("(rolled back to {})", checkpoint_name.unwrap_or(checkpoint_id)));
+        (created_at.0, [Cell::new(""), Cell::time(created_at), Cell::new(""), mark])
+    });
+    let mut rows: Vec<_> = checkpoints.chain(rollbacks).collect();
+    rows.sort_by_key(|(at_ms, _)| *at_ms);
+    terminal::Table::new(HEADINGS, rows.into_iter().map(|(_, row)| row))
+        .print_or("No checkpoints. Create one with `atoll checkpoint create SANDBOX NAME`.");
+    Ok(())
+}
+
 async fn list(sandbox: &str, ShowArgs { output, api }: ShowArgs) -> Result<()> {
-    let listed =
-        Client::new(&api)?.send(Method::GET, &sandboxes::path(sandbox, "/checkpoints"), None).await?;
-    let listed: Vec<Checkpoint> =
-        serde_json::from_value(listed).context("the response is not a list of checkpoints")?;
+    let client = Client::new(&api)?;
+    let listed = fetch_all(&client, sandbox).await?;
     if terminal::wants_view(output) {
-        let rows = listed.iter().map(|checkpoint| {
-            let [id, _, contents, name] = row(checkpoint);
-            [Cell::new(id), Cell::time(checkpoint.created_at), Cell::new(contents), Cell::new(name)]
-        });
-        terminal::Table::new(HEADINGS, rows)
-            .print_or("No checkpoints. Create one with `atoll checkpoint create SANDBOX NAME`.");
-        return Ok(());
+        return print_timeline(&client, sandbox, &listed).await;
     }
     show(output.unwrap_or(Output::Table), &listed, || Table::new(HEADINGS, listed.iter().map(row)))
 }

@@ -117,10 +117,14 @@ impl RegionHandler {
         let generation = Generation(record.placement.generation.0.saturating_add(1));
         let target = self.rollback_node(sandbox_id, record)?;
         let holders = self.prepare_rollback(target.unwrap_or(self.peers.me()), record, &entry).await?;
+        let is_listed = self.cluster.supports(Feature::RollbackMarks);
         let roll_back = |node_id| {
             let (placement, with_memory) = (Placement { node_id, generation }, memory != Some(false));
             let (id, holders) = (entry.id, holders.clone());
-            history_command(sandbox_id, HistoryCommand::RollBack { id, placement, with_memory, holders })
+            history_command(
+                sandbox_id,
+                HistoryCommand::RollBack { id, placement, with_memory, holders, is_listed },
+            )
         };
         match target {
             Some(node_id) => self.propose(roll_back(node_id)).await?,

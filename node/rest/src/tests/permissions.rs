@@ -98,6 +98,7 @@ fn required_v1(operation: &str) -> &'static [Permission] {
         | "getSandboxAncestors"
         | "getSandboxForks"
         | "listCheckpoints"
+        | "listRollbacks"
         | "getSandboxMetrics"
         | "getSandboxParent"
         | "getSandboxTermination"

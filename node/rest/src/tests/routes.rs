@@ -137,6 +137,7 @@ fn route_cases() -> Vec<RouteCase> {
         ("GET", format!("/api/sandbox/{NAME}/ancestors"), Value::Null, 200, Some(regional::Ancestors { sandbox: by_name() }.into()), "List[Sandbox]"),
         ("POST", format!("/api/sandbox/{NAME}/forks"), json!({"count": 2}), 200, Some(regional::ForkMany { sandbox: by_name(), count: 2, request: None, memory: None }.into()), ""),
         ("GET", format!("/api/sandbox/{NAME}/checkpoints"), Value::Null, 200, Some(regional::Get { sandbox: by_name() }.into()), ""),
+        ("GET", format!("/api/sandbox/{NAME}/rollbacks"), Value::Null, 200, Some(regional::Get { sandbox: by_name() }.into()), ""),
         ("POST", format!("/api/sandbox/{NAME}/checkpoints"), json!({"name": "c"}), 200,
             Some(regional::CreateCheckpoint { sandbox: by_name(), name: Some("c".into()), memory: None }.into()), ""),
         ("DELETE", format!("/api/sandbox/{NAME}/checkpoints/c"), Value::Null, 200, Some(regional::DeleteCheckpoint { sandbox: by_name(), checkpoint: "c".into() }.into()), ""),
@@ -468,7 +469,7 @@ async fn openapi_operation_ids_match_reference() {
     // settings, domains, checkpoints, egress, services and webhooks) and the sandbox usage routes, whose reference
     // document has no operation IDs.
     let all: usize = paths.values().map(|item| item.as_object().unwrap().len()).sum();
-    assert_eq!(all, documented + 70);
+    assert_eq!(all, documented + 71);
 
     for (model, required) in Reference::load().required {
         let schema = &document["components"]["schemas"][&model]["required"];

@@ -83,7 +83,14 @@ fn rollback(world: &World) {
     post(world, 0, &sandbox, "checkpoints/bad/restore", json!({ "memory": true })).expect(409);
     post(world, 0, &sandbox, "stop", json!({})).expect(200);
     cli(world, "restore", &sandbox, &["bad"]).unwrap();
-    assert_eq!(run(world, &sandbox, "cat /srv/data/new"), "2\n");
+    assert_eq!(run(world, &sandbox, "cat /srv/data/new; echo 3 > /srv/data/new"), "2\n");
+
+    let saved = cli(world, "restore", &sandbox, &["bad", "--save"]).unwrap();
+    cli(world, "restore", &sandbox, &[saved.trim(), "--no-memory"]).unwrap();
+    assert_eq!(run(world, &sandbox, "cat /srv/data/new"), "3\n");
+    let rollbacks = world.get(US, &format!("/sandbox/{}/rollbacks", sandbox.id)).json();
+    let names = rollbacks.as_array().unwrap().iter().map(|mark| mark["checkpointName"].as_str().unwrap());
+    assert_eq!(names.collect::<Vec<_>>(), ["good", "bad", "bad", saved.trim()]);
 }
 
 fn live_diff(world: &World) {

@@ -31,7 +31,8 @@ async function timeline(id) {
   await press('Roll back')
   await confirm('Roll back')
   await closed()
-  await shows('Rolled back to before-edit')
+  await shows('Rollback to before-edit')
+  await shows('before-rollback-')
   assert.equal(await exec(id, 'cat /tmp/config'), 'working\n')
 
   await exec(id, 'touch /tmp/added')
@@ -45,7 +46,7 @@ async function timeline(id) {
   await closed()
   await lacks('after-edit')
   const remaining = await api('GET', `/sandbox/${id}/checkpoints`)
-  assert.deepEqual(remaining.map(({ name }) => name), ['before-edit'])
+  assert.deepEqual(remaining.map(({ name }) => name.replace(/-\d.*/, '')), ['before-edit', 'before-rollback'])
 }
 
 await play(async () => {

@@ -19,12 +19,27 @@ use crate::state::region::{
     RegionRejection, RegionState, RetainedLayer, SandboxRecord,
 };
 
+/// The number of rollbacks that a history lists.
+const ROLLBACKS_MAX: usize = 20;
+
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
     /// Oldest first.
     pub entries: Vec<HistoryEntry>,
     /// The last manual checkpoint that has failed and the reason, for the caller that waits for it.
     pub failure: Option<(Uuid, String)>,
+    /// The latest rollbacks, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rollbacks: Vec<Rollback>,
+}
+
+/// A completed rollback. It outlives its checkpoint.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rollback {
+    pub checkpoint_id: Uuid,
+    pub checkpoint_name: Option<String>,
+    /// Later than every checkpoint of the discarded disk.
+    pub at_ms: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,7 +80,15 @@ pub enum HistoryCommand {
     Delete { id: Uuid },
     /// Restarts the sandbox from a checkpoint. Requires the next generation, on the same node unless
     /// [`RegionState::may_roll_back_elsewhere`]. `holders` are the nodes that have just confirmed a replica of the checkpoint's disk.
-    RollBack { id: Uuid, placement: Placement, with_memory: bool, holders: BTreeSet<NodeId> },
+    RollBack {
+        id: Uuid,
+        placement: Placement,
+        with_memory: bool,
+        holders: BTreeSet<NodeId>,
+        /// Whether to add it to [`History::rollbacks`]. Requires [`crate::Feature::RollbackMarks`].
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_listed: bool,
+    },
 }
 
 impl HistoryEntry {
@@ -77,7 +100,7 @@ impl HistoryEntry {
 
 impl History {
     pub fn is_empty(&self) -> bool {
-        self.entries.is_empty() && self.failure.is_none()
+        self.entries.is_empty() && self.failure.is_none() && self.rollbacks.is_empty()
     }
 
     pub fn get(&self, id: Uuid) -> Option<&HistoryEntry> {
@@ -88,10 +111,15 @@ impl History {
         self.entries.iter().flat_map(HistoryEntry::images)
     }
 
-    /// Returns the checkpoint that the live disk is compared with by default. Manual checkpoints come first, because
-    /// automatic ones follow the disk within seconds.
+    /// Returns the checkpoint that the live disk is compared with by default: the last one that a user has created or
+    /// restored. Automatic checkpoints come last, because they follow the disk within seconds.
     pub fn baseline(&self) -> Option<&HistoryEntry> {
-        self.entries.iter().rfind(|entry| !entry.is_automatic).or(self.entries.last())
+        let manual = self.entries.iter().rfind(|entry| !entry.is_automatic);
+        let is_newer =
+            |rollback: &&Rollback| manual.is_none_or(|entry| entry.disk.taken_at_ms <= rollback.at_ms);
+        let restored =
+            self.rollbacks.last().filter(is_newer).and_then(|rollback| self.get(rollback.checkpoint_id));
+        restored.or(manual).or(self.entries.last())
     }
 
     fn push(&mut self, entry: HistoryEntry) {
@@ -250,6 +278,17 @@ impl SandboxRecord {
         }
     }
 
+    /// Lists the rollback that [`Self::restart_from`] has just applied.
+    fn list_rollback(&mut self, checkpoint_id: Uuid) {
+        let at_ms = self.restore_point().map_or(0, |restored| restored.taken_at_ms);
+        let history = &mut self.storage.history;
+        let checkpoint_name = history.get(checkpoint_id).and_then(|entry| entry.name.clone());
+        if history.rollbacks.len() >= ROLLBACKS_MAX {
+            history.rollbacks.remove(0);
+        }
+        history.rollbacks.push(Rollback { checkpoint_id, checkpoint_name, at_ms });
+    }
+
     fn restart_from(
         &mut self,
         mut disk: Checkpoint,
@@ -318,8 +357,12 @@ impl RegionState {
                     record.storage.history.entries.retain(|entry| entry.id != id)
                 });
             }
-            HistoryCommand::RollBack { id, placement, with_memory, holders } => {
+            HistoryCommand::RollBack { id, placement, with_memory, holders, is_listed } => {
+                let is_repeated = self.live_record(sandbox_id)?.placement == placement;
                 self.roll_back(sandbox_id, id, placement, with_memory, holders, now_ms)?;
+                if is_listed && !is_repeated {
+                    self.update_record(sandbox_id, |record| record.list_rollback(id));
+                }
             }
         }
         Ok(())

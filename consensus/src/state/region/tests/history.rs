@@ -55,7 +55,7 @@ fn set_length(length: &str) -> RegionCommand {
 
 fn roll_back(n: u8, placement: Placement) -> RegionCommand {
     let holders = [NodeId(1), NodeId(2)].into();
-    command(HistoryCommand::RollBack { id: id(n), placement, with_memory: true, holders })
+    command(HistoryCommand::RollBack { id: id(n), placement, with_memory: true, holders, is_listed: true })
 }
 
 fn periodic(n: u8) -> RegionCommand {
@@ -101,6 +101,51 @@ fn a_rollback_replaces_the_disk_and_rejects_reports_about_the_old_one() {
     assert_eq!(record.restore_point().unwrap().image, checkpoint(1).image);
     assert_eq!(record.storage.memory.as_deref(), Some("memory1"));
     assert_eq!(ids(&world), [id(1), id(2)]);
+}
+
+#[test]
+fn the_latest_rollbacks_are_listed_once_and_outlive_their_checkpoint() {
+    let mut world = with_checkpoints(2);
+    let history = |world: &World| world.record(1).storage.history.clone();
+    assert_eq!(history(&world).baseline().unwrap().id, id(2));
+
+    world.accept(roll_back(1, at(1, 2)));
+    world.accept(roll_back(1, at(1, 2)));
+
+    assert_eq!(history(&world).rollbacks.len(), 1);
+    assert_eq!(history(&world).baseline().unwrap().id, id(1));
+    for generation in 3..30 {
+        world.accept(roll_back(1, at(1, generation)));
+    }
+    world.accept(command(HistoryCommand::Delete { id: id(1) }));
+    assert_eq!(history(&world).rollbacks.len(), 20);
+    assert_eq!(history(&world).rollbacks[19].checkpoint_name.as_deref(), Some("c1"));
+    assert_eq!(history(&world).baseline().unwrap().id, id(2));
+}
+
+#[test]
+fn a_rollback_from_an_earlier_release_is_not_listed() {
+    let mut world = with_checkpoints(1);
+    let (placement, holders) = (at(1, 2), [NodeId(1)].into());
+    let unlisted =
+        HistoryCommand::RollBack { id: id(1), placement, with_memory: true, holders, is_listed: false };
+    world.accept(command(unlisted));
+    assert!(world.record(1).storage.history.rollbacks.is_empty());
+}
+
+#[test]
+fn the_history_is_due_one_interval_after_its_newest_automatic_checkpoint() {
+    let mut world = with_checkpoints(1);
+    world.accept(set_length("2"));
+    assert!(world.record(1).is_history_due(NOW_MS));
+
+    world.accept(periodic(2));
+    world.accept(keep(2, &[]));
+
+    let record = world.record(1);
+    let due_ms = NOW_MS + 2 + u64::from(record.durability().checkpoint_interval_s) * 1000;
+    assert!(!record.is_history_due(due_ms - 1) && record.is_history_due(due_ms));
+    assert_eq!(record.storage.history.baseline().unwrap().id, id(1));
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use atoll_api_rest::{
     Checkpoint, CreateCheckpoint, CreateForks, ErrorBody, ForkResult, ForkResults, RestoreCheckpoint,
-    Sandbox, Timestamp,
+    Rollback, Sandbox, Timestamp,
 };
 use atoll_consensus::state::region::HistoryEntry;
 use atoll_ops::regional as ops;
@@ -110,6 +110,25 @@ pub(crate) async fn restore(
 ) -> Result<Json<Sandbox>, ApiError> {
     let (sandbox, checkpoint) = (path.sandbox()?, path.text("checkpoint")?.to_owned());
     perform_and_present(&requester, ops::RestoreCheckpoint { sandbox, checkpoint, memory: body.memory }).await
+}
+
+/// Lists the sandbox's last 20 rollbacks, oldest first.
+#[utoipa::path(
+    get, path = "/sandbox/{sandboxIdOrName}/rollbacks", operation_id = "listRollbacks", tag = "checkpoints", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path)),
+    responses((status = 200, body = Vec<Rollback>), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn list_rollbacks(
+    requester: Requester,
+    path: PathParams,
+) -> Result<Json<Vec<Rollback>>, ApiError> {
+    let view = requester.perform(ops::Get { sandbox: path.sandbox()? }).await?;
+    let rollbacks = view.record.storage.history.rollbacks.into_iter().map(|rollback| Rollback {
+        checkpoint_id: rollback.checkpoint_id.to_string(),
+        checkpoint_name: rollback.checkpoint_name,
+        created_at: Timestamp(rollback.at_ms),
+    });
+    Ok(Json(rollbacks.collect()))
 }
 
 fn checkpoint_name(name: String) -> Result<String, ApiError> {
