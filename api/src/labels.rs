@@ -9,6 +9,9 @@ use crate::isolation::{Isolation, wants_docker};
 
 pub use typos::{Typo, find_typo};
 
+/// The maximum number of labels of a sandbox.
+pub const LABELS_MAX: usize = 64;
+
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LabelSettings {
     pub durability: Durability,

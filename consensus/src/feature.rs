@@ -162,6 +162,8 @@ pub enum Feature {
     LiveDiffs,
     /// Histories that list their rollbacks.
     RollbackMarks,
+    /// Batches of forks with names and labels.
+    NamedForks,
     /// Raft messages that keep a leader in place while a disk is slow.
     Keepalives,
     /// Runners claim the layers of a new sandbox at once, so that unused layers need no grace period.
@@ -202,7 +204,7 @@ impl Feature {
             Self::LastUses | Self::ClassFilter | Self::VolumeMoves => 17,
             Self::LostNodeArchives => 18,
             Self::EgressPolicyUpdates | Self::EgressRuleSets => 21,
-            Self::LiveDiffs | Self::RollbackMarks => 21,
+            Self::LiveDiffs | Self::RollbackMarks | Self::NamedForks => 21,
             Self::DiskPressureReports | Self::UnresponsiveReports => 21,
             Self::CheckpointStatus
             | Self::Inventories

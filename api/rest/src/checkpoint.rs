@@ -1,5 +1,7 @@
 //! Checkpoints, rollbacks and batches of forks.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -122,6 +124,10 @@ pub struct CreateForks {
     pub count: u32,
     /// Whether to copy memory, which requires gVisor. By default it is copied if possible.
     pub memory: Option<bool>,
+    /// One name for each fork. By default a fork's name is its ID.
+    pub names: Option<Vec<String>>,
+    /// Labels to set in addition to the parent's.
+    pub labels: Option<BTreeMap<String, String>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

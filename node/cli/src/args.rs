@@ -18,6 +18,7 @@ mod organization;
 #[cfg(test)]
 mod reference;
 mod request;
+mod sandbox_changes;
 mod service;
 mod ssh_token;
 mod user;
@@ -30,6 +31,7 @@ pub use help::{command, parse};
 pub use names::is_blank_line;
 pub use organization::{DomainCommand, KeyCommand, OrganizationCommand, UserCommand};
 pub use request::RequestArgs;
+pub use sandbox_changes::ForkArgs;
 pub use service::{ServiceArgs, ServiceCommand, SetServiceArgs};
 pub use ssh_token::SshTokenCommand;
 pub use user::{

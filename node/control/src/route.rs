@@ -1,7 +1,7 @@
 //! Decides which region executes a regional operation, or gathers its result from all regions.
 
 use atoll_api::access::Caller;
-use atoll_api::ids::RequestId;
+use atoll_api::ids::{RegionName, RequestId};
 use atoll_api::tokens::SshToken;
 use atoll_consensus::Feature;
 use atoll_ops::regional::{
@@ -158,17 +158,35 @@ impl ControlPlane {
         if matches!(&op, DiskOp::DiffCheckpoints(diff) if diff.to.is_none()) {
             self.cluster.require(Feature::LiveDiffs, "cannot compare the live disk")?;
         }
-        let DiskOp::Fork(ops::Fork { sandbox, name: Some(_), .. }) = &op else {
-            return self.perform_for(op.sandbox().clone(), caller, request_id, op.into()).await;
+        if matches!(&op, DiskOp::ForkMany(batch) if !batch.names.is_empty() || !batch.labels.is_empty()) {
+            self.cluster.require(Feature::NamedForks, "cannot name or label several forks")?;
+        }
+        let creates_names = match &op {
+            DiskOp::Fork(fork) => fork.name.is_some(),
+            DiskOp::ForkMany(batch) => !batch.names.is_empty(),
+            _ => false,
         };
-        let region = match sandbox {
-            SandboxReference::Id(id) => self.region_by_ordinal(id.region()).ok_or_else(|| not_found(id))?,
+        if !creates_names {
+            return self.perform_for(op.sandbox().clone(), caller, request_id, op.into()).await;
+        }
+        let region = self.find_region(op.sandbox(), caller, request_id).await?;
+        Box::pin(self.perform_with_unique_name(&region, caller, request_id, op.into())).await
+    }
+
+    /// Returns the region that has the sandbox.
+    async fn find_region(
+        &self,
+        sandbox: &SandboxReference,
+        caller: &Caller,
+        request_id: &RequestId,
+    ) -> Result<RegionName, OpError> {
+        match sandbox {
+            SandboxReference::Id(id) => self.region_by_ordinal(id.region()).ok_or_else(|| not_found(id)),
             SandboxReference::Name(_) => {
                 let get = ops::Get { sandbox: sandbox.clone() }.into();
-                ops::Get::read(Box::pin(self.perform_by_name(caller, request_id, get)).await?)?.region
+                Ok(ops::Get::read(Box::pin(self.perform_by_name(caller, request_id, get)).await?)?.region)
             }
-        };
-        Box::pin(self.perform_with_unique_name(&region, caller, request_id, op.into())).await
+        }
     }
 
     async fn route_list(

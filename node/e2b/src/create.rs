@@ -183,7 +183,14 @@ pub(crate) async fn fork(
     let count = check_range("count", request.count.unwrap_or(1), 1..=FORKS_MAX)?;
     let seconds = timeout_seconds(request.timeout)?;
     let forks = match requester
-        .perform(ops::ForkMany { sandbox: path.sandbox()?, count, request: None, memory: None })
+        .perform(ops::ForkMany {
+            sandbox: path.sandbox()?,
+            count,
+            names: Vec::new(),
+            labels: Default::default(),
+            request: None,
+            memory: None,
+        })
         .await
     {
         Err(error) if is_indeterminate(&error) => return Err(unknown_outcome(&error.public_message())),

@@ -17,6 +17,7 @@ import { Checkpoints } from './checkpoints/Checkpoints'
 import { Desktop } from './Desktop'
 import { Egress } from './egress/Egress'
 import { Files } from './files/Files'
+import { ForkDialog } from './ForkDialog'
 import { Logs } from './Logs'
 import { Overview } from './Overview'
 import { Services } from './Services'
@@ -108,10 +109,6 @@ function Actions({ sandbox }: { sandbox: Sandbox }): ReactNode {
     await ACTIONS.Delete.run(sandbox.id)
     navigateIfMounted('/sandboxes')
   }, 'sandboxes')
-  const fork = async ({ name }: Record<string, string>): Promise<void> => {
-    const forkedSandbox = await unwrap(api.POST('/sandbox/{sandboxIdOrName}/fork', { ...params, body: { name } }))
-    navigateIfMounted(`/sandboxes/${forkedSandbox.id}`)
-  }
   const createSnapshot = async ({ name = '' }: Record<string, string>): Promise<void> => {
     await api.POST('/sandbox/{sandboxIdOrName}/snapshot', { ...params, body: { name } })
     navigateIfMounted('/snapshots')
@@ -123,9 +120,7 @@ function Actions({ sandbox }: { sandbox: Sandbox }): ReactNode {
           {name}
         </Button>
       ))}
-      <Dialog label="Fork" submitLabel="Fork" variant="default" size="compact-sm" onSubmit={fork}>
-        <TextInput name="name" label="Fork name" placeholder="Defaults to the ID" data-autofocus />
-      </Dialog>
+      <ForkDialog sandbox={sandbox} />
       <Dialog label="Snapshot" submitLabel="Create" variant="default" size="compact-sm" onSubmit={createSnapshot}>
         <TextInput name="name" label="Name" description="Sandboxes created from the snapshot start with this sandbox’s files." required data-autofocus />
       </Dialog>

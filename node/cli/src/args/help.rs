@@ -46,7 +46,7 @@ const EXAMPLES: &[&str] = &[
     "atoll sandbox start web",
     "atoll sandbox stop web api",
     "atoll sandbox fork web --name experiment",
-    "atoll sandbox fork web --count 20",
+    "atoll sandbox fork web --count 20 --name attempt --label batch=7",
     "atoll checkpoint create web before-upgrade",
     "atoll checkpoint diff web --patch --path /srv/app",
     "atoll checkpoint diff web after-upgrade --from before-upgrade",

@@ -103,21 +103,7 @@ pub enum SandboxCommand {
     /// Store a stopped sandbox's disk as an image and release its capacity.
     Archive(SandboxesArgs),
     /// Copy a sandbox's files into a new sandbox and print its ID.
-    Fork {
-        /// The sandbox's name or ID.
-        sandbox: String,
-        /// The new sandbox's name.
-        #[arg(long)]
-        name: Option<String>,
-        /// Create this many forks from one capture, up to 100, and print one ID per line.
-        #[arg(long, conflicts_with = "name")]
-        count: Option<u32>,
-        /// Also copy running processes, which requires gVisor.
-        #[arg(long, conflicts_with = "name")]
-        memory: bool,
-        #[command(flatten)]
-        api: ApiArgs,
-    },
+    Fork(super::ForkArgs),
     /// Delete sandboxes and their disks.
     Delete(SandboxesArgs),
 }

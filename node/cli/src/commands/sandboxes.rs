@@ -1,6 +1,7 @@
 //! `atoll sandbox`.
 
 mod exec;
+mod fork;
 mod forward;
 pub(crate) mod run;
 mod ssh;
@@ -15,7 +16,7 @@ use atoll_api::durability::wakes_on_request;
 use atoll_api::percent;
 use reqwest::Method;
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use self::exec::Streams;
 use self::ssh::{HOST, SshConfig};
@@ -79,32 +80,9 @@ pub async fn run(command: SandboxCommand) -> Result<ExitCode> {
         SandboxCommand::Pause(args) => change_state(&args, Method::POST, "/pause", "Paused").await?,
         SandboxCommand::Archive(args) => change_state(&args, Method::POST, "/archive", "Archiving").await?,
         SandboxCommand::Delete(args) => change_state(&args, Method::DELETE, "", "Deleted").await?,
-        SandboxCommand::Fork { sandbox, name, count: None, memory: false, api } => {
-            let body = json!({ "name": name });
-            let (client, path) = (Client::new(&api)?, path(&sandbox, "/fork"));
-            let fork = with_spinner("copying the disk", client.send(Method::POST, &path, Some(body))).await?;
-            print_line(str_field(&fork, "id")?);
-        }
-        SandboxCommand::Fork { sandbox, count, memory, api, .. } => {
-            fork_many(&Client::new(&api)?, &sandbox, count.unwrap_or(1), memory).await?;
-        }
+        SandboxCommand::Fork(args) => fork::run(args).await?,
     }
     Ok(ExitCode::SUCCESS)
-}
-
-/// Prints the ID of each fork, and then fails if some were not created.
-async fn fork_many(client: &Client, sandbox: &str, count: u32, memory: bool) -> Result<()> {
-    let (path, body) = (path(sandbox, "/forks"), json!({ "count": count, "memory": memory }));
-    let forks = with_spinner("forking", client.send(Method::POST, &path, Some(body))).await?;
-    let mut errors = Vec::new();
-    for result in forks["results"].as_array().context("response has no results")? {
-        match result["sandbox"]["id"].as_str() {
-            Some(id) => print_line(id),
-            None => errors.push(str_field(&result["error"], "message")?),
-        }
-    }
-    let Some(first) = errors.first() else { return Ok(()) };
-    Err(client.error(format!("{} of {count} forks failed: {first}", errors.len())))
 }
 
 pub(super) fn path(sandbox: &str, suffix: &str) -> String {

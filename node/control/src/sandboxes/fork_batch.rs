@@ -1,9 +1,11 @@
 //! Creates several forks of a sandbox from one capture.
 
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{NodeId, SandboxId};
+use atoll_api::labels::LABELS_MAX;
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_api::tokens::PreviewToken;
 use atoll_cluster::leader::queue::node_exclusions;
@@ -17,6 +19,7 @@ use atoll_ops::{OpError, SandboxView, regional as ops};
 use tracing::info;
 
 use super::disk_source::fork_source;
+use super::settings::check_labels;
 use crate::region::{RegionHandler, SETTLE_TIMEOUT, map_rejection};
 
 type ForkResults = Vec<Result<SandboxView, OpError>>;
@@ -78,7 +81,7 @@ impl RegionHandler {
     async fn create_batch(
         &self,
         caller: &Caller,
-        ops::ForkMany { sandbox, count, request, memory }: ops::ForkMany,
+        ops::ForkMany { sandbox, count, names, labels, request, memory }: ops::ForkMany,
         deadline: Instant,
     ) -> Result<ForkResults, OpError> {
         let view = self.find_forkable(caller, &sandbox).await?;
@@ -88,12 +91,20 @@ impl RegionHandler {
         let ids = (0..count).map(|_| SandboxId::new(parent.region(), rand::random()));
         let forks: Vec<_> = ids.map(|id| (id, PreviewToken::derive(secret.reveal(), id).hash())).collect();
         let source = fork_source(&view.record);
-        let template = NewSandbox { request, ..self.fork_of(view.record, forks[0].0) };
+        let mut template = NewSandbox { request, ..self.fork_of(view.record, forks[0].0) };
+        add_labels(&mut template, labels)?;
         let needs = Requirements::from(&template.spec);
         let placed = self.place(needs, constraint, |first| {
             let nodes = self.batch_nodes(first, needs, constraint);
-            let batch =
-                ForkBatch { parent, template: template.clone(), forks: forks.clone(), nodes, memory, source };
+            let batch = ForkBatch {
+                parent,
+                template: template.clone(),
+                forks: forks.clone(),
+                names: names.clone(),
+                nodes,
+                memory,
+                source,
+            };
             RegionCommand::ForkMany { batch: Box::new(batch), now_ms: now_ms() }
         });
         drop(placed.await?);
@@ -147,6 +158,19 @@ impl RegionHandler {
         self.set_desired(sandbox_id, Desired::Deleted).await?;
         Err(OpError::Conflict(format!("the fork did not start: {reason}")))
     }
+}
+
+fn add_labels(fork: &mut NewSandbox, labels: BTreeMap<String, String>) -> Result<(), OpError> {
+    if labels.is_empty() {
+        return Ok(());
+    }
+    fork.labels.extend(labels);
+    if fork.labels.len() > LABELS_MAX {
+        return Err(OpError::BadRequest(format!(
+            "labels: at most {LABELS_MAX} are allowed, including the parent's"
+        )));
+    }
+    check_labels(&fork.spec, &fork.labels)
 }
 
 /// Returns whether a start has succeeded, failed or been cancelled.

@@ -42,22 +42,25 @@ impl ControlPlane {
             let has_nodes = |other: &&RegionName| state.nodes.values().any(|node| node.region == **other);
             state.regions.keys().filter(|other| *other != region).filter(has_nodes).cloned().collect()
         });
-        let Some((name, request)) = new_name(&op).filter(|_| !others.is_empty() && !self.names_per_region)
-        else {
+        let (names, request) = new_names(&op);
+        if names.is_empty() || others.is_empty() || self.names_per_region {
             return Box::pin(self.perform_in(region, caller, request_id, op)).await;
-        };
-        let reservation = self.reserve(region, caller, &name).await?;
+        }
+        let reservations = self.reserve_all(region, caller, &names).await?;
         let is_retry = |view: &SandboxView| {
             request
                 .zip(view.record.origin.request)
                 .is_some_and(|(current, original)| current.key == original.key)
         };
-        let region = match self.find_name_holder(&others, caller, request_id, &name).await {
+        let holders =
+            join_all(names.iter().map(|name| self.find_name_holder(&others, caller, request_id, name)));
+        let holder = holders.await.into_iter().flatten().next();
+        let region = match holder {
             None => Ok(region.clone()),
             Some(view) if is_retry(&view) => Ok(view.region),
             Some(view) => Err(OpError::Conflict(format!(
-                "a sandbox named {name} already exists in region {}",
-                view.region
+                "a sandbox named {} already exists in region {}",
+                view.record.name, view.region
             ))),
         };
         let response = match region {
@@ -65,10 +68,29 @@ impl ControlPlane {
             Err(taken) => Err(taken),
         };
         let outcome_unknown = matches!(response, Err(OpError::Unavailable { .. } | OpError::TimedOut(_)));
-        if let Some(id) = reservation.filter(|_| !outcome_unknown) {
-            self.release(id);
+        if !outcome_unknown {
+            reservations.into_iter().for_each(|id| self.release(id));
         }
         response
+    }
+
+    /// Reserves either all of the names or none.
+    async fn reserve_all(
+        &self,
+        region: &RegionName,
+        caller: &Caller,
+        names: &[String],
+    ) -> Result<Vec<Uuid>, OpError> {
+        let (mut reservations, mut failure) = (Vec::new(), None);
+        for result in join_all(names.iter().map(|name| self.reserve(region, caller, name))).await {
+            match result {
+                Ok(reservation) => reservations.extend(reservation),
+                Err(error) => failure = Some(error),
+            }
+        }
+        let Some(error) = failure else { return Ok(reservations) };
+        reservations.into_iter().for_each(|id| self.release(id));
+        Err(error)
     }
 
     /// Reserves a name. Returns `None` if the cluster does not support reservations yet.
@@ -146,12 +168,15 @@ impl ControlPlane {
     }
 }
 
-fn new_name(op: &RegionOp) -> Option<(String, Option<CreateRequest>)> {
+/// Returns the names that an operation gives to new sandboxes, and its idempotency key.
+fn new_names(op: &RegionOp) -> (Vec<String>, Option<CreateRequest>) {
     match op {
         RegionOp::Sandbox(SandboxOp::Create(ops::Create(create))) => {
-            Some((create.name.clone()?, create.request))
+            (Vec::from_iter(create.name.clone()), create.request)
         }
-        RegionOp::Disk(DiskOp::Fork(fork)) => Some((fork.name.clone()?, fork.request)),
-        _ => None,
+        RegionOp::Disk(DiskOp::Fork(fork)) => (Vec::from_iter(fork.name.clone()), fork.request),
+        // A batch stays in its parent's region, so a sandbox elsewhere is never from an earlier attempt.
+        RegionOp::Disk(DiskOp::ForkMany(batch)) => (batch.names.clone(), None),
+        _ => (Vec::new(), None),
     }
 }

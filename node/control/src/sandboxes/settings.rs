@@ -2,11 +2,13 @@
 
 mod partial_update;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use atoll_api::access::Caller;
 use atoll_api::isolation::{DOCKER, ISOLATION};
 use atoll_api::labels::LabelSettings;
+use atoll_api::sandbox::SandboxSpec;
 use atoll_cluster::membership::peers::Peers;
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
@@ -51,17 +53,8 @@ impl SettingsHandler {
 
     async fn set_labels(&self, caller: &Caller, set: ops::SetLabels) -> Result<SandboxView, OpError> {
         let ops::SetLabels { sandbox, labels } = set;
-        let requested = LabelSettings::parse(&labels).map_err(OpError::BadRequest)?;
         let view = self.records.find_for_update(caller, &sandbox).await?;
-        let spec = &view.record.spec;
-        let changed = [
-            (DOCKER, requested.docker == Some(!spec.docker)),
-            (ISOLATION, requested.isolation.is_some_and(|isolation| isolation != spec.isolation)),
-        ];
-        if let Some((label, _)) = changed.into_iter().find(|(_, is_changed)| *is_changed) {
-            let message = format!("{label} can be set only when a sandbox is created");
-            return Err(OpError::BadRequest(message));
-        }
+        check_labels(&view.record.spec, &labels)?;
         let sandbox_id = view.sandbox_id;
         self.records.propose(RegionCommand::SetLabels { sandbox_id, labels, now_ms: now_ms() }).await?;
         self.records.find(caller, &sandbox_id.into())
@@ -131,5 +124,20 @@ impl SettingsHandler {
         let command =
             |sandbox_id, _: &_| RegionCommand::SetSecrets { sandbox_id, secrets, expected, now_ms: now_ms() };
         self.records.update_record(caller, sandbox, command).await
+    }
+}
+
+/// Validates new labels for a sandbox that already has its spec.
+pub(super) fn check_labels(spec: &SandboxSpec, labels: &BTreeMap<String, String>) -> Result<(), OpError> {
+    let requested = LabelSettings::parse(labels).map_err(OpError::BadRequest)?;
+    let changed = [
+        (DOCKER, requested.docker == Some(!spec.docker)),
+        (ISOLATION, requested.isolation.is_some_and(|isolation| isolation != spec.isolation)),
+    ];
+    match changed.into_iter().find(|(_, is_changed)| *is_changed) {
+        Some((label, _)) => {
+            Err(OpError::BadRequest(format!("{label} can be set only when a sandbox is created")))
+        }
+        None => Ok(()),
     }
 }

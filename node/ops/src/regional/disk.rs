@@ -1,5 +1,7 @@
 //! Operations on a sandbox's disk: snapshots, forks, checkpoints and archives.
 
+use std::collections::BTreeMap;
+
 use atoll_consensus::state::region::{CreateRequest, HistoryEntry};
 use atoll_images::history::Diff;
 use serde::{Deserialize, Serialize};
@@ -23,10 +25,15 @@ regional_operations! {
         } -> SandboxView,
         /// Creates `count` forks from one capture, spread over the region's nodes, and returns a result for
         /// each. Fails if none can be created. A fork that fails to start is deleted. If `request` has the key
-        /// of a different request, the only result is a sandbox of that request.
+        /// of a different request, the only result is a sandbox of that request. `names` is empty or has `count`
+        /// distinct names. `labels` are added to the parent's.
         ForkMany {
             sandbox: SandboxReference,
             count: u32,
+            #[serde(default)]
+            names: Vec<String>,
+            #[serde(default)]
+            labels: BTreeMap<String, String>,
             request: Option<CreateRequest>,
             memory: Option<bool>,
         } -> Vec<Result<SandboxView, OpError>>,

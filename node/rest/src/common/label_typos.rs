@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use atoll_api::labels::{Typo, find_typo};
-use atoll_ops::regional::{Create, Get, RegionOp, SandboxOp, SettingsOp, VolumeOp};
+use atoll_ops::regional::{Create, DiskOp, Get, RegionOp, SandboxOp, SettingsOp, VolumeOp};
 use atoll_ops::{Op, SandboxReference};
 
 use super::auth::Requester;
@@ -19,6 +19,7 @@ fn labels_of(op: &Op) -> Option<(&BTreeMap<String, String>, Option<&SandboxRefer
         RegionOp::Sandbox(SandboxOp::Create(Create(create))) => Some((&create.labels, None)),
         RegionOp::Volume(VolumeOp::CreateVolume(create)) => Some((&create.labels, None)),
         RegionOp::Settings(SettingsOp::SetLabels(set)) => Some((&set.labels, Some(&set.sandbox))),
+        RegionOp::Disk(DiskOp::ForkMany(batch)) => Some((&batch.labels, None)),
         _ => None,
     }
 }

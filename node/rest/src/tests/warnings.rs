@@ -12,6 +12,7 @@ fn labelled_requests(labels: &Value) -> Vec<(&'static str, &'static str, Value)>
     let mut requests = vec![
         ("POST", "/api/sandbox", json!({})),
         ("PUT", "/api/sandbox/box/labels", json!({})),
+        ("POST", "/api/sandbox/box/forks", json!({ "count": 2 })),
         ("POST", "/api/volumes", json!({ "name": "data" })),
         ("POST", "/api/v2/sandboxes", json!({})),
         ("POST", "/api/v2/sandboxes/from-snapshot", json!({ "snapshot": "captured" })),

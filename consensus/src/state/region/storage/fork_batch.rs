@@ -22,8 +22,11 @@ pub struct ForkBatch {
     /// The settings of every fork, except for its name, preview token and node. Its idempotency key is that of
     /// the whole batch.
     pub template: NewSandbox,
-    /// The ID of each fork, which is also its name, and the hash of its preview token.
+    /// The ID of each fork, and the hash of its preview token.
     pub forks: Vec<(SandboxId, TokenHash)>,
+    /// The name of each fork. If this is empty, the names are the IDs. Requires [`crate::Feature::NamedForks`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub names: Vec<String>,
     /// The nodes that receive the forks in round-robin order. Full nodes are skipped.
     pub nodes: Vec<NodeId>,
     pub memory: MemoryPolicy,
@@ -52,7 +55,7 @@ impl RegionState {
     }
 
     pub(crate) fn fork_many(&mut self, batch: &ForkBatch, now_ms: u64) -> ApplyResult {
-        let ForkBatch { parent, template, forks, nodes, memory, source } = batch;
+        let ForkBatch { parent, template, forks, names, nodes, memory, source } = batch;
         if let Some(existing) = forks.iter().find_map(|(sandbox_id, _)| self.sandboxes.get(sandbox_id)) {
             let is_duplicate = existing.origin.parent == Some(*parent);
             return if is_duplicate { Ok(()) } else { Err(RegionRejection::IdTaken) };
@@ -62,6 +65,9 @@ impl RegionState {
                 self.batch_created_by(template.organization_id, request.key).pop_first()
         {
             return Err(RegionRejection::Repeated(earlier));
+        }
+        if let Some(name) = names.iter().find(|name| self.by_name(template.organization_id, name).is_some()) {
+            return Err(RegionRejection::NameTaken(name.clone()));
         }
         let disk = self.disk_for_fork(*parent, template, *source)?;
         let share = NodeUsage::of(template.spec.resources, Desired::Running);
@@ -75,7 +81,7 @@ impl RegionState {
                     .request
                     .map(|request| CreateRequest { key: fork_key(request.key, position), ..request });
                 let fork = NewSandbox {
-                    name: sandbox_id.to_string(),
+                    name: names.get(position).cloned().unwrap_or_else(|| sandbox_id.to_string()),
                     preview_token_hash,
                     node_id,
                     request,

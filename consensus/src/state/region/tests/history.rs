@@ -370,6 +370,7 @@ fn a_batch_shares_one_capture_and_stops_when_the_nodes_are_full() {
             parent: sandbox_id(1),
             template: new_sandbox("fork", 1),
             forks: (first..first + 10).map(|n| (sandbox_id(n), token(n))).collect(),
+            names: Vec::new(),
             nodes: vec![NodeId(1), NodeId(2)],
             memory: MemoryPolicy::Nothing,
             source: Default::default(),
@@ -390,6 +391,30 @@ fn a_batch_shares_one_capture_and_stops_when_the_nodes_are_full() {
 }
 
 #[test]
+fn a_batch_with_a_taken_name_creates_no_fork() {
+    let batch = |first: u8, names: [&str; 2]| RegionCommand::ForkMany {
+        batch: Box::new(ForkBatch {
+            parent: sandbox_id(1),
+            template: new_sandbox("fork", 1),
+            forks: (first..first + 2).map(|n| (sandbox_id(n), token(n))).collect(),
+            names: names.map(str::to_owned).into(),
+            nodes: vec![NodeId(1), NodeId(2)],
+            memory: MemoryPolicy::Nothing,
+            source: Default::default(),
+        }),
+        now_ms: NOW_MS,
+    };
+    let mut world = World::with_nodes(2).running(1, 1);
+    world.accept(batch(10, ["a", "b"]));
+    world.accept(batch(10, ["a", "b"]));
+
+    world.reject(batch(20, ["c", "b"]), NameTaken("b".into()));
+
+    let names: Vec<&str> = world.state.forks(sandbox_id(1)).map(|(_, fork)| fork.name.as_str()).collect();
+    assert_eq!(names, ["a", "b"]);
+}
+
+#[test]
 fn the_key_of_a_batch_is_taken_until_all_its_forks_are_deleted() {
     let request = Some(CreateRequest { key: token(1), content: token(2) });
     let batch = |first: u8| RegionCommand::ForkMany {
@@ -397,6 +422,7 @@ fn the_key_of_a_batch_is_taken_until_all_its_forks_are_deleted() {
             parent: sandbox_id(1),
             template: NewSandbox { request, ..new_sandbox("fork", 1) },
             forks: (first..first + 2).map(|n| (sandbox_id(n), token(n))).collect(),
+            names: Vec::new(),
             nodes: vec![NodeId(2)],
             memory: MemoryPolicy::Nothing,
             source: Default::default(),

@@ -1,16 +1,18 @@
 //! Checkpoints, rollbacks and batches of forks. These routes are Atoll's own.
 
+use std::collections::BTreeSet;
+
 use atoll_api_rest::{
     Checkpoint, CreateCheckpoint, CreateForks, ErrorBody, ForkResult, ForkResults, RestoreCheckpoint,
     Rollback, Sandbox, Timestamp,
 };
-use atoll_consensus::state::region::HistoryEntry;
+use atoll_consensus::state::region::{FORK_BATCH_MAX, HistoryEntry};
 use atoll_ops::regional as ops;
 use axum::Json;
 use http::HeaderMap;
 use serde_json::json;
 
-use super::create::non_empty;
+use super::create::{self, non_empty, sandbox_name};
 use super::sandbox::perform_and_present;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
@@ -39,9 +41,11 @@ pub(crate) async fn fork_many(
     Body(body): Body<CreateForks>,
 ) -> Result<Json<ForkResults>, ApiError> {
     let (sandbox, count, memory) = (path.sandbox()?, body.count, body.memory);
-    let request =
-        idempotency::fingerprint(&headers, &json!({ "forks": sandbox, "count": count, "memory": memory }))?;
-    let results = requester.perform(ops::ForkMany { sandbox, count, request, memory }).await?;
+    let content = json!({ "forks": sandbox, "count": count, "memory": memory, "names": body.names, "labels": body.labels });
+    let request = idempotency::fingerprint(&headers, &content)?;
+    let names = body.names.map(|names| fork_names(names, count)).transpose()?.unwrap_or_default();
+    let labels = create::labels(body.labels.unwrap_or_default())?;
+    let results = requester.perform(ops::ForkMany { sandbox, count, names, labels, request, memory }).await?;
     results.iter().flatten().try_for_each(|view| idempotency::check_key_reuse(view, request))?;
     let results = results.into_iter().map(|result| match result {
         Ok(view) => {
@@ -129,6 +133,19 @@ pub(crate) async fn list_rollbacks(
         created_at: Timestamp(rollback.at_ms),
     });
     Ok(Json(rollbacks.collect()))
+}
+
+fn fork_names(names: Vec<String>, count: u32) -> Result<Vec<String>, ApiError> {
+    // Checked here too, because each name is reserved before the count is validated.
+    if names.len() > FORK_BATCH_MAX as usize {
+        return Err(ApiError::Invalid(format!("names: at most {FORK_BATCH_MAX} are allowed")));
+    }
+    if names.len() != count as usize || names.iter().collect::<BTreeSet<_>>().len() != names.len() {
+        return Err(ApiError::Invalid(format!(
+            "names must have a different name for each of the {count} forks"
+        )));
+    }
+    names.into_iter().map(sandbox_name).collect()
 }
 
 fn checkpoint_name(name: String) -> Result<String, ApiError> {

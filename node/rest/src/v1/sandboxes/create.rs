@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use atoll_api::durability;
 use atoll_api::egress;
-use atoll_api::labels::LabelSettings;
+use atoll_api::labels::{LABELS_MAX, LabelSettings};
 use atoll_api::sandbox::Egress;
 use atoll_api_rest::{CreateBuildInfo, CreateSandbox as CreateBody};
 use atoll_ops::{BuildSpec, CreateSandbox, SandboxReference};
@@ -28,7 +28,6 @@ pub(crate) const AUTO_ARCHIVE_MINUTES_MAX: u32 = 43_200;
 /// Linux accepts at least 128 KiB of environment and arguments together. Half of that is left to programs.
 const ENV_BYTES_MAX: usize = 64 * 1024;
 const ENV_KEY_CHARS_MAX: usize = 256;
-const LABELS_MAX: usize = 64;
 const LABEL_KEY_CHARS_MAX: usize = 256;
 const LABEL_VALUE_CHARS_MAX: usize = 1_024;
 const USER_CHARS_MAX: usize = 32;
