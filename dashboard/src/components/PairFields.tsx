@@ -19,10 +19,12 @@ interface Props {
   itemName: string
   keyField: Field
   valueField: Field
+  /** The rows to start with. */
+  defaultPairs?: [string, string][]
 }
 
-export function PairFields({ title, itemName, keyField, valueField }: Props): ReactNode {
-  const [rowIds, setRowIds] = useState<number[]>([])
+export function PairFields({ title, itemName, keyField, valueField, defaultPairs = [] }: Props): ReactNode {
+  const [rows, setRows] = useState<{ id: number; pair?: [string, string] }[]>(() => defaultPairs.map((pair, id) => ({ id, pair })))
   const hasNoOptions = [keyField, valueField].some(({ options }) => options?.length === 0)
   return (
     <Stack gap="xs" role="group" aria-label={title}>
@@ -31,23 +33,23 @@ export function PairFields({ title, itemName, keyField, valueField }: Props): Re
         {hasNoOptions ? (
           <Text c="dimmed">None available</Text>
         ) : (
-          <Button variant="subtle" size="compact-sm" leftSection={<Plus size={14} />} onClick={() => setRowIds([...rowIds, (rowIds.at(-1) ?? 0) + 1])}>
+          <Button variant="subtle" size="compact-sm" leftSection={<Plus size={14} />} onClick={() => setRows([...rows, { id: (rows.at(-1)?.id ?? 0) + 1 }])}>
             Add {itemName}
           </Button>
         )}
       </Group>
-      {rowIds.map((rowId) => (
+      {rows.map(({ id: rowId, pair }) => (
         <Group key={rowId} gap="xs" wrap="nowrap">
-          <Input name={`${itemName}.key.${rowId}`} required {...keyField} />
-          <Input name={`${itemName}.value.${rowId}`} {...valueField} />
-          <IconButton label={`Remove ${itemName}`} Icon={X} onClick={() => setRowIds(rowIds.filter((id) => id !== rowId))} />
+          <Input name={`${itemName}.key.${rowId}`} required defaultValue={pair?.[0]} {...keyField} />
+          <Input name={`${itemName}.value.${rowId}`} defaultValue={pair?.[1]} {...valueField} />
+          <IconButton label={`Remove ${itemName}`} Icon={X} onClick={() => setRows(rows.filter(({ id }) => id !== rowId))} />
         </Group>
       ))}
     </Stack>
   )
 }
 
-function Input({ label, options, ...props }: Field & { name: string }): ReactNode {
+function Input({ label, options, ...props }: Field & { name: string; defaultValue?: string }): ReactNode {
   return options ? <NativeSelect aria-label={label} data={options} flex={1} {...props} /> : <TextInput aria-label={label} placeholder={label} flex={1} {...props} />
 }
 

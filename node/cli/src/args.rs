@@ -31,7 +31,7 @@ pub use help::{command, parse};
 pub use names::is_blank_line;
 pub use organization::{DomainCommand, KeyCommand, OrganizationCommand, UserCommand};
 pub use request::RequestArgs;
-pub use sandbox_changes::ForkArgs;
+pub use sandbox_changes::{ForkArgs, LabelArgs, ResizeArgs, SandboxSnapshotArgs};
 pub use service::{ServiceArgs, ServiceCommand, SetServiceArgs};
 pub use ssh_token::SshTokenCommand;
 pub use user::{

@@ -21,6 +21,7 @@ import { ForkDialog } from './ForkDialog'
 import { Logs } from './Logs'
 import { Overview } from './Overview'
 import { Services } from './Services'
+import { LabelsDialog, ResizeDialog } from './SettingsDialogs'
 import { Usage } from './Usage'
 
 // The terminal is loaded lazily, because it is as large as the rest of the bundle.
@@ -120,6 +121,8 @@ function Actions({ sandbox }: { sandbox: Sandbox }): ReactNode {
           {name}
         </Button>
       ))}
+      <ResizeDialog sandbox={sandbox} />
+      <LabelsDialog sandbox={sandbox} />
       <ForkDialog sandbox={sandbox} />
       <Dialog label="Snapshot" submitLabel="Create" variant="default" size="compact-sm" onSubmit={createSnapshot}>
         <TextInput name="name" label="Name" description="Sandboxes created from the snapshot start with this sandbox’s files." required data-autofocus />

@@ -104,6 +104,12 @@ pub enum SandboxCommand {
     Archive(SandboxesArgs),
     /// Copy a sandbox's files into a new sandbox and print its ID.
     Fork(super::ForkArgs),
+    /// Change a sandbox's CPUs, memory or disk space.
+    Resize(super::ResizeArgs),
+    /// Set or remove a sandbox's labels, and print all of them.
+    Label(super::LabelArgs),
+    /// Save a sandbox's files as a snapshot, and print the snapshot's ID.
+    Snapshot(super::SandboxSnapshotArgs),
     /// Delete sandboxes and their disks.
     Delete(SandboxesArgs),
 }

@@ -1,5 +1,6 @@
 //! `atoll sandbox`.
 
+mod changes;
 mod exec;
 mod fork;
 mod forward;
@@ -80,6 +81,9 @@ pub async fn run(command: SandboxCommand) -> Result<ExitCode> {
         SandboxCommand::Pause(args) => change_state(&args, Method::POST, "/pause", "Paused").await?,
         SandboxCommand::Archive(args) => change_state(&args, Method::POST, "/archive", "Archiving").await?,
         SandboxCommand::Delete(args) => change_state(&args, Method::DELETE, "", "Deleted").await?,
+        SandboxCommand::Resize(args) => changes::resize(args).await?,
+        SandboxCommand::Label(args) => changes::label(args).await?,
+        SandboxCommand::Snapshot(args) => changes::snapshot(args).await?,
         SandboxCommand::Fork(args) => fork::run(args).await?,
     }
     Ok(ExitCode::SUCCESS)

@@ -7,6 +7,7 @@ mod run;
 mod snapshots;
 mod ssh_tokens;
 mod terminal;
+mod workflow;
 
 use std::io::Write;
 use std::path::Path;
@@ -37,6 +38,7 @@ pub const TESTS: &[TestCase] = &[
     ("cli_exec_streams_output_and_is_interruptible", run::exec),
     ("cli_run_passes_streams_through_and_deletes_its_sandbox", run::one_off),
     ("cli_forwards_ports_of_a_running_sandbox", run::forward),
+    ("cli_resizes_labels_and_snapshots_a_sandbox", workflow::changes),
     ("cli_login_prompts_for_the_url_and_a_hidden_key", login::prompts),
     ("cli_login_pins_the_ca_before_it_reads_the_key", login::pinned),
     ("cli_env_adds_the_ca_to_the_trusted_ones", login::env),

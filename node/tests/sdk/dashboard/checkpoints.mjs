@@ -1,4 +1,4 @@
-// Creates, restores, compares and deletes checkpoints on a sandbox's timeline.
+// Creates, restores, compares and deletes checkpoints on a sandbox's timeline, and then changes its size and labels.
 import assert from 'node:assert/strict'
 
 import { PATIENCE, newPage, play } from '../chromium.mjs'
@@ -49,10 +49,27 @@ async function timeline(id) {
   assert.deepEqual(remaining.map(({ name }) => name.replace(/-\d.*/, '')), ['before-edit', 'before-rollback'])
 }
 
+async function settings() {
+  await see('Overview')
+  await press('Edit labels')
+  await press('Add label')
+  await write('Label name', 'team')
+  await write('Label value', 'web')
+  await confirm('Save')
+  await closed()
+  await shows('team=web')
+  await press('Resize')
+  await page.locator('[role="dialog"] input[name="memory"]').fill('2')
+  await confirm('Resize')
+  await closed()
+  await shows('2 GiB memory')
+}
+
 await play(async () => {
   const { id } = await api('POST', '/sandbox', {})
   try {
     await timeline(id)
+    await settings()
     await page.goto('about:blank')
   } finally {
     await api('DELETE', `/sandbox/${id}`)

@@ -1,0 +1,87 @@
+//! `atoll sandbox resize`, `label` and `snapshot`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use atoll_api::percent;
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use super::path;
+use crate::args::{LabelArgs, ResizeArgs, SandboxSnapshotArgs};
+use crate::client::{Client, parse, str_field};
+use crate::commands::sandbox_create::parse_pairs;
+use crate::output::print_line;
+use crate::progress::with_spinner;
+use crate::terminal;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Long enough to read and replicate a large disk.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(60 * 60);
+
+pub async fn resize(ResizeArgs { sandbox, cpu, memory, disk, api }: ResizeArgs) -> Result<()> {
+    let memory = memory.map(|size| size.round_up("--memory"));
+    let disk = disk.map(|size| size.round_up("--disk"));
+    let (client, body) = (Client::new(&api)?, json!({ "cpu": cpu, "memory": memory, "disk": disk }));
+    let resized = change(&client, &path(&sandbox, "/resize"), body, "resizing").await?;
+    let size =
+        format!("{} CPU, {} GiB memory, {} GiB disk", resized["cpu"], resized["memory"], resized["disk"]);
+    // A resize that fails after the response restores the previous size.
+    let requested = [("cpu", cpu), ("memory", memory), ("disk", disk)];
+    if requested.iter().any(|(field, value)| value.is_some_and(|value| resized[*field] != value)) {
+        return Err(client.error(format!("the sandbox was not resized and has {size}; try again")));
+    }
+    terminal::success(format_args!("Resized {sandbox} to {size}"));
+    Ok(())
+}
+
+pub async fn label(LabelArgs { sandbox, labels, remove, api }: LabelArgs) -> Result<()> {
+    let added = parse_pairs(&labels)?;
+    ensure!(!remove.iter().any(|key| added.contains_key(key)), "a label cannot be both set and removed");
+    let client = Client::new(&api)?;
+    let info = client.send(Method::GET, &path(&sandbox, ""), None).await?;
+    let current: BTreeMap<String, String> = parse(info["labels"].clone())?;
+    let mut labels = current.clone();
+    for key in &remove {
+        if labels.remove(key).is_none() {
+            terminal::warn(format_args!("{sandbox} has no label {key}"));
+        }
+    }
+    labels.extend(added);
+    if labels != current {
+        let body = json!({ "labels": labels });
+        client.send(Method::PUT, &path(str_field(&info, "id")?, "/labels"), Some(body)).await?;
+    }
+    for (key, value) in labels {
+        print_line(format!("{key}={value}").replace('\n', " "));
+    }
+    Ok(())
+}
+
+pub async fn snapshot(SandboxSnapshotArgs { sandbox, name, api }: SandboxSnapshotArgs) -> Result<()> {
+    let client = Client::new(&api)?;
+    change(&client, &path(&sandbox, "/snapshot"), json!({ "name": name }), "snapshotting").await?;
+    let snapshot = client.send(Method::GET, &format!("/snapshots/{}", percent::encode(&name)), None).await;
+    print_line(str_field(&snapshot.context("find the new snapshot")?, "id")?);
+    let name = terminal::quote(&name);
+    terminal::success(format_args!(
+        "Created the snapshot. Use it with `atoll sandbox create --snapshot {name}`."
+    ));
+    Ok(())
+}
+
+/// Requests a change, and returns the sandbox once it has left `state`. The API itself waits for only 30 seconds.
+async fn change(client: &Client, route: &str, body: Value, state: &str) -> Result<Value> {
+    let changing = async {
+        let mut sandbox = client.send(Method::POST, route, Some(body)).await?;
+        while sandbox["state"] == state {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let path = path(str_field(&sandbox, "id")?, "");
+            sandbox = client.send(Method::GET, &path, None).await?;
+        }
+        anyhow::Ok(sandbox)
+    };
+    let changed = with_spinner(state, tokio::time::timeout(CHANGE_TIMEOUT, changing)).await;
+    changed.with_context(|| format!("the sandbox is still {state}"))?
+}
