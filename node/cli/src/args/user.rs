@@ -16,6 +16,8 @@ pub enum SandboxCommand {
         #[arg(long)]
         json: bool,
         #[command(flatten)]
+        filter: SandboxFilter,
+        #[command(flatten)]
         show: ShowArgs,
     },
     /// Show a sandbox's details.
@@ -111,7 +113,13 @@ pub enum SandboxCommand {
     /// Save a sandbox's files as a snapshot, and print the snapshot's ID.
     Snapshot(super::SandboxSnapshotArgs),
     /// Delete sandboxes and their disks.
-    Delete(SandboxesArgs),
+    Delete {
+        #[command(flatten)]
+        selection: SandboxesArgs,
+        /// Do not ask before deleting the sandboxes that --label or --state selects. Only terminals are asked.
+        #[arg(short, long)]
+        yes: bool,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -125,10 +133,30 @@ pub struct SandboxArgs {
 #[derive(Debug, Args)]
 pub struct SandboxesArgs {
     /// The sandboxes' names or IDs.
-    #[arg(required = true, value_name = "SANDBOX")]
+    #[arg(value_name = "SANDBOX", required_unless_present_any = FILTERS, conflicts_with_all = FILTERS)]
     pub sandboxes: Vec<String>,
     #[command(flatten)]
+    pub filter: SandboxFilter,
+    #[command(flatten)]
     pub api: ApiArgs,
+}
+
+const FILTERS: [&str; 2] = ["labels", "states"];
+
+#[derive(Debug, Args)]
+pub struct SandboxFilter {
+    /// Select the sandboxes with this label. Repeatable; all labels must match.
+    #[arg(short, long = "label", value_name = "KEY=VALUE")]
+    pub labels: Vec<String>,
+    /// Select the sandboxes in any of these comma-separated states, such as started, stopped or error.
+    #[arg(
+        long = "state",
+        value_name = "STATE",
+        value_delimiter = ',',
+        value_parser = atoll_api_rest::SandboxState::NAMES,
+        hide_possible_values = true
+    )]
+    pub states: Vec<String>,
 }
 
 #[derive(Debug, Clone, Copy, Args)]

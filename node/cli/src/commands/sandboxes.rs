@@ -2,8 +2,10 @@
 
 mod changes;
 mod exec;
+mod filter;
 mod fork;
 mod forward;
+mod lifecycle;
 pub(crate) mod run;
 mod ssh;
 mod ssh_tokens;
@@ -20,19 +22,20 @@ use serde::Serialize;
 use serde_json::Value;
 
 use self::exec::Streams;
+use self::lifecycle::Transition;
 use self::ssh::{HOST, SshConfig};
-use super::{batch, egress, sandbox_create};
-use crate::args::{Output, SandboxArgs, SandboxCommand, SandboxesArgs, ShowArgs};
+use super::{egress, sandbox_create};
+use crate::args::{Output, SandboxArgs, SandboxCommand, ShowArgs};
 use crate::client::{Client, partial, str_field};
 use crate::output::{Table, print_line, print_output, show};
-use crate::progress::with_spinner;
 use crate::{interrupt, terminal, views};
 
 pub async fn run(command: SandboxCommand) -> Result<ExitCode> {
     match command {
         SandboxCommand::Create(args) => sandbox_create::run(*args).await?,
-        SandboxCommand::List { json, show: ShowArgs { output, api } } => {
-            list(&Client::new(&api)?, if json { Some(Output::Json) } else { output }).await?;
+        SandboxCommand::List { json, filter, show: ShowArgs { output, api } } => {
+            let output = if json { Some(Output::Json) } else { output };
+            list(&Client::new(&api)?, &filter::to_query(&filter)?, output).await?;
         }
         SandboxCommand::Info { sandbox, show: ShowArgs { output, api } } => {
             let info = Client::new(&api)?.send(Method::GET, &path(&sandbox, ""), None).await?;
@@ -76,11 +79,13 @@ pub async fn run(command: SandboxCommand) -> Result<ExitCode> {
             let signed = Client::new(&api)?.send(Method::GET, &path, None).await?;
             print_line(str_field(&signed, "url")?);
         }
-        SandboxCommand::Start(args) => change_state(&args, Method::POST, "/start", "Started").await?,
-        SandboxCommand::Stop(args) => change_state(&args, Method::POST, "/stop", "Stopped").await?,
-        SandboxCommand::Pause(args) => change_state(&args, Method::POST, "/pause", "Paused").await?,
-        SandboxCommand::Archive(args) => change_state(&args, Method::POST, "/archive", "Archiving").await?,
-        SandboxCommand::Delete(args) => change_state(&args, Method::DELETE, "", "Deleted").await?,
+        SandboxCommand::Start(args) => lifecycle::run(&args, Transition::Start).await?,
+        SandboxCommand::Stop(args) => lifecycle::run(&args, Transition::Stop).await?,
+        SandboxCommand::Pause(args) => lifecycle::run(&args, Transition::Pause).await?,
+        SandboxCommand::Archive(args) => lifecycle::run(&args, Transition::Archive).await?,
+        SandboxCommand::Delete { selection, yes } => {
+            lifecycle::run(&selection, Transition::Delete { is_confirmed: yes }).await?;
+        }
         SandboxCommand::Resize(args) => changes::resize(args).await?,
         SandboxCommand::Label(args) => changes::label(args).await?,
         SandboxCommand::Snapshot(args) => changes::snapshot(args).await?,
@@ -93,10 +98,10 @@ pub(super) fn path(sandbox: &str, suffix: &str) -> String {
     format!("/sandbox/{}{suffix}", percent::encode(sandbox))
 }
 
-async fn list(client: &Client, output: Option<Output>) -> Result<()> {
+async fn list(client: &Client, query: &str, output: Option<Output>) -> Result<()> {
     let (mut items, wants_view) = (Vec::new(), terminal::wants_view(output));
     let fields = ["id", "state", "target", "name"];
-    let unreachable_regions = for_each_sandbox(client, "", |item| {
+    let unreachable_regions = for_each_sandbox(client, query, |item| {
         if wants_view || output.is_some() {
             items.push(item);
         } else {
@@ -106,7 +111,9 @@ async fn list(client: &Client, output: Option<Output>) -> Result<()> {
         Ok(())
     })
     .await?;
-    if wants_view {
+    if wants_view && items.is_empty() && !query.is_empty() {
+        print_line("No sandboxes match.");
+    } else if wants_view {
         views::sandboxes::list(&items);
     } else if let Some(output) = output {
         let cell = |item: &Value, field| item[field].as_str().unwrap_or_default().to_owned();
@@ -181,23 +188,6 @@ pub(super) async fn find_running(client: &Client, sandbox: &str) -> Result<Value
 pub(super) async fn toolbox_url(client: &Client, sandbox: &str, suffix: &str) -> Result<String> {
     let info = find_running(client, sandbox).await?;
     Ok(format!("{}/{}{suffix}", str_field(&info, "toolboxProxyUrl")?, str_field(&info, "id")?))
-}
-
-async fn change_state(args: &SandboxesArgs, method: Method, suffix: &str, done: &str) -> Result<()> {
-    let client = Client::new(&args.api)?;
-    batch::for_each(&args.sandboxes, done, async |name| {
-        let path = path(name, suffix);
-        let sandbox =
-            with_spinner("waiting for the sandbox", client.send(method.clone(), &path, None)).await?;
-        let state = str_field(&sandbox, "state")?;
-        if !terminal::is_attached() {
-            print_line(format_args!("{}  {state}", str_field(&sandbox, "id")?));
-        } else if state == "error" {
-            sandbox_create::check_error(&client, &sandbox)?;
-        }
-        Ok(())
-    })
-    .await
 }
 
 /// Copies files with scp. One of `from` and `to` is `SANDBOX:PATH`, and the other is a local path.

@@ -1,7 +1,10 @@
 //! Changing, selecting and rolling back sandboxes.
 
-use super::User;
-use crate::harness::world::{EU, World};
+use atoll_testkit::dev::Runtime;
+use serde_json::json;
+
+use super::{Terminal, User};
+use crate::harness::world::{EU, US, World};
 
 fn words(command: &str) -> Vec<&str> {
     command.split(' ').collect()
@@ -23,4 +26,48 @@ pub fn changes(world: &World) {
     assert!(info["memory"] == 2 && info["labels"]["b"] == "x=y" && info["labels"]["a"].is_null(), "{info}");
     assert_eq!(world.get(0, "/snapshots/from-the-cli").json()["id"], snapshot.trim());
     run("snapshot delete from-the-cli");
+}
+
+pub fn selection(world: &World) {
+    let (user, parent) = (User::logged_in(world), world.create(EU[0]));
+    let run = |command: &str| user.run_ok(&words(command));
+    let names = |filter: &str| {
+        let listed = run(&format!("sandbox ls --label batch=cli {filter}"));
+        listed.lines().map(|line| line.rsplit(' ').next().unwrap().to_owned()).collect::<Vec<_>>()
+    };
+    let fork = |name: &str| format!("sandbox fork {} --count 2 --name {name} --label batch=cli", parent.id);
+    let _elsewhere = world.create_with(US, json!({ "name": "cli-taken-2", "target": "us" }));
+    assert!(user.run_err(&words(&fork("cli-taken"))).contains("cli-taken-2 already exists"));
+
+    run(&fork("cli-batch"));
+    run("sandbox stop cli-batch-2");
+
+    assert_eq!(names("--state started,paused"), ["cli-batch-1"]);
+    assert_eq!(run("sandbox stop --label batch=cli").lines().count(), 1);
+    let mut terminal = Terminal::start(&user, "atoll sandbox rm --label batch=cli");
+    terminal.answer("Delete 2 sandboxes? [y/N]: ", "\n");
+    assert!(terminal.finish().contains("nothing was deleted"));
+    assert_eq!(names("--state stopped").len(), 2);
+    assert_eq!(run("sandbox rm --label batch=cli --state stopped").lines().count(), 2);
+    assert_eq!(run("sandbox rm --label batch=cli"), "");
+    assert_eq!(world.get(0, &format!("/sandbox/{}", parent.id)).json()["state"], "started");
+}
+
+pub fn rollback_prompt(world: &World) {
+    if world.cluster.runtime == Runtime::Docker {
+        return;
+    }
+    let (user, sandbox) = (User::logged_in(world), world.create(EU[0]));
+    let id = &sandbox.id;
+    user.run_ok(&["checkpoint", "create", id, "start", "--no-memory"]);
+    assert_eq!(user.run_ok(&["checkpoint", "restore", id, "start"]), "");
+
+    let mut terminal =
+        Terminal::start(&user, &format!("atoll checkpoint restore {id} start && atoll checkpoint ls {id}"));
+    terminal.answer("[Y/n]: ", "\n");
+
+    let screen = terminal.finish();
+    let timeline = screen.rsplit("CONTENTS").next().unwrap();
+    let counts = ["(rolled back to start)", "before-rollback-"].map(|text| timeline.matches(text).count());
+    assert_eq!(counts, [2, 1], "{screen}");
 }
