@@ -4,6 +4,7 @@ pub mod address;
 pub mod config;
 mod failover;
 pub mod http;
+mod id_prefix;
 pub mod known_nodes;
 pub mod partial;
 pub mod probe;
@@ -148,7 +149,8 @@ impl Client {
     }
 
     pub async fn send(&self, method: reqwest::Method, path: &str, body: Option<Value>) -> Result<Value> {
-        self.send_to(method, &self.url(path), body).await
+        let path = self.expand_id_prefix(path).await?;
+        self.send_to(method, &self.url(&path), body).await
     }
 
     pub async fn send_to(&self, method: reqwest::Method, url: &str, body: Option<Value>) -> Result<Value> {

@@ -21,8 +21,9 @@ pub async fn run(command: DomainCommand) -> Result<()> {
     let path = |name: &str| format!("/domains/{}", percent::encode(name));
     match command {
         DomainCommand::Set { name, sandbox, port, api } => {
-            let body = json!({ "sandbox": sandbox, "port": port });
-            Client::new(&api)?.send(Method::PUT, &path(&name), Some(body)).await?;
+            let client = Client::new(&api)?;
+            let body = json!({ "sandbox": client.resolve_sandbox(&sandbox).await?, "port": port });
+            client.send(Method::PUT, &path(&name), Some(body)).await?;
             terminal::success(format_args!("Routed {name} to {sandbox}:{port}"));
             Ok(())
         }

@@ -71,3 +71,14 @@ pub fn rollback_prompt(world: &World) {
     let counts = ["(rolled back to start)", "before-rollback-"].map(|text| timeline.matches(text).count());
     assert_eq!(counts, [2, 1], "{screen}");
 }
+
+pub fn id_prefixes(world: &World) {
+    let (user, sandbox) = (User::logged_in(world), world.create(EU[0]));
+    let named = world.create_with(0, json!({ "name": &sandbox.id[..11] }));
+    let id_of = |reference: &str| user.run_ok(&["sandbox", "exec", reference, "printf $DAYTONA_SANDBOX_ID"]);
+
+    assert_eq!(id_of(&sandbox.id[..13]), sandbox.id);
+    assert_eq!(id_of(&sandbox.id[..11]), named.id);
+    assert!(user.run_err(&["sandbox", "rm", &sandbox.id[..12]]).contains("needs 13 characters"));
+    assert!(user.run_err(&["sandbox", "rm", "0fffffff"]).contains("0fffffff not found"));
+}
