@@ -35,8 +35,9 @@ pub use sandbox_changes::{ForkArgs, LabelArgs, ResizeArgs, SandboxSnapshotArgs};
 pub use service::{ServiceArgs, ServiceCommand, SetServiceArgs};
 pub use ssh_token::SshTokenCommand;
 pub use user::{
-    BucketArgs, CreateArgs, RunArgs, SandboxArgs, SandboxCommand, SandboxFilter, SandboxOptions,
-    SandboxesArgs, SecretCommand, SnapshotCommand, StdioArgs, TopArgs, TopSort, VolumeCommand,
+    BucketArgs, CreateArgs, EnvArgs, ExecArgs, ProcessArgs, RunArgs, SandboxArgs, SandboxCommand,
+    SandboxFilter, SandboxOptions, SandboxesArgs, SecretCommand, SnapshotCommand, StdioArgs, TopArgs,
+    TopSort, VolumeCommand,
 };
 pub use values::{PortMapping, Size};
 

@@ -36,6 +36,7 @@ const EXAMPLES: &[&str] = &[
     "atoll sandbox info web",
     "atoll sandbox exec web 'ls | wc -l'",
     "atoll sandbox exec -it web top",
+    "atoll sandbox exec --env CI=1 --cwd /srv/app --timeout 600 web make test",
     "atoll sandbox ssh web",
     "atoll sandbox ssh-token create web --ttl-minutes 480",
     "atoll sandbox ssh-token revoke web --all",

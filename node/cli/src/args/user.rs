@@ -28,20 +28,7 @@ pub enum SandboxCommand {
         show: ShowArgs,
     },
     /// Run a command and exit with its status.
-    Exec {
-        #[command(flatten)]
-        stdio: StdioArgs,
-        /// Keep stderr separate from stdout, and pass binary output through unchanged.
-        #[arg(long, conflicts_with = "tty")]
-        separate_stderr: bool,
-        /// The sandbox's name or ID.
-        sandbox: String,
-        /// The command. A single argument is run by the shell; several are passed literally.
-        #[arg(trailing_var_arg = true, required = true)]
-        command: Vec<String>,
-        #[command(flatten)]
-        api: ApiArgs,
-    },
+    Exec(Box<ExecArgs>),
     /// Open a shell with ssh.
     Ssh(SandboxArgs),
     /// Create, list and revoke SSH tokens.
@@ -159,6 +146,46 @@ pub struct SandboxFilter {
     pub states: Vec<String>,
 }
 
+#[derive(Debug, Args)]
+pub struct ExecArgs {
+    #[command(flatten)]
+    pub stdio: StdioArgs,
+    /// Keep stderr separate from stdout, and pass binary output through unchanged.
+    #[arg(long, conflicts_with = "tty")]
+    pub separate_stderr: bool,
+    #[command(flatten)]
+    pub environment: EnvArgs,
+    #[command(flatten)]
+    pub process: ProcessArgs,
+    /// The sandbox's name or ID.
+    pub sandbox: String,
+    /// The command. A single argument is run by the shell; several are passed literally.
+    #[arg(trailing_var_arg = true, required = true)]
+    pub command: Vec<String>,
+    #[command(flatten)]
+    pub api: ApiArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct EnvArgs {
+    /// Set an environment variable. Repeatable.
+    #[arg(short, long, value_name = "KEY=VALUE")]
+    pub env: Vec<String>,
+    /// Read environment variables from a .env file. Repeatable; --env takes precedence.
+    #[arg(long = "env-file", value_name = "FILE")]
+    pub env_files: Vec<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+pub struct ProcessArgs {
+    /// The command's working directory. Default: the sandbox's working directory.
+    #[arg(short = 'w', long, visible_alias = "workdir", value_name = "DIR")]
+    pub cwd: Option<String>,
+    /// Kill the command after this many seconds, and exit with status 124.
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..))]
+    pub timeout: Option<u32>,
+}
+
 #[derive(Debug, Clone, Copy, Args)]
 pub struct StdioArgs {
     /// Forward stdin, using ssh.
@@ -191,6 +218,8 @@ pub struct RunArgs {
     pub stdio: StdioArgs,
     #[command(flatten)]
     pub options: SandboxOptions,
+    #[command(flatten)]
+    pub process: ProcessArgs,
     /// The command. A single argument is run by the shell; several are passed literally.
     #[arg(trailing_var_arg = true, required = true)]
     pub command: Vec<String>,
@@ -209,12 +238,8 @@ pub struct SandboxOptions {
     /// The region. Default: the organization's default region.
     #[arg(long, visible_alias = "target")]
     pub region: Option<String>,
-    /// Set an environment variable. Repeatable.
-    #[arg(short, long, value_name = "KEY=VALUE")]
-    pub env: Vec<String>,
-    /// Read environment variables from a .env file. Repeatable; --env takes precedence.
-    #[arg(long = "env-file", value_name = "FILE")]
-    pub env_files: Vec<PathBuf>,
+    #[command(flatten)]
+    pub environment: EnvArgs,
     /// Set a label. Repeatable.
     #[arg(long = "label", value_name = "KEY=VALUE")]
     pub labels: Vec<String>,

@@ -9,7 +9,7 @@ use reqwest::Method;
 use serde_json::Value;
 
 use super::sandboxes::path;
-use crate::args::{CreateArgs, SandboxOptions};
+use crate::args::{CreateArgs, EnvArgs, SandboxOptions};
 use crate::client::{Client, str_field};
 use crate::input::env_file;
 use crate::output::print_line;
@@ -68,11 +68,7 @@ pub fn check_error(client: &Client, sandbox: &Value) -> Result<()> {
 }
 
 pub fn request(options: &SandboxOptions) -> Result<CreateSandbox> {
-    let mut env = BTreeMap::new();
-    for path in &options.env_files {
-        env.extend(env_file::read(path)?);
-    }
-    env.extend(parse_pairs(&options.env)?);
+    let env = read_env(&options.environment)?;
     let secrets = parse_pairs(&options.secrets)?;
     Ok(CreateSandbox {
         snapshot: options.snapshot.clone(),
@@ -89,6 +85,15 @@ pub fn request(options: &SandboxOptions) -> Result<CreateSandbox> {
         public: options.public.then_some(true),
         ..CreateSandbox::default()
     })
+}
+
+pub(super) fn read_env(args: &EnvArgs) -> Result<BTreeMap<String, String>> {
+    let mut env = BTreeMap::new();
+    for path in &args.env_files {
+        env.extend(env_file::read(path)?);
+    }
+    env.extend(parse_pairs(&args.env)?);
+    Ok(env)
 }
 
 /// The API accepts an image as a one-line Dockerfile.

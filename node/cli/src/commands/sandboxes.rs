@@ -6,6 +6,7 @@ mod filter;
 mod fork;
 mod forward;
 mod lifecycle;
+mod remote_command;
 pub(crate) mod run;
 mod ssh;
 mod ssh_tokens;
@@ -23,9 +24,10 @@ use serde_json::Value;
 
 use self::exec::Streams;
 use self::lifecycle::Transition;
+use self::remote_command::RemoteCommand;
 use self::ssh::{HOST, SshConfig};
 use super::{egress, sandbox_create};
-use crate::args::{Output, SandboxArgs, SandboxCommand, ShowArgs};
+use crate::args::{ExecArgs, Output, SandboxArgs, SandboxCommand, ShowArgs};
 use crate::client::{Client, partial, str_field};
 use crate::output::{Table, print_line, print_output, show};
 use crate::{interrupt, terminal, views};
@@ -44,18 +46,7 @@ pub async fn run(command: SandboxCommand) -> Result<ExitCode> {
                 false => show(output.unwrap_or(Output::Json), &info, || Table::from_fields(&info))?,
             }
         }
-        SandboxCommand::Exec { stdio, separate_stderr, sandbox, command, api } => {
-            let (client, command) = (Client::new(&api)?, shell_command(&command));
-            if let Some(options) = ssh::options(stdio) {
-                return SshConfig::prepare(&client, &sandbox).await?.exec("ssh", options, &[HOST, &command]);
-            }
-            let streams = if separate_stderr { Streams::Separate } else { Streams::Merged };
-            let toolbox = toolbox_url(&client, &sandbox, "").await?;
-            return interrupt::with_cleanup(async |cancel| {
-                exec::run(&client, &toolbox, &command, streams, cancel).await
-            })
-            .await;
-        }
+        SandboxCommand::Exec(args) => return execute(*args).await,
         SandboxCommand::Forward { sandbox, ports, api } => {
             return forward::run(&Client::new(&api)?, &sandbox, &ports).await;
         }
@@ -92,6 +83,20 @@ pub async fn run(command: SandboxCommand) -> Result<ExitCode> {
         SandboxCommand::Fork(args) => fork::run(args).await?,
     }
     Ok(ExitCode::SUCCESS)
+}
+
+async fn execute(args: ExecArgs) -> Result<ExitCode> {
+    let command =
+        RemoteCommand::new(&args.command, sandbox_create::read_env(&args.environment)?, &args.process)?;
+    let client = Client::new(&args.api)?;
+    if let Some(options) = ssh::options(args.stdio) {
+        let config = SshConfig::prepare(&client, &args.sandbox).await?;
+        return config.exec("ssh", options, &[HOST, &command.for_ssh(&client, &args.sandbox).await?]);
+    }
+    let streams = if args.separate_stderr { Streams::Separate } else { Streams::Merged };
+    let toolbox = toolbox_url(&client, &args.sandbox, "").await?;
+    interrupt::with_cleanup(async |cancel| exec::run(&client, &toolbox, &command, streams, cancel).await)
+        .await
 }
 
 pub(super) fn path(sandbox: &str, suffix: &str) -> String {
@@ -206,35 +211,4 @@ async fn copy(client: &Client, from: &str, to: &str) -> Result<ExitCode> {
     let local = |path: &str| if path.starts_with('/') { path.to_owned() } else { format!("./{path}") };
     let (from, to) = if is_upload { (local(from), remote) } else { (remote, local(to)) };
     ssh.exec("scp", &["-r", "-q"], &[&from, &to])
-}
-
-/// Builds a shell command. A single argument is used as is. Multiple arguments are quoted, so that the shell
-/// preserves them.
-pub(super) fn shell_command(args: &[String]) -> String {
-    match args {
-        [text] => text.clone(),
-        args => {
-            args.iter().map(|arg| format!("'{}'", arg.replace('\'', r"'\''"))).collect::<Vec<_>>().join(" ")
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn to_args(args: &[&str]) -> Vec<String> {
-        args.iter().map(|arg| (*arg).to_owned()).collect()
-    }
-
-    #[test]
-    fn single_argument_is_not_quoted() {
-        assert_eq!(shell_command(&to_args(&["echo $HOME && ls"])), "echo $HOME && ls");
-    }
-
-    #[test]
-    fn multiple_arguments_are_quoted() {
-        assert_eq!(shell_command(&to_args(&["sh", "-c", "exit 7"])), "'sh' '-c' 'exit 7'");
-        assert_eq!(shell_command(&to_args(&["echo", "it's"])), r"'echo' 'it'\''s'");
-    }
 }

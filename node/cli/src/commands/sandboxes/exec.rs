@@ -16,6 +16,7 @@ use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tokio_util::io::StreamReader;
 use tokio_util::sync::CancellationToken;
 
+use super::remote_command::RemoteCommand;
 use crate::client::{Client, MAX_ATTEMPTS, error_status, str_field};
 use crate::output::stream::{Filter, OutputStream};
 use crate::terminal;
@@ -32,6 +33,8 @@ const FRAME_OVERHEAD_BYTES: usize = 128;
 const GUARANTEED_BYTES: u64 = 16 << 20;
 /// The status that shells report for SIGPIPE.
 const BROKEN_PIPE_STATUS: u8 = 141;
+/// The status of `timeout` from coreutils.
+const TIMED_OUT_STATUS: u8 = 124;
 const CONNECTION_LOST: &str = "lost the connection to the sandbox before the command finished";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,14 +50,20 @@ pub enum Streams {
 pub async fn run(
     client: &Client,
     toolbox: &str,
-    command: &str,
+    command: &RemoteCommand,
     streams: Streams,
     cancel: &CancellationToken,
 ) -> Result<ExitCode> {
-    ensure!(!command.trim().is_empty(), "the command is empty");
+    ensure!(!command.line.trim().is_empty(), "the command is empty");
     let mut printer = Printer::new(streams);
     let processes = format!("{toolbox}/v2/processes");
-    let body = json!({ "shellCommand": command, "keepLogs": "until_cleanup" });
+    let body = json!({
+        "shellCommand": command.line,
+        "env": command.env,
+        "cwd": command.cwd,
+        "timeoutMs": command.timeout_s.map(|seconds| u64::from(seconds) * 1000),
+        "keepLogs": "until_cleanup",
+    });
     let result = match client.send_to(Method::POST, &processes, Some(body)).await {
         Ok(process) => {
             let url = format!("{processes}/{}", process_id(&process)?);
@@ -177,7 +186,8 @@ async fn receive<'a>(
         }
     };
     let exit = client.send_to(Method::GET, &format!("{process}/wait"), None).await?;
-    Ok((exit_code(exit["exitCode"].as_i64()), Transfer { total, ..transfer }))
+    let code = if exit["reason"] == "timed_out" { timed_out() } else { exit_code(exit["exitCode"].as_i64()) };
+    Ok((code, Transfer { total, ..transfer }))
 }
 
 /// Returns an event's cursor, which is a byte offset in the output.
@@ -200,13 +210,16 @@ async fn next_event(events: impl AsyncBufRead + Unpin) -> Option<(String, Value)
 async fn run_buffered(
     client: &Client,
     toolbox: &str,
-    command: &str,
+    command: &RemoteCommand,
     printer: &mut Printer,
 ) -> Result<ExitCode> {
     let url = format!("{toolbox}/process/execute");
-    let request = client.request(Method::POST, &url).timeout(NO_TIMEOUT).json(&json!({ "command": command }));
-    let response: Value =
-        client.send_checked(request, &url).await?.json().await.context("read the output")?;
+    let body = json!({ "command": command.line, "envs": command.env, "cwd": command.cwd, "timeout": command.timeout_s });
+    let request = client.request(Method::POST, &url).timeout(NO_TIMEOUT).json(&body);
+    let response: Value = match client.send_checked(request, &url).await {
+        Err(error) if error_status(&error) == Some(StatusCode::REQUEST_TIMEOUT) => return Ok(timed_out()),
+        response => response?.json().await.context("read the output")?,
+    };
     let channels: &[&str] = match printer.streams {
         Streams::Merged => &["result"],
         Streams::Separate => &["stdout", "stderr"],
@@ -216,6 +229,11 @@ async fn run_buffered(
     }
     printer.report_omitted(response["omittedBytes"].as_u64().unwrap_or(0))?;
     Ok(exit_code(response["exitCode"].as_i64()))
+}
+
+fn timed_out() -> ExitCode {
+    terminal::warn("the command exceeded its timeout and was killed");
+    TIMED_OUT_STATUS.into()
 }
 
 pub fn exit_code(code: Option<i64>) -> ExitCode {

@@ -1,5 +1,6 @@
 //! `atoll run`: runs a command in a sandbox that is deleted afterwards.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
@@ -9,8 +10,9 @@ use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use super::exec::{self, Streams};
+use super::remote_command::RemoteCommand;
 use super::ssh::{self, HOST, SshConfig};
-use super::{path, shell_command, toolbox_url};
+use super::{path, toolbox_url};
 use crate::args::RunArgs;
 use crate::client::{Client, error_status, str_field};
 use crate::commands::sandbox_create;
@@ -44,12 +46,15 @@ async fn execute(
 ) -> Result<ExitCode> {
     let started = sandbox_create::wait_until_started(client, sandbox.clone());
     cancel.run_until_cancelled(started).await.context("interrupted")??;
-    let (id, command) = (str_field(sandbox, "id")?, shell_command(&args.command));
+    // The variables are part of the sandbox.
+    let (id, command) =
+        (str_field(sandbox, "id")?, RemoteCommand::new(&args.command, BTreeMap::new(), &args.process)?);
     let Some(options) = ssh::options(args.stdio) else {
         let toolbox = toolbox_url(client, id, "").await?;
         return exec::run(client, &toolbox, &command, Streams::Separate, cancel).await;
     };
-    let ssh = SshConfig::prepare(client, id).await?.command("ssh", options, &[HOST, &command]);
+    let line = command.for_ssh(client, id).await?;
+    let ssh = SshConfig::prepare(client, id).await?.command("ssh", options, &[HOST, &line]);
     // After an interrupt, deleting the sandbox ends ssh, which then restores the terminal.
     let status = cancel.run_until_cancelled(tokio::process::Command::from(ssh).status()).await;
     let status = status.context("interrupted")?.with_context(|| ssh::spawn_error("ssh"))?;

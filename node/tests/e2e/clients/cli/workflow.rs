@@ -82,3 +82,21 @@ pub fn id_prefixes(world: &World) {
     assert!(user.run_err(&["sandbox", "rm", &sandbox.id[..12]]).contains("needs 13 characters"));
     assert!(user.run_err(&["sandbox", "rm", "0fffffff"]).contains("0fffffff not found"));
 }
+
+pub fn exec_options(world: &World) {
+    let (user, sandbox) = (User::logged_in(world), world.create(EU[0]));
+    std::fs::write(user.home.path().join("exec.env"), "A=file\nB='$two words'\n").unwrap();
+    for transport in ["--separate-stderr", "--interactive"] {
+        let exec = |options: &str, command: &str| {
+            let prefix = format!("sandbox exec {transport} {options} {}", sandbox.id);
+            let output = user.run(&[words(&prefix), vec![command]].concat(), "");
+            (output.status.code(), String::from_utf8(output.stdout).unwrap())
+        };
+
+        let printed = exec("--env-file exec.env -e A=1 -w /etc", "echo $A $B $PWD; ls /dev/shm");
+
+        assert_eq!(printed, (Some(0), "1 $two words /etc\n".to_owned()), "{transport}");
+        assert_eq!(exec("--timeout 1", "sleep 600").0, Some(124), "{transport}");
+        assert!(matches!(exec("-w /no-such", "echo ran"), (Some(1..), stdout) if stdout.is_empty()));
+    }
+}
