@@ -4,6 +4,7 @@ pub mod dev;
 pub mod extra_node;
 pub mod host_sandboxes;
 pub mod manual;
+pub mod messages;
 pub mod network;
 pub mod s3;
 mod suite;

@@ -31,9 +31,9 @@ pub fn router() -> Router {
         .route("/docs/{*path}", get(by_path))
 }
 
-/// Finds a page by its URL, its file name, or the name of a page that it replaces.
+/// Finds a page by its URL, its path in the source tree, or the name of a page that it replaces.
 fn page(path: &str) -> Option<&'static File> {
-    let name = path.to_lowercase();
+    let name = path.rsplit('/').next()?.to_lowercase();
     let name = [".md", ".html"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(&name);
     let name = match name {
         "features" => "overview",
@@ -59,6 +59,7 @@ mod tests {
     use std::path::Path;
 
     use atoll_testkit::manual::pages;
+    use atoll_testkit::messages::{self, Mention};
 
     use super::*;
 
@@ -95,6 +96,28 @@ mod tests {
             }
         }
         assert!(followed > 100, "{followed}");
+    }
+
+    #[test]
+    fn links_in_messages_name_a_page_and_its_anchor() {
+        let links = messages::links("/docs/");
+        for Mention { file, text: link } in &links {
+            let (path, anchor) =
+                link["/docs/".len()..].split_once('#').unwrap_or((&link["/docs/".len()..], ""));
+            let target =
+                if path.is_empty() { FILES.first() } else { FILES.iter().find(|page| page.path == path) };
+            let html = text(target.unwrap_or_else(|| panic!("{file}: no page {link}")));
+            assert!(
+                anchor.is_empty() || values(&html, " id=\"").contains(&anchor),
+                "{file}: no section {link}"
+            );
+        }
+        assert!(links.len() > 5, "{}", links.len());
+    }
+
+    #[test]
+    fn the_links_in_errors_of_version_0_3_resolve() {
+        assert_eq!(page("get-started/from-e2b").unwrap().path, "from-e2b");
     }
 
     #[test]

@@ -13,6 +13,8 @@ mod checkpoint;
 mod cluster_domain;
 mod egress;
 mod help;
+#[cfg(test)]
+mod mentions;
 mod names;
 mod organization;
 #[cfg(test)]

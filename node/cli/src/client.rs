@@ -3,6 +3,7 @@
 pub mod address;
 pub mod config;
 mod failover;
+mod hints;
 pub mod http;
 mod id_prefix;
 pub mod known_nodes;
@@ -201,8 +202,9 @@ impl Client {
         }
         let bytes = response.bytes().await.context("read the response")?;
         let error: Value = serde_json::from_slice(&bytes).unwrap_or(Value::Null);
+        let hint = self.hint(status, url, error["code"].as_str()).await;
         let error = error["message"].as_str().unwrap_or(status.canonical_reason().unwrap_or(status.as_str()));
-        Err(self.cluster_error(Some(status), format!("{error}{}", self.hint(status, url))))
+        Err(self.cluster_error(Some(status), format!("{error}{hint}")))
     }
 
     /// Sends the request, and explains connection failures and redirects.
@@ -220,33 +222,7 @@ impl Client {
         }
         Ok(response)
     }
-
-    /// Returns a hint to append to the error message.
-    fn hint(&self, status: StatusCode, url: &str) -> String {
-        match status {
-            StatusCode::UNAUTHORIZED => {
-                format!(": log in with `atoll login {}`", self.base)
-            }
-            StatusCode::NOT_FOUND if !self.base.ends_with("/api") => {
-                ": check the API URL, which usually ends in /api".to_owned()
-            }
-            StatusCode::NOT_FOUND => {
-                let path = url.strip_prefix(&self.base).unwrap_or_default();
-                let list = LIST_COMMANDS.iter().find(|(prefix, _)| path.starts_with(prefix));
-                list.map(|(_, command)| format!(": see `atoll {command}`")).unwrap_or_default()
-            }
-            _ => String::new(),
-        }
-    }
 }
-
-/// Maps an API path prefix to the command that lists its resources.
-const LIST_COMMANDS: [(&str, &str); 4] = [
-    ("/sandbox/", "sandbox list"),
-    ("/snapshots/", "snapshot list"),
-    ("/volumes/", "volume list"),
-    ("/api-keys/", "key list"),
-];
 
 /// Chooses a hint by the error's text, because reqwest does not expose the kind of a TLS error.
 fn connection_hint(cause: &str) -> &'static str {

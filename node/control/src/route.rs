@@ -36,7 +36,7 @@ impl ControlPlane {
             }
             RegionOp::Service(op) => {
                 self.cluster.require(Feature::Services, "does not support services")?;
-                self.perform_for(op.target().0.clone(), caller, request_id, op.into()).await
+                self.perform_for_part(op.target().0.clone(), caller, request_id, op.into()).await
             }
             RegionOp::Egress(op) => Box::pin(self.route_egress(caller, request_id, op)).await,
             RegionOp::Access(op) => self.route_access(caller, request_id, op).await,
@@ -161,6 +161,9 @@ impl ControlPlane {
         if matches!(&op, DiskOp::ForkMany(batch) if !batch.names.is_empty() || !batch.labels.is_empty()) {
             self.cluster.require(Feature::NamedForks, "cannot name or label several forks")?;
         }
+        if let DiskOp::DeleteCheckpoint(_) | DiskOp::RestoreCheckpoint(_) | DiskOp::DiffCheckpoints(_) = op {
+            return self.perform_for_part(op.sandbox().clone(), caller, request_id, op.into()).await;
+        }
         let creates_names = match &op {
             DiskOp::Fork(fork) => fork.name.is_some(),
             DiskOp::ForkMany(batch) => !batch.names.is_empty(),
@@ -171,6 +174,19 @@ impl ControlPlane {
         }
         let region = self.find_region(op.sandbox(), caller, request_id).await?;
         Box::pin(self.perform_with_unique_name(&region, caller, request_id, op.into())).await
+    }
+
+    /// Executes an operation on a checkpoint or service. Finds the sandbox first, because asking every region would
+    /// report a missing checkpoint or service as a missing sandbox.
+    async fn perform_for_part(
+        &self,
+        sandbox: SandboxReference,
+        caller: &Caller,
+        request_id: &RequestId,
+        op: RegionOp,
+    ) -> Result<OpResponse, OpError> {
+        let region = self.find_region(&sandbox, caller, request_id).await?;
+        Box::pin(self.perform_in(&region, caller, request_id, op)).await
     }
 
     /// Returns the region that has the sandbox.

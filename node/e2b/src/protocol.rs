@@ -40,7 +40,7 @@ fn authorization(headers: &HeaderMap) -> Option<HeaderValue> {
 }
 
 pub(crate) async fn unsupported(method: Method, uri: Uri) -> ApiError {
-    let hint = "see /docs/get-started/from-e2b for the supported parts of E2B's API";
+    let hint = "see /docs/from-e2b for the supported parts of E2B's API";
     ApiError::NotImplemented { method, path: uri.path().to_owned(), hint }
 }
 

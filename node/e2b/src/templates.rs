@@ -66,7 +66,7 @@ pub(crate) fn not_found(template: &str) -> ApiError {
         Some(snapshot) => format!(
             "the template {template} needs the snapshot {snapshot}. To add it, run `sudo atoll image make {}`, \
              `atoll image import /var/cache/atoll/base/{snapshot}.oci --name {snapshot}:1` and \
-             `atoll snapshot create {snapshot} --image {snapshot}:1`; see /docs/get-started/from-e2b",
+             `atoll snapshot create {snapshot} --image {snapshot}:1`; see /docs/from-e2b",
             snapshot.trim_start_matches("atoll-")
         ),
         None => format!("template {template} not found"),

@@ -7,10 +7,10 @@ const HINTS: &[(&str, &str)] = &[
     ("jobs/*", "nodes reconcile the cluster's state directly, so there are no jobs to poll"),
     ("jobs", "nodes reconcile the cluster's state directly, so there are no jobs to poll"),
     ("preview/*", "each node authorizes preview requests itself"),
-    ("regions", "create a region by joining its first node: atoll node join --region NAME"),
-    ("regions/*", "regions have no keys; create one with atoll node join --region NAME"),
-    ("runners", "add a node with a join token: atoll node join"),
-    ("runners/*", "nodes share their state through Raft; see /api/cluster and atoll node drain"),
+    ("regions", "create a region by joining its first node: `atoll node join --region NAME`"),
+    ("regions/*", "regions have no keys; create one with `atoll node join --region NAME`"),
+    ("runners", "add a node with a join token: `atoll node join`"),
+    ("runners/*", "nodes share their state through Raft; see /api/cluster and `atoll node drain`"),
     ("sandbox/for-runner", "nodes share their state through Raft"),
     ("sandbox/*/telemetry/logs", "logs stay in the sandbox; use the session and process log routes"),
     ("sandbox/*/telemetry/traces", TRACES),
@@ -83,4 +83,25 @@ fn matches(pattern: &str, path: &str) -> bool {
         }
     }
     path_segments.next().is_none()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn routes_in_hints_are_documented() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../dashboard/openapi.json");
+        let document: serde_json::Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
+        let generic = |route: &String| {
+            let segments =
+                route.split('/').map(|segment| if segment.starts_with('{') { "ID" } else { segment });
+            segments.collect::<Vec<_>>().join("/")
+        };
+        let documented: Vec<String> = document["paths"].as_object().unwrap().keys().map(generic).collect();
+        let words = HINTS.iter().flat_map(|(_, hint)| hint.split([' ', ',', ';']));
+        for route in words.filter_map(|word| word.strip_prefix("/api")) {
+            assert!(documented.iter().any(|other| other == route), "/api{route}");
+        }
+    }
 }

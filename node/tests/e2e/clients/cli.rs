@@ -43,6 +43,7 @@ pub const TESTS: &[TestCase] = &[
     ("cli_rollback_offers_to_save_only_on_a_terminal", workflow::rollback_prompt),
     ("cli_accepts_id_prefixes_after_exact_names", workflow::id_prefixes),
     ("cli_exec_sets_the_environment_directory_and_timeout", workflow::exec_options),
+    ("cli_hints_name_the_list_of_the_missing_resource", workflow::missing_parts),
     ("cli_login_prompts_for_the_url_and_a_hidden_key", login::prompts),
     ("cli_login_pins_the_ca_before_it_reads_the_key", login::pinned),
     ("cli_env_adds_the_ca_to_the_trusted_ones", login::env),

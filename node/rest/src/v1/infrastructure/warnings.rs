@@ -11,15 +11,15 @@ pub(super) fn for_cluster(cluster: &Cluster) -> Vec<ClusterWarning> {
     let mut warnings = Vec::new();
     if find_group(cluster, "cluster").is_some_and(|group| spare_voters(group, cluster).is_none()) {
         let advice = "Keys, snapshots and members cannot change until most voters are back.";
-        warnings.push(critical("The cluster has no quorum", advice, "quorum"));
+        warnings.push(critical("The cluster has no quorum", advice, "/docs/quorum"));
     }
     if cluster.held {
         let advice = "New features stay disabled until the hold is released.";
-        warnings.push(warning("An upgrade hold is active", advice, "upgrade"));
+        warnings.push(warning("An upgrade hold is active", advice, "/docs/upgrade"));
     }
     if !cluster.ca_awaits.is_empty() {
         let advice = format!("It is waiting for {}.", cluster.ca_awaits.join(", "));
-        warnings.push(warning("A CA rotation is in progress", &advice, "key-rotation"));
+        warnings.push(warning("A CA rotation is in progress", &advice, "/docs/key-rotation"));
     }
     let regions: BTreeSet<&str> = cluster.nodes.iter().map(|node| node.region.as_str()).collect();
     warnings.extend(regions.into_iter().filter_map(|region| for_region(cluster, region)));
@@ -34,12 +34,12 @@ pub(super) fn for_replication(status: &ReplicationStatus) -> Vec<ClusterWarning>
     if status.unavailable > 0 {
         let objects = pluralize(status.unavailable, "object has", "objects have");
         let title = format!("{objects} no reachable replica");
-        warnings.push(critical(&title, "Bring back the missing nodes.", "durability"));
+        warnings.push(critical(&title, "Bring back the missing nodes.", "/docs/durability"));
     }
     let repairable = status.under_replicated.saturating_sub(status.unavailable);
     if repairable > 0 {
         let title = format!("{} under-replicated", pluralize(repairable, "object is", "objects are"));
-        warnings.push(warning(&title, "Repair is automatic if enough nodes are up.", "durability"));
+        warnings.push(warning(&title, "Repair is automatic if enough nodes are up.", "/docs/durability"));
     }
     warnings
 }
@@ -47,26 +47,26 @@ pub(super) fn for_replication(status: &ReplicationStatus) -> Vec<ClusterWarning>
 fn for_region(cluster: &Cluster, name: &str) -> Option<ClusterWarning> {
     let Some(group) = find_group(cluster, &format!("region/{name}")) else {
         let advice = "Check its nodes and the network between the regions.";
-        return Some(critical(&format!("Region {name} is unreachable"), advice, "troubleshooting"));
+        return Some(critical(&format!("Region {name} is unreachable"), advice, "/docs/troubleshooting"));
     };
     let Some(spare_voters) = spare_voters(group, cluster) else {
         let advice = "It rejects writes until most voters are back.";
-        return Some(critical(&format!("Region {name} has no quorum"), advice, "quorum"));
+        return Some(critical(&format!("Region {name} has no quorum"), advice, "/docs/quorum"));
     };
     let nodes: Vec<&ClusterNode> = cluster.nodes.iter().filter(|node| node.region == name).collect();
     let ready = nodes.iter().filter(|node| node.is_ready()).count();
     let title = format!("Region {name} cannot survive a node failure");
     if ready == 0 {
         let title = format!("Region {name} accepts no new sandboxes");
-        Some(critical(&title, "Repair, uncordon or add a node.", "maintenance"))
+        Some(critical(&title, "Repair, uncordon or add a node.", "/docs/maintenance"))
     } else if nodes.len() < FAILOVER_NODES_MIN {
         let missing = pluralize(FAILOVER_NODES_MIN - nodes.len(), "node", "nodes");
-        Some(warning(&title, &format!("Add {missing} to enable failover."), "failover"))
+        Some(warning(&title, &format!("Add {missing} to enable failover."), "/docs/failover"))
     } else if spare_voters == 0 {
-        Some(warning(&title, "Losing another voter would end its quorum.", "failover"))
+        Some(warning(&title, "Losing another voter would end its quorum.", "/docs/failover"))
     } else if ready == 1 {
         let advice = "Only one node accepts sandboxes. Repair, uncordon or add a node.";
-        Some(warning(&title, advice, "maintenance"))
+        Some(warning(&title, advice, "/docs/maintenance"))
     } else {
         None
     }
@@ -75,10 +75,10 @@ fn for_region(cluster: &Cluster, name: &str) -> Option<ClusterWarning> {
 fn for_node(node: &ClusterNode) -> Option<ClusterWarning> {
     if node.health == "down" {
         let advice = "Restart the node, or remove it if it is permanently lost.";
-        return Some(critical(&format!("Node {} is down", node.name), advice, "maintenance"));
+        return Some(critical(&format!("Node {} is down", node.name), advice, "/docs/maintenance"));
     }
     let advice = format!("Reason: {}.", node.fault()?);
-    Some(warning(&format!("Node {} accepts no new sandboxes", node.name), &advice, "troubleshooting"))
+    Some(warning(&format!("Node {} accepts no new sandboxes", node.name), &advice, "/docs/troubleshooting"))
 }
 
 fn find_group<'a>(cluster: &'a Cluster, name: &str) -> Option<&'a ClusterGroup> {
@@ -92,16 +92,16 @@ fn spare_voters(group: &ClusterGroup, cluster: &Cluster) -> Option<usize> {
     group.leader.and(up.checked_sub(group.voters.len() / 2 + 1))
 }
 
-fn critical(title: &str, advice: &str, page: &str) -> ClusterWarning {
-    ClusterWarning { severity: Severity::Critical, ..warning(title, advice, page) }
+fn critical(title: &str, advice: &str, link: &str) -> ClusterWarning {
+    ClusterWarning { severity: Severity::Critical, ..warning(title, advice, link) }
 }
 
-fn warning(title: &str, advice: &str, page: &str) -> ClusterWarning {
+fn warning(title: &str, advice: &str, link: &str) -> ClusterWarning {
     ClusterWarning {
         severity: Severity::Warning,
         title: title.into(),
         advice: advice.into(),
-        page: page.into(),
+        page: link.trim_start_matches("/docs/").into(),
     }
 }
 

@@ -100,3 +100,21 @@ pub fn exec_options(world: &World) {
         assert!(matches!(exec("-w /no-such", "echo ran"), (Some(1..), stdout) if stdout.is_empty()));
     }
 }
+
+/// The user's node is in another region than the sandbox.
+pub fn missing_parts(world: &World) {
+    let user = User::logged_in(world);
+    let _sandbox = world.create_with(EU[0], json!({ "name": "cli-hints", "target": "eu" }));
+    for (command, expected) in [
+        ("checkpoint restore cli-hints nope", "no checkpoint nope: see `atoll checkpoint list cli-hints`"),
+        (
+            "checkpoint diff cli-hints --from nope",
+            "no checkpoint nope: see `atoll checkpoint list cli-hints`",
+        ),
+        ("service logs cli-hints nope", "see `atoll service list cli-hints`"),
+        ("checkpoint restore no-such nope", "no-such not found: see `atoll sandbox list`"),
+    ] {
+        let error = user.run_err(&words(command));
+        assert!(error.contains(expected), "{command}: {error}");
+    }
+}
