@@ -5,8 +5,7 @@ use std::io;
 use async_trait::async_trait;
 use atoll_images::store::{PeerBlob, Peers, Store};
 use atoll_runtime::Digest;
-use bytes::Bytes;
-use futures_util::StreamExt;
+use futures_util::{StreamExt, stream};
 use tokio::io::AsyncRead;
 use tokio_util::io::{ReaderStream, StreamReader};
 
@@ -45,24 +44,25 @@ impl Blobs for AnyStore {
 /// Streams a local blob. If it is corrupt, the blob is deleted and the stream fails before its last chunk.
 fn read_verified(store: &Store, digest: Digest) -> Option<(u64, Blob)> {
     let (file, bytes) = store.open_local(&digest)?;
-    let mut verifier = store.verifier(digest, bytes);
+    let verifier = store.verifier(digest, bytes);
     // An empty file has no chunk that could fail.
     if bytes == 0 {
-        verifier.update(&[]).ok()?;
+        verifier.finish().ok()?;
     }
-    let verify = move |chunk: io::Result<Bytes>| {
+    let chunks = ReaderStream::with_capacity(tokio::fs::File::from_std(file), CHUNK_BYTES);
+    let verified = stream::try_unfold((chunks, verifier), |(mut chunks, mut verifier)| async move {
+        let Some(chunk) = chunks.next().await else { return io::Result::Ok(None) };
         match &chunk {
-            Ok(chunk) => verifier.update(chunk).map_err(io::Error::other)?,
+            Ok(chunk) => verifier.update(chunk).await.map_err(io::Error::other)?,
             // A bad sector counts as the end of the file, so that verification fails.
             Err(error) if error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()) => {
-                verifier.update(&[]).map_err(io::Error::other)?;
+                verifier.finish().map_err(io::Error::other)?;
             }
             Err(_) => {}
         }
-        chunk
-    };
-    let chunks = ReaderStream::with_capacity(tokio::fs::File::from_std(file), CHUNK_BYTES).map(verify);
-    Some((bytes, Box::new(StreamReader::new(chunks))))
+        Ok(Some((chunk?, (chunks, verifier))))
+    });
+    Some((bytes, Box::new(StreamReader::new(Box::pin(verified)))))
 }
 
 #[cfg(test)]

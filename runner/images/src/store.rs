@@ -20,6 +20,7 @@ mod collected;
 mod commit;
 mod error;
 mod handle;
+mod hasher;
 mod host_policy;
 mod in_use;
 mod integrity;

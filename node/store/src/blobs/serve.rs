@@ -167,7 +167,7 @@ async fn send(
         let count = content.read(&mut chunk).await?;
         if let Some(check) = &mut check {
             // The peer also detects the corruption and retries. By then, this node no longer offers the blob.
-            let _ = check.update(&chunk[..count]);
+            let _ = check.update(&chunk[..count]).await;
         }
         if count == 0 {
             return Ok(timeout(STALL_TIMEOUT, stream.shutdown()).await??);

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use atoll_runtime::{Digest, SpaceMeter};
-use ring::digest::{Context, SHA256};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinHandle;
 
 use super::StoreError;
+use super::hasher::Hasher;
 
 /// The last use of a blob is recorded at most this often.
 const USE_RESOLUTION: Duration = Duration::from_secs(60);
@@ -120,7 +120,7 @@ impl Blobs {
             file: Some(tokio::fs::File::from_std(file)),
             path,
             blobs: self.clone(),
-            sha256: Context::new(&SHA256),
+            sha256: Hasher::new(),
             written: 0,
             bytes_max,
             meter: SpaceMeter::new(&self.ingest),
@@ -144,7 +144,7 @@ impl Blobs {
         let path = self.partial(digest);
         let file = fs::OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path)?;
         let mut file = tokio::fs::File::from_std(file);
-        let mut sha256 = Context::new(&SHA256);
+        let mut sha256 = Hasher::new();
         let mut written = 0;
         let mut chunk = vec![0; CHUNK_BYTES];
         loop {
@@ -152,7 +152,7 @@ impl Blobs {
             if count == 0 {
                 break;
             }
-            sha256.update(&chunk[..count]);
+            sha256.update(&chunk[..count]).await?;
             written += count as u64;
         }
         let mut writer = BlobWriter {
@@ -179,7 +179,7 @@ pub struct BlobWriter {
     file: Option<tokio::fs::File>,
     path: PathBuf,
     blobs: Blobs,
-    sha256: Context,
+    sha256: Hasher,
     written: u64,
     bytes_max: u64,
     meter: SpaceMeter,
@@ -194,7 +194,7 @@ impl BlobWriter {
 
     /// The digest of what was written so far.
     pub fn digest(&self) -> Digest {
-        Digest::from_context(self.sha256.clone())
+        self.sha256.digest()
     }
 
     pub async fn write(&mut self, bytes: &[u8]) -> Result<(), StoreError> {
@@ -206,7 +206,7 @@ impl BlobWriter {
         if self.written % WRITEBACK_BYTES < bytes.len() as u64 {
             self.start_writeback();
         }
-        self.sha256.update(bytes);
+        self.sha256.update(bytes).await?;
         let Some(file) = &mut self.file else {
             return Err(StoreError::Invalid("the blob is finished".to_owned()));
         };
@@ -259,7 +259,7 @@ impl BlobWriter {
             file.set_len(0).await?;
             file.rewind().await?;
         }
-        (self.sha256, self.written) = (Context::new(&SHA256), 0);
+        (self.sha256, self.written) = (Hasher::new(), 0);
         self.meter = SpaceMeter::new(&self.blobs.ingest);
         Ok(())
     }
