@@ -162,6 +162,8 @@ pub enum Feature {
     LiveDiffs,
     /// Histories that list their rollbacks.
     RollbackMarks,
+    /// Automatic checkpoints that become manual ones.
+    PinnedCheckpoints,
     /// Batches of forks with names and labels.
     NamedForks,
     /// Raft messages that keep a leader in place while a disk is slow.
@@ -204,7 +206,7 @@ impl Feature {
             Self::LastUses | Self::ClassFilter | Self::VolumeMoves => 17,
             Self::LostNodeArchives => 18,
             Self::EgressPolicyUpdates | Self::EgressRuleSets => 21,
-            Self::LiveDiffs | Self::RollbackMarks | Self::NamedForks => 21,
+            Self::LiveDiffs | Self::RollbackMarks | Self::PinnedCheckpoints | Self::NamedForks => 21,
             Self::DiskPressureReports | Self::UnresponsiveReports => 21,
             Self::CheckpointStatus
             | Self::Inventories

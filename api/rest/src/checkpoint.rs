@@ -28,6 +28,8 @@ pub struct CreateCheckpoint {
     pub name: Option<String>,
     /// Whether to save memory, which requires gVisor. By default it is saved if possible.
     pub memory: Option<bool>,
+    /// The ID or name of a checkpoint that the new one must not evict. If it is automatic, it becomes manual.
+    pub keep: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

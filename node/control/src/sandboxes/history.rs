@@ -31,7 +31,7 @@ impl RegionHandler {
     pub(crate) async fn create_checkpoint(
         &self,
         caller: &Caller,
-        ops::CreateCheckpoint { sandbox, name, memory }: ops::CreateCheckpoint,
+        ops::CreateCheckpoint { sandbox, name, memory, keep }: ops::CreateCheckpoint,
     ) -> Result<HistoryEntry, OpError> {
         let (view, source) = self.find_disk(caller, &sandbox).await?;
         // Only nodes with the Docker runtime cannot link sandboxes.
@@ -44,6 +44,11 @@ impl RegionHandler {
             return Err(map_rejection(RegionRejection::InTransition));
         }
         let (id, memory) = (Uuid::new_v4(), self.memory_to_capture(&view.record, memory)?);
+        let kept = keep.map(|checkpoint| find_checkpoint(&view.record, &checkpoint)).transpose()?;
+        if let Some(entry) = kept.filter(|entry| entry.is_automatic) {
+            self.cluster.require(Feature::PinnedCheckpoints, "cannot keep an automatic checkpoint")?;
+            self.propose(history_command(view.sandbox_id, HistoryCommand::Pin { id: entry.id })).await?;
+        }
         let deadline = self.save_before_capture(&view).await?;
         let create = match source {
             DiskSource::Owner => HistoryCommand::Create { id, name, memory, archive_layers: Vec::new() },

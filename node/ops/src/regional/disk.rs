@@ -38,8 +38,13 @@ regional_operations! {
             memory: Option<bool>,
         } -> Vec<Result<SandboxView, OpError>>,
         /// Adds a checkpoint to the sandbox's history, and returns once it is replicated. `memory` is as for
-        /// [`Fork`].
-        CreateCheckpoint { sandbox: SandboxReference, name: Option<String>, memory: Option<bool> } -> HistoryEntry,
+        /// [`Fork`]. The checkpoint `keep` is made a manual one first, so that it cannot be evicted.
+        CreateCheckpoint {
+            sandbox: SandboxReference,
+            name: Option<String>,
+            memory: Option<bool>,
+            keep: Option<String>,
+        } -> HistoryEntry,
         /// Deletes the checkpoint with this ID or name.
         DeleteCheckpoint { sandbox: SandboxReference, checkpoint: String } -> HistoryEntry,
         /// Restarts the sandbox from a checkpoint. Returns when it is running or has failed, or after 30 s.

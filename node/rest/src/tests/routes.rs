@@ -140,7 +140,7 @@ fn route_cases() -> Vec<RouteCase> {
         ("GET", format!("/api/sandbox/{NAME}/checkpoints"), Value::Null, 200, Some(regional::Get { sandbox: by_name() }.into()), ""),
         ("GET", format!("/api/sandbox/{NAME}/rollbacks"), Value::Null, 200, Some(regional::Get { sandbox: by_name() }.into()), ""),
         ("POST", format!("/api/sandbox/{NAME}/checkpoints"), json!({"name": "c"}), 200,
-            Some(regional::CreateCheckpoint { sandbox: by_name(), name: Some("c".into()), memory: None }.into()), ""),
+            Some(regional::CreateCheckpoint { sandbox: by_name(), name: Some("c".into()), memory: None, keep: None }.into()), ""),
         ("DELETE", format!("/api/sandbox/{NAME}/checkpoints/c"), Value::Null, 200, Some(regional::DeleteCheckpoint { sandbox: by_name(), checkpoint: "c".into() }.into()), ""),
         ("POST", format!("/api/sandbox/{NAME}/checkpoints/c/restore"), json!({"memory": false}), 200,
             Some(regional::RestoreCheckpoint { sandbox: by_name(), checkpoint: "c".into(), memory: Some(false) }.into()), "Sandbox"),

@@ -76,6 +76,8 @@ pub enum HistoryCommand {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pruned: Option<Box<Checkpoint>>,
     },
+    /// Makes an automatic checkpoint a manual one. Requires [`crate::Feature::PinnedCheckpoints`].
+    Pin { id: Uuid },
     /// Succeeds if the checkpoint is already gone.
     Delete { id: Uuid },
     /// Restarts the sandbox from a checkpoint. Requires the next generation, on the same node unless
@@ -352,6 +354,7 @@ impl RegionState {
                     record.keep_last_checkpoint(id, &image, pruned.map(|disk| *disk), layers, &budget)
                 });
             }
+            HistoryCommand::Pin { id } => self.pin_checkpoint(sandbox_id, id)?,
             HistoryCommand::Delete { id } => {
                 self.update_record(sandbox_id, |record| {
                     record.storage.history.entries.retain(|entry| entry.id != id)
@@ -388,6 +391,20 @@ impl RegionState {
         self.set_setting(sandbox_id, now_ms, |record| {
             record.request_capture(CapturePurpose::Checkpoint { id, name, memory, layers: Vec::new() });
         })
+    }
+
+    fn pin_checkpoint(&mut self, sandbox_id: SandboxId, id: Uuid) -> ApplyResult {
+        let record = self.live_record(sandbox_id)?;
+        let entry = record.storage.history.get(id).ok_or(RegionRejection::CheckpointUnknown)?;
+        if is_new_checkpoint(record, id, &None)? {
+            self.check_history_size(sandbox_id, &entry.layers)?;
+            self.update_record(sandbox_id, |record| {
+                for entry in record.storage.history.entries.iter_mut().filter(|entry| entry.id == id) {
+                    entry.is_automatic = false;
+                }
+            });
+        }
+        Ok(())
     }
 
     /// Adds a manual checkpoint from an existing image.

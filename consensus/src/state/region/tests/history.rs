@@ -264,6 +264,25 @@ fn the_size_limit_evicts_the_oldest_automatic_checkpoints() {
 }
 
 #[test]
+fn a_pinned_checkpoint_is_not_evicted_by_either_limit() {
+    let mut world = with_checkpoints(0);
+    world.accept(set_length("1"));
+    world.accept(periodic(1));
+    world.accept(keep(1, &[1, 2]));
+    for _ in 0..2 {
+        world.accept(command(HistoryCommand::Pin { id: id(1) }));
+    }
+
+    world.accept(periodic(2));
+    world.accept(keep(2, &[]));
+    world.accept(request(3, "large"));
+
+    world.reject(admit(3, &[3, 4, 5]), FIVE_LAYERS);
+    world.reject(command(HistoryCommand::Pin { id: id(9) }), RegionRejection::CheckpointUnknown);
+    assert_eq!(ids(&world), [id(1), id(2)]);
+}
+
+#[test]
 fn the_size_limit_refuses_manual_checkpoints_until_one_is_deleted() {
     let mut world = with_checkpoints(0);
     world.accept(request(1, "first"));

@@ -74,7 +74,7 @@ function Entry({ sandbox, checkpoint, previous }: { sandbox: Sandbox; checkpoint
   const name = checkpoint.name ?? checkpoint.id
   const restore = useSubmit(async ({ save }: FormValues) => {
     if (save) {
-      const body = { name: `before-rollback-${new Date().toISOString().replace(/[-:]/g, '')}` }
+      const body = { name: `before-rollback-${new Date().toISOString().replace(/[-:]/g, '')}`, keep: checkpoint.id }
       await api.POST('/sandbox/{sandboxIdOrName}/checkpoints', { params: { path: { sandboxIdOrName: sandbox.id } }, body })
     }
     await api.POST('/sandbox/{sandboxIdOrName}/checkpoints/{checkpoint}/restore', { params, body: {} })

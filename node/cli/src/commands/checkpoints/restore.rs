@@ -17,7 +17,7 @@ pub async fn run(args: RestoreArgs) -> Result<()> {
     let RestoreArgs { sandbox, checkpoint, .. } = &args;
     let (client, path) = (Client::new(&args.api)?, super::path(sandbox, checkpoint, "/restore")?);
     if should_save(&client, &args).await? {
-        let saved = save(&client, sandbox).await;
+        let saved = save(&client, sandbox, checkpoint).await;
         print_line(
             saved.context(
                 "the sandbox was not rolled back, because saving it failed (--no-save skips that)",
@@ -46,10 +46,10 @@ async fn should_save(client: &Client, args: &RestoreArgs) -> Result<bool> {
     Ok(args.save || input::confirm("Save the current state as a checkpoint first?", true)?)
 }
 
-/// Creates a checkpoint and returns its name.
-async fn save(client: &Client, sandbox: &str) -> Result<String> {
+/// Creates a checkpoint without evicting `target`, and returns its name.
+async fn save(client: &Client, sandbox: &str, target: &str) -> Result<String> {
     let name = format!("before-rollback-{}", Timestamp(now_ms()).to_string().replace(['-', ':'], ""));
-    let (path, body) = (sandboxes::path(sandbox, "/checkpoints"), json!({ "name": name }));
+    let (path, body) = (sandboxes::path(sandbox, "/checkpoints"), json!({ "name": name, "keep": target }));
     with_spinner("saving", client.send(Method::POST, &path, Some(body))).await?;
     Ok(name)
 }

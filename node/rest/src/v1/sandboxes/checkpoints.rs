@@ -81,7 +81,8 @@ pub(crate) async fn create(
     Body(body): Body<CreateCheckpoint>,
 ) -> Result<Json<Checkpoint>, ApiError> {
     let name = non_empty(body.name).map(checkpoint_name).transpose()?;
-    let create = ops::CreateCheckpoint { sandbox: path.sandbox()?, name, memory: body.memory };
+    let create =
+        ops::CreateCheckpoint { sandbox: path.sandbox()?, name, memory: body.memory, keep: body.keep };
     Ok(Json(present_checkpoint(requester.perform(create).await?)))
 }
 
