@@ -9,27 +9,45 @@ from ._transport import AsyncTransport, Reference, SyncTransport, segment
 class Atoll(SyncTransport):
     """A client for the operations that Atoll adds to the Daytona API."""
 
-    def create_sandbox_forks(self, sandbox: Reference, *, count: int, memory: bool | None = None) -> models.ForkResults:
+    def create_sandbox_forks(
+        self,
+        sandbox: Reference,
+        *,
+        count: int,
+        labels: dict[str, str] | None = None,
+        memory: bool | None = None,
+        names: list[str] | None = None,
+    ) -> models.ForkResults:
         """Creates several forks from one capture, spread over the nodes of the sandbox's region. Returns when
         all forks have started, or after 30 s. If only some fit into the quota or the nodes, the results for
         the others are errors. If none fits, the request fails.
 
+        :param labels: Labels to set in addition to the parent's.
         :param memory: Whether to copy memory, which requires gVisor. By default it is copied if possible.
+        :param names: One name for each fork. By default a fork's name is its ID.
         """
         return self._call(
-            models.ForkResults, "POST", f"/sandbox/{segment(sandbox)}/forks", body={"count": count, "memory": memory}
+            models.ForkResults,
+            "POST",
+            f"/sandbox/{segment(sandbox)}/forks",
+            body={"count": count, "labels": labels, "memory": memory, "names": names},
         )
 
     def create_checkpoint(
-        self, sandbox: Reference, *, memory: bool | None = None, name: str | None = None
+        self, sandbox: Reference, *, keep: str | None = None, memory: bool | None = None, name: str | None = None
     ) -> models.Checkpoint:
         """Saves the sandbox's files, and on gVisor its memory. Returns when the checkpoint is replicated.
 
+        :param keep: The ID or name of a checkpoint that the new one must not evict. If it is automatic, it
+            becomes manual.
         :param memory: Whether to save memory, which requires gVisor. By default it is saved if possible.
         :param name: Unique among the sandbox's checkpoints.
         """
         return self._call(
-            models.Checkpoint, "POST", f"/sandbox/{segment(sandbox)}/checkpoints", body={"memory": memory, "name": name}
+            models.Checkpoint,
+            "POST",
+            f"/sandbox/{segment(sandbox)}/checkpoints",
+            body={"keep": keep, "memory": memory, "name": name},
         )
 
     def list_checkpoints(self, sandbox: Reference) -> list[models.Checkpoint]:
@@ -52,6 +70,10 @@ class Atoll(SyncTransport):
             body={"memory": memory},
         )
 
+    def list_rollbacks(self, sandbox: Reference) -> list[models.Rollback]:
+        """Lists the sandbox's last 20 rollbacks, oldest first."""
+        return self._call(list[models.Rollback], "GET", f"/sandbox/{segment(sandbox)}/rollbacks")
+
     def diff_checkpoints(
         self,
         sandbox: Reference,
@@ -60,18 +82,45 @@ class Atoll(SyncTransport):
         from_: str | None = None,
         path: str | None = None,
         limit: int | None = None,
+        patch: bool | None = None,
     ) -> models.CheckpointDiff:
         """Lists the files that have changed between another checkpoint and this one.
 
         :param from_: The checkpoint to compare with; by default the previous one
         :param path: Lists only changes at or below this absolute path
         :param limit: 1,000 by default, and at most 10,000
+        :param patch: Includes the changed lines of text files
         """
         return self._call(
             models.CheckpointDiff,
             "GET",
             f"/sandbox/{segment(sandbox)}/checkpoints/{segment(checkpoint)}/diff",
-            query={"from": from_, "path": path, "limit": limit},
+            query={"from": from_, "path": path, "limit": limit, "patch": patch},
+        )
+
+    def diff_sandbox(
+        self,
+        sandbox: Reference,
+        *,
+        from_: str | None = None,
+        path: str | None = None,
+        limit: int | None = None,
+        patch: bool | None = None,
+    ) -> models.SandboxDiff:
+        """Lists the files that have changed on the live disk since a checkpoint. Adds no checkpoint to the
+        sandbox's list.
+
+        :param from_: The checkpoint to compare with; by default the last one that was created manually or
+            restored
+        :param path: Lists only changes at or below this absolute path
+        :param limit: 1,000 by default, and at most 10,000
+        :param patch: Includes the changed lines of text files
+        """
+        return self._call(
+            models.SandboxDiff,
+            "GET",
+            f"/sandbox/{segment(sandbox)}/diff",
+            query={"from": from_, "path": path, "limit": limit, "patch": patch},
         )
 
     def delete_checkpoint(self, sandbox: Reference, checkpoint: Reference) -> models.Checkpoint:
@@ -126,7 +175,9 @@ class Atoll(SyncTransport):
         )
 
     def list_services(self, sandbox: Reference) -> list[models.Service]:
-        """Lists a sandbox's services. Services from files are included only while the sandbox runs."""
+        """Lists a sandbox's services. Services from files are included only while the sandbox runs. An ignored
+        file in the services directory appears as a failed service whose name is the file's path.
+        """
         return self._call(list[models.Service], "GET", f"/sandbox/{segment(sandbox)}/services")
 
     def get_service_logs(self, sandbox: Reference, name: Reference, *, offset: int | None = None) -> models.ServiceLogs:
@@ -153,22 +204,29 @@ class Atoll(SyncTransport):
         self,
         sandbox: Reference,
         *,
+        add: list[str] | None = None,
+        append: list[str] | None = None,
         default: Literal["allow", "deny"] | None = None,
         log: bool | None = None,
+        remove: list[str] | None = None,
         rules: list[str] | None = None,
     ) -> models.EgressPolicyDto:
-        """Replaces a sandbox's egress policy, even while it is running.
+        """Changes a sandbox's egress policy atomically, even while it is running. Omitted fields stay
+        unchanged.
 
+        :param add: Rules to insert before all other rules.
+        :param append: Rules to insert after all other rules.
         :param default: The action if no rule matches.
         :param log: Whether to keep an egress log.
-        :param rules: Rules such as `deny 10.0.0.0/8` or `allow GET example.org/docs/**`. The first match
+        :param remove: Rules to remove. The request fails if one of them does not exist.
+        :param rules: Rules that replace all current rules, such as `deny 10.0.0.0/8`. The first match
             decides.
         """
         return self._call(
             models.EgressPolicyDto,
-            "PUT",
+            "PATCH",
             f"/sandbox/{segment(sandbox)}/egress-policy",
-            body={"default": default, "log": log, "rules": rules},
+            body={"add": add, "append": append, "default": default, "log": log, "remove": remove, "rules": rules},
         )
 
     def get_egress_policy(self, sandbox: Reference) -> models.EgressPolicyDto:
@@ -186,51 +244,114 @@ class Atoll(SyncTransport):
         self,
         organization: Reference,
         *,
+        add: list[str] | None = None,
+        append: list[str] | None = None,
         default: Literal["allow", "deny"] | None = None,
         log: bool | None = None,
+        remove: list[str] | None = None,
         rules: list[str] | None = None,
-    ) -> None:
-        """Replaces the egress policy that applies to all of the organization's sandboxes. For owners.
+    ) -> models.EgressPolicyDto:
+        """Changes the egress policy of all of the organization's sandboxes atomically. Omitted fields stay
+        unchanged. For owners.
 
+        :param add: Rules to insert before all other rules.
+        :param append: Rules to insert after all other rules.
         :param default: The action if no rule matches.
         :param log: Whether to keep an egress log.
-        :param rules: Rules such as `deny 10.0.0.0/8` or `allow GET example.org/docs/**`. The first match
+        :param remove: Rules to remove. The request fails if one of them does not exist.
+        :param rules: Rules that replace all current rules, such as `deny 10.0.0.0/8`. The first match
             decides.
         """
         return self._call(
-            type(None),
-            "PUT",
+            models.EgressPolicyDto,
+            "PATCH",
             f"/organizations/{segment(organization)}/egress-policy",
-            body={"default": default, "log": log, "rules": rules},
+            body={"add": add, "append": append, "default": default, "log": log, "remove": remove, "rules": rules},
         )
+
+    def set_egress_rule_set(self, name: Reference, *, rules: list[str]) -> models.EgressRuleSet:
+        """Creates or replaces an egress rule set. The change also applies to running sandboxes. For owners.
+
+        :param rules: Rules such as `allow pypi.org`. The first match decides.
+        """
+        return self._call(models.EgressRuleSet, "PUT", f"/egress-rule-sets/{segment(name)}", body={"rules": rules})
+
+    def update_egress_rule_set(
+        self,
+        name: Reference,
+        *,
+        add: list[str] | None = None,
+        append: list[str] | None = None,
+        remove: list[str] | None = None,
+    ) -> models.EgressRuleSet:
+        """Adds and removes rules of an egress rule set atomically. For owners.
+
+        :param add: Rules to insert before all other rules.
+        :param append: Rules to insert after all other rules.
+        :param remove: Rules to remove. The request fails if one of them does not exist.
+        """
+        return self._call(
+            models.EgressRuleSet,
+            "PATCH",
+            f"/egress-rule-sets/{segment(name)}",
+            body={"add": add, "append": append, "remove": remove},
+        )
+
+    def get_egress_rule_set(self, name: Reference) -> models.EgressRuleSet:
+        """Returns an egress rule set."""
+        return self._call(models.EgressRuleSet, "GET", f"/egress-rule-sets/{segment(name)}")
+
+    def list_egress_rule_sets(self) -> list[models.EgressRuleSet]:
+        """Lists the organization's egress rule sets."""
+        return self._call(list[models.EgressRuleSet], "GET", "/egress-rule-sets")
+
+    def delete_egress_rule_set(self, name: Reference) -> None:
+        """Deletes an egress rule set. Sandboxes that still include it lose all outbound traffic. For owners."""
+        return self._call(type(None), "DELETE", f"/egress-rule-sets/{segment(name)}")
 
 
 class AsyncAtoll(AsyncTransport):
     """The asyncio version of `Atoll`."""
 
     async def create_sandbox_forks(
-        self, sandbox: Reference, *, count: int, memory: bool | None = None
+        self,
+        sandbox: Reference,
+        *,
+        count: int,
+        labels: dict[str, str] | None = None,
+        memory: bool | None = None,
+        names: list[str] | None = None,
     ) -> models.ForkResults:
         """Creates several forks from one capture, spread over the nodes of the sandbox's region. Returns when
         all forks have started, or after 30 s. If only some fit into the quota or the nodes, the results for
         the others are errors. If none fits, the request fails.
 
+        :param labels: Labels to set in addition to the parent's.
         :param memory: Whether to copy memory, which requires gVisor. By default it is copied if possible.
+        :param names: One name for each fork. By default a fork's name is its ID.
         """
         return await self._call(
-            models.ForkResults, "POST", f"/sandbox/{segment(sandbox)}/forks", body={"count": count, "memory": memory}
+            models.ForkResults,
+            "POST",
+            f"/sandbox/{segment(sandbox)}/forks",
+            body={"count": count, "labels": labels, "memory": memory, "names": names},
         )
 
     async def create_checkpoint(
-        self, sandbox: Reference, *, memory: bool | None = None, name: str | None = None
+        self, sandbox: Reference, *, keep: str | None = None, memory: bool | None = None, name: str | None = None
     ) -> models.Checkpoint:
         """Saves the sandbox's files, and on gVisor its memory. Returns when the checkpoint is replicated.
 
+        :param keep: The ID or name of a checkpoint that the new one must not evict. If it is automatic, it
+            becomes manual.
         :param memory: Whether to save memory, which requires gVisor. By default it is saved if possible.
         :param name: Unique among the sandbox's checkpoints.
         """
         return await self._call(
-            models.Checkpoint, "POST", f"/sandbox/{segment(sandbox)}/checkpoints", body={"memory": memory, "name": name}
+            models.Checkpoint,
+            "POST",
+            f"/sandbox/{segment(sandbox)}/checkpoints",
+            body={"keep": keep, "memory": memory, "name": name},
         )
 
     async def list_checkpoints(self, sandbox: Reference) -> list[models.Checkpoint]:
@@ -253,6 +374,10 @@ class AsyncAtoll(AsyncTransport):
             body={"memory": memory},
         )
 
+    async def list_rollbacks(self, sandbox: Reference) -> list[models.Rollback]:
+        """Lists the sandbox's last 20 rollbacks, oldest first."""
+        return await self._call(list[models.Rollback], "GET", f"/sandbox/{segment(sandbox)}/rollbacks")
+
     async def diff_checkpoints(
         self,
         sandbox: Reference,
@@ -261,18 +386,45 @@ class AsyncAtoll(AsyncTransport):
         from_: str | None = None,
         path: str | None = None,
         limit: int | None = None,
+        patch: bool | None = None,
     ) -> models.CheckpointDiff:
         """Lists the files that have changed between another checkpoint and this one.
 
         :param from_: The checkpoint to compare with; by default the previous one
         :param path: Lists only changes at or below this absolute path
         :param limit: 1,000 by default, and at most 10,000
+        :param patch: Includes the changed lines of text files
         """
         return await self._call(
             models.CheckpointDiff,
             "GET",
             f"/sandbox/{segment(sandbox)}/checkpoints/{segment(checkpoint)}/diff",
-            query={"from": from_, "path": path, "limit": limit},
+            query={"from": from_, "path": path, "limit": limit, "patch": patch},
+        )
+
+    async def diff_sandbox(
+        self,
+        sandbox: Reference,
+        *,
+        from_: str | None = None,
+        path: str | None = None,
+        limit: int | None = None,
+        patch: bool | None = None,
+    ) -> models.SandboxDiff:
+        """Lists the files that have changed on the live disk since a checkpoint. Adds no checkpoint to the
+        sandbox's list.
+
+        :param from_: The checkpoint to compare with; by default the last one that was created manually or
+            restored
+        :param path: Lists only changes at or below this absolute path
+        :param limit: 1,000 by default, and at most 10,000
+        :param patch: Includes the changed lines of text files
+        """
+        return await self._call(
+            models.SandboxDiff,
+            "GET",
+            f"/sandbox/{segment(sandbox)}/diff",
+            query={"from": from_, "path": path, "limit": limit, "patch": patch},
         )
 
     async def delete_checkpoint(self, sandbox: Reference, checkpoint: Reference) -> models.Checkpoint:
@@ -329,7 +481,9 @@ class AsyncAtoll(AsyncTransport):
         )
 
     async def list_services(self, sandbox: Reference) -> list[models.Service]:
-        """Lists a sandbox's services. Services from files are included only while the sandbox runs."""
+        """Lists a sandbox's services. Services from files are included only while the sandbox runs. An ignored
+        file in the services directory appears as a failed service whose name is the file's path.
+        """
         return await self._call(list[models.Service], "GET", f"/sandbox/{segment(sandbox)}/services")
 
     async def get_service_logs(
@@ -358,22 +512,29 @@ class AsyncAtoll(AsyncTransport):
         self,
         sandbox: Reference,
         *,
+        add: list[str] | None = None,
+        append: list[str] | None = None,
         default: Literal["allow", "deny"] | None = None,
         log: bool | None = None,
+        remove: list[str] | None = None,
         rules: list[str] | None = None,
     ) -> models.EgressPolicyDto:
-        """Replaces a sandbox's egress policy, even while it is running.
+        """Changes a sandbox's egress policy atomically, even while it is running. Omitted fields stay
+        unchanged.
 
+        :param add: Rules to insert before all other rules.
+        :param append: Rules to insert after all other rules.
         :param default: The action if no rule matches.
         :param log: Whether to keep an egress log.
-        :param rules: Rules such as `deny 10.0.0.0/8` or `allow GET example.org/docs/**`. The first match
+        :param remove: Rules to remove. The request fails if one of them does not exist.
+        :param rules: Rules that replace all current rules, such as `deny 10.0.0.0/8`. The first match
             decides.
         """
         return await self._call(
             models.EgressPolicyDto,
-            "PUT",
+            "PATCH",
             f"/sandbox/{segment(sandbox)}/egress-policy",
-            body={"default": default, "log": log, "rules": rules},
+            body={"add": add, "append": append, "default": default, "log": log, "remove": remove, "rules": rules},
         )
 
     async def get_egress_policy(self, sandbox: Reference) -> models.EgressPolicyDto:
@@ -393,20 +554,69 @@ class AsyncAtoll(AsyncTransport):
         self,
         organization: Reference,
         *,
+        add: list[str] | None = None,
+        append: list[str] | None = None,
         default: Literal["allow", "deny"] | None = None,
         log: bool | None = None,
+        remove: list[str] | None = None,
         rules: list[str] | None = None,
-    ) -> None:
-        """Replaces the egress policy that applies to all of the organization's sandboxes. For owners.
+    ) -> models.EgressPolicyDto:
+        """Changes the egress policy of all of the organization's sandboxes atomically. Omitted fields stay
+        unchanged. For owners.
 
+        :param add: Rules to insert before all other rules.
+        :param append: Rules to insert after all other rules.
         :param default: The action if no rule matches.
         :param log: Whether to keep an egress log.
-        :param rules: Rules such as `deny 10.0.0.0/8` or `allow GET example.org/docs/**`. The first match
+        :param remove: Rules to remove. The request fails if one of them does not exist.
+        :param rules: Rules that replace all current rules, such as `deny 10.0.0.0/8`. The first match
             decides.
         """
         return await self._call(
-            type(None),
-            "PUT",
+            models.EgressPolicyDto,
+            "PATCH",
             f"/organizations/{segment(organization)}/egress-policy",
-            body={"default": default, "log": log, "rules": rules},
+            body={"add": add, "append": append, "default": default, "log": log, "remove": remove, "rules": rules},
         )
+
+    async def set_egress_rule_set(self, name: Reference, *, rules: list[str]) -> models.EgressRuleSet:
+        """Creates or replaces an egress rule set. The change also applies to running sandboxes. For owners.
+
+        :param rules: Rules such as `allow pypi.org`. The first match decides.
+        """
+        return await self._call(
+            models.EgressRuleSet, "PUT", f"/egress-rule-sets/{segment(name)}", body={"rules": rules}
+        )
+
+    async def update_egress_rule_set(
+        self,
+        name: Reference,
+        *,
+        add: list[str] | None = None,
+        append: list[str] | None = None,
+        remove: list[str] | None = None,
+    ) -> models.EgressRuleSet:
+        """Adds and removes rules of an egress rule set atomically. For owners.
+
+        :param add: Rules to insert before all other rules.
+        :param append: Rules to insert after all other rules.
+        :param remove: Rules to remove. The request fails if one of them does not exist.
+        """
+        return await self._call(
+            models.EgressRuleSet,
+            "PATCH",
+            f"/egress-rule-sets/{segment(name)}",
+            body={"add": add, "append": append, "remove": remove},
+        )
+
+    async def get_egress_rule_set(self, name: Reference) -> models.EgressRuleSet:
+        """Returns an egress rule set."""
+        return await self._call(models.EgressRuleSet, "GET", f"/egress-rule-sets/{segment(name)}")
+
+    async def list_egress_rule_sets(self) -> list[models.EgressRuleSet]:
+        """Lists the organization's egress rule sets."""
+        return await self._call(list[models.EgressRuleSet], "GET", "/egress-rule-sets")
+
+    async def delete_egress_rule_set(self, name: Reference) -> None:
+        """Deletes an egress rule set. Sandboxes that still include it lose all outbound traffic. For owners."""
+        return await self._call(type(None), "DELETE", f"/egress-rule-sets/{segment(name)}")

@@ -196,8 +196,22 @@ class Checkpoint(Model):
     name: str | None
 
 
+class Rollback(Model):
+    """A completed rollback."""
+
+    checkpoint_id: str
+    """The checkpoint that was restored. It may have been deleted since."""
+    checkpoint_name: str | None
+    created_at: datetime
+
+
 class FileChange(Model):
     change: Literal["added", "modified", "deleted"] | str
+    patch: str | None = None
+    """The hunks of a unified diff, if requested. Empty if the content is the same. A symbolic link's
+    content is the name of its target.
+    """
+    patch_omitted: Literal["binary", "too_large", "limit_reached"] | str | None = None
     path: str
     size: int
     """The new size in bytes, or the last size of a deleted file."""
@@ -213,6 +227,17 @@ class CheckpointDiff(Model):
     """The ID of the checkpoint with the old files."""
     to: str
     """The ID of the checkpoint with the new files."""
+    total: int
+    """The number of changes, including those beyond the limit."""
+
+
+class SandboxDiff(Model):
+    """The files that differ between a checkpoint and the live disk."""
+
+    changes: list[FileChange]
+    """Ordered by path."""
+    from_: str
+    """The ID of the checkpoint with the old files."""
     total: int
     """The number of changes, including those beyond the limit."""
 
@@ -239,7 +264,7 @@ class Service(Model):
     """A service and its current state."""
 
     error: str | None = None
-    """Why the command could not be started."""
+    """Why the command could not be started, or what was wrong with its previous run."""
     exit_code: int | None = None
     """The exit code of the previous run, or 128 + n for signal n."""
     name: str
@@ -270,7 +295,9 @@ class EgressPolicyDto(Model):
     log: bool | None = None
     """Whether to keep an egress log."""
     rules: list[str] | None = None
-    """Rules such as `deny 10.0.0.0/8` or `allow GET example.org/docs/**`. The first match decides."""
+    """Rules such as `deny 10.0.0.0/8`, `allow GET example.org/docs/**` or `include RULE_SET`. The first
+    match decides.
+    """
 
 
 class EgressEvent(Model):
@@ -297,3 +324,10 @@ class EgressLog(Model):
     """Oldest first."""
     truncated: bool
     """Whether some of the requested events have been overwritten by newer ones."""
+
+
+class EgressRuleSet(Model):
+    """A named list of egress rules. A sandbox's policy uses it with the rule `include NAME`."""
+
+    name: str
+    rules: list[str]

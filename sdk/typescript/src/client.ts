@@ -12,14 +12,20 @@ export class Atoll extends Transport {
    */
   async createSandboxForks(sandbox: Reference, options: {
     count: number
+    /** Labels to set in addition to the parent's. */
+    labels?: Record<string, string> | null
     /** Whether to copy memory, which requires gVisor. By default it is copied if possible. */
     memory?: boolean | null
+    /** One name for each fork. By default a fork's name is its ID. */
+    names?: Array<string> | null
   }): Promise<models.ForkResults> {
     return this.call('POST', `/sandbox/${segment(sandbox)}/forks`, { body: options })
   }
 
   /** Saves the sandbox's files, and on gVisor its memory. Returns when the checkpoint is replicated. */
   async createCheckpoint(sandbox: Reference, options: {
+    /** The ID or name of a checkpoint that the new one must not evict. If it is automatic, it becomes manual. */
+    keep?: string | null
     /** Whether to save memory, which requires gVisor. By default it is saved if possible. */
     memory?: boolean | null
     /** Unique among the sandbox's checkpoints. */
@@ -45,6 +51,11 @@ export class Atoll extends Transport {
     return this.call('POST', `/sandbox/${segment(sandbox)}/checkpoints/${segment(checkpoint)}/restore`, { body: options })
   }
 
+  /** Lists the sandbox's last 20 rollbacks, oldest first. */
+  async listRollbacks(sandbox: Reference): Promise<Array<models.Rollback>> {
+    return this.call('GET', `/sandbox/${segment(sandbox)}/rollbacks`)
+  }
+
   /** Lists the files that have changed between another checkpoint and this one. */
   async diffCheckpoints(sandbox: Reference, checkpoint: Reference, options: {
     /** The checkpoint to compare with; by default the previous one */
@@ -53,8 +64,27 @@ export class Atoll extends Transport {
     path?: string
     /** 1,000 by default, and at most 10,000 */
     limit?: number
+    /** Includes the changed lines of text files */
+    patch?: boolean
   } = {}): Promise<models.CheckpointDiff> {
     return this.call('GET', `/sandbox/${segment(sandbox)}/checkpoints/${segment(checkpoint)}/diff`, { query: options })
+  }
+
+  /**
+   * Lists the files that have changed on the live disk since a checkpoint. Adds no checkpoint to the sandbox's
+   * list.
+   */
+  async diffSandbox(sandbox: Reference, options: {
+    /** The checkpoint to compare with; by default the last one that was created manually or restored */
+    from?: string
+    /** Lists only changes at or below this absolute path */
+    path?: string
+    /** 1,000 by default, and at most 10,000 */
+    limit?: number
+    /** Includes the changed lines of text files */
+    patch?: boolean
+  } = {}): Promise<models.SandboxDiff> {
+    return this.call('GET', `/sandbox/${segment(sandbox)}/diff`, { query: options })
   }
 
   /** Deletes a checkpoint. The sandbox and its other checkpoints are not affected. */
@@ -92,7 +122,10 @@ export class Atoll extends Transport {
     return this.call('GET', `/sandbox/${segment(sandbox)}/services/${segment(name)}`, { query: options })
   }
 
-  /** Lists a sandbox's services. Services from files are included only while the sandbox runs. */
+  /**
+   * Lists a sandbox's services. Services from files are included only while the sandbox runs. An ignored file in
+   * the services directory appears as a failed service whose name is the file's path.
+   */
   async listServices(sandbox: Reference): Promise<Array<models.Service>> {
     return this.call('GET', `/sandbox/${segment(sandbox)}/services`)
   }
@@ -115,16 +148,22 @@ export class Atoll extends Transport {
     return this.call('DELETE', `/sandbox/${segment(sandbox)}/services/${segment(name)}`)
   }
 
-  /** Replaces a sandbox's egress policy, even while it is running. */
+  /** Changes a sandbox's egress policy atomically, even while it is running. Omitted fields stay unchanged. */
   async setEgressPolicy(sandbox: Reference, options: {
+    /** Rules to insert before all other rules. */
+    add?: Array<string> | null
+    /** Rules to insert after all other rules. */
+    append?: Array<string> | null
     /** The action if no rule matches. */
     default?: "allow" | "deny"
     /** Whether to keep an egress log. */
-    log?: boolean
-    /** Rules such as `deny 10.0.0.0/8` or `allow GET example.org/docs/**`. The first match decides. */
-    rules?: Array<string>
+    log?: boolean | null
+    /** Rules to remove. The request fails if one of them does not exist. */
+    remove?: Array<string> | null
+    /** Rules that replace all current rules, such as `deny 10.0.0.0/8`. The first match decides. */
+    rules?: Array<string> | null
   } = {}): Promise<models.EgressPolicyDto> {
-    return this.call('PUT', `/sandbox/${segment(sandbox)}/egress-policy`, { body: options })
+    return this.call('PATCH', `/sandbox/${segment(sandbox)}/egress-policy`, { body: options })
   }
 
   /** Returns a sandbox's own egress policy. */
@@ -140,15 +179,59 @@ export class Atoll extends Transport {
     return this.call('GET', `/sandbox/${segment(sandbox)}/egress-log`, { query: options })
   }
 
-  /** Replaces the egress policy that applies to all of the organization's sandboxes. For owners. */
+  /**
+   * Changes the egress policy of all of the organization's sandboxes atomically. Omitted fields stay unchanged.
+   * For owners.
+   */
   async setOrganizationEgressPolicy(organization: Reference, options: {
+    /** Rules to insert before all other rules. */
+    add?: Array<string> | null
+    /** Rules to insert after all other rules. */
+    append?: Array<string> | null
     /** The action if no rule matches. */
     default?: "allow" | "deny"
     /** Whether to keep an egress log. */
-    log?: boolean
-    /** Rules such as `deny 10.0.0.0/8` or `allow GET example.org/docs/**`. The first match decides. */
-    rules?: Array<string>
-  } = {}): Promise<void> {
-    return this.call('PUT', `/organizations/${segment(organization)}/egress-policy`, { body: options })
+    log?: boolean | null
+    /** Rules to remove. The request fails if one of them does not exist. */
+    remove?: Array<string> | null
+    /** Rules that replace all current rules, such as `deny 10.0.0.0/8`. The first match decides. */
+    rules?: Array<string> | null
+  } = {}): Promise<models.EgressPolicyDto> {
+    return this.call('PATCH', `/organizations/${segment(organization)}/egress-policy`, { body: options })
+  }
+
+  /** Creates or replaces an egress rule set. The change also applies to running sandboxes. For owners. */
+  async setEgressRuleSet(name: Reference, options: {
+    /** Rules such as `allow pypi.org`. The first match decides. */
+    rules: Array<string>
+  }): Promise<models.EgressRuleSet> {
+    return this.call('PUT', `/egress-rule-sets/${segment(name)}`, { body: options })
+  }
+
+  /** Adds and removes rules of an egress rule set atomically. For owners. */
+  async updateEgressRuleSet(name: Reference, options: {
+    /** Rules to insert before all other rules. */
+    add?: Array<string> | null
+    /** Rules to insert after all other rules. */
+    append?: Array<string> | null
+    /** Rules to remove. The request fails if one of them does not exist. */
+    remove?: Array<string> | null
+  } = {}): Promise<models.EgressRuleSet> {
+    return this.call('PATCH', `/egress-rule-sets/${segment(name)}`, { body: options })
+  }
+
+  /** Returns an egress rule set. */
+  async getEgressRuleSet(name: Reference): Promise<models.EgressRuleSet> {
+    return this.call('GET', `/egress-rule-sets/${segment(name)}`)
+  }
+
+  /** Lists the organization's egress rule sets. */
+  async listEgressRuleSets(): Promise<Array<models.EgressRuleSet>> {
+    return this.call('GET', `/egress-rule-sets`)
+  }
+
+  /** Deletes an egress rule set. Sandboxes that still include it lose all outbound traffic. For owners. */
+  async deleteEgressRuleSet(name: Reference): Promise<void> {
+    return this.call('DELETE', `/egress-rule-sets/${segment(name)}`)
   }
 }

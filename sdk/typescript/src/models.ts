@@ -141,8 +141,22 @@ export interface Checkpoint {
   name: string | null
 }
 
+/** A completed rollback. */
+export interface Rollback {
+  /** The checkpoint that was restored. It may have been deleted since. */
+  checkpointId: string
+  checkpointName: string | null
+  createdAt: string
+}
+
 export interface FileChange {
   change: "added" | "modified" | "deleted"
+  /**
+   * The hunks of a unified diff, if requested. Empty if the content is the same. A symbolic link's content is the
+   * name of its target.
+   */
+  patch?: string | null
+  patchOmitted?: "binary" | "too_large" | "limit_reached" | null
   path: string
   /** The new size in bytes, or the last size of a deleted file. */
   size: number
@@ -157,6 +171,16 @@ export interface CheckpointDiff {
   from: string
   /** The ID of the checkpoint with the new files. */
   to: string
+  /** The number of changes, including those beyond the limit. */
+  total: number
+}
+
+/** The files that differ between a checkpoint and the live disk. */
+export interface SandboxDiff {
+  /** Ordered by path. */
+  changes: Array<FileChange>
+  /** The ID of the checkpoint with the old files. */
+  from: string
   /** The number of changes, including those beyond the limit. */
   total: number
 }
@@ -180,7 +204,7 @@ export interface ServiceSpec {
 
 /** A service and its current state. */
 export interface Service {
-  /** Why the command could not be started. */
+  /** Why the command could not be started, or what was wrong with its previous run. */
   error?: string | null
   /** The exit code of the previous run, or 128 + n for signal n. */
   exitCode?: number | null
@@ -209,7 +233,10 @@ export interface EgressPolicyDto {
   default?: "allow" | "deny"
   /** Whether to keep an egress log. */
   log?: boolean
-  /** Rules such as `deny 10.0.0.0/8` or `allow GET example.org/docs/**`. The first match decides. */
+  /**
+   * Rules such as `deny 10.0.0.0/8`, `allow GET example.org/docs/**` or `include RULE_SET`. The first match
+   * decides.
+   */
   rules?: Array<string>
 }
 
@@ -236,4 +263,10 @@ export interface EgressLog {
   events: Array<EgressEvent>
   /** Whether some of the requested events have been overwritten by newer ones. */
   truncated: boolean
+}
+
+/** A named list of egress rules. A sandbox's policy uses it with the rule `include NAME`. */
+export interface EgressRuleSet {
+  name: string
+  rules: Array<string>
 }
