@@ -26,9 +26,8 @@ fn labelled_requests(labels: &Value) -> Vec<(&'static str, &'static str, Value)>
 
 #[tokio::test]
 async fn near_miss_of_a_security_label_is_rejected() {
+    let api = TestApi::new();
     for (method, path, body) in labelled_requests(&json!({ "atoll/isolaton": "gvisor" })) {
-        let api = TestApi::new();
-
         let response = api.request(method, path, body).await;
 
         assert!(assert_error(&response, 400, "BAD_REQUEST").contains("atoll/isolation?"), "{path}");
@@ -38,8 +37,9 @@ async fn near_miss_of_a_security_label_is_rejected() {
 
 #[tokio::test]
 async fn unknown_label_causes_a_warning() {
+    let api = TestApi::new();
     for (method, path, body) in labelled_requests(&json!({ "atoll/copie": "2", "team": "web" })) {
-        let response = TestApi::new().request(method, path, body).await;
+        let response = api.request(method, path, body).await;
 
         assert!(response.status < 300, "{path}: {}", response.body);
         assert_eq!(warnings(&response), ["the label atoll/copie has no effect; did you mean atoll/copies?"]);
@@ -101,6 +101,7 @@ async fn memory_beyond_the_largest_node_causes_a_warning() {
 
 #[tokio::test]
 async fn restriction_that_would_be_ignored_is_rejected() {
+    let api = TestApi::new();
     let mount = json!([{ "volumeId": "data", "mountPath": "/data", "read_only": true }]);
     for (path, body, field) in [
         ("/api/sandbox", json!({ "network_block_all": true }), "network_block_all"),
@@ -119,13 +120,11 @@ async fn restriction_that_would_be_ignored_is_rejected() {
         ),
         ("/api/v2/sandboxes/box/access-token", json!({ "ttlSeconds": 1 }), "ttlSeconds"),
     ] {
-        let api = TestApi::new();
-
         let message = assert_error(&api.request("POST", path, body).await, 400, "BAD_REQUEST");
 
         assert!(message.contains(&format!("{field} would have no effect")), "{path}: {message}");
         assert_eq!(api.last_op(), None, "{path}");
     }
     let body = json!({ "newField": 1, "labels": { "read_only": "x" }, "env": { "HOSTS": "a" } });
-    assert_eq!(TestApi::new().request("POST", "/api/sandbox", body).await.status, 200);
+    assert_eq!(api.request("POST", "/api/sandbox", body).await.status, 200);
 }
