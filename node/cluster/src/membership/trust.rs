@@ -14,6 +14,7 @@ use atoll_certs::public_tls::{PublicCertificates, PublicName};
 use atoll_certs::seal::ClusterSecret;
 use atoll_certs::ssh_host_key::SshHostKeySeed;
 use atoll_common::config::Layout;
+use atoll_common::files::write_public;
 use atoll_common::secrets::Secrets;
 use atoll_consensus::ClusterGroup;
 use atoll_consensus::state::cluster::{
@@ -205,8 +206,10 @@ impl TrustController {
                 let mut names = self.public_names.clone();
                 names.extend(domain_names.filter(|name| !self.public_names.contains(name)));
                 self.public.replace(ca.sign_server(&names, now)?)?;
-                std::fs::write(self.layout.ca_certificate(), ca.certificate().to_pem())
-                    .context("write the CA certificate")?;
+                let (path, pem) = (self.layout.ca_certificate(), ca.certificate().to_pem());
+                if std::fs::read_to_string(&path).ok().as_ref() != Some(&pem) {
+                    write_public(&path, pem.as_bytes()).context("write the CA certificate")?;
+                }
                 now
             }
         };
