@@ -28,6 +28,8 @@ BROKEN_CONNECTIONS = (
 )
 # A sandbox whose processes were killed, or whose node is down, is in a state that rejects some requests.
 WRONG_STATE_STATUSES = (400, 409)
+# A resume that finds the memory gone fails, instead of silently restarting the sandbox.
+MEMORY_LOST = "its memory is lost; its files are kept"
 UNKNOWN_CREATE = "if a sandbox was created"
 
 
@@ -73,7 +75,7 @@ def is_node_loss(error):
 
 
 def is_wrong_state(error):
-    return status_of(error) in WRONG_STATE_STATUSES
+    return status_of(error) in WRONG_STATE_STATUSES or MEMORY_LOST in str(error)
 
 
 def describe(error):
