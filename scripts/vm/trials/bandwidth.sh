@@ -14,10 +14,15 @@ priority() {
 [[ $(priority tokio) = '0 '[nb]* ]] || fail "the main runtime has the priority $(priority tokio)"
 note "the node has priority"
 
+# The restart would interrupt the unpacking of the default snapshot, which takes minutes under emulation.
+id=$(create)
+ask -X DELETE "$api/api/sandbox/$id" >/dev/null
 cp /etc/atoll/node.toml /root/node.toml
 sed -i 's/^\[runtime\]$/&\ndisk_mib_per_s = 1\nnetwork_mbit_per_s = 8/' /etc/atoll/node.toml
 systemctl restart atoll-runner
-volume=$(ask "$api/api/volumes" -d '{"name": "limited"}' | jq -r .id)
+# The node refuses the volume until it has reconnected to the runner.
+until_prints 120 200 ask -o /root/volume.json -w '%{http_code}' "$api/api/volumes" -d '{"name": "limited"}'
+volume=$(jq -r .id /root/volume.json)
 until_prints 120 ready eval "ask $api/api/volumes/$volume | jq -r .state"
 # A checkpoint would lift the limit while it freezes the sandbox.
 id=$(create "{\"labels\": {\"atoll/checkpoint-interval\": \"0\"}, \"volumes\": [{\"volumeId\": \"$volume\", \"mountPath\": \"/volume\"}]}")
