@@ -321,6 +321,8 @@ fn out_of_memory(host: &Host) {
             harness.place(number, small());
             harness.until_running(number).await;
         }
+        // Messages are slow to allocate, so shared memory takes up half of the limit first.
+        run(&harness.runner, 1, "dd if=/dev/zero of=/dev/shm/big bs=1M").await;
         let runner = harness.runner.clone();
         let filling = tokio::spawn(async move {
             for _ in 0..50 {
