@@ -45,7 +45,7 @@ pub fn serve_replication(control: &ControlPlane, stream: ByteStream) -> BoxFutur
     control.cluster_handler.serve_replication(stream)
 }
 
-/// Answers a ping, or sends this node's diagnostics.
+/// Responds to a ping, or sends this node's diagnostics.
 pub fn serve_diagnostics(control: &ControlPlane, stream: ByteStream) -> BoxFuture<'_, anyhow::Result<()>> {
     Box::pin(control.cluster_handler.serve_diagnostics(stream))
 }

@@ -123,7 +123,7 @@ pub(crate) async fn serve(listener: UnixListener, node_uid: u32) {
         if stream.peer_cred().is_ok_and(|peer| peer.uid() == node_uid)
             && let Ok(Err(error)) = timeout(EXCHANGE_TIMEOUT, respond(stream)).await
         {
-            debug!(%error, "cannot answer a request for a port");
+            debug!(%error, "cannot respond to a request for a port");
         }
     }
 }
