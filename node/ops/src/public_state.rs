@@ -111,18 +111,14 @@ pub enum ErrorCase {
     Failed,
     /// The sandbox waits for its lost node.
     Lost,
-    /// The sandbox restarts from its checkpoint as soon as the region picks another node.
+    /// Only for list filters that are exchanged with 0.3.0, which puts some lost sandboxes in this case.
     FailingOver,
 }
 
 impl ErrorCase {
-    /// Classifies a sandbox that is in the `error` state.
+    /// Classifies a sandbox that is in the `error` state. A sandbox that is failing over is not in that state.
     pub fn of(record: &SandboxRecord) -> ErrorCase {
-        let restarts = record.desired == Desired::Running
-            && record.storage.checkpoint.is_some()
-            && record.durability().can_fail_over();
         match record.phase {
-            Phase::Lost if restarts => ErrorCase::FailingOver,
             Phase::Lost => ErrorCase::Lost,
             _ => ErrorCase::Failed,
         }

@@ -66,6 +66,38 @@ async fn sandbox_that_is_about_to_fail_over_is_starting() {
 }
 
 #[tokio::test]
+async fn lost_sandbox_is_booting_only_while_its_region_fails_it_over() {
+    for (is_failing_over, status) in [(true, "booting"), (false, "lost")] {
+        let api = TestApi::new().with_script(move |_| {
+            let mut view = SandboxView { is_failing_over, ..view() };
+            view.record.phase = Phase::Lost;
+            view.record.storage.checkpoint = Some(checkpoint());
+            Ok(OpResponse::Sandbox(Box::new(view)))
+        });
+
+        let body = api.request("GET", &format!("/api/v2/sandboxes/{}", sandbox_id()), Value::Null).await.body;
+
+        assert_eq!(body["status"], status, "{body}");
+    }
+}
+
+#[tokio::test]
+async fn status_filter_finds_lost_sandboxes_only_under_lost() {
+    use atoll_ops::public_state::ErrorCase::{FailingOver, Lost};
+
+    let api = TestApi::new();
+    for (status, cases) in [("booting", vec![]), ("lost", vec![Lost, FailingOver])] {
+        api.request("GET", &format!("/api/v2/sandboxes/search?status={status}"), Value::Null).await;
+
+        let Some(Op::Region(RegionOp::List(ListOp::List(regional::List(list))))) = api.last_op() else {
+            panic!("{status}: the last operation is not a list");
+        };
+        assert_eq!(list.states.iter().any(|state| state == "error"), status == "lost", "{status}");
+        assert_eq!(list.bounds.error_cases, cases, "{status}");
+    }
+}
+
+#[tokio::test]
 async fn unresponsive_sandbox_stays_started_and_says_what_to_do() {
     let api = TestApi::new().with_script(|_| {
         let mut view = view();

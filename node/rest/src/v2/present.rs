@@ -27,8 +27,7 @@ pub(super) fn status(view: &SandboxView) -> &'static str {
     match state_of(view) {
         SandboxState::Error => match ErrorCase::of(record) {
             ErrorCase::Failed => "failed",
-            ErrorCase::Lost => "lost",
-            ErrorCase::FailingOver => "booting",
+            ErrorCase::Lost | ErrorCase::FailingOver => "lost",
         },
         SandboxState::BuildFailed => "failed",
         SandboxState::Creating

@@ -109,7 +109,7 @@ fn parse_query(queries: &QueryParams) -> Result<ListSandboxes, ApiError> {
         snapshots: queries.text("image_ref")?.map(str::to_owned).into_iter().collect(),
         regions: regions.map_err(|error| ApiError::Invalid(format!("region_ids: {error}")))?,
         bounds: Bounds {
-            error_cases: statuses.iter().filter_map(|status| error_case(status)).collect(),
+            error_cases: statuses.iter().flat_map(|status| error_cases(status)).copied().collect(),
             name_part: queries.text("q")?.map(str::to_owned),
             cpu: between(queries, "cores", |cores| cores * 2, |cores| cores * 2)?,
             memory_gib: between(queries, "memory_mib", gib_at_least, gib_at_most)?,
@@ -129,7 +129,7 @@ fn v1_states(status: &str) -> Result<&'static [SandboxState], ApiError> {
         "queued" | "assigned" => &[],
         "lost" => &[Error],
         "pending" => &[Creating, Forking, PendingBuild, BuildingSnapshot],
-        "booting" => &[Starting, Restoring, Resuming, Error],
+        "booting" => &[Starting, Restoring, Resuming],
         "running" => &[Started],
         "pausing" => &[Pausing],
         "paused" => &[Paused],
@@ -142,12 +142,11 @@ fn v1_states(status: &str) -> Result<&'static [SandboxState], ApiError> {
     })
 }
 
-fn error_case(status: &str) -> Option<ErrorCase> {
+fn error_cases(status: &str) -> &'static [ErrorCase] {
     match status {
-        "failed" => Some(ErrorCase::Failed),
-        "lost" => Some(ErrorCase::Lost),
-        "booting" => Some(ErrorCase::FailingOver),
-        _ => None,
+        "failed" => &[ErrorCase::Failed],
+        "lost" => &[ErrorCase::Lost, ErrorCase::FailingOver],
+        _ => &[],
     }
 }
 
