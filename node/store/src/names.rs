@@ -1,6 +1,7 @@
 //! Resolves image names within an organization. A name refers either to one of its own images, pushed to any
 //! node, or to an external registry. Other organizations' images are never visible.
 
+use atoll_api::cluster_domain::REGION_LABEL;
 use atoll_api::ids::{OrganizationId, SandboxId};
 use atoll_consensus::state::cluster::ClusterState;
 use atoll_images::store::{LOCAL_HOST, NameRecord, Reference, Store, StoreError};
@@ -102,7 +103,16 @@ fn is_cluster_host(state: &ClusterState, host: &str) -> bool {
         let addresses = &node.addresses;
         std::iter::once(&addresses.http).chain(&addresses.https)
     });
-    urls.any(|url| url.split_once("://").is_some_and(|(_, at)| at == host))
+    urls.any(|url| url.split_once("://").is_some_and(|(_, at)| at == host)) || is_domain_host(state, host)
+}
+
+/// Returns whether `host`, with any port or none, is a name of the API in the cluster's domain.
+fn is_domain_host(state: &ClusterState, host: &str) -> bool {
+    let Some(record) = &state.cluster_domain else { return false };
+    let domain = &record.settings.name;
+    let name = host.split_once(':').map_or(host, |(name, _)| name).to_ascii_lowercase();
+    name == domain.as_str()
+        || state.regions.keys().any(|region| name == format!("{region}.{REGION_LABEL}.{domain}"))
 }
 
 fn starts_with_uuid(repository: &str) -> bool {
@@ -121,7 +131,49 @@ pub fn sandbox_of(repository: &str) -> Option<SandboxId> {
 
 #[cfg(test)]
 mod tests {
+    use atoll_api::ids::{NodeId, RegionOrdinal};
+    use atoll_consensus::state::cluster::{ClusterDomainRecord, DomainSettings, RegionRecord};
+
     use super::*;
+
+    #[test]
+    fn names_in_the_cluster_domain_resolve_to_pushed_images() {
+        let settings = DomainSettings {
+            name: "box.example".parse().unwrap(),
+            ssh_port: 22,
+            name_servers: Vec::new(),
+            addresses: Default::default(),
+            acme: None,
+        };
+        let region = RegionRecord {
+            ordinal: RegionOrdinal::new(0).unwrap(),
+            bootstrap_node: NodeId(1),
+            created_at_ms: 0,
+        };
+        let mut state = ClusterState::default();
+        state.regions.insert("eu".parse().unwrap(), region);
+        state.cluster_domain =
+            Some(ClusterDomainRecord { settings, certificate: None, failure: None, challenges: Vec::new() });
+        let own = OrganizationId(uuid::Uuid::from_u128(1));
+        let resolved = |name: String| resolve(&state, own, &name).map(|image| image.to_string());
+
+        for host in ["box.example", "Box.Example:443", "eu.region.box.example", "eu.region.box.example:9101"]
+        {
+            for path in ["app:1".to_owned(), format!("{own}/app:1")] {
+                assert_eq!(
+                    resolved(format!("{host}/{path}")),
+                    Ok(format!("{LOCAL_HOST}/{own}/app:1")),
+                    "{host}"
+                );
+            }
+            assert!(resolved(format!("{host}/{}/app:1", uuid::Uuid::from_u128(2))).is_err(), "{host}");
+        }
+        for host in
+            ["sandbox.example", "box.example.org", "us.region.box.example", "5000-a.preview.box.example"]
+        {
+            assert_eq!(resolved(format!("{host}/app:1")), Ok(format!("{host}/app:1")));
+        }
+    }
 
     #[test]
     fn imported_path_round_trips() {
