@@ -1,6 +1,8 @@
 //! Resolves image names within an organization. A name refers either to one of its own images, pushed to any
 //! node, or to an external registry. Other organizations' images are never visible.
 
+pub mod shadowing;
+
 use atoll_api::cluster_domain::REGION_LABEL;
 use atoll_api::ids::{OrganizationId, SandboxId};
 use atoll_consensus::state::cluster::ClusterState;

@@ -172,7 +172,7 @@ impl Registry {
                 self.read_manifest(repository, version, &request).await
             }
             ("PUT", Target::Manifest(repository, version)) => {
-                self.put_manifest(repository, version, &request, body).await
+                self.put_manifest(&caller, repository, version, &request, body).await
             }
             ("DELETE", Target::Manifest(repository, version)) => {
                 self.delete_manifest(repository, version).await

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use atoll_api::access::Caller;
+use atoll_api::permissions::Permission;
 use atoll_images::store::{
     MANIFEST_BYTES_MAX, ManifestKind, ManifestOrIndex, NameRecord, Origin, StoreError, Version,
 };
@@ -18,6 +20,7 @@ use super::errors::RegistryError;
 use super::path::Repository;
 use super::{CONTENT_DIGEST, Registry, RequestParts, UnreadBody, header_value};
 use crate::blobs::UnreachablePeers;
+use crate::names::shadowing::push_shadows_image;
 
 /// How long a manifest may take to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,6 +29,22 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum number of manifests, configs and layers in one image.
 const MAX_PARTS: usize = 50_000;
 const MAX_BODY_BYTES: usize = MANIFEST_BYTES_MAX as usize;
+
+/// Requires `write:snapshots` for a tag that would replace an external or built-in image.
+fn authorize_tag(caller: &Caller, repository: &Repository, version: &Version) -> Result<(), RegistryError> {
+    let Version::Tag(tag) = version else { return Ok(()) };
+    if caller.has_permission(Permission::WriteSnapshots)
+        || !push_shadows_image(repository.organization_id, &repository.path)
+    {
+        return Ok(());
+    }
+    Err(RegistryError::Denied(format!(
+        "{}:{tag} would replace an external or built-in image for the whole organization; choose another name, or \
+         use an API key with the permission {}",
+        repository.path,
+        Permission::WriteSnapshots
+    )))
+}
 
 impl Registry {
     pub(super) async fn read_manifest(
@@ -62,6 +81,7 @@ impl Registry {
 
     pub(super) async fn put_manifest(
         &self,
+        caller: &Caller,
         repository: &Repository,
         version: &Version,
         request: &RequestParts<'_>,
@@ -77,6 +97,7 @@ impl Registry {
         let parsed = ManifestOrIndex::read(&json)
             .map_err(|error| RegistryError::ManifestInvalid(error.to_string()))?;
         check_type(request, &parsed)?;
+        authorize_tag(caller, repository, version)?;
         timeout(FETCH_TIMEOUT, self.fetch_references(repository, &parsed)).await.map_err(|_| {
             RegistryError::Unavailable("cannot fetch the image's blobs from other nodes".to_owned())
         })??;

@@ -33,7 +33,8 @@ fn key(n: u8) -> ApiKey {
 }
 
 /// Keys 1 and 2 belong to organizations 1 and 2. Key 3 can only push to organization 1. Key 4 belongs to the
-/// suspended organization 4. Looking up key 9 fails as unreachable.
+/// suspended organization 4. Key 5 has only `write:sandboxes` in organization 1. Looking up key 9 fails as
+/// unreachable.
 struct FakeDirectory;
 
 #[async_trait]
@@ -54,9 +55,11 @@ impl Directory for FakeDirectory {
         if *presented == key(9) {
             return Err(DirectoryError::Unreachable("eu".into()));
         }
-        let n = [1, 2, 3, 4].into_iter().find(|n| *presented == key(*n)).ok_or(DirectoryError::NotFound)?;
+        let n =
+            [1, 2, 3, 4, 5].into_iter().find(|n| *presented == key(*n)).ok_or(DirectoryError::NotFound)?;
         let (organization_id, permissions) = match n {
             3 => (organization(1), Some([Permission::WriteSnapshots].into())),
+            5 => (organization(1), Some([Permission::WriteSandboxes].into())),
             n => (organization(n), None),
         };
         Ok(Caller { organization_id, user_id: UserId(uuid::Uuid::nil()), key_name: "k".into(), permissions })
@@ -272,6 +275,34 @@ async fn push_only_key_cannot_delete() {
         let refused = fixture.send(0, request(3, "DELETE", &path), Body::empty()).await.error_code();
         assert_eq!(refused, (403, "DENIED".to_owned()));
         fixture.call(0, "GET", &path, "").await.expect(200);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn shadowing_an_external_image_requires_write_snapshots() {
+    let fixture = Fixture::new();
+    let image = manifest(fixture.push(0, "app", b"{}").await, &[]).to_string();
+    let put = async |key_number: u8, repository: &str, version: &str| {
+        let path = format!("/v2/{repository}/manifests/{version}");
+        fixture.send(0, request(key_number, "PUT", &path), image.clone().into()).await
+    };
+
+    for repository in [
+        "docker.io/library/python",
+        "docker.io/library/atoll-base",
+        "docker.io/nvidia/cuda",
+        "ghcr.io/library/app",
+        "registry.lan_5000/app",
+        "localhost/app",
+        &format!("{}/docker.io/library/ubuntu", organization(1)),
+    ] {
+        assert_eq!(put(5, repository, "1").await.error_code(), (403, "DENIED".to_owned()), "{repository}");
+        fixture.call(1, "GET", &format!("/v2/{repository}/manifests/1"), "").await.expect(404);
+        put(5, repository, &Digest::of(image.as_bytes()).to_string()).await.expect(201);
+        put(3, repository, "1").await.expect(201);
+    }
+    for repository in ["app", "python", "team/app", "my_team/app", "docker.io/library/my-app"] {
+        put(5, repository, "1").await.expect(201);
     }
 }
 
