@@ -1,6 +1,7 @@
 //! Operations on a single sandbox: creation, lifecycle, disk, resources and access.
 
 pub(crate) mod access;
+mod base_images;
 pub(crate) mod claim;
 pub(crate) mod create;
 pub(crate) mod daemons;

@@ -20,6 +20,7 @@ use atoll_ops::{OpError, SandboxReference, SandboxView, regional as ops};
 use tokio::time::Instant;
 use tracing::info;
 
+use super::base_images;
 use super::disk_source::{DiskSource, fork_source};
 use crate::plane::not_found;
 use crate::region::{RegionHandler, unavailable};
@@ -56,6 +57,7 @@ impl RegionHandler {
         if self.cluster.read(|state| snapshot_named(state, &view.record, &name)).is_some() {
             return Err(OpError::Conflict(format!("a snapshot named {name} already exists")));
         }
+        self.cluster.read(|state| base_images::authorize_name(state, caller, &name))?;
         let deadline = self.save_before_capture(&view).await?;
         let (sandbox_id, id) = (view.sandbox_id, uuid::Uuid::new_v4());
         if let DiskSource::Image(disk) = source {

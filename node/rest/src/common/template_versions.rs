@@ -2,7 +2,9 @@
 
 use atoll_api::permissions::Permission;
 use atoll_common::config::{BASE_SNAPSHOT, EXTRA_SNAPSHOTS};
+use atoll_ops::OpError;
 use atoll_ops::catalogue::FindSnapshots;
+use atoll_store::names::shadowing::snapshot_shadows_image;
 use uuid::Uuid;
 
 use super::auth::Requester;
@@ -17,10 +19,18 @@ pub fn versioned_template(snapshot: &str) -> Option<&str> {
 }
 
 /// Checks that the caller may save a sandbox under this name. `write:sandboxes` is not enough if the snapshot would
-/// replace a template or a missing built-in snapshot, because that changes the whole organization's new sandboxes.
+/// replace an image, a template or a missing built-in snapshot, because that changes the whole organization's new
+/// sandboxes.
 pub async fn authorize_snapshot_name(requester: &Requester, snapshot: &str) -> Result<(), ApiError> {
     if requester.caller.has_permission(Permission::WriteSnapshots) {
         return Ok(());
+    }
+    if snapshot_shadows_image(snapshot) {
+        return Err(ApiError::Op(OpError::Forbidden(format!(
+            "a snapshot named {snapshot} would replace that image for the whole organization; choose another \
+             name, or use an API key with the permission {}",
+            Permission::WriteSnapshots
+        ))));
     }
     let is_built_in = snapshot == BASE_SNAPSHOT
         || snapshot == requester.state.settings.default_snapshot

@@ -291,6 +291,29 @@ async fn replacing_a_built_in_snapshot_or_template_requires_write_snapshots() {
 }
 
 #[tokio::test]
+async fn saving_a_sandbox_under_an_image_name_requires_write_snapshots() {
+    let api = TestApi::new();
+    let images = "python:3.12 ubuntu library/node:22 atoll-base:latest docker.io/nvidia/cuda:12 ghcr.io/a/b localhost:5000/a";
+    let others = "mine my-app:1 python-tools:3.12 team/python Ubuntu";
+    for path in
+        ["/api/sandbox/box/snapshot", "/api/v2/sandboxes/box/images", "/api/v2/sandboxes/box/snapshots"]
+    {
+        for (names, is_refused) in [(images, true), (others, false)] {
+            for name in names.split(' ') {
+                let body = json!({ "name": name });
+                let authorization = format!("Bearer {}", key_with(WriteSandboxes).reveal());
+                let request = Request::post(path).header("authorization", authorization);
+
+                let limited = api.send(request.body(Body::from(body.to_string())).unwrap()).await;
+
+                assert_eq!(limited.status == 403, is_refused, "{path} {name}: {}", limited.body);
+                assert!(api.request("POST", path, body).await.status < 300, "{path} {name}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
 async fn push_credential_cannot_use_the_api() {
     let api = TestApi::new();
     for path in ["/api/sandbox", "/api/docker-registry/registry-push-access"] {

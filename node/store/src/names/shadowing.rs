@@ -36,6 +36,15 @@ pub fn push_shadows_image(organization_id: OrganizationId, path: &str) -> bool {
     !image.is_local() && library_name(&image).is_none_or(is_well_known)
 }
 
+/// Returns whether a snapshot with this name would shadow an official or built-in image, or one that is named with
+/// its registry. A name such as `team/app` is an ordinary snapshot name, although Docker Hub may have it too.
+pub fn snapshot_shadows_image(name: &str) -> bool {
+    let has_registry =
+        name.split_once('/').is_some_and(|(first, _)| first.contains(['.', ':']) || first == "localhost");
+    name.parse::<Reference>()
+        .is_ok_and(|image| has_registry || library_name(&image).is_some_and(is_well_known))
+}
+
 /// Returns the name of an image that has neither a registry nor a namespace, such as `python`.
 fn library_name(image: &Reference) -> Option<&str> {
     image.repository.strip_prefix("library/").filter(|_| image.host == "docker.io")
