@@ -15,6 +15,7 @@ pub mod headers;
 pub mod initiator;
 pub mod keys;
 pub mod login;
+pub mod push_credential;
 pub mod redirect;
 pub mod resolve;
 pub mod revocation;

@@ -18,6 +18,7 @@ use crate::message::target::split_query;
 use crate::policy::cookie::{self, Claim};
 use crate::policy::credentials::Presented;
 use crate::policy::fair_share::RequestPermit;
+use crate::policy::push_credential;
 use crate::policy::revocation::Revocation;
 use crate::refusal::Refusal;
 use crate::telemetry::audit;
@@ -179,7 +180,8 @@ impl Gateway {
         &self,
         key: &atoll_api::tokens::ApiKey,
     ) -> Result<atoll_api::access::Caller, DirectoryError> {
-        timeout(DIRECTORY_TIMEOUT, self.directory.api_key(key)).await.unwrap_or_else(|_| Err(timeout_error()))
+        let found = timeout(DIRECTORY_TIMEOUT, self.directory.api_key(key)).await;
+        found.unwrap_or_else(|_| Err(timeout_error())).map(push_credential::restrict)
     }
 
     async fn login(

@@ -1,7 +1,7 @@
 //! Looks up the caller's API key, so that no credential derived from it outlives it or has more permissions.
 
 use atoll_api::access::Caller;
-use atoll_api::permissions::Permissions;
+use atoll_api::permissions::{Permission, Permissions};
 use atoll_api::tokens::TokenHash;
 use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
@@ -65,4 +65,28 @@ pub(crate) fn key_permissions(cluster: &ClusterGroup, caller: &Caller) -> Permis
             None => caller.permissions.clone(),
         }
     })
+}
+
+/// Returns the permissions of a push credential: the one permission with which the caller itself would push.
+pub(crate) fn push_permissions(caller: &Caller) -> Permissions {
+    let accepted = [Permission::WriteSnapshots, Permission::WriteSandboxes];
+    Some(accepted.into_iter().filter(|permission| caller.has_permission(*permission)).take(1).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn push_credential_has_at_most_the_permissions_of_its_caller() {
+        let granted =
+            |permissions: Permissions| push_permissions(&Caller { permissions, ..Caller::anonymous() });
+
+        assert_eq!(granted(None), Some([Permission::WriteSnapshots].into()));
+        for permission in Permission::ALL.iter().copied() {
+            let may_push = matches!(permission, Permission::WriteSnapshots | Permission::WriteSandboxes);
+            let expected: Permissions = Some(may_push.then_some(permission).into_iter().collect());
+            assert_eq!(granted(Some([permission].into())), expected, "{permission}");
+        }
+    }
 }

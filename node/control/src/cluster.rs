@@ -14,7 +14,6 @@ use std::time::{Duration, Instant};
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{NodeId, RegionName};
-use atoll_api::permissions::Permission;
 use atoll_api::tokens::{ApiKey, TokenHash};
 use atoll_certs::ca::CaCertificate;
 use atoll_certs::join_token::JoinToken;
@@ -43,7 +42,7 @@ use atoll_ops::cluster::{self as ops, ClusterOp};
 use atoll_ops::*;
 use atoll_store::replication::{Replication, Scope};
 
-use crate::caller_key::CallerKey;
+use crate::caller_key::{CallerKey, push_permissions};
 use crate::plane::Dependencies;
 use crate::region::unavailable;
 
@@ -387,7 +386,7 @@ impl ClusterHandler {
             may_administer: false,
             created_at_ms: now_ms,
             expires_at_ms: Some(expires_at_ms),
-            permissions: Some([Permission::WriteSnapshots].into()),
+            permissions: push_permissions(caller),
             last_used_at_ms: None,
         };
         self.propose(ClusterCommand::PutApiKey { key_hash: key.hash(), key: record }).await?;

@@ -453,3 +453,12 @@ fn dial_error(error: DirectoryError) -> DialError {
         DirectoryError::Unreachable(cause) => DialError::Unreachable(cause),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    /// The edge cannot depend on the crate that names push credentials.
+    #[test]
+    fn edge_recognizes_the_names_of_push_credentials() {
+        assert_eq!(atoll_edge::PUSH_CREDENTIAL_PREFIX, atoll_ops::callers::PUSH_GRANT_NAME_PREFIX);
+    }
+}

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::*;
 
-/// The credential is limited by the caller's key, which the end-to-end tests check.
+/// The credential is limited by the caller's key. The end-to-end tests and the control plane's unit tests check that.
 const LIMITED: &str = "createApiKey createBuildContext createEventTicket createJoinToken createOrganizationInvitation \
     createSandbox createSandboxFromSnapshot createSignedPreviewUrl createSshAccess createUser exchangeToken \
     getPushAccess getSignedPortPreviewUrl getTransientPushAccess grantAccess redeemInvitation signFileUrl";
