@@ -337,6 +337,7 @@ impl From<RuntimeError> for RunnerDialError {
             RuntimeError::Spec(text)
             | RuntimeError::Host(text)
             | RuntimeError::DiskFull(text)
+            | RuntimeError::Exhausted(text)
             | RuntimeError::NoSlot(text)
             | RuntimeError::MemoryLost(text)
             | RuntimeError::MemoryKept(text) => RunnerDialError::Host(text),

@@ -390,6 +390,8 @@ impl From<RuntimeError> for OperationError {
             RuntimeError::Spec(text) => OperationError::Permanent(text),
             RuntimeError::NotFound => OperationError::Vanished,
             RuntimeError::Host(text) | RuntimeError::DiskFull(text) => OperationError::Transient(text),
+            // Waiting as for a slot would delay the attempt on another node.
+            RuntimeError::Exhausted(text) => OperationError::Transient(text),
             RuntimeError::TimedOut(text) => OperationError::Transient(format!("timed out: {text}")),
             RuntimeError::NoSlot(text) => OperationError::Shortage(text),
             RuntimeError::MemoryLost(text) => OperationError::MemoryLost(text),
@@ -407,6 +409,12 @@ mod tests {
     use atoll_runtime::fake::{FakeCall, FakeRuntime, Fault};
 
     use super::*;
+
+    #[test]
+    fn create_does_not_wait_on_an_exhausted_host() {
+        let error = OperationError::from(RuntimeError::Exhausted("no memory".into()));
+        assert!(matches!(error, OperationError::Transient(reason) if reason == "no memory"));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn watch_retries_on_runtime_errors() {

@@ -345,6 +345,9 @@ pub enum RuntimeError {
     /// A blob or layer does not fit on the node's disk. Nothing of it was kept.
     #[error("{0}")]
     DiskFull(String),
+    /// The host is too low on memory or disk space for another sandbox. Nothing was created.
+    #[error("{0}")]
+    Exhausted(String),
     #[error("timed out: {0}")]
     TimedOut(String),
     /// A suspended sandbox's memory cannot be restored.

@@ -8,7 +8,7 @@ use crate::HostMemory;
 use crate::disk_space::RESERVE_BYTES;
 use crate::runtime::RuntimeError;
 
-/// Fails with a [`RuntimeError::Host`] that names the exhausted resource. Takes a few microseconds.
+/// Fails with a [`RuntimeError::Exhausted`] that names the exhausted resource. Takes a few microseconds.
 pub(crate) fn check(state_dir: &Path, cgroup: &Path) -> Result<(), RuntimeError> {
     let memory = HostMemory::read().map(|memory| memory.within(cgroup));
     let disk = rustix::fs::statvfs(state_dir).ok().map(|stat| stat.f_bavail.saturating_mul(stat.f_frsize));
@@ -41,7 +41,7 @@ fn admit(memory: Option<HostMemory>, disk_bytes: Option<u64>) -> Result<(), Runt
 }
 
 fn exhausted(resource: &str, bytes: u64) -> RuntimeError {
-    RuntimeError::Host(format!(
+    RuntimeError::Exhausted(format!(
         "the node has only {} MiB of {resource} left: stop or delete sandboxes, or add a node",
         bytes >> 20
     ))
@@ -59,7 +59,9 @@ mod tests {
         assert_eq!(admit(PLENTY.map(host), PLENTY), Ok(()));
         assert_eq!(admit(None, None), Ok(()));
         for (memory, disk, resource) in [(Some(1 << 20), PLENTY, "memory"), (PLENTY, Some(1 << 20), "disk")] {
-            let message = admit(memory.map(host), disk).unwrap_err().to_string();
+            let error = admit(memory.map(host), disk).unwrap_err();
+            assert!(matches!(error, RuntimeError::Exhausted(_)), "{error:?}");
+            let message = error.to_string();
             assert!(message.contains(&format!("1 MiB of {resource}")), "{message}");
         }
     }

@@ -326,6 +326,7 @@ impl From<RuntimeError> for Diagnostic {
             RuntimeError::Spec(text) => ("spec", text),
             RuntimeError::Host(text) => ("host", text),
             RuntimeError::DiskFull(text) => ("disk full", text),
+            RuntimeError::Exhausted(text) => ("exhausted", text),
             RuntimeError::TimedOut(text) => ("timed out", text),
             RuntimeError::MemoryLost(text) => ("memory lost", text),
             RuntimeError::MemoryKept(text) => ("memory kept", text),
@@ -345,6 +346,7 @@ pub(super) fn runtime_error(diagnostic: Diagnostic) -> RuntimeError {
         "not running" => RuntimeError::NotRunning,
         "spec" => RuntimeError::Spec(diagnostic.text),
         "disk full" => RuntimeError::DiskFull(diagnostic.text),
+        "exhausted" => RuntimeError::Exhausted(diagnostic.text),
         "timed out" => RuntimeError::TimedOut(diagnostic.text),
         "memory lost" => RuntimeError::MemoryLost(diagnostic.text),
         "memory kept" => RuntimeError::MemoryKept(diagnostic.text),
@@ -465,6 +467,7 @@ mod tests {
             RuntimeError::MemoryKept("e".into()),
             RuntimeError::NoSlot("g".into()),
             RuntimeError::DiskFull("f".into()),
+            RuntimeError::Exhausted("h".into()),
             RuntimeError::Unleased,
             RuntimeError::Overloaded,
         ];
