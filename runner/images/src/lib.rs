@@ -5,7 +5,9 @@
 pub mod build;
 pub mod history;
 mod overlay;
+mod shortage;
 mod source;
 pub mod store;
 
+pub use shortage::ShortageBackoff;
 pub use source::{EngineImages, ImageSource};

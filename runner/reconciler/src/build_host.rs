@@ -191,7 +191,7 @@ impl BuildHost for SandboxBuildHost {
     }
 
     async fn fetch(&self, url: &str, egress: &EgressPolicy, mut into: File) -> Result<i64, BuildError> {
-        self.0.downloads.fetch(url, egress, &mut into).await.map_err(BuildError::Host)
+        self.0.downloads.fetch(url, egress, &mut into).await
     }
 
     fn cache_locks(&self) -> &AsyncKeyedMutex<Digest> {

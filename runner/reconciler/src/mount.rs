@@ -348,7 +348,11 @@ fn disk_error(operation: &str, path: &Path, error: io::Error) -> RuntimeError {
         io::ErrorKind::ReadOnlyFilesystem => "; the data directory must be writable",
         _ => "",
     };
-    RuntimeError::Host(format!("cannot {operation} {}: {error}{hint}", path.display()))
+    let reason = format!("cannot {operation} {}: {error}{hint}", path.display());
+    match error.kind() {
+        io::ErrorKind::StorageFull => RuntimeError::DiskFull(reason),
+        _ => RuntimeError::Host(reason),
+    }
 }
 
 #[cfg(test)]

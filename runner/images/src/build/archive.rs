@@ -22,7 +22,7 @@ pub fn context_compression(context: &File) -> Compression {
 
 /// Returns the archive's tree, or `None` if the file is not an archive.
 pub fn read_archive(tree: &Tree, content: &Content, line: usize) -> Result<Option<Tree>, BuildError> {
-    let failed = |error: io::Error| BuildError::Host(format!("read an archive: {error}"));
+    let failed = |error: io::Error| BuildError::io("read an archive", error);
     if content.sparse.is_some() {
         return Ok(None);
     }

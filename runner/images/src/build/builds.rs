@@ -9,6 +9,7 @@ use std::time::Duration;
 use atoll_runtime::Image;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -16,6 +17,7 @@ use super::BuildError;
 use super::executor::{BuildRequest, build};
 use super::host::BuildHost;
 use super::log::BuildLog;
+use crate::ShortageBackoff;
 
 /// Number of log lines included in a failure reason.
 const REASON_LINES: usize = 12;
@@ -178,7 +180,7 @@ impl Builds {
         let work = async {
             let _permit = self.0.permits.acquire().await.map_err(|_| BuildError::Cancelled)?;
             state.send_replace(BuildState::Running);
-            let building = build(&*self.0.host, request, &self.0.dir, &entry.log);
+            let building = self.build_with_retry(&request, &entry.log);
             let timed_out = BuildError::TimedOut(deadline.as_secs());
             tokio::time::timeout(deadline, building).await.unwrap_or(Err(timed_out))
         };
@@ -210,6 +212,23 @@ impl Builds {
         state.send_replace(final_state);
     }
 
+    /// Repeats the build while the node is low on disk space or memory. Completed steps come from the cache, and a
+    /// waiting build holds no sandbox or temporary file.
+    async fn build_with_retry(&self, request: &BuildRequest, log: &BuildLog) -> Result<Image, BuildError> {
+        let mut backoff = ShortageBackoff::default();
+        loop {
+            let reason = match build(&*self.0.host, request, &self.0.dir, log).await {
+                Err(BuildError::Shortage(reason)) => reason,
+                result => return result,
+            };
+            let Some(delay) = backoff.next_delay(Instant::now()) else {
+                return Err(BuildError::Host(backoff.timeout_reason(&reason)));
+            };
+            log.line(&format!(" ---> Waiting, because {reason} (next attempt in {} s)", delay.as_secs()));
+            tokio::time::sleep(delay).await;
+        }
+    }
+
     fn record_finished(&self, id: String) {
         let mut table = self.0.table.lock();
         table.finished.push_back(id);
@@ -231,11 +250,11 @@ impl Builds {
 mod tests {
     use std::collections::BTreeMap;
     use std::fs::File;
-    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
     use std::task::{Context, Wake, Waker};
 
     use async_trait::async_trait;
-    use atoll_runtime::{AsyncKeyedMutex, Compression, Digest, Layer};
+    use atoll_runtime::{AsyncKeyedMutex, Compression, Digest, Layer, RuntimeError};
     use futures_util::TryStreamExt;
     use tokio::sync::Notify;
 
@@ -243,11 +262,12 @@ mod tests {
     use crate::build::host::{AnonymousAccess, BaseAccess, BaseImage, RunOutput, StepOutput};
     use crate::build::plan::{RunStep, StageConfig};
 
-    /// Each command logs one line and waits for the test.
+    /// Each command logs one line and waits for the test. The command `huge` never fits on the disk.
     #[derive(Default)]
     struct BlockingHost {
         running: AtomicUsize,
         peak: AtomicUsize,
+        is_exhausted: AtomicBool,
         started: Notify,
         resume: Notify,
         cache_locks: AsyncKeyedMutex<Digest>,
@@ -306,6 +326,12 @@ mod tests {
             _: &atoll_api::egress::EgressPolicy,
             log: &BuildLog,
         ) -> Result<RunOutput, BuildError> {
+            if self.is_exhausted.load(Ordering::SeqCst) {
+                return Err(RuntimeError::Exhausted("memory is low".into()).into());
+            }
+            if run.argv[2] == "huge" {
+                return Err(RuntimeError::DiskFull("the disk is full".into()).into());
+            }
             let running = self.running.fetch_add(1, Ordering::SeqCst) + 1;
             let _guard = RunningGuard(self);
             self.peak.fetch_max(running, Ordering::SeqCst);
@@ -373,6 +399,38 @@ mod tests {
             BuildState::Built(_)
         ));
         assert!(builds.start("a", request("exit 1")).unwrap().borrow().is_final());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn build_waits_for_a_shortage_to_end_and_stays_cancellable() {
+        let (host, builds, _dir) = open(BuildLimits::default());
+        host.is_exhausted.store(true, Ordering::SeqCst);
+        let [kept, cancelled] = ["a", "b"].map(|id| builds.start(id, request("true")).unwrap());
+        tokio::time::sleep(Duration::from_secs(100)).await;
+
+        assert_eq!(*kept.borrow(), BuildState::Running);
+        let last_line = builds.log("a").unwrap().tail(1);
+        assert_eq!(last_line, " ---> Waiting, because memory is low (next attempt in 60 s)");
+        let cancelled_at = Instant::now();
+        builds.cancel("b");
+        assert_eq!(final_state(cancelled).await, BuildState::Failed("the build was cancelled".into()));
+        assert_eq!(cancelled_at.elapsed(), Duration::ZERO);
+
+        host.is_exhausted.store(false, Ordering::SeqCst);
+        host.resume.notify_one();
+        assert!(matches!(final_state(kept).await, BuildState::Built(_)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn build_that_never_fits_fails_and_frees_its_slot() {
+        let (host, builds, _dir) = open(BuildLimits { parallel_max: 1, ..BuildLimits::default() });
+        let huge = builds.start("a", request("huge")).unwrap();
+        let queued = builds.start("b", request("true")).unwrap();
+
+        let reason = "gave up after waiting for 15 minutes: the disk is full";
+        assert_eq!(final_state(huge).await, BuildState::Failed(reason.into()));
+        host.resume.notify_one();
+        assert!(matches!(final_state(queued).await, BuildState::Built(_)));
     }
 
     /// Retries build `a` from within the notification of its failure, as another thread could.

@@ -130,11 +130,11 @@ impl Selection<'_> {
                         update(b"file");
                         let sha256 = match content.sha256 {
                             Some(sha256) => sha256,
-                            None => {
-                                self.tree.read(content).and_then(|mut input| sha256_of(&mut input)).map_err(
-                                    |error| BuildError::Host(format!("read a file to copy: {error}")),
-                                )?
-                            }
+                            None => self
+                                .tree
+                                .read(content)
+                                .and_then(|mut input| sha256_of(&mut input))
+                                .map_err(|error| BuildError::io("read a file to copy", error))?,
                         };
                         update(&sha256);
                         update(format!("{:?}", content.sparse).as_bytes());
@@ -352,7 +352,7 @@ impl<'a> LayerBuilder<'a> {
         if self.planned.is_empty() {
             return Ok(false);
         }
-        let failed = |error: std::io::Error| BuildError::Host(format!("write a layer: {error}"));
+        let failed = |error: std::io::Error| BuildError::io("write a layer", error);
         let mut tar = TarWriter::new(&mut *out);
         for (path, PlannedEntry { node, tree }) in &self.planned {
             let stored_path = match (path.strip_suffix(OPAQUE_NAME), &node.kind, tree) {
@@ -413,7 +413,7 @@ pub(super) fn head(path: &[u8], node: &Node) -> EntryHeader {
 
 /// Builds a tree of the here-documents and downloaded files.
 fn inline_tree(step: &CopyStep, fetched: &[Fetched], image: &Tree) -> Result<Tree, BuildError> {
-    let failed = |error: std::io::Error| BuildError::Host(format!("write a here-document: {error}"));
+    let failed = |error: std::io::Error| BuildError::io("write a here-document", error);
     let mut tree = Tree::new(image.scratch().to_owned());
     for (name, body) in &step.inline {
         let mut file = tempfile::tempfile_in(image.scratch()).map_err(failed)?;

@@ -11,6 +11,7 @@ use futures_util::StreamExt;
 use reqwest::Url;
 use reqwest::header::LAST_MODIFIED;
 
+use super::BuildError;
 use crate::store::HostPolicy;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,15 +39,16 @@ impl Downloads {
         url: &str,
         egress: &EgressPolicy,
         out: &mut (dyn Write + Send),
-    ) -> Result<i64, String> {
-        let url: Url = url.parse().map_err(|error| format!("{url} is not a URL: {error}"))?;
+    ) -> Result<i64, BuildError> {
+        let url: Url =
+            url.parse().map_err(|error| BuildError::Host(format!("{url} is not a URL: {error}")))?;
         let redacted = redact(&url);
-        let failed = |reason: String| format!("{redacted}: {reason}");
+        let failed = |reason: String| BuildError::Host(format!("{redacted}: {reason}"));
         let check = |url: &Url| check_egress(egress, url);
         let response =
             self.http.fetch_checked(|http| http.get(url), |_| true, check).await.map_err(failed)?;
         if !response.status().is_success() {
-            return Err(format!("{redacted} returned {}", response.status()));
+            return Err(BuildError::Host(format!("{redacted} returned {}", response.status())));
         }
         let modified = response
             .headers()
@@ -58,9 +60,9 @@ impl Downloads {
             let chunk = chunk.map_err(|error| failed(root_cause(&error)))?;
             bytes += chunk.len() as u64;
             if bytes > DOWNLOAD_BYTES_MAX {
-                return Err(format!("{redacted} has more than {DOWNLOAD_BYTES_MAX} bytes"));
+                return Err(BuildError::Host(format!("{redacted} has more than {DOWNLOAD_BYTES_MAX} bytes")));
             }
-            out.write_all(&chunk).map_err(|error| format!("write {redacted}: {error}; free some disk"))?;
+            out.write_all(&chunk).map_err(|error| BuildError::io(&format!("save {redacted}"), error))?;
         }
         let since = modified.and_then(|modified| modified.duration_since(SystemTime::UNIX_EPOCH).ok());
         Ok(since.map_or(0, |since| since.as_secs() as i64))
@@ -127,8 +129,8 @@ mod tests {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let policy = HostPolicy::PublicOrListed(allowlist.iter().map(|host| (*host).to_owned()).collect());
         let mut out = Vec::new();
-        let modified =
-            Downloads::new(policy).unwrap().fetch(&url, &EgressPolicy::default(), &mut out).await?;
+        let modified = Downloads::new(policy).unwrap().fetch(&url, &EgressPolicy::default(), &mut out).await;
+        let modified = modified.map_err(|error| error.to_string())?;
         Ok((String::from_utf8(out).unwrap(), modified))
     }
 
@@ -173,7 +175,7 @@ mod tests {
 
         for url in [format!("{denied}/x"), format!("{allowed}/to?{denied}/x")] {
             let error = downloads.fetch(&url, &egress, &mut std::io::sink()).await.unwrap_err();
-            assert!(error.contains("default deny"), "{error}");
+            assert!(error.to_string().contains("default deny"), "{error}");
         }
         assert_eq!(requests.load(Ordering::SeqCst), 1);
     }

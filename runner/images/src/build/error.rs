@@ -1,5 +1,7 @@
 //! Build errors, grouped by who can fix them.
 
+use std::io;
+
 use atoll_runtime::RuntimeError;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -16,6 +18,9 @@ pub enum BuildError {
     /// A problem on the node that the operator must fix.
     #[error("{0}")]
     Host(String),
+    /// The node is low on disk space or memory. A later attempt may succeed.
+    #[error("{0}")]
+    Shortage(String),
     #[error("the build took longer than {0} s")]
     TimedOut(u64),
     #[error("the build was cancelled")]
@@ -26,10 +31,38 @@ impl BuildError {
     pub(crate) fn at(line: usize, reason: impl Into<String>) -> BuildError {
         BuildError::Dockerfile { line, reason: reason.into() }
     }
+
+    /// Classifies a failure of `action` on the node's own files.
+    pub(crate) fn io(action: &str, error: io::Error) -> BuildError {
+        let reason = format!("cannot {action}: {error}");
+        match error.kind() {
+            io::ErrorKind::StorageFull => RuntimeError::disk_full(&reason).into(),
+            _ => BuildError::Host(reason),
+        }
+    }
 }
 
 impl From<RuntimeError> for BuildError {
     fn from(error: RuntimeError) -> BuildError {
-        BuildError::Host(error.to_string())
+        match error {
+            RuntimeError::DiskFull(reason) | RuntimeError::Exhausted(reason) => BuildError::Shortage(reason),
+            error => BuildError::Host(error.to_string()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_full_disk_or_an_exhausted_host_is_a_shortage() {
+        let is_shortage = |error: BuildError| matches!(error, BuildError::Shortage(_));
+
+        assert!(is_shortage(RuntimeError::DiskFull("no space".into()).into()));
+        assert!(is_shortage(RuntimeError::Exhausted("no memory".into()).into()));
+        assert!(is_shortage(BuildError::io("write", io::ErrorKind::StorageFull.into())));
+        assert!(!is_shortage(RuntimeError::Host("no runner".into()).into()));
+        assert!(!is_shortage(BuildError::io("write", io::ErrorKind::PermissionDenied.into())));
     }
 }

@@ -43,22 +43,24 @@ pub struct BuildRequest {
 /// Builds the last stage. `scratch` is a directory for unnamed temporary files.
 pub async fn build(
     host: &dyn BuildHost,
-    request: BuildRequest,
+    request: &BuildRequest,
     scratch: &Path,
     log: &BuildLog,
 ) -> Result<Image, BuildError> {
     let program = read(&request.dockerfile, &request.build_args)?;
     let needed = needed_stages(&program);
     let last = program.stages.len() - 1;
+    let contexts: std::io::Result<Vec<File>> = request.contexts.iter().map(File::try_clone).collect();
+    let contexts = contexts.map_err(|error| BuildError::io("open a context", error))?;
     let mut executor = Executor {
         host,
         log,
         program: &program,
         build_args: &request.build_args,
         scratch: scratch.to_owned(),
-        contexts: request.contexts.into(),
-        access: request.access,
-        owner: request.owner,
+        contexts: contexts.into(),
+        access: request.access.clone(),
+        owner: request.owner.clone(),
         isolation: request.isolation,
         context: None,
         stages: HashMap::new(),
@@ -569,7 +571,7 @@ impl Executor<'_> {
 fn read_contexts(tars: &[File], scratch: PathBuf) -> Result<Tree, BuildError> {
     let mut tree = Tree::new(scratch);
     for tar in tars {
-        let file = tar.try_clone().map_err(|error| BuildError::Host(format!("open a context: {error}")))?;
+        let file = tar.try_clone().map_err(|error| BuildError::io("open a context", error))?;
         tree.apply_tar(file, context_compression(tar), TarKind::Context, Hashing::Contents)?;
     }
     Ok(tree)
@@ -595,7 +597,11 @@ fn without_ignored(mut context: Tree) -> Result<Tree, BuildError> {
     let mut bytes = Vec::new();
     let read =
         context.read(content).and_then(|input| input.take(IGNORE_BYTES_MAX + 1).read_to_end(&mut bytes));
-    read.map_err(|error| BuildError::Context(format!("read {IGNORE_FILE}: {error}")))?;
+    read.map_err(|error| match error.kind() {
+        // Reading from a compressed context writes a decompressed copy.
+        std::io::ErrorKind::StorageFull => scratch_error(error),
+        _ => BuildError::Context(format!("read {IGNORE_FILE}: {error}")),
+    })?;
     let ignore = Ignore::from_bytes(&bytes)
         .map_err(|reason| BuildError::Context(format!("{IGNORE_FILE}: {reason}")))?;
     // Keep ignored directories for now, because a later rule may re-include one of their entries.
@@ -617,7 +623,7 @@ fn file_name(url: &str) -> Option<String> {
 }
 
 fn scratch_error(error: std::io::Error) -> BuildError {
-    BuildError::Host(format!("cannot write a temporary file of a build: {error}; free some disk"))
+    BuildError::io("write a temporary file of a build", error)
 }
 
 async fn blocking<T: Send + 'static>(

@@ -116,7 +116,7 @@ pub struct Parts {
 /// Splits the command's layer `diff`, which must be read with `TarKind::Archive` so that whiteouts appear as
 /// regular files.
 pub fn split(diff: &Tree, image: &Tree, targets: &[Vec<u8>]) -> Result<Parts, BuildError> {
-    let failed = |error: io::Error| BuildError::Host(format!("write a layer: {error}"));
+    let failed = |error: io::Error| BuildError::io("write a layer", error);
     let mut image_entries = Vec::new();
     let mut mount_entries: BTreeMap<usize, Vec<(Vec<u8>, &Node)>> = BTreeMap::new();
     for (path, node) in diff.descendants(b"") {
@@ -147,7 +147,7 @@ pub fn split(diff: &Tree, image: &Tree, targets: &[Vec<u8>]) -> Result<Parts, Bu
 
 /// Writes a whole cache as one layer. Returns `None` if it exceeds [`MAX_CACHE_MOUNT_BYTES`].
 pub fn write_cache(cache: &Tree) -> Result<Option<File>, BuildError> {
-    let failed = |error: io::Error| BuildError::Host(format!("write a cache: {error}"));
+    let failed = |error: io::Error| BuildError::io("write a cache", error);
     let bytes = |node: &Node| if let Kind::File(content) = &node.kind { content.stored } else { 0 };
     if cache.descendants(b"").map(|(_, node)| bytes(node)).sum::<u64>() > MAX_CACHE_MOUNT_BYTES {
         return Ok(None);

@@ -148,7 +148,7 @@ impl FakeHost {
             isolation: Default::default(),
             access: Arc::new(AnonymousAccess),
         };
-        let built = build(self, request, scratch.path(), &log).await;
+        let built = build(self, &request, scratch.path(), &log).await;
         (built, std::fs::read_to_string(scratch.path().join("log")).unwrap())
     }
 
