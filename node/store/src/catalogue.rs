@@ -5,6 +5,7 @@
 //! attempt replaces it or the snapshot is deleted. An unnamed build is abandoned when it has no waiters.
 
 mod build;
+mod full_disk;
 mod plan;
 mod pull;
 

@@ -1,5 +1,6 @@
 //! Builds a snapshot from a Dockerfile, with its organization's access to base images.
 
+use std::io;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -11,9 +12,10 @@ use atoll_consensus::state::cluster::{SnapshotKey, SnapshotReport, SnapshotState
 use atoll_images::build::{AuthorizedBase, BaseAccess, BuildRequest, BuildState, Builds, StartError};
 use atoll_images::store::{Origin, Reference, Store, StoreError, Version};
 use atoll_runtime::{Digest, Image, ImageConfig};
+use tokio::sync::watch;
 use tracing::warn;
 
-use super::failed;
+use super::{failed, full_disk};
 use crate::build_logs::BuildId;
 use crate::catalogue::Puller;
 use crate::credentials::RegistryPasswords;
@@ -62,14 +64,9 @@ impl Builder {
             return failed("this node uses the Docker runtime; builds require the embedded runtime");
         };
         let id = BuildId { snapshot_id: key.id, attempt }.to_string();
-        let request = match self.request(organization_id, dockerfile, context_hashes).await {
-            Ok(request) => request,
-            Err(reason) => return failed(&reason),
-        };
-        let mut states = match builds.start(&id, request) {
+        let start = || self.start(builds, &id, organization_id, dockerfile, context_hashes);
+        let mut states = match full_disk::retry(start).await {
             Ok(states) => states,
-            // The job is about to be cancelled, and the next attempt builds the snapshot.
-            Err(StartError::Stopping) => std::future::pending().await,
             Err(error) => return failed(&error.to_string()),
         };
         let mut guard = CancelGuard { builds, id: Some(id) };
@@ -85,17 +82,38 @@ impl Builder {
         }
     }
 
+    /// Fetches the build's contexts and queues the build.
+    async fn start(
+        &self,
+        builds: &Builds,
+        id: &str,
+        organization_id: OrganizationId,
+        dockerfile: &str,
+        context_hashes: &[String],
+    ) -> Result<watch::Receiver<BuildState>, StoreError> {
+        let request = self.request(organization_id, dockerfile, context_hashes).await?;
+        match builds.start(id, request) {
+            Ok(states) => Ok(states),
+            // The job is about to be cancelled, and the next attempt builds the snapshot.
+            Err(StartError::Stopping) => std::future::pending().await,
+            Err(error @ StartError::DiskFull) => {
+                Err(io::Error::new(io::ErrorKind::StorageFull, error).into())
+            }
+            Err(error) => Err(StoreError::Invalid(error.to_string())),
+        }
+    }
+
     async fn request(
         &self,
         organization_id: OrganizationId,
         dockerfile: &str,
         context_hashes: &[String],
-    ) -> Result<BuildRequest, String> {
+    ) -> Result<BuildRequest, StoreError> {
         let mut contexts = Vec::with_capacity(context_hashes.len());
         for hash in context_hashes {
-            let hash = hash.parse().map_err(|error| format!("contextHashes: {error}"))?;
-            contexts
-                .push(self.contexts.open(organization_id, &hash).await.map_err(|error| error.to_string())?);
+            let hash =
+                hash.parse().map_err(|error| StoreError::Invalid(format!("contextHashes: {error}")))?;
+            contexts.push(self.contexts.open(organization_id, &hash).await?);
         }
         let access = OrganizationImages {
             organization_id,
@@ -125,7 +143,8 @@ impl Builder {
             image.reference.parse().map_err(|_| StoreError::Invalid("no digest".to_owned()))?;
         let repository = format!("build-{}", key.id);
         let name = Reference::local(&organization_id.to_string(), &repository, Version::Digest(digest))?;
-        self.store.set_name(&name, digest, Origin::Given)?;
+        let _in_use = self.store.mark_in_use(digest);
+        full_disk::retry(|| std::future::ready(self.store.set_name(&name, digest, Origin::Given))).await?;
         let pinned = name.to_string();
         if self.replicator.copy(&pinned, 1).await.is_empty() {
             warn!(image = pinned, "a built image has no replica on another node");

@@ -9,7 +9,7 @@ use atoll_images::store::{Progress, PulledImage, Reference, Store, StoreError};
 use atoll_runtime::ImageConfig;
 use tracing::info;
 
-use super::failed;
+use super::{failed, full_disk};
 use crate::credentials::RegistryPasswords;
 use crate::names;
 
@@ -32,7 +32,8 @@ impl Puller {
 
     pub async fn pull(&self, organization_id: OrganizationId, image: &str) -> SnapshotReport {
         let deadline = PULL_TIMEOUT;
-        match tokio::time::timeout(deadline, self.pull_with_retry(organization_id, image)).await {
+        let pulling = full_disk::retry(|| self.pull_with_retry(organization_id, image));
+        match tokio::time::timeout(deadline, pulling).await {
             Ok(Ok(pulled)) => ready(pulled),
             Ok(Err(error)) => failed(&error.to_string()),
             Err(_) => failed(&format!("pulling {image} timed out after {} minutes", deadline.as_secs() / 60)),

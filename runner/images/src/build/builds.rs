@@ -65,8 +65,10 @@ pub enum StartError {
     BadId,
     #[error("this node is stopping")]
     Stopping,
-    #[error("the build's log cannot be written; free some disk")]
+    #[error("the build's log cannot be written; see the node's log for the cause")]
     NoLog,
+    #[error("the disk is too full for the build's log")]
+    DiskFull,
 }
 
 /// Handle to the build queue. Cheap to clone.
@@ -141,7 +143,10 @@ impl Builds {
         }
         let log = BuildLog::create(&self.log_path(id)).map_err(|error| {
             tracing::error!(%error, id, "create a build's log");
-            StartError::NoLog
+            match error.kind() {
+                std::io::ErrorKind::StorageFull => StartError::DiskFull,
+                _ => StartError::NoLog,
+            }
         })?;
         let (state, states) = watch::channel(BuildState::Waiting);
         let entry =
