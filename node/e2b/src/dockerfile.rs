@@ -21,6 +21,8 @@ const LOGIN_FILE: &str = "/etc/atoll/e2b/login.sh";
 const COMMAND_VARIABLES: &str = "USER=${USER:-$(id -un 2>/dev/null)}\nexport USER LOGNAME=${LOGNAME:-$USER} SHELL LANG=${LANG:-C.UTF-8}\n";
 const PROBES_FILE: &str = "/etc/atoll/e2b/probes.sh";
 const PROBES: &str = include_str!("dockerfile/probes.sh");
+/// Limits a ready command that only sleeps, so that it ends before a create times out.
+const SLEEP_SECONDS_MAX: f64 = 40.0;
 
 // These scripts run as root.
 const ADD_BASH: &str = r#"[ -x /bin/bash ] || { command -v apk >/dev/null && apk add --no-cache bash; } ||
@@ -119,8 +121,19 @@ impl Recipe {
         // The supervisor kills a service's processes when its command exits, but a start command may daemonize.
         let command =
             format!("{} && exec sleep infinity", in_bash(self.start_cmd.as_deref().unwrap_or("true")));
-        let ready = in_bash(&format!(". {PROBES_FILE}; {}", self.ready_cmd.as_deref().unwrap_or("true")));
+        let ready = ready_script(self.ready_cmd.as_deref().unwrap_or("true"));
+        let ready = in_bash(&format!(". {PROBES_FILE}; {ready}"));
         Some(json!({ "command": command, "readyCommand": ready, "restart": "never" }).to_string())
+    }
+}
+
+/// Replaces the `sleep N` that the SDKs send for `wait_for_timeout` and for a Dockerfile's `CMD`. E2B sleeps once, during
+/// the build, but here every create would.
+fn ready_script(command: &str) -> String {
+    let is_decimal = |text: &&str| text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+    match command.strip_prefix("sleep ").filter(is_decimal).and_then(|text| text.parse::<f64>().ok()) {
+        Some(seconds) => format!("wait_until_idle {}", seconds.min(SLEEP_SECONDS_MAX)),
+        None => command.to_owned(),
     }
 }
 
@@ -307,6 +320,45 @@ mod tests {
         let build = |id| base_template("atoll-base".to_owned(), id).unwrap();
         assert_eq!(build(Uuid::nil()), build(Uuid::nil()));
         assert_ne!(build(Uuid::nil()), build(Uuid::max()));
+    }
+
+    #[test]
+    fn only_a_plain_sleep_becomes_the_idle_probe() {
+        for (sleep, seconds) in [("sleep 20", "20"), ("sleep 1.5", "1.5"), ("sleep 45", "40")] {
+            assert_eq!(ready_script(sleep), format!("wait_until_idle {seconds}"));
+        }
+        for command in ["sleep 5 && test -e up", "sleep 1m", "sleep inf", "sleep -1", "sleep 1.2.3", "sleep "]
+        {
+            assert_eq!(ready_script(command), command);
+        }
+    }
+
+    /// Runs a start command and the idle probe in a new PID namespace, and returns the output until the probe ends.
+    fn output_until_idle(start: &str, seconds: &str) -> String {
+        let output = std::process::Command::new("unshare")
+            .args(["--map-root-user", "--pid", "--fork", "--mount-proc", "sh", "-c"])
+            .arg(r#"{ sh -c "$1" && exec sleep infinity; } & timeout 30 sh -c "$2" || exit"#)
+            .args(["sh", start, &format!("{PROBES}\nwait_until_idle {seconds}")])
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{start}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    #[test]
+    fn idle_probe_waits_only_while_the_start_command_is_busy() {
+        std::thread::scope(|scope| {
+            for (start, seconds, expected) in [
+                ("bash", "40", ""),
+                ("sleep 3600", "40", ""),
+                ("sleep 1.5; echo up; tail -f /dev/null", "40", "up\n"),
+                ("setsid sh -c 'sleep 1.5; echo up' &", "40", "up\n"),
+                ("timeout 1.5 sh -c 'while :; do :; done'; echo up", "40", "up\n"),
+                ("sleep 60; echo up", "0.5", ""),
+            ] {
+                scope.spawn(move || assert_eq!(output_until_idle(start, seconds), expected, "{start}"));
+            }
+        });
     }
 
     /// Runs a ready command of the SDKs where `PATH` has no programs.

@@ -1,6 +1,7 @@
 """Builds templates with E2B's Python SDK, in a cluster that has no snapshot for the template base."""
 
 import sys
+import time
 import traceback
 import unittest
 from concurrent.futures import ThreadPoolExecutor
@@ -10,6 +11,7 @@ import e2b
 from e2b import Sandbox, Template
 
 REMOVE_TOOLS = "rm -f /usr/bin/{sudo,ss,pgrep,curl}"
+PLAIN_DOCKERFILE = f"FROM atoll-base\nRUN {REMOVE_TOOLS}\nENV APP=/app\nWORKDIR $APP\nUSER worker"
 
 
 def new():
@@ -86,10 +88,9 @@ class Templates(unittest.TestCase):
                 self.assertEqual(listing, expected, source)
 
     def test_plain_image_has_root_and_ready_commands(self):
-        dockerfile = f"FROM atoll-base\nRUN {REMOVE_TOOLS}\nENV APP=/app\nWORKDIR $APP\nUSER worker"
         probes = [e2b.wait_for_port(8000), e2b.wait_for_process("python3"), e2b.wait_for_url("http://localhost:8000")]
         ready = " && ".join(probe.get_cmd() for probe in probes)
-        template = new().from_dockerfile(dockerfile).set_start_cmd("sleep 2; python3 -m http.server", ready)
+        template = new().from_dockerfile(PLAIN_DOCKERFILE).set_start_cmd("sleep 2; python3 -m http.server", ready)
         Template.build(template, "plain")
         with Sandbox.create("plain") as sandbox:
             self.assertEqual(output(sandbox, "echo >/dev/tcp/127.0.0.1/8000 && echo $USER $PWD"), "worker /app")
@@ -102,6 +103,16 @@ class Templates(unittest.TestCase):
         with Sandbox.create("still-locked") as sandbox:
             self.assertEqual(output(sandbox, "pwd"), "/")
             self.assertRaisesRegex(Exception, "cannot act as", sandbox.commands.run, "true", user="root")
+
+    def test_cmd_delays_a_create_only_until_it_is_idle(self):
+        for cmd, check in [("sleep 3; python3 -m http.server", "echo >/dev/tcp/127.0.0.1/8000"), ('["python3"]', ":")]:
+            with self.subTest(cmd):
+                Template.build(new().from_dockerfile(f"{PLAIN_DOCKERFILE}\nCMD {cmd}"), "cmd")
+                started = time.monotonic()
+                with Sandbox.create("cmd") as sandbox:
+                    # The SDK's ready command for a CMD is `sleep 20`.
+                    self.assertLess(time.monotonic() - started, 20)
+                    sandbox.commands.run(check)
 
     def test_template_from_a_snapshot_has_root_only_if_its_user_had_sudo(self):
         for name, command in [("with-sudo", "true"), ("without-sudo", "sudo rm /etc/sudoers.d/daytona")]:

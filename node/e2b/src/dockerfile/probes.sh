@@ -38,3 +38,47 @@ if ! command -v curl >/dev/null; then
     read -r -t 10 _ status _ <&3 && printf %s "${status%$'\r'}"
   )
 fi
+
+# wait_until_idle SECONDS: replaces the ready command `sleep SECONDS`, and returns early once the sandbox has been idle
+# for a second. It watches the whole sandbox, because a start command may daemonize or change its user.
+wait_until_idle() {
+  sleep "$1" &
+  timer=$! previous='' idle_samples=0
+  while kill -0 "$timer" 2>/dev/null; do
+    if sample_threads && [ "$ticks" = "$previous" ]; then idle_samples=$((idle_samples + 1)); else idle_samples=0; fi
+    if [ "$idle_samples" = 5 ]; then kill "$timer" 2>/dev/null; break; fi
+    previous=$ticks
+    sleep 0.2
+  done
+  return 0
+}
+
+# Sets $ticks to the CPU times of all threads except those of the daemon and this probe. Fails if a thread is busy.
+# It uses only builtins, because a child process would count as busy.
+sample_threads() {
+  ticks=''
+  for thread in /proc/[0-9]*/task/[0-9]*; do
+    case $thread in /proc/1/* | "/proc/$$/"* | "/proc/$timer/"*) continue ;; esac
+    read -r stat 2>/dev/null <"$thread/stat" || continue
+    # shellcheck disable=SC2086  # The fields after the name are separate words.
+    set -- ${stat##*) }
+    case $1 in R | D) return 1 ;; S) if resumes_soon; then return 1; fi ;; esac
+    ticks="$ticks $thread ${12} ${13} ${14} ${15}"
+  done
+}
+
+# Succeeds if the sleeping $thread is a short `sleep`, as in `sleep 5; server`, or waits for a file of a lazy image.
+resumes_soon() {
+  text=''
+  case $stat in
+    *' (sleep) '*)
+      # `read` drops the NULs between the arguments. A long sleep only keeps a container alive.
+      read -r text 2>/dev/null <"$thread/cmdline"
+      case ${text##*sleep} in inf* | [1-9][0-9][0-9]* | *[mhd]) return 1 ;; esac
+      ;;
+    *)
+      read -r text 2>/dev/null <"$thread/wchan"
+      case $text in request_wait_answer* | *fuse_*request*) ;; *) return 1 ;; esac
+      ;;
+  esac
+}
