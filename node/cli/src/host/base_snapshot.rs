@@ -62,6 +62,11 @@ pub async fn ensure_cached(cache_dir: &Path, cancel: &CancellationToken) -> Resu
     result.with_context(|| format!("the base snapshot is not at {}", layout.display()))
 }
 
+/// Returns whether this process has the privileges and the programs that [`build`] needs.
+pub fn can_build() -> bool {
+    geteuid().is_root() && install_command(is_in_path).is_none()
+}
+
 /// Builds a snapshot's image. `name` is passed to `deploy/base/build.sh`.
 pub async fn build(
     name: &str,
