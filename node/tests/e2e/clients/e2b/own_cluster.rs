@@ -9,7 +9,7 @@ use libtest_mimic::Trial;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::{call, run_client};
+use super::{call, run_client, run_client_with};
 use crate::auth::organizations::Tenant;
 use crate::catch_panic;
 use crate::harness::internet::{self, Internet};
@@ -28,6 +28,7 @@ pub fn tests() -> Vec<Trial> {
     for (suite, runtime) in [(Suite::E2b, Runtime::Embedded), (Suite::Gvisor, Runtime::Gvisor)] {
         tests.push(suite.test("e2b_templates", move || catch_panic(|| templates(runtime))));
     }
+    tests.push(Suite::Gvisor.test("e2b_kill_file_metadata_and_host_mask", || catch_panic(methods_on_gvisor)));
     tests
 }
 
@@ -52,6 +53,11 @@ fn start_without_templates(runtime: Runtime) -> World {
 
 fn templates(runtime: Runtime) {
     run_client(&start_without_templates(runtime), "ATOLL_E2B_PYTHON", "templates.py", "templates");
+}
+
+fn methods_on_gvisor() {
+    let cases = ["Methods.test_kill_during_a_command", "Methods.test_fork_keeps_file_metadata_and_host_mask"];
+    run_client_with(&start_on(Runtime::Gvisor), "ATOLL_E2B_PYTHON", "methods.py", "sync", &cases);
 }
 
 fn snapshot_add() {
