@@ -141,7 +141,7 @@ download_for_snapshot() (
   rm -r etc var
 )
 
-# with_snapshot [base|desktop|docker]
+# with_snapshot [VARIANT]: deploy/base/build.sh lists the variants.
 with_snapshot() {
   install_packages "${BASE_PACKAGES[@]}" "${RUNTIME_PACKAGES[@]}" busybox-static fuse3 jq openssh-client procps
   ATOLL_BASE_DOCKER=skip deploy/base/build.sh "${1:-base}" >/dev/null

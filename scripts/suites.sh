@@ -13,7 +13,7 @@ SUITES=(
   gvisor "sandboxes on gVisor"
   docker_inside "Docker Engine inside a sandbox"
   desktop "computer use"
-  toolchains "Java, Go, Rust, C, Ruby, PHP and R from Debian in the default snapshot, on the shared kernel and on gVisor"
+  toolchains "Java, Go, Rust, C, Ruby, PHP and R from Debian in the default snapshot, on the shared kernel and on gVisor; the Debian 13 snapshot"
   acme "certificates from an ACME server"
   domain "failover behind the cluster's domain, with Unbound and an ACME server, and behind HAProxy"
   providers "mocks of Amazon S3 and Google Cloud Storage, and a host behind an HTTP proxy"
@@ -106,7 +106,7 @@ run_docker_inside() { rust_tests docker_inside; }
 prepare_desktop() { with_snapshot desktop; with_desktop_programs; with_registry_tools; with_browser; with_pinned_sdks; }
 run_desktop() { rust_tests desktop; }
 
-prepare_toolchains() { with_snapshot; with_gvisor; with_toolchain_packages; }
+prepare_toolchains() { with_snapshot; with_snapshot base-debian13; with_gvisor; with_toolchain_packages; }
 run_toolchains() { rust_tests toolchains; }
 
 prepare_acme() { with_snapshot; with_pebble; }

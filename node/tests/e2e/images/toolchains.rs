@@ -1,4 +1,5 @@
-//! Installs common toolchains from Debian in the default snapshot, and builds a program with each.
+//! Installs common toolchains from Debian in the default snapshot, and builds a program with each. Also checks the
+//! snapshot's variant on Debian 13.
 //! `deploy/test.sh toolchains` downloads the packages, because a test's sandboxes have no internet access.
 
 use std::path::Path;
@@ -28,7 +29,25 @@ pub fn tests() -> Vec<Trial> {
             catch_panic(|| install_and_build(&world, Path::new(&packages)))
         })
     };
-    [("on_shared_kernel", Runtime::Embedded), ("on_gvisor", Runtime::Gvisor)].map(test).into()
+    let mut tests =
+        Vec::from([("on_shared_kernel", Runtime::Embedded), ("on_gvisor", Runtime::Gvisor)].map(test));
+    tests.push(
+        Suite::Toolchains
+            .test("debian13_snapshot_has_its_versions_and_security_source", || catch_panic(debian13)),
+    );
+    tests
+}
+
+fn debian13() {
+    let cluster = DevCluster::start(Path::new(env!("CARGO_BIN_EXE_atoll")), Runtime::Embedded, 1, "eu");
+    let world = World::new(cluster.unwrap_or_else(|error| panic!("{error:#}")));
+    let sandbox = world.create_and_wait(0, json!({ "snapshot": "atoll-base-debian13" }));
+    let run = |command: &str| run(&world, &sandbox, command).unwrap_or_else(|error| panic!("{error}"));
+
+    assert_eq!(run(". /etc/os-release && echo $ID $VERSION_ID"), "debian 13\n");
+    assert_eq!(run("node --version | cut -d. -f1"), "v20\n");
+    let sources = run("apt-get update --print-uris");
+    assert!(sources.contains("/dists/trixie-security/InRelease"), "{sources}");
 }
 
 fn install_and_build(world: &World, packages: &Path) {
