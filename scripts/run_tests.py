@@ -25,8 +25,16 @@ from pathlib import Path
 from suite_results import record
 
 # A job is stopped when none of its tests has started or finished for this long. ATOLL_TEST_TIMEOUT_S overrides it.
-DEFAULT_SUITE_TIMEOUT_S = 6 * 60
-OTHER_SUITES_TIMEOUT_S = 30 * 60
+TIMEOUT_S = 10 * 60
+SUITE_TIMEOUTS_S = {
+    "default": 6 * 60,
+    # These tests allow one command 20 and 25 minutes.
+    "integrations": 30 * 60,
+    "toolchains": 30 * 60,
+    # On two cores, a backup scenario or the simulation of 200 nodes can take over ten minutes.
+    "faults": 20 * 60,
+    "scale": 20 * 60,
+}
 # How long a job has to stop its clusters after SIGTERM.
 STOP_TIMEOUT_S = 30
 LOG_LINES_SHOWN = 400
@@ -279,7 +287,7 @@ def main() -> int:
         sys.exit(f"error: no test of the suite '{arguments.suite}' is selected and can run on this machine")
 
     arguments.logs.mkdir(parents=True, exist_ok=True)
-    timeout_s = DEFAULT_SUITE_TIMEOUT_S if arguments.suite == "default" else OTHER_SUITES_TIMEOUT_S
+    timeout_s = SUITE_TIMEOUTS_S.get(arguments.suite, TIMEOUT_S)
     runner = Runner(arguments.logs, float(os.environ.get("ATOLL_TEST_TIMEOUT_S", timeout_s)))
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: runner.interrupted.set())

@@ -23,6 +23,17 @@ class Tests(unittest.TestCase):
     def test_fails(self): self.fail()
     def test_skips(self): self.skipTest("swap is missing")
 """
+HUNG_PYTHON_TESTS = """
+import contextlib, threading, time, unittest
+class Tests(unittest.TestCase):
+    def test_hangs(self):
+        self.addCleanup(print, "cleaned up", flush=True)
+        self.addCleanup(time.sleep, 60)
+        threading.Thread(target=time.sleep, args=[60]).start()
+        while True:
+            with contextlib.suppress(Exception): time.sleep(60)
+    def test_passes(self): pass
+"""
 
 
 def run(script):
@@ -99,6 +110,20 @@ class Summary(unittest.TestCase):
         self.assertEqual(status, 1)
         expected = ["suite: 1 passed, 1 failed, 1 skipped", "  1 skipped: swap is missing"]
         self.assertEqual(self.summary(suite=status), (1, expected))
+
+    def test_a_hung_python_test_is_named_and_cleaned_up(self):
+        (self.directory / "test_example.py").write_text(HUNG_PYTHON_TESTS)
+        command = [sys.executable, "-B", ROOT / "scripts/run_python_tests.py"]
+        environment = {**os.environ, "ATOLL_TEST_TIMEOUT_S": "0.5"}
+        result = subprocess.run(
+            command, cwd=self.directory, env=environment, check=False, capture_output=True, text=True, timeout=30
+        )
+
+        self.assertNotEqual(result.returncode, 0)
+        self.assertIn("test_example.Tests.test_hangs has not finished after 0.5 s", result.stderr)
+        self.assertEqual(result.stdout, "cleaned up\n")
+        # The test and its hung cleanup each count as a failure.
+        self.assertEqual(self.summary(suite=1), (1, ["suite: 1 passed, 2 failed, 0 skipped"]))
 
     def test_the_counts_of_several_scripts_add_up(self):
         self.shell("count_passed; count_skipped 'the chart' 'helm is missing'")
