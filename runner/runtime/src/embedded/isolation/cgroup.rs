@@ -78,7 +78,9 @@ impl Cgroups {
     pub fn open(node_id: NodeId, parent: Option<&Path>) -> io::Result<Cgroups> {
         let hierarchies = Hierarchies::open(&format!("atoll-{node_id}"), parent)?;
         CpuWeight::ALL_SANDBOXES.write_to(&hierarchies.cpu, hierarchies.version)?;
-        Ok(Cgroups { hierarchies })
+        let cgroups = Cgroups { hierarchies };
+        cgroups.lower_io_weight();
+        Ok(cgroups)
     }
 
     /// Creates empty cgroups for the slot, first killing any processes left by a crash.

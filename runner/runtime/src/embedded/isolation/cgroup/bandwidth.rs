@@ -18,6 +18,7 @@ impl Cgroups {
         for dir in node.parent().into_iter().chain([node.as_path()]) {
             write(dir, "cgroup.subtree_control", &"+io")?;
         }
+        self.lower_io_weight();
         match node.join(LIMITS).exists() {
             true => Ok(()),
             false => Err(io::Error::other("this kernel was built without CONFIG_BLK_DEV_THROTTLING")),
