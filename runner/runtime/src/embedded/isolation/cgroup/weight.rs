@@ -21,8 +21,9 @@ impl CpuWeight {
     /// weights have this ratio instead.
     pub(super) const ALL_SANDBOXES: CpuWeight = CpuWeight(25);
 
+    /// Rounds down, so that the parts add up to at most this weight unless they have the minimum of 1.
     pub fn divided_by(self, count: f64) -> CpuWeight {
-        CpuWeight(((f64::from(self.0) / count).round() as u32).clamp(1, self.0))
+        CpuWeight(((f64::from(self.0) / count).floor() as u32).clamp(1, self.0))
     }
 
     pub(super) fn write_to(self, dir: &Path, version: Version) -> io::Result<()> {
@@ -58,6 +59,14 @@ mod tests {
 
     use super::super::hierarchy::Hierarchies;
     use super::*;
+
+    #[test]
+    fn more_sandboxes_do_not_win_a_larger_share() {
+        for count in 1..=CpuWeight::FULL.0 {
+            let total = CpuWeight::FULL.divided_by(f64::from(count)).0 * count;
+            assert!((5_001..=10_000).contains(&total), "{count} parts add up to {total}");
+        }
+    }
 
     #[test]
     fn only_the_io_weights_that_the_kernel_offers_are_lowered() {
