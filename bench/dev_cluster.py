@@ -27,12 +27,14 @@ class ApiError(Exception):
     pass
 
 
-def wait_until(condition: Callable[[], object], description: str, timeout_s: float = TIMEOUT_S) -> None:
+def wait_until(
+    condition: Callable[[], object], description: str, timeout_s: float = TIMEOUT_S, interval_s: float = POLL_INTERVAL_S
+) -> None:
     deadline = time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() > deadline:
             raise TimeoutError(f"timed out waiting until {description}")
-        time.sleep(POLL_INTERVAL_S)
+        time.sleep(interval_s)
 
 
 class Client:

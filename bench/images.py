@@ -13,6 +13,7 @@ blobs after seconds instead of an hour. Its reference is the growth of one Docke
 
 import argparse
 import contextlib
+import functools
 import hashlib
 import json
 import shlex
@@ -39,6 +40,8 @@ PRUNE_SOON = {"ATOLL_RUNTIME_BLOB_PRUNE_INTERVAL_S": "5"}
 DISK_IN_USE = "Extra disk for a second image, on a node that runs it (MiB)"
 OCI = "application/vnd.oci.image"
 
+wait_until = functools.partial(dev_cluster.wait_until, timeout_s=TIMEOUT_S, interval_s=0.05)
+
 
 def run(*command: str | Path) -> str:
     return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
@@ -51,14 +54,6 @@ def background(*command: str | Path) -> Iterator[None]:
             yield
         finally:
             process.terminate()
-
-
-def wait_until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        if time.monotonic() > deadline:
-            raise TimeoutError
-        time.sleep(0.05)
 
 
 def timed(action: Callable[[], object]) -> float:
@@ -116,7 +111,10 @@ class Cluster:
         self.nodes, self.key = dev.nodes, dev.key
         self.dirs = [node["data_dir"] for node in self.nodes]
         # Each node unpacks the default snapshot at startup.
-        wait_until(lambda: all("base image is" in Path(path, "node.log").read_text() for path in self.dirs))
+        wait_until(
+            lambda: all("base image is" in Path(path, "node.log").read_text() for path in self.dirs),
+            "every node has the base image",
+        )
 
     def call(self, method: str, path: str, body: object = None) -> Any:
         headers = {"Authorization": f"Bearer {self.key}", "Content-Type": "application/json"}
@@ -131,7 +129,7 @@ class Cluster:
             assert found["state"] != "error", found
             return bool(found["state"] == state)
 
-        wait_until(has_state)
+        wait_until(has_state, f"{path} is {state}")
 
     def pull(self, snapshot: str, image: str) -> None:
         self.call("POST", "/api/snapshots", {"name": snapshot, "imageName": image, "cpu": 1, "memory": 1})
@@ -143,7 +141,7 @@ class Cluster:
             assert not progress["failures"], progress
             return bool(progress["pending"] == 0)
 
-        wait_until(is_warm)
+        wait_until(is_warm, f"{snapshot} is warm")
 
     def is_pruned(self) -> bool:
         blobs = (blob for path in self.dirs for blob in Path(path, "store/blobs/sha256").iterdir())
@@ -220,7 +218,7 @@ def measure_idle_disk(cluster: Cluster, docker_mib: float) -> Iterator[tuple[str
     def usage_with(snapshot: str, image: str) -> list[int]:
         cluster.pull(snapshot, image)
         cluster.warm(snapshot)
-        wait_until(cluster.is_pruned)
+        wait_until(cluster.is_pruned, "the blobs are pruned")
         return [disk_mib(f"{path}.runner/layers", f"{path}/store") for path in cluster.dirs]
 
     before = usage_with("one", IMAGES[0])

@@ -343,12 +343,8 @@ impl TestResponse {
 }
 
 /// Polls until the condition holds, and panics on timeout.
-pub async fn eventually(description: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !condition().await {
-        assert!(Instant::now() < deadline, "timed out waiting for condition: {description}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+pub async fn eventually(description: &str, condition: impl AsyncFnMut() -> bool) {
+    atoll_wait::eventually(TIMEOUT, description, condition).await;
 }
 
 /// Fails the test unless all of these programs are on the `PATH`.

@@ -2,21 +2,16 @@
 
 import json
 import subprocess
-import time
 import unittest
 import urllib.error
 import urllib.request
+from functools import partial
 
-from dev_cluster import start_cluster
+import dev_cluster
 
 TIMEOUT_S = 300
 
-
-def wait_until(condition):
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.3)
+wait_until = partial(dev_cluster.wait_until, description="the condition holds", timeout_s=TIMEOUT_S, interval_s=0.3)
 
 
 class ApiError(Exception):
@@ -27,7 +22,7 @@ class ApiError(Exception):
 
 class ClusterTest(unittest.TestCase):
     def start_cluster(self, *options):
-        cluster = self.enterContext(start_cluster("atoll", *options))
+        cluster = self.enterContext(dev_cluster.start_cluster("atoll", *options))
         self.dir, self.key, self.nodes = cluster.directory, cluster.key, cluster.nodes
         self.url = self.nodes[0]["http"]
 

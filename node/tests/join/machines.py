@@ -6,20 +6,17 @@ import os
 import re
 import subprocess
 import tempfile
-import time
 import unittest
+from functools import partial
 from pathlib import Path
+
+import dev_cluster
 
 TIMEOUT_S = 400
 WORK = tempfile.TemporaryDirectory(prefix="atoll-join-")
 NUMBERS = itertools.count(1)
 
-
-def wait_until(condition):
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.3)
+wait_until = partial(dev_cluster.wait_until, description="the condition holds", timeout_s=TIMEOUT_S, interval_s=0.3)
 
 
 class Machine:

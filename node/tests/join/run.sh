@@ -4,6 +4,7 @@
 set -euo pipefail
 if [ $$ != 1 ]; then exec unshare --net --mount-proc --pid --kill-child "$0" "$@"; fi
 cd "$(dirname "$0")"
+export PYTHONPATH=${PYTHONPATH:+$PYTHONPATH:}$PWD/../../../bench
 ip link set lo up
 ip link add lan address 02:00:00:00:00:01 type bridge
 ip address add 192.0.2.254/24 dev lan
