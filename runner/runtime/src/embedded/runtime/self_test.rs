@@ -13,6 +13,7 @@ use atoll_api::daemon::{DaemonConfig, preamble};
 use atoll_api::isolation::Isolation;
 use atoll_api::runner::RunnerSpec;
 use atoll_api::sandbox::{Resources, SandboxSpec};
+use atoll_daemon_client::{Limits, Request};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixListener;
 
@@ -26,7 +27,7 @@ use crate::runtime::{Incarnation, Runtime, RuntimeError};
 const RESOURCES: Resources = Resources { cpu: 1, memory_gib: 1, disk_gib: 1 };
 /// How long the daemon may take to start and to respond.
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(30);
-const OK_STATUS: &[u8; 12] = b"HTTP/1.1 200";
+const VERSION_LIMITS: Limits = Limits { timeout: DAEMON_TIMEOUT, body_bytes_max: 4096 };
 
 pub(super) async fn run(runtime: EmbeddedRuntime, isolation: Isolation) -> Result<(), RuntimeError> {
     if !runtime.shared.firewall_ready.load(Ordering::Acquire) {
@@ -137,12 +138,7 @@ async fn reach_daemon(
     let (mut greeting, _) = hello.accept().await?;
     greeting.read_u8().await.map_err(|_| io::Error::other("it exited before it was ready"))?;
     let mut stream = runtime.dial(incarnation, DAEMON_PORT).await.map_err(io::Error::other)?;
-    let request = format!("{}GET /version HTTP/1.1\r\nHost: daemon\r\n\r\n", preamble(secret));
-    stream.write_all(request.as_bytes()).await?;
-    let mut status = [0; OK_STATUS.len()];
-    stream.read_exact(&mut status).await?;
-    match status == *OK_STATUS {
-        true => Ok(()),
-        false => Err(io::Error::other(format!("it returned {}", status.escape_ascii()))),
-    }
+    stream.write_all(preamble(secret).as_bytes()).await?;
+    let version = Request::get("/version", VERSION_LIMITS).text(Box::new(stream)).await;
+    version.map(drop).map_err(io::Error::other)
 }
