@@ -360,6 +360,9 @@ impl Runtime for EmbeddedRuntime {
         if !*initialized {
             self.initialize().await?;
             *initialized = true;
+            if let Err(error) = self_test::remove_leftovers(self).await {
+                tracing::warn!(%error, "cannot remove the sandbox of an interrupted self-test");
+            }
         }
         drop(initialized);
         let context = self.shared.context.clone();

@@ -30,12 +30,14 @@ const DAEMON_TIMEOUT: Duration = Duration::from_secs(30);
 const VERSION_LIMITS: Limits = Limits { timeout: DAEMON_TIMEOUT, body_bytes_max: 4096 };
 
 pub(super) async fn run(runtime: EmbeddedRuntime, isolation: Isolation) -> Result<(), RuntimeError> {
-    if !runtime.shared.firewall_ready.load(Ordering::Acquire) {
+    // The first `prepare` must have finished, because it calls `remove_leftovers`.
+    let is_initialized = *runtime.shared.initialized.lock().await;
+    if !is_initialized || !runtime.shared.firewall_ready.load(Ordering::Acquire) {
         runtime.prepare().await?;
     }
-    // The node ignores the sandboxes of builds, and removes any that a crash has left.
+    // The node ignores the sandboxes of builds.
     let incarnation = Incarnation::for_build(rand::random());
-    let name = format!("self-test-{}", incarnation.sandbox_id);
+    let name = dir_name(incarnation);
     let dir = runtime.shared.context.config.state_dir.join("trash").join(&name);
     let tar = layer_tar(&name).map_err(host("create an image"))?;
     let digest = Digest::of(&tar);
@@ -46,6 +48,23 @@ pub(super) async fn run(runtime: EmbeddedRuntime, isolation: Isolation) -> Resul
     let discarded = runtime.discard_layers(vec![digest]).await;
     let _ = fs::remove_dir_all(dir);
     tested.and(removed).and(discarded)
+}
+
+/// Removes the sandboxes of tests that the exit of an earlier process interrupted. No test may be running.
+pub(super) async fn remove_leftovers(runtime: &EmbeddedRuntime) -> Result<(), RuntimeError> {
+    let sandboxes = runtime.shared.all();
+    for (incarnation, sandbox) in sandboxes.iter() {
+        if incarnation.is_build() && sandbox.record().mount_dir.path.ends_with(dir_name(*incarnation)) {
+            let blobs: Vec<Digest> = sandbox.record().image.layers.iter().map(|layer| layer.blob).collect();
+            runtime.remove(*incarnation).await?;
+            runtime.discard_layers(blobs).await?;
+        }
+    }
+    Ok(())
+}
+
+fn dir_name(incarnation: Incarnation) -> String {
+    format!("self-test-{}", incarnation.sandbox_id)
 }
 
 async fn test(
