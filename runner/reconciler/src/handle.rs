@@ -32,6 +32,8 @@ use crate::reconcile::{AfterRestart, Counts, IMAGE_FETCH_DEADLINE, Quiesce};
 /// Timeout for preparing the host (engine, network, firewall rules), and separately for listing its
 /// sandboxes.
 pub const PREPARE_DEADLINE: Duration = Duration::from_secs(60);
+/// A runner that is unreachable for this long has stopped, and is not merely restarting.
+const RUNNER_RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a migration waits for the sandbox's current operation, such as a checkpoint.
 const QUIESCE_TIMEOUT: Duration = Duration::from_secs(10);
 const QUIESCE_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -127,7 +129,8 @@ pub struct RunnerStatus {
     /// or reported.
     #[serde(rename = "has_looked")]
     pub has_scanned: bool,
-    /// The runtime's error at the last check, which runs every 30 seconds. `None` if the runtime is healthy.
+    /// The runtime's error at the last check, which runs every 30 seconds, or a note that the runner has stopped.
+    /// `None` if the runtime is healthy.
     pub host_problem: Option<String>,
 }
 
@@ -262,10 +265,10 @@ impl RunnerHandle {
         *self.fenced.borrow()
     }
 
-    /// Returns whether the circuit breaker is open: creates and starts have failed repeatedly, and no probe
-    /// has succeeded since.
+    /// Returns whether new sandboxes should prefer other nodes, because the runner is unreachable or the circuit
+    /// breaker is open: creates and starts have failed repeatedly, and no probe has succeeded since.
     pub fn is_failing(&self) -> bool {
-        self.operations.breaker.is_open()
+        self.operations.breaker.is_open() || self.runtime.unreachable_for().is_some()
     }
 
     /// Returns the operation latency metrics.
@@ -448,7 +451,13 @@ impl RunnerHandle {
     }
 
     pub fn status(&self) -> RunnerStatus {
-        self.status.borrow().clone()
+        let mut status = self.status.borrow().clone();
+        let has_stopped = self.runtime.unreachable_for().is_some_and(|time| time >= RUNNER_RESTART_TIMEOUT);
+        if has_stopped && status.host_problem.is_none() {
+            status.host_problem =
+                Some("no runner is listening; run `systemctl start atoll-runner`".to_owned());
+        }
+        status
     }
 
     /// See [`Runtime::check`].

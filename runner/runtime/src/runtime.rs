@@ -89,6 +89,12 @@ pub trait Runtime: Send + Sync + 'static {
         None
     }
 
+    /// Returns how long calls have been unable to connect to the runner, or `None` if the last one connected. Only
+    /// [`crate::remote`] has a connection that can fail.
+    fn unreachable_for(&self) -> Option<Duration> {
+        None
+    }
+
     /// Creates any missing shared resources, such as the network and firewall rules. Called first, and then
     /// periodically to restore rules that were flushed externally.
     async fn prepare(&self) -> Result<(), RuntimeError>;

@@ -40,7 +40,7 @@ pub struct Load {
     /// The node can mount buckets.
     #[serde(default)]
     pub mounts_buckets: bool,
-    /// Sandbox creation or startup has failed repeatedly on the node.
+    /// Sandbox creation or startup has failed repeatedly on the node, or its runner is unreachable.
     #[serde(default)]
     pub is_failing: bool,
     /// Older releases omit this.

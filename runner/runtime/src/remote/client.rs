@@ -16,8 +16,10 @@ use atoll_api::isolation::Isolation;
 use atoll_api::runner::{RunnerEgress, RunnerSpec};
 use atoll_api::sandbox::Resources;
 use atoll_api::wire::{decode, encode};
+use parking_lot::Mutex;
 use rustix::fs::{SeekFrom, seek};
 use tokio::net::{TcpStream, UnixStream};
+use tokio::time::Instant;
 
 use crate::daemon_sample::DaemonSample;
 use crate::image::{CommittedImage, Digest, Image, Layer};
@@ -47,6 +49,8 @@ pub struct RemoteConfig {
 #[derive(Debug)]
 pub struct RemoteRuntime {
     config: RemoteConfig,
+    /// When connections began to fail. The node's long polls, such as [`Runtime::layer_events`], keep this current.
+    unreachable_since: Mutex<Option<Instant>>,
 }
 
 struct Response {
@@ -64,7 +68,7 @@ enum Failure {
 impl RemoteRuntime {
     /// Does not connect yet.
     pub fn new(config: RemoteConfig) -> RemoteRuntime {
-        RemoteRuntime { config }
+        RemoteRuntime { config, unreachable_since: Mutex::default() }
     }
 
     async fn call(&self, call: Call) -> Result<Response, RuntimeError> {
@@ -98,7 +102,7 @@ impl RemoteRuntime {
                 Ok(response) => return Ok(response),
                 Err(Failure::Fatal(error)) => return Err(error),
                 Err(Failure::Unavailable(error)) => {
-                    let since = *unavailable_since.get_or_insert_with(tokio::time::Instant::now);
+                    let since = *unavailable_since.get_or_insert_with(Instant::now);
                     if since.elapsed() >= retry_for {
                         return Err(self.unavailable_error(&error));
                     }
@@ -115,8 +119,9 @@ impl RemoteRuntime {
     }
 
     async fn attempt(&self, request: &[u8], fds: &[BorrowedFd<'_>]) -> Result<Response, Failure> {
-        let stream =
-            address::connect(&self.config.socket).await.map_err(|error| self.classify_error(error))?;
+        let connected = address::connect(&self.config.socket).await;
+        self.record_connection(&connected);
+        let stream = connected.map_err(|error| self.classify_error(error))?;
         let sent = frames::send(&stream, request, fds).await;
         // The runner refuses a caller without reading the request, so there may be a reply even if sending failed.
         let received = frames::receive(&stream, REPLY_BYTES_MAX).await;
@@ -133,6 +138,16 @@ impl RemoteRuntime {
                  version of atoll"
             )))),
         }
+    }
+
+    fn record_connection(&self, connected: &io::Result<UnixStream>) {
+        let mut since = self.unreachable_since.lock();
+        *since = match connected.as_ref().map_err(io::Error::kind) {
+            Err(io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => {
+                Some(since.unwrap_or_else(Instant::now))
+            }
+            _ => None,
+        };
     }
 
     fn classify_error(&self, error: io::Error) -> Failure {
@@ -242,6 +257,10 @@ fn unexpected(reply: &Reply) -> RuntimeError {
 
 #[async_trait]
 impl Runtime for RemoteRuntime {
+    fn unreachable_for(&self) -> Option<Duration> {
+        self.unreachable_since.lock().map(|since| since.elapsed())
+    }
+
     async fn prepare(&self) -> Result<(), RuntimeError> {
         self.call_unit(Call::Prepare).await
     }

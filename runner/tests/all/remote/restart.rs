@@ -95,3 +95,25 @@ async fn runner_outage_is_reported_without_failing_sandboxes() {
     })
     .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn node_without_a_runner_is_avoided_at_once_and_unready_after_ten_seconds() {
+    let host = Host::new();
+    let server = host.server();
+    let mut harness = host.harness(&server).await;
+    harness.place(1, spec("image"));
+    harness.until_running(1).await;
+    assert!(!harness.runner.is_failing());
+
+    server.stop().await;
+    eventually("the node is avoided", async || harness.runner.is_failing()).await;
+    tokio::time::sleep(Duration::from_secs(4)).await;
+    assert_eq!(harness.runner.status().unready_reason(), None, "the runner may be restarting");
+
+    tokio::time::sleep(Duration::from_secs(6)).await;
+    let reason = harness.runner.status().unready_reason().unwrap();
+    assert!(reason.contains("systemctl start atoll-runner"), "{reason}");
+
+    let _server = host.server();
+    eventually("the node is no longer avoided", async || !harness.runner.is_failing()).await;
+}
