@@ -35,6 +35,7 @@ use crate::mount::{Mounts, Secret};
 use crate::operations::{STOP_GRACE_MS, import_image, launch};
 use crate::reconcile::{OperationError, describe_exit};
 
+const MAX_CREATE_ATTEMPTS: u32 = 3;
 /// The sandbox is restarted if its daemon's hello times out, as for ordinary sandboxes.
 const MAX_LAUNCH_ATTEMPTS: u32 = 3;
 const SHORTAGE_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -182,21 +183,15 @@ impl Step {
     async fn run_in(self, incarnation: Incarnation) -> Result<RunOutput, BuildError> {
         let Step { context, image, run, isolation, organization_id, policy, output, cancel } = self;
         let runtime = &*context.runtime;
-        cancellable(&cancel, async {
-            if !context.supports_layers().await? {
-                return Err(BuildError::Host(
-                    "this node's runtime cannot run commands of a Dockerfile: set runtime.kind to embedded"
-                        .into(),
-                ));
-            }
-            Ok(import_image(runtime, &context.store, &image).await?)
-        })
-        .await?;
+        if !cancellable(&cancel, async { Ok(context.supports_layers().await?) }).await? {
+            return Err(BuildError::Host(
+                "this node's runtime cannot run commands of a Dockerfile: set runtime.kind to embedded"
+                    .into(),
+            ));
+        }
 
         let spec = Arc::new(spec(&image, &run, isolation, organization_id, policy, context.resources));
-        let mounts = context.mounts.clone();
-        let mount_dir = blocking(move || MountDir::open(&mounts.prepare(incarnation)?)).await?;
-        runtime.create(incarnation, &spec, &image, &mount_dir).await?;
+        create(&context, incarnation, &spec, &image, &cancel).await?;
         let secret = start(&context, incarnation, spec, &output, &cancel).await?;
         let exit_code = cancellable(&cancel, execute(&context, incarnation, &secret, run, &output)).await?;
         if exit_code == KILLED {
@@ -212,6 +207,30 @@ impl Step {
         runtime.stop(incarnation, STOP_GRACE_MS).await?;
         let layer = cancellable(&cancel, commit(&context, incarnation)).await?;
         Ok(RunOutput { exit_code, layer: Some(layer) })
+    }
+}
+
+/// Imports the image and creates the sandbox. Until the sandbox claims its layers, the runtime can remove one whose blob
+/// an earlier build has discarded, so each attempt imports the image again.
+async fn create(
+    context: &StepContext,
+    incarnation: Incarnation,
+    spec: &RunnerSpec,
+    image: &Image,
+    cancel: &CancellationToken,
+) -> Result<(), BuildError> {
+    let (runtime, mounts) = (&*context.runtime, context.mounts.clone());
+    let mount_dir = blocking(move || MountDir::open(&mounts.prepare(incarnation)?)).await?;
+    let mut attempts = 1;
+    loop {
+        cancellable(cancel, async { Ok(import_image(runtime, &context.store, image).await?) }).await?;
+        match runtime.create(incarnation, spec, image, &mount_dir).await {
+            Err(RuntimeError::Host(reason)) if attempts < MAX_CREATE_ATTEMPTS => {
+                attempts += 1;
+                tracing::warn!(sandbox_id = %incarnation.sandbox_id, reason, "cannot create the build sandbox; retrying");
+            }
+            result => return Ok(result?),
+        }
     }
 }
 
@@ -351,18 +370,45 @@ mod tests {
 
     use super::*;
 
+    fn step_context(dir: &tempfile::TempDir, runtime: &FakeRuntime) -> StepContext {
+        let store =
+            Store::open(StoreConfig { dir: dir.path().join("store"), ..StoreConfig::default() }).unwrap();
+        let mounts = Mounts::open(&dir.path().join("steps"), &Bytes::from_static(b"daemon")).unwrap();
+        let resources = Resources { cpu: 1, memory_gib: 1, disk_gib: 1 };
+        StepContext::new(Arc::new(runtime.clone()), store, mounts, resources)
+    }
+
+    #[tokio::test]
+    async fn step_imports_its_image_again_after_a_host_error() {
+        let image =
+            Image { reference: "step".into(), id: None, layers: Vec::new(), config: ImageConfig::default() };
+        for (error, attempts) in [
+            (RuntimeError::Host("a layer is missing".into()), 3),
+            (RuntimeError::Spec("the image is invalid".into()), 1),
+        ] {
+            let (dir, runtime) = (tempfile::tempdir().unwrap(), FakeRuntime::new());
+            runtime.set_fault(FakeCall::Create, Some(Fault::Error(error)));
+            let (context, spec) = (step_context(&dir, &runtime), crate::probe::spec("image"));
+
+            let created =
+                create(&context, Incarnation::for_build([1; 14]), &spec, &image, &CancellationToken::new())
+                    .await;
+
+            assert!(created.is_err());
+            assert_eq!(
+                [FakeCall::MissingBlobs, FakeCall::Create].map(|call| runtime.calls(call)),
+                [attempts; 2]
+            );
+        }
+    }
+
     #[tokio::test(start_paused = true)]
     async fn step_waits_for_a_slot_until_it_is_cancelled() {
         let (dir, runtime) = (tempfile::tempdir().unwrap(), FakeRuntime::new());
         runtime
             .set_fault(FakeCall::Start, Some(Fault::Error(RuntimeError::NoSlot("no slot is free".into()))));
-        let store =
-            Store::open(StoreConfig { dir: dir.path().join("store"), ..StoreConfig::default() }).unwrap();
-        let mounts = Mounts::open(&dir.path().join("steps"), &Bytes::from_static(b"daemon")).unwrap();
-        let (incarnation, resources) =
-            (Incarnation::for_build([1; 14]), Resources { cpu: 1, memory_gib: 1, disk_gib: 1 });
-        mounts.prepare(incarnation).unwrap();
-        let context = StepContext::new(Arc::new(runtime), store, mounts, resources);
+        let (context, incarnation) = (step_context(&dir, &runtime), Incarnation::for_build([1; 14]));
+        context.mounts.prepare(incarnation).unwrap();
         let spec = Arc::new(crate::probe::spec("image"));
         let ((output, mut log), cancel) = (mpsc::channel(1), CancellationToken::new());
         let mut started = std::pin::pin!(start(&context, incarnation, spec, &output, &cancel));
