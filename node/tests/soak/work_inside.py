@@ -108,6 +108,9 @@ def flooded_terminal(session):
                     for _ in range(4):
                         terminal.send_input(b"x" * 50_000)
                     break
+            else:
+                # The SDK reports a broken connection only once, so `wait` would block forever.
+                raise Unavailable(f"the terminal closed before its program started: {terminal.error}")
             result = terminal.wait()
         finally:
             terminal.disconnect()
