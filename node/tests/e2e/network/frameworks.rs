@@ -101,9 +101,11 @@ fn vite(world: &World, sandbox: &TestSandbox<'_>) {
 }
 
 fn django(world: &World, sandbox: &TestSandbox<'_>) {
-    let start = "export PYTHONPATH=$PWD/python; python3 -m django startproject shop; cd shop; \
-        python3 manage.py migrate; python3 manage.py runserver --noreload 8000";
-    world.serve(sandbox, 8000, start);
+    let python = "PYTHONPATH=$PWD/python python3";
+    let create = format!("{python} -m django startproject shop && {python} shop/manage.py migrate");
+    let (code, output) = world.exec(0, sandbox, &create);
+    assert_eq!(code, 0, "{output}");
+    world.serve(sandbox, 8000, &format!("{python} shop/manage.py runserver --noreload 8000"));
     let host = host(sandbox, 8000);
     assert_eq!(status_without_the_edge(world, sandbox, 8000), "400");
 
