@@ -15,6 +15,8 @@ use crate::templates;
 
 /// Leaves time to clean up before the middleware's request timeout.
 const READY_TIMEOUT: Duration = Duration::from_secs(45);
+const SLOW_START_HINT: &str = "; a node fetches a large template on first use, so try again, or fetch it in advance \
+    with `atoll snapshot warm`";
 /// Limits the requests that find out why a sandbox is not ready.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How much of the start command's output an error includes.
@@ -35,7 +37,8 @@ pub(crate) async fn wait(
 ) -> Result<SandboxView, ApiError> {
     let late = |what: &str| format!("{what} within {} s", READY_TIMEOUT.as_secs());
     let running = timeout_at(deadline, wait_until_running(requester, view)).await;
-    let view = running.map_err(|_| permanent_failure(late("the sandbox did not start")))??;
+    let view =
+        running.map_err(|_| permanent_failure(late("the sandbox did not start") + SLOW_START_HINT))??;
     if templates::is_version(&view.record.spec.snapshot) {
         let mut failure = match timeout_at(deadline, wait_for_start_command(requester, &view)).await {
             Ok(Ok(None)) => return Ok(view),

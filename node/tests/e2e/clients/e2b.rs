@@ -20,10 +20,10 @@ use crate::harness::world::{TestResponse, US, World};
 pub const TESTS: &[TestCase] = &[("e2b_api_enforces_credentials_quotas_and_deadlines", api)];
 
 pub const SDK_TESTS: &[TestCase] = &[
-    ("python_sdk", |world| run_client(world, "ATOLL_E2B_PYTHON", "methods.py", "sync")),
-    ("async_python_sdk", |world| run_client(world, "ATOLL_E2B_PYTHON", "methods.py", "async")),
+    ("python_sdk", |world| run_methods(world, "ATOLL_E2B_PYTHON", "methods.py", "sync")),
+    ("async_python_sdk", |world| run_methods(world, "ATOLL_E2B_PYTHON", "methods.py", "async")),
     ("older_python_sdk", |world| run_client(world, "ATOLL_OLDER_E2B_PYTHON", "methods.py", "older")),
-    ("javascript_sdk", |world| run_client(world, "ATOLL_E2B_NODE", "methods.mjs", "javascript")),
+    ("javascript_sdk", |world| run_methods(world, "ATOLL_E2B_NODE", "methods.mjs", "javascript")),
     ("older_javascript_sdk", |world| run_client(world, "ATOLL_E2B_NODE", "methods.mjs", "older-javascript")),
     ("openai_agents_provider", |world| run_client(world, "ATOLL_E2B_PYTHON", "openai_agents.py", "agents")),
     ("api_host_serves_the_routes_of_early_sdks_and_no_other_api", api_host),
@@ -34,6 +34,13 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// The US node is the last one, both in the shared cluster and in those of [`own_cluster`].
 fn us_node(world: &World) -> &ReadyNode {
     world.cluster.ready.nodes.last().unwrap()
+}
+
+/// Runs a client that uses the code interpreter. An unoptimized node can take longer to unpack its image than an E2B
+/// create waits, so another sandbox uses it first.
+fn run_methods(world: &World, interpreter: &str, script: &str, variant: &str) {
+    drop(world.create_and_wait(0, json!({ "snapshot": "atoll-e2b-interpreter" })));
+    run_client(world, interpreter, script, variant);
 }
 
 fn run_client(world: &World, interpreter: &str, script: &str, variant: &str) {
