@@ -16,7 +16,6 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use atoll_api::daemon::{DaemonConfig, Hello, Trust};
 use atoll_api::ids::Generation;
@@ -31,8 +30,6 @@ use atoll_runtime::{Incarnation, RuntimeError};
 
 /// Maximum length of the hello line.
 pub const HELLO_BYTES_MAX: usize = 4096;
-/// Timeout for reading the hello line after accepting a connection.
-pub const HELLO_LINE_DEADLINE: Duration = Duration::from_secs(5);
 
 const BINARY_NAME: &str = "atoll-daemon";
 const SECRET_NAME: &str = "secret";
@@ -265,16 +262,15 @@ impl HelloListener {
         &self.secret
     }
 
-    /// Waits for the first valid hello and disconnects anything else. Cancel-safe; the caller sets the deadline.
+    /// Waits for the first valid hello and disconnects anything else. The caller sets the deadline.
     pub async fn hello(&self) -> Result<Hello, RuntimeError> {
         loop {
             let (stream, _) =
                 self.listener.accept().await.map_err(|error| {
                     RuntimeError::Host(format!("cannot accept the daemon's hello: {error}"))
                 })?;
-            // One at a time: a slow client is dropped after the deadline, while others wait in the backlog.
-            let line = tokio::time::timeout(HELLO_LINE_DEADLINE, read_line(stream)).await;
-            if let Ok(Some(hello)) = line
+            // The embedded runtime connects before the sandbox boots, so the line can take the caller's whole deadline.
+            if let Some(hello) = read_line(stream).await
                 && hello.sandbox_id == self.sandbox_id
                 && self.secret.equals(&hello.secret)
             {

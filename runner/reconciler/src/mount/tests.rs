@@ -1,6 +1,7 @@
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
 use atoll_api::ids::{RegionOrdinal, SandboxId};
 use atoll_api::sandbox::{Resources, SandboxSpec};
@@ -44,12 +45,15 @@ fn mode(path: &Path) -> u32 {
     fs::metadata(path).unwrap().mode() & 0o777
 }
 
-async fn send_line(listener: &HelloListener, line: &[u8]) {
+async fn connect(listener: &HelloListener) -> UnixStream {
     // Connect through the descriptor, because the path is too long for a socket.
     let dir = fs::File::open(&listener.run).unwrap();
     let path = format!("/proc/self/fd/{}/hello.sock", dir.as_raw_fd());
-    let mut stream = UnixStream::connect(path).await.unwrap();
-    let _ = stream.write_all(line).await;
+    UnixStream::connect(path).await.unwrap()
+}
+
+async fn send_line(listener: &HelloListener, line: &[u8]) {
+    let _ = connect(listener).await.write_all(line).await;
 }
 
 fn hello_line(sandbox_id: &str, secret: &str) -> Vec<u8> {
@@ -117,6 +121,26 @@ async fn only_valid_hello_is_accepted() {
     let line = hello_line(&id, &secret);
     let (_, result) = tokio::join!(send_line(&listener, &line), listener.hello());
     assert_eq!(result.unwrap().version, "1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn hello_is_accepted_long_after_its_connection() {
+    let dir = TestDir::new();
+    let mounts = Mounts::open(&dir.0, b"binary").unwrap();
+    let listener = mounts.prepare_start(incarnation(1, 1), &spec()).unwrap();
+    let line = hello_line(&incarnation(1, 1).sandbox_id.to_string(), listener.secret().reveal());
+    let mut stream = connect(&listener).await;
+    let boot_slowly = async {
+        // Each step lets the listener run, although the clock is paused.
+        for _ in 0..9 {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        stream.write_all(&line).await.unwrap();
+    };
+
+    let ((), hello) = tokio::join!(boot_slowly, listener.hello());
+
+    assert_eq!(hello.unwrap().version, "1");
 }
 
 #[test]
