@@ -13,7 +13,7 @@ here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 suite=$1 atoll=$2 out=$3 released=${4:-}
 
 packages=systemd,systemd-sysv,dbus,linux-image-amd64,initramfs-tools,ifupdown,isc-dhcp-client,iproute2,iputils-ping
-packages+=,nftables,iptables,e2fsprogs,curl,jq,openssh-client,procps,python3,ca-certificates${MORE_PACKAGES:+,$MORE_PACKAGES}
+packages+=,apparmor,nftables,iptables,e2fsprogs,curl,jq,openssh-client,procps,python3,ca-certificates${MORE_PACKAGES:+,$MORE_PACKAGES}
 key=$(cat "${BASH_SOURCE[0]}" <(echo "$suite $packages") | sha256sum | cut -c1-12)
 system=$(cache_dir)/vm/$suite-$key
 

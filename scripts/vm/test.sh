@@ -12,7 +12,7 @@ set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 . "$here/../../deploy/lib.sh"
 
-SHORT=(install restarts limits bandwidth previews volumes reset)
+SHORT=(install restarts limits bandwidth previews apparmor volumes reset)
 ALL=(install restarts limits bandwidth previews ways reboot firewall apparmor session removal volumes reset)
 SECONDS_PER_TRIAL=${ATOLL_VM_TIMEOUT:-1800}
 program=${ATOLL_BINARY:-$CARGO_TARGET_DIR/release/atoll}
@@ -24,7 +24,7 @@ try() {
   case $1 in
     upgrade) released=$("$here/../released.sh" 8a9a4c5) ;;
     package) released=$CARGO_TARGET_DIR/packages-vm && "$here/../../deploy/package.sh" --up-to base --binary "$program" --out "$released" >/dev/null ;;
-    container) released=$CARGO_TARGET_DIR/packages-vm more=docker.io,apparmor && with_compose "$released" ;;
+    container) released=$CARGO_TARGET_DIR/packages-vm more=docker.io && with_compose "$released" ;;
     pod) released=$CARGO_TARGET_DIR/pod-vm && "$here/pod-files.sh" "$program" "$released" ;;
   esac
   say "an ordinary machine: $suite"
