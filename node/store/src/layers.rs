@@ -21,6 +21,7 @@ use atoll_images::ImageSource;
 use atoll_images::store::{BLOB_BYTES_MAX, LayerIndexer, Store};
 use atoll_runtime::{
     AsyncKeyedMutex, Compression, Digest, Image, Layer, LayerPart, LayerTar, ObjectId, Runtime, RuntimeError,
+    Unsupported,
 };
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
@@ -104,7 +105,7 @@ impl LayerCache {
     }
 
     pub(crate) async fn export(&self, layer: Layer, part: LayerPart) -> Option<LayerTar> {
-        self.node.runtime.export_part(layer, part).await.ok().flatten()
+        self.node.runtime.indexed_layers()?.export_part(layer, part).await.ok().flatten()
     }
 
     /// Has the runtime remove the layers whose blobs the store has collected.
@@ -147,8 +148,9 @@ impl LayerCache {
         if layers.is_empty() || !self.is_enabled || !self.node.cluster.supports(Feature::LazyImages) {
             return Vec::new();
         }
+        let Some(indexed) = self.node.runtime.indexed_layers() else { return Vec::new() };
         // An older runner does not know this call, and unpacks the layers.
-        self.node.runtime.importable_layers(&image_of(layers)).await.unwrap_or_default()
+        indexed.importable_layers(&image_of(layers)).await.unwrap_or_default()
     }
 
     /// Returns whether a sandbox with these layers can start without a fetch.
@@ -180,13 +182,23 @@ impl LayerCache {
         let import = || async {
             let blob = self.node.source.open(&layer.blob).await?;
             let _permit = self.blob_permits.acquire().await;
-            self.node.runtime.import_part(layer, LayerPart::Blob, blob).await.map(drop)
+            self.import_part(layer, LayerPart::Blob, blob).await.map(drop)
         };
         match import().await {
             Err(error @ RuntimeError::DiskFull(_)) => Err(error),
             Err(_) if self.node.store.remove_if_corrupt(layer.blob).await => import().await,
             result => result,
         }
+    }
+
+    async fn import_part(
+        &self,
+        layer: Layer,
+        part: LayerPart,
+        file: File,
+    ) -> Result<Vec<ObjectId>, RuntimeError> {
+        let indexed = self.node.runtime.indexed_layers().ok_or(Unsupported::IndexedLayers)?;
+        indexed.import_part(layer, part, file).await
     }
 
     /// Imports a part from another node. Returns the objects to prefetch, or `None` if no node delivered it.
@@ -197,7 +209,7 @@ impl LayerCache {
             let peer = offer.peer;
             let import = async {
                 let file = self.download(offer).await?;
-                anyhow::Ok(self.node.runtime.import_part(layer, part.clone(), file).await?)
+                anyhow::Ok(self.import_part(layer, part.clone(), file).await?)
             };
             match import.await {
                 Ok(prefetch) => return Some(prefetch),

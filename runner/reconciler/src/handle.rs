@@ -1,6 +1,7 @@
 //! The runner's interface for the rest of the node. One task owns the state behind it.
 
 use std::collections::BTreeSet;
+use std::future::pending;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -251,7 +252,11 @@ impl RunnerHandle {
     /// Waits until sandboxes that may no longer run are frozen, and returns whether any were frozen since the
     /// previous lease.
     pub async fn lease(&self, ttl: Option<Duration>, exempt: Vec<Incarnation>) -> Result<bool, RuntimeError> {
-        self.runtime.lease(ttl, exempt).await
+        match self.runtime.connection() {
+            Some(connection) => connection.lease(ttl, exempt).await,
+            // Only a runner in another process enforces leases.
+            None => Ok(false),
+        }
     }
 
     /// Sets whether this node has lost its lease. A fenced node neither serves nor modifies its sandboxes.
@@ -268,7 +273,11 @@ impl RunnerHandle {
     /// Returns whether new sandboxes should prefer other nodes, because the runner is unreachable or the circuit
     /// breaker is open: creates and starts have failed repeatedly, and no probe has succeeded since.
     pub fn is_failing(&self) -> bool {
-        self.operations.breaker.is_open() || self.runtime.unreachable_for().is_some()
+        self.operations.breaker.is_open() || self.unreachable_for().is_some()
+    }
+
+    fn unreachable_for(&self) -> Option<Duration> {
+        self.runtime.connection()?.unreachable_for()
     }
 
     /// Returns the operation latency metrics.
@@ -300,14 +309,14 @@ impl RunnerHandle {
         // While the sandbox is still running, flush its changes to disk and pre-copy them if they are large.
         let since = policy.last.as_ref().map(|last| last.mark);
         let text = |error: RuntimeError| error.to_string();
-        let has_changed = self.runtime.has_changed(incarnation, since).await.map_err(text)?;
+        let has_changed = self.operations.has_changed(incarnation, since).await.map_err(text)?;
         let precopied = match has_changed {
             true => self.operations.precopy(incarnation, policy).await,
             false => policy.clone(),
         };
         match scope {
             MigrationScope::Disk => self.runtime.pause(incarnation).await.map_err(text)?,
-            MigrationScope::DiskAndMemory => match self.runtime.suspend(incarnation).await {
+            MigrationScope::DiskAndMemory => match self.operations.suspend(incarnation).await {
                 Ok(()) | Err(RuntimeError::MemoryKept(_)) => {}
                 Err(error) => return Err(text(error)),
             },
@@ -333,7 +342,7 @@ impl RunnerHandle {
     /// Requests an immediate checkpoint if the disk has changed since mark `since`. Returns whether it has
     /// changed.
     pub async fn save(&self, incarnation: Incarnation, since: Option<u64>) -> Result<bool, RuntimeError> {
-        let has_changed = self.runtime.has_changed(incarnation, since).await?;
+        let has_changed = self.operations.has_changed(incarnation, since).await?;
         if has_changed {
             self.request_checkpoint(incarnation, 0).await?;
         }
@@ -352,18 +361,21 @@ impl RunnerHandle {
         sent.map(|()| due_ms).map_err(|_| RuntimeError::Host("the node is stopping".into()))
     }
 
-    /// See [`Runtime::has_changed`].
+    /// See [`atoll_runtime::Checkpoints::has_changed`]. Always false without that capability.
     pub async fn has_changed(
         &self,
         incarnation: Incarnation,
         since: Option<u64>,
     ) -> Result<bool, RuntimeError> {
-        self.runtime.has_changed(incarnation, since).await
+        self.operations.has_changed(incarnation, since).await
     }
 
-    /// See [`Runtime::frozen_for_disk`].
+    /// See [`atoll_runtime::DiskPressure::frozen_for_disk`]. Never completes without that capability.
     pub async fn frozen_for_disk(&self, known: Vec<Incarnation>) -> Result<Vec<Incarnation>, RuntimeError> {
-        self.runtime.frozen_for_disk(known).await
+        match self.runtime.disk_pressure() {
+            Some(pressure) => pressure.frozen_for_disk(known).await,
+            None => pending().await,
+        }
     }
 
     /// Cancels a [`RunnerHandle::release`] and resumes the sandbox.
@@ -405,19 +417,29 @@ impl RunnerHandle {
         self.dial_targets.unresponsive_changes()
     }
 
-    /// Accepts the next outbound sandbox connection for the node to proxy. See [`Runtime::outgoing`].
+    /// Accepts the next outbound sandbox connection for the node to proxy. Never completes if the runtime
+    /// cannot intercept connections.
     pub async fn outgoing(&self) -> Result<Outgoing, RuntimeError> {
-        self.runtime.outgoing().await
+        match self.runtime.egress_traffic() {
+            Some(traffic) => traffic.outgoing().await,
+            None => pending().await,
+        }
     }
 
-    /// See [`Runtime::egress_log`].
+    /// See [`atoll_runtime::EgressTraffic::egress_log`]. The log is empty without that capability.
     pub async fn egress_log(&self, sandbox_id: SandboxId, after_us: u64) -> Result<EgressLog, RuntimeError> {
-        self.runtime.egress_log(sandbox_id, after_us).await
+        match self.runtime.egress_traffic() {
+            Some(traffic) => traffic.egress_log(sandbox_id, after_us).await,
+            None => Ok(EgressLog::default()),
+        }
     }
 
-    /// See [`Runtime::record_egress`].
+    /// See [`atoll_runtime::EgressTraffic::record_egress`]. Discards the events without that capability.
     pub async fn record_egress(&self, events: Vec<(SandboxId, EgressEvent)>) -> Result<(), RuntimeError> {
-        self.runtime.record_egress(events).await
+        match self.runtime.egress_traffic() {
+            Some(traffic) => traffic.record_egress(events).await,
+            None => Ok(()),
+        }
     }
 
     /// Fetches and unpacks an image in advance, so that creates do not have to wait for it.
@@ -452,7 +474,7 @@ impl RunnerHandle {
 
     pub fn status(&self) -> RunnerStatus {
         let mut status = self.status.borrow().clone();
-        let has_stopped = self.runtime.unreachable_for().is_some_and(|time| time >= RUNNER_RESTART_TIMEOUT);
+        let has_stopped = self.unreachable_for().is_some_and(|time| time >= RUNNER_RESTART_TIMEOUT);
         if has_stopped && status.host_problem.is_none() {
             status.host_problem =
                 Some("no runner is listening; run `systemctl start atoll-runner`".to_owned());

@@ -6,7 +6,9 @@ use std::io::{Cursor, Read};
 
 use atoll_images::ImageSource;
 use atoll_runtime::layer_tar::{EntryHeader, TarWriter};
-use atoll_runtime::{CommittedImage, Image, Incarnation, LayerTar, Runtime, RuntimeError, blocking};
+use atoll_runtime::{
+    CommittedImage, Image, Incarnation, LayerTar, Runtime, RuntimeError, Unsupported, blocking,
+};
 use tokio::io::AsyncReadExt;
 
 use crate::mount::{Mounts, Secret};
@@ -34,7 +36,8 @@ pub(crate) async fn save(
     incarnation: Incarnation,
     name: &str,
 ) -> Result<Option<CommittedImage>, RuntimeError> {
-    let Some(memory) = runtime.memory(incarnation).await? else { return Ok(None) };
+    let Some(memory_images) = runtime.memory_images() else { return Ok(None) };
+    let Some(memory) = memory_images.memory(incarnation).await? else { return Ok(None) };
     save_for(RestoreTarget::SameSandbox, memory, images, mounts, incarnation, name).await.map(Some)
 }
 
@@ -83,7 +86,7 @@ pub(crate) async fn restore(
     })
     .await?;
     import_image(runtime, images, &memory).await?;
-    runtime.import_memory(incarnation, &memory).await?;
+    runtime.memory_images().ok_or(Unsupported::MemoryImages)?.import_memory(incarnation, &memory).await?;
     // Release the image early, because it is as large as the memory.
     images.release(&memory).await;
     Ok(())

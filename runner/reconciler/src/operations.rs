@@ -12,7 +12,9 @@ use atoll_api::daemon::{Identity, Unresponsive};
 use atoll_api::runner::RunnerSpec;
 use atoll_daemon_client::Request;
 use atoll_images::ImageSource;
-use atoll_runtime::{CommittedImage, Exit, Image, Incarnation, MountDir, Runtime, RuntimeError, blocking};
+use atoll_runtime::{
+    CommittedImage, Exit, Image, Incarnation, MountDir, Runtime, RuntimeError, Unsupported, blocking,
+};
 
 use self::chain::Chains;
 use crate::breaker::Breaker;
@@ -91,7 +93,7 @@ impl Operations {
             Operation::Adopt(spec) => {
                 self.unless_starved(incarnation, ADOPT_DEADLINE, self.adopt(incarnation, &spec)).await
             }
-            Operation::Pause => Ok(self.runtime.suspend(incarnation).await?),
+            Operation::Pause => Ok(self.suspend(incarnation).await?),
             Operation::Resume(spec) => {
                 self.open_buckets(incarnation, &spec).await?;
                 Ok(self.runtime.resume(incarnation).await?)
@@ -141,6 +143,14 @@ impl Operations {
             spec.to_mut().buckets.iter_mut().for_each(|bucket| bucket.access = None);
         }
         Ok(self.runtime.create(incarnation, &spec, &image, &mount_dir).await?)
+    }
+
+    /// Pauses the sandbox, and moves its memory to disk if the runtime can.
+    pub(crate) async fn suspend(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
+        match self.runtime.memory_images() {
+            Some(memory_images) => memory_images.suspend(incarnation).await,
+            None => self.runtime.pause(incarnation).await,
+        }
     }
 
     async fn restore_memory(&self, incarnation: Incarnation, memory: &str) -> Result<(), OperationError> {
@@ -199,7 +209,8 @@ impl Operations {
         if spec.buckets.is_empty() {
             return Ok(());
         }
-        self.runtime.open_buckets(incarnation, &spec.buckets).await
+        let mounts = self.runtime.bucket_mounts().ok_or(Unsupported::BucketMounts)?;
+        mounts.open_buckets(incarnation, &spec.buckets).await
     }
 
     async fn adopt(&self, incarnation: Incarnation, spec: &RunnerSpec) -> Result<(), OperationError> {

@@ -15,7 +15,7 @@ mod mtu;
 use std::collections::HashMap;
 use std::fs::File;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -30,6 +30,10 @@ use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
 
+use crate::capabilities::{
+    BucketMounts, Checkpoints, DiskPressure, EgressTraffic, EngineCommits, IndexedLayers, MemoryImages,
+    RunnerConnection, SelfTest,
+};
 use crate::daemon_sample::DaemonSample;
 use crate::docker::engine::{Engine, RequestError};
 use crate::docker::firewall::Firewall;
@@ -349,6 +353,46 @@ impl DockerRuntime {
 
 #[async_trait]
 impl Runtime for DockerRuntime {
+    fn checkpoints(&self) -> Option<&dyn Checkpoints> {
+        None
+    }
+
+    fn memory_images(&self) -> Option<&dyn MemoryImages> {
+        None
+    }
+
+    fn indexed_layers(&self) -> Option<&dyn IndexedLayers> {
+        None
+    }
+
+    fn egress_traffic(&self) -> Option<&dyn EgressTraffic> {
+        None
+    }
+
+    fn bucket_mounts(&self) -> Option<&dyn BucketMounts> {
+        None
+    }
+
+    fn disk_pressure(&self) -> Option<&dyn DiskPressure> {
+        None
+    }
+
+    fn engine_commits(&self) -> Option<&dyn EngineCommits> {
+        Some(self)
+    }
+
+    fn self_test(&self) -> Option<&dyn SelfTest> {
+        None
+    }
+
+    fn connection(&self) -> Option<&dyn RunnerConnection> {
+        None
+    }
+
+    fn memory_cgroup(&self) -> Option<&Path> {
+        None
+    }
+
     async fn prepare(&self) -> Result<(), RuntimeError> {
         let _guard = self.prepare_lock.lock().await;
         let prepared = self.try_prepare().await;
@@ -470,14 +514,6 @@ impl Runtime for DockerRuntime {
         Err(RuntimeError::Spec("the engine keeps its images itself".into()))
     }
 
-    async fn commit_image(
-        &self,
-        incarnation: Incarnation,
-        name: &str,
-    ) -> Result<Option<CommittedImage>, RuntimeError> {
-        commit::commit(&self.engine, &self.config.container_name(incarnation), name).await.map(Some)
-    }
-
     async fn set_egress(&self, incarnation: Incarnation, egress: &RunnerEgress) -> Result<(), RuntimeError> {
         let name = self.config.container_name(incarnation);
         egress::set(&self.engine, &self.config.network, &name, egress).await
@@ -593,6 +629,17 @@ impl Runtime for DockerRuntime {
             tracing::warn!("timed out removing images from Docker Engine");
         }
         Ok(())
+    }
+}
+
+#[async_trait]
+impl EngineCommits for DockerRuntime {
+    async fn commit_image(
+        &self,
+        incarnation: Incarnation,
+        name: &str,
+    ) -> Result<Option<CommittedImage>, RuntimeError> {
+        commit::commit(&self.engine, &self.config.container_name(incarnation), name).await.map(Some)
     }
 }
 

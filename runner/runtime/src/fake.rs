@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
 use std::io::{Cursor, Read};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,12 +22,14 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
+use crate::capabilities::{
+    BucketMounts, Changes, Checkpoints, DiskPressure, EgressTraffic, EngineCommits, IndexedLayers,
+    MemoryImages, RunnerConnection, SelfTest,
+};
 use crate::daemon_sample::DaemonSample;
 use crate::image::{Digest, Image};
 use crate::mount_dir::MountDir;
-use crate::runtime::{
-    Changes, Exit, Finding, Found, FoundState, Incarnation, LayerTar, Runtime, RuntimeError,
-};
+use crate::runtime::{Exit, Finding, Found, FoundState, Incarnation, LayerTar, Runtime, RuntimeError};
 
 /// Serves a port of every sandbox. It gets the raw stream; on [`DAEMON_PORT`] the preamble has been read and verified.
 pub type Handler = Arc<dyn Fn(Incarnation, TcpStream) -> BoxFuture<'static, ()> + Send + Sync>;
@@ -93,6 +95,7 @@ impl Default for FakeLayer {
 #[derive(Clone, Default)]
 pub struct FakeRuntime {
     host: Arc<Mutex<Host>>,
+    lacks_checkpoints: bool,
 }
 
 #[derive(Default)]
@@ -123,6 +126,11 @@ struct FakeSandbox {
 impl FakeRuntime {
     pub fn new() -> FakeRuntime {
         FakeRuntime::default()
+    }
+
+    /// Returns a runtime that offers no optional capability.
+    pub fn without_checkpoints() -> FakeRuntime {
+        FakeRuntime { lacks_checkpoints: true, ..FakeRuntime::default() }
     }
 
     pub fn set_fault(&self, operation: FakeCall, fault: Option<Fault>) {
@@ -293,6 +301,46 @@ impl FakeSandbox {
 
 #[async_trait]
 impl Runtime for FakeRuntime {
+    fn checkpoints(&self) -> Option<&dyn Checkpoints> {
+        if self.lacks_checkpoints { None } else { Some(self) }
+    }
+
+    fn memory_images(&self) -> Option<&dyn MemoryImages> {
+        None
+    }
+
+    fn indexed_layers(&self) -> Option<&dyn IndexedLayers> {
+        None
+    }
+
+    fn egress_traffic(&self) -> Option<&dyn EgressTraffic> {
+        None
+    }
+
+    fn bucket_mounts(&self) -> Option<&dyn BucketMounts> {
+        None
+    }
+
+    fn disk_pressure(&self) -> Option<&dyn DiskPressure> {
+        None
+    }
+
+    fn engine_commits(&self) -> Option<&dyn EngineCommits> {
+        None
+    }
+
+    fn self_test(&self) -> Option<&dyn SelfTest> {
+        None
+    }
+
+    fn connection(&self) -> Option<&dyn RunnerConnection> {
+        None
+    }
+
+    fn memory_cgroup(&self) -> Option<&Path> {
+        None
+    }
+
     async fn prepare(&self) -> Result<(), RuntimeError> {
         self.record_call(FakeCall::Prepare, None).await
     }
@@ -410,20 +458,6 @@ impl Runtime for FakeRuntime {
                 Box::new(broken)
             }
         })
-    }
-
-    async fn has_changed(&self, incarnation: Incarnation, since: Option<u64>) -> Result<bool, RuntimeError> {
-        self.record_call(FakeCall::HasChanged, Some(incarnation)).await?;
-        let host = self.host.lock();
-        Ok(host.sandboxes.get(&incarnation).ok_or(RuntimeError::NotFound)?.writes != since.unwrap_or(0))
-    }
-
-    async fn changes(&self, incarnation: Incarnation, since: Option<u64>) -> Result<Changes, RuntimeError> {
-        self.record_call(FakeCall::Changes, Some(incarnation)).await?;
-        let layer = self.commit(incarnation).await?;
-        let host = self.host.lock();
-        let sandbox = host.sandboxes.get(&incarnation).ok_or(RuntimeError::NotFound)?;
-        Ok(Changes { layer, mark: sandbox.writes, replaces: since.map(|_| 0) })
     }
 
     async fn base(&self, incarnation: Incarnation) -> Result<Image, RuntimeError> {
@@ -555,6 +589,42 @@ impl Runtime for FakeRuntime {
         self.record_call(FakeCall::Teardown, None).await?;
         self.host.lock().sandboxes.clear();
         Ok(())
+    }
+}
+
+#[async_trait]
+impl Checkpoints for FakeRuntime {
+    async fn has_changed(&self, incarnation: Incarnation, since: Option<u64>) -> Result<bool, RuntimeError> {
+        self.record_call(FakeCall::HasChanged, Some(incarnation)).await?;
+        let host = self.host.lock();
+        Ok(host.sandboxes.get(&incarnation).ok_or(RuntimeError::NotFound)?.writes != since.unwrap_or(0))
+    }
+
+    /// The fake does not know the size of its changes.
+    async fn oversized_changes(
+        &self,
+        _incarnation: Incarnation,
+        _since: Option<u64>,
+        _bytes_max: u64,
+    ) -> Result<Option<u64>, RuntimeError> {
+        Ok(None)
+    }
+
+    /// The fake's changes are always small.
+    async fn read_ahead(
+        &self,
+        _incarnation: Incarnation,
+        _since: Option<u64>,
+    ) -> Result<Option<Changes>, RuntimeError> {
+        Ok(None)
+    }
+
+    async fn changes(&self, incarnation: Incarnation, since: Option<u64>) -> Result<Changes, RuntimeError> {
+        self.record_call(FakeCall::Changes, Some(incarnation)).await?;
+        let layer = self.commit(incarnation).await?;
+        let host = self.host.lock();
+        let sandbox = host.sandboxes.get(&incarnation).ok_or(RuntimeError::NotFound)?;
+        Ok(Changes { layer, mark: sandbox.writes, replaces: since.map(|_| 0) })
     }
 }
 

@@ -13,6 +13,7 @@ pub mod layer_tar;
 pub mod remote;
 
 mod blocking;
+mod capabilities;
 mod daemon_sample;
 mod disk_space;
 mod host_memory;
@@ -25,6 +26,10 @@ mod runtime;
 mod uptime;
 
 pub use blocking::blocking;
+pub use capabilities::{
+    BucketMounts, Changes, Checkpoints, DiskPressure, EgressTraffic, EngineCommits, IndexedLayers,
+    MemoryImages, Outgoing, RunnerConnection, SelfTest, Unsupported,
+};
 pub use daemon_sample::DaemonSample;
 pub use disk_space::{DiskSpace, NoSpace, SpaceMeter};
 pub use host_memory::HostMemory;
@@ -33,7 +38,6 @@ pub use keyed_mutex::{AsyncKeyGuard, AsyncKeyedMutex};
 pub use layer_part::{LayerEvent, LayerPart, OBJECTS_PER_PART_MAX, ObjectId};
 pub use mount_dir::MountDir;
 pub use runtime::{
-    ByteStream, Changes, Exit, Finding, Found, FoundState, Incarnation, LayerTar, Outgoing, Runtime,
-    RuntimeError,
+    ByteStream, Exit, Finding, Found, FoundState, Incarnation, LayerTar, Runtime, RuntimeError,
 };
 pub use uptime::uptime;

@@ -443,7 +443,13 @@ async fn store_image_is_loaded_into_engine_and_removed_on_teardown() {
 
     assert_eq!(docker(&["inspect", "--format", "{{.Config.Image}}", &host.container(1, 1)]), engine_tag);
     runtime.pause(incarnation(1, 1)).await.unwrap();
-    let disk = runtime.commit_image(incarnation(1, 1), "atoll.internal/test/disk").await.unwrap().unwrap();
+    let disk = runtime
+        .engine_commits()
+        .unwrap()
+        .commit_image(incarnation(1, 1), "atoll.internal/test/disk")
+        .await
+        .unwrap()
+        .unwrap();
     runtime.resume(incarnation(1, 1)).await.unwrap();
     let exists = |image: &str| !docker(&["image", "ls", "-q", "--no-trunc", image]).is_empty();
     let ids = || docker(&["image", "ls", "-aq", "--no-trunc"]);

@@ -2,6 +2,7 @@
 
 use crate::seam::remote as through;
 
+mod capabilities;
 #[path = "docker.rs"]
 mod docker;
 mod hardening;

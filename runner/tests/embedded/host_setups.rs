@@ -62,11 +62,9 @@ fn self_test(host: &Host) {
         harness.place(1, spec(IMAGE));
         assert_eq!(harness.until_running_or_failed(1).await, Ok(()));
         let before = runtime.list().await.unwrap();
+        let test = runtime.self_test().unwrap();
 
-        let results = tokio::join!(
-            runtime.self_test(Isolation::SharedKernel),
-            runtime.self_test(Isolation::SharedKernel)
-        );
+        let results = tokio::join!(test.run(Isolation::SharedKernel), test.run(Isolation::SharedKernel));
 
         assert_eq!(results, (Ok(()), Ok(())));
         assert_eq!(runtime.list().await.unwrap(), before);

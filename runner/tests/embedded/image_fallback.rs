@@ -57,10 +57,10 @@ fn falls_back(host: &Host) {
 /// Indexes the layers that the runtime accepts, as a node would. Returns whether there were any.
 async fn index_image(host: &Host, runtime: &EmbeddedRuntime) -> bool {
     let image = host.images.resolve(IMAGE).await.unwrap();
-    let layers = runtime.importable_layers(&image).await.unwrap();
+    let layers = runtime.indexed_layers().unwrap().importable_layers(&image).await.unwrap();
     for layer in &layers {
         let blob = host.images.open(&layer.blob).await.unwrap();
-        runtime.import_part(*layer, LayerPart::Blob, blob).await.unwrap();
+        runtime.indexed_layers().unwrap().import_part(*layer, LayerPart::Blob, blob).await.unwrap();
     }
     !layers.is_empty()
 }

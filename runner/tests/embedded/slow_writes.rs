@@ -53,7 +53,7 @@ async fn overwrite_during_read_ahead(
     let (disk, name) = (incarnation(disk, 1), format!("{dir}/file"));
     run(&harness.runner, 1, &format!("head -c {FILE_BYTES} /dev/urandom > /{name}")).await;
     let file = host.uppers().into_iter().map(|upper| upper.join(&name)).find(|file| file.exists()).unwrap();
-    assert!(runtime.has_changed(disk, None).await.unwrap());
+    assert!(runtime.checkpoints().unwrap().has_changed(disk, None).await.unwrap());
     let modified = || fs::metadata(&file).unwrap().modified().unwrap();
     let (created, throttle) = (modified(), Throttle::new(host, &file));
 
@@ -66,7 +66,7 @@ async fn overwrite_during_read_ahead(
         }
         // The ctime must be too old to count as a recent change.
         tokio::time::sleep(Duration::from_millis(50)).await;
-        read(runtime.read_ahead(disk, None).await.unwrap().unwrap()).await
+        read(runtime.checkpoints().unwrap().read_ahead(disk, None).await.unwrap().unwrap()).await
     };
     let both = async { tokio::join!(run(&harness.runner, 1, &overwrite), read_ahead) };
     let (written, mut last) = tokio::time::timeout(Duration::from_secs(30), both).await.unwrap();
@@ -74,9 +74,9 @@ async fn overwrite_during_read_ahead(
     assert_eq!(written.exit_code, 0, "{written:?}");
 
     let mut content = content_of(&last.tar, &name);
-    if runtime.has_changed(disk, Some(last.mark)).await.unwrap() {
+    if runtime.checkpoints().unwrap().has_changed(disk, Some(last.mark)).await.unwrap() {
         runtime.pause(disk).await.unwrap();
-        last = read(runtime.changes(disk, Some(last.mark)).await.unwrap()).await;
+        last = read(runtime.checkpoints().unwrap().changes(disk, Some(last.mark)).await.unwrap()).await;
         runtime.resume(disk).await.unwrap();
         if last.tar.len() > FILE_BYTES {
             content = content_of(&last.tar, &name);

@@ -234,12 +234,15 @@ fn migrates(host: &Host) {
         let mut harness = host.harness(runtime.clone()).await;
         start_counter(&mut harness).await;
         let before = count(&harness.runner).await;
-        assert!(runtime.memory(incarnation(1, 1)).await.unwrap().is_none(), "it runs");
+        assert!(
+            runtime.memory_images().unwrap().memory(incarnation(1, 1)).await.unwrap().is_none(),
+            "it runs"
+        );
         pause(&mut harness).await;
         harness.runner.shutdown().await;
         let (mut disk, mut memory) = (Vec::new(), Vec::new());
         runtime.commit(incarnation(1, 1)).await.unwrap().read_to_end(&mut disk).await.unwrap();
-        let layer = runtime.memory(incarnation(1, 1)).await.unwrap();
+        let layer = runtime.memory_images().unwrap().memory(incarnation(1, 1)).await.unwrap();
         layer.unwrap().read_to_end(&mut memory).await.unwrap();
         runtime.remove(incarnation(1, 1)).await.unwrap();
 
@@ -257,7 +260,7 @@ fn migrates(host: &Host) {
         }
         let (next, dir) = (incarnation(1, 2), MountDir::open(host.dir.path()).unwrap());
         runtime.create(next, &on_gvisor(), &disk, &dir).await.unwrap();
-        runtime.import_memory(next, &memory).await.unwrap();
+        runtime.memory_images().unwrap().import_memory(next, &memory).await.unwrap();
         runtime.resume(next).await.unwrap();
 
         // Retry, because the file may be empty during an update.
@@ -271,7 +274,7 @@ fn migrates(host: &Host) {
         let first = counted().expect("the program counts");
         assert!(first >= before.0, "{first} {before:?}");
         eventually("the counter advances", async || counted() > Some(first)).await;
-        assert!(runtime.import_memory(next, &memory).await.is_err(), "it runs");
+        assert!(runtime.memory_images().unwrap().import_memory(next, &memory).await.is_err(), "it runs");
     });
 }
 
@@ -367,7 +370,7 @@ fn is_not_copied(host: &Host) {
         let (before, first) = (count(&harness.runner).await, host.init_pid());
 
         // Drop the copy without reading it.
-        let copy = runtime.copy_memory(incarnation(1, 1)).await.unwrap().expect("the sandbox runs on gVisor");
+        let copy = runtime.memory_images().unwrap().copy_memory(incarnation(1, 1)).await.unwrap().expect("the sandbox runs on gVisor");
         assert_eq!((runtime.list().await.unwrap()[0].state.clone(), memory_copies(host)), (FoundState::Paused, 1));
         drop(copy);
         eventually("the copy is removed", async || memory_copies(host) == 0).await;
@@ -382,7 +385,7 @@ fn is_not_copied(host: &Host) {
             until [ -e /root/waits ]; do sleep 0.05; done",
         )
         .await;
-        let copy = runtime.copy_memory(incarnation(1, 1)).await.unwrap();
+        let copy = runtime.memory_images().unwrap().copy_memory(incarnation(1, 1)).await.unwrap();
         runtime.stop(incarnation(1, 1), 5000).await.unwrap();
         drop(copy);
         assert_eq!(std::fs::read_to_string(host.upper().join("root/tidy")).unwrap(), "tidy\n");
@@ -397,7 +400,8 @@ fn is_not_copied(host: &Host) {
         start_counter(&mut harness).await;
         let before = count(&harness.runner).await;
 
-        let error = runtime.copy_memory(incarnation(1, 1)).await.map(drop).unwrap_err();
+        let error =
+            runtime.memory_images().unwrap().copy_memory(incarnation(1, 1)).await.map(drop).unwrap_err();
 
         assert!(error.to_string().contains("gVisor"), "{error}");
         assert_eq!(

@@ -86,9 +86,9 @@ fn are_restored(host: &Host) {
         harness.until_running(1).await;
         run(&harness.runner, 1, SETUP).await;
         let read = async |since| {
-            assert!(runtime.has_changed(incarnation(VOLUME, 1), since).await.unwrap());
+            assert!(runtime.checkpoints().unwrap().has_changed(incarnation(VOLUME, 1), since).await.unwrap());
             runtime.pause(incarnation(VOLUME, 1)).await.unwrap();
-            let mut changes = runtime.changes(incarnation(VOLUME, 1), since).await.unwrap();
+            let mut changes = runtime.checkpoints().unwrap().changes(incarnation(VOLUME, 1), since).await.unwrap();
             let mut tar = Vec::new();
             changes.layer.read_to_end(&mut tar).await.unwrap();
             runtime.resume(incarnation(VOLUME, 1)).await.unwrap();

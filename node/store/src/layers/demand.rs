@@ -36,7 +36,8 @@ impl LayerCache {
     }
 
     async fn next_events(&self) -> Vec<LayerEvent> {
-        let events = self.node.runtime.layer_events().await;
+        let Some(indexed) = self.node.runtime.indexed_layers() else { return std::future::pending().await };
+        let events = indexed.layer_events().await;
         if let Err(error) = &events {
             debug!(%error, "cannot receive requests for image content");
             tokio::time::sleep(RUNNER_RETRY_DELAY).await;

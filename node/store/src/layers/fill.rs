@@ -57,7 +57,8 @@ impl LayerCache {
 
     async fn next_images(&self) -> Vec<Image> {
         self.fills.wait().await;
-        self.node.runtime.incomplete_images().await.unwrap_or_else(|error| {
+        let Some(indexed) = self.node.runtime.indexed_layers() else { return Vec::new() };
+        indexed.incomplete_images().await.unwrap_or_else(|error| {
             debug!(%error, "cannot list incomplete images");
             self.fills.schedule();
             Vec::new()

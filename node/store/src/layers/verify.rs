@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use atoll_runtime::{Compression, Digest, Image, Layer, RuntimeError};
+use atoll_runtime::{Compression, Digest, Image, Layer, RuntimeError, Unsupported};
 use parking_lot::Mutex;
 use tracing::debug;
 
@@ -27,13 +27,15 @@ impl FreshLayers {
 
 impl LayerCache {
     pub(crate) async fn indexed_layers(&self) -> Result<Vec<Digest>, RuntimeError> {
-        self.node.runtime.indexed_layers().await
+        let Some(indexed) = self.node.runtime.indexed_layers() else { return Ok(Vec::new()) };
+        indexed.list_indexed().await
     }
 
     /// Returns the number of corrupt files. They are fetched at once if a sandbox uses the layer, and otherwise when
     /// the next sandbox does.
     pub(crate) async fn verify(&self, diff_id: Digest) -> Result<u64, RuntimeError> {
-        let corrupt = self.node.runtime.verify_layer(diff_id).await?;
+        let indexed = self.node.runtime.indexed_layers().ok_or(Unsupported::IndexedLayers)?;
+        let corrupt = indexed.verify_layer(diff_id).await?;
         if corrupt > 0 {
             self.fills.start_now();
         }

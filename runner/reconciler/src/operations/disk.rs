@@ -2,7 +2,9 @@
 //! only the changes since the previous one.
 
 use atoll_images::store::BlobWriter;
-use atoll_runtime::{Changes, CommittedImage, Image, Incarnation, Layer, LayerTar, RuntimeError};
+use atoll_runtime::{
+    Changes, CommittedImage, Image, Incarnation, Layer, LayerTar, RuntimeError, Unsupported,
+};
 
 use super::Operations;
 use crate::assignment::{CaptureRequest, Captured, CheckpointPolicy, CheckpointTaken};
@@ -77,7 +79,8 @@ impl Operations {
         &self,
         incarnation: Incarnation,
     ) -> Result<Option<Result<LayerTar, String>>, OperationError> {
-        match self.runtime.copy_memory(incarnation).await {
+        let Some(memory_images) = self.runtime.memory_images() else { return Ok(None) };
+        match memory_images.copy_memory(incarnation).await {
             Ok(copied) => Ok(copied.map(Ok)),
             // The core retries after resuming the sandbox.
             Err(error @ (RuntimeError::Unleased | RuntimeError::TimedOut(_))) => Err(error.into()),
@@ -140,6 +143,18 @@ impl Operations {
         Ok(self.checkpoint_base(incarnation, policy).await?.mark.is_some())
     }
 
+    /// Returns whether a checkpoint after `since` would have changes. Always false if the runtime has no checkpoints.
+    pub(crate) async fn has_changed(
+        &self,
+        incarnation: Incarnation,
+        since: Option<u64>,
+    ) -> Result<bool, RuntimeError> {
+        match self.runtime.checkpoints() {
+            Some(checkpoints) => checkpoints.has_changed(incarnation, since).await,
+            None => Ok(false),
+        }
+    }
+
     /// Saves the disk changes since `policy.last`. Returns `None` if there are none.
     async fn extend_chain(
         &self,
@@ -148,7 +163,7 @@ impl Operations {
         mode: Quiesce,
     ) -> Result<Option<CheckpointTaken>, OperationError> {
         let since = policy.last.as_ref().map(|last| last.mark);
-        if !self.runtime.has_changed(incarnation, since).await.map_err(unreadable)? {
+        if !self.has_changed(incarnation, since).await.map_err(unreadable)? {
             return Ok(None);
         }
         self.ensure_space(incarnation, since).await.map_err(unreadable)?;
@@ -157,7 +172,7 @@ impl Operations {
             Quiesce::ByFreezing => self.precopy(incarnation, policy).await,
         };
         if let Some(last) = precopied.last.as_ref().filter(|_| precopied.last != policy.last)
-            && matches!(self.runtime.has_changed(incarnation, Some(last.mark)).await, Ok(false))
+            && matches!(self.has_changed(incarnation, Some(last.mark)).await, Ok(false))
         {
             return Ok(precopied.last);
         }
@@ -167,7 +182,8 @@ impl Operations {
     /// Fails if the changes cannot fit in the store, before the sandbox is frozen or anything is written.
     async fn ensure_space(&self, incarnation: Incarnation, since: Option<u64>) -> Result<(), RuntimeError> {
         let Some(space) = self.images.disk_space() else { return Ok(()) };
-        match self.runtime.oversized_changes(incarnation, since, space.writable_bytes()).await {
+        let Some(checkpoints) = self.runtime.checkpoints() else { return Ok(()) };
+        match checkpoints.oversized_changes(incarnation, since, space.writable_bytes()).await {
             Ok(Some(bytes)) => space.ensure(bytes).map_err(|error| RuntimeError::disk_full(&error)),
             // An older runner does not know this call. The store still stops the write at the reserve.
             Ok(None) | Err(_) => Ok(()),
@@ -175,7 +191,7 @@ impl Operations {
     }
 
     /// Saves the bulk of a large change set while the sandbox keeps running. The next checkpoint builds on
-    /// `last` in the returned policy. Call [`Runtime::has_changed`] immediately before this.
+    /// `last` in the returned policy. Call [`Operations::has_changed`] immediately before this.
     pub(crate) async fn precopy(
         &self,
         incarnation: Incarnation,
@@ -192,7 +208,7 @@ impl Operations {
                 }
             }
             let mark = policy.last.as_ref().map(|last| last.mark);
-            if !matches!(self.runtime.has_changed(incarnation, mark).await, Ok(true)) {
+            if !matches!(self.has_changed(incarnation, mark).await, Ok(true)) {
                 break;
             }
         }
@@ -204,8 +220,9 @@ impl Operations {
         incarnation: Incarnation,
         policy: &CheckpointPolicy,
     ) -> Result<Option<CheckpointTaken>, OperationError> {
+        let Some(checkpoints) = self.runtime.checkpoints() else { return Ok(None) };
         let parent = self.checkpoint_base(incarnation, policy).await?;
-        let changes = match self.runtime.read_ahead(incarnation, parent.mark).await? {
+        let changes = match checkpoints.read_ahead(incarnation, parent.mark).await? {
             None => return Ok(None),
             Some(changes) => self.read(changes).await,
         };
@@ -214,7 +231,7 @@ impl Operations {
             // Fall back to a full read, as in `read_changes`.
             Err(error) if parent.mark.is_some() && !matches!(error, RuntimeError::DiskFull(_)) => {
                 tracing::debug!(%error, "falling back to a full pre-copy");
-                match self.runtime.read_ahead(incarnation, None).await? {
+                match checkpoints.read_ahead(incarnation, None).await? {
                     None => return Ok(None),
                     Some(changes) => self.read(changes).await?,
                 }
@@ -325,14 +342,22 @@ impl Operations {
         incarnation: Incarnation,
         since: Option<u64>,
     ) -> Result<DiskDiff, RuntimeError> {
-        let read = async |since| self.read(self.runtime.changes(incarnation, since).await?).await;
-        match read(since).await {
+        match self.read_since(incarnation, since).await {
             Err(error) if since.is_some() && !matches!(error, RuntimeError::DiskFull(_)) => {
                 tracing::debug!(%error, "falling back to a full disk read");
-                read(None).await
+                self.read_since(incarnation, None).await
             }
             read => read,
         }
+    }
+
+    async fn read_since(
+        &self,
+        incarnation: Incarnation,
+        since: Option<u64>,
+    ) -> Result<DiskDiff, RuntimeError> {
+        let checkpoints = self.runtime.checkpoints().ok_or(Unsupported::Checkpoints)?;
+        self.read(checkpoints.changes(incarnation, since).await?).await
     }
 
     async fn read(&self, changes: Changes) -> Result<DiskDiff, RuntimeError> {
@@ -342,7 +367,9 @@ impl Operations {
 
     /// Saves the whole disk, for runtimes without incremental checkpoints.
     async fn commit(&self, incarnation: Incarnation, name: &str) -> Result<CommittedImage, RuntimeError> {
-        if let Some(image) = self.runtime.commit_image(incarnation, name).await? {
+        if let Some(engine) = self.runtime.engine_commits()
+            && let Some(image) = engine.commit_image(incarnation, name).await?
+        {
             return Ok(image);
         }
         let base = self.runtime.base(incarnation).await?;

@@ -52,9 +52,10 @@ use super::storage::layers::diff::write_layer;
 use super::storage::layers::overlay::OverlayDirs;
 use super::storage::mounts::{DataLayers, Mounter};
 use super::storage::volumes;
+use crate::capabilities::Changes;
 use crate::image::Image;
 use crate::namespace::Namespaces;
-use crate::runtime::{Changes, Finding, Incarnation, LayerTar, RuntimeError};
+use crate::runtime::{Finding, Incarnation, LayerTar, RuntimeError};
 
 pub(crate) struct HostContext {
     pub(crate) config: EmbeddedConfig,

@@ -1,8 +1,11 @@
-//! The embedded implementation of [`Runtime`].
+//! The embedded implementation of [`Runtime`]. The larger optional capabilities have their own submodules.
 
 mod background;
+mod checkpoints;
+mod egress;
 mod lazy;
 mod lifecycle;
+mod memory_images;
 mod self_test;
 mod table;
 
@@ -17,9 +20,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use atoll_api::buckets::BucketMount;
-use atoll_api::egress::{EgressEvent, EgressLog};
 use atoll_api::ids::{NodeId, SandboxId};
-use atoll_api::isolation::Isolation;
 use atoll_api::runner::{RunnerEgress, RunnerSpec};
 use atoll_api::sandbox::{Resources, VolumeMount, Volumes};
 use bytes::Bytes;
@@ -27,7 +28,6 @@ use futures_util::StreamExt;
 use ipnet::IpNet;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::net::TcpStream;
-use tokio::runtime::Handle;
 use tokio::sync::OwnedRwLockWriteGuard;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -44,16 +44,16 @@ use super::sandbox::record::{LastExit, Record, StoredMountDir};
 use super::sandbox::timings::StartTimings;
 use super::sandbox::{Sandbox, VolumeFreeze};
 use super::storage::gate::GateConfig;
-use super::storage::layer_stream::stream;
 use crate::blocking::blocking;
-use crate::daemon_sample::DaemonSample;
-use crate::image::{Digest, Image, Layer};
-use crate::keyed_mutex::KeyedMutex;
-use crate::layer_part::{LayerEvent, LayerPart, ObjectId};
-use crate::mount_dir::MountDir;
-use crate::runtime::{
-    Changes, Exit, Finding, Found, FoundState, Incarnation, LayerTar, Outgoing, Runtime, RuntimeError,
+use crate::capabilities::{
+    BucketMounts, Checkpoints, DiskPressure, EgressTraffic, EngineCommits, IndexedLayers, MemoryImages,
+    RunnerConnection, SelfTest,
 };
+use crate::daemon_sample::DaemonSample;
+use crate::image::{Digest, Image};
+use crate::keyed_mutex::KeyedMutex;
+use crate::mount_dir::MountDir;
+use crate::runtime::{Exit, Finding, Found, FoundState, Incarnation, LayerTar, Runtime, RuntimeError};
 
 /// Timeout for a volume's quiesce lock. A volume read waits for its users' operations, and a stop waits for
 /// the read.
@@ -122,7 +122,7 @@ struct Shared {
     firewall_ready: AtomicBool,
     /// Notified after a sandbox is created or adopted.
     sandbox_added: tokio::sync::watch::Sender<()>,
-    /// See [`Runtime::frozen_for_disk`].
+    /// See [`DiskPressure::frozen_for_disk`].
     frozen_for_disk: tokio::sync::watch::Sender<Vec<Incarnation>>,
     sandboxes: Mutex<SandboxTable>,
     create_locks: KeyedMutex<Incarnation>,
@@ -219,23 +219,6 @@ impl EmbeddedRuntime {
             sandbox.record().spec.volumes.mounted().iter().any(|mounted| mounted.volume == volume)
         };
         Ok((guard, self.sandboxes().values().filter(mounts).filter_map(|user| user.live()).collect()))
-    }
-
-    /// Waits for the writes that are in progress on the disk of a sandbox or volume. Blocking.
-    ///
-    /// Every write ends with its system call, because the seccomp filter denies AIO and io_uring. gVisor
-    /// emulates them with ordinary writes, from processes in the same cgroup.
-    fn wait_for_writes(&self, sandbox_id: SandboxId, sandbox: &Sandbox) -> io::Result<()> {
-        let _guard = sandbox.operation_lock.blocking_lock();
-        if sandbox.record().spec.volumes != Volumes::Itself {
-            return sandbox.live().map_or(Ok(()), |live| live.wait_for_syscalls());
-        }
-        if sandbox.volume_freeze().is_some() {
-            return Ok(());
-        }
-        let locked = Handle::current().block_on(self.lock_volume_users(sandbox_id, sandbox));
-        let (_users_guard, users) = locked.map_err(io::Error::other)?;
-        users.iter().try_for_each(|user| user.wait_for_syscalls())
     }
 
     async fn sandbox(&self, incarnation: Incarnation) -> Result<Arc<Sandbox>, RuntimeError> {
@@ -344,6 +327,42 @@ impl EmbeddedRuntime {
 
 #[async_trait]
 impl Runtime for EmbeddedRuntime {
+    fn checkpoints(&self) -> Option<&dyn Checkpoints> {
+        Some(self)
+    }
+
+    fn memory_images(&self) -> Option<&dyn MemoryImages> {
+        Some(self)
+    }
+
+    fn indexed_layers(&self) -> Option<&dyn IndexedLayers> {
+        Some(self)
+    }
+
+    fn egress_traffic(&self) -> Option<&dyn EgressTraffic> {
+        Some(self)
+    }
+
+    fn bucket_mounts(&self) -> Option<&dyn BucketMounts> {
+        Some(self)
+    }
+
+    fn disk_pressure(&self) -> Option<&dyn DiskPressure> {
+        Some(self)
+    }
+
+    fn engine_commits(&self) -> Option<&dyn EngineCommits> {
+        None
+    }
+
+    fn self_test(&self) -> Option<&dyn SelfTest> {
+        Some(self)
+    }
+
+    fn connection(&self) -> Option<&dyn RunnerConnection> {
+        None
+    }
+
     fn memory_cgroup(&self) -> Option<&Path> {
         Some(self.shared.context.cgroups.memory_dir())
     }
@@ -402,46 +421,6 @@ impl Runtime for EmbeddedRuntime {
         self.collect_layers().await
     }
 
-    async fn importable_layers(&self, image: &Image) -> Result<Vec<Layer>, RuntimeError> {
-        let (context, image) = (self.shared.context.clone(), image.clone());
-        blocking(move || Ok(context.layers.importable(&image))).await
-    }
-
-    async fn import_part(
-        &self,
-        layer: Layer,
-        part: LayerPart,
-        file: File,
-    ) -> Result<Vec<ObjectId>, RuntimeError> {
-        let context = self.shared.context.clone();
-        blocking(move || Ok(context.layers.import(&layer, &part, file)?)).await
-    }
-
-    async fn export_part(&self, layer: Layer, part: LayerPart) -> Result<Option<LayerTar>, RuntimeError> {
-        let context = self.shared.context.clone();
-        let writer = blocking(move || Ok(context.layers.export(&layer, part))).await?;
-        writer.map(stream).transpose().map_err(host("start reading a layer"))
-    }
-
-    async fn incomplete_images(&self) -> Result<Vec<Image>, RuntimeError> {
-        self.ensure_loaded().await?;
-        self.shared.incomplete_images().await
-    }
-
-    async fn indexed_layers(&self) -> Result<Vec<Digest>, RuntimeError> {
-        let context = self.shared.context.clone();
-        blocking(move || Ok(context.layers.list_indexed()?)).await
-    }
-
-    async fn verify_layer(&self, diff_id: Digest) -> Result<u64, RuntimeError> {
-        let context = self.shared.context.clone();
-        blocking(move || Ok(context.layers.verify(&diff_id)?)).await
-    }
-
-    async fn layer_events(&self) -> Result<Vec<LayerEvent>, RuntimeError> {
-        self.shared.layer_events().await
-    }
-
     async fn refusal(&self) -> Result<Option<String>, RuntimeError> {
         let context = self.shared.context.clone();
         blocking(move || Ok(context.admit().err().map(|error| error.to_string()))).await
@@ -483,15 +462,6 @@ impl Runtime for EmbeddedRuntime {
         .await
     }
 
-    async fn open_buckets(
-        &self,
-        _incarnation: Incarnation,
-        buckets: &[BucketMount],
-    ) -> Result<(), RuntimeError> {
-        self.shared.context.buckets.update_credentials(buckets);
-        Ok(())
-    }
-
     async fn start(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
         let (shared, sandbox) = (self.shared.clone(), self.sandbox(incarnation).await?);
         // Spawn for cancellation safety. Otherwise a started sandbox could be left without a watcher.
@@ -530,39 +500,6 @@ impl Runtime for EmbeddedRuntime {
             .unwrap_or_else(|error| Err(RuntimeError::Host(format!("a pause was interrupted: {error}"))))
     }
 
-    async fn suspend(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
-        let (shared, sandbox) = (self.shared.clone(), self.sandbox(incarnation).await?);
-        // Spawn so that the suspend completes even if the caller is cancelled and retries.
-        let suspending = tokio::spawn(async move {
-            let _guard = sandbox.operation_lock.lock().await;
-            let Some(live) = sandbox.live().filter(|_| !sandbox.record().is_suspended) else {
-                return Ok(sandbox.record().is_suspended);
-            };
-            if !live.run.kernel.can_save_memory()
-                || live.is_quiesced().map_err(host("read a sandbox's cgroup state"))?
-            {
-                return Ok(false);
-            }
-            match shared.write_memory(&sandbox, &live).await {
-                Ok(()) => Ok(true),
-                Err(reason) => {
-                    tracing::warn!(sandbox_id = %incarnation.sandbox_id, %reason, "a paused sandbox keeps its memory");
-                    // Freeze immediately, so that nothing runs before the pause below.
-                    blocking(move || live.pause().map_err(host("freeze a sandbox"))).await?;
-                    Err(RuntimeError::MemoryKept(reason.to_string()))
-                }
-            }
-        });
-        let suspended = suspending.await;
-        match suspended
-            .unwrap_or_else(|error| Err(RuntimeError::Host(format!("a pause was interrupted: {error}"))))
-        {
-            Ok(false) => self.pause(incarnation).await,
-            Err(error @ RuntimeError::MemoryKept(_)) => self.pause(incarnation).await.and(Err(error)),
-            written => written.map(drop),
-        }
-    }
-
     async fn resume(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
         let (shared, sandbox) = (self.shared.clone(), self.sandbox(incarnation).await?);
         // Spawn for cancellation safety, as in `start`.
@@ -586,93 +523,10 @@ impl Runtime for EmbeddedRuntime {
             .unwrap_or_else(|error| Err(RuntimeError::Host(format!("a resume was interrupted: {error}"))))
     }
 
-    async fn memory(&self, incarnation: Incarnation) -> Result<Option<LayerTar>, RuntimeError> {
-        let (context, sandbox) = (self.shared.context.clone(), self.sandbox(incarnation).await?);
-        blocking(move || memory::read(&context, &sandbox).map_err(host("read a sandbox's memory"))).await
-    }
-
-    async fn copy_memory(&self, incarnation: Incarnation) -> Result<Option<LayerTar>, RuntimeError> {
-        let (shared, sandbox) = (self.shared.clone(), self.sandbox(incarnation).await?);
-        // Spawn so that the copy completes even if the caller is cancelled and then resumes the sandbox.
-        let copying = tokio::spawn(async move {
-            let _guard = sandbox.operation_lock.lock().await;
-            let (context, task_sandbox, to_error) =
-                (shared.context.clone(), sandbox.clone(), || host("copy a sandbox's memory"));
-            if sandbox.record().is_suspended {
-                return blocking(move || memory::read_for_fork(&context, &task_sandbox).map_err(to_error()))
-                    .await;
-            }
-            let live = sandbox.live().ok_or(RuntimeError::NotRunning)?;
-            if !live.run.kernel.can_save_memory() {
-                return Ok(None);
-            }
-            if live.is_quiesced().map_err(host("read a sandbox's cgroup state"))? {
-                return Err(to_error()(io::Error::other("it is paused, and its memory is not on disk")));
-            }
-            // Prevent a volume read from freezing the sandbox during the copy.
-            let volumes = shared.volumes_of(&sandbox)?;
-            let _volume_guards = lock_volumes(&volumes).await;
-            blocking(move || memory::capture(&context, &task_sandbox, &live).map_err(to_error()))
-                .await
-                .map(Some)
-        });
-        copying
-            .await
-            .unwrap_or_else(|error| Err(RuntimeError::Host(format!("a copy was interrupted: {error}"))))
-    }
-
-    async fn import_memory(&self, incarnation: Incarnation, memory: &Image) -> Result<(), RuntimeError> {
-        let (context, sandbox) = (self.shared.context.clone(), self.sandbox(incarnation).await?);
-        let memory = memory.clone();
-        // Spawn so that cancellation cannot release the lock and let the sandbox start mid-import.
-        let importing = tokio::spawn(async move {
-            let _guard = sandbox.operation_lock.lock().await;
-            let task_sandbox = sandbox.clone();
-            blocking(move || memory::import(&context, &task_sandbox, &memory)).await
-        });
-        importing.await.unwrap_or_else(|error| {
-            Err(RuntimeError::Host(format!("a memory import was interrupted: {error}")))
-        })
-    }
-
     async fn commit(&self, incarnation: Incarnation) -> Result<LayerTar, RuntimeError> {
         let sandbox = self.quiesced_sandbox(incarnation).await?;
         let context = self.shared.context.clone();
         blocking(move || context.write_layer(&sandbox)).await
-    }
-
-    async fn has_changed(&self, incarnation: Incarnation, since: Option<u64>) -> Result<bool, RuntimeError> {
-        let (context, sandbox) = (self.shared.context.clone(), self.sandbox(incarnation).await?);
-        blocking(move || context.has_changed(&sandbox, since)).await
-    }
-
-    async fn oversized_changes(
-        &self,
-        incarnation: Incarnation,
-        since: Option<u64>,
-        bytes_max: u64,
-    ) -> Result<Option<u64>, RuntimeError> {
-        let (context, sandbox) = (self.shared.context.clone(), self.sandbox(incarnation).await?);
-        blocking(move || context.oversized_changes(&sandbox, since, bytes_max)).await
-    }
-
-    async fn read_ahead(
-        &self,
-        incarnation: Incarnation,
-        since: Option<u64>,
-    ) -> Result<Option<Changes>, RuntimeError> {
-        let (runtime, sandbox) = (self.clone(), self.sandbox(incarnation).await?);
-        blocking(move || {
-            let wait_for_writes = || runtime.wait_for_writes(incarnation.sandbox_id, &sandbox);
-            runtime.shared.context.read_ahead(&sandbox, since, wait_for_writes)
-        })
-        .await
-    }
-
-    async fn changes(&self, incarnation: Incarnation, since: Option<u64>) -> Result<Changes, RuntimeError> {
-        let sandbox = self.quiesced_sandbox(incarnation).await?;
-        let context = self.shared.context.clone();
-        blocking(move || context.write_changes(&sandbox, since)).await
     }
 
     async fn base(&self, incarnation: Incarnation) -> Result<Image, RuntimeError> {
@@ -782,12 +636,6 @@ impl Runtime for EmbeddedRuntime {
         Ok(Exit { code: last.code, out_of_memory: last.out_of_memory })
     }
 
-    async fn frozen_for_disk(&self, known: Vec<Incarnation>) -> Result<Vec<Incarnation>, RuntimeError> {
-        let mut frozen = self.shared.frozen_for_disk.subscribe();
-        let changed = frozen.wait_for(|frozen| *frozen != known).await;
-        Ok(changed.expect("the runtime owns the sender").clone())
-    }
-
     async fn sample_daemon(&self, incarnation: Incarnation) -> Result<DaemonSample, RuntimeError> {
         let live = self.running(incarnation).await?;
         blocking(move || live.sample_daemon().map_err(host("sample a sandbox's daemon"))).await
@@ -806,45 +654,10 @@ impl Runtime for EmbeddedRuntime {
         }
     }
 
-    async fn egress_log(&self, sandbox_id: SandboxId, after_us: u64) -> Result<EgressLog, RuntimeError> {
-        Ok(self.shared.context.network.egress_log(sandbox_id, after_us))
-    }
-
-    async fn record_egress(&self, events: Vec<(SandboxId, EgressEvent)>) -> Result<(), RuntimeError> {
-        for (sandbox_id, event) in events {
-            self.shared.context.network.record_egress(sandbox_id, event);
-        }
-        Ok(())
-    }
-
-    async fn outgoing(&self) -> Result<Outgoing, RuntimeError> {
-        loop {
-            let (slot, to, stream) = self.shared.context.network.accept_intercepted().await?;
-            let is_in_slot = |sandbox: &Sandbox| sandbox.live().is_some_and(|live| live.run.slot == slot);
-            let from = self
-                .sandboxes()
-                .iter()
-                .find(|(_, sandbox)| is_in_slot(sandbox))
-                .map(|(incarnation, _)| *incarnation);
-            if let Some(incarnation) = from {
-                let names = self.shared.context.network.resolved_names(slot, *to.ip()).await;
-                return Ok(Outgoing { incarnation, to, names, stream });
-            }
-        }
-    }
-
     async fn check(&self) -> Result<Vec<Finding>, RuntimeError> {
         let mut findings = self.shared.context.check();
         findings.extend(self.shared.context.network.check().await?);
         Ok(findings)
-    }
-
-    async fn self_test(&self, isolation: Isolation) -> Result<(), RuntimeError> {
-        // Spawn so that the sandbox is removed even if the caller is cancelled.
-        let testing = tokio::spawn(self_test::run(self.clone(), isolation));
-        testing
-            .await
-            .unwrap_or_else(|error| Err(RuntimeError::Host(format!("the test was interrupted: {error}"))))
     }
 
     async fn teardown(&self) -> Result<(), RuntimeError> {
@@ -869,6 +682,27 @@ impl Runtime for EmbeddedRuntime {
         })
         .await;
         network.and(rest)
+    }
+}
+
+#[async_trait]
+impl BucketMounts for EmbeddedRuntime {
+    async fn open_buckets(
+        &self,
+        _incarnation: Incarnation,
+        buckets: &[BucketMount],
+    ) -> Result<(), RuntimeError> {
+        self.shared.context.buckets.update_credentials(buckets);
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl DiskPressure for EmbeddedRuntime {
+    async fn frozen_for_disk(&self, known: Vec<Incarnation>) -> Result<Vec<Incarnation>, RuntimeError> {
+        let mut frozen = self.shared.frozen_for_disk.subscribe();
+        let changed = frozen.wait_for(|frozen| *frozen != known).await;
+        Ok(changed.expect("the runtime owns the sender").clone())
     }
 }
 

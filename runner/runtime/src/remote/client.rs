@@ -1,18 +1,16 @@
 //! The node's client for the runner. Each call uses a new connection and is retried briefly if the runner is
 //! unavailable.
 
+mod capabilities;
+
 use std::fs::File;
 use std::io;
 use std::net;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use atoll_api::buckets::BucketMount;
-use atoll_api::egress::{EgressEvent, EgressLog};
-use atoll_api::ids::SandboxId;
-use atoll_api::isolation::Isolation;
 use atoll_api::runner::{RunnerEgress, RunnerSpec};
 use atoll_api::sandbox::Resources;
 use atoll_api::wire::{decode, encode};
@@ -21,14 +19,17 @@ use rustix::fs::{SeekFrom, seek};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::Instant;
 
+use crate::capabilities::{
+    BucketMounts, Checkpoints, DiskPressure, EgressTraffic, EngineCommits, IndexedLayers, MemoryImages,
+    RunnerConnection, SelfTest,
+};
 use crate::daemon_sample::DaemonSample;
-use crate::image::{CommittedImage, Digest, Image, Layer};
-use crate::layer_part::{LayerEvent, LayerPart, ObjectId};
+use crate::image::{Digest, Image};
 use crate::mount_dir::MountDir;
 use crate::remote::layer::RemoteLayer;
-use crate::remote::wire::{Call, Reply, Request, WireIncarnation, runtime_error};
+use crate::remote::wire::{Call, Reply, Request, runtime_error};
 use crate::remote::{address, frames};
-use crate::runtime::{Changes, Exit, Finding, Found, Incarnation, LayerTar, Outgoing, Runtime, RuntimeError};
+use crate::runtime::{Exit, Finding, Found, Incarnation, LayerTar, Runtime, RuntimeError};
 
 /// The largest reply lists all of a node's sandboxes, at a few hundred bytes each.
 const REPLY_BYTES_MAX: usize = 16 << 20;
@@ -49,7 +50,8 @@ pub struct RemoteConfig {
 #[derive(Debug)]
 pub struct RemoteRuntime {
     config: RemoteConfig,
-    /// When connections began to fail. The node's long polls, such as [`Runtime::layer_events`], keep this current.
+    /// When connections began to fail. The node's long polls, such as [`IndexedLayers::layer_events`], keep this
+    /// current.
     unreachable_since: Mutex<Option<Instant>>,
 }
 
@@ -257,8 +259,44 @@ fn unexpected(reply: &Reply) -> RuntimeError {
 
 #[async_trait]
 impl Runtime for RemoteRuntime {
-    fn unreachable_for(&self) -> Option<Duration> {
-        self.unreachable_since.lock().map(|since| since.elapsed())
+    fn checkpoints(&self) -> Option<&dyn Checkpoints> {
+        Some(self)
+    }
+
+    fn memory_images(&self) -> Option<&dyn MemoryImages> {
+        Some(self)
+    }
+
+    fn indexed_layers(&self) -> Option<&dyn IndexedLayers> {
+        Some(self)
+    }
+
+    fn egress_traffic(&self) -> Option<&dyn EgressTraffic> {
+        Some(self)
+    }
+
+    fn bucket_mounts(&self) -> Option<&dyn BucketMounts> {
+        Some(self)
+    }
+
+    fn disk_pressure(&self) -> Option<&dyn DiskPressure> {
+        Some(self)
+    }
+
+    fn engine_commits(&self) -> Option<&dyn EngineCommits> {
+        Some(self)
+    }
+
+    fn self_test(&self) -> Option<&dyn SelfTest> {
+        Some(self)
+    }
+
+    fn connection(&self) -> Option<&dyn RunnerConnection> {
+        Some(self)
+    }
+
+    fn memory_cgroup(&self) -> Option<&Path> {
+        None
     }
 
     async fn prepare(&self) -> Result<(), RuntimeError> {
@@ -293,57 +331,6 @@ impl Runtime for RemoteRuntime {
         self.call_unit(Call::DiscardLayers { blobs }).await
     }
 
-    async fn importable_layers(&self, image: &Image) -> Result<Vec<Layer>, RuntimeError> {
-        match self.call(Call::ImportableLayers { image: image.clone() }).await?.reply {
-            Reply::Layers { layers } => Ok(layers),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    async fn import_part(
-        &self,
-        layer: Layer,
-        part: LayerPart,
-        file: File,
-    ) -> Result<Vec<ObjectId>, RuntimeError> {
-        match self.call_with(Call::ImportPart { layer, part }, &[file.as_fd()]).await?.reply {
-            Reply::Objects { objects } => Ok(objects),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    async fn export_part(&self, layer: Layer, part: LayerPart) -> Result<Option<LayerTar>, RuntimeError> {
-        self.call_optional_layer(Call::ExportPart { layer, part }).await
-    }
-
-    async fn incomplete_images(&self) -> Result<Vec<Image>, RuntimeError> {
-        match self.call(Call::IncompleteImages).await?.reply {
-            Reply::Images { images } => Ok(images),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    async fn indexed_layers(&self) -> Result<Vec<Digest>, RuntimeError> {
-        match self.call(Call::IndexedLayers).await?.reply {
-            Reply::Blobs { digests } => Ok(digests),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    async fn verify_layer(&self, diff_id: Digest) -> Result<u64, RuntimeError> {
-        match self.call(Call::VerifyLayer { diff_id }).await?.reply {
-            Reply::Verified { corrupt } => Ok(corrupt),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    async fn layer_events(&self) -> Result<Vec<LayerEvent>, RuntimeError> {
-        match self.call(Call::LayerEvents).await?.reply {
-            Reply::LayerEvents { events } => Ok(events),
-            other => Err(unexpected(&other)),
-        }
-    }
-
     async fn refusal(&self) -> Result<Option<String>, RuntimeError> {
         match self.call(Call::Refusal).await?.reply {
             Reply::Refusal { reason } => Ok(reason),
@@ -376,14 +363,6 @@ impl Runtime for RemoteRuntime {
         .await
     }
 
-    async fn open_buckets(
-        &self,
-        incarnation: Incarnation,
-        buckets: &[BucketMount],
-    ) -> Result<(), RuntimeError> {
-        self.call_unit(Call::OpenBuckets { which: incarnation.into(), buckets: buckets.to_vec() }).await
-    }
-
     async fn start(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
         self.call_unit(Call::Start { which: incarnation.into() }).await
     }
@@ -392,31 +371,8 @@ impl Runtime for RemoteRuntime {
         self.call_unit(Call::Pause { which: incarnation.into() }).await
     }
 
-    async fn suspend(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
-        match self.call_unit(Call::Suspend { which: incarnation.into() }).await {
-            // An older runner does not support `Suspend`.
-            Err(RuntimeError::Host(reason)) => {
-                tracing::debug!(reason, "a sandbox is frozen instead of suspended");
-                self.pause(incarnation).await
-            }
-            result => result,
-        }
-    }
-
     async fn resume(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
         self.call_unit(Call::Resume { which: incarnation.into() }).await
-    }
-
-    async fn memory(&self, incarnation: Incarnation) -> Result<Option<LayerTar>, RuntimeError> {
-        self.call_optional_layer(Call::Memory { which: incarnation.into() }).await
-    }
-
-    async fn copy_memory(&self, incarnation: Incarnation) -> Result<Option<LayerTar>, RuntimeError> {
-        self.call_optional_layer(Call::CopyMemory { which: incarnation.into() }).await
-    }
-
-    async fn import_memory(&self, incarnation: Incarnation, memory: &Image) -> Result<(), RuntimeError> {
-        self.call_unit(Call::Recall { which: incarnation.into(), memory: Box::new(memory.clone()) }).await
     }
 
     async fn commit(&self, incarnation: Incarnation) -> Result<LayerTar, RuntimeError> {
@@ -428,67 +384,9 @@ impl Runtime for RemoteRuntime {
         }
     }
 
-    async fn has_changed(&self, incarnation: Incarnation, since: Option<u64>) -> Result<bool, RuntimeError> {
-        match self.call(Call::HasChanged { which: incarnation.into(), since }).await?.reply {
-            Reply::HasChanged { changed } => Ok(changed),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    async fn oversized_changes(
-        &self,
-        incarnation: Incarnation,
-        since: Option<u64>,
-        bytes_max: u64,
-    ) -> Result<Option<u64>, RuntimeError> {
-        match self.call(Call::OversizedChanges { which: incarnation.into(), since, bytes_max }).await?.reply {
-            Reply::Size { bytes } => Ok(bytes),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    async fn changes(&self, incarnation: Incarnation, since: Option<u64>) -> Result<Changes, RuntimeError> {
-        let call = Call::Changes { which: incarnation.into(), since };
-        let Response { reply, mut fds, stream } = self.call(call).await?;
-        match (reply, fds.pop()) {
-            (Reply::Changes { mark, replaces }, Some(pipe)) => {
-                Ok(Changes { layer: layer(pipe, stream)?, mark, replaces })
-            }
-            (other, _) => Err(unexpected(&other)),
-        }
-    }
-
-    async fn read_ahead(
-        &self,
-        incarnation: Incarnation,
-        since: Option<u64>,
-    ) -> Result<Option<Changes>, RuntimeError> {
-        let call = Call::ReadAhead { which: incarnation.into(), since };
-        let Response { reply, mut fds, stream } = self.call(call).await?;
-        match (reply, fds.pop()) {
-            (Reply::Changes { mark, replaces }, Some(pipe)) => {
-                Ok(Some(Changes { layer: layer(pipe, stream)?, mark, replaces }))
-            }
-            (Reply::Done, _) => Ok(None),
-            (other, _) => Err(unexpected(&other)),
-        }
-    }
-
     async fn base(&self, incarnation: Incarnation) -> Result<Image, RuntimeError> {
         match self.call(Call::Base { which: incarnation.into() }).await?.reply {
             Reply::Base { image } => Ok(*image),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    async fn commit_image(
-        &self,
-        incarnation: Incarnation,
-        name: &str,
-    ) -> Result<Option<CommittedImage>, RuntimeError> {
-        let call = Call::CommitImage { which: incarnation.into(), name: name.to_owned() };
-        match self.call(call).await?.reply {
-            Reply::Kept { image } => Ok(image),
             other => Err(unexpected(&other)),
         }
     }
@@ -531,23 +429,6 @@ impl Runtime for RemoteRuntime {
         }
     }
 
-    async fn frozen_for_disk(&self, known: Vec<Incarnation>) -> Result<Vec<Incarnation>, RuntimeError> {
-        let known = known.into_iter().map(WireIncarnation::from).collect();
-        match self.call(Call::FrozenForDisk { known }).await?.reply {
-            Reply::Frozen { sandboxes } => Ok(sandboxes.into_iter().map(Incarnation::from).collect()),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    async fn lease(&self, ttl: Option<Duration>, spared: Vec<Incarnation>) -> Result<bool, RuntimeError> {
-        let ms = ttl.map(|ttl| ttl.as_millis() as u64);
-        let spared = spared.into_iter().map(WireIncarnation::from).collect();
-        match self.call(Call::Lease { ms, spared }).await?.reply {
-            Reply::Leased { had_ended } => Ok(had_ended),
-            other => Err(unexpected(&other)),
-        }
-    }
-
     async fn sample_daemon(&self, incarnation: Incarnation) -> Result<DaemonSample, RuntimeError> {
         match self.call(Call::SampleDaemon { which: incarnation.into() }).await?.reply {
             Reply::DaemonSample(sample) => Ok(sample),
@@ -564,36 +445,11 @@ impl Runtime for RemoteRuntime {
         }
     }
 
-    async fn egress_log(&self, sandbox_id: SandboxId, after_us: u64) -> Result<EgressLog, RuntimeError> {
-        match self.call(Call::EgressLog { sandbox_id, after_us }).await?.reply {
-            Reply::EgressLog(log) => Ok(log),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    async fn record_egress(&self, events: Vec<(SandboxId, EgressEvent)>) -> Result<(), RuntimeError> {
-        self.call_unit(Call::RecordEgress { events }).await
-    }
-
-    async fn outgoing(&self) -> Result<Outgoing, RuntimeError> {
-        let Response { reply, mut fds, .. } = self.call(Call::Outgoing).await?;
-        match (reply, fds.pop()) {
-            (Reply::Outgoing { which, to, names }, Some(socket)) => {
-                Ok(Outgoing { incarnation: which.into(), to, names, stream: into_tcp_stream(socket)? })
-            }
-            (other, _) => Err(unexpected(&other)),
-        }
-    }
-
     async fn check(&self) -> Result<Vec<Finding>, RuntimeError> {
         match self.call(Call::Check).await?.reply {
             Reply::Findings { findings } => Ok(findings.into_iter().map(Finding::from).collect()),
             other => Err(unexpected(&other)),
         }
-    }
-
-    async fn self_test(&self, isolation: Isolation) -> Result<(), RuntimeError> {
-        self.call_unit(Call::SelfTest { isolation }).await
     }
 
     async fn teardown(&self) -> Result<(), RuntimeError> {

@@ -3,12 +3,14 @@
 //! directories are validated.
 
 use std::fs::File;
+use std::future::pending;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use atoll_api::egress::EgressLog;
 use atoll_api::wire::{decode, encode};
 use parking_lot::Mutex;
 use rustix::fs::{FileType, fstat};
@@ -17,13 +19,14 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::capabilities::{Changes, Outgoing, Unsupported};
 use crate::image::{Digest, Image};
 use crate::keyed_mutex::AsyncKeyedMutex;
 use crate::mount_dir::MountDir;
 use crate::remote::lease::Lease;
 use crate::remote::wire::{Call, Diagnostic, FoundSandbox, Reply, Request};
 use crate::remote::{frames, layer};
-use crate::runtime::{Changes, Incarnation, LayerTar, Outgoing, Runtime, RuntimeError};
+use crate::runtime::{Incarnation, LayerTar, Runtime, RuntimeError};
 
 /// The image store takes configurations of up to 4 MiB. The rest is for the specification and the list of layers.
 const REQUEST_BYTES_MAX: usize = 6 << 20;
@@ -197,6 +200,8 @@ impl Server {
         }
     }
 
+    /// Nodes send calls for capabilities that the runtime may lack, and every release depends on the responses: a query
+    /// finds nothing, a wait never ends, and a call that cannot do without the capability fails.
     async fn dispatch(&self, call: Call, fds: Vec<OwnedFd>) -> Result<CallOutput, RuntimeError> {
         let runtime = &self.runtime;
         if !fds.is_empty() && !matches!(call, Call::Import { .. } | Call::ImportPart { .. }) {
@@ -212,45 +217,66 @@ impl Server {
                 Ok(Reply::Blobs { digests: runtime.missing_blobs(&image).await? })
             }
             Call::Import { image, blobs } => done(self.import(image, blobs, fds).await),
-            Call::ImportableLayers { image } => {
-                Ok(Reply::Layers { layers: runtime.importable_layers(&image).await? })
-            }
+            Call::ImportableLayers { image } => match runtime.indexed_layers() {
+                Some(indexed) => Ok(Reply::Layers { layers: indexed.importable_layers(&image).await? }),
+                None => Ok(Reply::Layers { layers: Vec::new() }),
+            },
             Call::ImportPart { layer, part } => {
                 let file = regular_files(fds, 1)?.remove(0);
-                Ok(Reply::Objects { objects: runtime.import_part(layer, part, file).await? })
+                let indexed = runtime.indexed_layers().ok_or(Unsupported::IndexedLayers)?;
+                Ok(Reply::Objects { objects: indexed.import_part(layer, part, file).await? })
             }
-            Call::ExportPart { layer, part } => match runtime.export_part(layer, part).await? {
-                Some(part) => return Ok(CallOutput::Layer(Reply::Layer, part)),
+            Call::ExportPart { layer, part } => match runtime.indexed_layers() {
+                Some(indexed) => return Ok(optional_layer(indexed.export_part(layer, part).await?)),
                 None => Ok(Reply::Done),
             },
-            Call::IncompleteImages => Ok(Reply::Images { images: runtime.incomplete_images().await? }),
+            Call::IncompleteImages => match runtime.indexed_layers() {
+                Some(indexed) => Ok(Reply::Images { images: indexed.incomplete_images().await? }),
+                None => Ok(Reply::Images { images: Vec::new() }),
+            },
             Call::DiscardLayers { blobs } => done(runtime.discard_layers(blobs).await),
-            Call::IndexedLayers => Ok(Reply::Blobs { digests: runtime.indexed_layers().await? }),
+            Call::IndexedLayers => match runtime.indexed_layers() {
+                Some(indexed) => Ok(Reply::Blobs { digests: indexed.list_indexed().await? }),
+                None => Ok(Reply::Blobs { digests: Vec::new() }),
+            },
             Call::VerifyLayer { diff_id } => {
-                Ok(Reply::Verified { corrupt: runtime.verify_layer(diff_id).await? })
+                let indexed = runtime.indexed_layers().ok_or(Unsupported::IndexedLayers)?;
+                Ok(Reply::Verified { corrupt: indexed.verify_layer(diff_id).await? })
             }
-            Call::LayerEvents => Ok(Reply::LayerEvents { events: runtime.layer_events().await? }),
+            Call::LayerEvents => match runtime.indexed_layers() {
+                Some(indexed) => Ok(Reply::LayerEvents { events: indexed.layer_events().await? }),
+                None => pending().await,
+            },
             Call::Create { which, spec, image, mount_dir } => {
                 let mount_dir = MountDir::beneath(&self.config.node_dir, &mount_dir, self.config.node_uid)?;
                 done(runtime.create(which.into(), &spec, &image, &mount_dir).await)
             }
-            Call::OpenBuckets { which, buckets } => done(runtime.open_buckets(which.into(), &buckets).await),
+            Call::OpenBuckets { which, buckets } => {
+                let mounts = runtime.bucket_mounts().ok_or(Unsupported::BucketMounts)?;
+                done(mounts.open_buckets(which.into(), &buckets).await)
+            }
             Call::Start { which } => {
                 self.lease.ensure(which.into())?;
                 runtime.start(which.into()).await?;
                 done(self.freeze_unleased(which.into()).await)
             }
             Call::Pause { which } => done(runtime.pause(which.into()).await),
-            Call::Suspend { which } => done(runtime.suspend(which.into()).await),
-            Call::Memory { which } => match runtime.memory(which.into()).await? {
-                Some(layer) => return Ok(CallOutput::Layer(Reply::Layer, layer)),
+            Call::Suspend { which } => match runtime.memory_images() {
+                Some(images) => done(images.suspend(which.into()).await),
+                None => done(runtime.pause(which.into()).await),
+            },
+            Call::Memory { which } => match runtime.memory_images() {
+                Some(images) => return Ok(optional_layer(images.memory(which.into()).await?)),
                 None => Ok(Reply::Done),
             },
-            Call::CopyMemory { which } => match runtime.copy_memory(which.into()).await? {
-                Some(layer) => return Ok(CallOutput::Layer(Reply::Layer, layer)),
+            Call::CopyMemory { which } => match runtime.memory_images() {
+                Some(images) => return Ok(optional_layer(images.copy_memory(which.into()).await?)),
                 None => Ok(Reply::Done),
             },
-            Call::Recall { which, memory } => done(runtime.import_memory(which.into(), &memory).await),
+            Call::Recall { which, memory } => {
+                let images = runtime.memory_images().ok_or(Unsupported::MemoryImages)?;
+                done(images.import_memory(which.into(), &memory).await)
+            }
             Call::Resume { which } => {
                 self.lease.ensure(which.into())?;
                 runtime.resume(which.into()).await?;
@@ -264,26 +290,35 @@ impl Server {
                 return Ok(CallOutput::Layer(Reply::Layer, runtime.commit(which.into()).await?));
             }
             Call::Refusal => Ok(Reply::Refusal { reason: runtime.refusal().await? }),
-            Call::HasChanged { which, since } => {
-                Ok(Reply::HasChanged { changed: runtime.has_changed(which.into(), since).await? })
-            }
-            Call::OversizedChanges { which, since, bytes_max } => {
-                Ok(Reply::Size { bytes: runtime.oversized_changes(which.into(), since, bytes_max).await? })
-            }
-            Call::Changes { which, since } => {
-                let Changes { layer, mark, replaces } = runtime.changes(which.into(), since).await?;
-                return Ok(CallOutput::Layer(Reply::Changes { mark, replaces }, layer));
-            }
-            Call::ReadAhead { which, since } => match runtime.read_ahead(which.into(), since).await? {
-                Some(Changes { layer, mark, replaces }) => {
-                    return Ok(CallOutput::Layer(Reply::Changes { mark, replaces }, layer));
+            Call::HasChanged { which, since } => match runtime.checkpoints() {
+                Some(checkpoints) => {
+                    Ok(Reply::HasChanged { changed: checkpoints.has_changed(which.into(), since).await? })
                 }
+                None => Ok(Reply::HasChanged { changed: false }),
+            },
+            Call::OversizedChanges { which, since, bytes_max } => match runtime.checkpoints() {
+                Some(checkpoints) => {
+                    let bytes = checkpoints.oversized_changes(which.into(), since, bytes_max).await?;
+                    Ok(Reply::Size { bytes })
+                }
+                None => Ok(Reply::Size { bytes: None }),
+            },
+            Call::Changes { which, since } => {
+                let checkpoints = runtime.checkpoints().ok_or(Unsupported::Checkpoints)?;
+                return Ok(changes_output(checkpoints.changes(which.into(), since).await?));
+            }
+            Call::ReadAhead { which, since } => match runtime.checkpoints() {
+                Some(checkpoints) => match checkpoints.read_ahead(which.into(), since).await? {
+                    Some(changes) => return Ok(changes_output(changes)),
+                    None => Ok(Reply::Done),
+                },
                 None => Ok(Reply::Done),
             },
             Call::Base { which } => Ok(Reply::Base { image: Box::new(runtime.base(which.into()).await?) }),
-            Call::CommitImage { which, name } => {
-                Ok(Reply::Kept { image: runtime.commit_image(which.into(), &name).await? })
-            }
+            Call::CommitImage { which, name } => match runtime.engine_commits() {
+                Some(engine) => Ok(Reply::Kept { image: engine.commit_image(which.into(), &name).await? }),
+                None => Ok(Reply::Kept { image: None }),
+            },
             Call::SetEgress { which, egress } => done(runtime.set_egress(which.into(), &egress).await),
             Call::Resize { which, resources } => done(runtime.resize(which.into(), &resources).await),
             Call::Stop { which, grace_ms } => done(runtime.stop(which.into(), grace_ms).await),
@@ -297,8 +332,9 @@ impl Server {
                 Ok(Reply::DaemonSample(runtime.sample_daemon(which.into()).await?))
             }
             Call::FrozenForDisk { known } => {
+                let Some(pressure) = runtime.disk_pressure() else { return pending().await };
                 let frozen =
-                    runtime.frozen_for_disk(known.into_iter().map(Incarnation::from).collect()).await?;
+                    pressure.frozen_for_disk(known.into_iter().map(Incarnation::from).collect()).await?;
                 Ok(Reply::Frozen { sandboxes: frozen.into_iter().map(Into::into).collect() })
             }
             Call::Dial { which, port } => {
@@ -306,12 +342,17 @@ impl Server {
                 return Ok(CallOutput::Connected(Reply::Connected, into_fd(stream)?));
             }
             Call::RequireEgressPolicies => Ok(Reply::Done),
-            Call::EgressLog { sandbox_id, after_us } => {
-                runtime.egress_log(sandbox_id, after_us).await.map(Reply::EgressLog)
-            }
-            Call::RecordEgress { events } => done(runtime.record_egress(events).await),
+            Call::EgressLog { sandbox_id, after_us } => match runtime.egress_traffic() {
+                Some(traffic) => traffic.egress_log(sandbox_id, after_us).await.map(Reply::EgressLog),
+                None => Ok(Reply::EgressLog(EgressLog::default())),
+            },
+            Call::RecordEgress { events } => match runtime.egress_traffic() {
+                Some(traffic) => done(traffic.record_egress(events).await),
+                None => Ok(Reply::Done),
+            },
             Call::Outgoing => {
-                let Outgoing { incarnation, to, names, stream } = runtime.outgoing().await?;
+                let Some(traffic) = runtime.egress_traffic() else { return pending().await };
+                let Outgoing { incarnation, to, names, stream } = traffic.outgoing().await?;
                 return Ok(CallOutput::Connected(
                     Reply::Outgoing { which: incarnation.into(), to, names },
                     into_fd(stream)?,
@@ -321,7 +362,10 @@ impl Server {
                 let findings = runtime.check().await?.into_iter().map(Diagnostic::from).collect();
                 Ok(Reply::Findings { findings })
             }
-            Call::SelfTest { isolation } => done(runtime.self_test(isolation).await),
+            Call::SelfTest { isolation } => {
+                let test = runtime.self_test().ok_or(Unsupported::SelfTest)?;
+                done(test.run(isolation).await)
+            }
             Call::Teardown => done(runtime.teardown().await),
         };
         reply.map(CallOutput::Reply)
@@ -405,6 +449,17 @@ fn mutated_sandbox(call: &Call) -> Option<Incarnation> {
         | Call::OpenBuckets { .. }
         | Call::Teardown => None,
     }
+}
+
+fn optional_layer(layer: Option<LayerTar>) -> CallOutput {
+    match layer {
+        Some(layer) => CallOutput::Layer(Reply::Layer, layer),
+        None => CallOutput::Reply(Reply::Done),
+    }
+}
+
+fn changes_output(Changes { layer, mark, replaces }: Changes) -> CallOutput {
+    CallOutput::Layer(Reply::Changes { mark, replaces }, layer)
 }
 
 fn into_fd(stream: TcpStream) -> Result<OwnedFd, RuntimeError> {

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_runtime::Runtime;
 use atoll_runtime::fake::FakeRuntime;
 use atoll_runtime::remote::RemoteRuntime;
+use atoll_runtime::{RunnerConnection, Runtime};
 
 use crate::seam::Server;
 use crate::world::{Harness, TestDir, eventually, incarnation, spec};

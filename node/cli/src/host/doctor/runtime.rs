@@ -10,7 +10,7 @@ use atoll_api::isolation::Isolation;
 use atoll_common::config::{Config, RuntimeConfig, RuntimeKind};
 use atoll_process::runner;
 use atoll_process::runtimes::{self, LoadDaemon};
-use atoll_runtime::{Finding, Runtime, RuntimeError};
+use atoll_runtime::{Finding, Runtime, RuntimeError, Unsupported};
 use rustix::process::geteuid;
 
 use crate::interrupt::with_cleanup;
@@ -108,7 +108,11 @@ async fn start_test_sandboxes(
         if report.findings.iter().any(|finding| matches!(finding, Finding::Fault(_))) {
             break;
         }
-        let Err(error) = runtime.self_test(*isolation).await else {
+        let tested = match runtime.self_test() {
+            Some(test) => test.run(*isolation).await,
+            None => Err(RuntimeError::from(Unsupported::SelfTest)),
+        };
+        let Err(error) = tested else {
             report.passed.push(*isolation);
             continue;
         };

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use atoll_api::access::DAEMON_PORT;
 use atoll_api::daemon::{DaemonConfig, preamble};
 use atoll_api::isolation::Isolation;
@@ -19,6 +20,7 @@ use tokio::net::UnixListener;
 
 use super::{EmbeddedRuntime, host};
 use crate::blocking::blocking;
+use crate::capabilities::SelfTest;
 use crate::embedded::sandbox::stderr_log::StderrLog;
 use crate::image::{Compression, Digest, Image, ImageConfig, Layer};
 use crate::mount_dir::MountDir;
@@ -29,7 +31,18 @@ const RESOURCES: Resources = Resources { cpu: 1, memory_gib: 1, disk_gib: 1 };
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(30);
 const VERSION_LIMITS: Limits = Limits { timeout: DAEMON_TIMEOUT, body_bytes_max: 4096 };
 
-pub(super) async fn run(runtime: EmbeddedRuntime, isolation: Isolation) -> Result<(), RuntimeError> {
+#[async_trait]
+impl SelfTest for EmbeddedRuntime {
+    async fn run(&self, isolation: Isolation) -> Result<(), RuntimeError> {
+        // Spawn so that the sandbox is removed even if the caller is cancelled.
+        let testing = tokio::spawn(run_and_clean_up(self.clone(), isolation));
+        testing
+            .await
+            .unwrap_or_else(|error| Err(RuntimeError::Host(format!("the test was interrupted: {error}"))))
+    }
+}
+
+async fn run_and_clean_up(runtime: EmbeddedRuntime, isolation: Isolation) -> Result<(), RuntimeError> {
     // The first `prepare` must have finished, because it calls `remove_leftovers`.
     let is_initialized = *runtime.shared.initialized.lock().await;
     if !is_initialized || !runtime.shared.firewall_ready.load(Ordering::Acquire) {

@@ -27,8 +27,8 @@ use super::layer_stream::stream;
 use super::layers::Index;
 use super::layers::diff::{EMPTY_LAYER_BYTES, ReadMode, write_changes};
 use super::layers::overlay::OverlayDirs;
+use crate::capabilities::Changes;
 use crate::embedded::sandbox::Sandbox;
-use crate::runtime::Changes;
 
 /// Reading more than this would keep the sandbox frozen for more than a few tens of milliseconds.
 const FROZEN_READ_BYTES_MAX: u64 = 8 << 20;

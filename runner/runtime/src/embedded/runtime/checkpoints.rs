@@ -1,0 +1,70 @@
+//! Reads the changes to a sandbox's disk.
+
+use std::io;
+
+use async_trait::async_trait;
+use atoll_api::ids::SandboxId;
+use atoll_api::sandbox::Volumes;
+use tokio::runtime::Handle;
+
+use super::EmbeddedRuntime;
+use crate::blocking::blocking;
+use crate::capabilities::{Changes, Checkpoints};
+use crate::embedded::sandbox::Sandbox;
+use crate::runtime::{Incarnation, RuntimeError};
+
+#[async_trait]
+impl Checkpoints for EmbeddedRuntime {
+    async fn has_changed(&self, incarnation: Incarnation, since: Option<u64>) -> Result<bool, RuntimeError> {
+        let (context, sandbox) = (self.shared.context.clone(), self.sandbox(incarnation).await?);
+        blocking(move || context.has_changed(&sandbox, since)).await
+    }
+
+    async fn oversized_changes(
+        &self,
+        incarnation: Incarnation,
+        since: Option<u64>,
+        bytes_max: u64,
+    ) -> Result<Option<u64>, RuntimeError> {
+        let (context, sandbox) = (self.shared.context.clone(), self.sandbox(incarnation).await?);
+        blocking(move || context.oversized_changes(&sandbox, since, bytes_max)).await
+    }
+
+    async fn read_ahead(
+        &self,
+        incarnation: Incarnation,
+        since: Option<u64>,
+    ) -> Result<Option<Changes>, RuntimeError> {
+        let (runtime, sandbox) = (self.clone(), self.sandbox(incarnation).await?);
+        blocking(move || {
+            let wait_for_writes = || runtime.wait_for_writes(incarnation.sandbox_id, &sandbox);
+            runtime.shared.context.read_ahead(&sandbox, since, wait_for_writes)
+        })
+        .await
+    }
+
+    async fn changes(&self, incarnation: Incarnation, since: Option<u64>) -> Result<Changes, RuntimeError> {
+        let sandbox = self.quiesced_sandbox(incarnation).await?;
+        let context = self.shared.context.clone();
+        blocking(move || context.write_changes(&sandbox, since)).await
+    }
+}
+
+impl EmbeddedRuntime {
+    /// Waits for the writes that are in progress on the disk of a sandbox or volume. Blocking.
+    ///
+    /// Every write ends with its system call, because the seccomp filter denies AIO and io_uring. gVisor
+    /// emulates them with ordinary writes, from processes in the same cgroup.
+    fn wait_for_writes(&self, sandbox_id: SandboxId, sandbox: &Sandbox) -> io::Result<()> {
+        let _guard = sandbox.operation_lock.blocking_lock();
+        if sandbox.record().spec.volumes != Volumes::Itself {
+            return sandbox.live().map_or(Ok(()), |live| live.wait_for_syscalls());
+        }
+        if sandbox.volume_freeze().is_some() {
+            return Ok(());
+        }
+        let locked = Handle::current().block_on(self.lock_volume_users(sandbox_id, sandbox));
+        let (_users_guard, users) = locked.map_err(io::Error::other)?;
+        users.iter().try_for_each(|user| user.wait_for_syscalls())
+    }
+}

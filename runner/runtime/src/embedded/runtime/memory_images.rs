@@ -1,0 +1,98 @@
+//! Saves, copies and imports the memory of sandboxes whose kernel supports that.
+
+use std::io;
+
+use async_trait::async_trait;
+
+use super::lifecycle::lock_volumes;
+use super::{EmbeddedRuntime, host};
+use crate::blocking::blocking;
+use crate::capabilities::MemoryImages;
+use crate::embedded::kernel::memory;
+use crate::image::Image;
+use crate::runtime::{Incarnation, LayerTar, Runtime, RuntimeError};
+
+#[async_trait]
+impl MemoryImages for EmbeddedRuntime {
+    async fn suspend(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
+        let (shared, sandbox) = (self.shared.clone(), self.sandbox(incarnation).await?);
+        // Spawn so that the suspend completes even if the caller is cancelled and retries.
+        let suspending = tokio::spawn(async move {
+            let _guard = sandbox.operation_lock.lock().await;
+            let Some(live) = sandbox.live().filter(|_| !sandbox.record().is_suspended) else {
+                return Ok(sandbox.record().is_suspended);
+            };
+            if !live.run.kernel.can_save_memory()
+                || live.is_quiesced().map_err(host("read a sandbox's cgroup state"))?
+            {
+                return Ok(false);
+            }
+            match shared.write_memory(&sandbox, &live).await {
+                Ok(()) => Ok(true),
+                Err(reason) => {
+                    tracing::warn!(sandbox_id = %incarnation.sandbox_id, %reason, "a paused sandbox keeps its memory");
+                    // Freeze immediately, so that nothing runs before the pause below.
+                    blocking(move || live.pause().map_err(host("freeze a sandbox"))).await?;
+                    Err(RuntimeError::MemoryKept(reason.to_string()))
+                }
+            }
+        });
+        let suspended = suspending.await;
+        match suspended
+            .unwrap_or_else(|error| Err(RuntimeError::Host(format!("a pause was interrupted: {error}"))))
+        {
+            Ok(false) => self.pause(incarnation).await,
+            Err(error @ RuntimeError::MemoryKept(_)) => self.pause(incarnation).await.and(Err(error)),
+            written => written.map(drop),
+        }
+    }
+
+    async fn memory(&self, incarnation: Incarnation) -> Result<Option<LayerTar>, RuntimeError> {
+        let (context, sandbox) = (self.shared.context.clone(), self.sandbox(incarnation).await?);
+        blocking(move || memory::read(&context, &sandbox).map_err(host("read a sandbox's memory"))).await
+    }
+
+    async fn copy_memory(&self, incarnation: Incarnation) -> Result<Option<LayerTar>, RuntimeError> {
+        let (shared, sandbox) = (self.shared.clone(), self.sandbox(incarnation).await?);
+        // Spawn so that the copy completes even if the caller is cancelled and then resumes the sandbox.
+        let copying = tokio::spawn(async move {
+            let _guard = sandbox.operation_lock.lock().await;
+            let (context, task_sandbox, to_error) =
+                (shared.context.clone(), sandbox.clone(), || host("copy a sandbox's memory"));
+            if sandbox.record().is_suspended {
+                return blocking(move || memory::read_for_fork(&context, &task_sandbox).map_err(to_error()))
+                    .await;
+            }
+            let live = sandbox.live().ok_or(RuntimeError::NotRunning)?;
+            if !live.run.kernel.can_save_memory() {
+                return Ok(None);
+            }
+            if live.is_quiesced().map_err(host("read a sandbox's cgroup state"))? {
+                return Err(to_error()(io::Error::other("it is paused, and its memory is not on disk")));
+            }
+            // Prevent a volume read from freezing the sandbox during the copy.
+            let volumes = shared.volumes_of(&sandbox)?;
+            let _volume_guards = lock_volumes(&volumes).await;
+            blocking(move || memory::capture(&context, &task_sandbox, &live).map_err(to_error()))
+                .await
+                .map(Some)
+        });
+        copying
+            .await
+            .unwrap_or_else(|error| Err(RuntimeError::Host(format!("a copy was interrupted: {error}"))))
+    }
+
+    async fn import_memory(&self, incarnation: Incarnation, memory: &Image) -> Result<(), RuntimeError> {
+        let (context, sandbox) = (self.shared.context.clone(), self.sandbox(incarnation).await?);
+        let memory = memory.clone();
+        // Spawn so that cancellation cannot release the lock and let the sandbox start mid-import.
+        let importing = tokio::spawn(async move {
+            let _guard = sandbox.operation_lock.lock().await;
+            let task_sandbox = sandbox.clone();
+            blocking(move || memory::import(&context, &task_sandbox, &memory)).await
+        });
+        importing.await.unwrap_or_else(|error| {
+            Err(RuntimeError::Host(format!("a memory import was interrupted: {error}")))
+        })
+    }
+}
