@@ -292,7 +292,7 @@ impl HostContext {
     /// Sets the CPU affinity of the sandbox whose first process is `pid`.
     pub(crate) fn pin_cpus(&self, kernel: Kernel, pid: i32, cgroup: &Cgroup, count: u32) {
         if let Some(allocator) = &self.cpu_allocator
-            && kernel.exposes_host_affinity()
+            && kernel.properties().exposes_host_affinity
         {
             allocator.pin(pid, cgroup, count);
         }
@@ -459,7 +459,7 @@ impl HostContext {
     }
 
     pub(crate) fn daemon_dir(&self, digest: &str, kernel: Kernel) -> PathBuf {
-        daemon_binary::dir(&self.config.state_dir, digest, kernel.daemon_access())
+        daemon_binary::dir(&self.config.state_dir, digest, kernel.properties().daemon_access)
     }
 
     fn sandboxes_dir(&self) -> PathBuf {

@@ -24,7 +24,7 @@ use super::spawn::messages::StartRequest;
 use super::sys;
 use crate::runtime::{Finding, RuntimeError};
 
-/// Saving and restoring a sandbox's memory, for kernels that [support it](Kernel::can_save_memory).
+/// Saving and restoring a sandbox's memory, for kernels that [support it](KernelProperties::can_save_memory).
 pub(crate) use super::gvisor::memory;
 
 /// The highest priority, with the weight of 87 ordinary processes.
@@ -45,6 +45,18 @@ pub(crate) enum Kernel {
     Gvisor,
 }
 
+/// The fixed properties of a [`Kernel`]. Code outside the kernel's own module depends on these, not on its name.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct KernelProperties {
+    /// Whether a sandbox can be suspended to disk, or forked with its memory.
+    pub(crate) can_save_memory: bool,
+    /// Whether programs see the CPU affinity of the sandbox's host processes.
+    pub(crate) exposes_host_affinity: bool,
+    /// Whether the main thread of the sandbox's first host process runs the daemon's event loop.
+    pub(crate) daemon_is_init: bool,
+    pub(crate) daemon_access: DaemonAccess,
+}
+
 /// What a sandbox's init process executes. Sent as an optional gVisor command.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(from = "Option<GvisorCommand>", into = "Option<GvisorCommand>")]
@@ -63,6 +75,12 @@ pub(crate) enum StartMode {
     Fresh,
     /// Restore the processes from saved memory, whose directory replaces the daemon's configuration.
     Restore,
+}
+
+/// Returns whether a sandbox has its own network stack, so that its ports are reached through the daemon's relay.
+/// Docker needs bridges, which only gVisor's stack provides.
+pub(crate) fn has_own_network_stack(spec: &RunnerSpec) -> bool {
+    spec.docker
 }
 
 impl Kernels {
@@ -96,45 +114,40 @@ impl Kernels {
 }
 
 impl Kernel {
-    /// Whether a sandbox on this kernel can be suspended to disk, or forked with its memory.
-    pub(crate) fn can_save_memory(self) -> bool {
+    pub(crate) fn properties(self) -> KernelProperties {
         match self {
-            Kernel::Host => false,
-            Kernel::Gvisor => true,
+            Kernel::Host => KernelProperties {
+                can_save_memory: false,
+                exposes_host_affinity: true,
+                daemon_is_init: true,
+                daemon_access: DaemonAccess::ExecuteOnly,
+            },
+            Kernel::Gvisor => KernelProperties {
+                can_save_memory: true,
+                // gVisor emulates affinity.
+                exposes_host_affinity: false,
+                // The first process is gVisor, which does not run the daemon on a thread of its own.
+                daemon_is_init: false,
+                daemon_access: DaemonAccess::Readable,
+            },
         }
-    }
-
-    /// Whether programs see the CPU affinity of the sandbox's host processes. gVisor emulates affinity.
-    pub(crate) fn exposes_host_affinity(self) -> bool {
-        self == Kernel::Host
     }
 
     /// Schedules the daemon's event loop ahead of the sandbox's other processes, so that it responds however many of
     /// them are runnable. The sandbox's share of the host does not change, because its cgroup determines that.
     pub(crate) fn prioritize_daemon(self, init_pid: i32) {
-        match self {
-            Kernel::Host => {
-                if let Err(error) = sys::set_nice_until_fork(init_pid, DAEMON_NICE) {
-                    tracing::debug!(%error, "cannot raise the daemon's priority without CAP_SYS_NICE");
-                }
-            }
-            // The first process is gVisor, which does not run the daemon on a thread of its own.
-            Kernel::Gvisor => {}
+        if self.properties().daemon_is_init
+            && let Err(error) = sys::set_nice_until_fork(init_pid, DAEMON_NICE)
+        {
+            tracing::debug!(%error, "cannot raise the daemon's priority without CAP_SYS_NICE");
         }
     }
 
     /// Returns the host threads that may be running the daemon's event loop.
     pub(crate) fn daemon_threads(self, live: &Live) -> std::io::Result<Vec<i32>> {
-        match self {
-            Kernel::Host => Ok(vec![live.run.pid]),
-            Kernel::Gvisor => live.cgroup.threads(),
-        }
-    }
-
-    pub(crate) fn daemon_access(self) -> DaemonAccess {
-        match self {
-            Kernel::Host => DaemonAccess::ExecuteOnly,
-            Kernel::Gvisor => DaemonAccess::Readable,
+        match self.properties().daemon_is_init {
+            true => Ok(vec![live.run.pid]),
+            false => live.cgroup.threads(),
         }
     }
 

@@ -106,7 +106,7 @@ impl CpuAllocator {
         }
         let previous = std::mem::replace(&mut samples.sandboxes, HashMap::with_capacity(sandboxes.len()));
         let sampled = sandboxes.iter().filter_map(|(_, sandbox)| {
-            let live = sandbox.live().filter(|live| live.run.kernel.exposes_host_affinity())?;
+            let live = sandbox.live().filter(|live| live.run.kernel.properties().exposes_host_affinity)?;
             let (now, previous) = (Instant::now(), previous.get(&live.run.pid));
             if let Some(sample) = previous.filter(|sample| !sample.is_due(now)) {
                 samples.sandboxes.insert(live.run.pid, *sample);

@@ -22,7 +22,7 @@ impl MemoryImages for EmbeddedRuntime {
             let Some(live) = sandbox.live().filter(|_| !sandbox.record().is_suspended) else {
                 return Ok(sandbox.record().is_suspended);
             };
-            if !live.run.kernel.can_save_memory()
+            if !live.run.kernel.properties().can_save_memory
                 || live.is_quiesced().map_err(host("read a sandbox's cgroup state"))?
             {
                 return Ok(false);
@@ -64,7 +64,7 @@ impl MemoryImages for EmbeddedRuntime {
                     .await;
             }
             let live = sandbox.live().ok_or(RuntimeError::NotRunning)?;
-            if !live.run.kernel.can_save_memory() {
+            if !live.run.kernel.properties().can_save_memory {
                 return Ok(None);
             }
             if live.is_quiesced().map_err(host("read a sandbox's cgroup state"))? {

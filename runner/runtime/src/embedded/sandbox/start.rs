@@ -23,7 +23,7 @@ use crate::boot_id::BootId;
 use crate::embedded::context::HostContext;
 use crate::embedded::isolation::cgroup::Limits;
 use crate::embedded::isolation::seccomp::Profile;
-use crate::embedded::kernel::{Kernel, Launch, StartMode, memory};
+use crate::embedded::kernel::{Kernel, Launch, StartMode, has_own_network_stack, memory};
 use crate::embedded::runtime::host;
 use crate::embedded::spawn::messages::StartRequest;
 use crate::embedded::spawn::zygote_client::{InitError, ParkedInit};
@@ -96,7 +96,7 @@ async fn configure_network(
     spec: &RunnerSpec,
 ) -> Result<(), RuntimeError> {
     let slot = init.slot;
-    if spec.docker {
+    if has_own_network_stack(spec) {
         let netns = init.network_namespace.try_clone().map_err(host("copy a descriptor"))?;
         context.network.add_relay_veth(netns).await?;
     }
@@ -235,7 +235,7 @@ fn register_run(
         started_at,
         boot_id: BootId::current().ok(),
         kernel,
-        own_network_stack: sandbox.record().spec.docker,
+        own_network_stack: has_own_network_stack(&sandbox.record().spec),
         is_guest_paused: false,
     };
     let ParkedInit { pidfd, cgroup, network_namespace, .. } = init;
