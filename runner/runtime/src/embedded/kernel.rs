@@ -90,10 +90,9 @@ impl Kernels {
 
     /// Chooses the kernel for a sandbox. Fails if the sandbox requires gVisor and this host has none.
     pub(crate) fn select(&self, spec: &RunnerSpec) -> Result<Kernel, RuntimeError> {
-        if spec.isolation == Isolation::Gvisor || self.gvisor().is_some_and(Gvisor::is_mandatory) {
-            self.require_gvisor().map(|_| Kernel::Gvisor)
-        } else {
-            Ok(Kernel::Host)
+        match spec.isolation {
+            Isolation::SharedKernel if !self.gvisor().is_some_and(Gvisor::is_mandatory) => Ok(Kernel::Host),
+            Isolation::SharedKernel | Isolation::Gvisor => self.require_gvisor().map(|_| Kernel::Gvisor),
         }
     }
 
@@ -233,7 +232,9 @@ impl Launch {
             (Launch::Gvisor(command), Some(binaries)) => {
                 gvisor::init::enter_root(root, &binaries, etc, pseudo_mounts, &command.spec)
             }
-            _ => root::enter_root(root, etc, pseudo_mounts, shared_memory_bytes),
+            (Launch::Daemon, _) | (Launch::Gvisor(_), None) => {
+                root::enter_root(root, etc, pseudo_mounts, shared_memory_bytes)
+            }
         }
     }
 
@@ -262,7 +263,10 @@ impl From<bool> for Kernel {
 
 impl From<Kernel> for bool {
     fn from(kernel: Kernel) -> bool {
-        kernel == Kernel::Gvisor
+        match kernel {
+            Kernel::Host => false,
+            Kernel::Gvisor => true,
+        }
     }
 }
 
