@@ -24,12 +24,30 @@ pub enum Isolation {
 
 impl Isolation {
     pub const ALL: [Isolation; 2] = [Isolation::SharedKernel, Isolation::Gvisor];
+    /// The level of sandboxes with the [`DOCKER`] label.
+    pub const FOR_DOCKER: Isolation = Isolation::Gvisor;
 
     /// Returns the label value.
     pub fn name(self) -> &'static str {
         match self {
             Isolation::SharedKernel => "shared-kernel",
             Isolation::Gvisor => "gvisor",
+        }
+    }
+
+    /// Returns the level's name as it appears in a sentence.
+    pub fn title(self) -> &'static str {
+        match self {
+            Isolation::SharedKernel => "the shared kernel",
+            Isolation::Gvisor => "gVisor",
+        }
+    }
+
+    /// Returns whether pauses, forks and snapshots can include the sandbox's memory.
+    pub fn saves_memory(self) -> bool {
+        match self {
+            Isolation::SharedKernel => false,
+            Isolation::Gvisor => true,
         }
     }
 
@@ -49,7 +67,7 @@ impl Isolation {
     pub fn from_labels(labels: &BTreeMap<String, String>) -> Result<Option<Isolation>, String> {
         let has_docker = wants_docker(labels)? == Some(true);
         match labels.get(ISOLATION).map(String::as_str) {
-            None => Ok(has_docker.then_some(Isolation::Gvisor)),
+            None => Ok(has_docker.then_some(Isolation::FOR_DOCKER)),
             Some("shared-kernel") if has_docker => {
                 Err(format!("{DOCKER} requires gVisor; remove the label {ISOLATION}"))
             }
@@ -57,6 +75,37 @@ impl Isolation {
             Some("gvisor") => Ok(Some(Isolation::Gvisor)),
             Some(other) => Err(format!("{ISOLATION} must be `gvisor` or `shared-kernel`, not {other:?}")),
         }
+    }
+}
+
+/// A set of isolation levels.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct IsolationSet(u8);
+
+impl IsolationSet {
+    /// Returns `strongest` and all weaker levels.
+    pub fn up_to(strongest: Isolation) -> IsolationSet {
+        let levels = Isolation::ALL.into_iter().filter(|level| *level <= strongest);
+        levels.fold(IsolationSet::default(), IsolationSet::with)
+    }
+
+    pub fn with(self, level: Isolation) -> IsolationSet {
+        IsolationSet(self.0 | IsolationSet::from(level).0)
+    }
+
+    pub fn contains(self, level: Isolation) -> bool {
+        self.with(level) == self
+    }
+
+    /// Returns the levels from weakest to strongest.
+    pub fn levels(self) -> impl Iterator<Item = Isolation> {
+        Isolation::ALL.into_iter().filter(move |level| self.contains(*level))
+    }
+}
+
+impl From<Isolation> for IsolationSet {
+    fn from(level: Isolation) -> IsolationSet {
+        IsolationSet(1 << (level as u8))
     }
 }
 
@@ -80,6 +129,16 @@ mod tests {
         assert_eq!(Isolation::from_labels(&BTreeMap::new()), Ok(None));
         assert!(parse("kata").unwrap_err().contains("kata"));
         assert!(Isolation::SharedKernel < Isolation::Gvisor);
+    }
+
+    #[test]
+    fn set_contains_only_its_levels() {
+        use Isolation::{Gvisor, SharedKernel};
+        let levels = |set: IsolationSet| set.levels().collect::<Vec<_>>();
+        assert!(levels(IsolationSet::default()).is_empty());
+        assert_eq!(levels(Gvisor.into()), [Gvisor]);
+        assert_eq!(levels(IsolationSet::up_to(SharedKernel)), [SharedKernel]);
+        assert_eq!(levels(IsolationSet::up_to(Gvisor)), [SharedKernel, Gvisor]);
     }
 
     #[test]

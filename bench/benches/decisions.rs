@@ -9,7 +9,6 @@ use atoll_api::ids::NodeId;
 use atoll_api::sandbox::Resources;
 use atoll_consensus::place::{NodeLoadView, PlaceRequest, place};
 use atoll_consensus::plan::{Cordoned, Loads, PlanConfig, plan};
-use atoll_consensus::queue::Exclusions;
 use atoll_consensus::state::cluster::ClusterState;
 use atoll_consensus::state::region::{NodeHealth, RegionCommand};
 use criterion::{BenchmarkId, Criterion, criterion_group, criterion_main};
@@ -48,11 +47,10 @@ fn plan_one(c: &mut Criterion) {
     let mut group = c.benchmark_group("plan");
     let heartbeat = |age_ms| NodeLoadView { heartbeat_age_ms: Some(age_ms), ..NodeLoadView::default() };
     let loads: Loads = (1..=NODES).map(|node| (NodeId(node), heartbeat(100))).collect();
-    let barred = Exclusions::default();
     for size in SIZES {
         let mut region = populated_region(size);
         group.bench_function(BenchmarkId::new("nothing to do", size), |bencher| {
-            bencher.iter(|| plan(black_box(&region), &loads, &Cordoned::new(), &barred, NOW_MS, &CONFIG));
+            bencher.iter(|| plan(black_box(&region), &loads, &Cordoned::new(), NOW_MS, &CONFIG));
         });
 
         // Fail a node that has running sandboxes, which become `Lost`, and a burst of pending creates.
@@ -67,7 +65,7 @@ fn plan_one(c: &mut Criterion) {
         let mut loads = loads.clone();
         loads.insert(node_id, heartbeat(60_000));
         group.bench_function(BenchmarkId::new("a node is down", size), |bencher| {
-            bencher.iter(|| plan(black_box(&region), &loads, &Cordoned::new(), &barred, NOW_MS, &CONFIG));
+            bencher.iter(|| plan(black_box(&region), &loads, &Cordoned::new(), NOW_MS, &CONFIG));
         });
     }
     group.finish();

@@ -20,6 +20,7 @@ use std::collections::BTreeMap;
 
 use atoll_api::architecture::Architecture;
 use atoll_api::ids::{NodeId, RegionName, WarmPoolId};
+use atoll_api::isolation::Isolation;
 use uuid::Uuid;
 
 pub use admit::{Admitted, SandboxRequest, admit, check_isolation};
@@ -29,7 +30,7 @@ pub use placement::{
 
 use crate::Feature;
 use crate::feature::Unsupported;
-use crate::place::{NodeLoadView, Requirements, SkippedNode, Unschedulable};
+use crate::place::{NodeCapabilities, NodeLoadView, SkippedNode, Unschedulable};
 use crate::queue::{
     Exclusions, QUEUE_DEPTH_MAX, could_ever_fit, has_backlog, is_behind_reservation, must_yield,
 };
@@ -47,6 +48,12 @@ pub struct RegionView<'a> {
     pub region: &'a RegionState,
     pub loads: &'a BTreeMap<NodeId, NodeLoadView>,
     pub exclusions: &'a Exclusions,
+}
+
+impl RegionView<'_> {
+    fn capabilities(&self) -> impl Iterator<Item = NodeCapabilities> {
+        self.region.nodes.iter().map(|(node_id, node)| NodeCapabilities::of(node, self.loads.get(node_id)))
+    }
 }
 
 /// The next step of a create.
@@ -75,9 +82,9 @@ pub enum CreatePlan {
 pub enum CreateRejection {
     Unsupported(Unsupported),
     /// The labels ask for weaker isolation than the organization requires.
-    WeakerThanOrganization,
+    WeakerThanOrganization(Isolation),
     /// The labels ask for weaker isolation than this snapshot requires.
-    WeakerThanSnapshot(String),
+    WeakerThanSnapshot(String, Isolation),
     /// A volume or bucket would hide Docker's data directory.
     MountHidesDocker,
     /// No node can inject secrets or enforce egress policies.
@@ -85,7 +92,8 @@ pub enum CreateRejection {
     NoBucketClient,
     /// The node of the colocated resource cannot mount buckets.
     NoBucketClientBeside(&'static str),
-    NoGvisor,
+    /// No node offers the sandbox's isolation level.
+    NoIsolation(Isolation),
     /// The region has no node of the sandbox's architecture.
     NoArchitecture(Architecture),
     /// The request asks for another architecture than this snapshot has.
@@ -129,7 +137,7 @@ pub fn plan_create(
     let constraint = sandbox.constraint();
     if let PlacementConstraint::Pinned(node_id, resource) = constraint
         && !sandbox.spec.buckets.is_empty()
-        && view.exclusions.without_buckets.contains(&node_id)
+        && view.loads.get(&node_id).is_some_and(|load| !load.features.buckets)
     {
         return CreatePlan::Reject(CreateRejection::NoBucketClientBeside(resource));
     }
@@ -146,7 +154,7 @@ pub fn plan_create(
             return CreatePlan::Retry(Delay::Queue);
         }
     }
-    match plan_placement(view, Requirements::from(&sandbox.spec), constraint, attempts, random) {
+    match plan_placement(view, sandbox.requirements(), constraint, attempts, random) {
         Ok(PlacementStep::Propose(target)) => match sandbox.pending_build {
             Some(snapshot_id) => CreatePlan::WaitForBuild { snapshot_id, target },
             None => CreatePlan::Place(target),
@@ -165,7 +173,7 @@ fn claimable_pool(view: &RegionView<'_>, sandbox: &Admitted) -> Option<WarmPoolI
         sandbox.pending_build.is_none() && sandbox.linked_node.is_none() && sandbox.memory.is_none();
     // Members may be on any node, and a claim does not wait for secrets.
     let is_enforceable = !sandbox.needs_egress_control
-        || sandbox.are_secrets_replicated && view.exclusions.without_secrets.is_empty();
+        || sandbox.are_secrets_replicated && view.capabilities().all(|node| node.features.egress_control);
     if !(is_plain && is_enforceable) || sandbox.requested_node.is_some() {
         return None;
     }
@@ -177,8 +185,7 @@ fn queue_plan(view: &RegionView<'_>, sandbox: &Admitted) -> Option<CreatePlan> {
     // The queue may place a sandbox on any node.
     let minutes = sandbox.queue_minutes.filter(|_| sandbox.requested_node.is_none())?;
     let waiting_max = view.cluster.supports(Feature::LongQueues).then_some(QUEUE_DEPTH_MAX);
-    could_ever_fit(view.region, Requirements::from(&sandbox.spec))
-        .then_some(CreatePlan::Queue { minutes, waiting_max })
+    could_ever_fit(view.region, sandbox.requirements()).then_some(CreatePlan::Queue { minutes, waiting_max })
 }
 
 /// Returns whether the sandbox belongs at the end of its organization's queue, even if a node has capacity. Returns
@@ -187,5 +194,5 @@ fn has_predecessors(view: &RegionView<'_>, sandbox: &Admitted) -> bool {
     let RegionView { region, exclusions, .. } = *view;
     let organization_id = sandbox.organization_id;
     (has_backlog(region, organization_id) || is_behind_reservation(region, exclusions, organization_id))
-        && region.nodes.keys().any(|node_id| exclusions.can_run(node_id, &sandbox.spec))
+        && view.capabilities().any(|node| node.missing(sandbox.requirements().capabilities).is_none())
 }

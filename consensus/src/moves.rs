@@ -13,7 +13,6 @@ use atoll_api::sandbox::{Phase, Placement};
 
 use crate::Feature;
 use crate::plan::{Loads, next_owner};
-use crate::queue::Exclusions;
 use crate::state::cluster::ClusterState;
 use crate::state::region::{Checkpoint, Move, RegionCommand, RegionState, SandboxRecord};
 
@@ -102,11 +101,11 @@ pub struct MovePlan {
 
 impl MovePlan {
     /// Chooses a node with capacity for all members.
-    pub fn target(&self, state: &RegionState, loads: &Loads, exclusions: &Exclusions) -> Option<NodeId> {
+    pub fn target(&self, state: &RegionState, loads: &Loads) -> Option<NodeId> {
         let records: Vec<&SandboxRecord> = self.members.iter().map(|(_, record)| record).collect();
         // A volume is usually the largest member, so its replica decides.
         let (last, others) = records.split_last()?;
-        next_owner(state, loads, exclusions, last, others)
+        next_owner(state, loads, last, others)
     }
 
     /// Returns the command that commits the members' moves. Earlier releases understand only `MoveSandbox`.

@@ -5,17 +5,20 @@
 //! creates from nodes that cannot see each other's choices yet. The requesting node is a candidate if
 //! possible, and gets a bonus because a local sandbox saves a network hop.
 
+mod capabilities;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use atoll_api::architecture::Architecture;
 use atoll_api::ids::NodeId;
 use atoll_api::isolation::Isolation;
-use atoll_api::sandbox::{Desired, Resources, SandboxSpec};
+use atoll_api::sandbox::{Desired, Resources};
 use serde::{Deserialize, Serialize};
 
 use crate::state::cluster::ClusterState;
-use crate::state::region::{NodeHealth, NodeUsage, RegionNode, RegionState, SandboxRecord};
+use crate::state::region::{NodeHealth, NodeUsage, RegionNode, RegionState, VolumeAffinity};
+pub use capabilities::{NodeCapabilities, RequiredCapabilities, Requirements, RuntimeFeatures};
 
 /// A node that is silent for longer than this (five heartbeats) gets no new sandboxes, well before it is
 /// marked down.
@@ -55,6 +58,7 @@ pub struct NodeLoadView {
     pub is_failing: bool,
     /// The node has gone down and come back several times recently.
     pub is_flapping: bool,
+    pub features: RuntimeFeatures,
 }
 
 impl NodeLoadView {
@@ -82,48 +86,6 @@ pub(crate) fn ignoring_degradation(
     loads.values().any(is_degraded).then(all)
 }
 
-/// A sandbox's requirements of its node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Requirements {
-    pub resources: Resources,
-    pub isolation: Isolation,
-    /// `None` allows any architecture.
-    pub architecture: Option<Architecture>,
-}
-
-impl From<&SandboxSpec> for Requirements {
-    fn from(spec: &SandboxSpec) -> Requirements {
-        Requirements { resources: spec.resources, isolation: spec.isolation, architecture: spec.architecture }
-    }
-}
-
-impl From<Resources> for Requirements {
-    fn from(resources: Resources) -> Requirements {
-        Requirements { resources, isolation: Isolation::default(), architecture: None }
-    }
-}
-
-impl Requirements {
-    /// Returns the requirements of an existing sandbox, whose disk needs the architecture on which it has run.
-    pub fn of(region: &RegionState, record: &SandboxRecord) -> Requirements {
-        Requirements { architecture: region.sandbox_architecture(record), ..Requirements::from(&record.spec) }
-    }
-
-    /// Returns the required architecture if the node has another.
-    pub(crate) fn unmet_architecture(self, node: &RegionNode) -> Option<Architecture> {
-        self.architecture.filter(|required| node.architecture.is_some_and(|own| own != *required))
-    }
-
-    /// Combines the requirements of two sandboxes on the same node.
-    pub fn plus(self, other: Requirements) -> Requirements {
-        Requirements {
-            resources: self.resources.plus(other.resources),
-            isolation: self.isolation.max(other.isolation),
-            architecture: self.architecture.or(other.architecture),
-        }
-    }
-}
-
 #[derive(Debug, Clone, Copy)]
 pub struct PlaceRequest<'a> {
     pub requirements: Requirements,
@@ -149,7 +111,10 @@ pub struct SkippedNode {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reason {
+    NotColocated,
     OtherArchitecture { required: Architecture },
+    NoBucketClient,
+    NoEgressControl,
     Down,
     Returning,
     Cordoned,
@@ -157,7 +122,7 @@ pub enum Reason {
     StaleHeartbeat { ms: u64 },
     CannotRun,
     LowMemory,
-    NoGvisor,
+    NoIsolation { required: Isolation },
     Failing,
     Flapping,
     Rejected,
@@ -205,7 +170,7 @@ pub fn is_eligible(
     region
         .nodes
         .get(&node_id)
-        .is_some_and(|node| skip_reason(node, region.usage(node_id), &load, requirements).is_none())
+        .is_some_and(|node| skip_reason(node_id, node, region.usage(node_id), &load, requirements).is_none())
 }
 
 fn place_on_healthy_node(
@@ -220,7 +185,7 @@ fn place_on_healthy_node(
         let load = loads.get(node_id).copied().unwrap_or_default();
         let usage = region.usage(*node_id);
         let rejected = request.rejected_by.contains(node_id).then_some(Reason::Rejected);
-        match rejected.or_else(|| skip_reason(node, usage, &load, request.requirements)) {
+        match rejected.or_else(|| skip_reason(*node_id, node, usage, &load, request.requirements)) {
             None => eligible.push((*node_id, load_score(node, usage, &load, request.requirements.resources))),
             Some(reason) => {
                 skipped.push(SkippedNode { node_id: *node_id, name: cluster.node_name(*node_id), reason });
@@ -258,16 +223,22 @@ fn pick_two(
     Some((eligible[first], eligible[second]))
 }
 
-/// Returns the reason, if any, why the node cannot run the sandbox. The longest-lasting cause takes
-/// precedence.
+/// Returns the reason, if any, why the node cannot run the sandbox. Every function that chooses a node filters with
+/// this one. The longest-lasting cause takes precedence.
 pub(crate) fn skip_reason(
+    node_id: NodeId,
     node: &RegionNode,
     usage: NodeUsage,
     load: &NodeLoadView,
     requirements: Requirements,
 ) -> Option<Reason> {
-    if let Some(required) = requirements.unmet_architecture(node) {
-        return Some(Reason::OtherArchitecture { required });
+    if ![VolumeAffinity::Any, VolumeAffinity::Node(node_id)].contains(&requirements.affinity) {
+        return Some(Reason::NotColocated);
+    }
+    let missing = NodeCapabilities::of(node, Some(load)).missing(requirements.capabilities);
+    // A node that is not working may return with other isolation levels, so its fault is reported instead.
+    if missing.is_some_and(|reason| !matches!(reason, Reason::NoIsolation { .. })) {
+        return missing;
     }
     match node.health {
         NodeHealth::Ready => {}
@@ -279,10 +250,8 @@ pub(crate) fn skip_reason(
         NodeHealth::Down => return Some(Reason::Down),
     }
     match load.fault() {
-        None | Some(Reason::LowMemory | Reason::Failing | Reason::Flapping)
-            if requirements.isolation > node.isolation =>
-        {
-            return Some(Reason::NoGvisor);
+        None | Some(Reason::LowMemory | Reason::Failing | Reason::Flapping) if missing.is_some() => {
+            return missing;
         }
         Some(fault) => return Some(fault),
         None => {}
@@ -349,6 +318,9 @@ impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Reason::OtherArchitecture { required } => write!(f, "is not {required}"),
+            Reason::NotColocated => f.write_str("is not the node that the sandbox is tied to"),
+            Reason::NoBucketClient => f.write_str("cannot mount buckets"),
+            Reason::NoEgressControl => f.write_str("does not support secrets or egress policies"),
             Reason::Down => f.write_str("down"),
             Reason::Returning => f.write_str("coming back"),
             Reason::Cordoned => f.write_str("takes no new sandboxes"),
@@ -358,7 +330,7 @@ impl fmt::Display for Reason {
             }
             Reason::CannotRun => f.write_str("cannot run sandboxes (run `atoll doctor` on it)"),
             Reason::LowMemory => f.write_str("is low on memory"),
-            Reason::NoGvisor => f.write_str("has no gVisor"),
+            Reason::NoIsolation { required } => write!(f, "has no {}", required.title()),
             Reason::Failing => f.write_str("creates failed there repeatedly"),
             Reason::Flapping => f.write_str("is flapping"),
             Reason::Rejected => f.write_str("refused it just now"),

@@ -8,10 +8,7 @@ use atoll_api::ids::{Generation, NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement};
 
 use crate::place::{self, NodeLoadView, Requirements};
-use crate::queue::Exclusions;
-use crate::state::region::{
-    NodeHealth, NodeUsage, RegionCommand, RegionNode, RegionState, SandboxRecord, VolumeAffinity,
-};
+use crate::state::region::{NodeHealth, NodeUsage, RegionCommand, RegionNode, RegionState, SandboxRecord};
 
 /// Each node's last heartbeat. A missing entry means that none has arrived.
 pub type Loads = BTreeMap<NodeId, NodeLoadView>;
@@ -38,7 +35,6 @@ pub fn plan(
     state: &RegionState,
     loads: &Loads,
     cordoned: &Cordoned,
-    exclusions: &Exclusions,
     now_ms: u64,
     config: &PlanConfig,
 ) -> Vec<RegionCommand> {
@@ -49,7 +45,7 @@ pub fn plan(
         matches!(command, RegionCommand::SetNodeHealth { health: NodeHealth::Down, .. })
     };
     if !commands.iter().any(marks_down) {
-        reschedule(state, loads, exclusions, now_ms, config, &mut commands);
+        reschedule(state, loads, now_ms, config, &mut commands);
     }
     commands
 }
@@ -88,7 +84,6 @@ fn update_node_health(
 fn reschedule(
     state: &RegionState,
     loads: &Loads,
-    exclusions: &Exclusions,
     now_ms: u64,
     config: &PlanConfig,
     commands: &mut Vec<RegionCommand>,
@@ -109,18 +104,18 @@ fn reschedule(
     let mut planned: BTreeMap<NodeId, NodeUsage> = BTreeMap::new();
     let placements = to_place.filter_map(|(sandbox_id, record)| {
         let generation = Generation(record.placement.generation.0.checked_add(1)?);
-        let is_allowed = allowed_nodes(state, exclusions, sandbox_id, record);
         // Sandboxes that mount a volume move with it.
         let users = state.users_of(sandbox_id).map(|(_, user)| user).filter(|user| {
             user.desired == Desired::Running && user.placement.node_id == record.placement.node_id
         });
         // Include stopped sandboxes, which must be able to start on that node later.
-        let isolation = state.users_of(sandbox_id).map(|(_, user)| user.spec.isolation).max();
-        let own = Requirements::of(state, record);
-        let own = Requirements { isolation: own.isolation.max(isolation.unwrap_or_default()), ..own };
-        let with_users = users.fold(own, |all, user| all.plus(Requirements::from(&user.spec)));
+        let mut own = restart_requirements(state, sandbox_id, record);
+        for (_, user) in state.users_of(sandbox_id) {
+            own.capabilities.isolation = own.capabilities.isolation.with(user.spec.isolation);
+        }
+        let with_users = users.fold(own, |all, user| all.plus(&user.spec));
         let best = |requirements: Requirements| {
-            let node_id = best_node(state, loads, &planned, record, requirements, &is_allowed)?;
+            let node_id = best_node(state, loads, &planned, record, requirements, None)?;
             Some((node_id, requirements.resources))
         };
         // If no node fits all of the volume's sandboxes, place the volume anyway so that some can run.
@@ -134,53 +129,31 @@ fn reschedule(
     commands.extend(placements.take(REPLACEMENTS_MAX));
 }
 
-/// Returns a filter for the nodes on which a sandbox can restart without its volumes moving.
-fn allowed_nodes(
-    state: &RegionState,
-    exclusions: &Exclusions,
-    sandbox_id: SandboxId,
-    record: &SandboxRecord,
-) -> impl Fn(&NodeId) -> bool {
-    let affinity = state.volume_affinity(sandbox_id, record);
-    move |node_id| {
-        let matches_affinity = match affinity {
-            VolumeAffinity::Any => true,
-            VolumeAffinity::Node(home) => *node_id == home,
-            VolumeAffinity::Blocked => false,
-        };
-        matches_affinity && exclusions.can_run(node_id, &record.spec)
-    }
+/// Returns the requirements of a sandbox that restarts without its volumes moving.
+fn restart_requirements(state: &RegionState, sandbox_id: SandboxId, record: &SandboxRecord) -> Requirements {
+    Requirements { affinity: state.volume_affinity(sandbox_id, record), ..Requirements::of(state, record) }
 }
 
 /// Chooses the node for the rollback of a sandbox that has no live owner.
 pub fn rollback_target(
     state: &RegionState,
     loads: &Loads,
-    exclusions: &Exclusions,
     sandbox_id: SandboxId,
     record: &SandboxRecord,
 ) -> Option<NodeId> {
-    let is_allowed = allowed_nodes(state, exclusions, sandbox_id, record);
-    best_node(state, loads, &BTreeMap::new(), record, Requirements::of(state, record), is_allowed)
+    best_node(state, loads, &BTreeMap::new(), record, restart_requirements(state, sandbox_id, record), None)
 }
 
 /// Chooses the node to move a sandbox and its `companions` to, preferably one that has its checkpoint.
 pub fn next_owner(
     state: &RegionState,
     loads: &Loads,
-    exclusions: &Exclusions,
     record: &SandboxRecord,
     companions: &[&SandboxRecord],
 ) -> Option<NodeId> {
-    let planned = BTreeMap::new();
-    let requirements = companions
-        .iter()
-        .fold(Requirements::of(state, record), |all, other| all.plus(Requirements::from(&other.spec)));
-    let is_other = |node_id: &NodeId| {
-        *node_id != record.placement.node_id
-            && companions.iter().chain([&record]).all(|member| exclusions.can_run(node_id, &member.spec))
-    };
-    best_node(state, loads, &planned, record, requirements, is_other)
+    let requirements =
+        companions.iter().fold(Requirements::of(state, record), |all, other| all.plus(&other.spec));
+    best_node(state, loads, &BTreeMap::new(), record, requirements, Some(record.placement.node_id))
 }
 
 /// Prefers a node that has a working runner, then one that is not low on memory, not failing and not flapping,
@@ -192,15 +165,19 @@ fn best_node(
     planned: &BTreeMap<NodeId, NodeUsage>,
     record: &SandboxRecord,
     requirements: Requirements,
-    filter: impl Fn(&NodeId) -> bool,
+    excluded: Option<NodeId>,
 ) -> Option<NodeId> {
     let checkpoint = record.restore_point();
     let rank = |(node_id, node): (&NodeId, &RegionNode)| {
         let mut load = loads.get(node_id).copied().unwrap_or_default();
         let added = planned.get(node_id).copied().unwrap_or_default();
         let usage = state.usage(*node_id).plus(added);
-        let unloaded = NodeLoadView { heartbeat_age_ms: load.heartbeat_age_ms, ..NodeLoadView::default() };
-        if place::skip_reason(node, usage, &unloaded, requirements).is_some() {
+        let unloaded = NodeLoadView {
+            heartbeat_age_ms: load.heartbeat_age_ms,
+            features: load.features,
+            ..NodeLoadView::default()
+        };
+        if place::skip_reason(*node_id, node, usage, &unloaded, requirements).is_some() {
             return None;
         }
         // Heartbeats do not reflect this plan yet, so the node with the least pressure would get every sandbox.
@@ -210,7 +187,7 @@ fn best_node(
         let faults = [load.cannot_run, load.pressure.low_memory, load.is_failing, load.is_flapping];
         Some((faults, !has_replica, score, *node_id))
     };
-    let ranks = state.nodes.iter().filter(|(node_id, _)| filter(node_id)).filter_map(rank);
+    let ranks = state.nodes.iter().filter(|(node_id, _)| Some(**node_id) != excluded).filter_map(rank);
     ranks.min().map(|(.., node_id)| node_id)
 }
 

@@ -14,8 +14,10 @@ use std::iter::zip;
 use atoll_api::ids::{Generation, NodeId, OrganizationId, SandboxId};
 use atoll_api::sandbox::{Desired, Placement, SandboxSpec};
 
-use crate::place::{LOCAL_BONUS, NodeLoadView, Requirements, ignoring_degradation, load_score, skip_reason};
-use crate::state::region::{NodeHealth, NodeUsage, RegionNode, RegionState, SandboxRecord, VolumeAffinity};
+use crate::place::{
+    LOCAL_BONUS, NodeCapabilities, NodeLoadView, Requirements, ignoring_degradation, load_score, skip_reason,
+};
+use crate::state::region::{NodeHealth, NodeUsage, RegionNode, RegionState, SandboxRecord};
 use crate::warm::plan_evictions;
 use reservation::Reservation;
 pub use reservation::{RESERVE_AFTER_MS, is_behind_reservation};
@@ -40,10 +42,6 @@ const UNSCHEDULABLE_MAX: usize = 32;
 pub struct Exclusions {
     /// Organizations whose sandboxes must not be scheduled now.
     pub organizations: BTreeSet<OrganizationId>,
-    /// Nodes that cannot run sandboxes with secrets.
-    pub without_secrets: BTreeSet<NodeId>,
-    /// Nodes that cannot mount buckets.
-    pub without_buckets: BTreeSet<NodeId>,
     /// Capacity is reserved for sandboxes that were queued before this time. See [`RESERVE_AFTER_MS`].
     pub reserve_before_ms: u64,
     /// How many sandboxes of backlogs each node may start now. Nodes without an entry have no limit.
@@ -51,14 +49,6 @@ pub struct Exclusions {
     /// Organizations whose backlogs are starting a sandbox. Any other backlog may start one without a slot,
     /// because an organization with a smaller share could take every slot for the length of its job.
     pub starting: BTreeSet<OrganizationId>,
-}
-
-impl Exclusions {
-    /// Returns whether the node supports the sandbox's features, regardless of capacity.
-    pub fn can_run(&self, node_id: &NodeId, spec: &SandboxSpec) -> bool {
-        (!spec.needs_egress_control() || !self.without_secrets.contains(node_id))
-            && (spec.buckets.is_empty() || !self.without_buckets.contains(node_id))
-    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -187,9 +177,6 @@ impl Tenant {
 #[derive(Clone, Copy, PartialEq)]
 struct Shape {
     requirements: Requirements,
-    affinity: VolumeAffinity,
-    needs_egress_control: bool,
-    has_buckets: bool,
     needs_start_slot: bool,
     leaves_headroom: bool,
     /// Set if reservations apply, because they differ between organizations.
@@ -233,25 +220,15 @@ impl Planner<'_> {
     ) -> Shape {
         let is_backlog = has_backlog(self.region, record.organization_id);
         Shape {
-            requirements: Requirements::from(&record.spec),
-            affinity: self.region.volume_affinity(sandbox_id, record),
-            needs_egress_control: record.spec.needs_egress_control(),
-            has_buckets: !record.spec.buckets.is_empty(),
+            requirements: Requirements {
+                affinity: self.region.volume_affinity(sandbox_id, record),
+                ..Requirements::from(&record.spec)
+            },
             needs_start_slot: is_backlog && self.starting.contains(&record.organization_id),
             // An organization that runs nothing may use the headroom, so that its backlog always advances.
             leaves_headroom: tenant_usage.cpu > 0 && is_backlog,
             restricted_organization: (!reserved.is_empty()).then_some(record.organization_id),
         }
-    }
-
-    /// Returns whether the node meets the sandbox's constraints, regardless of capacity.
-    fn allows(&self, node_id: &NodeId, shape: Shape, spec: &SandboxSpec) -> bool {
-        let matches_affinity = match shape.affinity {
-            VolumeAffinity::Any => true,
-            VolumeAffinity::Node(home) => *node_id == home,
-            VolumeAffinity::Blocked => false,
-        };
-        matches_affinity && self.exclusions.can_run(node_id, spec)
     }
 
     /// Allocates capacity to a sandbox. Returns its node, and the warm pool members to evict from it.
@@ -263,10 +240,12 @@ impl Planner<'_> {
     ) -> Option<(NodeId, Vec<SandboxId>)> {
         let Planner { region, loads, .. } = *self;
         let requested = NodeUsage::of(spec.resources, Desired::Running);
-        let allowed = region.nodes.iter().filter(|(node_id, _)| self.allows(node_id, shape, spec));
-        let scores = allowed.filter_map(|(node_id, node)| {
+        let scores = region.nodes.iter().filter_map(|(node_id, node)| {
             let usage = self.usage(*node_id, reserved);
-            Some((score_if_eligible(node, usage, loads.get(node_id), shape.requirements)?, *node_id))
+            Some((
+                score_if_eligible(*node_id, node, usage, loads.get(node_id), shape.requirements)?,
+                *node_id,
+            ))
         });
         let holders = (self.image_holders)(spec);
         let penalty = |node_id: NodeId| if holders.contains(&node_id) { 0 } else { LOCAL_BONUS };
@@ -286,9 +265,7 @@ impl Planner<'_> {
             *planned = planned.plus(requested);
             return Some((node_id, Vec::new()));
         }
-        let is_excluded =
-            |node_id: &NodeId| reserved.contains_key(node_id) || !self.allows(node_id, shape, spec);
-        let excluded = region.nodes.keys().copied().filter(is_excluded).collect();
+        let excluded = reserved.keys().copied().collect();
         // Evictions are computed from the current state, so they are only valid if nothing else is planned.
         self.planned
             .is_empty()
@@ -369,8 +346,7 @@ pub fn could_ever_fit(region: &RegionState, requirements: Requirements) -> bool 
     let requested = NodeUsage::of(requirements.resources, Desired::Running);
     region.nodes.values().any(|node| {
         let capacity = node.free(NodeUsage::default());
-        requirements.isolation <= node.isolation
-            && requirements.unmet_architecture(node).is_none()
+        NodeCapabilities::of(node, None).missing(requirements.capabilities).is_none()
             && requested.cpu <= capacity.cpu
             && requested.memory_gib <= capacity.memory_gib
             && requested.disk_gib <= capacity.disk_gib
@@ -380,13 +356,14 @@ pub fn could_ever_fit(region: &RegionState, requirements: Requirements) -> bool 
 
 /// Returns the node's load score, or `None` if the node cannot run the sandbox.
 fn score_if_eligible(
+    node_id: NodeId,
     node: &RegionNode,
     usage: NodeUsage,
     load: Option<&NodeLoadView>,
     requirements: Requirements,
 ) -> Option<u64> {
     let load = load.copied().unwrap_or_default();
-    skip_reason(node, usage, &load, requirements)
+    skip_reason(node_id, node, usage, &load, requirements)
         .is_none()
         .then(|| load_score(node, usage, &load, requirements.resources))
 }

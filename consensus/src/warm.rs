@@ -215,7 +215,7 @@ fn place_member(
     for (node_id, node) in &region.nodes {
         let load = loads.get(node_id).copied().unwrap_or_default();
         let usage = region.usage(*node_id).plus(planned.get(node_id).copied().unwrap_or_default());
-        match skip_reason(node, usage.plus(headroom(node)), &load, requirements) {
+        match skip_reason(*node_id, node, usage.plus(headroom(node)), &load, requirements) {
             None => eligible.push((load_score(node, usage, &load, requirements.resources), *node_id)),
             Some(reason) => {
                 nodes.push(SkippedNode { node_id: *node_id, name: cluster.node_name(*node_id), reason });
@@ -292,7 +292,7 @@ pub fn plan_evictions(
     let mut choices = Vec::new();
     for (node_id, node) in region.nodes.iter().filter(|(node_id, _)| !rejected_by.contains(node_id)) {
         let load = loads.get(node_id).copied().unwrap_or_default();
-        let fits = |usage| skip_reason(node, usage, &load, requirements).is_none();
+        let fits = |usage| skip_reason(*node_id, node, usage, &load, requirements).is_none();
         if let Some(members) = evictions(region, *node_id, fits) {
             choices.push((members.len(), *node_id, members));
         }

@@ -63,25 +63,19 @@ fn moves_rollbacks_and_failovers_prefer_waiting_to_another_architecture() {
         world.accept(declare_fencing(1));
         // Node 2 would otherwise win, because it has the replica.
         world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
-        let (loads, exclusions) = (healthy(&[2, 3]), Exclusions::default());
-        assert_eq!(next_owner(&world.state, &loads, &exclusions, world.record(1), &[]), expected);
+        let loads = healthy(&[2, 3]);
+        assert_eq!(next_owner(&world.state, &loads, world.record(1), &[]), expected);
 
         let world = world.health(1, NodeHealth::Down);
 
-        assert_eq!(
-            rollback_target(&world.state, &loads, &exclusions, sandbox_id(1), world.record(1)),
-            expected
-        );
+        assert_eq!(rollback_target(&world.state, &loads, sandbox_id(1), world.record(1)), expected);
         let config = PlanConfig { node_down_after_ms: 6_000, leader_since_ms: 0 };
         let failover = expected.map(|_| RegionCommand::PlaceSandbox {
             sandbox_id: sandbox_id(1),
             placement: at(3, 2),
             now_ms: NOW_MS,
         });
-        assert_eq!(
-            plan(&world.state, &loads, &Cordoned::new(), &exclusions, NOW_MS, &config),
-            Vec::from_iter(failover)
-        );
+        assert_eq!(plan(&world.state, &loads, &Cordoned::new(), NOW_MS, &config), Vec::from_iter(failover));
     }
 }
 
@@ -91,7 +85,7 @@ fn an_archive_keeps_its_architecture_after_its_node_has_left() {
 
     world.accept(withdraw(1));
 
-    assert_eq!(Requirements::of(&world.state, world.record(1)).architecture, Some(Arm64));
+    assert_eq!(Requirements::of(&world.state, world.record(1)).capabilities.architecture, Some(Arm64));
 }
 
 #[test]

@@ -11,7 +11,8 @@ use atoll_api::sandbox::SandboxSpec;
 use uuid::Uuid;
 
 use super::{BESIDE_VOLUMES, CreateRejection, PlacementConstraint};
-use crate::state::cluster::{ClusterState, SnapshotRecord, SnapshotState};
+use crate::place::Requirements;
+use crate::state::cluster::{ClusterState, SnapshotMemory, SnapshotRecord, SnapshotState};
 use crate::state::region::{NodeHealth, RegionNode, RegionState};
 use crate::{Feature, architecture};
 
@@ -40,7 +41,7 @@ pub struct SandboxRequest<'a> {
 pub struct Admitted {
     pub organization_id: OrganizationId,
     pub spec: SandboxSpec,
-    /// The memory image to resume from. The owner checks later whether its gVisor version is compatible.
+    /// The memory image to resume from. The owner checks later whether its runtime's version is compatible.
     pub memory: Option<String>,
     /// The snapshot whose image is not built yet.
     pub pending_build: Option<Uuid>,
@@ -57,6 +58,12 @@ pub struct Admitted {
 }
 
 impl Admitted {
+    pub fn requirements(&self) -> Requirements {
+        let mut requirements = Requirements::from(&self.spec);
+        requirements.capabilities.egress_control = self.needs_egress_control;
+        requirements
+    }
+
     pub fn constraint(&self) -> PlacementConstraint {
         if let Some(node_id) = self.requested_node {
             return PlacementConstraint::Pinned(node_id, "the node's other sandboxes");
@@ -64,9 +71,6 @@ impl Admitted {
         match (self.linked_node, self.volume_node) {
             (Some(node_id), _) => PlacementConstraint::Pinned(node_id, "the one that it is linked to"),
             (None, Some(node_id)) => PlacementConstraint::Pinned(node_id, BESIDE_VOLUMES),
-            // A node that mounts buckets can also inject secrets.
-            (None, None) if !self.spec.buckets.is_empty() => PlacementConstraint::WithBuckets(self.near),
-            (None, None) if self.needs_egress_control => PlacementConstraint::WithSecrets(self.near),
             (None, None) => PlacementConstraint::Near(self.near),
         }
     }
@@ -77,15 +81,14 @@ pub fn admit(
     region: &RegionState,
     request: SandboxRequest<'_>,
 ) -> Result<Admitted, CreateRejection> {
-    let memory = memory_image(cluster, region, &request);
+    let isolation =
+        check_isolation(cluster, request.organization_id, &request.settings)?.max(request.snapshot.isolation);
+    let memory = resumable_memory(cluster, region, &request, isolation);
     let SandboxRequest { organization_id, mut spec, settings, snapshot, near, linked_node, .. } = request;
     spec.docker = settings.has_docker();
-    spec.isolation = match memory {
-        Some(_) => Isolation::Gvisor,
-        None => check_isolation(cluster, organization_id, &settings)?.max(snapshot.isolation),
-    };
+    spec.isolation = memory.map_or(isolation, SnapshotMemory::isolation);
     if settings.isolation.is_some_and(|requested| requested < snapshot.isolation) {
-        return Err(CreateRejection::WeakerThanSnapshot(spec.snapshot));
+        return Err(CreateRejection::WeakerThanSnapshot(spec.snapshot, snapshot.isolation));
     }
     let of_snapshot = architecture::of_requested_snapshot(region, snapshot, settings.architecture);
     spec.architecture = match (settings.architecture, of_snapshot) {
@@ -113,7 +116,7 @@ pub fn admit(
         organization_id,
         needs_egress_control: spec.needs_egress_control() || organization_policy.is_some(),
         spec,
-        memory,
+        memory: memory.map(|memory| memory.image.clone()),
         pending_build: (snapshot.state != SnapshotState::Active).then_some(snapshot.id),
         volume_node: None,
         requested_node: None,
@@ -134,7 +137,7 @@ pub fn check_isolation(
     let required = cluster.required_isolation(organization_id);
     let isolation = settings.isolation.unwrap_or(required);
     if isolation < required {
-        return Err(CreateRejection::WeakerThanOrganization);
+        return Err(CreateRejection::WeakerThanOrganization(required));
     }
     if !isolation.is_default() {
         cluster.require(Feature::Isolation, "does not support isolation levels")?;
@@ -145,21 +148,24 @@ pub fn check_isolation(
     Ok(isolation)
 }
 
-fn memory_image(
+/// Returns the snapshot's memory if the sandbox can resume from it without falling below `isolation`.
+fn resumable_memory<'a>(
     cluster: &ClusterState,
     region: &RegionState,
-    request: &SandboxRequest<'_>,
-) -> Option<String> {
-    let SandboxRequest { settings, snapshot, resume_memory, .. } = request;
-    let is_wanted =
-        *resume_memory && settings.isolation != Some(Isolation::SharedKernel) && !settings.has_docker();
-    let memory = snapshot.memory.as_ref().filter(|_| is_wanted)?;
+    request: &SandboxRequest<'a>,
+    isolation: Isolation,
+) -> Option<&'a SnapshotMemory> {
+    let (settings, snapshot) = (&request.settings, request.snapshot);
+    let memory = snapshot.memory.as_ref().filter(|_| request.resume_memory && !settings.has_docker())?;
+    let level = memory.isolation();
+    if level < isolation || settings.isolation.is_some_and(|requested| requested != level) {
+        return None;
+    }
     let architecture = architecture::of_snapshot(region, snapshot);
     let can_resume = |node: &RegionNode| {
-        !node.isolation.is_default()
+        node.isolation_levels().contains(level)
             && node.health == NodeHealth::Ready
             && node.architecture.zip(architecture).is_none_or(|(own, required)| own == required)
     };
-    (cluster.supports(Feature::MemoryForks) && region.nodes.values().any(can_resume))
-        .then(|| memory.image.clone())
+    (cluster.supports(Feature::MemoryForks) && region.nodes.values().any(can_resume)).then_some(memory)
 }

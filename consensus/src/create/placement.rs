@@ -6,8 +6,7 @@ use atoll_api::ids::{NodeId, SandboxId};
 
 use super::{CreateRejection, RegionView};
 use crate::place::{PlaceRequest, Reason, Requirements, Unschedulable, place};
-use crate::queue::Exclusions;
-use crate::state::region::RegionRejection;
+use crate::state::region::{RegionRejection, VolumeAffinity};
 use crate::warm::plan_evictions;
 
 /// Maximum placements proposed for one sandbox.
@@ -23,29 +22,23 @@ pub const BESIDE_VOLUMES: &str = "its volumes";
 pub enum PlacementConstraint {
     /// On any node, preferably this one.
     Near(NodeId),
-    /// Like `Near`, but only on nodes that can inject secrets.
-    WithSecrets(NodeId),
-    /// Like `Near`, but only on nodes that can mount buckets.
-    WithBuckets(NodeId),
     /// Only on this node. The string names the colocated resource, for error messages.
     Pinned(NodeId, &'static str),
 }
 
 impl PlacementConstraint {
     pub fn node_id(self) -> NodeId {
-        let (PlacementConstraint::Near(node_id)
-        | PlacementConstraint::WithSecrets(node_id)
-        | PlacementConstraint::WithBuckets(node_id)
-        | PlacementConstraint::Pinned(node_id, _)) = self;
+        let (PlacementConstraint::Near(node_id) | PlacementConstraint::Pinned(node_id, _)) = self;
         node_id
     }
 
-    pub fn allows(self, node_id: NodeId, exclusions: &Exclusions) -> bool {
+    /// Returns the requirements with this constraint as their affinity.
+    pub fn restrict(self, requirements: Requirements) -> Requirements {
         match self {
-            PlacementConstraint::Near(_) => true,
-            PlacementConstraint::WithSecrets(_) => !exclusions.without_secrets.contains(&node_id),
-            PlacementConstraint::WithBuckets(_) => !exclusions.without_buckets.contains(&node_id),
-            PlacementConstraint::Pinned(pinned, _) => node_id == pinned,
+            PlacementConstraint::Near(_) => requirements,
+            PlacementConstraint::Pinned(node_id, _) => {
+                Requirements { affinity: VolumeAffinity::Node(node_id), ..requirements }
+            }
         }
     }
 
@@ -55,8 +48,10 @@ impl PlacementConstraint {
         let reasons = || nodes.iter().map(|node| node.reason);
         match reasons().find(|reason| !is_foreign(reason)).or(reasons().next()) {
             Some(Reason::OtherArchitecture { required }) => return CreateRejection::NoArchitecture(required),
-            Some(_) if reasons().all(|reason| reason == Reason::NoGvisor || is_foreign(&reason)) => {
-                return CreateRejection::NoGvisor;
+            Some(first @ Reason::NoIsolation { required })
+                if reasons().all(|reason| reason == first || is_foreign(&reason)) =>
+            {
+                return CreateRejection::NoIsolation(required);
             }
             _ => {}
         }
@@ -144,29 +139,28 @@ pub fn plan_placement(
     attempts: &Attempts,
     random: u64,
 ) -> Result<PlacementStep, CreateRejection> {
-    let RegionView { cluster, region, loads, exclusions, .. } = *view;
-    let mut unfit: BTreeSet<NodeId> =
-        region.nodes.keys().copied().filter(|node_id| !constraint.allows(*node_id, exclusions)).collect();
-    if unfit.len() == region.nodes.len() {
-        match constraint {
-            PlacementConstraint::WithSecrets(_) => return Err(CreateRejection::NoEgressControl),
-            PlacementConstraint::WithBuckets(_) => return Err(CreateRejection::NoBucketClient),
-            PlacementConstraint::Near(_) | PlacementConstraint::Pinned(..) => {}
-        }
+    let RegionView { cluster, region, loads, .. } = *view;
+    let requirements = constraint.restrict(requirements);
+    let required = requirements.capabilities;
+    if required.buckets && !view.capabilities().any(|node| node.features.buckets) {
+        return Err(CreateRejection::NoBucketClient);
+    }
+    if required.egress_control && !view.capabilities().any(|node| node.features.egress_control) {
+        return Err(CreateRejection::NoEgressControl);
     }
     if attempts.refused_by.len() >= MAX_PROPOSALS {
         return Err(CreateRejection::Refused { nodes: attempts.refused_by.len() });
     }
-    unfit.extend(&attempts.refused_by);
+    let rejected_by = &attempts.refused_by;
     let request =
-        PlaceRequest { requirements, requesting_node_id: constraint.node_id(), rejected_by: &unfit, random };
+        PlaceRequest { requirements, requesting_node_id: constraint.node_id(), rejected_by, random };
     match place(cluster, region, loads, &request) {
         Ok(node_id) => Ok(PlacementStep::Propose(Target { node_id, evictions: Vec::new() })),
         Err(unschedulable) if unschedulable.is_transient() && attempts.nodes_delay_ms < PEER_DISCOVERY_MS => {
             Ok(PlacementStep::Retry(Delay::Nodes))
         }
         Err(_) if !attempts.has_caught_up => Ok(PlacementStep::Retry(Delay::Replica)),
-        Err(unschedulable) => match plan_evictions(region, loads, requirements, &unfit) {
+        Err(unschedulable) => match plan_evictions(region, loads, requirements, rejected_by) {
             Some((node_id, evictions)) => Ok(PlacementStep::Propose(Target { node_id, evictions })),
             None => Err(constraint.rejection(unschedulable)),
         },

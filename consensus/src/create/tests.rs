@@ -10,7 +10,7 @@ use atoll_api::sandbox::{Phase, Resources, VolumeMount, Volumes};
 use super::CreateRejection::*;
 use super::placement::{MAX_PROPOSALS, PEER_DISCOVERY_MS};
 use super::*;
-use crate::place::Reason;
+use crate::place::{Reason, RuntimeFeatures};
 use crate::state::cluster::{
     NodeAddresses, NodeCapacity, NodeRecord, OrganizationRecord, SnapshotMemory, SnapshotRecord,
     SnapshotState, WarmPoolRecord,
@@ -172,6 +172,18 @@ impl Case {
         self
     }
 
+    fn use_docker_on(&mut self, nodes: &[u64]) {
+        for node in nodes {
+            self.loads.get_mut(&NodeId(*node)).unwrap().features = RuntimeFeatures::DOCKER;
+        }
+    }
+
+    fn remove_rclone_from(&mut self, nodes: &[u64]) {
+        for node in nodes {
+            self.loads.get_mut(&NodeId(*node)).unwrap().features.buckets = false;
+        }
+    }
+
     fn docker(&mut self) -> &mut Case {
         (self.settings.docker, self.settings.isolation) = (Some(true), Some(Gvisor));
         self
@@ -246,12 +258,12 @@ fn isolation_is_never_weaker_than_anyone_asks_for() {
         (
             "label against organization",
             |c| (c.settings.isolation, c.organization().settings.isolation) = (Some(SharedKernel), Gvisor),
-            Err(WeakerThanOrganization),
+            Err(WeakerThanOrganization(Gvisor)),
         ),
         (
             "label against snapshot",
             |c| (c.settings.isolation, c.snapshot.isolation) = (Some(SharedKernel), Gvisor),
-            Err(WeakerThanSnapshot("base".into())),
+            Err(WeakerThanSnapshot("base".into(), Gvisor)),
         ),
         ("older nodes", |c| c.hold_before(Feature::Isolation).settings.isolation = Some(Gvisor), held()),
         ("Docker on older nodes", |c| _ = c.hold_before(Feature::DockerInSandbox).docker(), held()),
@@ -299,11 +311,7 @@ fn a_warm_pool_is_tried_once_if_a_member_could_serve_the_request() {
         ("memory", |c| _ = c.pool().memory(), on(2)),
         ("secret", |c| _ = c.pool().secret(), claim()),
         ("new secret", |c| c.pool().secret().are_secrets_replicated = false, on(1)),
-        (
-            "secret and a Docker node",
-            |c| c.pool().secret().exclusions.without_secrets = [NodeId(1)].into(),
-            on(2),
-        ),
+        ("secret and a Docker node", |c| c.pool().secret().use_docker_on(&[1]), on(2)),
         (
             "build",
             |c| c.pool().snapshot.state = SnapshotState::Building,
@@ -322,38 +330,34 @@ fn a_sandbox_is_placed_only_where_its_features_work() {
             |c| (c.linked_node, c.volume_node) = (Some(NodeId(2)), Some(NodeId(1))),
             on(2),
         ),
-        ("bucket", |c| c.bucket("/data").exclusions.without_buckets = [NodeId(1)].into(), on(2)),
+        ("bucket", |c| c.bucket("/data").remove_rclone_from(&[1]), on(2)),
         (
             "organization's policy",
             |c| {
                 let policy = EgressPolicy { log: true, ..EgressPolicy::default() };
                 c.organization().settings.egress_policy = Some(Box::new(policy));
-                c.exclusions.without_secrets = [NodeId(1)].into();
+                c.use_docker_on(&[1]);
             },
             on(2),
         ),
         (
             "no node for secrets, even with a queue",
             |c| {
-                c.secret().exclusions.without_secrets = [NodeId(1), NodeId(2)].into();
+                c.secret().use_docker_on(&[1, 2]);
                 c.queue_minutes = Some(5);
             },
             reject(NoEgressControl),
         ),
-        (
-            "no node for buckets",
-            |c| c.bucket("/data").exclusions.without_buckets = [NodeId(1), NodeId(2)].into(),
-            reject(NoBucketClient),
-        ),
+        ("no node for buckets", |c| c.bucket("/data").remove_rclone_from(&[1, 2]), reject(NoBucketClient)),
         (
             "no buckets beside the volume",
             |c| {
-                c.bucket("/data").exclusions.without_buckets = [NodeId(2)].into();
+                c.bucket("/data").remove_rclone_from(&[2]);
                 c.volume_node = Some(NodeId(2));
             },
             reject(NoBucketClientBeside(BESIDE_VOLUMES)),
         ),
-        ("no gVisor", |c| c.settings.isolation = Some(Gvisor), reject(NoGvisor)),
+        ("no gVisor", |c| c.settings.isolation = Some(Gvisor), reject(NoIsolation(Gvisor))),
     ]);
 }
 

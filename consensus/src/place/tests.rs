@@ -14,6 +14,7 @@ const HEALTHY: NodeLoadView = NodeLoadView {
     cannot_run: false,
     is_failing: false,
     is_flapping: false,
+    features: RuntimeFeatures::ALL,
 };
 
 struct Fixture {

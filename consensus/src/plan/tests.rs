@@ -18,16 +18,6 @@ use crate::state::region::tests::world::{
 
 const CONFIG: PlanConfig = PlanConfig { node_down_after_ms: 6_000, leader_since_ms: 0 };
 
-fn plan(
-    state: &RegionState,
-    loads: &Loads,
-    cordoned: &Cordoned,
-    now_ms: u64,
-    config: &PlanConfig,
-) -> Vec<RegionCommand> {
-    super::plan(state, loads, cordoned, &Exclusions::default(), now_ms, config)
-}
-
 fn heartbeat(age_ms: u64) -> NodeLoadView {
     NodeLoadView { heartbeat_age_ms: Some(age_ms), ..NodeLoadView::default() }
 }
@@ -130,10 +120,11 @@ fn bucket_mount_requires_capable_node() {
     let (alive, record) = (heartbeats(&[(2, 0), (3, 0)]), &world.state.sandboxes[&sandbox_id(1)]);
 
     for (unfit, fit) in [(2, 3), (3, 2)] {
-        let exclusions = Exclusions { without_buckets: [NodeId(unfit)].into(), ..Exclusions::default() };
-        let planned = super::plan(&world.state, &alive, &Cordoned::new(), &exclusions, NOW_MS + 4, &CONFIG);
+        let mut alive = alive.clone();
+        alive.get_mut(&NodeId(unfit)).unwrap().features.buckets = false;
+        let planned = plan(&world.state, &alive, &Cordoned::new(), NOW_MS + 4, &CONFIG);
         assert_eq!(planned, [place(1, at(fit, 2))]);
-        assert_eq!(next_owner(&world.state, &alive, &exclusions, record, &[]), Some(NodeId(fit)));
+        assert_eq!(next_owner(&world.state, &alive, record, &[]), Some(NodeId(fit)));
     }
 }
 
@@ -201,7 +192,7 @@ fn failover_and_drain_avoid_memory_pressure_and_degraded_nodes() {
     ] {
         let loads: Loads = [2, 3, 4].map(NodeId).into_iter().zip(views).collect();
         assert_eq!(placed(&world.state, &loads), [place(1, at(expected, 2))], "{why}");
-        let target = next_owner(&world.state, &loads, &Exclusions::default(), world.record(1), &[]);
+        let target = next_owner(&world.state, &loads, world.record(1), &[]);
         assert_eq!(target, Some(NodeId(expected)), "{why}");
     }
 }

@@ -49,10 +49,9 @@ impl Planner<'_> {
         }
         let reservation = Reservation::new(record, tenant_usage, self.capacity);
         let requested = reservation.requested;
-        let allowed =
-            self.region.nodes.iter().filter(|(node_id, _)| self.allows(node_id, shape, &record.spec));
-        let shortfalls = allowed.filter_map(|(node_id, node)| {
-            score_if_eligible(node, NodeUsage::default(), self.loads.get(node_id), shape.requirements)?;
+        let shortfalls = self.region.nodes.iter().filter_map(|(node_id, node)| {
+            let load = self.loads.get(node_id);
+            score_if_eligible(*node_id, node, NodeUsage::default(), load, shape.requirements)?;
             let missing = requested.saturating_sub(node.free(self.usage(*node_id, &BTreeMap::new())));
             Some((dominant_share(missing, requested), *node_id))
         });

@@ -7,6 +7,7 @@ use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::{Resources, VolumeMount};
 
 use super::*;
+use crate::place::RuntimeFeatures;
 use crate::state::region::tests::queue::queue;
 use crate::state::region::tests::world::{
     NODE_CAPACITY, NOW_MS, SMALL, World, at, new_sandbox, organization, place, sandbox_id,
@@ -22,6 +23,13 @@ fn with_cpus(name: &str, cpu: u32) -> NewSandbox {
 fn healthy_loads(region: &RegionState) -> BTreeMap<NodeId, NodeLoadView> {
     let load = NodeLoadView { heartbeat_age_ms: Some(10), ..NodeLoadView::default() };
     region.nodes.keys().map(|node_id| (*node_id, load)).collect()
+}
+
+fn scheduled_on_docker(world: &World, exclusions: &Exclusions) -> Vec<SandboxId> {
+    let mut loads = healthy_loads(&world.state);
+    loads.values_mut().for_each(|load| load.features = RuntimeFeatures::DOCKER);
+    let admissions = schedule_queued(&world.state, &loads, exclusions);
+    admissions.into_iter().map(|admission| admission.sandbox_id).collect()
 }
 
 fn scheduled_ids(world: &World, exclusions: &Exclusions) -> Vec<SandboxId> {
@@ -98,9 +106,8 @@ fn unmet_constraint_does_not_block_sandboxes_of_the_same_size() {
     secret.spec.secrets = [("KEY".to_owned(), uuid::Uuid::nil())].into();
     world.accept(queue(1, secret, 5));
     world.accept(queue(2, with_cpus("plain", 1), 5));
-    let exclusions = Exclusions { without_secrets: [NodeId(1)].into(), ..Exclusions::default() };
 
-    assert_eq!(scheduled_ids(&world, &exclusions), [sandbox_id(2)]);
+    assert_eq!(scheduled_on_docker(&world, &Exclusions::default()), [sandbox_id(2)]);
 }
 
 #[test]
@@ -202,15 +209,10 @@ fn exclusions_are_respected() {
     bucket.spec.buckets = vec![BucketMount { mount, access: None }];
     world.accept(queue(3, bucket, 5));
 
-    let exclusions = Exclusions {
-        organizations: [organization(2)].into(),
-        without_secrets: [NodeId(1)].into(),
-        without_buckets: [NodeId(1)].into(),
-        ..Exclusions::default()
-    };
+    let exclusions = Exclusions { organizations: [organization(2)].into(), ..Exclusions::default() };
 
     assert_eq!(scheduled_ids(&world, &Exclusions::default()), [1, 2, 3].map(sandbox_id));
-    assert_eq!(scheduled_ids(&world, &exclusions), []);
+    assert_eq!(scheduled_on_docker(&world, &exclusions), []);
 }
 
 #[test]
@@ -220,5 +222,7 @@ fn sandbox_larger_than_every_node_never_fits() {
 
     assert!(could_ever_fit(&world.state, requirements(NODE_CAPACITY.cpu)));
     assert!(!could_ever_fit(&world.state, requirements(NODE_CAPACITY.cpu + 1)));
-    assert!(!could_ever_fit(&world.state, Requirements { isolation: Isolation::Gvisor, ..requirements(1) }));
+    let mut on_gvisor = requirements(1);
+    on_gvisor.capabilities.isolation = Isolation::Gvisor.into();
+    assert!(!could_ever_fit(&world.state, on_gvisor));
 }

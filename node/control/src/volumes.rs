@@ -14,7 +14,7 @@ use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::architecture;
 use atoll_consensus::create::{BESIDE_VOLUMES, PlacementConstraint};
-use atoll_consensus::place::{Requirements, is_eligible};
+use atoll_consensus::place::{RequiredCapabilities, Requirements, is_eligible};
 use atoll_consensus::state::region::{Intervals, NewSandbox, RegionCommand, VolumeAffinity};
 use atoll_ops::regional::{CreateVolume, Volume, VolumesOfRegion};
 use atoll_ops::spec::default_spec;
@@ -162,7 +162,7 @@ impl RegionHandler {
     ) -> Result<VolumeView, OpError> {
         let CreateVolume { name, disk_gib, labels } = create;
         self.cluster.require(Feature::Volumes, "does not support volumes")?;
-        if self.peers.cannot_link(self.peers.me()) {
+        if !self.peers.features(self.peers.me()).volumes {
             return Err(OpError::BadRequest(format!("no volume can be made here: {DOCKER_UNSUPPORTED}")));
         }
         let ordinal = self.group.read(|state| state.ordinal).ok_or_else(|| OpError::Unavailable {
@@ -201,8 +201,10 @@ impl RegionHandler {
         let isolation = self.cluster.read(|state| state.required_isolation(caller.organization_id));
         // They also need its architecture, and most snapshots have the region's default.
         let architecture = self.group.read(architecture::region_default);
+        let capabilities =
+            RequiredCapabilities { isolation: isolation.into(), architecture, ..Default::default() };
         let placed = self.place(
-            Requirements { resources, isolation, architecture },
+            Requirements { capabilities, ..Requirements::from(resources) },
             PlacementConstraint::Near(self.peers.me()),
             |node_id| RegionCommand::CreateSandbox {
                 sandbox_id,
@@ -292,12 +294,6 @@ impl RegionHandler {
         near: NodeId,
     ) -> Result<PlacementConstraint, OpError> {
         match self.group.read(|state| state.volume_affinity(view.sandbox_id, &view.record)) {
-            VolumeAffinity::Any if !view.record.spec.buckets.is_empty() => {
-                Ok(PlacementConstraint::WithBuckets(near))
-            }
-            VolumeAffinity::Any if view.record.spec.needs_egress_control() => {
-                Ok(PlacementConstraint::WithSecrets(near))
-            }
             VolumeAffinity::Any => Ok(PlacementConstraint::Near(near)),
             VolumeAffinity::Node(volume_node) => Ok(PlacementConstraint::Pinned(volume_node, BESIDE_VOLUMES)),
             VolumeAffinity::Blocked => Err(OpError::Unavailable {

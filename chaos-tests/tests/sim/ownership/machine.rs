@@ -18,7 +18,6 @@ use atoll_api::sandbox::{Desired, Phase};
 use atoll_consensus::lease::{Grant, Grants, LeaseHolder, heartbeat_relays, leads_with_quorum, renew};
 use atoll_consensus::place::NodeLoadView;
 use atoll_consensus::plan::{Cordoned, Loads, PlanConfig, plan};
-use atoll_consensus::queue::Exclusions;
 use atoll_consensus::simulation::Simulation;
 use atoll_consensus::state::region::{
     Disk, FencePromise, NodeHealth, RegionCommand, RegionNode, SandboxRecord,
@@ -448,9 +447,7 @@ impl Process {
                 node_down_after_ms: NODE_DOWN_AFTER_MS,
                 leader_since_ms: now_ms.saturating_sub(led_for),
             };
-            let decisions = self
-                .region
-                .read(|state| plan(state, &loads, &Cordoned::new(), &Exclusions::default(), now_ms, &config));
+            let decisions = self.region.read(|state| plan(state, &loads, &Cordoned::new(), now_ms, &config));
             for decision in decisions {
                 if self.region.propose_promptly(decision).await.is_err() {
                     break;

@@ -125,6 +125,13 @@ pub struct SnapshotMemory {
     pub bytes: u64,
 }
 
+impl SnapshotMemory {
+    /// Returns the level that has saved the memory, which is the only one that can restore it.
+    pub fn isolation(&self) -> Isolation {
+        Isolation::Gvisor
+    }
+}
+
 /// The source of a snapshot's image.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotSource {

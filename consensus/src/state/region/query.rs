@@ -7,6 +7,7 @@ use std::str::FromStr;
 use atoll_api::access::{PreviewGrant, SandboxFacts, SshGrant};
 use atoll_api::durability::wakes_on_request;
 use atoll_api::ids::{NodeId, OrganizationId, ParseIdError, SandboxId, WarmPoolId};
+use atoll_api::isolation::IsolationSet;
 use atoll_api::labels::request_host::REQUEST_HOST;
 use atoll_api::sandbox::{Desired, Phase, Resources, SandboxSpec};
 use atoll_api::tokens::TokenHash;
@@ -278,6 +279,11 @@ pub fn is_claimable_as(member: &SandboxSpec, requested: &SandboxSpec) -> bool {
 }
 
 impl RegionNode {
+    /// The isolation levels that a sandbox on this node can ask for.
+    pub fn isolation_levels(&self) -> IsolationSet {
+        IsolationSet::up_to(self.isolation)
+    }
+
     /// Capacity that is not reserved. Zero if the node has shrunk below what is reserved.
     pub fn free(&self, usage: NodeUsage) -> NodeUsage {
         let Resources { cpu, memory_gib, disk_gib } = self.total;

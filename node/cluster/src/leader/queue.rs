@@ -5,7 +5,7 @@ use std::time::Duration;
 use atoll_api::ids::NodeId;
 use atoll_api::sandbox::SandboxSpec;
 use atoll_common::clock::now_ms;
-use atoll_consensus::group::{ClusterGroup, RegionGroup};
+use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::queue::{Admission, Exclusions, RESERVE_AFTER_MS, StartThrottle, schedule_near_images};
 use atoll_consensus::state::cluster::ClusterState;
 use atoll_consensus::state::region::{RegionCommand, RegionOutcome, RegionState};
@@ -14,7 +14,6 @@ use tokio::sync::watch;
 use tracing::debug;
 
 use super::region::RegionController;
-use crate::membership::peers::Peers;
 
 /// Two heartbeat intervals. A short delay is better for a queued sandbox than losing its position by being
 /// placed on a node that has just failed, such as the previous leader.
@@ -22,25 +21,15 @@ const MAX_HEARTBEAT_AGE_MS: u64 = 1_000;
 /// Delay between a change and the next plan, so that one plan covers many changes.
 const DEBOUNCE: Duration = Duration::from_millis(10);
 
-/// Returns the organizations and nodes that are excluded from placement regardless of capacity.
-pub fn placement_exclusions(cluster: &ClusterGroup, region: &RegionGroup, peers: &Peers) -> Exclusions {
+/// Returns the queue's current restrictions, such as the suspended organizations.
+pub fn placement_exclusions(cluster: &ClusterGroup) -> Exclusions {
     let now_ms = now_ms();
     let organizations = cluster.read(|state| {
         let suspended = state.organizations.iter().filter(|(_, record)| record.suspension(now_ms).is_some());
         suspended.map(|(organization_id, _)| *organization_id).collect()
     });
     let reserve_before_ms = now_ms.saturating_sub(RESERVE_AFTER_MS);
-    Exclusions { organizations, reserve_before_ms, ..node_exclusions(region, peers) }
-}
-
-/// Returns the part of [`placement_exclusions`] that matters while no sandbox is queued.
-pub fn node_exclusions(region: &RegionGroup, peers: &Peers) -> Exclusions {
-    let nodes = |lacks: &dyn Fn(NodeId) -> bool| {
-        region.read(|state| state.nodes.keys().copied().filter(|node_id| lacks(*node_id)).collect())
-    };
-    let without_secrets = nodes(&|node_id| peers.cannot_link(node_id));
-    let without_buckets = nodes(&|node_id| !peers.mounts_buckets(node_id));
-    Exclusions { without_secrets, without_buckets, ..Exclusions::default() }
+    Exclusions { organizations, reserve_before_ms, ..Exclusions::default() }
 }
 
 impl RegionController {
@@ -76,8 +65,7 @@ impl RegionController {
         if self.region.read(|state| state.queue().next().is_none()) {
             return Vec::new();
         }
-        let (mut loads, mut exclusions) =
-            (self.peers.loads(), placement_exclusions(&self.cluster, &self.region, &self.peers));
+        let (mut loads, mut exclusions) = (self.peers.loads(), placement_exclusions(&self.cluster));
         loads.retain(|_, load| load.heartbeat_age_ms.is_some_and(|ms| ms <= MAX_HEARTBEAT_AGE_MS));
         let placements = self.cluster.read(|cluster| {
             self.region.read(|region| {

@@ -128,7 +128,7 @@ impl WarmPoolController {
         let mut plan = self
             .cluster
             .read(|cluster| self.region.read(|region| plan_warm(cluster, region, &loads, &pools, now_ms)));
-        let exclusions = placement_exclusions(&self.cluster, &self.region, &self.peers);
+        let exclusions = placement_exclusions(&self.cluster);
         if self.region.read(|region| needs_free_capacity(region, &loads, &exclusions)) {
             // Queued sandboxes have priority for free capacity.
             plan.steps.retain(|step| !matches!(step, WarmStep::Create { .. }));

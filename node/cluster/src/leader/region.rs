@@ -31,7 +31,6 @@ use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use super::queue::placement_exclusions;
 use crate::context::NodeContext;
 use crate::membership::peers::Peers;
 use crate::termination::terminate;
@@ -240,9 +239,8 @@ impl RegionController {
             let cordoned = state.nodes.iter().filter(|(_, node)| node.cordoned);
             cordoned.map(|(node_id, _)| *node_id).collect()
         });
-        let exclusions = placement_exclusions(&self.cluster, &self.region, &self.peers);
         let mut commands = self.region.read(|state| {
-            let mut commands = plan(state, &loads, &cordoned, &exclusions, now_ms, &config);
+            let mut commands = plan(state, &loads, &cordoned, now_ms, &config);
             commands.extend(plan_expiry(state, &clock));
             commands
         });

@@ -8,7 +8,7 @@ use atoll_api::ids::NodeId;
 use atoll_api_rest::HostResources;
 use atoll_common::clock::now_ms;
 use atoll_consensus::clock::TimerClock;
-use atoll_consensus::place::{NodeLoadView, Pressure, SILENT_AFTER_MS};
+use atoll_consensus::place::{NodeLoadView, Pressure, RuntimeFeatures, SILENT_AFTER_MS};
 use atoll_runtime::uptime;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -34,9 +34,9 @@ pub struct Load {
     /// The node cannot run sandboxes, because its runner is unresponsive or the host lacks a prerequisite.
     #[serde(default)]
     pub cannot_run: bool,
-    /// The node's runtime does not support private networks for linked sandboxes.
-    #[serde(default)]
-    pub cannot_link: bool,
+    /// The node uses the Docker runtime.
+    #[serde(default, rename = "cannot_link")]
+    pub uses_docker: bool,
     /// The node can mount buckets.
     #[serde(default)]
     pub mounts_buckets: bool,
@@ -52,6 +52,11 @@ pub struct Load {
 }
 
 impl Load {
+    fn features(&self) -> RuntimeFeatures {
+        let runtime = if self.uses_docker { RuntimeFeatures::DOCKER } else { RuntimeFeatures::ALL };
+        RuntimeFeatures { buckets: self.mounts_buckets, ..runtime }
+    }
+
     /// Returns the load with its clock moved forward by `elapsed`.
     fn after(self, elapsed: Duration) -> Load {
         Load { clock_ms: self.clock_ms.map(|ms| ms.saturating_add(elapsed.as_millis() as u64)), ..self }
@@ -169,20 +174,14 @@ impl Peers {
         recent.map(|(node_id, status)| (*node_id, status.gaps)).collect()
     }
 
-    pub fn cannot_link(&self, node_id: NodeId) -> bool {
+    pub fn features(&self, node_id: NodeId) -> RuntimeFeatures {
         let status = self.statuses.lock();
-        status.get(&node_id).is_some_and(|status| status.load.cannot_link)
+        status.get(&node_id).map(|status| status.load.features()).unwrap_or_default()
     }
 
     pub fn host(&self, node_id: NodeId) -> Option<HostResources> {
         let status = self.statuses.lock();
         status.get(&node_id).and_then(|status| status.load.host)
-    }
-
-    /// Returns whether the node can mount buckets. Assumes that it can until its first heartbeat.
-    pub fn mounts_buckets(&self, node_id: NodeId) -> bool {
-        let status = self.statuses.lock();
-        status.get(&node_id).is_none_or(|status| status.load.mounts_buckets)
     }
 
     /// Returns each node's load for placement decisions.
@@ -196,6 +195,7 @@ impl Peers {
             cannot_run: status.load.cannot_run,
             is_failing: status.load.is_failing,
             is_flapping: status.damper.is_penalized(Instant::now()),
+            features: status.load.features(),
         };
         status.iter().map(|(node_id, status)| (*node_id, view(status))).collect()
     }
@@ -216,6 +216,20 @@ mod tests {
         assert_eq!(heartbeat(2, Duration::ZERO), [(NodeId(2), 0)]);
         assert_eq!(heartbeat(2, HEARTBEAT_GAP / 2), [(NodeId(2), 0)]);
         assert_eq!(heartbeat(2, HEARTBEAT_GAP * 2), [(NodeId(2), 1)]);
+    }
+
+    #[test]
+    fn features_are_derived_from_the_heartbeats_of_earlier_releases() {
+        let peers = Peers::new(NodeId(1));
+        let features = |heartbeat: &str| {
+            peers.record_heartbeat(NodeId(2), serde_json::from_str(heartbeat).unwrap());
+            peers.features(NodeId(2))
+        };
+        assert_eq!(peers.features(NodeId(2)), RuntimeFeatures::ALL);
+        assert_eq!(features(r#"{"creates_in_flight": 0, "cannot_link": true}"#), RuntimeFeatures::DOCKER);
+        assert_eq!(features(r#"{"creates_in_flight": 0, "mounts_buckets": true}"#), RuntimeFeatures::ALL);
+        let without_rclone = RuntimeFeatures { buckets: false, ..RuntimeFeatures::ALL };
+        assert_eq!(features(r#"{"creates_in_flight": 0}"#), without_rclone);
     }
 
     #[test]

@@ -104,8 +104,9 @@ impl ClusterHandler {
     }
 
     fn require_enforceable(&self, policy: &EgressPolicy) -> Result<(), OpError> {
-        let has_docker = self.cluster.read(|state| state.nodes.keys().any(|id| self.peers.cannot_link(*id)));
-        match has_docker && *policy != EgressPolicy::default() {
+        let is_unenforceable =
+            self.cluster.read(|state| state.nodes.keys().any(|id| !self.peers.features(*id).egress_control));
+        match is_unenforceable && *policy != EgressPolicy::default() {
             true => Err(unsupported_runtime()),
             false => Ok(()),
         }

@@ -15,7 +15,6 @@ use atoll_consensus::create::{
     Admitted, Attempts, CreatePlan, SandboxRequest, admit, check_isolation, plan_create,
 };
 use atoll_consensus::group::ClusterGroup;
-use atoll_consensus::place::Requirements;
 use atoll_consensus::state::cluster::{ClusterCommand, SnapshotKey, SnapshotRecord};
 use atoll_consensus::state::region::{CreateRequest, Intervals, NewSandbox, RegionCommand};
 use atoll_ops::spec::{AUTO_ARCHIVE_MINUTES, spec_of};
@@ -126,9 +125,8 @@ impl RegionHandler {
         let admitted = self.cluster.read(|cluster| self.group.read(|region| admit(cluster, region, request)));
         let mut admitted = admitted.map_err(map_create_rejection)?;
         admitted.requested_node = create.node_id;
-        admitted.volume_node = self
-            .colocate_volumes(admitted.spec.volumes.mounted(), Requirements::from(&admitted.spec))
-            .await?;
+        admitted.volume_node =
+            self.colocate_volumes(admitted.spec.volumes.mounted(), admitted.requirements()).await?;
         let name = |sandbox_id: SandboxId| create.name.clone().unwrap_or_else(|| sandbox_id.to_string());
         let link = |view: &SandboxView, sandbox_id| Link {
             to: view.sandbox_id,

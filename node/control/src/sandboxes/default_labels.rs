@@ -36,10 +36,10 @@ impl RegionHandler {
     fn can_run_docker(&self) -> bool {
         self.cluster.supports(Feature::DockerInSandbox)
             && self.group.read(|state| {
-                state
-                    .nodes
-                    .values()
-                    .any(|node| node.isolation == Isolation::Gvisor && node.health == NodeHealth::Ready)
+                state.nodes.values().any(|node| {
+                    node.isolation_levels().contains(Isolation::FOR_DOCKER)
+                        && node.health == NodeHealth::Ready
+                })
             })
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{Generation, NodeId, SandboxId};
+use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::{Desired, Phase, Placement, SandboxSpec};
 use atoll_api::tokens::PreviewToken;
 use atoll_cluster::owner::captures::{register_snapshot, snapshot_named};
@@ -133,11 +134,12 @@ impl RegionHandler {
         sandbox: &SandboxReference,
     ) -> Result<SandboxView, OpError> {
         let (view, _) = self.find_disk(caller, sandbox).await?;
-        if view.record.spec.isolation
-            < self.cluster.read(|state| state.required_isolation(caller.organization_id))
-        {
-            let message = "your organization requires gVisor, which this sandbox does not use; take a snapshot and create a sandbox from it";
-            return Err(OpError::Forbidden(message.into()));
+        let required = self.cluster.read(|state| state.required_isolation(caller.organization_id));
+        if view.record.spec.isolation < required {
+            return Err(OpError::Forbidden(format!(
+                "your organization requires {}, which this sandbox does not use; take a snapshot and create a sandbox from it",
+                required.title()
+            )));
         }
         Ok(view)
     }
@@ -161,8 +163,8 @@ impl RegionHandler {
         }
     }
 
-    /// Decides whether a fork or snapshot includes memory. Only gVisor can capture memory, and only the owner
-    /// knows for certain whether the sandbox uses it.
+    /// Decides whether a fork or snapshot includes memory. Not every isolation level can save memory, and
+    /// only the owner knows for certain which level the sandbox uses.
     pub(super) fn memory_to_capture(
         &self,
         parent: &SandboxRecord,
@@ -177,14 +179,16 @@ impl RegionHandler {
             return requested.map_or(Ok(MemoryPolicy::Nothing), |_| Err(OpError::Conflict(refusal)));
         }
         let supported = self.cluster.require(Feature::MemoryForks, "cannot copy memory");
-        let node = |node_id: &NodeId| self.group.read(|state| state.nodes.get(node_id).cloned());
-        let has_gvisor = node(&parent.placement.node_id).is_some_and(|node| !node.isolation.is_default());
+        let saves_memory = self.group.read(|state| {
+            let owner = state.nodes.get(&parent.placement.node_id);
+            owner.is_some_and(|node| node.isolation_levels().levels().any(Isolation::saves_memory))
+        });
         match requested {
-            Some(true) if has_gvisor => Ok(supported.map(|()| MemoryPolicy::Required)?),
+            Some(true) if saves_memory => Ok(supported.map(|()| MemoryPolicy::Required)?),
             Some(true) => Err(OpError::Conflict(format!(
                 "the sandbox shares the kernel of its node, which cannot copy memory: {FORK_WITHOUT_MEMORY}"
             ))),
-            _ if has_gvisor && supported.is_ok() => Ok(MemoryPolicy::BestEffort),
+            _ if saves_memory && supported.is_ok() => Ok(MemoryPolicy::BestEffort),
             _ => Ok(MemoryPolicy::Nothing),
         }
     }

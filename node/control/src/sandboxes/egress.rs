@@ -89,7 +89,7 @@ pub(crate) fn validate_policy(
 ) -> Result<Option<Box<EgressPolicy>>, OpError> {
     let egress = Egress { policy: policy.non_empty(), ..record.spec.egress.clone() };
     validate_proxy(cluster, &egress, false)?;
-    if egress.has_policy() && record.has_node() && peers.cannot_link(record.placement.node_id) {
+    if egress.has_policy() && record.has_node() && !peers.features(record.placement.node_id).egress_control {
         return Err(unsupported_runtime());
     }
     Ok(egress.policy)

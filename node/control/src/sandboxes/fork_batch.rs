@@ -8,7 +8,6 @@ use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::labels::LABELS_MAX;
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_api::tokens::PreviewToken;
-use atoll_cluster::leader::queue::node_exclusions;
 use atoll_common::clock::now_ms;
 use atoll_consensus::create::PlacementConstraint;
 use atoll_consensus::place::{Requirements, is_eligible};
@@ -95,7 +94,7 @@ impl RegionHandler {
         add_labels(&mut template, labels)?;
         let needs = Requirements::from(&template.spec);
         let placed = self.place(needs, constraint, |first| {
-            let nodes = self.batch_nodes(first, needs, constraint);
+            let nodes = self.batch_nodes(first, constraint.restrict(needs));
             let batch = ForkBatch {
                 parent,
                 template: template.clone(),
@@ -125,25 +124,18 @@ impl RegionHandler {
     fn batch_constraint(&self, parent: &SandboxView) -> Result<PlacementConstraint, OpError> {
         let owner = parent.record.placement.node_id;
         // Docker Engine keeps the captured image on its own machine.
-        if self.peers.cannot_link(owner) {
+        if !self.peers.features(owner).remote_forks {
             return Ok(PlacementConstraint::Pinned(owner, "its parent"));
         }
         self.placement_constraint(parent, owner)
     }
 
     /// Returns `first` and then the other eligible nodes, those with the fewest sandboxes first.
-    fn batch_nodes(
-        &self,
-        first: NodeId,
-        needs: Requirements,
-        constraint: PlacementConstraint,
-    ) -> Vec<NodeId> {
+    fn batch_nodes(&self, first: NodeId, needs: Requirements) -> Vec<NodeId> {
         let loads = self.peers.loads();
         let mut nodes: Vec<NodeId> = loads.keys().copied().collect();
-        let exclusions = node_exclusions(&self.group, &self.peers);
-        nodes.retain(|node_id| *node_id != first && constraint.allows(*node_id, &exclusions));
         self.group.read(|state| {
-            nodes.retain(|node_id| is_eligible(state, &loads, *node_id, needs));
+            nodes.retain(|node_id| *node_id != first && is_eligible(state, &loads, *node_id, needs));
             nodes.sort_by_key(|node_id| state.usage(*node_id).sandboxes);
         });
         std::iter::once(first).chain(nodes).take(FORK_BATCH_MAX as usize).collect()

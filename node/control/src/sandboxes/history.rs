@@ -6,7 +6,6 @@ use std::time::Instant;
 use atoll_api::access::Caller;
 use atoll_api::ids::{Generation, NodeId, SandboxId};
 use atoll_api::sandbox::{Phase, Placement};
-use atoll_cluster::leader::queue::placement_exclusions;
 use atoll_cluster::owner::checkpoint_size::HistoryMeter;
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
@@ -34,8 +33,7 @@ impl RegionHandler {
         ops::CreateCheckpoint { sandbox, name, memory, keep }: ops::CreateCheckpoint,
     ) -> Result<HistoryEntry, OpError> {
         let (view, source) = self.find_disk(caller, &sandbox).await?;
-        // Only nodes with the Docker runtime cannot link sandboxes.
-        if self.peers.cannot_link(view.record.placement.node_id) {
+        if !self.peers.features(view.record.placement.node_id).checkpoints {
             let message = "the Docker runtime does not support checkpoints; take a snapshot instead";
             return Err(OpError::BadRequest(message.into()));
         }
@@ -156,8 +154,7 @@ impl RegionHandler {
         match record.phase {
             _ if may_move => {
                 let loads = self.peers.loads();
-                let exclusions = placement_exclusions(&self.cluster, &self.group, &self.peers);
-                Ok(self.group.read(|state| rollback_target(state, &loads, &exclusions, sandbox_id, record)))
+                Ok(self.group.read(|state| rollback_target(state, &loads, sandbox_id, record)))
             }
             Phase::Lost => Err(self.unreachable(record)),
             _ => Ok(Some(record.placement.node_id)),

@@ -74,7 +74,7 @@ impl RegionHandler {
             format!("it is itself linked to {}: link to that one", link.to_name)
         } else if (record.desired, &record.phase) != (Desired::Running, &Phase::Running) {
             "it is not running: start it first".to_owned()
-        } else if self.peers.cannot_link(record.placement.node_id) {
+        } else if !self.peers.features(record.placement.node_id).links {
             "the Docker runtime does not support links; use nodes with the embedded runtime".to_owned()
         } else {
             return Ok(view);

@@ -4,12 +4,13 @@ use std::time::{Duration, Instant};
 
 use atoll_api::ids::NodeId;
 use atoll_api::isolation::{DOCKER, DOCKER_DATA, ISOLATION};
-use atoll_cluster::leader::queue::{node_exclusions, placement_exclusions};
+use atoll_cluster::leader::queue::placement_exclusions;
 use atoll_cluster::owner::trace_context::{PropagationGuard, propagate};
 use atoll_consensus::create::{
     Attempts, CreateRejection, Delay, PlacementConstraint, PlacementStep, RegionView, Target, plan_placement,
 };
 use atoll_consensus::place::{Reason, Requirements, SkippedNode};
+use atoll_consensus::queue::Exclusions;
 use atoll_consensus::state::region::{RegionCommand, RegionOutcome};
 use atoll_ops::OpError;
 use tokio::time::{sleep, timeout};
@@ -46,10 +47,10 @@ impl RegionHandler {
     }
 
     pub(super) fn with_view<T>(&self, plan: impl FnOnce(&RegionView<'_>) -> T) -> T {
-        // The complete exclusions take a pass over all organizations.
+        // The exclusions take a pass over all organizations, and matter only while sandboxes are queued.
         let exclusions = &match self.group.read(|region| region.queue().next().is_some()) {
-            true => placement_exclusions(&self.cluster, &self.group, &self.peers),
-            false => node_exclusions(&self.group, &self.peers),
+            true => placement_exclusions(&self.cluster),
+            false => Exclusions::default(),
         };
         let (name, loads) = (&self.region, &self.peers.loads());
         self.cluster.read(|cluster| {
@@ -102,11 +103,13 @@ impl RegionHandler {
 pub(crate) fn map_create_rejection(rejection: CreateRejection) -> OpError {
     match rejection {
         CreateRejection::Unsupported(unsupported) => unsupported.into(),
-        CreateRejection::WeakerThanOrganization => OpError::Forbidden(format!(
-            "your organization's sandboxes run on gVisor; remove the label {ISOLATION}"
+        CreateRejection::WeakerThanOrganization(required) => OpError::Forbidden(format!(
+            "your organization's sandboxes run on {}; remove the label {ISOLATION}",
+            required.title()
         )),
-        CreateRejection::WeakerThanSnapshot(snapshot) => OpError::BadRequest(format!(
-            "sandboxes of {snapshot} run on gVisor; remove the label {ISOLATION}"
+        CreateRejection::WeakerThanSnapshot(snapshot, required) => OpError::BadRequest(format!(
+            "sandboxes of {snapshot} run on {}; remove the label {ISOLATION}",
+            required.title()
         )),
         CreateRejection::NoArchitecture(required) => OpError::BadRequest(format!(
             "the sandbox needs an {required} node, and this region has none; add one, or use another region or snapshot"
@@ -124,8 +127,9 @@ pub(crate) fn map_create_rejection(rejection: CreateRejection) -> OpError {
         CreateRejection::NoBucketClientBeside(resource) => OpError::BadRequest(format!(
             "the node of {resource} has no rclone, which mounts buckets (`apt install rclone`)"
         )),
-        CreateRejection::NoGvisor => OpError::BadRequest(format!(
-            "no node here has gVisor, which the label {ISOLATION} or {DOCKER}, the snapshot's class or the organization asks for"
+        CreateRejection::NoIsolation(required) => OpError::BadRequest(format!(
+            "no node here has {}, which the label {ISOLATION} or {DOCKER}, the snapshot's class or the organization asks for",
+            required.title()
         )),
         CreateRejection::NoCapacity(unschedulable) => OpError::NoCapacity(unschedulable.to_string()),
         CreateRejection::NoCapacityBeside { node: SkippedNode { name, reason, .. }, resource } => {
@@ -139,7 +143,9 @@ pub(crate) fn map_create_rejection(rejection: CreateRejection) -> OpError {
                 | Reason::Disk { .. }
                 | Reason::Full { .. }
                 | Reason::OtherArchitecture { .. }
-                | Reason::NoGvisor => OpError::Conflict(message),
+                | Reason::NoBucketClient
+                | Reason::NoEgressControl
+                | Reason::NoIsolation { .. } => OpError::Conflict(message),
                 _ => OpError::NoCapacity(message),
             }
         }

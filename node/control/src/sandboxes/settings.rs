@@ -118,7 +118,7 @@ impl SettingsHandler {
             let view = self.records.find_latest(caller, &sandbox).await?;
             let node_id = view.record.placement.node_id;
             validate_proxy(&self.records.cluster, &view.record.spec.egress, true)?;
-            if view.record.has_node() && self.peers.cannot_link(node_id) {
+            if view.record.has_node() && !self.peers.features(node_id).egress_control {
                 return Err(OpError::BadRequest(format!("this sandbox cannot have secrets: {NO_PROXY}")));
             }
         }

@@ -177,7 +177,7 @@ fn load_reporter(runner: RunnerHandle, config: &Config) -> Box<dyn Fn() -> Load 
             cpu_busy_permille: sample.cpu_busy_permille,
             pressure: sample.pressure,
             cannot_run: status.unready_reason().is_some(),
-            cannot_link: runtime == RuntimeKind::Docker,
+            uses_docker: runtime == RuntimeKind::Docker,
             mounts_buckets: runtime != RuntimeKind::Docker && buckets::is_client_installed(),
             is_failing: runner.is_failing(),
             host: sample.resources,

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use atoll_api::ids::{NodeId, RegionName};
+use atoll_api::isolation::Isolation;
 use atoll_consensus::architecture;
 use atoll_consensus::state::cluster::{
     ClusterState, Listing, SnapshotKey, SnapshotRecord, SnapshotSource, SnapshotState,
@@ -33,18 +34,14 @@ pub fn tasks(
     active_attempts: &ActiveAttempts,
 ) -> Vec<Task> {
     let workers = workers(region);
-    let has_gvisor =
-        |node_id: &NodeId| region.nodes.get(node_id).is_some_and(|node| !node.isolation.is_default());
-    let with_gvisor: Vec<NodeId> = workers.iter().copied().filter(has_gvisor).collect();
     let local_task = |(name, snapshot): (&String, &SnapshotRecord)| {
         let is_home = snapshot.made_in.as_ref() == Some(home);
-        // If no node has gVisor, any node takes the build, which then fails with a clear error.
-        let needs_gvisor =
-            snapshot.organization_id.is_some_and(|id| !cluster.required_isolation(id).is_default());
-        let workers = if needs_gvisor && !with_gvisor.is_empty() { &with_gvisor } else { &workers };
+        let isolation =
+            || snapshot.organization_id.map(|id| cluster.required_isolation(id)).unwrap_or_default();
         let starts_here = is_home
+            && is_open(snapshot)
             && !active_attempts.contains_key(&snapshot.id)
-            && should_start(me, snapshot, workers, region);
+            && should_start(me, snapshot, &offering(region, &workers, isolation()), region);
         starts_here.then(|| Task {
             key: snapshot.key(name),
             attempt: snapshot.attempt.saturating_add(1),
@@ -81,9 +78,7 @@ pub fn is_awaited(snapshot: Option<&SnapshotRecord>, region: &RegionState) -> bo
 
 fn should_start(me: NodeId, snapshot: &SnapshotRecord, workers: &[NodeId], region: &RegionState) -> bool {
     // The disk of a sandbox is captured by its owner.
-    if !matches!(snapshot.source, SnapshotSource::Image { .. } | SnapshotSource::Build { .. })
-        || !is_open(snapshot)
-    {
+    if !matches!(snapshot.source, SnapshotSource::Image { .. } | SnapshotSource::Build { .. }) {
         return false;
     }
     match snapshot.worker.filter(|_| snapshot.state.is_in_progress()) {
@@ -110,6 +105,15 @@ fn workers(region: &RegionState) -> Vec<NodeId> {
         false => ready,
         true => with_health(|health| health != NodeHealth::Down).collect(),
     }
+}
+
+/// Returns the workers that offer the level. If none does, any worker takes the build, which fails with a clear error.
+fn offering(region: &RegionState, workers: &[NodeId], level: Isolation) -> Vec<NodeId> {
+    let offers = |node_id: &NodeId| {
+        region.nodes.get(node_id).is_some_and(|node| node.isolation_levels().contains(level))
+    };
+    let capable: Vec<NodeId> = workers.iter().copied().filter(offers).collect();
+    if capable.is_empty() { workers.to_vec() } else { capable }
 }
 
 /// Rendezvous hashing: spreads snapshots over the workers. When one leaves, only its own snapshots move.

@@ -5,7 +5,6 @@ use std::sync::atomic::Ordering;
 
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_consensus::moves::{Drain, Handover, MovePlan, MoveSupport, barrier};
-use atoll_consensus::queue::Exclusions;
 use atoll_consensus::state::region::{Checkpoint, RegionOutcome, SandboxRecord};
 use tokio::time::{sleep, timeout};
 
@@ -25,7 +24,7 @@ impl Process {
                 let mut drain = Drain::of(state, self.machine.id, MoveSupport::ALL);
                 last = drain.next_after(last);
                 let plan = drain.take(state, last?, MoveSupport::ALL)?;
-                Some((plan.target(state, &loads, &Exclusions::default())?, plan))
+                Some((plan.target(state, &loads)?, plan))
             });
             if let Some((to, plan)) = planned
                 && self.transfer(&plan, to).await != Some(RegionOutcome::Applied)

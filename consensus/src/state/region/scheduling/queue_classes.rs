@@ -3,11 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use atoll_api::architecture::Architecture;
 use atoll_api::ids::{OrganizationId, SandboxId};
-use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::{Desired, Phase, Resources};
 
+use crate::place::RequiredCapabilities;
 use crate::state::region::{RegionState, SandboxRecord};
 
 /// The fields of a record that decide where it can be placed.
@@ -15,11 +14,8 @@ use crate::state::region::{RegionState, SandboxRecord};
 struct Class {
     organization_id: OrganizationId,
     resources: [u32; 3],
-    isolation: Isolation,
-    architecture: Option<Architecture>,
+    capabilities: RequiredCapabilities,
     volumes: Vec<SandboxId>,
-    needs_egress_control: bool,
-    has_buckets: bool,
 }
 
 impl Class {
@@ -28,11 +24,8 @@ impl Class {
         Class {
             organization_id: record.organization_id,
             resources: [cpu, memory_gib, disk_gib],
-            isolation: record.spec.isolation,
-            architecture: record.spec.architecture,
+            capabilities: RequiredCapabilities::from(&record.spec),
             volumes: record.spec.volumes.mounted().iter().map(|mount| mount.volume).collect(),
-            needs_egress_control: record.spec.needs_egress_control(),
-            has_buckets: !record.spec.buckets.is_empty(),
         }
     }
 }

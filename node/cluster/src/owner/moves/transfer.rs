@@ -12,7 +12,6 @@ use atoll_runtime::{CommittedImage, Incarnation};
 use tracing::{info, warn};
 
 use super::Mover;
-use crate::leader::queue::placement_exclusions;
 
 /// Time limit from freezing the sandbox until the move is committed.
 const HANDOFF_TIMEOUT: Duration = Duration::from_secs(20);
@@ -65,8 +64,7 @@ impl Mover {
 
     fn choose_target(&self, plan: &MovePlan) -> Option<NodeId> {
         let loads = self.peers.loads();
-        let exclusions = placement_exclusions(&self.owner.cluster, &self.owner.region, &self.peers);
-        self.owner.region.read(|state| plan.target(state, &loads, &exclusions))
+        self.owner.region.read(|state| plan.target(state, &loads))
     }
 
     async fn freeze_and_commit(
