@@ -180,6 +180,8 @@ pub enum Feature {
     SandboxLayerClaims,
     /// The CPU architectures of nodes, snapshots and sandboxes.
     Architectures,
+    /// Nodes that register their minimum isolation level.
+    MinIsolation,
 }
 
 impl Feature {
@@ -214,6 +216,7 @@ impl Feature {
             | Self::CustomDomains => 15,
             Self::ClusterDomain | Self::Architectures => 21,
             Self::RequestedNodes | Self::Diagnostics => 21,
+            Self::MinIsolation => 21,
             Self::DockerInSandbox | Self::SandboxClasses => 16,
             Self::LastUses | Self::ClassFilter | Self::VolumeMoves => 17,
             Self::LostNodeArchives => 18,

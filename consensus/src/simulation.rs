@@ -302,6 +302,7 @@ impl Simulation {
             now_ms: self.now_ms(),
             fence: None,
             isolation: None,
+            min_isolation: None,
             architecture: None,
         }
     }

@@ -530,6 +530,7 @@ async fn leader_that_lost_unsynced_entry_does_not_reuse_term() {
         now_ms: 0,
         fence: None,
         isolation: None,
+        min_isolation: None,
         architecture: None,
     };
     let leader = region(&simulation, 1);

@@ -99,6 +99,7 @@ pub fn empty_region(nodes: u64) -> RegionState {
                 now_ms: NOW_MS,
                 fence: None,
                 isolation: None,
+                min_isolation: None,
                 architecture: None,
             },
         );

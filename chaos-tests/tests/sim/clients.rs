@@ -113,6 +113,7 @@ pub fn node_offers(nodes: u64) -> Vec<RegionCommand> {
             now_ms: 0,
             fence: None,
             isolation: None,
+            min_isolation: None,
             architecture: None,
         })
         .collect()

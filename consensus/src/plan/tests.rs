@@ -208,6 +208,7 @@ fn failover_spreads_over_overcommitted_nodes_with_similar_pressure() {
             now_ms: NOW_MS,
             fence: None,
             isolation: None,
+            min_isolation: None,
             architecture: None,
         });
     }
@@ -374,6 +375,7 @@ fn large_failover_is_split_across_plans() {
             now_ms: NOW_MS,
             fence: None,
             isolation: None,
+            min_isolation: None,
             architecture: None,
         };
         assert_eq!(state.apply(command), RegionOutcome::Applied);

@@ -195,6 +195,9 @@ pub struct RegionNode {
     /// The strongest isolation that the node supports.
     #[serde(default)]
     pub isolation: Isolation,
+    /// The level at which the node runs sandboxes that ask for a weaker one.
+    #[serde(default, skip_serializing_if = "Isolation::is_default")]
+    pub min_isolation: Isolation,
     /// `None` until all nodes support this field. Such a node is assumed to run any sandbox.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub architecture: Option<Architecture>,

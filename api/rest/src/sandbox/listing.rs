@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use atoll_api::ids::{OrganizationId, SandboxId};
+use atoll_api::isolation::Isolation;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -25,6 +26,9 @@ pub struct SandboxListItem {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub queue_timeout: Option<u32>,
     pub sandbox_class: String,
+    /// The isolation level at which the sandbox runs. An Atoll extension, absent before 0.4.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub isolation: Option<Isolation>,
     pub state: SandboxState,
     pub desired_state: SandboxDesiredState,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -114,6 +118,7 @@ impl From<Sandbox> for SandboxListItem {
             updated_at,
             last_activity_at,
             sandbox_class,
+            isolation,
             runner_id,
             queue_timeout,
             queue_timed_out_at: _,
@@ -127,6 +132,7 @@ impl From<Sandbox> for SandboxListItem {
             runner_id,
             queue_timeout,
             sandbox_class,
+            isolation,
             state,
             desired_state,
             snapshot,

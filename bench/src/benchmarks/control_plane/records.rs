@@ -280,6 +280,7 @@ fn commands(
         now_ms,
         fence: None,
         isolation: None,
+        min_isolation: None,
         architecture: None,
     })?;
     for number in numbers {

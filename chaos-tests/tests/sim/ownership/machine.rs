@@ -352,6 +352,7 @@ impl Process {
             now_ms,
             fence,
             isolation: None,
+            min_isolation: None,
             architecture: None,
         };
         let _ = timeout(REQUEST_TIMEOUT, self.region.propose(offer)).await;

@@ -30,6 +30,7 @@ impl Region {
                 now_ms: NOW_MS,
                 fence: None,
                 isolation: None,
+                min_isolation: None,
                 architecture: None,
             });
         }

@@ -24,9 +24,19 @@ impl RegionState {
             BootstrapRegion { ordinal, metered_since_ms, itemized_since_ms } => {
                 self.bootstrap_region(ordinal, metered_since_ms, itemized_since_ms)
             }
-            OfferNode { node_id, total, sandboxes_max, now_ms, fence, isolation, architecture } => self
+            OfferNode {
+                node_id,
+                total,
+                sandboxes_max,
+                now_ms,
+                fence,
+                isolation,
+                min_isolation,
+                architecture,
+            } => self
                 .offer_node(node_id, total, sandboxes_max, now_ms, fence, isolation)
-                .map(|()| self.set_architecture(node_id, architecture)),
+                .map(|()| self.set_architecture(node_id, architecture))
+                .map(|()| self.set_min_isolation(node_id, min_isolation)),
             SetNodeHealth { node_id, health, now_ms } => self.set_node_health(node_id, health, now_ms),
             GiveUpNode { node_id } => self.give_up_node(node_id),
             ArchiveLost { sandbox_id, now_ms } => self.archive_lost(sandbox_id, now_ms),
@@ -236,7 +246,9 @@ impl RegionState {
         self.index.drop_sandbox(sandbox_id, &record);
         let phase = record.phase.clone();
         let was_running = record.desired == Desired::Running;
+        let node_id = record.placement.node_id;
         change(&mut record);
+        self.track_node_isolation(&mut record, node_id, &phase);
         if !was_running && record.desired == Desired::Running {
             record.restart_timeout();
         }

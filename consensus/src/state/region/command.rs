@@ -48,6 +48,9 @@ pub enum RegionCommand {
         /// `None` keeps the current value. Earlier releases ignore it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         isolation: Option<Isolation>,
+        /// `None` keeps the current value. Requires [`crate::Feature::MinIsolation`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        min_isolation: Option<Isolation>,
         /// `None` keeps the current value. Requires [`crate::Feature::Architectures`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         architecture: Option<Architecture>,

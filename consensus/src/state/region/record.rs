@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::ids::{OrganizationId, SandboxId};
+use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::{Desired, Phase, Placement, Resources, SandboxSpec, Volumes};
 use atoll_api::termination::{FailureCause, Termination};
 use atoll_api::tokens::TokenHash;
@@ -36,6 +37,8 @@ pub struct SandboxRecord {
     /// The placement and `desired_version` at which the daemon stopped responding. Read it with
     /// [`SandboxRecord::is_unresponsive`].
     pub unresponsive_at: Option<(Placement, u64)>,
+    /// The minimum level of the sandbox's node when its processes started. Read it with [`SandboxRecord::isolation`].
+    pub node_isolation: Isolation,
     pub placement: Placement,
     /// Set while no node has capacity for the sandbox. `placement` then has generation 0 and no meaning.
     pub waiting: Option<Waiting>,

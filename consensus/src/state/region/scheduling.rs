@@ -1,6 +1,7 @@
 //! Where and when sandboxes run: node capacity, the queue, links, moves and warm pools.
 
 pub(super) mod architectures;
+mod isolation;
 pub(super) mod link;
 pub(super) mod moves;
 pub(super) mod nodes;

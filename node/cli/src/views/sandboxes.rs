@@ -39,6 +39,7 @@ pub fn info(sandbox: &Value) {
         ("Last termination", Cell::new(text(&sandbox["lastTermination"]["reason"]))),
         ("Region", Cell::new(text(&sandbox["target"]))),
         ("Snapshot", Cell::new(text(&sandbox["snapshot"]))),
+        ("Isolation", Cell::new(text(&sandbox["isolation"]))),
         ("CPUs", Cell::new(&sandbox["cpu"])),
         ("Memory", Cell::new(format!("{} GiB", sandbox["memory"]))),
         ("Disk", Cell::new(format!("{} GiB", sandbox["disk"]))),

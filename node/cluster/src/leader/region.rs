@@ -51,6 +51,7 @@ pub struct RegionController {
     pub(crate) capacity: NodeCapacity,
     /// The strongest isolation level that this node's runtime supports.
     pub(crate) isolation: Isolation,
+    pub(crate) min_isolation: Isolation,
     pub(crate) node_down_after_ms: u64,
     /// Whether this node has never served requests.
     pub(crate) is_joining: bool,
@@ -74,6 +75,7 @@ impl RegionController {
             addresses: config.addresses(),
             capacity: config.capacity(),
             isolation: config.runtime.isolation(),
+            min_isolation: config.runtime.min_isolation(),
             node_down_after_ms: config.timing.node_down_after_ms,
             is_joining,
         }
@@ -100,6 +102,7 @@ impl RegionController {
                     now_ms: now_ms(),
                     fence: fencing_node.map(|node| FencePromise { fences: true, away_ms: node.away_ms }),
                     isolation: Some(self.isolation),
+                    min_isolation: self.cluster.supports(Feature::MinIsolation).then_some(self.min_isolation),
                     architecture: self.architecture(),
                 };
                 retry_until_decided("register this node's capacity", || self.region.propose(offer.clone()))
@@ -135,7 +138,7 @@ impl RegionController {
     }
 
     /// Registers this node again as soon as all nodes support its isolation level, which replicas on older releases
-    /// discarded, and then its architecture.
+    /// discarded, and then its architecture and minimum level.
     pub fn reregister(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             if !self.isolation.is_default() && !self.cluster.supports(Feature::Isolation) {
@@ -143,6 +146,11 @@ impl RegionController {
             }
             if self.region.read(|state| state.node_architecture(self.me)) != Some(Architecture::HOST) {
                 self.offer_once_supported(Feature::Architectures).await;
+            }
+            let registered =
+                self.region.read(|state| state.nodes.get(&self.me).map(|node| node.min_isolation));
+            if registered != Some(self.min_isolation) {
+                self.offer_once_supported(Feature::MinIsolation).await;
             }
         })
     }
@@ -165,6 +173,7 @@ impl RegionController {
             now_ms: now_ms(),
             fence: has_grace_period.then_some(FencePromise { fences: true, away_ms: node.away_ms }),
             isolation: Some(self.isolation),
+            min_isolation: self.cluster.supports(Feature::MinIsolation).then_some(self.min_isolation),
             architecture: self.architecture(),
         };
         retry_until_decided("register this node's features", || self.region.propose(offer.clone())).await;

@@ -111,6 +111,7 @@ mod tests {
             termination: None,
             reported_cause: None,
             unresponsive_at: None,
+            node_isolation: Default::default(),
             destroy_at_ms: None,
             storage: Default::default(),
             origin: Default::default(),

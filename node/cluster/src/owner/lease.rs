@@ -152,6 +152,7 @@ impl LeaseController {
             now_ms: now_ms(),
             fence: Some(fence),
             isolation: None,
+            min_isolation: None,
             architecture: None,
         };
         let result = tokio::time::timeout(LEADER_TIMEOUT, self.owner.region.propose(offer)).await;

@@ -231,6 +231,14 @@ impl RuntimeConfig {
         Some(GvisorConfig { runsc, always, cpu_features: self.gvisor_cpu_features.clone() })
     }
 
+    /// Returns the level at which this node runs sandboxes that ask for a weaker one.
+    pub fn min_isolation(&self) -> Isolation {
+        match self.kind {
+            RuntimeKind::Embedded | RuntimeKind::Docker => Isolation::SharedKernel,
+            RuntimeKind::Gvisor => Isolation::Gvisor,
+        }
+    }
+
     /// Returns the strongest isolation that this node offers.
     pub fn isolation(&self) -> Isolation {
         match self.gvisor() {

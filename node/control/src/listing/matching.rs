@@ -184,6 +184,7 @@ mod tests {
             now_ms: 0,
             fence: None,
             isolation: None,
+            min_isolation: None,
             architecture: None,
         });
         for n in 0..COUNT {

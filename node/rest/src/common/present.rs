@@ -62,6 +62,7 @@ pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, compat: SdkCompat) 
     let backup_copies = last_backup.map(|last| u32::try_from(last.holders.len()).unwrap_or(u32::MAX));
     let backup_bytes = last_backup.map(|last| last.bytes);
     let is_unresponsive = record.is_unresponsive();
+    let isolation = record.isolation();
     let (error_reason, recoverable) = match &record.phase {
         Phase::Running if record.is_frozen_for_disk() => (Some(FROZEN_FOR_DISK.to_owned()), None),
         Phase::Running if is_unresponsive => (Some(Unresponsive.to_string()), None),
@@ -127,6 +128,7 @@ pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, compat: SdkCompat) 
         updated_at: Timestamp(record.updated_at_ms),
         last_activity_at: Timestamp(last_activity_at_ms.max(record.created_at_ms)),
         sandbox_class: record.spec.isolation.class().to_owned(),
+        isolation: Some(isolation),
         runner_id: record.waiting.is_none().then(|| record.placement.node_id.to_string()),
         queue_timeout: record.waiting.map(|waiting| waiting.minutes),
         queue_timed_out_at: record.waiting.and_then(|waiting| waiting.timed_out_at_ms).map(Timestamp),

@@ -65,6 +65,7 @@ pub fn view() -> SandboxView {
             termination: None,
             reported_cause: None,
             unresponsive_at: None,
+            node_isolation: Default::default(),
             destroy_at_ms: None,
             storage: Default::default(),
             origin: Default::default(),

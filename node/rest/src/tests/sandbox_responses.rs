@@ -122,7 +122,7 @@ async fn sandbox_response_matches_record() {
         "desiredState": "started", "backupState": "None", "autoStopInterval": 15, "autoPauseInterval": 0, "autoArchiveInterval": 10080,
         "autoDeleteInterval": -1, "createdAt": "2023-11-14T22:13:20.000Z", "updatedAt": "2023-11-14T22:13:20.001Z",
         "lastActivityAt": "2023-11-14T22:13:20.002Z", "sandboxClass": "container", "runnerId": "0000000000000005",
-        "toolboxProxyUrl": "http://127.0.0.1:9100/toolbox",
+        "toolboxProxyUrl": "http://127.0.0.1:9100/toolbox", "isolation": "shared-kernel",
     });
     assert_eq!(body, expected);
 }

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use atoll_api::ids::SandboxId;
+use atoll_api::isolation::Isolation;
 use atoll_api_rest::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -154,6 +155,8 @@ pub struct Sandbox {
     pub name: String,
     pub status: &'static str,
     pub class: &'static str,
+    /// The isolation level at which the sandbox runs. An Atoll extension.
+    pub isolation: Isolation,
     pub region_id: String,
     /// The number of cores. One core is two CPUs.
     pub cpu: f64,

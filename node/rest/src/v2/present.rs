@@ -56,6 +56,7 @@ pub(super) fn sandbox(state: &RestState, requester: &Requester, view: SandboxVie
     let image = image(&view);
     let labels = labels(&view.record);
     let (ssh_gateway_host, ssh_gateway_port) = state.ssh_address();
+    let isolation = view.record.isolation();
     // Reuse the v1 representation, including its error reason.
     let dto = v1_view::sandbox(view, &requester.base_url, SdkCompat::LATEST);
     let cores = f64::from(dto.cpu) / 2.0;
@@ -65,6 +66,7 @@ pub(super) fn sandbox(state: &RestState, requester: &Requester, view: SandboxVie
         name: dto.name,
         status,
         class: CLASS,
+        isolation,
         region_id: dto.target,
         cpu: cores,
         cores_max: cores,

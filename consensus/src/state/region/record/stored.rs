@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::ids::{OrganizationId, SandboxId};
+use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::{Desired, Phase, Placement, Resources, SandboxSpec};
 use atoll_api::termination::{FailureCause, Termination};
 use atoll_api::tokens::TokenHash;
@@ -96,6 +97,8 @@ pub(super) struct StoredRecord {
     history: History,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     checkpoint_failure: Option<CheckpointFailure>,
+    #[serde(default, skip_serializing_if = "Isolation::is_default")]
+    node_isolation: Isolation,
 }
 
 fn is_zero(time_ms: &u64) -> bool {
@@ -139,6 +142,7 @@ impl From<SandboxRecord> for StoredRecord {
             termination: record.termination,
             reported_cause: record.reported_cause,
             unresponsive_at: record.unresponsive_at,
+            node_isolation: record.node_isolation,
             restored_version: record.storage.restored_version,
             warm: record.origin.warm,
             signing_key_version: record.access.signing_key_version,
@@ -172,6 +176,7 @@ impl From<StoredRecord> for SandboxRecord {
             termination: stored.termination,
             reported_cause: stored.reported_cause,
             unresponsive_at: stored.unresponsive_at,
+            node_isolation: stored.node_isolation,
             destroy_at_ms: stored.destroy_at_ms,
             untouched_since_ms: stored.untouched_since_ms,
             waiting: stored.waiting,

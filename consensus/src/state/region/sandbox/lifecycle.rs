@@ -88,7 +88,7 @@ impl RegionState {
         if pool_id.is_none() {
             self.names.entry(organization_id).or_default().insert(name.clone(), sandbox_id);
         }
-        let record = SandboxRecord {
+        let mut record = SandboxRecord {
             organization_id,
             name,
             spec,
@@ -100,6 +100,7 @@ impl RegionState {
             termination: None,
             reported_cause: None,
             unresponsive_at: None,
+            node_isolation: Default::default(),
             placement: Placement { node_id, generation },
             created_at_ms: now_ms,
             updated_at_ms: now_ms,
@@ -116,6 +117,7 @@ impl RegionState {
             resize: Resize::default(),
             waiting,
         };
+        self.track_node_isolation(&mut record, node_id, &Phase::Pending);
         self.accrue_usage(organization_id, self.metered_usage(organization_id), now_ms);
         // Drop the usage record of any earlier sandbox with this ID.
         self.remove_item(sandbox_id);

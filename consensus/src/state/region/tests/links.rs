@@ -108,6 +108,7 @@ fn link_limit_is_enforced() {
         now_ms: NOW_MS,
         fence: None,
         isolation: None,
+        min_isolation: None,
         architecture: None,
     });
     let mut world = world.running(1, 1);

@@ -19,6 +19,7 @@ fn offer_preserves_health_of_known_node() {
         now_ms: NOW_MS + 50,
         fence: None,
         isolation: None,
+        min_isolation: None,
         architecture: None,
     });
 
@@ -37,6 +38,7 @@ fn overcommitted_node_keeps_sandboxes_and_rejects_creates() {
         now_ms: NOW_MS,
         fence: None,
         isolation: None,
+        min_isolation: None,
         architecture: None,
     });
 

@@ -98,6 +98,7 @@ pub(crate) fn offer(node: u64) -> RegionCommand {
         now_ms: NOW_MS,
         fence: None,
         isolation: None,
+        min_isolation: None,
         architecture: None,
     }
 }
