@@ -35,6 +35,11 @@ impl Isolation {
         }
     }
 
+    /// Parses a label value.
+    pub fn from_name(name: &str) -> Option<Isolation> {
+        Isolation::ALL.into_iter().find(|level| level.name() == name)
+    }
+
     /// Returns the level's name as it appears in a sentence.
     pub fn title(self) -> &'static str {
         match self {

@@ -182,6 +182,8 @@ pub enum Feature {
     Architectures,
     /// Nodes that register their minimum isolation level.
     MinIsolation,
+    /// A default isolation level for the cluster.
+    DefaultIsolation,
 }
 
 impl Feature {
@@ -216,7 +218,7 @@ impl Feature {
             | Self::CustomDomains => 15,
             Self::ClusterDomain | Self::Architectures => 21,
             Self::RequestedNodes | Self::Diagnostics => 21,
-            Self::MinIsolation => 21,
+            Self::MinIsolation | Self::DefaultIsolation => 21,
             Self::DockerInSandbox | Self::SandboxClasses => 16,
             Self::LastUses | Self::ClassFilter | Self::VolumeMoves => 17,
             Self::LostNodeArchives => 18,

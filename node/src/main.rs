@@ -63,24 +63,30 @@ fn run(command: Command) -> Result<ExitCode> {
 /// Runs a command that does not start a node.
 fn run_without_node(command: Command) -> Result<ExitCode> {
     match command {
-        Command::Cluster(ClusterCommand::Init(args)) if args.enable => {
+        Command::Cluster(ClusterCommand::Init(args)) if args.setup.enable => {
             block_on(Threads::Two, enable::init(&args))
         }
         Command::Cluster(ClusterCommand::Init(args)) => {
+            let setup = &args.setup;
             let NewConfig { mut config, path, .. } =
-                load_or_generate(args.config.as_deref(), &args.generate, args.region.as_ref(), None)?;
+                load_or_generate(setup.config.as_deref(), &setup.generate, setup.region.as_ref(), None)?;
             privileges::switch_to_node_user(&mut config)?;
-            let created = bootstrap::init_cluster(&config, bootstrap::PrivateNetworks::Denied)?;
+            let created = bootstrap::init_cluster(
+                &config,
+                bootstrap::PrivateNetworks::Denied,
+                args.isolation.unwrap_or_default(),
+            )?;
             eprintln!(
                 "Created the cluster: organization {}, node {}",
                 created.organization_id, created.node_id
             );
             println!("{}", created.api_key.reveal());
-            if !args.no_hint {
+            if !setup.no_hint {
                 eprintln!(
                     "Save this administrator API key, which is shown only once.\n{}",
                     start_hint(&path)
                 );
+                enable::recommend_gvisor(&args);
             }
             Ok(ExitCode::SUCCESS)
         }

@@ -69,8 +69,8 @@ pub use sandbox::{
 pub use secret::{CreateSecret, ListSecretsResponse, Secret, UpdateSecret};
 pub use service::{
     Allocation, Announcement, Cluster, ClusterGroup, ClusterNode, ClusterWarning, CreateJoinToken,
-    DaytonaConfiguration, DrainNode, DrainStep, Health, HealthIndicator, HostResources, JoinToken,
-    MovedSandbox, NodeLoad, OidcConfig, RegionLatency, Severity,
+    DaytonaConfiguration, DefaultIsolation, DrainNode, DrainStep, Health, HealthIndicator, HostResources,
+    JoinToken, MovedSandbox, NodeLoad, OidcConfig, RegionLatency, Severity,
 };
 pub use termination::SandboxTermination;
 pub use usage::{AggregatedUsage, SandboxUsage, UsagePeriod};

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use atoll_api::ids::{NodeId, SandboxId};
+use atoll_api::isolation::{Isolation, IsolationSet};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -92,12 +93,21 @@ pub struct Cluster {
     /// Names of the nodes that a new CA waits for. Empty unless the CA is being replaced.
     #[serde(default)]
     pub ca_awaits: Vec<String>,
+    /// The isolation level of new sandboxes that have no `atoll/isolation` label.
+    #[serde(default)]
+    pub default_isolation: Isolation,
     /// Round-trip times within and between regions. Pairs without an open connection are omitted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub latencies: Vec<RegionLatency>,
     /// The problems of nodes, regions and Raft groups, critical ones first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<ClusterWarning>,
+}
+
+/// A request to change the cluster's default isolation level.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct DefaultIsolation {
+    pub isolation: Isolation,
 }
 
 /// A problem that needs an operator's attention.
@@ -147,7 +157,7 @@ pub struct ClusterNode {
     pub volumes: Option<u32>,
     /// The strongest isolation that the node offers. Absent if its region is unreachable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub isolation: Option<atoll_api::isolation::Isolation>,
+    pub isolation: Option<Isolation>,
     /// Shown only to administrators. Absent if the node's region is unreachable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub load: Option<NodeLoad>,
@@ -168,6 +178,11 @@ impl ClusterNode {
     /// Returns why the node receives no new sandboxes although it is up and not cordoned.
     pub fn fault(&self) -> Option<&str> {
         self.load.as_ref()?.fault.as_deref()
+    }
+
+    /// Returns whether the node is known not to offer the isolation level.
+    pub fn lacks(&self, level: Isolation) -> bool {
+        self.isolation.is_some_and(|strongest| !IsolationSet::up_to(strongest).contains(level))
     }
 
     /// Returns whether the node accepts new sandboxes.

@@ -127,15 +127,15 @@ pub fn admit(
     })
 }
 
-/// Returns the isolation level that the labels and the organization ask for. Fails if a node on an older release
-/// might ignore it.
+/// Returns the isolation level that the labels ask for, or else the default. Fails if it is weaker than the
+/// organization requires, or if a node on an older release might ignore it.
 pub fn check_isolation(
     cluster: &ClusterState,
     organization_id: OrganizationId,
     settings: &LabelSettings,
 ) -> Result<Isolation, CreateRejection> {
     let required = cluster.required_isolation(organization_id);
-    let isolation = settings.isolation.unwrap_or(required);
+    let isolation = settings.isolation.unwrap_or_else(|| cluster.default_isolation_for(organization_id));
     if isolation < required {
         return Err(CreateRejection::WeakerThanOrganization(required));
     }

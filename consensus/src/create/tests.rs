@@ -286,6 +286,45 @@ fn isolation_is_never_weaker_than_anyone_asks_for() {
 }
 
 #[test]
+fn a_label_overrides_the_clusters_default_but_no_requirement() {
+    for (default, organization, snapshot, label, expected) in [
+        (SharedKernel, SharedKernel, SharedKernel, None, Ok(SharedKernel)),
+        (SharedKernel, SharedKernel, SharedKernel, Some(Gvisor), Ok(Gvisor)),
+        (SharedKernel, Gvisor, SharedKernel, None, Ok(Gvisor)),
+        (SharedKernel, SharedKernel, Gvisor, None, Ok(Gvisor)),
+        (Gvisor, SharedKernel, SharedKernel, None, Ok(Gvisor)),
+        (Gvisor, SharedKernel, SharedKernel, Some(Gvisor), Ok(Gvisor)),
+        (Gvisor, SharedKernel, SharedKernel, Some(SharedKernel), Ok(SharedKernel)),
+        (Gvisor, Gvisor, SharedKernel, Some(SharedKernel), Err(WeakerThanOrganization(Gvisor))),
+        (Gvisor, SharedKernel, Gvisor, Some(SharedKernel), Err(WeakerThanSnapshot("base".into(), Gvisor))),
+    ] {
+        let mut case = Case::new(|_| {});
+        case.cluster.default_isolation = default;
+        case.organization().settings.isolation = organization;
+        (case.snapshot.isolation, case.settings.isolation) = (snapshot, label);
+
+        let level = case.admit().map(|sandbox| sandbox.spec.isolation);
+
+        assert_eq!(level, expected, "{:?}", (default, organization, snapshot, label));
+    }
+}
+
+#[test]
+fn an_unavailable_default_never_falls_back() {
+    fn strict(case: &mut Case) -> &mut Case {
+        case.cluster.default_isolation = Gvisor;
+        case
+    }
+    let rejected = || CreatePlan::Reject(NoIsolation(Gvisor));
+    assert_plans(&[
+        ("no node", |c| _ = strict(c), rejected()),
+        ("no node, with a queue", |c| strict(c).queue_minutes = Some(5), rejected()),
+        ("label", |c| strict(c).settings.isolation = Some(SharedKernel), on(1)),
+        ("one node", |c| strict(c).world.state.nodes.get_mut(&NodeId(2)).unwrap().isolation = Gvisor, on(2)),
+    ]);
+}
+
+#[test]
 fn memory_is_resumed_only_if_requested_and_possible() {
     let table: &[(&str, Setup, bool)] = &[
         ("requested", |c| _ = c.memory(), true),

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::ids::{NodeId, OrganizationId, RegionName, RegionOrdinal, SandboxId, UserId, WarmPoolId};
+use atoll_api::isolation::Isolation;
 use atoll_api::permissions::{MemberRole, Permissions};
 use atoll_api::sandbox::Resources;
 use atoll_api::tokens::TokenHash;
@@ -145,6 +146,9 @@ pub struct ClusterState {
     pub domains: BTreeMap<String, DomainRecord>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_domain: Option<ClusterDomainRecord>,
+    /// The level of new sandboxes that ask for none. Read it with [`ClusterState::default_isolation_for`].
+    #[serde(default, skip_serializing_if = "Isolation::is_default")]
+    pub default_isolation: Isolation,
     /// Names reserved for sandboxes that are being created.
     #[serde(default)]
     pub reserved_names: BTreeMap<uuid::Uuid, NameReservation>,
@@ -335,6 +339,10 @@ pub enum ClusterCommand {
     /// Proposed only if every node supports it.
     ChangeDefaultQuota {
         change: QuotaChange,
+    },
+    /// Requires [`crate::Feature::DefaultIsolation`].
+    SetDefaultIsolation {
+        isolation: Isolation,
     },
     PutOrganization {
         organization_id: OrganizationId,

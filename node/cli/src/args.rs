@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use atoll_api::ids::RegionName;
+use atoll_api::isolation::Isolation;
 use atoll_common::config::{BASE_SNAPSHOT, EXTRA_SNAPSHOTS, SYSTEM_CONFIG};
 use atoll_process::runner::RunnerArgs;
 use clap::builder::PossibleValuesParser;
@@ -280,6 +281,15 @@ pub struct JoinArgs {
     pub life: LifecycleArgs,
 }
 
+#[derive(Debug, Args)]
+pub struct InitArgs {
+    /// The default isolation level of sandboxes. Use gvisor for untrusted code. Default: shared-kernel.
+    #[arg(long, value_name = "LEVEL", value_parser = values::isolation_level())]
+    pub isolation: Option<Isolation>,
+    #[command(flatten)]
+    pub setup: SetupArgs,
+}
+
 // The options that `cluster init` and `node join` share. (Not a doc comment: clap would show it as a subcommand's help.)
 #[derive(Debug, Args)]
 pub struct SetupArgs {
@@ -335,7 +345,7 @@ pub struct GenerateConfigArgs {
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
     /// Create a cluster and print its first API key.
-    Init(SetupArgs),
+    Init(InitArgs),
     /// Manage join tokens.
     #[command(subcommand)]
     Token(TokenCommand),
@@ -374,6 +384,14 @@ pub enum ClusterCommand {
         quota: QuotaArgs,
         #[command(flatten)]
         show: ShowArgs,
+    },
+    /// Show or set the default isolation level of new sandboxes and builds.
+    Isolation {
+        /// The new default. Existing sandboxes keep their level.
+        #[arg(value_parser = values::isolation_level())]
+        level: Option<Isolation>,
+        #[command(flatten)]
+        api: ApiArgs,
     },
     /// Show which nodes are upgraded and whether a rollback is possible.
     UpgradeStatus(ShowArgs),

@@ -34,6 +34,9 @@ pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Resu
             Command::Cluster(ClusterCommand::Quota { quota, show }) => {
                 commands::organizations::quota(quota, show).await?;
             }
+            Command::Cluster(ClusterCommand::Isolation { level, api }) => {
+                cluster::isolation::run(level, &api).await?
+            }
             Command::Cluster(ClusterCommand::UpgradeStatus(show)) => {
                 cluster::nodes::upgrade_status(show).await?;
             }

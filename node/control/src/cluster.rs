@@ -3,6 +3,7 @@
 mod backup;
 mod diagnostics;
 mod domain;
+mod isolation;
 pub(crate) mod node_memory;
 mod replication;
 mod rotation;
@@ -149,6 +150,10 @@ impl ClusterHandler {
             ClusterOp::DisableClusterDomain(_) => {
                 self.require_admin(caller)?;
                 ops::DisableClusterDomain::reply(self.disable_cluster_domain().await?)
+            }
+            ClusterOp::SetDefaultIsolation(ops::SetDefaultIsolation { isolation }) => {
+                self.require_admin(caller)?;
+                ops::SetDefaultIsolation::reply(Box::pin(self.set_default_isolation(isolation)).await?)
             }
             ClusterOp::CordonNode(ops::CordonNode { node_id, cordoned }) => {
                 self.require_admin(caller)?;

@@ -197,8 +197,16 @@ impl RegionHandler {
             request: None,
             memory: None,
         };
-        // Sandboxes that mount the volume run on its node, so the node must support their isolation level.
-        let isolation = self.cluster.read(|state| state.required_isolation(caller.organization_id));
+        // Sandboxes that mount the volume run on its node, so the node must support their isolation level. In a
+        // region without the default level, they can only run with a label that overrides it.
+        let default = self.cluster.read(|state| state.default_isolation_for(caller.organization_id));
+        let is_offered = self
+            .group
+            .read(|state| state.nodes.values().any(|node| node.isolation_levels().contains(default)));
+        let isolation = match is_offered {
+            true => default,
+            false => self.cluster.read(|state| state.required_isolation(caller.organization_id)),
+        };
         // They also need its architecture, and most snapshots have the region's default.
         let architecture = self.group.read(architecture::region_default);
         let capabilities =

@@ -32,6 +32,8 @@ operations! {
         EnableClusterDomain { settings: Box<ClusterDomainSettings> } -> (),
         /// Disables the cluster's domain, if it has one. Administrators only.
         DisableClusterDomain {} -> (),
+        /// Sets the level of new sandboxes that ask for none, and of builds. Administrators only.
+        SetDefaultIsolation { isolation: Isolation } -> (),
         /// Cordons or uncordons a node, and returns once its region has applied the change. Administrators
         /// only.
         CordonNode { node_id: NodeId, cordoned: bool } -> (),

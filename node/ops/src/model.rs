@@ -364,6 +364,8 @@ pub struct ClusterView {
     pub ca_awaits: Vec<NodeId>,
     #[serde(default)]
     pub latencies: Vec<atoll_api_rest::RegionLatency>,
+    #[serde(default)]
+    pub default_isolation: Isolation,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -35,7 +35,7 @@ const ALLOWED: &[&str] = &[
     // They require an administrator, whose own organization may be suspended.
     "BackUp CheckReplication CordonNode CreateJoinToken CreateOrganization CreateUser DefaultQuota \
      DeleteOrganization DrainNode GiveDomains HoldVersion RemoveNode RemoveRegion RequireIsolation Rotate SetQuota \
-     Suspend CheckClusterDomain DiagnoseCluster DisableClusterDomain EnableClusterDomain",
+     Suspend CheckClusterDomain DiagnoseCluster DisableClusterDomain EnableClusterDomain SetDefaultIsolation",
 ];
 
 pub fn is_allowed(op: &Op) -> bool {

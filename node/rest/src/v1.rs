@@ -211,6 +211,7 @@ pub(crate) fn api(version: &str) -> (Router<RestState>, utoipa::openapi::OpenApi
         .routes(routes!(cluster::diagnostics))
         .routes(routes!(cluster::remove_region))
         .routes(routes!(cluster_domain::status, cluster_domain::enable, cluster_domain::disable))
+        .routes(routes!(cluster::set_default_isolation))
         .routes(routes!(cluster::hold, cluster::end_hold))
         .routes(routes!(quotas::set_default))
         .routes(routes!(cluster::rotate))

@@ -46,6 +46,7 @@ fn main() -> ExitCode {
         cluster::quorum::tests(),
         cluster::clock_skew::tests(),
         sandboxes::auto_stop::tests(),
+        sandboxes::default_isolation::tests(),
         storage::durability::tests(),
         clients::e2b::own_cluster::tests(),
         observability::traces::tests(),

@@ -2,6 +2,7 @@
 
 pub mod auto_stop;
 pub mod commands;
+pub mod default_isolation;
 pub mod docker_inside;
 pub mod isolation;
 pub mod moves;

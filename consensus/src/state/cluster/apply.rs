@@ -134,6 +134,10 @@ impl ClusterState {
             Webhook(command) => self.apply_to_webhooks(command),
             Acme(command) => self.apply_to_acme(*command),
             ClusterDomain(command) => self.apply_to_cluster_domain(*command),
+            SetDefaultIsolation { isolation } => {
+                self.default_isolation = isolation;
+                Ok(())
+            }
             Domain(command) => self.apply_to_domains(*command),
             ReserveName { id, reservation, now_ms } => self.reserve_name(id, reservation, now_ms),
             ReleaseName { id } => self.release_name(id),

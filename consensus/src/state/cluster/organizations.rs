@@ -101,6 +101,11 @@ impl ClusterState {
         self.organizations.get(&organization_id).map(|it| it.settings.isolation).unwrap_or_default()
     }
 
+    /// Returns the level of the organization's builds, and of its new sandboxes that have no isolation label.
+    pub fn default_isolation_for(&self, organization_id: OrganizationId) -> Isolation {
+        self.required_isolation(organization_id).max(self.default_isolation)
+    }
+
     pub(super) fn put_organization(
         &mut self,
         organization_id: OrganizationId,

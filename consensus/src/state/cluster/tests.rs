@@ -14,6 +14,7 @@ mod buckets;
 mod catalogue;
 mod cluster_domain;
 mod egress;
+mod isolation;
 mod keys;
 mod members;
 mod organizations;

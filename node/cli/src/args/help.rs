@@ -77,7 +77,7 @@ const EXAMPLES: &[&str] = &[
     "atoll user create user@example.org",
     "atoll top --sort memory",
     "atoll status --output json",
-    "atoll cluster init --region eu",
+    "atoll cluster init --region eu --isolation gvisor",
     "atoll cluster token create --uses 3",
     "atoll cluster check --node n2 --output json",
     "atoll support-bundle --hours 2 bundle.tar.gz",

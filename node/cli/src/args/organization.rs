@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use atoll_api::isolation::Isolation;
 use clap::Subcommand;
 
 use super::{ApiArgs, ShowArgs};
@@ -97,8 +98,8 @@ pub enum OrganizationCommand {
         /// The organization's name or ID.
         organization: String,
         /// The isolation level.
-        #[arg(value_parser = ["shared-kernel", "gvisor"])]
-        level: String,
+        #[arg(value_parser = super::values::isolation_level())]
+        level: Isolation,
         #[command(flatten)]
         api: ApiArgs,
     },

@@ -2,6 +2,14 @@
 
 use std::str::FromStr;
 
+use atoll_api::isolation::Isolation;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+
+pub fn isolation_level() -> impl TypedValueParser<Value = Isolation> {
+    PossibleValuesParser::new(Isolation::ALL.map(Isolation::name))
+        .try_map(|name: String| Isolation::from_name(&name).ok_or("unknown isolation level"))
+}
+
 /// A memory or disk size. Units are binary, as in Docker, and a bare number is in GiB.
 #[derive(Debug, Clone, Copy)]
 pub struct Size {

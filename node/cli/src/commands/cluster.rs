@@ -2,6 +2,7 @@
 
 pub(crate) mod check;
 pub(crate) mod domain;
+pub(crate) mod isolation;
 pub(crate) mod join_token;
 pub(crate) mod login_command;
 pub(crate) mod node_removal;

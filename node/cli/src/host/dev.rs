@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use atoll_api::ids::NodeId;
+use atoll_api::isolation::Isolation;
 use atoll_certs::identity::NodeIdentity;
 use atoll_certs::join_token::JoinToken;
 use atoll_cluster::membership::bootstrap;
@@ -104,8 +105,9 @@ async fn serve(
     for node in nodes.iter_mut() {
         node.start_runner()?;
     }
-    let bootstrapped = bootstrap::init_cluster(&nodes[0].config, bootstrap::PrivateNetworks::Open)
-        .context("bootstrap the cluster")?;
+    let bootstrapped =
+        bootstrap::init_cluster(&nodes[0].config, bootstrap::PrivateNetworks::Open, Isolation::SharedKernel)
+            .context("bootstrap the cluster")?;
     let api = |node: &Member| ApiArgs {
         api_url: Some(format!("http://{}/api", node.config.listen.http)),
         api_key: Some(bootstrapped.api_key.reveal().to_owned()),

@@ -2,23 +2,24 @@
 //!
 //! The node is created by a child process, which drops its privileges. This process stays root to start the services.
 
-use std::io::ErrorKind;
+use std::io::{ErrorKind, IsTerminal};
 use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use atoll_api::isolation::Isolation;
 use atoll_certs::ca::CaCertificate;
 use atoll_certs::identity::NodeIdentity;
 use atoll_cluster::membership::bootstrap::ensure_uninitialized;
 use atoll_cluster::membership::joining::JoinTarget;
-use atoll_common::config::{Config, SYSTEM_CONFIG, setting_variables};
+use atoll_common::config::{Config, RuntimeKind, SYSTEM_CONFIG, setting_variables};
 use atoll_common::files::write_public;
 use futures_util::future::LocalBoxFuture;
 
 use super::config_file::ensure_region;
 use super::{system_config, systemd};
-use crate::args::SetupArgs;
+use crate::args::{InitArgs, SetupArgs};
 use crate::commands::cluster::login_command;
 use crate::commands::login::{self, SavedLogin};
 use crate::output::print_line;
@@ -31,10 +32,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const DIAGNOSIS_HINT: &str =
     "see `journalctl -u atoll-node -u atoll-runner` and `atoll doctor --config /etc/atoll/node.toml`";
 
-pub fn init(args: &SetupArgs) -> LocalBoxFuture<'_, Result<ExitCode>> {
+pub fn init(args: &InitArgs) -> LocalBoxFuture<'_, Result<ExitCode>> {
     Box::pin(async move {
-        check_host(args)?;
-        let Some((config, output)) = create_node(args, None)? else { return Ok(ExitCode::FAILURE) };
+        check_host(&args.setup)?;
+        let Some((config, output)) = create_node(&args.setup, None, args.isolation)? else {
+            return Ok(ExitCode::FAILURE);
+        };
         let api_key = output.trim().to_owned();
         eprintln!("The administrator's API key:");
         print_line(&api_key);
@@ -45,8 +48,20 @@ pub fn init(args: &SetupArgs) -> LocalBoxFuture<'_, Result<ExitCode>> {
         }
         start(&config).await?;
         eprintln!("To add a machine, run: sudo atoll cluster token create");
+        recommend_gvisor(args);
         Ok(ExitCode::SUCCESS)
     })
+}
+
+/// Recommends gVisor to an operator at a terminal who has not chosen a level.
+pub fn recommend_gvisor(args: &InitArgs) {
+    let is_chosen = args.isolation.is_some() || args.setup.generate.runtime != RuntimeKind::default();
+    if !is_chosen && std::io::stderr().is_terminal() {
+        eprintln!(
+            "By default, sandboxes share this host's kernel. For untrusted code, we recommend gVisor:\n  \
+             atoll cluster isolation gvisor"
+        );
+    }
 }
 
 /// Joins the cluster, or completes an earlier join that did not start the services.
@@ -59,7 +74,9 @@ pub fn join<'a>(args: &'a SetupArgs, target: &'a JoinTarget) -> LocalBoxFuture<'
             eprintln!("This machine is already a member, so its configuration is unchanged.");
             config
         } else {
-            let Some((config, _)) = create_node(args, Some(target))? else { return Ok(ExitCode::FAILURE) };
+            let Some((config, _)) = create_node(args, Some(target), None)? else {
+                return Ok(ExitCode::FAILURE);
+            };
             config
         };
         start(&config).await?;
@@ -87,7 +104,11 @@ fn existing_node() -> Option<(Config, NodeIdentity)> {
 }
 
 /// Returns the configuration and the child's output, or `None` if the child has reported a failure.
-fn create_node(args: &SetupArgs, target: Option<&JoinTarget>) -> Result<Option<(Config, String)>> {
+fn create_node(
+    args: &SetupArgs,
+    target: Option<&JoinTarget>,
+    isolation: Option<Isolation>,
+) -> Result<Option<(Config, String)>> {
     let path = Path::new(SYSTEM_CONFIG);
     let previous = match std::fs::read_to_string(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => system_config::EXAMPLE.to_owned(),
@@ -107,7 +128,7 @@ fn create_node(args: &SetupArgs, target: Option<&JoinTarget>) -> Result<Option<(
     }
     settings.save(path)?;
 
-    let output = child_command(target)?.output().context("create the node")?;
+    let output = child_command(target, isolation)?.output().context("create the node")?;
     if output.status.success() {
         return Ok(Some((config, String::from_utf8(output.stdout)?)));
     }
@@ -123,10 +144,10 @@ fn create_node(args: &SetupArgs, target: Option<&JoinTarget>) -> Result<Option<(
     Ok(None)
 }
 
-fn child_command(target: Option<&JoinTarget>) -> Result<Command> {
+fn child_command(target: Option<&JoinTarget>, isolation: Option<Isolation>) -> Result<Command> {
     let mut command = Command::new(std::env::current_exe().context("find this program")?);
     match target {
-        None => command.args(["cluster", "init"]),
+        None => command.args(["cluster", "init", "--isolation", isolation.unwrap_or_default().name()]),
         Some(JoinTarget { token, peers }) => {
             let token = token.clone().with_peers(peers.clone());
             command.args(["node", "join", "--no-start"]).env("ATOLL_JOIN_TOKEN", token.reveal())

@@ -116,7 +116,7 @@ mod tests {
     fn init(file: &str, options: &str) -> Config {
         let cli = Cli::parse_from(format!("atoll cluster init --enable {options}").split(' '));
         let Command::Cluster(ClusterCommand::Init(args)) = cli.command else { unreachable!() };
-        complete(file.parse().unwrap(), &args, None).unwrap().resolve().unwrap()
+        complete(file.parse().unwrap(), &args.setup, None).unwrap().resolve().unwrap()
     }
 
     #[test]

@@ -12,6 +12,7 @@ pub fn status(description: &str, cluster: &Cluster, replication: Option<&Replica
     Table::details([
         ("Cluster", Cell::new(description)),
         ("Nodes", Cell::new(format!("{ready} of {} ready", cluster.nodes.len()))),
+        ("Default isolation", Cell::new(cluster.default_isolation.name())),
         ("Replication", replication.map_or_else(|| Cell::dim("unknown"), replication_health)),
         ("Upgrade", Cell::optional(cluster.held.then_some("on hold; see `atoll cluster upgrade-status`"))),
         ("CA rotation awaits", Cell::new(cluster.ca_awaits.join(", "))),

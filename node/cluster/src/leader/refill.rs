@@ -289,7 +289,7 @@ fn desired_pools(
             _ if is_suspended => Err("the organization is suspended".to_owned()),
             (Some(_), Some(unusable_reason)) => Err(unusable_reason),
             (Some(snapshot), None) => Ok(SandboxSpec {
-                isolation: state.required_isolation(record.organization_id).max(snapshot.isolation),
+                isolation: state.default_isolation_for(record.organization_id).max(snapshot.isolation),
                 architecture: architecture::of_snapshot(region, snapshot),
                 ..default_spec(record.snapshot.clone(), snapshot.clone())
             }),

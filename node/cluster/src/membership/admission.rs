@@ -126,6 +126,7 @@ impl JoinHandler for Admission {
         self.cluster.read(|state| {
             state.check_admission(token_hash, node_id, &node, now_ms()).map_err(refusal)?;
             check_retry(state, &request, node_id).map_err(JoinRefusal::Unacceptable)?;
+            check_isolation(state, &request).map_err(JoinRefusal::Unacceptable)?;
             check_restore(state, &request, node_id).map_err(JoinRefusal::Unacceptable)
         })?;
         let settings =
@@ -213,6 +214,16 @@ fn check_retry(state: &ClusterState, request: &JoinRequest, node_id: NodeId) -> 
         )),
         _ => Ok(()),
     }
+}
+
+/// An older node would ignore the default level, and create sandboxes with weaker isolation.
+fn check_isolation(state: &ClusterState, request: &JoinRequest) -> Result<(), String> {
+    if !state.default_isolation.is_default() && request.command_version < Feature::DefaultIsolation.since() {
+        return Err(
+            "this cluster has a default isolation level; upgrade the node to 0.4.0 or later first".into()
+        );
+    }
+    Ok(())
 }
 
 /// Prevents a restored region from competing with a running region of the same name.

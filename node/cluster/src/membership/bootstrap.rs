@@ -3,8 +3,9 @@
 
 use std::time::SystemTime;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use atoll_api::ids::{NodeId, OrganizationId, UserId};
+use atoll_api::isolation::{Isolation, IsolationSet};
 use atoll_api::sandbox::Resources;
 use atoll_api::tokens::ApiKey;
 use atoll_certs::ca::ClusterCa;
@@ -69,7 +70,16 @@ pub enum PrivateNetworks {
     Open,
 }
 
-pub fn init_cluster(config: &Config, private_networks: PrivateNetworks) -> Result<Bootstrapped> {
+pub fn init_cluster(
+    config: &Config,
+    private_networks: PrivateNetworks,
+    isolation: Isolation,
+) -> Result<Bootstrapped> {
+    ensure!(
+        IsolationSet::up_to(config.runtime.isolation()).contains(isolation),
+        "this node does not offer {}; install it and use the embedded runtime, or omit --isolation",
+        isolation.title()
+    );
     let layout = config.layout();
     prepare_data_dir(config)?;
     let denies_private_networks = private_networks == PrivateNetworks::Denied;
@@ -142,6 +152,10 @@ pub fn init_cluster(config: &Config, private_networks: PrivateNetworks) -> Resul
             },
         },
     ];
+    // Earlier releases cannot replay this command, so it is proposed only if necessary.
+    if !isolation.is_default() {
+        commands.push(ClusterCommand::SetDefaultIsolation { isolation });
+    }
     // An optional snapshot is registered only if its image was built before bootstrap.
     for name in EXTRA_SNAPSHOTS.into_iter().filter(|name| *name != config.default_snapshot) {
         if config.runtime.seeds.iter().any(|seed| seed.ends_with(format!("{name}.oci")) && seed.exists()) {

@@ -75,7 +75,17 @@ impl ClusterHandler {
         });
         let nodes = nodes.collect();
         let RegionStatus { groups, latencies, .. } = all;
-        Ok(ClusterView { cluster_id, nodes, groups, command_version, is_held, ca_awaits, latencies })
+        let default_isolation = self.cluster.read(|state| state.default_isolation);
+        Ok(ClusterView {
+            cluster_id,
+            nodes,
+            groups,
+            command_version,
+            is_held,
+            ca_awaits,
+            latencies,
+            default_isolation,
+        })
     }
 
     /// Fetches another region's status. Returns `None` if no node responds in time.

@@ -342,6 +342,7 @@ pub fn healthy_cluster(op: &ClusterOp) -> OpResponse {
         | ClusterOp::DisableClusterDomain(_)
         | ClusterOp::CordonNode(_)
         | ClusterOp::HoldVersion(_)
+        | ClusterOp::SetDefaultIsolation(_)
         | ClusterOp::Rotate(_)
         | ClusterOp::DeleteApiKey(_)
         | ClusterOp::DeleteOrganization(_)

@@ -190,6 +190,7 @@ fn required_v1(operation: &str) -> &'static [Permission] {
         | "enableClusterDomain"
         | "disableClusterDomain"
         | "rotateClusterKey"
+        | "setDefaultIsolation"
         | "updateDefaultQuota"
         | "uncordonNode" => &[],
         new => panic!("add the required permissions for {new}"),

@@ -15,7 +15,7 @@ async fn cluster_status_marks_responding_node() {
         "nodes": [node("0000000000000005", "ready", 3, true), node("0000000000000006", "unknown", 0, false)],
         "groups": [{"name": "region/eu", "leader": "0000000000000005", "term": 2, "voters": ["0000000000000005"],
             "learners": ["0000000000000006"], "lastApplied": 40}],
-        "version": 1, "held": false, "caAwaits": ["n1"],
+        "version": 1, "held": false, "caAwaits": ["n1"], "defaultIsolation": "shared-kernel",
     });
     expected["nodes"][0]["isolation"] = json!("gvisor");
     expected["warnings"] = json!([

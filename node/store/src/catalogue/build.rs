@@ -127,7 +127,7 @@ impl Builder {
             build_args: Default::default(),
             contexts,
             owner: organization_id.to_string(),
-            isolation: self.cluster.read(|state| state.required_isolation(organization_id)),
+            isolation: self.cluster.read(|state| state.default_isolation_for(organization_id)),
             access: Arc::new(access),
         })
     }

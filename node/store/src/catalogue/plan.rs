@@ -37,7 +37,7 @@ pub fn tasks(
     let local_task = |(name, snapshot): (&String, &SnapshotRecord)| {
         let is_home = snapshot.made_in.as_ref() == Some(home);
         let isolation =
-            || snapshot.organization_id.map(|id| cluster.required_isolation(id)).unwrap_or_default();
+            || snapshot.organization_id.map(|id| cluster.default_isolation_for(id)).unwrap_or_default();
         let starts_here = is_home
             && is_open(snapshot)
             && !active_attempts.contains_key(&snapshot.id)
@@ -236,6 +236,18 @@ mod tests {
         let [first, second, third] = [1, 2, 3].map(|me| assigned(me, &cluster, &region).len());
 
         assert_eq!((first + third, second), (20, 0));
+    }
+
+    #[test]
+    fn builds_go_to_nodes_with_the_default_isolation_level() {
+        let (mut cluster, mut region) = (cluster((0..20).map(snapshot)), region(&[Ready, Ready]));
+        cluster.default_isolation = Isolation::Gvisor;
+        let shares = |region: &RegionState| [1, 2].map(|me| assigned(me, &cluster, region).len());
+        assert_eq!(shares(&region).iter().sum::<usize>(), 20, "some node must report the failure");
+
+        region.nodes.get_mut(&NodeId(2)).unwrap().isolation = Isolation::Gvisor;
+
+        assert_eq!(shares(&region), [0, 20]);
     }
 
     #[test]

@@ -28,6 +28,8 @@ pub const DOCKER_TESTS: &[TestCase] = &[("gvisor_request_is_rejected_without_gvi
     let request = json!({ "labels": { "atoll/isolation": "gvisor" } });
     let rejected = world.api(0, Method::POST, "/sandbox", Some(request)).expect(400).body;
     assert!(rejected.contains("no node here has gVisor"), "{rejected}");
+    let refusal = world.atoll(&["cluster", "isolation", "gvisor"]).unwrap_err();
+    assert!(refusal.contains("no reachable node has gVisor"), "{refusal}");
 })];
 
 /// Tests for clusters that run both shared-kernel and gVisor sandboxes.

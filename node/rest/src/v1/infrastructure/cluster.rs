@@ -2,8 +2,8 @@
 
 use atoll_api::ids::{NodeId, RegionName};
 use atoll_api_rest::{
-    Cluster, ClusterDiagnostics, ClusterGroup, ClusterNode, CreateJoinToken, DrainNode, DrainStep, ErrorBody,
-    JoinToken, MovedSandbox, ReplicationStatus, Timestamp,
+    Cluster, ClusterDiagnostics, ClusterGroup, ClusterNode, CreateJoinToken, DefaultIsolation, DrainNode,
+    DrainStep, ErrorBody, JoinToken, MovedSandbox, ReplicationStatus, Timestamp,
 };
 use atoll_consensus::state::region::NodeHealth;
 use atoll_ops::{GroupStatusView, Invitation, NodeView, RotationTarget, cluster as ops};
@@ -41,6 +41,7 @@ pub(crate) async fn status(
         version: view.command_version,
         held: view.is_held,
         ca_awaits,
+        default_isolation: view.default_isolation,
         latencies: view.latencies,
         warnings: Vec::new(),
     };
@@ -119,6 +120,20 @@ pub(crate) async fn cordon_node(requester: Requester, path: PathParams) -> Resul
 )]
 pub(crate) async fn uncordon_node(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
     requester.perform(ops::CordonNode { node_id: node_id(&path)?, cordoned: false }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Sets the isolation level of builds, and of new sandboxes that ask for none. For administrators.
+#[utoipa::path(
+    put, path = "/cluster/isolation", operation_id = "setDefaultIsolation", tag = "cluster", security(("bearer" = [])),
+    request_body = DefaultIsolation,
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn set_default_isolation(
+    requester: Requester,
+    Body(body): Body<DefaultIsolation>,
+) -> Result<StatusCode, ApiError> {
+    requester.perform(ops::SetDefaultIsolation { isolation: body.isolation }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

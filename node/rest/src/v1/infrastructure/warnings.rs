@@ -22,7 +22,8 @@ pub(super) fn for_cluster(cluster: &Cluster) -> Vec<ClusterWarning> {
         warnings.push(warning("A CA rotation is in progress", &advice, "/docs/key-rotation"));
     }
     let regions: BTreeSet<&str> = cluster.nodes.iter().map(|node| node.region.as_str()).collect();
-    warnings.extend(regions.into_iter().filter_map(|region| for_region(cluster, region)));
+    warnings.extend(regions.iter().filter_map(|region| for_region(cluster, region)));
+    warnings.extend(regions.iter().filter_map(|region| for_isolation(cluster, region)));
     warnings.extend(cluster.nodes.iter().filter_map(for_node));
     warnings.sort_by_key(|warning| warning.severity);
     warnings
@@ -72,6 +73,24 @@ fn for_region(cluster: &Cluster, name: &str) -> Option<ClusterWarning> {
     }
 }
 
+/// Warns if some of the region's nodes cannot run sandboxes at the cluster's default isolation level.
+fn for_isolation(cluster: &Cluster, region: &str) -> Option<ClusterWarning> {
+    let level = cluster.default_isolation;
+    let nodes = || cluster.nodes.iter().filter(|node| node.region == region);
+    let lacking: Vec<&str> =
+        nodes().filter(|node| node.lacks(level)).map(|node| node.name.as_str()).collect();
+    if lacking.is_empty() {
+        return None;
+    }
+    let advice =
+        format!("It is the cluster's default isolation level. Install it on {}.", lacking.join(", "));
+    Some(if lacking.len() == nodes().count() {
+        critical(&format!("No node in region {region} has {}", level.title()), &advice, "/docs/gvisor")
+    } else {
+        warning(&format!("Some nodes in region {region} lack {}", level.title()), &advice, "/docs/gvisor")
+    })
+}
+
 fn for_node(node: &ClusterNode) -> Option<ClusterWarning> {
     if node.health == "down" {
         let advice = "Restart the node, or remove it if it is permanently lost.";
@@ -112,6 +131,7 @@ fn pluralize(count: usize, singular: &str, plural: &str) -> String {
 #[cfg(test)]
 mod tests {
     use atoll_api::ids::NodeId;
+    use atoll_api::isolation::Isolation::{Gvisor, SharedKernel};
     use serde_json::json;
 
     use super::*;
@@ -138,6 +158,25 @@ mod tests {
 
     fn titles(health: &[&str]) -> Vec<String> {
         for_cluster(&cluster(health)).into_iter().map(|warning| warning.title).collect()
+    }
+
+    #[test]
+    fn nodes_without_the_default_isolation_level_are_reported() {
+        for (default_isolation, levels, expected) in [
+            (SharedKernel, [SharedKernel; 3], None),
+            (Gvisor, [Gvisor; 3], None),
+            (Gvisor, [Gvisor, SharedKernel, Gvisor], Some("Some nodes in region eu lack gVisor")),
+            (Gvisor, [SharedKernel; 3], Some("No node in region eu has gVisor")),
+        ] {
+            let mut status = Cluster { default_isolation, ..cluster(&["ready"; 3]) };
+            for (node, level) in status.nodes.iter_mut().zip(levels) {
+                node.isolation = Some(level);
+            }
+
+            let warnings = for_cluster(&status);
+
+            assert_eq!(warnings.first().map(|warning| warning.title.as_str()), expected);
+        }
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use atoll_api::access::DAEMON_PORT;
+use atoll_api::isolation::ISOLATION;
 use atoll_api::percent;
 use atoll_api::tokens::SshToken;
 use atoll_api_rest::{Cluster, ClusterNode, CreateSandbox, PortPreviewUrl};
@@ -201,11 +202,14 @@ impl<'a> NodeTests<'a> {
     /// Returns `None` if a cluster that cannot be told the node has chosen another one.
     async fn create(&self, node: &ClusterNode, id: &RefCell<Option<String>>) -> Result<Option<Value>> {
         let can_choose = self.cluster.version >= Feature::RequestedNodes.since();
+        // The cluster's warnings report a node without the default level. Test the level that it has.
+        let level = node.isolation.filter(|_| node.lacks(self.cluster.default_isolation));
+        let level = level.map(|level| (ISOLATION.to_owned(), level.name().to_owned()));
         let body = serde_json::to_value(CreateSandbox {
             snapshot: self.snapshot.map(str::to_owned),
             target: Some(node.region.clone()),
             node_id: can_choose.then(|| node.id.to_string()),
-            labels: Some([(LABEL.to_owned(), self.run_id.clone())].into()),
+            labels: Some([(LABEL.to_owned(), self.run_id.clone())].into_iter().chain(level).collect()),
             ttl_minutes: Some(TTL_MINUTES),
             ..CreateSandbox::default()
         })?;

@@ -63,6 +63,7 @@ const EXEMPT: &[(&str, &str)] = &[
         "they concern only the cluster's domain, which the domain suite checks",
         "CheckClusterDomain DisableClusterDomain EnableClusterDomain",
     ),
+    ("they affect only sandboxes that are created later", "SetDefaultIsolation"),
     ("they affect only processes or timers", "RestartService Touch"),
     (
         "they lead to a start, stop, archive or delete, and promise nothing themselves",

@@ -1,0 +1,25 @@
+//! Changes the cluster's default isolation level.
+
+use atoll_api::isolation::{Isolation, IsolationSet};
+use atoll_consensus::Feature;
+use atoll_consensus::state::cluster::ClusterCommand;
+use atoll_ops::OpError;
+
+use super::ClusterHandler;
+
+impl ClusterHandler {
+    /// Rejects a level that no node offers, because creates and builds would fail everywhere. If only some nodes
+    /// lack it, the cluster's status warns about them.
+    pub(super) async fn set_default_isolation(&self, isolation: Isolation) -> Result<(), OpError> {
+        self.cluster.require(Feature::DefaultIsolation, "does not support a default isolation level")?;
+        let nodes = self.status().await?.nodes;
+        let offers = |strongest: Isolation| IsolationSet::up_to(strongest).contains(isolation);
+        if !nodes.iter().any(|node| offers(node.isolation.unwrap_or_default())) {
+            return Err(OpError::Conflict(format!(
+                "no reachable node has {}; install it on the nodes and restart their services first",
+                isolation.title()
+            )));
+        }
+        self.propose(ClusterCommand::SetDefaultIsolation { isolation }).await
+    }
+}

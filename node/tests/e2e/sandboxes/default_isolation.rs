@@ -1,0 +1,154 @@
+//! Tests the cluster's default isolation level and the level that sandboxes report. Each test has its own cluster.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use atoll_testkit::Suite;
+use atoll_testkit::dev::{DevCluster, Runtime};
+use atoll_testkit::extra_node::ExtraNode;
+use libtest_mimic::Trial;
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use crate::auth::organizations::Tenant;
+use crate::catch_panic;
+use crate::harness::world::{TestSandbox, World};
+
+const ATOLL: &str = env!("CARGO_BIN_EXE_atoll");
+const TIMEOUT: Duration = Duration::from_secs(120);
+const GVISOR: &str = "gvisor";
+const SHARED: &str = "shared-kernel";
+
+pub fn tests() -> Vec<Trial> {
+    vec![
+        trial("applies_only_to_new_sandboxes_without_a_label", Runtime::Embedded, new_sandboxes),
+        trial("applies_to_warm_pools_and_builds", Runtime::Embedded, pools_and_builds),
+        trial("is_set_by_cluster_init", Runtime::Embedded, init),
+        trial("cannot_lower_the_level_of_a_node", Runtime::Gvisor, node_minimum),
+    ]
+}
+
+fn trial(name: &str, runtime: Runtime, body: fn(&World)) -> Trial {
+    Suite::Gvisor.test(&format!("default_isolation::{name}"), move || {
+        let cluster =
+            DevCluster::start(Path::new(ATOLL), runtime, 2, "eu").map_err(|error| format!("{error:#}"))?;
+        let world = World::new(cluster);
+        let result = catch_panic(|| body(&world));
+        if result.is_err() {
+            eprintln!("{}", world.cluster.logs());
+        }
+        result
+    })
+}
+
+/// Changes the default, and waits until both nodes have the change.
+fn set_default(world: &World, level: &str) {
+    world.atoll(&["cluster", "isolation", level]).unwrap();
+    for node in 0..2 {
+        world.eventually(TIMEOUT, || {
+            let cluster = world.get(node, "/cluster").expect(200).json();
+            (cluster["defaultIsolation"] == level, cluster)
+        });
+    }
+}
+
+/// Checks both the level that the API reports and the kernel that the sandbox sees.
+#[track_caller]
+fn assert_level(world: &World, sandbox: &TestSandbox<'_>, level: &str) {
+    let info = world.get(0, &format!("/sandbox/{}", sandbox.id)).expect(200).json();
+    assert_eq!(info["isolation"], level, "{info}");
+    let (_, log) = world.exec(0, sandbox, "sudo dmesg | head -n 1");
+    assert_eq!(log.contains("gVisor"), level == GVISOR, "{log}");
+}
+
+fn post(world: &World, sandbox: &TestSandbox<'_>, action: &str) -> Value {
+    let path = format!("/sandbox/{}/{action}", sandbox.id);
+    world.api(0, Method::POST, &path, Some(json!({}))).expect(200).json()
+}
+
+fn assert_level_is_kept(world: &World, sandbox: &TestSandbox<'_>, level: &str) {
+    for (action, state) in [("stop", "stopped"), ("archive", "archived"), ("start", "started")] {
+        post(world, sandbox, action);
+        world.eventually(TIMEOUT, || {
+            let info = world.get(0, &format!("/sandbox/{}", sandbox.id)).expect(200).json();
+            (info["state"] == state, info)
+        });
+    }
+    assert_level(world, sandbox, level);
+    assert_level(world, &world.track(&post(world, sandbox, "fork")), level);
+}
+
+fn new_sandboxes(world: &World) {
+    assert_eq!(world.atoll(&["cluster", "isolation"]).unwrap().trim(), SHARED);
+    let earlier = world.create(0);
+    let tenant = Tenant::new(world, "guest");
+    tenant.request(0, Method::PUT, "/cluster/isolation", Some(json!({ "isolation": GVISOR }))).expect(403);
+    world.api(0, Method::PUT, "/cluster/isolation", Some(json!({ "isolation": "kata" }))).expect(400);
+
+    set_default(world, GVISOR);
+
+    let later = world.create(1);
+    assert_level(world, &later, GVISOR);
+    assert_level(world, &world.create_with(1, json!({ "labels": { "atoll/isolation": SHARED } })), SHARED);
+    assert_level_is_kept(world, &earlier, SHARED);
+
+    let url = format!("{}/v2/sandboxes", world.cluster.api(0));
+    let created = tenant.send(Method::POST, url.clone(), Some(json!({}))).json();
+    let info = tenant.send(Method::GET, format!("{url}/{}", created["id"].as_str().unwrap()), None);
+    assert_eq!(info.expect(200).json()["isolation"], GVISOR);
+
+    set_default(world, SHARED);
+
+    assert_level(world, &world.create(1), SHARED);
+    assert_level_is_kept(world, &later, GVISOR);
+}
+
+fn pools_and_builds(world: &World) {
+    let snapshot = &world.cluster.ready.default_snapshot;
+    world.api(0, Method::POST, "/warm-pools", Some(json!({ "snapshot": snapshot, "pool": 1 }))).expect(201);
+    let member_at = |level: &str| {
+        world.eventually(TIMEOUT, || {
+            let list = world.get(0, "/sandbox?includeWarm=true").expect(200).json();
+            let is_ready = |item: &&Value| item["isolation"] == level && item["state"] == "started";
+            let member = list["items"].as_array().unwrap().iter().find(is_ready).cloned();
+            (member.is_some(), member.unwrap_or(list))
+        })
+    };
+    member_at(SHARED);
+
+    set_default(world, GVISOR);
+
+    let member = member_at(GVISOR);
+    let claimed = world.create(0);
+    assert_eq!(member["id"], claimed.id.as_str(), "the sandbox did not come from the warm pool");
+    assert_level(world, &claimed, GVISOR);
+
+    let dockerfile = format!("FROM {snapshot}\nUSER root\nRUN dmesg > /built-on");
+    let built = world.create_and_wait(0, json!({ "buildInfo": { "dockerfileContent": dockerfile } }));
+    assert!(world.exec(0, &built, "cat /built-on").1.contains("gVisor"));
+}
+
+fn init(world: &World) {
+    let command = ["cluster", "init", "--region", "eu", "--isolation", GVISOR];
+    let first = ExtraNode::create(&world.cluster, "first", &command).unwrap();
+    world.eventually(TIMEOUT, || {
+        let request =
+            world.http.get(format!("{}/api/cluster", first.http())).bearer_auth(first.output.trim());
+        let response = world.try_send(request).ok().filter(|response| response.status == 200);
+        let cluster = response.map(|response| response.json()).unwrap_or_default();
+        (cluster["defaultIsolation"] == GVISOR, cluster)
+    });
+
+    let dir = tempfile::tempdir().unwrap();
+    let mut on_docker = Command::new(ATOLL);
+    on_docker.args(command).args(["--runtime", "docker", "--data-dir"]).arg(dir.path());
+    let refused = on_docker.output().unwrap();
+    let message = String::from_utf8_lossy(&refused.stderr);
+    assert!(!refused.status.success() && message.contains("does not offer gVisor"), "{message}");
+}
+
+fn node_minimum(world: &World) {
+    assert_level(world, &world.create(0), GVISOR);
+    assert_level(world, &world.create_with(0, json!({ "labels": { "atoll/isolation": SHARED } })), GVISOR);
+}
