@@ -96,6 +96,11 @@ Next steps:
   # cluster status
   $atoll cluster status
 
+These sandboxes share this machine's kernel. For untrusted code, we recommend gVisor. To add it:
+
+  deploy/gvisor.sh /usr/local/bin && deploy/quickstart.sh    # replaces this cluster; export the new API key
+  $atoll cluster isolation gvisor
+
 This is the fast, unoptimized build: $atoll
 For installs and benchmarks, use 'cargo build --release --locked -p atoll-node', which makes target/release/atoll.
 

@@ -175,7 +175,7 @@ run_soak() {
   count_passed
 }
 
-prepare_join() { with_snapshot; with_pinned_sdks; with_e2b_sdks; install_packages openssh-client; }
+prepare_join() { with_snapshot; with_gvisor; with_pinned_sdks; with_e2b_sdks; install_packages openssh-client; }
 run_join() { ATOLL_BINARY=$CARGO_TARGET_DIR/debug/atoll node/tests/join/run.sh -k "${ATOLL_TEST_FILTER:-test}"; }
 
 prepare_fuzz() { with_snapshot; with_schemathesis; }
