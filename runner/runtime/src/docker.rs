@@ -437,6 +437,7 @@ impl Runtime for DockerRuntime {
         image: &Image,
         mount_dir: &MountDir,
     ) -> Result<(), RuntimeError> {
+        container::check_isolation(spec)?;
         egress::reject_allowlists(&spec.egress)?;
         egress::reject_links(spec)?;
         if !spec.volumes.is_none() {

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::path::Path;
 
 use atoll_api::daemon::{BINARY_PATH, MOUNT_DIR};
+use atoll_api::isolation::Isolation;
 use atoll_api::runner::RunnerSpec;
 use atoll_api::sandbox::Resources;
 use bollard::models::{
@@ -13,7 +14,7 @@ use bollard::models::{
 
 use crate::docker::host::HostFacts;
 use crate::docker::{DockerConfig, LABEL_GENERATION, LABEL_NODE, LABEL_SANDBOX};
-use crate::runtime::Incarnation;
+use crate::runtime::{Incarnation, RuntimeError};
 
 /// Capabilities of root inside a sandbox. All others are dropped; of Docker's defaults these are MKNOD (no device
 /// nodes), NET_RAW (no forged packets; ping works through ping_group_range) and SETFCAP.
@@ -183,6 +184,18 @@ fn host_config(config: &DockerConfig, facts: &HostFacts, spec: &RunnerSpec, moun
     }
 }
 
+/// Rejects a level that a container cannot provide. Placement avoids this node, but the sandbox may have been assigned
+/// to it before its runtime was changed.
+pub(super) fn check_isolation(spec: &RunnerSpec) -> Result<(), RuntimeError> {
+    if spec.isolation == Isolation::SharedKernel {
+        return Ok(());
+    }
+    Err(RuntimeError::Host(format!(
+        "the docker runtime cannot run sandboxes on {}: use nodes with the embedded runtime",
+        spec.isolation.title()
+    )))
+}
+
 #[cfg(test)]
 mod tests {
     use atoll_api::ids::{Generation, NodeId, RegionOrdinal, SandboxId};
@@ -213,6 +226,15 @@ mod tests {
 
         assert_eq!(with_sudo.security_opt, None);
         assert_eq!(without.security_opt, Some(vec!["no-new-privileges".to_owned()]));
+    }
+
+    #[test]
+    fn only_the_shared_kernel_is_accepted() {
+        for isolation in Isolation::ALL {
+            let checked = check_isolation(&RunnerSpec { isolation, ..spec() });
+
+            assert_eq!(checked.is_ok(), isolation == Isolation::SharedKernel, "{isolation:?}");
+        }
     }
 
     #[test]
