@@ -50,6 +50,8 @@ pub(crate) fn detail(view: &SandboxView) -> Value {
         "cpuCount": record.spec.resources.cpu,
         "memoryMB": record.spec.resources.memory_gib * MIB_PER_GIB,
         "diskSizeMB": record.spec.resources.disk_gib * MIB_PER_GIB,
+        // An Atoll extension. E2B's SDKs ignore unknown fields.
+        "isolation": record.isolation(),
         "metadata": metadata,
         "allowInternetAccess": !record.spec.egress.block_all,
         "network": network::describe(record),

@@ -37,7 +37,7 @@ async function story(client, name) {
   const { tools } = await client.listTools()
   assert.ok(tools.length >= 39, `${tools.length} tools`)
   assert.match((await well('create_sandbox', { name, env: { SIX: '6' }, autoStopInterval: '5' })).text, /^sandbox [0-9a-f-]{36} is started$/)
-  assert.match((await well('list_sandboxes')).text, new RegExp(name))
+  assert.match((await well('list_sandboxes')).text, new RegExp(`\\(${name}\\) isolation: (shared-kernel|gvisor)$`, 'm'))
 
   assert.match((await well('create_sandbox')).text, /is started$/, 'the one that is there')
 

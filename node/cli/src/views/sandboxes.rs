@@ -16,11 +16,12 @@ pub fn list(sandboxes: &[Value]) {
             Cell::new(&sandbox["cpu"]),
             Cell::new(format!("{} GiB", sandbox["memory"])),
             Cell::new(text(&sandbox["snapshot"])),
+            Cell::new(text(&sandbox["isolation"])),
             Cell::dim(text(&sandbox["id"])),
         ]
     });
-    Table::new(["NAME", "STATE", "REGION", "CREATED", "CPUS", "MEMORY", "SNAPSHOT", "ID"], rows)
-        .optional_columns(5)
+    Table::new(["NAME", "STATE", "REGION", "CREATED", "CPUS", "MEMORY", "SNAPSHOT", "ISOLATION", "ID"], rows)
+        .optional_columns(6)
         .print_or("No sandboxes. Create one with `atoll sandbox create NAME`.");
 }
 
