@@ -126,7 +126,7 @@ impl JoinHandler for Admission {
         self.cluster.read(|state| {
             state.check_admission(token_hash, node_id, &node, now_ms()).map_err(refusal)?;
             check_retry(state, &request, node_id).map_err(JoinRefusal::Unacceptable)?;
-            check_isolation(state, &request).map_err(JoinRefusal::Unacceptable)?;
+            check_isolation(state, request.command_version).map_err(JoinRefusal::Unacceptable)?;
             check_restore(state, &request, node_id).map_err(JoinRefusal::Unacceptable)
         })?;
         let settings =
@@ -217,8 +217,8 @@ fn check_retry(state: &ClusterState, request: &JoinRequest, node_id: NodeId) -> 
 }
 
 /// An older node would ignore the default level, and create sandboxes with weaker isolation.
-fn check_isolation(state: &ClusterState, request: &JoinRequest) -> Result<(), String> {
-    if !state.default_isolation.is_default() && request.command_version < Feature::DefaultIsolation.since() {
+fn check_isolation(state: &ClusterState, command_version: u32) -> Result<(), String> {
+    if !state.default_isolation.is_default() && command_version < Feature::DefaultIsolation.since() {
         return Err(
             "this cluster has a default isolation level; upgrade the node to 0.4.0 or later first".into()
         );
@@ -256,5 +256,31 @@ fn refusal(rejection: ClusterRejection) -> JoinRefusal {
             "{rejection}; choose another name with --name, or remove that node with `atoll cluster remove-node`"
         )),
         rejection => JoinRefusal::Unacceptable(rejection.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_api::isolation::Isolation::{Gvisor, SharedKernel};
+
+    use super::*;
+
+    #[test]
+    fn older_node_cannot_join_a_cluster_with_a_default_isolation_level() {
+        let current = Feature::DefaultIsolation.since();
+        let mut state = ClusterState::default();
+        for (isolation, version, is_admitted) in [
+            (SharedKernel, 1, true),
+            (Gvisor, 1, false),
+            (Gvisor, current - 1, false),
+            (Gvisor, current, true),
+        ] {
+            state.default_isolation = isolation;
+
+            let checked = check_isolation(&state, version);
+
+            assert_eq!(checked.is_ok(), is_admitted, "{isolation:?}, version {version}");
+            assert!(checked.err().is_none_or(|message| message.contains("upgrade the node")));
+        }
     }
 }

@@ -67,7 +67,36 @@ fn post(world: &World, sandbox: &TestSandbox<'_>, action: &str) -> Value {
     world.api(0, Method::POST, &path, Some(json!({}))).expect(200).json()
 }
 
+/// Moves the sandbox to the other node by draining its owner.
+fn move_away(world: &World, sandbox: &TestSandbox<'_>) {
+    let info = || world.get(0, &format!("/sandbox/{}", sandbox.id)).expect(200).json();
+    let (_, owner) = world.cluster.node_by_id(info()["runnerId"].as_str().unwrap()).unwrap();
+    world.atoll(&["node", "drain", &owner.name]).unwrap();
+    world.eventually(TIMEOUT, || {
+        let info = info();
+        (info["state"] == "started" && info["runnerId"] != owner.id.as_str(), info)
+    });
+    world.atoll(&["node", "uncordon", &owner.name]).unwrap();
+}
+
+/// Creates a sandbox through E2B's API, and checks its level there and in API v1.
+fn assert_e2b_level(world: &World, level: &str) {
+    let ready = &world.cluster.ready;
+    let url = format!("{}/e2b/sandboxes", world.cluster.node(0).http);
+    let send = |request: reqwest::RequestBuilder| world.send(request.header("x-api-key", &ready.api_key));
+    let body = json!({ "templateID": ready.default_snapshot, "timeout": TIMEOUT.as_secs() });
+    let created = send(world.http.post(&url).json(&body)).expect(201).json();
+    let id = created["sandboxID"].as_str().unwrap();
+    let sandbox = world.track(&world.get(0, &format!("/sandbox/{id}")).expect(200).json());
+
+    assert_eq!(created["isolation"], level);
+    assert_eq!(send(world.http.get(format!("{url}/{id}"))).expect(200).json()["isolation"], level);
+    assert_level(world, &sandbox, level);
+}
+
 fn assert_level_is_kept(world: &World, sandbox: &TestSandbox<'_>, level: &str) {
+    move_away(world, sandbox);
+    assert_level(world, sandbox, level);
     for (action, state) in [("stop", "stopped"), ("archive", "archived"), ("start", "started")] {
         post(world, sandbox, action);
         world.eventually(TIMEOUT, || {
@@ -91,6 +120,7 @@ fn new_sandboxes(world: &World) {
     let later = world.create(1);
     assert_level(world, &later, GVISOR);
     assert_level(world, &world.create_with(1, json!({ "labels": { "atoll/isolation": SHARED } })), SHARED);
+    assert_e2b_level(world, GVISOR);
     assert_level_is_kept(world, &earlier, SHARED);
 
     let url = format!("{}/v2/sandboxes", world.cluster.api(0));
@@ -101,6 +131,7 @@ fn new_sandboxes(world: &World) {
     set_default(world, SHARED);
 
     assert_level(world, &world.create(1), SHARED);
+    assert_e2b_level(world, SHARED);
     assert_level_is_kept(world, &later, GVISOR);
 }
 
@@ -149,6 +180,10 @@ fn init(world: &World) {
 }
 
 fn node_minimum(world: &World) {
-    assert_level(world, &world.create(0), GVISOR);
+    let sandbox = world.create(0);
+    assert_level(world, &sandbox, GVISOR);
+    let info = world.get(0, &format!("/sandbox/{}", sandbox.id)).expect(200).json();
+    assert_eq!(info["sandboxClass"], "container", "the class must not depend on the node");
+    assert_e2b_level(world, GVISOR);
     assert_level(world, &world.create_with(0, json!({ "labels": { "atoll/isolation": SHARED } })), GVISOR);
 }
