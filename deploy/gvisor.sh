@@ -1,26 +1,82 @@
 #!/usr/bin/env bash
-# Puts gVisor's program `runsc` into a folder: built from source where there is a recent Go, else the official release.
+# Builds the gVisor that the packages include and the tests use, and caches it. Needs gcc, and Go or python3-venv.
 #
-#   deploy/gvisor.sh DIR
+#   deploy/gvisor.sh [DIR]              installs it, by default where a node finds it
+#   deploy/gvisor.sh --cached [ARCH]    prints the directory of the cached build for amd64 or arm64
 set -euo pipefail
-: "${1:?usage: $0 DIR}"
-VERSION=v0.0.0-20260915211658-a6f909f08a72
+script=$(realpath "${BASH_SOURCE[0]}")
+# shellcheck source=deploy/lib.sh
+. "$(dirname "$script")/lib.sh"
+VERSION=v0.0.0-20261203234649-79e94b173005
+MODULE=gvisor.dev/gvisor
+PROGRAMS=("$MODULE/runsc" "$MODULE/runsc/cmd/sentry")
+umask 022
 
-mkdir -p "$1" && folder=$(cd "$1" && pwd)
-work=$(mktemp -d)
-trap 'rm -rf "$work"' EXIT
-cd "$work"
+# Builds the helper binaries that runsc cannot start a sandbox without. Atoll uses none of the optional ones.
+build_helpers() {
+  local source helper
+  source=$(go list -m -f '{{.Dir}}' $MODULE) && mkdir -p "$1/gvisor-bin" && mv "$1/sentry" "$1/gvisor-bin/gvisor_sentry" || return
+  # These programs have their own entry points, and run where there is no C library.
+  for helper in prewarmer:gvisor-sentry-prewarmer procumounter:gvisor-proc-umounter; do
+    "$compiler" -Os -s -static -no-pie -nostdlib -ffreestanding -fno-pie -fno-stack-protector -fno-asynchronous-unwind-tables \
+      -Wl,--build-id=none -o "$1/gvisor-bin/${helper#*:}" "$source/runsc/${helper%:*}/${helper%:*}.c" || return
+  done
+}
+
+# Prints the licences of gVisor and of all code that is linked into it.
+print_licences() {
+  local modules name source file
+  modules=$(CGO_ENABLED=0 go list -deps -f '{{with .Module}}{{.Path}}@{{.Version}} {{.Dir}}{{end}}' "${PROGRAMS[@]}" | sort -u) || return
+  echo "runsc and gvisor-bin are built from the unmodified source of gVisor (https://gvisor.dev), Copyright The gVisor Authors."
+  echo "They contain the following Go modules, under these licences."
+  while read -r name source; do
+    [ -n "$name" ] || continue
+    printf '\n======== %s\n\n' "$name"
+    for file in "$source"/{LICEN[CS]E,COPYING,NOTICE}*; do
+      [ ! -f "$file" ] || cat "$file" || return
+    done
+  done <<<"$modules"$'\n'"go$GO $(go env GOROOT)"
+}
+
+finish() { build_helpers "$1" && print_licences >"$1/runsc.copyright"; }
+
+# Sets $cached to the directory of the build for an architecture.
 build() {
-  go mod init build &&
-    go get "gvisor.dev/gvisor/runsc@$VERSION" &&
-    CGO_ENABLED=0 go build -trimpath -ldflags '-s -w' -o runsc gvisor.dev/gvisor/runsc
+  local machine
+  case $1 in
+    amd64 | x86_64) machine=x86_64 GOARCH=amd64 ;;
+    arm64 | aarch64) machine=aarch64 GOARCH=arm64 ;;
+    *) die "gVisor supports only amd64 and arm64, and not $1" ;;
+  esac
+  cached=$(cache_dir)/gvisor/$GOARCH-$(cat "$script" - <<<"$GO" | sha256sum | cut -c1-12)
+  [ ! -d "$cached" ] || return 0
+  if [ $machine = "$(uname -m)" ]; then compiler=gcc; else compiler=$machine-linux-gnu-gcc; fi
+  command -v "$compiler" >/dev/null || die "building gVisor requires $compiler; install it, and run this again"
+  say "building gVisor $VERSION for $GOARCH, which takes several minutes"
+  mkdir -p "$(dirname "$cached")"
+  partial=$(mktemp -d "$cached.XXXXXX")
+  trap 'rm -rf "$partial"' EXIT
+  # Saved memory is tied to the exact binaries, so the Go version is pinned too.
+  GOARCH=$GOARCH GOTOOLCHAIN=go$GO GO_LDFLAGS="-X $MODULE/runsc/version.version=$VERSION" GO_AFTER_BUILD=finish \
+    build_with_go "$partial" "${PROGRAMS[@]/%/@$VERSION}" >&2 || die "could not build gVisor; see the messages above"
+  chmod 755 "$partial"
+  # A concurrent build may have finished first.
+  mv -T "$partial" "$cached" || [ -d "$cached" ]
 }
-download() {
-  local from
-  from=https://storage.googleapis.com/gvisor/releases/release/latest/$(uname -m)
-  curl -fsSL --proto '=https' --retry 3 -O "$from/runsc" -O "$from/runsc.sha512"
-  sha512sum --check --quiet runsc.sha512
-}
-# A Go of a distribution may be too old.
-if ! { command -v go >/dev/null && build; }; then download; fi
-install -m 755 runsc "$folder/runsc"
+
+case $#:${1:-} in
+  [12]:--cached)
+    build "${2:-$(uname -m)}"
+    echo "$cached"
+    ;;
+  0: | 1:[!-]*)
+    folder=${1:-/usr/local/lib/atoll/gvisor}
+    mkdir -p "$folder/gvisor-bin" || die "cannot write to $folder; use sudo, or name another directory"
+    build "$(uname -m)"
+    install -m 755 "$cached"/gvisor-bin/* "$folder/gvisor-bin/"
+    install -m 755 "$cached/runsc" "$folder/"
+    install -m 644 "$cached/runsc.copyright" "$folder/"
+    note "installed gVisor in $folder; restart the runner and the node to use it"
+    ;;
+  *) die "usage: $0 [DIR | --cached [amd64|arm64]]" ;;
+esac

@@ -258,9 +258,9 @@ with_new_rclone() {
 }
 
 with_gvisor() {
-  # The script ignores its second argument, which renews the cache when the version changes.
-  cached deploy/gvisor.sh "gVisor $(sed -n 's/^VERSION=//p' deploy/gvisor.sh)"
-  PATH=$fixture:$PATH
+  local build
+  build=$(deploy/gvisor.sh --cached)
+  PATH=$build:$PATH
   cached unpack_package runsc
   export ATOLL_OLD_RUNSC=$fixture/usr/bin/runsc
 }
