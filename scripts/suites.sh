@@ -181,13 +181,13 @@ run_join() { ATOLL_BINARY=$CARGO_TARGET_DIR/debug/atoll node/tests/join/run.sh -
 prepare_fuzz() { with_snapshot; with_schemathesis; }
 run_fuzz() { rust_tests fuzz; scripts/fuzz.sh; count_passed "$(find fuzz/targets -maxdepth 1 -name '*.rs' | wc -l)"; }
 
-prepare_upgrade() { with_snapshot; install_packages xz-utils; }
+prepare_upgrade() { with_snapshot; with_gvisor; install_packages xz-utils; }
 run_upgrade() {
   local release directory
   for release in "${RELEASES[@]}"; do
     say "upgrade from $release"
     directory=$(scripts/released.sh "$release")
-    ATOLL_RELEASED=$directory/target/release/atoll rust_tests upgrade
+    ATOLL_RELEASED_COMMIT=$release ATOLL_RELEASED=$directory/target/release/atoll rust_tests upgrade
   done
 }
 

@@ -347,11 +347,22 @@ impl DevCluster {
     }
 
     pub fn restart_runner_as(&self, index: usize, atoll: &Path) -> Result<()> {
+        self.restart_runner_with(index, atoll, &[])
+    }
+
+    /// Like [`DevCluster::restart_runner_as`], with additional environment variables.
+    pub fn restart_runner_with(
+        &self,
+        index: usize,
+        atoll: &Path,
+        variables: &[(&str, String)],
+    ) -> Result<()> {
         let config = self.node(index).restart_command.last().context("no restart command")?;
         let log = self.runner_dir(index).join("runner.log");
         let log = fs::OpenOptions::new().append(true).create(true).open(log)?;
         let child = Command::new(atoll)
             .args(["runner", "--config", config])
+            .envs(variables.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)

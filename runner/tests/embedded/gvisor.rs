@@ -1,6 +1,6 @@
 //! gVisor-specific tests. gVisor sandboxes also run all other tests, except those in [`SHARED_KERNEL_ONLY`].
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use atoll_api::isolation::Isolation;
 use atoll_api::runner::RunnerSpec;
@@ -70,10 +70,19 @@ pub const SHARED_KERNEL_ONLY: &[&str] = &[
 
 pub fn installed(always: bool) -> GvisorConfig {
     GvisorConfig {
-        runsc: installed_runsc().expect("runsc is not on the PATH; run deploy/gvisor.sh"),
+        runsc: installed_runsc().expect("runsc is not installed; run deploy/gvisor.sh"),
         always,
         cpu_features: Vec::new(),
     }
+}
+
+/// Copies the installed `runsc` and its helper binaries to a new directory. Returns the path of the copy.
+pub fn copy_installed(dir: &Path) -> PathBuf {
+    let runsc = installed(false).runsc;
+    let files = [runsc.with_file_name("gvisor-bin"), runsc].into_iter().filter(|path| path.exists());
+    std::fs::create_dir(dir).unwrap();
+    assert!(std::process::Command::new("cp").arg("-rL").args(files).arg(dir).status().unwrap().success());
+    dir.join("runsc")
 }
 
 fn runs_on_gvisor(host: &Host) {

@@ -28,6 +28,7 @@ mod linux;
 mod neighbours;
 mod node;
 mod refused;
+mod runsc_upgrades;
 mod slow_writes;
 mod suspending;
 mod volumes;
@@ -102,7 +103,8 @@ fn main() -> ExitCode {
     .concat();
     let on_gvisor = shared.iter().filter(|(name, _)| !gvisor::SHARED_KERNEL_ONLY.contains(name));
     let on_gvisor = on_gvisor.map(|(name, rule)| ((*name).to_owned(), Kernel::GvisorAlways, *rule));
-    let on_request = [gvisor::TESTS, exhaustion::ON_GVISOR, suspending::TESTS].concat();
+    let on_request =
+        [gvisor::TESTS, exhaustion::ON_GVISOR, suspending::TESTS, runsc_upgrades::TESTS].concat();
     let on_request =
         on_request.iter().map(|(name, rule)| ((*name).to_owned(), Kernel::GvisorOnRequest, *rule));
     let rules = shared.iter().map(|(name, rule)| ((*name).to_owned(), Kernel::Shared, *rule));

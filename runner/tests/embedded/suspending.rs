@@ -21,6 +21,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::TestCase;
 use crate::builds::{BASE, add_base};
+use crate::gvisor::copy_installed;
 use crate::host::{Host, IMAGE, post, run};
 use crate::seam::Server;
 use crate::world::{Harness, eventually, incarnation, sandbox, spec};
@@ -44,23 +45,23 @@ const PROGRAMS: &str = "echo here > /root/index.html
         for (i = 1000; ; i++) { print i, length(ballast) > \"/tmp/next\"; close(\"/tmp/next\"); system(\"mv /tmp/next /tmp/count; sleep 0.05\") } }' > /dev/null 2>&1 &
     while ! [ -e /tmp/count ]; do sleep 0.1; done";
 
-fn on_gvisor() -> RunnerSpec {
+pub fn on_gvisor() -> RunnerSpec {
     RunnerSpec { isolation: Isolation::Gvisor, ..spec(IMAGE) }
 }
 
-async fn start_counter(harness: &mut Harness) {
+pub async fn start_counter(harness: &mut Harness) {
     harness.place(1, on_gvisor());
     harness.until_running(1).await;
     run(&harness.runner, 1, PROGRAMS).await;
 }
 
-async fn pause(harness: &mut Harness) {
+pub async fn pause(harness: &mut Harness) {
     harness.set_desired(1, Desired::Paused);
     harness.until(1, |kind| *kind == ReportKind::Phase(Phase::Paused)).await;
 }
 
 /// Returns the counter's value and the size of its allocation.
-async fn count(runner: &RunnerHandle) -> (u64, u64) {
+pub async fn count(runner: &RunnerHandle) -> (u64, u64) {
     count_in(runner, 1).await
 }
 
@@ -70,7 +71,7 @@ async fn count_in(runner: &RunnerHandle, number: u8) -> (u64, u64) {
     (words.next().unwrap(), words.next().unwrap())
 }
 
-async fn assert_resumed(runner: &RunnerHandle, before: (u64, u64)) {
+pub async fn assert_resumed(runner: &RunnerHandle, before: (u64, u64)) {
     assert_resumed_in(runner, 1, before).await;
 }
 
@@ -193,21 +194,19 @@ fn cold_starts(host: &Host) {
     });
 }
 
-/// Patches a copy of `runsc` so that the runtime detects it as an older version.
-fn fake_old_runsc(runsc: &Path, dir: &Path) -> GvisorConfig {
-    const MARKER: &[u8] = b"networking cannot be restored";
-    let mut program = std::fs::read(runsc).unwrap();
-    let at = program.windows(MARKER.len()).position(|found| found == MARKER).unwrap();
-    program[at] = b'N';
-    let runsc = dir.join("older/runsc");
-    std::fs::create_dir_all(runsc.parent().unwrap()).unwrap();
-    std::fs::write(&runsc, program).unwrap();
-    assert!(std::process::Command::new("chmod").arg("755").arg(&runsc).status().unwrap().success());
+/// Patches a copy of the installed gVisor so that the runtime detects it as an older version.
+fn fake_old_runsc(dir: &Path) -> GvisorConfig {
+    let dir = dir.join("older");
+    let runsc = copy_installed(&dir);
+    let patch = "s/networking cannot be restored/Networking cannot be restored/g";
+    let mut sed = std::process::Command::new("find");
+    sed.env("LC_ALL", "C").arg(&dir).args(["-type", "f", "-exec", "sed", "-i", patch, "{}", "+"]);
+    assert!(sed.status().unwrap().success());
     GvisorConfig { runsc, always: false, cpu_features: Vec::new() }
 }
 
 fn is_frozen_instead(host: &Host) {
-    let gvisor = Some(fake_old_runsc(&host.config.gvisor.as_ref().unwrap().runsc, host.dir.path()));
+    let gvisor = Some(fake_old_runsc(host.dir.path()));
     host.tokio.block_on(async {
         let runtime = EmbeddedRuntime::open(EmbeddedConfig { gvisor, ..host.config.clone() }).unwrap();
         let mut harness = host.harness(Arc::new(runtime)).await;
@@ -362,7 +361,7 @@ fn memory_copies(host: &Host) -> usize {
 }
 
 fn is_not_copied(host: &Host) {
-    let gvisor = Some(fake_old_runsc(&host.config.gvisor.as_ref().unwrap().runsc, host.dir.path()));
+    let gvisor = Some(fake_old_runsc(host.dir.path()));
     host.tokio.block_on(async {
         let runtime = host.runtime();
         let mut harness = host.harness(runtime.clone()).await;

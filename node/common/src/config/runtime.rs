@@ -71,7 +71,8 @@ pub struct RuntimeConfig {
     /// Budget of the build cache in GiB, including `RUN --mount=type=cache`. Above it, the least recently used entries
     /// are deleted.
     pub builds_budget_gib: u32,
-    /// The path of gVisor's `runsc`. Default: search `PATH`.
+    /// The path of gVisor's `runsc`. Default: search `PATH`, then use the
+    /// [included one](../operate/gvisor.md#use-your-own-runsc).
     pub runsc: Option<PathBuf>,
     /// The CPU features that sandboxes on gVisor see, so that their memory can move between
     /// [different CPU models](../operate/gvisor.md#different-cpu-models). Default: all features of the host.
@@ -227,7 +228,7 @@ impl RuntimeConfig {
         };
         let runsc = self.runsc.clone().or_else(installed_runsc);
         // If gVisor is required, fall back to the default path so that the missing binary is reported.
-        let runsc = runsc.or_else(|| always.then(|| "/usr/local/bin/runsc".into()))?;
+        let runsc = runsc.or_else(|| always.then(|| "/usr/lib/atoll/gvisor/runsc".into()))?;
         Some(GvisorConfig { runsc, always, cpu_features: self.gvisor_cpu_features.clone() })
     }
 

@@ -2,6 +2,8 @@
 //! nodes of either release must be able to join the other's cluster. `deploy/test.sh upgrade` runs these
 //! tests once per release.
 
+mod gvisor;
+
 use std::ffi::OsStr;
 use std::panic::AssertUnwindSafe;
 use std::path::Path;
@@ -21,6 +23,8 @@ use crate::harness::world::{EU, TestSandbox, World};
 
 /// The variable with the path of the earlier release's binary.
 const RELEASED: &str = "ATOLL_RELEASED";
+/// The variable with the earlier release's commit.
+const RELEASED_COMMIT: &str = "ATOLL_RELEASED_COMMIT";
 /// Covers an election, node startup, and the runner's scan of running sandboxes.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const CONTENTS: &str = "written before the upgrade\n";
@@ -29,10 +33,16 @@ pub fn tests() -> Vec<Trial> {
     let test = |name, body: fn(&OsStr)| {
         Suite::Upgrade.test(name, move || catch_panic(|| body(fixture(RELEASED).as_ref())))
     };
-    vec![
+    let mut tests = vec![
         test("a_cluster_of_an_earlier_release_is_upgraded_node_by_node", rolling_upgrade),
         test("nodes_of_both_releases_join_each_others_clusters", mixed_version_join),
-    ]
+    ];
+    let commit = std::env::var(RELEASED_COMMIT).unwrap_or_default();
+    if !gvisor::UNSUPPORTED_RELEASES.contains(&commit.as_str()) {
+        tests
+            .push(test("gvisor_processes_survive_an_upgrade_and_a_change_of_runsc", gvisor::memory_survives));
+    }
+    tests
 }
 
 fn start(released: &OsStr) -> World {
@@ -66,11 +76,16 @@ fn with_file<'w>(world: &'w World, name: &str) -> TestSandbox<'w> {
 
 /// Restarts both the node and its runner with `program`, as an operator would.
 fn replace(world: &World, node: usize, program: &Path) {
+    replace_with(world, node, program, &[]);
+}
+
+/// Like [`replace`], with additional environment variables for the runner.
+fn replace_with(world: &World, node: usize, program: &Path, variables: &[(&str, String)]) {
     if !world.cluster.has_exited(node) {
         world.cluster.kill(node).unwrap();
     }
     world.cluster.kill_runner(node).unwrap();
-    world.cluster.restart_runner_as(node, program).unwrap();
+    world.cluster.restart_runner_with(node, program, variables).unwrap();
     world.cluster.restart_as(node, program).unwrap();
     let _response = world.eventually(READY_TIMEOUT, || {
         let response = world.try_send(world.http.get(format!("{}/health/ready", world.cluster.api(node))));

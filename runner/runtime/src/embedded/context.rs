@@ -8,6 +8,7 @@
 //!     layer-events       see storage::gate
 //!     templates/         formatted disk images
 //!     daemon/            daemon binaries, mounted in sandboxes at /.atoll
+//!     gvisor/            see gvisor::builds
 //!     staging/ scratch/  empty mount points for the zygote, and for kernels before 6.15
 //! ```
 
@@ -133,7 +134,7 @@ impl HostContext {
             gates,
             namespaces: Namespaces::spawn()?,
             timings: Timings::default(),
-            kernels: Kernels::new(config.gvisor.clone()),
+            kernels: Kernels::new(config.gvisor.clone(), state),
             apparmor: apparmor::load(),
             next_trash_id: AtomicU64::new(rand::random()),
             buckets: Buckets::open(
@@ -273,11 +274,14 @@ impl HostContext {
     }
 
     /// Removes the layers that no sandbox of this or another runtime needs, if they are orphaned or over the budget.
+    /// Does the same for kernel binaries.
     pub(crate) fn collect_layers(
         &self,
         sandboxes: &[(Incarnation, Arc<Sandbox>)],
     ) -> Result<(), RuntimeError> {
-        let used = sandboxes.iter().flat_map(|(_, sandbox)| LayerStore::used_by(&sandbox.record().image));
+        let records: Vec<Record> = sandboxes.iter().map(|(_, sandbox)| sandbox.record()).collect();
+        self.kernels.retain_binaries(&records);
+        let used = records.iter().flat_map(|record| LayerStore::used_by(&record.image));
         let holder = self.config.node_id.to_string();
         let (context, budget_bytes) = (&self.config.state_dir, self.config.layers_budget_bytes);
         let freed_bytes = self.layers.collect(&holder, context, &used.collect(), budget_bytes)?;

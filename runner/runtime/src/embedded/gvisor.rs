@@ -3,8 +3,10 @@
 //!
 //! The rest of the runtime uses this module through [`super::kernel`].
 
+mod builds;
 mod control;
 mod cpu_features;
+mod discovery;
 pub(crate) mod init;
 pub(crate) mod memory;
 mod release;
@@ -12,10 +14,9 @@ mod release;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::OnceLock;
+use std::sync::Arc;
 
 use atoll_api::sandbox::VolumeMount;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
@@ -27,11 +28,12 @@ use super::isolation::capabilities::{COMMON, WITH_DOCKER, oci_names};
 use super::kernel::StartMode;
 use super::sandbox::live::Live;
 use super::sandbox::machine_files::{PROC_OVERRIDES, SYS_OVERRIDES};
+use super::sandbox::record::{NetworkMode, Record};
 use super::spawn::init::{CONFIG_FD, DAEMON_DIR, ETC_FILES, HELLO_FD, OPEN_FILES};
 use super::storage::mounts;
 use crate::runtime::Finding;
-pub(crate) use release::Release;
-use release::ReleaseCache;
+use builds::{Build, Builds};
+pub use discovery::{included_runsc, installed_runsc};
 
 /// Directories that the init creates in the root file system of `runsc`.
 const ROOTFS_DIR: &str = "root";
@@ -51,10 +53,11 @@ const RUNSC_DIRS: [&str; 8] =
 const PASS_FD: &str = "pass-fd";
 /// A flag that every supported release has. Debian 12 ships one of the oldest.
 const OLDEST_FLAG: &str = "overlay2";
-const INSTALL_HINT: &str = "install a newer release: https://gvisor.dev/docs/user_guide/install";
+const INSTALL_HINT: &str = "use the runsc that is included with Atoll, or a newer one; see \"Isolate sandboxes with gVisor\" in the manual";
 const ALLOW_SUID: &str = "allow-suid";
 /// The process name of the gVisor kernel.
 const KERNEL_PROCESS: &str = "runsc-sandbox";
+const RUNSC: &str = "runsc";
 /// Directory of the additional binaries that newer releases ship.
 const SIDECAR_DIR: &str = "gvisor-bin";
 const SIDECAR_POLICY: &str = "sidecar-usage-policy";
@@ -69,6 +72,7 @@ const NETSTACK_FLAGS: [(&str, &str); 3] =
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GvisorConfig {
+    /// The `runsc` for new sandboxes.
     pub runsc: PathBuf,
     /// Runs every sandbox on gVisor, regardless of the isolation that it requests.
     pub always: bool,
@@ -76,12 +80,11 @@ pub struct GvisorConfig {
     pub cpu_features: Vec<String>,
 }
 
-/// The host's `runsc` and its capabilities, which are detected lazily.
+/// The host's gVisor builds, which are inspected lazily.
 #[derive(Debug)]
 pub(crate) struct Gvisor {
     config: GvisorConfig,
-    flags: OnceLock<BTreeSet<String>>,
-    releases: ReleaseCache,
+    builds: Builds,
 }
 
 /// The `runsc` command that a sandbox's init process executes.
@@ -108,49 +111,53 @@ pub(crate) struct Program<'a> {
     pub(crate) no_new_privileges: bool,
     pub(crate) shared_memory_bytes: u64,
     pub(crate) volumes: &'a [VolumeMount],
-    /// Grants root additional capabilities within gVisor and uses its netstack, so that Docker can create
-    /// bridges, mounts and cgroups.
+    /// Grants root additional capabilities within gVisor, so that Docker can create bridges, mounts and cgroups.
     pub(crate) docker: bool,
+    pub(crate) network: NetworkMode,
+    /// The release ID of the build to run.
+    pub(crate) release_id: &'a str,
 }
 
 impl Gvisor {
-    pub(crate) fn new(config: GvisorConfig) -> Gvisor {
-        Gvisor { config, flags: OnceLock::new(), releases: ReleaseCache::default() }
+    pub(crate) fn new(config: GvisorConfig, state_dir: &Path) -> Gvisor {
+        let builds = Builds::new(state_dir.join("gvisor"), config.runsc.clone(), discovery::all_installed());
+        Gvisor { config, builds }
     }
 
     pub(crate) fn is_mandatory(&self) -> bool {
         self.config.always
     }
 
-    fn flags(&self) -> Result<&BTreeSet<String>, String> {
-        if let Some(known) = self.flags.get() {
-            return Ok(known);
-        }
-        let found = supported_flags(&self.config.runsc)?;
-        Ok(self.flags.get_or_init(|| found))
+    /// Returns the release ID of the build for new sandboxes. Takes up to a second if the binaries have changed.
+    pub(crate) fn preferred_release_id(&self) -> io::Result<String> {
+        Ok(self.builds.preferred()?.release.id.clone())
     }
 
-    pub(crate) fn passes_descriptors(&self) -> bool {
-        self.flags().is_ok_and(|flags| flags.contains(PASS_FD))
+    fn build(&self, release_id: &str) -> io::Result<Arc<Build>> {
+        self.builds.find(release_id)?.ok_or_else(|| io::Error::other(missing_build(release_id)))
     }
 
-    /// Returns the directory and file name of `runsc`.
-    fn runsc_location(&self) -> io::Result<(PathBuf, String)> {
-        let runsc = self.config.runsc.canonicalize()?;
-        match (runsc.parent(), runsc.file_name().and_then(|name| name.to_str())) {
-            (Some(dir), Some(name)) => Ok((dir.to_owned(), name.to_owned())),
-            _ => Err(io::Error::other(format!("{} is not a valid binary path", runsc.display()))),
-        }
+    pub(crate) fn passes_descriptors(&self, release_id: &str) -> io::Result<bool> {
+        Ok(self.build(release_id)?.flags.contains(PASS_FD))
     }
 
-    fn program_name(&self) -> io::Result<String> {
-        Ok(self.runsc_location()?.1)
+    /// Returns why this node cannot restore the memory of a sandbox that ran on this build, or `None` if it can.
+    fn restore_blocker(&self, release_id: &str) -> io::Result<Option<String>> {
+        Ok(match self.builds.find(release_id)? {
+            Some(build) if build.release.supports_restore => None,
+            Some(_) => Some("this release of gVisor cannot restore memory from disk".to_owned()),
+            None => Some(missing_build(release_id)),
+        })
     }
 
-    /// Identifies the installed release. Takes a few hundred milliseconds if the binaries have changed.
-    pub(crate) fn release(&self) -> io::Result<Release> {
-        let (dir, name) = self.runsc_location()?;
-        self.releases.detect(&dir.join(name), &dir.join(SIDECAR_DIR))
+    /// Keeps the builds that these sandboxes have run on, and limits the number of other builds.
+    pub(crate) fn retain_builds(&self, records: &[Record]) -> io::Result<()> {
+        let release_id = |record: &Record| Some(record.programs.as_ref()?.gvisor.clone());
+        let in_use = records.iter().filter(|record| record.run.is_some() || record.is_suspended);
+        self.builds.collect(&in_use.filter_map(release_id).collect())?;
+        // Releases before 0.4.0 made no copy. A stopped sandbox may have checkpoints that need one.
+        let used: BTreeSet<String> = records.iter().filter_map(release_id).collect();
+        used.iter().try_for_each(|id| self.builds.keep(id))
     }
 
     /// Returns the command that runs `program` on gVisor, and a read-only mount of the directory that
@@ -161,36 +168,51 @@ impl Gvisor {
         root: &OwnedFd,
         mode: StartMode,
     ) -> io::Result<(GvisorCommand, OwnedFd)> {
-        let flags = self.flags().map_err(io::Error::other)?;
-        if program.docker && !flags.contains(PASS_FD) {
+        let build = self.build(program.release_id)?;
+        let by_standard_streams = !build.flags.contains(PASS_FD);
+        if program.docker && by_standard_streams {
             return Err(io::Error::other(format!("this gVisor is too old for Docker: {INSTALL_HINT}")));
         }
-        let (dir, name) = self.runsc_location()?;
-        let has_sidecars = dir.join(SIDECAR_DIR).is_dir();
-        let network = if program.docker { &NETSTACK_FLAGS[..] } else { &HOST_NETWORK_FLAGS };
-        let arguments = arguments(&name, flags, network, has_sidecars, mode);
+        let has_sidecars = build.dir.join(SIDECAR_DIR).is_dir();
+        let network = match program.network {
+            NetworkMode::Host => &HOST_NETWORK_FLAGS[..],
+            NetworkMode::Netstack => &NETSTACK_FLAGS[..],
+        };
+        let arguments = arguments(RUNSC, &build.flags, network, has_sidecars, mode);
         let spec = spec(program, root, &self.config.cpu_features).to_string();
-        let (program, by_standard_streams) = (format!("/{BINARIES_DIR}/{name}"), !flags.contains(PASS_FD));
-        Ok((GvisorCommand { program, arguments, spec, by_standard_streams }, mounts::read_only(&dir)?))
+        let program = format!("/{BINARIES_DIR}/{RUNSC}");
+        Ok((GvisorCommand { program, arguments, spec, by_standard_streams }, mounts::executable(&build.dir)?))
     }
 
     pub(crate) fn check(&self) -> Option<Finding> {
-        if let Err(reason) = self.flags() {
-            let text = format!("gVisor is unavailable: {reason}");
-            return Some(if self.config.always { Finding::Fault(text) } else { Finding::Limitation(text) });
-        }
+        let flags = match supported_flags(&self.config.runsc) {
+            Ok(flags) => flags,
+            Err(reason) => {
+                let text = format!("gVisor is unavailable: {reason}");
+                return Some(if self.config.always {
+                    Finding::Fault(text)
+                } else {
+                    Finding::Limitation(text)
+                });
+            }
+        };
         if let Err(reason) = cpu_features::check(&self.config.runsc, &self.config.cpu_features) {
             return Some(Finding::Fault(format!("runtime.gvisor_cpu_features: {reason}")));
         }
-        if !self.flags().is_ok_and(|flags| flags.contains(ALLOW_SUID)) {
+        if !flags.contains(ALLOW_SUID) {
             return Some(Finding::Limitation(format!(
                 "this release of gVisor is old: sudo does not work on it, it is slow, and paused sandboxes keep their memory; {INSTALL_HINT}"
             )));
         }
-        let can_restore = self.release().is_ok_and(|release| release.supports_restore);
-        let text = "this release of gVisor cannot restore memory from disk, so paused sandboxes stay in memory; install one of August 2026 or later";
-        (!can_restore).then(|| Finding::Limitation(text.into()))
+        let can_restore = self.builds.preferred_release().is_ok_and(|release| release.supports_restore);
+        let text =
+            "this release of gVisor cannot restore memory from disk, so paused sandboxes stay in memory";
+        (!can_restore).then(|| Finding::Limitation(format!("{text}; {INSTALL_HINT}")))
     }
+}
+
+fn missing_build(release_id: &str) -> String {
+    format!("this node does not have the gVisor build {release_id:.12}, on which the processes were started")
 }
 
 /// Returns the flags that this `runsc` supports. Errors include an installation hint.
@@ -308,6 +330,8 @@ fn spec(program: &Program<'_>, root: &OwnedFd, features: &[String]) -> Value {
         for (name, value) in [("source", SCRATCH), ("type", "tmpfs"), ("share", "container")] {
             annotations.insert(format!("dev.gvisor.spec.mount.docker.{name}"), value.to_owned());
         }
+    }
+    if program.network == NetworkMode::Netstack {
         // Without this, `runsc` creates an empty network namespace.
         namespaces.push(json!({ "type": "network", "path": "/proc/self/ns/net" }));
     }
@@ -368,63 +392,32 @@ fn find_kernel_process(init_pid: i32) -> Option<OwnedFd> {
     is_kernel(&found).then_some(opened)
 }
 
-/// Finds `runsc` in the search path, preferring a release from 2023 or later. Falls back to the first match,
-/// whose limitations `atoll doctor` reports.
-pub fn installed_runsc() -> Option<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    best_runsc(std::env::split_paths(&path).chain(["/usr/local/bin".into(), "/usr/bin".into()]))
-}
-
-fn best_runsc(candidates: impl Iterator<Item = PathBuf>) -> Option<PathBuf> {
-    let candidates = candidates.filter(|dir| dir.is_absolute()).map(|dir| dir.join("runsc"));
-    let is_executable = |path: &PathBuf| {
-        std::fs::metadata(path).is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0)
-    };
-    let mut found: Vec<PathBuf> = candidates.filter(is_executable).collect();
-    let mut seen = BTreeSet::new();
-    found.retain(|path| seen.insert(path.canonicalize().ok()));
-    let usable = found
-        .iter()
-        .filter(|_| found.len() > 1)
-        .find(|runsc| supported_flags(runsc).is_ok_and(|flags| flags.contains(PASS_FD)));
-    usable.or(found.first()).cloned()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn prefers_newer_release_and_reports_old_ones() {
-        let root = tempfile::tempdir().unwrap();
-        let release = |name: &str, flags: &str| {
-            let runsc = root.path().join(name).join("runsc");
-            // Write from a subprocess to avoid ETXTBSY, which occurs if a concurrent fork inherits our write
-            // descriptor.
-            let write = r#"mkdir "${1%/*}" && printf '#!/bin/sh\nprintf " -%%s\\n" %s\n' "$2" > "$1" && chmod 755 "$1""#;
-            assert!(
-                Command::new("sh")
-                    .args(["-c", write, "sh"])
-                    .arg(&runsc)
-                    .arg(flags)
-                    .status()
-                    .unwrap()
-                    .success()
-            );
-            runsc
-        };
-        let (ancient, old, new) =
-            (release("a", "root"), release("b", "overlay2"), release("c", "overlay2 pass-fd"));
-        let best = |names: &[&str]| best_runsc(names.iter().map(|name| root.path().join(name)));
-        assert_eq!(
-            (best(&["b", "c"]), best(&["none", "b"]), best(&["none"])),
-            (Some(new), Some(old.clone()), None)
+    /// Creates or replaces `dir/runsc` with a script that lists these flags.
+    pub(super) fn fake_runsc(dir: &Path, flags: &str) -> PathBuf {
+        let runsc = dir.join(RUNSC);
+        // Write from a subprocess to avoid ETXTBSY, which occurs if a concurrent fork inherits our write
+        // descriptor.
+        let write = r#"mkdir -p "${1%/*}" && printf '#!/bin/sh\nprintf " -%%s\\n" %s\n' "$2" > "$1" && chmod 755 "$1""#;
+        assert!(
+            Command::new("sh").args(["-c", write, "sh"]).arg(&runsc).arg(flags).status().unwrap().success()
         );
+        runsc
+    }
 
-        let config = |runsc| GvisorConfig { runsc, always: false, cpu_features: Vec::new() };
-        let finding = |runsc| format!("{:?}", Gvisor::new(config(runsc)).check());
-        assert!(finding(old).contains("sudo does not work"));
-        assert!(finding(ancient).contains("gVisor is unavailable"));
+    #[test]
+    fn old_releases_are_reported() {
+        let root = tempfile::tempdir().unwrap();
+        let finding = |flags: &str| {
+            let runsc = fake_runsc(root.path(), flags);
+            let config = GvisorConfig { runsc, always: false, cpu_features: Vec::new() };
+            format!("{:?}", Gvisor::new(config, root.path()).check())
+        };
+        assert!(finding("overlay2").contains("sudo does not work"));
+        assert!(finding("root").contains("gVisor is unavailable"));
     }
 
     #[test]

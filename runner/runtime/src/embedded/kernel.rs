@@ -5,6 +5,7 @@
 
 use std::convert::Infallible;
 use std::os::fd::{OwnedFd, RawFd};
+use std::path::Path;
 
 use atoll_api::isolation::Isolation;
 use atoll_api::runner::RunnerSpec;
@@ -17,7 +18,7 @@ use super::gvisor::{self, Gvisor, GvisorCommand, GvisorConfig, Program};
 use super::isolation::seccomp::Filters;
 use super::runtime::host;
 use super::sandbox::live::Live;
-use super::sandbox::record::BinaryVersions;
+use super::sandbox::record::{BinaryVersions, Record};
 use super::spawn::init::pseudo_fs::PseudoMounts;
 use super::spawn::init::{self, CONFIG_FD, Fault, HELLO_FD, root};
 use super::spawn::messages::StartRequest;
@@ -77,15 +78,9 @@ pub(crate) enum StartMode {
     Restore,
 }
 
-/// Returns whether a sandbox has its own network stack, so that its ports are reached through the daemon's relay.
-/// Docker needs bridges, which only gVisor's stack provides.
-pub(crate) fn has_own_network_stack(spec: &RunnerSpec) -> bool {
-    spec.docker
-}
-
 impl Kernels {
-    pub(crate) fn new(gvisor: Option<GvisorConfig>) -> Kernels {
-        Kernels { gvisor: gvisor.map(Gvisor::new) }
+    pub(crate) fn new(gvisor: Option<GvisorConfig>, state_dir: &Path) -> Kernels {
+        Kernels { gvisor: gvisor.map(|config| Gvisor::new(config, state_dir)) }
     }
 
     /// Chooses the kernel for a sandbox. Fails if the sandbox requires gVisor and this host has none.
@@ -99,6 +94,13 @@ impl Kernels {
     /// Reports a configured kernel that is unusable or limited.
     pub(crate) fn check(&self) -> Option<Finding> {
         self.gvisor().and_then(Gvisor::check)
+    }
+
+    /// Keeps the kernel binaries that these sandboxes need, and limits the disk space of all others. Blocking.
+    pub(crate) fn retain_binaries(&self, records: &[Record]) {
+        if let Some(Err(error)) = self.gvisor().map(|gvisor| gvisor.retain_builds(records)) {
+            tracing::warn!(%error, "cannot update the copies of gVisor; will retry");
+        }
     }
 
     /// The installed gVisor. It may be absent even though an adopted sandbox runs on gVisor.
@@ -150,36 +152,57 @@ impl Kernel {
         }
     }
 
-    /// Identifies the binaries needed to restore this run's memory, if its memory can be saved.
+    /// Chooses the binaries of a run, if its memory can be saved. A restore uses those that saved the memory.
     pub(crate) fn programs(
         self,
         kernels: &Kernels,
         daemon: &str,
-        can_fork: bool,
+        record: &Record,
+        mode: StartMode,
     ) -> Result<Option<BinaryVersions>, RuntimeError> {
-        match self {
-            Kernel::Host => Ok(None),
-            Kernel::Gvisor => {
-                let release = kernels.require_gvisor()?.release().map_err(host("read gVisor's program"))?;
-                Ok(Some(BinaryVersions { gvisor: release.id, daemon: daemon.to_owned(), can_fork }))
+        match (self, record.saved_programs(mode)) {
+            (Kernel::Host, _) => Ok(None),
+            (Kernel::Gvisor, Some(saved)) => Ok(Some(saved.clone())),
+            (Kernel::Gvisor, None) => {
+                let gvisor = kernels.require_gvisor()?.preferred_release_id();
+                Ok(Some(BinaryVersions {
+                    gvisor: gvisor.map_err(host("prepare gVisor's binaries"))?,
+                    daemon: daemon.to_owned(),
+                    can_fork: true,
+                    network: record.network_mode(mode),
+                }))
             }
         }
     }
 
-    /// The file descriptors on which the daemon finds its configuration and its hello socket.
-    pub(crate) fn daemon_fds(self, kernels: &Kernels) -> (RawFd, RawFd) {
-        match self {
-            // Old releases of gVisor pass on only the standard streams.
-            Kernel::Gvisor if !kernels.gvisor().is_some_and(Gvisor::passes_descriptors) => (0, 1),
-            Kernel::Host | Kernel::Gvisor => (CONFIG_FD, HELLO_FD),
-        }
+    /// The file descriptors on which the daemon finds its configuration and its hello socket. `programs` comes
+    /// from [`Kernel::programs`].
+    pub(crate) fn daemon_fds(
+        self,
+        kernels: &Kernels,
+        programs: Option<&BinaryVersions>,
+    ) -> Result<(RawFd, RawFd), RuntimeError> {
+        let passes_descriptors = match self {
+            Kernel::Host => true,
+            Kernel::Gvisor => {
+                let programs = programs.expect("a run on gVisor has programs");
+                kernels
+                    .require_gvisor()?
+                    .passes_descriptors(&programs.gvisor)
+                    .map_err(host("start gVisor"))?
+            }
+        };
+        // Old releases of gVisor pass on only the standard streams.
+        Ok(if passes_descriptors { (CONFIG_FD, HELLO_FD) } else { (0, 1) })
     }
 
     /// Adapts the request for the init process to this kernel. Returns a mount of the kernel's binaries, if
     /// it has any, which must be sent after all other file descriptors.
+    #[expect(clippy::too_many_arguments)]
     pub(crate) fn prepare_launch(
         self,
         kernels: &Kernels,
+        programs: Option<&BinaryVersions>,
         request: &mut StartRequest,
         spec: &RunnerSpec,
         volumes: &[VolumeMount],
@@ -189,6 +212,7 @@ impl Kernel {
         match self {
             Kernel::Host => Ok(None),
             Kernel::Gvisor => {
+                let programs = programs.expect("a run on gVisor has programs");
                 let program = Program {
                     hostname: &request.hostname,
                     path: &request.program,
@@ -199,6 +223,8 @@ impl Kernel {
                     shared_memory_bytes: request.shared_memory_bytes,
                     volumes,
                     docker: spec.docker,
+                    network: programs.network,
+                    release_id: &programs.gvisor,
                 };
                 let gvisor = kernels.require_gvisor()?;
                 let (command, binaries) =
@@ -288,7 +314,7 @@ impl From<Launch> for Option<GvisorCommand> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::embedded::sandbox::record::Run;
+    use crate::embedded::sandbox::record::{NetworkMode, Run};
 
     #[test]
     fn the_kernel_is_recorded_in_the_format_of_earlier_releases() {
@@ -302,6 +328,17 @@ mod tests {
         }
         let before_gvisor: Run = serde_json::from_str(r#"{"slot":1,"pid":2,"started_at":3}"#).unwrap();
         assert_eq!(before_gvisor.kernel, Kernel::Host);
+    }
+
+    #[test]
+    fn memory_without_a_recorded_network_mode_uses_the_host_stack() {
+        let stored = r#"{"gvisor":"a","daemon":"b","can_fork":true}"#;
+        let earlier: BinaryVersions = serde_json::from_str(stored).unwrap();
+        assert_eq!(earlier.network, NetworkMode::Host);
+
+        let newer =
+            serde_json::to_string(&BinaryVersions { network: NetworkMode::Netstack, ..earlier }).unwrap();
+        assert_eq!(newer, stored.replace('}', r#","network":"netstack"}"#));
     }
 
     #[test]

@@ -510,11 +510,10 @@ impl Runtime for EmbeddedRuntime {
                 return shared.restore(&sandbox, incarnation).await;
             }
             let live = sandbox.live().ok_or(RuntimeError::NotRunning)?;
-            let (context, task_sandbox) = (shared.context.clone(), sandbox.clone());
+            let task_sandbox = sandbox.clone();
             blocking(move || {
                 live.resume().map_err(host("thaw a sandbox"))?;
-                memory::resume_guest(&context, &task_sandbox, &live)
-                    .map_err(host("resume a sandbox's processes"))
+                memory::resume_guest(&task_sandbox, &live).map_err(host("resume a sandbox's processes"))
             })
             .await
         });
@@ -563,10 +562,8 @@ impl Runtime for EmbeddedRuntime {
             && !sandbox.record().is_suspended
         {
             // The guest was paused for a memory copy. Resume it so that it can shut down gracefully.
-            let (context, task_sandbox) = (self.shared.context.clone(), sandbox.clone());
-            let resume = move || {
-                live.cgroup.thaw().and_then(|()| memory::resume_guest(&context, &task_sandbox, &live))
-            };
+            let task_sandbox = sandbox.clone();
+            let resume = move || live.cgroup.thaw().and_then(|()| memory::resume_guest(&task_sandbox, &live));
             if let Err(error) =
                 blocking(move || resume().map_err(host("resume the sandbox's processes"))).await
             {

@@ -7,10 +7,13 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use super::{BINARIES_DIR, CONTAINER_ID, Gvisor, STATE_DIR};
+use super::{CONTAINER_ID, STATE_DIR};
 use crate::embedded::sandbox::live::Live;
 use crate::embedded::sys;
 
+/// The `runsc` that started the sandbox, which is its first process. Releases before 0.4.0 mounted the
+/// installed binary instead of a copy, so its path may now lead to another build, or to none.
+const PROGRAM: &str = "/proc/1/exe";
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum amount of stderr to include in an error.
 const STDERR_BYTES_MAX: u64 = 1024;
@@ -21,13 +24,12 @@ const STDERR_BYTES_MAX: u64 = 1024;
 /// `check_continue` is polled while the command runs. If it fails, the command is killed, but any operation
 /// that gVisor has started keeps running.
 pub(crate) fn run_runsc(
-    gvisor: &Gvisor,
     live: &Live,
     args: &[&str],
     image: Option<&OwnedFd>,
     mut check_continue: impl FnMut() -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut command = Command::new(format!("/{BINARIES_DIR}/{}", gvisor.program_name()?));
+    let mut command = Command::new(PROGRAM);
     command.arg(format!("--root=/{STATE_DIR}")).args(args).arg(CONTAINER_ID);
     command.env_clear().env("PATH", "/").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
     sys::enter_sandbox(

@@ -29,8 +29,8 @@ use rustix::io::Errno;
 use rustix::mount::MountAttrFlags;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::Gvisor;
 use super::control::{fail_after, image_path, run_runsc, user_namespace};
+use super::release::is_digest;
 use crate::embedded::admission;
 use crate::embedded::context::HostContext;
 use crate::embedded::isolation::cgroup::Limits;
@@ -39,7 +39,7 @@ use crate::embedded::runtime::host;
 use crate::embedded::sandbox::Sandbox;
 use crate::embedded::sandbox::live::Live;
 use crate::embedded::sandbox::node_files::NodeFiles;
-use crate::embedded::sandbox::record::BinaryVersions;
+use crate::embedded::sandbox::record::{BinaryVersions, NetworkMode};
 use crate::embedded::sandbox::start::limits;
 use crate::embedded::storage::disk::{SYSTEM_PATH, fs_dir};
 use crate::embedded::storage::layer_stream::stream;
@@ -63,6 +63,7 @@ const HEADROOM_BYTES: u64 = 256 << 20;
 /// Metadata stored next to gVisor's files in an exported memory image.
 const VERSIONS_FILE: &str = "programs.json";
 const VERSIONS_BYTES_MAX: u64 = 64 << 10;
+const UNKNOWN_BUILD: &str = "it was started by an earlier release of Atoll, on an unknown gVisor build";
 const EXPORTED_STATE_DIR: &str = "daemon";
 /// Name prefix of the temporary directories that hold memory images for forks.
 const COPY_PREFIX: &str = "memory-copy-";
@@ -109,7 +110,10 @@ fn write_to(dir: &Path, context: &HostContext, sandbox: &Sandbox, live: &Live) -
     if live.run.own_network_stack {
         return Err(io::Error::other("gVisor cannot save the networks of Docker"));
     }
-    ensure_compatible(gvisor, record.programs.as_ref())?;
+    let versions = record.programs.as_ref().ok_or_else(|| io::Error::other(UNKNOWN_BUILD))?;
+    if let Some(reason) = gvisor.restore_blocker(&versions.gvisor)? {
+        return Err(io::Error::other(reason));
+    }
     admission::ensure_disk_for(&context.config.state_dir, live.cgroup.memory_and_swap_bytes()?)?;
     remove(dir)?;
     fs::DirBuilder::new().mode(0o700).create(dir)?;
@@ -120,7 +124,7 @@ fn write_to(dir: &Path, context: &HostContext, sandbox: &Sandbox, live: &Live) -
     live.cgroup.limit(&Limits { memory_bytes: raised_limit, ..limits })?;
     sandbox.update_record(|record| record.set_guest_paused(true))?;
     live.set_guest_paused(true);
-    run_runsc(gvisor, live, &["pause"], None, fail_after(COMMAND_TIMEOUT))?;
+    run_runsc(live, &["pause"], None, fail_after(COMMAND_TIMEOUT))?;
     let mut check_timeout = fail_after(SAVE_TIMEOUT);
     let check_continue = || {
         if live.stop_requested.is_cancelled() {
@@ -136,13 +140,7 @@ fn write_to(dir: &Path, context: &HostContext, sandbox: &Sandbox, live: &Live) -
         check_timeout()
     };
     // `--leave-running` lets the sandbox survive a later failure.
-    run_runsc(
-        gvisor,
-        live,
-        &["checkpoint", "--leave-running", &image_path(&image)],
-        Some(&image),
-        check_continue,
-    )
+    run_runsc(live, &["checkpoint", "--leave-running", &image_path(&image)], Some(&image), check_continue)
 }
 
 /// Captures a running sandbox's memory in the format of [`read`]. The temporary files are deleted when the
@@ -208,20 +206,8 @@ pub(crate) fn restore_blocker(
 ) -> Result<Option<String>, RuntimeError> {
     let gvisor = context.kernels.gvisor();
     let gvisor = gvisor.ok_or_else(|| RuntimeError::Host("this node has no gVisor any more".into()))?;
-    Ok(ensure_compatible(gvisor, sandbox.record().programs.as_ref()).err().map(|reason| reason.to_string()))
-}
-
-/// Checks that the installed gVisor supports restore and is the release that started or suspended the
-/// sandbox.
-fn ensure_compatible(gvisor: &Gvisor, versions: Option<&BinaryVersions>) -> io::Result<()> {
-    let release = gvisor.release()?;
-    if !release.supports_restore {
-        return Err(io::Error::other("this release of gVisor cannot restore memory from disk"));
-    }
-    match versions {
-        Some(versions) if versions.gvisor == release.id => Ok(()),
-        _ => Err(io::Error::other("gVisor was replaced by another release meanwhile")),
-    }
+    let Some(versions) = sandbox.record().programs else { return Ok(Some(UNKNOWN_BUILD.to_owned())) };
+    gvisor.restore_blocker(&versions.gvisor).map_err(host("prepare gVisor's binaries"))
 }
 
 /// Returns the descriptors that a restore passes in place of a new daemon's configuration and hello pipe.
@@ -234,13 +220,11 @@ pub(crate) fn files(sandbox: &Path, user_namespace: BorrowedFd<'_>) -> Result<No
 }
 
 /// Resumes a guest that was paused for a save but not suspended. The cgroup must be thawed first.
-pub(crate) fn resume_guest(context: &HostContext, sandbox: &Sandbox, live: &Live) -> io::Result<()> {
+pub(crate) fn resume_guest(sandbox: &Sandbox, live: &Live) -> io::Result<()> {
     if !live.is_guest_paused() {
         return Ok(());
     }
-    let gvisor =
-        context.kernels.gvisor().ok_or_else(|| io::Error::other("this node has no gVisor any more"))?;
-    match run_runsc(gvisor, live, &["resume"], None, fail_after(COMMAND_TIMEOUT)) {
+    match run_runsc(live, &["resume"], None, fail_after(COMMAND_TIMEOUT)) {
         // The earlier pause command failed, so there is nothing to resume.
         Err(error) if error.to_string().contains("in state running") => {}
         result => result?,
@@ -326,6 +310,11 @@ fn import_layer(context: &HostContext, sandbox: &Sandbox, layer: &Layer) -> Resu
     }
     let versions = compatible_versions(context, &unpacked)
         .map_err(|error| RuntimeError::MemoryLost(error.to_string()))?;
+    if sandbox.record().spec.docker && versions.network == NetworkMode::Host {
+        return Err(RuntimeError::MemoryLost(
+            "it was saved without the network stack that Docker needs".into(),
+        ));
+    }
     install(context, sandbox, &unpacked, versions).map_err(host_error())
 }
 
@@ -335,11 +324,13 @@ fn compatible_versions(context: &HostContext, layer: &Path) -> io::Result<Binary
     open_file(&layer.join(VERSIONS_FILE))?.take(VERSIONS_BYTES_MAX).read_to_end(&mut json)?;
     let versions: BinaryVersions = serde_json::from_slice(&json)?;
     let gvisor = context.kernels.gvisor().ok_or_else(|| io::Error::other("this node has no gVisor"))?;
-    ensure_compatible(gvisor, Some(&versions))?;
-    let is_digest =
-        versions.daemon.len() == 64 && versions.daemon.bytes().all(|byte| byte.is_ascii_hexdigit());
-    if !is_digest || !context.daemon_dir(&versions.daemon, Kernel::Gvisor).is_dir() {
-        return Err(io::Error::other("this node has another release of Atoll"));
+    if let Some(reason) = gvisor.restore_blocker(&versions.gvisor)? {
+        return Err(io::Error::other(reason));
+    }
+    if !is_digest(&versions.daemon) || !context.daemon_dir(&versions.daemon, Kernel::Gvisor).is_dir() {
+        return Err(io::Error::other(
+            "this node has never run the release of Atoll that started the processes",
+        ));
     }
     Ok(versions)
 }

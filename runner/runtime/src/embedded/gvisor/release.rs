@@ -37,12 +37,7 @@ impl ReleaseCache {
     /// Identifies the release from `runsc` and the binaries in `sidecars`, if that directory exists.
     pub(super) fn detect(&self, runsc: &Path, sidecars: &Path) -> io::Result<Release> {
         let mut paths = vec![runsc.to_owned()];
-        if sidecars.is_dir() {
-            let found = fs::read_dir(sidecars)?.map(|entry| Ok(entry?.path()));
-            let mut found = found.collect::<io::Result<Vec<_>>>()?;
-            found.sort();
-            paths.extend(found.into_iter().filter(|path| path.is_file()));
-        }
+        paths.extend(sidecars_in(sidecars)?);
         let stamps = paths.iter().map(|path| Stamp::from_path(path)).collect::<io::Result<Vec<_>>>()?;
         let mut last = self.last.lock();
         if let Some((_, release)) = last.as_ref().filter(|(seen, _)| *seen == stamps) {
@@ -65,6 +60,22 @@ impl Stamp {
         let changed_at_ns = (metadata.ctime(), metadata.ctime_nsec());
         Ok(Stamp { path: path.to_owned(), inode: metadata.ino(), bytes: metadata.size(), changed_at_ns })
     }
+}
+
+/// Lists the binaries in a sidecar directory, which need not exist, in the order that the release ID depends on.
+pub(super) fn sidecars_in(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    if !dir.is_dir() {
+        return Ok(Vec::new());
+    }
+    let mut found = fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+    found.retain(|path| path.is_file());
+    found.sort();
+    Ok(found)
+}
+
+/// Returns whether `text` is a SHA-256 digest in hexadecimal.
+pub(super) fn is_digest(text: &str) -> bool {
+    text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// Adds a binary to `digest` and returns whether it contains [`RESTORE_MARKER`].

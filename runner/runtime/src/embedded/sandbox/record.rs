@@ -16,7 +16,7 @@ use atoll_api::runner::RunnerSpec;
 use serde::{Deserialize, Serialize};
 
 use crate::boot_id::BootId;
-use crate::embedded::kernel::Kernel;
+use crate::embedded::kernel::{Kernel, StartMode};
 use crate::image::Image;
 use crate::mount_dir::MountDir;
 use crate::runtime::Incarnation;
@@ -37,10 +37,10 @@ pub(crate) struct Record {
     pub(crate) is_suspended: bool,
 }
 
-/// The binaries that are required to restore a sandbox's memory.
+/// The binaries and settings that are required to restore a sandbox's memory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BinaryVersions {
-    /// See [`crate::embedded::gvisor::Release`].
+    /// The release ID of the gVisor build, which is a digest of its binaries.
     pub(crate) gvisor: String,
     /// Name of the daemon's directory.
     pub(crate) daemon: String,
@@ -48,6 +48,19 @@ pub(crate) struct BinaryVersions {
     /// daemons cannot.
     #[serde(default)]
     pub(crate) can_fork: bool,
+    /// Absent before 0.4.0, which could only save sandboxes that used the host's stack.
+    #[serde(default)]
+    pub(crate) network: NetworkMode,
+}
+
+/// The network stack that serves a sandbox's sockets. gVisor cannot change it when it restores memory.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum NetworkMode {
+    #[default]
+    Host,
+    /// gVisor's own stack.
+    Netstack,
 }
 
 /// The node's directory with the daemon's configuration and hello socket, as validated by [`MountDir`].
@@ -92,6 +105,21 @@ pub(crate) struct LastExit {
 }
 
 impl Record {
+    /// Returns the binaries that the next run must use, or `None` if it starts new processes.
+    pub(crate) fn saved_programs(&self, mode: StartMode) -> Option<&BinaryVersions> {
+        self.programs.as_ref().filter(|_| mode == StartMode::Restore)
+    }
+
+    /// Returns the network mode of the next run.
+    pub(crate) fn network_mode(&self, mode: StartMode) -> NetworkMode {
+        match self.saved_programs(mode) {
+            Some(saved) => saved.network,
+            // Docker needs bridges.
+            None if self.spec.docker => NetworkMode::Netstack,
+            None => NetworkMode::Host,
+        }
+    }
+
     pub(crate) fn set_guest_paused(&mut self, paused: bool) {
         if let Some(run) = &mut self.run {
             run.is_guest_paused = paused;

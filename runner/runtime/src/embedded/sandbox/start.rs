@@ -15,7 +15,7 @@ use super::live::Live;
 use super::machine_files;
 use super::meminfo::MemInfo;
 use super::node_files::{NodeFiles, write_etc};
-use super::record::{BinaryVersions, Record, Run, process_started_at};
+use super::record::{BinaryVersions, NetworkMode, Record, Run, process_started_at};
 use super::stderr_log::StderrLog;
 use super::timings::StartTimings;
 use crate::blocking::blocking;
@@ -23,7 +23,7 @@ use crate::boot_id::BootId;
 use crate::embedded::context::HostContext;
 use crate::embedded::isolation::cgroup::Limits;
 use crate::embedded::isolation::seccomp::Profile;
-use crate::embedded::kernel::{Kernel, Launch, StartMode, has_own_network_stack, memory};
+use crate::embedded::kernel::{Kernel, Launch, StartMode, memory};
 use crate::embedded::runtime::host;
 use crate::embedded::spawn::messages::StartRequest;
 use crate::embedded::spawn::zygote_client::{InitError, ParkedInit};
@@ -49,7 +49,7 @@ pub(crate) async fn start(
     // The rules must be in place before anything in the sandbox runs.
     let step = Instant::now();
     if let Err(error) =
-        configure_network(context, &init, incarnation.sandbox_id, &sandbox.record().spec).await
+        configure_network(context, &init, incarnation.sandbox_id, &sandbox.record(), mode).await
     {
         context.pool.discard(init).await;
         return Err(error);
@@ -93,10 +93,11 @@ async fn configure_network(
     context: &HostContext,
     init: &ParkedInit,
     sandbox_id: SandboxId,
-    spec: &RunnerSpec,
+    record: &Record,
+    mode: StartMode,
 ) -> Result<(), RuntimeError> {
-    let slot = init.slot;
-    if has_own_network_stack(spec) {
+    let (slot, spec) = (init.slot, &record.spec);
+    if record.network_mode(mode) == NetworkMode::Netstack {
         let netns = init.network_namespace.try_clone().map_err(host("copy a descriptor"))?;
         context.network.add_relay_veth(netns).await?;
     }
@@ -149,10 +150,7 @@ fn launch(
         )
         .map_err(host("stack a sandbox's layers"))?;
     let etc = mounts::idmapped(&fs.join("etc"), 0, user_namespace).map_err(host("mount a sandbox's /etc"))?;
-    let (daemon, can_fork) = match (&record.programs, mode) {
-        (Some(programs), StartMode::Restore) => (&programs.daemon, programs.can_fork),
-        _ => (&context.daemon, true),
-    };
+    let daemon = record.saved_programs(mode).map_or(&context.daemon, |saved| &saved.daemon);
     let kernel = context.kernels.select(&record.spec)?;
     let program_dir =
         mounts::executable(&context.daemon_dir(daemon, kernel)).map_err(host("mount the daemon"))?;
@@ -179,9 +177,9 @@ fn launch(
         StartMode::Fresh => NodeFiles::open(&record.mount_dir)?,
         StartMode::Restore => memory::files(&sandbox.dir, user_namespace)?,
     };
-    let programs = kernel.programs(&context.kernels, daemon, can_fork)?;
+    let programs = kernel.programs(&context.kernels, daemon, record, mode)?;
     let stderr_log = StderrLog::new().map_err(host("create a sandbox's log"))?;
-    let (config_fd, hello_fd) = kernel.daemon_fds(&context.kernels);
+    let (config_fd, hello_fd) = kernel.daemon_fds(&context.kernels, programs.as_ref())?;
     let mut request = StartRequest {
         hostname,
         env: environment(&record.image, &limits),
@@ -204,8 +202,15 @@ fn launch(
         seccomp: if context.config.user_namespaces { Profile::UserNamespaces } else { Profile::Default },
         launch: Launch::Daemon,
     };
-    let binaries =
-        kernel.prepare_launch(&context.kernels, &mut request, &record.spec, &mounted, &root, mode)?;
+    let binaries = kernel.prepare_launch(
+        &context.kernels,
+        programs.as_ref(),
+        &mut request,
+        &record.spec,
+        &mounted,
+        &root,
+        mode,
+    )?;
     let fds = [&root, &program_dir, &etc, &stderr_log.0, &config, &hello]
         .into_iter()
         .chain(&volumes)
@@ -235,7 +240,9 @@ fn register_run(
         started_at,
         boot_id: BootId::current().ok(),
         kernel,
-        own_network_stack: has_own_network_stack(&sandbox.record().spec),
+        own_network_stack: programs
+            .as_ref()
+            .is_some_and(|programs| programs.network == NetworkMode::Netstack),
         is_guest_paused: false,
     };
     let ParkedInit { pidfd, cgroup, network_namespace, .. } = init;

@@ -1,0 +1,319 @@
+//! Keeps a copy of each gVisor build that sandboxes have run on. Saved memory can only be restored by the build
+//! that wrote it, and an upgrade may replace the installed binaries at any time.
+//!
+//! ```text
+//! <state>/gvisor/<release id>/    mounted in sandboxes; its modification time is that of its last use
+//!     runsc  gvisor-bin/          the binaries, whose digest is the release ID
+//!     flags                       the flags of runsc, which cannot be asked here if the disk is mounted noexec
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use parking_lot::Mutex;
+
+use super::release::{Release, ReleaseCache, is_digest, sidecars_in};
+use super::{OLDEST_FLAG, RUNSC, SIDECAR_DIR, supported_flags};
+use crate::embedded::storage::disk::SYSTEM_PATH;
+
+/// How many builds are kept although no running or suspended sandbox needs them. They serve the memory in
+/// checkpoints and snapshots, which the runner does not know of.
+const UNUSED_BUILDS_MAX: usize = 4;
+const FLAGS_FILE: &str = "flags";
+const PARTIAL_DIR: &str = "partial";
+
+/// A build in the state directory. Its files never change.
+#[derive(Debug)]
+pub(crate) struct Build {
+    pub(super) dir: PathBuf,
+    pub(super) release: Release,
+    pub(super) flags: BTreeSet<String>,
+}
+
+/// All methods block. The first use of a build hashes it, which takes a few hundred milliseconds.
+#[derive(Debug)]
+pub(super) struct Builds {
+    dir: PathBuf,
+    /// The `runsc` for new sandboxes.
+    preferred: Source,
+    /// The other installed builds, which a sandbox of an earlier release of Atoll may have run on.
+    others: Vec<Source>,
+    /// The builds that this process has verified. The lock also serializes changes to the directory.
+    loaded: Mutex<BTreeMap<String, Arc<Build>>>,
+}
+
+/// An installed `runsc`.
+#[derive(Debug)]
+struct Source {
+    path: PathBuf,
+    releases: ReleaseCache,
+}
+
+impl Builds {
+    pub(super) fn new(dir: PathBuf, preferred: PathBuf, others: Vec<PathBuf>) -> Builds {
+        let others = others.into_iter().filter(|path| *path != preferred).map(Source::new).collect();
+        Builds { dir, preferred: Source::new(preferred), others, loaded: Mutex::default() }
+    }
+
+    /// Identifies the build for new sandboxes, without copying it.
+    pub(super) fn preferred_release(&self) -> io::Result<Release> {
+        self.preferred.release()
+    }
+
+    /// Returns the build for new sandboxes.
+    pub(super) fn preferred(&self) -> io::Result<Arc<Build>> {
+        let found = self.find(&self.preferred.release()?.id)?;
+        found.ok_or_else(|| self.preferred.changed())
+    }
+
+    /// Returns the build with this release ID, and marks it as used. Copies it first if it is only installed.
+    pub(super) fn find(&self, id: &str) -> io::Result<Option<Arc<Build>>> {
+        // The ID may come from another node, and is used in a path.
+        if !is_digest(id) {
+            return Ok(None);
+        }
+        let mut loaded = self.loaded.lock();
+        let build = match loaded.get(id).filter(|build| build.dir.is_dir()) {
+            Some(build) => build.clone(),
+            None => {
+                let Some(build) = self.load_or_copy(id)? else { return Ok(None) };
+                let build = Arc::new(build);
+                loaded.insert(id.to_owned(), build.clone());
+                build
+            }
+        };
+        File::open(&build.dir)?.set_modified(SystemTime::now())?;
+        Ok(Some(build))
+    }
+
+    /// Copies a build if it is installed and has no copy yet.
+    pub(super) fn keep(&self, id: &str) -> io::Result<()> {
+        if !self.dir.join(id).is_dir() {
+            self.find(id)?;
+        }
+        Ok(())
+    }
+
+    /// Removes the least recently used builds in excess of [`UNUSED_BUILDS_MAX`], except those `in_use`.
+    pub(super) fn collect(&self, in_use: &BTreeSet<String>) -> io::Result<()> {
+        let mut loaded = self.loaded.lock();
+        if !self.dir.is_dir() {
+            return Ok(());
+        }
+        remove(&self.dir.join(PARTIAL_DIR))?;
+        let mut unused = Vec::new();
+        for entry in fs::read_dir(&self.dir)? {
+            let entry = entry?;
+            let id = entry.file_name().to_string_lossy().into_owned();
+            if is_digest(&id) && !in_use.contains(&id) {
+                unused.push((entry.metadata()?.modified()?, id));
+            }
+        }
+        unused.sort();
+        for (_, id) in unused.iter().rev().skip(UNUSED_BUILDS_MAX) {
+            loaded.remove(id);
+            remove(&self.dir.join(id))?;
+            tracing::info!(%id, "removed an unused gVisor build");
+        }
+        Ok(())
+    }
+
+    fn load_or_copy(&self, id: &str) -> io::Result<Option<Build>> {
+        if let Some(build) = load(self.dir.join(id), id)? {
+            return Ok(Some(build));
+        }
+        for source in std::iter::once(&self.preferred).chain(&self.others) {
+            if let Some(release) = source.release().ok().filter(|release| release.id == id) {
+                return self.copy(source, release).map(Some);
+            }
+        }
+        Ok(None)
+    }
+
+    /// The files are not synced, because [`load`] detects a copy that a host crash has damaged.
+    fn copy(&self, source: &Source, release: Release) -> io::Result<Build> {
+        let runsc = source.path.canonicalize()?;
+        let flags = supported_flags(&runsc).map_err(io::Error::other)?;
+        let (partial, dir) = (self.dir.join(PARTIAL_DIR), self.dir.join(&release.id));
+        remove(&partial)?;
+        let copied = write_files(&partial, &runsc, &flags).and_then(|()| {
+            if source.release()? != release {
+                return Err(source.changed());
+            }
+            remove(&dir)?;
+            fs::rename(&partial, &dir)
+        });
+        if copied.is_err() {
+            let _ = remove(&partial);
+        }
+        copied.map(|()| Build { dir, release, flags })
+    }
+}
+
+impl Source {
+    fn new(path: PathBuf) -> Source {
+        Source { path, releases: ReleaseCache::default() }
+    }
+
+    fn release(&self) -> io::Result<Release> {
+        let runsc = self.path.canonicalize()?;
+        self.releases.detect(&runsc, &runsc.with_file_name(SIDECAR_DIR))
+    }
+
+    fn changed(&self) -> io::Error {
+        io::Error::other(format!("{} is being replaced; try again", self.path.display()))
+    }
+}
+
+/// Reads and verifies a copy. Returns `None` if it is missing or damaged.
+fn load(dir: PathBuf, id: &str) -> io::Result<Option<Build>> {
+    let read = fs::read(dir.join(FLAGS_FILE)).and_then(|flags| {
+        Ok((flags, ReleaseCache::default().detect(&dir.join(RUNSC), &dir.join(SIDECAR_DIR))?))
+    });
+    let (flags, release) = match read {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        read => read?,
+    };
+    let flags: BTreeSet<String> = serde_json::from_slice(&flags).unwrap_or_default();
+    let is_intact = release.id == id && flags.contains(OLDEST_FLAG);
+    Ok(is_intact.then_some(Build { dir, release, flags }))
+}
+
+fn write_files(dir: &Path, runsc: &Path, flags: &BTreeSet<String>) -> io::Result<()> {
+    create_public_dir(dir)?;
+    copy_binary(runsc, &dir.join(RUNSC))?;
+    for sidecar in sidecars_in(&runsc.with_file_name(SIDECAR_DIR))? {
+        create_public_dir(&dir.join(SIDECAR_DIR))?;
+        copy_binary(&sidecar, &dir.join(SIDECAR_DIR).join(sidecar.file_name().unwrap_or_default()))?;
+    }
+    fs::write(dir.join(FLAGS_FILE), serde_json::to_vec(flags)?)
+}
+
+/// gVisor runs under the sandbox's user IDs, so everyone must be able to read its files.
+fn create_public_dir(dir: &Path) -> io::Result<()> {
+    fs::create_dir_all(dir)?;
+    fs::set_permissions(dir, Permissions::from_mode(0o755))
+}
+
+/// Uses a subprocess, because a concurrent fork could inherit a write descriptor of this process. Executing the
+/// copy would then fail with `ETXTBSY`.
+fn copy_binary(from: &Path, to: &Path) -> io::Result<()> {
+    let mut command = Command::new("cp");
+    command.env_clear().env("PATH", SYSTEM_PATH).args(["-L", "--"]).arg(from).arg(to);
+    let output = command.stdin(Stdio::null()).output()?;
+    match output.status.success() {
+        true => fs::set_permissions(to, Permissions::from_mode(0o755)),
+        false => Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim().to_owned())),
+    }
+}
+
+fn remove(dir: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(dir) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::fake_runsc;
+    use super::*;
+
+    /// Installs a build that has the flag `marker`, in place of the previous one.
+    fn install(root: &Path, marker: &str) -> PathBuf {
+        fake_runsc(&root.join("installed"), &format!("{OLDEST_FLAG} {marker}"))
+    }
+
+    fn open(root: &Path, others: &[PathBuf]) -> Builds {
+        Builds::new(root.join("kept"), root.join("installed/runsc"), others.to_vec())
+    }
+
+    #[test]
+    fn build_is_found_after_its_binaries_are_replaced() {
+        let root = tempfile::tempdir().unwrap();
+        let sidecars = install(root.path(), "first").with_file_name(SIDECAR_DIR);
+        fs::create_dir(&sidecars).unwrap();
+        fs::write(sidecars.join("sentry"), "first kernel").unwrap();
+        let builds = open(root.path(), &[]);
+        let first = builds.preferred().unwrap();
+
+        install(root.path(), "the-second");
+        fs::write(sidecars.join("sentry"), "second kernel").unwrap();
+
+        assert!(builds.preferred().unwrap().flags.contains("the-second"));
+        for builds in [builds, open(root.path(), &[])] {
+            let found = builds.find(&first.release.id).unwrap().unwrap();
+            assert!(found.flags.contains("first"));
+            assert_eq!(fs::read(found.dir.join("gvisor-bin/sentry")).unwrap(), b"first kernel");
+        }
+    }
+
+    #[test]
+    fn other_installed_build_is_kept_once_a_sandbox_names_it() {
+        let root = tempfile::tempdir().unwrap();
+        install(root.path(), "included");
+        let own = fake_runsc(&root.path().join("own"), "overlay2 own");
+        let id = Source::new(own.clone()).release().unwrap().id;
+
+        open(root.path(), std::slice::from_ref(&own)).keep(&id).unwrap();
+        fs::remove_file(own).unwrap();
+
+        assert!(open(root.path(), &[]).find(&id).unwrap().unwrap().flags.contains("own"));
+    }
+
+    #[test]
+    fn unknown_and_malformed_ids_are_not_found() {
+        let root = tempfile::tempdir().unwrap();
+        install(root.path(), "first");
+        let builds = open(root.path(), &[]);
+        let known = builds.preferred().unwrap().release.id.clone();
+
+        for id in ["0".repeat(64), String::new(), format!("../kept/{known}")] {
+            assert!(builds.find(&id).unwrap().is_none(), "{id}");
+        }
+    }
+
+    #[test]
+    fn damaged_copy_is_replaced_or_ignored() {
+        let root = tempfile::tempdir().unwrap();
+        for name in [RUNSC, FLAGS_FILE] {
+            install(root.path(), "first");
+            let build = open(root.path(), &[]).preferred().unwrap();
+            let (path, id) = (build.dir.join(name), &build.release.id);
+            let intact = fs::read(&path).unwrap();
+
+            fs::write(&path, "").unwrap();
+            assert!(open(root.path(), &[]).find(id).unwrap().is_some());
+            assert_eq!(fs::read(&path).unwrap(), intact);
+
+            fs::write(&path, "").unwrap();
+            install(root.path(), "second");
+            assert!(open(root.path(), &[]).find(id).unwrap().is_none());
+        }
+    }
+
+    #[test]
+    fn collection_keeps_builds_in_use_and_the_most_recently_used() {
+        let root = tempfile::tempdir().unwrap();
+        let builds = open(root.path(), &[]);
+        let ids: Vec<String> = (1..=UNUSED_BUILDS_MAX + 3)
+            .map(|length| {
+                install(root.path(), &"x".repeat(length));
+                builds.preferred().unwrap().release.id.clone()
+            })
+            .collect();
+        builds.find(&ids[1]).unwrap();
+
+        builds.collect(&BTreeSet::from([ids[0].clone()])).unwrap();
+
+        let removed: Vec<&String> = ids.iter().filter(|id| builds.find(id).unwrap().is_none()).collect();
+        assert_eq!(removed, [&ids[2], &ids[3]]);
+        assert_eq!(fs::read_dir(root.path().join("kept")).unwrap().count(), UNUSED_BUILDS_MAX + 1);
+    }
+}
