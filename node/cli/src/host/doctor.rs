@@ -3,6 +3,7 @@
 mod runtime;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::Result;
@@ -10,6 +11,7 @@ use atoll_common::config::{BucketConfig, Config, Listen, RuntimeConfig, RuntimeK
 use atoll_process::runtimes::LoadDaemon;
 use atoll_runtime::Finding;
 use atoll_runtime::embedded::gate;
+use atoll_runtime::embedded::gvisor::included_runsc;
 use atoll_store::bucket::Bucket;
 use rustix::fs::StatVfsMountFlags;
 
@@ -120,11 +122,22 @@ fn check_exposure(config: &Config) -> Result<Vec<Finding>> {
     Ok(warnings.into_iter().map(|warning| Finding::Limitation(warning.to_owned())).collect())
 }
 
-/// Returns the path and version of `runsc`. The runner's check reports any problems with it.
+/// Describes the `runsc` that new sandboxes use. The runner's check reports any problems with it.
 fn gvisor_version(config: &RuntimeConfig) -> Option<String> {
     let runsc = config.gvisor()?.runsc;
     let stdout = std::process::Command::new(&runsc).arg("--version").output().ok()?.stdout;
-    Some(format!("gVisor at {}: {}", runsc.display(), String::from_utf8_lossy(&stdout).lines().next()?))
+    let version = String::from_utf8_lossy(&stdout).lines().next()?.to_owned();
+    let origin = runsc_origin(config, &runsc, included_runsc().as_deref());
+    Some(format!("gVisor at {}: {version} ({origin})", runsc.display()))
+}
+
+fn runsc_origin(config: &RuntimeConfig, runsc: &Path, included: Option<&Path>) -> String {
+    let source = if config.runsc.is_some() { "set by runtime.runsc" } else { "found in PATH" };
+    match included {
+        Some(included) if included == runsc => "included with Atoll".to_owned(),
+        Some(included) => format!("{source}, and used instead of {}", included.display()),
+        None => source.to_owned(),
+    }
 }
 
 async fn check_bucket(config: &BucketConfig) -> Result<()> {
@@ -191,6 +204,20 @@ mod tests {
         assert_eq!(image_mode(&lazy, &[]), Some("images are deduplicated and loaded lazily"));
         assert_eq!(image_mode(&disabled, &[]), Some(gate::UNSUPPORTED));
         assert_eq!(image_mode(&lazy, &[fallback]), None);
+    }
+
+    #[test]
+    fn the_origin_of_runsc_is_named() {
+        let (own, included) = (Path::new("/opt/runsc"), Path::new("/included/runsc"));
+        let unset = RuntimeConfig::default();
+        let set = RuntimeConfig { runsc: Some(own.into()), ..RuntimeConfig::default() };
+
+        assert_eq!(runsc_origin(&unset, included, Some(included)), "included with Atoll");
+        assert_eq!(
+            runsc_origin(&unset, own, Some(included)),
+            "found in PATH, and used instead of /included/runsc"
+        );
+        assert_eq!(runsc_origin(&set, own, None), "set by runtime.runsc");
     }
 
     #[test]
