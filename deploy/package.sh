@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Makes what installs a node without compiling, from one build, in target/packages:
 #
-#   program   atoll_*.deb, and for other systems a tarball with the same files. Both need this machine's C library, or a newer one
+#   program   atoll_*.deb, and for other systems a tarball with the same files, including gVisor. Both need this machine's C library, or a newer one
 #   base      atoll-base_*.deb and its tarball: the default snapshot. Needs root
 #   image     atoll-image-*.tar, for `docker load`: a node with both. Atoll builds it, so this machine must be able to run sandboxes
 #
@@ -43,7 +43,7 @@ version_of_binary() {
 
 # What both packages bring, as it is to lie below /.
 lay_out() {
-  local tree=$1 unit share=$1/usr/share/atoll/deploy doc=$1/usr/share/doc/atoll
+  local tree=$1 unit gvisor share=$1/usr/share/atoll/deploy doc=$1/usr/share/doc/atoll
   install -D --strip --strip-program="$strip" "$binary" "$tree/usr/bin/atoll"
   install -d "$tree/usr/lib/systemd/system" "$share" "$doc"
   for unit in "$root"/deploy/systemd/*.service; do
@@ -55,6 +55,10 @@ lay_out() {
   install -D -m 644 "$root/deploy/package/needrestart.conf" "$tree/etc/needrestart/conf.d/atoll.conf"
   cp -r "$root"/deploy/{base,container,monitoring,cache.sh} "$share/"
   install -m 644 "$root/LICENSE" "$doc/copyright"
+  gvisor=$("$root/deploy/gvisor.sh" --cached "$arch")
+  install -d "$tree/usr/lib/atoll/gvisor"
+  cp -r "$gvisor"/{runsc,gvisor-bin} "$tree/usr/lib/atoll/gvisor/"
+  install -m 644 "$gvisor/runsc.copyright" "$doc/gvisor.copyright"
   (cd "$root" && cp -r --parents ./*.md docs bench/RESULTS.md {node,daemon}/COVERAGE.md "$doc/")
   chmod -R u=rwX,go=rX "$tree"
 }
@@ -90,6 +94,7 @@ Suggests: atoll-base, debootstrap, npm
 Description: sandboxes for untrusted code, on a mesh of equal nodes
  Runs sandboxes for AI agents and people on your own machines, and serves
  Daytona's interfaces. This is a node: API, previews, SSH and sandboxes.
+ It includes gVisor.
  .
  The default snapshot is in atoll-base. With debootstrap and npm, a machine
  makes its own.

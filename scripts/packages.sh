@@ -22,6 +22,17 @@ inside() { compose exec -T atoll "$@" </dev/null; }
 atoll() { "$work/root/usr/bin/atoll" "$@"; }
 manifest_of() { jq -r '.manifests[0].digest' "$1/index.json" | tr : /; }
 
+# included_gvisor ROOT NAME: checks that a package has the build that the tests use, and its licences.
+included_gvisor() {
+  local tested
+  tested=$("$root/deploy/gvisor.sh" --cached)
+  diff -r --exclude runsc.copyright "$tested" "$1/usr/lib/atoll/gvisor" >&2 || die "$2 does not have the gVisor that the tests use"
+  same "$("$1/usr/lib/atoll/gvisor/runsc" --version | sed -n 's/^runsc version //p')" \
+    "$(sed -n 's/^VERSION=//p' "$root/deploy/gvisor.sh")" "the version of runsc in $2"
+  grep -q '^======== gvisor.dev/gvisor@' "$1/usr/share/doc/atoll/gvisor.copyright" &&
+    grep -q 'Apache License' "$1/usr/share/doc/atoll/gvisor.copyright" || die "$2 lacks gVisor's licence"
+}
+
 tarballs() {
   local cache=$work/cache own=$work/root/usr/lib/atoll-base old
   say "the tarballs"
@@ -29,6 +40,10 @@ tarballs() {
   mkdir "$work/root"
   tar -C "$work/root" -xf "$packages"/atoll-[0-9]*-linux-"$arch".tar.gz
   tar -C "$work/root" -xf "$packages"/atoll-base-*-linux-"$arch".tar
+  included_gvisor "$work/root" "the tarball"
+  dpkg-deb --extract "$packages"/atoll_*_"$arch".deb "$work/deb"
+  included_gvisor "$work/deb" "the Debian package"
+  rm -r "$work/deb"
   # Over an earlier image, of which sandboxes may be.
   mkdir -p "$cache/base/old.oci/blobs/sha256" && ln -s old.oci "$cache/base/atoll-base.oci"
   old=blobs/sha256/$(echo old | sha256sum | cut -d' ' -f1)
@@ -96,6 +111,11 @@ EOF
   same "$(atoll sandbox exec first 'python3 -c "print(6 * 7)" | tee note')" 42 "a command in a sandbox"
   same "$(atoll sandbox exec first 'ls /usr/share/doc/bash')" copyright "package documentation in the snapshot"
   [[ $(inside nft list ruleset) = *192.168.0.0/16*198.51.100.0/24* ]] || die "ATOLL_DENIED_NETWORKS has no effect"
+  [[ $(inside atoll doctor --config /etc/atoll/node.toml || true) = *"gVisor at /usr/lib/atoll/gvisor/runsc"*"(included with Atoll)"* ]] ||
+    die "atoll doctor does not name the included gVisor"
+  atoll sandbox create --name isolated --label atoll/isolation=gvisor >/dev/null
+  [[ $(atoll sandbox exec isolated 'sudo dmesg') = *gVisor* ]] || die "the sandbox does not run on the included gVisor"
+  atoll sandbox delete isolated >/dev/null
   # As in an upgrade: another container on the same volumes.
   atoll sandbox stop first >/dev/null
   up --force-recreate
