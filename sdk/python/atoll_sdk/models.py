@@ -101,6 +101,8 @@ class Sandbox(Model):
     error_reason: str | None = None
     gpu: int
     id: str
+    isolation: Literal["shared-kernel", "gvisor"] | str | None = None
+    """The isolation level at which the sandbox runs. An Atoll extension, absent before 0.4.0."""
     kvm: bool
     labels: dict[str, str]
     last_activity_at: datetime

@@ -74,6 +74,8 @@ export interface Sandbox {
   errorReason?: string | null
   gpu: number
   id: string
+  /** The isolation level at which the sandbox runs. An Atoll extension, absent before 0.4.0. */
+  isolation?: "shared-kernel" | "gvisor" | null
   kvm: boolean
   labels: Record<string, string>
   lastActivityAt: string
