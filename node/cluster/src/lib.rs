@@ -17,5 +17,5 @@ pub mod mail;
 pub mod membership;
 pub mod owner;
 pub mod routing;
-mod termination;
+pub mod termination;
 mod ticker;

@@ -9,7 +9,7 @@ use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::region::RegionCommand;
 
 /// Omits `reason` until every node supports it. Locks the cluster's state.
-pub(crate) fn terminate(
+pub fn terminate(
     cluster: &ClusterGroup,
     sandbox_id: SandboxId,
     desired: Desired,

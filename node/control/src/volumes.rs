@@ -2,6 +2,7 @@
 //! a name in a separate namespace. Sandboxes that mount a volume run on its node.
 
 pub mod buckets;
+mod left_behind;
 
 use std::time::Duration;
 

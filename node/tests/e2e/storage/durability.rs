@@ -35,6 +35,7 @@ pub fn tests() -> Vec<Trial> {
         test(Suite::Faults, "a_stop_that_loses_its_node_is_not_acknowledged", scenarios::interrupted_stop),
         test(Suite::Faults, "a_backup_restores_every_region", scenarios::restore_regions),
         test(Suite::Faults, "lost_replicas_are_reported_and_repaired", scenarios::repair),
+        test(Suite::Faults, "sandboxes_follow_their_volume_when_their_node_returns", scenarios::left_behind),
         test(Suite::Faults, "a_disk_that_disappears_is_restored", scenarios::missing_disks),
         test(Suite::Faults, "a_rollback_on_a_full_disk_changes_nothing", rollbacks::full_disk),
         test(Suite::Faults, "a_rollback_survives_a_crash_of_its_node", rollbacks::crash),

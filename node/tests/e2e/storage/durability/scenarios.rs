@@ -267,6 +267,33 @@ pub fn interrupted_stop() {
     assert_eq!(cluster.exec(&id, "cat file"), "kept\n");
 }
 
+/// A volume fails over, but its sandboxes wait for their node.
+pub fn left_behind() {
+    let mut cluster = Cluster::start("eu,eu,eu");
+    cluster.post("/api/volumes", json!({ "name": "data" }));
+    let volumes = json!([{ "volumeId": "data", "mountPath": "/mnt/data" }]);
+    let running = cluster.create(json!({ "volumes": volumes, "labels": { "atoll/on-node-loss": "keep" } }));
+    let paused = cluster.create(json!({ "volumes": volumes }));
+    cluster.exec(&paused, "echo volume > /mnt/data/file && echo paused > file");
+    cluster.act(&paused, "pause");
+    cluster.exec(&running, "echo running > file");
+    let owner = cluster.owner(&running).unwrap();
+
+    let node = cluster.kill(&owner);
+    let volume_node = cluster.world.eventually(TIMEOUT, || {
+        let volume_node = cluster.node_name(&cluster.volume("data")["runnerId"]);
+        (volume_node.as_ref().is_some_and(|name| *name != owner), volume_node)
+    });
+    cluster.restart(node);
+
+    cluster.world.eventually(TIMEOUT, || (cluster.owner(&running) == volume_node, cluster.sandbox(&running)));
+    cluster.wait_for(&running, "started");
+    assert_eq!(cluster.exec(&running, "cat file /mnt/data/file"), "running\nvolume\n");
+    cluster.wait_for(&paused, "stopped");
+    cluster.act(&paused, "start");
+    assert_eq!(cluster.exec(&paused, "cat file /mnt/data/file"), "paused\nvolume\n");
+}
+
 /// The node returns without the disks of its sandboxes, as after the replacement of a drive.
 pub fn missing_disks() {
     // Two nodes replicate, but never fail over.

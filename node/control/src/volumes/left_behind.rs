@@ -1,0 +1,99 @@
+//! Handles sandboxes whose volumes have failed over without them, for example because they had no replica yet.
+//!
+//! When such a sandbox's node returns, it stops the sandbox, whose mounts are stale. No request is waiting for that
+//! sandbox, so the node also performs the start that moves it to its volumes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_api::access::Caller;
+use atoll_api::ids::{OrganizationId, SandboxId};
+use atoll_api::sandbox::{Desired, Phase};
+use atoll_api::termination::TerminationReason;
+use atoll_cluster::termination::terminate;
+use atoll_ops::OpError;
+use futures_util::future::BoxFuture;
+use futures_util::{StreamExt as _, stream};
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+use crate::plane::ControlPlane;
+use crate::region::RegionHandler;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_CONCURRENT_MOVES: usize = 4;
+
+impl ControlPlane {
+    /// Runs until it is cancelled. A sandbox that cannot be moved stays stopped, and a later start tries again.
+    pub fn move_left_behind_sandboxes(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let run = async {
+                loop {
+                    tokio::time::sleep(CHECK_INTERVAL).await;
+                    stream::iter(self.region_handler.left_behind())
+                        .for_each_concurrent(MAX_CONCURRENT_MOVES, |id| {
+                            self.region_handler.move_left_behind(id)
+                        })
+                        .await;
+                }
+            };
+            cancel.run_until_cancelled(run).await;
+        })
+    }
+}
+
+impl RegionHandler {
+    /// Returns this node's sandboxes that should be running or paused, but were stopped because of their mounts.
+    fn left_behind(&self) -> Vec<SandboxId> {
+        self.group.read(|state| {
+            let stopped = state.assignments(self.peers.me()).filter(|(_, record)| {
+                record.phase == Phase::Stopped && matches!(record.desired, Desired::Running | Desired::Paused)
+            });
+            stopped.filter(|(id, record)| state.is_left_behind(*id, record)).map(|(id, _)| id).collect()
+        })
+    }
+
+    async fn move_left_behind(&self, sandbox_id: SandboxId) {
+        // A client may have stopped or started the sandbox while it waited for its turn.
+        let current = self.group.read(|state| {
+            let record = state.sandboxes.get(&sandbox_id)?;
+            let is_due = record.phase == Phase::Stopped && state.is_left_behind(sandbox_id, record);
+            is_due.then_some((record.organization_id, record.desired))
+        });
+        let result = match current {
+            Some((organization_id, Desired::Running)) => {
+                self.restart_left_behind(organization_id, sandbox_id).await
+            }
+            // Its memory is gone, so there is nothing to resume.
+            Some((_, Desired::Paused)) => self.record_left_behind(sandbox_id).await,
+            _ => return,
+        };
+        if let Err(error) = result {
+            warn!(%sandbox_id, %error, "cannot move a sandbox to the node of its volumes");
+        }
+    }
+
+    async fn restart_left_behind(
+        &self,
+        organization_id: OrganizationId,
+        sandbox_id: SandboxId,
+    ) -> Result<(), OpError> {
+        self.record_left_behind(sandbox_id).await?;
+        self.start(&Caller { organization_id, ..Caller::anonymous() }, sandbox_id.into()).await?;
+        info!(%sandbox_id, "moved a sandbox to the node of its volumes");
+        Ok(())
+    }
+
+    /// Records the stop with its reason, which would otherwise be that of a client's request.
+    async fn record_left_behind(&self, sandbox_id: SandboxId) -> Result<(), OpError> {
+        let message = Some("its volumes restarted on another node".to_owned());
+        self.propose(terminate(
+            &self.cluster,
+            sandbox_id,
+            Desired::Stopped,
+            TerminationReason::NodeLost,
+            message,
+        ))
+        .await
+    }
+}
