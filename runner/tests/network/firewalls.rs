@@ -84,3 +84,26 @@ fn rules_are_evaluated_in_order() {
         }
     });
 }
+
+#[test]
+fn firewalld_is_reported_until_it_trusts_the_sandboxes() {
+    with_world(|_world| async {
+        let network = prepared().await;
+        for (chain, rule, is_reported) in [
+            ("filter_INPUT_POLICIES", "ip saddr 10.88.0.0/16 jump filter_IN_trusted", false),
+            ("filter_INPUT_ZONES", "ip saddr 10.0.0.0/8 goto filter_IN_trusted", false),
+            ("filter_INPUT_POLICIES", "iifname \"atl*\" jump filter_IN_trusted", false),
+            ("filter_INPUT_POLICIES", "ip saddr 10.89.0.0/16 jump filter_IN_trusted", true),
+            ("filter_INPUT_POLICIES", "ip saddr 10.88.0.0/16 jump other", true),
+        ] {
+            install("inet firewalld", "input", "reject");
+            command("nft", "add chain inet firewalld filter_IN_trusted");
+            command("nft", &format!("add chain inet firewalld {chain}"));
+            command("nft", &format!("add rule inet firewalld {chain} {rule}"));
+
+            let findings = network.check().await.unwrap();
+
+            assert_eq!(findings.len(), usize::from(is_reported), "{rule}: {findings:?}");
+        }
+    });
+}

@@ -29,6 +29,7 @@ pub(super) async fn check(layout: &Layout) -> Result<Vec<Finding>, RuntimeError>
     let mut findings = Vec::new();
     let chains = nft::list(&["chains"]).await?.unwrap_or_default();
     let chains: Vec<&Value> = objects(&chains, "chain").collect();
+    let is_trusted = firewalld_trusts_sandboxes(&chains, layout).await?;
     for chain in chains {
         let [family, table, name] = ["family", "table", "name"].map(|key| text(&chain[key]));
         let (traffic, purpose) = match text(&chain["hook"]) {
@@ -40,6 +41,9 @@ pub(super) async fn check(layout: &Layout) -> Result<Vec<Finding>, RuntimeError>
         // The runner adds its own rules to the chains of iptables.
         let is_iptables = (family, table) == ("ip", "filter") && name == text(&chain["hook"]).to_uppercase();
         if !matches!(family, "ip" | "inet") || is_iptables || table.starts_with("atoll_") {
+            continue;
+        }
+        if table == "firewalld" && is_trusted {
             continue;
         }
         if table == "firewalld" {
@@ -77,6 +81,32 @@ pub(super) async fn check(layout: &Layout) -> Result<Vec<Finding>, RuntimeError>
     }
     findings.dedup();
     Ok(findings)
+}
+
+/// Whether firewalld assigns all packets from sandboxes to its `trusted` zone. The name of the chain that selects the
+/// zone depends on firewalld's version.
+async fn firewalld_trusts_sandboxes(chains: &[&Value], layout: &Layout) -> Result<bool, RuntimeError> {
+    for chain in chains {
+        let [family, table, name] = ["family", "table", "name"].map(|key| text(&chain[key]));
+        if table != "firewalld" || !name.starts_with("filter_INPUT_") {
+            continue;
+        }
+        let listed = nft::list(&["chain", family, table, name]).await?.unwrap_or_default();
+        if objects(&listed, "rule").any(|rule| selects_trusted_zone(rule, layout)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn selects_trusted_zone(rule: &Value, layout: &Layout) -> bool {
+    let Some((verdict, conditions)) = rule["expr"].as_array().and_then(|expr| expr.split_last()) else {
+        return false;
+    };
+    ["jump", "goto"].into_iter().any(|key| verdict[key]["target"] == "filter_IN_trusted")
+        && conditions
+            .iter()
+            .all(|condition| Traffic::FromSandboxes.always_matches(&condition["match"], layout))
 }
 
 /// Evaluates the listed rules of a base chain. It skips rules that apply to only some of the packets.
