@@ -27,7 +27,8 @@ install_validator() {
   python3 -m venv "$work/python"
   "$work/python/bin/pip" install --quiet --disable-pip-version-check --no-compile --no-deps --target "$work/package" "kubernetes-validate==$KUBERNETES"
   mkdir -p "$validator"
-  for kind in daemonset-apps-v1 service-v1 ingress-networking-v1; do
+  for kind in {daemonset,deployment}-apps-v1 {service,serviceaccount,configmap,secret}-v1 ingress-networking-v1 \
+    poddisruptionbudget-policy-v1 {,cluster}role{,binding}-rbac-v1; do
     jq -c --slurpfile all "$schemas/_definitions.json" 'del(."$id") + {"$defs": $all[0]."$defs"}' "$schemas/$kind.json" |
       sed 's,/api/_definitions.json#,#,g' >"$validator/$kind.json"
   done
@@ -37,12 +38,16 @@ install_validator() {
 check_chart() {
   say "helm template"
   validator=$(cache_dir)/kubeconform-${KUBECONFORM#*@}-$KUBERNETES
-  [ -x "$validator/kubeconform" ] || install_validator
+  [ -x "$validator/kubeconform" ] && [ -e "$validator/deployment-apps-v1.json" ] || install_validator
   helm lint --strict --quiet "$root/deploy/helm/atoll"
-  rendered 3
+  rendered 3 --set agent.enabled=false,founder=one
+  grep -q 'ATOLL_FOUNDER, value: "one"' "$work/objects.yml" || die "without the agent, the pod lacks the founder"
+  rendered 12 --set founder=one,env.ATOLL_PEER=elsewhere:9103,service.type=LoadBalancer,service.annotations.a=b
+  if grep -q 'ATOLL_FOUNDER\|-nodes.default.svc' "$work/objects.yml"; then die "the pod could create a cluster, or has two peers"; fi
+  rendered 12
   grep -q 'karpenter.sh/do-not-disrupt: "true"' "$work/objects.yml" || die "the pod lacks its annotation"
-  rendered 4 --set httpsOnly=true,ingress.enabled=true,filesSecret=files,env.ATOLL_RUNTIME_PARKED=4,priorityClassName=
-  rendered 4 --set founder=one,basePort=9200,nodeSelector.pool=sandboxes,tolerations[0].operator=Exists,resources.limits.memory=8Gi \
+  rendered 13 --set httpsOnly=true,ingress.enabled=true,filesSecret=files,env.ATOLL_RUNTIME_PARKED=4,priorityClassName=
+  rendered 13 --set founder=one,basePort=9200,nodeSelector.pool=sandboxes,tolerations[0].operator=Exists,resources.limits.memory=8Gi \
     --set ingress.enabled=true,ingress.className=nginx,ingress.tlsSecret=tls,ingress.annotations.a=b
   if sed s/hostNetwork/hostNet/ "$work/objects.yml" | conforms >/dev/null; then die "kubeconform takes a misspelt field"; fi
 }

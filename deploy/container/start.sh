@@ -10,6 +10,7 @@
 #   ATOLL_BASE_PORT             the first of its four ports; default: 9100
 #   ATOLL_PEER                  host:port (UDP) of a node whose cluster it joins; without it, it founds one
 #   ATOLL_FOUNDER               the name of the node that founds a cluster all the same
+#   ATOLL_AGENT                 if set, the Helm chart's agent decides whether the node creates a cluster or joins one
 #   ATOLL_JOIN_TOKEN            or the file /run/secrets/atoll/token, which may come later
 #   ATOLL_LISTEN_HTTP           127.0.0.1:PORT makes other machines use HTTPS; default: all interfaces
 set -euo pipefail
@@ -30,6 +31,8 @@ name=${ATOLL_NAME:-$(hostname)} region=${ATOLL_REGION:-local} host=${ATOLL_HOST:
 port=${ATOLL_BASE_PORT:-9100}
 config=/etc/atoll/node.toml
 first_key=/var/lib/atoll.runner/first-key
+identity=/var/lib/atoll/identity/node.pem
+instruction=/run/atoll-agent/instruction
 token_file=/run/secrets/atoll/token
 
 any=0.0.0.0
@@ -70,16 +73,47 @@ toml_list() { printf '%s = [%s]\n' "$1" "$(sed -E 's/[^, ]+/"&"/g' <<<"$2")" >>$
 [ -z "${ATOLL_DENIED_NETWORKS+set}" ] || toml_list denied_networks "$ATOLL_DENIED_NETWORKS"
 [ -z "${ATOLL_ALLOWED_NETWORKS:-}" ] || toml_list allowed_networks "$ATOLL_ALLOWED_NETWORKS"
 
-/usr/lib/atoll-base/activate
-if [ ! -e /var/lib/atoll/identity/node.pem ]; then
-  if [ -z "${ATOLL_PEER:-}" ] || [ "$name" = "${ATOLL_FOUNDER:-}" ]; then
-    (umask 077 && atoll cluster init --region "$region" --config $config >$first_key)
+init_cluster() {
+  (umask 077 && atoll cluster init --region "$region" --config $config >$first_key) &&
     echo "The administrator's key is in $first_key"
+}
+join_cluster() { ATOLL_JOIN_TOKEN=$1 atoll node join --no-start --peer "$2" --region "$region" --config $config; }
+
+# Executes the instructions of agent/agent.sh until the disk has a node. The agent repeats an instruction that fails.
+follow_agent() {
+  local action token peer retry_at=0
+  trap exit TERM INT
+  if grep -qsx reset $instruction; then
+    atoll node reset --yes --config $config
+    rm $instruction
+  fi
+  [ -e $identity ] || echo "waiting for the agent on this machine; its log has the details"
+  until [ -e $identity ]; do
+    if read -r action token peer 2>/dev/null <$instruction; then
+      case $action in
+        init) init_cluster || true ;;
+        join) join_cluster "$token" "$peer" || true ;;
+      esac
+      rm -f $instruction
+    # An operator's token still works, but the Secret often holds one that has expired.
+    elif token=${ATOLL_JOIN_TOKEN:-$(cat $token_file 2>/dev/null)} && [ -n "$token" ] && [ $SECONDS -ge $retry_at ]; then
+      join_cluster "$token" "$ATOLL_PEER" || retry_at=$((SECONDS + 60))
+    else
+      sleep 1
+    fi
+  done
+}
+
+/usr/lib/atoll-base/activate
+if [ -n "${ATOLL_AGENT:-}" ]; then
+  follow_agent
+elif [ ! -e $identity ]; then
+  if [ -z "${ATOLL_PEER:-}" ] || [ "$name" = "${ATOLL_FOUNDER:-}" ]; then
+    init_cluster
   else
     [ -n "${ATOLL_JOIN_TOKEN:-}" ] || echo "waiting for a token in $token_file"
     until [ -n "${ATOLL_JOIN_TOKEN:=$(cat $token_file 2>/dev/null)}" ]; do sleep 5; done
-    export ATOLL_JOIN_TOKEN
-    atoll node join --no-start --peer "$ATOLL_PEER" --region "$region" --config $config
+    join_cluster "$ATOLL_JOIN_TOKEN" "$ATOLL_PEER"
   fi
 fi
 unset ATOLL_JOIN_TOKEN
@@ -88,7 +122,12 @@ atoll runner --config $config &
 runner=$!
 atoll node start --config $config &
 node=$!
-stop() { kill $runner $node 2>/dev/null || true; }
+# A node that has left keeps running, and the Service would keep sending clients to it.
+if [ -n "${ATOLL_AGENT:-}" ]; then
+  until grep -qsx reset $instruction; do sleep 1; done &
+  watcher=$!
+fi
+stop() { kill $runner $node ${watcher:-} 2>/dev/null || true; }
 trap stop TERM INT
 wait -n || true
 stop

@@ -4,12 +4,30 @@ image: { repository: atoll, tag: "", pullPolicy: IfNotPresent }   # tag: the cha
 # The region that all nodes of this release belong to.
 region: local
 
-# The machine (kubectl get nodes) whose node founds the cluster. All others join it. Empty it when the cluster is there: if that
-# machine loses its disk, its node then joins the others instead of founding another cluster.
+# An agent on each machine creates the cluster, joins new nodes, and moves a node's data away before a drain finishes.
+agent:
+  enabled: true
+  # A drain waits until this many other nodes are ready.
+  minNodes: 2
+  # How long a drain waits for the node to leave. Afterwards the drain continues, even if that loses data.
+  drainTimeoutSeconds: 86400
+  resources:
+    requests: { cpu: 10m, memory: 32Mi }
+
+# The only machine (kubectl get nodes) that may create the cluster. By default, the agents choose one.
+# Without the agent, this is required for the installation, and must be cleared afterwards.
 founder: ""
 
-# Holds the token, as `token`, by which new nodes join. They wait for it: see what `helm install` prints.
+# An optional Secret whose key `token` is a join token. New nodes need it only without the agent.
 joinSecret: atoll-join
+
+# The Service for clients.
+service:
+  type: ""              # ClusterIP by default
+  annotations: {}
+  # The name or address at which clients reach the Service, such as atoll.default.svc. The nodes' certificates cover it,
+  # and SSH commands name it. By default, each node advertises its machine's address.
+  host: ""
 
 # The first of the four ports that a node takes on its machine: HTTP, HTTPS, SSH, and UDP between nodes.
 basePort: 9100
@@ -33,7 +51,7 @@ filesSecret: ""
 # Folders on each machine. Sandboxes' disks need ext4, xfs or btrfs there.
 paths: { data: /var/lib/atoll, runner: /var/lib/atoll.runner, cache: /var/cache/atoll }
 
-# Annotations of each pod. They are merged over the default, karpenter.sh/do-not-disrupt: "true".
+# Annotations of each node's pod. They are merged over the defaults, which include karpenter.sh/do-not-disrupt: "true".
 podAnnotations: {}
 
 # Which machines have a node.

@@ -7,3 +7,9 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{ include "atoll.selector" . }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 {{- end }}
+
+{{- /* The name differs, because the DaemonSet and the Services select every pod with the labels above. */}}
+{{- define "atoll.agentSelector" -}}
+app.kubernetes.io/name: atoll-agent
+app.kubernetes.io/instance: {{ .Release.Name }}
+{{- end }}

@@ -1,3 +1,10 @@
+{{- $agent := include "atoll.agent" . | fromYaml }}
+{{- $env := dict "ATOLL_PEER" (printf "%s-nodes.%s.svc:%d" .Release.Name .Release.Namespace (add .Values.basePort 3)) }}
+{{- with (.Values.service).host }}
+{{- $_ := set $env "ATOLL_ADVERTISE_HTTPS" (printf "https://%s:9101" .) }}
+{{- $_ := set $env "ATOLL_ADVERTISE_SSH" (printf "%s:9102" .) }}
+{{- end }}
+{{- $env = mergeOverwrite $env (.Values.env | default dict) -}}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -11,29 +18,19 @@ spec:
   template:
     metadata:
       labels: {{- include "atoll.labels" . | nindent 8 }}
-      # The machine holds the node's only state, but Karpenter would treat it as empty.
-      annotations: {{- merge (deepCopy (.Values.podAnnotations | default dict)) (dict "karpenter.sh/do-not-disrupt" "true") | toYaml | nindent 8 }}
+      # Karpenter would treat the machine as empty, and the Cluster Autoscaler would evict the pod during the drain hook.
+      {{- $annotations := dict "karpenter.sh/do-not-disrupt" "true" "cluster-autoscaler.kubernetes.io/enable-ds-eviction" "false" }}
+      annotations: {{- merge (deepCopy (.Values.podAnnotations | default dict)) $annotations | toYaml | nindent 8 }}
     spec:
       # Nodes keep their addresses, and sandboxes' networks are routed by the machine.
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
       automountServiceAccountToken: false
-      # A Service named atoll would add ATOLL_* variables, which is the prefix of the node's settings.
-      enableServiceLinks: false
-      {{- /* The key is missing after `helm upgrade --reuse-values` from an earlier chart. */}}
-      {{- with hasKey .Values "priorityClassName" | ternary .Values.priorityClassName "system-node-critical" }}
-      priorityClassName: {{ . | quote }}
-      {{- end }}
       terminationGracePeriodSeconds: 60
-      {{- with .Values.nodeSelector }}
-      nodeSelector: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations: {{- toYaml . | nindent 8 }}
-      {{- end }}
+      {{- include "atoll.podSpec" . | nindent 6 }}
       containers:
         - name: node
-          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+          image: {{ include "atoll.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           securityContext: { privileged: true }
           env:
@@ -49,12 +46,15 @@ spec:
             - { name: ATOLL_PREVIEW_DOMAIN, value: {{ .Values.previewDomain | quote }} }
             - { name: ATOLL_SETTINGS, value: {{ .Values.settings | quote }} }
             - { name: ATOLL_BASE_PORT, value: {{ .Values.basePort | quote }} }
-            - { name: ATOLL_PEER, value: "{{ .Release.Name }}-nodes.{{ .Release.Namespace }}.svc:{{ add .Values.basePort 3 }}" }
+            {{- if $agent.enabled }}
+            - { name: ATOLL_AGENT, value: "true" }
+            {{- else }}
             - { name: ATOLL_FOUNDER, value: {{ .Values.founder | quote }} }
+            {{- end }}
             {{- if .Values.httpsOnly }}
             - { name: ATOLL_LISTEN_HTTP, value: "127.0.0.1:{{ .Values.basePort }}" }
             {{- end }}
-            {{- range $name, $value := .Values.env }}
+            {{- range $name, $value := $env }}
             - { name: {{ $name | quote }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }} }
             {{- end }}
           ports:
@@ -74,6 +74,9 @@ spec:
             - { name: cache, mountPath: /var/cache/atoll }
             - { name: devices, mountPath: /dev }
             - { name: join, mountPath: /run/secrets/atoll, readOnly: true }
+            {{- if $agent.enabled }}
+            - { name: agent, mountPath: /run/atoll-agent }
+            {{- end }}
             {{- if .Values.filesSecret }}
             - { name: files, mountPath: /etc/atoll/secrets, readOnly: true }
             {{- end }}
@@ -83,6 +86,9 @@ spec:
         - { name: cache, hostPath: { path: {{ .Values.paths.cache | quote }}, type: DirectoryOrCreate } }
         - { name: devices, hostPath: { path: /dev } }
         - { name: join, secret: { secretName: {{ .Values.joinSecret | quote }}, optional: true } }
+        {{- if $agent.enabled }}
+        - { name: agent, hostPath: {{ include "atoll.agentPath" . }} }
+        {{- end }}
         {{- with .Values.filesSecret }}
         - { name: files, secret: { secretName: {{ . | quote }} } }
         {{- end }}

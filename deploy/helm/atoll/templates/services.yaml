@@ -16,7 +16,13 @@ kind: Service
 metadata:
   name: {{ .Release.Name }}
   labels: {{- include "atoll.labels" . | nindent 4 }}
+  {{- with (.Values.service).annotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
 spec:
+  {{- with (.Values.service).type }}
+  type: {{ . }}
+  {{- end }}
   selector: {{- include "atoll.selector" . | nindent 4 }}
   ports:
     {{- if not .Values.httpsOnly }}

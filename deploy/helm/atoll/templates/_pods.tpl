@@ -1,0 +1,29 @@
+{{- /* After `helm upgrade --reuse-values`, the values of later charts are missing, so their defaults are repeated here. */}}
+{{- define "atoll.agent" -}}
+{{- $defaults := dict "enabled" true "minNodes" 2 "drainTimeoutSeconds" 86400 "resources" (dict "requests" (dict "cpu" "10m" "memory" "32Mi")) }}
+{{- mergeOverwrite $defaults (.Values.agent | default dict) | toYaml }}
+{{- end }}
+
+{{- /* Shared by the nodes and the agents, which must run on the same machines. */}}
+{{- define "atoll.podSpec" -}}
+# A Service named atoll would add ATOLL_* variables, which is the prefix of the node's settings.
+enableServiceLinks: false
+{{- with .Values.nodeSelector }}
+nodeSelector: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with .Values.tolerations }}
+tolerations: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with hasKey .Values "priorityClassName" | ternary .Values.priorityClassName "system-node-critical" }}
+priorityClassName: {{ . | quote }}
+{{- end }}
+{{- end }}
+
+{{- define "atoll.image" -}}
+"{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+{{- end }}
+
+{{- /* The directory in which the agent instructs the node. It is in memory, so join tokens never reach a disk. */}}
+{{- define "atoll.agentPath" -}}
+{ path: "/run/atoll-agent/{{ .Release.Namespace }}/{{ .Release.Name }}", type: DirectoryOrCreate }
+{{- end }}
