@@ -29,6 +29,7 @@ SUITES=(
   packages "Debian packages, tarballs, the container image, the Helm chart and the Terraform module"
   vm "installation on a systemd machine, in QEMU"
   kubelet "the Helm chart's pod on a kubelet and containerd, in QEMU"
+  kubernetes "the Helm chart on an API server and three kubelets, in namespaces: installation, machine replacement and an upgrade"
   arm64 "a cross build, and a sandbox on arm64 in QEMU"
   sources "cargo install without a checkout"
 )
@@ -204,6 +205,12 @@ run_vm() { build_portable; scripts/vm/test.sh; }
 
 prepare_kubelet() { with_snapshot; }
 run_kubelet() { build_portable; scripts/vm/test.sh pod; }
+
+prepare_kubernetes() { :; }
+run_kubernetes() {
+  [ -n "${ATOLL_BINARY:-}" ] || cargo build --release --locked -p atoll-node
+  ATOLL_BINARY=${ATOLL_BINARY:-$CARGO_TARGET_DIR/release/atoll} node/tests/kubernetes/run.sh -k "${ATOLL_TEST_FILTER:-test}"
+}
 
 prepare_arm64() { with_snapshot; }
 run_arm64() { scripts/vm/arm64.sh; count_passed; }

@@ -1,0 +1,70 @@
+#!/usr/bin/env bash
+# Installs Kubernetes, builds images of ATOLL_BINARY and of the previous release, and runs the tests of this directory.
+# The arguments are those of Python's unittest. The logs stay in target/test-logs/kubernetes.
+set -euo pipefail
+# shellcheck source=deploy/lib.sh
+. "$(dirname "${BASH_SOURCE[0]}")/../../../deploy/lib.sh"
+. "$root/scripts/pod-images.sh"
+KUBERNETES=1.34.3
+PREVIOUS_RELEASE=b3e536b
+
+chart_version() { sed -n 's/^version: //p' "$1/helm/atoll/Chart.yaml"; }
+
+install_programs() {
+  install_packages busybox-static containerd curl debootstrap iproute2 iptables jq openssh-client openssl runc xz-utils
+  # kubectl-convert selects this version of kubectl even if the host has another.
+  if ! { provide kube-apiserver kubernetes-server=$KUBERNETES && provide kubectl-convert kubernetes-client=$KUBERNETES &&
+    provide helm kubernetes-helm=4.2.0 && provide etcd etcd=3.4.16 && provide coredns coredns=1.8.4; }; then
+    count_skipped "the Helm chart on Kubernetes" "Kubernetes needs micromamba"
+    exit
+  fi
+}
+
+make_images() {
+  local released
+  released=$("$root/scripts/released.sh" $PREVIOUS_RELEASE)
+  mkdir "$directory/previous"
+  git -C "$root" archive $PREVIOUS_RELEASE:deploy | tar -x -C "$directory/previous"
+  make_pause_image "$directory/pause.oci"
+  make_node_image "$directory/current.oci" "$(chart_version "$root/deploy")" "$ATOLL_BINARY" "$root/deploy"
+  make_node_image "$directory/previous.oci" "$(chart_version "$directory/previous")" "$released/target/release/atoll" "$directory/previous"
+}
+
+clean_up() {
+  local hierarchy
+  # PID 1 of the namespace takes every process with it.
+  if [ -n "${namespace:-}" ] && kill -KILL "$namespace" 2>/dev/null; then wait "$namespace" || true; fi
+  for hierarchy in "${hierarchies[@]}"; do
+    # A frozen process cannot exit.
+    find "$hierarchy" -name freezer.state -exec sh -c 'echo THAWED >"$1"' sh {} \; 2>/dev/null || true
+  done
+  for hierarchy in "${hierarchies[@]}"; do
+    for _ in {1..60}; do
+      if [ ! -d "$hierarchy" ] || find "$hierarchy" -depth -type d -delete 2>/dev/null; then break; fi
+      sleep 1
+    done
+  done
+  rm -rf --one-file-system "$directory"
+}
+
+need_root
+if [ -e /sys/fs/cgroup/cgroup.controllers ]; then
+  count_skipped "the Helm chart on Kubernetes" "its machines need a host with cgroup v1"
+  exit
+fi
+install_programs
+directory=$(mktemp -d /var/tmp/atoll-kubernetes.XXXXXX)
+# The machines' cgroups are below this process's own, in every hierarchy.
+mapfile -t hierarchies < <(awk -F: -v name="${directory##*/}" '{ sub("^name=", "", $2); sub("/$", "", $3) }
+  $2 != "" { print "/sys/fs/cgroup/" $2 $3 "/" name }' /proc/self/cgroup)
+trap clean_up EXIT
+make_images
+export ATOLL_KUBERNETES_WORK=$directory ATOLL_KUBERNETES_CGROUPS="${hierarchies[*]}"
+export ATOLL_KUBERNETES_LOGS=$CARGO_TARGET_DIR/test-logs/kubernetes ATOLL_TEST_TIMEOUT_S=${ATOLL_TEST_TIMEOUT_S:-1800}
+export PYTHONPATH=$root/bench
+rm -rf "$ATOLL_KUBERNETES_LOGS"
+mkdir -p "$ATOLL_KUBERNETES_LOGS"
+cd "$root/node/tests/kubernetes"
+unshare --net --mount-proc --pid --kill-child ./network.sh python3 -B "$root/scripts/run_python_tests.py" "$@" &
+namespace=$!
+wait $namespace

@@ -1,0 +1,68 @@
+"""A release of the previous chart and image, installed as its notes said, is upgraded in place."""
+
+from machines import WORK, is_ready, wait_until
+from release import CHART, WAIT, ReleaseTest
+
+
+class Upgrade(ReleaseTest):
+    images = ["previous", "current"]
+    # The previous release's certificates do not cover the Service.
+    api_url = "http://atoll.default.svc.cluster.local:9100/api"
+
+    def wait_for_ready_pods(self, count):
+        wait_until(lambda: sum(map(is_ready, self.pods("atoll").values())) == count, f"{count} nodes are ready")
+
+    def pod_identities(self):
+        pods = self.pods("atoll").values()
+        return {(pod["metadata"]["uid"], pod["status"]["containerStatuses"][0]["restartCount"]) for pod in pods}
+
+    def install_previous_release(self):
+        self.helm(f"install atoll {WORK}/previous/helm/atoll --set founder=m1,region=eu,basePort=9200")
+        self.wait_for_ready_pods(1)
+        disk = self.kubernetes.machines["m1"].disk
+        type(self).key = (disk / "lib/atoll.runner/first-key").read_text().strip()
+        self.ca.write_text((disk / "lib/atoll/ca.pem").read_text())
+        token = self.eventually("cluster token create --uses 2")
+        self.kubectl(f"create secret generic atoll-join --from-literal=token={token}")
+        self.wait_for_ready_pods(3)
+        wait_until(lambda: all(len(group["voters"]) == 3 for group in self.cluster()["groups"]), "three nodes vote")
+
+    def test_upgrade_keeps_the_cluster_and_its_data(self):
+        self.install_previous_release()
+        names = [f"sandbox-{number}" for number in range(3)]
+        for name in names:
+            self.atoll(f"sandbox create {name} --auto-stop 0")
+            self.eventually(f"sandbox exec {name}", f"echo {name} >~/file")
+        before, nodes, pods = self.cluster(), self.node_ids(), self.pod_identities()
+
+        self.helm(f"upgrade atoll {CHART} --reuse-values")
+        self.wait_until_healthy()
+        self.assertEqual(self.pod_identities(), pods)
+        self.read_credentials()
+
+        for machine, pod in self.pods("atoll").items():
+            self.eventually(f"node drain --strict {machine}")
+            self.kubectl(f"delete pod {pod['metadata']['name']}")
+            self.wait_for_ready_pods(3)
+            self.eventually(f"node uncordon {machine}")
+            self.wait_until_healthy()
+        self.assertEqual(self.node_ids(), nodes)
+        wait_until(lambda: self.cluster()["version"] > before["version"], "the cluster uses the new version")
+
+        # `founder` still names this machine, and the join Secret still has its used token.
+        self.drain("m1")
+        self.kubernetes.delete_machine("m1")
+        self.kubernetes.add_machine("m1")
+        self.wait_until_healthy()
+        self.assertNotEqual(self.node_ids()["m1"], nodes["m1"])
+
+        # The disks also outlive the release.
+        for name in names:
+            self.eventually(f"sandbox stop {name}")
+        self.helm(f"uninstall atoll --cascade foreground {WAIT}")
+        self.helm(f"install atoll {CHART} --set region=eu,basePort=9200 {WAIT}")
+        self.wait_until_healthy()
+
+        self.assertEqual(self.cluster()["clusterId"], before["clusterId"])
+        for name in names:
+            self.assert_has_file(name)
