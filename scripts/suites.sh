@@ -27,7 +27,7 @@ SUITES=(
   fuzz "parser fuzzing, and more generated API requests"
   upgrade "rolling upgrades from each release (ATOLL_RELEASES=DIR has prebuilt atoll-COMMIT[.xz])"
   packages "Debian packages, tarballs, the container image, the Helm chart and the Terraform module"
-  vm "installation on a systemd machine, in QEMU"
+  vm "installation and sandboxes on Debian 12 and 13 with systemd, in QEMU"
   kubelet "the Helm chart's pod on a kubelet and containerd, in QEMU"
   kubernetes "the Helm chart on an API server and three kubelets, in namespaces: installation, machine replacement and an upgrade"
   arm64 "a cross build, and a sandbox on arm64 in QEMU"

@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
 # Boots the disks of scripts/vm/disks.sh in software emulation, in the background, on copies that are written to instead of them.
-#   scripts/vm/boot.sh FOLDER      its console: drive.py; its process: FOLDER/qemu.pid
+#   scripts/vm/boot.sh FOLDER [KERNEL_ARGUMENTS]      its console: drive.py; its process: FOLDER/qemu.pid
 set -euo pipefail
 cd "$1"
 rm -f ./*.qcow2 console.sock
 for disk in root product; do qemu-img create -q -f qcow2 -b "$(readlink -f $disk.ext4)" -F raw "$disk.qcow2"; done
-qemu-img create -q -f qcow2 swap.qcow2 64G
+for disk in swap state; do qemu-img create -q -f qcow2 $disk.qcow2 64G; done
 exec qemu-system-x86_64 -name atoll-vm -pidfile qemu.pid -daemonize -display none \
   -accel tcg,thread=multi,tb-size=1024 -cpu max,la57=off -smp 2 -m 6G \
   -kernel vmlinuz -initrd initrd.img \
-  -append "root=/dev/vda rw console=ttyS0 systemd.unified_cgroup_hierarchy=1 net.ifnames=0 mitigations=off quiet loglevel=3 systemd.show_status=0" \
+  -append "root=/dev/vda rw console=ttyS0 systemd.unified_cgroup_hierarchy=1 net.ifnames=0 mitigations=off quiet loglevel=3 systemd.show_status=0 ${2:-}" \
   -drive file=root.qcow2,if=virtio,cache=unsafe -drive file=product.qcow2,if=virtio,cache=unsafe \
-  -drive file=swap.qcow2,if=virtio,cache=unsafe \
+  -drive file=swap.qcow2,if=virtio,cache=unsafe -drive file=state.qcow2,if=virtio,cache=unsafe \
   -nic user,restrict=on,model=virtio-net-pci \
   -chardev socket,id=console,path=console.sock,server=on,wait=off,logfile=console.log,logappend=on -serial chardev:console

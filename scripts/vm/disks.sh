@@ -10,11 +10,15 @@
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 . "$here/../../deploy/cache.sh"
+. "$here/../../deploy/base/debian.sh"
+. "$here/hosts.sh"
 suite=$1 atoll=$2 out=$3 released=${4:-}
+describe_host "$suite"
 
 packages=systemd,systemd-sysv,dbus,linux-image-amd64,initramfs-tools,ifupdown,isc-dhcp-client,iproute2,iputils-ping
+packages+=,xfsprogs,btrfs-progs,dnsmasq-base
 packages+=,apparmor,nftables,iptables,e2fsprogs,curl,jq,openssh-client,procps,python3,ca-certificates${MORE_PACKAGES:+,$MORE_PACKAGES}
-key=$(cat "${BASH_SOURCE[0]}" <(echo "$suite $packages") | sha256sum | cut -c1-12)
+key=$(cat "${BASH_SOURCE[0]}" <(echo "$suite $packages $host_firewall") | sha256sum | cut -c1-12)
 system=$(cache_dir)/vm/$suite-$key
 
 # What a person would type at a new machine's console and into its files.
@@ -33,6 +37,11 @@ make_system() {
   rm -rf --one-file-system "$new" && mkdir -p "$new"
   root=$new/root
   debootstrap --include="$packages" "$suite" "$root" >"$new/debootstrap.log" 2>&1 || { tail -n 20 "$new/debootstrap.log" >&2; exit 1; }
+  if [ "$host_firewall" = firewalld ]; then
+    # debootstrap cannot resolve its virtual dependencies. The trial `harden` enables it.
+    log=$new/debootstrap.log install_in_rootfs "$root" firewalld
+    chroot "$root" systemctl --quiet disable firewalld
+  fi
   configure "$root"
   cp "$root"/boot/vmlinuz-* "$new/vmlinuz"
   cp "$root"/boot/initrd.img-* "$new/initrd.img"

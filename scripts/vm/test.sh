@@ -2,40 +2,58 @@
 # Tries Atoll on an ordinary machine: Debian with systemd and control groups of version 2 only, which this one need not have. It is a
 # virtual machine in software emulation, so no KVM is needed. Installs as docs/get-started/install.md says, then does what happens to machines.
 #
-#   scripts/vm/test.sh                        the short trials on Debian 12, some minutes
+#   scripts/vm/test.sh                        the short trials on each host of hosts.sh, or on the one that SUITE names
 #   scripts/vm/test.sh --all                  every trial, on Debian 12 and 13; builds the first release, too
 #   SUITE=trixie scripts/vm/test.sh reboot    one trial: see scripts/vm/trials
+#
+# The trials `upgrade`, `package`, `container`, `pod` and `overcommit` run on a default installation, without the settings of hosts.sh.
+# ATOLL_VM_KEEP names a directory in which the machine keeps running. Later calls run their trials on that machine, without
+# installing again. To stop it, kill the process in DIRECTORY/qemu.pid.
 #
 # ATOLL_BINARY names the program; without it, it is the release build. An unoptimized one takes some minutes more. ATOLL_PACKAGES names
 # a folder of deploy/package.sh for the trial `container`, which else makes one.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 . "$here/../../deploy/lib.sh"
+. "$here/hosts.sh"
 
-SHORT=(install restarts limits bandwidth previews apparmor volumes reset)
-ALL=(install restarts limits bandwidth previews ways reboot firewall apparmor session removal volumes reset)
+SETUP=(harden install doctor)
+SHORT=(restarts limits bandwidth dns previews ssh checkpoints images apparmor volumes reset)
+ALL=(restarts limits bandwidth dns previews ssh checkpoints images ways reboot firewall apparmor session removal volumes reset)
 SECONDS_PER_TRIAL=${ATOLL_VM_TIMEOUT:-1800}
 program=${ATOLL_BINARY:-$CARGO_TARGET_DIR/release/atoll}
 
 # Boots a fresh machine and runs the trials one after the other; the first that fails ends everything.
 try() {
-  local suite=$1 trial released='' more=''
+  local suite=$1 trial
   shift
-  case $1 in
-    upgrade) released=$("$here/../released.sh" 8a9a4c5) ;;
-    package) released=$CARGO_TARGET_DIR/packages-vm && "$here/../../deploy/package.sh" --up-to base --binary "$program" --out "$released" >/dev/null ;;
-    container) released=$CARGO_TARGET_DIR/packages-vm more=docker.io && with_compose "$released" ;;
-    pod) released=$CARGO_TARGET_DIR/pod-vm && "$here/pod-files.sh" "$program" "$released" ;;
-  esac
+  describe_host "$suite"
   say "an ordinary machine: $suite"
-  work=$(mktemp -d)
-  timed "vm disks" env MORE_PACKAGES="$more" "$here/disks.sh" "$suite" "$program" "$work" "$released"
-  "$here/boot.sh" "$work"
+  work=${ATOLL_VM_KEEP:-$(mktemp -d)}
+  is_running || boot "$suite" "$1"
   for trial in "$@"; do
     note "$trial"
     timed "vm $trial" drive "$trial"
   done
   end
+}
+# try_host SUITE TRIAL…: runs the trials on that host of the matrix.
+try_host() {
+  if work=${ATOLL_VM_KEEP:-} is_running; then try "$@"; else try "$1" "${SETUP[@]}" "${@:2}"; fi
+}
+is_running() { [ -n "$work" ] && [ -s "$work/qemu.pid" ] && kill -0 "$(cat "$work/qemu.pid")" 2>/dev/null; }
+# boot SUITE FIRST_TRIAL
+boot() {
+  local suite=$1 released='' more='' kernel_arguments=''
+  case $2 in
+    harden) kernel_arguments=$host_kernel_arguments ;;
+    upgrade) released=$("$here/../released.sh" 8a9a4c5) ;;
+    package) released=$CARGO_TARGET_DIR/packages-vm && "$here/../../deploy/package.sh" --up-to base --binary "$program" --out "$released" >/dev/null ;;
+    container) released=$CARGO_TARGET_DIR/packages-vm more=docker.io && with_compose "$released" ;;
+    pod) released=$CARGO_TARGET_DIR/pod-vm && "$here/pod-files.sh" "$program" "$released" ;;
+  esac
+  timed "vm disks" env MORE_PACKAGES="$more" "$here/disks.sh" "$suite" "$program" "$work" "$released"
+  "$here/boot.sh" "$work" "$kernel_arguments"
 }
 # with_compose FOLDER: the image, and what runs it. Debian 12's Compose is too old for the file.
 with_compose() {
@@ -49,9 +67,9 @@ with_compose() {
   install "$(command -v docker-compose)" /bin/busybox "$1/"
 }
 drive() {
-  local status=0
-  # Trials take their parameters from the variables ATOLL_VM_*.
-  for name in "${!ATOLL_VM_@}"; do declare -p "$name"; done >"$work/parameters.sh"
+  local status=0 name
+  # Trials take their parameters from the variables ATOLL_VM_* and host_*.
+  for name in "${!ATOLL_VM_@}" "${!host_@}"; do declare -p "$name"; done >"$work/parameters.sh"
   "$here/drive.py" --timeout "$SECONDS_PER_TRIAL" "$work" "$work/parameters.sh" "$here/guest.sh" "$here/trials/$1.sh" |
     tee "$work/trial.log" || status=$?
   case $status in
@@ -71,7 +89,7 @@ drive() {
   count_passed
 }
 end() {
-  [ -n "${work:-}" ] || return 0
+  [ -n "${work:-}" ] && [ -z "${ATOLL_VM_KEEP:-}" ] || return 0
   if [ -s "$work/qemu.pid" ]; then kill "$(cat "$work/qemu.pid")" 2>/dev/null || true; fi
   rm -rf "$work" && work=
 }
@@ -79,12 +97,16 @@ end() {
 need_root
 trap end EXIT
 install_packages "${BASE_PACKAGES[@]}" qemu-system-x86 qemu-utils e2fsprogs python3 binutils
+if [ -n "${ATOLL_VM_KEEP:-}" ]; then
+  [ -n "${SUITE:-}" ] && [ "${1:-}" != --all ] || die "ATOLL_VM_KEEP keeps one machine; set SUITE, and do not pass --all"
+fi
 passed=0 skipped=0
 case ${1:-} in
-  --all) for suite in bookworm trixie; do try "$suite" "${ALL[@]}"; try "$suite" upgrade; try "$suite" package; done; try bookworm container; try bookworm pod ;;
+  --all) for suite in "${HOSTS[@]}"; do try_host "$suite" "${ALL[@]}"; try "$suite" upgrade; try "$suite" package; done; try bookworm container; try bookworm pod ;;
   upgrade | package | container | pod) try "${SUITE:-bookworm}" "$1" ;;
-  "") try "${SUITE:-bookworm}" "${SHORT[@]}" ;;
-  *) try "${SUITE:-bookworm}" install "$@" ;;
+  overcommit) try "${SUITE:-bookworm}" install "$1" ;;
+  "") for suite in ${SUITE:-"${HOSTS[@]}"}; do try_host "$suite" "${SHORT[@]}"; done ;;
+  *) try_host "${SUITE:-bookworm}" "$@" ;;
 esac
 print_timings
 echo "trials of an ordinary machine: $passed passed, $skipped skipped"
