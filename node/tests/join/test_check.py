@@ -38,6 +38,7 @@ class Check(ClusterTest):
         login = self.first.run("atoll cluster login-command").stdout.strip()
         self.client.run(f"{login} <<<{self.key}")
         self.single_node_passes_with_a_warning()
+        self.preview_is_skipped_without_python()
         self.second, self.remote = self.join("eu"), self.machine()
         self.remote.run("ip link set eth0 mtu 1400")
         self.join("us", self.remote)
@@ -74,6 +75,13 @@ class Check(ClusterTest):
         self.check(0)
         self.assertEqual(self.results(self.first), ["passed"] * 4 + ["skipped"])
         self.assertEqual(self.problems, "warning: Region eu cannot survive a node failure")
+
+    def preview_is_skipped_without_python(self):
+        build = "mkdir ~/app; cd ~/app; printf 'FROM atoll-base\\nUSER root\\nRUN rm /usr/bin/python3' >Dockerfile"
+        self.client.run(f"{build}; atoll snapshot create no-python --dockerfile Dockerfile")
+        self.check(0, "--snapshot no-python")
+        self.assertEqual(self.rows[self.first.name]["preview"]["result"], "skipped")
+        self.assertIn("warning: Previews were not tested", self.problems)
 
     def healthy_cluster_passes(self):
         self.check(0)

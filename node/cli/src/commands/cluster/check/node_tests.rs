@@ -4,7 +4,6 @@ use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use atoll_api::access::DAEMON_PORT;
 use atoll_api::isolation::ISOLATION;
 use atoll_api::percent;
 use atoll_api::tokens::SshToken;
@@ -271,12 +270,12 @@ impl<'a> NodeTests<'a> {
         let remedy =
             format!("Allow UDP from the other nodes to {}, and read both nodes' logs.", sandbox.node.mesh);
         let (mut setup, prepare) = (Step::Skipped, self.prepare_preview(sandbox));
-        let Some((port, link)) = self.step(&mut setup, STEP_TIMEOUT, &subject, &remedy, prepare).await else {
+        let Some(link) = self.step(&mut setup, STEP_TIMEOUT, &subject, &remedy, prepare).await else {
             *step = setup;
             return;
         };
-        let url = format!("{}/preview/{}/{port}/", gateway.root, sandbox.id);
-        let fetch = self.fetch_preview(&gateway.http, &url, port, &link.token);
+        let url = format!("{}/preview/{}/{PORT}/", gateway.root, sandbox.id);
+        let fetch = self.fetch_preview(&gateway.http, &url, &link.token);
         if self.step(step, STEP_TIMEOUT, &subject, &remedy, fetch).await.is_none() {
             return;
         }
@@ -287,31 +286,25 @@ impl<'a> NodeTests<'a> {
             let subject = format!("The preview URL {} does not work", link.url);
             let remedy =
                 "Point the wildcard DNS record at the nodes, and cover it with a certificate. See /docs/tls.";
-            let fetch = self.fetch_preview(&self.gateways.http, &link.url, port, &link.token);
+            let fetch = self.fetch_preview(&self.gateways.http, &link.url, &link.token);
             self.step(&mut setup, STEP_TIMEOUT, &subject, remedy, fetch).await;
         }
     }
 
-    /// Starts a web server. In an image without Python, the daemon's port takes its place.
-    async fn prepare_preview(&self, sandbox: &Sandbox<'_>) -> Result<Option<(u16, PortPreviewUrl)>> {
-        let start = format!("cd {DIR} && python3 -c \"{SERVER}\" </dev/null >/dev/null 2>&1");
-        let port = if self.exec(sandbox, &start).await.is_ok() { PORT } else { DAEMON_PORT };
-        let path = path(sandbox.id, &format!("/ports/{port}/preview-url"));
-        Ok(Some((port, parse(self.client.send(Method::GET, &path, None).await?)?)))
+    /// Starts a web server. Returns `None` if the image has no Python to run it.
+    async fn prepare_preview(&self, sandbox: &Sandbox<'_>) -> Result<Option<PortPreviewUrl>> {
+        if self.exec(sandbox, "command -v python3 || true").await?.is_empty() {
+            self.report(Problem::warning("Previews were not tested", "Pass a --snapshot that has python3."));
+            return Ok(None);
+        }
+        self.exec(sandbox, &format!("cd {DIR} && python3 -c \"{SERVER}\" </dev/null >/dev/null 2>&1"))
+            .await?;
+        let path = path(sandbox.id, &format!("/ports/{PORT}/preview-url"));
+        parse(self.client.send(Method::GET, &path, None).await?).map(Some)
     }
 
-    async fn fetch_preview(
-        &self,
-        http: &reqwest::Client,
-        url: &str,
-        port: u16,
-        token: &str,
-    ) -> Result<Option<()>> {
-        let resource = match port {
-            DAEMON_PORT => format!("files/download?path={DIR}/{FILE}"),
-            _ => FILE.to_owned(),
-        };
-        let request = http.get(format!("{}/{resource}", url.trim_end_matches('/')));
+    async fn fetch_preview(&self, http: &reqwest::Client, url: &str, token: &str) -> Result<Option<()>> {
+        let request = http.get(format!("{}/{FILE}", url.trim_end_matches('/')));
         self.verify(&read(request.header("x-daytona-preview-token", token)).await?).map(Some)
     }
 
