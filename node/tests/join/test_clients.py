@@ -86,7 +86,7 @@ class Clients(ClusterTest):
 
         # The E2B page's variables work without the CLI.
         [variables] = [code for _, code in blocks("docs/get-started/from-e2b.md") if "E2B_API_URL" in code]
-        variables = variables.replace("NODE", self.admin.address).replace("dtn_…", self.key)
+        variables = variables.replace("NODE", self.admin.address).replace("…", self.key.removeprefix("dtn_"))
         [code] = [code for _, code in blocks("README.md") if code.startswith("from e2b")]
         python = f"SSL_CERT_FILE={self.admin.var_lib}/atoll/ca.pem {os.environ['ATOLL_E2B_PYTHON']}"
         self.assertEqual(self.laptop.run(f"{variables}{python} -c {shlex.quote(code)}").stdout.strip(), "hello")
