@@ -291,7 +291,8 @@ fn spec(program: &Program<'_>, root: &OwnedFd, features: &[String]) -> Value {
     let shared_memory = format!("size={}", program.shared_memory_bytes);
     let kernel = [
         mount("/proc", "proc", "proc", &[]),
-        mount(atoll_api::daemon::GVISOR_PROC_DIR, "proc", "proc", &["ro"]),
+        // A user namespace can mount its own procfs, as `bwrap` does, only if a writable one is fully visible.
+        mount(atoll_api::daemon::GVISOR_PROC_DIR, "proc", "proc", &[]),
         mount("/sys", "sysfs", "sysfs", &["ro"]),
         mount("/dev", "tmpfs", "tmpfs", &[]),
         mount("/dev/shm", "tmpfs", "tmpfs", &["mode=1777", &shared_memory]),
