@@ -9,8 +9,9 @@ use std::path::{Path, PathBuf};
 const SOURCES: [&str; 4] = ["state", "state.rs", "replicated.rs", "sessions.rs"];
 
 /// The only paths that may be used in the standard library, this crate and its dependencies.
-const ALLOWED_PATHS: [&str; 21] = [
+const ALLOWED_PATHS: [&str; 22] = [
     "atoll_api",
+    "crate::place::RequiredCapabilities",
     "crate::sessions",
     "crate::state",
     "serde",
