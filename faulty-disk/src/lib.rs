@@ -119,7 +119,9 @@ impl FaultyDisk {
 impl Drop for FaultyDisk {
     fn drop(&mut self) {
         // Unmount lazily, because the session's own unmount fails while files are open.
-        let _ = unmount(&self.path, UnmountFlags::DETACH);
+        // Also abort the connection. Otherwise a process that exits with such a file waits forever for its own server
+        // threads to flush it, and cannot be killed.
+        let _ = unmount(&self.path, UnmountFlags::DETACH | UnmountFlags::FORCE);
     }
 }
 
