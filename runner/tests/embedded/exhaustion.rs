@@ -199,7 +199,16 @@ async fn run_stressor(runner: &RunnerHandle, Stressor { name, script, limit }: &
 
     let _ = try_run(runner, 1, "kill -9 -1").await;
     let clean = "rm -rf /dev/shm/* /big /var/i* /tmp/watched; ipcrm -a 2>/dev/null; echo alive";
-    assert_eq!(run(runner, 1, clean).await.output, "alive\n", "{name}");
+    // Killed processes count against the limit until they have exited and the daemon has reaped them.
+    let deadline = tokio::time::Instant::now() + Duration::from_secs(30);
+    loop {
+        let output = try_run(runner, 1, clean).await.map(|done| done.output);
+        if output.as_ref().is_ok_and(|output| output == "alive\n") {
+            break;
+        }
+        assert!(tokio::time::Instant::now() < deadline, "{name}: {output:?}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
     Latency { before, during }
 }
 
