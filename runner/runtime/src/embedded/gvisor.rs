@@ -3,6 +3,7 @@
 //!
 //! The rest of the runtime uses this module through [`super::kernel`].
 
+mod arguments;
 mod builds;
 mod control;
 mod cpu_features;
@@ -10,26 +11,22 @@ mod discovery;
 pub(crate) mod init;
 pub(crate) mod memory;
 mod release;
+mod spec;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use atoll_api::sandbox::VolumeMount;
-use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
-use super::isolation::capabilities::{COMMON, WITH_DOCKER, oci_names};
 use super::kernel::StartMode;
 use super::sandbox::live::Live;
-use super::sandbox::machine_files::{PROC_OVERRIDES, SYS_OVERRIDES};
 use super::sandbox::record::{NetworkMode, Record};
-use super::spawn::init::{CONFIG_FD, DAEMON_DIR, ETC_FILES, HELLO_FD, OPEN_FILES};
 use super::storage::mounts;
 use crate::runtime::Finding;
 use builds::{Build, Builds};
@@ -60,15 +57,6 @@ const KERNEL_PROCESS: &str = "runsc-sandbox";
 const RUNSC: &str = "runsc";
 /// Directory of the additional binaries that newer releases ship.
 const SIDECAR_DIR: &str = "gvisor-bin";
-const SIDECAR_POLICY: &str = "sidecar-usage-policy";
-
-/// Uses the host kernel's stack in the sandbox's network namespace, so addresses, rules, limits and port
-/// access work as for any other sandbox.
-const HOST_NETWORK_FLAGS: [(&str, &str); 1] = [("network", "host")];
-/// Uses gVisor's netstack on the namespace's devices. Raw sockets are safe, because the host firewall treats
-/// all sandbox packets as untrusted.
-const NETSTACK_FLAGS: [(&str, &str); 3] =
-    [("network", "sandbox"), ("net-raw", "true"), ("allow-packet-socket-write", "true")];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GvisorConfig {
@@ -174,12 +162,8 @@ impl Gvisor {
             return Err(io::Error::other(format!("this gVisor is too old for Docker: {INSTALL_HINT}")));
         }
         let has_sidecars = build.dir.join(SIDECAR_DIR).is_dir();
-        let network = match program.network {
-            NetworkMode::Host => &HOST_NETWORK_FLAGS[..],
-            NetworkMode::Netstack => &NETSTACK_FLAGS[..],
-        };
-        let arguments = arguments(RUNSC, &build.flags, network, has_sidecars, mode);
-        let spec = spec(program, root, &self.config.cpu_features).to_string();
+        let arguments = arguments::build(&build.flags, program.network, has_sidecars, mode);
+        let spec = spec::build(program, root, &self.config.cpu_features).to_string();
         let program = format!("/{BINARIES_DIR}/{RUNSC}");
         Ok((GvisorCommand { program, arguments, spec, by_standard_streams }, mounts::executable(&build.dir)?))
     }
@@ -234,141 +218,6 @@ fn supported_flags(runsc: &Path) -> Result<BTreeSet<String>, String> {
     }
 }
 
-fn arguments(
-    name: &str,
-    known: &BTreeSet<String>,
-    network: &[(&str, &str)],
-    has_sidecars: bool,
-    mode: StartMode,
-) -> Vec<String> {
-    let mut arguments = vec![name.to_owned()];
-    let mut set = |flag: &str, value: &str| {
-        if known.contains(flag) {
-            arguments.push(format!("--{flag}={value}"));
-        }
-    };
-    set("root", &format!("/{STATE_DIR}"));
-    network.iter().for_each(|(flag, value)| set(flag, value));
-    // The runtime has already created the cgroups.
-    set("ignore-cgroups", "true");
-    // Write through to the sandbox's disk, so that checkpoints see all changes.
-    set("overlay2", "none");
-    set("file-access", "shared");
-    set("file-access-mounts", "shared");
-    // Required for sudo.
-    set(ALLOW_SUID, "true");
-    set("host-settings", "ignore");
-    // As on Linux, processes in the sandbox cannot kill PID 1, the daemon.
-    set("signal-unkillable-policy", "linux");
-    // Resources and environment may change between save and restore. The `memory` module checks what must
-    // match.
-    set("restore-spec-validation", "ignore");
-    if !has_sidecars {
-        set(SIDECAR_POLICY, "LEGACY_DEPRECATED_SLOW_EMBEDDED_FALLBACK");
-    }
-    let bundle = format!("--bundle=/{BUNDLE_DIR}");
-    match mode {
-        StartMode::Fresh => {
-            arguments.extend(["run".to_owned(), bundle]);
-            if known.contains(PASS_FD) {
-                arguments.extend([CONFIG_FD, HELLO_FD].map(|fd| format!("--{PASS_FD}={fd}:{fd}")));
-            }
-        }
-        StartMode::Restore => {
-            arguments.extend([
-                "restore".to_owned(),
-                bundle,
-                format!("--image-path=/proc/self/fd/{CONFIG_FD}"),
-            ]);
-        }
-    }
-    arguments.push(CONTAINER_ID.to_owned());
-    arguments
-}
-
-/// Builds the OCI runtime configuration.
-fn spec(program: &Program<'_>, root: &OwnedFd, features: &[String]) -> Value {
-    let shared_memory = format!("size={}", program.shared_memory_bytes);
-    let kernel = [
-        mount("/proc", "proc", "proc", &[]),
-        // A user namespace can mount its own procfs, as `bwrap` does, only if a writable one is fully visible.
-        mount(atoll_api::daemon::GVISOR_PROC_DIR, "proc", "proc", &[]),
-        mount("/sys", "sysfs", "sysfs", &["ro"]),
-        mount("/dev", "tmpfs", "tmpfs", &[]),
-        mount("/dev/shm", "tmpfs", "tmpfs", &["mode=1777", &shared_memory]),
-    ];
-    let override_file = |destination: &str, (name, path): (&str, &str)| {
-        mount(&format!("/{destination}/{path}"), "bind", &format!("/{MACHINE_DIR}/{name}"), &["bind", "ro"])
-    };
-    let overrides = PROC_OVERRIDES
-        .map(|file| override_file("proc", file))
-        .into_iter()
-        .chain(SYS_OVERRIDES.map(|file| override_file("sys", file)));
-    // These are already mounted in the root. Declare them to gVisor, or the sandbox could delete their mount
-    // points.
-    let rebind = |path: &str, access: &str| {
-        mount(path, "bind", &format!("/{ROOTFS_DIR}{path}"), &["bind", "nosuid", "nodev", access])
-    };
-    let files = ETC_FILES.map(|name| rebind(&format!("/etc/{name}"), "rw"));
-    let volumes =
-        program.volumes.iter().map(|volume| rebind(&volume.path, if volume.read_only { "ro" } else { "rw" }));
-    let mounts = kernel.into_iter().chain(overrides).chain([rebind(&format!("/{DAEMON_DIR}"), "ro")]);
-    let mut mounts: Vec<Value> = mounts.chain(files).chain(volumes).collect();
-    let extra_args = program.arguments.iter().skip(1).cloned();
-    let arguments: Vec<String> =
-        std::iter::once(program.path.to_string_lossy().into_owned()).chain(extra_args).collect();
-    let mut namespaces = ["pid", "mount", "ipc", "uts"].map(|kind| json!({ "type": kind })).to_vec();
-    let capabilities = oci_names(if program.docker { WITH_DOCKER } else { COMMON });
-    let mut annotations = BTreeMap::new();
-    if !features.is_empty() {
-        annotations.insert(cpu_features::ANNOTATION.to_owned(), features.join(","));
-    }
-    if program.docker {
-        mounts.push(mount("/sys/fs/cgroup", "cgroup", "cgroup", &[]));
-        // Docker's layers only work on gVisor's own file system. These hints make gVisor back it with a file
-        // instead of memory.
-        mounts.push(mount(atoll_api::isolation::DOCKER_DATA, "bind", SCRATCH, &["bind", "rw"]));
-        for (name, value) in [("source", SCRATCH), ("type", "tmpfs"), ("share", "container")] {
-            annotations.insert(format!("dev.gvisor.spec.mount.docker.{name}"), value.to_owned());
-        }
-    }
-    if program.network == NetworkMode::Netstack {
-        // Without this, `runsc` creates an empty network namespace.
-        namespaces.push(json!({ "type": "network", "path": "/proc/self/ns/net" }));
-    }
-    json!({
-        "ociVersion": "1.0.2",
-        "hostname": program.hostname,
-        "root": { "path": format!("/{ROOTFS_DIR}"), "readonly": false },
-        "process": {
-            "user": { "uid": 0, "gid": 0 },
-            "args": arguments,
-            "env": program.env,
-            "cwd": program.work_dir.filter(|path| is_dir(root, path)).unwrap_or("/"),
-            "noNewPrivileges": program.no_new_privileges,
-            "capabilities": { "bounding": capabilities, "effective": capabilities, "permitted": capabilities },
-            "rlimits": [
-                { "type": "RLIMIT_NOFILE", "soft": OPEN_FILES.0, "hard": OPEN_FILES.1 },
-                { "type": "RLIMIT_CORE", "soft": 0, "hard": 0 },
-            ],
-        },
-        "mounts": mounts,
-        "annotations": annotations,
-        "linux": { "namespaces": namespaces },
-    })
-}
-
-fn mount(destination: &str, kind: &str, source: &str, options: &[&str]) -> Value {
-    json!({ "destination": destination, "type": kind, "source": source, "options": options })
-}
-
-/// Returns whether `path` is a directory. Symlinks cannot escape `root`.
-fn is_dir(root: &OwnedFd, path: &str) -> bool {
-    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
-    openat2(root.as_fd(), path, flags, Mode::empty(), resolve).is_ok()
-}
-
 /// Sends SIGTERM to the gVisor kernel, which forwards it to the daemon. The sandbox's first process, `runsc`,
 /// would exit immediately instead, so it is signalled only if the kernel process is not found.
 pub(crate) fn terminate(live: &Live) {
@@ -419,22 +268,5 @@ mod tests {
         };
         assert!(finding("overlay2").contains("sudo does not work"));
         assert!(finding("root").contains("gVisor is unavailable"));
-    }
-
-    #[test]
-    fn unsupported_flags_are_omitted() {
-        let known = ["root", "network", "overlay2", PASS_FD, SIDECAR_POLICY].map(str::to_owned).into();
-
-        let fresh = arguments("runsc", &known, &HOST_NETWORK_FLAGS, false, StartMode::Fresh);
-        assert_eq!(fresh[..4], ["runsc", "--root=/run", "--network=host", "--overlay2=none"]);
-        assert!(fresh[4].starts_with("--sidecar-usage-policy="), "{fresh:?}");
-        assert_eq!(fresh[5..], ["run", "--bundle=/bundle", "--pass-fd=3:3", "--pass-fd=4:4", "sandbox"]);
-
-        assert_eq!(
-            arguments("runsc", &known, &HOST_NETWORK_FLAGS, true, StartMode::Fresh).len(),
-            fresh.len() - 1
-        );
-        let restore = arguments("runsc", &known, &HOST_NETWORK_FLAGS, true, StartMode::Restore);
-        assert_eq!(restore[4..], ["restore", "--bundle=/bundle", "--image-path=/proc/self/fd/3", "sandbox"]);
     }
 }

@@ -1,0 +1,93 @@
+//! The command line of `runsc`.
+
+use std::collections::BTreeSet;
+
+use super::{ALLOW_SUID, BUNDLE_DIR, CONTAINER_ID, PASS_FD, RUNSC, STATE_DIR};
+use crate::embedded::kernel::StartMode;
+use crate::embedded::sandbox::record::NetworkMode;
+use crate::embedded::spawn::init::{CONFIG_FD, HELLO_FD};
+
+const SIDECAR_POLICY: &str = "sidecar-usage-policy";
+
+/// Uses the host kernel's stack in the sandbox's network namespace, so addresses, rules, limits and port
+/// access work as for any other sandbox.
+const HOST_NETWORK_FLAGS: [(&str, &str); 1] = [("network", "host")];
+/// Uses gVisor's netstack on the namespace's devices. Raw sockets are safe, because the host firewall treats
+/// all sandbox packets as untrusted.
+const NETSTACK_FLAGS: [(&str, &str); 3] =
+    [("network", "sandbox"), ("net-raw", "true"), ("allow-packet-socket-write", "true")];
+
+/// Builds the command line, including `argv[0]`. Flags that are not in `known` are omitted.
+pub(super) fn build(
+    known: &BTreeSet<String>,
+    network: NetworkMode,
+    has_sidecars: bool,
+    mode: StartMode,
+) -> Vec<String> {
+    let mut arguments = vec![RUNSC.to_owned()];
+    let mut set = |flag: &str, value: &str| {
+        if known.contains(flag) {
+            arguments.push(format!("--{flag}={value}"));
+        }
+    };
+    set("root", &format!("/{STATE_DIR}"));
+    let network = match network {
+        NetworkMode::Host => &HOST_NETWORK_FLAGS[..],
+        NetworkMode::Netstack => &NETSTACK_FLAGS[..],
+    };
+    network.iter().for_each(|(flag, value)| set(flag, value));
+    // The runtime has already created the cgroups.
+    set("ignore-cgroups", "true");
+    // Write through to the sandbox's disk, so that checkpoints see all changes.
+    set("overlay2", "none");
+    set("file-access", "shared");
+    set("file-access-mounts", "shared");
+    // Required for sudo.
+    set(ALLOW_SUID, "true");
+    set("host-settings", "ignore");
+    // As on Linux, processes in the sandbox cannot kill PID 1, the daemon.
+    set("signal-unkillable-policy", "linux");
+    // Resources and environment may change between save and restore. The `memory` module checks what must
+    // match.
+    set("restore-spec-validation", "ignore");
+    if !has_sidecars {
+        set(SIDECAR_POLICY, "LEGACY_DEPRECATED_SLOW_EMBEDDED_FALLBACK");
+    }
+    let bundle = format!("--bundle=/{BUNDLE_DIR}");
+    match mode {
+        StartMode::Fresh => {
+            arguments.extend(["run".to_owned(), bundle]);
+            if known.contains(PASS_FD) {
+                arguments.extend([CONFIG_FD, HELLO_FD].map(|fd| format!("--{PASS_FD}={fd}:{fd}")));
+            }
+        }
+        StartMode::Restore => {
+            arguments.extend([
+                "restore".to_owned(),
+                bundle,
+                format!("--image-path=/proc/self/fd/{CONFIG_FD}"),
+            ]);
+        }
+    }
+    arguments.push(CONTAINER_ID.to_owned());
+    arguments
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unsupported_flags_are_omitted() {
+        let known = ["root", "network", "overlay2", PASS_FD, SIDECAR_POLICY].map(str::to_owned).into();
+
+        let fresh = build(&known, NetworkMode::Host, false, StartMode::Fresh);
+        assert_eq!(fresh[..4], ["runsc", "--root=/run", "--network=host", "--overlay2=none"]);
+        assert!(fresh[4].starts_with("--sidecar-usage-policy="), "{fresh:?}");
+        assert_eq!(fresh[5..], ["run", "--bundle=/bundle", "--pass-fd=3:3", "--pass-fd=4:4", "sandbox"]);
+
+        assert_eq!(build(&known, NetworkMode::Host, true, StartMode::Fresh).len(), fresh.len() - 1);
+        let restore = build(&known, NetworkMode::Host, true, StartMode::Restore);
+        assert_eq!(restore[4..], ["restore", "--bundle=/bundle", "--image-path=/proc/self/fd/3", "sandbox"]);
+    }
+}
