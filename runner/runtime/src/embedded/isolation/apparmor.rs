@@ -31,13 +31,15 @@ pub(crate) fn load() -> io::Result<()> {
     loaded.or_else(|error| if was_loaded() { Ok(()) } else { Err(error) })
 }
 
-/// Makes this process and its future children enter the profile at their next `exec`.
+/// Moves this process, and so its future children, into the profile.
 ///
-/// The caller must be the host's root. Ubuntu keeps any other process unconfined too, in addition to the profile.
-pub(crate) fn enter_on_exec() {
+/// The caller must be the host's root. With `apparmor_restrict_unprivileged_unconfined`, the kernel keeps any other
+/// process unconfined too, in addition to the profile. The change cannot wait for the daemon's `exec`, because recent
+/// kernels check the privileges at that point.
+pub(crate) fn enter() {
     if is_wanted() {
         // This fails if the profile is not loaded, which the runtime's check reports.
-        let _ = fs::write("/proc/self/attr/apparmor/exec", format!("exec {NAME}"));
+        let _ = fs::write("/proc/self/attr/apparmor/current", format!("changeprofile {NAME}"));
     }
 }
 

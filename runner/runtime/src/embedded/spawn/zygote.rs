@@ -53,7 +53,7 @@ pub fn run(state_dir: &Path) -> io::Result<()> {
     // Inits inherit the staging directory as their working directory. They could not open it by path, because
     // only the host's root may enter the state directory.
     std::env::set_current_dir(state_dir.join("staging"))?;
-    apparmor::enter_on_exec();
+    apparmor::enter();
     let filters = Filters::compile()?;
     while let Some((park, fds)) = channel::receive::<Park>(&socket)? {
         let mut parked = Parked { slot: park.slot, outcome: Err(String::new()), clone_us: 0 };
