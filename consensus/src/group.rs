@@ -1,6 +1,7 @@
 //! The public interface of a Raft group. It hides leader discovery, retries and forwarding.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use atoll_api::ids::NodeId;
 use atoll_api::trace::SPANS;
@@ -79,6 +80,11 @@ impl<S: Replicated> Group<S> {
     /// Like [`Group::linearize`], but does not wait for a slow disk.
     pub async fn linearize_promptly(&self) -> Result<(), GroupError> {
         self.promptly(self.linearize()).await
+    }
+
+    /// Returns whether this replica has heard from its leader within `period` or, if it is the leader, from a quorum.
+    pub fn had_contact_within(&self, period: Duration) -> bool {
+        self.proposer.replica().last_contact().is_some_and(|at| at.elapsed() < period)
     }
 
     async fn promptly<T>(

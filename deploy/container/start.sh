@@ -122,7 +122,7 @@ atoll runner --config $config &
 runner=$!
 atoll node start --config $config &
 node=$!
-# A node that has left keeps running, and the Service would keep sending clients to it.
+# A node that has left keeps running, so the container must restart to erase it.
 if [ -n "${ATOLL_AGENT:-}" ]; then
   until grep -qsx reset $instruction; do sleep 1; done &
   watcher=$!

@@ -34,8 +34,8 @@ pub enum ProxyPath {
 /// The configuration and services shared by the edge's threads.
 #[derive(Clone)]
 pub struct Gateway {
-    /// Whether this gateway serves connections over the limit, and therefore rejects every request.
-    pub rejects_all: bool,
+    /// The response to every request, if this gateway serves connections over the limit or its node was removed.
+    pub rejects_all: Option<Refusal>,
     pub preferred_path: ProxyPath,
     pub preview_domains: PreviewDomains,
     /// Whether browsers see a warning page before a preview.

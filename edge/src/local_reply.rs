@@ -94,6 +94,7 @@ fn status(refusal: &Refusal) -> (u16, &'static str, &'static str) {
         Refusal::Unreachable | Refusal::ApiUnavailable | Refusal::NodeLost => {
             (503, "Service Unavailable", "SERVICE_UNAVAILABLE")
         }
+        Refusal::NodeRemoved => (503, "Service Unavailable", "NODE_REMOVED"),
         Refusal::Starting => (503, "Service Unavailable", "SANDBOX_STARTING"),
         Refusal::Overloaded | Refusal::Full => (503, "Service Unavailable", "OVERLOADED"),
         Refusal::Unresponsive => (503, "Service Unavailable", "SANDBOX_UNRESPONSIVE"),

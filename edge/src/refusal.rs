@@ -37,6 +37,8 @@ pub enum Refusal {
     SandboxNotFound,
     #[error("not found")]
     NotFound,
+    #[error("this node was removed from the cluster; use another node")]
+    NodeRemoved,
 
     // The sandbox's owner must act.
     #[error("sandbox is {state}. Is the Sandbox started? {HOW_TO_START}")]
@@ -80,9 +82,9 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// Returns whether to close the client's connection to free capacity.
+    /// Returns whether to close the client's connection, to free capacity or so that the client reaches another node.
     pub fn closes_connection(&self) -> bool {
-        matches!(self, Refusal::Overloaded | Refusal::Full)
+        matches!(self, Refusal::Overloaded | Refusal::Full | Refusal::NodeRemoved)
     }
 
     /// Converts the refusal to its API v2 form.

@@ -39,6 +39,7 @@ use crate::policy::client_info::TrustedProxies;
 use crate::policy::cookie::CookieKey;
 use crate::policy::fair_share::FairShare;
 use crate::policy::keys::EdgeKeys;
+use crate::refusal::Refusal;
 use crate::telemetry::access_log::AccessLog;
 use crate::telemetry::audit::AuditSink;
 use crate::telemetry::metrics::Traffic;
@@ -178,6 +179,27 @@ impl Edge {
         directory: Arc<dyn Directory>,
         dial: Arc<dyn Dial>,
     ) -> anyhow::Result<EdgeHandle> {
+        Edge::launch(config, tls, directory, dial, None)
+    }
+
+    /// Like [`Edge::start`], but responds to every request with 503, because this node was removed from its cluster.
+    pub fn start_removed(
+        config: EdgeConfig,
+        tls: Option<Arc<rustls::ServerConfig>>,
+        directory: Arc<dyn Directory>,
+        dial: Arc<dyn Dial>,
+    ) -> anyhow::Result<EdgeHandle> {
+        let config = EdgeConfig { preview_tcp: false, threads: Some(1), ..config };
+        Edge::launch(config, tls, directory, dial, Some(Refusal::NodeRemoved))
+    }
+
+    fn launch(
+        config: EdgeConfig,
+        tls: Option<Arc<rustls::ServerConfig>>,
+        directory: Arc<dyn Directory>,
+        dial: Arc<dyn Dial>,
+        rejects_all: Option<Refusal>,
+    ) -> anyhow::Result<EdgeHandle> {
         let EdgeConfig {
             http,
             https,
@@ -228,7 +250,7 @@ impl Edge {
         let keys = EdgeKeys::new(cookie_key, signing_secret);
         let domain = EdgeDomain::default();
         let gateway = Arc::new(Gateway {
-            rejects_all: false,
+            rejects_all,
             preferred_path: limits.preferred_path,
             preview_domains: PreviewDomains { configured: preview_domain, cluster: domain.clone() },
             preview_warning,
@@ -364,7 +386,8 @@ impl Worker {
     }
 
     async fn run(self, listeners: Listeners, started: std::sync::mpsc::SyncSender<anyhow::Result<()>>) {
-        let rejected = Gateway { rejects_all: true, preview_tcp: false, ..Gateway::clone(&self.gateway) };
+        let rejected =
+            Gateway { rejects_all: Some(Refusal::Full), preview_tcp: false, ..Gateway::clone(&self.gateway) };
         let handlers = HandlerSets {
             admitted: self.handlers(self.gateway.clone()),
             rejected: self.handlers(Arc::new(rejected)),

@@ -95,6 +95,8 @@ pub trait Members: Send + Sync + 'static {
     fn address(&self, peer: NodeId) -> Option<String>;
     /// Returns whether `peer` may connect. Called for each new connection and on [`MeshEndpoint::recheck`].
     fn admits(&self, peer: NodeId) -> bool;
+    /// Returns whether `peer`, which is not admitted, is known to have been removed. It then stops serving clients.
+    fn was_removed(&self, peer: NodeId) -> bool;
 }
 
 /// A live connection, for status pages and tests.
@@ -351,6 +353,12 @@ fn not_a_member(node: NodeId) -> String {
 fn close_non_member(connection: &quinn::Connection, node: NodeId) {
     info!(node_id = %node, "closed the connection of a node that is not a member");
     connection.close(CloseCode::NotAMember.into(), not_a_member(node).as_bytes());
+}
+
+/// Closes a new inbound connection, and tells `node` that it was removed.
+fn close_removed(connection: &quinn::Connection, node: NodeId) {
+    info!(node_id = %node, "closed the connection of a node that was removed");
+    connection.close(CloseCode::Removed.into(), not_a_member(node).as_bytes());
 }
 
 fn warn_unusable_identity(error: &TlsError) {

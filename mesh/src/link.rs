@@ -63,7 +63,9 @@ pub enum LinkError {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RefusalKind {
-    /// The peer does not consider this node a cluster member.
+    /// The peer does not consider this node a cluster member. Its replica may lag behind the join.
     NotAMember,
+    /// The peer has applied this node's removal, which is permanent.
+    Removed,
     Other,
 }

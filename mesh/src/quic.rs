@@ -39,6 +39,8 @@ pub(crate) enum CloseCode {
     /// Too many concurrent connections of this kind. The peer should retry.
     Busy = 5,
     Unused = 6,
+    /// The dialing node was removed from the cluster. Releases before 0.4.0 send `NotAMember` instead.
+    Removed = 7,
 }
 
 impl From<CloseCode> for VarInt {
@@ -59,6 +61,8 @@ pub(crate) fn link_error(peer: NodeId, error: &ConnectionError) -> LinkError {
             let reason = reason_text(&close.reason);
             if close.error_code == VarInt::from(CloseCode::NotAMember) {
                 LinkError::Refused { peer, kind: RefusalKind::NotAMember, cause: reason }
+            } else if close.error_code == VarInt::from(CloseCode::Removed) {
+                LinkError::Refused { peer, kind: RefusalKind::Removed, cause: reason }
             } else if close.error_code == VarInt::from(CloseCode::ProtocolError) {
                 refused(reason)
             } else {

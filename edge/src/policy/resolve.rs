@@ -57,8 +57,8 @@ impl Gateway {
         info: &mut RequestInfo,
     ) -> Result<Resolution, Refusal> {
         let host = info.host.insert(validation::check(request, raw_head)?);
-        if self.rejects_all {
-            return Err(Refusal::Full);
+        if let Some(refusal) = &self.rejects_all {
+            return Err(refusal.clone());
         }
         let origin_form = target::origin_form(&request.target)
             .ok_or(Refusal::BadRequest("the request target must be a path"))?;

@@ -16,7 +16,7 @@ use tokio_util::task::TaskTracker;
 use tracing::{Instrument, debug, debug_span, info, warn};
 
 use super::dial::WELCOME;
-use super::{LocalStream, Shared, close_non_member};
+use super::{LocalStream, Shared, close_non_member, close_removed};
 use crate::join::{self, JoinHandler};
 use crate::link::StreamHandler;
 use crate::quic::backlog::Backlog;
@@ -203,6 +203,9 @@ impl Acceptor {
         self.shared.accepted.register(peer, class, &connection);
         let _guard = UnregisterGuard { accepted: &self.shared.accepted, connection: &connection };
         if !self.shared.members.admits(peer) {
+            if self.shared.members.was_removed(peer) {
+                return close_removed(&connection, peer);
+            }
             return close_non_member(&connection, peer);
         }
         if let Err(error) = send_welcome(&connection).await {

@@ -73,8 +73,19 @@ async fn removed_node_is_disconnected_and_rejected() {
         );
     }
     let refused = a.ping(b.id, "hello").await;
-    assert!(matches!(refused, Err(LinkError::Refused { kind: RefusalKind::NotAMember, .. })));
+    assert!(matches!(refused, Err(LinkError::Refused { kind: RefusalKind::Removed, .. })));
     assert!(b.mesh.connections().is_empty());
+}
+
+#[tokio::test]
+async fn unknown_node_is_rejected_but_not_told_that_it_was_removed() {
+    let world = World::new();
+    let (a, b) = (world.node(), world.node());
+    b.lag_behind_join_of(a.id);
+
+    let refused = a.ping(b.id, "hello").await;
+
+    assert!(matches!(refused, Err(LinkError::Refused { kind: RefusalKind::NotAMember, .. })));
 }
 
 #[tokio::test]

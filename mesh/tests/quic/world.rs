@@ -35,6 +35,8 @@ pub const TIMEOUT: Duration = Duration::from_secs(5);
 pub struct View {
     pub addresses: Arc<Mutex<HashMap<NodeId, String>>>,
     pub removed: Arc<Mutex<HashSet<NodeId>>>,
+    /// Nodes whose join this node has not learned of yet.
+    pub unknown: Arc<Mutex<HashSet<NodeId>>>,
 }
 
 impl Members for View {
@@ -43,7 +45,11 @@ impl Members for View {
     }
 
     fn admits(&self, peer: NodeId) -> bool {
-        !self.removed.lock().contains(&peer)
+        !self.was_removed(peer) && !self.unknown.lock().contains(&peer)
+    }
+
+    fn was_removed(&self, peer: NodeId) -> bool {
+        self.removed.lock().contains(&peer)
     }
 }
 
@@ -77,7 +83,7 @@ impl World {
         listen: SocketAddr,
         tune: impl Fn(MeshConfig) -> MeshConfig,
     ) -> Node {
-        let view = View { addresses: self.addresses.clone(), removed: Arc::default() };
+        let view = View { addresses: self.addresses.clone(), ..View::default() };
         let config = tune(MeshConfig::listening_on(listen));
         let mesh = MeshEndpoint::bind(config, identity.clone(), Arc::new(view.clone())).unwrap();
         let address = mesh.local_address().unwrap();
@@ -127,6 +133,10 @@ impl Node {
     pub fn remove_member(&self, peer: NodeId) {
         self.view.removed.lock().insert(peer);
         self.mesh.recheck();
+    }
+
+    pub fn lag_behind_join_of(&self, peer: NodeId) {
+        self.view.unknown.lock().insert(peer);
     }
 
     pub fn dialed(&self) -> Vec<StreamClass> {

@@ -7,5 +7,6 @@ pub mod heartbeat;
 pub mod joining;
 pub mod peers;
 pub mod public_certificate;
+pub mod removal;
 pub mod startup;
 pub mod trust;

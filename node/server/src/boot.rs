@@ -17,12 +17,13 @@ use std::os::fd::AsFd;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use atoll_cluster::membership::startup::detect_removal;
+use atoll_cluster::membership::removal::wait_until_removed;
+use atoll_cluster::membership::startup::{RESET_HINT, detect_removal};
 use atoll_common::config::{Config, Layout};
 use atoll_common::files::private_dir;
 use futures_util::future::LocalBoxFuture;
 use tokio_util::sync::CancellationToken;
-use tracing::info;
+use tracing::{error, info, warn};
 
 use control::Control;
 use listeners::Listeners;
@@ -88,13 +89,19 @@ pub fn run(
         on_ready();
         info!(http = %config.listen.http, ssh = %config.listen.ssh, mesh = %config.listen.mesh, "node serves");
 
-        let failure = tokio::select! {
-            _ = stop.cancelled() => None,
-            cause = replicas.consensus.stopped() => Some(cause),
+        let (failure, is_removed) = tokio::select! {
+            _ = stop.cancelled() => (None, false),
+            cause = replicas.consensus.stopped() => (Some(cause), false),
+            () = wait_until_removed(&replicas.cluster, &*replicas.link) => (None, true),
         };
 
-        control.leave().await;
-        listeners.close(&control).await;
+        if is_removed {
+            reject_clients_until(&stop, listeners, &control).await;
+            control.leave().await;
+        } else {
+            control.leave().await;
+            listeners.close(&control).await;
+        }
         cancel.cancel();
         sandboxes.stop().await;
         tasks.tracker.close();
@@ -121,6 +128,20 @@ async fn start(process: &Process, assets: Assets) -> Result<(Replicas, Sandboxes
         process.tasks.spawn(process.cancel.clone().run_until_cancelled_owned(announce));
     }
     Ok((replicas, sandboxes, control, listeners))
+}
+
+/// A removed node's state is stale, so it must not serve. It does not exit, because a service manager would restart it
+/// in a loop, and clients would get no explanation.
+async fn reject_clients_until(stop: &CancellationToken, listeners: Listeners, control: &Control) {
+    error!("this node was removed from the cluster, and now rejects all clients; {RESET_HINT}");
+    let edge = listeners.reject_clients(control).await;
+    if let Err(error) = &edge {
+        warn!("the HTTP ports stay closed: {error:#}");
+    }
+    stop.cancelled().await;
+    if let Ok(edge) = edge {
+        edge.shutdown(DRAIN_TIMEOUT).await;
+    }
 }
 
 /// Locks the data directory, because a second process would corrupt the Raft log.

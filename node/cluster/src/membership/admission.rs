@@ -86,6 +86,12 @@ impl Members for Membership {
         });
         current.unwrap_or_else(|| self.cache.lock().as_ref().is_none_or(|nodes| nodes.contains_key(&node_id)))
     }
+
+    /// Returns false while the replica is locked. The removed node asks again.
+    fn was_removed(&self, node_id: NodeId) -> bool {
+        let Some(cluster) = self.cluster.get() else { return false };
+        cluster.try_read(|state| state.removed_nodes.contains_key(&node_id)).unwrap_or(false)
+    }
 }
 
 pub struct Admission {

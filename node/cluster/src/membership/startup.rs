@@ -12,7 +12,7 @@ use atoll_mesh::stream::StreamHeader;
 use futures_util::future::{BoxFuture, join_all};
 use tracing::debug;
 
-pub(crate) const RESET_HINT: &str = "run `atoll node reset` on this machine, then join again";
+pub const RESET_HINT: &str = "run `atoll node reset` on this machine, then join again";
 
 const REGION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -48,9 +48,12 @@ pub fn detect_removal<'a>(
 async fn is_refused(link: &dyn Link, peers: &[NodeId]) -> bool {
     let dials = join_all(peers.iter().map(|peer| link.open(*peer, StreamHeader::Status, DIAL_TIMEOUT))).await;
     dials.iter().all(Result::is_err)
-        && dials
-            .iter()
-            .any(|dial| matches!(dial, Err(LinkError::Refused { kind: RefusalKind::NotAMember, .. })))
+        && dials.iter().any(|dial| {
+            matches!(
+                dial,
+                Err(LinkError::Refused { kind: RefusalKind::NotAMember | RefusalKind::Removed, .. })
+            )
+        })
 }
 
 /// Waits until a joining node is in its region's Raft group, or is the node that creates that group.

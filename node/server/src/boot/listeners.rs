@@ -56,6 +56,8 @@ pub(super) struct Listeners {
     ssh: SshHandle,
     /// Whether the readiness check reports the node as up.
     serving: Arc<AtomicBool>,
+    /// Opens the edge's ports again, for a node that was removed.
+    start_removed_edge: Box<dyn FnOnce() -> Result<EdgeHandle> + Send>,
 }
 
 impl Listeners {
@@ -152,6 +154,11 @@ impl Listeners {
             access_log: access_log(process)?,
         };
         let tls = config.listen.https.map(|_| Arc::new(edge_server_config(replicas.public.clone())));
+        let start_removed_edge = {
+            let (config, tls) = (edge_config.clone(), tls.clone());
+            let (directory, dial) = (control.directory.clone(), dial.clone());
+            Box::new(move || Edge::start_removed(config, tls, directory, dial))
+        };
         let edge = Edge::start(edge_config, tls, control.directory.clone(), dial).context("open the edge")?;
         let trust = TrustController {
             me: replicas.me,
@@ -177,16 +184,26 @@ impl Listeners {
         // The CA validates domains through the edge, so start renewal only after the edge is listening.
         spawn_certificate_tasks(process, replicas, control)?;
         serving.store(true, Ordering::Release);
-        Ok(Listeners { edge, ssh, serving })
+        Ok(Listeners { edge, ssh, serving, start_removed_edge })
     }
 
     pub(super) async fn close(self, control: &Control) {
-        self.serving.store(false, Ordering::Release);
-        // Complete pending waits while the listeners are still open.
-        control.draining.cancel();
-        self.edge.shutdown(DRAIN_TIMEOUT).await;
-        self.ssh.shutdown(DRAIN_TIMEOUT).await;
+        drain(self.edge, self.ssh, &self.serving, control).await;
     }
+
+    /// Ends all client connections of a removed node. Returns an edge that rejects every request.
+    pub(super) async fn reject_clients(self, control: &Control) -> Result<EdgeHandle> {
+        drain(self.edge, self.ssh, &self.serving, control).await;
+        (self.start_removed_edge)().context("reopen the edge")
+    }
+}
+
+async fn drain(edge: EdgeHandle, ssh: SshHandle, serving: &AtomicBool, control: &Control) {
+    serving.store(false, Ordering::Release);
+    // Complete pending waits while the listeners are still open.
+    control.draining.cancel();
+    edge.shutdown(DRAIN_TIMEOUT).await;
+    ssh.shutdown(DRAIN_TIMEOUT).await;
 }
 
 fn spawn_certificate_tasks(process: &Process, replicas: &Replicas, control: &Control) -> Result<()> {

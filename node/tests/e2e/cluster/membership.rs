@@ -196,14 +196,19 @@ fn join_and_remove(world: &World) {
         world.cluster.ready.nodes.iter().all(|node| after_removal.to_string().contains(&node.id)),
         "{after_removal}"
     );
-    // The removed node is cut off from the mesh and can no longer serve reads or writes.
-    world.eventually(Duration::from_secs(60), || {
-        let request =
-            world.http.get("http://127.0.0.1:30500/api/sandbox").bearer_auth(&world.cluster.ready.api_key);
-        let status =
-            world.block_on(async { request.send().await.map_or(0, |response| response.status().as_u16()) });
-        (status == 503, status)
-    });
+    // The removed node learns of its removal, and stops serving its stale state.
+    for path in ["sandbox", "cluster", "health", "health/ready"] {
+        world.eventually(Duration::from_secs(60), || {
+            let request = world.http.get(format!("http://127.0.0.1:30500/api/{path}"));
+            let response = world.try_send(request.bearer_auth(&world.cluster.ready.api_key));
+            let is_rejected = response
+                .as_ref()
+                .is_ok_and(|response| response.status == 503 && response.body.contains("NODE_REMOVED"));
+            (is_rejected, response.map_or_else(|error| error.to_string(), |response| response.body))
+        });
+    }
+    assert!(std::net::TcpStream::connect("127.0.0.1:30502").is_err(), "the SSH port is still open");
+    assert!(logged().contains("run `atoll node reset` on this machine"), "{}", logged());
     drop(node);
     // A stopped node keeps its network and firewall rules for the next start, so remove them here.
     match world.cluster.runtime {
