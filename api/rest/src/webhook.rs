@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use atoll_api::ids::{OrganizationId, SandboxId};
+use atoll_api::isolation::Isolation;
 use atoll_api::webhooks::WebhookEvent;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -181,6 +182,9 @@ pub struct SandboxCreatedWebhook {
     pub organization_id: OrganizationId,
     pub state: SandboxState,
     pub sandbox_class: String,
+    /// The isolation level at which the sandbox runs. An Atoll extension, absent before 0.4.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub isolation: Option<Isolation>,
     pub created_at: Timestamp,
 }
 
@@ -196,6 +200,9 @@ pub struct SandboxStateUpdatedWebhook {
     pub organization_id: OrganizationId,
     pub old_state: SandboxState,
     pub new_state: SandboxState,
+    /// The isolation level at which the sandbox runs. An Atoll extension, absent before 0.4.0 and after deletion.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub isolation: Option<Isolation>,
     /// Present if the sandbox is restarting from a checkpoint because its node was lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failover: Option<crate::Failover>,

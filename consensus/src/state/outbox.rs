@@ -76,6 +76,9 @@ pub struct SandboxChange {
     pub volume: Option<String>,
     #[serde(default, skip_serializing_if = "Isolation::is_default")]
     pub isolation: Isolation,
+    /// The minimum level that the sandbox's node imposes.
+    #[serde(default, skip_serializing_if = "Isolation::is_default")]
+    pub node_isolation: Isolation,
     pub created_at_ms: u64,
     /// `None` if the sandbox was created.
     pub before: Option<Stage>,

@@ -30,6 +30,7 @@ fn each_event_is_sent_in_the_documented_shape() {
             sandbox_id,
             volume,
             isolation: Default::default(),
+            node_isolation: Default::default(),
             created_at_ms: NOW_MS,
             before,
             after,
@@ -87,6 +88,7 @@ fn unchanged_public_state_emits_no_event() {
         termination: None,
         failover: None,
         isolation: Default::default(),
+        node_isolation: Default::default(),
         sandbox_id: sandbox_id(),
         volume: None,
         created_at_ms: NOW_MS,
@@ -135,6 +137,7 @@ fn failover_event_includes_checkpoint() {
         termination: None,
         failover: Some(Box::new(failover)),
         isolation: Default::default(),
+        node_isolation: Default::default(),
         sandbox_id: sandbox_id(),
         volume: None,
         created_at_ms: NOW_MS,
@@ -146,4 +149,31 @@ fn failover_event_includes_checkpoint() {
 
     assert_eq!(body["failover"]["checkpoint"], "image");
     assert_eq!(body["failover"]["checkpointCreatedAt"], "1970-01-01T00:00:00.000Z");
+}
+
+#[test]
+fn sandbox_events_show_the_actual_isolation_level() {
+    use atoll_api::isolation::Isolation::{Gvisor, SharedKernel};
+    let pending = || Some(sandbox(|record| record.phase = Phase::Pending).stage());
+    let running = || Some(sandbox(|_| {}).stage());
+    let body = |isolation, node_isolation, before, after| {
+        let change = SandboxChange {
+            termination: None,
+            failover: None,
+            isolation,
+            node_isolation,
+            sandbox_id: sandbox_id(),
+            volume: None,
+            created_at_ms: NOW_MS,
+            before,
+            after,
+        };
+        payload(OutboxEvent::Sandbox(change)).unwrap()
+    };
+
+    let created = body(SharedKernel, Gvisor, None, pending());
+    assert_eq!((&created["isolation"], &created["sandboxClass"]), (&json!("gvisor"), &json!("container")));
+    assert_eq!(body(Gvisor, SharedKernel, pending(), running())["isolation"], "gvisor");
+    assert_eq!(body(SharedKernel, SharedKernel, pending(), running())["isolation"], "shared-kernel");
+    assert_eq!(body(SharedKernel, SharedKernel, running(), None).get("isolation"), None);
 }

@@ -139,6 +139,7 @@ impl RegionState {
             // Claiming a warm pool member resets its creation time.
             let created_at_ms = current.map_or(created_at_ms, |record| record.created_at_ms);
             let isolation = current.map(|record| record.spec.isolation).unwrap_or_default();
+            let node_isolation = current.map(|record| record.node_isolation).unwrap_or_default();
             let failover = current.and_then(|record| record.storage.failover.clone());
             let failover = failover.filter(|failover| Some(failover) != earlier.as_ref()).map(Box::new);
             let termination = match current {
@@ -149,6 +150,7 @@ impl RegionState {
                 sandbox_id,
                 volume,
                 isolation,
+                node_isolation,
                 created_at_ms,
                 before,
                 after,

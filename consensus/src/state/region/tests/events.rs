@@ -113,3 +113,21 @@ fn warm_member_emits_event_only_when_claimed() {
 
     assert_eq!(phases(&world.state), [(None, Some(Phase::Running))]);
 }
+
+#[test]
+fn events_carry_the_isolation_level_of_the_node() {
+    use atoll_api::isolation::Isolation::{Gvisor, SharedKernel};
+    let mut world = World::with_nodes(1);
+    let mut command = offer(1);
+    if let RegionCommand::OfferNode { isolation, min_isolation, .. } = &mut command {
+        (*isolation, *min_isolation) = (Some(Gvisor), Some(Gvisor));
+    }
+    world.accept(command);
+    world.accept(watch(1));
+
+    let world = world.running(1, 1);
+
+    let all = events(&world.state, 1);
+    let levels: Vec<_> = all.iter().map(|(_, change)| (change.isolation, change.node_isolation)).collect();
+    assert_eq!(levels, [(SharedKernel, Gvisor); 2]);
+}
