@@ -191,6 +191,8 @@ class Install(ReleaseTest):
         # Even the machine that created the cluster returns, and a new release names it as the founder.
         founder = self.get("configmap atoll-state")["data"]["bootstrap"].split()[0]
         self.helm("uninstall atoll --no-hooks")
+        # The DaemonSet controller would count an old pod on the returning machine as its own, and never create another.
+        wait_until(lambda: not self.get("pods"), "the previous release's pods are gone")
         self.kubernetes.add_machine(founder)
         self.helm(f"install atoll {CHART} --set founder={founder}")
 
