@@ -46,8 +46,7 @@ pub struct DaemonConfig {
     pub work_dir: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trust: Option<Trust>,
-    /// Whether the daemon starts the image's Docker engine. Such a sandbox has its own network stack; see
-    /// [`relay`].
+    /// Whether the daemon starts the image's Docker engine.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub docker: bool,
     /// Whether the sandbox's snapshot allows its user to become root, whether or not the image has `sudo`.

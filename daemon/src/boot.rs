@@ -23,7 +23,6 @@ use crate::child::output::write_signals;
 use crate::child::output::write_signals::WriteSignals;
 use crate::child::reaper::Reaper;
 use crate::docker::Docker;
-use crate::docker::relay;
 use crate::e2b::E2b;
 use crate::sandbox::Sandbox;
 use crate::server::features::{Features, States};
@@ -201,6 +200,7 @@ async fn serve(options: Options, handled: SigSet, write_sigset: SigSet) -> Resul
         toolbox: listener.local_addr().context("read the listening address")?.port(),
         web_terminal: web_terminal.is_some().then_some(WEB_TERMINAL_PORT),
     };
+    let relayed = server::relay::start(ports.toolbox).await.context("listen for the runner's connections")?;
     let state_dir = StateDir::new(options.state_dir);
     let features = Features::new(state_dir.clone(), ports, E2b::new(config.allow_sudo));
     let features = Arc::new(features.context("write the startup file of login shells")?);
@@ -242,7 +242,7 @@ async fn serve(options: Options, handled: SigSet, write_sigset: SigSet) -> Resul
         }
     };
     tokio::select! {
-        never = server::listener::serve(listener, secret, routers.clone()) => match never {},
+        never = server::listener::serve(listener, relayed, secret, routers.clone()) => match never {},
         never = terminal_server => match never {},
         never = writes.run() => match never {},
         result = &mut reaper_task => result.context("reaper")?.context("wait for children")?,
@@ -256,12 +256,8 @@ async fn serve(options: Options, handled: SigSet, write_sigset: SigSet) -> Resul
     Ok(())
 }
 
-/// Spawns the relay and the Docker socket listener. Both tasks run until the process exits.
+/// Spawns the Docker socket listener, which runs until the process exits.
 async fn start_docker(sandbox: &Sandbox, features: &Features, accounts: &Accounts) -> Result<()> {
-    let address = SocketAddr::from((atoll_api::daemon::relay::SANDBOX, features.ports.toolbox));
-    tokio::spawn(relay::serve(
-        TcpListener::bind(address).await.with_context(|| format!("listen on {address}"))?,
-    ));
     let as_root = sandbox.launcher.for_account(accounts.resolve("0").context("find root")?);
     let other_user = Some(sandbox.other_user(as_root.account(), ClientUpdates::Ignored));
     let env = sandbox.environment.build(Layers { other_user, ..Layers::default() });

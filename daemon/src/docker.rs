@@ -4,7 +4,6 @@
 //! instead of failing. If the engine exits or is installed later, the next connection starts it.
 
 pub mod disabled;
-pub mod relay;
 pub mod status;
 
 use std::convert::Infallible;

@@ -9,6 +9,7 @@ pub mod listener;
 mod mcp;
 pub mod ports;
 mod proxy;
+pub mod relay;
 mod router;
 pub mod secret;
 mod v1;

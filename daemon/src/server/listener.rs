@@ -17,6 +17,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use rustix::net::RecvFlags;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tower_service::Service;
 
@@ -34,8 +35,13 @@ const READ_BUFFER_BYTES_MAX: usize = 64 * 1024;
 /// Delay after `accept` fails, typically for lack of file descriptors or memory.
 const ACCEPT_BACK_OFF: Duration = Duration::from_millis(50);
 
-/// Serves connections until cancelled.
-pub async fn serve(listener: TcpListener, secret: Arc<Secret>, routers: Arc<Routers>) -> Infallible {
+/// Serves connections until cancelled. `relayed` are those that arrive through the [relay](super::relay).
+pub async fn serve(
+    listener: TcpListener,
+    mut relayed: mpsc::Receiver<TcpStream>,
+    secret: Arc<Secret>,
+    routers: Arc<Routers>,
+) -> Infallible {
     let mut handshakes: JoinSet<Option<(TcpStream, Role)>> = JoinSet::new();
     let mut oldest_first: VecDeque<AbortHandle> = VecDeque::new();
     let mut connections: JoinSet<()> = JoinSet::new();
@@ -58,6 +64,8 @@ pub async fn serve(listener: TcpListener, secret: Arc<Secret>, routers: Arc<Rout
                     tokio::time::sleep(ACCEPT_BACK_OFF).await;
                 }
             },
+            // These come from the node, so they are exempt from eviction.
+            Some(stream) = relayed.recv() => drop(handshakes.spawn(authenticate(stream, secret.clone()))),
             Some(authenticated) = handshakes.join_next() => {
                 match authenticated {
                     // The owner is exempt from the connection limit.

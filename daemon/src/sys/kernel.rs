@@ -25,6 +25,11 @@ pub fn exposes_host_cgroups() -> bool {
     !is_gvisor()
 }
 
+/// Returns whether the kernel may serve sockets itself, instead of using the host's network stack.
+pub fn may_have_own_network_stack() -> bool {
+    is_gvisor()
+}
+
 /// Returns whether pipes support packet mode (`O_DIRECT`).
 pub fn has_packet_pipes() -> bool {
     !is_gvisor()
