@@ -31,6 +31,7 @@ mod monitor;
 mod netlink;
 mod nft;
 mod policy_sets;
+mod relay_reset;
 mod relay_veth;
 mod resolver;
 mod restrictions;
@@ -221,6 +222,11 @@ impl Network {
     /// Adds the relay veth pair to an attached sandbox that will use gVisor's network stack.
     pub(super) async fn add_relay_veth(&self, netns: OwnedFd) -> Result<(), RuntimeError> {
         on_dedicated_thread(move || inside::with_netns(netns.as_fd(), relay_veth::create)).await
+    }
+
+    /// Resets the connections to the relay of a sandbox that has exited.
+    pub(super) async fn reset_relay(&self, netns: OwnedFd) -> Result<(), RuntimeError> {
+        on_dedicated_thread(move || inside::with_netns(netns.as_fd(), relay_reset::reset_all)).await
     }
 
     /// Frees the slot by removing its veth pair, tracked connections, links and restrictions. Idempotent.

@@ -8,10 +8,10 @@
 //! ```
 
 use std::fs;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use atoll_api::daemon::relay::{RUNNER, SANDBOX};
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use netlink_packet_route::link::{
     InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
@@ -49,7 +49,8 @@ pub(super) fn create() -> Result<(), LinkError> {
         up(GVISOR_END.index, LinkFlags::Up),
         neighbour(RUNNER_END.index, SANDBOX, GVISOR_END.mac),
         neighbour(GVISOR_END.index, RUNNER, RUNNER_END.mac),
-        runner_address(),
+        // If the runner's address were assigned to a device, gVisor would take it over.
+        local_route(RUNNER),
         route_to_gvisor(),
     ];
     step("create the relay veth pair in a sandbox", netlink.perform(requests))?;
@@ -82,12 +83,12 @@ fn gvisor_address() -> Request {
     (RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE)
 }
 
-/// Adds the runner's address as a local route. If it were assigned to a device, gVisor would take it over.
-fn runner_address() -> Request {
+/// Makes the kernel treat an address as its own, without assigning it to a device.
+pub(super) fn local_route(address: Ipv4Addr) -> Request {
     let mut route = route(RouteType::Local, RouteScope::Host, LOCAL_TABLE);
     route.attributes =
-        vec![RouteAttribute::Destination(RouteAddress::Inet(RUNNER)), RouteAttribute::Oif(LOOPBACK_INDEX)];
-    (RouteNetlinkMessage::NewRoute(route), NLM_F_CREATE)
+        vec![RouteAttribute::Destination(RouteAddress::Inet(address)), RouteAttribute::Oif(LOOPBACK_INDEX)];
+    (RouteNetlinkMessage::NewRoute(route), NLM_F_CREATE | NLM_F_REPLACE)
 }
 
 /// Builds the route to gVisor, which takes effect once gVisor has taken over its address.

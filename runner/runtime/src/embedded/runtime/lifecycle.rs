@@ -155,8 +155,20 @@ pub(super) async fn watch(context: Arc<HostContext>, sandbox: Arc<Sandbox>, live
     if let Err(error) = thaw_volume_users(&volume).await {
         tracing::error!(%error, "sandboxes may stay frozen, because their volume has stopped");
     }
+    if let Err(error) = reset_connections(&context, &live).await {
+        tracing::warn!(%error, "connections to an exited sandbox stay open until their clients give up");
+    }
     context.pool.release(live.run.slot).await;
     live.exit.send_replace(Some(exit));
+}
+
+/// The host's network stack closes the connections of an exited sandbox by itself, but gVisor's cannot.
+async fn reset_connections(context: &HostContext, live: &Live) -> Result<(), RuntimeError> {
+    if !live.run.own_network_stack {
+        return Ok(());
+    }
+    let netns = live.handles.clone_network().map_err(host("hold a network namespace"))?;
+    context.network.reset_relay(netns).await
 }
 
 /// Waits for reads of the volumes to finish and blocks new ones. Locks in a fixed order to avoid deadlock.
