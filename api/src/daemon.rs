@@ -65,6 +65,10 @@ pub mod relay {
     pub const RUNNER: Ipv4Addr = Ipv4Addr::new(169, 254, 7, 1);
     pub const SANDBOX: Ipv4Addr = Ipv4Addr::new(169, 254, 7, 2);
     pub const CONNECTED: u8 = b'+';
+    /// Sent instead of a port before memory is saved. The daemon replies with [`NESTED_LISTENERS`] if a program
+    /// listens in a network namespace of its own, and then closes the connection.
+    pub const QUERY: u16 = 0;
+    pub const NESTED_LISTENERS: u8 = b'!';
 }
 
 /// The CA certificates that the sandbox must trust so that its node can inject secrets into outbound

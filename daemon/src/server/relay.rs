@@ -6,13 +6,14 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-use atoll_api::daemon::relay::{CONNECTED, RUNNER, SANDBOX};
+use atoll_api::daemon::relay::{CONNECTED, NESTED_LISTENERS, QUERY, RUNNER, SANDBOX};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional_with_sizes};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use super::ports;
 use crate::sys::kernel;
 
 /// Longer than the runner's own timeout.
@@ -59,6 +60,12 @@ async fn serve(listener: TcpListener, toolbox: Toolbox) -> Infallible {
 async fn relay(mut runner: TcpStream, toolbox: Toolbox) -> io::Result<()> {
     runner.set_nodelay(true)?;
     let port = timeout(CONNECT_TIMEOUT, runner.read_u16()).await??;
+    if port == QUERY {
+        return match ports::has_nested_listeners() {
+            true => runner.write_u8(NESTED_LISTENERS).await,
+            false => Ok(()),
+        };
+    }
     if port == toolbox.port {
         runner.write_u8(CONNECTED).await?;
         return toolbox.connections.send(runner).await.map_err(io::Error::other);

@@ -143,15 +143,32 @@ impl Namespaces {
         port: u16,
     ) -> Result<TcpStream, RuntimeError> {
         let relayed = async {
-            let mut stream =
-                self.connect_to(live, AddressFamily::INET, relay::SANDBOX.into(), DAEMON_PORT).await?;
-            stream.write_u16(port).await.map_err(|_| RuntimeError::Refused)?;
-            match stream.read_u8().await {
-                Ok(relay::CONNECTED) => Ok(stream),
-                Ok(_) | Err(_) => Err(RuntimeError::Refused),
+            match self.request_relay(live, port).await? {
+                (stream, relay::CONNECTED) => Ok(stream),
+                _ => Err(RuntimeError::Refused),
             }
         };
         with_timeout(port, relayed).await
+    }
+
+    /// Asks the relay whether a program listens in a network namespace of its own. Returns `false` if the daemon
+    /// does not respond.
+    pub(crate) async fn has_nested_listeners(&self, live: &Arc<NamespaceHandle>) -> bool {
+        let reply = tokio::time::timeout(CONNECT_TIMEOUT, self.request_relay(live, relay::QUERY)).await;
+        matches!(reply, Ok(Ok((_, relay::NESTED_LISTENERS))))
+    }
+
+    /// Returns a new connection to the relay, and its reply to `request`.
+    async fn request_relay(
+        &self,
+        live: &Arc<NamespaceHandle>,
+        request: u16,
+    ) -> Result<(TcpStream, u8), RuntimeError> {
+        let mut stream =
+            self.connect_to(live, AddressFamily::INET, relay::SANDBOX.into(), DAEMON_PORT).await?;
+        stream.write_u16(request).await.map_err(|_| RuntimeError::Refused)?;
+        let reply = stream.read_u8().await.map_err(|_| RuntimeError::Refused)?;
+        Ok((stream, reply))
     }
 
     async fn connect_to(

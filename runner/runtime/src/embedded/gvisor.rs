@@ -52,6 +52,7 @@ const PASS_FD: &str = "pass-fd";
 const OLDEST_FLAG: &str = "overlay2";
 const INSTALL_HINT: &str = "use the runsc that is included with Atoll, or a newer one; see \"Isolate sandboxes with gVisor\" in the manual";
 const ALLOW_SUID: &str = "allow-suid";
+const TCP_MIGRATION: &str = "allow-live-tcp-migration";
 /// The process name of the gVisor kernel.
 const KERNEL_PROCESS: &str = "runsc-sandbox";
 const RUNSC: &str = "runsc";

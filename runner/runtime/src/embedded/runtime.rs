@@ -644,10 +644,14 @@ impl Runtime for EmbeddedRuntime {
             // Report this like an expired lease: the sandbox is frozen and will resume later.
             return Err(RuntimeError::Unleased);
         }
-        let namespaces = &self.shared.context.namespaces;
-        match live.run.own_network_stack {
-            true => namespaces.connect_by_relay(&live.handles, port).await,
-            false => namespaces.connect(&live.handles, port).await,
+        match live.connect(&self.shared.context.namespaces, port).await {
+            // gVisor's network stack is frozen with the sandbox, for example during a long capture.
+            Err(RuntimeError::TimedOut(_))
+                if live.run.own_network_stack && live.is_quiesced().unwrap_or(false) =>
+            {
+                Err(RuntimeError::Unleased)
+            }
+            connected => connected,
         }
     }
 

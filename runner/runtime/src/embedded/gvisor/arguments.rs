@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{ALLOW_SUID, BUNDLE_DIR, CONTAINER_ID, PASS_FD, RUNSC, STATE_DIR};
+use super::{ALLOW_SUID, BUNDLE_DIR, CONTAINER_ID, PASS_FD, RUNSC, STATE_DIR, TCP_MIGRATION};
 use crate::embedded::kernel::StartMode;
 use crate::embedded::sandbox::record::NetworkMode;
 use crate::embedded::spawn::init::{CONFIG_FD, HELLO_FD};
@@ -14,8 +14,14 @@ const SIDECAR_POLICY: &str = "sidecar-usage-policy";
 const HOST_NETWORK_FLAGS: [(&str, &str); 1] = [("network", "host")];
 /// Uses gVisor's netstack on the namespace's devices. Raw sockets are safe, because the host firewall treats
 /// all sandbox packets as untrusted.
-const NETSTACK_FLAGS: [(&str, &str); 3] =
-    [("network", "sandbox"), ("net-raw", "true"), ("allow-packet-socket-write", "true")];
+const NETSTACK_FLAGS: [(&str, &str); 4] = [
+    ("network", "sandbox"),
+    ("net-raw", "true"),
+    ("allow-packet-socket-write", "true"),
+    // A restore closes all connections except those on loopback. Their peers are gone, or belong to the parent
+    // of a fork.
+    (TCP_MIGRATION, "false"),
+];
 
 /// Builds the command line, including `argv[0]`. Flags that are not in `known` are omitted.
 pub(super) fn build(

@@ -39,7 +39,7 @@ use crate::embedded::runtime::host;
 use crate::embedded::sandbox::Sandbox;
 use crate::embedded::sandbox::live::Live;
 use crate::embedded::sandbox::node_files::NodeFiles;
-use crate::embedded::sandbox::record::{BinaryVersions, NetworkMode};
+use crate::embedded::sandbox::record::BinaryVersions;
 use crate::embedded::sandbox::start::limits;
 use crate::embedded::storage::disk::{SYSTEM_PATH, fs_dir};
 use crate::embedded::storage::layer_stream::stream;
@@ -56,6 +56,9 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 const SAVE_TIMEOUT: Duration = Duration::from_secs(120);
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// A SYN is lost if it arrives while gVisor takes over the devices, and TCP would retransmit it only after a
+/// second. The timeout doubles each time that it expires.
+const FIRST_PROBE_TIMEOUT: Duration = Duration::from_millis(25);
 /// How long an imported memory image stays unpacked, so that the other forks of a batch can use it.
 const DISCARD_DELAY: Duration = Duration::from_secs(5);
 /// Extra memory that lets gVisor save a sandbox that is at its limit.
@@ -76,6 +79,19 @@ const DIR_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::
 
 pub(crate) fn dir(sandbox: &Path) -> PathBuf {
     sandbox.join("memory")
+}
+
+/// Fails if gVisor could save the running sandbox's network, but not restore it. gVisor restores only the
+/// sockets of the initial network namespace, and its own stack then waits forever for those of the others.
+pub(crate) async fn check_network(context: &HostContext, sandbox: &Sandbox, live: &Live) -> io::Result<()> {
+    // The save itself rejects Docker, with a more specific reason.
+    let applies = live.run.own_network_stack && !sandbox.record().spec.docker;
+    if applies && context.namespaces.has_nested_listeners(&live.handles).await {
+        return Err(io::Error::other(
+            "gVisor cannot restore a program that listens in a network namespace of its own, such as bwrap creates",
+        ));
+    }
+    Ok(())
 }
 
 /// Saves a running sandbox's memory to disk, after which gVisor may be killed. On failure, the guest may
@@ -107,7 +123,7 @@ fn write_to(dir: &Path, context: &HostContext, sandbox: &Sandbox, live: &Live) -
     let record = sandbox.record();
     let gvisor = context.kernels.gvisor().filter(|_| live.run.kernel == Kernel::Gvisor);
     let gvisor = gvisor.ok_or_else(|| io::Error::other("it does not run on gVisor"))?;
-    if live.run.own_network_stack {
+    if record.spec.docker {
         return Err(io::Error::other("gVisor cannot save the networks of Docker"));
     }
     let versions = record.programs.as_ref().ok_or_else(|| io::Error::other(UNKNOWN_BUILD))?;
@@ -310,10 +326,8 @@ fn import_layer(context: &HostContext, sandbox: &Sandbox, layer: &Layer) -> Resu
     }
     let versions = compatible_versions(context, &unpacked)
         .map_err(|error| RuntimeError::MemoryLost(error.to_string()))?;
-    if sandbox.record().spec.docker && versions.network == NetworkMode::Host {
-        return Err(RuntimeError::MemoryLost(
-            "it was saved without the network stack that Docker needs".into(),
-        ));
+    if sandbox.record().spec.docker {
+        return Err(RuntimeError::MemoryLost("it was saved without the privileges that Docker needs".into()));
     }
     install(context, sandbox, &unpacked, versions).map_err(host_error())
 }
@@ -416,8 +430,13 @@ pub(crate) fn discard(sandbox: &Sandbox) -> io::Result<()> {
 /// Waits for a restored sandbox's daemon to respond. Returns `false` on exit, timeout or cancellation.
 pub(crate) async fn wait_for_restore(context: &HostContext, live: &Arc<Live>) -> bool {
     let ready = async {
-        while !probe_daemon(context, live).await {
-            tokio::time::sleep(POLL_INTERVAL).await;
+        let mut timeout = FIRST_PROBE_TIMEOUT;
+        loop {
+            match tokio::time::timeout(timeout, probe_daemon(context, live)).await {
+                Ok(true) => break,
+                Ok(false) => tokio::time::sleep(POLL_INTERVAL).await,
+                Err(_) => timeout = COMMAND_TIMEOUT.min(timeout * 2),
+            }
         }
     };
     tokio::select! {
@@ -431,12 +450,8 @@ pub(crate) async fn wait_for_restore(context: &HostContext, live: &Arc<Live>) ->
 /// Probes the daemon, which closes a connection that sends no data. Connecting is not enough, because gVisor
 /// may listen before the guest resumes.
 async fn probe_daemon(context: &HostContext, live: &Arc<Live>) -> bool {
-    let Ok(mut stream) = context.namespaces.connect(&live.handles, DAEMON_PORT).await else { return false };
-    let closed = async {
-        stream.shutdown().await?;
-        stream.read(&mut [0]).await
-    };
-    matches!(tokio::time::timeout(COMMAND_TIMEOUT, closed).await, Ok(Ok(0)))
+    let Ok(mut stream) = live.connect(&context.namespaces, DAEMON_PORT).await else { return false };
+    stream.shutdown().await.is_ok() && matches!(stream.read(&mut [0]).await, Ok(0))
 }
 
 fn bytes_in(dir: &Path) -> io::Result<u64> {

@@ -49,6 +49,8 @@ impl Shared {
         // Prevent a volume read from freezing the sandbox during the save.
         let volumes = self.volumes_of(sandbox)?;
         let _volume_guards = lock_volumes(&volumes).await;
+        let checked = memory::check_network(&self.context, sandbox, live).await;
+        checked.map_err(host("write a sandbox's memory to disk"))?;
         let (context, task_sandbox, task_live) = (self.context.clone(), sandbox.clone(), live.clone());
         blocking(move || {
             memory::write(&context, &task_sandbox, &task_live)

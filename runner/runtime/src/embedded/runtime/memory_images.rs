@@ -73,6 +73,7 @@ impl MemoryImages for EmbeddedRuntime {
             // Prevent a volume read from freezing the sandbox during the copy.
             let volumes = shared.volumes_of(&sandbox)?;
             let _volume_guards = lock_volumes(&volumes).await;
+            memory::check_network(&context, &sandbox, &live).await.map_err(to_error())?;
             blocking(move || memory::capture(&context, &task_sandbox, &live).map_err(to_error()))
                 .await
                 .map(Some)

@@ -12,6 +12,7 @@ use rustix::process::{
 };
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -20,8 +21,8 @@ use super::stderr_log::StderrLog;
 use crate::boot_id::BootId;
 use crate::daemon_sample::DaemonSample;
 use crate::embedded::isolation::cgroup::Cgroup;
-use crate::namespace::NamespaceHandle;
-use crate::runtime::Exit;
+use crate::namespace::{NamespaceHandle, Namespaces};
+use crate::runtime::{Exit, RuntimeError};
 
 /// Timeout for [`Live::wait_for_syscalls`]. It ends with a thaw that fencing cannot prevent, so it must not exceed the
 /// time between the expiry of a lease and a failover.
@@ -116,6 +117,18 @@ impl Live {
             Ok(_) => Ok(None),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
+        }
+    }
+
+    /// Connects to a port on the sandbox's loopback interface.
+    pub(crate) async fn connect(
+        &self,
+        namespaces: &Namespaces,
+        port: u16,
+    ) -> Result<TcpStream, RuntimeError> {
+        match self.run.own_network_stack {
+            true => namespaces.connect_by_relay(&self.handles, port).await,
+            false => namespaces.connect(&self.handles, port).await,
         }
     }
 
