@@ -73,6 +73,7 @@ pub fn installed(always: bool) -> GvisorConfig {
         runsc: installed_runsc().expect("runsc is not installed; run deploy/gvisor.sh"),
         always,
         cpu_features: Vec::new(),
+        network: None,
     }
 }
 
@@ -130,7 +131,7 @@ fn limited_cpu_features(host: &Host) {
 
 fn old_release(host: &Host) {
     let runsc = atoll_testkit::fixture("ATOLL_OLD_RUNSC");
-    let gvisor = Some(GvisorConfig { runsc: runsc.into(), always: true, cpu_features: Vec::new() });
+    let gvisor = Some(GvisorConfig { runsc: runsc.into(), ..installed(true) });
     host.tokio.block_on(async {
         let runtime = EmbeddedRuntime::open(EmbeddedConfig { gvisor, ..host.config.clone() }).unwrap();
         let mut harness = host.harness(std::sync::Arc::new(runtime)).await;

@@ -26,6 +26,7 @@ mod isolation;
 mod lifecycle;
 mod linux;
 mod neighbours;
+mod netstack;
 mod node;
 mod refused;
 mod runsc_upgrades;
@@ -104,7 +105,8 @@ fn main() -> ExitCode {
     let on_gvisor = shared.iter().filter(|(name, _)| !gvisor::SHARED_KERNEL_ONLY.contains(name));
     let on_gvisor = on_gvisor.map(|(name, rule)| ((*name).to_owned(), Kernel::GvisorAlways, *rule));
     let on_request =
-        [gvisor::TESTS, exhaustion::ON_GVISOR, suspending::TESTS, runsc_upgrades::TESTS].concat();
+        [gvisor::TESTS, exhaustion::ON_GVISOR, suspending::TESTS, netstack::TESTS, runsc_upgrades::TESTS]
+            .concat();
     let on_request =
         on_request.iter().map(|(name, rule)| ((*name).to_owned(), Kernel::GvisorOnRequest, *rule));
     let rules = shared.iter().map(|(name, rule)| ((*name).to_owned(), Kernel::Shared, *rule));

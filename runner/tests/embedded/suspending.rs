@@ -82,7 +82,7 @@ async fn assert_resumed_in(runner: &RunnerHandle, number: u8, before: (u64, u64)
     run(runner, number, &counts).await;
 }
 
-async fn page(runner: &RunnerHandle) -> String {
+pub async fn page(runner: &RunnerHandle) -> String {
     page_of(runner, 1).await
 }
 
@@ -202,7 +202,7 @@ fn fake_old_runsc(dir: &Path) -> GvisorConfig {
     let mut sed = std::process::Command::new("find");
     sed.env("LC_ALL", "C").arg(&dir).args(["-type", "f", "-exec", "sed", "-i", patch, "{}", "+"]);
     assert!(sed.status().unwrap().success());
-    GvisorConfig { runsc, always: false, cpu_features: Vec::new() }
+    GvisorConfig { runsc, always: false, cpu_features: Vec::new(), network: None }
 }
 
 fn is_frozen_instead(host: &Host) {

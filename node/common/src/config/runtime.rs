@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use atoll_api::isolation::Isolation;
 use atoll_images::store::Mirrors;
 use atoll_reconciler::AfterRestart;
-use atoll_runtime::embedded::gvisor::{GvisorConfig, installed_runsc};
+use atoll_runtime::embedded::gvisor::{GvisorConfig, NetworkMode, installed_runsc};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
@@ -78,6 +78,9 @@ pub struct RuntimeConfig {
     /// [different CPU models](../operate/gvisor.md#different-cpu-models). Default: all features of the host.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub gvisor_cpu_features: Vec<String>,
+    /// The [network stack](../operate/gvisor.md#network-stack) of sandboxes on gVisor: `"netstack"` for gVisor's own, or `"host"` for
+    /// the host kernel's, which isolates less. Default: `"netstack"`, unless `runsc` is too old.
+    pub gvisor_network: Option<NetworkMode>,
     /// First host user id given to sandboxes, each of which gets 65536. Every node on one host needs its own range of
     /// `65536 × (capacity.sandboxes_max + 3)` ids, which includes those of builds.
     pub uid_base: u32,
@@ -170,6 +173,7 @@ impl Default for RuntimeConfig {
             builds_budget_gib: 20,
             runsc: None,
             gvisor_cpu_features: Vec::new(),
+            gvisor_network: None,
             uid_base: UID_BASE,
             pids_max: 2048,
             disk_mib_per_s: None,
@@ -229,7 +233,12 @@ impl RuntimeConfig {
         let runsc = self.runsc.clone().or_else(installed_runsc);
         // If gVisor is required, fall back to the default path so that the missing binary is reported.
         let runsc = runsc.or_else(|| always.then(|| "/usr/lib/atoll/gvisor/runsc".into()))?;
-        Some(GvisorConfig { runsc, always, cpu_features: self.gvisor_cpu_features.clone() })
+        Some(GvisorConfig {
+            runsc,
+            always,
+            cpu_features: self.gvisor_cpu_features.clone(),
+            network: self.gvisor_network,
+        })
     }
 
     /// Returns the level at which this node runs sandboxes that ask for a weaker one.

@@ -20,13 +20,15 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
+use atoll_api::runner::RunnerSpec;
 use atoll_api::sandbox::VolumeMount;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
 
 use super::kernel::StartMode;
 use super::sandbox::live::Live;
-use super::sandbox::record::{NetworkMode, Record};
+pub use super::sandbox::record::NetworkMode;
+use super::sandbox::record::Record;
 use super::storage::mounts;
 use crate::runtime::Finding;
 use builds::{Build, Builds};
@@ -52,6 +54,8 @@ const PASS_FD: &str = "pass-fd";
 const OLDEST_FLAG: &str = "overlay2";
 const INSTALL_HINT: &str = "use the runsc that is included with Atoll, or a newer one; see \"Isolate sandboxes with gVisor\" in the manual";
 const ALLOW_SUID: &str = "allow-suid";
+/// Builds without this flag do not default to netstack. Some, such as Debian 12's, mistake a sandbox's network
+/// namespace for the host's on recent kernels, and refuse to start.
 const TCP_MIGRATION: &str = "allow-live-tcp-migration";
 /// The process name of the gVisor kernel.
 const KERNEL_PROCESS: &str = "runsc-sandbox";
@@ -67,6 +71,8 @@ pub struct GvisorConfig {
     pub always: bool,
     /// The CPU features that sandboxes see. If empty, they see all features of the host.
     pub cpu_features: Vec<String>,
+    /// The network stack for new sandboxes. `None` selects netstack, unless the build is too old.
+    pub network: Option<NetworkMode>,
 }
 
 /// The host's gVisor builds, which are inspected lazily.
@@ -130,6 +136,21 @@ impl Gvisor {
         Ok(self.build(release_id)?.flags.contains(PASS_FD))
     }
 
+    /// Chooses the network stack for a sandbox that starts new processes on this build.
+    pub(crate) fn network_mode(&self, release_id: &str, spec: &RunnerSpec) -> io::Result<NetworkMode> {
+        // Docker needs bridges.
+        Ok(if spec.docker {
+            NetworkMode::Netstack
+        } else {
+            self.default_network(&self.build(release_id)?.flags)
+        })
+    }
+
+    fn default_network(&self, flags: &BTreeSet<String>) -> NetworkMode {
+        let supported = if flags.contains(TCP_MIGRATION) { NetworkMode::Netstack } else { NetworkMode::Host };
+        self.config.network.unwrap_or(supported)
+    }
+
     /// Returns why this node cannot restore the memory of a sandbox that ran on this build, or `None` if it can.
     fn restore_blocker(&self, release_id: &str) -> io::Result<Option<String>> {
         Ok(match self.builds.find(release_id)? {
@@ -187,6 +208,11 @@ impl Gvisor {
         if !flags.contains(ALLOW_SUID) {
             return Some(Finding::Limitation(format!(
                 "this release of gVisor is old: sudo does not work on it, it is slow, and paused sandboxes keep their memory; {INSTALL_HINT}"
+            )));
+        }
+        if self.config.network.is_none() && self.default_network(&flags) == NetworkMode::Host {
+            return Some(Finding::Limitation(format!(
+                "this release of gVisor is old, so sandboxes use the host's network stack; {INSTALL_HINT}"
             )));
         }
         let can_restore = self.builds.preferred_release().is_ok_and(|release| release.supports_restore);
@@ -264,10 +290,11 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let finding = |flags: &str| {
             let runsc = fake_runsc(root.path(), flags);
-            let config = GvisorConfig { runsc, always: false, cpu_features: Vec::new() };
+            let config = GvisorConfig { runsc, always: false, cpu_features: Vec::new(), network: None };
             format!("{:?}", Gvisor::new(config, root.path()).check())
         };
         assert!(finding("overlay2").contains("sudo does not work"));
+        assert!(finding("overlay2 allow-suid").contains("the host's network stack"));
         assert!(finding("root").contains("gVisor is unavailable"));
     }
 }

@@ -164,12 +164,14 @@ impl Kernel {
             (Kernel::Host, _) => Ok(None),
             (Kernel::Gvisor, Some(saved)) => Ok(Some(saved.clone())),
             (Kernel::Gvisor, None) => {
-                let gvisor = kernels.require_gvisor()?.preferred_release_id();
+                let gvisor = kernels.require_gvisor()?;
+                let release_id = gvisor.preferred_release_id().map_err(host("prepare gVisor's binaries"))?;
+                let network = gvisor.network_mode(&release_id, &record.spec).map_err(host("start gVisor"))?;
                 Ok(Some(BinaryVersions {
-                    gvisor: gvisor.map_err(host("prepare gVisor's binaries"))?,
+                    gvisor: release_id,
                     daemon: daemon.to_owned(),
                     can_fork: true,
-                    network: record.network_mode(mode),
+                    network,
                 }))
             }
         }

@@ -40,7 +40,7 @@ mod rules;
 
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::num::NonZeroU64;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -219,9 +219,26 @@ impl Network {
         .await
     }
 
-    /// Adds the relay veth pair to an attached sandbox that will use gVisor's network stack.
-    pub(super) async fn add_relay_veth(&self, netns: OwnedFd) -> Result<(), RuntimeError> {
-        on_dedicated_thread(move || inside::with_netns(netns.as_fd(), relay_veth::create)).await
+    /// Adds the relay veth pair to an attached sandbox that will use gVisor's network stack. Blocking.
+    pub(super) fn add_relay_veth(&self, netns: BorrowedFd<'_>) -> Result<(), RuntimeError> {
+        // As in `on_dedicated_thread`, the thread that enters the namespace is not reused.
+        std::thread::scope(|scope| {
+            let create = move || inside::with_netns(netns, relay_veth::create);
+            let thread = std::thread::Builder::new().name("attach".into()).spawn_scoped(scope, create);
+            let thread =
+                thread.map_err(|error| RuntimeError::Host(format!("cannot start a thread: {error}")))?;
+            let created = thread
+                .join()
+                .map_err(|_| RuntimeError::Host("attaching a sandbox was interrupted".into()))?;
+            created.map_err(host_error)
+        })
+    }
+
+    /// Gives the kernel the address that gVisor's network stack took over, so that [`Network::check_dns`] works.
+    /// Only for a test sandbox, because both stacks then receive each packet.
+    pub(super) async fn reclaim_address(&self, slot: u16, netns: OwnedFd) -> Result<(), RuntimeError> {
+        let (layout, address) = (self.layout, self.address(slot)?);
+        on_dedicated_thread(move || inside::configure(&layout, address, netns.as_fd())).await
     }
 
     /// Resets the connections to the relay of a sandbox that has exited.

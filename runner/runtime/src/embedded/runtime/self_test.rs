@@ -129,8 +129,12 @@ async fn test(
     })?;
 
     let live = runtime.running(incarnation).await?;
-    let netns = live.handles.clone_network().map_err(host("hold a network namespace"))?;
-    runtime.shared.context.network.check_dns(netns, incarnation.sandbox_id).await
+    let network = &runtime.shared.context.network;
+    let netns = || live.handles.clone_network().map_err(host("hold a network namespace"));
+    if live.run.own_network_stack {
+        network.reclaim_address(live.run.slot, netns()?).await?;
+    }
+    network.check_dns(netns()?, incarnation.sandbox_id).await
 }
 
 /// Returns a layer with a few directories. The one called `name` keeps concurrent tests from sharing the layer.

@@ -56,7 +56,7 @@ pub(crate) struct BinaryVersions {
 /// The network stack that serves a sandbox's sockets. gVisor cannot change it when it restores memory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum NetworkMode {
+pub enum NetworkMode {
     #[default]
     Host,
     /// gVisor's own stack.
@@ -108,16 +108,6 @@ impl Record {
     /// Returns the binaries that the next run must use, or `None` if it starts new processes.
     pub(crate) fn saved_programs(&self, mode: StartMode) -> Option<&BinaryVersions> {
         self.programs.as_ref().filter(|_| mode == StartMode::Restore)
-    }
-
-    /// Returns the network mode of the next run.
-    pub(crate) fn network_mode(&self, mode: StartMode) -> NetworkMode {
-        match self.saved_programs(mode) {
-            Some(saved) => saved.network,
-            // Docker needs bridges.
-            None if self.spec.docker => NetworkMode::Netstack,
-            None => NetworkMode::Host,
-        }
     }
 
     pub(crate) fn set_guest_paused(&mut self, paused: bool) {

@@ -48,9 +48,7 @@ pub(crate) async fn start(
     let claim_us = micros(started);
     // The rules must be in place before anything in the sandbox runs.
     let step = Instant::now();
-    if let Err(error) =
-        configure_network(context, &init, incarnation.sandbox_id, &sandbox.record(), mode).await
-    {
+    if let Err(error) = configure_network(context, &init, incarnation.sandbox_id, &sandbox.record()).await {
         context.pool.discard(init).await;
         return Err(error);
     }
@@ -94,13 +92,8 @@ async fn configure_network(
     init: &ParkedInit,
     sandbox_id: SandboxId,
     record: &Record,
-    mode: StartMode,
 ) -> Result<(), RuntimeError> {
     let (slot, spec) = (init.slot, &record.spec);
-    if record.network_mode(mode) == NetworkMode::Netstack {
-        let netns = init.network_namespace.try_clone().map_err(host("copy a descriptor"))?;
-        context.network.add_relay_veth(netns).await?;
-    }
     context.network.set_egress(slot, &spec.egress).await?;
     context.network.register(slot, sandbox_id, spec.link.as_ref())?;
     context.network.connect().await
@@ -178,6 +171,9 @@ fn launch(
         StartMode::Restore => memory::files(&sandbox.dir, user_namespace)?,
     };
     let programs = kernel.programs(&context.kernels, daemon, record, mode)?;
+    if has_own_network_stack(programs.as_ref()) {
+        context.network.add_relay_veth(init.network_namespace.as_fd())?;
+    }
     let stderr_log = StderrLog::new().map_err(host("create a sandbox's log"))?;
     let (config_fd, hello_fd) = kernel.daemon_fds(&context.kernels, programs.as_ref())?;
     let mut request = StartRequest {
@@ -226,6 +222,10 @@ fn launch(
     Ok((kernel, programs, stderr_log))
 }
 
+fn has_own_network_stack(programs: Option<&BinaryVersions>) -> bool {
+    programs.is_some_and(|programs| programs.network == NetworkMode::Netstack)
+}
+
 fn register_run(
     sandbox: &Sandbox,
     init: ParkedInit,
@@ -240,9 +240,7 @@ fn register_run(
         started_at,
         boot_id: BootId::current().ok(),
         kernel,
-        own_network_stack: programs
-            .as_ref()
-            .is_some_and(|programs| programs.network == NetworkMode::Netstack),
+        own_network_stack: has_own_network_stack(programs.as_ref()),
         is_guest_paused: false,
     };
     let ParkedInit { pidfd, cgroup, network_namespace, .. } = init;
