@@ -184,7 +184,7 @@ impl Gvisor {
             return Err(io::Error::other(format!("this gVisor is too old for Docker: {INSTALL_HINT}")));
         }
         let has_sidecars = build.dir.join(SIDECAR_DIR).is_dir();
-        let arguments = arguments::build(&build.flags, program.network, has_sidecars, mode);
+        let arguments = arguments::build(&build.flags, program.network, program.docker, has_sidecars, mode);
         let spec = spec::build(program, root, &self.config.cpu_features).to_string();
         let program = format!("/{BINARIES_DIR}/{RUNSC}");
         Ok((GvisorCommand { program, arguments, spec, by_standard_streams }, mounts::executable(&build.dir)?))

@@ -12,12 +12,9 @@ const SIDECAR_POLICY: &str = "sidecar-usage-policy";
 /// Uses the host kernel's stack in the sandbox's network namespace, so addresses, rules, limits and port
 /// access work as for any other sandbox.
 const HOST_NETWORK_FLAGS: [(&str, &str); 1] = [("network", "host")];
-/// Uses gVisor's netstack on the namespace's devices. Raw sockets are safe, because the host firewall treats
-/// all sandbox packets as untrusted.
-const NETSTACK_FLAGS: [(&str, &str); 4] = [
+/// Uses gVisor's netstack on the namespace's devices.
+const NETSTACK_FLAGS: [(&str, &str); 2] = [
     ("network", "sandbox"),
-    ("net-raw", "true"),
-    ("allow-packet-socket-write", "true"),
     // A restore closes all connections except those on loopback. Their peers are gone, or belong to the parent
     // of a fork.
     (TCP_MIGRATION, "false"),
@@ -27,6 +24,7 @@ const NETSTACK_FLAGS: [(&str, &str); 4] = [
 pub(super) fn build(
     known: &BTreeSet<String>,
     network: NetworkMode,
+    docker: bool,
     has_sidecars: bool,
     mode: StartMode,
 ) -> Vec<String> {
@@ -42,6 +40,11 @@ pub(super) fn build(
         NetworkMode::Netstack => &NETSTACK_FLAGS[..],
     };
     network.iter().for_each(|(flag, value)| set(flag, value));
+    if docker {
+        // Raw sockets are safe, because the host firewall treats all sandbox packets as untrusted.
+        set("net-raw", "true");
+        set("allow-packet-socket-write", "true");
+    }
     // The runtime has already created the cgroups.
     set("ignore-cgroups", "true");
     // Write through to the sandbox's disk, so that checkpoints see all changes.
@@ -87,13 +90,22 @@ mod tests {
     fn unsupported_flags_are_omitted() {
         let known = ["root", "network", "overlay2", PASS_FD, SIDECAR_POLICY].map(str::to_owned).into();
 
-        let fresh = build(&known, NetworkMode::Host, false, StartMode::Fresh);
+        let fresh = build(&known, NetworkMode::Host, false, false, StartMode::Fresh);
         assert_eq!(fresh[..4], ["runsc", "--root=/run", "--network=host", "--overlay2=none"]);
         assert!(fresh[4].starts_with("--sidecar-usage-policy="), "{fresh:?}");
         assert_eq!(fresh[5..], ["run", "--bundle=/bundle", "--pass-fd=3:3", "--pass-fd=4:4", "sandbox"]);
 
-        assert_eq!(build(&known, NetworkMode::Host, true, StartMode::Fresh).len(), fresh.len() - 1);
-        let restore = build(&known, NetworkMode::Host, true, StartMode::Restore);
+        assert_eq!(build(&known, NetworkMode::Host, false, true, StartMode::Fresh).len(), fresh.len() - 1);
+        let restore = build(&known, NetworkMode::Host, false, true, StartMode::Restore);
         assert_eq!(restore[4..], ["restore", "--bundle=/bundle", "--image-path=/proc/self/fd/3", "sandbox"]);
+    }
+
+    #[test]
+    fn only_docker_gets_raw_sockets() {
+        let known = ["net-raw", "allow-packet-socket-write"].map(str::to_owned).into();
+        let arguments = |docker| build(&known, NetworkMode::Netstack, docker, true, StartMode::Fresh);
+
+        assert_eq!(arguments(true)[1..3], ["--net-raw=true", "--allow-packet-socket-write=true"]);
+        assert_eq!(arguments(false)[1], "run");
     }
 }
