@@ -4,15 +4,16 @@ use std::path::{Path, PathBuf};
 
 use atoll_api::isolation::Isolation;
 use atoll_api::runner::RunnerSpec;
-use atoll_api::sandbox::{Desired, Phase};
+use atoll_api::sandbox::{Desired, Phase, Resources};
 use atoll_reconciler::ReportKind;
+use atoll_runtime::Runtime;
 use atoll_runtime::embedded::gvisor::{GvisorConfig, installed_runsc};
 use atoll_runtime::embedded::zygote::IDS_PER_SANDBOX;
 use atoll_runtime::embedded::{EmbeddedConfig, EmbeddedRuntime};
 
 use crate::TestCase;
 use crate::host::{Host, IMAGE, run};
-use crate::world::spec;
+use crate::world::{incarnation, spec};
 
 pub const TESTS: &[TestCase] = &[
     ("gvisor_is_used_when_requested", runs_on_gvisor),
@@ -23,6 +24,7 @@ pub const TESTS: &[TestCase] = &[
     ("gvisor_exposes_no_host_files_sockets_or_descriptors", exposes_no_host_resources),
     ("gvisor_processes_are_unprivileged_and_filtered", is_confined),
     ("gvisor_stop_sends_sigterm_first", stops_gracefully),
+    ("gvisor_memory_cgroup_shows_the_limit_after_a_resize", memory_cgroup),
 ];
 
 /// Tests that depend on the host kernel's behavior, or on limits that apply to a gVisor sandbox as a whole.
@@ -105,8 +107,6 @@ fn runs_on_gvisor(host: &Host) {
 
 #[cfg(target_arch = "x86_64")]
 fn limited_cpu_features(host: &Host) {
-    use atoll_runtime::Runtime;
-
     let listed = std::process::Command::new(installed(true).runsc).arg("cpu-features").output().unwrap();
     let available = String::from_utf8(listed.stdout).unwrap();
     assert!(available.contains(",aes,"), "{available}");
@@ -126,6 +126,24 @@ fn limited_cpu_features(host: &Host) {
         let script = "unshare -rmpf sh -c 'mount -t proc proc /var && grep -m 1 ^flags /var/cpuinfo'";
         let flags = run(&harness.runner, 1, script).await.output;
         assert!(flags.contains(" sse2 ") && !flags.contains(" aes "), "{flags}");
+    });
+}
+
+/// Finds the limit as Java does, through the list of controllers and the mount table.
+fn memory_cgroup(host: &Host) {
+    const SCRIPT: &str = "grep -q ^memory /proc/cgroups && grep -q :memory: /proc/self/cgroup &&
+        cat $(awk '/ - cgroup .*,memory$/ { print $5 }' /proc/self/mountinfo)/memory.limit_in_bytes";
+    host.tokio.block_on(async {
+        let runtime = host.runtime();
+        let mut harness = host.harness(runtime.clone()).await;
+        harness.place(1, RunnerSpec { isolation: Isolation::Gvisor, ..spec(IMAGE) });
+        harness.until_running(1).await;
+        assert_eq!(run(&harness.runner, 1, SCRIPT).await.output, "1073741824\n");
+
+        let larger = Resources { memory_gib: 2, ..spec(IMAGE).resources };
+        runtime.resize(incarnation(1, 1), &larger).await.unwrap();
+
+        assert_eq!(run(&harness.runner, 1, SCRIPT).await.output, "2147483648\n");
     });
 }
 

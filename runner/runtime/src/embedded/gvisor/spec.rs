@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::{MACHINE_DIR, Program, ROOTFS_DIR, SCRATCH, cpu_features};
 use crate::embedded::isolation::capabilities::{COMMON, WITH_DOCKER, oci_names};
-use crate::embedded::sandbox::machine_files::{PROC_OVERRIDES, SYS_OVERRIDES};
+use crate::embedded::sandbox::machine_files::{MEMORY_LIMIT_OVERRIDE, PROC_OVERRIDES, SYS_OVERRIDES};
 use crate::embedded::sandbox::record::NetworkMode;
 use crate::embedded::spawn::init::{DAEMON_DIR, ETC_FILES, OPEN_FILES};
 
@@ -20,6 +20,8 @@ pub(super) fn build(program: &Program<'_>, root: &OwnedFd, features: &[String]) 
         // A user namespace can mount its own procfs, as `bwrap` does, only if a writable one is fully visible.
         mount(atoll_api::daemon::GVISOR_PROC_DIR, "proc", "proc", &[]),
         mount("/sys", "sysfs", "sysfs", &["ro"]),
+        // Java reads its memory limit here, and Docker creates cgroups. They exist only within gVisor.
+        mount("/sys/fs/cgroup", "cgroup", "cgroup", &[]),
         mount("/dev", "tmpfs", "tmpfs", &[]),
         mount("/dev/shm", "tmpfs", "tmpfs", &["mode=1777", &shared_memory]),
     ];
@@ -29,7 +31,8 @@ pub(super) fn build(program: &Program<'_>, root: &OwnedFd, features: &[String]) 
     let overrides = PROC_OVERRIDES
         .map(|file| override_file("proc", file))
         .into_iter()
-        .chain(SYS_OVERRIDES.map(|file| override_file("sys", file)));
+        .chain(SYS_OVERRIDES.map(|file| override_file("sys", file)))
+        .chain([override_file("sys", MEMORY_LIMIT_OVERRIDE)]);
     // These are already mounted in the root. Declare them to gVisor, or the sandbox could delete their mount
     // points.
     let rebind = |path: &str, access: &str| {
@@ -50,7 +53,6 @@ pub(super) fn build(program: &Program<'_>, root: &OwnedFd, features: &[String]) 
         annotations.insert(cpu_features::ANNOTATION.to_owned(), features.join(","));
     }
     if program.docker {
-        mounts.push(mount("/sys/fs/cgroup", "cgroup", "cgroup", &[]));
         // Docker's layers only work on gVisor's own file system. These hints make gVisor back it with a file
         // instead of memory.
         mounts.push(mount(atoll_api::isolation::DOCKER_DATA, "bind", SCRATCH, &["bind", "rw"]));

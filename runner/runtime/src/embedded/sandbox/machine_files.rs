@@ -17,6 +17,9 @@ pub(crate) const PROC_OVERRIDES: [(&str, &str); 2] = [("meminfo", "meminfo"), ("
 pub(crate) const SYS_OVERRIDES: [(&str, &str); 1] = [("cpus-online", "devices/system/cpu/online")];
 /// Like [`PROC_OVERRIDES`], for the shared kernel only.
 pub(crate) const CGROUPS_OVERRIDE: (&str, &str) = ("cgroups", "cgroups");
+/// Like [`SYS_OVERRIDES`], for gVisor only. Its emulated memory cgroup would report the host's memory.
+pub(crate) const MEMORY_LIMIT_OVERRIDE: (&str, &str) =
+    ("memory-limit", "fs/cgroup/memory/memory.limit_in_bytes");
 
 static CGROUPS: LazyLock<String> =
     LazyLock::new(|| with_controllers_for_java(&fs::read_to_string("/proc/cgroups").unwrap_or_default()));
@@ -42,6 +45,7 @@ impl Processors {
 
 pub(crate) fn write(dir: &Path, processors: &Processors, cpus: u32, memory: MemInfo) -> io::Result<()> {
     memory.write(dir)?;
+    overwrite(&dir.join(MEMORY_LIMIT_OVERRIDE.0), &format!("{}\n", memory.total_bytes()))?;
     overwrite(&dir.join(CGROUPS_OVERRIDE.0), &CGROUPS)?;
     overwrite(&dir.join("cpuinfo"), &processors.first(cpus))?;
     let online = if cpus > 1 { format!("0-{}\n", cpus - 1) } else { "0\n".to_owned() };

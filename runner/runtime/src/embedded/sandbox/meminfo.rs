@@ -64,6 +64,10 @@ impl MemInfo {
         })
     }
 
+    pub(crate) fn total_bytes(&self) -> u64 {
+        self.total_mib << 20
+    }
+
     pub(crate) fn write(&self, dir: &Path) -> io::Result<()> {
         overwrite(&dir.join("meminfo"), &self.text())
     }
