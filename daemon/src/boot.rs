@@ -32,7 +32,7 @@ use crate::server::secret::Secret;
 use crate::server::{self, identity, info};
 use crate::state_dir::StateDir;
 use crate::sys::accounts::Accounts;
-use crate::sys::{async_fd, inherited_fd, kernel, process_table};
+use crate::sys::{async_fd, inherited_fd, kernel, process_table, user_namespace};
 use crate::web_terminal;
 
 const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 2280);
@@ -145,6 +145,9 @@ pub fn run(options: Options) -> Result<()> {
         tracing::debug!(%error, "cannot lower the OOM score");
     }
     disable_ptrace();
+    if !kernel::has_outer_user_namespace() && std::process::id() == 1 {
+        user_namespace::grant_ptrace().context("limit the capabilities in a nested user namespace")?;
+    }
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     rustix::process::set_child_subreaper(Some(rustix::process::getpid()))
         .context("become a child subreaper")?;
@@ -295,7 +298,7 @@ fn read_config(options: &Options) -> Result<DaemonConfig> {
 
 /// Prevents sandbox processes, including root ones, from tracing the daemon or accessing its memory,
 /// environment and file descriptors. That now requires CAP_SYS_PTRACE, and on the shared kernel only the
-/// host's root has it over the daemon.
+/// host's root has it over the daemon. For gVisor, see [`user_namespace`].
 fn disable_ptrace() {
     use rustix::process::{DumpableBehavior, set_dumpable_behavior};
     if let Err(error) = set_dumpable_behavior(DumpableBehavior::NotDumpable) {

@@ -12,4 +12,5 @@ pub mod process_table;
 pub mod resources;
 pub mod small_file;
 pub mod ticker;
+pub mod user_namespace;
 pub mod workers;

@@ -30,6 +30,11 @@ pub fn may_have_own_network_stack() -> bool {
     is_gvisor()
 }
 
+/// Returns whether the runtime can start the daemon with its memory in a user namespace above the sandbox's.
+pub fn has_outer_user_namespace() -> bool {
+    !is_gvisor()
+}
+
 /// Returns whether pipes support packet mode (`O_DIRECT`).
 pub fn has_packet_pipes() -> bool {
     !is_gvisor()

@@ -6,6 +6,7 @@ pub mod default_isolation;
 pub mod docker_inside;
 pub mod isolation;
 pub mod moves;
+pub mod ordinary_tasks;
 pub mod queue;
 pub mod remote_failover;
 pub mod resources;

@@ -15,7 +15,9 @@ use crate::images::{builds, catalogue, default_snapshot, registry};
 use crate::network::{audits, data_path, domains, links, secrets};
 use crate::observability::{events, monitoring, telemetry};
 use crate::rest::{api, bad_input, coverage, lists, names, warnings};
-use crate::sandboxes::{commands, isolation, resources, services, termination, toolbox, warm_pools};
+use crate::sandboxes::{
+    commands, isolation, ordinary_tasks, resources, services, termination, toolbox, warm_pools,
+};
 use crate::storage::{buckets, checkpoints, disks, volumes};
 use crate::{TestCase, catch_panic};
 
@@ -79,7 +81,7 @@ pub fn groups() -> Vec<Group> {
             &[sdk::INSPECTOR],
             &[editors::TESTS, audits::TESTS, sdk::DASHBOARD_EXTENDED],
         ),
-        embedded(Suite::Gvisor, &[isolation::MIXED_ISOLATION_TESTS], &[]),
+        embedded(Suite::Gvisor, &[isolation::MIXED_ISOLATION_TESTS, ordinary_tasks::TESTS], &[]),
         Group {
             suite: Suite::Gvisor,
             runtime: Runtime::Gvisor,

@@ -22,6 +22,7 @@ pub const TESTS: &[TestCase] = &[
     ("gvisor_cpu_features_can_be_limited", limited_cpu_features),
     ("old_debian_runsc_is_supported", old_release),
     ("gvisor_exposes_no_host_files_sockets_or_descriptors", exposes_no_host_resources),
+    ("gvisor_root_has_net_raw_but_no_raw_sockets", has_no_raw_sockets),
     ("gvisor_processes_are_unprivileged_and_filtered", is_confined),
     ("gvisor_stop_sends_sigterm_first", stops_gracefully),
     ("gvisor_memory_cgroup_shows_the_limit_after_a_resize", memory_cgroup),
@@ -52,8 +53,6 @@ pub const SHARED_KERNEL_ONLY: &[&str] = &[
     "host_serial_numbers_and_kernel_logs_are_masked",
     "sandbox_sees_own_limits_and_can_ping",
     "cpu_affinity_and_cgroup_files_match_the_size",
-    // gVisor cannot protect the daemon from CAP_SYS_PTRACE, so root lacks it.
-    "root_inspects_user_processes_but_not_the_daemon",
     // The sandbox's first process is gVisor's, and not the daemon.
     "no_host_descriptors_are_leaked",
     // Reaching a memory, process or file limit terminates the whole sandbox, and gVisor has no per-user
@@ -190,6 +189,19 @@ fn changes_nothing_outside(host: &Host) {
         let result = run(&harness.runner, 1, attempts).await;
         assert!(result.output.contains("mounted") || result.output.contains("OK"), "nothing was tried: {result:?}");
         assert_eq!((settings(), mounts()), (before, 0), "{result:?}");
+    });
+}
+
+/// Root has the same capabilities as on the shared kernel.
+fn has_no_raw_sockets(host: &Host) {
+    host.tokio.block_on(async {
+        let mut harness = host.harness(host.runtime()).await;
+        harness.place(1, RunnerSpec { isolation: Isolation::Gvisor, ..spec(IMAGE) });
+        harness.until_running(1).await;
+
+        let output = run(&harness.runner, 1, "grep CapEff /proc/self/status; probe socket_raw").await.output;
+
+        assert!(output.starts_with("CapEff:\t00000000a00c25fb\n") && output.contains("EPERM"), "{output}");
     });
 }
 

@@ -4,7 +4,8 @@ use std::io;
 
 use rustix::thread::{CapabilitySet, CapabilitySets, remove_capability_from_bounding_set, set_capabilities};
 
-/// Root's capabilities on either kernel: Docker's defaults without MKNOD and NET_RAW.
+/// Root's capabilities on either kernel: Docker's defaults without MKNOD and NET_RAW. On gVisor, the daemon adds
+/// SYS_PTRACE and NET_RAW, in a nested user namespace that does not own the network namespace.
 pub const COMMON: CapabilitySet = CapabilitySet::CHOWN
     // Package managers unpack files with any owner, mode and capabilities into any directory.
     .union(CapabilitySet::DAC_OVERRIDE)

@@ -1,0 +1,30 @@
+//! Everyday tasks that depend on kernel features which gVisor implements differently.
+
+mod processes;
+
+use serde_json::{Value, json};
+
+use crate::TestCase;
+use crate::harness::world::{TestSandbox, World};
+
+/// These need a cluster that offers both isolation levels.
+pub const TESTS: &[TestCase] = &[
+    // Each of these runs on both levels.
+    ("root_manages_user_processes_but_not_the_daemon", processes::managed_by_root),
+];
+
+const SHARED_KERNEL: &str = "shared-kernel";
+const GVISOR: &str = "gvisor";
+const LEVELS: [&str; 2] = [SHARED_KERNEL, GVISOR];
+
+fn create_request(level: &str) -> Value {
+    json!({ "labels": { "atoll/isolation": level } })
+}
+
+/// Runs a command that must succeed, and returns its output.
+#[track_caller]
+fn run(world: &World, sandbox: &TestSandbox<'_>, command: &str) -> String {
+    let (code, output) = world.exec(0, sandbox, command);
+    assert_eq!(code, 0, "{command}: {output}");
+    output
+}
