@@ -40,6 +40,14 @@ impl Isolation {
         Isolation::ALL.into_iter().find(|level| level.name() == name)
     }
 
+    /// Returns whether the host's kernel handles file locks, so that they hold between sandboxes on a volume.
+    pub fn shares_file_locks(self) -> bool {
+        match self {
+            Isolation::SharedKernel => true,
+            Isolation::Gvisor => false,
+        }
+    }
+
     /// Returns the level's name as it appears in a sentence.
     pub fn title(self) -> &'static str {
         match self {

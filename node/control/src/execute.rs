@@ -54,7 +54,8 @@ impl RegionHandler {
     async fn perform_sandbox(&self, caller: &Caller, op: SandboxOp) -> Result<OpResponse, OpError> {
         Ok(match op {
             SandboxOp::Create(ops::Create(create)) => {
-                ops::Create::reply(Box::pin(self.create(caller, create)).await?)
+                let created = Box::pin(self.create(caller, create)).await?;
+                ops::Create::reply(self.with_volume_warnings(created))
             }
             SandboxOp::Get(ops::Get { sandbox }) => {
                 let found = self.find_including_timed_out(caller, &sandbox).await;
@@ -92,8 +93,13 @@ impl RegionHandler {
             DiskOp::Snapshot(ops::Snapshot { sandbox, name, memory }) => {
                 ops::Snapshot::reply(self.take_snapshot(caller, &sandbox, name, memory).await?)
             }
-            DiskOp::Fork(fork) => ops::Fork::reply(self.fork(caller, fork).await?),
-            DiskOp::ForkMany(op) => ops::ForkMany::reply(Box::pin(self.fork_many(caller, op)).await?),
+            DiskOp::Fork(fork) => ops::Fork::reply(self.with_volume_warnings(self.fork(caller, fork).await?)),
+            DiskOp::ForkMany(op) => {
+                let forks = Box::pin(self.fork_many(caller, op)).await?.into_iter();
+                ops::ForkMany::reply(
+                    forks.map(|fork| fork.map(|view| self.with_volume_warnings(view))).collect(),
+                )
+            }
             DiskOp::CreateCheckpoint(op) => {
                 ops::CreateCheckpoint::reply(Box::pin(self.create_checkpoint(caller, op)).await?)
             }

@@ -138,6 +138,7 @@ impl Records {
             last_activity_at_ms: self.last_use()(sandbox_id, record),
             build: None,
             is_failing_over: state.is_failing_over(record),
+            volumes_without_locks: Vec::new(),
         }
     }
 

@@ -234,6 +234,13 @@ impl RegionHandler {
         self.set_desired(view.sandbox_id, Desired::Deleted).await
     }
 
+    /// Adds the volumes about which the creator of this sandbox is warned.
+    pub(crate) fn with_volume_warnings(&self, mut view: SandboxView) -> SandboxView {
+        view.volumes_without_locks =
+            self.group.read(|state| state.volumes_without_locks(view.sandbox_id, &view.record));
+        view
+    }
+
     /// Resolves the volume mounts of a new sandbox.
     pub(crate) async fn mounts(
         &self,

@@ -297,6 +297,9 @@ pub struct SandboxView {
     /// See [`atoll_consensus::state::region::RegionState::is_failing_over`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_failing_over: bool,
+    /// See [`atoll_consensus::state::region::RegionState::volumes_without_locks`]. Set only by creates and forks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes_without_locks: Vec<String>,
 }
 
 /// A volume: its backing sandbox, and its disk usage if its node reported it.

@@ -17,4 +17,5 @@ pub(crate) mod strict;
 pub(crate) mod template_versions;
 pub(crate) mod throttle;
 mod unsupported;
+mod volume_locks;
 mod warnings;

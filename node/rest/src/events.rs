@@ -164,6 +164,7 @@ fn published_view(
         last_activity_at_ms: record.updated_at_ms,
         build: build_of(catalogue, record),
         is_failing_over: state.is_failing_over(record),
+        volumes_without_locks: Vec::new(),
     }))
 }
 

@@ -23,7 +23,7 @@ use super::errors::ApiError;
 use super::middleware::RequestContext;
 use super::sdk_compat::SdkCompat;
 use super::warnings::Warnings;
-use super::{label_typos, memory_size, permissions, sandbox_token, throttle};
+use super::{label_typos, memory_size, permissions, sandbox_token, throttle, volume_locks};
 use crate::RestState;
 use crate::adapter::PolicyRoute;
 use crate::v1::tenancy::audit::PendingAudit;
@@ -68,6 +68,7 @@ impl Requester {
             if sets_memory {
                 memory_size::check(self, &response).await;
             }
+            volume_locks::check(self, &response);
             Ok(response)
         })
     }

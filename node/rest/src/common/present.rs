@@ -56,7 +56,7 @@ const FAILING_OVER: &str = "the sandbox's node was lost; the sandbox restarts fr
 
 pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, compat: SdkCompat) -> Sandbox {
     let (state, desired_state) = compat.sandbox(state_of(&view), view.record.desired.into());
-    let SandboxView { sandbox_id, region, record, last_activity_at_ms, build, is_failing_over } = view;
+    let SandboxView { sandbox_id, region, record, last_activity_at_ms, build, is_failing_over, .. } = view;
     let (backup_state, last_backup) = backup(&record);
     let backup_created_at = last_backup.map(|last| Timestamp(last.taken_at_ms));
     let backup_copies = last_backup.map(|last| u32::try_from(last.holders.len()).unwrap_or(u32::MAX));

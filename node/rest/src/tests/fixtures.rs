@@ -37,6 +37,7 @@ pub fn view() -> SandboxView {
         region: "eu".parse().unwrap(),
         last_activity_at_ms: NOW_MS + 2,
         is_failing_over: false,
+        volumes_without_locks: Vec::new(),
         build: None,
         record: SandboxRecord {
             organization_id: organization_id(),

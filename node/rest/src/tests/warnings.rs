@@ -100,6 +100,23 @@ async fn memory_beyond_the_largest_node_causes_a_warning() {
 }
 
 #[tokio::test]
+async fn volume_without_locks_causes_a_warning() {
+    let api = TestApi::new().with_script(|op| {
+        let mut response = healthy(op)?;
+        if let OpResponse::Sandbox(view) = &mut response {
+            view.volumes_without_locks = vec!["data".into(), "cache".into()];
+        }
+        Ok(response)
+    });
+    for path in ["/api/sandbox", "/api/v2/sandboxes", "/api/sandbox/box/fork"] {
+        let found = warnings(&api.request("POST", path, json!({})).await);
+
+        assert_eq!(found.len(), 1, "{path}: {found:?}");
+        assert!(found[0].starts_with("file locks do not hold") && found[0].ends_with(": data, cache"));
+    }
+}
+
+#[tokio::test]
 async fn restriction_that_would_be_ignored_is_rejected() {
     let api = TestApi::new();
     let mount = json!([{ "volumeId": "data", "mountPath": "/data", "read_only": true }]);

@@ -1,5 +1,6 @@
 //! Everyday tasks that depend on kernel features which gVisor implements differently.
 
+mod locks;
 mod processes;
 
 use serde_json::{Value, json};
@@ -9,8 +10,8 @@ use crate::harness::world::{TestSandbox, World};
 
 /// These need a cluster that offers both isolation levels.
 pub const TESTS: &[TestCase] = &[
-    // Each of these runs on both levels.
     ("root_manages_user_processes_but_not_the_daemon", processes::managed_by_root),
+    ("sqlite_on_a_shared_volume_keeps_every_update_or_causes_a_warning", locks::shared_database),
 ];
 
 const SHARED_KERNEL: &str = "shared-kernel";
@@ -19,6 +20,13 @@ const LEVELS: [&str; 2] = [SHARED_KERNEL, GVISOR];
 
 fn create_request(level: &str) -> Value {
     json!({ "labels": { "atoll/isolation": level } })
+}
+
+/// Returns a create request that mounts a volume at `/data`.
+fn request_with_volume(level: &str, volume: &str) -> Value {
+    let mut request = create_request(level);
+    request["volumes"] = json!([{ "volumeId": volume, "mountPath": "/data" }]);
+    request
 }
 
 /// Runs a command that must succeed, and returns its output.

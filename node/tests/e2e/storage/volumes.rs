@@ -28,14 +28,14 @@ const DATA: &str = "/home/daytona/data";
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A volume that is deleted, with its contents, on drop.
-struct Volume<'w> {
+pub struct Volume<'w> {
     world: &'w World,
     id: String,
     name: &'static str,
 }
 
 impl<'w> Volume<'w> {
-    fn new(world: &'w World, entry_node: usize, name: &'static str) -> Volume<'w> {
+    pub fn new(world: &'w World, entry_node: usize, name: &'static str) -> Volume<'w> {
         let created =
             world.api(entry_node, Method::POST, "/volumes", Some(json!({ "name": name }))).expect(200).json();
         assert_eq!((&created["name"], &created["state"]), (&json!(name), &json!("ready")), "{created}");

@@ -3,7 +3,7 @@
 //! follow.
 
 use atoll_api::ids::{NodeId, OrganizationId, SandboxId, WarmPoolId};
-use atoll_api::sandbox::{Desired, Phase};
+use atoll_api::sandbox::{Desired, Phase, VolumeMount};
 
 use crate::state::region::apply::ApplyResult;
 use crate::state::region::{NewSandbox, RegionRejection, RegionState, SandboxRecord};
@@ -32,12 +32,38 @@ pub fn summarize_names<'a>(names: impl Iterator<Item = &'a str>) -> Option<Strin
     }
 }
 
+/// Returns whether two mounts have files in common, and at least one of the mounts can change them.
+fn share_writes(a: &VolumeMount, b: &VolumeMount) -> bool {
+    let contains = |outer: &VolumeMount, inner: &VolumeMount| {
+        let rest = inner.sub_path.strip_prefix(outer.sub_path.as_str());
+        outer.sub_path.is_empty() || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    };
+    a.volume == b.volume && !(a.read_only && b.read_only) && (contains(a, b) || contains(b, a))
+}
+
 impl RegionState {
     /// Sandboxes that mount this volume, running or not, ordered by id. Those that are marked deleted do not count.
     pub fn users_of(&self, volume: SandboxId) -> impl Iterator<Item = (SandboxId, &SandboxRecord)> {
         let users = self.index.users.get(&volume).into_iter().flatten();
         let records = users.filter_map(|user| Some((*user, self.sandboxes.get(user)?)));
         records.filter(|(_, record)| record.desired != Desired::Deleted)
+    }
+
+    /// Names of the volumes whose files this sandbox shares with another one, without sharing their locks.
+    pub fn volumes_without_locks(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> Vec<String> {
+        let shares_locks = record.isolation().shares_file_locks();
+        let is_affected = |mount: &&VolumeMount| {
+            self.users_of(mount.volume).any(|(other_id, other)| {
+                other_id != sandbox_id
+                    && !(shares_locks && other.isolation().shares_file_locks())
+                    && other.spec.volumes.mounted().iter().any(|theirs| share_writes(mount, theirs))
+            })
+        };
+        let affected = record.spec.volumes.mounted().iter().filter(is_affected);
+        let mut names: Vec<String> = affected.map(|mount| mount.name.clone()).collect();
+        names.sort();
+        names.dedup();
+        names
     }
 
     /// Names of the organization's sandboxes that mount this bucket, running or not. Those that are marked deleted do not count.

@@ -1,5 +1,6 @@
 //! Volumes, and the sandboxes that mount them.
 
+use atoll_api::isolation::Isolation::{Gvisor, SharedKernel};
 use atoll_api::sandbox::{Desired, Phase, VolumeMount, Volumes};
 
 use super::durability::{declare_fencing, held_by, report_checkpoint};
@@ -52,6 +53,40 @@ fn mount_requires_same_node_and_organization() {
 
     let users: Vec<_> = world.state.users_of(sandbox_id(1)).map(|(user, _)| user).collect();
     assert_eq!(users, [sandbox_id(2)]);
+}
+
+#[test]
+fn locks_are_missing_only_if_gvisor_shares_writable_files() {
+    // Each sandbox has a level, a subpath, and whether its mount is read-only.
+    for (first, second, is_affected) in [
+        ((SharedKernel, "", false), (SharedKernel, "", false), false),
+        ((Gvisor, "", false), (Gvisor, "", false), true),
+        ((Gvisor, "", false), (SharedKernel, "", false), true),
+        ((Gvisor, "", true), (SharedKernel, "a/b", false), true),
+        ((Gvisor, "", true), (Gvisor, "", true), false),
+        ((Gvisor, "a", false), (Gvisor, "ab", false), false),
+    ] {
+        let mut world = World::with_nodes(1);
+        world.state.nodes.get_mut(&NodeId(1)).unwrap().isolation = Gvisor;
+        world.accept(create(1, volume(1, 1)));
+        world.accept(world.report(1, Phase::Running));
+        let affected =
+            |world: &World, n: u8| world.state.volumes_without_locks(sandbox_id(n), world.record(n));
+        let add = |world: &mut World, n: u8, (isolation, sub_path, read_only): (_, &str, bool)| {
+            let mut sandbox = user(n, &[], 1);
+            let mounted = VolumeMount { sub_path: sub_path.to_owned(), read_only, ..mount(1) };
+            (sandbox.spec.isolation, sandbox.spec.volumes) = (isolation, Volumes::Mounted(vec![mounted]));
+            world.accept(create(n, sandbox));
+        };
+        add(&mut world, 2, first);
+        assert!(affected(&world, 2).is_empty());
+
+        add(&mut world, 3, second);
+
+        let expected: &[&str] = if is_affected { &["s1"] } else { &[] };
+        assert_eq!(affected(&world, 2), expected, "{first:?} {second:?}");
+        assert_eq!(affected(&world, 3), expected, "{first:?} {second:?}");
+    }
 }
 
 #[test]
