@@ -43,6 +43,7 @@ pub fn groups() -> Vec<Group> {
     };
     let mut on_gvisor = [ON_EVERY_RUNTIME, &[builds::TESTS, links::TESTS, volumes::TESTS]].concat().concat();
     on_gvisor.extend([commands::TESTS, commands::GVISOR_TESTS, disks::CHECKPOINT_TESTS].concat());
+    on_gvisor.extend(ordinary_tasks::GVISOR_TESTS);
     on_gvisor.retain(|(name, _)| !NOT_ON_GVISOR.contains(name));
     let on_docker = [ON_EVERY_RUNTIME, RUNTIME_INDEPENDENT, ONLY_ON_DOCKER].concat().concat();
     let exclusive = processes::EXCLUSIVE_TESTS.to_vec();

@@ -9,6 +9,7 @@
 //! mounts    provides the contents of RUN --mount and decides which writes persist
 //! executor  runs the steps on a `BuildHost`, skipping cached steps
 //! host      interface to the node; `atoll_reconciler::build_host` runs each RUN in a sandbox
+//! hints     advice for failed commands
 //! log       build output, with any number of readers
 //! builds    the node's bounded build queue, with cancellation and deadlines
 //! ```
@@ -31,6 +32,7 @@ mod tree;
 
 mod builds;
 mod executor;
+mod hints;
 mod host;
 mod key;
 mod log;

@@ -1,5 +1,6 @@
 //! Everyday tasks that depend on kernel features which gVisor implements differently.
 
+mod file_capabilities;
 mod locks;
 mod processes;
 
@@ -13,6 +14,10 @@ pub const TESTS: &[TestCase] = &[
     ("root_manages_user_processes_but_not_the_daemon", processes::managed_by_root),
     ("sqlite_on_a_shared_volume_keeps_every_update_or_causes_a_warning", locks::shared_database),
 ];
+
+/// These need a cluster whose builds run on gVisor.
+pub const GVISOR_TESTS: &[TestCase] =
+    &[("setcap_in_a_build_fails_with_advice_that_works", file_capabilities::in_a_build)];
 
 const SHARED_KERNEL: &str = "shared-kernel";
 const GVISOR: &str = "gvisor";

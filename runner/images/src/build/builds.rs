@@ -13,10 +13,10 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::BuildError;
 use super::executor::{BuildRequest, build};
 use super::host::BuildHost;
 use super::log::BuildLog;
+use super::{BuildError, hints};
 use crate::ShortageBackoff;
 
 /// Number of log lines included in a failure reason.
@@ -202,7 +202,14 @@ impl Builds {
             Err(error) => {
                 let reason = match &error {
                     // A command failure needs its output for context. Other errors are self-explanatory.
-                    BuildError::Command { .. } => format!("{error}\n{}", entry.log.tail(REASON_LINES)),
+                    BuildError::Command { .. } => {
+                        let mut output = entry.log.tail(REASON_LINES);
+                        if let Some(hint) = hints::for_output(&output) {
+                            entry.log.line(hint);
+                            output = format!("{output}\n{hint}");
+                        }
+                        format!("{error}\n{output}")
+                    }
                     error => error.to_string(),
                 };
                 tracing::info!(id, %error, "a build failed");
