@@ -25,9 +25,9 @@ use tokio::io::unix::AsyncFd;
 use super::parse_path;
 use crate::http::errors::{ApiError, Params};
 use crate::sandbox::Sandbox;
-use crate::sys::async_fd;
 use crate::sys::clock::now_ms;
 use crate::sys::workers::Workers;
+use crate::sys::{async_fd, kernel};
 
 const BUFFER_BYTES: usize = 16 * 1024;
 /// Keeps proxies from closing the connection while nothing changes.
@@ -119,14 +119,16 @@ impl Watcher {
 
 /// Describes why a watch of `path` failed.
 pub fn api_error(error: &io::Error, path: &str) -> ApiError {
-    let (problem, setting) = match Errno::from_io_error(error) {
-        Some(Errno::NOSPC) => ("it has too many directories; watch a subdirectory", "max_user_watches"),
-        Some(Errno::MFILE) => ("too many watches are open; stop one first", "max_user_instances"),
+    const TOO_LARGE: &str = "it has too many directories; watch a subdirectory";
+    let (problem, limit) = match Errno::from_io_error(error) {
+        Some(Errno::NOSPC) => (TOO_LARGE, "fs.inotify.max_user_watches"),
+        Some(Errno::MFILE) if kernel::watches_use_descriptors() => {
+            (TOO_LARGE, "the runner's limit of open files")
+        }
+        Some(Errno::MFILE) => ("too many watches are open; stop one first", "fs.inotify.max_user_instances"),
         _ => return ApiError::from_io(error, path),
     };
-    ApiError::unprocessable(format!(
-        "cannot watch {path}, because {problem}, or raise fs.inotify.{setting} on the node"
-    ))
+    ApiError::unprocessable(format!("cannot watch {path}, because {problem}, or raise {limit} on the node"))
 }
 
 #[derive(Default)]
@@ -174,13 +176,17 @@ impl Watch {
         while let Some(dir) = dirs.pop() {
             match inotify::add_watch(inotify_fd, &dir, mask) {
                 Ok(wd) => drop(self.dirs.insert(wd, dir.clone())),
-                Err(error @ (Errno::NOSPC | Errno::NOMEM)) => return Err(error.into()),
+                Err(error @ (Errno::NOSPC | Errno::NOMEM | Errno::MFILE)) => return Err(error.into()),
                 // A subdirectory may have been removed, or may be inaccessible.
                 Err(_) if dir != self.root => continue,
                 Err(error) => return Err(error.into()),
             }
             if self.is_recursive {
-                for entry in std::fs::read_dir(&dir).into_iter().flatten().flatten() {
+                let entries = match std::fs::read_dir(&dir) {
+                    Err(error) if Errno::from_io_error(&error) == Some(Errno::MFILE) => return Err(error),
+                    entries => entries,
+                };
+                for entry in entries.into_iter().flatten().flatten() {
                     let (path, is_dir) = (entry.path(), entry.file_type().is_ok_and(|kind| kind.is_dir()));
                     if let Some(found) = &mut found {
                         let is_found_file = entry.file_type().is_ok_and(|kind| kind.is_file());

@@ -40,6 +40,12 @@ pub fn has_packet_pipes() -> bool {
     !is_gvisor()
 }
 
+/// Returns whether each watched directory uses one of the kernel's own file descriptors, of which the host allows
+/// a limited number.
+pub fn watches_use_descriptors() -> bool {
+    is_gvisor()
+}
+
 /// Returns whether CPUs are virtual, so that an affinity mask does not pin a thread to CPUs of the host.
 pub fn has_virtual_cpus() -> bool {
     is_gvisor()

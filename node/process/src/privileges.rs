@@ -57,7 +57,7 @@ pub fn switch_to_node_user(config: &mut Config) -> Result<()> {
     Ok(())
 }
 
-fn raise_file_limit() {
+pub(crate) fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let hard = limit.maximum.map(|hard| hard.max(FILES_MAX));
     // Root can raise the hard limit, except perhaps in a container. Otherwise fall back to the current hard

@@ -1,6 +1,7 @@
 //! Everyday tasks that depend on kernel features which gVisor implements differently.
 
 mod file_capabilities;
+mod large_watch;
 mod locks;
 mod processes;
 
@@ -13,6 +14,7 @@ use crate::harness::world::{TestSandbox, World};
 pub const TESTS: &[TestCase] = &[
     ("root_manages_user_processes_but_not_the_daemon", processes::managed_by_root),
     ("sqlite_on_a_shared_volume_keeps_every_update_or_causes_a_warning", locks::shared_database),
+    ("node_watches_20000_directories_within_the_hosts_limit", large_watch::with_node),
 ];
 
 /// These need a cluster whose builds run on gVisor.
