@@ -1,5 +1,7 @@
 //! Watches a directory with inotify. `GET /v2/files/watch` streams the changes as server-sent events.
 
+mod poller;
+
 use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
 use std::io;
@@ -28,6 +30,7 @@ use crate::sandbox::Sandbox;
 use crate::sys::clock::now_ms;
 use crate::sys::workers::Workers;
 use crate::sys::{async_fd, kernel};
+use poller::{Difference, Poller};
 
 const BUFFER_BYTES: usize = 16 * 1024;
 /// Keeps proxies from closing the connection while nothing changes.
@@ -77,7 +80,10 @@ impl Watcher {
 
     /// Waits for new changes, after [`Watcher::try_next`] has returned `None`. Cancel-safe.
     pub async fn ready(&self) -> io::Result<()> {
-        self.inotify_fd.readable().await?.clear_ready();
+        tokio::select! {
+            readable = self.inotify_fd.readable() => readable?.clear_ready(),
+            () = self.watch.poller.due() => {}
+        }
         Ok(())
     }
 
@@ -94,7 +100,10 @@ impl Watcher {
         // A busy directory must not starve the daemon's other tasks.
         tokio::task::coop::consume_budget().await;
         let (mut changes, new_dirs, overflows) = match self.watch.read(&self.inotify_fd) {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(None),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => match self.poll_if_due().await? {
+                (changes, _) if changes.is_empty() => return Ok(None),
+                (changes, new_dirs) => (changes, new_dirs, 0),
+            },
             read => read?,
         };
         if !new_dirs.is_empty() {
@@ -104,6 +113,7 @@ impl Watcher {
                 let added =
                     new_dirs.into_iter().try_for_each(|dir| watch.add(&descriptor, dir, Some(&mut changes)));
                 if added.is_err() {
+                    watch.poller = Poller::default();
                     // The sandbox's programs share the limit.
                     for (wd, _) in watch.dirs.drain() {
                         let _ = inotify::remove_watch(&descriptor, wd);
@@ -115,11 +125,36 @@ impl Watcher {
         }
         Ok(Some(Batch { changes, overflows }))
     }
+
+    /// Returns the changes that inotify has missed, and the new directories among them.
+    async fn poll_if_due(&mut self) -> io::Result<(Vec<Change>, Vec<PathBuf>)> {
+        let (mut changes, mut new_dirs) = (Vec::new(), Vec::new());
+        if !self.watch.poller.is_due() {
+            return Ok((changes, new_dirs));
+        }
+        let mut poller = std::mem::take(&mut self.watch.poller);
+        let (differences, poller) = self.workers.run(move || (poller.poll(), poller)).await;
+        self.watch.poller = poller;
+        for Difference { kind, path, is_dir } in differences? {
+            let (name, is_new) = (relative_path(&self.watch.root, &path), kind == "create");
+            changes.push(Change { kind, name, is_dir, is_found_file: is_new && !is_dir });
+            if is_new && is_dir && self.watch.is_recursive {
+                new_dirs.push(path);
+            }
+        }
+        Ok((changes, new_dirs))
+    }
 }
 
 /// Describes why a watch of `path` failed.
 pub fn api_error(error: &io::Error, path: &str) -> ApiError {
     const TOO_LARGE: &str = "it has too many directories; watch a subdirectory";
+    if error.kind() == io::ErrorKind::QuotaExceeded {
+        return ApiError::unprocessable(format!(
+            "cannot watch {path}, because it has more than {} files on volumes; watch a subdirectory",
+            poller::ENTRIES_MAX
+        ));
+    }
     let (problem, limit) = match Errno::from_io_error(error) {
         Some(Errno::NOSPC) => (TOO_LARGE, "fs.inotify.max_user_watches"),
         Some(Errno::MFILE) if kernel::watches_use_descriptors() => {
@@ -137,6 +172,8 @@ struct Watch {
     is_recursive: bool,
     /// Watched directories, by watch descriptor.
     dirs: HashMap<i32, PathBuf>,
+    /// Also covers the directories in which inotify misses changes.
+    poller: Poller,
 }
 
 pub struct Change {
@@ -152,7 +189,7 @@ impl Watch {
     /// Starts watching. This must run as the user, so that directory permissions apply.
     fn start(root: PathBuf, is_recursive: bool) -> io::Result<(Watch, OwnedFd)> {
         let inotify_fd = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
-        let mut watch = Watch { root: root.clone(), is_recursive, dirs: HashMap::new() };
+        let mut watch = Watch { root: root.clone(), is_recursive, ..Watch::default() };
         watch.add(&inotify_fd, root, None)?;
         Ok((watch, inotify_fd))
     }
@@ -180,6 +217,9 @@ impl Watch {
                 // A subdirectory may have been removed, or may be inaccessible.
                 Err(_) if dir != self.root => continue,
                 Err(error) => return Err(error.into()),
+            }
+            if kernel::hides_external_changes(&dir) {
+                self.poller.add(&dir)?;
             }
             if self.is_recursive {
                 let entries = match std::fs::read_dir(&dir) {
@@ -224,6 +264,7 @@ impl Watch {
                     raw_event.file_name().map(|name| std::ffi::OsStr::from_bytes(name.to_bytes()).to_owned());
                 let path = name.map_or_else(|| dir.clone(), |name| dir.join(name));
                 let is_dir = flags.contains(ReadFlags::ISDIR);
+                self.poller.note_reported(kind, &path);
                 if is_dir && kind == "create" && self.is_recursive {
                     new_dirs.push(path.clone());
                 }
@@ -271,13 +312,14 @@ fn relative_path(root: &Path, path: &Path) -> String {
 /// The stream ends after an `error` event, which leaves no watcher.
 async fn next_events(watcher: Option<Watcher>) -> Option<(Bytes, Option<Watcher>)> {
     let mut watcher = watcher?;
+    let keepalive_at = tokio::time::Instant::now() + KEEPALIVE_INTERVAL;
     let Batch { changes, overflows } = loop {
         match watcher.try_next().await {
             Ok(Some(batch)) => break batch,
             Ok(None) => {}
             Err(error) => return Some((event("error", &json!(error.body("GET", "/v2/files/watch"))), None)),
         }
-        let Ok(ready) = tokio::time::timeout(KEEPALIVE_INTERVAL, watcher.ready()).await else {
+        let Ok(ready) = tokio::time::timeout_at(keepalive_at, watcher.ready()).await else {
             return Some((Bytes::from_static(b": still there\n\n"), Some(watcher)));
         };
         ready.ok()?;

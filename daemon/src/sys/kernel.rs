@@ -1,7 +1,10 @@
 //! The features in which Linux and gVisor differ. No other module detects the kernel.
 
-use std::sync::LazyLock;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::{LazyLock, OnceLock};
 
+use rustix::fs::{FsWord, statfs};
 use rustix::thread::{CpuSet, sched_setaffinity};
 
 /// The fixed build date that gVisor reports.
@@ -44,6 +47,17 @@ pub fn has_packet_pipes() -> bool {
 /// a limited number.
 pub fn watches_use_descriptors() -> bool {
     is_gvisor()
+}
+
+/// Returns whether other sandboxes can change `dir` without causing inotify events in this one.
+pub fn hides_external_changes(dir: &Path) -> bool {
+    /// gVisor reports this type for all mounts of the host's directories: the root and the volumes.
+    const V9FS_MAGIC: FsWord = 0x0102_1997;
+    static ROOT_DEVICE: OnceLock<Option<u64>> = OnceLock::new();
+    let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
+    is_gvisor()
+        && device(dir) != *ROOT_DEVICE.get_or_init(|| device(Path::new("/")))
+        && statfs(dir).is_ok_and(|found| found.f_type == V9FS_MAGIC)
 }
 
 /// Returns whether CPUs are virtual, so that an affinity mask does not pin a thread to CPUs of the host.

@@ -4,6 +4,7 @@ mod file_capabilities;
 mod large_watch;
 mod locks;
 mod processes;
+mod volume_watch;
 
 use serde_json::{Value, json};
 
@@ -15,6 +16,7 @@ pub const TESTS: &[TestCase] = &[
     ("root_manages_user_processes_but_not_the_daemon", processes::managed_by_root),
     ("sqlite_on_a_shared_volume_keeps_every_update_or_causes_a_warning", locks::shared_database),
     ("node_watches_20000_directories_within_the_hosts_limit", large_watch::with_node),
+    ("watch_reports_changes_of_another_sandbox_on_a_volume", volume_watch::sees_other_sandbox),
 ];
 
 /// These need a cluster whose builds run on gVisor.
