@@ -3,6 +3,7 @@
 mod file_capabilities;
 mod large_watch;
 mod locks;
+mod named_pipes;
 mod processes;
 mod volume_watch;
 
@@ -17,6 +18,7 @@ pub const TESTS: &[TestCase] = &[
     ("sqlite_on_a_shared_volume_keeps_every_update_or_causes_a_warning", locks::shared_database),
     ("node_watches_20000_directories_within_the_hosts_limit", large_watch::with_node),
     ("watch_reports_changes_of_another_sandbox_on_a_volume", volume_watch::sees_other_sandbox),
+    ("named_pipe_survives_a_fork_unless_gvisor_omits_memory", named_pipes::in_a_fork),
 ];
 
 /// These need a cluster whose builds run on gVisor.
