@@ -210,9 +210,10 @@ async fn serve(options: Options, handled: SigSet, write_sigset: SigSet) -> Resul
     // These tasks run until the process exits.
     tokio::spawn(crate::metrics::record_history(features.metrics.clone()));
     if !kernel::has_oom_killer() {
-        tokio::spawn(crate::limits::oom_killer::run(reaper.watch_children()));
+        crate::limits::oom_killer::spawn(reaper.watch_children()).context("start the OOM killer")?;
     }
     if config.docker {
+        crate::limits::task_limit::apply_to_root();
         start_docker(&sandbox, &features, &accounts).await?;
     } else if std::process::id() == 1 {
         tokio::spawn(crate::docker::disabled::serve());

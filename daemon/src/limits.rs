@@ -4,7 +4,10 @@
 //! output, where users of unmodified SDKs see it. The kernel's counters cover the whole sandbox, so the output
 //! of a successful command is never changed.
 
+mod brake;
+mod memory_usage;
 pub mod oom_killer;
+pub mod task_limit;
 
 use std::io;
 
@@ -34,7 +37,7 @@ impl LimitWatch {
     pub fn start() -> LimitWatch {
         LimitWatch {
             oom_kills: read_cgroup(MEMORY_EVENTS, "oom_kill ").unwrap_or(0) + oom_killer::kills(),
-            failed_forks: read_cgroup(PIDS_EVENTS, "max ").unwrap_or(0),
+            failed_forks: read_cgroup(PIDS_EVENTS, "max ").unwrap_or(0) + task_limit::times_reached(),
         }
     }
 
@@ -82,7 +85,7 @@ pub fn explain_spawn_error(error: io::Error) -> io::Error {
 }
 
 fn process_limit() -> Option<String> {
-    let limit = read_cgroup(PIDS_MAX, "")?;
+    let limit = if kernel::exposes_host_cgroups() { read_cgroup(PIDS_MAX, "") } else { task_limit::limit() }?;
     Some(format!("the sandbox reached its limit of {limit} processes and threads; stop some processes"))
 }
 

@@ -2,17 +2,22 @@
 //! with it the whole sandbox.
 //!
 //! Like earlyoom, it polls more often as free memory shrinks, and kills the largest process shortly before the
-//! limit. The host's limit still applies if processes allocate faster than this task can react.
+//! limit. Fast allocations overshoot the limit, so the host's cgroup has headroom above it, and a [`Brake`] keeps them
+//! within that headroom.
 
+use std::cmp::Reverse;
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
+use std::{io, thread};
 
-use atoll_api::daemon::GVISOR_PROC_DIR;
 use rustix::process::{Pid, Signal};
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use crate::state_dir::MEMORY_DIR;
-use crate::sys::small_file::field;
+use super::brake::{Brake, GROWTH_BYTES};
+use super::memory_usage;
+use super::task_limit::{self, TaskSampler};
 use crate::sys::{process_table, resources};
 
 /// Memory left for gVisor itself and as a margin: a fixed amount, plus a share of the limit for page tables.
@@ -22,98 +27,158 @@ const RESERVED_DIVISOR: u64 = 64;
 const FILL_BYTES_PER_MS: u64 = 4 << 20;
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(5);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
-/// How long a victim may take to release its memory before another is chosen.
+/// How long victims may take to exit before others are chosen.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// gVisor returns freed pages to the host in the background. It gets a fixed time, plus the time at this low rate.
+const RELEASE_TIMEOUT_MIN: Duration = Duration::from_millis(200);
+const RELEASE_BYTES_PER_MS: u64 = 512 << 10;
 
 static KILLS: AtomicU64 = AtomicU64::new(0);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Process {
+    pid: Pid,
+    bytes: u64,
+}
 
 /// Returns the number of processes killed so far.
 pub fn kills() -> u64 {
     KILLS.load(Ordering::Relaxed)
 }
 
-/// Runs for the lifetime of the daemon. An idle sandbox is not polled.
-pub async fn run(mut has_children: watch::Receiver<bool>) {
-    while has_children.wait_for(|has_children| *has_children).await.is_ok() {
-        // The limit changes when the sandbox is resized.
-        let limit = resources::memory_limit().filter(|limit| *limit > 2 * RESERVED_BYTES).unwrap_or(u64::MAX);
-        let headroom = enforce(limit - RESERVED_BYTES - limit / RESERVED_DIVISOR).await;
-        let interval = Duration::from_millis(headroom / FILL_BYTES_PER_MS);
-        tokio::time::sleep(interval.clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)).await;
-    }
-}
-
-/// Kills the largest process if memory use has reached `threshold`. Returns the bytes left below it.
-async fn enforce(threshold: u64) -> u64 {
-    let (used, largest) = measure(threshold);
-    if used >= threshold
-        && let Some(victim) = largest
-    {
-        kill(victim, threshold).await;
-    }
-    threshold.saturating_sub(used)
-}
-
-/// Returns the bytes in use, only as precisely as a comparison with `threshold` needs, and the largest process.
-/// The cheapest figures come first.
-fn measure(threshold: u64) -> (u64, Option<Pid>) {
-    let total = total_bytes();
-    if total < threshold {
-        return (total, None);
-    }
-    let processes: Vec<_> =
-        process_table::descendants().into_iter().map(|pid| (pid, anonymous_bytes(pid))).collect();
-    let largest = processes.iter().copied().max_by_key(|(_, bytes)| *bytes);
-    let base = anonymous_bytes(rustix::process::getpid()) + shared_memory_bytes();
-    let at_least = base + largest.map_or(0, |(_, bytes)| bytes);
-    // gVisor reports copy-on-write pages in full for every fork.
-    let at_most = base + processes.iter().map(|(_, bytes)| bytes).sum::<u64>();
-    let is_decided = at_least >= threshold || at_most < threshold;
-    let used = if is_decided { at_most } else { unreclaimable_bytes().unwrap_or(at_least) };
-    (used, largest.map(|(pid, _)| pid))
-}
-
-async fn kill(victim: Pid, threshold: u64) {
-    if rustix::process::kill_process(victim, Signal::KILL).is_err() {
-        return;
-    }
-    KILLS.fetch_add(1, Ordering::Relaxed);
-    let released = async {
-        while measure(threshold).0 >= threshold {
-            tokio::time::sleep(POLL_INTERVAL_MIN).await;
+/// Starts a thread that runs for the lifetime of the daemon, so that the OOM killer and the event loop do not delay
+/// each other. An idle sandbox is not polled.
+pub fn spawn(mut has_children: watch::Receiver<bool>) -> io::Result<()> {
+    let runtime = Handle::current();
+    let run = move || {
+        let (mut sampler, mut used) = (TaskSampler::new(task_limit::limit()), 0);
+        while runtime.block_on(has_children.wait_for(|has_children| *has_children)).is_ok() {
+            // The limit changes when the sandbox is resized.
+            let limit =
+                resources::memory_limit().filter(|limit| *limit > 2 * RESERVED_BYTES).unwrap_or(u64::MAX);
+            let threshold = limit - RESERVED_BYTES - limit / RESERVED_DIVISOR;
+            used = enforce(threshold, Brake::new(limit, used));
+            let interval = Duration::from_millis(threshold.saturating_sub(used) / FILL_BYTES_PER_MS);
+            let is_forking = sampler.record(rustix::system::sysinfo().procs.into(), Instant::now());
+            let interval_max = if is_forking { POLL_INTERVAL_MIN } else { POLL_INTERVAL_MAX };
+            thread::sleep(interval.clamp(POLL_INTERVAL_MIN, interval_max));
         }
     };
-    let _ = tokio::time::timeout(EXIT_TIMEOUT, released).await;
+    thread::Builder::new().name("oom-killer".to_owned()).spawn(run).map(drop)
 }
 
-/// Includes mapped files, and freed pages that gVisor has not returned to the host yet.
-fn total_bytes() -> u64 {
-    let system = rustix::system::sysinfo();
-    system.totalram.saturating_sub(system.freeram) * u64::from(system.mem_unit)
-}
-
-/// Counts shared pages once, and excludes mapped files. `AnonPages` is no substitute, because it can lag by
-/// hundreds of milliseconds.
-fn unreclaimable_bytes() -> Option<u64> {
-    let before = total_bytes();
-    let meminfo = std::fs::read_to_string(format!("{GVISOR_PROC_DIR}/meminfo")).ok()?;
-    // A file may be mapped or unmapped during the read.
-    Some(before.min(total_bytes()).saturating_sub(field(&meminfo, "Mapped:")? * 1024))
-}
-
-/// Returns a process's resident anonymous memory, or an upper bound if the daemon may not inspect its mappings.
-fn anonymous_bytes(pid: Pid) -> u64 {
-    let read = |name| std::fs::read_to_string(format!("/proc/{}/{name}", pid.as_raw_nonzero()));
-    let kib = match read("smaps") {
-        Ok(mappings) => mappings.lines().filter_map(|line| field(line, "Anonymous:")).sum(),
-        Err(_) => {
-            let status = read("status").unwrap_or_default();
-            field(&status, "VmRSS:").min(field(&status, "VmData:")).unwrap_or(0)
+/// Kills processes until memory use is below `threshold`, or none are left. Returns the bytes in use.
+fn enforce(threshold: u64, mut brake: Brake) -> u64 {
+    let (mut has_waited, mut killed) = (false, Vec::new());
+    loop {
+        let used = brake.check(threshold);
+        if used < threshold {
+            return used;
         }
-    };
-    kib * 1024
+        let mut processes = measure_processes(threshold, &mut brake);
+        let attributed = memory_usage::process_bytes(rustix::process::getpid())
+            + memory_usage::shared_memory_bytes()
+            + processes.iter().map(|process| process.bytes).sum::<u64>();
+        let used = brake.check(threshold);
+        if used < threshold {
+            return used;
+        }
+        let unattributed = used.saturating_sub(attributed);
+        if attributed < threshold && !has_waited {
+            // The rest may have been freed already. If the usage grows instead, measure again.
+            has_waited = wait_for_release(unattributed, threshold..used + GROWTH_BYTES, &mut brake);
+            continue;
+        }
+        // A victim that is blocked on I/O must not keep the other processes stopped.
+        processes.retain(|process| !killed.contains(&process.pid));
+        // Growth since the measurement must not be made up for by killing small processes.
+        let excess = used.min(attributed).saturating_sub(threshold);
+        let victims = choose_victims(processes, excess, unattributed);
+        if victims.is_empty() {
+            return used;
+        }
+        // Count first, because the event loop may report an exit before this thread runs again.
+        KILLS.fetch_add(victims.len() as u64, Ordering::Relaxed);
+        for victim in &victims {
+            let _ = rustix::process::kill_process(victim.pid, Signal::KILL);
+            killed.push(victim.pid);
+        }
+        let deadline = Instant::now() + EXIT_TIMEOUT;
+        for victim in &victims {
+            while process_table::is_alive(victim.pid) && Instant::now() < deadline {
+                brake.check(threshold);
+                thread::sleep(POLL_INTERVAL_MIN);
+            }
+        }
+        wait_for_release(victims.iter().map(|victim| victim.bytes).sum(), threshold..u64::MAX, &mut brake);
+        has_waited = false;
+    }
 }
 
-fn shared_memory_bytes() -> u64 {
-    rustix::fs::statvfs(MEMORY_DIR).map_or(0, |shm| (shm.f_blocks - shm.f_bfree) * shm.f_frsize)
+/// Measures all live processes except the daemon. This takes long if they compete for the CPU.
+fn measure_processes(threshold: u64, brake: &mut Brake) -> Vec<Process> {
+    let own_pid = rustix::process::getpid();
+    let mut processes = Vec::new();
+    for pid in process_table::pids().filter(|pid| *pid != own_pid && !pid.is_init()) {
+        brake.check(threshold);
+        processes.push(Process { pid, bytes: memory_usage::process_bytes(pid) });
+    }
+    // Zombies have no memory.
+    processes.retain(|process| process.bytes > 0);
+    processes
+}
+
+/// Chooses the largest processes, as many as it takes to free `excess` bytes.
+///
+/// gVisor does not tell which process holds a memfd or a shared mapping. If such `unattributed` memory outweighs the
+/// processes, the newest process is the likeliest owner.
+fn choose_victims(mut processes: Vec<Process>, excess: u64, unattributed: u64) -> Vec<Process> {
+    if unattributed > processes.iter().map(|process| process.bytes).sum() {
+        return Vec::from_iter(processes.into_iter().max_by_key(|process| process.pid.as_raw_nonzero()));
+    }
+    processes.sort_by_key(|process| Reverse(process.bytes));
+    let mut freed = 0;
+    processes.retain(|process| {
+        let is_needed = freed <= excess;
+        freed += process.bytes;
+        is_needed
+    });
+    processes
+}
+
+/// Gives gVisor enough time to release `bytes`. Returns `false` early if the memory use leaves `range`.
+fn wait_for_release(bytes: u64, range: Range<u64>, brake: &mut Brake) -> bool {
+    let deadline = Instant::now() + RELEASE_TIMEOUT_MIN + Duration::from_millis(bytes / RELEASE_BYTES_PER_MS);
+    while range.contains(&brake.check(range.start)) {
+        if Instant::now() >= deadline {
+            return true;
+        }
+        thread::sleep(POLL_INTERVAL_MIN);
+    }
+    false
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the victims' PIDs. The processes have the PIDs 2, 3 and so on.
+    fn victims(sizes: &[u64], excess: u64, unattributed: u64) -> Vec<i32> {
+        let process = |(pid, bytes): (i32, &u64)| Process { pid: Pid::from_raw(pid).unwrap(), bytes: *bytes };
+        let chosen = choose_victims((2..).zip(sizes).map(process).collect(), excess, unattributed);
+        chosen.iter().map(|victim| victim.pid.as_raw_nonzero().get()).collect()
+    }
+
+    #[test]
+    fn the_largest_processes_are_killed_until_they_cover_the_excess() {
+        assert_eq!(victims(&[10, 50, 30], 0, 0), [3]);
+        assert_eq!(victims(&[10, 50, 30], 49, 60), [3]);
+        assert_eq!(victims(&[10, 50, 30], 50, 0), [3, 4]);
+        assert!(victims(&[], 50, 0).is_empty());
+    }
+
+    #[test]
+    fn only_the_newest_process_is_killed_for_unattributed_memory() {
+        assert_eq!(victims(&[10, 50, 3], 100, 900), [4]);
+    }
 }

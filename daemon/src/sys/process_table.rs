@@ -127,9 +127,19 @@ fn descendants_of(ancestor: i32, entries: &[Entry]) -> impl Iterator<Item = &Ent
     found.into_iter()
 }
 
-fn table() -> impl Iterator<Item = Entry> {
+/// Lists all processes, including zombies, without reading their files.
+pub fn pids() -> impl Iterator<Item = Pid> {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| read_entry(entry.file_name().to_str()?.parse().ok()?))
+    entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?))
+}
+
+/// Returns whether the process exists and is not a zombie.
+pub fn is_alive(pid: Pid) -> bool {
+    read_entry(pid.as_raw_nonzero().get()).is_some_and(|entry| entry.state != b'Z')
+}
+
+fn table() -> impl Iterator<Item = Entry> {
+    pids().filter_map(|pid| read_entry(pid.as_raw_nonzero().get()))
 }
 
 fn read_entry(pid: i32) -> Option<Entry> {
