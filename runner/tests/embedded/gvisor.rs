@@ -55,8 +55,8 @@ pub const SHARED_KERNEL_ONLY: &[&str] = &[
     "cpu_affinity_and_cgroup_files_match_the_size",
     // The sandbox's first process is gVisor's, and not the daemon.
     "no_host_descriptors_are_leaked",
-    // Reaching a memory, process or file limit terminates the whole sandbox, and gVisor has no per-user
-    // limits.
+    // Memory for pipes and open files is not limited inside gVisor, which also has no per-user limits on them. The
+    // tests in `gvisor_limits` cover processes and their memory.
     "exhaustion_of_processes_is_contained",
     "exhaustion_of_memory_is_contained",
     "exhaustion_of_files_is_contained",

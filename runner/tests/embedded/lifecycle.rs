@@ -164,6 +164,10 @@ fn is_resized(host: &Host) {
     };
     let before = spec(IMAGE).resources;
     let more = Resources { cpu: 2, memory_gib: before.memory_gib + 2, disk_gib: before.disk_gib };
+    // On gVisor, the host's limit has headroom for each CPU and for the 256 processes.
+    let cpus = std::thread::available_parallelism().unwrap().get().min(2) as u64;
+    let headroom = if host.config.gvisor.is_some() { (cpus * 256 + 64) << 20 } else { 0 };
+    let host_limit = u64::from(more.memory_gib) * GIB + headroom;
     let first = tokio::runtime::Runtime::new().unwrap();
     let small = first.block_on(async {
         let (runtime, id) = (host.runtime(), incarnation(1, 1));
@@ -173,7 +177,7 @@ fn is_resized(host: &Host) {
         let pid = host.init_pid();
 
         runtime.resize(id, &more).await.unwrap();
-        assert_eq!(memory_limits(), [u64::from(more.memory_gib) * GIB]);
+        assert_eq!(memory_limits(), [host_limit]);
         let larger = Resources { disk_gib: before.disk_gib + 3, ..more };
         assert!(
             matches!(runtime.resize(id, &larger).await, Err(RuntimeError::Spec(_))),
@@ -200,7 +204,7 @@ fn is_resized(host: &Host) {
         harness.place_as(1, 1, spec(IMAGE), Desired::Stopped, Phase::Stopped);
         harness.set_desired(1, Desired::Running);
         harness.until_running(1).await;
-        assert_eq!(memory_limits(), [u64::from(more.memory_gib) * GIB]);
+        assert_eq!(memory_limits(), [host_limit]);
         assert_eq!(run(&harness.runner, 1, "cat /root/note").await.output, "kept\n");
         // Without disk quotas, both values are the size of the host's disk.
         let large = disk_mib(&harness.runner).await;

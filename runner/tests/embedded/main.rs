@@ -17,6 +17,7 @@ mod checkpoints;
 mod cpu_shares;
 mod exhaustion;
 mod gvisor;
+mod gvisor_limits;
 mod host;
 mod host_setups;
 mod idle;
@@ -104,9 +105,15 @@ fn main() -> ExitCode {
     .concat();
     let on_gvisor = shared.iter().filter(|(name, _)| !gvisor::SHARED_KERNEL_ONLY.contains(name));
     let on_gvisor = on_gvisor.map(|(name, rule)| ((*name).to_owned(), Kernel::GvisorAlways, *rule));
-    let on_request =
-        [gvisor::TESTS, exhaustion::ON_GVISOR, suspending::TESTS, netstack::TESTS, runsc_upgrades::TESTS]
-            .concat();
+    let on_request = [
+        gvisor::TESTS,
+        gvisor_limits::TESTS,
+        exhaustion::ON_GVISOR,
+        suspending::TESTS,
+        netstack::TESTS,
+        runsc_upgrades::TESTS,
+    ]
+    .concat();
     let on_request =
         on_request.iter().map(|(name, rule)| ((*name).to_owned(), Kernel::GvisorOnRequest, *rule));
     let rules = shared.iter().map(|(name, rule)| ((*name).to_owned(), Kernel::Shared, *rule));

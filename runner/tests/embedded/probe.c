@@ -504,6 +504,12 @@ static int hold(const char *kind, long count) {
             if (stack == MAP_FAILED || clone(idle, stack + 16384, CLONE_VM | CLONE_SIGHAND | CLONE_THREAD, 0) < 0) break;
             held++;
         }
+    } else if (!strcmp(kind, "gibibytes")) {
+        for (; held < count; held++) {
+            volatile char *bytes = mmap(0, 1 << 30, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+            if (bytes == MAP_FAILED) break;
+            for (long at = 0; at < 1 << 30; at += 4096) bytes[at] = 1;
+        }
     } else if (!strcmp(kind, "inodes")) {
         char path[64];
         for (; held < count; held++) {

@@ -338,10 +338,10 @@ impl HostContext {
         spec.resources = Resources { disk_gib: resources.disk_gib.max(spec.resources.disk_gib), ..resources };
         if let Some(live) = live {
             let limits = limits(self, &spec);
-            live.cgroup.limit(&limits).map_err(host("limit a sandbox"))?;
+            live.cgroup.limit(&live.run.kernel.cgroup_limits(limits)).map_err(host("limit a sandbox"))?;
             self.pin_cpus(live.run.kernel, live.run.pid, &live.cgroup, limits.cpus);
             let etc = fs_dir(&sandbox.dir).join("etc");
-            MemInfo::read(&live.cgroup)
+            MemInfo::read(&live.cgroup, limits.memory_bytes)
                 .and_then(|memory| machine_files::write(&etc, &self.processors, limits.cpus, memory))
                 .map_err(host("update a sandbox's CPU and memory files"))?;
         }

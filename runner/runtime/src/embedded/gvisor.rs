@@ -8,6 +8,7 @@ mod builds;
 mod control;
 mod cpu_features;
 mod discovery;
+pub(crate) mod headroom;
 pub(crate) mod init;
 pub(crate) mod memory;
 mod release;
@@ -105,6 +106,8 @@ pub(crate) struct Program<'a> {
     pub(crate) work_dir: Option<&'a str>,
     pub(crate) no_new_privileges: bool,
     pub(crate) shared_memory_bytes: u64,
+    /// The limit on each user's processes and threads.
+    pub(crate) pids_max: u32,
     pub(crate) volumes: &'a [VolumeMount],
     /// Grants root additional capabilities within gVisor, so that Docker can create bridges, mounts and cgroups.
     pub(crate) docker: bool,

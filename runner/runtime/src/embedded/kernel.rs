@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::daemon_binary::DaemonAccess;
 use super::gvisor::{self, Gvisor, GvisorCommand, GvisorConfig, Program};
+use super::isolation::cgroup::Limits;
 use super::isolation::seccomp::Filters;
 use super::runtime::host;
 use super::sandbox::live::Live;
@@ -134,6 +135,14 @@ impl Kernel {
         }
     }
 
+    /// Returns the limits of the host's cgroup for a sandbox that has these limits.
+    pub(crate) fn cgroup_limits(self, limits: Limits) -> Limits {
+        match self {
+            Kernel::Host => limits,
+            Kernel::Gvisor => gvisor::headroom::cgroup_limits(limits),
+        }
+    }
+
     /// Schedules the daemon's event loop ahead of the sandbox's other processes, so that it responds however many of
     /// them are runnable. The sandbox's share of the host does not change, because its cgroup determines that.
     pub(crate) fn prioritize_daemon(self, init_pid: i32) {
@@ -207,6 +216,7 @@ impl Kernel {
         programs: Option<&BinaryVersions>,
         request: &mut StartRequest,
         spec: &RunnerSpec,
+        limits: &Limits,
         volumes: &[VolumeMount],
         root: &OwnedFd,
         mode: StartMode,
@@ -223,6 +233,7 @@ impl Kernel {
                     work_dir: request.work_dir.as_deref(),
                     no_new_privileges: request.no_new_privileges,
                     shared_memory_bytes: request.shared_memory_bytes,
+                    pids_max: limits.pids,
                     volumes,
                     docker: spec.docker,
                     network: programs.network,

@@ -108,7 +108,7 @@ pub(crate) fn write(context: &HostContext, sandbox: &Sandbox, live: &Live) -> io
         sandbox.update_record(|record| record.is_suspended = true)
     });
     if written.is_err() {
-        let _ = live.cgroup.limit(&limits(context, &sandbox.record().spec));
+        let _ = live.cgroup.limit(&live.run.kernel.cgroup_limits(limits(context, &sandbox.record().spec)));
         let _ = remove(&dir);
         return written;
     }
@@ -135,7 +135,7 @@ fn write_to(dir: &Path, context: &HostContext, sandbox: &Sandbox, live: &Live) -
     fs::DirBuilder::new().mode(0o700).create(dir)?;
     let userns = user_namespace(live)?;
     let image = idmapped(dir, 0, userns.as_fd())?;
-    let limits = limits(context, &record.spec);
+    let limits = live.run.kernel.cgroup_limits(limits(context, &record.spec));
     let raised_limit = limits.memory_bytes + HEADROOM_BYTES;
     live.cgroup.limit(&Limits { memory_bytes: raised_limit, ..limits })?;
     sandbox.update_record(|record| record.set_guest_paused(true))?;
@@ -169,7 +169,7 @@ pub(crate) fn capture(context: &HostContext, sandbox: &Sandbox, live: &Live) -> 
     let versions = ensure_can_fork(record.programs)?;
     let copy = DirGuard(sandbox.dir.join(format!("{COPY_PREFIX}{:016x}", rand::random::<u64>())));
     let written = write_to(&copy.0, context, sandbox, live);
-    let _ = live.cgroup.limit(&limits(context, &record.spec));
+    let _ = live.cgroup.limit(&live.run.kernel.cgroup_limits(limits(context, &record.spec)));
     written?;
     files_in(&copy.0)?;
     add_metadata(sandbox, &copy.0, &versions)?;

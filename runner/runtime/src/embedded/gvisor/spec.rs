@@ -78,6 +78,7 @@ pub(super) fn build(program: &Program<'_>, root: &OwnedFd, features: &[String]) 
             "rlimits": [
                 { "type": "RLIMIT_NOFILE", "soft": OPEN_FILES.0, "hard": OPEN_FILES.1 },
                 { "type": "RLIMIT_CORE", "soft": 0, "hard": 0 },
+                { "type": "RLIMIT_NPROC", "soft": program.pids_max, "hard": program.pids_max },
             ],
         },
         "mounts": mounts,

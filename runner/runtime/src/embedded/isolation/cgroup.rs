@@ -247,14 +247,6 @@ impl Cgroup {
         Ok(fs::read_to_string(self.cpu.join(file))?.lines().filter_map(|line| line.parse().ok()).collect())
     }
 
-    pub fn memory_limit_bytes(&self) -> io::Result<u64> {
-        let file = match self.version {
-            Version::V1 => "memory.limit_in_bytes",
-            Version::V2 => "memory.max",
-        };
-        fs::read_to_string(self.memory.join(file))?.trim().parse().map_err(io::Error::other)
-    }
-
     /// Returns the size of the page cache that the kernel can reclaim, which excludes shared memory.
     pub fn reclaimable_bytes(&self) -> io::Result<u64> {
         self.sum_memory_stat(["active_file", "inactive_file"])

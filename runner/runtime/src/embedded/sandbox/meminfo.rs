@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use super::Sandbox;
 use super::live::Live;
 use super::machine_files::overwrite;
+use super::start::memory_bytes;
 use crate::embedded::isolation::cgroup::{Cgroup, MemoryGauge};
 use crate::embedded::storage::disk::fs_dir;
 use crate::runtime::Incarnation;
@@ -56,11 +57,14 @@ impl MemInfo {
         MemInfo { total_mib: total_bytes >> 20, charged_mib: 0, cached_mib: 0 }
     }
 
-    pub(crate) fn read(cgroup: &Cgroup) -> io::Result<MemInfo> {
+    /// `total_bytes` is the sandbox's memory. The cgroup may have headroom above it, which the page cache can fill.
+    pub(crate) fn read(cgroup: &Cgroup, total_bytes: u64) -> io::Result<MemInfo> {
+        let charged_bytes = cgroup.memory_bytes()?;
+        let excess_bytes = charged_bytes.saturating_sub(total_bytes);
         Ok(MemInfo {
-            total_mib: cgroup.memory_limit_bytes()? >> 20,
-            charged_mib: cgroup.memory_bytes()?.div_ceil(1 << 20),
-            cached_mib: cgroup.reclaimable_bytes()? >> 20,
+            total_mib: total_bytes >> 20,
+            charged_mib: charged_bytes.div_ceil(1 << 20),
+            cached_mib: cgroup.reclaimable_bytes()?.saturating_sub(excess_bytes) >> 20,
         })
     }
 
@@ -195,7 +199,7 @@ impl Tracked {
         }
         // A concurrent resize writes the file too.
         let _guard = sandbox.operation_lock.try_lock().ok()?;
-        let current = MemInfo::read(&live.cgroup).ok()?;
+        let current = MemInfo::read(&live.cgroup, memory_bytes(&sandbox.record().spec)).ok()?;
         if self.written != Some(current) {
             current.write(&fs_dir(&sandbox.dir).join("etc")).ok()?;
             (self.written, self.changed_at) = (Some(current), now);

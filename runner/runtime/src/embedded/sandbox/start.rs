@@ -113,7 +113,8 @@ fn launch(
 ) -> Result<(Kernel, Option<BinaryVersions>, StderrLog), RuntimeError> {
     let step = Instant::now();
     let limits = limits(context, &record.spec);
-    init.cgroup.limit(&limits).map_err(host("limit a sandbox"))?;
+    let kernel = context.kernels.select(&record.spec)?;
+    init.cgroup.limit(&kernel.cgroup_limits(limits)).map_err(host("limit a sandbox"))?;
     let weight = context.cpu_shares.weight(record.spec.organization());
     init.cgroup.set_cpu_weight(weight).map_err(host("set a sandbox's CPU weight"))?;
     timings.limit_us = micros(step);
@@ -144,7 +145,6 @@ fn launch(
         .map_err(host("stack a sandbox's layers"))?;
     let etc = mounts::idmapped(&fs.join("etc"), 0, user_namespace).map_err(host("mount a sandbox's /etc"))?;
     let daemon = record.saved_programs(mode).map_or(&context.daemon, |saved| &saved.daemon);
-    let kernel = context.kernels.select(&record.spec)?;
     let program_dir =
         mounts::executable(&context.daemon_dir(daemon, kernel)).map_err(host("mount the daemon"))?;
     let buckets = &record.spec.buckets;
@@ -203,6 +203,7 @@ fn launch(
         programs.as_ref(),
         &mut request,
         &record.spec,
+        &limits,
         &mounted,
         &root,
         mode,
@@ -266,7 +267,7 @@ pub(crate) fn limits(context: &HostContext, spec: &RunnerSpec) -> Limits {
     }
 }
 
-fn memory_bytes(spec: &RunnerSpec) -> u64 {
+pub(super) fn memory_bytes(spec: &RunnerSpec) -> u64 {
     u64::from(spec.resources.memory_gib.max(1)) * GIB
 }
 
