@@ -35,7 +35,7 @@ SUITE_TIMEOUTS_S = {
     "faults": 20 * 60,
     "scale": 20 * 60,
 }
-# How long a job has to stop its clusters after SIGTERM.
+# How long a job has to stop its clusters after SIGTERM, and to exit after SIGKILL.
 STOP_TIMEOUT_S = 30
 LOG_LINES_SHOWN = 400
 
@@ -84,6 +84,8 @@ class Exit:
     cpu_s: float
     # The tests that were unfinished when the job reached its timeout.
     hung: list[str]
+    # The job's process ID, if the process has survived SIGKILL.
+    survivor: int | None = None
 
 
 @dataclass(frozen=True)
@@ -175,13 +177,23 @@ class Runner:
         report = [f"{'FAIL' if failed else 'ok':4} {times}  {job.name} ({passed} of {len(job.tests)} passed)"]
         if failed:
             report += excerpt(output)
-            report += [f"test {test} ... FAILED: not finished after {self.timeout_s:.0f} s" for test in ended.hung]
+            reason = "when the run was interrupted" if self.interrupted.is_set() else f"after {self.timeout_s:.0f} s"
+            report += [f"test {test} ... FAILED: not finished {reason}" for test in ended.hung]
+            if ended.survivor:
+                report.append(
+                    f"process {ended.survivor} has survived SIGKILL and is left behind; "
+                    f"/proc/{ended.survivor}/task/*/stack shows where it is blocked"
+                )
             report.append(f"---- exit code {ended.code}; the whole log is {log}")
         print("\n".join(report), flush=True)
         return Result(job, passed, failed)
 
     def execute(self, job: Job, log: Path) -> Exit:
-        """Runs the job until it exits. Ends its process group on a timeout or an interrupt."""
+        """Runs the job until it exits. Ends its process group on a timeout or an interrupt.
+
+        A process in uninterruptible sleep survives SIGKILL, and is abandoned. It inherits none of the runner's
+        descriptors, so a caller that reads the runner's output from a pipe does not wait for it either.
+        """
         with log.open("wb") as output:
             process = subprocess.Popen(
                 job.command,
@@ -193,6 +205,10 @@ class Runner:
                 process_group=0,
             )
         progress = Progress(log)
+
+        def unfinished() -> list[str]:
+            return unfinished_tests(job.tests, log.read_text(errors="replace")) or [job.name]
+
         hung: list[str] = []
         signals = [signal.SIGTERM, signal.SIGKILL]
         next_signal_at = 0.0
@@ -202,8 +218,11 @@ class Runner:
                 process.returncode = os.waitstatus_to_exitcode(status)
                 return Exit(process.returncode, usage.ru_utime + usage.ru_stime, hung)
             if not hung and progress.stalled_s() > self.timeout_s:
-                hung = unfinished_tests(job.tests, log.read_text(errors="replace")) or [job.name]
-            if signals and (hung or self.interrupted.is_set()) and time.monotonic() > next_signal_at:
+                hung = unfinished()
+            if (hung or self.interrupted.is_set()) and time.monotonic() > next_signal_at:
+                if not signals:
+                    process.returncode = -signal.SIGKILL.value
+                    return Exit(process.returncode, 0, hung or unfinished(), survivor=process.pid)
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(process.pid, signals.pop(0))
                 next_signal_at = time.monotonic() + STOP_TIMEOUT_S

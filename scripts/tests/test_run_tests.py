@@ -3,6 +3,7 @@
 import contextlib
 import io
 import os
+import signal
 import subprocess
 import sys
 import tempfile
@@ -34,6 +35,17 @@ class Tests(unittest.TestCase):
             with contextlib.suppress(Exception): time.sleep(60)
     def test_passes(self): pass
 """
+# No signal reaches the job, as if it were in uninterruptible sleep.
+UNKILLABLE_JOB = """
+import os, pathlib, sys, run_tests
+os.killpg = lambda *_: None
+run_tests.STOP_TIMEOUT_S = 0.2
+directory = pathlib.Path(sys.argv[1])
+script = "echo $$ >pid; echo 'test a ... ok'; printf 'test b ... '; exec sleep 60"
+job = run_tests.Job("job", ["sh", "-c", script], directory, frozenset("ab"))
+[result] = run_tests.Runner(directory, 1).run_all([job], slots=2)
+sys.exit(result.failed)
+"""
 
 
 def run(script):
@@ -59,6 +71,18 @@ class Timeouts(unittest.TestCase):
         result, hung = run(f"{tests}; echo 'test result: ok. 3 passed; 0 failed;'")
 
         self.assertEqual((result.passed, result.failed, hung), (3, 0, []))
+
+    def test_a_job_that_survives_sigkill_fails_and_holds_no_pipe_of_the_caller(self):
+        directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.addCleanup(lambda: os.kill(int((directory / "pid").read_text()), signal.SIGKILL))
+        command = [sys.executable, "-B", "-c", UNKILLABLE_JOB, directory]
+
+        # This returns only when every process has closed both pipes.
+        result = subprocess.run(command, cwd=ROOT / "scripts", check=False, capture_output=True, text=True, timeout=30)
+
+        self.assertEqual((result.returncode, result.stderr), (1, ""))
+        self.assertIn("test b ... FAILED: not finished after 1 s", result.stdout)
+        self.assertIn(f"process {int((directory / 'pid').read_text())} has survived SIGKILL", result.stdout)
 
 
 class Summary(unittest.TestCase):
