@@ -162,15 +162,13 @@ const ONLY_ON_DOCKER: &[&[TestCase]] = &[
     sdk::OLDER,
 ];
 
-const NOT_ON_GVISOR: [&str; 4] = [
+const NOT_ON_GVISOR: [&str; 3] = [
     // Applies only to programs that use the host kernel directly.
     "a_sandbox_has_few_capabilities_and_a_seccomp_filter",
     // Resource exhaustion terminates a gVisor sandbox.
     "process_and_memory_exhaustion_are_contained",
     // Everything works except the web terminal, which cannot identify its peer under gVisor.
     "every_operation_of_the_toolbox_is_served_as_documented",
-    // The test looks for the build step among the host's processes.
-    "abandoned_build_is_cancelled_and_can_be_restarted",
 ];
 
 /// The cluster, or the reason why it did not start. The first test that runs starts it.

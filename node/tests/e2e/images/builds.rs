@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use atoll_testkit::dev::DevCluster;
+use atoll_testkit::host_sandboxes;
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -241,9 +242,9 @@ fn npm(world: &World) {
 }
 
 fn abandoned(world: &World) {
-    let marker = unique();
+    let marker = format!("var/tmp/began-{}", unique());
     // This build only finishes by being cancelled.
-    let dockerfile = format!("FROM {}\nRUN echo began {marker}; sleep 600\n", base(world));
+    let dockerfile = format!("FROM {}\nRUN touch /{marker}; sleep 600\n", base(world));
     // Start the build in one region, and add a waiter in the other.
     let created = create_sandbox(world, EU[0], build_info(&dockerfile));
     let path = format!("/sandbox/{}", created["id"].as_str().unwrap());
@@ -251,7 +252,7 @@ fn abandoned(world: &World) {
     let remote_path = format!("/sandbox/{}", remote["id"].as_str().unwrap());
     let state = |path: &str| world.get(US, path).expect(200).json()["state"].as_str().unwrap().to_owned();
     world.eventually(TIMEOUT, || (state(&remote_path) == "building_snapshot", state(&remote_path)));
-    let steps = || running_commands(&format!("began {marker}"));
+    let steps = || sandboxes_with_file(world, &marker);
     world.eventually(TIMEOUT, || (steps() > 0, "the step has not started".to_owned()));
 
     world.api(EU[1], Method::DELETE, &path, None).expect(200);
@@ -269,15 +270,12 @@ fn abandoned(world: &World) {
     world.eventually(TIMEOUT, || (steps() > 0, "the build has not restarted".to_owned()));
 }
 
-/// Counts the shell processes on the host, across all sandboxes, whose command contains `text`.
-fn running_commands(text: &str) -> usize {
-    let processes = std::fs::read_dir("/proc").expect("processes are listed").flatten();
-    let commands = processes.filter_map(|process| std::fs::read(process.path().join("cmdline")).ok());
-    let is_step = |command: &Vec<u8>| {
-        let command = String::from_utf8_lossy(command);
-        command.starts_with("/bin/sh") && command.contains(text)
-    };
-    commands.filter(is_step).count()
+/// Counts the sandboxes of all nodes, including those of build steps, that have created the file at this relative path.
+fn sandboxes_with_file(world: &World, path: &str) -> usize {
+    (0..world.cluster.ready.nodes.len())
+        .flat_map(|node| host_sandboxes::instances(&world.cluster, node).expect("sandboxes are listed"))
+        .filter(|(_, _, dir)| dir.join("fs/upper").join(path).exists())
+        .count()
 }
 
 fn delete_during_build(world: &World) {
