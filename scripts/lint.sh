@@ -24,7 +24,7 @@ checked py | xargs ruff format --no-cache --check
 checked py | grep -v /tests/ | xargs mypy --strict --cache-dir "$CARGO_TARGET_DIR/mypy"
 
 say "the test runner"
-PYTHONPATH=scripts python3 -B -m unittest --quiet scripts/tests/test_run_tests.py
+PYTHONPATH=scripts python3 -B -m unittest --quiet scripts/tests/test_run_tests.py scripts/tests/test_parity.py
 
 say "the soak test's file model"
 python3 -B -m unittest discover --quiet --start-directory node/tests/soak

@@ -22,6 +22,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from pathlib import Path
 
+import parity
 from suite_results import record
 
 # A job is stopped when none of its tests has started or finished for this long. ATOLL_TEST_TIMEOUT_S overrides it.
@@ -34,6 +35,8 @@ SUITE_TIMEOUTS_S = {
     # On two cores, a backup scenario or the simulation of 200 nodes can take over ten minutes.
     "faults": 20 * 60,
     "scale": 20 * 60,
+    # This includes the longest model-based test of `faults`.
+    "gvisor_parity": 40 * 60,
 }
 # How long a job has to stop its clusters after SIGTERM, and to exit after SIGKILL.
 STOP_TIMEOUT_S = 30
@@ -93,6 +96,7 @@ class Result:
     job: Job
     passed: int
     failed: int
+    output: str = ""
 
 
 def list_tests(executable: str, *options: str) -> list[str]:
@@ -186,7 +190,7 @@ class Runner:
                 )
             report.append(f"---- exit code {ended.code}; the whole log is {log}")
         print("\n".join(report), flush=True)
-        return Result(job, passed, failed)
+        return Result(job, passed, failed, output)
 
     def execute(self, job: Job, log: Path) -> Exit:
         """Runs the job until it exits. Ends its process group on a timeout or an interrupt.
@@ -275,32 +279,52 @@ def parse_arguments() -> argparse.Namespace:
         metavar=("REGEX", "REASON"),
         help="report the matching tests as skipped, because this machine lacks what they need",
     )
+    parser.add_argument(
+        "--isolation", metavar="LEVEL", help="run the shared kernel's tests at this level; see scripts/parity.py"
+    )
     parser.add_argument("--logs", required=True, type=Path, help="the directory for each job's output")
     parser.add_argument("--host-network", action="store_true", help="run one job at a time, in the host's network")
     parser.add_argument("cargo_options", nargs="*")
     return parser.parse_args()
 
 
+def is_selected(binary: Binary, test: str, arguments: argparse.Namespace) -> bool:
+    suite = suite_of(binary, test, arguments.known_suites)
+    is_in_suite = parity.includes(binary.name, test, suite) if arguments.isolation else suite == arguments.suite
+    return is_in_suite and bool(re.search(arguments.filter, f"{binary.name} {test}"))
+
+
+def judge_parity(level: str, results: list[Result], skipped: set[str], is_filtered: bool) -> tuple[int, int, list[str]]:
+    """Prints the verdict. Returns the counts of passed and failed tests, and a skip reason for each exception."""
+    tally = parity.Tally(level, parity.read_exceptions(level), failed=set(skipped))
+    for result in results:
+        tally.add_job(result.job.name, result.job.tests, result.passed, result.failed, result.output)
+    errors = tally.errors() + ([] if is_filtered else tally.errors_of_a_full_run())
+    print(*tally.summary(), *(f"error: {error}" for error in errors), sep="\n")
+    failed = max(len(tally.failed - tally.exceptions), 1) if errors else 0
+    reason = f"known failures on {level}, which {parity.MANUAL_PAGE} lists"
+    return len(tally.passed), failed, [reason] * len(tally.failed & tally.exceptions)
+
+
 def main() -> int:
     arguments = parse_arguments()
     jobs: list[Job] = []
+    skipped: set[str] = set()
     skip_reasons: list[str] = []
     unselected = 0
     for binary in find_binaries(arguments.cargo_options):
-        selected = [
-            test
-            for test in binary.tests
-            if suite_of(binary, test, arguments.known_suites) == arguments.suite
-            and re.search(arguments.filter, f"{binary.name} {test}")
-        ]
+        selected = [test for test in binary.tests if is_selected(binary, test, arguments)]
         unselected += len(binary.tests) - len(selected)
         for test in selected.copy():
             name = f"{binary.name} {test}"
             if reason := next((reason for pattern, reason in arguments.unavailable if re.search(pattern, name)), None):
                 print(f"skipped, because {reason}: {name}")
+                skipped.add(test)
                 skip_reasons.append(reason)
                 selected.remove(test)
-        jobs += plan(binary, selected, [] if arguments.host_network else IN_NEW_NETWORK)
+        network = [] if arguments.host_network else IN_NEW_NETWORK
+        isolation = parity.command_prefix(binary.name, arguments.isolation) if arguments.isolation else []
+        jobs += plan(binary, selected, network + isolation)
     if not jobs:
         record(0, 0, skip_reasons)
         sys.exit(f"error: no test of the suite '{arguments.suite}' is selected and can run on this machine")
@@ -318,6 +342,8 @@ def main() -> int:
     for result in results:
         if result.failed:
             print(f"failed: {result.job.name}")
+    if arguments.isolation:
+        passed, failed, skip_reasons = judge_parity(arguments.isolation, results, skipped, bool(arguments.filter))
     print(f"{unselected} other tests belong to other suites or do not match the filter")
     print(f"{arguments.suite}: {passed} passed, {failed} failed, {len(skip_reasons)} skipped")
     record(passed, failed, skip_reasons)

@@ -11,6 +11,7 @@ SUITES=(
   e2b "the E2B SDKs, the code interpreter and a framework's E2B provider"
   docker "the Docker runtime, and the layer unpacker against Docker Engine"
   gvisor "sandboxes on gVisor"
+  gvisor_parity "the shared kernel's end-to-end, toolbox, E2B and model-based tests, on gVisor"
   docker_inside "Docker Engine inside a sandbox"
   desktop "computer use"
   toolchains "Java, Go, Rust, C, Ruby, PHP and R from Debian in the default snapshot, on the shared kernel and on gVisor; the Debian 13 snapshot"
@@ -57,6 +58,13 @@ rust_tests() {
     --logs "$CARGO_TARGET_DIR/test-logs" -- "${FAST_BUILD[@]}"
 }
 
+# parity_tests LEVEL: runs the tests that scripts/parity.py selects from other suites, at an isolation level.
+parity_tests() {
+  local options=()
+  [ -c /dev/fuse ] || options+=(--unavailable "$NEEDS_FUSE" "/dev/fuse is missing")
+  rust_tests "$1_parity" --isolation "$1" "${options[@]}"
+}
+
 # Sets $ATOLL_BINARY to a fast build that embeds the daemon as it ships, and so runs on other machines.
 build_portable() {
   export ATOLL_BINARY=$CARGO_TARGET_DIR/portable/atoll
@@ -100,6 +108,9 @@ run_docker() { rust_tests docker --host-network; }
 
 prepare_gvisor() { with_gvisor; prepare_sdks; with_e2b_python_sdk; }
 run_gvisor() { rust_tests gvisor; }
+
+prepare_gvisor_parity() { with_gvisor; prepare_default; prepare_e2b; }
+run_gvisor_parity() { parity_tests gvisor; }
 
 prepare_docker_inside() { with_gvisor; with_snapshot docker; }
 run_docker_inside() { rust_tests docker_inside; }

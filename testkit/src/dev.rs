@@ -14,6 +14,8 @@ use atoll_faulty_disk::FaultyDisk;
 use parking_lot::Mutex;
 use serde::Deserialize;
 
+use crate::isolation;
+
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -153,6 +155,7 @@ impl DevCluster {
         variables: &[(&str, String)],
         arguments: &[String],
     ) -> Result<DevCluster> {
+        let runtime = isolation::selected().filter(|_| runtime == Runtime::Embedded).unwrap_or(runtime);
         let ready_file = dir.path().join("ready.json");
         let log_path = dir.path().join("dev.log");
         let log = fs::File::create(&log_path)?;
@@ -191,7 +194,7 @@ impl DevCluster {
             }
             std::thread::sleep(POLL_INTERVAL);
         };
-        Ok(DevCluster {
+        let cluster = DevCluster {
             runtime,
             dev,
             disks,
@@ -199,7 +202,11 @@ impl DevCluster {
             ready,
             restarted: Mutex::default(),
             runners: Mutex::default(),
-        })
+        };
+        for node in &cluster.ready.nodes {
+            isolation::verify_node(Path::new(node.restart_command.last().context("no restart command")?))?;
+        }
+        Ok(cluster)
     }
 
     pub fn node(&self, index: usize) -> &ReadyNode {

@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 use anyhow::{Context, Result, ensure};
 
 use crate::dev::{DevCluster, free_base_port};
+use crate::isolation;
 
 /// Stops the node and removes its sandboxes when dropped.
 pub struct ExtraNode {
@@ -28,12 +29,14 @@ impl ExtraNode {
         let (dir, base_port) = (tempfile::tempdir()?, free_base_port(1)?);
         let output = Command::new(&atoll)
             .args(arguments)
+            .args(isolation::selected().map(|runtime| format!("--runtime={}", runtime.name())))
             .args(["--name", name, "--base-port", &base_port.to_string(), "--data-dir"])
             .arg(dir.path().join("data"))
             .output()?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let output = String::from_utf8(output.stdout)?;
         let mut extra = ExtraNode { atoll, dir, base_port, output, node: None, runner_parent: None };
+        isolation::verify_node(&extra.config())?;
         share_layers(cluster, &extra.config())?;
         let script = r#""$0" runner --config "$1" --parent $$ --remove-with-parent & read -r _"#;
         let mut shell = Command::new("sh");

@@ -3,6 +3,7 @@
 pub mod dev;
 pub mod extra_node;
 pub mod host_sandboxes;
+pub mod isolation;
 pub mod manual;
 pub mod messages;
 pub mod network;

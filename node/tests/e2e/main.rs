@@ -2,7 +2,8 @@
 //!
 //! Most tests share a cluster of four nodes in two regions, one for each suite and runtime
 //! (`shared_cluster.rs`). The others start their own cluster. `deploy/test.sh` runs the tests with the same
-//! path prefix in one process.
+//! path prefix in one process. The suite `gvisor_parity` runs the tests of the embedded runtime again, on gVisor
+//! (`atoll_testkit::isolation`).
 //!
 //! The modules are grouped by subject. A test's name is set where the test is listed, and does not depend on
 //! its module.

@@ -157,6 +157,11 @@ impl World {
 
     /// Wraps a sandbox from an API response, so that it is deleted on drop.
     pub fn track(&self, created: &Value) -> TestSandbox<'_> {
+        if let Some(runtime) = atoll_testkit::isolation::selected()
+            && created["state"] == "started"
+        {
+            assert_eq!(created["isolation"], runtime.name(), "{created}");
+        }
         let owner = created["runnerId"].as_str().expect("runnerId is the owner");
         let (owner, _) = self.cluster.node_by_id(owner).expect("the owner is one of the nodes");
         TestSandbox { world: self, id: created["id"].as_str().expect("an id").to_owned(), owner }

@@ -1,4 +1,4 @@
-//! Everyday administration of the default snapshot, on the shared kernel.
+//! Everyday administration of the default snapshot.
 
 use serde_json::json;
 

@@ -1,0 +1,49 @@
+#!/usr/bin/env bash
+# Runs the daemon's test binary as root inside a real sandbox, so that the daemons it starts use that sandbox's kernel.
+#
+#   scripts/run_in_sandbox.sh LEVEL TARGET/deps/BINARY [ARGUMENT…]
+#
+# The sandbox belongs to a new single-node cluster of TARGET/atoll. It gets copies of the binary, of TARGET/atoll-daemon
+# and of the SDK fixtures at their paths on the host. Its snapshot has the other programs that the tests run.
+set -euo pipefail
+level=$1 binary=$2
+target=$(dirname "$(dirname "$binary")")
+snapshot=${ATOLL_TEST_SNAPSHOT:-atoll-e2b-interpreter}
+READY_TIMEOUT_S=120
+
+directory=$(mktemp -d -t atoll-test-XXXXXX)
+# The node runs as a separate user.
+chmod 755 "$directory"
+# Keep this cluster's login out of the developer's own CLI configuration.
+export XDG_CONFIG_HOME=$directory/config
+unset ATOLL_PROFILE
+ready=$directory/ready.json
+"$target/atoll" dev --nodes 1 --runtime "$level" --data-dir "$directory/data" --ready-file "$ready" \
+  >"$directory/dev.log" 2>&1 &
+dev=$!
+trap 'kill "$dev" 2>/dev/null || true; wait; rm -rf --one-file-system "$directory"' EXIT
+
+until [ -e "$ready" ]; do
+  if ! kill -0 "$dev" 2>/dev/null || ((SECONDS > READY_TIMEOUT_S)); then
+    echo "error: the cluster has not started: $(<"$directory/dev.log")" >&2
+    exit 1
+  fi
+  sleep 0.1
+done
+DAYTONA_API_URL=$(jq -r '.nodes[0].http + "/api"' "$ready")
+DAYTONA_API_KEY=$(jq -r .api_key "$ready")
+export DAYTONA_API_URL DAYTONA_API_KEY
+sandbox() { "$target/atoll" sandbox "$@"; }
+
+sandbox create tests --snapshot "$snapshot" --cpu 2 --memory 4 --disk 5 --auto-stop 0 >/dev/null
+# scripts/parity.py requires this line.
+echo "isolation level: $(sandbox info tests --output json | jq -r .isolation)"
+
+files=("$binary" "$target/atoll-daemon" "$ATOLL_NODE_MODULES" "${ATOLL_PYTHON%/bin/*}")
+# The virtual environment links to its interpreter. The snapshot has Debian's.
+interpreter=$("$ATOLL_PYTHON" -c 'import sys; print(sys.base_prefix)')
+[ "$interpreter" = /usr ] || files+=(--exclude={"$interpreter/lib/*/site-packages","$interpreter/lib/*/test"} "$interpreter")
+tar --create --absolute-names --exclude=__pycache__ "${files[@]}" |
+  sandbox exec --interactive tests sudo tar --extract --absolute-names
+
+sandbox exec tests -- sudo env LANG=C.UTF-8 ATOLL_PYTHON="$ATOLL_PYTHON" ATOLL_NODE_MODULES="$ATOLL_NODE_MODULES" "${@:2}"
