@@ -10,7 +10,7 @@ SUITES=(
   sdks "older and newest versions of the Daytona SDKs"
   e2b "the E2B SDKs, the code interpreter and a framework's E2B provider"
   docker "the Docker runtime, and the layer unpacker against Docker Engine"
-  gvisor "sandboxes on gVisor"
+  gvisor "the features and the isolation that are specific to gVisor"
   gvisor_parity "the shared kernel's end-to-end, toolbox, E2B and model-based tests, on gVisor"
   docker_inside "Docker Engine inside a sandbox"
   desktop "computer use"
@@ -106,7 +106,7 @@ prepare_docker() { with_docker; prepare_sdks; }
 # Docker Engine is in the host's network namespace.
 run_docker() { rust_tests docker --host-network; }
 
-prepare_gvisor() { with_gvisor; prepare_sdks; with_e2b_python_sdk; }
+prepare_gvisor() { with_gvisor; with_snapshot; with_registry_tools; }
 run_gvisor() { rust_tests gvisor; }
 
 prepare_gvisor_parity() { with_gvisor; prepare_default; prepare_e2b; }

@@ -1,6 +1,6 @@
 """Calls the public methods of E2B's Python SDK, and fails if one is neither called nor listed in NOT_CALLED.
 
-The first argument selects the client: sync, async, or older for a release before 2.51. Further arguments select tests.
+The first argument selects the client: sync, async, or older for a release before 2.51.
 """
 
 import asyncio
@@ -419,8 +419,7 @@ class Methods(unittest.IsolatedAsyncioTestCase):
 
 def tearDownModule():
     missing = [(kind, name) for kind, name in public - called if name not in NOT_CALLED.get(kind, "").split()]
-    is_partial_run = len(sys.argv) > 2
-    assert is_partial_run or not missing, f"never called: {sorted(missing)}"
+    assert not missing, f"never called: {sorted(missing)}"
 
 
-unittest.main(argv=[sys.argv[0], *sys.argv[2:]], verbosity=2, warnings="ignore")
+unittest.main(argv=sys.argv[:1], verbosity=2, warnings="ignore")

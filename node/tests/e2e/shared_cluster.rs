@@ -41,16 +41,13 @@ pub fn groups() -> Vec<Group> {
         concurrent: concurrent.concat(),
         exclusive: exclusive.concat(),
     };
-    let mut on_gvisor = [ON_EVERY_RUNTIME, &[builds::TESTS, links::TESTS, volumes::TESTS]].concat().concat();
-    on_gvisor.extend([commands::TESTS, commands::GVISOR_TESTS, disks::CHECKPOINT_TESTS].concat());
-    on_gvisor.extend(ordinary_tasks::GVISOR_TESTS);
-    on_gvisor.retain(|(name, _)| !NOT_ON_GVISOR.contains(name));
-    let on_docker = [ON_EVERY_RUNTIME, RUNTIME_INDEPENDENT, ONLY_ON_DOCKER].concat().concat();
-    let exclusive = processes::EXCLUSIVE_TESTS.to_vec();
+    // The suite `gvisor_parity` runs the other tests on gVisor.
+    let on_gvisor = [commands::GVISOR_TESTS, ordinary_tasks::GVISOR_TESTS].concat();
+    let on_docker = [ON_EVERY_RUNTIME, ONLY_ON_DOCKER].concat().concat();
     vec![
         embedded(
             Suite::Default,
-            &[ON_EVERY_RUNTIME, RUNTIME_INDEPENDENT, ONLY_ON_EMBEDDED].concat(),
+            &[ON_EVERY_RUNTIME, ONLY_ON_EMBEDDED].concat(),
             &[
                 sdk::BROWSER,
                 sdk::DASHBOARD,
@@ -87,9 +84,14 @@ pub fn groups() -> Vec<Group> {
             suite: Suite::Gvisor,
             runtime: Runtime::Gvisor,
             concurrent: on_gvisor,
-            exclusive: exclusive.clone(),
+            exclusive: Vec::new(),
         },
-        Group { suite: Suite::Docker, runtime: Runtime::Docker, concurrent: on_docker, exclusive },
+        Group {
+            suite: Suite::Docker,
+            runtime: Runtime::Docker,
+            concurrent: on_docker,
+            exclusive: processes::EXCLUSIVE_TESTS.to_vec(),
+        },
     ]
 }
 
@@ -105,10 +107,6 @@ const ON_EVERY_RUNTIME: &[&[TestCase]] = &[
     sdk::TESTS,
     services::TESTS,
     toolbox::TESTS,
-];
-
-/// Behaviour of the nodes and the daemon that does not depend on the runtime.
-const RUNTIME_INDEPENDENT: &[&[TestCase]] = &[
     events::TESTS,
     lists::TESTS,
     membership::TESTS,
@@ -160,15 +158,6 @@ const ONLY_ON_DOCKER: &[&[TestCase]] = &[
     buckets::DOCKER_TESTS,
     secrets::DOCKER_TESTS,
     sdk::OLDER,
-];
-
-const NOT_ON_GVISOR: [&str; 3] = [
-    // Applies only to programs that use the host kernel directly.
-    "a_sandbox_has_few_capabilities_and_a_seccomp_filter",
-    // Resource exhaustion terminates a gVisor sandbox.
-    "process_and_memory_exhaustion_are_contained",
-    // Everything works except the web terminal, which cannot identify its peer under gVisor.
-    "every_operation_of_the_toolbox_is_served_as_documented",
 ];
 
 /// The cluster, or the reason why it did not start. The first test that runs starts it.

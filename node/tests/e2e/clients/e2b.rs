@@ -43,12 +43,8 @@ fn run_methods(world: &World, interpreter: &str, script: &str, variant: &str) {
     run_client(world, interpreter, script, variant);
 }
 
-fn run_client(world: &World, interpreter: &str, script: &str, variant: &str) {
-    run_client_with(world, interpreter, script, variant, &[]);
-}
-
 /// Runs a client with a private `/etc/hosts`, to which it adds its sandboxes in place of wildcard DNS.
-fn run_client_with(world: &World, interpreter: &str, script: &str, variant: &str, args: &[&str]) {
+fn run_client(world: &World, interpreter: &str, script: &str, variant: &str) {
     let tenant = Tenant::new(world, variant);
     let (node, ready) = (us_node(world), &world.cluster.ready);
     let (_, https_port) = node.https.rsplit_once(':').unwrap();
@@ -61,7 +57,6 @@ fn run_client_with(world: &World, interpreter: &str, script: &str, variant: &str
     let output = Command::new("unshare")
         .args(["--mount", "sh", "-c", setup, "sh", &fixture(interpreter)])
         .args([&format!("{}/tests/e2b/{script}", env!("CARGO_MANIFEST_DIR")), variant])
-        .args(args)
         .current_dir(&directory)
         .env_clear()
         .env("PATH", std::env::var_os("PATH").unwrap())

@@ -81,7 +81,7 @@ impl World {
 
     /// Returns whether the suite has the older and newest SDK versions as well as the pinned ones.
     pub fn has_all_sdks(&self) -> bool {
-        matches!(self.suite, Suite::Sdks | Suite::Docker | Suite::Gvisor)
+        matches!(self.suite, Suite::Sdks | Suite::Docker)
     }
 
     pub fn block_on<F: Future>(&self, future: F) -> F::Output {

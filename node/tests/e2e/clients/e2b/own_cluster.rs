@@ -9,7 +9,7 @@ use libtest_mimic::Trial;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::{call, run_client, run_client_with};
+use super::{call, run_client};
 use crate::auth::organizations::Tenant;
 use crate::catch_panic;
 use crate::harness::internet::{self, Internet};
@@ -25,25 +25,18 @@ pub fn tests() -> Vec<Trial> {
     tests.push(Suite::E2b.test("interrupted_create_leaves_one_sandbox", || catch_panic(interrupted_create)));
     tests.push(Suite::E2b.test("file_metadata_and_host_mask_survive_failover", || catch_panic(failover)));
     tests.push(Suite::E2b.test("snapshot_add_provides_a_template", || catch_panic(snapshot_add)));
-    for (suite, runtime) in [(Suite::E2b, Runtime::Embedded), (Suite::Gvisor, Runtime::Gvisor)] {
-        tests.push(suite.test("e2b_templates", move || catch_panic(|| templates(runtime))));
-    }
-    tests.push(Suite::Gvisor.test("e2b_kill_file_metadata_and_host_mask", || catch_panic(methods_on_gvisor)));
+    tests.push(Suite::E2b.test("e2b_templates", || catch_panic(templates)));
     tests
 }
 
 fn start() -> World {
-    start_on(Runtime::Embedded)
-}
-
-fn start_on(runtime: Runtime) -> World {
-    let cluster = DevCluster::start(Path::new(env!("CARGO_BIN_EXE_atoll")), runtime, 2, "eu,us");
+    let cluster = DevCluster::start(Path::new(env!("CARGO_BIN_EXE_atoll")), Runtime::Embedded, 2, "eu,us");
     World::new(cluster.unwrap_or_else(|error| panic!("{error:#}")))
 }
 
 /// Starts a cluster like one whose machines have only the default snapshot.
-fn start_without_templates(runtime: Runtime) -> World {
-    let world = start_on(runtime);
+fn start_without_templates() -> World {
+    let world = start();
     for snapshot in ["atoll-e2b", "atoll-e2b-interpreter"] {
         let status = world.api(OWNER, Method::DELETE, &format!("/snapshots/{snapshot}"), None).status;
         assert!([200, 404].contains(&status), "{status}");
@@ -51,17 +44,12 @@ fn start_without_templates(runtime: Runtime) -> World {
     world
 }
 
-fn templates(runtime: Runtime) {
-    run_client(&start_without_templates(runtime), "ATOLL_E2B_PYTHON", "templates.py", "templates");
-}
-
-fn methods_on_gvisor() {
-    let cases = ["Methods.test_kill_during_a_command", "Methods.test_fork_keeps_file_metadata_and_host_mask"];
-    run_client_with(&start_on(Runtime::Gvisor), "ATOLL_E2B_PYTHON", "methods.py", "sync", &cases);
+fn templates() {
+    run_client(&start_without_templates(), "ATOLL_E2B_PYTHON", "templates.py", "templates");
 }
 
 fn snapshot_add() {
-    let world = start_without_templates(Runtime::Embedded);
+    let world = start_without_templates();
     let id = world.atoll(&["snapshot", "add", "e2b"]).unwrap();
     assert_eq!(world.atoll(&["snapshot", "add", "e2b"]).unwrap(), id);
 
