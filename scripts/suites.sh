@@ -177,7 +177,11 @@ run_scale() {
   count_passed 2
 }
 
-prepare_soak() { with_snapshot; with_soak_sdks; }
+prepare_soak() {
+  with_snapshot
+  with_soak_sdks
+  [[ ${ATOLL_SOAK_OPTIONS:-} != *gvisor* ]] || with_gvisor
+}
 run_soak() {
   local options
   read -ra options <<<"${ATOLL_SOAK_OPTIONS:-}"

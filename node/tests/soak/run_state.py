@@ -17,8 +17,8 @@ class Cancelled(BaseException):
 
 
 class Run:
-    def __init__(self, cluster, history, deadline_s):
-        self.directory, self.history = cluster.directory, history
+    def __init__(self, cluster, history, deadline_s, isolation):
+        self.directory, self.history, self.isolation = cluster.directory, history, isolation
         self.nodes = [Node(entry) for entry in cluster.nodes]
         self.clients = [Clients(entry, cluster.key) for entry in cluster.nodes]
         self.timeline = Timeline()

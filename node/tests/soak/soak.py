@@ -24,6 +24,8 @@ from run_state import Cancelled, Run
 from worker import MAX_SANDBOXES, REQUIRED_WORK, Worker
 
 NODES = 3
+# The runtime whose nodes run every sandbox at each isolation level.
+RUNTIMES = {"shared-kernel": "embedded", "gvisor": "gvisor"}
 WARM_UP_SHARE = 0.1
 MIN_WARM_UP_S = 60
 PROGRESS_INTERVAL_S = 60
@@ -147,6 +149,7 @@ def parse_arguments():
     parser.add_argument("--logs", required=True, type=Path, help="each run adds a directory here, kept if it fails")
     parser.add_argument("--minutes", type=float, default=10, help="length of the run, without the warm-up")
     parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="seed of all random choices")
+    parser.add_argument("--isolation", choices=RUNTIMES, default="shared-kernel", help="the level of all sandboxes")
     parser.add_argument("--workers", type=int, default=4, help="concurrent users")
     parser.add_argument("--deadline", type=float, default=30, help="seconds that a call may take without a fault")
     parser.add_argument("--shared-layers", action="store_true", help="start faster, but do not measure unpacked layers")
@@ -162,15 +165,17 @@ def main():
     args = parse_arguments()
     sys.stdout.reconfigure(line_buffering=True)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    print(f"seed {args.seed}; {args.workers} workers for {args.minutes:g} minutes; logs in {args.logs}")
+    print(f"seed {args.seed}; {args.workers} workers on {args.isolation} for {args.minutes:g} minutes")
+    print(f"logs in {args.logs}")
     args.logs.mkdir(parents=True)
     # Two nodes must hold all sandboxes, including those that failed calls have left behind.
     options = [f"--nodes={NODES}", f"--sandboxes-max={4 * MAX_SANDBOXES * args.workers}"]
+    options.append(f"--runtime={RUNTIMES[args.isolation]}")
     if not args.shared_layers:
         options.append("--separate-layers")
     try:
         with start_cluster(args.atoll, *options, save_logs_to=args.logs) as cluster:
-            run = Run(cluster, History(args.logs / "history.log"), args.deadline)
+            run = Run(cluster, History(args.logs / "history.log"), args.deadline, args.isolation)
             Soak(run, args).perform_and_report()
         failure = run.failures[0][0] if run.failures else None
     except Exception as error:

@@ -10,7 +10,7 @@ import work_lifecycle
 from clients import CLIENT_TIMEOUT_S
 from daytona import CreateSandboxFromSnapshotParams, DaytonaError, VolumeMount
 from disks import Sandbox, Volume
-from errors import Interrupted, Unavailable, Violation
+from errors import Interrupted, Unavailable, Violation, expect
 from session import E2B_TIMEOUT_S, Session
 
 MAX_SANDBOXES = 5
@@ -117,6 +117,9 @@ class Worker:
         clients = self.pick_clients()
         with self.call(sandbox_id, f"GET after {origin}", clients):
             record = clients.api("GET", f"/sandbox/{sandbox_id}")
+        # A sandbox without a node reports only the level that it asked for. Releases before 0.4.0 report none.
+        if record["state"] == "started" and "isolation" in record:
+            expect(record["isolation"], self.run.isolation, f"the isolation level of {sandbox_id}")
         self.sandboxes.append(Sandbox(self.run, record, files, **options))
         self.open(self.sandboxes[-1]).verify()
 
