@@ -12,12 +12,14 @@ import subprocess
 import sys
 import tempfile
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 RUSTSEC = "https://github.com/RustSec/advisory-db"
 CRATES_IO = "registry+https://github.com/rust-lang/crates.io-index"
 TIMEOUT_S = 300
+MAX_DATABASE_AGE = timedelta(days=30)
 
 
 class Status(enum.IntEnum):
@@ -73,10 +75,11 @@ def check_rust(database: str, work: Path) -> Result:
     config, metadata = work / "deny.toml", work / "metadata.json"
     settings = f"[advisories]\ndb-path = {json.dumps(str(work))}\ndb-urls = [{json.dumps(RUSTSEC)}]\n"
     config.write_text((ROOT / "deny.toml").read_text().replace("[advisories]\n", settings))
-    # A fresh clone cannot be stale, and its failure cannot be mistaken for an advisory.
+    # A separate clone keeps a failed download from being mistaken for an advisory.
     clone = work / "advisory-db-3157b0e258782691"
     require(run("git", "clone", "--quiet", "--depth=1", "--", database, clone), f"cannot reach the database {database}")
-    updated = require(run("git", "log", "-1", "--format=%cs", cwd=clone), "the database is empty").strip()
+    committed = require(run("git", "log", "-1", "--format=%ct", cwd=clone), "the database is empty")
+    updated = datetime.fromtimestamp(int(committed), UTC)
     metadata.write_text(metadata_with_vendored_crates_as_published())
     options = ["--config", str(config), "--metadata-path", str(metadata), "--disable-fetch", "--hide-inclusion-graph"]
     checked = run("cargo-deny", "--format=json", "check", *options, "advisories")
@@ -84,10 +87,13 @@ def check_rust(database: str, work: Path) -> Result:
     errors = [record["fields"] for record in records if record["fields"].get("severity") == "error"]
     if not errors:
         require(checked, "cargo-deny failed")
-    details = [f"database of {updated}"]
+    details = [f"database of {updated:%Y-%m-%d}"]
     for error in errors:
         crate = " ".join(error["labels"][0]["span"].split()[:2]) if error.get("labels") else ""
         details.append(f"{error.get('advisory', {}).get('id', error['code'])} {crate}: {error['message']}")
+    if datetime.now(UTC) - updated > MAX_DATABASE_AGE:
+        details.append(f"the database is older than {MAX_DATABASE_AGE.days} days; update it, or use another mirror")
+        return Result(Status.NOT_CHECKED, details)
     return Result(Status.FAILED if errors else Status.PASSED, details)
 
 

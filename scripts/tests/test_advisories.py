@@ -6,6 +6,7 @@ import subprocess
 import tempfile
 import threading
 import unittest
+from datetime import UTC, datetime, timedelta
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from urllib.parse import unquote
@@ -66,14 +67,27 @@ class Advisories(unittest.TestCase):
             finally:
                 server.shutdown()
 
-    def test_an_advisory_for_the_vendored_russh_fails(self):
-        advisory = self.dir / "crates/russh/RUSTSEC-2020-9999.md"
+    def check_rust(self, status, package, updated):
+        """Uses a database with one advisory, for `package`, whose last commit has the date `updated`."""
+        database = Path(tempfile.mkdtemp(dir=self.dir))
+        advisory = database / f"crates/{package}/RUSTSEC-2020-9999.md"
         advisory.parent.mkdir(parents=True)
-        advisory.write_text(ADVISORY)
+        advisory.write_text(ADVISORY.replace("russh", package))
         commit = "git init -q && git add . && git -c user.name=test -c user.email=test@example.org commit -qm test"
-        subprocess.run(commit, shell=True, cwd=self.dir, check=True)
+        environment = os.environ | {"GIT_COMMITTER_DATE": updated.isoformat(timespec="seconds")}
+        subprocess.run(commit, shell=True, cwd=database, env=environment, check=True)
+        return self.check(status, "--only=rust", f"--rust-database={database}")
 
-        self.assertIn("RUSTSEC-2020-9999 russh", self.check(1, "--only=rust", f"--rust-database={self.dir}"))
+    def test_an_advisory_for_the_vendored_russh_fails(self):
+        self.assertIn("RUSTSEC-2020-9999 russh", self.check_rust(1, "russh", datetime.now(UTC)))
+
+    def test_a_rust_database_older_than_30_days_is_not_a_pass(self):
+        for days, status, verdict in [(29, 0, "PASSED"), (31, 2, "NOT CHECKED")]:
+            updated = datetime.now(UTC) - timedelta(days=days)
+
+            output = self.check_rust(status, "not-a-dependency", updated)
+
+            self.assertIn(f"rust: {verdict}\n  database of {updated.date()}", output)
 
     def test_an_unreachable_rust_database_is_not_a_pass(self):
         output = self.check(2, "--only=rust", f"--rust-database={self.dir}/missing")
