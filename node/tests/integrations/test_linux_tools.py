@@ -26,7 +26,9 @@ def sandbox(isolation):
         sandbox.delete()
 
 
-@pytest.mark.parametrize(("isolation", "options"), [("shared-kernel", "--unshare-net"), ("gvisor", "--proc /proc")])
+@pytest.mark.parametrize(
+    ("isolation", "options"), [("shared-kernel", "--unshare-net"), ("gvisor", "--unshare-net --proc /proc")]
+)
 def test_bwrap_confines_a_command(sandbox, options):
     output = run(sandbox, f"{BWRAP} {options} sh -c 'echo $$ >/tmp/work/pid && ! touch /tmp/outside'")
 
@@ -34,7 +36,7 @@ def test_bwrap_confines_a_command(sandbox, options):
     assert run(sandbox, "cat /tmp/work/pid") == "2"
 
 
-@pytest.mark.parametrize("isolation", ["shared-kernel"])
+@pytest.mark.parametrize("isolation", ["shared-kernel", "gvisor"])
 def test_root_attaches_strace_to_a_user_process(sandbox):
     # The process opens a file and exits as soon as it is traced.
     tracee = "until grep -q ^TracerPid:.[1-9] /proc/$$/status; do sleep 0.1; done; : </etc/debian_version"
