@@ -152,9 +152,7 @@ fn main() -> ExitCode {
         // The zygote forks, so it must run before any other thread starts.
         return exit_code(atoll_runtime::embedded::zygote::run(state_dir).context("run the zygote"));
     }
-    rustls::crypto::ring::default_provider()
-        .install_default()
-        .expect("nothing else has installed a provider");
+    atoll_certs::crypto_provider::install();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     exit_code(runtime.context("start the Tokio runtime").and_then(|runtime| {
         runtime.block_on(async {

@@ -4,6 +4,7 @@
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 
 pub mod ca;
+pub mod crypto_provider;
 pub mod identity;
 pub mod join_token;
 pub mod seal;

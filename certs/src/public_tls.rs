@@ -22,8 +22,9 @@ use rustls::sign::CertifiedKey;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
 
 use crate::ca::{self, NODE_SERVER_NAME};
+use crate::crypto_provider;
 use crate::pem;
-use crate::tls::{TlsError, provider};
+use crate::tls::TlsError;
 
 /// The ALPN protocol of ACME TLS-ALPN-01 validation requests.
 const ACME_PROTOCOL: &[u8] = b"acme-tls/1";
@@ -147,7 +148,7 @@ impl PublicCertificate {
     }
 
     pub fn certified(&self) -> Result<Arc<CertifiedKey>, TlsError> {
-        CertifiedKey::from_der(self.chain.clone(), self.private_key(), &provider())
+        CertifiedKey::from_der(self.chain.clone(), self.private_key(), &crypto_provider::get())
             .map(Arc::new)
             .map_err(|e| TlsError::Certificate(e.to_string()))
     }
@@ -262,7 +263,8 @@ impl PublicCertificates {
         for (name, digest) in digests {
             let (certificate, pkcs8) = ca::acme_challenge_certificate(name, digest)
                 .map_err(|e| TlsError::Certificate(e.to_string()))?;
-            let key = provider().key_provider.load_private_key(PrivatePkcs8KeyDer::from(pkcs8).into());
+            let key =
+                crypto_provider::get().key_provider.load_private_key(PrivatePkcs8KeyDer::from(pkcs8).into());
             let key = key.map_err(|e| TlsError::Certificate(e.to_string()))?;
             // Skip validation, because rustls refuses to parse a certificate with the ACME extension.
             challenges.insert(name.clone(), Arc::new(CertifiedKey::new(vec![certificate], key)));
@@ -308,7 +310,7 @@ impl fmt::Debug for PublicCertificates {
 /// Builds a server config for TLS 1.2 and 1.3 with HTTP/2 and HTTP/1.1. Certificates are resolved on each
 /// handshake.
 pub fn edge_server_config(certificates: Arc<PublicCertificates>) -> ServerConfig {
-    let mut config = ServerConfig::builder_with_provider(provider())
+    let mut config = ServerConfig::builder_with_provider(crypto_provider::get())
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
         .expect("ring supports both versions")
         .with_no_client_auth()
@@ -337,7 +339,7 @@ mod tests {
     ) -> Result<Vec<u8>, String> {
         let mut roots = RootCertStore::empty();
         roots.add(ca.certificate().der().clone()).unwrap();
-        let mut client = ClientConfig::builder_with_provider(provider())
+        let mut client = ClientConfig::builder_with_provider(crypto_provider::get())
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_root_certificates(roots)

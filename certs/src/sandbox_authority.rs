@@ -147,7 +147,7 @@ mod tests {
         let verifies = |root: &SandboxAuthority, host: &str| {
             let mut roots = RootCertStore::empty();
             roots.add(root.certificate().clone()).unwrap();
-            let provider = Arc::new(rustls::crypto::ring::default_provider());
+            let provider = crate::crypto_provider::get();
             let verifier =
                 WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build().unwrap();
             let leaf = one.sign("api.example.org", SystemTime::now()).unwrap();

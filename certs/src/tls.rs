@@ -8,7 +8,6 @@ use std::sync::Arc;
 use atoll_api::ids::NodeId;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, ring};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{
     AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig,
@@ -17,6 +16,7 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use crate::ca::{CaCertificate, CaFingerprint, node_id_of_certificate};
+use crate::crypto_provider;
 use crate::identity::NodeIdentity;
 
 /// rustls never reports this error itself, so its alert identifies a pin mismatch.
@@ -42,12 +42,14 @@ pub enum WrongPeer {
 
 /// Builds the server config. Client certificates are optional, but a peer without one may only join.
 pub fn mesh_server_config(identity: &NodeIdentity, alpn: &[&[u8]]) -> Result<ServerConfig, TlsError> {
-    let verifier =
-        WebPkiClientVerifier::builder_with_provider(root_store(identity.trusted_cas())?, provider())
-            .allow_unauthenticated()
-            .build()
-            .map_err(|e| TlsError::Ca(e.to_string()))?;
-    let mut config = ServerConfig::builder_with_provider(provider())
+    let verifier = WebPkiClientVerifier::builder_with_provider(
+        root_store(identity.trusted_cas())?,
+        crypto_provider::get(),
+    )
+    .allow_unauthenticated()
+    .build()
+    .map_err(|e| TlsError::Ca(e.to_string()))?;
+    let mut config = ServerConfig::builder_with_provider(crypto_provider::get())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("ring supports TLS 1.3")
         .with_client_cert_verifier(verifier)
@@ -91,14 +93,10 @@ pub fn peer_node(chain: &[CertificateDer<'_>]) -> Result<NodeId, WrongPeer> {
     node_id_of_certificate(leaf).map_err(|_| WrongPeer::NotANode)
 }
 
-pub(crate) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(ring::default_provider())
-}
-
 pub(crate) fn server_verifier<'a>(
     cas: impl IntoIterator<Item = &'a CaCertificate>,
 ) -> Result<Arc<WebPkiServerVerifier>, TlsError> {
-    WebPkiServerVerifier::builder_with_provider(root_store(cas)?, provider())
+    WebPkiServerVerifier::builder_with_provider(root_store(cas)?, crypto_provider::get())
         .build()
         .map_err(|e| TlsError::Ca(e.to_string()))
 }
@@ -114,7 +112,7 @@ fn root_store<'a>(cas: impl IntoIterator<Item = &'a CaCertificate>) -> Result<Ar
 fn client_builder(
     verifier: Arc<dyn ServerCertVerifier>,
 ) -> rustls::ConfigBuilder<ClientConfig, rustls::client::WantsClientCert> {
-    ClientConfig::builder_with_provider(provider())
+    ClientConfig::builder_with_provider(crypto_provider::get())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("ring supports TLS 1.3")
         .dangerous()
@@ -232,12 +230,12 @@ impl ServerCertVerifier for PinnedCaVerifier {
             message,
             cert,
             dss,
-            &provider().signature_verification_algorithms,
+            &crypto_provider::get().signature_verification_algorithms,
         )
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        provider().signature_verification_algorithms.supported_schemes()
+        crypto_provider::get().signature_verification_algorithms.supported_schemes()
     }
 }
 

@@ -149,8 +149,12 @@ fn server_certificate_is_rejected_as_node_certificate() {
     as_server.cert_resolver = crate::public_tls::PublicCertificates::new(public.clone()).unwrap();
     let mut as_client = client(&a, &b);
     as_client.client_auth_cert_resolver = Arc::new(rustls::sign::SingleCertAndKey::from(
-        rustls::sign::CertifiedKey::from_der(public.chain().to_vec(), public.private_key(), &provider())
-            .unwrap(),
+        rustls::sign::CertifiedKey::from_der(
+            public.chain().to_vec(),
+            public.private_key(),
+            &crypto_provider::get(),
+        )
+        .unwrap(),
     ));
 
     assert_rejected(client(&a, &b), as_server, "client: invalid peer certificate");
@@ -174,7 +178,7 @@ fn foreign_leaf_with_pinned_ca_in_chain_is_rejected() {
     let (ours, foreign) = (ca(), ca());
     let outsider = member(&foreign);
     let chain = vec![outsider.chain()[0].clone(), ours.certificate().der().clone()];
-    let mut rogue = ServerConfig::builder_with_provider(provider())
+    let mut rogue = ServerConfig::builder_with_provider(crypto_provider::get())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
         .with_no_client_auth()

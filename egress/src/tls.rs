@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use atoll_certs::sandbox_authority::SandboxAuthority;
 use parking_lot::Mutex;
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::CryptoProvider;
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
@@ -35,7 +35,7 @@ struct Leaf {
 
 impl Tls {
     pub(crate) fn new(roots: Arc<RootCertStore>) -> Tls {
-        Tls { provider: Arc::new(ring::default_provider()), roots, leaves: Mutex::default() }
+        Tls { provider: atoll_certs::crypto_provider::get(), roots, leaves: Mutex::default() }
     }
 
     /// Builds the config for connecting to the upstream and verifying its certificate.

@@ -36,9 +36,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 fn main() -> ExitCode {
     let cli = atoll_cli::args::parse();
-    rustls::crypto::ring::default_provider()
-        .install_default()
-        .expect("nothing else has installed a provider");
+    atoll_certs::crypto_provider::install();
     match run(cli.command) {
         Ok(code) => code,
         Err(error) => fail(&error),

@@ -142,7 +142,7 @@ mod tests {
 
     /// Returns the `Authorization` header, the `Origin` header and the body of a refresh request.
     fn request(secret: Option<&str>, endpoint: &str, methods: Value) -> Result<[String; 3], String> {
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        atoll_certs::crypto_provider::install();
         let provider = Provider::new("https://login.example.org", [], reqwest::Client::new())?;
         let client = Client::new(&provider, "id".to_owned(), secret.map(str::to_owned));
         let metadata = json!({

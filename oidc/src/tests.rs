@@ -32,7 +32,7 @@ fn encoded(bytes: impl AsRef<[u8]>) -> String {
 
 impl World {
     async fn new() -> World {
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        atoll_certs::crypto_provider::install();
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let issuer = format!("http://{}", listener.local_addr().unwrap());
         let key = new_key();

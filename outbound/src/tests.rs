@@ -49,7 +49,7 @@ impl Server {
 
     /// Fetches `url` with this server as the proxy.
     async fn fetch(&self, url: &str, no_proxy: &str) -> Result<(), String> {
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        atoll_certs::crypto_provider::install();
         let proxies = Matcher::builder().all(self.url("a:b@localhost")).no(no_proxy).build();
         let client =
             GuardedClient { proxies, ..GuardedClient::new(Arc::new(TestPolicy), |http| http).unwrap() };

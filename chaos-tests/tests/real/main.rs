@@ -55,9 +55,7 @@ fn main() -> ExitCode {
     let mut arguments = Arguments::from_args();
     // Each scenario runs a whole cluster, so running them in parallel would overload the host.
     arguments.test_threads = Some(1);
-    rustls::crypto::ring::default_provider()
-        .install_default()
-        .expect("nothing else has installed a provider");
+    atoll_certs::crypto_provider::install();
     let groups = [
         (scenarios::ALL, Environment::Plain),
         (moves::ALL, Environment::Plain),

@@ -83,12 +83,11 @@ impl World {
         let ca = ClusterCa::generate(Default::default(), SystemTime::now());
         let names: Vec<_> = names.iter().map(|name| name.parse().unwrap()).collect();
         let certified = ca.sign_server(&names, SystemTime::now()).unwrap().certified().unwrap();
-        let mut config =
-            ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-                .with_safe_default_protocol_versions()
-                .unwrap()
-                .with_no_client_auth()
-                .with_cert_resolver(Arc::new(rustls::sign::SingleCertAndKey::from(certified)));
+        let mut config = ServerConfig::builder_with_provider(atoll_certs::crypto_provider::get())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth()
+            .with_cert_resolver(Arc::new(rustls::sign::SingleCertAndKey::from(certified)));
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -186,7 +185,7 @@ async fn handshake(
     roots: RootCertStore,
     protocols: &[&str],
 ) -> std::io::Result<TlsStream<TcpStream>> {
-    let mut config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let mut config = ClientConfig::builder_with_provider(atoll_certs::crypto_provider::get())
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_root_certificates(roots)

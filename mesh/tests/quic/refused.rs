@@ -28,7 +28,7 @@ async fn rejected_certificate_has_clear_error() {
     // Make the outsider trust our CA, so that the rejection has to come from the server.
     let mut roots = rustls::RootCertStore::empty();
     roots.add(world.ca.certificate().der().clone()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = atoll_certs::crypto_provider::get();
     let verifier = rustls::client::WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider)
         .build()
         .unwrap();

@@ -33,9 +33,7 @@ type TestCase = (&'static str, fn(&World));
 
 fn main() -> ExitCode {
     let arguments = Arguments::from_args();
-    rustls::crypto::ring::default_provider()
-        .install_default()
-        .expect("nothing else has installed a provider");
+    atoll_certs::crypto_provider::install();
     let mut has_failed = false;
     for group in shared_cluster::groups() {
         has_failed |= group.run(&arguments).is_err();

@@ -28,7 +28,7 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Fixture {
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        atoll_certs::crypto_provider::install();
         let dir = tempfile::tempdir().unwrap();
         let subdir = |name: &str| {
             let subdir = dir.path().join(name);

@@ -126,7 +126,7 @@ mod tests {
     }
 
     async fn fetch(allowlist: &[&str], url: String) -> Result<(String, i64), String> {
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        atoll_certs::crypto_provider::install();
         let policy = HostPolicy::PublicOrListed(allowlist.iter().map(|host| (*host).to_owned()).collect());
         let mut out = Vec::new();
         let modified = Downloads::new(policy).unwrap().fetch(&url, &EgressPolicy::default(), &mut out).await;
@@ -167,7 +167,7 @@ mod tests {
 
     #[tokio::test]
     async fn egress_policy_applies_to_downloads_and_their_redirects() {
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        atoll_certs::crypto_provider::install();
         let (port, requests) = server().await;
         let (allowed, denied) = (format!("http://127.0.0.1:{port}"), format!("http://localhost:{port}"));
         let egress = EgressPolicy::parse(&["allow 127.0.0.1"], Action::Deny, false).unwrap();

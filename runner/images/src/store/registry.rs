@@ -92,8 +92,7 @@ impl Transport {
 
 impl RegistryClient {
     pub fn new(registries: Arc<Registries>) -> Result<RegistryClient, StoreError> {
-        // Installs the process-wide default. An error means that one is already installed.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        atoll_certs::crypto_provider::install();
         let mirror_policy =
             registries.host_policy.with_allowed(registries.mirrors().map(|mirror| mirror.host.as_str()));
         Ok(RegistryClient {

@@ -38,7 +38,7 @@ fn receiver(response: &'static str) -> (String, JoinHandle<(http::HeaderMap, Vec
 }
 
 fn sender(allow: &[&str]) -> Sender {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    atoll_certs::crypto_provider::install();
     let allow = allow.iter().map(|network| network.parse().unwrap()).collect();
     Sender::new(Arc::new(DestinationPolicy { allow, setting: "[webhooks] allow" })).unwrap()
 }
