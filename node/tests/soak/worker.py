@@ -16,6 +16,8 @@ from session import E2B_TIMEOUT_S, Session
 MAX_SANDBOXES = 5
 # Below this number, the worker creates sandboxes. The remaining places are for forks.
 MIN_SANDBOXES = 3
+# How long after a fault a volume may still be restarting.
+VOLUME_RECOVERY_S = 20
 TEMPLATE = "atoll-base"
 LABEL = "soak-worker"
 WORK = {**work_inside.WORK, **work_lifecycle.WORK}
@@ -86,6 +88,8 @@ class Worker:
         if kind == "create_with_volume" and (self.may_have_orphans or any(it.volume for it in self.sandboxes)):
             kind = "daytona_create"
         volume = self.prepare_volume(clients) if kind == "create_with_volume" else None
+        if volume and not self.is_ready(volume, clients):
+            kind, volume = "daytona_create", None
         with self.call(self.name, kind, clients, volume and volume.node_id):
             if kind == "e2b_create":
                 created = e2b.Sandbox.create(TEMPLATE, E2B_TIMEOUT_S, labels, **clients.e2b_options).sandbox_id
@@ -112,6 +116,14 @@ class Worker:
                 created = clients.daytona.volume.create(f"{self.name}-{uuid.uuid4()}")
                 self.volume = Volume(self.run, clients.api("GET", f"/volumes/{created.id}"))
         return self.volume
+
+    def is_ready(self, volume, clients):
+        """Returns whether a new sandbox can mount the volume. Only a recent fault may prevent that."""
+        with self.call(self.name, f"GET {volume.path}", clients):
+            record = clients.api("GET", volume.path)
+        if record["state"] != "ready" and not self.run.timeline.since(time.time() - VOLUME_RECOVERY_S):
+            raise Violation(f"the volume {volume.id} is {record['state']} without a fault ({record['errorReason']})")
+        return record["state"] == "ready"
 
     def adopt(self, sandbox_id, origin, files, **options):
         clients = self.pick_clients()
