@@ -88,7 +88,7 @@ impl Zone {
             let challenges = self.challenges.iter().filter(|challenge| challenge.name == host);
             return match kind {
                 RecordType::TXT if !self.has_quorum => Answer::Unknown,
-                RecordType::TXT => records(TTL_S, challenges.map(txt_data).collect()),
+                RecordType::TXT => records(TTL_S, challenges.filter_map(txt_data).collect()),
                 _ => Answer::Records(Vec::new()),
             };
         }
@@ -177,8 +177,9 @@ impl Zone {
     }
 }
 
-fn txt_data(challenge: &DnsChallenge) -> RData {
-    RData::TXT(TXT::new(vec![challenge.value.clone()]))
+/// Returns `None` for a value above 255 bytes, which no ACME challenge has.
+fn txt_data(challenge: &DnsChallenge) -> Option<RData> {
+    TXT::try_new([challenge.value.as_bytes()].into_iter()).ok().map(RData::TXT)
 }
 
 /// Returns the distinct addresses of the family that `kind` asks for.

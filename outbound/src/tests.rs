@@ -50,7 +50,7 @@ impl Server {
     /// Fetches `url` with this server as the proxy.
     async fn fetch(&self, url: &str, no_proxy: &str) -> Result<(), String> {
         atoll_certs::crypto_provider::install();
-        let proxies = Matcher::builder().all(self.url("a:b@localhost")).no(no_proxy).build();
+        let proxies = Matcher::builder().all(self.url("a:b@localhost")).no(no_proxy).build_strict().unwrap();
         let client =
             GuardedClient { proxies, ..GuardedClient::new(Arc::new(TestPolicy), |http| http).unwrap() };
         client.fetch(|http| http.get(url).bearer_auth("t"), |url| url.path() != "/tls-only").await.map(drop)

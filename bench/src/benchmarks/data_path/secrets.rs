@@ -159,7 +159,8 @@ pub async fn measure(effort: Effort, report: &mut Report) -> Result<()> {
 
 fn serve_host(listener: TcpListener, ca: &ClusterCa) -> Result<AbortOnDropHandle<()>> {
     let certified = ca.sign_server(&[HOST.parse()?], SystemTime::now())?.certified()?;
-    let config = ServerConfig::builder()
+    let config = ServerConfig::builder_with_provider(atoll_certs::crypto_provider::get())
+        .with_safe_default_protocol_versions()?
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(rustls::sign::SingleCertAndKey::from(certified)));
     let acceptor = TlsAcceptor::from(Arc::new(config));
