@@ -366,8 +366,7 @@ pub enum RegionRejection {
     TooManyLinked(u64),
     #[error("there is no volume {0} here")]
     NoVolume(String),
-    /// Also returned if the volume is not ready yet.
-    #[error("{0}: the sandbox and its volumes are currently on different nodes; try again")]
+    #[error("{0}: a volume is not ready, or is on another node than the sandbox; try again")]
     VolumeElsewhere(String),
     #[error("a sandbox can have at most 8 volumes, not {0}, and a warm pool member cannot have any")]
     TooManyVolumes(u64),
