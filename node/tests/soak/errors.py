@@ -30,6 +30,8 @@ BROKEN_CONNECTIONS = (
 WRONG_STATE_STATUSES = (400, 409)
 # A resume that finds the memory gone fails, instead of silently restarting the sandbox.
 MEMORY_LOST = "its memory is lost; its files are kept"
+# A fork fails if its parent's node is lost before the copy is complete.
+PARENT_LOST = "its parent's disk was not copied"
 UNKNOWN_CREATE = "if a sandbox was created"
 
 
@@ -75,7 +77,7 @@ def is_node_loss(error):
 
 
 def is_wrong_state(error):
-    return status_of(error) in WRONG_STATE_STATUSES or MEMORY_LOST in str(error)
+    return status_of(error) in WRONG_STATE_STATUSES or any(text in str(error) for text in (MEMORY_LOST, PARENT_LOST))
 
 
 def describe(error):
