@@ -8,6 +8,8 @@ from errors import Interrupted, Violation, describe, is_node_loss, is_wrong_stat
 
 # A call that overlaps a fault may wait for an election, a failover or a suspended node.
 FAULT_ALLOWANCE_S = 60
+# The node of a sandbox that is being created, which the caller cannot know.
+ANY_NODE = "any"
 
 
 class Calls:
@@ -29,7 +31,7 @@ class Calls:
             faults = self.timeline.since(start)
             if not faults:
                 raise Violation(f"{name} failed without a fault: {describe(error)}") from error
-            is_own_node = any(fault.node_id == node_id and not fault.is_harmless for fault in faults)
+            is_own_node = any(node_id in (fault.node_id, ANY_NODE) and not fault.is_harmless for fault in faults)
             if not is_node_loss(error) and not (is_own_node and is_wrong_state(error)):
                 raise Violation(f"{name} failed in a way that no fault explains: {describe(error)}") from error
             self.history.count("interrupted calls")

@@ -1,6 +1,7 @@
 """Decides which errors a node fault can cause."""
 
 import http.client
+import re
 
 import daytona
 import e2b
@@ -32,6 +33,11 @@ WRONG_STATE_STATUSES = (400, 409)
 MEMORY_LOST = "its memory is lost; its files are kept"
 # A fork fails if its parent's node is lost before the copy is complete.
 PARENT_LOST = "its parent's disk was not copied"
+# The SDKs report these reasons for the `error` state without a status, or with 500. Daytona's SDK has no reason
+# if it learns of the state from an event.
+PROCESSES_LOST = ("the sandbox's node was lost", "the sandbox exited unexpectedly", "error reason: None")
+# Daytona's SDK waits only 10 seconds for the first message of a terminal.
+TERMINAL_TIMEOUT = "PTY connection timeout"
 UNKNOWN_CREATE = "if a sandbox was created"
 
 
@@ -60,6 +66,9 @@ def causes(error):
 
 
 def status_of(error):
+    # For file requests, E2B's SDK has the status only in the message.
+    if isinstance(error, e2b.SandboxException) and (prefix := re.match(r"(\d{3}): ", str(error))):
+        return int(prefix[1])
     statuses = (getattr(getattr(cause, "response", cause), "status_code", None) for cause in causes(error))
     return next(filter(None, statuses), None)
 
@@ -72,12 +81,17 @@ def is_node_loss(error):
     return any(
         isinstance(cause, (Unavailable, *BROKEN_CONNECTIONS))
         or (isinstance(cause, ConnectError) and cause.code == Code.UNAVAILABLE)
+        or (isinstance(cause, daytona.DaytonaTimeoutError) and TERMINAL_TIMEOUT in str(cause))
         for cause in causes(error)
     )
 
 
 def is_wrong_state(error):
-    return status_of(error) in WRONG_STATE_STATUSES or any(text in str(error) for text in (MEMORY_LOST, PARENT_LOST))
+    return (
+        status_of(error) in WRONG_STATE_STATUSES
+        or isinstance(error, e2b.exceptions.SandboxNotRunningException)
+        or any(text in str(error) for text in (MEMORY_LOST, PARENT_LOST, *PROCESSES_LOST))
+    )
 
 
 def describe(error):

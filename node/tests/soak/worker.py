@@ -7,8 +7,9 @@ import uuid
 import e2b
 import work_inside
 import work_lifecycle
+from calls import ANY_NODE
 from clients import CLIENT_TIMEOUT_S
-from daytona import CreateSandboxFromSnapshotParams, DaytonaError, VolumeMount
+from daytona import CreateSandboxFromSnapshotParams, VolumeMount
 from disks import Sandbox, Volume
 from errors import Interrupted, Unavailable, Violation, expect
 from session import E2B_TIMEOUT_S, Session
@@ -90,19 +91,13 @@ class Worker:
         volume = self.prepare_volume(clients) if kind == "create_with_volume" else None
         if volume and not self.is_ready(volume, clients):
             kind, volume = "daytona_create", None
-        with self.call(self.name, kind, clients, volume and volume.node_id):
+        with self.call(self.name, kind, clients, ANY_NODE):
             if kind == "e2b_create":
                 created = e2b.Sandbox.create(TEMPLATE, E2B_TIMEOUT_S, labels, **clients.e2b_options).sandbox_id
             else:
                 mounts = [VolumeMount(volume_id=volume.id, mount_path=volume.directory)] if volume else []
                 parameters = CreateSandboxFromSnapshotParams(labels=labels, auto_stop_interval=0, volumes=mounts)
-                try:
-                    created = clients.daytona.create(parameters, timeout=CLIENT_TIMEOUT_S).id
-                except DaytonaError as error:
-                    # A new sandbox has no checkpoint to fail over from, so it enters the `error` state.
-                    if "the sandbox's node was lost" in str(error):
-                        raise Unavailable(str(error)) from error
-                    raise
+                created = clients.daytona.create(parameters, timeout=CLIENT_TIMEOUT_S).id
         self.adopt(created, kind + (f" {volume.id}" if volume else ""), {}, volume=volume)
         self.run.history.count(f"work: {kind}")
 
@@ -142,8 +137,9 @@ class Worker:
                 clients.daytona.get(sandbox_id).delete(CLIENT_TIMEOUT_S)
         else:
             with self.call(sandbox_id, "E2B kill", clients):
+                # The SDK repeats a request that got 503, which may have deleted the sandbox.
                 if not e2b.Sandbox.kill(sandbox_id, **clients.e2b_options):
-                    raise Violation(f"{sandbox_id} was not found")
+                    raise Unavailable(f"{sandbox_id} was not found")
 
     def delete_volume(self, volume_id):
         clients = self.pick_clients()
