@@ -53,6 +53,10 @@ class Unavailable(Exception):
     """A call has returned, but reports that a node or a connection was lost."""
 
 
+class Missing(Exception):
+    """A file, process or session in a sandbox has disappeared, as it may when the sandbox restarts."""
+
+
 class HttpError(Exception):
     def __init__(self, status_code, body):
         super().__init__(f"{status_code} {body}")
@@ -89,9 +93,13 @@ def is_node_loss(error):
 def is_wrong_state(error):
     return (
         status_of(error) in WRONG_STATE_STATUSES
-        or isinstance(error, e2b.exceptions.SandboxNotRunningException)
+        or isinstance(error, (Missing, e2b.exceptions.SandboxNotRunningException))
         or any(text in str(error) for text in (MEMORY_LOST, PARENT_LOST, *PROCESSES_LOST))
     )
+
+
+def is_not_found(error):
+    return status_of(error) == 404 or isinstance(error, e2b.NotFoundException)
 
 
 def describe(error):

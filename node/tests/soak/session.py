@@ -2,11 +2,12 @@
 
 import hashlib
 import time
+from contextlib import contextmanager
 from functools import cached_property
 
 import e2b
 from clients import CLIENT_TIMEOUT_S
-from errors import Interrupted, expect
+from errors import Interrupted, Missing, describe, expect, is_not_found
 
 # E2B's SDK sets a time to live whenever it connects.
 E2B_TIMEOUT_S = 7 * 24 * 3600
@@ -23,6 +24,17 @@ class Session:
 
     def call(self, name):
         return self.run.calls.call(self.sandbox.id, f"{name} through {self.clients.name}", self.sandbox.node_id)
+
+    @contextmanager
+    def dependent_call(self, name):
+        """Wraps requests that need a file, process or session from an earlier request, which a failover may lose."""
+        with self.call(name):
+            try:
+                yield
+            except Exception as error:
+                if is_not_found(error):
+                    raise Missing(describe(error)) from error
+                raise
 
     @cached_property
     def daytona(self):

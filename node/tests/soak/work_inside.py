@@ -32,7 +32,7 @@ def daytona_session(session):
     process, name = session.daytona.process, str(uuid.uuid4())
 
     def run_script(script):
-        with session.call("Daytona session command"):
+        with session.dependent_call("Daytona session command"):
             process.create_session(name)
             result = process.execute_session_command(name, SessionExecuteRequest(command=f"({script})"))
             process.delete_session(name)
@@ -79,7 +79,7 @@ def e2b_terminal(session):
 
     def run_script(script):
         screen = bytearray()
-        with session.call("E2B terminal"):
+        with session.dependent_call("E2B terminal"):
             terminal = pty.create(e2b.PtySize(rows=24, cols=80), timeout=CLIENT_TIMEOUT_S)
             try:
                 pty.resize(terminal.pid, e2b.PtySize(rows=30, cols=100))
@@ -135,7 +135,7 @@ def ssh(session):
 
 def daytona_files(session):
     files, content = session.daytona.fs, session.random_bytes()
-    with session.call("Daytona upload and download"):
+    with session.dependent_call("Daytona upload and download"):
         files.upload_file(content, f"{UPLOAD}-daytona")
         downloaded = files.download_file(f"{UPLOAD}-daytona")
     session.expect_result(downloaded, content, "the downloaded file")
@@ -144,7 +144,7 @@ def daytona_files(session):
 
 def e2b_files(session):
     files, content = session.e2b.files, session.random_bytes()
-    with session.call("E2B upload and download"):
+    with session.dependent_call("E2B upload and download"):
         files.write(f"{UPLOAD}-e2b", content)
         downloaded = bytes(files.read(f"{UPLOAD}-e2b", format="bytes"))
     session.expect_result(downloaded, content, "the downloaded file")
@@ -180,7 +180,7 @@ def preview(session):
         daytona_command(session)
     daytona = session.daytona
     name, digest = session.random.choice(sorted(sandbox.model.files.items()))
-    with session.call("preview"):
+    with session.dependent_call("preview"):
         content = session.clients.preview(daytona.get_preview_link(PORT), f"{sandbox.directory}/{name}")
     session.expect_result(hashlib.sha256(content).hexdigest(), digest, f"the digest of {name} in a preview")
 
