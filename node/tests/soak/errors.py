@@ -78,6 +78,8 @@ def status_of(error):
 
 
 def is_node_loss(error):
+    if isinstance(error, Unavailable):
+        return True
     if status := status_of(error):
         # E2B's SDKs would retry a 503, so a create whose outcome is unknown fails with 500.
         is_unknown_create = status == 500 and isinstance(error, e2b.SandboxException) and UNKNOWN_CREATE in str(error)

@@ -3,6 +3,7 @@
 import time
 import uuid
 
+from atoll_sdk import AtollError
 from clients import CLIENT_TIMEOUT_S
 from errors import Unavailable
 from session import E2B_TIMEOUT_S
@@ -61,7 +62,18 @@ def checkpoint(session):
         with session.call(f"delete the checkpoint {surplus}"):
             session.clients.atoll.delete_checkpoint(sandbox.id, surplus)
     with session.call(f"create the checkpoint {name}"):
-        session.clients.atoll.create_checkpoint(sandbox.id, name=name)
+        start = time.time()
+        try:
+            session.clients.atoll.create_checkpoint(sandbox.id, name=name)
+        except AtollError as error:
+            # A node that shuts down stops waiting for the checkpoint, and responds with 504.
+            is_draining = any(
+                (fault.name, fault.node_id) == ("restart_cleanly", session.clients.node_id)
+                for fault in session.run.timeline.since(start)
+            )
+            if is_draining and error.status_code == 504 and "is still being saved" in str(error):
+                raise Unavailable(str(error)) from error
+            raise
     if session.mark_saved():
         sandbox.checkpoints[name] = sandbox.model.files
 
