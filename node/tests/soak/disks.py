@@ -27,8 +27,9 @@ class Disk:
         faults = [fault for fault in faults if fault.node_id == self.node_id and not fault.is_harmless]
         if not faults:
             raise Violation(f"{self.id} {effect}, but its node {self.node_id} was not lost")
-        faults[-1].disrupted.append(self.id)
-        self.run.history.record(self.id, f"{effect} because of {faults[-1].name}")
+        # The last fault may be in progress, and still turn out to be harmless.
+        faults[0].disrupted.append(self.id)
+        self.run.history.record(self.id, f"{effect} because of {faults[0].name}")
 
     def verify(self, record, found, read_at):
         """Compares the files that were found with the model. `record` is the API's description of the disk."""
