@@ -17,6 +17,9 @@ FAILOVER_TIMEOUT_S = 60
 RECOVERY_TIMEOUT_S = 90
 # A returned node renews its lease and resumes its sandboxes shortly after it is ready.
 GRACE_S = 5
+# A volume restarts 10 seconds after it has failed, and a sandbox that its volume left behind has to move.
+VOLUME_TIMEOUT_S = 20
+MOVING_STATES = ("stopping", "archiving", "restoring")
 # The time between faults, in which no call may fail.
 CALM_S = (5, 20)
 
@@ -47,6 +50,8 @@ class FaultInjector:
         run.history.record(CLUSTER, f"{node.name} is ready after {outage_s:.1f} s; harmless: {fault.is_harmless}")
         run.wait_until(self.is_healthy, "all nodes are healthy", RECOVERY_TIMEOUT_S)
         run.failed.wait(GRACE_S)
+        if not fault.is_harmless:
+            self.wait_for_volumes(node)
         fault.ended_at = time.time()
         run.history.record(CLUSTER, f"fault {len(run.timeline.faults)} has ended")
         run.history.count(f"fault: {fault.name}")
@@ -73,6 +78,30 @@ class FaultInjector:
             if "atoll_fenced 0.0" not in lines or 'atoll_region_nodes{health="down"} 0.0' not in lines:
                 return False
         return all(self.is_ready(node.id) for node in self.run.nodes)
+
+    def wait_for_volumes(self, node):
+        """Extends the fault while volumes recover. After the timeout, the workers report what has not recovered."""
+        deadline = time.time() + VOLUME_TIMEOUT_S
+        while self.are_volumes_recovering(node) and time.time() < deadline:
+            self.run.sleep(1)
+
+    def are_volumes_recovering(self, node):
+        """Returns whether a volume of the node is restarting, or a sandbox is about to follow its volume."""
+        clients = self.run.clients[0]
+        volumes = {it["id"]: it for it in clients.api("GET", "/volumes")}
+        if any(it.get("runnerId") == node.id and it["state"] != "ready" for it in volumes.values()):
+            return True
+
+        def is_moving(sandbox, volume):
+            if sandbox["state"] in MOVING_STATES:
+                return True
+            is_left_behind = sandbox.get("runnerId") == node.id != volume.get("runnerId")
+            # A sandbox that was stopped or has failed moves only when a client starts it.
+            is_at_rest = sandbox["state"] in ("stopped", "error") and sandbox.get("backupState") != "InProgress"
+            return is_left_behind and not is_at_rest
+
+        mounts = ((sandbox, mount) for sandbox in clients.sandboxes() for mount in sandbox.get("volumes") or [])
+        return any(is_moving(sandbox, volumes.get(mount["volumeId"], {})) for sandbox, mount in mounts)
 
     def stay_down(self, node):
         """Waits until the node's running sandboxes with a replica have failed over, and for a random time."""

@@ -11,7 +11,8 @@ from errors import Interrupted, Missing, describe, expect, is_not_found
 
 # E2B's SDK sets a time to live whenever it connects.
 E2B_TIMEOUT_S = 7 * 24 * 3600
-STABLE_STATES = ("started", "stopped", "paused", "error")
+# A sandbox stays archived if the start that moves it to its volume is interrupted.
+STABLE_STATES = ("started", "stopped", "paused", "error", "archived")
 FILE_NAMES = 24
 FILE_BYTES = (0, 100, 5000, 70_000, 1_000_000)
 RESTARTED = 77
