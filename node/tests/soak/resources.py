@@ -27,6 +27,7 @@ PER_PROCESS = {
     "descriptors": Tolerance(16),
     "threads": Tolerance(4),
 }
+STORAGE = "disks, layers and blobs (MiB)"
 # These outlive the processes, so they are measured on every node.
 PER_NODE = {
     "sandbox directories": Tolerance(0),
@@ -35,7 +36,7 @@ PER_NODE = {
     "cgroups": Tolerance(0),
     "processes in cgroups": Tolerance(0),
     "network links": Tolerance(0),
-    "disks, layers and blobs (MiB)": Tolerance(32),
+    STORAGE: Tolerance(32),
     # The log grows until it is compacted, and sled reuses its file.
     "Raft state (MiB)": Tolerance(128),
 }
@@ -74,7 +75,7 @@ def measure_node(node):
         "cgroups": len(node.cgroups()),
         "processes in cgroups": len(node.sandbox_pids()),
         "network links": sum(link.startswith(f"atl{node.id[:8]}") for link in links),
-        "disks, layers and blobs (MiB)": disk_mib(*exclusions, node.data_dir, node.runner_dir),
+        STORAGE: disk_mib(*exclusions, node.data_dir, node.runner_dir),
         "Raft state (MiB)": disk_mib(node.data_dir / "consensus"),
     }
 

@@ -33,6 +33,8 @@ PROGRESS_INTERVAL_S = 60
 SETTLE_S = 45
 # A full garbage collection runs every ten minutes.
 RELEASE_TIMEOUT_S = 11 * 60
+# Pinned images, and the blobs that a node stored before it restarted, are collected only after an hour.
+STORAGE_GRACE_S = 60 * 60
 # Time for the fault injector to resume a suspended node after a failure.
 CANCEL_TIMEOUT_S = 10
 
@@ -107,7 +109,10 @@ class Soak:
 
     def check_leaks(self, start):
         end, deadline = self.measure(), time.time() + RELEASE_TIMEOUT_S
-        while (leaks := resources.leaks(start, end)) and time.time() < deadline:
+        while leaks := resources.leaks(start, end):
+            grace_s = STORAGE_GRACE_S if all(resources.STORAGE in leak for leak in leaks) else 0
+            if time.time() >= deadline + grace_s:
+                break
             print(f"waiting for the release of {'; '.join(leaks)}")
             end = self.measure()
         print(resources.table(start, end))
