@@ -87,6 +87,13 @@ def measure(nodes):
     return {(owner, name): value for owner, values in owners.items() for name, value in values.items()}
 
 
+def expire_blobs(node):
+    """Ends the grace period of the node's blobs. Garbage collection must still keep those that are referenced."""
+    for path in (node.data_dir / "store/blobs/sha256").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            os.utime(path, (0, 0))
+
+
 def limits(start):
     """Returns the most that each value may be at the end."""
 

@@ -108,6 +108,9 @@ class Soak:
         return resources.measure(self.run.nodes)
 
     def check_leaks(self, start):
+        # This saves most of the wait. The first node never restarts, and must release its blobs without help.
+        for node in self.run.nodes[1:]:
+            resources.expire_blobs(node)
         end, deadline = self.measure(), time.time() + RELEASE_TIMEOUT_S
         while leaks := resources.leaks(start, end):
             grace_s = STORAGE_GRACE_S if all(resources.STORAGE in leak for leak in leaks) else 0
