@@ -1,6 +1,8 @@
 //! Waits until the disks of sandboxes and their volumes are saved, so that operations keep the durability rule.
 
+use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Desired, Phase};
@@ -11,12 +13,16 @@ use atoll_ops::OpError;
 use atoll_ops::volume_names::volume_name;
 use atoll_store::replicator::Replicator;
 use futures_util::future::{BoxFuture, join_all};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
+use tracing::debug;
 
 use super::checkpoint_trigger::{CheckpointTrigger, Purpose, Scheduled};
 use super::diff_marks::DiffMarks;
 use crate::context::NodeContext;
+
+/// How often a checkpoint is requested again. Most saves finish sooner, and a slower one can cause extra checkpoints.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(3);
 
 /// A disk that an operation must save.
 pub struct Disk {
@@ -150,8 +156,24 @@ impl DiskSaver {
                 (Ok(Scheduled::Unchanged | Scheduled::NoDisk | Scheduled::Unsupported), _) => return Ok(()),
                 (Err(reason), _) => return Err(Cause::Failed(reason)),
             };
-            if self.wait_for_checkpoint(id, &record, due_ms).await? == SaveProgress::Saved {
+            let progress = tokio::select! {
+                progress = self.wait_for_checkpoint(id, &record, due_ms) => progress?,
+                never = self.repeat_request(id, &record, purpose) => match never {},
+            };
+            if progress == SaveProgress::Saved {
                 return Ok(());
+            }
+        }
+    }
+
+    /// Repeats a request for a checkpoint, because the owner forgets it if its node process restarts. The responses
+    /// are ignored: any checkpoint after the first request completes the save.
+    async fn repeat_request(&self, id: SandboxId, record: &SandboxRecord, purpose: Purpose) -> Infallible {
+        loop {
+            sleep(REPEAT_INTERVAL).await;
+            // Without a mark, the owner reports a checkpoint even if the disk has not changed.
+            if let Err(reason) = self.checkpoint_trigger.request(id, record, None, purpose).await {
+                debug!(sandbox_id = %id, reason, "cannot repeat the request for a checkpoint");
             }
         }
     }

@@ -33,6 +33,11 @@ pub fn tests() -> Vec<Trial> {
         test(Suite::Default, "the_owner_saves_the_volumes_of_a_sandbox_that_ends", scenarios::volume_saves),
         test(Suite::Default, "volumes_and_pushed_images_outlive_their_nodes", scenarios::volumes_and_images),
         test(Suite::Faults, "a_stop_that_loses_its_node_is_not_acknowledged", scenarios::interrupted_stop),
+        test(
+            Suite::Faults,
+            "a_pause_completes_after_a_brief_crash_of_its_node",
+            scenarios::interrupted_pause,
+        ),
         test(Suite::Faults, "a_backup_restores_every_region", scenarios::restore_regions),
         test(Suite::Faults, "lost_replicas_are_reported_and_repaired", scenarios::repair),
         test(Suite::Faults, "sandboxes_follow_their_volume_when_their_node_returns", scenarios::left_behind),

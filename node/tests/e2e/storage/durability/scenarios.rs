@@ -1,5 +1,7 @@
 //! Durability cases that the model does not generate.
 
+use std::time::Duration;
+
 use reqwest::Method;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -265,6 +267,36 @@ pub fn interrupted_stop() {
     cluster.act(&id, "start");
     cluster.wait_for(&id, "started");
     assert_eq!(cluster.exec(&id, "cat file"), "kept\n");
+}
+
+/// The owner's node process crashes during the checkpoint, and returns before it is considered down.
+pub fn interrupted_pause() {
+    let cluster = Cluster::start("eu,eu");
+    cluster.atoll(&["node", "cordon", "n1"]);
+    let id = cluster.create(json!({ "labels": { "atoll/checkpoint-interval": "0" } }));
+    assert_eq!(cluster.owner(&id).unwrap(), "n2");
+    cluster.exec(&id, "head -c 64M /dev/urandom > file");
+    let (world, ingest) = (&cluster.world, cluster.nodes[1].data_dir.join("store/ingest"));
+    let request = cluster.request(Method::POST, &format!("/api/sandbox/{id}/pause")).json(&json!({}));
+
+    let response = std::thread::scope(|scope| {
+        let pause = scope.spawn(move || world.send(request));
+        // `eventually` polls too rarely to see the owner write the layer.
+        while std::fs::read_dir(&ingest).unwrap().next().is_none() && !pause.is_finished() {
+            std::thread::sleep(Duration::from_millis(2));
+        }
+        world.cluster.kill(1).unwrap();
+        assert!(!pause.is_finished(), "the pause ended before the owner had restarted");
+        world.cluster.restart(1).unwrap();
+        pause.join().unwrap()
+    });
+
+    assert_eq!(response.status, 200, "{}", response.body);
+    let sandbox = cluster.sandbox(&id);
+    assert_eq!(
+        json!([sandbox["state"], sandbox["backupState"], sandbox["backupCopies"]]),
+        json!(["paused", "Completed", 2])
+    );
 }
 
 /// A volume fails over, but its sandboxes wait for their node.
