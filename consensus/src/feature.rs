@@ -178,6 +178,8 @@ pub enum Feature {
     Diagnostics,
     /// Runners claim the layers of a new sandbox at once, so that unused layers need no grace period.
     SandboxLayerClaims,
+    /// Stops that apply only if the desired state has not changed since the proposer read it.
+    ConditionalStops,
     /// The CPU architectures of nodes, snapshots and sandboxes.
     Architectures,
     /// Nodes that register their minimum isolation level.
@@ -224,7 +226,7 @@ impl Feature {
             Self::LostNodeArchives => 18,
             Self::EgressPolicyUpdates | Self::EgressRuleSets => 21,
             Self::LiveDiffs | Self::RollbackMarks | Self::PinnedCheckpoints | Self::NamedForks => 21,
-            Self::DiskPressureReports | Self::UnresponsiveReports => 21,
+            Self::DiskPressureReports | Self::UnresponsiveReports | Self::ConditionalStops => 21,
             Self::CheckpointStatus
             | Self::Inventories
             | Self::GroupMoves

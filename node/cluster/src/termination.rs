@@ -18,7 +18,21 @@ pub fn terminate(
 ) -> RegionCommand {
     let now_ms = now_ms();
     match cluster.supports(Feature::TerminationReasons) {
-        true => RegionCommand::Terminate { sandbox_id, desired, reason, message, now_ms },
+        true => {
+            RegionCommand::Terminate { sandbox_id, desired, reason, message, expected_version: None, now_ms }
+        }
         false => RegionCommand::SetDesired { sandbox_id, desired, now_ms, reason: message },
     }
+}
+
+/// Makes a command from [`terminate`] conditional on the sandbox's `desired_version`, once every node supports that.
+pub fn if_unchanged(
+    cluster: &ClusterGroup,
+    desired_version: u64,
+    mut command: RegionCommand,
+) -> RegionCommand {
+    if let RegionCommand::Terminate { expected_version, .. } = &mut command {
+        *expected_version = cluster.supports(Feature::ConditionalStops).then_some(desired_version);
+    }
+    command
 }

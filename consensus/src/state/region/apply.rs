@@ -51,9 +51,9 @@ impl RegionState {
             SetDesired { sandbox_id, desired, now_ms, reason } => {
                 self.set_desired(sandbox_id, desired, now_ms, None, reason)
             }
-            Terminate { sandbox_id, desired, reason, message, now_ms } => {
-                self.set_desired(sandbox_id, desired, now_ms, Some(reason), message)
-            }
+            Terminate { sandbox_id, desired, reason, message, expected_version, now_ms } => self
+                .check_desired_version(sandbox_id, expected_version, desired)
+                .and_then(|()| self.set_desired(sandbox_id, desired, now_ms, Some(reason), message)),
             ReportPhase { sandbox_id, placement, desired_version, phase, now_ms, reason, is_saved } => self
                 .report_phase(
                     sandbox_id,

@@ -113,6 +113,9 @@ pub enum RegionCommand {
         reason: TerminationReason,
         /// See [`SandboxRecord::stop_reason`].
         message: Option<String>,
+        /// The `desired_version` that the proposer has read. Requires [`crate::Feature::ConditionalStops`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        expected_version: Option<u64>,
         now_ms: u64,
     },
     /// Archives a stopped sandbox from its checkpoint after its node is lost. The sandbox must be eligible

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::access::Caller;
-use atoll_api::ids::{OrganizationId, SandboxId};
+use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_api::termination::TerminationReason;
-use atoll_cluster::termination::terminate;
+use atoll_cluster::termination::{if_unchanged, terminate};
+use atoll_consensus::state::region::{RegionOutcome, RegionRejection};
 use atoll_ops::OpError;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
@@ -18,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::plane::ControlPlane;
-use crate::region::RegionHandler;
+use crate::region::{RegionHandler, map_rejection, unavailable};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_CONCURRENT_MOVES: usize = 4;
@@ -54,46 +55,41 @@ impl RegionHandler {
     }
 
     async fn move_left_behind(&self, sandbox_id: SandboxId) {
-        // A client may have stopped or started the sandbox while it waited for its turn.
-        let current = self.group.read(|state| {
-            let record = state.sandboxes.get(&sandbox_id)?;
-            let is_due = record.phase == Phase::Stopped && state.is_left_behind(sandbox_id, record);
-            is_due.then_some((record.organization_id, record.desired))
-        });
-        let result = match current {
-            Some((organization_id, Desired::Running)) => {
-                self.restart_left_behind(organization_id, sandbox_id).await
-            }
-            // Its memory is gone, so there is nothing to resume.
-            Some((_, Desired::Paused)) => self.record_left_behind(sandbox_id).await,
-            _ => return,
-        };
-        if let Err(error) = result {
+        if let Err(error) = self.try_move_left_behind(sandbox_id).await {
             warn!(%sandbox_id, %error, "cannot move a sandbox to the node of its volumes");
         }
     }
 
-    async fn restart_left_behind(
-        &self,
-        organization_id: OrganizationId,
-        sandbox_id: SandboxId,
-    ) -> Result<(), OpError> {
-        self.record_left_behind(sandbox_id).await?;
-        self.start(&Caller { organization_id, ..Caller::anonymous() }, sandbox_id.into()).await?;
-        info!(%sandbox_id, "moved a sandbox to the node of its volumes");
+    async fn try_move_left_behind(&self, sandbox_id: SandboxId) -> Result<(), OpError> {
+        // A client may have stopped or started the sandbox while it waited for its turn.
+        let current = self.group.read(|state| {
+            let record = state.sandboxes.get(&sandbox_id)?;
+            let is_due = record.phase == Phase::Stopped
+                && matches!(record.desired, Desired::Running | Desired::Paused)
+                && state.is_left_behind(sandbox_id, record);
+            is_due.then_some((record.organization_id, record.desired, record.desired_version))
+        });
+        let Some((organization_id, desired, desired_version)) = current else { return Ok(()) };
+        let is_recorded = self.record_left_behind(sandbox_id, desired_version).await?;
+        // A paused sandbox has lost its memory, so there is nothing to resume.
+        if is_recorded && desired == Desired::Running {
+            self.start(&Caller { organization_id, ..Caller::anonymous() }, sandbox_id.into()).await?;
+            info!(%sandbox_id, "moved a sandbox to the node of its volumes");
+        }
         Ok(())
     }
 
-    /// Records the stop with its reason, which would otherwise be that of a client's request.
-    async fn record_left_behind(&self, sandbox_id: SandboxId) -> Result<(), OpError> {
+    /// Records the stop with its reason, which would otherwise be that of a client's request. Returns `false` if a
+    /// client has changed the desired state since `desired_version`.
+    async fn record_left_behind(&self, sandbox_id: SandboxId, desired_version: u64) -> Result<bool, OpError> {
         let message = Some("its volumes restarted on another node".to_owned());
-        self.propose(terminate(
-            &self.cluster,
-            sandbox_id,
-            Desired::Stopped,
-            TerminationReason::NodeLost,
-            message,
-        ))
-        .await
+        let stop =
+            terminate(&self.cluster, sandbox_id, Desired::Stopped, TerminationReason::NodeLost, message);
+        let stop = if_unchanged(&self.cluster, desired_version, stop);
+        match self.group.propose(stop).await.map_err(unavailable)? {
+            RegionOutcome::Applied => Ok(true),
+            RegionOutcome::Rejected(RegionRejection::StaleSetting) => Ok(false),
+            RegionOutcome::Rejected(rejection) => Err(map_rejection(rejection)),
+        }
     }
 }

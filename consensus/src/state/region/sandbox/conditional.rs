@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use atoll_api::egress::EgressPolicy;
 use atoll_api::ids::SandboxId;
-use atoll_api::sandbox::Egress;
+use atoll_api::sandbox::{Desired, Egress};
 use uuid::Uuid;
 
 use crate::state::region::apply::ApplyResult;
@@ -67,6 +67,23 @@ impl RegionState {
         let intervals = keep_timeout(intervals);
         require_unmodified(current, expected.map(keep_timeout), intervals)?;
         self.set_setting(sandbox_id, now_ms, |record| record.intervals = intervals)
+    }
+
+    /// Also accepts a sandbox whose only change since `expected` was to `desired`, which keeps the command idempotent.
+    pub(crate) fn check_desired_version(
+        &self,
+        sandbox_id: SandboxId,
+        expected: Option<u64>,
+        desired: Desired,
+    ) -> ApplyResult {
+        let Some(expected) = expected else { return Ok(()) };
+        let record = self.live_record(sandbox_id)?;
+        let is_duplicate = record.desired == desired && record.desired_version == expected.saturating_add(1);
+        if record.desired_version == expected || is_duplicate {
+            Ok(())
+        } else {
+            Err(RegionRejection::StaleSetting)
+        }
     }
 }
 

@@ -145,7 +145,7 @@ mod tests {
 
     use super::*;
     use crate::state::region::tests::world::{NOW_MS, World, sandbox_id};
-    use crate::state::region::{NodeHealth, RegionCommand};
+    use crate::state::region::{NodeHealth, RegionCommand, RegionRejection};
 
     fn running() -> World {
         World::with_nodes(1).running(1, 1)
@@ -174,6 +174,7 @@ mod tests {
             desired,
             reason: Idle,
             message: None,
+            expected_version: None,
             now_ms: NOW_MS,
         });
         world.accept(world.report(1, Phase::Stopped));
@@ -182,6 +183,27 @@ mod tests {
 
         assert_eq!(reason(&world), Some(Idle));
         assert_eq!(reason_after_removal(world), Deleted);
+    }
+
+    #[test]
+    fn a_conditional_stop_does_not_undo_a_later_start() {
+        let mut world = running();
+        let stop = RegionCommand::Terminate {
+            sandbox_id: sandbox_id(1),
+            desired: Desired::Stopped,
+            reason: NodeLost,
+            message: None,
+            expected_version: Some(world.record(1).desired_version),
+            now_ms: NOW_MS,
+        };
+        world.accept(stop.clone());
+        world.accept(stop.clone());
+        assert_eq!((world.record(1).desired, reason(&world)), (Desired::Stopped, Some(NodeLost)));
+
+        world.accept(world.report(1, Phase::Stopped));
+        world.accept(world.set_desired(1, Desired::Running));
+
+        world.reject(stop, RegionRejection::StaleSetting);
     }
 
     #[test]
