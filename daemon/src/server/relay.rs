@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use atoll_api::daemon::relay::{CONNECTED, NESTED_LISTENERS, QUERY, RUNNER, SANDBOX};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional_with_sizes};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -21,6 +21,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 const BUFFER_BYTES: usize = 32 * 1024;
 const HANDOVERS_MAX: usize = 64;
+/// Connections to all ports wait here. With the default of 128, a burst loses SYNs and exceeds the runner's timeout.
+const BACKLOG: u32 = 1024;
 
 /// Receives the runner's connections to the daemon's own port, which need no second connection.
 #[derive(Clone)]
@@ -34,13 +36,19 @@ struct Toolbox {
 pub async fn start(toolbox_port: u16) -> io::Result<mpsc::Receiver<TcpStream>> {
     let (connections, receiver) = mpsc::channel(HANDOVERS_MAX);
     if kernel::may_have_own_network_stack() {
-        match TcpListener::bind((SANDBOX, toolbox_port)).await {
+        match listen(toolbox_port) {
             Ok(listener) => drop(tokio::spawn(serve(listener, Toolbox { port: toolbox_port, connections }))),
             Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {}
             Err(error) => return Err(error),
         }
     }
     Ok(receiver)
+}
+
+fn listen(port: u16) -> io::Result<TcpListener> {
+    let socket = TcpSocket::new_v4()?;
+    socket.bind((SANDBOX, port).into())?;
+    socket.listen(BACKLOG)
 }
 
 /// Accepts connections from the runner. The node limits their number per sandbox.
