@@ -37,7 +37,8 @@ fn reclaims_memory(host: &Host) {
         let baseline = memory_mib(host);
         // Fill the page cache, and allocate and free anonymous memory.
         let work = format!(
-            "mkdir -p /a/b; mkfifo /a/pipe; yes | head -c {CACHED_MIB}m > /a/b/file; head -c 100m /dev/zero | tail >/dev/null; md5sum /a/b/file"
+            "mkdir -p /a/b; mkfifo /a/pipe; dd if=/dev/urandom of=/a/b/file bs=1M count={CACHED_MIB} 2>/dev/null; \
+             dd if=/dev/zero of=/dev/null bs=100M count=1 2>/dev/null; md5sum /a/b/file"
         );
         let sum = run(&harness.runner, 1, &work).await.output;
 
