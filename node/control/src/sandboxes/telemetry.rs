@@ -204,8 +204,21 @@ fn unseal_headers(
 fn parse_headers(headers: &Headers) -> Result<HeaderMap, String> {
     let parse = |(text, Password(value)): (&String, &Password)| {
         let name = text.parse::<HeaderName>().ok().filter(|name| !RESERVED_HEADERS.contains(&name.as_str()));
-        let header = name.zip(value.parse::<HeaderValue>().ok());
+        let header = name.zip(HeaderValue::from_bytes(value.as_bytes()).ok());
         header.ok_or_else(|| format!("headers: {text:?} cannot be set, or not to this value"))
     };
     headers.iter().map(parse).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn header_values_may_be_non_ascii_but_have_no_line_breaks() {
+        let parse = |value: &str| parse_headers(&[("x-team".to_owned(), Password(value.to_owned()))].into());
+
+        assert_eq!(parse("équipe").unwrap()["x-team"].as_bytes(), "équipe".as_bytes());
+        assert!(parse("a\r\nx-other: b").is_err());
+    }
 }

@@ -20,7 +20,7 @@ impl Request {
         all.insert("host", "examplebucket.s3.amazonaws.com".parse().unwrap());
         for (name, value) in headers {
             let name: http::HeaderName = name.parse().unwrap();
-            all.append(name, value.parse().unwrap());
+            all.append(name, http::HeaderValue::from_bytes(value.as_bytes()).unwrap());
         }
         Request { method: method.parse().unwrap(), uri: target.parse().unwrap(), headers: all }
     }
