@@ -19,8 +19,8 @@ pub const TESTS: &[TestCase] = &[
     ("gvisor_limits_hold_after_resize_runner_restart_and_restore", limits_persist),
 ];
 
-const TRIALS: usize = 20;
-/// Starts a process that must outlive every trial.
+const ROUNDS: usize = 20;
+/// Starts a process that must outlive every stressor.
 const START_BYSTANDER: &str = "sleep 9999 > /dev/null 2>&1 & echo $! > /root/bystander";
 const CHECK_BYSTANDER: &str = "grep State /proc/$(cat /root/bystander)/status";
 
@@ -62,11 +62,11 @@ async fn start(harness: &mut Harness) {
     run(&harness.runner, 1, START_BYSTANDER).await;
 }
 
-async fn run_trial(runner: &RunnerHandle, stressor: &Stressor, trial: &str) {
+async fn run_stressor(runner: &RunnerHandle, stressor: &Stressor, when: &str) {
     let output = run(runner, 1, stressor.script).await.output;
-    assert!(output.contains(stressor.expected), "{trial}: {:?} is not in {output:?}", stressor.expected);
+    assert!(output.contains(stressor.expected), "{when}: {:?} is not in {output:?}", stressor.expected);
     let bystander = run(runner, 1, CHECK_BYSTANDER).await.output;
-    assert!(bystander.contains("sleeping") || bystander.contains("running"), "{trial}: {bystander}");
+    assert!(bystander.contains("sleeping") || bystander.contains("running"), "{when}: {bystander}");
 }
 
 fn assert_survives(host: &Host, stressor: &Stressor) {
@@ -74,16 +74,16 @@ fn assert_survives(host: &Host, stressor: &Stressor) {
         let mut harness = host.harness(host.runtime()).await;
         start(&mut harness).await;
 
-        for trial in 1..=TRIALS {
-            run_trial(&harness.runner, stressor, &format!("trial {trial}")).await;
+        for round in 1..=ROUNDS {
+            run_stressor(&harness.runner, stressor, &format!("round {round}")).await;
         }
     });
 }
 
 fn limits_persist(host: &Host) {
     let assert_limits = async |runner: &RunnerHandle, when: &str| {
-        run_trial(runner, &FORKS, when).await;
-        run_trial(runner, &PARALLEL_ALLOCATIONS, when).await;
+        run_stressor(runner, &FORKS, when).await;
+        run_stressor(runner, &PARALLEL_ALLOCATIONS, when).await;
         // This fits only into the resized sandbox.
         let fits = run(runner, 1, "dd if=/dev/zero of=/dev/null bs=1200M count=1").await;
         assert_eq!(fits.exit_code, 0, "{when}: {}", fits.output);

@@ -1,7 +1,7 @@
 //! The limits of the host's cgroup for a sandbox on gVisor.
 //!
 //! gVisor does not survive reaching them, so the sandbox's own limits are enforced inside it: the process limit by
-//! `RLIMIT_NPROC`, and the memory limit by the daemon's OOM killer. The cgroup leaves room above both, and remains
+//! `RLIMIT_NPROC`, and the memory limit by the daemon's OOM killer. The cgroup's limits are higher, and remain
 //! the host's protection against a sandbox that evades them.
 
 use crate::embedded::isolation::cgroup::Limits;

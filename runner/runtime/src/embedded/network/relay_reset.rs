@@ -2,7 +2,7 @@
 //! closed them, so their readers would wait forever, and the sockets would keep the namespace alive.
 //!
 //! The sockets belong to the node by now. The kernel therefore takes over gVisor's address, and sends each
-//! socket a SYN from there. The socket responds with a challenge ACK (RFC 5961), which is answered with a reset.
+//! socket a SYN from there. The socket responds with a challenge ACK (RFC 5961), which triggers a reset.
 //! Unlike `SOCK_DESTROY`, this needs no optional kernel feature.
 
 use std::net::SocketAddrV4;
