@@ -10,23 +10,8 @@ export interface Example {
   code: (url: string, key: string) => string
 }
 
+/** The page opens with the first example, which uses the same SDK version as the README and the manual. */
 export const EXAMPLES: Example[] = [
-  {
-    name: 'Python (SDK 2.x)',
-    install: 'pip install "daytona>=2,<3"',
-    fileName: 'hello.py',
-    runner: 'python3',
-    code: (url, key) => `import os
-
-from daytona import Daytona, DaytonaConfig
-
-os.environ["DAYTONA_V2_API_URL"] = "${url}/v2"
-daytona = Daytona(DaytonaConfig(api_key="${key}")).v2
-
-sandbox = daytona.create()
-print(sandbox.exec("echo Hello from $(uname)").output)
-sandbox.delete()`,
-  },
   {
     name: 'Python (SDK 0.x)',
     install: 'pip install "daytona<1"',
@@ -59,6 +44,22 @@ const sandbox = await daytona.create()
 const { result } = await sandbox.process.executeCommand('echo Hello from $(uname)')
 console.log(result)
 await sandbox.delete()`,
+  },
+  {
+    name: 'Python (SDK 2.x)',
+    install: 'pip install "daytona>=2,<3"',
+    fileName: 'hello.py',
+    runner: 'python3',
+    code: (url, key) => `import os
+
+from daytona import Daytona, DaytonaConfig
+
+os.environ["DAYTONA_V2_API_URL"] = "${url}/v2"
+daytona = Daytona(DaytonaConfig(api_key="${key}")).v2
+
+sandbox = daytona.create()
+print(sandbox.exec("echo Hello from $(uname)").output)
+sandbox.delete()`,
   },
   {
     name: 'Python (E2B)',

@@ -11,9 +11,9 @@ import { driver, key } from './driver.mjs'
 const { ATOLL_SECOND_PYTHONS, ATOLL_PYTHON, ATOLL_E2B_PYTHON, ATOLL_NODE_MODULES, ATOLL_DASHBOARD_TOOLS, PATH } = process.env
 /** For each tab: its installation step, the directory of the matching fixture, and the command that runs the example. */
 const CLIENTS = {
-  'Python (SDK 2.x)': ['pip install "daytona>=2,<3"', dirname(ATOLL_SECOND_PYTHONS.split(' ')[0]), 'python3 hello.py'],
   'Python (SDK 0.x)': ['pip install "daytona<1"', dirname(ATOLL_PYTHON), 'python3 hello.py'],
   TypeScript: ['npm install @daytonaio/sdk@0', `${ATOLL_DASHBOARD_TOOLS}/.bin`, 'tsx hello.mts'],
+  'Python (SDK 2.x)': ['pip install "daytona>=2,<3"', dirname(ATOLL_SECOND_PYTHONS.split(' ')[0]), 'python3 hello.py'],
   'Python (E2B)': ['pip install e2b', dirname(ATOLL_E2B_PYTHON), 'python3 hello.py'],
   CLI: ['Install Atoll', dirname(process.argv.at(-1)), 'sh -e hello.sh'],
 }
