@@ -93,16 +93,23 @@ class Clients(ClusterTest):
 
     def run_page(self, page):
         """Runs a page's examples, and returns how many outputs it compared."""
-        compared = 0
+        compared, last_output = 0, ""
         for (language, template), (next_language, expected) in pairwise([*blocks(page), ("", "")]):
             code = template.replace("https://NODE:9101", f"https://{self.admin.address}:9101")
-            code = code.replace('"KEY"', f'"{self.key}"').replace("-key KEY", f"-key {self.key}")
+            code = re.sub(r"""(["']|-key )KEY\b""", rf"\g<1>{self.key}", code)
+            if language == "text":
+                last_output = code
             # The `e2b` suite runs the interpreter, whose image takes minutes to build.
-            if language not in ("bash", "python") or code.startswith("from e2b_code_interpreter"):
+            if language not in ("bash", "python", "typescript") or code.startswith("from e2b_code_interpreter"):
                 continue
             with self.subTest(page=page, code=code):
                 if language == "bash":
                     actual = self.with_sdk("bash -euo pipefail", "-c", code)
+                elif language == "typescript":
+                    # ES modules ignore NODE_PATH, and resolve packages from the working directory.
+                    node = f"env --chdir {os.environ['ATOLL_NODE_MODULES']}/.. node --input-type=module"
+                    actual = self.with_sdk(node, "-e", code)
+                    self.assertEqual(nonempty_lines(actual), nonempty_lines(last_output))
                 else:
                     python = os.environ["ATOLL_E2B_PYTHON" if code.startswith("from e2b") else "ATOLL_PYTHON"]
                     actual = self.with_sdk(python, "-c", code)
