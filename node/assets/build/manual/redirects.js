@@ -43,6 +43,7 @@ const MOVED_SECTIONS = new Map([
   ["a-secret", "secrets"],
   ["snapshots-from-a-dockerfile", "snapshots#from-a-dockerfile"],
   ["isolation-boundaries-and-their-tests", "isolation-tests"],
+  ["fix-a-failing-checkpoint", "durability#fix-a-disk-that-cannot-be-saved"],
 ])
 
 const section = location.hash.slice(1)
