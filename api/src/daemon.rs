@@ -71,6 +71,14 @@ pub mod relay {
     pub const NESTED_LISTENERS: u8 = b'!';
 }
 
+/// The handshake of a daemon that starts before its sandbox is known. Its configuration is [`standby::CONFIG`], and
+/// its hello socket leads to the runner. The daemon sends [`standby::READY`] there, and then waits for one byte with
+/// two descriptors attached: the sandbox's configuration and its hello socket.
+pub mod standby {
+    pub const CONFIG: &[u8] = b"standby";
+    pub const READY: u8 = b'+';
+}
+
 /// The CA certificates that the sandbox must trust so that its node can inject secrets into outbound
 /// requests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

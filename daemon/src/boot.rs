@@ -1,6 +1,7 @@
 //! Argument parsing, startup and shutdown.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::fd::IntoRawFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,6 +13,7 @@ use atoll_api::e2b::ROOT_WORK_DIR_FILE;
 use nix::sys::signal::{SigSet, Signal as NixSignal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use rustix::process::{Pid, Signal};
+use rustix::thread::CapabilitySet;
 use tokio::io::AsyncWriteExt;
 use tokio::io::unix::AsyncFd;
 use tokio::net::{TcpListener, UnixStream};
@@ -30,9 +32,10 @@ use crate::server::identity::Routers;
 use crate::server::ports::OwnPorts;
 use crate::server::secret::Secret;
 use crate::server::{self, identity, info};
+use crate::standby;
 use crate::state_dir::StateDir;
 use crate::sys::accounts::Accounts;
-use crate::sys::{async_fd, inherited_fd, kernel, process_table, user_namespace};
+use crate::sys::{async_fd, hostname, inherited_fd, kernel, process_table, user_namespace};
 use crate::web_terminal;
 
 const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 2280);
@@ -84,6 +87,13 @@ impl Source {
         }
     }
 
+    fn read(&self) -> Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        let read = self.open().and_then(|mut file| std::io::Read::read_to_end(&mut file, &mut bytes));
+        read.with_context(|| format!("read {self}"))?;
+        Ok(bytes)
+    }
+
     async fn connect(&self) -> std::io::Result<UnixStream> {
         match self {
             Source::Path(path) => UnixStream::connect(path).await,
@@ -131,7 +141,7 @@ impl Options {
     }
 }
 
-pub fn run(options: Options) -> Result<()> {
+pub fn run(mut options: Options) -> Result<()> {
     // Block these signals before spawning any thread, so that all threads inherit the mask. Child processes
     // start with an empty mask.
     let mut handled = SigSet::empty();
@@ -145,9 +155,18 @@ pub fn run(options: Options) -> Result<()> {
         tracing::debug!(%error, "cannot lower the OOM score");
     }
     disable_ptrace();
+    let mut config = options.config.read()?;
+    let is_on_standby = config == atoll_api::daemon::standby::CONFIG;
     if !kernel::has_outer_user_namespace() && std::process::id() == 1 {
-        user_namespace::grant_ptrace().context("limit the capabilities in a nested user namespace")?;
+        let reserved = if is_on_standby { hostname::CAPABILITY } else { CapabilitySet::empty() };
+        user_namespace::grant_ptrace(reserved)
+            .context("limit the capabilities in a nested user namespace")?;
     }
+    if is_on_standby {
+        wait_for_sandbox(&mut options)?;
+        config = options.config.read()?;
+    }
+    let config = serde_json::from_slice(&config).with_context(|| format!("parse {}", options.config))?;
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     rustix::process::set_child_subreaper(Some(rustix::process::getpid()))
         .context("become a child subreaper")?;
@@ -157,17 +176,26 @@ pub fn run(options: Options) -> Result<()> {
         .max_blocking_threads(BLOCKING_THREADS_MAX)
         .build()
         .context("start the runtime")?
-        .block_on(serve(options, handled, write_sigset))
+        .block_on(serve(options, config, handled, write_sigset))
 }
 
-async fn serve(options: Options, handled: SigSet, write_sigset: SigSet) -> Result<()> {
+/// Waits until the runner assigns a sandbox, takes its host name, and points `options` at its files.
+fn wait_for_sandbox(options: &mut Options) -> Result<()> {
+    hostname::take_over().context("take over the host name")?;
+    let runner = options.hello.open().with_context(|| format!("open {}", options.hello))?;
+    let [config, hello] = standby::wait(runner.into()).context("wait for a sandbox")?;
+    options.config = Source::Inherited(config.into_raw_fd());
+    options.hello = Source::Inherited(hello.into_raw_fd());
+    hostname::refresh().context("set the host name")
+}
+
+async fn serve(options: Options, config: DaemonConfig, handled: SigSet, write_sigset: SigSet) -> Result<()> {
     let signals = SignalFd::with_flags(&handled, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
         .context("create a signalfd")?;
     let signals = async_fd::signals(signals).context("listen for signals")?;
     // gVisor discards signals for which PID 1 has no handler, even if it reads them from a signalfd. The
     // handler is never called.
     let _handled = signal(SignalKind::terminate()).context("handle signals")?;
-    let config = read_config(&options)?;
     let secret = Secret::new(&config.secret);
     let secret = secret.with_context(|| format!("the secret in {} is not 64 hex digits", options.config))?;
     let secret = Arc::new(secret);
@@ -287,14 +315,6 @@ async fn listen_for_web_terminal(ip: IpAddr) -> Option<TcpListener> {
             None
         }
     }
-}
-
-fn read_config(options: &Options) -> Result<DaemonConfig> {
-    let source = &options.config;
-    let mut text = Vec::new();
-    let read = source.open().and_then(|mut file| std::io::Read::read_to_end(&mut file, &mut text));
-    read.with_context(|| format!("read {source}"))?;
-    serde_json::from_slice(&text).with_context(|| format!("parse {source}"))
 }
 
 /// Prevents sandbox processes, including root ones, from tracing the daemon or accessing its memory,

@@ -23,6 +23,7 @@ mod metrics;
 mod sandbox;
 mod server;
 mod services;
+mod standby;
 mod state_dir;
 mod sys;
 mod utf8;

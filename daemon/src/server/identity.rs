@@ -25,6 +25,7 @@ use crate::child::environment::Variables;
 use crate::http::errors::JsonBody;
 use crate::sandbox::{IdentityError, Sandbox};
 use crate::sys::accounts::{Accounts, AccountsVersion};
+use crate::sys::hostname;
 
 pub struct Routers {
     toolbox: Arc<Mutex<Toolbox>>,
@@ -110,6 +111,9 @@ async fn set_secret(
     State(secret): State<Arc<Secret>>,
     JsonBody(NewSecret { secret: text }): JsonBody<NewSecret>,
 ) -> (StatusCode, String) {
+    if let Err(error) = hostname::refresh() {
+        tracing::warn!(%error, "the fork keeps its parent's host name");
+    }
     match secret.replace(&text) {
         true => (StatusCode::OK, String::new()),
         false => (StatusCode::UNPROCESSABLE_ENTITY, "the secret must be 64 hex digits".to_owned()),

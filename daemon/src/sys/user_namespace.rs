@@ -31,7 +31,10 @@ const ADDED: CapabilitySet = CapabilitySet::SYS_PTRACE
 
 /// Grants [`ADDED`] in a nested user namespace, unless that would expose the daemon. The daemon must have one
 /// thread and must not be dumpable. After an error it may have too many capabilities, and must exit.
-pub fn grant_ptrace() -> io::Result<()> {
+///
+/// The daemon also keeps the `reserved` capabilities in that namespace. They are permitted but not effective, and
+/// no program that it executes can have them.
+pub fn grant_ptrace(reserved: CapabilitySet) -> io::Result<()> {
     let initial = capabilities(None)?.permitted;
     // A sandbox that runs Docker has CAP_SYS_PTRACE already, and needs its other ones in the initial namespace.
     if initial.contains(CapabilitySet::SYS_PTRACE) {
@@ -39,7 +42,7 @@ pub fn grant_ptrace() -> io::Result<()> {
     }
     match create().and_then(|namespace| Ok(setns(namespace, CloneFlags::CLONE_NEWUSER)?)) {
         // Entering a user namespace grants every capability in it.
-        Ok(()) => limit_capabilities(initial | ADDED),
+        Ok(()) => limit_capabilities(initial | ADDED, reserved),
         Err(error) => {
             tracing::warn!(%error, "root cannot inspect the processes of other users");
             Ok(())
@@ -85,7 +88,7 @@ fn prepare(helper: Pid) -> io::Result<File> {
     }
 }
 
-fn limit_capabilities(kept: CapabilitySet) -> io::Result<()> {
+fn limit_capabilities(kept: CapabilitySet, reserved: CapabilitySet) -> io::Result<()> {
     let all = (0..u64::BITS).map(|bit| CapabilitySet::from_bits_retain(1 << bit));
     for capability in all.filter(|capability| !kept.contains(*capability)) {
         match remove_capability_from_bounding_set(capability) {
@@ -94,6 +97,7 @@ fn limit_capabilities(kept: CapabilitySet) -> io::Result<()> {
             removed => removed?,
         }
     }
-    let sets = CapabilitySets { effective: kept, permitted: kept, inheritable: CapabilitySet::empty() };
+    let sets =
+        CapabilitySets { effective: kept, permitted: kept | reserved, inheritable: CapabilitySet::empty() };
     Ok(set_capabilities(None, sets)?)
 }
