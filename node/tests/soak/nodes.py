@@ -62,9 +62,11 @@ class Node:
         roots = {self.cgroup, *CGROUPS.glob(f"*/{self.cgroup.name}")}
         return {Path(path) for root in roots for path, _, _ in os.walk(root.resolve())}
 
-    def sandbox_pids(self):
+    def sandbox_pids(self, excluded_cgroups=()):
         pids = set()
         for path, _, _ in os.walk(self.cgroup):
+            if Path(path).name in excluded_cgroups:
+                continue
             # The cgroup may be removed at any time.
             with contextlib.suppress(OSError):
                 pids.update(map(int, Path(path, "cgroup.procs").read_text().split()))

@@ -4,6 +4,7 @@ Other clusters may run on the same machine, so everything is attributed to a nod
 """
 
 import contextlib
+import json
 import os
 import subprocess
 from dataclasses import dataclass
@@ -31,6 +32,8 @@ STORAGE = "disks, layers and blobs (MiB)"
 # These outlive the processes, so they are measured on every node.
 PER_NODE = {
     "sandbox directories": Tolerance(0),
+    # The default of runtime.gvisor_standby.
+    "standby instances": Tolerance(4),
     "mounts": Tolerance(0),
     "loop devices": Tolerance(0),
     "cgroups": Tolerance(0),
@@ -61,8 +64,22 @@ def loop_device_files():
             yield path.read_text()
 
 
+def standby_slots(node):
+    """Yields the slots of the gVisor instances on standby, whose number depends on the latest creates."""
+    for record in node.runner_dir.glob("embedded/standby/*/record.json"):
+        with contextlib.suppress(FileNotFoundError):
+            if run := json.loads(record.read_text())["run"]:
+                yield run["slot"]
+
+
 def measure_node(node):
     directories = (f"{node.data_dir}/", f"{node.runner_dir}/")
+    standby_dir = f"{node.runner_dir}/embedded/standby"
+    standby_cgroups = {f"s{slot}" for slot in standby_slots(node)}
+
+    def count_own(paths):
+        return sum(path.startswith(directories) and not path.startswith(standby_dir) for path in paths)
+
     mount_points = [line.split()[4] for line in Path("/proc/self/mountinfo").read_text().splitlines()]
     links = [line.split(":")[0].strip() for line in Path("/proc/net/dev").read_text().splitlines()]
     sandboxes = [*node.runner_dir.glob("embedded/sandboxes/*"), *node.data_dir.glob("runner/sandboxes/*")]
@@ -70,11 +87,12 @@ def measure_node(node):
     exclusions = ["--exclude=*.log", f"--exclude={node.data_dir}/audit", f"--exclude={node.data_dir}/consensus"]
     return {
         "sandbox directories": len(sandboxes),
-        "mounts": sum(path.startswith(directories) for path in mount_points),
-        "loop devices": sum(path.startswith(directories) for path in loop_device_files()),
-        "cgroups": len(node.cgroups()),
-        "processes in cgroups": len(node.sandbox_pids()),
-        "network links": sum(link.startswith(f"atl{node.id[:8]}") for link in links),
+        "standby instances": len(list(node.runner_dir.glob("embedded/standby/*"))),
+        "mounts": count_own(mount_points),
+        "loop devices": count_own(loop_device_files()),
+        "cgroups": sum(cgroup.name not in standby_cgroups for cgroup in node.cgroups()),
+        "processes in cgroups": len(node.sandbox_pids(standby_cgroups)),
+        "network links": sum(link.startswith(f"atl{node.id[:8]}") for link in links) - len(standby_cgroups),
         STORAGE: disk_mib(*exclusions, node.data_dir, node.runner_dir),
         "Raft state (MiB)": disk_mib(node.data_dir / "consensus"),
     }

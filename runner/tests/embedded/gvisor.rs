@@ -75,6 +75,8 @@ pub fn installed(always: bool) -> GvisorConfig {
         always,
         cpu_features: Vec::new(),
         network: None,
+        // Most tests count the processes of their sandboxes.
+        standby: 0,
     }
 }
 

@@ -32,6 +32,7 @@ mod node;
 mod refused;
 mod runsc_upgrades;
 mod slow_writes;
+mod standby;
 mod suspending;
 mod volumes;
 
@@ -112,6 +113,7 @@ fn main() -> ExitCode {
         suspending::TESTS,
         netstack::TESTS,
         runsc_upgrades::TESTS,
+        standby::TESTS,
     ]
     .concat();
     let on_request =

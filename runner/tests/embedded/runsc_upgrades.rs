@@ -26,8 +26,13 @@ pub const TESTS: &[TestCase] = &[
 async fn start_on_own_build(host: &Host) -> (Harness, PathBuf) {
     let runsc = copy_installed(&host.dir.path().join("installed"));
     File::options().append(true).open(&runsc).unwrap().write_all(b"own").unwrap();
-    let gvisor =
-        Some(GvisorConfig { runsc: runsc.clone(), always: false, cpu_features: Vec::new(), network: None });
+    let gvisor = Some(GvisorConfig {
+        runsc: runsc.clone(),
+        always: false,
+        cpu_features: Vec::new(),
+        network: None,
+        standby: 0,
+    });
     let runtime = EmbeddedRuntime::open(EmbeddedConfig { gvisor, ..host.config.clone() }).unwrap();
     (host.harness(Arc::new(runtime)).await, runsc)
 }

@@ -202,7 +202,7 @@ fn fake_old_runsc(dir: &Path) -> GvisorConfig {
     let mut sed = std::process::Command::new("find");
     sed.env("LC_ALL", "C").arg(&dir).args(["-type", "f", "-exec", "sed", "-i", patch, "{}", "+"]);
     assert!(sed.status().unwrap().success());
-    GvisorConfig { runsc, always: false, cpu_features: Vec::new(), network: None }
+    GvisorConfig { runsc, always: false, cpu_features: Vec::new(), network: None, standby: 0 }
 }
 
 fn is_frozen_instead(host: &Host) {

@@ -81,6 +81,9 @@ pub struct RuntimeConfig {
     /// The [network stack](../operate/gvisor.md#network-stack) of sandboxes on gVisor: `"netstack"` for gVisor's own, or `"host"` for
     /// the host kernel's, which isolates less. Default: `"netstack"`, unless `runsc` is too old.
     pub gvisor_network: Option<NetworkMode>,
+    /// Maximum number of gVisor instances that wait on [standby](../operate/gvisor.md#standby-instances) for new sandboxes. 0 disables them.
+    /// Default: 4.
+    pub gvisor_standby: Option<u8>,
     /// First host user id given to sandboxes, each of which gets 65536. Every node on one host needs its own range of
     /// `65536 × (capacity.sandboxes_max + 3)` ids, which includes those of builds.
     pub uid_base: u32,
@@ -174,6 +177,7 @@ impl Default for RuntimeConfig {
             runsc: None,
             gvisor_cpu_features: Vec::new(),
             gvisor_network: None,
+            gvisor_standby: None,
             uid_base: UID_BASE,
             pids_max: 2048,
             disk_mib_per_s: None,
@@ -225,6 +229,7 @@ impl RuntimeConfig {
 
     /// Returns the gVisor configuration, or `None` if gVisor is unavailable on this node.
     pub fn gvisor(&self) -> Option<GvisorConfig> {
+        const DEFAULT_STANDBY: u8 = 4;
         let always = match self.kind {
             RuntimeKind::Docker => return None,
             RuntimeKind::Embedded => false,
@@ -238,6 +243,7 @@ impl RuntimeConfig {
             always,
             cpu_features: self.gvisor_cpu_features.clone(),
             network: self.gvisor_network,
+            standby: self.gvisor_standby.unwrap_or(DEFAULT_STANDBY).into(),
         })
     }
 

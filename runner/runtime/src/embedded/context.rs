@@ -8,7 +8,7 @@
 //!     layer-events       see storage::gate
 //!     templates/         formatted disk images
 //!     daemon/            daemon binaries, mounted in sandboxes at /.atoll
-//!     gvisor/            see gvisor::builds
+//!     gvisor/ standby/   see gvisor::builds and gvisor::standby
 //!     staging/ scratch/  empty mount points for the zygote, and for kernels before 6.15
 //! ```
 
@@ -214,6 +214,16 @@ impl HostContext {
         incarnation: Incarnation,
         record: Record,
     ) -> Result<Sandbox, RuntimeError> {
+        self.create_sandbox_in(&self.sandboxes_dir(), incarnation, record)
+    }
+
+    /// Like [`HostContext::create_sandbox`], with the sandbox's directory in `parent`.
+    pub(crate) fn create_sandbox_in(
+        &self,
+        parent: &Path,
+        incarnation: Incarnation,
+        record: Record,
+    ) -> Result<Sandbox, RuntimeError> {
         let started_at = Instant::now();
         // Check before allocating anything.
         self.admit()?;
@@ -221,7 +231,7 @@ impl HostContext {
         let used = LayerStore::used_by(&record.image);
         let claimed = self.layers.claim_for_sandbox(&holder, &self.config.state_dir, &name, &used);
         claimed.map_err(host("claim a sandbox's layers"))?;
-        let dir = self.sandboxes_dir().join(name);
+        let dir = parent.join(name);
         self.create_disk(&dir, &record).inspect_err(|_| self.release_layers(incarnation))?;
         Ok(Sandbox::new(dir, record, micros(started_at)))
     }

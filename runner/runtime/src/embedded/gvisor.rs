@@ -13,6 +13,7 @@ pub(crate) mod init;
 pub(crate) mod memory;
 mod release;
 mod spec;
+pub(crate) mod standby;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -74,6 +75,8 @@ pub struct GvisorConfig {
     pub cpu_features: Vec<String>,
     /// The network stack for new sandboxes. `None` selects netstack, unless the build is too old.
     pub network: Option<NetworkMode>,
+    /// The most instances that are booted ahead of time for new sandboxes.
+    pub standby: usize,
 }
 
 /// The host's gVisor builds, which are inspected lazily.
@@ -293,7 +296,8 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let finding = |flags: &str| {
             let runsc = fake_runsc(root.path(), flags);
-            let config = GvisorConfig { runsc, always: false, cpu_features: Vec::new(), network: None };
+            let config =
+                GvisorConfig { runsc, always: false, cpu_features: Vec::new(), network: None, standby: 0 };
             format!("{:?}", Gvisor::new(config, root.path()).check())
         };
         assert!(finding("overlay2").contains("sudo does not work"));

@@ -37,6 +37,7 @@ use self::lifecycle::{discard_memory, lock_volumes, terminate, thaw_volume_users
 use self::table::{SandboxList, SandboxTable};
 use super::context::HostContext;
 use super::gvisor::GvisorConfig;
+use super::gvisor::standby::Standby;
 use super::kernel::{StartMode, memory};
 use super::network::NetworkConfig;
 use super::sandbox::live::Live;
@@ -114,6 +115,7 @@ pub struct EmbeddedRuntime {
 
 struct Shared {
     context: Arc<HostContext>,
+    standby: Arc<Standby>,
     /// Set once the records of earlier processes have been read. `NotFound` is never returned before that.
     loaded: tokio::sync::OnceCell<()>,
     /// Serializes [`Runtime::prepare`]. True once the one-time initialization is done.
@@ -166,9 +168,12 @@ impl EmbeddedRuntime {
     pub fn open(config: EmbeddedConfig) -> Result<EmbeddedRuntime, RuntimeError> {
         let context = HostContext::open(config)
             .map_err(|error| RuntimeError::Host(format!("cannot run sandboxes on this host: {error}")))?;
+        let context = Arc::new(context);
+        let standby = Standby::open(context.clone()).map_err(host("remove old standby instances"))?;
         Ok(EmbeddedRuntime {
             shared: Arc::new(Shared {
-                context: Arc::new(context),
+                context,
+                standby: Arc::new(standby),
                 loaded: tokio::sync::OnceCell::new(),
                 initialized: tokio::sync::Mutex::default(),
                 firewall_ready: AtomicBool::new(false),
@@ -293,6 +298,8 @@ impl EmbeddedRuntime {
         self.shared.tasks.spawn(context.disk_pool.clone().keep_full(shutdown.clone()));
         let (network, stop) = (context.network.clone(), shutdown.clone());
         self.shared.tasks.spawn(async move { stop.run_until_cancelled(network.watch_routes()).await });
+        let (standby, stop) = (self.shared.standby.clone(), shutdown.clone());
+        self.shared.tasks.spawn(async move { stop.run_until_cancelled(standby.maintain()).await });
         spawn_periodic_tasks(&self.shared);
         // Without disk images, sandboxes write directly to the host's disk and get ENOSPC themselves.
         if context.disks.unbounded().is_none() {
@@ -416,6 +423,7 @@ impl Runtime for EmbeddedRuntime {
 
     async fn discard_layers(&self, blobs: Vec<Digest>) -> Result<(), RuntimeError> {
         self.ensure_loaded().await?;
+        self.shared.standby.release_blobs(&blobs).await;
         let context = self.shared.context.clone();
         blocking(move || Ok(context.layers.mark_orphaned(&blobs.into_iter().collect())?)).await?;
         self.collect_layers().await
@@ -665,6 +673,7 @@ impl Runtime for EmbeddedRuntime {
         self.shared.shutdown.cancel();
         self.shared.tasks.close();
         self.shared.tasks.wait().await;
+        self.shared.standby.close().await;
         self.ensure_loaded().await?;
         self.shared.context.pool.release_unused().await?;
         let all: Vec<Incarnation> = self.sandboxes().keys().copied().collect();

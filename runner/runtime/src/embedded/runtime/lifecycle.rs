@@ -35,7 +35,10 @@ impl Shared {
         }
         let volumes = self.volumes_of(sandbox)?;
         let _volume_guards = lock_volumes(&volumes).await;
-        let live = start::start(&self.context, sandbox, incarnation, volumes, mode).await?;
+        let live = match self.standby.start(sandbox, incarnation).await {
+            Some(live) => live,
+            None => start::start(&self.context, sandbox, incarnation, volumes, mode).await?,
+        };
         tokio::spawn(watch(self.context.clone(), sandbox.clone(), live.clone()));
         Ok(live)
     }

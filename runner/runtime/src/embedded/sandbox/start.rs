@@ -48,7 +48,8 @@ pub(crate) async fn start(
     let claim_us = micros(started);
     // The rules must be in place before anything in the sandbox runs.
     let step = Instant::now();
-    if let Err(error) = configure_network(context, &init, incarnation.sandbox_id, &sandbox.record()).await {
+    if let Err(error) = configure_network(context, init.slot, incarnation.sandbox_id, &sandbox.record()).await
+    {
         context.pool.discard(init).await;
         return Err(error);
     }
@@ -87,13 +88,13 @@ pub(crate) async fn start(
 }
 
 /// Applies the sandbox's egress policy and links.
-async fn configure_network(
+pub(crate) async fn configure_network(
     context: &HostContext,
-    init: &ParkedInit,
+    slot: u16,
     sandbox_id: SandboxId,
     record: &Record,
 ) -> Result<(), RuntimeError> {
-    let (slot, spec) = (init.slot, &record.spec);
+    let spec = &record.spec;
     context.network.set_egress(slot, &spec.egress).await?;
     context.network.register(slot, sandbox_id, spec.link.as_ref())?;
     context.network.connect().await

@@ -46,6 +46,8 @@ pub(crate) struct Pool {
     refill: Notify,
     /// Notified when a slot is released or an init is parked.
     available: Notify,
+    /// Notified when a start has to wait for a slot.
+    exhausted: Notify,
 }
 
 /// Slots in use.
@@ -73,6 +75,7 @@ impl Pool {
             on_demand: AtomicUsize::new(0),
             refill: Notify::new(),
             available: Notify::new(),
+            exhausted: Notify::new(),
         }
     }
 
@@ -98,12 +101,25 @@ impl Pool {
                     break created?;
                 }
                 Err(exhausted) => {
+                    self.exhausted.notify_one();
                     tokio::time::timeout_at(deadline, available).await.map_err(|_| exhausted)?
                 }
             }
         };
         self.refill.notify_one();
         Ok(init)
+    }
+
+    /// Returns how many more sandboxes can start without waiting for a slot.
+    pub(crate) fn spare_slots(&self) -> usize {
+        let parked = self.ready.lock().len();
+        let slots = self.slots.lock();
+        parked + usize::from(slots.max).saturating_sub(slots.used.len())
+    }
+
+    /// Waits until a start finds no free slot.
+    pub(crate) async fn wait_for_exhaustion(&self) {
+        self.exhausted.notified().await;
     }
 
     /// Refills the pool until `shutdown` is cancelled. An init that is being created is always finished.

@@ -1,0 +1,224 @@
+//! Decides how many instances wait for each template. This module does no I/O.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use crate::embedded::spawn::pool::REFILL_DELAY;
+
+/// The most instances of one template. A boot takes about as long as this many consecutive creates.
+pub(super) const DEPTH_MAX: usize = 3;
+/// The most templates that are remembered, with or without instances.
+const QUEUES_MAX: usize = 64;
+/// Lets a sandbox that found no instance finish its own boot first.
+const DELAY_AFTER_MISS: Duration = Duration::from_millis(500);
+/// A template that was used within this time keeps its share of the instances. Otherwise templates that alternate
+/// would evict each other's instances before any is used.
+const ACTIVE_PERIOD: Duration = Duration::from_secs(60);
+/// An instance waits for at most [`DEPTH_MAX`] of these periods, which must be shorter than the two hours for which
+/// its claim on layers lasts.
+const EXPIRY: Duration = Duration::from_secs(30 * 60);
+
+pub(super) struct Queues<K, T> {
+    instances_max: usize,
+    /// Least recently used first.
+    queues: Vec<Queue<K, T>>,
+}
+
+struct Queue<K, T> {
+    template: K,
+    /// Oldest first.
+    instances: VecDeque<T>,
+    /// Grows with each use, so that a template that is used once costs one boot.
+    depth: usize,
+    used_at: Instant,
+    is_disabled: bool,
+}
+
+impl<K: Clone + PartialEq, T> Queues<K, T> {
+    pub(super) fn new(instances_max: usize) -> Queues<K, T> {
+        Queues { instances_max, queues: Vec::new() }
+    }
+
+    /// Takes the template's oldest instance, and refills its queue with `boot`, which gets the delay before the boot.
+    /// Also returns the instances that were evicted to make room.
+    pub(super) fn take(
+        &mut self,
+        template: &K,
+        now: Instant,
+        mut boot: impl FnMut(Duration) -> T,
+    ) -> (Option<T>, Vec<T>) {
+        let mut queue = match self.queues.iter().position(|queue| queue.template == *template) {
+            Some(index) if self.queues[index].is_disabled => return (None, Vec::new()),
+            Some(index) => self.queues.remove(index),
+            None => Queue {
+                template: template.clone(),
+                instances: VecDeque::new(),
+                depth: 0,
+                used_at: now,
+                is_disabled: false,
+            },
+        };
+        let mut evicted = Vec::new();
+        if self.queues.len() >= QUEUES_MAX {
+            evicted.extend(self.queues.remove(0).instances);
+        }
+        let is_active = |queue: &Queue<K, T>| now.duration_since(queue.used_at) < ACTIVE_PERIOD;
+        let active = 1 + self.queues.iter().filter(|other| is_active(other)).count();
+        let share = (self.instances_max / active).clamp(1, DEPTH_MAX);
+        queue.depth = share.min(queue.depth + 1);
+        queue.used_at = now;
+
+        let taken = queue.instances.pop_front();
+        let delay = if taken.is_some() { REFILL_DELAY } else { DELAY_AFTER_MISS };
+        while queue.instances.len() < queue.depth {
+            let others: usize = self.queues.iter().map(|other| other.instances.len()).sum();
+            if others + queue.instances.len() >= self.instances_max {
+                let protected = |other: &Queue<K, T>| if is_active(other) { share } else { 0 };
+                let victim = self.queues.iter().position(|other| other.instances.len() > protected(other));
+                let Some(victim) = victim else { break };
+                evicted.extend(self.queues[victim].instances.pop_back());
+            }
+            queue.instances.push_back(boot(delay));
+        }
+        self.queues.push(queue);
+        (taken, evicted)
+    }
+
+    /// Boots no instances of the template until it has expired. Returns its instances.
+    pub(super) fn disable(&mut self, template: &K) -> Vec<T> {
+        let Some(queue) = self.queues.iter_mut().find(|queue| queue.template == *template) else {
+            return Vec::new();
+        };
+        queue.is_disabled = true;
+        queue.instances.drain(..).collect()
+    }
+
+    /// Forgets the templates that have not been used for [`EXPIRY`], and returns their instances.
+    pub(super) fn expire(&mut self, now: Instant) -> Vec<T> {
+        let expired = self.queues.extract_if(.., |queue| now.duration_since(queue.used_at) >= EXPIRY);
+        expired.flat_map(|queue| queue.instances).collect()
+    }
+
+    /// Forgets the matching templates, and returns their instances.
+    pub(super) fn remove_if(&mut self, matches: impl Fn(&K) -> bool) -> Vec<T> {
+        self.queues
+            .extract_if(.., |queue| matches(&queue.template))
+            .flat_map(|queue| queue.instances)
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Instances are numbered from 1, in the order of their boots.
+    struct Fixture {
+        queues: Queues<usize, usize>,
+        now: Instant,
+        delays: Vec<Duration>,
+    }
+
+    impl Fixture {
+        fn new(instances_max: usize) -> Fixture {
+            Fixture { queues: Queues::new(instances_max), now: Instant::now(), delays: Vec::new() }
+        }
+
+        fn take(&mut self, template: usize) -> (Option<usize>, Vec<usize>) {
+            self.queues.take(&template, self.now, |delay| {
+                self.delays.push(delay);
+                self.delays.len()
+            })
+        }
+
+        fn held(&self) -> usize {
+            self.queues.queues.iter().map(|queue| queue.instances.len()).sum()
+        }
+    }
+
+    #[test]
+    fn depth_grows_with_use_and_each_instance_is_taken_once() {
+        let mut fixture = Fixture::new(8);
+
+        let steps = [(); 5].map(|()| (fixture.take(0).0, fixture.held()));
+
+        assert_eq!(steps, [(None, 1), (Some(1), 2), (Some(2), 3), (Some(3), 3), (Some(4), 3)]);
+        assert_eq!(fixture.delays[..2], [DELAY_AFTER_MISS, REFILL_DELAY]);
+    }
+
+    #[test]
+    fn limit_of_zero_boots_nothing() {
+        let mut fixture = Fixture::new(0);
+
+        assert_eq!([fixture.take(0), fixture.take(0)], [(None, vec![]), (None, vec![])]);
+        assert!(fixture.delays.is_empty());
+    }
+
+    #[test]
+    fn busy_template_yields_instances_above_its_share() {
+        let mut fixture = Fixture::new(4);
+        for template in [0, 0, 0, 1] {
+            fixture.take(template);
+        }
+
+        assert_eq!(fixture.take(1), (Some(6), vec![5]));
+        assert_eq!(fixture.held(), 4);
+    }
+
+    #[test]
+    fn more_templates_than_instances_waste_no_boots() {
+        let mut fixture = Fixture::new(2);
+
+        for template in (0..5).cycle().take(50) {
+            assert!(fixture.take(template).1.is_empty());
+            assert!(fixture.held() <= 2);
+        }
+        assert_eq!(fixture.delays.len(), 20);
+    }
+
+    #[test]
+    fn inactive_template_is_evicted_for_a_new_one() {
+        let mut fixture = Fixture::new(1);
+        fixture.take(0);
+        fixture.now += ACTIVE_PERIOD;
+
+        assert_eq!(fixture.take(1), (None, vec![1]));
+        assert_eq!(fixture.take(1).0, Some(2));
+    }
+
+    #[test]
+    fn unused_instances_expire() {
+        let mut fixture = Fixture::new(4);
+        fixture.take(0);
+        fixture.now += EXPIRY / 2;
+        fixture.take(1);
+
+        assert!(fixture.queues.expire(fixture.now).is_empty());
+        assert_eq!(fixture.queues.expire(fixture.now + EXPIRY / 2), [1]);
+        assert_eq!(fixture.queues.remove_if(|template| *template == 1), [2]);
+    }
+
+    #[test]
+    fn disabled_template_is_retried_after_it_expires() {
+        let mut fixture = Fixture::new(4);
+        fixture.take(0);
+        assert_eq!(fixture.queues.disable(&0), [1]);
+
+        fixture.now += EXPIRY;
+        fixture.take(0);
+        assert_eq!(fixture.held(), 0);
+
+        fixture.queues.expire(fixture.now);
+        fixture.take(0);
+        assert_eq!(fixture.held(), 1);
+    }
+
+    #[test]
+    fn number_of_templates_is_bounded() {
+        let mut fixture = Fixture::new(1);
+
+        let evicted: Vec<usize> = (0..=QUEUES_MAX).flat_map(|template| fixture.take(template).1).collect();
+
+        assert_eq!((evicted, fixture.queues.queues.len()), (vec![1], QUEUES_MAX));
+    }
+}
