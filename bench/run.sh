@@ -4,10 +4,11 @@
 #
 #   bench/run.sh                  everything
 #   bench/run.sh create delete    only these; the other sections stay
-#                                 (see ALL below; only when named: gvisor, which needs runsc, and mixed, which takes 80 minutes)
+#                                 (see ALL below; only when named: gvisor and gvisor-create, which need runsc, and mixed, which takes 80 minutes)
 #
 # RUNTIME=docker    measures the docker runtime's nodes instead of the embedded runtime's
 # RUNTIME=gvisor    runs the sandboxes on gVisor, which needs a recent runsc in PATH (deploy/gvisor.sh)
+# REFERENCE=FILE    the program of another release, which gvisor-create runs as a second cluster on the next thirty ports
 # MANY=500          idle sandboxes kept at once
 # BASE_PORT=9400    the first of thirty ports for the nodes
 # SMOKE=1           a tenth of the samples, printed and not written: to see whether everything works
@@ -18,7 +19,8 @@ ALL=(create starts warm burst delete exec e2b files live idle commit month previ
 [ $# -gt 0 ] || set -- "${ALL[@]}"
 ulimit -n "$(ulimit -Hn)"
 results=$root/bench/RESULTS.md
-: "${RUNTIME:=embedded}" "${MANY:=500}" "${BASE_PORT:=9400}" "${SMOKE:=}"
+: "${RUNTIME:=embedded}" "${MANY:=500}" "${BASE_PORT:=9400}" "${SMOKE:=}" "${REFERENCE:=}"
+reference=
 
 install_packages "${BUILD_PACKAGES[@]}" "${BASE_PACKAGES[@]}" "${RUNTIME_PACKAGES[@]}" binutils etcd-server nginx-light openssh-client openssh-server wrk
 install_npm
@@ -49,9 +51,21 @@ start_nodes() {
     "$@" --ready-file "$dir/ready.json" >"$dir/dev.log" 2>&1 &
   dev=$!
   trap stop_nodes EXIT
+  wait_for_nodes "$dev" "$dir/ready.json" "$dir/dev.log"
+}
+
+start_reference() {
+  "$REFERENCE" dev --nodes 3 --runtime "$RUNTIME" --base-port $((BASE_PORT + 30)) --sandboxes-max 300 --data-dir "$dir/reference" \
+    --ready-file "$dir/reference.json" >"$dir/reference.log" 2>&1 &
+  reference=$!
+  wait_for_nodes "$reference" "$dir/reference.json" "$dir/reference.log"
+}
+
+# wait_for_nodes PID READY_FILE LOG
+wait_for_nodes() {
   for _ in $(seq 600); do
-    [ -s "$dir/ready.json" ] && return
-    kill -0 "$dev" 2>/dev/null || { tail -n 30 "$dir/dev.log" >&2; die "atoll dev exited"; }
+    [ -s "$2" ] && return
+    kill -0 "$1" 2>/dev/null || { tail -n 30 "$3" >&2; die "atoll dev exited"; }
     sleep 0.1
   done
   die "the cluster is not ready after 60 s"
@@ -59,8 +73,11 @@ start_nodes() {
 
 stop_nodes() {
   trap - EXIT
-  kill -TERM "$dev" 2>/dev/null || true
-  wait "$dev" 2>/dev/null || true
+  for pid in "$dev" ${reference:+"$reference"}; do
+    kill -TERM "$pid" 2>/dev/null || true
+    wait "$pid" 2>/dev/null || true
+  done
+  reference=
   rm -rf --one-file-system "$dir"
 }
 
@@ -70,6 +87,7 @@ write_section() {
   {
     printf '\n%s, %s, runtime %s, Linux %s.\n\n' "$(date -u '+%Y-%m-%d %H:%M UTC')" "$profile" "$RUNTIME" "$(uname -r)"
     cat "$dir/figures.md"
+    [ -z "$reference" ] || echo "- The reference release is $("$REFERENCE" --version)."
     echo
   } >"$dir/section.md"
   grep -qxF "$heading" "$results" || echo "$heading" >>"$results"
@@ -88,7 +106,9 @@ for what in "$@"; do
   # As after a reboot. A program that was just linked lies in the page cache in large pieces, of which the kernel maps some 3 MiB more.
   if [ "$what" = mixed ]; then sync "$ATOLL" && dd if="$ATOLL" iflag=nocache count=0 status=none; fi
   if [ "$what" = forks ]; then start_nodes --separate-layers; else start_nodes; fi
-  if ! "$ATOLL_BENCH" run --ready-file "$dir/ready.json" --many "$MANY" --seed "$(cache_dir)/base/atoll-base.oci" ${SMOKE:+--smoke} "$what" >"$dir/figures.md"; then
+  if [ "$what" = gvisor-create ] && [ -n "$REFERENCE" ]; then start_reference; fi
+  if ! "$ATOLL_BENCH" run --ready-file "$dir/ready.json" ${reference:+--reference-ready-file "$dir/reference.json"} \
+    --many "$MANY" --seed "$(cache_dir)/base/atoll-base.oci" ${SMOKE:+--smoke} "$what" >"$dir/figures.md"; then
     failed=1
     tail -n 15 "$dir"/nodes/*/node.log >&2
   elif [ -n "$SMOKE" ]; then

@@ -14,7 +14,9 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use baselines::docker::Engine;
 use benchmarks::control_plane::{commit, failover, keys, mixed, month, records};
 use benchmarks::data_path::{connections, exec, files, hostile, preview, secrets, ssh, streaming};
-use benchmarks::sandboxes::{burst, checkpoints, create, delete, e2b, forks, gvisor, idle, starts, warm};
+use benchmarks::sandboxes::{
+    burst, checkpoints, create, delete, e2b, forks, gvisor, gvisor_create, idle, starts, warm,
+};
 use harness::cluster::Cluster;
 use harness::nodes::Processes;
 use harness::report::{self, Report};
@@ -49,6 +51,9 @@ struct RunArgs {
     /// The file written by `atoll dev --ready-file`.
     #[arg(long)]
     ready_file: PathBuf,
+    /// The ready file of a cluster of another release, with which `gvisor-create` compares.
+    #[arg(long)]
+    reference_ready_file: Option<PathBuf>,
     /// The data directory of the reference systems. For a fair comparison, it must be on the nodes' disk.
     /// Default: next to the nodes' data.
     #[arg(long)]
@@ -61,7 +66,7 @@ struct RunArgs {
     /// The number of idle sandboxes. The nodes need enough capacity (`atoll dev --sandboxes-max`).
     #[arg(long, value_name = "COUNT", default_value_t = 100)]
     many: usize,
-    /// The benchmarks to run. Default: all except `mixed`, `gvisor` and `records`.
+    /// The benchmarks to run. Default: all except `mixed`, `gvisor`, `gvisor-create` and `records`.
     #[arg(value_enum)]
     what: Vec<Measurement>,
 }
@@ -119,6 +124,8 @@ enum Measurement {
     Hostile,
     /// Sandboxes on gVisor. Not run by default, because the nodes need `runsc`.
     Gvisor,
+    /// Create latency on gVisor, and the memory held on standby. Not run by default.
+    GvisorCreate,
     Ssh,
     /// Overhead of the secret injection proxy.
     Secrets,
@@ -199,6 +206,7 @@ async fn run_standalone(args: StartsArgs) -> Result<()> {
 
 async fn run(args: RunArgs) -> Result<()> {
     let cluster = Cluster::open(&args.ready_file)?;
+    let reference = args.reference_ready_file.as_deref().map(Cluster::open).transpose()?;
     let work_dir = match args.work_dir {
         Some(dir) => dir,
         None => cluster.disk_dir()?,
@@ -207,7 +215,10 @@ async fn run(args: RunArgs) -> Result<()> {
     let image = args.base.image.as_str();
     let all = Measurement::value_variants();
     let selected = all.iter().filter(|measurement| match args.what.is_empty() {
-        true => !matches!(measurement, Measurement::Records | Measurement::Gvisor | Measurement::Mixed),
+        true => !matches!(
+            measurement,
+            Measurement::Records | Measurement::Gvisor | Measurement::GvisorCreate | Measurement::Mixed
+        ),
         false => args.what.contains(measurement),
     });
     let mut processes = Processes::new(&cluster);
@@ -238,6 +249,9 @@ async fn run(args: RunArgs) -> Result<()> {
             Measurement::Connections => connections::measure(&cluster, effort, &mut report).await,
             Measurement::Hostile => hostile::measure(&cluster, effort, &mut report).await,
             Measurement::Gvisor => gvisor::measure(&cluster, image, &work_dir, effort, &mut report).await,
+            Measurement::GvisorCreate => {
+                gvisor_create::measure(&cluster, reference.as_ref(), image, effort, &mut report).await
+            }
             Measurement::Month => month::measure(&cluster, effort, &mut report).await,
             Measurement::Mixed => mixed::measure(&cluster, effort, &mut report).await,
             Measurement::Ssh => ssh::measure(&cluster, &work_dir, effort, &mut report).await,

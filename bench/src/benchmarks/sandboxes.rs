@@ -7,6 +7,7 @@ pub mod delete;
 pub mod e2b;
 pub mod forks;
 pub mod gvisor;
+pub mod gvisor_create;
 pub mod idle;
 pub mod starts;
 pub mod warm;

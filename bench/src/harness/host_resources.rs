@@ -11,7 +11,7 @@ use atoll_runtime::embedded::network::{Layout, default_range};
 use serde::Deserialize;
 
 use crate::baselines::docker;
-use crate::harness::cluster::{Cluster, Sandbox};
+use crate::harness::cluster::{Cluster, Node, Sandbox};
 use crate::harness::process::Process;
 
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -189,6 +189,25 @@ impl TrackedPath {
         };
         number == Some(self.number)
     }
+}
+
+/// Returns the memory that is charged to each of the node's standby gVisor instances, in MiB.
+pub fn standby_mebibytes(node: &Node) -> Result<Vec<f64>> {
+    let dir = node.embedded_dir().context("gVisor runs in the embedded runtime")?.join("standby");
+    let mut sizes = Vec::new();
+    for entry in fs::read_dir(&dir).with_context(|| format!("list {}", dir.display()))? {
+        let record = fs::read(entry?.path().join("record.json")).context("read an instance's record")?;
+        let record: Record = serde_json::from_slice(&record).context("parse an instance's record")?;
+        let groups = cgroups(record.run.context("an instance has not booted")?.pid)?;
+        let mut files = groups
+            .iter()
+            .flat_map(|group| ["memory.current", "memory.usage_in_bytes"].map(|name| group.join(name)));
+        let text = files
+            .find_map(|file| fs::read_to_string(file).ok())
+            .context("an instance has no memory cgroup")?;
+        sizes.push(text.trim().parse::<f64>()? / f64::from(1 << 20));
+    }
+    Ok(sizes)
 }
 
 /// Finds the sandbox's `<id>-g<generation>` directory.
