@@ -10,7 +10,17 @@ script=$(realpath "${BASH_SOURCE[0]}")
 VERSION=v0.0.0-20261203234649-79e94b173005
 MODULE=gvisor.dev/gvisor
 PROGRAMS=("$MODULE/runsc" "$MODULE/runsc/cmd/sentry")
+GENERATOR=$(dirname "$script")/gvisor-seccomp.go
 umask 022
+
+# Adds the precompiled seccomp filters that upstream's own build generates to a copy of the source. The generator
+# has to run on the target architecture, so a cross build compiles its filters whenever a sandbox starts instead.
+precompile_filters() {
+  local source
+  [ "$machine" = "$(uname -m)" ] || return 0
+  source=$(go list -m -f '{{.Dir}}' $MODULE) && rm -rf gvisor && cp -r --no-preserve=mode "$source" gvisor &&
+    cp "$GENERATOR" generator.go && go mod edit -replace $MODULE=./gvisor && CGO_ENABLED=0 go run -trimpath generator.go gvisor
+}
 
 # Builds the helper binaries that runsc cannot start a sandbox without. Atoll uses none of the optional ones.
 build_helpers() {
@@ -28,6 +38,7 @@ print_licences() {
   local modules name source file
   modules=$(CGO_ENABLED=0 go list -deps -f '{{with .Module}}{{.Path}}@{{.Version}} {{.Dir}}{{end}}' "${PROGRAMS[@]}" | sort -u) || return
   echo "runsc and gvisor-bin are built from the unmodified source of gVisor (https://gvisor.dev), Copyright The gVisor Authors."
+  echo "The build may regenerate its two filter_precompiled.go files from gVisor's own seccomp rules."
   echo "They contain the following Go modules, under these licences."
   while read -r name source; do
     [ -n "$name" ] || continue
@@ -48,7 +59,7 @@ build() {
     arm64 | aarch64) machine=aarch64 GOARCH=arm64 ;;
     *) die "gVisor supports only amd64 and arm64, and not $1" ;;
   esac
-  cached=$(cache_dir)/gvisor/$GOARCH-$(cat "$script" - <<<"$GO" | sha256sum | cut -c1-12)
+  cached=$(cache_dir)/gvisor/$GOARCH-$(cat "$script" "$GENERATOR" - <<<"$GO" | sha256sum | cut -c1-12)
   [ ! -d "$cached" ] || return 0
   if [ $machine = "$(uname -m)" ]; then compiler=gcc; else compiler=$machine-linux-gnu-gcc; fi
   command -v "$compiler" >/dev/null || die "building gVisor requires $compiler; install it, and run this again"
@@ -57,8 +68,8 @@ build() {
   partial=$(mktemp -d "$cached.XXXXXX")
   trap 'rm -rf "$partial"' EXIT
   # Saved memory is tied to the exact binaries, so the Go version is pinned too.
-  GOARCH=$GOARCH GOTOOLCHAIN=go$GO GO_LDFLAGS="-X $MODULE/runsc/version.version=$VERSION" GO_AFTER_BUILD=finish \
-    build_with_go "$partial" "${PROGRAMS[@]/%/@$VERSION}" >&2 || die "could not build gVisor; see the messages above"
+  GOARCH=$GOARCH GOTOOLCHAIN=go$GO GO_LDFLAGS="-X $MODULE/runsc/version.version=$VERSION" \
+    GO_BEFORE_BUILD=precompile_filters GO_AFTER_BUILD=finish build_with_go "$partial" "${PROGRAMS[@]/%/@$VERSION}" >&2 || die "could not build gVisor; see the messages above"
   chmod 755 "$partial"
   # A concurrent build may have finished first.
   mv -T "$partial" "$cached" || [ -d "$cached" ]

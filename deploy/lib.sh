@@ -128,13 +128,15 @@ minutes() { printf '%d:%02d' $(($1 / 60)) $(($1 % 60)); }
 GO=1.27.3
 # build_with_go FOLDER PACKAGE@VERSION…: those programs. Brings a Go where there is no recent one.
 # GO_LDFLAGS adds linker flags. GO_AFTER_BUILD names a command that gets FOLDER, and runs with the same Go and modules.
+# GO_BEFORE_BUILD names a command that runs once the modules are downloaded.
 build_with_go() (
   mkdir -p "$1" && folder=$(realpath "$1") packages=("${@:2}") work=$(mktemp -d)
   trap 'rm -rf "$work"' EXIT
   cd "$work" || exit
   build() {
     rm -f go.mod go.sum
-    go mod init build && go get "${packages[@]}" && CGO_ENABLED=0 go build -trimpath -ldflags "-s -w ${GO_LDFLAGS:-}" -o "$folder" "${packages[@]%@*}" &&
+    go mod init build && go get "${packages[@]}" && "${GO_BEFORE_BUILD:-true}" &&
+      CGO_ENABLED=0 go build -trimpath -ldflags "-s -w ${GO_LDFLAGS:-}" -o "$folder" "${packages[@]%@*}" &&
       "${GO_AFTER_BUILD:-true}" "$folder"
   }
   command -v go >/dev/null && build && exit

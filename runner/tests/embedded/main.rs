@@ -18,6 +18,7 @@ mod cpu_shares;
 mod exhaustion;
 mod gvisor;
 mod gvisor_limits;
+mod gvisor_performance;
 mod host;
 mod host_setups;
 mod idle;
@@ -109,6 +110,7 @@ fn main() -> ExitCode {
     let on_request = [
         gvisor::TESTS,
         gvisor_limits::TESTS,
+        gvisor_performance::TESTS,
         exhaustion::ON_GVISOR,
         suspending::TESTS,
         netstack::TESTS,
