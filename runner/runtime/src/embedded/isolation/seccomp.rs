@@ -98,7 +98,8 @@ impl Filters {
 
     /// Installs the filter for gVisor, which adds stricter ones itself. It forces gVisor to use shared memory
     /// instead of seccomp notifications. Those are lost when a cgroup is frozen twice in a row, which breaks
-    /// the sandbox.
+    /// the sandbox. Newer builds retry, but Linux also discards a reply that races with the freezer, and gVisor would
+    /// then skip a change to a process's memory mappings.
     pub fn install_for_gvisor(&self) -> io::Result<()> {
         sys::install_seccomp(&self.gvisor)
     }
