@@ -98,7 +98,8 @@ pub struct RuntimeConfig {
     /// configuration code that has had many privilege escalation bugs. Sandboxes on gVisor can always create them.
     pub user_namespaces: bool,
     /// Whether to set each sandbox's CPU affinity to as many CPUs as it has, so that programs size their thread pools correctly. If false, a
-    /// sandbox sees all CPUs of the host and can use any idle one immediately. Applies to the embedded runtime on the shared kernel.
+    /// sandbox sees all CPUs of the host and can use any idle one immediately. Applies to the embedded runtime. On gVisor, only sandboxes
+    /// with one CPU are pinned, which makes their system calls cheaper.
     pub pin_cpus: bool,
     /// Number of prepared slots of the embedded runtime (namespaces, cgroup, network, empty disk). A burst of up to this many creates is as
     /// fast as a single one. Each takes about 1 MB of memory.

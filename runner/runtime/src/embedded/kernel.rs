@@ -54,6 +54,8 @@ pub(crate) struct KernelProperties {
     pub(crate) can_save_memory: bool,
     /// Whether programs see the CPU affinity of the sandbox's host processes.
     pub(crate) exposes_host_affinity: bool,
+    /// Whether the host threads of a sandbox with one CPU run faster when they share one host CPU.
+    pub(crate) colocates_threads: bool,
     /// Whether the main thread of the sandbox's first host process runs the daemon's event loop.
     pub(crate) daemon_is_init: bool,
     pub(crate) daemon_access: DaemonAccess,
@@ -121,6 +123,7 @@ impl Kernel {
             Kernel::Host => KernelProperties {
                 can_save_memory: false,
                 exposes_host_affinity: true,
+                colocates_threads: false,
                 daemon_is_init: true,
                 daemon_access: DaemonAccess::ExecuteOnly,
             },
@@ -128,6 +131,7 @@ impl Kernel {
                 can_save_memory: true,
                 // gVisor emulates affinity.
                 exposes_host_affinity: false,
+                colocates_threads: true,
                 // The first process is gVisor, which does not run the daemon on a thread of its own.
                 daemon_is_init: false,
                 daemon_access: DaemonAccess::Readable,

@@ -38,6 +38,7 @@ use self::table::{SandboxList, SandboxTable};
 use super::context::HostContext;
 use super::gvisor::GvisorConfig;
 use super::gvisor::standby::Standby;
+use super::isolation::affinity::colocation;
 use super::kernel::{StartMode, memory};
 use super::network::NetworkConfig;
 use super::sandbox::live::Live;
@@ -559,7 +560,12 @@ impl Runtime for EmbeddedRuntime {
         let sandbox = self.sandbox(incarnation).await?;
         let _guard = sandbox.operation_lock.lock().await;
         let (context, task_sandbox, resources) = (self.shared.context.clone(), sandbox.clone(), *resources);
-        blocking(move || context.resize(&task_sandbox, resources)).await
+        blocking(move || {
+            context.resize(&task_sandbox, resources)?;
+            colocation::update(&context, &task_sandbox);
+            Ok(())
+        })
+        .await
     }
 
     async fn stop(&self, incarnation: Incarnation, grace_ms: u64) -> Result<(), RuntimeError> {
@@ -658,6 +664,14 @@ impl Runtime for EmbeddedRuntime {
                 if live.run.own_network_stack && live.is_quiesced().unwrap_or(false) =>
             {
                 Err(RuntimeError::Unleased)
+            }
+            Ok(stream) if live.run.kernel.properties().colocates_threads && live.colocation.mark_booted() => {
+                let (context, sandbox) = (self.shared.context.clone(), self.sandbox(incarnation).await?);
+                blocking(move || {
+                    colocation::update(&context, &sandbox);
+                    Ok(stream)
+                })
+                .await
             }
             connected => connected,
         }

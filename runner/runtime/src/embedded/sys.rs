@@ -205,6 +205,15 @@ pub fn set_nice_until_fork(thread: i32, nice: i32) -> io::Result<()> {
     checked(unsafe { libc::syscall(libc::SYS_sched_setattr, thread, &raw const attributes, 0) })
 }
 
+/// Sets a thread's scheduling policy, which must not be a real-time one. Its nice value is kept.
+pub fn set_scheduling_policy(thread: Pid, policy: c_int) -> io::Result<()> {
+    let priority: c_int = 0;
+    // SAFETY: The kernel's `sched_param` is one integer, which outlives the call.
+    checked(unsafe {
+        libc::syscall(libc::SYS_sched_setscheduler, thread.as_raw_pid(), policy, &raw const priority)
+    })
+}
+
 /// Exits without running the exit handlers inherited from the parent.
 pub fn exit_now(code: c_int) -> ! {
     // SAFETY: `_exit` takes an integer and does not return.

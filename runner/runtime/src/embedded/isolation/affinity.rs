@@ -4,6 +4,7 @@
 //! each CPU of the host. The cgroup's quota is the actual limit, so a program may widen its own affinity.
 //! Nothing is stored: a sandbox's CPUs are those of its first process.
 
+pub(crate) mod colocation;
 mod plan;
 
 use std::collections::{BTreeSet, HashMap};
@@ -19,6 +20,7 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use super::cgroup::Cgroup;
 use super::cpu_load::{Loads, SATURATED};
 use crate::embedded::sandbox::Sandbox;
+use crate::embedded::sandbox::live::Live;
 use crate::runtime::Incarnation;
 use plan::{ACTIVE_USAGE_MIN, Cpus, Workload};
 
@@ -106,7 +108,7 @@ impl CpuAllocator {
         }
         let previous = std::mem::replace(&mut samples.sandboxes, HashMap::with_capacity(sandboxes.len()));
         let sampled = sandboxes.iter().filter_map(|(_, sandbox)| {
-            let live = sandbox.live().filter(|live| live.run.kernel.properties().exposes_host_affinity)?;
+            let live = sandbox.live().filter(|live| is_pinned(live, *live.colocation.is_active.lock()))?;
             let (now, previous) = (Instant::now(), previous.get(&live.run.pid));
             if let Some(sample) = previous.filter(|sample| !sample.is_due(now)) {
                 samples.sandboxes.insert(live.run.pid, *sample);
@@ -125,8 +127,13 @@ impl CpuAllocator {
         });
         let (running, workloads): (Vec<_>, Vec<_>) = sampled.unzip();
         for (index, cpus) in plan::moves(&loads, &workloads) {
-            // The sandbox may have exited.
-            let _ = move_sandbox(running[index].run.pid, &running[index].cgroup, &cpus);
+            let live = &running[index];
+            // A resize may have released the sandbox since it was sampled.
+            let is_colocated = live.colocation.is_active.lock();
+            if is_pinned(live, *is_colocated) {
+                // The sandbox may have exited.
+                let _ = move_sandbox(live.run.pid, &live.cgroup, &cpus);
+            }
         }
     }
 
@@ -137,6 +144,10 @@ impl CpuAllocator {
         }
         loads.clone()
     }
+}
+
+fn is_pinned(live: &Live, is_colocated: bool) -> bool {
+    is_colocated || live.run.kernel.properties().exposes_host_affinity
 }
 
 fn affinity(pid: i32) -> io::Result<Cpus> {

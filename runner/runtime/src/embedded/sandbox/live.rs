@@ -20,6 +20,7 @@ use super::record::{Run, process_started_at};
 use super::stderr_log::StderrLog;
 use crate::boot_id::BootId;
 use crate::daemon_sample::DaemonSample;
+use crate::embedded::isolation::affinity::colocation::Colocation;
 use crate::embedded::isolation::cgroup::Cgroup;
 use crate::namespace::{NamespaceHandle, Namespaces};
 use crate::runtime::{Exit, RuntimeError};
@@ -31,6 +32,7 @@ const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Live {
     pub(crate) run: Run,
     pub(crate) cgroup: Cgroup,
+    pub(crate) colocation: Colocation,
     /// Handles to the init process and the network namespace.
     pub(crate) handles: Arc<NamespaceHandle>,
     pidfd: OwnedFd,
@@ -75,6 +77,7 @@ impl Live {
         Ok(Live {
             run,
             cgroup,
+            colocation: Colocation::default(),
             handles,
             pidfd,
             freeze_reasons,

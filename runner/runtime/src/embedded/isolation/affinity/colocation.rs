@@ -1,0 +1,93 @@
+//! Runs all host threads of a gVisor sandbox with one CPU on the same host CPU.
+//!
+//! Each system call and page fault passes control from one host thread to another and back. Across CPUs, that needs
+//! wakeups and polling, which count against the sandbox's CPU quota.
+//!
+//! The threads also get the `SCHED_BATCH` policy, so that a woken thread does not preempt its waker. gVisor's stub
+//! would otherwise spin until the end of its time slice, waiting for the thread that it has preempted. On several
+//! CPUs, that policy makes threads wait behind other processes, so larger sandboxes are left alone.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
+use rustix::process::Pid;
+use rustix::thread::{CpuSet, sched_setaffinity};
+
+use super::affinity;
+use super::plan::Cpus;
+use crate::embedded::context::HostContext;
+use crate::embedded::sandbox::Sandbox;
+use crate::embedded::sandbox::live::Live;
+use crate::embedded::sandbox::start::limits;
+use crate::embedded::sys;
+
+/// A thread that is created during a pass may inherit the old settings, so the threads are listed again.
+const PASSES_MAX: usize = 4;
+
+/// The state of one run.
+#[derive(Debug, Default)]
+pub(crate) struct Colocation {
+    /// gVisor takes its highest CPU count from its affinity while it boots, so it must not be pinned before then.
+    has_booted: AtomicBool,
+    /// Whether the threads share one CPU. Locked while their affinity changes.
+    pub(super) is_active: Mutex<bool>,
+}
+
+impl Colocation {
+    /// Records that the sandbox has accepted a connection. Returns `true` the first time.
+    pub(crate) fn mark_booted(&self) -> bool {
+        !self.has_booted.swap(true, Ordering::SeqCst)
+    }
+}
+
+/// Pins or releases a sandbox according to its recorded size. Does nothing before [`Colocation::mark_booted`]. A
+/// failure affects only the sandbox's speed. Blocking.
+pub(crate) fn update(context: &HostContext, sandbox: &Sandbox) {
+    let (Some(allocator), Some(live)) = (&context.cpu_allocator, sandbox.live()) else { return };
+    if !live.colocation.has_booted.load(Ordering::SeqCst) {
+        return;
+    }
+    let mut is_active = live.colocation.is_active.lock();
+    let has_one_cpu = limits(context, &sandbox.record().spec).cpus == 1;
+    let result = if has_one_cpu {
+        schedule_threads(&live, libc::SCHED_BATCH, &allocator.allocate(1))
+    } else {
+        let all: Cpus = allocator.loads.lock().keys().copied().collect();
+        // A previous runner may have pinned the sandbox.
+        match affinity(live.run.pid) {
+            Ok(current) if current == all => Ok(()),
+            _ => schedule_threads(&live, libc::SCHED_OTHER, &all),
+        }
+    };
+    *is_active = has_one_cpu && result.is_ok();
+    if let Err(error) = result {
+        tracing::debug!(%error, "cannot set the scheduling policy and CPU affinity of a sandbox");
+    }
+}
+
+fn schedule_threads(live: &Live, policy: libc::c_int, cpus: &Cpus) -> io::Result<()> {
+    let mut set = CpuSet::new();
+    cpus.iter().for_each(|cpu| set.set(*cpu));
+    let mut seen = BTreeSet::new();
+    for _ in 0..PASSES_MAX {
+        let mut threads = live.cgroup.threads()?;
+        threads.retain(|thread| seen.insert(*thread));
+        // After an exit, the threads may belong to the next sandbox in the slot.
+        if threads.is_empty() || live.has_left_cgroup() {
+            break;
+        }
+        for thread in threads.into_iter().filter_map(Pid::from_raw) {
+            // The policy comes first, because it needs CAP_SYS_NICE, and pinning without it would be slower.
+            let result = sys::set_scheduling_policy(thread, policy)
+                .and_then(|()| sched_setaffinity(Some(thread), &set).map_err(io::Error::from));
+            match result {
+                // The thread has exited.
+                Err(error) if error.raw_os_error() == Some(libc::ESRCH) => {}
+                result => result?,
+            }
+        }
+    }
+    Ok(())
+}
