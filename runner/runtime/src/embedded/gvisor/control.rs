@@ -3,6 +3,7 @@
 
 use std::fs::File;
 use std::io::{self, Read};
+use std::ops::RangeInclusive;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -14,7 +15,9 @@ use crate::embedded::sys;
 /// The `runsc` that started the sandbox, which is its first process. Releases before 0.4.0 mounted the
 /// installed binary instead of a copy, so its path may now lead to another build, or to none.
 const PROGRAM: &str = "/proc/1/exe";
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const POLL_INTERVALS: RangeInclusive<Duration> = Duration::from_micros(500)..=Duration::from_millis(5);
+/// Polling delays the end of a wait by at most the wait's duration divided by this.
+const POLL_DIVISOR: u32 = 16;
 /// Maximum amount of stderr to include in an error.
 const STDERR_BYTES_MAX: u64 = 1024;
 
@@ -39,6 +42,7 @@ pub(crate) fn run_runsc(
         image.map(AsRawFd::as_raw_fd),
     );
     let mut child = command.spawn()?;
+    let start = Instant::now();
     let status = loop {
         if let Some(status) = child.try_wait()? {
             break status;
@@ -48,7 +52,7 @@ pub(crate) fn run_runsc(
             let _ = child.wait();
             return Err(error);
         }
-        std::thread::sleep(POLL_INTERVAL);
+        std::thread::sleep(poll_interval(start.elapsed(), POLL_INTERVALS));
     };
     if status.success() {
         return Ok(());
@@ -57,6 +61,12 @@ pub(crate) fn run_runsc(
     let read = child.stderr.take().map(|stderr| stderr.take(STDERR_BYTES_MAX).read_to_string(&mut message));
     let _ = read.transpose();
     Err(io::Error::other(format!("runsc {}: {status}: {}", args[0], message.trim())))
+}
+
+/// Returns the time until the next poll. It grows with the wait, so that a short wait ends promptly and a long one
+/// takes little CPU time.
+pub(crate) fn poll_interval(waited: Duration, bounds: RangeInclusive<Duration>) -> Duration {
+    (waited / POLL_DIVISOR).clamp(*bounds.start(), *bounds.end())
 }
 
 pub(crate) fn image_path(image: &OwnedFd) -> String {
@@ -76,4 +86,17 @@ pub(crate) fn fail_after(timeout: Duration) -> impl FnMut() -> io::Result<()> {
 pub(crate) fn user_namespace(live: &Live) -> io::Result<File> {
     // If the PID was reused, the files get the wrong ID mapping and gVisor cannot open them.
     File::open(format!("/proc/{}/ns/user", live.run.pid))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_poll_interval_grows_with_the_wait_within_its_bounds() {
+        let ms = Duration::from_millis;
+        let intervals = [0, 160, 1600, 60_000].map(|waited| poll_interval(ms(waited), ms(5)..=ms(250)));
+
+        assert_eq!(intervals, [5, 10, 100, 250].map(ms));
+    }
 }

@@ -16,12 +16,13 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
+use std::ops::RangeInclusive;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use atoll_api::access::DAEMON_PORT;
 use rustix::fs::{Mode, OFlags, ResolveFlags, fchmod, mkdirat, openat2, syncfs};
@@ -29,7 +30,7 @@ use rustix::io::Errno;
 use rustix::mount::MountAttrFlags;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::control::{fail_after, image_path, run_runsc, user_namespace};
+use super::control::{fail_after, image_path, poll_interval, run_runsc, user_namespace};
 use super::release::is_digest;
 use crate::embedded::admission;
 use crate::embedded::context::HostContext;
@@ -55,7 +56,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// If saving takes longer, the sandbox is frozen instead.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(120);
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(120);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The restores of a batch of forks compete for the CPU with their probes.
+const PROBE_INTERVALS: RangeInclusive<Duration> = Duration::from_millis(5)..=Duration::from_millis(250);
 /// A SYN is lost if it arrives while gVisor takes over the devices, and TCP would retransmit it only after a
 /// second. The timeout doubles each time that it expires.
 const FIRST_PROBE_TIMEOUT: Duration = Duration::from_millis(25);
@@ -430,11 +432,11 @@ pub(crate) fn discard(sandbox: &Sandbox) -> io::Result<()> {
 /// Waits for a restored sandbox's daemon to respond. Returns `false` on exit, timeout or cancellation.
 pub(crate) async fn wait_for_restore(context: &HostContext, live: &Arc<Live>) -> bool {
     let ready = async {
-        let mut timeout = FIRST_PROBE_TIMEOUT;
+        let (start, mut timeout) = (Instant::now(), FIRST_PROBE_TIMEOUT);
         loop {
             match tokio::time::timeout(timeout, probe_daemon(context, live)).await {
                 Ok(true) => break,
-                Ok(false) => tokio::time::sleep(POLL_INTERVAL).await,
+                Ok(false) => tokio::time::sleep(poll_interval(start.elapsed(), PROBE_INTERVALS)).await,
                 Err(_) => timeout = COMMAND_TIMEOUT.min(timeout * 2),
             }
         }
