@@ -1,6 +1,6 @@
 # Installs the fixtures of the test suites: clients, servers and snapshots. Sourced after deploy/lib.sh.
 # Each `with_*` function installs one fixture unless it is cached, and exports the variables that the tests read.
-# shellcheck shell=bash
+# shellcheck shell=bash disable=SC2154  # deploy/lib.sh sets $root.
 
 # The unmodified clients. docs/reference/compatibility.md lists the same versions.
 PYTHON_SDK=daytona==0.226.1
@@ -123,6 +123,33 @@ debian_image() (
   tar --remove-files -cf image.tar manifest.json config.json layer.tar
   rm -rf --one-file-system rootfs
 )
+
+# debian_machine DIRECTORY RELEASE: writes root.tar, a minimal Debian with systemd. The packages that Atoll and its
+# installer need are in apt's cache but not installed, so that a machine without a network can install them.
+debian_machine() (
+  . "$root/deploy/base/debian.sh"
+  umask 022
+  log=$1/install.log
+  mkdir "$1/root"
+  create_rootfs "$2" "$1/root"
+  install_in_rootfs "$1/root" systemd dbus
+  rm "$1"/root/var/cache/apt/archives/*.deb
+  install_in_rootfs "$1/root" --download-only --install-recommends ca-certificates curl e2fsprogs iproute2 iptables \
+    nftables openssl rclone
+  tar --numeric-owner --exclude='./dev/*' -C "$1/root" -cf "$1/root.tar" .
+  rm -rf --one-file-system "$1/root"
+)
+
+# released_packages DIRECTORY COMMIT: packs an earlier release's binary with that release's own script.
+released_packages() {
+  local released
+  released=$("$root/scripts/released.sh" "$2")
+  mkdir "$1/source"
+  git -C "$root" archive "$2" | tar -x -C "$1/source"
+  DPKG_DEB_COMPRESSOR_LEVEL=0 "$1/source/deploy/package.sh" --up-to program --binary "$released/target/release/atoll" \
+    --out "$1/packages" >/dev/null
+  rm -r "$1/source"
+}
 
 # download_for_snapshot DIRECTORY IMAGE PACKAGE…: writes apt.tar, with the package lists and the packages that apt needs
 # in that image. Unpacked in a sandbox's /var, it lets apt install them offline.
@@ -337,6 +364,16 @@ with_inspector() {
 with_dashboard_tools() {
   cached npm_install "${DASHBOARD_TOOLS[@]}"
   export ATOLL_DASHBOARD_TOOLS=$fixture/node/node_modules
+}
+
+with_debian_machines() {
+  install_packages "${BASE_PACKAGES[@]}" binutils dpkg-dev e2fsprogs iproute2 openssl xz-utils
+  cached debian_machine bookworm
+  export ATOLL_DEBIAN_12=$fixture/root.tar
+  cached debian_machine trixie
+  export ATOLL_DEBIAN_13=$fixture/root.tar
+  cached released_packages b3e536b
+  export ATOLL_PREVIOUS_PACKAGES=$fixture/packages
 }
 
 with_linters() {

@@ -28,6 +28,7 @@ SUITES=(
   fuzz "parser fuzzing, and more generated API requests"
   upgrade "rolling upgrades from each release (ATOLL_RELEASES=DIR has prebuilt atoll-COMMIT[.xz])"
   packages "Debian packages, tarballs, the container image, the Helm chart and the Terraform module"
+  install "install.sh on clean Debian 12 and 13 machines with systemd, in namespaces: init, join, upgrades and damaged files"
   vm "installation and sandboxes on Debian 12 and 13 with systemd, in QEMU"
   kubelet "the Helm chart's pod on a kubelet and containerd, in QEMU"
   kubernetes "the Helm chart on an API server and three kubelets, in namespaces: installation, machine replacement and an upgrade"
@@ -72,7 +73,14 @@ build_portable() {
   install -D "$CARGO_TARGET_DIR/debug/atoll" "$ATOLL_BINARY"
 }
 
+# The quick tests of the release scripts, which install nothing.
+release_script_tests() (
+  cd scripts/tests || exit
+  unshare --net sh -c 'ip link set lo up && exec "$@"' sh python3 -B ../run_python_tests.py discover -p 'test_release_*.py'
+)
+
 prepare_default() {
+  install_packages openssl
   with_snapshot
   with_registry_tools
   with_browser
@@ -85,6 +93,7 @@ run_default() {
   local options=()
   [ -c /dev/fuse ] || options+=(--unavailable "$NEEDS_FUSE" "/dev/fuse is missing")
   rust_tests default "${options[@]}"
+  [ -n "${ATOLL_TEST_FILTER:-}" ] || release_script_tests
 }
 
 prepare_lint() { with_linters; }
@@ -214,6 +223,9 @@ run_packages() {
   scripts/packages.sh
   ATOLL_SHIPPED_DAEMON=$CARGO_TARGET_DIR/daemon-static/$(uname -m)-unknown-linux-gnu/daemon/atoll-daemon rust_tests packages
 }
+
+prepare_install() { with_snapshot; with_gvisor; with_debian_machines; }
+run_install() { build_portable; node/tests/install/run.sh -k "${ATOLL_TEST_FILTER:-test}"; }
 
 prepare_vm() { with_snapshot; }
 run_vm() { build_portable; scripts/vm/test.sh; }

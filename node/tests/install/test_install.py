@@ -1,0 +1,117 @@
+"""Installs and upgrades nodes with a release's install.sh."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import time
+import unittest
+from pathlib import Path
+
+from machines import WORK, Machine
+from release_server import serve
+
+RELEASE = Path(os.environ["ATOLL_INSTALL_RELEASE"])
+VERSION = re.search(r"^VERSION='(.+)'$", (RELEASE / "install.sh").read_text(), re.MULTILINE)[1]
+ARCH = subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
+# The address of the bridge, which exists only in this suite's network namespace.
+SERVER = "192.0.2.254"
+INSTALL = "sh /srv/release/install.sh"
+DEPENDENCIES = "apt-get install --yes --no-install-recommends ca-certificates e2fsprogs iproute2 iptables nftables"
+FIRST_SANDBOX_MAX_S = 60
+
+
+class InstallTest(unittest.TestCase):
+    def machine(self, debian):
+        machine = Machine(debian)
+        self.addCleanup(machine.destroy)
+        return machine
+
+    def assert_runs_this_release(self, machine):
+        self.assertEqual(machine.run("atoll --version"), f"atoll {VERSION}")
+        for unit in ("atoll-runner", "atoll-node"):
+            executable = machine.run(f"readlink /proc/$(systemctl show --property MainPID --value {unit})/exe")
+            self.assertEqual(executable, "/usr/bin/atoll")
+
+    def test_offline_init_runs_a_sandbox_on_gvisor_within_a_minute(self):
+        machine = self.machine(12)
+        started = time.monotonic()
+
+        key = machine.run(f"{INSTALL} init --region eu")
+        kernel_log = machine.run("atoll run -- sudo dmesg")
+
+        elapsed_s = time.monotonic() - started
+        print(f"first sandbox after {elapsed_s:.0f} s ... ", end="", file=sys.stderr, flush=True)
+        self.assertRegex(key, r"^dtn_\w+$")
+        self.assertIn("gVisor", kernel_log)
+        self.assertEqual(machine.run("ls /var/tmp | grep -c atoll-install || true"), "0")
+        # An unoptimized binary takes longer to unpack the snapshot.
+        if "ATOLL_ARTIFACTS" in os.environ:
+            self.assertLess(elapsed_s, FIRST_SANDBOX_MAX_S)
+
+    def test_downloaded_package_and_tarball_form_a_cluster(self):
+        first, second = self.machine(13), self.machine(13)
+        url = self.enterContext(serve(RELEASE, SERVER))
+        self.assertIn("install these programs first: ip", second.fails(f"{INSTALL} --format tarball"))
+        second.run(DEPENDENCIES)
+
+        first.run(f"cat /srv/release/install.sh | sh -s -- --from {url} init --region eu --isolation shared-kernel")
+        token = first.run("atoll cluster token create")
+        second.run(f"ATOLL_DOWNLOAD_URL={url} {INSTALL} --format tarball join --token {token} --region eu")
+
+        nodes = json.loads(first.run("atoll api cluster"))["nodes"]
+        self.assertEqual({node["name"] for node in nodes}, {first.name, second.name})
+        self.assertIn("shared-kernel", first.run("atoll cluster isolation"))
+        self.assertIn("cannot be changed", second.fails(f"{INSTALL} --format deb"))
+        self.assert_runs_this_release(second)
+
+    def test_damaged_release_installs_nothing(self):
+        machine = self.machine(12)
+        package = f"atoll_{VERSION}_{ARCH}.deb"
+        modified = bytearray((RELEASE / package).read_bytes())
+        modified[len(modified) // 2] ^= 1
+        other_key = WORK / "other.pem"
+        subprocess.run(["openssl", "ecparam", "-name", "prime256v1", "-genkey", "-out", other_key], check=True)
+        signature = subprocess.check_output(["openssl", "dgst", "-sha256", "-sign", other_key, RELEASE / "SHA256SUMS"])
+        cases = [
+            ({"replaced": {package: modified}}, "does not match its signed checksum"),
+            ({"replaced": {"SHA256SUMS.sig": signature}}, "is not signed by this release's key"),
+            ({"interrupted": [f"atoll-base_{VERSION}_{ARCH}.deb"]}, "cannot download"),
+        ]
+
+        for damage, message in cases:
+            with self.subTest(message), serve(RELEASE, SERVER, **damage) as url:
+                self.assertIn(message, machine.fails(f"{INSTALL} --from {url} init"))
+                self.assertEqual(machine.run("find / -xdev -name '*atoll*'"), "")
+
+    def upgrade_from_previous_release(self, machine, install_previous):
+        shutil.copytree(os.environ["ATOLL_PREVIOUS_PACKAGES"], machine.root / "root/previous")
+        machine.run(f"{DEPENDENCIES}; {install_previous}")
+        machine.run("atoll cluster init --enable --region eu")
+        machine.eventually("atoll sandbox create --name old")
+        machine.eventually("atoll sandbox exec old 'echo kept >note; setsid nohup sleep 7777 >/dev/null 2>&1 &'")
+        state = "atoll sandbox exec old 'cat note; pgrep -x sleep'; cat /etc/atoll/node.toml"
+        before = machine.eventually(state)
+        self.assertEqual(machine.run("atoll --version"), "atoll 0.3.0")
+
+        machine.run(INSTALL)
+
+        self.assert_runs_this_release(machine)
+        self.assertEqual(machine.eventually(state), before)
+        self.assertIn("shared-kernel", machine.run("atoll cluster isolation"))
+        self.assertEqual(machine.eventually("atoll run -- echo new"), "new")
+
+    def test_package_upgrade_keeps_sandboxes_running(self):
+        machine = self.machine(12)
+        self.upgrade_from_previous_release(machine, f"dpkg -i previous/*.deb /srv/release/atoll-base_*_{ARCH}.deb")
+
+        machine.run("sed 's/^VERSION=.*/VERSION=0.3.9/' /srv/release/install.sh >older.sh")
+        self.assertIn("--allow-downgrade", machine.fails("sh older.sh --from /srv/release"))
+
+    def test_tarball_upgrade_keeps_sandboxes_running(self):
+        install_previous = f"""tar -C / -xzf previous/*.tar.gz; systemd-sysusers; systemd-tmpfiles --create atoll.conf
+            tar -C / -xf /srv/release/atoll-base-*-{ARCH}.tar; /usr/lib/atoll-base/activate
+            cp /etc/atoll/node.toml.example /etc/atoll/node.toml; systemctl daemon-reload"""
+        self.upgrade_from_previous_release(self.machine(13), install_previous)

@@ -1,0 +1,109 @@
+"""Tests deploy/release/sign.sh with the verification in install.sh, through `download`, which installs nothing."""
+
+import re
+import shutil
+import subprocess
+import tempfile
+import unittest
+from pathlib import Path
+
+from release_server import serve
+
+ROOT = Path(__file__).parents[2]
+VERSION = re.search(r'^version = "(.+)"$', (ROOT / "Cargo.toml").read_text(), re.MULTILINE)[1]
+PROGRAM, SNAPSHOT = f"atoll_{VERSION}_amd64.deb", f"atoll-base_{VERSION}_amd64.deb"
+OPTIONS = ["--format", "deb", "--arch", "amd64"]
+
+
+def run(*command, **options):
+    environment = {"PATH": "/usr/bin:/bin", "HOME": "/nonexistent"}
+    return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, **options)
+
+
+class SignedRelease(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        cls.shared = Path(cls.enterClassContext(tempfile.TemporaryDirectory()))
+        cls.key, cls.other_key, cls.release = (cls.shared / name for name in ("key", "other", "release"))
+        for key in (cls.key, cls.other_key):
+            run("openssl", "ecparam", "-name", "prime256v1", "-genkey", "-out", key, check=True)
+        cls.release.mkdir()
+        for name in (PROGRAM, SNAPSHOT):
+            (cls.release / name).write_text(name * 100)
+        cls.sign(cls.key, cls.release).check_returncode()
+
+    def setUp(self):
+        self.dir = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.saved = self.dir / "saved"
+
+    @staticmethod
+    def sign(*arguments):
+        return run(ROOT / "deploy/release/sign.sh", *arguments)
+
+    def copy_of_release(self):
+        return shutil.copytree(self.release, self.dir / "copy")
+
+    def download(self, location):
+        return run("sh", self.release / "install.sh", "--from", location, *OPTIONS, "download", self.saved)
+
+    def assert_refused(self, result, message):
+        self.assertEqual(result.returncode, 1, result.stderr)
+        self.assertIn(message, result.stderr)
+        self.assertFalse(self.saved.exists())
+
+    def test_download_can_be_used_offline(self):
+        copy = self.copy_of_release()
+        with serve(copy) as url:
+            self.sign(self.key, copy, url).check_returncode()
+            script = (copy / "install.sh").read_text()
+            run("sh", "-s", "--", *OPTIONS, "download", self.saved, input=script).check_returncode()
+
+        run("sh", self.saved / "install.sh", *OPTIONS, "download", self.dir / "offline").check_returncode()
+
+        self.assertEqual((self.dir / "offline" / PROGRAM).read_text(), PROGRAM * 100)
+
+    def test_modified_file_is_refused(self):
+        with serve(self.release, replaced={SNAPSHOT: b"other"}) as url:
+            self.assert_refused(self.download(url), f"{SNAPSHOT} does not match its signed checksum")
+
+    def test_interrupted_download_is_refused(self):
+        with serve(self.release, interrupted=[PROGRAM]) as url:
+            self.assert_refused(self.download(url), "cannot download")
+
+    def test_release_signed_with_another_key_is_refused(self):
+        copy = self.copy_of_release()
+        self.sign(self.other_key, copy).check_returncode()
+
+        self.assert_refused(self.download(copy), "is not signed by this release's key")
+
+    def test_modified_checksums_and_empty_signature_are_refused(self):
+        for name, content in [("SHA256SUMS", b"0  " + PROGRAM.encode()), ("SHA256SUMS.sig", b"")]:
+            with self.subTest(name), serve(self.release, replaced={name: content}) as url:
+                self.assert_refused(self.download(url), "is not signed by this release's key")
+
+    def test_other_version_with_a_valid_signature_is_refused(self):
+        copy = self.copy_of_release()
+        sums = copy / "SHA256SUMS"
+        sums.write_text(sums.read_text().replace(f"_{VERSION}_", "_0.0.1_"))
+        run("openssl", "dgst", "-sha256", "-sign", self.key, "-out", copy / "SHA256SUMS.sig", sums, check=True)
+
+        self.assert_refused(self.download(copy), f"has no {PROGRAM}")
+
+    def test_truncated_script_does_nothing(self):
+        script = (self.release / "install.sh").read_text().rstrip()
+        for length in [len(script) // 2, *range(script.rindex("\n"), len(script))]:
+            result = run("sh", "-s", "--", "--help", input=script[:length])
+            self.assertEqual(result.stdout, "")
+            self.assertRegex(result.stderr, "^$|[Ss]yntax error|unexpected EOF")
+        self.assertIn("Usage:", run("sh", "-s", "--", "--help", input=script).stdout)
+
+    def test_missing_location_is_explained(self):
+        script = (self.release / "install.sh").read_text()
+
+        self.assert_refused(run("sh", "-s", "download", self.saved, input=script), "pass --from")
+
+    def test_private_key_in_the_release_and_unusable_url_are_refused(self):
+        copy = self.copy_of_release()
+
+        self.assert_refused(self.sign(self.key, copy, "http://127.0.0.1/it's"), "without a query, quotes or spaces")
+        self.assert_refused(self.sign(shutil.copy(self.key, copy), copy), "keep the signing key outside")
