@@ -8,6 +8,7 @@
 #   deploy/test.sh --list     lists the suites
 #
 # ATOLL_TEST_FILTER=REGEX runs only the Rust tests whose "package/binary path" matches.
+# ATOLL_ARTIFACTS=DIR tests the binary and packages that deploy/release.sh has written there. See scripts/release_check.py.
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -38,6 +39,8 @@ run_suite() {
   set +e
   (set -e; "prepare_$1"; ATOLL_TEST_RESULTS=$results/$1 "run_$1")
   exit_codes+=("$1=$?")
+  # The release check tells from this file that the suite has started.
+  [ -z "${ATOLL_TEST_REPORT:-}" ] || { echo "${exit_codes[-1]#*=}"; cat "$results/$1"; } >"$ATOLL_TEST_REPORT" 2>/dev/null
   set -e
 }
 
@@ -45,6 +48,7 @@ need_root
 timed packages install_packages "${BUILD_PACKAGES[@]}" python3 python3-venv
 install_npm
 install_rust
+[ -z "${ATOLL_ARTIFACTS:-}" ] || use_artifacts
 results=$(mktemp -d)
 trap 'stop_build; rm -r "$results"' EXIT
 start_build build "${FAST_BUILD[@]}" --bins --tests

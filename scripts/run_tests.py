@@ -11,13 +11,14 @@ import contextlib
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from pathlib import Path
@@ -118,6 +119,22 @@ def find_binaries(cargo_options: list[str]) -> list[Binary]:
             tests = {test: test in ignored for test in list_tests(executable)}
             binaries.append(Binary(f"{package}/{target}", executable, manifest.parent, tests))
     return binaries
+
+
+@contextlib.contextmanager
+def replaced(built: Path, substitute: Path) -> Iterator[None]:
+    """Puts another binary at the path that cargo has compiled into the tests.
+
+    If this process is killed, the next build restores the path, because it is only a link to cargo's own copy.
+    """
+    original = built.with_suffix(".built")
+    original.unlink(missing_ok=True)
+    built.rename(original)
+    try:
+        shutil.copy(substitute, built)
+        yield
+    finally:
+        original.replace(built)
 
 
 def suite_of(binary: Binary, test: str, known_suites: list[str]) -> str:
@@ -335,7 +352,11 @@ def main() -> int:
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: runner.interrupted.set())
     slots = 1 if arguments.host_network else int(os.environ.get("ATOLL_TEST_JOBS", 2))
-    results = runner.run_all(jobs, slots)
+    with contextlib.ExitStack() as stack:
+        if os.environ.get("ATOLL_ARTIFACTS"):
+            built = Path(os.environ["CARGO_TARGET_DIR"], "debug/atoll")
+            stack.enter_context(replaced(built, Path(os.environ["ATOLL_BINARY"])))
+        results = runner.run_all(jobs, slots)
 
     passed = sum(result.passed for result in results)
     failed = sum(result.failed for result in results)

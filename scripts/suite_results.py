@@ -23,14 +23,19 @@ def record(passed: int, failed: int, skip_reasons: Iterable[str]) -> None:
             print(f"passed {passed}", f"failed {failed}", *skips, sep="\n", file=file)
 
 
-def read(path: Path, exit_code: int) -> tuple[Counter[str], Counter[str]]:
+def parse(lines: Iterable[str]) -> tuple[Counter[str], Counter[str]]:
     """Returns a suite's counts by outcome, and its skipped tests by reason."""
     counts, reasons = Counter[str](), Counter[str]()
-    for line in path.read_text().splitlines() if path.exists() else []:
+    for line in lines:
         outcome, count, *reason = line.split(maxsplit=2)
         counts[outcome] += int(count)
         if outcome == "skipped":
             reasons["".join(reason)] += int(count)
+    return counts, reasons
+
+
+def read(path: Path, exit_code: int) -> tuple[Counter[str], Counter[str]]:
+    counts, reasons = parse(path.read_text().splitlines() if path.exists() else [])
     # A script stops at its first failure without counting it. A suite that ran nothing has failed too.
     if exit_code != 0 or not counts["passed"]:
         counts["failed"] = max(counts["failed"], 1)

@@ -66,8 +66,22 @@ parity_tests() {
   rust_tests "$1_parity" --isolation "$1" "${options[@]}"
 }
 
-# Sets $ATOLL_BINARY to a fast build that embeds the daemon as it ships, and so runs on other machines.
+# Sets $ATOLL_BINARY to the binary of the release in $ATOLL_ARTIFACTS.
+use_artifacts() {
+  ATOLL_ARTIFACTS=$(realpath -e "$ATOLL_ARTIFACTS")
+  export ATOLL_ARTIFACTS ATOLL_PACKAGES=$ATOLL_ARTIFACTS ATOLL_BINARY=$CARGO_TARGET_DIR/under-test/atoll
+  mkdir -p "$CARGO_TARGET_DIR/under-test"
+  tar -C "$CARGO_TARGET_DIR/under-test" --strip-components 2 \
+    -xzf "$ATOLL_ARTIFACTS"/atoll-[0-9]*-linux-"$(dpkg --print-architecture)".tar.gz usr/bin/atoll
+}
+
+# Sets $ATOLL_BINARY to the fast build, unless a release is under test.
+use_fast_build() { [ -n "${ATOLL_ARTIFACTS:-}" ] || export ATOLL_BINARY=$CARGO_TARGET_DIR/debug/atoll; }
+
+# Sets $ATOLL_BINARY to a fast build that embeds the daemon as it ships, and so runs on other machines. A release's
+# binary already does.
 build_portable() {
+  [ -z "${ATOLL_ARTIFACTS:-}" ] || return 0
   export ATOLL_BINARY=$CARGO_TARGET_DIR/portable/atoll
   ATOLL_DAEMON_PROFILE=daemon cargo fast --locked
   install -D "$CARGO_TARGET_DIR/debug/atoll" "$ATOLL_BINARY"
@@ -134,7 +148,7 @@ prepare_acme() { with_snapshot; with_pebble; }
 run_acme() { rust_tests acme; }
 
 prepare_domain() { with_snapshot; with_pebble; with_browser; with_pinned_sdks; with_unbound_and_haproxy; }
-run_domain() { ATOLL_BINARY=$CARGO_TARGET_DIR/debug/atoll node/tests/domain/run.sh -k "${ATOLL_TEST_FILTER:-test}"; }
+run_domain() { use_fast_build; node/tests/domain/run.sh -k "${ATOLL_TEST_FILTER:-test}"; }
 
 prepare_providers() { with_snapshot; with_new_rclone; with_registry_tools; install_packages tinyproxy-bin; }
 run_providers() {
@@ -170,7 +184,8 @@ run_faults() { rust_tests faults; }
 
 prepare_jobs() { with_snapshot; with_pinned_sdks; }
 run_jobs() {
-  ATOLL_BINARY=$CARGO_TARGET_DIR/debug/atoll node/tests/jobs/run.sh -k "${ATOLL_TEST_FILTER:-test}"
+  use_fast_build
+  node/tests/jobs/run.sh -k "${ATOLL_TEST_FILTER:-test}"
   [ -n "${ATOLL_TEST_FILTER:-}" ] || { build_portable; scripts/vm/test.sh overcommit; }
 }
 
@@ -180,9 +195,9 @@ run_scale() {
   read -ra options <<<"${ATOLL_SCALE_OPTIONS:-}"
   rust_tests scale
   # Fifty unoptimized nodes saturate two cores, and the cluster loses its leader.
-  cargo build --release --locked -p atoll-node
+  [ -n "${ATOLL_BINARY:-}" ] || cargo build --release --locked -p atoll-node
   unshare --net sh -c 'ip link set lo up && exec "$@"' sh bench/scale.py nodes job \
-    --atoll "$CARGO_TARGET_DIR/release/atoll" --rounds 1 --seconds 5 --tasks 2000 --capacity 150 "${options[@]}"
+    --atoll "${ATOLL_BINARY:-$CARGO_TARGET_DIR/release/atoll}" --rounds 1 --seconds 5 --tasks 2000 --capacity 150 "${options[@]}"
   count_passed 2
 }
 
@@ -201,7 +216,7 @@ run_soak() {
 }
 
 prepare_join() { with_snapshot; with_gvisor; with_pinned_sdks; with_e2b_sdks; install_packages openssh-client; }
-run_join() { ATOLL_BINARY=$CARGO_TARGET_DIR/debug/atoll node/tests/join/run.sh -k "${ATOLL_TEST_FILTER:-test}"; }
+run_join() { use_fast_build; node/tests/join/run.sh -k "${ATOLL_TEST_FILTER:-test}"; }
 
 prepare_fuzz() { with_snapshot; with_schemathesis; }
 run_fuzz() { rust_tests fuzz; scripts/fuzz.sh; count_passed "$(find fuzz/targets -maxdepth 1 -name '*.rs' | wc -l)"; }
@@ -220,7 +235,9 @@ prepare_packages() { with_snapshot; with_pinned_sdks; }
 run_packages() {
   scripts/templates.sh
   build_portable
-  scripts/packages.sh
+  scripts/packages.sh ${ATOLL_ARTIFACTS:+"$ATOLL_ARTIFACTS"}
+  # The next tests need the daemon as a separate file, which this build writes.
+  [ -z "${ATOLL_ARTIFACTS:-}" ] || ATOLL_DAEMON_PROFILE=daemon cargo fast --locked
   ATOLL_SHIPPED_DAEMON=$CARGO_TARGET_DIR/daemon-static/$(uname -m)-unknown-linux-gnu/daemon/atoll-daemon rust_tests packages
 }
 
@@ -240,7 +257,15 @@ run_kubernetes() {
 }
 
 prepare_arm64() { with_snapshot; }
-run_arm64() { scripts/vm/arm64.sh; count_passed; }
+run_arm64() {
+  local package=''
+  if [ -n "${ATOLL_ARTIFACTS:-}" ] && ! package=$(compgen -G "$ATOLL_ARTIFACTS/atoll_*_arm64.deb"); then
+    count_skipped "the arm64 package" "the release has none"
+    return
+  fi
+  scripts/vm/arm64.sh ${package:+"$package"}
+  count_passed
+}
 
 prepare_sources() { :; }
 run_sources() { scripts/sources.sh; count_passed 2; }
