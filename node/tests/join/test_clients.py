@@ -44,7 +44,9 @@ def blocks(page):
 
 def readme_command(start):
     [line] = [line for _, code in blocks("README.md") for line in code.splitlines() if line.startswith(start)]
-    return line
+    # These machines already have Atoll. The `install` suite tests the script.
+    line = line.replace("sh install.sh init", "atoll cluster init --enable --isolation gvisor")
+    return line.replace("sh install.sh join", "atoll node join --enable")
 
 
 def nonempty_lines(text):
@@ -54,12 +56,12 @@ def nonempty_lines(text):
 class Clients(ClusterTest):
     def setUp(self):
         self.admin = self.machine()
-        created = self.admin.run(readme_command("sudo atoll cluster init"))
+        created = self.admin.run(readme_command("sudo sh install.sh init"))
         self.key, self.login = created.stdout.strip(), re.search("atoll login .*", created.stderr)[0]
         token = self.admin.run(readme_command("sudo atoll cluster token create")).stdout.strip()
         self.nodes = [self.admin, self.machine(), self.machine()]
         for node in self.nodes[1:]:
-            node.run(readme_command("sudo atoll node join").replace("TOKEN", token))
+            node.run(readme_command("sudo sh install.sh join").replace("TOKEN", token))
         wait_until(lambda: self.voters() == 3 and not self.status().get("warnings"))
         self.laptop = self.machine()
 
