@@ -12,6 +12,18 @@ use crate::ids::{Generation, NodeId, SandboxId};
 use crate::isolation::Isolation;
 use crate::services::DeclaredServices;
 
+/// The maximum number of forks in one request.
+pub const FORK_BATCH_MAX: u32 = 100;
+
+/// The prefix of the sandbox record that stores a volume. Sandbox names cannot contain a slash, so prefixed names
+/// never collide with them.
+pub const VOLUME_PREFIX: &str = "volume/";
+
+/// Returns the user-visible name of a volume, given its record's name.
+pub fn strip_volume_prefix(name: &str) -> &str {
+    name.strip_prefix(VOLUME_PREFIX).unwrap_or(name)
+}
+
 /// Everything needed to recreate the sandbox on another node. Only `egress`, `resources`, `secrets` and
 /// `services` can change after creation. The owner derives a [`crate::runner::RunnerSpec`] from it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -50,7 +50,7 @@ pub use storage::capture::{
     CAPTURES_MAX, CaptureKind, CaptureOutcome, CapturePurpose, Checkpoint, Disk, ForkSource, MemoryOutcome,
     MemoryPolicy, SnapshotTaken,
 };
-pub use storage::fork_batch::{FORK_BATCH_MAX, ForkBatch};
+pub use storage::fork_batch::ForkBatch;
 pub use storage::history::{History, HistoryCommand, HistoryEntry, Rollback};
 pub use storage::history_size::RetainedLayer;
 pub use storage::volumes::{VOLUMES_MAX, VolumeAffinity, summarize_names};

@@ -5,10 +5,10 @@
 
 pub mod account;
 pub mod body_limit;
-pub mod clock;
 pub mod config;
-pub mod files;
 pub mod log_line;
 pub mod secrets;
 pub mod tenant_pool;
 pub mod traces;
+
+pub use atoll_portable::{clock, files};

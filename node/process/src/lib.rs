@@ -12,4 +12,5 @@ pub mod privileges;
 pub mod runner;
 pub mod runtimes;
 pub mod service_manager;
-pub mod signals;
+
+pub use atoll_portable::signals;

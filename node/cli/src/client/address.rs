@@ -7,7 +7,8 @@ use anyhow::{Context, Result};
 use reqwest::Url;
 
 use super::config::trim;
-use crate::host::addresses::DEFAULT_BASE_PORT;
+
+pub(crate) const DEFAULT_BASE_PORT: u16 = 9100;
 
 /// Completes an address that has no scheme. A full URL is kept, because a reverse proxy may serve the API at
 /// any path.

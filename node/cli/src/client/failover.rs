@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use atoll_common::clock::now_ms;
+use atoll_portable::clock::now_ms;
 use reqwest::{Request, Response, Url};
 use tokio::sync::Mutex;
 

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use atoll_api_rest::Cluster;
-use atoll_common::files::{private_dir, write_private};
+use atoll_portable::files::{private_dir, write_private};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 

@@ -7,5 +7,6 @@ pub(crate) mod join_token;
 pub(crate) mod login_command;
 pub(crate) mod node_removal;
 pub(crate) mod nodes;
+mod object_lists;
 pub(crate) mod regions;
 pub(crate) mod rotate;

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use atoll_certs::system_roots::SystemRoots;
-use atoll_common::files::{private_dir, write_private};
+use atoll_portable::files::{private_dir, write_private};
 use reqwest::{Method, Url};
 use sha2::{Digest, Sha256};
 

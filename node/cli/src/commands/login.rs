@@ -12,7 +12,7 @@ use std::time::SystemTime;
 
 use anyhow::{Context, Result, bail};
 use atoll_certs::ca::CaFingerprint;
-use atoll_common::files::{private_dir, write_private};
+use atoll_portable::files::{private_dir, write_private};
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 

@@ -10,8 +10,8 @@ use atoll_mesh::dial_back::wildcard_for;
 use reqwest::Url;
 
 use super::host_ranges::parse_routes;
+pub(crate) use crate::client::address::DEFAULT_BASE_PORT;
 
-pub(crate) const DEFAULT_BASE_PORT: u16 = 9100;
 const DEFAULT_MESH_PORT: u16 = DEFAULT_BASE_PORT + 3;
 /// Documentation addresses (RFC 5737 and RFC 3849), which only a default route covers.
 const OFF_LINK: [IpAddr; 2] =

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::io::Write;
 
 use atoll_api_rest::Timestamp;
-use atoll_common::clock::now_ms;
+use atoll_portable::clock::now_ms;
 use console::{Style, Term, strip_ansi_codes};
 use tabwriter::TabWriter;
 use unicode_width::UnicodeWidthStr;

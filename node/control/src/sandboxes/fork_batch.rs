@@ -6,13 +6,13 @@ use std::time::Instant;
 use atoll_api::access::Caller;
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::labels::LABELS_MAX;
-use atoll_api::sandbox::{Desired, Phase};
+use atoll_api::sandbox::{Desired, FORK_BATCH_MAX, Phase};
 use atoll_api::tokens::PreviewToken;
 use atoll_common::clock::now_ms;
 use atoll_consensus::create::PlacementConstraint;
 use atoll_consensus::place::{Requirements, is_eligible};
 use atoll_consensus::state::region::{
-    CreateRequest, FORK_BATCH_MAX, ForkBatch, NewSandbox, RegionCommand, RegionRejection, SandboxRecord,
+    CreateRequest, ForkBatch, NewSandbox, RegionCommand, RegionRejection, SandboxRecord,
 };
 use atoll_ops::{OpError, SandboxView, regional as ops};
 use tracing::info;

@@ -15,8 +15,8 @@ use atoll_runtime::layer_tar::{EntryHeader, OPAQUE_NAME, TarWriter, Type, escape
 use super::BuildError;
 use super::accounts::{Owner, resolve_owner};
 use super::archive::read_archive;
-use super::pattern::{Ignore, Pattern};
-use super::plan::{CopyStep, clean};
+use super::pattern::{Ignore, Pattern, clean};
+use super::plan::CopyStep;
 use super::preselected;
 use super::tree::{Kind, Node, Tree, display_path, join, sha256_of};
 

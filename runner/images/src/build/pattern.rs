@@ -1,8 +1,7 @@
-//! Wildcards of COPY's sources, and `.dockerignore`.
+//! Paths and wildcards of COPY's sources, and `.dockerignore`.
 
 use globset::{GlobBuilder, GlobMatcher};
 
-use super::plan::clean;
 use atoll_api::text::{decode, normalize_newlines};
 
 /// Wildcards as in Go's `filepath.Match`: `*` and `?` do not match a slash.
@@ -105,6 +104,19 @@ impl Ignore {
         }
         ignored
     }
+}
+
+/// Removes leading, trailing and double slashes, `.` and `..`. The result never escapes the root.
+pub fn clean(path: &str) -> String {
+    let mut parts: Vec<&str> = Vec::new();
+    for part in path.split('/') {
+        match part {
+            "" | "." => {}
+            ".." => drop(parts.pop()),
+            part => parts.push(part),
+        }
+    }
+    parts.join("/")
 }
 
 #[cfg(test)]

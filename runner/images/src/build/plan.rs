@@ -9,6 +9,7 @@ use atoll_runtime::ImageConfig;
 use super::BuildError;
 use super::lines::HereDoc;
 use super::mount_flag::{Mount, MountKind};
+use super::pattern::clean;
 use super::program::{Base, Command, Copy, InstructionKind, Network, ParsedInstruction, Program, Run, read};
 use super::words::{Quotes, Words};
 
@@ -417,19 +418,6 @@ fn parse_port(text: &str) -> Result<String, String> {
         true => Ok(format!("{port}/{protocol}")),
         false => Err(format!("{text} is not a port")),
     }
-}
-
-/// Removes leading, trailing and double slashes, `.` and `..`. The result never escapes the root.
-pub fn clean(path: &str) -> String {
-    let mut parts: Vec<&str> = Vec::new();
-    for part in path.split('/') {
-        match part {
-            "" | "." => {}
-            ".." => drop(parts.pop()),
-            part => parts.push(part),
-        }
-    }
-    parts.join("/")
 }
 
 #[cfg(test)]

@@ -468,7 +468,7 @@ fn names(path: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
     path.split(|byte| *byte == b'/').filter(|name| !name.is_empty() && *name != b".")
 }
 
-/// Like [`super::plan::clean`], for paths that may not be UTF-8.
+/// Like [`super::pattern::clean`], for paths that may not be UTF-8.
 fn clean(path: &[u8]) -> Vec<u8> {
     let mut parts: Vec<&[u8]> = Vec::new();
     for name in names(path) {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use atoll_api::ids::{NodeId, OrganizationId, SandboxId};
-use atoll_api::sandbox::Desired;
+use atoll_api::sandbox::{Desired, FORK_BATCH_MAX};
 use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
@@ -12,9 +12,6 @@ use crate::state::region::{
     CapturePurpose, CreateRequest, ForkSource, MemoryPolicy, NewSandbox, NodeUsage, RegionRejection,
     RegionState,
 };
-
-/// The maximum number of forks in one request.
-pub const FORK_BATCH_MAX: u32 = 100;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForkBatch {

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 use atoll_api_rest::{Checkpoint, Timestamp};
-use atoll_common::clock::now_ms;
+use atoll_portable::clock::now_ms;
 use reqwest::Method;
 use serde_json::json;
 

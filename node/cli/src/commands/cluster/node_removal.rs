@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use atoll_api_rest::{Cluster, DrainStep, ReplicationStatus};
 use atoll_consensus::Feature;
-use atoll_ops::volume_names::strip_volume_prefix;
 use reqwest::Method;
 use serde_json::json;
 
 use super::nodes::{Node, drain, drain_step};
+use super::object_lists::{list, list_disks_at_risk, list_objects};
 use crate::args::NodeArgs;
 use crate::client::Client;
 use crate::output::{print_line, sanitize};
@@ -17,7 +17,6 @@ use crate::output::{print_line, sanitize};
 /// How long `leave` waits for replication to make progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-const MAX_LISTED_OBJECTS: usize = 20;
 
 /// Drains a node, waits until its data is replicated without it, and removes it.
 pub async fn leave(args: &NodeArgs, force: bool) -> Result<()> {
@@ -126,35 +125,4 @@ fn list_unsaved(step: &DrainStep) -> String {
         .iter()
         .map(|name| format!("sandbox {name}: its latest changes are on this node only"));
     list(lines, step.only_here as usize)
-}
-
-/// Formats one indented line for each object. Every line starts with a newline.
-pub(super) fn list_objects(status: &ReplicationStatus) -> String {
-    let regions =
-        status.unreachable_regions.iter().map(|region| format!("the disks of region {region}: not checked"));
-    let objects = status.objects.iter().map(|object| {
-        let (kind, replicas) = (object.kind.name(), object.nodes.len());
-        format!("{kind} {}: {replicas} of {} replicas", object.name, object.desired_replicas)
-    });
-    list(regions.chain(objects), status.unreachable_regions.len() + status.under_replicated)
-}
-
-/// Formats what each sandbox and volume would lose with its node, like [`list_objects`].
-pub(super) fn list_disks_at_risk(status: &ReplicationStatus) -> String {
-    let lines = status.disks_at_risk.iter().map(|disk| {
-        let (kind, name) = (disk.kind.name(), strip_volume_prefix(&disk.name));
-        match disk.checkpoint_created_at {
-            Some(time) => format!("{kind} {name}: any changes since {time}"),
-            None => format!("{kind} {name}: all files, because no other node has a checkpoint"),
-        }
-    });
-    list(lines, status.at_risk)
-}
-
-fn list(lines: impl Iterator<Item = String>, total: usize) -> String {
-    let mut shown: Vec<String> = lines.take(MAX_LISTED_OBJECTS).collect();
-    if total > shown.len() {
-        shown.push(format!("and {} more", total - shown.len()));
-    }
-    shown.iter().map(|line| format!("\n  {}", sanitize(line))).collect()
 }

@@ -10,7 +10,7 @@ use atoll_api_rest::{Cluster, ClusterWarning, DrainStep, MovedSandbox, Replicati
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::node_removal::{list_disks_at_risk, list_objects};
+use super::object_lists::{list_disks_at_risk, list_objects};
 use crate::args::{ApiArgs, NodeArgs, Output, ShowArgs};
 use crate::client::{Client, str_field};
 use crate::output::{Table, print_line, sanitize, show};

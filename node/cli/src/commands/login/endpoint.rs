@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use atoll_certs::ca::{CaCertificate, CaFingerprint};
-use atoll_common::files::{private_dir, write_private};
+use atoll_portable::files::{private_dir, write_private};
 
 use super::SavedLogin;
 use crate::client::address::{self, root};

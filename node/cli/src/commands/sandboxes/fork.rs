@@ -1,7 +1,7 @@
 //! `atoll sandbox fork`.
 
 use anyhow::{Context, Result, ensure};
-use atoll_consensus::state::region::FORK_BATCH_MAX;
+use atoll_api::sandbox::FORK_BATCH_MAX;
 use reqwest::Method;
 use serde_json::json;
 

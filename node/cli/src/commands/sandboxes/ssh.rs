@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use atoll_api::percent;
-use atoll_common::files::{private_dir, write_private};
+use atoll_portable::files::{private_dir, write_private};
 use reqwest::{Method, StatusCode};
 use serde_json::Value;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use atoll_api::percent;
 use atoll_api_rest::MetricsResponse;
-use atoll_process::signals;
+use atoll_portable::signals;
 use futures_util::StreamExt;
 use reqwest::Method;
 use rustix::termios::tcgetwinsize;

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use atoll_api::sandbox::FORK_BATCH_MAX;
 use atoll_api_rest::{
     Checkpoint, CreateCheckpoint, CreateForks, ErrorBody, ForkResult, ForkResults, RestoreCheckpoint,
     Rollback, Sandbox, Timestamp,
 };
-use atoll_consensus::state::region::{FORK_BATCH_MAX, HistoryEntry};
+use atoll_consensus::state::region::HistoryEntry;
 use atoll_ops::regional as ops;
 use axum::Json;
 use http::HeaderMap;
