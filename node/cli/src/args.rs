@@ -3,9 +3,13 @@
 use std::path::PathBuf;
 
 use atoll_api::ids::RegionName;
+#[cfg(feature = "node")]
 use atoll_api::isolation::Isolation;
+#[cfg(feature = "node")]
 use atoll_common::config::{BASE_SNAPSHOT, EXTRA_SNAPSHOTS, SYSTEM_CONFIG};
+#[cfg(feature = "node")]
 use atoll_process::runner::RunnerArgs;
+#[cfg(feature = "node")]
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Parser, Subcommand};
 
@@ -83,6 +87,7 @@ pub enum Command {
     #[command(subcommand)]
     RuleSet(RuleSetCommand),
     /// Import, build, list and remove images.
+    #[cfg(feature = "node")]
     #[command(subcommand)]
     Image(ImageCommand),
     /// Manage services, which keep running in a sandbox.
@@ -137,21 +142,27 @@ pub enum Command {
     /// Run an MCP server for AI agents on stdio.
     Mcp(ApiArgs),
     /// Run a temporary cluster on this machine.
+    #[cfg(feature = "node")]
     Dev(DevArgs),
     /// Check this machine and suggest fixes.
+    #[cfg(feature = "node")]
     Doctor(DoctorArgs),
     /// Collect versions, configuration and logs into an archive, without secrets.
+    #[cfg(feature = "node")]
     SupportBundle(Box<SupportBundleArgs>),
     /// Create, inspect, back up and upgrade a cluster.
+    #[cfg(feature = "node")]
     #[command(subcommand)]
     Cluster(ClusterCommand),
     /// Start, join, drain and remove nodes.
+    #[cfg(feature = "node")]
     #[command(subcommand)]
     Node(NodeCommand),
     /// List and remove regions.
     #[command(subcommand)]
     Region(RegionCommand),
     /// Run the privileged process that manages this machine's sandboxes.
+    #[cfg(feature = "node")]
     Runner(RunnerArgs),
     /// Print a shell completion script.
     Completion {
@@ -161,18 +172,22 @@ pub enum Command {
     /// Print the version.
     Version,
     /// Internal: the single-threaded process that spawns each sandbox's init.
+    #[cfg(feature = "node")]
     #[command(name = atoll_process::runtimes::ZYGOTE, hide = true)]
     Zygote { state_dir: PathBuf },
     /// Internal: the process that makes a sandbox wait for the files of its image.
+    #[cfg(feature = "node")]
     #[command(name = atoll_process::runtimes::IMAGE_GATE, hide = true)]
     ImageGate,
     /// Internal: the process that mounts a bucket in sandboxes.
+    #[cfg(feature = "node")]
     #[command(name = atoll_process::runtimes::BUCKET_CLIENT, hide = true)]
     BucketClient {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         args: Vec<String>,
     },
     /// Internal: holds the cgroup of `atoll-sandboxes.service`.
+    #[cfg(feature = "node")]
     #[command(hide = true)]
     ControlGroup {
         /// The cgroup from which to move the sandboxes of version 0.1.0.
@@ -181,6 +196,7 @@ pub enum Command {
     },
 }
 
+#[cfg(feature = "node")]
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
     /// List the cluster's nodes.
@@ -244,6 +260,7 @@ pub struct NodeArgs {
     pub api: ApiArgs,
 }
 
+#[cfg(feature = "node")]
 #[derive(Debug, Args)]
 pub struct StartArgs {
     /// The configuration file.
@@ -264,6 +281,7 @@ pub struct LifecycleArgs {
     pub parent: Option<i32>,
 }
 
+#[cfg(feature = "node")]
 #[derive(Debug, Args)]
 pub struct JoinArgs {
     /// The host, URL or mesh address of any node. Default: the addresses in the token.
@@ -281,6 +299,7 @@ pub struct JoinArgs {
     pub life: LifecycleArgs,
 }
 
+#[cfg(feature = "node")]
 #[derive(Debug, Args)]
 pub struct InitArgs {
     /// The default isolation level of sandboxes. Use gvisor for untrusted code. Default: shared-kernel.
@@ -291,6 +310,7 @@ pub struct InitArgs {
 }
 
 // The options that `cluster init` and `node join` share. (Not a doc comment: clap would show it as a subcommand's help.)
+#[cfg(feature = "node")]
 #[derive(Debug, Args)]
 pub struct SetupArgs {
     /// Complete /etc/atoll/node.toml, then enable and start the systemd services. Requires root.
@@ -310,6 +330,7 @@ pub struct SetupArgs {
 }
 
 // The options from which a configuration is generated. (Not a doc comment: clap would show it as a subcommand's help.)
+#[cfg(feature = "node")]
 #[derive(Debug, Args)]
 pub struct GenerateConfigArgs {
     /// The node's name. Default: the host name.
@@ -342,6 +363,7 @@ pub struct GenerateConfigArgs {
     pub node_user: Option<atoll_common::account::Account>,
 }
 
+#[cfg(feature = "node")]
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
     /// Create a cluster and print its first API key.
@@ -515,6 +537,7 @@ pub enum Output {
     Yaml,
 }
 
+#[cfg(feature = "node")]
 #[derive(Debug, Args)]
 pub struct DevArgs {
     /// The number of nodes.
@@ -575,6 +598,7 @@ pub struct QuotaArgs {
     pub disk_per_sandbox: Option<u32>,
 }
 
+#[cfg(feature = "node")]
 #[derive(Debug, Args)]
 pub struct DoctorArgs {
     /// The configuration file to check.
@@ -591,6 +615,7 @@ pub struct DoctorArgs {
     pub cache_dir: PathBuf,
 }
 
+#[cfg(feature = "node")]
 #[derive(Debug, Subcommand)]
 pub enum ImageCommand {
     /// Import an image from a file, so that nodes do not need its registry.
@@ -636,6 +661,7 @@ pub enum ImageCommand {
 }
 
 /// Returns the names of the built-in snapshots, without their common prefix.
+#[cfg(feature = "node")]
 fn built_in_variants() -> PossibleValuesParser {
     let names = std::iter::once(BASE_SNAPSHOT).chain(EXTRA_SNAPSHOTS);
     PossibleValuesParser::new(names.filter_map(|name| name.strip_prefix("atoll-")))

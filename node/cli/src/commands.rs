@@ -1,5 +1,6 @@
 //! Commands that are clients of the REST API.
 
+#[cfg(feature = "node")]
 pub mod backup;
 mod batch;
 mod build_context;
@@ -8,6 +9,7 @@ pub(crate) mod cluster;
 pub(crate) mod domains;
 mod egress;
 pub(crate) mod env;
+#[cfg(feature = "node")]
 pub(crate) mod images;
 pub(crate) mod keys;
 pub(crate) mod login;

@@ -1,65 +1,42 @@
 //! Dispatches the commands that neither drop privileges nor run a node in this process.
 
+#[cfg(feature = "node")]
+mod administration;
+
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
+#[cfg(feature = "node")]
 use atoll_process::runtimes::LoadDaemon;
+#[cfg(feature = "node")]
 use atoll_process::signals;
 use futures_util::future::LocalBoxFuture;
 
-use crate::args::{self, ClusterCommand, Command, NodeCommand, TokenCommand};
+use crate::args::{self, Command};
 use crate::client;
-use crate::commands::{self, backup, cluster, sandboxes};
-use crate::host::{dev, doctor, reset, support_bundle};
+use crate::commands::{self, cluster, sandboxes};
+#[cfg(feature = "node")]
+use crate::host::{dev, doctor, support_bundle};
 
 /// # Panics
 ///
 /// Panics on the commands that `main` runs itself.
-pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Result<ExitCode>> {
+pub fn run(
+    command: Command,
+    #[cfg(feature = "node")] daemon: LoadDaemon,
+) -> LocalBoxFuture<'static, Result<ExitCode>> {
     Box::pin(async move {
         match command {
-            Command::Cluster(ClusterCommand::Token(TokenCommand::Create { ttl_s, uses, api })) => {
-                cluster::join_token::create(ttl_s, uses, &api).await?;
-            }
-            Command::Cluster(ClusterCommand::Login(api)) => cluster::login_command::run(&api).await?,
-            Command::Cluster(ClusterCommand::Domain(command)) => cluster::domain::run(command).await?,
-            Command::Cluster(ClusterCommand::Status(show)) => cluster::nodes::status(show).await?,
-            Command::Cluster(ClusterCommand::Check(args)) => return cluster::check::run(args).await,
-            Command::Cluster(ClusterCommand::RemoveNode { node, force }) => {
-                cluster::node_removal::remove(&node, force).await?;
-            }
-            Command::Cluster(ClusterCommand::Rotate { key, dry_run, api }) => {
-                cluster::rotate::run(key, dry_run, &api).await?;
-            }
-            Command::Cluster(ClusterCommand::Quota { quota, show }) => {
-                commands::organizations::quota(quota, show).await?;
-            }
-            Command::Cluster(ClusterCommand::Isolation { level, api }) => {
-                cluster::isolation::run(level, &api).await?
-            }
-            Command::Cluster(ClusterCommand::UpgradeStatus(show)) => {
-                cluster::nodes::upgrade_status(show).await?;
-            }
-            Command::Cluster(ClusterCommand::UpgradeHold(api)) => cluster::nodes::hold(&api, true).await?,
-            Command::Cluster(ClusterCommand::UpgradeFinish(api)) => cluster::nodes::hold(&api, false).await?,
-            Command::Cluster(ClusterCommand::Backup { disks, dry_run: true, api, .. }) => {
-                backup::dry_run(disks, &api).await?
-            }
-            Command::Cluster(ClusterCommand::Backup { file, passphrase_file, disks, api, .. }) => {
-                backup::run(&file, &passphrase_file, disks, &api).await?;
-            }
-            Command::Node(NodeCommand::Leave { node, force }) => {
-                cluster::node_removal::leave(&node, force).await?
-            }
-            Command::Node(NodeCommand::Cordon(node)) => cluster::nodes::cordon(&node, true).await?,
-            Command::Node(NodeCommand::Uncordon(node)) => cluster::nodes::cordon(&node, false).await?,
-            Command::Node(NodeCommand::Drain { node, strict }) => {
-                cluster::nodes::drain(&node, strict).await?
-            }
-            Command::Node(NodeCommand::Reset { config, yes }) => reset::run(&config, yes, daemon).await?,
+            #[cfg(feature = "node")]
+            Command::Cluster(command) => return administration::run_cluster(command).await,
+            #[cfg(feature = "node")]
+            Command::Node(command) => administration::run_node(command, daemon).await?,
             Command::Region(command) => cluster::regions::run(command).await?,
+            #[cfg(feature = "node")]
             Command::Dev(args) => dev::run(args, daemon, signals::stop_requested()?).await?,
+            #[cfg(feature = "node")]
             Command::Doctor(args) => return doctor::run(args, daemon).await,
+            #[cfg(feature = "node")]
             Command::SupportBundle(args) => Box::pin(support_bundle::run(*args)).await?,
             Command::Sandbox(command) => return sandboxes::run(command).await,
             Command::Checkpoint(command) => commands::checkpoints::run(command).await?,
@@ -74,7 +51,6 @@ pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Resu
             Command::Env(api) => commands::env::run(&api).await?,
             Command::Whoami(show) => commands::whoami::run(show).await?,
             Command::Status(show) => cluster::nodes::status(show).await?,
-            Command::Node(NodeCommand::List(show)) => cluster::nodes::list(show).await?,
             Command::Version => crate::output::print_output(&args::command().render_version()),
             Command::Logout { profile } => commands::login::logout(profile.as_ref())?,
             Command::Profiles { output } => commands::login::list(output)?,
@@ -93,16 +69,14 @@ pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Resu
             Command::Service(command) => commands::services::run(command).await?,
             Command::Domain(command) => commands::domains::run(command).await?,
             Command::User(command) => commands::users::run(command).await?,
+            #[cfg(feature = "node")]
             Command::Image(command) => commands::images::run(command).await?,
-            Command::Node(NodeCommand::Start(_) | NodeCommand::Join(_))
-            | Command::Runner(_)
+            #[cfg(feature = "node")]
+            Command::Runner(_)
             | Command::Zygote { .. }
             | Command::ImageGate
             | Command::BucketClient { .. }
-            | Command::ControlGroup { .. }
-            | Command::Cluster(
-                ClusterCommand::Init(_) | ClusterCommand::Restore { .. } | ClusterCommand::Recover { .. },
-            ) => {
+            | Command::ControlGroup { .. } => {
                 unreachable!("main runs these commands")
             }
         }

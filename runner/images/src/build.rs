@@ -18,26 +18,41 @@ mod cut;
 mod error;
 mod lines;
 mod mount_flag;
+#[cfg(feature = "node")]
 mod plan;
 mod program;
 mod words;
 
+#[cfg(feature = "node")]
 mod accounts;
+#[cfg(feature = "node")]
 mod archive;
+#[cfg(feature = "node")]
 mod copy;
+#[cfg(feature = "node")]
 mod mounts;
 mod pattern;
+#[cfg(feature = "node")]
 mod preselected;
+#[cfg(feature = "node")]
 mod tree;
 
+#[cfg(feature = "node")]
 mod builds;
+#[cfg(feature = "node")]
 mod executor;
+#[cfg(feature = "node")]
 mod hints;
+#[cfg(feature = "node")]
 mod host;
+#[cfg(feature = "node")]
 mod key;
+#[cfg(feature = "node")]
 mod log;
+#[cfg(feature = "node")]
 mod oci;
 
+#[cfg(feature = "node")]
 mod downloads;
 
 /// Checks the text of a Dockerfile without building anything. An error names the line at fault.
@@ -56,14 +71,22 @@ pub fn base_image(dockerfile: &str) -> Result<Option<String>, BuildError> {
     Ok(program::read(dockerfile, &Default::default())?.base_image().map(str::to_owned))
 }
 
+#[cfg(feature = "node")]
 pub use builds::{BuildLimits, BuildState, Builds, StartError};
+#[cfg(feature = "node")]
 pub use downloads::Downloads;
 pub use error::BuildError;
+#[cfg(feature = "node")]
 pub use executor::{BuildRequest, build};
+#[cfg(feature = "node")]
 pub use host::{AnonymousAccess, AuthorizedBase, BaseAccess, BaseImage, BuildHost, RunOutput, StepOutput};
+#[cfg(feature = "node")]
 pub use log::BuildLog;
+#[cfg(feature = "node")]
 pub use mounts::MAX_CACHE_MOUNT_BYTES;
+#[cfg(feature = "node")]
 pub use oci::read_config;
 pub use pattern::{IGNORE_FILE, Ignore};
+#[cfg(feature = "node")]
 pub use plan::{RunStep, StageConfig};
 pub use program::Network;

@@ -1,5 +1,6 @@
 //! The arguments of the organization, user, key and domain commands.
 
+#[cfg(feature = "node")]
 use std::path::PathBuf;
 
 use atoll_api::isolation::Isolation;
@@ -111,6 +112,7 @@ pub enum OrganizationCommand {
         args: super::EgressPolicyArgs,
     },
     /// Replace the trusted SSH certificate authorities (owners only).
+    #[cfg(feature = "node")]
     SshAuthorities {
         /// The organization's name or ID.
         organization: String,

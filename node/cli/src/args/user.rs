@@ -299,6 +299,7 @@ pub enum SnapshotCommand {
         api: ApiArgs,
     },
     /// Add a built-in snapshot, and wait until it is ready.
+    #[cfg(feature = "node")]
     Add {
         /// The snapshot to add. If this machine lacks its image, `atoll image make` builds it first.
         #[arg(value_parser = super::built_in_variants())]

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::args::{OrganizationCommand, Output, QuotaArgs, ShowArgs};
 use crate::client::{Client, str_field};
 use crate::output::{Table, print_line, show};
-use crate::{input, terminal, views};
+use crate::{terminal, views};
 
 const FIRST_KEY_NAME: &str = "first";
 
@@ -81,10 +81,11 @@ pub async fn run(command: OrganizationCommand) -> Result<()> {
             super::egress::organization_policy(&client, find_or_own(&client, organization).await?, &args)
                 .await?;
         }
+        #[cfg(feature = "node")]
         OrganizationCommand::SshAuthorities { organization, files, api } => {
             let mut keys = Vec::new();
             for file in files {
-                let key = input::read_text(&file)?;
+                let key = crate::input::read_text(&file)?;
                 // Validate locally, so that a private key is never sent to the server.
                 keys.push(atoll_ssh::normalize_ca_key(&key).with_context(|| {
                     format!("{} is not a public key; pass the .pub file", file.display())

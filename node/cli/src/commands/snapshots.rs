@@ -1,5 +1,6 @@
 //! `atoll snapshot`.
 
+#[cfg(feature = "node")]
 mod built_in;
 
 use std::time::Duration;
@@ -42,6 +43,7 @@ pub async fn run(command: SnapshotCommand) -> Result<()> {
             print_line(str_field(&created, "id")?);
             terminal::success(format_args!("Created snapshot {name}"));
         }
+        #[cfg(feature = "node")]
         SnapshotCommand::Add { snapshot, cache_dir, api } => {
             built_in::add(&snapshot, &cache_dir, &api).await?
         }

@@ -1,7 +1,9 @@
 //! Build errors, grouped by who can fix them.
 
+#[cfg(feature = "node")]
 use std::io;
 
+#[cfg(feature = "node")]
 use atoll_runtime::RuntimeError;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -33,6 +35,7 @@ impl BuildError {
     }
 
     /// Classifies a failure of `action` on the node's own files.
+    #[cfg(feature = "node")]
     pub(crate) fn io(action: &str, error: io::Error) -> BuildError {
         let reason = format!("cannot {action}: {error}");
         match error.kind() {
@@ -42,6 +45,7 @@ impl BuildError {
     }
 }
 
+#[cfg(feature = "node")]
 impl From<RuntimeError> for BuildError {
     fn from(error: RuntimeError) -> BuildError {
         match error {
