@@ -7,12 +7,12 @@
 #     --out DIR             a new or empty directory; default: target/artifacts/VERSION
 #     --binary PATH         packs this binary instead of building one
 #     --include DIR         adds the output of deploy/package.sh on a machine of another architecture
-#     --without PART,…      leaves out parts, for a trial: image, chart, python, typescript
+#     --without PART,…      leaves out parts, for a trial: image, chart, python, typescript, client
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 . "$root/deploy/release/settings.sh"
-PARTS=(image chart python typescript)
+PARTS=(image chart python typescript client)
 
 usage() { die "usage: $0 --key FILE [--download-url URL] [--out DIR] [--binary PATH] [--include DIR] [--without PART,…]"; }
 includes() { [[ ,$without, != *,$1,* ]]; }
@@ -90,14 +90,15 @@ umask 022
 mkdir -p "$out"
 scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
-for part in "${PARTS[@]}"; do
-  # deploy/package.sh builds the image.
-  if [ "$part" != image ] && includes "$part"; then
+for part in chart python typescript; do
+  if includes "$part"; then
     say "building the part '$part'"
     timed "$part" "build_$part"
   fi
 done
 timed packages build_packages
+# deploy/package.sh would delete the client's tarball, so it runs first.
+if includes client; then timed client "$root/deploy/release/client.sh" "$out"; fi
 for directory in "${included[@]}"; do include_packages "$directory"; done
 say "writing the software bill of materials"
 timed sbom python3 -B "$root/deploy/release/sbom.py" "$version" "$out"

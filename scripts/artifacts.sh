@@ -23,7 +23,8 @@ provide helm kubernetes-helm=4.2.0 || exit 2
 say "the list of files"
 missing=()
 for file in atoll{,-base}_"${version}_$arch.deb" "atoll-$version-linux-$arch.tar.gz" "atoll-base-$version-linux-$arch.tar" \
-  "atoll-image-$version-$arch.tar" "atoll-$version-$arch.cdx.json" "$chart" "$wheel" "$npm_package" install.sh; do
+  "atoll-image-$version-$arch.tar" "atoll-$version-$arch.cdx.json" "$chart" "$wheel" "$npm_package" install.sh \
+  "atoll-cli-$version-linux-$arch.tar.gz"; do
   grep -qF "  $file" SHA256SUMS || missing+=("$file")
 done
 [ ${#missing[@]} = 0 ] || die "the release lacks ${missing[*]}"

@@ -29,6 +29,7 @@ SUITES=(
   upgrade "rolling upgrades from each release (ATOLL_RELEASES=DIR has prebuilt atoll-COMMIT[.xz])"
   packages "Debian packages, tarballs, the container image, the Helm chart and the Terraform module"
   install "install.sh on clean Debian 12 and 13 machines with systemd, in namespaces: init, join, upgrades and damaged files"
+  cli "the client-only CLI: its static binary and wheel, used without root"
   vm "installation and sandboxes on Debian 12 and 13 with systemd, in QEMU"
   kubelet "the Helm chart's pod on a kubelet and containerd, in QEMU"
   kubernetes "the Helm chart on an API server and three kubelets, in namespaces: installation, machine replacement and an upgrade"
@@ -243,6 +244,9 @@ run_packages() {
 
 prepare_install() { with_snapshot; with_gvisor; with_debian_machines; }
 run_install() { build_portable; node/tests/install/run.sh -k "${ATOLL_TEST_FILTER:-test}"; }
+
+prepare_cli() { with_snapshot; install_packages binutils jq; }
+run_cli() { use_fast_build; scripts/client.sh; }
 
 prepare_vm() { with_snapshot; }
 run_vm() { build_portable; scripts/vm/test.sh; }

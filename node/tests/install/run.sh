@@ -8,7 +8,7 @@ set -euo pipefail
 make_release() {
   openssl genpkey -quiet -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out "$directory/key.pem"
   DPKG_DEB_COMPRESSOR_LEVEL=0 "$root/deploy/release.sh" --key "$directory/key.pem" --binary "$ATOLL_BINARY" \
-    --out "$directory/release" --without image,chart,typescript >/dev/null
+    --out "$directory/release" --without image,chart,typescript,client >/dev/null
 }
 
 clean_up() {
