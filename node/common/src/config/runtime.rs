@@ -256,6 +256,18 @@ impl RuntimeConfig {
         }
     }
 
+    /// Returns the levels at which this node can start sandboxes, weakest first.
+    pub fn installed_levels(&self) -> Vec<Isolation> {
+        let is_installed = |level: &Isolation| match level {
+            Isolation::SharedKernel => true,
+            Isolation::Gvisor => self.gvisor().is_some(),
+        };
+        match self.min_isolation() {
+            Isolation::SharedKernel => Isolation::ALL.into_iter().filter(is_installed).collect(),
+            only => vec![only],
+        }
+    }
+
     /// Returns the strongest isolation that this node offers.
     pub fn isolation(&self) -> Isolation {
         match self.gvisor() {

@@ -19,9 +19,9 @@ use super::isolation::cgroup::Limits;
 use super::isolation::seccomp::Filters;
 use super::runtime::host;
 use super::sandbox::live::Live;
-use super::sandbox::record::{BinaryVersions, Record};
+use super::sandbox::record::{BinaryVersions, NetworkMode, Record};
 use super::spawn::init::pseudo_fs::PseudoMounts;
-use super::spawn::init::{self, CONFIG_FD, Fault, HELLO_FD, root};
+use super::spawn::init::{self, CONFIG_FD, Fault, HELLO_FD, Step, root};
 use super::spawn::messages::StartRequest;
 use super::sys;
 use crate::runtime::{Finding, RuntimeError};
@@ -61,15 +61,28 @@ pub(crate) struct KernelProperties {
     pub(crate) daemon_access: DaemonAccess,
 }
 
-/// What a sandbox's init process executes. Sent as an optional gVisor command.
+/// What a sandbox's init process executes. The zygote may be of another release, which knows this as an optional
+/// gVisor command.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(from = "Option<GvisorCommand>", into = "Option<GvisorCommand>")]
+#[serde(untagged)]
 pub(crate) enum Launch {
     /// The daemon itself, on the host's kernel.
     #[default]
     Daemon,
     /// `runsc`, which then starts the daemon.
     Gvisor(GvisorCommand),
+}
+
+/// What [`Kernel::prepare_launch`] needs to know about a run.
+pub(crate) struct LaunchPlan<'a> {
+    /// Comes from [`Kernel::programs`].
+    pub(crate) programs: Option<&'a BinaryVersions>,
+    pub(crate) spec: &'a RunnerSpec,
+    pub(crate) limits: Limits,
+    /// Includes buckets.
+    pub(crate) volumes: &'a [VolumeMount],
+    pub(crate) root: &'a OwnedFd,
+    pub(crate) mode: StartMode,
 }
 
 /// How a sandbox's processes are started.
@@ -190,6 +203,23 @@ impl Kernel {
         }
     }
 
+    /// Returns whether the host's kernel does not serve the run's sockets, so that its ports are reached through the
+    /// daemon's relay. `programs` comes from [`Kernel::programs`].
+    pub(crate) fn has_own_network_stack(self, programs: Option<&BinaryVersions>) -> bool {
+        match self {
+            Kernel::Host => false,
+            Kernel::Gvisor => programs.is_some_and(|programs| programs.network == NetworkMode::Netstack),
+        }
+    }
+
+    /// Returns whether the runner must add the veth pair for the daemon's relay.
+    pub(crate) fn needs_relay_veth(self, programs: Option<&BinaryVersions>) -> bool {
+        match self {
+            Kernel::Host => false,
+            Kernel::Gvisor => self.has_own_network_stack(programs),
+        }
+    }
+
     /// The file descriptors on which the daemon finds its configuration and its hello socket. `programs` comes
     /// from [`Kernel::programs`].
     pub(crate) fn daemon_fds(
@@ -211,22 +241,17 @@ impl Kernel {
         Ok(if passes_descriptors { (CONFIG_FD, HELLO_FD) } else { (0, 1) })
     }
 
-    /// Adapts the request for the init process to this kernel. Returns a mount of the kernel's binaries, if
-    /// it has any, which must be sent after all other file descriptors.
-    #[expect(clippy::too_many_arguments)]
+    /// Adapts the request for the init process to this kernel. Returns the mounts that the kernel needs, which must
+    /// be sent after all other file descriptors.
     pub(crate) fn prepare_launch(
         self,
         kernels: &Kernels,
-        programs: Option<&BinaryVersions>,
+        plan: &LaunchPlan<'_>,
         request: &mut StartRequest,
-        spec: &RunnerSpec,
-        limits: &Limits,
-        volumes: &[VolumeMount],
-        root: &OwnedFd,
-        mode: StartMode,
-    ) -> Result<Option<OwnedFd>, RuntimeError> {
+    ) -> Result<Vec<OwnedFd>, RuntimeError> {
+        let &LaunchPlan { programs, spec, limits, volumes, root, mode } = plan;
         match self {
-            Kernel::Host => Ok(None),
+            Kernel::Host => Ok(Vec::new()),
             Kernel::Gvisor => {
                 let programs = programs.expect("a run on gVisor has programs");
                 let program = Program {
@@ -247,7 +272,7 @@ impl Kernel {
                 let (command, binaries) =
                     gvisor.command_for(&program, root, mode).map_err(host("start gVisor"))?;
                 request.launch = Launch::Gvisor(command);
-                Ok(Some(binaries))
+                Ok(vec![binaries])
             }
         }
     }
@@ -262,22 +287,21 @@ impl Kernel {
 }
 
 impl Launch {
-    /// Pivots the init process into its final root. `binaries` comes from [`Kernel::prepare_launch`].
+    /// Pivots the init process into its final root. `mounts` come from [`Kernel::prepare_launch`].
     pub(crate) fn enter_root(
         &self,
         root: &OwnedFd,
         etc: &OwnedFd,
-        binaries: Option<OwnedFd>,
+        mounts: &[OwnedFd],
         pseudo_mounts: &PseudoMounts,
         shared_memory_bytes: u64,
     ) -> Result<(), Fault> {
-        match (self, binaries) {
-            (Launch::Gvisor(command), Some(binaries)) => {
-                gvisor::init::enter_root(root, &binaries, etc, pseudo_mounts, &command.spec)
+        match (self, mounts) {
+            (Launch::Daemon, []) => root::enter_root(root, etc, pseudo_mounts, shared_memory_bytes),
+            (Launch::Gvisor(command), [binaries]) => {
+                gvisor::init::enter_root(root, binaries, etc, pseudo_mounts, &command.spec)
             }
-            (Launch::Daemon, _) | (Launch::Gvisor(_), None) => {
-                root::enter_root(root, etc, pseudo_mounts, shared_memory_bytes)
-            }
+            _ => Err("their number is wrong").step("use the kernel's mounts"),
         }
     }
 
@@ -313,25 +337,10 @@ impl From<Kernel> for bool {
     }
 }
 
-impl From<Option<GvisorCommand>> for Launch {
-    fn from(command: Option<GvisorCommand>) -> Launch {
-        command.map_or(Launch::Daemon, Launch::Gvisor)
-    }
-}
-
-impl From<Launch> for Option<GvisorCommand> {
-    fn from(launch: Launch) -> Option<GvisorCommand> {
-        match launch {
-            Launch::Daemon => None,
-            Launch::Gvisor(command) => Some(command),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::embedded::sandbox::record::{NetworkMode, Run};
+    use crate::embedded::sandbox::record::Run;
 
     #[test]
     fn the_kernel_is_recorded_in_the_format_of_earlier_releases() {

@@ -98,22 +98,17 @@ async fn start_test_sandboxes(
     findings: Vec<Finding>,
 ) -> Report {
     let mut report = Report { findings, passed: Vec::new() };
-    let levels = match (config.kind, config.isolation()) {
-        (RuntimeKind::Docker, _) => &[][..],
-        (RuntimeKind::Gvisor, _) => &[Isolation::Gvisor],
-        (RuntimeKind::Embedded, Isolation::SharedKernel) => &[Isolation::SharedKernel],
-        (RuntimeKind::Embedded, Isolation::Gvisor) => &Isolation::ALL,
-    };
+    let levels = if config.kind == RuntimeKind::Docker { Vec::new() } else { config.installed_levels() };
     for isolation in levels {
         if report.findings.iter().any(|finding| matches!(finding, Finding::Fault(_))) {
             break;
         }
         let tested = match runtime.self_test() {
-            Some(test) => test.run(*isolation).await,
+            Some(test) => test.run(isolation).await,
             None => Err(RuntimeError::from(Unsupported::SelfTest)),
         };
         let Err(error) = tested else {
-            report.passed.push(*isolation);
+            report.passed.push(isolation);
             continue;
         };
         if let RuntimeError::NoSlot(reason) = error {

@@ -323,8 +323,8 @@ fn import_layer(context: &HostContext, sandbox: &Sandbox, layer: &Layer) -> Resu
         context.layers.hold(&layer.diff_id).map_err(|error| host_error()(io::Error::other(error)))?;
     let unpacked = context.layers.path(&layer.diff_id);
     let unpacked = unpacked.ok_or_else(|| host_error()(io::Error::other("it is not unpacked here")))?;
-    if context.kernels.select(&sandbox.record().spec)? == Kernel::Host {
-        return Err(RuntimeError::MemoryLost("the sandbox shares this node's kernel".into()));
+    if context.kernels.select(&sandbox.record().spec)? != Kernel::Gvisor {
+        return Err(RuntimeError::MemoryLost("the sandbox does not run on gVisor".into()));
     }
     let versions = compatible_versions(context, &unpacked)
         .map_err(|error| RuntimeError::MemoryLost(error.to_string()))?;

@@ -15,7 +15,7 @@ use super::live::Live;
 use super::machine_files;
 use super::meminfo::MemInfo;
 use super::node_files::{NodeFiles, write_etc};
-use super::record::{BinaryVersions, NetworkMode, Record, Run, process_started_at};
+use super::record::{BinaryVersions, Record, Run, process_started_at};
 use super::stderr_log::StderrLog;
 use super::timings::StartTimings;
 use crate::blocking::blocking;
@@ -23,7 +23,7 @@ use crate::boot_id::BootId;
 use crate::embedded::context::HostContext;
 use crate::embedded::isolation::cgroup::Limits;
 use crate::embedded::isolation::seccomp::Profile;
-use crate::embedded::kernel::{Kernel, Launch, StartMode, memory};
+use crate::embedded::kernel::{Kernel, Launch, LaunchPlan, StartMode, memory};
 use crate::embedded::runtime::host;
 use crate::embedded::spawn::messages::StartRequest;
 use crate::embedded::spawn::zygote_client::{InitError, ParkedInit};
@@ -172,7 +172,7 @@ fn launch(
         StartMode::Restore => memory::files(&sandbox.dir, user_namespace)?,
     };
     let programs = kernel.programs(&context.kernels, daemon, record, mode)?;
-    if has_own_network_stack(programs.as_ref()) {
+    if kernel.needs_relay_veth(programs.as_ref()) {
         context.network.add_relay_veth(init.network_namespace.as_fd())?;
     }
     let stderr_log = StderrLog::new().map_err(host("create a sandbox's log"))?;
@@ -199,20 +199,19 @@ fn launch(
         seccomp: if context.config.user_namespaces { Profile::UserNamespaces } else { Profile::Default },
         launch: Launch::Daemon,
     };
-    let binaries = kernel.prepare_launch(
-        &context.kernels,
-        programs.as_ref(),
-        &mut request,
-        &record.spec,
-        &limits,
-        &mounted,
-        &root,
+    let plan = LaunchPlan {
+        programs: programs.as_ref(),
+        spec: &record.spec,
+        limits,
+        volumes: &mounted,
+        root: &root,
         mode,
-    )?;
+    };
+    let kernel_mounts = kernel.prepare_launch(&context.kernels, &plan, &mut request)?;
     let fds = [&root, &program_dir, &etc, &stderr_log.0, &config, &hello]
         .into_iter()
         .chain(&volumes)
-        .chain(&binaries);
+        .chain(&kernel_mounts);
     let fds: Vec<BorrowedFd<'_>> = fds.map(|fd| fd.as_fd()).collect();
     context.pin_cpus(kernel, init.pid, &init.cgroup, limits.cpus);
     kernel.prioritize_daemon(init.pid);
@@ -222,10 +221,6 @@ fn launch(
     })?;
     timings.exec_us = micros(step);
     Ok((kernel, programs, stderr_log))
-}
-
-fn has_own_network_stack(programs: Option<&BinaryVersions>) -> bool {
-    programs.is_some_and(|programs| programs.network == NetworkMode::Netstack)
 }
 
 fn register_run(
@@ -242,7 +237,7 @@ fn register_run(
         started_at,
         boot_id: BootId::current().ok(),
         kernel,
-        own_network_stack: has_own_network_stack(programs.as_ref()),
+        own_network_stack: kernel.has_own_network_stack(programs.as_ref()),
         is_guest_paused: false,
     };
     let ParkedInit { pidfd, cgroup, network_namespace, .. } = init;

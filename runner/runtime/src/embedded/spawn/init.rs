@@ -124,14 +124,15 @@ fn start_sandbox(
     filters: &Filters,
 ) -> Result<std::convert::Infallible, Fault> {
     let mut volumes = fds.split_off(fds.len().min(6));
-    let binaries = volumes.split_off(volumes.len().min(request.volumes.len())).pop();
+    let kernel_mounts = volumes.split_off(volumes.len().min(request.volumes.len()));
     let Ok([root, program_dir, etc, stderr, config, hello]) = <[OwnedFd; 6]>::try_from(fds) else {
         return Err(io::Error::from(io::ErrorKind::InvalidInput)).step("read the runner's descriptors");
     };
     rustix::system::sethostname(request.hostname.as_bytes()).step("set the host name")?;
     let volumes: Vec<(&str, OwnedFd)> = request.volumes.iter().map(String::as_str).zip(volumes).collect();
     root::populate(&root, &volumes, &program_dir, &etc)?;
-    request.launch.enter_root(&root, &etc, binaries, &pseudo_mounts, request.shared_memory_bytes)?;
+    request.launch.enter_root(&root, &etc, &kernel_mounts, &pseudo_mounts, request.shared_memory_bytes)?;
+    drop(kernel_mounts);
 
     let null = rustix::fs::open(
         "/dev/null",

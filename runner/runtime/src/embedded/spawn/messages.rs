@@ -54,7 +54,7 @@ pub struct InitReady {
 /// 5. The daemon's configuration.
 /// 6. The hello socket.
 /// 7. A detached mount for each of `volumes`.
-/// 8. A mount of the kernel's binaries, if `launch` needs one.
+/// 8. The mounts that `launch` needs, such as the kernel's binaries.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct StartRequest {
     pub hostname: String,
