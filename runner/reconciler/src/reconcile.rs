@@ -541,7 +541,7 @@ impl Reconciler {
             .filter_map(|(incarnation, _)| match found.get(incarnation) {
                 Some(FoundState::Running | FoundState::Paused) => None,
                 Some(FoundState::Stopped { exit_code }) => {
-                    let exit = Exit { code: *exit_code, out_of_memory: false };
+                    let exit = Exit { code: *exit_code, out_of_memory: false, kernel_panic: false };
                     Some((*incarnation, Ended::Exited(exit)))
                 }
                 None => Some((*incarnation, Ended::Vanished)),

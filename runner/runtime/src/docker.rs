@@ -301,7 +301,11 @@ impl DockerRuntime {
         // The engine sets `oom_killed` if any process in the sandbox was ever OOM-killed, so check the exit
         // code too.
         let killed = state.exit_code == Some(137);
-        Ok(Exit { code: state.exit_code, out_of_memory: killed && state.oom_killed == Some(true) })
+        Ok(Exit {
+            code: state.exit_code,
+            out_of_memory: killed && state.oom_killed == Some(true),
+            kernel_panic: false,
+        })
     }
 
     async fn list_containers(&self) -> Result<Vec<ContainerSummary>, RuntimeError> {

@@ -485,7 +485,7 @@ impl Runtime for FakeRuntime {
         self.record_call(FakeCall::Stop, Some(incarnation)).await?;
         let mut host = self.host.lock();
         let sandbox = host.sandboxes.get_mut(&incarnation).ok_or(RuntimeError::NotFound)?;
-        sandbox.simulate_exit(Exit { code: Some(143), out_of_memory: false });
+        sandbox.simulate_exit(Exit { code: Some(143), out_of_memory: false, kernel_panic: false });
         Ok(())
     }
 
@@ -515,10 +515,11 @@ impl Runtime for FakeRuntime {
                 let host = self.host.lock();
                 let sandbox = host.sandboxes.get(&incarnation).ok_or(RuntimeError::NotFound)?;
                 if sandbox.config.is_none() {
-                    return Ok(sandbox
-                        .last_exit
-                        .clone()
-                        .unwrap_or(Exit { code: None, out_of_memory: false }));
+                    return Ok(sandbox.last_exit.clone().unwrap_or(Exit {
+                        code: None,
+                        out_of_memory: false,
+                        kernel_panic: false,
+                    }));
                 }
                 sandbox.changes.subscribe()
             };

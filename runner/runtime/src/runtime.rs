@@ -165,6 +165,8 @@ pub struct Exit {
     /// `None` if it is unknown.
     pub code: Option<i64>,
     pub out_of_memory: bool,
+    /// Whether the guest's kernel has panicked.
+    pub kernel_panic: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -27,7 +27,7 @@ async fn start_harness(fake: &FakeRuntime, dir: &TestDir) -> Harness {
 }
 
 fn exit(code: i64) -> Exit {
-    Exit { code: Some(code), out_of_memory: false }
+    Exit { code: Some(code), out_of_memory: false, kernel_panic: false }
 }
 
 #[tokio::test]
@@ -160,7 +160,7 @@ async fn unexpected_exit_is_reported_with_reason() {
         harness.until_running(number).await;
     }
 
-    fake.simulate_exit(incarnation(1, 1), Exit { code: Some(137), out_of_memory: true });
+    fake.simulate_exit(incarnation(1, 1), Exit { code: Some(137), out_of_memory: true, kernel_panic: false });
     fake.simulate_exit(incarnation(2, 1), exit(4));
 
     // Both reports are recorded regardless of their order.

@@ -274,7 +274,7 @@ impl Slot {
             match &assignment.phase {
                 Phase::Resuming => self.fail(Some(assignment.desired_version), MEMORY_LOST),
                 Phase::Running => {
-                    let exit = Exit { code: exit_code, out_of_memory: false };
+                    let exit = Exit { code: exit_code, out_of_memory: false, kernel_panic: false };
                     self.fail(Some(assignment.desired_version), &describe_exit(&exit));
                 }
                 Phase::Failed { reason } => {
@@ -441,6 +441,7 @@ pub(super) fn backoff(attempts: u32) -> Duration {
 pub(crate) fn describe_exit(exit: &Exit) -> String {
     match exit {
         Exit { out_of_memory: true, .. } => OUT_OF_MEMORY.to_owned(),
+        Exit { kernel_panic: true, .. } => "the sandbox's kernel panicked; start it again".to_owned(),
         Exit { code: Some(137), .. } => "the sandbox was killed (exit code 137)".to_owned(),
         Exit { code: Some(code), .. } => format!("the sandbox exited unexpectedly (exit code {code})"),
         Exit { code: None, .. } => "the sandbox exited unexpectedly".to_owned(),

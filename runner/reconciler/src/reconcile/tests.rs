@@ -388,11 +388,17 @@ fn failures_are_reported_with_their_causes() {
     };
 
     let causes = [
-        cause_after(|harness| _ = harness.running(1).exits(1, Exit { code: Some(137), out_of_memory: true })),
+        cause_after(|harness| {
+            _ = harness
+                .running(1)
+                .exits(1, Exit { code: Some(137), out_of_memory: true, kernel_panic: false })
+        }),
         cause_after(|harness| _ = harness.place(1).fails(1, OperationError::OutOfMemory("early".into()))),
         cause_after(|harness| _ = harness.assign(1, 1, Desired::Running, Phase::Running)),
         cause_after(|harness| {
-            _ = harness.running(1).exits(1, Exit { code: Some(137), out_of_memory: false })
+            _ = harness
+                .running(1)
+                .exits(1, Exit { code: Some(137), out_of_memory: false, kernel_panic: false })
         }),
     ];
 
@@ -403,10 +409,20 @@ fn failures_are_reported_with_their_causes() {
 #[test]
 fn unexpected_exit_is_reported_without_restart() {
     for (exit, reason) in [
-        (Exit { code: Some(2), out_of_memory: false }, "the sandbox exited unexpectedly (exit code 2)"),
-        (Exit { code: Some(137), out_of_memory: true }, "the sandbox ran out of memory"),
-        (Exit { code: Some(137), out_of_memory: false }, "the sandbox was killed (exit code 137)"),
-        (Exit { code: None, out_of_memory: false }, "the sandbox exited unexpectedly"),
+        (
+            Exit { code: Some(2), out_of_memory: false, kernel_panic: false },
+            "the sandbox exited unexpectedly (exit code 2)",
+        ),
+        (Exit { code: Some(137), out_of_memory: true, kernel_panic: false }, "the sandbox ran out of memory"),
+        (
+            Exit { code: Some(137), out_of_memory: false, kernel_panic: false },
+            "the sandbox was killed (exit code 137)",
+        ),
+        (
+            Exit { code: Some(1), out_of_memory: false, kernel_panic: true },
+            "the sandbox's kernel panicked; start it again",
+        ),
+        (Exit { code: None, out_of_memory: false, kernel_panic: false }, "the sandbox exited unexpectedly"),
     ] {
         let mut harness = Harness::new();
         harness.running(1);
@@ -423,7 +439,10 @@ fn requested_stop_is_not_a_failure() {
     let mut harness = Harness::new();
     harness.running(1);
 
-    harness.set_desired(1, Desired::Stopped).exits(1, Exit { code: Some(143), out_of_memory: false }).ok(1);
+    harness
+        .set_desired(1, Desired::Stopped)
+        .exits(1, Exit { code: Some(143), out_of_memory: false, kernel_panic: false })
+        .ok(1);
 
     let expected = [ReportKind::Phase(Phase::Stopping), ReportKind::Phase(Phase::Stopped)];
     assert_eq!(harness.reports(), expected);
@@ -442,7 +461,7 @@ fn exit_of_previous_run_is_ignored() {
         .record_phase(1, Phase::Running);
     harness.actions.clear();
 
-    let ended = Ended::Exited(Exit { code: Some(143), out_of_memory: false });
+    let ended = Ended::Exited(Exit { code: Some(143), out_of_memory: false, kernel_panic: false });
     harness.handle(Event::Ended { watch: Watch { incarnation: incarnation(1, 1), since }, ended });
 
     assert_eq!(harness.reports(), []);

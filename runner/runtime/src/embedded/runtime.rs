@@ -643,8 +643,9 @@ impl Runtime for EmbeddedRuntime {
                 break;
             }
         }
-        let last = sandbox.last_exit().unwrap_or(LastExit { code: None, out_of_memory: false });
-        Ok(Exit { code: last.code, out_of_memory: last.out_of_memory })
+        let last =
+            sandbox.last_exit().unwrap_or(LastExit { code: None, out_of_memory: false, kernel_panic: false });
+        Ok(Exit { code: last.code, out_of_memory: last.out_of_memory, kernel_panic: last.kernel_panic })
     }
 
     async fn sample_daemon(&self, incarnation: Incarnation) -> Result<DaemonSample, RuntimeError> {

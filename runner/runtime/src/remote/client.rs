@@ -418,8 +418,8 @@ impl Runtime for RemoteRuntime {
     async fn wait(&self, incarnation: Incarnation) -> Result<Exit, RuntimeError> {
         loop {
             match self.call(Call::Wait { which: incarnation.into() }).await {
-                Ok(Response { reply: Reply::Exit { code, out_of_memory }, .. }) => {
-                    return Ok(Exit { code, out_of_memory });
+                Ok(Response { reply: Reply::Exit { code, out_of_memory, kernel_panic }, .. }) => {
+                    return Ok(Exit { code, out_of_memory, kernel_panic });
                 }
                 Ok(other) => return Err(unexpected(&other.reply)),
                 // The runner is at its connection limit. The sandbox is unaffected.

@@ -194,6 +194,8 @@ pub(super) enum Reply {
     Exit {
         code: Option<i64>,
         out_of_memory: bool,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        kernel_panic: bool,
     },
     Findings {
         findings: Vec<Diagnostic>,
@@ -313,7 +315,7 @@ impl From<FoundSandbox> for Found {
 
 impl From<Exit> for Reply {
     fn from(exit: Exit) -> Reply {
-        Reply::Exit { code: exit.code, out_of_memory: exit.out_of_memory }
+        Reply::Exit { code: exit.code, out_of_memory: exit.out_of_memory, kernel_panic: exit.kernel_panic }
     }
 }
 

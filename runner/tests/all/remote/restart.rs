@@ -51,7 +51,8 @@ async fn sandboxes_and_node_survive_runner_restart() {
         tokio::spawn(async move { runner.dial(sandbox(1), Generation(1), Target::Daemon).await.map(drop) });
     harness.place(3, spec("image"));
     // A sandbox exits while the runner is down.
-    host.fake.simulate_exit(incarnation(2, 1), Exit { code: Some(7), out_of_memory: false });
+    host.fake
+        .simulate_exit(incarnation(2, 1), Exit { code: Some(7), out_of_memory: false, kernel_panic: false });
     let _server = host.server();
 
     assert_eq!(dialled.await.unwrap(), Ok(()), "a dial waits for the runner's return");

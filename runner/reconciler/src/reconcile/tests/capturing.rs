@@ -166,7 +166,10 @@ fn desired_state_change_cancels_capture() {
 #[test]
 fn exit_during_capture_is_reported_without_resume() {
     let mut harness = Harness::new();
-    harness.running(1).request_capture(1, 1).exits(1, Exit { code: Some(137), out_of_memory: true });
+    harness
+        .running(1)
+        .request_capture(1, 1)
+        .exits(1, Exit { code: Some(137), out_of_memory: true, kernel_panic: false });
 
     harness.complete_capture(1, Err(transient_error()));
 

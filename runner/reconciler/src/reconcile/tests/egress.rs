@@ -78,7 +78,10 @@ fn failed_update_is_retried_then_stops_sandbox() {
 #[test]
 fn exit_during_update_is_reported() {
     let mut harness = Harness::new();
-    harness.running(1).allow_cidr(1, "10.0.0.0/8").exits(1, Exit { code: Some(1), out_of_memory: false });
+    harness
+        .running(1)
+        .allow_cidr(1, "10.0.0.0/8")
+        .exits(1, Exit { code: Some(1), out_of_memory: false, kernel_panic: false });
 
     harness.fails(1, OperationError::Transient("the sandbox stopped running".into()));
 

@@ -145,7 +145,7 @@ fn killed_paused_sandbox_is_reported() {
     let mut harness = Harness::new();
     harness.paused(1);
 
-    harness.exits(1, Exit { code: Some(137), out_of_memory: false });
+    harness.exits(1, Exit { code: Some(137), out_of_memory: false, kernel_panic: false });
 
     let killed = ReportKind::Phase(failed("the sandbox was killed (exit code 137)"));
     assert_eq!((harness.reports(), harness.operations()), (vec![killed], nothing()));

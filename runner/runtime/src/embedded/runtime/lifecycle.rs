@@ -138,7 +138,7 @@ pub(super) async fn watch(context: Arc<HostContext>, sandbox: Arc<Sandbox>, live
         Ok(exit) => exit,
         Err(error) => {
             tracing::error!(%error, "cannot watch a sandbox's first process");
-            Exit { code: None, out_of_memory: false }
+            Exit { code: None, out_of_memory: false, kernel_panic: false }
         }
     };
     // Skip exits caused by a signal.
@@ -148,7 +148,8 @@ pub(super) async fn watch(context: Arc<HostContext>, sandbox: Arc<Sandbox>, live
     {
         tracing::warn!(dir = %sandbox.dir.display(), ?exit, stderr, "a sandbox's first process has failed");
     }
-    let last = LastExit { code: exit.code, out_of_memory: exit.out_of_memory };
+    let last =
+        LastExit { code: exit.code, out_of_memory: exit.out_of_memory, kernel_panic: exit.kernel_panic };
     let (exited, volume) = (live.clone(), sandbox.clone());
     let recorded = blocking(move || {
         exited.leave_cgroup();

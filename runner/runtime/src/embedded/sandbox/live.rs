@@ -271,7 +271,7 @@ impl Live {
             };
         let killed = code.is_none_or(|code| code == 128 + i64::from(Signal::KILL.as_raw()));
         let out_of_memory = killed && self.cgroup.oom_kills().unwrap_or(0) > 0;
-        Ok(Exit { code, out_of_memory })
+        Ok(Exit { code, out_of_memory, kernel_panic: false })
     }
 
     /// Waits for the sandbox to exit. Returns `false` on timeout.

@@ -102,6 +102,8 @@ pub(crate) struct Run {
 pub(crate) struct LastExit {
     pub(crate) code: Option<i64>,
     pub(crate) out_of_memory: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) kernel_panic: bool,
 }
 
 impl Record {
