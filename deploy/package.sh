@@ -3,6 +3,7 @@
 #
 #   program   atoll_*.deb, and for other systems a tarball with the same files, including gVisor. Both need this machine's C library, or a newer one
 #   base      atoll-base_*.deb and its tarball: the default snapshot. Needs root
+#             atoll-vm_*.deb, on amd64: the optional components of the isolation level vm
 #   image     atoll-image-*.tar, for `docker load`: a node with both. Atoll builds it, so this machine must be able to run sandboxes
 #
 #   deploy/package.sh                   all of them; builds the release with its dashboard first
@@ -90,7 +91,7 @@ Maintainer: Atoll <root@localhost>
 Installed-Size: $(du -sk --exclude=DEBIAN "$tree" | cut -f1)
 Depends: $(libraries "$tree/usr/bin/atoll"), ca-certificates, e2fsprogs, iproute2, iptables, nftables, passwd
 Recommends: rclone
-Suggests: atoll-base, debootstrap, npm
+Suggests: atoll-base, atoll-vm, debootstrap, npm
 Description: sandboxes for untrusted code, on a mesh of equal nodes
  Runs sandboxes for AI agents and people on your own machines, and serves
  Daytona's interfaces. This is a node: API, previews, SSH and sandboxes.
@@ -158,6 +159,28 @@ EOF
   dpkg-deb --build -Znone --root-owner-group "$tree" "$out/atoll-base_${version}_$arch.deb" >&2
 }
 
+pack_vm() {
+  local tree=$1 components
+  components=$("$root/deploy/vm.sh" --cached)
+  install -d "$tree"/{DEBIAN,usr/lib/atoll/vm,usr/share/doc/atoll-vm}
+  cp -r "$components"/{usr,firmware,vmlinux,initramfs.cpio} "$tree/usr/lib/atoll/vm/"
+  install -m 644 "$components/copyright" "$tree/usr/share/doc/atoll-vm/"
+  chmod -R u=rwX,go=rX "$tree"
+  cat >"$tree/DEBIAN/control" <<EOF
+Package: atoll-vm
+Version: $version
+Architecture: $arch
+Section: admin
+Priority: optional
+Maintainer: Atoll <root@localhost>
+Installed-Size: $(du -sk --exclude=DEBIAN "$tree" | cut -f1)
+Enhances: atoll
+Description: virtual machines for Atoll's sandboxes
+ QEMU, virtiofsd and a guest kernel from Debian 13, with their libraries.
+EOF
+  dpkg-deb --build -Zgzip --root-owner-group "$tree" "$out/atoll-vm_${version}_$arch.deb" >&2
+}
+
 usage() { die "usage: $0 [--up-to program|base|image] [--binary PATH] [--arch amd64|arm64] [--out DIR]"; }
 own_arch=$(dpkg --print-architecture)
 arch=$own_arch binary='' up_to='' strip=strip
@@ -200,6 +223,7 @@ if [ "$up_to" != program ]; then
   say "packing the base snapshot"
   lay_out_base "$work/base"
   pack_base "$work/base"
+  [ "$arch" != amd64 ] || pack_vm "$work/vm"
 fi
 if [ "$up_to" = image ]; then
   "$root/deploy/container/image.sh" "$binary" "$out"/atoll{,-base}_"${version}_$arch.deb" "$out/atoll-image-$version-$arch.tar"
