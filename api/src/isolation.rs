@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 pub const ISOLATION: &str = "atoll/isolation";
-/// The label that enables Docker inside the sandbox. Requires gVisor.
+/// The label that enables Docker inside the sandbox. Requires a kernel of the sandbox's own.
 pub const DOCKER: &str = "atoll/docker";
 /// Docker's data directory inside the sandbox.
 pub const DOCKER_DATA: &str = "/var/lib/docker";
@@ -20,11 +20,15 @@ pub enum Isolation {
     SharedKernel,
     /// The same boundaries, plus a user-space kernel (gVisor).
     Gvisor,
+    /// The same boundaries around a virtual machine with its own Linux kernel. Experimental.
+    Vm,
 }
 
 impl Isolation {
-    pub const ALL: [Isolation; 2] = [Isolation::SharedKernel, Isolation::Gvisor];
-    /// The level of sandboxes with the [`DOCKER`] label.
+    pub const ALL: [Isolation; 3] = [Isolation::SharedKernel, Isolation::Gvisor, Isolation::Vm];
+    /// The weakest level of each [class](Isolation::class).
+    pub const CLASSES: [Isolation; 2] = [Isolation::SharedKernel, Isolation::Gvisor];
+    /// The weakest level of sandboxes with the [`DOCKER`] label.
     pub const FOR_DOCKER: Isolation = Isolation::Gvisor;
 
     /// Returns the label value.
@@ -32,6 +36,7 @@ impl Isolation {
         match self {
             Isolation::SharedKernel => "shared-kernel",
             Isolation::Gvisor => "gvisor",
+            Isolation::Vm => "vm",
         }
     }
 
@@ -44,7 +49,7 @@ impl Isolation {
     pub fn shares_file_locks(self) -> bool {
         match self {
             Isolation::SharedKernel => true,
-            Isolation::Gvisor => false,
+            Isolation::Gvisor | Isolation::Vm => false,
         }
     }
 
@@ -53,13 +58,14 @@ impl Isolation {
         match self {
             Isolation::SharedKernel => "the shared kernel",
             Isolation::Gvisor => "gVisor",
+            Isolation::Vm => "virtual machines",
         }
     }
 
     /// Returns whether pauses, forks and snapshots can include the sandbox's memory.
     pub fn saves_memory(self) -> bool {
         match self {
-            Isolation::SharedKernel => false,
+            Isolation::SharedKernel | Isolation::Vm => false,
             Isolation::Gvisor => true,
         }
     }
@@ -68,7 +74,7 @@ impl Isolation {
     pub fn class(self) -> &'static str {
         match self {
             Isolation::SharedKernel => "container",
-            Isolation::Gvisor => "linux-vm",
+            Isolation::Gvisor | Isolation::Vm => "linux-vm",
         }
     }
 
@@ -76,17 +82,16 @@ impl Isolation {
         *self == Isolation::default()
     }
 
-    /// Returns the requested level, or `None` if the labels request none. The error is a user-facing message.
+    /// Returns the level that the labels name, if any. The error is a user-facing message.
     pub fn from_labels(labels: &BTreeMap<String, String>) -> Result<Option<Isolation>, String> {
         let has_docker = wants_docker(labels)? == Some(true);
-        match labels.get(ISOLATION).map(String::as_str) {
-            None => Ok(has_docker.then_some(Isolation::FOR_DOCKER)),
-            Some("shared-kernel") if has_docker => {
-                Err(format!("{DOCKER} requires gVisor; remove the label {ISOLATION}"))
+        let Some(name) = labels.get(ISOLATION) else { return Ok(None) };
+        match Isolation::from_name(name) {
+            Some(level) if has_docker && level < Isolation::FOR_DOCKER => {
+                Err(format!("{DOCKER} requires gVisor or a virtual machine; remove the label {ISOLATION}"))
             }
-            Some("shared-kernel") => Ok(Some(Isolation::SharedKernel)),
-            Some("gvisor") => Ok(Some(Isolation::Gvisor)),
-            Some(other) => Err(format!("{ISOLATION} must be `gvisor` or `shared-kernel`, not {other:?}")),
+            Some(level) => Ok(Some(level)),
+            None => Err(format!("{ISOLATION} must be `shared-kernel`, `gvisor` or `vm`, not {name:?}")),
         }
     }
 }
@@ -100,6 +105,12 @@ impl IsolationSet {
     pub fn up_to(strongest: Isolation) -> IsolationSet {
         let levels = Isolation::ALL.into_iter().filter(|level| *level <= strongest);
         levels.fold(IsolationSet::default(), IsolationSet::with)
+    }
+
+    /// Returns the levels of a node. It offers `vm` independently of the others, of which it reports the strongest.
+    pub fn of_node(strongest: Isolation, offers_vm: bool) -> IsolationSet {
+        let levels = IsolationSet::up_to(strongest);
+        if offers_vm { levels.with(Isolation::Vm) } else { levels }
     }
 
     pub fn with(self, level: Isolation) -> IsolationSet {
@@ -141,25 +152,28 @@ mod tests {
         assert_eq!(parse("shared-kernel"), Ok(Some(Isolation::SharedKernel)));
         assert_eq!(Isolation::from_labels(&BTreeMap::new()), Ok(None));
         assert!(parse("kata").unwrap_err().contains("kata"));
-        assert!(Isolation::SharedKernel < Isolation::Gvisor);
+        assert_eq!(parse("vm"), Ok(Some(Isolation::Vm)));
+        assert!(Isolation::ALL.is_sorted());
     }
 
     #[test]
     fn set_contains_only_its_levels() {
-        use Isolation::{Gvisor, SharedKernel};
+        use Isolation::{Gvisor, SharedKernel, Vm};
         let levels = |set: IsolationSet| set.levels().collect::<Vec<_>>();
         assert!(levels(IsolationSet::default()).is_empty());
         assert_eq!(levels(Gvisor.into()), [Gvisor]);
         assert_eq!(levels(IsolationSet::up_to(SharedKernel)), [SharedKernel]);
         assert_eq!(levels(IsolationSet::up_to(Gvisor)), [SharedKernel, Gvisor]);
+        assert_eq!(levels(IsolationSet::of_node(SharedKernel, true)), [SharedKernel, Vm]);
     }
 
     #[test]
-    fn docker_requires_gvisor() {
+    fn docker_excludes_the_shared_kernel() {
         let parse = |labels: &[(&str, &str)]| {
             Isolation::from_labels(&labels.iter().map(|&(name, value)| (name.into(), value.into())).collect())
         };
-        assert_eq!(parse(&[(DOCKER, "true")]), Ok(Some(Isolation::Gvisor)));
+        assert_eq!(parse(&[(DOCKER, "true")]), Ok(None));
+        assert_eq!(parse(&[(DOCKER, "true"), (ISOLATION, "vm")]), Ok(Some(Isolation::Vm)));
         assert_eq!(parse(&[(DOCKER, "false")]), Ok(None));
         assert!(parse(&[(DOCKER, "yes")]).unwrap_err().contains("yes"));
         assert!(parse(&[(DOCKER, "true"), (ISOLATION, "shared-kernel")]).unwrap_err().contains(ISOLATION));

@@ -73,6 +73,7 @@ mod tests {
             (COPIES, "2"),
             (WAKE_ON_REQUEST, "true"),
             (CHECKPOINT_HISTORY, "3"),
+            (ISOLATION, "gvisor"),
             (DOCKER, "true"),
             (ARCHITECTURE, "arm64"),
         ];

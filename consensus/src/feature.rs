@@ -3,6 +3,8 @@
 //! Each node announces the newest command version that it understands. A feature may be used once the lowest
 //! version in the cluster has reached the version that introduced the feature.
 
+use atoll_api::isolation::Isolation;
+
 use crate::group::ClusterGroup;
 use crate::state::cluster::ClusterState;
 
@@ -186,6 +188,8 @@ pub enum Feature {
     MinIsolation,
     /// A default isolation level for the cluster.
     DefaultIsolation,
+    /// The isolation level `vm`, whose name earlier releases cannot parse.
+    VmIsolation,
 }
 
 impl Feature {
@@ -220,7 +224,7 @@ impl Feature {
             | Self::CustomDomains => 15,
             Self::ClusterDomain | Self::Architectures => 21,
             Self::RequestedNodes | Self::Diagnostics => 21,
-            Self::MinIsolation | Self::DefaultIsolation => 21,
+            Self::MinIsolation | Self::DefaultIsolation | Self::VmIsolation => 21,
             Self::DockerInSandbox | Self::SandboxClasses => 16,
             Self::LastUses | Self::ClassFilter | Self::VolumeMoves => 17,
             Self::LostNodeArchives => 18,
@@ -275,6 +279,15 @@ impl ClusterState {
             (true, _) => Ok(()),
             (false, Some(_)) => Err(Unsupported::UpgradeHeld),
             (false, None) => Err(Unsupported::OlderNodes { lacking }),
+        }
+    }
+
+    /// Fails unless every node understands the isolation level.
+    pub fn require_level(&self, level: Isolation) -> Result<(), Unsupported> {
+        match level {
+            Isolation::SharedKernel => Ok(()),
+            Isolation::Gvisor => self.require(Feature::Isolation, "does not support isolation levels"),
+            Isolation::Vm => self.require(Feature::VmIsolation, "does not support virtual machines"),
         }
     }
 }

@@ -303,6 +303,7 @@ impl Simulation {
             fence: None,
             isolation: None,
             min_isolation: None,
+            vm: None,
             architecture: None,
         }
     }

@@ -531,6 +531,7 @@ async fn leader_that_lost_unsynced_entry_does_not_reuse_term() {
         fence: None,
         isolation: None,
         min_isolation: None,
+        vm: None,
         architecture: None,
     };
     let leader = region(&simulation, 1);

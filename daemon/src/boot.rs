@@ -241,7 +241,9 @@ async fn serve(options: Options, config: DaemonConfig, handled: SigSet, write_si
         crate::limits::oom_killer::spawn(reaper.watch_children()).context("start the OOM killer")?;
     }
     if config.docker {
-        crate::limits::task_limit::apply_to_root();
+        if !kernel::runs_unmodified_docker() {
+            crate::limits::task_limit::apply_to_root();
+        }
         start_docker(&sandbox, &features, &accounts).await?;
     } else if std::process::id() == 1 {
         tokio::spawn(crate::docker::disabled::serve());

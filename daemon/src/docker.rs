@@ -23,11 +23,12 @@ use tokio::time::{sleep, timeout};
 
 use crate::child::environment::ProgramEnv;
 use crate::child::launch::{Launch, Launcher};
-use crate::sys::async_fd;
+use crate::sys::{async_fd, kernel};
 use status::EngineState;
 
 const SOCKET: &str = "/var/run/docker.sock";
-const START_SCRIPT: &str = include_str!("docker/start.sh");
+const GVISOR_SCRIPT: &str = include_str!("docker/start.sh");
+const LINUX_SCRIPT: &str = include_str!("docker/start-linux.sh");
 const REJECT_TIMEOUT: Duration = Duration::from_secs(1);
 const PING_INTERVAL: Duration = Duration::from_millis(200);
 const NO_ENGINE: &str = "dockerd does not start in this sandbox: see /var/log/dockerd.log";
@@ -80,8 +81,9 @@ impl Docker {
     }
 
     async fn run_engine(&self) -> io::Result<()> {
+        let script = if kernel::runs_unmodified_docker() { LINUX_SCRIPT } else { GVISOR_SCRIPT };
         let args =
-            ["-c", START_SCRIPT, "start-dockerd", &outbound_address()?.to_string()].map(str::to_owned).into();
+            ["-c", script, "start-dockerd", &outbound_address()?.to_string()].map(str::to_owned).into();
         let launch =
             Launch { program: "/bin/sh".into(), arg0: None, args, env: self.env.clone(), cwd: "/".into() };
         let mut engine = self.as_root.start_on_socket(launch, self.socket.try_clone()?.into()).await?;

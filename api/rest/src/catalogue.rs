@@ -160,7 +160,7 @@ pub struct CreateSnapshot {
     /// Restricts the snapshot to one region.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub region_id: Option<String>,
-    /// `container`, or `linux-vm` to run sandboxes on gVisor.
+    /// `container`, or `linux-vm` to run sandboxes on gVisor, or in virtual machines if the operator has chosen that.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sandbox_class: Option<String>,
 }

@@ -155,9 +155,12 @@ pub struct ClusterNode {
     /// The number of volumes placed on the node. Absent if a release before 0.4.0 counted them as sandboxes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volumes: Option<u32>,
-    /// The strongest isolation that the node offers. Absent if its region is unreachable.
+    /// The strongest isolation that the node offers, apart from `vm`. Absent if its region is unreachable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub isolation: Option<Isolation>,
+    /// Whether the node offers the isolation level `vm`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub vm: bool,
     /// Shown only to administrators. Absent if the node's region is unreachable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub load: Option<NodeLoad>,
@@ -182,7 +185,12 @@ impl ClusterNode {
 
     /// Returns whether the node is known not to offer the isolation level.
     pub fn lacks(&self, level: Isolation) -> bool {
-        self.isolation.is_some_and(|strongest| !IsolationSet::up_to(strongest).contains(level))
+        self.isolation.is_some_and(|strongest| !IsolationSet::of_node(strongest, self.vm).contains(level))
+    }
+
+    /// Returns the strongest isolation level that the node offers, if its region is reachable.
+    pub fn strongest_isolation(&self) -> Option<Isolation> {
+        IsolationSet::of_node(self.isolation?, self.vm).levels().last()
     }
 
     /// Returns whether the node accepts new sandboxes.

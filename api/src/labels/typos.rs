@@ -42,8 +42,9 @@ pub fn find_typo(key: &str, value: &str) -> Option<Typo> {
     let namespace = key.split_once('/').map(|(namespace, _)| namespace.trim().to_lowercase());
     // Kubernetes users may write a domain, such as `atoll.io`.
     let is_in_namespace = namespace.is_some_and(|namespace| namespace.split('.').next() == Some(NAMESPACE));
-    let wants_gvisor = value.trim().eq_ignore_ascii_case(Isolation::Gvisor.name());
-    let is_about_isolation = wants_gvisor || letters.contains("isolat") || letters.contains("gvisor");
+    let names_level = |level: Isolation| value.trim().eq_ignore_ascii_case(level.name());
+    let wants_own_kernel = names_level(Isolation::Gvisor) || names_level(Isolation::Vm);
+    let is_about_isolation = wants_own_kernel || letters.contains("isolat") || letters.contains("gvisor");
     let security_label = SECURITY_LABELS.into_iter().find(|label| resembles(&letters, label));
     if let Some(label) = security_label.or((is_in_namespace && is_about_isolation).then_some(ISOLATION)) {
         return Some(Typo::Unsafe(format!(
@@ -51,7 +52,7 @@ pub fn find_typo(key: &str, value: &str) -> Option<Typo> {
         )));
     }
     // Without the namespace, this may be the user's own label.
-    let lacks_namespace = letters == "isolation" && wants_gvisor;
+    let lacks_namespace = letters == "isolation" && wants_own_kernel;
     let similar = OTHER_LABELS.into_iter().find(|label| resembles(&letters, label));
     let hint = match similar.or(lacks_namespace.then_some(ISOLATION)) {
         Some(label) => format!("did you mean {label}?"),

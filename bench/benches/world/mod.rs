@@ -100,6 +100,7 @@ pub fn empty_region(nodes: u64) -> RegionState {
                 fence: None,
                 isolation: None,
                 min_isolation: None,
+                vm: None,
                 architecture: None,
             },
         );

@@ -89,6 +89,7 @@ impl Standalone {
             attach_layers: false,
             parked,
             gvisor: None,
+            vm: None,
         };
         let store = StoreConfig {
             dir: dir.path().join("store"),

@@ -114,6 +114,7 @@ pub fn node_offers(nodes: u64) -> Vec<RegionCommand> {
             fence: None,
             isolation: None,
             min_isolation: None,
+            vm: None,
             architecture: None,
         })
         .collect()

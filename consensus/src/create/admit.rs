@@ -135,13 +135,13 @@ pub fn check_isolation(
     settings: &LabelSettings,
 ) -> Result<Isolation, CreateRejection> {
     let required = cluster.required_isolation(organization_id);
-    let isolation = settings.isolation.unwrap_or_else(|| cluster.default_isolation_for(organization_id));
+    let weakest = if settings.has_docker() { Isolation::FOR_DOCKER } else { Isolation::default() };
+    let isolation =
+        settings.isolation.unwrap_or_else(|| cluster.default_isolation_for(organization_id).max(weakest));
     if isolation < required {
         return Err(CreateRejection::WeakerThanOrganization(required));
     }
-    if !isolation.is_default() {
-        cluster.require(Feature::Isolation, "does not support isolation levels")?;
-    }
+    cluster.require_level(isolation)?;
     if settings.has_docker() {
         cluster.require(Feature::DockerInSandbox, "does not support Docker in sandboxes")?;
     }
@@ -164,6 +164,7 @@ fn resumable_memory<'a>(
     let architecture = architecture::of_snapshot(region, snapshot);
     let can_resume = |node: &RegionNode| {
         node.isolation_levels().contains(level)
+            && node.min_isolation <= level
             && node.health == NodeHealth::Ready
             && node.architecture.zip(architecture).is_none_or(|(own, required)| own == required)
     };

@@ -3,7 +3,7 @@
 use atoll_api::buckets::BucketMount;
 use atoll_api::egress::EgressPolicy;
 use atoll_api::ids::{SandboxId, UserId};
-use atoll_api::isolation::Isolation::{Gvisor, SharedKernel};
+use atoll_api::isolation::Isolation::{Gvisor, SharedKernel, Vm};
 use atoll_api::labels::LabelSettings;
 use atoll_api::sandbox::{Phase, Resources, VolumeMount, Volumes};
 
@@ -185,7 +185,7 @@ impl Case {
     }
 
     fn docker(&mut self) -> &mut Case {
-        (self.settings.docker, self.settings.isolation) = (Some(true), Some(Gvisor));
+        self.settings.docker = Some(true);
         self
     }
 
@@ -266,6 +266,10 @@ fn isolation_is_never_weaker_than_anyone_asks_for() {
             Err(WeakerThanSnapshot("base".into(), Gvisor)),
         ),
         ("older nodes", |c| c.hold_before(Feature::Isolation).settings.isolation = Some(Gvisor), held()),
+        ("VM", |c| c.settings.isolation = Some(Vm), Ok(Vm)),
+        ("VM on older nodes", |c| c.hold_before(Feature::VmIsolation).settings.isolation = Some(Vm), held()),
+        ("VM instead of memory", |c| c.memory().cluster.default_isolation = Vm, Ok(Vm)),
+        ("Docker with a stronger default", |c| c.docker().cluster.default_isolation = Vm, Ok(Vm)),
         ("Docker on older nodes", |c| _ = c.hold_before(Feature::DockerInSandbox).docker(), held()),
         (
             "bucket in Docker's directory",
@@ -321,6 +325,27 @@ fn an_unavailable_default_never_falls_back() {
         ("no node, with a queue", |c| strict(c).queue_minutes = Some(5), rejected()),
         ("label", |c| strict(c).settings.isolation = Some(SharedKernel), on(1)),
         ("one node", |c| strict(c).world.state.nodes.get_mut(&NodeId(2)).unwrap().isolation = Gvisor, on(2)),
+    ]);
+}
+
+#[test]
+fn virtual_machines_and_gvisor_are_offered_independently() {
+    fn with_nodes(case: &mut Case, vm_node: u64) -> &mut Case {
+        for number in [1, 2] {
+            let node = case.world.state.nodes.get_mut(&NodeId(number)).unwrap();
+            node.vm = number == vm_node;
+            node.isolation = if node.vm { SharedKernel } else { Gvisor };
+        }
+        case
+    }
+    assert_plans(&[
+        ("VM", |c| with_nodes(c, 2).settings.isolation = Some(Vm), on(2)),
+        ("gVisor", |c| with_nodes(c, 1).settings.isolation = Some(Gvisor), on(2)),
+        (
+            "only gVisor",
+            |c| with_nodes(c, 0).settings.isolation = Some(Vm),
+            CreatePlan::Reject(NoIsolation(Vm)),
+        ),
     ]);
 }
 

@@ -209,6 +209,7 @@ fn failover_spreads_over_overcommitted_nodes_with_similar_pressure() {
             fence: None,
             isolation: None,
             min_isolation: None,
+            vm: None,
             architecture: None,
         });
     }
@@ -376,6 +377,7 @@ fn large_failover_is_split_across_plans() {
             fence: None,
             isolation: None,
             min_isolation: None,
+            vm: None,
             architecture: None,
         };
         assert_eq!(state.apply(command), RegionOutcome::Applied);

@@ -192,9 +192,12 @@ pub struct RegionNode {
     /// Whether the node is permanently gone. See [`RegionCommand::GiveUpNode`].
     #[serde(default)]
     pub is_given_up: bool,
-    /// The strongest isolation that the node supports.
+    /// The strongest isolation that the node supports, apart from [`Isolation::Vm`].
     #[serde(default)]
     pub isolation: Isolation,
+    /// Whether the node supports [`Isolation::Vm`], which does not imply gVisor.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub vm: bool,
     /// The level at which the node runs sandboxes that ask for a weaker one.
     #[serde(default, skip_serializing_if = "Isolation::is_default")]
     pub min_isolation: Isolation,

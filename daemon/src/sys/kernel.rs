@@ -1,4 +1,4 @@
-//! The features in which Linux and gVisor differ. No other module detects the kernel.
+//! The features in which the host's Linux, gVisor and a virtual machine's Linux differ. No other module detects the kernel.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -9,6 +9,8 @@ use rustix::thread::{CpuSet, sched_setaffinity};
 
 /// The fixed build date that gVisor reports.
 const GVISOR_VERSION: &std::ffi::CStr = c"#1 SMP Sun Jan 10 15:06:54 PST 2016";
+/// The runtime passes this to the kernel of a virtual machine.
+const VM_ARGUMENT: &str = "atoll.vm";
 
 fn is_gvisor() -> bool {
     static IS_GVISOR: LazyLock<bool> = LazyLock::new(|| {
@@ -18,19 +20,32 @@ fn is_gvisor() -> bool {
     *IS_GVISOR
 }
 
+fn is_vm() -> bool {
+    static IS_VM: LazyLock<bool> = LazyLock::new(|| {
+        let arguments = std::fs::read_to_string("/proc/cmdline").unwrap_or_default();
+        arguments.split_whitespace().any(|argument| argument == VM_ARGUMENT)
+    });
+    *IS_VM
+}
+
 /// Returns whether the kernel kills a process when the sandbox reaches its memory limit.
 pub fn has_oom_killer() -> bool {
     !is_gvisor()
 }
 
-/// Returns whether `/sys/fs/cgroup` shows cgroups of the host, which enforce the sandbox's limits.
+/// Returns whether `/sys/fs/cgroup` shows the cgroups that enforce the sandbox's limits.
 pub fn exposes_host_cgroups() -> bool {
     !is_gvisor()
 }
 
 /// Returns whether the kernel may serve sockets itself, instead of using the host's network stack.
 pub fn may_have_own_network_stack() -> bool {
-    is_gvisor()
+    is_gvisor() || is_vm()
+}
+
+/// Returns whether Docker can use the kernel's firewall and cgroups as on any Linux machine.
+pub fn runs_unmodified_docker() -> bool {
+    !is_gvisor()
 }
 
 /// Returns whether the runtime can start the daemon with its memory in a user namespace above the sandbox's.
@@ -53,11 +68,14 @@ pub fn watches_use_descriptors() -> bool {
 pub fn hides_external_changes(dir: &Path) -> bool {
     /// gVisor reports this type for all mounts of the host's directories: the root and the volumes.
     const V9FS_MAGIC: FsWord = 0x0102_1997;
+    /// A virtual machine has these directories on virtio-fs.
+    const FUSE_MAGIC: FsWord = 0x6573_5546;
     static ROOT_DEVICE: OnceLock<Option<u64>> = OnceLock::new();
     let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
-    is_gvisor()
+    let host_type = if is_gvisor() { V9FS_MAGIC } else { FUSE_MAGIC };
+    (is_gvisor() || is_vm())
         && device(dir) != *ROOT_DEVICE.get_or_init(|| device(Path::new("/")))
-        && statfs(dir).is_ok_and(|found| found.f_type == V9FS_MAGIC)
+        && statfs(dir).is_ok_and(|found| found.f_type == host_type)
 }
 
 /// Returns whether CPUs are virtual, so that an affinity mask does not pin a thread to CPUs of the host.

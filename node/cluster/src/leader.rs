@@ -6,4 +6,5 @@ pub mod preview_tokens;
 pub mod queue;
 pub mod refill;
 pub mod region;
+mod vm_offer;
 pub mod webhooks;

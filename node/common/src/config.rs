@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow};
 use atoll_api::ids::RegionName;
+use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::Resources;
 use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
@@ -98,6 +99,10 @@ pub struct Config {
     /// Rules that give sandboxes [default labels](labels.md#default-labels) by image. Must match on all nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub default_labels: Vec<LabelRule>,
+    /// The [isolation level](../operate/isolation.md#select-a-level) of new snapshots with the class `linux-vm`: `"gvisor"` or `"vm"`.
+    /// Must match on all nodes. Default: `"gvisor"`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub linux_vm_class: Option<Isolation>,
     /// The path of the JSON [access log](../operate/audit.md#access-log), writable by the node's user. Default:
     /// disabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -161,6 +166,7 @@ impl Config {
             trust_forwarded_host: false,
             default_snapshot: default_snapshot(),
             default_labels: Vec::new(),
+            linux_vm_class: None,
             runtime: RuntimeConfig::default(),
             capacity: Capacity::default(),
             timing: Timing::default(),

@@ -7,10 +7,12 @@ use std::sync::Arc;
 
 use atoll_api::access::Caller;
 use atoll_api::ids::RegionName;
+use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::Resources;
 use atoll_api_rest::SnapshotWarming;
 use atoll_cluster::context::NodeContext;
 use atoll_common::clock::now_ms;
+use atoll_common::config::Config;
 use atoll_common::config::DEFAULT_RESOURCES;
 use atoll_common::secrets::Secrets;
 use atoll_consensus::Feature;
@@ -40,15 +42,18 @@ pub(crate) struct CatalogueHandler {
     pub(crate) cluster: ClusterGroup,
     pub(crate) secrets: Arc<Secrets>,
     pub(crate) layers: Arc<LayerCache>,
+    /// The isolation level of new snapshots of the class `linux-vm`.
+    linux_vm_class: Isolation,
 }
 
 impl CatalogueHandler {
-    pub(crate) fn new(node: &NodeContext, layers: Arc<LayerCache>) -> CatalogueHandler {
+    pub(crate) fn new(config: &Config, node: &NodeContext, layers: Arc<LayerCache>) -> CatalogueHandler {
         CatalogueHandler {
             home: node.home.clone(),
             cluster: node.cluster.clone(),
             secrets: node.secrets.clone(),
             layers,
+            linux_vm_class: config.linux_vm_class.unwrap_or(Isolation::Gvisor),
         }
     }
 
@@ -168,8 +173,11 @@ impl CatalogueHandler {
         if tags.is_some() {
             self.require_tags()?;
         }
+        // A request names a class, which stands for its weakest level.
+        let isolation = if isolation.is_default() { isolation } else { isolation.max(self.linux_vm_class) };
         if !isolation.is_default() {
             self.cluster.require(Feature::SandboxClasses, "does not support sandbox classes")?;
+            self.cluster.read(|state| state.require_level(isolation))?;
         }
         if let Some(region) = &region {
             require_region(&self.cluster, region)?;

@@ -123,7 +123,7 @@ impl ControlPlane {
         let daemons = Daemons::new(records.clone(), dial.clone());
         Ok(ControlPlane {
             bucket_handler: BucketHandler::new(node, buckets::destination_policy(config)?, records.clone()),
-            catalogue_handler: CatalogueHandler::new(node, layers.clone()),
+            catalogue_handler: CatalogueHandler::new(config, node, layers.clone()),
             cluster_handler: ClusterHandler::new(node, &dependencies, webhook_policy.clone()),
             member_handler: MemberHandler::new(node.cluster.clone(), mailer(config, &node.cluster)?),
             webhook_handler: WebhookHandler::new(node, webhook_policy.clone()),

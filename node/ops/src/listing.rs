@@ -43,6 +43,7 @@ pub struct Bounds {
     pub cpu: Between,
     pub memory_gib: Between,
     pub disk_gib: Between,
+    /// Matches every level of the same [class](Isolation::class).
     pub isolation: Option<Isolation>,
     pub public: Option<bool>,
     pub recoverable: Option<bool>,

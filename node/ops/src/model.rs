@@ -500,9 +500,12 @@ pub struct NodeView {
     /// `None` if the node's region did not report it.
     #[serde(default)]
     pub volumes: Option<u32>,
-    /// The strongest isolation level that the node supports, or `None` if its region did not report it.
+    /// The strongest isolation level that the node supports apart from `vm`, or `None` if its region did not report it.
     #[serde(default)]
     pub isolation: Option<Isolation>,
+    /// Whether the node supports [`Isolation::Vm`].
+    #[serde(default)]
+    pub vm: bool,
     /// `None` if the node's region did not report it.
     #[serde(default)]
     pub load: Option<atoll_api_rest::NodeLoad>,

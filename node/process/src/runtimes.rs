@@ -70,7 +70,7 @@ fn open_with(
             };
             Ok(Arc::new(DockerRuntime::new(config).context("set up the docker runtime")?))
         }
-        RuntimeKind::Embedded | RuntimeKind::Gvisor => {
+        RuntimeKind::Embedded | RuntimeKind::Gvisor | RuntimeKind::Vm => {
             let program = std::env::current_exe().context("find this program")?;
             let range = config.sandbox_network()?;
             let embedded = EmbeddedConfig {
@@ -101,6 +101,7 @@ fn open_with(
                 user_namespaces: runtime.user_namespaces,
                 pin_cpus: runtime.pin_cpus,
                 gvisor: runtime.gvisor(),
+                vm: runtime.vm(),
                 layers_budget_bytes: config.layers_budget_bytes(),
                 idle_after: Duration::from_secs(60),
             };

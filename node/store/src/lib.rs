@@ -79,7 +79,7 @@ pub async fn unpack_base(config: &Config, store: &Store, runner: &RunnerHandle) 
 /// Returns the runner's image source.
 pub fn source(config: &Config, store: &Store) -> Arc<dyn ImageSource> {
     match config.runtime.kind {
-        RuntimeKind::Embedded | RuntimeKind::Gvisor => Arc::new(store.clone()),
+        RuntimeKind::Embedded | RuntimeKind::Gvisor | RuntimeKind::Vm => Arc::new(store.clone()),
         RuntimeKind::Docker => Arc::new(EngineImages { store: Some(store.clone()) }),
     }
 }

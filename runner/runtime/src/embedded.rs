@@ -9,13 +9,15 @@
 //!  stop     ── signals the init process; the kernel kills all others with it
 //! ```
 //!
-//! On gVisor the init executes `runsc`, which starts the daemon. The `kernel` module hides this difference.
+//! On gVisor the init executes `runsc`, and for a virtual machine a script that runs QEMU. These then start the
+//! daemon. The `kernel` module hides the differences.
 //!
 //! Sandboxes keep running when the runner exits. The next runner adopts them from their records on disk.
 
 pub mod buckets;
 pub mod gvisor;
 pub mod network;
+pub mod vm;
 
 mod admission;
 mod context;

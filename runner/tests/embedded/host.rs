@@ -71,6 +71,7 @@ impl Host {
             attach_layers: false,
             parked: 2,
             gvisor,
+            vm: None,
             layers_budget_bytes: 1 << 30,
             idle_after: Duration::from_secs(60),
         };

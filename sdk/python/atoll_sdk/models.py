@@ -101,7 +101,7 @@ class Sandbox(Model):
     error_reason: str | None = None
     gpu: int
     id: str
-    isolation: Literal["shared-kernel", "gvisor"] | str | None = None
+    isolation: Literal["shared-kernel", "gvisor", "vm"] | str | None = None
     """The isolation level at which the sandbox runs. An Atoll extension, absent before 0.4.0."""
     kvm: bool
     labels: dict[str, str]

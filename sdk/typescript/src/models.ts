@@ -75,7 +75,7 @@ export interface Sandbox {
   gpu: number
   id: string
   /** The isolation level at which the sandbox runs. An Atoll extension, absent before 0.4.0. */
-  isolation?: "shared-kernel" | "gvisor" | null
+  isolation?: "shared-kernel" | "gvisor" | "vm" | null
   kvm: boolean
   labels: Record<string, string>
   lastActivityAt: string

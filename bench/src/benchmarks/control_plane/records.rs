@@ -281,6 +281,7 @@ fn commands(
         fence: None,
         isolation: None,
         min_isolation: None,
+        vm: None,
         architecture: None,
     })?;
     for number in numbers {

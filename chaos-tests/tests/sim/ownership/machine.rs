@@ -353,6 +353,7 @@ impl Process {
             fence,
             isolation: None,
             min_isolation: None,
+            vm: None,
             architecture: None,
         };
         let _ = timeout(REQUEST_TIMEOUT, self.region.propose(offer)).await;

@@ -31,6 +31,7 @@ impl Region {
                 fence: None,
                 isolation: None,
                 min_isolation: None,
+                vm: None,
                 architecture: None,
             });
         }

@@ -32,10 +32,12 @@ impl RegionState {
                 fence,
                 isolation,
                 min_isolation,
+                vm,
                 architecture,
             } => self
                 .offer_node(node_id, total, sandboxes_max, now_ms, fence, isolation)
                 .map(|()| self.set_architecture(node_id, architecture))
+                .map(|()| self.set_offers_vm(node_id, vm))
                 .map(|()| self.set_min_isolation(node_id, min_isolation)),
             SetNodeHealth { node_id, health, now_ms } => self.set_node_health(node_id, health, now_ms),
             GiveUpNode { node_id } => self.give_up_node(node_id),

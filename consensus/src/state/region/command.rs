@@ -51,6 +51,9 @@ pub enum RegionCommand {
         /// `None` keeps the current value. Requires [`crate::Feature::MinIsolation`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         min_isolation: Option<Isolation>,
+        /// `None` keeps the current value. `Some(true)` requires [`crate::Feature::VmIsolation`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        vm: Option<bool>,
         /// `None` keeps the current value. Requires [`crate::Feature::Architectures`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         architecture: Option<Architecture>,

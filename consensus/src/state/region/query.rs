@@ -281,7 +281,7 @@ pub fn is_claimable_as(member: &SandboxSpec, requested: &SandboxSpec) -> bool {
 impl RegionNode {
     /// The isolation levels that a sandbox on this node can ask for.
     pub fn isolation_levels(&self) -> IsolationSet {
-        IsolationSet::up_to(self.isolation)
+        IsolationSet::of_node(self.isolation, self.vm)
     }
 
     /// Capacity that is not reserved. Zero if the node has shrunk below what is reserved.

@@ -41,7 +41,7 @@ pub fn nodes(cluster: &Cluster) {
             Cell::optional(node.zone.as_ref()),
             Cell::new(node.sandboxes),
             Cell::new(node.https.as_ref().unwrap_or(&node.http)),
-            Cell::optional(node.isolation.map(Isolation::name)),
+            Cell::optional(node.strongest_isolation().map(Isolation::name)),
             Cell::dim(node.id),
         ]
     });

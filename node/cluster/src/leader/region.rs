@@ -52,6 +52,8 @@ pub struct RegionController {
     /// The strongest isolation level that this node's runtime supports.
     pub(crate) isolation: Isolation,
     pub(crate) min_isolation: Isolation,
+    /// Whether the components of virtual machines are installed. See [`RegionController::offer_vm`].
+    pub(crate) has_vm: bool,
     pub(crate) node_down_after_ms: u64,
     /// Whether this node has never served requests.
     pub(crate) is_joining: bool,
@@ -76,6 +78,7 @@ impl RegionController {
             capacity: config.capacity(),
             isolation: config.runtime.isolation(),
             min_isolation: config.runtime.min_isolation(),
+            has_vm: config.runtime.vm().is_some(),
             node_down_after_ms: config.timing.node_down_after_ms,
             is_joining,
         }
@@ -103,6 +106,7 @@ impl RegionController {
                     fence: fencing_node.map(|node| FencePromise { fences: true, away_ms: node.away_ms }),
                     isolation: Some(self.isolation),
                     min_isolation: self.cluster.supports(Feature::MinIsolation).then_some(self.min_isolation),
+                    vm: (!self.has_vm).then_some(false),
                     architecture: self.architecture(),
                 };
                 retry_until_decided("register this node's capacity", || self.region.propose(offer.clone()))
@@ -142,20 +146,20 @@ impl RegionController {
     pub fn reregister(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             if !self.isolation.is_default() && !self.cluster.supports(Feature::Isolation) {
-                self.offer_once_supported(Feature::Isolation).await;
+                self.offer_once_supported(Feature::Isolation, None).await;
             }
             if self.region.read(|state| state.node_architecture(self.me)) != Some(Architecture::HOST) {
-                self.offer_once_supported(Feature::Architectures).await;
+                self.offer_once_supported(Feature::Architectures, None).await;
             }
             let registered =
                 self.region.read(|state| state.nodes.get(&self.me).map(|node| node.min_isolation));
             if registered != Some(self.min_isolation) {
-                self.offer_once_supported(Feature::MinIsolation).await;
+                self.offer_once_supported(Feature::MinIsolation, None).await;
             }
         })
     }
 
-    async fn offer_once_supported(&self, feature: Feature) {
+    pub(super) async fn offer_once_supported(&self, feature: Feature, vm: Option<bool>) {
         let mut changes = self.cluster.changes();
         while !self.cluster.supports(feature) {
             if changes.changed().await.is_err() {
@@ -174,6 +178,7 @@ impl RegionController {
             fence: has_grace_period.then_some(FencePromise { fences: true, away_ms: node.away_ms }),
             isolation: Some(self.isolation),
             min_isolation: self.cluster.supports(Feature::MinIsolation).then_some(self.min_isolation),
+            vm,
             architecture: self.architecture(),
         };
         retry_until_decided("register this node's features", || self.region.propose(offer.clone())).await;

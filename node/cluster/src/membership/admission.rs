@@ -7,6 +7,7 @@ use std::time::SystemTime;
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use atoll_api::ids::{NodeId, RegionName};
+use atoll_api::isolation::Isolation;
 use atoll_certs::ca::node_id_of_request;
 use atoll_certs::seal::ClusterSecret;
 use atoll_common::clock::now_ms;
@@ -228,6 +229,14 @@ fn check_isolation(state: &ClusterState, command_version: u32) -> Result<(), Str
         return Err(
             "this cluster has a default isolation level; upgrade the node to 0.4.0 or later first".into()
         );
+    }
+    let mut levels = state
+        .organizations
+        .values()
+        .map(|organization| organization.settings.isolation)
+        .chain(state.snapshots.values().map(|snapshot| snapshot.isolation));
+    if command_version < Feature::VmIsolation.since() && levels.any(|level| level == Isolation::Vm) {
+        return Err("this cluster uses virtual machines; upgrade the node to 0.4.0 or later first".into());
     }
     Ok(())
 }

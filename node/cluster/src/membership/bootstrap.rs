@@ -76,7 +76,7 @@ pub fn init_cluster(
     isolation: Isolation,
 ) -> Result<Bootstrapped> {
     ensure!(
-        IsolationSet::up_to(config.runtime.isolation()).contains(isolation),
+        IsolationSet::of_node(config.runtime.isolation(), config.runtime.vm().is_some()).contains(isolation),
         "this node does not offer {}; install it and use the embedded runtime, or omit --isolation",
         isolation.title()
     );

@@ -153,6 +153,7 @@ impl LeaseController {
             fence: Some(fence),
             isolation: None,
             min_isolation: None,
+            vm: None,
             architecture: None,
         };
         let result = tokio::time::timeout(LEADER_TIMEOUT, self.owner.region.propose(offer)).await;

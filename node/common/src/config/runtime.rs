@@ -9,6 +9,7 @@ use atoll_api::isolation::Isolation;
 use atoll_images::store::Mirrors;
 use atoll_reconciler::AfterRestart;
 use atoll_runtime::embedded::gvisor::{GvisorConfig, NetworkMode, installed_runsc};
+use atoll_runtime::embedded::vm::{self, VmConfig};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
@@ -19,7 +20,7 @@ use crate::account::Account;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RuntimeConfig {
-    /// The [runtime](../get-started/concepts.md#runtimes): `embedded`, `gvisor` or `docker`.
+    /// The [runtime](../get-started/concepts.md#runtimes): `embedded`, `gvisor`, `vm` or `docker`.
     pub kind: RuntimeKind,
     /// The image of the default snapshot, which `atoll image make` builds. It must be in `seeds`, or in Docker Engine
     /// for the Docker runtime.
@@ -84,6 +85,12 @@ pub struct RuntimeConfig {
     /// Maximum number of gVisor instances that wait on [standby](../operate/gvisor.md#standby-instances) for new sandboxes. 0 disables them.
     /// Default: 4.
     pub gvisor_standby: Option<u8>,
+    /// The directory with QEMU and the guest's kernel, for the [isolation level](../operate/isolation.md#virtual-machines) `vm`.
+    /// Default: `/usr/local/lib/atoll/vm` or `/usr/lib/atoll/vm`, if it exists.
+    pub vm_components: Option<PathBuf>,
+    /// Runs virtual machines by software emulation instead of KVM. Emulation is slow, and is not a security boundary.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub vm_insecure_emulation_for_tests: bool,
     /// First host user id given to sandboxes, each of which gets 65536. Every node on one host needs its own range of
     /// `65536 × (capacity.sandboxes_max + 3)` ids, which includes those of builds.
     pub uid_base: u32,
@@ -139,6 +146,8 @@ pub enum RuntimeKind {
     Embedded,
     /// The embedded runtime with a user-space kernel for each sandbox. Needs `runsc`.
     Gvisor,
+    /// The embedded runtime with a virtual machine for each sandbox. Experimental. Needs KVM and the package `atoll-vm`.
+    Vm,
     /// Containers in this host's Docker Engine.
     Docker,
 }
@@ -148,6 +157,7 @@ impl std::fmt::Display for RuntimeKind {
         f.write_str(match self {
             RuntimeKind::Embedded => "embedded",
             RuntimeKind::Gvisor => "gvisor",
+            RuntimeKind::Vm => "vm",
             RuntimeKind::Docker => "docker",
         })
     }
@@ -179,6 +189,8 @@ impl Default for RuntimeConfig {
             gvisor_cpu_features: Vec::new(),
             gvisor_network: None,
             gvisor_standby: None,
+            vm_components: None,
+            vm_insecure_emulation_for_tests: false,
             uid_base: UID_BASE,
             pids_max: 2048,
             disk_mib_per_s: None,
@@ -232,7 +244,7 @@ impl RuntimeConfig {
     pub fn gvisor(&self) -> Option<GvisorConfig> {
         const DEFAULT_STANDBY: u8 = 4;
         let always = match self.kind {
-            RuntimeKind::Docker => return None,
+            RuntimeKind::Docker | RuntimeKind::Vm => return None,
             RuntimeKind::Embedded => false,
             RuntimeKind::Gvisor => true,
         };
@@ -248,11 +260,25 @@ impl RuntimeConfig {
         })
     }
 
+    /// Returns the configuration of virtual machines, or `None` if their components are not installed on this node.
+    pub fn vm(&self) -> Option<VmConfig> {
+        let always = match self.kind {
+            RuntimeKind::Docker => return None,
+            RuntimeKind::Embedded | RuntimeKind::Gvisor => false,
+            RuntimeKind::Vm => true,
+        };
+        let components = self.vm_components.clone().or_else(vm::installed_components);
+        // If virtual machines are required, fall back to the default path so that the missing files are reported.
+        let components = components.or_else(|| always.then(|| vm::PACKAGE_DIR.into()))?;
+        Some(VmConfig { components, always, emulated: self.vm_insecure_emulation_for_tests })
+    }
+
     /// Returns the level at which this node runs sandboxes that ask for a weaker one.
     pub fn min_isolation(&self) -> Isolation {
         match self.kind {
             RuntimeKind::Embedded | RuntimeKind::Docker => Isolation::SharedKernel,
             RuntimeKind::Gvisor => Isolation::Gvisor,
+            RuntimeKind::Vm => Isolation::Vm,
         }
     }
 
@@ -261,18 +287,20 @@ impl RuntimeConfig {
         let is_installed = |level: &Isolation| match level {
             Isolation::SharedKernel => true,
             Isolation::Gvisor => self.gvisor().is_some(),
+            Isolation::Vm => self.vm().is_some(),
         };
-        match self.min_isolation() {
-            Isolation::SharedKernel => Isolation::ALL.into_iter().filter(is_installed).collect(),
-            only => vec![only],
-        }
+        Isolation::ALL
+            .into_iter()
+            .filter(|level| *level >= self.min_isolation())
+            .filter(is_installed)
+            .collect()
     }
 
-    /// Returns the strongest isolation that this node offers.
+    /// Returns the strongest isolation that sandboxes on this node can ask for, apart from [`Isolation::Vm`].
     pub fn isolation(&self) -> Isolation {
-        match self.gvisor() {
-            Some(_) => Isolation::Gvisor,
-            None => Isolation::SharedKernel,
+        match self.gvisor().is_some() || self.min_isolation() > Isolation::Gvisor {
+            true => Isolation::Gvisor,
+            false => Isolation::SharedKernel,
         }
     }
 }

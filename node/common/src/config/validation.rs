@@ -17,6 +17,14 @@ impl Config {
             "access_log must be an absolute path"
         );
         self.default_labels.iter().try_for_each(LabelRule::check)?;
+        ensure!(
+            self.linux_vm_class.is_none_or(|level| !level.is_default()),
+            "linux_vm_class must be \"gvisor\" or \"vm\""
+        );
+        ensure!(
+            self.runtime.vm_components.as_deref().is_none_or(Path::is_absolute),
+            "runtime.vm_components must be an absolute path"
+        );
         let state_dir = self.state_dir();
         ensure!(state_dir.is_absolute(), "runtime.state_dir must be an absolute path");
         ensure!(

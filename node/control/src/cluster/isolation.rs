@@ -13,8 +13,9 @@ impl ClusterHandler {
     pub(super) async fn set_default_isolation(&self, isolation: Isolation) -> Result<(), OpError> {
         self.cluster.require(Feature::DefaultIsolation, "does not support a default isolation level")?;
         let nodes = self.status().await?.nodes;
-        let offers = |strongest: Isolation| IsolationSet::up_to(strongest).contains(isolation);
-        if !nodes.iter().any(|node| offers(node.isolation.unwrap_or_default())) {
+        let offers =
+            |strongest: Isolation, vm: bool| IsolationSet::of_node(strongest, vm).contains(isolation);
+        if !nodes.iter().any(|node| offers(node.isolation.unwrap_or_default(), node.vm)) {
             return Err(OpError::Conflict(format!(
                 "no reachable node has {}; install it on the nodes and restart their services first",
                 isolation.title()

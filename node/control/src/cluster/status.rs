@@ -25,9 +25,12 @@ pub struct RegionStatus {
     /// Number of ready sandboxes in each warm pool. Pools without members have no entry.
     #[serde(default)]
     pub warm: BTreeMap<WarmPoolId, u32>,
-    /// The strongest isolation level that each node supports.
+    /// The strongest isolation level that each node supports, apart from [`Isolation::Vm`].
     #[serde(default)]
     pub isolation: BTreeMap<NodeId, Isolation>,
+    /// The nodes that support [`Isolation::Vm`].
+    #[serde(default)]
+    pub vm_nodes: Vec<NodeId>,
     #[serde(default)]
     pub loads: BTreeMap<NodeId, NodeLoad>,
     #[serde(default)]
@@ -54,12 +57,22 @@ impl ClusterHandler {
         let others =
             regions.iter().filter(|region| **region != self.home).map(|region| self.remote_status(region));
         for status in futures_util::future::join_all(others).await.into_iter().flatten() {
-            let RegionStatus { health, sandboxes, groups, warm: _, isolation, loads, latencies, volumes } =
-                status;
+            let RegionStatus {
+                health,
+                sandboxes,
+                groups,
+                warm: _,
+                isolation,
+                vm_nodes,
+                loads,
+                latencies,
+                volumes,
+            } = status;
             all.volumes.extend(volumes);
             all.latencies.extend(latencies);
             all.loads.extend(loads);
             all.isolation.extend(isolation);
+            all.vm_nodes.extend(vm_nodes);
             all.health.extend(health);
             all.sandboxes.extend(sandboxes);
             all.groups.extend(groups);
@@ -71,6 +84,7 @@ impl ClusterHandler {
             sandboxes: all.sandboxes.get(&node_id).copied().unwrap_or(0),
             volumes: all.volumes.get(&node_id).copied(),
             isolation: all.isolation.get(&node_id).copied(),
+            vm: all.vm_nodes.contains(&node_id),
             load: all.loads.remove(&node_id),
         });
         let nodes = nodes.collect();
@@ -113,6 +127,9 @@ impl ClusterHandler {
         let isolation = self
             .region
             .read(|state| state.nodes.iter().map(|(node_id, node)| (*node_id, node.isolation)).collect());
+        let vm_nodes = self.region.read(|state| {
+            state.nodes.iter().filter(|(_, node)| node.vm).map(|(node_id, _)| *node_id).collect()
+        });
         let groups = self.consensus.statuses().into_iter().filter(|group| group.name != "cluster");
         RegionStatus {
             health,
@@ -120,6 +137,7 @@ impl ClusterHandler {
             groups: groups.map(GroupStatusView::from).collect(),
             warm,
             isolation,
+            vm_nodes,
             loads: self.loads(),
             latencies: self.latencies(),
             volumes,

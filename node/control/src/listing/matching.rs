@@ -77,7 +77,7 @@ impl<'a> Matcher<'a> {
             && cpu.contains(resources.cpu.into())
             && memory_gib.contains(resources.memory_gib.into())
             && disk_gib.contains(resources.disk_gib.into())
-            && isolation.is_none_or(|isolation| isolation == record.spec.isolation)
+            && isolation.is_none_or(|isolation| isolation.class() == record.spec.isolation.class())
             && public.is_none_or(|public| public == record.access.public)
             && created_at_ms.contains(record.created_at_ms)
             && is_within(destroy_at_ms, record.destroy_at_ms)
@@ -185,6 +185,7 @@ mod tests {
             fence: None,
             isolation: None,
             min_isolation: None,
+            vm: None,
             architecture: None,
         });
         for n in 0..COUNT {

@@ -39,6 +39,7 @@ impl ClusterHandler {
         set: ops::RequireIsolation,
     ) -> Result<(), OpError> {
         self.require_admin(caller)?;
+        self.cluster.read(|state| state.require_level(set.isolation))?;
         self.update_setting(set.organization_id, OrganizationChange::Isolation(set.isolation)).await
     }
 

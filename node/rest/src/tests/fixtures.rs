@@ -193,6 +193,7 @@ pub fn cluster_view() -> ClusterView {
         nodes: vec![
             NodeView {
                 isolation: Some(atoll_api::isolation::Isolation::Gvisor),
+                vm: false,
                 node_id: NodeId(5),
                 record: record.clone(),
                 health: Some(NodeHealth::Ready),
@@ -207,6 +208,7 @@ pub fn cluster_view() -> ClusterView {
                 sandboxes: 0,
                 volumes: None,
                 isolation: None,
+                vm: false,
                 load: None,
             },
         ],

@@ -101,6 +101,11 @@ impl Control {
         controller.register(cancel).await?;
         let (task_controller, stop) = (controller.clone(), cancel.clone());
         process.tasks.spawn(async move { stop.run_until_cancelled(task_controller.reregister()).await });
+        let (task_controller, runtime, stop) =
+            (controller.clone(), atoll_process::runner::remote(config), cancel.clone());
+        process
+            .tasks
+            .spawn(async move { stop.run_until_cancelled(task_controller.offer_vm(&*runtime)).await });
         control.spawn_owner_tasks(process, replicas, sandboxes, reports);
         control.spawn_leader_tasks(process, replicas, sandboxes, controller.clone());
         spawn_webhook_tasks(process, replicas)?;

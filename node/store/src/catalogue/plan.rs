@@ -177,6 +177,7 @@ mod tests {
                 away_ms: 0,
                 is_given_up: false,
                 isolation: Default::default(),
+                vm: false,
                 min_isolation: Default::default(),
                 architecture: None,
             };

@@ -134,7 +134,7 @@ impl HostContext {
             gates,
             namespaces: Namespaces::spawn()?,
             timings: Timings::default(),
-            kernels: Kernels::new(config.gvisor.clone(), state),
+            kernels: Kernels::new(config.gvisor.clone(), config.vm.clone(), state),
             apparmor: apparmor::load(),
             next_trash_id: AtomicU64::new(rand::random()),
             buckets: Buckets::open(
@@ -341,6 +341,13 @@ impl HostContext {
         let grows = resources.disk_gib > spec.resources.disk_gib;
         if grows && live.is_some() {
             return Err(RuntimeError::Spec("stop the sandbox before you grow its disk".into()));
+        }
+        let changes_limits =
+            (resources.cpu, resources.memory_gib) != (spec.resources.cpu, spec.resources.memory_gib);
+        if changes_limits && live.as_ref().is_some_and(|live| !live.run.kernel.properties().can_resize_live) {
+            return Err(RuntimeError::Spec(
+                "stop the sandbox first: a virtual machine cannot be resized while it runs".into(),
+            ));
         }
         if grows {
             self.disks.grow(&sandbox.dir, resources.disk_gib).map_err(host("grow a sandbox's disk"))?;

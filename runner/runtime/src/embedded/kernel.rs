@@ -1,11 +1,13 @@
-//! The kernel that serves a sandbox's system calls: the host's, or gVisor.
+//! The kernel that serves a sandbox's system calls: the host's, gVisor, or a virtual machine's.
 //!
-//! This module is the runtime's only interface to [`gvisor`]. [`Kernel`] covers the steps that differ
+//! This module is the runtime's only interface to [`gvisor`] and [`vm`]. [`Kernel`] covers the steps that differ
 //! in the runner, and [`Launch`] those that differ in the sandbox's init process.
 
 use std::convert::Infallible;
+use std::net::Ipv4Addr;
 use std::os::fd::{OwnedFd, RawFd};
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use atoll_api::isolation::Isolation;
 use atoll_api::runner::RunnerSpec;
@@ -23,8 +25,10 @@ use super::sandbox::record::{BinaryVersions, NetworkMode, Record};
 use super::spawn::init::pseudo_fs::PseudoMounts;
 use super::spawn::init::{self, CONFIG_FD, Fault, HELLO_FD, Step, root};
 use super::spawn::messages::StartRequest;
+use super::storage::disk::fs_dir;
 use super::sys;
-use crate::runtime::{Finding, RuntimeError};
+use super::vm::{self, VmConfig};
+use crate::runtime::{Exit, Finding, RuntimeError};
 
 /// Saving and restoring a sandbox's memory, for kernels that [support it](KernelProperties::can_save_memory).
 pub(crate) use super::gvisor::memory;
@@ -36,15 +40,25 @@ const DAEMON_NICE: i32 = -20;
 #[derive(Debug)]
 pub(crate) struct Kernels {
     gvisor: Option<Gvisor>,
+    vm: Option<VmConfig>,
 }
 
-/// The kernel of one run of a sandbox. Stored in records as a boolean that is true for gVisor.
+/// The kernel of one run of a sandbox.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "bool", into = "bool")]
+#[serde(try_from = "StoredKernel", into = "StoredKernel")]
 pub(crate) enum Kernel {
     #[default]
     Host,
     Gvisor,
+    Vm,
+}
+
+/// A [`Kernel`] in a sandbox's record. Releases before 0.4.0 know only the boolean, and leave other records untouched.
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+enum StoredKernel {
+    IsGvisor(bool),
+    Name(String),
 }
 
 /// The fixed properties of a [`Kernel`]. Code outside the kernel's own module depends on these, not on its name.
@@ -58,6 +72,11 @@ pub(crate) struct KernelProperties {
     pub(crate) colocates_threads: bool,
     /// Whether the main thread of the sandbox's first host process runs the daemon's event loop.
     pub(crate) daemon_is_init: bool,
+    /// Whether the CPUs and memory of a running sandbox can change.
+    pub(crate) can_resize_live: bool,
+    /// Whether the kernel boots before the daemon starts, and holds back writes. See [`Kernel::wait_for_boot`] and
+    /// [`Kernel::flush`].
+    pub(crate) is_guest: bool,
     pub(crate) daemon_access: DaemonAccess,
 }
 
@@ -71,6 +90,8 @@ pub(crate) enum Launch {
     Daemon,
     /// `runsc`, which then starts the daemon.
     Gvisor(GvisorCommand),
+    /// The script that runs QEMU. An older zygote cannot parse this, and so starts nothing.
+    Vm { vm: () },
 }
 
 /// What [`Kernel::prepare_launch`] needs to know about a run.
@@ -79,6 +100,8 @@ pub(crate) struct LaunchPlan<'a> {
     pub(crate) programs: Option<&'a BinaryVersions>,
     pub(crate) spec: &'a RunnerSpec,
     pub(crate) limits: Limits,
+    pub(crate) address: Option<Ipv4Addr>,
+    pub(crate) gateway: Ipv4Addr,
     /// Includes buckets.
     pub(crate) volumes: &'a [VolumeMount],
     pub(crate) root: &'a OwnedFd,
@@ -95,21 +118,24 @@ pub(crate) enum StartMode {
 }
 
 impl Kernels {
-    pub(crate) fn new(gvisor: Option<GvisorConfig>, state_dir: &Path) -> Kernels {
-        Kernels { gvisor: gvisor.map(|config| Gvisor::new(config, state_dir)) }
+    pub(crate) fn new(gvisor: Option<GvisorConfig>, vm: Option<VmConfig>, state_dir: &Path) -> Kernels {
+        Kernels { gvisor: gvisor.map(|config| Gvisor::new(config, state_dir)), vm }
     }
 
-    /// Chooses the kernel for a sandbox. Fails if the sandbox requires gVisor and this host has none.
+    /// Chooses the kernel for a sandbox. Fails if this host lacks the one that the sandbox requires.
     pub(crate) fn select(&self, spec: &RunnerSpec) -> Result<Kernel, RuntimeError> {
         match spec.isolation {
+            _ if self.vm.as_ref().is_some_and(|vm| vm.always) => Ok(Kernel::Vm),
+            Isolation::Vm => self.require_vm().map(|_| Kernel::Vm),
             Isolation::SharedKernel if !self.gvisor().is_some_and(Gvisor::is_mandatory) => Ok(Kernel::Host),
             Isolation::SharedKernel | Isolation::Gvisor => self.require_gvisor().map(|_| Kernel::Gvisor),
         }
     }
 
-    /// Reports a configured kernel that is unusable or limited.
-    pub(crate) fn check(&self) -> Option<Finding> {
-        self.gvisor().and_then(Gvisor::check)
+    /// Reports the configured kernels that are unusable or limited.
+    pub(crate) fn check(&self) -> Vec<Finding> {
+        let findings = [self.gvisor().and_then(Gvisor::check), self.vm.as_ref().and_then(VmConfig::check)];
+        findings.into_iter().flatten().collect()
     }
 
     /// Keeps the kernel binaries that these sandboxes need, and limits the disk space of all others. Blocking.
@@ -128,6 +154,13 @@ impl Kernels {
         let missing = || RuntimeError::Host("this node has no gVisor (`atoll doctor` says more)".into());
         self.gvisor().ok_or_else(missing)
     }
+
+    fn require_vm(&self) -> Result<&VmConfig, RuntimeError> {
+        let missing = || {
+            RuntimeError::Host("this node cannot run virtual machines: install the package atoll-vm".into())
+        };
+        self.vm.as_ref().ok_or_else(missing)
+    }
 }
 
 impl Kernel {
@@ -138,6 +171,8 @@ impl Kernel {
                 exposes_host_affinity: true,
                 colocates_threads: false,
                 daemon_is_init: true,
+                can_resize_live: true,
+                is_guest: false,
                 daemon_access: DaemonAccess::ExecuteOnly,
             },
             Kernel::Gvisor => KernelProperties {
@@ -147,6 +182,17 @@ impl Kernel {
                 colocates_threads: true,
                 // The first process is gVisor, which does not run the daemon on a thread of its own.
                 daemon_is_init: false,
+                can_resize_live: true,
+                is_guest: false,
+                daemon_access: DaemonAccess::Readable,
+            },
+            Kernel::Vm => KernelProperties {
+                can_save_memory: false,
+                exposes_host_affinity: false,
+                colocates_threads: false,
+                daemon_is_init: false,
+                can_resize_live: false,
+                is_guest: true,
                 daemon_access: DaemonAccess::Readable,
             },
         }
@@ -157,6 +203,7 @@ impl Kernel {
         match self {
             Kernel::Host => limits,
             Kernel::Gvisor => gvisor::headroom::cgroup_limits(limits),
+            Kernel::Vm => vm::cgroup_limits(limits),
         }
     }
 
@@ -187,7 +234,7 @@ impl Kernel {
         mode: StartMode,
     ) -> Result<Option<BinaryVersions>, RuntimeError> {
         match (self, record.saved_programs(mode)) {
-            (Kernel::Host, _) => Ok(None),
+            (Kernel::Host | Kernel::Vm, _) => Ok(None),
             (Kernel::Gvisor, Some(saved)) => Ok(Some(saved.clone())),
             (Kernel::Gvisor, None) => {
                 let gvisor = kernels.require_gvisor()?;
@@ -209,13 +256,14 @@ impl Kernel {
         match self {
             Kernel::Host => false,
             Kernel::Gvisor => programs.is_some_and(|programs| programs.network == NetworkMode::Netstack),
+            Kernel::Vm => true,
         }
     }
 
     /// Returns whether the runner must add the veth pair for the daemon's relay.
     pub(crate) fn needs_relay_veth(self, programs: Option<&BinaryVersions>) -> bool {
         match self {
-            Kernel::Host => false,
+            Kernel::Host | Kernel::Vm => false,
             Kernel::Gvisor => self.has_own_network_stack(programs),
         }
     }
@@ -228,7 +276,7 @@ impl Kernel {
         programs: Option<&BinaryVersions>,
     ) -> Result<(RawFd, RawFd), RuntimeError> {
         let passes_descriptors = match self {
-            Kernel::Host => true,
+            Kernel::Host | Kernel::Vm => true,
             Kernel::Gvisor => {
                 let programs = programs.expect("a run on gVisor has programs");
                 kernels
@@ -249,7 +297,7 @@ impl Kernel {
         plan: &LaunchPlan<'_>,
         request: &mut StartRequest,
     ) -> Result<Vec<OwnedFd>, RuntimeError> {
-        let &LaunchPlan { programs, spec, limits, volumes, root, mode } = plan;
+        let &LaunchPlan { programs, spec, limits, volumes, root, mode, .. } = plan;
         match self {
             Kernel::Host => Ok(Vec::new()),
             Kernel::Gvisor => {
@@ -274,6 +322,44 @@ impl Kernel {
                 request.launch = Launch::Gvisor(command);
                 Ok(vec![binaries])
             }
+            Kernel::Vm => {
+                request.launch = Launch::Vm { vm: () };
+                kernels.require_vm()?.prepare_launch(plan, request).map_err(host("start a virtual machine"))
+            }
+        }
+    }
+
+    /// Waits until the kernel can start the daemon. The error ends with the kernel's last messages. Blocking.
+    pub(crate) fn wait_for_boot(self, live: &Live, timeout: Duration) -> Result<(), RuntimeError> {
+        let booted = match self {
+            Kernel::Host | Kernel::Gvisor => Ok(()),
+            Kernel::Vm => vm::control::wait_for_boot(live, timeout),
+        };
+        booted.map_err(|error| {
+            let log = live.stderr_log.as_ref().and_then(|log| log.read().ok()).unwrap_or_default();
+            RuntimeError::Host(format!("the virtual machine does not boot: {error}; its output was {log:?}"))
+        })
+    }
+
+    /// Passes the writes that the kernel has cached to the host. A sandbox that is frozen or misses the deadline is
+    /// captured as after a power loss. Blocking.
+    pub(crate) fn flush(self, live: &Live, deadline: Instant) {
+        let flushed = match self {
+            Kernel::Vm if !live.is_quiesced().unwrap_or(true) => vm::control::flush(live, deadline),
+            Kernel::Host | Kernel::Gvisor | Kernel::Vm => Ok(()),
+        };
+        if let Err(error) = flushed {
+            tracing::debug!(slot = live.run.slot, %error, "a guest has not flushed its dirty pages");
+        }
+    }
+
+    /// Adds what only this kernel knows about the exit of the sandbox in `dir`. Blocks briefly.
+    pub(crate) fn explain_exit(self, live: &Live, dir: &Path, exit: Exit) -> Exit {
+        match self {
+            Kernel::Host | Kernel::Gvisor => exit,
+            Kernel::Vm => {
+                vm::explain_exit(exit, &fs_dir(dir).join("etc"), live.cgroup.oom_kills().unwrap_or(0))
+            }
         }
     }
 
@@ -282,6 +368,8 @@ impl Kernel {
         match self {
             Kernel::Host => live.signal(Signal::TERM),
             Kernel::Gvisor => gvisor::terminate(live),
+            // A guest that does not respond is killed after the grace period.
+            Kernel::Vm => drop(vm::control::stop(live)),
         }
     }
 }
@@ -301,6 +389,9 @@ impl Launch {
             (Launch::Gvisor(command), [binaries]) => {
                 gvisor::init::enter_root(root, binaries, etc, pseudo_mounts, &command.spec)
             }
+            (Launch::Vm { .. }, [vmm_root, components]) => {
+                vm::init::enter_root(root, [vmm_root, components], etc, pseudo_mounts)
+            }
             _ => Err("their number is wrong").step("use the kernel's mounts"),
         }
     }
@@ -308,7 +399,7 @@ impl Launch {
     /// Whether the daemon reads its configuration from stdin and sends its hello to stdout.
     pub(crate) fn uses_standard_streams(&self) -> bool {
         match self {
-            Launch::Daemon => false,
+            Launch::Daemon | Launch::Vm { .. } => false,
             Launch::Gvisor(command) => command.by_standard_streams,
         }
     }
@@ -318,21 +409,30 @@ impl Launch {
         match self {
             Launch::Daemon => init::exec_daemon(request, filters),
             Launch::Gvisor(command) => gvisor::init::exec(command, filters),
+            Launch::Vm { .. } => vm::init::exec(request, filters),
         }
     }
 }
 
-impl From<bool> for Kernel {
-    fn from(is_gvisor: bool) -> Kernel {
-        if is_gvisor { Kernel::Gvisor } else { Kernel::Host }
+impl TryFrom<StoredKernel> for Kernel {
+    type Error = String;
+
+    fn try_from(stored: StoredKernel) -> Result<Kernel, String> {
+        match stored {
+            StoredKernel::IsGvisor(false) => Ok(Kernel::Host),
+            StoredKernel::IsGvisor(true) => Ok(Kernel::Gvisor),
+            StoredKernel::Name(name) if name == Isolation::Vm.name() => Ok(Kernel::Vm),
+            StoredKernel::Name(name) => Err(format!("unknown kernel {name:?}")),
+        }
     }
 }
 
-impl From<Kernel> for bool {
-    fn from(kernel: Kernel) -> bool {
+impl From<Kernel> for StoredKernel {
+    fn from(kernel: Kernel) -> StoredKernel {
         match kernel {
-            Kernel::Host => false,
-            Kernel::Gvisor => true,
+            Kernel::Host => StoredKernel::IsGvisor(false),
+            Kernel::Gvisor => StoredKernel::IsGvisor(true),
+            Kernel::Vm => StoredKernel::Name(Isolation::Vm.name().to_owned()),
         }
     }
 }
@@ -344,7 +444,7 @@ mod tests {
 
     #[test]
     fn the_kernel_is_recorded_in_the_format_of_earlier_releases() {
-        for (flag, kernel) in [(false, Kernel::Host), (true, Kernel::Gvisor)] {
+        for (flag, kernel) in [("false", Kernel::Host), ("true", Kernel::Gvisor), ("\"vm\"", Kernel::Vm)] {
             let stored = format!(
                 r#"{{"slot":1,"pid":2,"started_at":3,"boot_id":null,"own_kernel":{flag},"own_network_stack":false,"holds_programs":false}}"#
             );
@@ -381,5 +481,13 @@ mod tests {
             assert_eq!(launch.uses_standard_streams(), command.is_some());
             assert_eq!(rmp_serde::to_vec_named(&launch).unwrap(), sent);
         }
+    }
+
+    #[test]
+    fn an_older_zygote_rejects_a_virtual_machine() {
+        let sent = rmp_serde::to_vec_named(&Launch::Vm { vm: () }).unwrap();
+
+        assert!(matches!(rmp_serde::from_slice(&sent), Ok(Launch::Vm { .. })));
+        assert!(rmp_serde::from_slice::<Option<GvisorCommand>>(&sent).is_err());
     }
 }

@@ -3,6 +3,7 @@
 mod background;
 mod checkpoints;
 mod egress;
+mod flush;
 mod lazy;
 mod lifecycle;
 mod memory_images;
@@ -33,7 +34,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::background::{spawn_periodic_tasks, watch_disk_pressure};
-use self::lifecycle::{discard_memory, lock_volumes, terminate, thaw_volume_users, watch};
+use self::lifecycle::{discard_memory, lock_volumes, terminate, thaw_volume_users, wait_for_boot, watch};
 use self::table::{SandboxList, SandboxTable};
 use super::context::HostContext;
 use super::gvisor::GvisorConfig;
@@ -46,6 +47,7 @@ use super::sandbox::record::{LastExit, Record, StoredMountDir};
 use super::sandbox::timings::StartTimings;
 use super::sandbox::{Sandbox, VolumeFreeze};
 use super::storage::gate::GateConfig;
+use super::vm::VmConfig;
 use crate::blocking::blocking;
 use crate::capabilities::{
     BucketMounts, Checkpoints, DiskPressure, EgressTraffic, EngineCommits, IndexedLayers, MemoryImages,
@@ -102,6 +104,8 @@ pub struct EmbeddedConfig {
     pub parked: usize,
     /// `None` disables gVisor.
     pub gvisor: Option<GvisorConfig>,
+    /// `None` disables virtual machines.
+    pub vm: Option<VmConfig>,
     /// Size above which unused layers are evicted, least recently used first.
     pub layers_budget_bytes: u64,
     /// A sandbox's page cache is dropped after it has been idle for one to two times this duration.
@@ -480,7 +484,8 @@ impl Runtime for EmbeddedRuntime {
                 return Ok(());
             }
             discard_memory(&sandbox).await?;
-            shared.start_run(&sandbox, incarnation, StartMode::Fresh).await.map(drop)
+            let live = shared.start_run(&sandbox, incarnation, StartMode::Fresh).await?;
+            wait_for_boot(&sandbox, live, incarnation).await
         });
         starting
             .await

@@ -14,6 +14,12 @@ impl SandboxRecord {
 }
 
 impl RegionState {
+    pub(crate) fn set_offers_vm(&mut self, node_id: NodeId, offers_vm: Option<bool>) {
+        if let Some((node, offers_vm)) = self.nodes.get_mut(&node_id).zip(offers_vm) {
+            node.vm = offers_vm;
+        }
+    }
+
     pub(crate) fn set_min_isolation(&mut self, node_id: NodeId, level: Option<Isolation>) {
         let Some((node, level)) = self.nodes.get_mut(&node_id).zip(level) else { return };
         if std::mem::replace(&mut node.min_isolation, level) == level {
@@ -53,6 +59,21 @@ mod tests {
         }
         world.accept(command);
         world
+    }
+
+    #[test]
+    fn an_offer_changes_the_vm_level_only_if_it_names_it() {
+        let mut world = World::with_nodes(1);
+        for (offered, expected) in [(None, false), (Some(true), true), (None, true), (Some(false), false)] {
+            let mut command = offer(1);
+            if let RegionCommand::OfferNode { vm, .. } = &mut command {
+                *vm = offered;
+            }
+            world.accept(command);
+
+            let levels = world.state.nodes[&NodeId(1)].isolation_levels();
+            assert_eq!((levels.contains(Isolation::Vm), levels.contains(Gvisor)), (expected, false));
+        }
     }
 
     #[test]

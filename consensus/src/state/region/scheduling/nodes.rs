@@ -46,6 +46,7 @@ impl RegionState {
             away_ms: 0,
             is_given_up: false,
             isolation: Isolation::default(),
+            vm: false,
             min_isolation: Isolation::default(),
             architecture: None,
         });

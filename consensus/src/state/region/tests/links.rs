@@ -109,6 +109,7 @@ fn link_limit_is_enforced() {
         fence: None,
         isolation: None,
         min_isolation: None,
+        vm: None,
         architecture: None,
     });
     let mut world = world.running(1, 1);

@@ -20,6 +20,7 @@ fn offer_preserves_health_of_known_node() {
         fence: None,
         isolation: None,
         min_isolation: None,
+        vm: None,
         architecture: None,
     });
 
@@ -39,6 +40,7 @@ fn overcommitted_node_keeps_sandboxes_and_rejects_creates() {
         fence: None,
         isolation: None,
         min_isolation: None,
+        vm: None,
         architecture: None,
     });
 

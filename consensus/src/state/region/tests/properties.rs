@@ -124,7 +124,7 @@ fn any_command() -> impl Strategy<Value = RegionCommand> {
         ),
         2 => (a_node(), resources(), 0..5u32, a_time()).prop_map(|(node_id, total, sandboxes_max, now_ms)| {
             let total = Resources { cpu: total.cpu * 4, memory_gib: total.memory_gib * 4, disk_gib: 30 };
-            OfferNode { node_id, total, sandboxes_max, now_ms, fence: None, isolation: None, min_isolation: None, architecture: None }
+            OfferNode { node_id, total, sandboxes_max, now_ms, fence: None, isolation: None, min_isolation: None, vm: None, architecture: None }
         }),
         3 => (a_node(), a_health(), a_time()).prop_map(|(node_id, health, now_ms)| SetNodeHealth { node_id, health, now_ms }),
         1 => a_node().prop_map(|node_id| WithdrawNode { node_id }),
@@ -727,7 +727,7 @@ proptest! {
     fn create_and_delete_match_reference_model(actions in actions()) {
         let mut world = World::with_nodes(1);
         let total = Resources { cpu: 1_000, memory_gib: 1_000, disk_gib: 1_000 };
-        world.accept(RegionCommand::OfferNode { node_id: NodeId(1), total, sandboxes_max: 1_000, now_ms: NOW_MS, fence: None, isolation: None, min_isolation: None, architecture: None });
+        world.accept(RegionCommand::OfferNode { node_id: NodeId(1), total, sandboxes_max: 1_000, now_ms: NOW_MS, fence: None, isolation: None, min_isolation: None, vm: None, architecture: None });
         let mut model = Model::default();
         for action in actions {
             let command = match action {
@@ -761,6 +761,7 @@ fn create_time_does_not_grow_with_record_count() {
             fence: None,
             isolation: None,
             min_isolation: None,
+            vm: None,
             architecture: None,
         });
     }

@@ -99,6 +99,7 @@ pub(crate) fn offer(node: u64) -> RegionCommand {
         fence: None,
         isolation: None,
         min_isolation: None,
+        vm: None,
         architecture: None,
     }
 }

@@ -148,7 +148,7 @@ pub async fn status(ShowArgs { output, api }: ShowArgs) -> Result<()> {
         cluster.nodes.iter().map(|node| {
             let zone = node.zone.clone().unwrap_or_default();
             let sandboxes = node.sandboxes.to_string();
-            let isolation = node.isolation.map_or("", Isolation::name).to_owned();
+            let isolation = node.strongest_isolation().map_or("", Isolation::name).to_owned();
             let (name, region, health) = (node.name.clone(), node.region.clone(), node.health.clone());
             [name, region, zone, health, sandboxes, node.http.clone(), isolation]
         }),

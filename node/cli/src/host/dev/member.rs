@@ -21,12 +21,15 @@ use crate::host::config_file;
 use crate::host::host_ranges::HostRanges;
 
 /// The settings that nodes take from the environment of `atoll dev`.
-const FORWARDED_SETTINGS: [&str; 5] = [
+const FORWARDED_SETTINGS: [&str; 8] = [
+    "ATOLL_LINUX_VM_CLASS",
     "ATOLL_RUNTIME_BLOB_PRUNE_INTERVAL_S",
     "ATOLL_RUNTIME_IMAGE_READ_TIMEOUT_S",
     "ATOLL_RUNTIME_LAZY_IMAGES",
     "ATOLL_RUNTIME_PIN_CPUS",
     "ATOLL_RUNTIME_USER_NAMESPACES",
+    "ATOLL_RUNTIME_VM_COMPONENTS",
+    "ATOLL_RUNTIME_VM_INSECURE_EMULATION_FOR_TESTS",
 ];
 
 const SMALL_CLUSTER_NODES: usize = 16;

@@ -226,7 +226,7 @@ fn parse(body: CreateBody) -> Result<NewSnapshot, ApiError> {
     let isolation = match non_empty(sandbox_class).as_deref() {
         None => Isolation::default(),
         Some(class) => {
-            let level = Isolation::ALL.into_iter().find(|level| level.class() == class);
+            let level = Isolation::CLASSES.into_iter().find(|level| level.class() == class);
             level.ok_or_else(|| ApiError::Unsupported(format!("the sandboxClass {class}")))?
         }
     };

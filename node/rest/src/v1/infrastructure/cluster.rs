@@ -49,7 +49,7 @@ pub(crate) async fn status(
 }
 
 fn node(view: NodeView, local_id: NodeId) -> ClusterNode {
-    let NodeView { node_id, record, health, sandboxes, volumes, isolation, load } = view;
+    let NodeView { node_id, record, health, sandboxes, volumes, isolation, vm, load } = view;
     let health = match health {
         Some(NodeHealth::Ready) => "ready",
         Some(NodeHealth::Cordoned) => "cordoned",
@@ -66,6 +66,7 @@ fn node(view: NodeView, local_id: NodeId) -> ClusterNode {
         sandboxes,
         volumes,
         isolation,
+        vm,
         load,
         http: record.addresses.http,
         https: record.addresses.https,

@@ -115,7 +115,7 @@ fn parse_query(queries: &QueryParams, pagination: Pagination) -> Result<ListSand
     let classes = queries.all("sandboxClasses")?;
     let is_wanted =
         |level: &Isolation| classes.is_empty() || classes.iter().any(|class| class == level.class());
-    let levels: Vec<Isolation> = Isolation::ALL.into_iter().filter(is_wanted).collect();
+    let levels: Vec<Isolation> = Isolation::CLASSES.into_iter().filter(is_wanted).collect();
     // No sandbox has a GPU or another class. Map such filters to a state that never matches.
     let gpu = between(queries, "minGpu", "maxGpu")?;
     if levels.is_empty() || !gpu.contains(0) {

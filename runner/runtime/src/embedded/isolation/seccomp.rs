@@ -33,6 +33,8 @@ pub enum Profile {
     Default,
     /// Also allows [`NAMESPACE_CALLS`].
     UserNamespaces,
+    /// Also allows a thread to get its own working directory, which virtiofsd needs.
+    Vmm,
 }
 
 /// The calls that set up a nested container. Root lacks CAP_SYS_ADMIN, so they succeed only in a new user
@@ -60,6 +62,10 @@ impl Profile {
         if self == Profile::UserNamespaces {
             allowed.extend(NAMESPACE_CALLS.map(|number| (number, Vec::new())));
             forbidden.retain(|number, _| !NAMESPACE_CALLS.contains(number));
+        }
+        if self == Profile::Vmm {
+            allowed.insert(SYS_unshare, vec![rule(vec![argument(0, Op::Eq, CLONE_FS as u64)?])?]);
+            forbidden.insert(SYS_unshare, vec![rule(vec![argument(0, Op::Ne, CLONE_FS as u64)?])?]);
         }
         Ok([
             compile(allowed, SeccompAction::Errno(ENOSYS as u32), SeccompAction::Allow)?,
@@ -92,6 +98,8 @@ impl Filters {
         let programs = match profile {
             Profile::Default => &self.default,
             Profile::UserNamespaces => &self.user_namespaces,
+            // Most hosts never need this one, and a boot takes much longer than compiling it.
+            Profile::Vmm => &profile.compile()?,
         };
         programs.iter().try_for_each(|program| sys::install_seccomp(program))
     }

@@ -16,8 +16,13 @@ use crate::runtime::{Incarnation, RuntimeError};
 #[async_trait]
 impl Checkpoints for EmbeddedRuntime {
     async fn has_changed(&self, incarnation: Incarnation, since: Option<u64>) -> Result<bool, RuntimeError> {
-        let (context, sandbox) = (self.shared.context.clone(), self.sandbox(incarnation).await?);
-        blocking(move || context.has_changed(&sandbox, since)).await
+        let (shared, sandbox) = (self.shared.clone(), self.sandbox(incarnation).await?);
+        blocking(move || {
+            // Every capture begins with this call.
+            shared.flush_guests(incarnation.sandbox_id, &sandbox);
+            shared.context.has_changed(&sandbox, since)
+        })
+        .await
     }
 
     async fn oversized_changes(
@@ -54,7 +59,7 @@ impl EmbeddedRuntime {
     /// Waits for the writes that are in progress on the disk of a sandbox or volume. Blocking.
     ///
     /// Every write ends with its system call, because the seccomp filter denies AIO and io_uring. gVisor
-    /// emulates them with ordinary writes, from processes in the same cgroup.
+    /// emulates them with ordinary writes, from processes in the same cgroup, and so does virtiofsd.
     fn wait_for_writes(&self, sandbox_id: SandboxId, sandbox: &Sandbox) -> io::Result<()> {
         let _guard = sandbox.operation_lock.blocking_lock();
         if sandbox.record().spec.volumes != Volumes::Itself {

@@ -20,6 +20,10 @@ use crate::runtime::{Exit, Incarnation, RuntimeError};
 
 /// Timeout for a sandbox to exit after SIGKILL, which takes a while if it has many processes.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Shorter than the node's deadline for a start, so that the error reaches the user.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(25);
+/// Build steps and self-tests have no such deadline.
+const BUILD_BOOT_TIMEOUT: Duration = Duration::from_secs(90);
 const NO_FIREWALL: &str = "the sandbox network rules are not in place; run `atoll doctor` to find the cause";
 
 impl Shared {
@@ -94,6 +98,24 @@ impl Shared {
     }
 }
 
+/// Waits until a new run's kernel has booted, and kills the run if that fails. The caller must hold the sandbox's
+/// operation lock.
+pub(super) async fn wait_for_boot(
+    sandbox: &Sandbox,
+    live: Arc<Live>,
+    incarnation: Incarnation,
+) -> Result<(), RuntimeError> {
+    if !live.run.kernel.properties().is_guest {
+        return Ok(());
+    }
+    let timeout = if incarnation.is_build() { BUILD_BOOT_TIMEOUT } else { BOOT_TIMEOUT };
+    let booted = blocking(move || live.run.kernel.wait_for_boot(&live, timeout)).await;
+    if booted.is_err() {
+        terminate(sandbox, Duration::ZERO).await?;
+    }
+    booted
+}
+
 pub(super) async fn terminate(sandbox: &Sandbox, grace: Duration) -> Result<(), RuntimeError> {
     let Some(live) = sandbox.live() else { return Ok(()) };
     // A paused guest cannot shut down gracefully.
@@ -141,6 +163,7 @@ pub(super) async fn watch(context: Arc<HostContext>, sandbox: Arc<Sandbox>, live
             Exit { code: None, out_of_memory: false, kernel_panic: false }
         }
     };
+    let exit = live.run.kernel.explain_exit(&live, &sandbox.dir, exit);
     // Skip exits caused by a signal.
     if exit.code.is_some_and(|code| code > 0 && code <= 128)
         && let Some(Ok(stderr)) = live.stderr_log.as_ref().map(StderrLog::read)
@@ -168,7 +191,7 @@ pub(super) async fn watch(context: Arc<HostContext>, sandbox: Arc<Sandbox>, live
     live.exit.send_replace(Some(exit));
 }
 
-/// The host's network stack closes the connections of an exited sandbox by itself, but gVisor's cannot.
+/// The host's network stack closes the connections of an exited sandbox by itself, but the sandbox's own cannot.
 async fn reset_connections(context: &HostContext, live: &Live) -> Result<(), RuntimeError> {
     if !live.run.own_network_stack {
         return Ok(());

@@ -16,6 +16,15 @@ use crate::runtime::{Incarnation, LayerTar, Runtime, RuntimeError};
 impl MemoryImages for EmbeddedRuntime {
     async fn suspend(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
         let (shared, sandbox) = (self.shared.clone(), self.sandbox(incarnation).await?);
+        if sandbox.live().is_some_and(|live| live.run.kernel.properties().is_guest) {
+            // The disk may be captured during the pause.
+            let (shared, sandbox) = (shared.clone(), sandbox.clone());
+            blocking(move || {
+                shared.flush_guests(incarnation.sandbox_id, &sandbox);
+                Ok(())
+            })
+            .await?;
+        }
         // Spawn so that the suspend completes even if the caller is cancelled and retries.
         let suspending = tokio::spawn(async move {
             let _guard = sandbox.operation_lock.lock().await;

@@ -90,7 +90,7 @@ pub(crate) struct Run {
     pub(crate) boot_id: Option<BootId>,
     #[serde(default, rename = "own_kernel")]
     pub(crate) kernel: Kernel,
-    /// Whether gVisor uses its own network stack, so that ports are reached through the daemon's relay.
+    /// Whether the kernel has its own network stack, so that ports are reached through the daemon's relay.
     #[serde(default)]
     pub(crate) own_network_stack: bool,
     /// Whether gVisor has paused the guest. See [`crate::embedded::gvisor::memory`].

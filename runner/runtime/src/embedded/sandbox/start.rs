@@ -203,6 +203,8 @@ fn launch(
         programs: programs.as_ref(),
         spec: &record.spec,
         limits,
+        address: init.address,
+        gateway: context.network.layout().gateway(),
         volumes: &mounted,
         root: &root,
         mode,

@@ -72,7 +72,7 @@ pub(crate) struct StartRequest {
     pub shared_memory_bytes: u64,
     /// Where each volume is mounted: absolute paths.
     pub volumes: Vec<String>,
-    /// What to execute. Only [`Launch::Daemon`] uses `env`, `program`, `arguments` and `work_dir`.
+    /// What to execute. [`Launch::Gvisor`] ignores `env`, `program`, `arguments` and `work_dir`.
     #[serde(default, rename = "kernel")]
     pub launch: Launch,
 }

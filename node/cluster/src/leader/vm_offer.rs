@@ -1,0 +1,54 @@
+//! Offers the isolation level `vm` once a guest has booted on this node. Many cloud machines have a `/dev/kvm` that
+//! cannot run one.
+
+use std::time::Duration;
+
+use atoll_api::isolation::Isolation;
+use atoll_consensus::Feature;
+use atoll_runtime::{Runtime, RuntimeError, Unsupported};
+use futures_util::future::BoxFuture;
+use tracing::warn;
+
+use super::region::RegionController;
+
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(5);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(3600);
+
+impl RegionController {
+    /// Boots test guests until one works. The offer of an earlier process stands until a test fails.
+    pub fn offer_vm<'a>(&'a self, runtime: &'a dyn Runtime) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            if !self.has_vm {
+                return;
+            }
+            let mut delay = RETRY_DELAY_MIN;
+            loop {
+                match self.test_guest(runtime).await {
+                    Ok(()) => return self.register_vm(true).await,
+                    // A full node says nothing about its guests.
+                    Err(RuntimeError::NoSlot(_) | RuntimeError::Exhausted(_)) => {}
+                    Err(error) => {
+                        warn!(%error, "this node does not offer virtual machines, because a test guest has failed");
+                        self.register_vm(false).await;
+                    }
+                }
+                tokio::time::sleep(delay).await;
+                delay = (delay * 2).min(RETRY_DELAY_MAX);
+            }
+        })
+    }
+
+    async fn test_guest(&self, runtime: &dyn Runtime) -> Result<(), RuntimeError> {
+        // Such a node runs nothing else, so a broken KVM already fails all of its starts.
+        if self.min_isolation == Isolation::Vm {
+            return Ok(());
+        }
+        runtime.self_test().ok_or(Unsupported::SelfTest)?.run(Isolation::Vm).await
+    }
+
+    async fn register_vm(&self, is_offered: bool) {
+        if self.region.read(|state| state.nodes.get(&self.me).map(|node| node.vm)) != Some(is_offered) {
+            self.offer_once_supported(Feature::VmIsolation, Some(is_offered)).await;
+        }
+    }
+}
