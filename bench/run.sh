@@ -9,6 +9,7 @@
 # RUNTIME=docker    measures the docker runtime's nodes instead of the embedded runtime's
 # RUNTIME=gvisor    runs the sandboxes on gVisor, which needs a recent runsc in PATH (deploy/gvisor.sh)
 # REFERENCE=FILE    the program of another release, which gvisor-create runs as a second cluster on the next thirty ports
+# RUNTIME=vm        runs the sandboxes in virtual machines, which needs KVM and deploy/vm.sh; lower MANY to fit the memory
 # MANY=500          idle sandboxes kept at once
 # BASE_PORT=9400    the first of thirty ports for the nodes
 # SMOKE=1           a tenth of the samples, printed and not written: to see whether everything works

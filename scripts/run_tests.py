@@ -38,6 +38,8 @@ SUITE_TIMEOUTS_S = {
     "scale": 20 * 60,
     # This includes the longest model-based test of `faults`.
     "gvisor_parity": 40 * 60,
+    # Each start of a sandbox boots an emulated guest.
+    "vm_parity": 120 * 60,
 }
 # How long a job has to stop its clusters after SIGTERM, and to exit after SIGKILL.
 STOP_TIMEOUT_S = 30

@@ -12,6 +12,8 @@ SUITES=(
   docker "the Docker runtime, and the layer unpacker against Docker Engine"
   gvisor "the features and the isolation that are specific to gVisor"
   gvisor_parity "the shared kernel's end-to-end, toolbox, E2B and model-based tests, on gVisor"
+  vm_isolation "the features that are specific to the isolation level vm, in emulation, and a guest on nested KVM"
+  vm_parity "the shared kernel's end-to-end, toolbox, E2B and model-based tests, in emulated virtual machines"
   docker_inside "Docker Engine inside a sandbox"
   desktop "computer use"
   toolchains "Java, Go, Rust, C, Ruby, PHP and R from Debian in the default snapshot, on the shared kernel and on gVisor; the Debian 13 snapshot"
@@ -135,6 +137,18 @@ run_gvisor() { rust_tests gvisor; }
 
 prepare_gvisor_parity() { with_gvisor; prepare_default; prepare_e2b; }
 run_gvisor_parity() { parity_tests gvisor; }
+
+# The settings must not outlast these suites, because every node that finds the components boots a test guest.
+prepare_vm_isolation() { with_snapshot; with_snapshot docker; deploy/vm.sh --cached >/dev/null; }
+run_vm_isolation() {
+  ATOLL_RUNTIME_VM_COMPONENTS=$(deploy/vm.sh --cached) rust_tests vm_isolation
+  [ -n "${ATOLL_TEST_FILTER:-}" ] || { build_portable; scripts/vm/test.sh kvm; }
+}
+
+prepare_vm_parity() { prepare_default; prepare_e2b; deploy/vm.sh --cached >/dev/null; }
+run_vm_parity() {
+  ATOLL_RUNTIME_VM_COMPONENTS=$(deploy/vm.sh --cached) ATOLL_RUNTIME_VM_INSECURE_EMULATION_FOR_TESTS=true parity_tests vm
+}
 
 prepare_docker_inside() { with_gvisor; with_snapshot docker; }
 run_docker_inside() { rust_tests docker_inside; }

@@ -6,7 +6,7 @@
 #   scripts/vm/test.sh --all                  every trial, on Debian 12 and 13; builds the first release, too
 #   SUITE=trixie scripts/vm/test.sh reboot    one trial: see scripts/vm/trials
 #
-# The trials `upgrade`, `package`, `container`, `pod` and `overcommit` run on a default installation, without the settings of hosts.sh.
+# The trials `upgrade`, `package`, `container`, `pod`, `kvm` and `overcommit` run on a default installation, without the settings of hosts.sh.
 # ATOLL_VM_KEEP names a directory in which the machine keeps running. Later calls run their trials on that machine, without
 # installing again. To stop it, kill the process in DIRECTORY/qemu.pid.
 #
@@ -50,6 +50,7 @@ boot() {
     upgrade) released=$("$here/../released.sh" 8a9a4c5) ;;
     package) released=$CARGO_TARGET_DIR/packages-vm && "$here/../../deploy/package.sh" --up-to base --binary "$program" --out "$released" >/dev/null ;;
     container) released=$CARGO_TARGET_DIR/packages-vm more=docker.io && with_compose "$released" ;;
+    kvm) released=$("$here/../../deploy/vm.sh" --cached) ;;
     pod) released=$CARGO_TARGET_DIR/pod-vm && "$here/pod-files.sh" "$program" "$released" ;;
   esac
   timed "vm disks" env MORE_PACKAGES="$more" "$here/disks.sh" "$suite" "$program" "$work" "$released"
@@ -103,7 +104,7 @@ fi
 passed=0 skipped=0
 case ${1:-} in
   --all) for suite in "${HOSTS[@]}"; do try_host "$suite" "${ALL[@]}"; try "$suite" upgrade; try "$suite" package; done; try bookworm container; try bookworm pod ;;
-  upgrade | package | container | pod) try "${SUITE:-bookworm}" "$1" ;;
+  upgrade | package | container | pod | kvm) try "${SUITE:-bookworm}" "$1" ;;
   overcommit) try "${SUITE:-bookworm}" install "$1" ;;
   "") for suite in ${SUITE:-"${HOSTS[@]}"}; do try_host "$suite" "${SHORT[@]}"; done ;;
   *) try_host "${SUITE:-bookworm}" "$@" ;;

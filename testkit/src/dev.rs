@@ -56,6 +56,7 @@ pub struct ReadyNode {
 pub enum Runtime {
     Embedded,
     Gvisor,
+    Vm,
     Docker,
 }
 
@@ -65,6 +66,7 @@ impl Runtime {
         match self {
             Runtime::Embedded => "embedded",
             Runtime::Gvisor => "gvisor",
+            Runtime::Vm => "vm",
             Runtime::Docker => "docker",
         }
     }

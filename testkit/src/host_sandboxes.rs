@@ -32,7 +32,7 @@ pub struct Run {
 pub fn all(cluster: &DevCluster) -> Result<Vec<Container>> {
     let mut all = match cluster.runtime {
         Runtime::Docker => docker_containers()?,
-        Runtime::Embedded | Runtime::Gvisor => {
+        Runtime::Embedded | Runtime::Gvisor | Runtime::Vm => {
             let mut all = Vec::new();
             for (index, node) in cluster.ready.nodes.iter().enumerate() {
                 for (sandbox_id, generation, dir) in records(cluster, index)? {
@@ -56,7 +56,7 @@ pub fn exists(cluster: &DevCluster, sandbox_id: &str) -> Result<bool> {
 pub fn current_run(cluster: &DevCluster, sandbox_id: &str) -> Result<Run> {
     let found: Vec<Run> = match cluster.runtime {
         Runtime::Docker => docker_runs(sandbox_id)?,
-        Runtime::Embedded | Runtime::Gvisor => {
+        Runtime::Embedded | Runtime::Gvisor | Runtime::Vm => {
             let mut runs = Vec::new();
             for index in 0..cluster.ready.nodes.len() {
                 for (id, _, dir) in records(cluster, index)? {

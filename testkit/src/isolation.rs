@@ -12,7 +12,7 @@ use crate::dev::Runtime;
 
 const VARIABLE: &str = "ATOLL_TEST_ISOLATION";
 /// The runtimes that enforce an isolation level. Each has the name of its level.
-const LEVELS: &[Runtime] = &[Runtime::Gvisor];
+const LEVELS: &[Runtime] = &[Runtime::Gvisor, Runtime::Vm];
 
 /// Returns the runtime of the selected level, or `None` if tests choose their own runtimes.
 ///

@@ -29,6 +29,7 @@ pub enum Suite {
     Sdks,
     Toolchains,
     Upgrade,
+    VmIsolation,
 }
 
 impl Suite {
@@ -64,6 +65,7 @@ impl Suite {
             Suite::Sdks => "sdks",
             Suite::Toolchains => "toolchains",
             Suite::Upgrade => "upgrade",
+            Suite::VmIsolation => "vm_isolation",
         };
         format!("{suite}::{name}")
     }

@@ -70,6 +70,7 @@ fn main() -> ExitCode {
         sandboxes::services::tests(),
         sandboxes::remote_failover::tests(),
         sandboxes::unresponsive::tests(),
+        sandboxes::vm::tests(),
         network::frameworks::tests(),
         clients::integrations::tests(),
     ];

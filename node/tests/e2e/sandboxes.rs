@@ -14,4 +14,5 @@ pub mod services;
 pub mod termination;
 pub mod toolbox;
 pub mod unresponsive;
+pub mod vm;
 pub mod warm_pools;

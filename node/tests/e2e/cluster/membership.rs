@@ -216,7 +216,7 @@ fn join_and_remove(world: &World) {
             let config = DockerConfig::for_node(id.parse::<NodeId>().unwrap());
             world.block_on(async { DockerRuntime::new(config).unwrap().teardown().await.unwrap() });
         }
-        dev::Runtime::Embedded | dev::Runtime::Gvisor => {
+        dev::Runtime::Embedded | dev::Runtime::Gvisor | dev::Runtime::Vm => {
             assert!(clean_up_runtime(&dir.path().join("data")).unwrap().status.success());
             let link = std::path::PathBuf::from(format!("/sys/class/net/atl{}", &id[..8]));
             assert!(!link.exists(), "{} was not removed", link.display());

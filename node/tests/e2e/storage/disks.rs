@@ -51,7 +51,7 @@ const HASH_TREE_ON_GVISOR: &str = "test ! -e /etc/debian_version && cd /srv/data
 
 fn hash_tree(world: &World) -> &'static str {
     match world.cluster.runtime {
-        Runtime::Embedded => HASH_TREE,
+        Runtime::Embedded | Runtime::Vm => HASH_TREE,
         Runtime::Gvisor => HASH_TREE_ON_GVISOR,
         Runtime::Docker => HASH_TREE_ON_DOCKER,
     }

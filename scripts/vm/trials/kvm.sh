@@ -1,0 +1,15 @@
+# The isolation level `vm` boots a guest with `-accel kvm`, on the SVM that the outer machine emulates.
+# shellcheck shell=bash
+doctor() { /srv/atoll/target/release/atoll doctor >/root/doctor.log 2>&1 || true; }
+reports() { grep -q "$1" /root/doctor.log || fail "doctor did not print '$1': $(cat /root/doctor.log)"; }
+mkdir -p /usr/local/lib/atoll && ln -sfn /srv/atoll/released /usr/local/lib/atoll/vm
+
+modprobe --remove kvm_amd kvm
+rm -f /dev/kvm
+doctor
+reports '^note .*/dev/kvm is missing'
+
+modprobe kvm_amd || skip "the emulator has no SVM"
+doctor
+reports '^ok .*a test sandbox (vm) started'
+note "a guest has booted on KVM"
