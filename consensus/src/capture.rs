@@ -13,9 +13,7 @@ use atoll_api::sandbox::{Desired, Phase, Placement};
 
 pub use requested::CapturePlan;
 
-use crate::state::region::{
-    CaptureKind, CaptureOutcome, Checkpoint, LiveNodes, RegionCommand, SandboxRecord,
-};
+use crate::state::region::{CaptureKind, CaptureOutcome, LiveNodes, RegionCommand, SandboxRecord, SavedDisk};
 
 /// The reason why an image that must survive its node was not saved.
 pub const NO_REPLICA: &str = "no other node accepted a replica; check their logs and free disk space";
@@ -66,7 +64,7 @@ impl Replicas {
 /// Decides whether a checkpoint becomes the restore point, given the nodes that have confirmed it.
 pub fn checkpoint_outcome(
     record: &SandboxRecord,
-    checkpoint: Checkpoint,
+    checkpoint: SavedDisk,
     live: &LiveNodes,
     has_bucket: bool,
 ) -> CaptureOutcome {

@@ -14,7 +14,7 @@ use atoll_api::sandbox::{Phase, Placement};
 use crate::Feature;
 use crate::plan::{Loads, next_owner};
 use crate::state::cluster::ClusterState;
-use crate::state::region::{Checkpoint, Move, RegionCommand, RegionState, SandboxRecord};
+use crate::state::region::{Move, RegionCommand, RegionState, SandboxRecord, SavedDisk};
 
 /// What every node of the cluster can move, besides the disks of sandboxes without volumes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -152,7 +152,7 @@ impl Handover {
                 // The restore point's time must not go back, although an earlier owner's clock may have been ahead.
                 let taken_at_ms = record.restore_point().map_or(0, |last| last.taken_at_ms.saturating_add(1));
                 let (taken_at_ms, holders) = (taken_at_ms.max(now_ms), BTreeSet::from([from.node_id]));
-                Checkpoint { image, bytes, taken_at_ms, holders, mark: None, in_bucket: None }
+                SavedDisk { image, bytes, taken_at_ms, holders, mark: None, in_bucket: None }
             }
             None => record.storage.checkpoint.clone()?,
         };

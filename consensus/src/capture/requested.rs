@@ -15,8 +15,8 @@ use uuid::Uuid;
 
 use super::{NO_REPLICA, Replicas};
 use crate::state::region::{
-    CaptureKind, CaptureOutcome, CapturePurpose, Checkpoint, LiveNodes, MemoryOutcome, MemoryPolicy,
-    RegionCommand, SandboxRecord,
+    CaptureKind, CaptureOutcome, CapturePurpose, LiveNodes, MemoryOutcome, MemoryPolicy, RegionCommand,
+    SandboxRecord, SavedDisk,
 };
 
 #[derive(Debug)]
@@ -113,7 +113,7 @@ impl<'a> CapturePlan<'a> {
 
     /// Refuses the checkpoints and snapshots unless `current`, the sandbox's record, has a saved restore point that
     /// includes `disk`.
-    pub fn check_restore_point(&mut self, current: &SandboxRecord, disk: &Checkpoint, live: &LiveNodes) {
+    pub fn check_restore_point(&mut self, current: &SandboxRecord, disk: &SavedDisk, live: &LiveNodes) {
         if !current.is_saved_as_of(disk.taken_at_ms, live) {
             self.refuse_unreplicated(|_| true);
         }
@@ -129,14 +129,14 @@ impl<'a> CapturePlan<'a> {
     /// Returns the command that completes the requests. The error is the reason why the disk was not captured.
     pub fn report(
         self,
-        disk: Result<Checkpoint, String>,
+        disk: Result<SavedDisk, String>,
         memory: Option<MemoryOutcome>,
         now_ms: u64,
     ) -> RegionCommand {
         let outcome = match (disk, self.failure) {
             (Err(reason), _) | (_, Some(reason)) => CaptureOutcome::Failed { reason },
             // Whatever is created from the image has another disk, for which the mark is meaningless.
-            (Ok(disk), None) => CaptureOutcome::Taken(Checkpoint { mark: None, ..disk }),
+            (Ok(disk), None) => CaptureOutcome::Taken(SavedDisk { mark: None, ..disk }),
         };
         RegionCommand::ReportCapture {
             sandbox_id: self.sandbox_id,

@@ -88,7 +88,7 @@ fn a_checkpoint_is_refused_unless_the_restore_point_includes_it() {
     record.storage.checkpoint = Some(held_by(&[1, 2]));
     for (taken_at_ms, refused) in [(NOW_MS - 1, vec![]), (NOW_MS, vec![]), (NOW_MS + 1, vec![1])] {
         let mut plan = plan(&record);
-        plan.check_restore_point(&record, &Checkpoint { taken_at_ms, ..checkpoint(2) }, &live(3));
+        plan.check_restore_point(&record, &SavedDisk { taken_at_ms, ..checkpoint(2) }, &live(3));
         assert_eq!(verdict(plan), (true, refused));
     }
 }

@@ -32,10 +32,10 @@ pub(crate) mod tests;
 pub use atoll_api::access::Issuer;
 pub use change_log::ChangeCursor;
 pub use command::{FencePromise, Intervals, NewSandbox, RegionCommand};
-pub use durability::{BackupGap, BackupState, LiveNodes, Loss, PendingSave, SaveNeed, SaveProgress};
+pub use durability::{BackupGap, LiveNodes, Loss, PendingSave, RestorePointState, SaveNeed, SaveProgress};
 pub use index::NodeUsage;
 pub use query::{Cursor, Page, SandboxFilter, is_claimable_as};
-pub use record::{Access, CheckpointFailure, Failover, Origin, RecordKind, Resize, SandboxRecord, Storage};
+pub use record::{Access, Failover, Origin, RecordKind, Resize, RestorePointFailure, SandboxRecord, Storage};
 pub use sandbox::build::BuildOutcome;
 pub use sandbox::lifecycle::{PUBLIC_PORTS_MAX, RETRY_WINDOW_MS};
 pub use sandbox::stage::{ActiveOperation, Stage, StartKind};
@@ -47,8 +47,8 @@ pub use scheduling::moves::Move;
 pub use scheduling::queue::{TIMED_OUT_MAX, WAITING_MAX, Waiting};
 pub use storage::bucket::{BUCKET_LAG_MS_MAX, BucketCopy, BucketUpdate};
 pub use storage::capture::{
-    CAPTURES_MAX, CaptureKind, CaptureOutcome, CapturePurpose, Checkpoint, Disk, ForkSource, MemoryOutcome,
-    MemoryPolicy, SnapshotTaken,
+    CAPTURES_MAX, CaptureKind, CaptureOutcome, CapturePurpose, Disk, ForkSource, MemoryOutcome, MemoryPolicy,
+    SavedDisk, SnapshotTaken,
 };
 pub use storage::fork_batch::ForkBatch;
 pub use storage::history::{History, HistoryCommand, HistoryEntry, Rollback};

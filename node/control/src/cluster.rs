@@ -24,8 +24,8 @@ use atoll_cluster::domain::Prober;
 use atoll_cluster::leader::webhooks::destination_policy::DestinationPolicy;
 use atoll_cluster::membership::bootstrap::hint;
 use atoll_cluster::membership::peers::Peers;
-use atoll_cluster::owner::checkpoint_trigger::CheckpointTrigger;
 use atoll_cluster::owner::moves::{LocalMover, move_next};
+use atoll_cluster::owner::restore_point_trigger::RestorePointTrigger;
 use atoll_cluster::routing::forward::Forwarder;
 use atoll_cluster::routing::key_uses::KeyUses;
 use atoll_common::clock::now_ms;
@@ -72,7 +72,7 @@ pub struct ClusterHandler {
     pub(crate) mesh: MeshEndpoint,
     pub(crate) certificates: Arc<PublicCertificates>,
     pub(crate) mover: LocalMover,
-    pub(crate) checkpoint_trigger: Arc<CheckpointTrigger>,
+    pub(crate) restore_point_trigger: Arc<RestorePointTrigger>,
     pub(crate) disk_replication: Arc<Replication>,
     pub(crate) image_replication: Arc<Replication>,
     pub(crate) key_uses: Arc<KeyUses>,
@@ -102,7 +102,7 @@ impl ClusterHandler {
             mesh: dependencies.mesh.clone(),
             certificates: dependencies.certificates.clone(),
             mover: dependencies.mover.clone(),
-            checkpoint_trigger: dependencies.checkpoint_trigger.clone(),
+            restore_point_trigger: dependencies.restore_point_trigger.clone(),
             domain_prober: dependencies.domain_prober.clone(),
             key_uses: dependencies.key_uses.clone(),
             disk_replication: replication(Scope::Region),

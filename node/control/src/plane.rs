@@ -13,10 +13,10 @@ use atoll_cluster::context::NodeContext;
 use atoll_cluster::domain::Prober;
 use atoll_cluster::leader::webhooks::destination_policy::DestinationPolicy;
 use atoll_cluster::mail::Mailer;
-use atoll_cluster::owner::checkpoint_trigger::CheckpointTrigger;
 use atoll_cluster::owner::claims::Claims;
 use atoll_cluster::owner::disk_saver::DiskSaver;
 use atoll_cluster::owner::moves::LocalMover;
+use atoll_cluster::owner::restore_point_trigger::RestorePointTrigger;
 use atoll_cluster::routing::activity::Activity;
 use atoll_cluster::routing::forward::Forwarder;
 use atoll_cluster::routing::key_uses::KeyUses;
@@ -60,7 +60,7 @@ pub struct Dependencies {
     pub activity: Arc<Activity>,
     pub audit: AuditLog,
     pub certificates: Arc<PublicCertificates>,
-    pub checkpoint_trigger: Arc<CheckpointTrigger>,
+    pub restore_point_trigger: Arc<RestorePointTrigger>,
     pub claims: Arc<Claims>,
     pub disks: Arc<DiskSaver>,
     pub dial: Arc<dyn Dial>,

@@ -4,7 +4,7 @@ use atoll_api::sandbox::{Desired, Phase};
 use atoll_api::termination::FailureCause;
 use atoll_api_rest::{BuildProgress, SandboxState, StartProgress, Timestamp, VolumeState};
 use atoll_consensus::state::region::{
-    ActiveOperation, BackupState, Disk, Failover, RegionState, SandboxRecord, Stage, StartKind,
+    ActiveOperation, Disk, Failover, RegionState, RestorePointState, SandboxRecord, Stage, StartKind,
 };
 use serde::{Deserialize, Serialize};
 
@@ -79,10 +79,12 @@ pub fn is_recoverable(record: &SandboxRecord) -> bool {
 /// Fails unless the response to a stop says that the sandbox and its volumes are saved. This is for APIs whose responses
 /// have no backup state.
 pub fn require_saved(stopped: SandboxView) -> Result<SandboxView, OpError> {
-    let message = match stopped.record.backup_state() {
-        BackupState::None | BackupState::Completed => return Ok(stopped),
-        BackupState::InProgress => "the sandbox's files are still being saved; repeat the request".to_owned(),
-        BackupState::Error(failure) => {
+    let message = match stopped.record.restore_point_state() {
+        RestorePointState::None | RestorePointState::Completed => return Ok(stopped),
+        RestorePointState::InProgress => {
+            "the sandbox's files are still being saved; repeat the request".to_owned()
+        }
+        RestorePointState::Error(failure) => {
             format!("the sandbox has stopped, but its files are not saved: {}", failure.reason)
         }
     };

@@ -43,7 +43,7 @@ use atoll_consensus::state::outbox::{
     SandboxChange, SnapshotChange,
 };
 use atoll_consensus::state::region::{
-    Access, CapturePurpose, Checkpoint, Disk, Intervals, NodeHealth, NodeUsage, Quota, SandboxRecord, Span,
+    Access, CapturePurpose, Disk, Intervals, NodeHealth, NodeUsage, Quota, SandboxRecord, SavedDisk, Span,
     Used,
 };
 use atoll_images::store::{Store, StoreConfig};

@@ -10,9 +10,9 @@ use atoll_cluster::membership::heartbeat::{
     Route, serve_activity, serve_activity_snapshot, serve_heartbeats,
 };
 use atoll_cluster::membership::peers::Peers;
-use atoll_cluster::owner::checkpoint_trigger::CheckpointTrigger;
 use atoll_cluster::owner::claims::Claims;
 use atoll_cluster::owner::moves::{LocalMover, serve_drain};
+use atoll_cluster::owner::restore_point_trigger::RestorePointTrigger;
 use atoll_cluster::owner::trace_context::serve_trace_context;
 use atoll_cluster::routing::directory::MeshDirectory;
 use atoll_cluster::routing::local::LocalSandboxes;
@@ -56,7 +56,7 @@ pub struct Services {
     pub store: Store,
     pub build_logs: BuildLogs,
     pub claims: Arc<Claims>,
-    pub checkpoints: Arc<CheckpointTrigger>,
+    pub checkpoints: Arc<RestorePointTrigger>,
     pub events: EventServer,
     pub domain: Arc<Prober>,
 }

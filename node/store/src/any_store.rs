@@ -35,7 +35,7 @@ impl Blobs for AnyStore {
         }
         let PeerBlob { bytes, content, .. } = match self.remote.blob(&digest, 0).await {
             Some(blob) => blob,
-            None => self.remote.backup_blob(&digest, 0).await.ok()??,
+            None => self.remote.bucket_blob(&digest, 0).await.ok()??,
         };
         Some((bytes, content))
     }

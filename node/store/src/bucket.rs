@@ -322,8 +322,8 @@ impl Peers for RemoteSources {
         Peers::blob(&self.nodes, digest, from).await
     }
 
-    async fn backup_blob(&self, digest: &Digest, from: u64) -> Result<Option<PeerBlob>, StoreError> {
-        let Some(bucket) = &self.bucket else { return self.nodes.backup_blob(digest, from).await };
+    async fn bucket_blob(&self, digest: &Digest, from: u64) -> Result<Option<PeerBlob>, StoreError> {
+        let Some(bucket) = &self.bucket else { return self.nodes.bucket_blob(digest, from).await };
         if bucket.failed_at().is_some_and(|since| since.elapsed() < FAILURE_BACKOFF) {
             return Err(StoreError::Unreachable(format!(
                 "no node has {digest}, and the bucket does not respond"
@@ -334,7 +334,7 @@ impl Peers for RemoteSources {
                 info!(%digest, bytes = object.bytes, "no node has the blob; fetching it from the bucket");
                 Ok(Some(object))
             }
-            Err(BucketError::Missing(_)) => self.nodes.backup_blob(digest, from).await,
+            Err(BucketError::Missing(_)) => self.nodes.bucket_blob(digest, from).await,
             Err(error) => {
                 // Only log the cause. Users see the returned error, and the service's message may identify
                 // the access key.

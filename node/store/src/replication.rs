@@ -20,7 +20,7 @@ use atoll_consensus::Feature;
 use atoll_consensus::capture::report_restore_point;
 use atoll_consensus::group::GroupError;
 use atoll_consensus::state::cluster::ClusterState;
-use atoll_consensus::state::region::{CaptureOutcome, Checkpoint};
+use atoll_consensus::state::region::{CaptureOutcome, SavedDisk};
 use atoll_images::store::NameRecord;
 use atoll_mesh::link::Link;
 use atoll_runtime::Digest;
@@ -256,7 +256,7 @@ impl Replication {
             return;
         }
         // The state machine ignores this report if the sandbox has a newer checkpoint or owner by now.
-        let outcome = CaptureOutcome::Taken(Checkpoint { holders, ..checkpoint });
+        let outcome = CaptureOutcome::Taken(SavedDisk { holders, ..checkpoint });
         let report = report_restore_point(sandbox_id, placement, outcome, now_ms());
         if let Err(error) = self.replicator.region.propose(report).await {
             debug!(%sandbox_id, %error, "holders not recorded; the next survey retries");

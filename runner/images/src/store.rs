@@ -9,7 +9,7 @@
 //! ```
 //!
 //! Lookup order: local blobs, seeds (read-only OCI layouts on this machine), other nodes, mirrors, then the
-//! registry. Content that no registry has is looked up in the nodes' backup storage.
+//! registry. Content that no registry has is looked up in the replica bucket.
 
 mod access;
 mod archive;

@@ -16,7 +16,7 @@ use atoll_api::sandbox::{Desired, Phase, Placement, Resources};
 use atoll_api::wire;
 use atoll_consensus::Offline;
 use atoll_consensus::state::region::{
-    CaptureKind, CaptureOutcome, Checkpoint, RegionCommand, RegionOutcome, RegionState,
+    CaptureKind, CaptureOutcome, RegionCommand, RegionOutcome, RegionState, SavedDisk,
 };
 use atoll_mesh::stream::GroupName;
 use futures_util::{SinkExt, StreamExt};
@@ -305,7 +305,7 @@ fn commands(
             is_saved: None,
         };
         let set_desired = |desired| RegionCommand::SetDesired { sandbox_id, desired, now_ms, reason: None };
-        let disk = Checkpoint {
+        let disk = SavedDisk {
             image: format!("atoll.internal/bench/disk@sha256:{number:064x}"),
             bytes: 1 << 20,
             taken_at_ms: now_ms,

@@ -10,8 +10,8 @@ use atoll_api::ids::{Generation, NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_consensus::RegionGroup;
 use atoll_consensus::state::region::{
-    BackupState, HistoryCommand, MemoryPolicy, PendingSave, RegionCommand, RegionOutcome, SandboxRecord,
-    SaveNeed, SaveProgress,
+    HistoryCommand, MemoryPolicy, PendingSave, RegionCommand, RegionOutcome, RestorePointState,
+    SandboxRecord, SaveNeed, SaveProgress,
 };
 use atoll_mesh::sim::SimNetwork;
 use atoll_mesh::stream::{StreamHeader, call};
@@ -105,9 +105,12 @@ impl Request<'_> {
         match operation {
             Operation::Stop => {
                 self.reach(Desired::Stopped, Phase::Stopped).await?;
-                let record = self.wait_for(|record| record.backup_state() != BackupState::InProgress).await?;
-                (record.backup_state() == BackupState::Completed && !own[0].1.has_failed_over(&record))
-                    .then_some(())?;
+                let record = self
+                    .wait_for(|record| record.restore_point_state() != RestorePointState::InProgress)
+                    .await?;
+                (record.restore_point_state() == RestorePointState::Completed
+                    && !own[0].1.has_failed_over(&record))
+                .then_some(())?;
                 if *bug != Some(InjectedBug::StopIgnoresVolumes) {
                     self.save(&volumes).await?;
                 }

@@ -13,9 +13,9 @@ use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    BucketUpdate, BuildOutcome, CaptureKind, CaptureOutcome, Checkpoint, CreateRequest, DefaultQuota,
-    ForkBatch, ForkSource, HistoryCommand, Issuer, MemoryOutcome, MemoryPolicy, Move, NodeHealth,
-    QuotaChange, Timeout, TimeoutChange,
+    BucketUpdate, BuildOutcome, CaptureKind, CaptureOutcome, CreateRequest, DefaultQuota, ForkBatch,
+    ForkSource, HistoryCommand, Issuer, MemoryOutcome, MemoryPolicy, Move, NodeHealth, QuotaChange,
+    SavedDisk, Timeout, TimeoutChange,
 };
 use crate::state::outbox::OutboxCommand;
 
@@ -466,7 +466,7 @@ pub enum RegionCommand {
         sandbox_id: SandboxId,
         from: Placement,
         placement: Placement,
-        checkpoint: Box<Checkpoint>,
+        checkpoint: Box<SavedDisk>,
         now_ms: u64,
         /// See [`SandboxRecord::memory`]. Proposed only if every node supports it.
         #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -17,9 +17,9 @@ use atoll_api::durability::Durability;
 use atoll_api::ids::NodeId;
 
 pub use loss::{BackupGap, Loss};
-pub use saving::{BackupState, LiveNodes, PendingSave, SaveNeed, SaveProgress};
+pub use saving::{LiveNodes, PendingSave, RestorePointState, SaveNeed, SaveProgress};
 
-use super::{Checkpoint, NodeHealth, RegionState, SandboxRecord};
+use super::{NodeHealth, RegionState, SandboxRecord, SavedDisk};
 
 impl SandboxRecord {
     /// Returns the durability settings from the labels. New labels are validated before they are proposed;
@@ -31,7 +31,7 @@ impl SandboxRecord {
 
 impl RegionState {
     /// Returns whether a live node other than the owner has the checkpoint. The bucket does not count.
-    pub fn has_other_replica(&self, owner: NodeId, checkpoint: &Checkpoint) -> bool {
+    pub fn has_other_replica(&self, owner: NodeId, checkpoint: &SavedDisk) -> bool {
         checkpoint.holders.iter().any(|node_id| *node_id != owner && self.is_up(node_id))
     }
 

@@ -10,7 +10,7 @@ use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    CapturePurpose, Checkpoint, CreateRequest, Disk, History, Intervals, SnapshotTaken, Waiting, Warm,
+    CapturePurpose, CreateRequest, Disk, History, Intervals, SavedDisk, SnapshotTaken, Waiting, Warm,
 };
 
 mod stored;
@@ -84,9 +84,9 @@ pub struct Access {
 pub struct Storage {
     pub disk: Disk,
     /// The latest checkpoint while the sandbox has an owner. The sandbox restarts from it if the owner is lost.
-    pub checkpoint: Option<Checkpoint>,
+    pub checkpoint: Option<SavedDisk>,
     /// Set from a failed checkpoint until the next successful one.
-    pub checkpoint_failure: Option<CheckpointFailure>,
+    pub checkpoint_failure: Option<RestorePointFailure>,
     /// Set from a stop until `checkpoint` has the final contents of the disk. Meanwhile the sandbox does not fail over.
     pub is_unsaved: bool,
     /// The latest restart from a checkpoint after the loss of a node. No decision of the state machine depends on it.
@@ -111,7 +111,7 @@ pub struct Storage {
 
 /// The latest failed attempt to take or replicate a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CheckpointFailure {
+pub struct RestorePointFailure {
     pub reason: String,
     pub at_ms: u64,
 }
@@ -125,7 +125,7 @@ pub struct Failover {
 }
 
 impl Failover {
-    pub(super) fn from_checkpoint(checkpoint: &Checkpoint, at_ms: u64) -> Failover {
+    pub(super) fn from_checkpoint(checkpoint: &SavedDisk, at_ms: u64) -> Failover {
         Failover {
             at_ms,
             checkpoint_image: checkpoint.image.clone(),

@@ -6,7 +6,7 @@ use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
 
 use super::{
-    Checkpoint, Disk, Failover, HistoryEntry, NodeHealth, RegionCommand, RegionState, SandboxRecord, Storage,
+    Disk, Failover, HistoryEntry, NodeHealth, RegionCommand, RegionState, SandboxRecord, SavedDisk, Storage,
 };
 
 impl RegionState {
@@ -47,7 +47,7 @@ impl RegionState {
         now_ms: u64,
     ) -> RegionState {
         self.pause_meters(saved_at_ms, now_ms);
-        let has_image = |checkpoint: &Checkpoint| images.contains(&checkpoint.image);
+        let has_image = |checkpoint: &SavedDisk| images.contains(&checkpoint.image);
         let is_restorable = |record: &SandboxRecord| record.restore_point().is_some_and(has_image);
         let lost = self.sandboxes.iter().filter(|(_, record)| !is_restorable(record));
         let mut lost: Vec<SandboxId> = lost.map(|(sandbox_id, _)| *sandbox_id).collect();

@@ -13,7 +13,7 @@ use atoll_api::sandbox::Placement;
 use atoll_consensus::Feature;
 use atoll_consensus::capture::{Replicas, Retention};
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
-use atoll_consensus::state::region::{Checkpoint, SandboxRecord};
+use atoll_consensus::state::region::{SandboxRecord, SavedDisk};
 use atoll_images::store::{Origin, Reference, Store};
 use atoll_runtime::{CommittedImage, Incarnation};
 use atoll_store::bucket::Bucket;
@@ -96,9 +96,9 @@ impl Captures {
     }
 
     /// Describes an image that only this node has.
-    fn local_checkpoint(&self, image: CommittedImage, mark: Option<u64>, taken_at_ms: u64) -> Checkpoint {
+    fn local_checkpoint(&self, image: CommittedImage, mark: Option<u64>, taken_at_ms: u64) -> SavedDisk {
         let CommittedImage { reference: image, bytes } = image;
-        Checkpoint { image, bytes, taken_at_ms, holders: [self.me].into(), mark, in_bucket: None }
+        SavedDisk { image, bytes, taken_at_ms, holders: [self.me].into(), mark, in_bucket: None }
     }
 
     /// Replicates an image, and returns all nodes that have it.

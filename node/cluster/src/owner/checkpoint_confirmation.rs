@@ -9,7 +9,7 @@ use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
-use atoll_consensus::state::region::{CaptureOutcome, Checkpoint, SandboxRecord};
+use atoll_consensus::state::region::{CaptureOutcome, SandboxRecord, SavedDisk};
 use atoll_runtime::Incarnation;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
@@ -44,7 +44,7 @@ impl Owner {
                     candidates.collect()
                 });
                 let (owner, known_changed) = (&self, &changed);
-                let confirm = |(incarnation, version, last): (Incarnation, Version, Checkpoint)| async move {
+                let confirm = |(incarnation, version, last): (Incarnation, Version, SavedDisk)| async move {
                     let sandbox_id = incarnation.sandbox_id;
                     // If the runner returns an error, retry on the next tick.
                     if known_changed.get(&sandbox_id) == Some(&version)
@@ -53,7 +53,7 @@ impl Owner {
                         return Some((sandbox_id, version));
                     }
                     // Any write after this check goes into a checkpoint with a later timestamp.
-                    let confirmed = Checkpoint { taken_at_ms: started_at_ms, ..last };
+                    let confirmed = SavedDisk { taken_at_ms: started_at_ms, ..last };
                     owner.captures.report_outcome(incarnation, CaptureOutcome::Taken(confirmed)).await;
                     None
                 };
@@ -68,12 +68,12 @@ impl Owner {
     }
 }
 
-fn unconfirmed(record: &SandboxRecord, now_ms: u64) -> Option<&Checkpoint> {
+fn unconfirmed(record: &SandboxRecord, now_ms: u64) -> Option<&SavedDisk> {
     let will_be_archived = record.intervals.auto_archive_minutes > 0
         && (&record.phase, record.desired) == (&Phase::Stopped, Desired::Stopped)
         && !record.is_ephemeral();
     let stopped_at_ms = record.last_user_change_ms();
-    let is_older = |last: &&Checkpoint| last.taken_at_ms < stopped_at_ms;
+    let is_older = |last: &&SavedDisk| last.taken_at_ms < stopped_at_ms;
     record
         .storage
         .checkpoint

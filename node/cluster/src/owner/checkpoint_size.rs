@@ -5,7 +5,7 @@ use std::time::Duration;
 use atoll_api::ids::SandboxId;
 use atoll_api::tokens::TokenHash;
 use atoll_consensus::group::RegionGroup;
-use atoll_consensus::state::region::{Checkpoint, RetainedLayer, SandboxRecord};
+use atoll_consensus::state::region::{RetainedLayer, SandboxRecord, SavedDisk};
 use atoll_images::history::{Pruned, prune};
 use atoll_images::store::Store;
 use atoll_runtime::{Compression, Image, Layer};
@@ -25,7 +25,7 @@ pub struct HistoryMeter<'a> {
 impl HistoryMeter<'_> {
     /// Returns the layers that a checkpoint adds to the sandbox's snapshot. If either manifest is unavailable, the image
     /// counts as one unshared layer, so that the checkpoint still succeeds.
-    pub async fn layers(&self, disk: &Checkpoint) -> Vec<RetainedLayer> {
+    pub async fn layers(&self, disk: &SavedDisk) -> Vec<RetainedLayer> {
         match self.resolve(disk).await {
             Some((base, image)) => added_layers(&base.layers, &image.layers),
             None => vec![retained(&disk.image, disk.bytes)],
@@ -34,7 +34,7 @@ impl HistoryMeter<'_> {
 
     /// Returns an image with the same files and without deleted data, if the checkpoint and its `memory` would
     /// otherwise exceed the size limit. The caller must replicate that image.
-    pub async fn prune_to_fit(&self, disk: &Checkpoint, memory: Option<RetainedLayer>) -> Option<Pruned> {
+    pub async fn prune_to_fit(&self, disk: &SavedDisk, memory: Option<RetainedLayer>) -> Option<Pruned> {
         let (base, image) = self.resolve(disk).await?;
         let added = added_layers(&base.layers, &image.layers);
         let layers: Vec<RetainedLayer> = added.iter().copied().chain(memory).collect();
@@ -53,7 +53,7 @@ impl HistoryMeter<'_> {
     }
 
     /// Returns the sandbox's snapshot and the checkpoint's image.
-    async fn resolve(&self, disk: &Checkpoint) -> Option<(Image, Image)> {
+    async fn resolve(&self, disk: &SavedDisk) -> Option<(Image, Image)> {
         let (base, image) =
             tokio::join!(resolve(self.store, &self.record.spec.image), resolve(self.store, &disk.image));
         base.zip(image)

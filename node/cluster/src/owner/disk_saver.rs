@@ -17,8 +17,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use super::checkpoint_trigger::{CheckpointTrigger, Purpose, Scheduled};
 use super::diff_marks::DiffMarks;
+use super::restore_point_trigger::{Purpose, RestorePointTrigger, Scheduled};
 use crate::context::NodeContext;
 
 /// How often a checkpoint is requested again. Most saves finish sooner, and a slower one can cause extra checkpoints.
@@ -80,7 +80,7 @@ pub struct DiskSaver {
     cluster: ClusterGroup,
     region: RegionGroup,
     replicator: Replicator,
-    checkpoint_trigger: Arc<CheckpointTrigger>,
+    restore_point_trigger: Arc<RestorePointTrigger>,
     /// Ends all waits when the node shuts down.
     draining: CancellationToken,
 }
@@ -89,20 +89,20 @@ impl DiskSaver {
     pub fn new(
         node: &NodeContext,
         replicator: Replicator,
-        checkpoint_trigger: Arc<CheckpointTrigger>,
+        restore_point_trigger: Arc<RestorePointTrigger>,
         draining: CancellationToken,
     ) -> DiskSaver {
         DiskSaver {
             cluster: node.cluster.clone(),
             region: node.region.clone(),
             replicator,
-            checkpoint_trigger,
+            restore_point_trigger,
             draining,
         }
     }
 
     pub fn diff_marks(&self) -> &Arc<DiffMarks> {
-        &self.checkpoint_trigger.diff_marks
+        &self.restore_point_trigger.diff_marks
     }
 
     /// Returns whether a saved disk survives the loss of its node. Otherwise only an explicit request waits for a
@@ -147,7 +147,7 @@ impl DiskSaver {
                 SaveNeed::Checkpoint => return self.save_during_upgrade(id, record).await,
             }
             let saved_mark = record.saved_mark(&self.replicator.live_nodes());
-            let scheduled = self.checkpoint_trigger.request(id, &record, saved_mark, purpose).await;
+            let scheduled = self.restore_point_trigger.request(id, &record, saved_mark, purpose).await;
             let due_ms = match (scheduled, &record.phase) {
                 (Ok(Scheduled::DueAt(due_ms)), _) => due_ms,
                 (Ok(Scheduled::NoDisk), Phase::Failed { reason }) => {
@@ -172,7 +172,7 @@ impl DiskSaver {
         loop {
             sleep(REPEAT_INTERVAL).await;
             // Without a mark, the owner reports a checkpoint even if the disk has not changed.
-            if let Err(reason) = self.checkpoint_trigger.request(id, record, None, purpose).await {
+            if let Err(reason) = self.restore_point_trigger.request(id, record, None, purpose).await {
                 debug!(sandbox_id = %id, reason, "cannot repeat the request for a checkpoint");
             }
         }
@@ -182,7 +182,7 @@ impl DiskSaver {
     async fn save_during_upgrade(&self, id: SandboxId, mut record: SandboxRecord) -> Result<(), Cause> {
         // The first checkpoint to complete may have started before this request.
         for _ in 0..2 {
-            if !self.checkpoint_trigger.request_if_changed(id, &record).await.map_err(Cause::Failed)? {
+            if !self.restore_point_trigger.request_if_changed(id, &record).await.map_err(Cause::Failed)? {
                 break;
             }
             let due_ms = record.restore_point().map_or(0, |last| last.taken_at_ms.saturating_add(1));

@@ -74,7 +74,7 @@ mod tests {
     use atoll_api::sandbox::{Placement, Resources, SandboxSpec, Volumes};
     use atoll_api::tokens::TokenHash;
     use atoll_consensus::clock::Skew;
-    use atoll_consensus::state::region::{Access, Checkpoint, Intervals};
+    use atoll_consensus::state::region::{Access, Intervals, SavedDisk};
 
     use super::*;
 
@@ -190,7 +190,7 @@ mod tests {
             let mut sandbox = record(Phase::Lost, Desired::Stopped, 0, -1);
             let (image, holders) = (String::new(), [NodeId(2)].into());
             sandbox.storage.checkpoint =
-                Some(Checkpoint { image, bytes: 1, taken_at_ms, holders, mark: Some(1), in_bucket: None });
+                Some(SavedDisk { image, bytes: 1, taken_at_ms, holders, mark: Some(1), in_bucket: None });
             (sandbox.intervals.auto_archive_minutes, sandbox.untouched_since_ms, sandbox.updated_at_ms) =
                 (1, Some(10), lost_at_ms);
             idle_target(&sandbox, None, 10 + MINUTE_MS)

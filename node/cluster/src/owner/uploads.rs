@@ -9,7 +9,7 @@ use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Placement};
 use atoll_consensus::Feature;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
-use atoll_consensus::state::region::{BucketUpdate, Checkpoint, RegionCommand, RegionOutcome, RegionState};
+use atoll_consensus::state::region::{BucketUpdate, RegionCommand, RegionOutcome, RegionState, SavedDisk};
 use atoll_images::store::Store;
 use atoll_store::bucket::{Bucket, BucketError};
 use futures_util::future::BoxFuture;
@@ -31,7 +31,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(20);
 /// How often to verify that the bucket still has the replicas recorded in the region state.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(3600);
 
-pub struct CheckpointUploader {
+pub struct RestorePointUploader {
     pub me: NodeId,
     pub cluster: ClusterGroup,
     pub region: RegionGroup,
@@ -44,10 +44,10 @@ pub struct CheckpointUploader {
 struct Upload {
     sandbox_id: SandboxId,
     placement: Placement,
-    disk: Checkpoint,
+    disk: SavedDisk,
 }
 
-impl CheckpointUploader {
+impl RestorePointUploader {
     pub fn run(self, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             tokio::join!(self.upload(&cancel), self.verify(&cancel));
@@ -173,7 +173,7 @@ fn due(
         .collect();
     due.sort_by_key(|(.., disk)| disk.in_bucket.as_ref().map(|copy| copy.taken_at_ms));
     due.truncate(count);
-    let upload = |(sandbox_id, placement, disk): (SandboxId, Placement, &Checkpoint)| Upload {
+    let upload = |(sandbox_id, placement, disk): (SandboxId, Placement, &SavedDisk)| Upload {
         sandbox_id,
         placement,
         disk: disk.clone(),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use atoll_api::ids::{RegionName, SandboxId};
 use atoll_api::sandbox::Phase;
 use atoll_api::termination::FailureCause;
-use atoll_cluster::owner::checkpoint_trigger::{Purpose, Scheduled};
+use atoll_cluster::owner::restore_point_trigger::{Purpose, Scheduled};
 use atoll_cluster::routing::forward::MAX_FORWARD_BYTES;
 use atoll_common::clock::now_ms;
 use atoll_common::secrets::newest;
@@ -111,7 +111,7 @@ impl ClusterHandler {
         if matches!(record.phase, Phase::Pending | Phase::Starting) || record.storage.is_unsaved {
             return (sandbox_id, Prospect::Awaited);
         }
-        let trigger = &self.checkpoint_trigger;
+        let trigger = &self.restore_point_trigger;
         let prospect =
             match self.cluster.supports(Feature::ConfirmedSaves) {
                 true => trigger.request(sandbox_id, record, None, Purpose::Save).await.map(|scheduled| {

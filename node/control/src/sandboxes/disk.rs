@@ -15,7 +15,7 @@ use atoll_consensus::Feature;
 use atoll_consensus::capture::{Replicas, report_restore_point};
 use atoll_consensus::place::Requirements;
 use atoll_consensus::state::region::{
-    CaptureOutcome, Checkpoint, Disk, MemoryPolicy, NewSandbox, RegionCommand, SandboxRecord,
+    CaptureOutcome, Disk, MemoryPolicy, NewSandbox, RegionCommand, SandboxRecord, SavedDisk,
 };
 use atoll_ops::{OpError, SandboxReference, SandboxView, regional as ops};
 use tokio::time::Instant;
@@ -249,7 +249,7 @@ impl RegionHandler {
             return Err(self.unreachable(&view.record));
         }
         let holders = self.confirm_replicas(&disk, &Replicas::of_snapshot(&view.record), deadline).await?;
-        let (sandbox_id, outcome) = (view.sandbox_id, CaptureOutcome::Taken(Checkpoint { holders, ..disk }));
+        let (sandbox_id, outcome) = (view.sandbox_id, CaptureOutcome::Taken(SavedDisk { holders, ..disk }));
         self.propose(report_restore_point(sandbox_id, view.record.placement, outcome, now_ms())).await?;
         self.propose(RegionCommand::ArchiveLost { sandbox_id, now_ms: now_ms() }).await?;
         self.find(caller, sandbox)

@@ -8,7 +8,7 @@ use atoll_api::ids::NodeId;
 use atoll_api::sandbox::Phase;
 use atoll_consensus::Feature;
 use atoll_consensus::capture::{NO_REPLICA, Replicas};
-use atoll_consensus::state::region::{Checkpoint, ForkSource, SandboxRecord};
+use atoll_consensus::state::region::{ForkSource, SandboxRecord, SavedDisk};
 use atoll_images::store::Reference;
 use atoll_ops::{OpError, SandboxReference, SandboxView};
 use tokio::time::{Instant, timeout_at};
@@ -22,7 +22,7 @@ pub(super) enum DiskSource {
     /// The owner must capture the disk.
     Owner,
     /// The sandbox is archived, or had stopped before its node was lost.
-    Image(Checkpoint),
+    Image(SavedDisk),
 }
 
 impl RegionHandler {
@@ -78,7 +78,7 @@ impl RegionHandler {
     /// Makes sure that an image without an owner survives the loss of any one node, and returns its holders.
     pub(super) async fn confirm_replicas(
         &self,
-        image: &Checkpoint,
+        image: &SavedDisk,
         replicas: &Replicas,
         deadline: Instant,
     ) -> Result<BTreeSet<NodeId>, OpError> {

@@ -13,7 +13,7 @@ use atoll_consensus::capture::{NO_REPLICA, Replicas};
 use atoll_consensus::place::Requirements;
 use atoll_consensus::plan::rollback_target;
 use atoll_consensus::state::region::{
-    Checkpoint, HistoryCommand, HistoryEntry, MemoryPolicy, RegionCommand, RegionRejection, SandboxRecord,
+    HistoryCommand, HistoryEntry, MemoryPolicy, RegionCommand, RegionRejection, SandboxRecord, SavedDisk,
 };
 use atoll_ops::{OpError, SandboxView, regional as ops};
 use futures_util::future::join;
@@ -75,7 +75,7 @@ impl RegionHandler {
         SandboxView { sandbox_id, record, .. }: &SandboxView,
         id: Uuid,
         name: Option<String>,
-        mut disk: Checkpoint,
+        mut disk: SavedDisk,
         deadline: tokio::time::Instant,
     ) -> Result<HistoryCommand, OpError> {
         let meter = HistoryMeter { store: &self.store, region: &self.group, sandbox_id: *sandbox_id, record };

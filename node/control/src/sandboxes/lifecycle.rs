@@ -7,7 +7,7 @@ use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_cluster::owner::disk_saver::{Cause, Disk, Unsaved};
 use atoll_common::clock::now_ms;
-use atoll_consensus::state::region::{BackupState, CheckpointFailure, RegionCommand, SandboxRecord};
+use atoll_consensus::state::region::{RegionCommand, RestorePointFailure, RestorePointState, SandboxRecord};
 use atoll_ops::*;
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -113,7 +113,7 @@ impl RegionHandler {
                 return Err(lost.into());
             }
             Err(unsaved) => {
-                let failure = CheckpointFailure { reason: unsaved.to_string(), at_ms: now_ms() };
+                let failure = RestorePointFailure { reason: unsaved.to_string(), at_ms: now_ms() };
                 view.record.storage.checkpoint_failure = Some(failure);
             }
         }
@@ -125,7 +125,7 @@ impl RegionHandler {
     fn stop_needs_checkpoint(&self, record: &SandboxRecord) -> bool {
         let live = self.replicator.live_nodes();
         let lacks_replica = record.phase == Phase::Stopped
-            && record.backup_state() == BackupState::Completed
+            && record.restore_point_state() == RestorePointState::Completed
             && record.restore_point().is_some_and(|last| !live.is_saved(last));
         (record.desired == Desired::Running || lacks_replica) && self.disks.can_replicate()
     }

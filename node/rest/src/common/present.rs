@@ -8,7 +8,7 @@ use atoll_api_rest::{
     VolumeDto, VolumeState, WarmPool,
 };
 use atoll_consensus::state::cluster::{SnapshotRecord, SnapshotSource, SnapshotState as State};
-use atoll_consensus::state::region::{BackupState, Checkpoint, SandboxRecord};
+use atoll_consensus::state::region::{RestorePointState, SandboxRecord, SavedDisk};
 use atoll_ops::builds::is_build;
 use atoll_ops::public_state::{failure_message, is_recoverable, public_failover, state_of, volume_state};
 use atoll_ops::volume_names::volume_name;
@@ -36,12 +36,12 @@ fn build_info(build: BuildView) -> BuildInfo {
 }
 
 /// Returns the public backup state, and the sandbox's archive or last checkpoint.
-fn backup(record: &SandboxRecord) -> (&'static str, Option<&Checkpoint>) {
-    let state = match record.backup_state() {
-        BackupState::None => "None",
-        BackupState::InProgress => "InProgress",
-        BackupState::Completed => "Completed",
-        BackupState::Error(_) => "Error",
+fn backup(record: &SandboxRecord) -> (&'static str, Option<&SavedDisk>) {
+    let state = match record.restore_point_state() {
+        RestorePointState::None => "None",
+        RestorePointState::InProgress => "InProgress",
+        RestorePointState::Completed => "Completed",
+        RestorePointState::Error(_) => "Error",
     };
     let last = match record.desired {
         Desired::Archived => record.restore_point().filter(|_| !record.is_archive_awaited()),

@@ -77,8 +77,8 @@ pub fn view() -> SandboxView {
     }
 }
 
-pub fn checkpoint() -> Checkpoint {
-    Checkpoint {
+pub fn checkpoint() -> SavedDisk {
+    SavedDisk {
         image: "atoll.internal/o/s@sha256:1".into(),
         bytes: 5,
         taken_at_ms: NOW_MS + 7,

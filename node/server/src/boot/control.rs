@@ -18,15 +18,15 @@ use atoll_cluster::leader::webhooks::sender::Sender;
 use atoll_cluster::owner::Owner;
 use atoll_cluster::owner::build_watcher::BuildWatcher;
 use atoll_cluster::owner::captures::Captures;
-use atoll_cluster::owner::checkpoint_trigger::CheckpointTrigger;
 use atoll_cluster::owner::claims::Claims;
 use atoll_cluster::owner::disk_saver::DiskSaver;
 use atoll_cluster::owner::egress_policies::EgressPolicies;
 use atoll_cluster::owner::egress_proxy;
 use atoll_cluster::owner::lease::LeaseController;
 use atoll_cluster::owner::moves::Mover;
+use atoll_cluster::owner::restore_point_trigger::RestorePointTrigger;
 use atoll_cluster::owner::secrets::SandboxSecrets;
-use atoll_cluster::owner::uploads::CheckpointUploader;
+use atoll_cluster::owner::uploads::RestorePointUploader;
 use atoll_cluster::routing::dialer::Dialer;
 use atoll_cluster::routing::directory::MeshDirectory;
 use atoll_cluster::routing::forward::Forwarder;
@@ -139,7 +139,7 @@ impl Control {
             (key_uses.clone(), cluster.clone(), process.cancel.clone());
         process.tasks.spawn(async move { persisted_uses.run_persistence(&task_cluster, stop).await });
         let claims = Arc::new(Claims::new(&node, runner.clone()));
-        let checkpoints = Arc::new(CheckpointTrigger {
+        let checkpoints = Arc::new(RestorePointTrigger {
             runner: runner.clone(),
             link: link.clone(),
             diff_marks: Arc::default(),
@@ -155,7 +155,7 @@ impl Control {
             activity: activity.clone(),
             audit: audit.clone(),
             certificates: replicas.public.clone(),
-            checkpoint_trigger: checkpoints.clone(),
+            restore_point_trigger: checkpoints.clone(),
             claims: claims.clone(),
             dial: dial.clone(),
             disks: disks.clone(),
@@ -272,7 +272,7 @@ impl Control {
         tasks.spawn(owner.clone().confirm_checkpoints(cancel.clone()));
         tasks.spawn(self.plane.clone().move_left_behind_sandboxes(cancel.clone()));
         tasks.spawn(owner.clone().propose_reports(reports, cancel.clone()));
-        let uploads = CheckpointUploader {
+        let uploads = RestorePointUploader {
             me: replicas.me,
             cluster: replicas.cluster.clone(),
             region: replicas.region.clone(),

@@ -307,7 +307,7 @@ impl Peers for PeerStores {
     }
 
     /// Queries every node, because one that was skipped as unresponsive may be back with the only copy.
-    async fn backup_blob(&self, digest: &Digest, from: u64) -> Result<Option<PeerBlob>, StoreError> {
+    async fn bucket_blob(&self, digest: &Digest, from: u64) -> Result<Option<PeerBlob>, StoreError> {
         match self.find_among(*digest, || ((self.0.members)(), Vec::new())).await {
             Ok(offer) => Ok(Some(self.receive(*digest, offer, from))),
             Err(UnreachablePeers(nodes)) if nodes.is_empty() => Ok(None),

@@ -6,7 +6,7 @@ use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Placement};
 use atoll_api_rest::{DiskAtRisk, ObjectKind, Timestamp};
 use atoll_consensus::state::cluster::{ClusterState, SnapshotSource};
-use atoll_consensus::state::region::{Checkpoint, Loss, RegionState, SandboxRecord};
+use atoll_consensus::state::region::{Loss, RegionState, SandboxRecord, SavedDisk};
 use atoll_images::store::{NameRecord, Reference};
 use atoll_runtime::Digest;
 
@@ -34,7 +34,7 @@ pub enum Referrer {
     Sandbox {
         sandbox_id: SandboxId,
         placement: Placement,
-        checkpoint: Checkpoint,
+        checkpoint: SavedDisk,
     },
     Snapshot,
     /// A snapshot whose image came from an external registry.

@@ -1,4 +1,4 @@
-//! The interface through which a store reads from other nodes and from backup storage.
+//! The interface through which a store reads from other nodes and from the replica bucket.
 
 use async_trait::async_trait;
 use atoll_runtime::Digest;
@@ -12,9 +12,9 @@ use super::names::NameRecord;
 pub trait Peers: Send + Sync + 'static {
     /// Fetches a blob or manifest from any node that has it, from byte `from` on. Its content is not verified yet.
     async fn blob(&self, digest: &Digest, from: u64) -> Option<PeerBlob>;
-    /// Like [`Peers::blob`], but reads from backup storage. Used for blobs that have no registry and that no
+    /// Like [`Peers::blob`], but reads from the replica bucket. Used for blobs that have no registry and that no
     /// node delivered completely. Returns `Unreachable` if a retry may succeed.
-    async fn backup_blob(&self, _digest: &Digest, _from: u64) -> Result<Option<PeerBlob>, StoreError> {
+    async fn bucket_blob(&self, _digest: &Digest, _from: u64) -> Result<Option<PeerBlob>, StoreError> {
         Ok(None)
     }
     /// Returns the latest record of a name, which may be a tombstone.

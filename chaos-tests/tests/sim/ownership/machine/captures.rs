@@ -13,7 +13,7 @@ use atoll_consensus::capture::{
     CapturePlan, Replicas, checkpoint_outcome, is_stop_saved, report_restore_point,
 };
 use atoll_consensus::state::region::{
-    CaptureOutcome, Checkpoint, LiveNodes, NodeHealth, RegionOutcome, SandboxRecord,
+    CaptureOutcome, LiveNodes, NodeHealth, RegionOutcome, SandboxRecord, SavedDisk,
 };
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::stream::{StreamHeader, call, read_message, respond};
@@ -39,7 +39,7 @@ pub(super) struct Schedule {
     /// The desired version for which the final checkpoint was last taken.
     final_version: Option<u64>,
     /// The latest requested capture and its number. It is reported until the request is gone.
-    captured: Option<(u64, Checkpoint)>,
+    captured: Option<(u64, SavedDisk)>,
 }
 
 impl Schedule {
@@ -54,14 +54,14 @@ impl Machine {
         sandbox_id: SandboxId,
         record: &SandboxRecord,
         instance: &mut Instance,
-    ) -> Checkpoint {
+    ) -> SavedDisk {
         let restore_point_ms = record.restore_point().map_or(0, |last| last.taken_at_ms);
         let taken_at_ms = instance.schedule.next_time(restore_point_ms, self.now_ms());
         instance.schedule.time_ms = taken_at_ms;
         let image = format!("{sandbox_id}-{}-{}", instance.generation, instance.work);
         self.observer.record_replica(&image, self.id);
         let (bytes, holders) = (instance.work, [self.id].into());
-        Checkpoint { image, bytes, taken_at_ms, holders, mark: Some(taken_at_ms), in_bucket: None }
+        SavedDisk { image, bytes, taken_at_ms, holders, mark: Some(taken_at_ms), in_bucket: None }
     }
 
     pub(super) async fn serve_hold(&self, mut stream: ByteStream) {
@@ -130,7 +130,7 @@ impl Process {
         self: Arc<Process>,
         sandbox_id: SandboxId,
         taken_for: SandboxRecord,
-        checkpoint: Checkpoint,
+        checkpoint: SavedDisk,
     ) {
         let final_ms = Some(checkpoint.taken_at_ms);
         self.advance_restore_point(sandbox_id, &taken_for, checkpoint).await;
@@ -147,13 +147,13 @@ impl Process {
         &self,
         sandbox_id: SandboxId,
         taken_for: &SandboxRecord,
-        checkpoint: Checkpoint,
+        checkpoint: SavedDisk,
     ) -> Option<()> {
         let replicas = Replicas::of_restore_point(taken_for, &checkpoint.image);
         let holders = self.replicate(&checkpoint.image, Some(replicas)).await;
         let (record, work) = (self.current(sandbox_id, taken_for)?, checkpoint.bytes);
         let outcome =
-            checkpoint_outcome(&record, Checkpoint { holders, ..checkpoint }, &self.live_nodes(), false);
+            checkpoint_outcome(&record, SavedDisk { holders, ..checkpoint }, &self.live_nodes(), false);
         let is_taken = matches!(outcome, CaptureOutcome::Taken(_));
         let report = report_restore_point(sandbox_id, record.placement, outcome, self.machine.now_ms());
         let outcome = timeout(REQUEST_TIMEOUT, self.region.propose(report)).await.ok()?.ok()?;
@@ -168,7 +168,7 @@ impl Process {
         sandbox_id: SandboxId,
         record: SandboxRecord,
         number: u64,
-        disk: Checkpoint,
+        disk: SavedDisk,
     ) {
         let completing = || self.completing.lock();
         if completing().insert(sandbox_id) {
@@ -182,7 +182,7 @@ impl Process {
         sandbox_id: SandboxId,
         record: &SandboxRecord,
         number: u64,
-        mut disk: Checkpoint,
+        mut disk: SavedDisk,
     ) -> Option<()> {
         let mut plan = CapturePlan::new(sandbox_id, record, number)?;
         disk.holders = self.replicate(&disk.image, plan.disk_replicas()).await;

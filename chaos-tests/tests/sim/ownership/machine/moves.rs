@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_consensus::moves::{Drain, Handover, MovePlan, MoveSupport, barrier};
-use atoll_consensus::state::region::{Checkpoint, RegionOutcome, SandboxRecord};
+use atoll_consensus::state::region::{RegionOutcome, SandboxRecord, SavedDisk};
 use tokio::time::{sleep, timeout};
 
 use super::{Process, REQUEST_TIMEOUT, TICK_INTERVAL};
@@ -37,7 +37,7 @@ impl Process {
     async fn transfer(&self, plan: &MovePlan, to: NodeId) -> Option<RegionOutcome> {
         let mut moves = Vec::new();
         for (sandbox_id, record) in &plan.members {
-            let Checkpoint { image, bytes, .. } = self.release(*sandbox_id, record)?;
+            let SavedDisk { image, bytes, .. } = self.release(*sandbox_id, record)?;
             self.hold(to, &image).await.then_some(())?;
             let handover = Handover { disk: Some((image, bytes)), memory: None };
             moves.push(handover.into_move(*sandbox_id, record, to, self.machine.now_ms())?);
@@ -54,7 +54,7 @@ impl Process {
     }
 
     /// Freezes a running instance and returns the image of its disk.
-    fn release(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> Option<Checkpoint> {
+    fn release(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> Option<SavedDisk> {
         let mut runner = self.machine.runner.lock();
         let instance = runner.instances.get_mut(&sandbox_id)?;
         (instance.is_running && instance.generation == record.placement.generation).then_some(())?;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
 
-use crate::state::region::{Checkpoint, Disk, RegionState, SandboxRecord};
+use crate::state::region::{Disk, RegionState, SandboxRecord, SavedDisk};
 
 /// What a sandbox or volume loses with its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,7 +81,7 @@ impl RegionState {
         &self,
         owner: NodeId,
     ) -> impl Iterator<Item = (SandboxId, &SandboxRecord)> {
-        let is_unreplicated = move |checkpoint: &Checkpoint| !self.has_other_replica(owner, checkpoint);
+        let is_unreplicated = move |checkpoint: &SavedDisk| !self.has_other_replica(owner, checkpoint);
         self.assignments(owner)
             .filter(move |(_, record)| record.storage.checkpoint.as_ref().is_some_and(is_unreplicated))
     }

@@ -7,13 +7,13 @@ use atoll_api::sandbox::{Desired, Phase};
 use atoll_api::termination::FailureCause;
 
 use crate::state::region::{
-    BUCKET_LAG_MS_MAX, BucketCopy, Checkpoint, Disk, Failover, NodeHealth, RegionState, SandboxRecord,
+    BUCKET_LAG_MS_MAX, BucketCopy, Disk, Failover, NodeHealth, RegionState, SandboxRecord, SavedDisk,
 };
 
 impl SandboxRecord {
     /// Returns the newest recorded image of the current disk: the last checkpoint, or else the archive or fork that the
     /// disk was created from. Failovers and backups restore this image.
-    pub fn restore_point(&self) -> Option<&Checkpoint> {
+    pub fn restore_point(&self) -> Option<&SavedDisk> {
         match (&self.storage.checkpoint, &self.storage.disk) {
             (Some(checkpoint), _) | (None, Disk::Checkpoint(checkpoint)) => Some(checkpoint),
             (None, Disk::Image | Disk::Awaited) => None,
@@ -22,13 +22,13 @@ impl SandboxRecord {
 
     /// Returns the checkpoint that replaces a disk which has disappeared from a live node. A failure that an earlier
     /// release has reported has none, because that release applies the next start differently.
-    pub fn replacement_disk(&self) -> Option<&Checkpoint> {
+    pub fn replacement_disk(&self) -> Option<&SavedDisk> {
         self.restore_point().filter(|_| self.reported_cause == Some(FailureCause::DiskGone))
     }
 
     /// Fails over to the [replacement disk](SandboxRecord::replacement_disk), if there is one, on the same node.
     pub(crate) fn replace_missing_disk(&mut self, now_ms: u64) {
-        let Some(last) = self.replacement_disk().map(|last| Checkpoint { mark: None, ..last.clone() }) else {
+        let Some(last) = self.replacement_disk().map(|last| SavedDisk { mark: None, ..last.clone() }) else {
             return;
         };
         self.placement.generation = self.placement.generation.next();
@@ -44,7 +44,7 @@ impl SandboxRecord {
     /// is available elsewhere.
     pub fn phase_for_users(&self) -> &Phase {
         let owner = self.placement.node_id;
-        let has_replica = |checkpoint: &Checkpoint| {
+        let has_replica = |checkpoint: &SavedDisk| {
             checkpoint.is_in_bucket() || checkpoint.holders.iter().any(|node_id| *node_id != owner)
         };
         let is_recoverable = self.phase == Phase::Lost
@@ -82,7 +82,7 @@ impl RegionState {
     /// Returns whether the sandbox is eligible for failover. Another node or the bucket must have its disk.
     fn can_fail_over(&self, record: &SandboxRecord) -> bool {
         let owner = record.placement.node_id;
-        let has_replica = |checkpoint: &Checkpoint| {
+        let has_replica = |checkpoint: &SavedDisk| {
             self.has_other_replica(owner, checkpoint) || self.may_start_from_bucket(checkpoint)
         };
         let is_given_up = self.is_given_up(&owner);
@@ -119,7 +119,7 @@ impl RegionState {
 
     /// Returns the image of a sandbox whose node is down, if the sandbox had stopped and a live node has its final
     /// contents. Forks, snapshots and checkpoints use this image instead of a capture.
-    pub fn disk_without_owner(&self, record: &SandboxRecord) -> Option<Checkpoint> {
+    pub fn disk_without_owner(&self, record: &SandboxRecord) -> Option<SavedDisk> {
         let owner = record.placement.node_id;
         let is_final = !self.is_up(&owner)
             && (record.desired, &record.phase) == (Desired::Stopped, &Phase::Lost)
@@ -129,7 +129,7 @@ impl RegionState {
             .checkpoint
             .as_ref()
             .filter(|last| is_final && self.has_other_replica(owner, last))?;
-        Some(Checkpoint { mark: None, in_bucket: None, ..last.clone() })
+        Some(SavedDisk { mark: None, in_bucket: None, ..last.clone() })
     }
 
     /// Returns whether a lost node that may still return has the only copy of the sandbox's latest changes.
@@ -148,7 +148,7 @@ impl RegionState {
     }
 
     /// Returns the checkpoint that completes an archive whose node was lost.
-    pub(crate) fn archive_source<'a>(&self, record: &'a SandboxRecord) -> Option<&'a Checkpoint> {
+    pub(crate) fn archive_source<'a>(&self, record: &'a SandboxRecord) -> Option<&'a SavedDisk> {
         let owner = record.placement.node_id;
         let is_given_up = self.is_given_up(&owner);
         let is_due = record.desired == Desired::Archived && self.may_restart(record);
@@ -158,7 +158,7 @@ impl RegionState {
 
     /// Returns whether a sandbox without other replicas may start from the bucket. The copy must be recent
     /// and not discarded by a rollback, unless no node with newer data can return.
-    fn may_start_from_bucket(&self, checkpoint: &Checkpoint) -> bool {
+    fn may_start_from_bucket(&self, checkpoint: &SavedDisk) -> bool {
         let may_return = |node_id: &NodeId| self.nodes.get(node_id).is_some_and(|node| !node.is_given_up);
         checkpoint.in_bucket.as_ref().is_some_and(|copy| {
             let is_recent = checkpoint.taken_at_ms.saturating_sub(copy.taken_at_ms) <= BUCKET_LAG_MS_MAX;
@@ -169,14 +169,14 @@ impl RegionState {
     }
 
     /// Returns the best checkpoint to restore from when the owner is unavailable.
-    pub(crate) fn failover_checkpoint(&self, owner: NodeId, checkpoint: &Checkpoint) -> Checkpoint {
+    pub(crate) fn failover_checkpoint(&self, owner: NodeId, checkpoint: &SavedDisk) -> SavedDisk {
         // The mark is only meaningful to the previous owner.
-        let checkpoint = Checkpoint { mark: None, ..checkpoint.clone() };
+        let checkpoint = SavedDisk { mark: None, ..checkpoint.clone() };
         match checkpoint.in_bucket.clone() {
             Some(copy) if !checkpoint.is_in_bucket() && !self.has_other_replica(owner, &checkpoint) => {
                 let in_bucket = Some(BucketCopy { is_discarded: false, ..copy.clone() });
                 let BucketCopy { image, bytes, taken_at_ms, .. } = copy;
-                Checkpoint { image, bytes, taken_at_ms, holders: BTreeSet::new(), in_bucket, ..checkpoint }
+                SavedDisk { image, bytes, taken_at_ms, holders: BTreeSet::new(), in_bucket, ..checkpoint }
             }
             _ => checkpoint,
         }

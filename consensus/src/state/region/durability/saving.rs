@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement};
 
-use crate::state::region::{Checkpoint, CheckpointFailure, Failover, RegionState, SandboxRecord};
+use crate::state::region::{Failover, RegionState, RestorePointFailure, SandboxRecord, SavedDisk};
 
 /// The number of nodes that must have an image for it to survive the loss of any one of them.
 const HOLDERS_MIN: usize = 2;
@@ -33,7 +33,7 @@ impl LiveNodes {
 
     /// Returns whether a restore point counts as saved. Unlike snapshots and named checkpoints, a restore point may
     /// rely on the bucket.
-    pub fn is_saved(&self, restore_point: &Checkpoint) -> bool {
+    pub fn is_saved(&self, restore_point: &SavedDisk) -> bool {
         restore_point.is_in_bucket() || self.is_redundant(&restore_point.holders)
     }
 }
@@ -55,19 +55,19 @@ pub enum SaveNeed {
 
 /// Whether the restore point is up to date, as the API reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BackupState<'a> {
+pub enum RestorePointState<'a> {
     /// There is no checkpoint yet.
     None,
     InProgress,
     Completed,
-    Error(&'a CheckpointFailure),
+    Error(&'a RestorePointFailure),
 }
 
 /// A request to save a disk, which remembers the record as it was when the request was made.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingSave {
     placement: Placement,
-    failure: Option<CheckpointFailure>,
+    failure: Option<RestorePointFailure>,
     failover: Option<Failover>,
 }
 
@@ -134,18 +134,18 @@ impl SandboxRecord {
 
     /// Returns the mark of a restore point that is saved. A disk without changes since that mark needs no checkpoint.
     pub fn saved_mark(&self, live: &LiveNodes) -> Option<u64> {
-        let is_complete = self.backup_state() == BackupState::Completed;
+        let is_complete = self.restore_point_state() == RestorePointState::Completed;
         self.storage.checkpoint.as_ref().filter(|last| is_complete && live.is_saved(last))?.mark
     }
 
-    pub fn backup_state(&self) -> BackupState<'_> {
+    pub fn restore_point_state(&self) -> RestorePointState<'_> {
         match (self.desired, &self.storage.checkpoint_failure) {
-            (Desired::Archived, _) if self.is_archive_awaited() => BackupState::InProgress,
-            (Desired::Archived, _) => BackupState::Completed,
-            (_, Some(failure)) => BackupState::Error(failure),
-            _ if self.storage.is_unsaved => BackupState::InProgress,
-            _ if self.storage.checkpoint.is_some() => BackupState::Completed,
-            _ => BackupState::None,
+            (Desired::Archived, _) if self.is_archive_awaited() => RestorePointState::InProgress,
+            (Desired::Archived, _) => RestorePointState::Completed,
+            (_, Some(failure)) => RestorePointState::Error(failure),
+            _ if self.storage.is_unsaved => RestorePointState::InProgress,
+            _ if self.storage.checkpoint.is_some() => RestorePointState::Completed,
+            _ => RestorePointState::None,
         }
     }
 }

@@ -13,8 +13,8 @@ use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
 use crate::state::region::{
-    Access, CapturePurpose, Checkpoint, CheckpointFailure, CreateRequest, Disk, Failover, History, Intervals,
-    Origin, Resize, SandboxRecord, SnapshotTaken, Storage, Timeout, Waiting, Warm,
+    Access, CapturePurpose, CreateRequest, Disk, Failover, History, Intervals, Origin, Resize,
+    RestorePointFailure, SandboxRecord, SavedDisk, SnapshotTaken, Storage, Timeout, Waiting, Warm,
 };
 
 #[derive(Serialize, Deserialize)]
@@ -42,7 +42,7 @@ pub(super) struct StoredRecord {
     #[serde(default)]
     disk: Disk,
     #[serde(default)]
-    checkpoint: Option<Checkpoint>,
+    checkpoint: Option<SavedDisk>,
     #[serde(default)]
     parent: Option<SandboxId>,
     #[serde(default)]
@@ -96,7 +96,7 @@ pub(super) struct StoredRecord {
     #[serde(default, skip_serializing_if = "History::is_empty")]
     history: History,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    checkpoint_failure: Option<CheckpointFailure>,
+    checkpoint_failure: Option<RestorePointFailure>,
     #[serde(default, skip_serializing_if = "Isolation::is_default")]
     node_isolation: Isolation,
 }

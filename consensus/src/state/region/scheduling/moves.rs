@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::state::region::apply::ApplyResult;
 use crate::state::region::index::NodeUsage;
-use crate::state::region::{Checkpoint, Disk, RegionRejection, RegionState, SandboxRecord};
+use crate::state::region::{Disk, RegionRejection, RegionState, SandboxRecord, SavedDisk};
 
 /// The move of one sandbox or volume, which its owner has frozen.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,7 +16,7 @@ pub struct Move {
     pub sandbox_id: SandboxId,
     pub from: Placement,
     pub placement: Placement,
-    pub checkpoint: Checkpoint,
+    pub checkpoint: SavedDisk,
     /// The memory image to resume from.
     pub memory: Option<String>,
 }
@@ -110,7 +110,7 @@ impl RegionState {
         for Move { sandbox_id, placement, checkpoint, memory, .. } in moves {
             self.update_record(sandbox_id, |record| {
                 let in_bucket = record.storage.checkpoint.take().and_then(|last| last.in_bucket);
-                let checkpoint = Checkpoint { mark: None, in_bucket, ..checkpoint };
+                let checkpoint = SavedDisk { mark: None, in_bucket, ..checkpoint };
                 record.placement = placement;
                 record.storage.disk = Disk::Checkpoint(checkpoint.clone());
                 record.storage.checkpoint = Some(checkpoint);

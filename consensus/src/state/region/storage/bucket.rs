@@ -6,7 +6,7 @@ use atoll_api::sandbox::Placement;
 use serde::{Deserialize, Serialize};
 
 use crate::state::region::apply::ApplyResult;
-use crate::state::region::{Checkpoint, Disk, RegionState, SandboxRecord};
+use crate::state::region::{Disk, RegionState, SandboxRecord, SavedDisk};
 
 /// Maximum data loss accepted when failing over from the bucket while a node with newer data may still
 /// return.
@@ -32,7 +32,7 @@ pub enum BucketUpdate {
     Lost { image: String },
 }
 
-impl Checkpoint {
+impl SavedDisk {
     pub fn is_in_bucket(&self) -> bool {
         self.in_bucket.as_ref().is_some_and(|copy| copy.image == self.image)
     }
@@ -49,7 +49,7 @@ impl Checkpoint {
 
 impl SandboxRecord {
     /// Returns the image from which another node would restore the disk: the archive or the last checkpoint.
-    pub fn last_disk(&self) -> Option<&Checkpoint> {
+    pub fn last_disk(&self) -> Option<&SavedDisk> {
         match &self.storage.disk {
             Disk::Checkpoint(archive) if self.is_archived() => Some(archive),
             Disk::Checkpoint(_) | Disk::Image | Disk::Awaited => self.storage.checkpoint.as_ref(),

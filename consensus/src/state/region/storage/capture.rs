@@ -17,7 +17,7 @@ use crate::state::region::apply::ApplyResult;
 use crate::state::region::index::NodeUsage;
 use crate::state::region::scheduling::queue::InitialPlacement;
 use crate::state::region::{
-    BucketCopy, CheckpointFailure, NewSandbox, RegionRejection, RegionState, RetainedLayer, SandboxRecord,
+    BucketCopy, NewSandbox, RegionRejection, RegionState, RestorePointFailure, RetainedLayer, SandboxRecord,
 };
 
 /// Maximum pending captures per sandbox. One read of the disk serves them all, but each uses memory in every
@@ -33,12 +33,12 @@ pub enum Disk {
     /// The parent's disk, which is not captured yet, or an image that is still being built. No node starts the sandbox
     /// until then.
     Awaited,
-    Checkpoint(Checkpoint),
+    Checkpoint(SavedDisk),
 }
 
 /// The contents of a disk at one moment, as an image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Checkpoint {
+pub struct SavedDisk {
     /// Pinned by digest, so that it resolves on every node.
     pub image: String,
     /// Size of the data written by the sandbox.
@@ -119,7 +119,7 @@ impl ForkSource {
 /// The result of capturing memory for forks that resume from it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemoryOutcome {
-    /// A memory image that is consistent with the disk, pinned like [`Checkpoint::image`].
+    /// A memory image that is consistent with the disk, pinned like [`SavedDisk::image`].
     Taken {
         image: String,
     },
@@ -133,7 +133,7 @@ pub(crate) const SHARES_KERNEL: &str = "it shares the kernel of its node, which 
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CaptureOutcome {
-    Taken(Checkpoint),
+    Taken(SavedDisk),
     Failed { reason: String },
 }
 
@@ -297,7 +297,7 @@ impl RegionState {
             (Phase::Archived, archive @ Disk::Checkpoint(_), _) => Ok(archive.clone()),
             (Phase::Lost, _, ForkSource::RestorePoint) if parent.desired == Desired::Stopped => {
                 let last = parent.restore_point().ok_or(RegionRejection::NoDisk)?;
-                Ok(Disk::Checkpoint(Checkpoint { mark: None, in_bucket: None, ..last.clone() }))
+                Ok(Disk::Checkpoint(SavedDisk { mark: None, in_bucket: None, ..last.clone() }))
             }
             _ => check_capture(parent).map(|()| Disk::Awaited),
         }
@@ -372,7 +372,7 @@ impl RegionState {
             (CaptureKind::RestorePoint, report) => match report.outcome {
                 CaptureOutcome::Taken(checkpoint) => self.record_checkpoint(sandbox_id, checkpoint),
                 CaptureOutcome::Failed { reason } => {
-                    let failure = CheckpointFailure { reason, at_ms: now_ms };
+                    let failure = RestorePointFailure { reason, at_ms: now_ms };
                     self.update_record(sandbox_id, |record| {
                         record.storage.checkpoint_failure = Some(failure)
                     });
@@ -424,7 +424,7 @@ impl RegionState {
         }
     }
 
-    fn record_checkpoint(&mut self, sandbox_id: SandboxId, checkpoint: Checkpoint) {
+    fn record_checkpoint(&mut self, sandbox_id: SandboxId, checkpoint: SavedDisk) {
         self.track_change(sandbox_id);
         if let Some(record) = self.sandboxes.get_mut(&sandbox_id)
             && record.storage.checkpoint.is_none()
@@ -442,7 +442,7 @@ impl RegionState {
             }
         }
         // Reports may arrive out of order.
-        let is_newer = |current: &Checkpoint| {
+        let is_newer = |current: &SavedDisk| {
             let is_same = checkpoint.taken_at_ms == current.taken_at_ms && checkpoint.image == current.image;
             // Accept the same checkpoint again, because it may have new holders.
             checkpoint.taken_at_ms > current.taken_at_ms || is_same
@@ -456,7 +456,7 @@ impl RegionState {
                 record.storage.checkpoint_failure = None;
             }
             let in_bucket = record.storage.checkpoint.take().and_then(|current| current.in_bucket);
-            record.storage.checkpoint = Some(Checkpoint { in_bucket, ..checkpoint });
+            record.storage.checkpoint = Some(SavedDisk { in_bucket, ..checkpoint });
         }
     }
 
@@ -526,7 +526,7 @@ impl RegionState {
             match outcome {
                 CaptureOutcome::Taken(checkpoint) => {
                     let in_bucket = record.storage.checkpoint.take().and_then(|last| last.in_bucket);
-                    record.storage.disk = Disk::Checkpoint(Checkpoint { in_bucket, ..checkpoint.clone() });
+                    record.storage.disk = Disk::Checkpoint(SavedDisk { in_bucket, ..checkpoint.clone() });
                     record.storage.is_unsaved = false;
                     record.storage.checkpoint_failure = None;
                 }

@@ -7,7 +7,7 @@ use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Desired, Phase};
 
 use crate::state::region::apply::ApplyResult;
-use crate::state::region::{CapturePurpose, Checkpoint, Disk, Failover, RegionRejection, RegionState};
+use crate::state::region::{CapturePurpose, Disk, Failover, RegionRejection, RegionState, SavedDisk};
 
 impl RegionState {
     pub(crate) fn set_labels(
@@ -51,7 +51,7 @@ impl RegionState {
         Ok(())
     }
 
-    fn archive_from(&mut self, sandbox_id: SandboxId, last: Checkpoint, now_ms: u64) {
+    fn archive_from(&mut self, sandbox_id: SandboxId, last: SavedDisk, now_ms: u64) {
         self.update_record(sandbox_id, |record| {
             (record.desired, record.phase) = (Desired::Archived, Phase::Archived);
             record.desired_version = record.desired_version.saturating_add(1);

@@ -15,8 +15,8 @@ use super::capture::{CaptureReport, SHARES_KERNEL, check_capture};
 use super::history_size::HistoryBudget;
 use crate::state::region::apply::ApplyResult;
 use crate::state::region::{
-    BucketCopy, CaptureOutcome, CapturePurpose, Checkpoint, Disk, MemoryOutcome, MemoryPolicy, NodeUsage,
-    RegionRejection, RegionState, RetainedLayer, SandboxRecord,
+    BucketCopy, CaptureOutcome, CapturePurpose, Disk, MemoryOutcome, MemoryPolicy, NodeUsage,
+    RegionRejection, RegionState, RetainedLayer, SandboxRecord, SavedDisk,
 };
 
 /// The number of rollbacks that a history lists.
@@ -49,7 +49,7 @@ pub struct HistoryEntry {
     /// Whether this is a periodic checkpoint, which newer ones evict.
     pub is_automatic: bool,
     /// Replica repair does not update the holders, so they are only a hint.
-    pub disk: Checkpoint,
+    pub disk: SavedDisk,
     /// A memory image that is consistent with the disk.
     pub memory: Option<String>,
     /// The layers of the disk and the memory that count toward the size limit.
@@ -64,7 +64,7 @@ pub enum HistoryCommand {
     Create { id: Uuid, name: Option<String>, memory: MemoryPolicy, archive_layers: Vec<RetainedLayer> },
     /// Adds a manual checkpoint that the proposer has replicated, because the sandbox is archived or its node is lost.
     /// Requires [`crate::Feature::OwnerlessDisks`].
-    Add { id: Uuid, name: Option<String>, disk: Box<Checkpoint>, layers: Vec<RetainedLayer> },
+    Add { id: Uuid, name: Option<String>, disk: Box<SavedDisk>, layers: Vec<RetainedLayer> },
     /// Records the layers of a pending manual checkpoint before it is replicated. Rejected if they do not fit.
     Admit { id: Uuid, layers: Vec<RetainedLayer> },
     /// Retains `image` if it is the latest periodic checkpoint, unless the history has it already.
@@ -74,7 +74,7 @@ pub enum HistoryCommand {
         layers: Vec<RetainedLayer>,
         /// An image with the same files to retain instead. Requires [`crate::Feature::OwnerlessDisks`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        pruned: Option<Box<Checkpoint>>,
+        pruned: Option<Box<SavedDisk>>,
     },
     /// Makes an automatic checkpoint a manual one. Requires [`crate::Feature::PinnedCheckpoints`].
     Pin { id: Uuid },
@@ -126,7 +126,7 @@ impl History {
 
     fn push(&mut self, entry: HistoryEntry) {
         // The mark and the bucket's copy belong to the sandbox's latest checkpoint.
-        let disk = Checkpoint { mark: None, in_bucket: None, ..entry.disk };
+        let disk = SavedDisk { mark: None, in_bucket: None, ..entry.disk };
         // A checkpoint that replicates slowly is reported after newer ones.
         let index = self.entries.partition_point(|other| other.disk.taken_at_ms <= disk.taken_at_ms);
         self.entries.insert(index, HistoryEntry { disk, ..entry });
@@ -167,7 +167,7 @@ fn captured_images(
     id: Uuid,
     policy: MemoryPolicy,
     report: &CaptureReport,
-) -> Result<(Checkpoint, Option<String>), String> {
+) -> Result<(SavedDisk, Option<String>), String> {
     let disk = match (&report.outcome, report.refused.get(&id)) {
         (CaptureOutcome::Failed { reason }, _) | (_, Some(reason)) => return Err(reason.clone()),
         (CaptureOutcome::Taken(disk), None) => disk.clone(),
@@ -267,7 +267,7 @@ impl SandboxRecord {
         &mut self,
         id: Uuid,
         image: &str,
-        pruned: Option<Checkpoint>,
+        pruned: Option<SavedDisk>,
         layers: Vec<RetainedLayer>,
         budget: &HistoryBudget,
     ) {
@@ -293,7 +293,7 @@ impl SandboxRecord {
 
     fn restart_from(
         &mut self,
-        mut disk: Checkpoint,
+        mut disk: SavedDisk,
         memory: Option<String>,
         placement: Placement,
         now_ms: u64,
@@ -304,7 +304,7 @@ impl SandboxRecord {
         let in_bucket = last
             .and_then(|last| last.in_bucket.clone())
             .map(|copy| BucketCopy { is_discarded: copy.image != disk.image, ..copy });
-        self.storage.checkpoint = Some(Checkpoint { in_bucket, ..disk.clone() });
+        self.storage.checkpoint = Some(SavedDisk { in_bucket, ..disk.clone() });
         self.storage.disk = Disk::Checkpoint(disk);
         self.storage.memory = memory;
         self.storage.checkpoint_failure = None;
@@ -413,12 +413,12 @@ impl RegionState {
         sandbox_id: SandboxId,
         id: Uuid,
         name: Option<String>,
-        disk: Checkpoint,
+        disk: SavedDisk,
         layers: Vec<RetainedLayer>,
         now_ms: u64,
     ) -> ApplyResult {
         let budget = self.check_history_size(sandbox_id, &layers)?;
-        let disk = Checkpoint { taken_at_ms: now_ms, ..disk };
+        let disk = SavedDisk { taken_at_ms: now_ms, ..disk };
         let entry = HistoryEntry { id, name, is_automatic: false, disk, memory: None, layers };
         self.update_record(sandbox_id, |record| record.add_to_history(entry, &budget));
         Ok(())
@@ -448,7 +448,7 @@ impl RegionState {
         }
         self.check_affinity(sandbox_id, record, placement.node_id)?;
         self.check_restart(record, placement.node_id)?;
-        let disk = Checkpoint { holders, ..disk };
+        let disk = SavedDisk { holders, ..disk };
         let memory = memory.filter(|_| with_memory);
         self.update_record(sandbox_id, |record| record.restart_from(disk, memory, placement, now_ms));
         Ok(())

@@ -6,18 +6,18 @@ use atoll_api::sandbox::{Desired, Phase};
 use super::durability::{declare_fencing, held_by, report_checkpoint};
 use super::world::*;
 use crate::state::region::{
-    BUCKET_LAG_MS_MAX, BucketCopy, BucketUpdate, CaptureKind, CaptureOutcome, Checkpoint, Disk, NodeHealth,
-    RegionCommand, RegionRejection, RegionState,
+    BUCKET_LAG_MS_MAX, BucketCopy, BucketUpdate, CaptureKind, CaptureOutcome, Disk, NodeHealth,
+    RegionCommand, RegionRejection, RegionState, SavedDisk,
 };
 
-pub(crate) fn uploaded(n: u8, owner: (u64, u64), checkpoint: &Checkpoint) -> RegionCommand {
+pub(crate) fn uploaded(n: u8, owner: (u64, u64), checkpoint: &SavedDisk) -> RegionCommand {
     let update = BucketUpdate::Has(checkpoint.to_bucket_copy());
     RegionCommand::NoteBucketCopy { sandbox_id: sandbox_id(n), placement: at(owner.0, owner.1), update }
 }
 
 /// Returns a checkpoint taken `ms` after the one from [`held_by`].
-fn later(ms: u64, nodes: &[u64]) -> Checkpoint {
-    Checkpoint { image: format!("{ms} ms later"), taken_at_ms: NOW_MS + ms, ..held_by(nodes) }
+fn later(ms: u64, nodes: &[u64]) -> SavedDisk {
+    SavedDisk { image: format!("{ms} ms later"), taken_at_ms: NOW_MS + ms, ..held_by(nodes) }
 }
 
 fn in_bucket(world: &World) -> Option<&BucketCopy> {
@@ -43,7 +43,7 @@ fn newest_bucket_copy_survives_new_checkpoint() {
     let stale = RegionRejection::StaleGeneration { current: at(1, 1).generation };
     world.reject(uploaded(1, (2, 2), &later(9, &[2])), stale);
 
-    let lost = |checkpoint: &Checkpoint| RegionCommand::NoteBucketCopy {
+    let lost = |checkpoint: &SavedDisk| RegionCommand::NoteBucketCopy {
         sandbox_id: sandbox_id(1),
         placement: at(1, 1),
         update: BucketUpdate::Lost { image: checkpoint.image.clone() },
@@ -78,7 +78,7 @@ fn sandbox_fails_over_from_bucket() {
 #[test]
 fn reconfirmed_checkpoint_keeps_bucket_copy_current() {
     let first = held_by(&[1, 2]);
-    let confirmed = Checkpoint { taken_at_ms: NOW_MS + 2 * BUCKET_LAG_MS_MAX, ..first.clone() };
+    let confirmed = SavedDisk { taken_at_ms: NOW_MS + 2 * BUCKET_LAG_MS_MAX, ..first.clone() };
     let mut world = World::with_nodes(5).running(1, 1);
     world.accept(declare_fencing(1));
     world.accept(report_checkpoint(1, (1, 1), first.clone()));
@@ -100,7 +100,7 @@ fn newer_node_replica_is_preferred_over_bucket() {
 
     world.accept(place(1, at(3, 2)));
 
-    let disk = Checkpoint { mark: None, in_bucket: Some(first.to_bucket_copy()), ..second };
+    let disk = SavedDisk { mark: None, in_bucket: Some(first.to_bucket_copy()), ..second };
     assert_eq!(world.record(1).storage.disk, Disk::Checkpoint(disk));
 }
 
@@ -155,7 +155,7 @@ fn bucket_suffices_without_second_replica() {
 fn first_live_holder_uploads_archive() {
     let mut world = World::with_nodes(3).stopped(1, 1);
     world.accept(world.set_desired(1, Desired::Archived));
-    let archive = Checkpoint { mark: None, ..held_by(&[1, 2]) };
+    let archive = SavedDisk { mark: None, ..held_by(&[1, 2]) };
     world.accept(RegionCommand::ReportCapture {
         sandbox_id: sandbox_id(1),
         placement: at(1, 1),
@@ -176,6 +176,6 @@ fn first_live_holder_uploads_archive() {
     world.accept(uploaded(1, (1, 1), &archive));
 
     let record = world.record(1);
-    assert!(record.last_disk().is_some_and(Checkpoint::is_in_bucket));
+    assert!(record.last_disk().is_some_and(SavedDisk::is_in_bucket));
     assert_eq!(record.bucket_copies().collect::<Vec<_>>(), [&archive.to_bucket_copy()]);
 }

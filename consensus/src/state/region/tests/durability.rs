@@ -5,10 +5,10 @@ use atoll_api::sandbox::{Desired, Phase};
 
 use super::world::*;
 use crate::state::region::{
-    CaptureKind, CaptureOutcome, Checkpoint, Disk, FencePromise, NodeHealth, RegionCommand, RegionRejection,
+    CaptureKind, CaptureOutcome, Disk, FencePromise, NodeHealth, RegionCommand, RegionRejection, SavedDisk,
 };
 
-pub(crate) fn report_checkpoint(n: u8, owner: (u64, u64), checkpoint: Checkpoint) -> RegionCommand {
+pub(crate) fn report_checkpoint(n: u8, owner: (u64, u64), checkpoint: SavedDisk) -> RegionCommand {
     RegionCommand::ReportCapture {
         sandbox_id: sandbox_id(n),
         placement: at(owner.0, owner.1),
@@ -32,9 +32,9 @@ pub(crate) fn announce_restart(node: u64, away_ms: u64) -> RegionCommand {
     offer
 }
 
-pub(crate) fn held_by(nodes: &[u64]) -> Checkpoint {
+pub(crate) fn held_by(nodes: &[u64]) -> SavedDisk {
     let holders = nodes.iter().map(|node| atoll_api::ids::NodeId(*node)).collect();
-    Checkpoint { holders, mark: Some(7), ..checkpoint(1) }
+    SavedDisk { holders, mark: Some(7), ..checkpoint(1) }
 }
 
 #[test]
@@ -42,7 +42,7 @@ fn only_newer_checkpoint_from_owner_is_recorded() {
     let mut world = World::with_nodes(2).running(1, 1);
     let updated_at_ms = world.record(1).updated_at_ms;
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
-    world.accept(report_checkpoint(1, (1, 1), Checkpoint { taken_at_ms: NOW_MS - 1, ..checkpoint(2) }));
+    world.accept(report_checkpoint(1, (1, 1), SavedDisk { taken_at_ms: NOW_MS - 1, ..checkpoint(2) }));
 
     assert_eq!(world.record(1).storage.checkpoint, Some(held_by(&[1, 2])));
     assert_eq!(world.record(1).updated_at_ms, updated_at_ms, "a checkpoint is not a modification");
@@ -57,7 +57,7 @@ fn rescheduled_sandbox_restores_from_checkpoint() {
     world.accept(set_health(1, NodeHealth::Down));
     world.accept(place(1, at(2, 2)));
 
-    let expected = Checkpoint { mark: None, ..held_by(&[1, 2]) };
+    let expected = SavedDisk { mark: None, ..held_by(&[1, 2]) };
     assert_eq!(world.record(1).storage.disk, Disk::Checkpoint(expected.clone()));
     assert_eq!(world.record(1).storage.checkpoint, Some(expected), "the new owner does not know the mark");
 
@@ -183,8 +183,8 @@ fn restore_keeps_mounted_volume_as_empty() {
 #[test]
 fn restore_keeps_only_sandboxes_with_disks() {
     let mut world = World::with_nodes(3).running(1, 1).stopped(2, 2).running(3, 3);
-    world.accept(report_checkpoint(1, (1, 1), Checkpoint { image: "one".into(), ..held_by(&[1, 2]) }));
-    world.accept(report_checkpoint(2, (2, 1), Checkpoint { image: "two".into(), ..held_by(&[2, 3]) }));
+    world.accept(report_checkpoint(1, (1, 1), SavedDisk { image: "one".into(), ..held_by(&[1, 2]) }));
+    world.accept(report_checkpoint(2, (2, 1), SavedDisk { image: "two".into(), ..held_by(&[2, 3]) }));
     let node_id = atoll_api::ids::NodeId(9);
 
     let images = ["one".to_owned(), "two".to_owned()].into();
@@ -247,7 +247,7 @@ fn move_requires_running_sandbox_and_current_owner() {
     world.accept(move_to(1, (1, 1), (2, 2)));
     world.accept(move_to(1, (1, 1), (2, 2)));
 
-    let expected = Checkpoint { mark: None, ..held_by(&[1, 2]) };
+    let expected = SavedDisk { mark: None, ..held_by(&[1, 2]) };
     assert_eq!((world.record(1).placement, world.phase(1)), (at(2, 2), &Phase::Pending));
     assert_eq!(world.record(1).storage.disk, Disk::Checkpoint(expected));
 
@@ -284,10 +284,10 @@ fn the_holders_of_an_archive_can_be_updated_but_not_its_contents() {
     let mut world = stopped_with_reports(&[true]);
     world.accept(set_health(1, NodeHealth::Down));
     world.accept(RegionCommand::ArchiveLost { sandbox_id: sandbox_id(1), now_ms: NOW_MS });
-    let repaired = Checkpoint { mark: None, ..held_by(&[2, 3]) };
+    let repaired = SavedDisk { mark: None, ..held_by(&[2, 3]) };
 
     world.accept(report_checkpoint(1, (1, 1), repaired.clone()));
-    world.accept(report_checkpoint(1, (1, 1), Checkpoint { image: "delayed".into(), ..held_by(&[1]) }));
+    world.accept(report_checkpoint(1, (1, 1), SavedDisk { image: "delayed".into(), ..held_by(&[1]) }));
 
     assert_eq!(world.record(1).restore_point(), Some(&repaired));
 }

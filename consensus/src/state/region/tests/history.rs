@@ -63,7 +63,7 @@ fn periodic(n: u8) -> RegionCommand {
         sandbox_id: sandbox_id(1),
         placement: at(1, 1),
         kind: CaptureKind::RestorePoint,
-        outcome: CaptureOutcome::Taken(Checkpoint { taken_at_ms: NOW_MS + u64::from(n), ..checkpoint(n) }),
+        outcome: CaptureOutcome::Taken(SavedDisk { taken_at_ms: NOW_MS + u64::from(n), ..checkpoint(n) }),
         refused: Default::default(),
         now_ms: NOW_MS,
         memory: None,
@@ -255,7 +255,7 @@ fn the_size_limit_evicts_the_oldest_automatic_checkpoints() {
 
     world.accept(request(5, "manual"));
     world.accept(admit(5, &[0, 5, 6]));
-    let disk = Checkpoint { taken_at_ms: NOW_MS + 5, ..checkpoint(5) };
+    let disk = SavedDisk { taken_at_ms: NOW_MS + 5, ..checkpoint(5) };
     world.accept(world.capture_report(1, CaptureOutcome::Taken(disk)));
     assert_eq!(ids(&world), [id(4), id(5)]);
 

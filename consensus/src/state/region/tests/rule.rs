@@ -17,8 +17,8 @@ fn nodes(ids: &[u64]) -> BTreeSet<NodeId> {
     ids.iter().copied().map(NodeId).collect()
 }
 
-fn newer(holders: &[u64]) -> Checkpoint {
-    Checkpoint { image: checkpoint(2).image, taken_at_ms: NOW_MS + 1, ..held_by(holders) }
+fn newer(holders: &[u64]) -> SavedDisk {
+    SavedDisk { image: checkpoint(2).image, taken_at_ms: NOW_MS + 1, ..held_by(holders) }
 }
 
 fn with(mut world: World, command: RegionCommand) -> World {
@@ -215,9 +215,9 @@ fn an_unchanged_disk_needs_a_checkpoint_unless_its_restore_point_is_saved() {
 
 #[test]
 fn the_backup_state_follows_the_final_checkpoint() {
-    assert_eq!(new().record(1).backup_state(), BackupState::None);
-    assert_eq!(unsaved().record(1).backup_state(), BackupState::InProgress);
-    assert_eq!(saved().record(1).backup_state(), BackupState::Completed);
+    assert_eq!(new().record(1).restore_point_state(), RestorePointState::None);
+    assert_eq!(unsaved().record(1).restore_point_state(), RestorePointState::InProgress);
+    assert_eq!(saved().record(1).restore_point_state(), RestorePointState::Completed);
 }
 
 #[test]

@@ -67,7 +67,7 @@ fn zero_in_stored_data_means_no_mark_and_no_request() {
     let checkpoint = super::world::checkpoint(1);
     let stored = serde_json::to_value(&checkpoint).unwrap();
     assert_eq!((checkpoint.mark, &stored["mark"]), (None, &json!(0)));
-    assert_eq!(serde_json::from_value::<Checkpoint>(stored).unwrap(), checkpoint);
+    assert_eq!(serde_json::from_value::<SavedDisk>(stored).unwrap(), checkpoint);
 
     for (kind, number) in [(CaptureKind::RestorePoint, 0), (CaptureKind::Requested(3), 3)] {
         assert_eq!(serde_json::to_value(kind).unwrap(), json!(number));

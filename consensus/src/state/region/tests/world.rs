@@ -49,8 +49,8 @@ pub(crate) fn failed(reason: &str) -> Phase {
     Phase::Failed { reason: reason.into() }
 }
 
-pub(crate) fn checkpoint(n: u8) -> Checkpoint {
-    Checkpoint {
+pub(crate) fn checkpoint(n: u8) -> SavedDisk {
+    SavedDisk {
         image: format!("atoll.internal/o/s@sha256:{n}"),
         bytes: u64::from(n),
         taken_at_ms: NOW_MS,

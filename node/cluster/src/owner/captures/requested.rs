@@ -7,7 +7,7 @@ use atoll_consensus::capture::CapturePlan;
 use atoll_consensus::group::GroupError;
 use atoll_consensus::state::cluster::SnapshotMemory;
 use atoll_consensus::state::region::{
-    Checkpoint, HistoryCommand, MemoryOutcome, RegionCommand, RegionOutcome, RetainedLayer, SandboxRecord,
+    HistoryCommand, MemoryOutcome, RegionCommand, RegionOutcome, RetainedLayer, SandboxRecord, SavedDisk,
 };
 use atoll_reconciler::Captured;
 use atoll_runtime::{CommittedImage, Incarnation};
@@ -94,7 +94,7 @@ impl Captures {
         &self,
         meter: &HistoryMeter<'_>,
         plan: &mut CapturePlan<'_>,
-        disk: &Checkpoint,
+        disk: &SavedDisk,
         memory: Option<&CommittedImage>,
     ) -> Result<(), GroupError> {
         for (id, policy) in plan.checkpoints() {
@@ -117,7 +117,7 @@ impl Captures {
     async fn replicate_capture(
         &self,
         plan: &mut CapturePlan<'_>,
-        disk: &mut Checkpoint,
+        disk: &mut SavedDisk,
         memory: Option<&CommittedImage>,
     ) {
         if let Some(memory) = memory {
@@ -145,7 +145,7 @@ impl Captures {
         sandbox_id: SandboxId,
         record: &SandboxRecord,
         plan: &mut CapturePlan<'_>,
-        disk: &Checkpoint,
+        disk: &SavedDisk,
         memory: Option<&CommittedImage>,
     ) -> Result<(), GroupError> {
         for (id, name, policy) in plan.snapshots() {

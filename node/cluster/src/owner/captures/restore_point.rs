@@ -6,7 +6,7 @@ use atoll_consensus::Feature;
 use atoll_consensus::capture::{Replicas, checkpoint_outcome, is_stop_saved, report_restore_point};
 use atoll_consensus::group::GroupError;
 use atoll_consensus::state::region::{
-    CaptureOutcome, Checkpoint, Footprint, HistoryCommand, RegionCommand, RegionOutcome,
+    CaptureOutcome, Footprint, HistoryCommand, RegionCommand, RegionOutcome, SavedDisk,
 };
 use atoll_reconciler::CheckpointTaken;
 use atoll_runtime::Incarnation;
@@ -70,7 +70,7 @@ impl Captures {
     pub(super) async fn advance_restore_point(
         &self,
         incarnation: Incarnation,
-        checkpoint: Checkpoint,
+        checkpoint: SavedDisk,
     ) -> Result<bool, GroupError> {
         let Some(before) = self.record(incarnation) else { return Ok(false) };
         let replicas = Replicas::of_restore_point(&before, &checkpoint.image);
@@ -80,7 +80,7 @@ impl Captures {
         let is_new = old != Some(&checkpoint.image);
         let live = self.replicator.live_nodes();
         let outcome =
-            checkpoint_outcome(&record, Checkpoint { holders, ..checkpoint }, &live, self.has_bucket);
+            checkpoint_outcome(&record, SavedDisk { holders, ..checkpoint }, &live, self.has_bucket);
         let is_recorded = match &outcome {
             CaptureOutcome::Taken(_) => true,
             CaptureOutcome::Failed { reason } => {
@@ -112,7 +112,7 @@ impl Captures {
         };
         let mut pruned = smaller
             .as_ref()
-            .map(|smaller| Box::new(Checkpoint { image: smaller.reference.clone(), ..last.clone() }));
+            .map(|smaller| Box::new(SavedDisk { image: smaller.reference.clone(), ..last.clone() }));
         let layers = meter.layers(pruned.as_deref().unwrap_or(last)).await;
         if let Some(pruned) = &mut pruned
             && self.region.read(|state| state.fits_in_history(sandbox_id, &layers))

@@ -6,7 +6,7 @@ use atoll_consensus::group::{ClusterGroup, GroupError, RegionGroup};
 use atoll_consensus::state::cluster::{
     ClusterCommand, ClusterOutcome, ClusterState, SnapshotMemory, SnapshotRecord, SnapshotSource,
 };
-use atoll_consensus::state::region::{Checkpoint, SandboxRecord};
+use atoll_consensus::state::region::{SandboxRecord, SavedDisk};
 use tracing::debug;
 
 /// Looks up a snapshot by name in the sandbox's organization.
@@ -23,7 +23,7 @@ pub async fn register_snapshot(
     record: &SandboxRecord,
     id: uuid::Uuid,
     name: &str,
-    checkpoint: &Checkpoint,
+    checkpoint: &SavedDisk,
     memory: Option<SnapshotMemory>,
 ) -> Result<Result<(), String>, GroupError> {
     cluster.linearize().await?;

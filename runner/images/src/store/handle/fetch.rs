@@ -1,4 +1,4 @@
-//! Fetches one blob from other nodes, backup storage or a registry, and deduplicates concurrent fetches.
+//! Fetches one blob from other nodes, the replica bucket or a registry, and deduplicates concurrent fetches.
 
 use std::fs::File;
 use std::time::{Duration, Instant};
@@ -14,19 +14,19 @@ use crate::store::{BLOB_BYTES_MAX, PeerBlob, Progress, StoreError};
 const PEER_READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// A node deletes a corrupt blob after sending it, so each retry reaches a different replica.
 const MAX_CORRUPT_RETRIES: u32 = 3;
-/// How long a fetch retries `Peers::backup_blob`. Shorter than the timeout for fetching a sandbox's image.
-const BACKUP_TIMEOUT: Duration = Duration::from_secs(600);
-const BACKUP_RETRY_DELAY: Duration = Duration::from_secs(3);
+/// How long a fetch retries `Peers::bucket_blob`. Shorter than the timeout for fetching a sandbox's image.
+const BUCKET_TIMEOUT: Duration = Duration::from_secs(600);
+const BUCKET_RETRY_DELAY: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum BlobSource {
     Nodes,
-    /// See `Peers::backup_blob`.
-    Backup,
+    /// See `Peers::bucket_blob`.
+    Bucket,
 }
 
 impl Store {
-    /// Opens a blob or manifest, fetching it from another node if needed. Registries and backup storage are
+    /// Opens a blob or manifest, fetching it from another node if needed. Registries and the replica bucket are
     /// not queried.
     pub async fn fetch_by_digest(&self, digest: Digest) -> Result<(File, u64), StoreError> {
         self.fetch_from(&[BlobSource::Nodes], digest, None, None, &Progress::default()).await
@@ -41,7 +41,7 @@ impl Store {
         progress: &Progress,
     ) -> Result<(File, u64), StoreError> {
         let sources: &[BlobSource] =
-            if remote.is_some() { &[BlobSource::Nodes] } else { &[BlobSource::Nodes, BlobSource::Backup] };
+            if remote.is_some() { &[BlobSource::Nodes] } else { &[BlobSource::Nodes, BlobSource::Bucket] };
         self.fetch_from(sources, digest, bytes, remote, progress).await
     }
 
@@ -63,13 +63,13 @@ impl Store {
                 break Ok(local);
             }
             match self.fetch_locked(sources, digest, bytes, remote.clone(), progress).await {
-                // Keep retrying: unless a lost node comes back, the backup is the only way to recover the
+                // Keep retrying: unless a lost node comes back, the bucket is the only way to recover the
                 // sandbox.
                 Err(StoreError::Unreachable(reason))
-                    if sources.contains(&BlobSource::Backup) && start.elapsed() < BACKUP_TIMEOUT =>
+                    if sources.contains(&BlobSource::Bucket) && start.elapsed() < BUCKET_TIMEOUT =>
                 {
                     tracing::warn!(%digest, reason, "waiting for the only copy");
-                    tokio::time::sleep(BACKUP_RETRY_DELAY).await;
+                    tokio::time::sleep(BUCKET_RETRY_DELAY).await;
                 }
                 fetched => break fetched,
             }
@@ -93,12 +93,12 @@ impl Store {
                 }
             }
             match fetched {
-                Err(StoreError::Invalid(text)) if *source == BlobSource::Backup => {
+                Err(StoreError::Invalid(text)) if *source == BlobSource::Bucket => {
                     return Err(StoreError::Invalid(format!(
                         "the only copy that is left is damaged: {text}"
                     )));
                 }
-                Err(error) if *source == BlobSource::Backup || error.is_disk_full() => return Err(error),
+                Err(error) if *source == BlobSource::Bucket || error.is_disk_full() => return Err(error),
                 Err(error) => tracing::info!(%digest, %error, "cannot fetch blob from peers"),
                 Ok(()) => {}
             }
@@ -157,7 +157,7 @@ impl Store {
         Ok(())
     }
 
-    /// Fetches a blob from peers or backup storage, resuming any partial download.
+    /// Fetches a blob from peers or the replica bucket, resuming any partial download.
     async fn fetch_from_peers(
         &self,
         digest: Digest,
@@ -168,7 +168,7 @@ impl Store {
         let written = self.0.blobs.partial_bytes(&digest);
         let found = match source {
             BlobSource::Nodes => peers.blob(&digest, written).await,
-            BlobSource::Backup => peers.backup_blob(&digest, written).await?,
+            BlobSource::Bucket => peers.bucket_blob(&digest, written).await?,
         };
         let Some(PeerBlob { bytes, from, mut content }) = found else { return Ok(()) };
         if bytes > BLOB_BYTES_MAX {

@@ -25,7 +25,7 @@ struct CheckpointRequest {
     generation: Generation,
     /// The mark of the last checkpoint, if that is enough for an unchanged disk.
     mark: Option<u64>,
-    /// Set by [`CheckpointTrigger::request`], whose response has another type.
+    /// Set by [`RestorePointTrigger::request`], whose response has another type.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     restore_point_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -70,13 +70,13 @@ pub enum Purpose {
     Diff,
 }
 
-pub struct CheckpointTrigger {
+pub struct RestorePointTrigger {
     pub runner: RunnerHandle,
     pub link: Arc<dyn Link>,
     pub diff_marks: Arc<DiffMarks>,
 }
 
-impl CheckpointTrigger {
+impl RestorePointTrigger {
     /// Requests a checkpoint, unless the disk is unchanged since [`SandboxRecord::saved_mark`]. Requires
     /// [`atoll_consensus::Feature::ConfirmedSaves`]. The error is a message for the user.
     pub async fn request(
