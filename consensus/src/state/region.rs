@@ -56,7 +56,7 @@ pub use storage::history_size::RetainedLayer;
 pub use storage::volumes::{VOLUMES_MAX, VolumeAffinity, summarize_names};
 pub use usage::footprint::Footprint;
 pub use usage::itemized::{DELETED_RETENTION_DAYS, Item, Itemized, Span};
-pub use usage::meter::{Meter, Used};
+pub use usage::meter::{Meter, ResourceTime};
 pub use usage::quota::{DefaultQuota, Quota, QuotaChange};
 
 /// One replica of a region's state. The same commands in the same order give equal states, byte for byte.
@@ -220,7 +220,7 @@ pub enum NodeHealth {
 /// The idempotency key of the request that created a sandbox. The organization cannot reuse the key until the
 /// sandbox is deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CreateRequest {
+pub struct IdempotencyKey {
     pub key: TokenHash,
     /// Hash of the request's contents.
     pub content: TokenHash,

@@ -4,7 +4,7 @@ pub mod certificate;
 pub mod pacing;
 pub mod preview_tokens;
 pub mod queue;
-pub mod refill;
 pub mod region;
 mod vm_offer;
+pub mod warm_pools;
 pub mod webhooks;

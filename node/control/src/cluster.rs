@@ -333,7 +333,12 @@ impl ClusterHandler {
         status.health.get(&node_id).copied()
     }
 
-    async fn create_join_token(&self, caller: &Caller, ttl_s: u64, uses: u32) -> Result<Invitation, OpError> {
+    async fn create_join_token(
+        &self,
+        caller: &Caller,
+        ttl_s: u64,
+        uses: u32,
+    ) -> Result<IssuedJoinToken, OpError> {
         if !(1..=MAX_JOIN_TTL_S).contains(&ttl_s) || !(1..=MAX_JOIN_USES).contains(&uses) {
             let message = format!("ttlSeconds must be 1 to {MAX_JOIN_TTL_S} and uses 1 to {MAX_JOIN_USES}");
             return Err(OpError::BadRequest(message));
@@ -346,7 +351,7 @@ impl ClusterHandler {
         let token_hash: TokenHash = token.hash();
         self.propose(ClusterCommand::CreateJoinToken { token_hash, uses, expires_at_ms, now_ms: now_ms() })
             .await?;
-        Ok(Invitation { token: token.reveal(), expires_at_ms })
+        Ok(IssuedJoinToken { token: token.reveal(), expires_at_ms })
     }
 
     /// Returns the mesh addresses for a join token, starting with the nodes that are known to be up.

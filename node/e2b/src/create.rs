@@ -11,7 +11,7 @@ use atoll_api::ids::SandboxId;
 use atoll_api::labels::request_host::REQUEST_HOST;
 use atoll_api::tokens::TokenHash;
 use atoll_common::config::DEFAULT_RESOURCES;
-use atoll_consensus::state::region::{CreateRequest, Timeout, TimeoutAction, TimeoutChange};
+use atoll_consensus::state::region::{IdempotencyKey, Timeout, TimeoutAction, TimeoutChange};
 use atoll_ops::{CreateSandbox, OpError, SandboxView, regional as ops};
 use atoll_rest::RestState;
 use atoll_rest::adapter::{
@@ -146,9 +146,9 @@ pub(crate) async fn create(
     }
 }
 
-fn random_key() -> CreateRequest {
+fn random_key() -> IdempotencyKey {
     let key = TokenHash::of(&uuid::Uuid::new_v4().to_string());
-    CreateRequest { key, content: key }
+    IdempotencyKey { key, content: key }
 }
 
 /// Repeats an idempotent operation while its outcome is unknown.

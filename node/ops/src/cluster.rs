@@ -11,8 +11,8 @@ use atoll_consensus::state::cluster::{ApiKeyRecord, OrganizationRecord, Suspensi
 use atoll_consensus::state::region::Quota;
 
 use crate::{
-    Backup, ClusterView, DrainStep, Invitation, NewApiKey, Password, PushGrant, QuotaChange, RotationTarget,
-    WarmPoolView, WarmPools,
+    Backup, ClusterView, DrainStep, IssuedJoinToken, NewApiKey, Password, PushGrant, QuotaChange,
+    RotationTarget, WarmPoolView, WarmPools,
 };
 
 operations! {
@@ -21,7 +21,7 @@ operations! {
         /// Measures the clocks, certificates and links of all nodes. Administrators only.
         DiagnoseCluster {} -> ClusterDiagnostics,
         /// Creates a join token. Administrators only.
-        CreateJoinToken { ttl_s: u64, uses: u32 } -> Invitation,
+        CreateJoinToken { ttl_s: u64, uses: u32 } -> IssuedJoinToken,
         /// Removes a node. Administrators only.
         RemoveNode { node_id: NodeId } -> (),
         /// Removes a region that has no nodes. Administrators only.

@@ -17,7 +17,7 @@ use atoll_consensus::state::cluster::{
 use atoll_consensus::state::outbox::Message;
 pub use atoll_consensus::state::region::QuotaChange;
 use atoll_consensus::state::region::{
-    CreateRequest, NodeHealth, NodeUsage, Quota, SandboxRecord, Span, Timeout, Used,
+    IdempotencyKey, NodeHealth, NodeUsage, Quota, ResourceTime, SandboxRecord, Span, Timeout,
 };
 use serde::{Deserialize, Serialize};
 
@@ -72,7 +72,7 @@ pub struct CreateSandbox {
     pub secrets: BTreeMap<String, String>,
     /// Idempotency key. If an earlier request with this key created a sandbox, that sandbox is returned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub request: Option<CreateRequest>,
+    pub request: Option<IdempotencyKey>,
     /// Resumes from the snapshot's memory image, if it has one and a node in the region supports that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not", rename = "goes_on")]
     pub resume_memory: bool,
@@ -255,7 +255,7 @@ impl Metrics {
 
 /// A join token for new nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Invitation {
+pub struct IssuedJoinToken {
     pub token: String,
     pub expires_at_ms: u64,
 }
@@ -443,7 +443,7 @@ pub struct RegionUsage {
     pub used: NodeUsage,
     pub volumes: u32,
     /// Usage by day, keyed by days since the Unix epoch.
-    pub days: BTreeMap<u64, Used>,
+    pub days: BTreeMap<u64, ResourceTime>,
 }
 
 /// Resource usage of sandboxes and volumes over a time range.

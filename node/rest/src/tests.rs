@@ -43,8 +43,8 @@ use atoll_consensus::state::outbox::{
     SandboxChange, SnapshotChange,
 };
 use atoll_consensus::state::region::{
-    Access, CapturePurpose, Disk, Intervals, NodeHealth, NodeUsage, Quota, SandboxRecord, SavedDisk, Span,
-    Used,
+    Access, CapturePurpose, Disk, Intervals, NodeHealth, NodeUsage, Quota, ResourceTime, SandboxRecord,
+    SavedDisk, Span,
 };
 use atoll_images::store::{Store, StoreConfig};
 use atoll_mesh::dial::{Directory, DirectoryError};

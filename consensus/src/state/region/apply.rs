@@ -147,7 +147,7 @@ impl RegionState {
                 let report = CaptureReport { outcome, refused, memory };
                 self.report_capture(sandbox_id, placement, kind, report, now_ms)
             }
-            RestoreSandbox { sandbox_id, placement, now_ms } => {
+            UnarchiveSandbox { sandbox_id, placement, now_ms } => {
                 self.restore_sandbox(sandbox_id, placement, now_ms)
             }
             ReplacePreviewTokens { tokens } => {

@@ -13,8 +13,8 @@ use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    BucketUpdate, BuildOutcome, CaptureKind, CaptureOutcome, CreateRequest, DefaultQuota, ForkBatch,
-    ForkSource, HistoryCommand, Issuer, MemoryOutcome, MemoryPolicy, Move, NodeHealth, QuotaChange,
+    BucketUpdate, BuildOutcome, CaptureKind, CaptureOutcome, DefaultQuota, ForkBatch, ForkSource,
+    HistoryCommand, IdempotencyKey, Issuer, MemoryOutcome, MemoryPolicy, Move, NodeHealth, QuotaChange,
     SavedDisk, Timeout, TimeoutChange,
 };
 use crate::state::outbox::OutboxCommand;
@@ -99,7 +99,7 @@ pub enum RegionCommand {
     ///   as success.
     /// - `Stopped` means `Deleted` for an ephemeral sandbox (`auto_delete_minutes` 0).
     /// - `Paused` requires a running sandbox, and `Archived` a stopped one that is not ephemeral. Only
-    ///   `RestoreSandbox` restores an archived sandbox.
+    ///   `UnarchiveSandbox` restores an archived sandbox.
     /// - Any state other than `Running` deletes the sandboxes that are linked to this one.
     SetDesired {
         sandbox_id: SandboxId,
@@ -390,7 +390,8 @@ pub enum RegionCommand {
     },
     /// Restores an archived sandbox from its checkpoint on any node with capacity. Requires the next
     /// generation. The desired state becomes Running and the phase Pending.
-    RestoreSandbox {
+    #[serde(rename = "RestoreSandbox")]
+    UnarchiveSandbox {
         sandbox_id: SandboxId,
         placement: Placement,
         now_ms: u64,
@@ -531,7 +532,7 @@ pub struct NewSandbox {
     pub destroy_at_ms: Option<u64>,
     /// Set only if every node supports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub request: Option<CreateRequest>,
+    pub request: Option<IdempotencyKey>,
     /// See [`SandboxRecord::memory`]. Set only if every node supports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<String>,

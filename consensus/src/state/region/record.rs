@@ -10,7 +10,7 @@ use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    CapturePurpose, CreateRequest, Disk, History, Intervals, SavedDisk, SnapshotTaken, Waiting, Warm,
+    CapturePurpose, Disk, History, IdempotencyKey, Intervals, SavedDisk, SnapshotTaken, Waiting, Warm,
 };
 
 mod stored;
@@ -144,7 +144,7 @@ pub struct Origin {
     /// Set if the sandbox was created for a warm pool.
     pub warm: Option<Warm>,
     /// Set if the create request had an idempotency key.
-    pub request: Option<CreateRequest>,
+    pub request: Option<IdempotencyKey>,
 }
 
 /// The state of the latest resize.

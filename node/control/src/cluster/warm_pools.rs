@@ -1,4 +1,4 @@
-//! Operations on warm pools. Each region manages the members itself: see `atoll_cluster::leader::refill`.
+//! Operations on warm pools. Each region manages the members itself: see `atoll_cluster::leader::warm_pools`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -16,7 +16,7 @@ use atoll_consensus::create::{
 };
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::{ClusterCommand, SnapshotKey, SnapshotRecord};
-use atoll_consensus::state::region::{CreateRequest, Intervals, NewSandbox, RegionCommand};
+use atoll_consensus::state::region::{IdempotencyKey, Intervals, NewSandbox, RegionCommand};
 use atoll_ops::spec::{AUTO_ARCHIVE_MINUTES, spec_of};
 use atoll_ops::*;
 use tracing::{debug, info};
@@ -83,7 +83,7 @@ impl RegionHandler {
         }
     }
 
-    pub(crate) fn created_by(&self, caller: &Caller, request: CreateRequest) -> Option<SandboxId> {
+    pub(crate) fn created_by(&self, caller: &Caller, request: IdempotencyKey) -> Option<SandboxId> {
         self.group.read(|state| state.created_by(caller.organization_id, request.key))
     }
 

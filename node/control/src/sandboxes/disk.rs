@@ -292,7 +292,7 @@ impl RegionHandler {
         let near = checkpoint.holders.iter().find(is_live).copied().unwrap_or(self.peers.me());
         let constraint = self.placement_constraint(view, near)?;
         let needs = self.group.read(|state| Requirements::of(state, record));
-        let placed = self.place(needs, constraint, |node_id| RegionCommand::RestoreSandbox {
+        let placed = self.place(needs, constraint, |node_id| RegionCommand::UnarchiveSandbox {
             sandbox_id,
             placement: Placement { node_id, generation },
             now_ms: now_ms(),

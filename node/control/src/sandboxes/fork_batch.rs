@@ -12,7 +12,7 @@ use atoll_common::clock::now_ms;
 use atoll_consensus::create::PlacementConstraint;
 use atoll_consensus::place::{Requirements, is_eligible};
 use atoll_consensus::state::region::{
-    CreateRequest, ForkBatch, NewSandbox, RegionCommand, RegionRejection, SandboxRecord,
+    ForkBatch, IdempotencyKey, NewSandbox, RegionCommand, RegionRejection, SandboxRecord,
 };
 use atoll_ops::{OpError, SandboxView, regional as ops};
 use tracing::info;
@@ -52,7 +52,7 @@ impl RegionHandler {
     async fn earlier_batch(
         &self,
         caller: &Caller,
-        request: Option<CreateRequest>,
+        request: Option<IdempotencyKey>,
         count: u32,
         deadline: Instant,
     ) -> Result<Option<ForkResults>, OpError> {

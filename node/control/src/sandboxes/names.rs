@@ -12,7 +12,7 @@ use atoll_api::sandbox::Desired;
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{ClusterCommand, ClusterOutcome, NameReservation};
-use atoll_consensus::state::region::CreateRequest;
+use atoll_consensus::state::region::IdempotencyKey;
 use atoll_ops::regional::{self as ops, DiskOp, RegionOp, SandboxOp};
 use atoll_ops::*;
 use futures_util::future::join_all;
@@ -169,7 +169,7 @@ impl ControlPlane {
 }
 
 /// Returns the names that an operation gives to new sandboxes, and its idempotency key.
-fn new_names(op: &RegionOp) -> (Vec<String>, Option<CreateRequest>) {
+fn new_names(op: &RegionOp) -> (Vec<String>, Option<IdempotencyKey>) {
     match op {
         RegionOp::Sandbox(SandboxOp::Create(ops::Create(create))) => {
             (Vec::from_iter(create.name.clone()), create.request)

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_consensus::state::region::{CreateRequest, HistoryEntry};
+use atoll_consensus::state::region::{HistoryEntry, IdempotencyKey};
 use atoll_images::history::Diff;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -20,7 +20,7 @@ regional_operations! {
         Fork {
             sandbox: SandboxReference,
             name: Option<String>,
-            request: Option<CreateRequest>,
+            request: Option<IdempotencyKey>,
             memory: Option<bool>,
         } -> SandboxView,
         /// Creates `count` forks from one capture, spread over the region's nodes, and returns a result for
@@ -34,7 +34,7 @@ regional_operations! {
             names: Vec<String>,
             #[serde(default)]
             labels: BTreeMap<String, String>,
-            request: Option<CreateRequest>,
+            request: Option<IdempotencyKey>,
             memory: Option<bool>,
         } -> Vec<Result<SandboxView, OpError>>,
         /// Adds a checkpoint to the sandbox's history, and returns once it is replicated. `memory` is as for

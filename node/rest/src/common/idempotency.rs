@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use atoll_api::tokens::TokenHash;
-use atoll_consensus::state::region::CreateRequest;
+use atoll_consensus::state::region::IdempotencyKey;
 use atoll_ops::SandboxView;
 use http::{HeaderMap, StatusCode};
 use serde_json::Value;
@@ -16,7 +16,7 @@ const KEY_BYTES_MAX: usize = 512;
 const TIMEOUT_FIELDS: [&str; 2] = ["wait_seconds", "create_timeout_seconds"];
 
 /// Returns the fingerprint that identifies retries of a create request, or `None` if the client sent no key.
-pub fn fingerprint(headers: &HeaderMap, body: &Value) -> Result<Option<CreateRequest>, ApiError> {
+pub fn fingerprint(headers: &HeaderMap, body: &Value) -> Result<Option<IdempotencyKey>, ApiError> {
     let Some(key) = headers.get(IDEMPOTENCY_KEY) else { return Ok(None) };
     let key = key.to_str().ok().filter(|key| (1..=KEY_BYTES_MAX).contains(&key.len()));
     let key = key.ok_or_else(|| {
@@ -26,7 +26,7 @@ pub fn fingerprint(headers: &HeaderMap, body: &Value) -> Result<Option<CreateReq
     if let Some(fields) = body.as_object_mut() {
         fields.retain(|name, value| !TIMEOUT_FIELDS.contains(&name.as_str()) && !value.is_null());
     }
-    Ok(Some(CreateRequest {
+    Ok(Some(IdempotencyKey {
         key: TokenHash::of(key),
         content: TokenHash::of(&canonicalize(&body).to_string()),
     }))
@@ -51,8 +51,8 @@ fn canonicalize(value: &Value) -> Value {
 }
 
 /// Fails if the idempotency key was first used with a different request body.
-pub fn check_key_reuse(view: &SandboxView, request: Option<CreateRequest>) -> Result<(), ApiError> {
-    let content = |request: Option<CreateRequest>| request.map(|request| request.content);
+pub fn check_key_reuse(view: &SandboxView, request: Option<IdempotencyKey>) -> Result<(), ApiError> {
+    let content = |request: Option<IdempotencyKey>| request.map(|request| request.content);
     if request.is_none() || content(view.record.origin.request) == content(request) {
         return Ok(());
     }

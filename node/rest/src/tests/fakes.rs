@@ -279,7 +279,7 @@ pub fn healthy_cluster(op: &ClusterOp) -> OpResponse {
     match op {
         ClusterOp::ClusterStatus(_) => OpResponse::Cluster(cluster_view()),
         ClusterOp::CreateJoinToken(_) => {
-            OpResponse::JoinToken(Invitation { token: "join".into(), expires_at_ms: NOW_MS })
+            OpResponse::JoinToken(IssuedJoinToken { token: "join".into(), expires_at_ms: NOW_MS })
         }
         ClusterOp::GrantPush(_) => {
             OpResponse::PushGrant(PushGrant { secret: key().reveal().to_owned(), expires_at_ms: NOW_MS })
@@ -381,7 +381,7 @@ fn audit_entry(at_ms: u64) -> AuditEntry {
 
 /// An hour of one CPU with 2 GiB of memory.
 fn span() -> Span {
-    Span { from_ms: NOW_MS, until_ms: NOW_MS + 3_600_000, used: Used(3_600_000, 7_200_000, 0) }
+    Span { from_ms: NOW_MS, until_ms: NOW_MS + 3_600_000, used: ResourceTime(3_600_000, 7_200_000, 0) }
 }
 
 fn usage() -> RegionUsage {
@@ -393,7 +393,7 @@ fn usage() -> RegionUsage {
         quota: Quota { total, per_sandbox },
         used,
         volumes: 1,
-        days: [(20_454, Used(3_600_000, 0, 0))].into(),
+        days: [(20_454, ResourceTime(3_600_000, 0, 0))].into(),
     }
 }
 

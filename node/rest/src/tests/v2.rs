@@ -157,8 +157,8 @@ fn in_an_hour() -> Value {
 
 #[tokio::test]
 async fn idempotency_key_accepts_retry_and_rejects_reuse() {
-    use atoll_consensus::state::region::CreateRequest;
-    let first = Arc::new(Mutex::new(None::<CreateRequest>));
+    use atoll_consensus::state::region::IdempotencyKey;
+    let first = Arc::new(Mutex::new(None::<IdempotencyKey>));
     let api = TestApi::new().with_script({
         let first = first.clone();
         move |op| match op {

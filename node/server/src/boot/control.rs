@@ -10,8 +10,8 @@ use atoll_cluster::audit::AuditLog;
 use atoll_cluster::context::NodeContext;
 use atoll_cluster::domain::Prober;
 use atoll_cluster::leader::preview_tokens::PreviewTokenRotator;
-use atoll_cluster::leader::refill::WarmPoolController;
 use atoll_cluster::leader::region::RegionController;
+use atoll_cluster::leader::warm_pools::WarmPoolController;
 use atoll_cluster::leader::webhooks::destination_policy::DestinationPolicy;
 use atoll_cluster::leader::webhooks::dispatchers;
 use atoll_cluster::leader::webhooks::sender::Sender;
@@ -72,7 +72,7 @@ pub(super) struct Control {
     pub(super) domain_prober: Arc<Prober>,
     pub(super) build_logs: BuildLogs,
     pub(super) contexts: Contexts,
-    pub(super) copies: Replicator,
+    pub(super) replicator: Replicator,
     disks: Arc<DiskSaver>,
     pub(super) audit: AuditLog,
     /// Sandbox and snapshot events for this node's subscribers.
@@ -129,7 +129,7 @@ impl Control {
         let Process { config, .. } = process;
         let Replicas { me, link, cluster, region, .. } = replicas;
         let node = replicas.context(config);
-        let Sandboxes { runner, store, builds, reach, activity, .. } = sandboxes;
+        let Sandboxes { runner, store, builds, blob_access, activity, .. } = sandboxes;
         let forwarder = Arc::new(Forwarder::new(&node));
         let local = LocalSandboxes { runner: runner.clone(), activity: activity.clone() };
         let key_uses = Arc::new(KeyUses::open(process.layout.key_uses_file()));
@@ -148,8 +148,9 @@ impl Control {
         let (audit, audit_writer) = AuditLog::open(&process.layout.audit_dir(), process.cancel.clone())?;
         process.tasks.spawn(audit_writer);
         let draining = CancellationToken::new();
-        let copies = Replicator::new(*me, region.clone(), cluster.clone(), link.clone());
-        let disks = Arc::new(DiskSaver::new(&node, copies.clone(), checkpoints.clone(), draining.clone()));
+        let replicator = Replicator::new(*me, region.clone(), cluster.clone(), link.clone());
+        let disks =
+            Arc::new(DiskSaver::new(&node, replicator.clone(), checkpoints.clone(), draining.clone()));
         let domain_prober = Arc::new(Prober::new(*me, link.clone()));
         let dependencies = Dependencies {
             activity: activity.clone(),
@@ -166,7 +167,7 @@ impl Control {
             layers: sandboxes.layers.clone(),
             mesh: replicas.mesh.clone(),
             mover: replicas.streams.moves.clone(),
-            replicator: copies.clone(),
+            replicator: replicator.clone(),
             runner: runner.clone(),
             store: store.clone(),
             tasks: process.tasks.tracker.clone(),
@@ -187,7 +188,7 @@ impl Control {
             claims,
             checkpoints,
             events: EventServer { home: config.region.clone(), events: events.clone() },
-            blobs: BlobServer::new(store.clone(), reach.clone()).with_layers(sandboxes.layers.clone()),
+            blobs: BlobServer::new(store.clone(), blob_access.clone()).with_layers(sandboxes.layers.clone()),
             store: store.clone(),
             build_logs: build_logs.clone(),
         };
@@ -204,7 +205,7 @@ impl Control {
             domain_prober,
             build_logs,
             contexts,
-            copies,
+            replicator,
             disks,
             audit,
             events,
@@ -250,7 +251,7 @@ impl Control {
         ));
         let captures = Captures::new(
             replicas.cluster.clone(),
-            self.copies.clone(),
+            self.replicator.clone(),
             sandboxes.store.clone(),
             sandboxes.bucket.as_ref(),
             self.disks.diff_marks().clone(),
@@ -283,7 +284,7 @@ impl Control {
         let moves = Mover {
             owner: owner.clone(),
             peers: replicas.peers.clone(),
-            replicator: self.copies.clone(),
+            replicator: self.replicator.clone(),
             cursor: Arc::default(),
             disk_only: Default::default(),
         };
@@ -325,11 +326,11 @@ impl Control {
         let own = OwnImages::new(store.clone(), peer_stores.clone());
         let puller = Puller::new(store.clone(), passwords.clone(), own);
         let builds = builds.as_ref().map(|images| images.builds.clone());
-        let builder = Builder::new(builds, self.contexts.clone(), self.copies.clone(), &puller);
+        let builder = Builder::new(builds, self.contexts.clone(), self.replicator.clone(), &puller);
         let catalogue = Arc::new(Catalogue::new(
             config.region.clone(),
             sandboxes.layers.clone(),
-            self.copies.clone(),
+            self.replicator.clone(),
             puller,
             builder,
         ));

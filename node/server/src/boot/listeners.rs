@@ -294,7 +294,7 @@ fn registry(
     control: &Control,
 ) -> Arc<Registry> {
     let Process { config, tasks, cancel, .. } = process;
-    let Sandboxes { store, builds, peer_stores, reach, .. } = sandboxes;
+    let Sandboxes { store, builds, peer_stores, blob_access, .. } = sandboxes;
     let cluster = replicas.cluster.clone();
     let registry = Arc::new(Registry {
         directory: control.directory.clone(),
@@ -303,9 +303,9 @@ fn registry(
         }),
         store: store.clone(),
         peers: peer_stores.clone(),
-        blob_access: reach.clone(),
+        blob_access: blob_access.clone(),
         uploads: Uploads::new(replicas.me),
-        replicator: Some(control.copies.clone()),
+        replicator: Some(control.replicator.clone()),
         tasks: tasks.tracker.clone(),
     });
     let collector = GarbageCollector {
@@ -323,7 +323,8 @@ fn registry(
     // The Docker runtime deletes unused images, and loads them from their blobs again.
     if config.runtime.kind != RuntimeKind::Docker {
         let interval = config.runtime.blob_prune_interval();
-        let retention = BlobRetention { store: store.clone(), replicator: control.copies.clone(), interval };
+        let retention =
+            BlobRetention { store: store.clone(), replicator: control.replicator.clone(), interval };
         tasks.spawn(retention.run(cancel.clone()));
     }
     tasks.spawn(atoll_store::scrub::run(store.clone(), sandboxes.layers.clone(), cancel.clone()));

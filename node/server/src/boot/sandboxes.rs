@@ -42,7 +42,7 @@ pub(super) struct Sandboxes {
     pub(super) peer_stores: PeerStores,
     /// `None` if no bucket is configured.
     pub(super) bucket: Option<Bucket>,
-    pub(super) reach: Arc<BlobAccess>,
+    pub(super) blob_access: Arc<BlobAccess>,
     pub(super) activity: Arc<Activity>,
     pub(super) roots: SystemRoots,
 }
@@ -108,7 +108,7 @@ impl Sandboxes {
             grants: grants.clone(),
         };
         tasks.spawn(heartbeats.run(cancel.clone()));
-        let reach = Arc::new(BlobAccess::new(store.clone()));
+        let blob_access = Arc::new(BlobAccess::new(store.clone()));
         let sandboxes = Sandboxes {
             runner,
             store,
@@ -117,7 +117,7 @@ impl Sandboxes {
             builds,
             peer_stores,
             bucket,
-            reach,
+            blob_access,
             activity,
             roots,
         };

@@ -13,6 +13,7 @@ use atoll_runtime::{AsyncKeyGuard, Compression, Digest, Image, ImageConfig, Laye
 use super::BuildError;
 use super::archive::context_compression;
 use super::copy::{Fetched, Selection, select, write_copy, write_dir};
+use super::dockerfile::{Base, InstructionKind, Program, read};
 use super::host::{BaseAccess, BaseImage, BuildHost, StepOutput};
 use super::key::Key;
 use super::log::BuildLog;
@@ -21,7 +22,6 @@ use super::mounts::{ResolvedMount, split, write_cache, write_mounts};
 use super::oci::config_json;
 use super::pattern::{IGNORE_BYTES_MAX, IGNORE_FILE, Ignore};
 use super::plan::{Action, CopyStep, RunStep, StageConfig, Step};
-use super::program::{Base, InstructionKind, Program, read};
 use super::tree::{Hashing, Kind, TarKind, Tree, sha256_of};
 
 /// The largest layer that WORKDIR searches by itself before it indexes the whole image.

@@ -5,9 +5,9 @@ use ring::digest::{Context, SHA256};
 
 use super::BuildError;
 use super::copy::{Fetched, Selection};
+use super::dockerfile::Network;
 use super::host::StepOutput;
 use super::plan::{CopyStep, RunStep};
-use super::program::Network;
 
 /// Must change whenever the same step starts to produce a different layer.
 const CACHE_VERSION: &[u8] = b"atoll build 2";

@@ -4,7 +4,7 @@
 //! Removed lines are replaced with blank lines to preserve line numbers.
 
 use super::BuildError;
-use super::words::{Quotes, split};
+use super::word_expansion::{Quotes, split};
 
 /// Placeholder for the `<<` of an extracted here-document.
 pub const HEREDOC_MARKER: &str = "\u{1}\u{1}";
@@ -167,7 +167,7 @@ fn parse_here_doc_start(word: &str, escape: char) -> Option<(String, bool, bool)
     if rest.is_empty() || rest.contains('<') {
         return None;
     }
-    let name = super::words::Words::new(escape, Quotes::Process).expand(rest, &|_| None).ok()?;
+    let name = super::word_expansion::Words::new(escape, Quotes::Process).expand(rest, &|_| None).ok()?;
     (!name.is_empty()).then(|| (name, chomp, !rest.contains(['"', '\''])))
 }
 

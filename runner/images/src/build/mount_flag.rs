@@ -1,6 +1,6 @@
 //! Parses `RUN --mount=…`. Variables in its values are not expanded yet.
 
-use super::program::Base;
+use super::dockerfile::Base;
 
 /// Files that are visible to a RUN but do not become part of the image.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -6,8 +6,8 @@ use atoll_runtime::{ImageConfig, Layer};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::dockerfile::host_architecture;
 use super::plan::StageConfig;
-use super::program::host_architecture;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

@@ -7,11 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use atoll_runtime::ImageConfig;
 
 use super::BuildError;
+use super::dockerfile::{
+    Base, Command, Copy, InstructionKind, Network, ParsedInstruction, Program, Run, read,
+};
 use super::lines::HereDoc;
 use super::mount_flag::{Mount, MountKind};
 use super::pattern::clean;
-use super::program::{Base, Command, Copy, InstructionKind, Network, ParsedInstruction, Program, Run, read};
-use super::words::{Quotes, Words};
+use super::word_expansion::{Quotes, Words};
 
 pub const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// Limit on the total size of variables and labels, because `exec` limits the size of the environment.

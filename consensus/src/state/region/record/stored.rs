@@ -13,7 +13,7 @@ use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
 use crate::state::region::{
-    Access, CapturePurpose, CreateRequest, Disk, Failover, History, Intervals, Origin, Resize,
+    Access, CapturePurpose, Disk, Failover, History, IdempotencyKey, Intervals, Origin, Resize,
     RestorePointFailure, SandboxRecord, SavedDisk, SnapshotTaken, Storage, Timeout, Waiting, Warm,
 };
 
@@ -78,7 +78,7 @@ pub(super) struct StoredRecord {
     #[serde(default)]
     destroy_at_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    request: Option<CreateRequest>,
+    request: Option<IdempotencyKey>,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     public_ports: BTreeSet<u16>,
     #[serde(default, skip_serializing_if = "Option::is_none")]

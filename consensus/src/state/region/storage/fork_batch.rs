@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::state::region::apply::ApplyResult;
 use crate::state::region::{
-    CapturePurpose, CreateRequest, ForkSource, MemoryPolicy, NewSandbox, NodeUsage, RegionRejection,
+    CapturePurpose, ForkSource, IdempotencyKey, MemoryPolicy, NewSandbox, NodeUsage, RegionRejection,
     RegionState,
 };
 
@@ -76,7 +76,7 @@ impl RegionState {
                 let node_id = node_id.ok_or(RegionRejection::InsufficientCapacity)?;
                 let request = template
                     .request
-                    .map(|request| CreateRequest { key: fork_key(request.key, position), ..request });
+                    .map(|request| IdempotencyKey { key: fork_key(request.key, position), ..request });
                 let fork = NewSandbox {
                     name: names.get(position).cloned().unwrap_or_else(|| sandbox_id.to_string()),
                     preview_token_hash,

@@ -31,7 +31,7 @@ fn snapshot(n: u8, id: u128) -> RegionCommand {
 
 fn restore(n: u8, node: u64, generation: u64) -> RegionCommand {
     let placement = at(node, generation);
-    RegionCommand::RestoreSandbox { sandbox_id: sandbox_id(n), placement, now_ms: NOW_MS }
+    RegionCommand::UnarchiveSandbox { sandbox_id: sandbox_id(n), placement, now_ms: NOW_MS }
 }
 
 fn capture_failed(reason: &str) -> CaptureOutcome {

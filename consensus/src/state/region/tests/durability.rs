@@ -349,7 +349,7 @@ fn lost_stopped_sandbox_is_archived_from_replica() {
 
     assert!(world.record(1).is_archived());
     assert_eq!(world.state.assignments(atoll_api::ids::NodeId(1)).count(), 0);
-    world.accept(RegionCommand::RestoreSandbox {
+    world.accept(RegionCommand::UnarchiveSandbox {
         sandbox_id: sandbox_id(1),
         placement: at(3, 2),
         now_ms: NOW_MS,

@@ -435,7 +435,7 @@ fn a_batch_with_a_taken_name_creates_no_fork() {
 
 #[test]
 fn the_key_of_a_batch_is_taken_until_all_its_forks_are_deleted() {
-    let request = Some(CreateRequest { key: token(1), content: token(2) });
+    let request = Some(IdempotencyKey { key: token(1), content: token(2) });
     let batch = |first: u8| RegionCommand::ForkMany {
         batch: Box::new(ForkBatch {
             parent: sandbox_id(1),

@@ -32,10 +32,11 @@ fn set_desired(n: u8, desired: Desired, hours: u64) -> RegionCommand {
 /// Returns each span's start and end in hours, and its usage in resource-hours.
 fn spans(world: &World, n: u8, hours: u64) -> Vec<(u64, u64, [u64; 3])> {
     let Some(item) = world.state.item(sandbox_id(n), after(hours)) else { return Vec::new() };
-    let spans = item.spans(0, u64::MAX).map(|Span { from_ms, until_ms, used: Used(cpu, memory, disk) }| {
-        let hour = |at_ms: u64| (at_ms - NOW_MS + HOUR / 2) / HOUR;
-        (hour(from_ms), hour(until_ms), [cpu, memory, disk].map(|sum| (sum + HOUR / 2) / HOUR))
-    });
+    let spans =
+        item.spans(0, u64::MAX).map(|Span { from_ms, until_ms, used: ResourceTime(cpu, memory, disk) }| {
+            let hour = |at_ms: u64| (at_ms - NOW_MS + HOUR / 2) / HOUR;
+            (hour(from_ms), hour(until_ms), [cpu, memory, disk].map(|sum| (sum + HOUR / 2) / HOUR))
+        });
     spans.collect()
 }
 
@@ -72,8 +73,8 @@ fn partial_range_is_prorated() {
     let between =
         |from, until| item.spans(after(from), after(until)).map(|span| span.used).collect::<Vec<_>>();
 
-    assert_eq!(between(4, 6), [Used(2 * HOUR, 2 * HOUR, 6 * HOUR)]);
-    assert_eq!(between(9, 20), [Used(HOUR, HOUR, 3 * HOUR)]);
+    assert_eq!(between(4, 6), [ResourceTime(2 * HOUR, 2 * HOUR, 6 * HOUR)]);
+    assert_eq!(between(9, 20), [ResourceTime(HOUR, HOUR, 3 * HOUR)]);
     assert_eq!(between(10, 20), []);
     assert_eq!(between(6, 4), []);
 }
@@ -161,5 +162,5 @@ fn no_usage_between_backup_and_restore() {
 
     assert_eq!(spans(&world, 1, 21), [(0, 3, [3, 3, 9]), (20, 21, [1, 1, 3])]);
     let days = world.state.usage_by_day(organization(1), after(21)).into_values();
-    assert_eq!(days.map(|Used(cpu, _, _)| cpu).sum::<u64>(), 4 * HOUR);
+    assert_eq!(days.map(|ResourceTime(cpu, _, _)| cpu).sum::<u64>(), 4 * HOUR);
 }

@@ -117,7 +117,7 @@ fn public_port_limit_is_enforced() {
 
 #[test]
 fn idempotency_key_is_held_until_delete() {
-    let request = |key| Some(CreateRequest { key: token(key), content: token(9) });
+    let request = |key| Some(IdempotencyKey { key: token(key), content: token(9) });
     let mut world = World::with_nodes(1);
     world.accept(create(1, NewSandbox { request: request(1), ..new_sandbox("s1", 1) }));
 

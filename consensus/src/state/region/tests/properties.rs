@@ -109,7 +109,7 @@ fn any_command() -> impl Strategy<Value = RegionCommand> {
                 sandbox.node_id = node_id;
                 sandbox.intervals.auto_delete_minutes = auto_delete_minutes;
                 sandbox.spec.volumes = volumes;
-                sandbox.request = request.map(|key| CreateRequest { key: token(key), content: token(name) });
+                sandbox.request = request.map(|key| IdempotencyKey { key: token(key), content: token(name) });
                 sandbox.spec.link =
                     link.map(|to| Link { to, to_name: "to".into(), name: sandbox.name.clone() });
                 Box::new(sandbox)
@@ -215,7 +215,7 @@ fn any_command() -> impl Strategy<Value = RegionCommand> {
             }
         ),
         4 => (a_sandbox(), a_placement(), a_time())
-            .prop_map(|(sandbox_id, placement, now_ms)| RestoreSandbox { sandbox_id, placement, now_ms }),
+            .prop_map(|(sandbox_id, placement, now_ms)| UnarchiveSandbox { sandbox_id, placement, now_ms }),
         1 => a_time().prop_map(|now_ms| ExpireTokens { now_ms }),
         3 => (1..=2u128).prop_map(watch),
         2 => (1..=2u128, 0..4u32, prop::option::of(0..3u32), any::<bool>()).prop_map(|(n, total, each, pinned)| ChangeQuota {
@@ -293,7 +293,7 @@ impl Step {
         }
         match &mut command {
             RegionCommand::PlaceSandbox { sandbox_id, placement, .. }
-            | RegionCommand::RestoreSandbox { sandbox_id, placement, .. } => {
+            | RegionCommand::UnarchiveSandbox { sandbox_id, placement, .. } => {
                 if let Some(record) = state.sandboxes.get(sandbox_id) {
                     placement.generation = record.placement.generation.next();
                 }

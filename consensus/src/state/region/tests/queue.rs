@@ -94,7 +94,7 @@ fn queued_sandbox_uses_quota_but_is_not_metered() {
     world.accept(place(1, at(1, 1)));
     assert_eq!(world.state.quota_usage(organization(1)).cpu, 1, "the sandbox is counted once");
     let days = world.state.usage_by_day(organization(1), NOW_MS + MINUTE_MS);
-    assert!(days.values().map(|Used(cpu, _, _)| *cpu).sum::<u64>() > 0);
+    assert!(days.values().map(|ResourceTime(cpu, _, _)| *cpu).sum::<u64>() > 0);
 }
 
 #[test]

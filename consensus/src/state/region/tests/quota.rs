@@ -142,7 +142,8 @@ fn usage_is_metered_per_day() {
     };
     let used = |world: &World, hours| -> Vec<(u64, [u64; 3])> {
         let days = world.state.usage_by_day(organization(1), at(hours)).into_iter();
-        days.map(|(day, Used(cpu, memory, disk))| (day, [cpu, memory, disk].map(|sum| sum / HOUR))).collect()
+        days.map(|(day, ResourceTime(cpu, memory, disk))| (day, [cpu, memory, disk].map(|sum| sum / HOUR)))
+            .collect()
     };
     let mut world = World::with_nodes(1).running(1, 1);
     assert_eq!(used(&world, 20), []);

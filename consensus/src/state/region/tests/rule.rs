@@ -265,7 +265,7 @@ fn a_disk_that_disappears_is_replaced_by_its_restore_point() {
 #[test]
 fn the_archive_that_a_sandbox_started_from_is_not_its_final_disk() {
     let restore =
-        RegionCommand::RestoreSandbox { sandbox_id: sandbox_id(1), placement: at(3, 2), now_ms: NOW_MS };
+        RegionCommand::UnarchiveSandbox { sandbox_id: sandbox_id(1), placement: at(3, 2), now_ms: NOW_MS };
     let mut world = with(World::with_nodes(3).archived(1, 1), restore);
     world.accept(world.report(1, Phase::Running));
     world.accept(world.set_desired(1, Desired::Stopped));

@@ -11,7 +11,7 @@ use atoll_api::sandbox::Desired;
 use serde::{Deserialize, Serialize};
 
 use self::deleted::{DayKey, Deleted};
-use super::meter::{MS_PER_DAY, Used};
+use super::meter::{MS_PER_DAY, ResourceTime};
 use crate::state::region::index::{Expiring, Index, NodeUsage};
 use crate::state::region::{RegionState, SandboxRecord};
 
@@ -70,7 +70,7 @@ pub struct Item {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Period {
     pub(crate) until_ms: u64,
-    pub(crate) used: Used,
+    pub(crate) used: ResourceTime,
 }
 
 /// The total usage in a time range.
@@ -78,7 +78,7 @@ pub struct Period {
 pub struct Span {
     pub from_ms: u64,
     pub until_ms: u64,
-    pub used: Used,
+    pub used: ResourceTime,
 }
 
 impl Span {
@@ -118,9 +118,9 @@ impl Item {
         if until_ms <= from_ms {
             return;
         }
-        let mut used = Used::default();
+        let mut used = ResourceTime::default();
         used.add(usage, until_ms - from_ms);
-        if used == Used::default() && self.periods.is_empty() {
+        if used == ResourceTime::default() && self.periods.is_empty() {
             self.since_ms = until_ms;
             return;
         }
@@ -152,7 +152,7 @@ impl Item {
             begin_ms = *until_ms;
             span
         });
-        let used = all.filter(|span| span.used != Used::default());
+        let used = all.filter(|span| span.used != ResourceTime::default());
         used.filter_map(move |span| span.clip(from_ms, until_ms))
     }
 }

@@ -14,25 +14,25 @@ pub const RETENTION_DAYS: usize = 100;
 
 /// Usage integrated over time: CPU milliseconds, memory GiB-milliseconds and disk GiB-milliseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Used(pub u64, pub u64, pub u64);
+pub struct ResourceTime(pub u64, pub u64, pub u64);
 
-impl Used {
+impl ResourceTime {
     pub(crate) fn add(&mut self, usage: NodeUsage, ms: u64) {
-        let Used(cpu, memory, disk) = self;
+        let ResourceTime(cpu, memory, disk) = self;
         for (sum, amount) in [(cpu, usage.cpu), (memory, usage.memory_gib), (disk, usage.disk_gib)] {
             *sum = sum.saturating_add(amount.saturating_mul(ms));
         }
     }
 
-    pub(crate) fn plus(self, other: Used) -> Used {
-        let Used(cpu, memory, disk) = other;
-        Used(self.0.saturating_add(cpu), self.1.saturating_add(memory), self.2.saturating_add(disk))
+    pub(crate) fn plus(self, other: ResourceTime) -> ResourceTime {
+        let ResourceTime(cpu, memory, disk) = other;
+        ResourceTime(self.0.saturating_add(cpu), self.1.saturating_add(memory), self.2.saturating_add(disk))
     }
 
     /// Returns the fraction `part_ms / total_ms` of the usage.
-    pub(super) fn prorate(self, part_ms: u64, total_ms: u64) -> Used {
+    pub(super) fn prorate(self, part_ms: u64, total_ms: u64) -> ResourceTime {
         let share = |sum: u64| (u128::from(sum) * u128::from(part_ms) / u128::from(total_ms.max(1))) as u64;
-        Used(share(self.0), share(self.1), share(self.2))
+        ResourceTime(share(self.0), share(self.1), share(self.2))
     }
 }
 
@@ -40,7 +40,7 @@ impl Used {
 pub struct Meter {
     pub(crate) counted_until_ms: u64,
     /// Usage by UTC day since the Unix epoch. Days without usage are omitted.
-    pub(crate) days: BTreeMap<u64, Used>,
+    pub(crate) days: BTreeMap<u64, ResourceTime>,
 }
 
 impl Meter {
@@ -105,7 +105,7 @@ impl RegionState {
     }
 
     /// Returns the organization's daily usage up to now.
-    pub fn usage_by_day(&self, organization_id: OrganizationId, now_ms: u64) -> BTreeMap<u64, Used> {
+    pub fn usage_by_day(&self, organization_id: OrganizationId, now_ms: u64) -> BTreeMap<u64, ResourceTime> {
         let Some(mut meter) = self.meters.get(&organization_id).cloned() else { return BTreeMap::new() };
         meter.accrue(self.metered_usage(organization_id), now_ms);
         meter.days

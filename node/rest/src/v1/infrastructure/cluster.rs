@@ -6,7 +6,7 @@ use atoll_api_rest::{
     DrainStep, ErrorBody, JoinToken, MovedSandbox, ReplicationStatus, Timestamp,
 };
 use atoll_consensus::state::region::NodeHealth;
-use atoll_ops::{GroupStatusView, Invitation, NodeView, RotationTarget, cluster as ops};
+use atoll_ops::{GroupStatusView, IssuedJoinToken, NodeView, RotationTarget, cluster as ops};
 use axum::Json;
 use axum::extract::State;
 use http::StatusCode;
@@ -98,7 +98,7 @@ pub(crate) async fn create_token(
         ttl_s: ttl_s.unsigned_abs(),
         uses: u32::try_from(uses).expect("the range is small"),
     };
-    let Invitation { token, expires_at_ms } = requester.perform(op).await?;
+    let IssuedJoinToken { token, expires_at_ms } = requester.perform(op).await?;
     Ok((StatusCode::CREATED, Json(JoinToken { token, expires_at: Timestamp(expires_at_ms) })))
 }
 

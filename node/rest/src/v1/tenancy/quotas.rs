@@ -5,7 +5,7 @@ use atoll_api_rest::{
     UpdateOrganizationQuota, UpdateOrganizationRegionQuota,
 };
 use atoll_consensus::state::cluster::SNAPSHOTS_PER_ORGANIZATION_MAX;
-use atoll_consensus::state::region::{Quota, Used};
+use atoll_consensus::state::region::{Quota, ResourceTime};
 use atoll_ops::cluster::DefaultQuota;
 use atoll_ops::{QuotaChange, RegionUsage, regional as ops};
 use axum::Json;
@@ -61,7 +61,7 @@ pub(crate) async fn days(requester: Requester, path: PathParams) -> Result<Json<
     Ok(Json(days))
 }
 
-fn daily_usage(day: u64, region_id: String, Used(cpu, memory, disk): Used) -> DayOfUse {
+fn daily_usage(day: u64, region_id: String, ResourceTime(cpu, memory, disk): ResourceTime) -> DayOfUse {
     let epoch = time::OffsetDateTime::UNIX_EPOCH.date();
     let date = epoch.checked_add(time::Duration::days(day as i64)).unwrap_or(time::Date::MAX);
     // Round to four decimal places, about a third of a second.
@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     fn daily_usage_has_date_and_hours() {
-        let day = daily_usage(20_454, "eu".into(), Used(3_600_000, 1_800_000, 0));
+        let day = daily_usage(20_454, "eu".into(), ResourceTime(3_600_000, 1_800_000, 0));
         assert_eq!((day.date.as_str(), day.cpu_hours, day.memory_gib_hours), ("2026-01-01", 1.0, 0.5));
     }
 }

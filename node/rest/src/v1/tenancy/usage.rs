@@ -2,7 +2,7 @@
 
 use atoll_api::ids::SandboxId;
 use atoll_api_rest::{AggregatedUsage, ErrorBody, SandboxUsage, Timestamp, UsagePeriod};
-use atoll_consensus::state::region::{Span, Used};
+use atoll_consensus::state::region::{ResourceTime, Span};
 use atoll_ops::regional as ops;
 use axum::Json;
 
@@ -97,7 +97,7 @@ fn time_range(queries: &QueryParams) -> Result<(u64, u64), ApiError> {
     Ok((queries.timestamp_ms("from")?.unwrap_or(0), queries.timestamp_ms("to")?.unwrap_or(u64::MAX)))
 }
 
-fn period(Span { from_ms, until_ms, used: Used(cpu, memory, disk) }: Span) -> UsagePeriod {
+fn period(Span { from_ms, until_ms, used: ResourceTime(cpu, memory, disk) }: Span) -> UsagePeriod {
     let amount = |sum| div_round(sum, until_ms.saturating_sub(from_ms).max(1));
     UsagePeriod {
         start_at: Timestamp(from_ms),
@@ -109,7 +109,7 @@ fn period(Span { from_ms, until_ms, used: Used(cpu, memory, disk) }: Span) -> Us
     }
 }
 
-fn seconds(Used(cpu, memory, disk): Used) -> [u64; 3] {
+fn seconds(ResourceTime(cpu, memory, disk): ResourceTime) -> [u64; 3] {
     [cpu, memory, disk].map(|sum| div_round(sum, 1_000))
 }
 
@@ -123,9 +123,10 @@ mod tests {
 
     #[test]
     fn merged_period_reports_average() {
-        let merged = period(Span { from_ms: 1_000, until_ms: 4_000, used: Used(3_000, 4_500, 9_001) });
+        let merged =
+            period(Span { from_ms: 1_000, until_ms: 4_000, used: ResourceTime(3_000, 4_500, 9_001) });
 
         assert_eq!((merged.cpu, merged.ram_gb, merged.disk_gb), (1, 2, 3));
-        assert_eq!(seconds(Used(1_499, 1_500, 0)), [1, 2, 0]);
+        assert_eq!(seconds(ResourceTime(1_499, 1_500, 0)), [1, 2, 0]);
     }
 }

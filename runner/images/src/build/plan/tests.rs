@@ -1,7 +1,7 @@
 //! Tests for Dockerfile planning.
 
 use super::*;
-use crate::build::program::read;
+use crate::build::dockerfile::read;
 
 fn base() -> StageConfig {
     StageConfig {

@@ -7,7 +7,7 @@ use atoll_api::ids::{OrganizationId, SandboxId};
 use atoll_api::wire;
 use serde::{Deserialize, Serialize};
 
-use super::{DELETED_RETENTION_DAYS, Item, MS_PER_DAY, Period, Used};
+use super::{DELETED_RETENTION_DAYS, Item, MS_PER_DAY, Period, ResourceTime};
 use crate::sessions::Bytes;
 
 /// Records by organization and expiry time. A whole day expires at once, which takes one log entry.
@@ -19,7 +19,7 @@ pub(super) struct Deleted(BTreeMap<OrganizationId, BTreeMap<u64, Day>>);
 struct Day(Bytes);
 
 /// The start time, deletion time and periods. Later times are relative to the start, for a shorter encoding.
-type Packed = (u64, u64, Vec<(u64, Used)>);
+type Packed = (u64, u64, Vec<(u64, ResourceTime)>);
 
 const HEADER_BYTES: usize = 16 + 2;
 

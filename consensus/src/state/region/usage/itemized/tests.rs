@@ -17,7 +17,7 @@ fn sandbox(number: usize) -> SandboxId {
 
 /// Returns the record of a sandbox that ran for one minute.
 fn item(org: u128, deleted_at_ms: u64) -> Item {
-    let periods = vec![Period { until_ms: deleted_at_ms, used: Used(60_000, 60_000, 180_000) }];
+    let periods = vec![Period { until_ms: deleted_at_ms, used: ResourceTime(60_000, 60_000, 180_000) }];
     let since_ms = deleted_at_ms - 60_000;
     Item { organization_id: organization(org), since_ms, periods, deleted_at_ms: Some(deleted_at_ms) }
 }

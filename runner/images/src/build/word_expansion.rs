@@ -1,6 +1,6 @@
 //! Variables, quotes and escapes as the Dockerfile reference defines them. They resemble a shell's but differ.
 
-use super::cut::{End, Extent, replace, strip};
+use super::parameter_expansion::{End, Extent, replace, strip};
 
 /// Bounds hostile input: with lines like `ENV a=$b$b`, a word doubles each time.
 pub const WORD_BYTES_MAX: usize = 1 << 20;

@@ -1,7 +1,7 @@
 //! Prefix removal, suffix removal and substitution in variable expansion: `${name#pattern}`,
 //! `${name%pattern}` and `${name/text/other}`.
 
-use super::words::WORD_BYTES_MAX;
+use super::word_expansion::WORD_BYTES_MAX;
 
 /// Matching takes time proportional to the product of both lengths, so untrusted input needs a bound.
 const VALUE_CHARS_MAX: usize = 4096;

@@ -10,7 +10,7 @@ use parse_dockerfile::Instruction;
 use super::BuildError;
 use super::lines::{HEREDOC_MARKER, HereDoc, Joined, join};
 use super::mount_flag::{Mount, MountError, MountKind, ParsedMount};
-use super::words::{Quotes, Words, pairs};
+use super::word_expansion::{Quotes, Words, pairs};
 
 pub const STAGES_MAX: usize = 64;
 pub const INSTRUCTIONS_MAX: usize = 2048;
