@@ -22,7 +22,7 @@ use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
 use self::instance::{BootError, Instance, Template};
-use self::queues::{DEPTH_MAX, Queues};
+use self::queues::{DEPTH_MAX, Queues, Reuse};
 use crate::embedded::context::HostContext;
 use crate::embedded::kernel::Kernel;
 use crate::embedded::runtime::ensure_private_dir;
@@ -79,8 +79,13 @@ impl Standby {
     pub(crate) async fn start(&self, sandbox: &Arc<Sandbox>, incarnation: Incarnation) -> Option<Arc<Live>> {
         let template = self.template_for(sandbox, incarnation)?;
         let _permit = self.waiters.try_acquire().ok()?;
-        let (taken, evicted) =
-            self.queues.lock().take(&template, Instant::now(), |delay| self.schedule(&template, delay));
+        // A failover, a move or an unarchive starts one sandbox from an image of its own disk.
+        let is_captured = template.image.captured_layers().next().is_some();
+        let reuse = if is_captured { Reuse::Unlikely } else { Reuse::Likely };
+        let (taken, evicted) = self
+            .queues
+            .lock()
+            .take(&template, reuse, Instant::now(), |delay| self.schedule(&template, delay));
         self.discard(evicted);
         let Boot { begin, task } = taken?;
         let _ = begin.send(());

@@ -18,6 +18,14 @@ const ACTIVE_PERIOD: Duration = Duration::from_secs(60);
 /// its claim on layers lasts.
 const EXPIRY: Duration = Duration::from_secs(30 * 60);
 
+/// Whether a template that is seen for the first time is expected to be used again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reuse {
+    Likely,
+    /// The template gets no instances, and no share of them, before its second use.
+    Unlikely,
+}
+
 pub(super) struct Queues<K, T> {
     instances_max: usize,
     /// Least recently used first.
@@ -28,7 +36,7 @@ struct Queue<K, T> {
     template: K,
     /// Oldest first.
     instances: VecDeque<T>,
-    /// Grows with each use, so that a template that is used once costs one boot.
+    /// Grows with each use, so that a template that is used once costs at most one boot.
     depth: usize,
     used_at: Instant,
     is_disabled: bool,
@@ -40,14 +48,16 @@ impl<K: Clone + PartialEq, T> Queues<K, T> {
     }
 
     /// Takes the template's oldest instance, and refills its queue with `boot`, which gets the delay before the boot.
-    /// Also returns the instances that were evicted to make room.
+    /// Also returns the instances that were evicted to stay within the limit.
     pub(super) fn take(
         &mut self,
         template: &K,
+        reuse: Reuse,
         now: Instant,
         mut boot: impl FnMut(Duration) -> T,
     ) -> (Option<T>, Vec<T>) {
-        let mut queue = match self.queues.iter().position(|queue| queue.template == *template) {
+        let known = self.queues.iter().position(|queue| queue.template == *template);
+        let mut queue = match known {
             Some(index) if self.queues[index].is_disabled => return (None, Vec::new()),
             Some(index) => self.queues.remove(index),
             None => Queue {
@@ -60,9 +70,15 @@ impl<K: Clone + PartialEq, T> Queues<K, T> {
         };
         let mut evicted = Vec::new();
         if self.queues.len() >= QUEUES_MAX {
-            evicted.extend(self.queues.remove(0).instances);
+            let forgotten = self.queues.iter().position(|other| other.depth == 0).unwrap_or(0);
+            evicted.extend(self.queues.remove(forgotten).instances);
         }
-        let is_active = |queue: &Queue<K, T>| now.duration_since(queue.used_at) < ACTIVE_PERIOD;
+        if known.is_none() && reuse == Reuse::Unlikely {
+            self.queues.push(queue);
+            return (None, evicted);
+        }
+        let is_active =
+            |queue: &Queue<K, T>| queue.depth > 0 && now.duration_since(queue.used_at) < ACTIVE_PERIOD;
         let active = 1 + self.queues.iter().filter(|other| is_active(other)).count();
         let share = (self.instances_max / active).clamp(1, DEPTH_MAX);
         queue.depth = share.min(queue.depth + 1);
@@ -125,7 +141,11 @@ mod tests {
         }
 
         fn take(&mut self, template: usize) -> (Option<usize>, Vec<usize>) {
-            self.queues.take(&template, self.now, |delay| {
+            self.take_with(template, Reuse::Likely)
+        }
+
+        fn take_with(&mut self, template: usize, reuse: Reuse) -> (Option<usize>, Vec<usize>) {
+            self.queues.take(&template, reuse, self.now, |delay| {
                 self.delays.push(delay);
                 self.delays.len()
             })
@@ -184,6 +204,28 @@ mod tests {
 
         assert_eq!(fixture.take(1), (None, vec![1]));
         assert_eq!(fixture.take(1).0, Some(2));
+    }
+
+    #[test]
+    fn many_restores_neither_boot_nor_displace_instances() {
+        let mut fixture = Fixture::new(4);
+        fixture.take(0);
+
+        for template in 1..=2 * QUEUES_MAX {
+            assert_eq!(fixture.take_with(template, Reuse::Unlikely), (None, vec![]));
+        }
+
+        assert_eq!((fixture.delays.len(), fixture.queues.queues.len()), (1, QUEUES_MAX));
+        assert_eq!((fixture.take(0).0, fixture.held()), (Some(1), 2));
+    }
+
+    #[test]
+    fn unlikely_template_gets_instances_after_its_second_use() {
+        let mut fixture = Fixture::new(4);
+
+        let steps = [(); 3].map(|()| (fixture.take_with(0, Reuse::Unlikely).0, fixture.held()));
+
+        assert_eq!(steps, [(None, 0), (None, 1), (Some(1), 2)]);
     }
 
     #[test]
