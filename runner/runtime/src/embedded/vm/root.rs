@@ -11,7 +11,7 @@
 //!     root/              the sandbox's root file system, with its volumes
 //! ```
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
 
@@ -26,8 +26,6 @@ const SCRIPTS: [(&str, &str); 3] = [
     ("vmm.sh", include_str!("vmm.sh")),
     ("guest.sh", include_str!("guest.sh")),
 ];
-/// A script in this subdirectory of the components replaces the built-in one, for debugging without a rebuild.
-const OVERRIDES_DIR: &str = "overrides";
 const DIRS: [&str; 9] =
     ["dev", "dev/net", "machine", "proc", "run", "share", BOOT_DIR, "share/components", "share/root"];
 const LINKS: [(&str, &str); 4] =
@@ -59,9 +57,8 @@ pub(super) fn create(config: &VmConfig, settings: &str) -> io::Result<OwnedFd> {
         File::from(openat(&root, path.as_str(), flags, Mode::empty())?).write_all(text.as_bytes())?;
         Ok(set_mode(&path, 0o644)?)
     };
-    for (name, built_in) in SCRIPTS {
-        let replacement = fs::read_to_string(config.components.join(OVERRIDES_DIR).join(name));
-        write(name, replacement.as_deref().unwrap_or(built_in))?;
+    for (name, script) in SCRIPTS {
+        write(name, script)?;
     }
     write("settings.sh", settings)?;
     Ok(root)
