@@ -479,12 +479,13 @@ impl Runtime for EmbeddedRuntime {
         let (shared, sandbox) = (self.shared.clone(), self.sandbox(incarnation).await?);
         // Spawn for cancellation safety. Otherwise a started sandbox could be left without a watcher.
         let starting = tokio::spawn(async move {
-            let _guard = sandbox.operation_lock.lock().await;
+            let guard = sandbox.operation_lock.lock().await;
             if sandbox.live().is_some() {
                 return Ok(());
             }
             discard_memory(&sandbox).await?;
             let live = shared.start_run(&sandbox, incarnation, StartMode::Fresh).await?;
+            drop(guard);
             wait_for_boot(&sandbox, live, incarnation).await
         });
         starting

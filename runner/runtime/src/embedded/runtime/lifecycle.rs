@@ -98,8 +98,8 @@ impl Shared {
     }
 }
 
-/// Waits until a new run's kernel has booted, and kills the run if that fails. The caller must hold the sandbox's
-/// operation lock.
+/// Waits until a new run's kernel has booted, and kills the run if that fails. The caller must not hold the
+/// sandbox's operation lock, because fencing needs that lock and must not wait for a guest.
 pub(super) async fn wait_for_boot(
     sandbox: &Sandbox,
     live: Arc<Live>,
@@ -109,9 +109,14 @@ pub(super) async fn wait_for_boot(
         return Ok(());
     }
     let timeout = if incarnation.is_build() { BUILD_BOOT_TIMEOUT } else { BOOT_TIMEOUT };
-    let booted = blocking(move || live.run.kernel.wait_for_boot(&live, timeout)).await;
+    let task_live = live.clone();
+    let booted = blocking(move || task_live.run.kernel.wait_for_boot(&task_live, timeout)).await;
     if booted.is_err() {
-        terminate(sandbox, Duration::ZERO).await?;
+        let _guard = sandbox.operation_lock.lock().await;
+        // Another run may have started in the meantime.
+        if sandbox.live().is_some_and(|current| Arc::ptr_eq(&current, &live)) {
+            terminate(sandbox, Duration::ZERO).await?;
+        }
     }
     booted
 }

@@ -30,6 +30,10 @@ pub(crate) fn wait_for_boot(live: &Live, timeout: Duration) -> io::Result<()> {
             return Err(io::Error::other("it has exited"));
         }
         if Instant::now() >= deadline {
+            // A frozen guest cannot respond. The node's deadline for the daemon's hello still applies.
+            if live.is_quiesced()? {
+                return Ok(());
+            }
             return Err(io::Error::other(format!("it has not responded within {timeout:?}")));
         }
         std::thread::sleep(RETRY_DELAY);
