@@ -16,16 +16,17 @@ use crate::embedded::sandbox::record::process_started_at;
 const SOCKET: &str = "run/control.sock";
 /// A response may follow those to earlier requests that have timed out.
 const RESPONSE_BYTES_MAX: usize = 4096;
-/// A booting guest drops requests, so they are repeated at this interval.
-const PING_TIMEOUT: Duration = Duration::from_millis(100);
+const PING_TIMEOUT_MIN: Duration = Duration::from_millis(100);
+const PING_TIMEOUT_MAX: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Waits until the guest is about to start the daemon, or until a stop is requested. Blocking.
 pub(crate) fn wait_for_boot(live: &Live, timeout: Duration) -> io::Result<()> {
-    let deadline = Instant::now() + timeout;
-    while request(live, "ping", Instant::now() + PING_TIMEOUT).is_err() && !live.stop_requested.is_cancelled()
-    {
+    let start = Instant::now();
+    let deadline = start + timeout;
+    let ping = || request(live, "ping", Instant::now() + ping_timeout(start.elapsed()));
+    while ping().is_err() && !live.stop_requested.is_cancelled() {
         if live.has_left_cgroup() {
             return Err(io::Error::other("it has exited"));
         }
@@ -39,6 +40,12 @@ pub(crate) fn wait_for_boot(live: &Live, timeout: Duration) -> io::Result<()> {
         std::thread::sleep(RETRY_DELAY);
     }
     Ok(())
+}
+
+/// A booting guest drops requests, so they are repeated often. The timeout grows with the time since the start, because
+/// a busy guest may never respond within the shortest one.
+fn ping_timeout(elapsed: Duration) -> Duration {
+    (elapsed / 10).clamp(PING_TIMEOUT_MIN, PING_TIMEOUT_MAX)
 }
 
 /// Makes the guest write its dirty pages to the host. Blocking.
@@ -110,6 +117,13 @@ mod tests {
         let result = exchange(&host, "flush", Instant::now() + timeout);
         guest.join().unwrap();
         result
+    }
+
+    #[test]
+    fn a_slow_guest_gets_more_time_to_respond() {
+        let timeouts = [0, 1, 5, 90].map(|seconds| ping_timeout(Duration::from_secs(seconds)).as_millis());
+
+        assert_eq!(timeouts, [100, 100, 500, 1000]);
     }
 
     #[test]
