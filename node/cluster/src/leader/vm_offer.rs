@@ -25,6 +25,8 @@ impl RegionController {
             loop {
                 match self.test_guest(runtime).await {
                     Ok(()) => return self.register_vm(true).await,
+                    // The runner may start after the node. No guest was booted, so the delay does not grow.
+                    Err(_) if is_runner_down(runtime) => delay = RETRY_DELAY_MIN,
                     // A full node says nothing about its guests.
                     Err(RuntimeError::NoSlot(_) | RuntimeError::Exhausted(_)) => {}
                     Err(error) => {
@@ -50,5 +52,29 @@ impl RegionController {
         if self.region.read(|state| state.nodes.get(&self.me).map(|node| node.vm)) != Some(is_offered) {
             self.offer_once_supported(Feature::VmIsolation, Some(is_offered)).await;
         }
+    }
+}
+
+/// Returns whether the last call could not connect to the runner.
+fn is_runner_down(runtime: &dyn Runtime) -> bool {
+    runtime.connection().is_some_and(|connection| connection.unreachable_for().is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_runtime::remote::{RemoteConfig, RemoteRuntime};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_test_without_a_runner_is_not_blamed_on_the_guest() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = RemoteConfig { socket: dir.path().join("runner.sock"), data_dir: dir.path().to_owned() };
+        let runtime = RemoteRuntime::new(config);
+        assert!(!is_runner_down(&runtime));
+
+        assert!(runtime.self_test().unwrap().run(Isolation::Vm).await.is_err());
+
+        assert!(is_runner_down(&runtime));
     }
 }
