@@ -154,6 +154,11 @@ pub fn run(mut options: Options) -> Result<()> {
     if let Err(error) = crate::sys::oom_score::init() {
         tracing::debug!(%error, "cannot lower the OOM score");
     }
+    if kernel::has_own_priorities()
+        && let Err(error) = crate::sys::priority::raise()
+    {
+        tracing::debug!(%error, "cannot raise the daemon's priority");
+    }
     disable_ptrace();
     let mut config = options.config.read()?;
     let is_on_standby = config == atoll_api::daemon::standby::CONFIG;

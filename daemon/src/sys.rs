@@ -9,6 +9,7 @@ pub mod inherited_fd;
 pub mod kernel;
 pub mod oom_score;
 pub mod path_lookup;
+pub mod priority;
 pub mod process_table;
 pub mod resources;
 pub mod small_file;

@@ -43,6 +43,11 @@ pub fn may_have_own_network_stack() -> bool {
     is_gvisor() || is_vm()
 }
 
+/// Returns whether the kernel applies priorities to the sandbox's processes, but the runner cannot set them.
+pub fn has_own_priorities() -> bool {
+    is_vm()
+}
+
 /// Returns whether Docker can use the kernel's firewall and cgroups as on any Linux machine.
 pub fn runs_unmodified_docker() -> bool {
     !is_gvisor()

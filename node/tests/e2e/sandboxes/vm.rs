@@ -138,6 +138,8 @@ fn own_kernel(world: &World) {
     assert_eq!(wait_for(world, &sandbox, "started")["isolation"], "vm");
     assert!(world.get(0, "/sandbox?sandboxClasses=linux-vm").body.contains(&sandbox.id));
     assert!(!is_guest(world, &world.create(0)));
+    // Field 19 is the nice value.
+    assert_eq!(run(world, &sandbox, "cut -d' ' -f19 /proc/1/stat /proc/self/stat"), "-20\n0");
 
     run(world, &sandbox, "echo kept >file");
     change_state(world, &sandbox, "stop", "stopped");
