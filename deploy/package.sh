@@ -3,7 +3,7 @@
 #
 #   program   atoll_*.deb, and for other systems a tarball with the same files, including gVisor. Both need this machine's C library, or a newer one
 #   base      atoll-base_*.deb and its tarball: the default snapshot. Needs root
-#             atoll-vm_*.deb, on amd64: the optional components of the isolation level vm
+#             atoll-vm_*.deb and its tarball, on amd64: the optional components of the isolation level vm
 #   image     atoll-image-*.tar, for `docker load`: a node with both. Atoll builds it, so this machine must be able to run sandboxes
 #
 #   deploy/package.sh                   all of them; builds the release with its dashboard first
@@ -138,13 +138,14 @@ add_blob() {
   echo "{\"digest\": \"sha256:$digest\", \"size\": $(stat -c %s "$blobs/$digest")}"
 }
 
-pack_base() {
-  local tree=$1
+# pack_add_on TREE PACKAGE TARBALL_EXTENSION DEB_COMPRESSION SUMMARY DESCRIPTION
+pack_add_on() {
+  local tree=$1 package=$2
   (cd "$tree" && find . -type f -printf '%P\0' | sort -z) |
-    tar -C "$tree" --null --files-from - --owner=0 --group=0 --numeric-owner -cf "$out/atoll-base-$version-linux-$arch.tar"
+    tar -C "$tree" --null --files-from - --owner=0 --group=0 --numeric-owner -caf "$out/$package-$version-linux-$arch.$3"
   mkdir "$tree/DEBIAN"
   cat >"$tree/DEBIAN/control" <<EOF
-Package: atoll-base
+Package: $package
 Version: $version
 Architecture: $arch
 Section: admin
@@ -152,33 +153,27 @@ Priority: optional
 Maintainer: Atoll <root@localhost>
 Installed-Size: $(du -sk --exclude=DEBIAN "$tree" | cut -f1)
 Enhances: atoll
-Description: default snapshot of Atoll's sandboxes
- Debian with Python, Node.js, a C compiler and common tools, as an OCI image.
+Description: $5
+ $6
 EOF
-  install "$root/deploy/package/base.postinst" "$tree/DEBIAN/postinst"
-  dpkg-deb --build -Znone --root-owner-group "$tree" "$out/atoll-base_${version}_$arch.deb" >&2
+  [ "$package" != atoll-base ] || install "$root/deploy/package/base.postinst" "$tree/DEBIAN/postinst"
+  dpkg-deb --build -Z"$4" --root-owner-group "$tree" "$out/${package}_${version}_$arch.deb" >&2
+}
+
+pack_base() {
+  pack_add_on "$1" atoll-base tar none "default snapshot of Atoll's sandboxes" \
+    "Debian with Python, Node.js, a C compiler and common tools, as an OCI image."
 }
 
 pack_vm() {
   local tree=$1 components
   components=$("$root/deploy/vm.sh" --cached)
-  install -d "$tree"/{DEBIAN,usr/lib/atoll/vm,usr/share/doc/atoll-vm}
+  install -d "$tree"/{usr/lib/atoll/vm,usr/share/doc/atoll-vm}
   cp -r "$components"/{usr,firmware,vmlinux,initramfs.cpio} "$tree/usr/lib/atoll/vm/"
   install -m 644 "$components/copyright" "$tree/usr/share/doc/atoll-vm/"
   chmod -R u=rwX,go=rX "$tree"
-  cat >"$tree/DEBIAN/control" <<EOF
-Package: atoll-vm
-Version: $version
-Architecture: $arch
-Section: admin
-Priority: optional
-Maintainer: Atoll <root@localhost>
-Installed-Size: $(du -sk --exclude=DEBIAN "$tree" | cut -f1)
-Enhances: atoll
-Description: virtual machines for Atoll's sandboxes
- QEMU, virtiofsd and a guest kernel from Debian 13, with their libraries.
-EOF
-  dpkg-deb --build -Zgzip --root-owner-group "$tree" "$out/atoll-vm_${version}_$arch.deb" >&2
+  pack_add_on "$tree" atoll-vm tar.gz gzip "virtual machines for Atoll's sandboxes" \
+    "QEMU, virtiofsd and a guest kernel from Debian 13, with their libraries."
 }
 
 usage() { die "usage: $0 [--up-to program|base|image] [--binary PATH] [--arch amd64|arm64] [--out DIR]"; }
