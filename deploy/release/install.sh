@@ -11,6 +11,7 @@ PUBLIC_KEY='@PUBLIC_KEY@'
 
 ATOLL=/usr/bin/atoll
 BASE=/usr/lib/atoll-base
+VM=/usr/lib/atoll/vm
 CONNECT_TIMEOUT_S=20
 STALL_TIMEOUT_S=60
 
@@ -31,6 +32,7 @@ Options:
                       Default: this script's directory if it has them${DOWNLOAD_URL:+, or $DOWNLOAD_URL}
   --format FORMAT     deb or tarball. Default: the installed format, or deb on a machine with apt
   --arch ARCH         amd64 or arm64, for 'download'. Default: this machine's architecture
+  --with-vm           Include atoll-vm, for the isolation level vm. An installed one is always upgraded
   --allow-downgrade   Replace a newer version
   -h, --help          Print help
 
@@ -67,6 +69,9 @@ choose_files() {
     tarball) program=atoll-$VERSION-linux-$arch.tar.gz snapshot=atoll-base-$VERSION-linux-$arch.tar ;;
     *) die "unknown format '$format'; use deb or tarball" ;;
   esac
+  [ -n "$with_vm" ] || { [ "$command" != download ] && [ -e $VM/vmlinux ]; } || return 0
+  [ $arch = amd64 ] || die "atoll-vm exists only for amd64; omit --with-vm"
+  if [ "$format" = deb ]; then vm=atoll-vm_${VERSION}_$arch.deb; else vm=atoll-vm-$VERSION-linux-$arch.tar.gz; fi
 }
 
 inspect_machine() {
@@ -135,8 +140,16 @@ fetch_verified() {
     die "$1 does not match its signed checksum, so it is incomplete or modified. Nothing was installed; download it again"
 }
 
+restart_node() {
+  [ -n "$was_running" ] || return 0
+  # Restarting atoll-sandboxes would terminate the sandboxes. install_node reports a node that does not return.
+  for unit in atoll-runner atoll-node; do systemctl restart $unit || say "warning: $unit failed to restart"; done
+}
+
 install_debs() {
-  apt_install ${allow_downgrade:+--allow-downgrades} "$work/$program" ${snapshot:+"$work/$snapshot"}
+  apt_install ${allow_downgrade:+--allow-downgrades} "$work/$program" ${snapshot:+"$work/$snapshot"} ${vm:+"$work/$vm"}
+  # A node looks for atoll-vm only when it starts, and apt restarts it only for another version.
+  if [ -n "$with_vm" ] && [ "$installed_version" = $VERSION ]; then restart_node; fi
 }
 
 check_tarball_requirements() {
@@ -165,18 +178,24 @@ install_tarballs() {
     tar -C / -xf "$work/$snapshot"
     $BASE/activate
   fi
+  if [ -n "$vm" ]; then
+    # Running guests have $VM mounted, so only the previous kernel's modules are removed.
+    rm -rf $VM/usr/lib/modules
+    tar -C / -xzf "$work/$vm"
+  fi
   has_systemd || return 0
   systemctl daemon-reload
-  [ -n "$was_running" ] || return 0
-  # Restarting atoll-sandboxes would terminate the sandboxes. The caller reports a node that does not return.
-  for unit in atoll-runner atoll-node; do systemctl restart $unit || say "warning: $unit failed to restart"; done
+  restart_node
 }
 
 install_node() {
   # A machine that builds its own default snapshot keeps it.
   if [ -n "$installed_version" ] && [ ! -d $BASE ] && [ -e /var/cache/atoll/base/atoll-base.oci ]; then snapshot=; fi
   [ "$format" = deb ] || check_tarball_requirements
-  for file in "$program" $snapshot; do fetch_verified "$file"; done
+  if [ -n "$vm" ] && [ -z "$is_remote" ] && [ ! -e "$from/$vm" ]; then
+    die "$from has no $vm. Nothing was installed; save the release with 'install.sh --with-vm download DIR'"
+  fi
+  for file in "$program" $snapshot $vm; do fetch_verified "$file"; done
   "install_${format}s"
   if [ -n "$was_running" ] && ! systemctl is-active --quiet atoll-node; then
     die "Atoll $VERSION is installed, but the node did not restart; see 'journalctl -u atoll-node -u atoll-runner'"
@@ -186,9 +205,9 @@ install_node() {
 }
 
 download() {
-  for file in "$program" "$snapshot" install.sh; do fetch_verified "$file"; done
+  for file in "$program" "$snapshot" $vm install.sh; do fetch_verified "$file"; done
   mkdir -p "$1"
-  for file in "$program" "$snapshot" install.sh SHA256SUMS SHA256SUMS.sig; do mv "$work/$file" "$1/"; done
+  for file in "$program" "$snapshot" $vm install.sh SHA256SUMS SHA256SUMS.sig; do mv "$work/$file" "$1/"; done
   say "Saved the release in $1. Copy that directory to each machine, and run its install.sh."
 }
 
@@ -202,12 +221,13 @@ create_cluster() {
 
 main() {
   from=${ATOLL_DOWNLOAD_URL:-} format='' arch='' command='' allow_downgrade='' is_remote='' has_isolation=''
-  installed_format='' installed_version='' was_running=''
+  installed_format='' installed_version='' was_running='' with_vm='' vm=''
   while [ $# -gt 0 ] && [ -z "$command" ]; do
     case $1:${2:-} in
       --from:?*) from=$2 && shift ;;
       --format:?*) format=$2 && shift ;;
       --arch:?*) arch=$2 && shift ;;
+      --with-vm:*) with_vm=yes ;;
       --allow-downgrade:*) allow_downgrade=yes ;;
       -h:* | --help:* | *:-h | *:--help) usage && exit ;;
       init:* | join:* | download:*) command=$1 ;;

@@ -1,4 +1,4 @@
-"""Tests deploy/release/sign.sh with the verification in install.sh, through `download`, which installs nothing."""
+"""Tests deploy/release/sign.sh with install.sh's verification and choice of files. The tests install nothing."""
 
 import re
 import shutil
@@ -12,7 +12,17 @@ from release_server import serve
 ROOT = Path(__file__).parents[2]
 VERSION = re.search(r'^version = "(.+)"$', (ROOT / "Cargo.toml").read_text(), re.MULTILINE)[1]
 PROGRAM, SNAPSHOT = f"atoll_{VERSION}_amd64.deb", f"atoll-base_{VERSION}_amd64.deb"
+VM, VM_TARBALL = f"atoll-vm_{VERSION}_amd64.deb", f"atoll-vm-{VERSION}-linux-amd64.tar.gz"
+TARBALLS = [f"atoll-{VERSION}-linux-amd64.tar.gz", f"atoll-base-{VERSION}-linux-amd64.tar", VM_TARBALL]
 OPTIONS = ["--format", "deb", "--arch", "amd64"]
+# Replaces the last line of install.sh. It describes a running node, and prints the changes instead of making them.
+FAKE_NODE = """
+BASE=$PWD VM=$PWD/vm
+inspect_machine() { arch=amd64 installed_format=deb installed_version=%s was_running=yes; }
+apt_install() { for file; do basename "$file"; done; }
+systemctl() { [ "$1" != restart ] || echo "$2"; }
+main "$@"
+"""
 
 
 def run(*command, **options):
@@ -28,7 +38,7 @@ class SignedRelease(unittest.TestCase):
         for key in (cls.key, cls.other_key):
             run("openssl", "ecparam", "-name", "prime256v1", "-genkey", "-out", key, check=True)
         cls.release.mkdir()
-        for name in (PROGRAM, SNAPSHOT):
+        for name in (PROGRAM, SNAPSHOT, VM, *TARBALLS):
             (cls.release / name).write_text(name * 100)
         cls.sign(cls.key, cls.release).check_returncode()
 
@@ -43,8 +53,17 @@ class SignedRelease(unittest.TestCase):
     def copy_of_release(self):
         return shutil.copytree(self.release, self.dir / "copy")
 
-    def download(self, location):
-        return run("sh", self.release / "install.sh", "--from", location, *OPTIONS, "download", self.saved)
+    def download(self, location, *options):
+        return run("sh", self.release / "install.sh", "--from", location, *OPTIONS, *options, "download", self.saved)
+
+    def upgrade(self, installed_version, location, *options):
+        functions = (self.release / "install.sh").read_text().rstrip().rpartition("\n")[0]
+        script = functions + FAKE_NODE % installed_version
+        return run("sh", "-s", "--", "--from", location, *options, input=script, cwd=self.dir)
+
+    def add_installed_vm(self):
+        (self.dir / "vm").mkdir()
+        (self.dir / "vm/vmlinux").touch()
 
     def assert_refused(self, result, message):
         self.assertEqual(result.returncode, 1, result.stderr)
@@ -61,6 +80,40 @@ class SignedRelease(unittest.TestCase):
         run("sh", self.saved / "install.sh", *OPTIONS, "download", self.dir / "offline").check_returncode()
 
         self.assertEqual((self.dir / "offline" / PROGRAM).read_text(), PROGRAM * 100)
+
+    def test_download_includes_the_vm_package_on_request(self):
+        for options, names in [([], []), (["--with-vm"], [VM]), (["--with-vm", "--format", "tarball"], [VM_TARBALL])]:
+            with self.subTest(options):
+                self.download(self.release, *options).check_returncode()
+                self.assertEqual([path.name for path in self.saved.glob("atoll-vm*")], names)
+                shutil.rmtree(self.saved)
+
+    def test_modified_vm_package_and_other_architecture_are_refused(self):
+        with serve(self.release, replaced={VM: b"other"}) as url:
+            self.assert_refused(self.download(url, "--with-vm"), f"{VM} does not match its signed checksum")
+        self.assert_refused(self.download(self.release, "--with-vm", "--arch", "arm64"), "only for amd64")
+
+    def test_upgrade_includes_the_vm_package_only_if_it_is_installed(self):
+        self.assertEqual(self.upgrade("0.3.0", self.release).stdout.split(), [PROGRAM, SNAPSHOT])
+
+        self.add_installed_vm()
+
+        self.assertEqual(self.upgrade("0.3.0", self.release).stdout.split(), [PROGRAM, SNAPSHOT, VM])
+
+    def test_adding_the_vm_package_restarts_the_node(self):
+        changes = self.upgrade(VERSION, self.release, "--with-vm").stdout.split()
+
+        self.assertEqual(changes, [PROGRAM, SNAPSHOT, VM, "atoll-runner", "atoll-node"])
+
+    def test_offline_upgrade_without_the_installed_vm_package_changes_nothing(self):
+        self.add_installed_vm()
+        copy = self.copy_of_release()
+        (copy / VM).unlink()
+
+        result = self.upgrade("0.3.0", copy)
+
+        self.assert_refused(result, "--with-vm download")
+        self.assertEqual(result.stdout, "")
 
     def test_modified_file_is_refused(self):
         with serve(self.release, replaced={SNAPSHOT: b"other"}) as url:

@@ -21,6 +21,7 @@ SERVER = "192.0.2.254"
 INSTALL = "sh /srv/release/install.sh"
 DEPENDENCIES = "apt-get install --yes --no-install-recommends ca-certificates e2fsprogs iproute2 iptables nftables"
 FIRST_SANDBOX_MAX_S = 60
+QEMU = "/usr/lib64/ld-linux-x86-64.so.2 /usr/bin/qemu-system-x86_64"
 
 
 class InstallTest(unittest.TestCase):
@@ -66,6 +67,16 @@ class InstallTest(unittest.TestCase):
         self.assertIn("shared-kernel", first.run("atoll cluster isolation"))
         self.assertIn("cannot be changed", second.fails(f"{INSTALL} --format deb"))
         self.assert_runs_this_release(second)
+
+    @unittest.skipUnless(ARCH == "amd64", "atoll-vm exists only for amd64")
+    def test_vm_package_is_installed_on_request_and_then_upgraded(self):
+        for package_format in ("deb", "tarball"):
+            with self.subTest(package_format):
+                machine = self.machine(13)
+                machine.run(f"{DEPENDENCIES}; {INSTALL} --format {package_format} --with-vm")
+
+                self.assertIn("Fetching atoll-vm", machine.run(f"{INSTALL} 2>&1"))
+                self.assertIn("QEMU", machine.run(f"chroot /usr/lib/atoll/vm {QEMU} --version"))
 
     def test_damaged_release_installs_nothing(self):
         machine = self.machine(12)
