@@ -21,10 +21,11 @@ provide helm kubernetes-helm=4.2.0 || exit 2
 [[ $(helm template atoll "./$chart") = *"atoll:$version"* ]] || die "$chart does not use the image atoll:$version"
 
 say "the list of files"
-missing=()
+missing=() vm=()
+[ "$arch" != amd64 ] || vm=("atoll-vm_${version}_$arch.deb" "atoll-vm-$version-linux-$arch.tar.gz")
 for file in atoll{,-base}_"${version}_$arch.deb" "atoll-$version-linux-$arch.tar.gz" "atoll-base-$version-linux-$arch.tar" \
   "atoll-image-$version-$arch.tar" "atoll-$version-$arch.cdx.json" "$chart" "$wheel" "$npm_package" install.sh \
-  "atoll-cli-$version-linux-$arch.tar.gz"; do
+  "atoll-cli-$version-linux-$arch.tar.gz" "${vm[@]}"; do
   grep -qF "  $file" SHA256SUMS || missing+=("$file")
 done
 [ ${#missing[@]} = 0 ] || die "the release lacks ${missing[*]}"

@@ -138,16 +138,28 @@ run_gvisor() { rust_tests gvisor; }
 prepare_gvisor_parity() { with_gvisor; prepare_default; prepare_e2b; }
 run_gvisor_parity() { parity_tests gvisor; }
 
-# The settings must not outlast these suites, because every node that finds the components boots a test guest.
-prepare_vm_isolation() { with_snapshot; with_snapshot docker; deploy/vm.sh --cached >/dev/null; }
-run_vm_isolation() {
-  ATOLL_RUNTIME_VM_COMPONENTS=$(deploy/vm.sh --cached) rust_tests vm_isolation
-  [ -n "${ATOLL_TEST_FILTER:-}" ] || { build_portable; scripts/vm/test.sh kvm; }
+# Sets $components to the directory with QEMU and the guest's kernel: the release's atoll-vm, if one is under test.
+find_vm_components() {
+  if [ -z "${ATOLL_ARTIFACTS:-}" ]; then
+    components=$(deploy/vm.sh --cached)
+    return
+  fi
+  components=$(cache_dir)/vm-components/under-test
+  rm -rf "$components"
+  (umask 022 && mkdir -p "$components" &&
+    tar -C "$components" --strip-components 4 -xzf "$ATOLL_ARTIFACTS"/atoll-vm-*-linux-amd64.tar.gz usr/lib/atoll/vm)
 }
 
-prepare_vm_parity() { prepare_default; prepare_e2b; deploy/vm.sh --cached >/dev/null; }
+# The settings must not outlast these suites, because every node that finds the components boots a test guest.
+prepare_vm_isolation() { with_snapshot; with_snapshot docker; find_vm_components; }
+run_vm_isolation() {
+  ATOLL_RUNTIME_VM_COMPONENTS=$components rust_tests vm_isolation
+  [ -n "${ATOLL_TEST_FILTER:-}" ] || { build_portable; ATOLL_RUNTIME_VM_COMPONENTS=$components scripts/vm/test.sh kvm; }
+}
+
+prepare_vm_parity() { prepare_default; prepare_e2b; find_vm_components; }
 run_vm_parity() {
-  ATOLL_RUNTIME_VM_COMPONENTS=$(deploy/vm.sh --cached) ATOLL_RUNTIME_VM_INSECURE_EMULATION_FOR_TESTS=true parity_tests vm
+  ATOLL_RUNTIME_VM_COMPONENTS=$components ATOLL_RUNTIME_VM_INSECURE_EMULATION_FOR_TESTS=true parity_tests vm
 }
 
 prepare_docker_inside() { with_gvisor; with_snapshot docker; }

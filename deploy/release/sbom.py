@@ -3,7 +3,7 @@
     sbom.py VERSION DIRECTORY
 
 The Rust crates and the dashboard's packages come from this checkout's lock files. gVisor's Go modules and the packages
-in the default snapshot and the container image are read from the files in DIRECTORY.
+in the default snapshot, the container image and atoll-vm are read from the files in DIRECTORY.
 """
 
 import json
@@ -62,6 +62,12 @@ def go_modules(notices: str) -> Iterator[Package]:
         yield Package("golang", "stdlib", version)
 
 
+def vm_packages(notices: str) -> Iterator[Package]:
+    """Reads the headings of the licence file that deploy/vm.sh writes. Only some of them name an architecture."""
+    for name, version in re.findall(r"^======== ([^\s:]+)(?::\w+)?\t(\S+)$", notices, re.MULTILINE):
+        yield Package("deb/debian", name, version, qualifiers="?distro=debian-13")
+
+
 def debian_packages(status: str, release: str) -> Iterator[Package]:
     for paragraph in status.split("\n\n"):
         fields = dict(re.findall(r"^(\S+): (.*)$", paragraph, re.MULTILINE))
@@ -98,9 +104,13 @@ def image_packages(path: Path, layout: str) -> Iterator[Package]:
         yield Package("npm", manifest["name"], manifest["version"])
 
 
+def read_notices(tarball: Path, name: str) -> str:
+    with tarfile.open(tarball, "r:gz") as archive:
+        return open_member(archive, f"usr/share/doc/{name}").read().decode(errors="replace")
+
+
 def parts(directory: Path, version: str, architecture: str) -> dict[str, set[Package]]:
-    with tarfile.open(directory / f"atoll-{version}-linux-{architecture}.tar.gz", "r:gz") as archive:
-        notices = open_member(archive, "usr/share/doc/atoll/gvisor.copyright").read().decode()
+    notices = read_notices(directory / f"atoll-{version}-linux-{architecture}.tar.gz", "atoll/gvisor.copyright")
     found = {
         "atoll-node": set(rust_crates("atoll-node", architecture)),
         "atoll-daemon": set(rust_crates("atoll-daemon", architecture)),
@@ -109,6 +119,8 @@ def parts(directory: Path, version: str, architecture: str) -> dict[str, set[Pac
     }
     if (base := directory / f"atoll-base-{version}-linux-{architecture}.tar").exists():
         found["atoll-base"] = set(image_packages(base, "usr/lib/atoll-base/image.oci/"))
+    if (vm := directory / f"atoll-vm-{version}-linux-{architecture}.tar.gz").exists():
+        found["atoll-vm"] = set(vm_packages(read_notices(vm, "atoll-vm/copyright")))
     if (image := directory / f"atoll-image-{version}-{architecture}.tar").exists():
         (rclone,) = re.findall(r"^RCLONE=(.+)$", (ROOT / "deploy/container/image.sh").read_text(), re.MULTILINE)
         found["atoll-image"] = {*image_packages(image, ""), Package("golang", "github.com/rclone/rclone", f"v{rclone}")}

@@ -1,6 +1,7 @@
 """Runs scripts/release_check.py in a repository with a signed release and scripted suites."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -79,6 +80,12 @@ class ReleaseCheck(unittest.TestCase):
         self.shell(SIGN)
 
         self.assertRegex(self.check(2, "--report")[0], r"good +NOT RUN")
+
+    def test_list_that_the_check_reads_has_every_suite(self):
+        listed = subprocess.check_output([SCRIPTS.parent / "deploy/test.sh", "--list"], text=True)
+        defined = re.findall(r"^run_(\w+)\(\)", (SCRIPTS / "suites.sh").read_text(), re.MULTILINE)
+
+        self.assertCountEqual([line.split()[0] for line in listed.splitlines()], defined)
 
     def test_release_binary_replaces_the_build_only_during_the_tests(self):
         built, cached = self.dir / "atoll", self.dir / "atoll-1234"

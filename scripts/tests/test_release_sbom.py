@@ -7,6 +7,7 @@ import tarfile
 import tempfile
 import unittest
 from pathlib import Path
+from unittest import mock
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "deploy/release"))
 import sbom
@@ -59,6 +60,21 @@ class BillOfMaterials(unittest.TestCase):
         self.assertEqual(
             urls(sbom.image_packages(path, "")),
             ["pkg:deb/debian/libstdc%2B%2B6@1%3A12.2?arch=amd64&distro=debian-12", "pkg:npm/%40scope/b@2.0.0"],
+        )
+
+    def test_vm_package_lists_the_debian_packages_of_its_licence_file(self):
+        notices = "======== qemu\t1:10.0\n\n======== Licence text\n=========\n\n======== libc6:amd64\t2.41-12\n"
+        directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        for name, file in [("atoll", "atoll/gvisor.copyright"), ("atoll-vm", "atoll-vm/copyright")]:
+            content = archive({f"usr/share/doc/{file}": notices}, "w:gz")
+            (directory / f"{name}-1.0.0-linux-amd64.tar.gz").write_bytes(content)
+
+        with mock.patch.object(sbom, "rust_crates", return_value=[]):
+            found = sbom.parts(directory, "1.0.0", "amd64")
+
+        self.assertEqual(
+            sorted(urls(found["atoll-vm"])),
+            ["pkg:deb/debian/libc6@2.41-12?distro=debian-13", "pkg:deb/debian/qemu@1%3A10.0?distro=debian-13"],
         )
 
     def test_dashboard_omits_development_tools(self):

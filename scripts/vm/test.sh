@@ -50,7 +50,7 @@ boot() {
     upgrade) released=$("$here/../released.sh" 8a9a4c5) ;;
     package) released=$CARGO_TARGET_DIR/packages-vm && "$here/../../deploy/package.sh" --up-to base --binary "$program" --out "$released" >/dev/null ;;
     container) released=$CARGO_TARGET_DIR/packages-vm more=docker.io && with_compose "$released" ;;
-    kvm) released=$("$here/../../deploy/vm.sh" --cached) ;;
+    kvm) released=${ATOLL_RUNTIME_VM_COMPONENTS:-$("$here/../../deploy/vm.sh" --cached)} ;;
     pod) released=$CARGO_TARGET_DIR/pod-vm && "$here/pod-files.sh" "$program" "$released" ;;
   esac
   timed "vm disks" env MORE_PACKAGES="$more" "$here/disks.sh" "$suite" "$program" "$work" "$released"
