@@ -7,7 +7,7 @@
 #     --out DIR             a new or empty directory; default: target/artifacts/VERSION
 #     --binary PATH         packs this binary instead of building one
 #     --include DIR         adds the output of deploy/package.sh on a machine of another architecture
-#     --without PART,…      leaves out parts, for a trial: image, chart, python, typescript, client
+#     --without PART,…      leaves out parts, for a test build: image, chart, python, typescript, client
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"

@@ -161,7 +161,7 @@ check_tarball_requirements() {
 }
 
 install_tarballs() {
-  # The trial runs beside the installed binary, because the temporary directory may be mounted noexec.
+  # The new binary is tested beside the installed binary, because the temporary directory may be mounted noexec.
   tar -xzOf "$work/$program" usr/bin/atoll >$ATOLL.new
   chmod 755 $ATOLL.new
   if $ATOLL.new --version >/dev/null; then rm $ATOLL.new; else
