@@ -58,8 +58,8 @@ pub(crate) fn stop(live: &Live) -> io::Result<()> {
     request(live, "stop", Instant::now() + STOP_TIMEOUT)
 }
 
-fn request(live: &Live, verb: &str, deadline: Instant) -> io::Result<()> {
-    exchange(&connect_to_qemu(live, deadline)?, verb, deadline)
+fn request(live: &Live, operation: &str, deadline: Instant) -> io::Result<()> {
+    exchange(&connect_to_qemu(live, deadline)?, operation, deadline)
 }
 
 fn connect_to_qemu(live: &Live, deadline: Instant) -> io::Result<UnixStream> {
@@ -74,16 +74,16 @@ fn connect_to_qemu(live: &Live, deadline: Instant) -> io::Result<UnixStream> {
         openat2(&root, SOCKET, flags, Mode::empty(), ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS)?;
     let stream =
         UnixStream::from(socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?);
-    // This also limits the wait for room in the backlog.
+    // This also limits the wait while the listen backlog is full.
     stream.set_write_timeout(Some(time_until(deadline)?))?;
     connect(&stream, &SocketAddrUnix::new(format!("/proc/self/fd/{}", socket.as_raw_fd()))?)?;
     Ok(stream)
 }
 
-fn exchange(mut stream: &UnixStream, verb: &str, deadline: Instant) -> io::Result<()> {
+fn exchange(mut stream: &UnixStream, operation: &str, deadline: Instant) -> io::Result<()> {
     let token = format!("{:016x}", rand::random::<u64>());
     // The first newline ends any earlier request of which the guest has received only a part.
-    stream.write_all(format!("\n{verb} {token}\n").as_bytes())?;
+    stream.write_all(format!("\n{operation} {token}\n").as_bytes())?;
     let (mut response, mut length) = ([0; RESPONSE_BYTES_MAX], 0);
     while !response[..length].windows(token.len()).any(|window| window == token.as_bytes()) {
         stream.set_read_timeout(Some(time_until(deadline)?))?;

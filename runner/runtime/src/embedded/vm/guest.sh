@@ -17,13 +17,13 @@ flush() {
   if grep -qE '^(Dirty|Writeback): +[1-9]' /proc/meminfo; then sync; fi
 }
 
-# Responds to the runner. Each request is a line with a verb and a token, which the response repeats.
+# Responds to the runner. Each request is a line with an operation and a token, which the response repeats.
 serve_control() {
-  local verb token
+  local operation token
   set +e
   stty raw -echo
-  while read -r verb token; do
-    case $verb in
+  while read -r operation token; do
+    case $operation in
       flush) flush ;;
       stop) read -r launcher </launcher.pid && xargs kill -TERM <"/proc/$launcher/task/$launcher/children" ;;
     esac
