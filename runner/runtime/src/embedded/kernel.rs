@@ -343,13 +343,10 @@ impl Kernel {
 
     /// Passes the writes that the kernel has cached to the host. A sandbox that is frozen or misses the deadline is
     /// captured as after a power loss. Blocking.
-    pub(crate) fn flush(self, live: &Live, deadline: Instant) {
-        let flushed = match self {
+    pub(crate) fn flush(self, live: &Live, deadline: Instant) -> std::io::Result<()> {
+        match self {
             Kernel::Vm if !live.is_quiesced().unwrap_or(true) => vm::control::flush(live, deadline),
             Kernel::Host | Kernel::Gvisor | Kernel::Vm => Ok(()),
-        };
-        if let Err(error) = flushed {
-            tracing::debug!(slot = live.run.slot, %error, "a guest has not flushed its dirty pages");
         }
     }
 

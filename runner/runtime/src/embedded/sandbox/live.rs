@@ -4,7 +4,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock};
 use rustix::process::{
@@ -45,6 +45,8 @@ pub(crate) struct Live {
     has_left_cgroup: AtomicBool,
     /// Whether gVisor has paused the guest, independently of the cgroup freezer.
     is_guest_paused: AtomicBool,
+    /// When a failed flush of the guest was last logged.
+    pub(crate) flush_warned_at: Mutex<Option<Instant>>,
     /// Cancelled when a stop is requested, which aborts any memory save or restore.
     pub(crate) stop_requested: CancellationToken,
     /// `None` for an adopted sandbox.
@@ -85,6 +87,7 @@ impl Live {
             is_waiting_for_disk,
             has_left_cgroup: AtomicBool::new(false),
             is_guest_paused,
+            flush_warned_at: Mutex::default(),
             stop_requested,
             stderr_log,
             exit,
