@@ -44,9 +44,22 @@ impl Incarnation {
     pub fn is_build(&self) -> bool {
         self.generation == BUILD_GENERATION
     }
+
+    /// Returns an incarnation for the sandbox of a self-test. It counts as a build, so that the reconciler ignores it.
+    pub fn for_self_test(random: [u8; 14]) -> Incarnation {
+        let region = RegionOrdinal::new(SELF_TEST_ORDINAL).expect("the ordinal is in range");
+        Incarnation { sandbox_id: SandboxId::new(region, random), generation: BUILD_GENERATION }
+    }
+
+    /// Returns whether this is the sandbox of a self-test, which only the runtime may remove.
+    pub fn is_self_test(&self) -> bool {
+        self.is_build() && self.sandbox_id.region().value() == SELF_TEST_ORDINAL
+    }
 }
 
 const BUILD_GENERATION: Generation = Generation(u64::MAX);
+/// Distinguishes the IDs of self-tests from those of build steps.
+const SELF_TEST_ORDINAL: u16 = 1;
 
 /// A sandbox that exists on this node, as [`Runtime::list`] returns it. A restarted node adopts these.
 #[derive(Debug, Clone, PartialEq, Eq)]

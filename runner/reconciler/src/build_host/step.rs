@@ -105,8 +105,11 @@ impl StepContext {
     async fn try_clean_up(&self) -> Result<(), RuntimeError> {
         // List before reading `running`, so that a running step is never mistaken for a leftover.
         let found = self.runtime.list().await?;
-        let found: BTreeSet<Incarnation> =
-            found.into_iter().map(|found| found.incarnation).filter(Incarnation::is_build).collect();
+        let found: BTreeSet<Incarnation> = found
+            .into_iter()
+            .map(|found| found.incarnation)
+            .filter(|incarnation| incarnation.is_build() && !incarnation.is_self_test())
+            .collect();
         let mounts = self.mounts.clone();
         let mounted = blocking(move || mounts.list()).await?;
         let running = self.running.lock().clone();
@@ -376,6 +379,21 @@ mod tests {
         let mounts = Mounts::open(&dir.path().join("steps"), &Bytes::from_static(b"daemon")).unwrap();
         let resources = Resources { cpu: 1, memory_gib: 1, disk_gib: 1 };
         StepContext::new(Arc::new(runtime.clone()), store, mounts, resources)
+    }
+
+    #[tokio::test]
+    async fn cleanup_keeps_the_sandbox_of_a_self_test() {
+        let (dir, runtime) = (tempfile::tempdir().unwrap(), FakeRuntime::new());
+        let (step, tested) = (Incarnation::for_build([1; 14]), Incarnation::for_self_test([1; 14]));
+        for incarnation in [step, tested] {
+            runtime.insert_stopped(incarnation, crate::probe::spec("image"));
+        }
+        let context = step_context(&dir, &runtime);
+        context.mounts.prepare(step).unwrap();
+
+        context.clean_up().await.unwrap();
+
+        assert_eq!(runtime.existing(), [tested]);
     }
 
     #[tokio::test]

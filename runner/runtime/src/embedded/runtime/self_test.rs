@@ -48,8 +48,7 @@ async fn run_and_clean_up(runtime: EmbeddedRuntime, isolation: Isolation) -> Res
     if !is_initialized || !runtime.shared.firewall_ready.load(Ordering::Acquire) {
         runtime.prepare().await?;
     }
-    // The node ignores the sandboxes of builds.
-    let incarnation = Incarnation::for_build(rand::random());
+    let incarnation = Incarnation::for_self_test(rand::random());
     let name = dir_name(incarnation);
     let dir = runtime.shared.context.config.state_dir.join("trash").join(&name);
     let tar = layer_tar(&name).map_err(host("create an image"))?;
