@@ -59,7 +59,7 @@ impl RegionHandler {
             Some(params) => self.build(caller, params).await?,
             None => self.snapshot(caller, create.snapshot.as_deref()).await?,
         };
-        self.add_default_labels(&mut create, &snapshot_name, &snapshot.source);
+        self.add_default_labels(caller.organization_id, &mut create, &snapshot_name, &snapshot);
         let snapshot_key = snapshot.key(&snapshot_name);
         let needs_touch = snapshot.should_record_use(now_ms());
         let request = create.request;

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::ids::OrganizationId;
 use atoll_api::isolation::{DOCKER, Isolation};
 use atoll_api::labels::LabelSettings;
 use atoll_common::config::LabelRule;
 use atoll_consensus::Feature;
-use atoll_consensus::state::cluster::SnapshotSource;
+use atoll_consensus::state::cluster::{SnapshotRecord, SnapshotSource};
 use atoll_consensus::state::region::NodeHealth;
 use atoll_images::build::base_image;
 use atoll_images::store::Reference;
@@ -20,28 +21,38 @@ impl RegionHandler {
     /// The request's labels take precedence, followed by the operator's rules in order and then the dind rule.
     pub(super) fn add_default_labels(
         &self,
+        organization_id: OrganizationId,
         create: &mut CreateSandbox,
         snapshot_name: &str,
-        source: &SnapshotSource,
+        snapshot: &SnapshotRecord,
     ) {
-        let names = image_names(snapshot_name, source);
+        let names = image_names(snapshot_name, &snapshot.source);
         apply_rules(&mut create.labels, &self.default_labels, &names);
-        // Volumes and links tie a sandbox to one node, which may lack gVisor.
+        // Volumes and links tie a sandbox to one node, which may lack the isolation level.
         let is_standalone = create.volumes.is_empty() && create.linked_to.is_none();
-        if names.iter().any(|name| is_dind(name)) && is_standalone && self.can_run_docker() {
-            add_default(&mut create.labels, DOCKER, "true");
+        if names.iter().any(|name| is_dind(name)) && is_standalone {
+            let default = self.cluster.read(|state| state.default_isolation_for(organization_id));
+            if self.can_run_docker(level_with_docker(&create.labels, default, snapshot.isolation)) {
+                add_default(&mut create.labels, DOCKER, "true");
+            }
         }
     }
 
-    fn can_run_docker(&self) -> bool {
+    fn can_run_docker(&self, level: Isolation) -> bool {
         self.cluster.supports(Feature::DockerInSandbox)
             && self.group.read(|state| {
-                state.nodes.values().any(|node| {
-                    node.isolation_levels().contains(Isolation::FOR_DOCKER)
-                        && node.health == NodeHealth::Ready
-                })
+                state
+                    .nodes
+                    .values()
+                    .any(|node| node.isolation_levels().contains(level) && node.health == NodeHealth::Ready)
             })
     }
+}
+
+/// Returns the level that a sandbox would get with the Docker label. Invalid labels are rejected later.
+fn level_with_docker(labels: &Labels, default: Isolation, of_snapshot: Isolation) -> Isolation {
+    let requested = Isolation::from_labels(labels).ok().flatten();
+    requested.unwrap_or(default).max(of_snapshot).max(Isolation::FOR_DOCKER)
 }
 
 /// Returns the snapshot's name, and its source image's name as written, fully qualified and in short form.
@@ -113,6 +124,23 @@ mod tests {
             ("FROM scratch", false),
         ] {
             assert_eq!(names(dockerfile).iter().any(|name| is_dind(name)), expected, "{dockerfile}");
+        }
+    }
+
+    #[test]
+    fn dind_needs_a_node_with_the_level_of_the_sandbox() {
+        use Isolation::{Gvisor, SharedKernel, Vm};
+
+        for (labels, default, of_snapshot, expected) in [
+            (json!({}), SharedKernel, SharedKernel, Gvisor),
+            (json!({}), Vm, SharedKernel, Vm),
+            (json!({}), SharedKernel, Vm, Vm),
+            (json!({ "atoll/isolation": "vm" }), SharedKernel, SharedKernel, Vm),
+            (json!({ "atoll/isolation": "gvisor" }), Vm, SharedKernel, Gvisor),
+        ] {
+            let labels: Labels = from_value(labels).unwrap();
+
+            assert_eq!(level_with_docker(&labels, default, of_snapshot), expected, "{labels:?}");
         }
     }
 
