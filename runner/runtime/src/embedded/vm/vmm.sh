@@ -51,7 +51,8 @@ read_console() {
   return "$status"
 }
 
-# On a full disk, only Docker and the reason for an exit are unavailable.
+# On a full disk, the guest boots but the reason for its exit is lost. With Docker, the start fails instead, because
+# the engine would otherwise store its data in the sandbox's files and checkpoints.
 rm -rf /machine/vm
 mkdir /machine/vm || true
 ulimit -n "$(ulimit -H -n)"
