@@ -207,6 +207,9 @@ fn memory(world: &World) {
 
     let rejected = post(world, &sandbox, "forks", json!({ "count": 1, "memory": true })).expect(409);
     assert!(rejected.body.contains("memory of a virtual machine"), "{}", rejected.body);
+    // Snapshots include memory only where it is available, so they succeed as on the shared kernel.
+    let snapshots = format!("/v2/sandboxes/{}/snapshots", sandbox.id);
+    world.api(0, Method::POST, &snapshots, Some(json!({ "name": "files" }))).expect(202);
     let rejected = post(world, &sandbox, "resize", json!({ "memory": 2 })).expect(409);
     assert!(rejected.body.contains("stop the sandbox first"), "{}", rejected.body);
 
