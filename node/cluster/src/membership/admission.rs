@@ -14,11 +14,12 @@ use atoll_common::clock::now_ms;
 use atoll_common::config::Config;
 use atoll_common::secrets::Secrets;
 use atoll_consensus::Feature;
-use atoll_consensus::group::ClusterGroup;
+use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::cluster::{
     ClusterCommand, ClusterIdentity, ClusterOutcome, ClusterRejection, ClusterState, NodeAddresses,
     NodeCapacity, NodeCas, NodeRecord,
 };
+use atoll_consensus::state::region::{RegionState, SandboxRecord};
 use atoll_mesh::endpoint::Members;
 use atoll_mesh::join::{JoinHandler, JoinPeer, JoinRefusal, JoinRequest, JoinResponse};
 use parking_lot::Mutex;
@@ -26,6 +27,8 @@ use tracing::info;
 
 use crate::membership::startup::RESET_HINT;
 use crate::membership::trust::cluster_ca;
+
+const USES_VM: &str = "this cluster uses virtual machines; upgrade the node to 0.4.0 or later first";
 
 /// The members of the mesh and their addresses. Falls back to the addresses from the join response until the
 /// replica has them.
@@ -97,6 +100,7 @@ impl Members for Membership {
 
 pub struct Admission {
     pub cluster: ClusterGroup,
+    pub region: RegionGroup,
     pub secrets: Arc<Secrets>,
     pub config: Config,
 }
@@ -136,6 +140,8 @@ impl JoinHandler for Admission {
             check_isolation(state, request.command_version).map_err(JoinRefusal::Unacceptable)?;
             check_restore(state, &request, node_id).map_err(JoinRefusal::Unacceptable)
         })?;
+        let checked = self.region.read(|state| check_region_isolation(state, request.command_version));
+        checked.map_err(JoinRefusal::Unacceptable)?;
         let settings =
             self.settings_for(&request).map_err(|error| JoinRefusal::Unacceptable(format!("{error:#}")))?;
         self.dial_back(&request).await?;
@@ -236,7 +242,17 @@ fn check_isolation(state: &ClusterState, command_version: u32) -> Result<(), Str
         .map(|organization| organization.settings.isolation)
         .chain(state.snapshots.values().map(|snapshot| snapshot.isolation));
     if command_version < Feature::VmIsolation.since() && levels.any(|level| level == Isolation::Vm) {
-        return Err("this cluster uses virtual machines; upgrade the node to 0.4.0 or later first".into());
+        return Err(USES_VM.into());
+    }
+    Ok(())
+}
+
+/// An older node cannot parse the level `vm` in a region's state. Only this node's region is known here.
+fn check_region_isolation(state: &RegionState, command_version: u32) -> Result<(), String> {
+    let of_nodes = state.nodes.values().map(|node| node.min_isolation);
+    let mut levels = of_nodes.chain(state.sandboxes.values().map(SandboxRecord::isolation));
+    if command_version < Feature::VmIsolation.since() && levels.any(|level| level == Isolation::Vm) {
+        return Err(USES_VM.into());
     }
     Ok(())
 }
@@ -276,9 +292,63 @@ fn refusal(rejection: ClusterRejection) -> JoinRefusal {
 
 #[cfg(test)]
 mod tests {
-    use atoll_api::isolation::Isolation::{Gvisor, SharedKernel};
+    use atoll_api::ids::{Generation, OrganizationId, RegionOrdinal, SandboxId};
+    use atoll_api::isolation::Isolation::{Gvisor, SharedKernel, Vm};
+    use atoll_api::sandbox::{Desired, Phase, Placement, Resources, SandboxSpec};
+    use atoll_api::tokens::TokenHash;
+    use atoll_consensus::state::region::{Access, Intervals};
 
     use super::*;
+
+    fn region_with_sandbox(isolation: Isolation) -> RegionState {
+        let resources = Resources { cpu: 1, memory_gib: 1, disk_gib: 1 };
+        let record = SandboxRecord {
+            organization_id: OrganizationId(uuid::Uuid::nil()),
+            name: "s".into(),
+            spec: SandboxSpec { isolation, ..SandboxSpec::new("base", "root", resources) },
+            labels: BTreeMap::new(),
+            intervals: Intervals {
+                auto_stop_minutes: 0,
+                auto_pause_minutes: 0,
+                auto_archive_minutes: 0,
+                auto_delete_minutes: -1,
+                timeout: None,
+            },
+            access: Access::new(false, TokenHash::of("")),
+            desired: Desired::Stopped,
+            phase: Phase::Stopped,
+            placement: Placement { node_id: NodeId(1), generation: Generation::FIRST },
+            created_at_ms: 0,
+            updated_at_ms: 0,
+            desired_version: 1,
+            stop_reason: None,
+            termination: None,
+            reported_cause: None,
+            unresponsive_at: None,
+            node_isolation: Default::default(),
+            destroy_at_ms: None,
+            storage: Default::default(),
+            origin: Default::default(),
+            resize: Default::default(),
+            untouched_since_ms: None,
+            waiting: None,
+        };
+        let mut region = RegionState::default();
+        region.sandboxes.insert(SandboxId::new(RegionOrdinal::new(0).unwrap(), [1; 14]), record);
+        region
+    }
+
+    #[test]
+    fn older_node_cannot_join_while_a_sandbox_is_a_virtual_machine() {
+        let current = Feature::VmIsolation.since();
+        for (isolation, version, is_admitted) in
+            [(Gvisor, current - 1, true), (Vm, current - 1, false), (Vm, current, true)]
+        {
+            let checked = check_region_isolation(&region_with_sandbox(isolation), version);
+
+            assert_eq!(checked.is_ok(), is_admitted, "{isolation:?}, version {version}");
+        }
+    }
 
     #[test]
     fn older_node_cannot_join_a_cluster_with_a_default_isolation_level() {

@@ -115,6 +115,7 @@ impl Replicas {
         let secrets = Arc::new(Secrets::new(cluster.clone(), secret));
         let admission = Arc::new(Admission {
             cluster: cluster.clone(),
+            region: region.clone(),
             secrets: secrets.clone(),
             config: config.clone(),
         });
