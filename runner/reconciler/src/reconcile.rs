@@ -366,7 +366,7 @@ impl Reconciler {
 
         match result {
             // A frozen sandbox cannot respond, so this is not a real failure.
-            Err(OperationError::Transient(_)) if running.overlapped_fence => {
+            Err(OperationError::Transient(_) | OperationError::DaemonStarved) if running.overlapped_fence => {
                 slot.container = slot.state_after_failure(running.kind);
                 slot.launch_since = None;
             }

@@ -186,6 +186,8 @@ impl Reconciler {
                 let goal = self.goal(**incarnation, slot);
                 let running = slot.operation.as_ref().filter(|running| !running.cancelled);
                 running.is_some_and(|running| match running.kind {
+                    // The fence may have frozen the daemon, and the resume has to wait for this operation.
+                    Kind::Adopt | Kind::Identify if running.overlapped_fence => true,
                     Kind::Provide | Kind::Start | Kind::Adopt => {
                         !matches!(goal, Goal::Serving | Goal::Frozen)
                     }

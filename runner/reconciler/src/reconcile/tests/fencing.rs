@@ -61,12 +61,37 @@ fn operation_interrupted_by_fence_is_retried() {
 
     for _ in 0..ATTEMPTS_MAX {
         harness.handle(Event::Fenced(true)).handle(Event::Fenced(false)).fails(1, timeout()).ok(1);
-        assert_eq!(harness.operations(), ["Resume g1", "Adopt g1"]);
+        assert_eq!(harness.operations(), ["Cancel", "Resume g1", "Adopt g1"]);
     }
 
     harness.ok(1);
     assert!(harness.core.reachable().all(|reachable| reachable.serving));
     assert_eq!(harness.reports(), []);
+}
+
+#[test]
+fn adoption_that_waits_for_a_frozen_daemon_does_not_delay_the_resume() {
+    // A restarted node begins to adopt its sandboxes before it finds that it has no lease.
+    let mut harness = Harness::with_existing(vec![found(1, 1, FoundState::Running)]);
+    harness.assign(1, 1, Desired::Running, Phase::Running);
+    harness.handle(Event::Fenced(true)).handle(Event::Fenced(false));
+    assert_eq!(harness.operations(), ["Adopt g1", "Cancel"]);
+
+    harness.fails(1, OperationError::Cancelled).ok(1).ok(1).ok(1);
+
+    assert_eq!(harness.operations(), ["SetEgress g1", "Resume g1", "Adopt g1"]);
+    assert!(harness.core.reachable().all(|reachable| reachable.serving));
+}
+
+#[test]
+fn daemon_that_a_fence_has_starved_is_resumed_without_a_delay() {
+    let mut harness = Harness::new();
+    harness.running(1).handle(Event::Fenced(false)).ok(1);
+    assert_eq!(harness.operations(), ["Resume g1", "Adopt g1"]);
+
+    harness.handle(Event::Fenced(true)).fails(1, OperationError::DaemonStarved).handle(Event::Fenced(false));
+
+    assert_eq!(harness.operations(), ["Resume g1"]);
 }
 
 #[test]
