@@ -236,7 +236,12 @@ async fn serve(options: Options, config: DaemonConfig, handled: SigSet, write_si
         toolbox: listener.local_addr().context("read the listening address")?.port(),
         web_terminal: web_terminal.is_some().then_some(WEB_TERMINAL_PORT),
     };
-    let relayed = server::relay::start(ports.toolbox).await.context("listen for the runner's connections")?;
+    // A daemon with another address is under test, perhaps in a sandbox whose own daemon has the relay's port.
+    let relayed = if options.listen == LISTEN {
+        server::relay::start(ports.toolbox).await.context("listen for the runner's connections")?
+    } else {
+        tokio::sync::mpsc::channel(1).1
+    };
     let state_dir = StateDir::new(options.state_dir);
     let features = Features::new(state_dir.clone(), ports, E2b::new(config.allow_sudo));
     let features = Arc::new(features.context("write the startup file of login shells")?);
