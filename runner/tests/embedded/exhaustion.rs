@@ -58,7 +58,9 @@ const MEMORY: &[Stressor] = &[
     Stressor { name: "memory", script: "tail /dev/zero; echo $?", limit: "137" },
     Stressor {
         name: "many small ones",
-        script: "for i in $(seq 60); do (head -c 40m /dev/zero | tail) > /dev/null 2>&1 & done; wait",
+        // The processes evict each other's pages, and would take a minute to finish.
+        script: "sleep 8 & timer=$!; for i in $(seq 60); do (head -c 40m /dev/zero | tail) > /dev/null 2>&1 & done; \
+                 wait $timer; kill -9 -1",
         limit: "",
     },
     Stressor {
@@ -197,19 +199,25 @@ async fn run_stressor(runner: &RunnerHandle, Stressor { name, script, limit }: &
     println!("{name}: {}", output.chars().take(200).collect::<String>());
     assert!(output.contains(limit), "{name} never met its limit: {output}");
 
-    let _ = try_run(runner, 1, "kill -9 -1").await;
+    // A fork bomb can keep this command from starting. Killed processes then count against the limit until
+    // they have exited and the daemon has reaped them, which leaves the daemon and the shell.
+    until_output(runner, name, "kill -9 -1 2>/dev/null; set -- /proc/[0-9]*; echo $#", "2\n").await;
     let clean = "rm -rf /dev/shm/* /big /var/i* /tmp/watched; ipcrm -a 2>/dev/null; echo alive";
-    // Killed processes count against the limit until they have exited and the daemon has reaped them.
+    until_output(runner, name, clean, "alive\n").await;
+    Latency { before, during }
+}
+
+/// Repeats a command in sandbox 1 until it prints `expected`.
+async fn until_output(runner: &RunnerHandle, stressor: &str, command: &str, expected: &str) {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(30);
     loop {
-        let output = try_run(runner, 1, clean).await.map(|done| done.output);
-        if output.as_ref().is_ok_and(|output| output == "alive\n") {
-            break;
+        let output = try_run(runner, 1, command).await.map(|done| done.output);
+        if output.as_ref().is_ok_and(|output| output == expected) {
+            return;
         }
-        assert!(tokio::time::Instant::now() < deadline, "{name}: {output:?}");
+        assert!(tokio::time::Instant::now() < deadline, "{stressor}: {command}: {output:?}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    Latency { before, during }
 }
 
 fn full_disk(host: &Host) {
