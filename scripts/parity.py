@@ -13,7 +13,7 @@ ROOT = Path(__file__).parents[1]
 
 END_TO_END = "atoll-node/e2e"
 TOOLBOX = "atoll-daemon/toolbox"
-SUITES = ("default", "e2b")
+SUITES = ("default", "slow", "e2b")
 # The long runs of the model-based test, from the suite `faults`.
 MODEL_BASED = re.compile(r"faults::durability::(\w+_match_the_model|every_save_survives_the_loss_of_its_node)")
 # These tests use mock nodes or read source files. They would pass at any level, and so inflate the share.

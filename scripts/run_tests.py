@@ -8,6 +8,7 @@ ports, addresses or firewall rules.
 
 import argparse
 import contextlib
+import functools
 import json
 import os
 import re
@@ -44,6 +45,7 @@ SUITE_TIMEOUTS_S = {
 # How long a job has to stop its clusters after SIGTERM, and to exit after SIGKILL.
 STOP_TIMEOUT_S = 30
 LOG_LINES_SHOWN = 400
+SLOW_TESTS = Path(__file__).with_name("slow-tests.txt")
 
 # Binaries that are split into several jobs, with the function that maps a test to its job.
 SPLIT: dict[str, Callable[[str], str]] = {
@@ -139,9 +141,21 @@ def replaced(built: Path, substitute: Path) -> Iterator[None]:
         original.replace(built)
 
 
+@functools.cache
+def slow_tests() -> frozenset[str]:
+    return frozenset(line for line in SLOW_TESTS.read_text().splitlines() if line and not line.startswith("#"))
+
+
+def check_slow_tests(binaries: list[Binary]) -> None:
+    """Exits if the list is outdated. A renamed test has returned to the default suite."""
+    tests = {f"{binary.name} {test}" for binary in binaries for test, ignored in binary.tests.items() if not ignored}
+    if unknown := sorted(slow_tests() - tests):
+        sys.exit(f"error: rename or remove these missing or ignored tests in {SLOW_TESTS}: {', '.join(unknown)}")
+
+
 def suite_of(binary: Binary, test: str, known_suites: list[str]) -> str:
     if not binary.tests[test]:
-        return "default"
+        return "slow" if f"{binary.name} {test}" in slow_tests() else "default"
     suites = set(test.split("::")).intersection(known_suites)
     if len(suites) != 1:
         sys.exit(
@@ -331,7 +345,10 @@ def main() -> int:
     skipped: set[str] = set()
     skip_reasons: list[str] = []
     unselected = 0
-    for binary in find_binaries(arguments.cargo_options):
+    binaries = find_binaries(arguments.cargo_options)
+    if arguments.suite == "slow":
+        check_slow_tests(binaries)
+    for binary in binaries:
         selected = [test for test in binary.tests if is_selected(binary, test, arguments)]
         unselected += len(binary.tests) - len(selected)
         for test in selected.copy():

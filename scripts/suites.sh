@@ -7,6 +7,7 @@
 SUITES=(
   default "unit tests, and real clusters with the embedded runtime and the pinned SDKs"
   lint "formatters, linters, type checkers, and the unit tests of the dashboard and the test runner"
+  slow "the slow tests that need only the default suite's fixtures (scripts/slow-tests.txt)"
   sdks "older and newest versions of the Daytona SDKs"
   e2b "the E2B SDKs, the code interpreter and a framework's E2B provider"
   docker "the Docker runtime, and the layer unpacker against Docker Engine"
@@ -44,7 +45,7 @@ for ((index = 0; index < ${#SUITES[@]}; index += 2)); do SUITE_NAMES+=("${SUITES
 # The releases, which wrote the data formats 1, 2 and 3.
 RELEASES=(8a9a4c5 72d8b7a b3e536b)
 
-# The tests of the default suite that mount a FUSE file system.
+# The tests of the suites `default` and `slow` that mount a FUSE file system.
 NEEDS_FUSE='^atoll-(faulty-disk/|consensus/durability )|_share_a_bucket|shared_bucket_maps|bucket_mount_failure|killed_bucket_client'
 NEEDS_FUSE+='|partitioned_node_catches_up_on_activity|acknowledged_writes_survive_power_loss'
 
@@ -115,6 +116,13 @@ run_default() {
 
 prepare_lint() { with_linters; }
 run_lint() { scripts/lint.sh; count_passed; }
+
+prepare_slow() { prepare_default; }
+run_slow() {
+  local options=()
+  [ -c /dev/fuse ] || options+=(--unavailable "$NEEDS_FUSE" "/dev/fuse is missing")
+  rust_tests slow "${options[@]}"
+}
 
 prepare_sdks() { with_snapshot desktop; with_registry_tools; with_all_sdks; }
 run_sdks() { rust_tests sdks; }

@@ -17,9 +17,10 @@ CONFIRM = 'echo "isolation level: $ATOLL_TEST_ISOLATION"'
 
 
 class Selection(unittest.TestCase):
-    def test_the_default_e2b_and_model_based_tests_with_sandboxes_are_included(self):
+    def test_the_default_slow_e2b_and_model_based_tests_with_sandboxes_are_included(self):
         for binary, test, suite, expected in [
             (parity.END_TO_END, "embedded::cli_shows_entrypoint_logs", "default", True),
+            (parity.END_TO_END, "embedded::toolbox_survives_fuzzing", "slow", True),
             (parity.END_TO_END, "e2b::embedded::python_sdk", "e2b", True),
             (parity.END_TO_END, "faults::durability::many_random_operations_match_the_model", "faults", True),
             (parity.TOOLBOX, "files::upload", "default", True),

@@ -119,6 +119,21 @@ class Summary(unittest.TestCase):
         expected = ["suite: 1 passed, 0 failed, 1 skipped", "  1 skipped: FUSE is missing"]
         self.assertEqual(self.summary(suite=0), (0, expected))
 
+    def test_a_listed_test_moves_from_the_default_suite_to_the_slow_suite(self):
+        with mock.patch("run_tests.slow_tests", return_value={"a/b mounts"}):
+            for suite, test, other in [("default", "plain", "mounts"), ("slow", "mounts", "plain")]:
+                result = self.rust_tests(f"--suite={suite}", f"--filter={test}")
+                self.assertEqual(result, (0, f"{suite}: 1 passed, 0 failed, 0 skipped"))
+                with self.assertRaisesRegex(SystemExit, "no test"):
+                    self.rust_tests(f"--suite={suite}", f"--filter={other}")
+
+    def test_the_slow_suite_fails_if_it_lists_a_missing_or_ignored_test(self):
+        with (
+            mock.patch("run_tests.slow_tests", return_value={"a/b mounts", "a/b renamed", "a/b docker::slow"}),
+            self.assertRaisesRegex(SystemExit, "slow-tests.txt: a/b docker::slow, a/b renamed$"),
+        ):
+            self.rust_tests("--suite=slow")
+
     def test_a_suite_fails_if_all_of_its_rust_tests_are_skipped(self):
         with self.assertRaisesRegex(SystemExit, "no test"):
             self.rust_tests("--unavailable", ".", "FUSE is missing")
