@@ -47,7 +47,7 @@ RELEASES=(8a9a4c5 72d8b7a b3e536b)
 
 # The tests of the suites `default` and `slow` that mount a FUSE file system.
 NEEDS_FUSE='^atoll-(faulty-disk/|consensus/durability )|_share_a_bucket|shared_bucket_maps|bucket_mount_failure|killed_bucket_client'
-NEEDS_FUSE+='|partitioned_node_catches_up_on_activity|acknowledged_writes_survive_power_loss'
+NEEDS_FUSE+='|acknowledged_writes_survive_power_loss'
 
 # Prints the suites that call rust_tests. A Rust test in any other suite would never run.
 rust_suites() {

@@ -28,9 +28,12 @@ use libtest_mimic::{Arguments, Failed};
 use scenarios::Scenario;
 use world::World;
 
-/// Scenarios in the `faults` suite. They are slow, or are also covered by the simulation.
+/// Scenarios in the `faults` suite. They are slow, or resemble a simulation or another scenario.
 const LONG: &[&str] = &[
     "killed_follower_catches_up_without_disruption",
+    "acknowledged_writes_survive_killing_all_nodes",
+    "sandbox_keeps_running_during_node_restart",
+    "partitioned_node_catches_up_on_activity",
     "join_tokens_survive_cluster_leader_failure",
     "node_resuming_during_failover_runs_no_duplicate",
     "corrupt_disk_replica_is_refetched",

@@ -420,20 +420,6 @@ fn no_duplicate_instances_or_lost_checkpoints() {
 }
 
 #[test]
-fn every_injected_violation_of_the_durability_rule_is_detected() {
-    for (bug, operation) in [
-        (InjectedBug::CaptureKeepsRestorePoint, "Checkpoint"),
-        (InjectedBug::StopIgnoresVolumes, "Stop"),
-        (InjectedBug::PauseSavesNothing, "Pause"),
-    ] {
-        let first_violation =
-            |seed| simulate(seed, 3, FAULTS, Some(bug), None).violations().into_iter().next();
-        let violation = (0..DETECTION_SEEDS).find_map(first_violation).unwrap_or_default();
-        assert!(violation.contains(&format!("{operation} has saved")), "{bug:?}: {violation:?}");
-    }
-}
-
-#[test]
 fn no_duplicate_instances_with_relayed_heartbeats() {
     let violations = simulate(0, RELAYED_REGION_SIZE, 2, None, Some(Fault::IsolatedWithLeader)).violations();
     assert!(violations.is_empty(), "{}", violations.join("\n"));
@@ -459,39 +445,55 @@ mod faults {
         let violations = simulate(1, LARGE_REGION_SIZE, FAULTS / 3, None, None).violations();
         assert!(violations.is_empty(), "{}", violations.join("\n"));
     }
-}
 
-#[test]
-fn every_injected_bug_is_detected() {
-    let bugs = [
-        (InjectedBug::LateFencing, Fault::Isolated),
-        (InjectedBug::LeaseStartsAtResponse, Fault::DelayedResponse),
-        (InjectedBug::GrantsWithoutQuorum, Fault::IsolatedWithLeader),
-        (InjectedBug::RunnerIgnoresExpiry, Fault::Freeze),
-        (InjectedBug::ResumesFromStaleReplica, Fault::Isolated),
-    ];
-    let mut undetected = Vec::new();
-    for (bug, fault) in bugs {
-        let found = (0..DETECTION_SEEDS).find_map(|seed| {
-            let violation = simulate(seed, TARGETED_REGION_SIZE, FAULTS, Some(bug), Some(fault))
-                .violations()
-                .into_iter()
-                .next()?;
-            Some((seed, violation))
-        });
-        match found {
-            Some((seed, violation)) => {
-                eprintln!("{bug:?} is found by seed {seed}: {violation}");
-                assert!(violation.contains("two live instances"), "{bug:?}: {violation}");
-            }
-            None => undetected.push(bug),
+    #[test]
+    #[ignore = "deploy/test.sh faults"]
+    fn every_injected_violation_of_the_durability_rule_is_detected() {
+        for (bug, operation) in [
+            (InjectedBug::CaptureKeepsRestorePoint, "Checkpoint"),
+            (InjectedBug::StopIgnoresVolumes, "Stop"),
+            (InjectedBug::PauseSavesNothing, "Pause"),
+        ] {
+            let first_violation =
+                |seed| simulate(seed, 3, FAULTS, Some(bug), None).violations().into_iter().next();
+            let violation = (0..DETECTION_SEEDS).find_map(first_violation).unwrap_or_default();
+            assert!(violation.contains(&format!("{operation} has saved")), "{bug:?}: {violation:?}");
         }
-        // Without the bug, the same fault must be harmless.
-        assert_eq!(
-            simulate(0, TARGETED_REGION_SIZE, 1, None, Some(fault)).violations(),
-            Vec::<String>::new(),
-            "{fault:?}"
-        );
     }
-    assert!(undetected.is_empty(), "{undetected:?} not detected within {DETECTION_SEEDS} seeds");
+
+    #[test]
+    #[ignore = "deploy/test.sh faults"]
+    fn every_injected_bug_is_detected() {
+        let bugs = [
+            (InjectedBug::LateFencing, Fault::Isolated),
+            (InjectedBug::LeaseStartsAtResponse, Fault::DelayedResponse),
+            (InjectedBug::GrantsWithoutQuorum, Fault::IsolatedWithLeader),
+            (InjectedBug::RunnerIgnoresExpiry, Fault::Freeze),
+            (InjectedBug::ResumesFromStaleReplica, Fault::Isolated),
+        ];
+        let mut undetected = Vec::new();
+        for (bug, fault) in bugs {
+            let found = (0..DETECTION_SEEDS).find_map(|seed| {
+                let violation = simulate(seed, TARGETED_REGION_SIZE, FAULTS, Some(bug), Some(fault))
+                    .violations()
+                    .into_iter()
+                    .next()?;
+                Some((seed, violation))
+            });
+            match found {
+                Some((seed, violation)) => {
+                    eprintln!("{bug:?} is found by seed {seed}: {violation}");
+                    assert!(violation.contains("two live instances"), "{bug:?}: {violation}");
+                }
+                None => undetected.push(bug),
+            }
+            // Without the bug, the same fault must be harmless.
+            assert_eq!(
+                simulate(0, TARGETED_REGION_SIZE, 1, None, Some(fault)).violations(),
+                Vec::<String>::new(),
+                "{fault:?}"
+            );
+        }
+        assert!(undetected.is_empty(), "{undetected:?} not detected within {DETECTION_SEEDS} seeds");
+    }
 }
