@@ -1,5 +1,6 @@
 //! Tests suspending gVisor sandboxes to disk, and resuming or forking them from that memory image.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +29,7 @@ use crate::world::{Harness, eventually, incarnation, sandbox, spec};
 
 pub const TESTS: &[TestCase] = &[
     ("suspend_releases_memory_and_resumes", resumes),
+    ("suspend_returns_before_its_slot_is_released", releases_its_slot_later),
     ("suspended_sandbox_survives_runner_restart", outlives_its_runner),
     ("corrupt_memory_image_causes_reported_cold_start", cold_starts),
     ("unsupported_suspend_falls_back_to_freeze", is_frozen_instead),
@@ -141,6 +143,43 @@ fn resumes(host: &Host) {
             assert!(page(&harness.runner).await.ends_with("here\n"));
             pause(&mut harness).await;
         }
+    });
+}
+
+/// Returns the memory cgroup of the only running sandbox.
+fn slot_cgroup(host: &Host, runtime: &EmbeddedRuntime) -> PathBuf {
+    let init_pid = host.init_pid().to_string();
+    let has_init = |dir: &PathBuf| {
+        let processes = std::fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
+        processes.lines().any(|pid| pid == init_pid)
+    };
+    let entries = std::fs::read_dir(runtime.memory_cgroup().unwrap()).unwrap();
+    entries.map(|entry| entry.unwrap().path()).find(has_init).unwrap()
+}
+
+fn releases_its_slot_later(host: &Host) {
+    host.tokio.block_on(async {
+        let runtime = host.runtime();
+        let mut harness = host.harness(runtime.clone()).await;
+        start_counter(&mut harness).await;
+        let before = count(&harness.runner).await;
+        let cgroup = slot_cgroup(host, &runtime);
+        let inode = || std::fs::metadata(&cgroup).ok().map(|metadata| metadata.ino());
+        let original = inode();
+        // A cgroup with a child cannot be removed. A pause that waited for the removal would return only after the
+        // runtime had given up, and the cgroup would stay.
+        let child = cgroup.join("child");
+        std::fs::create_dir(&child).unwrap();
+
+        pause(&mut harness).await;
+
+        std::fs::remove_dir(&child).unwrap();
+        assert_eq!(resident_kib(&host.config), (0, 0));
+        harness.set_desired(1, Desired::Running);
+        harness.until_running(1).await;
+        // The slot may have a new cgroup by now.
+        assert_ne!(inode(), original, "the slot was not released before the resume");
+        assert_resumed(&harness.runner, before).await;
     });
 }
 

@@ -111,6 +111,14 @@ impl Sandbox {
         self.changed.subscribe()
     }
 
+    /// Waits until the current run's exit has been recorded. The run's slot may still be in use.
+    pub(crate) async fn wait_until_not_running(&self) {
+        let mut changes = self.subscribe();
+        while self.live().is_some() {
+            changes.changed().await.expect("the sandbox owns the sender");
+        }
+    }
+
     /// Records that the sandbox has started.
     pub(crate) fn record_start(&self, live: Arc<Live>, programs: Option<BinaryVersions>) -> io::Result<()> {
         self.update_record(|record| {

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rustix::process::Signal;
+use tokio::sync::OwnedMutexGuard;
 
 use super::{Shared, host};
 use crate::blocking::blocking;
@@ -47,11 +48,15 @@ impl Shared {
         Ok(live)
     }
 
-    /// Saves a sandbox's memory to disk and kills the sandbox. The caller must hold its operation lock.
+    /// Saves a sandbox's memory to disk and kills the sandbox. Returns once its processes have exited.
+    ///
+    /// Releasing the run's network takes about as long as the save, and continues in the background. The operation
+    /// lock stays held until then, so that the next run cannot overlap this one.
     pub(super) async fn write_memory(
         &self,
         sandbox: &Arc<Sandbox>,
         live: &Arc<Live>,
+        operation_guard: Arc<OwnedMutexGuard<()>>,
     ) -> Result<(), RuntimeError> {
         // Prevent a volume read from freezing the sandbox during the save.
         let volumes = self.volumes_of(sandbox)?;
@@ -64,9 +69,18 @@ impl Shared {
                 .map_err(host("write a sandbox's memory to disk"))
         })
         .await?;
-        // The saved memory is now authoritative, even if the kill fails. See `HostContext::find_sandboxes`.
-        if let Err(error) = terminate(sandbox, Duration::ZERO).await {
-            tracing::error!(%error, "the memory of a suspended sandbox is not free yet");
+        let task_sandbox = sandbox.clone();
+        let terminating = tokio::spawn(async move {
+            // The saved memory is now authoritative, even if the kill fails. See `HostContext::find_sandboxes`.
+            if let Err(error) = terminate(&task_sandbox, Duration::ZERO).await {
+                tracing::error!(%error, "the memory of a suspended sandbox is not free yet");
+            }
+            drop(operation_guard);
+        });
+        // `terminate` has a timeout, which also bounds this wait.
+        tokio::select! {
+            _ = terminating => {}
+            () = sandbox.wait_until_not_running() => {}
         }
         Ok(())
     }

@@ -1,6 +1,7 @@
 //! Saves, copies and imports the memory of sandboxes whose kernel supports that.
 
 use std::io;
+use std::sync::Arc;
 
 use async_trait::async_trait;
 
@@ -27,7 +28,7 @@ impl MemoryImages for EmbeddedRuntime {
         }
         // Spawn so that the suspend completes even if the caller is cancelled and retries.
         let suspending = tokio::spawn(async move {
-            let _guard = sandbox.operation_lock.lock().await;
+            let guard = Arc::new(sandbox.operation_lock.clone().lock_owned().await);
             let Some(live) = sandbox.live().filter(|_| !sandbox.record().is_suspended) else {
                 return Ok(sandbox.record().is_suspended);
             };
@@ -36,7 +37,7 @@ impl MemoryImages for EmbeddedRuntime {
             {
                 return Ok(false);
             }
-            match shared.write_memory(&sandbox, &live).await {
+            match shared.write_memory(&sandbox, &live, guard.clone()).await {
                 Ok(()) => Ok(true),
                 Err(reason) => {
                     tracing::warn!(sandbox_id = %incarnation.sandbox_id, %reason, "a paused sandbox keeps its memory");
