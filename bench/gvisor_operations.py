@@ -180,6 +180,7 @@ def main() -> None:
     parser.add_argument("--forks", type=int, default=100)
     parser.add_argument("--tree", default="/usr/share", help="a directory of the default snapshot")
     parser.add_argument("--no-docker", action="store_true")
+    parser.add_argument("--verbose", action="store_true", help="print each sample to stderr")
     args = parser.parse_args()
     available = {} if args.no_docker else json.loads(docker("info", "--format", "{{json .Runtimes}}"))
     runtimes = {name: runtime for name, runtime in [(RUNC, "runc"), (RUNSC, "runsc")] if runtime in available}
@@ -199,7 +200,8 @@ def main() -> None:
         for name, samples in measure(releases, runtimes, args):
             for label, seconds in samples:
                 rows[label][name].append(seconds)
-                print(f"{name}: {label}: {1000 * seconds:.1f} ms", file=sys.stderr)
+                if args.verbose:
+                    print(f"{name}: {label}: {1000 * seconds:.1f} ms", file=sys.stderr)
     print_table(rows)
     print("\n- A pause responds once its files are replicated. Its state is `paused` before then, and is polled.")
     print(f"- The tree is `{args.tree}`. Machine: {os.cpu_count()} cores, with a load of {load:.2f} before the run.")
