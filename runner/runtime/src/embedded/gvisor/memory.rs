@@ -208,7 +208,7 @@ fn ensure_can_fork(versions: Option<BinaryVersions>) -> io::Result<BinaryVersion
 }
 
 /// Fsyncs the record. Errors are only logged, because the update has already taken effect.
-fn sync_record(sandbox: &Sandbox) {
+pub(crate) fn sync_record(sandbox: &Sandbox) {
     for path in [&sandbox.dir.join("record.json"), &sandbox.dir] {
         if let Err(error) = File::open(path).and_then(|file| file.sync_all()) {
             tracing::warn!(path = %path.display(), %error, "cannot sync a sandbox's saved memory; a host crash may lose it");

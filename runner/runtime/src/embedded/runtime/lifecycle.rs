@@ -82,7 +82,13 @@ impl Shared {
             _ = terminating => {}
             () = sandbox.wait_until_not_running() => {}
         }
-        Ok(())
+        // Recording the exit has replaced the record, and a host crash could leave the new file empty.
+        let task_sandbox = sandbox.clone();
+        blocking(move || {
+            memory::sync_record(&task_sandbox);
+            Ok(())
+        })
+        .await
     }
 
     /// Restores a sandbox from its saved memory. The caller must hold its operation lock.
