@@ -7,7 +7,9 @@
 //! A separate thread for the fork would not have the event loop's priority. Under load it could be preempted
 //! while it holds the locks of the allocator and of the address space, which the event loop also needs.
 
+mod exec;
 mod fork;
+mod syscall;
 
 use std::ffi::CString;
 use std::fs::File;
@@ -29,7 +31,8 @@ use super::reaper::{ExitWatch, Reaper};
 use crate::limits;
 use crate::sys::accounts::Account;
 use crate::sys::{kernel, oom_score, resources};
-use fork::{ChildSetup, Streams};
+use exec::Exec;
+use fork::{ChildMemory, ChildSetup, Streams};
 
 /// Time allowed from the fork until the program runs. It may have to be downloaded from a lazy image first.
 const START_TIMEOUT: Duration = Duration::from_secs(300);
@@ -178,8 +181,8 @@ impl Launcher {
         extra_fd: Option<BorrowedFd<'_>>,
     ) -> io::Result<Running> {
         let (status_writer, mut status) = output_pipe()?;
-        let (pid, exit) = self.fork(self.setup(launch, streams, extra_fd)?, status_writer)?;
-        let mut starting = KillOnDrop { reaper: &self.reaper, pid, exit: exit.clone(), is_armed: true };
+        let mut starting = self.fork(self.setup(launch)?, streams, extra_fd, status_writer)?;
+        let (pid, exit) = (starting.pid, starting.exit.clone());
         let mut errno = [0; size_of::<i32>()];
         let length = tokio::time::timeout(START_TIMEOUT, status.read(&mut errno)).await.map_err(|_| {
             let seconds = START_TIMEOUT.as_secs();
@@ -187,69 +190,76 @@ impl Launcher {
                 format!("timed out after {seconds} s; check the sandbox's load and mounted file systems");
             io::Error::new(io::ErrorKind::TimedOut, message)
         })??;
-        starting.is_armed = false;
         if length > 0 {
             return Err(limits::explain_spawn_error(io::Error::from_raw_os_error(i32::from_ne_bytes(errno))));
         }
+        starting.memory = None;
         if exit.status().is_none() {
             oom_score::raise_after_exec(pid);
         }
         Ok(Running { pid, exit, stdin: None, stdout: None, stderr: None })
     }
 
-    fn setup<'a>(
-        &self,
-        launch: Launch,
-        streams: Streams,
-        extra_fd: Option<BorrowedFd<'a>>,
-    ) -> io::Result<ChildSetup<'a>> {
+    fn setup(&self, launch: Launch) -> io::Result<ChildSetup> {
         let program = launch.program.as_os_str().as_bytes();
         let arg0 = launch.arg0.as_ref().map_or(program, String::as_bytes);
         let args = launch.args.iter().map(String::as_bytes);
         let env = launch.env.iter().filter(|(name, value)| !is_variable_too_long(name, value));
+        let argv = std::iter::once(arg0).chain(args).map(c_string).collect::<io::Result<_>>()?;
+        let env = env.map(|(name, value)| c_string(format!("{name}={value}"))).collect::<io::Result<_>>()?;
         Ok(ChildSetup {
-            program: c_string(program)?,
-            argv: std::iter::once(arg0).chain(args).map(c_string).collect::<io::Result<_>>()?,
-            env: env.map(|(name, value)| c_string(format!("{name}={value}"))).collect::<io::Result<_>>()?,
+            exec: Exec::new(&c_string(program)?, argv, env),
             uid: Uid::from_raw(self.account.uid),
             gid: Gid::from_raw(self.account.gid),
             groups: self.account.groups.iter().copied().map(Gid::from_raw).collect(),
             cwd: c_string(launch.cwd.as_os_str().as_bytes())?,
-            streams,
-            extra_fd,
             stack_bytes: (launch.args_and_env_bytes() > LARGE_ARGS_BYTES).then_some(LARGE_ARGS_STACK_BYTES),
         })
     }
 
     /// Forks the child and registers it with the reaper, which requires that there is no await in between. The
     /// parent's copies of the child's descriptors are closed, or readers would never see EOF.
-    fn fork(&self, setup: ChildSetup<'_>, status: OwnedFd) -> io::Result<(Pid, ExitWatch)> {
+    #[allow(unsafe_code)]
+    fn fork(
+        &self,
+        setup: ChildSetup,
+        streams: Streams,
+        extra_fd: Option<BorrowedFd<'_>>,
+        status: OwnedFd,
+    ) -> io::Result<Starting<'_>> {
         if kernel::has_virtual_cpus()
             && let Some(cpus) = resources::cpus()
         {
             kernel::set_cpu_count(cpus);
         }
-        let pid =
-            oom_score::while_forking(|| fork::fork(&setup, status)).map_err(limits::explain_spawn_error)?;
-        Ok((pid, self.reaper.adopt(pid)))
+        // SAFETY: `Starting` keeps the memory for as long as the child uses it.
+        let forked = oom_score::while_forking(|| unsafe { fork::fork(setup, streams, extra_fd, status) });
+        let (pid, memory) = forked.map_err(limits::explain_spawn_error)?;
+        Ok(Starting { reaper: &self.reaper, pid, exit: self.reaper.adopt(pid), memory: Some(memory) })
     }
 }
 
-/// Kills a child whose start has timed out or was cancelled.
-struct KillOnDrop<'a> {
+/// Kills a child whose start has failed, timed out or was cancelled.
+struct Starting<'a> {
     reaper: &'a Reaper,
     pid: Pid,
     exit: ExitWatch,
-    is_armed: bool,
+    /// `None` once the child has closed its status pipe.
+    memory: Option<ChildMemory>,
 }
 
-impl Drop for KillOnDrop<'_> {
+impl Drop for Starting<'_> {
     fn drop(&mut self) {
+        let Some(memory) = self.memory.take().filter(|_| self.exit.status().is_none()) else { return };
         // The child may not have created its group yet, or its program may already have children.
-        if self.is_armed && self.exit.status().is_none() {
-            let _ = kill_process(self.pid, Signal::KILL);
-            self.reaper.signal_group(self.pid, Signal::KILL);
-        }
+        let _ = kill_process(self.pid, Signal::KILL);
+        self.reaper.signal_group(self.pid, Signal::KILL);
+        // The signal does not stop the child at once.
+        let mut exit = self.exit.clone();
+        tokio::spawn(async move {
+            exit.exited().await;
+            drop(memory);
+        });
     }
 }
 

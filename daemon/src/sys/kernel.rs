@@ -58,6 +58,13 @@ pub fn has_outer_user_namespace() -> bool {
     !is_gvisor()
 }
 
+/// Returns whether a child should share the daemon's memory until it executes its program. On gVisor, a copy takes a
+/// third of a short command's time. On Linux a copy is cheap, and processes that share memory would also share their
+/// OOM score and be OOM-killed together.
+pub fn should_share_memory_until_exec() -> bool {
+    is_gvisor()
+}
+
 /// Returns whether pipes support packet mode (`O_DIRECT`).
 pub fn has_packet_pipes() -> bool {
     !is_gvisor()

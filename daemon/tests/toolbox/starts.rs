@@ -55,6 +55,38 @@ fn children(world: &World) -> usize {
 }
 
 #[tokio::test]
+async fn script_without_an_interpreter_line_runs_in_sh() {
+    let world = World::new().await;
+    assert_eq!(world.execute("echo 'exit $1' > script; chmod +x script").await["exitCode"], 0);
+
+    let job = world.post("/v2/processes?waitMs=60000", json!({ "argv": ["./script", "7"] })).await;
+
+    assert_eq!(job.expect(201).json()["exitCode"], 7);
+}
+
+/// On gVisor, these children use the daemon's memory at the same time.
+#[tokio::test]
+async fn concurrent_starts_keep_their_own_arguments_and_errors() {
+    let world = World::new().await;
+    let start = |number: usize| {
+        let cwd = if number.is_multiple_of(2) { "/" } else { "/no/such" };
+        world.post("/process/execute", json!({ "command": format!("echo {number}"), "cwd": cwd }))
+    };
+
+    let responses = join_all((0..16).map(start)).await;
+
+    for (number, response) in responses.into_iter().enumerate() {
+        let response = response.expect(200).json();
+        let result = response["result"].as_str().unwrap();
+        if number.is_multiple_of(2) {
+            assert_eq!(result, format!("{number}\n"));
+        } else {
+            assert!(result.contains("No such file or directory"), "{result}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn blocked_start_delays_no_other_request() {
     let world = World::new().await;
     let program = copy_of_sh(&world).await;
