@@ -54,6 +54,7 @@ fn is_colocated(host: &Host) {
         // New processes get new host threads, which must inherit the settings.
         let script = "for i in 1 2 3 4; do sleep 600 > /dev/null 2>&1 & done; nproc";
         assert_eq!(run(&harness.runner, 1, script).await.output, "1\n");
+        assert!(!has_fast_path(host));
         assert_eq!(thread_settings(host), BTreeSet::from([pinned]));
 
         pause(&mut harness).await;
@@ -61,6 +62,7 @@ fn is_colocated(host: &Host) {
         harness.until_running(1).await;
         run(&harness.runner, 1, "true").await;
         assert_eq!(thread_settings(host), BTreeSet::from([pinned]));
+        assert!(!has_fast_path(host));
 
         let cpus = host_cpus().min(2);
         let one = spec(IMAGE).resources;
@@ -83,7 +85,13 @@ fn is_not_pinned(host: &Host) {
         run(&harness.runner, 1, "true").await;
 
         assert_eq!(thread_settings(host), BTreeSet::from([(SCHED_OTHER, host_cpus())]));
+        assert!(has_fast_path(host));
     });
+}
+
+fn has_fast_path(host: &Host) -> bool {
+    let arguments = fs::read_to_string(format!("/proc/{}/cmdline", host.init_pid())).unwrap();
+    !arguments.contains("--systrap-disable-fast-path=true")
 }
 
 fn host_cpus() -> u32 {

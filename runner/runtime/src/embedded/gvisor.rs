@@ -33,6 +33,7 @@ pub use super::sandbox::record::NetworkMode;
 use super::sandbox::record::Record;
 use super::storage::mounts;
 use crate::runtime::Finding;
+use arguments::Polling;
 use builds::{Build, Builds};
 pub use discovery::{included_runsc, installed_runsc};
 
@@ -115,6 +116,8 @@ pub(crate) struct Program<'a> {
     /// Grants root additional capabilities within gVisor, so that Docker can create bridges, mounts and cgroups.
     pub(crate) docker: bool,
     pub(crate) network: NetworkMode,
+    /// Whether gVisor's threads will share one host CPU once it has booted.
+    pub(crate) is_colocated: bool,
     /// The release ID of the build to run.
     pub(crate) release_id: &'a str,
 }
@@ -190,7 +193,9 @@ impl Gvisor {
             return Err(io::Error::other(format!("this gVisor is too old for Docker: {INSTALL_HINT}")));
         }
         let has_sidecars = build.dir.join(SIDECAR_DIR).is_dir();
-        let arguments = arguments::build(&build.flags, program.network, program.docker, has_sidecars, mode);
+        let polling = if program.is_colocated { Polling::Disabled } else { Polling::Adaptive };
+        let arguments =
+            arguments::build(&build.flags, program.network, program.docker, has_sidecars, polling, mode);
         let spec = spec::build(program, root, &self.config.cpu_features).to_string();
         let program = format!("/{BINARIES_DIR}/{RUNSC}");
         Ok((GvisorCommand { program, arguments, spec, by_standard_streams }, mounts::executable(&build.dir)?))

@@ -100,6 +100,8 @@ pub(crate) struct LaunchPlan<'a> {
     pub(crate) programs: Option<&'a BinaryVersions>,
     pub(crate) spec: &'a RunnerSpec,
     pub(crate) limits: Limits,
+    /// Whether the runner pins sandboxes to host CPUs.
+    pub(crate) pins_cpus: bool,
     pub(crate) address: Option<Ipv4Addr>,
     pub(crate) gateway: Ipv4Addr,
     /// Includes buckets.
@@ -314,6 +316,7 @@ impl Kernel {
                     volumes,
                     docker: spec.docker,
                     network: programs.network,
+                    is_colocated: plan.pins_cpus && limits.cpus == 1,
                     release_id: &programs.gvisor,
                 };
                 let gvisor = kernels.require_gvisor()?;

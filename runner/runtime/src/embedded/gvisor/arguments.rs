@@ -8,6 +8,7 @@ use crate::embedded::sandbox::record::NetworkMode;
 use crate::embedded::spawn::init::{CONFIG_FD, HELLO_FD};
 
 const SIDECAR_POLICY: &str = "sidecar-usage-policy";
+const DISABLE_FAST_PATH: &str = "systrap-disable-fast-path";
 
 /// Uses the host kernel's stack in the sandbox's network namespace, so addresses, rules, limits and port
 /// access work as for any other sandbox.
@@ -20,12 +21,21 @@ const NETSTACK_FLAGS: [(&str, &str); 2] = [
     (TCP_MIGRATION, "false"),
 ];
 
+/// Whether the host threads of gVisor may poll for each other before they sleep.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Polling {
+    Adaptive,
+    /// For threads that share one host CPU, where a polling thread only delays the one that it waits for.
+    Disabled,
+}
+
 /// Builds the command line, including `argv[0]`. Flags that are not in `known` are omitted.
 pub(super) fn build(
     known: &BTreeSet<String>,
     network: NetworkMode,
     docker: bool,
     has_sidecars: bool,
+    polling: Polling,
     mode: StartMode,
 ) -> Vec<String> {
     let mut arguments = vec![RUNSC.to_owned()];
@@ -59,6 +69,9 @@ pub(super) fn build(
     // Resources and environment may change between save and restore. The `memory` module checks what must
     // match.
     set("restore-spec-validation", "ignore");
+    if polling == Polling::Disabled {
+        set(DISABLE_FAST_PATH, "true");
+    }
     if !has_sidecars {
         set(SIDECAR_POLICY, "LEGACY_DEPRECATED_SLOW_EMBEDDED_FALLBACK");
     }
@@ -90,20 +103,35 @@ mod tests {
     fn unsupported_flags_are_omitted() {
         let known = ["root", "network", "overlay2", PASS_FD, SIDECAR_POLICY].map(str::to_owned).into();
 
-        let fresh = build(&known, NetworkMode::Host, false, false, StartMode::Fresh);
+        let fresh = build(&known, NetworkMode::Host, false, false, Polling::Adaptive, StartMode::Fresh);
         assert_eq!(fresh[..4], ["runsc", "--root=/run", "--network=host", "--overlay2=none"]);
         assert!(fresh[4].starts_with("--sidecar-usage-policy="), "{fresh:?}");
         assert_eq!(fresh[5..], ["run", "--bundle=/bundle", "--pass-fd=3:3", "--pass-fd=4:4", "sandbox"]);
 
-        assert_eq!(build(&known, NetworkMode::Host, false, true, StartMode::Fresh).len(), fresh.len() - 1);
-        let restore = build(&known, NetworkMode::Host, false, true, StartMode::Restore);
+        assert_eq!(
+            build(&known, NetworkMode::Host, false, true, Polling::Adaptive, StartMode::Fresh).len(),
+            fresh.len() - 1
+        );
+        let restore = build(&known, NetworkMode::Host, false, true, Polling::Adaptive, StartMode::Restore);
         assert_eq!(restore[4..], ["restore", "--bundle=/bundle", "--image-path=/proc/self/fd/3", "sandbox"]);
+    }
+
+    #[test]
+    fn polling_can_be_disabled_for_starts_and_restores() {
+        let known = [DISABLE_FAST_PATH.to_owned()].into();
+
+        for (mode, command) in [(StartMode::Fresh, "run"), (StartMode::Restore, "restore")] {
+            let arguments = |polling| build(&known, NetworkMode::Netstack, false, true, polling, mode);
+            assert_eq!(arguments(Polling::Disabled)[1..3], ["--systrap-disable-fast-path=true", command]);
+            assert_eq!(arguments(Polling::Adaptive)[1], command);
+        }
     }
 
     #[test]
     fn only_docker_gets_raw_sockets() {
         let known = ["net-raw", "allow-packet-socket-write"].map(str::to_owned).into();
-        let arguments = |docker| build(&known, NetworkMode::Netstack, docker, true, StartMode::Fresh);
+        let arguments =
+            |docker| build(&known, NetworkMode::Netstack, docker, true, Polling::Adaptive, StartMode::Fresh);
 
         assert_eq!(arguments(true)[1..3], ["--net-raw=true", "--allow-packet-socket-write=true"]);
         assert_eq!(arguments(false)[1], "run");

@@ -203,6 +203,7 @@ fn launch(
         programs: programs.as_ref(),
         spec: &record.spec,
         limits,
+        pins_cpus: context.cpu_allocator.is_some(),
         address: init.address,
         gateway: context.network.layout().gateway(),
         volumes: &mounted,
