@@ -11,6 +11,10 @@ pub(super) const DEPTH_MAX: usize = 3;
 const QUEUES_MAX: usize = 64;
 /// Lets a sandbox that found no instance finish its own boot first.
 const DELAY_AFTER_MISS: Duration = Duration::from_millis(500);
+/// Lets a sandbox that took an instance run its first commands before a boot competes for the CPU.
+const DELAY_AFTER_HIT: Duration = Duration::from_millis(250);
+/// Uses that are closer together than this form a burst, which needs its next instances at once.
+const BURST_INTERVAL: Duration = Duration::from_millis(500);
 /// A template that was used within this time keeps its share of the instances. Otherwise templates that alternate
 /// would evict each other's instances before any is used.
 const ACTIVE_PERIOD: Duration = Duration::from_secs(60);
@@ -82,10 +86,15 @@ impl<K: Clone + PartialEq, T> Queues<K, T> {
         let active = 1 + self.queues.iter().filter(|other| is_active(other)).count();
         let share = (self.instances_max / active).clamp(1, DEPTH_MAX);
         queue.depth = share.min(queue.depth + 1);
+        let is_burst = now.duration_since(queue.used_at) < BURST_INTERVAL;
         queue.used_at = now;
 
         let taken = queue.instances.pop_front();
-        let delay = if taken.is_some() { REFILL_DELAY } else { DELAY_AFTER_MISS };
+        let delay = match taken {
+            Some(_) if is_burst => REFILL_DELAY,
+            Some(_) => DELAY_AFTER_HIT,
+            None => DELAY_AFTER_MISS,
+        };
         while queue.instances.len() < queue.depth {
             let others: usize = self.queues.iter().map(|other| other.instances.len()).sum();
             if others + queue.instances.len() >= self.instances_max {
@@ -164,6 +173,18 @@ mod tests {
 
         assert_eq!(steps, [(None, 1), (Some(1), 2), (Some(2), 3), (Some(3), 3), (Some(4), 3)]);
         assert_eq!(fixture.delays[..2], [DELAY_AFTER_MISS, REFILL_DELAY]);
+    }
+
+    #[test]
+    fn refill_waits_for_the_first_commands_except_in_a_burst() {
+        let mut fixture = Fixture::new(1);
+
+        for pause in [Duration::ZERO, BURST_INTERVAL, BURST_INTERVAL / 2, BURST_INTERVAL] {
+            fixture.now += pause;
+            fixture.take(0);
+        }
+
+        assert_eq!(fixture.delays, [DELAY_AFTER_MISS, DELAY_AFTER_HIT, REFILL_DELAY, DELAY_AFTER_HIT]);
     }
 
     #[test]
