@@ -91,24 +91,29 @@ impl Standby {
         let _ = begin.send(());
         let sandbox_id = incarnation.sandbox_id;
         let error = match task.await.ok()? {
-            Ok(instance) => match instance.assign(&self.context, sandbox, incarnation).await {
-                Ok(live) => {
-                    tracing::debug!(%sandbox_id, "started on a standby instance");
-                    return Some(live);
+            Ok(instance) => {
+                self.queues.lock().record_boot(&template);
+                match instance.assign(&self.context, sandbox, incarnation).await {
+                    Ok(live) => {
+                        tracing::debug!(%sandbox_id, "started on a standby instance");
+                        return Some(live);
+                    }
+                    Err(error) => error.to_string(),
                 }
-                Err(error) => error.to_string(),
-            },
+            }
             Err(BootError::Temporary(error)) => error,
-            Err(BootError::Unsupported(stderr)) => {
-                let image = &template.image.reference;
-                tracing::warn!(
-                    image,
-                    stderr,
-                    "gVisor cannot wait on standby, so sandboxes start more slowly"
-                );
-                let removed = self.queues.lock().disable(&template);
-                self.discard(removed);
-                return None;
+            Err(BootError::Exited(stderr)) => {
+                let removed = self.queues.lock().record_exit(&template);
+                if let Some(removed) = removed {
+                    tracing::warn!(
+                        image = &template.image.reference,
+                        stderr,
+                        "standby instances keep exiting while they boot, so this image starts more slowly for 30 minutes; \
+                         if runsc is old, use the one that is included with Atoll"
+                    );
+                    self.discard(removed);
+                }
+                format!("it exited while it booted: {stderr}")
             }
         };
         tracing::debug!(%sandbox_id, error, "cannot use a standby instance");

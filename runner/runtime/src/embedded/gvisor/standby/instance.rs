@@ -48,8 +48,8 @@ pub(super) struct Template {
 pub(super) enum BootError {
     /// The next boot may succeed.
     Temporary(String),
-    /// The daemon exited with this output, as it does on old builds of gVisor.
-    Unsupported(String),
+    /// The instance exited with this output. It may have been killed, or gVisor may be too old.
+    Exited(String),
 }
 
 pub(super) struct Instance {
@@ -132,7 +132,7 @@ impl Instance {
             Ok(Ok(socket)) => return Ok(Instance { placeholder, live, socket }),
             Ok(Err(_)) => {
                 let stderr = live.stderr_log.as_ref().and_then(|log| log.read().ok());
-                BootError::Unsupported(stderr.unwrap_or_default())
+                BootError::Exited(stderr.unwrap_or_default())
             }
             Err(_) => BootError::Temporary(format!("it was not ready after {READY_TIMEOUT:?}")),
         };

@@ -7,6 +7,9 @@ use crate::embedded::spawn::pool::REFILL_DELAY;
 
 /// The most instances of one template. A boot takes about as long as this many consecutive creates.
 pub(super) const DEPTH_MAX: usize = 3;
+/// A template is disabled after this many consecutive instances have exited while they booted. One event, such as an
+/// OOM kill, can end all the instances that exist at the time.
+const EXITS_MAX: usize = DEPTH_MAX + 1;
 /// The most templates that are remembered, with or without instances.
 const QUEUES_MAX: usize = 64;
 /// Lets a sandbox that found no instance finish its own boot first.
@@ -43,7 +46,8 @@ struct Queue<K, T> {
     /// Grows with each use, so that a template that is used once costs at most one boot.
     depth: usize,
     used_at: Instant,
-    is_disabled: bool,
+    /// See [`EXITS_MAX`].
+    exits: usize,
 }
 
 impl<K: Clone + PartialEq, T> Queues<K, T> {
@@ -62,14 +66,14 @@ impl<K: Clone + PartialEq, T> Queues<K, T> {
     ) -> (Option<T>, Vec<T>) {
         let known = self.queues.iter().position(|queue| queue.template == *template);
         let mut queue = match known {
-            Some(index) if self.queues[index].is_disabled => return (None, Vec::new()),
+            Some(index) if self.queues[index].exits >= EXITS_MAX => return (None, Vec::new()),
             Some(index) => self.queues.remove(index),
             None => Queue {
                 template: template.clone(),
                 instances: VecDeque::new(),
                 depth: 0,
                 used_at: now,
-                is_disabled: false,
+                exits: 0,
             },
         };
         let mut evicted = Vec::new();
@@ -109,13 +113,18 @@ impl<K: Clone + PartialEq, T> Queues<K, T> {
         (taken, evicted)
     }
 
-    /// Boots no instances of the template until it has expired. Returns its instances.
-    pub(super) fn disable(&mut self, template: &K) -> Vec<T> {
-        let Some(queue) = self.queues.iter_mut().find(|queue| queue.template == *template) else {
-            return Vec::new();
-        };
-        queue.is_disabled = true;
-        queue.instances.drain(..).collect()
+    pub(super) fn record_boot(&mut self, template: &K) {
+        if let Some(queue) = self.queues.iter_mut().find(|queue| queue.template == *template) {
+            queue.exits = 0;
+        }
+    }
+
+    /// Records that an instance has exited while it booted. If that disables the template until it expires, returns
+    /// its instances.
+    pub(super) fn record_exit(&mut self, template: &K) -> Option<Vec<T>> {
+        let queue = self.queues.iter_mut().find(|queue| queue.template == *template)?;
+        queue.exits += 1;
+        (queue.exits == EXITS_MAX).then(|| queue.instances.drain(..).collect())
     }
 
     /// Forgets the templates that have not been used for [`EXPIRY`], and returns their instances.
@@ -262,10 +271,25 @@ mod tests {
     }
 
     #[test]
+    fn occasional_exits_do_not_disable_a_template() {
+        let mut fixture = Fixture::new(4);
+        fixture.take(0);
+
+        for _ in 0..2 {
+            for _ in 0..DEPTH_MAX {
+                assert_eq!(fixture.queues.record_exit(&0), None);
+            }
+            assert!(fixture.take(0).0.is_some());
+            fixture.queues.record_boot(&0);
+        }
+    }
+
+    #[test]
     fn disabled_template_is_retried_after_it_expires() {
         let mut fixture = Fixture::new(4);
         fixture.take(0);
-        assert_eq!(fixture.queues.disable(&0), [1]);
+        let removed = [(); EXITS_MAX + 1].map(|()| fixture.queues.record_exit(&0));
+        assert_eq!(removed, [None, None, None, Some(vec![1]), None]);
 
         fixture.now += EXPIRY;
         fixture.take(0);
