@@ -1,5 +1,6 @@
 //! Tests the gVisor instances that are booted before their sandboxes are created.
 
+use std::process::Command;
 use std::sync::Arc;
 
 use atoll_api::runner::{RunnerEgress, RunnerSpec};
@@ -9,6 +10,7 @@ use atoll_images::store::{Store, StoreConfig};
 use atoll_reconciler::{Assignment, CaptureRequest, Captured, ReportKind};
 use atoll_runtime::Runtime;
 use atoll_runtime::embedded::gvisor::GvisorConfig;
+use atoll_runtime::embedded::network::Layout;
 use atoll_runtime::embedded::{EmbeddedConfig, EmbeddedRuntime};
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -22,6 +24,7 @@ use crate::world::{Harness, eventually, sandbox, spec};
 pub const TESTS: &[TestCase] = &[
     ("standby_instance_gets_the_identity_and_disk_of_one_sandbox", serves_one_sandbox),
     ("standby_instance_gets_the_links_of_its_sandbox", gets_links),
+    ("standby_instance_has_no_egress_until_it_gets_a_sandbox", has_no_egress),
     ("standby_instance_is_not_used_for_another_size_or_kernel", must_match),
     ("standby_instance_can_be_suspended_and_forked", is_suspended_and_forked),
     ("standby_instances_exit_with_their_runner", exit_with_the_runner),
@@ -44,11 +47,16 @@ fn open(config: EmbeddedConfig) -> Arc<EmbeddedRuntime> {
 
 /// Returns the host PIDs of the instances' first processes.
 fn instances(host: &Host) -> Vec<i64> {
-    let pid = |dir: std::fs::DirEntry| {
+    run_fields(host, "pid")
+}
+
+/// Returns one number from the recorded run of each instance.
+fn run_fields(host: &Host, name: &str) -> Vec<i64> {
+    let field = |dir: std::fs::DirEntry| {
         let record = std::fs::read(dir.path().join("record.json")).ok()?;
-        serde_json::from_slice::<serde_json::Value>(&record).ok()?["run"]["pid"].as_i64()
+        serde_json::from_slice::<serde_json::Value>(&record).ok()?["run"][name].as_i64()
     };
-    std::fs::read_dir(host.config.state_dir.join("standby")).unwrap().flatten().filter_map(pid).collect()
+    std::fs::read_dir(host.config.state_dir.join("standby")).unwrap().flatten().filter_map(field).collect()
 }
 
 fn has_exited(pid: i64) -> bool {
@@ -115,6 +123,28 @@ fn gets_links(host: &Host) {
             let found = run(&harness.runner, from, &format!("nslookup {name}")).await.output;
             assert!(address.starts_with("10.") && found.contains(address.trim()), "{address}: {found}");
         }
+    });
+}
+
+fn has_no_egress(host: &Host) {
+    let layout = Layout::new(host.config.node_id, host.config.network.range).unwrap();
+    let is_restricted = |address: &str| {
+        let arguments = ["list", "set", "inet", &layout.table(), "restricted1"];
+        let listed = Command::new("nft").args(arguments).output().unwrap();
+        assert!(listed.status.success(), "{listed:?}");
+        String::from_utf8(listed.stdout).unwrap().split([' ', ',', '\n', '\t']).any(|word| word == address)
+    };
+    host.tokio.block_on(async {
+        let mut harness = host.harness(open(config(host))).await;
+        let instance = boot_instance(host, &mut harness, on_gvisor()).await;
+        let slot = u16::try_from(run_fields(host, "slot")[0]).unwrap();
+        let address = layout.address(slot).unwrap().to_string();
+        assert!(is_restricted(&address));
+
+        start(&mut harness, 1, on_gvisor()).await;
+
+        assert!(host.init_pids().contains(&instance));
+        assert!(!is_restricted(&address));
     });
 }
 

@@ -235,11 +235,17 @@ fn commit(messages: Vec<(NetfilterMessageInner, u16)>) -> io::Result<()> {
         if let NetlinkPayload::Error(error) = response.payload {
             match error.code {
                 Some(_) => return Err(error.to_io()),
-                None if response.header.sequence_number == last => return Ok(()),
+                None if response.header.sequence_number == last => break,
                 None => {}
             }
         }
     }
+    // The changes are in effect. After a deletion, closing the socket blocks for milliseconds while the kernel frees
+    // the elements.
+    if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+        runtime.spawn_blocking(move || drop(socket));
+    }
+    Ok(())
 }
 
 fn append(bytes: &mut Vec<u8>, inner: NetfilterMessageInner, flags: u16, sequence: u32) {

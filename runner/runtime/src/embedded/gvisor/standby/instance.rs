@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use atoll_api::daemon::standby::{CONFIG, READY};
 use atoll_api::isolation::Isolation;
-use atoll_api::runner::RunnerSpec;
+use atoll_api::runner::{RunnerEgress, RunnerSpec};
 use atoll_api::sandbox::SandboxSpec;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::process::Signal;
@@ -96,7 +96,8 @@ impl Template {
             return None;
         }
         let defaults = RunnerSpec::from(SandboxSpec::new("standby", "root", resources));
-        let spec = RunnerSpec { allow_sudo, dir_redirects, isolation: Isolation::Gvisor, ..defaults };
+        let egress = RunnerEgress { block_all: true, ..RunnerEgress::default() };
+        let spec = RunnerSpec { allow_sudo, dir_redirects, egress, isolation: Isolation::Gvisor, ..defaults };
         Some(Template { image: record.image, spec })
     }
 }
