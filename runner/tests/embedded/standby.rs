@@ -8,10 +8,10 @@ use atoll_api::sandbox::{Desired, Link, Phase, Resources};
 use atoll_images::ImageSource;
 use atoll_images::store::{Store, StoreConfig};
 use atoll_reconciler::{Assignment, CaptureRequest, Captured, ReportKind};
-use atoll_runtime::Runtime;
 use atoll_runtime::embedded::gvisor::GvisorConfig;
 use atoll_runtime::embedded::network::Layout;
 use atoll_runtime::embedded::{EmbeddedConfig, EmbeddedRuntime};
+use atoll_runtime::{HostMemory, Runtime};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::TestCase;
@@ -30,6 +30,7 @@ pub const TESTS: &[TestCase] = &[
     ("standby_instances_exit_with_their_runner", exit_with_the_runner),
     ("standby_instance_that_has_died_is_skipped", has_died),
     ("standby_instances_yield_their_slots", yield_slots),
+    ("standby_instances_yield_their_memory", yield_memory),
     ("standby_instances_release_a_deleted_image", release_layers),
     ("standby_falls_back_on_old_debian_runsc", old_release),
 ];
@@ -262,6 +263,30 @@ fn yield_slots(host: &Host) {
 
         assert!(has_exited(instance));
         assert_eq!(host.init_pids().len(), 8);
+    });
+}
+
+fn yield_memory(host: &Host) {
+    host.tokio.block_on(async {
+        let runtime = open(config(host));
+        let mut harness = host.harness(runtime.clone()).await;
+        let instance = boot_instance(host, &mut harness, on_gvisor()).await;
+        start(&mut harness, 1, spec(IMAGE)).await;
+        run(&harness.runner, 1, "dd if=/dev/zero of=/dev/shm/file bs=1M count=400").await;
+        let cgroup = runtime.memory_cgroup().unwrap();
+        let files = ["memory.max", "memory.limit_in_bytes"].map(|name| cgroup.join(name));
+        let limit = files.iter().find(|file| file.exists()).unwrap();
+        std::fs::write(limit, "1G").unwrap();
+        let memory = HostMemory::read().unwrap().within(cgroup);
+        assert!(!has_exited(instance));
+
+        // Memory is low when less than an eighth is available.
+        std::fs::write(limit, (memory.total - memory.available + (40 << 20)).to_string()).unwrap();
+
+        eventually("the instance exits", async || has_exited(instance)).await;
+        for number in [FIRST, 1] {
+            assert_eq!(run(&harness.runner, number, "echo alive").await.output, "alive\n");
+        }
     });
 }
 

@@ -21,7 +21,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
-use self::instance::{BootError, Instance, Template};
+use self::instance::{BootError, Instance, Template, is_memory_low};
 use self::queues::{DEPTH_MAX, Queues, Reuse};
 use crate::embedded::context::HostContext;
 use crate::embedded::kernel::Kernel;
@@ -32,7 +32,7 @@ use crate::embedded::sandbox::record::parse_dir_name;
 use crate::image::Digest;
 use crate::runtime::Incarnation;
 
-const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) struct Standby {
     context: Arc<HostContext>,
@@ -160,14 +160,17 @@ impl Standby {
         boots.into_iter().map(discard).collect()
     }
 
-    /// Destroys the instances that have expired, and all of them when a start finds no free slot. Never returns.
+    /// Destroys the instances that have expired, and all of them when a start finds no free slot or memory is low.
+    /// Never returns.
     pub(crate) async fn maintain(&self) {
         loop {
             let exhausted =
-                tokio::time::timeout(EXPIRY_INTERVAL, self.context.pool.wait_for_exhaustion()).await;
-            let removed = match exhausted {
-                Ok(()) => self.queues.lock().remove_if(|_| true),
-                Err(_) => self.queues.lock().expire(Instant::now()),
+                tokio::time::timeout(CHECK_INTERVAL, self.context.pool.wait_for_exhaustion()).await;
+            let has_instances = self.queues.lock().has_instances();
+            let removed = if exhausted.is_ok() || (has_instances && is_memory_low(&self.context)) {
+                self.queues.lock().remove_if(|_| true)
+            } else {
+                self.queues.lock().expire(Instant::now())
             };
             self.discard(removed);
         }

@@ -17,6 +17,7 @@ use rustix::process::Signal;
 use tokio::io::AsyncReadExt;
 use tokio::net::{UnixListener, UnixStream};
 
+use crate::HostMemory;
 use crate::blocking::blocking;
 use crate::embedded::context::HostContext;
 use crate::embedded::kernel::StartMode;
@@ -117,6 +118,9 @@ impl Instance {
     ) -> Result<Instance, BootError> {
         if context.pool.spare_slots() <= SLOTS_RESERVED {
             return Err(BootError::Temporary("few slots are left".into()));
+        }
+        if is_memory_low(context) {
+            return Err(BootError::Temporary("memory is low".into()));
         }
         let task_context = context.clone();
         let (placeholder, listener) =
@@ -254,6 +258,11 @@ impl Placeholder {
             tracing::error!(%error, "a disk is left until the runner restarts");
         }
     }
+}
+
+/// Returns whether placement skips this node for lack of memory. Takes a few microseconds.
+pub(super) fn is_memory_low(context: &HostContext) -> bool {
+    HostMemory::read().is_some_and(|memory| memory.within(context.cgroups.memory_dir()).is_low())
 }
 
 fn write_node_files(dir: &Path) -> io::Result<UnixListener> {

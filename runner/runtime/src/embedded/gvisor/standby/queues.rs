@@ -113,6 +113,10 @@ impl<K: Clone + PartialEq, T> Queues<K, T> {
         (taken, evicted)
     }
 
+    pub(super) fn has_instances(&self) -> bool {
+        self.queues.iter().any(|queue| !queue.instances.is_empty())
+    }
+
     pub(super) fn record_boot(&mut self, template: &K) {
         if let Some(queue) = self.queues.iter_mut().find(|queue| queue.template == *template) {
             queue.exits = 0;
