@@ -378,6 +378,11 @@ impl RunnerHandle {
         }
     }
 
+    /// See [`atoll_runtime::Runtime::release_standby`].
+    pub async fn release_standby(&self) -> Result<(), RuntimeError> {
+        self.runtime.release_standby().await
+    }
+
     /// Cancels a [`RunnerHandle::release`] and resumes the sandbox.
     pub async fn cancel_release(&self, incarnation: Incarnation) {
         self.set_migrating(incarnation, false).await;

@@ -602,6 +602,11 @@ impl Runtime for DockerRuntime {
         self.namespaces.connect(&live, port).await
     }
 
+    /// The engine boots nothing ahead of time.
+    async fn release_standby(&self) -> Result<(), RuntimeError> {
+        Ok(())
+    }
+
     /// The engine's images are deleted whenever they have no containers.
     async fn discard_layers(&self, _blobs: Vec<Digest>) -> Result<(), RuntimeError> {
         Ok(())

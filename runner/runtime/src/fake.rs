@@ -573,6 +573,11 @@ impl Runtime for FakeRuntime {
         Ok(client)
     }
 
+    /// The fake boots nothing ahead of time.
+    async fn release_standby(&self) -> Result<(), RuntimeError> {
+        Ok(())
+    }
+
     /// The fake stores no files of layers.
     async fn discard_layers(&self, _blobs: Vec<Digest>) -> Result<(), RuntimeError> {
         Ok(())

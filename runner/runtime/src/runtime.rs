@@ -112,6 +112,8 @@ pub trait Runtime: Send + Sync + 'static {
     async fn import(&self, image: &Image, blobs: Vec<(Digest, File)>) -> Result<(), RuntimeError>;
     /// Removes the layers that were imported from these blobs, now or as soon as no sandbox on this host uses them.
     async fn discard_layers(&self, blobs: Vec<Digest>) -> Result<(), RuntimeError>;
+    /// Destroys the kernels that were booted ahead of time for new sandboxes. Later creates boot new ones.
+    async fn release_standby(&self) -> Result<(), RuntimeError>;
     /// Returns why [`Runtime::create`] would refuse any sandbox now, such as a lack of disk space.
     async fn refusal(&self) -> Result<Option<String>, RuntimeError>;
     /// Creates the sandbox without starting it, unless it exists. `mount_dir` appears read-only inside.

@@ -31,6 +31,7 @@ pub const TESTS: &[TestCase] = &[
     ("standby_instance_that_has_died_is_skipped", has_died),
     ("standby_instances_yield_their_slots", yield_slots),
     ("standby_instances_yield_their_memory", yield_memory),
+    ("standby_instances_are_released_for_a_drain_and_return_with_the_next_create", are_released),
     ("standby_instances_release_a_deleted_image", release_layers),
     ("standby_falls_back_on_old_debian_runsc", old_release),
 ];
@@ -287,6 +288,20 @@ fn yield_memory(host: &Host) {
         for number in [FIRST, 1] {
             assert_eq!(run(&harness.runner, number, "echo alive").await.output, "alive\n");
         }
+    });
+}
+
+fn are_released(host: &Host) {
+    host.tokio.block_on(async {
+        let mut harness = host.harness(open(config(host))).await;
+        let instance = boot_instance(host, &mut harness, on_gvisor()).await;
+
+        harness.runner.release_standby().await.unwrap();
+
+        assert!(has_exited(instance));
+        assert!(instances(host).is_empty());
+        start(&mut harness, 1, on_gvisor()).await;
+        eventually("another instance boots", async || !instances(host).is_empty()).await;
     });
 }
 

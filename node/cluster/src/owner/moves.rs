@@ -37,6 +37,8 @@ use crate::membership::peers::Peers;
 
 /// Timeout for moving one sandbox, whose disk may be large. Shorter than the caller's operation timeout.
 const STEP_TIMEOUT: Duration = Duration::from_secs(35);
+/// The runner continues to destroy its standby instances after this timeout.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_NAMES: usize = 100;
 const MAX_REQUEST_BYTES: usize = 1024;
 
@@ -117,6 +119,9 @@ impl Mover {
         let cursor = tokio::time::timeout(STEP_TIMEOUT, Arc::clone(&mover.cursor).lock_owned());
         let mut cursor = cursor.await.map_err(|_| "another sandbox of the node is still being moved")?;
         let (requested, to) = only.unzip();
+        if !dry_run && requested.is_none() {
+            mover.release_standby().await;
+        }
         let mut support = mover.owner.cluster.read(MoveSupport::of);
         support.groups &= requested.is_none();
         let (next, drain, unmovable, volumes_left, mut only_here) = mover.owner.region.read(|state| {
@@ -167,6 +172,16 @@ impl Mover {
             only_here: only_here.len() as u32,
             only_here_names,
         })
+    }
+
+    /// A drained node gets no new sandboxes, so it needs no standby instances. They also expire, so a failure is harmless.
+    async fn release_standby(&self) {
+        // A runner before 0.4.0 rejects the call, and has no instances.
+        if let Ok(Err(error)) =
+            tokio::time::timeout(RELEASE_TIMEOUT, self.owner.runner.release_standby()).await
+        {
+            tracing::debug!(%error, "cannot release the standby instances");
+        }
     }
 
     /// Returns the sandboxes that stay here and have changed since their last checkpoint, and starts to save them.

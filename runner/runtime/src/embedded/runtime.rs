@@ -434,6 +434,11 @@ impl Runtime for EmbeddedRuntime {
         self.collect_layers().await
     }
 
+    async fn release_standby(&self) -> Result<(), RuntimeError> {
+        self.shared.standby.release_all().await;
+        Ok(())
+    }
+
     async fn refusal(&self) -> Result<Option<String>, RuntimeError> {
         let context = self.shared.context.clone();
         blocking(move || Ok(context.admit().err().map(|error| error.to_string()))).await

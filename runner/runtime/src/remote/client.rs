@@ -331,6 +331,10 @@ impl Runtime for RemoteRuntime {
         self.call_unit(Call::DiscardLayers { blobs }).await
     }
 
+    async fn release_standby(&self) -> Result<(), RuntimeError> {
+        self.call_unit(Call::ReleaseStandby).await
+    }
+
     async fn refusal(&self) -> Result<Option<String>, RuntimeError> {
         match self.call(Call::Refusal).await?.reply {
             Reply::Refusal { reason } => Ok(reason),

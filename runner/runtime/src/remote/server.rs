@@ -289,6 +289,7 @@ impl Server {
             Call::Commit { which } => {
                 return Ok(CallOutput::Layer(Reply::Layer, runtime.commit(which.into()).await?));
             }
+            Call::ReleaseStandby => done(runtime.release_standby().await),
             Call::Refusal => Ok(Reply::Refusal { reason: runtime.refusal().await? }),
             Call::HasChanged { which, since } => match runtime.checkpoints() {
                 Some(checkpoints) => {
@@ -428,6 +429,7 @@ fn mutated_sandbox(call: &Call) -> Option<Incarnation> {
         | Call::Commit { .. }
         | Call::Memory { .. }
         | Call::Refusal
+        | Call::ReleaseStandby
         | Call::HasChanged { .. }
         | Call::OversizedChanges { .. }
         | Call::Changes { .. }

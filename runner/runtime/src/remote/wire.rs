@@ -168,6 +168,7 @@ pub(super) enum Call {
     SelfTest {
         isolation: Isolation,
     },
+    ReleaseStandby,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -416,6 +417,7 @@ impl Call {
             Call::Teardown => "teardown",
             Call::Resize { .. } => "resize",
             Call::Refusal => "refusal",
+            Call::ReleaseStandby => "release_standby",
             Call::HasChanged { .. } => "has_changed",
             Call::Changes { .. } => "changes",
             Call::ReadAhead { .. } => "read_ahead",

@@ -189,6 +189,12 @@ impl Standby {
         futures_util::future::join_all(self.discard(removed)).await;
     }
 
+    /// Destroys all instances. The next create boots new ones.
+    pub(crate) async fn release_all(&self) {
+        let removed = self.queues.lock().remove_if(|_| true);
+        futures_util::future::join_all(self.discard(removed)).await;
+    }
+
     /// Destroys all instances, and boots no more.
     pub(crate) async fn close(&self) {
         let removed = std::mem::replace(&mut *self.queues.lock(), Queues::new(0)).remove_if(|_| true);
