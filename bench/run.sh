@@ -23,7 +23,7 @@ results=$root/bench/RESULTS.md
 : "${RUNTIME:=embedded}" "${MANY:=500}" "${BASE_PORT:=9400}" "${SMOKE:=}" "${REFERENCE:=}"
 reference=
 
-install_packages "${BUILD_PACKAGES[@]}" "${BASE_PACKAGES[@]}" "${RUNTIME_PACKAGES[@]}" binutils etcd-server nginx-light openssh-client openssh-server wrk
+install_packages "${BUILD_PACKAGES[@]}" "${BASE_PACKAGES[@]}" "${RUNTIME_PACKAGES[@]}" etcd-server nginx-light openssh-client openssh-server wrk
 install_npm
 install_rust
 start_docker
@@ -38,9 +38,9 @@ if [ -z "${ATOLL_BENCH:-}" ]; then
   (cd "$root" && cargo build --release --locked -p atoll-bench)
   ATOLL_BENCH=$CARGO_TARGET_DIR/release/atoll-bench
 fi
-# A release build has no symbols.
+# Only a build with debug assertions contains this message of Rust's standard library.
 profile='release build'
-if readelf -S "$ATOLL" | grep -q '\.symtab'; then profile='UNOPTIMIZED DEBUG BUILD: results are not representative'; fi
+if grep -qaF 'unsafe precondition(s) violated' "$ATOLL"; then profile='UNOPTIMIZED DEBUG BUILD: results are not representative'; fi
 "$root/deploy/base/build.sh" >/dev/null
 
 start_nodes() {
