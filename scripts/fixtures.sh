@@ -188,7 +188,7 @@ with_browser() { install_packages chromium; }
 
 # The programs that the daemon's and the SSH server's tests run on the host.
 with_toolbox_programs() {
-  install_packages openssh-sftp-server python3-ipython python3-matplotlib python3-pylsp node-typescript
+  install_packages openssh-sftp-server python3-ipython python3-matplotlib python3-pylsp node-typescript strace
   command -v typescript-language-server >/dev/null || deploy/base/typescript-server.sh /
 }
 

@@ -4,7 +4,8 @@
 #   scripts/run_in_sandbox.sh LEVEL TARGET/deps/BINARY [ARGUMENT…]
 #
 # The sandbox belongs to a new single-node cluster of TARGET/atoll. It gets copies of the binary, of TARGET/atoll-daemon
-# and of the SDK fixtures at their paths on the host. Its snapshot has the other programs that the tests run.
+# and of the SDK fixtures at their paths on the host, and of the host's strace, Java and R. Its snapshot has the other
+# programs that the tests run.
 set -euo pipefail
 level=$1 binary=$2
 target=$(dirname "$(dirname "$binary")")
@@ -45,5 +46,16 @@ interpreter=$("$ATOLL_PYTHON" -c 'import sys; print(sys.base_prefix)')
 [ "$interpreter" = /usr ] || files+=(--exclude={"$interpreter/lib/*/site-packages","$interpreter/lib/*/test"} "$interpreter")
 tar --create --absolute-names --exclude=__pycache__ "${files[@]}" |
   sandbox exec --interactive tests sudo tar --extract --absolute-names
+
+# The sandbox has no network to install packages from. Symbolic links are followed, because many point into /etc.
+java=$(realpath -e "$(command -v java)")
+programs=(/usr/bin/{strace,R,Rscript} /usr/{lib,share}/R "${java%/bin/java}"/{bin,conf,lib})
+# ldd fails for scripts. The snapshot keeps the libraries that it already has.
+libraries=$(find -L "${programs[@]}" -type f \( -name '*.so' -o -executable \) -exec ldd {} + 2>/dev/null || true)
+mapfile -t libraries < <(awk '$2 == "=>" && $3 ~ /^\// { print $3 }' <<<"$libraries" | sort -u)
+tar --create --absolute-names --dereference --hard-dereference --exclude=src.zip \
+  "${programs[@]}" "${libraries[@]}" /etc/fonts /usr/share/fonts/truetype/dejavu |
+  sandbox exec --interactive tests sudo tar --extract --absolute-names --skip-old-files
+sandbox exec tests sudo ln --symbolic --force "$java" /usr/bin/java
 
 sandbox exec tests -- sudo env LANG=C.UTF-8 ATOLL_PYTHON="$ATOLL_PYTHON" ATOLL_NODE_MODULES="$ATOLL_NODE_MODULES" "${@:2}"
