@@ -241,18 +241,19 @@ fn bind_unix(path: &Path) -> io::Result<(std::os::unix::net::UnixListener, Optio
 }
 
 fn is_stale(path: &Path) -> bool {
-    let is_refused = |kind| {
-        let probe = || {
-            let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-            let socket = socket_with(AddressFamily::UNIX, kind, flags, None)?;
-            rustix::net::connect(&socket, &SocketAddrUnix::new(path)?)
-        };
-        probe() == Err(Errno::CONNREFUSED)
+    let probe = |kind| {
+        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+        let socket = socket_with(AddressFamily::UNIX, kind, flags, None)?;
+        rustix::net::connect(&socket, &SocketAddrUnix::new(path)?)
     };
     // Probe with a datagram socket first: Linux reports a type mismatch without disturbing a live stream
-    // server. gVisor returns ECONNREFUSED instead, so only a real connection is conclusive there.
+    // server. gVisor returns ECONNREFUSED instead, so only a real connection is conclusive there. For the other
+    // types, gVisor reports a mismatch even if the server has closed its socket.
     std::fs::symlink_metadata(path).is_ok_and(|meta| meta.file_type().is_socket())
-        && [SocketType::DGRAM, SocketType::STREAM, SocketType::SEQPACKET].into_iter().all(is_refused)
+        && probe(SocketType::DGRAM) == Err(Errno::CONNREFUSED)
+        && [SocketType::STREAM, SocketType::SEQPACKET]
+            .into_iter()
+            .all(|kind| matches!(probe(kind), Err(Errno::CONNREFUSED | Errno::PROTOTYPE)))
 }
 
 fn restrict_to_user(account: &Account, socket: &Path) -> io::Result<()> {
