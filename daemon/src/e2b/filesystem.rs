@@ -78,8 +78,9 @@ fn list(dir: &Path, depth: usize, accounts: &Accounts) -> io::Result<Vec<Entry>>
     // The walk would skip an unreadable directory and accept a file.
     fs::read_dir(dir)?;
     let mut entries = Vec::new();
-    let outcome = walk(dir, Some(depth), |path, metadata| {
-        entries.push(Entry::new(path, metadata, accounts));
+    let outcome = walk(dir, Some(depth), |path, _| {
+        let Ok(metadata) = path.symlink_metadata() else { return WalkControl::Continue };
+        entries.push(Entry::new(path, &metadata, accounts));
         if entries.len() > ENTRIES_MAX { WalkControl::Stop } else { WalkControl::Continue }
     });
     if outcome == WalkOutcome::Truncated {

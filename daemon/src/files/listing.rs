@@ -15,8 +15,9 @@ pub fn list(dir: &Path, depth: usize, accounts: &Accounts) -> std::io::Result<Ve
     // The walk skips unreadable directories, but the requested one must be readable.
     std::fs::read_dir(dir)?;
     let mut infos = Vec::new();
-    walk(dir, Some(depth), |path, metadata| {
-        let mut info = FileInfo::new(path, metadata, accounts);
+    walk(dir, Some(depth), |path, _| {
+        let Ok(metadata) = path.symlink_metadata() else { return WalkControl::Continue };
+        let mut info = FileInfo::new(path, &metadata, accounts);
         if depth > 1 {
             info.path = Some(path.to_string_lossy().into_owned());
         }

@@ -1,13 +1,14 @@
 //! Finds text in files, and files by name.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::Path;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use memchr::memmem::Finder;
-use rustix::fs::OFlags;
+use rustix::fs::{Mode, OFlags};
 use serde::Serialize;
 
 use super::glob::Glob;
@@ -38,9 +39,10 @@ pub fn find_text(root: &Path, pattern: &str) -> (Vec<Match>, WalkOutcome) {
         matches: Vec::new(),
         matched_bytes: 0,
         deadline: Instant::now() + WALK_TIMEOUT,
+        dir: None,
     };
-    let outcome = walk(root, None, |path, metadata| {
-        if metadata.is_file() {
+    let outcome = walk(root, None, |path, file_type| {
+        if file_type.is_file() {
             // Skip files that the user cannot read.
             let _ = search.search_file(path);
         }
@@ -54,6 +56,8 @@ struct Search<'a> {
     matches: Vec<Match>,
     matched_bytes: usize,
     deadline: Instant,
+    /// The directory of the previous file.
+    dir: Option<(PathBuf, OwnedFd)>,
 }
 
 impl Search<'_> {
@@ -63,14 +67,32 @@ impl Search<'_> {
             || Instant::now() > self.deadline
     }
 
-    fn search_file(&mut self, path: &Path) -> io::Result<()> {
+    /// Opens a file relative to its directory, because gVisor checks each component of a path with the host.
+    fn open(&mut self, path: &Path) -> io::Result<File> {
+        let (parent, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
+        let dir = match self.dir.take() {
+            Some(dir) if dir.0.as_os_str() == parent.as_os_str() => dir,
+            _ => {
+                let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+                (parent.to_owned(), rustix::fs::open(parent, flags, Mode::empty())?)
+            }
+        };
+        let (_, dir) = &*self.dir.insert(dir);
         // Use `O_NONBLOCK` in case the file has been replaced by a FIFO since the walk saw it.
-        let flags = (OFlags::NONBLOCK | OFlags::NOFOLLOW).bits() as i32;
-        let file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
-        if !file.metadata()?.is_file() || is_binary(&file)? {
+        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        Ok(File::from(rustix::fs::openat(dir, name, flags, Mode::empty())?))
+    }
+
+    fn search_file(&mut self, path: &Path) -> io::Result<()> {
+        let file = self.open(path)?;
+        if !file.metadata()?.is_file() {
             return Ok(());
         }
         let mut reader = BufReader::with_capacity(PROBE_BYTES, file.take(FILE_BYTES_MAX));
+        // This is the check of `is_binary`, without a second read.
+        if reader.fill_buf()?.contains(&0) {
+            return Ok(());
+        }
         let mut line = Vec::new();
         for number in 1.. {
             line.clear();
@@ -128,6 +150,21 @@ mod tests {
         let found: Vec<_> = matches.iter().map(|found| (found.line, found.content.as_str())).collect();
         assert_eq!(found, [(2, "two needle"), (3, "three needle")]);
         assert_eq!(outcome, WalkOutcome::Complete);
+    }
+
+    #[test]
+    fn files_with_one_name_are_read_from_their_own_directories() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["a", "a/b", "c"] {
+            std::fs::create_dir(dir.path().join(name)).unwrap();
+            std::fs::write(dir.path().join(name).join("file"), format!("needle {name}")).unwrap();
+        }
+
+        let (matches, _) = find_text(dir.path(), "needle");
+
+        let found: Vec<_> = matches.iter().map(|found| found.content.as_str()).collect();
+        assert_eq!(found, ["needle a", "needle a/b", "needle c"]);
+        assert_eq!(find_text(&dir.path().join("c/file"), "needle").0[0].content, "needle c");
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Walks a directory tree without following symlinks, with limits on entries and time.
 
 use std::ffi::OsString;
-use std::fs::Metadata;
+use std::fs::FileType;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -28,16 +28,18 @@ pub enum WalkControl {
 
 /// Visits `root` if it is a file, or else everything below it, parents first and sorted by name. Unreadable
 /// directories are skipped.
+///
+/// The types come from the directory entries, because a `stat` of every file is expensive on gVisor.
 pub fn walk(
     root: &Path,
     depth_max: Option<usize>,
-    mut visit: impl FnMut(&Path, &Metadata) -> WalkControl,
+    mut visit: impl FnMut(&Path, FileType) -> WalkControl,
 ) -> WalkOutcome {
     let deadline = Instant::now() + WALK_TIMEOUT;
     let mut remaining = ENTRIES_MAX;
     let mut stack: Vec<(PathBuf, usize)> = match std::fs::metadata(root) {
         Ok(metadata) if !metadata.is_dir() => {
-            visit(root, &metadata);
+            visit(root, metadata.file_type());
             return WalkOutcome::Complete;
         }
         _ => vec![(root.to_owned(), 1)],
@@ -46,22 +48,24 @@ pub fn walk(
     while let Some((dir, depth)) = stack.pop() {
         let Ok(entries) = std::fs::read_dir(&dir) else { continue };
         // Store names instead of paths, to save memory in large directories.
-        let mut names: Vec<OsString> =
-            entries.flatten().take(remaining).map(|entry| entry.file_name()).collect();
-        names.sort_unstable();
+        let mut names: Vec<(OsString, FileType)> = entries
+            .flatten()
+            .filter_map(|entry| Some((entry.file_name(), entry.file_type().ok()?)))
+            .take(remaining)
+            .collect();
+        names.sort_unstable_by(|a, b| a.0.cmp(&b.0));
         let mut dirs = Vec::new();
-        for name in names {
+        for (name, file_type) in names {
             let path = dir.join(name);
             remaining -= 1;
             if remaining == 0 || Instant::now() > deadline {
                 return WalkOutcome::Truncated;
             }
-            let Ok(metadata) = std::fs::symlink_metadata(&path) else { continue };
-            if let WalkControl::Stop = visit(&path, &metadata) {
+            if let WalkControl::Stop = visit(&path, file_type) {
                 return WalkOutcome::Truncated;
             }
             let is_pseudo_fs = KERNEL_TREES.iter().any(|tree| path == Path::new(tree));
-            if metadata.is_dir() && depth < depth_max && !is_pseudo_fs {
+            if file_type.is_dir() && depth < depth_max && !is_pseudo_fs {
                 dirs.push((path, depth + 1));
             }
         }
