@@ -163,6 +163,8 @@ async fn oversized_output_is_truncated_in_the_middle() {
     let world = World::new().await;
     world.post("/process/session", json!({ "sessionId": "s" })).await.expect(201);
     let command = "echo first; head -c 50000000 /dev/zero | tr '\\0' x; echo; echo last";
+    // The size of an idle daemon depends on how much of its executable the kernel counts.
+    let idle = status_kib(world.pid(), "VmRSS");
 
     let response = world.execute(command).await;
     let body = Body::from(json!({ "command": command }).to_string());
@@ -179,6 +181,6 @@ async fn oversized_output_is_truncated_in_the_middle() {
         assert!((omitted + result.len()).abs_diff(50_000_012) < 100, "{omitted}");
     }
     let peak = status_kib(world.pid(), "VmHWM");
-    assert!(peak < 60 * 1024, "peak memory was {peak} KiB");
-    eventually("the memory is released", async || status_kib(world.pid(), "VmRSS") < 25 * 1024).await;
+    assert!(peak < idle + 40 * 1024, "memory grew from {idle} KiB to {peak} KiB");
+    eventually("the memory is released", async || status_kib(world.pid(), "VmRSS") < idle + 5 * 1024).await;
 }

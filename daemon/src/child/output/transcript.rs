@@ -22,7 +22,6 @@ pub struct Transcript {
     omitted: [u64; 2],
 }
 
-#[derive(Default)]
 struct Block {
     bytes: Vec<u8>,
     /// The stream and length of each run of bytes.
@@ -124,7 +123,10 @@ impl Transcript {
             }
             _ => {}
         }
-        self.blocks.push(Block::default());
+        // A growing vector can get twice the capacity that a block needs, and gVisor counts that as resident.
+        // Most commands fill only a part of the first block.
+        let capacity = if self.blocks.is_empty() { 0 } else { BLOCK_BYTES };
+        self.blocks.push(Block { bytes: Vec::with_capacity(capacity), runs: Vec::new() });
     }
 
     /// Trims the tail to its limit. Call this after the last [`Transcript::push`].
@@ -223,6 +225,17 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn later_blocks_have_no_spare_capacity() {
+        let mut transcript = Transcript::new(64 * BLOCK_BYTES);
+        for _ in 0..8 {
+            transcript.push(Source::Stdout, &[b'x'; BLOCK_BYTES - 1]);
+        }
+
+        assert_eq!(transcript.blocks.len(), 8);
+        assert!(transcript.blocks[1..].iter().all(|block| block.bytes.capacity() == BLOCK_BYTES));
     }
 
     #[test]

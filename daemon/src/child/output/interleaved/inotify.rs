@@ -141,6 +141,8 @@ impl Reader {
 
     /// Returns the next chunk, or `None` when [`Tail`] considers the output finished. Cancel-safe.
     pub async fn next(&mut self) -> Option<(Source, &[u8])> {
+        // The last chunk would keep the whole previous batch allocated.
+        self.chunk = Bytes::new();
         while self.merged.is_empty() {
             if self.batch.output.iter().all(Vec::is_empty) && !self.wait_for_output().await {
                 return None;
