@@ -11,6 +11,8 @@ level=$1 binary=$2
 target=$(dirname "$(dirname "$binary")")
 snapshot=${ATOLL_TEST_SNAPSHOT:-atoll-e2b-interpreter}
 READY_TIMEOUT_S=120
+CPUS=2
+MEMORY_GIB=4
 
 directory=$(mktemp -d -t atoll-test-XXXXXX)
 # The node runs as a separate user.
@@ -36,7 +38,7 @@ DAYTONA_API_KEY=$(jq -r .api_key "$ready")
 export DAYTONA_API_URL DAYTONA_API_KEY
 sandbox() { "$target/atoll" sandbox "$@"; }
 
-sandbox create tests --snapshot "$snapshot" --cpu 2 --memory 4 --disk 5 --auto-stop 0 >/dev/null
+sandbox create tests --snapshot "$snapshot" --cpu "$CPUS" --memory "$MEMORY_GIB" --disk 5 --auto-stop 0 >/dev/null
 # scripts/parity.py requires this line.
 echo "isolation level: $(sandbox info tests --output json | jq -r .isolation)"
 
@@ -58,4 +60,5 @@ tar --create --absolute-names --dereference --hard-dereference --exclude=src.zip
   sandbox exec --interactive tests sudo tar --extract --absolute-names --skip-old-files
 sandbox exec tests sudo ln --symbolic --force "$java" /usr/bin/java
 
-sandbox exec tests -- sudo env LANG=C.UTF-8 ATOLL_PYTHON="$ATOLL_PYTHON" ATOLL_NODE_MODULES="$ATOLL_NODE_MODULES" "${@:2}"
+sandbox exec tests -- sudo env LANG=C.UTF-8 ATOLL_PYTHON="$ATOLL_PYTHON" ATOLL_NODE_MODULES="$ATOLL_NODE_MODULES" \
+  ATOLL_TEST_SANDBOX_CPUS="$CPUS" ATOLL_TEST_SANDBOX_MEMORY_GIB="$MEMORY_GIB" "${@:2}"

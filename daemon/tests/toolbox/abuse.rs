@@ -4,7 +4,6 @@
 use axum::body::Body;
 use futures_util::{SinkExt, StreamExt};
 use hyper::Method;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -278,8 +277,6 @@ async fn incomplete_requests_do_not_block_other_clients() {
 
 #[tokio::test]
 async fn idle_connection_flood_exhausts_neither_memory_nor_slots() {
-    let limit = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).unwrap();
     let world = World::new().await;
     let mut idle = Vec::with_capacity(CONNECTIONS);
 

@@ -7,7 +7,8 @@ use crate::world::World;
 
 async fn world() -> World {
     let world = World::new().await;
-    let probe = world.execute("python3 -c 'import matplotlib'").await;
+    // This builds the font cache. On a slow machine, Matplotlib prints a notice while it does so.
+    let probe = world.execute("python3 -c 'import matplotlib.font_manager'").await;
     assert_eq!(probe["exitCode"], 0, "this test needs the package python3-matplotlib: {probe}");
     world
 }
@@ -98,7 +99,9 @@ async fn each_chart_type_reports_its_elements() {
             json!([{ "label": "q", "angle": 90.0, "radius": 1.0 }, { "label": "r", "angle": 270.0, "radius": 1.0 }]),
         ),
         (
-            "plt.boxplot([[1, 2, 3, 4, 5, 30]], labels=['b'])",
+            "import matplotlib
+keyword = 'tick_labels' if matplotlib.__version_info__ >= (3, 9) else 'labels'
+plt.boxplot([[1, 2, 3, 4, 5, 30]], **{keyword: ['b']})",
             "box_and_whisker",
             json!([{
                 "label": "b", "min": 1.0, "first_quartile": 2.25, "median": 3.5, "third_quartile": 4.75, "max": 5.0,

@@ -98,10 +98,6 @@ impl TestDesktop {
         let status = response["status"].as_object().unwrap();
         status.iter().map(|(name, status)| (name.clone(), status["pid"].as_i64().unwrap())).collect()
     }
-
-    fn children(&self) -> String {
-        std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", self.pid())).unwrap()
-    }
 }
 
 #[tokio::test]
@@ -155,7 +151,7 @@ async fn desktop_starts_restarts_programs_and_stops_cleanly() {
     }
     assert_eq!(desktop.get_ok("status").await, json!({ "status": "inactive" }));
     assert_eq!(desktop.execute("echo [$DISPLAY]").await["result"], "[]\n");
-    eventually("no process is left", async || desktop.children().trim().is_empty()).await;
+    eventually("no process is left", async || desktop.children().is_empty()).await;
     desktop.post_ok("stop", json!({})).await;
     desktop.post_ok("start", json!({})).await;
     assert_eq!(desktop.get_ok("status").await, json!({ "status": "active" }));

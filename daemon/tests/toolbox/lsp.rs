@@ -161,16 +161,13 @@ async fn crashed_server_is_reported_once_and_can_restart() {
     let world = World::new().await;
     let project = Project::new(&world, "python", &[("turtle.py", PYTHON)]);
     project.post("start", json!({})).await.expect(200);
-    let children = format!("/proc/{0}/task/{0}/children", world.pid());
-    let pid = std::fs::read_to_string(&children).unwrap().trim().parse().unwrap();
+    let children = world.children();
+    assert_eq!(children.len(), 1, "{children:?}");
 
-    let pid = rustix::process::Pid::from_raw(pid).unwrap();
+    let pid = rustix::process::Pid::from_raw(children[0]).unwrap();
     rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
 
-    eventually("the server has exited", async || {
-        std::fs::read_to_string(&children).unwrap().trim().is_empty()
-    })
-    .await;
+    eventually("the server has exited", async || world.children().is_empty()).await;
     let response = project.document_symbols(&project.uri("turtle.py")).await;
     assert!(response.text().contains("killed by signal 9"), "{}", response.text());
     response.expect_error(400, "LSP_SERVER_NOT_INITIALIZED");

@@ -41,13 +41,16 @@ async fn info_endpoints_describe_the_sandbox() {
 
 #[tokio::test]
 async fn metrics_reflect_the_sandbox_limits_and_usage() {
-    const MEMORY_BYTES: u64 = 2 * 1024 * 1024 * 1024;
-    let limits = vec![("ATOLL_CPUS", "1".to_owned()), ("ATOLL_MEMORY_BYTES", MEMORY_BYTES.to_string())];
+    // If the tests run in a sandbox, the daemon reports its limits, which scripts/run_in_sandbox.sh passes.
+    let limit = |name: &str, default: u64| std::env::var(name).map_or(default, |text| text.parse().unwrap());
+    let cpus = limit("ATOLL_TEST_SANDBOX_CPUS", 1);
+    let memory_bytes = limit("ATOLL_TEST_SANDBOX_MEMORY_GIB", 2) * 1024 * 1024 * 1024;
+    let limits = vec![("ATOLL_CPUS", cpus.to_string()), ("ATOLL_MEMORY_BYTES", memory_bytes.to_string())];
     let world = World::with(Setup { env: limits, ..Setup::default() }).await;
     let metrics = async || world.get("/system/metrics").await.expect(200).json();
 
     let idle = metrics().await;
-    assert_eq!((&idle["cpuCount"], &idle["memTotal"]), (&json!(1), &json!(MEMORY_BYTES)));
+    assert_eq!((&idle["cpuCount"], &idle["memTotal"]), (&json!(cpus), &json!(memory_bytes)));
     let used = idle["memUsed"].as_u64().unwrap();
     assert!((1..100_000_000).contains(&used), "{used}");
     world.execute("exec python3 -c 'kept = bytearray(200_000_000)\nwhile True: pass' & true").await;

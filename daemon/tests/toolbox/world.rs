@@ -12,6 +12,7 @@ use axum::body::{Body, Bytes};
 use hyper::header::{CONTENT_TYPE, HeaderMap};
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -26,6 +27,8 @@ pub const SECOND_GROUP: u32 = 54322;
 pub const NEW_SDK: (&str, &str) = ("X-Daytona-SDK-Version", "0.226.1");
 /// Timeout for any condition that a test waits for.
 pub const TIMEOUT: Duration = Duration::from_secs(15);
+/// A sandbox's limit of open files. Some tests open thousands of connections, and `sudo` lowers the limit to 1024.
+const OPEN_FILES: u64 = 65_536;
 
 pub type Socket = WebSocketStream<TcpStream>;
 
@@ -73,6 +76,9 @@ impl World {
 
     pub async fn with(setup: Setup) -> World {
         assert!(rustix::process::geteuid().is_root(), "these tests start the daemon, which needs root");
+        let maximum = getrlimit(Resource::Nofile).maximum;
+        let current = Some(maximum.unwrap_or(OPEN_FILES).min(OPEN_FILES));
+        setrlimit(Resource::Nofile, Rlimit { current, maximum }).unwrap();
         let dir = tempfile::tempdir().unwrap();
         make_world_accessible(dir.path());
         let etc = dir.path().join("etc");
@@ -144,6 +150,16 @@ impl World {
 
     pub fn pid(&self) -> i32 {
         self.daemon.id() as i32
+    }
+
+    /// Returns the daemon's child processes. gVisor lists their threads too, which are omitted here.
+    pub fn children(&self) -> Vec<i32> {
+        let tasks = std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", self.pid())).unwrap();
+        let is_process = |task: &i32| {
+            let status = std::fs::read_to_string(format!("/proc/{task}/status"));
+            status.is_ok_and(|status| status.contains(&format!("\nTgid:\t{task}\n")))
+        };
+        tasks.split_whitespace().map(|task| task.parse::<i32>().unwrap()).filter(is_process).collect()
     }
 
     pub fn secret(&self) -> &str {
