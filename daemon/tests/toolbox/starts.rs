@@ -1,57 +1,65 @@
 //! Programs that take long to start, and requests that arrive in the meantime.
 
 use std::fs::File;
-use std::os::fd::AsRawFd;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::pin::pin;
+use std::process::{Child, Command};
 
 use futures_util::future::join_all;
-use nix::libc;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
 use crate::channels::{Channel, exec};
-use crate::world::{Setup, World, eventually};
+use crate::world::{Setup, World, eventually, require_programs};
 
-/// A write lease on a program. Executing the program blocks in the kernel until the lease is dropped, as it
-/// would on an unresponsive file system.
-struct Lease(File);
+/// Until it is dropped, blocks the daemon's children when they execute a certain program, as an unresponsive file
+/// system would. It uses strace, because gVisor has no file leases.
+struct ExecBlocker {
+    strace: Child,
+    log: PathBuf,
+}
 
-impl Lease {
-    async fn take(path: &std::path::Path) -> Lease {
-        let lease = Lease(File::open(path).unwrap());
-        // The kernel notifies the holder with SIGIO by default, which would kill this process.
-        const F_SETSIG: i32 = 10;
-        assert!(lease.fcntl(F_SETSIG, libc::SIGWINCH) == 0);
-        eventually("the lease is granted", async || lease.fcntl(libc::F_SETLEASE, libc::F_WRLCK) == 0).await;
-        lease
+impl ExecBlocker {
+    async fn attach(world: &World, program: &Path) -> ExecBlocker {
+        require_programs(&["strace"]);
+        let log = world.dir.path().join("strace.log");
+        let strace = Command::new("strace")
+            .args(["-f", "-e", "trace=execve", "-e", "inject=execve:delay_enter=600s"])
+            .args(["-p", &world.pid().to_string(), "-P", program.to_str().unwrap()])
+            .stderr(File::create(&log).unwrap())
+            .spawn()
+            .unwrap();
+        let blocker = ExecBlocker { strace, log };
+        eventually("strace has attached to the daemon", async || blocker.count(" attached") > 0).await;
+        blocker
     }
 
-    async fn wait_until_blocking(&self) {
-        eventually("a start is blocked", async || self.fcntl(libc::F_GETLEASE, 0) != libc::F_WRLCK).await;
+    fn count(&self, text: &str) -> usize {
+        std::fs::read_to_string(&self.log).unwrap().matches(text).count()
     }
 
-    #[allow(unsafe_code)]
-    fn fcntl(&self, command: i32, argument: i32) -> i32 {
-        // SAFETY: the descriptor is open, and these commands take a number.
-        unsafe { libc::fcntl(self.0.as_raw_fd(), command, argument) }
+    async fn wait_until_blocked(&self, starts: usize) {
+        eventually("the start is blocked", async || self.count("execve(") >= starts).await;
+    }
+
+    /// strace prints this result for a call that ends with the death of its process.
+    async fn wait_until_all_are_killed(&self) {
+        eventually("all blocked children are killed", async || self.count(" = ?") == self.count("execve("))
+            .await;
     }
 }
 
-impl Drop for Lease {
+impl Drop for ExecBlocker {
     fn drop(&mut self) {
-        // A child that another test is spawning may have a copy of the descriptor.
-        self.fcntl(libc::F_SETLEASE, libc::F_UNLCK);
+        // With SIGKILL, strace could not pass on a signal that it has intercepted.
+        kill_process(Pid::from_child(&self.strace), Signal::TERM).unwrap();
+        self.strace.wait().unwrap();
     }
 }
 
 async fn copy_of_sh(world: &World) -> PathBuf {
     assert_eq!(world.execute("cp /bin/sh sh").await["exitCode"], 0);
     world.home().join("sh")
-}
-
-fn children(world: &World) -> usize {
-    let children = std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", world.pid()));
-    children.unwrap().split_whitespace().count()
 }
 
 #[tokio::test]
@@ -91,12 +99,12 @@ async fn blocked_start_delays_no_other_request() {
     let world = World::new().await;
     let program = copy_of_sh(&world).await;
     let mut cat = Channel::opened(&world, &exec("cat")).await;
-    let lease = Lease::take(&program).await;
+    let blocker = ExecBlocker::attach(&world, &program).await;
     let request = json!({ "argv": [program, "-c", "exit 7"] });
     let mut blocked = pin!(world.post("/v2/processes?waitMs=60000", request));
 
     let others = async {
-        lease.wait_until_blocking().await;
+        blocker.wait_until_blocked(1).await;
         world.get("/version").await.expect(200);
         world.get("/e2b/envd/health").await.expect(204);
         assert_eq!(world.execute("echo other").await["result"], "other\n");
@@ -106,7 +114,7 @@ async fn blocked_start_delays_no_other_request() {
     };
     tokio::select! {
         response = &mut blocked => panic!("the start was not blocked: {}", response.text()),
-        () = others => drop(lease),
+        () = others => drop(blocker),
     }
 
     assert_eq!(blocked.await.expect(201).json()["exitCode"], 7);
@@ -120,19 +128,21 @@ async fn disconnect_or_timeout_ends_a_blocked_start() {
     let accounts = std::fs::read_to_string(&passwd).unwrap();
     std::fs::write(&passwd, accounts.replace("/bin/bash", shell.to_str().unwrap())).unwrap();
     crate::identity::set_identity(&world, "root", &[]).await.expect(200);
-    let lease = Lease::take(&shell).await;
+    let blocker = ExecBlocker::attach(&world, &shell).await;
 
     tokio::select! {
         response = world.post("/process/pty", json!({ "id": "t" })) => panic!("{}", response.text()),
-        () = lease.wait_until_blocking() => {}
+        () = blocker.wait_until_blocked(1) => {}
     }
     let channel = Channel::open(&world, &exec("true")).await;
+    blocker.wait_until_blocked(2).await;
     let command = json!({ "command": "true", "timeout": 1 });
     world.post("/process/execute", command).await.expect_error(408, "PROCESS_EXECUTION_TIMEOUT");
     drop(channel);
 
-    eventually("all children are killed", async || children(&world) == 0).await;
-    drop(lease);
+    blocker.wait_until_all_are_killed().await;
+    drop(blocker);
+    eventually("all children are reaped", async || world.children().is_empty()).await;
     world.post("/process/pty", json!({ "id": "t" })).await.expect(201);
 }
 
@@ -151,5 +161,5 @@ async fn concurrent_starts_with_one_name_create_one_process() {
         statuses.sort_unstable();
         assert_eq!(statuses, [201, 409, 409, 409, 409, 409, 409, 409], "{path}");
     }
-    eventually("the daemon has three children", async || children(&world) == 3).await;
+    eventually("the daemon has three children", async || world.children().len() == 3).await;
 }
