@@ -9,12 +9,13 @@
 
 mod exec;
 mod fork;
+mod parameter_file;
 mod syscall;
 
 use std::ffi::CString;
 use std::fs::File;
 use std::io;
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -40,6 +41,16 @@ const START_TIMEOUT: Duration = Duration::from_secs(300);
 /// stack limit, and at most 6 MiB.
 const LARGE_ARGS_BYTES: u64 = 1024 * 1024;
 const LARGE_ARGS_STACK_BYTES: u64 = 32 * 1024 * 1024;
+
+/// Explains a start that has failed with [`io::ErrorKind::ArgumentListTooLong`].
+pub fn too_long_message() -> &'static str {
+    match kernel::has_small_exec_limit() {
+        true => {
+            "the arguments or the environment exceed gVisor's limit of 2 MiB; pass large values in a file"
+        }
+        false => "the arguments and environment exceed Linux's limit of 6 MiB; pass large values in a file",
+    }
+}
 
 #[derive(Clone)]
 pub struct Launch {
@@ -176,10 +187,15 @@ impl Launcher {
     /// Forks, and waits until the child has executed the program.
     async fn spawn(
         &self,
-        launch: Launch,
+        mut launch: Launch,
         streams: Streams,
         extra_fd: Option<BorrowedFd<'_>>,
     ) -> io::Result<Running> {
+        let parameters = match kernel::has_small_exec_limit() && extra_fd.is_none() {
+            true => parameter_file::extract(&mut launch)?,
+            false => None,
+        };
+        let extra_fd = parameters.as_ref().map(|file| file.as_fd()).or(extra_fd);
         let (status_writer, mut status) = output_pipe()?;
         let mut starting = self.fork(self.setup(launch)?, streams, extra_fd, status_writer)?;
         let (pid, exit) = (starting.pid, starting.exit.clone());

@@ -27,7 +27,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::unix::pipe;
 use tokio::time::Instant;
 
-use crate::child::launch::{Input, Launch, Launcher};
+use crate::child::launch::{Input, Launch, Launcher, too_long_message};
 use crate::child::output::Stream;
 use crate::child::output::interleaved::{Interleaved, Source};
 use crate::child::output::transcript::Transcript;
@@ -100,9 +100,7 @@ pub async fn run(launcher: &Launcher, run: Run) -> Result<Response, ApiError> {
     let (mut running, output) = match started {
         Ok(running) => running,
         Err(error) if error.kind() == io::ErrorKind::ArgumentListTooLong => {
-            return Err(ApiError::too_large(
-                "the arguments and environment exceed Linux's limit of 6 MiB; pass large values in a file",
-            ));
+            return Err(ApiError::too_large(too_long_message()));
         }
         Err(error) => return Ok(not_started(-1, &format!("could not start {description}: {error}"))),
     };

@@ -65,6 +65,11 @@ pub fn should_share_memory_until_exec() -> bool {
     is_gvisor()
 }
 
+/// Returns whether `execve` accepts only 2 MiB of arguments and 2 MiB of variables, whatever the stack limit.
+pub fn has_small_exec_limit() -> bool {
+    is_gvisor()
+}
+
 /// Returns whether pipes support packet mode (`O_DIRECT`).
 pub fn has_packet_pipes() -> bool {
     !is_gvisor()

@@ -7,7 +7,7 @@ use super::{Channel, Job, JobExit, JobHandle, JobSpec, JobState};
 use crate::child::command_line;
 use crate::child::environment::{ProgramEnv, Variables};
 use crate::child::handle::{Process, ProcessOutput, Stdio, Target};
-use crate::child::launch::Launch;
+use crate::child::launch::{Launch, too_long_message};
 use crate::child::output::interleaved::Source;
 use crate::exec::login_shell::ShellInput;
 use crate::http::errors::ApiError;
@@ -133,9 +133,7 @@ fn describe(launch: &Launch) -> String {
 
 fn start_error(description: &str, error: &std::io::Error) -> ApiError {
     if error.kind() == std::io::ErrorKind::ArgumentListTooLong {
-        let message =
-            "the arguments and environment exceed Linux's limit of 6 MiB; pass large values in a file";
-        return ApiError::too_large(message);
+        return ApiError::too_large(too_long_message());
     }
     ApiError::process_start_failed(format!("could not start {description}: {error}"))
 }
