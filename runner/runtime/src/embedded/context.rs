@@ -188,10 +188,7 @@ impl HostContext {
             }
             match sandbox.live().filter(|_| is_suspended) {
                 // The memory was fully saved, so finish the suspend.
-                Some(live) if live.is_guest_paused() => {
-                    live.cgroup.kill()?;
-                    live.cgroup.thaw()?;
-                }
+                Some(live) if live.is_guest_paused() => live.kill()?,
                 // A restore was in progress.
                 Some(_) => memory::discard(&sandbox)?,
                 // A restore was in progress, and the sandbox may have resumed and modified its disk.

@@ -150,7 +150,7 @@ fn write_to(dir: &Path, context: &HostContext, sandbox: &Sandbox, live: &Live) -
         }
         // Only a compromised gVisor would write more than its memory limit.
         if bytes_in(dir)? > raised_limit + HEADROOM_BYTES {
-            live.cgroup.kill()?;
+            live.kill()?;
             return Err(io::Error::other(
                 "it was terminated, because its saved state exceeded its memory limit",
             ));

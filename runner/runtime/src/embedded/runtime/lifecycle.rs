@@ -1,11 +1,9 @@
 //! Starts, suspends, restores and stops one run of a sandbox.
 
-use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use rustix::process::Signal;
 use tokio::sync::OwnedMutexGuard;
 
 use super::{Shared, host};
@@ -145,20 +143,9 @@ pub(super) async fn terminate(sandbox: &Sandbox, grace: Duration) -> Result<(), 
     let Some(live) = sandbox.live() else { return Ok(()) };
     // A paused guest cannot shut down gracefully.
     let grace = if live.is_guest_paused() { Duration::ZERO } else { grace };
-    if grace.is_zero() {
-        // Otherwise a command could die first, and the daemon would report that to clients as an ordinary exit.
-        live.signal(Signal::STOP);
-        // Kill before thawing. The sandbox may have failed over to another node and must not run here, even
-        // briefly.
-        live.cgroup.kill().map_err(host("kill a sandbox"))?;
-    }
-    // Frozen processes do not handle SIGTERM, and in cgroup v1 not even SIGKILL.
-    match live.cgroup.thaw() {
-        // The sandbox has already exited, and `watch` has removed its cgroup.
-        Err(error) if error.kind() == ErrorKind::NotFound => {}
-        thawed => thawed.map_err(host("thaw a sandbox"))?,
-    }
     if !grace.is_zero() {
+        // Frozen processes do not handle SIGTERM.
+        live.thaw_to_exit().map_err(host("thaw a sandbox"))?;
         let task_live = live.clone();
         blocking(move || {
             task_live.run.kernel.terminate(&task_live);
@@ -169,10 +156,7 @@ pub(super) async fn terminate(sandbox: &Sandbox, grace: Duration) -> Result<(), 
             return Ok(());
         }
     }
-    live.signal(Signal::KILL);
-    if !live.has_left_cgroup() {
-        live.cgroup.lift_disk_limits();
-    }
+    live.kill().map_err(host("kill a sandbox"))?;
     match live.wait_for_exit(KILL_TIMEOUT).await {
         true => Ok(()),
         false => Err(RuntimeError::TimedOut("a sandbox's processes did not exit after SIGKILL".into())),

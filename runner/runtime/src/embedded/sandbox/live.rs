@@ -43,6 +43,8 @@ pub(crate) struct Live {
     is_waiting_for_disk: AtomicBool,
     /// Set under the lock of `freeze_reasons`, before another sandbox can take over the cgroup.
     has_left_cgroup: AtomicBool,
+    /// Set by [`Live::kill`]. A killed sandbox must not stay frozen, because on cgroup v1 it could not exit.
+    is_killed: AtomicBool,
     /// Whether gVisor has paused the guest, independently of the cgroup freezer.
     is_guest_paused: AtomicBool,
     /// When a failed flush of the guest was last logged.
@@ -86,6 +88,7 @@ impl Live {
             barrier: RwLock::default(),
             is_waiting_for_disk,
             has_left_cgroup: AtomicBool::new(false),
+            is_killed: AtomicBool::new(false),
             is_guest_paused,
             flush_warned_at: Mutex::default(),
             stop_requested,
@@ -155,7 +158,7 @@ impl Live {
         match *reasons == FreezeReasons::default() {
             _ if self.has_left_cgroup() => Ok(()),
             true => self.cgroup.thaw(),
-            false => self.cgroup.begin_freeze(),
+            false => self.cgroup.begin_freeze().and(self.thaw_if_killed()),
         }
     }
 
@@ -236,7 +239,37 @@ impl Live {
         match *reasons == FreezeReasons::default() {
             _ if self.has_left_cgroup() => Ok(()),
             true => self.cgroup.thaw(),
-            false => self.cgroup.freeze(),
+            false => self.cgroup.freeze().and(self.thaw_if_killed()),
+        }
+    }
+
+    /// Follows every freeze. [`Live::kill`] does not wait for a freeze in progress, which would undo its thaw.
+    fn thaw_if_killed(&self) -> io::Result<()> {
+        if self.is_killed.load(Ordering::SeqCst) { self.cgroup.thaw() } else { Ok(()) }
+    }
+
+    /// Kills all processes without waiting for them. If they are frozen, they never run again.
+    pub(crate) fn kill(&self) -> io::Result<()> {
+        if self.has_left_cgroup() {
+            return Ok(());
+        }
+        // Otherwise a command could die first, and the daemon would report that to clients as an ordinary exit.
+        self.signal(Signal::STOP);
+        // Kill before thawing. The sandbox may have failed over to another node and must not run here, even briefly.
+        let killed = self.cgroup.kill();
+        self.signal(Signal::KILL);
+        killed?;
+        self.cgroup.lift_disk_limits();
+        self.is_killed.store(true, Ordering::SeqCst);
+        self.thaw_to_exit()
+    }
+
+    /// Thaws a sandbox that is about to exit, whatever it is frozen for.
+    pub(crate) fn thaw_to_exit(&self) -> io::Result<()> {
+        match self.cgroup.thaw() {
+            // The sandbox has already exited, and its cgroup is removed.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            thawed => thawed,
         }
     }
 
@@ -305,13 +338,38 @@ mod tests {
     use super::*;
     use crate::embedded::isolation::cgroup::Cgroups;
 
-    /// Needs root, like the tests that run sandboxes.
-    #[test]
-    fn an_exited_run_does_not_freeze_or_thaw_the_next_sandbox_in_its_slot() {
+    /// Returns a run without processes. Needs root, like the tests that run sandboxes.
+    fn empty_run() -> (Cgroups, Arc<Live>) {
         let cgroups = Cgroups::open(NodeId(rand::random()), None).unwrap();
         let run = serde_json::from_str(r#"{"slot":0,"pid":1,"started_at":0}"#).unwrap();
         let handle = || File::open("/dev/null").unwrap().into();
-        let live = Arc::new(Live::new(run, handle(), cgroups.create(0).unwrap(), handle(), None).unwrap());
+        let live = Live::new(run, handle(), cgroups.create(0).unwrap(), handle(), None).unwrap();
+        (cgroups, Arc::new(live))
+    }
+
+    #[test]
+    fn a_killed_sandbox_does_not_stay_frozen() {
+        let (cgroups, live) = empty_run();
+        let is_frozen = || live.cgroup.is_frozen().unwrap();
+        live.pause().unwrap();
+        let volume_read = live.clone().freeze_for_volume().unwrap();
+        let mut states = vec![is_frozen()];
+
+        live.kill().unwrap();
+        states.push(is_frozen());
+        // The pause is still a reason to freeze the sandbox.
+        drop(volume_read);
+        states.push(is_frozen());
+        live.set_waiting_for_disk(true).unwrap();
+        states.push(is_frozen());
+
+        live.cgroup.remove().and_then(|()| cgroups.teardown()).unwrap();
+        assert_eq!(states, [true, false, false, false]);
+    }
+
+    #[test]
+    fn an_exited_run_does_not_freeze_or_thaw_the_next_sandbox_in_its_slot() {
+        let (cgroups, live) = empty_run();
         let guards = [live.clone().freeze_for_volume().unwrap(), live.clone().freeze_for_volume().unwrap()];
         live.leave_cgroup();
         let next = cgroups.create(0).unwrap();
