@@ -431,16 +431,31 @@ async fn forwarded_socket_is_user_owned_and_replaces_only_stale_sockets() {
 
     let (mut listener, _) = listen(&world, at()).await;
     assert_eq!(std::fs::metadata(&path).unwrap().uid(), UID);
-    let mut second = Channel::open(&world, &program(ChannelProgram::Listen(at()))).await;
-    assert_eq!(second.next().await.unwrap().0, FrameKind::Refused);
     let open = program(ChannelProgram::ConnectUnix { path: path.to_str().unwrap().into() });
     let mut client = Channel::opened(&world, &open).await;
     let mut server = accept(&world, &mut listener).await;
     client.send(FrameKind::Stdin, b"through").await;
     assert_eq!(server.read_until("through").await, "through");
+    let mut second = Channel::open(&world, &program(ChannelProgram::Listen(at()))).await;
+    assert_eq!(second.next().await.unwrap().0, FrameKind::Refused);
 
     drop(listener);
     crate::world::eventually("the socket is gone", async || !path.exists()).await;
+}
+
+#[tokio::test]
+async fn forwarding_to_a_socket_in_use_does_not_connect_to_its_server() {
+    let world = World::new().await;
+    let path = world.home().join("used.sock");
+    let server = std::os::unix::net::UnixListener::bind(&path).unwrap();
+    server.set_nonblocking(true).unwrap();
+    std::os::unix::fs::chown(&path, Some(UID), None).unwrap();
+    let at = ListenAt::Unix { path: path.to_str().unwrap().into() };
+
+    let mut refused = Channel::open(&world, &program(ChannelProgram::Listen(at))).await;
+
+    assert_eq!(refused.next().await.unwrap().0, FrameKind::Refused);
+    assert_eq!(server.accept().map(drop).map_err(|error| error.kind()), Err(std::io::ErrorKind::WouldBlock));
 }
 
 /// Postgres and D-Bus authenticate clients by their peer credentials.
