@@ -160,11 +160,11 @@ def measure(
 
 
 def print_table(rows: dict[str, dict[str, list[float]]]) -> None:
-    print("| measurement | Atoll: median | n | reference | median | n | Atoll ÷ reference |")
-    print("|---|---|---|---|---|---|---|")
+    print("| measurement | Atoll: median | p99 | n | reference | median | p99 | n | Atoll ÷ reference |")
+    print("|---|---|---|---|---|---|---|---|---|")
     for label, columns in rows.items():
         medians = {name: statistics.median(samples) for name, samples in columns.items()}
-        cells = {name: f"{1000 * medians[name]:.1f} ms | {len(samples)}" for name, samples in columns.items()}
+        cells = {name: f"{1000 * medians[name]:.1f} ms | – | {len(values)}" for name, values in columns.items()}
         for name in COLUMNS:
             if name != ATOLL and name in columns:
                 print(f"| {label} | {cells[ATOLL]} | {name} | {cells[name]} | {medians[ATOLL] / medians[name]:.2f} |")

@@ -88,8 +88,13 @@ TARGETS = [
     Target("E2B create", "e2b", "create", "≤ 1.2 ×", "the Daytona API"),
     Target("E2B command, as the SDKs send it", "e2b", "second exec", "≤ 1.2 ×", "the Daytona API"),
     Target("E2B command, without a login shell", "e2b", "without a login", "≤ 1.2 ×", "the Daytona API"),
-    Target("Pause on gVisor", "gvisor", "gVisor: pause", "≤ 46 ms"),
-    Target("Resume on gVisor", "gvisor", "gVisor: start", "≤ 42 ms"),
+    Target("Create on gVisor, 50 in a row", "gvisor-create", "consecutive", "≤ 0.2 ×", "Docker with runsc"),
+    Target("Create on gVisor, one per second", "gvisor-create", "per second", "≤ 0.2 ×", "Docker with runsc"),
+    Target("Command on gVisor", "gvisor-operations", "a later command", "≤ 0.4 ×", "release 0.3.0"),
+    Target("Pause on gVisor", "gvisor-operations", "until the state", "≤ 0.5 ×", "release 0.3.0"),
+    Target("Resume on gVisor", "gvisor-operations", "resume", "≤ 0.5 ×", "release 0.3.0"),
+    Target("100 forks on gVisor", "gvisor-operations", "100 forks", "≤ 0.33 ×", "release 0.3.0"),
+    Target("Copy, search and delete a tree on gVisor", "gvisor-operations", "copy", "≤ 5 ×", "Docker with runc"),
 ]
 
 
