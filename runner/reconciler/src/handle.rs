@@ -11,7 +11,7 @@ use atoll_api::egress::{EgressEvent, EgressLog};
 use atoll_api::ids::{Generation, SandboxId};
 use atoll_images::ImageSource;
 use atoll_runtime::{
-    ByteStream, CommittedImage, Finding, Incarnation, Outgoing, Runtime, RuntimeError, blocking,
+    ByteStream, CommittedImage, Finding, Flush, Incarnation, Outgoing, Runtime, RuntimeError, blocking,
 };
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -309,7 +309,8 @@ impl RunnerHandle {
         // While the sandbox is still running, flush its changes to disk and pre-copy them if they are large.
         let since = policy.last.as_ref().map(|last| last.mark);
         let text = |error: RuntimeError| error.to_string();
-        let has_changed = self.operations.has_changed(incarnation, since).await.map_err(text)?;
+        let has_changed =
+            self.operations.has_changed(incarnation, since, Flush::BestEffort).await.map_err(text)?;
         let precopied = match has_changed {
             true => self.operations.precopy(incarnation, policy).await,
             false => policy.clone(),
@@ -342,7 +343,7 @@ impl RunnerHandle {
     /// Requests an immediate checkpoint if the disk has changed since mark `since`. Returns whether it has
     /// changed.
     pub async fn save(&self, incarnation: Incarnation, since: Option<u64>) -> Result<bool, RuntimeError> {
-        let has_changed = self.operations.has_changed(incarnation, since).await?;
+        let has_changed = self.operations.has_changed(incarnation, since, Flush::BestEffort).await?;
         if has_changed {
             self.request_checkpoint(incarnation, 0).await?;
         }
@@ -366,8 +367,9 @@ impl RunnerHandle {
         &self,
         incarnation: Incarnation,
         since: Option<u64>,
+        flush: Flush,
     ) -> Result<bool, RuntimeError> {
-        self.operations.has_changed(incarnation, since).await
+        self.operations.has_changed(incarnation, since, flush).await
     }
 
     /// See [`atoll_runtime::DiskPressure::frozen_for_disk`]. Never completes without that capability.

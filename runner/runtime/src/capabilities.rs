@@ -12,6 +12,7 @@ use atoll_api::ids::SandboxId;
 use atoll_api::isolation::Isolation;
 #[cfg(doc)]
 use atoll_api::runner::RunnerEgress;
+use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 
 use crate::image::{CommittedImage, Digest, Image, Layer};
@@ -24,8 +25,14 @@ use crate::runtime::{Incarnation, LayerTar, RuntimeError};
 #[async_trait]
 pub trait Checkpoints: Send + Sync {
     /// Returns whether the disk has changed since the checkpoint `since`. This is cheap if it has not.
-    /// Otherwise the changes are synced, so that reading them is fast.
-    async fn has_changed(&self, incarnation: Incarnation, since: Option<u64>) -> Result<bool, RuntimeError>;
+    /// Otherwise the changes are synced, so that reading them is fast. The virtual machines that write to the disk
+    /// are flushed first.
+    async fn has_changed(
+        &self,
+        incarnation: Incarnation,
+        since: Option<u64>,
+        flush: Flush,
+    ) -> Result<bool, RuntimeError>;
     /// Returns the size of the next layer after the checkpoint `since` if it is known to exceed `bytes_max`. This is
     /// cheap if the changes are small, or if the whole disk is within the limit.
     async fn oversized_changes(
@@ -158,6 +165,16 @@ pub trait RunnerConnection: Send + Sync {
     /// On expiry, all sandboxes except `spared` are frozen and cannot start or resume until the next renewal.
     /// The runner enforces this on behalf of the runtime that it serves.
     async fn lease(&self, ttl: Option<Duration>, spared: Vec<Incarnation>) -> Result<bool, RuntimeError>;
+}
+
+/// What happens if a virtual machine does not pass its dirty pages to the host in time.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Flush {
+    /// The disk is read without them, as after a power loss.
+    #[default]
+    BestEffort,
+    /// The call fails.
+    Required,
 }
 
 /// A disk's changes since a checkpoint, returned by [`Checkpoints::changes`].

@@ -23,7 +23,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 use crate::capabilities::{
-    BucketMounts, Changes, Checkpoints, DiskPressure, EgressTraffic, EngineCommits, IndexedLayers,
+    BucketMounts, Changes, Checkpoints, DiskPressure, EgressTraffic, EngineCommits, Flush, IndexedLayers,
     MemoryImages, RunnerConnection, SelfTest,
 };
 use crate::daemon_sample::DaemonSample;
@@ -45,6 +45,8 @@ pub enum FakeCall {
     Resume,
     Commit,
     HasChanged,
+    /// The part of [`FakeCall::HasChanged`] that only [`Flush::Required`] has.
+    RequiredFlush,
     Changes,
     SetEgress,
     Resize,
@@ -600,8 +602,16 @@ impl Runtime for FakeRuntime {
 
 #[async_trait]
 impl Checkpoints for FakeRuntime {
-    async fn has_changed(&self, incarnation: Incarnation, since: Option<u64>) -> Result<bool, RuntimeError> {
+    async fn has_changed(
+        &self,
+        incarnation: Incarnation,
+        since: Option<u64>,
+        flush: Flush,
+    ) -> Result<bool, RuntimeError> {
         self.record_call(FakeCall::HasChanged, Some(incarnation)).await?;
+        if flush == Flush::Required {
+            self.record_call(FakeCall::RequiredFlush, Some(incarnation)).await?;
+        }
         let host = self.host.lock();
         Ok(host.sandboxes.get(&incarnation).ok_or(RuntimeError::NotFound)?.writes != since.unwrap_or(0))
     }

@@ -27,7 +27,7 @@ mod uptime;
 
 pub use blocking::blocking;
 pub use capabilities::{
-    BucketMounts, Changes, Checkpoints, DiskPressure, EgressTraffic, EngineCommits, IndexedLayers,
+    BucketMounts, Changes, Checkpoints, DiskPressure, EgressTraffic, EngineCommits, Flush, IndexedLayers,
     MemoryImages, Outgoing, RunnerConnection, SelfTest, Unsupported,
 };
 pub use daemon_sample::DaemonSample;

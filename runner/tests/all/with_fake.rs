@@ -8,7 +8,9 @@ use atoll_api::ids::Generation;
 use atoll_api::runner::RunnerSpec;
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_images::store::{ConfigChange, Registries, Store, StoreConfig};
-use atoll_reconciler::{Origin, ReadyError, ReportKind, RunnerConfig, RunnerDialError};
+use atoll_reconciler::{
+    CheckpointPolicy, MigrationScope, Origin, ReadyError, ReportKind, RunnerConfig, RunnerDialError,
+};
 use atoll_runtime::fake::{FakeCall, FakeDaemon, FakeLayer, FakeRuntime, Fault};
 use atoll_runtime::{Exit, RuntimeError};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -321,6 +323,29 @@ async fn capture_creates_image_and_resumes_sandbox() {
     let image = store.resolve(&captured.reference).await.unwrap();
     assert_eq!(image.layers.len(), 2, "the base layer and the sandbox's changes");
     harness.runner.dial(sandbox(1), Generation(1), Target::Daemon).await.unwrap();
+}
+
+#[tokio::test]
+async fn failed_flush_fails_a_capture_but_not_a_move() {
+    let (fake, dir) = (FakeRuntime::new(), TestDir::new());
+    let (store, image) = store_with_image(&dir).await;
+    let runtime = through(Arc::new(fake.clone()), &dir);
+    let mut harness = Harness::start_with(dir.config(DAEMON), runtime, Arc::new(store)).await.unwrap();
+    harness.place(1, spec(&image));
+    harness.until_running(1).await;
+    fake.write(incarnation(1, 1));
+    fake.set_fault(FakeCall::RequiredFlush, Some(Fault::Error(RuntimeError::Host("not flushed".into()))));
+
+    harness.request_capture(1, 1);
+    let reason = harness.until_captured(1).await.unwrap_err();
+    assert!(reason.contains("not flushed"), "{reason}");
+    assert_eq!(fake.calls(FakeCall::Pause), 0);
+
+    // A move takes the same checkpoint as an automatic restore point.
+    let name = "atoll.internal/o/s".to_owned();
+    let policy = CheckpointPolicy { name, interval: None, last: None, restore_point_ms: 0, is_stale: false };
+    let released = harness.runner.release(incarnation(1, 1), &policy, MigrationScope::Disk).await.unwrap();
+    assert!(released.disk.is_some());
 }
 
 #[tokio::test]

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
-use atoll_runtime::{Changes, Runtime};
+use atoll_runtime::{Changes, Flush, Runtime};
 use tokio::io::AsyncReadExt;
 
 use crate::TestCase;
@@ -25,7 +25,14 @@ pub struct Checkpoint {
 }
 
 pub async fn take_checkpoint(runtime: &dyn Runtime, since: Option<u64>) -> Checkpoint {
-    assert!(runtime.checkpoints().unwrap().has_changed(incarnation(1, 1), since).await.unwrap());
+    assert!(
+        runtime
+            .checkpoints()
+            .unwrap()
+            .has_changed(incarnation(1, 1), since, Flush::BestEffort)
+            .await
+            .unwrap()
+    );
     runtime.pause(incarnation(1, 1)).await.unwrap();
     let checkpoint =
         read(runtime.checkpoints().unwrap().changes(incarnation(1, 1), since).await.unwrap()).await;
@@ -62,12 +69,26 @@ fn precopy(host: &Host) {
         harness.until_running(1).await;
         let mut stack = vec![take_checkpoint(&*runtime, None).await];
         let since = stack[0].mark;
-        assert!(runtime.checkpoints().unwrap().has_changed(incarnation(1, 1), Some(since)).await.is_ok());
+        assert!(
+            runtime
+                .checkpoints()
+                .unwrap()
+                .has_changed(incarnation(1, 1), Some(since), Flush::BestEffort)
+                .await
+                .is_ok()
+        );
         let little = runtime.checkpoints().unwrap().read_ahead(incarnation(1, 1), Some(since)).await.unwrap();
         assert!(little.is_none(), "small changes are not pre-copied");
         run(&harness.runner, 1, WRITE).await;
 
-        assert!(runtime.checkpoints().unwrap().has_changed(incarnation(1, 1), Some(since)).await.unwrap());
+        assert!(
+            runtime
+                .checkpoints()
+                .unwrap()
+                .has_changed(incarnation(1, 1), Some(since), Flush::BestEffort)
+                .await
+                .unwrap()
+        );
         let precopied =
             runtime.checkpoints().unwrap().read_ahead(incarnation(1, 1), Some(since)).await.unwrap();
         let precopied = read(precopied.expect("80 MB is enough to pre-copy")).await;
@@ -110,13 +131,13 @@ fn are_incremental(host: &Host) {
         // Delayed writeback must not register as a change.
         for _ in 0..3 {
             tokio::time::sleep(Duration::from_millis(200)).await;
-            assert!(!runtime.checkpoints().unwrap().has_changed(incarnation(1, 1), Some(first.mark)).await.unwrap());
+            assert!(!runtime.checkpoints().unwrap().has_changed(incarnation(1, 1), Some(first.mark), Flush::BestEffort).await.unwrap());
         }
 
         // Metadata-only changes are detected.
         for change in ["mkdir /root/empty", "chmod 700 /root/empty", "rmdir /root/empty", "mv /root/large.txt /root/moved.txt"] {
             run(&harness.runner, 1, change).await;
-            assert!(runtime.checkpoints().unwrap().has_changed(incarnation(1, 1), Some(first.mark)).await.unwrap(), "{change}");
+            assert!(runtime.checkpoints().unwrap().has_changed(incarnation(1, 1), Some(first.mark), Flush::BestEffort).await.unwrap(), "{change}");
         }
         run(&harness.runner, 1, "mv /root/moved.txt /root/large.txt").await;
         tokio::time::sleep(Duration::from_millis(50)).await;

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use atoll_runtime::Runtime;
+use atoll_runtime::{Flush, Runtime};
 
 use crate::TestCase;
 use crate::checkpoints::{content_of, read};
@@ -53,7 +53,7 @@ async fn overwrite_during_read_ahead(
     let (disk, name) = (incarnation(disk, 1), format!("{dir}/file"));
     run(&harness.runner, 1, &format!("head -c {FILE_BYTES} /dev/urandom > /{name}")).await;
     let file = host.uppers().into_iter().map(|upper| upper.join(&name)).find(|file| file.exists()).unwrap();
-    assert!(runtime.checkpoints().unwrap().has_changed(disk, None).await.unwrap());
+    assert!(runtime.checkpoints().unwrap().has_changed(disk, None, Flush::BestEffort).await.unwrap());
     let modified = || fs::metadata(&file).unwrap().modified().unwrap();
     let (created, throttle) = (modified(), Throttle::new(host, &file));
 
@@ -74,7 +74,7 @@ async fn overwrite_during_read_ahead(
     assert_eq!(written.exit_code, 0, "{written:?}");
 
     let mut content = content_of(&last.tar, &name);
-    if runtime.checkpoints().unwrap().has_changed(disk, Some(last.mark)).await.unwrap() {
+    if runtime.checkpoints().unwrap().has_changed(disk, Some(last.mark), Flush::BestEffort).await.unwrap() {
         runtime.pause(disk).await.unwrap();
         last = read(runtime.checkpoints().unwrap().changes(disk, Some(last.mark)).await.unwrap()).await;
         runtime.resume(disk).await.unwrap();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use atoll_api::runner::RunnerSpec;
 use atoll_api::sandbox::{Phase, VolumeMount, Volumes};
 use atoll_reconciler::ReportKind;
-use atoll_runtime::{FoundState, Runtime};
+use atoll_runtime::{Flush, FoundState, Runtime};
 use tokio::io::AsyncReadExt;
 
 use crate::TestCase;
@@ -86,7 +86,7 @@ fn are_restored(host: &Host) {
         harness.until_running(1).await;
         run(&harness.runner, 1, SETUP).await;
         let read = async |since| {
-            assert!(runtime.checkpoints().unwrap().has_changed(incarnation(VOLUME, 1), since).await.unwrap());
+            assert!(runtime.checkpoints().unwrap().has_changed(incarnation(VOLUME, 1), since, Flush::BestEffort).await.unwrap());
             runtime.pause(incarnation(VOLUME, 1)).await.unwrap();
             let mut changes = runtime.checkpoints().unwrap().changes(incarnation(VOLUME, 1), since).await.unwrap();
             let mut tar = Vec::new();

@@ -10,7 +10,7 @@ use atoll_api::sandbox::{Desired, Phase};
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::state::region::{CaptureOutcome, SandboxRecord, SavedDisk};
-use atoll_runtime::Incarnation;
+use atoll_runtime::{Flush, Incarnation};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
 use tokio_util::sync::CancellationToken;
@@ -48,7 +48,7 @@ impl Owner {
                     let sandbox_id = incarnation.sandbox_id;
                     // If the runner returns an error, retry on the next tick.
                     if known_changed.get(&sandbox_id) == Some(&version)
-                        || owner.runner.has_changed(incarnation, last.mark).await.ok()?
+                        || owner.runner.has_changed(incarnation, last.mark, Flush::BestEffort).await.ok()?
                     {
                         return Some((sandbox_id, version));
                     }

@@ -45,6 +45,12 @@ impl Disk {
     pub fn for_diff(id: SandboxId, record: &SandboxRecord) -> Disk {
         Disk { purpose: Purpose::Diff, ..Disk::new(id, record) }
     }
+
+    /// Makes the save fail unless the virtual machines that write to the disk flush their dirty pages. A stop must not
+    /// require that, because a guest could block it.
+    pub fn requiring_flush(self) -> Disk {
+        Disk { purpose: Purpose::FlushedSave, ..self }
+    }
 }
 
 /// A disk that is not saved.

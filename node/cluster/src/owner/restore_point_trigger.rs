@@ -9,7 +9,7 @@ use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamHeader, call, read_message, respond};
 use atoll_reconciler::RunnerHandle;
-use atoll_runtime::{Incarnation, RuntimeError};
+use atoll_runtime::{Flush, Incarnation, RuntimeError};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -30,6 +30,8 @@ struct CheckpointRequest {
     restore_point_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_for_diff: bool,
+    #[serde(default)]
+    flush: Flush,
 }
 
 impl CheckpointRequest {
@@ -41,6 +43,7 @@ impl CheckpointRequest {
             mark,
             restore_point_ms: None,
             is_for_diff: false,
+            flush: Flush::BestEffort,
         }
     }
 
@@ -66,6 +69,8 @@ pub enum Scheduled {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
     Save,
+    /// Like [`Purpose::Save`], but the request fails if a virtual machine does not flush its writes.
+    FlushedSave,
     /// The checkpoint is only read, and stays out of the sandbox's automatic history.
     Diff,
 }
@@ -91,6 +96,7 @@ impl RestorePointTrigger {
             mark: saved_mark,
             restore_point_ms: Some(restore_point_ms),
             is_for_diff: purpose == Purpose::Diff,
+            flush: if purpose == Purpose::FlushedSave { Flush::Required } else { Flush::BestEffort },
             ..CheckpointRequest::new(sandbox_id, record)
         };
         match owner == self.link.local_node() {
@@ -133,7 +139,7 @@ impl RestorePointTrigger {
     }
 
     async fn schedule(&self, request: CheckpointRequest, restore_point_ms: u64) -> Result<Scheduled, String> {
-        match self.runner.has_changed(request.incarnation(), request.mark).await {
+        match self.runner.has_changed(request.incarnation(), request.mark, request.flush).await {
             Ok(true) => {}
             Ok(false) if request.mark.is_some() => return Ok(Scheduled::Unchanged),
             // Without a mark, any runtime with checkpoints reports changes.

@@ -315,6 +315,7 @@ impl RegionHandler {
         }
         let mut disks = self.disks.volumes_to_save(&view.record);
         disks.insert(0, disk_saver::Disk::new(view.sandbox_id, &view.record));
+        let disks = disks.into_iter().map(disk_saver::Disk::requiring_flush).collect();
         self.disks.save(disks, Instant::now() + CHECKPOINT_TIMEOUT).await?;
         self.find(caller, sandbox)
     }
@@ -328,6 +329,7 @@ impl RegionHandler {
         if view.record.storage.is_unsaved && self.disks.can_replicate() {
             disks.push(disk_saver::Disk::new(view.sandbox_id, &view.record));
         }
+        let disks = disks.into_iter().map(disk_saver::Disk::requiring_flush).collect();
         self.disks.save(disks, deadline).await?;
         Ok(deadline)
     }

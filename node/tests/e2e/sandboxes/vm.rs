@@ -34,7 +34,8 @@ pub fn tests() -> Vec<Trial> {
         trial("the_class_linux_vm_can_select_the_level", by_class),
         trial("loop_and_fuse_mounts_work", mounts),
         trial("docker_runs_and_keeps_its_volumes", docker),
-        trial("a_capture_includes_mapped_pages_and_survives_a_silent_guest", captures),
+        trial("a_capture_includes_mapped_pages", captures),
+        trial("a_silent_guest_fails_explicit_saves_but_can_be_stopped", silent_guest),
         trial("memory_stays_in_the_guest", memory),
         trial("a_panic_or_oom_ends_only_its_sandbox_and_gives_the_reason", failures),
         Suite::VmIsolation.test("a_node_whose_guest_does_not_boot_does_not_offer_the_level", || {
@@ -194,11 +195,29 @@ fn captures(world: &World) {
     run(world, &sandbox, WRITE_MAPPED);
     assert_eq!(run(world, &fork(world, &sandbox), "cat mapped"), "dirty");
 
+    change_state(world, &sandbox, "pause", "paused");
+    post(world, &sandbox, "backup", json!({})).expect(200);
+    assert_eq!(run(world, &fork(world, &sandbox), "cat mapped"), "dirty");
+}
+
+fn silent_guest(world: &World) {
+    let sandbox = create(world);
+    let assert_fails = |action: &str, body: Value, status: u16| {
+        let failed = post(world, &sandbox, action, body).expect(status);
+        assert!(failed.body.contains("did not flush its writes"), "{action}: {}", failed.body);
+    };
     // Without its console's driver, the guest no longer receives the runner's requests.
     let unbind = "cd /sys/bus/virtio/drivers/virtio_console && echo virtio* | sudo tee unbind";
     run(world, &sandbox, &format!("echo later >file && {unbind}"));
-    assert_eq!(run(world, &fork(world, &sandbox), "cat file"), "later");
+
+    assert_fails("backup", json!({}), 503);
+    assert_fails("checkpoints", json!({}), 409);
+    assert_fails("snapshot", json!({ "name": "incomplete" }), 503);
+    change_state(world, &sandbox, "pause", "paused");
+    assert_fails("backup", json!({}), 503);
+
     change_state(world, &sandbox, "stop", "stopped");
+    assert_eq!(run(world, &fork(world, &sandbox), "cat file"), "later");
 }
 
 fn memory(world: &World) {

@@ -3,7 +3,7 @@
 
 use atoll_images::store::BlobWriter;
 use atoll_runtime::{
-    Changes, CommittedImage, Image, Incarnation, Layer, LayerTar, RuntimeError, Unsupported,
+    Changes, CommittedImage, Flush, Image, Incarnation, Layer, LayerTar, RuntimeError, Unsupported,
 };
 
 use super::Operations;
@@ -96,7 +96,8 @@ impl Operations {
         mode: Quiesce,
     ) -> Result<(CommittedImage, Option<u64>), OperationError> {
         let policy = self.at_head(incarnation, policy);
-        let taken = match (self.extend_chain(incarnation, &policy, mode).await?, &policy.last) {
+        let extended = self.extend_chain(incarnation, &policy, mode, Flush::Required).await?;
+        let taken = match (extended, &policy.last) {
             (Some(taken), _) => taken,
             (None, Some(last)) if self.is_intact(incarnation, &policy).await? => last.clone(),
             (None, Some(_)) => self.checkpoint_quiesced(incarnation, &policy, mode).await?,
@@ -116,7 +117,7 @@ impl Operations {
         mode: Quiesce,
     ) -> Result<Option<CheckpointTaken>, OperationError> {
         let head = self.at_head(incarnation, policy);
-        let taken = self.extend_chain(incarnation, &head, mode).await?;
+        let taken = self.extend_chain(incarnation, &head, mode, Flush::BestEffort).await?;
         let is_recorded = head.last == policy.last;
         // A stale checkpoint is replicated again, which is impossible if one of its layers is gone.
         if taken.is_some() || head.last.is_none() || is_recorded && !policy.is_stale {
@@ -148,9 +149,10 @@ impl Operations {
         &self,
         incarnation: Incarnation,
         since: Option<u64>,
+        flush: Flush,
     ) -> Result<bool, RuntimeError> {
         match self.runtime.checkpoints() {
-            Some(checkpoints) => checkpoints.has_changed(incarnation, since).await,
+            Some(checkpoints) => checkpoints.has_changed(incarnation, since, flush).await,
             None => Ok(false),
         }
     }
@@ -161,9 +163,10 @@ impl Operations {
         incarnation: Incarnation,
         policy: &CheckpointPolicy,
         mode: Quiesce,
+        flush: Flush,
     ) -> Result<Option<CheckpointTaken>, OperationError> {
         let since = policy.last.as_ref().map(|last| last.mark);
-        if !self.has_changed(incarnation, since).await.map_err(unreadable)? {
+        if !self.has_changed(incarnation, since, flush).await.map_err(unreadable)? {
             return Ok(None);
         }
         self.ensure_space(incarnation, since).await.map_err(unreadable)?;
@@ -172,7 +175,7 @@ impl Operations {
             Quiesce::ByFreezing => self.precopy(incarnation, policy).await,
         };
         if let Some(last) = precopied.last.as_ref().filter(|_| precopied.last != policy.last)
-            && matches!(self.has_changed(incarnation, Some(last.mark)).await, Ok(false))
+            && matches!(self.has_changed(incarnation, Some(last.mark), Flush::BestEffort).await, Ok(false))
         {
             return Ok(precopied.last);
         }
@@ -208,7 +211,7 @@ impl Operations {
                 }
             }
             let mark = policy.last.as_ref().map(|last| last.mark);
-            if !matches!(self.has_changed(incarnation, mark).await, Ok(true)) {
+            if !matches!(self.has_changed(incarnation, mark, Flush::BestEffort).await, Ok(true)) {
                 break;
             }
         }

@@ -344,12 +344,11 @@ impl Kernel {
         })
     }
 
-    /// Passes the writes that the kernel has cached to the host. A sandbox that is frozen or misses the deadline is
-    /// captured as after a power loss. Blocking.
+    /// Passes the writes that the kernel has cached to the host. A frozen guest responds once it is thawed. Blocking.
     pub(crate) fn flush(self, live: &Live, deadline: Instant) -> std::io::Result<()> {
         match self {
-            Kernel::Vm if !live.is_quiesced().unwrap_or(true) => vm::control::flush(live, deadline),
-            Kernel::Host | Kernel::Gvisor | Kernel::Vm => Ok(()),
+            Kernel::Host | Kernel::Gvisor => Ok(()),
+            Kernel::Vm => vm::control::flush(live, deadline),
         }
     }
 

@@ -291,9 +291,10 @@ impl Server {
             }
             Call::ReleaseStandby => done(runtime.release_standby().await),
             Call::Refusal => Ok(Reply::Refusal { reason: runtime.refusal().await? }),
-            Call::HasChanged { which, since } => match runtime.checkpoints() {
+            Call::HasChanged { which, since, flush } => match runtime.checkpoints() {
                 Some(checkpoints) => {
-                    Ok(Reply::HasChanged { changed: checkpoints.has_changed(which.into(), since).await? })
+                    let changed = checkpoints.has_changed(which.into(), since, flush).await?;
+                    Ok(Reply::HasChanged { changed })
                 }
                 None => Ok(Reply::HasChanged { changed: false }),
             },

@@ -12,6 +12,7 @@ use atoll_api::runner::{RunnerEgress, RunnerSpec};
 use atoll_api::sandbox::Resources;
 use serde::{Deserialize, Serialize};
 
+use crate::capabilities::Flush;
 use crate::daemon_sample::DaemonSample;
 use crate::image::{CommittedImage, Digest, Image, Layer};
 use crate::layer_part::{LayerEvent, LayerPart, ObjectId};
@@ -106,6 +107,9 @@ pub(super) enum Call {
     HasChanged {
         which: WireIncarnation,
         since: Option<u64>,
+        /// A runner before 0.4.0 ignores this, and has no virtual machines.
+        #[serde(default)]
+        flush: Flush,
     },
     Changes {
         which: WireIncarnation,
@@ -478,6 +482,24 @@ mod tests {
         for error in errors {
             assert_eq!(runtime_error(error.clone().into()), error);
         }
+    }
+
+    #[test]
+    fn earlier_releases_neither_send_nor_reject_a_flush() {
+        #[derive(Serialize, Deserialize)]
+        enum EarlierCall {
+            HasChanged { which: WireIncarnation, since: Option<u64> },
+        }
+        let which = Incarnation::for_build([0; 14]).into();
+
+        let earlier = encode(&EarlierCall::HasChanged { which, since: None }).unwrap();
+        let current = encode(&Call::HasChanged { which, since: None, flush: Flush::Required }).unwrap();
+
+        assert!(matches!(
+            decode::<Call>(&earlier).unwrap(),
+            Call::HasChanged { flush: Flush::BestEffort, .. }
+        ));
+        assert!(decode::<EarlierCall>(&current).is_ok());
     }
 
     #[test]

@@ -8,7 +8,7 @@ use atoll_api::isolation::Isolation;
 use atoll_runtime::fake::FakeRuntime;
 use atoll_runtime::remote::RemoteRuntime;
 use atoll_runtime::{
-    BucketMounts, Checkpoints, Compression, Digest, DiskPressure, EgressTraffic, EngineCommits, Image,
+    BucketMounts, Checkpoints, Compression, Digest, DiskPressure, EgressTraffic, EngineCommits, Flush, Image,
     IndexedLayers, Layer, LayerPart, MemoryImages, RuntimeError, SelfTest,
 };
 
@@ -30,7 +30,7 @@ async fn queries_for_missing_capabilities_find_nothing() {
     let (runtime, which) = (serve(&fake, &dir), incarnation(1, 1));
     let image = Image { layers: vec![layer()], ..Image::named("image") };
 
-    assert_eq!(runtime.has_changed(which, None).await, Ok(false));
+    assert_eq!(runtime.has_changed(which, None, Flush::BestEffort).await, Ok(false));
     assert_eq!(runtime.oversized_changes(which, None, 0).await, Ok(None));
     assert!(runtime.read_ahead(which, None).await.unwrap().is_none());
     assert!(runtime.memory(which).await.unwrap().is_none());

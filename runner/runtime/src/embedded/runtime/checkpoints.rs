@@ -9,17 +9,22 @@ use tokio::runtime::Handle;
 
 use super::EmbeddedRuntime;
 use crate::blocking::blocking;
-use crate::capabilities::{Changes, Checkpoints};
+use crate::capabilities::{Changes, Checkpoints, Flush};
 use crate::embedded::sandbox::Sandbox;
 use crate::runtime::{Incarnation, RuntimeError};
 
 #[async_trait]
 impl Checkpoints for EmbeddedRuntime {
-    async fn has_changed(&self, incarnation: Incarnation, since: Option<u64>) -> Result<bool, RuntimeError> {
+    async fn has_changed(
+        &self,
+        incarnation: Incarnation,
+        since: Option<u64>,
+        flush: Flush,
+    ) -> Result<bool, RuntimeError> {
         let (shared, sandbox) = (self.shared.clone(), self.sandbox(incarnation).await?);
         blocking(move || {
             // Every capture begins with this call.
-            shared.flush_guests(incarnation.sandbox_id, &sandbox);
+            shared.flush_guests(incarnation.sandbox_id, &sandbox, flush)?;
             shared.context.has_changed(&sandbox, since)
         })
         .await

@@ -129,6 +129,7 @@ pub(super) async fn wait_for_boot(
     let timeout = if incarnation.is_build() { BUILD_BOOT_TIMEOUT } else { BOOT_TIMEOUT };
     let task_live = live.clone();
     let booted = blocking(move || task_live.run.kernel.wait_for_boot(&task_live, timeout)).await;
+    live.mark_booted();
     if booted.is_err() {
         let _guard = sandbox.operation_lock.lock().await;
         // Another run may have started in the meantime.

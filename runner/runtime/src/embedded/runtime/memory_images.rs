@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
+use super::flush::flush_guest;
 use super::lifecycle::lock_volumes;
 use super::{EmbeddedRuntime, host};
 use crate::blocking::blocking;
-use crate::capabilities::MemoryImages;
+use crate::capabilities::{Flush, MemoryImages};
 use crate::embedded::kernel::memory;
 use crate::image::Image;
 use crate::runtime::{Incarnation, LayerTar, Runtime, RuntimeError};
@@ -17,14 +18,16 @@ use crate::runtime::{Incarnation, LayerTar, Runtime, RuntimeError};
 impl MemoryImages for EmbeddedRuntime {
     async fn suspend(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
         let (shared, sandbox) = (self.shared.clone(), self.sandbox(incarnation).await?);
-        if sandbox.live().is_some_and(|live| live.run.kernel.properties().is_guest) {
-            // The disk may be captured during the pause.
-            let (shared, sandbox) = (shared.clone(), sandbox.clone());
-            blocking(move || {
-                shared.flush_guests(incarnation.sandbox_id, &sandbox);
-                Ok(())
-            })
-            .await?;
+        if let Some(live) = sandbox.live().filter(|live| live.run.kernel.properties().is_guest) {
+            // A paused guest cannot flush for a capture. If this fails, those captures fail, but the pause does not.
+            let guest = live.clone();
+            let flushed =
+                blocking(move || flush_guest(incarnation.sandbox_id, &guest, Flush::Required)).await;
+            self.pause(incarnation).await?;
+            if flushed.is_ok() {
+                live.mark_flushed_for_pause();
+            }
+            return Ok(());
         }
         // Spawn so that the suspend completes even if the caller is cancelled and retries.
         let suspending = tokio::spawn(async move {

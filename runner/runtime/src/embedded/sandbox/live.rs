@@ -47,6 +47,10 @@ pub(crate) struct Live {
     is_killed: AtomicBool,
     /// Whether gVisor has paused the guest, independently of the cgroup freezer.
     is_guest_paused: AtomicBool,
+    /// Whether the guest has yet to start the daemon. Until then, it ignores requests and has written nothing.
+    is_booting: AtomicBool,
+    /// Whether the guest was flushed for its current pause. This is unknown, and so false, after an adoption.
+    is_flushed_for_pause: AtomicBool,
     /// When a failed flush of the guest was last logged.
     pub(crate) flush_warned_at: Mutex<Option<Instant>>,
     /// Cancelled when a stop is requested, which aborts any memory save or restore.
@@ -77,6 +81,7 @@ impl Live {
         let handles = Arc::new(NamespaceHandle::new(pidfd.try_clone()?, network_namespace));
         let (freeze_reasons, exit) = (Mutex::default(), watch::channel(None).0);
         let is_guest_paused = AtomicBool::new(run.is_guest_paused);
+        let is_booting = AtomicBool::new(run.kernel.properties().is_guest);
         let (stop_requested, is_waiting_for_disk) = (CancellationToken::new(), AtomicBool::new(false));
         Ok(Live {
             run,
@@ -90,6 +95,8 @@ impl Live {
             has_left_cgroup: AtomicBool::new(false),
             is_killed: AtomicBool::new(false),
             is_guest_paused,
+            is_booting,
+            is_flushed_for_pause: AtomicBool::new(false),
             flush_warned_at: Mutex::default(),
             stop_requested,
             stderr_log,
@@ -120,6 +127,7 @@ impl Live {
                 let live = Live::new(run, pidfd, cgroup, opened?.into(), None)?;
                 Ok(Some(Live {
                     freeze_reasons: Mutex::new(FreezeReasons { paused, ..FreezeReasons::default() }),
+                    is_booting: AtomicBool::new(false),
                     ..live
                 }))
             }
@@ -146,7 +154,22 @@ impl Live {
     }
 
     pub(crate) fn resume(&self) -> io::Result<()> {
+        self.is_flushed_for_pause.store(false, Ordering::Release);
         self.update_freeze(|reasons| reasons.paused = false)
+    }
+
+    /// Records that the guest was flushed just before [`Live::pause`]. [`Live::resume`] resets this.
+    pub(crate) fn mark_flushed_for_pause(&self) {
+        self.is_flushed_for_pause.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn mark_booted(&self) {
+        self.is_booting.store(false, Ordering::Release);
+    }
+
+    /// Returns whether the guest may have writes that it has not passed to the host.
+    pub(crate) fn needs_flush(&self) -> bool {
+        !self.is_booting.load(Ordering::Acquire) && !self.is_flushed_for_pause.load(Ordering::Acquire)
     }
 
     /// Sets or clears the disk pressure freeze. Does not wait for the freeze, because writers may be blocked
@@ -365,6 +388,21 @@ mod tests {
 
         live.cgroup.remove().and_then(|()| cgroups.teardown()).unwrap();
         assert_eq!(states, [true, false, false, false]);
+    }
+
+    #[test]
+    fn a_flush_for_a_pause_holds_until_the_resume() {
+        let (cgroups, live) = empty_run();
+        live.pause().unwrap();
+        let mut needs_flush = vec![live.needs_flush()];
+
+        live.mark_flushed_for_pause();
+        needs_flush.push(live.needs_flush());
+        live.resume().unwrap();
+        needs_flush.push(live.needs_flush());
+
+        live.cgroup.remove().and_then(|()| cgroups.teardown()).unwrap();
+        assert_eq!(needs_flush, [true, false, true]);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use atoll_api::isolation::Isolation;
 
 use super::{RemoteRuntime, Response, into_tcp_stream, layer, unexpected};
 use crate::capabilities::{
-    BucketMounts, Changes, Checkpoints, DiskPressure, EgressTraffic, EngineCommits, IndexedLayers,
+    BucketMounts, Changes, Checkpoints, DiskPressure, EgressTraffic, EngineCommits, Flush, IndexedLayers,
     MemoryImages, Outgoing, RunnerConnection, SelfTest,
 };
 use crate::image::{CommittedImage, Digest, Image, Layer};
@@ -23,8 +23,13 @@ use crate::runtime::{Incarnation, LayerTar, Runtime, RuntimeError};
 
 #[async_trait]
 impl Checkpoints for RemoteRuntime {
-    async fn has_changed(&self, incarnation: Incarnation, since: Option<u64>) -> Result<bool, RuntimeError> {
-        match self.call(Call::HasChanged { which: incarnation.into(), since }).await?.reply {
+    async fn has_changed(
+        &self,
+        incarnation: Incarnation,
+        since: Option<u64>,
+        flush: Flush,
+    ) -> Result<bool, RuntimeError> {
+        match self.call(Call::HasChanged { which: incarnation.into(), since, flush }).await?.reply {
             Reply::HasChanged { changed } => Ok(changed),
             other => Err(unexpected(&other)),
         }
