@@ -14,7 +14,8 @@ CACHE_BYTES_MIN=$((32 << 20))
 # Writes reach the host at once, except through mapped files and loop devices. A needless sync would flush the host's disk.
 flush() {
   echo 1 >/proc/sys/vm/stat_refresh
-  if grep -qE '^(Dirty|Writeback): +[1-9]' /proc/meminfo; then sync; fi
+  # FUSE counts the pages that are on their way to the host as WritebackTmp.
+  if grep -qE '^(Dirty|Writeback|WritebackTmp): +[1-9]' /proc/meminfo; then sync; fi
 }
 
 # Responds to the runner. Each request is a line with an operation and a token, which the response repeats.
