@@ -1,5 +1,6 @@
 //! Snapshots of sandboxes. Each one is a version of a [template](crate::templates).
 
+use atoll_api::isolation::Isolation;
 use atoll_consensus::state::cluster::{SnapshotSource, SnapshotState};
 use atoll_ops::{OpError, catalogue, regional as ops};
 use atoll_rest::adapter::{ApiError, Body, PathParams, QueryParams, Requester, authorize_snapshot_name};
@@ -13,7 +14,7 @@ use uuid::Uuid;
 
 use crate::protocol::{self, permanent_failure};
 use crate::versions::Version;
-use crate::{readiness, templates};
+use crate::{lifecycle, readiness, templates};
 
 #[derive(Deserialize)]
 pub(crate) struct SnapshotRequest {
@@ -27,6 +28,14 @@ pub(crate) async fn create(
     Body(request): Body<SnapshotRequest>,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
     let deadline = readiness::deadline();
+    // The shared kernel saves only the files instead, which clients of earlier releases may rely on.
+    if request.memory == Some(true)
+        && lifecycle::find(&requester, &path).await?.record.isolation() == Isolation::Vm
+    {
+        let message = "the memory of a virtual machine cannot be saved; omit memory (mode in the SDKs) to save \
+                       only the files, or create the sandbox with the metadata atoll/isolation: gvisor";
+        return Err(OpError::Conflict(message.to_owned()).into());
+    }
     let is_named = request.name.is_some();
     let template = request.name.unwrap_or_else(|| format!("snapshot-{:016x}", rand::random::<u64>()));
     let name = templates::version_name(&template, Uuid::new_v4())?;

@@ -170,13 +170,16 @@ impl RegionHandler {
         parent: &SandboxRecord,
         requested: Option<bool>,
     ) -> Result<MemoryPolicy, OpError> {
+        if parent.isolation() == Isolation::Vm {
+            let refusal = format!("the memory of a virtual machine cannot be copied: {FORK_WITHOUT_MEMORY}");
+            return match requested {
+                Some(true) => Err(OpError::Conflict(refusal)),
+                Some(false) | None => Ok(MemoryPolicy::Nothing),
+            };
+        }
         let has_memory = matches!(parent.phase, Phase::Running | Phase::Paused);
         if requested == Some(false) || !has_memory {
             return Ok(MemoryPolicy::Nothing);
-        }
-        if parent.isolation() == Isolation::Vm {
-            let refusal = format!("the memory of a virtual machine cannot be copied: {FORK_WITHOUT_MEMORY}");
-            return requested.map_or(Ok(MemoryPolicy::Nothing), |_| Err(OpError::Conflict(refusal)));
         }
         if parent.spec.docker {
             let refusal = "the memory of a sandbox with Docker cannot be copied; omit memory".to_owned();

@@ -11,6 +11,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::catch_panic;
+use crate::clients::e2b;
 use crate::harness::world::{TestResponse, TestSandbox, World};
 
 const COMPONENTS: &str = "ATOLL_RUNTIME_VM_COMPONENTS";
@@ -224,9 +225,23 @@ fn memory(world: &World) {
     let sandbox = create(world);
     run(world, &sandbox, "echo kept >/dev/shm/file");
 
-    let rejected = post(world, &sandbox, "forks", json!({ "count": 1, "memory": true })).expect(409);
-    assert!(rejected.body.contains("memory of a virtual machine"), "{}", rejected.body);
-    // Snapshots include memory only where it is available, so they succeed as on the shared kernel.
+    let e2b_snapshot = |body: Value| {
+        let path = format!("/sandboxes/{}/snapshots", sandbox.id);
+        e2b::call(world, &world.cluster.ready.api_key, Method::POST, &path, body)
+    };
+    let assert_memory_is_rejected = || {
+        for response in [
+            post(world, &sandbox, "forks", json!({ "count": 1, "memory": true })),
+            post(world, &sandbox, "checkpoints", json!({ "memory": true })),
+            e2b_snapshot(json!({ "memory": true })),
+        ] {
+            let rejected = response.expect(409);
+            assert!(rejected.body.contains("memory of a virtual machine"), "{}", rejected.body);
+        }
+    };
+    assert_memory_is_rejected();
+    // By default, snapshots include memory only where it is available, so they succeed as on the shared kernel.
+    e2b_snapshot(json!({})).expect(201);
     let snapshots = format!("/v2/sandboxes/{}/snapshots", sandbox.id);
     world.api(0, Method::POST, &snapshots, Some(json!({ "name": "files" }))).expect(202);
     let rejected = post(world, &sandbox, "resize", json!({ "memory": 2 })).expect(409);
@@ -235,6 +250,9 @@ fn memory(world: &World) {
     change_state(world, &sandbox, "pause", "paused");
     change_state(world, &sandbox, "start", "started");
     assert_eq!(run(world, &sandbox, "cat /dev/shm/file"), "kept");
+
+    change_state(world, &sandbox, "stop", "stopped");
+    assert_memory_is_rejected();
 }
 
 fn failures(world: &World) {
