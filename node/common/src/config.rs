@@ -265,6 +265,16 @@ mod tests {
         assert_eq!(slots(10, u32::MAX - (11 << 16)), 11);
     }
 
+    #[test]
+    fn a_node_that_runs_only_virtual_machines_does_not_offer_gvisor() {
+        let offered = |kind: &str| {
+            let settings = format!("[runtime]\nkind = '{kind}'\nrunsc = '/usr/bin/runsc'");
+            parsed(&settings).unwrap().runtime.isolation().name()
+        };
+
+        assert_eq!(["embedded", "gvisor", "vm"].map(offered), ["gvisor", "gvisor", "shared-kernel"]);
+    }
+
     fn parsed(extra: &str) -> Result<Config> {
         let config: Config = toml::from_str(&format!("{MINIMAL}\n{extra}"))?;
         config.check()?;

@@ -298,7 +298,7 @@ impl RuntimeConfig {
 
     /// Returns the strongest isolation that sandboxes on this node can ask for, apart from [`Isolation::Vm`].
     pub fn isolation(&self) -> Isolation {
-        match self.gvisor().is_some() || self.min_isolation() > Isolation::Gvisor {
+        match self.gvisor().is_some() {
             true => Isolation::Gvisor,
             false => Isolation::SharedKernel,
         }
