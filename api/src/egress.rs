@@ -94,11 +94,11 @@ impl EgressUpdate<'_> {
         }
         let mut egress = Egress { proxy, ..before.clone() };
         if let Some(networks) = self.networks {
-            egress.cidrs = parse_list::<Network>("networkAllowList", networks)?;
+            egress.cidrs = parse_list::<Network>(ListKind::Networks, networks)?;
             egress.cidrs_as_given = Some(networks.to_owned());
         }
         if let Some(domains) = self.domains {
-            egress.domains = parse_list::<Domain>("domainAllowList", domains)?;
+            egress.domains = parse_list::<Domain>(ListKind::Domains, domains)?;
             egress.domains_as_given = Some(domains.to_owned());
         }
         let nothing_listed = egress.cidrs.is_empty() && egress.domains.is_empty();
@@ -137,11 +137,11 @@ pub fn set_proxy_env(url: &str, env: &mut BTreeMap<String, String>) {
 }
 
 fn parse_list<T: FromStr<Err = EgressError> + fmt::Display>(
-    field: &'static str,
+    list: ListKind,
     text: &str,
 ) -> Result<Vec<String>, EgressError> {
     if text.len() > LIST_BYTES_MAX {
-        return Err(EgressError::TooLong { field });
+        return Err(EgressError::TooLong(list));
     }
     let mut entries: Vec<String> = Vec::new();
     for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
@@ -150,31 +150,76 @@ fn parse_list<T: FromStr<Err = EgressError> + fmt::Display>(
             continue;
         }
         if entries.len() == ENTRIES_MAX {
-            return Err(EgressError::TooMany { field });
+            return Err(EgressError::TooMany(list));
         }
         entries.push(entry);
     }
     Ok(entries)
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+/// An API's names for the fields of an [`EgressUpdate`].
+#[derive(Debug, Clone, Copy)]
+pub struct EgressFields {
+    pub networks: &'static str,
+    pub domains: &'static str,
+    pub proxy: &'static str,
+}
+
+const V1_FIELDS: EgressFields =
+    EgressFields { networks: "networkAllowList", domains: "domainAllowList", proxy: "outboundProxyUrl" };
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ListKind {
+    Networks,
+    Domains,
+}
+
+/// An invalid egress setting. Its `Display` form names the fields of API v1.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EgressError {
-    #[error("networkAllowList: {0:?} is not an IPv4 network such as 10.1.0.0/16")]
     InvalidNetwork(String),
-    #[error("domainAllowList: {0:?} is not a host name such as example.org or *.example.org")]
     InvalidDomain(String),
-    #[error("{field}: at most {ENTRIES_MAX} entries are allowed")]
-    TooMany { field: &'static str },
-    #[error("{field}: must be at most {LIST_BYTES_MAX} bytes")]
-    TooLong { field: &'static str },
+    TooMany(ListKind),
+    TooLong(ListKind),
     /// Omits the URL, which may contain a password.
-    #[error("outboundProxyUrl must be like http://user:password@proxy.example.org:3128, with http or https")]
     InvalidProxy,
-    #[error(
-        "outboundProxyUrl cannot be used with networkAllowList or domainAllowList: the proxy would reach what they exclude"
-    )]
     ProxyWithAllowList,
 }
+
+impl EgressError {
+    /// Returns the message for an API that has these fields.
+    pub fn describe(&self, fields: EgressFields) -> String {
+        let EgressFields { networks, domains, proxy } = fields;
+        let field = |list: &ListKind| match list {
+            ListKind::Networks => networks,
+            ListKind::Domains => domains,
+        };
+        match self {
+            Self::InvalidNetwork(text) => {
+                format!("{networks}: {text:?} is not an IPv4 network such as 10.1.0.0/16")
+            }
+            Self::InvalidDomain(text) => {
+                format!("{domains}: {text:?} is not a host name such as example.org or *.example.org")
+            }
+            Self::TooMany(list) => format!("{}: at most {ENTRIES_MAX} entries are allowed", field(list)),
+            Self::TooLong(list) => format!("{}: must be at most {LIST_BYTES_MAX} bytes", field(list)),
+            Self::InvalidProxy => format!(
+                "{proxy} must be like http://user:password@proxy.example.org:3128, with http or https"
+            ),
+            Self::ProxyWithAllowList => format!(
+                "{proxy} cannot be used with {networks} or {domains}: the proxy would reach what they exclude"
+            ),
+        }
+    }
+}
+
+impl fmt::Display for EgressError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.describe(V1_FIELDS))
+    }
+}
+
+impl std::error::Error for EgressError {}
 
 /// An IPv4 network. Written `10.1.0.0/16`, without host bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -387,7 +432,7 @@ mod tests {
         let eleven: Vec<String> = (0..11).map(|n| format!("10.{n}.0.0/16")).collect();
         let change = EgressUpdate { networks: Some(&eleven.join(",")), ..EgressUpdate::default() };
         let result = change.apply_to(&Egress::default());
-        assert_eq!(result, Err(EgressError::TooMany { field: "networkAllowList" }));
+        assert_eq!(result, Err(EgressError::TooMany(ListKind::Networks)));
     }
 
     #[test]
@@ -511,7 +556,7 @@ mod tests {
         let spaces = " ".repeat(LIST_BYTES_MAX + 1);
         let change = EgressUpdate { domains: Some(&spaces), ..EgressUpdate::default() };
         let result = change.apply_to(&Egress::default());
-        assert_eq!(result, Err(EgressError::TooLong { field: "domainAllowList" }));
+        assert_eq!(result, Err(EgressError::TooLong(ListKind::Domains)));
     }
 
     #[test]

@@ -9,9 +9,8 @@ use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{SnapshotSource, SnapshotState};
 use atoll_ops::{BuildSpec, NewSnapshot, OpError, catalogue as ops};
 use atoll_rest::RestState;
-use atoll_rest::adapter::{
-    ApiError, Body, CPU_MAX, MEMORY_GIB_MAX, PathParams, QueryParams, Requester, check_range,
-};
+use atoll_rest::adapter::validate::{CPU_MAX, MEMORY_GIB_MAX};
+use atoll_rest::adapter::{ApiError, Body, PathParams, QueryParams, Requester, check_range};
 use atoll_store::build_logs::LogReadMode;
 use atoll_store::s3::ContextHash;
 use axum::Json;

@@ -14,8 +14,9 @@ use atoll_common::config::DEFAULT_RESOURCES;
 use atoll_consensus::state::region::{IdempotencyKey, Timeout, TimeoutAction, TimeoutChange};
 use atoll_ops::{CreateSandbox, OpError, SandboxView, regional as ops};
 use atoll_rest::RestState;
+use atoll_rest::adapter::validate::{self, CPU_MAX, MEMORY_GIB_MAX};
 use atoll_rest::adapter::{
-    ApiError, Body, PathParams, Requester, Strict, check_key_reuse, check_range, fingerprint, parse_create,
+    ApiError, Body, PathParams, Requester, Strict, check_key_reuse, check_range, fingerprint,
 };
 use axum::Json;
 use axum::extract::State;
@@ -28,9 +29,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::dockerfile::base_template;
 use crate::lifecycle::timeout_seconds;
 use crate::network::Network;
-use crate::present::{self, MIB_PER_GIB};
 use crate::protocol::{error_body, permanent_failure, reject_fields};
-use crate::{built_in, readiness, templates};
+use crate::{built_in, present, readiness, templates};
 
 const FORKS_MAX: u32 = 100;
 /// Together these outlast a leader election.
@@ -93,20 +93,19 @@ fn parse(body: &Value) -> Result<(String, CreateSandbox), ApiError> {
     if let Some(pattern) = network.request_host()? {
         labels.insert(REQUEST_HOST.to_owned(), pattern.to_owned());
     }
-    let validated = parse_create(atoll_api_rest::CreateSandbox {
-        env: Some(env),
-        labels: Some(labels),
-        public: Some(network.allow_public_traffic != Some(false)),
-        cpu: new.cpu_count.map(i64::from),
-        memory: new.memory_mib.map(|mib| mib.div_ceil(MIB_PER_GIB).into()),
-        auto_stop_interval: Some(0),
-        ..Default::default()
-    })?;
-    let timeout = Some(Timeout::new(timeout_seconds(new.timeout)?, action));
-    Ok((
-        new.template,
-        CreateSandbox { timeout, egress: network.to_egress()?, resume_memory: true, ..validated },
-    ))
+    let create = CreateSandbox {
+        env: validate::environment("envVars", env)?,
+        labels: validate::labels("metadata", labels)?,
+        public: network.allow_public_traffic != Some(false),
+        cpu: validate::resource("cpuCount", new.cpu_count.map(i64::from), CPU_MAX)?,
+        memory_gib: validate::gib_from_mib("memoryMB", new.memory_mib.map(i64::from), MEMORY_GIB_MAX)?,
+        auto_stop_minutes: Some(0),
+        timeout: Some(Timeout::new(timeout_seconds(new.timeout)?, action)),
+        egress: network.to_egress()?,
+        resume_memory: true,
+        ..CreateSandbox::default()
+    };
+    Ok((new.template, create))
 }
 
 pub(crate) async fn create(
@@ -266,6 +265,27 @@ mod tests {
             assert!(egress_of(body.clone()).unwrap().block_all, "{body}");
         }
         assert!(!egress_of(json!({ "allowInternetAccess": true, "newField": 1 })).unwrap().block_all);
+    }
+
+    #[test]
+    fn memory_is_rounded_up_to_whole_gib() {
+        let (_, create) = parse(&json!({ "templateID": "base", "cpuCount": 2, "memoryMB": 1025 })).unwrap();
+
+        assert_eq!((create.cpu, create.memory_gib), (Some(2), Some(2)));
+    }
+
+    #[test]
+    fn validation_error_names_the_e2b_field_and_its_unit() {
+        for (body, start) in [
+            (json!({ "cpuCount": 0 }), "cpuCount must be between 1 and 256"),
+            (json!({ "memoryMB": 0 }), "memoryMB must be between 1 and 4194304"),
+            (json!({ "memoryMB": 4_194_305 }), "memoryMB must be between 1 and 4194304"),
+            (json!({ "envVars": { "A=B": "a" } }), "envVars: "),
+            (json!({ "metadata": { "": "a" } }), "metadata: "),
+        ] {
+            let error = egress_of(body.clone()).unwrap_err().public_message();
+            assert!(error.starts_with(start), "{body}: {error}");
+        }
     }
 
     #[test]

@@ -3,9 +3,8 @@
 mod steps;
 
 use atoll_api::e2b::{ALLOW_ROOT_FILE, LOGIN_SCRIPT, ROOT_WORK_DIR_FILE};
-use atoll_api_rest::CreateBuildInfo;
 use atoll_ops::BuildSpec;
-use atoll_rest::adapter::{ApiError, build_spec};
+use atoll_rest::adapter::{ApiError, validate};
 use serde::Deserialize;
 use serde_json::json;
 pub(crate) use steps::Steps;
@@ -109,10 +108,12 @@ impl Recipe {
             dockerfile.run_as_root(&script, &[START_SERVICE, &service, PROBES]);
         }
         let text = dockerfile.lines.join("\n");
-        let info =
-            CreateBuildInfo { dockerfile_content: text.clone(), context_hashes: Some(dockerfile.archives) };
-        build_spec(info)
-            .map_err(|error| ApiError::Invalid(Steps::of(&text).explain(&error.public_message()).1))
+        let explain =
+            |error: ApiError| ApiError::Invalid(Steps::of(&text).explain(&error.public_message()).1);
+        Ok(BuildSpec {
+            dockerfile: validate::dockerfile("steps", text.clone()).map_err(explain)?,
+            context_hashes: validate::context_hashes("filesHash", dockerfile.archives)?,
+        })
     }
 
     fn service(&self) -> Option<String> {

@@ -12,8 +12,8 @@ pub use crate::common::input::{Body, PathParams, QueryParams, check_range};
 use crate::common::middleware::handle_request;
 pub use crate::common::strict::Strict;
 pub use crate::common::template_versions::{VERSION_SEPARATOR, authorize_snapshot_name, versioned_template};
+pub use crate::common::validate;
 pub use crate::v1::images::snapshots::snapshot_name;
-pub use crate::v1::sandboxes::create::{CPU_MAX, MEMORY_GIB_MAX, build_spec, parse as parse_create};
 
 /// A request extension that names the route under `/api` whose permission, rate limit and audit action apply.
 #[derive(Debug, Clone)]

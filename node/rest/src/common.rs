@@ -17,5 +17,6 @@ pub(crate) mod strict;
 pub(crate) mod template_versions;
 pub(crate) mod throttle;
 mod unsupported;
+pub mod validate;
 mod volume_locks;
 mod warnings;

@@ -3,8 +3,8 @@
 use atoll_api_rest::VolumeBucket;
 use atoll_ops::{BucketKeys, BucketSpec, Password};
 
-use super::sandboxes::create::sandbox_name;
 use crate::common::errors::ApiError;
+use crate::common::validate::sandbox_name;
 
 const BUCKET_CHARS_MAX: usize = 255;
 const REGION_CHARS_MAX: usize = 64;

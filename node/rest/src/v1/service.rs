@@ -12,9 +12,9 @@ use http::{HeaderMap, StatusCode, header};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-use super::sandboxes::create::AUTO_ARCHIVE_MINUTES_MAX;
 use crate::common::auth::ClientBaseUrl;
 use crate::common::errors;
+use crate::common::validate::AUTO_ARCHIVE_MINUTES_MAX;
 use crate::{Component, Readiness, RestState};
 
 /// Serves `/`. Browsers are redirected to the dashboard.

@@ -7,11 +7,11 @@ use axum::response::{IntoResponse, Response};
 use http::StatusCode;
 
 use super::buckets;
-use super::sandboxes::create::{self, DISK_GIB_MAX, non_empty, resource, sandbox_name};
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, PathParams};
 use crate::common::present;
+use crate::common::validate::{self, DISK_GIB_MAX, non_empty, resource, sandbox_name};
 
 #[utoipa::path(
     get, path = "/volumes", operation_id = "listVolumes", tag = "volumes", security(("bearer" = [])),
@@ -45,7 +45,7 @@ pub(crate) async fn create_volume(
         return Ok(Json(present::any_volume(created)));
     }
     let (disk_gib, labels) =
-        (resource("size", size, DISK_GIB_MAX)?, create::labels(labels.unwrap_or_default())?);
+        (resource("size", size, DISK_GIB_MAX)?, validate::labels("labels", labels.unwrap_or_default())?);
     let op = ops::CreateVolume { name: sandbox_name(name)?, disk_gib, labels };
     Ok(Json(present::volume(requester.perform(op).await?)))
 }

@@ -19,7 +19,7 @@ use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, PathParams};
-use crate::v1::sandboxes::create::{build_spec, non_empty};
+use crate::common::validate::{self, non_empty};
 
 /// Matches the limit in clients.
 const CONTEXT_BYTES_MAX: u64 = 1 << 30;
@@ -128,9 +128,9 @@ pub(super) async fn load_build_spec(
         .map_err(store_error)?;
     let text =
         text.ok_or_else(|| ApiError::Invalid(format!("the build context has no file {dockerfile}")))?;
-    build_spec(atoll_api_rest::CreateBuildInfo {
-        dockerfile_content: text,
-        context_hashes: Some(vec![sha256.to_string()]),
+    Ok(BuildSpec {
+        dockerfile: validate::dockerfile("dockerfile", text)?,
+        context_hashes: vec![sha256.to_string()],
     })
 }
 

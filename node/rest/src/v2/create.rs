@@ -1,19 +1,22 @@
-//! Converts a v2 create request to its v1 form, which is then validated by the v1 code.
+//! Parses and validates v2 create requests. Capacity is checked later, in `control`.
 
 use std::collections::BTreeMap;
 
 use atoll_api::architecture::Architecture;
-use atoll_api_rest::{CreateSandbox as CreateBody, SandboxVolume};
+use atoll_api_rest::SandboxVolume;
 use atoll_ops::CreateSandbox;
 use serde_json::Value;
 
 use super::model::{CreateSandbox as CreateRequest, PortMapping, SecretAttachment, VolumeMount};
 use super::{lifecycle, network, present};
 use crate::common::errors::ApiError;
-use crate::v1::sandboxes::create;
+use crate::common::validate::{
+    self, CPU_MAX, DISK_GIB_MAX, MEMORY_GIB_MAX, MountFields, gib_from_mib, non_empty,
+};
+use crate::v1::secrets::by_variable as checked_secrets;
 
 const CPUS_PER_CORE: f64 = 2.0;
-const MIB_PER_GIB: i64 = 1024;
+const MOUNT_FIELDS: MountFields = MountFields { volume: "volume", path: "mount_path" };
 
 pub(super) fn parse(request: CreateRequest) -> Result<CreateSandbox, ApiError> {
     reject_unsupported(&request)?;
@@ -37,34 +40,43 @@ pub(super) fn parse(request: CreateRequest) -> Result<CreateSandbox, ApiError> {
         region_id,
         ..
     } = request;
-    let network = network::to_update(network_policy.unwrap_or_default())?;
+    let egress = network::to_update(network_policy.unwrap_or_default())?.to_egress()?;
     let policy = lifecycle_policy.unwrap_or_default();
     let intervals = lifecycle::intervals(&policy)?;
     let mut labels = present::without_name(labels.unwrap_or_default(), name.as_deref());
     lifecycle::set_wake(&mut labels, policy.wake_on_request);
-    let v1_request = CreateBody {
-        labels: Some(labels),
-        name,
-        snapshot: image,
-        user,
+    let env = validate::environment("env", env.unwrap_or_default())?;
+    let secrets = checked_secrets(vec![by_variable(secrets.unwrap_or_default())])?;
+    validate::distinct_variables(&env, &secrets)?;
+    let region = non_empty(region_id).filter(|region| region != "local");
+    Ok(CreateSandbox {
+        architecture,
+        name: non_empty(name).map(validate::sandbox_name).transpose()?,
+        snapshot: non_empty(image).map(|image| validate::snapshot_reference("image", image)).transpose()?,
+        user: non_empty(user).map(validate::user_name).transpose()?,
         env,
-        target: region_id.filter(|region| region != "local"),
+        labels: validate::labels("labels", labels)?,
+        egress,
+        target: region.map(|region| validate::region("region_id", &region)).transpose()?,
         cpu: cpus("cpu", cpu)?.max(cpus("cores_max", cores_max)?),
-        memory: gib("memory_mib", memory_mib)?.max(gib("memory_max_mib", memory_max_mib)?),
-        disk: gib("disk_mib", disk_mib)?.max(gib("disk_max_mib", disk_max_mib)?),
-        network_block_all: network.block_all,
-        network_allow_list: network.networks,
-        domain_allow_list: network.domains,
-        outbound_proxy_url: network.proxy,
-        auto_stop_interval: intervals.stop_minutes,
-        auto_pause_interval: intervals.pause_minutes,
-        auto_delete_interval: intervals.delete_minutes,
+        memory_gib: gib_from_mib("memory_mib", memory_mib, MEMORY_GIB_MAX)?.max(gib_from_mib(
+            "memory_max_mib",
+            memory_max_mib,
+            MEMORY_GIB_MAX,
+        )?),
+        disk_gib: gib_from_mib("disk_mib", disk_mib, DISK_GIB_MAX)?.max(gib_from_mib(
+            "disk_max_mib",
+            disk_max_mib,
+            DISK_GIB_MAX,
+        )?),
+        auto_stop_minutes: intervals.stop_minutes,
+        auto_pause_minutes: intervals.pause_minutes,
+        auto_delete_minutes: intervals.delete_minutes,
         ttl_minutes: intervals.ttl_minutes,
-        volumes: volumes.map(|volumes| volumes.into_iter().map(mount).collect()),
-        secrets: secrets.map(|secrets| vec![by_variable(secrets)]),
-        ..CreateBody::default()
-    };
-    Ok(CreateSandbox { architecture, ..create::parse(v1_request)? })
+        volumes: validate::mounts(MOUNT_FIELDS, volumes.into_iter().flatten().map(mount).collect())?,
+        secrets,
+        ..CreateSandbox::default()
+    })
 }
 
 fn reject_unsupported(request: &CreateRequest) -> Result<(), ApiError> {
@@ -102,23 +114,14 @@ pub(super) fn check_arch(cpu_arch: Option<&str>) -> Result<(), ApiError> {
 }
 
 /// Converts cores to whole CPUs, rounding up.
-fn cpus(field: &str, cores: Option<f64>) -> Result<Option<i64>, ApiError> {
-    let max = f64::from(create::CPU_MAX) / CPUS_PER_CORE;
+fn cpus(field: &str, cores: Option<f64>) -> Result<Option<u32>, ApiError> {
+    let max = f64::from(CPU_MAX) / CPUS_PER_CORE;
     match cores {
         None => Ok(None),
-        Some(cores) if cores > 0.0 && cores <= max => Ok(Some((cores * CPUS_PER_CORE).ceil() as i64)),
+        Some(cores) if cores > 0.0 && cores <= max => Ok(Some((cores * CPUS_PER_CORE).ceil() as u32)),
         Some(_) => {
             Err(ApiError::Invalid(format!("{field} must be a number of cores above 0, at most {max}")))
         }
-    }
-}
-
-/// Converts MiB to whole GiB, rounding up.
-fn gib(field: &str, mib: Option<i64>) -> Result<Option<i64>, ApiError> {
-    match mib {
-        None => Ok(None),
-        Some(mib) if mib > 0 => Ok(Some((mib - 1) / MIB_PER_GIB + 1)),
-        Some(_) => Err(ApiError::Invalid(format!("{field} must be above 0"))),
     }
 }
 
@@ -164,6 +167,56 @@ mod tests {
         assert_eq!((create.auto_pause_minutes, create.ttl_minutes), (Some(2), Some(60)));
         assert_eq!(create.egress.domains, ["a.example"]);
         assert!(!create.egress.block_all);
+    }
+
+    #[test]
+    fn empty_request_selects_the_defaults() {
+        assert_eq!(parsed(json!({})).unwrap(), CreateSandbox::default());
+        assert_eq!(parsed(json!({"image": "", "region_id": "local"})).unwrap(), CreateSandbox::default());
+    }
+
+    #[test]
+    fn largest_values_are_accepted() {
+        let create = parsed(json!({"cpu": 128, "memory_mib": 4_194_304, "disk_mib": 67_108_864,
+            "lifecycle_policy": {"timeout_seconds": 31_536_000}}))
+        .unwrap();
+
+        assert_eq!((create.cpu, create.memory_gib, create.disk_gib), (Some(256), Some(4_096), Some(65_536)));
+        assert_eq!(create.ttl_minutes, Some(525_600));
+    }
+
+    #[test]
+    fn validation_error_names_the_v2_field_and_its_unit() {
+        let lifecycle = |policy: Value| json!({ "lifecycle_policy": policy });
+        let network = |policy: Value| json!({ "network_policy": policy });
+        let domains: Vec<String> = (0..300).map(|n| format!("h{n}.a.io")).collect();
+        for (body, start) in [
+            (json!({"memory_mib": 4_194_305}), "memory_mib must be between 1 and 4194304"),
+            (json!({"memory_max_mib": i64::MAX}), "memory_max_mib must be between 1 and 4194304"),
+            (json!({"disk_mib": 67_108_865}), "disk_mib must be between 1 and 67108864"),
+            (json!({"disk_max_mib": -1}), "disk_max_mib must be between 1 and 67108864"),
+            (json!({"image": "a".repeat(257)}), "image must be"),
+            (json!({"region_id": "EU"}), "region_id: "),
+            (json!({"volumes": [{"volume": "a", "mount_path": "/etc"}]}), "volumes: mount_path "),
+            (json!({"volumes": [{"volume": "", "mount_path": "/a"}]}), "volumes: volume is"),
+            (
+                lifecycle(json!({"timeout_seconds": 31_536_001})),
+                "timeout_seconds must be between 1 and 31536000",
+            ),
+            (
+                lifecycle(json!({"idle_expiry_seconds": 31_536_001, "on_idle_timeout": "pause"})),
+                "idle_expiry_seconds must be between 1 and 31536000",
+            ),
+            (network(json!({"block_all": true, "allow_cidrs": ["::/0"]})), "allow_cidrs: "),
+            (network(json!({"allow_domains": domains})), "allow_domains: "),
+            (network(json!({"outbound_proxy": {"url": "proxy"}})), "outbound_proxy.url must be"),
+        ] {
+            let error = parsed(body.clone()).unwrap_err();
+            assert!(
+                matches!(&error, ApiError::Invalid(message) if message.starts_with(start)),
+                "{body}: {error}"
+            );
+        }
     }
 
     #[test]

@@ -23,8 +23,8 @@ use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, NAME_CHARS_MAX, PathParams, QueryParams};
+use crate::common::validate::{self, non_empty};
 use crate::v1::images::snapshots::snapshot_name;
-use crate::v1::sandboxes::create::{build_spec, non_empty};
 
 /// Prefixes reserved for IDs.
 const RESERVED_PREFIXES: [&str; 5] = ["img_", "snap_", "sbx_", "vol_", "fn_"];
@@ -90,10 +90,10 @@ fn parse(body: CreateImage, uploaded: Option<BuildSpec>) -> Result<NewSnapshot, 
                 "source must be {{\"type\": \"registry\", \"ref\": …}}, with at most {REFERENCE_CHARS_MAX} characters"
             )));
         }
-        (None, Some(dockerfile), None) => from_build(build_spec(atoll_api_rest::CreateBuildInfo {
-            dockerfile_content: dockerfile,
-            context_hashes: None,
-        })?),
+        (None, Some(dockerfile), None) => from_build(BuildSpec {
+            dockerfile: validate::dockerfile("dockerfile", dockerfile)?,
+            context_hashes: Vec::new(),
+        }),
         (None, None, Some(request)) => from_build(request),
         _ => {
             return Err(ApiError::Invalid("give one of source, dockerfile and context_upload_id".to_owned()));

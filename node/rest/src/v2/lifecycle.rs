@@ -10,20 +10,22 @@ use super::model::{LifecycleOf, LifecycleRequest};
 use super::{present, sandboxes};
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, PathParams};
-use crate::v1::sandboxes::create;
+use crate::common::input::{Body, PathParams, check_range};
+use crate::common::validate::INTERVAL_MINUTES_MAX;
 
 const SECONDS_PER_MINUTE: i64 = 60;
+/// The value of `idle_expiry_seconds` that disables the idle timeout.
 const NEVER: i64 = -1;
+const NO_AUTO_DELETE: i32 = -1;
 
 /// `None` keeps the current value, or selects the default for a new sandbox.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Intervals {
-    pub(super) stop_minutes: Option<i64>,
-    pub(super) pause_minutes: Option<i64>,
+    pub(super) stop_minutes: Option<u32>,
+    pub(super) pause_minutes: Option<u32>,
     /// Counted from when the sandbox stops.
-    pub(super) delete_minutes: Option<i64>,
-    pub(super) ttl_minutes: Option<i64>,
+    pub(super) delete_minutes: Option<i32>,
+    pub(super) ttl_minutes: Option<u32>,
 }
 
 /// Stores `wake_on_request` in the label that API v1 uses.
@@ -56,15 +58,15 @@ pub(super) fn intervals(request: &LifecycleRequest) -> Result<Intervals, ApiErro
             intervals = Intervals {
                 stop_minutes: Some(0),
                 pause_minutes: Some(0),
-                delete_minutes: Some(NEVER),
+                delete_minutes: Some(NO_AUTO_DELETE),
                 ..intervals
             };
         }
         (Some(seconds), Some(action)) => {
             let after = Some(minutes("idle_expiry_seconds", *seconds)?);
             let (stop_minutes, pause_minutes, delete_minutes) = match action {
-                "stop" => (after, Some(0), Some(NEVER)),
-                "pause" => (Some(0), after, Some(NEVER)),
+                "stop" => (after, Some(0), Some(NO_AUTO_DELETE)),
+                "pause" => (Some(0), after, Some(NO_AUTO_DELETE)),
                 "delete" => (after, Some(0), Some(0)),
                 _ => {
                     return Err(ApiError::Invalid(
@@ -84,11 +86,9 @@ pub(super) fn intervals(request: &LifecycleRequest) -> Result<Intervals, ApiErro
     Ok(intervals)
 }
 
-fn minutes(field: &str, seconds: i64) -> Result<i64, ApiError> {
-    if seconds < 1 {
-        return Err(ApiError::Invalid(format!("{field} must be at least 1")));
-    }
-    Ok((seconds - 1) / SECONDS_PER_MINUTE + 1)
+fn minutes(field: &str, seconds: i64) -> Result<u32, ApiError> {
+    let seconds = check_range(field, seconds, 1..=INTERVAL_MINUTES_MAX * SECONDS_PER_MINUTE)?;
+    Ok(u32::try_from((seconds - 1) / SECONDS_PER_MINUTE + 1).expect("the range is below 2^32"))
 }
 
 /// Updates when a sandbox is automatically stopped, paused or deleted. Omitted fields stay unchanged.
@@ -110,14 +110,14 @@ pub(crate) async fn update(
         intervals(&merge_with_current(request, &before))?;
     let mut view = before;
     let changes = [
-        stop_minutes.map(create::auto_stop).transpose()?.map(IntervalChange::Stop),
-        pause_minutes.map(create::auto_pause).transpose()?.map(IntervalChange::Pause),
-        delete_minutes.map(create::auto_delete).transpose()?.map(IntervalChange::Delete),
+        stop_minutes.map(IntervalChange::Stop),
+        pause_minutes.map(IntervalChange::Pause),
+        delete_minutes.map(IntervalChange::Delete),
     ];
     for change in changes.into_iter().flatten() {
         view = requester.perform(ops::SetIntervals { sandbox: sandbox.clone(), change }).await?;
     }
-    if let Some(minutes) = ttl_minutes.map(create::ttl).transpose()? {
+    if let Some(minutes) = ttl_minutes {
         view = requester.perform(ops::SetTtl { sandbox: sandbox.clone(), minutes }).await?;
     }
     let mut labels = view.record.labels.clone();

@@ -1,6 +1,7 @@
 //! Network policies. A policy is replaced as a whole, with optimistic concurrency control: its revision is
 //! the `ETag`.
 
+use atoll_api::egress::{EgressFields, EgressUpdate};
 use atoll_api::sandbox::Egress;
 use atoll_ops::regional as ops;
 use axum::Json;
@@ -15,13 +16,29 @@ use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, PathParams};
 
-/// A policy in v1 form. See [`atoll_api::egress::EgressUpdate`].
+const FIELDS: EgressFields =
+    EgressFields { networks: "allow_cidrs", domains: "allow_domains", proxy: "outbound_proxy.url" };
+
+/// A policy in v1 form. See [`EgressUpdate`].
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct PolicyUpdate {
     pub(super) block_all: Option<bool>,
     pub(super) networks: Option<String>,
     pub(super) domains: Option<String>,
     pub(super) proxy: Option<String>,
+}
+
+impl PolicyUpdate {
+    /// Validates the policy, and returns the settings of a new sandbox that has it.
+    pub(super) fn to_egress(&self) -> Result<Egress, ApiError> {
+        let update = EgressUpdate {
+            block_all: self.block_all,
+            networks: self.networks.as_deref(),
+            domains: self.domains.as_deref(),
+            proxy: self.proxy.as_deref(),
+        };
+        update.apply_to(&Egress::default()).map_err(|error| ApiError::Invalid(error.describe(FIELDS)))
+    }
 }
 
 /// Converts a policy into an update that overwrites all previous settings.
@@ -76,7 +93,10 @@ pub(crate) async fn replace(
     Body(request): Body<Option<NetworkRequest>>,
 ) -> Result<Response, ApiError> {
     let sandbox = sandboxes::id_param(&path)?;
-    let PolicyUpdate { block_all, networks, domains, proxy } = to_update(request.unwrap_or_default())?;
+    let update = to_update(request.unwrap_or_default())?;
+    // The region validates the update too, but its errors name the fields of API v1.
+    update.to_egress()?;
+    let PolicyUpdate { block_all, networks, domains, proxy } = update;
     let before = requester.perform(ops::Get { sandbox: sandbox.clone() }).await?;
     let current = Egress { policy: None, ..before.record.spec.egress.clone() };
     let precondition =

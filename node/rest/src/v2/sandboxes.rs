@@ -29,7 +29,7 @@ use crate::common::idempotency;
 use crate::common::input::{Body, NAME_CHARS_MAX, PathParams, QueryParams};
 use crate::common::strict::Strict;
 use crate::common::template_versions::authorize_snapshot_name;
-use crate::v1::sandboxes::create::{labels as checked_labels, non_empty, sandbox_name};
+use crate::common::validate::{self, non_empty, sandbox_name};
 
 /// A create request returns after this time, regardless of the sandbox's state.
 const WAIT_CAP_S: u64 = 30;
@@ -267,7 +267,7 @@ pub(crate) async fn set_labels(
     Body(SetLabels { labels }): Body<SetLabels>,
 ) -> Result<Json<Labels>, ApiError> {
     let before = requester.perform(ops::Get { sandbox: id_param(&path)? }).await?;
-    let mut labels = checked_labels(present::without_name(labels, Some(&before.record.name)))?;
+    let mut labels = validate::labels("labels", present::without_name(labels, Some(&before.record.name)))?;
     if let Some(wake) = before.record.labels.get(WAKE_ON_REQUEST) {
         labels.entry(WAKE_ON_REQUEST.to_owned()).or_insert_with(|| wake.clone());
     }

@@ -12,8 +12,8 @@ use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, PathParams, QueryParams};
 use crate::common::present as v1_view;
+use crate::common::validate::{DISK_GIB_MAX, resource, sandbox_name};
 use crate::v1::buckets;
-use crate::v1::sandboxes::create::{DISK_GIB_MAX, resource, sandbox_name};
 
 /// Creates a volume, and returns when it can be mounted.
 #[utoipa::path(

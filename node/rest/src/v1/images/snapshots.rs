@@ -15,7 +15,8 @@ use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, PathParams, QueryParams};
 use crate::common::present;
-use crate::v1::sandboxes::create::{CPU_MAX, DISK_GIB_MAX, MEMORY_GIB_MAX, build_spec, resource};
+use crate::common::validate::{CPU_MAX, DISK_GIB_MAX, MEMORY_GIB_MAX, resource};
+use crate::v1::sandboxes::create::build_spec;
 
 const PAGE_LIMIT_DEFAULT: i64 = 100;
 const PAGE_LIMIT_MAX: i64 = 200;

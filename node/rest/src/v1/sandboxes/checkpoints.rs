@@ -13,11 +13,11 @@ use axum::Json;
 use http::HeaderMap;
 use serde_json::json;
 
-use super::create::{self, non_empty, sandbox_name};
 use super::sandbox::perform_and_present;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, PathParams};
+use crate::common::validate::{self, non_empty, sandbox_name};
 use crate::common::{idempotency, present};
 
 const NAME_CHARS_MAX: usize = 64;
@@ -45,7 +45,7 @@ pub(crate) async fn fork_many(
     let content = json!({ "forks": sandbox, "count": count, "memory": memory, "names": body.names, "labels": body.labels });
     let request = idempotency::fingerprint(&headers, &content)?;
     let names = body.names.map(|names| fork_names(names, count)).transpose()?.unwrap_or_default();
-    let labels = create::labels(body.labels.unwrap_or_default())?;
+    let labels = validate::labels("labels", body.labels.unwrap_or_default())?;
     let results = requester.perform(ops::ForkMany { sandbox, count, names, labels, request, memory }).await?;
     results.iter().flatten().try_for_each(|view| idempotency::check_key_reuse(view, request))?;
     let results = results.into_iter().map(|result| match result {

@@ -1,42 +1,21 @@
 //! Parses and validates sandbox create requests. Capacity is checked later, in `control`.
 
-mod mounts;
-
-use std::collections::BTreeMap;
-
 use atoll_api::durability;
 use atoll_api::egress;
 use atoll_api::ids::NodeId;
-use atoll_api::labels::{LABELS_MAX, LabelSettings};
 use atoll_api::sandbox::Egress;
 use atoll_api_rest::{CreateBuildInfo, CreateSandbox as CreateBody};
 use atoll_ops::{BuildSpec, CreateSandbox, SandboxReference};
-use atoll_store::s3::ContextHash;
 
 use crate::common::errors::ApiError;
-use crate::common::input::{NAME_CHARS_MAX, check_range};
+use crate::common::validate::{
+    self, CPU_MAX, DISK_GIB_MAX, MEMORY_GIB_MAX, MountFields, non_empty, resource,
+};
 use crate::v1::secrets::by_variable;
 
-pub const CPU_MAX: u32 = 256;
-pub const MEMORY_GIB_MAX: u32 = 4_096;
-pub(crate) const DISK_GIB_MAX: u32 = 65_536;
-/// A year.
-pub(crate) const INTERVAL_MINUTES_MAX: i64 = 525_600;
-/// A week.
-const QUEUE_MINUTES_MAX: i64 = 10_080;
-/// Thirty days. An interval of 0 also selects this value.
-pub(crate) const AUTO_ARCHIVE_MINUTES_MAX: u32 = 43_200;
-/// Linux accepts at least 128 KiB of environment and arguments together. Half of that is left to programs.
-const ENV_BYTES_MAX: usize = 64 * 1024;
-const ENV_KEY_CHARS_MAX: usize = 256;
-const LABEL_KEY_CHARS_MAX: usize = 256;
-const LABEL_VALUE_CHARS_MAX: usize = 1_024;
-const USER_CHARS_MAX: usize = 32;
-/// Limited because the text is stored in the Raft log.
-const DOCKERFILE_BYTES_MAX: usize = 128 * 1024;
-const CONTEXTS_MAX: usize = 64;
+const MOUNT_FIELDS: MountFields = MountFields { volume: "volumeId", path: "mountPath" };
 
-pub fn parse(body: CreateBody) -> Result<CreateSandbox, ApiError> {
+pub(crate) fn parse(body: CreateBody) -> Result<CreateSandbox, ApiError> {
     reject_unsupported(&body)?;
     let CreateBody {
         name,
@@ -87,11 +66,12 @@ pub fn parse(body: CreateBody) -> Result<CreateSandbox, ApiError> {
     if build.is_some() && non_empty(snapshot.clone()).is_some() {
         return Err(ApiError::Invalid("give snapshot or buildInfo, not both".to_owned()));
     }
-    let (env, secrets) = (environment(env.unwrap_or_default())?, by_variable(secrets.unwrap_or_default())?);
-    if let Some(duplicate) = secrets.keys().find(|variable| env.contains_key(*variable)) {
-        return Err(ApiError::Invalid(format!("{duplicate} is both in env and in secrets")));
-    }
-    let auto_delete_minutes = auto_delete_interval.map(auto_delete).transpose()?;
+    let env = validate::environment("env", env.unwrap_or_default())?;
+    let secrets = by_variable(secrets.unwrap_or_default())?;
+    validate::distinct_variables(&env, &secrets)?;
+    let auto_delete_minutes = auto_delete_interval
+        .map(|minutes| validate::auto_delete("autoDeleteInterval", minutes))
+        .transpose()?;
     let linked_to = non_empty(linked_sandbox).map(|sandbox| SandboxReference::parse(&sandbox));
     if linked_to.is_some() && auto_delete_minutes != Some(0) {
         return Err(ApiError::Invalid(
@@ -107,15 +87,20 @@ pub fn parse(body: CreateBody) -> Result<CreateSandbox, ApiError> {
             "nodeId cannot be combined with volumes, linkedSandbox or queueTimeout".to_owned(),
         ));
     }
+    let interval = |field: &str, minutes: Option<i64>| {
+        minutes.map(|minutes| validate::interval(field, minutes)).transpose()
+    };
     let policy = super::egress::parse_policy(&egress_policy.unwrap_or_default())?.non_empty();
     Ok(CreateSandbox {
         architecture: None,
-        name: non_empty(name).map(sandbox_name).transpose()?,
-        snapshot: non_empty(snapshot).map(snapshot_name).transpose()?,
+        name: non_empty(name).map(validate::sandbox_name).transpose()?,
+        snapshot: non_empty(snapshot)
+            .map(|name| validate::snapshot_reference("snapshot", name))
+            .transpose()?,
         build,
-        user: non_empty(user).map(user_name).transpose()?,
+        user: non_empty(user).map(validate::user_name).transpose()?,
         env,
-        labels: self::labels(labels)?,
+        labels: validate::labels("labels", labels)?,
         public: public.unwrap_or_default(),
         egress: egress::EgressUpdate {
             block_all: network_block_all,
@@ -125,9 +110,7 @@ pub fn parse(body: CreateBody) -> Result<CreateSandbox, ApiError> {
         }
         .apply_to(&Egress { policy, ..Egress::default() })
         .map_err(|error| ApiError::Invalid(error.to_string()))?,
-        target: non_empty(target)
-            .map(|region| region.parse().map_err(|error| ApiError::Invalid(format!("target: {error}"))))
-            .transpose()?,
+        target: non_empty(target).map(|region| validate::region("target", &region)).transpose()?,
         cpu: resource("cpu", single_node_value("cpu", cpu, cpu_per_node)?, CPU_MAX)?,
         memory_gib: resource(
             "memory",
@@ -135,14 +118,18 @@ pub fn parse(body: CreateBody) -> Result<CreateSandbox, ApiError> {
             MEMORY_GIB_MAX,
         )?,
         disk_gib: resource("disk", single_node_value("disk", disk, disk_per_node)?, DISK_GIB_MAX)?,
-        auto_stop_minutes: auto_stop_interval.map(auto_stop).transpose()?,
-        auto_pause_minutes: auto_pause_interval.map(auto_pause).transpose()?,
-        auto_archive_minutes: auto_archive_interval.map(auto_archive).transpose()?,
+        auto_stop_minutes: interval("autoStopInterval", auto_stop_interval)?,
+        auto_pause_minutes: interval("autoPauseInterval", auto_pause_interval)?,
+        auto_archive_minutes: auto_archive_interval
+            .map(|minutes| validate::auto_archive("autoArchiveInterval", minutes))
+            .transpose()?,
         auto_delete_minutes,
-        ttl_minutes: ttl_minutes.map(ttl).transpose()?.filter(|minutes| *minutes > 0),
-        queue_minutes: queue_timeout.map(|minutes| queue_minutes("queueTimeout", minutes)).transpose()?,
+        ttl_minutes: interval("ttlMinutes", ttl_minutes)?.filter(|minutes| *minutes > 0),
+        queue_minutes: queue_timeout
+            .map(|minutes| validate::queue_minutes("queueTimeout", minutes))
+            .transpose()?,
         linked_to,
-        volumes: mounts::mounts(volumes.unwrap_or_default())?,
+        volumes: validate::mounts(MOUNT_FIELDS, volumes.unwrap_or_default())?,
         buckets: Vec::new(),
         secrets,
         request: None,
@@ -152,27 +139,15 @@ pub fn parse(body: CreateBody) -> Result<CreateSandbox, ApiError> {
     })
 }
 
-/// Validates the syntax of a Dockerfile and the hashes of its build contexts.
-pub fn build_spec(build_info: CreateBuildInfo) -> Result<BuildSpec, ApiError> {
-    let CreateBuildInfo { dockerfile_content: dockerfile, context_hashes } = build_info;
-    let invalid = |reason: String| Err(ApiError::Invalid(format!("buildInfo.{reason}")));
-    if dockerfile.trim().is_empty() {
-        return invalid("dockerfileContent is empty: it must begin with FROM".to_owned());
-    }
-    if dockerfile.len() > DOCKERFILE_BYTES_MAX {
-        return invalid(format!("dockerfileContent must be at most {DOCKERFILE_BYTES_MAX} bytes"));
-    }
-    if let Err(error) = atoll_images::build::check(&dockerfile) {
-        return invalid(format!("dockerfileContent: {error}"));
-    }
-    let context_hashes = context_hashes.unwrap_or_default();
-    if context_hashes.len() > CONTEXTS_MAX {
-        return invalid(format!("contextHashes must be at most {CONTEXTS_MAX}"));
-    }
-    if let Some(error) = context_hashes.iter().find_map(|hash| hash.parse::<ContextHash>().err()) {
-        return invalid(format!("contextHashes: {error}"));
-    }
-    Ok(BuildSpec { dockerfile, context_hashes })
+pub(crate) fn build_spec(build_info: CreateBuildInfo) -> Result<BuildSpec, ApiError> {
+    let CreateBuildInfo { dockerfile_content, context_hashes } = build_info;
+    Ok(BuildSpec {
+        dockerfile: validate::dockerfile("buildInfo.dockerfileContent", dockerfile_content)?,
+        context_hashes: validate::context_hashes(
+            "buildInfo.contextHashes",
+            context_hashes.unwrap_or_default(),
+        )?,
+    })
 }
 
 /// Unsupported fields are errors, as ignoring one would create a sandbox other than the one requested.
@@ -217,139 +192,15 @@ fn single_node_value(
     }
 }
 
-/// Some clients send empty strings for omitted fields.
-pub(crate) fn non_empty(text: Option<String>) -> Option<String> {
-    text.filter(|text| !text.is_empty())
-}
-
-pub(crate) fn sandbox_name(name: String) -> Result<String, ApiError> {
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    let ok = name.len() <= NAME_CHARS_MAX
-        && name.chars().all(is_allowed)
-        && name.starts_with(|c: char| c.is_ascii_alphanumeric());
-    if !ok {
-        return Err(ApiError::Invalid(format!(
-            "name must be 1 to {NAME_CHARS_MAX} letters, digits, '-', '_' or '.', and begin with a letter or digit"
-        )));
-    }
-    match SandboxReference::parse(&name) {
-        SandboxReference::Name(name) => Ok(name),
-        SandboxReference::Id(_) => Err(ApiError::Invalid("name must not look like a sandbox id".to_owned())),
-    }
-}
-
-pub(crate) fn snapshot_name(snapshot: String) -> Result<String, ApiError> {
-    const SNAPSHOT_CHARS_MAX: usize = 256;
-    if snapshot.chars().count() > SNAPSHOT_CHARS_MAX || snapshot.chars().any(char::is_control) {
-        return Err(ApiError::Invalid(format!(
-            "snapshot must be at most {SNAPSHOT_CHARS_MAX} characters, none of them control characters"
-        )));
-    }
-    Ok(snapshot)
-}
-
-/// An account name that `useradd` accepts, or a number.
-fn user_name(user: String) -> Result<String, ApiError> {
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    let ok = user.len() <= USER_CHARS_MAX && user.chars().all(is_allowed) && !user.starts_with(['-', '.']);
-    ok.then_some(user).ok_or_else(|| {
-        ApiError::Invalid(format!(
-            "user must be an account name: 1 to {USER_CHARS_MAX} letters, digits, '-', '_' or '.'"
-        ))
-    })
-}
-
-fn environment(env: BTreeMap<String, String>) -> Result<BTreeMap<String, String>, ApiError> {
-    let bytes: usize = env.iter().map(|(key, value)| key.len() + value.len() + 2).sum();
-    if bytes > ENV_BYTES_MAX {
-        return Err(ApiError::Invalid(format!("env must be at most {ENV_BYTES_MAX} bytes in all")));
-    }
-    for (key, value) in &env {
-        let key_ok = (1..=ENV_KEY_CHARS_MAX).contains(&key.len())
-            && key.bytes().all(|b| b.is_ascii_graphic() && b != b'=')
-            && !key.starts_with(|c: char| c.is_ascii_digit());
-        if !key_ok {
-            return Err(ApiError::Invalid(format!(
-                "env: {key:?} cannot name a variable: 1 to {ENV_KEY_CHARS_MAX} visible ASCII characters without '=', not beginning with a digit"
-            )));
-        }
-        if value.contains('\0') {
-            return Err(ApiError::Invalid(format!("env: the value of {key} contains a NUL character")));
-        }
-    }
-    Ok(env)
-}
-
-pub(crate) fn labels(labels: BTreeMap<String, String>) -> Result<BTreeMap<String, String>, ApiError> {
-    if labels.len() > LABELS_MAX {
-        return Err(ApiError::Invalid(format!("labels: at most {LABELS_MAX} are allowed")));
-    }
-    for (key, value) in &labels {
-        let key_ok =
-            (1..=LABEL_KEY_CHARS_MAX).contains(&key.chars().count()) && !key.chars().any(char::is_control);
-        if !key_ok {
-            return Err(ApiError::Invalid(format!(
-                "labels: a key must be 1 to {LABEL_KEY_CHARS_MAX} characters, none of them control characters"
-            )));
-        }
-        if value.chars().count() > LABEL_VALUE_CHARS_MAX || value.contains('\0') {
-            return Err(ApiError::Invalid(format!(
-                "labels: the value of {key} must be at most {LABEL_VALUE_CHARS_MAX} characters without NUL"
-            )));
-        }
-    }
-    LabelSettings::parse(&labels).map_err(|error| ApiError::Invalid(format!("labels: {error}")))?;
-    Ok(labels)
-}
-
-/// Validates that a resource amount is in `1..=max`.
-pub(crate) fn resource(name: &str, value: Option<i64>, max: u32) -> Result<Option<u32>, ApiError> {
-    let checked = value.map(|value| check_range(name, value, 1..=i64::from(max))).transpose()?;
-    Ok(checked.map(|value| u32::try_from(value).expect("the range is below 2^32")))
-}
-
-/// Validates a TTL. 0 disables it.
-pub(crate) fn ttl(minutes: i64) -> Result<u32, ApiError> {
-    let minutes = check_range("ttlMinutes", minutes, 0..=INTERVAL_MINUTES_MAX)?;
-    Ok(u32::try_from(minutes).expect("the range is below 2^32"))
-}
-
-/// Validates how long a create request may wait for capacity.
-pub(crate) fn queue_minutes(field: &str, minutes: i64) -> Result<u32, ApiError> {
-    let minutes = check_range(field, minutes, 1..=QUEUE_MINUTES_MAX)?;
-    Ok(u32::try_from(minutes).expect("the range is below 2^32"))
-}
-
-/// Validates the auto-stop interval. 0 disables auto-stop.
-pub(crate) fn auto_stop(minutes: i64) -> Result<u32, ApiError> {
-    let minutes = check_range("autoStopInterval", minutes, 0..=INTERVAL_MINUTES_MAX)?;
-    Ok(u32::try_from(minutes).expect("the range is below 2^32"))
-}
-
-/// Validates the auto-pause interval. 0 disables auto-pause.
-pub(crate) fn auto_pause(minutes: i64) -> Result<u32, ApiError> {
-    let minutes = check_range("autoPauseInterval", minutes, 0..=INTERVAL_MINUTES_MAX)?;
-    Ok(u32::try_from(minutes).expect("the range is below 2^32"))
-}
-
-/// Validates the auto-archive interval. 0 selects the maximum.
-pub(crate) fn auto_archive(minutes: i64) -> Result<u32, ApiError> {
-    match check_range("autoArchiveInterval", minutes, 0..=i64::from(AUTO_ARCHIVE_MINUTES_MAX))? {
-        0 => Ok(AUTO_ARCHIVE_MINUTES_MAX),
-        minutes => Ok(u32::try_from(minutes).expect("the range is below 2^32")),
-    }
-}
-
-/// Validates the auto-delete interval. A negative value disables auto-delete, and 0 deletes on stop.
-pub(crate) fn auto_delete(minutes: i64) -> Result<i32, ApiError> {
-    let minutes = check_range("autoDeleteInterval", minutes.max(-1), -1..=INTERVAL_MINUTES_MAX)?;
-    Ok(i32::try_from(minutes).expect("the range is below 2^31"))
-}
-
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::collections::BTreeMap;
+
+    use atoll_api::labels::LabelSettings;
     use serde_json::{Value, json};
+
+    use super::*;
+    use crate::common::validate::DOCKERFILE_BYTES_MAX;
 
     fn parsed(body: Value) -> Result<CreateSandbox, ApiError> {
         parse(serde_json::from_value(body).unwrap())

@@ -4,13 +4,13 @@ use atoll_api_rest::{CreateSandboxSnapshot, ErrorBody, ForkSandbox, Sandbox};
 use atoll_ops::regional as ops;
 use axum::Json;
 
-use super::create::{non_empty, sandbox_name};
 use super::sandbox::perform_and_present;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, NAME_CHARS_MAX, PathParams, QueryParams};
 use crate::common::present;
 use crate::common::template_versions::authorize_snapshot_name;
+use crate::common::validate::{non_empty, sandbox_name};
 
 /// Creates a snapshot of the sandbox's files. Sandboxes can be created from it on any node.
 ///

@@ -18,6 +18,7 @@ use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, PathParams, QueryParams};
+use crate::common::validate;
 use crate::common::{idempotency, present};
 use crate::v1::secrets;
 
@@ -143,9 +144,9 @@ pub(crate) async fn resize(
     }
     let op = ops::Resize {
         sandbox: path.sandbox()?,
-        cpu: create::resource("cpu", cpu, create::CPU_MAX)?,
-        memory_gib: create::resource("memory", memory, create::MEMORY_GIB_MAX)?,
-        disk_gib: create::resource("disk", disk, create::DISK_GIB_MAX)?,
+        cpu: validate::resource("cpu", cpu, validate::CPU_MAX)?,
+        memory_gib: validate::resource("memory", memory, validate::MEMORY_GIB_MAX)?,
+        disk_gib: validate::resource("disk", disk, validate::DISK_GIB_MAX)?,
     };
     perform_and_present(&requester, op).await
 }
@@ -175,7 +176,7 @@ pub(crate) async fn recover(
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn set_ttl(requester: Requester, path: PathParams) -> Result<Json<Sandbox>, ApiError> {
-    let minutes = create::ttl(path.number("ttlMinutes", ANY_INTEGER)?)?;
+    let minutes = validate::interval("ttlMinutes", path.number("ttlMinutes", ANY_INTEGER)?)?;
     perform_and_present(&requester, ops::SetTtl { sandbox: path.sandbox()?, minutes }).await
 }
 
@@ -237,7 +238,7 @@ pub(crate) async fn replace_labels(
     path: PathParams,
     Body(body): Body<SandboxLabels>,
 ) -> Result<Json<SandboxLabels>, ApiError> {
-    let labels = create::labels(body.labels)?;
+    let labels = validate::labels("labels", body.labels)?;
     let view = requester.perform(ops::SetLabels { sandbox: path.sandbox()?, labels }).await?;
     Ok(Json(SandboxLabels { labels: view.record.labels }))
 }
@@ -260,7 +261,7 @@ pub(crate) async fn set_public(requester: Requester, path: PathParams) -> Result
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn set_auto_stop(requester: Requester, path: PathParams) -> Result<Json<Sandbox>, ApiError> {
-    let minutes = create::auto_stop(path.number("interval", ANY_INTEGER)?)?;
+    let minutes = validate::interval("autoStopInterval", path.number("interval", ANY_INTEGER)?)?;
     set_interval(&requester, &path, IntervalChange::Stop(minutes)).await
 }
 
@@ -274,7 +275,7 @@ pub(crate) async fn set_auto_pause(
     requester: Requester,
     path: PathParams,
 ) -> Result<Json<Sandbox>, ApiError> {
-    let minutes = create::auto_pause(path.number("interval", ANY_INTEGER)?)?;
+    let minutes = validate::interval("autoPauseInterval", path.number("interval", ANY_INTEGER)?)?;
     set_interval(&requester, &path, IntervalChange::Pause(minutes)).await
 }
 
@@ -288,7 +289,7 @@ pub(crate) async fn set_auto_archive(
     requester: Requester,
     path: PathParams,
 ) -> Result<Json<Sandbox>, ApiError> {
-    let minutes = create::auto_archive(path.number("interval", ANY_INTEGER)?)?;
+    let minutes = validate::auto_archive("autoArchiveInterval", path.number("interval", ANY_INTEGER)?)?;
     set_interval(&requester, &path, IntervalChange::Archive(minutes)).await
 }
 
@@ -302,7 +303,7 @@ pub(crate) async fn set_auto_delete(
     requester: Requester,
     path: PathParams,
 ) -> Result<Json<Sandbox>, ApiError> {
-    let minutes = create::auto_delete(path.number("interval", ANY_INTEGER)?)?;
+    let minutes = validate::auto_delete("autoDeleteInterval", path.number("interval", ANY_INTEGER)?)?;
     set_interval(&requester, &path, IntervalChange::Delete(minutes)).await
 }
 

@@ -8,11 +8,11 @@ use axum::Json;
 use axum::response::{IntoResponse, Response};
 use http::StatusCode;
 
-use super::create::snapshot_name;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, PathParams, check_range};
 use crate::common::present;
+use crate::common::validate::snapshot_reference;
 
 /// Lists the organization's warm pools.
 ///
@@ -45,7 +45,7 @@ pub(crate) async fn create(
         return Err(ApiError::Invalid("snapshot is required: an id or a name".to_owned()));
     }
     let op = ops::CreateWarmPool {
-        snapshot: snapshot_name(body.snapshot)?,
+        snapshot: snapshot_reference("snapshot", body.snapshot)?,
         size: size(body.pool, 1)?,
         target: body.target.filter(|target| !target.is_empty()).map(region).transpose()?,
     };

@@ -21,7 +21,7 @@ use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, PathParams};
-use crate::v1::sandboxes::create::{CPU_MAX, DISK_GIB_MAX, MEMORY_GIB_MAX, non_empty, queue_minutes};
+use crate::common::validate::{CPU_MAX, DISK_GIB_MAX, MEMORY_GIB_MAX, non_empty, queue_minutes};
 use crate::v1::secrets::SECRETS_PER_SANDBOX_MAX;
 
 const REASON_CHARS_MAX: usize = 1_000;

@@ -26,24 +26,31 @@ const SYSTEM_DIRS: [&str; 13] = [
     "/usr",
 ];
 
-pub(super) fn mounts(requested: Vec<SandboxVolume>) -> Result<Vec<MountSpec>, ApiError> {
+/// An API's names for the fields of a mount.
+pub(crate) struct MountFields {
+    pub(crate) volume: &'static str,
+    pub(crate) path: &'static str,
+}
+
+pub(crate) fn mounts(fields: MountFields, requested: Vec<SandboxVolume>) -> Result<Vec<MountSpec>, ApiError> {
+    let MountFields { volume: volume_field, path: path_field } = fields;
     if requested.len() > VOLUMES_MAX {
         return Err(invalid(format!("at most {VOLUMES_MAX} are allowed")));
     }
     let mounts = requested.into_iter().map(|requested| {
         let SandboxVolume { volume_id, mount_path, subpath, read_only } = requested;
         if volume_id.is_empty() {
-            return Err(invalid("volumeId is required: an id or a name".to_owned()));
+            return Err(invalid(format!("{volume_field} is required: an ID or a name")));
         }
         let path = normalize(&mount_path).filter(|path| mount_path.starts_with('/') && !path.is_empty());
         let path = path.map(|path| format!("/{path}")).ok_or_else(|| {
             invalid(format!(
-                "mountPath {mount_path:?} must be an absolute path other than /, without . and .."
+                "{path_field} {mount_path:?} must be an absolute path other than /, without . and .."
             ))
         })?;
         if let Some(system) = SYSTEM_DIRS.into_iter().find(|system| is_within(&path, system)) {
             return Err(invalid(format!(
-                "mountPath cannot be {path}, because {system} is a system directory"
+                "{path_field} cannot be {path}, because {system} is a system directory"
             )));
         }
         let raw_subpath = subpath.unwrap_or_default();
@@ -57,8 +64,8 @@ pub(super) fn mounts(requested: Vec<SandboxVolume>) -> Result<Vec<MountSpec>, Ap
     let paths: BTreeSet<&str> = mounts.iter().map(|mount| mount.path.as_str()).collect();
     let nested = paths.iter().find(|path| paths.iter().any(|other| other != *path && is_within(path, other)));
     match nested {
-        Some(path) => Err(invalid(format!("{path} is within another volume's mountPath"))),
-        None if paths.len() < mounts.len() => Err(invalid("two have the same mountPath".to_owned())),
+        Some(path) => Err(invalid(format!("{path} is within another volume's {path_field}"))),
+        None if paths.len() < mounts.len() => Err(invalid(format!("two volumes have the same {path_field}"))),
         None => Ok(mounts),
     }
 }
@@ -85,6 +92,8 @@ fn invalid(reason: String) -> ApiError {
 mod tests {
     use super::*;
 
+    const FIELDS: MountFields = MountFields { volume: "volumeId", path: "mountPath" };
+
     fn volume_at(mount_path: &str, subpath: Option<&str>) -> SandboxVolume {
         let subpath = subpath.map(str::to_owned);
         SandboxVolume { volume_id: "data".into(), mount_path: mount_path.into(), subpath, read_only: None }
@@ -93,7 +102,8 @@ mod tests {
     #[test]
     fn paths_are_normalized() {
         let mounts =
-            mounts(vec![volume_at("/mnt//data/", Some("/a/b/")), volume_at("/home/x", None)]).unwrap();
+            mounts(FIELDS, vec![volume_at("/mnt//data/", Some("/a/b/")), volume_at("/home/x", None)])
+                .unwrap();
         assert_eq!((&*mounts[0].path, &*mounts[0].sub_path), ("/mnt/data", "a/b"));
         assert_eq!((&*mounts[1].path, &*mounts[1].sub_path), ("/home/x", ""));
     }
@@ -114,7 +124,7 @@ mod tests {
             (vec![SandboxVolume { mount_path: "/a".into(), ..SandboxVolume::default() }], "volumeId"),
             ((0..9).map(|n| volume_at(&format!("/{n}"), None)).collect(), "at most"),
         ] {
-            let error = mounts(requested.clone()).unwrap_err();
+            let error = mounts(FIELDS, requested.clone()).unwrap_err();
             assert!(error.to_string().contains(needle), "{requested:?}: {error}");
         }
     }
