@@ -16,7 +16,7 @@ use crate::runtime::RuntimeError;
 pub struct MountDir {
     path: PathBuf,
     dir: Arc<OwnedFd>,
-    owner: (u32, u32),
+    owner_uid: u32,
 }
 
 impl MountDir {
@@ -47,7 +47,7 @@ impl MountDir {
 
     fn from_fd(path: PathBuf, dir: OwnedFd) -> Result<MountDir, RuntimeError> {
         let stat = fstat(&dir).map_err(|error| unusable(&path, error))?;
-        Ok(MountDir { path, dir: Arc::new(dir), owner: (stat.st_uid, stat.st_gid) })
+        Ok(MountDir { path, dir: Arc::new(dir), owner_uid: stat.st_uid })
     }
 
     /// Returns the absolute path, for an engine that opens the directory itself.
@@ -61,11 +61,7 @@ impl MountDir {
     }
 
     pub fn owner_uid(&self) -> u32 {
-        self.owner.0
-    }
-
-    pub fn owner_gid(&self) -> u32 {
-        self.owner.1
+        self.owner_uid
     }
 }
 
