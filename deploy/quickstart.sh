@@ -90,7 +90,7 @@ Next steps:
   $atoll sandbox ssh $sandbox
 
   # failover: kill the sandbox's node. After a few seconds, the sandbox restarts on another node
-  # from its last checkpoint
+  # from its restore point
   kill -9 $owner_pid
 
   # cluster status

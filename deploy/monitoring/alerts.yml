@@ -45,7 +45,7 @@ groups:
         expr: atoll_sandboxes_checkpoint_failing > 0
         for: 10m
         labels: { severity: warning }
-        annotations: { summary: "Checkpoints fail for {{ $value }} sandboxes of node {{ $labels.node }}" }
+        annotations: { summary: "Restore points fail for {{ $value }} sandboxes of node {{ $labels.node }}" }
       - alert: AtollSandboxesUnresponsive
         expr: atoll_sandboxes_unresponsive > 0
         for: 5m
@@ -60,7 +60,7 @@ groups:
         expr: atoll_bucket_up == 0
         for: 10m
         labels: { severity: warning }
-        annotations: { summary: "Node {{ $labels.node }} cannot upload checkpoints to the bucket" }
+        annotations: { summary: "Node {{ $labels.node }} cannot upload restore points to the bucket" }
       - alert: AtollOperationsFail
         expr: |
           sum by (node, operation) (rate(atoll_operation_duration_seconds_count{result="failed"}[10m]))

@@ -11,7 +11,7 @@ use crate::Timestamp;
 #[serde(rename_all = "camelCase")]
 pub struct Failover {
     pub at: Timestamp,
-    /// The image of the checkpoint that the sandbox restarted from.
+    /// The image of the restore point that the sandbox restarted from.
     pub checkpoint: String,
     pub checkpoint_created_at: Timestamp,
 }
@@ -84,7 +84,7 @@ pub struct DiskAtRisk {
     pub name: String,
     #[schema(value_type = String)]
     pub node: NodeId,
-    /// The time of the checkpoint that it would restart from. Absent if it could never start again.
+    /// The time of the restore point that it would restart from. Absent if it could never start again.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub checkpoint_created_at: Option<Timestamp>,
 }

@@ -77,20 +77,20 @@ pub struct Sandbox {
     /// The warm pool that the sandbox was claimed from.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warm_pool_id: Option<uuid::Uuid>,
-    /// The state of the last checkpoint or archive: `None`, `InProgress`, `Completed` or `Error`.
+    /// The state of the restore point or archive: `None`, `InProgress`, `Completed` or `Error`.
     pub backup_state: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_created_at: Option<Timestamp>,
     /// How many nodes hold the last backup.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_copies: Option<u32>,
-    /// The size of the changes in the last checkpoint.
+    /// The size of the changes in the restore point.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_bytes: Option<u64>,
-    /// Why checkpoints are failing. The other backup fields then describe the last successful checkpoint.
+    /// Why the disk cannot be saved. The other backup fields then describe the last restore point.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_error_reason: Option<String>,
-    /// The latest restart from a checkpoint after the loss of a node.
+    /// The latest restart from a restore point after the loss of a node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_failover: Option<Failover>,
     /// The sandbox that this sandbox was forked from.

@@ -88,7 +88,7 @@ pub struct VolumeDto {
     /// When the volume was last replicated to another node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_created_at: Option<Timestamp>,
-    /// The last time that the volume restarted from a checkpoint because its node was lost.
+    /// The last time that the volume restarted from a restore point because its node was lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_failover: Option<crate::Failover>,
     #[serde(skip_serializing_if = "Option::is_none")]

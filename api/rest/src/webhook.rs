@@ -203,7 +203,7 @@ pub struct SandboxStateUpdatedWebhook {
     /// The isolation level at which the sandbox runs. An Atoll extension, absent before 0.4.0 and after deletion.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub isolation: Option<Isolation>,
-    /// Present if the sandbox is restarting from a checkpoint because its node was lost.
+    /// Present if the sandbox is restarting from a restore point because its node was lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failover: Option<crate::Failover>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -281,7 +281,7 @@ pub struct VolumeStateUpdatedWebhook {
     pub organization_id: OrganizationId,
     pub old_state: VolumeState,
     pub new_state: VolumeState,
-    /// Present if the volume is restarting from a checkpoint because its node was lost.
+    /// Present if the volume is restarting from a restore point because its node was lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failover: Option<crate::Failover>,
     pub updated_at: Timestamp,

@@ -37,7 +37,7 @@ export function Volumes(): ReactNode {
       ),
     },
     { name: 'Location', render: (row) => <Text>{row.bucket ? formatBucketPath(row.bucket) : `${row.target} / ${getNodeName(row.runnerId)}`}</Text> },
-    { name: 'Last checkpoint', render: (row) => <RelativeTime timestamp={row.backupCreatedAt} /> },
+    { name: 'Restore point', render: (row) => <RelativeTime timestamp={row.backupCreatedAt} /> },
     { name: 'Last failover', render: (row) => row.lastFailover && <RelativeTime timestamp={row.lastFailover.at} /> },
     {
       name: '',

@@ -428,7 +428,7 @@ pub enum ClusterCommand {
         /// A file that contains the passphrase.
         #[arg(long, value_name = "FILE")]
         passphrase_file: PathBuf,
-        /// Include checkpoints and snapshot images. Without them, a restore has no sandboxes.
+        /// Include disks, checkpoints and snapshot images. Without them, a restore has no sandboxes.
         #[arg(long)]
         disks: bool,
         /// Show what the backup would contain without writing it.

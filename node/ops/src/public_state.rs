@@ -94,9 +94,7 @@ pub fn require_saved(stopped: SandboxView) -> Result<SandboxView, OpError> {
 /// Returns the message for a sandbox or volume whose owner has reported a failure with this reason.
 pub fn failure_message(record: &SandboxRecord, reason: &str) -> String {
     match record.replacement_disk() {
-        Some(_) => {
-            "the disk is no longer on its node; the next start restores its last checkpoint".to_owned()
-        }
+        Some(_) => "the disk is no longer on its node; the next start uses its restore point".to_owned(),
         None => reason.to_owned(),
     }
 }

@@ -203,7 +203,7 @@ impl NodeCollector {
             state.assignments(self.me).filter(|(_, record)| record.storage.checkpoint_failure.is_some());
         writer.scalar(
             "atoll_sandboxes_checkpoint_failing",
-            "Sandboxes and volumes on this node whose last checkpoint failed",
+            "Sandboxes and volumes on this node whose disk cannot be saved",
             None,
             failing.count() as f64,
         )?;
@@ -226,7 +226,7 @@ impl NodeCollector {
         let behind = bucket.map_or(0, |_| state.uploads_for(self.me).filter(is_not_uploaded).count());
         writer.scalar(
             "atoll_bucket_sandboxes_behind",
-            "Sandboxes on this node whose last checkpoint is not in the bucket yet",
+            "Sandboxes on this node whose restore point is not in the bucket yet",
             None,
             behind as f64,
         )?;

@@ -437,10 +437,12 @@ fn log_report(report: &Report) {
         }
         ReportKind::StoppedUnsaved => tracing::info!(%sandbox_id, "stopped; saving the disk"),
         ReportKind::FinalCheckpoint { checkpoint: None, .. } => {}
-        ReportKind::CheckpointFailed { reason } => tracing::warn!(%sandbox_id, reason, "checkpoint failed"),
+        ReportKind::CheckpointFailed { reason } => {
+            tracing::warn!(%sandbox_id, reason, "cannot save the disk")
+        }
         ReportKind::Checkpointed { checkpoint, .. }
         | ReportKind::FinalCheckpoint { checkpoint: Some(checkpoint), .. } => {
-            tracing::debug!(%sandbox_id, %generation, bytes = checkpoint.image.bytes, "checkpoint taken")
+            tracing::debug!(%sandbox_id, %generation, bytes = checkpoint.image.bytes, "disk saved")
         }
         ReportKind::Resized { resources, result } => {
             tracing::info!(%sandbox_id, %generation, ?resources, ?result, "resized")

@@ -118,7 +118,7 @@ pub struct CreateSandbox {
     /// `atoll/on-partition`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub on_partition: Option<String>,
-    /// Seconds between checkpoints of a modified disk, or 0 to checkpoint only on stop. Sets the label
+    /// Seconds between restore points of a modified disk, or 0 for no periodic ones. Sets the label
     /// `atoll/checkpoint-interval`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub checkpoint_interval: Option<i64>,

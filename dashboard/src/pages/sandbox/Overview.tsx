@@ -28,7 +28,7 @@ export function Overview({ sandbox }: { sandbox: Sandbox }): ReactNode {
     ['Created', <RelativeTime key="made" timestamp={sandbox.createdAt} />],
     ['Last used', <RelativeTime key="used" timestamp={sandbox.lastActivityAt} />],
     ['Total usage', <TotalUsage key="use" sandbox={sandbox} />],
-    ['Last checkpoint', <RelativeTime key="copied" timestamp={sandbox.backupCreatedAt} />],
+    ['Restore point', <RelativeTime key="copied" timestamp={sandbox.backupCreatedAt} />],
     ...(sandbox.lastTermination
       ? ([
           ['Last termination', <RelativeTime key="terminated" timestamp={sandbox.lastTermination.at} />],
@@ -38,7 +38,7 @@ export function Overview({ sandbox }: { sandbox: Sandbox }): ReactNode {
     ...(sandbox.lastFailover
       ? ([
           ['Last failover', <RelativeTime key="failover" timestamp={sandbox.lastFailover.at} />],
-          ['Checkpoint restored', <RelativeTime key="restored" timestamp={sandbox.lastFailover.checkpointCreatedAt} />],
+          ['Restore point used', <RelativeTime key="restored" timestamp={sandbox.lastFailover.checkpointCreatedAt} />],
         ] as [string, ReactNode][])
       : []),
     ['Auto-stop after', sandbox.autoStopInterval ? `${sandbox.autoStopInterval} min` : 'Disabled'],

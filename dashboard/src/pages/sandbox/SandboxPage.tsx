@@ -69,7 +69,7 @@ export function SandboxPage(): ReactNode {
           </Group>
           <ErrorAlert error={sandbox.errorReason} />
           {sandbox.backupErrorReason ? (
-            <Alert color="red" title="Checkpoints are failing" style={{ overflowWrap: 'anywhere' }}>
+            <Alert color="red" title="The disk cannot be saved" style={{ overflowWrap: 'anywhere' }}>
               Recent changes exist on one node only. Reason: {sandbox.backupErrorReason}
             </Alert>
           ) : null}

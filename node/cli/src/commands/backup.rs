@@ -114,7 +114,7 @@ async fn read_checkpointed_state(client: &Client) -> Result<(State, BTreeSet<San
             return Ok((state, unsaved));
         }
         if interval >= PROGRESS_INTERVAL {
-            eprintln!("Waiting for {awaited} checkpoints");
+            eprintln!("Waiting for {awaited} restore points");
         }
         tokio::time::sleep(interval).await;
         interval = MAX_POLL_INTERVAL.min(interval * 2);

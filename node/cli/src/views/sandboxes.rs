@@ -52,8 +52,8 @@ pub fn info(sandbox: &Value) {
         ("Auto-stop", auto_stop),
         ("Created", time(&sandbox["createdAt"])),
         ("Last activity", time(&sandbox["lastActivityAt"])),
-        ("Last checkpoint", time(&sandbox["backupCreatedAt"])),
-        ("Checkpoint error", Cell::error(text(&sandbox["backupErrorReason"]))),
+        ("Restore point", time(&sandbox["backupCreatedAt"])),
+        ("Save error", Cell::error(text(&sandbox["backupErrorReason"]))),
     ])
     .print();
 }

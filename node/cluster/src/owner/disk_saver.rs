@@ -179,7 +179,7 @@ impl DiskSaver {
             sleep(REPEAT_INTERVAL).await;
             // Without a mark, the owner reports a checkpoint even if the disk has not changed.
             if let Err(reason) = self.restore_point_trigger.request(id, record, None, purpose).await {
-                debug!(sandbox_id = %id, reason, "cannot repeat the request for a checkpoint");
+                debug!(sandbox_id = %id, reason, "cannot repeat the request for a restore point");
             }
         }
     }

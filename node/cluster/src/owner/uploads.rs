@@ -98,7 +98,7 @@ impl RestorePointUploader {
             .await
             .map_err(|_| BucketError::Transient(format!("it took longer than {UPLOAD_TIMEOUT:?}")))??;
         self.report(sandbox_id, placement, BucketUpdate::Has(disk.to_bucket_copy())).await?;
-        debug!(%sandbox_id, image = disk.image, ms = started.elapsed().as_millis() as u64, "checkpoint uploaded");
+        debug!(%sandbox_id, image = disk.image, ms = started.elapsed().as_millis() as u64, "restore point uploaded");
         bucket.remove_upload_marker(&disk.image).await
     }
 

@@ -1,12 +1,12 @@
-//! Settings for the S3 bucket that stores checkpoint replicas.
+//! Settings for the S3 bucket that stores replicas of restore points.
 
 use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
 use serde::{Deserialize, Serialize};
 
-/// An optional S3 bucket for [checkpoint replicas](../operate/replica-bucket.md). It must match on all nodes of a
-/// region.
+/// An optional S3 bucket for [replicas of restore points](../operate/replica-bucket.md). It must match on all
+/// nodes of a region.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BucketConfig {

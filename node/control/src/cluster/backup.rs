@@ -131,7 +131,7 @@ impl ClusterHandler {
                 }),
             };
         let prospect = prospect.unwrap_or_else(|reason| {
-            tracing::info!(%sandbox_id, reason, "cannot request a checkpoint for a backup");
+            tracing::info!(%sandbox_id, reason, "cannot request a restore point for a backup");
             Prospect::Unavailable
         });
         (sandbox_id, prospect)

@@ -310,10 +310,10 @@ impl RegionHandler {
         sandbox: &SandboxReference,
     ) -> Result<SandboxView, OpError> {
         let view = self.find_latest(caller, sandbox).await?;
-        self.cluster.require(Feature::Checkpoints, "does not support checkpoints")?;
+        self.cluster.require(Feature::Checkpoints, "does not support restore points")?;
         if !view.record.takes_checkpoints() {
             return Err(OpError::BadRequest(
-                "a linked sandbox has no checkpoints; take a snapshot instead".into(),
+                "a linked sandbox has no restore points; take a snapshot instead".into(),
             ));
         }
         let mut disks = self.disks.volumes_to_save(&view.record);

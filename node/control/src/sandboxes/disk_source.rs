@@ -68,9 +68,7 @@ impl RegionHandler {
     /// Returns the error for an operation that needs the sandbox's lost node.
     pub(super) fn unreachable(&self, record: &SandboxRecord) -> OpError {
         OpError::node_lost(match self.group.read(|state| state.may_restart(record)) {
-            true => {
-                "and cannot be reached; start the sandbox to restore it from its last checkpoint, and try again"
-            }
+            true => "and cannot be reached; start the sandbox from its restore point, and try again",
             false => "and cannot be reached; try again when the node is back",
         })
     }

@@ -84,7 +84,7 @@ impl RegionHandler {
             })
             .await?;
         if settled.as_ref().is_some_and(|current| self.is_stop_interrupted(&current.record)) {
-            let detail = "before its final checkpoint; start the sandbox after the node returns to keep its \
+            let detail = "before its disk was saved; start the sandbox after the node returns to keep its \
                           latest changes";
             return Err(OpError::node_lost(detail));
         }

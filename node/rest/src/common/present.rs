@@ -52,7 +52,7 @@ fn backup(record: &SandboxRecord) -> (&'static str, Option<&SavedDisk>) {
 
 const FROZEN_FOR_DISK: &str = "the sandbox is frozen, because its node is almost out of disk space; it resumes when \
                                the node has 1 GiB free, so delete sandboxes or snapshots, or enlarge the node's disk";
-const FAILING_OVER: &str = "the sandbox's node was lost; the sandbox restarts from its checkpoint as soon as another node has capacity";
+const FAILING_OVER: &str = "the sandbox's node was lost; the sandbox restarts from its restore point as soon as another node has capacity";
 
 pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, compat: SdkCompat) -> Sandbox {
     let (state, desired_state) = compat.sandbox(state_of(&view), view.record.desired.into());
@@ -72,7 +72,7 @@ pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, compat: SdkCompat) 
         Phase::Lost => (
             Some(
                 "the sandbox's node was lost and cannot be reached; the sandbox resumes when the node returns, or \
-                 restarts elsewhere if it has a checkpoint"
+                 restarts elsewhere if it has a restore point"
                     .to_owned(),
             ),
             Some(true),
@@ -185,7 +185,7 @@ pub(crate) fn volume(VolumeView { disk, used_bytes }: VolumeView) -> VolumeDto {
     let error_reason = match &record.phase {
         _ if state != VolumeState::Error => {
             let failure = record.storage.checkpoint_failure.as_ref();
-            failure.map(|failure| format!("checkpoints are failing: {}", failure.reason))
+            failure.map(|failure| format!("the disk cannot be saved: {}", failure.reason))
         }
         Phase::Failed { reason } => Some(failure_message(&record, reason)),
         _ => Some("its node cannot be reached, and no other one has its files".to_owned()),

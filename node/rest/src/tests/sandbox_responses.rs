@@ -62,7 +62,7 @@ async fn sandbox_that_is_about_to_fail_over_is_starting() {
     let body = api.request("GET", "/api/sandbox/box", Value::Null).await.body;
 
     assert_eq!(body["state"], "starting");
-    assert!(body["errorReason"].as_str().unwrap().contains("restarts from its checkpoint"), "{body}");
+    assert!(body["errorReason"].as_str().unwrap().contains("restarts from its restore point"), "{body}");
 }
 
 #[tokio::test]

@@ -32,15 +32,15 @@ impl Loss {
 /// Why a backup cannot have the current contents of a disk.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BackupGap {
-    #[error("linked sandboxes have no checkpoints")]
+    #[error("linked sandboxes have no restore points")]
     Linked,
-    #[error("its latest changes are missing, because its checkpoints fail: {reason}")]
+    #[error("its latest changes are missing, because its disk cannot be saved: {reason}")]
     CheckpointFails { reason: String },
-    #[error("its latest changes are missing, because its final checkpoint is not complete")]
+    #[error("its latest changes are missing, because its final restore point is not complete")]
     NoFinalCheckpoint,
     #[error("its node was lost before its disk was saved")]
     NodeLost,
-    #[error("it has no checkpoint, and its node did not take one")]
+    #[error("it has no restore point, and its node did not take one")]
     NoCheckpoint,
 }
 

@@ -24,7 +24,7 @@ pub(super) fn list_disks_at_risk(status: &ReplicationStatus) -> String {
         let (kind, name) = (disk.kind.name(), strip_volume_prefix(&disk.name));
         match disk.checkpoint_created_at {
             Some(time) => format!("{kind} {name}: any changes since {time}"),
-            None => format!("{kind} {name}: all files, because no other node has a checkpoint"),
+            None => format!("{kind} {name}: all files, because no other node has a restore point"),
         }
     });
     list(lines, status.at_risk)

@@ -84,7 +84,7 @@ impl Captures {
         let is_recorded = match &outcome {
             CaptureOutcome::Taken(_) => true,
             CaptureOutcome::Failed { reason } => {
-                warn!(sandbox_id = %incarnation.sandbox_id, reason, "checkpoint failed");
+                warn!(sandbox_id = %incarnation.sandbox_id, reason, "cannot replicate a restore point");
                 false
             }
         };
@@ -158,12 +158,12 @@ impl Captures {
         let sandbox_id = incarnation.sandbox_id;
         let report = report_restore_point(sandbox_id, self.placement(incarnation), outcome, now_ms());
         if let RegionOutcome::Rejected(rejection) = self.region.propose(report).await? {
-            debug!(%sandbox_id, %rejection, "checkpoint report rejected");
+            debug!(%sandbox_id, %rejection, "restore point report rejected");
         }
         Ok(())
     }
 }
 
 fn log_undelivered(sandbox_id: SandboxId, error: &GroupError) {
-    debug!(%sandbox_id, %error, "checkpoint report not delivered; the next checkpoint supersedes it");
+    debug!(%sandbox_id, %error, "restore point report not delivered; the next one supersedes it");
 }

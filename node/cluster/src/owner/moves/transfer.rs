@@ -95,7 +95,7 @@ impl Mover {
         let policy = self
             .owner
             .checkpoint_policy(sandbox_id, record)
-            .ok_or("some nodes do not support checkpoints yet")?;
+            .ok_or("some nodes do not support restore points yet")?;
         let incarnation = Incarnation { sandbox_id, generation: record.placement.generation };
         let Released { disk, memory } = self.owner.runner.release(incarnation, &policy, contents).await?;
         let memory = match memory {
@@ -107,7 +107,7 @@ impl Mover {
             self.replicator.prepare_start(to, image).await?;
         }
         let moved = Handover { disk, memory }.into_move(sandbox_id, record, to, now_ms());
-        moved.ok_or_else(|| "it has no checkpoint; the Docker runtime does not take any".to_owned())
+        moved.ok_or_else(|| "it has no restore point; the Docker runtime does not take any".to_owned())
     }
 
     /// Resumes the members that this node still owns, and returns whether there are any. A proposal that has failed may

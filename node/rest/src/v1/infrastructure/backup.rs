@@ -24,7 +24,7 @@ const BINARY: &str = "application/octet-stream";
     get, path = "/cluster/backup", operation_id = "backUpCluster", tag = "cluster", security(("bearer" = [])),
     params(
         ("partial" = Option<bool>, Query, description = "Omit unreachable regions instead of failing."),
-        ("checkpoint" = Option<bool>, Query, description = "Request a checkpoint of each unsaved disk, without waiting for it."),
+        ("checkpoint" = Option<bool>, Query, description = "Request a restore point of each unsaved disk, without waiting for it."),
     ),
     responses((status = 200, content_type = "application/octet-stream"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]

@@ -124,7 +124,7 @@ pub(crate) async fn archive(requester: Requester, path: PathParams) -> Result<Js
     perform_and_present(&requester, ops::Archive { sandbox: path.sandbox()? }).await
 }
 
-/// Takes a checkpoint now, and returns when it is replicated.
+/// Takes a restore point now, and returns when it is replicated.
 #[utoipa::path(
     post, path = "/sandbox/{sandboxIdOrName}/backup", operation_id = "createBackup", tag = "sandbox", security(("bearer" = [])),
     params(("sandboxIdOrName" = String, Path)),

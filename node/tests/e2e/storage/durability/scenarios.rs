@@ -257,7 +257,7 @@ pub fn interrupted_stop() {
     // The first requests may fail because the killed node was the leader.
     cluster.world.eventually(TIMEOUT, || {
         let response = cluster.try_post(&format!("/api/sandbox/{id}/stop"), &json!({})).expect(503);
-        (response.body.contains("before its final checkpoint"), response.body)
+        (response.body.contains("before its disk was saved"), response.body)
     });
     let retried = cluster.try_post(&format!("/api/sandbox/{id}/stop"), &json!({})).expect(503);
     assert_eq!(retried.json()["code"], "UNAVAILABLE");
@@ -346,7 +346,7 @@ pub fn missing_disks() {
     cluster.restart(node);
 
     let failed = cluster.wait_for(&id, "error");
-    assert!(failed["errorReason"].as_str().unwrap().contains("restores its last checkpoint"), "{failed}");
+    assert!(failed["errorReason"].as_str().unwrap().contains("uses its restore point"), "{failed}");
     cluster.world.eventually(TIMEOUT, || {
         let volume = cluster.volume("data");
         (volume["state"] == "ready" && volume["lastFailover"].is_object(), volume)

@@ -345,7 +345,10 @@ impl<'a> NodeTests<'a> {
                 }
                 if info["backupState"] == "None" {
                     self.report(Problem::warning(
-                        format!("Node {} takes no checkpoints, so its sandboxes cannot fail over", node.name),
+                        format!(
+                            "Node {} takes no restore points, so its sandboxes cannot fail over",
+                            node.name
+                        ),
                         "Use the embedded or gVisor runtime instead of Docker.",
                     ));
                     return Ok(None);
@@ -355,7 +358,7 @@ impl<'a> NodeTests<'a> {
             }
             Ok(Some(()))
         };
-        let subject = format!("A checkpoint on {} was not replicated", node.name);
+        let subject = format!("A restore point on {} was not replicated", node.name);
         let remedy = "Check the free disk space and the links of the region's nodes. See /docs/durability.";
         self.step(step, STEP_TIMEOUT, &subject, remedy, replicate).await;
     }
