@@ -106,9 +106,7 @@ impl RegionHandler {
             DiskOp::DeleteCheckpoint(op) => {
                 ops::DeleteCheckpoint::reply(Box::pin(self.delete_checkpoint(caller, op)).await?)
             }
-            DiskOp::RestoreCheckpoint(op) => {
-                ops::RestoreCheckpoint::reply(Box::pin(self.restore_checkpoint(caller, op)).await?)
-            }
+            DiskOp::RollBack(op) => ops::RollBack::reply(Box::pin(self.roll_back(caller, op)).await?),
             DiskOp::DiffCheckpoints(op) => {
                 ops::DiffCheckpoints::reply(Box::pin(self.diff_checkpoints(caller, op)).await?)
             }
@@ -116,7 +114,9 @@ impl RegionHandler {
             DiskOp::Ancestors(ops::Ancestors { sandbox }) => {
                 ops::Ancestors::reply(self.ancestors(caller, &sandbox).await?)
             }
-            DiskOp::Save(ops::Save { sandbox }) => ops::Save::reply(self.save(caller, &sandbox).await?),
+            DiskOp::TakeRestorePoint(ops::TakeRestorePoint { sandbox }) => {
+                ops::TakeRestorePoint::reply(self.take_restore_point(caller, &sandbox).await?)
+            }
             DiskOp::Archive(ops::Archive { sandbox }) => {
                 ops::Archive::reply(self.archive(caller, &sandbox).await?)
             }

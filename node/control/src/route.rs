@@ -149,7 +149,7 @@ impl ControlPlane {
         if let DiskOp::ForkMany(_)
         | DiskOp::CreateCheckpoint(_)
         | DiskOp::DeleteCheckpoint(_)
-        | DiskOp::RestoreCheckpoint(_)
+        | DiskOp::RollBack(_)
         | DiskOp::DiffCheckpoints(_) = op
         {
             self.cluster
@@ -161,7 +161,7 @@ impl ControlPlane {
         if matches!(&op, DiskOp::ForkMany(batch) if !batch.names.is_empty() || !batch.labels.is_empty()) {
             self.cluster.require(Feature::NamedForks, "cannot name or label several forks")?;
         }
-        if let DiskOp::DeleteCheckpoint(_) | DiskOp::RestoreCheckpoint(_) | DiskOp::DiffCheckpoints(_) = op {
+        if let DiskOp::DeleteCheckpoint(_) | DiskOp::RollBack(_) | DiskOp::DiffCheckpoints(_) = op {
             return self.perform_for_part(op.sandbox().clone(), caller, request_id, op.into()).await;
         }
         let creates_names = match &op {

@@ -61,22 +61,25 @@ pub trait TypedOp: Into<Op> + Send {
     }
 }
 
-/// Declares a group of operations: a struct for each, and an enum that can be sent between nodes.
+/// Declares a group of operations: a struct for each, and an enum that can be sent between nodes. An operation
+/// that was renamed after a release keeps its name on the wire with `as "Name"`.
 macro_rules! operations {
-    ($(#[$about:meta])* $group:ident in $op:ident { $($(#[$doc:meta])* $name:ident $fields:tt -> $response:ty,)* }) => {
+    ($(#[$about:meta])* $group:ident in $op:ident {
+        $($(#[$doc:meta])* $name:ident $fields:tt -> $response:ty $(as $wire:tt)?,)*
+    }) => {
         $(#[$about])*
         #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
         pub enum $group {
-            $($name($name),)*
+            $($(#[serde(rename = $wire)])? $name($name),)*
         }
 
         impl $group {
             /// The operations' names on the wire.
-            pub const NAMES: &[&str] = &[$(stringify!($name),)*];
+            pub const NAMES: &[&str] = &[$(operations!(@wire_name $name $($wire)?),)*];
 
             pub fn name(&self) -> &'static str {
                 match self {
-                    $($group::$name(_) => stringify!($name),)*
+                    $($group::$name(_) => operations!(@wire_name $name $($wire)?),)*
                 }
             }
         }
@@ -97,6 +100,8 @@ macro_rules! operations {
             }
         )*
     };
+    (@wire_name $name:ident) => { stringify!($name) };
+    (@wire_name $name:ident $wire:tt) => { $wire };
     (@declare $(#[$doc:meta])* $name:ident { $($(#[$attribute:meta])* $field:ident: $type:ty),* $(,)? }) => {
         $(#[$doc])*
         #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

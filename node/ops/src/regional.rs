@@ -11,10 +11,12 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// Declares the operations of one subject, and how each is decoded from its name.
 macro_rules! regional_operations {
-    ($group:ident in $subject:ident { $($(#[$doc:meta])* $name:ident $fields:tt -> $response:ty,)* }) => {
+    ($group:ident in $subject:ident {
+        $($(#[$doc:meta])* $name:ident $fields:tt -> $response:ty $(as $wire:tt)?,)*
+    }) => {
         operations! {
             #[allow(clippy::large_enum_variant, reason = "moved only a few times per request")]
-            $group in Region { $($(#[$doc])* $name $fields -> $response,)* }
+            $group in Region { $($(#[$doc])* $name $fields -> $response $(as $wire)?,)* }
         }
         $(
             impl From<$name> for super::RegionOp {
@@ -27,7 +29,7 @@ macro_rules! regional_operations {
         impl super::Subject for $group {
             fn decode<'de, A: serde::de::VariantAccess<'de>>(name: &str, fields: A) -> Result<Self, A::Error> {
                 match name {
-                    $(stringify!($name) => fields.newtype_variant().map(Self::$name),)*
+                    $(operations!(@wire_name $name $($wire)?) => fields.newtype_variant().map(Self::$name),)*
                     _ => Err(serde::de::Error::unknown_variant(name, Self::NAMES)),
                 }
             }

@@ -6,7 +6,7 @@ use atoll_consensus::state::cluster::{Activation, OrganizationRecord};
 use crate::Op;
 use crate::catalogue::CatalogueOp;
 
-/// The operations that stay available, grouped by the reason. Any other operation is denied.
+/// The operations that stay available, by wire name and grouped by the reason. Any other operation is denied.
 const ALLOWED: &[&str] = &[
     // They only read.
     "Ancestors Audit AuditOfNode ClusterStatus DiffCheckpoints EntrypointLogs FindSnapshots FindVolume Forks Get \

@@ -304,7 +304,7 @@ impl RegionHandler {
         Ok(())
     }
 
-    pub(crate) async fn save(
+    pub(crate) async fn take_restore_point(
         &self,
         caller: &Caller,
         sandbox: &SandboxReference,

@@ -103,10 +103,10 @@ impl RegionHandler {
         Ok(entry.clone())
     }
 
-    pub(crate) async fn restore_checkpoint(
+    pub(crate) async fn roll_back(
         &self,
         caller: &Caller,
-        ops::RestoreCheckpoint { sandbox, checkpoint, memory }: ops::RestoreCheckpoint,
+        ops::RollBack { sandbox, checkpoint, memory }: ops::RollBack,
     ) -> Result<SandboxView, OpError> {
         let started = Instant::now();
         let view = self.find_after_departure(caller, &sandbox).await?;

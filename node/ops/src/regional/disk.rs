@@ -48,7 +48,11 @@ regional_operations! {
         /// Deletes the checkpoint with this ID or name.
         DeleteCheckpoint { sandbox: SandboxReference, checkpoint: String } -> HistoryEntry,
         /// Restarts the sandbox from a checkpoint. Returns when it is running or has failed, or after 30 s.
-        RestoreCheckpoint { sandbox: SandboxReference, checkpoint: String, memory: Option<bool> } -> SandboxView,
+        RollBack {
+            sandbox: SandboxReference,
+            checkpoint: String,
+            memory: Option<bool>,
+        } -> SandboxView as "RestoreCheckpoint",
         /// Lists up to `limit` changes at or below `path`. `from` defaults to the checkpoint before `to`. Without `to`,
         /// the new files are those on the live disk.
         DiffCheckpoints {
@@ -64,9 +68,8 @@ regional_operations! {
         Forks { sandbox: SandboxReference } -> Vec<SandboxView>,
         /// The sandbox that this one was forked from, that one's parent, and so on.
         Ancestors { sandbox: SandboxReference } -> Vec<SandboxView>,
-        /// Takes a checkpoint unless the last one is current. Returns once it is replicated, or after a
-        /// timeout.
-        Save { sandbox: SandboxReference } -> SandboxView,
+        /// Takes a restore point unless the last one is current. Returns once it is replicated, or after a timeout.
+        TakeRestorePoint { sandbox: SandboxReference } -> SandboxView as "Save",
         /// The sandbox must be stopped. `Start` restores it.
         Archive { sandbox: SandboxReference } -> SandboxView,
     }
@@ -90,11 +93,11 @@ impl DiskOp {
             | DiskOp::ForkMany(ForkMany { sandbox, .. })
             | DiskOp::CreateCheckpoint(CreateCheckpoint { sandbox, .. })
             | DiskOp::DeleteCheckpoint(DeleteCheckpoint { sandbox, .. })
-            | DiskOp::RestoreCheckpoint(RestoreCheckpoint { sandbox, .. })
+            | DiskOp::RollBack(RollBack { sandbox, .. })
             | DiskOp::DiffCheckpoints(DiffCheckpoints { sandbox, .. })
             | DiskOp::Forks(Forks { sandbox })
             | DiskOp::Ancestors(Ancestors { sandbox })
-            | DiskOp::Save(Save { sandbox })
+            | DiskOp::TakeRestorePoint(TakeRestorePoint { sandbox })
             | DiskOp::Archive(Archive { sandbox }) => sandbox,
         }
     }

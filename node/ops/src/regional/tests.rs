@@ -19,6 +19,7 @@ enum V1Op {
     Get { sandbox: SandboxReference },
     Stop { sandbox: SandboxReference, force: bool },
     ValidateSsh { token: String },
+    Save { sandbox: SandboxReference },
 }
 
 #[test]
@@ -29,12 +30,29 @@ fn operations_are_encoded_as_in_command_version_1() {
         (V1Op::Create(create().into()), Create(create()).into()),
         (V1Op::Get { sandbox: sandbox() }, Get { sandbox: sandbox() }.into()),
         (V1Op::Stop { sandbox: sandbox(), force: true }, Stop { sandbox: sandbox(), force: true }.into()),
+        (V1Op::Save { sandbox: sandbox() }, TakeRestorePoint { sandbox: sandbox() }.into()),
         (V1Op::ValidateSsh { token: "t".into() }, ValidateSsh { token: "t".into() }.into()),
     ] {
         let (written, current): (Vec<u8>, RegionOp) = (wire::encode(&v1).unwrap(), current);
         assert_eq!(wire::encode(&current).unwrap(), written);
         assert_eq!(wire::decode::<RegionOp>(&written).unwrap(), current);
     }
+}
+
+#[test]
+fn a_rollback_keeps_its_released_name() {
+    #[derive(Serialize)]
+    enum Released {
+        RestoreCheckpoint { sandbox: SandboxReference, checkpoint: String, memory: Option<bool> },
+    }
+    let sandbox = || SandboxReference::Name("s".into());
+    let released = Released::RestoreCheckpoint { sandbox: sandbox(), checkpoint: "c".into(), memory: None };
+    let written = wire::encode(&released).unwrap();
+    let current: RegionOp = RollBack { sandbox: sandbox(), checkpoint: "c".into(), memory: None }.into();
+
+    assert_eq!(current.name(), "RestoreCheckpoint");
+    assert_eq!(wire::encode(&current).unwrap(), written);
+    assert_eq!(wire::decode::<RegionOp>(&written).unwrap(), current);
 }
 
 #[test]

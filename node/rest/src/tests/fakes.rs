@@ -169,7 +169,7 @@ pub fn healthy_sandboxes(op: &RegionOp) -> Result<OpResponse, OpError> {
                     diff: Default::default(),
                 }))
             }
-            DiskOp::Save(_) | DiskOp::RestoreCheckpoint(_) => sandbox(&|_| {}),
+            DiskOp::TakeRestorePoint(_) | DiskOp::RollBack(_) => sandbox(&|_| {}),
         },
         RegionOp::List(op) => match op {
             ListOp::List(_) => Ok(OpResponse::Page(SandboxPage {

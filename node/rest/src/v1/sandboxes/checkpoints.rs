@@ -115,7 +115,7 @@ pub(crate) async fn restore(
     Body(body): Body<RestoreCheckpoint>,
 ) -> Result<Json<Sandbox>, ApiError> {
     let (sandbox, checkpoint) = (path.sandbox()?, path.text("checkpoint")?.to_owned());
-    perform_and_present(&requester, ops::RestoreCheckpoint { sandbox, checkpoint, memory: body.memory }).await
+    perform_and_present(&requester, ops::RollBack { sandbox, checkpoint, memory: body.memory }).await
 }
 
 /// Lists the sandbox's last 20 rollbacks, oldest first.

@@ -131,7 +131,7 @@ pub(crate) async fn archive(requester: Requester, path: PathParams) -> Result<Js
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn back_up(requester: Requester, path: PathParams) -> Result<Json<Sandbox>, ApiError> {
-    perform_and_present(&requester, ops::Save { sandbox: path.sandbox()? }).await
+    perform_and_present(&requester, ops::TakeRestorePoint { sandbox: path.sandbox()? }).await
 }
 
 fn snapshot_name(name: String) -> Result<String, ApiError> {
