@@ -10,7 +10,7 @@ pub const CHECKPOINT_HISTORY: &str = "atoll/checkpoint-history";
 pub const COPIES: &str = "atoll/copies";
 pub const WAKE_ON_REQUEST: &str = "atoll/wake-on-request";
 pub const CHECKPOINT_INTERVAL_S: u32 = 60;
-/// The interval has a lower bound because each checkpoint briefly freezes the sandbox.
+/// The interval has a lower bound because each restore point briefly freezes the sandbox.
 const CHECKPOINT_INTERVAL_S_MIN: u32 = 5;
 const COPIES_MAX: usize = 4;
 /// The maximum number of manual checkpoints of a sandbox, and also of automatic ones.
@@ -20,7 +20,7 @@ pub const HISTORY_MAX: usize = 50;
 pub struct Durability {
     pub on_node_loss: OnNodeLoss,
     pub on_partition: OnPartition,
-    /// Seconds between checkpoints of a modified disk, or 0 to checkpoint only on stop.
+    /// Seconds between restore points of a modified disk, or 0 for no periodic ones.
     pub checkpoint_interval_s: u32,
     /// The target number of disk replicas on other nodes.
     pub copies: usize,
@@ -28,7 +28,7 @@ pub struct Durability {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnNodeLoss {
-    /// Restart on another node from the last checkpoint.
+    /// Restart on another node from the restore point.
     Restart,
     /// Wait for the node to return.
     Keep,
@@ -94,7 +94,7 @@ impl Durability {
     }
 }
 
-/// Returns how many periodic checkpoints the sandbox keeps for rollbacks. The error is a user-facing message.
+/// Returns how many automatic checkpoints the sandbox keeps for rollbacks. The error is a user-facing message.
 pub fn history_length(labels: &BTreeMap<String, String>) -> Result<usize, String> {
     let Some(text) = labels.get(CHECKPOINT_HISTORY) else { return Ok(0) };
     let length = text.parse().ok().filter(|length| *length <= HISTORY_MAX);

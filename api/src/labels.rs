@@ -19,7 +19,7 @@ pub const LABELS_MAX: usize = 64;
 pub struct LabelSettings {
     pub durability: Durability,
     pub wakes_on_request: bool,
-    /// The number of periodic checkpoints that are kept for rollbacks.
+    /// The number of automatic checkpoints that are kept for rollbacks.
     pub history_length: usize,
     /// The requested level, if any. Docker implies gVisor.
     pub isolation: Option<Isolation>,

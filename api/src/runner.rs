@@ -23,7 +23,7 @@ pub const ORGANIZATION_VARIABLE: &str = "DAYTONA_ORGANIZATION_ID";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunnerSpec {
     pub snapshot: String,
-    /// The image that the disk is created from, which may be a checkpoint.
+    /// The image that the disk is created from, which may be a saved disk.
     pub image: String,
     pub user: String,
     /// Includes the variables that describe the sandbox, and the placeholders of its secrets.

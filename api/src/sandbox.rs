@@ -220,7 +220,7 @@ pub enum Desired {
     Deleted,
     /// All processes are frozen, and memory is preserved.
     Paused,
-    /// The sandbox has no owner, and its disk exists only as a checkpoint.
+    /// The sandbox has no owner, and its disk exists only as an image.
     Archived,
 }
 
@@ -248,7 +248,7 @@ pub enum Phase {
     Pausing,
     Paused,
     Resuming,
-    /// The disk is being saved as a checkpoint.
+    /// The disk is being saved as an image.
     Archiving,
     /// The sandbox has no owner.
     Archived,

@@ -61,18 +61,18 @@ impl Replicas {
     }
 }
 
-/// Decides whether a checkpoint becomes the restore point, given the nodes that have confirmed it.
-pub fn checkpoint_outcome(
+/// Decides whether a saved disk becomes the restore point, given the nodes that have confirmed it.
+pub fn restore_point_outcome(
     record: &SandboxRecord,
-    checkpoint: SavedDisk,
+    saved: SavedDisk,
     live: &LiveNodes,
     has_bucket: bool,
 ) -> CaptureOutcome {
     // Until the upload is done, a failover uses the bucket's copy, which must not be older than the data that was saved.
     let may_await_upload = has_bucket
         && record.restore_point().is_none_or(|last| last.is_in_bucket() || !live.is_redundant(&last.holders));
-    match live.is_redundant(&checkpoint.holders) || may_await_upload {
-        true => CaptureOutcome::Taken(checkpoint),
+    match live.is_redundant(&saved.holders) || may_await_upload {
+        true => CaptureOutcome::Taken(saved),
         false => CaptureOutcome::Failed { reason: NO_REPLICA.to_owned() },
     }
 }
@@ -88,12 +88,12 @@ pub fn report_restore_point(
     RegionCommand::ReportCapture { sandbox_id, placement, kind, outcome, refused, now_ms, memory: None }
 }
 
-/// Returns whether the owner must now mark a stopped sandbox as saved. `final_ms` is the time of its final checkpoint,
-/// or `None` if its runtime takes none.
+/// Returns whether the owner must now mark a stopped sandbox as saved. `final_ms` is the time of its final restore
+/// point, or `None` if its runtime takes none.
 pub fn is_stop_saved(record: &SandboxRecord, live: &LiveNodes, final_ms: Option<u64>) -> bool {
     // The report of the stop itself may still be in flight.
     let is_unmarked = record.storage.is_unsaved
-        || record.storage.checkpoint_failure.is_some()
+        || record.storage.restore_point_failure.is_some()
         || matches!(record.phase, Phase::Stopping | Phase::Lost);
     record.desired == Desired::Stopped
         && is_unmarked

@@ -35,14 +35,14 @@ pub enum Feature {
     LinkedSandboxes,
     /// Cordoned nodes.
     Cordons,
-    /// Checkpoints of running sandboxes, and failover from them.
-    Checkpoints,
+    /// Restore points of running sandboxes, and failover from them.
+    RestorePoints,
     /// Rotation of the cluster's CA, its secret and the SSH host key.
     KeyRotation,
     /// API keys that users create, and their permissions.
     ApiKeys,
     /// Copies of disks in the region's bucket.
-    CheckpointBucket,
+    ReplicaBucket,
     /// Volumes.
     Volumes,
     /// Trace context sent to the owner of a new sandbox.
@@ -119,10 +119,10 @@ pub enum Feature {
     ClassFilter,
     /// Moving unmounted volumes to other nodes.
     VolumeMoves,
-    /// Archiving the idle sandboxes of a lost node from their checkpoints.
+    /// Archiving the idle sandboxes of a lost node from their restore points.
     LostNodeArchives,
-    /// Records that say whether the last checkpoint has failed or is still pending.
-    CheckpointStatus,
+    /// Records that say whether the last restore point has failed or is still pending.
+    RestorePointStatus,
     /// Named checkpoints, rollbacks, and several forks from one capture.
     CheckpointHistory,
     /// Requests for the images that a node stores.
@@ -160,7 +160,7 @@ pub enum Feature {
     TerminationReasons,
     /// Join tokens that carry mesh addresses.
     JoinTokenPeers,
-    /// Requests for a checkpoint that say which checkpoint satisfies them.
+    /// Requests for a restore point that say which one satisfies them.
     ConfirmedSaves,
     /// Rollbacks, forks and checkpoints of a sandbox whose node is lost, and pruned images in histories.
     OwnerlessDisks,
@@ -202,8 +202,8 @@ impl Feature {
             Self::SigningKeys => 4,
             Self::Resizing | Self::SortedLists | Self::ActivityReports => 5,
             Self::LinkedSandboxes => 6,
-            Self::Cordons | Self::Checkpoints => 7,
-            Self::KeyRotation | Self::ApiKeys | Self::CheckpointBucket | Self::Volumes | Self::Traces => 8,
+            Self::Cordons | Self::RestorePoints => 7,
+            Self::KeyRotation | Self::ApiKeys | Self::ReplicaBucket | Self::Volumes | Self::Traces => 8,
             Self::Secrets => 9,
             Self::ConcurrentSshTokens | Self::PlacementLookups => 21,
             Self::Organizations | Self::SandboxTokens | Self::OutboundProxies => 10,
@@ -231,7 +231,7 @@ impl Feature {
             Self::EgressPolicyUpdates | Self::EgressRuleSets => 21,
             Self::LiveDiffs | Self::RollbackMarks | Self::PinnedCheckpoints | Self::NamedForks => 21,
             Self::DiskPressureReports | Self::UnresponsiveReports | Self::ConditionalStops => 21,
-            Self::CheckpointStatus
+            Self::RestorePointStatus
             | Self::Inventories
             | Self::GroupMoves
             | Self::InterruptedArchives
@@ -318,10 +318,10 @@ mod tests {
             (Feature::Resizing, 5),
             (Feature::LinkedSandboxes, 6),
             (Feature::Cordons, 7),
-            (Feature::Checkpoints, 7),
+            (Feature::RestorePoints, 7),
             (Feature::KeyRotation, 8),
             (Feature::ApiKeys, 8),
-            (Feature::CheckpointBucket, 8),
+            (Feature::ReplicaBucket, 8),
             (Feature::Volumes, 8),
             (Feature::BucketMounts, 14),
             (Feature::Secrets, 9),

@@ -132,7 +132,7 @@ pub fn barrier() -> RegionCommand {
 /// The images of a frozen sandbox, which the target of its move has confirmed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Handover {
-    /// The image of the disk and its size, or `None` if the disk has not changed since the last checkpoint.
+    /// The image of the disk and its size, or `None` if the disk has not changed since the last restore point.
     pub disk: Option<(String, u64)>,
     pub memory: Option<String>,
 }
@@ -154,7 +154,7 @@ impl Handover {
                 let (taken_at_ms, holders) = (taken_at_ms.max(now_ms), BTreeSet::from([from.node_id]));
                 SavedDisk { image, bytes, taken_at_ms, holders, mark: None, in_bucket: None }
             }
-            None => record.storage.checkpoint.clone()?,
+            None => record.storage.last_restore_point.clone()?,
         };
         checkpoint.holders.insert(to);
         let placement = Placement { node_id: to, generation: from.generation.next() };

@@ -80,7 +80,7 @@ fn update_node_health(
 }
 
 /// Reschedules the sandboxes of dead nodes that either never started, and so have no data, or were running
-/// and have a checkpoint.
+/// and have a restore point.
 fn reschedule(
     state: &RegionState,
     loads: &Loads,
@@ -144,7 +144,7 @@ pub fn rollback_target(
     best_node(state, loads, &BTreeMap::new(), record, restart_requirements(state, sandbox_id, record), None)
 }
 
-/// Chooses the node to move a sandbox and its `companions` to, preferably one that has its checkpoint.
+/// Chooses the node to move a sandbox and its `companions` to, preferably one that has its restore point.
 pub fn next_owner(
     state: &RegionState,
     loads: &Loads,
@@ -157,7 +157,7 @@ pub fn next_owner(
 }
 
 /// Prefers a node that has a working runner, then one that is not low on memory, not failing and not flapping,
-/// then one that has the sandbox's checkpoint, and then the least loaded. Load never excludes a node, because
+/// then one that has the sandbox's restore point, and then the least loaded. Load never excludes a node, because
 /// the sandbox would stay down.
 fn best_node(
     state: &RegionState,
@@ -167,7 +167,7 @@ fn best_node(
     requirements: Requirements,
     excluded: Option<NodeId>,
 ) -> Option<NodeId> {
-    let checkpoint = record.restore_point();
+    let saved = record.restore_point();
     let rank = |(node_id, node): (&NodeId, &RegionNode)| {
         let mut load = loads.get(node_id).copied().unwrap_or_default();
         let added = planned.get(node_id).copied().unwrap_or_default();
@@ -183,7 +183,7 @@ fn best_node(
         // Heartbeats do not reflect this plan yet, so the node with the least pressure would get every sandbox.
         load.creates_in_flight = load.creates_in_flight.saturating_add(added.sandboxes as u32);
         let score = place::load_score(node, usage, &load, requirements.resources);
-        let has_replica = checkpoint.is_some_and(|checkpoint| checkpoint.holders.contains(node_id));
+        let has_replica = saved.is_some_and(|saved| saved.holders.contains(node_id));
         let faults = [load.cannot_run, load.pressure.low_memory, load.is_failing, load.is_flapping];
         Some((faults, !has_replica, score, *node_id))
     };

@@ -85,8 +85,9 @@ pub enum StreamHeader {
     Claim,
     /// Reports the sandboxes that the sender has seen in use. Sent only to nodes that support it.
     Activity,
-    /// Asks the receiver to checkpoint a sandbox's disk now. Sent only to nodes that support it.
-    Checkpoint,
+    /// Asks the receiver for a restore point of a sandbox now. Sent only to nodes that support it.
+    #[serde(rename = "Checkpoint")]
+    RestorePoint,
     /// Requests the full state of the receiver's region. Sent only to nodes that support it.
     Backup,
     /// Asks the receiver to move its next sandbox to another node. Sent only to nodes that support it.
@@ -128,7 +129,7 @@ impl StreamHeader {
             | StreamHeader::Claim
             | StreamHeader::Activity
             | StreamHeader::Backup
-            | StreamHeader::Checkpoint
+            | StreamHeader::RestorePoint
             | StreamHeader::Drain
             | StreamHeader::Events
             | StreamHeader::LastUses
@@ -362,6 +363,18 @@ mod tests {
         ));
         assert_eq!(wire::decode::<StreamHeader>(&wire::encode(&older).unwrap()).unwrap(), untraced);
         assert_eq!(wire::encode(&untraced).unwrap(), wire::encode(&older).unwrap(), "nothing is added");
+    }
+
+    #[test]
+    fn restore_point_header_keeps_its_released_name() {
+        #[derive(Serialize)]
+        enum Older {
+            Checkpoint,
+        }
+        let written = wire::encode(&Older::Checkpoint).unwrap();
+
+        assert_eq!(wire::encode(&StreamHeader::RestorePoint).unwrap(), written);
+        assert_eq!(wire::decode::<StreamHeader>(&written).unwrap(), StreamHeader::RestorePoint);
     }
 
     #[test]

@@ -19,7 +19,7 @@ const HEARTBEAT_SCRIPT: &str = "(mkdir /dev/shm/beats && while :; do date +%s%N 
                     >/dev/null 2>&1 &";
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(45);
-const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(30);
+const RESTORE_POINT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct Canaries {
     world: Arc<World>,
@@ -68,10 +68,10 @@ impl Canaries {
                 let response = self.world.api(node, Method::POST, &path, None).await.ok()?;
                 (response.status == 200 && response.body["backupCopies"].as_u64() >= Some(2)).then_some(())
             };
-            poll_until(CHECKPOINT_TIMEOUT, &format!("{} is saved", sandbox.name), saved).await?;
+            poll_until(RESTORE_POINT_TIMEOUT, &format!("{} is saved", sandbox.name), saved).await?;
             // A canary without timestamps could not detect duplicates.
             let has_heartbeat = || async { self.newest(&sandbox.id)?.last_heartbeat };
-            poll_until(CHECKPOINT_TIMEOUT, &format!("{} writes a timestamp", sandbox.name), has_heartbeat)
+            poll_until(RESTORE_POINT_TIMEOUT, &format!("{} writes a timestamp", sandbox.name), has_heartbeat)
                 .await?;
         }
         Ok(())
@@ -88,7 +88,9 @@ impl Canaries {
         let mut found = Vec::new();
         for sandbox in &self.sandboxes {
             let lookup = || async { self.world.read(node, &sandbox.name).await.ok().flatten() };
-            found.push(poll_until(CHECKPOINT_TIMEOUT, &format!("{} is found", sandbox.name), lookup).await?);
+            found.push(
+                poll_until(RESTORE_POINT_TIMEOUT, &format!("{} is found", sandbox.name), lookup).await?,
+            );
         }
         Ok(found)
     }

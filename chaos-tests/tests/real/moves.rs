@@ -32,7 +32,7 @@ pub const FIVE_NODES: &[(&str, Scenario)] =
 const HEARTBEAT_SCRIPT: &str =
     "sh -c '(while :; do date +%s%N > ~/beat.new; mv ~/beat.new ~/beat; sleep 0.02; done) >/dev/null 2>&1 &'";
 /// The second checkpoint is taken after 15 s.
-const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(30);
+const RESTORE_POINT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the node process stays down during a restart. The region waits longer for a node that announced
 /// its restart.
 const RESTART_DOWNTIME: Duration = Duration::from_secs(8);
@@ -77,7 +77,7 @@ async fn assert_tokens_still_work(world: &World, sandbox: &Sandbox, signed: &str
         let page = http.get(format!("{}/file", node.http)).header("host", &host).send().await.ok()?;
         (page.text().await.ok()? == "kept\n").then_some(())
     };
-    poll_until(CHECKPOINT_TIMEOUT, "the signed URL serves the file", serves_file).await
+    poll_until(RESTORE_POINT_TIMEOUT, "the signed URL serves the file", serves_file).await
 }
 
 /// Every node has a replica, but only the copy on the drained node is intact.
@@ -92,7 +92,7 @@ async fn corrupt_replica(world: Arc<World>) -> Result<()> {
         let response = world.api(sandbox.owner, Method::GET, &path, None).await.ok()?;
         (response.body["backupCopies"] == world.nodes().len()).then_some(())
     };
-    poll_until(CHECKPOINT_TIMEOUT, "every node has a replica", on_all).await?;
+    poll_until(RESTORE_POINT_TIMEOUT, "every node has a replica", on_all).await?;
     let others = world.others(sandbox.owner);
     let copies = others.iter().flat_map(|node| blobs(&world, *node)).filter(|blob| !before.contains(blob));
     // Manifests and configurations are JSON.
@@ -218,7 +218,7 @@ async fn extra_replicas(world: Arc<World>) -> Result<()> {
         }
     };
     let on_all = || has_copies(sandbox.owner, world.nodes().len());
-    poll_until(CHECKPOINT_TIMEOUT, "every node has a replica", on_all).await?;
+    poll_until(RESTORE_POINT_TIMEOUT, "every node has a replica", on_all).await?;
     let lost = [sandbox.owner, world.others(sandbox.owner)[0]];
 
     world.kill(&lost).await?;
@@ -227,7 +227,7 @@ async fn extra_replicas(world: Arc<World>) -> Result<()> {
     let contents = world.exec_with_retry(via, &sandbox.id, "sh -c 'cat ~/file; echo >> ~/more'").await?;
     ensure!(contents == "kept\n", "unexpected file contents: {contents:?}");
     let on_the_rest = || has_copies(via, world.live().len());
-    poll_until(CHECKPOINT_TIMEOUT, "every surviving node has a replica", on_the_rest).await?;
+    poll_until(RESTORE_POINT_TIMEOUT, "every surviving node has a replica", on_the_rest).await?;
     world.restart(&lost).await
 }
 
@@ -271,7 +271,7 @@ async fn checkpointed_sandbox_on(world: &World, owner: usize) -> Result<Sandbox>
     for _ in 0..2 {
         let before = checkpoint_time().await.context("the sandbox is missing")?;
         let later = || async { checkpoint_time().await.filter(|at| *at != Value::Null && *at != before) };
-        poll_until(CHECKPOINT_TIMEOUT, "the sandbox has a new checkpoint", later).await?;
+        poll_until(RESTORE_POINT_TIMEOUT, "the sandbox has a new checkpoint", later).await?;
     }
     Ok(sandbox)
 }

@@ -64,7 +64,7 @@ impl<'a> CapturePlan<'a> {
         self.refused.insert(id, reason);
     }
 
-    /// Returns `None` if the disk needs no replica. A fork needs none, because it soon has its own checkpoints.
+    /// Returns `None` if the disk needs no replica. A fork needs none, because it soon has its own restore point.
     pub fn disk_replicas(&self) -> Option<Replicas> {
         self.replicas(|_| true)
     }
@@ -106,7 +106,7 @@ impl<'a> CapturePlan<'a> {
     /// failover would return to files that are older than the checkpoint or snapshot. An archive replaces the
     /// restore point by itself.
     pub fn advances_restore_point(&self) -> bool {
-        self.record.takes_checkpoints()
+        self.record.takes_restore_points()
             && self.purposes.iter().any(|purpose| id_of(purpose).is_some())
             && !self.purposes.contains(&&CapturePurpose::Archive)
     }

@@ -85,7 +85,7 @@ fn a_request_is_refused_if_an_image_that_it_saves_has_no_replica() {
 #[test]
 fn a_checkpoint_is_refused_unless_the_restore_point_includes_it() {
     let mut record = requests("checkpoint fork");
-    record.storage.checkpoint = Some(held_by(&[1, 2]));
+    record.storage.last_restore_point = Some(held_by(&[1, 2]));
     for (taken_at_ms, refused) in [(NOW_MS - 1, vec![]), (NOW_MS, vec![]), (NOW_MS + 1, vec![1])] {
         let mut plan = plan(&record);
         plan.check_restore_point(&record, &SavedDisk { taken_at_ms, ..checkpoint(2) }, &live(3));
@@ -124,7 +124,7 @@ fn a_checkpoint_without_a_replica_never_replaces_the_only_saved_copy() {
         if is_uploaded {
             world.accept(uploaded(1, (1, 1), &held_by(last)));
         }
-        let outcome = checkpoint_outcome(world.record(1), held_by(holders), &live(nodes), has_bucket);
+        let outcome = restore_point_outcome(world.record(1), held_by(holders), &live(nodes), has_bucket);
         assert_eq!(matches!(outcome, CaptureOutcome::Taken(_)), is_recorded, "{row:?}");
     }
 }

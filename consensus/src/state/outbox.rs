@@ -84,7 +84,7 @@ pub struct SandboxChange {
     pub before: Option<Stage>,
     /// `None` if the sandbox was removed.
     pub after: Option<Stage>,
-    /// Set if this change is a restart from a checkpoint on another node.
+    /// Set if this change is a restart from a restore point on another node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover: Option<Box<Failover>>,
     /// The sandbox's most recent termination.

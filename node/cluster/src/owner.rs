@@ -5,7 +5,6 @@ mod assignments;
 pub mod buckets;
 pub mod build_watcher;
 pub mod captures;
-mod checkpoint_confirmation;
 pub mod checkpoint_size;
 pub mod claims;
 pub mod diff_marks;
@@ -16,6 +15,7 @@ pub mod egress_proxy;
 mod idle;
 pub mod lease;
 pub mod moves;
+mod restore_point_confirmation;
 pub mod restore_point_trigger;
 pub mod secrets;
 mod specs;
@@ -167,7 +167,7 @@ impl Owner {
                             // Require a replica on a live node, because the copy in the bucket may be older.
                             let has_replica = |last| state.has_other_replica(record.placement.node_id, last);
                             archives_lost
-                                && record.storage.checkpoint.as_ref().is_some_and(has_replica)
+                                && record.storage.last_restore_point.as_ref().is_some_and(has_replica)
                                 && state.may_restart(record)
                         }
                         _ => true,
@@ -261,12 +261,12 @@ impl Owner {
             ReportKind::StoppedUnsaved => report_phase(
                 Phase::Stopped,
                 None,
-                self.cluster.supports(Feature::CheckpointStatus).then_some(false),
+                self.cluster.supports(Feature::RestorePointStatus).then_some(false),
             ),
             ReportKind::FinalCheckpoint { checkpoint, taken_at_ms } => {
                 let is_disk_saved = self
                     .captures
-                    .commit_final_checkpoint(incarnation, desired_version, checkpoint, taken_at_ms)
+                    .commit_final_restore_point(incarnation, desired_version, checkpoint, taken_at_ms)
                     .await;
                 if !is_disk_saved || !self.save_volumes_of_stopped(incarnation, desired_version).await {
                     return;
@@ -308,7 +308,7 @@ impl Owner {
                 return self.captures.report_outcome(incarnation, CaptureOutcome::Failed { reason }).await;
             }
             ReportKind::Checkpointed { checkpoint, taken_at_ms } => {
-                return self.captures.commit_checkpoint(incarnation, checkpoint, taken_at_ms).await;
+                return self.captures.commit_restore_point(incarnation, checkpoint, taken_at_ms).await;
             }
         };
         match self.region.propose(command).await {

@@ -314,7 +314,7 @@ impl ClusterHandler {
 
     /// Moves one sandbox off the node. The node must be cordoned, or the drain might never finish.
     async fn drain(&self, node_id: NodeId, dry_run: bool) -> Result<DrainStep, OpError> {
-        self.cluster.require(Feature::Checkpoints, "cannot be drained")?;
+        self.cluster.require(Feature::RestorePoints, "cannot be drained")?;
         let is_cordoned = self.cluster.read(|state| state.nodes.get(&node_id).map(|node| node.cordoned));
         let is_cordoned =
             is_cordoned.ok_or_else(|| OpError::NotFound("no such node in the cluster".into()))?;

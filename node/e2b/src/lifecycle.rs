@@ -64,7 +64,7 @@ pub(crate) async fn pause(
     let view = find(&requester, &path).await?;
     if is_paused(&view.record) {
         // Clients take this conflict for a success, and may be repeating a pause that did not save the files.
-        if view.record.takes_checkpoints() && view.record.desired != Desired::Running {
+        if view.record.takes_restore_points() && view.record.desired != Desired::Running {
             requester.perform(ops::TakeRestorePoint { sandbox: view.sandbox_id.into() }).await?;
         }
         return Err(OpError::Conflict("the sandbox is already paused".to_owned()).into());

@@ -25,7 +25,7 @@ pub struct Backup {
     /// `None` if the node's release is older than 0.4.0.
     #[serde(default)]
     pub tags: Option<BackupTags>,
-    /// The sandboxes and volumes with an unsaved disk for which a checkpoint is on its way.
+    /// The sandboxes and volumes with an unsaved disk for which a restore point is on its way.
     #[serde(default)]
     pub checkpoints_awaited: BTreeSet<SandboxId>,
     /// The sandboxes whose node has never created a disk, for example because of a failure. They have nothing to save.
@@ -86,7 +86,7 @@ impl Backup {
         self.regions.values().flat_map(user_records)
     }
 
-    /// Returns the sandboxes and volumes whose disks have no checkpoint, or only one that is known to be outdated.
+    /// Returns the sandboxes and volumes whose disks have no restore point, or only one that is known to be outdated.
     pub fn unsaved(&self) -> impl Iterator<Item = (SandboxId, &SandboxRecord, BackupGap)> {
         let with_disk = self.records().filter(|(id, _)| !self.diskless.contains(id));
         with_disk.filter_map(|(id, record)| Some((id, record, record.backup_gap()?)))

@@ -52,7 +52,7 @@ operations! {
         /// Administrators only.
         DefaultQuota { change: QuotaChange } -> Quota,
         /// Returns a backup of the replicated state. With `partial`, it omits unreachable regions instead of
-        /// failing. With `checkpoint`, it requests a checkpoint of each unsaved disk. Administrators only.
+        /// failing. With `checkpoint`, it requests a restore point of each unsaved disk. Administrators only.
         BackUp { partial: bool, checkpoint: bool } -> Backup,
         /// Creates a short-lived API key for pushing images to the caller's organization.
         GrantPush {} -> PushGrant,

@@ -67,7 +67,7 @@ pub fn is_recoverable(record: &SandboxRecord) -> bool {
         Phase::Lost => true,
         Phase::Failed { .. } => match &record.storage.disk {
             Disk::Awaited => false,
-            Disk::Checkpoint(_) => true,
+            Disk::Saved(_) => true,
             Disk::Image => {
                 record.failure_cause() != Some(FailureCause::DiskGone) || record.replacement_disk().is_some()
             }

@@ -192,7 +192,7 @@ impl NodeCollector {
         let phases = phases.into_iter().map(|(phase, sandboxes)| ([("phase", phase)], f64::from(sandboxes)));
         writer.gauge("atoll_sandboxes", "Sandboxes on this node, by phase", None, phases)?;
         let unreplicated =
-            if state.nodes.len() < 2 { 0 } else { state.unreplicated_checkpoints(self.me).count() };
+            if state.nodes.len() < 2 { 0 } else { state.unreplicated_restore_points(self.me).count() };
         writer.scalar(
             "atoll_sandboxes_without_copy",
             "Sandboxes on this node whose disk has no replica on another node",
@@ -200,7 +200,7 @@ impl NodeCollector {
             unreplicated as f64,
         )?;
         let failing =
-            state.assignments(self.me).filter(|(_, record)| record.storage.checkpoint_failure.is_some());
+            state.assignments(self.me).filter(|(_, record)| record.storage.restore_point_failure.is_some());
         writer.scalar(
             "atoll_sandboxes_checkpoint_failing",
             "Sandboxes and volumes on this node whose disk cannot be saved",

@@ -56,7 +56,7 @@ pub struct Services {
     pub store: Store,
     pub build_logs: BuildLogs,
     pub claims: Arc<Claims>,
-    pub checkpoints: Arc<RestorePointTrigger>,
+    pub restore_point_trigger: Arc<RestorePointTrigger>,
     pub events: EventServer,
     pub domain: Arc<Prober>,
 }
@@ -119,7 +119,7 @@ impl Streams {
             StreamHeader::Backup => serve_backup(&self.services()?.control, stream).await,
             StreamHeader::Replication => serve_replication(&self.services()?.control, stream).await,
             StreamHeader::Diagnostics => serve_diagnostics(&self.services()?.control, stream).await,
-            StreamHeader::Checkpoint => self.services()?.checkpoints.serve(stream).await,
+            StreamHeader::RestorePoint => self.services()?.restore_point_trigger.serve(stream).await,
             StreamHeader::Domain => self.services()?.domain.serve(stream).await,
             StreamHeader::Drain => serve_drain(&self.moves, stream).await,
             StreamHeader::Events => self.services()?.events.serve(stream).await,

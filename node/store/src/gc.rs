@@ -144,9 +144,9 @@ impl GarbageCollector {
             images.extend(state.sandboxes.values().map(|sandbox| sandbox.spec.image.clone()));
             // Includes archived sandboxes, which exist only as an image.
             images.extend(state.sandboxes.values().filter_map(|sandbox| sandbox.image().map(str::to_owned)));
-            let checkpoints =
-                state.sandboxes.values().filter_map(|sandbox| sandbox.storage.checkpoint.as_ref());
-            images.extend(checkpoints.map(|checkpoint| checkpoint.image.clone()));
+            let restore_points =
+                state.sandboxes.values().filter_map(|sandbox| sandbox.storage.last_restore_point.as_ref());
+            images.extend(restore_points.map(|saved| saved.image.clone()));
             images.extend(state.sandboxes.values().filter_map(|sandbox| sandbox.storage.memory.clone()));
             let histories = state.sandboxes.values().flat_map(|sandbox| sandbox.storage.history.images());
             images.extend(histories.map(str::to_owned));

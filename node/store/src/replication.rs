@@ -1,4 +1,4 @@
-//! Keeps every checkpoint, archive, volume, snapshot and pushed image at its configured replica count.
+//! Keeps every restore point, checkpoint, archive, volume, snapshot and pushed image at its configured replica count.
 //!
 //! A *survey* lists these objects and asks each node which of them it has. It does not trust the holders that Raft has
 //! recorded, so it also finds replicas that were deleted or corrupted. Repairs, the status report and `atoll node leave`
@@ -242,21 +242,21 @@ impl Replication {
     async fn record_holders(&self, assessment: Assessment) {
         let is_complete = assessment.missing() == 0;
         let Assessment { object, mut holders, candidates, .. } = assessment;
-        let Referrer::Sandbox { sandbox_id, placement, checkpoint } = object.referrer else { return };
+        let Referrer::Sandbox { sandbox_id, placement, saved } = object.referrer else { return };
         if !is_complete {
             // An unreachable node may return with its replica.
-            holders.extend(checkpoint.holders.iter().filter(|node_id| !candidates.contains(node_id)));
+            holders.extend(saved.holders.iter().filter(|node_id| !candidates.contains(node_id)));
         }
         // A node that is rolled back during an upgrade hold would misread the report for an archive or a fork.
-        let has_checkpoint = self.replicator.region.read(|state| {
-            state.sandboxes.get(&sandbox_id).is_some_and(|record| record.storage.checkpoint.is_some())
+        let has_restore_point = self.replicator.region.read(|state| {
+            state.sandboxes.get(&sandbox_id).is_some_and(|record| record.storage.last_restore_point.is_some())
         });
-        let can_report = has_checkpoint || self.replicator.cluster.supports(Feature::Inventories);
-        if holders == checkpoint.holders || !can_report {
+        let can_report = has_restore_point || self.replicator.cluster.supports(Feature::Inventories);
+        if holders == saved.holders || !can_report {
             return;
         }
-        // The state machine ignores this report if the sandbox has a newer checkpoint or owner by now.
-        let outcome = CaptureOutcome::Taken(SavedDisk { holders, ..checkpoint });
+        // The state machine ignores this report if the sandbox has a newer restore point or owner by now.
+        let outcome = CaptureOutcome::Taken(SavedDisk { holders, ..saved });
         let report = report_restore_point(sandbox_id, placement, outcome, now_ms());
         if let Err(error) = self.replicator.region.propose(report).await {
             debug!(%sandbox_id, %error, "holders not recorded; the next survey retries");

@@ -304,7 +304,7 @@ pub fn serve_hold<'a>(
     })
 }
 
-/// Lets the store evict a sandbox's previous checkpoint under disk pressure. A write-heavy sandbox produces a
+/// Lets the store evict a sandbox's previous restore point under disk pressure. A write-heavy sandbox produces a
 /// new one every minute.
 pub fn supersede(store: &Store, old: Option<&str>) {
     if let Some(old) = old.and_then(|old| old.parse().ok()) {

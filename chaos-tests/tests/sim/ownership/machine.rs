@@ -160,7 +160,7 @@ impl Machine {
             let instance_id = (record.placement.generation, self.id);
             let instance = runner.instances.entry(sandbox_id).or_insert_with(|| {
                 let work = match &record.storage.disk {
-                    Disk::Checkpoint(checkpoint) => checkpoint.bytes,
+                    Disk::Saved(checkpoint) => checkpoint.bytes,
                     Disk::Image | Disk::Awaited => 0,
                 };
                 self.observer.record_created(sandbox_id, instance_id, work);
@@ -218,7 +218,7 @@ impl StreamHandler for PeerHandler {
         match header {
             StreamHeader::Heartbeat => {}
             StreamHeader::Hold => return machine.serve_hold(stream).await,
-            StreamHeader::Checkpoint => return machine.serve_checkpoint_request(stream).await,
+            StreamHeader::RestorePoint => return machine.serve_restore_point_request(stream).await,
             _ => return self.consensus.serve(peer, header, stream).await,
         }
         if read_message::<_, ()>(&mut stream, 64).await.is_err() {

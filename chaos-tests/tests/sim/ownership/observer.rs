@@ -50,7 +50,7 @@ impl Observer {
         }
     }
 
-    pub fn record_checkpoint(&self, sandbox_id: SandboxId, work: u64) {
+    pub fn record_restore_point(&self, sandbox_id: SandboxId, work: u64) {
         let mut observations = self.observations.lock();
         let newest = observations.saved.entry(sandbox_id).or_default();
         *newest = work.max(*newest);
@@ -65,7 +65,7 @@ impl Observer {
                 "{operation} has saved write {work} of {sandbox_id}, but its restore point and holders are {found:?}"
             ));
         }
-        self.record_checkpoint(sandbox_id, work);
+        self.record_restore_point(sandbox_id, work);
         self.count(operation);
     }
 

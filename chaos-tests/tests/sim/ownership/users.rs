@@ -166,23 +166,27 @@ impl Request<'_> {
 
     async fn save(&self, disks: &[(SandboxId, PendingSave)]) -> Option<()> {
         for (id, first_request) in disks {
-            while self.request_checkpoint(*id, first_request).await? != SaveProgress::Saved {}
+            while self.request_restore_point(*id, first_request).await? != SaveProgress::Saved {}
         }
         Some(())
     }
 
     /// Returns [`SaveProgress::Saved`] or [`SaveProgress::Replaced`].
-    async fn request_checkpoint(&self, id: SandboxId, first_request: &PendingSave) -> Option<SaveProgress> {
+    async fn request_restore_point(
+        &self,
+        id: SandboxId,
+        first_request: &PendingSave,
+    ) -> Option<SaveProgress> {
         let record = Some(self.record(id)).filter(|record| !first_request.has_failed_over(record))?;
         match self.region.read(|state| state.save_need(&record)) {
             SaveNeed::Nothing => return Some(SaveProgress::Saved),
-            SaveNeed::Checkpoint => {}
+            SaveNeed::RestorePoint => {}
             SaveNeed::NodeLost | SaveNeed::Archiving | SaveNeed::Unsupported => return None,
         }
         let (link, owner) = (self.user.network.link(self.node), record.placement.node_id);
         let request = (id, record.restore_point().map_or(0, |last| last.taken_at_ms));
         let due_ms: Option<u64> =
-            call(link.as_ref(), owner, StreamHeader::Checkpoint, &request, REQUEST_TIMEOUT).await.ok()?;
+            call(link.as_ref(), owner, StreamHeader::RestorePoint, &request, REQUEST_TIMEOUT).await.ok()?;
         let (save, due_ms) = (PendingSave::new(&record), due_ms?);
         loop {
             match self

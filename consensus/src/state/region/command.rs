@@ -85,7 +85,7 @@ pub enum RegionCommand {
     },
     /// Assigns a sandbox to a node and sets its phase to Pending. Requires the next generation, and that the
     /// owner is down or the sandbox is still Pending. A previously started sandbox is restored from its
-    /// checkpoint, if it has one. Rejected for linked sandboxes, which must stay with their link target.
+    /// restore point, if it has one. Rejected for linked sandboxes, which must stay with their link target.
     PlaceSandbox {
         sandbox_id: SandboxId,
         placement: Placement,
@@ -121,13 +121,14 @@ pub enum RegionCommand {
         expected_version: Option<u64>,
         now_ms: u64,
     },
-    /// Archives a stopped sandbox from its checkpoint after its node is lost. The sandbox must be eligible
+    /// Archives a stopped sandbox from its restore point after its node is lost. The sandbox must be eligible
     /// for failover.
     ArchiveLost {
         sandbox_id: SandboxId,
         now_ms: u64,
     },
-    /// Completes an archive from the sandbox's final checkpoint, because the owner was lost before it captured the disk.
+    /// Completes an archive from the sandbox's final restore point, because the owner was lost before it captured the
+    /// disk.
     CompleteArchive {
         sandbox_id: SandboxId,
         now_ms: u64,
@@ -151,7 +152,8 @@ pub enum RegionCommand {
         /// The reason for an unrequested transition. See [`SandboxRecord::stop_reason`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         reason: Option<String>,
-        /// With `Stopped`: whether the recorded checkpoint has the final contents of the disk. Earlier releases ignore it.
+        /// With `Stopped`: whether the recorded restore point has the final contents of the disk. Earlier releases
+        /// ignore it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         is_saved: Option<bool>,
     },
@@ -373,7 +375,7 @@ pub enum RegionCommand {
         #[serde(default, skip_serializing_if = "MemoryPolicy::is_nothing")]
         memory: MemoryPolicy,
     },
-    /// Reports a capture. A fork gets its disk or fails. An archive gets its checkpoint or reverts to Stopped.
+    /// Reports a capture. A fork gets its disk or fails. An archive gets its image or reverts to Stopped.
     ReportCapture {
         sandbox_id: SandboxId,
         placement: Placement,
@@ -388,7 +390,7 @@ pub enum RegionCommand {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         memory: Option<MemoryOutcome>,
     },
-    /// Restores an archived sandbox from its checkpoint on any node with capacity. Requires the next
+    /// Restores an archived sandbox on any node with capacity. Requires the next
     /// generation. The desired state becomes Running and the phase Pending.
     #[serde(rename = "RestoreSandbox")]
     UnarchiveSandbox {

@@ -30,9 +30,9 @@ impl SandboxRecord {
 }
 
 impl RegionState {
-    /// Returns whether a live node other than the owner has the checkpoint. The bucket does not count.
-    pub fn has_other_replica(&self, owner: NodeId, checkpoint: &SavedDisk) -> bool {
-        checkpoint.holders.iter().any(|node_id| *node_id != owner && self.is_up(node_id))
+    /// Returns whether a live node other than the owner has the restore point. The bucket does not count.
+    pub fn has_other_replica(&self, owner: NodeId, saved: &SavedDisk) -> bool {
+        saved.holders.iter().any(|node_id| *node_id != owner && self.is_up(node_id))
     }
 
     pub(super) fn is_up(&self, node_id: &NodeId) -> bool {

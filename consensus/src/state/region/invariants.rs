@@ -134,7 +134,7 @@ fn check_volumes(state: &RegionState, sandbox_id: SandboxId, record: &SandboxRec
 }
 
 fn check_disk(state: &RegionState, sandbox_id: SandboxId, record: &SandboxRecord) {
-    let has_checkpoint = matches!(record.storage.disk, Disk::Checkpoint(_));
+    let has_saved_disk = matches!(record.storage.disk, Disk::Saved(_));
     if record.is_archived() {
         assert_eq!(
             record.desired,
@@ -144,7 +144,7 @@ fn check_disk(state: &RegionState, sandbox_id: SandboxId, record: &SandboxRecord
         assert!(record.storage.captures.is_empty(), "archived sandbox {sandbox_id} has pending captures");
     }
     if record.desired == Desired::Archived {
-        let either = has_checkpoint || record.is_archive_awaited();
+        let either = has_saved_disk || record.is_archive_awaited();
         assert!(either, "{sandbox_id} has neither an archive nor a pending capture");
     } else {
         assert!(!record.is_archive_awaited(), "{sandbox_id} has an unrequested archive capture");

@@ -83,13 +83,15 @@ pub struct Access {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Storage {
     pub disk: Disk,
-    /// The latest checkpoint while the sandbox has an owner. The sandbox restarts from it if the owner is lost.
-    pub checkpoint: Option<SavedDisk>,
-    /// Set from a failed checkpoint until the next successful one.
-    pub checkpoint_failure: Option<RestorePointFailure>,
-    /// Set from a stop until `checkpoint` has the final contents of the disk. Meanwhile the sandbox does not fail over.
+    /// The latest restore point while the sandbox has an owner. The sandbox restarts from it if the owner is lost.
+    pub last_restore_point: Option<SavedDisk>,
+    /// Set from a failed restore point until the next successful one.
+    pub restore_point_failure: Option<RestorePointFailure>,
+    /// Set from a stop until `last_restore_point` has the final contents of the disk. Meanwhile the sandbox does not
+    /// fail over.
     pub is_unsaved: bool,
-    /// The latest restart from a checkpoint after the loss of a node. No decision of the state machine depends on it.
+    /// The latest restart from a restore point after the loss of a node. No decision of the state machine depends on
+    /// it.
     pub failover: Option<Failover>,
     /// The memory image to resume from after a move, a fork or a create from a snapshot. Cleared once the sandbox runs.
     pub memory: Option<String>,
@@ -103,20 +105,20 @@ pub struct Storage {
     pub frozen_at: Option<Placement>,
     /// Why the last attempt to archive the sandbox failed.
     pub archive_failure: Option<String>,
-    /// The `desired_version` of the last restore from a checkpoint.
+    /// The `desired_version` of the last restore from a saved disk.
     pub restored_version: Option<u64>,
     /// The checkpoints that the sandbox can roll back to.
     pub history: History,
 }
 
-/// The latest failed attempt to take or replicate a checkpoint.
+/// The latest failed attempt to take or replicate a restore point.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestorePointFailure {
     pub reason: String,
     pub at_ms: u64,
 }
 
-/// A restart on another node. Changes made after the checkpoint are lost.
+/// A restart on another node. Changes made after the restore point are lost.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failover {
     pub at_ms: u64,
@@ -125,12 +127,8 @@ pub struct Failover {
 }
 
 impl Failover {
-    pub(super) fn from_checkpoint(checkpoint: &SavedDisk, at_ms: u64) -> Failover {
-        Failover {
-            at_ms,
-            checkpoint_image: checkpoint.image.clone(),
-            checkpoint_taken_at_ms: checkpoint.taken_at_ms,
-        }
+    pub(super) fn from_saved_disk(saved: &SavedDisk, at_ms: u64) -> Failover {
+        Failover { at_ms, checkpoint_image: saved.image.clone(), checkpoint_taken_at_ms: saved.taken_at_ms }
     }
 }
 

@@ -28,9 +28,9 @@ impl RegionState {
             self.sandboxes.iter().filter_map(|(id, record)| Some((*id, fallback(record)?))).collect();
         for (sandbox_id, HistoryEntry { disk, .. }) in &fallbacks {
             self.update_record(*sandbox_id, |record| {
-                record.storage.checkpoint = (!record.is_archived()).then(|| disk.clone());
-                record.storage.disk = Disk::Checkpoint(disk.clone());
-                record.storage.failover = Some(Failover::from_checkpoint(disk, now_ms));
+                record.storage.last_restore_point = (!record.is_archived()).then(|| disk.clone());
+                record.storage.disk = Disk::Saved(disk.clone());
+                record.storage.failover = Some(Failover::from_saved_disk(disk, now_ms));
                 record.storage.memory = None;
             });
         }
@@ -47,7 +47,7 @@ impl RegionState {
         now_ms: u64,
     ) -> RegionState {
         self.pause_meters(saved_at_ms, now_ms);
-        let has_image = |checkpoint: &SavedDisk| images.contains(&checkpoint.image);
+        let has_image = |saved: &SavedDisk| images.contains(&saved.image);
         let is_restorable = |record: &SandboxRecord| record.restore_point().is_some_and(has_image);
         let lost = self.sandboxes.iter().filter(|(_, record)| !is_restorable(record));
         let mut lost: Vec<SandboxId> = lost.map(|(sandbox_id, _)| *sandbox_id).collect();
@@ -74,13 +74,13 @@ impl RegionState {
         for (sandbox_id, record) in &mut self.sandboxes {
             self.index.changes.push(*sandbox_id);
             let in_disk = match &mut record.storage.disk {
-                Disk::Checkpoint(checkpoint) => Some(checkpoint),
+                Disk::Saved(saved) => Some(saved),
                 Disk::Image | Disk::Awaited => None,
             };
-            for checkpoint in record.storage.checkpoint.iter_mut().chain(in_disk) {
-                checkpoint.holders = BTreeSet::from([node_id]);
+            for saved in record.storage.last_restore_point.iter_mut().chain(in_disk) {
+                saved.holders = BTreeSet::from([node_id]);
                 // The bucket's copy may have been deleted since the backup.
-                checkpoint.in_bucket = None;
+                saved.in_bucket = None;
             }
         }
         let with_history = self.sandboxes.iter().filter(|(_, record)| !record.storage.history.is_empty());

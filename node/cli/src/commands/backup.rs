@@ -25,8 +25,8 @@ use crate::client::Client;
 /// The maximum number of passes over the images. If an image disappears before it is saved, the next pass
 /// uses a newer state.
 const MAX_ROUNDS: u32 = 4;
-/// The backup stops waiting for checkpoints if none completes in this time.
-const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The backup stops waiting for restore points if none completes in this time.
+const RESTORE_POINT_TIMEOUT: Duration = Duration::from_secs(60);
 const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(4);
 /// Each tag is on this many nodes, so fewer unreachable nodes hide no replicated tag.
@@ -46,8 +46,8 @@ pub async fn dry_run(with_disks: bool, api: &ApiArgs) -> Result<()> {
     if with_disks {
         images = count_images(backup.contents().values());
         omissions.extend(unlisted_tags(&backup));
-        // A real backup requests the checkpoints that the other disks lack.
-        let unsaved = backup.unsaved().filter(|(_, _, unsaved)| !unsaved.needs_checkpoint());
+        // A real backup requests the restore points that the other disks lack.
+        let unsaved = backup.unsaved().filter(|(_, _, unsaved)| !unsaved.needs_restore_point());
         omissions
             .extend(unsaved.map(|(id, record, why)| format!("{}: {why}", BackupObject::disk(id, record))));
     }
@@ -60,7 +60,7 @@ pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &Ap
     let client = Client::without_timeout(api)?;
     let partial = PartialFile::create(file)?;
     let (state, unsaved) = match with_disks {
-        true => read_checkpointed_state(&client).await?,
+        true => read_saved_state(&client).await?,
         false => (read_state(&client, STATE_PATH).await?, BTreeSet::new()),
     };
     let mut out = Sealer::new(partial.writer()?, &passphrase).context("write the backup")?;
@@ -99,10 +99,10 @@ pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &Ap
     ensure_complete(&omissions)
 }
 
-/// Requests a checkpoint of each disk that is unsaved now, and waits for those checkpoints. Returns the state after
-/// that, and the disks that are still unsaved. Sandboxes that are created or stopped in the meantime are not awaited,
-/// or a backup of a busy cluster would never end.
-async fn read_checkpointed_state(client: &Client) -> Result<(State, BTreeSet<SandboxId>)> {
+/// Requests a restore point of each disk that is unsaved now, and waits for those restore points. Returns the state
+/// after that, and the disks that are still unsaved. Sandboxes that are created or stopped in the meantime are not
+/// awaited, or a backup of a busy cluster would never end.
+async fn read_saved_state(client: &Client) -> Result<(State, BTreeSet<SandboxId>)> {
     let path = format!("{STATE_PATH}&checkpoint=true");
     let unsaved_in = |backup: &Backup| backup.unsaved().map(|(id, ..)| id).collect::<BTreeSet<_>>();
     let mut state = read_state(client, &path).await?;
@@ -110,7 +110,7 @@ async fn read_checkpointed_state(client: &Client) -> Result<(State, BTreeSet<San
     let (mut interval, mut last_progress) = (INITIAL_POLL_INTERVAL, Instant::now());
     loop {
         let awaited = unsaved.intersection(&state.backup.checkpoints_awaited).count();
-        if awaited == 0 || last_progress.elapsed() >= CHECKPOINT_TIMEOUT {
+        if awaited == 0 || last_progress.elapsed() >= RESTORE_POINT_TIMEOUT {
             return Ok((state, unsaved));
         }
         if interval >= PROGRESS_INTERVAL {
@@ -166,7 +166,7 @@ async fn save_images(
             let lost = lost.iter().map(|(object, reason)| format!("{object}: {reason}"));
             return Ok((count_images(saved), lost.collect()));
         };
-        // Newer checkpoints may have replaced the missing ones.
+        // Newer restore points may have replaced the missing ones.
         write_newer_state(out, &newer.encoded).context("write the backup")?;
         *backup = newer.backup;
         saver.forget_failures();

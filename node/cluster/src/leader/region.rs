@@ -305,9 +305,9 @@ impl RegionController {
     /// Returns commands for removed nodes that are down. A node is withdrawn if it has no sandboxes other
     /// than those being deleted. Otherwise it is abandoned.
     fn withdrawals(&self) -> Vec<RegionCommand> {
-        let (removed, has_checkpoints) = self.cluster.read(|state| {
+        let (removed, has_restore_points) = self.cluster.read(|state| {
             let removed: Vec<NodeId> = state.removed_nodes.keys().copied().collect();
-            (removed, state.supports(Feature::Checkpoints))
+            (removed, state.supports(Feature::RestorePoints))
         });
         self.region.read(|state| {
             let removal_command = |node_id: NodeId| {
@@ -315,7 +315,7 @@ impl RegionController {
                 if state.assignments(node_id).all(|(_, record)| record.desired == Desired::Deleted) {
                     return Some(RegionCommand::WithdrawNode { node_id });
                 }
-                let is_due = !node.is_given_up && has_checkpoints;
+                let is_due = !node.is_given_up && has_restore_points;
                 is_due.then_some(RegionCommand::GiveUpNode { node_id })
             };
             removed.into_iter().filter_map(removal_command).collect()

@@ -233,16 +233,16 @@ impl Owner {
         sandbox_id: SandboxId,
         record: &SandboxRecord,
     ) -> Option<CheckpointPolicy> {
-        let needs_checkpoints = record.takes_checkpoints()
+        let needs_restore_points = record.takes_restore_points()
             && !matches!(record.desired, Desired::Deleted | Desired::Archived)
-            && self.captures.supports_checkpoints();
+            && self.captures.supports_restore_points();
         let interval_s = record.durability().checkpoint_interval_s;
-        needs_checkpoints.then(|| CheckpointPolicy {
+        needs_restore_points.then(|| CheckpointPolicy {
             name: image_name(record.organization_id, sandbox_id),
             interval: (interval_s > 0).then(|| Duration::from_secs(interval_s.into())),
             last: last_checkpoint(record),
             restore_point_ms: restore_point_ms(record),
-            is_stale: record.storage.is_unsaved || record.storage.checkpoint_failure.is_some(),
+            is_stale: record.storage.is_unsaved || record.storage.restore_point_failure.is_some(),
         })
     }
 }
@@ -251,9 +251,9 @@ fn is_new(Assignment { generation, phase, desired, .. }: &Assignment) -> bool {
     *generation == Generation::FIRST && *phase == Phase::Pending && *desired != Desired::Deleted
 }
 
-/// Returns the recorded checkpoint, if it was taken from the sandbox's current disk.
+/// Returns the recorded restore point, if it was taken from the sandbox's current disk.
 fn last_checkpoint(record: &SandboxRecord) -> Option<CheckpointTaken> {
-    let checkpoint = record.storage.checkpoint.as_ref()?;
+    let checkpoint = record.storage.last_restore_point.as_ref()?;
     let image = CommittedImage { reference: checkpoint.image.clone(), bytes: checkpoint.bytes };
     Some(CheckpointTaken { image, mark: checkpoint.mark? })
 }

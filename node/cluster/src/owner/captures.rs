@@ -37,7 +37,7 @@ pub struct Captures {
     region: RegionGroup,
     replicator: Replicator,
     store: Store,
-    /// Whether a bucket receives each checkpoint that is recorded.
+    /// Whether a bucket receives each restore point that is recorded.
     has_bucket: bool,
     diff_marks: Arc<DiffMarks>,
     /// Captures being completed. Used to deduplicate the runner's repeated reports.
@@ -65,14 +65,14 @@ impl Captures {
         }
     }
 
-    /// Returns whether all nodes can checkpoint renamed image directories, and none may be rolled back.
+    /// Returns whether all nodes can save renamed image directories, and none may be rolled back.
     pub fn supports_dir_redirects(&self) -> bool {
         self.cluster.supports(Feature::DirRedirects)
     }
 
-    /// Returns whether all nodes run a release that supports checkpoints.
-    pub fn supports_checkpoints(&self) -> bool {
-        self.cluster.supports(Feature::Checkpoints)
+    /// Returns whether all nodes run a release that supports restore points.
+    pub fn supports_restore_points(&self) -> bool {
+        self.cluster.supports(Feature::RestorePoints)
     }
 
     fn placement(&self, incarnation: Incarnation) -> Placement {
@@ -96,7 +96,7 @@ impl Captures {
     }
 
     /// Describes an image that only this node has.
-    fn local_checkpoint(&self, image: CommittedImage, mark: Option<u64>, taken_at_ms: u64) -> SavedDisk {
+    fn local_saved_disk(&self, image: CommittedImage, mark: Option<u64>, taken_at_ms: u64) -> SavedDisk {
         let CommittedImage { reference: image, bytes } = image;
         SavedDisk { image, bytes, taken_at_ms, holders: [self.me].into(), mark, in_bucket: None }
     }

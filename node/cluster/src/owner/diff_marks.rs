@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 #[derive(Default)]
 pub struct DiffMarks {
-    /// The sandboxes whose next checkpoint is for a diff.
+    /// The sandboxes whose next restore point is for a diff.
     requested: Mutex<BTreeSet<SandboxId>>,
     /// The sandboxes whose restore point was left out of the history.
     withheld: Mutex<BTreeSet<SandboxId>>,

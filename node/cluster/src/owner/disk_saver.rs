@@ -21,7 +21,8 @@ use super::diff_marks::DiffMarks;
 use super::restore_point_trigger::{Purpose, RestorePointTrigger, Scheduled};
 use crate::context::NodeContext;
 
-/// How often a checkpoint is requested again. Most saves finish sooner, and a slower one can cause extra checkpoints.
+/// How often a restore point is requested again. Most saves finish sooner, and a slower one can cause extra restore
+/// points.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(3);
 
 /// A disk that an operation must save.
@@ -112,9 +113,9 @@ impl DiskSaver {
     }
 
     /// Returns whether a saved disk survives the loss of its node. Otherwise only an explicit request waits for a
-    /// checkpoint.
+    /// restore point.
     pub fn can_replicate(&self) -> bool {
-        self.cluster.supports(Feature::Checkpoints) && self.replicator.live_nodes().can_replicate()
+        self.cluster.supports(Feature::RestorePoints) && self.replicator.live_nodes().can_replicate()
     }
 
     /// Returns the volumes to save together with a sandbox.
@@ -149,8 +150,8 @@ impl DiskSaver {
                 SaveNeed::Nothing | SaveNeed::Unsupported => return Ok(()),
                 SaveNeed::NodeLost => return Err(Cause::NodeLost),
                 SaveNeed::Archiving => return Err(Cause::InProgress),
-                SaveNeed::Checkpoint if self.cluster.supports(Feature::ConfirmedSaves) => {}
-                SaveNeed::Checkpoint => return self.save_during_upgrade(id, record).await,
+                SaveNeed::RestorePoint if self.cluster.supports(Feature::ConfirmedSaves) => {}
+                SaveNeed::RestorePoint => return self.save_during_upgrade(id, record).await,
             }
             let saved_mark = record.saved_mark(&self.replicator.live_nodes());
             let scheduled = self.restore_point_trigger.request(id, &record, saved_mark, purpose).await;
@@ -163,7 +164,7 @@ impl DiskSaver {
                 (Err(reason), _) => return Err(Cause::Failed(reason)),
             };
             let progress = tokio::select! {
-                progress = self.wait_for_checkpoint(id, &record, due_ms) => progress?,
+                progress = self.wait_for_restore_point(id, &record, due_ms) => progress?,
                 never = self.repeat_request(id, &record, purpose) => match never {},
             };
             if progress == SaveProgress::Saved {
@@ -172,34 +173,34 @@ impl DiskSaver {
         }
     }
 
-    /// Repeats a request for a checkpoint, because the owner forgets it if its node process restarts. The responses
-    /// are ignored: any checkpoint after the first request completes the save.
+    /// Repeats a request for a restore point, because the owner forgets it if its node process restarts. The responses
+    /// are ignored: any restore point after the first request completes the save.
     async fn repeat_request(&self, id: SandboxId, record: &SandboxRecord, purpose: Purpose) -> Infallible {
         loop {
             sleep(REPEAT_INTERVAL).await;
-            // Without a mark, the owner reports a checkpoint even if the disk has not changed.
+            // Without a mark, the owner reports a restore point even if the disk has not changed.
             if let Err(reason) = self.restore_point_trigger.request(id, record, None, purpose).await {
                 debug!(sandbox_id = %id, reason, "cannot repeat the request for a restore point");
             }
         }
     }
 
-    /// Saves a disk whose owner may run a release before 0.4.0, which does not say which checkpoint to wait for.
+    /// Saves a disk whose owner may run a release before 0.4.0, which does not say which restore point to wait for.
     async fn save_during_upgrade(&self, id: SandboxId, mut record: SandboxRecord) -> Result<(), Cause> {
-        // The first checkpoint to complete may have started before this request.
+        // The first restore point to complete may have started before this request.
         for _ in 0..2 {
             if !self.restore_point_trigger.request_if_changed(id, &record).await.map_err(Cause::Failed)? {
                 break;
             }
             let due_ms = record.restore_point().map_or(0, |last| last.taken_at_ms.saturating_add(1));
-            self.wait_for_checkpoint(id, &record, due_ms).await?;
+            self.wait_for_restore_point(id, &record, due_ms).await?;
             record = self.read_disk(id, |_, record| record.clone())?;
         }
         Ok(())
     }
 
     /// Waits until the disk is [`SaveProgress::Saved`] or [`SaveProgress::Replaced`].
-    async fn wait_for_checkpoint(
+    async fn wait_for_restore_point(
         &self,
         id: SandboxId,
         requested_for: &SandboxRecord,

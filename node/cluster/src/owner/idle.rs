@@ -52,10 +52,11 @@ pub fn idle_target(record: &SandboxRecord, used_at_ms: Option<u64>, clock: &Time
     }
 }
 
-/// Whether a lost sandbox's checkpoint was taken, or [confirmed](super::checkpoint_confirmation), after it
+/// Whether a lost sandbox's restore point was taken, or [confirmed](super::restore_point_confirmation), after it
 /// stopped.
 fn was_saved(record: &SandboxRecord) -> bool {
-    let (Some(stopped_at_ms), Some(last)) = (record.untouched_since_ms, &record.storage.checkpoint) else {
+    let (Some(stopped_at_ms), Some(last)) = (record.untouched_since_ms, &record.storage.last_restore_point)
+    else {
         return false;
     };
     last.taken_at_ms >= stopped_at_ms
@@ -189,7 +190,7 @@ mod tests {
         let idle = |taken_at_ms, lost_at_ms| {
             let mut sandbox = record(Phase::Lost, Desired::Stopped, 0, -1);
             let (image, holders) = (String::new(), [NodeId(2)].into());
-            sandbox.storage.checkpoint =
+            sandbox.storage.last_restore_point =
                 Some(SavedDisk { image, bytes: 1, taken_at_ms, holders, mark: Some(1), in_bucket: None });
             (sandbox.intervals.auto_archive_minutes, sandbox.untouched_since_ms, sandbox.updated_at_ms) =
                 (1, Some(10), lost_at_ms);

@@ -32,8 +32,8 @@ pub struct LeaseController {
     owner: Arc<Owner>,
     cluster: ClusterGroup,
     grants: Arc<Grants>,
-    /// Without checkpoints, this node's sandboxes cannot fail over.
-    takes_checkpoints: bool,
+    /// Without restore points, this node's sandboxes cannot fail over.
+    takes_restore_points: bool,
     /// Whether the runner has a lease from this process.
     lease_sent: AtomicBool,
 }
@@ -43,9 +43,9 @@ impl LeaseController {
         owner: Arc<Owner>,
         cluster: ClusterGroup,
         grants: Arc<Grants>,
-        takes_checkpoints: bool,
+        takes_restore_points: bool,
     ) -> LeaseController {
-        LeaseController { owner, cluster, grants, takes_checkpoints, lease_sent: AtomicBool::new(false) }
+        LeaseController { owner, cluster, grants, takes_restore_points, lease_sent: AtomicBool::new(false) }
     }
 
     /// Runs until `shutdown` is cancelled, which happens before any other component stops.
@@ -129,8 +129,8 @@ impl LeaseController {
 
     /// Returns whether this node's sandboxes could fail over to another node.
     fn needs_fencing(&self) -> bool {
-        self.takes_checkpoints
-            && self.cluster.supports(Feature::Checkpoints)
+        self.takes_restore_points
+            && self.cluster.supports(Feature::RestorePoints)
             && self.owner.region.read(|state| state.nodes.values().filter(|node| !node.is_given_up).count())
                 >= MIN_FAILOVER_NODES
     }

@@ -1,6 +1,6 @@
 //! Drains this node for maintenance by moving running sandboxes to other nodes, one at a time.
 //!
-//! The target fetches and unpacks the last checkpoint while the sandbox still runs. This node then freezes
+//! The target fetches and unpacks the last restore point while the sandbox still runs. This node then freezes
 //! the sandbox, sends the remaining changes and proposes `MoveSandbox`. Finally the target starts the
 //! sandbox, and this node removes it.
 //!
@@ -184,7 +184,7 @@ impl Mover {
         }
     }
 
-    /// Returns the sandboxes that stay here and have changed since their last checkpoint, and starts to save them.
+    /// Returns the sandboxes that stay here and have changed since their last restore point, and starts to save them.
     async fn unsaved(&self, movable: &BTreeSet<SandboxId>) -> BTreeSet<SandboxId> {
         let staying: Vec<(Incarnation, Option<u64>)> = self.owner.region.read(|state| {
             let staying = state.assignments(self.owner.me).filter(|(sandbox_id, record)| {
@@ -194,7 +194,7 @@ impl Mover {
             });
             staying
                 .map(|(sandbox_id, record)| {
-                    let mark = record.storage.checkpoint.as_ref().and_then(|checkpoint| checkpoint.mark);
+                    let mark = record.storage.last_restore_point.as_ref().and_then(|saved| saved.mark);
                     (Incarnation { sandbox_id, generation: record.placement.generation }, mark)
                 })
                 .collect()

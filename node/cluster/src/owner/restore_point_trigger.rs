@@ -1,4 +1,4 @@
-//! Asks the owner of a sandbox or volume for an immediate checkpoint.
+//! Asks the owner of a sandbox or volume for an immediate restore point.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,10 +20,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_REQUEST_BYTES: usize = 1024;
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-struct CheckpointRequest {
+struct RestorePointRequest {
     sandbox_id: SandboxId,
     generation: Generation,
-    /// The mark of the last checkpoint, if that is enough for an unchanged disk.
+    /// The mark of the last restore point, if that is enough for an unchanged disk.
     mark: Option<u64>,
     /// Set by [`RestorePointTrigger::request`], whose response has another type.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -34,10 +34,10 @@ struct CheckpointRequest {
     flush: Flush,
 }
 
-impl CheckpointRequest {
-    fn new(sandbox_id: SandboxId, record: &SandboxRecord) -> CheckpointRequest {
-        let mark = record.storage.checkpoint.as_ref().and_then(|checkpoint| checkpoint.mark);
-        CheckpointRequest {
+impl RestorePointRequest {
+    fn new(sandbox_id: SandboxId, record: &SandboxRecord) -> RestorePointRequest {
+        let mark = record.storage.last_restore_point.as_ref().and_then(|saved| saved.mark);
+        RestorePointRequest {
             sandbox_id,
             generation: record.placement.generation,
             mark,
@@ -52,26 +52,26 @@ impl CheckpointRequest {
     }
 }
 
-/// An owner's response to a request for a checkpoint.
+/// An owner's response to a request for a restore point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Scheduled {
-    /// Checkpoints with this time or a later one have every change made before the request.
+    /// Restore points with this time or a later one have every change made before the request.
     DueAt(u64),
     /// The restore point is saved, and the disk has not changed since.
     Unchanged,
-    /// The runtime takes no checkpoints.
+    /// The runtime takes no restore points.
     Unsupported,
     /// The owner has not created the disk yet, or has lost it.
     NoDisk,
 }
 
-/// Why a checkpoint is requested.
+/// Why a restore point is requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
     Save,
     /// Like [`Purpose::Save`], but the request fails if a virtual machine does not flush its writes.
     FlushedSave,
-    /// The checkpoint is only read, and stays out of the sandbox's automatic history.
+    /// The restore point is only read, and stays out of the sandbox's automatic history.
     Diff,
 }
 
@@ -82,7 +82,7 @@ pub struct RestorePointTrigger {
 }
 
 impl RestorePointTrigger {
-    /// Requests a checkpoint, unless the disk is unchanged since [`SandboxRecord::saved_mark`]. Requires
+    /// Requests a restore point, unless the disk is unchanged since [`SandboxRecord::saved_mark`]. Requires
     /// [`atoll_consensus::Feature::ConfirmedSaves`]. The error is a message for the user.
     pub async fn request(
         &self,
@@ -92,12 +92,12 @@ impl RestorePointTrigger {
         purpose: Purpose,
     ) -> Result<Scheduled, String> {
         let (owner, restore_point_ms) = (record.placement.node_id, restore_point_ms(record));
-        let request = CheckpointRequest {
+        let request = RestorePointRequest {
             mark: saved_mark,
             restore_point_ms: Some(restore_point_ms),
             is_for_diff: purpose == Purpose::Diff,
             flush: if purpose == Purpose::FlushedSave { Flush::Required } else { Flush::BestEffort },
-            ..CheckpointRequest::new(sandbox_id, record)
+            ..RestorePointRequest::new(sandbox_id, record)
         };
         match owner == self.link.local_node() {
             true => self.schedule(request, restore_point_ms).await,
@@ -105,14 +105,14 @@ impl RestorePointTrigger {
         }
     }
 
-    /// Requests a checkpoint from an owner of any release, unless the last one is current. Returns whether one is in
+    /// Requests a restore point from an owner of any release, unless the last one is current. Returns whether one is in
     /// progress.
     pub async fn request_if_changed(
         &self,
         sandbox_id: SandboxId,
         record: &SandboxRecord,
     ) -> Result<bool, String> {
-        let (owner, request) = (record.placement.node_id, CheckpointRequest::new(sandbox_id, record));
+        let (owner, request) = (record.placement.node_id, RestorePointRequest::new(sandbox_id, record));
         match owner == self.link.local_node() {
             true => self.schedule_if_changed(request).await,
             false => self.call(owner, request).await,
@@ -120,7 +120,7 @@ impl RestorePointTrigger {
     }
 
     pub async fn serve(&self, mut stream: ByteStream) -> anyhow::Result<()> {
-        let request: CheckpointRequest = read_message(&mut stream, MAX_REQUEST_BYTES).await?;
+        let request: RestorePointRequest = read_message(&mut stream, MAX_REQUEST_BYTES).await?;
         match request.restore_point_ms {
             Some(time_ms) => respond(&mut stream, &self.schedule(request, time_ms).await).await?,
             None => respond(&mut stream, &self.schedule_if_changed(request).await).await?,
@@ -131,20 +131,24 @@ impl RestorePointTrigger {
     async fn call<T: DeserializeOwned>(
         &self,
         owner: NodeId,
-        request: CheckpointRequest,
+        request: RestorePointRequest,
     ) -> Result<T, String> {
         let result =
-            call(self.link.as_ref(), owner, StreamHeader::Checkpoint, &request, REQUEST_TIMEOUT).await;
+            call(self.link.as_ref(), owner, StreamHeader::RestorePoint, &request, REQUEST_TIMEOUT).await;
         result.unwrap_or_else(|error| Err(format!("its node was not reached: {error}")))
     }
 
-    async fn schedule(&self, request: CheckpointRequest, restore_point_ms: u64) -> Result<Scheduled, String> {
+    async fn schedule(
+        &self,
+        request: RestorePointRequest,
+        restore_point_ms: u64,
+    ) -> Result<Scheduled, String> {
         match self.runner.has_changed(request.incarnation(), request.mark, request.flush).await {
             Ok(true) => {}
             Ok(false) if request.mark.is_some() => return Ok(Scheduled::Unchanged),
             // Without a mark, any runtime with checkpoints reports changes.
             Ok(false) => return Ok(Scheduled::Unsupported),
-            // The disk of an earlier checkpoint is gone, which the request reports as a failure.
+            // The disk of an earlier restore point is gone, which the request reports as a failure.
             Err(RuntimeError::NotFound) if request.mark.is_some() => {}
             Err(RuntimeError::NotFound) => return Ok(Scheduled::NoDisk),
             Err(error) => return Err(error.to_string()),
@@ -156,7 +160,7 @@ impl RestorePointTrigger {
         due_ms.map(Scheduled::DueAt).map_err(|error| error.to_string())
     }
 
-    async fn schedule_if_changed(&self, request: CheckpointRequest) -> Result<bool, String> {
+    async fn schedule_if_changed(&self, request: RestorePointRequest) -> Result<bool, String> {
         self.runner.save(request.incarnation(), request.mark).await.map_err(|error| error.to_string())
     }
 }

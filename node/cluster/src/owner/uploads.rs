@@ -1,5 +1,5 @@
-//! Uploads the latest checkpoints of this node's sandboxes to the region's bucket. Uploads are asynchronous:
-//! a checkpoint is reported first, and the region tracks which checkpoint the bucket has, even during an
+//! Uploads the latest restore points of this node's sandboxes to the region's bucket. Uploads are asynchronous:
+//! a restore point is reported first, and the region tracks which restore point the bucket has, even during an
 //! outage.
 
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ use tracing::{debug, info, warn};
 use crate::ticker::ticker;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
-/// Maximum number of concurrent uploads. A sandbox that has to wait uploads only its newest checkpoint.
+/// Maximum number of concurrent uploads. A sandbox that has to wait uploads only its newest restore point.
 const MAX_CONCURRENT_UPLOADS: usize = 3;
 /// Enough for the largest layer at 13 Mbit/s.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
@@ -153,11 +153,11 @@ impl RestorePointUploader {
 
     /// Returns whether all nodes support bucket replicas. Older releases would diverge.
     fn is_supported(&self) -> bool {
-        self.cluster.supports(Feature::CheckpointBucket)
+        self.cluster.supports(Feature::ReplicaBucket)
     }
 }
 
-/// Returns the checkpoints missing from the bucket. Sandboxes with no uploaded copy come first, then those
+/// Returns the restore points missing from the bucket. Sandboxes with no uploaded copy come first, then those
 /// with the oldest.
 fn due(
     state: &RegionState,

@@ -15,12 +15,12 @@ use tracing::warn;
 use super::Owner;
 use super::disk_saver::{Cause, Disk, Unsaved};
 
-/// How long the handling of one report waits. A checkpoint that takes longer still completes.
+/// How long the handling of one report waits. A restore point that takes longer still completes.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl Owner {
     /// Returns whether the volumes of a stopped sandbox are saved. Until they are, the stop stays unsaved, and the
-    /// runner repeats the report of its final checkpoint.
+    /// runner repeats the report of its final restore point.
     pub(super) async fn save_volumes_of_stopped(
         &self,
         incarnation: Incarnation,
@@ -44,7 +44,7 @@ impl Owner {
         false
     }
 
-    /// Returns the volumes to save once this report is recorded, if no final checkpoint will follow it.
+    /// Returns the volumes to save once this report is recorded, if no final restore point will follow it.
     pub(super) fn volumes_after(&self, sandbox_id: SandboxId, report: &ReportKind) -> Vec<Disk> {
         let is_due = matches!(
             report,

@@ -26,11 +26,11 @@ use crate::region::unavailable;
 
 /// Long enough to transfer a region with 100,000 sandboxes over a slow connection.
 const REGION_TIMEOUT: Duration = Duration::from_secs(20);
-/// Time limit for sending all checkpoint requests of one backup request.
+/// Time limit for sending all restore point requests of one backup request.
 const TRIGGER_TIMEOUT: Duration = Duration::from_secs(10);
 const CONCURRENT_TRIGGERS: usize = 32;
 
-/// Whether a disk that is not saved will get a checkpoint.
+/// Whether a disk that is not saved will get a restore point.
 enum Prospect {
     Awaited,
     NoDisk,
@@ -72,7 +72,7 @@ impl ClusterHandler {
             diskless: BTreeSet::new(),
         };
         if checkpoint {
-            for (sandbox_id, prospect) in self.request_checkpoints(&backup).await {
+            for (sandbox_id, prospect) in self.request_restore_points(&backup).await {
                 match prospect {
                     Prospect::Awaited => backup.checkpoints_awaited.insert(sandbox_id),
                     Prospect::NoDisk => backup.diskless.insert(sandbox_id),
@@ -83,14 +83,14 @@ impl ClusterHandler {
         Ok(backup)
     }
 
-    /// Asks the owners of unsaved disks for checkpoints.
-    async fn request_checkpoints(&self, backup: &Backup) -> BTreeMap<SandboxId, Prospect> {
+    /// Asks the owners of unsaved disks for restore points.
+    async fn request_restore_points(&self, backup: &Backup) -> BTreeMap<SandboxId, Prospect> {
         let mut prospects = BTreeMap::new();
         let mut requests = Vec::new();
         for (sandbox_id, record, unsaved) in backup.unsaved() {
-            if unsaved.needs_checkpoint() {
+            if unsaved.needs_restore_point() {
                 prospects.insert(sandbox_id, Prospect::Awaited);
-                requests.push(self.request_checkpoint(sandbox_id, record));
+                requests.push(self.request_restore_point(sandbox_id, record));
             }
         }
         let deadline = Box::pin(tokio::time::sleep(TRIGGER_TIMEOUT));
@@ -102,12 +102,12 @@ impl ClusterHandler {
         prospects
     }
 
-    async fn request_checkpoint(
+    async fn request_restore_point(
         &self,
         sandbox_id: SandboxId,
         record: &SandboxRecord,
     ) -> (SandboxId, Prospect) {
-        // The owner has no disk yet, or takes a checkpoint without being asked.
+        // The owner has no disk yet, or takes a restore point without being asked.
         if matches!(record.phase, Phase::Pending | Phase::Starting) || record.storage.is_unsaved {
             return (sandbox_id, Prospect::Awaited);
         }

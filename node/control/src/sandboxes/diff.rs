@@ -8,7 +8,7 @@ use atoll_ops::{OpError, SandboxReference, regional as ops};
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::disk::CHECKPOINT_TIMEOUT;
+use super::disk::RESTORE_POINT_TIMEOUT;
 use super::disk_source::DiskSource;
 use super::history::find_checkpoint;
 use crate::region::RegionHandler;
@@ -50,11 +50,11 @@ impl RegionHandler {
         if let DiskSource::Image(disk) = source {
             return Ok(disk.image);
         }
-        if !view.record.takes_checkpoints() {
+        if !view.record.takes_restore_points() {
             return Err(OpError::BadRequest("a linked sandbox can compare only its checkpoints".into()));
         }
         let disk = Disk::for_diff(view.sandbox_id, &view.record);
-        self.disks.save(vec![disk], Instant::now() + CHECKPOINT_TIMEOUT).await?;
+        self.disks.save(vec![disk], Instant::now() + RESTORE_POINT_TIMEOUT).await?;
         let record = self.find(caller, sandbox)?.record;
         let saved = record.restore_point().ok_or_else(|| diff_failed("the disk is not ready; try again"))?;
         Ok(saved.image.clone())

@@ -29,8 +29,8 @@ use crate::region::{RegionHandler, unavailable};
 /// A request returns after this time even if the capture is unfinished. The sandbox's state shows that it is
 /// in progress.
 pub(crate) const CAPTURE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time limit for taking and replicating a checkpoint.
-pub(super) const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time limit for taking and replicating a restore point.
+pub(super) const RESTORE_POINT_TIMEOUT: Duration = Duration::from_secs(20);
 const FORK_WITHOUT_MEMORY: &str =
     "omit memory to copy only the files; copying memory requires the label atoll/isolation: gvisor";
 /// Maximum forks named in an error message.
@@ -241,7 +241,7 @@ impl RegionHandler {
             return Err(OpError::BadRequest("the sandbox is archived already".to_owned()));
         }
         let deadline = Instant::now() + CAPTURE_TIMEOUT;
-        // The state machine rejects any other phase, which should not cost a checkpoint.
+        // The state machine rejects any other phase, which should not cost a restore point.
         if *view.record.phase_for_users() == Phase::Stopped {
             self.disks.save(self.disks.volumes_to_save(&view.record), deadline).await?;
         }
@@ -283,7 +283,7 @@ impl RegionHandler {
     /// Restores an archived sandbox on any node with capacity, preferably one that holds its disk.
     pub(crate) async fn restore(&self, view: &SandboxView) -> Result<(), OpError> {
         let SandboxView { sandbox_id, record, .. } = view;
-        let (sandbox_id, Disk::Checkpoint(checkpoint)) = (*sandbox_id, &record.storage.disk) else {
+        let (sandbox_id, Disk::Saved(checkpoint)) = (*sandbox_id, &record.storage.disk) else {
             return Err(OpError::Conflict("the sandbox is being archived".to_owned()));
         };
         if !record.is_archived() {
@@ -310,8 +310,8 @@ impl RegionHandler {
         sandbox: &SandboxReference,
     ) -> Result<SandboxView, OpError> {
         let view = self.find_latest(caller, sandbox).await?;
-        self.cluster.require(Feature::Checkpoints, "does not support restore points")?;
-        if !view.record.takes_checkpoints() {
+        self.cluster.require(Feature::RestorePoints, "does not support restore points")?;
+        if !view.record.takes_restore_points() {
             return Err(OpError::BadRequest(
                 "a linked sandbox has no restore points; take a snapshot instead".into(),
             ));
@@ -319,7 +319,7 @@ impl RegionHandler {
         let mut disks = self.disks.volumes_to_save(&view.record);
         disks.insert(0, disk_saver::Disk::new(view.sandbox_id, &view.record));
         let disks = disks.into_iter().map(disk_saver::Disk::requiring_flush).collect();
-        self.disks.save(disks, Instant::now() + CHECKPOINT_TIMEOUT).await?;
+        self.disks.save(disks, Instant::now() + RESTORE_POINT_TIMEOUT).await?;
         self.find(caller, sandbox)
     }
 
@@ -328,7 +328,7 @@ impl RegionHandler {
     pub(super) async fn save_before_capture(&self, view: &SandboxView) -> Result<Instant, OpError> {
         let deadline = Instant::now() + CAPTURE_TIMEOUT;
         let mut disks = self.disks.volumes_to_save(&view.record);
-        // Only its final checkpoint lets a stopped sandbox fail over.
+        // Only its final restore point lets a stopped sandbox fail over.
         if view.record.storage.is_unsaved && self.disks.can_replicate() {
             disks.push(disk_saver::Disk::new(view.sandbox_id, &view.record));
         }

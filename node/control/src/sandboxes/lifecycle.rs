@@ -15,7 +15,7 @@ use tracing::{info, warn};
 use crate::plane::not_found;
 use crate::region::{RegionHandler, SETTLE_TIMEOUT};
 
-/// Includes the grace period that the sandbox's processes get, and the replication of its final checkpoint.
+/// Includes the grace period that the sandbox's processes get, and the replication of its final restore point.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a delete waits for the volumes of its sandbox.
 const DELETE_SAVE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -76,7 +76,7 @@ impl RegionHandler {
         let mut disks = self.disks.volumes_to_save(&view.record);
         let settled = self
             .wait_for(view.sandbox_id, STOP_TIMEOUT, |record| {
-                let is_saving = record.storage.is_unsaved && record.storage.checkpoint_failure.is_none();
+                let is_saving = record.storage.is_unsaved && record.storage.restore_point_failure.is_none();
                 // It may have been started again already.
                 record.desired == Desired::Running
                     || record.phase == Phase::Stopped && !is_saving
@@ -88,7 +88,7 @@ impl RegionHandler {
                           latest changes";
             return Err(OpError::node_lost(detail));
         }
-        let unsaved = settled.as_ref().filter(|current| self.stop_needs_checkpoint(&current.record));
+        let unsaved = settled.as_ref().filter(|current| self.stop_needs_restore_point(&current.record));
         disks.extend(unsaved.map(|current| Disk::new(current.sandbox_id, &current.record)));
         let has_saved = !disks.is_empty();
         let saved = self.disks.save(disks, deadline).await;
@@ -98,7 +98,7 @@ impl RegionHandler {
             // An ephemeral sandbox is deleted when it stops. Return its last record, marked as deleted.
             None => {
                 let mut view = self.deleted(caller, view);
-                (view.record.storage.checkpoint_failure, view.record.storage.is_unsaved) = (None, false);
+                (view.record.storage.restore_point_failure, view.record.storage.is_unsaved) = (None, false);
                 view
             }
         };
@@ -114,15 +114,15 @@ impl RegionHandler {
             }
             Err(unsaved) => {
                 let failure = RestorePointFailure { reason: unsaved.to_string(), at_ms: now_ms() };
-                view.record.storage.checkpoint_failure = Some(failure);
+                view.record.storage.restore_point_failure = Some(failure);
             }
         }
         Ok(view)
     }
 
-    /// Returns whether a stop cannot rely on its final checkpoint: a start has cancelled that, or the sandbox had
+    /// Returns whether a stop cannot rely on its final restore point: a start has cancelled that, or the sandbox had
     /// already stopped and has lost a replica since.
-    fn stop_needs_checkpoint(&self, record: &SandboxRecord) -> bool {
+    fn stop_needs_restore_point(&self, record: &SandboxRecord) -> bool {
         let live = self.replicator.live_nodes();
         let lacks_replica = record.phase == Phase::Stopped
             && record.restore_point_state() == RestorePointState::Completed

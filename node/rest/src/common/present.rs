@@ -35,7 +35,7 @@ fn build_info(build: BuildView) -> BuildInfo {
     }
 }
 
-/// Returns the public backup state, and the sandbox's archive or last checkpoint.
+/// Returns the public backup state, and the sandbox's archive or last restore point.
 fn backup(record: &SandboxRecord) -> (&'static str, Option<&SavedDisk>) {
     let state = match record.restore_point_state() {
         RestorePointState::None => "None",
@@ -45,7 +45,7 @@ fn backup(record: &SandboxRecord) -> (&'static str, Option<&SavedDisk>) {
     };
     let last = match record.desired {
         Desired::Archived => record.restore_point().filter(|_| !record.is_archive_awaited()),
-        _ => record.storage.checkpoint.as_ref(),
+        _ => record.storage.last_restore_point.as_ref(),
     };
     (state, last)
 }
@@ -109,7 +109,7 @@ pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, compat: SdkCompat) 
         backup_created_at,
         backup_copies,
         backup_bytes,
-        backup_error_reason: record.storage.checkpoint_failure.map(|failure| failure.reason),
+        backup_error_reason: record.storage.restore_point_failure.map(|failure| failure.reason),
         last_termination: record.termination.map(Into::into),
         last_failover: record.storage.failover.as_ref().map(public_failover),
         parent_id: record.origin.parent,
@@ -184,7 +184,7 @@ pub(crate) fn volume(VolumeView { disk, used_bytes }: VolumeView) -> VolumeDto {
     let state = volume_state(record.desired, if is_failing_over { &Phase::Starting } else { &record.phase });
     let error_reason = match &record.phase {
         _ if state != VolumeState::Error => {
-            let failure = record.storage.checkpoint_failure.as_ref();
+            let failure = record.storage.restore_point_failure.as_ref();
             failure.map(|failure| format!("the disk cannot be saved: {}", failure.reason))
         }
         Phase::Failed { reason } => Some(failure_message(&record, reason)),
@@ -205,9 +205,9 @@ pub(crate) fn volume(VolumeView { disk, used_bytes }: VolumeView) -> VolumeDto {
         runner_id: record.placement.node_id.to_string(),
         backup_created_at: record
             .storage
-            .checkpoint
+            .last_restore_point
             .as_ref()
-            .map(|checkpoint| Timestamp(checkpoint.taken_at_ms)),
+            .map(|saved| Timestamp(saved.taken_at_ms)),
         last_failover: record.storage.failover.as_ref().map(public_failover),
         bucket: None,
     }

@@ -134,7 +134,7 @@ pub fn healthy_sandboxes(op: &RegionOp) -> Result<OpResponse, OpError> {
         RegionOp::Disk(op) => match op {
             DiskOp::Archive(_) => sandbox(&|record| {
                 (record.desired, record.phase) = (Desired::Archived, Phase::Archived);
-                record.storage.disk = Disk::Checkpoint(checkpoint());
+                record.storage.disk = Disk::Saved(checkpoint());
             }),
             DiskOp::Fork(fork) => sandbox(&|record| {
                 record.name = fork.name.clone().unwrap_or_else(|| NAME.to_owned());

@@ -71,7 +71,7 @@ async fn lost_sandbox_is_booting_only_while_its_region_fails_it_over() {
         let api = TestApi::new().with_script(move |_| {
             let mut view = SandboxView { is_failing_over, ..view() };
             view.record.phase = Phase::Lost;
-            view.record.storage.checkpoint = Some(checkpoint());
+            view.record.storage.last_restore_point = Some(checkpoint());
             Ok(OpResponse::Sandbox(Box::new(view)))
         });
 

@@ -210,7 +210,7 @@ pub(crate) async fn restart(requester: Requester, path: PathParams) -> Accepted 
         let response = perform_change(&requester, ops::Stop { sandbox: sandbox.clone(), force: false }).await;
         let has_failed = response.is_err();
         let _ = stopped_tx.send(response);
-        // If the stop lost its node, a start would discard the changes since the last checkpoint.
+        // If the stop lost its node, a start would discard the changes since the last restore point.
         if has_failed {
             return;
         }

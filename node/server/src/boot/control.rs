@@ -139,7 +139,7 @@ impl Control {
             (key_uses.clone(), cluster.clone(), process.cancel.clone());
         process.tasks.spawn(async move { persisted_uses.run_persistence(&task_cluster, stop).await });
         let claims = Arc::new(Claims::new(&node, runner.clone()));
-        let checkpoints = Arc::new(RestorePointTrigger {
+        let restore_point_trigger = Arc::new(RestorePointTrigger {
             runner: runner.clone(),
             link: link.clone(),
             diff_marks: Arc::default(),
@@ -149,14 +149,18 @@ impl Control {
         process.tasks.spawn(audit_writer);
         let draining = CancellationToken::new();
         let replicator = Replicator::new(*me, region.clone(), cluster.clone(), link.clone());
-        let disks =
-            Arc::new(DiskSaver::new(&node, replicator.clone(), checkpoints.clone(), draining.clone()));
+        let disks = Arc::new(DiskSaver::new(
+            &node,
+            replicator.clone(),
+            restore_point_trigger.clone(),
+            draining.clone(),
+        ));
         let domain_prober = Arc::new(Prober::new(*me, link.clone()));
         let dependencies = Dependencies {
             activity: activity.clone(),
             audit: audit.clone(),
             certificates: replicas.public.clone(),
-            restore_point_trigger: checkpoints.clone(),
+            restore_point_trigger: restore_point_trigger.clone(),
             claims: claims.clone(),
             dial: dial.clone(),
             disks: disks.clone(),
@@ -186,7 +190,7 @@ impl Control {
             domain: domain_prober.clone(),
             sandboxes: local,
             claims,
-            checkpoints,
+            restore_point_trigger,
             events: EventServer { home: config.region.clone(), events: events.clone() },
             blobs: BlobServer::new(store.clone(), blob_access.clone()).with_layers(sandboxes.layers.clone()),
             store: store.clone(),
@@ -270,7 +274,7 @@ impl Control {
         tasks.spawn(owner.clone().prune_activity(cancel.clone()));
         tasks.spawn(owner.clone().report_disk_pressure(cancel.clone()));
         tasks.spawn(owner.clone().report_unresponsive(cancel.clone()));
-        tasks.spawn(owner.clone().confirm_checkpoints(cancel.clone()));
+        tasks.spawn(owner.clone().confirm_restore_points(cancel.clone()));
         tasks.spawn(self.plane.clone().move_left_behind_sandboxes(cancel.clone()));
         tasks.spawn(owner.clone().propose_reports(reports, cancel.clone()));
         let uploads = RestorePointUploader {
@@ -290,8 +294,8 @@ impl Control {
         };
         let _ = replicas.streams.moves.set(Arc::new(moves));
         let (cluster, grants) = (replicas.cluster.clone(), replicas.grants.clone());
-        let supports_checkpoints = config.runtime.kind != RuntimeKind::Docker;
-        let leasing = LeaseController::new(owner, cluster, grants, supports_checkpoints);
+        let supports_restore_points = config.runtime.kind != RuntimeKind::Docker;
+        let leasing = LeaseController::new(owner, cluster, grants, supports_restore_points);
         let leasing = tasks.spawn(leasing.run(self.leaving.clone()));
         *self.lease_task.lock() = Some(leasing);
         let build_watcher = BuildWatcher::new(&self.node, self.build_logs.clone());

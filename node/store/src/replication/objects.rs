@@ -34,7 +34,7 @@ pub enum Referrer {
     Sandbox {
         sandbox_id: SandboxId,
         placement: Placement,
-        checkpoint: SavedDisk,
+        saved: SavedDisk,
     },
     Snapshot,
     /// A snapshot whose image came from an external registry.
@@ -65,15 +65,14 @@ impl Object {
     }
 }
 
-/// The checkpoints and archives of a region's sandboxes and volumes. Each includes the layers of its base image.
+/// The restore points and archives of a region's sandboxes and volumes. Each includes the layers of its base image.
 pub(super) fn disks(state: &RegionState) -> Vec<Object> {
     let live = state.sandboxes.iter().filter(|(_, record)| record.desired != Desired::Deleted);
     let histories = live.clone().flat_map(|(_, record)| history(record));
     live.filter_map(|(&sandbox_id, record)| {
-        let checkpoint = record.restore_point()?;
-        let referrer =
-            Referrer::Sandbox { sandbox_id, placement: record.placement, checkpoint: checkpoint.clone() };
-        let object = Object::new(kind_of(record), &record.name, &checkpoint.image, referrer)?;
+        let saved = record.restore_point()?;
+        let referrer = Referrer::Sandbox { sandbox_id, placement: record.placement, saved: saved.clone() };
+        let object = Object::new(kind_of(record), &record.name, &saved.image, referrer)?;
         Some(Object { replicas: record.durability().copies + 1, ..object })
     })
     .chain(histories)

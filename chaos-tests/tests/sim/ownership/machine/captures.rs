@@ -10,7 +10,7 @@ use std::time::Duration;
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_consensus::capture::{
-    CapturePlan, Replicas, checkpoint_outcome, is_stop_saved, report_restore_point,
+    CapturePlan, Replicas, is_stop_saved, report_restore_point, restore_point_outcome,
 };
 use atoll_consensus::state::region::{
     CaptureOutcome, LiveNodes, NodeHealth, RegionOutcome, SandboxRecord, SavedDisk,
@@ -73,7 +73,7 @@ impl Machine {
         let _ = respond(&mut stream, &self.observer.holders(&image).contains(&self.id)).await;
     }
 
-    pub(super) async fn serve_checkpoint_request(&self, mut stream: ByteStream) {
+    pub(super) async fn serve_restore_point_request(&self, mut stream: ByteStream) {
         let Ok((sandbox_id, restore_point_ms)) = read_message(&mut stream, MAX_REQUEST_BYTES).await else {
             return;
         };
@@ -109,7 +109,7 @@ impl Process {
                 }
                 if self.is_checkpoint_due(&record, instance) {
                     let checkpoint = self.machine.take_image(sandbox_id, &record, instance);
-                    reports.spawn(Arc::clone(&self).commit_checkpoint(sandbox_id, record, checkpoint));
+                    reports.spawn(Arc::clone(&self).commit_restore_point(sandbox_id, record, checkpoint));
                 }
             }
         }
@@ -126,7 +126,7 @@ impl Process {
         is_due
     }
 
-    async fn commit_checkpoint(
+    async fn commit_restore_point(
         self: Arc<Process>,
         sandbox_id: SandboxId,
         taken_for: SandboxRecord,
@@ -153,12 +153,12 @@ impl Process {
         let holders = self.replicate(&checkpoint.image, Some(replicas)).await;
         let (record, work) = (self.current(sandbox_id, taken_for)?, checkpoint.bytes);
         let outcome =
-            checkpoint_outcome(&record, SavedDisk { holders, ..checkpoint }, &self.live_nodes(), false);
+            restore_point_outcome(&record, SavedDisk { holders, ..checkpoint }, &self.live_nodes(), false);
         let is_taken = matches!(outcome, CaptureOutcome::Taken(_));
         let report = report_restore_point(sandbox_id, record.placement, outcome, self.machine.now_ms());
         let outcome = timeout(REQUEST_TIMEOUT, self.region.propose(report)).await.ok()?.ok()?;
         if is_taken && outcome == RegionOutcome::Applied {
-            self.machine.observer.record_checkpoint(sandbox_id, work);
+            self.machine.observer.record_restore_point(sandbox_id, work);
         }
         Some(())
     }

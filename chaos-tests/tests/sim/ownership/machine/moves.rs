@@ -47,7 +47,7 @@ impl Process {
         if outcome == RegionOutcome::Applied {
             self.machine.observer.count("Move");
             moves.iter().for_each(|moved| {
-                self.machine.observer.record_checkpoint(moved.sandbox_id, moved.checkpoint.bytes)
+                self.machine.observer.record_restore_point(moved.sandbox_id, moved.checkpoint.bytes)
             });
         }
         Some(outcome)

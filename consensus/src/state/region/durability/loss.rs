@@ -35,19 +35,19 @@ pub enum BackupGap {
     #[error("linked sandboxes have no restore points")]
     Linked,
     #[error("its latest changes are missing, because its disk cannot be saved: {reason}")]
-    CheckpointFails { reason: String },
+    SaveFails { reason: String },
     #[error("its latest changes are missing, because its final restore point is not complete")]
-    NoFinalCheckpoint,
+    NoFinalRestorePoint,
     #[error("its node was lost before its disk was saved")]
     NodeLost,
     #[error("it has no restore point, and its node did not take one")]
-    NoCheckpoint,
+    NoRestorePoint,
 }
 
 impl BackupGap {
-    /// Returns whether asking the owner for a checkpoint can close the gap.
-    pub fn needs_checkpoint(&self) -> bool {
-        matches!(self, BackupGap::NoCheckpoint | BackupGap::NoFinalCheckpoint)
+    /// Returns whether asking the owner for a restore point can close the gap.
+    pub fn needs_restore_point(&self) -> bool {
+        matches!(self, BackupGap::NoRestorePoint | BackupGap::NoFinalRestorePoint)
     }
 }
 
@@ -76,24 +76,25 @@ impl RegionState {
         self.nodes.keys().copied().filter(|node_id| !self.is_up(node_id)).collect()
     }
 
-    /// Returns the node's sandboxes whose checkpoint has no replica on another live node.
-    pub fn unreplicated_checkpoints(
+    /// Returns the node's sandboxes whose restore point has no replica on another live node.
+    pub fn unreplicated_restore_points(
         &self,
         owner: NodeId,
     ) -> impl Iterator<Item = (SandboxId, &SandboxRecord)> {
-        let is_unreplicated = move |checkpoint: &SavedDisk| !self.has_other_replica(owner, checkpoint);
-        self.assignments(owner)
-            .filter(move |(_, record)| record.storage.checkpoint.as_ref().is_some_and(is_unreplicated))
+        let is_unreplicated = move |saved: &SavedDisk| !self.has_other_replica(owner, saved);
+        self.assignments(owner).filter(move |(_, record)| {
+            record.storage.last_restore_point.as_ref().is_some_and(is_unreplicated)
+        })
     }
 
     fn loss(&self, record: &SandboxRecord, nodes: &BTreeSet<NodeId>) -> Loss {
-        let Some(last) = record.restore_point().filter(|_| record.takes_checkpoints()) else {
+        let Some(last) = record.restore_point().filter(|_| record.takes_restore_points()) else {
             return Loss::Everything;
         };
         let survives =
             last.is_in_bucket() || last.holders.difference(nodes).any(|node_id| self.is_up(node_id));
         match &last.in_bucket {
-            _ if survives && record.has_final_checkpoint() => Loss::Nothing,
+            _ if survives && record.has_final_restore_point() => Loss::Nothing,
             _ if survives => Loss::RecentChanges { since_ms: last.taken_at_ms },
             Some(older) => Loss::RestorePoint { since_ms: older.taken_at_ms },
             None => Loss::Everything,
@@ -109,26 +110,27 @@ impl SandboxRecord {
         if self.waiting.is_some() || storage.disk == Disk::Awaited {
             return None;
         }
-        let is_outdated = !self.is_archived() && (storage.is_unsaved || storage.checkpoint_failure.is_some());
+        let is_outdated =
+            !self.is_archived() && (storage.is_unsaved || storage.restore_point_failure.is_some());
         // A sandbox may have changed the archive or fork that it started from. On Docker, that remains its restore point.
         let has_started =
             matches!(self.phase, Phase::Running | Phase::Paused | Phase::Stopped) && !self.is_archived();
-        let last = if has_started { storage.checkpoint.as_ref() } else { self.restore_point() };
-        Some(match (last, &storage.checkpoint_failure) {
+        let last = if has_started { storage.last_restore_point.as_ref() } else { self.restore_point() };
+        Some(match (last, &storage.restore_point_failure) {
             (Some(_), _) if !is_outdated => return None,
             _ if self.spec.link.is_some() => BackupGap::Linked,
             _ if self.phase == Phase::Lost => BackupGap::NodeLost,
-            (_, Some(failure)) => BackupGap::CheckpointFails { reason: failure.reason.clone() },
-            (Some(_), None) => BackupGap::NoFinalCheckpoint,
-            (None, None) => BackupGap::NoCheckpoint,
+            (_, Some(failure)) => BackupGap::SaveFails { reason: failure.reason.clone() },
+            (Some(_), None) => BackupGap::NoFinalRestorePoint,
+            (None, None) => BackupGap::NoRestorePoint,
         })
     }
 
     /// Returns whether the sandbox has stopped and its restore point has all of its changes.
-    fn has_final_checkpoint(&self) -> bool {
+    fn has_final_restore_point(&self) -> bool {
         matches!(self.desired, Desired::Stopped | Desired::Archived)
             && matches!(self.phase, Phase::Stopped | Phase::Archiving | Phase::Lost)
-            && self.storage.checkpoint.is_some()
+            && self.storage.last_restore_point.is_some()
             && !self.storage.is_unsaved
             && !self.was_lost_while_running()
     }

@@ -11,16 +11,16 @@ use crate::state::region::{
 };
 
 impl SandboxRecord {
-    /// Returns the newest recorded image of the current disk: the last checkpoint, or else the archive or fork that the
-    /// disk was created from. Failovers and backups restore this image.
+    /// Returns the newest recorded image of the current disk: the last restore point, or else the archive or fork that
+    /// the disk was created from. Failovers and backups restore this image.
     pub fn restore_point(&self) -> Option<&SavedDisk> {
-        match (&self.storage.checkpoint, &self.storage.disk) {
-            (Some(checkpoint), _) | (None, Disk::Checkpoint(checkpoint)) => Some(checkpoint),
+        match (&self.storage.last_restore_point, &self.storage.disk) {
+            (Some(saved), _) | (None, Disk::Saved(saved)) => Some(saved),
             (None, Disk::Image | Disk::Awaited) => None,
         }
     }
 
-    /// Returns the checkpoint that replaces a disk which has disappeared from a live node. A failure that an earlier
+    /// Returns the restore point that replaces a disk which has disappeared from a live node. A failure that an earlier
     /// release has reported has none, because that release applies the next start differently.
     pub fn replacement_disk(&self) -> Option<&SavedDisk> {
         self.restore_point().filter(|_| self.reported_cause == Some(FailureCause::DiskGone))
@@ -32,11 +32,11 @@ impl SandboxRecord {
             return;
         };
         self.placement.generation = self.placement.generation.next();
-        self.storage.failover = Some(Failover::from_checkpoint(&last, now_ms));
-        self.storage.checkpoint = Some(last.clone());
-        self.storage.disk = Disk::Checkpoint(last);
+        self.storage.failover = Some(Failover::from_saved_disk(&last, now_ms));
+        self.storage.last_restore_point = Some(last.clone());
+        self.storage.disk = Disk::Saved(last);
         self.storage.restored_version = Some(self.desired_version);
-        self.storage.checkpoint_failure = None;
+        self.storage.restore_point_failure = None;
         self.storage.is_unsaved = false;
     }
 
@@ -44,20 +44,19 @@ impl SandboxRecord {
     /// is available elsewhere.
     pub fn phase_for_users(&self) -> &Phase {
         let owner = self.placement.node_id;
-        let has_replica = |checkpoint: &SavedDisk| {
-            checkpoint.is_in_bucket() || checkpoint.holders.iter().any(|node_id| *node_id != owner)
-        };
+        let has_replica =
+            |saved: &SavedDisk| saved.is_in_bucket() || saved.holders.iter().any(|node_id| *node_id != owner);
         let is_recoverable = self.phase == Phase::Lost
             && self.desired == Desired::Stopped
             && !self.storage.is_unsaved
-            && self.storage.checkpoint.as_ref().is_some_and(has_replica)
+            && self.storage.last_restore_point.as_ref().is_some_and(has_replica)
             && self.durability().can_fail_over();
         if is_recoverable { &Phase::Stopped } else { &self.phase }
     }
 }
 
 impl RegionState {
-    /// Returns whether another node may start this sandbox from its checkpoint now.
+    /// Returns whether another node may start this sandbox from its restore point now.
     pub fn may_restart(&self, record: &SandboxRecord) -> bool {
         // A failed sandbox keeps its phase when its node goes down, so a later start finds it there.
         let is_stranded = record.phase == Phase::Starting && !self.is_up(&record.placement.node_id);
@@ -68,7 +67,7 @@ impl RegionState {
     /// rescheduled or is eligible for failover.
     pub fn may_return(&self, record: &SandboxRecord) -> bool {
         let was_rescheduled = matches!(record.phase, Phase::Pending | Phase::Starting)
-            && record.storage.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.mark.is_none());
+            && record.storage.last_restore_point.as_ref().is_some_and(|saved| saved.mark.is_none());
         let may_fail_over =
             matches!(record.phase, Phase::Running | Phase::Lost) && self.can_fail_over(record);
         record.desired == Desired::Running && (was_rescheduled || may_fail_over)
@@ -82,14 +81,13 @@ impl RegionState {
     /// Returns whether the sandbox is eligible for failover. Another node or the bucket must have its disk.
     fn can_fail_over(&self, record: &SandboxRecord) -> bool {
         let owner = record.placement.node_id;
-        let has_replica = |checkpoint: &SavedDisk| {
-            self.has_other_replica(owner, checkpoint) || self.may_start_from_bucket(checkpoint)
-        };
+        let has_replica =
+            |saved: &SavedDisk| self.has_other_replica(owner, saved) || self.may_start_from_bucket(saved);
         let is_given_up = self.is_given_up(&owner);
-        let can_restore = match (&record.storage.checkpoint, &record.storage.disk) {
-            (Some(checkpoint), _) => has_replica(checkpoint),
+        let can_restore = match (&record.storage.last_restore_point, &record.storage.disk) {
+            (Some(saved), _) => has_replica(saved),
             // A restored archive fails over to its archive. A new fork waits for its node, like any new sandbox.
-            (None, Disk::Checkpoint(source)) => {
+            (None, Disk::Saved(source)) => {
                 (is_given_up || record.storage.restored_version.is_some())
                     && (self.has_other_replica(owner, source) || source.is_in_bucket())
             }
@@ -107,7 +105,7 @@ impl RegionState {
                 && !self.is_mostly_down()
                 && record.durability().can_fail_over()
         };
-        record.takes_checkpoints() && (self.is_given_up(&owner) || is_fenced())
+        record.takes_restore_points() && (self.is_given_up(&owner) || is_fenced())
     }
 
     /// Returns whether a rollback may place the sandbox on any node. A rollback discards the current disk, so
@@ -126,7 +124,7 @@ impl RegionState {
             && !self.awaits_owner(record);
         let last = record
             .storage
-            .checkpoint
+            .last_restore_point
             .as_ref()
             .filter(|last| is_final && self.has_other_replica(owner, last))?;
         Some(SavedDisk { mark: None, in_bucket: None, ..last.clone() })
@@ -147,7 +145,7 @@ impl RegionState {
         down * 2 >= members().count()
     }
 
-    /// Returns the checkpoint that completes an archive whose node was lost.
+    /// Returns the restore point that completes an archive whose node was lost.
     pub(crate) fn archive_source<'a>(&self, record: &'a SandboxRecord) -> Option<&'a SavedDisk> {
         let owner = record.placement.node_id;
         let is_given_up = self.is_given_up(&owner);
@@ -158,27 +156,25 @@ impl RegionState {
 
     /// Returns whether a sandbox without other replicas may start from the bucket. The copy must be recent
     /// and not discarded by a rollback, unless no node with newer data can return.
-    fn may_start_from_bucket(&self, checkpoint: &SavedDisk) -> bool {
+    fn may_start_from_bucket(&self, saved: &SavedDisk) -> bool {
         let may_return = |node_id: &NodeId| self.nodes.get(node_id).is_some_and(|node| !node.is_given_up);
-        checkpoint.in_bucket.as_ref().is_some_and(|copy| {
-            let is_recent = checkpoint.taken_at_ms.saturating_sub(copy.taken_at_ms) <= BUCKET_LAG_MS_MAX;
-            checkpoint.is_in_bucket()
-                || (is_recent && !copy.is_discarded)
-                || !checkpoint.holders.iter().any(may_return)
+        saved.in_bucket.as_ref().is_some_and(|copy| {
+            let is_recent = saved.taken_at_ms.saturating_sub(copy.taken_at_ms) <= BUCKET_LAG_MS_MAX;
+            saved.is_in_bucket() || (is_recent && !copy.is_discarded) || !saved.holders.iter().any(may_return)
         })
     }
 
-    /// Returns the best checkpoint to restore from when the owner is unavailable.
-    pub(crate) fn failover_checkpoint(&self, owner: NodeId, checkpoint: &SavedDisk) -> SavedDisk {
+    /// Returns the best restore point to use when the owner is unavailable.
+    pub(crate) fn failover_restore_point(&self, owner: NodeId, saved: &SavedDisk) -> SavedDisk {
         // The mark is only meaningful to the previous owner.
-        let checkpoint = SavedDisk { mark: None, ..checkpoint.clone() };
-        match checkpoint.in_bucket.clone() {
-            Some(copy) if !checkpoint.is_in_bucket() && !self.has_other_replica(owner, &checkpoint) => {
+        let saved = SavedDisk { mark: None, ..saved.clone() };
+        match saved.in_bucket.clone() {
+            Some(copy) if !saved.is_in_bucket() && !self.has_other_replica(owner, &saved) => {
                 let in_bucket = Some(BucketCopy { is_discarded: false, ..copy.clone() });
                 let BucketCopy { image, bytes, taken_at_ms, .. } = copy;
-                SavedDisk { image, bytes, taken_at_ms, holders: BTreeSet::new(), in_bucket, ..checkpoint }
+                SavedDisk { image, bytes, taken_at_ms, holders: BTreeSet::new(), in_bucket, ..saved }
             }
-            _ => checkpoint,
+            _ => saved,
         }
     }
 }

@@ -43,20 +43,20 @@ impl LiveNodes {
 pub enum SaveNeed {
     /// The disk cannot have changed since its restore point.
     Nothing,
-    /// The owner must take a checkpoint.
-    Checkpoint,
+    /// The owner must take a restore point.
+    RestorePoint,
     /// The disk may have changes, and its node is lost.
     NodeLost,
-    /// The owner takes no checkpoints while it archives the disk.
+    /// The owner takes no restore points while it archives the disk.
     Archiving,
-    /// The sandbox never has checkpoints; see [`SandboxRecord::takes_checkpoints`].
+    /// The sandbox never has restore points; see [`SandboxRecord::takes_restore_points`].
     Unsupported,
 }
 
 /// Whether the restore point is up to date, as the API reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RestorePointState<'a> {
-    /// There is no checkpoint yet.
+    /// There is no restore point yet.
     None,
     InProgress,
     Completed,
@@ -75,7 +75,7 @@ pub struct PendingSave {
 pub enum SaveProgress {
     Saved,
     Waiting,
-    /// A checkpoint has failed for this reason.
+    /// A restore point has failed for this reason.
     Failed(String),
     /// The owner was lost, possibly with changes that the request had to save.
     NodeLost,
@@ -87,18 +87,18 @@ impl PendingSave {
     pub fn new(record: &SandboxRecord) -> PendingSave {
         PendingSave {
             placement: record.placement,
-            failure: record.storage.checkpoint_failure.clone(),
+            failure: record.storage.restore_point_failure.clone(),
             failover: record.storage.failover.clone(),
         }
     }
 
-    /// Returns whether the disk was restored from a checkpoint since the request was made.
+    /// Returns whether the disk was replaced by a saved disk since the request was made.
     pub fn has_failed_over(&self, record: &SandboxRecord) -> bool {
         record.storage.failover != self.failover
     }
 
-    /// Returns the state of the request. `due_ms` comes from the owner: a checkpoint with that time or a later one was
-    /// read after the request was made.
+    /// Returns the state of the request. `due_ms` comes from the owner: a restore point with that time or a later one
+    /// was read after the request was made.
     pub fn progress(&self, record: &SandboxRecord, live: &LiveNodes, due_ms: u64) -> SaveProgress {
         if self.has_failed_over(record) {
             return SaveProgress::NodeLost;
@@ -111,7 +111,7 @@ impl PendingSave {
         if is_marked && record.is_saved_as_of(due_ms, live) {
             return SaveProgress::Saved;
         }
-        match &record.storage.checkpoint_failure {
+        match &record.storage.restore_point_failure {
             _ if record.phase == Phase::Lost => SaveProgress::NodeLost,
             Some(failure) if Some(failure) != self.failure.as_ref() => {
                 SaveProgress::Failed(failure.reason.clone())
@@ -123,7 +123,7 @@ impl PendingSave {
 
 impl SandboxRecord {
     /// Returns `false` for the sandboxes that never fail over: warm pool members and linked sandboxes.
-    pub fn takes_checkpoints(&self) -> bool {
+    pub fn takes_restore_points(&self) -> bool {
         self.warm_pool().is_none() && self.spec.link.is_none()
     }
 
@@ -132,19 +132,19 @@ impl SandboxRecord {
         self.restore_point().is_some_and(|last| last.taken_at_ms >= time_ms && live.is_saved(last))
     }
 
-    /// Returns the mark of a restore point that is saved. A disk without changes since that mark needs no checkpoint.
+    /// Returns the mark of a restore point that is saved. A disk without changes since that mark needs no new one.
     pub fn saved_mark(&self, live: &LiveNodes) -> Option<u64> {
         let is_complete = self.restore_point_state() == RestorePointState::Completed;
-        self.storage.checkpoint.as_ref().filter(|last| is_complete && live.is_saved(last))?.mark
+        self.storage.last_restore_point.as_ref().filter(|last| is_complete && live.is_saved(last))?.mark
     }
 
     pub fn restore_point_state(&self) -> RestorePointState<'_> {
-        match (self.desired, &self.storage.checkpoint_failure) {
+        match (self.desired, &self.storage.restore_point_failure) {
             (Desired::Archived, _) if self.is_archive_awaited() => RestorePointState::InProgress,
             (Desired::Archived, _) => RestorePointState::Completed,
             (_, Some(failure)) => RestorePointState::Error(failure),
             _ if self.storage.is_unsaved => RestorePointState::InProgress,
-            _ if self.storage.checkpoint.is_some() => RestorePointState::Completed,
+            _ if self.storage.last_restore_point.is_some() => RestorePointState::Completed,
             _ => RestorePointState::None,
         }
     }
@@ -173,12 +173,12 @@ impl RegionState {
 
     pub fn save_need(&self, record: &SandboxRecord) -> SaveNeed {
         match record.phase {
-            _ if !record.takes_checkpoints() => SaveNeed::Unsupported,
+            _ if !record.takes_restore_points() => SaveNeed::Unsupported,
             // A sandbox can write to a volume before the region has recorded that the volume is mounted again.
             Phase::Pending
                 if record.is_volume() && record.has_node() && self.is_up(&record.placement.node_id) =>
             {
-                SaveNeed::Checkpoint
+                SaveNeed::RestorePoint
             }
             Phase::Archived | Phase::Pending => SaveNeed::Nothing,
             _ if record.is_disk_awaited() => SaveNeed::Nothing,
@@ -193,7 +193,7 @@ impl RegionState {
             }
             Phase::Lost => SaveNeed::NodeLost,
             Phase::Archiving => SaveNeed::Archiving,
-            _ => SaveNeed::Checkpoint,
+            _ => SaveNeed::RestorePoint,
         }
     }
 }

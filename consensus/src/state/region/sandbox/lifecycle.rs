@@ -186,8 +186,8 @@ impl RegionState {
         let is_same_node = record.placement.node_id == placement.node_id && record.has_node();
         let own = if is_same_node { share } else { NodeUsage::default() };
         self.check_capacity_excluding(placement.node_id, share, own)?;
-        let last = record.storage.checkpoint.as_ref().filter(|_| record.phase != Phase::Pending);
-        let last = last.map(|checkpoint| self.failover_checkpoint(record.placement.node_id, checkpoint));
+        let last = record.storage.last_restore_point.as_ref().filter(|_| record.phase != Phase::Pending);
+        let last = last.map(|saved| self.failover_restore_point(record.placement.node_id, saved));
 
         self.update_record(sandbox_id, |record| {
             record.placement = placement;
@@ -196,14 +196,14 @@ impl RegionState {
             if record.waiting.take().is_none() {
                 record.storage.memory = None;
             }
-            if let Some(checkpoint) = last {
-                record.storage.disk = Disk::Checkpoint(checkpoint.clone());
-                record.storage.checkpoint = Some(checkpoint);
+            if let Some(saved) = last {
+                record.storage.disk = Disk::Saved(saved.clone());
+                record.storage.last_restore_point = Some(saved);
             }
-            if let Some(checkpoint) = record.restore_point().filter(|_| record.phase != Phase::Pending) {
-                record.storage.failover = Some(Failover::from_checkpoint(checkpoint, now_ms));
+            if let Some(saved) = record.restore_point().filter(|_| record.phase != Phase::Pending) {
+                record.storage.failover = Some(Failover::from_saved_disk(saved, now_ms));
             }
-            record.storage.checkpoint_failure = None;
+            record.storage.restore_point_failure = None;
             record.storage.is_unsaved = false;
             // The sandbox is recreated with `spec.resources`, so no resize is pending.
             record.resize.previous = None;
@@ -363,11 +363,11 @@ impl RegionState {
         let is_deleted = phase == Phase::Stopped && record.is_ephemeral();
         let has_exited = matches!(phase, Phase::Stopped | Phase::Failed { .. });
         let is_transition = record.phase != phase;
-        // A delayed or repeated report of the stop must not undo the report of its checkpoint.
+        // A delayed or repeated report of the stop must not undo the report of its restore point.
         if let Some(is_saved) = is_saved.filter(|is_saved| *is_saved || is_transition) {
             self.update_record(sandbox_id, |record| {
                 record.storage.is_unsaved = !is_saved;
-                record.storage.checkpoint_failure = None;
+                record.storage.restore_point_failure = None;
             });
         }
         if is_transition {

@@ -109,12 +109,12 @@ impl RegionState {
         self.check_capacity(first.placement.node_id, usage)?;
         for Move { sandbox_id, placement, checkpoint, memory, .. } in moves {
             self.update_record(sandbox_id, |record| {
-                let in_bucket = record.storage.checkpoint.take().and_then(|last| last.in_bucket);
+                let in_bucket = record.storage.last_restore_point.take().and_then(|last| last.in_bucket);
                 let checkpoint = SavedDisk { mark: None, in_bucket, ..checkpoint };
                 record.placement = placement;
-                record.storage.disk = Disk::Checkpoint(checkpoint.clone());
-                record.storage.checkpoint = Some(checkpoint);
-                record.storage.checkpoint_failure = None;
+                record.storage.disk = Disk::Saved(checkpoint.clone());
+                record.storage.last_restore_point = Some(checkpoint);
+                record.storage.restore_point_failure = None;
                 record.phase = Phase::Pending;
                 record.storage.memory = memory;
                 record.touch_displaced(now_ms);

@@ -48,21 +48,21 @@ impl SavedDisk {
 }
 
 impl SandboxRecord {
-    /// Returns the image from which another node would restore the disk: the archive or the last checkpoint.
+    /// Returns the image from which another node would restore the disk: the archive or the last restore point.
     pub fn last_disk(&self) -> Option<&SavedDisk> {
         match &self.storage.disk {
-            Disk::Checkpoint(archive) if self.is_archived() => Some(archive),
-            Disk::Checkpoint(_) | Disk::Image | Disk::Awaited => self.storage.checkpoint.as_ref(),
+            Disk::Saved(archive) if self.is_archived() => Some(archive),
+            Disk::Saved(_) | Disk::Image | Disk::Awaited => self.storage.last_restore_point.as_ref(),
         }
     }
 
     /// Returns the copies that the bucket must retain.
     pub fn bucket_copies(&self) -> impl Iterator<Item = &BucketCopy> {
         let source = match &self.storage.disk {
-            Disk::Checkpoint(checkpoint) => Some(checkpoint),
+            Disk::Saved(saved) => Some(saved),
             Disk::Image | Disk::Awaited => None,
         };
-        self.storage.checkpoint.iter().chain(source).filter_map(|checkpoint| checkpoint.in_bucket.as_ref())
+        self.storage.last_restore_point.iter().chain(source).filter_map(|saved| saved.in_bucket.as_ref())
     }
 }
 
@@ -88,20 +88,20 @@ impl RegionState {
         self.track_change(sandbox_id);
         if let Some(record) = self.sandboxes.get_mut(&sandbox_id) {
             let archive = match &mut record.storage.disk {
-                Disk::Checkpoint(archive) if record.storage.checkpoint.is_none() => Some(archive),
-                Disk::Checkpoint(_) | Disk::Image | Disk::Awaited => None,
+                Disk::Saved(archive) if record.storage.last_restore_point.is_none() => Some(archive),
+                Disk::Saved(_) | Disk::Image | Disk::Awaited => None,
             };
-            if let Some(checkpoint) = record.storage.checkpoint.as_mut().or(archive) {
-                let current = checkpoint.in_bucket.as_ref();
+            if let Some(saved) = record.storage.last_restore_point.as_mut().or(archive) {
+                let current = saved.in_bucket.as_ref();
                 match update {
                     // Uploads may complete out of order.
                     BucketUpdate::Has(copy)
                         if current.is_none_or(|current| current.taken_at_ms <= copy.taken_at_ms) =>
                     {
-                        checkpoint.in_bucket = Some(copy);
+                        saved.in_bucket = Some(copy);
                     }
                     BucketUpdate::Lost { image } if current.is_some_and(|current| current.image == image) => {
-                        checkpoint.in_bucket = None;
+                        saved.in_bucket = None;
                     }
                     BucketUpdate::Has(_) | BucketUpdate::Lost { .. } => {}
                 }

@@ -33,7 +33,9 @@ pub enum Disk {
     /// The parent's disk, which is not captured yet, or an image that is still being built. No node starts the sandbox
     /// until then.
     Awaited,
-    Checkpoint(SavedDisk),
+    /// A restore point, a checkpoint, an archive, or the disk of a fork's parent.
+    #[serde(rename = "Checkpoint")]
+    Saved(SavedDisk),
 }
 
 /// The contents of a disk at one moment, as an image.
@@ -46,10 +48,10 @@ pub struct SavedDisk {
     pub taken_at_ms: u64,
     /// Nodes that had a complete copy when this was proposed, always including the owner.
     pub holders: BTreeSet<NodeId>,
-    /// The owner's local marker for incremental checkpoints, or `None` if this was not taken from its current disk.
+    /// The owner's local marker for incremental saves, or `None` if this was not taken from its current disk.
     #[serde(default, with = "crate::state::region::zero_as_none")]
     pub mark: Option<u64>,
-    /// The newest image of this disk in the region's bucket, which may be an earlier checkpoint.
+    /// The newest image of this disk in the region's bucket, which may be an earlier restore point.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_bucket: Option<BucketCopy>,
 }
@@ -213,7 +215,7 @@ impl SandboxRecord {
         match &self.storage.disk {
             Disk::Image => Some(&self.spec.image),
             Disk::Awaited => None,
-            Disk::Checkpoint(checkpoint) => Some(&checkpoint.image),
+            Disk::Saved(saved) => Some(&saved.image),
         }
     }
 
@@ -294,10 +296,10 @@ impl RegionState {
             return Err(RegionRejection::Unclaimed);
         }
         match (&parent.phase, &parent.storage.disk, source) {
-            (Phase::Archived, archive @ Disk::Checkpoint(_), _) => Ok(archive.clone()),
+            (Phase::Archived, archive @ Disk::Saved(_), _) => Ok(archive.clone()),
             (Phase::Lost, _, ForkSource::RestorePoint) if parent.desired == Desired::Stopped => {
                 let last = parent.restore_point().ok_or(RegionRejection::NoDisk)?;
-                Ok(Disk::Checkpoint(SavedDisk { mark: None, in_bucket: None, ..last.clone() }))
+                Ok(Disk::Saved(SavedDisk { mark: None, in_bucket: None, ..last.clone() }))
             }
             _ => check_capture(parent).map(|()| Disk::Awaited),
         }
@@ -370,11 +372,11 @@ impl RegionState {
                 self.complete_captures(sandbox_id, |number, _| number <= last, &report, now_ms);
             }
             (CaptureKind::RestorePoint, report) => match report.outcome {
-                CaptureOutcome::Taken(checkpoint) => self.record_checkpoint(sandbox_id, checkpoint),
+                CaptureOutcome::Taken(saved) => self.record_restore_point(sandbox_id, saved),
                 CaptureOutcome::Failed { reason } => {
                     let failure = RestorePointFailure { reason, at_ms: now_ms };
                     self.update_record(sandbox_id, |record| {
-                        record.storage.checkpoint_failure = Some(failure)
+                        record.storage.restore_point_failure = Some(failure)
                     });
                 }
             },
@@ -424,39 +426,39 @@ impl RegionState {
         }
     }
 
-    fn record_checkpoint(&mut self, sandbox_id: SandboxId, checkpoint: SavedDisk) {
+    fn record_restore_point(&mut self, sandbox_id: SandboxId, saved: SavedDisk) {
         self.track_change(sandbox_id);
         if let Some(record) = self.sandboxes.get_mut(&sandbox_id)
-            && record.storage.checkpoint.is_none()
+            && record.storage.last_restore_point.is_none()
         {
             let is_archive = record.desired == Desired::Archived && !record.is_archive_awaited();
             match &mut record.storage.disk {
                 // The replication controller reports new holders of an archive or of a fork's source.
-                Disk::Checkpoint(source) if source.image == checkpoint.image && checkpoint.mark.is_none() => {
-                    source.holders = checkpoint.holders;
+                Disk::Saved(source) if source.image == saved.image && saved.mark.is_none() => {
+                    source.holders = saved.holders;
                     return;
                 }
-                // A delayed checkpoint must not take precedence over the archive.
+                // A delayed restore point must not take precedence over the archive.
                 _ if is_archive => return,
                 _ => {}
             }
         }
         // Reports may arrive out of order.
         let is_newer = |current: &SavedDisk| {
-            let is_same = checkpoint.taken_at_ms == current.taken_at_ms && checkpoint.image == current.image;
-            // Accept the same checkpoint again, because it may have new holders.
-            checkpoint.taken_at_ms > current.taken_at_ms || is_same
+            let is_same = saved.taken_at_ms == current.taken_at_ms && saved.image == current.image;
+            // Accept the same restore point again, because it may have new holders.
+            saved.taken_at_ms > current.taken_at_ms || is_same
         };
         if let Some(record) = self.sandboxes.get_mut(&sandbox_id)
             && !record.is_archived()
-            && record.storage.checkpoint.as_ref().is_none_or(is_newer)
+            && record.storage.last_restore_point.as_ref().is_none_or(is_newer)
         {
-            // A report that only updates the holders does not show that checkpoints work again.
-            if record.restore_point().is_none_or(|current| current.taken_at_ms < checkpoint.taken_at_ms) {
-                record.storage.checkpoint_failure = None;
+            // A report that only updates the holders does not show that restore points work again.
+            if record.restore_point().is_none_or(|current| current.taken_at_ms < saved.taken_at_ms) {
+                record.storage.restore_point_failure = None;
             }
-            let in_bucket = record.storage.checkpoint.take().and_then(|current| current.in_bucket);
-            record.storage.checkpoint = Some(SavedDisk { in_bucket, ..checkpoint });
+            let in_bucket = record.storage.last_restore_point.take().and_then(|current| current.in_bucket);
+            record.storage.last_restore_point = Some(SavedDisk { in_bucket, ..saved });
         }
     }
 
@@ -488,11 +490,11 @@ impl RegionState {
                     Phase::Failed { reason: format!("its parent's disk was not copied: {reason}") };
             }
             (
-                CaptureOutcome::Taken(checkpoint),
+                CaptureOutcome::Taken(saved),
                 MemoryPolicy::BestEffort | MemoryPolicy::Required,
                 Some(MemoryOutcome::Taken { image }),
             ) => {
-                record.storage.disk = Disk::Checkpoint(checkpoint.clone());
+                record.storage.disk = Disk::Saved(saved.clone());
                 // A fork that was stopped in the meantime cold starts instead.
                 record.storage.memory = Some(image.clone()).filter(|_| record.desired == Desired::Running);
             }
@@ -504,8 +506,8 @@ impl RegionState {
                 record.phase =
                     Phase::Failed { reason: format!("its parent's memory was not copied: {reason}") };
             }
-            (CaptureOutcome::Taken(checkpoint), policy, memory) => {
-                record.storage.disk = Disk::Checkpoint(checkpoint.clone());
+            (CaptureOutcome::Taken(saved), policy, memory) => {
+                record.storage.disk = Disk::Saved(saved.clone());
                 if let (MemoryPolicy::BestEffort, Some(MemoryOutcome::Failed { reason })) = (policy, memory) {
                     // This text is replicated state, so every release must produce the same wording.
                     record.stop_reason = Some(format!(
@@ -524,11 +526,11 @@ impl RegionState {
     fn finish_archive(&mut self, sandbox_id: SandboxId, outcome: &CaptureOutcome, now_ms: u64) {
         self.update_record(sandbox_id, |record| {
             match outcome {
-                CaptureOutcome::Taken(checkpoint) => {
-                    let in_bucket = record.storage.checkpoint.take().and_then(|last| last.in_bucket);
-                    record.storage.disk = Disk::Checkpoint(SavedDisk { in_bucket, ..checkpoint.clone() });
+                CaptureOutcome::Taken(saved) => {
+                    let in_bucket = record.storage.last_restore_point.take().and_then(|last| last.in_bucket);
+                    record.storage.disk = Disk::Saved(SavedDisk { in_bucket, ..saved.clone() });
                     record.storage.is_unsaved = false;
-                    record.storage.checkpoint_failure = None;
+                    record.storage.restore_point_failure = None;
                 }
                 CaptureOutcome::Failed { reason } => {
                     record.storage.archive_failure = Some(reason.clone());

@@ -31,9 +31,13 @@ impl RegionState {
     pub(crate) fn archive_lost(&mut self, sandbox_id: SandboxId, now_ms: u64) -> ApplyResult {
         let record = self.sandboxes.get(&sandbox_id).ok_or(RegionRejection::NotFound)?;
         let is_allowed = record.desired == Desired::Stopped && self.may_restart(record);
-        let last =
-            record.storage.checkpoint.as_ref().filter(|_| is_allowed).ok_or(RegionRejection::NotStopped)?;
-        self.archive_from(sandbox_id, self.failover_checkpoint(record.placement.node_id, last), now_ms);
+        let last = record
+            .storage
+            .last_restore_point
+            .as_ref()
+            .filter(|_| is_allowed)
+            .ok_or(RegionRejection::NotStopped)?;
+        self.archive_from(sandbox_id, self.failover_restore_point(record.placement.node_id, last), now_ms);
         Ok(())
     }
 
@@ -47,7 +51,7 @@ impl RegionState {
     pub(crate) fn complete_archive(&mut self, sandbox_id: SandboxId, now_ms: u64) -> ApplyResult {
         let record = self.sandboxes.get(&sandbox_id).ok_or(RegionRejection::NotFound)?;
         let last = self.archive_source(record).ok_or(RegionRejection::InTransition)?;
-        self.archive_from(sandbox_id, self.failover_checkpoint(record.placement.node_id, last), now_ms);
+        self.archive_from(sandbox_id, self.failover_restore_point(record.placement.node_id, last), now_ms);
         Ok(())
     }
 
@@ -55,8 +59,8 @@ impl RegionState {
         self.update_record(sandbox_id, |record| {
             (record.desired, record.phase) = (Desired::Archived, Phase::Archived);
             record.desired_version = record.desired_version.saturating_add(1);
-            record.storage.failover = Some(Failover::from_checkpoint(&last, now_ms));
-            (record.storage.disk, record.storage.checkpoint) = (Disk::Checkpoint(last), None);
+            record.storage.failover = Some(Failover::from_saved_disk(&last, now_ms));
+            (record.storage.disk, record.storage.last_restore_point) = (Disk::Saved(last), None);
             (record.storage.memory, record.resize.previous, record.storage.archive_failure) =
                 (None, None, None);
             record.storage.is_unsaved = false;

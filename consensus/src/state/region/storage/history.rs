@@ -271,7 +271,9 @@ impl SandboxRecord {
         layers: Vec<RetainedLayer>,
         budget: &HistoryBudget,
     ) {
-        let Some(last) = self.storage.checkpoint.as_ref().filter(|last| last.image == image) else { return };
+        let Some(last) = self.storage.last_restore_point.as_ref().filter(|last| last.image == image) else {
+            return;
+        };
         let disk = pruned.unwrap_or_else(|| last.clone());
         if !self.storage.history.entries.iter().any(|entry| entry.id == id || entry.disk.image == disk.image)
         {
@@ -304,10 +306,10 @@ impl SandboxRecord {
         let in_bucket = last
             .and_then(|last| last.in_bucket.clone())
             .map(|copy| BucketCopy { is_discarded: copy.image != disk.image, ..copy });
-        self.storage.checkpoint = Some(SavedDisk { in_bucket, ..disk.clone() });
-        self.storage.disk = Disk::Checkpoint(disk);
+        self.storage.last_restore_point = Some(SavedDisk { in_bucket, ..disk.clone() });
+        self.storage.disk = Disk::Saved(disk);
         self.storage.memory = memory;
-        self.storage.checkpoint_failure = None;
+        self.storage.restore_point_failure = None;
         self.storage.is_unsaved = false;
         // A pending sandbox is rescheduled without fencing, which is unsafe while its old incarnation may run.
         let has_moved = self.is_archived() || placement.node_id != self.placement.node_id;
@@ -384,7 +386,7 @@ impl RegionState {
         if !is_new_checkpoint(record, id, &name)? {
             return Ok(());
         }
-        if let (Phase::Archived, Disk::Checkpoint(archive)) = (&record.phase, &record.storage.disk) {
+        if let (Phase::Archived, Disk::Saved(archive)) = (&record.phase, &record.storage.disk) {
             return self.add_checkpoint(sandbox_id, id, name, archive.clone(), archive_layers, now_ms);
         }
         check_capture(record)?;

@@ -21,7 +21,7 @@ fn later(ms: u64, nodes: &[u64]) -> SavedDisk {
 }
 
 fn in_bucket(world: &World) -> Option<&BucketCopy> {
-    world.record(1).storage.checkpoint.as_ref()?.in_bucket.as_ref()
+    world.record(1).storage.last_restore_point.as_ref()?.in_bucket.as_ref()
 }
 
 fn down(world: &mut World, nodes: &[u64]) {
@@ -67,12 +67,12 @@ fn sandbox_fails_over_from_bucket() {
 
     world.accept(place(1, at(3, 2)));
 
-    let Disk::Checkpoint(disk) = &world.record(1).storage.disk else {
+    let Disk::Saved(disk) = &world.record(1).storage.disk else {
         panic!("{:?}", world.record(1).storage.disk)
     };
     assert_eq!((&disk.image, disk.mark), (&first.image, None), "no live node has the second checkpoint");
     assert_eq!(disk.holders, [].into());
-    assert_eq!(Some(disk), world.record(1).storage.checkpoint.as_ref());
+    assert_eq!(Some(disk), world.record(1).storage.last_restore_point.as_ref());
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn newer_node_replica_is_preferred_over_bucket() {
     world.accept(place(1, at(3, 2)));
 
     let disk = SavedDisk { mark: None, in_bucket: Some(first.to_bucket_copy()), ..second };
-    assert_eq!(world.record(1).storage.disk, Disk::Checkpoint(disk));
+    assert_eq!(world.record(1).storage.disk, Disk::Saved(disk));
 }
 
 #[test]
@@ -136,7 +136,7 @@ fn bucket_suffices_without_second_replica() {
     }
     assert_eq!(lost(&world.state), 0);
     assert_eq!(
-        world.state.unreplicated_checkpoints(NodeId(1)).count(),
+        world.state.unreplicated_restore_points(NodeId(1)).count(),
         2,
         "the checkpoints still need a node replica"
     );

@@ -106,7 +106,7 @@ fn only_memory_forks_resume_from_memory() {
     world.accept(world.capture_report_with(1, CaptureOutcome::Taken(checkpoint(1)), Some(memory)));
 
     for (child, memory) in [(2, None), (3, Some("memory")), (4, None)] {
-        assert_eq!(world.record(child).storage.disk, Disk::Checkpoint(checkpoint(1)));
+        assert_eq!(world.record(child).storage.disk, Disk::Saved(checkpoint(1)));
         assert_eq!(world.record(child).storage.memory.as_deref(), memory, "{child}");
     }
     world.accept(world.report(3, Phase::Resuming));
@@ -156,7 +156,7 @@ fn report_completes_only_earlier_captures() {
 
     world.accept(early);
 
-    assert_eq!(world.record(2).storage.disk, Disk::Checkpoint(checkpoint(1)));
+    assert_eq!(world.record(2).storage.disk, Disk::Saved(checkpoint(1)));
     assert_eq!(world.record(1).storage.snapshot_taken.as_ref().unwrap().failure, None);
     assert_eq!(world.record(3).storage.disk, Disk::Awaited);
     assert_eq!(world.record(1).pending_capture(), Some(3));
@@ -285,7 +285,7 @@ fn archive_completes_when_owner_removes_disk() {
     assert_eq!(world.state.usage(NodeId(1)).disk_gib, 3, "the owner still has the disk");
     world.accept(world.report(1, Phase::Archived));
 
-    assert_eq!(world.record(1).storage.disk, Disk::Checkpoint(checkpoint(7)));
+    assert_eq!(world.record(1).storage.disk, Disk::Saved(checkpoint(7)));
     assert_eq!(world.state.usage(NodeId(1)), NodeUsage::default());
     assert_eq!(world.state.assignments(NodeId(1)).count(), 0);
     for desired in [Desired::Running, Desired::Stopped, Desired::Paused] {
@@ -408,7 +408,7 @@ fn fork_of_archive_needs_no_capture() {
 
     world.accept(fork(1, 2));
 
-    assert_eq!(world.record(2).storage.disk, Disk::Checkpoint(checkpoint(7)));
+    assert_eq!(world.record(2).storage.disk, Disk::Saved(checkpoint(7)));
     world.reject(snapshot(1, 9), Archived);
 }
 

@@ -44,7 +44,7 @@ fn only_newer_checkpoint_from_owner_is_recorded() {
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
     world.accept(report_checkpoint(1, (1, 1), SavedDisk { taken_at_ms: NOW_MS - 1, ..checkpoint(2) }));
 
-    assert_eq!(world.record(1).storage.checkpoint, Some(held_by(&[1, 2])));
+    assert_eq!(world.record(1).storage.last_restore_point, Some(held_by(&[1, 2])));
     assert_eq!(world.record(1).updated_at_ms, updated_at_ms, "a checkpoint is not a modification");
     let stale = RegionRejection::StaleGeneration { current: at(1, 1).generation };
     world.reject(report_checkpoint(1, (2, 2), checkpoint(3)), stale);
@@ -58,14 +58,18 @@ fn rescheduled_sandbox_restores_from_checkpoint() {
     world.accept(place(1, at(2, 2)));
 
     let expected = SavedDisk { mark: None, ..held_by(&[1, 2]) };
-    assert_eq!(world.record(1).storage.disk, Disk::Checkpoint(expected.clone()));
-    assert_eq!(world.record(1).storage.checkpoint, Some(expected), "the new owner does not know the mark");
+    assert_eq!(world.record(1).storage.disk, Disk::Saved(expected.clone()));
+    assert_eq!(
+        world.record(1).storage.last_restore_point,
+        Some(expected),
+        "the new owner does not know the mark"
+    );
 
     // The new owner dies before it starts the sandbox.
     world.accept(set_health(1, NodeHealth::Ready));
     world.accept(set_health(2, NodeHealth::Down));
     world.accept(place(1, at(1, 3)));
-    assert!(matches!(world.record(1).storage.disk, Disk::Checkpoint(_)));
+    assert!(matches!(world.record(1).storage.disk, Disk::Saved(_)));
 }
 
 #[test]
@@ -101,8 +105,8 @@ fn archive_replaces_checkpoint() {
     });
 
     assert_eq!(
-        (&world.record(1).storage.disk, &world.record(1).storage.checkpoint),
-        (&Disk::Checkpoint(checkpoint(9)), &None)
+        (&world.record(1).storage.disk, &world.record(1).storage.last_restore_point),
+        (&Disk::Saved(checkpoint(9)), &None)
     );
 }
 
@@ -176,7 +180,7 @@ fn restore_keeps_mounted_volume_as_empty() {
     let image = checkpoint(1).image;
     let empty_volume = restored(&[&image]);
     assert_eq!([1, 2].map(|n| empty_volume.record(n).desired), [Desired::Running; 2]);
-    assert_eq!(empty_volume.record(1).storage.checkpoint, None);
+    assert_eq!(empty_volume.record(1).storage.last_restore_point, None);
     assert_eq!(empty_volume.phase(1), &Phase::Pending, "a lost volume without a checkpoint never starts");
 }
 
@@ -249,7 +253,7 @@ fn move_requires_running_sandbox_and_current_owner() {
 
     let expected = SavedDisk { mark: None, ..held_by(&[1, 2]) };
     assert_eq!((world.record(1).placement, world.phase(1)), (at(2, 2), &Phase::Pending));
-    assert_eq!(world.record(1).storage.disk, Disk::Checkpoint(expected));
+    assert_eq!(world.record(1).storage.disk, Disk::Saved(expected));
 
     // The memory image is dropped once the sandbox has resumed.
     world.accept(world.report(1, Phase::Resuming));
@@ -263,7 +267,7 @@ fn losing_holder_makes_checkpoint_unreplicated() {
     let mut world = World::with_nodes(3).running(1, 1);
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
     let unreplicated = |world: &World| {
-        let unreplicated = world.state.unreplicated_checkpoints(atoll_api::ids::NodeId(1));
+        let unreplicated = world.state.unreplicated_restore_points(atoll_api::ids::NodeId(1));
         unreplicated.map(|(sandbox_id, _)| sandbox_id).collect::<Vec<_>>()
     };
     let lost = |world: &World| world.state.lost_if_removed(atoll_api::ids::NodeId(1)).len();
@@ -274,7 +278,7 @@ fn losing_holder_makes_checkpoint_unreplicated() {
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 3])));
 
     assert_eq!(
-        (unreplicated(&world), &world.record(1).storage.checkpoint),
+        (unreplicated(&world), &world.record(1).storage.last_restore_point),
         (vec![], &Some(held_by(&[1, 3])))
     );
 }
@@ -354,9 +358,7 @@ fn lost_stopped_sandbox_is_archived_from_replica() {
         placement: at(3, 2),
         now_ms: NOW_MS,
     });
-    assert!(
-        matches!(&world.record(1).storage.disk, Disk::Checkpoint(last) if last.image == checkpoint(1).image)
-    );
+    assert!(matches!(&world.record(1).storage.disk, Disk::Saved(last) if last.image == checkpoint(1).image));
 }
 
 /// Returns a region in which sandbox 1 has a replicated checkpoint and has then stopped with these reports.
@@ -405,7 +407,7 @@ fn a_restored_archive_fails_over_before_its_first_checkpoint() {
     let mut world = World::with_nodes(3).running(1, 1);
     world.accept(declare_fencing(1));
     let archive = held_by(&[1, 2]);
-    world.state.sandboxes.get_mut(&sandbox_id(1)).unwrap().storage.disk = Disk::Checkpoint(archive.clone());
+    world.state.sandboxes.get_mut(&sandbox_id(1)).unwrap().storage.disk = Disk::Saved(archive.clone());
 
     world.accept(set_health(1, NodeHealth::Down));
 

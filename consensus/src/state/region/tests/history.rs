@@ -406,7 +406,7 @@ fn a_batch_shares_one_capture_and_stops_when_the_nodes_are_full() {
 
     let forks: Vec<_> = world.state.forks(sandbox_id(1)).map(|(_, fork)| fork).collect();
     assert_eq!(forks.iter().map(|fork| fork.placement.node_id.0).collect::<Vec<_>>(), [1, 2, 1, 2, 1, 2, 2]);
-    assert!(forks.iter().all(|fork| fork.storage.disk == Disk::Checkpoint(checkpoint(7))));
+    assert!(forks.iter().all(|fork| fork.storage.disk == Disk::Saved(checkpoint(7))));
 }
 
 #[test]

@@ -371,7 +371,7 @@ fn had_no_node(state: &RegionState, sandbox_id: &SandboxId) -> bool {
 
 fn image(record: &SandboxRecord) -> Option<&str> {
     match &record.storage.disk {
-        Disk::Checkpoint(checkpoint) => Some(&checkpoint.image),
+        Disk::Saved(checkpoint) => Some(&checkpoint.image),
         _ => None,
     }
 }

@@ -88,10 +88,10 @@ fn a_save_needs_the_owner_unless_the_restore_point_is_final() {
         (
             "a pending volume",
             with(World::with_nodes(3), create(1, volumes::volume(1, 1))),
-            SaveNeed::Checkpoint,
+            SaveNeed::RestorePoint,
         ),
-        ("running", running(), SaveNeed::Checkpoint),
-        ("stopped", saved(), SaveNeed::Checkpoint),
+        ("running", running(), SaveNeed::RestorePoint),
+        ("stopped", saved(), SaveNeed::RestorePoint),
         ("archived", World::with_nodes(3).archived(1, 1), SaveNeed::Nothing),
         ("lost while running", lost(running()), SaveNeed::NodeLost),
         ("lost after its stop", lost(saved()), SaveNeed::Nothing),
@@ -185,11 +185,11 @@ fn the_loss_of_a_node_depends_on_the_replicas_and_the_last_stop() {
 #[test]
 fn a_backup_lacks_the_disks_without_a_current_restore_point() {
     for (name, world, expected) in [
-        ("no checkpoint", new(), Some(BackupGap::NoCheckpoint)),
+        ("no checkpoint", new(), Some(BackupGap::NoRestorePoint)),
         ("running", running(), None),
         ("stopped", saved(), None),
         ("lost after its stop", lost(saved()), None),
-        ("before its final checkpoint", unsaved(), Some(BackupGap::NoFinalCheckpoint)),
+        ("before its final checkpoint", unsaved(), Some(BackupGap::NoFinalRestorePoint)),
         ("lost before its final checkpoint", lost(unsaved()), Some(BackupGap::NodeLost)),
         ("lost without a checkpoint", lost(new()), Some(BackupGap::NodeLost)),
     ] {
@@ -271,7 +271,7 @@ fn the_archive_that_a_sandbox_started_from_is_not_its_final_disk() {
     world.accept(world.set_desired(1, Desired::Stopped));
     world.accept(world.report(1, Phase::Stopped));
 
-    assert_eq!(world.record(1).backup_gap(), Some(BackupGap::NoCheckpoint));
+    assert_eq!(world.record(1).backup_gap(), Some(BackupGap::NoRestorePoint));
     let losses: Vec<Loss> = world.state.losses(&nodes(&[3])).map(|(.., loss)| loss).collect();
     assert!(matches!(losses[..], [Loss::RecentChanges { .. }]), "{losses:?}");
     let world = world.health(3, NodeHealth::Down);

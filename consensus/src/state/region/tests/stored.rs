@@ -63,6 +63,23 @@ fn a_record_is_stored_with_the_flat_fields_of_format_2() {
 }
 
 #[test]
+fn a_restore_point_is_stored_as_a_checkpoint() {
+    let saved = super::world::checkpoint(1);
+    let world = World::with_nodes(1).running(1, 1);
+    let mut stored = serde_json::to_value(world.record(1)).unwrap();
+    stored["disk"] = json!({ "Checkpoint": saved });
+    stored["checkpoint"] = json!(saved);
+    stored["checkpoint_failure"] = json!({ "reason": "full", "at_ms": 2 });
+
+    let record: SandboxRecord = serde_json::from_value(stored.clone()).unwrap();
+
+    assert_eq!(serde_json::to_value(&record).unwrap(), stored);
+    assert_eq!(record.storage.disk, Disk::Saved(saved.clone()));
+    assert_eq!(record.storage.last_restore_point, Some(saved));
+    assert_eq!(record.storage.restore_point_failure.unwrap().reason, "full");
+}
+
+#[test]
 fn zero_in_stored_data_means_no_mark_and_no_request() {
     let checkpoint = super::world::checkpoint(1);
     let stored = serde_json::to_value(&checkpoint).unwrap();

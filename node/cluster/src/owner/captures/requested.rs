@@ -49,7 +49,7 @@ impl Captures {
                 return self.propose(sandbox_id, plan.report(Err(reason), None, now_ms())).await.map(drop);
             }
         };
-        let original = self.local_checkpoint(disk, mark, taken_at_ms);
+        let original = self.local_saved_disk(disk, mark, taken_at_ms);
         let memory_image = memory.as_ref().and_then(|memory| memory.as_ref().ok());
 
         let meter = self.meter(sandbox_id, &record);
@@ -64,8 +64,8 @@ impl Captures {
         self.admit_checkpoints(&meter, &mut plan, &disk, memory_image).await?;
         self.replicate_capture(&mut plan, &mut disk, memory_image).await;
         let mut has_advanced = false;
-        if plan.advances_restore_point() && mark.is_some() && self.supports_checkpoints() {
-            // Later checkpoints build on the layers of the original image.
+        if plan.advances_restore_point() && mark.is_some() && self.supports_restore_points() {
+            // Later saves build on the layers of the original image.
             has_advanced = self.advance_restore_point(incarnation, original).await?;
             let Some(current) = self.record(incarnation) else { return Ok(()) };
             plan.check_restore_point(&current, &disk, &self.replicator.live_nodes());

@@ -1,9 +1,9 @@
-//! Advances a sandbox's restore point. After a failure, the next checkpoint includes the same changes.
+//! Advances a sandbox's restore point. After a failure, the next one includes the same changes.
 
 use atoll_api::ids::SandboxId;
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
-use atoll_consensus::capture::{Replicas, checkpoint_outcome, is_stop_saved, report_restore_point};
+use atoll_consensus::capture::{Replicas, is_stop_saved, report_restore_point, restore_point_outcome};
 use atoll_consensus::group::GroupError;
 use atoll_consensus::state::region::{
     CaptureOutcome, Footprint, HistoryCommand, RegionCommand, RegionOutcome, SavedDisk,
@@ -19,23 +19,23 @@ use super::{Captures, LOW_DISK};
 const MAX_REASON_CHARS: usize = 500;
 
 impl Captures {
-    /// Replicates a checkpoint and records it. If the image is already recorded, this confirms its replicas.
-    pub(in crate::owner) async fn commit_checkpoint(
+    /// Replicates a saved disk and records it. If the image is already recorded, this confirms its replicas.
+    pub(in crate::owner) async fn commit_restore_point(
         &self,
         incarnation: Incarnation,
         CheckpointTaken { image, mark }: CheckpointTaken,
         taken_at_ms: u64,
     ) {
-        let checkpoint = self.local_checkpoint(image, Some(mark), taken_at_ms);
+        let saved = self.local_saved_disk(image, Some(mark), taken_at_ms);
         let sandbox_id = incarnation.sandbox_id;
         let is_for_diff = self.diff_marks.take_request(sandbox_id);
         let was_withheld = self.diff_marks.take_withheld(sandbox_id);
         let is_due = || self.record(incarnation).is_some_and(|record| record.is_history_due(now_ms()));
-        // Without the diff, a periodic checkpoint would have added these files to the history by now.
+        // Without the diff, a periodic restore point would have added these files to the history by now.
         if was_withheld && is_due() {
             self.keep_in_history(incarnation).await;
         }
-        match self.advance_restore_point(incarnation, checkpoint).await {
+        match self.advance_restore_point(incarnation, saved).await {
             Ok(_) if is_for_diff && !is_due() => self.diff_marks.withhold(sandbox_id),
             Ok(is_new) if is_new || was_withheld || is_for_diff => self.keep_in_history(incarnation).await,
             Ok(_) => {}
@@ -43,22 +43,22 @@ impl Captures {
         }
     }
 
-    /// Records the checkpoint of a stopped sandbox. Returns whether the sandbox must now be marked as saved.
-    pub(in crate::owner) async fn commit_final_checkpoint(
+    /// Records the restore point of a stopped sandbox. Returns whether the sandbox must now be marked as saved.
+    pub(in crate::owner) async fn commit_final_restore_point(
         &self,
         incarnation: Incarnation,
         desired_version: u64,
-        checkpoint: Option<CheckpointTaken>,
+        saved: Option<CheckpointTaken>,
         taken_at_ms: u64,
     ) -> bool {
-        let final_ms = checkpoint.as_ref().map(|_| taken_at_ms);
-        if let Some(checkpoint) = checkpoint {
+        let final_ms = saved.as_ref().map(|_| taken_at_ms);
+        if let Some(saved) = saved {
             // The disk has not changed while the sandbox was stopped. A time after the report of the stop spares the
-            // checkpoint a separate confirmation.
+            // restore point a separate confirmation.
             let is_still_stopped =
                 self.record(incarnation).is_some_and(|record| record.desired_version == desired_version);
             let current_ms = if is_still_stopped { taken_at_ms.max(now_ms()) } else { taken_at_ms };
-            self.commit_checkpoint(incarnation, checkpoint, current_ms).await;
+            self.commit_restore_point(incarnation, saved, current_ms).await;
         } else if self.diff_marks.take_withheld(incarnation.sandbox_id) {
             self.keep_in_history(incarnation).await;
         }
@@ -66,21 +66,20 @@ impl Captures {
         self.record(incarnation).is_some_and(|record| is_stop_saved(&record, &live, final_ms))
     }
 
-    /// Replicates a checkpoint, and records either it or the failure. Returns whether a new image was recorded.
+    /// Replicates a saved disk, and records either it or the failure. Returns whether a new image was recorded.
     pub(super) async fn advance_restore_point(
         &self,
         incarnation: Incarnation,
-        checkpoint: SavedDisk,
+        saved: SavedDisk,
     ) -> Result<bool, GroupError> {
         let Some(before) = self.record(incarnation) else { return Ok(false) };
-        let replicas = Replicas::of_restore_point(&before, &checkpoint.image);
-        let holders = self.replicate(&checkpoint.image, Some(replicas)).await;
+        let replicas = Replicas::of_restore_point(&before, &saved.image);
+        let holders = self.replicate(&saved.image, Some(replicas)).await;
         let Some(record) = self.record(incarnation) else { return Ok(false) };
         let old = record.restore_point().map(|last| last.image.as_str());
-        let is_new = old != Some(&checkpoint.image);
+        let is_new = old != Some(&saved.image);
         let live = self.replicator.live_nodes();
-        let outcome =
-            checkpoint_outcome(&record, SavedDisk { holders, ..checkpoint }, &live, self.has_bucket);
+        let outcome = restore_point_outcome(&record, SavedDisk { holders, ..saved }, &live, self.has_bucket);
         let is_recorded = match &outcome {
             CaptureOutcome::Taken(_) => true,
             CaptureOutcome::Failed { reason } => {
@@ -93,14 +92,14 @@ impl Captures {
         Ok(is_recorded && is_new)
     }
 
-    /// Retains the recorded checkpoint if the sandbox has an automatic history.
+    /// Retains the restore point as a checkpoint if the sandbox has an automatic history.
     pub(super) async fn keep_in_history(&self, incarnation: Incarnation) {
         let sandbox_id = incarnation.sandbox_id;
         let Some(record) = self.record(incarnation).filter(|record| record.history_length() > 0) else {
             return;
         };
         let is_supported = self.cluster.supports(Feature::CheckpointHistory);
-        let Some(last) = record.storage.checkpoint.as_ref().filter(|_| is_supported) else { return };
+        let Some(last) = record.storage.last_restore_point.as_ref().filter(|_| is_supported) else { return };
         if self.is_low_on_disk() {
             warn!(%sandbox_id, reason = LOW_DISK, "checkpoint not added to the history");
             return;
@@ -134,10 +133,10 @@ impl Captures {
         }
     }
 
-    /// Records the outcome of a checkpoint without replicating anything.
+    /// Records the outcome of a restore point without replicating anything.
     pub(in crate::owner) async fn report_outcome(&self, incarnation: Incarnation, outcome: CaptureOutcome) {
         if matches!(outcome, CaptureOutcome::Failed { .. }) {
-            // The next checkpoint is not for a diff that has failed.
+            // The next restore point is not for a diff that has failed.
             self.diff_marks.take_request(incarnation.sandbox_id);
         }
         if let Err(error) = self.report(incarnation, outcome).await {
@@ -147,7 +146,7 @@ impl Captures {
 
     async fn report(&self, incarnation: Incarnation, outcome: CaptureOutcome) -> Result<(), GroupError> {
         let outcome = match outcome {
-            CaptureOutcome::Failed { .. } if !self.cluster.supports(Feature::CheckpointStatus) => {
+            CaptureOutcome::Failed { .. } if !self.cluster.supports(Feature::RestorePointStatus) => {
                 return Ok(());
             }
             CaptureOutcome::Failed { reason } => {

@@ -23,7 +23,7 @@ pub async fn register_snapshot(
     record: &SandboxRecord,
     id: uuid::Uuid,
     name: &str,
-    checkpoint: &SavedDisk,
+    saved: &SavedDisk,
     memory: Option<SnapshotMemory>,
 ) -> Result<Result<(), String>, GroupError> {
     cluster.linearize().await?;
@@ -32,14 +32,14 @@ pub async fn register_snapshot(
         Some(_) => return Ok(Err(format!("a snapshot named {name} already exists"))),
         None => {}
     }
-    let base = SnapshotRecord::preloaded(id, checkpoint.image.clone(), record.spec.resources, now_ms());
+    let base = SnapshotRecord::preloaded(id, saved.image.clone(), record.spec.resources, now_ms());
     let snapshot = SnapshotRecord {
         entrypoint: record.spec.entrypoint.clone(),
         default_user: record.spec.user.clone(),
         allow_sudo: record.spec.allow_sudo,
         source: SnapshotSource::Sandbox { sandbox_id },
         organization_id: Some(record.organization_id),
-        size_bytes: Some(checkpoint.bytes),
+        size_bytes: Some(saved.bytes),
         memory,
         architecture: region.read(|state| state.sandbox_architecture(record)),
         ..base

@@ -37,8 +37,8 @@ impl Mover {
             false => MigrationScope::Disk,
         };
         for (_, record) in &plan.members {
-            if let Some(checkpoint) = &record.storage.checkpoint {
-                self.replicator.prepare_start(to, &checkpoint.image).await?;
+            if let Some(saved) = &record.storage.last_restore_point {
+                self.replicator.prepare_start(to, &saved.image).await?;
             }
         }
 

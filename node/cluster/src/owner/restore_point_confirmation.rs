@@ -1,4 +1,4 @@
-//! Confirms to the region that a checkpoint taken before a sandbox stopped still matches its disk. Only then
+//! Confirms to the region that a restore point taken before a sandbox stopped still matches its disk. Only then
 //! can the region archive the sandbox without this node.
 
 use std::collections::HashMap;
@@ -21,14 +21,14 @@ use crate::ticker::ticker;
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_CONCURRENT_CHECKS: usize = 4;
 
-/// The time of a record's last change and the mark of its checkpoint.
+/// The time of a record's last change and the mark of its restore point.
 type Version = (u64, u64);
 
 impl Owner {
-    pub fn confirm_checkpoints(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+    pub fn confirm_restore_points(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let mut tick = ticker(POLL_INTERVAL);
-            // Sandboxes whose disk has changed. A new checkpoint is pending for each.
+            // Sandboxes whose disk has changed. A new restore point is pending for each.
             let mut changed: HashMap<SandboxId, Version> = HashMap::new();
             while cancel.run_until_cancelled(tick.tick()).await.is_some() {
                 if !self.cluster.supports(Feature::LostNodeArchives) {
@@ -52,7 +52,7 @@ impl Owner {
                     {
                         return Some((sandbox_id, version));
                     }
-                    // Any write after this check goes into a checkpoint with a later timestamp.
+                    // Any write after this check goes into a restore point with a later timestamp.
                     let confirmed = SavedDisk { taken_at_ms: started_at_ms, ..last };
                     owner.captures.report_outcome(incarnation, CaptureOutcome::Taken(confirmed)).await;
                     None
@@ -76,7 +76,7 @@ fn unconfirmed(record: &SandboxRecord, now_ms: u64) -> Option<&SavedDisk> {
     let is_older = |last: &&SavedDisk| last.taken_at_ms < stopped_at_ms;
     record
         .storage
-        .checkpoint
+        .last_restore_point
         .as_ref()
         .filter(is_older)
         .filter(|_| will_be_archived && stopped_at_ms <= now_ms)
