@@ -317,7 +317,7 @@ impl CatalogueHandler {
             // Otherwise a user who can edit a registry could redirect its password to their own host.
             None if host != before.host => {
                 return Err(OpError::BadRequest(
-                    "give the password again when the registry's url changes".into(),
+                    "send the password again when you change the registry's url".into(),
                 ));
             }
             None => {

@@ -75,7 +75,8 @@ impl ClusterHandler {
         self.require_admin(caller)?;
         self.cluster.require(Feature::Organizations, "supports only one organization")?;
         if organization_id == caller.organization_id {
-            let message = "your API key belongs to this organization: use a key of another one to delete it";
+            let message =
+                "your API key belongs to this organization; delete it with another organization's key";
             return Err(OpError::BadRequest(message.into()));
         }
         self.require_organization(organization_id).await?;

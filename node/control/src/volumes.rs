@@ -164,7 +164,9 @@ impl RegionHandler {
         let CreateVolume { name, disk_gib, labels } = create;
         self.cluster.require(Feature::Volumes, "does not support volumes")?;
         if !self.peers.features(self.peers.me()).volumes {
-            return Err(OpError::BadRequest(format!("no volume can be made here: {DOCKER_UNSUPPORTED}")));
+            return Err(OpError::BadRequest(format!(
+                "cannot create a volume in this region: {DOCKER_UNSUPPORTED}"
+            )));
         }
         let ordinal = self.group.read(|state| state.ordinal).ok_or_else(|| OpError::Unavailable {
             message: format!("region {} is initializing", self.region),

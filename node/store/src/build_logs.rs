@@ -250,7 +250,7 @@ impl Viewer {
     fn unavailable_message(&mut self, record: &SnapshotRecord, cause: LogUnavailable) -> Option<Bytes> {
         self.reading = LogReadMode::Now;
         let message = match cause {
-            LogUnavailable::Unknown => "the log of this build is not kept any more",
+            LogUnavailable::Unknown => "this build's log is no longer available",
             LogUnavailable::Unreachable => "the node that has the log of this build cannot be reached",
         };
         let reason = record.state.reason().map(|reason| format!("\n{reason}")).unwrap_or_default();

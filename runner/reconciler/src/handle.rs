@@ -97,7 +97,7 @@ pub enum RunnerDialError {
     Unresponsive,
     #[error("nothing listens on that port of the sandbox")]
     PortClosed,
-    #[error("the sandbox did not take the connection in time")]
+    #[error("the sandbox did not accept the connection in time")]
     TimedOut,
     #[error("too many connections to the sandbox are open")]
     Overloaded,

@@ -15,7 +15,7 @@ impl ClusterHandler {
     pub(crate) async fn set_domain(&self, caller: &Caller, request: ops::PointDomain) -> Result<(), OpError> {
         let ops::PointDomain { name, sandbox_id, port } = request;
         if self.cluster.read(|state| is_cluster_hostname(state, &name)) {
-            return Err(OpError::Conflict(format!("{name} is a name of the cluster itself")));
+            return Err(OpError::Conflict(format!("{name} is reserved for the cluster")));
         }
         self.change_domain(DomainCommand::Point {
             name,

@@ -217,7 +217,7 @@ pub(crate) fn require_member(
     match allowed {
         true => Ok(()),
         false => Err(OpError::Forbidden(format!(
-            "Invalid authentication context: you act for another organization than {organization_id}"
+            "Invalid authentication context: your credentials are not for organization {organization_id}"
         ))),
     }
 }

@@ -33,7 +33,7 @@ impl ClusterHandler {
         let has_key = |key: &ApiKeyRecord| key.user_id == user_id && key.organization_id == organization_id;
         if self.cluster.read(|state| state.api_keys.values().any(has_key)) {
             return Err(OpError::Conflict(format!(
-                "{email} is a user already: `atoll key create NAME --organization {organization_id}` makes another key"
+                "{email} is already a user; create another key with `atoll key create NAME --organization {organization_id}`"
             )));
         }
         let (name, created_at_ms) = (create.name, now_ms());

@@ -80,10 +80,10 @@ impl RegionHandler {
         match capture_result(&view.record).and_then(|taken| taken.failure) {
             None => Ok(view),
             Some(_) if view.record.phase == Phase::Lost => {
-                Err(OpError::node_lost("before the snapshot was made"))
+                Err(OpError::node_lost("before the snapshot was created"))
             }
             Some(reason) => Err(OpError::Unavailable {
-                message: format!("the snapshot was not made: {reason}"),
+                message: format!("the snapshot was not created: {reason}"),
                 retry_after_s: 1,
             }),
         }
@@ -238,7 +238,7 @@ impl RegionHandler {
     ) -> Result<SandboxView, OpError> {
         let (view, source) = self.find_disk(caller, sandbox).await?;
         if view.record.desired == Desired::Archived {
-            return Err(OpError::BadRequest("the sandbox is archived already".to_owned()));
+            return Err(OpError::BadRequest("the sandbox is already archived".to_owned()));
         }
         let deadline = Instant::now() + CAPTURE_TIMEOUT;
         // The state machine rejects any other phase, which should not cost a restore point.
@@ -273,7 +273,7 @@ impl RegionHandler {
         let view = settled.ok_or_else(|| not_found(&sandbox_id))?;
         match &view.record.storage.archive_failure {
             Some(reason) if view.record.desired == Desired::Stopped => Err(OpError::Unavailable {
-                message: format!("the sandbox was not archived and is stopped as before: {reason}"),
+                message: format!("the sandbox was not archived and remains stopped: {reason}"),
                 retry_after_s: 5,
             }),
             _ => Ok(view),

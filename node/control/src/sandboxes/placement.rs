@@ -128,7 +128,7 @@ pub(crate) fn map_create_rejection(rejection: CreateRejection) -> OpError {
             "the node of {resource} has no rclone, which mounts buckets (`apt install rclone`)"
         )),
         CreateRejection::NoIsolation(required) => OpError::BadRequest(format!(
-            "no node here has {}, which the label {ISOLATION} or {DOCKER}, the snapshot's class, the organization or the cluster's default asks for; an administrator must install it on a node of this region",
+            "the sandbox requires {} because of the label {ISOLATION} or {DOCKER}, the snapshot's class, the organization or the cluster's default, but no node in this region has it; ask an administrator to install it",
             required.title()
         )),
         CreateRejection::NoCapacity(unschedulable) => OpError::NoCapacity(unschedulable.to_string()),

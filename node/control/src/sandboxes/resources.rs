@@ -48,9 +48,9 @@ impl RegionHandler {
         let settled = self.wait_for(sandbox_id, RESIZE_TIMEOUT, |record| record.resize.previous.is_none());
         let view = settled.await?.ok_or_else(|| not_found(&sandbox))?;
         match &view.record.resize.failure {
-            Some(reason) => {
-                Err(OpError::Conflict(format!("the sandbox was not resized and is as before: {reason}")))
-            }
+            Some(reason) => Err(OpError::Conflict(format!(
+                "the sandbox was not resized and keeps its previous size: {reason}"
+            ))),
             None => {
                 info!(%sandbox_id, ?resources, "resized");
                 Ok(view)

@@ -205,7 +205,8 @@ impl BucketHandler {
                 )));
             }
             if !(is_allowed || is_owner && secret.hosts.is_empty()) {
-                let message = format!("the secret {name} is not for {endpoint}: add that to its hosts");
+                let message =
+                    format!("the secret {name} may not be sent to {endpoint}; add that host to the secret");
                 return Err(OpError::BadRequest(message));
             }
             unseal_value(&self.secrets.current(), id, &secret).ok_or_else(unknown)

@@ -36,9 +36,11 @@ pub enum ApiError {
     MissingPermission(String),
     #[error("{0}")]
     NotFound(String),
-    #[error("{method} {path} is not served by this version of Atoll; /api/openapi.json lists what is")]
+    #[error(
+        "{method} {path} is not served by this version of Atoll; see /api/openapi.json for the supported routes"
+    )]
     NoSuchPath { method: Method, path: String },
-    #[error("{method} is not served at {path}; /api/openapi.json lists what is")]
+    #[error("{method} is not served at {path}; see /api/openapi.json for the supported routes")]
     NoSuchMethod { method: Method, path: String },
     #[error("{method} {path} is not served by Atoll: {hint}")]
     NotImplemented { method: Method, path: String, hint: &'static str },

@@ -188,7 +188,7 @@ pub(crate) fn volume(VolumeView { disk, used_bytes }: VolumeView) -> VolumeDto {
             failure.map(|failure| format!("the disk cannot be saved: {}", failure.reason))
         }
         Phase::Failed { reason } => Some(failure_message(&record, reason)),
-        _ => Some("its node cannot be reached, and no other one has its files".to_owned()),
+        _ => Some("its node cannot be reached, and no other node has its files".to_owned()),
     };
     VolumeDto {
         id: sandbox_id,

@@ -140,7 +140,7 @@ pub(crate) fn by_variable(
             && bytes.all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
         if !is_variable || variable.len() > NAME_CHARS_MAX {
             return Err(ApiError::Invalid(format!(
-                "secrets: {variable:?} cannot name a variable: 1 to {NAME_CHARS_MAX} letters, digits or '_', not beginning with a digit"
+                "secrets: {variable:?} is not a valid variable name: use 1 to {NAME_CHARS_MAX} letters, digits or '_', not beginning with a digit"
             )));
         }
         if secrets.insert(variable.clone(), name).is_some() {

@@ -160,7 +160,7 @@ fn store_error(error: StoreError) -> ApiError {
         StoreError::NotFound(message) => ApiError::NotFound(message),
         StoreError::Invalid(message) => ApiError::Invalid(message),
         error => {
-            let message = format!("the store of build contexts does not respond: {error}");
+            let message = format!("the build context store is not responding: {error}");
             ApiError::Op(OpError::Unavailable { message, retry_after_s: RETRY_AFTER_S })
         }
     }

@@ -288,7 +288,7 @@ pub(crate) async fn promote(
     let name = validate_name(name)?;
     if record.listing != Listing::Unlisted {
         return Err(name_taken(ApiError::Op(OpError::Conflict(format!(
-            "the image is named {existing} already"
+            "the image is already named {existing}"
         )))));
     }
     let new = NewSnapshot { name, ..NewSnapshot::new(record.source) };

@@ -35,7 +35,7 @@ impl Precondition {
             None => Err(ApiError::Coded {
                 status: StatusCode::PRECONDITION_REQUIRED,
                 code: "IF_MATCH_REQUIRED",
-                message: "If-Match is required: the ETag that was read last".to_owned(),
+                message: "If-Match is required; send the ETag from your last read".to_owned(),
             }),
             Some(seen) if *seen == etag(revision) || seen == "*" => {
                 Ok(Precondition { is_wildcard: seen == "*", stale_code })

@@ -78,7 +78,7 @@ impl Builder {
                 Err(error) => failed(&error.to_string()),
             },
             Ok(BuildState::Failed(reason)) => failed(&reason),
-            Ok(BuildState::Waiting | BuildState::Running) | Err(_) => failed("the build broke off"),
+            Ok(BuildState::Waiting | BuildState::Running) | Err(_) => failed("the build was interrupted"),
         }
     }
 

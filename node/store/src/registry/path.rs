@@ -77,7 +77,7 @@ impl Repository {
                 Ok(organization) if organization == caller.0 => path,
                 Ok(_) => {
                     return Err(RegistryError::Denied(
-                        "the API key belongs to another organization than the repository".to_owned(),
+                        "the API key and the repository belong to different organizations".to_owned(),
                     ));
                 }
                 Err(_) => raw_name,

@@ -89,7 +89,7 @@ fn create_user(world: &World) {
     assert_eq!((organizations.as_array().unwrap().len(), &organizations[0]["personal"]), (1, &json!(true)));
     user.request(US, Method::POST, "/users", Some(json!({ "name": "b", "email": "b@example.org" })))
         .expect(403);
-    assert!(create().unwrap_err().contains("is a user already"));
+    assert!(create().unwrap_err().contains("is already a user"));
 
     organization(world, &["delete", "made"]).unwrap();
     create().expect("the address is free again");

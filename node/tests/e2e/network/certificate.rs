@@ -84,7 +84,7 @@ fn issue_and_renew(bin_dir: &Path) {
         world
             .atoll(&["domain", "set", "atoll.test", &sandbox.id, "8000"])
             .unwrap_err()
-            .contains("cluster itself")
+            .contains("reserved for the cluster")
     );
     world.atoll(&["domain", "set", "www.shop.test", &sandbox.id, "8000"]).unwrap();
     (0..NODES).for_each(|node| assert_served(node, "www.shop.test"));

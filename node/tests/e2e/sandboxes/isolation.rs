@@ -27,7 +27,7 @@ pub const TESTS: &[TestCase] = &[
 pub const DOCKER_TESTS: &[TestCase] = &[("gvisor_request_is_rejected_without_gvisor_nodes", |world| {
     let request = json!({ "labels": { "atoll/isolation": "gvisor" } });
     let rejected = world.api(0, Method::POST, "/sandbox", Some(request)).expect(400).body;
-    assert!(rejected.contains("no node here has gVisor"), "{rejected}");
+    assert!(rejected.contains("requires gVisor because"), "{rejected}");
     let refusal = world.atoll(&["cluster", "isolation", "gvisor"]).unwrap_err();
     assert!(refusal.contains("no reachable node has gVisor"), "{refusal}");
 })];

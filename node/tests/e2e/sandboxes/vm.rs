@@ -284,5 +284,5 @@ fn not_offered(world: &World) {
 
     let request = json!({ "labels": { "atoll/isolation": "vm" } });
     let rejected = world.api(0, Method::POST, "/sandbox", Some(request)).expect(400);
-    assert!(rejected.body.contains("no node here has virtual machines"), "{}", rejected.body);
+    assert!(rejected.body.contains("requires virtual machines because"), "{}", rejected.body);
 }

@@ -325,7 +325,7 @@ fn corrupt_blobs(region: &Region) {
     region.world.eventually(FAILOVER_TIMEOUT, || {
         let info = region.sandbox_info(entry_node, &sandbox);
         let reason = info["errorReason"].as_str().unwrap_or_default();
-        (info["state"] == "error" && reason.starts_with("the only copy that is left is damaged"), info)
+        (info["state"] == "error" && reason.starts_with("the only remaining copy is damaged"), info)
     });
     region.restart_nodes(&lost);
     let path = format!("/sandbox/{}/start", sandbox.id);

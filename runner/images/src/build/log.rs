@@ -18,7 +18,7 @@ const CHUNK_BYTES: usize = 64 * 1024;
 /// Number of lines kept in memory for [`BuildLog::tail`].
 const TAIL_LINES_MAX: usize = 20;
 const TAIL_LINE_BYTES_MAX: usize = 400;
-const TRUNCATION_NOTICE: &[u8] = b"\n(the log is full: what follows is not kept)\n";
+const TRUNCATION_NOTICE: &[u8] = b"\n(the log is full; further output is discarded)\n";
 
 #[derive(Debug)]
 pub struct BuildLog {

@@ -64,7 +64,8 @@ impl FromStr for Reference {
         }
         let (name, digest) = match text.split_once('@') {
             Some((name, digest)) => {
-                let digest = digest.parse().map_err(|_| bad(text, "after @ stands no sha256 digest"))?;
+                let digest =
+                    digest.parse().map_err(|_| bad(text, "@ must be followed by a sha256 digest"))?;
                 (name, Some(digest))
             }
             None => (text, None),
@@ -130,7 +131,7 @@ fn check_repository(repository: &str) -> Result<(), StoreError> {
     };
     match repository.len() <= REPOSITORY_BYTES_MAX && repository.split('/').all(is_name) {
         true => Ok(()),
-        false => Err(bad(repository, "a repository is made of a-z, 0-9, '.', '_', '-' and '/'")),
+        false => Err(bad(repository, "a repository name may contain only a-z, 0-9, '.', '_', '-' and '/'")),
     }
 }
 

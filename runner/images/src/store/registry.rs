@@ -330,7 +330,7 @@ impl RegistryClient {
             let chunk = chunk.map_err(|error| remote.unreachable(&error.to_string()))?;
             if writer.written() + chunk.len() as u64 > bytes {
                 return Err(StoreError::Invalid(format!(
-                    "{} gives more than the {bytes} bytes of {digest}",
+                    "{} returned more than the {bytes} bytes of {digest}",
                     remote.host
                 )));
             }

@@ -84,7 +84,7 @@ async fn sandbox_build(requester: &Requester, path: &PathParams) -> Result<(Stri
     let id = view.sandbox_id.to_string();
     let Some(build) = view.build else {
         return Err(ApiError::NotFound(format!(
-            "sandbox {id} was not made from a Dockerfile, so it has no build"
+            "sandbox {id} was not built from a Dockerfile, so it has no build"
         )));
     };
     let organization_id = Some(view.record.organization_id);
@@ -96,7 +96,7 @@ async fn snapshot_build(requester: &Requester, path: &PathParams) -> Result<Snap
     match record.source {
         SnapshotSource::Build { .. } => Ok(record.key(&name)),
         _ => Err(ApiError::NotFound(format!(
-            "snapshot {name} was not made from a Dockerfile, so it has no build"
+            "snapshot {name} was not built from a Dockerfile, so it has no build"
         ))),
     }
 }

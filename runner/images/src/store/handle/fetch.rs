@@ -94,9 +94,7 @@ impl Store {
             }
             match fetched {
                 Err(StoreError::Invalid(text)) if *source == BlobSource::Bucket => {
-                    return Err(StoreError::Invalid(format!(
-                        "the only copy that is left is damaged: {text}"
-                    )));
+                    return Err(StoreError::Invalid(format!("the only remaining copy is damaged: {text}")));
                 }
                 Err(error) if *source == BlobSource::Bucket || error.is_disk_full() => return Err(error),
                 Err(error) => tracing::info!(%digest, %error, "cannot fetch blob from peers"),
@@ -110,7 +108,9 @@ impl Store {
             return Err(StoreError::NotFound(format!("no node has {digest}: pull or push the image again")));
         };
         self.download(&remote, digest, bytes, progress).await?;
-        self.open_local(&digest).ok_or_else(|| StoreError::NotFound(format!("{digest} was removed at once")))
+        self.open_local(&digest).ok_or_else(|| {
+            StoreError::NotFound(format!("{digest} was removed right after its download; try again"))
+        })
     }
 
     /// Downloads a blob even if it is stored locally. Skips the download if the host has already served the
