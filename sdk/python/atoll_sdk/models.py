@@ -30,7 +30,7 @@ class Failover(Model):
 
     at: datetime
     checkpoint: str
-    """The image of the checkpoint that the sandbox restarted from."""
+    """The image of the restore point that the sandbox restarted from."""
     checkpoint_created_at: datetime
 
 
@@ -80,14 +80,14 @@ class Sandbox(Model):
     auto_stop_interval: int
     """Minutes. 0 disables auto-stop."""
     backup_bytes: int | None = None
-    """The size of the changes in the last checkpoint."""
+    """The size of the changes in the restore point."""
     backup_copies: int | None = None
     """How many nodes hold the last backup."""
     backup_created_at: datetime | None = None
     backup_error_reason: str | None = None
-    """Why checkpoints are failing. The other backup fields then describe the last successful checkpoint."""
+    """Why the disk cannot be saved. The other backup fields then describe the last restore point."""
     backup_state: str
-    """The state of the last checkpoint or archive: `None`, `InProgress`, `Completed` or `Error`."""
+    """The state of the restore point or archive: `None`, `InProgress`, `Completed` or `Error`."""
     build_info: BuildInfo | None = None
     """The build inputs, if the image was built for this sandbox."""
     cpu: int
@@ -107,7 +107,7 @@ class Sandbox(Model):
     labels: dict[str, str]
     last_activity_at: datetime
     last_failover: Failover | None = None
-    """The latest restart from a checkpoint after the loss of a node."""
+    """The latest restart from a restore point after the loss of a node."""
     last_termination: SandboxTermination | None = None
     linked_sandbox_id: str | None = None
     """The linked sandbox, with which this sandbox shares a private network."""

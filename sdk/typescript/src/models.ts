@@ -20,7 +20,7 @@ export interface BuildInfo {
 /** A restart on another node. Changes made after `checkpointCreatedAt` are lost. */
 export interface Failover {
   at: string
-  /** The image of the checkpoint that the sandbox restarted from. */
+  /** The image of the restore point that the sandbox restarted from. */
   checkpoint: string
   checkpointCreatedAt: string
 }
@@ -52,14 +52,14 @@ export interface Sandbox {
   autoPauseInterval: number
   /** Minutes. 0 disables auto-stop. */
   autoStopInterval: number
-  /** The size of the changes in the last checkpoint. */
+  /** The size of the changes in the restore point. */
   backupBytes?: number | null
   /** How many nodes hold the last backup. */
   backupCopies?: number | null
   backupCreatedAt?: string | null
-  /** Why checkpoints are failing. The other backup fields then describe the last successful checkpoint. */
+  /** Why the disk cannot be saved. The other backup fields then describe the last restore point. */
   backupErrorReason?: string | null
-  /** The state of the last checkpoint or archive: `None`, `InProgress`, `Completed` or `Error`. */
+  /** The state of the restore point or archive: `None`, `InProgress`, `Completed` or `Error`. */
   backupState: string
   /** The build inputs, if the image was built for this sandbox. */
   buildInfo?: BuildInfo | null
@@ -79,7 +79,7 @@ export interface Sandbox {
   kvm: boolean
   labels: Record<string, string>
   lastActivityAt: string
-  /** The latest restart from a checkpoint after the loss of a node. */
+  /** The latest restart from a restore point after the loss of a node. */
   lastFailover?: Failover | null
   lastTermination?: SandboxTermination | null
   /** The linked sandbox, with which this sandbox shares a private network. */
