@@ -65,6 +65,9 @@ boot() {
   ip route add default via "$gateway" dev eth0 onlink
   echo 0 >/proc/sys/net/ipv4/ip_unprivileged_port_start
   echo '0 65535' >/proc/sys/net/ipv4/ping_group_range
+  # The guest's RAM is only a little larger than the sandbox's limit, so the default heuristic would reject large
+  # reservations that the other levels accept.
+  echo 1 >/proc/sys/vm/overcommit_memory
   # This limits the duration of a flush.
   echo $((64 << 20)) >/proc/sys/vm/dirty_bytes
 
