@@ -54,6 +54,7 @@ pub struct RegionController {
     pub(crate) min_isolation: Isolation,
     /// Whether the components of virtual machines are installed. See [`RegionController::offer_vm`].
     pub(crate) has_vm: bool,
+    pub(crate) is_vm_emulated: bool,
     pub(crate) node_down_after_ms: u64,
     /// Whether this node has never served requests.
     pub(crate) is_joining: bool,
@@ -79,6 +80,7 @@ impl RegionController {
             isolation: config.runtime.isolation(),
             min_isolation: config.runtime.min_isolation(),
             has_vm: config.runtime.vm().is_some(),
+            is_vm_emulated: config.runtime.vm_insecure_emulation_for_tests,
             node_down_after_ms: config.timing.node_down_after_ms,
             is_joining,
         }

@@ -41,8 +41,8 @@ impl RegionController {
     }
 
     async fn test_guest(&self, runtime: &dyn Runtime) -> Result<(), RuntimeError> {
-        // Such a node runs nothing else, so a broken KVM already fails all of its starts.
-        if self.min_isolation == Isolation::Vm {
+        // Such a node does not use KVM, and each of its sandboxes already tests the guest.
+        if self.is_vm_emulated && self.min_isolation == Isolation::Vm {
             return Ok(());
         }
         runtime.self_test().ok_or(Unsupported::SelfTest)?.run(Isolation::Vm).await
