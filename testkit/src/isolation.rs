@@ -5,6 +5,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
@@ -13,6 +14,8 @@ use crate::dev::Runtime;
 const VARIABLE: &str = "ATOLL_TEST_ISOLATION";
 /// The runtimes that enforce an isolation level. Each has the name of its level.
 const LEVELS: &[Runtime] = &[Runtime::Gvisor, Runtime::Vm];
+/// How much longer a test waits for emulated guests.
+const EMULATION_FACTOR: u32 = 5;
 
 /// Returns the runtime of the selected level, or `None` if tests choose their own runtimes.
 ///
@@ -24,6 +27,11 @@ pub fn selected() -> Option<Runtime> {
     let runtime = LEVELS.iter().copied().find(|runtime| level == runtime.name());
     assert!(runtime.is_some(), "{VARIABLE} is {level:?}; unset it, or name one of {LEVELS:?} in lower case");
     runtime
+}
+
+/// Returns how long to wait, at the selected level, for something that takes at most `timeout` on the shared kernel.
+pub fn scaled(timeout: Duration) -> Duration {
+    if selected() == Some(Runtime::Vm) { timeout * EMULATION_FACTOR } else { timeout }
 }
 
 /// Fails unless the node with this configuration file enforces the selected level.

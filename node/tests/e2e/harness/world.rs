@@ -3,8 +3,8 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use atoll_testkit::Suite;
 use atoll_testkit::dev::DevCluster;
+use atoll_testkit::{Suite, isolation};
 use reqwest::Method;
 use reqwest::header::HeaderMap;
 use serde_json::{Value, json};
@@ -69,8 +69,8 @@ impl World {
             .enable_all()
             .build()
             .expect("build the Tokio runtime");
-        let http =
-            reqwest::Client::builder().timeout(Duration::from_secs(60)).no_proxy().build().expect("a client");
+        let timeout = isolation::scaled(Duration::from_secs(60));
+        let http = reqwest::Client::builder().timeout(timeout).no_proxy().build().expect("a client");
         World { cluster, suite, http, runtime }
     }
 
@@ -157,7 +157,7 @@ impl World {
 
     /// Wraps a sandbox from an API response, so that it is deleted on drop.
     pub fn track(&self, created: &Value) -> TestSandbox<'_> {
-        if let Some(runtime) = atoll_testkit::isolation::selected()
+        if let Some(runtime) = isolation::selected()
             && created["state"] == "started"
         {
             assert_eq!(created["isolation"], runtime.name(), "{created}");
@@ -240,7 +240,7 @@ impl World {
     /// The interval grows with the time waited, so that long waits leave the CPU to other tests.
     #[track_caller]
     pub fn eventually<T: std::fmt::Debug>(&self, timeout: Duration, poll: impl Fn() -> (bool, T)) -> T {
-        let started = Instant::now();
+        let (started, timeout) = (Instant::now(), isolation::scaled(timeout));
         loop {
             let (is_done, value) = poll();
             if is_done {
