@@ -4,8 +4,8 @@
 #   scripts/run_in_sandbox.sh LEVEL TARGET/deps/BINARY [ARGUMENT…]
 #
 # The sandbox belongs to a new single-node cluster of TARGET/atoll. It gets copies of the binary, of TARGET/atoll-daemon
-# and of the SDK fixtures at their paths on the host, and of the host's strace, Java and R. Its snapshot has the other
-# programs that the tests run.
+# and of the Python SDK and ts-node at their paths on the host, and of the host's strace, Java and R. Its snapshot
+# has the other programs that the tests run.
 set -euo pipefail
 level=$1 binary=$2
 target=$(dirname "$(dirname "$binary")")
@@ -42,7 +42,10 @@ sandbox create tests --snapshot "$snapshot" --cpu "$CPUS" --memory "$MEMORY_GIB"
 # scripts/parity.py requires this line.
 echo "isolation level: $(sandbox info tests --output json | jq -r .isolation)"
 
-files=("$binary" "$target/atoll-daemon" "$ATOLL_NODE_MODULES" "${ATOLL_PYTHON%/bin/*}")
+# The other packages have 25,000 files, which an emulated guest takes ten minutes to write.
+ts_node=$(npm query --prefix "${ATOLL_NODE_MODULES%/*}" '#ts-node, #ts-node *' | jq -r '.[].path')
+mapfile -t files <<<"$ts_node"
+files+=("$ATOLL_NODE_MODULES/.bin" "$binary" "$target/atoll-daemon" "${ATOLL_PYTHON%/bin/*}")
 # The virtual environment links to its interpreter. The snapshot has Debian's.
 interpreter=$("$ATOLL_PYTHON" -c 'import sys; print(sys.base_prefix)')
 [ "$interpreter" = /usr ] || files+=(--exclude={"$interpreter/lib/*/site-packages","$interpreter/lib/*/test"} "$interpreter")
