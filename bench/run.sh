@@ -1,9 +1,8 @@
 #!/usr/bin/env bash
-# Measures a release build beside its references and writes the figures into bench/RESULTS.md. What is said there about them is
-# written by hand and stays; read it against the date of each section.
+# Measures a release build beside its references and prints the raw tables. Progress goes to stderr.
 #
 #   bench/run.sh                  everything
-#   bench/run.sh create delete    only these; the other sections stay
+#   bench/run.sh create delete    only these
 #                                 (see ALL below; only when named: gvisor and gvisor-create, which need runsc, and mixed, which takes 80 minutes)
 #
 # RUNTIME=docker    measures the docker runtime's nodes instead of the embedded runtime's
@@ -12,14 +11,13 @@
 # RUNTIME=vm        runs the sandboxes in virtual machines, which needs KVM and deploy/vm.sh; lower MANY to fit the memory
 # MANY=500          idle sandboxes kept at once
 # BASE_PORT=9400    the first of thirty ports for the nodes
-# SMOKE=1           a tenth of the samples, printed and not written: to see whether everything works
+# SMOKE=1           a tenth of the samples: to see whether everything works
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/../deploy/lib.sh"
 need_root
 ALL=(create starts warm burst delete exec e2b files live idle commit month preview connections hostile ssh secrets keys checkpoints forks loss records)
 [ $# -gt 0 ] || set -- "${ALL[@]}"
 ulimit -n "$(ulimit -Hn)"
-results=$root/bench/RESULTS.md
 : "${RUNTIME:=embedded}" "${MANY:=500}" "${BASE_PORT:=9400}" "${SMOKE:=}" "${REFERENCE:=}"
 reference=
 
@@ -82,22 +80,11 @@ stop_nodes() {
   rm -rf --one-file-system "$dir"
 }
 
-# write_section NAME: in the place of the one that has this heading, or at the end.
-write_section() {
-  local heading="### $1"
-  {
-    printf '\n%s, %s, runtime %s, Linux %s.\n\n' "$(date -u '+%Y-%m-%d %H:%M UTC')" "$profile" "$RUNTIME" "$(uname -r)"
-    cat "$dir/figures.md"
-    [ -z "$reference" ] || echo "- The reference release is $("$REFERENCE" --version)."
-    echo
-  } >"$dir/section.md"
-  grep -qxF "$heading" "$results" || echo "$heading" >>"$results"
-  awk -v heading="$heading" -v section="$dir/section.md" '
-    /^#/ { inside = 0 }
-    !inside { print }
-    $0 == heading { while ((getline line < section) > 0) print line; inside = 1 }
-  ' "$results" >"$dir/results.md"
-  cat -s "$dir/results.md" >"$results"
+print_section() {
+  printf '### %s\n\n%s, %s, runtime %s, Linux %s.\n\n' "$1" "$(date -u '+%Y-%m-%d %H:%M UTC')" "$profile" "$RUNTIME" "$(uname -r)"
+  cat "$dir/figures.md"
+  [ -z "$reference" ] || echo "- The reference release is $("$REFERENCE" --version)."
+  echo
 }
 
 say "comparing with Docker $(docker version --format '{{.Server.Version}}'), etcd $(etcd --version | sed -n 's/^etcd Version: //p'), $(nginx -v 2>&1 | sed 's/.*: //'), $(ssh -V 2>&1 | cut -d, -f1)"
@@ -112,13 +99,8 @@ for what in "$@"; do
     --many "$MANY" --seed "$(cache_dir)/base/atoll-base.oci" ${SMOKE:+--smoke} "$what" >"$dir/figures.md"; then
     failed=1
     tail -n 15 "$dir"/nodes/*/node.log >&2
-  elif [ -n "$SMOKE" ]; then
-    cat "$dir/figures.md"
-  else
-    # Forks are reported for both kernels.
-    if [ "$what $RUNTIME" = 'forks gvisor' ]; then write_section 'forks-gvisor'; else write_section "$what"; fi
   fi
+  print_section "$what"
   stop_nodes
 done
-python3 "$root/bench/summary.py"
 exit "$failed"
