@@ -1,10 +1,11 @@
 #!/usr/bin/env python3
-"""Measures commands, pauses, forks and file operations on gVisor, interleaved with an earlier release and Docker.
+"""Measures commands, pauses, forks and file operations on gVisor, interleaved with Docker and an earlier release.
 
-    bench/gvisor_operations.py --baseline ATOLL [--atoll target/release/atoll] [--rounds 20] [--forks 100]
+    bench/gvisor_operations.py [--atoll target/release/atoll] [--baseline ATOLL] [--rounds 20] [--forks 100]
 
 Needs root, Docker, the default snapshot (deploy/base/build.sh) and a recent runsc in PATH. Each binary runs a cluster
 of three nodes, and both clusters stay up. Docker also uses runsc if it was started with `--add-runtime runsc=PATH`.
+For comparison, `--runtime embedded --forks 0` measures the same operations on the shared kernel.
 """
 
 import argparse
@@ -25,6 +26,7 @@ import dev_cluster
 
 BASE_PORT = 12_700
 PORTS_PER_CLUSTER = 100
+MIN_SANDBOXES_PER_NODE = 10
 IMAGE = "atoll-base:latest"
 USER = "daytona"
 STATE_POLL_INTERVAL_S = 0.003
@@ -154,7 +156,7 @@ def measure(
             yield name, release.tree(args.tree)
         for name, runtime in runtimes.items():
             yield name, in_container(runtime, [(TREE, tree_command(args.tree))])
-    for _ in range(args.batches):
+    for _ in range(args.batches if args.forks else 0):
         for name, release in releases.items():
             yield name, release.forks(args.forks)
 
@@ -165,6 +167,8 @@ def print_table(rows: dict[str, dict[str, list[float]]]) -> None:
     for label, columns in rows.items():
         medians = {name: statistics.median(samples) for name, samples in columns.items()}
         cells = {name: f"{1000 * medians[name]:.1f} ms | – | {len(values)}" for name, values in columns.items()}
+        if len(columns) == 1:
+            print(f"| {label} | {cells[ATOLL]} | – | – | – | – | – |")
         for name in COLUMNS:
             if name != ATOLL and name in columns:
                 print(f"| {label} | {cells[ATOLL]} | {name} | {cells[name]} | {medians[ATOLL] / medians[name]:.2f} |")
@@ -173,25 +177,31 @@ def print_table(rows: dict[str, dict[str, list[float]]]) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--atoll", default="target/release/atoll")
-    parser.add_argument("--baseline", required=True, help="the binary of the earlier release")
+    parser.add_argument("--runtime", default="gvisor", choices=["gvisor", "embedded"])
+    parser.add_argument("--baseline", help="the binary of an earlier release")
     parser.add_argument("--baseline-gvisor", metavar="DIR", help="the directory of its runsc, if that differs")
     parser.add_argument("--rounds", type=int, default=20, help="the samples of commands and pauses")
     parser.add_argument("--batches", type=int, default=3, help="the samples of the tree and the forks")
-    parser.add_argument("--forks", type=int, default=100)
+    parser.add_argument("--forks", type=int, default=100, help="the size of a batch; 0 skips the forks")
     parser.add_argument("--tree", default="/usr/share", help="a directory of the default snapshot")
     parser.add_argument("--no-docker", action="store_true")
     parser.add_argument("--verbose", action="store_true", help="print each sample to stderr")
     args = parser.parse_args()
+    if args.forks and args.runtime != "gvisor":
+        parser.error("only gVisor forks memory; add --forks 0")
     available = {} if args.no_docker else json.loads(docker("info", "--format", "{{json .Runtimes}}"))
     runtimes = {name: runtime for name, runtime in [(RUNC, "runc"), (RUNSC, "runsc")] if runtime in available}
     baseline_path = os.pathsep.join(filter(None, [args.baseline_gvisor, os.environ["PATH"]]))
-    binaries = [(ATOLL, args.atoll, os.environ["PATH"]), (BASELINE, args.baseline, baseline_path)]
+    binaries = [(ATOLL, args.atoll, os.environ["PATH"])]
+    if args.baseline:
+        binaries.append((BASELINE, args.baseline, baseline_path))
     rows: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
     load = os.getloadavg()[0]
     with contextlib.ExitStack() as stack:
         releases = {}
         for number, (name, binary, path) in enumerate(binaries):
-            options = ["--nodes=3", "--regions=eu", "--runtime=gvisor", f"--sandboxes-max={args.forks}"]
+            options = ["--nodes=3", "--regions=eu", f"--runtime={args.runtime}"]
+            options.append(f"--sandboxes-max={max(args.forks, MIN_SANDBOXES_PER_NODE)}")
             options.append(f"--base-port={BASE_PORT + number * PORTS_PER_CLUSTER}")
             cluster = stack.enter_context(dev_cluster.start_cluster(binary, *options, variables={"PATH": path}))
             releases[name] = Release(cluster)
