@@ -13,9 +13,9 @@ use crate::harness::measure::Samples;
 use crate::harness::nodes::Processes;
 use crate::harness::report::Report;
 
-const FAILOVERS: usize = 50;
+const FAILOVERS: usize = 10;
 const MOVES: usize = 20;
-const ELECTIONS: usize = 100;
+const ELECTIONS: usize = 30;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 const SERVICE_PORT: u16 = 8000;
 const WRITERS: usize = 6;
