@@ -29,7 +29,8 @@ PYTHONPATH=scripts python3 -B -m unittest --quiet scripts/tests/test_run_tests.p
 say "the soak test's file model"
 python3 -B -m unittest discover --quiet --start-directory node/tests/soak
 
-say "the benchmark summary"
+say "the benchmark tools and their summary"
+python3 -B -m unittest --quiet scripts/tests/test_bench_results.py
 python3 bench/summary.py --check
 
 say "cargo deny"
