@@ -46,6 +46,11 @@ class Client:
     def connect(self) -> http.client.HTTPConnection:
         return http.client.HTTPConnection(self.address, timeout=TIMEOUT_S)
 
+    def close(self) -> None:
+        """Closes this thread's connection."""
+        if hasattr(self.local, "connection"):
+            self.local.connection.close()
+
     def request(self, method: str, path: str, body: object = None) -> str:
         if time.monotonic() > getattr(self.local, "expires_at", 0):
             self.local.connection = self.connect()
@@ -118,6 +123,11 @@ class Cluster:
         for pid in pids:
             pids.extend(children.get(pid, []))
         return sum(map(process_cpu_seconds, pids))
+
+    def mesh_handshakes(self) -> int:
+        """Returns the number of connections that the nodes have opened to each other, according to their logs."""
+        logs = (Path(node["data_dir"], "node.log").read_text(errors="replace") for node in self.nodes)
+        return sum(log.count("dial: connected") for log in logs)
 
 
 def process_cpu_seconds(pid: int) -> float:

@@ -7,12 +7,16 @@ Each scenario starts its own clusters. It fails on an error or a wrong result, b
 import argparse
 import math
 import os
+import random
 import signal
 import sys
 import time
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Hashable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from statistics import median
+from contextlib import closing
+from pathlib import Path
+from statistics import mean, median, quantiles
 from typing import Any
 
 from dev_cluster import ApiError, Client, Cluster, dev_cluster, wait_until
@@ -27,6 +31,9 @@ SETTLE_S = 40
 REFILL_S = 0.2
 QUEUE_TIMEOUT_MINUTES = 600
 PROGRESS_TASKS = 1000
+# Shorter than the 20 s for which unused connections between nodes stay open.
+AFTERMATH_S = 5
+SPREAD_TOTAL = "create and first command through any node"
 
 
 def report(label: str, value: float, unit: str) -> None:
@@ -51,11 +58,24 @@ def median_create_ms(cluster: Cluster) -> float:
     return median(samples[count:])
 
 
-def idle_percent(cluster: Cluster, seconds: float) -> float:
-    time.sleep(SETTLE_S)
+def cpu_percent(cluster: Cluster, seconds: float) -> float:
     before, start = cluster.cpu_seconds(), time.monotonic()
     time.sleep(seconds)
     return 100 * (cluster.cpu_seconds() - before) / (time.monotonic() - start)
+
+
+def idle_percent(cluster: Cluster, seconds: float) -> float:
+    time.sleep(SETTLE_S)
+    return cpu_percent(cluster, seconds)
+
+
+def stalls_ms() -> dict[str, float]:
+    """Returns the total time in which a task has waited for each resource. Empty if the kernel has no PSI."""
+    try:
+        words = {name: Path("/proc/pressure", name).read_text().split() for name in ("cpu", "io")}
+    except OSError:
+        return {}
+    return {name: int(fields[4].removeprefix("total=")) / 1000 for name, fields in words.items()}
 
 
 def interleaved_builds(args: argparse.Namespace) -> Iterator[tuple[str, str]]:
@@ -102,6 +122,77 @@ def nodes(args: argparse.Namespace) -> None:
             sandbox = cluster.client(0).create(public=True)
             check_previews(cluster, sandbox)
             report(f"{count} nodes: failover", failover_seconds(cluster, sandbox), "s")
+
+
+def spread_latencies_ms(cluster: Cluster, args: argparse.Namespace) -> dict[str, list[float]]:
+    """Returns the latencies of creates and first commands, grouped by the properties of their paths."""
+    rng = random.Random(args.seed)
+    by_id = {node["id"]: node for node in cluster.nodes}
+    groups: dict[str, list[float]] = defaultdict(list)
+    used: set[Hashable] = set()
+
+    def record(request: str, elapsed_ms: float, entry: Any, owner: Any) -> None:
+        route = "through another region"
+        if entry["region"] == owner["region"]:
+            route = "through the owner" if entry is owner else "through another node of the region"
+        groups[request].append(elapsed_ms)
+        groups[f"{request} {route}"].append(elapsed_ms)
+        parts = {"entry node": entry["id"], "owner": owner["id"]}
+        if entry is not owner:
+            parts["pair"] = (entry["id"], owner["id"])
+        for part, key in parts.items():
+            use = "later" if (request, part, key) in used else "first"
+            groups[f"{request}, {use} use of the {part}"].append(elapsed_ms)
+            used.add((request, part, key))
+
+    for _ in range(args.creates):
+        create_entry, command_entry, target = rng.choices(cluster.nodes, k=3)
+        # A reused connection would favor the small cluster, whose nodes are chosen more often.
+        with (
+            closing(Client(create_entry["http"], cluster.key)) as first,
+            closing(Client(command_entry["http"], cluster.key)) as second,
+        ):
+            stalled, start = stalls_ms(), time.monotonic()
+            sandbox = first.create(target=(create_entry if args.local_creates else target)["region"])
+            created = time.monotonic()
+            assert second.run(sandbox, "echo ready") == "ready"
+            end = time.monotonic()
+            for resource, total in stalls_ms().items():
+                groups[f"host's {resource} stall during both requests"].append(total - stalled[resource])
+            first.delete(sandbox)
+        groups[SPREAD_TOTAL].append((end - start) * 1000)
+        record("create", (created - start) * 1000, create_entry, by_id[sandbox["runnerId"]])
+        record("command", (end - created) * 1000, command_entry, by_id[sandbox["runnerId"]])
+        time.sleep(args.pause)
+    return groups
+
+
+def spread(args: argparse.Namespace) -> None:
+    """Creates in a random region and first commands, each through a random node, beside three nodes."""
+    for count, regions in [(BASELINE_NODES, 1), (args.nodes, args.regions)] * args.rounds:
+        with dev_cluster(args.atoll, count, regions) as cluster:
+            idle_load = idle_percent(cluster, args.seconds)
+            cpu, handshakes, start = cluster.cpu_seconds(), cluster.mesh_handshakes(), time.monotonic()
+            groups = spread_latencies_ms(cluster, args)
+            cpu, elapsed = cluster.cpu_seconds() - cpu, time.monotonic() - start
+            handshakes = cluster.mesh_handshakes() - handshakes
+
+            name, totals = f"{count} nodes", groups.pop(SPREAD_TOTAL)
+            report(f"{name}: {SPREAD_TOTAL}", median(totals), "ms")
+            report(f"{name}: the same, mean", mean(totals), "ms")
+            for rank in (10, 99):
+                report(f"{name}: the same, p{rank}", quantiles(totals, n=100, method="inclusive")[rank - 1], "ms")
+            # A node fills its disk pool after its first create, so a large cluster warms up for longer.
+            quarter = math.ceil(len(totals) / 4)
+            report(f"{name}: the same, first quarter", median(totals[:quarter]), "ms")
+            report(f"{name}: the same, last quarter", median(totals[-quarter:]), "ms")
+            for label, samples in sorted(groups.items()):
+                report(f"{name}: {label} (n = {len(samples)})", median(samples), "ms")
+            report(f"{name}: CPU of the idle cluster", idle_load, "% of a core")
+            report(f"{name}: CPU during the creates", 100 * cpu / elapsed, "% of a core")
+            report(f"{name}: CPU just after the creates", cpu_percent(cluster, AFTERMATH_S), "% of a core")
+            report(f"{name}: CPU above idle", (1000 * cpu - 10 * idle_load * elapsed) / args.creates, "ms per sandbox")
+            report(f"{name}: QUIC handshakes", handshakes / args.creates, "per sandbox")
 
 
 def idle(args: argparse.Namespace) -> None:
@@ -199,15 +290,19 @@ def job(args: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    scenarios = {scenario.__name__: scenario for scenario in (nodes, idle, create, churn, job)}
+    scenarios = {scenario.__name__: scenario for scenario in (nodes, spread, idle, create, churn, job)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("scenarios", nargs="+", choices=scenarios)
     parser.add_argument("--atoll", default="target/release/atoll", help="the build to measure")
     parser.add_argument("--reference", help="idle, create, churn: a build to compare with")
-    parser.add_argument("--rounds", type=int, default=2, help="nodes, idle, create, churn: repetitions")
-    parser.add_argument("--seconds", type=float, default=60, help="nodes, idle, churn: length of a measurement")
-    parser.add_argument("--nodes", type=int, default=50, help="nodes: cluster size, at least 3 per region")
-    parser.add_argument("--regions", type=int, default=5, help="nodes: number of regions")
+    parser.add_argument("--rounds", type=int, default=2, help="nodes, spread, idle, create, churn: repetitions")
+    parser.add_argument("--seconds", type=float, default=60, help="nodes, spread, idle, churn: length of a measurement")
+    parser.add_argument("--nodes", type=int, default=50, help="nodes, spread: cluster size, at least 3 per region")
+    parser.add_argument("--regions", type=int, default=5, help="nodes, spread: number of regions")
+    parser.add_argument("--creates", type=int, default=400, help="spread: number of sandboxes, at least 2")
+    parser.add_argument("--pause", type=float, default=REFILL_S, help="spread: seconds between two sandboxes")
+    parser.add_argument("--local-creates", action="store_true", help="spread: create in the entry node's region")
+    parser.add_argument("--seed", type=int, default=0, help="spread: seed for the choice of nodes")
     parser.add_argument("--sandboxes", type=int, default=1000, help="idle: number of sandboxes")
     parser.add_argument("--tasks", type=int, default=32_000, help="job: number of creates")
     parser.add_argument("--capacity", type=int, default=500, help="job: sandboxes that fit at a time")
