@@ -37,6 +37,10 @@ DAYTONA_API_URL=$(jq -r '.nodes[0].http + "/api"' "$ready")
 DAYTONA_API_KEY=$(jq -r .api_key "$ready")
 export DAYTONA_API_URL DAYTONA_API_KEY
 sandbox() { "$target/atoll" sandbox "$@"; }
+# In a virtual machine, each write is a request to the host, so this uses blocks of 1 MiB.
+extract() {
+  sandbox exec --interactive tests sudo tar --extract --absolute-names --blocking-factor=2048 --read-full-records "$@"
+}
 
 sandbox create tests --snapshot "$snapshot" --cpu "$CPUS" --memory "$MEMORY_GIB" --disk 5 --auto-stop 0 >/dev/null
 # scripts/parity.py requires this line.
@@ -49,8 +53,7 @@ files+=("$ATOLL_NODE_MODULES/.bin" "$binary" "$target/atoll-daemon" "${ATOLL_PYT
 # The virtual environment links to its interpreter. The snapshot has Debian's.
 interpreter=$("$ATOLL_PYTHON" -c 'import sys; print(sys.base_prefix)')
 [ "$interpreter" = /usr ] || files+=(--exclude={"$interpreter/lib/*/site-packages","$interpreter/lib/*/test"} "$interpreter")
-tar --create --absolute-names --exclude=__pycache__ "${files[@]}" |
-  sandbox exec --interactive tests sudo tar --extract --absolute-names
+tar --create --absolute-names --exclude=__pycache__ "${files[@]}" | extract
 
 # The sandbox has no network to install packages from. Symbolic links are followed, because many point into /etc.
 java=$(realpath -e "$(command -v java)")
@@ -59,8 +62,7 @@ programs=(/usr/bin/{strace,R,Rscript} /usr/{lib,share}/R "${java%/bin/java}"/{bi
 libraries=$(find -L "${programs[@]}" -type f \( -name '*.so' -o -executable \) -exec ldd {} + 2>/dev/null || true)
 mapfile -t libraries < <(awk '$2 == "=>" && $3 ~ /^\// { print $3 }' <<<"$libraries" | sort -u)
 tar --create --absolute-names --dereference --hard-dereference --exclude=src.zip \
-  "${programs[@]}" "${libraries[@]}" /etc/fonts /usr/share/fonts/truetype/dejavu |
-  sandbox exec --interactive tests sudo tar --extract --absolute-names --skip-old-files
+  "${programs[@]}" "${libraries[@]}" /etc/fonts /usr/share/fonts/truetype/dejavu | extract --skip-old-files
 sandbox exec tests sudo ln --symbolic --force "$java" /usr/bin/java
 
 sandbox exec tests -- sudo env LANG=C.UTF-8 ATOLL_PYTHON="$ATOLL_PYTHON" ATOLL_NODE_MODULES="$ATOLL_NODE_MODULES" \
