@@ -19,7 +19,10 @@ exec 3<&- 4>&-
 serve() {
   local socket="/run/$1.sock"
   shift
-  /usr/bin/virtiofsd --socket-path="$socket" --shared-dir=/share --sandbox=chroot --modcaps=-mknod \
+  # The guest checks permissions. virtiofsd takes a caller's user ID to create a file, and must keep its own
+  # capabilities meanwhile, because the host knows nothing of the caller's.
+  /usr/bin/setpriv --securebits +no_setuid_fixup \
+    /usr/bin/virtiofsd --socket-path="$socket" --shared-dir=/share --sandbox=chroot --modcaps=-mknod \
     --inode-file-handles=never --rlimit-nofile=0 --thread-pool-size=8 --xattr --log-level=error "$@" || kill -KILL -1 &
   until [ -S "$socket" ]; do
     kill -0 $!
