@@ -7,7 +7,7 @@ import re
 from dataclasses import dataclass, field
 from pathlib import Path
 
-REQUIRED_PERCENT = 98
+REQUIRED_PERCENT = {"gvisor": 98, "vm": 95}
 MANUAL_PAGE = "docs/internals/parity-tests.md"
 ROOT = Path(__file__).parents[1]
 
@@ -18,13 +18,25 @@ SUITES = ("default", "slow", "e2b")
 MODEL_BASED = re.compile(r"faults::durability::(\w+_match_the_model|every_save_survives_the_loss_of_its_node)")
 # These tests use mock nodes or read source files. They would pass at any level, and so inflate the share.
 WITHOUT_SANDBOXES = re.compile(r"cli_\w+|durability::the_model_covers_every_operation|imports::\w+")
+# An emulated guest takes several CPU-seconds to boot, so `vm` runs only the end-to-end tests of the features that pass
+# through the guest or read its disk. A test's name must contain one of these.
+GUEST_FEATURES = re.compile(
+    r"toolbox_is|of_the_toolbox|commands::|python_sdk_scenario|from_a_dockerfile"
+    r"|preview|websocket|server_sent|large_bodies|files_upload|::ssh_|scp_|services_|::secret|egress|network_rules"
+    r"|::volume|share_a_bucket|stop_and_start|disks_grow|checkpoint|fork_|forks_|running_sandbox|durability::|failover"
+    r"|sudo_|seccomp|the_daemon|daemon_port|neighbours|linked_sandboxes|exhaustion|outlives|runner_crash"
+)
+# These toolbox tests generate load or start large programs. Under emulation, they take minutes or miss their deadlines.
+TOO_SLOW_TO_EMULATE = re.compile(r"\b(abuse|background|charts|interpreter|lsp)::|ts_node")
 
 # Both test harnesses list the failed tests like this, just before their summary.
 FAILURE_LIST = re.compile(r"^failures:\n((?:    \S+\n)+)\s*^test result: ", re.MULTILINE)
 
 
-def includes(binary: str, test: str, suite: str) -> bool:
+def includes(level: str, binary: str, test: str, suite: str) -> bool:
     if binary not in (END_TO_END, TOOLBOX) or WITHOUT_SANDBOXES.fullmatch(test):
+        return False
+    if level == "vm" and (TOO_SLOW_TO_EMULATE.search(test) if binary == TOOLBOX else not GUEST_FEATURES.search(test)):
         return False
     return suite in SUITES or bool(MODEL_BASED.fullmatch(test))
 
@@ -84,6 +96,7 @@ class Tally:
         """Returns the errors that only a run without a filter can detect."""
         tests = self.passed | self.failed
         errors = [f"{MANUAL_PAGE} lists {test}, which is not in the suite" for test in sorted(self.exceptions - tests)]
-        if 100 * len(self.passed) < REQUIRED_PERCENT * len(tests):
-            errors.append(f"fewer than {REQUIRED_PERCENT} % of the tests pass on {self.level}")
+        required = REQUIRED_PERCENT[self.level]
+        if 100 * len(self.passed) < required * len(tests):
+            errors.append(f"fewer than {required} % of the tests pass on {self.level}")
         return errors

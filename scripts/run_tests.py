@@ -40,7 +40,7 @@ SUITE_TIMEOUTS_S = {
     # This includes the longest model-based test of `faults`.
     "gvisor_parity": 40 * 60,
     # Each start of a sandbox boots an emulated guest.
-    "vm_parity": 120 * 60,
+    "vm_parity": 60 * 60,
 }
 # How long a job has to stop its clusters after SIGTERM, and to exit after SIGKILL.
 STOP_TIMEOUT_S = 30
@@ -323,7 +323,8 @@ def parse_arguments() -> argparse.Namespace:
 
 def is_selected(binary: Binary, test: str, arguments: argparse.Namespace) -> bool:
     suite = suite_of(binary, test, arguments.known_suites)
-    is_in_suite = parity.includes(binary.name, test, suite) if arguments.isolation else suite == arguments.suite
+    level = arguments.isolation
+    is_in_suite = parity.includes(level, binary.name, test, suite) if level else suite == arguments.suite
     return is_in_suite and bool(re.search(arguments.filter, f"{binary.name} {test}"))
 
 

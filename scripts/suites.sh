@@ -14,7 +14,7 @@ SUITES=(
   gvisor "the features and the isolation that are specific to gVisor"
   gvisor_parity "the shared kernel's end-to-end, toolbox, E2B and model-based tests, on gVisor"
   vm_isolation "the features that are specific to the isolation level vm, in emulation, and a guest on nested KVM"
-  vm_parity "the shared kernel's end-to-end, toolbox, E2B and model-based tests, in emulated virtual machines"
+  vm_parity "the shared kernel's toolbox and model-based tests, and its end-to-end tests that involve a guest, in emulated virtual machines"
   docker_inside "Docker Engine inside a sandbox"
   desktop "computer use"
   toolchains "Java, Go, Rust, C, Ruby, PHP and R from Debian in the default snapshot, on the shared kernel and on gVisor; the Debian 13 snapshot"
@@ -167,6 +167,8 @@ run_vm_isolation() {
 
 prepare_vm_parity() { prepare_default; prepare_e2b; find_vm_components; }
 run_vm_parity() {
+  # Each job already runs two guests, and some deadlines are the product's own.
+  export ATOLL_TEST_JOBS=${ATOLL_TEST_JOBS:-1}
   ATOLL_RUNTIME_VM_COMPONENTS=$components ATOLL_RUNTIME_VM_INSECURE_EMULATION_FOR_TESTS=true parity_tests vm
 }
 

@@ -29,7 +29,17 @@ class Selection(unittest.TestCase):
             (parity.END_TO_END, "cli_piped_output_matches_its_snapshot", "default", False),
             ("atoll-api/unit", "ids::tests::parse", "default", False),
         ]:
-            self.assertEqual(parity.includes(binary, test, suite), expected, test)
+            self.assertEqual(parity.includes("gvisor", binary, test, suite), expected, test)
+
+    def test_virtual_machines_run_only_the_features_that_involve_the_guest(self):
+        for binary, test, expected in [
+            (parity.TOOLBOX, "git::clone", True),
+            (parity.TOOLBOX, "e2b::interpreter::python_runs_notebook_code", False),
+            (parity.END_TO_END, "embedded::ssh_allocates_a_pty", True),
+            (parity.END_TO_END, "durability::random_operations_match_the_model", True),
+            (parity.END_TO_END, "embedded::list_filters_match_exactly", False),
+        ]:
+            self.assertEqual(parity.includes("vm", binary, test, "default"), expected, test)
 
     def test_exceptions_come_from_the_manuals_table_for_the_level(self):
         self.assertIn("embedded::a_sandbox_has_few_capabilities_and_a_seccomp_filter", parity.read_exceptions("gvisor"))
