@@ -59,6 +59,7 @@ pub(super) fn build(
     set("ignore-cgroups", "true");
     // Write through to the sandbox's disk, so that checkpoints see all changes.
     set("overlay2", "none");
+    // With `exclusive`, a write through a shared mapping keeps the modification time, so Git misses the change.
     set("file-access", "shared");
     set("file-access-mounts", "shared");
     // Required for sudo.
