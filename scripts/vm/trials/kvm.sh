@@ -9,7 +9,9 @@ rm -f /dev/kvm
 doctor
 reports '^note .*/dev/kvm is missing'
 
-modprobe kvm_amd || skip "the emulator has no SVM"
+# With two CPUs and a virtual GIF, the nested guest deadlocks in an interrupt handler on Debian 12's emulator.
+echo 0 >/sys/devices/system/cpu/cpu1/online
+modprobe kvm_amd vgif=0 || skip "the emulator has no SVM"
 doctor
 reports '^ok .*a test sandbox (vm) started'
 note "a guest has booted on KVM"
