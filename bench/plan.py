@@ -46,6 +46,7 @@ STEPS = {
     "burst-gvisor": run_sh_on_gvisor("burst", 1.5),
     "operations": Step(f"{OPERATIONS} embedded", 1.5),
     "operations-gvisor": Step(f"{OPERATIONS} gvisor", 2, needs_runsc=True),
+    "e2b": run_sh("e2b", 0.5),
     "idle": run_sh("idle", 1.5),
     "preview": run_sh("preview", 2.5),
     # This benchmark selects gVisor by label, on nodes that offer both levels.
@@ -77,6 +78,7 @@ NGINX = Reference("nginx", "nginx to .*")
 ETCD = Reference("etcd", "etcd, .*")
 OPENSSH = Reference("OpenSSH", "sshd on the host")
 SMALL_CLUSTER = Reference("3 nodes", raw_tables.SMALL_CLUSTER)
+DAYTONA_API = Reference("Daytona API", "Daytona API")
 IDLE = Reference("Idle", "idle")
 
 
@@ -167,6 +169,12 @@ ROWS = [
         "Run a command",
         "commands-and-files",
         *both(Source("operations", "a later command", RUNC, "≤ 0.067 ×"), RUNSC),
+    ),
+    Row(
+        "e2b-command",
+        "The same, as E2B's SDKs send it",
+        "commands-and-files",
+        Source("e2b", "second exec, E2B API", DAYTONA_API, "≤ 1.2 ×"),
     ),
     Row(
         "tree",
