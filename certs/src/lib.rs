@@ -17,4 +17,5 @@ pub mod system_roots;
 pub mod tls;
 
 mod pem;
+#[cfg_attr(windows, path = "private_file_windows.rs")]
 mod private_file;

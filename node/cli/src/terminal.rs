@@ -1,5 +1,6 @@
 //! Building blocks for terminal output. Unlike piped output, it may change between releases.
 
+#[cfg(unix)]
 pub mod keyboard;
 mod table;
 

@@ -1,13 +1,22 @@
 //! Private directories and atomic file writes.
+//!
+//! Windows has no modes. There, files inherit the ACL of their directory, which is private in a user's profile.
 
 use std::io::Write;
+#[cfg(unix)]
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
 
 /// Creates a directory with mode 0700. The Raft log, for example, contains sandboxes' environment variables.
+#[cfg(unix)]
 pub fn private_dir(path: &Path) -> std::io::Result<()> {
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o700))
+}
+
+#[cfg(windows)]
+pub fn private_dir(path: &Path) -> std::io::Result<()> {
+    std::fs::create_dir_all(path)
 }
 
 /// Writes a file that only this user can ever read.
@@ -21,14 +30,19 @@ pub fn write_public(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
 }
 
 /// Atomically replaces `path`, with an fsync before the rename. With concurrent writers, the last one wins.
+#[cfg_attr(windows, expect(unused_variables, reason = "Windows has no modes"))]
 fn replace(path: &Path, bytes: &[u8], mode: u32) -> std::io::Result<()> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    #[cfg(unix)]
     let mut file =
         tempfile::Builder::new().permissions(std::fs::Permissions::from_mode(mode)).tempfile_in(dir)?;
+    #[cfg(windows)]
+    let mut file = tempfile::NamedTempFile::new_in(dir)?;
     file.write_all(bytes)?;
     file.as_file().sync_all()?;
     file.persist(path)?;
-    std::fs::File::open(dir)?.sync_all()
+    // On Windows, `File::open` fails for a directory.
+    if cfg!(unix) { std::fs::File::open(dir)?.sync_all() } else { Ok(()) }
 }
 
 #[cfg(test)]

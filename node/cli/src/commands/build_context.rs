@@ -1,10 +1,9 @@
 //! Packs and uploads a Dockerfile's build context. The tar archive is reproducible, so an unchanged context
 //! is uploaded to a cluster only once.
 
+use std::ffi::OsStr;
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read, Seek, Write};
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -104,12 +103,12 @@ impl Packer<'_> {
         }
         names.sort();
         for name in names {
-            let path = subdir.join(name);
+            let path = join_with_slash(subdir, &name);
             if self.omit_ignore_file && path.as_os_str() == IGNORE_FILE {
                 continue;
             }
             let metadata = fs::symlink_metadata(self.dir.join(&path)).with_context(error_context)?;
-            let is_ignored = self.ignore.is_ignored(path.as_os_str().as_bytes());
+            let is_ignored = self.ignore.is_ignored(path.as_os_str().as_encoded_bytes());
             if !is_ignored {
                 self.add(&path, &metadata)?;
             }
@@ -126,7 +125,7 @@ impl Packer<'_> {
         let error_context =
             || format!("add {} to the build context (you can exclude it in {IGNORE_FILE})", source.display());
         let mut header = Header::new_gnu();
-        header.set_mode(metadata.permissions().mode() & 0o7777);
+        header.set_mode(mode_of(metadata));
         header.set_size(0);
         if metadata.is_dir() {
             header.set_entry_type(EntryType::Directory);
@@ -147,6 +146,23 @@ impl Packer<'_> {
             Ok(())
         }
     }
+}
+
+/// Ignore rules separate directories with `/`, also on Windows.
+fn join_with_slash(dir: &Path, name: &OsStr) -> PathBuf {
+    let separator = if dir.as_os_str().is_empty() { "" } else { "/" };
+    [dir.as_os_str(), name].join(OsStr::new(separator)).into()
+}
+
+#[cfg(unix)]
+fn mode_of(metadata: &Metadata) -> u32 {
+    std::os::unix::fs::PermissionsExt::mode(&metadata.permissions()) & 0o7777
+}
+
+/// Windows has no executable bit, so every file gets it, as with Docker.
+#[cfg(windows)]
+fn mode_of(_: &Metadata) -> u32 {
+    0o755
 }
 
 struct HashingWriter {

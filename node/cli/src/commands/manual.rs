@@ -12,12 +12,23 @@ pub fn run(api: &ApiArgs) -> anyhow::Result<()> {
     let api = resolve_api_url(api)?;
     let manual = format!("{}/docs/", api.strip_suffix("/api").unwrap_or(&api));
     print_line(&manual);
-    let has_desktop = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some());
-    if has_desktop && std::io::stdout().is_terminal() {
-        let opener =
-            Command::new("xdg-open").arg(&manual).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+    if let Some(program) = url_opener()
+        && std::io::stdout().is_terminal()
+    {
+        let opener = Command::new(program).arg(&manual).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         // Ignore errors, since the URL has already been printed.
         drop(opener);
     }
     Ok(())
+}
+
+fn url_opener() -> Option<&'static str> {
+    if cfg!(target_os = "macos") {
+        Some("open")
+    } else if cfg!(windows) {
+        Some("explorer")
+    } else {
+        let has_desktop = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some());
+        has_desktop.then_some("xdg-open")
+    }
 }

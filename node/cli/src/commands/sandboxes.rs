@@ -198,7 +198,9 @@ pub(super) async fn toolbox_url(client: &Client, sandbox: &str, suffix: &str) ->
 /// Copies files with scp. One of `from` and `to` is `SANDBOX:PATH`, and the other is a local path.
 async fn copy(client: &Client, from: &str, to: &str) -> Result<ExitCode> {
     let split = |side: &str| side.split_once(':').map(|(name, path)| (name.to_owned(), path.to_owned()));
-    let is_local = |side: &str| side.starts_with(['/', '.']) || !side.contains(':');
+    // On Windows, this includes `C:\dir`.
+    let has_root = |path: &str| std::path::Path::new(path).has_root();
+    let is_local = |side: &str| has_root(side) || side.starts_with('.') || !side.contains(':');
     let (sandbox, is_upload) = match (is_local(from), is_local(to)) {
         (true, false) => (to, true),
         (false, true) => (from, false),
@@ -208,7 +210,7 @@ async fn copy(client: &Client, from: &str, to: &str) -> Result<ExitCode> {
     let ssh = SshConfig::prepare(client, &name).await?;
     let remote = format!("{HOST}:{path}");
     // Without the `./` prefix, scp would parse a local path with a colon as `HOST:PATH`.
-    let local = |path: &str| if path.starts_with('/') { path.to_owned() } else { format!("./{path}") };
+    let local = |path: &str| if has_root(path) { path.to_owned() } else { format!("./{path}") };
     let (from, to) = if is_upload { (local(from), remote) } else { (remote, local(to)) };
     ssh.exec("scp", &["-r", "-q"], &[&from, &to])
 }

@@ -1,6 +1,6 @@
 //! Paths and wildcards of COPY's sources, and `.dockerignore`.
 
-use globset::{GlobBuilder, GlobMatcher};
+use globset::{Candidate, GlobBuilder, GlobMatcher};
 
 use atoll_api::text::{decode, normalize_newlines};
 
@@ -33,8 +33,7 @@ impl Pattern {
     }
 
     pub fn matches(&self, path: &[u8]) -> bool {
-        use std::os::unix::ffi::OsStrExt;
-        !path.is_empty() && self.0.is_match(std::ffi::OsStr::from_bytes(path))
+        !path.is_empty() && self.0.is_match_candidate(&Candidate::from_bytes(path))
     }
 }
 

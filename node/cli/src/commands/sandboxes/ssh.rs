@@ -4,6 +4,7 @@
 //! because a sandbox's tokens are limited, and on an older cluster a new token closes the previous one's sessions.
 
 use std::fs::File;
+#[cfg(unix)]
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -67,8 +68,18 @@ impl SshConfig {
     }
 
     /// Replaces this process with `program`, so that it receives signals directly. Returns only on failure.
+    #[cfg(unix)]
     pub fn exec(&self, program: &str, options: &[&str], args: &[&str]) -> Result<ExitCode> {
         Err(self.command(program, options, args).exec()).with_context(|| spawn_error(program))
+    }
+
+    /// Runs `program` and returns its exit status, because Windows cannot replace a process.
+    #[cfg(windows)]
+    pub fn exec(&self, program: &str, options: &[&str], args: &[&str]) -> Result<ExitCode> {
+        // Ctrl-C reaches every process of the console, and only `program` should act on it.
+        let _ignored = tokio::signal::windows::ctrl_c().context("listen for Ctrl-C")?;
+        let status = self.command(program, options, args).status().with_context(|| spawn_error(program))?;
+        Ok(super::exec::exit_code(status.code().map(i64::from)))
     }
 
     pub fn command(&self, program: &str, options: &[&str], args: &[&str]) -> Command {

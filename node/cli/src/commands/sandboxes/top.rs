@@ -9,9 +9,9 @@ use anyhow::{Context, Result};
 use atoll_api::percent;
 use atoll_api_rest::MetricsResponse;
 use atoll_portable::signals;
+use console::Term;
 use futures_util::StreamExt;
 use reqwest::Method;
-use rustix::termios::tcgetwinsize;
 use serde::Serialize;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
@@ -22,6 +22,7 @@ use crate::client::{Client, partial, str_field};
 use crate::output::{Table, format_size, sanitize, show};
 use crate::progress::with_spinner;
 use crate::terminal;
+#[cfg(unix)]
 use crate::terminal::keyboard::QuitKey;
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
@@ -96,7 +97,10 @@ async fn watch(stop: CancellationToken, sample: impl AsyncFn() -> Result<Sample>
     // Sample before entering the alternate screen, so that an initial error stays visible.
     sample().await?;
     let _screen = Screen::enter()?;
+    #[cfg(unix)]
     let quit_key = QuitKey::listen(stop.clone());
+    #[cfg(windows)]
+    let quit_key = None::<()>;
     let help = format!("Press {} to quit.", if quit_key.is_some() { "q" } else { "Ctrl-C" });
     draw(vec![format!("Collecting metrics. {help}")])?;
     let mut wait = FIRST_SAMPLE_INTERVAL;
@@ -123,6 +127,9 @@ struct Screen;
 
 impl Screen {
     fn enter() -> Result<Screen> {
+        // This query also makes the console interpret escape sequences.
+        #[cfg(windows)]
+        Term::stdout().features().colors_supported();
         io::stdout().write_all(ENTER_ALT_SCREEN.as_bytes()).context("use the terminal")?;
         Ok(Screen)
     }
@@ -135,10 +142,8 @@ impl Drop for Screen {
 }
 
 fn draw(lines: Vec<String>) -> Result<()> {
-    let (width, height) = match tcgetwinsize(io::stdout()) {
-        Ok(size) if size.ws_row > 0 => (usize::from(size.ws_col), usize::from(size.ws_row)),
-        _ => (80, 24),
-    };
+    let (rows, columns) = Term::stdout().size();
+    let (width, height) = (usize::from(columns), usize::from(rows));
     let screen = format!("{HOME}{}{CLEAR_BELOW}", fit_to_screen(lines, width, height).join("\r\n"));
     io::stdout().write_all(screen.as_bytes()).and_then(|()| io::stdout().flush()).context("draw")
 }
