@@ -7,12 +7,13 @@
 #     --out DIR             a new or empty directory; default: target/artifacts/VERSION
 #     --binary PATH         packs this binary instead of building one
 #     --include DIR         adds the output of deploy/package.sh on a machine of another architecture
-#     --without PART,…      leaves out parts, for a test build: image, chart, python, typescript, client
+#     --without PART,…      leaves out parts, for a test build: image, chart, python, typescript, client,
+#                           or only the client for macos or windows
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 . "$root/deploy/release/settings.sh"
-PARTS=(image chart python typescript client)
+PARTS=(image chart python typescript client macos windows)
 
 usage() { die "usage: $0 --key FILE [--download-url URL] [--out DIR] [--binary PATH] [--include DIR] [--without PART,…]"; }
 includes() { [[ ,$without, != *,$1,* ]]; }
@@ -53,6 +54,16 @@ build_typescript() {
   cp -r "$root"/sdk/typescript/{src,package.json,tsconfig.json} "$root/LICENSE" "$scratch/typescript/"
   (cd "$scratch/typescript" && npm pack --silent --pack-destination "$out" >/dev/null)
   tar -tzf "$out/atoll-sdk-$version.tgz" package/dist/index.js >/dev/null || die "the TypeScript package was not compiled"
+}
+
+build_clients() {
+  local client=$root/deploy/release/client.sh
+  timed client "$client" "$out"
+  if includes macos; then
+    timed "macos arm64" "$client" "$out" aarch64-apple-darwin
+    timed "macos amd64" "$client" "$out" x86_64-apple-darwin
+  fi
+  if includes windows; then timed windows "$client" "$out" x86_64-pc-windows-gnu; fi
 }
 
 version=$(release_version)
@@ -98,7 +109,7 @@ for part in chart python typescript; do
 done
 timed packages build_packages
 # deploy/package.sh would delete the client's tarball, so it runs first.
-if includes client; then timed client "$root/deploy/release/client.sh" "$out"; fi
+if includes client; then build_clients; fi
 for directory in "${included[@]}"; do include_packages "$directory"; done
 say "writing the software bill of materials"
 timed sbom python3 -B "$root/deploy/release/sbom.py" "$version" "$out"

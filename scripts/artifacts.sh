@@ -25,7 +25,7 @@ missing=() vm=()
 [ "$arch" != amd64 ] || vm=("atoll-vm_${version}_$arch.deb" "atoll-vm-$version-linux-$arch.tar.gz")
 for file in atoll{,-base}_"${version}_$arch.deb" "atoll-$version-linux-$arch.tar.gz" "atoll-base-$version-linux-$arch.tar" \
   "atoll-image-$version-$arch.tar" "atoll-$version-$arch.cdx.json" "$chart" "$wheel" "$npm_package" install.sh \
-  "atoll-cli-$version-linux-$arch.tar.gz" "${vm[@]}"; do
+  "atoll-cli-$version-linux-$arch.tar.gz" "atoll-cli-$version"-{macos-{arm64,amd64}.tar.gz,windows-amd64.zip} "${vm[@]}"; do
   grep -qF "  $file" SHA256SUMS || missing+=("$file")
 done
 [ ${#missing[@]} = 0 ] || die "the release lacks ${missing[*]}"
