@@ -1,9 +1,9 @@
 //! Releases the pages of the executable that are only needed during startup.
 #![allow(unsafe_code)]
 
-/// Unmaps the executable's code and constants, so that the kernel can evict pages that only startup touched:
-/// the embedded daemon, the argument parser and the OpenAPI generator. Pages that are used again are faulted
-/// back in from the page cache.
+/// Unmaps the executable's code and constants, so that the node's resident set omits pages that only startup
+/// touched: the embedded daemon, the argument parser and the OpenAPI generator. Pages that are used again are
+/// faulted back in from the page cache, where the runner keeps them.
 pub fn unmap_program() {
     // Linker-defined symbols. All data that is ever written, including relocations, lies after `etext`.
     unsafe extern "C" {

@@ -9,6 +9,7 @@ pub mod oom_score;
 pub mod parent;
 pub mod priority;
 pub mod privileges;
+mod program_pages;
 pub mod runner;
 pub mod runtimes;
 pub mod service_manager;

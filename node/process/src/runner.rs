@@ -63,6 +63,7 @@ pub fn run(
         }
         ensure_owned_by_root(&args.config, node)?;
         crate::oom_score::protect();
+        crate::program_pages::lock();
         // Sandboxes inherit the hard limit, and gVisor needs descriptors for every watched directory.
         crate::privileges::raise_file_limit();
         let parent_watch = parent::watch(args.parent, &cancel)?;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -16,6 +17,7 @@ use crate::harness::world::World;
 
 pub const TESTS: &[TestCase] = &[
     ("node_runs_without_privileges", node_is_unprivileged),
+    ("runner_locks_the_program_in_memory", program_is_locked),
     ("runner_socket_rejects_other_users", other_users),
     ("a_killed_dev_leaves_nothing_behind", killed_dev),
     ("a_command_outlives_its_client_and_its_node", outliving_command),
@@ -51,6 +53,16 @@ fn node_is_unprivileged(world: &World) {
         assert_eq!(runner["Uid"].split_whitespace().next(), Some("0"));
         assert!(runner["Name"].contains("atoll") && node["Name"].contains("atoll"));
     }
+}
+
+fn program_is_locked(world: &World) {
+    let pids = [world.cluster.pid(0), world.cluster.runner_pid(0).unwrap()];
+    let inodes = pids.map(|pid| std::fs::metadata(format!("/proc/{pid}/exe")).unwrap().ino());
+    let [node, runner] = pids.map(status);
+    let kib = |value: &str| value.trim_end_matches(" kB").parse::<u64>().unwrap();
+
+    assert_eq!(inodes[0], inodes[1], "the node must run the file that the runner has locked");
+    assert!(kib(&runner["VmLck"]) >= kib(&node["VmExe"]) + kib(&node["VmLib"]), "{}", runner["VmLck"]);
 }
 
 fn other_users(world: &World) {
