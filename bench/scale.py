@@ -19,10 +19,11 @@ from pathlib import Path
 from statistics import mean, median, quantiles
 from typing import Any
 
-from dev_cluster import ApiError, Client, Cluster, dev_cluster, wait_until
+from dev_cluster import ApiError, Client, Cluster, dev_cluster, start_cluster, wait_until
 
 BASELINE_NODES = 3
 CLIENTS = 16
+SECOND_BASE_PORT = 21_000
 LATENCY_SAMPLES = 30
 # New sandboxes have their disks checked after 5, 15 and 35 s, and from 75 s on once per minute. After this
 # delay, each minute contains one check of every sandbox.
@@ -195,6 +196,44 @@ def spread(args: argparse.Namespace) -> None:
             report(f"{name}: QUIC handshakes", handshakes / args.creates, "per sandbox")
 
 
+def random_path_ms(cluster: Cluster, nodes: list[Any], rng: random.Random) -> float:
+    """Returns the latency of a create in a random region and a first command, each through one of `nodes`."""
+    create_entry, command_entry, target = rng.choices(nodes, k=3)
+    with (
+        closing(Client(create_entry["http"], cluster.key)) as first,
+        closing(Client(command_entry["http"], cluster.key)) as second,
+    ):
+        start = time.monotonic()
+        sandbox = first.create(target=target["region"])
+        assert second.run(sandbox, "echo ready") == "ready"
+        elapsed = time.monotonic() - start
+        first.delete(sandbox)
+    return elapsed * 1000
+
+
+def contention(args: argparse.Namespace) -> None:
+    """The workload of `spread` with both clusters up, so that the large cluster's load delays both."""
+    rng = random.Random(args.seed)
+    small_options = [f"--nodes={BASELINE_NODES}", f"--base-port={SECOND_BASE_PORT}", "--sandboxes-max=100"]
+    with start_cluster(args.atoll, *small_options) as small, dev_cluster(args.atoll, args.nodes, args.regions) as large:
+        for cluster in small, large:
+            for node in cluster.nodes:
+                random_path_ms(cluster, [node], rng)
+        time.sleep(SETTLE_S)
+        # The connections among a few nodes stay open.
+        few = list({node["region"]: node for node in large.nodes}.values())[:BASELINE_NODES]
+        for name, entries in ("any node", large.nodes), (f"{len(few)} nodes of different regions", few):
+            # Two clusters and two choices of entry nodes share the creates.
+            handshakes, count = large.mesh_handshakes(), math.ceil(args.creates / 4)
+            samples: dict[int, list[float]] = defaultdict(list)
+            for cluster, choices in [(large, entries), (small, small.nodes)] * count:
+                samples[len(cluster.nodes)].append(random_path_ms(cluster, choices, rng))
+                time.sleep(args.pause)
+            report(f"{args.nodes} nodes, through {name}", median(samples[args.nodes]), "ms")
+            report("… QUIC handshakes", (large.mesh_handshakes() - handshakes) / count, "per sandbox")
+            report(f"… {BASELINE_NODES} nodes at the same time", median(samples[BASELINE_NODES]), "ms")
+
+
 def idle(args: argparse.Namespace) -> None:
     """The CPU usage of idle nodes and sandboxes."""
     for name, atoll in interleaved_builds(args):
@@ -290,19 +329,19 @@ def job(args: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    scenarios = {scenario.__name__: scenario for scenario in (nodes, spread, idle, create, churn, job)}
+    scenarios = {scenario.__name__: scenario for scenario in (nodes, spread, contention, idle, create, churn, job)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("scenarios", nargs="+", choices=scenarios)
     parser.add_argument("--atoll", default="target/release/atoll", help="the build to measure")
     parser.add_argument("--reference", help="idle, create, churn: a build to compare with")
     parser.add_argument("--rounds", type=int, default=2, help="nodes, spread, idle, create, churn: repetitions")
     parser.add_argument("--seconds", type=float, default=60, help="nodes, spread, idle, churn: length of a measurement")
-    parser.add_argument("--nodes", type=int, default=50, help="nodes, spread: cluster size, at least 3 per region")
-    parser.add_argument("--regions", type=int, default=5, help="nodes, spread: number of regions")
-    parser.add_argument("--creates", type=int, default=400, help="spread: number of sandboxes, at least 2")
-    parser.add_argument("--pause", type=float, default=REFILL_S, help="spread: seconds between two sandboxes")
+    parser.add_argument("--nodes", type=int, default=50, help="nodes, spread, contention: at least 3 per region")
+    parser.add_argument("--regions", type=int, default=5, help="nodes, spread, contention: number of regions")
+    parser.add_argument("--creates", type=int, default=400, help="spread, contention: number of sandboxes, at least 2")
+    parser.add_argument("--pause", type=float, default=REFILL_S, help="spread, contention: seconds between sandboxes")
     parser.add_argument("--local-creates", action="store_true", help="spread: create in the entry node's region")
-    parser.add_argument("--seed", type=int, default=0, help="spread: seed for the choice of nodes")
+    parser.add_argument("--seed", type=int, default=0, help="spread, contention: seed for the choice of nodes")
     parser.add_argument("--sandboxes", type=int, default=1000, help="idle: number of sandboxes")
     parser.add_argument("--tasks", type=int, default=32_000, help="job: number of creates")
     parser.add_argument("--capacity", type=int, default=500, help="job: sandboxes that fit at a time")
