@@ -29,9 +29,9 @@ PYTHONPATH=scripts python3 -B -m unittest --quiet scripts/tests/test_run_tests.p
 say "the soak test's file model"
 python3 -B -m unittest discover --quiet --start-directory node/tests/soak
 
-say "the benchmark tools and their summary"
+say "the benchmark tools, their table and their chart"
 python3 -B -m unittest --quiet scripts/tests/test_bench_results.py
-python3 bench/summary.py --check
+python3 -B bench/render.py --check
 
 say "cargo deny"
 # Advisories need databases from the internet, so scripts/advisories.py checks them before a release.
