@@ -71,6 +71,12 @@ class Bus:
         arguments = GLib.Variant("(s)", (name,))
         return self.call(bus, "DBus", "GetConnectionUnixProcessID", arguments, "org.freedesktop.")[0]
 
+    def role(self, node):
+        return self.call(node, "Accessible", "GetRoleName")[0]
+
+    def name(self, node):
+        return self.property(node, "Accessible", "Name")[:TEXT_MAX].strip()
+
     def children(self, node):
         return [child for child in self.call(node, "Accessible", "GetChildren")[0] if child[1] != NOTHING]
 
@@ -116,8 +122,8 @@ class Walk:
         try:
             described = {
                 "id": "%s:%s" % node,
-                "role": bus.call(node, "Accessible", "GetRoleName")[0],
-                "name": bus.property(node, "Accessible", "Name")[:TEXT_MAX].strip(),
+                "role": bus.role(node),
+                "name": bus.name(node),
                 "description": bus.property(node, "Accessible", "Description")[:TEXT_MAX],
                 "states": bus.states(node),
             }
@@ -134,6 +140,13 @@ class Walk:
         except GLib.Error as error:
             self.note(node, error)
             return None
+
+    def matches(self, node, condition):
+        try:
+            return node[0] not in self.silent and condition(node)
+        except GLib.Error as error:
+            self.note(node, error)
+            return False
 
     def children(self, node):
         try:
@@ -235,14 +248,21 @@ def find(bus, ask):
     if odd:
         raise Refused("no state %r; there are %s" % (sorted(odd)[0], ", ".join(STATES)))
     fits = name_filter(ask.get("name"), ask.get("nameMatch") or "substring")
+
+    def condition(node):
+        # Each attribute costs a D-Bus call, so reading all of them would limit a search to a few windows.
+        return (
+            (not role or plain(bus.role(node)) == role)
+            and (not ask.get("name") or fits(bus.name(node)))
+            and (not states or states <= set(bus.states(node)))
+        )
+
     walk = Walk(bus, ask)
     matches, waiting = [], [(root(bus, walk, ask.get("scope") or "focused", ask.get("pid")), 0)]
     while waiting and walk.may_go_on():
         node, depth = waiting.pop()
-        described = walk.describe(node)
-        if described is None:
-            continue
-        if (not role or plain(described["role"]) == role) and fits(described["name"]) and states <= set(described["states"]):
+        described = walk.describe(node) if walk.matches(node, condition) else None
+        if described is not None:
             if len(matches) == limit:
                 walk.truncated = True
                 break

@@ -418,6 +418,26 @@ async fn accessibility_tree_can_be_read_and_modified() {
     recording.expect_error(409, "RECORDING_CAPTURE_FAILED");
 }
 
+/// A search has a time limit, so each D-Bus call per node reduces how much of the desktop it covers.
+#[tokio::test]
+#[ignore = "deploy/test.sh desktop"]
+async fn accessibility_search_reads_only_the_attributes_that_it_filters_by() {
+    let desktop = TestDesktop::started().await;
+    let log = desktop.home().join("calls.log");
+    let address = "dbus-send --print-reply=literal --dest=org.a11y.Bus /org/a11y/bus org.a11y.Bus.GetAddress";
+    desktop.open(&format!("sh -c 'dbus-monitor --profile --address $({address}) >{}'", log.display())).await;
+    let calls = || std::fs::read_to_string(&log).unwrap_or_default();
+    eventually("the monitor is connected", async || calls().contains("NameLost")).await;
+
+    let found = desktop.post_ok("a11y/find", json!({ "scope": "all", "role": "no such role" })).await;
+
+    assert_eq!(found["matches"], json!([]));
+    eventually("the search is in the log", async || calls().matches("GetRoleName").count() > 5).await;
+    for method in ["GetState", "GetInterfaces", "GetExtents"] {
+        assert!(!calls().contains(method), "{}", calls());
+    }
+}
+
 #[tokio::test]
 #[ignore = "deploy/test.sh desktop"]
 async fn recording_produces_a_playable_video() {
