@@ -181,16 +181,16 @@ def root(bus, walk, scope, pid):
     applications = [tuple(child) for child in walk.children(REGISTRY)]
     if scope == "pid":
         if pid is None:
-            raise Refused("with scope pid, pid is the number of a process")
+            raise Refused("pid is required if scope is pid")
         for application in applications:
             try:
                 if bus.pid(application[0]) == pid:
                     return application
             except GLib.Error:
                 continue
-        raise Unknown("process %d shows nothing, or does not describe it" % pid)
+        raise Unknown("process %d has no accessibility tree" % pid)
     if scope != "focused":
-        raise Refused("scope is focused, pid or all")
+        raise Refused("scope must be focused, pid or all")
     hidden = None
     for application in applications:
         for window in walk.children(application):
@@ -204,18 +204,18 @@ def root(bus, walk, scope, pid):
                 walk.note(window, error)
     if hidden is not None:
         return hidden
-    raise Unknown("no application that describes itself has the focus")
+    raise Unknown("no application with an accessibility tree has the focus; try the scope all")
 
 
 def tree(bus, ask):
     depth = -1 if ask.get("maxDepth") is None else ask["maxDepth"]
     if depth < -1:
-        raise Refused("maxDepth is at least 0, or -1 for all")
+        raise Refused("maxDepth must be at least 0, or -1 for no limit")
     walk = Walk(bus, ask)
     start = root(bus, walk, ask.get("scope") or "focused", ask.get("pid"))
     grown = walk.tree(start, DEPTH_MAX if depth == -1 else min(depth, DEPTH_MAX))
     if grown is None:
-        raise Unknown("the application has gone, or does not answer")
+        raise Unknown("the application has exited or does not respond")
     return {"root": grown, "truncated": walk.truncated}
 
 
@@ -225,7 +225,7 @@ def plain(word):
 
 def name_filter(name, match):
     if match not in ("exact", "substring", "regex"):
-        raise Refused("nameMatch is exact, substring or regex")
+        raise Refused("nameMatch must be exact, substring or regex")
     if not name:
         return lambda found: True
     if match == "exact":
@@ -235,18 +235,18 @@ def name_filter(name, match):
     try:
         pattern = re.compile(name)
     except (re.error, OverflowError, RecursionError) as error:
-        raise Refused("name is no regular expression: %s" % error)
+        raise Refused("name is not a valid regular expression: %s" % error)
     return lambda found: pattern.search(found) is not None
 
 
 def find(bus, ask):
     limit = 100 if ask.get("limit") is None else ask["limit"]
     if not 1 <= limit <= 1000:
-        raise Refused("limit is from 1 to 1000")
+        raise Refused("limit must be between 1 and 1000")
     role, states = plain(ask.get("role") or ""), {plain(state) for state in ask.get("states") or []}
     odd = states.difference(STATES)
     if odd:
-        raise Refused("no state %r; there are %s" % (sorted(odd)[0], ", ".join(STATES)))
+        raise Refused("unknown state %r; expected one of %s" % (sorted(odd)[0], ", ".join(STATES)))
     fits = name_filter(ask.get("name"), ask.get("nameMatch") or "substring")
 
     def condition(node):
@@ -275,14 +275,14 @@ def find(bus, ask):
 def parse(identifier):
     parts = ID.fullmatch(identifier)
     if parts is None or len(identifier) > 500 or not GLib.Variant.is_object_path(parts[2]):
-        raise Refused("id is what the tree or a search says, like :1.7:/org/a11y/atspi/accessible/3")
+        raise Refused("id must come from the tree or a search, such as :1.7:/org/a11y/atspi/accessible/3")
     return parts[1], parts[2]
 
 
 def focus(bus, ask):
     node = parse(ask["id"])
     if "Component" not in bus.interfaces(node) or not bus.call(node, "Component", "GrabFocus")[0]:
-        raise Refused("this node can't have the focus")
+        raise Refused("this node cannot take the focus")
 
 
 def invoke(bus, ask):
@@ -290,12 +290,12 @@ def invoke(bus, ask):
     names = [action[0] for action in bus.call(node, "Action", "GetActions")[0]] if "Action" in bus.interfaces(node) else []
     wanted = ask.get("action")
     if not names:
-        raise Refused("this node has no action")
+        raise Refused("this node has no actions")
     matching = [number for number, name in enumerate(names) if not wanted or plain(name) == plain(wanted)]
     if not matching:
-        raise Refused("no action %r; there are %s" % (wanted, ", ".join(names)))
+        raise Refused("unknown action %r; expected one of %s" % (wanted, ", ".join(names)))
     if not bus.call(node, "Action", "DoAction", GLib.Variant("(i)", (matching[0],)))[0]:
-        raise Refused("the program did not do it")
+        raise Refused("the application did not perform the action")
 
 
 def set_value(bus, ask):
@@ -303,15 +303,15 @@ def set_value(bus, ask):
     interfaces = bus.interfaces(node)
     if "EditableText" in interfaces:
         if not bus.call(node, "EditableText", "SetTextContents", GLib.Variant("(s)", (value,)))[0]:
-            raise Refused("this text can't be changed")
+            raise Refused("this text is read-only")
     elif "Value" in interfaces:
         try:
             number = float(value)
         except ValueError:
-            raise Refused("the value of this node is a number")
+            raise Refused("the value of this node must be a number")
         bus.set_property(node, "Value", "CurrentValue", GLib.Variant("d", number))
     else:
-        raise Refused("this node has no value that could be set")
+        raise Refused("this node has no value to set")
 
 
 ANSWERS = {"tree": tree, "find": find, "focus": focus, "invoke": invoke, "value": set_value}
@@ -331,12 +331,12 @@ def answer(bus, ask):
     except GLib.Error as error:
         name = Gio.DBusError.get_remote_error(error)
         if error.matches(Gio.io_error_quark(), Gio.IOErrorEnum.TIMED_OUT):
-            return {"unknown": "the program does not answer"}
+            return {"unknown": "the application does not respond"}
         if name in GONE:
-            return {"unknown": "there is no such node, or no more"}
+            return {"unknown": "the node does not exist; search for it again"}
         if name is not None:
-            return {"refused": "the program refuses: %s" % error.message}
-        return {"unavailable": "the accessibility bus does not answer: %s" % error.message}
+            return {"refused": "the application rejected the request: %s" % error.message}
+        return {"unavailable": "the accessibility bus does not respond: %s" % error.message}
 
 
 def main():
@@ -345,7 +345,7 @@ def main():
         try:
             bus = bus or Bus()
         except GLib.Error as error:
-            said = {"unavailable": "there is no accessibility bus: %s" % error.message}
+            said = {"unavailable": "cannot connect to the accessibility bus: %s" % error.message}
         else:
             said = answer(bus, json.loads(line))
         print(json.dumps(said), flush=True)
