@@ -229,10 +229,10 @@ impl World {
             json!({ "command": command, "runAsync": true }),
         );
         started.expect(202);
-        let probe = format!(
-            "for i in $(seq 200); do (exec 3<>/dev/tcp/127.0.0.1/{port}) 2>/dev/null && exit 0; sleep 0.05; done; exit 1"
-        );
-        assert_eq!(self.exec(0, sandbox, &format!("bash -c '{probe}'")).0, 0, "nothing listens on {port}");
+        self.eventually(Duration::from_secs(60), || {
+            let (code, output) = self.exec(0, sandbox, &format!("bash -c ': <>/dev/tcp/127.0.0.1/{port}'"));
+            (code == 0, output)
+        });
     }
 
     /// Polls until the condition holds. On timeout, panics with the last observed value.
