@@ -10,6 +10,8 @@
 # ATOLL_VM_KEEP names a directory in which the machine keeps running. Later calls run their trials on that machine, without
 # installing again. To stop it, kill the process in DIRECTORY/qemu.pid.
 #
+# ATOLL_VM_TIMEOUT limits each trial, in seconds. The default is 1800, or 3600 for `overcommit`.
+#
 # ATOLL_BINARY names the program; without it, it is the release build. An unoptimized one takes some minutes more. ATOLL_PACKAGES names
 # a folder of deploy/package.sh for the trial `container`, which else makes one.
 set -euo pipefail
@@ -105,7 +107,7 @@ passed=0 skipped=0
 case ${1:-} in
   --all) for suite in "${HOSTS[@]}"; do try_host "$suite" "${ALL[@]}"; try "$suite" upgrade; try "$suite" package; done; try bookworm container; try bookworm pod ;;
   upgrade | package | container | pod | kvm) try "${SUITE:-bookworm}" "$1" ;;
-  overcommit) try "${SUITE:-bookworm}" install "$1" ;;
+  overcommit) SECONDS_PER_TRIAL=${ATOLL_VM_TIMEOUT:-3600} try "${SUITE:-bookworm}" install "$1" ;;
   "") for suite in ${SUITE:-"${HOSTS[@]}"}; do try_host "$suite" "${SHORT[@]}"; done ;;
   *) try_host "${SUITE:-bookworm}" "$@" ;;
 esac

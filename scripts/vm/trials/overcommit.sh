@@ -30,6 +30,7 @@ for ((number = 1; number <= count; number++)); do
   run "$id" "setsid python3 -c \"$program\" >log 2>&1 &"
   until_prints 300 filled run "$id" 'cat log'
   if ((number % 4 == 0)); then ask -X POST "$api/api/sandbox/$id/pause" >/dev/null; fi
+  if ((number % 8 == 0)); then note "$number of $count heaps are filled"; fi
 done
 note "$count sandboxes of $heap_mib MiB in $node_mib MiB; swap used: $(swapon --show=USED --noheadings)"
 
