@@ -25,7 +25,7 @@ for_arm64() {
 }
 
 make_root() {
-  local kernel deb folder
+  local kernel deb folder program
   mkdir -p "$work"/apt/{lists,archives}/partial "$tree"/{dev,proc,sys,run,tmp,root}
   for_arm64 apt-get update
   for_arm64 apt-get install --download-only --yes --no-install-recommends "$package" busybox-static kmod mount
@@ -38,8 +38,8 @@ make_root() {
     dpkg-deb --fsys-tarfile "$deb" | tar -C "$tree" --keep-directory-symlink -x
   done
   depmod --basedir "$tree" "$release"
-  # The runner needs `cat`, from the essential package coreutils, which this tree lacks.
-  [ -e "$tree/usr/bin/cat" ] || ln -s busybox "$tree/usr/bin/cat"
+  # The runner needs these programs from the essential package coreutils, which this tree lacks.
+  for program in cat cp; do [ -e "$tree/usr/bin/$program" ] || ln -s busybox "$tree/usr/bin/$program"; done
   ln -s iptables-nft "$tree/usr/sbin/iptables"
   cat "$tree"/usr/share/ca-certificates/mozilla/*.crt >"$tree/etc/ssl/certs/ca-certificates.crt"
   install "$here/arm64-guest.sh" "$tree/trial"
