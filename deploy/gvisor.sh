@@ -11,15 +11,18 @@ VERSION=v0.0.0-20261203234649-79e94b173005
 MODULE=gvisor.dev/gvisor
 PROGRAMS=("$MODULE/runsc" "$MODULE/runsc/cmd/sentry")
 GENERATOR=$(dirname "$script")/gvisor-seccomp.go
+STUB_FILTERS=$(dirname "$script")/gvisor-stub-filters.go
 umask 022
 
 # Adds the precompiled seccomp filters that upstream's own build generates to a copy of the source. The generator
 # has to run on the target architecture, so a cross build compiles its filters whenever a sandbox starts instead.
 precompile_filters() {
   local source
-  [ "$machine" = "$(uname -m)" ] || return 0
   source=$(go list -m -f '{{.Dir}}' $MODULE) && rm -rf gvisor && cp -r --no-preserve=mode "$source" gvisor &&
-    cp "$GENERATOR" generator.go && go mod edit -replace $MODULE=./gvisor && CGO_ENABLED=0 go run -trimpath generator.go gvisor
+    go mod edit -replace $MODULE=./gvisor || return
+  [ "$machine" = x86_64 ] || cp "$STUB_FILTERS" gvisor/pkg/sentry/platform/systrap/stubfilter_precompiled.go || return
+  [ "$machine" = "$(uname -m)" ] || return 0
+  cp "$GENERATOR" generator.go && CGO_ENABLED=0 go run -trimpath generator.go gvisor
 }
 
 # Builds the helper binaries that runsc cannot start a sandbox without. Atoll uses none of the optional ones.
@@ -38,7 +41,7 @@ print_licences() {
   local modules name source file
   modules=$(CGO_ENABLED=0 go list -deps -f '{{with .Module}}{{.Path}}@{{.Version}} {{.Dir}}{{end}}' "${PROGRAMS[@]}" | sort -u) || return
   echo "runsc and gvisor-bin are built from the unmodified source of gVisor (https://gvisor.dev), Copyright The gVisor Authors."
-  echo "The build may regenerate its two filter_precompiled.go files from gVisor's own seccomp rules."
+  echo "The build may replace its *filter_precompiled.go files with ones that are derived from gVisor's own seccomp rules."
   echo "They contain the following Go modules, under these licences."
   while read -r name source; do
     [ -n "$name" ] || continue
@@ -59,7 +62,7 @@ build() {
     arm64 | aarch64) machine=aarch64 GOARCH=arm64 ;;
     *) die "gVisor supports only amd64 and arm64, and not $1" ;;
   esac
-  cached=$(cache_dir)/gvisor/$GOARCH-$(cat "$script" "$GENERATOR" - <<<"$GO" | sha256sum | cut -c1-12)
+  cached=$(cache_dir)/gvisor/$GOARCH-$(cat "$script" "$GENERATOR" "$STUB_FILTERS" - <<<"$GO" | sha256sum | cut -c1-12)
   [ ! -d "$cached" ] || return 0
   if [ $machine = "$(uname -m)" ]; then compiler=gcc; else compiler=$machine-linux-gnu-gcc; fi
   command -v "$compiler" >/dev/null || die "building gVisor requires $compiler; install it, and run this again"

@@ -60,6 +60,11 @@ set_up_machine
 make_snapshot
 note "$(uname -srm), $(atoll --version)"
 atoll doctor || fail "atoll doctor reported a problem"
+# In emulation, gVisor boots too slowly for the node's deadlines, so it is tested alone and then removed.
+kernel=$(/usr/lib/atoll/gvisor/runsc --network=none --ignore-cgroups --host-settings=ignore 'do' /bin/busybox dmesg 2>&1) || true
+echo "$kernel" | grep -q 'Starting gVisor' || fail "gVisor does not run a command: $kernel"
+note "gVisor runs a command"
+rm -r /usr/lib/atoll/gvisor
 atoll dev --data-dir /root/dev --ready-file /root/ready.json >/root/dev.log 2>&1 &
 dev=$!
 until [ -s /root/ready.json ]; do
