@@ -381,6 +381,21 @@ impl DevCluster {
         Ok(())
     }
 
+    /// Sends SIGTERM to `atoll dev`, and fails unless it exits successfully.
+    pub fn stop_dev(&mut self) -> Result<()> {
+        let DevCluster { dev, restarted, runners, .. } = self;
+        let result = terminate(dev, || {
+            reap(restarted);
+            for runner in runners.get_mut() {
+                let _ = runner.try_wait();
+            }
+        });
+        if !matches!(result, Ok(true)) {
+            bail!("atoll dev did not stop cleanly ({result:?}):\n{}", self.output().unwrap_or_default());
+        }
+        Ok(())
+    }
+
     /// Sends SIGKILL to `atoll dev` itself, so that it cannot clean up. Returns the PIDs of the nodes and
     /// runners.
     pub fn kill_dev(&mut self) -> Result<Vec<u32>> {
@@ -416,20 +431,12 @@ impl DevCluster {
 
 impl Drop for DevCluster {
     fn drop(&mut self) {
-        let DevCluster { dev, restarted, runners, dir, .. } = self;
-        if matches!(dev.try_wait(), Ok(Some(_))) {
-            // A test has already killed `atoll dev`.
+        if matches!(self.dev.try_wait(), Ok(Some(_))) {
+            // A test has already stopped or killed `atoll dev`.
             return;
         }
-        let result = terminate(dev, || {
-            reap(restarted);
-            for runner in runners.get_mut() {
-                let _ = runner.try_wait();
-            }
-        });
-        if !matches!(result, Ok(true)) {
-            let log = fs::read_to_string(dir.path().join("dev.log")).unwrap_or_default();
-            eprintln!("atoll dev did not stop cleanly ({result:?}):\n{log}");
+        if let Err(error) = self.stop_dev() {
+            eprintln!("{error}");
         }
     }
 }

@@ -352,9 +352,11 @@ async fn tear_down(nodes: &mut [Member], ready_file: Option<&Path>, daemon: Load
     }
     member::stop(nodes, Member::node_pids).await;
     let mut removed = Ok(());
-    for node in nodes.iter() {
+    for node in nodes.iter_mut() {
         // If one node fails here, the sandboxes of the others must still be removed.
-        removed = removed.and(node.remove_sandboxes(daemon).await);
+        let result = node.remove_sandboxes(daemon).await;
+        removed =
+            removed.and(result.with_context(|| format!("remove the sandboxes of {}", node.config.name)));
     }
     member::stop(nodes, Member::runner_pids).await;
     removed

@@ -20,6 +20,7 @@ pub const TESTS: &[TestCase] = &[
     ("runner_locks_the_program_in_memory", program_is_locked),
     ("runner_socket_rejects_other_users", other_users),
     ("a_killed_dev_leaves_nothing_behind", killed_dev),
+    ("dev_cleans_up_when_its_runner_is_not_listening", runner_without_socket),
     ("a_command_outlives_its_client_and_its_node", outliving_command),
 ];
 /// These tests run alone, because killing a runner affects all sandboxes of its node.
@@ -143,6 +144,21 @@ fn killed_dev(world: &World) {
         let alive: Vec<u32> = pids.iter().copied().filter(|pid| !process_has_exited(*pid)).collect();
         (alive.is_empty(), alive)
     });
+    assert!(process_has_exited(run.pid as u32), "the sandbox's PID 1 is still running");
+    assert!(!host_sandboxes::exists(&cluster, &id).unwrap());
+}
+
+fn runner_without_socket(world: &World) {
+    let mut cluster =
+        DevCluster::start(Path::new(env!("CARGO_BIN_EXE_atoll")), world.cluster.runtime, 1, "local")
+            .expect("the cluster starts");
+    let id = create_first_sandbox(world, &cluster)["id"].as_str().expect("an id").to_owned();
+    let run = host_sandboxes::current_run(&cluster, &id).expect("the sandbox is running");
+    // A runner that is stuck in its startup has no socket either.
+    std::fs::remove_file(cluster.runner_socket(0)).unwrap();
+
+    cluster.stop_dev().unwrap();
+
     assert!(process_has_exited(run.pid as u32), "the sandbox's PID 1 is still running");
     assert!(!host_sandboxes::exists(&cluster, &id).unwrap());
 }

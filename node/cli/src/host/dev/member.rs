@@ -223,19 +223,20 @@ impl Member {
         pids
     }
 
-    /// Removes the node's sandboxes through its runner, or directly if the runner has exited.
-    pub(super) async fn remove_sandboxes(&self, daemon: LoadDaemon) -> Result<()> {
+    /// Removes the node's sandboxes and network through its runner, or directly if no runner is listening.
+    pub(super) async fn remove_sandboxes(&mut self, daemon: LoadDaemon) -> Result<()> {
         let Ok(Some(identity)) = NodeIdentity::load(&self.config.layout().identity_dir()) else {
             return Ok(());
         };
-        let removed = match self.runner_pids().iter().any(|pid| is_alive(*pid)) {
-            true => runner::teardown(&*runner::remote(&self.config)).await,
-            false => {
-                let runtime = runtimes::open(&self.config, identity.node_id(), None, daemon)?;
-                runner::teardown(&*runtime).await
+        if self.runner_pids().into_iter().any(is_alive) {
+            let removed = runner::teardown(&*runner::remote(&self.config)).await;
+            if removed.is_ok() || self.config.socket().exists() {
+                return removed;
             }
-        };
-        removed.with_context(|| format!("remove the sandboxes of {}", self.config.name))
+            // The runner is stuck in its startup, and may have created a part of the network.
+            stop(std::slice::from_mut(self), Member::runner_pids).await;
+        }
+        runner::teardown(&*runtimes::open(&self.config, identity.node_id(), None, daemon)?).await
     }
 
     fn reap(&mut self) {
