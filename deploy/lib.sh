@@ -172,7 +172,8 @@ small_system() (
     clean_rootfs "$tree"
     rm -rf "${tree:?}"/dev/*
     : >"$tree/etc/hostname"
-    tar --numeric-owner --sort=name -C "$tree" -cf "$tar.partial" . && mv "$tar.partial" "$tar"
+    tar --numeric-owner --sort=name -C "$tree" -cf "$tar.partial" .
+    mv "$tar.partial" "$tar"
   fi
   echo "$tar"
 )

@@ -93,6 +93,7 @@ build_layout() {
   printf '%s' '{"schemaVersion":2,"manifests":[{"mediaType":"application/vnd.oci.image.manifest.v1+json","digest":"sha256:'$manifest_digest'","size":'${#manifest}',"platform":{"architecture":"'$arch'","os":"linux"},"annotations":{"org.opencontainers.image.ref.name":"'$title'"}}]}' >"$new/index.json"
   # A node runs as a user of its own and reads it.
   chmod -R u=rwX,go=rX "$new"
+  find "$new" -exec sync {} +
   rm -rf "$layout" && mv "$new" "$layout"
 }
 
@@ -131,7 +132,10 @@ activate() {
   for blob in "$current"/blobs/sha256/*; do
     [ ! -e "$blob" ] || [ -e "$layout/blobs/sha256/${blob##*/}" ] || ln "$blob" "$layout/blobs/sha256/"
   done
-  ln -sfn "$key.oci" "$current.new" && mv -T "$current.new" "$current"
+  sync "$layout/blobs/sha256"
+  ln -sfn "$key.oci" "$current.new"
+  mv -T "$current.new" "$current"
+  sync "$cache"
 }
 
 [ -s "${layers[0]}" ] || "$here/rootfs.sh" "$suite" "${layers[0]}" "${layers[0]%.tar}.log"

@@ -104,7 +104,11 @@ follow_agent() {
   done
 }
 
-/usr/lib/atoll-base/activate
+# A node with a full disk must still start after an upgrade, so that its sandboxes can be moved or deleted.
+if ! /usr/lib/atoll-base/activate; then
+  [ -e /var/cache/atoll/base/atoll-base.oci ] || exit 1
+  echo "warning: keeping the previous default snapshot; free some space in /var/cache/atoll, and restart the container" >&2
+fi
 if [ -n "${ATOLL_AGENT:-}" ]; then
   follow_agent
 elif [ ! -e $identity ]; then
