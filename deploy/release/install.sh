@@ -12,6 +12,8 @@ PUBLIC_KEY='@PUBLIC_KEY@'
 ATOLL=/usr/bin/atoll
 BASE=/usr/lib/atoll-base
 VM=/usr/lib/atoll/vm
+# The suffix of a file that is unpacked but not yet installed.
+STAGED=.atoll-new
 CONNECT_TIMEOUT_S=20
 STALL_TIMEOUT_S=60
 
@@ -154,35 +156,45 @@ install_debs() {
 
 check_tarball_requirements() {
   missing=
-  for tool in tar gzip bash flock cmp ip iptables nft mke2fs systemd-sysusers systemd-tmpfiles; do
+  for tool in tar gzip bash flock cmp find xargs ip iptables nft mke2fs systemd-sysusers systemd-tmpfiles; do
     has $tool || missing="$missing $tool"
   done
   [ -z "$missing" ] || die "install these programs first:$missing"
 }
 
-install_tarballs() {
-  # The new binary is tested beside the installed binary, because the temporary directory may be mounted noexec.
-  tar -xzOf "$work/$program" usr/bin/atoll >$ATOLL.new
-  chmod 755 $ATOLL.new
-  if $ATOLL.new --version >/dev/null; then rm $ATOLL.new; else
-    rm $ATOLL.new
+# Unpacks each file beside the file that it replaces, so that a full disk or a power loss cannot truncate an installed
+# file. Lists the files' final paths in $work/staged.
+stage_tarballs() {
+  for file in "$program" $snapshot $vm; do
+    tar -tf "$work/$file" | sed 's,^,/,' >>"$work/staged"
+    tar -C / --transform "s/\$/$STAGED/" -xf "$work/$file" ||
+      die "cannot unpack $file. Nothing was installed; make sure that /usr is writable and has free space, and try again"
+  done
+  sync --file-system /etc /usr || die "cannot write the new files to the disk. Nothing was installed"
+  $ATOLL$STAGED --version >/dev/null ||
     die "the binary does not run on this machine, whose C library may be too old. Nothing was installed"
-  fi
-  tar -C / -xzf "$work/$program"
+}
+
+# remove_outdated DIRECTORY: removes the files that this release does not have.
+remove_outdated() {
+  find "$1" -type f | grep -vxFf "$work/staged" | xargs -d '\n' rm -f
+  find "$1" -type d -empty -delete
+}
+
+install_tarballs() {
+  stage_tarballs
+  while read -r path; do mv -f "$path$STAGED" "$path"; done <"$work/staged"
   systemd-sysusers atoll.conf
   systemd-tmpfiles --create atoll.conf
   [ -e /etc/atoll/node.toml ] || cp /etc/atoll/node.toml.example /etc/atoll/node.toml
   if [ -n "$snapshot" ]; then
     # The cache keeps the layers that existing sandboxes use.
-    rm -rf $BASE/image.oci
-    tar -C / -xf "$work/$snapshot"
+    remove_outdated $BASE/image.oci
     $BASE/activate
   fi
-  if [ -n "$vm" ]; then
-    # Running guests have $VM mounted, so only the previous kernel's modules are removed.
-    rm -rf $VM/usr/lib/modules
-    tar -C / -xzf "$work/$vm"
-  fi
+  # Running guests have $VM mounted, so only the previous kernel's modules are removed.
+  [ -z "$vm" ] || remove_outdated $VM/usr/lib/modules
+  sync --file-system /etc /usr
   has_systemd || return 0
   systemctl daemon-reload
   restart_node
@@ -219,6 +231,11 @@ create_cluster() {
   $ATOLL cluster init --enable "$@"
 }
 
+clean_up() {
+  [ ! -e "$work/staged" ] || sed "s/\$/$STAGED/" "$work/staged" | xargs -d '\n' rm -f || true
+  rm -rf "$work"
+}
+
 main() {
   from=${ATOLL_DOWNLOAD_URL:-} format='' arch='' command='' allow_downgrade='' is_remote='' has_isolation=''
   installed_format='' installed_version='' was_running='' with_vm='' vm=''
@@ -249,7 +266,7 @@ main() {
   require_tools
   # /tmp is often too small, because it is kept in memory.
   work=$(mktemp -d "${TMPDIR:-/var/tmp}/atoll-install.XXXXXX")
-  trap 'rm -rf "$work"' EXIT
+  trap clean_up EXIT
   trap 'exit 1' HUP INT TERM
   # apt reads packages as another user.
   chmod 755 "$work"

@@ -97,6 +97,35 @@ class InstallTest(unittest.TestCase):
                 self.assertIn(message, machine.fails(f"{INSTALL} --from {url} init"))
                 self.assertEqual(machine.run("find / -xdev -name '*atoll*'"), "")
 
+    def test_full_disk_leaves_the_installed_tarballs_unchanged(self):
+        machine = self.machine(13)
+        machine.run(f"{DEPENDENCIES}; {INSTALL} --format tarball")
+        outdated = "/usr/lib/atoll-base/image.oci/blobs/sha256/outdated"
+        machine.run(f"touch {outdated}; mount -t tmpfs tmpfs /var/tmp")
+        files = "find /etc /usr /var/cache -path '*atoll*' -type f -printf '%p %i %s\\n' | sort"
+        before = machine.run(files)
+        # This leaves space for the binary, but not for all files.
+        machine.run("fallocate -l $(($(stat -f -c '%f * %S' /) - 2 * $(stat -c %s /usr/bin/atoll))) filler")
+
+        error = machine.fails(INSTALL)
+
+        self.assertEqual(machine.run(files), before)
+        self.assertIn("Nothing was installed", error)
+        machine.run(f"rm filler; {INSTALL}; test ! -e {outdated}")
+
+    def test_full_cache_keeps_the_previous_default_snapshot(self):
+        machine = self.machine(13)
+        machine.run("mount --mkdir -t tmpfs -o size=1m,mode=755 tmpfs /var/cache/atoll")
+        machine.run("""cd /var/cache/atoll; mkdir -p base/packaged.oci; ln -s packaged.oci base/atoll-base.oci
+            echo previous | tee base/packaged.oci/{index.json,oci-layout}""")
+        snapshot = "/var/cache/atoll/base/atoll-base.oci"
+
+        self.assertIn("No space left on device", machine.fails(INSTALL))
+
+        self.assertEqual(machine.run(f"cat {snapshot}/index.json"), "previous")
+        machine.run(f"mount -o remount,size=2g /var/cache/atoll; {INSTALL}")
+        machine.run(f"diff -r {snapshot}/ /usr/lib/atoll-base/image.oci")
+
     def upgrade_from_previous_release(self, machine, install_previous):
         shutil.copytree(os.environ["ATOLL_PREVIOUS_PACKAGES"], machine.root / "root/previous")
         machine.run(f"{DEPENDENCIES}; {install_previous}")
