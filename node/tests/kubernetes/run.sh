@@ -4,6 +4,7 @@
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/../../../deploy/lib.sh"
+. "$root/scripts/machines.sh"
 . "$root/scripts/pod-images.sh"
 KUBERNETES=1.34.3
 PREVIOUS_RELEASE=b3e536b
@@ -30,34 +31,8 @@ make_images() {
   make_node_image "$directory/previous.oci" "$(chart_version "$directory/previous")" "$released/target/release/atoll" "$directory/previous"
 }
 
-clean_up() {
-  local hierarchy
-  # PID 1 of the namespace takes every process with it.
-  if [ -n "${namespace:-}" ] && kill -KILL "$namespace" 2>/dev/null; then wait "$namespace" || true; fi
-  for hierarchy in "${hierarchies[@]}"; do
-    # A frozen process cannot exit.
-    find "$hierarchy" -name freezer.state -exec sh -c 'echo THAWED >"$1"' sh {} \; 2>/dev/null || true
-  done
-  for hierarchy in "${hierarchies[@]}"; do
-    for _ in {1..60}; do
-      if [ ! -d "$hierarchy" ] || find "$hierarchy" -depth -type d -delete 2>/dev/null; then break; fi
-      sleep 1
-    done
-  done
-  rm -rf --one-file-system "$directory"
-}
-
-need_root
-if [ -e /sys/fs/cgroup/cgroup.controllers ]; then
-  count_skipped "the Helm chart on Kubernetes" "its machines need a host with cgroup v1"
-  exit
-fi
+prepare_machines kubernetes "the Helm chart on Kubernetes"
 install_programs
-directory=$(mktemp -d /var/tmp/atoll-kubernetes.XXXXXX)
-# The machines' cgroups are below this process's own, in every hierarchy.
-mapfile -t hierarchies < <(awk -F: -v name="${directory##*/}" '{ sub("^name=", "", $2); sub("/$", "", $3) }
-  $2 != "" { print "/sys/fs/cgroup/" $2 $3 "/" name }' /proc/self/cgroup)
-trap clean_up EXIT
 make_images
 export ATOLL_KUBERNETES_WORK=$directory ATOLL_KUBERNETES_CGROUPS="${hierarchies[*]}"
 export ATOLL_KUBERNETES_LOGS=$CARGO_TARGET_DIR/test-logs/kubernetes ATOLL_TEST_TIMEOUT_S=${ATOLL_TEST_TIMEOUT_S:-1800}
@@ -65,6 +40,4 @@ export PYTHONPATH=$root/bench
 rm -rf "$ATOLL_KUBERNETES_LOGS"
 mkdir -p "$ATOLL_KUBERNETES_LOGS"
 cd "$root/node/tests/kubernetes"
-unshare --net --mount-proc --pid --kill-child ./network.sh python3 -B "$root/scripts/run_python_tests.py" "$@" &
-namespace=$!
-wait $namespace
+run_in_namespaces ./network.sh python3 -B "$root/scripts/run_python_tests.py" "$@"
