@@ -16,7 +16,7 @@ SUITES=(
   vm_isolation "the features that are specific to the isolation level vm, in emulation, and a guest on nested KVM"
   vm_parity "the shared kernel's toolbox and model-based tests, and its end-to-end tests that involve a guest, in emulated virtual machines"
   docker_inside "Docker Engine inside a sandbox"
-  desktop "computer use"
+  desktop "computer use, on the shared kernel and on gVisor"
   toolchains "Java, Go, Rust, C, Ruby, PHP and R from Debian in the default snapshot, on the shared kernel and on gVisor; the Debian 13 snapshot"
   acme "certificates from an ACME server"
   domain "failover behind the cluster's domain, with Unbound and an ACME server, and behind HAProxy"
@@ -175,7 +175,14 @@ run_vm_parity() {
 prepare_docker_inside() { with_gvisor; with_snapshot docker; }
 run_docker_inside() { rust_tests docker_inside; }
 
-prepare_desktop() { with_snapshot desktop; with_desktop_programs; with_registry_tools; with_browser; with_pinned_sdks; }
+prepare_desktop() {
+  with_snapshot desktop
+  with_gvisor
+  with_desktop_programs
+  with_registry_tools
+  with_browser
+  with_pinned_sdks
+}
 run_desktop() { rust_tests desktop; }
 
 prepare_toolchains() { with_snapshot; with_snapshot base-debian13; with_gvisor; with_toolchain_packages; }

@@ -71,6 +71,12 @@ pub fn groups() -> Vec<Group> {
             &[],
         ),
         embedded(Suite::Desktop, &[toolbox::TESTS, sdk::METHODS, sdk::API_V2], &[sdk::BROWSER]),
+        Group {
+            suite: Suite::Desktop,
+            runtime: Runtime::Gvisor,
+            concurrent: toolbox::TESTS.to_vec(),
+            exclusive: sdk::BROWSER.to_vec(),
+        },
         embedded(Suite::Faults, &[checkpoints::SLOW_TESTS], &[]),
         embedded(Suite::E2b, &[e2b::SDK_TESTS], &[]),
         embedded(Suite::Fuzz, &[bad_input::TESTS], &[]),
@@ -186,8 +192,12 @@ impl Group {
 
     fn test(&self, (name, test_fn): TestCase, world: Arc<LazyWorld>) -> Trial {
         let Group { suite, runtime, .. } = *self;
-        // The suites `docker` and `gvisor` already have their runtime's name.
-        let name = if runtime == Runtime::Embedded { format!("embedded::{name}") } else { name.to_owned() };
+        let name = match (runtime, suite) {
+            (Runtime::Embedded, _) => format!("embedded::{name}"),
+            // These suites already have their runtime's name.
+            (_, Suite::Docker | Suite::Gvisor) => name.to_owned(),
+            _ => format!("on_{}::{name}", runtime.name()),
+        };
         suite.test(&name, move || {
             let world = world.get_or_init(|| {
                 let cluster =
