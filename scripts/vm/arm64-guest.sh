@@ -60,7 +60,7 @@ set_up_machine
 make_snapshot
 note "$(uname -srm), $(atoll --version)"
 atoll doctor || fail "atoll doctor reported a problem"
-# In emulation, gVisor boots too slowly for the node's deadlines, so it is tested alone and then removed.
+# On a busy host, the emulated gVisor misses the node's deadlines, so it is tested alone and then removed.
 kernel=$(/usr/lib/atoll/gvisor/runsc --network=none --ignore-cgroups --host-settings=ignore 'do' /bin/busybox dmesg 2>&1) || true
 echo "$kernel" | grep -q 'Starting gVisor' || fail "gVisor does not run a command: $kernel"
 note "gVisor runs a command"
