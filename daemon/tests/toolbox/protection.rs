@@ -8,8 +8,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use crate::processes::status_kib;
 use crate::world::{Setup, TIMEOUT, World, eventually};
 
-/// Memory limit for an idle release build.
-const IDLE_RSS_KIB_MAX: u64 = 5 * 1024;
+/// The limit for the private memory of an idle release build, which every sandbox adds to its node.
+const IDLE_PRIVATE_KIB_MAX: u64 = 768;
+/// The limit that includes the executable's pages, which a node's sandboxes share.
+const IDLE_RSS_KIB_MAX: u64 = 6 * 1024;
 const BINARY_BYTES_MAX: u64 = 12 * 1024 * 1024;
 
 #[tokio::test]
@@ -161,8 +163,9 @@ mod packages {
         world.post("/process/session", serde_json::json!({ "sessionId": "s" })).await.expect(201);
         world.delete("/process/session/s").await.expect(204);
 
-        let rss = status_kib(world.pid(), "VmRSS");
+        let [private, rss] = ["RssAnon", "VmRSS"].map(|field| status_kib(world.pid(), field));
 
-        assert!(rss <= IDLE_RSS_KIB_MAX, "{rss} KiB");
+        assert!(private <= IDLE_PRIVATE_KIB_MAX, "{private} KiB are private");
+        assert!(rss <= IDLE_RSS_KIB_MAX, "{rss} KiB are resident");
     }
 }
