@@ -42,10 +42,12 @@ fn reclaims_memory(host: &Host) {
         );
         let sum = run(&harness.runner, 1, &work).await.output;
 
+        // The runner evicts the whole file. A host with proactive reclaim may evict a part of it earlier.
+        let is_reclaimed = || memory_mib(host) < baseline + CACHED_MIB / 4;
         tokio::time::sleep(IDLE_AFTER * 3).await;
-        assert!(memory_mib(host) > baseline + CACHED_MIB * 9 / 10, "{baseline} MiB, then {}", memory_mib(host));
+        assert!(!is_reclaimed(), "{baseline} MiB, then {}", memory_mib(host));
         run(&harness.runner, 1, "rm /busy").await;
-        eventually("the memory is reclaimed", async || memory_mib(host) < baseline + CACHED_MIB / 4).await;
+        eventually("the memory is reclaimed", async || is_reclaimed()).await;
 
         assert_eq!(run(&harness.runner, 1, "md5sum /a/b/file").await.output, sum);
     });
