@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
-use std::os::unix::net::UnixStream;
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -20,7 +20,7 @@ pub const TESTS: &[TestCase] = &[
     ("runner_locks_the_program_in_memory", program_is_locked),
     ("runner_socket_rejects_other_users", other_users),
     ("a_killed_dev_leaves_nothing_behind", killed_dev),
-    ("dev_cleans_up_when_its_runner_is_not_listening", runner_without_socket),
+    ("dev_cleans_up_when_its_runner_is_not_listening", stale_runner_socket),
     ("a_command_outlives_its_client_and_its_node", outliving_command),
 ];
 /// These tests run alone, because killing a runner affects all sandboxes of its node.
@@ -148,14 +148,15 @@ fn killed_dev(world: &World) {
     assert!(!host_sandboxes::exists(&cluster, &id).unwrap());
 }
 
-fn runner_without_socket(world: &World) {
+fn stale_runner_socket(world: &World) {
     let mut cluster =
         DevCluster::start(Path::new(env!("CARGO_BIN_EXE_atoll")), world.cluster.runtime, 1, "local")
             .expect("the cluster starts");
     let id = create_first_sandbox(world, &cluster)["id"].as_str().expect("an id").to_owned();
     let run = host_sandboxes::current_run(&cluster, &id).expect("the sandbox is running");
-    // A runner that is stuck in its startup has no socket either.
+    // Until a restarted runner listens, the socket of its killed predecessor refuses connections.
     std::fs::remove_file(cluster.runner_socket(0)).unwrap();
+    drop(UnixListener::bind(cluster.runner_socket(0)).unwrap());
 
     cluster.stop_dev().unwrap();
 

@@ -12,6 +12,7 @@ use atoll_common::account::Account;
 use atoll_common::config::{Capacity, Config, Settings};
 use atoll_process::runner;
 use atoll_process::runtimes::{self, LoadDaemon};
+use atoll_runtime::RunnerConnection;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, geteuid, kill_process, waitid};
 use tokio::process::{Child, Command};
 
@@ -229,8 +230,9 @@ impl Member {
             return Ok(());
         };
         if self.runner_pids().into_iter().any(is_alive) {
-            let removed = runner::teardown(&*runner::remote(&self.config)).await;
-            if removed.is_ok() || self.config.socket().exists() {
+            let remote = runner::remote(&self.config);
+            let removed = runner::teardown(&*remote).await;
+            if remote.unreachable_for().is_none() {
                 return removed;
             }
             // The runner is stuck in its startup, and may have created a part of the network.
