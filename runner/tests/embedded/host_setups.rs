@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use atoll_api::isolation::Isolation;
 use atoll_runtime::{Incarnation, MountDir, Runtime};
@@ -14,29 +15,30 @@ pub const TESTS: &[TestCase] = &[
     ("sandbox_runs_from_noexec_state_and_layer_directories", noexec),
     ("self_test_leaves_nothing_and_disturbs_no_sandbox", self_test),
     ("runner_restart_removes_the_sandbox_of_an_interrupted_self_test", interrupted_self_test),
+    ("runner_starts_while_a_layer_cleanup_is_stalled", stalled_cleanup),
+    ("runner_starts_when_the_disk_of_its_layers_is_full", full_layer_disk),
 ];
 
-/// A directory that is mounted `noexec` until this value is dropped.
-struct NoexecMount(PathBuf);
+/// Unmounts its directory when it is dropped.
+struct Mount(PathBuf);
 
-impl NoexecMount {
-    fn new(dir: &Path) -> NoexecMount {
+impl Mount {
+    fn new(dir: &Path, options: &[&str]) -> Mount {
         std::fs::create_dir_all(dir).unwrap();
-        let mounted =
-            Command::new("mount").args(["-o", "bind,noexec,nosuid,nodev"]).args([dir, dir]).status();
-        assert!(mounted.unwrap().success());
-        NoexecMount(dir.to_owned())
+        assert!(Command::new("mount").args(options).args([dir, dir]).status().unwrap().success());
+        Mount(dir.to_owned())
     }
 }
 
-impl Drop for NoexecMount {
+impl Drop for Mount {
     fn drop(&mut self) {
         let _ = Command::new("umount").arg("--lazy").arg(&self.0).output();
     }
 }
 
 fn noexec(host: &Host) {
-    let _mounts = [&host.config.state_dir, &host.config.layers_dir].map(|dir| NoexecMount::new(dir));
+    let _mounts = [&host.config.state_dir, &host.config.layers_dir]
+        .map(|dir| Mount::new(dir, &["-o", "bind,noexec,nosuid,nodev"]));
     host.tokio.block_on(async {
         let runtime = host.runtime();
         let mut harness = host.harness(runtime.clone()).await;
@@ -101,6 +103,37 @@ fn interrupted_self_test(host: &Host) {
         let found = runtime.list().await.unwrap();
         let is_listed = |wanted: Incarnation| found.iter().any(|found| found.incarnation == wanted);
         assert_eq!([tested, build, incarnation(1, 1)].map(is_listed), [false, true, true]);
+        runtime.teardown().await.unwrap();
+    });
+}
+
+fn stalled_cleanup(host: &Host) {
+    host.tokio.block_on(async {
+        let runtime = host.runtime();
+        // The cleanup reads every claim, and a FIFO blocks that read until its writer closes it.
+        let claim = host.config.layers_dir.join("holders/stalled");
+        assert!(Command::new("mkfifo").arg(&claim).status().unwrap().success());
+        let writer = std::fs::File::options().read(true).write(true).open(&claim).unwrap();
+
+        let started_and_scanned = async { runtime.prepare().await.and(runtime.prepare().await) };
+        let prepared = tokio::time::timeout(Duration::from_secs(30), started_and_scanned).await;
+
+        std::fs::remove_file(claim).unwrap();
+        drop(writer);
+        prepared.expect("the runtime does not wait for the cleanup").unwrap();
+        runtime.teardown().await.unwrap();
+    });
+}
+
+fn full_layer_disk(host: &Host) {
+    let _mount = Mount::new(&host.config.layers_dir, &["-t", "tmpfs", "-o", "size=1m,mode=700"]);
+    let filled = std::fs::write(host.config.layers_dir.join("filler"), vec![1; 2 << 20]);
+    assert_eq!(filled.unwrap_err().kind(), std::io::ErrorKind::StorageFull);
+    host.tokio.block_on(async {
+        let runtime = host.runtime();
+
+        runtime.prepare().await.expect("the node can adopt and delete sandboxes");
+
         runtime.teardown().await.unwrap();
     });
 }

@@ -2,6 +2,7 @@
 
 mod background;
 mod checkpoints;
+mod cleanup;
 mod egress;
 mod flush;
 mod lazy;
@@ -135,6 +136,8 @@ struct Shared {
     create_locks: KeyedMutex<Incarnation>,
     /// Keeps an older list of sandboxes from replacing the layer claims of a newer one.
     collect_lock: Mutex<()>,
+    /// Held while a [`cleanup`] runs.
+    cleanup_lock: Arc<tokio::sync::Mutex<()>>,
     shutdown: CancellationToken,
     tasks: TaskTracker,
 }
@@ -187,6 +190,7 @@ impl EmbeddedRuntime {
                 sandboxes: Mutex::default(),
                 create_locks: KeyedMutex::default(),
                 collect_lock: Mutex::default(),
+                cleanup_lock: Arc::default(),
                 shutdown: CancellationToken::new(),
                 tasks: TaskTracker::new(),
             }),
@@ -326,15 +330,6 @@ impl EmbeddedRuntime {
             }
         }
     }
-
-    async fn collect_layers(&self) -> Result<(), RuntimeError> {
-        let shared = self.shared.clone();
-        blocking(move || {
-            let _guard = shared.collect_lock.lock();
-            shared.context.collect_layers(&shared.all())
-        })
-        .await
-    }
 }
 
 #[async_trait]
@@ -396,12 +391,8 @@ impl Runtime for EmbeddedRuntime {
             }
         }
         drop(initialized);
-        let context = self.shared.context.clone();
-        let swept = blocking(move || context.buckets.sweep().map_err(host("clean up after bucket clients")));
-        if let Err(error) = swept.await {
-            tracing::error!(%error, "cleanup failed; disk space was not reclaimed");
-        }
-        self.collect_layers().await
+        cleanup::start(&self.shared).await;
+        Ok(())
     }
 
     async fn missing_blobs(&self, image: &Image) -> Result<Vec<Digest>, RuntimeError> {
@@ -429,9 +420,12 @@ impl Runtime for EmbeddedRuntime {
     async fn discard_layers(&self, blobs: Vec<Digest>) -> Result<(), RuntimeError> {
         self.ensure_loaded().await?;
         self.shared.standby.release_blobs(&blobs).await;
-        let context = self.shared.context.clone();
-        blocking(move || Ok(context.layers.mark_orphaned(&blobs.into_iter().collect())?)).await?;
-        self.collect_layers().await
+        let shared = self.shared.clone();
+        blocking(move || {
+            shared.context.layers.mark_orphaned(&blobs.into_iter().collect())?;
+            cleanup::collect_layers(&shared)
+        })
+        .await
     }
 
     async fn release_standby(&self) -> Result<(), RuntimeError> {
