@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use rustix::fs::{CWD, Mode, OFlags, openat};
 use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags,
-    fsconfig_create, fsconfig_set_fd, fsconfig_set_string, fsmount, fsopen, mount, move_mount, open_tree,
-    unmount,
+    fsconfig_create, fsconfig_set_fd, fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen, mount,
+    move_mount, open_tree, unmount,
 };
 
 use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
@@ -30,19 +30,24 @@ const INDEXED_LAYERS_SINCE: (u32, u32) = (6, 8);
 /// `metacopy=on`, which the writable overlay must not have.
 const INDEXED_OPTIONS: [(&str, &str); 3] = [("index", "off"), ("metacopy", "on"), ("redirect_dir", "on")];
 
-/// Overlayfs options whose defaults depend on the kernel's configuration.
-pub(crate) struct RootOptions([(&'static str, &'static str); 3]);
+pub(crate) struct RootOptions {
+    /// Overlayfs options whose defaults depend on the kernel's configuration.
+    values: [(&'static str, &'static str); 3],
+    /// Skips every sync of the upper directory's file system. Such an overlay cannot be mounted again.
+    is_volatile: bool,
+}
 
 impl RootOptions {
     pub(crate) fn new(dir_redirects: bool) -> RootOptions {
-        RootOptions([
+        let values = [
             // An index ties an upper directory to its original lower layers, which may change.
             ("index", "off"),
             // Checkpoints read file contents from the upper directory.
             ("metacopy", "off"),
             // Without redirects, renaming a directory of a lower layer fails with EXDEV.
             ("redirect_dir", if dir_redirects { "on" } else { "follow" }),
-        ])
+        ];
+        RootOptions { values, is_volatile: false }
     }
 }
 
@@ -180,8 +185,9 @@ impl Mounter {
             attached.overlay("image", &format!("lowerdir={lower}"), INDEXED_OPTIONS, root_id)?;
             lower = "image".to_owned();
         }
-        let dirs = format!("lowerdir={lower},upperdir=disk/upper,workdir=disk/work");
-        let mount_point = attached.overlay("root", &dirs, options.0, root_id)?;
+        let volatile = if options.is_volatile { ",volatile" } else { "" };
+        let dirs = format!("lowerdir={lower},upperdir=disk/upper,workdir=disk/work{volatile}");
+        let mount_point = attached.overlay("root", &dirs, options.values, root_id)?;
         Ok(open_tree(CWD, &mount_point, OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::OPEN_TREE_CLONE)?)
     }
 }
@@ -285,8 +291,11 @@ fn stack_detached(layers: &[OwnedFd], disk: &OwnedFd, options: &RootOptions) -> 
     }
     fsconfig_set_fd(&context, "upperdir", open_dir(disk, "upper")?)?;
     fsconfig_set_fd(&context, "workdir", open_dir(disk, "work")?)?;
-    for (name, value) in options.0 {
+    for (name, value) in options.values {
         fsconfig_set_string(&context, name, value)?;
+    }
+    if options.is_volatile {
+        fsconfig_set_flag(&context, "volatile")?;
     }
     fsconfig_create(&context)?;
     Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_NODEV)?)

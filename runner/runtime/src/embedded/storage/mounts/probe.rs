@@ -60,7 +60,9 @@ impl Mounter {
     fn mount_probe(&self, dir: &Path, data: &DataLayers, root_id: u32) -> io::Result<OwnedFd> {
         let user_namespace = root_only_namespace(root_id)?;
         let layers = [dir.join("base"), dir.join("layer")];
-        self.root(&layers, data, &dir.join("disk"), &RootOptions::new(true), user_namespace.as_fd(), root_id)
+        // The unmount would otherwise sync the host's whole file system, which takes long on a busy host.
+        let options = RootOptions { is_volatile: true, ..RootOptions::new(true) };
+        self.root(&layers, data, &dir.join("disk"), &options, user_namespace.as_fd(), root_id)
     }
 }
 
@@ -79,6 +81,20 @@ fn failed_to(action: &'static str) -> impl Fn(io::Error) -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn probe_does_not_sync_the_host() {
+        for attach_layers in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let mounter = Mounter::new(dir.path().to_owned(), attach_layers);
+            let scratch = mounter.create_probe_dirs().unwrap();
+
+            mounter.mount_probe(&scratch.root, &DataLayers::default(), 1 << 30).unwrap();
+
+            // The kernel leaves this mark on an overlay that it has not synced.
+            assert!(scratch.root.join("disk/work/work/incompat/volatile").exists());
+        }
+    }
 
     #[test]
     fn kernels_before_6_8_get_no_indexed_layers() {
