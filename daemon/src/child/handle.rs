@@ -23,6 +23,7 @@ use super::output::terminal::PtyReader;
 use super::reaper::{Exit, ExitWatch, Reaper};
 use super::tty::{self, Master, Size};
 use crate::limits::LimitWatch;
+use crate::sys::process_table;
 
 /// What a process's standard streams are connected to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -227,10 +228,21 @@ impl Process {
         }
     }
 
-    /// Kills the whole session. The groups come first, because a process cannot escape their signal by forking.
+    /// Kills the whole session.
     pub fn kill(&self) {
-        self.signal(Target::Groups, Signal::KILL);
-        self.signal(Target::Session, Signal::KILL);
+        Process::kill_all(&[self]);
+    }
+
+    /// Kills several sessions, and reads the process table only once.
+    pub fn kill_all(processes: &[&Process]) {
+        // The groups come first, because a process cannot escape their signal by forking.
+        for process in processes {
+            process.signal(Target::Groups, Signal::KILL);
+        }
+        let leaders: Vec<Pid> = processes.iter().map(|process| process.pid).collect();
+        for pid in process_table::members_of_sessions(&leaders) {
+            let _ = kill_process(pid, Signal::KILL);
+        }
     }
 
     fn terminal(&self) -> Option<Arc<Master>> {

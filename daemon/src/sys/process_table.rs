@@ -24,11 +24,20 @@ const TICKS_PER_SECOND: u64 = 100;
 
 /// Returns the live processes in the session of `leader`.
 pub fn session_members(leader: Pid) -> Vec<Pid> {
-    let session = leader.as_raw_nonzero().get();
-    table()
-        .filter(|entry| entry.session == session && entry.state != b'Z')
-        .filter_map(|entry| Pid::from_raw(entry.pid))
-        .collect()
+    members_of_sessions(&[leader])
+}
+
+/// Like [`session_members`], with one pass over the table for all sessions.
+pub fn members_of_sessions(leaders: &[Pid]) -> Vec<Pid> {
+    let is_member = |pid: &Pid| session_of(*pid).is_some_and(|session| leaders.contains(&session));
+    pids().filter(is_member).filter(|pid| is_alive(*pid)).collect()
+}
+
+/// This is much cheaper than reading `/proc`, especially on gVisor.
+fn session_of(pid: Pid) -> Option<Pid> {
+    // rustix's wrapper does not expect the ID 0, which stands for a session outside the PID namespace.
+    let session = nix::unistd::getsid(Some(nix::unistd::Pid::from_raw(pid.as_raw_nonzero().get())));
+    Pid::from_raw(session.ok()?.as_raw())
 }
 
 /// Returns whether any process has `uid` as its real, effective, saved or file system UID.

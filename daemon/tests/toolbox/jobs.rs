@@ -7,6 +7,7 @@ use futures_util::StreamExt;
 use hyper::Method;
 use serde_json::{Value, json};
 
+use crate::strace::Strace;
 use crate::world::{World, eventually};
 
 async fn start_job(world: &World, request: Value) -> Value {
@@ -188,7 +189,7 @@ async fn running_job_count_is_limited() {
     const RUNNING_MAX: usize = 256;
     let world = World::new().await;
     for _ in 0..RUNNING_MAX {
-        start_job(&world, json!({ "argv": ["sleep", "60"], "tag": "many" })).await;
+        start_job(&world, json!({ "argv": ["sleep", "600"], "tag": "many" })).await;
     }
     world.post("/v2/processes", json!({ "shellCommand": "true" })).await.expect_error(409, "CONFLICT");
 
@@ -196,6 +197,23 @@ async fn running_job_count_is_limited() {
 
     assert_eq!(killed["processIds"].as_array().unwrap().len(), RUNNING_MAX);
     assert_eq!(run_to_completion(&world, "echo again").await["exitCode"], 0);
+}
+
+#[tokio::test]
+async fn killing_by_tag_does_not_scan_the_process_table_for_each_job() {
+    const JOBS: usize = 20;
+    let world = World::new().await;
+    for _ in 0..JOBS {
+        start_job(&world, json!({ "argv": ["sleep", "600"], "tag": "many" })).await;
+    }
+    let strace = Strace::attach(&world, &["-e", "trace=%file"]).await;
+
+    let killed = world.post("/v2/processes:kill", json!({ "tag": "many" })).await.expect(200).json();
+
+    assert_eq!(killed["processIds"].as_array().unwrap().len(), JOBS);
+    // The metrics sampler may scan it too.
+    let scans = strace.count("\"/proc\"");
+    assert!((1..JOBS / 2).contains(&scans), "{scans} scans");
 }
 
 #[tokio::test]

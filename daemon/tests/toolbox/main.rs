@@ -23,6 +23,7 @@ mod protection;
 mod screen;
 mod sessions;
 mod starts;
+mod strace;
 mod terminals;
 mod waiters;
 mod watches;

@@ -1,59 +1,36 @@
 //! Programs that take long to start, and requests that arrive in the meantime.
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
-use std::process::{Child, Command};
 
 use futures_util::future::join_all;
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
 use crate::channels::{Channel, exec};
-use crate::world::{Setup, World, eventually, require_programs};
+use crate::strace::Strace;
+use crate::world::{Setup, World, eventually};
 
 /// Until it is dropped, blocks the daemon's children when they execute a certain program, as an unresponsive file
 /// system would. It uses strace, because gVisor has no file leases.
-struct ExecBlocker {
-    strace: Child,
-    log: PathBuf,
-}
+struct ExecBlocker(Strace);
 
 impl ExecBlocker {
     async fn attach(world: &World, program: &Path) -> ExecBlocker {
-        require_programs(&["strace"]);
-        let log = world.dir.path().join("strace.log");
-        let strace = Command::new("strace")
-            .args(["-f", "-e", "trace=execve", "-e", "inject=execve:delay_enter=600s"])
-            .args(["-p", &world.pid().to_string(), "-P", program.to_str().unwrap()])
-            .stderr(File::create(&log).unwrap())
-            .spawn()
-            .unwrap();
-        let blocker = ExecBlocker { strace, log };
-        eventually("strace has attached to the daemon", async || blocker.count(" attached") > 0).await;
-        blocker
-    }
-
-    fn count(&self, text: &str) -> usize {
-        std::fs::read_to_string(&self.log).unwrap().matches(text).count()
+        let program = program.to_str().unwrap();
+        let options = ["-f", "-e", "trace=execve", "-e", "inject=execve:delay_enter=600s", "-P", program];
+        ExecBlocker(Strace::attach(world, &options).await)
     }
 
     async fn wait_until_blocked(&self, starts: usize) {
-        eventually("the start is blocked", async || self.count("execve(") >= starts).await;
+        eventually("the start is blocked", async || self.0.count("execve(") >= starts).await;
     }
 
     /// strace prints this result for a call that ends with the death of its process.
     async fn wait_until_all_are_killed(&self) {
-        eventually("all blocked children are killed", async || self.count(" = ?") == self.count("execve("))
-            .await;
-    }
-}
-
-impl Drop for ExecBlocker {
-    fn drop(&mut self) {
-        // With SIGKILL, strace could not pass on a signal that it has intercepted.
-        kill_process(Pid::from_child(&self.strace), Signal::TERM).unwrap();
-        self.strace.wait().unwrap();
+        eventually("all blocked children are killed", async || {
+            self.0.count(" = ?") == self.0.count("execve(")
+        })
+        .await;
     }
 }
 

@@ -21,7 +21,7 @@ use super::start::{Command, build_launch, resolve_program, run_program};
 use super::{
     CursorError, Encoding, Job, JobError, JobHandle, JobSpec, JobState, KeepLogs, Kind, follow, sources,
 };
-use crate::child::handle::{HandleError, Stdio};
+use crate::child::handle::{HandleError, Process, Stdio};
 use crate::child::launch::Input;
 use crate::child::tty::Size;
 use crate::exec::request_env::{checked_envs, checked_program_envs};
@@ -522,12 +522,17 @@ pub async fn kill_by_tag(
 ) -> Result<Json<Value>, ApiError> {
     let is_selected = |job: &Arc<Job>| job.spec.tag.as_ref() == Some(&request.tag) && job.end().is_none();
     let jobs: Vec<Arc<Job>> = state.jobs.list().into_iter().filter(is_selected).collect();
+    let (mut processes, mut shells) = (Vec::new(), Vec::new());
     for job in &jobs {
-        if matches!(job.handle, JobHandle::Shell) {
-            let _ = state.sessions.delete(&job.id, &state.sandbox.launcher).await;
-        } else {
-            job.kill();
+        match &job.handle {
+            JobHandle::Process(process) => processes.push(process),
+            JobHandle::Shell => shells.push(&job.id),
+            JobHandle::Hosted { .. } => job.kill(),
         }
+    }
+    Process::kill_all(&processes);
+    for id in shells {
+        let _ = state.sessions.delete(id, &state.sandbox.launcher).await;
     }
     let timeout_ms = request.timeout_ms.unwrap_or(KILL_TIMEOUT_DEFAULT_MS).min(KILL_TIMEOUT_MAX_MS);
     let all_exited = async {
