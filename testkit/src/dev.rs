@@ -436,6 +436,8 @@ impl Drop for DevCluster {
             return;
         }
         if let Err(error) = self.stop_dev() {
+            // An unclean stop leaves mounts and cgroups behind. A second panic would abort the other tests.
+            assert!(std::thread::panicking(), "{error}");
             eprintln!("{error}");
         }
     }
