@@ -494,14 +494,14 @@ asyncio.run(main())""#;
     assert_eq!(world.get(0, &format!("{path}?wait=20")).expect(200).json()["state"], "ready");
     let ssh = Ssh::new(world, &sandbox, world.non_owner(&sandbox));
     let dir = tempfile::tempdir().unwrap();
-    let control = dir.path().join("control").display().to_string();
+    let [control, log] = ["control", "log"].map(|name| dir.path().join(name).display().to_string());
     let ports = [(); 2]
         .map(|()| TcpListener::bind("127.0.0.1:0").unwrap())
         .map(|free| free.local_addr().unwrap().port());
     let (to_port, to_socket) =
         (format!("{}:localhost:8000", ports[0]), format!("{}:/tmp/echo.sock", ports[1]));
     let mut master = ssh
-        .command(&["-NM", "-S", &control, "-L", &to_port, "-L", &to_socket, ""])
+        .command(&["-vNM", "-E", &log, "-S", &control, "-L", &to_port, "-L", &to_socket, ""])
         .spawn()
         .expect("ssh runs");
     // ssh creates the control socket after its listeners.
@@ -519,7 +519,9 @@ asyncio.run(main())""#;
 
     master.kill().unwrap();
     master.wait().unwrap();
-    assert_eq!((working, stdout(&terminal).as_str()), (open.len(), "opened\n"));
+    let log = std::fs::read_to_string(log).unwrap();
+    let refusal = log.lines().find(|line| line.contains("open failed"));
+    assert_eq!((working, stdout(&terminal).as_str()), (open.len(), "opened\n"), "{refusal:?}");
 }
 
 /// Returns a port that only the SSH client can reach directly: a node's API on the host's loopback.
