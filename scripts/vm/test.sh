@@ -53,7 +53,7 @@ boot() {
     package) released=$CARGO_TARGET_DIR/packages-vm && "$here/../../deploy/package.sh" --up-to base --binary "$program" --out "$released" >/dev/null ;;
     container) released=$CARGO_TARGET_DIR/packages-vm more=docker.io && with_compose "$released" ;;
     # On the SVM that Debian 12's QEMU emulates, about half of all nested guests hang.
-    kvm) released=${ATOLL_RUNTIME_VM_COMPONENTS:-$("$here/../../deploy/vm.sh" --cached)} && emulator=$released ;;
+    kvm) released=${ATOLL_RUNTIME_VM_COMPONENTS:-$("$here/../../deploy/vm.sh" --cached)}; emulator=$released ;;
     pod) released=$CARGO_TARGET_DIR/pod-vm && "$here/pod-files.sh" "$program" "$released" ;;
   esac
   timed "vm disks" env MORE_PACKAGES="$more" "$here/disks.sh" "$suite" "$program" "$work" "$released"
