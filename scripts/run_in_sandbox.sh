@@ -80,4 +80,4 @@ copy_with_libraries /usr/bin/strace
 [ "$level" = vm ] || copy_language_fixtures
 
 sandbox exec tests -- sudo env LANG=C.UTF-8 ATOLL_PYTHON="$ATOLL_PYTHON" ATOLL_NODE_MODULES="$ATOLL_NODE_MODULES" \
-  ATOLL_TEST_SANDBOX_CPUS="$CPUS" ATOLL_TEST_SANDBOX_MEMORY_GIB="$MEMORY_GIB" "${@:2}"
+  ATOLL_TEST_ISOLATION="$level" ATOLL_TEST_SANDBOX_CPUS="$CPUS" ATOLL_TEST_SANDBOX_MEMORY_GIB="$MEMORY_GIB" "${@:2}"

@@ -219,7 +219,7 @@ impl World {
                 body: body.map_err(drop),
             }
         };
-        tokio::time::timeout(TIMEOUT * 4, exchange)
+        tokio::time::timeout(response_timeout(), exchange)
             .await
             .unwrap_or_else(|_| panic!("{description}: no response"))
     }
@@ -356,6 +356,12 @@ impl TestResponse {
     pub fn bytes(&self) -> &Bytes {
         self.body.as_ref().expect("the body is complete")
     }
+}
+
+/// Returns how long a request may take. The guests of the `vm_parity` suite are emulated, so they get longer.
+fn response_timeout() -> Duration {
+    let is_emulated = std::env::var_os("ATOLL_TEST_ISOLATION").is_some_and(|level| level == "vm");
+    Duration::from_secs(if is_emulated { 300 } else { 60 })
 }
 
 /// Polls until the condition holds, and panics on timeout.
