@@ -14,6 +14,9 @@ use crate::catch_panic;
 use crate::clients::e2b;
 use crate::harness::world::{TestResponse, TestSandbox, World};
 
+const ATOLL: &str = env!("CARGO_BIN_EXE_atoll");
+const FEW_DESCRIPTORS: &str =
+    concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/sandboxes/vm/few-descriptors.sh");
 const COMPONENTS: &str = "ATOLL_RUNTIME_VM_COMPONENTS";
 const NOT_OFFERED: &str = "does not offer virtual machines";
 const TIMEOUT: Duration = Duration::from_secs(240);
@@ -38,19 +41,24 @@ pub fn tests() -> Vec<Trial> {
         trial("a_capture_includes_mapped_pages", captures),
         trial("a_silent_guest_fails_explicit_saves_but_can_be_stopped", silent_guest),
         trial("memory_stays_in_the_guest", memory),
+        trial_with(FEW_DESCRIPTORS, "a_guest_can_use_more_files_than_the_host_has_descriptors", many_files),
         trial("a_panic_or_oom_ends_only_its_sandbox_and_gives_the_reason", failures),
         Suite::VmIsolation.test("a_node_whose_guest_does_not_boot_does_not_offer_the_level", || {
             let components = tempfile::tempdir()?;
             std::fs::set_permissions(components.path(), std::fs::Permissions::from_mode(0o755))?;
             std::fs::write(components.path().join("vmlinux"), "")?;
-            with_cluster(components.path().display().to_string(), not_offered)
+            with_cluster(ATOLL, components.path().display().to_string(), not_offered)
         }),
     ]
 }
 
 fn trial(name: &str, body: fn(&World)) -> Trial {
+    trial_with(ATOLL, name, body)
+}
+
+fn trial_with(program: &'static str, name: &str, body: fn(&World)) -> Trial {
     Suite::VmIsolation.test(name, move || {
-        with_cluster(fixture(COMPONENTS), |world| {
+        with_cluster(program, fixture(COMPONENTS), |world| {
             world.eventually(TIMEOUT, || {
                 let node = world.get(0, "/cluster").expect(200).json()["nodes"][0].clone();
                 let logs = world.cluster.logs();
@@ -62,14 +70,14 @@ fn trial(name: &str, body: fn(&World)) -> Trial {
     })
 }
 
-fn with_cluster(components: String, body: impl FnOnce(&World)) -> Result<(), Failed> {
+fn with_cluster(program: &str, components: String, body: impl FnOnce(&World)) -> Result<(), Failed> {
     let settings = [
         (COMPONENTS, components),
         ("ATOLL_RUNTIME_VM_INSECURE_EMULATION_FOR_TESTS", "true".to_owned()),
         ("ATOLL_LINUX_VM_CLASS", "vm".to_owned()),
+        ("WRAPPED_PROGRAM", ATOLL.to_owned()),
     ];
-    let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
-    let cluster = DevCluster::start_with(atoll, Runtime::Embedded, 1, "eu", &settings);
+    let cluster = DevCluster::start_with(Path::new(program), Runtime::Embedded, 1, "eu", &settings);
     let world = World::new(cluster.map_err(|error| format!("{error:#}"))?);
     let result = catch_panic(|| body(&world));
     if result.is_err() {
@@ -161,6 +169,16 @@ fn by_class(world: &World) {
     assert!(is_guest(world, &world.create_and_wait(0, json!({ "snapshot": "guest" }))));
     let weaker = json!({ "snapshot": "guest", "labels": { "atoll/isolation": "gvisor" } });
     world.api(0, Method::POST, "/sandbox", Some(weaker)).expect(400);
+}
+
+fn many_files(world: &World) {
+    let sandbox = create(world);
+    // The pauses keep a fast machine from using up the descriptors between two evictions.
+    let create_files = "for batch in $(seq 6); do seq -f many/$batch-%g 1000 | xargs touch; sleep 2; done";
+
+    run_slow(world, &sandbox, &format!("mkdir many; {create_files}"));
+
+    assert_eq!(run(world, &sandbox, "ls -U many | wc -l"), "6000");
 }
 
 fn mounts(world: &World) {

@@ -36,14 +36,27 @@ serve_control() {
 # and rereading the programs' code, which stalls the whole sandbox for minutes.
 prevent_thrashing() {
   local used name bytes
+  read -r used <$CGROUP/memory.current
+  [ "$used" -gt $((memory_bytes - CACHE_BYTES_MIN)) ] || return 0
+  while read -r name bytes; do
+    case $name in active_file | inactive_file | slab_reclaimable) used=$((used - bytes)) ;; esac
+  done <$CGROUP/memory.stat
+  [ "$used" -le $((memory_bytes - CACHE_BYTES_MIN)) ] || echo f >/proc/sysrq-trigger
+}
+
+# Evicts unused inodes before virtiofsd runs out of descriptors for them. The kernel does that only when it needs
+# memory. vmm.sh passes the limit on the kernel's command line.
+limit_cached_inodes() {
+  local count
+  read -r count _ </sys/kernel/slab/fuse_inode/objects
+  [ "$count" -le "$cached_inodes_max" ] || echo 2 >/proc/sys/vm/drop_caches
+}
+
+monitor_caches() {
   set +e
   while sleep 1; do
-    read -r used <$CGROUP/memory.current
-    [ "$used" -gt $((memory_bytes - CACHE_BYTES_MIN)) ] || continue
-    while read -r name bytes; do
-      case $name in active_file | inactive_file | slab_reclaimable) used=$((used - bytes)) ;; esac
-    done <$CGROUP/memory.stat
-    [ "$used" -le $((memory_bytes - CACHE_BYTES_MIN)) ] || echo f >/proc/sysrq-trigger
+    prevent_thrashing
+    limit_cached_inodes
   done
 }
 
@@ -84,7 +97,7 @@ boot() {
   echo "$memory_bytes" >$CGROUP/memory.max
   echo "$pids_max" >$CGROUP/pids.max
 
-  prevent_thrashing &
+  monitor_caches &
   serve_control <>/dev/hvc0 >&0 &
   local status=0
   nc "$relay_runner" "$hello_port" -e /bin/busybox sh $SCRIPT launch || status=$?

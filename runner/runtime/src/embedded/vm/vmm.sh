@@ -9,6 +9,8 @@ set -eu
 # The runner's log has a fixed size, and would drop the reason for a failure once it is full.
 LOG_LINES_MAX=100
 LINE_BYTES_MAX=500
+# Each inode in the guest's cache also pins a few KiB of the host's memory, which count towards the sandbox's limit.
+CACHED_INODES_MAX=100000
 
 # The guest connects once, and gives the connection to the daemon.
 nc -l -p "$hello_port" <&3 >&4 &
@@ -78,6 +80,9 @@ fi
 kernel_arguments="atoll.vm console=ttyS0 quiet loglevel=3 panic=-1 oops=panic reboot=t pci=off no_timer_check nosoftlockup"
 # Self-tests and unused features that delay the boot.
 kernel_arguments="$kernel_arguments cryptomgr.notests initcall_blacklist=jent_mod_init,crypto_kdf108_init,init_encrypted"
+# The other half of the descriptors is for open files, and for the inodes that the guest adds between two checks.
+inodes=$(($(ulimit -n) / 2))
+kernel_arguments="$kernel_arguments cached_inodes_max=$((inodes < CACHED_INODES_MAX ? inodes : CACHED_INODES_MAX))"
 if [ "$emulated" = true ]; then
   set -- "$@" -accel tcg,tb-size=128 -cpu max,la57=off,erms=off,fsrm=off
   # The guest's own calibration fails on a busy host.
