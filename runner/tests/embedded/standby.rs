@@ -12,6 +12,7 @@ use atoll_runtime::embedded::gvisor::GvisorConfig;
 use atoll_runtime::embedded::network::Layout;
 use atoll_runtime::embedded::{EmbeddedConfig, EmbeddedRuntime};
 use atoll_runtime::{HostMemory, Runtime};
+use atoll_testkit::dev::process_has_exited;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::TestCase;
@@ -62,7 +63,7 @@ fn run_fields(host: &Host, name: &str) -> Vec<i64> {
 }
 
 fn has_exited(pid: i64) -> bool {
-    std::fs::read_to_string(format!("/proc/{pid}/stat")).ok().is_none_or(|stat| stat.contains(") Z "))
+    process_has_exited(pid.try_into().unwrap())
 }
 
 async fn start(harness: &mut Harness, number: u8, spec: RunnerSpec) {
