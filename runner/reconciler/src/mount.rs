@@ -91,6 +91,7 @@ impl Mounts {
         let binaries = data_dir.join("daemon");
         let binary = binaries.join(hex::encode(Sha256::digest(daemon_binary)));
         let created = fs::create_dir_all(&sandboxes)
+            .and_then(|()| remove_empty_dirs(&sandboxes))
             .and_then(|()| fs::create_dir_all(&binaries))
             .and_then(|()| write_binary_once(&binary, daemon_binary));
         created.map_err(|error| disk_error("prepare", data_dir, error))?;
@@ -246,6 +247,15 @@ impl Mounts {
     fn dir(&self, incarnation: Incarnation) -> PathBuf {
         self.sandboxes.join(incarnation.sandbox_id.to_string()).join(format!("g{}", incarnation.generation))
     }
+}
+
+/// A crash in [`Mounts::prepare`] or [`Mounts::remove`] can leave a sandbox's directory without a generation.
+fn remove_empty_dirs(sandboxes: &Path) -> io::Result<()> {
+    for sandbox in fs::read_dir(sandboxes)? {
+        // This fails harmlessly if the directory contains a generation.
+        let _ = fs::remove_dir(sandbox?.path());
+    }
+    Ok(())
 }
 
 /// Listens for a starting daemon's hello. Dropping it removes the configuration and the socket.

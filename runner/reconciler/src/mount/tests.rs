@@ -144,6 +144,21 @@ async fn hello_is_accepted_long_after_its_connection() {
 }
 
 #[test]
+fn reopening_completes_an_interrupted_removal() {
+    let dir = TestDir::new();
+    let mounts = Mounts::open(&dir.0, b"binary").unwrap();
+    let (kept, removed) = (incarnation(1, 1), incarnation(2, 1));
+    mounts.prepare(kept).unwrap();
+    mounts.prepare(removed).unwrap();
+    fs::remove_dir_all(mounts.dir(removed)).unwrap();
+
+    let mounts = Mounts::open(&dir.0, b"binary").unwrap();
+
+    assert_eq!(mounts.list().unwrap(), [kept]);
+    assert_eq!(fs::read_dir(&mounts.sandboxes).unwrap().count(), 1);
+}
+
+#[test]
 fn removing_last_generation_removes_sandbox_dir() {
     let dir = TestDir::new();
     let mounts = Mounts::open(&dir.0, b"binary").unwrap();
