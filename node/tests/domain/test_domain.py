@@ -65,6 +65,10 @@ class Domain(FailoverTest):
     def domain_status(self):
         return json.loads(self.admin.run("atoll cluster domain status --output json").stdout)
 
+    def order_logs(self):
+        lines = [f"{node.name}: {line}" for node in (*self.eu, self.us) for line in node.journal().splitlines()]
+        return "\n".join([self.internet.log(), *(line for line in lines if re.search("certificate|leader", line))])
+
     def enable(self):
         first = self.admin
         stub = first.spawn(STUB)
@@ -88,7 +92,7 @@ class Domain(FailoverTest):
         self.internet.publish("".join(records))
         working = first.run(f"atoll cluster domain status --wait {TIMEOUT_S - 100}")
         self.assertEqual(working.stderr, "")
-        self.assertEqual(self.internet.log().count("Added order"), 1)
+        self.assertEqual(self.internet.log().count("Added order"), 1, self.order_logs())
 
         self.assertEqual(self.low_ports(first), [f"{first.address}:{port}" for port in (443, 53, 53)])
         process = first.run("cat /proc/$(cat /run/atoll-node.pid)/status").stdout
