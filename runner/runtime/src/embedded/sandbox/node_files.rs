@@ -26,7 +26,8 @@ pub(crate) struct NodeFiles {
 }
 
 impl NodeFiles {
-    /// The node must have prepared the directory for this start; see `Mounts::arm` in `atoll-reconciler`.
+    /// The node must have prepared the directory for this start; see `Mounts::prepare_start` in
+    /// `atoll-reconciler`.
     pub(crate) fn open(mount_dir: &StoredMountDir) -> Result<NodeFiles, RuntimeError> {
         NodeFiles::try_open(mount_dir).map_err(host("read the daemon's configuration files"))
     }
