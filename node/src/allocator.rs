@@ -12,10 +12,11 @@ use tracing::warn;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// Purges dirty pages after one second instead of ten, shrinks the thread caches, and uses one arena per core
-/// instead of four.
+/// instead of four. Transparent huge pages, which Debian enables, would multiply an idle node's resident heap.
 #[unsafe(export_name = "_rjem_malloc_conf")]
 static SETTINGS: &u8 =
-    &c"dirty_decay_ms:1000,tcache_max:8192,tcache_nslots_small_max:64,narenas_ratio:1".to_bytes_with_nul()[0];
+    &c"dirty_decay_ms:1000,tcache_max:8192,tcache_nslots_small_max:64,narenas_ratio:1,thp:never"
+        .to_bytes_with_nul()[0];
 
 /// Starts jemalloc's background thread, which releases freed memory. Without it, threads only purge while
 /// allocating and retain the memory from their last burst.
@@ -56,5 +57,19 @@ mod tests {
         let error = unsafe { tikv_jemalloc_sys::mallctl(name, old, &raw mut size, ptr::null_mut(), 0) };
 
         assert_eq!((error, decay_ms), (0, 1000));
+    }
+
+    #[test]
+    fn heap_does_not_use_huge_pages() {
+        let (mut mode, mut size) = (c"".as_ptr(), size_of::<usize>());
+        let (name, old) = (c"opt.thp".as_ptr(), (&raw mut mode).cast());
+
+        // SAFETY: the setting is a pointer to a static string, and the call only reads it.
+        let mode = unsafe {
+            tikv_jemalloc_sys::mallctl(name, old, &raw mut size, ptr::null_mut(), 0);
+            CStr::from_ptr(mode)
+        };
+
+        assert!([c"never", c"not supported"].contains(&mode), "{mode:?}");
     }
 }
