@@ -4,6 +4,7 @@ pub mod accounts;
 pub mod as_user;
 pub mod async_fd;
 pub mod clock;
+pub mod heap;
 pub mod hostname;
 pub mod inherited_fd;
 pub mod kernel;

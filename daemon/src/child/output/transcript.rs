@@ -1,5 +1,4 @@
 //! A process's captured output, both interleaved and per stream. The middle of oversized output is omitted.
-#![allow(unsafe_code)]
 
 use std::io;
 use std::sync::Arc;
@@ -7,6 +6,7 @@ use std::sync::Arc;
 use futures_util::stream::{self, Stream};
 
 use super::interleaved::Source;
+use crate::sys::heap;
 
 const BLOCK_BYTES: usize = 64 * 1024;
 /// Bounds a block's metadata if a process alternates single bytes between the streams.
@@ -69,14 +69,11 @@ impl Block {
     }
 }
 
-/// Returns memory to the kernel. The allocator retains small freed blocks, which would keep counting against
-/// an idle sandbox.
 impl Drop for Transcript {
     fn drop(&mut self) {
         const TRIM_THRESHOLD_BLOCKS: usize = 16;
-        if std::mem::take(&mut self.blocks).len() >= TRIM_THRESHOLD_BLOCKS {
-            // SAFETY: `malloc_trim` takes an integer and only releases unallocated memory.
-            unsafe { nix::libc::malloc_trim(0) };
+        if self.blocks.len() >= TRIM_THRESHOLD_BLOCKS {
+            heap::release(std::mem::take(&mut self.blocks).into_iter().map(|block| block.bytes));
         }
     }
 }
