@@ -56,6 +56,14 @@ tarballs() {
   rm -r "$cache" "$work/whole"
 }
 
+# Checks the settings of node/src/allocator.rs. A unit test cannot, because the tests are built without jemalloc.
+allocator_settings() {
+  local report
+  report=$(_RJEM_MALLOC_CONF=stats_print:true atoll --version 2>&1)
+  grep -qw 'opt.dirty_decay_ms: 1000' <<<"$report" || die "jemalloc does not purge dirty pages after one second"
+  grep -qE 'opt.thp: "(never|not supported)"' <<<"$report" || die "jemalloc may use transparent huge pages"
+}
+
 up() {
   local deadline=$((SECONDS + 120))
   compose up --detach "$@"
@@ -172,6 +180,12 @@ packages=${1:-$work/packages}
 if [ $# = 0 ]; then timed packages "$root/deploy/package.sh" ${ATOLL_BINARY:+--binary "$ATOLL_BINARY"} --out "$packages"; fi
 timed tarballs tarballs
 count_passed
+if [ -n "${ATOLL_ARTIFACTS:-}" ]; then
+  allocator_settings
+  count_passed
+else
+  count_skipped "the allocator's settings" "no release is under test"
+fi
 if provide docker-compose "$COMPOSE"; then
   start_docker
   [ -z "$(docker images --quiet atoll)" ] || die "Docker already has an image named atoll, which this test would replace and remove"

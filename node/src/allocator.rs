@@ -43,33 +43,3 @@ unsafe fn set<T: Copy>(name: &CStr, mut value: T) -> io::Result<()> {
         errno => Err(io::Error::from_raw_os_error(errno)),
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn jemalloc_settings_are_applied() {
-        let (mut decay_ms, mut size) = (0_isize, size_of::<isize>());
-        let (name, old) = (c"opt.dirty_decay_ms".as_ptr(), (&raw mut decay_ms).cast());
-
-        // SAFETY: the setting is an `ssize_t`, and the call only reads it.
-        let error = unsafe { tikv_jemalloc_sys::mallctl(name, old, &raw mut size, ptr::null_mut(), 0) };
-
-        assert_eq!((error, decay_ms), (0, 1000));
-    }
-
-    #[test]
-    fn heap_does_not_use_huge_pages() {
-        let (mut mode, mut size) = (c"".as_ptr(), size_of::<usize>());
-        let (name, old) = (c"opt.thp".as_ptr(), (&raw mut mode).cast());
-
-        // SAFETY: the setting is a pointer to a static string, and the call only reads it.
-        let mode = unsafe {
-            tikv_jemalloc_sys::mallctl(name, old, &raw mut size, ptr::null_mut(), 0);
-            CStr::from_ptr(mode)
-        };
-
-        assert!([c"never", c"not supported"].contains(&mode), "{mode:?}");
-    }
-}
