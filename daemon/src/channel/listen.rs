@@ -306,7 +306,12 @@ mod tests {
         assert!(!is_stale(&path));
         assert!(listener.accept().is_err(), "the probe must not connect to the server");
         drop(listener);
-        assert!(is_stale(&path));
+        // Another test's child process inherits the listener until `exec`.
+        let dropped_at = std::time::Instant::now();
+        while !is_stale(&path) {
+            assert!(dropped_at.elapsed().as_secs() < 10, "a socket without a server must be stale");
+            std::thread::yield_now();
+        }
 
         std::fs::remove_file(&path).unwrap();
         let _datagrams = UnixDatagram::bind(&path).unwrap();

@@ -8,7 +8,7 @@ use atoll_api::channel::{
     IncomingConnection, ListenAt, Listening, PtyRequest, PtySize, RunProgram,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use crate::world::{SECOND_GROUP, TIMEOUT, UID, USER, World};
 
@@ -281,7 +281,10 @@ async fn local_forwarding_supports_half_close() {
     channel.send(FrameKind::StdinEof, b"").await;
     assert_eq!(channel.finish().await, ("heard all".to_owned(), String::new(), ChannelExit::Code(0)));
 
-    let mut refused = Channel::open(&world, &open(port)).await;
+    // A dropped listener may still accept connections: another test's child process inherits it until `exec`.
+    let not_listening = TcpSocket::new_v4().unwrap();
+    not_listening.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let mut refused = Channel::open(&world, &open(not_listening.local_addr().unwrap().port())).await;
     assert_eq!(refused.next().await.unwrap().0, FrameKind::Refused);
     assert_eq!(refused.next().await, None);
 }
@@ -427,6 +430,8 @@ async fn forwarded_socket_is_user_owned_and_replaces_only_stale_sockets() {
     let at = || ListenAt::Unix { path: path.to_str().unwrap().into() };
     // Create a stale socket, as a stopped sandbox would leave.
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
+    let is_stale = async || tokio::net::UnixStream::connect(&path).await.is_err();
+    crate::world::eventually("no child process has the listener", is_stale).await;
     std::os::unix::fs::chown(&path, Some(UID), None).unwrap();
 
     let (mut listener, _) = listen(&world, at()).await;

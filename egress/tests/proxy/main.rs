@@ -11,7 +11,7 @@ use http::{Request, StatusCode};
 use http_body_util::BodyExt;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 
 use world::{Body, HOST, PLACEHOLDER, VALUE, World, channel_body, full, http1, http2, text};
 
@@ -190,9 +190,10 @@ async fn non_http_traffic_passes_through() {
 #[tokio::test]
 async fn refused_upstream_resets_client() {
     let world = World::new(&[HOST]).await;
-    let unused = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let not_listening = TcpSocket::new_v4().unwrap();
+    not_listening.bind(([127, 0, 0, 1], 0).into()).unwrap();
 
-    let mut client = world.connect_to(unused).await;
+    let mut client = world.connect_to(not_listening.local_addr().unwrap()).await;
     client.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
     let error = client.read_to_end(&mut Vec::new()).await.unwrap_err();
 

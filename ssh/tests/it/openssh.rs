@@ -150,7 +150,9 @@ async fn the_daemons_port_cannot_be_forwarded() {
 #[tokio::test]
 async fn closed_port_is_reported() {
     let world = World::new().await;
-    let port = free_port();
+    let not_listening = tokio::net::TcpSocket::new_v4().unwrap();
+    not_listening.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let port = not_listening.local_addr().unwrap().port();
     let mut command = world.tool("ssh");
     command.args(["-W", &format!("localhost:{port}")]).arg(world.destination());
 

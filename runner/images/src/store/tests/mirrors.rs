@@ -48,7 +48,9 @@ async fn mirrors_fall_back_to_registry_without_receiving_its_credentials() {
     let reference = format!("{}/team/app:1", registry.host());
     registry.push(&dir.path().join("image.tar"), &reference);
     // One mirror is down, and the other tries to harvest credentials.
-    let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let not_listening = tokio::net::TcpSocket::new_v4().unwrap();
+    not_listening.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let closed = not_listening.local_addr().unwrap();
     let malicious = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = malicious.local_addr().unwrap();
     let received = Arc::new(Mutex::new(String::new()));
