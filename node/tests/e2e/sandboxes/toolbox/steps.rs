@@ -353,7 +353,6 @@ pub fn computer_use(client: &mut ToolboxClient) {
     client.call("press_hotkey", post(json!({ "keys": "ctrl+c" })));
     client.call("key_down", post(json!({ "key": "shift" })));
     client.call("key_up", post(json!({ "key": "shift" })));
-    accessibility(client);
     let recorded = |created: &Value| created["id"].as_str().unwrap_or("none").to_owned();
     client.call("list_recordings", call());
     let id = recorded(&created);
@@ -362,6 +361,8 @@ pub fn computer_use(client: &mut ToolboxClient) {
     client.call("get_recording", call().param("id", &id));
     client.call_raw("download_recording", call().param("id", &id));
     client.call("delete_recording", call().param("id", &id));
+    // A search has a time limit, so it must not compete with the video encoder for the sandbox's CPU.
+    accessibility(client);
     client.call("restart_process", call().param("processName", "x11vnc"));
     client.call("stop_computer_use", call());
 }
@@ -389,7 +390,10 @@ fn accessibility(client: &mut ToolboxClient) {
                 None if has_desktop && Instant::now() < deadline => {
                     std::thread::sleep(Duration::from_millis(100))
                 }
-                None => break "none".to_owned(),
+                None => {
+                    client.check("find_accessibility_nodes", !has_desktop, (&request, &found));
+                    break "none".to_owned();
+                }
             }
         }
     };
