@@ -34,4 +34,4 @@ measure 'CLI' node/cli/src/commands/whoami.rs
 measure 'Control plane' node/control/src/execute.rs
 measure 'REST handler' node/rest/src/v2/sandboxes.rs
 measure 'Manual' docs/get-started/quickstart.md
-measure 'Dashboard, without npm' dashboard/src/App.tsx
+measure 'Dashboard, without npm' node/dashboard/src/App.tsx

@@ -99,7 +99,7 @@ def check_rust(database: str, work: Path) -> Result:
 
 def check_npm() -> Result:
     # Development tools are not part of a release.
-    audited = run("npm", "audit", "--json", "--package-lock-only", "--omit=dev", cwd=ROOT / "dashboard")
+    audited = run("npm", "audit", "--json", "--package-lock-only", "--omit=dev", cwd=ROOT / "node/dashboard")
     try:
         report = json.loads(audited.stdout)
     except json.JSONDecodeError:

@@ -39,11 +39,11 @@ cargo deny --locked check --hide-inclusion-graph bans licenses sources
 python3 -B -m unittest --quiet scripts/tests/test_advisories.py
 
 say "the dashboard's linter and type checker"
-(cd dashboard && npm ci --silent --no-audit --no-fund && npm run --silent prebuild)
+(cd node/dashboard && npm ci --silent --no-audit --no-fund && npm run --silent prebuild)
 
 say "the generated packages"
 python3 -m sdk.generator --check
-dashboard/node_modules/.bin/eslint --config dashboard/eslint.config.js sdk/typescript/src
+node/dashboard/node_modules/.bin/eslint --config node/dashboard/eslint.config.js sdk/typescript/src
 
 say "cargo clippy"
 cargo clippy "${FAST_BUILD[@]}" --all-targets --features atoll-bench/criterion --quiet -- -D warnings

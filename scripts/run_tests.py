@@ -160,7 +160,7 @@ def suite_of(binary: Binary, test: str, known_suites: list[str]) -> str:
     if len(suites) != 1:
         sys.exit(
             f"error: {binary.name} {test} is ignored, so its path must name exactly one suite that runs Rust tests; "
-            "see testkit/src/suite.rs"
+            "see chaos-tests/testkit/src/suite.rs"
         )
     return suites.pop()
 

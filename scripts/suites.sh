@@ -1,6 +1,6 @@
 # The test suites. Sourced by deploy/test.sh, after deploy/lib.sh and scripts/fixtures.sh.
 # `prepare_SUITE` installs a suite's fixtures while Rust compiles, and `run_SUITE` runs its tests.
-# testkit/src/suite.rs explains how a Rust test joins a suite. Shell scripts count their own tests with `count_passed`
+# chaos-tests/testkit/src/suite.rs explains how a Rust test joins a suite. Shell scripts count their own tests with `count_passed`
 # and `count_skipped`.
 # shellcheck shell=bash
 
@@ -264,7 +264,7 @@ prepare_join() { with_snapshot; with_gvisor; with_pinned_sdks; with_e2b_sdks; in
 run_join() { use_fast_build; node/tests/join/run.sh -k "${ATOLL_TEST_FILTER:-test}"; }
 
 prepare_fuzz() { with_snapshot; with_schemathesis; }
-run_fuzz() { rust_tests fuzz; scripts/fuzz.sh; count_passed "$(find fuzz/targets -maxdepth 1 -name '*.rs' | wc -l)"; }
+run_fuzz() { rust_tests fuzz; scripts/fuzz.sh; count_passed "$(find chaos-tests/fuzz/targets -maxdepth 1 -name '*.rs' | wc -l)"; }
 
 prepare_upgrade() { with_snapshot; with_gvisor; install_packages xz-utils; }
 run_upgrade() {

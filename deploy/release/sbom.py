@@ -114,7 +114,7 @@ def parts(directory: Path, version: str, architecture: str) -> dict[str, set[Pac
     found = {
         "atoll-node": set(rust_crates("atoll-node", architecture)),
         "atoll-daemon": set(rust_crates("atoll-daemon", architecture)),
-        "atoll-dashboard": set(dashboard_packages(json.loads((ROOT / "dashboard/package-lock.json").read_text()))),
+        "atoll-dashboard": set(dashboard_packages(json.loads((ROOT / "node/dashboard/package-lock.json").read_text()))),
         "atoll-gvisor": set(go_modules(notices)),
     }
     if (base := directory / f"atoll-base-{version}-linux-{architecture}.tar").exists():

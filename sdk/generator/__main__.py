@@ -42,7 +42,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--check", action="store_true", help="fail if a file is out of date, and write nothing")
     check = parser.parse_args().check
-    api = Api(json.loads((SDK.parent / "dashboard/openapi.json").read_text()), OPERATIONS)
+    api = Api(json.loads((SDK.parent / "node/dashboard/openapi.json").read_text()), OPERATIONS)
     files = {
         SDK / "python/atoll_sdk/models.py": python.models(api),
         SDK / "python/atoll_sdk/_client.py": python.clients(api),

@@ -23,7 +23,7 @@ fn main() {
     let manifest_dir = PathBuf::from(env::var("CARGO_MANIFEST_DIR").expect("set by cargo"));
     let workspace = manifest_dir.ancestors().nth(2).expect("node/assets is in the workspace");
     daemon::configure(workspace);
-    embed("dashboard", dashboard::files(&workspace.join("dashboard")));
+    embed("dashboard", dashboard::files(&workspace.join("node/dashboard")));
     embed("manual", manual::pages(&workspace.join("docs")));
 }
 

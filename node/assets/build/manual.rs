@@ -56,9 +56,9 @@ pub fn pages(docs: &Path) -> Vec<File> {
         ("examples.js", "text/javascript; charset=utf-8", include_bytes!("manual/examples.js")),
         ("rest-api.js", "text/javascript; charset=utf-8", include_bytes!("manual/rest-api.js")),
         ("theme.js", "text/javascript; charset=utf-8", include_bytes!("manual/theme.js")),
-        ("tokens.css", "text/css; charset=utf-8", include_bytes!("../../../dashboard/src/theme/tokens.css")),
+        ("tokens.css", "text/css; charset=utf-8", include_bytes!("../../dashboard/src/theme/tokens.css")),
         ("style.css", "text/css; charset=utf-8", include_bytes!("manual/style.css")),
-        ("icon.svg", "image/svg+xml", include_bytes!("../../../dashboard/public/icon.svg")),
+        ("icon.svg", "image/svg+xml", include_bytes!("../../dashboard/public/icon.svg")),
     ] {
         files.push(File { path: path.to_owned(), media_type, content: content.to_vec() });
     }

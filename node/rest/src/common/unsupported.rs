@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn routes_in_hints_are_documented() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../dashboard/openapi.json");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../dashboard/openapi.json");
         let document: serde_json::Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
         let generic = |route: &String| {
             let segments =

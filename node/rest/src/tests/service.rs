@@ -86,7 +86,7 @@ async fn cors_allows_any_origin() {
 /// The dashboard generates its types from this file, so an incompatible route change fails its build.
 #[tokio::test]
 async fn dashboard_openapi_file_is_up_to_date() {
-    const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../dashboard/openapi.json");
+    const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../dashboard/openapi.json");
     let mut document = TestApi::new().request("GET", "/api/openapi.json", Value::Null).await.body;
     document["info"].as_object_mut().unwrap().remove("version");
     let document = serde_json::to_string_pretty(&document).unwrap() + "\n";

@@ -18,7 +18,7 @@ pub struct Example<'a> {
 
 /// Returns the pages in the order of `docs/SUMMARY.md`, followed by the README.
 pub fn pages() -> Vec<Page> {
-    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("docs");
+    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
     let read = |name: &str| {
         let path = docs.join(name);
         Page { text: std::fs::read_to_string(&path).expect(name), path }

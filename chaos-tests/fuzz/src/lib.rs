@@ -4,7 +4,7 @@
 //! `atoll-edge`. Depending on that crate would build Pingora, and would need its internals to be public. The
 //! runtime's tar parser is included in the same way.
 
-#[path = "../../edge/src"]
+#[path = "../../../edge/src"]
 mod edge {
     pub mod fast_path {
         pub mod framing;
@@ -15,7 +15,7 @@ mod edge {
 
 pub use edge::{fast_path, message, refusal};
 
-#[path = "../../runner/runtime/src"]
+#[path = "../../../runner/runtime/src"]
 mod runtime {
     pub mod image;
     pub mod layer_tar {
@@ -34,9 +34,9 @@ mod runtime {
 
 pub use runtime::{image, layer_tar};
 
-#[path = "../../edge/src/policy/e2b/link.rs"]
+#[path = "../../../edge/src/policy/e2b/link.rs"]
 pub mod e2b_link;
-#[path = "../../daemon/src/e2b/envelope.rs"]
+#[path = "../../../daemon/src/e2b/envelope.rs"]
 pub mod envelope;
 pub mod reference;
 

@@ -4,8 +4,7 @@ use std::fs;
 use std::path::Path;
 
 /// Directories without product code.
-const SKIPPED: [&str; 9] =
-    ["target", "node_modules", "dist", "vendor", "tests", "testkit", "chaos-tests", "bench", "fuzz"];
+const SKIPPED: [&str; 7] = ["target", "node_modules", "dist", "vendor", "tests", "chaos-tests", "bench"];
 
 /// The text before a command and the characters that end it: in backticks, as a line to copy, or in the dashboard.
 const COMMAND_CONTEXTS: [(&str, &[char]); 5] = [
@@ -44,7 +43,7 @@ pub fn links(prefix: &str) -> Vec<Mention> {
 }
 
 fn mentions(find: impl Fn(&str) -> Vec<String>) -> Vec<Mention> {
-    let mut pending = vec![Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()];
+    let mut pending = vec![Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().to_owned()];
     let mut found = Vec::new();
     while let Some(dir) = pending.pop() {
         for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
