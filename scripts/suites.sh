@@ -42,8 +42,8 @@ SUITES=(
 SUITE_NAMES=()
 for ((index = 0; index < ${#SUITES[@]}; index += 2)); do SUITE_NAMES+=("${SUITES[index]}"); done
 
-# The releases, which wrote the data formats 1, 2 and 3.
-RELEASES=(8a9a4c5 72d8b7a b3e536b)
+# The releases, which wrote the data formats 1 to 4.
+RELEASES=(8a9a4c5 72d8b7a b3e536b fabb6f8)
 
 # The tests of the suites `default` and `slow` that mount a FUSE file system.
 NEEDS_FUSE='^atoll-(faulty-disk/|consensus/durability )|_share_a_bucket|shared_bucket_maps|bucket_mount_failure|killed_bucket_client'

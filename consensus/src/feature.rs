@@ -12,7 +12,7 @@ use crate::state::cluster::ClusterState;
 ///
 /// Unless a node is lost, the commands that a leader proposes automatically are all of version 1, because a
 /// node of that version may join later and replay the log.
-pub const COMMAND_VERSION: u32 = 21;
+pub const COMMAND_VERSION: u32 = 22;
 
 /// A capability that every node must have before any node uses it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
