@@ -65,14 +65,24 @@ provide() {
 # npm fetches the language server that Debian does not have, for the base snapshot. Other sources of Node.js bring their own.
 install_npm() { command -v npm >/dev/null || install_packages npm; }
 
-# Rust: what rust-toolchain.toml names, by rustup: the one that is there, Debian's where it is packaged (13 and newer), else its own installer.
+# Installs the toolchain of rust-toolchain.toml with rustup, unless the machine's cargo is at least as new.
 install_rust() {
-  command -v cargo >/dev/null && return
-  say "installing Rust"
+  local channel
+  channel=$(sed -n 's/^channel = "\(.*\)"/\1/p' "$root/rust-toolchain.toml")
+  has_cargo "$channel" && return
+  say "installing Rust $channel"
   if ! command -v rustup >/dev/null; then
-    if [ -n "$(apt-cache search --names-only '^rustup$')" ]; then install_packages rustup; else rustup_by_its_installer; fi
+    # Debian 13 and Ubuntu package rustup, but it conflicts with their cargo and rustc.
+    if ! command -v rustc >/dev/null && [ -n "$(apt-cache search --names-only '^rustup$')" ]; then install_packages rustup; else rustup_by_its_installer; fi
   fi
-  (cd "$root" && rustup toolchain install >&2)
+  # Before 1.28, this command does not read rust-toolchain.toml.
+  rustup toolchain install "$channel" --no-self-update --profile minimal --component rustfmt,clippy >&2
+  hash -r
+  has_cargo "$channel" || die "$(command -v cargo) is older than $channel; put rustup's cargo first in PATH"
+}
+has_cargo() {
+  local version
+  version=$(cd "$root" && cargo --version 2>/dev/null) && dpkg --compare-versions "$(cut -d' ' -f2 <<<"$version")" ge "$1"
 }
 rustup_by_its_installer() {
   local from folder
