@@ -46,7 +46,8 @@ install_packages() {
   [ ${#missing[@]} = 0 ] && return
   say "installing ${missing[*]}"
   [ -n "$(find /var/lib/apt/lists -name '*_Packages*' -mtime -1 2>/dev/null | head -n 1)" ] || apt-get -qq update >&2
-  DEBIAN_FRONTEND=noninteractive apt-get -qq -o Dpkg::Use-Pty=0 install -y --no-install-recommends "${missing[@]}" >&2
+  DEBIAN_FRONTEND=noninteractive apt-get -qq -o Dpkg::Use-Pty=0 install -y --no-remove --no-install-recommends "${missing[@]}" >&2 ||
+    die "could not install ${missing[*]}; see the messages above"
 }
 
 # provide PROGRAM PACKAGE: whether it is in the search path afterwards. For what Debian does not have: from conda-forge.
@@ -209,7 +210,12 @@ stop_dev() {
 
 # Docker Engine, started here where no service manager does it.
 start_docker() {
-  install_packages docker.io iptables
+  install_packages iptables
+  docker_answers && return
+  # Debian's package conflicts with Docker CE.
+  command -v dockerd >/dev/null || install_packages docker.io
+  # Debian 13 packages the client separately.
+  command -v docker >/dev/null || install_packages docker-cli
   docker_answers && return
   if [ -d /run/systemd/system ]; then
     systemctl start docker

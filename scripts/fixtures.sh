@@ -182,9 +182,22 @@ with_toolchain_packages() {
   export ATOLL_TOOLCHAIN_PACKAGES=$fixture/apt.tar
 }
 
-with_registry_tools() { install_packages skopeo docker-registry apache2-utils; }
+with_registry_tools() {
+  install_packages skopeo apache2-utils
+  cached unpack_package docker-registry
+  PATH=$fixture/usr/bin:$PATH
+}
 
-with_browser() { install_packages chromium; }
+# ATOLL_CHROMIUM may name the browser. Ubuntu has Chromium only as a snap, which cannot read the tests' files.
+with_browser() {
+  [ -n "${ATOLL_CHROMIUM:-}" ] || ATOLL_CHROMIUM=$(type -ap chromium google-chrome | sed '\,^/snap/,d' | sed -n 1p) || true
+  if [ -z "$ATOLL_CHROMIUM" ]; then
+    ! grep -qi '^ID.*ubuntu' /etc/os-release || die "the tests need a browser; install Google Chrome, or set ATOLL_CHROMIUM"
+    install_packages chromium
+    ATOLL_CHROMIUM=/usr/bin/chromium
+  fi
+  export ATOLL_CHROMIUM
+}
 
 # The programs that the daemon's and the SSH server's tests run on the host.
 with_toolbox_programs() {

@@ -137,7 +137,7 @@ mod clients {
         openssl s_server -accept 127.0.0.1:443 -cert server.pem -key server.key -www >/dev/null 2>&1 &
         trap \"kill $!\" EXIT
         until ss -ltn | grep -q :443; do kill -0 $!; sleep 0.05; done
-        timeout 300 chromium --headless --no-sandbox --disable-gpu --dump-dom https://localhost";
+        timeout 300 \"$ATOLL_CHROMIUM\" --headless --no-sandbox --disable-gpu --dump-dom https://localhost";
 
     #[test]
     #[ignore = "deploy/test.sh clients"]

@@ -9,7 +9,7 @@ const GIVE_UP_MS = 120_000
 /** How long a user waits before trying again. */
 const RELOAD_MS = 3_000
 
-const browser = await puppeteer.launch({ executablePath: '/usr/bin/chromium', args: ['--no-sandbox', '--disable-gpu'] })
+const browser = await puppeteer.launch({ executablePath: process.env.ATOLL_CHROMIUM, args: ['--no-sandbox', '--disable-gpu'] })
 
 async function newSession() {
   const page = await (await browser.createBrowserContext()).newPage()

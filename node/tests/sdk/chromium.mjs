@@ -8,7 +8,7 @@ export const PATIENCE = { timeout: 120_000, polling: 200 }
 export const complaints = []
 
 const browser = await puppeteer.launch({
-  executablePath: '/usr/bin/chromium',
+  executablePath: process.env.ATOLL_CHROMIUM,
   // As root there is no other way; and not every resolver knows *.localhost.
   args: ['--no-sandbox', '--disable-gpu', '--host-resolver-rules=MAP *.localhost 127.0.0.1'],
   defaultViewport: { width: 1400, height: 1000 },
