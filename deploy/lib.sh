@@ -6,6 +6,8 @@ root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 : "${CARGO_TARGET_DIR:=$root/target}"
 export CARGO_TARGET_DIR
 PATH="$HOME/.cargo/bin:$PATH"
+# Clusters, disks and packages are too large for /tmp, which is in memory on Debian 13.
+export TMPDIR=${TMPDIR:-/var/tmp}
 
 say() { printf '\n== %s\n' "$*" >&2; }
 note() { printf '   %s\n' "$*" >&2; }

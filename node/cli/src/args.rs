@@ -552,7 +552,7 @@ pub struct DevArgs {
     /// The first node's HTTP port, followed by HTTPS, SSH and mesh. Each further node adds 10.
     #[arg(long, default_value_t = 9100)]
     pub base_port: u16,
-    /// The data directory. Default: a temporary directory that is deleted on exit.
+    /// The data directory. Default: a directory in TMPDIR or /var/tmp that is deleted on exit.
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
     /// A JSON file to write when all nodes are ready.

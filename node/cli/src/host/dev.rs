@@ -221,10 +221,12 @@ fn data_dir(args: &DevArgs) -> Result<(PathBuf, Option<tempfile::TempDir>)> {
             Ok((dir, None))
         }
         None => {
+            // On Debian 13, /tmp is in memory.
+            let parent = std::env::var_os("TMPDIR").map_or_else(|| "/var/tmp".into(), PathBuf::from);
             let dir = tempfile::Builder::new()
                 .prefix("atoll-dev-")
-                .tempdir()
-                .context("create a temporary directory")?;
+                .tempdir_in(&parent)
+                .with_context(|| format!("create a directory in {}; pass --data-dir", parent.display()))?;
             // Each node runs as a separate user, who must be able to traverse this directory.
             std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o711))?;
             Ok((dir.path().to_owned(), Some(dir)))
