@@ -405,7 +405,7 @@ impl Operation {
 /// Returns the user-facing message for an operation that missed its deadline.
 fn timeout_message(name: &str) -> &'static str {
     match name {
-        "start" => "the sandbox was not ready within 30 s",
+        "start" => "the sandbox was not ready in time",
         "provide" => "the sandbox's image could not be fetched in time",
         "create" => "the sandbox could not be made within 30 s",
         "stop" => "the sandbox did not stop in time",

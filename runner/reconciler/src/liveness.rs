@@ -79,6 +79,21 @@ pub(crate) async fn until_starved(runtime: &dyn Runtime, incarnation: Incarnatio
     }
 }
 
+/// Resolves once `deadline` has passed and a starting sandbox makes no progress. gVisor can take longer than that to
+/// boot on a slow or overloaded host, where a restart would only repeat the work.
+pub(crate) async fn until_stalled(runtime: &dyn Runtime, incarnation: Incarnation, deadline: Duration) {
+    let sample = || async { timeout(RUNTIME_TIMEOUT, runtime.sample_daemon(incarnation)).await.ok()?.ok() };
+    sleep(deadline.saturating_sub(assess::STALLED_AFTER)).await;
+    let mut before = sample().await.unwrap_or_default();
+    loop {
+        sleep(assess::STALLED_AFTER).await;
+        match sample().await {
+            Some(after) if assess::is_booting(&before, &after) => before = after,
+            _ => return,
+        }
+    }
+}
+
 /// Runs the probes of all sandboxes.
 #[derive(Clone)]
 pub(crate) struct Probes {

@@ -22,16 +22,19 @@ use crate::dialing::{DialTargets, dial_target};
 use crate::durations::OperationMetrics;
 use crate::handle::RunnerDialError;
 use crate::identity::{DaemonResponse, LIMITS, rotate_secret, send_identity};
-use crate::liveness::until_starved;
+use crate::liveness::{until_stalled, until_starved};
 use crate::memory_image;
 use crate::mount::{Mounts, Secret};
 use crate::parent_spans::ParentSpans;
-use crate::reconcile::{ADOPT_DEADLINE, CHANGE_DEADLINE, Ended, Operation, OperationError, describe_exit};
+use crate::reconcile::{
+    ADOPT_DEADLINE, CHANGE_DEADLINE, Ended, LAUNCH_DEADLINE, Operation, OperationError, SLOW_BOOT_DEADLINE,
+    describe_exit,
+};
 
 /// The grace period between SIGTERM and SIGKILL.
 pub const STOP_GRACE_MS: u64 = 5_000;
-/// A daemon normally sends its hello within milliseconds. If it does not, it may have been started by a node
-/// process that has since been killed, and have a stale socket and secret. The sandbox is then restarted.
+/// A daemon normally sends its hello within milliseconds. If it is idle instead, it may have been started by a
+/// node process that has since been killed, and have a stale socket and secret. The sandbox is then restarted.
 const HELLO_DEADLINE: Duration = Duration::from_secs(10);
 /// An image that is not found within this time is fetched by a separate, long-running operation.
 const IMAGE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -184,8 +187,17 @@ impl Operations {
     }
 
     async fn start(&self, incarnation: Incarnation, spec: Arc<RunnerSpec>) -> Result<(), OperationError> {
-        self.open_buckets(incarnation, &spec).await?;
-        let launched = launch(&*self.runtime, &self.mounts, incarnation, spec).await;
+        let launching = async {
+            self.open_buckets(incarnation, &spec).await?;
+            launch(&*self.runtime, &self.mounts, incarnation, spec).await
+        };
+        let launched = tokio::select! {
+            biased;
+            launched = launching => launched,
+            () = until_stalled(&*self.runtime, incarnation, LAUNCH_DEADLINE) => {
+                return Err(OperationError::Transient("the sandbox was not ready within 30 s".into()));
+            }
+        };
         if matches!(launched, Err(OperationError::Transient(_))) {
             self.reimport_base(incarnation).await;
         }
@@ -343,9 +355,10 @@ pub(crate) async fn launch(
     // A hello that comes before this returns waits in the socket's backlog.
     runtime.start(incarnation).await?;
     let hello = tokio::select! {
-        hello = tokio::time::timeout(HELLO_DEADLINE, listener.hello()) => hello.unwrap_or_else(|_| {
-            Err(RuntimeError::TimedOut("the sandbox's daemon did not report readiness".into()))
-        })?,
+        hello = listener.hello() => hello?,
+        _ = tokio::time::timeout(SLOW_BOOT_DEADLINE, until_stalled(runtime, incarnation, HELLO_DEADLINE)) => {
+            return Err(RuntimeError::TimedOut("the sandbox's daemon did not report readiness".into()).into());
+        }
         exit = runtime.wait(incarnation) => return Err(exited_before_ready(exit)),
     };
     tracing::debug!(daemon_version = hello.version, "received the daemon's hello");

@@ -74,6 +74,8 @@ pub enum FakeDaemon {
     #[default]
     SendsHello,
     Silent,
+    /// Is runnable, and sends its hello after this long.
+    BootsFor(Duration),
     SendsWrongSecret,
     Exits(Exit),
 }
@@ -410,7 +412,7 @@ impl Runtime for FakeRuntime {
             (daemon, config, run)
         };
         let secret = match daemon {
-            FakeDaemon::SendsHello => config.secret,
+            FakeDaemon::SendsHello | FakeDaemon::BootsFor(_) => config.secret,
             FakeDaemon::SendsWrongSecret => "0".repeat(64),
             FakeDaemon::Silent => return Ok(()),
             FakeDaemon::Exits(exit) => {
@@ -421,13 +423,20 @@ impl Runtime for FakeRuntime {
         let hello = Hello { sandbox_id: config.sandbox_id, secret, version: "fake".into() };
         let mut line = serde_json::to_vec(&hello).expect("strings always serialize");
         line.push(b'\n');
-        let sent = async {
+        let sent = async move {
             // Socket paths are limited to 108 bytes.
             let run = std::fs::File::open(run)?;
             let socket = format!("/proc/self/fd/{}/hello.sock", std::os::fd::AsRawFd::as_raw_fd(&run));
             let mut stream = tokio::net::UnixStream::connect(socket).await?;
             stream.write_all(&line).await
         };
+        if let FakeDaemon::BootsFor(duration) = daemon {
+            tokio::spawn(async move {
+                tokio::time::sleep(duration).await;
+                sent.await
+            });
+            return Ok(());
+        }
         sent.await.map_err(|error| RuntimeError::Host(format!("cannot send the hello: {error}")))
     }
 
@@ -532,7 +541,8 @@ impl Runtime for FakeRuntime {
 
     async fn sample_daemon(&self, incarnation: Incarnation) -> Result<DaemonSample, RuntimeError> {
         let mut host = self.host.lock();
-        Ok(DaemonSample { is_frozen: host.running(incarnation)?.paused, ..DaemonSample::default() })
+        let runnable = matches!(host.daemon, FakeDaemon::BootsFor(_)).into();
+        Ok(DaemonSample { is_frozen: host.running(incarnation)?.paused, runnable, ..DaemonSample::default() })
     }
 
     async fn dial(&self, incarnation: Incarnation, port: u16) -> Result<TcpStream, RuntimeError> {

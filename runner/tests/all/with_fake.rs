@@ -89,7 +89,7 @@ async fn hanging_dial_times_out() {
     assert_eq!(dialled, Err(RunnerDialError::TimedOut));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn breaker_stays_open_until_probe_succeeds() {
     let (fake, dir) = (FakeRuntime::new(), TestDir::new());
     let config = RunnerConfig { probe_image: "image".into(), ..dir.config(DAEMON) };
@@ -181,8 +181,46 @@ async fn missing_hello_fails_start_and_stops_sandbox() {
     harness.place(1, test_spec());
 
     let reason = harness.until_failed(1).await;
-    assert!(reason.contains("not ready within 30 s"), "{reason}");
+    assert!(reason.contains("did not report readiness"), "{reason}");
     eventually("the sandbox is stopped", async || !fake.is_running(incarnation(1, 1))).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_boot_is_not_interrupted() {
+    let (fake, dir) = (FakeRuntime::new(), TestDir::new());
+    let mut harness = start_harness(&fake, &dir).await;
+    fake.set_daemon(FakeDaemon::BootsFor(Duration::from_secs(45)));
+
+    harness.place(1, test_spec());
+
+    harness.until_running(1).await;
+    assert_eq!(fake.calls(FakeCall::Start), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn endless_boot_fails_the_start() {
+    let (fake, dir) = (FakeRuntime::new(), TestDir::new());
+    let mut harness = start_harness(&fake, &dir).await;
+    fake.set_daemon(FakeDaemon::BootsFor(Duration::from_secs(3600)));
+
+    harness.place(1, test_spec());
+    tokio::time::sleep(Duration::from_secs(100)).await;
+
+    let reason = harness.until_failed(1).await;
+    assert!(reason.contains("did not report readiness"), "{reason}");
+    assert_eq!(fake.calls(FakeCall::Start), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn hung_runtime_fails_the_start_without_extra_time() {
+    let (fake, dir) = (FakeRuntime::new(), TestDir::new());
+    let mut harness = start_harness(&fake, &dir).await;
+    fake.set_fault(FakeCall::Start, Some(Fault::Hang));
+
+    harness.place(1, test_spec());
+
+    let reason = harness.until_failed(1).await;
+    assert!(reason.contains("not ready within 30 s"), "{reason}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -18,6 +18,10 @@ const SAMPLE_GAP_MAX: Duration = Duration::from_secs(3);
 const CPU_SHARE_DIVISOR: u32 = 10;
 /// Time in uninterruptible sleep counts this many times less, so that a daemon that never wakes is still detected.
 const BLOCKED_DIVISOR: u32 = 8;
+/// A start that is past its deadline fails once the sandbox has been idle for this long.
+pub(super) const STALLED_AFTER: Duration = Duration::from_secs(5);
+/// An idle gVisor's timers use less CPU time than this in [`STALLED_AFTER`].
+const BOOT_CPU_TIME_MIN: Duration = Duration::from_millis(100);
 
 /// The traffic on all connections to one daemon.
 #[derive(Debug, Clone, Copy)]
@@ -67,6 +71,13 @@ impl Silence {
 /// Returns whether the daemon was unable to respond for most of the time between two samples.
 pub(super) fn is_starved(before: &DaemonSample, after: &DaemonSample, elapsed: Duration) -> bool {
     unexcused_time(before, after, elapsed) < elapsed / 2
+}
+
+/// Returns whether a starting sandbox has worked between two samples, or is waiting for a CPU or the disk.
+pub(super) fn is_booting(before: &DaemonSample, after: &DaemonSample) -> bool {
+    // The sum falls when a thread exits, which is progress too.
+    after.cpu_time.abs_diff(before.cpu_time) >= BOOT_CPU_TIME_MIN && !after.is_frozen
+        || after.runnable + after.blocked > 0
 }
 
 /// Returns the part of the time between two samples in which a healthy daemon could have responded.

@@ -10,6 +10,8 @@ use crate::assignment::{Assignment, CaptureRequest, Captured, CheckpointPolicy, 
 
 /// Timeout from the first create or start for a desired state until the daemon's hello.
 pub const LAUNCH_DEADLINE: Duration = Duration::from_secs(30);
+/// How much longer a start may take while the sandbox's kernel or daemon keeps working.
+pub const SLOW_BOOT_DEADLINE: Duration = Duration::from_secs(120);
 /// Timeout for fetching and unpacking an image. The launch timeout starts afterwards.
 pub const IMAGE_FETCH_DEADLINE: Duration = Duration::from_secs(15 * 60);
 /// Timeout for one stop, including the grace period.

@@ -40,7 +40,7 @@ use super::slot::{Container, Identity, ImageStatus, InFlight, Kind, Ownership, S
 use super::{
     ADOPT_DEADLINE, Action, CAPTURE_DEADLINE, CHANGE_DEADLINE, IMAGE_FETCH_DEADLINE, LAUNCH_DEADLINE,
     MAX_CONCURRENT_FETCHES, ORPHAN_GRACE, Operation, OperationId, PAUSE_DEADLINE, REMOVE_DEADLINE,
-    RESIZE_DEADLINE, Reconciler, STOP_DEADLINE, capturing,
+    RESIZE_DEADLINE, Reconciler, SLOW_BOOT_DEADLINE, STOP_DEADLINE, capturing,
 };
 use crate::assignment::{Assignment, Origin};
 
@@ -149,7 +149,9 @@ impl Reconciler {
             // Creating a volume copies all of its files.
             Kind::Create if is_volume => now + IMAGE_FETCH_DEADLINE,
             Kind::Create if restores_memory => now + PAUSE_DEADLINE,
-            Kind::Create | Kind::Start => *slot.launch_since.get_or_insert(now) + LAUNCH_DEADLINE,
+            Kind::Create => *slot.launch_since.get_or_insert(now) + LAUNCH_DEADLINE,
+            // The operation ends earlier if the sandbox stalls.
+            Kind::Start => *slot.launch_since.get_or_insert(now) + LAUNCH_DEADLINE + SLOW_BOOT_DEADLINE,
             Kind::Provide => now + IMAGE_FETCH_DEADLINE,
             Kind::Adopt => now + ADOPT_DEADLINE,
             Kind::Pause | Kind::Resume => now + PAUSE_DEADLINE,

@@ -514,7 +514,7 @@ fn launch_timeout_fails_and_stops_sandbox() {
         Action::Begin { deadline, .. } => Some(*deadline),
         _ => None,
     });
-    assert_eq!(start, Some(deadline));
+    assert_eq!(start, Some(deadline + SLOW_BOOT_DEADLINE));
 
     harness.now = deadline;
     harness.fails(1, OperationError::Transient("not ready within 30 s".into())).advance(BACKOFF_MAX);
