@@ -22,11 +22,10 @@ use atoll_api::ids::Generation;
 use atoll_api::runner::RunnerSpec;
 use atoll_api::sandbox::Volumes;
 use rand::RngCore;
-use sha2::{Digest, Sha256};
 use tokio::io::AsyncReadExt;
 use tokio::net::{UnixListener, UnixStream};
 
-use atoll_runtime::{Incarnation, RuntimeError};
+use atoll_runtime::{Digest, Incarnation, RuntimeError};
 
 /// Maximum length of the hello line.
 pub const HELLO_BYTES_MAX: usize = 4096;
@@ -89,7 +88,7 @@ impl Mounts {
         }
         let sandboxes = data_dir.join("sandboxes");
         let binaries = data_dir.join("daemon");
-        let binary = binaries.join(hex::encode(Sha256::digest(daemon_binary)));
+        let binary = binaries.join(Digest::of(daemon_binary).hex());
         let created = fs::create_dir_all(&sandboxes)
             .and_then(|()| remove_empty_dirs(&sandboxes))
             .and_then(|()| fs::create_dir_all(&binaries))

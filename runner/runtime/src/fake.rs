@@ -17,7 +17,6 @@ use atoll_api::sandbox::Resources;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -363,7 +362,7 @@ impl Runtime for FakeRuntime {
             (&*file)
                 .read_to_end(&mut content)
                 .map_err(|error| RuntimeError::Host(format!("cannot read the blob {digest}: {error}")))?;
-            if Digest::new(Sha256::digest(&content).into()) != *digest {
+            if Digest::of(&content) != *digest {
                 return Err(RuntimeError::Spec(format!("the blob {digest} does not match its digest")));
             }
         }

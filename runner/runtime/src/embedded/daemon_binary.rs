@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use sha2::{Digest as _, Sha256};
+use crate::image::Digest;
 
 /// A sandbox's permissions on its copy of the binary, which the host's root owns.
 #[derive(Debug, Clone, Copy)]
@@ -29,7 +29,7 @@ pub(crate) fn dir(state_dir: &Path, digest: &str, access: DaemonAccess) -> PathB
 /// Installs this build's daemon if needed, and returns its digest. Other builds' daemons are kept, because
 /// suspended sandboxes need them to resume.
 pub(crate) fn install(state_dir: &Path, binary: &[u8]) -> io::Result<String> {
-    let digest = hex::encode(Sha256::digest(binary));
+    let digest = Digest::of(binary).hex();
     for (access, mode) in [(DaemonAccess::Readable, 0o755), (DaemonAccess::ExecuteOnly, 0o711)] {
         let dir = dir(state_dir, &digest, access);
         let path = dir.join("atoll-daemon");

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
-use sha2::{Digest, Sha256};
+use ring::digest::{Context, SHA256};
 
 /// Part of an error message that only exists in releases that can restore sandboxes with host networking
 /// (August 2026 and later). No flag indicates this support.
@@ -43,12 +43,12 @@ impl ReleaseCache {
         if let Some((_, release)) = last.as_ref().filter(|(seen, _)| *seen == stamps) {
             return Ok(release.clone());
         }
-        let (mut digest, mut supports_restore) = (Sha256::new(), false);
+        let (mut digest, mut supports_restore) = (Context::new(&SHA256), false);
         for path in &paths {
             supports_restore |=
                 scan_binary(BufReader::with_capacity(1 << 20, File::open(path)?), &mut digest)?;
         }
-        let release = Release { id: hex::encode(digest.finalize()), supports_restore };
+        let release = Release { id: hex::encode(digest.finish()), supports_restore };
         *last = Some((stamps, release.clone()));
         Ok(release)
     }
@@ -79,7 +79,7 @@ pub(super) fn is_digest(text: &str) -> bool {
 }
 
 /// Adds a binary to `digest` and returns whether it contains [`RESTORE_MARKER`].
-fn scan_binary(mut program: impl BufRead, digest: &mut Sha256) -> io::Result<bool> {
+fn scan_binary(mut program: impl BufRead, digest: &mut Context) -> io::Result<bool> {
     let (mut found, mut chunk) = (false, Vec::new());
     while program.read_until(b'%', &mut chunk)? > 0 {
         digest.update(&chunk);
