@@ -20,10 +20,13 @@ pub mod network;
 pub mod vm;
 
 mod admission;
+mod channel;
+mod config;
 mod context;
 mod daemon_binary;
 mod isolation;
 mod kernel;
+mod private_dir;
 mod reclaim;
 mod runtime;
 mod sandbox;
@@ -31,8 +34,9 @@ mod spawn;
 mod storage;
 mod sys;
 
+pub use config::EmbeddedConfig;
 pub use isolation::cgroup::migration::prepare_cgroup_parent;
-pub use runtime::{EmbeddedConfig, EmbeddedRuntime};
+pub use runtime::EmbeddedRuntime;
 pub use sandbox::timings::StartTimings;
 pub use spawn::zygote;
 pub use storage::{gate, layers};

@@ -242,3 +242,9 @@ impl From<LayerError> for RuntimeError {
         }
     }
 }
+
+/// Returns a function that wraps an I/O error as a host error: "cannot {action}: …".
+pub(crate) fn host(action: &str) -> impl FnOnce(io::Error) -> RuntimeError + use<> {
+    let action = action.to_owned();
+    move |error| RuntimeError::Host(format!("cannot {action}: {error}"))
+}

@@ -42,12 +42,12 @@ use self::http_proxy::HttpProxy;
 use self::mount::{Failure, MountRequest, Mounted};
 use self::providers::Provider;
 use super::admission;
-use super::runtime::{ensure_private_dir, host};
-use super::spawn::channel;
-use super::spawn::zygote::IDS_PER_SANDBOX;
+use super::channel;
+use super::isolation::IDS_PER_SANDBOX;
+use super::private_dir::ensure_private_dir;
 use super::storage::disk::{Disks, fs_dir};
 use crate::keyed_mutex::KeyedMutex;
-use crate::runtime::{Finding, RuntimeError};
+use crate::runtime::{Finding, RuntimeError, host};
 
 const DEVICE: &str = "/dev/fuse";
 const CONTROL: &str = "control";

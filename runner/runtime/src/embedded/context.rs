@@ -26,6 +26,7 @@ use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_bind, mount_chang
 
 use super::admission;
 use super::buckets::Buckets;
+use super::config::EmbeddedConfig;
 use super::daemon_binary;
 use super::isolation::affinity::CpuAllocator;
 use super::isolation::apparmor;
@@ -33,7 +34,7 @@ use super::isolation::cgroup::{Cgroup, Cgroups};
 use super::isolation::cpu_shares::CpuShares;
 use super::kernel::{Kernel, Kernels, memory};
 use super::network::Network;
-use super::runtime::{EmbeddedConfig, ensure_private_dir, host};
+use super::private_dir::ensure_private_dir;
 use super::sandbox::Sandbox;
 use super::sandbox::live::Live;
 use super::sandbox::machine_files::{self, Processors};
@@ -56,7 +57,7 @@ use super::storage::volumes;
 use crate::capabilities::Changes;
 use crate::image::Image;
 use crate::namespace::Namespaces;
-use crate::runtime::{Finding, Incarnation, LayerTar, RuntimeError};
+use crate::runtime::{Finding, Incarnation, LayerTar, RuntimeError, host};
 
 pub(crate) struct HostContext {
     pub(crate) config: EmbeddedConfig,

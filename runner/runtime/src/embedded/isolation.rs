@@ -7,3 +7,6 @@ pub(crate) mod cgroup;
 pub(crate) mod cpu_load;
 pub(crate) mod cpu_shares;
 pub(crate) mod seccomp;
+
+/// Host ids per sandbox. Inside they are 0 to 65535.
+pub const IDS_PER_SANDBOX: u32 = 65_536;

@@ -19,7 +19,6 @@ use super::daemon_binary::DaemonAccess;
 use super::gvisor::{self, Gvisor, GvisorCommand, GvisorConfig, Program};
 use super::isolation::cgroup::Limits;
 use super::isolation::seccomp::Filters;
-use super::runtime::host;
 use super::sandbox::live::Live;
 use super::sandbox::record::{BinaryVersions, NetworkMode, Record};
 use super::spawn::init::pseudo_fs::PseudoMounts;
@@ -28,7 +27,7 @@ use super::spawn::messages::StartRequest;
 use super::storage::disk::fs_dir;
 use super::sys;
 use super::vm::{self, VmConfig};
-use crate::runtime::{Exit, Finding, RuntimeError};
+use crate::runtime::{Exit, Finding, RuntimeError, host};
 
 /// Saving and restoring a sandbox's memory, for kernels that [support it](KernelProperties::can_save_memory).
 pub(crate) use super::gvisor::memory;

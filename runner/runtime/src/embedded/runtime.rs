@@ -11,23 +11,19 @@ mod memory_images;
 mod self_test;
 mod table;
 
-use std::ffi::OsString;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
-use std::num::NonZeroU64;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use atoll_api::buckets::BucketMount;
-use atoll_api::ids::{NodeId, SandboxId};
+use atoll_api::ids::SandboxId;
 use atoll_api::runner::{RunnerEgress, RunnerSpec};
 use atoll_api::sandbox::{Resources, VolumeMount, Volumes};
-use bytes::Bytes;
 use futures_util::StreamExt;
-use ipnet::IpNet;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::net::TcpStream;
 use tokio::sync::OwnedRwLockWriteGuard;
@@ -37,18 +33,15 @@ use tokio_util::task::TaskTracker;
 use self::background::{spawn_periodic_tasks, watch_disk_pressure};
 use self::lifecycle::{discard_memory, lock_volumes, terminate, thaw_volume_users, wait_for_boot, watch};
 use self::table::{SandboxList, SandboxTable};
+use super::config::EmbeddedConfig;
 use super::context::HostContext;
-use super::gvisor::GvisorConfig;
 use super::gvisor::standby::Standby;
 use super::isolation::affinity::colocation;
 use super::kernel::{StartMode, memory};
-use super::network::NetworkConfig;
 use super::sandbox::live::Live;
 use super::sandbox::record::{LastExit, Record, StoredMountDir};
 use super::sandbox::timings::StartTimings;
 use super::sandbox::{Sandbox, VolumeFreeze};
-use super::storage::gate::GateConfig;
-use super::vm::VmConfig;
 use crate::blocking::blocking;
 use crate::capabilities::{
     BucketMounts, Checkpoints, DiskPressure, EgressTraffic, EngineCommits, IndexedLayers, MemoryImages,
@@ -58,60 +51,13 @@ use crate::daemon_sample::DaemonSample;
 use crate::image::{Digest, Image};
 use crate::keyed_mutex::KeyedMutex;
 use crate::mount_dir::MountDir;
-use crate::runtime::{Exit, Finding, Found, FoundState, Incarnation, LayerTar, Runtime, RuntimeError};
+use crate::runtime::{Exit, Finding, Found, FoundState, Incarnation, LayerTar, Runtime, RuntimeError, host};
 
 /// Timeout for a volume's quiesce lock. A volume read waits for its users' operations, and a stop waits for
 /// the read.
 const QUIESCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The kernel removes network devices one at a time, so hundreds of concurrent removals would time out.
 const TEARDOWN_CONCURRENCY: usize = 32;
-
-#[derive(Debug, Clone)]
-pub struct EmbeddedConfig {
-    pub node_id: NodeId,
-    /// Absolute path of a directory on ext4, xfs or btrfs that is exclusive to this runtime.
-    pub state_dir: PathBuf,
-    /// Directory of unpacked layers. Runtimes on the same host may share it.
-    pub layers_dir: PathBuf,
-    /// `None` disables indexed layers.
-    pub gate: Option<GateConfig>,
-    /// The command that runs [`super::spawn::zygote::run`]. `state_dir` is appended as its last argument.
-    pub zygote: Vec<OsString>,
-    /// The command that runs [`super::buckets::run`] with any appended arguments. Only the program path may
-    /// contain spaces or quotes.
-    pub bucket_client: Vec<OsString>,
-    /// Private networks in which bucket services are allowed.
-    pub bucket_networks: Vec<IpNet>,
-    /// The static binary that runs inside every sandbox as its first process.
-    pub daemon_binary: Bytes,
-    /// The cgroup v2 group below which the sandboxes' groups are created. See [`super::isolation::cgroup::Cgroups::open`].
-    pub cgroup_parent: Option<PathBuf>,
-    /// The first host id for sandboxes. Slot `n` owns the 65536 ids from `uid_base + n * 65536` on.
-    pub uid_base: u32,
-    pub network: NetworkConfig,
-    /// Maximum sandboxes that run at once, parked inits included.
-    pub slots_max: u16,
-    /// Maximum processes and threads per sandbox.
-    pub pids_max: u32,
-    /// The rate at which a sandbox may read, and at which it may write, each of its disks.
-    pub disk_bytes_per_s: Option<NonZeroU64>,
-    /// Whether sandboxes on the shared kernel may create user namespaces.
-    pub user_namespaces: bool,
-    /// Whether a sandbox's CPU affinity matches its number of CPUs.
-    pub pin_cpus: bool,
-    /// Forces the layer mounting method for kernels before 6.15.
-    pub attach_layers: bool,
-    /// How many inits, and how many disks, are kept ready for the next sandboxes.
-    pub parked: usize,
-    /// `None` disables gVisor.
-    pub gvisor: Option<GvisorConfig>,
-    /// `None` disables virtual machines.
-    pub vm: Option<VmConfig>,
-    /// Size above which unused layers are evicted, least recently used first.
-    pub layers_budget_bytes: u64,
-    /// A sandbox's page cache is dropped after it has been idle for one to two times this duration.
-    pub idle_after: Duration,
-}
 
 /// Cheap to clone.
 #[derive(Clone)]
@@ -734,16 +680,4 @@ impl DiskPressure for EmbeddedRuntime {
         let changed = frozen.wait_for(|frozen| *frozen != known).await;
         Ok(changed.expect("the runtime owns the sender").clone())
     }
-}
-
-/// Returns a function that wraps an I/O error as a host error: "cannot {action}: …".
-pub(crate) fn host(action: &str) -> impl FnOnce(io::Error) -> RuntimeError + use<> {
-    let action = action.to_owned();
-    move |error| RuntimeError::Host(format!("cannot {action}: {error}"))
-}
-
-pub(crate) fn ensure_private_dir(path: &Path) -> io::Result<()> {
-    use std::os::unix::fs::PermissionsExt;
-    fs::create_dir_all(path)?;
-    fs::set_permissions(path, fs::Permissions::from_mode(0o700))
 }

@@ -1,6 +1,5 @@
 //! Creates the init processes of sandboxes ahead of time, through a zygote process.
 
-pub(crate) mod channel;
 pub(crate) mod init;
 pub(crate) mod messages;
 pub(crate) mod pool;

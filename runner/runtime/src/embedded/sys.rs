@@ -11,6 +11,9 @@ use std::process::Command;
 use libc::{c_int, c_long, c_ulong};
 use rustix::process::Pid;
 
+/// The `PATH` in which the runtime looks for the host's programs.
+pub(crate) const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/sbin:/sbin:/usr/bin:/bin";
+
 /// Reclaims the pages in a range of another process's address space.
 pub fn page_out(pidfd: BorrowedFd<'_>, address: usize, length: usize) -> io::Result<()> {
     let range = libc::iovec { iov_base: std::ptr::without_provenance_mut(address), iov_len: length };

@@ -43,7 +43,7 @@ use super::proxy::{self, ServiceProxy};
 use super::relay::{Message, Relay, RequestAction, ResponseAction};
 use super::rootfs::{self, CACHE, MOUNT_POINT, NEW_ROOT, PATH};
 use super::{CACHE_GIB_MAX, CONTROL, LAST_ERROR_FILE, LOCK};
-use crate::embedded::spawn::channel;
+use crate::embedded::channel;
 use crate::embedded::spawn::zygote::{detach_runtime_mounts, reset_priority};
 use crate::embedded::sys;
 

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::DEVICE;
 use super::client::{ControlRequest, MountAck};
-use crate::embedded::spawn::channel;
+use crate::embedded::channel;
 use crate::embedded::storage::volumes;
 use crate::embedded::sys;
 

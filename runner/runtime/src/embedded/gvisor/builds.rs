@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 
 use super::release::{Release, ReleaseCache, is_digest, sidecars_in};
 use super::{OLDEST_FLAG, RUNSC, SIDECAR_DIR, supported_flags};
-use crate::embedded::storage::disk::SYSTEM_PATH;
+use crate::embedded::sys::SYSTEM_PATH;
 
 /// How many builds are kept although no running or suspended sandbox needs them. They serve the memory in
 /// checkpoints and snapshots, which the runner does not know of.

@@ -36,20 +36,20 @@ use crate::embedded::admission;
 use crate::embedded::context::HostContext;
 use crate::embedded::isolation::cgroup::Limits;
 use crate::embedded::kernel::Kernel;
-use crate::embedded::runtime::host;
 use crate::embedded::sandbox::Sandbox;
 use crate::embedded::sandbox::live::Live;
 use crate::embedded::sandbox::node_files::NodeFiles;
 use crate::embedded::sandbox::record::BinaryVersions;
 use crate::embedded::sandbox::start::limits;
-use crate::embedded::storage::disk::{SYSTEM_PATH, fs_dir};
+use crate::embedded::storage::disk::fs_dir;
 use crate::embedded::storage::layer_stream::stream;
 use crate::embedded::storage::layers::LayerStore;
 use crate::embedded::storage::layers::diff::write_layer;
 use crate::embedded::storage::layers::overlay::OverlayDirs;
 use crate::embedded::storage::mounts::idmapped;
+use crate::embedded::sys::SYSTEM_PATH;
 use crate::image::{Digest, Image, Layer};
-use crate::runtime::{LayerTar, RuntimeError};
+use crate::runtime::{LayerTar, RuntimeError, host};
 
 /// Timeout for commands that normally complete immediately.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);

@@ -25,7 +25,7 @@ use self::instance::{BootError, Instance, Template, is_memory_low};
 use self::queues::{DEPTH_MAX, Queues, Reuse};
 use crate::embedded::context::HostContext;
 use crate::embedded::kernel::Kernel;
-use crate::embedded::runtime::ensure_private_dir;
+use crate::embedded::private_dir::ensure_private_dir;
 use crate::embedded::sandbox::Sandbox;
 use crate::embedded::sandbox::live::Live;
 use crate::embedded::sandbox::record::parse_dir_name;

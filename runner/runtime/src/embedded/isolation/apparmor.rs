@@ -9,7 +9,7 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::embedded::storage::disk::SYSTEM_PATH;
+use crate::embedded::sys::SYSTEM_PATH;
 
 const NAME: &str = "atoll-sandbox";
 const PROFILE: &str = include_str!("atoll-sandbox.apparmor");

@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use super::{Shared, host};
+use super::Shared;
 use crate::blocking::blocking;
 use crate::embedded::isolation::affinity::{BALANCE_INTERVAL, Samples};
 use crate::embedded::isolation::cpu_load::{LoadMeter, SATURATED};
@@ -20,7 +20,7 @@ use crate::embedded::storage::disk_pressure::DiskPressureMonitor;
 use crate::embedded::storage::disk_queue::{QUEUE_INTERVAL, QueueLimiter};
 use crate::embedded::storage::page_cache::PageCacheReclaimer;
 use crate::embedded::storage::trim::{TRIM_INTERVAL, Trimmer};
-use crate::runtime::Incarnation;
+use crate::runtime::{Incarnation, host};
 
 /// Monitors disk pressure until the runtime is dropped.
 pub(super) async fn watch_disk_pressure(shared: Weak<Shared>) {

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::Volumes;
 
-use super::{Shared, host};
+use super::Shared;
 use crate::capabilities::Flush;
 use crate::embedded::sandbox::Sandbox;
 use crate::embedded::sandbox::live::Live;
-use crate::runtime::RuntimeError;
+use crate::runtime::{RuntimeError, host};
 
 /// This must stay below the timeout of a request for a checkpoint from another node.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);

@@ -5,13 +5,13 @@ use std::fs::File;
 
 use async_trait::async_trait;
 
-use super::{EmbeddedRuntime, host};
+use super::EmbeddedRuntime;
 use crate::blocking::blocking;
 use crate::capabilities::IndexedLayers;
 use crate::embedded::storage::layer_stream::stream;
 use crate::image::{Digest, Image, Layer};
 use crate::layer_part::{LayerEvent, LayerPart, ObjectId};
-use crate::runtime::{LayerTar, RuntimeError};
+use crate::runtime::{LayerTar, RuntimeError, host};
 
 #[async_trait]
 impl IndexedLayers for EmbeddedRuntime {

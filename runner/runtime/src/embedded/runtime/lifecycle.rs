@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::OwnedMutexGuard;
 
-use super::{Shared, host};
+use super::Shared;
 use crate::blocking::blocking;
 use crate::embedded::context::HostContext;
 use crate::embedded::kernel::{StartMode, memory};
@@ -15,7 +15,7 @@ use crate::embedded::sandbox::live::Live;
 use crate::embedded::sandbox::record::LastExit;
 use crate::embedded::sandbox::start;
 use crate::embedded::sandbox::stderr_log::StderrLog;
-use crate::runtime::{Exit, Incarnation, RuntimeError};
+use crate::runtime::{Exit, Incarnation, RuntimeError, host};
 
 /// Timeout for a sandbox to exit after SIGKILL, which takes a while if it has many processes.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);

@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
+use super::EmbeddedRuntime;
 use super::flush::flush_guest;
 use super::lifecycle::lock_volumes;
-use super::{EmbeddedRuntime, host};
 use crate::blocking::blocking;
 use crate::capabilities::{Flush, MemoryImages};
 use crate::embedded::kernel::memory;
 use crate::image::Image;
-use crate::runtime::{Incarnation, LayerTar, Runtime, RuntimeError};
+use crate::runtime::{Incarnation, LayerTar, Runtime, RuntimeError, host};
 
 #[async_trait]
 impl MemoryImages for EmbeddedRuntime {

@@ -18,13 +18,13 @@ use atoll_daemon_client::{Limits, Request};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixListener;
 
-use super::{EmbeddedRuntime, host};
+use super::EmbeddedRuntime;
 use crate::blocking::blocking;
 use crate::capabilities::SelfTest;
 use crate::embedded::sandbox::stderr_log::StderrLog;
 use crate::image::{Compression, Digest, Image, ImageConfig, Layer};
 use crate::mount_dir::MountDir;
-use crate::runtime::{Incarnation, Runtime, RuntimeError};
+use crate::runtime::{Incarnation, Runtime, RuntimeError, host};
 
 const RESOURCES: Resources = Resources { cpu: 1, memory_gib: 1, disk_gib: 1 };
 /// How long the daemon may take to start and to respond.

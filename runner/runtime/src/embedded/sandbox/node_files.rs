@@ -12,8 +12,7 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, socket
 
 use super::machine_files::overwrite;
 use super::record::StoredMountDir;
-use crate::embedded::runtime::host;
-use crate::runtime::RuntimeError;
+use crate::runtime::{RuntimeError, host};
 
 const CONFIG_BYTES_MAX: u64 = 1 << 20;
 

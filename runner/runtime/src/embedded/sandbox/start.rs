@@ -24,13 +24,12 @@ use crate::embedded::context::HostContext;
 use crate::embedded::isolation::cgroup::Limits;
 use crate::embedded::isolation::seccomp::Profile;
 use crate::embedded::kernel::{Kernel, Launch, LaunchPlan, StartMode, memory};
-use crate::embedded::runtime::host;
 use crate::embedded::spawn::messages::StartRequest;
 use crate::embedded::spawn::zygote_client::{InitError, ParkedInit};
 use crate::embedded::storage::disk::fs_dir;
 use crate::embedded::storage::{mounts, volumes};
 use crate::image::Image;
-use crate::runtime::{Incarnation, RuntimeError};
+use crate::runtime::{Incarnation, RuntimeError, host};
 
 const GIB: u64 = 1 << 30;
 const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";

@@ -14,8 +14,8 @@ use std::time::Instant;
 use rustix::process::{Gid, Resource, Rlimit, Uid, getrlimit, setrlimit};
 use rustix::thread::{set_no_new_privs, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
-use super::channel;
 use super::messages::{Failed, IdsMapped, InitReady, Park, StartRequest};
+use crate::embedded::channel;
 use crate::embedded::isolation::seccomp::Filters;
 use crate::embedded::isolation::{capabilities, cgroup};
 use crate::embedded::sys;

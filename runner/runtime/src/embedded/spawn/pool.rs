@@ -16,12 +16,9 @@ use super::zygote_client::{ParkedInit, ZygoteClient};
 use crate::blocking::blocking;
 use crate::embedded::isolation::cgroup::Cgroups;
 use crate::embedded::network::{Network, link};
-use crate::embedded::runtime::host;
-use crate::runtime::RuntimeError;
+use crate::embedded::storage::disk_pool::REFILL_DELAY;
+use crate::runtime::{RuntimeError, host};
 
-/// Lets the create that triggered a refill finish first. They would compete for CPU and the kernel's mount
-/// lock.
-pub(crate) const REFILL_DELAY: Duration = Duration::from_millis(25);
 /// Pause between two refills, which leaves the CPU to requests that are waiting.
 const REFILL_PAUSE: Duration = Duration::from_millis(5);
 /// Pause after a failed refill.

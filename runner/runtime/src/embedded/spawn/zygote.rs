@@ -22,17 +22,16 @@ use rustix::mount::{
 use rustix::process::{Signal, Uid};
 use rustix::thread::{capabilities, set_capabilities, set_thread_res_uid};
 
-use super::channel;
 use super::init;
 use super::messages::{IdsMapped, Park, Parked};
+use crate::embedded::channel;
+pub use crate::embedded::isolation::IDS_PER_SANDBOX;
 use crate::embedded::isolation::apparmor;
 use crate::embedded::isolation::seccomp::Filters;
 use crate::embedded::sys::{self, Cloned};
 
 /// The zygote gets its socket as standard input.
 const SOCKET_FD: i32 = 0;
-/// Host ids per sandbox. Inside they are 0 to 65535.
-pub const IDS_PER_SANDBOX: u32 = 65_536;
 
 /// The device nodes of every sandbox: name, major, minor.
 const DEVICES: [(&str, u32, u32); 6] =

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::channel;
 use super::messages::{Failed, InitReady, Park, Parked, StartRequest};
-use super::zygote::IDS_PER_SANDBOX;
+use crate::embedded::channel;
+use crate::embedded::isolation::IDS_PER_SANDBOX;
 use crate::embedded::isolation::cgroup::{Cgroup, JoinMethod};
 
 /// Far longer than creating an init takes. The zygote is restarted on timeout.

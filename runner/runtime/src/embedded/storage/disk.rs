@@ -21,7 +21,7 @@ use rustix::mount::{
 };
 
 use super::disk_queue::LoopQueue;
-use crate::embedded::sys;
+use crate::embedded::sys::{self, SYSTEM_PATH};
 use crate::keyed_mutex::KeyedMutex;
 
 const GIB: u64 = 1 << 30;
@@ -29,7 +29,6 @@ const GIB: u64 = 1 << 30;
 const BYTES_PER_INODE: &str = "16384";
 /// Maximum attempts to get a free loop device, as others may take it first.
 const LOOP_TRIES: u32 = 32;
-pub(crate) const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/sbin:/sbin:/usr/bin:/bin";
 
 #[derive(Debug)]
 pub(crate) struct Disks {

@@ -13,7 +13,10 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::disk::Disks;
-use crate::embedded::spawn::pool::REFILL_DELAY;
+
+/// Lets the create that triggered a refill finish first. They would compete for CPU and the kernel's mount
+/// lock.
+pub(crate) const REFILL_DELAY: Duration = Duration::from_millis(25);
 
 const REFILL_PAUSE: Duration = Duration::from_millis(5);
 const REFILL_RETRY: Duration = Duration::from_secs(30);

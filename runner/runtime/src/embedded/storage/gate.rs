@@ -40,7 +40,7 @@ pub use self::process::run;
 use super::layers::LayerStore;
 use super::layers::indexed::{IndexedLayer, ObjectRequester};
 use super::mounts::{DataLayers, Mounter, open_dir};
-use crate::embedded::spawn::channel;
+use crate::embedded::channel;
 use crate::image::{Image, Layer};
 use crate::layer_part::LayerEvent;
 

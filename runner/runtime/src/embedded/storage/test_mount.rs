@@ -6,7 +6,7 @@ use std::process::Command;
 
 use rustix::mount::{UnmountFlags, unmount};
 
-use super::disk::SYSTEM_PATH;
+use crate::embedded::sys::SYSTEM_PATH;
 
 /// A file system that stays mounted until dropped.
 pub(super) struct TestMount {

@@ -23,10 +23,9 @@ use rustix::mount::{MountAttrFlags, OpenTreeFlags, open_tree};
 use super::disk::fs_dir;
 use super::layers::OPAQUE_XATTR;
 use super::mounts::Mounter;
-use crate::embedded::runtime::host;
-use crate::embedded::spawn::zygote::IDS_PER_SANDBOX;
+use crate::embedded::isolation::IDS_PER_SANDBOX;
 use crate::embedded::sys;
-use crate::runtime::RuntimeError;
+use crate::runtime::{RuntimeError, host};
 
 /// The data directory, relative to the volume's root.
 const VOLUME_DIR: &str = "volume";

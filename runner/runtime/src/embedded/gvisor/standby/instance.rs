@@ -19,18 +19,17 @@ use tokio::net::{UnixListener, UnixStream};
 
 use crate::HostMemory;
 use crate::blocking::blocking;
+use crate::embedded::channel;
 use crate::embedded::context::HostContext;
 use crate::embedded::kernel::StartMode;
-use crate::embedded::runtime::host;
 use crate::embedded::sandbox::Sandbox;
 use crate::embedded::sandbox::live::Live;
 use crate::embedded::sandbox::node_files::{NodeFiles, write_etc};
 use crate::embedded::sandbox::record::{Record, StoredMountDir, dir_name};
 use crate::embedded::sandbox::start;
-use crate::embedded::spawn::channel;
 use crate::embedded::storage::disk::fs_dir;
 use crate::image::Image;
-use crate::runtime::{Incarnation, RuntimeError};
+use crate::runtime::{Incarnation, RuntimeError, host};
 
 /// No instance boots unless more slots than this are left for sandboxes.
 const SLOTS_RESERVED: usize = 4;

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use crate::embedded::spawn::pool::REFILL_DELAY;
+use crate::embedded::storage::disk_pool::REFILL_DELAY;
 
 /// The most instances of one template. A boot takes about as long as this many consecutive creates.
 pub(super) const DEPTH_MAX: usize = 3;

@@ -12,7 +12,7 @@ use fuser::{Config, Session, SessionACL};
 use serde::{Deserialize, Serialize};
 
 use super::filesystem::{GateFilesystem, Lookup};
-use crate::embedded::spawn::channel;
+use crate::embedded::channel;
 use crate::embedded::storage::event_sender::{EventSender, REPEAT_INTERVAL, poll_interval};
 use crate::embedded::storage::layers::indexed::IndexedLayer;
 use crate::embedded::sys;

@@ -1,5 +1,5 @@
-//! Blocking message passing, with file descriptors, between the runner, the zygote and init processes. Each
-//! message is one packet, so it arrives whole or not at all.
+//! Blocking message passing, with file descriptors, between the runner and its helper processes, such as the
+//! zygote. Each message is one packet, so it arrives whole or not at all.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
