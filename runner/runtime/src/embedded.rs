@@ -30,7 +30,10 @@ mod private_dir;
 mod reclaim;
 mod runtime;
 mod sandbox;
+mod saved_memory;
 mod spawn;
+mod standby;
+mod start;
 mod storage;
 mod sys;
 

@@ -8,7 +8,7 @@
 //!     layer-events       see storage::gate
 //!     templates/         formatted disk images
 //!     daemon/            daemon binaries, mounted in sandboxes at /.atoll
-//!     gvisor/ standby/   see gvisor::builds and gvisor::standby
+//!     gvisor/ standby/   see gvisor::builds and standby
 //!     staging/ scratch/  empty mount points for the zygote, and for kernels before 6.15
 //! ```
 
@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use atoll_api::ids::SandboxId;
+use atoll_api::runner::RunnerSpec;
 use atoll_api::sandbox::{Resources, Volumes};
 use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_bind, mount_change, unmount};
 
@@ -28,20 +29,18 @@ use super::admission;
 use super::buckets::Buckets;
 use super::config::EmbeddedConfig;
 use super::daemon_binary;
-use super::isolation::affinity::CpuAllocator;
+use super::isolation::affinity::{CpuAllocator, colocation};
 use super::isolation::apparmor;
-use super::isolation::cgroup::{Cgroup, Cgroups};
+use super::isolation::cgroup::{Cgroup, Cgroups, Limits};
 use super::isolation::cpu_shares::CpuShares;
-use super::kernel::{Kernel, Kernels, memory};
+use super::kernel::{Kernel, Kernels};
 use super::network::Network;
 use super::private_dir::ensure_private_dir;
-use super::sandbox::Sandbox;
-use super::sandbox::live::Live;
 use super::sandbox::machine_files::{self, Processors};
 use super::sandbox::meminfo::MemInfo;
-use super::sandbox::record::{Record, dir_name, parse_dir_name};
-use super::sandbox::start::{limits, micros};
-use super::sandbox::timings::Timings;
+use super::sandbox::record::{Record, dir_name};
+use super::sandbox::timings::{Timings, micros};
+use super::sandbox::{Sandbox, size};
 use super::spawn::pool::Pool;
 use super::spawn::zygote_client::ZygoteClient;
 use super::storage::checkpoints;
@@ -151,56 +150,6 @@ impl HostContext {
         })
     }
 
-    /// Loads the sandbox records from disk. Unreadable records are logged and their sandboxes are left
-    /// untouched.
-    pub(crate) fn find_sandboxes(&self) -> io::Result<Vec<(Incarnation, Sandbox)>> {
-        let mut found = Vec::new();
-        for entry in fs::read_dir(self.sandboxes_dir())? {
-            let dir = entry?.path();
-            let Some(incarnation) = dir.file_name().and_then(|name| parse_dir_name(name.to_str()?)) else {
-                continue;
-            };
-            let record = match Record::load(&dir) {
-                Ok(record) => record,
-                // An interrupted create, which the node will request again.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                    self.disks.destroy(&dir)?;
-                    continue;
-                }
-                Err(error) => {
-                    tracing::error!(dir = %dir.display(), %error, "cannot read a sandbox's record");
-                    continue;
-                }
-            };
-            memory::remove_stale_copies(&dir)?;
-            let live = match record.run {
-                Some(run) => Live::adopt(run, self.cgroups.slot(run.slot))?,
-                None => None,
-            };
-            if let Some(live) = &live {
-                self.pool.adopt(live.run.slot);
-            }
-            let (exited_unobserved, is_suspended) =
-                (record.run.is_some() && live.is_none(), record.is_suspended);
-            let was_guest_paused = record.run.is_some_and(|run| run.is_guest_paused);
-            let sandbox = Sandbox::existing(dir, record, live);
-            if exited_unobserved {
-                sandbox.update_record(|record| record.run = None)?;
-            }
-            match sandbox.live().filter(|_| is_suspended) {
-                // The memory was fully saved, so finish the suspend.
-                Some(live) if live.is_guest_paused() => live.kill()?,
-                // A restore was in progress.
-                Some(_) => memory::discard(&sandbox)?,
-                // A restore was in progress, and the sandbox may have resumed and modified its disk.
-                None if exited_unobserved && !was_guest_paused => memory::discard(&sandbox)?,
-                None => {}
-            }
-            found.push((incarnation, sandbox));
-        }
-        Ok(found)
-    }
-
     /// Fails if the host is too low on memory or disk space for another sandbox.
     pub(crate) fn admit(&self) -> Result<(), RuntimeError> {
         admission::check(&self.config.state_dir, self.cgroups.memory_dir())
@@ -301,12 +250,27 @@ impl HostContext {
         Ok(())
     }
 
+    pub(crate) fn limits(&self, spec: &RunnerSpec) -> Limits {
+        Limits {
+            memory_bytes: size::memory_bytes(spec),
+            cpus: size::cpus(spec, self.cpus),
+            pids: self.config.pids_max,
+        }
+    }
+
     /// Sets the CPU affinity of the sandbox whose first process is `pid`.
     pub(crate) fn pin_cpus(&self, kernel: Kernel, pid: i32, cgroup: &Cgroup, count: u32) {
         if let Some(allocator) = &self.cpu_allocator
             && kernel.properties().exposes_host_affinity
         {
             allocator.pin(pid, cgroup, count);
+        }
+    }
+
+    /// Calls [`colocation::update`] if sandboxes are pinned. Blocking.
+    pub(crate) fn update_colocation(&self, sandbox: &Sandbox) {
+        if let Some(allocator) = &self.cpu_allocator {
+            colocation::update(allocator, self.cpus, sandbox);
         }
     }
 
@@ -352,7 +316,7 @@ impl HostContext {
         }
         spec.resources = Resources { disk_gib: resources.disk_gib.max(spec.resources.disk_gib), ..resources };
         if let Some(live) = live {
-            let limits = limits(self, &spec);
+            let limits = self.limits(&spec);
             live.cgroup.limit(&live.run.kernel.cgroup_limits(limits)).map_err(host("limit a sandbox"))?;
             self.pin_cpus(live.run.kernel, live.run.pid, &live.cgroup, limits.cpus);
             let etc = fs_dir(&sandbox.dir).join("etc");
@@ -481,7 +445,7 @@ impl HostContext {
         daemon_binary::dir(&self.config.state_dir, digest, kernel.properties().daemon_access)
     }
 
-    fn sandboxes_dir(&self) -> PathBuf {
+    pub(crate) fn sandboxes_dir(&self) -> PathBuf {
         self.config.state_dir.join("sandboxes")
     }
 }

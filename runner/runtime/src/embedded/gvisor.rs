@@ -1,19 +1,18 @@
 //! Runs sandboxes on gVisor. `runsc` replaces the daemon as the sandbox's first process, with the same
 //! namespaces, cgroups, network and disk, and serves the system calls of the daemon and its descendants.
 //!
-//! The rest of the runtime uses this module through [`super::kernel`].
+//! The rest of the runtime uses this module through [`super::kernel`], except for the features that only
+//! gVisor has: [`super::saved_memory`] and [`super::standby`].
 
 mod arguments;
 mod builds;
-mod control;
+pub(crate) mod control;
 mod cpu_features;
 mod discovery;
 pub(crate) mod headroom;
 pub(crate) mod init;
-pub(crate) mod memory;
-mod release;
+pub(crate) mod release;
 mod spec;
-pub(crate) mod standby;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -161,7 +160,7 @@ impl Gvisor {
     }
 
     /// Returns why this node cannot restore the memory of a sandbox that ran on this build, or `None` if it can.
-    fn restore_blocker(&self, release_id: &str) -> io::Result<Option<String>> {
+    pub(crate) fn restore_blocker(&self, release_id: &str) -> io::Result<Option<String>> {
         Ok(match self.builds.find(release_id)? {
             Some(build) if build.release.supports_restore => None,
             Some(_) => Some("this release of gVisor cannot restore memory from disk".to_owned()),

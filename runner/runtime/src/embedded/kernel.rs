@@ -29,9 +29,6 @@ use super::sys;
 use super::vm::{self, VmConfig};
 use crate::runtime::{Exit, Finding, RuntimeError, host};
 
-/// Saving and restoring a sandbox's memory, for kernels that [support it](KernelProperties::can_save_memory).
-pub(crate) use super::gvisor::memory;
-
 /// The highest priority, with the weight of 87 ordinary processes.
 const DAEMON_NICE: i32 = -20;
 

@@ -1,5 +1,6 @@
 //! The embedded implementation of [`Runtime`]. The larger optional capabilities have their own submodules.
 
+mod adoption;
 mod background;
 mod checkpoints;
 mod cleanup;
@@ -35,13 +36,13 @@ use self::lifecycle::{discard_memory, lock_volumes, terminate, thaw_volume_users
 use self::table::{SandboxList, SandboxTable};
 use super::config::EmbeddedConfig;
 use super::context::HostContext;
-use super::gvisor::standby::Standby;
-use super::isolation::affinity::colocation;
-use super::kernel::{StartMode, memory};
+use super::kernel::StartMode;
 use super::sandbox::live::Live;
 use super::sandbox::record::{LastExit, Record, StoredMountDir};
 use super::sandbox::timings::StartTimings;
 use super::sandbox::{Sandbox, VolumeFreeze};
+use super::saved_memory;
+use super::standby::Standby;
 use crate::blocking::blocking;
 use crate::capabilities::{
     BucketMounts, Checkpoints, DiskPressure, EgressTraffic, EngineCommits, IndexedLayers, MemoryImages,
@@ -207,8 +208,9 @@ impl EmbeddedRuntime {
     async fn ensure_loaded(&self) -> Result<(), RuntimeError> {
         let load = || async {
             let context = self.shared.context.clone();
-            let found =
-                blocking(move || context.find_sandboxes().map_err(host("read the records of sandboxes")));
+            let found = blocking(move || {
+                adoption::find_sandboxes(&context).map_err(host("read the records of sandboxes"))
+            });
             for (incarnation, sandbox) in found.await? {
                 let sandbox = Arc::new(sandbox);
                 if let Some(live) = sandbox.live() {
@@ -473,7 +475,7 @@ impl Runtime for EmbeddedRuntime {
             let task_sandbox = sandbox.clone();
             blocking(move || {
                 live.resume().map_err(host("thaw a sandbox"))?;
-                memory::resume_guest(&task_sandbox, &live).map_err(host("resume a sandbox's processes"))
+                saved_memory::resume_guest(&task_sandbox, &live).map_err(host("resume a sandbox's processes"))
             })
             .await
         });
@@ -513,7 +515,7 @@ impl Runtime for EmbeddedRuntime {
         let (context, task_sandbox, resources) = (self.shared.context.clone(), sandbox.clone(), *resources);
         blocking(move || {
             context.resize(&task_sandbox, resources)?;
-            colocation::update(&context, &task_sandbox);
+            context.update_colocation(&task_sandbox);
             Ok(())
         })
         .await
@@ -528,7 +530,8 @@ impl Runtime for EmbeddedRuntime {
         {
             // The guest was paused for a memory copy. Resume it so that it can shut down gracefully.
             let task_sandbox = sandbox.clone();
-            let resume = move || live.cgroup.thaw().and_then(|()| memory::resume_guest(&task_sandbox, &live));
+            let resume =
+                move || live.cgroup.thaw().and_then(|()| saved_memory::resume_guest(&task_sandbox, &live));
             if let Err(error) =
                 blocking(move || resume().map_err(host("resume the sandbox's processes"))).await
             {
@@ -620,7 +623,7 @@ impl Runtime for EmbeddedRuntime {
             Ok(stream) if live.run.kernel.properties().colocates_threads && live.colocation.mark_booted() => {
                 let (context, sandbox) = (self.shared.context.clone(), self.sandbox(incarnation).await?);
                 blocking(move || {
-                    colocation::update(&context, &sandbox);
+                    context.update_colocation(&sandbox);
                     Ok(stream)
                 })
                 .await

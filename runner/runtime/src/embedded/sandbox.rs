@@ -5,7 +5,7 @@ pub(crate) mod machine_files;
 pub(crate) mod meminfo;
 pub(crate) mod node_files;
 pub(crate) mod record;
-pub(crate) mod start;
+pub(crate) mod size;
 pub(crate) mod stderr_log;
 pub(crate) mod timings;
 

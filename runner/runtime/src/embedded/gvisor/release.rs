@@ -74,7 +74,7 @@ pub(super) fn sidecars_in(dir: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Returns whether `text` is a SHA-256 digest in hexadecimal.
-pub(super) fn is_digest(text: &str) -> bool {
+pub(crate) fn is_digest(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 

@@ -9,12 +9,13 @@ use tokio::sync::OwnedMutexGuard;
 use super::Shared;
 use crate::blocking::blocking;
 use crate::embedded::context::HostContext;
-use crate::embedded::kernel::{StartMode, memory};
+use crate::embedded::kernel::StartMode;
 use crate::embedded::sandbox::Sandbox;
 use crate::embedded::sandbox::live::Live;
 use crate::embedded::sandbox::record::LastExit;
-use crate::embedded::sandbox::start;
 use crate::embedded::sandbox::stderr_log::StderrLog;
+use crate::embedded::saved_memory;
+use crate::embedded::start;
 use crate::runtime::{Exit, Incarnation, RuntimeError, host};
 
 /// Timeout for a sandbox to exit after SIGKILL, which takes a while if it has many processes.
@@ -59,11 +60,11 @@ impl Shared {
         // Prevent a volume read from freezing the sandbox during the save.
         let volumes = self.volumes_of(sandbox)?;
         let _volume_guards = lock_volumes(&volumes).await;
-        let checked = memory::check_network(&self.context, sandbox, live).await;
+        let checked = saved_memory::check_network(&self.context, sandbox, live).await;
         checked.map_err(host("write a sandbox's memory to disk"))?;
         let (context, task_sandbox, task_live) = (self.context.clone(), sandbox.clone(), live.clone());
         blocking(move || {
-            memory::write(&context, &task_sandbox, &task_live)
+            saved_memory::write(&context, &task_sandbox, &task_live)
                 .map_err(host("write a sandbox's memory to disk"))
         })
         .await?;
@@ -83,7 +84,7 @@ impl Shared {
         // Recording the exit has replaced the record, and a host crash could leave the new file empty.
         let task_sandbox = sandbox.clone();
         blocking(move || {
-            memory::sync_record(&task_sandbox);
+            saved_memory::sync_record(&task_sandbox);
             Ok(())
         })
         .await
@@ -98,13 +99,13 @@ impl Shared {
         // The process that saved the memory may still be exiting.
         terminate(sandbox, Duration::ZERO).await?;
         let (context, task_sandbox) = (self.context.clone(), sandbox.clone());
-        let blocker = blocking(move || memory::restore_blocker(&context, &task_sandbox));
+        let blocker = blocking(move || saved_memory::restore_blocker(&context, &task_sandbox));
         let lost = match blocker.await? {
             Some(reason) => reason,
             None => {
                 // A failure here is a host problem, so keep the memory for a retry.
                 let live = self.start_run(sandbox, incarnation, StartMode::Restore).await?;
-                if memory::wait_for_restore(&self.context, &live).await {
+                if saved_memory::wait_for_restore(&self.context, &live).await {
                     return discard_memory(sandbox).await;
                 }
                 terminate(sandbox, Duration::ZERO).await?;
@@ -227,7 +228,7 @@ pub(super) async fn discard_memory(sandbox: &Arc<Sandbox>) -> Result<(), Runtime
         return Ok(());
     }
     let sandbox = sandbox.clone();
-    blocking(move || memory::discard(&sandbox).map_err(host("remove a sandbox's saved memory"))).await
+    blocking(move || saved_memory::discard(&sandbox).map_err(host("remove a sandbox's saved memory"))).await
 }
 
 /// Thaws the sandboxes that mount this volume.

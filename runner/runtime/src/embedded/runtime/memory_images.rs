@@ -10,7 +10,7 @@ use super::flush::flush_guest;
 use super::lifecycle::lock_volumes;
 use crate::blocking::blocking;
 use crate::capabilities::{Flush, MemoryImages};
-use crate::embedded::kernel::memory;
+use crate::embedded::saved_memory;
 use crate::image::Image;
 use crate::runtime::{Incarnation, LayerTar, Runtime, RuntimeError, host};
 
@@ -62,7 +62,8 @@ impl MemoryImages for EmbeddedRuntime {
 
     async fn memory(&self, incarnation: Incarnation) -> Result<Option<LayerTar>, RuntimeError> {
         let (context, sandbox) = (self.shared.context.clone(), self.sandbox(incarnation).await?);
-        blocking(move || memory::read(&context, &sandbox).map_err(host("read a sandbox's memory"))).await
+        blocking(move || saved_memory::read(&context, &sandbox).map_err(host("read a sandbox's memory")))
+            .await
     }
 
     async fn copy_memory(&self, incarnation: Incarnation) -> Result<Option<LayerTar>, RuntimeError> {
@@ -73,8 +74,10 @@ impl MemoryImages for EmbeddedRuntime {
             let (context, task_sandbox, to_error) =
                 (shared.context.clone(), sandbox.clone(), || host("copy a sandbox's memory"));
             if sandbox.record().is_suspended {
-                return blocking(move || memory::read_for_fork(&context, &task_sandbox).map_err(to_error()))
-                    .await;
+                return blocking(move || {
+                    saved_memory::read_for_fork(&context, &task_sandbox).map_err(to_error())
+                })
+                .await;
             }
             let live = sandbox.live().ok_or(RuntimeError::NotRunning)?;
             if !live.run.kernel.properties().can_save_memory {
@@ -86,8 +89,8 @@ impl MemoryImages for EmbeddedRuntime {
             // Prevent a volume read from freezing the sandbox during the copy.
             let volumes = shared.volumes_of(&sandbox)?;
             let _volume_guards = lock_volumes(&volumes).await;
-            memory::check_network(&context, &sandbox, &live).await.map_err(to_error())?;
-            blocking(move || memory::capture(&context, &task_sandbox, &live).map_err(to_error()))
+            saved_memory::check_network(&context, &sandbox, &live).await.map_err(to_error())?;
+            blocking(move || saved_memory::capture(&context, &task_sandbox, &live).map_err(to_error()))
                 .await
                 .map(Some)
         });
@@ -103,7 +106,7 @@ impl MemoryImages for EmbeddedRuntime {
         let importing = tokio::spawn(async move {
             let _guard = sandbox.operation_lock.lock().await;
             let task_sandbox = sandbox.clone();
-            blocking(move || memory::import(&context, &task_sandbox, &memory)).await
+            blocking(move || saved_memory::import(&context, &task_sandbox, &memory)).await
         });
         importing.await.unwrap_or_else(|error| {
             Err(RuntimeError::Host(format!("a memory import was interrupted: {error}")))

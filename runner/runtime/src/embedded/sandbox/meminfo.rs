@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use super::Sandbox;
 use super::live::Live;
 use super::machine_files::overwrite;
-use super::start::memory_bytes;
+use super::size::memory_bytes;
 use crate::embedded::isolation::cgroup::{Cgroup, MemoryGauge};
 use crate::embedded::storage::disk::fs_dir;
 use crate::runtime::Incarnation;

@@ -3,7 +3,7 @@
 //! ```text
 //! <state>/sandboxes/<id>-g<generation>/record.json    replaced atomically, by rename
 //!                                     /disk.img /fs/  the sandbox's disk
-//!                                     /memory/ /memory-copy-<n>/    see gvisor::memory
+//!                                     /memory/ /memory-copy-<n>/    see saved_memory
 //! ```
 
 use std::fs;
@@ -32,7 +32,7 @@ pub(crate) struct Record {
     /// The binaries of the current or most recent run, if it used gVisor.
     #[serde(default)]
     pub(crate) programs: Option<BinaryVersions>,
-    /// See [`crate::embedded::gvisor::memory`].
+    /// See [`crate::embedded::saved_memory`].
     #[serde(default)]
     pub(crate) is_suspended: bool,
 }
@@ -93,7 +93,7 @@ pub(crate) struct Run {
     /// Whether the kernel has its own network stack, so that ports are reached through the daemon's relay.
     #[serde(default)]
     pub(crate) own_network_stack: bool,
-    /// Whether gVisor has paused the guest. See [`crate::embedded::gvisor::memory`].
+    /// Whether gVisor has paused the guest. See [`crate::embedded::saved_memory`].
     #[serde(default, rename = "holds_programs")]
     pub(crate) is_guest_paused: bool,
 }

@@ -1,6 +1,7 @@
 //! The duration of each step of a sandbox start.
 
 use std::collections::VecDeque;
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -51,4 +52,8 @@ impl Timings {
     pub(crate) fn all(&self) -> Vec<StartTimings> {
         self.recent.lock().iter().copied().collect()
     }
+}
+
+pub(crate) fn micros(started: Instant) -> u64 {
+    u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX)
 }

@@ -15,12 +15,10 @@ use parking_lot::Mutex;
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_setaffinity};
 
-use super::affinity;
 use super::plan::Cpus;
-use crate::embedded::context::HostContext;
-use crate::embedded::sandbox::Sandbox;
+use super::{CpuAllocator, affinity};
 use crate::embedded::sandbox::live::Live;
-use crate::embedded::sandbox::start::limits;
+use crate::embedded::sandbox::{Sandbox, size};
 use crate::embedded::sys;
 
 /// A thread that is created during a pass may inherit the old settings, so the threads are listed again.
@@ -44,13 +42,13 @@ impl Colocation {
 
 /// Pins or releases a sandbox according to its recorded size. Does nothing before [`Colocation::mark_booted`]. A
 /// failure affects only the sandbox's speed. Blocking.
-pub(crate) fn update(context: &HostContext, sandbox: &Sandbox) {
-    let (Some(allocator), Some(live)) = (&context.cpu_allocator, sandbox.live()) else { return };
+pub(crate) fn update(allocator: &CpuAllocator, host_cpus: u32, sandbox: &Sandbox) {
+    let Some(live) = sandbox.live() else { return };
     if !live.colocation.has_booted.load(Ordering::SeqCst) {
         return;
     }
     let mut is_active = live.colocation.is_active.lock();
-    let has_one_cpu = limits(context, &sandbox.record().spec).cpus == 1;
+    let has_one_cpu = size::cpus(&sandbox.record().spec, host_cpus) == 1;
     let result = if has_one_cpu {
         schedule_threads(&live, libc::SCHED_BATCH, &allocator.allocate(1))
     } else {

@@ -30,24 +30,23 @@ use rustix::io::Errno;
 use rustix::mount::MountAttrFlags;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::control::{fail_after, image_path, poll_interval, run_runsc, user_namespace};
-use super::release::is_digest;
-use crate::embedded::admission;
-use crate::embedded::context::HostContext;
-use crate::embedded::isolation::cgroup::Limits;
-use crate::embedded::kernel::Kernel;
-use crate::embedded::sandbox::Sandbox;
-use crate::embedded::sandbox::live::Live;
-use crate::embedded::sandbox::node_files::NodeFiles;
-use crate::embedded::sandbox::record::BinaryVersions;
-use crate::embedded::sandbox::start::limits;
-use crate::embedded::storage::disk::fs_dir;
-use crate::embedded::storage::layer_stream::stream;
-use crate::embedded::storage::layers::LayerStore;
-use crate::embedded::storage::layers::diff::write_layer;
-use crate::embedded::storage::layers::overlay::OverlayDirs;
-use crate::embedded::storage::mounts::idmapped;
-use crate::embedded::sys::SYSTEM_PATH;
+use super::admission;
+use super::context::HostContext;
+use super::gvisor::control::{fail_after, image_path, poll_interval, run_runsc, user_namespace};
+use super::gvisor::release::is_digest;
+use super::isolation::cgroup::Limits;
+use super::kernel::Kernel;
+use super::sandbox::Sandbox;
+use super::sandbox::live::Live;
+use super::sandbox::node_files::NodeFiles;
+use super::sandbox::record::BinaryVersions;
+use super::storage::disk::fs_dir;
+use super::storage::layer_stream::stream;
+use super::storage::layers::LayerStore;
+use super::storage::layers::diff::write_layer;
+use super::storage::layers::overlay::OverlayDirs;
+use super::storage::mounts::idmapped;
+use super::sys::SYSTEM_PATH;
 use crate::image::{Digest, Image, Layer};
 use crate::runtime::{LayerTar, RuntimeError, host};
 
@@ -110,7 +109,7 @@ pub(crate) fn write(context: &HostContext, sandbox: &Sandbox, live: &Live) -> io
         sandbox.update_record(|record| record.is_suspended = true)
     });
     if written.is_err() {
-        let _ = live.cgroup.limit(&live.run.kernel.cgroup_limits(limits(context, &sandbox.record().spec)));
+        let _ = live.cgroup.limit(&live.run.kernel.cgroup_limits(context.limits(&sandbox.record().spec)));
         let _ = remove(&dir);
         return written;
     }
@@ -137,7 +136,7 @@ fn write_to(dir: &Path, context: &HostContext, sandbox: &Sandbox, live: &Live) -
     fs::DirBuilder::new().mode(0o700).create(dir)?;
     let userns = user_namespace(live)?;
     let image = idmapped(dir, 0, userns.as_fd())?;
-    let limits = live.run.kernel.cgroup_limits(limits(context, &record.spec));
+    let limits = live.run.kernel.cgroup_limits(context.limits(&record.spec));
     let raised_limit = limits.memory_bytes + HEADROOM_BYTES;
     live.cgroup.limit(&Limits { memory_bytes: raised_limit, ..limits })?;
     sandbox.update_record(|record| record.set_guest_paused(true))?;
@@ -171,7 +170,7 @@ pub(crate) fn capture(context: &HostContext, sandbox: &Sandbox, live: &Live) -> 
     let versions = ensure_can_fork(record.programs)?;
     let copy = DirGuard(sandbox.dir.join(format!("{COPY_PREFIX}{:016x}", rand::random::<u64>())));
     let written = write_to(&copy.0, context, sandbox, live);
-    let _ = live.cgroup.limit(&live.run.kernel.cgroup_limits(limits(context, &record.spec)));
+    let _ = live.cgroup.limit(&live.run.kernel.cgroup_limits(context.limits(&record.spec)));
     written?;
     files_in(&copy.0)?;
     add_metadata(sandbox, &copy.0, &versions)?;

@@ -23,12 +23,12 @@ use tokio_util::task::TaskTracker;
 
 use self::instance::{BootError, Instance, Template, is_memory_low};
 use self::queues::{DEPTH_MAX, Queues, Reuse};
-use crate::embedded::context::HostContext;
-use crate::embedded::kernel::Kernel;
-use crate::embedded::private_dir::ensure_private_dir;
-use crate::embedded::sandbox::Sandbox;
-use crate::embedded::sandbox::live::Live;
-use crate::embedded::sandbox::record::parse_dir_name;
+use super::context::HostContext;
+use super::kernel::Kernel;
+use super::private_dir::ensure_private_dir;
+use super::sandbox::Sandbox;
+use super::sandbox::live::Live;
+use super::sandbox::record::parse_dir_name;
 use crate::image::Digest;
 use crate::runtime::Incarnation;
 

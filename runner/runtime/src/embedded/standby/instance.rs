@@ -26,7 +26,7 @@ use crate::embedded::sandbox::Sandbox;
 use crate::embedded::sandbox::live::Live;
 use crate::embedded::sandbox::node_files::{NodeFiles, write_etc};
 use crate::embedded::sandbox::record::{Record, StoredMountDir, dir_name};
-use crate::embedded::sandbox::start;
+use crate::embedded::start;
 use crate::embedded::storage::disk::fs_dir;
 use crate::image::Image;
 use crate::runtime::{Incarnation, RuntimeError, host};

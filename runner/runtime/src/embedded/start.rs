@@ -7,31 +7,29 @@ use std::time::Instant;
 
 use atoll_api::daemon::BINARY_PATH;
 use atoll_api::ids::SandboxId;
-use atoll_api::runner::RunnerSpec;
 use atoll_api::sandbox::VolumeMount;
 
-use super::Sandbox;
-use super::live::Live;
-use super::machine_files;
-use super::meminfo::MemInfo;
-use super::node_files::{NodeFiles, write_etc};
-use super::record::{BinaryVersions, Record, Run, process_started_at};
-use super::stderr_log::StderrLog;
-use super::timings::StartTimings;
+use super::context::HostContext;
+use super::isolation::cgroup::Limits;
+use super::isolation::seccomp::Profile;
+use super::kernel::{Kernel, Launch, LaunchPlan, StartMode};
+use super::sandbox::live::Live;
+use super::sandbox::meminfo::MemInfo;
+use super::sandbox::node_files::{NodeFiles, write_etc};
+use super::sandbox::record::{BinaryVersions, Record, Run, process_started_at};
+use super::sandbox::stderr_log::StderrLog;
+use super::sandbox::timings::{StartTimings, micros};
+use super::sandbox::{Sandbox, machine_files};
+use super::saved_memory;
+use super::spawn::messages::StartRequest;
+use super::spawn::zygote_client::{InitError, ParkedInit};
+use super::storage::disk::fs_dir;
+use super::storage::{mounts, volumes};
 use crate::blocking::blocking;
 use crate::boot_id::BootId;
-use crate::embedded::context::HostContext;
-use crate::embedded::isolation::cgroup::Limits;
-use crate::embedded::isolation::seccomp::Profile;
-use crate::embedded::kernel::{Kernel, Launch, LaunchPlan, StartMode, memory};
-use crate::embedded::spawn::messages::StartRequest;
-use crate::embedded::spawn::zygote_client::{InitError, ParkedInit};
-use crate::embedded::storage::disk::fs_dir;
-use crate::embedded::storage::{mounts, volumes};
 use crate::image::Image;
 use crate::runtime::{Incarnation, RuntimeError, host};
 
-const GIB: u64 = 1 << 30;
 const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Starts the sandbox. The caller must hold its operation lock and watch the returned run.
@@ -112,7 +110,7 @@ fn launch(
     timings: &mut StartTimings,
 ) -> Result<(Kernel, Option<BinaryVersions>, StderrLog), RuntimeError> {
     let step = Instant::now();
-    let limits = limits(context, &record.spec);
+    let limits = context.limits(&record.spec);
     let kernel = context.kernels.select(&record.spec)?;
     init.cgroup.limit(&kernel.cgroup_limits(limits)).map_err(host("limit a sandbox"))?;
     let weight = context.cpu_shares.weight(record.spec.organization());
@@ -168,7 +166,7 @@ fn launch(
     let step = Instant::now();
     let NodeFiles { config, hello } = match mode {
         StartMode::Fresh => NodeFiles::open(&record.mount_dir)?,
-        StartMode::Restore => memory::files(&sandbox.dir, user_namespace)?,
+        StartMode::Restore => saved_memory::files(&sandbox.dir, user_namespace)?,
     };
     let programs = kernel.programs(&context.kernels, daemon, record, mode)?;
     if kernel.needs_relay_veth(programs.as_ref()) {
@@ -256,19 +254,6 @@ fn register_run(
     Ok(live)
 }
 
-pub(crate) fn limits(context: &HostContext, spec: &RunnerSpec) -> Limits {
-    Limits {
-        memory_bytes: memory_bytes(spec),
-        // The node may overcommit CPUs.
-        cpus: spec.resources.cpu.clamp(1, context.cpus),
-        pids: context.config.pids_max,
-    }
-}
-
-pub(super) fn memory_bytes(spec: &RunnerSpec) -> u64 {
-    u64::from(spec.resources.memory_gib.max(1)) * GIB
-}
-
 /// The daemon's environment. User processes get it too, except the variables that only the daemon uses.
 fn environment(image: &Image, limits: &Limits) -> Vec<String> {
     let mut env = image.config.env.clone();
@@ -280,8 +265,4 @@ fn environment(image: &Image, limits: &Limits) -> Vec<String> {
         }
     }
     env
-}
-
-pub(crate) fn micros(started: Instant) -> u64 {
-    u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX)
 }
