@@ -1,5 +1,6 @@
 //! One sandbox on this host, running or not.
 
+pub(crate) mod checkpoints;
 pub(crate) mod live;
 pub(crate) mod machine_files;
 pub(crate) mod meminfo;
@@ -17,9 +18,9 @@ use atoll_api::ids::OrganizationId;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
+use self::checkpoints::DiskActivity;
 use self::live::{FreezeGuard, Live};
 use self::record::{BinaryVersions, LastExit, Record};
-use super::storage::checkpoints::DiskActivity;
 
 pub(crate) struct Sandbox {
     pub(crate) dir: PathBuf,

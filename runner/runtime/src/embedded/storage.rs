@@ -1,16 +1,13 @@
-//! Sandbox storage: image layers, writable disks, volumes, mounts and checkpoints.
+//! Sandbox storage: image layers, writable disks, volumes and mounts.
 
-pub(crate) mod checkpoints;
 pub(crate) mod disk;
 pub(crate) mod disk_pool;
-pub(crate) mod disk_pressure;
 pub(crate) mod disk_queue;
 mod event_sender;
 pub mod gate;
 pub(crate) mod layer_stream;
 pub mod layers;
 pub(crate) mod mounts;
-pub(crate) mod page_cache;
 pub(crate) mod trim;
 pub(crate) mod volumes;
 

@@ -10,15 +10,15 @@ use tokio::runtime::Handle;
 
 use super::Shared;
 use crate::blocking::blocking;
-use crate::embedded::isolation::affinity::{BALANCE_INTERVAL, Samples};
-use crate::embedded::isolation::cpu_load::{LoadMeter, SATURATED};
-use crate::embedded::isolation::cpu_shares::Rounds;
-use crate::embedded::reclaim::{RECLAIM_INTERVAL, SwapReclaimer};
+use crate::embedded::cpu::affinity::{BALANCE_INTERVAL, Samples};
+use crate::embedded::cpu::load::{LoadMeter, SATURATED};
+use crate::embedded::cpu::shares::Rounds;
+use crate::embedded::pressure::disk::DiskPressureMonitor;
+use crate::embedded::pressure::page_cache::PageCacheReclaimer;
+use crate::embedded::pressure::swap::{RECLAIM_INTERVAL, SwapReclaimer};
 use crate::embedded::sandbox::Sandbox;
 use crate::embedded::sandbox::meminfo::{self, MemInfoUpdater};
-use crate::embedded::storage::disk_pressure::DiskPressureMonitor;
 use crate::embedded::storage::disk_queue::{QUEUE_INTERVAL, QueueLimiter};
-use crate::embedded::storage::page_cache::PageCacheReclaimer;
 use crate::embedded::storage::trim::{TRIM_INTERVAL, Trimmer};
 use crate::runtime::{Incarnation, host};
 

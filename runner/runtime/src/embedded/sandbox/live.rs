@@ -20,7 +20,6 @@ use super::record::{Run, process_started_at};
 use super::stderr_log::StderrLog;
 use crate::boot_id::BootId;
 use crate::daemon_sample::DaemonSample;
-use crate::embedded::isolation::affinity::colocation::Colocation;
 use crate::embedded::isolation::cgroup::Cgroup;
 use crate::namespace::{NamespaceHandle, Namespaces};
 use crate::runtime::{Exit, RuntimeError};
@@ -68,6 +67,26 @@ struct FreezeReasons {
     /// Number of its mounted volumes that are being read.
     volumes_read: usize,
     disk_pressure: bool,
+}
+
+/// A run's state for [`crate::embedded::cpu::affinity::colocation`].
+#[derive(Debug, Default)]
+pub(crate) struct Colocation {
+    /// gVisor takes its highest CPU count from its affinity while it boots, so it must not be pinned before then.
+    has_booted: AtomicBool,
+    /// Whether the threads share one CPU. Locked while their affinity changes.
+    pub(crate) is_active: Mutex<bool>,
+}
+
+impl Colocation {
+    /// Records that the sandbox has accepted a connection. Returns `true` the first time.
+    pub(crate) fn mark_booted(&self) -> bool {
+        !self.has_booted.swap(true, Ordering::SeqCst)
+    }
+
+    pub(crate) fn has_booted(&self) -> bool {
+        self.has_booted.load(Ordering::SeqCst)
+    }
 }
 
 impl Live {

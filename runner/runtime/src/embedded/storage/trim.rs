@@ -55,7 +55,7 @@ fn trim_if_needed(disks: &Disks, dir: &Path, residual: u64) -> io::Result<u64> {
 
 /// Returns a disk's usage, or the space that it occupies on the host if a trim is due. A sandbox that replaces
 /// files can grow on the host while its usage stays constant.
-pub(super) fn footprint_bytes(dir: &Path, used_bytes: u64) -> u64 {
+pub(crate) fn footprint_bytes(dir: &Path, used_bytes: u64) -> u64 {
     used_bytes.max(allocated_bytes(dir).unwrap_or_default().saturating_sub(BATCH_BYTES))
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::embedded::isolation::cpu_load::{Loads, SATURATED};
+use crate::embedded::cpu::load::{Loads, SATURATED};
 
 pub(super) type Cpus = BTreeSet<usize>;
 

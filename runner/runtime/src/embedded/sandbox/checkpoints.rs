@@ -22,13 +22,13 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-use super::disk::fs_dir;
-use super::layer_stream::stream;
-use super::layers::Index;
-use super::layers::diff::{EMPTY_LAYER_BYTES, ReadMode, write_changes};
-use super::layers::overlay::OverlayDirs;
+use super::Sandbox;
 use crate::capabilities::Changes;
-use crate::embedded::sandbox::Sandbox;
+use crate::embedded::storage::disk::fs_dir;
+use crate::embedded::storage::layer_stream::stream;
+use crate::embedded::storage::layers::Index;
+use crate::embedded::storage::layers::diff::{EMPTY_LAYER_BYTES, ReadMode, write_changes};
+use crate::embedded::storage::layers::overlay::OverlayDirs;
 
 /// Reading more than this would keep the sandbox frozen for more than a few tens of milliseconds.
 const FROZEN_READ_BYTES_MAX: u64 = 8 << 20;

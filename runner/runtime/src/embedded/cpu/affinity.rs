@@ -17,8 +17,8 @@ use rand::seq::SliceRandom;
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-use super::cgroup::Cgroup;
-use super::cpu_load::{Loads, SATURATED};
+use super::load::{Loads, SATURATED};
+use crate::embedded::isolation::cgroup::Cgroup;
 use crate::embedded::sandbox::Sandbox;
 use crate::embedded::sandbox::live::Live;
 use crate::runtime::Incarnation;

@@ -9,9 +9,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::Mutex;
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_setaffinity};
 
@@ -24,27 +22,11 @@ use crate::embedded::sys;
 /// A thread that is created during a pass may inherit the old settings, so the threads are listed again.
 const PASSES_MAX: usize = 4;
 
-/// The state of one run.
-#[derive(Debug, Default)]
-pub(crate) struct Colocation {
-    /// gVisor takes its highest CPU count from its affinity while it boots, so it must not be pinned before then.
-    has_booted: AtomicBool,
-    /// Whether the threads share one CPU. Locked while their affinity changes.
-    pub(super) is_active: Mutex<bool>,
-}
-
-impl Colocation {
-    /// Records that the sandbox has accepted a connection. Returns `true` the first time.
-    pub(crate) fn mark_booted(&self) -> bool {
-        !self.has_booted.swap(true, Ordering::SeqCst)
-    }
-}
-
-/// Pins or releases a sandbox according to its recorded size. Does nothing before [`Colocation::mark_booted`]. A
+/// Pins or releases a sandbox according to its recorded size. Does nothing until the sandbox has booted. A
 /// failure affects only the sandbox's speed. Blocking.
 pub(crate) fn update(allocator: &CpuAllocator, host_cpus: u32, sandbox: &Sandbox) {
     let Some(live) = sandbox.live() else { return };
-    if !live.colocation.has_booted.load(Ordering::SeqCst) {
+    if !live.colocation.has_booted() {
         return;
     }
     let mut is_active = live.colocation.is_active.lock();

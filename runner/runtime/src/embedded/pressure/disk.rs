@@ -19,11 +19,11 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::statvfs;
 
-use super::disk::fs_dir;
-use super::trim::footprint_bytes;
 use crate::disk_space::{FREEZE_THRESHOLD_BYTES, RESERVE_BYTES};
 use crate::embedded::sandbox::Sandbox;
 use crate::embedded::sandbox::live::Live;
+use crate::embedded::storage::disk::fs_dir;
+use crate::embedded::storage::trim::footprint_bytes;
 use crate::runtime::Incarnation;
 
 /// Also the level below which [`crate::embedded::admission`] rejects new sandboxes.

@@ -10,9 +10,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::sandbox::Sandbox;
-use super::sandbox::live::Live;
 use crate::HostMemory;
+use crate::embedded::sandbox::Sandbox;
+use crate::embedded::sandbox::live::Live;
 use crate::runtime::Incarnation;
 
 /// The interval between checks, which is also the minimum time that a sandbox must be idle.

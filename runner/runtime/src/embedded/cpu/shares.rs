@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use atoll_api::ids::OrganizationId;
 use parking_lot::Mutex;
 
-use super::cgroup::CpuWeight;
+use crate::embedded::isolation::cgroup::CpuWeight;
 use crate::embedded::sandbox::Sandbox;
 use crate::embedded::sandbox::live::Live;
 use crate::runtime::Incarnation;

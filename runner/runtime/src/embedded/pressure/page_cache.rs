@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{Advice, CWD, Dir, FileType, Mode, OFlags, fadvise, openat, syncfs};
 
-use super::disk::fs_dir;
 use crate::embedded::sandbox::Sandbox;
+use crate::embedded::storage::disk::fs_dir;
 use crate::runtime::Incarnation;
 
 /// Minimum memory growth that justifies walking a sandbox's files.
