@@ -10,7 +10,7 @@
 //! ```
 //!
 //! On gVisor the init executes `runsc`, and for a virtual machine a script that runs QEMU. These then start the
-//! daemon. The `kernel` module hides the differences.
+//! daemon. The modules `kernels` and `spawn::launch` hide the differences.
 //!
 //! Sandboxes keep running when the runner exits. The next runner adopts them from their records on disk.
 
@@ -26,7 +26,7 @@ mod context;
 mod cpu;
 mod daemon_binary;
 mod isolation;
-mod kernel;
+mod kernels;
 mod pressure;
 mod private_dir;
 mod runtime;

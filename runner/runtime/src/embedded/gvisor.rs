@@ -1,7 +1,7 @@
 //! Runs sandboxes on gVisor. `runsc` replaces the daemon as the sandbox's first process, with the same
 //! namespaces, cgroups, network and disk, and serves the system calls of the daemon and its descendants.
 //!
-//! The rest of the runtime uses this module through [`super::kernel`], except for the features that only
+//! The rest of the runtime uses this module through [`super::kernels`], except for the features that only
 //! gVisor has: [`super::saved_memory`] and [`super::standby`].
 
 mod arguments;
@@ -10,7 +10,6 @@ pub(crate) mod control;
 mod cpu_features;
 mod discovery;
 pub(crate) mod headroom;
-pub(crate) mod init;
 pub(crate) mod release;
 mod spec;
 
@@ -24,30 +23,19 @@ use std::sync::Arc;
 use atoll_api::runner::RunnerSpec;
 use atoll_api::sandbox::VolumeMount;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
-use serde::{Deserialize, Serialize};
 
-use super::kernel::StartMode;
 use super::sandbox::live::Live;
 pub use super::sandbox::record::NetworkMode;
-use super::sandbox::record::Record;
+use super::sandbox::record::{Record, StartMode};
+use super::spawn::init::gvisor::{BINARIES_DIR, GvisorCommand};
 use super::storage::mounts;
 use crate::runtime::Finding;
 use arguments::Polling;
 use builds::{Build, Builds};
 pub use discovery::{included_runsc, installed_runsc};
 
-/// Directories that the init creates in the root file system of `runsc`.
-const ROOTFS_DIR: &str = "root";
-const BINARIES_DIR: &str = "gvisor";
-const BUNDLE_DIR: &str = "bundle";
-const MACHINE_DIR: &str = "machine";
-const STATE_DIR: &str = "run";
-/// Scratch space on the sandbox's disk. It is excluded from checkpoints and emptied on each start.
-const SCRATCH: &str = "/machine/scratch";
 /// The container ID passed to `runsc`. Each instance runs a single container.
 const CONTAINER_ID: &str = "sandbox";
-const RUNSC_DIRS: [&str; 8] =
-    ["proc", "dev", "tmp", ROOTFS_DIR, BINARIES_DIR, BUNDLE_DIR, MACHINE_DIR, STATE_DIR];
 
 /// The flag that passes descriptors to the daemon, available since 2023. Older releases pass them as stdin
 /// and stdout.
@@ -84,18 +72,6 @@ pub struct GvisorConfig {
 pub(crate) struct Gvisor {
     config: GvisorConfig,
     builds: Builds,
-}
-
-/// The `runsc` command that a sandbox's init process executes.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct GvisorCommand {
-    pub(crate) program: String,
-    pub(crate) arguments: Vec<String>,
-    /// The OCI runtime configuration, as JSON.
-    pub(crate) spec: String,
-    /// The daemon reads its configuration from stdin and sends its hello to stdout.
-    #[serde(default)]
-    pub(crate) by_standard_streams: bool,
 }
 
 /// Parameters for starting the daemon.

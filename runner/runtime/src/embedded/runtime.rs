@@ -36,9 +36,8 @@ use self::lifecycle::{discard_memory, lock_volumes, terminate, thaw_volume_users
 use self::table::{SandboxList, SandboxTable};
 use super::config::EmbeddedConfig;
 use super::context::HostContext;
-use super::kernel::StartMode;
 use super::sandbox::live::Live;
-use super::sandbox::record::{LastExit, Record, StoredMountDir};
+use super::sandbox::record::{LastExit, Record, StartMode, StoredMountDir};
 use super::sandbox::timings::StartTimings;
 use super::sandbox::{Sandbox, VolumeFreeze};
 use super::saved_memory;

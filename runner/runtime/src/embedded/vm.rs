@@ -2,16 +2,15 @@
 //! cgroups, and the guest mounts the sandbox's ordinary root file system over virtio-fs.
 //!
 //! ```text
-//! runner ── root.rs, settings.rs ──▶ init.rs ─▶ network.sh ─▶ vmm.sh ─┬─ virtiofsd
+//! runner ── root.rs, settings.rs ─────▶ init ─▶ network.sh ─▶ vmm.sh ─┬─ virtiofsd
 //!    │                                                                └─ QEMU ─▶ guest.sh ─▶ daemon
 //!    └───── control.rs ───────────── a socket, and a console of the guest ───────────┘
 //! ```
 //!
 //! The guest is untrusted, and so is everything in the sandbox's namespaces once it has booted. The rest of the
-//! runtime uses this module through [`super::kernel`].
+//! runtime uses this module through [`super::kernels`].
 
 pub(crate) mod control;
-pub(crate) mod init;
 mod root;
 mod settings;
 
@@ -24,7 +23,8 @@ use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat, openat2};
 
 use super::isolation::cgroup::Limits;
 use super::isolation::seccomp::Profile;
-use super::kernel::LaunchPlan;
+use super::spawn::init::vm::{BOOT_DIR, BUSYBOX};
+use super::spawn::launch::LaunchPlan;
 use super::spawn::messages::StartRequest;
 use super::storage::mounts;
 use crate::runtime::{Exit, Finding};
@@ -36,11 +36,6 @@ const LOCAL_DIR: &str = "/usr/local/lib/atoll/vm";
 const GUEST_KERNEL: &str = "vmlinux";
 const INSTALL_HINT: &str = "install the package atoll-vm, or run deploy/vm.sh";
 const KVM_DEVICE: &str = "/dev/kvm";
-
-/// The shell that runs the scripts, as the sandbox's first process sees it.
-const BUSYBOX: &str = "/bin/busybox";
-/// The scripts and their settings, relative to that process's root.
-const BOOT_DIR: &str = "share/boot";
 
 /// The guest kernel's own memory, apart from its page tables and page descriptors.
 const GUEST_KERNEL_BYTES: u64 = 128 << 20;
@@ -96,7 +91,7 @@ impl VmConfig {
     }
 
     /// Moves the daemon's command from `request` into the guest's settings, and replaces it with the script that runs
-    /// QEMU. Returns the mounts for [`init::enter_root`].
+    /// QEMU. Returns the mounts for [`super::spawn::init::vm::enter_root`].
     pub(crate) fn prepare_launch(
         &self,
         plan: &LaunchPlan<'_>,

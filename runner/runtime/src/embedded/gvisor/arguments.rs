@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::{ALLOW_SUID, BUNDLE_DIR, CONTAINER_ID, PASS_FD, RUNSC, STATE_DIR, TCP_MIGRATION};
-use crate::embedded::kernel::StartMode;
-use crate::embedded::sandbox::record::NetworkMode;
+use super::{ALLOW_SUID, CONTAINER_ID, PASS_FD, RUNSC, TCP_MIGRATION};
+use crate::embedded::sandbox::record::{NetworkMode, StartMode};
+use crate::embedded::spawn::init::gvisor::{BUNDLE_DIR, STATE_DIR};
 use crate::embedded::spawn::init::{CONFIG_FD, HELLO_FD};
 
 const SIDECAR_POLICY: &str = "sidecar-usage-policy";

@@ -8,8 +8,9 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use super::{CONTAINER_ID, STATE_DIR};
+use super::CONTAINER_ID;
 use crate::embedded::sandbox::live::Live;
+use crate::embedded::spawn::init::gvisor::STATE_DIR;
 use crate::embedded::sys;
 
 /// The `runsc` that started the sandbox, which is its first process. Releases before 0.4.0 mounted the

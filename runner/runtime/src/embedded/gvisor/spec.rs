@@ -6,10 +6,11 @@ use std::os::fd::{AsFd, OwnedFd};
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use serde_json::{Value, json};
 
-use super::{MACHINE_DIR, Program, ROOTFS_DIR, SCRATCH, cpu_features};
+use super::{Program, cpu_features};
 use crate::embedded::isolation::capabilities::{COMMON, WITH_DOCKER, oci_names};
 use crate::embedded::sandbox::machine_files::{MEMORY_LIMIT_OVERRIDE, PROC_OVERRIDES, SYS_OVERRIDES};
 use crate::embedded::sandbox::record::NetworkMode;
+use crate::embedded::spawn::init::gvisor::{MACHINE_DIR, ROOTFS_DIR, SCRATCH};
 use crate::embedded::spawn::init::{DAEMON_DIR, ETC_FILES, OPEN_FILES};
 
 /// Builds the configuration. `features` are the CPU features that the sandbox sees.

@@ -252,7 +252,15 @@ impl Live {
         if is_freezing || self.is_quiesced()? {
             return Ok(DaemonSample::frozen());
         }
-        Ok(DaemonSample::of_threads(&self.run.kernel.daemon_threads(self)?))
+        Ok(DaemonSample::of_threads(&self.daemon_threads()?))
+    }
+
+    /// Returns the host threads that may be running the daemon's event loop.
+    fn daemon_threads(&self) -> io::Result<Vec<i32>> {
+        match self.run.kernel.properties().daemon_is_init {
+            true => Ok(vec![self.run.pid]),
+            false => self.cgroup.threads(),
+        }
     }
 
     pub(crate) fn is_guest_paused(&self) -> bool {

@@ -15,8 +15,8 @@ use atoll_api::ids::Generation;
 use atoll_api::runner::RunnerSpec;
 use serde::{Deserialize, Serialize};
 
+use super::kernel::Kernel;
 use crate::boot_id::BootId;
-use crate::embedded::kernel::{Kernel, StartMode};
 use crate::image::Image;
 use crate::mount_dir::MountDir;
 use crate::runtime::Incarnation;
@@ -106,6 +106,15 @@ pub(crate) struct LastExit {
     pub(crate) kernel_panic: bool,
 }
 
+/// How a sandbox's processes are started.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StartMode {
+    /// Start a new daemon.
+    Fresh,
+    /// Restore the processes from saved memory, whose directory replaces the daemon's configuration.
+    Restore,
+}
+
 impl Record {
     /// Returns the binaries that the next run must use, or `None` if it starts new processes.
     pub(crate) fn saved_programs(&self, mode: StartMode) -> Option<&BinaryVersions> {
@@ -153,4 +162,20 @@ pub(crate) fn process_started_at(pid: i32) -> io::Result<u64> {
         return Err(io::ErrorKind::NotFound.into());
     }
     fields.get(19).and_then(|ticks| ticks.parse().ok()).ok_or_else(|| io::ErrorKind::InvalidData.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn memory_without_a_recorded_network_mode_uses_the_host_stack() {
+        let stored = r#"{"gvisor":"a","daemon":"b","can_fork":true}"#;
+        let earlier: BinaryVersions = serde_json::from_str(stored).unwrap();
+        assert_eq!(earlier.network, NetworkMode::Host);
+
+        let newer =
+            serde_json::to_string(&BinaryVersions { network: NetworkMode::Netstack, ..earlier }).unwrap();
+        assert_eq!(newer, stored.replace('}', r#","network":"netstack"}"#));
+    }
 }

@@ -3,8 +3,10 @@
 //! symlinks.
 
 mod boot_id;
+pub(crate) mod gvisor;
 pub(crate) mod pseudo_fs;
 pub(crate) mod root;
+pub(crate) mod vm;
 
 use std::ffi::CString;
 use std::io;

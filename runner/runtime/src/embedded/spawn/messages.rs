@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+use super::launch::Launch;
 use crate::embedded::isolation::seccomp::Profile;
-use crate::embedded::kernel::Launch;
 
 /// Runner → zygote: create an init. The zygote responds to each request with a [`Parked`], in order. The
 /// attached descriptors are for joining the slot's cgroups.

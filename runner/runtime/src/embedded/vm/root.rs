@@ -18,8 +18,9 @@ use std::os::fd::OwnedFd;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, chmodat, makedev, mkdirat, mknodat, openat, symlinkat};
 use rustix::mount::MountAttrFlags;
 
-use super::{BOOT_DIR, VmConfig};
+use super::VmConfig;
 use crate::embedded::spawn::init::pseudo_fs::new_mount;
+use crate::embedded::spawn::init::vm::BOOT_DIR;
 
 const SCRIPTS: [(&str, &str); 3] = [
     ("network.sh", include_str!("network.sh")),

@@ -10,15 +10,38 @@ use std::path::Path;
 use rustix::fs::{AtFlags, Mode, chmodat, mkdirat};
 use rustix::mount::MountAttrFlags;
 use rustix::thread::set_no_new_privs;
+use serde::{Deserialize, Serialize};
 
-use super::{BINARIES_DIR, BUNDLE_DIR, GvisorCommand, MACHINE_DIR, ROOTFS_DIR, RUNSC_DIRS, SCRATCH};
+use super::pseudo_fs::{PseudoMounts, attach, attach_at, new_mount};
+use super::root::{self, ensure_top_level_dir};
+use super::{Fault, Step, c_strings};
 use crate::embedded::isolation::seccomp::Filters;
-use crate::embedded::spawn::init::pseudo_fs::{PseudoMounts, attach, attach_at, new_mount};
-use crate::embedded::spawn::init::root::{self, ensure_top_level_dir};
-use crate::embedded::spawn::init::{Fault, Step, c_strings};
+
+/// Directories that the init creates in the root file system of `runsc`.
+pub(crate) const ROOTFS_DIR: &str = "root";
+pub(crate) const BINARIES_DIR: &str = "gvisor";
+pub(crate) const BUNDLE_DIR: &str = "bundle";
+pub(crate) const MACHINE_DIR: &str = "machine";
+pub(crate) const STATE_DIR: &str = "run";
+/// Scratch space on the sandbox's disk. It is excluded from checkpoints and emptied on each start.
+pub(crate) const SCRATCH: &str = "/machine/scratch";
+const RUNSC_DIRS: [&str; 8] =
+    ["proc", "dev", "tmp", ROOTFS_DIR, BINARIES_DIR, BUNDLE_DIR, MACHINE_DIR, STATE_DIR];
 
 /// Size of the root tmpfs, which only holds the container state of `runsc`.
 const RUNSC_ROOT_SIZE: &str = "16m";
+
+/// The `runsc` command that a sandbox's init process executes.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct GvisorCommand {
+    pub(crate) program: String,
+    pub(crate) arguments: Vec<String>,
+    /// The OCI runtime configuration, as JSON.
+    pub(crate) spec: String,
+    /// The daemon reads its configuration from stdin and sends its hello to stdout.
+    #[serde(default)]
+    pub(crate) by_standard_streams: bool,
+}
 
 /// Builds the root file system for `runsc` and pivots into it. `root` must already be populated, and
 /// `machine` holds the generated CPU and memory files.

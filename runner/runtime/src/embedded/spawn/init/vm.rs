@@ -7,14 +7,18 @@ use std::process::Command;
 use rustix::fs::{Mode, OFlags, openat};
 use rustix::mount::MountAttrFlags;
 
-use super::{BOOT_DIR, BUSYBOX};
+use super::pseudo_fs::{PseudoMounts, attach, attach_at, new_mount};
+use super::root::{ensure_top_level_dir, pivot_into};
+use super::{Fault, Step, exec_daemon};
 use crate::embedded::isolation::seccomp::Filters;
-use crate::embedded::spawn::init::pseudo_fs::{PseudoMounts, attach, attach_at, new_mount};
-use crate::embedded::spawn::init::root::{ensure_top_level_dir, pivot_into};
-use crate::embedded::spawn::init::{Fault, Step, exec_daemon};
 use crate::embedded::spawn::messages::StartRequest;
 
-/// Completes the [root file system](super::root) of QEMU, and pivots into it. `root` is the sandbox's, and must already
+/// The shell that runs the scripts, as the sandbox's first process sees it.
+pub(crate) const BUSYBOX: &str = "/bin/busybox";
+/// The scripts and their settings, relative to that process's root.
+pub(crate) const BOOT_DIR: &str = "share/boot";
+
+/// Completes the root file system from `vm::root`, and pivots into it. `root` is the sandbox's, and must already
 /// be populated. `machine` is a directory on the sandbox's disk.
 pub(crate) fn enter_root(
     root: &OwnedFd,
