@@ -13,6 +13,23 @@
 //! daemon. The modules `kernels` and `spawn::launch` hide the differences.
 //!
 //! Sandboxes keep running when the runner exits. The next runner adopts them from their records on disk.
+//!
+//! # Module order
+//!
+//! A module may use only the modules on the lines below its own. A unit test checks the sources against this list.
+//!
+//! - `runtime`: the implementation of [`crate::Runtime`]
+//! - `standby`: gVisor instances that boot ahead of time
+//! - `start`: the steps that start a sandbox
+//! - `saved_memory`: suspending and restoring a sandbox
+//! - `context`: the resources that all sandboxes share
+//! - `config`, `kernels`: the settings, and the choice of a kernel
+//! - `buckets`, `gvisor`, `vm`: bucket mounts, and the kernels other than the host's
+//! - `cpu`, `pressure`, `spawn`: sharing the host among sandboxes, and creating their init processes
+//! - `sandbox`: the state of one sandbox
+//! - `network`, `storage`: network devices, firewall rules, image layers and disks
+//! - `isolation`: cgroups, capabilities and seccomp filters
+//! - `admission`, `channel`, `daemon_binary`, `private_dir`, `sys`: helpers
 
 pub mod buckets;
 pub mod gvisor;
@@ -37,6 +54,9 @@ mod standby;
 mod start;
 mod storage;
 mod sys;
+
+#[cfg(test)]
+mod tests;
 
 pub use config::EmbeddedConfig;
 pub use isolation::cgroup::migration::prepare_cgroup_parent;
