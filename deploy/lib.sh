@@ -103,6 +103,7 @@ rustup_by_its_installer() {
 # The fast build is cargo's dev profile without jemalloc. The tests reuse the quickstart's build (`cargo fast`) only with
 # these options: another selection of packages enables other features, and cargo compiles the dependencies again.
 FAST_BUILD=(--workspace --no-default-features --locked)
+TEST_BUILD=("${FAST_BUILD[@]}" --bin atoll --bin atoll-daemon --tests)
 # Incremental compilation slows a first build down, so the scripts use it only once a developer's own build has.
 compgen -G "$CARGO_TARGET_DIR/debug/incremental/*" >/dev/null || export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
 export ATOLL_DASHBOARD=${ATOLL_DASHBOARD:-require}

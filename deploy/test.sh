@@ -2,10 +2,14 @@
 # Installs what the tests need and runs them. Fails if a test fails or if a suite ran none.
 # Ends with each suite's counts, and with the reasons for the tests that this machine cannot run.
 #
-#   deploy/test.sh            the default suite; it and `lint` must pass before a change lands
-#   deploy/test.sh SUITE…     the named suites
-#   deploy/test.sh --all      every suite
-#   deploy/test.sh --list     lists the suites
+# Each tier includes the one before it:
+#
+#   deploy/test.sh unprivileged    the tests of `cargo test --workspace`; needs no root
+#   deploy/test.sh                 the default tier: real clusters, on gVisor and the shared kernel
+#   deploy/test.sh extended        the slow tests and the linters; must pass before a change lands
+#   deploy/test.sh release         every suite, which takes many hours
+#
+# A suite's name selects a part of a tier, and --list shows those names.
 #
 # ATOLL_TEST_FILTER=REGEX runs only the Rust tests whose "package/binary path" matches.
 # ATOLL_ARTIFACTS=DIR tests the binary and packages that deploy/release.sh has written there. See scripts/release_check.py.
@@ -16,13 +20,19 @@ set -euo pipefail
 . "$root/scripts/suites.sh"
 cd "$root"
 
-suites=("${@:-default}")
-case ${1:-} in
-  --list) printf '%-14s %s\n' "${SUITES[@]}"; exit ;;
-  --all) suites=("${SUITE_NAMES[@]}") ;;
-esac
-for suite in "${suites[@]}"; do
-  [[ " ${SUITE_NAMES[*]} " = *" $suite "* ]] || die "there is no suite '$suite'; usage: $0 [--list | --all | SUITE…]"
+suites=()
+for name in "${@:-default}"; do
+  case $name in
+    --help) sed -n '1d; /^#/!q; s/^# \?//p' deploy/test.sh; exit ;;
+    --list) printf '%-14s %s\n' "${SUITES[@]}"; exit ;;
+    extended) suites+=(default slow lint) ;;
+    # The default suite includes the first one.
+    release | --all) suites+=("${SUITE_NAMES[@]:1}") ;;
+    *)
+      [[ " ${SUITE_NAMES[*]} " = *" $name "* ]] || die "there is no tier or suite '$name'; see $0 --help"
+      suites+=("$name")
+      ;;
+  esac
 done
 
 # Property tests try the same cases in every run, unless another seed is given.
@@ -44,14 +54,16 @@ run_suite() {
   set -e
 }
 
-need_root
-timed packages install_packages "${BUILD_PACKAGES[@]}" python3 python3-venv
-install_npm
-install_rust
+if [ "${suites[*]}" != unprivileged ] || [ "$(id -u)" = 0 ]; then
+  need_root
+  timed packages install_packages "${BUILD_PACKAGES[@]}" iproute2 python3 python3-venv
+  install_npm
+  install_rust
+fi
 [ -z "${ATOLL_ARTIFACTS:-}" ] || use_artifacts
 results=$(mktemp -d)
 trap 'stop_build; rm -r "$results"' EXIT
-start_build build "${FAST_BUILD[@]}" --bins --tests
+start_build build "${TEST_BUILD[@]}"
 timed fixtures install_fixtures
 say "waiting for the compiler"
 timed "rest of the build" finish_build

@@ -301,6 +301,9 @@ with_gvisor() {
   local build
   build=$(deploy/gvisor.sh --cached)
   PATH=$build:$PATH
+}
+
+with_old_gvisor() {
   cached unpack_package runsc
   export ATOLL_OLD_RUNSC=$fixture/usr/bin/runsc
 }

@@ -8,8 +8,6 @@ ports, addresses or firewall rules.
 
 import argparse
 import contextlib
-import functools
-import json
 import os
 import re
 import shutil
@@ -25,6 +23,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import parity
+from rust_binaries import DEFAULT, SLOW, UNPRIVILEGED, Binary, check_slow_tests, find_binaries
 from suite_results import record
 
 # A job is stopped when none of its tests has started or finished for this long. ATOLL_TEST_TIMEOUT_S overrides it.
@@ -45,11 +44,10 @@ SUITE_TIMEOUTS_S = {
 # How long a job has to stop its clusters after SIGTERM, and to exit after SIGKILL.
 STOP_TIMEOUT_S = 30
 LOG_LINES_SHOWN = 400
-SLOW_TESTS = Path(__file__).with_name("slow-tests.txt")
 
 # Binaries that are split into several jobs, with the function that maps a test to its job.
 SPLIT: dict[str, Callable[[str], str]] = {
-    "atoll-node/e2e": lambda test: test.rpartition("::")[0],
+    "atoll-node/e2e": lambda test: re.sub(r"\b(embedded|on_gvisor)::.*", r"\1", test.rpartition("::")[0]),
     "atoll-chaos-tests/real": lambda test: test,
     "atoll-runner-tests/embedded": lambda test: "exhaustion" if "exhaustion_of_" in test else "",
 }
@@ -63,19 +61,11 @@ MOSTLY_IDLE = ["atoll-node/e2e queue", "atoll-chaos-tests/real timers_fire_on_ti
 BUSIEST = "atoll-node/e2e embedded"
 
 IN_NEW_NETWORK = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
+AS_NOBODY = [str(Path(__file__).with_name("as_nobody.sh"))]
 SUMMARY = re.compile(r"^test result: \w+\. (\d+) passed; (\d+) failed;", re.MULTILINE)
 # With one thread, a harness prints this when a test starts, and the result later. Otherwise it prints both together.
 TEST_LINE = re.compile(r"^test (\S+)(?: - should panic)? +\.\.\. ", re.MULTILINE)
 TEST_RESULT = re.compile(r"^(ok|FAILED)$", re.MULTILINE)
-
-
-@dataclass(frozen=True)
-class Binary:
-    name: str
-    executable: str
-    directory: Path
-    # Each test's name, and whether it is marked as ignored.
-    tests: dict[str, bool]
 
 
 @dataclass(frozen=True)
@@ -104,27 +94,6 @@ class Result:
     output: str = ""
 
 
-def list_tests(executable: str, *options: str) -> list[str]:
-    listing = subprocess.check_output([executable, "--list", *options], text=True)
-    return re.findall(r"^(.+): test$", listing, re.MULTILINE)
-
-
-def find_binaries(cargo_options: list[str]) -> list[Binary]:
-    command = ["cargo", "build", *cargo_options, "--bins", "--tests", "--quiet", "--message-format=json"]
-    binaries = []
-    for line in subprocess.check_output(command, text=True).splitlines():
-        message = json.loads(line)
-        if message.get("executable") and message["profile"]["test"]:
-            executable = message["executable"]
-            manifest = Path(message["manifest_path"])
-            package = re.findall(r'^name = "(.+)"$', manifest.read_text(), re.MULTILINE)[0]
-            target = message["target"]["name"] if "test" in message["target"]["kind"] else "unit"
-            ignored = set(list_tests(executable, "--ignored"))
-            tests = {test: test in ignored for test in list_tests(executable)}
-            binaries.append(Binary(f"{package}/{target}", executable, manifest.parent, tests))
-    return binaries
-
-
 @contextlib.contextmanager
 def replaced(built: Path, substitute: Path) -> Iterator[None]:
     """Puts another binary at the path that cargo has compiled into the tests.
@@ -141,39 +110,19 @@ def replaced(built: Path, substitute: Path) -> Iterator[None]:
         original.replace(built)
 
 
-@functools.cache
-def slow_tests() -> frozenset[str]:
-    return frozenset(line for line in SLOW_TESTS.read_text().splitlines() if line and not line.startswith("#"))
-
-
-def check_slow_tests(binaries: list[Binary]) -> None:
-    """Exits if the list is outdated. A renamed test has returned to the default suite."""
-    tests = {f"{binary.name} {test}" for binary in binaries for test, ignored in binary.tests.items() if not ignored}
-    if unknown := sorted(slow_tests() - tests):
-        sys.exit(f"error: rename or remove these missing or ignored tests in {SLOW_TESTS}: {', '.join(unknown)}")
-
-
-def suite_of(binary: Binary, test: str, known_suites: list[str]) -> str:
-    if not binary.tests[test]:
-        return "slow" if f"{binary.name} {test}" in slow_tests() else "default"
-    suites = set(test.split("::")).intersection(known_suites)
-    if len(suites) != 1:
-        sys.exit(
-            f"error: {binary.name} {test} is ignored, so its path must name exactly one suite that runs Rust tests; "
-            "see chaos-tests/testkit/src/suite.rs"
-        )
-    return suites.pop()
-
-
 def plan(binary: Binary, selected: list[str], prefix: list[str]) -> list[Job]:
     groups = defaultdict(set)
     for test in selected:
-        groups[SPLIT[binary.name](test) if binary.name in SPLIT else ""].add(test)
+        group = SPLIT[binary.name](test) if binary.name in SPLIT else ""
+        groups[UNPRIVILEGED if binary.tests[test] == UNPRIVILEGED else group].add(test)
+    # The tests that regenerate files must be able to write to the checkout.
+    drops_root = os.geteuid() == 0 and not any(re.match("ATOLL_(UPDATE|WRITE)_", name) for name in os.environ)
     jobs = []
     for group, tests in groups.items():
         # libtest-mimic accepts only one filter, but any number of exclusions.
         exclusions = [f"--skip={test}" for test in binary.tests if test not in tests]
-        command = [*prefix, binary.executable, "--include-ignored", "--exact", *exclusions]
+        user = AS_NOBODY if group == UNPRIVILEGED and drops_root else []
+        command = [*prefix, *user, binary.executable, "--include-ignored", "--exact", *exclusions]
         jobs.append(Job(f"{binary.name} {group}".strip(), command, binary.directory, frozenset(tests)))
     return jobs
 
@@ -327,8 +276,9 @@ def parse_arguments() -> argparse.Namespace:
 
 
 def is_selected(binary: Binary, test: str, arguments: argparse.Namespace) -> bool:
-    suite = suite_of(binary, test, arguments.known_suites)
-    level = arguments.isolation
+    suite, level = binary.tests[test], arguments.isolation
+    if (suite, arguments.suite) == (UNPRIVILEGED, DEFAULT):
+        suite = DEFAULT
     is_in_suite = parity.includes(level, binary.name, test, suite) if level else suite == arguments.suite
     return is_in_suite and bool(re.search(arguments.filter, f"{binary.name} {test}"))
 
@@ -351,8 +301,8 @@ def main() -> int:
     skipped: set[str] = set()
     skip_reasons: list[str] = []
     unselected = 0
-    binaries = find_binaries(arguments.cargo_options)
-    if arguments.suite == "slow":
+    binaries = find_binaries(arguments.cargo_options, arguments.known_suites)
+    if arguments.suite == SLOW:
         check_slow_tests(binaries)
     for binary in binaries:
         selected = [test for test in binary.tests if is_selected(binary, test, arguments)]
@@ -364,7 +314,7 @@ def main() -> int:
                 skipped.add(test)
                 skip_reasons.append(reason)
                 selected.remove(test)
-        network = [] if arguments.host_network else IN_NEW_NETWORK
+        network = [] if arguments.host_network or os.geteuid() != 0 else IN_NEW_NETWORK
         isolation = parity.command_prefix(binary.name, arguments.isolation) if arguments.isolation else []
         jobs += plan(binary, selected, network + isolation)
     if not jobs:

@@ -1,11 +1,12 @@
 # The test suites. Sourced by deploy/test.sh, after deploy/lib.sh and scripts/fixtures.sh.
 # `prepare_SUITE` installs a suite's fixtures while Rust compiles, and `run_SUITE` runs its tests.
-# chaos-tests/testkit/src/suite.rs explains how a Rust test joins a suite. Shell scripts count their own tests with `count_passed`
+# CONTRIBUTING.md explains how a Rust test joins a suite. Shell scripts count their own tests with `count_passed`
 # and `count_skipped`.
 # shellcheck shell=bash
 
 SUITES=(
-  default "unit tests, and real clusters with the embedded runtime and the pinned SDKs"
+  unprivileged "the tests of 'cargo test --workspace': unit tests, simulations and servers on loopback"
+  default "those tests, real clusters on gVisor and the shared kernel, the pinned SDKs, and the previous release's data"
   lint "formatters, linters, type checkers, and the unit tests of the dashboard and the test runner"
   slow "the slow tests that need only the default suite's fixtures (scripts/slow-tests.txt)"
   sdks "older and newest versions of the Daytona SDKs"
@@ -60,7 +61,7 @@ rust_suites() {
 # rust_tests SUITE [OPTION…]
 rust_tests() {
   python3 scripts/run_tests.py --suite "$@" --known-suites "$(rust_suites)" --filter "${ATOLL_TEST_FILTER:-}" \
-    --logs "$CARGO_TARGET_DIR/test-logs" -- "${FAST_BUILD[@]}"
+    --logs "$CARGO_TARGET_DIR/test-logs" -- "${TEST_BUILD[@]}"
 }
 
 # parity_tests LEVEL: runs the tests that scripts/parity.py selects from other suites, at an isolation level.
@@ -97,9 +98,13 @@ release_script_tests() (
   unshare --net sh -c 'ip link set lo up && exec "$@"' sh python3 -B ../run_python_tests.py discover -p 'test_release_*.py'
 )
 
+prepare_unprivileged() { :; }
+run_unprivileged() { rust_tests unprivileged; }
+
 prepare_default() {
   install_packages openssl
   with_snapshot
+  with_gvisor
   with_registry_tools
   with_browser
   with_toolbox_programs
@@ -111,7 +116,9 @@ run_default() {
   local options=()
   [ -c /dev/fuse ] || options+=(--unavailable "$NEEDS_FUSE" "/dev/fuse is missing")
   rust_tests default "${options[@]}"
-  [ -n "${ATOLL_TEST_FILTER:-}" ] || release_script_tests
+  [ -z "${ATOLL_TEST_FILTER:-}" ] || return 0
+  release_script_tests
+  use_fast_build
 }
 
 prepare_lint() { with_linters; }
@@ -140,10 +147,10 @@ prepare_docker() { with_docker; prepare_sdks; }
 # Docker Engine is in the host's network namespace.
 run_docker() { rust_tests docker --host-network; }
 
-prepare_gvisor() { with_gvisor; with_snapshot; with_registry_tools; }
+prepare_gvisor() { with_gvisor; with_old_gvisor; with_snapshot; with_registry_tools; }
 run_gvisor() { rust_tests gvisor; }
 
-prepare_gvisor_parity() { with_gvisor; prepare_default; prepare_e2b; }
+prepare_gvisor_parity() { prepare_default; prepare_e2b; }
 run_gvisor_parity() { parity_tests gvisor; }
 
 # Sets $components to the directory with QEMU and the guest's kernel: the release's atoll-vm, if one is under test.

@@ -12,6 +12,7 @@ use atoll_faulty_disk::FaultyDisk;
 const SPACE: &str = "cluster";
 
 #[test]
+#[ignore = "needs root"]
 fn only_synced_writes_survive_power_loss() {
     let mount = MountedDisk::new();
     let disk = JournaledDisk::open(&mount.path().join("data")).unwrap();
@@ -43,6 +44,7 @@ fn only_synced_writes_survive_power_loss() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn synced_writes_survive_journal_rotation() {
     // Test one log that is small enough to carry over to the next segment, and one that is not.
     for retained in [30, 50] {
@@ -73,6 +75,7 @@ fn check_log_survives_rotation(retained: u8) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_purge_and_the_snapshot_before_it_survive() {
     let mount = MountedDisk::new();
     let disk = JournaledDisk::open(&mount.path().join("data")).unwrap();
@@ -92,6 +95,7 @@ fn a_purge_and_the_snapshot_before_it_survive() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn sled_flush_alone_is_not_durable() {
     let mount = MountedDisk::new();
     let dir = mount.path().join("plain");

@@ -25,7 +25,6 @@ class Selection(unittest.TestCase):
             (parity.END_TO_END, "faults::durability::many_random_operations_match_the_model", "faults", True),
             (parity.TOOLBOX, "files::upload", "default", True),
             (parity.END_TO_END, "faults::durability::a_backup_restores_every_region", "faults", False),
-            (parity.END_TO_END, "gvisor::moves::processes_survive_a_node_drain", "gvisor", False),
             (parity.END_TO_END, "cli_piped_output_matches_its_snapshot", "default", False),
             ("atoll-api/unit", "ids::tests::parse", "default", False),
         ]:
@@ -56,7 +55,7 @@ class Verdict(unittest.TestCase):
         executable = directory / "tests"
         executable.write_text(f"#!/bin/sh\n{first}\necho '{report}'\n{last}\nexit {len(failing)}")
         executable.chmod(0o755)
-        binary = Binary(parity.END_TO_END, str(executable), directory, dict.fromkeys(TESTS, False))
+        binary = Binary(parity.END_TO_END, str(executable), directory, dict.fromkeys(TESTS, "default"))
         arguments = ["--suite=parity", "--isolation=gvisor", "--known-suites=", "--host-network", f"--logs={directory}"]
         with (
             mock.patch("run_tests.find_binaries", return_value=[binary]),

@@ -12,7 +12,8 @@ from pathlib import Path
 from unittest import mock
 
 import run_tests
-from run_tests import Binary, Job, Runner
+from run_tests import Job, Runner
+from rust_binaries import Binary, suite_of
 from suite_results import summarize
 
 TIMEOUT_S = 2
@@ -85,6 +86,33 @@ class Timeouts(unittest.TestCase):
         self.assertIn(f"process {int((directory / 'pid').read_text())} has survived SIGKILL", result.stdout)
 
 
+class Selection(unittest.TestCase):
+    def test_each_test_declares_its_suite(self):
+        self.enterContext(mock.patch("rust_binaries.slow_tests", return_value={"a/b long"}))
+        for test, reason, suite in [
+            ("docker::parses", None, "unprivileged"),
+            ("docker::mounts", "needs root", "default"),
+            ("pulls", "needs an engine; deploy/test.sh docker", "docker"),
+            ("docker::pulls", "", "docker"),
+            ("embedded::docker::mounts", "", "default"),
+            ("long", "", "slow"),
+        ]:
+            self.assertEqual(suite_of("a/b", test, reason, ["docker"]), suite, test)
+
+    def test_a_misspelled_suite_is_an_error(self):
+        with self.assertRaisesRegex(SystemExit, "would never run"):
+            suite_of("a/b", "pulls", "deploy/test.sh doker", ["docker"])
+
+    def test_only_the_tests_that_ask_for_root_get_it(self):
+        binary = Binary("a/b", "/bin/sh", ROOT, {"parses": "unprivileged", "mounts": "default"})
+        users = {}
+        for job in run_tests.plan(binary, list(binary.tests), []):
+            command = [*job.command[: job.command.index("--include-ignored")], "-c", "id -un"]
+            users[min(job.tests)] = subprocess.check_output(command, cwd=ROOT, text=True).strip()
+
+        self.assertEqual(users, {"parses": "nobody", "mounts": "root"})
+
+
 class Summary(unittest.TestCase):
     def setUp(self):
         self.directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
@@ -102,7 +130,7 @@ class Summary(unittest.TestCase):
         executable = self.directory / "tests"
         executable.write_text("#!/bin/sh\necho 'test result: ok. 1 passed; 0 failed;'")
         executable.chmod(0o755)
-        tests = {"plain": False, "mounts": False, "docker::slow": True, "docker::mounts": True}
+        tests = {"plain": "default", "mounts": "default", "long": "slow", "docker::mounts": "docker"}
         arguments = ["--suite=default", "--known-suites=default docker", "--host-network", f"--logs={self.directory}"]
         with (
             mock.patch("run_tests.find_binaries", return_value=[Binary("a/b", str(executable), ROOT, tests)]),
@@ -119,18 +147,10 @@ class Summary(unittest.TestCase):
         expected = ["suite: 1 passed, 0 failed, 1 skipped", "  1 skipped: FUSE is missing"]
         self.assertEqual(self.summary(suite=0), (0, expected))
 
-    def test_a_listed_test_moves_from_the_default_suite_to_the_slow_suite(self):
-        with mock.patch("run_tests.slow_tests", return_value={"a/b mounts"}):
-            for suite, test, other in [("default", "plain", "mounts"), ("slow", "mounts", "plain")]:
-                result = self.rust_tests(f"--suite={suite}", f"--filter={test}")
-                self.assertEqual(result, (0, f"{suite}: 1 passed, 0 failed, 0 skipped"))
-                with self.assertRaisesRegex(SystemExit, "no test"):
-                    self.rust_tests(f"--suite={suite}", f"--filter={other}")
-
-    def test_the_slow_suite_fails_if_it_lists_a_missing_or_ignored_test(self):
+    def test_the_slow_suite_fails_if_it_lists_a_missing_test_or_one_of_another_suite(self):
         with (
-            mock.patch("run_tests.slow_tests", return_value={"a/b mounts", "a/b renamed", "a/b docker::slow"}),
-            self.assertRaisesRegex(SystemExit, "slow-tests.txt: a/b docker::slow, a/b renamed$"),
+            mock.patch("rust_binaries.slow_tests", return_value={"a/b long", "a/b renamed", "a/b docker::mounts"}),
+            self.assertRaisesRegex(SystemExit, "slow-tests.txt: a/b docker::mounts, a/b renamed$"),
         ):
             self.rust_tests("--suite=slow")
 

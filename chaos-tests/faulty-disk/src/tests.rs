@@ -10,6 +10,7 @@ fn disk() -> (FaultyDisk, tempfile::TempDir) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn power_loss_discards_unsynced_changes() {
     let (disk, dir) = disk();
     let path = dir.path().join("file");
@@ -30,6 +31,7 @@ fn power_loss_discards_unsynced_changes() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn full_disk_rejects_growth_until_freed() {
     let (disk, dir) = disk();
     let path = dir.path().join("file");
@@ -47,6 +49,7 @@ fn full_disk_rejects_growth_until_freed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn directory_operations_work() {
     let (_disk, dir) = disk();
     let path = |name: &str| dir.path().join(name);

@@ -1,8 +1,8 @@
-//! Named suites for the tests that are slow or need a heavy fixture.
+//! The suites of the tests that have a custom harness.
 //!
-//! A test belongs to a suite if it is marked as ignored and the suite's name is a segment of its path, as in
-//! `docker::sudo_grants_root`. `deploy/test.sh SUITE` installs the suite's fixtures and runs its tests. Every
-//! other run leaves them out. A test never passes because a fixture is missing.
+//! These tests need root, so `cargo test` ignores them. `deploy/test.sh SUITE` installs a suite's fixtures and runs its
+//! tests, whose paths start with its name, as in `docker::sudo_grants_root`. The default suite's tests have no prefix.
+//! A test never passes because a fixture is missing.
 
 use std::time::{Duration, Instant};
 
@@ -27,6 +27,7 @@ pub enum Suite {
     Integrations,
     Providers,
     Sdks,
+    Slow,
     Toolchains,
     Upgrade,
     VmIsolation,
@@ -44,7 +45,7 @@ impl Suite {
             }
             result
         });
-        timed.with_ignored_flag(self != Suite::Default)
+        timed.with_ignored_flag(true)
     }
 
     /// Returns the full name of this suite's test `name`.
@@ -63,6 +64,7 @@ impl Suite {
             Suite::Integrations => "integrations",
             Suite::Providers => "providers",
             Suite::Sdks => "sdks",
+            Suite::Slow => "slow",
             Suite::Toolchains => "toolchains",
             Suite::Upgrade => "upgrade",
             Suite::VmIsolation => "vm_isolation",

@@ -32,6 +32,7 @@ fn percent_encoded(text: &str) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn traversal_and_invalid_paths_are_harmless() {
     let world = World::new().await;
     std::fs::write(world.dir.path().join("secret"), "not for the user").unwrap();
@@ -97,6 +98,7 @@ async fn traversal_and_invalid_paths_are_harmless() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn oversized_fields_cause_no_server_errors() {
     let world = World::new().await;
     let huge = "x".repeat(1024 * 1024);
@@ -168,6 +170,7 @@ async fn send_raw(mut stream: TcpStream, bytes: &[u8]) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn invalid_websocket_data_closes_only_that_socket() {
     let entrypoint = ["sh", "-c", "echo runs; exec sleep 300"].map(str::to_owned).into();
     let world = World::with(Setup { entrypoint, ..Setup::default() }).await;
@@ -251,6 +254,7 @@ impl Noise {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn incomplete_requests_do_not_block_other_clients() {
     let world = World::new().await;
     let partial_requests = [
@@ -276,6 +280,7 @@ async fn incomplete_requests_do_not_block_other_clients() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn idle_connection_flood_exhausts_neither_memory_nor_slots() {
     let world = World::new().await;
     let mut idle = Vec::with_capacity(CONNECTIONS);
@@ -299,6 +304,7 @@ async fn idle_connection_flood_exhausts_neither_memory_nor_slots() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn active_connection_is_not_evicted() {
     let world = World::new().await;
     let waiting = world.post("/process/execute", json!({ "command": "read line < gate; echo $line" }));
@@ -324,6 +330,7 @@ async fn active_connection_is_not_evicted() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn burst_of_authenticated_connections_is_served() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let world = World::new().await;
@@ -341,6 +348,7 @@ async fn burst_of_authenticated_connections_is_served() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn websockets_beyond_the_limit_are_rejected() {
     const OPEN_MAX: usize = 512;
     let entrypoint = ["sh", "-c", "echo runs; exec sleep 300"].map(str::to_owned).into();

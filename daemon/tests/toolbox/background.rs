@@ -24,6 +24,7 @@ fn open_files(world: &World) -> usize {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn background_child_outlives_its_command() {
     let world = World::new().await;
     let start = Instant::now();
@@ -48,6 +49,7 @@ async fn background_child_outlives_its_command() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn background_server_keeps_serving() {
     let world = World::new().await;
     // The server logs a line for each request.
@@ -63,6 +65,7 @@ async fn background_server_keeps_serving() {
 
 /// Covers a process that daemonizes with `setsid`.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn detached_process_survives_session_deletion() {
     let world = World::new().await;
     world.post("/process/session", json!({ "sessionId": "s" })).await.expect(201);
@@ -77,6 +80,7 @@ async fn detached_process_survives_session_deletion() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn pipes_are_closed_when_background_children_exit() {
     let world = World::new().await;
     world.execute("true").await;
@@ -92,6 +96,7 @@ async fn pipes_are_closed_when_background_children_exit() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn endless_background_output_uses_little_cpu_and_memory() {
     let world = World::new().await;
     for _ in 0..4 {
@@ -113,6 +118,7 @@ async fn endless_background_output_uses_little_cpu_and_memory() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn command_continues_after_closing_its_output() {
     let world = World::new().await;
 

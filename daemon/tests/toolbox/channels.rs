@@ -93,6 +93,7 @@ impl Channel {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn exec_forwards_stdio_and_exit_code() {
     let world = World::new().await;
     let mut channel = Channel::opened(&world, &exec("cat; echo err >&2; id -u; exit 4")).await;
@@ -118,6 +119,7 @@ fn run_request(run: RunProgram) -> ChannelOpen {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn build_step_runs_directly_with_merged_output() {
     let world = World::new().await;
     let work_dir = world.dir.path().join("made/for it");
@@ -137,6 +139,7 @@ async fn build_step_runs_directly_with_merged_output() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn spawn_failure_is_reported_with_its_reason() {
     let world = World::new().await;
     let mut long = run_as("root", "/".as_ref(), &["true"]);
@@ -156,6 +159,7 @@ async fn spawn_failure_is_reported_with_its_reason() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn signal_is_delivered_and_reported_in_the_exit() {
     let world = World::new().await;
     let mut channel = Channel::opened(&world, &exec("echo ready; exec sleep 300")).await;
@@ -167,6 +171,7 @@ async fn signal_is_delivered_and_reported_in_the_exit() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn pty_shell_resizes_and_exits() {
     let world = World::new().await;
     let open = ChannelOpen {
@@ -188,6 +193,7 @@ async fn pty_shell_resizes_and_exits() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn login_shell_keeps_the_sandbox_path() {
     let entry = |tools: &std::path::Path| format!("{}:{}", tools.display(), std::env::var("PATH").unwrap());
     let tools = tempfile::tempdir().unwrap();
@@ -210,6 +216,7 @@ async fn login_shell_keeps_the_sandbox_path() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn large_transfer_uses_bounded_memory() {
     let world = World::new().await;
     const BYTES: usize = 50_000_000;
@@ -245,6 +252,7 @@ async fn large_transfer_uses_bounded_memory() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn gateway_disconnect_hangs_up_the_terminal() {
     let world = World::new().await;
     let mut open = exec("echo $$; exec sleep 300");
@@ -260,6 +268,7 @@ async fn gateway_disconnect_hangs_up_the_terminal() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn local_forwarding_supports_half_close() {
     let world = World::new().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -290,6 +299,7 @@ async fn local_forwarding_supports_half_close() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn protocol_violations_are_rejected() {
     let world = World::new().await;
 
@@ -341,6 +351,7 @@ impl Sftp {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn sftp_runs_as_the_user_in_the_home_directory() {
     const INIT: u8 = 1;
     const VERSION: u8 = 2;
@@ -400,6 +411,7 @@ async fn accept(world: &World, listener: &mut Channel) -> Channel {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn remote_forwarding_supports_half_close() {
     let world = World::new().await;
     let (mut listener, at) = listen(&world, ListenAt::Tcp { host: "localhost".into(), port: 0 }).await;
@@ -424,6 +436,7 @@ async fn remote_forwarding_supports_half_close() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn forwarded_socket_is_user_owned_and_replaces_only_stale_sockets() {
     let world = World::new().await;
     let path = world.home().join("forwarded.sock");
@@ -449,6 +462,7 @@ async fn forwarded_socket_is_user_owned_and_replaces_only_stale_sockets() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn forwarding_to_a_socket_in_use_does_not_connect_to_its_server() {
     let world = World::new().await;
     let path = world.home().join("used.sock");
@@ -465,6 +479,7 @@ async fn forwarding_to_a_socket_in_use_does_not_connect_to_its_server() {
 
 /// Postgres and D-Bus authenticate clients by their peer credentials.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn unix_connect_uses_the_user_credentials() {
     let world = World::new().await;
     let path = world.dir.path().join("seen.sock");
@@ -484,6 +499,7 @@ async fn unix_connect_uses_the_user_credentials() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn agent_socket_is_private_to_the_user() {
     let world = World::new().await;
     let (_listener, at) = listen(&world, ListenAt::Agent).await;
@@ -495,6 +511,7 @@ async fn agent_socket_is_private_to_the_user() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn listen_failure_is_reported_with_its_reason() {
     let world = World::new().await;
     let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -39,6 +39,7 @@ fn assert_is_png(png: &Value) {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn line_chart_has_points_labels_ticks_and_scales() {
     let world = world().await;
 
@@ -77,6 +78,7 @@ plt.show()",
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn each_chart_type_reports_its_elements() {
     let world = world().await;
 
@@ -142,6 +144,7 @@ plt.boxplot([[1, 2, 3, 4, 5, 30]], **{keyword: ['b']})",
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn subplots_become_a_composite_chart() {
     let world = world().await;
 
@@ -163,6 +166,7 @@ async fn subplots_become_a_composite_chart() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn each_figure_is_captured_once_on_show_or_exit() {
     let world = world().await;
     let titles = |result: &Value| -> Vec<String> {
@@ -187,6 +191,7 @@ async fn each_figure_is_captured_once_on_show_or_exit() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn chart_wrapper_is_transparent_to_the_program() {
     let world = world().await;
 
@@ -221,6 +226,7 @@ fail()";
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn oversized_and_invalid_chart_data_is_dropped() {
     let world = world().await;
 
@@ -256,6 +262,7 @@ for answer in json.load(sys.stdin):
 ";
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn sdk_parses_every_chart_type() {
     let world = world().await;
     let python = std::env::var("ATOLL_PYTHON").expect("deploy/test.sh sets ATOLL_PYTHON");

@@ -93,6 +93,7 @@ async fn wait_for_processes(world: &World, count: usize) {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn command_runs_as_the_requested_user_and_its_exit_is_remembered() {
     let world = world_with_sudo("exit 0").await;
     assert_eq!(output(&run(&world, "id -u; echo $HOME", &[AS_ROOT]).await, "stdout"), "0\n/root\n");
@@ -108,6 +109,7 @@ async fn command_runs_as_the_requested_user_and_its_exit_is_remembered() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn terminal_is_resized_and_receives_streamed_input() {
     let world = World::new().await;
     let mut request = shell("read line; stty size");
@@ -129,6 +131,7 @@ async fn terminal_is_resized_and_receives_streamed_input() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn process_is_killed_at_its_deadline_but_survives_a_disconnect() {
     let world = World::new().await;
     let messages = run(&world, "exec sleep 600", &[("connect-timeout-ms", "50")]).await;
@@ -148,6 +151,7 @@ async fn process_is_killed_at_its_deadline_but_survives_a_disconnect() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn malformed_and_oversized_envelopes_are_rejected() {
     let world = World::new().await;
     let valid = envelope(&shell("true"));
@@ -165,6 +169,7 @@ async fn malformed_and_oversized_envelopes_are_rejected() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn files_are_written_with_roots_permissions_and_belong_to_the_user() {
     let world = world_with_sudo("exit 0").await;
     let dir = world.dir.path().join("app");
@@ -192,6 +197,7 @@ async fn files_are_written_with_roots_permissions_and_belong_to_the_user() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn login_shells_keep_the_given_path_and_read_the_users_profile() {
     let world = World::new().await;
     upload(&world, ".bash_profile", "PATH=/from-profile:$PATH", &[]).await.expect(200);
@@ -222,12 +228,14 @@ async fn assert_no_root_access(world: &World) {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn root_access_is_denied_if_sudo_refuses_or_is_missing() {
     assert_no_root_access(&world_with_sudo("exit 1").await).await;
     assert_no_root_access(&World::new().await).await;
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn template_grants_root_without_sudo_only_if_the_snapshot_allows_it() {
     for (allow_sudo, mode, is_granted) in [(true, 0o755, true), (true, 0o777, false), (false, 0o755, false)] {
         let world = World::with(Setup { allow_sudo, ..Setup::default() }).await;
@@ -248,6 +256,7 @@ async fn template_grants_root_without_sudo_only_if_the_snapshot_allows_it() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn sandbox_without_sudo_grants_no_root_access() {
     // The daemon inherits the flag from this thread, which cannot clear it.
     let thread = std::thread::spawn(|| {
@@ -260,6 +269,7 @@ fn sandbox_without_sudo_grants_no_root_access() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn watcher_reports_an_upload_as_a_write_without_its_temporary_file() {
     let world = World::new().await;
     let watcher = filesystem(&world, "CreateWatcher", json!({ "path": "~" })).await.expect(200).json();

@@ -72,6 +72,7 @@ async fn set_identity(world: &World, env: &Variables, services: Value) {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn every_way_to_start_a_program_gives_the_same_environment() {
     require_programs(&["python3"]);
     let world = world_with_sudo("exit 0").await;
@@ -167,6 +168,7 @@ async fn every_way_to_start_a_program_gives_the_same_environment() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn interpreter_starts_with_the_variables_of_its_context() {
     require_programs(&["python3"]);
     let world = World::new().await;

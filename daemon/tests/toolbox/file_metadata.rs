@@ -14,6 +14,7 @@ async fn metadata_of(world: &World, path: &str) -> Value {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn metadata_is_listed_and_follows_its_file() {
     let world = World::new().await;
     let headers = [("X-Metadata-Author", "a b"), ("x-metadata-author", "second"), ("x-metadata-empty", "")];
@@ -31,6 +32,7 @@ async fn metadata_is_listed_and_follows_its_file() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn upload_replaces_metadata_but_keeps_other_attributes() {
     let world = World::new().await;
     for name in ["renamed", "overwritten"] {
@@ -51,6 +53,7 @@ async fn upload_replaces_metadata_but_keeps_other_attributes() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn invalid_metadata_is_rejected_before_anything_is_written() {
     let world = World::new().await;
     let (long_key, long_value) = (format!("x-metadata-{}", "k".repeat(247)), "v".repeat(4096));

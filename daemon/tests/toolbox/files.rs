@@ -31,6 +31,7 @@ async fn multipart(world: &World, path: &str, fields: &[(&str, Option<&str>, &[u
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn directory_create_list_stat_chmod_and_delete() {
     let world = World::new().await;
 
@@ -65,6 +66,7 @@ async fn directory_create_list_stat_chmod_and_delete() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn move_never_overwrites() {
     let world = World::new().await;
     upload(&world, "a", "a").await.expect(200);
@@ -83,6 +85,7 @@ async fn move_never_overwrites() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn move_across_file_systems_copies() {
     let world = World::new().await;
     let other = format!("/dev/shm/atoll-daemon-test-{}", uuid::Uuid::new_v4().simple());
@@ -97,6 +100,7 @@ async fn move_across_file_systems_copies() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn every_upload_route_stores_files_as_the_user() {
     let world = World::new().await;
     let fields: [(&str, Option<&str>, &[u8]); 2] =
@@ -126,6 +130,7 @@ async fn every_upload_route_stores_files_as_the_user() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn path_route_accepts_three_absolute_forms() {
     let world = World::new().await;
     let dir = world.home().join("x");
@@ -143,6 +148,7 @@ async fn path_route_accepts_three_absolute_forms() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn aborted_upload_keeps_the_old_file_and_cleans_up() {
     let world = World::new().await;
     upload(&world, "f", "old").await.expect(200);
@@ -168,6 +174,7 @@ async fn aborted_upload_keeps_the_old_file_and_cleans_up() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn large_file_round_trips_in_bounded_memory() {
     let world = World::new().await;
     let content: Bytes = (0..40_000_000u32).map(|number| (number % 251) as u8).collect();
@@ -184,6 +191,7 @@ async fn large_file_round_trips_in_bounded_memory() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn bulk_upload_reports_each_file() {
     let world = World::new().await;
     let home = world.home().to_str().unwrap().to_owned();
@@ -218,6 +226,7 @@ async fn bulk_upload_reports_each_file() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn bulk_download_frames_files_and_errors() {
     let world = World::new().await;
     upload(&world, "one", "1\r\n--DAYTONA-FILE-BOUNDARY--\r\n").await.expect(200);
@@ -255,6 +264,7 @@ async fn bulk_download_frames_files_and_errors() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn search_and_replace() {
     let world = World::new().await;
     upload(&world, "p/a.txt", "one\ntwo x.y\n").await.expect(200);
@@ -282,6 +292,7 @@ async fn search_and_replace() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn file_access_is_limited_to_the_user_permissions() {
     let world = World::new().await;
     let secret = world.dir.path().join("root-only");
@@ -315,6 +326,7 @@ async fn file_access_is_limited_to_the_user_permissions() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn special_files_do_not_block_workers() {
     let world = World::new().await;
     world.execute("mkfifo fifo; ln -s loop loop; echo text > plain").await;
@@ -329,6 +341,7 @@ async fn special_files_do_not_block_workers() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn large_tree_search_is_bounded_in_memory_and_time() {
     let world = World::new().await;
     // Create 20,000 files in 200 directories, with symlink loops, binary files and an unreadable directory.
@@ -373,6 +386,7 @@ os.makedirs(\"t/closed\", 0)
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn symlink_race_cannot_modify_root_files() {
     let world = World::new().await;
     let root_owned = world.dir.path().join("kept");

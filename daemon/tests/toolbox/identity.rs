@@ -20,6 +20,7 @@ pub async fn set_identity(world: &World, user: &str, env: &[(&str, &str)]) -> Te
 const PRINT_IDENTITY: &str = "echo $(id -u) $USER $HOME ${COLOR:-none} ${FROM_CONFIG:-none}";
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn new_processes_use_the_new_identity() {
     let world = World::new().await;
 
@@ -40,6 +41,7 @@ async fn new_processes_use_the_new_identity() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn environment_change_keeps_user_variables() {
     let world = World::new().await;
     world.post("/env", json!({ "set": { "MINE": "1" } })).await.expect(200);
@@ -52,6 +54,7 @@ async fn environment_change_keeps_user_variables() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn running_processes_survive_an_identity_change() {
     let world = World::new().await;
     world.post("/process/session", json!({ "sessionId": "before" })).await.expect(201);
@@ -66,6 +69,7 @@ async fn running_processes_survive_an_identity_change() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn open_connection_sees_the_new_identity() {
     let world = World::new().await;
     let (mut sender, connection) =
@@ -84,6 +88,7 @@ async fn open_connection_sees_the_new_identity() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn repeating_an_identity_is_a_no_op() {
     let world = World::new().await;
     set_identity(&world, USER, &[("COLOR", "blue")]).await.expect(200);
@@ -95,6 +100,7 @@ async fn repeating_an_identity_is_a_no_op() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn unknown_user_is_rejected() {
     let world = World::new().await;
 
@@ -106,6 +112,7 @@ async fn unknown_user_is_rejected() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn secret_rotation_revokes_the_old_secret() {
     let mut world = World::new().await;
     let (old, new) = (world.secret().to_owned(), "5e".repeat(32));
@@ -130,6 +137,7 @@ async fn secret_rotation_revokes_the_old_secret() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn owner_and_client_routes_are_separate() {
     let world = World::new().await;
 

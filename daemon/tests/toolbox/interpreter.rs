@@ -83,6 +83,7 @@ async fn new_context(world: &World, request: Value) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn variables_persist_within_a_context() {
     let world = World::new().await;
     let context = new_context(&world, json!({})).await;
@@ -98,6 +99,7 @@ async fn variables_persist_within_a_context() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn contexts_are_created_listed_and_deleted() {
     let world = World::new().await;
     stdout(&world, "pass").await;
@@ -134,6 +136,7 @@ async fn contexts_are_created_listed_and_deleted() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn context_count_is_limited() {
     let world = World::new().await;
     for _ in 0..64 {
@@ -147,6 +150,7 @@ async fn context_count_is_limited() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn all_output_methods_are_captured_in_order() {
     let world = World::new().await;
 
@@ -163,6 +167,7 @@ print('err', file=sys.stderr); os.write(2, b'raw err\\n'); sys.stdout.buffer.wri
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn output_is_streamed_during_a_run() {
     let world = World::new().await;
 
@@ -178,6 +183,7 @@ async fn output_is_streamed_during_a_run() {
 
 /// Some clients buffer only ten unread messages, and would hang on more.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn output_is_batched() {
     let world = World::new().await;
     stdout(&world, "pass").await;
@@ -197,6 +203,7 @@ async fn output_is_batched() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn output_cannot_forge_a_control_report() {
     let world = World::new().await;
     let forged = r#"{"id": 1, "type": "done", "interrupted": true}"#;
@@ -212,6 +219,7 @@ async fn output_cannot_forge_a_control_report() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn traceback_contains_only_user_frames() {
     let world = World::new().await;
 
@@ -240,6 +248,7 @@ async fn traceback_contains_only_user_frames() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn stdin_is_empty_and_system_exit_completes_the_run() {
     let world = World::new().await;
 
@@ -260,6 +269,7 @@ async fn stdin_is_empty_and_system_exit_completes_the_run() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn forked_child_exits_at_the_end_of_the_code() {
     let world = World::new().await;
 
@@ -271,6 +281,7 @@ async fn forked_child_exits_at_the_end_of_the_code() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn request_variables_apply_to_one_run() {
     let world = World::new().await;
 
@@ -286,6 +297,7 @@ async fn request_variables_apply_to_one_run() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn runs_in_a_context_execute_in_order() {
     let world = World::new().await;
     let other = new_context(&world, json!({})).await;
@@ -313,6 +325,7 @@ async fn runs_in_a_context_execute_in_order() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn full_queue_rejects_runs() {
     let world = World::new().await;
     let mut sockets =
@@ -339,6 +352,7 @@ async fn full_queue_rejects_runs() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn timeout_interrupts_and_preserves_the_context() {
     let world = World::new().await;
     stdout(&world, "pass").await;
@@ -361,6 +375,7 @@ async fn timeout_interrupts_and_preserves_the_context() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn ignored_interrupt_restarts_the_interpreter() {
     let world = World::new().await;
     stdout(&world, "pass").await;
@@ -386,6 +401,7 @@ while True:
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn crash_is_reported_and_the_next_run_restarts() {
     let world = World::new().await;
     let context = new_context(&world, json!({})).await;
@@ -422,6 +438,7 @@ threading.Thread(target=exit_later).start()"
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn disconnect_cancels_the_run() {
     let world = World::new().await;
 
@@ -436,6 +453,7 @@ async fn disconnect_cancels_the_run() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn deleting_a_context_cancels_its_runs() {
     let world = World::new().await;
     let context = new_context(&world, json!({})).await;
@@ -458,6 +476,7 @@ async fn deleting_a_context_cancels_its_runs() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn invalid_requests_are_rejected() {
     let world = World::new().await;
 
@@ -482,6 +501,7 @@ async fn invalid_requests_are_rejected() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn slow_client_is_disconnected_and_its_run_cancelled() {
     let world = World::new().await;
 
@@ -497,6 +517,7 @@ async fn slow_client_is_disconnected_and_its_run_cancelled() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn large_output_is_complete() {
     let world = World::new().await;
 
@@ -508,6 +529,7 @@ async fn large_output_is_complete() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn background_output_does_not_block_runs() {
     let world = World::new().await;
 
@@ -519,6 +541,7 @@ async fn background_output_does_not_block_runs() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn missing_python_is_reported() {
     let world = World::new().await;
     world.post("/env", json!({ "set": { "PATH": "/no/such" } })).await.expect(200);

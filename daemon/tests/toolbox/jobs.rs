@@ -28,6 +28,7 @@ fn log_text(page: &Value) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn single_request_runs_a_command_and_returns_its_output() {
     let world = World::new().await;
 
@@ -49,6 +50,7 @@ async fn single_request_runs_a_command_and_returns_its_output() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn log_can_be_paged_and_followed_from_a_cursor() {
     let world = World::new().await;
     let process =
@@ -78,6 +80,7 @@ async fn log_can_be_paged_and_followed_from_a_cursor() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn timeout_kills_the_job_and_its_children() {
     let world = World::new().await;
     let command = "sleep 1234 & echo $! ; wait";
@@ -94,6 +97,7 @@ async fn timeout_kills_the_job_and_its_children() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn late_attach_replays_all_terminal_output() {
     let world = World::new().await;
     let lines = "i=0; while [ $i -lt 30 ]; do seq 1 9000; i=$((i+1)); done";
@@ -117,6 +121,7 @@ async fn late_attach_replays_all_terminal_output() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn session_commands_are_cancelled_individually() {
     let world = World::new().await;
     let session = start_job(&world, json!({ "kind": "session", "env": { "S": "s" } })).await;
@@ -144,6 +149,7 @@ async fn session_commands_are_cancelled_individually() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn jobs_are_listed_and_killed_by_tag() {
     let world = World::new().await;
     let stubborn =
@@ -165,6 +171,7 @@ async fn jobs_are_listed_and_killed_by_tag() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn invalid_requests_start_no_job() {
     let world = World::new().await;
     let cases = [
@@ -185,6 +192,7 @@ async fn invalid_requests_start_no_job() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn running_job_count_is_limited() {
     const RUNNING_MAX: usize = 256;
     let world = World::new().await;
@@ -200,6 +208,7 @@ async fn running_job_count_is_limited() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn killing_by_tag_does_not_scan_the_process_table_for_each_job() {
     const JOBS: usize = 20;
     let world = World::new().await;
@@ -217,6 +226,7 @@ async fn killing_by_tag_does_not_scan_the_process_table_for_each_job() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn variables_persist_in_every_language() {
     let world = World::new().await;
     for (language, first, second, result) in [
@@ -243,6 +253,7 @@ async fn variables_persist_in_every_language() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn early_interrupt_preserves_javascript_variables() {
     let world = World::new().await;
     let start = async |code| start_job(&world, json!({ "code": code, "language": "javascript" })).await;

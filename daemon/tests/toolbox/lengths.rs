@@ -9,6 +9,7 @@ use crate::processes::status_kib;
 use crate::world::{NEW_SDK, Setup, World, eventually};
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn commands_beyond_the_argument_limit_run() {
     for login_shell in ["/bin/bash", "/bin/sh"] {
         let world = World::with(Setup { shells: "", login_shell, ..Setup::default() }).await;
@@ -30,6 +31,7 @@ async fn commands_beyond_the_argument_limit_run() {
 
 /// Compares each command with and without padding.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn long_commands_behave_like_short_ones() {
     for login_shell in ["/bin/bash", "/bin/sh"] {
         let world = World::with(Setup { shells: "", login_shell, ..Setup::default() }).await;
@@ -71,6 +73,7 @@ async fn long_commands_behave_like_short_ones() {
 
 /// Uses the wrapper that SDKs up to 0.15x send, with a client variable.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn long_command_from_an_older_sdk_runs() {
     use base64::Engine;
     let encoded = |text: &str| base64::engine::general_purpose::STANDARD.encode(text);
@@ -89,6 +92,7 @@ async fn long_command_from_an_older_sdk_runs() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn oversized_variable_is_available_only_in_the_shell() {
     let world = World::new().await;
     let long = "it's \"$long\"\n".repeat(20_000);
@@ -122,6 +126,7 @@ async fn oversized_variable_is_available_only_in_the_shell() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn large_environment_is_passed_up_to_the_limit() {
     let world = World::new().await;
     let envs: serde_json::Map<_, _> =
@@ -138,6 +143,7 @@ async fn large_environment_is_passed_up_to_the_limit() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn large_output_is_complete() {
     let world = World::new().await;
     world.post("/process/session", json!({ "sessionId": "s" })).await.expect(201);
@@ -158,6 +164,7 @@ async fn large_output_is_complete() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn oversized_output_is_truncated_in_the_middle() {
     const BYTES_MAX: usize = 32 * 1024 * 1024;
     let world = World::new().await;

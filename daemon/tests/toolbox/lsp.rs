@@ -111,6 +111,7 @@ async fn check(project: &Project<'_>, file: &str, broken_line: u32, column: u32)
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn python_symbols_and_completions() {
     require_programs(&["pylsp"]);
     let world = World::new().await;
@@ -120,6 +121,7 @@ async fn python_symbols_and_completions() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn typescript_symbols_and_completions() {
     require_programs(&["typescript-language-server"]);
     let world = World::new().await;
@@ -129,6 +131,7 @@ async fn typescript_symbols_and_completions() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn javascript_symbols_and_completions() {
     require_programs(&["typescript-language-server"]);
     let world = World::new().await;
@@ -139,6 +142,7 @@ async fn javascript_symbols_and_completions() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn requests_use_the_current_file_contents() {
     require_programs(&["pylsp"]);
     let world = World::new().await;
@@ -156,6 +160,7 @@ async fn requests_use_the_current_file_contents() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn crashed_server_is_reported_once_and_can_restart() {
     require_programs(&["pylsp"]);
     let world = World::new().await;
@@ -179,6 +184,7 @@ async fn crashed_server_is_reported_once_and_can_restart() {
 
 /// Uses scripts in place of a real server.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn missing_or_broken_server_is_reported_and_cleaned_up() {
     let world = World::new().await;
     let project = Project::new(&world, "python", &[]);
@@ -218,6 +224,7 @@ async fn missing_or_broken_server_is_reported_and_cleaned_up() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn invalid_lsp_requests_are_rejected() {
     let world = World::new().await;
     let project = Project::new(&world, "python", &[("a.py", "")]);

@@ -21,6 +21,7 @@ async fn call(world: &World, tool: &str, arguments: Value) -> (String, bool) {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn tools_can_be_listed_and_called() {
     let world = World::new().await;
     let initialized =
@@ -49,6 +50,7 @@ async fn tools_can_be_listed_and_called() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn failures_are_reported_as_tool_or_protocol_errors() {
     let world = World::new().await;
     for (tool, arguments, expected) in [
@@ -93,6 +95,7 @@ async fn failures_are_reported_as_tool_or_protocol_errors() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn concurrent_edits_are_all_applied() {
     let world = World::new().await;
     call(&world, "write_file", json!({ "path": "f", "content": "a b c d e f g h" })).await;

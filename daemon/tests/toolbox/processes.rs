@@ -12,6 +12,7 @@ use tokio::net::TcpListener;
 use crate::world::{SECOND_GROUP, Setup, UID, USER, World, eventually};
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn info_endpoints_describe_the_sandbox() {
     let world = World::new().await;
 
@@ -40,6 +41,7 @@ async fn info_endpoints_describe_the_sandbox() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn metrics_reflect_the_sandbox_limits_and_usage() {
     // If the tests run in a sandbox, the daemon reports its limits, which scripts/run_in_sandbox.sh passes.
     let limit = |name: &str, default: u64| std::env::var(name).map_or(default, |text| text.parse().unwrap());
@@ -68,6 +70,7 @@ async fn metrics_reflect_the_sandbox_limits_and_usage() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn request_id_is_echoed() {
     let world = World::new().await;
 
@@ -78,6 +81,7 @@ async fn request_id_is_echoed() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn invalid_input_returns_documented_errors() {
     let world = World::new().await;
     let raw = async |body: Vec<u8>| world.call(Method::POST, "/process/execute", Body::from(body), &[]).await;
@@ -113,6 +117,7 @@ async fn invalid_input_returns_documented_errors() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn stdout_and_stderr_keep_their_order() {
     let world = World::new().await;
 
@@ -159,6 +164,7 @@ fn assert_fast_writes_order(result: &Value) {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn write_order_is_exact_for_rapid_writes() {
     let world = World::new().await;
     for _ in 0..20 {
@@ -171,6 +177,7 @@ async fn write_order_is_exact_for_rapid_writes() {
 
 /// Simulates a loaded machine, on which the daemon is descheduled while the program runs.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn write_order_is_exact_after_the_daemon_is_suspended() {
     let world = World::new().await;
     for then in ["", "time.sleep(0.5)"] {
@@ -199,6 +206,7 @@ async fn write_order_is_exact_after_the_daemon_is_suspended() {
 
 /// Node.js writes without blocking, and drops unwritten output when it exits.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn nonblocking_writer_loses_no_output_at_exit() {
     let world = World::new().await;
     let long = "console.log('x'.repeat(300000)); console.error('y'.repeat(300000)); process.exit(3)";
@@ -223,6 +231,7 @@ async fn nonblocking_writer_loses_no_output_at_exit() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn concurrent_writers_lose_no_output() {
     let world = World::new().await;
 
@@ -236,6 +245,7 @@ async fn concurrent_writers_lose_no_output() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn command_runs_with_the_user_ids_and_environment() {
     let world = World::new().await;
 
@@ -249,6 +259,7 @@ async fn command_runs_with_the_user_ids_and_environment() {
 
 /// The test harness starts the daemon with some signals ignored.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn command_starts_with_default_signal_handling() {
     let world = World::new().await;
 
@@ -261,6 +272,7 @@ async fn command_starts_with_default_signal_handling() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn command_has_empty_stdin_and_honours_cwd() {
     let world = World::new().await;
 
@@ -278,6 +290,7 @@ async fn command_has_empty_stdin_and_honours_cwd() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn timeout_kills_the_process_group() {
     let world = World::new().await;
     let marker = world.home().join("pid");
@@ -293,6 +306,7 @@ async fn timeout_kills_the_process_group() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn background_child_does_not_delay_the_response() {
     let world = World::new().await;
     let start = std::time::Instant::now();
@@ -306,6 +320,7 @@ async fn background_child_does_not_delay_the_response() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn disconnect_kills_the_command() {
     let world = World::new().await;
     let marker = world.home().join("pid");
@@ -329,6 +344,7 @@ async fn disconnect_kills_the_command() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn code_runs_with_arguments_and_variables() {
     let world = World::new().await;
     let runs: [(&str, &str); 2] = [
@@ -354,6 +370,7 @@ async fn code_runs_with_arguments_and_variables() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn later_processes_see_a_changed_environment() {
     let world = World::new().await;
 
@@ -374,6 +391,7 @@ async fn later_processes_see_a_changed_environment() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn single_port_can_be_queried() {
     let world = World::new().await;
     let listener = async {
@@ -395,6 +413,7 @@ async fn single_port_can_be_queried() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn entrypoint_runs_and_is_logged() {
     let entrypoint = ["sh", "-c", "echo up; echo oh >&2; id -u; exec sleep 300"].map(str::to_owned).into();
     let world = World::with(Setup { entrypoint, ..Setup::default() }).await;
@@ -423,6 +442,7 @@ async fn entrypoint_runs_and_is_logged() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn listening_ports_are_listed_and_proxied() {
     let world = World::new().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -448,6 +468,7 @@ async fn listening_ports_are_listed_and_proxied() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn proxy_forwards_upgrades() {
     let world = World::new().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -479,6 +500,7 @@ pub fn status_kib(pid: i32, field: &str) -> u64 {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn typescript_uses_the_project_ts_node() {
     let world = World::new().await;
     let modules = std::env::var("ATOLL_NODE_MODULES").expect("deploy/test.sh sets ATOLL_NODE_MODULES");

@@ -15,6 +15,7 @@ const IDLE_RSS_KIB_MAX: u64 = 6 * 1024;
 const BINARY_BYTES_MAX: u64 = 12 * 1024 * 1024;
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn invalid_secret_gets_no_response() {
     let world = World::new().await;
     let wrong = format!("ATOLL/1 {}\nGET /version HTTP/1.1\r\nHost: x\r\n\r\n", "0".repeat(64));
@@ -31,6 +32,7 @@ async fn invalid_secret_gets_no_response() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn idle_unauthenticated_connections_time_out_without_blocking_the_node() {
     let world = World::new().await;
     let start = Instant::now();
@@ -48,6 +50,7 @@ async fn idle_unauthenticated_connections_time_out_without_blocking_the_node() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn user_cannot_kill_or_inspect_the_daemon() {
     let world = World::new().await;
     let pid = world.pid();
@@ -69,6 +72,7 @@ async fn user_cannot_kill_or_inspect_the_daemon() {
 
 /// `tgkill` targets individual threads, and the file workers use the user's file system IDs.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn user_cannot_kill_daemon_threads() {
     let world = World::new().await;
     let script = format!(
@@ -84,6 +88,7 @@ async fn user_cannot_kill_daemon_threads() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn children_inherit_no_fds_oom_score_or_signal_mask() {
     let world = World::new().await;
 
@@ -95,6 +100,7 @@ async fn children_inherit_no_fds_oom_score_or_signal_mask() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn reaping_orphans_preserves_exit_codes() {
     let world = World::new().await;
     // Each command leaves grandchildren that are reparented to the daemon and exit later.
@@ -115,6 +121,7 @@ async fn reaping_orphans_preserves_exit_codes() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn shutdown_terminates_all_processes() {
     let entrypoint = ["sleep", "300"].map(str::to_owned).into();
     let mut world = World::with(Setup { entrypoint, ..Setup::default() }).await;

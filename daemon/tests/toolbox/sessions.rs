@@ -37,6 +37,7 @@ async fn exit_code(world: &World, command: &str) -> Option<i64> {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn commands_share_directory_and_variables() {
     let world = with_session().await;
 
@@ -53,6 +54,7 @@ async fn commands_share_directory_and_variables() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn invalid_session_requests_are_rejected() {
     let world = with_session().await;
 
@@ -70,6 +72,7 @@ async fn invalid_session_requests_are_rejected() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn malformed_command_does_not_affect_the_next() {
     for shells in ["/bin/bash\n", ""] {
         let world = World::with(Setup { shells, ..Setup::default() }).await;
@@ -96,6 +99,7 @@ async fn malformed_command_does_not_affect_the_next() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn shell_exit_ends_the_session() {
     let world = with_session().await;
 
@@ -108,6 +112,7 @@ async fn shell_exit_ends_the_session() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn async_command_accepts_input_until_it_exits() {
     let world = with_session().await;
     let command = exec_async(&world, "read a; read b; echo got $a $b").await;
@@ -124,6 +129,7 @@ async fn async_command_accepts_input_until_it_exits() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn commands_run_sequentially() {
     let world = with_session().await;
 
@@ -138,6 +144,7 @@ async fn commands_run_sequentially() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn log_format_depends_on_the_sdk_version() {
     let world = with_session().await;
     let command = exec_async(&world, "echo out; sleep 0.05; echo err >&2").await;
@@ -168,6 +175,7 @@ async fn follow(mut socket: Socket) -> (Vec<u8>, CloseCode) {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn follower_receives_the_log_and_a_close_frame() {
     let world = with_session().await;
     let command = exec_async(&world, "echo before; read x; echo after; printf tail >&2").await;
@@ -192,6 +200,7 @@ async fn follower_receives_the_log_and_a_close_frame() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn follower_receives_all_of_a_large_log() {
     let world = with_session().await;
     let command = exec_async(&world, "seq 1 300000").await;
@@ -206,6 +215,7 @@ async fn follower_receives_all_of_a_large_log() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn deleting_a_session_kills_its_processes() {
     let world = with_session().await;
     let command =
@@ -232,6 +242,7 @@ async fn deleting_a_session_kills_its_processes() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn deleting_a_session_allows_graceful_exit() {
     let world = with_session().await;
     let command = "python3 -c \"import signal, sys, time; signal.signal(signal.SIGTERM, lambda *_: (time.sleep(0.3), open('bye', 'w').close(), sys.exit())); open('up', 'w').close(); time.sleep(300)\"";
@@ -244,6 +255,7 @@ async fn deleting_a_session_allows_graceful_exit() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn commands_survive_a_client_disconnect() {
     use tokio::io::AsyncWriteExt;
     let world = with_session().await;
@@ -270,6 +282,7 @@ async fn commands_survive_a_client_disconnect() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn entrypoint_log_can_be_followed() {
     let entrypoint = ["sh", "-c", "echo up; echo oh >&2; exit 3"].map(str::to_owned).into();
     let world = World::with(Setup { entrypoint, ..Setup::default() }).await;
@@ -285,6 +298,7 @@ async fn entrypoint_log_can_be_followed() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn missing_entrypoint_has_an_empty_reserved_session() {
     let world = World::new().await;
     let path = "/process/session/entrypoint";
@@ -302,6 +316,7 @@ async fn missing_entrypoint_has_an_empty_reserved_session() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn log_frames_are_small_and_end_outside_markers() {
     let world = with_session().await;
     let command = exec(&world, "yes $(printf %0919d 0) | head -n 100").await;

@@ -40,6 +40,7 @@ async fn copy_of_sh(world: &World) -> PathBuf {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn script_without_an_interpreter_line_runs_in_sh() {
     let world = World::new().await;
     assert_eq!(world.execute("echo 'exit $1' > script; chmod +x script").await["exitCode"], 0);
@@ -51,6 +52,7 @@ async fn script_without_an_interpreter_line_runs_in_sh() {
 
 /// On gVisor, these children use the daemon's memory at the same time.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn concurrent_starts_keep_their_own_arguments_and_errors() {
     let world = World::new().await;
     let start = |number: usize| {
@@ -72,6 +74,7 @@ async fn concurrent_starts_keep_their_own_arguments_and_errors() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn blocked_start_delays_no_other_request() {
     let world = World::new().await;
     let program = copy_of_sh(&world).await;
@@ -98,6 +101,7 @@ async fn blocked_start_delays_no_other_request() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn disconnect_or_timeout_ends_a_blocked_start() {
     let world = World::with(Setup { shells: "", ..Setup::default() }).await;
     let shell = copy_of_sh(&world).await;
@@ -124,6 +128,7 @@ async fn disconnect_or_timeout_ends_a_blocked_start() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn concurrent_starts_with_one_name_create_one_process() {
     let world = World::new().await;
 

@@ -54,6 +54,7 @@ fn close_status(received: &Received) -> (u16, Value) {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_large_input_message_reaches_the_program() {
     let world = World::new().await;
     let mut socket = connect(&world, "/process/pty/create-connect?id=t", EXIT_CONTROL).await;
@@ -68,6 +69,7 @@ async fn a_large_input_message_reaches_the_program() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn create_connect_terminal_lives_until_its_shell_exits() {
     let world = World::new().await;
     let envs = base64::engine::general_purpose::URL_SAFE_NO_PAD.encode(r#"{"PTYVAR":"v1"}"#);
@@ -92,6 +94,7 @@ async fn create_connect_terminal_lives_until_its_shell_exits() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn clean_exit_closes_normally_without_exit_control() {
     let world = World::new().await;
     let mut socket = connect(&world, "/process/pty/create-connect?id=t", "something-else").await;
@@ -104,6 +107,7 @@ async fn clean_exit_closes_normally_without_exit_control() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn terminal_is_created_listed_resized_shared_and_killed() {
     let world = World::new().await;
     let created =
@@ -143,6 +147,7 @@ print("writ" + "ten", flush=True)
 "#;
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn resize_survives_readline_write_back() {
     let world = World::new().await;
     std::fs::write(world.home().join("prepare.py"), WRITE_BACK_SIZE_SCRIPT).unwrap();
@@ -162,6 +167,7 @@ async fn resize_survives_readline_write_back() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn lazy_terminal_starts_on_first_attach() {
     let world = World::new().await;
     world.post("/process/pty", json!({ "id": "t", "lazyStart": true })).await.expect(201);
@@ -176,6 +182,7 @@ async fn lazy_terminal_starts_on_first_attach() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn connect_errors_are_reported_over_the_socket() {
     let world = World::new().await;
     world.post("/process/pty", json!({ "id": "taken" })).await.expect(201);
@@ -202,6 +209,7 @@ async fn connect_errors_are_reported_over_the_socket() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn ctrl_c_and_pings_work_while_a_program_runs() {
     let world = World::new().await;
     let mut socket = connect(&world, "/process/pty/create-connect?id=t", EXIT_CONTROL).await;
@@ -221,6 +229,7 @@ async fn ctrl_c_and_pings_work_while_a_program_runs() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn slow_client_is_disconnected_without_affecting_others() {
     let world = World::new().await;
     let mut reader = connect(&world, "/process/pty/create-connect?id=t", EXIT_CONTROL).await;
@@ -241,6 +250,7 @@ async fn slow_client_is_disconnected_without_affecting_others() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn exit_status_maps_to_close_code_and_reason() {
     let world = World::new().await;
     for (input, code, exit) in [
@@ -274,6 +284,7 @@ async fn exit_status_maps_to_close_code_and_reason() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn login_shell_reads_the_profile_and_keeps_path() {
     for login_shell in ["/bin/bash", "/bin/sh"] {
         let world = World::with(Setup { login_shell, ..Setup::default() }).await;

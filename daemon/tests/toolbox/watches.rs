@@ -37,6 +37,7 @@ async fn world_with_few_watches(dir: &std::path::Path) -> World {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn new_directories_are_watched_in_a_large_tree() {
     let world = World::new().await;
     create_dirs(&world, "project", 5_000);
@@ -58,6 +59,7 @@ async fn new_directories_are_watched_in_a_large_tree() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn exceeding_the_kernels_limit_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
     let world = world_with_few_watches(dir.path()).await;

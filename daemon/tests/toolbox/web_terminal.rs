@@ -40,6 +40,7 @@ async fn read_until(socket: &mut Socket, is_done: impl Fn(&str) -> bool) -> (Str
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn page_assets_are_served_locally() {
     let world = World::new().await;
 
@@ -60,6 +61,7 @@ async fn page_assets_are_served_locally() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn socket_runs_a_user_shell_and_supports_resize() {
     let world = World::new().await;
     let mut socket = connect(&world).await;
@@ -81,6 +83,7 @@ async fn socket_runs_a_user_shell_and_supports_resize() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn split_utf8_characters_are_reassembled() {
     let world = World::new().await;
     let mut socket = connect(&world).await;
@@ -94,6 +97,7 @@ async fn split_utf8_characters_are_reassembled() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn disconnect_deletes_the_terminal() {
     let world = World::new().await;
     let mut socket = connect(&world).await;
@@ -113,6 +117,7 @@ async fn disconnect_deletes_the_terminal() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn cross_origin_connection_is_rejected() {
     let world = World::new().await;
 
@@ -125,6 +130,7 @@ async fn cross_origin_connection_is_rejected() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn other_sandbox_users_are_rejected() {
     let world = World::new().await;
     let address = world.web_terminal();

@@ -347,6 +347,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn idle_probe_waits_only_while_the_start_command_is_busy() {
         std::thread::scope(|scope| {
             for (start, seconds, expected) in [

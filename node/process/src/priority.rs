@@ -71,6 +71,7 @@ mod tests {
 
     /// Needs root, like the tests that run sandboxes.
     #[test]
+    #[ignore = "needs root"]
     fn new_threads_inherit_the_priority_unless_they_reset_it() {
         setpriority_process(None, 0).unwrap();
         set_io_priority(IOPRIO_CLASS_NONE).unwrap();

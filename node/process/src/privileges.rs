@@ -214,6 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root"]
     fn chown_tree_skips_link_targets_and_config() {
         assert!(geteuid().is_root(), "only root can change a file's owner; run the tests as root");
         let dir = tempfile::tempdir().unwrap();

@@ -16,6 +16,7 @@ async fn prepared() -> Network {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn allowlist_and_block_all_are_enforced() {
     with_world(|_world| async {
         let network = prepared().await;
@@ -30,6 +31,7 @@ fn allowlist_and_block_all_are_enforced() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn policy_change_applies_to_established_connections() {
     with_world(|_world| async {
         let network = prepared().await;
@@ -50,6 +52,7 @@ fn policy_change_applies_to_established_connections() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn blocked_connection_is_refused_immediately() {
     with_world(|_world| async {
         let network = prepared().await;
@@ -63,6 +66,7 @@ fn blocked_connection_is_refused_immediately() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn inbound_packets_from_blocked_peer_are_dropped() {
     with_world(|world| async move {
         let network = prepared().await;
@@ -89,6 +93,7 @@ fn inbound_packets_from_blocked_peer_are_dropped() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn restrictions_survive_restart() {
     with_world(|_world| async {
         let crashed = prepared().await;
@@ -111,6 +116,7 @@ fn restrictions_survive_restart() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn invalid_policy_is_rejected_without_effect() {
     with_world(|_world| async {
         let network = prepared().await;
@@ -129,6 +135,7 @@ fn invalid_policy_is_rejected_without_effect() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn set_egress_fails_before_prepare() {
     with_world(|_world| async {
         let network = Network::new(config(1, "10.88.0.0/16")).unwrap();
@@ -138,6 +145,7 @@ fn set_egress_fails_before_prepare() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn overlapping_range_is_rejected() {
     with_world(|_world| async {
         ip("link add podman0 type bridge");
@@ -152,6 +160,7 @@ fn overlapping_range_is_rejected() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn two_hundred_restricted_slots_leak_no_rules() {
     with_world(|_world| async {
         let network = prepared().await;

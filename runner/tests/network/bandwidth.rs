@@ -22,6 +22,7 @@ async fn transfer(from: &mut TcpStream, to: &mut TcpStream) -> Duration {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn each_direction_is_limited() {
     with_world(|world| async move {
         let limited =

@@ -22,6 +22,7 @@ pub async fn prepared() -> Network {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn unrestricted_sandbox_resolves_all_names() {
     with_world(|world| async move {
         let queries = serve(&world.internet, ZONE);
@@ -40,6 +41,7 @@ fn unrestricted_sandbox_resolves_all_names() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn resolving_allowed_name_allows_only_its_address() {
     with_world(|world| async move {
         let queries = serve(&world.internet, ZONE);
@@ -63,6 +65,7 @@ fn resolving_allowed_name_allows_only_its_address() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn revoked_name_is_blocked_immediately() {
     with_world(|world| async move {
         serve(&world.internet, ZONE);
@@ -85,6 +88,7 @@ fn revoked_name_is_blocked_immediately() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn allowed_name_cannot_resolve_to_private_address() {
     with_world(|world| async move {
         serve(&world.internet, ZONE);
@@ -98,6 +102,7 @@ fn allowed_name_cannot_resolve_to_private_address() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn block_all_refuses_dns_queries() {
     with_world(|world| async move {
         let queries = serve(&world.internet, ZONE);
@@ -113,6 +118,7 @@ fn block_all_refuses_dns_queries() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn cidr_allowlist_filters_dns_responses() {
     with_world(|world| async move {
         serve(&world.internet, ZONE);
@@ -125,6 +131,7 @@ fn cidr_allowlist_filters_dns_responses() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn truncated_response_is_complete_over_tcp_and_allowed() {
     with_world(|world| async move {
         let mut many: Vec<String> = (1..=150).map(|host| format!("192.0.2.{host}")).collect();
@@ -141,6 +148,7 @@ fn truncated_response_is_complete_over_tcp_and_allowed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn resolved_addresses_survive_restart_until_revoked() {
     with_world(|world| async move {
         serve(&world.internet, ZONE);
@@ -165,6 +173,7 @@ fn resolved_addresses_survive_restart_until_revoked() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn query_flood_does_not_affect_other_sandboxes() {
     with_world(|world| async move {
         serve(&world.internet, ZONE);

@@ -23,6 +23,7 @@ fn install(table: &str, hook: &str, body: &str) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn following_the_advice_clears_the_finding_and_lets_traffic_pass() {
     with_world(|_world| async {
         let network = prepared().await;
@@ -47,6 +48,7 @@ fn following_the_advice_clears_the_finding_and_lets_traffic_pass() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn rules_are_evaluated_in_order() {
     with_world(|_world| async {
         let network = prepared().await;
@@ -86,6 +88,7 @@ fn rules_are_evaluated_in_order() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn firewalld_is_reported_until_it_trusts_the_sandboxes() {
     with_world(|_world| async {
         let network = prepared().await;

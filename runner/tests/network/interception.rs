@@ -24,6 +24,7 @@ async fn nothing_intercepted(network: &Network) -> bool {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn intercepted_port_is_redirected_to_node() {
     with_world(|_world| async {
         let network = Network::new(config(1, "10.88.0.0/16")).unwrap();
@@ -54,6 +55,7 @@ fn intercepted_port_is_redirected_to_node() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn blocked_destinations_are_not_intercepted() {
     with_world(|_world| async {
         let network = Network::new(config(1, "10.88.0.0/16")).unwrap();

@@ -9,6 +9,7 @@ use crate::interception::{SITE_PORT, intercepted};
 use crate::world::*;
 
 #[test]
+#[ignore = "needs root"]
 fn sandbox_reaches_internet_through_nat() {
     with_world(|_world| async {
         let network = Network::new(config(1, "10.88.0.0/16")).unwrap();
@@ -22,6 +23,7 @@ fn sandbox_reaches_internet_through_nat() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn sandboxes_cannot_reach_each_other() {
     with_world(|_world| async {
         let (here, there) = (
@@ -48,6 +50,7 @@ fn sandboxes_cannot_reach_each_other() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn host_addresses_are_unreachable() {
     with_world(|_world| async {
         let network = Network::new(config(1, "10.88.0.0/16")).unwrap();
@@ -71,6 +74,7 @@ fn host_addresses_are_unreachable() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn metadata_and_denied_networks_are_unreachable() {
     with_world(|_world| async move {
         let denied = Denied {
@@ -92,6 +96,7 @@ fn metadata_and_denied_networks_are_unreachable() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn spoofed_source_is_dropped() {
     with_world(|world| async move {
         let network = Network::new(config(1, "10.88.0.0/16")).unwrap();
@@ -121,6 +126,7 @@ fn spoofed_source_is_dropped() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn container_bridge_is_blocked_unless_it_is_an_uplink() {
     with_world(|_world| async {
         let container = Namespace::new();
@@ -157,6 +163,7 @@ fn container_bridge_is_blocked_unless_it_is_an_uplink() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn inbound_connections_are_blocked() {
     with_world(|world| async move {
         let network = Network::new(config(1, "10.88.0.0/16")).unwrap();
@@ -172,6 +179,7 @@ fn inbound_connections_are_blocked() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn default_drop_firewall_is_opened_and_restored() {
     with_world(|_world| async {
         command("iptables", "-P FORWARD DROP");
@@ -195,6 +203,7 @@ fn default_drop_firewall_is_opened_and_restored() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn flushed_rules_are_restored_and_teardown_is_clean() {
     with_world(|_world| async {
         let before = network_state();
@@ -217,6 +226,7 @@ fn flushed_rules_are_restored_and_teardown_is_clean() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn sandbox_cannot_poison_neighbour_table() {
     with_world(|_world| async {
         let network = Network::new(config(1, "10.88.0.0/16")).unwrap();
@@ -242,6 +252,7 @@ fn sandbox_cannot_poison_neighbour_table() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn sandbox_cannot_exhaust_conntrack_table() {
     with_world(|_world| async {
         let network = Network::new(config(1, "10.88.0.0/16")).unwrap();
@@ -285,6 +296,7 @@ fn sandbox_cannot_exhaust_conntrack_table() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn check_reports_problems_without_side_effects() {
     with_world(|_world| async {
         let network = Network::new(NetworkConfig {
@@ -317,6 +329,7 @@ fn network_state() -> [String; 4] {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn operator_blocks_are_preserved_with_catch_all_reject() {
     with_world(|_world| async {
         command("iptables", "-N DOCKER-USER");

@@ -56,6 +56,7 @@ async fn sandbox_with_id(
 }
 
 #[test]
+#[ignore = "needs root"]
 fn only_linked_sandboxes_connect_regardless_of_egress() {
     with_world(|_world| async {
         let network = prepared().await;
@@ -78,6 +79,7 @@ fn only_linked_sandboxes_connect_regardless_of_egress() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn linked_names_and_ids_resolve_without_upstream() {
     with_world(|world| async move {
         let queries = serve(&world.internet, &[]);
@@ -104,6 +106,7 @@ fn linked_names_and_ids_resolve_without_upstream() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn reused_slot_does_not_inherit_link() {
     with_world(|_world| async {
         let network = prepared().await;
@@ -130,6 +133,7 @@ fn reused_slot_does_not_inherit_link() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn links_survive_restart_and_rule_flush() {
     with_world(|_world| async {
         let crashed = prepared().await;

@@ -37,6 +37,7 @@ fn log(network: &Network, sandbox_id: SandboxId) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn deny_list_applies_to_open_connections_and_survives_a_restart() {
     with_world(|world| async move {
         serve(&world.internet, ZONE);
@@ -66,6 +67,7 @@ fn deny_list_applies_to_open_connections_and_survives_a_restart() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn host_with_http_rules_is_reachable_only_through_the_proxy() {
     with_world(|world| async move {
         serve(&world.internet, ZONE);
@@ -89,6 +91,7 @@ fn host_with_http_rules_is_reachable_only_through_the_proxy() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn log_names_the_deciding_rule_and_stays_with_its_sandbox() {
     with_world(|world| async move {
         serve(&world.internet, ZONE);

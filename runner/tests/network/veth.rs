@@ -12,6 +12,7 @@ use crate::world::{Namespace, in_new_namespace, ip, layout};
 const SLOTS: u16 = 200;
 
 #[test]
+#[ignore = "needs root"]
 fn sandbox_has_address_loopback_and_no_external_ipv6() {
     in_new_namespace(|| {
         let (layout, sandbox) = (layout(1, "10.88.0.0/16"), Namespace::new());
@@ -37,6 +38,7 @@ fn sandbox_has_address_loopback_and_no_external_ipv6() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn first_packet_and_reply_are_not_dropped() {
     in_new_namespace(|| {
         let layout = layout(1, "10.88.0.0/16");
@@ -66,6 +68,7 @@ fn first_packet_and_reply_are_not_dropped() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn stale_slot_is_reused() {
     in_new_namespace(|| {
         let layout = layout(1, "10.88.0.0/16");
@@ -81,6 +84,7 @@ fn stale_slot_is_reused() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn two_hundred_veth_pairs_leak_nothing() {
     in_new_namespace(|| {
         let layout = layout(1, "10.88.0.0/16");
@@ -119,6 +123,7 @@ fn two_hundred_veth_pairs_leak_nothing() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn out_of_range_slot_is_rejected() {
     let (layout, sandbox) = (layout(1, "10.88.0.0/24"), File::open("/proc/self/ns/net").unwrap());
 

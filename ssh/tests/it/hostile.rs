@@ -22,6 +22,7 @@ fn short_login_deadline() -> SshLimits {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenSSH"]
 async fn malformed_input_closes_connection() {
     let world = World::with_limits(short_login_deadline()).await;
     let after_version = |tail: &[u8]| [b"SSH-2.0-x\r\n", tail].concat();

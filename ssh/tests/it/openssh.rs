@@ -16,6 +16,7 @@ use crate::world::{World, run, run_with_input, text, with_timeout};
 const MIB: usize = 1024 * 1024;
 
 #[tokio::test]
+#[ignore = "needs OpenSSH"]
 async fn exec_returns_stdout_stderr_and_exit_code() {
     let world = World::new().await;
 
@@ -27,6 +28,7 @@ async fn exec_returns_stdout_stderr_and_exit_code() {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenSSH"]
 async fn a_program_killed_by_a_signal_is_not_a_success() {
     let world = World::new().await;
 
@@ -36,6 +38,7 @@ async fn a_program_killed_by_a_signal_is_not_a_success() {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenSSH"]
 async fn client_environment_is_forwarded() {
     let world = World::new().await;
 
@@ -45,6 +48,7 @@ async fn client_environment_is_forwarded() {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenSSH"]
 async fn a_shell_without_a_terminal_reads_its_commands() {
     let world = World::new().await;
     let mut command = world.tool("ssh");
@@ -56,6 +60,7 @@ async fn a_shell_without_a_terminal_reads_its_commands() {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenSSH"]
 async fn sixteen_mib_pass_both_ways_at_once_and_intact() {
     let world = World::new().await;
     let sent: Vec<u8> = (0..16 * MIB).map(|at| (at % 251) as u8 ^ (at >> 16) as u8).collect();
@@ -67,6 +72,7 @@ async fn sixteen_mib_pass_both_ways_at_once_and_intact() {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenSSH"]
 async fn output_flows_while_endless_input_is_not_read() {
     let world = World::new().await;
     let mut command = world.ssh(&[], "head -c 16777216 /dev/zero");
@@ -79,6 +85,7 @@ async fn output_flows_while_endless_input_is_not_read() {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenSSH"]
 async fn pty_has_client_size_and_term() {
     let world = World::new().await;
     let ssh = world.ssh(&["-tt"], "'stty size; echo TERM=$TERM; tty'");
@@ -95,6 +102,7 @@ async fn pty_has_client_size_and_term() {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenSSH"]
 async fn a_local_forward_reaches_a_port_of_the_sandbox() {
     let world = World::new().await;
     let inside = echo_server().await;
@@ -122,6 +130,7 @@ async fn a_local_forward_reaches_a_port_of_the_sandbox() {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenSSH"]
 async fn jump_resolves_host_inside_sandbox() {
     let world = World::new().await;
     let inside = echo_server().await;
@@ -135,6 +144,7 @@ async fn jump_resolves_host_inside_sandbox() {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenSSH"]
 async fn the_daemons_port_cannot_be_forwarded() {
     let world = World::new().await;
     let mut command = world.tool("ssh");
@@ -148,6 +158,7 @@ async fn the_daemons_port_cannot_be_forwarded() {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenSSH"]
 async fn closed_port_is_reported() {
     let world = World::new().await;
     let not_listening = tokio::net::TcpSocket::new_v4().unwrap();
@@ -163,6 +174,7 @@ async fn closed_port_is_reported() {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenSSH"]
 async fn remote_forward_reaches_client() {
     let world = World::new().await;
     let outside = echo_server().await;
@@ -193,6 +205,7 @@ async fn remote_forward_reaches_client() {
 
 /// Without a disconnect, a supervisor that keeps the tunnel up would not notice the lost forward.
 #[tokio::test]
+#[ignore = "needs OpenSSH"]
 async fn lost_remote_forward_disconnects_client() {
     let world = World::new().await;
     let mut command = world.tool("ssh");
@@ -211,6 +224,7 @@ async fn lost_remote_forward_disconnects_client() {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenSSH"]
 async fn sockets_are_forwarded_both_ways() {
     let world = World::new().await;
     let outside = echo_server().await;
@@ -237,6 +251,7 @@ async fn sockets_are_forwarded_both_ways() {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenSSH"]
 async fn agent_is_forwarded() {
     let world = World::new().await;
     let (key, socket) = (world.path("key"), world.path("agent"));
@@ -268,6 +283,7 @@ async fn agent_is_forwarded() {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenSSH"]
 async fn failed_forwards_do_not_end_session() {
     let world =
         World::with_limits(SshLimits { forwards_per_connection_max: 2, ..SshLimits::default() }).await;
@@ -286,6 +302,7 @@ async fn failed_forwards_do_not_end_session() {
 
 /// API v2 clients use the `SANDBOX_ID#TOKEN` form.
 #[tokio::test]
+#[ignore = "needs OpenSSH"]
 async fn sandbox_id_prefix_must_match_token() {
     let mut world = World::new().await;
     let (token, sandbox_id) = (world.token.clone(), world.directory.grant.sandbox_id);
@@ -304,6 +321,7 @@ async fn sandbox_id_prefix_must_match_token() {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenSSH"]
 async fn invalid_token_is_rejected_with_hint() {
     let mut world = World::new().await;
     for wrong in ["05aaaaaaaaaaaaaaaaaaaaaaaaaaaaaa", "root"] {
@@ -321,6 +339,7 @@ async fn invalid_token_is_rejected_with_hint() {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenSSH"]
 async fn revoking_token_disconnects_session() {
     let world = World::new().await;
     let mut ssh = world.ssh(&[], "echo ready; exec sleep 1000").spawn().unwrap();
@@ -337,6 +356,7 @@ async fn revoking_token_disconnects_session() {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenSSH"]
 async fn shutdown_asks_clients_to_reconnect() {
     let world = World::new().await;
     let mut ssh = world.ssh(&[], "echo ready; exec sleep 1000").spawn().unwrap();
@@ -358,6 +378,7 @@ async fn shutdown_asks_clients_to_reconnect() {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenSSH"]
 async fn stopped_sandbox_is_reported() {
     let world = World::new().await;
     *world.sandbox.not_running.lock() = Some("stopped".into());
@@ -369,6 +390,7 @@ async fn stopped_sandbox_is_reported() {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenSSH"]
 async fn sftp_and_scp_carry_files_both_ways() {
     assert!(std::path::Path::new(SFTP_SERVER).exists(), "this test needs the package openssh-sftp-server");
     let world = World::new().await;
@@ -390,6 +412,7 @@ async fn sftp_and_scp_carry_files_both_ways() {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenSSH"]
 async fn concurrent_sessions_are_independent() {
     let world = World::new().await;
 

@@ -303,7 +303,7 @@ fn rerun_alone() {
     let log = tempfile::NamedTempFile::new().unwrap();
     let mut rerun = Command::new(std::env::current_exe().unwrap());
     rerun
-        .args(["handle::tests::random_operations", "--nocapture"])
+        .args(["handle::tests::random_operations", "--ignored", "--nocapture"])
         .env(ALONE_VARIABLE, "1")
         .env(SEED_VARIABLE, &seed);
     rerun.stdout(log.as_file().try_clone().unwrap()).stderr(log.as_file().try_clone().unwrap());
@@ -317,6 +317,7 @@ fn rerun_alone() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn random_operations_preserve_output_and_exit_status_and_leak_nothing() {
     const ROUNDS: usize = 3;
     assert!(rustix::process::geteuid().is_root(), "starting a program sets its groups, which needs root");

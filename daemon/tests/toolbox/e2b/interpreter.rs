@@ -58,6 +58,7 @@ impl Context<'_> {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn contexts_are_listed_in_order_of_creation() {
     let world = World::new().await;
     let mut expected = vec![json!("python"), json!("javascript")];
@@ -73,6 +74,7 @@ async fn contexts_are_listed_in_order_of_creation() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn context_in_a_directory_of_root_runs_as_root_only_with_sudo() {
     for (sudo, status) in [("exit 0", 200), ("exit 1", 400)] {
         let world = world_with_sudo(sudo).await;
@@ -91,6 +93,7 @@ async fn context_in_a_directory_of_root_runs_as_root_only_with_sudo() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn bash_context_keeps_its_state_until_it_is_restarted() {
     let world = World::new().await;
     let context = world.post("/e2b/interpreter/contexts", json!({ "language": "bash" })).await.json();
@@ -109,6 +112,7 @@ async fn bash_context_keeps_its_state_until_it_is_restarted() {
 
 /// Needs the packages python3-ipython and python3-matplotlib.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn python_supports_ipython_syntax_and_returns_charts() {
     let world = World::new().await;
     let code = "words = !echo hi\nimport matplotlib.pyplot as p\np.bar(['a'], [2]); p.ylabel('T (s)'); p.show()\nwords[0]";
@@ -126,6 +130,7 @@ async fn python_supports_ipython_syntax_and_returns_charts() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn python_runs_notebook_code() {
     let world = World::new().await;
     let python = Context(&world, "python");
@@ -164,6 +169,7 @@ async fn python_runs_notebook_code() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn javascript_returns_strings_without_quotes_and_accepts_module_syntax() {
     let world = World::new().await;
     let javascript = Context(&world, "js");
@@ -189,6 +195,7 @@ async fn javascript_returns_strings_without_quotes_and_accepts_module_syntax() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn missing_runtime_is_reported_with_its_package() {
     let world = World::new().await;
     world.post("/env", json!({ "set": { "PATH": "/nonexistent" } })).await.expect(200);
@@ -199,7 +206,7 @@ async fn missing_runtime_is_reported_with_its_package() {
 }
 
 #[tokio::test]
-#[ignore = "needs R"]
+#[ignore = "needs R; deploy/test.sh e2b"]
 async fn r_keeps_its_state_and_returns_values_plots_and_errors() {
     let world = World::new().await;
     let r = Context(&world, "r");
@@ -233,7 +240,7 @@ async fn r_keeps_its_state_and_returns_values_plots_and_errors() {
 }
 
 #[tokio::test]
-#[ignore = "needs Java"]
+#[ignore = "needs Java; deploy/test.sh e2b"]
 async fn java_keeps_its_state_and_returns_values_and_errors() {
     let world = World::new().await;
     let java = Context(&world, "java");

@@ -10,6 +10,7 @@ use super::{clone, commit_all, file_statuses, init_repo, sh, status, with_creden
 use crate::world::{Setup, TIMEOUT, eventually};
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn credentials_are_not_sent_to_other_origins() {
     let world = world().await;
     let server = GitServer::with_repository("x").await;
@@ -23,6 +24,7 @@ async fn credentials_are_not_sent_to_other_origins() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn credentials_do_not_leak() {
     let log = tempfile::NamedTempFile::new().unwrap();
     let setup = Setup { log: Some(log.reopen().unwrap()), ..Setup::default() };
@@ -109,6 +111,7 @@ fn files_below(dir: &Path) -> Vec<std::path::PathBuf> {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn failed_clone_restores_the_target() {
     let world = world().await;
     let server = GitServer::with_repository("x").await;
@@ -154,6 +157,7 @@ async fn failed_clone_restores_the_target() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn unresponsive_server_times_out() {
     let world = world().await;
     let server = GitServer::with_repository("x").await;
@@ -175,6 +179,7 @@ async fn unresponsive_server_times_out() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn processes_that_ignore_sigterm_are_killed() {
     let world = world().await;
     init_repo(&world).await;
@@ -200,6 +205,7 @@ async fn processes_that_ignore_sigterm_are_killed() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn operation_continues_after_the_client_disconnects() {
     let world = world().await;
     let server = GitServer::with_repository("x").await;
@@ -221,6 +227,7 @@ async fn operation_continues_after_the_client_disconnects() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn sandbox_environment_cannot_redirect_git() {
     let world = world().await;
     init_repo(&world).await;
@@ -234,6 +241,7 @@ async fn sandbox_environment_cannot_redirect_git() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn oversized_status_is_rejected_and_history_is_truncated() {
     let world = world().await;
     init_repo(&world).await;
@@ -255,6 +263,7 @@ async fn oversized_status_is_rejected_and_history_is_truncated() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn missing_git_is_reported() {
     let world = world().await;
     init_repo(&world).await;

@@ -11,6 +11,7 @@ use super::{clone, commit_all, file_statuses, init_repo, sh, status, world};
 use crate::world::encoded;
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn status_works_before_the_first_commit() {
     let world = world().await;
     world.post("/git/init", json!({ "path": "r", "initial_branch": "trunk" })).await.expect(201);
@@ -32,6 +33,7 @@ async fn status_works_before_the_first_commit() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn status_reports_every_kind_of_change() {
     let world = world().await;
     init_repo(&world).await;
@@ -64,6 +66,7 @@ async fn status_reports_every_kind_of_change() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn unusual_file_names_are_treated_literally() {
     let world = world().await;
     init_repo(&world).await;
@@ -104,6 +107,7 @@ async fn unusual_file_names_are_treated_literally() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn commit_sets_the_author_and_validates_input() {
     let world = world().await;
     init_repo(&world).await;
@@ -152,6 +156,7 @@ async fn commit_sets_the_author_and_validates_input() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn branches_are_created_checked_out_and_deleted() {
     let world = world().await;
     let server = GitServer::with_repository("x").await;
@@ -206,6 +211,7 @@ async fn branches_are_created_checked_out_and_deleted() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn reset_honours_its_mode() {
     let world = world().await;
     init_repo(&world).await;
@@ -236,6 +242,7 @@ async fn reset_honours_its_mode() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn restore_targets_the_index_or_worktree() {
     let world = world().await;
     init_repo(&world).await;
@@ -266,6 +273,7 @@ async fn restore_targets_the_index_or_worktree() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn config_honours_its_scope() {
     let world = world().await;
     init_repo(&world).await;
@@ -310,6 +318,7 @@ async fn config_honours_its_scope() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn non_repository_paths_are_rejected() {
     let world = world().await;
     world.execute("mkdir plain; touch file").await;

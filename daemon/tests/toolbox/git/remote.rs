@@ -6,6 +6,7 @@ use super::server::{GitServer, PASSWORD, USERNAME};
 use super::{clone, commit_all, file_statuses, init_repo, sh, status, with_credentials, world};
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn clone_supports_branch_commit_and_depth() {
     let world = world().await;
     let server = GitServer::with_repository("x").await;
@@ -57,6 +58,7 @@ async fn clone_supports_branch_commit_and_depth() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn private_repository_requires_valid_credentials() {
     let world = world().await;
     let server = GitServer::with_repository("x").await;
@@ -80,6 +82,7 @@ async fn private_repository_requires_valid_credentials() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn push_and_pull_transfer_commits() {
     let world = world().await;
     let server = GitServer::with_repository("x").await;
@@ -121,6 +124,7 @@ async fn push_and_pull_transfer_commits() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn remote_failures_map_to_error_codes() {
     let world = world().await;
     let server = GitServer::with_repository("x").await;
@@ -162,6 +166,7 @@ async fn remote_failures_map_to_error_codes() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn pull_preserves_changes_and_reports_conflicts() {
     let world = world().await;
     let server = GitServer::with_repository("x").await;
@@ -200,6 +205,7 @@ async fn pull_preserves_changes_and_reports_conflicts() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn remotes_are_added_fetched_and_replaced() {
     let world = world().await;
     let server = GitServer::with_repository("x").await;
@@ -233,6 +239,7 @@ async fn remotes_are_added_fetched_and_replaced() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn stored_credentials_apply_to_later_operations() {
     let world = world().await;
     let server = GitServer::with_repository("x").await;
@@ -272,6 +279,7 @@ async fn stored_credentials_apply_to_later_operations() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn tls_verification_is_skipped_only_on_request() {
     let world = world().await;
     let server = GitServer::with_repository("x").await;
@@ -306,6 +314,7 @@ fn quoted(text: &str) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn push_to_a_local_bare_repository() {
     let world = world().await;
     init_repo(&world).await;

@@ -162,6 +162,7 @@ fn content(mut file: fs::File) -> Vec<u8> {
 }
 
 #[tokio::test]
+#[ignore = "needs skopeo and a registry"]
 async fn private_image_requires_credentials_even_when_cached() {
     let dir = tempfile::tempdir().unwrap();
     let registry = ExternalRegistry::start().await;
@@ -201,6 +202,7 @@ async fn private_image_requires_credentials_even_when_cached() {
 }
 
 #[tokio::test]
+#[ignore = "needs skopeo and a registry"]
 async fn registry_must_prove_possession_of_cached_layer() {
     let dir = tempfile::tempdir().unwrap();
     let registry = ExternalRegistry::start().await;
@@ -245,6 +247,7 @@ impl KnownCredentials for StaticCredentials {
 }
 
 #[tokio::test]
+#[ignore = "needs skopeo and a registry"]
 async fn digest_reference_uses_any_known_credentials() {
     let dir = tempfile::tempdir().unwrap();
     let registry = ExternalRegistry::start().await;
@@ -287,6 +290,7 @@ async fn image_of_another_architecture_can_be_replicated_but_not_run() {
 }
 
 #[tokio::test]
+#[ignore = "needs skopeo and a registry"]
 async fn index_resolves_to_host_platform() {
     let dir = tempfile::tempdir().unwrap();
     let registry = ExternalRegistry::start().await;
@@ -378,6 +382,7 @@ async fn flaky_proxy(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs skopeo and a registry"]
 async fn download_resumes_and_concurrent_fetches_are_deduplicated() {
     let dir = tempfile::tempdir().unwrap();
     let registry = ExternalRegistry::start().await;
@@ -454,6 +459,7 @@ async fn private_registry_address_is_blocked() {
 }
 
 #[tokio::test]
+#[ignore = "needs skopeo and root"]
 async fn archive_export_and_import_round_trip() {
     let dir = tempfile::tempdir().unwrap();
     let store = store_at(&dir.path().join("store"));

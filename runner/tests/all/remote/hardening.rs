@@ -47,6 +47,7 @@ fn frame(payload: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn other_user_is_rejected_with_message() {
     assert!(rustix::process::geteuid().is_root(), "this test needs root to act as two users");
     let host = Host::with_max_connections(8);

@@ -64,7 +64,7 @@ mod faults {
     use super::*;
 
     #[tokio::test]
-    #[ignore = "mounts file systems for each crash point"]
+    #[ignore = "mounts file systems for each crash point; deploy/test.sh faults"]
     async fn a_crash_at_any_sync_loses_nothing_acknowledged() {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::mount(dir.path()).expect("this test needs FUSE");

@@ -28,6 +28,7 @@ impl Drop for SmallDisk {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_blob_of_unknown_size_stops_at_the_reserve_and_is_deleted() {
     let disk = SmallDisk::mount();
     let store = store_at(disk.0.path());
@@ -44,6 +45,7 @@ async fn a_blob_of_unknown_size_stops_at_the_reserve_and_is_deleted() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_replica_that_cannot_fit_fails_before_it_is_written() {
     let disk = SmallDisk::mount();
     let (store, peers) = store_with_peers(disk.0.path());

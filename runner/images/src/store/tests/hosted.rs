@@ -33,6 +33,7 @@ async fn count_pulls(registry_port: u16, pulls: Arc<AtomicUsize>) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs skopeo and a registry"]
 async fn unchanged_image_does_not_count_towards_the_pull_limit() {
     let (dir, registry) = (tempfile::tempdir().unwrap(), ExternalRegistry::start().await);
     let (store, pulls) = (store_at(dir.path()), Arc::new(AtomicUsize::new(0)));
@@ -51,6 +52,7 @@ async fn unchanged_image_does_not_count_towards_the_pull_limit() {
 }
 
 #[tokio::test]
+#[ignore = "needs skopeo and a registry"]
 async fn rotated_password_file_is_used_without_a_restart() {
     let (dir, registry) = (tempfile::tempdir().unwrap(), ExternalRegistry::start().await);
     let digest = publish(&registry, "A=1").await;

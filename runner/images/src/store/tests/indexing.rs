@@ -28,6 +28,7 @@ impl LayerIndexer for Recorder {
 }
 
 #[tokio::test]
+#[ignore = "needs skopeo and a registry"]
 async fn layers_are_announced_before_the_pull_is_complete() {
     let (dir, registry) = (tempfile::tempdir().unwrap(), ExternalRegistry::start().await);
     let [source, store] = ["source", "store"].map(|name| store_at(&dir.path().join(name)));

@@ -10,6 +10,7 @@ fn mirrors(registry: &str, endpoints: &[String], only: bool) -> std::collections
 }
 
 #[tokio::test]
+#[ignore = "needs skopeo and a registry"]
 async fn mirror_serves_public_image_offline() {
     let dir = tempfile::tempdir().unwrap();
     let mirror = ExternalRegistry::start().await;
@@ -39,6 +40,7 @@ async fn mirror_serves_public_image_offline() {
 }
 
 #[tokio::test]
+#[ignore = "needs skopeo and a registry"]
 async fn mirrors_fall_back_to_registry_without_receiving_its_credentials() {
     let dir = tempfile::tempdir().unwrap();
     let registry = ExternalRegistry::start().await;

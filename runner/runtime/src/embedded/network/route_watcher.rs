@@ -128,6 +128,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_burst_of_routes_is_one_change() {
         let test = async {
             unshare(libc::CLONE_NEWNET).expect("this test needs root");

@@ -398,6 +398,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_killed_sandbox_does_not_stay_frozen() {
         let (cgroups, live) = empty_run();
         let is_frozen = || live.cgroup.is_frozen().unwrap();
@@ -418,6 +419,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_flush_for_a_pause_holds_until_the_resume() {
         let (cgroups, live) = empty_run();
         live.pause().unwrap();
@@ -433,6 +435,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn an_exited_run_does_not_freeze_or_thaw_the_next_sandbox_in_its_slot() {
         let (cgroups, live) = empty_run();
         let guards = [live.clone().freeze_for_volume().unwrap(), live.clone().freeze_for_volume().unwrap()];

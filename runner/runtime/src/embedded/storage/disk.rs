@@ -328,6 +328,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root"]
     fn unclean_disk_is_repaired_before_mounting() {
         let dir = tempfile::tempdir().unwrap();
         let disks = Disks::open(dir.path().join("templates")).unwrap();
@@ -353,7 +354,7 @@ mod tests {
         use crate::embedded::storage::test_mount::TestMount;
 
         #[test]
-        #[ignore = "needs btrfs-progs"]
+        #[ignore = "needs btrfs-progs; deploy/test.sh faults"]
         fn disks_use_direct_io_except_on_btrfs() {
             for (file_system, direct_io) in [("ext4", "1\n"), ("btrfs", "0\n")] {
                 let host = TestMount::format(file_system, 256 << 20);

@@ -103,6 +103,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn only_backlogged_queues_are_shortened_until_the_congestion_ends() {
         let dir = tempfile::tempdir().unwrap();
         let (disks, host) = (Disks::open(dir.path().join("templates")).unwrap(), dir.path().join("host"));
@@ -142,6 +143,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn queues_that_an_earlier_runner_shortened_are_restored() {
         let dir = tempfile::tempdir().unwrap();
         let (disks, disk) = (Disks::open(dir.path().join("templates")).unwrap(), dir.path().join("disk"));

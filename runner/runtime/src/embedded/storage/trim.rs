@@ -74,6 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root"]
     fn space_of_deleted_files_returns_to_the_host() {
         let root = tempfile::tempdir().unwrap();
         let disks = Disks::open(root.path().join("templates")).unwrap();

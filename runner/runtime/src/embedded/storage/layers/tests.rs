@@ -291,6 +291,7 @@ fn diff_of(upper: &Path) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn random_trees_round_trip_through_commit() {
     let mut tars = Vec::new();
     for seed in 0..12 {
@@ -327,6 +328,7 @@ fn random_trees_round_trip_through_commit() {
 
 /// Incremental layers, merged or not, must produce the same tree as one full layer.
 #[test]
+#[ignore = "needs root"]
 fn random_trees_round_trip_through_checkpoints() {
     let (mut incremental_layers, mut merged_layers) = (0, 0);
     for seed in 0..24 {
@@ -401,6 +403,7 @@ fn random_trees_round_trip_through_checkpoints() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn owner_outside_the_id_range_becomes_the_overflow_user() {
     let fixture = Fixture::new();
     let layer =
@@ -447,6 +450,7 @@ fn sparse_files_round_trip_and_work_with_gnu_tar() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn reads_gnu_tar_pax_and_gnu_formats() {
     let fixture = Fixture::new();
     let from = fixture.subdir("from");
@@ -474,6 +478,7 @@ fn reads_gnu_tar_pax_and_gnu_formats() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn compressed_layer_is_verified_against_diff_id() {
     let fixture = Fixture::new();
     let tar = Tar::new().file("hello", b"hello").end();
@@ -542,6 +547,7 @@ impl Tar {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn malicious_tars_are_rejected_without_escaping() {
     let outside = tempfile::tempdir().unwrap();
     let target = outside.path().to_str().unwrap();
@@ -583,6 +589,7 @@ fn malicious_tars_are_rejected_without_escaping() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn paths_through_symlinks_stay_inside_the_layer() {
     let outside = tempfile::tempdir().unwrap();
     let target = outside.path().to_str().unwrap();
@@ -611,6 +618,7 @@ fn paths_through_symlinks_stay_inside_the_layer() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn overlay_metadata_cannot_be_forged() {
     let fixture = Fixture::new();
     let forged = b"44 SCHILY.xattr.trusted.overlay.redirect=/x\n";
@@ -626,6 +634,7 @@ fn overlay_metadata_cannot_be_forged() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn absolute_paths_are_confined_and_devices_skipped() {
     let fixture = Fixture::new();
 
@@ -645,6 +654,7 @@ fn absolute_paths_are_confined_and_devices_skipped() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn whiteouts_do_not_affect_their_own_layer() {
     let fixture = Fixture::new();
 

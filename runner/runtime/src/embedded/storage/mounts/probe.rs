@@ -83,6 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root"]
     fn probe_does_not_sync_the_host() {
         for attach_layers in [false, true] {
             let dir = tempfile::tempdir().unwrap();

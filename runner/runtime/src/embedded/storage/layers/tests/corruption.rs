@@ -24,6 +24,7 @@ fn flip_bit(content: &mut [u8]) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_new_layer_repairs_a_corrupt_file_that_it_shares() {
     let changes: [fn(&mut Vec<u8>); 3] = [|it| flip_bit(it), |it| it.truncate(1), |it| it.push(0)];
     for shared in [b"shared".to_vec(), vec![7; (1 << 20) + 1]] {
@@ -42,6 +43,7 @@ fn a_new_layer_repairs_a_corrupt_file_that_it_shares() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_lazy_layer_fetches_a_file_whose_local_copy_is_corrupt() {
     let (source, lazy) = (node(), node());
     let old = lazy.index(&tar_with(&[b"shared", b"old"]));
@@ -56,6 +58,7 @@ fn a_lazy_layer_fetches_a_file_whose_local_copy_is_corrupt() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn verification_drops_corrupt_files_until_the_blob_restores_them() {
     let (node, tar) = (node(), tar_with(&[b"damaged", b"intact"]));
     let layer = node.index(&tar);

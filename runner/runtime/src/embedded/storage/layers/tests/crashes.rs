@@ -132,7 +132,7 @@ mod faults {
     use super::*;
 
     #[test]
-    #[ignore = "mounts a file system for each crash point"]
+    #[ignore = "mounts a file system for each crash point; deploy/test.sh faults"]
     fn a_power_loss_at_any_flush_loses_no_acknowledged_layer() {
         let mut layers = layers();
         layers.insert(
@@ -144,7 +144,7 @@ mod faults {
 
     /// Every change to a directory is flushed, so this also covers a process that is killed between two changes.
     #[test]
-    #[ignore = "mounts a file system for each crash point"]
+    #[ignore = "mounts a file system for each crash point; deploy/test.sh faults"]
     fn a_crash_after_any_directory_change_loses_no_acknowledged_layer() {
         crash_at_every_flush("loop,dirsync", layers());
     }

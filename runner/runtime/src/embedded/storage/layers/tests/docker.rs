@@ -11,7 +11,7 @@ const IMAGES: u64 = 50;
 const NAMES: [&str; 7] = ["d", "e", "f", "g", "i", "l", "m"];
 
 #[test]
-#[ignore = "needs Docker Engine"]
+#[ignore = "needs Docker Engine; deploy/test.sh docker"]
 fn unusual_tars_match_docker() {
     for (name, tar, _) in formats::cases() {
         assert!(compare(name, &[tar]), "Docker rejects {name}");
@@ -19,7 +19,7 @@ fn unusual_tars_match_docker() {
 }
 
 #[test]
-#[ignore = "needs Docker Engine"]
+#[ignore = "needs Docker Engine; deploy/test.sh docker"]
 fn generated_layers_match_docker() {
     let first = std::env::var("ATOLL_LAYERS_SEED").map_or(0, |seed| seed.parse().unwrap());
     let mut compared = 0;

@@ -56,6 +56,7 @@ pub(super) fn cases() -> Vec<(&'static str, Vec<u8>, Vec<u8>)> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn unusual_tars_are_unpacked_and_indexed() {
     for (name, tar, content) in cases() {
         let fixture = Fixture::new();
@@ -69,6 +70,7 @@ fn unusual_tars_are_unpacked_and_indexed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn compression_is_detected_from_the_content() {
     let tar = Tar::new().file("hello", b"hello").end();
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());

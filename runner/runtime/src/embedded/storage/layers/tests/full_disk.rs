@@ -24,6 +24,7 @@ fn refused<T: std::fmt::Debug>(store: &LayerStore, result: Result<T, LayerError>
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_compressed_layer_stops_at_the_reserve_and_its_retry_fails_at_once() {
     let files: Vec<Vec<u8>> = (1..=15).map(|byte| vec![byte; 512 << 10]).collect();
     let tar = tar_with(&files.iter().map(Vec::as_slice).collect::<Vec<_>>());
@@ -40,6 +41,7 @@ fn a_compressed_layer_stops_at_the_reserve_and_its_retry_fails_at_once() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_uncompressed_layer_is_refused_in_advance_and_a_lazy_file_stops_at_the_reserve() {
     let (tar, peer, (store, _mount)) = (tar_with(&[&vec![1; 10 << 20]]), node(), small_store());
     let layer = peer.index(&tar);
@@ -51,6 +53,7 @@ fn an_uncompressed_layer_is_refused_in_advance_and_a_lazy_file_stops_at_the_rese
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_file_of_zeros_may_be_larger_than_the_disk() {
     let (tar, (store, _mount)) = (tar_with(&[&vec![0; 10 << 20]]), small_store());
     let blob = zstd::encode_all(&tar[..], 1).unwrap();
@@ -60,6 +63,7 @@ fn a_file_of_zeros_may_be_larger_than_the_disk() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_full_disk_is_cleared_of_unused_layers_only() {
     let (store, mount) = small_store();
     let [used, unused] = [1, 2].map(|byte| {

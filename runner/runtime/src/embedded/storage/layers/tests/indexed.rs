@@ -59,6 +59,7 @@ impl Fixture {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn checkpoints_read_the_same_files_from_indexed_and_unpacked_layers() {
     for seed in 0..3 {
         let (unpacked, source, lazy) = (Fixture::new(), node(), node());
@@ -84,6 +85,7 @@ fn checkpoints_read_the_same_files_from_indexed_and_unpacked_layers() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn checkpoints_request_the_objects_that_they_lack() {
     let (source, lazy) = (node(), node());
     fs::write(source.subdir("image").join("a"), "not renamed").unwrap();
@@ -109,6 +111,7 @@ fn checkpoints_request_the_objects_that_they_lack() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn equal_files_are_stored_once_until_their_last_layer_is_evicted() {
     let node = node();
     let layers = [b"a", b"b"].map(|own| node.index(&tar_with(&[b"shared", own])).diff_id);
@@ -123,6 +126,7 @@ fn equal_files_are_stored_once_until_their_last_layer_is_evicted() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn prefetch_follows_the_profile_and_skips_local_objects() {
     let (source, lazy) = (node(), node());
     let layer = source.index(&tar_with(&[b"unread", b"shared", b"read"]));
@@ -134,6 +138,7 @@ fn prefetch_follows_the_profile_and_skips_local_objects() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn wrong_objects_are_rejected_and_unsynced_ones_do_not_survive_a_reboot() {
     let (source, lazy) = (node(), node());
     let layer = source.index(&tar_with(&[b"right", b"wrong"]));
@@ -149,6 +154,7 @@ fn wrong_objects_are_rejected_and_unsynced_ones_do_not_survive_a_reboot() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn listing_a_diff_id_gives_no_access_to_the_layer() {
     let (source, lazy, own) = (node(), node(), tar_with(&[b"own"]));
     let private = source.index(&tar_with(&[b"private"]));
@@ -166,6 +172,7 @@ fn listing_a_diff_id_gives_no_access_to_the_layer() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn damaged_indexes_are_rejected_or_replaced_by_the_blob() {
     let (source, tar) = (node(), tar_with(&[b"first", b"second"]));
     let layer = source.index(&tar);

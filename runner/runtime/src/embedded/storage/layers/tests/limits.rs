@@ -21,6 +21,7 @@ fn nested(root: &Path, depth: usize) -> OwnedFd {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn path_length_limit_is_enforced_on_save() {
     let fixture = Fixture::new();
     let upper = fixture.subdir("upper");

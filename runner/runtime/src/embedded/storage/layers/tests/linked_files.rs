@@ -35,6 +35,7 @@ fn restore(fixture: &Fixture, image: &Image) -> (Overlay, Vec<String>) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_write_reaches_every_name_that_is_still_linked() {
     let fixture = Fixture::new();
     let dir = Tar::new().entry(EntryType::Directory, b"dir", b"", b"", 1000);
@@ -54,6 +55,7 @@ fn a_write_reaches_every_name_that_is_still_linked() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn files_beyond_the_limits_stay_in_their_layers() {
     let fixture = Fixture::new();
     let large = linked(Tar::new(), "large", &vec![0; BYTES_MAX as usize], &["large-link"]);
@@ -68,6 +70,7 @@ fn files_beyond_the_limits_stay_in_their_layers() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_image_that_is_built_on_a_capture_copies_nothing() {
     let fixture = Fixture::new();
     let mut image = capture(&fixture, &[linked(Tar::new(), "a", b"", &["b"]).end()]);

@@ -16,6 +16,7 @@ impl Fixture {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn unpacked_and_indexed_layers_and_their_own_objects_go_with_their_blobs() {
     let node = node();
     let tar = tar_with(&[b"unpacked"]);
@@ -36,6 +37,7 @@ fn unpacked_and_indexed_layers_and_their_own_objects_go_with_their_blobs() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_orphan_stays_while_another_holder_or_its_new_sandbox_claims_it() {
     let node = node();
     let layer = node.index(&tar_with(&[b"file"]));

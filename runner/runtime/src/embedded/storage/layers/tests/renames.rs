@@ -18,6 +18,7 @@ fn rename_dir(mutator: &mut Mutator) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn renamed_directories_round_trip_through_checkpoints() {
     let mut checkpoints_with_renames = 0;
     for seed in 0..12 {
@@ -73,6 +74,7 @@ fn renamed_directories_round_trip_through_checkpoints() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn renamed_directory_is_written_once_and_needs_its_image() {
     let fixture = Fixture::new();
     let [upper, work, merged] = ["upper", "work", "merged"].map(|name| fixture.subdir(name));

@@ -8,6 +8,7 @@ fn image_of(tars: &[&Vec<u8>]) -> Image {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_layer_that_was_just_held_is_not_discarded() {
     let (fixture, tar) = (Fixture::new(), Tar::new().file("pages.img", b"memory").end());
     fixture.add(&tar).unwrap();
@@ -27,6 +28,7 @@ fn a_layer_that_was_just_held_is_not_discarded() {
 
 /// Matches the behaviour of containerd and Docker.
 #[test]
+#[ignore = "needs root"]
 fn unlisted_dirs_inherit_attributes_from_lower_layers() {
     let fixture = Fixture::new();
     let from = fixture.subdir("from");
@@ -100,6 +102,7 @@ fn unlisted_dirs_inherit_attributes_from_lower_layers() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn stack_deduplicates_layers_and_omits_unneeded_top() {
     let fixture = Fixture::new();
     let (one, two) = (Tar::new().file("a", b"1").end(), Tar::new().file("a", b"2").end());
@@ -136,6 +139,7 @@ fn oversized_layers_are_rejected() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn concurrent_adds_unpack_once() {
     let fixture = Fixture::new();
     let tar = Tar::new().file("hello", &[7; 300_000]).end();
@@ -159,6 +163,7 @@ fn concurrent_adds_unpack_once() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn gc_keeps_claimed_and_recent_layers() {
     let fixture = Fixture::new();
     let tars: Vec<_> = (0..4u8).map(|at| Tar::new().file("x", &[at + 1; 100_000]).end()).collect();
@@ -200,6 +205,7 @@ fn gc_keeps_claimed_and_recent_layers() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn sudo_detection_follows_overlay_semantics() {
     let fixture = Fixture::new();
     let with_mode = |path: &str, mode: u32| {
@@ -240,6 +246,7 @@ fn sudo_detection_follows_overlay_semantics() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn forged_diff_id_does_not_grant_a_layer() {
     let fixture = Fixture::new();
     let (theirs, own) = (Tar::new().file("secret", b"1").end(), Tar::new().file("own", b"2").end());
