@@ -25,6 +25,20 @@ pub const NO_LEADER_VARIABLE: &str = "ATOLL_TIMING_NO_LEADER_MS";
 /// Equal to `timing.node_down_after_ms`, so that requests outlast a stall of the machine for as long as nodes do.
 const NO_LEADER_MS: &str = "6000";
 
+/// Returns the variables for a cluster whose tests do not concern failure detection. With the production timeouts, an
+/// unoptimized node on a busy machine can lose its leadership or its lease.
+pub fn relaxed_timing() -> Vec<(&'static str, String)> {
+    let timing = [
+        ("ATOLL_TIMING_RAFT_HEARTBEAT_MS", 500),
+        ("ATOLL_TIMING_ELECTION_MIN_MS", 1_500),
+        ("ATOLL_TIMING_ELECTION_MAX_MS", 3_000),
+        ("ATOLL_TIMING_SELF_FENCE_AFTER_MS", 12_000),
+        ("ATOLL_TIMING_NODE_DOWN_AFTER_MS", 15_000),
+        (NO_LEADER_VARIABLE, 15_000),
+    ];
+    timing.map(|(name, ms)| (name, ms.to_string())).into()
+}
+
 /// The ready file that `atoll dev` writes.
 #[derive(Debug, Clone, Deserialize)]
 pub struct Ready {
@@ -173,6 +187,8 @@ impl DevCluster {
             // Keep this cluster's login out of the developer's own CLI configuration.
             .env("XDG_CONFIG_HOME", dir.path().join("config"))
             .env(NO_LEADER_VARIABLE, NO_LEADER_MS)
+            // Most nodes would spend more time on their 16 spare namespaces and disks than on the test.
+            .env("ATOLL_RUNTIME_PARKED", "2")
             .envs(variables.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)

@@ -22,11 +22,12 @@ use crate::host::config_file;
 use crate::host::host_ranges::HostRanges;
 
 /// The settings that nodes take from the environment of `atoll dev`.
-const FORWARDED_SETTINGS: [&str; 8] = [
+const FORWARDED_SETTINGS: [&str; 9] = [
     "ATOLL_LINUX_VM_CLASS",
     "ATOLL_RUNTIME_BLOB_PRUNE_INTERVAL_S",
     "ATOLL_RUNTIME_IMAGE_READ_TIMEOUT_S",
     "ATOLL_RUNTIME_LAZY_IMAGES",
+    "ATOLL_RUNTIME_PARKED",
     "ATOLL_RUNTIME_PIN_CPUS",
     "ATOLL_RUNTIME_USER_NAMESPACES",
     "ATOLL_RUNTIME_VM_COMPONENTS",
@@ -82,15 +83,13 @@ impl Member {
         let number = u8::try_from(index).context("too many nodes")?;
         config.runtime.network = ranges.node_network(number, args.nodes).to_string();
         config.runtime.uid_base = ranges.node_uid_base(number);
+        // Saved in the file, so that the timeouts survive a restart and joining nodes inherit them.
+        if let Some(timing) = Settings::from_environment()?.remove("timing") {
+            config.timing = timing.try_into().context("ATOLL_TIMING_* must be positive integers")?;
+        }
         // All regions are on this machine. A large cluster keeps the default, whose slower heartbeats need less CPU.
         if args.nodes <= SMALL_CLUSTER_NODES {
             config.timing.region_round_trip_ms = 0;
-        }
-        // Saved in the file, so that the timeout survives a restart and joining nodes inherit it.
-        if let Some(timeout) = Settings::from_environment()?.remove("timing.no_leader_ms") {
-            let timeout = timeout.as_integer().and_then(|ms| u64::try_from(ms).ok());
-            config.timing.no_leader_ms =
-                timeout.context("ATOLL_TIMING_NO_LEADER_MS must be a positive integer")?;
         }
         if !args.separate_layers {
             // Shared, so that layers are unpacked once for all nodes and for later clusters.
