@@ -280,7 +280,7 @@ fn corrupt_replicas() {
     cluster.world.send(cluster.request(Method::GET, &format!("/api/sandbox/{lost}"))).expect(404);
 }
 
-/// Earlier releases copy a corrupt replica into the backup.
+/// Releases before 0.4.0 copy a corrupt replica into the backup. Later ones omit and name it.
 fn earlier_release() {
     let dev = DevCluster::start(Path::new(&fixture(RELEASED)), Runtime::Embedded, 1, "eu").unwrap();
     let (mut cluster, file) = (Cluster::new(dev), BackupFile::new());
@@ -294,10 +294,11 @@ fn earlier_release() {
     }
     assert!(corrupt(&cluster, 0, "damaged-content"));
     let (is_complete, output) = file.write(&cluster, 0);
-    assert!(is_complete, "{output}");
+    assert!(is_complete || output.contains(&damaged), "{output}");
 
     let (is_intact, output) = file.dry_run();
-    assert!(!is_intact && output.contains(&damaged) && !output.contains(&intact), "{output}");
+    assert_eq!(is_intact, !is_complete, "only a backup that omits the corrupt replica is intact: {output}");
+    assert!(output.contains(&damaged) && !output.contains(&intact), "{output}");
     file.restore(&mut cluster);
     assert_file(&cluster, &intact, "intact-content");
 }
