@@ -19,6 +19,8 @@ SUITES = ("default", "slow", "e2b")
 MODEL_BASED = re.compile(r"faults::durability::(\w+_match_the_model|every_save_survives_the_loss_of_its_node)")
 # These tests use mock nodes or read source files. They would pass at any level, and so inflate the share.
 WITHOUT_SANDBOXES = re.compile(r"cli_\w+|durability::the_model_covers_every_operation|imports::\w+")
+# These tests choose gVisor themselves. Each has a twin on the shared kernel, or compares the two levels.
+ALREADY_ON_GVISOR = re.compile(r"^on_gvisor::|::levels::|_on_gvisor$")
 # An emulated guest takes several CPU-seconds to boot, so `vm` runs only the end-to-end tests of the features that pass
 # through the guest or read its disk. A test's name must contain one of these.
 GUEST_FEATURES = re.compile(
@@ -36,6 +38,8 @@ FAILURE_LIST = re.compile(r"^failures:\n((?:    \S+\n)+)\s*^test result: ", re.M
 
 def includes(level: str, binary: str, test: str, suite: str) -> bool:
     if binary not in (END_TO_END, TOOLBOX) or WITHOUT_SANDBOXES.fullmatch(test):
+        return False
+    if ALREADY_ON_GVISOR.search(test):
         return False
     if level == "vm" and (TOO_SLOW_TO_EMULATE.search(test) if binary == TOOLBOX else not GUEST_FEATURES.search(test)):
         return False

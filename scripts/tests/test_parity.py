@@ -25,6 +25,7 @@ class Selection(unittest.TestCase):
             (parity.END_TO_END, "faults::durability::many_random_operations_match_the_model", "faults", True),
             (parity.TOOLBOX, "files::upload", "default", True),
             (parity.END_TO_END, "faults::durability::a_backup_restores_every_region", "faults", False),
+            (parity.END_TO_END, "on_gvisor::processes_survive_a_node_drain", "default", False),
             (parity.END_TO_END, "cli_piped_output_matches_its_snapshot", "default", False),
             ("atoll-api/unit", "ids::tests::parse", "default", False),
         ]:

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use atoll_testkit::Suite;
-use atoll_testkit::dev::{DevCluster, Runtime};
+use atoll_testkit::dev::{DevCluster, Runtime, relaxed_timing};
 use libtest_mimic::{Arguments, Trial};
 
 use crate::auth::{organizations, ssh_certificates};
@@ -16,7 +16,7 @@ use crate::network::{audits, data_path, domains, links, secrets};
 use crate::observability::{events, monitoring, telemetry};
 use crate::rest::{api, bad_input, coverage, lists, names, warnings};
 use crate::sandboxes::{
-    commands, isolation, ordinary_tasks, resources, services, termination, toolbox, warm_pools,
+    commands, isolation, moves, ordinary_tasks, resources, services, termination, toolbox, warm_pools,
 };
 use crate::storage::{buckets, checkpoints, disks, volumes};
 use crate::{TestCase, catch_panic};
@@ -43,11 +43,17 @@ pub fn groups() -> Vec<Group> {
     };
     // The suite `gvisor_parity` runs the other tests on gVisor.
     let on_gvisor = [commands::GVISOR_TESTS, ordinary_tasks::GVISOR_TESTS].concat();
-    let on_docker = [ON_EVERY_RUNTIME, ONLY_ON_DOCKER].concat().concat();
     vec![
+        Group {
+            suite: Suite::Default,
+            runtime: Runtime::Gvisor,
+            concurrent: ON_GVISOR.concat(),
+            exclusive: [moves::EXCLUSIVE_TESTS, services::NODE_LOSS_TESTS].concat(),
+        },
+        embedded(Suite::Slow, ON_GVISOR, &[]),
         embedded(
             Suite::Default,
-            &[ON_EVERY_RUNTIME, ONLY_ON_EMBEDDED].concat(),
+            ON_SHARED_KERNEL,
             &[
                 sdk::BROWSER,
                 sdk::DASHBOARD,
@@ -95,75 +101,100 @@ pub fn groups() -> Vec<Group> {
         Group {
             suite: Suite::Docker,
             runtime: Runtime::Docker,
-            concurrent: on_docker,
+            concurrent: ON_DOCKER.concat(),
             exclusive: processes::EXCLUSIVE_TESTS.to_vec(),
         },
     ]
 }
 
-const ON_EVERY_RUNTIME: &[&[TestCase]] = &[
-    api::TESTS,
-    catalogue::TESTS,
+/// New tests belong here, because installed clusters use gVisor. The suite `slow` repeats them on the shared kernel.
+const ON_GVISOR: &[&[TestCase]] = &[
     checkpoints::TESTS,
-    disks::TESTS,
+    commands::TESTS,
     data_path::TESTS,
-    isolation::TESTS,
-    processes::TESTS,
-    resources::TESTS,
-    sdk::TESTS,
+    disks::CHECKPOINT_TESTS,
+    disks::TESTS,
+    e2b::TESTS,
+    links::TESTS,
+    services::EMBEDDED_TESTS,
     services::TESTS,
     toolbox::TESTS,
+    volumes::TESTS,
+];
+
+/// Each entry needs a reason not to be in [`ON_GVISOR`]. The suite `gvisor_parity` repeats these on gVisor.
+const ON_SHARED_KERNEL: &[&[TestCase]] = &[
+    // These check the host kernel's limits, priorities and capabilities.
+    builds::TESTS,
+    commands::SHARED_KERNEL_TESTS,
+    default_snapshot::TESTS,
+    isolation::TESTS,
+    resources::TESTS,
+    termination::TESTS,
+    // These compare both levels, so their nodes must not enforce gVisor.
+    isolation::MEMORY_TESTS,
+    // These check clients, whose routes the tests on gVisor also call.
+    cli::TESTS,
+    manual::TESTS,
+    sdk::AGENTS,
+    sdk::API_V2,
+    sdk::ATOLL_PACKAGES,
+    sdk::METHODS,
+    sdk::SECRETS,
+    sdk::SNAPSHOTS,
+    sdk::TESTS,
+    sdk::VOLUMES,
+    toolbox::LEGACY_PATH_TESTS,
+    // These check the node and the runner, and hardly use the many sandboxes that they create.
+    api::TESTS,
+    bad_input::TESTS,
+    buckets::TESTS,
+    catalogue::BUILD_TESTS,
+    catalogue::TESTS,
+    coverage::TESTS,
+    domains::TESTS,
     events::TESTS,
+    lists::TESTS,
+    membership::EMBEDDED_TESTS,
+    membership::TESTS,
+    monitoring::TESTS,
+    names::TESTS,
+    organizations::TESTS,
+    organizations::VOLUME_TESTS,
+    processes::TESTS,
+    registry::TESTS,
+    ssh_certificates::TESTS,
+    telemetry::TESTS,
+    warm_pools::TESTS,
+    warnings::TESTS,
+];
+
+const ON_DOCKER: &[&[TestCase]] = &[
+    api::TESTS,
+    buckets::DOCKER_TESTS,
+    catalogue::TESTS,
+    checkpoints::TESTS,
+    data_path::TESTS,
+    disks::TESTS,
+    events::TESTS,
+    isolation::DOCKER_TESTS,
+    isolation::TESTS,
+    links::DOCKER_TESTS,
     lists::TESTS,
     membership::TESTS,
     organizations::TESTS,
+    processes::TESTS,
     registry::TESTS,
+    resources::TESTS,
     sdk::METHODS,
-    toolbox::LEGACY_PATH_TESTS,
-    warm_pools::TESTS,
-];
-
-/// Features that the Docker runtime lacks, and clients that cannot tell the runtimes apart.
-const ONLY_ON_EMBEDDED: &[&[TestCase]] = &[
-    bad_input::TESTS,
-    buckets::TESTS,
-    builds::TESTS,
-    cli::TESTS,
-    commands::TESTS,
-    commands::SHARED_KERNEL_TESTS,
-    termination::TESTS,
-    coverage::TESTS,
-    default_snapshot::TESTS,
-    disks::CHECKPOINT_TESTS,
-    domains::TESTS,
-    e2b::TESTS,
-    catalogue::BUILD_TESTS,
-    links::TESTS,
-    manual::TESTS,
-    membership::EMBEDDED_TESTS,
-    monitoring::TESTS,
-    names::TESTS,
-    warnings::TESTS,
-    organizations::VOLUME_TESTS,
-    services::EMBEDDED_TESTS,
-    ssh_certificates::TESTS,
-    telemetry::TESTS,
-    volumes::TESTS,
-    sdk::VOLUMES,
-    sdk::SECRETS,
-    sdk::SNAPSHOTS,
-    sdk::API_V2,
-    sdk::AGENTS,
-    sdk::ATOLL_PACKAGES,
-];
-
-const ONLY_ON_DOCKER: &[&[TestCase]] = &[
-    isolation::DOCKER_TESTS,
-    links::DOCKER_TESTS,
-    volumes::DOCKER_TESTS,
-    buckets::DOCKER_TESTS,
-    secrets::DOCKER_TESTS,
     sdk::OLDER,
+    sdk::TESTS,
+    secrets::DOCKER_TESTS,
+    services::TESTS,
+    toolbox::LEGACY_PATH_TESTS,
+    toolbox::TESTS,
+    volumes::DOCKER_TESTS,
+    warm_pools::TESTS,
 ];
 
 /// The cluster, or the reason why it did not start. The first test that runs starts it.
@@ -200,8 +231,8 @@ impl Group {
         };
         suite.test(&name, move || {
             let world = world.get_or_init(|| {
-                let cluster =
-                    DevCluster::start(Path::new(env!("CARGO_BIN_EXE_atoll")), runtime, 4, "eu,eu,eu,us");
+                let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
+                let cluster = DevCluster::start_with(atoll, runtime, 4, "eu,eu,eu,us", &relaxed_timing());
                 Ok(World::for_suite(cluster.map_err(|error| format!("{error:#}"))?, suite))
             });
             let world = world.as_ref()?;

@@ -37,9 +37,13 @@ pub const MIXED_ISOLATION_TESTS: &[TestCase] = &[
     ("isolation_label_selects_gvisor_permanently", gvisor_label),
     ("linux_vm_snapshots_run_on_gvisor", by_class),
     ("organization_can_require_gvisor", required),
-    ("gvisor_pause_frees_memory_and_resume_restores_it", pause_to_disk),
-    ("fork_copies_memory_on_gvisor_only", fork_with_memory),
-    ("full_snapshot_restores_running_processes", snapshot_with_memory),
+];
+
+/// Like [`MIXED_ISOLATION_TESTS`], for saving and restoring memory.
+pub const MEMORY_TESTS: &[TestCase] = &[
+    ("levels::gvisor_pause_frees_memory_and_resume_restores_it", pause_to_disk),
+    ("levels::fork_copies_memory_on_gvisor_only", fork_with_memory),
+    ("levels::full_snapshot_restores_running_processes", snapshot_with_memory),
 ];
 
 fn gvisor_label(world: &World) {

@@ -1,31 +1,12 @@
-//! Tests that gVisor sandboxes keep their memory when they move to another node. Uses a dedicated two-node
-//! cluster.
+//! Tests that gVisor sandboxes keep their memory when they move to another node.
 
-use std::path::Path;
-use std::process::Command;
-
-use atoll_testkit::Suite;
-use atoll_testkit::dev::{DevCluster, Runtime};
-use libtest_mimic::Trial;
 use reqwest::Method;
 use serde_json::json;
 
-use crate::catch_panic;
+use crate::TestCase;
 use crate::harness::world::World;
 
-pub fn tests() -> Vec<Trial> {
-    vec![Suite::Gvisor.test("moves::processes_survive_a_node_drain", || {
-        let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
-        let cluster =
-            DevCluster::start(atoll, Runtime::Gvisor, 2, "eu").map_err(|error| format!("{error:#}"))?;
-        let world = World::new(cluster);
-        let result = catch_panic(|| drain(&world));
-        if result.is_err() {
-            eprintln!("{}", world.cluster.logs());
-        }
-        result
-    })]
-}
+pub const EXCLUSIVE_TESTS: &[TestCase] = &[("processes_survive_a_node_drain", drain)];
 
 fn drain(world: &World) {
     let sandbox = world.create(0);
@@ -38,13 +19,10 @@ fn drain(world: &World) {
     session("/memory/exec", json!({ "command": "remembered=42" })).expect(200);
     let node = world.cluster.node(sandbox.owner);
 
-    let output = Command::new(&world.cluster.ready.join_command[0])
-        .args(["node", "drain", &node.name, "--api-url", &world.cluster.api(sandbox.owner)])
-        .args(["--api-key", &world.cluster.ready.api_key])
-        .output()
-        .unwrap();
+    let output = world.atoll(&["node", "drain", &node.name]);
+    world.api(0, Method::DELETE, &format!("/cluster/nodes/{}/cordon", node.id), None);
 
-    let output = String::from_utf8_lossy(&output.stdout).into_owned();
+    let output = output.unwrap();
     assert!(output.contains(&sandbox.id), "{output}");
     let info = world.get(0, &format!("/sandbox/{}", sandbox.id)).expect(200).json();
     assert_ne!(info["runnerId"].as_str(), Some(node.id.as_str()), "the sandbox did not move: {info}");

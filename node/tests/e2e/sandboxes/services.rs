@@ -17,6 +17,8 @@ pub const TESTS: &[TestCase] = &[
     ("services_follow_their_policies_and_limits", policies),
 ];
 pub const EMBEDDED_TESTS: &[TestCase] = &[("services_are_declared_by_files_in_the_image", files)];
+/// This leaves one node cordoned and another dead, so it runs last.
+pub const NODE_LOSS_TESTS: &[TestCase] = &[("services_return_after_a_move_and_node_loss", node_loss)];
 
 pub fn tests() -> Vec<Trial> {
     vec![Suite::Faults.test("services_return_after_a_move_and_node_loss", || {
