@@ -119,6 +119,7 @@ run_default() {
   [ -z "${ATOLL_TEST_FILTER:-}" ] || return 0
   release_script_tests
   use_fast_build
+  node/tests/formats/run.sh
 }
 
 prepare_lint() { with_linters; }
