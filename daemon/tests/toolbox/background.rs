@@ -7,10 +7,6 @@ use serde_json::json;
 use crate::channels::{Channel, exec};
 use crate::world::{World, eventually};
 
-/// Time limit for a command whose child keeps its pipes open. The response must arrive before the child's
-/// first output.
-const RESPONSE_TIME_MAX: Duration = Duration::from_secs(3);
-
 async fn wait_for_file_suffix(world: &World, file: &str, text: &str) {
     let path = world.home().join(file);
     eventually(&format!("{file} has {text:?}"), async || {
@@ -27,21 +23,19 @@ fn open_files(world: &World) -> usize {
 #[ignore = "needs root"]
 async fn background_child_outlives_its_command() {
     let world = World::new().await;
-    let start = Instant::now();
 
-    let job = "sleep 7; echo late; echo later >&2; /bin/echo last && echo alive > NAME";
+    // The jobs continue only after all three commands have responded.
+    let job = "sleep 7; until [ -e go ]; do sleep 0.1; done; echo late; echo later >&2; /bin/echo last && echo alive > NAME";
     let result = world.execute(&format!("({}) & echo started", job.replace("NAME", "exec"))).await;
     assert_eq!((&result["result"], &result["exitCode"]), (&json!("started\n"), &json!(0)));
     let code = format!("import os\nos.system('''({}) &''')\nprint('started')", job.replace("NAME", "code"));
     let result =
         world.post("/process/code-run", json!({ "code": code, "language": "python" })).await.expect(200);
     assert_eq!(result.json()["result"], "started\n");
-    assert!(start.elapsed() < 2 * RESPONSE_TIME_MAX, "{:?}", start.elapsed());
-    let start = Instant::now();
     let command = format!("({}) & echo started", job.replace("NAME", "ssh"));
     let (stdout, _, _) = Channel::opened(&world, &exec(&command)).await.finish().await;
     assert_eq!(stdout, "started\n");
-    assert!(start.elapsed() < RESPONSE_TIME_MAX, "{:?}", start.elapsed());
+    std::fs::write(world.home().join("go"), "").unwrap();
 
     for name in ["exec", "code", "ssh"] {
         wait_for_file_suffix(&world, name, "alive\n").await;

@@ -374,7 +374,7 @@ os.makedirs(\"t/closed\", 0)
         world.get("/files?path=t&depth=2").await.expect(200).json().as_array().unwrap().len(),
         201 + 200 * 102
     );
-    assert!(start.elapsed() < crate::world::TIMEOUT * 2, "{:?}", start.elapsed());
+    assert!(start.elapsed() < crate::world::TIMEOUT, "{:?}", start.elapsed());
     let peak = crate::processes::status_kib(world.pid(), "VmHWM");
     assert!(peak < before + 60 * 1024, "from {before} KiB to {peak} KiB");
     // Excess matches are truncated, and a header reports that.

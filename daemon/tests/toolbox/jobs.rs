@@ -1,7 +1,5 @@
 //! `/v2/processes`: the records and logs of all kinds of job.
 
-use std::time::{Duration, Instant};
-
 use axum::body::Body;
 use futures_util::StreamExt;
 use hyper::Method;
@@ -40,13 +38,11 @@ async fn single_request_runs_a_command_and_returns_its_output() {
     let channels: Vec<_> =
         process["logs"]["frames"].as_array().unwrap().iter().map(|f| &f["channel"]).collect();
     assert_eq!(channels, ["stdout", "stderr"]);
-    // A background child does not delay the response.
-    let start = Instant::now();
+    // A background child does not delay the response, which would otherwise have its output.
     assert_eq!(
         log_text(&run_to_completion(&world, "(sleep 20; echo late) & echo now").await["logs"]),
         "now\n"
     );
-    assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
 }
 
 #[tokio::test]

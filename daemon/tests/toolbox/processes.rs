@@ -309,14 +309,13 @@ async fn timeout_kills_the_process_group() {
 #[ignore = "needs root"]
 async fn background_child_does_not_delay_the_response() {
     let world = World::new().await;
-    let start = std::time::Instant::now();
 
-    let silent = world.execute("sleep 300 & echo started").await;
+    let silent = world.execute("sleep 300 & echo $! > pid; echo started").await;
     let chatty = world.execute("while :; do echo; sleep 0.02; done & echo started").await;
 
     assert_eq!(silent["result"], "started\n");
     assert_eq!(chatty["result"].as_str().unwrap().trim(), "started");
-    assert!(start.elapsed() < std::time::Duration::from_secs(5));
+    assert_eq!(world.execute("kill -0 $(cat pid)").await["exitCode"], 0, "the child must still run");
 }
 
 #[tokio::test]

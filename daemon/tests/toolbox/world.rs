@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
 use atoll_api::daemon::{DaemonConfig, Hello, owner_preamble, preamble};
+pub use atoll_wait::TIMEOUT;
 use axum::body::{Body, Bytes};
 use hyper::header::{CONTENT_TYPE, HeaderMap};
 use hyper::{Method, Request, StatusCode};
@@ -25,8 +26,6 @@ pub const USER: &str = "tester";
 pub const UID: u32 = 54321;
 pub const SECOND_GROUP: u32 = 54322;
 pub const NEW_SDK: (&str, &str) = ("X-Daytona-SDK-Version", "0.226.1");
-/// Timeout for any condition that a test waits for.
-pub const TIMEOUT: Duration = Duration::from_secs(15);
 /// A sandbox's limit of open files. Some tests open thousands of connections, and `sudo` lowers the limit to 1024.
 const OPEN_FILES: u64 = 65_536;
 

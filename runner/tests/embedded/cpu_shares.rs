@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use atoll_api::ids::OrganizationId;
 use atoll_api::runner::RunnerSpec;
 use atoll_runtime::embedded::{EmbeddedConfig, EmbeddedRuntime};
+use atoll_wait::TIMEOUT;
 use rustix::thread::{CpuSet, sched_getaffinity};
 
 use crate::TestCase;
@@ -18,7 +19,6 @@ pub const TESTS: &[TestCase] = &[("organizations_get_equal_cpu_shares", equal_sh
 const SANDBOXES: u8 = 8;
 /// A share is measured over this many clock ticks of CPU time.
 const SAMPLE_TICKS: u64 = 80;
-const TIMEOUT: Duration = Duration::from_secs(90);
 
 fn equal_shares(host: &Host) {
     host.tokio.block_on(async {

@@ -9,6 +9,9 @@ use anyhow::{Result, anyhow, ensure};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
+/// The deadline of an ordinary wait. It only ends a test that has failed, so it allows for an overloaded machine.
+pub const TIMEOUT: Duration = Duration::from_secs(120);
+
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(30);
 /// The pause is this many times as long as the last poll, so that expensive polls leave the CPU to the system under test.

@@ -7,6 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
 
 use atoll_testkit::host_sandboxes;
+use atoll_wait::TIMEOUT;
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -128,7 +129,7 @@ fn revoked_keys(world: &World) {
 
 fn administrators_only(world: &World) {
     let tenant = Tenant::new(world, "theirs");
-    let id = world.eventually(Duration::from_secs(60), || {
+    let id = world.eventually(TIMEOUT, || {
         let all = world.get(EU[0], "/organizations").expect(200).json();
         let found = all.as_array().unwrap().iter().find(|org| org["name"] == tenant.name.as_str());
         (found.is_some(), found.map(|org| org["id"].clone()).unwrap_or_default())

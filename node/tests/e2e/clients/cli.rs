@@ -12,9 +12,9 @@ mod workflow;
 use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
-use std::time::Duration;
 
 use atoll_testkit::Suite;
+use atoll_wait::TIMEOUT;
 use libtest_mimic::Trial;
 use serde_json::Value;
 
@@ -67,8 +67,6 @@ pub fn tests() -> Vec<Trial> {
         test("cli_dev_names_its_cluster_and_reports_a_dead_node", login::dev_clusters),
     ]
 }
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A CLI user with a private home directory.
 pub struct User {

@@ -4,12 +4,12 @@
 pub mod own_cluster;
 
 use std::process::Command;
-use std::time::Duration;
 
 use atoll_api::e2b::SignedLink;
 use atoll_api::file_link::FileOperation;
 use atoll_testkit::dev::ReadyNode;
 use atoll_testkit::fixture;
+use atoll_wait::TIMEOUT;
 use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json};
 
@@ -28,8 +28,6 @@ pub const SDK_TESTS: &[TestCase] = &[
     ("openai_agents_provider", |world| run_client(world, "ATOLL_E2B_PYTHON", "openai_agents.py", "agents")),
     ("api_host_serves_the_routes_of_early_sdks_and_no_other_api", api_host),
 ];
-
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The US node is the last one, both in the shared cluster and in those of [`own_cluster`].
 fn us_node(world: &World) -> &ReadyNode {

@@ -3,7 +3,6 @@
 use std::fs::File;
 use std::path::Path;
 use std::process::{Child, Command, Output};
-use std::time::Duration;
 
 use atoll_api::ids::NodeId;
 use atoll_common::config::Config;
@@ -11,6 +10,7 @@ use atoll_runtime::Runtime;
 use atoll_runtime::docker::{DockerConfig, DockerRuntime};
 use atoll_testkit::dev;
 use atoll_testkit::extra_node::ExtraNode;
+use atoll_wait::TIMEOUT;
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -84,7 +84,7 @@ fn node_id(world: &World, name: &str) -> Option<String> {
 
 /// Waits for the named node to appear, since the queried node may lag, and returns its ID.
 fn wait_for_member(world: &World, name: &str) -> String {
-    let found = world.eventually(Duration::from_secs(60), || {
+    let found = world.eventually(TIMEOUT, || {
         let id = node_id(world, name);
         (id.is_some(), id)
     });
@@ -157,7 +157,7 @@ fn join_and_remove(world: &World) {
     let logged = || std::fs::read_to_string(dir.path().join("log")).unwrap_or_default();
 
     let ready = "http://127.0.0.1:30500/api/health/ready";
-    world.eventually(Duration::from_secs(60), || {
+    world.eventually(TIMEOUT, || {
         let request = world.http.get(ready);
         let up = world
             .block_on(async { request.send().await.is_ok_and(|response| response.status().is_success()) });
@@ -169,7 +169,7 @@ fn join_and_remove(world: &World) {
 
     let (output, ok) = run_atoll(world, &["node", "cordon", "late"]);
     assert!(ok && output.contains("late takes no new sandboxes"), "{output}");
-    world.eventually(Duration::from_secs(60), || {
+    world.eventually(TIMEOUT, || {
         let cluster = world.get(1, "/cluster").expect(200).json();
         let late = cluster["nodes"].as_array().unwrap().iter().find(|node| node["name"] == "late").cloned();
         (late.as_ref().is_some_and(|late| late["health"] == "cordoned"), late)
@@ -187,7 +187,7 @@ fn join_and_remove(world: &World) {
 
     let (output, ok) = run_atoll(world, &["cluster", "remove-node", "--force", "late"]);
     assert!(ok, "{output}");
-    let after_removal = world.eventually(Duration::from_secs(60), || {
+    let after_removal = world.eventually(TIMEOUT, || {
         let cluster: Value = world.get(1, "/cluster").expect(200).json();
         (!cluster.to_string().contains(&id), cluster)
     });
@@ -198,7 +198,7 @@ fn join_and_remove(world: &World) {
     );
     // The removed node learns of its removal, and stops serving its stale state.
     for path in ["sandbox", "cluster", "health", "health/ready"] {
-        world.eventually(Duration::from_secs(60), || {
+        world.eventually(TIMEOUT, || {
             let request = world.http.get(format!("http://127.0.0.1:30500/api/{path}"));
             let response = world.try_send(request.bearer_auth(&world.cluster.ready.api_key));
             let is_rejected = response
@@ -233,7 +233,7 @@ fn stopped_early(world: &World) {
     let start = ["node", "start", "--config"];
     let mut node = atoll().args(start).arg(dir.path().join("node.toml")).spawn().unwrap();
     let pid_file = dir.path().join("node.pid");
-    world.eventually(Duration::from_secs(60), || (pid_file.exists(), "no pid file"));
+    world.eventually(TIMEOUT, || (pid_file.exists(), "no pid file"));
 
     dev::signal(node.id(), "TERM").unwrap();
 
@@ -243,7 +243,7 @@ fn stopped_early(world: &World) {
 fn private_networks(world: &World) {
     let denied = |config: &Path| Config::load(config).unwrap().denied().unwrap().networks.len();
     let first = ExtraNode::create(&world.cluster, "first", &["cluster", "init", "--region", "eu"]).unwrap();
-    let token = world.eventually(Duration::from_secs(60), || {
+    let token = world.eventually(TIMEOUT, || {
         let request = world.http.post(format!("{}/api/cluster/tokens", first.http()));
         let response = world.try_send(request.bearer_auth(first.output.trim()).json(&json!({})));
         let token = response.ok().filter(|response| response.status == 201).map(|response| response.json());

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use atoll_testkit::dev::{DevCluster, process_has_exited};
 use atoll_testkit::host_sandboxes;
+use atoll_wait::TIMEOUT;
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -93,7 +94,7 @@ fn killed_runner(world: &World) {
     assert_eq!(state["state"], "started");
     assert!(requested_at.elapsed() < MAX_LATENCY, "the request must not wait for the runner");
     world.cluster.restart_runner(sandbox.owner).unwrap();
-    world.eventually(Duration::from_secs(60), || {
+    world.eventually(TIMEOUT, || {
         let connected = UnixStream::connect(world.cluster.runner_socket(sandbox.owner));
         (connected.is_ok(), connected.err())
     });
@@ -110,7 +111,7 @@ fn killed_runner(world: &World) {
     assert_eq!(served, (0, "served\n".into()), "background processes must keep running");
     // The new runner monitors the sandbox and detects its exit.
     world.api(other, Method::POST, &format!("/sandbox/{}/stop", sandbox.id), None).expect(200);
-    world.eventually(Duration::from_secs(60), || {
+    world.eventually(TIMEOUT, || {
         let state = world.get(other, &format!("/sandbox/{}", sandbox.id)).json()["state"].clone();
         (state == "stopped", state)
     });
@@ -140,7 +141,7 @@ fn killed_dev(world: &World) {
 
     let pids = cluster.kill_dev().unwrap();
 
-    world.eventually(Duration::from_secs(60), || {
+    world.eventually(TIMEOUT, || {
         let alive: Vec<u32> = pids.iter().copied().filter(|pid| !process_has_exited(*pid)).collect();
         (alive.is_empty(), alive)
     });
@@ -191,7 +192,7 @@ fn outliving_command(world: &World) {
 
     let command_url = format!("{}/s/command/{id}", session(other));
     let get = |url: &str| world.send(world.http.get(url).bearer_auth(key));
-    world.eventually(Duration::from_secs(60), || {
+    world.eventually(TIMEOUT, || {
         let info = get(&command_url);
         (info.status == 200 && info.json()["exitCode"] == 7, info.body)
     });

@@ -12,6 +12,7 @@ use atoll_testkit::dev::{DevCluster, Runtime};
 use atoll_testkit::network::isolated;
 use atoll_testkit::s3::{ACCESS_KEY_ID, AMAZON_HOST, BUCKET, Dialect, S3, SECRET_KEY};
 use atoll_testkit::{Suite, fixture};
+use atoll_wait::TIMEOUT;
 use axum::routing::get;
 use libtest_mimic::Trial;
 use reqwest::Method;
@@ -27,7 +28,6 @@ const GOOGLE_HOST: &str = "storage.googleapis.com";
 const WEB_HOST: &str = "www.example.org";
 const REGISTRY_HOST: &str = "registry.example.org";
 const PROXY_URL: &str = "http://atoll:secret@proxy.lan:3128";
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub fn tests() -> Vec<Trial> {
     let test = |name: &str, body: fn(&Path)| {

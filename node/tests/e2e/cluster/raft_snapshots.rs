@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use atoll_testkit::Suite;
 use atoll_testkit::dev::DevCluster;
+use atoll_wait::TIMEOUT;
 use libtest_mimic::Trial;
 use reqwest::Method;
 use serde_json::json;
@@ -13,7 +14,6 @@ use serde_json::json;
 use crate::catch_panic;
 use crate::harness::world::{TestSandbox, World};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 /// Together, these updates are large enough to make the leader purge its log.
 const UPDATES: usize = 60;
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use atoll_testkit::Suite;
 use atoll_testkit::dev::{DevCluster, Runtime};
+use atoll_wait::TIMEOUT;
 use libtest_mimic::Trial;
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -15,7 +16,6 @@ use serde_json::{Value, json};
 use crate::catch_panic;
 use crate::harness::world::{TestSandbox, World};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 const ACCESS_LOG: &str = "access.log";
 
 pub fn tests() -> Vec<Trial> {

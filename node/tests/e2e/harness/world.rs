@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use atoll_testkit::dev::DevCluster;
 use atoll_testkit::{Suite, isolation};
+use atoll_wait::TIMEOUT;
 use reqwest::Method;
 use reqwest::header::HeaderMap;
 use serde_json::{Value, json};
@@ -229,7 +230,7 @@ impl World {
             json!({ "command": command, "runAsync": true }),
         );
         started.expect(202);
-        self.eventually(Duration::from_secs(60), || {
+        self.eventually(TIMEOUT, || {
             let (code, output) = self.exec(0, sandbox, &format!("bash -c ': <>/dev/tcp/127.0.0.1/{port}'"));
             (code == 0, output)
         });

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use atoll_testkit::dev::DevCluster;
 use atoll_testkit::host_sandboxes;
+use atoll_wait::TIMEOUT;
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -26,7 +27,6 @@ pub const TESTS: &[TestCase] = &[
     ("npm_sdk_builds_images", npm),
 ];
 
-const TIMEOUT: Duration = Duration::from_secs(120);
 /// A build is cancelled within this time after its last waiter leaves.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(30);
 

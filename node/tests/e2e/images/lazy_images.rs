@@ -2,10 +2,10 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use atoll_testkit::Suite;
 use atoll_testkit::dev::{DevCluster, Runtime};
+use atoll_wait::TIMEOUT;
 use libtest_mimic::{Failed, Trial};
 use reqwest::Method;
 use serde_json::json;
@@ -14,7 +14,6 @@ use crate::catch_panic;
 use crate::harness::world::{TestSandbox, World};
 use crate::images::catalogue::{ExternalRegistry, wait_for_snapshot};
 
-const TIMEOUT: Duration = Duration::from_secs(120);
 /// Large enough to be indexed, and to affect placement.
 const FILLER_BYTES: usize = 8 << 20;
 

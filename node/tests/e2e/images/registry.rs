@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use atoll_images::store::{ConfigChange, Registries, Store, StoreConfig};
 use atoll_runtime::{Digest, ImageConfig};
 use atoll_testkit::dev::{DevCluster, Runtime};
+use atoll_wait::TIMEOUT;
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -199,7 +200,7 @@ fn docker_archive(world: &World) {
     for node in EU {
         let registry = Registry::new(&world.cluster, node);
         // The registry returns 404 only if every node responds, and concurrent tests add unreachable nodes.
-        world.eventually(Duration::from_secs(60), || {
+        world.eventually(TIMEOUT, || {
             let missing =
                 error_code(&world.send(request(world, &registry, Method::GET, "team/saved/manifests/v1")));
             (missing == (404, "MANIFEST_UNKNOWN".to_owned()), missing)
@@ -244,7 +245,7 @@ fn foreign_digest(world: &World) {
         body["name"] = json!(name);
         world.send(world.http.post(&url).bearer_auth(key).json(&body)).expect(200);
         let url = format!("{url}/{name}");
-        let info = world.eventually(Duration::from_secs(60), || {
+        let info = world.eventually(TIMEOUT, || {
             let info = world.send(world.http.get(&url).bearer_auth(key)).json();
             (!["pending", "pulling", "building"].contains(&info["state"].as_str().unwrap()), info)
         });
@@ -394,7 +395,7 @@ fn dead_node(world: &World) {
     assert_eq!(registries[0].pull("kept:v1"), archive.digest, "other images must work while a node is down");
 
     cluster.restart(1).unwrap();
-    world.eventually(Duration::from_secs(60), || {
+    world.eventually(TIMEOUT, || {
         let status =
             [0, 2].map(|node| world.send(request(world, &registries[node], Method::GET, path)).status);
         (status == [200, 200], status)

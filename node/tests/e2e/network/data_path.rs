@@ -3,6 +3,7 @@
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use atoll_wait::TIMEOUT;
 use futures_util::{SinkExt, StreamExt};
 use reqwest::Method;
 use serde_json::json;
@@ -113,7 +114,7 @@ fn preview_credentials(world: &World) {
         world.send(world.preview(node, &other_port, Method::GET, "/")).expect(401);
     }
     world.api(1, Method::POST, &format!("/sandbox/{}/public/true", sandbox.id), None).expect(200);
-    world.eventually(Duration::from_secs(60), || {
+    world.eventually(TIMEOUT, || {
         let status = world.send(world.preview(2, &label, Method::GET, "/")).status;
         (status == 200, status)
     });
@@ -463,7 +464,7 @@ fn ssh_forward(world: &World) {
     let forward = format!("{local}:localhost:8000");
     let mut tunnel = ssh.command(&["-N", "-L", &forward, "-o", "ExitOnForwardFailure=yes", ""]);
     let mut tunnel = tunnel.spawn().expect("ssh runs");
-    world.eventually(Duration::from_secs(60), || {
+    world.eventually(TIMEOUT, || {
         let opened = std::net::TcpStream::connect(("127.0.0.1", local)).is_ok();
         (opened, opened)
     });
@@ -505,7 +506,7 @@ asyncio.run(main())""#;
         .spawn()
         .expect("ssh runs");
     // ssh creates the control socket after its listeners.
-    world.eventually(Duration::from_secs(60), || (std::path::Path::new(&control).exists(), ()));
+    world.eventually(TIMEOUT, || (std::path::Path::new(&control).exists(), ()));
 
     let connect = |port: &u16| TcpStream::connect(("127.0.0.1", *port)).unwrap();
     let open: Vec<_> = ports.repeat(CONNECTIONS_PER_FORWARD).iter().map(connect).collect();
@@ -551,7 +552,7 @@ fn ssh_sockets(world: &World) {
     let options = ["-N", "-R", &remote_forward, "-L", &local_forward, "-o", "ExitOnForwardFailure=yes", ""];
     let mut tunnel = ssh.command(&options).spawn().expect("ssh runs");
 
-    let response = world.eventually(Duration::from_secs(60), || {
+    let response = world.eventually(TIMEOUT, || {
         let response = world.try_send(world.http.get(format!("http://127.0.0.1:{local}/api/health")));
         (
             response.as_ref().is_ok_and(|response| response.status == 200),
@@ -577,7 +578,7 @@ fn ssh_agent(world: &World) {
     assert!(status.expect("ssh-keygen runs").success());
     let mut agent =
         Command::new("ssh-agent").arg("-D").arg("-a").arg(&socket).stdout(Stdio::null()).spawn().unwrap();
-    world.eventually(Duration::from_secs(60), || {
+    world.eventually(TIMEOUT, || {
         let added = Command::new("ssh-add").arg("-q").arg(&key).env("SSH_AUTH_SOCK", &socket).output();
         let added = added.expect("ssh-add runs");
         (added.status.success(), added.status)
@@ -596,14 +597,14 @@ fn ssh_revoked(world: &World) {
     let other = world.non_owner(&sandbox);
     let ssh = Ssh::new(world, &sandbox, other);
     let mut live = ssh.command(&["sleep 60"]).spawn().expect("ssh runs");
-    world.eventually(Duration::from_secs(60), || {
+    world.eventually(TIMEOUT, || {
         let running = world.exec(0, &sandbox, "pgrep -f '^sleep 60' >/dev/null && echo yes").1;
         (running == "yes\n", running)
     });
     world
         .api(sandbox.owner, Method::DELETE, &format!("/sandbox/{}/ssh-access", sandbox.id), None)
         .expect(200);
-    world.eventually(Duration::from_secs(60), || {
+    world.eventually(TIMEOUT, || {
         let rejected = ssh.run(&["echo in"]);
         (!rejected.status.success() && stdout(&rejected).is_empty(), stdout(&rejected))
     });

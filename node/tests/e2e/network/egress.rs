@@ -3,9 +3,9 @@
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use atoll_testkit::dev::{DevCluster, Runtime};
+use atoll_wait::TIMEOUT;
 use reqwest::Method;
 use serde_json::json;
 
@@ -14,7 +14,6 @@ use crate::harness::world::{TestSandbox, World};
 
 const ATOLL: &str = env!("CARGO_BIN_EXE_atoll");
 const VALUE: &str = "sk-live-5up3r53cr37";
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub const TESTS: &[TestCase] = &[("egress_rules_are_enforced_and_logged", |it| enforce(it, "shared-kernel"))];
 pub const GVISOR_TESTS: &[TestCase] = &[("egress_rules_work_on_gvisor", |it| enforce(it, "gvisor"))];

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use atoll_testkit::dev::{DevCluster, Runtime};
 use atoll_testkit::{Suite, fixture};
+use atoll_wait::TIMEOUT;
 use futures_util::StreamExt;
 use libtest_mimic::Trial;
 use reqwest::{Method, RequestBuilder};
@@ -48,7 +49,7 @@ fn set_preview_domain(world: &World) {
     std::fs::write(file, config.to_string()).unwrap();
     world.cluster.stop(ENTRY_NODE).unwrap();
     world.cluster.restart(ENTRY_NODE).unwrap();
-    world.eventually(Duration::from_secs(60), || {
+    world.eventually(TIMEOUT, || {
         let response = world.try_send(edge_request(world, "localhost", Method::GET, "/api/health"));
         (response.is_ok_and(|response| response.status == 200), ())
     });

@@ -2,9 +2,9 @@
 //! network namespace, because the receiving host must have a public address.
 
 use std::path::Path;
-use std::time::Duration;
 
 use atoll_testkit::dev::{DevCluster, Runtime};
+use atoll_wait::TIMEOUT;
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -12,8 +12,6 @@ use crate::harness::internet::{HOST, Internet, OTHER_HOST, TestCase};
 use crate::harness::world::{TestSandbox, World};
 
 const VALUE: &str = "sk-live-5up3r53cr37";
-/// The time allowed for a changed secret to take effect in a running sandbox, which is normally immediate.
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub const TESTS: &[TestCase] = &[("secret_reaches_the_host_but_not_the_sandbox", injection)];
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use atoll_testkit::fixture;
+use atoll_wait::TIMEOUT;
 use reqwest::Method;
 use serde_json::Value;
 
@@ -86,13 +86,13 @@ fn scrape(world: &World) {
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let prometheus = Prometheus::start(world, &bin_dir.join("prometheus"), dir.path());
 
-    world.eventually(Duration::from_secs(60), || {
+    world.eventually(TIMEOUT, || {
         let up =
             prometheus.get(world, "query", &[("query", "up{job=\"atoll\", node!=\"\", region!=\"\"} == 1")]);
         let nodes = up.as_ref().and_then(|up| up["result"].as_array()).map_or(0, Vec::len);
         (nodes == world.cluster.ready.nodes.len(), up)
     });
-    world.eventually(Duration::from_secs(60), || {
+    world.eventually(TIMEOUT, || {
         let groups = prometheus.get(world, "rules", &[]).unwrap_or_default()["groups"].take();
         let rules: Vec<Value> = groups[0]["rules"].as_array().cloned().unwrap_or_default();
         (!rules.is_empty() && rules.iter().all(|rule| rule["health"] == "ok"), rules)

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use atoll_testkit::Suite;
 use atoll_testkit::dev::{DevCluster, Runtime};
+use atoll_wait::TIMEOUT;
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::State;
@@ -27,8 +28,6 @@ use crate::harness::world::World;
 use crate::network::data_path::Ssh;
 
 const ENDPOINT_VARIABLE: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
-/// Nodes export spans every half second.
-const TIMEOUT: Duration = Duration::from_secs(60);
 /// Node indices. Nodes 0 and 1 are in `eu`, and node 2 is in `us`.
 const ENTRY_NODE: usize = 0;
 const REMOTE_NODE: usize = 2;

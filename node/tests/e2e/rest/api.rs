@@ -1,8 +1,7 @@
 //! Tests the REST API across nodes. A write through one node must be visible on all nodes immediately.
 
-use std::time::Duration;
-
 use atoll_testkit::host_sandboxes;
+use atoll_wait::TIMEOUT;
 use reqwest::Method;
 use serde_json::json;
 
@@ -125,7 +124,7 @@ fn open_routes(world: &World) {
 /// Retries, because concurrent tests may add and remove nodes.
 fn cluster(world: &World) {
     const GROUPS: [(&str, usize, usize); 3] = [("cluster", 3, 1), ("region/eu", 3, 0), ("region/us", 1, 0)];
-    world.eventually(Duration::from_secs(60), || {
+    world.eventually(TIMEOUT, || {
         let cluster = world.get(1, "/cluster").expect(200).json();
         let is_healthy = GROUPS.iter().all(|(name, voters, learners)| {
             let group = cluster["groups"].as_array().unwrap().iter().find(|group| group["name"] == *name);
@@ -215,7 +214,7 @@ fn deleted(world: &World) {
         let found = host_sandboxes::exists(&world.cluster, &sandbox.id);
         (matches!(found, Ok(false)), format!("{found:?}"))
     };
-    world.eventually(Duration::from_secs(60), is_removed);
+    world.eventually(TIMEOUT, is_removed);
 }
 
 fn request_id(world: &World) {

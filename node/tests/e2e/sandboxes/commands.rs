@@ -1,8 +1,7 @@
 //! Tests that commands and file operations behave as on an ordinary Linux machine, on both kernels, and that
 //! a failure caused by one of the sandbox's limits names that limit.
 
-use std::time::Duration;
-
+use atoll_wait::TIMEOUT;
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -26,8 +25,6 @@ pub const GVISOR_TESTS: &[TestCase] = &[
     ("commands::affinity_matches_the_cpu_count", affinity),
     ("commands::oom_kill_counts_all_processes", combined_oom_kill),
 ];
-
-const TIMEOUT: Duration = Duration::from_secs(120);
 
 struct Toolbox<'w> {
     world: &'w World,

@@ -2,11 +2,11 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use atoll_testkit::Suite;
 use atoll_testkit::dev::{DevCluster, Runtime};
 use atoll_testkit::extra_node::ExtraNode;
+use atoll_wait::TIMEOUT;
 use libtest_mimic::Trial;
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -16,7 +16,6 @@ use crate::catch_panic;
 use crate::harness::world::{TestSandbox, World};
 
 const ATOLL: &str = env!("CARGO_BIN_EXE_atoll");
-const TIMEOUT: Duration = Duration::from_secs(120);
 const GVISOR: &str = "gvisor";
 const SHARED: &str = "shared-kernel";
 

@@ -1,9 +1,9 @@
 //! Tests Debian's Docker Engine inside a sandbox, as the default non-root user.
 
 use std::path::Path;
-use std::time::Duration;
 
 use atoll_testkit::dev::{DevCluster, Runtime};
+use atoll_wait::TIMEOUT;
 use reqwest::Method;
 use serde_json::json;
 
@@ -12,7 +12,6 @@ use crate::harness::world::{TestSandbox, World};
 
 pub const TESTS: &[TestCase] = &[("docker_runs_inside_a_sandbox_and_stays_isolated", docker_in_sandbox)];
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_OUTBOUND: &str = "docker run --rm small nc -w 3 203.0.113.10 443 -e true";
 
 fn docker_in_sandbox(internet: &Internet) {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use atoll_testkit::dev::Runtime;
+use atoll_wait::TIMEOUT;
 use futures_util::{SinkExt, StreamExt};
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -84,7 +85,7 @@ fn by_class(world: &World) {
     let dockerfile = format!("FROM {}\nENV CLASS=vm", world.cluster.ready.default_snapshot);
     let snapshot = json!({ "name": "walled", "sandboxClass": "linux-vm", "buildInfo": { "dockerfileContent": dockerfile } });
     world.api(0, Method::POST, "/snapshots", Some(snapshot)).expect(200);
-    let info = world.eventually(Duration::from_secs(120), || {
+    let info = world.eventually(TIMEOUT, || {
         let info = world.get(1, "/snapshots/walled").expect(200).json();
         (info["state"] == "active", info)
     });
@@ -116,7 +117,7 @@ fn required(world: &World) {
         assert!(output.contains("gVisor"), "{command}: {output}");
     };
     let wait_until = |path: &str, condition: fn(&Value) -> bool| {
-        world.eventually(Duration::from_secs(120), || {
+        world.eventually(TIMEOUT, || {
             let info = get(path);
             (condition(&info), info)
         })
@@ -405,7 +406,7 @@ fn resource_exhaustion(world: &World) {
     detached(fork);
     detached("python3 -c \"a = []\nwhile True: a.append(bytearray(1 << 24))\"");
     assert_eq!(world.exec(1, &neighbour, "echo fine"), (0, "fine\n".into()));
-    world.eventually(Duration::from_secs(60), || {
+    world.eventually(TIMEOUT, || {
         let request = world.toolbox(1, &overloaded, Method::GET, "/version");
         let status = world.send(request).status;
         (status == 200, status)

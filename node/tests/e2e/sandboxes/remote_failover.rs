@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use atoll_testkit::Suite;
 use atoll_testkit::dev::{DevCluster, Runtime};
+use atoll_wait::TIMEOUT;
 use libtest_mimic::Trial;
 use reqwest::Method;
 use serde_json::json;
@@ -14,7 +15,6 @@ use crate::catch_panic;
 use crate::harness::world::{EU, US, World};
 use crate::network::data_path::Ssh;
 
-const TIMEOUT: Duration = Duration::from_secs(90);
 /// A request may fail after waiting for this long, because a loaded machine can exceed the dialer's deadline.
 const FULL_WAIT: Duration = Duration::from_secs(14);
 

@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use atoll_testkit::dev::Runtime;
 use atoll_testkit::host_sandboxes;
+use atoll_wait::TIMEOUT;
 use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::TestCase;
 use crate::harness::world::{US, World};
 use crate::network::data_path::Ssh;
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub const TESTS: &[TestCase] = &[
     ("sandbox_settings_round_trip", round_trip),
@@ -240,7 +239,7 @@ fn recovered(world: &World) {
     let crash = || {
         let run = host_sandboxes::current_run(&world.cluster, &sandbox.id).unwrap();
         assert!(Command::new("kill").args(["-9", &run.pid.to_string()]).status().unwrap().success());
-        let info = world.eventually(Duration::from_secs(60), || {
+        let info = world.eventually(TIMEOUT, || {
             let info = world.get(1, &path).expect(200).json();
             (info["state"] == "error", info)
         });
@@ -297,7 +296,7 @@ fn last_activity(world: &World) {
         std::thread::sleep(Duration::from_millis(5));
         action();
         for node in [0, 1, 2, US] {
-            world.eventually(Duration::from_secs(60), || (last(node) > before, description.to_owned()));
+            world.eventually(TIMEOUT, || (last(node) > before, description.to_owned()));
         }
     };
 

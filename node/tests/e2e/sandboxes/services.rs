@@ -1,10 +1,11 @@
 //! Services: their declaration, supervision and return after a start, fork, move or node loss.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use atoll_testkit::Suite;
 use atoll_testkit::dev::{DevCluster, Runtime};
+use atoll_wait::TIMEOUT;
 use libtest_mimic::Trial;
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -30,7 +31,6 @@ pub fn tests() -> Vec<Trial> {
     })]
 }
 
-const TIMEOUT: Duration = Duration::from_secs(90);
 /// Opens its port late, so that a preview succeeds only if it waits.
 const SERVER: &str = "echo $PAGE > index.html; sleep 0.5; python3 -m http.server 8000";
 

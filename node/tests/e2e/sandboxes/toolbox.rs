@@ -8,8 +8,8 @@ mod steps;
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::time::Duration;
 
+use atoll_wait::TIMEOUT;
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -62,7 +62,7 @@ pub fn with_entrypoint(world: &World) -> TestSandbox<'_> {
     let program = "echo the entrypoint runs; exec sleep infinity";
     let request = json!({ "name": name, "imageName": image, "entrypoint": ["sh", "-c", program] });
     world.api(EU[0], Method::POST, "/snapshots", Some(request)).expect(200);
-    world.eventually(Duration::from_secs(60), || {
+    world.eventually(TIMEOUT, || {
         let info = world.get(EU[0], &format!("/snapshots/{name}")).expect(200).json();
         assert_ne!(info["state"], "error", "{info}");
         (info["state"] == "active", info)

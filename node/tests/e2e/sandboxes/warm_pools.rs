@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use atoll_testkit::dev::DevCluster;
+use atoll_wait::TIMEOUT;
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -178,14 +179,14 @@ fn survives_node_restart(world: &World, pool: &str) {
     world.cluster.restart(sandbox.owner).unwrap();
 
     let other = world.non_owner(&sandbox);
-    world.eventually(Duration::from_secs(60), || {
+    world.eventually(TIMEOUT, || {
         let request = world.http.get(format!("{}/health/ready", world.cluster.api(sandbox.owner)));
         let ready = world
             .block_on(async { request.send().await.is_ok_and(|response| response.status().is_success()) });
         (ready, ready)
     });
     // Each node detects its broken connection to the killed node independently.
-    world.eventually(Duration::from_secs(60), || {
+    world.eventually(TIMEOUT, || {
         let statuses =
             EU.map(|node| world.send(world.toolbox(node, &sandbox, Method::GET, "/version")).status);
         (statuses == [200; 3], statuses)
@@ -206,7 +207,7 @@ fn yields_capacity(world: &World) {
     std::fs::write(&config, small).unwrap();
     world.cluster.kill(US).unwrap();
     world.cluster.restart(US).unwrap();
-    world.eventually(Duration::from_secs(60), || {
+    world.eventually(TIMEOUT, || {
         let request = world.http.get(format!("{}/health/ready", world.cluster.api(US)));
         let ready = world
             .block_on(async { request.send().await.is_ok_and(|response| response.status().is_success()) });
@@ -249,7 +250,7 @@ fn drains(world: &World, pool: &str) {
     world.api(1, Method::PATCH, &path, Some(json!({ "pool": 2 }))).expect(404);
     assert_claim_applied(world, &claimed);
     // Only the claimed sandbox remains.
-    world.eventually(Duration::from_secs(60), || {
+    world.eventually(TIMEOUT, || {
         let cluster = world.get(0, "/cluster").expect(200).json();
         let count: u64 = EU.iter().map(|node| sandboxes_on(&cluster, &world.cluster.node(*node).id)).sum();
         (count == 1, count)

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::time::Duration;
 
 use atoll_testkit::dev::Runtime;
+use atoll_wait::TIMEOUT;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
@@ -181,7 +181,7 @@ fn automatic_history(world: &World) {
     for n in 1..=3 {
         run(world, &sandbox, &format!("echo {n} > file"));
         post(world, 0, &sandbox, "backup", json!({})).expect(200);
-        history = world.eventually(Duration::from_secs(60), || {
+        history = world.eventually(TIMEOUT, || {
             let listed = world.get(0, &format!("/sandbox/{}/checkpoints", sandbox.id)).json();
             (listed != history && listed[0]["automatic"] == true, listed)
         });

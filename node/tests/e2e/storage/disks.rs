@@ -4,6 +4,7 @@ use std::fs::{self, DirEntry};
 use std::time::Duration;
 
 use atoll_testkit::dev::Runtime;
+use atoll_wait::TIMEOUT;
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -217,5 +218,5 @@ fn invalid_requests(world: &World) {
         let response = world.get(1, &format!("/sandbox/{}", archived.id)).status;
         (response == 404, response)
     };
-    world.eventually(Duration::from_secs(60), gone);
+    world.eventually(TIMEOUT, gone);
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use atoll_testkit::Suite;
 use atoll_testkit::dev::{DevCluster, Runtime};
+use atoll_wait::TIMEOUT;
 use libtest_mimic::{Failed, Trial};
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -15,8 +16,6 @@ use crate::catch_panic;
 use crate::harness::small_disk::SmallDisk;
 use crate::harness::world::{TestSandbox, World};
 use crate::images::catalogue::{ExternalRegistry, wait_for_snapshot};
-
-const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub fn tests() -> Vec<Trial> {
     let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use atoll_testkit::dev::DevCluster;
+use atoll_wait::TIMEOUT;
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -198,7 +199,7 @@ fn stopped(world: &World) {
     world.exec(0, &user, &format!("sh -c 'echo kept > {DATA}/file'"));
 
     world.api(1, Method::POST, &format!("/sandbox/{}/stop", user.id), None).expect(200);
-    world.eventually(Duration::from_secs(60), || {
+    world.eventually(TIMEOUT, || {
         let state = world.get(1, &format!("/sandbox/{}", user.id)).expect(200).json()["state"].clone();
         (state == "stopped", state)
     });

@@ -1,10 +1,10 @@
 //! E2B tests that need a simulated internet host, delete shared snapshots or kill a node, and therefore cannot share a cluster.
 
 use std::path::Path;
-use std::time::Duration;
 
 use atoll_testkit::Suite;
 use atoll_testkit::dev::{DevCluster, Runtime, signal};
+use atoll_wait::TIMEOUT;
 use libtest_mimic::Trial;
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -17,7 +17,6 @@ use crate::harness::world::{EU, World};
 
 /// The only node in the EU.
 const OWNER: usize = 0;
-const TIMEOUT: Duration = Duration::from_secs(60);
 const INTERNET_TESTS: &[internet::TestCase] = &[("e2b_network_rules_are_enforced", network_rules)];
 
 pub fn tests() -> Vec<Trial> {

@@ -1,8 +1,8 @@
 //! A client that calls operations by name through a node in another region, and validates each response.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
+use atoll_wait::TIMEOUT;
 use serde_json::Value;
 
 use super::Operation;
@@ -69,7 +69,7 @@ impl<'w> CoverageClient<'w> {
     }
 
     pub fn wait_for_state(&self, request: &str, state: &str) {
-        self.world.eventually(Duration::from_secs(120), || {
+        self.world.eventually(TIMEOUT, || {
             let info = self.execute(request, Value::Null).json();
             (info["state"] == state, info)
         });

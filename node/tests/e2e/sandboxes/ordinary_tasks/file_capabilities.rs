@@ -1,7 +1,6 @@
 //! `setcap`, which gVisor does not support. `build_keeps_file_capabilities` covers the shared kernel.
 
-use std::time::Duration;
-
+use atoll_wait::TIMEOUT;
 use reqwest::Method;
 use serde_json::json;
 
@@ -18,7 +17,7 @@ pub(super) fn in_a_build(world: &World) {
 
     let failed = world.track(&world.api(0, Method::POST, "/sandbox", Some(request(""))).expect(200).json());
 
-    let info = world.eventually(Duration::from_secs(120), || {
+    let info = world.eventually(TIMEOUT, || {
         let info = world.get(0, &format!("/sandbox/{}", failed.id)).expect(200).json();
         (info["state"] == "build_failed", info)
     });

@@ -1,15 +1,12 @@
 //! The toolbox's watch of a volume that another sandbox changes.
 
-use std::time::Duration;
-
+use atoll_wait::TIMEOUT;
 use reqwest::Method;
 use serde_json::Value;
 
 use super::{LEVELS, request_with_volume, run};
 use crate::harness::world::World;
 use crate::storage::volumes::Volume;
-
-const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) fn sees_other_sandbox(world: &World) {
     let _volume = Volume::new(world, 0, "watched");

@@ -2,17 +2,15 @@
 
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::Duration;
 
 use atoll_testkit::dev::{DevCluster, Runtime};
 use atoll_testkit::extra_node::ExtraNode;
+pub use atoll_wait::TIMEOUT;
 use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json};
 
 use crate::harness::small_disk::SmallDisk;
 use crate::harness::world::{TestResponse, World};
-
-pub const TIMEOUT: Duration = Duration::from_secs(90);
 
 pub struct Cluster {
     /// The running members. Requests go to the first one.
