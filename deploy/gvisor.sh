@@ -22,7 +22,11 @@ precompile_filters() {
     go mod edit -replace $MODULE=./gvisor || return
   [ "$machine" = x86_64 ] || cp "$STUB_FILTERS" gvisor/pkg/sentry/platform/systrap/stubfilter_precompiled.go || return
   [ "$machine" = "$(uname -m)" ] || return 0
-  cp "$GENERATOR" generator.go && CGO_ENABLED=0 go run -trimpath generator.go gvisor
+  # The generator discards the filters for GPUs and other devices, which would take most of its time.
+  local options=gvisor/runsc/boot/filter/config/config_precompiled.go
+  sed 's/opt.HostFS != HostFSNone && opt.HostFS != HostFSReadWrite && (/(/' $options >options.overlay &&
+    printf '{"Replace": {"%s": "options.overlay"}}' $options >overlay.json || return
+  cp "$GENERATOR" generator.go && CGO_ENABLED=0 go run -trimpath -overlay overlay.json generator.go gvisor
 }
 
 # Builds the helper binaries that runsc cannot start a sandbox without. Atoll uses none of the optional ones.
