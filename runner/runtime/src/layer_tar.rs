@@ -11,7 +11,7 @@ mod reader;
 mod split;
 mod writer;
 
-pub use blob_reader::BlobReader;
+pub use blob_reader::{BlobDecoder, BlobReader};
 pub use entry_path::{EntryPath, OPAQUE_NAME, PATH_BYTES_MAX, PathKind, WHITEOUT_PREFIX, escape_path};
 pub use error::LayerError;
 pub use extended::SparseMap;

@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 
 use atoll_runtime::Compression;
 use atoll_runtime::layer_tar::{
-    BlobReader, Entry, EntryPath, Kind as EntryKind, LayerError, LinkResolver, SparseMap, TarReader,
+    BlobDecoder, Entry, EntryPath, Kind as EntryKind, LayerError, LinkResolver, SparseMap, TarReader,
 };
 use ring::digest::{Context, SHA256};
 
@@ -123,7 +123,7 @@ impl Tree {
             file.rewind()?;
             let counter = Arc::new(AtomicU64::new(0));
             let counted = CountingReader {
-                input: BlobReader::new(file, compression, TAR_BYTES_MAX)?,
+                input: BlobDecoder::new(file, compression, TAR_BYTES_MAX)?,
                 counter: counter.clone(),
             };
             let mut applier = TarApplier { tree: self, origin, tar_kind, hashing, counter };
@@ -394,7 +394,7 @@ impl Origin {
         let mut blob = self.blob.try_clone()?;
         blob.rewind()?;
         let mut copy = tempfile::tempfile_in(scratch)?;
-        io::copy(&mut BlobReader::new(blob, self.compression, TAR_BYTES_MAX)?, &mut copy)?;
+        io::copy(&mut BlobDecoder::new(blob, self.compression, TAR_BYTES_MAX)?, &mut copy)?;
         Ok(self.decompressed.get_or_init(|| copy))
     }
 }

@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::rc::Rc;
 use std::time::Duration;
 
-use atoll_runtime::layer_tar::{BlobReader, Entry, LayerError, LinkResolver, TarReader};
+use atoll_runtime::layer_tar::{BlobDecoder, Entry, LayerError, LinkResolver, TarReader};
 use atoll_runtime::{Compression, Layer, RuntimeError};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -26,10 +26,10 @@ pub(super) struct OpenLayer {
 
 impl OpenLayer {
     /// Reads the layer from its beginning.
-    pub(super) fn stream(&self) -> io::Result<TarReader<BlobReader>> {
+    pub(super) fn stream(&self) -> io::Result<TarReader<BlobDecoder>> {
         let mut blob = self.blob.try_clone()?;
         blob.rewind()?;
-        Ok(TarReader::new(BlobReader::new(blob, self.compression, TAR_BYTES_MAX)?))
+        Ok(TarReader::new(BlobDecoder::new(blob, self.compression, TAR_BYTES_MAX)?))
     }
 }
 

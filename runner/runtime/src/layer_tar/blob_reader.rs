@@ -1,4 +1,4 @@
-//! Decompresses a layer blob as a stream, while hashing it and limiting its size.
+//! Decompresses a layer blob as a stream, while limiting its size and optionally hashing it.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
@@ -12,18 +12,24 @@ use crate::image::{Compression, Digest};
 /// at its highest regular level).
 const ZSTD_WINDOW_LOG_MAX: u32 = 27;
 
-pub struct BlobReader {
+/// Reads the tar in a blob.
+pub struct BlobDecoder {
     decoder: Box<dyn Read + Send>,
     compression: Compression,
-    sha256: Context,
     bytes_left: u64,
 }
 
-impl BlobReader {
+/// A [`BlobDecoder`] that also hashes the tar.
+pub struct BlobReader {
+    tar: BlobDecoder,
+    sha256: Context,
+}
+
+impl BlobDecoder {
     /// Creates a reader that fails after `bytes_max` uncompressed bytes, so that a small blob cannot expand
     /// without limit. Unless the blob is known to be uncompressed, its content decides how it is decompressed,
     /// because media types can be wrong.
-    pub fn new(blob: File, compression: Compression, bytes_max: u64) -> io::Result<BlobReader> {
+    pub fn new(blob: File, compression: Compression, bytes_max: u64) -> io::Result<BlobDecoder> {
         let mut blob = BufReader::with_capacity(128 * 1024, blob);
         let compression = match compression {
             Compression::None => Compression::None,
@@ -38,12 +44,19 @@ impl BlobReader {
                 Box::new(decoder)
             }
         };
-        Ok(BlobReader { decoder, compression, sha256: Context::new(&SHA256), bytes_left: bytes_max })
+        Ok(BlobDecoder { decoder, compression, bytes_left: bytes_max })
+    }
+}
+
+impl BlobReader {
+    /// See [`BlobDecoder::new`].
+    pub fn new(blob: File, compression: Compression, bytes_max: u64) -> io::Result<BlobReader> {
+        Ok(BlobReader { tar: BlobDecoder::new(blob, compression, bytes_max)?, sha256: Context::new(&SHA256) })
     }
 
     /// Returns the compression that the blob really has.
     pub fn compression(&self) -> Compression {
-        self.compression
+        self.tar.compression
     }
 
     /// Returns the digest of the bytes read so far.
@@ -65,12 +78,19 @@ fn detect(head: &[u8]) -> io::Result<Compression> {
     }
 }
 
-impl Read for BlobReader {
+impl Read for BlobDecoder {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.decoder.read(buffer)?;
         self.bytes_left = self.bytes_left.checked_sub(count as u64).ok_or_else(|| {
             io::Error::new(io::ErrorKind::InvalidData, "the tar exceeds the layer size limit")
         })?;
+        Ok(count)
+    }
+}
+
+impl Read for BlobReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.tar.read(buffer)?;
         self.sha256.update(&buffer[..count]);
         Ok(count)
     }
