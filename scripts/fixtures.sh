@@ -61,7 +61,7 @@ cached() {
 
 pip_install() {
   python3 -m venv "$1"
-  "$1/bin/pip" install --quiet --disable-pip-version-check "${@:2}"
+  "$1/bin/pip" install --quiet --disable-pip-version-check --no-compile "${@:2}"
 }
 
 npm_install() {

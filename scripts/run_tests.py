@@ -55,7 +55,13 @@ SPLIT: dict[str, Callable[[str], str]] = {
 # They run after all other tests.
 EXCLUSIVE = ["atoll-runner-tests/embedded exhaustion"]
 # The longest jobs start first, so that none of them runs alone at the end.
-LONGEST = ["atoll-node/e2e embedded", "atoll-runner-tests/embedded", "atoll-daemon/toolbox", "atoll-node/e2e"]
+LONGEST = [
+    "atoll-node/e2e embedded",
+    "atoll-node/e2e on_gvisor",
+    "atoll-runner-tests/embedded",
+    "atoll-daemon/toolbox",
+    "atoll-node/e2e",
+]
 # These jobs mostly wait for one-minute timers. They share an extra slot, which opens once the busiest job is done.
 MOSTLY_IDLE = ["atoll-node/e2e queue", "atoll-chaos-tests/real timers_fire_on_time_after_owner_loss"]
 BUSIEST = "atoll-node/e2e embedded"

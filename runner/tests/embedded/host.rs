@@ -21,7 +21,6 @@ use atoll_runtime::embedded::{EmbeddedConfig, EmbeddedRuntime};
 use atoll_runtime::{CommittedImage, Compression, Digest, Image, ImageConfig, Layer, LayerTar, RuntimeError};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::world::{Harness, TestDir, sandbox};
@@ -315,7 +314,7 @@ impl Busybox {
             .status();
         assert!(packed.unwrap().success());
         let bytes = std::fs::read(&blob).unwrap();
-        let digest = Digest::new(Sha256::digest(&bytes).into());
+        let digest = Digest::of(&bytes);
         let layer = Layer {
             diff_id: digest,
             blob: digest,

@@ -129,20 +129,26 @@ fn replace(root: &Path, name: &str, target: &str) {
 
 fn mount_points(host: &Host) {
     let outside = HostCanary::new(host, "outside");
-    for name in ["proc", "sys", "dev", "etc", ".atoll"] {
-        for (number, target) in targets(&outside.dir).into_iter().enumerate() {
-            let case = format!("/{name} -> {target}");
-            let reason = run_in_variant(
-                host,
-                &format!("link-{name}-{number}"),
-                |root| replace(root, name, &target),
-                "echo running",
-            );
-            let reason = reason.expect_err(&case);
-            assert!(reason.contains(&format!("/{name} of the image is not a directory")), "{case}: {reason}");
-            outside.assert_untouched(&case);
+    host.tokio.block_on(async {
+        // One runtime serves all 30 cases, because opening it takes longer than a start.
+        let (mut harness, mut number) = (host.harness(host.runtime()).await, 0);
+        for name in ["proc", "sys", "dev", "etc", ".atoll"] {
+            for target in targets(&outside.dir) {
+                number += 1;
+                let (case, reference) = (format!("/{name} -> {target}"), format!("link-{number}"));
+                host.images.variant(host.dir.path(), &reference, |root| replace(root, name, &target));
+                harness.place(number, spec(&reference));
+                let reason = harness.until_running_or_failed(number).await.expect_err(&case);
+                assert!(
+                    reason.contains(&format!("/{name} of the image is not a directory")),
+                    "{case}: {reason}"
+                );
+                outside.assert_untouched(&case);
+            }
         }
-    }
+        harness.runner.destroy_all().await.unwrap();
+    });
+    outside.assert_untouched("the removal");
 }
 
 fn files_in_etc(host: &Host) {
