@@ -124,8 +124,8 @@ debian_image() (
   rm -rf --one-file-system rootfs
 )
 
-# debian_machine DIRECTORY RELEASE: writes root.tar, a minimal Debian with systemd. The packages that Atoll and its
-# installer need are in apt's cache but not installed, so that a machine without a network can install them.
+# debian_machine DIRECTORY RELEASE PACKAGE…: writes root.tar, a minimal Debian with systemd. The packages are in apt's
+# cache but not installed, so that a machine without a network can install them.
 debian_machine() (
   . "$root/deploy/base/debian.sh"
   umask 022
@@ -134,8 +134,7 @@ debian_machine() (
   create_rootfs "$2" "$1/root"
   install_in_rootfs "$1/root" systemd dbus
   rm "$1"/root/var/cache/apt/archives/*.deb
-  install_in_rootfs "$1/root" --download-only --install-recommends ca-certificates curl e2fsprogs iproute2 iptables \
-    nftables openssl rclone
+  install_in_rootfs "$1/root" --download-only --install-recommends "${@:3}"
   tar --numeric-owner --exclude='./dev/*' -C "$1/root" -cf "$1/root.tar" .
   rm -rf --one-file-system "$1/root"
 )
@@ -383,10 +382,11 @@ with_dashboard_tools() {
 }
 
 with_debian_machines() {
+  local packages=(ca-certificates curl e2fsprogs iproute2 iptables iputils-ping nftables openssl rclone sudo)
   install_packages "${BASE_PACKAGES[@]}" binutils dpkg-dev e2fsprogs iproute2 openssl xz-utils
-  cached debian_machine bookworm
+  cached debian_machine bookworm "${packages[@]}"
   export ATOLL_DEBIAN_12=$fixture/root.tar
-  cached debian_machine trixie
+  cached debian_machine trixie "${packages[@]}"
   export ATOLL_DEBIAN_13=$fixture/root.tar
   cached released_packages b3e536b
   export ATOLL_PREVIOUS_PACKAGES=$fixture/packages

@@ -295,7 +295,7 @@ run_packages() {
 }
 
 prepare_install() { with_snapshot; with_gvisor; with_debian_machines; }
-run_install() { build_portable; node/tests/install/run.sh -k "${ATOLL_TEST_FILTER:-test}"; }
+run_install() { build_portable; node/tests/machines/run.sh install -k "${ATOLL_TEST_FILTER:-test}"; }
 
 prepare_cli() { with_snapshot; install_packages binutils jq; }
 run_cli() { use_fast_build; scripts/client.sh; }

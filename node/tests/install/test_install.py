@@ -8,63 +8,54 @@ import subprocess
 import sys
 import time
 import unittest
-from pathlib import Path
 
-from machines import WORK, Machine
+from machines import GATEWAY, INSTALL, WORK, MachineTest, release_directory
 from release_server import serve
 
-RELEASE = Path(os.environ["ATOLL_INSTALL_RELEASE"])
+RELEASE = release_directory()
 VERSION = re.search(r"^VERSION='(.+)'$", (RELEASE / "install.sh").read_text(), re.MULTILINE)[1]
 ARCH = subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
-# The address of the bridge, which exists only in this suite's network namespace.
-SERVER = "192.0.2.254"
-INSTALL = "sh /srv/release/install.sh"
 DEPENDENCIES = "apt-get install --yes --no-install-recommends ca-certificates e2fsprogs iproute2 iptables nftables"
 FIRST_SANDBOX_MAX_S = 60
 QEMU = "/usr/lib64/ld-linux-x86-64.so.2 /usr/bin/qemu-system-x86_64"
 
 
-class InstallTest(unittest.TestCase):
-    def machine(self, debian):
-        machine = Machine(debian)
-        self.addCleanup(machine.destroy)
-        return machine
-
+class InstallTest(MachineTest):
     def assert_runs_this_release(self, machine):
-        self.assertEqual(machine.run("atoll --version"), f"atoll {VERSION}")
+        self.assertEqual(machine.output("atoll --version"), f"atoll {VERSION}")
         for unit in ("atoll-runner", "atoll-node"):
-            executable = machine.run(f"readlink /proc/$(systemctl show --property MainPID --value {unit})/exe")
+            executable = machine.output(f"readlink /proc/$(systemctl show --property MainPID --value {unit})/exe")
             self.assertEqual(executable, "/usr/bin/atoll")
 
     def test_offline_init_runs_a_sandbox_on_gvisor_within_a_minute(self):
-        machine = self.machine(12)
+        machine = self.clean_machine(12)
         started = time.monotonic()
 
-        key = machine.run(f"{INSTALL} init --region eu")
-        kernel_log = machine.run("atoll run -- sudo dmesg")
+        key = machine.output(f"{INSTALL} init --region eu")
+        kernel_log = machine.output("atoll run -- sudo dmesg")
 
         elapsed_s = time.monotonic() - started
         print(f"first sandbox after {elapsed_s:.0f} s ... ", end="", file=sys.stderr, flush=True)
         self.assertRegex(key, r"^dtn_\w+$")
         self.assertIn("gVisor", kernel_log)
-        self.assertEqual(machine.run("ls /var/tmp | grep -c atoll-install || true"), "0")
+        self.assertEqual(machine.output("ls /var/tmp | grep -c atoll-install || true"), "0")
         # An unoptimized binary takes longer to unpack the snapshot.
         if "ATOLL_ARTIFACTS" in os.environ:
             self.assertLess(elapsed_s, FIRST_SANDBOX_MAX_S)
 
     def test_downloaded_package_and_tarball_form_a_cluster(self):
-        first, second = self.machine(13), self.machine(13)
-        url = self.enterContext(serve(RELEASE, SERVER))
+        first, second = self.clean_machine(13), self.clean_machine(13)
+        url = self.enterContext(serve(RELEASE, GATEWAY))
         self.assertIn("install these programs first: ip", second.fails(f"{INSTALL} --format tarball"))
         second.run(DEPENDENCIES)
 
         first.run(f"cat /srv/release/install.sh | sh -s -- --from {url} init --region eu --isolation shared-kernel")
-        token = first.run("atoll cluster token create")
+        token = first.output("atoll cluster token create")
         second.run(f"ATOLL_DOWNLOAD_URL={url} {INSTALL} --format tarball join --token {token} --region eu")
 
-        nodes = json.loads(first.run("atoll api cluster"))["nodes"]
+        nodes = json.loads(first.output("atoll api cluster"))["nodes"]
         self.assertEqual({node["name"] for node in nodes}, {first.name, second.name})
-        self.assertIn("shared-kernel", first.run("atoll cluster isolation"))
+        self.assertIn("shared-kernel", first.output("atoll cluster isolation"))
         self.assertIn("cannot be changed", second.fails(f"{INSTALL} --format deb"))
         self.assert_runs_this_release(second)
 
@@ -72,14 +63,14 @@ class InstallTest(unittest.TestCase):
     def test_vm_package_is_installed_on_request_and_then_upgraded(self):
         for package_format in ("deb", "tarball"):
             with self.subTest(package_format):
-                machine = self.machine(13)
+                machine = self.clean_machine(13)
                 machine.run(f"{DEPENDENCIES}; {INSTALL} --format {package_format} --with-vm")
 
-                self.assertIn("Fetching atoll-vm", machine.run(f"{INSTALL} 2>&1"))
-                self.assertIn("QEMU", machine.run(f"chroot /usr/lib/atoll/vm {QEMU} --version"))
+                self.assertIn("Fetching atoll-vm", machine.output(f"{INSTALL} 2>&1"))
+                self.assertIn("QEMU", machine.output(f"chroot /usr/lib/atoll/vm {QEMU} --version"))
 
     def test_damaged_release_installs_nothing(self):
-        machine = self.machine(12)
+        machine = self.clean_machine(12)
         package = f"atoll_{VERSION}_{ARCH}.deb"
         modified = bytearray((RELEASE / package).read_bytes())
         modified[len(modified) // 2] ^= 1
@@ -93,28 +84,28 @@ class InstallTest(unittest.TestCase):
         ]
 
         for damage, message in cases:
-            with self.subTest(message), serve(RELEASE, SERVER, **damage) as url:
+            with self.subTest(message), serve(RELEASE, GATEWAY, **damage) as url:
                 self.assertIn(message, machine.fails(f"{INSTALL} --from {url} init"))
-                self.assertEqual(machine.run("find / -xdev -name '*atoll*'"), "")
+                self.assertEqual(machine.output("find / -xdev -name '*atoll*'"), "")
 
     def test_full_disk_leaves_the_installed_tarballs_unchanged(self):
-        machine = self.machine(13)
+        machine = self.clean_machine(13)
         machine.run(f"{DEPENDENCIES}; {INSTALL} --format tarball")
         outdated = "/usr/lib/atoll-base/image.oci/blobs/sha256/outdated"
         machine.run(f"touch {outdated}; mount -t tmpfs tmpfs /var/tmp")
         files = "find /etc /usr /var/cache -path '*atoll*' -type f -printf '%p %i %s\\n' | sort"
-        before = machine.run(files)
+        before = machine.output(files)
         # This leaves space for the binary, but not for all files.
         machine.run("fallocate -l $(($(stat -f -c '%f * %S' /) - 2 * $(stat -c %s /usr/bin/atoll))) filler")
 
         error = machine.fails(INSTALL)
 
-        self.assertEqual(machine.run(files), before)
+        self.assertEqual(machine.output(files), before)
         self.assertIn("Nothing was installed", error)
         machine.run(f"rm filler; {INSTALL}; test ! -e {outdated}")
 
     def test_full_cache_keeps_the_previous_default_snapshot(self):
-        machine = self.machine(13)
+        machine = self.clean_machine(13)
         machine.run("mount --mkdir -t tmpfs -o size=1m,mode=755 tmpfs /var/cache/atoll")
         machine.run("""cd /var/cache/atoll; mkdir -p base/packaged.oci; ln -s packaged.oci base/atoll-base.oci
             echo previous | tee base/packaged.oci/{index.json,oci-layout}""")
@@ -122,7 +113,7 @@ class InstallTest(unittest.TestCase):
 
         self.assertIn("No space left on device", machine.fails(INSTALL))
 
-        self.assertEqual(machine.run(f"cat {snapshot}/index.json"), "previous")
+        self.assertEqual(machine.output(f"cat {snapshot}/index.json"), "previous")
         machine.run(f"mount -o remount,size=2g /var/cache/atoll; {INSTALL}")
         machine.run(f"diff -r {snapshot}/ /usr/lib/atoll-base/image.oci")
 
@@ -134,24 +125,28 @@ class InstallTest(unittest.TestCase):
         machine.eventually("atoll sandbox exec old 'echo kept >note; setsid nohup sleep 7777 >/dev/null 2>&1 &'")
         state = "atoll sandbox exec old 'cat note; pgrep -x sleep'; cat /etc/atoll/node.toml"
         before = machine.eventually(state)
-        self.assertEqual(machine.run("atoll --version"), "atoll 0.3.0")
+        previous = machine.output("dpkg-deb --field previous/atoll_*.deb Version")
+        self.assertNotEqual(previous, VERSION)
+        self.assertEqual(machine.output("atoll --version"), f"atoll {previous}")
 
         machine.run(INSTALL)
 
         self.assert_runs_this_release(machine)
         self.assertEqual(machine.eventually(state), before)
-        self.assertIn("shared-kernel", machine.run("atoll cluster isolation"))
+        self.assertIn("shared-kernel", machine.output("atoll cluster isolation"))
         self.assertEqual(machine.eventually("atoll run -- echo new"), "new")
+        return previous
 
     def test_package_upgrade_keeps_sandboxes_running(self):
-        machine = self.machine(12)
-        self.upgrade_from_previous_release(machine, f"dpkg -i previous/*.deb /srv/release/atoll-base_*_{ARCH}.deb")
+        machine = self.clean_machine(12)
+        install_previous = f"dpkg -i previous/*.deb /srv/release/atoll-base_*_{ARCH}.deb"
+        previous = self.upgrade_from_previous_release(machine, install_previous)
 
-        machine.run("sed 's/^VERSION=.*/VERSION=0.3.9/' /srv/release/install.sh >older.sh")
+        machine.run(f"sed 's/^VERSION=.*/VERSION={previous}/' /srv/release/install.sh >older.sh")
         self.assertIn("--allow-downgrade", machine.fails("sh older.sh --from /srv/release"))
 
     def test_tarball_upgrade_keeps_sandboxes_running(self):
         install_previous = f"""tar -C / -xzf previous/*.tar.gz; systemd-sysusers; systemd-tmpfiles --create atoll.conf
             tar -C / -xf /srv/release/atoll-base-*-{ARCH}.tar; /usr/lib/atoll-base/activate
             cp /etc/atoll/node.toml.example /etc/atoll/node.toml; systemctl daemon-reload"""
-        self.upgrade_from_previous_release(self.machine(13), install_previous)
+        self.upgrade_from_previous_release(self.clean_machine(13), install_previous)

@@ -6,7 +6,7 @@ import os
 import unittest
 from pathlib import Path
 
-from machines import LOGS, TIMEOUT_S, Kubernetes, is_ready, wait_until
+from cluster import LOGS, TIMEOUT_S, Kubernetes, is_ready, run, wait_until
 
 CHART = Path(__file__).resolve().parents[3] / "deploy/helm/atoll"
 WAIT = f"--wait --timeout {TIMEOUT_S}s"
@@ -43,7 +43,7 @@ class ReleaseTest(unittest.TestCase):
         machine = next((machine for machine in machines if machine.has_node()), machines[0])
         variables = {"DAYTONA_API_URL": cls.api_url, "DAYTONA_API_KEY": cls.key, "ATOLL_CA_CERT": str(cls.ca)}
         environment = {"PATH": os.environ["PATH"], "HOME": str(cls.kubernetes.directory), **variables}
-        return machine.run(*command, env=environment, **options)
+        return run(*machine.enter_network(), *command, env=environment, **options)
 
     @classmethod
     def atoll(cls, arguments, *literal, **options):

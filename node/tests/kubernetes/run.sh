@@ -31,13 +31,10 @@ make_images() {
   make_node_image "$directory/previous.oci" "$(chart_version "$directory/previous")" "$released/target/release/atoll" "$directory/previous"
 }
 
-prepare_machines kubernetes "the Helm chart on Kubernetes"
+prepare_machines kubernetes
 install_programs
 make_images
-export ATOLL_KUBERNETES_WORK=$directory ATOLL_KUBERNETES_CGROUPS="${hierarchies[*]}"
 export ATOLL_KUBERNETES_LOGS=$CARGO_TARGET_DIR/test-logs/kubernetes ATOLL_TEST_TIMEOUT_S=${ATOLL_TEST_TIMEOUT_S:-1800}
-export PYTHONPATH=$root/bench
 rm -rf "$ATOLL_KUBERNETES_LOGS"
 mkdir -p "$ATOLL_KUBERNETES_LOGS"
-cd "$root/node/tests/kubernetes"
-run_in_namespaces ./network.sh python3 -B "$root/scripts/run_python_tests.py" "$@"
+run_on_machines kubernetes "$@"

@@ -3,7 +3,7 @@
 import json
 import shlex
 
-from machines import is_ready, wait_until
+from cluster import is_ready, wait_until
 from release import CHART, WAIT, ReleaseTest
 
 SERVICE = "atoll.default.svc.cluster.local"
@@ -25,10 +25,10 @@ class Install(ReleaseTest):
 
     def test_1_one_install_creates_one_cluster(self):
         machines = self.kubernetes.running_machines()
-        founders = [machine for machine in machines if (machine.disk / "lib/atoll.runner/first-key").exists()]
+        founders = [machine for machine in machines if (machine.var_lib / "atoll.runner/first-key").exists()]
         self.assertEqual(len(founders), 1)
         self.assertEqual(
-            {(machine.disk / "lib/atoll/ca.pem").read_text() for machine in machines}, {self.ca.read_text()}
+            {(machine.var_lib / "atoll/ca.pem").read_text() for machine in machines}, {self.ca.read_text()}
         )
 
     def test_2_the_service_carries_the_api_previews_and_ssh(self):

@@ -1,6 +1,7 @@
 """A release of the previous chart and image, installed as its notes said, is upgraded in place."""
 
-from machines import WORK, is_ready, wait_until
+from cluster import is_ready, wait_until
+from machines import WORK
 from release import CHART, WAIT, ReleaseTest
 
 
@@ -19,9 +20,9 @@ class Upgrade(ReleaseTest):
     def install_previous_release(self):
         self.helm(f"install atoll {WORK}/previous/helm/atoll --set founder=m1,region=eu,basePort=9200")
         self.wait_for_ready_pods(1)
-        disk = self.kubernetes.machines["m1"].disk
-        type(self).key = (disk / "lib/atoll.runner/first-key").read_text().strip()
-        self.ca.write_text((disk / "lib/atoll/ca.pem").read_text())
+        var_lib = self.kubernetes.machines["m1"].var_lib
+        type(self).key = (var_lib / "atoll.runner/first-key").read_text().strip()
+        self.ca.write_text((var_lib / "atoll/ca.pem").read_text())
         token = self.eventually("cluster token create --uses 2")
         self.kubectl(f"create secret generic atoll-join --from-literal=token={token}")
         self.wait_for_ready_pods(3)

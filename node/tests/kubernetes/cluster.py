@@ -1,6 +1,5 @@
-"""A Kubernetes cluster: a control plane in this network namespace, and machines that machine.sh boots on its bridge."""
+"""A Kubernetes cluster: a control plane in this network namespace, and machines with kubelets on its bridge."""
 
-import itertools
 import json
 import os
 import secrets
@@ -11,16 +10,16 @@ from functools import partial
 from pathlib import Path
 
 import dev_cluster
+from machines import GATEWAY, WORK, BindMount, OverlayMachine, host
 
-WORK = Path(os.environ["ATOLL_KUBERNETES_WORK"])
 LOGS = Path(os.environ["ATOLL_KUBERNETES_LOGS"])
-CONTROL_PLANE = "192.0.2.254"
+CONTROL_PLANE = GATEWAY
 TIMEOUT_S = 600
 # Tokens are static, so the API server must know every machine that a test may boot.
 MACHINE_NAMES = [f"m{number}" for number in range(1, 10)]
-LINK_NUMBERS = itertools.count()
 
 wait_until = partial(dev_cluster.wait_until, timeout_s=TIMEOUT_S, interval_s=2)
+run = partial(host.run, timeout_s=TIMEOUT_S)
 
 # A host may lack CAP_SYS_RESOURCE, without which no process can lower its OOM score.
 CONTAINERD = """version = 2
@@ -57,79 +56,53 @@ KUBE_PROXY = {
     "conntrack": {"maxPerCore": 0, "tcpEstablishedTimeout": "0s", "tcpCloseWaitTimeout": "0s"},
     "oomScoreAdj": 0,
 }
+# A kubelet writes these unless they have these values, so the machine gets copies.
+KERNEL_SETTINGS = {
+    "vm/overcommit_memory": 1,
+    "vm/panic_on_oom": 0,
+    "kernel/panic": 10,
+    "kernel/panic_on_oops": 1,
+    "kernel/keys/root_maxkeys": 1000000,
+    "kernel/keys/root_maxbytes": 25000000,
+}
 
 
-def run(*command, check=True, timeout_s=TIMEOUT_S, **options):
-    result = subprocess.run(command, text=True, capture_output=True, timeout=timeout_s, **options)
-    if check and result.returncode:
-        raise AssertionError(f"{' '.join(map(str, command))} failed:\n{result.stdout}{result.stderr}")
-    return result
-
-
-class Machine:
+class KubeletMachine(OverlayMachine):
     def __init__(self, kubernetes, name):
-        self.name, self.address = name, f"192.0.2.{name[1:]}"
-        self.images = kubernetes.images
-        self.directory = kubernetes.directory / name
-        self.disk = self.directory / "disk"
-        self.process = None
+        super().__init__(int(name[1:]))
+        self.init = ["/run/machine/init.sh", self.address, *kubernetes.images]
         config = self.directory / "config"
         (config / "cni").mkdir(parents=True)
         shutil.copy(kubernetes.certificate, config)
+        shutil.copy(Path(__file__).with_name("init.sh"), config)
         (config / "containerd.toml").write_text(CONTAINERD)
         (config / "cni/unused.conflist").write_text(json.dumps(CNI))
         (config / "kubelet.json").write_text(json.dumps(KUBELET))
         (config / "kube-proxy.json").write_text(json.dumps(KUBE_PROXY))
         (config / "kubelet.kubeconfig").write_text(kubernetes.kubeconfig(f"system:node:{name}"))
         (config / "kube-proxy.kubeconfig").write_text(kubernetes.kubeconfig("system:kube-proxy"))
-
-    def boot(self):
-        command = [Path(__file__).with_name("machine.sh"), self.name, self.address, self.directory, *self.images]
-        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-        assert self.process.stdout.readline() == "booted\n", f"{self.name} did not boot"
-        self.link = f"link{next(LINK_NUMBERS)}"
-        # A fixed MAC address keeps the neighbours' caches valid after a replacement.
-        peer = f"peer name eth0 address 02:00:00:00:01:0{self.name[1:]} netns {self.process.pid}"
-        run(*f"ip link add {self.link} master lan up type veth {peer}".split())
-        self.process.stdin.write("\n")
-        self.process.stdin.flush()
-
-    def power_off(self):
-        if not self.process:
-            return
-        run("ip", "link", "delete", self.link, check=False)
-        parents = os.environ["ATOLL_KUBERNETES_CGROUPS"].split()
-        groups = [Path(parent, f"{self.name}.{self.process.pid}") for parent in parents]
-        self.process.kill()
-
-        def is_off():
-            for group in groups:
-                # A frozen process cannot exit.
-                for state in group.rglob("freezer.state"):
-                    state.write_text("THAWED")
-                run("find", group, "-depth", "-type", "d", "-delete", check=False)
-            return not any(group.exists() for group in groups)
-
-        wait_until(is_off, f"{self.name} is off", interval_s=0.2)
-        self.process.communicate()
-        self.process = None
-
-    def erase(self):
-        self.power_off()
-        shutil.rmtree(self.disk)
+        (LOGS / name).mkdir(exist_ok=True)
+        self.bind_mounts += [
+            BindMount(config, "/run/machine"),
+            BindMount(Path(shutil.which("kubelet")).parent, "/run/bin"),
+            BindMount(LOGS / name, "/var/log", "rw"),
+            # The kubelet reads the kernel's log.
+            BindMount("/dev/null", "/dev/kmsg"),
+            *(BindMount(WORK / f"{image}.oci", f"/run/images/{image}.oci") for image in kubernetes.images),
+        ]
+        for setting, value in KERNEL_SETTINGS.items():
+            copy = config / Path(setting).name
+            copy.write_text(f"{value}\n")
+            self.bind_mounts.append(BindMount(copy, f"/proc/sys/{setting}", "rw"))
 
     def has_node(self):
-        return (self.disk / "lib/atoll/identity/node.pem").exists()
+        return (self.var_lib / "atoll/identity/node.pem").exists()
 
     def next_instruction(self):
         """Waits for the agent's next instruction to the node, which deletes the file after executing it."""
-        path = Path(f"/proc/{self.process.pid}/root/run/atoll-agent/default/atoll/instruction")
+        path = Path(f"/proc/{self.pid}/root/run/atoll-agent/default/atoll/instruction")
         wait_until(path.exists, f"the agent on {self.name} instructs the node", interval_s=0.005)
         return path.read_text()
-
-    def run(self, *command, **options):
-        """Runs a program of the host in this machine's network, where Services are reachable."""
-        return run("nsenter", f"--target={self.process.pid}", "--net", *command, **options)
 
 
 class Kubernetes:
@@ -190,24 +163,23 @@ class Kubernetes:
 
     def stop(self):
         for machine in self.machines.values():
-            machine.power_off()
+            machine.destroy()
         for process in self.processes:
             process.kill()
             process.wait()
         shutil.rmtree(self.directory)
 
     def add_machine(self, name):
-        if name not in self.machines:
-            self.machines[name] = Machine(self, name)
+        self.machines[name] = KubeletMachine(self, name)
         self.machines[name].boot()
 
     def delete_machine(self, name):
         """Destroys a machine with its disk, and deletes its Node as a cloud controller does."""
-        self.machines[name].erase()
+        self.machines.pop(name).destroy()
         self.kubectl(f"delete node {name}")
 
     def running_machines(self):
-        return [machine for machine in self.machines.values() if machine.process]
+        return [machine for _, machine in sorted(self.machines.items())]
 
     def kubectl(self, arguments, **options):
         return run("kubectl", *arguments.split(), env=self.environment, **options)

@@ -1,0 +1,24 @@
+"""Test machines in namespaces, with reboots, power cuts and link faults. See docs/internals/test-machines.md."""
+
+from .cluster import ClusterTest, MachineTest
+from .debian import INSTALL, DebianMachine, release_directory
+from .host import TIMEOUT_S, WORK, wait_until
+from .lan import GATEWAY, network
+from .machine import BindMount
+from .overlay import ClientMachine, OverlayMachine
+
+__all__ = [
+    "GATEWAY",
+    "INSTALL",
+    "TIMEOUT_S",
+    "WORK",
+    "BindMount",
+    "ClientMachine",
+    "ClusterTest",
+    "DebianMachine",
+    "MachineTest",
+    "OverlayMachine",
+    "network",
+    "release_directory",
+    "wait_until",
+]
