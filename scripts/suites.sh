@@ -199,8 +199,8 @@ run_toolchains() { rust_tests toolchains; }
 prepare_acme() { with_snapshot; with_pebble; }
 run_acme() { rust_tests acme; }
 
-prepare_domain() { with_snapshot; with_pebble; with_browser; with_pinned_sdks; with_unbound_and_haproxy; }
-run_domain() { use_fast_build; node/tests/domain/run.sh -k "${ATOLL_TEST_FILTER:-test}"; }
+prepare_domain() { with_snapshot; with_gvisor; with_pebble; with_browser; with_pinned_sdks; with_unbound_and_haproxy; with_debian_machines; }
+run_domain() { build_portable; node/tests/machines/run.sh domain -k "${ATOLL_TEST_FILTER:-test}"; }
 
 prepare_providers() { with_snapshot; with_new_rclone; with_registry_tools; install_packages tinyproxy-bin; }
 run_providers() {
@@ -268,8 +268,8 @@ run_soak() {
   count_passed
 }
 
-prepare_join() { with_snapshot; with_gvisor; with_pinned_sdks; with_e2b_sdks; install_packages openssh-client; }
-run_join() { use_fast_build; node/tests/join/run.sh -k "${ATOLL_TEST_FILTER:-test}"; }
+prepare_join() { with_snapshot; with_gvisor; with_pinned_sdks; with_e2b_sdks; with_debian_machines; install_packages openssh-client; }
+run_join() { build_portable; node/tests/machines/run.sh join -k "${ATOLL_TEST_FILTER:-test}"; }
 
 prepare_fuzz() { with_snapshot; with_schemathesis; }
 run_fuzz() { rust_tests fuzz; scripts/fuzz.sh; count_passed "$(find chaos-tests/fuzz/targets -maxdepth 1 -name '*.rs' | wc -l)"; }

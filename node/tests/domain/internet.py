@@ -8,9 +8,9 @@ import tempfile
 from pathlib import Path
 from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 
-from machines import WORK, wait_until
+from machines import GATEWAY, WORK, wait_until
 
-RESOLVER = "192.0.2.254"
+RESOLVER = GATEWAY
 PARENT = "192.0.2.253"
 ACME_DIRECTORY = f"https://{RESOLVER}:14000/dir"
 
@@ -48,7 +48,7 @@ def dig(server, *arguments):
 class Internet:
     def __init__(self, test):
         self.test = test
-        self.directory = Path(tempfile.mkdtemp(dir=WORK.name))
+        self.directory = Path(tempfile.mkdtemp(dir=WORK))
         subprocess.run(f"ip address replace {PARENT}/24 dev lan".split(), check=True)
         self.write("root.zone", f"{APEX.format('.')}example.org. NS ns.example.org.\n{GLUE}")
         self.write("hints", f". 3600 NS ns.example.org.\n{GLUE}")

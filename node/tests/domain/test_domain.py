@@ -2,20 +2,25 @@
 
 import json
 import re
+import shutil
 import subprocess
+import sys
 
 from internet import ACME_DIRECTORY, RESOLVER, Internet, dig
 from machines import TIMEOUT_S, wait_until
-from trials import RECONNECT, FailoverTest, drop
+from trials import FailoverTest
 
 DOMAIN = "sandboxes.example.org"
 TRANSLATED = "198.51.100.4"
 IPV6 = "2001:db8::4"
 # Holds port 53 as systemd-resolved does.
-STUB = """exec python3 -c 'import socket, time
+STUB = """import socket, time
 udp, tcp = socket.socket(type=socket.SOCK_DGRAM), socket.create_server(("127.0.0.53", 53))
 udp.bind(("127.0.0.53", 53))
-time.sleep(3600)'"""
+time.sleep(3600)"""
+BLOCK_MESH = """nft 'table inet fault {
+    chain input { type filter hook input priority 0; udp dport 9103 drop; };
+    chain output { type filter hook output priority 0; udp dport 9103 drop; }; }'"""
 
 
 def resolve(name, kind="A", server=RESOLVER):
@@ -26,7 +31,7 @@ class Domain(FailoverTest):
     def test_a_delegated_domain_survives_the_loss_of_a_node(self):
         self.internet = Internet(self)
         self.eu = self.start_region()
-        self.us, client = self.join("us"), self.machine()
+        self.us, client = self.join("us"), self.client_machine()
         self.put_behind_nat(self.us, client)
         self.addresses = {node.address for node in self.eu}
 
@@ -43,13 +48,11 @@ class Domain(FailoverTest):
 
     def machine(self):
         machine = super().machine()
-        # Each machine has its own /etc.
-        machine.run(f"rm -f /etc/resolv.conf; echo nameserver {RESOLVER} >/etc/resolv.conf")
+        machine.run(f"echo nameserver {RESOLVER} >/etc/resolv.conf")
         return machine
 
     def put_behind_nat(self, node, client):
         node.run(f"""
-            ip route add default via {RESOLVER}
             nft 'table ip nat {{ chain prerouting {{
                 type nat hook prerouting priority -100; ip daddr {TRANSLATED} dnat to {node.address}; }}; }}'""")
         route = f"ip route replace {TRANSLATED} via {node.address}"
@@ -71,13 +74,14 @@ class Domain(FailoverTest):
 
     def enable(self):
         first = self.admin
-        stub = first.spawn(STUB)
+        stub = subprocess.Popen([*first.enter_network(), sys.executable, "-c", STUB])
         self.addCleanup(stub.communicate)
         self.addCleanup(stub.kill)
         self.assertEqual(self.low_ports(first), [])
         self.assertIn("has no domain", first.fails("atoll cluster domain status"))
 
-        acme = f"--acme {ACME_DIRECTORY} --acme-ca-file {self.internet.acme_ca}"
+        shutil.copy(self.internet.acme_ca, first.var_lib / "acme.pem")
+        acme = f"--acme {ACME_DIRECTORY} --acme-ca-file /var/lib/acme.pem"
         enabled = first.run(f"atoll cluster domain enable {DOMAIN} {acme} --address {self.us.name}={TRANSLATED}")
         records = re.findall(r"(?m)^\S+ +IN .*\n", enabled.stdout)
         self.assertIn([f"ns2.{DOMAIN}.", "IN", "A", TRANSLATED], [record.split() for record in records])
@@ -95,7 +99,7 @@ class Domain(FailoverTest):
         self.assertEqual(self.internet.log().count("Added order"), 1, self.order_logs())
 
         self.assertEqual(self.low_ports(first), [f"{first.address}:{port}" for port in (443, 53, 53)])
-        process = first.run("cat /proc/$(cat /run/atoll-node.pid)/status").stdout
+        process = first.run("cat /proc/$(systemctl show --property MainPID --value atoll-node)/status").stdout
         self.assertRegex(process, r"(?s)Uid:\s+[1-9].*CapPrm:\s+0+\n")
 
     def check_answers(self, service):
@@ -128,13 +132,13 @@ class Domain(FailoverTest):
     def check_partition(self, service):
         """A name server that is cut off from the mesh, but not from resolvers, does not send clients to itself."""
         preview = service[1].removeprefix("https://")
-        self.us.run(drop("udp dport 9103", "udp dport 9103"))
+        self.us.run(BLOCK_MESH)
         try:
             wait_until(lambda: "status: SERVFAIL" in dig(TRANSLATED, preview))
             wait_until(lambda: resolve(DOMAIN, server=self.eu[0].address) == self.addresses)
             wait_until(lambda: resolve(preview) == self.addresses)
         finally:
-            self.us.run(RECONNECT)
+            self.us.run("nft delete table inet fault")
         wait_until(lambda: resolve(preview, server=TRANSLATED) == self.addresses)
 
     def check_ipv6(self):

@@ -3,12 +3,11 @@
 import os
 import re
 import subprocess
-from pathlib import Path
 
-from machines import WORK, wait_until
+from machines import GATEWAY, WORK, wait_until
 from trials import HERE, FailoverTest
 
-BALANCER = "192.0.2.254"
+BALANCER = GATEWAY
 MANUAL = (HERE / "../../../docs/operate/load-balancer.md").read_text()
 
 
@@ -26,13 +25,13 @@ class LoadBalancer(FailoverTest):
         config = example("haproxy").replace("/etc/haproxy/atoll-ca.pem", str(nodes[0].var_lib / "atoll/ca.pem"))
         for number, node in enumerate(nodes, start=1):
             config = config.replace(f"10.0.0.{number}", node.address)
-        path = Path(WORK.name, "haproxy.cfg")
+        path = WORK / "haproxy.cfg"
         path.write_text(config)
         haproxy = subprocess.Popen([os.environ["ATOLL_HAPROXY"], "-q", "-db", "-f", path])
         self.addCleanup(haproxy.wait)
         self.addCleanup(haproxy.kill)
 
-        client = self.machine()
+        client = self.client_machine()
         wait_until(lambda: client.run(f"curl -k https://{BALANCER}:9101/api/health || true").stdout)
         self.set_up_client(client, f"https://{BALANCER}:9101/api", (nodes[0].var_lib / "atoll/ca.pem").read_text())
         service = self.create_service()

@@ -6,23 +6,29 @@ import re
 import shlex
 import sys
 import time
+from contextlib import contextmanager
 from pathlib import Path
 
-from machines import TIMEOUT_S, ClusterTest, wait_until
+from machines import TIMEOUT_S, ClusterTest, network, wait_until
 
 HERE = Path(__file__).parent
 RECOVERY_S = 20
 # Chromium keeps using a silent HTTP/2 connection for 20 seconds: it sends a ping after 10, and waits 10 for the reply.
 SILENT_CONNECTION_S = 26
-KILL = "kill -KILL $(cat /run/atoll-node.pid /run/atoll-runner.pid)"
-RESTART = "systemctl stop atoll-node atoll-runner; systemctl start atoll-node atoll-runner"
-RECONNECT = "nft delete table inet fault"
 
 
-def drop(incoming="iifname eth0", outgoing="oifname eth0"):
-    return f"""nft 'table inet fault {{
-        chain input {{ type filter hook input priority 0; {incoming} drop; }};
-        chain output {{ type filter hook output priority 0; {outgoing} drop; }}; }}'"""
+@contextmanager
+def killed_services(node):
+    """Kills the node and the runner, and keeps systemd from restarting them until the context exits."""
+    # This directory applies to every unit whose name starts with "atoll-".
+    overrides = "/run/systemd/system/atoll-.service.d"
+    node.run(f"""
+        mkdir {overrides}; printf '[Service]\\nRestart=no' >{overrides}/restart.conf; systemctl daemon-reload
+        systemctl kill --signal KILL --kill-whom main atoll-node atoll-runner""")
+    try:
+        yield
+    finally:
+        node.run(f"rm -r {overrides}; systemctl daemon-reload; systemctl start atoll-node atoll-runner")
 
 
 class FailoverTest(ClusterTest):
@@ -47,6 +53,7 @@ class FailoverTest(ClusterTest):
             "DAYTONA_API_KEY": self.key,
             "SSL_CERT_FILE": "/etc/ssl/certs/ca-certificates.crt",
             "ATOLL_NODE_MODULES": os.environ["ATOLL_NODE_MODULES"],
+            "ATOLL_CHROMIUM": os.environ["ATOLL_CHROMIUM"],
         }
         self.admin = client
         config = self.api("GET", "/config")
@@ -74,11 +81,11 @@ class FailoverTest(ClusterTest):
         return next(node for node in nodes if node.name == name)
 
     def run_trials(self, service, nodes):
-        for name, fault, repair in (("kill", KILL, RESTART), ("drop", drop(), RECONNECT)):
+        for name, fault in (("kill", killed_services), ("drop", network.cut)):
             with self.subTest(name):
-                self.run_trial(name, service, nodes, fault, repair)
+                self.run_trial(name, service, nodes, fault)
 
-    def run_trial(self, name, service, nodes, fault, repair):
+    def run_trial(self, name, service, nodes, fault):
         sandbox, url, ssh = service
         self.admin.run(f"atoll checkpoint create {sandbox} before-{name}")
         owner, signal = self.owner(sandbox, nodes), self.admin.var_lib / name
@@ -92,17 +99,16 @@ class FailoverTest(ClusterTest):
             if client.stdout.readline() != "ready\n":
                 self.fail(client.communicate()[1])
 
-        started = time.time()
-        owner.run(fault)
         try:
-            signal.touch()
-            seconds = {}
-            for client in clients:
-                output, errors = client.communicate(timeout=TIMEOUT_S)
-                self.assertEqual(client.returncode, 0, errors)
-                seconds |= {name: round(at - started, 1) for name, at in json.loads(output).items()}
+            with fault(owner):
+                started = time.time()
+                signal.touch()
+                seconds = {}
+                for client in clients:
+                    output, errors = client.communicate(timeout=TIMEOUT_S)
+                    self.assertEqual(client.returncode, 0, errors)
+                    seconds |= {name: round(at - started, 1) for name, at in json.loads(output).items()}
         finally:
-            owner.run(repair)
             self.wait_until_ready(owner)
         print(f"{name}: served again after {seconds}", file=sys.stderr)
         self.assertIsNot(self.owner(sandbox, nodes), owner)

@@ -1,13 +1,12 @@
 """`atoll cluster check` on a cluster with two regions, with one fault after another."""
 
 import json
-import os
 import signal
 import subprocess
 import time
 from contextlib import contextmanager
 
-from machines import WORK, ClusterTest, wait_until
+from machines import ClusterTest, wait_until
 
 STEPS = ["create", "exec", "preview", "ssh", "replica"]
 # Puts the wall clock of one process a minute ahead.
@@ -34,7 +33,7 @@ def firewall(machine, rule):
 
 class Check(ClusterTest):
     def test_a_growing_cluster_passes_and_each_fault_is_named(self):
-        self.first, self.client = self.create_cluster(), self.machine()
+        self.first, self.client = self.create_cluster(), self.client_machine()
         login = self.first.run("atoll cluster login-command").stdout.strip()
         self.client.run(f"{login} <<<{self.key}")
         self.single_node_passes_with_a_warning()
@@ -119,10 +118,10 @@ class Check(ClusterTest):
     def interrupt_deletes_the_sandboxes(self):
         # The check keeps this node's sandbox while it waits for SSH.
         with firewall(self.second, "tcp dport 9102 drop"):
-            command = f"exec env --default-signal=INT atoll cluster check --node {self.first.name}"
+            command = f"exec atoll cluster check --node {self.first.name}"
             with self.client.spawn(command) as checking:
                 wait_until(self.sandboxes)
-                os.killpg(checking.pid, signal.SIGINT)
+                checking.send_signal(signal.SIGINT)
                 self.assertEqual(checking.communicate(), ("", ""))
         self.assertEqual(checking.returncode, -signal.SIGINT)
         self.assertEqual([it for it in self.sandboxes() if it["desiredState"] != "destroyed"], [])
@@ -143,10 +142,10 @@ class Check(ClusterTest):
         self.assertTrue(self.links["eu", "us"]["failed"])
 
     def wrong_clock_is_named(self):
-        library = f"{WORK.name}/clock.so"
+        library = self.remote.var_lib / "clock.so"
         subprocess.run(["cc", "-shared", "-fPIC", "-o", library, "-xc", "-"], input=FAST_CLOCK.encode(), check=True)
         self.remote.run("systemctl stop atoll-node")
-        with self.remote.spawn(f"LD_PRELOAD={library} exec atoll node start 2>>/var/lib/journal") as node:
+        with self.remote.spawn("exec systemd-cat env LD_PRELOAD=/var/lib/clock.so atoll node start") as node:
             try:
                 self.wait_until_ready(self.remote)
                 self.check(1, f"--node {self.first.name}")

@@ -4,10 +4,11 @@ import json
 import os
 import re
 import shlex
+import shutil
 from itertools import pairwise
 from pathlib import Path
 
-from machines import ClusterTest, wait_until
+from machines import ClusterTest, network, wait_until
 
 ROOT = Path(__file__).parents[3]
 NODE_EXAMPLE = """
@@ -44,9 +45,7 @@ def blocks(page):
 
 def readme_command(start):
     [line] = [line for _, code in blocks("README.md") for line in code.splitlines() if line.startswith(start)]
-    # These machines already have Atoll. The `install` suite tests the script.
-    line = line.replace("sh install.sh init", "atoll cluster init --enable --isolation gvisor")
-    return line.replace("sh install.sh join", "atoll node join --enable")
+    return f"cd /srv/release; {line}"
 
 
 def nonempty_lines(text):
@@ -63,7 +62,7 @@ class Clients(ClusterTest):
         for node in self.nodes[1:]:
             node.run(readme_command("sudo sh install.sh join").replace("TOKEN", token))
         wait_until(lambda: self.voters() == 3 and not self.status().get("warnings"))
-        self.laptop = self.machine()
+        self.laptop = self.client_machine()
 
     def with_sdk(self, program, option, code):
         return self.laptop.run(f'eval "$(atoll env)"; cd; {program} {option} {shlex.quote(code)}').stdout
@@ -90,7 +89,8 @@ class Clients(ClusterTest):
         [variables] = [code for _, code in blocks("docs/get-started/from-e2b.md") if "E2B_API_URL" in code]
         variables = variables.replace("NODE", self.admin.address).replace("…", self.key.removeprefix("dtn_"))
         [code] = [code for _, code in blocks("README.md") if code.startswith("from e2b")]
-        python = f"SSL_CERT_FILE={self.admin.var_lib}/atoll/ca.pem {os.environ['ATOLL_E2B_PYTHON']}"
+        shutil.copy(self.admin.var_lib / "atoll/ca.pem", self.laptop.var_lib)
+        python = f"SSL_CERT_FILE=/var/lib/ca.pem {os.environ['ATOLL_E2B_PYTHON']}"
         self.assertEqual(self.laptop.run(f"{variables}{python} -c {shlex.quote(code)}").stdout.strip(), "hello")
 
     def run_page(self, page):
@@ -133,8 +133,7 @@ class Clients(ClusterTest):
         self.addCleanup(mcp.close)
         self.assertIn("before", mcp.execute("web", "echo before"))
 
-        self.admin.run("nft 'table inet test { chain input { type filter hook input priority 0; policy drop; }; }'")
-        self.admin.run("nft 'table inet test { chain output { type filter hook output priority 0; policy drop; }; }'")
+        self.enterContext(network.cut(self.admin))
 
         new.run(join_line)
         self.assertIn("after", mcp.execute("web", "echo after"))

@@ -24,7 +24,8 @@ class Faults(ClusterTest):
         # Before admission.
         self.assertIn("--region", new.fails(line.removesuffix("--region eu")))
         self.assertIn("--name", new.fails(f"{line} --name {first.name}"))
-        self.assertIn("timing.no_leader_ms is 9000", new.fails(f"ATOLL_TIMING_NO_LEADER_MS=5000 {line}"))
+        other_timing = line.replace("sudo", "sudo ATOLL_TIMING_NO_LEADER_MS=5000", 1)
+        self.assertIn("timing.no_leader_ms is 9000", new.fails(other_timing))
         self.assertIn("127.0.0.1:9103 over UDP", new.fails(f"{line} --address 127.0.0.1"))
         new.run(BLOCK_MESH)
         with new.spawn(line) as joining:
@@ -45,8 +46,9 @@ class Faults(ClusterTest):
         self.assertIn("an earlier join", new.fails(f"{line} --base-port 9200"))
 
         # Before the services start.
-        self.assertIn("systemctl enable", new.fails(f"rmdir /run/enabled; {line}"))
-        new.run("mkdir /run/enabled")
+        new.run("mount --bind -o ro /etc/systemd/system /etc/systemd/system")
+        self.assertIn("systemctl enable", new.fails(line))
+        new.run("umount /etc/systemd/system")
         assert_unharmed()
 
         # In the last stage of startup, when the node has replicated both logs.
@@ -62,7 +64,7 @@ class Faults(ClusterTest):
         first, unstarted = self.create_cluster(), self.machine()
         joined = unstarted.run(self.join_line("us").replace("--enable", "--no-start"))
         self.assertIn(f"{unstarted.name} at {unstarted.address}:9103", joined.stderr)
-        self.assertEqual(unstarted.run("ls /run/enabled").stdout, "")
+        self.assertEqual(self.enabled_services(unstarted), [])
         first.run(f"atoll cluster remove-node --force {unstarted.name}")
         self.assertIn("atoll node reset", unstarted.fails("atoll node start --config /var/lib/atoll/node.toml"))
         lost = self.join("us")
@@ -100,12 +102,12 @@ class Faults(ClusterTest):
             "ATOLL_DATA_DIR": "/var/lib/atoll",
             "ATOLL_LISTEN_SSH": f"{new.address}:9102",
             "ATOLL_LISTEN_MESH": f"{new.address}:9103",
-            "ATOLL_RUNTIME_SEEDS": f"{new.environment['ATOLL_CACHE_DIR']}/base/atoll-base.oci",
+            "ATOLL_RUNTIME_SEEDS": "/var/cache/atoll/base/atoll-base.oci",
             "ATOLL_RUNTIME_NODE_USER": "atoll",
             "ATOLL_JOIN_TOKEN": self.admin.run("atoll cluster token create").stdout.strip(),
         }
         for command in ("runner", "node join --config /etc/atoll/node.toml"):
-            process = new.spawn(f"exec atoll {command} 2>>/var/lib/journal")
+            process = new.spawn(f"exec systemd-cat atoll {command}")
             self.addCleanup(process.communicate)
             self.addCleanup(process.terminate)
         self.wait_until_ready(new)

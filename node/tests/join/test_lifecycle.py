@@ -15,8 +15,7 @@ class Lifecycle(ClusterTest):
         first = self.create_cluster()
         self.assertIn("sudo atoll cluster init --enable --isolation gvisor", first.install_output)
         self.assertNotRegex(first.install_output, "(?m)^wrong.*runner")
-        os.environ["SSL_CERT_FILE"] = shutil.copy(first.var_lib / "atoll/ca.pem", WORK.name)
-        os.environ["no_proxy"] = "*"
+        os.environ["SSL_CERT_FILE"] = shutil.copy(first.var_lib / "atoll/ca.pem", WORK)
         nodes = {first: "eu"} | {self.join(region): region for region in ("eu", "eu", "us", "us")}
         self.assertEqual(self.regions(), {"eu": 3, "us": 2})
         wait_until(lambda: self.voters() == 5)
@@ -53,7 +52,7 @@ class Lifecycle(ClusterTest):
             for request in (private, remote.create_signed_preview_url(8000).url):
                 with urlopen(request, timeout=TIMEOUT_S) as response:
                     self.assertEqual(response.read().decode(), sandbox.id)
-            options = f"-nq -F none -o StrictHostKeyChecking=accept-new -o UserKnownHostsFile={WORK.name}/known_hosts"
+            options = f"-nq -F none -o StrictHostKeyChecking=accept-new -o UserKnownHostsFile={WORK}/known_hosts"
             ssh = f"ssh {options} -p 9102 -l {remote.create_ssh_access().token} {node.address} cat index.html"
             self.assertEqual(subprocess.check_output(ssh.split(), text=True, timeout=TIMEOUT_S), sandbox.id)
         return sandbox.id
@@ -88,7 +87,8 @@ class Lifecycle(ClusterTest):
         self.admin.run(f"atoll node leave {node.name}")
         node.run("atoll node reset --yes")
         self.assertNotIn("atl", node.run("ip link").stdout)
-        self.assertEqual(node.run("ls /run/enabled; find /var/lib/atoll -type f -size +0").stdout, "")
+        self.assertEqual(self.enabled_services(node), [])
+        self.assertEqual(node.run("find /var/lib/atoll -type f -size +0").stdout, "")
 
     def remove_us(self, nodes, sandboxes):
         """Follows the manual: sandboxes move to another region as snapshots."""

@@ -10,13 +10,14 @@ class Setup(ClusterTest):
         created = machine.run("atoll cluster init --config /etc/atoll/node.toml")
 
         self.assertIn("Created the cluster", created.stderr)
-        self.assertEqual(machine.run("ls /run/enabled").stdout, "")
-        self.assertEqual(machine.run("systemctl is-active atoll-node atoll-runner").stdout.split(), ["inactive"] * 2)
-        self.assertEqual(machine.run("ss --no-header --listening --tcp --udp --unix").stdout, "")
+        self.assertEqual(self.enabled_services(machine), [])
+        states = machine.run("systemctl is-active atoll-node atoll-runner", status=3).stdout
+        self.assertEqual(states.split(), ["inactive"] * 2)
+        listeners = machine.output("ss --no-header --listening --tcp --udp --unix --processes").splitlines()
+        self.assertEqual([line for line in listeners if '("systemd' not in line], [])
 
     def test_doctor_reports_a_file_system_on_which_creates_would_fail(self):
         machine = self.machine()
-        machine.environment["ATOLL_RUNTIME_SEEDS"] = f"{machine.environment['ATOLL_CACHE_DIR']}/base/atoll-base.oci"
         doctor = "atoll doctor --config /etc/atoll/node.toml"
         self.assertIn("this machine can run sandboxes", machine.run(doctor).stdout)
         # Like NFS, ramfs does not support ID-mapped mounts.
@@ -31,7 +32,6 @@ class Setup(ClusterTest):
 
     def test_doctor_starts_a_test_sandbox_and_leaves_the_machine_unchanged(self):
         machine = self.machine()
-        machine.environment["ATOLL_RUNTIME_SEEDS"] = f"{machine.environment['ATOLL_CACHE_DIR']}/base/atoll-base.oci"
         doctor = "atoll doctor --config /etc/atoll/node.toml"
         state = "ip -br link; nft list ruleset; sed -n /doctor/p /proc/self/mounts; cat /proc/sys/net/ipv4/ip_forward"
         machine.run("echo 0 > /proc/sys/net/ipv4/ip_forward")

@@ -16,6 +16,12 @@ password_file = "/var/lib/mail-password"
 [runtime.registries."registry.lan"]
 mirrors = ["http://127.0.0.1:1/path-secret"]
 """
+# Writes a file to the journal as output of the node's unit.
+LOG_MESSAGES = """
+mkdir /run/systemd/system/atoll-node.service.d
+printf '[Service]\\nExecReload=+cat /var/lib/messages' >/run/systemd/system/atoll-node.service.d/log.conf
+systemctl daemon-reload; systemctl reload atoll-node; journalctl --sync
+"""
 
 
 class SupportBundle(ClusterTest):
@@ -35,9 +41,10 @@ class SupportBundle(ClusterTest):
         private_keys = "".join(path.read_text() for path in (node.var_lib / "atoll/identity").glob("*.key"))
         self.assertIn("PRIVATE KEY", private_keys)
         # The node does not log these itself, but an error from a library or from another program could quote them.
-        with (node.var_lib / "journal").open("a") as journal:
+        with (node.var_lib / "messages").open("w") as messages:
             for text in [*tokens, private_keys, "file secret", "https://me:a-secret@hooks.lan/b-secret?c=d-secret"]:
-                print(f"WARN rejected {text} today", file=journal)
+                print(f"WARN rejected {text} today", file=messages)
+        node.run(LOG_MESSAGES)
 
         files = self.bundle(node, "first", "HTTPS_PROXY=http://me:proxy-secret@127.0.0.1:1 NO_PROXY='*'")
 
