@@ -388,7 +388,7 @@ with_debian_machines() {
   export ATOLL_DEBIAN_12=$fixture/root.tar
   cached debian_machine trixie "${packages[@]}"
   export ATOLL_DEBIAN_13=$fixture/root.tar
-  cached released_packages b3e536b
+  cached released_packages fabb6f8
   export ATOLL_PREVIOUS_PACKAGES=$fixture/packages
 }
 
