@@ -388,7 +388,10 @@ with_debian_machines() {
   export ATOLL_DEBIAN_12=$fixture/root.tar
   cached debian_machine trixie "${packages[@]}"
   export ATOLL_DEBIAN_13=$fixture/root.tar
-  cached released_packages fabb6f8
+}
+
+with_previous_packages() {
+  cached released_packages "${RELEASES[-1]}"
   export ATOLL_PREVIOUS_PACKAGES=$fixture/packages
 }
 
