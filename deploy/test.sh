@@ -25,7 +25,8 @@ for name in "${@:-default}"; do
   case $name in
     --help) sed -n '1d; /^#/!q; s/^# \?//p' deploy/test.sh; exit ;;
     --list) printf '%-14s %s\n' "${SUITES[@]}"; exit ;;
-    extended) suites+=(default slow lint) ;;
+    # The shortest suite reports its failures first.
+    extended) suites+=(lint slow default) ;;
     # The default suite includes the first one.
     release | --all) suites+=("${SUITE_NAMES[@]:1}") ;;
     *)
