@@ -190,6 +190,8 @@ pub enum Feature {
     DefaultIsolation,
     /// The isolation level `vm`, whose name earlier releases cannot parse.
     VmIsolation,
+    /// Reports that a sandbox has restarted from its files instead of resuming.
+    ColdStartReports,
 }
 
 impl Feature {
@@ -252,6 +254,7 @@ impl Feature {
             | Self::JoinTokenPeers
             | Self::EgressPolicies => 20,
             Self::ConfirmedSaves | Self::OwnerlessDisks | Self::Keepalives | Self::SandboxLayerClaims => 21,
+            Self::ColdStartReports => 22,
         }
     }
 }

@@ -35,7 +35,8 @@ pub struct CreateCheckpoint {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct RestoreCheckpoint {
-    /// Whether to restore memory. By default it is restored if the checkpoint has it.
+    /// Whether to restore memory. By default it is restored if the checkpoint has it, unless the sandbox can write to
+    /// a volume or a bucket.
     pub memory: Option<bool>,
 }
 

@@ -273,7 +273,17 @@ impl Owner {
                 }
                 report_phase(Phase::Stopped, None, Some(true))
             }
-            ReportKind::ColdStarted { reason } => with_reason(Phase::Running, reason),
+            ReportKind::ColdStarted { reason, cause } if self.cluster.supports(Feature::ColdStartReports) => {
+                RegionCommand::ReportColdStart {
+                    sandbox_id,
+                    placement,
+                    desired_version,
+                    reason,
+                    cause,
+                    now_ms: now_ms(),
+                }
+            }
+            ReportKind::ColdStarted { reason, .. } => with_reason(Phase::Running, reason),
             ReportKind::OnlyFrozen { reason } => with_reason(Phase::Paused, reason),
             ReportKind::Deleted => {
                 RegionCommand::ReportDeleted { sandbox_id, placement, now_ms: Some(now_ms()) }

@@ -121,6 +121,11 @@ pub(crate) async fn connect(
     if request.memory == Some(false) && view.record.desired == Desired::Paused {
         view = stop(&requester, &view).await?;
     }
+    let (requires_memory, last_termination) = (request.memory == Some(true), view.record.termination);
+    if requires_memory && view.record.has_lost_memory() {
+        let message = "the sandbox's memory is lost or unreachable; omit memory to start it from its files";
+        return Err(OpError::Conflict(message.to_owned()).into());
+    }
     let has_processes = matches!(view.record.phase, Phase::Running | Phase::Pausing | Phase::Paused);
     let was_paused = is_paused(&view.record);
     if was_paused {
@@ -129,6 +134,9 @@ pub(crate) async fn connect(
     // A start command that has failed since the sandbox became ready must not lock clients out.
     if !has_processes || view.record.phase != Phase::Running {
         view = readiness::wait(&requester, view, deadline).await?;
+    }
+    if requires_memory && let Some(reason) = view.record.cold_start_since(last_termination) {
+        return Err(OpError::Conflict(format!("the sandbox's processes did not resume: {reason}")).into());
     }
     let status = if was_paused { StatusCode::CREATED } else { StatusCode::OK };
     Ok((status, Json(present::connection(&state, &requester, &view))))

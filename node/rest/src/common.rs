@@ -2,6 +2,7 @@
 
 pub(crate) mod auth;
 pub(crate) mod base_url;
+pub(crate) mod cold_starts;
 pub(crate) mod errors;
 pub(crate) mod facts;
 pub(crate) mod idempotency;

@@ -425,7 +425,7 @@ fn log_report(report: &Report) {
     match &report.kind {
         ReportKind::Phase(phase) => tracing::info!(%sandbox_id, %generation, ?phase, "phase"),
         ReportKind::OnlyFrozen { reason } => tracing::info!(%sandbox_id, %generation, reason, "paused"),
-        ReportKind::ColdStarted { reason } => {
+        ReportKind::ColdStarted { reason, .. } => {
             tracing::warn!(%sandbox_id, %generation, reason, "restarted without its memory")
         }
         ReportKind::Interrupted { reason } => {

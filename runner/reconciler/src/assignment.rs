@@ -6,7 +6,7 @@ use std::time::Duration;
 use atoll_api::ids::{Generation, SandboxId};
 use atoll_api::runner::RunnerSpec;
 use atoll_api::sandbox::{Desired, Phase, Resources};
-use atoll_api::termination::FailureCause;
+use atoll_api::termination::{FailureCause, TerminationReason};
 
 use atoll_runtime::{CommittedImage, Incarnation};
 
@@ -125,6 +125,7 @@ pub enum ReportKind {
     /// The sandbox is running, but was restarted instead of resumed. The reason is user-facing.
     ColdStarted {
         reason: String,
+        cause: TerminationReason,
     },
     /// The sandbox is paused, but its memory could not be released. The reason is user-facing.
     OnlyFrozen {

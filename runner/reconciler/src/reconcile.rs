@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use atoll_api::ids::{Generation, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
-use atoll_api::termination::{DISK_GONE, FailureCause};
+use atoll_api::termination::{DISK_GONE, FailureCause, TerminationReason};
 use atoll_runtime::{Exit, Found, FoundState, Incarnation};
 
 use crate::assignment::Assignment;
@@ -452,7 +452,8 @@ impl Reconciler {
             }
             Err(OperationError::MemoryLost(reason)) => {
                 slot.container = Container::Stopped;
-                slot.cold_start_reason = Some(format!("{MEMORY_GONE}: {reason}"));
+                slot.cold_start_reason =
+                    Some((TerminationReason::Failed, format!("{MEMORY_GONE}: {reason}")));
             }
             Err(OperationError::MemoryKept(reason)) => {
                 slot.container = Container::Frozen;

@@ -223,7 +223,7 @@ fn cold_starts(host: &Host) {
         harness.set_desired(1, Desired::Running);
         let report = harness.until(1, |kind| matches!(kind, ReportKind::ColdStarted { .. })).await;
 
-        let ReportKind::ColdStarted { reason } = report else { unreachable!() };
+        let ReportKind::ColdStarted { reason, .. } = report else { unreachable!() };
         assert!(reason.contains("memory"), "{reason}");
         assert_eq!(
             run(&harness.runner, 1, "cat /root/kept; ps | grep -c '[h]ttpd'").await.output,

@@ -69,6 +69,9 @@ impl RegionState {
                 let report = PhaseReport { phase, reason: None, is_saved: None, cause: Some(cause) };
                 self.report_phase(sandbox_id, placement, desired_version, report, now_ms)
             }
+            ReportColdStart { sandbox_id, placement, desired_version, reason, cause, now_ms } => {
+                self.report_cold_start(sandbox_id, placement, desired_version, reason, cause, now_ms)
+            }
             SetEgress { sandbox_id, egress, expected, now_ms } => {
                 self.set_egress(sandbox_id, egress, expected.as_deref(), now_ms)
             }

@@ -166,6 +166,16 @@ pub enum RegionCommand {
         cause: FailureCause,
         now_ms: u64,
     },
+    /// A [`RegionCommand::ReportPhase`] of the running phase, for a sandbox that has lost its processes and restarted
+    /// from its files. Requires [`crate::Feature::ColdStartReports`].
+    ReportColdStart {
+        sandbox_id: SandboxId,
+        placement: Placement,
+        desired_version: u64,
+        reason: String,
+        cause: TerminationReason,
+        now_ms: u64,
+    },
     /// Records a problem that has not changed the sandbox's phase, in [`SandboxRecord::stop_reason`]. Requires
     /// [`crate::Feature::LazyImages`].
     ReportFault {

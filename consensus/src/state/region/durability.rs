@@ -8,8 +8,10 @@
 //! | What must be replicated before an operation succeeds? | `saving` | Stop, pause, checkpoint, snapshot and archive |
 //! | Which state is a disk restored from? | `restoring` | Failover, rollback, backups and replica repair |
 //! | What would the loss of a node lose? | `loss` | `leave`, `remove-node`, `recover`, backups and `cluster status` |
+//! | Do a sandbox's processes continue? | `processes` | Moves, starts, forks and rollbacks |
 
 mod loss;
+mod processes;
 mod restoring;
 mod saving;
 

@@ -50,6 +50,9 @@ pub struct RestoreArgs {
     /// Restore only the files, and restart the sandbox's processes.
     #[arg(long)]
     pub no_memory: bool,
+    /// Resume the checkpoint's processes or fail, even if the sandbox can write to a volume.
+    #[arg(long, conflicts_with = "no_memory")]
+    pub memory: bool,
     /// Save the current state as a checkpoint first, and print that checkpoint's name.
     #[arg(long, conflicts_with = "no_save")]
     pub save: bool,

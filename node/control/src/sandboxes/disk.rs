@@ -117,15 +117,13 @@ impl RegionHandler {
         let _trace_guard = placed.await?;
         info!(%parent, %sandbox_id, ?memory, "forked");
         let view = self.wait_until_created(sandbox_id).await?;
-        match &view.record.phase {
-            // The failed fork has no disk and is useless, so delete it.
-            Phase::Failed { reason } if memory == MemoryPolicy::Required && view.record.is_disk_awaited() => {
-                let message = format!("the sandbox was not forked: {reason}; {FORK_WITHOUT_MEMORY}");
-                self.set_desired(sandbox_id, Desired::Deleted).await?;
-                Err(OpError::Conflict(message))
-            }
-            _ => Ok(view),
-        }
+        let failure = match &view.record.phase {
+            Phase::Failed { reason } if view.record.is_disk_awaited() => Some(reason.as_str()),
+            _ => view.record.cold_start_since(None),
+        };
+        let Some(reason) = failure.filter(|_| memory == MemoryPolicy::Required) else { return Ok(view) };
+        self.set_desired(sandbox_id, Desired::Deleted).await?;
+        Err(OpError::Conflict(format!("the sandbox was not forked: {reason}; {FORK_WITHOUT_MEMORY}")))
     }
 
     pub(super) async fn find_forkable(

@@ -12,7 +12,7 @@ use atoll_common::clock::now_ms;
 use atoll_consensus::create::PlacementConstraint;
 use atoll_consensus::place::{Requirements, is_eligible};
 use atoll_consensus::state::region::{
-    ForkBatch, IdempotencyKey, NewSandbox, RegionCommand, RegionRejection, SandboxRecord,
+    ForkBatch, IdempotencyKey, MemoryPolicy, NewSandbox, RegionCommand, RegionRejection, SandboxRecord,
 };
 use atoll_ops::{OpError, SandboxView, regional as ops};
 use tracing::info;
@@ -70,7 +70,7 @@ impl RegionHandler {
         let mut results = Vec::new();
         for position in 0..count as usize {
             results.push(match forks.get(&position) {
-                Some(sandbox_id) => self.wait_for_fork(*sandbox_id, deadline).await,
+                Some(sandbox_id) => self.wait_for_fork(*sandbox_id, MemoryPolicy::BestEffort, deadline).await,
                 None => Err(OpError::Conflict(FORK_MISSING.to_owned())),
             });
         }
@@ -115,7 +115,7 @@ impl RegionHandler {
         // The forks start concurrently. Waiting for one at a time avoids waking every waiter on each report.
         let mut results = Vec::new();
         for sandbox_id in created {
-            results.push(self.wait_for_fork(sandbox_id, deadline).await);
+            results.push(self.wait_for_fork(sandbox_id, memory, deadline).await);
         }
         results.resize(forks.len(), Err(limit_error(limit)));
         Ok(results)
@@ -141,12 +141,21 @@ impl RegionHandler {
         std::iter::once(first).chain(nodes).take(FORK_BATCH_MAX as usize).collect()
     }
 
-    async fn wait_for_fork(&self, sandbox_id: SandboxId, deadline: Instant) -> Result<SandboxView, OpError> {
+    async fn wait_for_fork(
+        &self,
+        sandbox_id: SandboxId,
+        memory: MemoryPolicy,
+        deadline: Instant,
+    ) -> Result<SandboxView, OpError> {
         let remaining = deadline.saturating_duration_since(Instant::now());
         let view = self.wait_for(sandbox_id, remaining, has_launched).await?;
         let view =
             view.ok_or_else(|| OpError::Conflict(format!("sandbox {sandbox_id} was deleted meanwhile")))?;
-        let Phase::Failed { reason } = &view.record.phase else { return Ok(view) };
+        let failure = match &view.record.phase {
+            Phase::Failed { reason } => Some(reason.as_str()),
+            _ => view.record.cold_start_since(None).filter(|_| memory == MemoryPolicy::Required),
+        };
+        let Some(reason) = failure else { return Ok(view) };
         self.set_desired(sandbox_id, Desired::Deleted).await?;
         Err(OpError::Conflict(format!("the fork did not start: {reason}")))
     }

@@ -121,8 +121,9 @@ impl RegionHandler {
         let target = self.rollback_node(sandbox_id, record)?;
         let holders = self.prepare_rollback(target.unwrap_or(self.peers.me()), record, &entry).await?;
         let is_listed = self.cluster.supports(Feature::RollbackMarks);
+        let with_memory = memory.unwrap_or(!record.writes_outside_its_disk());
         let roll_back = |node_id| {
-            let (placement, with_memory) = (Placement { node_id, generation }, memory != Some(false));
+            let placement = Placement { node_id, generation };
             let (id, holders) = (entry.id, holders.clone());
             history_command(
                 sandbox_id,
@@ -140,7 +141,15 @@ impl RegionHandler {
         }
         info!(%sandbox_id, checkpoint = %entry.id, "rolled back");
         let remaining = SETTLE_TIMEOUT.saturating_sub(started.elapsed());
-        self.wait_for(sandbox_id, remaining, has_launched).await?.ok_or_else(|| not_found(&sandbox))
+        let restored =
+            self.wait_for(sandbox_id, remaining, has_launched).await?.ok_or_else(|| not_found(&sandbox))?;
+        if memory == Some(true)
+            && let Some(reason) = restored.record.cold_start_since(record.termination)
+        {
+            return Err(OpError::Conflict(format!("only the files were rolled back: {reason}")));
+        }
+
+        Ok(restored)
     }
 
     /// Returns the node on which the sandbox restarts, or `None` if it needs a new node and none has capacity.

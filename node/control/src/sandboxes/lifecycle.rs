@@ -20,6 +20,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a delete waits for the volumes of its sandbox.
 const DELETE_SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
+const MEMORY_LOST: &str =
+    "the sandbox was restarted from its files, because its memory was lost while it was paused";
+
 impl RegionHandler {
     pub(crate) async fn start(
         &self,
@@ -27,10 +30,16 @@ impl RegionHandler {
         sandbox: SandboxReference,
     ) -> Result<SandboxView, OpError> {
         let mut view = self.find_after_departure(caller, &sandbox).await?;
+        let has_lost_memory = view.record.desired == Desired::Paused && view.record.has_lost_memory();
+        // If the node returns before the failover, the sandbox resumes after all.
+        let resumable_at = (view.record.phase == Phase::Lost).then_some(view.record.placement);
         loop {
             view = self.start_and_wait(&sandbox, self.follow_volumes(caller, view).await?).await?;
             // The sandbox's node may recover before the failover happens.
             if view.record.phase != Phase::Stopped || !self.is_separated_from_volumes(&view) {
+                if has_lost_memory && resumable_at != Some(view.record.placement) {
+                    view.record.stop_reason.get_or_insert_with(|| MEMORY_LOST.to_owned());
+                }
                 return Ok(view);
             }
         }

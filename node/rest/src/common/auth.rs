@@ -23,7 +23,7 @@ use super::errors::ApiError;
 use super::middleware::RequestContext;
 use super::sdk_compat::SdkCompat;
 use super::warnings::Warnings;
-use super::{label_typos, memory_size, permissions, sandbox_token, throttle, volume_locks};
+use super::{cold_starts, label_typos, memory_size, permissions, sandbox_token, throttle, volume_locks};
 use crate::RestState;
 use crate::adapter::PolicyRoute;
 use crate::v1::tenancy::audit::PendingAudit;
@@ -64,9 +64,13 @@ impl Requester {
         Box::pin(async move {
             label_typos::check(self, &op).await?;
             let sets_memory = memory_size::is_set_by(&op);
+            let may_cold_start = cold_starts::may_follow(&op);
             let response = self.state.control.perform(&self.caller, &self.request_id, op).await?;
             if sets_memory {
                 memory_size::check(self, &response).await;
+            }
+            if may_cold_start {
+                cold_starts::check(self, &response);
             }
             volume_locks::check(self, &response);
             Ok(response)

@@ -58,7 +58,9 @@ impl Reconciler {
                                 cold_start_reason,
                                 slot.and_then(|slot| slot.memory_kept_reason.clone()),
                             ) {
-                                (Phase::Running, Some(reason), _) => ReportKind::ColdStarted { reason },
+                                (Phase::Running, Some((cause, reason)), _) => {
+                                    ReportKind::ColdStarted { reason, cause }
+                                }
                                 (Phase::Paused, _, Some(reason)) => ReportKind::OnlyFrozen { reason },
                                 (phase, ..) => ReportKind::Phase(phase),
                             }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use atoll_api::runner::{RunnerEgress, RunnerSpec};
 use atoll_api::sandbox::{Desired, Phase, Resources};
-use atoll_api::termination::{DISK_GONE, FailureCause, OUT_OF_MEMORY};
+use atoll_api::termination::{DISK_GONE, FailureCause, OUT_OF_MEMORY, TerminationReason};
 use atoll_runtime::{Exit, FoundState};
 
 use super::capturing::CaptureState;
@@ -55,7 +55,7 @@ pub(super) struct Slot {
     /// The user and environment that the daemon received last, or `None` if they are unknown.
     pub(super) identity: Option<Identity>,
     /// Why the sandbox was cold-started instead of resumed. Cleared when the desired state changes.
-    pub(super) cold_start_reason: Option<String>,
+    pub(super) cold_start_reason: Option<(TerminationReason, String)>,
     /// Why the pause did not release the memory. Cleared when the desired state changes.
     pub(super) memory_kept_reason: Option<String>,
     /// The state in which the sandbox was discovered, kept until its first assignment arrives.

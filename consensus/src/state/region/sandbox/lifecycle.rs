@@ -396,6 +396,24 @@ impl RegionState {
         Ok(())
     }
 
+    pub(crate) fn report_cold_start(
+        &mut self,
+        sandbox_id: SandboxId,
+        placement: Placement,
+        desired_version: u64,
+        reason: String,
+        cause: TerminationReason,
+        now_ms: u64,
+    ) -> ApplyResult {
+        let is_repeated = self.reported_record(sandbox_id, placement)?.phase == Phase::Running;
+        let report = PhaseReport { phase: Phase::Running, reason: Some(reason), is_saved: None, cause: None };
+        self.report_phase(sandbox_id, placement, desired_version, report, now_ms)?;
+        if !is_repeated {
+            self.update_record(sandbox_id, |record| record.record_termination(cause, now_ms));
+        }
+        Ok(())
+    }
+
     pub(crate) fn report_deleted(
         &mut self,
         sandbox_id: SandboxId,

@@ -24,7 +24,7 @@ pub async fn run(args: RestoreArgs) -> Result<()> {
             )?,
         );
     }
-    let body = json!({ "memory": args.no_memory.then_some(false) });
+    let body = json!({ "memory": (args.memory || args.no_memory).then_some(args.memory) });
     let restored = with_spinner("rolling back", client.send(Method::POST, &path, Some(body))).await?;
     sandbox_create::check_error(&client, &restored)?;
     terminal::success(format_args!("Rolled {sandbox} back to {checkpoint}"));

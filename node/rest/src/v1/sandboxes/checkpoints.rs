@@ -13,12 +13,11 @@ use axum::Json;
 use http::HeaderMap;
 use serde_json::json;
 
-use super::sandbox::perform_and_present;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, PathParams};
 use crate::common::validate::{self, non_empty, sandbox_name};
-use crate::common::{idempotency, present};
+use crate::common::{cold_starts, idempotency, present};
 
 const NAME_CHARS_MAX: usize = 64;
 
@@ -115,7 +114,11 @@ pub(crate) async fn restore(
     Body(body): Body<RestoreCheckpoint>,
 ) -> Result<Json<Sandbox>, ApiError> {
     let (sandbox, checkpoint) = (path.sandbox()?, path.text("checkpoint")?.to_owned());
-    perform_and_present(&requester, ops::RollBack { sandbox, checkpoint, memory: body.memory }).await
+    let view = requester.perform(ops::RollBack { sandbox, checkpoint, memory: body.memory }).await?;
+    if body.memory.is_none() {
+        cold_starts::check_default_rollback(&requester, &view.record);
+    }
+    Ok(Json(present::sandbox(view, &requester.base_url, requester.compat)))
 }
 
 /// Lists the sandbox's last 20 rollbacks, oldest first.

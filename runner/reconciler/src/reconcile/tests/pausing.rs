@@ -54,7 +54,9 @@ fn lost_memory_causes_reported_cold_start() {
     harness.fails(1, OperationError::MemoryLost("another gVisor".into())).ok(1);
 
     assert_eq!(harness.operations(), ["Resume g1", "Start g1"]);
-    let Some(ReportKind::ColdStarted { reason }) = harness.reports().pop() else { panic!("no reason given") };
+    let Some(ReportKind::ColdStarted { reason, .. }) = harness.reports().pop() else {
+        panic!("no reason given")
+    };
     assert!(reason.ends_with(": another gVisor"), "{reason}");
     assert_eq!(harness.record_phase(1, Phase::Running).reports(), [ReportKind::Phase(Phase::Running)]);
     assert!(harness.core.reachable().all(|reachable| reachable.serving));
