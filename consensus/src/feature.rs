@@ -192,6 +192,8 @@ pub enum Feature {
     VmIsolation,
     /// Reports that a sandbox has restarted from its files instead of resuming.
     ColdStartReports,
+    /// Moving paused sandboxes with their saved memory.
+    PausedMoves,
 }
 
 impl Feature {
@@ -254,7 +256,7 @@ impl Feature {
             | Self::JoinTokenPeers
             | Self::EgressPolicies => 20,
             Self::ConfirmedSaves | Self::OwnerlessDisks | Self::Keepalives | Self::SandboxLayerClaims => 21,
-            Self::ColdStartReports => 22,
+            Self::ColdStartReports | Self::PausedMoves => 22,
         }
     }
 }

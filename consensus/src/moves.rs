@@ -1,4 +1,4 @@
-//! Plans the moves of running sandboxes and volumes to other nodes.
+//! Plans the moves of running or paused sandboxes and volumes to other nodes.
 //!
 //! These functions have no I/O. The node and the deterministic simulation both execute their plans.
 
@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use atoll_api::ids::{NodeId, SandboxId};
-use atoll_api::sandbox::{Phase, Placement};
+use atoll_api::sandbox::{Desired, Phase, Placement};
 
 use crate::Feature;
 use crate::plan::{Loads, next_owner};
@@ -24,43 +24,55 @@ pub struct MoveSupport {
     pub volumes: bool,
     /// Volumes together with the sandboxes that mount them.
     pub groups: bool,
+    pub paused: bool,
 }
 
 impl MoveSupport {
-    pub const ALL: MoveSupport = MoveSupport { memory: true, volumes: true, groups: true };
+    pub const ALL: MoveSupport = MoveSupport { memory: true, volumes: true, groups: true, paused: true };
 
     pub fn of(cluster: &ClusterState) -> MoveSupport {
         MoveSupport {
             memory: cluster.supports(Feature::SuspendToDisk),
             volumes: cluster.supports(Feature::VolumeMoves),
             groups: cluster.supports(Feature::GroupMoves),
+            paused: cluster.supports(Feature::PausedMoves),
         }
+    }
+
+    /// Returns whether the sandbox is paused and its memory cannot move. Nobody would notice the loss until the next
+    /// start, so such a sandbox never moves.
+    pub fn is_pinned_by_memory(self, record: &SandboxRecord) -> bool {
+        record.desired == Desired::Paused && (!self.paused || record.memory_blocker().is_some())
     }
 }
 
-/// The running sandboxes and volumes of a node.
+/// The running or paused sandboxes and the volumes of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Drain {
     pub movable: BTreeSet<SandboxId>,
-    /// The number of users' sandboxes that cannot move.
+    /// The number of users' running sandboxes that cannot move.
     pub staying: u32,
 }
 
 impl Drain {
     pub fn of(state: &RegionState, owner: NodeId, support: MoveSupport) -> Drain {
+        let is_pinned = |id: &SandboxId| {
+            state.sandboxes.get(id).is_some_and(|record| support.is_pinned_by_memory(record))
+        };
         let mut grouped = BTreeSet::new();
         for (id, _) in state.assignments(owner).filter(|(_, record)| support.groups && record.is_volume()) {
             if !grouped.contains(&id) {
-                grouped.extend(state.move_group(id).into_iter().flatten());
+                let group = state.move_group(id).filter(|group| !group.iter().any(is_pinned));
+                grouped.extend(group.into_iter().flatten());
             }
         }
         let mut drain = Drain { movable: BTreeSet::new(), staying: 0 };
-        for (id, record) in state.assignments(owner).filter(|(_, record)| record.phase == Phase::Running) {
+        for (id, record) in state.assignments(owner).filter(|(id, _)| !is_pinned(id)) {
             if grouped.contains(&id)
                 || state.is_movable(id, record) && (support.volumes || !record.is_volume())
             {
                 drain.movable.insert(id);
-            } else if !record.is_volume() && record.warm_pool().is_none() {
+            } else if record.phase == Phase::Running && !record.is_volume() && record.warm_pool().is_none() {
                 drain.staying += 1;
             }
         }
@@ -82,12 +94,12 @@ impl Drain {
         sandbox_id: SandboxId,
         support: MoveSupport,
     ) -> Option<MovePlan> {
-        let record = state.sandboxes.get(&sandbox_id).filter(|_| self.movable.contains(&sandbox_id))?;
+        self.movable.get(&sandbox_id)?;
         let group = state.move_group(sandbox_id)?.into_iter().filter(|id| self.movable.remove(id));
         let mut members: Vec<_> =
             group.filter_map(|id| Some((id, state.sandboxes.get(&id)?.clone()))).collect();
         members.sort_by_key(|(_, record)| record.is_volume());
-        Some(MovePlan { members, can_move_memory: support.memory && record.spec.volumes.is_none() })
+        Some(MovePlan { members, can_move_memory: support.memory })
     }
 }
 
@@ -96,10 +108,16 @@ impl Drain {
 pub struct MovePlan {
     /// In the order in which they are frozen and read. Volumes come last, when no sandbox can write to them.
     pub members: Vec<(SandboxId, SandboxRecord)>,
+    /// Whether running members take their memory along if they can.
     pub can_move_memory: bool,
 }
 
 impl MovePlan {
+    /// Returns whether the member's memory moves. If so, the move fails unless the target receives the memory.
+    pub fn moves_memory_of(&self, record: &SandboxRecord) -> bool {
+        record.desired == Desired::Paused || self.can_move_memory && record.memory_blocker().is_none()
+    }
+
     /// Chooses a node with capacity for all members.
     pub fn target(&self, state: &RegionState, loads: &Loads) -> Option<NodeId> {
         let records: Vec<&SandboxRecord> = self.members.iter().map(|(_, record)| record).collect();
@@ -111,8 +129,8 @@ impl MovePlan {
     /// Returns the command that commits the members' moves. Earlier releases understand only `MoveSandbox`.
     pub fn commit(&self, state: &RegionState, mut moves: Vec<Move>, now_ms: u64) -> RegionCommand {
         let is_standalone = matches!(&self.members[..], [(id, _)] if state.users_of(*id).next().is_none());
-        match moves.pop_if(|_| is_standalone) {
-            Some(Move { sandbox_id, from, placement, checkpoint, memory }) => {
+        match moves.pop_if(|single| is_standalone && single.paused_version.is_none()) {
+            Some(Move { sandbox_id, from, placement, checkpoint, memory, .. }) => {
                 let checkpoint = Box::new(checkpoint);
                 RegionCommand::MoveSandbox { sandbox_id, from, placement, checkpoint, now_ms, memory }
             }
@@ -158,6 +176,13 @@ impl Handover {
         };
         checkpoint.holders.insert(to);
         let placement = Placement { node_id: to, generation: from.generation.next() };
-        Some(Move { sandbox_id, from, placement, checkpoint, memory: self.memory })
+        Some(Move {
+            sandbox_id,
+            from,
+            placement,
+            checkpoint,
+            memory: self.memory,
+            paused_version: record.paused_version(),
+        })
     }
 }

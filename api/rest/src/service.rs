@@ -264,6 +264,8 @@ pub struct CreateJoinToken {
 pub struct DrainNode {
     /// Counts the sandboxes without moving any.
     pub dry_run: bool,
+    /// Keeps a gVisor sandbox on its node if its memory cannot be transferred, instead of moving only its files.
+    pub strict: bool,
 }
 
 /// One step of draining a node.
@@ -273,7 +275,7 @@ pub struct DrainStep {
     /// The sandbox that was moved. Absent if none was left.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub moved: Option<MovedSandbox>,
-    /// Running sandboxes and volumes that can still be moved.
+    /// Running or paused sandboxes and volumes that can still be moved.
     pub left: u32,
     /// How many of `left` are volumes.
     #[serde(default)]
@@ -283,6 +285,9 @@ pub struct DrainStep {
     /// Up to 100 active sandboxes and volumes that cannot be moved, each described with its name and the reason.
     #[serde(default)]
     pub unmovable: Vec<String>,
+    /// Up to 100 sandboxes that will move without their processes, each described with its name and the reason.
+    #[serde(default)]
+    pub restarting: Vec<String>,
     /// Sandboxes, running or not, whose disk has no replica on another node.
     #[serde(default)]
     pub only_here: u32,
@@ -301,6 +306,9 @@ pub struct MovedSandbox {
     pub runner_id: String,
     /// How long the sandbox was unavailable.
     pub interruption_ms: u64,
+    /// The moved sandboxes that have unexpectedly lost their processes, each described with its name and the reason.
+    #[serde(default)]
+    pub restarted: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

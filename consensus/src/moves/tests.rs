@@ -1,9 +1,10 @@
-use atoll_api::sandbox::Desired;
+use atoll_api::isolation::Isolation;
 
 use super::*;
 use crate::state::region::tests::durability::{held_by, report_checkpoint};
 use crate::state::region::tests::volumes;
 use crate::state::region::tests::world::*;
+use crate::state::region::{RegionOutcome, RegionRejection};
 
 /// Node 1 runs volume 1, sandbox 2 that mounts it, sandbox 3 and the unused volume 4.
 fn world() -> World {
@@ -50,14 +51,12 @@ fn a_drain_continues_after_the_last_attempt() {
 
 #[test]
 fn volumes_are_read_last_and_move_in_one_command_with_their_sandboxes() {
-    let table: [(u8, &[u8], bool); 4] =
-        [(1, &[2, 1], false), (2, &[2, 1], false), (3, &[3], true), (4, &[4], false)];
-    for (n, order, can_move_memory) in table {
+    let table: [(u8, &[u8]); 4] = [(1, &[2, 1]), (2, &[2, 1]), (3, &[3]), (4, &[4])];
+    for (n, order) in table {
         let mut world = world();
         let plan = plan(&world, n);
         let members: Vec<SandboxId> = plan.members.iter().map(|(id, _)| *id).collect();
         assert_eq!(members, order.iter().copied().map(sandbox_id).collect::<Vec<_>>());
-        assert_eq!(plan.can_move_memory, can_move_memory);
 
         let handover = || Handover { disk: Some(("image".into(), 1)), memory: None };
         let moves =
@@ -87,4 +86,68 @@ fn a_moved_disk_is_on_both_nodes_and_is_not_older_than_its_restore_point() {
         Some(("new".into(), NOW_MS + 9, both.holders.clone()))
     );
     assert_eq!(hand_over(&world, changed(), 0), Some(("new".into(), NOW_MS + 1, both.holders)));
+}
+
+fn pause(world: &mut World, n: u8) {
+    world.accept(world.set_desired(n, Desired::Paused));
+    world.accept(world.report(n, Phase::Paused));
+}
+
+/// Like [`world`], with sandbox `n` on gVisor.
+fn world_with_gvisor(n: u8) -> World {
+    let mut world = world();
+    world.state.sandboxes.get_mut(&sandbox_id(n)).unwrap().spec.isolation = Isolation::Gvisor;
+    world
+}
+
+fn move_command(world: &World, n: u8) -> RegionCommand {
+    let plan = plan(world, n);
+    let moves = plan.members.iter().filter_map(|(id, record)| {
+        let memory = plan.moves_memory_of(record).then(|| "memory".to_owned());
+        Handover { disk: Some(("image".into(), 1)), memory }.into_move(*id, record, NodeId(2), NOW_MS)
+    });
+    plan.commit(&world.state, moves.collect(), NOW_MS)
+}
+
+#[test]
+fn a_paused_sandbox_and_its_volume_move_only_if_its_memory_can() {
+    let during_upgrade = MoveSupport { paused: false, ..MoveSupport::ALL };
+    let table: [(World, MoveSupport, &[u8]); 3] = [
+        (world_with_gvisor(2), MoveSupport::ALL, &[1, 2, 3, 4]),
+        (world_with_gvisor(2), during_upgrade, &[3, 4]),
+        (world(), MoveSupport::ALL, &[3, 4]),
+    ];
+    for (mut world, support, movable) in table {
+        pause(&mut world, 2);
+        assert_eq!(Drain::of(&world.state, NodeId(1), support).movable, ids(movable));
+    }
+}
+
+#[test]
+fn a_start_right_after_the_move_of_a_paused_sandbox_finds_its_memory() {
+    for n in [2, 3] {
+        let mut world = world_with_gvisor(n);
+        pause(&mut world, n);
+
+        world.accept(move_command(&world, n));
+        assert_eq!((world.record(n).desired, world.record(n).placement), (Desired::Paused, at(2, 2)));
+
+        world.accept(world.set_desired(n, Desired::Running));
+        assert_eq!(world.record(n).storage.memory.as_deref(), Some("memory"));
+    }
+}
+
+#[test]
+fn a_move_is_rejected_if_the_sandbox_was_paused_since_it_was_read() {
+    let mut world = world_with_gvisor(3);
+    let while_running = move_command(&world, 3);
+    pause(&mut world, 3);
+    let during_first_pause = move_command(&world, 3);
+    world.accept(world.set_desired(3, Desired::Running));
+    world.accept(world.report(3, Phase::Running));
+    pause(&mut world, 3);
+
+    for stale in [while_running, during_first_pause] {
+        assert_eq!(world.state.apply(stale), RegionOutcome::Rejected(RegionRejection::InTransition));
+    }
 }

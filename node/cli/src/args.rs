@@ -218,11 +218,11 @@ pub enum NodeCommand {
     Cordon(NodeArgs),
     /// Resume placing new sandboxes on a node.
     Uncordon(NodeArgs),
-    /// Cordon a node and move its running sandboxes to other nodes.
+    /// Cordon a node and move its running and paused sandboxes to other nodes.
     Drain {
         #[command(flatten)]
         node: NodeArgs,
-        /// Exit with status 1 if an active sandbox or a volume cannot move.
+        /// Exit with status 1 if an active sandbox, a volume or the memory of a gVisor sandbox cannot move.
         #[arg(long)]
         strict: bool,
     },

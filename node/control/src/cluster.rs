@@ -166,9 +166,9 @@ impl ClusterHandler {
                 let hold = ClusterCommand::HoldVersion { command_version: held.then_some(current) };
                 ops::HoldVersion::reply(self.propose(hold).await?)
             }
-            ClusterOp::DrainNode(ops::DrainNode { node_id, dry_run }) => {
+            ClusterOp::DrainNode(drain) => {
                 self.require_admin(caller)?;
-                ops::DrainNode::reply(self.drain(node_id, dry_run).await?)
+                ops::DrainNode::reply(self.drain(drain).await?)
             }
             ClusterOp::CheckReplication(check) => {
                 self.require_admin(caller)?;
@@ -313,7 +313,8 @@ impl ClusterHandler {
     }
 
     /// Moves one sandbox off the node. The node must be cordoned, or the drain might never finish.
-    async fn drain(&self, node_id: NodeId, dry_run: bool) -> Result<DrainStep, OpError> {
+    async fn drain(&self, drain: ops::DrainNode) -> Result<DrainStep, OpError> {
+        let ops::DrainNode { node_id, dry_run, .. } = drain;
         self.cluster.require(Feature::RestorePoints, "cannot be drained")?;
         let is_cordoned = self.cluster.read(|state| state.nodes.get(&node_id).map(|node| node.cordoned));
         let is_cordoned =
@@ -321,7 +322,7 @@ impl ClusterHandler {
         if !is_cordoned && !dry_run {
             return Err(OpError::Conflict("cordon the node first".into()));
         }
-        let step = move_next(&self.mover, self.link.as_ref(), node_id, dry_run).await;
+        let step = move_next(&self.mover, self.link.as_ref(), drain).await;
         step.map_err(|message| OpError::Unavailable { message, retry_after_s: 1 })
     }
 

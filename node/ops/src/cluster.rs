@@ -41,7 +41,7 @@ operations! {
         /// release. Administrators only.
         HoldVersion { held: bool } -> (),
         /// Moves the next running sandbox off a cordoned node. Administrators only.
-        DrainNode { node_id: NodeId, dry_run: bool } -> DrainStep,
+        DrainNode { node_id: NodeId, dry_run: bool, #[serde(default)] strict: bool } -> DrainStep,
         /// Reports under-replicated objects. With `leaving`, reports the objects that depend on that node,
         /// and `evacuate` starts copying them. Administrators only.
         CheckReplication { leaving: Option<NodeId>, evacuate: bool } -> ReplicationStatus,

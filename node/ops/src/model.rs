@@ -563,7 +563,7 @@ pub struct MessagePage {
 pub struct DrainStep {
     /// `None` if nothing is left to move.
     pub moved: Option<MovedSandbox>,
-    /// Running sandboxes and volumes that can still be moved.
+    /// Running or paused sandboxes and volumes that can still be moved.
     pub left: u32,
     /// How many of `left` are volumes.
     #[serde(default)]
@@ -573,6 +573,9 @@ pub struct DrainStep {
     /// Up to 100 active sandboxes and volumes that cannot be moved, each described with its name and the reason.
     #[serde(default)]
     pub unmovable: Vec<String>,
+    /// Up to 100 sandboxes that will move without their processes, each described with its name and the reason.
+    #[serde(default)]
+    pub restarting: Vec<String>,
     /// Sandboxes, running or not, that have no up-to-date replica on another node.
     #[serde(default)]
     pub only_here: u32,
@@ -587,4 +590,7 @@ pub struct MovedSandbox {
     pub name: String,
     pub to: NodeId,
     pub interruption_ms: u64,
+    /// The moved sandboxes that have unexpectedly lost their processes, each described with its name and the reason.
+    #[serde(default)]
+    pub restarted: Vec<String>,
 }

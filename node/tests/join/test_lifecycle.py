@@ -61,7 +61,11 @@ class Lifecycle(ClusterTest):
         sdk = self.sdk(self.admin)
         volume = sdk.volume.create("data")
         mount = VolumeMount(volume_id=volume.id, mount_path="/data")
-        sandbox = sdk.create(CreateSandboxFromSnapshotParams(name="held", volumes=[mount]), timeout=TIMEOUT_S)
+        # Paused memory cannot move on the shared kernel.
+        params = CreateSandboxFromSnapshotParams(
+            name="held", volumes=[mount], labels={"atoll/isolation": "shared-kernel"}
+        )
+        sandbox = sdk.create(params, timeout=TIMEOUT_S)
         owner = json.loads(self.admin.run("atoll sandbox info held --output json").stdout)["runnerId"]
         self.assertIn("and 1 volumes to move", self.admin.run(f"atoll node drain --strict --dry-run {owner}").stdout)
         sandbox.pause()

@@ -110,7 +110,7 @@ pub enum RunnerDialError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MigrationScope {
     Disk,
-    /// Memory is included only if the runtime can write it to disk.
+    /// The release fails unless the memory can be saved.
     DiskAndMemory,
 }
 
@@ -317,10 +317,7 @@ impl RunnerHandle {
         };
         match scope {
             MigrationScope::Disk => self.runtime.pause(incarnation).await.map_err(text)?,
-            MigrationScope::DiskAndMemory => match self.operations.suspend(incarnation).await {
-                Ok(()) | Err(RuntimeError::MemoryKept(_)) => {}
-                Err(error) => return Err(text(error)),
-            },
+            MigrationScope::DiskAndMemory => self.operations.suspend(incarnation).await.map_err(text)?,
         }
         let checkpoint = self.operations.checkpoint(incarnation, &precopied, Quiesce::Already).await;
         let checkpoint = checkpoint.map_err(|error| format!("its disk could not be read: {error:?}"))?;
@@ -330,11 +327,7 @@ impl RunnerHandle {
             MigrationScope::Disk => None,
             MigrationScope::DiskAndMemory => {
                 let saved = self.operations.save_memory(incarnation, &policy.name).await;
-                // Migrate the disk even if the memory cannot be saved.
-                saved.unwrap_or_else(|error| {
-                    tracing::warn!(sandbox_id = %incarnation.sandbox_id, %error, "moving the sandbox without its memory");
-                    None
-                })
+                Some(saved.map_err(text)?.ok_or("its memory could not be saved")?)
             }
         };
         Ok(Released { disk, memory })

@@ -264,22 +264,24 @@ impl Reconciler {
         counts
     }
 
-    /// Returns whether the sandbox is serving and has no operation in flight.
+    /// Returns whether the sandbox is serving or paused, and has no operation in flight.
     pub fn is_quiescent(&self, incarnation: Incarnation) -> bool {
         let slot = self.slots.get(&incarnation);
-        slot.is_some_and(|slot| slot.container == Container::Serving && slot.operation.is_none())
+        let is_paused = self.assignment_of(incarnation).is_some_and(|it| it.desired == Desired::Paused);
+        let settled = if is_paused { Container::Frozen } else { Container::Serving };
+        slot.is_some_and(|slot| slot.container == settled && slot.operation.is_none())
     }
 
     fn set_migrating(&mut self, incarnation: Incarnation, is_migrating: bool) {
         self.dirty_set.mark(incarnation.sandbox_id);
+        let desired = self.assignment_of(incarnation).map(|assignment| assignment.desired);
         if is_migrating {
             self.migrating.insert(incarnation);
         } else if self.migrating.remove(&incarnation)
             && let Some(slot) =
                 self.slots.get_mut(&incarnation).filter(|slot| slot.container == Container::Serving)
         {
-            // It may have been frozen meanwhile.
-            slot.container = Container::Frozen;
+            slot.assume_frozen(desired);
         }
     }
 

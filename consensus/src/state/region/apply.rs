@@ -174,8 +174,10 @@ impl RegionState {
             SetDestroyAt { sandbox_id, destroy_at_ms, now_ms } => {
                 self.set_destroy_at(sandbox_id, destroy_at_ms, now_ms)
             }
-            MoveSandbox { sandbox_id, from, placement, checkpoint, now_ms, memory } => self
-                .move_sandbox(Move { sandbox_id, from, placement, checkpoint: *checkpoint, memory }, now_ms),
+            MoveSandbox { sandbox_id, from, placement, checkpoint, now_ms, memory } => self.move_sandbox(
+                Move { sandbox_id, from, placement, checkpoint: *checkpoint, memory, paused_version: None },
+                now_ms,
+            ),
             MoveGroup { moves, now_ms } => self.move_together(moves, now_ms),
             NoteBucketCopy { sandbox_id, placement, update } => {
                 self.record_bucket_copy(sandbox_id, placement, update)

@@ -1,16 +1,17 @@
-//! Drains this node for maintenance by moving running sandboxes to other nodes, one at a time.
+//! Drains this node for maintenance by moving running and paused sandboxes to other nodes, one at a time.
 //!
 //! The target fetches and unpacks the last restore point while the sandbox still runs. This node then freezes
 //! the sandbox, sends the remaining changes and proposes `MoveSandbox`. Finally the target starts the
 //! sandbox, and this node removes it.
 //!
-//! Memory is transferred too if the runtime can write it to disk. If that transfer takes more than a few
-//! seconds, the sandbox moves without its memory and its processes are terminated.
+//! Memory is transferred too if the sandbox's kernel can save it. If that fails, so does the move. Unless the drain
+//! is strict, the next attempt transfers only the disk.
 //!
 //! A volume moves atomically with the running sandboxes that mount it.
 //!
 //! If anything fails before the move is committed, the sandbox resumes here.
 
+mod descriptions;
 mod transfer;
 
 use std::collections::BTreeSet;
@@ -18,13 +19,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use atoll_api::ids::{NodeId, SandboxId};
-use atoll_api::sandbox::{Desired, Phase};
+use atoll_api::sandbox::Desired;
 use atoll_consensus::moves::{Drain, MoveSupport};
-use atoll_consensus::state::region::{RegionState, SandboxRecord};
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamHeader, call, read_message, respond};
-use atoll_ops::volume_names::strip_volume_prefix;
+use atoll_ops::cluster::DrainNode;
 use atoll_ops::{DrainStep, MovedSandbox};
 use atoll_runtime::{Incarnation, RuntimeError};
 use atoll_store::replicator::Replicator;
@@ -32,6 +32,7 @@ use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
+use self::descriptions::{describe_restarted, describe_restarting, describe_unmovable};
 use super::Owner;
 use crate::membership::peers::Peers;
 
@@ -45,6 +46,8 @@ const MAX_REQUEST_BYTES: usize = 1024;
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 struct DrainRequest {
     dry_run: bool,
+    #[serde(default)]
+    strict: bool,
     /// A specific sandbox and target, instead of the next sandbox and any node. Sent only to nodes that
     /// support the field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -60,18 +63,18 @@ pub struct Mover {
     pub replicator: Replicator,
     /// Serializes moves. Holds the last sandbox attempted, so that the others are tried first if it failed.
     pub cursor: Arc<Mutex<Option<SandboxId>>>,
-    /// Sandboxes that failed to move with their memory. The next attempt transfers only the disk.
-    pub disk_only: parking_lot::Mutex<BTreeSet<SandboxId>>,
+    pub failed_with_memory: parking_lot::Mutex<BTreeSet<SandboxId>>,
 }
 
 /// Moves the next sandbox of a node, which may be this one. The error is for the operator.
 pub fn move_next<'a>(
     local: &'a LocalMover,
     link: &'a dyn Link,
-    node_id: NodeId,
-    dry_run: bool,
+    DrainNode { node_id, dry_run, strict }: DrainNode,
 ) -> BoxFuture<'a, Result<DrainStep, String>> {
-    Box::pin(async move { request_step(local, link, node_id, DrainRequest { dry_run, only: None }).await })
+    Box::pin(
+        async move { request_step(local, link, node_id, DrainRequest { dry_run, strict, only: None }).await },
+    )
 }
 
 /// Moves an unmounted volume. The error is a message for the user.
@@ -83,9 +86,14 @@ pub fn move_volume<'a>(
     to: NodeId,
 ) -> BoxFuture<'a, Result<(), String>> {
     Box::pin(async move {
-        request_step(local, link, from, DrainRequest { dry_run: false, only: Some((volume, to)) })
-            .await
-            .map(drop)
+        request_step(
+            local,
+            link,
+            from,
+            DrainRequest { dry_run: false, strict: false, only: Some((volume, to)) },
+        )
+        .await
+        .map(drop)
     })
 }
 
@@ -113,7 +121,7 @@ pub fn serve_drain(local: &LocalMover, mut stream: ByteStream) -> BoxFuture<'_, 
 impl Mover {
     async fn step(
         local: &LocalMover,
-        DrainRequest { dry_run, only }: DrainRequest,
+        DrainRequest { dry_run, strict, only }: DrainRequest,
     ) -> Result<DrainStep, String> {
         let mover = local.get().ok_or("the node is still starting")?;
         let cursor = tokio::time::timeout(STEP_TIMEOUT, Arc::clone(&mover.cursor).lock_owned());
@@ -124,39 +132,47 @@ impl Mover {
         }
         let mut support = mover.owner.cluster.read(MoveSupport::of);
         support.groups &= requested.is_none();
-        let (next, drain, unmovable, volumes_left, mut only_here) = mover.owner.region.read(|state| {
-            let mut drain = Drain::of(state, mover.owner.me, support);
-            let unmovable = describe_unmovable(state, mover.owner.me, &drain.movable);
-            let next = requested.or_else(|| drain.next_after(*cursor)).filter(|_| !dry_run);
-            let next = next.and_then(|id| {
-                Some((id, state.sandboxes.get(&id)?.name.clone(), drain.take(state, id, support)?))
+        let (next, drain, unmovable, restarting, volumes_left, mut only_here) =
+            mover.owner.region.read(|state| {
+                let mut drain = Drain::of(state, mover.owner.me, support);
+                let unmovable = describe_unmovable(state, mover.owner.me, &drain.movable, support);
+                let restarting = describe_restarting(state, &drain.movable);
+                let next = requested.or_else(|| drain.next_after(*cursor)).filter(|_| !dry_run);
+                let next = next.and_then(|id| {
+                    Some((id, state.sandboxes.get(&id)?.name.clone(), drain.take(state, id, support)?))
+                });
+                let volumes =
+                    drain.movable.iter().filter_map(|id| state.sandboxes.get(id).filter(|it| it.is_volume()));
+                let volumes_left = volumes.count() as u32;
+                (next, drain, unmovable, restarting, volumes_left, state.lost_if_removed(mover.owner.me))
             });
-            let volumes =
-                drain.movable.iter().filter_map(|id| state.sandboxes.get(id).filter(|it| it.is_volume()));
-            let volumes_left = volumes.count() as u32;
-            (next, drain, unmovable, volumes_left, state.lost_if_removed(mover.owner.me))
-        });
         let moved = match next {
             None => {
                 only_here.extend(mover.unsaved(&drain.movable).await);
                 None
             }
-            Some((sandbox_id, name, plan)) => {
+            Some((sandbox_id, name, mut plan)) => {
+                plan.can_move_memory &= strict || !mover.failed_with_memory.lock().contains(&sandbox_id);
                 *cursor = Some(sandbox_id);
                 // Run in a separate task, so that a cancelled request cannot leave the sandbox frozen.
                 let mover = Arc::clone(mover);
                 let task = tokio::spawn(async move {
                     let _guard = cursor;
-                    mover.transfer(sandbox_id, plan, to).await
+                    let (to, interruption_ms) = mover.transfer(sandbox_id, &plan, to).await?;
+                    Ok((
+                        to,
+                        interruption_ms,
+                        mover.owner.region.read(|state| describe_restarted(state, &plan)),
+                    ))
                 });
                 let moved = match tokio::time::timeout(STEP_TIMEOUT, task).await {
                     Ok(Ok(moved)) => moved,
                     Ok(Err(error)) => Err(error.to_string()),
                     Err(_) => Err("timed out".to_owned()),
                 };
-                let (to, interruption_ms) =
+                let (to, interruption_ms, restarted) =
                     moved.map_err(|reason| format!("cannot move {name} ({sandbox_id}): {reason}"))?;
-                Some(MovedSandbox { sandbox_id, name, to, interruption_ms })
+                Some(MovedSandbox { sandbox_id, name, to, interruption_ms, restarted })
             }
         };
         let only_here_names = mover.owner.region.read(|state| {
@@ -169,6 +185,7 @@ impl Mover {
             volumes_left,
             staying: drain.staying,
             unmovable,
+            restarting,
             only_here: only_here.len() as u32,
             only_here_names,
         })
@@ -210,24 +227,4 @@ impl Mover {
         }
         unsaved
     }
-}
-
-/// Names the sandboxes and volumes that a shutdown of this machine would interrupt, and says why they stay.
-fn describe_unmovable(state: &RegionState, owner: NodeId, movable: &BTreeSet<SandboxId>) -> Vec<String> {
-    let active = state.assignments(owner).filter(|(sandbox_id, record)| {
-        let should_run = matches!(record.desired, Desired::Running | Desired::Paused)
-            && !matches!(record.phase, Phase::Failed { .. });
-        (should_run || record.phase == Phase::Running)
-            && record.warm_pool().is_none()
-            && !movable.contains(sandbox_id)
-    });
-    let describe = |(sandbox_id, record): (SandboxId, &SandboxRecord)| {
-        let (kind, group_reason) = match record.is_volume() {
-            true => ("volume", "a sandbox that mounts it cannot move"),
-            false => ("sandbox", "it mounts a volume that cannot move"),
-        };
-        let reason = state.move_blocker(sandbox_id, record).unwrap_or(group_reason);
-        format!("{kind} {} ({sandbox_id}): {reason}", strip_volume_prefix(&record.name))
-    };
-    active.take(MAX_NAMES).map(describe).collect()
 }

@@ -317,6 +317,7 @@ pub fn healthy_cluster(op: &ClusterOp) -> OpResponse {
                 name: "mine".into(),
                 to: *node_id,
                 interruption_ms: 400,
+                restarted: Vec::new(),
             };
             OpResponse::Drain(DrainStep {
                 moved: Some(moved),
@@ -324,6 +325,7 @@ pub fn healthy_cluster(op: &ClusterOp) -> OpResponse {
                 volumes_left: 0,
                 staying: 1,
                 unmovable: vec!["sandbox linked: it is paused".into()],
+                restarting: Vec::new(),
                 only_here: 1,
                 only_here_names: vec!["linked".into()],
             })

@@ -188,7 +188,7 @@ fn route_cases() -> Vec<RouteCase> {
         ("GET", "/api/cluster/diagnostics".into(), Value::Null, 200, Some(cluster::DiagnoseCluster {}.into()), ""),
         ("GET", "/api/cluster/replication".into(), json!(null), 200, Some(cluster::CheckReplication { leaving: None, evacuate: false }.into()), ""),
         ("POST", format!("/api/cluster/nodes/{}/evacuate", NodeId(6)), json!({}), 200, Some(cluster::CheckReplication { leaving: Some(NodeId(6)), evacuate: true }.into()), ""),
-        ("POST", format!("/api/cluster/nodes/{}/drain", NodeId(6)), json!({"dryRun": true}), 200, Some(cluster::DrainNode { node_id: NodeId(6), dry_run: true }.into()), ""),
+        ("POST", format!("/api/cluster/nodes/{}/drain", NodeId(6)), json!({"dryRun": true}), 200, Some(cluster::DrainNode { node_id: NodeId(6), dry_run: true, strict: false }.into()), ""),
         ("GET", "/api/runners?regionId=eu".to_owned(), Value::Null, 200, Some(cluster::ClusterStatus {}.into()), "List[Runner]"),
         ("GET", format!("/api/runners/{}", NodeId(6)), Value::Null, 200, Some(cluster::ClusterStatus {}.into()), "Runner"),
         ("PATCH", format!("/api/runners/{}/scheduling", NodeId(6)), json!({"unschedulable": true}), 200, Some(cluster::ClusterStatus {}.into()), "Runner"),

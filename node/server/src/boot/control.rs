@@ -290,7 +290,7 @@ impl Control {
             peers: replicas.peers.clone(),
             replicator: self.replicator.clone(),
             cursor: Arc::default(),
-            disk_only: Default::default(),
+            failed_with_memory: Default::default(),
         };
         let _ = replicas.streams.moves.set(Arc::new(moves));
         let (cluster, grants) = (replicas.cluster.clone(), replicas.grants.clone());

@@ -21,6 +21,7 @@
 //! - SetEgress precedes a start or resume, and runs when the egress rules of a serving sandbox change.
 //! - Resize comes next if the resources have changed and the sandbox is stopped, serving or frozen, unless it
 //!   must first be paused, stopped or removed. See `reconcile/resizing.rs`.
+//! - A paused sandbox that arrives from another node is created with its memory, which leaves it frozen.
 //! - A sandbox that cannot resume from its memory is cold-started, and this is reported.
 //! - A sandbox claimed from a warm pool is unreachable until it receives its user and environment (Identify).
 //!   A sandbox whose secrets or services have changed also receives them, but keeps serving.
@@ -219,13 +220,17 @@ impl Reconciler {
         now: Option<Instant>,
     ) -> Option<Kind> {
         let copy = || slot.capturing.due().or_else(|| slot.checkpointing.due(now?));
+        let has_memory_image = || self.assignment_of(incarnation).is_some_and(|it| it.memory.is_some());
         let kind = match (slot.container, self.goal(incarnation, slot)) {
             (_, Goal::AsIs) => return None,
-            (Container::Absent, Goal::Gone | Goal::Archived | Goal::Down | Goal::Frozen) => return None,
+            (Container::Absent, Goal::Gone | Goal::Archived | Goal::Down) => return None,
+            (Container::Absent, Goal::Frozen) if !has_memory_image() => return None,
             (Container::Stopped, Goal::Down | Goal::Frozen) => slot.resizing.due().or_else(copy)?,
             (_, Goal::Gone | Goal::Archived) => Kind::Remove,
-            (Container::Absent, Goal::Serving) if slot.image == ImageStatus::Missing => Kind::Provide,
-            (Container::Absent, Goal::Serving) => Kind::Create,
+            (Container::Absent, Goal::Serving | Goal::Frozen) if slot.image == ImageStatus::Missing => {
+                Kind::Provide
+            }
+            (Container::Absent, Goal::Serving | Goal::Frozen) => Kind::Create,
             (Container::Uncertain, Goal::Serving | Goal::Frozen | Goal::Down) => Kind::Stop,
             (Container::Stopped | Container::Serving | Container::Frozen, Goal::Serving)
                 if self.is_egress_stale(incarnation, slot) =>
@@ -281,7 +286,7 @@ impl Reconciler {
             Desired::Running if slot.failed_at(assignment.desired_version).is_some() => {
                 if slot.may_have_memory() { Goal::Frozen } else { Goal::Down }
             }
-            Desired::Running if self.migrating.contains(&incarnation) => Goal::AsIs,
+            Desired::Running | Desired::Paused if self.migrating.contains(&incarnation) => Goal::AsIs,
             Desired::Running => Goal::Serving,
             Desired::Paused if slot.failed_at(assignment.desired_version).is_some() => Goal::AsIs,
             Desired::Paused => Goal::Frozen,

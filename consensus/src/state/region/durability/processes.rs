@@ -6,6 +6,19 @@ use atoll_api::termination::{Termination, TerminationReason};
 use crate::state::region::SandboxRecord;
 
 impl SandboxRecord {
+    /// Returns why the sandbox's memory cannot be saved, so that a move or a reboot ends its processes.
+    pub fn memory_blocker(&self) -> Option<&'static str> {
+        if self.is_volume() || !self.isolation().saves_memory() {
+            Some("it does not run on gVisor")
+        } else if self.spec.docker {
+            Some("it runs Docker")
+        } else if self.phase == Phase::Paused && self.stop_reason.is_some() {
+            Some("its pause did not save its memory")
+        } else {
+            None
+        }
+    }
+
     /// Returns whether the sandbox can write to files that a rollback does not restore. Processes from an older
     /// checkpoint would overwrite the newer contents of those files.
     pub fn writes_outside_its_disk(&self) -> bool {

@@ -265,6 +265,10 @@ impl RegionState {
         }
         let transitional_phase = transitional_phase(desired, &record.phase);
         self.update_record(sandbox_id, |record| {
+            // A paused sandbox that has just moved may not have imported its memory yet.
+            if (record.desired, desired) != (Desired::Paused, Desired::Running) {
+                record.storage.memory = None;
+            }
             record.desired = desired;
             record.desired_version = record.desired_version.saturating_add(1);
             record.replace_missing_disk(now_ms);
@@ -272,7 +276,6 @@ impl RegionState {
             if desired == Desired::Stopped {
                 record.record_termination(reason, now_ms);
             }
-            record.storage.memory = None;
             if !matches!(record.phase, Phase::Pending | Phase::Lost) {
                 record.phase = transitional_phase;
             }

@@ -1,4 +1,4 @@
-//! Planned moves of running sandboxes and volumes to another node.
+//! Planned moves of running or paused sandboxes and volumes to another node.
 
 use std::collections::BTreeSet;
 
@@ -19,6 +19,16 @@ pub struct Move {
     pub checkpoint: SavedDisk,
     /// The memory image to resume from.
     pub memory: Option<String>,
+    /// The [`SandboxRecord::paused_version`] that the owner has read. Requires [`crate::Feature::PausedMoves`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub paused_version: Option<u64>,
+}
+
+impl SandboxRecord {
+    /// Returns the `desired_version` of a paused sandbox, which identifies its saved memory.
+    pub fn paused_version(&self) -> Option<u64> {
+        (self.desired == Desired::Paused).then_some(self.desired_version)
+    }
 }
 
 impl RegionState {
@@ -56,10 +66,11 @@ impl RegionState {
 
     /// Returns why the sandbox itself cannot move now, regardless of its volumes.
     pub fn move_blocker(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> Option<&'static str> {
-        if record.desired == Desired::Paused {
-            Some("it is paused")
-        } else if record.desired != Desired::Running || record.phase != Phase::Running {
-            Some("it is starting or stopping")
+        if !matches!(
+            (record.desired, &record.phase),
+            (Desired::Running, Phase::Running) | (Desired::Paused, Phase::Paused)
+        ) {
+            Some("it is starting, pausing or stopping")
         } else if record.warm_pool().is_some() {
             Some("it belongs to a warm pool")
         } else if !record.storage.captures.is_empty() {
@@ -106,6 +117,12 @@ impl RegionState {
             usage = usage.plus(NodeUsage::of(record.spec.resources, Desired::Running));
         }
         movable?;
+        if moves.iter().any(|each| {
+            self.sandboxes.get(&each.sandbox_id).and_then(SandboxRecord::paused_version)
+                != each.paused_version
+        }) {
+            return Err(RegionRejection::InTransition);
+        }
         self.check_capacity(first.placement.node_id, usage)?;
         for Move { sandbox_id, placement, checkpoint, memory, .. } in moves {
             self.update_record(sandbox_id, |record| {

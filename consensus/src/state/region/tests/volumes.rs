@@ -177,6 +177,7 @@ fn a_volume_moves_only_together_with_its_running_users() {
             placement: at(2, 2),
             checkpoint: held_by(&[1, 2]),
             memory: None,
+            paused_version: None,
         });
         RegionCommand::MoveGroup { moves: moves.collect(), now_ms: NOW_MS }
     };

@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use atoll_api_rest::{Cluster, DrainStep, ReplicationStatus};
+use atoll_api_rest::{Cluster, DrainNode, DrainStep, ReplicationStatus};
 use atoll_consensus::Feature;
 use reqwest::Method;
 use serde_json::json;
 
-use super::nodes::{Node, drain, drain_step};
+use super::nodes::{Node, drain_step, move_sandboxes};
 use super::object_lists::{list, list_disks_at_risk, list_objects};
 use crate::args::NodeArgs;
 use crate::client::Client;
@@ -20,12 +20,12 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Drains a node, waits until its data is replicated without it, and removes it.
 pub async fn leave(args: &NodeArgs, force: bool) -> Result<()> {
-    drain(args, false).await?;
+    move_sandboxes(args, !force).await?;
     let client = Client::new(&args.api)?;
     let Node { id, name, .. } = Node::find(&client, &args.node).await?;
     let (mut min_remaining, mut progressed_at) = (usize::MAX, Instant::now());
     loop {
-        let step = drain_step(&client, &id, true).await?;
+        let step = drain_step(&client, &id, DrainNode { dry_run: true, strict: false }).await?;
         let status = evacuate(&client, &id, args.dry_run).await?;
         let listed = list_unsaved(&step) + &list_objects(&status);
         if args.dry_run {
@@ -41,7 +41,7 @@ pub async fn leave(args: &NodeArgs, force: bool) -> Result<()> {
         let remaining = step.only_here as usize + status.under_replicated + status.unreachable_regions.len();
         if step.left > 0 {
             // A user has started a sandbox since the drain.
-            drain(args, false).await?;
+            move_sandboxes(args, !force).await?;
         } else if remaining == 0 {
             break;
         } else if remaining < min_remaining {

@@ -6,7 +6,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use atoll_api::ids::NodeId;
 use atoll_api::isolation::Isolation;
-use atoll_api_rest::{Cluster, ClusterWarning, DrainStep, MovedSandbox, ReplicationStatus, Severity};
+use atoll_api_rest::{
+    Cluster, ClusterWarning, DrainNode, DrainStep, MovedSandbox, ReplicationStatus, Severity,
+};
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -46,9 +48,9 @@ const MIN_RETRIES: u32 = 5;
 const MAX_RETRIES: u32 = 50;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-pub(super) async fn drain_step(client: &Client, node_id: &str, dry_run: bool) -> Result<DrainStep> {
+pub(super) async fn drain_step(client: &Client, node_id: &str, request: DrainNode) -> Result<DrainStep> {
     let path = format!("/cluster/nodes/{node_id}/drain");
-    let response = client.send(Method::POST, &path, Some(json!({ "dryRun": dry_run }))).await?;
+    let response = client.send(Method::POST, &path, Some(json!(request))).await?;
     serde_json::from_value(response).context("cannot parse the drain response")
 }
 
@@ -57,31 +59,41 @@ fn is_drained(step: &DrainStep) -> bool {
     step.staying == 0 && step.unmovable.is_empty()
 }
 
-fn report_unmovable(node: &str, step: &DrainStep, strict: bool) -> Result<()> {
+fn report_unmovable(step: &DrainStep) {
     for description in &step.unmovable {
         eprintln!("warning: cannot move {}", sanitize(description));
     }
     if step.staying as usize > step.unmovable.len() {
         eprintln!("warning: {} running sandboxes cannot move", step.staying);
     }
+}
+
+pub async fn drain(args: &NodeArgs, strict: bool) -> Result<()> {
+    let last = move_sandboxes(args, strict).await?;
     ensure!(
-        !strict || is_drained(step),
-        "{node} has sandboxes or volumes that cannot move; stop those sandboxes and drain the node again"
+        !strict || is_drained(&last),
+        "{} has sandboxes or volumes that cannot move; stop those sandboxes and drain the node again",
+        args.node
     );
     Ok(())
 }
 
-pub async fn drain(args: &NodeArgs, strict: bool) -> Result<()> {
+/// Cordons a node and moves what can move. Returns the last step, which describes the rest.
+pub(super) async fn move_sandboxes(args: &NodeArgs, strict: bool) -> Result<DrainStep> {
     let client = Client::new(&args.api)?;
     let nodes = Node::list(&client).await?;
     let Node { id, name, .. } = Node::find_in(&nodes, &args.node)?;
-    let step = async |dry_run: bool| drain_step(&client, id, dry_run).await;
+    let step = async |dry_run: bool| drain_step(&client, id, DrainNode { dry_run, strict }).await;
     let plan = step(true).await?;
     let (mut remaining, volumes) = (plan.left, plan.volumes_left);
     let sandboxes = remaining.saturating_sub(volumes);
     print_line(format_args!("{name} has {sandboxes} running sandboxes and {volumes} volumes to move"));
+    for description in &plan.restarting {
+        eprintln!("warning: a move ends the processes of {}", sanitize(description));
+    }
     if args.dry_run {
-        return report_unmovable(name, &plan, strict);
+        report_unmovable(&plan);
+        return Ok(plan);
     }
     client.send(Method::PUT, &format!("/cluster/nodes/{id}/cordon"), None).await?;
     let (mut failures, mut reported) = (0, BTreeSet::new());
@@ -89,17 +101,25 @@ pub async fn drain(args: &NodeArgs, strict: bool) -> Result<()> {
         match step(false).await {
             Ok(DrainStep { moved: Some(moved), left: still_remaining, .. }) => {
                 remaining = still_remaining;
-                let MovedSandbox { id, name, runner_id, interruption_ms } = moved;
+                let MovedSandbox { id, name, runner_id, interruption_ms, restarted } = moved;
                 let destination = Node::find_in(&nodes, &runner_id).map_or(&runner_id, |node| &node.name);
                 print_line(format_args!(
                     "{name} ({id}) moved to {destination} with {interruption_ms} ms of downtime; {remaining} left"
                 ));
+                for description in &restarted {
+                    eprintln!("warning: the move ended the processes of {}", sanitize(description));
+                }
+                ensure!(
+                    !strict || restarted.is_empty(),
+                    "the drain was stopped to protect the other sandboxes, and the node stays cordoned"
+                );
                 failures = 0;
             }
             Ok(last) => {
                 let state = if is_drained(&last) { "drained" } else { "partly drained" };
                 print_line(format_args!("{name} is {state} and takes no new sandboxes"));
-                return report_unmovable(name, &last, strict);
+                report_unmovable(&last);
+                return Ok(last);
             }
             Err(error) => {
                 if reported.insert(format!("{error:#}")) {

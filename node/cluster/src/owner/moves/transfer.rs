@@ -8,15 +8,15 @@ use atoll_common::clock::now_ms;
 use atoll_consensus::moves::{Handover, MovePlan, barrier};
 use atoll_consensus::state::region::{Move, RegionOutcome, SandboxRecord};
 use atoll_reconciler::{MigrationScope, Released};
-use atoll_runtime::{CommittedImage, Incarnation};
+use atoll_runtime::Incarnation;
 use tracing::{info, warn};
 
 use super::Mover;
 
 /// Time limit from freezing the sandbox until the move is committed.
 const HANDOFF_TIMEOUT: Duration = Duration::from_secs(20);
-/// Time limit for transferring the memory image.
-const MEMORY_TRANSFER_TIMEOUT: Duration = Duration::from_secs(8);
+/// The limit for a move with memory, which may be several gigabytes.
+const MEMORY_HANDOFF_TIMEOUT: Duration = Duration::from_secs(120);
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -28,14 +28,12 @@ impl Mover {
     pub(super) async fn transfer(
         &self,
         sandbox_id: SandboxId,
-        plan: MovePlan,
+        plan: &MovePlan,
         to: Option<NodeId>,
     ) -> Result<(NodeId, u64), String> {
-        let to = to.or_else(|| self.choose_target(&plan)).ok_or("no other node has capacity for it")?;
-        let contents = match plan.can_move_memory && !self.disk_only.lock().remove(&sandbox_id) {
-            true => MigrationScope::DiskAndMemory,
-            false => MigrationScope::Disk,
-        };
+        let to = to.or_else(|| self.choose_target(plan)).ok_or("no other node has capacity for it")?;
+        let has_memory = plan.members.iter().any(|(_, record)| plan.moves_memory_of(record));
+        let limit = if has_memory { MEMORY_HANDOFF_TIMEOUT } else { HANDOFF_TIMEOUT };
         for (_, record) in &plan.members {
             if let Some(saved) = &record.storage.last_restore_point {
                 self.replicator.prepare_start(to, &saved.image).await?;
@@ -43,19 +41,19 @@ impl Mover {
         }
 
         let started = Instant::now();
-        let committed =
-            tokio::time::timeout(HANDOFF_TIMEOUT, self.freeze_and_commit(&plan, to, contents)).await;
+        let committed = tokio::time::timeout(limit, self.freeze_and_commit(plan, to)).await;
         if let Err(reason) = committed.unwrap_or_else(|_| Err("the move timed out".to_owned()))
             && self.resume_unmoved(&plan.members).await
         {
             warn!(%sandbox_id, reason, "sandbox move failed");
-            if contents == MigrationScope::DiskAndMemory {
-                self.disk_only.lock().insert(sandbox_id);
+            if has_memory {
+                self.failed_with_memory.lock().insert(sandbox_id);
             }
             return Err(reason);
         }
+        self.failed_with_memory.lock().remove(&sandbox_id);
         for (id, _) in &plan.members {
-            self.wait_until_running(*id, to).await?;
+            self.wait_until_settled(*id, to).await?;
         }
         let interruption_ms = started.elapsed().as_millis() as u64;
         info!(%sandbox_id, %to, interruption_ms, "handed over");
@@ -67,14 +65,14 @@ impl Mover {
         self.owner.region.read(|state| plan.target(state, &loads))
     }
 
-    async fn freeze_and_commit(
-        &self,
-        plan: &MovePlan,
-        to: NodeId,
-        contents: MigrationScope,
-    ) -> Result<(), String> {
+    async fn freeze_and_commit(&self, plan: &MovePlan, to: NodeId) -> Result<(), String> {
         let mut moves = Vec::new();
         for (sandbox_id, record) in &plan.members {
+            let contents = if plan.moves_memory_of(record) {
+                MigrationScope::DiskAndMemory
+            } else {
+                MigrationScope::Disk
+            };
             moves.push(self.freeze_and_send(*sandbox_id, record, to, contents).await?);
         }
         let command = self.owner.region.read(|state| plan.commit(state, moves, now_ms()));
@@ -98,10 +96,10 @@ impl Mover {
             .ok_or("some nodes do not support restore points yet")?;
         let incarnation = Incarnation { sandbox_id, generation: record.placement.generation };
         let Released { disk, memory } = self.owner.runner.release(incarnation, &policy, contents).await?;
-        let memory = match memory {
-            Some(memory) => self.send_memory(sandbox_id, to, memory).await,
-            None => None,
-        };
+        let memory = memory.map(|image| image.reference);
+        if let Some(image) = &memory {
+            self.replicator.prepare(to, image).await?;
+        }
         let disk = disk.map(|taken| (taken.image.reference, taken.image.bytes));
         if let Some((image, _)) = &disk {
             self.replicator.prepare_start(to, image).await?;
@@ -130,21 +128,7 @@ impl Mover {
         has_resumed
     }
 
-    /// Sends the memory image, and returns its name if the target received it in time.
-    async fn send_memory(&self, sandbox_id: SandboxId, to: NodeId, memory: CommittedImage) -> Option<String> {
-        let sent =
-            tokio::time::timeout(MEMORY_TRANSFER_TIMEOUT, self.replicator.prepare(to, &memory.reference))
-                .await;
-        match sent.unwrap_or_else(|_| Err("the move timed out".to_owned())) {
-            Ok(()) => Some(memory.reference),
-            Err(reason) => {
-                warn!(%sandbox_id, bytes = memory.bytes, reason, "moving the sandbox without its memory");
-                None
-            }
-        }
-    }
-
-    async fn wait_until_running(&self, sandbox_id: SandboxId, to: NodeId) -> Result<(), String> {
+    async fn wait_until_settled(&self, sandbox_id: SandboxId, to: NodeId) -> Result<(), String> {
         let mut changes = self.owner.region.changes();
         let running = async {
             loop {
@@ -154,7 +138,7 @@ impl Mover {
                     (record.placement.node_id == to).then(|| record.phase.clone())
                 });
                 match phase {
-                    Some(Phase::Running) => return Ok(()),
+                    Some(Phase::Running | Phase::Paused | Phase::Stopped) => return Ok(()),
                     Some(Phase::Failed { reason }) => {
                         return Err(format!("it failed to start on the new node: {reason}"));
                     }

@@ -193,13 +193,14 @@ pub(crate) async fn drain_node(
     path: PathParams,
     Body(body): Body<DrainNode>,
 ) -> Result<Json<DrainStep>, ApiError> {
-    let op = ops::DrainNode { node_id: node_id(&path)?, dry_run: body.dry_run };
+    let op = ops::DrainNode { node_id: node_id(&path)?, dry_run: body.dry_run, strict: body.strict };
     let step = requester.perform(op).await?;
     let moved = step.moved.map(|moved| MovedSandbox {
         id: moved.sandbox_id,
         name: moved.name,
         runner_id: moved.to.to_string(),
         interruption_ms: moved.interruption_ms,
+        restarted: moved.restarted,
     });
     Ok(Json(DrainStep {
         moved,
@@ -207,6 +208,7 @@ pub(crate) async fn drain_node(
         volumes_left: step.volumes_left,
         staying: step.staying,
         unmovable: step.unmovable,
+        restarting: step.restarting,
         only_here: step.only_here,
         only_here_names: step.only_here_names,
     }))

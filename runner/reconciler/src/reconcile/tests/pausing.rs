@@ -83,6 +83,18 @@ fn migrated_sandbox_restores_memory_or_cold_starts() {
 }
 
 #[test]
+fn paused_sandbox_arrives_without_running() {
+    let mut harness = Harness::new();
+    harness.assign(1, 1, Desired::Stopped, Phase::Pending);
+    harness.assignments.get_mut(&sandbox(1)).unwrap().memory = Some("memory".into());
+
+    harness.set_desired(1, Desired::Paused).ok(1);
+
+    assert_eq!(harness.operations(), ["Recall g1"]);
+    assert_eq!(harness.reports().last(), Some(&ReportKind::Phase(Phase::Paused)));
+}
+
+#[test]
 fn stop_or_delete_cancels_pause() {
     for desired in [Desired::Stopped, Desired::Deleted] {
         let mut harness = Harness::new();
