@@ -236,7 +236,7 @@ fn stopped_page(state: &str) -> String {
     document(
         &format!("This sandbox is {}", escape_html(state)),
         "<p>Start the sandbox in the dashboard or with <code>atoll sandbox start SANDBOX</code>, and load this \
-         page again.</p><p>A sandbox stops when it is idle for its auto-stop interval. With the label \
+         page again.</p><p><code>atoll sandbox info SANDBOX</code> shows why it stopped. With the label \
          <code>atoll/wake-on-request=true</code>, a request to this address starts it again.</p>",
     )
 }

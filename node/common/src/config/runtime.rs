@@ -111,7 +111,8 @@ pub struct RuntimeConfig {
     /// Number of prepared slots of the embedded runtime (namespaces, cgroup, network, empty disk). A burst of up to this many creates is as
     /// fast as a single one. Each takes about 1 MB of memory.
     pub parked: usize,
-    /// What happens to running sandboxes when the machine reboots: `"stop"` leaves them stopped, `"start"` starts them again.
+    /// What happens to running sandboxes that are still on the machine when it reboots. `"auto"` resumes saved processes and restarts
+    /// sandboxes with services or an entrypoint, `"start"` also restarts the others, and `"stop"` leaves all of them stopped.
     pub after_restart: AfterRestart,
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use atoll_api::runner::RunnerSpec;
+use atoll_api::sandbox::Volumes;
 use atoll_runtime::{Exit, Found, Incarnation};
 
 use crate::assignment::{Assignment, CaptureRequest, Captured, CheckpointPolicy, CheckpointTaken, Report};
@@ -238,9 +239,24 @@ pub struct Counts {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum AfterRestart {
-    /// Leave them stopped and report the reason.
+    /// Resume those whose memory was saved, and restart those that have services or an entrypoint.
     #[default]
+    Auto,
+    /// Leave them stopped and report the reason.
     Stop,
-    /// Restart them. Paused sandboxes are left stopped, because their memory is lost.
+    /// Resume or restart them.
     Start,
+}
+
+impl AfterRestart {
+    /// Returns whether a sandbox that has lost its processes starts again.
+    pub(super) fn restarts(self, spec: &RunnerSpec) -> bool {
+        match self {
+            // No client can start a volume.
+            _ if spec.volumes == Volumes::Itself => true,
+            AfterRestart::Auto => !spec.services.specs.is_empty() || !spec.entrypoint.is_empty(),
+            AfterRestart::Stop => false,
+            AfterRestart::Start => true,
+        }
+    }
 }

@@ -20,6 +20,7 @@ use crate::assignment::Assignment;
 pub(super) const IMAGE_GONE: &str = "the image was removed from the node while the sandbox was being made";
 pub(super) const RESTARTED: &str =
     "the machine that runs this sandbox was restarted; its files are kept, start it again";
+const REBOOTED: &str = "the sandbox was restarted from its files, because its machine was restarted";
 pub(super) const MEMORY_LOST: &str =
     "the paused sandbox was terminated and its memory is lost; its files are kept, start it again";
 
@@ -261,7 +262,12 @@ impl Slot {
         let Some(FoundState::Stopped { exit_code }) = self.found.take() else { return };
         let did_run = matches!(assignment.phase, Phase::Running | Phase::Paused | Phase::Resuming);
         match (restarted, assignment.desired) {
-            (Some(AfterRestart::Start), Desired::Running) if did_run => return,
+            (Some(policy), Desired::Running)
+                if did_run && policy.restarts(&assignment.spec) || assignment.phase == Phase::Lost =>
+            {
+                self.cold_start_reason = Some((TerminationReason::NodeRestarted, REBOOTED.to_owned()));
+                return;
+            }
             (Some(_), Desired::Running | Desired::Paused) if did_run => {
                 let reason = if assignment.phase == Phase::Running { RESTARTED } else { MEMORY_LOST };
                 return self.interrupt(assignment.desired_version, reason);

@@ -19,6 +19,7 @@ mod egress;
 mod fencing;
 mod image_fetch;
 mod pausing;
+mod reboots;
 mod resizing;
 
 struct Harness {
