@@ -24,6 +24,7 @@ mod raft;
 pub mod replicated;
 pub mod rpc;
 mod sessions;
+pub mod shutdown;
 #[cfg(feature = "simulation")]
 pub mod simulation;
 pub mod state;

@@ -214,6 +214,12 @@ pub enum NodeCommand {
         #[arg(long)]
         yes: bool,
     },
+    /// Make this machine's node and runner move or save their sandboxes when they are next stopped.
+    PrepareShutdown {
+        /// The configuration file.
+        #[arg(long, value_name = "FILE", default_value = SYSTEM_CONFIG)]
+        config: PathBuf,
+    },
     /// Stop placing new sandboxes on a node.
     Cordon(NodeArgs),
     /// Resume placing new sandboxes on a node.

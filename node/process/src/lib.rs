@@ -13,5 +13,6 @@ mod program_pages;
 pub mod runner;
 pub mod runtimes;
 pub mod service_manager;
+pub mod shutdown;
 
 pub use atoll_portable::signals;

@@ -1,7 +1,7 @@
 //! `atoll runner`: the small root process that manages this host's sandboxes for one node.
 //!
 //! It takes a lock, waits for the node's identity, adopts running sandboxes, listens, and reports readiness.
-//! Sandboxes keep running after it exits on SIGTERM.
+//! Sandboxes keep running after it exits on SIGTERM, unless a [`shutdown`] was announced.
 
 use std::fs::{DirBuilder, File, Permissions};
 use std::os::fd::AsFd;
@@ -27,7 +27,7 @@ use tracing::{error, info};
 use crate::low_ports;
 use crate::parent::{self, Parent};
 use crate::runtimes::{self, LoadDaemon};
-use crate::service_manager;
+use crate::{service_manager, shutdown};
 
 /// How often to check whether `cluster init` or `node join` has created this runner's node.
 const IDENTITY_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -69,6 +69,7 @@ pub fn run(
         let parent_watch = parent::watch(args.parent, &cancel)?;
         create_state_dir(&state_dir, node)?;
         let _lock = lock(&state_dir)?;
+        shutdown::withdraw(&config)?;
         let pid_file = state_dir.join("runner.pid");
         std::fs::write(&pid_file, std::process::id().to_string()).context("write the pid file")?;
 
@@ -91,7 +92,7 @@ async fn serve_node(
     // Adopt running sandboxes before the node queries them. If this fails, the node reports the problem and
     // retries.
     let prepared = cancel.run_until_cancelled(tokio::time::timeout(PREPARE_DEADLINE, runtime.prepare()));
-    let Some(prepared) = prepared.await else { return shut_down(&*runtime, parent, args).await };
+    let Some(prepared) = prepared.await else { return shut_down(config, &*runtime, parent, args).await };
     match prepared {
         Ok(Ok(())) => {}
         Ok(Err(problem)) => {
@@ -117,7 +118,7 @@ async fn serve_node(
 
     drop((socket, ports_socket, ports));
     let _ = std::fs::remove_file(config.memory_cgroup_link());
-    shut_down(&*runtime, parent, args).await
+    shut_down(config, &*runtime, parent, args).await
 }
 
 /// Lets the node measure the memory of sandboxes without polling the runner.
@@ -127,10 +128,14 @@ fn publish_memory_cgroup(runtime: &dyn Runtime, link: &Path) -> Result<()> {
     symlink(cgroup, link).with_context(|| format!("create {}", link.display()))
 }
 
-async fn shut_down(runtime: &dyn Runtime, parent: &Parent, args: &RunnerArgs) -> Result<()> {
+async fn shut_down(config: &Config, runtime: &dyn Runtime, parent: &Parent, args: &RunnerArgs) -> Result<()> {
     if parent.has_exited() && args.remove_with_parent {
         info!("removing every sandbox");
         return teardown(runtime).await;
+    }
+    if shutdown::is_announced(config) {
+        info!("the machine is shutting down; saving and stopping its sandboxes");
+        return runtime.halt(config.runtime.halt_mode()).await.context("stop this node's sandboxes");
     }
     info!("runner exiting; sandboxes keep running");
     Ok(())

@@ -21,6 +21,7 @@ use atoll_cluster::membership::removal::wait_until_removed;
 use atoll_cluster::membership::startup::{RESET_HINT, detect_removal};
 use atoll_common::config::{Config, Layout};
 use atoll_common::files::private_dir;
+use atoll_process::shutdown;
 use futures_util::future::LocalBoxFuture;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
@@ -99,6 +100,12 @@ pub fn run(
             reject_clients_until(&stop, listeners, &control).await;
             control.leave().await;
         } else {
+            if failure.is_none()
+                && shutdown::is_announced(config)
+                && let Some(mover) = replicas.streams.moves.get()
+            {
+                mover.evacuate().await;
+            }
             control.leave().await;
             listeners.close(&control).await;
         }

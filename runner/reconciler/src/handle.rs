@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::future::pending;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -121,6 +121,8 @@ pub struct Released {
     pub disk: Option<CheckpointTaken>,
     /// The memory image for [`Assignment::memory`].
     pub memory: Option<CommittedImage>,
+    /// See [`crate::ReportKind::Checkpointed`].
+    pub taken_at_ms: u64,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize)]
@@ -200,7 +202,8 @@ impl Runner {
             stopping.clone(),
             tasks.clone(),
         );
-        let last_boot = LastBoot::load(config.data_dir.join("boot-id"));
+        let boot_id_file = config.data_dir.join("boot-id");
+        let last_boot = LastBoot::load(boot_id_file.clone());
         tasks.spawn(actor.run(mounts.clone(), last_boot, config.after_restart));
         let (probe_operations, probe_mounts, stop) = (operations.clone(), mounts.clone(), stopping.clone());
         tasks.spawn(async move {
@@ -208,6 +211,7 @@ impl Runner {
                 .await
         });
         Ok(RunnerHandle {
+            boot_id_file: boot_id_file.into(),
             runtime,
             operations,
             mounts,
@@ -226,6 +230,7 @@ impl Runner {
 /// A cheaply cloneable handle. Dropping all handles stops the runner but leaves the sandboxes running.
 #[derive(Clone)]
 pub struct RunnerHandle {
+    boot_id_file: Arc<Path>,
     runtime: Arc<dyn Runtime>,
     operations: Operations,
     mounts: Mounts,
@@ -319,6 +324,7 @@ impl RunnerHandle {
             MigrationScope::Disk => self.runtime.pause(incarnation).await.map_err(text)?,
             MigrationScope::DiskAndMemory => self.operations.suspend(incarnation).await.map_err(text)?,
         }
+        let taken_at_ms = self.operations.chains.advance_time(incarnation, policy.restore_point_ms);
         let checkpoint = self.operations.checkpoint(incarnation, &precopied, Quiesce::Already).await;
         let checkpoint = checkpoint.map_err(|error| format!("its disk could not be read: {error:?}"))?;
         // If nothing changed after the pre-copy, that is the final checkpoint.
@@ -330,7 +336,7 @@ impl RunnerHandle {
                 Some(saved.map_err(text)?.ok_or("its memory could not be saved")?)
             }
         };
-        Ok(Released { disk, memory })
+        Ok(Released { disk, memory, taken_at_ms })
     }
 
     /// Requests an immediate checkpoint if the disk has changed since mark `since`. Returns whether it has
@@ -485,6 +491,11 @@ impl RunnerHandle {
     /// See [`Runtime::check`].
     pub async fn check(&self) -> Result<Vec<Finding>, RuntimeError> {
         self.runtime.check().await
+    }
+
+    /// Records that the sandboxes are about to be halted, so that the next start does not report them as failed.
+    pub fn record_shutdown(&self) {
+        LastBoot::record_shutdown(&self.boot_id_file);
     }
 
     /// Stops the runner and waits for its tasks. Sandboxes keep running, for a later runner to adopt.

@@ -1,7 +1,8 @@
 //! Detects whether the machine has rebooted since the runner last ran.
 
 use std::fs;
-use std::path::PathBuf;
+use std::io::Write;
+use std::path::{Path, PathBuf};
 
 use atoll_runtime::boot_id::BootId;
 
@@ -17,6 +18,16 @@ impl LastBoot {
     pub(crate) fn load(file: PathBuf) -> LastBoot {
         let recorded = BootId::read(&file).ok();
         LastBoot { file, current: BootId::current().ok(), recorded }
+    }
+
+    /// Makes the next start count as a reboot, also if the sandboxes were halted only to remove the package.
+    pub(crate) fn record_shutdown(file: &Path) {
+        // Writing in place works on a full disk. No boot has this ID.
+        let written =
+            fs::File::options().write(true).open(file).and_then(|mut file| file.write_all(&[b'0'; 32]));
+        if let Err(error) = written {
+            tracing::warn!(file = %file.display(), %error, "cannot record the shutdown");
+        }
     }
 
     /// Returns whether the machine has rebooted since the boot ID was recorded, or `false` if there is no

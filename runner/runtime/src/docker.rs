@@ -41,7 +41,9 @@ use crate::docker::host::HostFacts;
 use crate::image::{CommittedImage, Digest, Image};
 use crate::mount_dir::MountDir;
 use crate::namespace::{NamespaceHandle, Namespaces};
-use crate::runtime::{Exit, Finding, Found, FoundState, Incarnation, LayerTar, Runtime, RuntimeError};
+use crate::runtime::{
+    Exit, Finding, Found, FoundState, HaltMode, Incarnation, LayerTar, Runtime, RuntimeError,
+};
 
 /// Containers that a teardown removes concurrently.
 const TEARDOWN_CONCURRENCY: usize = 8;
@@ -614,6 +616,11 @@ impl Runtime for DockerRuntime {
 
     async fn check(&self) -> Result<Vec<Finding>, RuntimeError> {
         host::check(&self.config, &self.engine, &self.firewall).await
+    }
+
+    async fn halt(&self, _mode: HaltMode) -> Result<(), RuntimeError> {
+        // Docker stops its containers when its own service stops.
+        Ok(())
     }
 
     async fn teardown(&self) -> Result<(), RuntimeError> {

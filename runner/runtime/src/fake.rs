@@ -28,7 +28,9 @@ use crate::capabilities::{
 use crate::daemon_sample::DaemonSample;
 use crate::image::{Digest, Image};
 use crate::mount_dir::MountDir;
-use crate::runtime::{Exit, Finding, Found, FoundState, Incarnation, LayerTar, Runtime, RuntimeError};
+use crate::runtime::{
+    Exit, Finding, Found, FoundState, HaltMode, Incarnation, LayerTar, Runtime, RuntimeError,
+};
 
 /// Serves a port of every sandbox. It gets the raw stream; on [`DAEMON_PORT`] the preamble has been read and verified.
 pub type Handler = Arc<dyn Fn(Incarnation, TcpStream) -> BoxFuture<'static, ()> + Send + Sync>;
@@ -600,6 +602,13 @@ impl Runtime for FakeRuntime {
             Finding::Fault(format!("{operation:?} is set to {fault:?}"))
         };
         Ok(faults.iter().map(found).collect())
+    }
+
+    async fn halt(&self, _mode: HaltMode) -> Result<(), RuntimeError> {
+        for found in self.list().await? {
+            self.stop(found.incarnation, 0).await?;
+        }
+        Ok(())
     }
 
     async fn teardown(&self) -> Result<(), RuntimeError> {

@@ -38,6 +38,6 @@ pub use keyed_mutex::{AsyncKeyGuard, AsyncKeyedMutex};
 pub use layer_part::{LayerEvent, LayerPart, OBJECTS_PER_PART_MAX, ObjectId};
 pub use mount_dir::MountDir;
 pub use runtime::{
-    ByteStream, Exit, Finding, Found, FoundState, Incarnation, LayerTar, Runtime, RuntimeError,
+    ByteStream, Exit, Finding, Found, FoundState, HaltMode, Incarnation, LayerTar, Runtime, RuntimeError,
 };
 pub use uptime::uptime;

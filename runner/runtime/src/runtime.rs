@@ -160,8 +160,19 @@ pub trait Runtime: Send + Sync + 'static {
     /// Checks the runtime's requirements, such as the engine, images and free disk space, and returns
     /// findings for the operator. An error means that the checks could not run.
     async fn check(&self) -> Result<Vec<Finding>, RuntimeError>;
+    /// Ends the processes of all sandboxes before the machine shuts down, and keeps their disks. Only the runner
+    /// calls this, and exits afterwards.
+    async fn halt(&self, mode: HaltMode) -> Result<(), RuntimeError>;
     /// Removes all of this node's sandboxes and the resources that [`Runtime::prepare`] created.
     async fn teardown(&self) -> Result<(), RuntimeError>;
+}
+
+/// What [`Runtime::halt`] does with a running sandbox.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HaltMode {
+    /// Save its memory to disk if possible, and otherwise stop it.
+    Suspend,
+    Stop,
 }
 
 /// A problem reported by [`Runtime::check`]. The text describes it and how to fix it.

@@ -3,7 +3,9 @@
 use std::process::ExitCode;
 
 use anyhow::Result;
+use atoll_common::config::Config;
 use atoll_process::runtimes::LoadDaemon;
+use atoll_process::shutdown;
 
 use crate::args::{ClusterCommand, NodeCommand, TokenCommand};
 use crate::commands::{self, backup, cluster};
@@ -51,6 +53,7 @@ pub(super) async fn run_node(command: NodeCommand, daemon: LoadDaemon) -> Result
         NodeCommand::Cordon(node) => cluster::nodes::cordon(&node, true).await?,
         NodeCommand::Uncordon(node) => cluster::nodes::cordon(&node, false).await?,
         NodeCommand::Drain { node, strict } => cluster::nodes::drain(&node, strict).await?,
+        NodeCommand::PrepareShutdown { config } => shutdown::announce(&Config::load(&config)?)?,
         NodeCommand::Reset { config, yes } => reset::run(&config, yes, daemon).await?,
         NodeCommand::Start(_) | NodeCommand::Join(_) => unreachable!("main runs these commands"),
     }

@@ -251,10 +251,11 @@ impl RegionController {
             node_down_after_ms: self.node_down_after_ms,
             leader_since_ms: now_ms.saturating_sub(leader_for.as_millis() as u64),
         };
-        let cordoned: Cordoned = self.cluster.read(|state| {
+        let mut cordoned: Cordoned = self.cluster.read(|state| {
             let cordoned = state.nodes.iter().filter(|(_, node)| node.cordoned);
             cordoned.map(|(node_id, _)| *node_id).collect()
         });
+        cordoned.extend(self.peers.shutting_down());
         let mut commands = self.region.read(|state| {
             let mut commands = plan(state, &loads, &cordoned, now_ms, &config);
             commands.extend(plan_expiry(state, &clock));

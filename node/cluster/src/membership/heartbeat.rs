@@ -114,7 +114,11 @@ impl Heartbeats {
             }
             self.broadcast_activity(&mut sending);
             let load = (self.load)();
-            let load = Load { clock_ms: Some(self.peers.timer_clock().now_ms), ..load };
+            let load = Load {
+                clock_ms: Some(self.peers.timer_clock().now_ms),
+                shutdown: self.peers.own_shutdown(),
+                ..load
+            };
             self.peers.record_heartbeat(self.peers.me(), load);
             while sending.try_join_next().is_some() {}
             let relays = heartbeat_relays(&self.region, sender.was_granted.swap(false, Ordering::Relaxed));

@@ -9,6 +9,7 @@ use atoll_api_rest::HostResources;
 use atoll_common::clock::now_ms;
 use atoll_consensus::clock::TimerClock;
 use atoll_consensus::place::{NodeLoadView, Pressure, RuntimeFeatures, SILENT_AFTER_MS};
+use atoll_consensus::shutdown::ShutdownStage;
 use atoll_runtime::uptime;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -49,6 +50,9 @@ pub struct Load {
     /// The node's wall clock at the time of the heartbeat, in Unix milliseconds. Older releases omit this.
     #[serde(default)]
     pub clock_ms: Option<u64>,
+    /// Set while the node's machine is shutting down. Older releases omit this.
+    #[serde(default)]
+    pub shutdown: Option<ShutdownStage>,
 }
 
 impl Load {
@@ -104,11 +108,12 @@ pub struct Peers {
     me: NodeId,
     statuses: Mutex<BTreeMap<NodeId, PeerStatus>>,
     clock: Mutex<ClockMonitor>,
+    own_shutdown: Mutex<Option<ShutdownStage>>,
 }
 
 impl Peers {
     pub fn new(me: NodeId) -> Peers {
-        Peers { me, statuses: Mutex::default(), clock: Mutex::default() }
+        Peers { me, statuses: Mutex::default(), clock: Mutex::default(), own_shutdown: Mutex::default() }
     }
 
     pub fn me(&self) -> NodeId {
@@ -172,6 +177,34 @@ impl Peers {
             .iter()
             .filter(|(node_id, status)| **node_id != self.me && status.at.elapsed() < HEARTBEAT_GAP);
         recent.map(|(node_id, status)| (*node_id, status.gaps)).collect()
+    }
+
+    /// Sets the stage that this node's next heartbeats announce.
+    pub(crate) fn announce_shutdown(&self, stage: ShutdownStage) {
+        *self.own_shutdown.lock() = Some(stage);
+    }
+
+    pub(crate) fn own_shutdown(&self) -> Option<ShutdownStage> {
+        *self.own_shutdown.lock()
+    }
+
+    /// Returns the nodes whose last heartbeat has announced a shutdown, however old it is.
+    pub(crate) fn shutting_down(&self) -> Vec<NodeId> {
+        let statuses = self.statuses.lock();
+        statuses
+            .iter()
+            .filter(|(_, status)| status.load.shutdown.is_some())
+            .map(|(node_id, _)| *node_id)
+            .collect()
+    }
+
+    /// Returns the shutdown stage of this node and of each reachable peer.
+    pub(crate) fn shutdown_stages(&self) -> BTreeMap<NodeId, Option<ShutdownStage>> {
+        let (own, statuses) = ((self.me, self.own_shutdown()), self.statuses.lock());
+        let recent = statuses
+            .iter()
+            .filter(|(node_id, status)| **node_id != self.me && status.at.elapsed() < HEARTBEAT_GAP);
+        recent.map(|(node_id, status)| (*node_id, status.load.shutdown)).chain([own]).collect()
     }
 
     pub fn features(&self, node_id: NodeId) -> RuntimeFeatures {

@@ -70,11 +70,11 @@ impl LeaseController {
                     (true, true) => {
                         may_have_lease = true;
                         is_fenced = renew(&self, is_fenced).await;
+                        let (recorded, required) = self.grace_periods();
                         // Only now is it certain that the runner's earlier, extended lease has been replaced.
-                        let must_clear_grace_period =
-                            self.lease_sent.load(Ordering::Relaxed) && self.has_grace_period();
-                        if !is_fenced && (!has_promised || must_clear_grace_period) {
-                            self.propose_fence_promise(true, Duration::ZERO).await;
+                        let is_outdated = self.lease_sent.load(Ordering::Relaxed) && recorded != required;
+                        if !is_fenced && (!has_promised || is_outdated) {
+                            self.propose_fence_promise(true, required).await;
                         }
                     }
                     // Promise to fence only after the runner accepts a lease. Older runners do not support
@@ -100,7 +100,7 @@ impl LeaseController {
                     }
                 }
             }
-            if !is_fenced {
+            if !is_fenced && self.owner.peers.own_shutdown().is_none() {
                 self.extend_lease_for_restart().await;
             }
         })
@@ -121,10 +121,13 @@ impl LeaseController {
         result
     }
 
-    /// Returns whether the region state has a restart grace period for this node.
-    fn has_grace_period(&self) -> bool {
-        let me = self.owner.me;
-        self.owner.region.read(|state| state.nodes.get(&me).is_some_and(|node| node.away_ms > 0))
+    /// Returns this node's grace period in the region state, and the one that shutdowns in the region require.
+    fn grace_periods(&self) -> (Duration, Duration) {
+        let (me, shutdowns) = (self.owner.me, self.owner.shutdowns());
+        self.owner.region.read(|state| {
+            let recorded = Duration::from_millis(state.nodes.get(&me).map_or(0, |node| node.away_ms));
+            (recorded, shutdowns.grace_period(state, me))
+        })
     }
 
     /// Returns whether this node's sandboxes could fail over to another node.

@@ -12,6 +12,7 @@
 //! If anything fails before the move is committed, the sandbox resumes here.
 
 mod descriptions;
+mod evacuation;
 mod transfer;
 
 use std::collections::BTreeSet;

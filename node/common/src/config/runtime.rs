@@ -8,6 +8,7 @@ use anyhow::{Result, ensure};
 use atoll_api::isolation::Isolation;
 use atoll_images::store::Mirrors;
 use atoll_reconciler::AfterRestart;
+use atoll_runtime::HaltMode;
 use atoll_runtime::embedded::gvisor::{GvisorConfig, NetworkMode, installed_runsc};
 use atoll_runtime::embedded::vm::{self, VmConfig};
 use ipnet::IpNet;
@@ -205,6 +206,13 @@ impl Default for RuntimeConfig {
 }
 
 impl RuntimeConfig {
+    pub fn halt_mode(&self) -> HaltMode {
+        match self.after_restart {
+            AfterRestart::Auto | AfterRestart::Start => HaltMode::Suspend,
+            AfterRestart::Stop => HaltMode::Stop,
+        }
+    }
+
     pub fn has_lazy_images(&self) -> bool {
         self.kind != RuntimeKind::Docker && self.lazy_images.unwrap_or(true)
     }

@@ -182,6 +182,7 @@ fn load_reporter(runner: RunnerHandle, config: &Config) -> Box<dyn Fn() -> Load 
             is_failing: runner.is_failing(),
             host: sample.resources,
             clock_ms: None,
+            shutdown: None,
         }
     })
 }

@@ -6,6 +6,7 @@ mod checkpoints;
 mod cleanup;
 mod egress;
 mod flush;
+mod halt;
 mod lazy;
 mod lifecycle;
 mod memory_images;
@@ -51,7 +52,9 @@ use crate::daemon_sample::DaemonSample;
 use crate::image::{Digest, Image};
 use crate::keyed_mutex::KeyedMutex;
 use crate::mount_dir::MountDir;
-use crate::runtime::{Exit, Finding, Found, FoundState, Incarnation, LayerTar, Runtime, RuntimeError, host};
+use crate::runtime::{
+    Exit, Finding, Found, FoundState, HaltMode, Incarnation, LayerTar, Runtime, RuntimeError, host,
+};
 
 /// Timeout for a volume's quiesce lock. A volume read waits for its users' operations, and a stop waits for
 /// the read.
@@ -635,6 +638,10 @@ impl Runtime for EmbeddedRuntime {
         let mut findings = self.shared.context.check();
         findings.extend(self.shared.context.network.check().await?);
         Ok(findings)
+    }
+
+    async fn halt(&self, mode: HaltMode) -> Result<(), RuntimeError> {
+        self.halt_all(mode).await
     }
 
     async fn teardown(&self) -> Result<(), RuntimeError> {

@@ -29,7 +29,7 @@ use crate::mount_dir::MountDir;
 use crate::remote::layer::RemoteLayer;
 use crate::remote::wire::{Call, Reply, Request, runtime_error};
 use crate::remote::{address, frames};
-use crate::runtime::{Exit, Finding, Found, Incarnation, LayerTar, Runtime, RuntimeError};
+use crate::runtime::{Exit, Finding, Found, HaltMode, Incarnation, LayerTar, Runtime, RuntimeError};
 
 /// The largest reply lists all of a node's sandboxes, at a few hundred bytes each.
 const REPLY_BYTES_MAX: usize = 16 << 20;
@@ -454,6 +454,10 @@ impl Runtime for RemoteRuntime {
             Reply::Findings { findings } => Ok(findings.into_iter().map(Finding::from).collect()),
             other => Err(unexpected(&other)),
         }
+    }
+
+    async fn halt(&self, _mode: HaltMode) -> Result<(), RuntimeError> {
+        Err(RuntimeError::Host("only the runner can halt its sandboxes".into()))
     }
 
     async fn teardown(&self) -> Result<(), RuntimeError> {

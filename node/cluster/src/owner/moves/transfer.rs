@@ -95,7 +95,7 @@ impl Mover {
             .checkpoint_policy(sandbox_id, record)
             .ok_or("some nodes do not support restore points yet")?;
         let incarnation = Incarnation { sandbox_id, generation: record.placement.generation };
-        let Released { disk, memory } = self.owner.runner.release(incarnation, &policy, contents).await?;
+        let Released { disk, memory, .. } = self.owner.runner.release(incarnation, &policy, contents).await?;
         let memory = memory.map(|image| image.reference);
         if let Some(image) = &memory {
             self.replicator.prepare(to, image).await?;
