@@ -229,8 +229,10 @@ impl Consensus {
         let served = async move {
             let served = async {
                 match header {
-                    StreamHeader::Raft { .. } => proposer.replica().serve_rpcs(stream).await,
-                    StreamHeader::RaftSnapshot { .. } => proposer.replica().serve_snapshot(stream).await,
+                    StreamHeader::Raft { .. } => proposer.replica().serve_rpcs(peer, stream).await,
+                    StreamHeader::RaftSnapshot { .. } => {
+                        proposer.replica().serve_snapshot(peer, stream).await
+                    }
                     _ => proposer.serve(peer, stream).await,
                 }
             };

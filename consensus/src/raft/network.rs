@@ -34,6 +34,9 @@ use super::types::{Entry, LeaderId, LogId, Snapshot, SnapshotMeta, TypeConfig, V
 use crate::disk::{Disk, DiskExecutor, SnapshotFile, SnapshotSink};
 use crate::rpc::{MESSAGE_BYTES_MAX, RpcClient, serve_requests};
 
+#[cfg(test)]
+mod tests;
+
 const CHUNK_BYTES: usize = 256 * 1024;
 /// Append timeout, in heartbeat intervals.
 const APPEND_HEARTBEATS_MAX: u32 = 20;
@@ -60,6 +63,17 @@ enum RaftRequest {
     },
     /// See [`super::contact`]. Requires [`crate::Feature::Keepalives`].
     Keepalive(LeaderId),
+}
+
+impl RaftRequest {
+    /// Returns the leader or candidate that the request names as its sender.
+    fn sender(&self) -> LeaderId {
+        match self {
+            RaftRequest::Append(rpc) | RaftRequest::IdleAppend { rpc, .. } => rpc.vote.leader_id,
+            RaftRequest::Vote(rpc) => rpc.vote.leader_id,
+            RaftRequest::Keepalive(leader) => *leader,
+        }
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -464,12 +478,35 @@ impl RaftResponse {
     }
 }
 
+/// Raft messages are never relayed, so their sender must be the peer that the mesh authenticated.
+fn check_sender(sender: LeaderId, peer: NodeId) -> Result<(), String> {
+    let sender = NodeId(sender.node_id);
+    if sender == peer {
+        return Ok(());
+    }
+    tracing::warn!(%peer, %sender, "rejected a Raft message that names another sender");
+    Err(format!("node {peer} may not send messages as node {sender}"))
+}
+
 pub async fn serve_rpcs(
     raft: &Raft<TypeConfig>,
     election: &Arc<ElectionTrigger>,
+    peer: NodeId,
     stream: ByteStream,
 ) -> Result<(), StreamError> {
-    serve_requests(stream, async |request| match request {
+    serve_requests(stream, |request| serve_request(raft, election, peer, request)).await
+}
+
+async fn serve_request(
+    raft: &Raft<TypeConfig>,
+    election: &Arc<ElectionTrigger>,
+    peer: NodeId,
+    request: RaftRequest,
+) -> RaftResponse {
+    if let Err(cause) = check_sender(request.sender(), peer) {
+        return RaftResponse::Stopped(cause);
+    }
+    match request {
         RaftRequest::Append(rpc) => serve_append(raft, election, rpc, Duration::ZERO).await,
         RaftRequest::IdleAppend { rpc, heartbeat_delay_ms } => {
             serve_append(raft, election, rpc, Duration::from_millis(heartbeat_delay_ms.into())).await
@@ -478,8 +515,7 @@ pub async fn serve_rpcs(
         RaftRequest::Keepalive(leader) => {
             RaftResponse::Keepalive { is_accepted: election.accept_keepalive(leader) }
         }
-    })
-    .await
+    }
 }
 
 async fn serve_vote(
@@ -525,9 +561,11 @@ pub async fn serve_snapshot(
     disk: Arc<dyn Disk>,
     executor: DiskExecutor,
     space: String,
+    peer: NodeId,
     mut stream: ByteStream,
 ) -> Result<(), StreamError> {
     let header: SnapshotHeader = read_message(&mut stream, MESSAGE_BYTES_MAX).await?;
+    check_sender(header.vote.leader_id, peer).map_err(io::Error::other)?;
     let mut sink = executor.run(move || disk.receive_snapshot(&space)).await?;
     let mut remaining = header.bytes_total;
     while remaining > 0 {

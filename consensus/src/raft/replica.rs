@@ -367,13 +367,20 @@ impl Replica {
         self.network.expedite(node);
     }
 
-    pub async fn serve_rpcs(&self, stream: ByteStream) -> Result<(), StreamError> {
-        serve_rpcs(&self.raft, &self.election, stream).await
+    pub async fn serve_rpcs(&self, peer: NodeId, stream: ByteStream) -> Result<(), StreamError> {
+        serve_rpcs(&self.raft, &self.election, peer, stream).await
     }
 
-    pub async fn serve_snapshot(&self, stream: ByteStream) -> Result<(), StreamError> {
-        serve_snapshot(&self.raft, Arc::clone(&self.disk), self.executor.clone(), self.space.clone(), stream)
-            .await
+    pub async fn serve_snapshot(&self, peer: NodeId, stream: ByteStream) -> Result<(), StreamError> {
+        serve_snapshot(
+            &self.raft,
+            Arc::clone(&self.disk),
+            self.executor.clone(),
+            self.space.clone(),
+            peer,
+            stream,
+        )
+        .await
     }
 
     pub async fn shutdown(&self) {
