@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Result, ensure};
 use atoll_certs::ca::{ClusterCa, NODE_CERTIFICATE_VALIDITY};
 use atoll_certs::identity::NodeIdentity;
+use atoll_certs::join_token::JoinToken;
 use atoll_certs::seal::ClusterSecret;
 use atoll_consensus::Offline;
 use atoll_consensus::state::cluster::ClusterState;
@@ -41,6 +42,7 @@ async fn rotate_all(world: Arc<World>) -> Result<()> {
         before.preview_accepts_token(&world, owner, &running.id).await?,
         "the preview rejected the initial token"
     );
+    let token: JoinToken = join_token(&world, owner).await?.context("a token")?.parse()?;
     let name = world.cluster.node(stolen).name.clone();
     world.kill(&[stolen]).await?;
     world.set_live(stolen, false);
@@ -63,6 +65,7 @@ async fn rotate_all(world: Arc<World>) -> Result<()> {
         after.push(poll_until(ROTATION_TIMEOUT, "all credentials are rotated", changed).await?);
     }
     ensure!(after[0] == after[1], "the nodes have different credentials");
+    assert_token_is_revoked(&world, owner, &token).await?;
     let is_rotated = || async {
         let now = after[0].preview_accepts_token(&world, remaining[1], &running.id).await.ok()?;
         (now && !before.preview_accepts_token(&world, remaining[1], &running.id).await.ok()?).then_some(())
@@ -87,6 +90,22 @@ async fn rotate_all(world: Arc<World>) -> Result<()> {
     ensure!(!world.is_ready(stolen).await, "the stolen node became ready");
     let task_world = Arc::clone(&world);
     tokio::task::spawn_blocking(move || task_world.cluster.kill(stolen)).await?
+}
+
+/// The CA's fingerprint is public, so the holder of an earlier token can replace its pin.
+async fn assert_token_is_revoked(world: &World, node: usize, token: &JoinToken) -> Result<()> {
+    let current: JoinToken = join_token(world, node).await?.context("a token")?.parse()?;
+    let token = JoinToken::new(token.secret().clone(), current.ca_fingerprint()).reveal();
+    let dir = tempfile::tempdir()?;
+    let joined = Command::new(&world.cluster.ready.join_command[0])
+        .args(["node", "join", "--no-start", "--region", "eu", "--name", "revoked", "--base-port", "30540"])
+        .args(["--peer", &world.cluster.node(node).mesh, "--token", &token, "--data-dir"])
+        .arg(dir.path())
+        .output()
+        .await?;
+    let stderr = String::from_utf8_lossy(&joined.stderr);
+    ensure!(!joined.status.success() && stderr.contains("has revoked it"), "{stderr}");
+    Ok(())
 }
 
 /// Joins a node, which receives the current keys and replays the earlier ones from the log. It has no runner,

@@ -126,7 +126,7 @@ impl JoinResponse {
 /// The reason why the cluster rejected a node. Shown to the operator of the joining machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum JoinRefusal {
-    #[error("the cluster does not know this join token")]
+    #[error("the cluster does not know this join token, or has revoked it")]
     TokenUnknown,
     #[error("the join token has expired; create a new one with `atoll cluster token create`")]
     TokenExpired,

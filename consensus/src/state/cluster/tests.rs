@@ -223,6 +223,19 @@ fn recreating_join_token_does_not_restore_uses() {
 }
 
 #[test]
+fn revoking_all_join_tokens_leaves_none_usable() {
+    let mut world = World::bootstrapped(1);
+    world.accept(join_token("forever", 1, u64::MAX));
+
+    world.accept(ClusterCommand::revoke_all_join_tokens());
+
+    for (token, rejection) in [("t", JoinTokenUnknown), ("forever", JoinTokenUnknown), ("", JoinTokenExpired)]
+    {
+        world.reject(admit(Some(token), 2, record("n2", "eu"), NOW_MS), rejection);
+    }
+}
+
+#[test]
 fn long_expired_join_tokens_are_pruned() {
     let mut world = World::bootstrapped(1);
     let later = |now_ms| ClusterCommand::CreateJoinToken {

@@ -136,6 +136,11 @@ impl JoinHandler for Admission {
         self.cluster.linearize().await.map_err(|error| JoinRefusal::NotNow(error.to_string()))?;
         self.cluster.read(|state| {
             state.check_admission(token_hash, node_id, &node, now_ms()).map_err(refusal)?;
+            // A member may repeat its join with a spent token, but not with a revoked one. The node that admitted it
+            // could otherwise replay the request later, and receive the rotated secret.
+            if !state.join_tokens.contains_key(&request.token_secret.hash()) {
+                return Err(JoinRefusal::TokenUnknown);
+            }
             check_retry(state, &request, node_id).map_err(JoinRefusal::Unacceptable)?;
             check_isolation(state, request.command_version).map_err(JoinRefusal::Unacceptable)?;
             check_restore(state, &request, node_id).map_err(JoinRefusal::Unacceptable)
