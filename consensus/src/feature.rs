@@ -160,6 +160,8 @@ pub enum Feature {
     TerminationReasons,
     /// Join tokens that carry mesh addresses.
     JoinTokenPeers,
+    /// A single join token can be revoked.
+    JoinTokenRevocation,
     /// Requests for a restore point that say which one satisfies them.
     ConfirmedSaves,
     /// Rollbacks, forks and checkpoints of a sandbox whose node is lost, and pruned images in histories.
@@ -202,6 +204,7 @@ impl Feature {
         match self {
             Self::WarmPools | Self::Catalogue => 2,
             Self::Builds => 3,
+            Self::JoinTokenRevocation => 22,
             Self::TemplateTags | Self::ArchiveCopies => 21,
             Self::SigningKeys => 4,
             Self::Resizing | Self::SortedLists | Self::ActivityReports => 5,

@@ -12,6 +12,7 @@ use utoipa::ToSchema;
 mod account;
 mod catalogue;
 mod checkpoint;
+mod cluster_credential;
 mod cluster_domain;
 mod diagnostics;
 mod domain;
@@ -42,6 +43,7 @@ pub use checkpoint::{
     Checkpoint, CheckpointDiff, CreateCheckpoint, CreateForks, FileChange, FileChangeKind, FileType,
     ForkError, ForkResult, ForkResults, PatchOmitted, RestoreCheckpoint, Rollback, SandboxDiff,
 };
+pub use cluster_credential::{ClusterCredential, ClusterCredentialKind};
 pub use cluster_domain::{
     ClusterDomain, ClusterDomainAcme, ClusterDomainNode, ClusterDomainSettings, DelegationRecord,
 };

@@ -276,6 +276,10 @@ pub enum ClusterCommand {
         expires_at_ms: u64,
         now_ms: u64,
     },
+    /// Succeeds even if the token does not exist. Requires [`crate::Feature::JoinTokenRevocation`].
+    RevokeJoinToken {
+        token_hash: TokenHash,
+    },
     /// Admits a node and consumes one use of the token. Only the first node may omit the token. Idempotent by
     /// node ID: an existing member consumes no use and keeps its record (see `UpdateNode`). If the node's
     /// region does not exist, it is created with this node as its bootstrap node.

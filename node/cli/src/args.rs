@@ -377,6 +377,9 @@ pub enum ClusterCommand {
     /// Manage join tokens.
     #[command(subcommand)]
     Token(TokenCommand),
+    /// List and revoke the credentials that control the cluster.
+    #[command(subcommand)]
+    Credential(CredentialCommand),
     /// Print the command that logs in to this cluster from another machine.
     #[command(name = "login-command")]
     Login(ApiArgs),
@@ -504,6 +507,30 @@ pub enum TokenCommand {
         /// The number of nodes that can join with the token.
         #[arg(long, default_value_t = 1)]
         uses: u32,
+        #[command(flatten)]
+        api: ApiArgs,
+    },
+    /// List the join tokens that can still admit a node.
+    List(ShowArgs),
+    /// Revoke join tokens. Nodes that have joined stay members.
+    Revoke {
+        /// The tokens or their IDs.
+        #[arg(required = true, value_name = "TOKEN")]
+        names: Vec<String>,
+        #[command(flatten)]
+        api: ApiArgs,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub enum CredentialCommand {
+    /// List all nodes, administrator keys, join tokens and stored secrets.
+    List(ShowArgs),
+    /// Revoke administrator keys of any organization, or join tokens.
+    Revoke {
+        /// The IDs that `atoll cluster credential list` shows.
+        #[arg(required = true, value_name = "ID")]
+        names: Vec<String>,
         #[command(flatten)]
         api: ApiArgs,
     },

@@ -1,6 +1,7 @@
 //! Operations on the cluster itself: nodes, join tokens and credentials for pushes.
 
 mod backup;
+mod credentials;
 mod diagnostics;
 mod domain;
 mod isolation;
@@ -127,6 +128,17 @@ impl ClusterHandler {
                 ops::DiagnoseCluster::reply(Box::pin(self.diagnose()).await)
             }
             ClusterOp::GrantPush(_) => ops::GrantPush::reply(self.grant_push(caller).await?),
+            ClusterOp::ListClusterCredentials(_) => {
+                self.require_admin(caller)?;
+                ops::ListClusterCredentials::reply(
+                    self.cluster.read(|state| credentials::inventory(state, now_ms())),
+                )
+            }
+            ClusterOp::RevokeClusterCredential(ops::RevokeClusterCredential { id }) => {
+                self.require_admin(caller)?;
+                let command = self.cluster.read(|state| credentials::revocation(state, caller, id))?;
+                ops::RevokeClusterCredential::reply(self.propose(command).await?)
+            }
             ClusterOp::CreateJoinToken(ops::CreateJoinToken { ttl_s, uses }) => {
                 self.require_admin(caller)?;
                 ops::CreateJoinToken::reply(self.create_join_token(caller, ttl_s, uses).await?)

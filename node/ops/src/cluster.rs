@@ -6,7 +6,9 @@ use atoll_api::egress::{EgressPolicy, PolicyUpdate, Rule, RuleSetName, RuleSets,
 use atoll_api::ids::{NodeId, OrganizationId, RegionName, SandboxId, UserId, WarmPoolId};
 use atoll_api::isolation::Isolation;
 use atoll_api::permissions::Permissions;
-use atoll_api_rest::{ClusterDiagnostics, ClusterDomain, ClusterDomainSettings, ReplicationStatus};
+use atoll_api_rest::{
+    ClusterCredential, ClusterDiagnostics, ClusterDomain, ClusterDomainSettings, ReplicationStatus,
+};
 use atoll_consensus::state::cluster::{ApiKeyRecord, OrganizationRecord, Suspension};
 use atoll_consensus::state::region::Quota;
 
@@ -22,6 +24,10 @@ operations! {
         DiagnoseCluster {} -> ClusterDiagnostics,
         /// Creates a join token. Administrators only.
         CreateJoinToken { ttl_s: u64, uses: u32 } -> IssuedJoinToken,
+        /// Lists everything that can administer or join the cluster, and all stored secrets. Administrators only.
+        ListClusterCredentials {} -> Vec<ClusterCredential>,
+        /// Revokes a join token, or an administrator key of any organization. Administrators only.
+        RevokeClusterCredential { id: uuid::Uuid } -> (),
         /// Removes a node. Administrators only.
         RemoveNode { node_id: NodeId } -> (),
         /// Removes a region that has no nodes. Administrators only.

@@ -13,7 +13,9 @@ use atoll_api::ids::{OrganizationId, RegionName, RequestId, SandboxId};
 use atoll_api::services::{Service, ServiceLogs};
 use atoll_api::termination::Termination;
 use atoll_api::webhooks::MessageId;
-use atoll_api_rest::{ClusterDiagnostics, ClusterDomain, ReplicationStatus, SnapshotWarming, SshTokenInfo};
+use atoll_api_rest::{
+    ClusterCredential, ClusterDiagnostics, ClusterDomain, ReplicationStatus, SnapshotWarming, SshTokenInfo,
+};
 use atoll_consensus::feature::Unsupported;
 use atoll_consensus::state::cluster::{
     ApiKeyRecord, OrganizationRecord, RegistryRecord, SecretRecord, SnapshotRecord, WebhookRecord,
@@ -196,6 +198,7 @@ pub enum OpResponse {
     ClusterDomain(Box<ClusterDomain>),
     Diagnostics(ClusterDiagnostics),
     JoinToken(IssuedJoinToken),
+    ClusterCredentials(Vec<ClusterCredential>),
     PushGrant(PushGrant),
     ApiKeys(Vec<ApiKeyRecord>),
     ApiKey(Box<NewApiKey>),
@@ -290,6 +293,7 @@ replies! {
     Vec<(uuid::Uuid, SecretRecord)> = Secrets,
     ClusterView = Cluster,
     IssuedJoinToken = JoinToken,
+    Vec<ClusterCredential> = ClusterCredentials,
     PushGrant = PushGrant,
     Vec<ApiKeyRecord> = ApiKeys,
     NewApiKey = ApiKey(Box),

@@ -35,7 +35,8 @@ const ALLOWED: &[&str] = &[
     // They require an administrator, whose own organization may be suspended.
     "BackUp CheckReplication CordonNode CreateJoinToken CreateOrganization CreateUser DefaultQuota \
      DeleteOrganization DrainNode GiveDomains HoldVersion RemoveNode RemoveRegion RequireIsolation Rotate SetQuota \
-     Suspend CheckClusterDomain DiagnoseCluster DisableClusterDomain EnableClusterDomain SetDefaultIsolation",
+     Suspend CheckClusterDomain DiagnoseCluster DisableClusterDomain EnableClusterDomain SetDefaultIsolation \
+     ListClusterCredentials RevokeClusterCredential",
 ];
 
 pub fn is_allowed(op: &Op) -> bool {

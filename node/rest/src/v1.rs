@@ -22,7 +22,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use self::images::{build_logs, object_storage, push_access, registries, snapshots};
-use self::infrastructure::{backup, cluster, cluster_domain, regions, runners};
+use self::infrastructure::{backup, cluster, cluster_domain, credentials, regions, runners};
 use self::sandboxes::{
     checkpoints, diffs, disk, domains, egress, listing, metrics, rule_sets, sandbox, sandbox_services,
     ssh_tokens, warm_pools,
@@ -203,6 +203,8 @@ pub(crate) fn api(version: &str) -> (Router<RestState>, utoipa::openapi::OpenApi
         .routes(routes!(runners::set_scheduling))
         .routes(routes!(cluster::status))
         .routes(routes!(cluster::create_token))
+        .routes(routes!(credentials::list))
+        .routes(routes!(credentials::revoke))
         .routes(routes!(cluster::remove_node))
         .routes(routes!(cluster::cordon_node, cluster::uncordon_node))
         .routes(routes!(cluster::drain_node))

@@ -1,6 +1,7 @@
 //! Tests cluster operation: membership, failures, restarts, upgrades and hosted services.
 
 pub mod clock_skew;
+pub mod credentials;
 pub mod membership;
 pub mod processes;
 pub mod providers;

@@ -9,7 +9,7 @@ use libtest_mimic::{Arguments, Trial};
 
 use crate::auth::{organizations, ssh_certificates};
 use crate::clients::{cli, e2b, editors, manual, sdk};
-use crate::cluster::{membership, processes};
+use crate::cluster::{credentials, membership, processes};
 use crate::harness::world::World;
 use crate::images::{builds, catalogue, default_snapshot, registry};
 use crate::network::{audits, data_path, domains, links, secrets};
@@ -111,6 +111,7 @@ pub fn groups() -> Vec<Group> {
 const ON_GVISOR: &[&[TestCase]] = &[
     checkpoints::TESTS,
     commands::TESTS,
+    credentials::TESTS,
     data_path::TESTS,
     disks::CHECKPOINT_TESTS,
     disks::TESTS,

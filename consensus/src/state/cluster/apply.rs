@@ -20,6 +20,10 @@ impl ClusterState {
             CreateJoinToken { token_hash, uses, expires_at_ms, now_ms } => {
                 self.create_join_token(token_hash, uses, expires_at_ms, now_ms)
             }
+            RevokeJoinToken { token_hash } => {
+                self.join_tokens.remove(&token_hash);
+                Ok(())
+            }
             AdmitNode { token_hash, node_id, node, now_ms } => {
                 self.admit_node(token_hash, node_id, node, now_ms)
             }

@@ -528,6 +528,7 @@ fn any_command() -> impl Strategy<Value = ClusterCommand> {
         4 => (a_token(), 0..3u32, a_time(), a_time()).prop_map(|(token_hash, uses, expires_at_ms, now_ms)| {
             ClusterCommand::CreateJoinToken { token_hash, uses, expires_at_ms, now_ms }
         }),
+        1 => a_token().prop_map(|token_hash| ClusterCommand::RevokeJoinToken { token_hash }),
         8 => (prop::option::weighted(0.9, a_token()), a_node(), a_record(), a_time())
             .prop_map(|(token_hash, node_id, node, now_ms)| ClusterCommand::AdmitNode { token_hash, node_id, node, now_ms }),
         2 => (a_node(), a_record()).prop_map(|(node_id, node)| ClusterCommand::UpdateNode {

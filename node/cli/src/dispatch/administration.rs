@@ -16,6 +16,11 @@ pub(super) async fn run_cluster(command: ClusterCommand) -> Result<ExitCode> {
         ClusterCommand::Token(TokenCommand::Create { ttl_s, uses, api }) => {
             cluster::join_token::create(ttl_s, uses, &api).await?;
         }
+        ClusterCommand::Token(TokenCommand::List(show)) => cluster::join_token::list(show).await?,
+        ClusterCommand::Token(TokenCommand::Revoke { names, api }) => {
+            cluster::join_token::revoke(&names, &api).await?;
+        }
+        ClusterCommand::Credential(command) => cluster::credentials::run(command).await?,
         ClusterCommand::Login(api) => cluster::login_command::run(&api).await?,
         ClusterCommand::Domain(command) => cluster::domain::run(command).await?,
         ClusterCommand::Status(show) => cluster::nodes::status(show).await?,

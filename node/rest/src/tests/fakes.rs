@@ -278,6 +278,7 @@ pub fn healthy_catalogue(op: &CatalogueOp) -> OpResponse {
 pub fn healthy_cluster(op: &ClusterOp) -> OpResponse {
     match op {
         ClusterOp::ClusterStatus(_) => OpResponse::Cluster(cluster_view()),
+        ClusterOp::ListClusterCredentials(_) => OpResponse::ClusterCredentials(Vec::new()),
         ClusterOp::CreateJoinToken(_) => {
             OpResponse::JoinToken(IssuedJoinToken { token: "join".into(), expires_at_ms: NOW_MS })
         }
@@ -340,6 +341,7 @@ pub fn healthy_cluster(op: &ClusterOp) -> OpResponse {
         ClusterOp::BackUp(_) => OpResponse::Backup(Box::new(backup())),
         ClusterOp::RemoveNode(_)
         | ClusterOp::RemoveRegion(_)
+        | ClusterOp::RevokeClusterCredential(_)
         | ClusterOp::EnableClusterDomain(_)
         | ClusterOp::DisableClusterDomain(_)
         | ClusterOp::CordonNode(_)

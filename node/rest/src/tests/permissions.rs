@@ -176,6 +176,8 @@ fn required_v1(operation: &str) -> &'static [Permission] {
         | "backUpCluster"
         | "cordonNode"
         | "createJoinToken"
+        | "listClusterCredentials"
+        | "revokeClusterCredential"
         | "drainNode"
         | "evacuateNode"
         | "getReplication"

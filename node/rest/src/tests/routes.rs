@@ -181,6 +181,8 @@ fn route_cases() -> Vec<RouteCase> {
         ("GET", "/api/health".to_owned(), Value::Null, 200, None, ""),
         ("GET", "/api/health/ready".to_owned(), Value::Null, 200, None, ""),
         ("GET", "/api/cluster".to_owned(), Value::Null, 200, Some(cluster::ClusterStatus {}.into()), ""),
+        ("GET", "/api/cluster/credentials".to_owned(), Value::Null, 200, Some(cluster::ListClusterCredentials {}.into()), ""),
+        ("DELETE", format!("/api/cluster/credentials/{}", uuid::Uuid::nil()), Value::Null, 204, Some(cluster::RevokeClusterCredential { id: uuid::Uuid::nil() }.into()), ""),
         ("POST", "/api/cluster/tokens".to_owned(), json!({"ttlSeconds": 60, "uses": 3}), 201, Some(cluster::CreateJoinToken { ttl_s: 60, uses: 3 }.into()), ""),
         ("DELETE", format!("/api/cluster/nodes/{}", NodeId(6)), Value::Null, 204, Some(cluster::RemoveNode { node_id: NodeId(6) }.into()), ""),
         ("PUT", format!("/api/cluster/nodes/{}/cordon", NodeId(6)), Value::Null, 204, Some(cluster::CordonNode { node_id: NodeId(6), cordoned: true }.into()), ""),
@@ -472,7 +474,7 @@ async fn openapi_operation_ids_match_reference() {
     // settings, domains, checkpoints, egress, services and webhooks) and the sandbox usage routes, whose reference
     // document has no operation IDs.
     let all: usize = paths.values().map(|item| item.as_object().unwrap().len()).sum();
-    assert_eq!(all, documented + 73);
+    assert_eq!(all, documented + 75);
 
     for (model, required) in Reference::load().required {
         let schema = &document["components"]["schemas"][&model]["required"];

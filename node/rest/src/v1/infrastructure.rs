@@ -3,6 +3,7 @@
 pub(super) mod backup;
 pub(super) mod cluster;
 pub(super) mod cluster_domain;
+pub(super) mod credentials;
 pub(super) mod regions;
 pub(super) mod runners;
 mod warnings;

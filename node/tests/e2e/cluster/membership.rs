@@ -30,14 +30,14 @@ pub const EMBEDDED_TESTS: &[TestCase] =
 pub const EXCLUSIVE_TESTS: &[TestCase] =
     &[("node_joins_with_the_ready_file_and_loses_access_when_removed", join_and_remove)];
 
-fn token(world: &World, ttl_s: u64, uses: u32) -> String {
+pub(super) fn token(world: &World, ttl_s: u64, uses: u32) -> String {
     let body = json!({ "ttlSeconds": ttl_s, "uses": uses });
     let response = world.api(0, Method::POST, "/cluster/tokens", Some(body));
     assert!(response.status < 300, "{}", response.body);
     response.json()["token"].as_str().expect("a token").to_owned()
 }
 
-fn join(world: &World, token: &str, dir: &Path, base_port: u16) -> Output {
+pub(super) fn join(world: &World, token: &str, dir: &Path, base_port: u16) -> Output {
     Command::new(env!("CARGO_BIN_EXE_atoll"))
         .args(["node", "join", "--peer", &world.cluster.node(0).mesh, "--token", token, "--region", "eu"])
         .args([
@@ -53,12 +53,12 @@ fn join(world: &World, token: &str, dir: &Path, base_port: u16) -> Output {
         .expect("atoll runs")
 }
 
-fn stderr(output: &Output) -> String {
+pub(super) fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
 /// Runs an `atoll` command, and returns its combined output and whether it succeeded.
-fn run_atoll(world: &World, command: &[&str]) -> (String, bool) {
+pub(super) fn run_atoll(world: &World, command: &[&str]) -> (String, bool) {
     let ready = &world.cluster.ready;
     let output = Command::new(env!("CARGO_BIN_EXE_atoll"))
         .args(command)

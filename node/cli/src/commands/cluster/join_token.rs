@@ -1,11 +1,14 @@
-//! `atoll cluster token create`.
+//! `atoll cluster token create | list | revoke`.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
+use atoll_api_rest::{ClusterCredential, ClusterCredentialKind};
 use atoll_certs::join_token::JoinToken;
 
-use crate::args::ApiArgs;
+use super::credentials::{self, cell};
+use crate::args::{ApiArgs, Output, ShowArgs};
 use crate::client::Client;
-use crate::output::print_line;
+use crate::commands::batch;
+use crate::output::{Table, print_line, show};
 
 /// Scripts read the bare token from standard output, so the join command goes to standard error.
 pub async fn create(ttl_s: u64, uses: u32, api: &ApiArgs) -> Result<()> {
@@ -15,4 +18,32 @@ pub async fn create(ttl_s: u64, uses: u32, api: &ApiArgs) -> Result<()> {
     eprintln!("\nOn the new machine, run this command with the name of a new or existing region:");
     eprintln!("  sudo atoll node join --enable{peer} --token {token} --region REGION");
     Ok(())
+}
+
+pub async fn list(ShowArgs { output, api }: ShowArgs) -> Result<()> {
+    let tokens = fetch(&Client::new(&api)?).await?;
+    let rows = tokens.iter().map(|token| [token.id.clone(), cell(token.uses_left), cell(token.expires_at)]);
+    show(output.unwrap_or(Output::Table), &tokens, || Table::new(["ID", "USES", "EXPIRES"], rows))
+}
+
+pub async fn revoke(tokens_or_ids: &[String], api: &ApiArgs) -> Result<()> {
+    let client = Client::new(api)?;
+    let tokens = fetch(&client).await?;
+    let to_id = |text: &String| match text.parse::<JoinToken>() {
+        Ok(token) => token.hash().id().to_string(),
+        Err(_) => text.clone(),
+    };
+    let ids: Vec<String> = tokens_or_ids.iter().map(to_id).collect();
+    batch::for_each(&ids, "Revoked join token", async |id: &str| {
+        let is_listed = tokens.iter().any(|token| token.id == id);
+        ensure!(is_listed, "there is no usable join token {id}; see `atoll cluster token list`");
+        credentials::revoke(&client, id).await
+    })
+    .await
+}
+
+async fn fetch(client: &Client) -> Result<Vec<ClusterCredential>> {
+    let mut tokens = credentials::fetch(client).await?;
+    tokens.retain(|credential| credential.kind == ClusterCredentialKind::JoinToken);
+    Ok(tokens)
 }

@@ -55,6 +55,10 @@ pub async fn run(selection: Rotate, dry_run: bool, api: &ApiArgs) -> Result<()> 
         }
         print_line(format_args!("{name}: replaced. This invalidated {invalidated}"));
     }
+    if selection != Rotate::SshHostKey {
+        eprintln!("This rotation revokes all join tokens, but no API keys or stored secrets.");
+        eprintln!("After a compromise, review them with `atoll cluster credential list`.");
+    }
     Ok(())
 }
 

@@ -221,6 +221,7 @@ fn target_and_action(method: &Method, route: &str) -> (String, String) {
         true if segments.ends_with(&["checkpoints", "restore"]) => "restore_checkpoint".to_owned(),
         true if last == "forks" => "fork".to_owned(),
         true if (first, last) == ("cluster", "rotate") => "rotate_cluster_key".to_owned(),
+        true if (first, last) == ("cluster", "credentials") => "revoke_cluster_credential".to_owned(),
         true if (first, last) == ("cluster", "domain") => format!("{by_method}_cluster_domain"),
         true if (first, last) == ("webhooks", "rotate") => "rotate_secret".to_owned(),
         true if last == "services" => format!("{by_method}_service"),

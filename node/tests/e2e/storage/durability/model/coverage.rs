@@ -55,6 +55,7 @@ const EXEMPT: &[(&str, &str)] = &[
          SetService SetSshAuthorities SignPreview TagSnapshot TestWebhook UpdateRegistry UpdateSecret WatchInRegion",
     ),
     ("it proposes the same command as RevokeSsh", "RevokeSshById"),
+    ("they concern only credentials, which are Raft state", "ListClusterCredentials RevokeClusterCredential"),
     (
         "they concern only egress rules, which are Raft state",
         "DeleteRuleSet ListRuleSets UpdateEgressPolicy UpdateOrganizationEgressPolicy UpdateRuleSet",
