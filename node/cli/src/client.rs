@@ -2,6 +2,7 @@
 
 pub mod address;
 pub mod config;
+pub mod exported_key;
 mod failover;
 mod hints;
 pub mod http;

@@ -5,10 +5,11 @@ use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
 
-use super::address;
 use super::known_nodes::{self, KnownNodes};
+use super::{address, exported_key};
 use crate::args::ApiArgs;
 use crate::commands::login::{self, SavedLogin};
+use crate::terminal;
 
 pub const DEFAULT_API_URL: &str = "http://127.0.0.1:9100/api";
 const FROM_ENV: &str = "from DAYTONA_API_URL";
@@ -60,6 +61,19 @@ impl ClientConfig {
             }
         };
         let (saved, saved_source) = saved.unzip();
+        // No saved key takes the place of a withheld key, because it could have more permissions.
+        let is_withheld = match (&saved, &api.api_key, &url) {
+            (None, Some(key), Some(url)) => {
+                exported_key::is_foreign(key, url, ca_cert.as_deref(), || Some(login::find(has_url).ok()??.0))
+            }
+            _ => false,
+        };
+        if is_withheld {
+            terminal::warn(
+                "DAYTONA_API_KEY is not for this --api-url; unset it, or use --profile or --api-key",
+            );
+        }
+        let key = key.filter(|_| !is_withheld);
         let source = match typed_url {
             Some(url) if is_from_env("--api-url", url, "DAYTONA_API_URL") => FROM_ENV,
             Some(_) => "from the command line",

@@ -197,11 +197,13 @@ impl Node {
     }
 }
 
-/// Updates the cache if the nodes or the CA have changed.
+/// Updates the cache if the nodes or the CA have changed, or if an earlier release wrote it.
 async fn refresh(node: &Node, config: NodeConfig, known: &KnownNodes, file: &Path, key: &str) -> Result<()> {
     let is_node = config.is_node();
     let digest = config.nodes_digest.unwrap_or_else(|| (now_ms() / REFRESH_INTERVAL_MS).to_string());
-    if is_node && (digest != known.digest || config.ca_certificate != known.ca_pem) {
+    if is_node
+        && (digest != known.digest || config.ca_certificate != known.ca_pem || known.http_urls.is_empty())
+    {
         let request = node.http.get(format!("{}/cluster", node.api_url)).bearer_auth(key);
         let cluster = request.timeout(REFRESH_TIMEOUT).send().await?.error_for_status()?.json().await?;
         KnownNodes::new(cluster, digest, config.ca_certificate).save(file)?;

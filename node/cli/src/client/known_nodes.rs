@@ -22,6 +22,9 @@ pub struct KnownNodes {
     pub ca_pem: Option<String>,
     /// In order of preference.
     pub api_urls: Vec<String>,
+    /// The nodes' plain HTTP addresses, which are recognized but never selected.
+    #[serde(default)]
+    pub http_urls: Vec<String>,
 }
 
 /// The key identifies the cluster, because a URL can later belong to another one.
@@ -44,7 +47,8 @@ impl KnownNodes {
         let bases = cluster.nodes.iter().map(|node| node.https.as_ref().unwrap_or(&node.http));
         let api_urls =
             bases.take(MAX_NODES).map(|base| format!("{}/api", base.trim_end_matches('/'))).collect();
-        KnownNodes { digest, ca_pem, api_urls }
+        let http_urls = cluster.nodes.iter().take(MAX_NODES).map(|node| node.http.clone()).collect();
+        KnownNodes { digest, ca_pem, api_urls, http_urls }
     }
 
     /// A missing or damaged file is an empty cache.

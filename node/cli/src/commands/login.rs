@@ -17,7 +17,8 @@ use reqwest::Method;
 use serde::{Deserialize, Serialize};
 
 use crate::args::{ApiArgs, Output};
-use crate::client::config::{ClientConfig, DEFAULT_API_URL, is_from_env, trim};
+use crate::client::config::{ClientConfig, DEFAULT_API_URL, trim};
+use crate::client::exported_key::{exported_url, is_own};
 use crate::client::http::Timeout;
 use crate::client::{Client, address, error_status, known_nodes, resolve_api_url, str_field};
 use crate::output::{Table, print_line, show};
@@ -228,17 +229,16 @@ pub async fn login(url: Option<String>, pin: Option<CaFingerprint>, mut api: Api
     };
     let (completed_url, ca_cert) = endpoint::locate(&url, trust, &dir).await?;
     let is_typed_origin = address::complete(&url, ca_cert.as_deref())? == completed_url;
-    let exported_url = std::env::var("DAYTONA_API_URL").ok().filter(|exported| !exported.is_empty());
     let is_other = |exported: &String| {
         address::complete(exported, ca_cert.as_deref()).is_ok_and(|exported| exported != completed_url)
     };
-    if let Some(exported) = exported_url.filter(is_other) {
+    if let Some(exported) = exported_url().filter(is_other) {
         terminal::warn(format!(
             "DAYTONA_API_URL is {exported}; unset it and DAYTONA_API_KEY to use this login"
         ));
-        // The exported key may be another cluster's. Scripts cannot be asked for a different one.
-        api.api_key.take_if(|key| input::can_prompt() && is_from_env("--api-key", &*key, "DAYTONA_API_KEY"));
     }
+    // A login usually names a new cluster, so an unknown address does not receive the exported key either.
+    api.api_key.take_if(|key| [&url, &completed_url].iter().all(|url| !is_own(key, url, ca_cert.as_deref())));
     let api_key = trim(&api.api_key.take().map_or_else(|| input::read_secret("API key"), Ok)?).to_owned();
     let verify = async |url: String| {
         // The previous login's CA and nodes must not make up for what this login lacks.

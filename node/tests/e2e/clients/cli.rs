@@ -63,6 +63,7 @@ pub fn tests() -> Vec<Trial> {
         Suite::Clients.test("cli_drain_states_its_error_once", || catch_panic(snapshots::failed_drain)),
         test("cli_uses_another_node_if_its_node_has_failed", failover::failed_node),
         test("cli_learns_about_new_nodes", failover::new_node),
+        test("cli_sends_an_exported_key_only_to_its_cluster", failover::exported_key),
         test("cli_repeats_only_reads_on_another_node", failover::interrupted_requests),
         test("cli_dev_names_its_cluster_and_reports_a_dead_node", login::dev_clusters),
     ]

@@ -1,4 +1,4 @@
-//! The CLI's failover, against servers that fail at a chosen request. The `join` suite uses real nodes.
+//! The CLI's choice of node, against servers that fail at a chosen request. The `join` suite uses real nodes.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -26,6 +26,7 @@ struct Node {
     state: State,
     /// The method and target of each request that had a key.
     requests: Vec<String>,
+    keys: Vec<String>,
 }
 
 /// Two nodes, and a user who is logged in to the first.
@@ -47,7 +48,12 @@ impl Cluster {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let (nodes, index) = (self.nodes.clone(), self.nodes.lock().len());
-        nodes.lock().push(Node { url: url.clone(), state: State::Up, requests: Vec::new() });
+        nodes.lock().push(Node {
+            url: url.clone(),
+            state: State::Up,
+            requests: Vec::new(),
+            keys: Vec::new(),
+        });
         thread::spawn(move || {
             let mut unanswered = Vec::new();
             for stream in listener.incoming().flatten() {
@@ -87,6 +93,7 @@ fn serve(mut stream: &TcpStream, nodes: &Mutex<Vec<Node>>, index: usize) {
     let response = respond(request, &nodes, index);
     let node = &mut nodes[index];
     node.requests.extend(header("authorization: ").map(|_| request.to_owned()));
+    node.keys.extend(header("authorization: Bearer ").map(str::to_owned));
     if matches!(node.state, State::DiesAt(prefix) if request.starts_with(prefix)) {
         node.state = State::Dead;
         if !request.contains("/logs") {
@@ -163,4 +170,29 @@ pub fn interrupted_requests() {
     cluster.set(0, State::DiesAt("GET /toolbox/web/v2/processes/web/logs"));
     assert_eq!(cluster.user.run_ok(&["sandbox", "exec", "--separate-stderr", "web", "true"]), "one two");
     assert_eq!(cluster.count("POST /toolbox"), [1, 0]);
+}
+
+pub fn exported_key() {
+    let (own, other) = (Cluster::start(), Cluster { nodes: Arc::default(), user: User::new() });
+    let sibling = own.nodes.lock()[1].url.clone();
+    let script = r#"
+        eval "$(atoll env)"
+        test "$DAYTONA_API_KEY" = key
+        atoll user create user@example.org --api-url "$SIBLING/api"
+        if atoll user create user@example.org --api-url "$OTHER/api"; then exit 1; fi
+        if atoll login "$OTHER" </dev/null; then exit 1; fi
+        echo other-key | atoll login "$OTHER"
+        if atoll user create user@example.org --api-url "$OTHER/api"; then exit 1; fi
+        atoll user create user@example.org --profile default
+    "#;
+
+    let mut shell = own.user.command("sh");
+    let output =
+        shell.env("SIBLING", sibling).env("OTHER", other.add_node()).args(["-exc", script]).output().unwrap();
+
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert_eq!(own.count("POST /api/users"), [0, 1]);
+    let mut keys = other.nodes.lock()[0].keys.clone();
+    keys.dedup();
+    assert_eq!(keys, ["other-key"]);
 }
