@@ -144,6 +144,8 @@ pub enum Feature {
     UnresponsiveReports,
     /// Timeouts that delete, pause or stop a running sandbox.
     Timeouts,
+    /// Idle policies that change atomically, and that delete a sandbox without making it ephemeral.
+    IdlePolicies,
     /// Tags of E2B templates that are stored with a snapshot.
     TemplateTags,
     /// Builds whose COPY reads one uploaded archive by itself.
@@ -209,6 +211,7 @@ impl Feature {
             Self::SigningKeys => 4,
             Self::Resizing | Self::SortedLists | Self::ActivityReports => 5,
             Self::LinkedSandboxes => 6,
+            Self::IdlePolicies => 22,
             Self::Cordons | Self::RestorePoints => 7,
             Self::KeyRotation | Self::ApiKeys | Self::ReplicaBucket | Self::Volumes | Self::Traces => 8,
             Self::Secrets => 9,

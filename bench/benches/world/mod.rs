@@ -46,6 +46,7 @@ pub fn create(number: u64) -> RegionCommand {
             auto_pause_minutes: 0,
             auto_archive_minutes: 10_080,
             auto_delete_minutes: -1,
+            deletes_when_idle: None,
             timeout: None,
         },
         preview_token_hash: TokenHash::of(&name),

@@ -142,6 +142,7 @@ pub fn new_sandbox(sandbox: u64, node: u64, unique: u64) -> NewSandbox {
             auto_pause_minutes: 0,
             auto_archive_minutes: 0,
             auto_delete_minutes: -1,
+            deletes_when_idle: None,
             timeout: None,
         },
         preview_token_hash: TokenHash::of("sim"),

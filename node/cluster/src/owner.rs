@@ -13,6 +13,7 @@ pub mod disk_saver;
 pub mod egress_policies;
 pub mod egress_proxy;
 mod idle;
+mod idle_repair;
 pub mod lease;
 pub mod moves;
 mod restore_point_confirmation;
@@ -132,6 +133,7 @@ impl Owner {
                     _ = cancel.cancelled() => return,
                     _ = tick.tick() => {}
                 }
+                self.repair_idle_policies().await;
                 // Earlier activity is unknown, so the idle timers of running sandboxes start at this time.
                 let known_since_ms = self.activity.known_since_ms();
                 let archives_lost = self.cluster.supports(Feature::LostNodeArchives);
@@ -147,7 +149,12 @@ impl Owner {
                             .filter(|_| assignments::is_fencing_exempt(record))
                             .map(|_| started_at_ms);
                         let used_at_ms = used_at_ms.max(unfenced_floor_ms);
-                        Some((sandbox_id, idle_target(record, used_at_ms, &clock)?))
+                        let desired = idle_target(record, used_at_ms, &clock)?;
+                        // A sandbox with forks cannot be deleted, but must not keep running.
+                        let must_stop = desired == Desired::Deleted
+                            && record.phase == Phase::Running
+                            && state.forks(sandbox_id).next().is_some();
+                        Some((sandbox_id, if must_stop { Desired::Stopped } else { desired }))
                     };
                     let mut idle: Vec<_> = state.assignments(self.me).filter_map(transition).collect();
                     // Archived and lost sandboxes have no live owner, so the region leader handles them.
@@ -155,10 +162,11 @@ impl Owner {
                         let is_ownerless =
                             |record: &SandboxRecord| record.is_archived() || record.phase == Phase::Lost;
                         let ownerless = state.sandboxes.iter().filter(|(_, record)| is_ownerless(record));
-                        idle.extend(
-                            ownerless
-                                .filter_map(|(id, record)| Some((*id, idle_target(record, None, &clock)?))),
-                        );
+                        idle.extend(ownerless.filter_map(|(id, record)| {
+                            let used_at_ms =
+                                if record.deletes_when_idle() { self.activity.last_ms(*id) } else { None };
+                            Some((*id, idle_target(record, used_at_ms, &clock)?))
+                        }));
                     }
                     idle.retain(|(id, desired)| match (desired, state.sandboxes.get(id)) {
                         // As in the API, a sandbox with forks cannot be deleted.

@@ -31,9 +31,7 @@ impl ControlPlane {
             RegionOp::Settings(SettingsOp::UpdateEgressPolicy(op)) => {
                 Box::pin(self.update_egress_policy(caller, request_id, op)).await
             }
-            RegionOp::Settings(op) => {
-                self.perform_for(op.sandbox().clone(), caller, request_id, op.into()).await
-            }
+            RegionOp::Settings(op) => Box::pin(self.route_settings(caller, request_id, op)).await,
             RegionOp::Service(op) => {
                 self.cluster.require(Feature::Services, "does not support services")?;
                 self.perform_for_part(op.target().0.clone(), caller, request_id, op.into()).await

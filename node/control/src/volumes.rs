@@ -192,6 +192,7 @@ impl RegionHandler {
                 auto_pause_minutes: 0,
                 auto_archive_minutes: 0,
                 auto_delete_minutes: -1,
+                deletes_when_idle: None,
                 timeout: None,
             },
             preview_token_hash: PreviewToken::derive(self.secrets.current().reveal(), sandbox_id).hash(),

@@ -17,7 +17,7 @@ use atoll_consensus::state::cluster::{
 use atoll_consensus::state::outbox::Message;
 pub use atoll_consensus::state::region::QuotaChange;
 use atoll_consensus::state::region::{
-    IdempotencyKey, NodeHealth, NodeUsage, Quota, ResourceTime, SandboxRecord, Span, Timeout,
+    IdempotencyKey, IdleChange, NodeHealth, NodeUsage, Quota, ResourceTime, SandboxRecord, Span, Timeout,
 };
 use serde::{Deserialize, Serialize};
 
@@ -50,6 +50,9 @@ pub struct CreateSandbox {
     pub auto_pause_minutes: Option<u32>,
     pub auto_archive_minutes: Option<u32>,
     pub auto_delete_minutes: Option<i32>,
+    /// Whether auto-stop deletes the sandbox.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub deletes_when_idle: bool,
     /// Deletes the sandbox this long after creation, even if it is in use.
     #[serde(default)]
     pub ttl_minutes: Option<u32>,
@@ -201,6 +204,8 @@ pub enum IntervalChange {
     Pause(u32),
     Archive(u32),
     Delete(i32),
+    /// Changes the stop, pause and delete intervals together.
+    Idle(IdleChange),
 }
 
 /// A token that grants access to a sandbox port.

@@ -11,6 +11,7 @@ pub mod queue;
 pub mod remote_failover;
 pub mod resources;
 pub mod services;
+pub mod settings;
 pub mod termination;
 pub mod toolbox;
 pub mod unresponsive;

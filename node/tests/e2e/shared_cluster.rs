@@ -16,7 +16,8 @@ use crate::network::{audits, data_path, domains, links, secrets};
 use crate::observability::{events, monitoring, telemetry};
 use crate::rest::{api, bad_input, coverage, lists, names, warnings};
 use crate::sandboxes::{
-    commands, isolation, moves, ordinary_tasks, resources, services, termination, toolbox, warm_pools,
+    commands, isolation, moves, ordinary_tasks, resources, services, settings, termination, toolbox,
+    warm_pools,
 };
 use crate::storage::{buckets, checkpoints, disks, volumes};
 use crate::{TestCase, catch_panic};
@@ -119,6 +120,7 @@ const ON_GVISOR: &[&[TestCase]] = &[
     links::TESTS,
     services::EMBEDDED_TESTS,
     services::TESTS,
+    settings::TESTS,
     toolbox::TESTS,
     volumes::TESTS,
 ];

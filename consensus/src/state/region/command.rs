@@ -557,6 +557,10 @@ pub struct Intervals {
     pub auto_pause_minutes: u32,
     pub auto_archive_minutes: u32,
     pub auto_delete_minutes: i32,
+    /// Whether auto-stop deletes the sandbox. `None` if the intervals were set without
+    /// [`crate::Feature::IdlePolicies`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deletes_when_idle: Option<bool>,
     /// Set only if every node supports it. `SetIntervals` leaves it unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout: Option<Timeout>,

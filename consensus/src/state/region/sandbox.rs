@@ -2,6 +2,7 @@
 
 pub(super) mod build;
 pub(super) mod conditional;
+pub(super) mod idle_policy;
 pub(super) mod lifecycle;
 pub(super) mod resize;
 pub(super) mod services;

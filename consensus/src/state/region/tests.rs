@@ -6,6 +6,7 @@ mod captures;
 pub(crate) mod durability;
 mod events;
 mod history;
+mod idle_policy;
 mod itemized;
 mod lifecycle;
 mod links;

@@ -1,6 +1,6 @@
 //! The lifecycle policy for idle sandboxes.
 //!
-//! - A running sandbox is paused or stopped, whichever interval is shorter.
+//! - A running sandbox is paused or stopped, whichever interval is shorter. A deletion policy replaces the stop.
 //! - A stopped sandbox is archived or deleted after the respective interval.
 //! - An archived sandbox is deleted after its auto-delete interval.
 //! - A paused sandbox stays paused.
@@ -28,6 +28,7 @@ pub fn idle_target(record: &SandboxRecord, used_at_ms: Option<u64>, clock: &Time
             match (due(record.intervals.auto_pause_minutes), due(record.intervals.auto_stop_minutes)) {
                 (Some(pause), Some(stop)) if stop < pause => Some(Desired::Stopped),
                 (Some(_), _) => Some(Desired::Paused),
+                (None, Some(_)) if record.deletes_when_idle() => Some(Desired::Deleted),
                 (None, Some(_)) => Some(Desired::Stopped),
                 (None, None) => None,
             }
@@ -99,6 +100,7 @@ mod tests {
                 auto_pause_minutes: 0,
                 auto_archive_minutes: 0,
                 auto_delete_minutes,
+                deletes_when_idle: None,
                 timeout: None,
             },
             access: Access::new(false, TokenHash::of("")),
@@ -160,6 +162,23 @@ mod tests {
                 expected,
                 "{clock:?}"
             );
+        }
+    }
+
+    #[test]
+    fn deletion_policy_waits_for_the_whole_interval() {
+        let week_ms = 10_080 * MINUTE_MS;
+        for (phase, desired, expected) in [
+            (Phase::Running, Desired::Running, Some(Desired::Deleted)),
+            (Phase::Stopped, Desired::Stopped, Some(Desired::Deleted)),
+            (Phase::Archived, Desired::Archived, Some(Desired::Deleted)),
+            (Phase::Paused, Desired::Paused, None),
+        ] {
+            let mut sandbox = record(phase, desired, 10_080, 10_080);
+            sandbox.intervals.deletes_when_idle = Some(true);
+
+            assert_eq!(idle_target(&sandbox, Some(1), week_ms), None);
+            assert_eq!(idle_target(&sandbox, None, week_ms), expected);
         }
     }
 

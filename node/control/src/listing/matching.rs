@@ -204,6 +204,7 @@ mod tests {
                     auto_pause_minutes: 0,
                     auto_archive_minutes: 0,
                     auto_delete_minutes: -1,
+                    deletes_when_idle: None,
                     timeout: None,
                 },
                 preview_token_hash: TokenHash::of(&n.to_string()),

@@ -133,6 +133,8 @@ impl RegionHandler {
             to_name: view.record.name.clone(),
             name: name(sandbox_id),
         };
+        let deletes_when_idle =
+            self.cluster.supports(Feature::IdlePolicies).then_some(create.deletes_when_idle);
         let sandbox = |sandbox_id: SandboxId| NewSandbox {
             organization_id: caller.organization_id,
             name: name(sandbox_id),
@@ -143,6 +145,7 @@ impl RegionHandler {
                 auto_pause_minutes: create.auto_pause_minutes.unwrap_or(0),
                 auto_archive_minutes: create.auto_archive_minutes.unwrap_or(AUTO_ARCHIVE_MINUTES),
                 auto_delete_minutes: create.auto_delete_minutes.unwrap_or(-1),
+                deletes_when_idle,
                 timeout: create.timeout,
             },
             preview_token_hash: PreviewToken::derive(self.secrets.current().reveal(), sandbox_id).hash(),

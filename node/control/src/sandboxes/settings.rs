@@ -1,5 +1,6 @@
 //! Operations that change a setting in a sandbox's record. They do not wait for the sandbox's owner.
 
+mod mixed_versions;
 mod partial_update;
 
 use std::collections::BTreeMap;

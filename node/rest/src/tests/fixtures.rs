@@ -53,6 +53,7 @@ pub fn view() -> SandboxView {
                 auto_pause_minutes: 0,
                 auto_archive_minutes: 10_080,
                 auto_delete_minutes: -1,
+                deletes_when_idle: None,
                 timeout: None,
             },
             access: Access::new(false, TokenHash::of("x")),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use atoll_api::architecture::Architecture;
 use atoll_api_rest::SandboxVolume;
+use atoll_consensus::state::region::IdlePolicy;
 use atoll_ops::CreateSandbox;
 use serde_json::Value;
 
@@ -42,7 +43,7 @@ pub(super) fn parse(request: CreateRequest) -> Result<CreateSandbox, ApiError> {
     } = request;
     let egress = network::to_update(network_policy.unwrap_or_default())?.to_egress()?;
     let policy = lifecycle_policy.unwrap_or_default();
-    let intervals = lifecycle::intervals(&policy)?;
+    let (ttl_minutes, idle) = (lifecycle::ttl_minutes(&policy)?, lifecycle::idle_policy(&policy)?);
     let mut labels = present::without_name(labels.unwrap_or_default(), name.as_deref());
     lifecycle::set_wake(&mut labels, policy.wake_on_request);
     let env = validate::environment("env", env.unwrap_or_default())?;
@@ -69,10 +70,11 @@ pub(super) fn parse(request: CreateRequest) -> Result<CreateSandbox, ApiError> {
             disk_max_mib,
             DISK_GIB_MAX,
         )?),
-        auto_stop_minutes: intervals.stop_minutes,
-        auto_pause_minutes: intervals.pause_minutes,
-        auto_delete_minutes: intervals.delete_minutes,
-        ttl_minutes: intervals.ttl_minutes,
+        auto_stop_minutes: idle.map(IdlePolicy::stop_minutes),
+        auto_pause_minutes: idle.map(IdlePolicy::pause_minutes),
+        auto_delete_minutes: idle.map(IdlePolicy::delete_minutes),
+        deletes_when_idle: idle.is_some_and(IdlePolicy::deletes),
+        ttl_minutes,
         volumes: validate::mounts(MOUNT_FIELDS, volumes.into_iter().flatten().map(mount).collect())?,
         secrets,
         ..CreateSandbox::default()

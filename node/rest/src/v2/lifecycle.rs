@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use atoll_api::durability::WAKE_ON_REQUEST;
-use atoll_ops::{IntervalChange, SandboxView, regional as ops};
+use atoll_consensus::state::region::{IdleAction, IdleChange, IdlePolicy};
+use atoll_ops::{IntervalChange, regional as ops};
 use axum::Json;
 
 use super::model::{LifecycleOf, LifecycleRequest};
@@ -16,17 +17,6 @@ use crate::common::validate::INTERVAL_MINUTES_MAX;
 const SECONDS_PER_MINUTE: i64 = 60;
 /// The value of `idle_expiry_seconds` that disables the idle timeout.
 const NEVER: i64 = -1;
-const NO_AUTO_DELETE: i32 = -1;
-
-/// `None` keeps the current value, or selects the default for a new sandbox.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Intervals {
-    pub(super) stop_minutes: Option<u32>,
-    pub(super) pause_minutes: Option<u32>,
-    /// Counted from when the sandbox stops.
-    pub(super) delete_minutes: Option<i32>,
-    pub(super) ttl_minutes: Option<u32>,
-}
 
 /// Stores `wake_on_request` in the label that API v1 uses.
 pub(super) fn set_wake(labels: &mut BTreeMap<String, String>, wake: Option<bool>) {
@@ -37,53 +27,43 @@ pub(super) fn set_wake(labels: &mut BTreeMap<String, String>, wake: Option<bool>
     }
 }
 
-pub(super) fn intervals(request: &LifecycleRequest) -> Result<Intervals, ApiError> {
-    let LifecycleRequest { timeout_seconds, on_timeout, idle_expiry_seconds, on_idle_timeout, .. } = request;
-    let mut intervals = Intervals::default();
-    match (timeout_seconds, on_timeout.as_deref()) {
-        (None, None) => {}
-        (Some(seconds), None | Some("delete")) => {
-            intervals.ttl_minutes = Some(minutes("timeout_seconds", *seconds)?)
-        }
-        (None, Some(_)) => return Err(ApiError::Invalid("on_timeout needs timeout_seconds".to_owned())),
+pub(super) fn ttl_minutes(request: &LifecycleRequest) -> Result<Option<u32>, ApiError> {
+    match (request.timeout_seconds, request.on_timeout.as_deref()) {
+        (None, None) => Ok(None),
+        (Some(seconds), None | Some("delete")) => minutes("timeout_seconds", seconds).map(Some),
+        (None, Some(_)) => Err(ApiError::Invalid("on_timeout needs timeout_seconds".to_owned())),
         (Some(_), Some(_)) => {
-            return Err(ApiError::Unsupported(
-                "an on_timeout other than delete: use on_idle_timeout".to_owned(),
-            ));
+            Err(ApiError::Unsupported("an on_timeout other than delete: use on_idle_timeout".to_owned()))
         }
     }
-    match (idle_expiry_seconds, on_idle_timeout.as_deref()) {
-        (None, None) => {}
-        (Some(NEVER), _) => {
-            intervals = Intervals {
-                stop_minutes: Some(0),
-                pause_minutes: Some(0),
-                delete_minutes: Some(NO_AUTO_DELETE),
-                ..intervals
-            };
-        }
-        (Some(seconds), Some(action)) => {
-            let after = Some(minutes("idle_expiry_seconds", *seconds)?);
-            let (stop_minutes, pause_minutes, delete_minutes) = match action {
-                "stop" => (after, Some(0), Some(NO_AUTO_DELETE)),
-                "pause" => (Some(0), after, Some(NO_AUTO_DELETE)),
-                "delete" => (after, Some(0), Some(0)),
-                _ => {
-                    return Err(ApiError::Invalid(
-                        "on_idle_timeout must be stop, pause or delete".to_owned(),
-                    ));
-                }
-            };
-            intervals = Intervals { stop_minutes, pause_minutes, delete_minutes, ..intervals };
-        }
-        (Some(_), None) => {
-            return Err(ApiError::Invalid("idle_expiry_seconds needs on_idle_timeout".to_owned()));
-        }
-        (None, Some(_)) => {
-            return Err(ApiError::Invalid("on_idle_timeout needs idle_expiry_seconds".to_owned()));
-        }
-    }
-    Ok(intervals)
+}
+
+/// Returns the idle policy of a new sandbox, or `None` for the default.
+pub(super) fn idle_policy(request: &LifecycleRequest) -> Result<Option<IdlePolicy>, ApiError> {
+    idle_change(request)?.map(|change| complete(change, None)).transpose()
+}
+
+fn idle_change(request: &LifecycleRequest) -> Result<Option<IdleChange>, ApiError> {
+    let action = match (request.idle_expiry_seconds, request.on_idle_timeout.as_deref()) {
+        (None, None) => return Ok(None),
+        (Some(NEVER), _) => return Ok(Some(IdleChange::DISABLE)),
+        (_, None) => None,
+        (_, Some("stop")) => Some(IdleAction::Stop),
+        (_, Some("pause")) => Some(IdleAction::Pause),
+        (_, Some("delete")) => Some(IdleAction::Delete),
+        _ => return Err(ApiError::Invalid("on_idle_timeout must be stop, pause or delete".to_owned())),
+    };
+    let timeout = request.idle_expiry_seconds.map(|seconds| minutes("idle_expiry_seconds", seconds));
+    Ok(Some(IdleChange { minutes: timeout.transpose()?, action }))
+}
+
+/// A request may omit the idle timeout or its action only if the sandbox already has a policy.
+fn complete(change: IdleChange, current: Option<IdlePolicy>) -> Result<IdlePolicy, ApiError> {
+    let message = match change.action {
+        None => "idle_expiry_seconds needs on_idle_timeout",
+        Some(_) => "on_idle_timeout needs idle_expiry_seconds",
+    };
+    change.apply_to(current).ok_or_else(|| ApiError::Invalid(message.to_owned()))
 }
 
 fn minutes(field: &str, seconds: i64) -> Result<u32, ApiError> {
@@ -104,17 +84,11 @@ pub(crate) async fn update(
 ) -> Result<Json<LifecycleOf>, ApiError> {
     let sandbox = sandboxes::id_param(&path)?;
     let wake = request.wake_on_request;
-    // The request may omit the idle timeout or its action if the sandbox already has one.
-    let before = requester.perform(ops::Get { sandbox: sandbox.clone() }).await?;
-    let Intervals { stop_minutes, pause_minutes, delete_minutes, ttl_minutes } =
-        intervals(&merge_with_current(request, &before))?;
-    let mut view = before;
-    let changes = [
-        stop_minutes.map(IntervalChange::Stop),
-        pause_minutes.map(IntervalChange::Pause),
-        delete_minutes.map(IntervalChange::Delete),
-    ];
-    for change in changes.into_iter().flatten() {
+    let mut view = requester.perform(ops::Get { sandbox: sandbox.clone() }).await?;
+    let ttl_minutes = ttl_minutes(&request)?;
+    if let Some(change) = idle_change(&request)? {
+        complete(change, view.record.idle_policy())?;
+        let change = IntervalChange::Idle(change);
         view = requester.perform(ops::SetIntervals { sandbox: sandbox.clone(), change }).await?;
     }
     if let Some(minutes) = ttl_minutes {
@@ -126,19 +100,6 @@ pub(crate) async fn update(
         view = requester.perform(ops::SetLabels { sandbox, labels }).await?;
     }
     Ok(Json(LifecycleOf { id: view.sandbox_id, lifecycle_policy: present::lifecycle(&view) }))
-}
-
-fn merge_with_current(request: LifecycleRequest, before: &SandboxView) -> LifecycleRequest {
-    let policy = present::lifecycle(before);
-    let LifecycleRequest { idle_expiry_seconds, on_idle_timeout, .. } = &request;
-    let (idle_expiry_seconds, on_idle_timeout) = match (idle_expiry_seconds, on_idle_timeout) {
-        (Some(seconds), None) => (Some(*seconds), policy.on_idle_timeout.map(str::to_owned)),
-        (None, Some(action)) => {
-            (policy.idle_expiry_seconds.and_then(|seconds| i64::try_from(seconds).ok()), Some(action.clone()))
-        }
-        (seconds, action) => (*seconds, action.clone()),
-    };
-    LifecycleRequest { idle_expiry_seconds, on_idle_timeout, ..request }
 }
 
 /// Resets the sandbox's idle timer.
@@ -161,25 +122,29 @@ pub(crate) async fn reset_idle_timer(
 mod tests {
     use super::*;
 
-    fn convert(timeout: Option<(i64, &str)>, idle: Option<(i64, &str)>) -> Result<Intervals, ApiError> {
-        intervals(&LifecycleRequest {
+    fn convert(
+        timeout: Option<(i64, &str)>,
+        idle: Option<(i64, &str)>,
+    ) -> Result<(Option<u32>, Option<IdlePolicy>), ApiError> {
+        let request = LifecycleRequest {
             timeout_seconds: timeout.map(|(seconds, _)| seconds),
             on_timeout: timeout.map(|(_, action)| action.to_owned()),
             idle_expiry_seconds: idle.map(|(seconds, _)| seconds),
             on_idle_timeout: idle.map(|(_, action)| action.to_owned()).filter(|action| !action.is_empty()),
             wake_on_request: None,
-        })
+        };
+        Ok((ttl_minutes(&request)?, idle_policy(&request)?))
     }
 
     #[test]
     fn seconds_round_up_to_minutes() {
-        let idle = |seconds, action| convert(None, Some((seconds, action))).unwrap();
-        assert_eq!(idle(61, "stop").stop_minutes, Some(2));
-        assert_eq!((idle(60, "pause").pause_minutes, idle(60, "pause").stop_minutes), (Some(1), Some(0)));
-        assert_eq!(idle(1, "delete").delete_minutes, Some(0));
-        assert_eq!((idle(-1, "").stop_minutes, idle(-1, "").pause_minutes), (Some(0), Some(0)));
-        assert_eq!(convert(Some((3601, "delete")), None).unwrap().ttl_minutes, Some(61));
-        assert_eq!(convert(None, None).unwrap(), Intervals::default());
+        let idle = |seconds, action| convert(None, Some((seconds, action))).unwrap().1.unwrap();
+        assert_eq!(idle(61, "stop"), IdlePolicy { minutes: 2, action: IdleAction::Stop });
+        assert_eq!(idle(60, "pause"), IdlePolicy { minutes: 1, action: IdleAction::Pause });
+        assert_eq!(idle(1, "delete"), IdlePolicy { minutes: 1, action: IdleAction::Delete });
+        assert_eq!(idle(-1, "").minutes, 0);
+        assert_eq!(convert(Some((3601, "delete")), None).unwrap(), (Some(61), None));
+        assert_eq!(convert(None, None).unwrap(), (None, None));
     }
 
     #[test]

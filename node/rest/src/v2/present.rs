@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use atoll_api::durability::{WAKE_ON_REQUEST, wakes_on_request};
 use atoll_api::sandbox::Phase;
 use atoll_api_rest::{SandboxState, Timestamp};
-use atoll_consensus::state::region::SandboxRecord;
+use atoll_consensus::state::region::{IdleAction, SandboxRecord};
 use atoll_ops::SandboxView;
 use atoll_ops::builds::is_build;
 use atoll_ops::public_state::{ErrorCase, state_of};
@@ -109,22 +109,25 @@ pub(super) fn image(view: &SandboxView) -> Option<Reference> {
 pub(super) fn lifecycle(view: &SandboxView) -> LifecyclePolicy {
     let record = &view.record;
     let last_activity_ms = view.last_activity_at_ms.max(record.created_at_ms);
-    let (minutes, action) = match (record.intervals.auto_pause_minutes, record.intervals.auto_stop_minutes) {
-        (0, 0) => (None, None),
-        (0, minutes) => {
-            (Some(minutes), Some(if record.intervals.auto_delete_minutes == 0 { "delete" } else { "stop" }))
-        }
-        (minutes, 0) => (Some(minutes), Some("pause")),
-        (pause, stop) => (Some(pause.min(stop)), Some(if pause <= stop { "pause" } else { "stop" })),
+    let policy = record.idle_policy();
+    let action = policy.map(|policy| match policy.action {
+        IdleAction::Stop => "stop",
+        IdleAction::Pause => "pause",
+        IdleAction::Delete => "delete",
+    });
+    let idle_ms = policy.map(|policy| u64::from(policy.minutes) * MS_PER_MINUTE);
+    let is_counting = match record.phase {
+        Phase::Running => true,
+        Phase::Stopped | Phase::Archived => record.deletes_when_idle(),
+        _ => false,
     };
-    let idle_ms = minutes.map(|minutes| u64::from(minutes) * MS_PER_MINUTE);
     LifecyclePolicy {
         timeout_at: record.destroy_at_ms.map(Timestamp),
         on_timeout: record.destroy_at_ms.map(|_| "delete"),
         idle_expiry_seconds: idle_ms.map(|ms| ms / 1000),
         on_idle_timeout: action,
         idle_timeout_at: idle_ms
-            .filter(|_| record.phase == Phase::Running)
+            .filter(|_| is_counting)
             .map(|ms| Timestamp(last_activity_ms.saturating_add(ms))),
         last_activity_at: Timestamp(last_activity_ms),
         wake_on_request: wakes_on_request(&record.labels).unwrap_or_default(),

@@ -30,6 +30,8 @@ pub(super) struct StoredRecord {
     auto_archive_minutes: u32,
     auto_delete_minutes: i32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    deletes_when_idle: Option<bool>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     timeout: Option<Timeout>,
     preview_token_hash: TokenHash,
     desired: Desired,
@@ -117,6 +119,7 @@ impl From<SandboxRecord> for StoredRecord {
             auto_pause_minutes: record.intervals.auto_pause_minutes,
             auto_archive_minutes: record.intervals.auto_archive_minutes,
             auto_delete_minutes: record.intervals.auto_delete_minutes,
+            deletes_when_idle: record.intervals.deletes_when_idle,
             timeout: record.intervals.timeout,
             preview_token_hash: record.access.preview_token_hash,
             desired: record.desired,
@@ -185,6 +188,7 @@ impl From<StoredRecord> for SandboxRecord {
                 auto_pause_minutes: stored.auto_pause_minutes,
                 auto_archive_minutes: stored.auto_archive_minutes,
                 auto_delete_minutes: stored.auto_delete_minutes,
+                deletes_when_idle: stored.deletes_when_idle,
                 timeout: stored.timeout,
             },
             access: Access {

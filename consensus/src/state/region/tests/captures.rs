@@ -304,6 +304,7 @@ fn running_or_ephemeral_sandbox_cannot_be_archived() {
         auto_pause_minutes: 0,
         auto_archive_minutes: 1,
         auto_delete_minutes: 0,
+        deletes_when_idle: None,
         timeout: None,
     };
     let now_ms = NOW_MS;

@@ -420,6 +420,7 @@ fn deleting_sandbox_rejects_changes() {
         auto_pause_minutes: 0,
         auto_archive_minutes: 1,
         auto_delete_minutes: 1,
+        deletes_when_idle: None,
         timeout: None,
     };
 
@@ -534,6 +535,7 @@ fn settings_are_replaced_not_merged() {
         auto_pause_minutes: 4,
         auto_archive_minutes: 2,
         auto_delete_minutes: 3,
+        deletes_when_idle: None,
         timeout: None,
     };
 

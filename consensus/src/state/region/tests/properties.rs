@@ -156,7 +156,7 @@ fn any_command() -> impl Strategy<Value = RegionCommand> {
         1 => (a_sandbox(), 1..3u16, any::<bool>(), a_time())
             .prop_map(|(sandbox_id, port, public, now_ms)| SetPublicPort { sandbox_id, port, public, now_ms }),
         1 => (a_sandbox(), -1..2i32, a_time()).prop_map(|(sandbox_id, auto_delete_minutes, now_ms)| {
-            let intervals = Intervals { auto_stop_minutes: 1, auto_pause_minutes: 0, auto_archive_minutes: 1, auto_delete_minutes, timeout: None };
+            let intervals = Intervals { auto_stop_minutes: 1, auto_pause_minutes: 0, auto_archive_minutes: 1, auto_delete_minutes, deletes_when_idle: None, timeout: None };
             SetIntervals { sandbox_id, intervals, expected: None, now_ms }
         }),
         1 => (a_sandbox(), 0..3u32, a_time())

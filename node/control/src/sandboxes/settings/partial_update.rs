@@ -68,7 +68,10 @@ impl SettingsHandler {
     ) -> Result<SandboxView, OpError> {
         let SetIntervals { sandbox, change } = set;
         self.compare_and_swap(caller, sandbox, ATTEMPTS_MAX, |sandbox_id, record| {
-            let intervals = changed_intervals(record.intervals, change);
+            let mut intervals = changed_intervals(record, change)?;
+            if !self.records.cluster.supports(Feature::IdlePolicies) {
+                intervals.deletes_when_idle = None;
+            }
             let expected =
                 self.records.cluster.supports(Feature::ConditionalUpdates).then_some(record.intervals);
             Ok(RegionCommand::SetIntervals { sandbox_id, intervals, expected, now_ms: now_ms() })
@@ -100,12 +103,19 @@ impl SettingsHandler {
     }
 }
 
-fn changed_intervals(mut intervals: Intervals, change: IntervalChange) -> Intervals {
-    match change {
-        IntervalChange::Stop(minutes) => intervals.auto_stop_minutes = minutes,
-        IntervalChange::Pause(minutes) => intervals.auto_pause_minutes = minutes,
-        IntervalChange::Archive(minutes) => intervals.auto_archive_minutes = minutes,
-        IntervalChange::Delete(minutes) => intervals.auto_delete_minutes = minutes,
-    }
-    intervals
+pub(super) fn changed_intervals(
+    record: &SandboxRecord,
+    change: IntervalChange,
+) -> Result<Intervals, OpError> {
+    // Setting one interval of a deletion policy ends the policy, so that a shorter auto-stop deletes nothing.
+    let separate = Intervals { deletes_when_idle: Some(false), ..record.intervals };
+    Ok(match change {
+        IntervalChange::Stop(minutes) => Intervals { auto_stop_minutes: minutes, ..separate },
+        IntervalChange::Pause(minutes) => Intervals { auto_pause_minutes: minutes, ..separate },
+        IntervalChange::Delete(minutes) => Intervals { auto_delete_minutes: minutes, ..separate },
+        IntervalChange::Archive(minutes) => Intervals { auto_archive_minutes: minutes, ..record.intervals },
+        IntervalChange::Idle(change) => record.intervals_after(change).ok_or_else(|| {
+            bad_request("the sandbox has no idle policy; give both a timeout and an action")
+        })?,
+    })
 }

@@ -124,6 +124,7 @@ pub(crate) fn parse(body: CreateBody) -> Result<CreateSandbox, ApiError> {
             .map(|minutes| validate::auto_archive("autoArchiveInterval", minutes))
             .transpose()?,
         auto_delete_minutes,
+        deletes_when_idle: false,
         ttl_minutes: interval("ttlMinutes", ttl_minutes)?.filter(|minutes| *minutes > 0),
         queue_minutes: queue_timeout
             .map(|minutes| validate::queue_minutes("queueTimeout", minutes))
@@ -247,6 +248,7 @@ mod tests {
                 auto_pause_minutes: Some(7),
                 auto_archive_minutes: Some(43_200),
                 auto_delete_minutes: Some(-1),
+                deletes_when_idle: false,
                 ttl_minutes: Some(90),
                 queue_minutes: Some(5),
                 linked_to: None,

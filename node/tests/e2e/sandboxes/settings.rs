@@ -1,0 +1,35 @@
+//! Tests that a setting deletes or resets nothing unless that was requested.
+
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use crate::TestCase;
+use crate::harness::world::World;
+
+pub const TESTS: &[TestCase] = &[("sandbox_with_an_idle_deletion_policy_survives_a_stop", deletion_policy)];
+
+fn deletion_policy(world: &World) {
+    let policy = json!({ "idle_expiry_seconds": 604_800, "on_idle_timeout": "delete" });
+    let body = json!({ "persistent": true, "lifecycle_policy": policy });
+    let created = world.api(0, Method::POST, "/v2/sandboxes", Some(body)).expect(202).json();
+    let id = created["id"].as_str().unwrap();
+    let (v1, v2) = (format!("/sandbox/{id}"), format!("/v2/sandboxes/{id}"));
+    let sandbox = world.track(&world.get(0, &v1).expect(200).json());
+    let update = |body: Value| {
+        let response = world.api(1, Method::PATCH, &format!("{v2}/lifecycle-policy"), Some(body));
+        response.expect(200).json()["lifecycle_policy"].take()
+    };
+    assert_eq!(world.exec(0, &sandbox, "touch kept").0, 0);
+
+    world.api(0, Method::POST, &format!("{v2}/stop"), None).expect(202);
+
+    assert_eq!(world.get(0, &v1).expect(200).json()["autoDeleteInterval"], 10_080);
+    let policy = update(json!({ "idle_expiry_seconds": 3600 }));
+    assert!(policy["on_idle_timeout"] == "delete" && policy["idle_timeout_at"].is_string(), "{policy}");
+    assert_eq!(world.get(0, &v1).expect(200).json()["autoDeleteInterval"], 60);
+    world.api(0, Method::POST, &format!("{v2}/start"), None).expect(202);
+    assert_eq!(world.exec(0, &sandbox, "cat kept").0, 0);
+
+    world.api(0, Method::POST, &format!("{v1}/autostop/5"), None).expect(200);
+    assert_eq!(update(json!({}))["on_idle_timeout"], "stop");
+}
