@@ -10,6 +10,7 @@
 //! A finished job and its log are retained for a limited time, or until a client deletes the job.
 
 pub mod follow;
+pub mod idle;
 mod log;
 pub mod routes;
 mod sources;
@@ -304,6 +305,14 @@ impl Jobs {
         let mut all: Vec<_> = lock(&self.jobs).values().filter(|job| !job.is_expired()).cloned().collect();
         all.sort_by_key(|job| job.created_at);
         all
+    }
+
+    /// Returns the time since a command or code last ran, if any has. Terminals and shells wait for input
+    /// indefinitely, so they do not count.
+    pub fn idle_time(&self) -> Option<Duration> {
+        let jobs = lock(&self.jobs);
+        let work = jobs.values().filter(|job| matches!(job.spec.kind, Kind::Exec | Kind::Code));
+        work.map(|job| lock(&job.ended_at).map_or(Duration::ZERO, |at| at.elapsed())).min()
     }
 
     pub fn remove(&self, id: &str) {

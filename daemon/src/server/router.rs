@@ -10,6 +10,7 @@ use tracing::Instrument;
 
 use super::features::States;
 use super::{v1, v2};
+use crate::exec::jobs;
 use crate::http::{errors, lazy, waiters};
 use crate::{channel, e2b};
 
@@ -28,6 +29,7 @@ pub fn router(states: &States) -> Router {
         .route(atoll_api::channel::CHANNEL_PATH, get(channel::open).with_state(states.channels()))
         .nest_service("/e2b", e2b::service(states.e2b()))
         .route("/waiters", get(waiters::count).with_state(states.features.waiters.clone()))
+        .route("/job-idle-seconds", get(jobs::idle::seconds).with_state(states.jobs()))
         .merge(crate::services::routes::router().with_state(states.services()))
         .fallback_service(v1)
         // JSON bodies have their own limit, and uploads are limited by disk space.

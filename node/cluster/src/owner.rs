@@ -184,9 +184,9 @@ impl Owner {
                 });
                 let (owner, region) = (&self, &self.region);
                 let propose = |(sandbox_id, desired): (SandboxId, Desired)| async move {
-                    if owner.is_in_use(sandbox_id, checked_at_ms).await {
+                    let Some(desired) = owner.confirm_idle(sandbox_id, desired, checked_at_ms).await else {
                         return;
-                    }
+                    };
                     info!(%sandbox_id, ?desired, "lifecycle timer expired");
                     let is_lost = |record: &SandboxRecord| record.phase == Phase::Lost;
                     let is_lost = region.read(|state| state.sandboxes.get(&sandbox_id).is_some_and(is_lost));

@@ -1,11 +1,12 @@
-//! Keeps a sandbox running while a client waits for a command that causes no traffic.
+//! Keeps a sandbox running during activity that causes no traffic: a client that waits for a command, or a job.
 
 use std::time::Duration;
 
 use anyhow::Result;
 use atoll_api::access::Target;
 use atoll_api::ids::{Generation, SandboxId};
-use atoll_api::sandbox::Phase;
+use atoll_api::sandbox::{Desired, Phase};
+use atoll_common::clock::now_ms;
 use atoll_daemon_client::{Limits, Request};
 use tokio::time::timeout;
 use tracing::debug;
@@ -15,29 +16,85 @@ use super::Owner;
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(5);
 const LIMITS: Limits = Limits { timeout: DAEMON_TIMEOUT, body_bytes_max: 4096 };
 
+/// The activity that a sandbox's daemon reports.
+#[derive(Debug, Clone, Copy)]
+enum LastUse {
+    SecondsAgo(u64),
+    Never,
+    /// The daemon is unresponsive, or from an earlier release.
+    Unknown,
+}
+
+/// Returns the desired state for a running sandbox that has had no traffic for `idle_minutes`.
+fn confirmed(desired: Desired, idle_minutes: u32, last_use: LastUse) -> Option<Desired> {
+    match last_use {
+        LastUse::SecondsAgo(seconds) if seconds < u64::from(idle_minutes) * 60 => None,
+        // A job may be running, so its files are kept for another interval.
+        LastUse::Unknown if desired == Desired::Deleted => Some(Desired::Stopped),
+        _ => Some(desired),
+    }
+}
+
 impl Owner {
-    /// Returns whether a running sandbox that appeared idle at `idle_at_ms` is in use. A waiting client resets
-    /// the idle timer. A daemon that is unresponsive, or from an earlier release, has no waiting clients.
-    pub(super) async fn is_in_use(&self, sandbox_id: SandboxId, idle_at_ms: u64) -> bool {
-        let generation = self.region.read(|state| {
+    /// Returns the state to propose for a sandbox that appeared idle at `idle_at_ms`, or `None` if it is in use.
+    pub(super) async fn confirm_idle(
+        &self,
+        sandbox_id: SandboxId,
+        desired: Desired,
+        idle_at_ms: u64,
+    ) -> Option<Desired> {
+        let (is_running, generation, policy) = self.region.read(|state| {
             let record = state.sandboxes.get(&sandbox_id)?;
-            (record.phase == Phase::Running).then_some(record.placement.generation)
-        });
-        let Some(generation) = generation else { return false };
-        match self.count_waiters(sandbox_id, generation).await {
-            Ok(0) => {}
-            Ok(_) => self.activity.touch(sandbox_id),
-            Err(error) => debug!(%sandbox_id, %error, "cannot count the waiting clients"),
+            Some((record.phase == Phase::Running, record.placement.generation, record.idle_policy()))
+        })?;
+        if !is_running {
+            return Some(desired);
         }
-        // This also covers a command that finished during the request.
-        self.activity.last_ms(sandbox_id) >= Some(idle_at_ms)
+        let last_use = self.last_use(sandbox_id, generation).await.unwrap_or_else(|error| {
+            debug!(%sandbox_id, %error, "cannot read the daemon's activity");
+            LastUse::Unknown
+        });
+        if let LastUse::SecondsAgo(seconds) = last_use {
+            self.activity.touch_at(sandbox_id, now_ms().saturating_sub(seconds.saturating_mul(1_000)));
+        }
+        // There may have been traffic during the request.
+        let is_unused = self.activity.last_ms(sandbox_id) < Some(idle_at_ms);
+        confirmed(desired, policy?.minutes, last_use).filter(|_| is_unused)
     }
 
-    async fn count_waiters(&self, sandbox_id: SandboxId, generation: Generation) -> Result<usize> {
+    async fn last_use(&self, sandbox_id: SandboxId, generation: Generation) -> Result<LastUse> {
+        if self.read_daemon(sandbox_id, generation, "/waiters").await?.parse::<usize>()? > 0 {
+            return Ok(LastUse::SecondsAgo(0));
+        }
+        let seconds = self.read_daemon(sandbox_id, generation, "/job-idle-seconds").await?;
+        Ok(serde_json::from_str::<Option<u64>>(&seconds)?.map_or(LastUse::Never, LastUse::SecondsAgo))
+    }
+
+    async fn read_daemon(&self, sandbox_id: SandboxId, generation: Generation, path: &str) -> Result<String> {
         let request = async {
             let stream = self.runner.dial(sandbox_id, generation, Target::Daemon).await?;
-            Ok(Request::get("/waiters", LIMITS).text(Box::new(stream)).await?.parse()?)
+            anyhow::Ok(Request::get(path, LIMITS).text(Box::new(stream)).await?)
         };
         timeout(DAEMON_TIMEOUT, request).await?
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn idle_interval_counts_from_the_end_of_the_last_job() {
+        for desired in [Desired::Stopped, Desired::Paused, Desired::Deleted] {
+            let after = |seconds| confirmed(desired, 1, LastUse::SecondsAgo(seconds));
+            assert_eq!([0, 59, 60].map(after), [None, None, Some(desired)]);
+            assert_eq!(confirmed(desired, 1, LastUse::Never), Some(desired));
+        }
+    }
+
+    #[test]
+    fn sandbox_with_unknown_jobs_is_not_deleted() {
+        assert_eq!(confirmed(Desired::Deleted, 1, LastUse::Unknown), Some(Desired::Stopped));
+        assert_eq!(confirmed(Desired::Paused, 1, LastUse::Unknown), Some(Desired::Paused));
     }
 }

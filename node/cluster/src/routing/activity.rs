@@ -70,24 +70,28 @@ impl Inner {
 
 impl Activity {
     pub fn touch(&self, sandbox_id: SandboxId) {
-        drop(self.record_local(sandbox_id));
+        self.touch_at(sandbox_id, now_ms());
+    }
+
+    /// Records activity at a past time.
+    pub fn touch_at(&self, sandbox_id: SandboxId, at_ms: u64) {
+        drop(self.record_local(sandbox_id, at_ms));
     }
 
     /// Records activity and waits until the region's other nodes have it, because the client may query any of
     /// them next.
     pub async fn touch_and_broadcast(&self, sandbox_id: SandboxId) {
         let (sender, receiver) = oneshot::channel();
-        self.record_local(sandbox_id).waiters.push(sender);
+        self.record_local(sandbox_id, now_ms()).waiters.push(sender);
         self.urgent.notify_one();
         // The broadcast continues after a timeout.
         let _ = tokio::time::timeout(BROADCAST_TIMEOUT, receiver).await;
     }
 
-    fn record_local(&self, sandbox_id: SandboxId) -> MutexGuard<'_, Inner> {
-        let now_ms = now_ms();
+    fn record_local(&self, sandbox_id: SandboxId, at_ms: u64) -> MutexGuard<'_, Inner> {
         let mut inner = self.inner.lock();
-        inner.record(sandbox_id, now_ms);
-        insert_bounded(&mut inner.unsent, sandbox_id, now_ms);
+        inner.record(sandbox_id, at_ms);
+        insert_bounded(&mut inner.unsent, sandbox_id, at_ms);
         inner
     }
 

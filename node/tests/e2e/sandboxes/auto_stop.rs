@@ -18,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(200);
 pub fn tests() -> Vec<Trial> {
     vec![
         Suite::Integrations
-            .test("only_an_awaited_command_postpones_auto_stop", || catch_panic(awaited_command)),
+            .test("only_a_job_or_an_awaited_command_postpones_auto_stop", || catch_panic(awaited_command)),
     ]
 }
 
@@ -34,6 +34,16 @@ fn awaited_command() {
     let state =
         |sandbox: &TestSandbox<'_>| world.get(0, &format!("/sandbox/{}", sandbox.id)).json()["state"].take();
 
+    let [with_job, with_terminal] = ["exec", "pty"].map(|kind| {
+        let sandbox = world.create(0);
+        let path = format!("/v2/sandboxes/{}/lifecycle-policy", sandbox.id);
+        let policy = json!({ "idle_expiry_seconds": 60, "on_idle_timeout": "delete" });
+        world.api(0, Method::PATCH, &path, Some(policy)).expect(200);
+        let job = json!({ "kind": kind, "shellCommand": "sleep 600" });
+        world.send(world.toolbox(0, &sandbox, Method::POST, "/v2/processes").json(&job)).expect(201);
+        sandbox
+    });
+
     assert!(world.try_send(execute(&abandoned, "sleep 600").timeout(Duration::from_secs(2))).is_err());
     std::thread::scope(|scope| {
         let request = execute(&exempt, "sleep 600").header("x-daytona-skip-last-activity-update", "true");
@@ -47,4 +57,6 @@ fn awaited_command() {
             (states == ["stopped"; 2], states)
         });
     });
+    assert_eq!(state(&with_job), "started");
+    world.get(0, &format!("/sandbox/{}", with_terminal.id)).expect(404);
 }

@@ -1,12 +1,17 @@
 //! Tests that a setting deletes or resets nothing unless that was requested.
 
+use std::time::Duration;
+
 use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::TestCase;
 use crate::harness::world::World;
 
-pub const TESTS: &[TestCase] = &[("sandbox_with_an_idle_deletion_policy_survives_a_stop", deletion_policy)];
+pub const TESTS: &[TestCase] = &[
+    ("sandbox_with_an_idle_deletion_policy_survives_a_stop", deletion_policy),
+    ("background_job_is_activity_until_it_ends", job_activity),
+];
 
 fn deletion_policy(world: &World) {
     let policy = json!({ "idle_expiry_seconds": 604_800, "on_idle_timeout": "delete" });
@@ -32,4 +37,28 @@ fn deletion_policy(world: &World) {
 
     world.api(0, Method::POST, &format!("{v1}/autostop/5"), None).expect(200);
     assert_eq!(update(json!({}))["on_idle_timeout"], "stop");
+}
+
+/// The test in `auto_stop` waits for the timer itself.
+fn job_activity(world: &World) {
+    let sandbox = world.create(0);
+    let start = |body: Value| {
+        world.send(world.toolbox(0, &sandbox, Method::POST, "/v2/processes").json(&body)).expect(201);
+    };
+    let idle_seconds = || {
+        world.send(world.toolbox(0, &sandbox, Method::GET, "/job-idle-seconds")).expect(200).json().as_u64()
+    };
+
+    start(json!({ "kind": "pty", "shellCommand": "sleep 600" }));
+    start(json!({ "kind": "session" }));
+    assert_eq!(idle_seconds(), None);
+
+    start(json!({ "shellCommand": "true" }));
+    world.eventually(Duration::from_secs(20), || {
+        let seconds = idle_seconds();
+        (seconds > Some(0), seconds)
+    });
+
+    start(json!({ "shellCommand": "sleep 600" }));
+    assert_eq!(idle_seconds(), Some(0));
 }
