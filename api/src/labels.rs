@@ -2,6 +2,7 @@
 
 pub mod request_host;
 mod typos;
+mod update;
 
 use std::collections::BTreeMap;
 
@@ -11,6 +12,7 @@ use crate::isolation::{Isolation, wants_docker};
 
 use request_host::REQUEST_HOST;
 pub use typos::{Typo, find_typo};
+pub use update::{LabelUpdate, keep_pinned};
 
 /// The maximum number of labels of a sandbox.
 pub const LABELS_MAX: usize = 64;

@@ -73,6 +73,8 @@ pub enum Feature {
     BoundedResends,
     /// Compare-and-swap updates of a sandbox's network rules, secrets and intervals.
     ConditionalUpdates,
+    /// Atomic changes of individual labels, and pinned labels.
+    LabelUpdates,
     /// Certificates from a public CA.
     Acme,
     /// The journal of the Raft log.
@@ -218,6 +220,7 @@ impl Feature {
             Self::ConcurrentSshTokens | Self::PlacementLookups => 21,
             Self::Organizations | Self::SandboxTokens | Self::OutboundProxies => 10,
             Self::Members => 11,
+            Self::LabelUpdates => 22,
             Self::FailureCauses => 21,
             Self::Isolation | Self::Webhooks => 12,
             Self::Acme

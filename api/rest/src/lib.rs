@@ -66,7 +66,7 @@ pub use sandbox::{
     MetricDataPoint, MetricSeries, MetricsResponse, PaginatedSandboxes, PortPreviewUrl, ResizeSandbox,
     Sandbox, SandboxDesiredState, SandboxLabels, SandboxListItem, SandboxState, SandboxVolume,
     SignedPortPreviewUrl, SshAccessDto, SshAccessValidationDto, SshTokenInfo, StartProgress, ToolboxProxyUrl,
-    UpdateSandboxNetworkSettings, UpdateSandboxSecrets,
+    UpdateSandboxLabels, UpdateSandboxNetworkSettings, UpdateSandboxSecrets,
 };
 pub use secret::{CreateSecret, ListSecretsResponse, Secret, UpdateSecret};
 pub use service::{

@@ -23,7 +23,7 @@ pub use listing::{ListSandboxesResponse, PaginatedSandboxes, SandboxListItem};
 pub use metrics::{MetricDataPoint, MetricSeries, MetricsResponse};
 pub use requests::{
     CreateBuildInfo, CreateSandbox, CreateSandboxSnapshot, ForkSandbox, ResizeSandbox, SandboxLabels,
-    UpdateSandboxNetworkSettings, UpdateSandboxSecrets,
+    UpdateSandboxLabels, UpdateSandboxNetworkSettings, UpdateSandboxSecrets,
 };
 pub use state::{BuildProgress, SandboxDesiredState, SandboxState, StartProgress};
 

@@ -40,6 +40,7 @@ pub fn create(number: u64) -> RegionCommand {
             ..SandboxSpec::new("atoll-base:latest", "daytona", SMALL)
         },
         labels: [("team".into(), "research".into())].into(),
+        pinned_labels: Default::default(),
         public: false,
         intervals: Intervals {
             auto_stop_minutes: 15,

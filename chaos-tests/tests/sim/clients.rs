@@ -136,6 +136,7 @@ pub fn new_sandbox(sandbox: u64, node: u64, unique: u64) -> NewSandbox {
         name: format!("{sandbox}-{unique}"),
         spec: sandbox_spec,
         labels: BTreeMap::new(),
+        pinned_labels: Default::default(),
         public: false,
         intervals: Intervals {
             auto_stop_minutes: 0,

@@ -186,6 +186,7 @@ impl RegionHandler {
                 ..default_spec(snapshot_name, snapshot)
             },
             labels,
+            pinned_labels: Default::default(),
             public: false,
             intervals: Intervals {
                 auto_stop_minutes: 0,

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use atoll_api::durability::WAKE_ON_REQUEST;
 use atoll_api::ids::SandboxId;
+use atoll_api::labels::LabelUpdate;
 use atoll_api::labels::request_host::REQUEST_HOST;
 use atoll_api::tokens::TokenHash;
 use atoll_common::config::DEFAULT_RESOURCES;
@@ -79,9 +80,9 @@ fn parse(body: &Value) -> Result<(String, CreateSandbox), ApiError> {
         (Some(true), _) => TimeoutAction::Pause,
         _ => TimeoutAction::Delete,
     };
-    let mut labels = new.metadata.unwrap_or_default();
+    let mut fields = LabelUpdate { pins: true, ..LabelUpdate::default() };
     if new.auto_resume.is_some_and(|auto_resume| auto_resume.enabled) {
-        labels.insert(WAKE_ON_REQUEST.to_owned(), "true".to_owned());
+        fields.set.insert(WAKE_ON_REQUEST.to_owned(), "true".to_owned());
     }
     let mut env = new.env_vars.unwrap_or_default();
     env.insert("E2B_SANDBOX".to_owned(), "true".to_owned());
@@ -91,11 +92,12 @@ fn parse(body: &Value) -> Result<(String, CreateSandbox), ApiError> {
         network.allow_internet_access = Some(false);
     }
     if let Some(pattern) = network.request_host()? {
-        labels.insert(REQUEST_HOST.to_owned(), pattern.to_owned());
+        fields.set.insert(REQUEST_HOST.to_owned(), pattern.to_owned());
     }
     let create = CreateSandbox {
         env: validate::environment("envVars", env)?,
-        labels: validate::labels("metadata", labels)?,
+        labels: validate::labels("metadata", fields.apply_to(&new.metadata.unwrap_or_default()))?,
+        pinned_labels: fields.apply_to_pinned(&Default::default()),
         public: network.allow_public_traffic != Some(false),
         cpu: validate::resource("cpuCount", new.cpu_count.map(i64::from), CPU_MAX)?,
         memory_gib: validate::gib_from_mib("memoryMB", new.memory_mib.map(i64::from), MEMORY_GIB_MAX)?,
@@ -302,6 +304,7 @@ mod tests {
         let create = |mask| parse(&json!({ "templateID": "base", "network": { "maskRequestHost": mask } }));
 
         assert_eq!(create("a:${PORT}").unwrap().1.labels[REQUEST_HOST], "a:${PORT}");
+        assert!(create("a").unwrap().1.pinned_labels.contains(REQUEST_HOST));
         assert!(create("").unwrap().1.labels.is_empty());
         assert!(create("https://a").unwrap_err().public_message().contains("maskRequestHost"));
     }

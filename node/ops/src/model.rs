@@ -37,6 +37,9 @@ pub struct CreateSandbox {
     pub user: Option<String>,
     pub env: BTreeMap<String, String>,
     pub labels: BTreeMap<String, String>,
+    /// See [`SandboxRecord::pinned_labels`].
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub pinned_labels: BTreeSet<String>,
     pub public: bool,
     #[serde(default)]
     pub egress: Egress,

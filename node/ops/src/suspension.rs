@@ -24,7 +24,7 @@ const ALLOWED: &[&str] = &[
     // They change a setting. No timer extends the grace period, and warm pools stay empty.
     "ResizeWarmPool ReviseWebhook RotateSecret SetCollector SetDefaultQueue SetDefaultRegion SetEgress \
      SetEgressPolicy SetIntervals SetLabels SetOrganizationEgressPolicy SetPublic SetPublicPort SetSecrets \
-     SetSshAuthorities SetTimeout SetTtl UpdateRegistry UpdateSecret",
+     SetSshAuthorities SetTimeout SetTtl UpdateLabels UpdateRegistry UpdateSecret",
     // They read or change egress rules.
     "DeleteRuleSet ListRuleSets UpdateEgressPolicy UpdateOrganizationEgressPolicy UpdateRuleSet",
     // They deliver webhooks, which report what the suspension stops.

@@ -107,7 +107,7 @@ pub(crate) fn api(version: &str) -> (Router<RestState>, utoipa::openapi::OpenApi
         .routes(routes!(rule_sets::list))
         .routes(routes!(rule_sets::read, rule_sets::set, rule_sets::update, rule_sets::delete))
         .routes(routes!(egress::set_organization_policy, egress::update_organization_policy))
-        .routes(routes!(sandbox::replace_labels))
+        .routes(routes!(sandbox::replace_labels, sandbox::update_labels))
         .routes(routes!(sandbox::set_secrets))
         .routes(routes!(sandbox::set_public))
         .routes(routes!(sandbox::set_auto_stop))

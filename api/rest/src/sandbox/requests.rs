@@ -197,3 +197,15 @@ pub struct UpdateSandboxSecrets {
 pub struct SandboxLabels {
     pub labels: BTreeMap<String, String>,
 }
+
+/// A change to individual labels of a sandbox. Unknown fields are rejected.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct UpdateSandboxLabels {
+    /// Labels to add or overwrite.
+    #[serde(default)]
+    pub set: BTreeMap<String, String>,
+    /// Keys to remove, if they exist.
+    #[serde(default)]
+    pub remove: Vec<String>,
+}

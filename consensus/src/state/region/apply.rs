@@ -93,6 +93,7 @@ impl RegionState {
             }
             SetService { sandbox_id, name, spec, now_ms } => self.set_service(sandbox_id, name, spec, now_ms),
             SetLabels { sandbox_id, labels, now_ms } => self.set_labels(sandbox_id, labels, now_ms),
+            UpdateLabels { sandbox_id, update, now_ms } => self.update_labels(sandbox_id, &update, now_ms),
             SetPublic { sandbox_id, public, now_ms } => {
                 self.set_setting(sandbox_id, now_ms, |record| record.access.public = public)
             }

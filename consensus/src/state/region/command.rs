@@ -6,6 +6,7 @@ use atoll_api::architecture::Architecture;
 use atoll_api::egress::EgressPolicy;
 use atoll_api::ids::{ClaimId, NodeId, OrganizationId, RegionOrdinal, SandboxId, WarmPoolId};
 use atoll_api::isolation::Isolation;
+use atoll_api::labels::LabelUpdate;
 use atoll_api::sandbox::{Desired, Egress, Phase, Placement, Resources, SandboxSpec};
 use atoll_api::services::ServiceSpec;
 use atoll_api::termination::{FailureCause, TerminationReason};
@@ -241,9 +242,16 @@ pub enum RegionCommand {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         now_ms: Option<u64>,
     },
+    /// Replaces the labels, except for pinned labels that it omits.
     SetLabels {
         sandbox_id: SandboxId,
         labels: BTreeMap<String, String>,
+        now_ms: u64,
+    },
+    /// Requires [`crate::Feature::LabelUpdates`].
+    UpdateLabels {
+        sandbox_id: SandboxId,
+        update: LabelUpdate,
         now_ms: u64,
     },
     SetPublic {
@@ -535,6 +543,9 @@ pub struct NewSandbox {
     pub name: String,
     pub spec: SandboxSpec,
     pub labels: BTreeMap<String, String>,
+    /// See [`SandboxRecord::pinned_labels`]. Set only if every node supports it.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub pinned_labels: BTreeSet<String>,
     pub public: bool,
     pub intervals: Intervals,
     pub preview_token_hash: TokenHash,

@@ -23,6 +23,8 @@ pub struct SandboxRecord {
     pub name: String,
     pub spec: SandboxSpec,
     pub labels: BTreeMap<String, String>,
+    /// The keys of the labels that a client gave as fields. Replacing the labels does not remove them.
+    pub pinned_labels: BTreeSet<String>,
     pub desired: Desired,
     /// Incremented by every new request for a desired state, so that reports about an earlier one are recognized as
     /// stale.

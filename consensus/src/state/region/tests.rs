@@ -8,6 +8,7 @@ mod events;
 mod history;
 mod idle_policy;
 mod itemized;
+mod labels;
 mod lifecycle;
 mod links;
 mod listing;

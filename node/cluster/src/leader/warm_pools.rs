@@ -197,6 +197,7 @@ impl WarmPoolController {
             name: sandbox_id.to_string(),
             spec,
             labels: BTreeMap::new(),
+            pinned_labels: Default::default(),
             public: false,
             // Warm sandboxes never stop for being idle.
             intervals: Intervals {

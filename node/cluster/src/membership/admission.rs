@@ -312,6 +312,7 @@ mod tests {
             name: "s".into(),
             spec: SandboxSpec { isolation, ..SandboxSpec::new("base", "root", resources) },
             labels: BTreeMap::new(),
+            pinned_labels: Default::default(),
             intervals: Intervals {
                 auto_stop_minutes: 0,
                 auto_pause_minutes: 0,

@@ -95,6 +95,7 @@ mod tests {
             name: "s".into(),
             spec: SandboxSpec::new("base", "daytona", Resources { cpu: 1, memory_gib: 1, disk_gib: 1 }),
             labels: BTreeMap::new(),
+            pinned_labels: Default::default(),
             intervals: Intervals {
                 auto_stop_minutes,
                 auto_pause_minutes: 0,

@@ -198,6 +198,7 @@ mod tests {
                     Resources { cpu: n % 7 + 1, memory_gib: 1, disk_gib: 1 },
                 ),
                 labels: Default::default(),
+                pinned_labels: Default::default(),
                 public: false,
                 intervals: Intervals {
                     auto_stop_minutes: 0,

@@ -135,10 +135,12 @@ impl RegionHandler {
         };
         let deletes_when_idle =
             self.cluster.supports(Feature::IdlePolicies).then_some(create.deletes_when_idle);
+        let pins_labels = self.cluster.supports(Feature::LabelUpdates);
         let sandbox = |sandbox_id: SandboxId| NewSandbox {
             organization_id: caller.organization_id,
             name: name(sandbox_id),
             labels: create.labels.clone(),
+            pinned_labels: if pins_labels { create.pinned_labels.clone() } else { Default::default() },
             public: create.public,
             intervals: Intervals {
                 auto_stop_minutes: create.auto_stop_minutes.unwrap_or(AUTO_STOP_MINUTES),

@@ -150,6 +150,7 @@ impl RegionHandler {
             name: sandbox_id.to_string(),
             spec: SandboxSpec { link: None, architecture, ..parent.spec },
             labels: parent.labels,
+            pinned_labels: parent.pinned_labels,
             public: parent.access.public,
             intervals: parent.intervals,
             preview_token_hash: PreviewToken::derive(self.secrets.current().reveal(), sandbox_id).hash(),

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use atoll_api::access::Caller;
 use atoll_api::architecture::ARCHITECTURE;
 use atoll_api::isolation::{DOCKER, ISOLATION};
-use atoll_api::labels::LabelSettings;
+use atoll_api::labels::{LABELS_MAX, LabelSettings, keep_pinned};
 use atoll_api::sandbox::SandboxSpec;
 use atoll_cluster::membership::peers::Peers;
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
-use atoll_consensus::state::region::RegionCommand;
+use atoll_consensus::state::region::{RegionCommand, SandboxRecord};
 use atoll_ops::regional::{self as ops, SetSecrets, SetTimeout, SettingsOp};
 use atoll_ops::*;
 
@@ -45,6 +45,7 @@ impl SettingsHandler {
             SettingsOp::SetEgress(set) => ops::SetEgress::reply(self.set_egress(caller, set).await?),
             SettingsOp::SetSecrets(set) => ops::SetSecrets::reply(self.set_secrets(caller, set).await?),
             SettingsOp::SetLabels(set) => ops::SetLabels::reply(self.set_labels(caller, set).await?),
+            SettingsOp::UpdateLabels(op) => ops::UpdateLabels::reply(self.update_labels(caller, op).await?),
             SettingsOp::SetPublic(set) => ops::SetPublic::reply(self.set_public(caller, set).await?),
             SettingsOp::SetPublicPort(set) => {
                 ops::SetPublicPort::reply(self.set_public_port(caller, set).await?)
@@ -56,7 +57,8 @@ impl SettingsHandler {
     async fn set_labels(&self, caller: &Caller, set: ops::SetLabels) -> Result<SandboxView, OpError> {
         let ops::SetLabels { sandbox, labels } = set;
         let view = self.records.find_for_update(caller, &sandbox).await?;
-        check_labels(&view.record.spec, &labels)?;
+        let record = &view.record;
+        check_relabeling(record, &keep_pinned(labels.clone(), &record.labels, &record.pinned_labels))?;
         let sandbox_id = view.sandbox_id;
         self.records.propose(RegionCommand::SetLabels { sandbox_id, labels, now_ms: now_ms() }).await?;
         self.records.find(caller, &sandbox_id.into())
@@ -127,6 +129,16 @@ impl SettingsHandler {
             |sandbox_id, _: &_| RegionCommand::SetSecrets { sandbox_id, secrets, expected, now_ms: now_ms() };
         self.records.update_record(caller, sandbox, command).await
     }
+}
+
+/// Validates all labels that a sandbox would have after a change. Default labels may already exceed the limit.
+fn check_relabeling(record: &SandboxRecord, labels: &BTreeMap<String, String>) -> Result<(), OpError> {
+    if labels.len() > LABELS_MAX.max(record.labels.len()) {
+        return Err(OpError::BadRequest(format!(
+            "a sandbox can have {LABELS_MAX} labels, including its settings; remove some first"
+        )));
+    }
+    check_labels(&record.spec, labels)
 }
 
 /// Validates new labels for a sandbox that already has its spec.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use atoll_api::egress::PolicyUpdate;
+use atoll_api::labels::LabelUpdate;
 use atoll_api::sandbox::Egress;
 use atoll_consensus::state::region::TimeoutChange;
 use uuid::Uuid;
@@ -31,6 +32,8 @@ regional_operations! {
             expected: Option<BTreeMap<String, Uuid>>,
         } -> SandboxView,
         SetLabels { sandbox: SandboxReference, labels: BTreeMap<String, String> } -> SandboxView,
+        /// Sets and removes individual labels atomically.
+        UpdateLabels { sandbox: SandboxReference, update: LabelUpdate } -> SandboxView,
         SetPublic { sandbox: SandboxReference, public: bool } -> SandboxView,
         SetPublicPort { sandbox: SandboxReference, port: u16, public: bool } -> SandboxView,
         SetIntervals { sandbox: SandboxReference, change: IntervalChange } -> SandboxView,
@@ -48,6 +51,7 @@ impl SettingsOp {
             | SettingsOp::UpdateEgressPolicy(UpdateEgressPolicy { sandbox, .. })
             | SettingsOp::SetSecrets(SetSecrets { sandbox, .. })
             | SettingsOp::SetLabels(SetLabels { sandbox, .. })
+            | SettingsOp::UpdateLabels(UpdateLabels { sandbox, .. })
             | SettingsOp::SetPublic(SetPublic { sandbox, .. })
             | SettingsOp::SetPublicPort(SetPublicPort { sandbox, .. })
             | SettingsOp::SetIntervals(SetIntervals { sandbox, .. })

@@ -19,6 +19,7 @@ fn labels_of(op: &Op) -> Option<(&BTreeMap<String, String>, Option<&SandboxRefer
         RegionOp::Sandbox(SandboxOp::Create(Create(create))) => Some((&create.labels, None)),
         RegionOp::Volume(VolumeOp::CreateVolume(create)) => Some((&create.labels, None)),
         RegionOp::Settings(SettingsOp::SetLabels(set)) => Some((&set.labels, Some(&set.sandbox))),
+        RegionOp::Settings(SettingsOp::UpdateLabels(op)) => Some((&op.update.set, Some(&op.sandbox))),
         RegionOp::Disk(DiskOp::ForkMany(batch)) => Some((&batch.labels, None)),
         _ => None,
     }

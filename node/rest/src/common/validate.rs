@@ -6,7 +6,7 @@ mod mounts;
 use std::collections::BTreeMap;
 
 use atoll_api::ids::RegionName;
-use atoll_api::labels::{LABELS_MAX, LabelSettings};
+use atoll_api::labels::{LABELS_MAX, LabelSettings, LabelUpdate};
 use atoll_ops::SandboxReference;
 use atoll_store::s3::ContextHash;
 pub(crate) use mounts::{MountFields, mounts};
@@ -118,6 +118,21 @@ pub fn labels(field: &str, labels: BTreeMap<String, String>) -> Result<BTreeMap<
     }
     LabelSettings::parse(&labels).map_err(|error| ApiError::Invalid(format!("{field}: {error}")))?;
     Ok(labels)
+}
+
+pub(crate) fn label_update(
+    set: BTreeMap<String, String>,
+    remove: Vec<String>,
+) -> Result<LabelUpdate, ApiError> {
+    if remove.len() > LABELS_MAX || remove.iter().any(|key| key.chars().count() > LABEL_KEY_CHARS_MAX) {
+        return Err(ApiError::Invalid(format!(
+            "remove: at most {LABELS_MAX} keys of up to {LABEL_KEY_CHARS_MAX} characters are allowed"
+        )));
+    }
+    if let Some(key) = remove.iter().find(|key| set.contains_key(*key)) {
+        return Err(ApiError::Invalid(format!("the label {key:?} cannot be both set and removed")));
+    }
+    Ok(LabelUpdate { set: labels("set", set)?, remove: remove.into_iter().collect(), pins: false })
 }
 
 /// Rejects a variable that has both a value and a secret.

@@ -176,6 +176,7 @@ async fn malformed_input_never_reaches_control_plane() {
         ("POST", "/api/sandbox/box/snapshot", r#"{"name":"a b"}"#, "name"),
         ("POST", "/api/sandbox/box/snapshot", r#"{"name":"s","includeMemory":true}"#, "includeMemory"),
         ("POST", "/api/sandbox/box/fork", r#"{"name":"a/b"}"#, "name"),
+        ("PATCH", "/api/sandbox/box/labels", r#"{"set":{"a":"x"},"remove":["a"]}"#, "both set and removed"),
         ("PUT", "/api/sandbox/box/labels", "{}", "labels"),
         ("PUT", "/api/sandbox/box/labels", r#"{"labels":{"":"x"}}"#, "labels"),
         ("GET", "/api/sandbox?limit=0", "", "limit"),

@@ -81,6 +81,9 @@ pub fn healthy_sandboxes(op: &RegionOp) -> Result<OpResponse, OpError> {
         },
         RegionOp::Settings(op) => match op {
             SettingsOp::SetLabels(set) => sandbox(&|record| record.labels = set.labels.clone()),
+            SettingsOp::UpdateLabels(op) => {
+                sandbox(&|record| record.labels = op.update.apply_to(&record.labels))
+            }
             SettingsOp::SetPublic(set) => sandbox(&|record| record.access.public = set.public),
             SettingsOp::SetPublicPort(set) => {
                 sandbox(&|record| record.access.public_ports.extend(Some(set.port).filter(|_| set.public)))

@@ -48,6 +48,7 @@ pub fn view() -> SandboxView {
                 ..SandboxSpec::new("atoll/base:1", "daytona", resources)
             },
             labels: [("code-toolbox-language".into(), "python".into())].into(),
+            pinned_labels: Default::default(),
             intervals: Intervals {
                 auto_stop_minutes: 15,
                 auto_pause_minutes: 0,

@@ -26,6 +26,7 @@ fn required_v1(operation: &str) -> &'static [Permission] {
         | "archiveSandbox"
         | "createBackup"
         | "replaceLabels"
+        | "updateLabels"
         | "listServices"
         | "getService"
         | "setService"

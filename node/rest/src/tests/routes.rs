@@ -152,6 +152,8 @@ fn route_cases() -> Vec<RouteCase> {
         ("POST", format!("/api/sandbox/{NAME}/backup"), Value::Null, 200, Some(regional::TakeRestorePoint { sandbox: by_name() }.into()), "Sandbox"),
         ("PUT", format!("/api/sandbox/{NAME}/labels"), json!({"labels": {"x": "y"}}), 200,
             Some(regional::SetLabels { sandbox: by_name(), labels: [("x".into(), "y".into())].into() }.into()), "SandboxLabels"),
+        ("PATCH", format!("/api/sandbox/{NAME}/labels"), json!({}), 200,
+            Some(regional::UpdateLabels { sandbox: by_name(), update: Default::default() }.into()), "SandboxLabels"),
         ("POST", format!("/api/sandbox/{NAME}/public/true"), Value::Null, 200, Some(regional::SetPublic { sandbox: by_name(), public: true }.into()), "Sandbox"),
         ("POST", format!("/api/sandbox/{NAME}/autostop/5"), Value::Null, 200, interval(IntervalChange::Stop(5)), "Sandbox"),
         ("POST", format!("/api/sandbox/{NAME}/autopause/5"), Value::Null, 200, interval(IntervalChange::Pause(5)), "Sandbox"),
@@ -474,7 +476,7 @@ async fn openapi_operation_ids_match_reference() {
     // settings, domains, checkpoints, egress, services and webhooks) and the sandbox usage routes, whose reference
     // document has no operation IDs.
     let all: usize = paths.values().map(|item| item.as_object().unwrap().len()).sum();
-    assert_eq!(all, documented + 75);
+    assert_eq!(all, documented + 76);
 
     for (model, required) in Reference::load().required {
         let schema = &document["components"]["schemas"][&model]["required"];

@@ -44,8 +44,8 @@ pub(super) fn parse(request: CreateRequest) -> Result<CreateSandbox, ApiError> {
     let egress = network::to_update(network_policy.unwrap_or_default())?.to_egress()?;
     let policy = lifecycle_policy.unwrap_or_default();
     let (ttl_minutes, idle) = (lifecycle::ttl_minutes(&policy)?, lifecycle::idle_policy(&policy)?);
-    let mut labels = present::without_name(labels.unwrap_or_default(), name.as_deref());
-    lifecycle::set_wake(&mut labels, policy.wake_on_request);
+    let wake = lifecycle::wake_update(policy.wake_on_request);
+    let labels = wake.apply_to(&present::without_name(labels.unwrap_or_default(), name.as_deref()));
     let env = validate::environment("env", env.unwrap_or_default())?;
     let secrets = checked_secrets(vec![by_variable(secrets.unwrap_or_default())])?;
     validate::distinct_variables(&env, &secrets)?;
@@ -57,6 +57,7 @@ pub(super) fn parse(request: CreateRequest) -> Result<CreateSandbox, ApiError> {
         user: non_empty(user).map(validate::user_name).transpose()?,
         env,
         labels: validate::labels("labels", labels)?,
+        pinned_labels: wake.apply_to_pinned(&Default::default()),
         egress,
         target: region.map(|region| validate::region("region_id", &region)).transpose()?,
         cpu: cpus("cpu", cpu)?.max(cpus("cores_max", cores_max)?),

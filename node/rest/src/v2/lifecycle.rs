@@ -1,8 +1,7 @@
 //! Lifecycle policies: automatic stop, pause and deletion. Seconds are rounded up to whole minutes.
 
-use std::collections::BTreeMap;
-
 use atoll_api::durability::WAKE_ON_REQUEST;
+use atoll_api::labels::LabelUpdate;
 use atoll_consensus::state::region::{IdleAction, IdleChange, IdlePolicy};
 use atoll_ops::{IntervalChange, regional as ops};
 use axum::Json;
@@ -19,11 +18,14 @@ const SECONDS_PER_MINUTE: i64 = 60;
 const NEVER: i64 = -1;
 
 /// Stores `wake_on_request` in the label that API v1 uses.
-pub(super) fn set_wake(labels: &mut BTreeMap<String, String>, wake: Option<bool>) {
+pub(super) fn wake_update(wake: Option<bool>) -> LabelUpdate {
+    let key = WAKE_ON_REQUEST.to_owned();
     match wake {
-        None => {}
-        Some(true) => drop(labels.insert(WAKE_ON_REQUEST.to_owned(), "true".to_owned())),
-        Some(false) => drop(labels.remove(WAKE_ON_REQUEST)),
+        None => LabelUpdate::default(),
+        Some(true) => {
+            LabelUpdate { set: [(key, "true".to_owned())].into(), pins: true, ..LabelUpdate::default() }
+        }
+        Some(false) => LabelUpdate { remove: [key].into(), ..LabelUpdate::default() },
     }
 }
 
@@ -94,10 +96,8 @@ pub(crate) async fn update(
     if let Some(minutes) = ttl_minutes {
         view = requester.perform(ops::SetTtl { sandbox: sandbox.clone(), minutes }).await?;
     }
-    let mut labels = view.record.labels.clone();
-    set_wake(&mut labels, wake);
-    if labels != view.record.labels {
-        view = requester.perform(ops::SetLabels { sandbox, labels }).await?;
+    if wake.is_some() {
+        view = requester.perform(ops::UpdateLabels { sandbox, update: wake_update(wake) }).await?;
     }
     Ok(Json(LifecycleOf { id: view.sandbox_id, lifecycle_policy: present::lifecycle(&view) }))
 }

@@ -255,7 +255,7 @@ pub(crate) async fn fork(
     Ok((StatusCode::ACCEPTED, Json(forked)))
 }
 
-/// Replaces all labels.
+/// Replaces all labels, except for omitted settings that were given as fields.
 #[utoipa::path(
     put, path = "/sandboxes/{id}/labels", operation_id = "setLabels", tag = "sandboxes", security(("bearer" = [])),
     params(("id" = String, Path)), request_body = SetLabels,
@@ -268,7 +268,10 @@ pub(crate) async fn set_labels(
 ) -> Result<Json<Labels>, ApiError> {
     let before = requester.perform(ops::Get { sandbox: id_param(&path)? }).await?;
     let mut labels = validate::labels("labels", present::without_name(labels, Some(&before.record.name)))?;
-    if let Some(wake) = before.record.labels.get(WAKE_ON_REQUEST) {
+    // This API hides the label, so it stays even if it was not given as a field.
+    if let Some(wake) = before.record.labels.get(WAKE_ON_REQUEST)
+        && !before.record.pinned_labels.contains(WAKE_ON_REQUEST)
+    {
         labels.entry(WAKE_ON_REQUEST.to_owned()).or_insert_with(|| wake.clone());
     }
     let view = requester.perform(ops::SetLabels { sandbox: before.sandbox_id.into(), labels }).await?;

@@ -11,6 +11,7 @@ use crate::harness::world::World;
 pub const TESTS: &[TestCase] = &[
     ("sandbox_with_an_idle_deletion_policy_survives_a_stop", deletion_policy),
     ("background_job_is_activity_until_it_ends", job_activity),
+    ("settings_given_as_fields_survive_a_label_replacement", pinned_labels),
 ];
 
 fn deletion_policy(world: &World) {
@@ -61,4 +62,30 @@ fn job_activity(world: &World) {
 
     start(json!({ "shellCommand": "sleep 600" }));
     assert_eq!(idle_seconds(), Some(0));
+}
+
+fn pinned_labels(world: &World) {
+    let body = json!({ "onNodeLoss": "keep", "copies": 2, "labels": { "atoll/checkpoint-interval": "30" } });
+    let sandbox = world.create_with(0, body);
+    let (v1, v2) = (format!("/sandbox/{}", sandbox.id), format!("/v2/sandboxes/{}", sandbox.id));
+    let relabel = |method: Method, path: &str, body: Value| {
+        world.api(1, method, &format!("{path}/labels"), Some(body)).expect(200);
+        world.get(0, &v1).json()["labels"].take()
+    };
+    let wake = json!({ "wake_on_request": true });
+    world.api(0, Method::PATCH, &format!("{v2}/lifecycle-policy"), Some(wake)).expect(200);
+
+    let expected = json!({
+        "team": "a", "atoll/on-node-loss": "keep", "atoll/copies": "2", "atoll/wake-on-request": "true",
+    });
+    for path in [&v1, &v2] {
+        assert_eq!(relabel(Method::PUT, path, json!({ "labels": { "team": "a" } })), expected);
+    }
+
+    relabel(Method::PUT, &v1, json!({ "labels": { "atoll/copies": "1" } }));
+    let remove = json!({ "remove": ["atoll/on-node-loss", "atoll/wake-on-request"] });
+    assert_eq!(relabel(Method::PATCH, &v1, remove), json!({ "atoll/copies": "1" }));
+    for set in [json!({ "atoll/isolaton": "gvisor" }), json!({ "atoll/docker": "true" })] {
+        world.api(1, Method::PATCH, &format!("{v1}/labels"), Some(json!({ "set": set }))).expect(400);
+    }
 }

@@ -23,6 +23,8 @@ pub(super) struct StoredRecord {
     name: String,
     spec: SandboxSpec,
     labels: BTreeMap<String, String>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pinned_labels: BTreeSet<String>,
     public: bool,
     auto_stop_minutes: u32,
     #[serde(default)]
@@ -114,6 +116,7 @@ impl From<SandboxRecord> for StoredRecord {
             name: record.name,
             spec: record.spec,
             labels: record.labels,
+            pinned_labels: record.pinned_labels,
             public: record.access.public,
             auto_stop_minutes: record.intervals.auto_stop_minutes,
             auto_pause_minutes: record.intervals.auto_pause_minutes,
@@ -169,6 +172,7 @@ impl From<StoredRecord> for SandboxRecord {
             name: stored.name,
             spec: stored.spec,
             labels: stored.labels,
+            pinned_labels: stored.pinned_labels,
             desired: stored.desired,
             phase: stored.phase,
             placement: stored.placement,

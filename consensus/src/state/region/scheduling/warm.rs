@@ -49,6 +49,7 @@ impl RegionState {
             record.name = sandbox.name;
             record.spec = sandbox.spec;
             record.labels = sandbox.labels;
+            record.pinned_labels = sandbox.pinned_labels;
             record.access.public = sandbox.public;
             record.intervals = sandbox.intervals;
             record.origin.warm = Some(Warm { claim_id: Some(claim_id), ..warm });

@@ -1,9 +1,10 @@
 //! Applies the commands that change a sandbox's failover settings, or archive it without its node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::durability::{Durability, OnPartition};
 use atoll_api::ids::SandboxId;
+use atoll_api::labels::{LABELS_MAX, LabelUpdate, keep_pinned};
 use atoll_api::sandbox::{Desired, Phase};
 
 use crate::state::region::apply::ApplyResult;
@@ -17,6 +18,35 @@ impl RegionState {
         now_ms: u64,
     ) -> ApplyResult {
         let record = self.live_record(sandbox_id)?;
+        let labels = keep_pinned(labels, &record.labels, &record.pinned_labels);
+        let pinned = record.pinned_labels.clone();
+        self.store_labels(sandbox_id, labels, pinned, now_ms)
+    }
+
+    pub(crate) fn update_labels(
+        &mut self,
+        sandbox_id: SandboxId,
+        update: &LabelUpdate,
+        now_ms: u64,
+    ) -> ApplyResult {
+        let record = self.live_record(sandbox_id)?;
+        let (labels, pinned) =
+            (update.apply_to(&record.labels), update.apply_to_pinned(&record.pinned_labels));
+        // The proposer has checked the limit, so another update has added labels since.
+        if labels.len() > LABELS_MAX.max(record.labels.len()) {
+            return Err(RegionRejection::StaleSetting);
+        }
+        self.store_labels(sandbox_id, labels, pinned, now_ms)
+    }
+
+    fn store_labels(
+        &mut self,
+        sandbox_id: SandboxId,
+        labels: BTreeMap<String, String>,
+        pinned: BTreeSet<String>,
+        now_ms: u64,
+    ) -> ApplyResult {
+        let record = self.live_record(sandbox_id)?;
         let on_partition = Durability::from_labels(&labels).unwrap_or_default().on_partition;
         let is_unfenced = record.durability().on_partition == OnPartition::KeepRunning;
         if is_unfenced && on_partition == OnPartition::Fence && record.phase != Phase::Stopped {
@@ -24,6 +54,7 @@ impl RegionState {
         }
         self.set_setting(sandbox_id, now_ms, |record| {
             record.labels = labels;
+            record.pinned_labels = pinned;
             record.trim_history();
         })
     }

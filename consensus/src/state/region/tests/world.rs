@@ -70,6 +70,7 @@ pub(crate) fn new_sandbox(name: &str, node: u64) -> NewSandbox {
             ..SandboxSpec::new("atoll/base:1", "daytona", SMALL)
         },
         labels: Default::default(),
+        pinned_labels: Default::default(),
         public: false,
         intervals: Intervals {
             auto_stop_minutes: 15,

@@ -65,6 +65,10 @@ impl RegionState {
             SetLabels { sandbox_id, labels, .. } => self.sandboxes.get(sandbox_id).map(|record| {
                 (record.organization_id, 0, map_bytes(labels).saturating_sub(map_bytes(&record.labels)))
             }),
+            UpdateLabels { sandbox_id, update, .. } => self.sandboxes.get(sandbox_id).map(|record| {
+                let after = map_bytes(&update.apply_to(&record.labels));
+                (record.organization_id, 0, after.saturating_sub(map_bytes(&record.labels)))
+            }),
             SetEgress { sandbox_id, egress, .. } => self.sandboxes.get(sandbox_id).map(|record| {
                 (
                     record.organization_id,

@@ -4,7 +4,7 @@
 use atoll_api::access::Caller;
 use atoll_api::ids::RequestId;
 use atoll_consensus::Feature;
-use atoll_ops::regional::{Get, RegionOp, SetIntervals, SettingsOp};
+use atoll_ops::regional::{Get, RegionOp, SetIntervals, SetLabels, SettingsOp, UpdateLabels};
 use atoll_ops::{IntervalChange, OpError, OpResponse, SandboxReference, TypedOp};
 
 use super::partial_update::changed_intervals;
@@ -29,6 +29,13 @@ impl ControlPlane {
                 set(IntervalChange::Delete(intervals.auto_delete_minutes)).await?;
                 set(IntervalChange::Pause(intervals.auto_pause_minutes)).await?;
                 set(IntervalChange::Stop(intervals.auto_stop_minutes)).await
+            }
+            SettingsOp::UpdateLabels(UpdateLabels { sandbox, update })
+                if !self.cluster.supports(Feature::LabelUpdates) =>
+            {
+                let view = Get::read(perform(sandbox.clone(), Get { sandbox }.into()).await?)?;
+                let (id, labels) = (view.sandbox_id, update.apply_to(&view.record.labels));
+                perform(id.into(), SetLabels { sandbox: id.into(), labels }.into()).await
             }
             op => perform(op.sandbox().clone(), op.into()).await,
         }

@@ -1,5 +1,5 @@
-//! Partial updates of a sandbox's network rules and intervals. Their Raft commands replace the whole setting, so
-//! each update is a compare-and-swap that is retried after a concurrent change.
+//! Partial updates of a sandbox's network rules, intervals and labels. Each update is retried if a concurrent change
+//! invalidates its Raft command.
 
 use atoll_api::access::Caller;
 use atoll_api::egress::EgressUpdate;
@@ -10,10 +10,10 @@ use atoll_consensus::Feature;
 use atoll_consensus::state::region::{
     Intervals, RegionCommand, RegionOutcome, RegionRejection, SandboxRecord,
 };
-use atoll_ops::regional::{SetEgress, SetIntervals, UpdateEgressPolicy};
+use atoll_ops::regional::{SetEgress, SetIntervals, UpdateEgressPolicy, UpdateLabels};
 use atoll_ops::{IntervalChange, OpError, SandboxReference, SandboxView};
 
-use super::SettingsHandler;
+use super::{SettingsHandler, check_relabeling};
 use crate::organizations::secrets::validate_proxy;
 use crate::region::{bad_request, map_rejection, unavailable};
 use crate::sandboxes::egress::validate_policy;
@@ -75,6 +75,19 @@ impl SettingsHandler {
             let expected =
                 self.records.cluster.supports(Feature::ConditionalUpdates).then_some(record.intervals);
             Ok(RegionCommand::SetIntervals { sandbox_id, intervals, expected, now_ms: now_ms() })
+        })
+        .await
+    }
+
+    pub(super) async fn update_labels(
+        &self,
+        caller: &Caller,
+        op: UpdateLabels,
+    ) -> Result<SandboxView, OpError> {
+        let UpdateLabels { sandbox, update } = op;
+        self.compare_and_swap(caller, sandbox, ATTEMPTS_MAX, |sandbox_id, record| {
+            check_relabeling(record, &update.apply_to(&record.labels))?;
+            Ok(RegionCommand::UpdateLabels { sandbox_id, update: update.clone(), now_ms: now_ms() })
         })
         .await
     }

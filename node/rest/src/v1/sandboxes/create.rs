@@ -1,5 +1,7 @@
 //! Parses and validates sandbox create requests. Capacity is checked later, in `control`.
 
+use std::collections::BTreeSet;
+
 use atoll_api::durability;
 use atoll_api::egress;
 use atoll_api::ids::NodeId;
@@ -54,13 +56,17 @@ pub(crate) fn parse(body: CreateBody) -> Result<CreateSandbox, ApiError> {
         ..
     } = body;
     let mut labels = labels.unwrap_or_default();
+    let mut pinned_labels = BTreeSet::new();
     for (label, value) in [
         (durability::ON_NODE_LOSS, on_node_loss),
         (durability::ON_PARTITION, on_partition),
         (durability::CHECKPOINT_INTERVAL, checkpoint_interval.map(|seconds| seconds.to_string())),
         (durability::COPIES, copies.map(|copies| copies.to_string())),
     ] {
-        labels.extend(value.map(|value| (label.to_owned(), value)));
+        if let Some(value) = value {
+            labels.insert(label.to_owned(), value);
+            pinned_labels.insert(label.to_owned());
+        }
     }
     let build = build_info.map(build_spec).transpose()?;
     if build.is_some() && non_empty(snapshot.clone()).is_some() {
@@ -101,6 +107,7 @@ pub(crate) fn parse(body: CreateBody) -> Result<CreateSandbox, ApiError> {
         user: non_empty(user).map(validate::user_name).transpose()?,
         env,
         labels: validate::labels("labels", labels)?,
+        pinned_labels,
         public: public.unwrap_or_default(),
         egress: egress::EgressUpdate {
             block_all: network_block_all,
@@ -238,6 +245,7 @@ mod tests {
                 user: Some("daytona".into()),
                 env: [("A".into(), "b".into())].into(),
                 labels: [("code-toolbox-language".into(), "python".into())].into(),
+                pinned_labels: BTreeSet::new(),
                 public: true,
                 egress: Egress { block_all: true, ..Egress::default() },
                 target: Some("eu".parse().unwrap()),

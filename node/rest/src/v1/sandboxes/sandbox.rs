@@ -3,7 +3,7 @@
 use atoll_api_rest::{
     CreateSandbox, ErrorBody, PortPreviewUrl, ResizeSandbox, Sandbox, SandboxLabels, SandboxTermination,
     SignedPortPreviewUrl, SshAccessDto, SshAccessValidationDto, Timestamp, ToolboxProxyUrl,
-    UpdateSandboxNetworkSettings, UpdateSandboxSecrets,
+    UpdateSandboxLabels, UpdateSandboxNetworkSettings, UpdateSandboxSecrets,
 };
 use atoll_ops::{
     IntervalChange, PreviewAccess, SandboxView, SignedPreview, SshAccess, TypedOp, regional as ops,
@@ -226,7 +226,7 @@ pub(crate) async fn set_secrets(
         .await
 }
 
-/// Replaces all labels.
+/// Replaces all labels, except for omitted settings that were given as fields.
 #[utoipa::path(
     put, path = "/sandbox/{sandboxIdOrName}/labels", operation_id = "replaceLabels", tag = "sandbox", security(("bearer" = [])),
     params(("sandboxIdOrName" = String, Path)),
@@ -239,7 +239,38 @@ pub(crate) async fn replace_labels(
     Body(body): Body<SandboxLabels>,
 ) -> Result<Json<SandboxLabels>, ApiError> {
     let labels = validate::labels("labels", body.labels)?;
-    let view = requester.perform(ops::SetLabels { sandbox: path.sandbox()?, labels }).await?;
+    let view = requester.perform(ops::SetLabels { sandbox: path.sandbox()?, labels: labels.clone() }).await?;
+    // Earlier CLIs remove a label by omitting it.
+    let kept: Vec<&str> = view
+        .record
+        .pinned_labels
+        .iter()
+        .map(String::as_str)
+        .filter(|key| !labels.contains_key(*key))
+        .collect();
+    if !kept.is_empty() {
+        requester.warn(format!(
+            "settings given as fields were kept: {}; use PATCH to remove them",
+            kept.join(", ")
+        ));
+    }
+    Ok(Json(SandboxLabels { labels: view.record.labels }))
+}
+
+/// Sets and removes individual labels atomically.
+#[utoipa::path(
+    patch, path = "/sandbox/{sandboxIdOrName}/labels", operation_id = "updateLabels", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path)),
+    request_body = UpdateSandboxLabels,
+    responses((status = 200, body = SandboxLabels), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn update_labels(
+    requester: Requester,
+    path: PathParams,
+    Body(body): Body<UpdateSandboxLabels>,
+) -> Result<Json<SandboxLabels>, ApiError> {
+    let update = validate::label_update(body.set, body.remove)?;
+    let view = requester.perform(ops::UpdateLabels { sandbox: path.sandbox()?, update }).await?;
     Ok(Json(SandboxLabels { labels: view.record.labels }))
 }
 

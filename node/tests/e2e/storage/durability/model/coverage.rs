@@ -54,6 +54,7 @@ const EXEMPT: &[(&str, &str)] = &[
          SetEgress SetEgressPolicy SetLabels SetOrganizationEgressPolicy SetPublic SetPublicPort SetQuota SetSecrets \
          SetService SetSshAuthorities SignPreview TagSnapshot TestWebhook UpdateRegistry UpdateSecret WatchInRegion",
     ),
+    ("it changes the same state as SetLabels", "UpdateLabels"),
     ("it proposes the same command as RevokeSsh", "RevokeSshById"),
     ("they concern only credentials, which are Raft state", "ListClusterCredentials RevokeClusterCredential"),
     (
