@@ -1,11 +1,10 @@
 import assert from 'node:assert/strict'
 import { test } from 'node:test'
 
-import { mergeLabels } from '../src/pages/sandbox/labels'
+import { diffLabels } from '../src/pages/sandbox/labels'
 
-test('editing labels keeps concurrent changes and untouched values', () => {
+test('editing labels sends only the changes', () => {
   const original = { removed: '1', edited: '1', theirs: '1', lines: 'a\nb' }
   const edited = { edited: '2', theirs: '1', lines: 'ab', added: '' }
-  const current = { ...original, theirs: '3', new: '1' }
-  assert.deepEqual(mergeLabels(original, edited, current), { edited: '2', theirs: '3', lines: 'a\nb', new: '1', added: '' })
+  assert.deepEqual(diffLabels(original, edited), { set: { edited: '2', added: '' }, remove: ['removed'] })
 })

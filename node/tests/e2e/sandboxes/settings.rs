@@ -12,6 +12,7 @@ pub const TESTS: &[TestCase] = &[
     ("sandbox_with_an_idle_deletion_policy_survives_a_stop", deletion_policy),
     ("background_job_is_activity_until_it_ends", job_activity),
     ("settings_given_as_fields_survive_a_label_replacement", pinned_labels),
+    ("concurrent_label_commands_all_take_effect", concurrent_labels),
 ];
 
 fn deletion_policy(world: &World) {
@@ -88,4 +89,18 @@ fn pinned_labels(world: &World) {
     for set in [json!({ "atoll/isolaton": "gvisor" }), json!({ "atoll/docker": "true" })] {
         world.api(1, Method::PATCH, &format!("{v1}/labels"), Some(json!({ "set": set }))).expect(400);
     }
+}
+
+fn concurrent_labels(world: &World) {
+    let sandbox = world.create(0);
+    let id = sandbox.id.as_str();
+
+    std::thread::scope(|scope| {
+        for number in 0..8 {
+            scope.spawn(move || world.atoll(&["sandbox", "label", id, &format!("key{number}=x")]).unwrap());
+        }
+    });
+
+    let labels = world.get(0, &format!("/sandbox/{id}")).json()["labels"].take();
+    assert_eq!(labels.as_object().unwrap().len(), 8, "{labels}");
 }

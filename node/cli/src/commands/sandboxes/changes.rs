@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use atoll_api::percent;
-use reqwest::Method;
+use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
 
 use super::path;
 use crate::args::{LabelArgs, ResizeArgs, SandboxSnapshotArgs};
-use crate::client::{Client, parse, str_field};
+use crate::client::{Client, error_status, parse, str_field};
 use crate::commands::sandbox_create::parse_pairs;
 use crate::output::print_line;
 use crate::progress::with_spinner;
@@ -48,10 +48,18 @@ pub async fn label(LabelArgs { sandbox, labels, remove, api }: LabelArgs) -> Res
             terminal::warn(format_args!("{sandbox} has no label {key}"));
         }
     }
+    let update = json!({ "set": added, "remove": remove });
     labels.extend(added);
     if labels != current {
-        let body = json!({ "labels": labels });
-        client.send(Method::PUT, &path(str_field(&info, "id")?, "/labels"), Some(body)).await?;
+        let route = path(str_field(&info, "id")?, "/labels");
+        let updated = match client.send(Method::PATCH, &route, Some(update)).await {
+            // Version 0.4.0 can only replace all labels.
+            Err(error) if error_status(&error) == Some(StatusCode::METHOD_NOT_ALLOWED) => {
+                client.send(Method::PUT, &route, Some(json!({ "labels": labels }))).await?
+            }
+            response => response?,
+        };
+        labels = parse(updated["labels"].clone())?;
     }
     for (key, value) in labels {
         print_line(format!("{key}={value}").replace('\n', " "));

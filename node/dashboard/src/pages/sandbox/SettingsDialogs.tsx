@@ -3,11 +3,11 @@
 import { NumberInput, SimpleGrid, Text } from '@mantine/core'
 import { type ReactNode, useState } from 'react'
 
-import { type Sandbox, api, unwrap } from '../../api/client'
+import { type Sandbox, api } from '../../api/client'
 import { Dialog, type FormValues } from '../../components/Dialog'
 import { useSubmit } from '../../components/feedback'
 import { PairFields, parsePairs } from '../../components/PairFields'
-import { mergeLabels } from './labels'
+import { diffLabels } from './labels'
 
 export function ResizeDialog({ sandbox }: { sandbox: Sandbox }): ReactNode {
   const resize = useSubmit(({ cpu, memory, disk }: FormValues) => {
@@ -30,10 +30,9 @@ export function ResizeDialog({ sandbox }: { sandbox: Sandbox }): ReactNode {
 export function LabelsDialog({ sandbox }: { sandbox: Sandbox }): ReactNode {
   const params = { path: { sandboxIdOrName: sandbox.id } }
   const save = useSubmit(async (fields: FormValues) => {
-    const { labels: current } = await unwrap(api.GET('/sandbox/{sandboxIdOrName}', { params }))
     const original = JSON.parse(fields.original ?? '{}') as Record<string, string>
-    const labels = mergeLabels(original, Object.fromEntries(parsePairs(fields, 'label')), current)
-    await api.PUT('/sandbox/{sandboxIdOrName}/labels', { params, body: { labels } })
+    const body = diffLabels(original, Object.fromEntries(parsePairs(fields, 'label')))
+    await api.PATCH('/sandbox/{sandboxIdOrName}/labels', { params, body })
   }, 'sandboxes')
   return (
     <Dialog label="Edit labels" submitLabel="Save" variant="default" size="compact-sm" onSubmit={save}>

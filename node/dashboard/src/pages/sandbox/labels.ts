@@ -1,10 +1,9 @@
 type Labels = Record<string, string>
 
-/** Applies the user's edits of `original` to `current`, so that changes by other clients are kept. */
-export function mergeLabels(original: Labels, edited: Labels, current: Labels): Labels {
-  const [before, after, merged] = [new Map(Object.entries(original)), new Map(Object.entries(edited)), new Map(Object.entries(current))]
-  for (const key of before.keys()) if (!after.has(key)) merged.delete(key)
+/** Returns only the user's edits, so that changes by other clients are kept. */
+export function diffLabels(original: Labels, edited: Labels): { set: Labels; remove: string[] } {
+  const [before, after] = [new Map(Object.entries(original)), new Map(Object.entries(edited))]
   // A text input drops line breaks, which is not an edit.
-  for (const [key, value] of after) if (value !== before.get(key)?.replace(/[\r\n]/g, '')) merged.set(key, value)
-  return Object.fromEntries(merged)
+  const changed = [...after].filter(([key, value]) => value !== before.get(key)?.replace(/[\r\n]/g, ''))
+  return { set: Object.fromEntries(changed), remove: [...before.keys()].filter((key) => !after.has(key)) }
 }
