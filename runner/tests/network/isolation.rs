@@ -322,10 +322,16 @@ fn check_reports_problems_without_side_effects() {
     });
 }
 
-fn network_state() -> [String; 4] {
-    [ip("-brief link"), ip("route"), ip("neighbour"), command("nft", "list ruleset")].map(|output| {
-        output.lines().filter(|line| !line.contains("198.51.100.")).map(|line| format!("{line}\n")).collect()
-    })
+fn network_state() -> [String; 5] {
+    [ip("-brief link"), ip("route"), ip("neighbour"), ip("xfrm policy"), command("nft", "list ruleset")].map(
+        |output| {
+            output
+                .lines()
+                .filter(|line| !line.contains("198.51.100."))
+                .map(|line| format!("{line}\n"))
+                .collect()
+        },
+    )
 }
 
 #[test]

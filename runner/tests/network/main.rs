@@ -5,6 +5,7 @@ mod bandwidth;
 mod dns;
 mod domains;
 mod firewalls;
+mod flush;
 mod interception;
 mod isolation;
 mod links;

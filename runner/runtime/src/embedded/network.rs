@@ -20,6 +20,7 @@ mod check;
 mod conntrack;
 mod denied;
 mod elements;
+mod guard;
 mod inside;
 mod interception;
 mod iptables;
@@ -37,6 +38,7 @@ mod resolver;
 mod restrictions;
 mod route_watcher;
 mod rules;
+mod table_watcher;
 
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::num::NonZeroU64;
@@ -149,6 +151,7 @@ impl Network {
         });
         let routes = routes.await??;
         self.restrictions.reload(&anchor::uplinks(&routes)).await?;
+        blocking(move || link::step("add the sandboxes' XFRM policies", guard::ensure(&layout))).await?;
         iptables::ensure(&layout).await?;
         self.interception.ensure().await;
         self.ensure_resolver().await
@@ -169,6 +172,24 @@ impl Network {
                 tracing::warn!(%error, "cannot update the sandbox network after a host change");
             }
         }
+    }
+
+    /// Runs [`Network::prepare`] whenever the node's nftables table is deleted. Returns only if the table cannot be
+    /// watched. Cancel this before [`Network::teardown`].
+    pub async fn watch_table(&self) {
+        let error = match table_watcher::TableWatcher::watch(&self.layout) {
+            Ok(mut table) => loop {
+                if let Err(error) = table.deleted().await {
+                    break error;
+                }
+                match self.prepare().await {
+                    Ok(()) => tracing::info!("restored the firewall rules that another program deleted"),
+                    Err(error) => tracing::warn!(%error, "cannot restore the deleted firewall rules"),
+                }
+            },
+            Err(error) => error,
+        };
+        tracing::warn!(%error, "cannot watch nftables; deleted rules will be restored late");
     }
 
     async fn ensure_resolver(&self) -> Result<(), RuntimeError> {
@@ -278,8 +299,10 @@ impl Network {
     pub fn expect_interception(&self, slot: u16, egress: &RunnerEgress) -> Result<(), RuntimeError> {
         let address = self.address(slot)?;
         self.restrictions.set_intercepted(address, egress.intercepted_ports());
-        if egress.has_policy() {
-            self.restrictions.set_restriction(address, Some(Restriction::Known(ruleset(egress)?)));
+        let rules = ruleset(egress)?;
+        // The table may be gone, and must not return without the sandbox's restrictions.
+        if !rules.is_empty() {
+            self.restrictions.set_restriction(address, Some(Restriction::Known(rules)));
         }
         Ok(())
     }
@@ -362,7 +385,12 @@ impl Network {
         let layout = self.layout;
         *self.resolver.lock().await = None;
         self.interception.stop();
-        let anchor = blocking(move || anchor::remove(&layout)).await;
+        let anchor = blocking(move || {
+            let ranges = link::step("list the host's routes", guard::ranges(&layout))?;
+            anchor::remove(&layout)?;
+            link::step("remove the sandboxes' XFRM policies", ranges.into_iter().try_for_each(guard::remove))
+        })
+        .await;
         let restrictions = self.restrictions.remove().await;
         anchor.and(restrictions).and(iptables::remove(&layout).await)
     }

@@ -240,7 +240,7 @@ impl EmbeddedRuntime {
     }
 
     /// Restores the egress of running sandboxes, releases slots that an earlier process left unused, and starts the
-    /// tasks that keep the pools full and follow the host's routes.
+    /// tasks that keep the pools full and follow the host's routes and firewall.
     async fn initialize(&self) -> Result<(), RuntimeError> {
         let running = self
             .sandboxes()
@@ -257,6 +257,8 @@ impl EmbeddedRuntime {
         self.shared.tasks.spawn(context.disk_pool.clone().keep_full(shutdown.clone()));
         let (network, stop) = (context.network.clone(), shutdown.clone());
         self.shared.tasks.spawn(async move { stop.run_until_cancelled(network.watch_routes()).await });
+        let (network, stop) = (context.network.clone(), shutdown.clone());
+        self.shared.tasks.spawn(async move { stop.run_until_cancelled(network.watch_table()).await });
         let (standby, stop) = (self.shared.standby.clone(), shutdown.clone());
         self.shared.tasks.spawn(async move { stop.run_until_cancelled(standby.maintain()).await });
         spawn_periodic_tasks(&self.shared);

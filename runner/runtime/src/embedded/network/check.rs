@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use super::layout::Layout;
 use super::link;
 use super::resolver::nameservers;
-use super::{anchor, blocking, nft, overlap_error, rules};
+use super::{anchor, blocking, guard, nft, overlap_error, rules};
 use crate::runtime::{Finding, RuntimeError};
 
 const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
@@ -37,6 +37,11 @@ pub(super) async fn check(layout: Layout, configured: &[SocketAddr]) -> Result<V
     match nft::probe(&rules::script(&layout, &super::Denied::default(), &uplinks)).await {
         Ok(()) => findings.extend(firewalls::check(&layout).await?),
         Err(error) => findings.push(Finding::Fault(error.to_string())),
+    }
+    if !guard::is_supported() {
+        let message = "the kernel has no XFRM policies, so sandboxes are not isolated between a flush of nftables and \
+             the runner's repair; run `modprobe xfrm_user`";
+        findings.push(Finding::Limitation(message.into()));
     }
     if configured.is_empty() && nameservers::from_host().is_empty() {
         let message = "/etc/resolv.conf lists no nameserver, so DNS lookups in sandboxes will fail; add one there or \

@@ -85,6 +85,17 @@ impl Ledger {
         changes
     }
 
+    /// Returns the changes that refill empty sets. Pins return too, because clients cache DNS responses.
+    pub(super) fn refill(&self) -> Vec<Change> {
+        let mut elements = Vec::new();
+        for (from, Allowlist { networks, pins }) in &self.restricted {
+            elements.push(Element::Restricted(*from));
+            elements.extend(networks.iter().map(|network| Element::Allowed(*from, *network)));
+            elements.extend(pins.iter().map(|(to, pin)| pinned(*from, *to, &pin.name)));
+        }
+        elements.into_iter().map(Change::Add).collect()
+    }
+
     pub(super) fn restricted(&self) -> impl Iterator<Item = Ipv4Addr> {
         self.restricted.keys().copied()
     }

@@ -13,8 +13,8 @@ use std::sync::LazyLock;
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::link::{
-    AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags,
-    LinkInfo, LinkMessage,
+    AfSpecInet, AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InetDevConf, InfoData, InfoKind, InfoVeth,
+    LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
 };
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
@@ -125,6 +125,7 @@ fn connect(
 ) -> Result<(), LinkError> {
     let index = step("look up a veth pair", index_of(device))?;
     let requests = vec![
+        reverse_path_filter(index),
         up(index, LinkFlags::Up | LinkFlags::Noarp),
         neighbour(index, address, Layout::sandbox_mac(address)),
         route_to(index, address),
@@ -160,6 +161,19 @@ fn veth_pair(device: &str, address: Ipv4Addr, netns: BorrowedFd<'_>) -> Request 
         ]),
     ];
     (RouteNetlinkMessage::NewLink(link), NLM_F_CREATE | NLM_F_EXCL)
+}
+
+/// Sets `rp_filter`, which drops spoofed packets even without the firewall. [`super::guard`] relies on source addresses.
+fn reverse_path_filter(index: u32) -> Request {
+    let mut settings = InetDevConf::default();
+    settings.rp_filter = 1;
+    let mut link = LinkMessage::default();
+    link.header.index = index;
+    link.attributes =
+        vec![LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(
+            settings,
+        )])])];
+    (RouteNetlinkMessage::SetLink(link), 0)
 }
 
 /// Brings a device up, without an IPv6 address, because sandboxes have no IPv6.

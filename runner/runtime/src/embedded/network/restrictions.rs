@@ -130,9 +130,13 @@ impl Restrictions {
         let listed = |set: Set| list_set(&self.layout, set);
         let (restricted, allowed, pinned) =
             tokio::try_join!(listed(Set::Restricted), listed(Set::Allowed), listed(Set::Pinned))?;
-        let table = if restricted.is_null() { Table::Missing } else { Table::Present };
+        let is_missing = [&restricted, &allowed, &pinned].into_iter().any(Value::is_null);
+        let table = if is_missing { Table::Missing } else { Table::Present };
         let listed = Listed { restricted: &restricted, allowed: &allowed, pinned: &pinned };
-        let mut changes = rules.ledger.adopt(&listed, Instant::now());
+        let mut changes = match table {
+            Table::Present => rules.ledger.adopt(&listed, Instant::now()),
+            Table::Missing => rules.ledger.refill(),
+        };
         // Rebuild these sets instead of reading them, since all running sandboxes are registered.
         changes.extend(
             [Set::Linked, Set::Intercepted, Set::Blocked, Set::ProxyOnly, Set::Logged].map(Change::Flush),

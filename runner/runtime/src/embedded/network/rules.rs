@@ -14,6 +14,7 @@ use ipnet::Ipv4Net;
 
 use super::denied::Denied;
 use super::elements::Set;
+use super::guard::MARK;
 use super::interception;
 use super::layout::{DEVICE_PREFIX, Layout};
 
@@ -239,6 +240,18 @@ pub(super) fn script(layout: &Layout, denied: &Denied, uplinks: &BTreeSet<String
             format!("ip saddr {range} oifname != \"{DEVICE_PREFIX}*\" masquerade"),
         ],
     );
+    // The kernel checks the policies of `guard` before the forward hook and after the input hook. The mark is set
+    // last, so that no other table clears it, and does not stay on forwarded packets.
+    for (hook, priority, old, new) in
+        [("prerouting", 1000, 0, MARK), ("input", 1000, 0, MARK), ("forward", -1000, MARK, 0)]
+    {
+        chain(
+            &format!("guard_{hook}"),
+            &format!("{{ type filter hook {hook} priority {priority}; policy accept; }}"),
+            &["saddr", "daddr"]
+                .map(|address| format!("ip {address} {range} meta mark {old} meta mark set {new}")),
+        );
+    }
     script
 }
 
