@@ -61,6 +61,8 @@ pub enum Feature {
     EgressPolicyUpdates,
     /// Named sets of egress rules.
     EgressRuleSets,
+    /// Snapshots that record the network settings of their source sandbox.
+    SnapshotEgress,
     /// Typed causes beside the failure messages of sandboxes and snapshots.
     FailureCauses,
     /// Members, logins, invitations and quotas.
@@ -241,6 +243,7 @@ impl Feature {
             Self::DockerInSandbox | Self::SandboxClasses => 16,
             Self::LastUses | Self::ClassFilter | Self::VolumeMoves => 17,
             Self::LostNodeArchives => 18,
+            Self::SnapshotEgress => 22,
             Self::EgressPolicyUpdates | Self::EgressRuleSets => 21,
             Self::LiveDiffs | Self::RollbackMarks | Self::PinnedCheckpoints | Self::NamedForks => 21,
             Self::DiskPressureReports | Self::UnresponsiveReports | Self::ConditionalStops => 21,

@@ -57,7 +57,11 @@ pub(crate) async fn stand_in(
 /// A build does not inherit the restrictions of its base, so it must not stand in for a snapshot that has any.
 fn is_unrestricted(version: &Version) -> bool {
     let record = &version.record;
-    version.is_active() && record.isolation.is_default() && record.regions.is_empty() && record.allow_sudo
+    version.is_active()
+        && record.isolation.is_default()
+        && record.egress.is_none()
+        && record.regions.is_empty()
+        && record.allow_sudo
 }
 
 async fn find(requester: &Requester, snapshot: &str) -> Result<Option<Version>, ApiError> {

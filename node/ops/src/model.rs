@@ -43,6 +43,10 @@ pub struct CreateSandbox {
     pub public: bool,
     #[serde(default)]
     pub egress: Egress,
+    /// Whether even an empty `egress` replaces the snapshot's network settings. API v1 and E2B never set this, because
+    /// their clients send "do not block" by default.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replaces_egress: bool,
     /// If `None`, the organization's default region is used, or else that of the receiving node.
     pub target: Option<RegionName>,
     pub cpu: Option<u32>,

@@ -17,7 +17,7 @@ use std::fmt;
 use atoll_api::architecture::Architecture;
 use atoll_api::ids::{NodeId, OrganizationId, RegionName, SandboxId};
 use atoll_api::isolation::Isolation;
-use atoll_api::sandbox::Resources;
+use atoll_api::sandbox::{Egress, Resources};
 use serde::{Deserialize, Serialize};
 
 use super::{ApplyResult, ClusterRejection, ClusterState};
@@ -97,6 +97,9 @@ pub struct SnapshotRecord {
     /// `None` if the snapshot has only the tag in its name. Requires [`crate::Feature::TemplateTags`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tags: Option<Tags>,
+    /// The network settings of the source sandbox. Requires [`crate::Feature::SnapshotEgress`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub egress: Option<Box<Egress>>,
 }
 
 /// A change of a snapshot's tags. It does not undo a concurrent change of other tags.
@@ -280,6 +283,7 @@ impl SnapshotRecord {
             reported_cause: None,
             architecture: None,
             tags: None,
+            egress: None,
         }
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use atoll_api::access::Caller;
 use atoll_api::ids::{RegionOrdinal, SandboxId};
 use atoll_api::labels::LabelSettings;
-use atoll_api::sandbox::{Desired, Link, Phase, SandboxSpec, VolumeMount, Volumes};
+use atoll_api::sandbox::{Desired, Egress, Link, Phase, SandboxSpec, VolumeMount, Volumes};
 use atoll_api::tokens::PreviewToken;
 use atoll_api_rest::BuildProgress;
 use atoll_common::clock::now_ms;
@@ -17,7 +17,7 @@ use atoll_consensus::create::{
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::{ClusterCommand, SnapshotKey, SnapshotRecord};
 use atoll_consensus::state::region::{IdempotencyKey, Intervals, NewSandbox, RegionCommand};
-use atoll_ops::spec::{AUTO_ARCHIVE_MINUTES, spec_of};
+use atoll_ops::spec::{AUTO_ARCHIVE_MINUTES, egress_of, spec_of};
 use atoll_ops::*;
 use tracing::{debug, info};
 use uuid::Uuid;
@@ -42,10 +42,7 @@ impl RegionHandler {
                 return self.wait_until_created(sandbox_id).await;
             }
         }
-        validate_proxy(&self.cluster, &create.egress, !create.secrets.is_empty())?;
-        if let Some(policy) = &create.egress.policy {
-            self.confirm_rule_sets(caller, &policy.rules).await?;
-        }
+        self.validate_egress(caller, &create, &create.egress).await?;
         let linked_to = match &create.linked_to {
             Some(sandbox) => Some(self.find_linkable(caller, sandbox).await?),
             None => None,
@@ -59,6 +56,15 @@ impl RegionHandler {
             Some(params) => self.build(caller, params).await?,
             None => self.snapshot(caller, create.snapshot.as_deref()).await?,
         };
+        let egress = egress_of(&create, snapshot.egress.as_deref());
+        if egress != create.egress {
+            self.validate_egress(caller, &create, &egress).await.map_err(|error| match error {
+                OpError::BadRequest(reason) => OpError::BadRequest(format!(
+                    "cannot inherit the network policy of {snapshot_name}, so give another in the request: {reason}"
+                )),
+                error => error,
+            })?;
+        }
         self.add_default_labels(caller.organization_id, &mut create, &snapshot_name, &snapshot);
         let snapshot_key = snapshot.key(&snapshot_name);
         let needs_touch = snapshot.should_record_use(now_ms());
@@ -80,6 +86,19 @@ impl RegionHandler {
                 }
             }
             (created, _) => created,
+        }
+    }
+
+    async fn validate_egress(
+        &self,
+        caller: &Caller,
+        create: &CreateSandbox,
+        egress: &Egress,
+    ) -> Result<(), OpError> {
+        validate_proxy(&self.cluster, egress, !create.secrets.is_empty())?;
+        match &egress.policy {
+            Some(policy) => self.confirm_rule_sets(caller, &policy.rules).await,
+            None => Ok(()),
         }
     }
 

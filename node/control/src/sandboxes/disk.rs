@@ -6,16 +6,16 @@ use std::time::Duration;
 use atoll_api::access::Caller;
 use atoll_api::ids::{Generation, NodeId, SandboxId};
 use atoll_api::isolation::Isolation;
-use atoll_api::sandbox::{Desired, Phase, Placement, SandboxSpec};
+use atoll_api::sandbox::{Desired, Phase, Placement};
 use atoll_api::tokens::PreviewToken;
-use atoll_cluster::owner::captures::{register_snapshot, snapshot_named};
+use atoll_cluster::owner::captures::{register_snapshot, require_inheritance, snapshot_named};
 use atoll_cluster::owner::disk_saver;
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::capture::{Replicas, report_restore_point};
 use atoll_consensus::place::Requirements;
 use atoll_consensus::state::region::{
-    CaptureOutcome, Disk, MemoryPolicy, NewSandbox, RegionCommand, SandboxRecord, SavedDisk,
+    CaptureOutcome, Disk, MemoryPolicy, NewSandbox, RegionCommand, SandboxRecord, SavedDisk, Successor,
 };
 use atoll_ops::{OpError, SandboxReference, SandboxView, regional as ops};
 use tokio::time::Instant;
@@ -59,6 +59,7 @@ impl RegionHandler {
             return Err(OpError::Conflict(format!("a snapshot named {name} already exists")));
         }
         self.cluster.read(|state| base_images::authorize_name(state, caller, &name))?;
+        require_inheritance(&self.cluster, &view.record)?;
         let deadline = self.save_before_capture(&view).await?;
         let (sandbox_id, id) = (view.sandbox_id, uuid::Uuid::new_v4());
         if let DiskSource::Image(disk) = source {
@@ -143,22 +144,22 @@ impl RegionHandler {
     }
 
     /// Returns the settings of an unnamed fork.
-    pub(super) fn fork_of(&self, parent: SandboxRecord, sandbox_id: SandboxId) -> NewSandbox {
-        let architecture = self.group.read(|state| state.sandbox_architecture(&parent));
+    pub(super) fn fork_of(&self, mut parent: SandboxRecord, sandbox_id: SandboxId) -> NewSandbox {
+        let built_for = self.group.read(|state| state.sandbox_architecture(&parent));
+        parent.pass_to(Successor::Fork { built_for });
         NewSandbox {
             organization_id: parent.organization_id,
             name: sandbox_id.to_string(),
-            spec: SandboxSpec { link: None, architecture, ..parent.spec },
+            spec: parent.spec,
             labels: parent.labels,
             pinned_labels: parent.pinned_labels,
             public: parent.access.public,
             intervals: parent.intervals,
             preview_token_hash: PreviewToken::derive(self.secrets.current().reveal(), sandbox_id).hash(),
             node_id: parent.placement.node_id,
-            destroy_at_ms: None,
+            destroy_at_ms: parent.destroy_at_ms,
             request: None,
-            // The parent's node has not captured the memory yet.
-            memory: None,
+            memory: parent.storage.memory,
         }
     }
 

@@ -41,6 +41,7 @@ pub(super) fn parse(request: CreateRequest) -> Result<CreateSandbox, ApiError> {
         region_id,
         ..
     } = request;
+    let replaces_egress = network_policy.as_ref().is_some_and(|policy| policy.block_all.is_some());
     let egress = network::to_update(network_policy.unwrap_or_default())?.to_egress()?;
     let policy = lifecycle_policy.unwrap_or_default();
     let (ttl_minutes, idle) = (lifecycle::ttl_minutes(&policy)?, lifecycle::idle_policy(&policy)?);
@@ -59,6 +60,7 @@ pub(super) fn parse(request: CreateRequest) -> Result<CreateSandbox, ApiError> {
         labels: validate::labels("labels", labels)?,
         pinned_labels: wake.apply_to_pinned(&Default::default()),
         egress,
+        replaces_egress,
         target: region.map(|region| validate::region("region_id", &region)).transpose()?,
         cpu: cpus("cpu", cpu)?.max(cpus("cores_max", cores_max)?),
         memory_gib: gib_from_mib("memory_mib", memory_mib, MEMORY_GIB_MAX)?.max(gib_from_mib(

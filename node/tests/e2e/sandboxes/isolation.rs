@@ -12,6 +12,7 @@ use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 
 use crate::TestCase;
 use crate::auth::organizations::Tenant;
+use crate::clients::e2b;
 use crate::harness::world::{TestResponse, TestSandbox, World};
 
 pub const TESTS: &[TestCase] = &[
@@ -45,6 +46,7 @@ pub const MEMORY_TESTS: &[TestCase] = &[
     ("levels::gvisor_pause_frees_memory_and_resume_restores_it", pause_to_disk),
     ("levels::fork_copies_memory_on_gvisor_only", fork_with_memory),
     ("levels::full_snapshot_restores_running_processes", snapshot_with_memory),
+    ("levels::snapshot_passes_on_network_policy_and_level", snapshot_restrictions),
 ];
 
 fn gvisor_label(world: &World) {
@@ -261,6 +263,35 @@ fn snapshot_with_memory(world: &World) {
     // API v1 restores only the files, not the memory.
     let cold_started = world.create_with(0, json!({ "snapshot": "remembering" }));
     session(world, &cold_started, "/memory/exec", json!({ "command": "true" })).expect(404);
+}
+
+fn snapshot_restrictions(world: &World) {
+    let source = json!({ "networkBlockAll": true, "labels": { "atoll/isolation": "gvisor" } });
+    let source = world.create_with(0, source);
+    let post_v2 = |path: &str, body: Value| request_v2(world, Method::POST, path, &body).expect(202);
+    post_v2(&format!("/sandboxes/{}/snapshots", source.id), json!({ "name": "confined" }));
+    drop(source);
+    let check = |copy: TestSandbox<'_>, is_blocked: bool| {
+        let info = world.get(1, &format!("/sandbox/{}", copy.id)).expect(200).json();
+        assert_eq!(info["networkBlockAll"], is_blocked, "{info}");
+        assert_eq!(info["isolation"], "gvisor", "{info}");
+    };
+
+    let resumed = post_v2("/sandboxes/from-snapshot", json!({ "snapshot": "confined" }));
+    check(started_sandbox(world, &resumed), true);
+    // Clients of API v1 and E2B send these values by default.
+    check(world.create_with(0, json!({ "snapshot": "confined", "networkBlockAll": false })), true);
+    let request = json!({ "templateID": "confined", "allow_internet_access": true });
+    let created = e2b::call(world, &world.cluster.ready.api_key, Method::POST, "/sandboxes", request);
+    let path = format!("/sandbox/{}", created.expect(201).json()["sandboxID"].as_str().expect("an id"));
+    check(world.track(&world.get(1, &path).expect(200).json()), true);
+
+    let opened =
+        post_v2("/sandboxes", json!({ "image": "confined", "network_policy": { "block_all": false } }));
+    check(started_sandbox(world, &opened), false);
+    let weaker = json!({ "snapshot": "confined", "labels": { "atoll/isolation": "shared-kernel" } });
+    world.api(0, Method::POST, "/sandbox", Some(weaker)).expect(400);
+    world.api(0, Method::DELETE, "/snapshots/confined", None);
 }
 
 fn fork_with_memory(world: &World) {

@@ -1,17 +1,30 @@
 //! Registers captured disks as snapshots in the catalogue.
 
 use atoll_api::ids::SandboxId;
+use atoll_api::sandbox::Egress;
 use atoll_common::clock::now_ms;
+use atoll_consensus::feature::{Feature, Unsupported};
 use atoll_consensus::group::{ClusterGroup, GroupError, RegionGroup};
 use atoll_consensus::state::cluster::{
     ClusterCommand, ClusterOutcome, ClusterState, SnapshotMemory, SnapshotRecord, SnapshotSource,
 };
-use atoll_consensus::state::region::{SandboxRecord, SavedDisk};
+use atoll_consensus::state::region::{SandboxRecord, SavedDisk, Successor};
 use tracing::debug;
 
 /// Looks up a snapshot by name in the sandbox's organization.
 pub fn snapshot_named(state: &ClusterState, record: &SandboxRecord, name: &str) -> Option<SnapshotRecord> {
     state.snapshot_named(record.organization_id, name).cloned()
+}
+
+/// Fails if a node would create sandboxes from this sandbox's snapshot without its restrictions.
+pub fn require_inheritance(cluster: &ClusterGroup, record: &SandboxRecord) -> Result<(), Unsupported> {
+    if !record.spec.isolation.is_default() {
+        cluster.require(Feature::SandboxClasses, "does not keep the isolation level in a snapshot")?;
+    }
+    if record.spec.egress != Egress::default() {
+        cluster.require(Feature::SnapshotEgress, "does not keep the network policy in a snapshot")?;
+    }
+    Ok(())
 }
 
 /// Registers a disk as a snapshot in the catalogue. Idempotent. The inner error is a message for the user.
@@ -32,18 +45,14 @@ pub async fn register_snapshot(
         Some(_) => return Ok(Err(format!("a snapshot named {name} already exists"))),
         None => {}
     }
+    if let Err(unsupported) = require_inheritance(cluster, record) {
+        return Ok(Err(unsupported.to_string()));
+    }
     let base = SnapshotRecord::preloaded(id, saved.image.clone(), record.spec.resources, now_ms());
-    let snapshot = SnapshotRecord {
-        entrypoint: record.spec.entrypoint.clone(),
-        default_user: record.spec.user.clone(),
-        allow_sudo: record.spec.allow_sudo,
-        source: SnapshotSource::Sandbox { sandbox_id },
-        organization_id: Some(record.organization_id),
-        size_bytes: Some(saved.bytes),
-        memory,
-        architecture: region.read(|state| state.sandbox_architecture(record)),
-        ..base
-    };
+    let source = SnapshotSource::Sandbox { sandbox_id };
+    let mut snapshot = SnapshotRecord { source, size_bytes: Some(saved.bytes), memory, ..base };
+    let built_for = region.read(|state| state.sandbox_architecture(record));
+    record.clone().pass_to(Successor::Snapshot { snapshot: &mut snapshot, built_for });
     debug!(%sandbox_id, name, image = snapshot.image, "registering a snapshot");
     let command = ClusterCommand::CreateSnapshot { name: name.to_owned(), snapshot: Box::new(snapshot) };
     Ok(match cluster.propose(command).await? {

@@ -117,6 +117,7 @@ pub(crate) fn parse(body: CreateBody) -> Result<CreateSandbox, ApiError> {
         }
         .apply_to(&Egress { policy, ..Egress::default() })
         .map_err(|error| ApiError::Invalid(error.to_string()))?,
+        replaces_egress: false,
         target: non_empty(target).map(|region| validate::region("target", &region)).transpose()?,
         cpu: resource("cpu", single_node_value("cpu", cpu, cpu_per_node)?, CPU_MAX)?,
         memory_gib: resource(
@@ -248,6 +249,7 @@ mod tests {
                 pinned_labels: BTreeSet::new(),
                 public: true,
                 egress: Egress { block_all: true, ..Egress::default() },
+                replaces_egress: false,
                 target: Some("eu".parse().unwrap()),
                 cpu: Some(2),
                 memory_gib: Some(4),
