@@ -9,7 +9,7 @@ use crate::state::region::index::{Expiring, NodeUsage};
 use crate::state::region::scheduling::queue::InitialPlacement;
 use crate::state::region::{
     Access, CapturePurpose, Disk, Failover, NewSandbox, NodeHealth, Origin, RegionRejection, RegionState,
-    Resize, SandboxRecord, Storage, Warm,
+    Resize, SandboxRecord, Storage, Successor, Warm,
 };
 
 /// How long after creation a deleted sandbox keeps a tombstone. Longer than any proposer retries
@@ -192,12 +192,7 @@ impl RegionState {
         let last = last.map(|saved| self.failover_restore_point(record.placement.node_id, saved));
 
         self.update_record(sandbox_id, |record| {
-            record.placement = placement;
-            // Only the previous owner had the memory image. A queued sandbox had no owner, so it keeps its
-            // image.
-            if record.waiting.take().is_none() {
-                record.storage.memory = None;
-            }
+            record.pass_to(Successor::Failover { to: placement });
             if let Some(saved) = last {
                 record.storage.disk = Disk::Saved(saved.clone());
                 record.storage.last_restore_point = Some(saved);
@@ -205,10 +200,6 @@ impl RegionState {
             if let Some(saved) = record.restore_point().filter(|_| record.phase != Phase::Pending) {
                 record.storage.failover = Some(Failover::from_saved_disk(saved, now_ms));
             }
-            record.storage.restore_point_failure = None;
-            record.storage.is_unsaved = false;
-            // The sandbox is recreated with `spec.resources`, so no resize is pending.
-            record.resize.previous = None;
             record.phase = Phase::Pending;
             record.touch_recovering(now_ms);
         });

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::state::region::apply::ApplyResult;
 use crate::state::region::index::NodeUsage;
-use crate::state::region::{Disk, RegionRejection, RegionState, SandboxRecord, SavedDisk};
+use crate::state::region::{Disk, RegionRejection, RegionState, SandboxRecord, SavedDisk, Successor};
 
 /// The move of one sandbox or volume, which its owner has frozen.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,12 +128,10 @@ impl RegionState {
             self.update_record(sandbox_id, |record| {
                 let in_bucket = record.storage.last_restore_point.take().and_then(|last| last.in_bucket);
                 let checkpoint = SavedDisk { mark: None, in_bucket, ..checkpoint };
-                record.placement = placement;
+                record.pass_to(Successor::Move { to: placement, memory_image: memory });
                 record.storage.disk = Disk::Saved(checkpoint.clone());
                 record.storage.last_restore_point = Some(checkpoint);
-                record.storage.restore_point_failure = None;
                 record.phase = Phase::Pending;
-                record.storage.memory = memory;
                 record.touch_displaced(now_ms);
             });
         }

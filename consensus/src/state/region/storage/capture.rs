@@ -18,6 +18,7 @@ use crate::state::region::index::NodeUsage;
 use crate::state::region::scheduling::queue::InitialPlacement;
 use crate::state::region::{
     BucketCopy, NewSandbox, RegionRejection, RegionState, RestorePointFailure, RetainedLayer, SandboxRecord,
+    Successor,
 };
 
 /// Maximum pending captures per sandbox. One read of the disk serves them all, but each uses memory in every
@@ -566,7 +567,7 @@ impl RegionState {
         self.check_quota(record.organization_id, share)?;
         self.check_capacity(placement.node_id, share)?;
         self.update_record(sandbox_id, |record| {
-            record.placement = placement;
+            record.pass_to(Successor::Restore { to: placement });
             record.desired = Desired::Running;
             record.desired_version = record.desired_version.saturating_add(1);
             record.storage.restored_version = Some(record.desired_version);

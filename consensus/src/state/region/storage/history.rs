@@ -16,7 +16,7 @@ use super::history_size::HistoryBudget;
 use crate::state::region::apply::ApplyResult;
 use crate::state::region::{
     BucketCopy, CaptureOutcome, CapturePurpose, Disk, MemoryOutcome, MemoryPolicy, NodeUsage,
-    RegionRejection, RegionState, RetainedLayer, SandboxRecord, SavedDisk,
+    RegionRejection, RegionState, RetainedLayer, SandboxRecord, SavedDisk, Successor,
 };
 
 /// The number of rollbacks that a history lists.
@@ -308,17 +308,13 @@ impl SandboxRecord {
             .map(|copy| BucketCopy { is_discarded: copy.image != disk.image, ..copy });
         self.storage.last_restore_point = Some(SavedDisk { in_bucket, ..disk.clone() });
         self.storage.disk = Disk::Saved(disk);
-        self.storage.memory = memory;
-        self.storage.restore_point_failure = None;
-        self.storage.is_unsaved = false;
         // A pending sandbox is rescheduled without fencing, which is unsafe while its old incarnation may run.
         let has_moved = self.is_archived() || placement.node_id != self.placement.node_id;
         self.phase = if has_moved { Phase::Pending } else { Phase::Starting };
-        self.placement = placement;
+        self.pass_to(Successor::Rollback { to: placement, memory_image: memory });
         self.desired = Desired::Running;
         self.desired_version = self.desired_version.saturating_add(1);
         self.storage.restored_version = Some(self.desired_version);
-        self.stop_reason = None;
         self.touch(now_ms);
     }
 }
