@@ -5,8 +5,32 @@ use serde_json::json;
 
 use crate::TestCase;
 use crate::harness::world::World;
+use crate::storage::disks::post;
 
-pub const EXCLUSIVE_TESTS: &[TestCase] = &[("processes_survive_a_node_drain", drain)];
+pub const EXCLUSIVE_TESTS: &[TestCase] =
+    &[("processes_survive_a_node_drain", drain), ("edits_to_etc_hosts_stay_with_resumed_memory", etc_files)];
+
+fn etc_files(world: &World) {
+    let sandbox = world.create_with(0, json!({ "user": "root" }));
+    let edit = "echo 192.0.2.7 db >> /etc/hosts && echo options ndots:3 >> /etc/resolv.conf";
+    assert_eq!(world.exec(0, &sandbox, edit).0, 0);
+    let count = "cat /etc/hosts /etc/resolv.conf | grep -c -e 192.0.2.7 -e ndots:3 -e $(cat /etc/hostname)";
+    // The two added lines, and the two lines with the sandbox's own name.
+    let kept = (0, "4\n".to_owned());
+
+    post(world, 0, &sandbox, "pause", json!({})).expect(200);
+    post(world, 0, &sandbox, "start", json!({})).expect(200);
+    assert_eq!(world.exec(0, &sandbox, count), kept);
+
+    post(world, 0, &sandbox, "checkpoints", json!({ "name": "edited" })).expect(200);
+    assert_eq!(world.exec(0, &sandbox, edit).0, 0);
+    post(world, 0, &sandbox, "checkpoints/edited/restore", json!({ "memory": true })).expect(200);
+    assert_eq!(world.exec(0, &sandbox, count), kept);
+
+    let forks = post(world, 0, &sandbox, "forks", json!({ "count": 1, "memory": true })).expect(200).json();
+    let fork = world.track(&forks["results"][0]["sandbox"]);
+    assert_eq!(world.exec(0, &fork, count), kept);
+}
 
 fn drain(world: &World) {
     let sandbox = world.create(0);

@@ -1,6 +1,7 @@
 //! One sandbox on this host, running or not.
 
 pub(crate) mod checkpoints;
+pub(crate) mod etc_files;
 pub(crate) mod kernel;
 pub(crate) mod live;
 pub(crate) mod machine_files;

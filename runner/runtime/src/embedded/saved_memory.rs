@@ -35,11 +35,11 @@ use super::context::HostContext;
 use super::gvisor::control::{fail_after, image_path, poll_interval, run_runsc, user_namespace};
 use super::gvisor::release::is_digest;
 use super::isolation::cgroup::Limits;
-use super::sandbox::Sandbox;
 use super::sandbox::kernel::Kernel;
 use super::sandbox::live::Live;
 use super::sandbox::node_files::NodeFiles;
 use super::sandbox::record::BinaryVersions;
+use super::sandbox::{Sandbox, etc_files};
 use super::storage::disk::fs_dir;
 use super::storage::layer_stream::stream;
 use super::storage::layers::LayerStore;
@@ -278,12 +278,13 @@ pub(crate) fn read(context: &HostContext, sandbox: &Sandbox) -> io::Result<Optio
     stream(move |out| write_layer(&OverlayDirs::plain(&dir), out)).map(Some)
 }
 
-/// Adds the daemon's state and the binary versions to a memory image.
+/// Adds the daemon's state, the mounted files of `/etc` and the binary versions to a memory image.
 fn add_metadata(sandbox: &Sandbox, dir: &Path, versions: &BinaryVersions) -> io::Result<()> {
     let upper = File::open(fs_dir(&sandbox.dir).join("upper"))?;
     if let Ok(daemon_state) = openat2(&upper, DAEMON_STATE_DIR, DIR_FLAGS, Mode::empty(), RESOLVE_FLAGS) {
         copy(&proc_fd_path(&daemon_state), &dir.join(EXPORTED_STATE_DIR))?;
     }
+    etc_files::copy(&fs_dir(&sandbox.dir).join("etc"), dir)?;
     File::create_new(dir.join(VERSIONS_FILE))?.write_all(&serde_json::to_vec(versions)?)
 }
 
@@ -372,9 +373,10 @@ fn install(
         let copied = File::create_new(dir.join(path.file_name().unwrap_or_default()));
         io::copy(&mut image, &mut copied?)?;
     }
+    context.disks.mount(&sandbox.dir)?;
+    etc_files::copy(layer, &fs_dir(&sandbox.dir).join("etc"))?;
     let files = layer.join(EXPORTED_STATE_DIR);
     if fs::symlink_metadata(&files).is_ok_and(|metadata| metadata.is_dir()) {
-        context.disks.mount(&sandbox.dir)?;
         let state_dir = create_dir_beneath(&fs_dir(&sandbox.dir).join("upper"), DAEMON_STATE_DIR)?;
         copy(&files, &proc_fd_path(&state_dir))?;
     }

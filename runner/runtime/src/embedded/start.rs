@@ -12,10 +12,11 @@ use atoll_api::sandbox::VolumeMount;
 use super::context::HostContext;
 use super::isolation::cgroup::Limits;
 use super::isolation::seccomp::Profile;
+use super::sandbox::etc_files::{self, NetworkIdentity};
 use super::sandbox::kernel::Kernel;
 use super::sandbox::live::Live;
 use super::sandbox::meminfo::MemInfo;
-use super::sandbox::node_files::{NodeFiles, write_etc};
+use super::sandbox::node_files::NodeFiles;
 use super::sandbox::record::{BinaryVersions, Record, Run, StartMode, process_started_at};
 use super::sandbox::stderr_log::StderrLog;
 use super::sandbox::timings::{StartTimings, micros};
@@ -123,7 +124,12 @@ fn launch(
     let hostname = incarnation.sandbox_id.to_string();
     let fs = fs_dir(&sandbox.dir);
     let memory = MemInfo::unused(limits.memory_bytes);
-    write_etc(&fs.join("etc"), &hostname, init.address, &context.nameservers())
+    let identity = NetworkIdentity {
+        hostname: incarnation.sandbox_id,
+        address: init.address,
+        nameservers: context.nameservers(),
+    };
+    etc_files::write(&fs.join("etc"), &identity, mode)
         .and_then(|()| machine_files::write(&fs.join("etc"), &context.processors, limits.cpus, memory))
         .map_err(host("write a sandbox's /etc"))?;
     timings.disk_us = micros(step);

@@ -1,16 +1,13 @@
-//! Opens the files that the node prepared for a sandbox, and writes the sandbox's /etc files. The node runs
-//! as a less trusted user, so its files are never opened through symlinks and reads are limited in size.
+//! Opens the files that the node prepared for a sandbox. The node runs as a less trusted user, so its files are
+//! never opened through symlinks and reads are limited in size.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::path::Path;
 
 use rustix::fs::{CWD, MemfdFlags, Mode, OFlags, ResolveFlags, fstat, memfd_create, openat2};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, socket_with};
 
-use super::machine_files::overwrite;
 use super::record::StoredMountDir;
 use crate::runtime::{RuntimeError, host};
 
@@ -70,23 +67,4 @@ fn check_owner(file: impl AsFd, owner: u32) -> io::Result<()> {
         found if found == owner => Ok(()),
         found => Err(io::Error::other(format!("a file is owned by uid {found} instead of {owner}"))),
     }
-}
-
-/// Writes `hosts`, `hostname` and `resolv.conf`, as the sandbox sees them.
-pub(crate) fn write_etc(
-    dir: &Path,
-    hostname: &str,
-    address: Option<Ipv4Addr>,
-    nameservers: &[IpAddr],
-) -> io::Result<()> {
-    let own_entry = address.map(|address| format!("{address}\t{hostname}\n")).unwrap_or_default();
-    overwrite(
-        &dir.join("hosts"),
-        &format!(
-            "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n127.0.1.1\t{hostname}\n{own_entry}"
-        ),
-    )?;
-    overwrite(&dir.join("hostname"), &format!("{hostname}\n"))?;
-    let lines: String = nameservers.iter().map(|address| format!("nameserver {address}\n")).collect();
-    overwrite(&dir.join("resolv.conf"), &lines)
 }

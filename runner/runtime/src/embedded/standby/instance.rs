@@ -22,8 +22,9 @@ use crate::blocking::blocking;
 use crate::embedded::channel;
 use crate::embedded::context::HostContext;
 use crate::embedded::sandbox::Sandbox;
+use crate::embedded::sandbox::etc_files::{self, NetworkIdentity};
 use crate::embedded::sandbox::live::Live;
-use crate::embedded::sandbox::node_files::{NodeFiles, write_etc};
+use crate::embedded::sandbox::node_files::NodeFiles;
 use crate::embedded::sandbox::record::{Record, StartMode, StoredMountDir, dir_name};
 use crate::embedded::start;
 use crate::embedded::storage::disk::fs_dir;
@@ -185,13 +186,10 @@ impl Instance {
         self.live.cgroup.set_cpu_weight(weight).map_err(host("set a sandbox's CPU weight"))?;
         let dir = &self.placeholder.sandbox.dir;
         let address = context.network.layout().address(self.live.run.slot);
-        write_etc(
-            &fs_dir(dir).join("etc"),
-            &incarnation.sandbox_id.to_string(),
-            address,
-            &context.nameservers(),
-        )
-        .map_err(host("write a sandbox's /etc"))?;
+        let identity =
+            NetworkIdentity { hostname: incarnation.sandbox_id, address, nameservers: context.nameservers() };
+        etc_files::write(&fs_dir(dir).join("etc"), &identity, StartMode::Fresh)
+            .map_err(host("write a sandbox's /etc"))?;
         exchange(dir, &sandbox.dir, &record).map_err(host("give a sandbox its disk"))?;
         let NodeFiles { config, hello } = NodeFiles::open(&record.mount_dir)?;
         // `()` is encoded as one byte.
