@@ -486,6 +486,9 @@ impl Reconciler {
                 slot.on_transient_failure(running.kind, desired_version, &reason, now);
             }
         }
+        if let Some(slot) = self.slots.get_mut(&incarnation) {
+            slot.pass_failure_to_capture(running.kind, assignment.map(|(desired, _)| desired));
+        }
         if running.overlapped_fence
             && let Some(slot) = self.slots.get_mut(&incarnation)
         {

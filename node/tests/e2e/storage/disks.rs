@@ -20,8 +20,10 @@ pub const TESTS: &[TestCase] = &[
 ];
 
 /// The Docker runtime takes no checkpoints.
-pub const CHECKPOINT_TESTS: &[TestCase] =
-    &[("deleting_a_sandbox_removes_its_checkpoints_from_all_nodes", checkpoint_gc)];
+pub const CHECKPOINT_TESTS: &[TestCase] = &[
+    ("deleting_a_sandbox_removes_its_checkpoints_from_all_nodes", checkpoint_gc),
+    ("an_archive_that_is_started_and_stopped_at_once_can_be_copied", interrupted_unarchive),
+];
 
 /// Creates the cases that a copy can get wrong: deleted image files, hard links, sparse files, attributes and
 /// unusual names.
@@ -77,6 +79,28 @@ fn backup(world: &World) {
 
     assert_ne!(second, first);
     assert_eq!(save().0, second, "nothing has changed since");
+}
+
+fn interrupted_unarchive(world: &World) {
+    let sandbox = world.create(0);
+    let written = world.exec(0, &sandbox, "head -c 20M /dev/urandom > file && cksum file");
+    let call = |action: &str| post(world, 0, &sandbox, action, json!({}));
+    let get = || world.get(0, &format!("/sandbox/{}", sandbox.id)).expect(200).json();
+    call("stop").expect(200);
+
+    // The second round also archives a sandbox whose start was interrupted.
+    for _ in 0..2 {
+        call("archive").expect(200);
+        std::thread::scope(|scope| {
+            scope.spawn(|| call("start").status);
+            world.eventually(TIMEOUT, || (get()["desiredState"] == "started", "the start is not recorded"));
+            call("stop").expect(200);
+        });
+    }
+
+    post(world, 0, &sandbox, "checkpoints", json!({ "name": "stopped" })).expect(200);
+    let fork = world.track(&call("fork").expect(200).json());
+    assert_eq!(world.exec(0, &fork, "cksum file"), written);
 }
 
 fn checkpoint_gc(world: &World) {

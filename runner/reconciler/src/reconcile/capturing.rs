@@ -4,12 +4,16 @@
 //!  requested ──(nothing else due)──▶ captured ──▶ reported, until the request is gone from the assignment
 //!     └── attempts used up, no disk, too late ──▶ failed ──▶ reported
 //! ```
+//!
+//! A sandbox that was stopped before its disk existed gets that disk first, from its archive, restore point or image.
 
 use std::time::Instant;
 
+use atoll_api::sandbox::Desired;
+
 use super::{
     ATTEMPTS_MAX, Action, BACKOFF_MIN, CAPTURE_REQUEST_TIMEOUT, Container, DISK_GONE, Goal, Kind, Operation,
-    OperationError, OperationId, Quiesce, REPORT_RETRY_INTERVAL, Reconciler, backoff,
+    OperationError, OperationId, Quiesce, REPORT_RETRY_INTERVAL, Reconciler, Slot, backoff,
 };
 use crate::assignment::{CaptureRequest, Captured, Report, ReportKind};
 
@@ -90,6 +94,33 @@ impl CaptureState {
     }
 }
 
+impl Slot {
+    /// Returns whether a capture waits for a disk that was never created. A lost disk is never replaced here, because
+    /// the capture would pass off older files as current.
+    pub(super) fn needs_disk_for_capture(&self) -> bool {
+        self.container == Container::Absent
+            && !self.may_have_lost_disk
+            && self.failure.is_none()
+            && self.capturing.outstanding().is_some_and(|pending| pending.request.last.is_none())
+    }
+
+    /// Fails the capture instead of the sandbox, if a stopped sandbox's disk could not be created for that capture.
+    pub(super) fn pass_failure_to_capture(&mut self, kind: Kind, desired: Option<Desired>) {
+        if matches!(kind, Kind::Provide | Kind::Create)
+            && desired.is_some_and(is_stopped)
+            && self.capturing.outstanding().is_some()
+            && let Some(failure) = self.failure.take()
+        {
+            self.capturing.fail(&failure.reason);
+            self.attempts = 0;
+        }
+    }
+}
+
+fn is_stopped(desired: Desired) -> bool {
+    matches!(desired, Desired::Stopped | Desired::Archived)
+}
+
 impl Reconciler {
     pub(super) fn on_captured(
         &mut self,
@@ -164,7 +195,8 @@ impl Reconciler {
                 .pending
                 .as_ref()
                 .is_some_and(|pending| now >= pending.since + CAPTURE_REQUEST_TIMEOUT);
-            if idle && slot.container == Container::Absent {
+            let gets_disk = slot.needs_disk_for_capture() && is_stopped(assignment.desired);
+            if idle && slot.container == Container::Absent && !gets_disk {
                 slot.capturing.fail(DISK_GONE);
             } else if idle && timed_out {
                 slot.capturing.fail("the sandbox changed state before its disk could be copied");

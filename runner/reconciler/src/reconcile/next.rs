@@ -27,6 +27,7 @@
 //!   A sandbox whose secrets or services have changed also receives them, but keeps serving.
 //! - When nothing else is due, requested captures run, followed by checkpoints. A serving sandbox is frozen
 //!   for them and always resumed afterwards. See `reconcile/{capturing,checkpointing}.rs`.
+//! - An absent sandbox with the goal Down is created, but not started, if a capture needs its disk.
 //! - A failure changes the goal from Serving to Down until `desired_version` increases. If the sandbox still
 //!   has its memory, the goal becomes Frozen instead, so that the next start resumes it.
 //! - A sandbox that could not be paused keeps running. A sandbox that exits while it should be paused has
@@ -191,6 +192,7 @@ impl Reconciler {
                 running.is_some_and(|running| match running.kind {
                     // The fence may have frozen the daemon, and the resume has to wait for this operation.
                     Kind::Adopt | Kind::Identify if running.overlapped_fence => true,
+                    Kind::Provide if goal == Goal::Down && slot.needs_disk_for_capture() => false,
                     Kind::Provide | Kind::Start | Kind::Adopt => {
                         !matches!(goal, Goal::Serving | Goal::Frozen)
                     }
@@ -223,14 +225,13 @@ impl Reconciler {
         let has_memory_image = || self.assignment_of(incarnation).is_some_and(|it| it.memory.is_some());
         let kind = match (slot.container, self.goal(incarnation, slot)) {
             (_, Goal::AsIs) => return None,
-            (Container::Absent, Goal::Gone | Goal::Archived | Goal::Down) => return None,
+            (Container::Absent, Goal::Gone | Goal::Archived) => return None,
+            (Container::Absent, Goal::Down) if !slot.needs_disk_for_capture() => return None,
             (Container::Absent, Goal::Frozen) if !has_memory_image() => return None,
             (Container::Stopped, Goal::Down | Goal::Frozen) => slot.resizing.due().or_else(copy)?,
             (_, Goal::Gone | Goal::Archived) => Kind::Remove,
-            (Container::Absent, Goal::Serving | Goal::Frozen) if slot.image == ImageStatus::Missing => {
-                Kind::Provide
-            }
-            (Container::Absent, Goal::Serving | Goal::Frozen) => Kind::Create,
+            (Container::Absent, _) if slot.image == ImageStatus::Missing => Kind::Provide,
+            (Container::Absent, _) => Kind::Create,
             (Container::Uncertain, Goal::Serving | Goal::Frozen | Goal::Down) => Kind::Stop,
             (Container::Stopped | Container::Serving | Container::Frozen, Goal::Serving)
                 if self.is_egress_stale(incarnation, slot) =>

@@ -131,6 +131,11 @@ impl Reconciler {
             }
             (Desired::Paused, _) => Phase::Pausing,
             (Desired::Stopped, Container::Absent | Container::Stopped) if !busy => Phase::Stopped,
+            (Desired::Stopped, _)
+                if assignment.phase == Phase::Stopped && slot.is_some_and(Slot::needs_disk_for_capture) =>
+            {
+                Phase::Stopped
+            }
             (Desired::Archived, Container::Absent) if !busy && assignment.capture.is_none() => {
                 Phase::Archived
             }

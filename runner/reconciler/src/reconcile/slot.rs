@@ -50,6 +50,8 @@ pub(super) struct Slot {
     /// The egress rules that the runtime received last, or `None` if they are unknown.
     pub(super) egress: Option<RunnerEgress>,
     pub(super) image: ImageStatus,
+    /// Whether an absent container may have had a disk, as opposed to one that was never created.
+    pub(super) may_have_lost_disk: bool,
     pub(super) capturing: CaptureState,
     pub(super) checkpointing: CheckpointSchedule,
     pub(super) resizing: ResizeState,
@@ -197,6 +199,7 @@ impl Slot {
             ownership,
             egress: None,
             image: ImageStatus::Unknown,
+            may_have_lost_disk: false,
             capturing: CaptureState::default(),
             checkpointing: CheckpointSchedule::default(),
             resizing: ResizeState::default(),
@@ -221,6 +224,7 @@ impl Slot {
     pub(super) fn missing_at_start(assignment: &Assignment, now: Instant) -> Slot {
         let mut slot = Slot::new(Container::Absent, Ownership::Assigned, now);
         slot.desired_version = Some(assignment.desired_version);
+        slot.may_have_lost_disk = !matches!(assignment.phase, Phase::Pending | Phase::Starting);
         match &assignment.phase {
             Phase::Running
             | Phase::Stopping
@@ -318,6 +322,7 @@ impl Slot {
     }
 
     pub(super) fn fail_without_disk(&mut self, desired_version: Option<u64>) {
+        self.may_have_lost_disk = true;
         self.fail_with_cause(desired_version, DISK_GONE, Some(FailureCause::DiskGone));
     }
 

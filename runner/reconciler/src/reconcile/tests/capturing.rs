@@ -54,6 +54,14 @@ impl Harness {
         self
     }
 
+    /// Stops a sandbox while its image is being fetched.
+    fn stopped_without_disk(&mut self, number: u8) -> &mut Harness {
+        self.place(number).fails(number, OperationError::ImageMissing).set_desired(number, Desired::Stopped);
+        self.fails(number, OperationError::Cancelled).record_phase(number, Phase::Stopped);
+        self.actions.clear();
+        self
+    }
+
     fn quiesce_modes(&self) -> Vec<Quiesce> {
         let mode = |action: &Action| match action {
             Action::Begin { operation: Operation::Capture { mode, .. }, .. } => Some(*mode),
@@ -216,6 +224,37 @@ fn archived_disk_is_removed_only_after_capture_is_recorded() {
     assert_eq!(harness.reports(), [ReportKind::Phase(Phase::Archived)]);
     harness.unassign(1);
     assert_eq!(harness.advance(BACKOFF_MAX).operations(), nothing());
+}
+
+#[test]
+fn disk_that_never_existed_is_created_for_a_capture() {
+    let mut harness = Harness::new();
+    harness.stopped_without_disk(1).request_capture(1, 1).ok(1);
+    harness.fails(1, transient_error()).advance(BACKOFF_MAX).ok(1);
+
+    harness.complete_capture(1, Ok(capture_result()));
+
+    assert_eq!(harness.reports(), [captured(1)], "the sandbox stays stopped");
+    assert_eq!(harness.operations(), ["Provide g1", "Create g1", "Create g1", "Capture g1"]);
+}
+
+#[test]
+fn disk_that_cannot_be_created_fails_only_the_capture() {
+    let mut harness = Harness::new();
+    harness.stopped_without_disk(1).request_capture(1, 1);
+
+    harness.fails(1, OperationError::Permanent("no replica".into()));
+
+    assert_eq!(harness.reports(), [ReportKind::Captured { number: 1, result: Err("no replica".into()) }]);
+    assert_eq!(harness.operations(), ["Provide g1"]);
+}
+
+#[test]
+fn lost_disk_is_not_created_again_for_a_capture() {
+    let mut harness = Harness::new();
+    harness.assign(1, 1, Desired::Running, Phase::Running).set_desired(1, Desired::Stopped);
+
+    assert_eq!(harness.request_capture(1, 1).operations(), nothing());
 }
 
 #[test]
