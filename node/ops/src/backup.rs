@@ -1,5 +1,7 @@
 //! A cluster's state as one value: everything except the images of disks and snapshots.
 
+mod saves;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
@@ -11,6 +13,7 @@ use atoll_consensus::state::region::{BackupGap, RegionState, SandboxRecord};
 use atoll_images::store::{LOCAL_HOST, NameRecord};
 use serde::{Deserialize, Serialize};
 
+pub use self::saves::{AwaitedSaves, BackupSave};
 use crate::volume_names::volume_name;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +34,9 @@ pub struct Backup {
     /// The sandboxes whose node has never created a disk, for example because of a failure. They have nothing to save.
     #[serde(default)]
     pub diskless: BTreeSet<SandboxId>,
+    /// The disks that may have changed since their restore point. `None` unless this was requested and is supported.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub saves: Option<BTreeMap<SandboxId, BackupSave>>,
 }
 
 /// The tags of pushed and imported images, which nodes store outside of Raft.

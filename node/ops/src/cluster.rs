@@ -58,8 +58,9 @@ operations! {
         /// Administrators only.
         DefaultQuota { change: QuotaChange } -> Quota,
         /// Returns a backup of the replicated state. With `partial`, it omits unreachable regions instead of
-        /// failing. With `checkpoint`, it requests a restore point of each unsaved disk. Administrators only.
-        BackUp { partial: bool, checkpoint: bool } -> Backup,
+        /// failing. With `checkpoint`, it requests a restore point of each unsaved disk, and with `changes`, of each
+        /// disk that has changed. Administrators only.
+        BackUp { partial: bool, checkpoint: bool, changes: bool } -> Backup,
         /// Creates a short-lived API key for pushing images to the caller's organization.
         GrantPush {} -> PushGrant,
         /// Lists the unexpired keys of the caller's organization, excluding push credentials.

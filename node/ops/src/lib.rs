@@ -30,7 +30,7 @@ mod model;
 pub mod public_state;
 pub mod webhook_payload;
 
-pub use backup::{Backup, BackupObject, BackupTags};
+pub use backup::{AwaitedSaves, Backup, BackupObject, BackupSave, BackupTags};
 pub use listing::*;
 pub use model::*;
 

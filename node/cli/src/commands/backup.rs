@@ -1,5 +1,6 @@
 //! `atoll cluster backup`: downloads the cluster's state from any node into an encrypted file.
 
+mod changes;
 mod destination;
 mod images;
 
@@ -16,6 +17,7 @@ use atoll_ops::{Backup, BackupObject};
 use bytes::Bytes;
 use reqwest::{Method, Response};
 
+use self::changes::{MissedChanges, save_changes};
 use self::destination::{PartialFile, preserve_disks, with_suffix};
 use self::images::ImageSaver;
 use crate::args::ApiArgs;
@@ -59,6 +61,7 @@ pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &Ap
     let passphrase = passphrase(passphrase_file)?;
     let client = Client::without_timeout(api)?;
     let partial = PartialFile::create(file)?;
+    let missed = if with_disks { save_changes(&client).await? } else { MissedChanges::default() };
     let (state, unsaved) = match with_disks {
         true => read_saved_state(&client).await?,
         false => (read_state(&client, STATE_PATH).await?, BTreeSet::new()),
@@ -93,9 +96,12 @@ pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &Ap
     partial.commit(&destination)?;
     println!("{}: {}, {:.1} MB", destination.display(), summary(&backup, images), bytes as f64 / 1e6);
     omissions.extend(lost_images);
-    let still_unsaved = backup.unsaved().filter(|(id, ..)| unsaved.contains(id));
-    omissions
-        .extend(still_unsaved.map(|(id, record, why)| format!("{}: {why}", BackupObject::disk(id, record))));
+    let mut named = BTreeSet::new();
+    for (id, record, why) in backup.unsaved().filter(|(id, ..)| unsaved.contains(id)) {
+        omissions.push(format!("{}: {why}", BackupObject::disk(id, record)));
+        named.insert(id);
+    }
+    omissions.extend(missed.omissions(&backup, &named));
     ensure_complete(&omissions)
 }
 

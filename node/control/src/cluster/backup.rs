@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use atoll_api::ids::{RegionName, SandboxId};
-use atoll_api::sandbox::Phase;
+use atoll_api::sandbox::{Desired, Phase};
 use atoll_api::termination::FailureCause;
 use atoll_cluster::owner::restore_point_trigger::{Purpose, Scheduled};
 use atoll_cluster::routing::forward::MAX_FORWARD_BYTES;
@@ -16,7 +16,7 @@ use atoll_consensus::state::region::{RegionState, SandboxRecord};
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::stream::{StreamHeader, read_message, respond};
 use atoll_ops::cluster::BackUp;
-use atoll_ops::{Backup, BackupTags, OpError};
+use atoll_ops::{Backup, BackupSave, BackupTags, OpError};
 use atoll_store::replication::list_tags;
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, join_all};
@@ -38,7 +38,10 @@ enum Prospect {
 }
 
 impl ClusterHandler {
-    pub(crate) async fn back_up(&self, BackUp { partial, checkpoint }: BackUp) -> Result<Backup, OpError> {
+    pub(crate) async fn back_up(
+        &self,
+        BackUp { partial, checkpoint, changes }: BackUp,
+    ) -> Result<Backup, OpError> {
         let secret = self.secrets.current();
         self.cluster.linearize().await.map_err(unavailable)?;
         let cluster = self.cluster.read(ClusterState::clone);
@@ -70,7 +73,12 @@ impl ClusterHandler {
             tags: Some(BackupTags { records, unreachable }),
             checkpoints_awaited: BTreeSet::new(),
             diskless: BTreeSet::new(),
+            saves: None,
         };
+        if changes && self.cluster.supports(Feature::ConfirmedSaves) {
+            let saves = self.request_changes(&backup).await;
+            backup.saves = Some(saves);
+        }
         if checkpoint {
             for (sandbox_id, prospect) in self.request_restore_points(&backup).await {
                 match prospect {
@@ -81,6 +89,48 @@ impl ClusterHandler {
             }
         }
         Ok(backup)
+    }
+
+    /// Asks the owners for a restore point of each disk that has changed.
+    async fn request_changes(&self, backup: &Backup) -> BTreeMap<SandboxId, BackupSave> {
+        let (mut saves, mut requests) = (BTreeMap::new(), Vec::new());
+        for region in backup.regions.values() {
+            let live = region.live_nodes_for_backup();
+            for (sandbox_id, record) in &region.sandboxes {
+                if record.desired == Desired::Deleted || !region.may_have_changes(record) {
+                    continue;
+                }
+                saves.insert(*sandbox_id, BackupSave::NotAccepted("its node did not respond in time".into()));
+                if record.phase != Phase::Lost {
+                    requests.push(self.request_save(*sandbox_id, record, record.saved_mark(&live)));
+                }
+            }
+        }
+        // If the time does not suffice for all disks, a repeated request reaches other disks.
+        requests.sort_by_cached_key(|_| rand::random::<u32>());
+        let deadline = Box::pin(tokio::time::sleep(TRIGGER_TIMEOUT));
+        let mut responses =
+            futures_util::stream::iter(requests).buffer_unordered(CONCURRENT_TRIGGERS).take_until(deadline);
+        while let Some((sandbox_id, response)) = responses.next().await {
+            match response {
+                Ok(Scheduled::DueAt(due_ms)) => saves.insert(sandbox_id, BackupSave::DueAt(due_ms)),
+                Ok(Scheduled::Unchanged | Scheduled::NoDisk | Scheduled::Unsupported) => {
+                    saves.remove(&sandbox_id)
+                }
+                Err(reason) => saves.insert(sandbox_id, BackupSave::NotAccepted(reason)),
+            };
+        }
+        saves
+    }
+
+    async fn request_save(
+        &self,
+        sandbox_id: SandboxId,
+        record: &SandboxRecord,
+        saved_mark: Option<u64>,
+    ) -> (SandboxId, Result<Scheduled, String>) {
+        let trigger = &self.restore_point_trigger;
+        (sandbox_id, trigger.request(sandbox_id, record, saved_mark, Purpose::FlushedSave).await)
     }
 
     /// Asks the owners of unsaved disks for restore points.

@@ -273,6 +273,7 @@ pub fn backup() -> atoll_ops::Backup {
         regions: Default::default(),
         tags: None,
         checkpoints_awaited: Default::default(),
+        saves: None,
         diskless: Default::default(),
     }
 }

@@ -202,7 +202,7 @@ fn route_cases() -> Vec<RouteCase> {
         ("DELETE", "/api/cluster/hold".to_owned(), Value::Null, 204, Some(cluster::HoldVersion { held: false }.into()), ""),
         ("PATCH", "/api/cluster/quota".to_owned(), json!({"totalCpuQuota": 4}), 200,
             Some(cluster::DefaultQuota { change: QuotaChange { total_cpu: Some(4), ..Default::default() } }.into()), ""),
-        ("GET", "/api/cluster/backup".to_owned(), Value::Null, 200, Some(cluster::BackUp { partial: false, checkpoint: false }.into()), ""),
+        ("GET", "/api/cluster/backup".to_owned(), Value::Null, 200, Some(cluster::BackUp { partial: false, checkpoint: false, changes: false }.into()), ""),
         ("PUT", "/api/cluster/isolation".to_owned(), json!({"isolation": "gvisor"}), 204, Some(cluster::SetDefaultIsolation { isolation: atoll_api::isolation::Isolation::Gvisor }.into()), ""),
         ("GET", "/api/cluster/domain".to_owned(), Value::Null, 200, Some(cluster::CheckClusterDomain {}.into()), ""),
         ("PUT", "/api/cluster/domain".to_owned(), json!({"name": ""}), 204, Some(cluster::EnableClusterDomain { settings: Box::default() }.into()), ""),

@@ -25,6 +25,7 @@ pub fn tests() -> Vec<Trial> {
         suite.test(&format!("backups::{name}"), move || catch_panic(body))
     };
     let mut tests = vec![
+        test(Suite::Default, "writes_since_the_last_restore_point_are_included", latest_writes),
         test(Suite::Faults, "every_kind_of_data_is_saved_or_named", every_kind_of_data),
         test(Suite::Faults, "corrupt_replicas_are_replaced_or_named", corrupt_replicas),
         test(Suite::Faults, "access_settings_survive_crashes_and_a_restore", access_settings),
@@ -145,6 +146,24 @@ fn write_layout(dir: &Path) -> String {
         .unwrap();
     fs::write(dir.join("oci-layout"), r#"{"imageLayoutVersion":"1.0.0"}"#).unwrap();
     layer["digest"].as_str().unwrap().to_owned()
+}
+
+fn latest_writes() {
+    let dev = DevCluster::start(Path::new(ATOLL), Runtime::Gvisor, 2, "eu,us").unwrap();
+    let (mut cluster, file) = (Cluster::new(dev), BackupFile::new());
+    cluster.post("/api/volumes", json!({ "name": "shared", "labels": { "atoll/checkpoint-interval": "0" } }));
+    let id = create(&cluster, "old", json!({ "volumes": [{ "volumeId": "shared", "mountPath": "/data" }] }));
+    cluster.exec(&id, "printf old > /data/file");
+    cluster.act(&id, "backup");
+    cluster.exec(&id, "printf new | tee file > /data/file");
+
+    // This node is in the other region.
+    let (is_complete, output) = file.write(&cluster, 1);
+
+    assert!(is_complete, "{output}");
+    file.restore(&mut cluster);
+    assert_file(&cluster, &id, "new");
+    assert_eq!(cluster.exec(&id, "cat /data/file"), "new");
 }
 
 fn every_kind_of_data() {

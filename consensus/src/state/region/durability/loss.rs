@@ -127,7 +127,7 @@ impl SandboxRecord {
     }
 
     /// Returns whether the sandbox has stopped and its restore point has all of its changes.
-    fn has_final_restore_point(&self) -> bool {
+    pub(super) fn has_final_restore_point(&self) -> bool {
         matches!(self.desired, Desired::Stopped | Desired::Archived)
             && matches!(self.phase, Phase::Stopped | Phase::Archiving | Phase::Lost)
             && self.storage.last_restore_point.is_some()

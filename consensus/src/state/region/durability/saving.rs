@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement};
+use atoll_api::termination::FailureCause;
 
 use crate::state::region::{Failover, RegionState, RestorePointFailure, SandboxRecord, SavedDisk};
 
@@ -158,6 +159,21 @@ impl RegionState {
         LiveNodes {
             up: members.clone().filter(|node_id| self.is_up(node_id)).collect(),
             region_size: members.filter(|node_id| !self.is_given_up(node_id)).count(),
+        }
+    }
+
+    /// Returns nodes for which one copy of a restore point counts as saved, because a backup makes its own copy.
+    pub fn live_nodes_for_backup(&self) -> LiveNodes {
+        self.live_nodes(|_| false)
+    }
+
+    /// Returns whether a backup must ask the owner for the changes since the restore point.
+    pub fn may_have_changes(&self, record: &SandboxRecord) -> bool {
+        match self.save_need(record) {
+            SaveNeed::Nothing | SaveNeed::Unsupported | SaveNeed::Archiving => false,
+            SaveNeed::RestorePoint | SaveNeed::NodeLost => {
+                !record.has_final_restore_point() && record.failure_cause() != Some(FailureCause::DiskGone)
+            }
         }
     }
 

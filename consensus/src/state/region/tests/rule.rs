@@ -183,6 +183,19 @@ fn the_loss_of_a_node_depends_on_the_replicas_and_the_last_stop() {
 }
 
 #[test]
+fn a_backup_asks_for_every_disk_that_can_have_changed() {
+    for (name, world, expected) in [
+        ("running with a restore point", running(), true),
+        ("lost while running", lost(running()), true),
+        ("before its final checkpoint", unsaved(), true),
+        ("stopped", saved(), false),
+        ("lost after its stop", lost(saved()), false),
+    ] {
+        assert_eq!(world.state.may_have_changes(world.record(1)), expected, "{name}");
+    }
+}
+
+#[test]
 fn a_backup_lacks_the_disks_without_a_current_restore_point() {
     for (name, world, expected) in [
         ("no checkpoint", new(), Some(BackupGap::NoRestorePoint)),

@@ -25,13 +25,15 @@ const BINARY: &str = "application/octet-stream";
     params(
         ("partial" = Option<bool>, Query, description = "Omit unreachable regions instead of failing."),
         ("checkpoint" = Option<bool>, Query, description = "Request a restore point of each unsaved disk, without waiting for it."),
+        ("changes" = Option<bool>, Query, description = "Request a restore point of each disk that has changed, without waiting for it."),
     ),
     responses((status = 200, content_type = "application/octet-stream"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn state(requester: Requester, query: QueryParams) -> Result<Response, ApiError> {
     let partial = query.flag("partial")?.unwrap_or(false);
     let checkpoint = query.flag("checkpoint")?.unwrap_or(false);
-    let backup = requester.perform(ops::BackUp { partial, checkpoint }).await?;
+    let changes = query.flag("changes")?.unwrap_or(false);
+    let backup = requester.perform(ops::BackUp { partial, checkpoint, changes }).await?;
     let bytes = wire::encode(&backup).map_err(|error| ApiError::Bug(format!("the backup: {error}")))?;
     Ok(([(CONTENT_TYPE, BINARY)], bytes).into_response())
 }
