@@ -156,6 +156,8 @@ pub enum Feature {
     ArchiveCopies,
     /// Removing and resetting regions, and nodes that do not vote until they have started.
     RegionLifecycle,
+    /// Removal locks and checked removals, so that the server refuses a node removal that loses data.
+    GuardedRemoval,
     /// SSH tokens that do not replace each other, and their listing and revocation by ID.
     ConcurrentSshTokens,
     /// Lookups with which another region learns whether a sandbox is about to fail over.
@@ -213,6 +215,7 @@ impl Feature {
             Self::JoinTokenRevocation => 22,
             Self::TemplateTags | Self::ArchiveCopies => 21,
             Self::SigningKeys => 4,
+            Self::GuardedRemoval => 22,
             Self::Resizing | Self::SortedLists | Self::ActivityReports => 5,
             Self::LinkedSandboxes => 6,
             Self::IdlePolicies => 22,

@@ -108,6 +108,8 @@ pub enum StreamHeader {
     Domain,
     /// Measures the link to the receiver, or requests its diagnostics. Sent only to nodes that support it.
     Diagnostics,
+    /// Locks or unlocks a node of the receiver's region for its removal. Sent only to nodes that support it.
+    Removal,
 }
 
 impl StreamHeader {
@@ -135,6 +137,7 @@ impl StreamHeader {
             | StreamHeader::LastUses
             | StreamHeader::KeyUses
             | StreamHeader::Replication
+            | StreamHeader::Removal
             | StreamHeader::Diagnostics
             | StreamHeader::Cause => StreamClass::Bulk,
         }

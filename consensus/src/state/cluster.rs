@@ -300,6 +300,13 @@ pub enum ClusterCommand {
         node_id: NodeId,
         now_ms: u64,
     },
+    /// Like `RemoveNode`, but rejected unless `removed_before` nodes have been removed so far. Another removal since
+    /// the proposer's check may have taken the replicas that the check relied on.
+    RemoveCheckedNode {
+        node_id: NodeId,
+        removed_before: usize,
+        now_ms: u64,
+    },
     /// Removes a region and its warm pools, if it exists. Rejected while the region has nodes.
     RemoveRegion {
         name: RegionName,
@@ -596,6 +603,8 @@ pub enum ClusterRejection {
     JoinTokenExpired,
     #[error("the node was removed from the cluster")]
     NodeRemoved,
+    #[error("another node was removed at the same time; try again")]
+    ConcurrentRemoval,
     #[error("the node is not a member")]
     NodeUnknown,
     #[error("a node named {0} already exists")]

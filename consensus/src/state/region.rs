@@ -33,7 +33,10 @@ pub(crate) mod tests;
 pub use atoll_api::access::Issuer;
 pub use change_log::ChangeCursor;
 pub use command::{FencePromise, Intervals, NewSandbox, RegionCommand};
-pub use durability::{BackupGap, LiveNodes, Loss, PendingSave, RestorePointState, SaveNeed, SaveProgress};
+pub use durability::{
+    BackupGap, LiveNodes, Loss, PendingSave, RemovalLock, RemovalRisk, RestorePointState, SaveNeed,
+    SaveProgress,
+};
 pub use index::NodeUsage;
 pub use inheritance::Successor;
 pub use query::{Cursor, Page, SandboxFilter, is_claimable_as};
@@ -195,6 +198,8 @@ pub struct RegionNode {
     /// Whether the node is permanently gone. See [`RegionCommand::GiveUpNode`].
     #[serde(default)]
     pub is_given_up: bool,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removal_locks: Vec<RemovalLock>,
     /// The strongest isolation that the node supports, apart from [`Isolation::Vm`].
     #[serde(default)]
     pub isolation: Isolation,

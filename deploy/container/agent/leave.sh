@@ -66,13 +66,11 @@ finish_or_cancel_leave() {
 
 # remove_lost_node NAME: ends the step unless the node is down and the other nodes have all of its data.
 remove_lost_node() {
-  local id loss
+  local id
   id=$(node_field "$1" id)
   [ "$(node_field "$1" health)" = down ] || retry "waiting for the previous node of $1 to be reported as down"
-  loss=$(api "/cluster/nodes/$id/evacuate" --json '{"dryRun": true}')
-  jq -e '.atRisk == 0 and .unavailable == 0 and .unreachableRegions == []' <<<"$loss" >/dev/null ||
-    retry "the node $1 is lost, and some of its data has no other replica yet; see \`atoll cluster remove-node --force --dry-run $1\`"
-  api "/cluster/nodes/$id" --request DELETE >/dev/null
+  atoll cluster remove-node "$id" ||
+    retry "the node $1 is lost and stays a member while some of its data has no other replica; see \`atoll cluster remove-node --force --dry-run $1\`"
   log "removed the lost node $1"
 }
 

@@ -236,7 +236,7 @@ pub enum NodeCommand {
     Leave {
         #[command(flatten)]
         node: NodeArgs,
-        /// Remove the node even if that loses data without another replica.
+        /// Remove the node even if that loses processes, or data without another replica.
         #[arg(long)]
         force: bool,
     },
@@ -394,7 +394,7 @@ pub enum ClusterCommand {
     RemoveNode {
         #[command(flatten)]
         node: NodeArgs,
-        /// Remove the node even if it is up or owns sandboxes. Data without another replica is lost.
+        /// Remove the node even if it is up, or if that loses data without another replica.
         #[arg(long)]
         force: bool,
     },

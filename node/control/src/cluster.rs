@@ -6,13 +6,14 @@ mod diagnostics;
 mod domain;
 mod isolation;
 pub(crate) mod node_memory;
+mod removal;
 mod replication;
 mod rotation;
 mod status;
 mod warm_pools;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{NodeId, RegionName};
@@ -58,9 +59,6 @@ const MAX_PUSH_GRANTS: usize = 500;
 /// Time limit for the region leader to apply a cordon. The leader reconciles every 500 ms.
 const CORDON_TIMEOUT: Duration = Duration::from_secs(5);
 const CORDON_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Time limit for a cordoned node's Raft groups to promote another voter.
-const VOTER_HANDOFF_TIMEOUT: Duration = Duration::from_secs(10);
-const VOTER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub struct ClusterHandler {
     pub(crate) home: RegionName,
@@ -143,9 +141,9 @@ impl ClusterHandler {
                 self.require_admin(caller)?;
                 ops::CreateJoinToken::reply(self.create_join_token(caller, ttl_s, uses).await?)
             }
-            ClusterOp::RemoveNode(ops::RemoveNode { node_id }) => {
+            ClusterOp::RemoveNode(ops::RemoveNode { node_id, force }) => {
                 self.require_admin(caller)?;
-                ops::RemoveNode::reply(self.remove(node_id).await?)
+                ops::RemoveNode::reply(Box::pin(self.remove(node_id, force)).await?)
             }
             ClusterOp::RemoveRegion(ops::RemoveRegion { name }) => {
                 self.require_admin(caller)?;
@@ -274,34 +272,12 @@ impl ClusterHandler {
         Ok(())
     }
 
-    /// Removes a node, after waiting for its groups to promote another voter if necessary.
-    async fn remove(&self, node_id: NodeId) -> Result<(), OpError> {
-        let started = Instant::now();
-        while let Some(group) = self.sole_voter_group(node_id).await? {
-            if started.elapsed() > VOTER_HANDOFF_TIMEOUT {
-                return Err(OpError::Conflict(format!(
-                    "the node is the only voter of the group {group}. If it is running, cordon it and try again; if it is \
-                     permanently lost, run `atoll cluster recover` on another node"
-                )));
-            }
-            tokio::time::sleep(VOTER_POLL_INTERVAL).await;
-        }
-        self.propose(ClusterCommand::RemoveNode { node_id, now_ms: now_ms() }).await
-    }
-
     async fn remove_region(&self, name: RegionName) -> Result<(), OpError> {
         self.cluster.require(Feature::RegionLifecycle, "cannot remove regions")?;
         if !self.cluster.read(|state| state.regions.contains_key(&name)) {
             return Err(OpError::NotFound(format!("there is no region {name}; see `atoll region list`")));
         }
         self.propose(ClusterCommand::RemoveRegion { name }).await
-    }
-
-    /// Returns a group that has other members but in which this node is the only voter.
-    async fn sole_voter_group(&self, node_id: NodeId) -> Result<Option<String>, OpError> {
-        let mut groups = self.status().await?.groups.into_iter();
-        let is_sole_voter = |group: &GroupStatusView| group.voters == [node_id] && !group.learners.is_empty();
-        Ok(groups.find(is_sole_voter).map(|group| group.name))
     }
 
     async fn cordon(&self, node_id: NodeId, cordoned: bool) -> Result<(), OpError> {

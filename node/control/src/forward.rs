@@ -45,6 +45,11 @@ pub fn serve_replication(control: &ControlPlane, stream: ByteStream) -> BoxFutur
     control.cluster_handler.serve_replication(stream)
 }
 
+/// Serves a request to lock or unlock a node for its removal.
+pub fn serve_removal(control: &ControlPlane, stream: ByteStream) -> BoxFuture<'_, anyhow::Result<()>> {
+    control.cluster_handler.serve_removal(stream)
+}
+
 /// Responds to a ping, or sends this node's diagnostics.
 pub fn serve_diagnostics(control: &ControlPlane, stream: ByteStream) -> BoxFuture<'_, anyhow::Result<()>> {
     Box::pin(control.cluster_handler.serve_diagnostics(stream))

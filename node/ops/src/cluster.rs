@@ -29,7 +29,7 @@ operations! {
         /// Revokes a join token, or an administrator key of any organization. Administrators only.
         RevokeClusterCredential { id: uuid::Uuid } -> (),
         /// Removes a node. Administrators only.
-        RemoveNode { node_id: NodeId } -> (),
+        RemoveNode { node_id: NodeId, force: bool } -> (),
         /// Removes a region that has no nodes. Administrators only.
         RemoveRegion { name: RegionName } -> (),
         /// Reports whether the cluster's domain works. Administrators only.

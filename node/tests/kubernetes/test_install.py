@@ -82,6 +82,8 @@ class Install(ReleaseTest):
 
         def retire(machine):
             self.eventually("sandbox exec writer", f"echo {machine} >/data/{machine}")
+            # Paused memory on the shared kernel cannot move, and would hold up the drain.
+            self.eventually(f"sandbox start paused-{machine}")
             self.drain(machine)
             self.assertNotIn(machine, self.node_ids())
             self.kubernetes.delete_machine(machine)

@@ -31,6 +31,9 @@ impl ClusterState {
                 self.update_node(node_id, addresses, capacity, command_version)
             }
             RemoveNode { node_id, now_ms } => self.remove_node(node_id, now_ms),
+            RemoveCheckedNode { node_id, removed_before, now_ms } => {
+                self.remove_checked_node(node_id, removed_before, now_ms)
+            }
             RemoveRegion { name } => self.remove_region(&name),
             ResetRegion { node_id, now_ms } => self.reset_region(node_id, now_ms),
             CordonNode { node_id, cordoned } => self.member_mut(node_id).map(|node| node.cordoned = cordoned),
@@ -223,6 +226,13 @@ impl ClusterState {
         node.command_version = command_version;
         node.is_joining = false;
         Ok(())
+    }
+
+    fn remove_checked_node(&mut self, node_id: NodeId, removed_before: usize, now_ms: u64) -> ApplyResult {
+        if self.nodes.contains_key(&node_id) && self.removed_nodes.len() != removed_before {
+            return Err(ClusterRejection::ConcurrentRemoval);
+        }
+        self.remove_node(node_id, now_ms)
     }
 
     fn remove_node(&mut self, node_id: NodeId, now_ms: u64) -> ApplyResult {

@@ -307,6 +307,15 @@ fn removed_node_cannot_rejoin() {
     world.reject(update(3), NodeUnknown);
     world.reject(ClusterCommand::RemoveNode { node_id: NodeId(3), now_ms: NOW_MS }, NodeUnknown);
     world.accept(admit(Some("t"), 3, record("n2", "eu"), NOW_MS));
+
+    let checked = |removed_before| ClusterCommand::RemoveCheckedNode {
+        node_id: NodeId(3),
+        removed_before,
+        now_ms: NOW_MS,
+    };
+    world.reject(checked(0), ConcurrentRemoval);
+    world.accept(checked(1));
+    world.accept(checked(1));
 }
 
 #[test]

@@ -40,6 +40,7 @@ impl RegionState {
                 .map(|()| self.set_offers_vm(node_id, vm))
                 .map(|()| self.set_min_isolation(node_id, min_isolation)),
             SetNodeHealth { node_id, health, now_ms } => self.set_node_health(node_id, health, now_ms),
+            SetRemovalLock { node_id, lock, is_held } => self.set_removal_lock(node_id, lock, is_held),
             GiveUpNode { node_id } => self.give_up_node(node_id),
             ArchiveLost { sandbox_id, now_ms } => self.archive_lost(sandbox_id, now_ms),
             CompleteArchive { sandbox_id, now_ms } => self.complete_archive(sandbox_id, now_ms),

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     BucketUpdate, BuildOutcome, CaptureKind, CaptureOutcome, DefaultQuota, ForkBatch, ForkSource,
     HistoryCommand, IdempotencyKey, Issuer, MemoryOutcome, MemoryPolicy, Move, NodeHealth, QuotaChange,
-    SavedDisk, Timeout, TimeoutChange,
+    RemovalLock, SavedDisk, Timeout, TimeoutChange,
 };
 use crate::state::outbox::OutboxCommand;
 
@@ -66,6 +66,12 @@ pub enum RegionCommand {
         node_id: NodeId,
         health: NodeHealth,
         now_ms: u64,
+    },
+    /// Acquires or releases a [`RemovalLock`].
+    SetRemovalLock {
+        node_id: NodeId,
+        lock: RemovalLock,
+        is_held: bool,
     },
     /// Marks a down node as permanently gone after an operator has removed it. Its sandboxes fail over if
     /// another node has their disks, regardless of fencing and failover settings.

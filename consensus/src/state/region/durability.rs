@@ -9,9 +9,11 @@
 //! | Which state is a disk restored from? | `restoring` | Failover, rollback, backups and replica repair |
 //! | What would the loss of a node lose? | `loss` | `leave`, `remove-node`, `recover`, backups and `cluster status` |
 //! | Do a sandbox's processes continue? | `processes` | Moves, starts, forks and rollbacks |
+//! | Can a node be removed without loss? | `removal` | Every removal that is not forced |
 
 mod loss;
 mod processes;
+mod removal;
 mod restoring;
 mod saving;
 
@@ -19,6 +21,7 @@ use atoll_api::durability::Durability;
 use atoll_api::ids::NodeId;
 
 pub use loss::{BackupGap, Loss};
+pub use removal::{RemovalLock, RemovalRisk};
 pub use saving::{LiveNodes, PendingSave, RestorePointState, SaveNeed, SaveProgress};
 
 use super::{NodeHealth, RegionState, SandboxRecord, SavedDisk};

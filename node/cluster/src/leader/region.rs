@@ -287,7 +287,8 @@ impl RegionController {
 
     async fn housekeeping(&self) {
         let now_ms = now_ms();
-        let mut decisions = self.withdrawals();
+        let mut decisions = self.obsolete_removal_locks(now_ms);
+        decisions.extend(self.withdrawals());
         decisions.extend(self.interrupted_archives(now_ms));
         decisions.extend(self.delete_orphans(now_ms));
         decisions.extend(self.stop_suspended());
@@ -323,6 +324,12 @@ impl RegionController {
             };
             removed.into_iter().filter_map(removal_command).collect()
         })
+    }
+
+    fn obsolete_removal_locks(&self, now_ms: u64) -> Vec<RegionCommand> {
+        let removed: BTreeSet<NodeId> =
+            self.cluster.read(|state| state.removed_nodes.keys().copied().collect());
+        self.region.read(|state| state.obsolete_removal_locks(&removed, now_ms))
     }
 
     fn interrupted_archives(&self, now_ms: u64) -> Vec<RegionCommand> {

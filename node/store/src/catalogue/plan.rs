@@ -176,6 +176,7 @@ mod tests {
                 fences: false,
                 away_ms: 0,
                 is_given_up: false,
+                removal_locks: Vec::new(),
                 isolation: Default::default(),
                 vm: false,
                 min_isolation: Default::default(),

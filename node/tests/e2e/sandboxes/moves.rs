@@ -7,8 +7,32 @@ use crate::TestCase;
 use crate::harness::world::World;
 use crate::storage::disks::post;
 
-pub const EXCLUSIVE_TESTS: &[TestCase] =
-    &[("processes_survive_a_node_drain", drain), ("edits_to_etc_hosts_stay_with_resumed_memory", etc_files)];
+pub const EXCLUSIVE_TESTS: &[TestCase] = &[
+    ("processes_survive_a_node_drain", drain),
+    ("edits_to_etc_hosts_stay_with_resumed_memory", etc_files),
+    ("a_node_with_sandboxes_is_not_removed_without_force", refused_removal),
+];
+
+fn refused_removal(world: &World) {
+    let sandbox = world.create_with(0, json!({ "labels": { "atoll/checkpoint-interval": "0" } }));
+    let node_id = &world.cluster.node(sandbox.owner).id;
+    let refuses = |reason: &str| {
+        // Node 3 is in another region.
+        for (node, path) in [(0, "/cluster/nodes"), (3, "/runners")] {
+            let body = world
+                .api(node, Method::DELETE, &format!("{path}/{node_id}?force=false"), None)
+                .expect(409)
+                .body;
+            assert!(body.contains(&format!("{}: {reason}", sandbox.id)), "{body}");
+        }
+    };
+
+    refuses("its files have no other replica");
+    post(world, 0, &sandbox, "pause", json!({})).expect(200);
+    refuses("it is running or paused");
+
+    post(world, 0, &sandbox, "start", json!({})).expect(200);
+}
 
 fn etc_files(world: &World) {
     let sandbox = world.create_with(0, json!({ "user": "root" }));

@@ -6,7 +6,7 @@ use atoll_api::sandbox::{Desired, Phase, Resources};
 
 use crate::state::region::apply::ApplyResult;
 use crate::state::region::index::NodeUsage;
-use crate::state::region::{FencePromise, NodeHealth, RegionNode, RegionRejection, RegionState};
+use crate::state::region::{FencePromise, NodeHealth, RegionNode, RegionRejection, RegionState, RemovalLock};
 
 impl RegionState {
     pub(crate) fn bootstrap_region(
@@ -45,6 +45,7 @@ impl RegionState {
             fences: false,
             away_ms: 0,
             is_given_up: false,
+            removal_locks: Vec::new(),
             isolation: Isolation::default(),
             vm: false,
             min_isolation: Isolation::default(),
@@ -111,6 +112,18 @@ impl RegionState {
         }
     }
 
+    pub(crate) fn set_removal_lock(
+        &mut self,
+        node_id: NodeId,
+        lock: RemovalLock,
+        is_held: bool,
+    ) -> ApplyResult {
+        let node = self.nodes.get_mut(&node_id).ok_or(RegionRejection::NodeUnknown)?;
+        node.removal_locks.retain(|other| *other != lock);
+        node.removal_locks.extend(is_held.then_some(lock));
+        Ok(())
+    }
+
     pub(crate) fn give_up_node(&mut self, node_id: NodeId) -> ApplyResult {
         let node = self.nodes.get_mut(&node_id).ok_or(RegionRejection::NodeUnknown)?;
         if node.health != NodeHealth::Down {
@@ -150,7 +163,7 @@ impl RegionState {
         reserved: NodeUsage,
     ) -> ApplyResult {
         let node = self.nodes.get(&node_id).ok_or(RegionRejection::NodeUnknown)?;
-        if node.health != NodeHealth::Ready {
+        if node.health != NodeHealth::Ready || !node.removal_locks.is_empty() {
             return Err(RegionRejection::NodeNotReady);
         }
         let free = node.free(self.usage(node_id).minus(reserved));
@@ -170,6 +183,9 @@ impl RegionState {
         reserved: NodeUsage,
     ) -> ApplyResult {
         let node = self.nodes.get(&node_id).ok_or(RegionRejection::NodeUnknown)?;
+        if !node.removal_locks.is_empty() {
+            return Err(RegionRejection::NodeNotReady);
+        }
         let requested = NodeUsage::of(resources, Desired::Running);
         let free = node.free(self.usage(node_id));
         let fits = requested.cpu - reserved.cpu <= free.cpu

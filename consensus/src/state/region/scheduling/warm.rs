@@ -32,7 +32,11 @@ impl RegionState {
         if !fits {
             return Err(RegionRejection::NotClaimable);
         }
-        if self.nodes.get(&sandbox.node_id).is_none_or(|node| node.health != NodeHealth::Ready) {
+        if self
+            .nodes
+            .get(&sandbox.node_id)
+            .is_none_or(|node| node.health != NodeHealth::Ready || !node.removal_locks.is_empty())
+        {
             return Err(RegionRejection::NodeNotReady);
         }
         self.check_request(&sandbox)?;

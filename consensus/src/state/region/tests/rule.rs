@@ -183,6 +183,40 @@ fn the_loss_of_a_node_depends_on_the_replicas_and_the_last_stop() {
 }
 
 #[test]
+fn a_removal_risks_files_and_the_processes_on_a_live_node() {
+    let pause = running().set_desired(1, Desired::Paused);
+    for (name, world, expected) in [
+        ("no checkpoint", new(), Some(RemovalRisk::Files)),
+        ("running", running(), Some(RemovalRisk::Processes)),
+        ("paused", with(running(), pause), Some(RemovalRisk::Processes)),
+        ("lost while running", lost(running()), Some(RemovalRisk::Changes)),
+        ("before its final checkpoint", unsaved(), Some(RemovalRisk::Unconfirmed)),
+        ("stopped", saved(), None),
+        ("lost after its stop", lost(saved()), None),
+    ] {
+        assert_eq!(world.state.removal_risks(NodeId(1)).first().map(|(_, risk)| *risk), expected, "{name}");
+    }
+}
+
+#[test]
+fn nothing_starts_on_a_node_until_every_removal_lock_is_released() {
+    let set = |id, is_held| {
+        let lock = RemovalLock { id, expires_at_ms: NOW_MS + 1 };
+        RegionCommand::SetRemovalLock { node_id: NodeId(1), lock, is_held }
+    };
+    let locked = || [set(1, true), set(2, true), set(1, false)].into_iter().fold(saved(), with);
+    let start = saved().set_desired(1, Desired::Running);
+    let obsolete = |removed: &[u64], now_ms| locked().state.obsolete_removal_locks(&nodes(removed), now_ms);
+
+    locked().reject(start.clone(), RegionRejection::NodeNotReady);
+
+    assert!(obsolete(&[], NOW_MS).is_empty());
+    assert_eq!(obsolete(&[], NOW_MS + 1), [set(2, false)]);
+    assert_eq!(obsolete(&[1], NOW_MS), [set(2, false)]);
+    with(locked(), set(2, false)).accept(start);
+}
+
+#[test]
 fn a_backup_asks_for_every_disk_that_can_have_changed() {
     for (name, world, expected) in [
         ("running with a restore point", running(), true),

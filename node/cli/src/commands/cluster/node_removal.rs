@@ -1,4 +1,4 @@
-//! `atoll node leave` and `atoll cluster remove-node`, which check what depends on a node before they remove it.
+//! `atoll node leave` and `atoll cluster remove-node`. The server decides whether a removal would lose data.
 
 use std::time::{Duration, Instant};
 
@@ -59,7 +59,7 @@ pub async fn leave(args: &NodeArgs, force: bool) -> Result<()> {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    client.send(Method::DELETE, &format!("/cluster/nodes/{id}"), None).await?;
+    client.send(Method::DELETE, &format!("/cluster/nodes/{id}?force={force}"), None).await?;
     print_line(format_args!(
         "{name} has left the cluster. To stop its services and erase its data, run `atoll node reset` on that machine"
     ));
@@ -88,7 +88,11 @@ pub async fn remove(args: &NodeArgs, force: bool) -> Result<()> {
         eprintln!("warning: removing {name} loses this data:{}", list_disks_at_risk(&lost));
     }
     let and_volumes = if volumes > 0 { format!(" and {volumes} volumes") } else { String::new() };
-    if !force && (health != "down" || sandboxes + volumes > 0 || !listed.is_empty()) {
+    let may_lose_data = match force || is_removal_guarded(&client).await? {
+        true => args.dry_run && (lost.at_risk > 0 || !listed.is_empty()),
+        false => sandboxes + volumes > 0 || !listed.is_empty(),
+    };
+    if !force && (health != "down" || may_lose_data) {
         bail!(
             "{name} is {health} and has {sandboxes} sandboxes{and_volumes}. Use `atoll node leave` while it runs, or --force to \
              remove it now and lose the data that has no other replica"
@@ -100,11 +104,17 @@ pub async fn remove(args: &NodeArgs, force: bool) -> Result<()> {
         ));
         return Ok(());
     }
-    client.send(Method::DELETE, &format!("/cluster/nodes/{id}"), None).await?;
+    client.send(Method::DELETE, &format!("/cluster/nodes/{id}?force={force}"), None).await?;
     print_line(format_args!(
         "{name} was removed from the cluster. Its machine needs `atoll node reset` before it can join again"
     ));
     Ok(())
+}
+
+/// Returns whether every node refuses a removal that loses data. Releases up to 0.4.0 leave that to the client.
+async fn is_removal_guarded(client: &Client) -> Result<bool> {
+    let cluster: Cluster = serde_json::from_value(client.send(Method::GET, "/cluster", None).await?)?;
+    Ok(cluster.version >= Feature::GuardedRemoval.since())
 }
 
 /// Returns the objects that depend on the node, and starts to copy them unless this is a dry run.

@@ -9,13 +9,14 @@ use atoll_consensus::state::region::NodeHealth;
 use atoll_ops::{GroupStatusView, IssuedJoinToken, NodeView, RotationTarget, cluster as ops};
 use axum::Json;
 use axum::extract::State;
-use http::StatusCode;
+use http::header::{ACCEPT, USER_AGENT};
+use http::{HeaderMap, StatusCode};
 
 use super::warnings;
 use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, PathParams, check_range};
+use crate::common::input::{Body, PathParams, QueryParams, check_range};
 
 const TOKEN_TTL_S_DEFAULT: i64 = 3_600;
 const TOKEN_TTL_S_MAX: i64 = 604_800;
@@ -221,11 +222,24 @@ pub(crate) fn node_id(path: &PathParams) -> Result<NodeId, ApiError> {
 /// Removes a node permanently: its certificate is no longer accepted. For administrators.
 #[utoipa::path(
     delete, path = "/cluster/nodes/{id}", operation_id = "removeNode", tag = "cluster", security(("bearer" = [])),
-    params(("id" = String, Path)),
+    params(
+        ("id" = String, Path),
+        ("force" = Option<bool>, Query, description = "Remove the node even if that loses files or processes. Otherwise such a removal fails with 409."),
+    ),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn remove_node(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
-    requester.perform(ops::RemoveNode { node_id: node_id(&path)? }).await?;
+pub(crate) async fn remove_node(
+    requester: Requester,
+    path: PathParams,
+    query: QueryParams,
+    headers: HeaderMap,
+) -> Result<StatusCode, ApiError> {
+    // CLIs up to 0.4.0 check for losses themselves, and send the same request with and without `--force`. Only
+    // their headers identify them.
+    let may_be_old_cli =
+        !headers.contains_key(USER_AGENT) && headers.get(ACCEPT).is_some_and(|value| value == "*/*");
+    let force = query.flag("force")?.unwrap_or(may_be_old_cli);
+    requester.perform(ops::RemoveNode { node_id: node_id(&path)?, force }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -67,11 +67,19 @@ pub(crate) async fn set_scheduling(
 /// Removes a node permanently. For administrators.
 #[utoipa::path(
     delete, path = "/runners/{id}", operation_id = "deleteRunner", tag = "runners", security(("bearer" = [])),
-    params(("id" = String, Path)),
+    params(
+        ("id" = String, Path),
+        ("force" = Option<bool>, Query, description = "Remove the node even if that loses files or processes. Otherwise such a removal fails with 409."),
+    ),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn remove(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
-    requester.perform(ops::RemoveNode { node_id: node_id(&path)? }).await?;
+pub(crate) async fn remove(
+    requester: Requester,
+    path: PathParams,
+    query: QueryParams,
+) -> Result<StatusCode, ApiError> {
+    let force = query.flag("force")? == Some(true);
+    requester.perform(ops::RemoveNode { node_id: node_id(&path)?, force }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
