@@ -32,6 +32,12 @@ impl Model {
     pub fn leave_any_node(&mut self) {
         let node = self.random_node();
         let affected = self.sandboxes_on(&node);
+        // A node does not leave with paused memory that cannot move.
+        for &index in &affected {
+            if self.sandboxes[index].state == "paused" {
+                self.start_and_verify(index);
+            }
+        }
         self.cluster.leave(&node);
         for index in affected {
             if self.sandboxes[index].state != "stopped" {
