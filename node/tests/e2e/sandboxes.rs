@@ -10,6 +10,7 @@ pub mod ordinary_tasks;
 pub mod queue;
 pub mod remote_failover;
 pub mod resources;
+pub mod resumed_memory;
 pub mod services;
 pub mod settings;
 pub mod termination;

@@ -16,8 +16,8 @@ use crate::network::{audits, data_path, domains, links, secrets};
 use crate::observability::{events, monitoring, telemetry};
 use crate::rest::{api, bad_input, coverage, lists, names, warnings};
 use crate::sandboxes::{
-    commands, isolation, moves, ordinary_tasks, resources, services, settings, termination, toolbox,
-    warm_pools,
+    commands, isolation, moves, ordinary_tasks, resources, resumed_memory, services, settings, termination,
+    toolbox, warm_pools,
 };
 use crate::storage::{buckets, checkpoints, disks, volumes};
 use crate::{TestCase, catch_panic};
@@ -49,7 +49,8 @@ pub fn groups() -> Vec<Group> {
             suite: Suite::Default,
             runtime: Runtime::Gvisor,
             concurrent: ON_GVISOR.concat(),
-            exclusive: [moves::EXCLUSIVE_TESTS, services::NODE_LOSS_TESTS].concat(),
+            exclusive: [moves::EXCLUSIVE_TESTS, resumed_memory::EXCLUSIVE_TESTS, services::NODE_LOSS_TESTS]
+                .concat(),
         },
         embedded(Suite::Slow, ON_GVISOR, &[]),
         embedded(
