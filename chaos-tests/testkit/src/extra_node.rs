@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::dev::{DevCluster, free_base_port};
+use crate::dev::{DevCluster, Runtime, free_base_port};
 use crate::isolation;
 
 /// Stops the node and removes its sandboxes when dropped.
@@ -29,7 +29,10 @@ impl ExtraNode {
         let (dir, base_port) = (tempfile::tempdir()?, free_base_port(1)?);
         let output = Command::new(&atoll)
             .args(arguments)
-            .args(isolation::selected().map(|runtime| format!("--runtime={}", runtime.name())))
+            .args(
+                (cluster.runtime != Runtime::Embedded)
+                    .then(|| format!("--runtime={}", cluster.runtime.name())),
+            )
             .args(["--name", name, "--base-port", &base_port.to_string(), "--data-dir"])
             .arg(dir.path().join("data"))
             .output()?;

@@ -18,7 +18,10 @@ pub fn tests() -> Vec<Trial> {
         suite.test(&format!("durability::{name}"), move || catch_panic(body))
     };
     vec![
-        test(Suite::Default, "random_operations_match_the_model", || model::run(Setup::Plain, 1, 30)),
+        test(Suite::Default, "random_operations_match_the_model", || model::run(Setup::Gvisor, 1, 34)),
+        test(Suite::Faults, "a_thousand_operations_on_gvisor_match_the_model", || {
+            model::run(Setup::Gvisor, 4, 1000)
+        }),
         test(
             Suite::Default,
             "the_model_covers_every_operation",

@@ -45,6 +45,10 @@ impl Cluster {
         )
     }
 
+    pub fn start_on_gvisor(nodes: usize) -> Cluster {
+        Cluster::new(DevCluster::start(&binary(), Runtime::Gvisor, nodes, "eu").unwrap())
+    }
+
     /// Starts nodes that must fetch image content from each other, as on separate machines.
     pub fn start_with_separate_layers(nodes: usize) -> Cluster {
         Cluster::new(

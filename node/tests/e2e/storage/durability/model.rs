@@ -2,7 +2,8 @@
 //! failure table.
 //!
 //! The model allows one kind of loss: when the node of a running sandbox or a volume is killed, the writes since it was
-//! last saved may disappear, and it must then report a failover.
+//! last saved may disappear, and it must then report a failover. No other operation may end a process, unless
+//! that is its purpose, or change a setting.
 //!
 //! `ATOLL_MODEL_SEED` and `ATOLL_MODEL_OPERATIONS` override the seed and the length of a run.
 
@@ -11,8 +12,10 @@ mod faults;
 mod files;
 mod history;
 mod operation;
+mod processes;
 mod sandboxes;
 mod saves;
+mod settings;
 
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
@@ -21,6 +24,8 @@ use serde_json::{Value, json};
 
 use self::files::Files;
 use self::operation::{Operation, Save};
+use self::processes::Process;
+use self::settings::Settings;
 use super::cluster::Cluster;
 use super::pulled;
 use crate::harness::small_disk::SmallDisk;
@@ -33,6 +38,8 @@ const ROUNDS_PER_RESTORE: usize = 8;
 pub enum Setup {
     /// Sandboxes start from the built-in snapshot.
     Plain,
+    /// Sandboxes run on gVisor. Adds processes, open files, settings and overlapping operations.
+    Gvisor,
     /// Adds imported images, damaged replicas, a disk that fills up, and restores from a backup.
     Full,
     /// Sandboxes start from a lazily loaded snapshot and keep an automatic history.
@@ -43,19 +50,45 @@ struct Sandbox {
     id: String,
     state: &'static str,
     files: Files,
+    process: Process,
+    settings: Settings,
     has_volume: bool,
     /// Whether the sandbox restarts elsewhere if its node is lost, instead of waiting for the node.
     has_restore_point: bool,
     /// The name and the contents of each named checkpoint.
-    checkpoints: Vec<(String, String)>,
+    checkpoints: Vec<(String, Contents)>,
     /// The listed entry and the contents of some automatic checkpoints.
     automatic: Vec<(Value, String)>,
+}
+
+/// What a copy of a sandbox starts with.
+#[derive(Clone)]
+struct Contents {
+    files: String,
+    process: Process,
+    settings: Settings,
+}
+
+impl Contents {
+    fn of_files(files: String) -> Contents {
+        Contents { files, process: Process::Ended, settings: Settings::default() }
+    }
+}
+
+impl Sandbox {
+    fn contents(&self) -> Contents {
+        Contents {
+            files: self.files.contents.clone(),
+            process: self.process.clone(),
+            settings: self.settings.clone(),
+        }
+    }
 }
 
 #[derive(Clone)]
 struct Snapshot {
     name: String,
-    contents: String,
+    contents: Contents,
     is_e2b_template: bool,
 }
 
@@ -120,6 +153,7 @@ impl Model {
         let disk = (setup == Setup::Full).then(|| SmallDisk::mount(16));
         let cluster = match (setup, &disk) {
             (Setup::PulledWithHistory, _) => Cluster::start_with_separate_layers(3),
+            (Setup::Gvisor, _) => Cluster::start_on_gvisor(3),
             (_, Some(disk)) => Cluster::start_on(disk, 3),
             (_, None) => Cluster::start("eu,eu,eu"),
         };
@@ -167,6 +201,7 @@ impl Model {
             Operation::AutomaticCheckpoint => self.automatic_checkpoint(index),
             Operation::Undo => self.undo(index),
             Operation::Import => self.import(),
+            Operation::Overlap => self.overlap(index),
             Operation::Drain => self.drain(),
             Operation::JoinOrLeave if self.cluster.nodes.len() == 3 => self.cluster.join(),
             Operation::JoinOrLeave => self.leave_any_node(),

@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use rand::seq::{IndexedRandom, SliceRandom};
 use serde_json::json;
 
-use super::{Model, Sandbox, Save, VOLUME};
+use super::{Model, Sandbox, Save, Setup, VOLUME};
 use crate::storage::durability::cluster::TIMEOUT;
 
 /// Below the reserve for new sandboxes, and between that and the reserve for named checkpoints.
@@ -34,7 +34,7 @@ impl Model {
         let affected = self.sandboxes_on(&node);
         // A node does not leave with paused memory that cannot move.
         for &index in &affected {
-            if self.sandboxes[index].state == "paused" {
+            if self.sandboxes[index].state == "paused" && self.setup != Setup::Gvisor {
                 self.start_and_verify(index);
             }
         }
@@ -65,6 +65,7 @@ impl Model {
             self.save(save, index);
         }
 
+        affected.iter().for_each(|index| self.endanger_process(*index));
         let killed = self.cluster.kill(&node);
 
         if has_volume {
@@ -85,7 +86,10 @@ impl Model {
                     });
                     self.start_and_verify(index);
                 }
-                "paused" => self.connect(index),
+                "paused" => {
+                    self.verify_lost_memory_is_reported(index);
+                    self.connect(index);
+                }
                 _ => self.start_and_verify(index),
             }
         }

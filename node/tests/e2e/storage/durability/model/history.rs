@@ -3,7 +3,7 @@
 use rand::seq::IndexedRandom;
 use serde_json::Value;
 
-use super::{Files, Model, Save};
+use super::{Contents, Files, Model, Process, Save};
 use crate::storage::durability::cluster::TIMEOUT;
 
 pub const HISTORY_LENGTH: usize = 10;
@@ -16,7 +16,7 @@ impl Model {
     }
 
     /// Returns the name and the contents of a named checkpoint.
-    pub fn any_checkpoint(&mut self, index: usize) -> (String, String) {
+    pub fn any_checkpoint(&mut self, index: usize) -> (String, Contents) {
         if self.sandboxes[index].checkpoints.is_empty() {
             self.save(Save::Checkpoint, index);
             self.write(index);
@@ -66,18 +66,19 @@ impl Model {
             self.write(index);
         }
         let (entry, contents) = self.sandboxes[index].automatic.choose(&mut self.rng).unwrap().clone();
-        self.restore(index, entry["id"].as_str().unwrap(), contents);
+        self.restore(index, entry["id"].as_str().unwrap(), Contents::of_files(contents));
     }
 
-    fn restore(&mut self, index: usize, name: &str, contents: String) {
+    fn restore(&mut self, index: usize, name: &str, contents: Contents) {
         let restored = self.cluster.act(&self.sandboxes[index].id, &format!("checkpoints/{name}/restore"));
         self.record_rollback(index, &restored, contents);
     }
 
-    pub fn record_rollback(&mut self, index: usize, response: &Value, contents: String) {
+    pub fn record_rollback(&mut self, index: usize, response: &Value, contents: Contents) {
         assert_eq!(response["state"], "started", "{response}");
         let sandbox = &mut self.sandboxes[index];
-        (sandbox.files, sandbox.has_restore_point) = (Files::restored(contents), true);
+        (sandbox.files, sandbox.has_restore_point) = (Files::restored(contents.files), true);
+        sandbox.process = if sandbox.has_volume { Process::Ended } else { contents.process };
         self.start_and_verify(index);
     }
 }

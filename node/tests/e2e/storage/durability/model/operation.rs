@@ -18,6 +18,8 @@ pub enum Operation {
     Undo,
     Import,
     Drain,
+    /// Drains a node during other operations on one of its sandboxes.
+    Overlap,
     JoinOrLeave,
     /// Kills the owner immediately after the next kind of save.
     SaveAndKill,
@@ -79,6 +81,7 @@ impl Operation {
         let mut faults = vec![Drain, JoinOrLeave, SaveAndKill, SaveAndKill];
         match setup {
             Setup::Plain => {}
+            Setup::Gvisor => faults.push(Overlap),
             Setup::Full => faults.extend([Import, DamageReplica, FillDisk]),
             Setup::PulledWithHistory => common.extend([AutomaticCheckpoint, Undo]),
         }

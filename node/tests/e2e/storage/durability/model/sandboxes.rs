@@ -6,13 +6,13 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::history::HISTORY_LENGTH;
-use super::{Files, Model, Sandbox, Save, Setup, Snapshot, VOLUME};
+use super::{Contents, Files, Model, Process, Sandbox, Save, Setup, Snapshot, VOLUME};
 use crate::storage::durability::cluster::TIMEOUT;
 use crate::storage::durability::pulled;
 
 const MAX_SANDBOXES: usize = 6;
 const BATCH_SIZE: usize = 2;
-const E2B_TIMEOUT_S: u32 = 24 * 3600;
+pub const E2B_TIMEOUT_S: u32 = 24 * 3600;
 pub const MOUNT_PATH: &str = "/volume";
 
 impl Model {
@@ -56,6 +56,8 @@ impl Model {
             let id = id.clone();
             self.verify_volume(&id);
         }
+        self.verify_process(index);
+        self.verify_settings(index);
     }
 
     pub fn verify_volume(&mut self, user: &str) {
@@ -86,7 +88,7 @@ impl Model {
         if has_volume && self.sandboxes.is_empty() {
             self.cluster.exec(&id, &format!("touch {MOUNT_PATH}/0"));
         }
-        let index = self.add(id, String::new(), has_volume);
+        let index = self.add(id, Contents::of_files(String::new()), has_volume);
         self.save(Save::Backup, index);
         // A release that does not save the volume with the sandbox needs this before a test of that can begin.
         if self.cluster.volume(VOLUME)["backupCreatedAt"].is_null() {
@@ -122,14 +124,15 @@ impl Model {
     }
 
     pub fn fork(&mut self, index: usize) {
-        let Sandbox { id, files, has_volume, .. } = &self.sandboxes[index];
+        let parent @ Sandbox { id, has_volume, .. } = &self.sandboxes[index];
         let fork = self.cluster.act(id, "fork")["id"].as_str().unwrap().to_owned();
-        self.add(fork, files.contents.clone(), *has_volume);
+        // This route copies only files.
+        self.add(fork, Contents { process: Process::Ended, ..parent.contents() }, *has_volume);
     }
 
     pub fn fork_batch(&mut self, index: usize) {
-        let Sandbox { id, files, has_volume, .. } = &self.sandboxes[index];
-        let (contents, has_volume) = (files.contents.clone(), *has_volume);
+        let parent @ Sandbox { id, has_volume, .. } = &self.sandboxes[index];
+        let (contents, has_volume) = (parent.contents(), *has_volume);
         let batch = self.cluster.post(&format!("/api/sandbox/{id}/forks"), json!({ "count": BATCH_SIZE }));
         for position in 0..BATCH_SIZE {
             let fork = batch["results"][position]["sandbox"]["id"].as_str();
@@ -148,14 +151,21 @@ impl Model {
     }
 
     /// Adds a new sandbox and returns its index. This may delete another one, which changes the indexes.
-    fn add(&mut self, id: String, contents: String, has_volume: bool) -> usize {
+    fn add(
+        &mut self,
+        id: String,
+        Contents { files, process, settings }: Contents,
+        has_volume: bool,
+    ) -> usize {
         self.cluster.wait_for(&id, "started");
-        let (files, checkpoints, automatic) = (Files::restored(contents), Vec::new(), Vec::new());
+        let (files, checkpoints, automatic) = (Files::restored(files), Vec::new(), Vec::new());
         let state = "started";
         self.sandboxes.push(Sandbox {
             id,
             state,
             files,
+            process,
+            settings,
             has_volume,
             has_restore_point: false,
             checkpoints,

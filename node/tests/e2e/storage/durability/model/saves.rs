@@ -4,7 +4,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::sandboxes::MOUNT_PATH;
-use super::{Model, Save, Snapshot};
+use super::{Contents, Model, Process, Save, Snapshot};
 
 const MAX_SNAPSHOTS: usize = 6;
 const MAX_CHECKPOINTS: usize = 5;
@@ -64,6 +64,9 @@ impl Model {
             }
         };
         self.sandboxes[index].state = state;
+        if matches!(state, "stopped" | "archived") {
+            self.sandboxes[index].process = Process::Ended;
+        }
         self.mark_saved(index);
     }
 
@@ -93,7 +96,7 @@ impl Model {
                 None,
             );
         }
-        sandbox.checkpoints.push((name, sandbox.files.contents.clone()));
+        sandbox.checkpoints.push((name, sandbox.contents()));
     }
 
     /// Sandboxes that were created from a deleted snapshot must keep working.
@@ -103,11 +106,10 @@ impl Model {
             let collection = if oldest.is_e2b_template { "/e2b/templates" } else { "/api/snapshots" };
             self.cluster.call(Method::DELETE, &format!("{collection}/{}", oldest.name), None);
         }
-        self.snapshots.push(Snapshot {
-            name,
-            contents: self.sandboxes[index].files.contents.clone(),
-            is_e2b_template,
-        });
+        let Contents { files, settings, .. } = self.sandboxes[index].contents();
+        let contents =
+            Contents { files, process: Process::Unknown, settings: settings.inherited_by_snapshot() };
+        self.snapshots.push(Snapshot { name, contents, is_e2b_template });
     }
 
     fn write_to_volume_and_delete(&mut self, save: Save) {
