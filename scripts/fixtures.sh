@@ -84,6 +84,17 @@ archive_packages() {
   tar -C "$1" -cf "$1/files.tar" usr
 }
 
+# Writes PostgreSQL and its libraries to files.tar, which a test unpacks in a sandbox as /opt/postgresql.
+archive_postgresql() (
+  conda_install "$@" --relocate-prefix /opt/postgresql --always-copy
+  cd "$1/conda" || exit
+  strip lib/libstdc++.so.6
+  { ls -d bin/{initdb,pg_ctl,postgres,psql} lib/{dict_snowball,plpgsql}.so share
+    ldd bin/{postgres,psql} | sed -n "s,.* => $1/.*/\([^ /]*\) .*,lib/\1,p" | sort -u
+  } | tar --dereference --exclude={doc,info,locale,man,terminfo} --transform 's,^,opt/postgresql/,' -cf ../files.tar -T -
+  rm -r "$1/conda"
+)
+
 # Downloads a Maven artifact and its dependencies.
 maven_install() (
   cd "$1" || exit
@@ -379,6 +390,12 @@ with_inspector() {
 with_dashboard_tools() {
   cached npm_install "${DASHBOARD_TOOLS[@]}"
   export ATOLL_DASHBOARD_TOOLS=$fixture/node/node_modules
+}
+
+with_postgresql() {
+  command -v micromamba >/dev/null || die "install micromamba, which provides PostgreSQL for this suite"
+  cached archive_postgresql postgresql=17
+  export ATOLL_POSTGRESQL=$fixture/files.tar
 }
 
 with_debian_machines() {

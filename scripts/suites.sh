@@ -294,7 +294,7 @@ run_packages() {
   ATOLL_SHIPPED_DAEMON=$CARGO_TARGET_DIR/daemon-static/$(uname -m)-unknown-linux-gnu/daemon/atoll-daemon rust_tests packages
 }
 
-prepare_install() { with_snapshot; with_gvisor; with_debian_machines; with_previous_packages; }
+prepare_install() { with_snapshot; with_gvisor; with_debian_machines; with_previous_packages; with_postgresql; }
 run_install() { build_portable; node/tests/machines/run.sh install -k "${ATOLL_TEST_FILTER:-test}"; }
 
 prepare_cli() { with_snapshot; install_packages binutils jq; }
