@@ -1,5 +1,5 @@
 //! Keeps a copy of each gVisor build that sandboxes have run on. Saved memory can only be restored by the build
-//! that wrote it, and an upgrade may replace the installed binaries at any time.
+//! that wrote it or by one of the [`SUBSTITUTES`], and an upgrade may replace the installed binaries at any time.
 //!
 //! ```text
 //! <state>/gvisor/<release id>/    mounted in sandboxes; its modification time is that of its last use
@@ -27,6 +27,13 @@ use crate::embedded::sys::SYSTEM_PATH;
 const UNUSED_BUILDS_MAX: usize = 4;
 const FLAGS_FILE: &str = "flags";
 const PARTIAL_DIR: &str = "partial";
+/// Pairs of a released build's ID and the version of the builds that can replace it. Each restores the other's
+/// memory, so a sandbox keeps its release ID while it runs on a substitute.
+const SUBSTITUTES: [(&str, &str); 1] = [(
+    // Atoll 0.4.0 for amd64.
+    "7d0f9d1bcef1bb2ce4795edf6ea4a2d2805ceb1a8d44551960ca137f39029277",
+    "v0.0.0-20261203234649-79e94b173005+atoll.modified",
+)];
 
 /// A build in the state directory. Its files never change.
 #[derive(Debug)]
@@ -68,12 +75,27 @@ impl Builds {
 
     /// Returns the build for new sandboxes.
     pub(super) fn preferred(&self) -> io::Result<Arc<Build>> {
-        let found = self.find(&self.preferred.release()?.id)?;
+        let found = self.find_exact(&self.preferred.release()?.id)?;
         found.ok_or_else(|| self.preferred.changed())
     }
 
-    /// Returns the build with this release ID, and marks it as used. Copies it first if it is only installed.
+    /// Returns the build with this release ID, or else an installed substitute.
     pub(super) fn find(&self, id: &str) -> io::Result<Option<Arc<Build>>> {
+        if let Some(build) = self.find_exact(id)? {
+            return Ok(Some(build));
+        }
+        let Some((_, version)) = SUBSTITUTES.into_iter().find(|(replaced, _)| *replaced == id) else {
+            return Ok(None);
+        };
+        match std::iter::once(&self.preferred).chain(&self.others).find(|source| source.has_version(version))
+        {
+            Some(source) => self.find_exact(&source.release()?.id),
+            None => Ok(None),
+        }
+    }
+
+    /// Returns the build with this release ID, and marks it as used. Copies it first if it is only installed.
+    fn find_exact(&self, id: &str) -> io::Result<Option<Arc<Build>>> {
         // The ID may come from another node, and is used in a path.
         if !is_digest(id) {
             return Ok(None);
@@ -95,7 +117,7 @@ impl Builds {
     /// Copies a build if it is installed and has no copy yet.
     pub(super) fn keep(&self, id: &str) -> io::Result<()> {
         if !self.dir.join(id).is_dir() {
-            self.find(id)?;
+            self.find_exact(id)?;
         }
         Ok(())
     }
@@ -164,6 +186,13 @@ impl Source {
     fn release(&self) -> io::Result<Release> {
         let runsc = self.path.canonicalize()?;
         self.releases.detect(&runsc, &runsc.with_file_name(SIDECAR_DIR))
+    }
+
+    fn has_version(&self, version: &str) -> bool {
+        let output = Command::new(&self.path).arg("--version").stdin(Stdio::null()).env_clear().output();
+        output.is_ok_and(|output| {
+            String::from_utf8_lossy(&output.stdout).lines().any(|line| line.ends_with(version))
+        })
     }
 
     fn changed(&self) -> io::Error {
@@ -265,6 +294,20 @@ mod tests {
         fs::remove_file(own).unwrap();
 
         assert!(open(root.path(), &[]).find(&id).unwrap().unwrap().flags.contains("own"));
+    }
+
+    #[test]
+    fn missing_build_is_replaced_only_by_its_substitute() {
+        let root = tempfile::tempdir().unwrap();
+        let (id, version) = SUBSTITUTES[0];
+        let builds = open(root.path(), &[]);
+        install(root.path(), "another-version");
+        assert!(builds.find(id).unwrap().is_none());
+
+        install(root.path(), version);
+
+        assert_eq!(builds.find(id).unwrap().unwrap().dir, builds.preferred().unwrap().dir);
+        assert!(builds.find(&"0".repeat(64)).unwrap().is_none());
     }
 
     #[test]
