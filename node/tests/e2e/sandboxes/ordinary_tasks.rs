@@ -4,6 +4,7 @@ mod file_capabilities;
 mod large_watch;
 mod locks;
 mod named_pipes;
+mod open_files;
 mod processes;
 mod volume_watch;
 
@@ -19,6 +20,7 @@ pub const TESTS: &[TestCase] = &[
     ("node_watches_20000_directories_within_the_hosts_limit", large_watch::with_node),
     ("watch_reports_changes_of_another_sandbox_on_a_volume", volume_watch::sees_other_sandbox),
     ("named_pipe_survives_a_fork_unless_gvisor_omits_memory", named_pipes::in_a_fork),
+    ("sqlite_and_git_keep_working_after_memory_is_restored", open_files::database),
 ];
 
 /// These need a cluster whose builds run on gVisor.
@@ -46,4 +48,9 @@ fn run(world: &World, sandbox: &TestSandbox<'_>, command: &str) -> String {
     let (code, output) = world.exec(0, sandbox, command);
     assert_eq!(code, 0, "{command}: {output}");
     output
+}
+
+/// Returns a command that runs a Python program.
+fn python(program: &str, arguments: &str) -> String {
+    format!("python3 - {arguments} <<'EOF'\n{program}EOF")
 }

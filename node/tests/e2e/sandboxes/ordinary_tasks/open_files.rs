@@ -1,0 +1,43 @@
+//! Files that stay open while a sandbox's memory is saved and restored.
+
+use serde_json::json;
+
+use super::{GVISOR, create_request, python, run};
+use crate::harness::world::{TestSandbox, World};
+use crate::storage::disks::post;
+
+const PROGRAM: &str = include_str!("programs/open_files.py");
+
+/// Returns how often the background process has used its file, or the error that it got.
+fn use_file(world: &World, sandbox: &TestSandbox<'_>) -> String {
+    run(world, sandbox, &python(PROGRAM, "use"))
+}
+
+fn while_paused(world: &World, sandbox: &TestSandbox<'_>, action: impl FnOnce()) {
+    post(world, 0, sandbox, "pause", json!({})).expect(200);
+    action();
+    post(world, 0, sandbox, "start", json!({})).expect(200);
+}
+
+fn fork_with_memory<'w>(world: &'w World, parent: &TestSandbox<'_>) -> TestSandbox<'w> {
+    let forks = post(world, 0, parent, "forks", json!({ "count": 1, "memory": true })).expect(200).json();
+    world.track(&forks["results"][0]["sandbox"])
+}
+
+pub(super) fn database(world: &World) {
+    let parent = world.create_with(0, create_request(GVISOR));
+    run(world, &parent, &python(PROGRAM, "database"));
+    post(world, 0, &parent, "checkpoints", json!({ "name": "open" })).expect(200);
+
+    let fork = fork_with_memory(world, &parent);
+    assert_eq!(use_file(world, &fork), "1\n");
+
+    run(world, &fork, "git init -q repo && cd repo && echo a > file && git add file");
+    run(world, &fork, "cd repo && echo b > file && git diff > ../change && git checkout -q file");
+    while_paused(world, &fork, || ());
+    assert_eq!(use_file(world, &fork), "2\n");
+    run(world, &fork, "cd repo && git apply --index ../change");
+
+    post(world, 0, &parent, "checkpoints/open/restore", json!({})).expect(200);
+    assert_eq!(use_file(world, &parent), "1\n");
+}

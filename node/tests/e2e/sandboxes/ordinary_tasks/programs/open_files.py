@@ -1,0 +1,85 @@
+"""Keeps a file open in a background process, to use it after the sandbox's memory was saved and restored.
+
+Usage: open_files.py database|log|deleted_pipe|terminal    starts the process
+       open_files.py use                                   makes it use its file, and prints the result
+"""
+
+import itertools
+import os
+import socket
+import sqlite3
+import sys
+
+ADDRESS = "\0open-files"
+
+
+def database():
+    connection = sqlite3.connect("db", isolation_level=None)
+    connection.execute("create table t (n)")
+    original = os.stat("db")
+    while True:
+        yield connection.execute("select count(*) from t").fetchone()[0]
+        connection.execute("insert into t values (1)")
+        assert os.path.samestat(original, os.stat("db"))
+        # A new file must not get the inode number that the database has kept.
+        for number in range(50):
+            with open(f"other-{number}", "w") as other:
+                assert not os.path.samestat(original, os.fstat(other.fileno()))
+
+
+def log():
+    with open("log", "a") as file:
+        for count in itertools.count():
+            print(count, file=file, flush=True)
+            yield count
+
+
+def deleted_pipe():
+    os.mkdir("jobs")
+    os.mkfifo("jobs/pipe")
+    pipe = os.open("jobs/pipe", os.O_RDWR)
+    os.unlink("jobs/pipe")
+    os.rmdir("jobs")
+    for count in itertools.count():
+        os.write(pipe, b"token")
+        yield count
+        assert os.read(pipe, 9) == b"token"
+
+
+def terminal():
+    master, replica = os.openpty()
+    for count in itertools.count():
+        os.write(master, b"one\ntwo\nthr")
+        yield count
+        os.write(master, b"ee\n")
+        text = b""
+        while not text.endswith(b"ee\n"):
+            text += os.read(replica, 99)
+        assert text == b"one\ntwo\nthree\n", text
+
+
+def serve(server, steps):
+    os.setsid()
+    for fd in range(3):
+        os.dup2(os.open(os.devnull, os.O_RDWR), fd)
+    while True:
+        with server.accept()[0] as client:
+            try:
+                result = next(steps)
+            except Exception as error:
+                result = error
+            client.sendall(repr(result).encode())
+
+
+with socket.socket(socket.AF_UNIX) as channel:
+    if sys.argv[1] == "use":
+        channel.connect(ADDRESS)
+        print(channel.recv(4096).decode())
+    else:
+        steps = {"database": database, "log": log, "deleted_pipe": deleted_pipe, "terminal": terminal}[sys.argv[1]]()
+        channel.bind(ADDRESS)
+        channel.listen()
+        next(steps)
+        if not os.fork():
+            serve(channel, steps)
+        os._exit(0)
