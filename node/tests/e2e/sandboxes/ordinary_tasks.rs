@@ -21,6 +21,7 @@ pub const TESTS: &[TestCase] = &[
     ("watch_reports_changes_of_another_sandbox_on_a_volume", volume_watch::sees_other_sandbox),
     ("named_pipe_survives_a_fork_unless_gvisor_omits_memory", named_pipes::in_a_fork),
     ("sqlite_and_git_keep_working_after_memory_is_restored", open_files::database),
+    ("open_log_is_rotated_by_another_sandbox_during_a_pause", open_files::rotated_log),
 ];
 
 /// These need a cluster whose builds run on gVisor.

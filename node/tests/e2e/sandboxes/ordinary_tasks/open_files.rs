@@ -2,9 +2,10 @@
 
 use serde_json::json;
 
-use super::{GVISOR, create_request, python, run};
+use super::{GVISOR, LEVELS, create_request, python, request_with_volume, run};
 use crate::harness::world::{TestSandbox, World};
 use crate::storage::disks::post;
+use crate::storage::volumes::Volume;
 
 const PROGRAM: &str = include_str!("programs/open_files.py");
 
@@ -40,4 +41,26 @@ pub(super) fn database(world: &World) {
 
     post(world, 0, &parent, "checkpoints/open/restore", json!({})).expect(200);
     assert_eq!(use_file(world, &parent), "1\n");
+}
+
+pub(super) fn rotated_log(world: &World) {
+    let _volume = Volume::new(world, 0, "rotated");
+    for level in LEVELS {
+        let [writer, rotator] =
+            [level; 2].map(|level| world.create_with(0, request_with_volume(level, "rotated")));
+        run(world, &writer, &format!("cd /data && {}", python(PROGRAM, "log")));
+
+        for (rename, uses) in
+            [("mv log log.1 && touch log", "1\n"), ("mkdir old && mv log.1 old/log.2", "2\n")]
+        {
+            while_paused(world, &writer, || drop(run(world, &rotator, &format!("cd /data && {rename}"))));
+            assert_eq!(use_file(world, &writer), uses, "{level}");
+        }
+
+        assert_eq!(
+            run(world, &rotator, "cd /data && cat old/log.2 && rm -r old log"),
+            "0\n1\n2\n",
+            "{level}"
+        );
+    }
 }
