@@ -64,3 +64,10 @@ pub(super) fn rotated_log(world: &World) {
         );
     }
 }
+
+pub(super) fn terminal(world: &World) {
+    let parent = world.create_with(0, create_request(GVISOR));
+    run(world, &parent, &python(PROGRAM, "terminal"));
+
+    assert_eq!(use_file(world, &fork_with_memory(world, &parent)), "1\n");
+}
