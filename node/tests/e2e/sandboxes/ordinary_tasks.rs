@@ -26,6 +26,7 @@ pub const TESTS: &[TestCase] = &[
     ("terminals_process_random_input_alike_at_both_levels", linux_behavior::line_discipline),
     ("terminals_have_job_control", linux_behavior::job_control),
     ("unread_terminal_input_survives_a_fork_with_memory", open_files::terminal),
+    ("system_call_beyond_the_memory_limit_ends_only_its_process", linux_behavior::large_calls),
 ];
 
 /// These need a cluster whose builds run on gVisor.

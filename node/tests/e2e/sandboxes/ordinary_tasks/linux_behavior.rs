@@ -1,6 +1,6 @@
 //! Programs that behave as on Linux only with the patches in `deploy/gvisor-patches`.
 
-use super::{LEVELS, create_request, python, run};
+use super::{GVISOR, LEVELS, create_request, python, run};
 use crate::harness::world::World;
 
 /// Runs a command that must succeed, in sandboxes with the default memory of 1 GiB.
@@ -24,4 +24,11 @@ pub(super) fn line_discipline(world: &World) {
 
 pub(super) fn job_control(world: &World) {
     run_at_both_levels(world, &python(include_str!("programs/job_control.py"), ""));
+}
+
+pub(super) fn large_calls(world: &World) {
+    let program = include_str!("programs/large_calls.py");
+    run_at_both_levels(world, &python(program, "read"));
+    // Linux attributes a memfd to no process, so its OOM killer may choose another one.
+    run(world, &world.create_with(0, create_request(GVISOR)), &python(program, "fallocate"));
 }
