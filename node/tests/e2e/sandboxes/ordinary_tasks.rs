@@ -27,6 +27,7 @@ pub const TESTS: &[TestCase] = &[
     ("terminals_have_job_control", linux_behavior::job_control),
     ("unread_terminal_input_survives_a_fork_with_memory", open_files::terminal),
     ("system_call_beyond_the_memory_limit_ends_only_its_process", linux_behavior::large_calls),
+    ("forked_workers_share_their_parents_memory", linux_behavior::forked_workers),
 ];
 
 /// These need a cluster whose builds run on gVisor.

@@ -32,3 +32,7 @@ pub(super) fn large_calls(world: &World) {
     // Linux attributes a memfd to no process, so its OOM killer may choose another one.
     run(world, &world.create_with(0, create_request(GVISOR)), &python(program, "fallocate"));
 }
+
+pub(super) fn forked_workers(world: &World) {
+    run_at_both_levels(world, &python(include_str!("programs/forked_workers.py"), ""));
+}
