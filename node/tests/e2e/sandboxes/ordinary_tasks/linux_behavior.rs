@@ -36,3 +36,7 @@ pub(super) fn large_calls(world: &World) {
 pub(super) fn forked_workers(world: &World) {
     run_at_both_levels(world, &python(include_str!("programs/forked_workers.py"), ""));
 }
+
+pub(super) fn listeners(world: &World) {
+    assert_same_output(world, &python(include_str!("programs/listeners.py"), ""));
+}
