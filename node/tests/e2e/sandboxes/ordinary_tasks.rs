@@ -29,6 +29,7 @@ pub const TESTS: &[TestCase] = &[
     ("system_call_beyond_the_memory_limit_ends_only_its_process", linux_behavior::large_calls),
     ("forked_workers_share_their_parents_memory", linux_behavior::forked_workers),
     ("overlapping_listeners_conflict_alike_at_both_levels", linux_behavior::listeners),
+    ("deleted_named_pipe_survives_a_fork_with_memory", open_files::deleted_pipe),
 ];
 
 /// These need a cluster whose builds run on gVisor.

@@ -71,3 +71,10 @@ pub(super) fn terminal(world: &World) {
 
     assert_eq!(use_file(world, &fork_with_memory(world, &parent)), "1\n");
 }
+
+pub(super) fn deleted_pipe(world: &World) {
+    let parent = world.create_with(0, create_request(GVISOR));
+    run(world, &parent, &python(PROGRAM, "deleted_pipe"));
+
+    assert_eq!(use_file(world, &fork_with_memory(world, &parent)), "1\n");
+}
