@@ -30,6 +30,7 @@ pub const TESTS: &[TestCase] = &[
     ("forked_workers_share_their_parents_memory", linux_behavior::forked_workers),
     ("overlapping_listeners_conflict_alike_at_both_levels", linux_behavior::listeners),
     ("deleted_named_pipe_survives_a_fork_with_memory", open_files::deleted_pipe),
+    ("vmstat_runs_at_both_levels", linux_behavior::vmstat),
 ];
 
 /// These need a cluster whose builds run on gVisor.

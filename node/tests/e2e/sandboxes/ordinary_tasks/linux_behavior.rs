@@ -40,3 +40,7 @@ pub(super) fn forked_workers(world: &World) {
 pub(super) fn listeners(world: &World) {
     assert_same_output(world, &python(include_str!("programs/listeners.py"), ""));
 }
+
+pub(super) fn vmstat(world: &World) {
+    run_at_both_levels(world, "vmstat && vmstat -s && vmstat -d");
+}
