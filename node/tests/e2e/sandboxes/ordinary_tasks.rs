@@ -31,6 +31,7 @@ pub const TESTS: &[TestCase] = &[
     ("overlapping_listeners_conflict_alike_at_both_levels", linux_behavior::listeners),
     ("deleted_named_pipe_survives_a_fork_with_memory", open_files::deleted_pipe),
     ("vmstat_runs_at_both_levels", linux_behavior::vmstat),
+    ("hardware_watchpoint_takes_effect_or_fails", linux_behavior::watchpoint),
 ];
 
 /// These need a cluster whose builds run on gVisor.

@@ -44,3 +44,7 @@ pub(super) fn listeners(world: &World) {
 pub(super) fn vmstat(world: &World) {
     run_at_both_levels(world, "vmstat && vmstat -s && vmstat -d");
 }
+
+pub(super) fn watchpoint(world: &World) {
+    run_at_both_levels(world, &python(include_str!("programs/watchpoint.py"), ""));
+}
