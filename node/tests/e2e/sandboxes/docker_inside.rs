@@ -113,6 +113,11 @@ fn runs_builds_and_composes(world: &World, sandbox: &TestSandbox<'_>) {
     let dockerfile = "FROM small\nRUN mkdir /www && touch /www/old\nRUN rm -r /www && mkdir /www && echo built > /www/page";
     run(world, sandbox, &format!("echo '{dockerfile}' | docker build --tag web -"));
     assert_eq!(run(world, sandbox, "docker run --rm web ls /www"), "page\n");
+    run(
+        world,
+        sandbox,
+        "docker run --rm --privileged web true && docker run --rm --cap-add SYS_NICE web true",
+    );
 
     let services = json!({ "services": {
         "web": { "image": "web", "command": "httpd -f -h /www", "ports": ["127.0.0.1:8080:80"] },

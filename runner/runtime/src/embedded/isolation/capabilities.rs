@@ -33,13 +33,8 @@ const RETAINED: CapabilitySet = COMMON
     .union(CapabilitySet::SYS_PTRACE);
 
 /// Root's capabilities in a sandbox that runs Docker. They are only ever granted inside gVisor.
-pub const WITH_DOCKER: CapabilitySet = COMMON
-    .union(CapabilitySet::MKNOD)
-    .union(CapabilitySet::NET_ADMIN)
-    .union(CapabilitySet::NET_RAW)
-    .union(CapabilitySet::SYS_ADMIN)
-    .union(CapabilitySet::SYS_PTRACE)
-    .union(CapabilitySet::SYS_RESOURCE);
+/// `docker run --privileged` needs all of them.
+pub const WITH_DOCKER: CapabilitySet = CapabilitySet::all();
 
 /// Returns the names that an OCI runtime configuration uses.
 pub fn oci_names(set: CapabilitySet) -> Vec<String> {
