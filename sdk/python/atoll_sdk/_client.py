@@ -61,7 +61,8 @@ class Atoll(SyncTransport):
         The sandbox keeps its ID, settings, URLs, SSH access and all checkpoints. Returns when it has
         started, or after 30 s with the state `restoring`.
 
-        :param memory: Whether to restore memory. By default it is restored if the checkpoint has it.
+        :param memory: Whether to restore memory. By default it is restored if the checkpoint has it, unless
+            the sandbox can write to a volume or a bucket.
         """
         return self._call(
             models.Sandbox,
@@ -365,7 +366,8 @@ class AsyncAtoll(AsyncTransport):
         The sandbox keeps its ID, settings, URLs, SSH access and all checkpoints. Returns when it has
         started, or after 30 s with the state `restoring`.
 
-        :param memory: Whether to restore memory. By default it is restored if the checkpoint has it.
+        :param memory: Whether to restore memory. By default it is restored if the checkpoint has it, unless
+            the sandbox can write to a volume or a bucket.
         """
         return await self._call(
             models.Sandbox,

@@ -45,7 +45,10 @@ export class Atoll extends Transport {
    * s with the state `restoring`.
    */
   async restoreCheckpoint(sandbox: Reference, checkpoint: Reference, options: {
-    /** Whether to restore memory. By default it is restored if the checkpoint has it. */
+    /**
+     * Whether to restore memory. By default it is restored if the checkpoint has it, unless the sandbox can write to
+     * a volume or a bucket.
+     */
     memory?: boolean | null
   } = {}): Promise<models.Sandbox> {
     return this.call('POST', `/sandbox/${segment(sandbox)}/checkpoints/${segment(checkpoint)}/restore`, { body: options })
