@@ -22,12 +22,8 @@ impl LastBoot {
 
     /// Makes the next start count as a reboot, also if the sandboxes were halted only to remove the package.
     pub(crate) fn record_shutdown(file: &Path) {
-        // Writing in place works on a full disk. No boot has this ID.
-        let written =
-            fs::File::options().write(true).open(file).and_then(|mut file| file.write_all(&[b'0'; 32]));
-        if let Err(error) = written {
-            tracing::warn!(file = %file.display(), %error, "cannot record the shutdown");
-        }
+        // No boot has this ID.
+        write(file, &"0".repeat(32));
     }
 
     /// Returns whether the machine has rebooted since the boot ID was recorded, or `false` if there is no
@@ -42,10 +38,22 @@ impl LastBoot {
 
     pub(crate) fn record_current(&mut self) {
         let Some(current) = self.current else { return };
-        if let Err(error) = fs::write(&self.file, String::from(current)) {
-            tracing::warn!(file = %self.file.display(), %error, "cannot record the boot ID");
-        }
+        write(&self.file, &String::from(current));
         self.recorded = self.current;
+    }
+}
+
+/// Overwrites the file in place, which works on a full disk. If a power cut left it empty, the next start would take the
+/// ended sandboxes for failures.
+fn write(path: &Path, boot_id: &str) {
+    let written =
+        fs::File::options().write(true).create(true).truncate(false).open(path).and_then(|mut file| {
+            file.write_all(boot_id.as_bytes())?;
+            file.set_len(boot_id.len() as u64)?;
+            file.sync_all()
+        });
+    if let Err(error) = written {
+        tracing::warn!(file = %path.display(), %error, "cannot record the boot ID");
     }
 }
 
