@@ -182,6 +182,13 @@ impl Network {
                 if let Err(error) = table.deleted().await {
                     break error;
                 }
+                // A teardown removes the node's route before its table, and must not be undone.
+                let layout = self.layout;
+                let ranges =
+                    blocking(move || link::step("list the host's routes", guard::ranges(&layout))).await;
+                if ranges.is_ok_and(|ranges| ranges.is_empty()) {
+                    continue;
+                }
                 match self.prepare().await {
                     Ok(()) => tracing::info!("restored the firewall rules that another program deleted"),
                     Err(error) => tracing::warn!(%error, "cannot restore the deleted firewall rules"),
