@@ -133,7 +133,13 @@ impl Harness {
         while !waiting.is_empty() {
             let report = tokio::time::timeout_at(deadline, self.reports.recv()).await;
             let report = report
-                .unwrap_or_else(|_| panic!("timed out waiting for sandboxes {waiting:?}"))
+                .unwrap_or_else(|_| {
+                    let phases: Vec<_> = waiting
+                        .iter()
+                        .map(|number| self.assignments.get(number).map(|assignment| &assignment.phase))
+                        .collect();
+                    panic!("timed out waiting for sandboxes {waiting:?}: {phases:?}")
+                })
                 .expect("the runner runs");
             let version = self.record(&report);
             if version == Some(report.desired_version) && expected(&report.kind) {

@@ -4,9 +4,10 @@
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use rustix::net::sockopt::{Timeout, set_socket_timeout};
+use rustix::io::Errno;
+use rustix::net::sockopt::{Timeout, set_socket_timeout, socket_timeout};
 use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
@@ -56,8 +57,19 @@ pub fn receive<T: DeserializeOwned>(socket: impl AsFd) -> io::Result<Option<(T, 
     let mut bytes = vec![0u8; MESSAGE_BYTES_MAX];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FDS_MAX))];
     let mut ancillary = RecvAncillaryBuffer::new(&mut space);
-    let received =
-        recvmsg(socket, &mut [IoSliceMut::new(&mut bytes)], &mut ancillary, RecvFlags::CMSG_CLOEXEC)?;
+    let started = Instant::now();
+    let received = loop {
+        match recvmsg(&socket, &mut [IoSliceMut::new(&mut bytes)], &mut ancillary, RecvFlags::CMSG_CLOEXEC) {
+            // The kernel never restarts a call on a socket with a timeout, and any helper's exit raises SIGCHLD.
+            Err(Errno::INTR) => {
+                if socket_timeout(&socket, Timeout::Recv)?.is_some_and(|timeout| started.elapsed() >= timeout)
+                {
+                    return Err(Errno::AGAIN.into());
+                }
+            }
+            received => break received?,
+        }
+    };
     let fds: Vec<OwnedFd> = ancillary
         .drain()
         .filter_map(|message| match message {
@@ -71,4 +83,31 @@ pub fn receive<T: DeserializeOwned>(socket: impl AsFd) -> io::Result<Option<(T, 
     }
     let message = rmp_serde::from_slice(&bytes[..received.bytes]).map_err(io::Error::other)?;
     Ok(Some((message, fds)))
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::process::{Signal, kill_process};
+    use tokio::signal::unix::{SignalKind, signal};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn signals_neither_end_a_wait_nor_prevent_its_timeout() {
+        let _handler = signal(SignalKind::child()).unwrap();
+        let (socket, _peer) = pair().unwrap();
+        set_receive_timeout(&socket, Duration::from_millis(200)).unwrap();
+        let (sender, thread_id) = std::sync::mpsc::channel();
+        let waiting = std::thread::spawn(move || {
+            sender.send(rustix::thread::gettid()).unwrap();
+            receive::<()>(&socket)
+        });
+
+        let thread_id = thread_id.recv().unwrap();
+        while !waiting.is_finished() && kill_process(thread_id, Signal::CHILD).is_ok() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+
+        assert_eq!(waiting.join().unwrap().unwrap_err().kind(), io::ErrorKind::WouldBlock);
+    }
 }

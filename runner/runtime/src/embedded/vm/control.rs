@@ -87,9 +87,10 @@ fn exchange(mut stream: &UnixStream, operation: &str, deadline: Instant) -> io::
     let (mut response, mut length) = ([0; RESPONSE_BYTES_MAX], 0);
     while !response[..length].windows(token.len()).any(|window| window == token.as_bytes()) {
         stream.set_read_timeout(Some(time_until(deadline)?))?;
-        match stream.read(&mut response[length..])? {
-            0 => return Err(io::Error::other("the guest's response is missing or too long")),
-            bytes => length += bytes,
+        match stream.read(&mut response[length..]) {
+            Ok(0) => return Err(io::Error::other("the guest's response is missing or too long")),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            bytes => length += bytes?,
         }
     }
     Ok(())
