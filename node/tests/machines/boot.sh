@@ -17,6 +17,10 @@ mount_kernel_interfaces() {
   mount --bind run/proc/sys/net proc/sys/net
   cat proc/sys/kernel/random/uuid >run/boot_id
   mount --bind -o ro run/boot_id proc/sys/kernel/random/boot_id
+  # systemd's sandboxing gives this service a new /proc, which would have the host's boot ID.
+  mkdir -p run/systemd/system/atoll-node.service.d
+  printf '[Service]\nBindReadOnlyPaths=/run/boot_id:/proc/sys/kernel/random/boot_id\n' \
+    >run/systemd/system/atoll-node.service.d/boot-id.conf
   mount -t sysfs -o ro sysfs sys
 }
 
