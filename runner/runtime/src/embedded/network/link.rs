@@ -34,7 +34,7 @@ use super::{carrier, inside};
 /// The index of `eth0`. It is always free, because a new namespace has only `lo`, at index 1.
 pub(super) const INSIDE_INDEX: u32 = 2;
 /// The default is one queue per CPU, and each costs a sysfs directory to create and remove.
-const QUEUES: u32 = 1;
+pub(super) const QUEUES: u32 = 1;
 
 /// A sandbox's assigned slot and addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -23,7 +23,7 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use super::carrier;
 use super::inside::LOOPBACK_INDEX;
-use super::link::{LinkError, neighbour, step, up};
+use super::link::{LinkError, QUEUES, neighbour, step, up};
 use super::netlink::{Request, Rtnetlink};
 
 struct End {
@@ -61,8 +61,12 @@ fn veth_pair() -> Request {
     let link = |end: End| {
         let mut link = LinkMessage::default();
         link.header.index = end.index;
-        link.attributes =
-            vec![LinkAttribute::IfName(end.name.into()), LinkAttribute::Address(end.mac.into())];
+        link.attributes = vec![
+            LinkAttribute::IfName(end.name.into()),
+            LinkAttribute::Address(end.mac.into()),
+            LinkAttribute::NumTxQueues(QUEUES),
+            LinkAttribute::NumRxQueues(QUEUES),
+        ];
         link
     };
     let mut pair = link(RUNNER_END);
