@@ -38,8 +38,22 @@ impl Processors {
         Processors(entries.map(str::to_owned).collect())
     }
 
+    /// Describes the first processors as one socket with one thread per core.
     fn first(&self, count: u32) -> String {
-        self.0.iter().take(count as usize).fold(String::new(), |text, processor| text + processor + "\n\n")
+        let mut text = String::new();
+        for (index, processor) in self.0.iter().take(count as usize).enumerate() {
+            for line in processor.lines() {
+                let key = line.split(':').next().unwrap_or_default();
+                text += &match key.trim_end() {
+                    "physical id" => format!("{key}: 0\n"),
+                    "core id" => format!("{key}: {index}\n"),
+                    "siblings" | "cpu cores" => format!("{key}: {count}\n"),
+                    _ => format!("{line}\n"),
+                };
+            }
+            text.push('\n');
+        }
+        text
     }
 }
 
@@ -98,6 +112,18 @@ mod tests {
 
         assert_eq!(listed, format!("{host}cpuset\t0\t1\t1\nmemory\t0\t1\t1\n"));
         assert_eq!(with_controllers_for_java(&listed), listed);
+    }
+
+    #[test]
+    fn cpuinfo_has_the_topology_of_the_sandbox() {
+        let host = Processors::parse(
+            "processor\t: 0\nphysical id\t: 1\nsiblings\t: 96\ncore id\t\t: 7\ncpu cores\t: 48\n\n",
+        );
+
+        assert_eq!(
+            host.first(1),
+            "processor\t: 0\nphysical id\t: 0\nsiblings\t: 1\ncore id\t\t: 0\ncpu cores\t: 1\n\n"
+        );
     }
 
     #[test]
