@@ -12,6 +12,8 @@ PROCESS = uuid.uuid4().hex
 
 def sqlite(path):
     db = sqlite3.connect(path, isolation_level=None)
+    # By default, SQLite does not sync the deletion of its journal, so a power cut can undo the last commit.
+    db.execute("pragma synchronous = extra")
     db.execute("create table if not exists t (n)")
 
     def commit():
