@@ -10,6 +10,7 @@ use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::VolumeMount;
 
 use super::context::HostContext;
+use super::cpu::affinity::colocation;
 use super::isolation::cgroup::Limits;
 use super::isolation::seccomp::Profile;
 use super::sandbox::etc_files::{self, NetworkIdentity};
@@ -221,6 +222,11 @@ fn launch(
         .chain(&kernel_mounts);
     let fds: Vec<BorrowedFd<'_>> = fds.map(|fd| fd.as_fd()).collect();
     context.pin_cpus(kernel, init.pid, &init.cgroup, limits.cpus);
+    if let Some(allocator) = &context.cpu_allocator
+        && kernel.properties().colocates_threads
+    {
+        colocation::prepare_boot(allocator, init.pid, &init.cgroup, limits.cpus);
+    }
     kernel.prioritize_daemon(init.pid);
     init.start_sandbox(&request, &fds).map_err(|error| match error {
         InitError::Image(reason) => RuntimeError::Spec(reason),

@@ -5,7 +5,7 @@
 //!
 //! The threads also get the `SCHED_BATCH` policy, so that a woken thread does not preempt its waker. gVisor's stub
 //! would otherwise spin until the end of its time slice, waiting for the thread that it has preempted. On several
-//! CPUs, that policy makes threads wait behind other processes, so larger sandboxes are left alone.
+//! CPUs, that policy makes threads wait behind other processes, so larger sandboxes have it only while they boot.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -13,14 +13,28 @@ use std::io;
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_setaffinity};
 
+use super::CpuAllocator;
 use super::plan::Cpus;
-use super::{CpuAllocator, affinity};
+use crate::embedded::isolation::cgroup::Cgroup;
 use crate::embedded::sandbox::live::Live;
 use crate::embedded::sandbox::{Sandbox, size};
 use crate::embedded::sys;
 
 /// A thread that is created during a pass may inherit the old settings, so the threads are listed again.
 const PASSES_MAX: usize = 4;
+
+/// The fewest CPUs for which gVisor is sized, unless the host has fewer.
+const KERNEL_CPUS_MIN: u32 = 4;
+
+/// Prepares the process that will execute `runsc`. gVisor sizes its scheduler, its network queues and `/proc/stat` by the
+/// affinity that it boots with. The margin lets a running sandbox grow. A failure affects only the sandbox's speed.
+pub(crate) fn prepare_boot(allocator: &CpuAllocator, pid: i32, cgroup: &Cgroup, cpus: u32) {
+    allocator.pin(pid, cgroup, cpus.saturating_mul(2).max(KERNEL_CPUS_MIN));
+    if let Some(Err(error)) = Pid::from_raw(pid).map(|pid| sys::set_scheduling_policy(pid, libc::SCHED_BATCH))
+    {
+        tracing::debug!(%error, "cannot set the scheduling policy of a sandbox");
+    }
+}
 
 /// Pins or releases a sandbox according to its recorded size. Does nothing until the sandbox has booted. A
 /// failure affects only the sandbox's speed. Blocking.
@@ -35,11 +49,7 @@ pub(crate) fn update(allocator: &CpuAllocator, host_cpus: u32, sandbox: &Sandbox
         schedule_threads(&live, libc::SCHED_BATCH, &allocator.allocate(1))
     } else {
         let all: Cpus = allocator.loads.lock().keys().copied().collect();
-        // A previous runner may have pinned the sandbox.
-        match affinity(live.run.pid) {
-            Ok(current) if current == all => Ok(()),
-            _ => schedule_threads(&live, libc::SCHED_OTHER, &all),
-        }
+        schedule_threads(&live, libc::SCHED_OTHER, &all)
     };
     *is_active = has_one_cpu && result.is_ok();
     if let Err(error) = result {
