@@ -201,6 +201,10 @@ impl Replica {
 
     /// Initializes the group with this node as its only voter. Does nothing if the replica has any history.
     pub async fn bootstrap(&self) -> anyhow::Result<()> {
+        // openraft logs an error if it is initialized twice.
+        if self.raft.is_initialized().await.context("read the replica's state")? {
+            return Ok(());
+        }
         match self.raft.initialize(BTreeMap::from([(self.node_id.0, EmptyNode {})])).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(error) => Err(error).context("bootstrap the group"),
