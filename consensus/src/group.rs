@@ -17,6 +17,9 @@ use crate::replicated::Replicated;
 use crate::state::cluster::ClusterState;
 use crate::state::region::RegionState;
 
+/// Longer than the gap between the heartbeats that a learner receives.
+const CUT_OFF_AFTER_MIN: Duration = Duration::from_secs(3);
+
 pub type ClusterGroup = Group<ClusterState>;
 pub type RegionGroup = Group<RegionState>;
 
@@ -87,6 +90,11 @@ impl<S: Replicated> Group<S> {
         self.proposer.replica().last_contact().is_some_and(|at| at.elapsed() < period)
     }
 
+    /// Returns whether this replica has had no contact for longer than a request waits for a leader.
+    pub fn is_cut_off(&self) -> bool {
+        self.proposer.replica().silent_for() > self.proposer.request_timeout().max(CUT_OFF_AFTER_MIN)
+    }
+
     async fn promptly<T>(
         &self,
         request: impl Future<Output = Result<T, GroupError>>,
@@ -104,9 +112,11 @@ impl<S: Replicated> Group<S> {
     }
 
     /// A best-effort [`Group::linearize`], for reads that must stay available without a quorum. If no leader
-    /// responds within the request timeout, the local replica stays stale.
+    /// responds within the request timeout, the local replica stays stale. A replica that is cut off does not wait.
     pub async fn catch_up(&self) {
-        let _ = self.linearize().await;
+        if !self.is_cut_off() {
+            let _ = self.linearize().await;
+        }
     }
 
     /// Reads the local replica, which may be stale. The closure must not block, because it delays applying

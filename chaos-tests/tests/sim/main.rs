@@ -8,6 +8,7 @@ mod clients;
 mod history;
 mod linear;
 mod ownership;
+mod partitions;
 mod scenarios;
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};

@@ -14,6 +14,7 @@ use openraft::metrics::RaftServerMetrics;
 use openraft::{
     ChangeMembers, Config, EmptyNode, LogIdOptionExt, Raft, RaftMetrics, ServerState, SnapshotPolicy,
 };
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -57,6 +58,8 @@ pub struct Replica {
     pacer: Arc<Pacer>,
     keepalives: watch::Receiver<bool>,
     recheck: Arc<Notify>,
+    /// When this replica last led a quorum, or else when it was opened.
+    led_at: Arc<Mutex<Instant>>,
     growth: Arc<LogGrowth>,
     entries_kept: u64,
     network: GroupNetwork,
@@ -187,6 +190,7 @@ impl Replica {
                 pacer,
                 keepalives,
                 recheck,
+                led_at: Arc::new(Mutex::new(Instant::now())),
                 growth,
                 entries_kept,
                 network,
@@ -279,6 +283,12 @@ impl Replica {
         self.network.quorum_at(Instant::now()).max(self.election.last_leader_contact())
     }
 
+    /// Returns the time since the last contact in any role, or since the replica was opened.
+    pub fn silent_for(&self) -> Duration {
+        let led_at = *self.led_at.lock();
+        self.last_contact().map_or(led_at, |at| at.max(led_at)).elapsed()
+    }
+
     /// Sends the keepalives that are due. Call this at least on every tick.
     pub fn send_keepalives(&self, now: Instant) {
         if *self.keepalives.borrow() {
@@ -326,6 +336,9 @@ impl Replica {
 
     /// Drives heartbeats and election retries. Returns the time of the next tick, if the replica needs ticks.
     pub fn tick_if_due(&self, view: &View, now: Instant) -> Option<Instant> {
+        if let Some(at) = self.network.quorum_at(now) {
+            *self.led_at.lock() = at;
+        }
         let leader_log = view.last_log.filter(|_| view.is_leader);
         self.election.needs_raft_ticks().then(|| self.pacer.tick_if_due(leader_log, now))
     }

@@ -60,17 +60,17 @@ impl CatalogueHandler {
     pub async fn perform(&self, caller: &Caller, op: CatalogueOp) -> Result<OpResponse, OpError> {
         Ok(match op {
             CatalogueOp::ListSnapshots(_) => {
-                self.linearize().await?;
+                self.cluster.catch_up().await;
                 ops::ListSnapshots::reply(self.snapshots(caller, ""))
             }
             CatalogueOp::FindSnapshots(ops::FindSnapshots { prefix, allow_stale }) => {
                 if !allow_stale {
-                    self.linearize().await?;
+                    self.cluster.catch_up().await;
                 }
                 ops::FindSnapshots::reply(self.snapshots(caller, &prefix))
             }
             CatalogueOp::GetSnapshot(ops::GetSnapshot { id_or_name }) => {
-                self.linearize().await?;
+                self.cluster.catch_up().await;
                 ops::GetSnapshot::reply(self.snapshot(caller, &id_or_name)?)
             }
             CatalogueOp::CreateSnapshot(ops::CreateSnapshot(new)) => {
@@ -93,7 +93,7 @@ impl CatalogueHandler {
             }
             CatalogueOp::ListRegistries(_) => ops::ListRegistries::reply(self.registries(caller).await?),
             CatalogueOp::GetRegistry(ops::GetRegistry { registry_id }) => {
-                self.linearize().await?;
+                self.cluster.catch_up().await;
                 ops::GetRegistry::reply((registry_id, self.registry(caller, registry_id)?))
             }
             CatalogueOp::CreateRegistry(ops::CreateRegistry(spec)) => {
@@ -107,7 +107,8 @@ impl CatalogueHandler {
             }
             CatalogueOp::ListSecrets(_) => ops::ListSecrets::reply(self.list_secrets(caller).await?),
             CatalogueOp::GetSecret(ops::GetSecret { secret_id }) => {
-                ops::GetSecret::reply(self.secret(caller, secret_id).await?)
+                self.cluster.catch_up().await;
+                ops::GetSecret::reply(self.local_secret(caller, secret_id)?)
             }
             CatalogueOp::CreateSecret(ops::CreateSecret { name, secret }) => {
                 ops::CreateSecret::reply(self.create_secret(caller, name, secret).await?)
@@ -148,7 +149,7 @@ impl CatalogueHandler {
     }
 
     async fn registries(&self, caller: &Caller) -> Result<Vec<(Uuid, RegistryRecord)>, OpError> {
-        self.linearize().await?;
+        self.cluster.catch_up().await;
         Ok(self.cluster.read(|state| {
             let own = state.registries_of(caller.organization_id);
             own.map(|(registry_id, registry)| (*registry_id, registry.clone())).collect()

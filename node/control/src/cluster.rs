@@ -263,6 +263,8 @@ impl ClusterHandler {
             ClusterOp::ClusterStatus(_) | ClusterOp::DiagnoseCluster(_) => {}
             // Without a quorum, these still work or explain how to recover.
             ClusterOp::ListApiKeys(_)
+            | ClusterOp::ListRuleSets(_)
+            | ClusterOp::ListWarmPools(_)
             | ClusterOp::CheckClusterDomain(_)
             | ClusterOp::DrainNode(_)
             | ClusterOp::CheckReplication(_)

@@ -37,7 +37,10 @@ impl ControlPlane {
     ) -> Result<OpResponse, OpError> {
         self.cluster.require(Feature::Webhooks, UNSUPPORTED)?;
         // Make changes committed through other nodes visible (read-your-writes).
-        self.cluster.linearize().await.map_err(unavailable)?;
+        match &op {
+            WebhookOp::ListWebhooks(_) | WebhookOp::GetWebhook(_) => self.cluster.catch_up().await,
+            _ => self.cluster.linearize().await.map_err(unavailable)?,
+        }
         Ok(match op {
             WebhookOp::CreateWebhook(create) => {
                 let organization_id = create.organization_id;

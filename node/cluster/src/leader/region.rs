@@ -392,7 +392,7 @@ impl RegionController {
         if !watched.is_subset(&desired) {
             // This replica may be missing a newly created endpoint. Acting on stale state would drop queued
             // messages.
-            if self.cluster.linearize_promptly().await.is_err() {
+            if self.cluster.is_cut_off() || self.cluster.linearize_promptly().await.is_err() {
                 return Vec::new();
             }
             desired = with_endpoints();
@@ -412,7 +412,8 @@ impl RegionController {
     }
 
     async fn revoked_access(&self, now_ms: u64) -> Option<RegionCommand> {
-        if self.revoked_issuers(now_ms).is_empty() {
+        // A wait for an unreachable cluster leader would delay the region's failovers.
+        if self.revoked_issuers(now_ms).is_empty() || self.cluster.is_cut_off() {
             return None;
         }
         // This replica may be missing a member who has just joined.

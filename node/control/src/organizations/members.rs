@@ -35,7 +35,13 @@ impl MemberHandler {
 
     pub async fn perform(&self, caller: &Caller, op: MemberOp) -> Result<OpResponse, OpError> {
         // Make changes committed through other nodes visible (read-your-writes).
-        self.cluster.linearize().await.map_err(unavailable)?;
+        match &op {
+            MemberOp::ListMembers(_)
+            | MemberOp::ListRoles(_)
+            | MemberOp::ListInvitations(_)
+            | MemberOp::ListOwnInvitations(_) => self.cluster.catch_up().await,
+            _ => self.cluster.linearize().await.map_err(unavailable)?,
+        }
         Ok(match op {
             MemberOp::ListMembers(ops::ListMembers { organization_id }) => {
                 self.require_member(caller, organization_id)?;

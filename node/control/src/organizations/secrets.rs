@@ -26,7 +26,7 @@ const CONTROL_CHARS_ERROR: &str = "value has a line break or another control cha
 
 impl CatalogueHandler {
     pub(crate) async fn list_secrets(&self, caller: &Caller) -> Result<Vec<(Uuid, SecretRecord)>, OpError> {
-        self.linearize().await?;
+        self.cluster.catch_up().await;
         Ok(self.cluster.read(|state| {
             state.secrets_of(caller.organization_id).map(|(id, secret)| (*id, secret.clone())).collect()
         }))
@@ -38,6 +38,14 @@ impl CatalogueHandler {
         secret_id: Uuid,
     ) -> Result<(Uuid, SecretRecord), OpError> {
         self.linearize().await?;
+        self.local_secret(caller, secret_id)
+    }
+
+    pub(crate) fn local_secret(
+        &self,
+        caller: &Caller,
+        secret_id: Uuid,
+    ) -> Result<(Uuid, SecretRecord), OpError> {
         let own = |secret: &&SecretRecord| secret.organization_id == caller.organization_id;
         let found = self.cluster.read(|state| state.secrets.get(&secret_id).filter(own).cloned());
         let secret = found.ok_or_else(|| OpError::NotFound(format!("Secret {secret_id} not found")))?;

@@ -43,7 +43,9 @@ fn reads_without_quorum() {
     get(&format!("{usage}/days"), 0);
     assert_eq!(get(&usage, 1).json()["regionUsage"].as_array().map(Vec::len), Some(2));
     let stopped = [REGIONS[first], REGIONS[second]].join(",");
-    assert_eq!(get("/volumes", 1).headers["x-atoll-unreachable-regions"], stopped);
+    // The survivor now knows that it is cut off.
+    get("/snapshots", 0);
+    assert_eq!(get("/volumes", 0).headers["x-atoll-unreachable-regions"], stopped);
 }
 
 /// Returns the node indices of the cluster group's voters, in ascending order.
