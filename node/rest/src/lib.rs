@@ -163,6 +163,8 @@ pub struct Component {
     pub name: String,
     /// The reason, if the component is down.
     pub down: Option<String>,
+    /// A problem despite which the component is up.
+    pub warning: Option<String>,
 }
 
 /// Builds the router for [`serve`] or for in-process calls.

@@ -46,8 +46,8 @@ impl TestApi {
             let down = down.clone();
             Arc::new(move || Readiness {
                 components: vec![
-                    Component { name: "cluster".into(), down: None },
-                    Component { name: "runner".into(), down: down.lock().clone() },
+                    Component { name: "cluster".into(), down: None, warning: None },
+                    Component { name: "runner".into(), down: down.lock().clone(), warning: None },
                 ],
             })
         };

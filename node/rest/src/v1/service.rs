@@ -107,13 +107,13 @@ pub(crate) async fn ready(State(state): State<RestState>) -> Response {
 }
 
 fn health(readiness: Readiness) -> Health {
-    let indicator = |Component { name, down }: Component| {
+    let indicator = |Component { name, down, warning }: Component| {
         let status = if down.is_none() { "up" } else { "down" };
-        (name, HealthIndicator { status: status.to_owned(), message: down })
+        (name, HealthIndicator { status: status.to_owned(), message: down.or(warning) })
     };
     let details: BTreeMap<_, _> = readiness.components.into_iter().map(indicator).collect();
     let (info, error): (BTreeMap<_, _>, BTreeMap<_, _>) =
-        details.clone().into_iter().partition(|(_, indicator)| indicator.message.is_none());
+        details.clone().into_iter().partition(|(_, indicator)| indicator.status == "up");
     let status = if error.is_empty() { "ok" } else { "error" };
     Health { status: status.to_owned(), info, error, details }
 }
@@ -130,5 +130,15 @@ mod tests {
         assert_eq!(fingerprint(line).as_deref(), Some("SHA256:HQZGGe39GkBE6Ok0J+SJo/Mtt45Zkw1s52eMDVqcWdI"));
         assert_eq!(fingerprint("nonsense"), None);
         assert_eq!(fingerprint("ssh-ed25519 %%%"), None);
+    }
+
+    #[test]
+    fn a_warning_leaves_the_node_ready() {
+        let cluster = Component { name: "cluster".into(), down: None, warning: Some("cut off".into()) };
+
+        let health = health(Readiness { components: vec![cluster] });
+
+        assert!(health.error.is_empty());
+        assert_eq!(health.info["cluster"].message.as_deref(), Some("cut off"));
     }
 }

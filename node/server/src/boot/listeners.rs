@@ -388,14 +388,21 @@ fn readiness(
     region: RegionGroup,
     runner: RunnerHandle,
 ) -> ReadinessCheck {
-    let down = |name: &str, down: Option<String>| Component { name: name.to_owned(), down };
+    let down = |name: &str, down: Option<String>| Component { name: name.to_owned(), down, warning: None };
     Arc::new(move || {
         let no_leader = |leader: Option<NodeId>| leader.is_none().then(|| "no leader is known".to_owned());
         let starting = (!serving.load(Ordering::Acquire)).then(|| "starting or stopping".to_owned());
+        // A region works without the others, so a load balancer must keep its nodes.
+        let cluster_component = if cluster.read(|state| state.active_regions().count() > 1) {
+            let warning = no_leader(cluster.leader().filter(|_| !cluster.is_cut_off()));
+            Component { warning, ..down("cluster", None) }
+        } else {
+            down("cluster", no_leader(cluster.leader()))
+        };
         Readiness {
             components: vec![
                 down("node", starting),
-                down("cluster", no_leader(cluster.leader())),
+                cluster_component,
                 down("region", no_leader(region.leader())),
                 down("runtime", runner.status().unready_reason()),
             ],
