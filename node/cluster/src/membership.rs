@@ -1,6 +1,7 @@
 //! Cluster membership: bootstrap, joins, admission and liveness.
 
 pub mod admission;
+pub(crate) mod announcement;
 pub mod bootstrap;
 mod clock_monitor;
 pub mod heartbeat;

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use atoll_api::architecture::Architecture;
@@ -25,6 +26,7 @@ use atoll_consensus::state::region::{
     FencePromise, Issuer, NodeHealth, RegionCommand, RegionOutcome, SandboxRecord,
 };
 use atoll_consensus::{Consensus, Feature, GroupError};
+use atoll_mesh::link::Link;
 use atoll_mesh::stream::GroupName;
 use atoll_store::layers::LayerCache;
 use futures_util::future::BoxFuture;
@@ -32,6 +34,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use crate::context::NodeContext;
+use crate::membership::announcement;
 use crate::membership::peers::Peers;
 use crate::termination::terminate;
 use crate::ticker::ticker;
@@ -58,6 +61,8 @@ pub struct RegionController {
     pub(crate) node_down_after_ms: u64,
     /// Whether this node has never served requests.
     pub(crate) is_joining: bool,
+    is_announced: AtomicBool,
+    link: Arc<dyn Link>,
 }
 
 impl RegionController {
@@ -83,17 +88,24 @@ impl RegionController {
             is_vm_emulated: config.runtime.vm_insecure_emulation_for_tests,
             node_down_after_ms: config.timing.node_down_after_ms,
             is_joining,
+            is_announced: AtomicBool::new(false),
+            link: node.link.clone(),
         }
     }
 
     /// Registers this node's addresses with the cluster and its capacity with the region. The node must not
-    /// serve requests until this returns.
+    /// serve requests until this returns, and must then call [`RegionController::announce`].
     pub fn register<'a>(&'a self, cancel: &'a CancellationToken) -> BoxFuture<'a, anyhow::Result<()>> {
         Box::pin(async move {
             let registration = async {
                 self.wait_for_region().await;
                 if !self.is_joining {
-                    self.announce().await;
+                    tokio::select! {
+                        () = self.announce() => {}
+                        () = announcement::deadline(&self.cluster, &*self.link, &self.home) => {
+                            warn!("the cluster's leader does not respond; starting with the last known cluster state");
+                        }
+                    }
                 }
                 // The runner may still hold the extended lease from the previous node process, so the new
                 // registration must preserve it.
@@ -125,9 +137,12 @@ impl RegionController {
     }
 
     /// Publishes this node's addresses and version. This makes a joining node eligible to vote, so such a node
-    /// announces itself only after its startup has succeeded.
+    /// announces itself only after its startup has succeeded. Does nothing after its first success.
     pub fn announce(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
+            if self.is_announced.load(Ordering::Relaxed) {
+                return;
+            }
             let update = ClusterCommand::UpdateNode {
                 node_id: self.me,
                 addresses: self.addresses.clone(),
@@ -136,6 +151,7 @@ impl RegionController {
             };
             retry_until_decided("announce this node's addresses", || self.cluster.propose(update.clone()))
                 .await;
+            self.is_announced.store(true, Ordering::Relaxed);
         })
     }
 
