@@ -43,6 +43,7 @@ mod disk;
 mod egress;
 mod list;
 mod outbox;
+mod reads;
 mod sandbox;
 mod services;
 mod settings;

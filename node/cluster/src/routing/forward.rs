@@ -1,5 +1,5 @@
 //! Forwards operations to other regions. Any node of a region can execute them, so the first reachable node
-//! is used.
+//! is used. A read also goes to the next node if the first one fails or is slow.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,12 +20,16 @@ use tokio::io::AsyncWriteExt;
 use tracing::{Instrument, info_span, warn};
 
 use crate::context::NodeContext;
+use crate::routing::hedge::first_final;
 
 /// Maximum size of an operation or response. Fits a page of 200 sandboxes with all their labels.
 pub const MAX_FORWARD_BYTES: usize = 16 * 1024 * 1024;
 /// Maximum size of a backup response, which contains a region's entire state.
 const MAX_BACKUP_BYTES: usize = 2 << 30;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a read waits for one node before it also asks the next.
+const HEDGE_DELAY: Duration = Duration::from_secs(1);
+const NODES_PER_READ_MAX: usize = 5;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ForwardRequest {
@@ -59,7 +63,11 @@ impl Forwarder {
             let call = async {
                 let header =
                     StreamHeader::Forward { request_id: request_id.clone(), trace: traces::current() };
-                self.call_region(region, header, &request, Duration::from_millis(OP_TIMEOUT_MS)).await
+                let timeout = Duration::from_millis(OP_TIMEOUT_MS);
+                if request.op.is_repeatable() {
+                    return Ok(self.read_region(region, header, &request, timeout, is_final).await);
+                }
+                self.call_region(region, header, &request, timeout).await
             };
             let response: Option<ForwardResponse> = call
                 .instrument(span)
@@ -120,6 +128,23 @@ impl Forwarder {
         Ok(None)
     }
 
+    /// Sends a request without side effects to one node of the region after another, until a response `is_final`.
+    /// Otherwise returns the first response, or `None` if no node responds.
+    pub async fn read_region<Q: Serialize + Sync, A: serde::de::DeserializeOwned>(
+        &self,
+        region: &RegionName,
+        header: StreamHeader,
+        request: &Q,
+        timeout: Duration,
+        is_final: fn(&A) -> bool,
+    ) -> Option<A> {
+        let mut requests = Vec::new();
+        for node_id in self.nodes_of(region).into_iter().take(NODES_PER_READ_MAX) {
+            requests.push(self.ask::<Q, A>(node_id, header.clone(), request, timeout));
+        }
+        first_final(requests, HEDGE_DELAY, is_final).await
+    }
+
     /// Sends a request to one node. Returns `None` if the node cannot be reached, or does not respond in time.
     pub(super) async fn ask<Q: Serialize + Sync, A: serde::de::DeserializeOwned>(
         &self,
@@ -142,6 +167,11 @@ impl Forwarder {
                 .collect()
         })
     }
+}
+
+/// A node that is starting, stopping or partitioned is unavailable, while others may not be.
+fn is_final(response: &ForwardResponse) -> bool {
+    !matches!(response, Err(OpError::Unavailable { .. }))
 }
 
 async fn round_trip<Q: Serialize, A: serde::de::DeserializeOwned>(

@@ -27,6 +27,28 @@ pub(crate) async fn first_success<T, E>(
     }
 }
 
+/// Like [`first_success`], for requests that return `None` without a response. Returns the first response that
+/// `is_final`, or else the first other response.
+pub(crate) async fn first_final<T>(
+    requests: Vec<impl Future<Output = Option<T>>>,
+    delay: Duration,
+    is_final: fn(&T) -> bool,
+) -> Option<T> {
+    let mut checked = Vec::new();
+    for request in requests {
+        checked.push(async move {
+            match request.await {
+                Some(response) if is_final(&response) => Ok(response),
+                other => Err(other),
+            }
+        });
+    }
+    match first_success(checked, delay).await {
+        Ok(response) => Some(response),
+        Err(others) => others.into_iter().flatten().next(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::future::pending;
@@ -56,5 +78,20 @@ mod tests {
         assert_eq!(ask(&[Some(Err(1)), Some(Ok(2)), Some(Ok(3))], never).await, Ok(2));
         assert_eq!(ask(&[Some(Err(1)), Some(Err(2))], never).await, Err(vec![1, 2]));
         assert_eq!(ask(&[], never).await, Err(vec![]));
+    }
+
+    #[tokio::test]
+    async fn a_response_that_is_not_final_is_the_last_resort() {
+        for (responses, expected) in [
+            ([None, Some(503), Some(200)], Some(200)),
+            ([None, Some(503), None], Some(503)),
+            ([None; 3], None),
+        ] {
+            let requests = Vec::from(responses.map(std::future::ready));
+
+            let response = first_final(requests, Duration::from_secs(1), |status: &u16| *status != 503).await;
+
+            assert_eq!(response, expected);
+        }
     }
 }

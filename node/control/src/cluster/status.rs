@@ -104,8 +104,14 @@ impl ClusterHandler {
 
     /// Fetches another region's status. Returns `None` if no node responds in time.
     pub(crate) async fn remote_status(&self, region: &RegionName) -> Option<RegionStatus> {
-        let request = self.forwarder.call_region(region, StreamHeader::Status, &(), STATUS_TIMEOUT);
-        tokio::time::timeout(STATUS_TIMEOUT, request).await.ok()?.ok()?
+        let request = self.forwarder.read_region(
+            region,
+            StreamHeader::Status,
+            &(),
+            STATUS_TIMEOUT,
+            |_: &RegionStatus| true,
+        );
+        tokio::time::timeout(STATUS_TIMEOUT, request).await.ok()?
     }
 
     /// The status of this node's region, from the local replica.
