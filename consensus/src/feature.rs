@@ -184,6 +184,8 @@ pub enum Feature {
     NamedForks,
     /// Raft messages that keep a leader in place while a disk is slow.
     Keepalives,
+    /// Probes of the links between regions.
+    RegionProbes,
     /// Creates that name their node.
     RequestedNodes,
     /// Measurements of clocks and links between nodes.
@@ -222,6 +224,7 @@ impl Feature {
             Self::Cordons | Self::RestorePoints => 7,
             Self::KeyRotation | Self::ApiKeys | Self::ReplicaBucket | Self::Volumes | Self::Traces => 8,
             Self::Secrets => 9,
+            Self::RegionProbes => 22,
             Self::ConcurrentSshTokens | Self::PlacementLookups => 21,
             Self::Organizations | Self::SandboxTokens | Self::OutboundProxies => 10,
             Self::Members => 11,

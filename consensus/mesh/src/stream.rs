@@ -106,6 +106,8 @@ pub enum StreamHeader {
     Replication,
     /// Asks whether the receiver serves the cluster's domain. Sent only while the cluster has one.
     Domain,
+    /// Checks the link to the receiver's region. Sent only to nodes that support it.
+    RegionProbe,
     /// Measures the link to the receiver, or requests its diagnostics. Sent only to nodes that support it.
     Diagnostics,
     /// Locks or unlocks a node of the receiver's region for its removal. Sent only to nodes that support it.
@@ -118,6 +120,7 @@ impl StreamHeader {
             StreamHeader::Raft { .. }
             | StreamHeader::Propose { .. }
             | StreamHeader::Domain
+            | StreamHeader::RegionProbe
             | StreamHeader::Heartbeat
             | StreamHeader::RelayedHeartbeat => StreamClass::Raft,
             StreamHeader::RaftSnapshot { .. }

@@ -11,4 +11,5 @@ pub mod key_uses;
 pub mod local;
 pub mod logins;
 mod placement_status;
+pub mod region_links;
 pub mod tunnel;

@@ -16,6 +16,7 @@ use atoll_cluster::owner::restore_point_trigger::RestorePointTrigger;
 use atoll_cluster::owner::trace_context::serve_trace_context;
 use atoll_cluster::routing::directory::MeshDirectory;
 use atoll_cluster::routing::local::LocalSandboxes;
+use atoll_cluster::routing::region_links::RegionLinks;
 use atoll_cluster::routing::tunnel::{TunnelExecutor, serve_tunnel};
 use atoll_common::traces;
 use atoll_consensus::{Consensus, RegionGroup};
@@ -59,6 +60,7 @@ pub struct Services {
     pub restore_point_trigger: Arc<RestorePointTrigger>,
     pub events: EventServer,
     pub domain: Arc<Prober>,
+    pub region_links: Arc<RegionLinks>,
 }
 
 #[async_trait]
@@ -122,6 +124,7 @@ impl Streams {
             StreamHeader::Diagnostics => serve_diagnostics(&self.services()?.control, stream).await,
             StreamHeader::RestorePoint => self.services()?.restore_point_trigger.serve(stream).await,
             StreamHeader::Domain => self.services()?.domain.serve(stream).await,
+            StreamHeader::RegionProbe => self.services()?.region_links.serve(stream).await,
             StreamHeader::Drain => serve_drain(&self.moves, stream).await,
             StreamHeader::Events => self.services()?.events.serve(stream).await,
             StreamHeader::Cause => {

@@ -8,7 +8,6 @@ use atoll_api::access::Caller;
 use atoll_api::ids::{NodeId, RegionName, RequestId};
 use atoll_api::trace::SPANS;
 use atoll_common::traces;
-use atoll_consensus::group::ClusterGroup;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamError, StreamHeader, read_message, write_message};
@@ -21,6 +20,7 @@ use tracing::{Instrument, info_span, warn};
 
 use crate::context::NodeContext;
 use crate::routing::hedge::first_final;
+use crate::routing::region_links::RegionLinks;
 
 /// Maximum size of an operation or response. Fits a page of 200 sandboxes with all their labels.
 pub const MAX_FORWARD_BYTES: usize = 16 * 1024 * 1024;
@@ -41,13 +41,13 @@ pub struct ForwardRequest {
 pub type ForwardResponse = Result<OpResponse, OpError>;
 
 pub struct Forwarder {
-    pub(crate) cluster: ClusterGroup,
+    pub region_links: Arc<RegionLinks>,
     pub(crate) link: Arc<dyn Link>,
 }
 
 impl Forwarder {
     pub fn new(node: &NodeContext) -> Forwarder {
-        Forwarder { cluster: node.cluster.clone(), link: node.link.clone() }
+        Forwarder { region_links: Arc::new(RegionLinks::new(node)), link: node.link.clone() }
     }
 
     pub fn forward<'a>(
@@ -158,14 +158,7 @@ impl Forwarder {
     }
 
     pub(super) fn nodes_of(&self, region: &RegionName) -> Vec<NodeId> {
-        self.cluster.read(|state| {
-            state
-                .nodes
-                .iter()
-                .filter(|(_, node)| node.region == *region)
-                .map(|(node_id, _)| *node_id)
-                .collect()
-        })
+        self.region_links.nodes_of(region)
     }
 }
 

@@ -33,6 +33,7 @@ use atoll_cluster::routing::forward::Forwarder;
 use atoll_cluster::routing::key_uses::KeyUses;
 use atoll_cluster::routing::local::LocalSandboxes;
 use atoll_cluster::routing::logins::Logins;
+use atoll_cluster::routing::region_links::RegionLinks;
 use atoll_common::config::{Config, RuntimeKind};
 use atoll_consensus::state::cluster::ClusterState;
 use atoll_consensus::{ClusterGroup, Feature};
@@ -70,6 +71,7 @@ pub(super) struct Control {
     pub(super) directory: Arc<MeshDirectory>,
     pub(super) dial: Arc<Dialer>,
     pub(super) domain_prober: Arc<Prober>,
+    pub(super) region_links: Arc<RegionLinks>,
     pub(super) build_logs: BuildLogs,
     pub(super) contexts: Contexts,
     pub(super) replicator: Replicator,
@@ -121,6 +123,7 @@ impl Control {
                 error!(%error, "the Raft log continues without a journal");
             }
         });
+        control.region_links.set_serving(true);
         Ok((control, controller))
     }
 
@@ -131,6 +134,8 @@ impl Control {
         let node = replicas.context(config);
         let Sandboxes { runner, store, builds, blob_access, activity, .. } = sandboxes;
         let forwarder = Arc::new(Forwarder::new(&node));
+        let region_links = forwarder.region_links.clone();
+        process.tasks.spawn(process.cancel.clone().run_until_cancelled_owned(region_links.clone().run()));
         let local = LocalSandboxes { runner: runner.clone(), activity: activity.clone() };
         let key_uses = Arc::new(KeyUses::open(process.layout.key_uses_file()));
         let logins = config.login.as_ref().map(|login| Logins::new(login, cluster.clone())).transpose()?;
@@ -188,6 +193,7 @@ impl Control {
             control: plane.clone(),
             directory: directory.clone(),
             domain: domain_prober.clone(),
+            region_links: region_links.clone(),
             sandboxes: local,
             claims,
             restore_point_trigger,
@@ -207,6 +213,7 @@ impl Control {
             directory,
             dial,
             domain_prober,
+            region_links,
             build_logs,
             contexts,
             replicator,
@@ -225,6 +232,7 @@ impl Control {
 
     /// Notifies the region of the shutdown while this node can still receive the response.
     pub(super) async fn leave(&self) {
+        self.region_links.set_serving(false);
         self.leaving.cancel();
         let lease_task = self.lease_task.lock().take();
         if let Some(lease_task) = lease_task {
