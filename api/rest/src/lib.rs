@@ -70,9 +70,9 @@ pub use sandbox::{
 };
 pub use secret::{CreateSecret, ListSecretsResponse, Secret, UpdateSecret};
 pub use service::{
-    Allocation, Announcement, Cluster, ClusterGroup, ClusterNode, ClusterWarning, CreateJoinToken,
-    DaytonaConfiguration, DefaultIsolation, DrainNode, DrainStep, Health, HealthIndicator, HostResources,
-    JoinToken, MovedSandbox, NodeLoad, OidcConfig, RegionLatency, Severity,
+    Allocation, Announcement, BrokenLink, Cluster, ClusterGroup, ClusterNode, ClusterWarning,
+    CreateJoinToken, DaytonaConfiguration, DefaultIsolation, DrainNode, DrainStep, Health, HealthIndicator,
+    HostResources, JoinToken, MovedSandbox, NodeLoad, OidcConfig, RegionLatency, Severity,
 };
 pub use termination::SandboxTermination;
 pub use usage::{AggregatedUsage, SandboxUsage, UsagePeriod};

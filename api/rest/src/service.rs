@@ -99,6 +99,9 @@ pub struct Cluster {
     /// Round-trip times within and between regions. Pairs without an open connection are omitted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub latencies: Vec<RegionLatency>,
+    /// The links between regions that are down, as seen from each region that responds.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub broken_links: Vec<BrokenLink>,
     /// The problems of nodes, regions and Raft groups, critical ones first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<ClusterWarning>,
@@ -126,6 +129,13 @@ pub struct ClusterWarning {
 pub enum Severity {
     Critical,
     Warning,
+}
+
+/// A link on which a node of one region reaches no node of another region.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct BrokenLink {
+    pub from: String,
+    pub to: String,
 }
 
 /// The lowest round-trip time from one node of a region to the nodes of the same or another region.

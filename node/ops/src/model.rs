@@ -380,6 +380,8 @@ pub struct ClusterView {
     #[serde(default)]
     pub latencies: Vec<atoll_api_rest::RegionLatency>,
     #[serde(default)]
+    pub broken_links: Vec<atoll_api_rest::BrokenLink>,
+    #[serde(default)]
     pub default_isolation: Isolation,
 }
 

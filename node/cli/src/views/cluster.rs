@@ -1,5 +1,7 @@
 //! Views of nodes, Raft groups and cluster-wide settings.
 
+use std::collections::BTreeMap;
+
 use atoll_api::ids::NodeId;
 use atoll_api::isolation::Isolation;
 use atoll_api_rest::{Cluster, ReplicationStatus, UpdateOrganizationRegionQuota};
@@ -22,6 +24,34 @@ pub fn status(description: &str, cluster: &Cluster, replication: Option<&Replica
     nodes(cluster);
     print_line("");
     groups(cluster);
+    links(cluster);
+}
+
+fn links(cluster: &Cluster) {
+    let round_trips = link_round_trips(cluster);
+    if round_trips.is_empty() {
+        return;
+    }
+    let rows = round_trips.into_iter().map(|(name, micros)| {
+        let state = Cell::state(if micros.is_some() { "healthy" } else { "down" });
+        [
+            Cell::new(name),
+            state,
+            Cell::optional(micros.map(|micros| format!("{:.1} ms", micros as f64 / 1000.0))),
+        ]
+    });
+    print_line("");
+    Table::new(["LINK", "STATE", "ROUND TRIP"], rows).print();
+}
+
+/// Returns the round trip of each link between two regions in microseconds, or `None` if the link is down.
+fn link_round_trips(cluster: &Cluster) -> BTreeMap<String, Option<u64>> {
+    let name = |from: &str, to: &str| format!("{} - {}", from.min(to), from.max(to));
+    let measured = cluster.latencies.iter().filter(|link| link.from != link.to);
+    let mut links: BTreeMap<String, Option<u64>> =
+        measured.map(|link| (name(&link.from, &link.to), Some(link.round_trip_micros))).collect();
+    links.extend(cluster.broken_links.iter().map(|link| (name(&link.from, &link.to), None)));
+    links
 }
 
 fn replication_health(status: &ReplicationStatus) -> Cell {
@@ -107,4 +137,23 @@ pub fn quota(quota: &UpdateOrganizationRegionQuota) {
         row("Disk", " GiB", [quota.total_disk_quota, quota.max_disk_per_sandbox]),
     ];
     Table::new(["RESOURCE", "PER REGION", "PER SANDBOX"], rows).print();
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_link_is_listed_once_and_is_down_if_either_end_says_so() {
+        let latencies = [("eu", "eu"), ("eu", "us"), ("us", "eu"), ("ap", "us")]
+            .map(|(from, to)| json!({ "from": from, "to": to, "roundTripMicros": 83 }));
+        let cluster = json!({ "clusterId": "00000000-0000-0000-0000-000000000000", "nodes": [], "groups": [],
+            "version": 1, "held": false, "latencies": latencies, "brokenLinks": [{ "from": "us", "to": "ap" }] });
+
+        let links = link_round_trips(&serde_json::from_value(cluster).unwrap());
+
+        assert_eq!(links, BTreeMap::from([("ap - us".to_owned(), None), ("eu - us".to_owned(), Some(83))]));
+    }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use atoll_api::ids::{NodeId, RegionName, WarmPoolId};
 use atoll_api::isolation::Isolation;
-use atoll_api_rest::{Allocation, NodeLoad, RegionLatency};
+use atoll_api_rest::{Allocation, BrokenLink, NodeLoad, RegionLatency};
 use atoll_consensus::state::region::{NodeHealth, NodeUsage, RegionNode};
 use atoll_mesh::stream::StreamHeader;
 use atoll_ops::*;
@@ -35,6 +35,8 @@ pub struct RegionStatus {
     pub loads: BTreeMap<NodeId, NodeLoad>,
     #[serde(default)]
     pub latencies: Vec<RegionLatency>,
+    #[serde(default)]
+    pub broken_links: Vec<BrokenLink>,
     /// Releases before 0.4.0 omit this, and include volumes in `sandboxes`.
     #[serde(default)]
     pub volumes: BTreeMap<NodeId, u32>,
@@ -66,10 +68,12 @@ impl ClusterHandler {
                 vm_nodes,
                 loads,
                 latencies,
+                broken_links,
                 volumes,
             } = status;
             all.volumes.extend(volumes);
             all.latencies.extend(latencies);
+            all.broken_links.extend(broken_links);
             all.loads.extend(loads);
             all.isolation.extend(isolation);
             all.vm_nodes.extend(vm_nodes);
@@ -88,7 +92,7 @@ impl ClusterHandler {
             load: all.loads.remove(&node_id),
         });
         let nodes = nodes.collect();
-        let RegionStatus { groups, latencies, .. } = all;
+        let RegionStatus { groups, latencies, broken_links, .. } = all;
         let default_isolation = self.cluster.read(|state| state.default_isolation);
         Ok(ClusterView {
             cluster_id,
@@ -98,6 +102,7 @@ impl ClusterHandler {
             is_held,
             ca_awaits,
             latencies,
+            broken_links,
             default_isolation,
         })
     }
@@ -146,8 +151,14 @@ impl ClusterHandler {
             vm_nodes,
             loads: self.loads(),
             latencies: self.latencies(),
+            broken_links: self.broken_links(),
             volumes,
         }
+    }
+
+    fn broken_links(&self) -> Vec<BrokenLink> {
+        let regions = self.forwarder.region_links.unreachable().into_iter();
+        regions.map(|to| BrokenLink { from: self.home.to_string(), to: to.to_string() }).collect()
     }
 
     /// Uses QUIC's estimates, so it sends no probes. The lowest estimate is the least affected by queueing.

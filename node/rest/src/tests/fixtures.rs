@@ -226,6 +226,7 @@ pub fn cluster_view() -> ClusterView {
         is_held: false,
         ca_awaits: vec![NodeId(5)],
         latencies: Vec::new(),
+        broken_links: Vec::new(),
         default_isolation: Default::default(),
     }
 }

@@ -15,17 +15,19 @@ import { faultTolerance, getRegions } from './health'
 const LISTED_OBJECTS_MAX = 20
 
 export function Latencies({ cluster }: { cluster: Cluster }): ReactNode {
-  const { latencies } = cluster
-  if (!latencies?.length) return null
+  const { latencies = [], brokenLinks = [] } = cluster
+  if (!latencies.length && !brokenLinks.length) return null
   const regions = getRegions(cluster).map(({ name }) => name)
   const findLatency = (from: string, to: string) => latencies.find((latency) => latency.from === from && latency.to === to)
-  const formatLatency = (from: string, to: string): string => {
+  const isBroken = (from: string, to: string) => brokenLinks.some((link) => link.from === from && link.to === to)
+  const renderLink = (from: string, to: string): ReactNode => {
+    if (isBroken(from, to) || isBroken(to, from)) return <Text c="red">Down</Text>
     const latency = findLatency(from, to) ?? findLatency(to, from)
     return latency ? `${(latency.roundTripMicros / 1000).toFixed(1)} ms` : '–'
   }
   const columns: Column<string>[] = [
     { name: 'From', render: (from) => from },
-    ...regions.map((to) => ({ name: `To ${to}`, render: (from: string) => formatLatency(from, to) })),
+    ...regions.map((to) => ({ name: `To ${to}`, render: (from: string) => renderLink(from, to) })),
   ]
   return (
     <Stack gap="xs">

@@ -44,6 +44,7 @@ pub(crate) async fn status(
         ca_awaits,
         default_isolation: view.default_isolation,
         latencies: view.latencies,
+        broken_links: view.broken_links,
         warnings: Vec::new(),
     };
     Ok(Json(Cluster { warnings: warnings::for_cluster(&cluster), ..cluster }))

@@ -24,6 +24,7 @@ pub(super) fn for_cluster(cluster: &Cluster) -> Vec<ClusterWarning> {
     let regions: BTreeSet<&str> = cluster.nodes.iter().map(|node| node.region.as_str()).collect();
     warnings.extend(regions.iter().filter_map(|region| for_region(cluster, region)));
     warnings.extend(regions.iter().filter_map(|region| for_isolation(cluster, region)));
+    warnings.extend(for_links(cluster));
     warnings.extend(cluster.nodes.iter().filter_map(for_node));
     warnings.sort_by_key(|warning| warning.severity);
     warnings
@@ -89,6 +90,15 @@ fn for_isolation(cluster: &Cluster, region: &str) -> Option<ClusterWarning> {
     } else {
         warning(&format!("Some nodes in region {region} lack {}", level.title()), &advice, "/docs/gvisor")
     })
+}
+
+/// Warns once about each broken link, although both of its ends may report it.
+fn for_links(cluster: &Cluster) -> Vec<ClusterWarning> {
+    let ends = cluster.broken_links.iter().map(|link| (link.from.as_str(), link.to.as_str()));
+    let pairs: BTreeSet<(&str, &str)> = ends.map(|(from, to)| (from.min(to), from.max(to))).collect();
+    let advice = "Check that their nodes are running and can reach each other's mesh port (UDP).";
+    let titles = pairs.into_iter().map(|(one, other)| format!("The link between {one} and {other} is down"));
+    titles.map(|title| critical(&title, advice, "/docs/troubleshooting")).collect()
 }
 
 fn for_node(node: &ClusterNode) -> Option<ClusterWarning> {
@@ -158,6 +168,17 @@ mod tests {
 
     fn titles(health: &[&str]) -> Vec<String> {
         for_cluster(&cluster(health)).into_iter().map(|warning| warning.title).collect()
+    }
+
+    #[test]
+    fn a_broken_link_is_named_once() {
+        let links = json!([{ "from": "us", "to": "ap" }, { "from": "ap", "to": "us" }]);
+        let status =
+            Cluster { broken_links: serde_json::from_value(links).unwrap(), ..cluster(&["ready"; 3]) };
+
+        let titles: Vec<String> = for_cluster(&status).into_iter().map(|warning| warning.title).collect();
+
+        assert_eq!(titles, ["The link between ap and us is down"]);
     }
 
     #[test]
