@@ -35,6 +35,7 @@ fn zone() -> Zone {
         region: region.parse().unwrap(),
         addresses: vec![ip(last)],
         is_cordoned: false,
+        unreachable_regions: BTreeSet::new(),
         serves_ssh: true,
     };
     Zone {
@@ -118,6 +119,19 @@ fn the_ssh_name_leaves_out_nodes_with_another_port() {
     zone.nodes[0].serves_ssh = false;
 
     assert_eq!(nodes(&zone, "ssh.box.example"), Ok(vec![2, 3]));
+}
+
+#[test]
+fn previews_avoid_nodes_that_cannot_reach_their_region() {
+    let mut zone = zone();
+    let us = zone.nodes.remove(2).region;
+
+    zone.nodes[0].unreachable_regions.insert(us.clone());
+    assert_eq!(nodes(&zone, &preview(1)), Ok(vec![2]));
+
+    zone.nodes[1].unreachable_regions.insert(us);
+    assert_eq!(nodes(&zone, &preview(1)), Err(ResponseCode::ServFail));
+    assert_eq!(nodes(&zone, &preview(0)), Ok(vec![1, 2]));
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! The records of the cluster's domain, as a pure function of one node's view of the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use atoll_api::cluster_domain::{DnsChallenge, DomainName, PREVIEW_LABEL, REGION_LABEL, SSH_LABEL};
@@ -42,6 +42,8 @@ pub struct HealthyNode {
     pub region: RegionName,
     pub addresses: Vec<IpAddr>,
     pub is_cordoned: bool,
+    /// The regions to which the node cannot forward requests.
+    pub unreachable_regions: BTreeSet<RegionName>,
     /// Whether the node serves SSH on the port that SSH commands name.
     pub serves_ssh: bool,
 }
@@ -165,6 +167,7 @@ impl Zone {
             Target::Ssh => nodes.retain(|node| node.serves_ssh),
             Target::Region(name) => region = Some(name),
         }
+        nodes.retain(|node| region.is_none_or(|region| !node.unreachable_regions.contains(region)));
         let is_remote = |node: &HealthyNode| region.is_some_and(|region| node.region != *region);
         // The nodes on this side of a partition could not forward requests to the region.
         if !self.has_quorum && nodes.iter().copied().all(is_remote) {

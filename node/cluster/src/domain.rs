@@ -9,13 +9,13 @@ pub mod name_servers;
 mod tests;
 pub mod zone;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::cluster_domain::DnsChallenge;
-use atoll_api::ids::NodeId;
+use atoll_api::ids::{NodeId, RegionName};
 use atoll_consensus::rpc::{RpcClient, serve_requests};
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
@@ -39,6 +39,9 @@ pub struct NodeReport {
     pub dns_fault: Option<String>,
     /// The challenges in the zone that the node serves.
     pub challenges: Vec<DnsChallenge>,
+    /// The regions to which the node cannot forward requests. Older releases omit this.
+    #[serde(default)]
+    pub unreachable_regions: BTreeSet<RegionName>,
 }
 
 /// The reports of the nodes that responded and have started to serve the domain.

@@ -13,6 +13,7 @@ use atoll_api::ids::NodeId;
 use atoll_cluster::domain::addresses::{PublicAddress, public_address};
 use atoll_cluster::domain::zone::zone;
 use atoll_cluster::domain::{NodeReport, Prober};
+use atoll_cluster::routing::region_links::RegionLinks;
 use atoll_consensus::state::cluster::ClusterState;
 use atoll_consensus::{ClusterGroup, RegionGroup};
 use atoll_dns::DnsServer;
@@ -37,6 +38,7 @@ pub struct DomainController {
     pub cluster: ClusterGroup,
     pub region: RegionGroup,
     pub prober: Arc<Prober>,
+    pub region_links: Arc<RegionLinks>,
     pub edge: EdgeDomain,
     pub ports: LowPorts,
     /// The address of `listen.https`.
@@ -152,6 +154,7 @@ impl DomainController {
         let fault =
             https.err().or_else(|| (!has_leader).then(|| "it cannot reach its region's leader".to_owned()));
         self.update_report(&mut serving.report, |report| {
+            report.unreachable_regions = self.region_links.unreachable();
             (report.addresses, report.fault) = (addresses, fault)
         });
 

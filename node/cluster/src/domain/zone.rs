@@ -20,6 +20,7 @@ pub fn zone(state: &ClusterState, reports: &Reports, has_quorum: bool) -> Option
             region: node.region.clone(),
             addresses: report.addresses.clone(),
             is_cordoned: node.cordoned,
+            unreachable_regions: report.unreachable_regions.clone(),
             serves_ssh: ssh_port(node) == Some(domain.settings.ssh_port),
         })
     });

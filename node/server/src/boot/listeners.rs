@@ -176,6 +176,7 @@ impl Listeners {
             cluster: replicas.cluster.clone(),
             region: replicas.region.clone(),
             prober: control.domain_prober.clone(),
+            region_links: control.region_links.clone(),
             edge: edge.domain(),
             ports: LowPorts::new(config),
             https: config.listen.https,
