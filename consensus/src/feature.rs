@@ -184,7 +184,7 @@ pub enum Feature {
     NamedForks,
     /// Raft messages that keep a leader in place while a disk is slow.
     Keepalives,
-    /// Probes of the links between regions.
+    /// Probes of the links between regions, and access lists for replicas that lag behind.
     RegionProbes,
     /// Creates that name their node.
     RequestedNodes,

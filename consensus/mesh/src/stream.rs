@@ -108,6 +108,8 @@ pub enum StreamHeader {
     Domain,
     /// Checks the link to the receiver's region. Sent only to nodes that support it.
     RegionProbe,
+    /// Requests the keys and memberships that the receiver considers valid. Sent only to nodes that support it.
+    AccessList,
     /// Measures the link to the receiver, or requests its diagnostics. Sent only to nodes that support it.
     Diagnostics,
     /// Locks or unlocks a node of the receiver's region for its removal. Sent only to nodes that support it.
@@ -139,6 +141,7 @@ impl StreamHeader {
             | StreamHeader::Events
             | StreamHeader::LastUses
             | StreamHeader::KeyUses
+            | StreamHeader::AccessList
             | StreamHeader::Replication
             | StreamHeader::Removal
             | StreamHeader::Diagnostics

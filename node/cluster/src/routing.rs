@@ -12,4 +12,5 @@ pub mod local;
 pub mod logins;
 mod placement_status;
 pub mod region_links;
+pub mod revocations;
 pub mod tunnel;

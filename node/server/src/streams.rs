@@ -125,6 +125,7 @@ impl Streams {
             StreamHeader::RestorePoint => self.services()?.restore_point_trigger.serve(stream).await,
             StreamHeader::Domain => self.services()?.domain.serve(stream).await,
             StreamHeader::RegionProbe => self.services()?.region_links.serve(stream).await,
+            StreamHeader::AccessList => self.services()?.region_links.revocations.serve(stream).await,
             StreamHeader::Drain => serve_drain(&self.moves, stream).await,
             StreamHeader::Events => self.services()?.events.serve(stream).await,
             StreamHeader::Cause => {

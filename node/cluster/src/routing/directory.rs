@@ -28,6 +28,7 @@ use crate::routing::hedge::first_success;
 use crate::routing::key_uses::KeyUses;
 use crate::routing::logins::Logins;
 use crate::routing::placement_status::PlacementStatus;
+use crate::routing::revocations::Revocations;
 
 /// How long lookups from another region are cached. Stale placements are safe, because the owner checks the
 /// generation.
@@ -134,22 +135,29 @@ impl Directory for MeshDirectory {
             self.cluster.linearize().await.map_err(unreachable)?;
             caller = lookup();
         }
+        let caller = caller.and_then(|caller| self.revocations().restrict(caller, Some(key.hash())));
         let caller = caller.ok_or(DirectoryError::NotFound)?;
         self.key_uses.record(key.hash());
         Ok(caller)
     }
 
     async fn login(&self, login: &Login) -> Result<Caller, DirectoryError> {
-        match &self.logins {
-            Some(logins) => logins.caller(login).await,
-            None => Err(no_identity_provider()),
+        let caller = self.logins.as_ref().ok_or_else(no_identity_provider)?.caller(login).await?;
+        // A user without an organization has no access to lose.
+        if caller.organization_id.0.is_nil() {
+            return Ok(caller);
         }
+        let caller = self.revocations().restrict(caller, None);
+        caller.ok_or_else(|| {
+            DirectoryError::Forbidden("you are no longer a member of this organization".into())
+        })
     }
 
     async fn issuer_may(&self, issuer: Issuer, permission: Permission) -> bool {
         let is_allowed = || self.cluster.read(|state| state.issuer_may(issuer, permission, now_ms()));
         // The key or the role may have just been created through another node.
-        is_allowed() || self.cluster.linearize().await.is_ok() && is_allowed()
+        (is_allowed() || self.cluster.linearize().await.is_ok() && is_allowed())
+            && self.revocations().allows(issuer, permission)
     }
 
     fn key_issuers(&self, organization_id: OrganizationId) -> Vec<Issuer> {
@@ -197,6 +205,10 @@ impl MeshDirectory {
             logins,
             key_uses,
         }
+    }
+
+    fn revocations(&self) -> &Revocations {
+        &self.forwarder.region_links.revocations
     }
 
     /// Returns the status of a sandbox of this node's region, without waiting.

@@ -19,6 +19,7 @@ use tracing::{info, warn};
 
 use crate::context::NodeContext;
 use crate::routing::hedge::first_final;
+use crate::routing::revocations::Revocations;
 use crate::ticker::ticker;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,6 +34,8 @@ const DOWN_AFTER: Duration = Duration::from_secs(3);
 struct ProbeResponse {
     node_id: NodeId,
     is_serving: bool,
+    /// The last index of the `cluster` log that the node has applied.
+    applied: u64,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -56,6 +59,7 @@ impl LinkState {
 }
 
 pub struct RegionLinks {
+    pub revocations: Revocations,
     me: NodeId,
     home: RegionName,
     cluster: ClusterGroup,
@@ -68,6 +72,7 @@ pub struct RegionLinks {
 impl RegionLinks {
     pub(super) fn new(node: &NodeContext) -> RegionLinks {
         RegionLinks {
+            revocations: Revocations::new(node),
             me: node.me,
             home: node.home.clone(),
             cluster: node.cluster.clone(),
@@ -123,7 +128,7 @@ impl RegionLinks {
 
     fn response(&self) -> ProbeResponse {
         let is_serving = self.is_serving.load(Ordering::Relaxed) && !self.region.is_cut_off();
-        ProbeResponse { node_id: self.me, is_serving }
+        ProbeResponse { node_id: self.me, is_serving, applied: self.revocations.applied() }
     }
 
     fn probed_regions(&self) -> Vec<RegionName> {
@@ -153,6 +158,9 @@ impl RegionLinks {
             _ => {}
         }
         self.states.lock().insert(region, state);
+        if let Some(response) = response {
+            self.revocations.keep_up_with(response.node_id, response.applied).await;
+        }
         response
     }
 
@@ -166,7 +174,7 @@ mod tests {
     use super::*;
 
     fn response(node: u64, is_serving: bool) -> Option<ProbeResponse> {
-        Some(ProbeResponse { node_id: NodeId(node), is_serving })
+        Some(ProbeResponse { node_id: NodeId(node), is_serving, applied: 0 })
     }
 
     #[test]
