@@ -118,6 +118,7 @@ struct Host {
     executor: DiskExecutor,
     idle_epoch: watch::Sender<Option<Instant>>,
     keepalives: watch::Sender<bool>,
+    pre_votes: watch::Sender<bool>,
     failure: watch::Sender<Option<String>>,
     cancelled: CancellationToken,
     tasks: TaskTracker,
@@ -166,6 +167,7 @@ impl Consensus {
             executor,
             idle_epoch: watch::Sender::new(None),
             keepalives: watch::Sender::new(false),
+            pre_votes: watch::Sender::new(false),
             failure: watch::Sender::new(None),
             cancelled: CancellationToken::new(),
             tasks: TaskTracker::new(),
@@ -273,6 +275,12 @@ impl Consensus {
         self.node.host.keepalives.send_replace(is_enabled);
     }
 
+    /// Makes this node ask the voters before it starts an election. Every node must support
+    /// [`crate::Feature::PreVotes`]. This is off by default.
+    pub fn set_pre_votes(&self, is_enabled: bool) {
+        self.node.host.pre_votes.send_replace(is_enabled);
+    }
+
     pub fn statuses(&self) -> Vec<GroupStatus> {
         let regions = self.node.regions.read();
         std::iter::once(self.node.cluster.status()).chain(regions.values().map(Group::status)).collect()
@@ -323,6 +331,7 @@ impl Host {
             timings,
             idle_epoch: self.idle_epoch.subscribe(),
             keepalives: self.keepalives.subscribe(),
+            pre_votes: self.pre_votes.subscribe(),
             compaction: self.compaction,
             disk: Arc::clone(&self.disk),
             executor: self.executor.clone(),

@@ -192,6 +192,8 @@ pub enum Feature {
     Diagnostics,
     /// Runners claim the layers of a new sandbox at once, so that unused layers need no grace period.
     SandboxLayerClaims,
+    /// Raft messages that ask the voters before an election.
+    PreVotes,
     /// Stops that apply only if the desired state has not changed since the proposer read it.
     ConditionalStops,
     /// The CPU architectures of nodes, snapshots and sandboxes.
@@ -227,6 +229,7 @@ impl Feature {
             Self::RegionProbes => 22,
             Self::ConcurrentSshTokens | Self::PlacementLookups => 21,
             Self::Organizations | Self::SandboxTokens | Self::OutboundProxies => 10,
+            Self::PreVotes => 22,
             Self::Members => 11,
             Self::LabelUpdates => 22,
             Self::FailureCauses => 21,

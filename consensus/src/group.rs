@@ -158,8 +158,11 @@ impl<S: Replicated> Group<S> {
     }
 
     /// Returns the view's leader, or `None` if this node leads but has not heard from a quorum within the
-    /// request timeout.
+    /// request timeout, or if its election is overdue.
     fn leader_of(&self, view: &View) -> Option<NodeId> {
+        if self.proposer.replica().has_lost_leader(view) {
+            return None;
+        }
         let silent_for = view.quorum_silent_for.filter(|_| view.is_leader).unwrap_or_default();
         view.leader.filter(|_| silent_for <= self.proposer.request_timeout())
     }

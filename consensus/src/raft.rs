@@ -11,6 +11,7 @@ mod network;
 mod offline;
 mod pacer;
 mod parallel_sync;
+mod pre_vote;
 mod replica;
 mod runtime;
 mod saved_snapshot;

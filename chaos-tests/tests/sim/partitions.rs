@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use atoll_api::ids::NodeId;
 use atoll_consensus::simulation::Simulation;
+use atoll_consensus::state::cluster::ClusterCommand;
 use atoll_mesh::sim::NetworkConditions;
 use tokio::time::{Instant, sleep};
 
@@ -45,4 +46,67 @@ async fn replicas_that_are_cut_off_read_without_waiting() {
     simulation.network.heal();
     sleep(HEAL_DURATION).await;
     assert!(cut_off().is_empty());
+}
+
+fn leadership(simulation: &Simulation, node: NodeId) -> (Option<NodeId>, u64) {
+    let status = simulation.node(node).cluster().status();
+    (status.leader, status.term)
+}
+
+/// Heals the network. Checks that `node` keeps committing promptly, and that all nodes adopt its leader and term.
+async fn heal_without_election(simulation: &Simulation, node: NodeId) {
+    let before = leadership(simulation, node);
+    simulation.network.heal();
+    let healed_at = Instant::now();
+    while healed_at.elapsed() < HEAL_DURATION {
+        let proposed_at = Instant::now();
+        simulation.commit(node, ClusterCommand::CordonNode { node_id: node, cordoned: false }).await;
+        let waited = proposed_at.elapsed();
+        assert!(waited < Duration::from_millis(simulation.cluster_timings.election_max_ms), "{waited:?}");
+        sleep(Duration::from_millis(200)).await;
+    }
+    for node in simulation.nodes() {
+        assert_eq!(leadership(simulation, node), before, "node {node}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn returning_minority_causes_no_election_even_after_a_restart() {
+    let (mut simulation, nodes) = wide_area_cluster(1).await;
+    let (majority, minority) = nodes.split_at(3);
+    let (_, term) = leadership(&simulation, majority[0]);
+
+    simulation.network.partition(majority, minority);
+    simulation.crash(minority[0]).await;
+    simulation.start(minority[0]).await;
+    sleep(CUT_DURATION).await;
+
+    for voter in &minority[..2] {
+        assert_eq!(leadership(&simulation, *voter), (None, term));
+    }
+    heal_without_election(&simulation, majority[0]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn returning_leader_follows_its_successor() {
+    let (simulation, nodes) = wide_area_cluster(2).await;
+    let (minority, majority) = nodes.split_at(2);
+
+    simulation.network.partition(majority, minority);
+    sleep(CUT_DURATION).await;
+
+    assert!(leadership(&simulation, majority[0]).0.is_some_and(|leader| majority.contains(&leader)));
+    heal_without_election(&simulation, majority[0]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn voter_that_loses_only_the_leaders_region_causes_no_election() {
+    let (simulation, nodes) = wide_area_cluster(3).await;
+    let before = leadership(&simulation, nodes[0]);
+
+    simulation.network.partition(&nodes[..2], &nodes[4..]);
+    sleep(CUT_DURATION).await;
+
+    assert_eq!(leadership(&simulation, nodes[0]), before);
+    heal_without_election(&simulation, nodes[0]).await;
 }

@@ -5,6 +5,8 @@
 //! - in rank order: the first as soon as the lease has expired on all voters, and each later one after its
 //!   predecessor had time to win;
 //! - when it rejects a candidate with a shorter log, because that candidate cannot win.
+//!
+//! These elections and openraft's own both need a [`PreVote`] first.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,8 +19,10 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use super::latest_vote::LatestVote;
+use super::pre_vote::PreVote;
 use super::types::{LeaderId, TypeConfig, Vote};
 use super::vote_floor::VoteFloor;
+use crate::consensus::Timings;
 
 /// Maximum consecutive attempts before falling back to openraft's own timers.
 const MAX_ATTEMPTS: usize = 4;
@@ -38,6 +42,7 @@ pub struct ElectionTrigger {
     recheck: Arc<Notify>,
     vote_floor: VoteFloor,
     latest_vote: LatestVote,
+    pre_vote: Arc<PreVote>,
     state: Mutex<ElectionState>,
 }
 
@@ -63,14 +68,16 @@ enum Outcome {
     /// The given node is a candidate in a later term, or in the same term with a higher ID.
     Superseded(u64),
     Undecided,
+    /// The pre-vote failed, so there was no election.
+    NotPermitted,
 }
 
 impl ElectionTrigger {
     pub fn new(
         node_id: u64,
         raft: Raft<TypeConfig>,
-        lease: Duration,
-        heartbeat: Duration,
+        timings: Timings,
+        pre_vote: PreVote,
         recheck: Arc<Notify>,
         vote_floor: VoteFloor,
         latest_vote: LatestVote,
@@ -78,8 +85,9 @@ impl ElectionTrigger {
         ElectionTrigger {
             node_id,
             raft,
-            lease,
-            heartbeat,
+            lease: Duration::from_millis(timings.election_max_ms),
+            heartbeat: Duration::from_millis(timings.heartbeat_ms),
+            pre_vote: Arc::new(pre_vote),
             appends_in_progress: AtomicUsize::new(0),
             recheck,
             vote_floor,
@@ -113,6 +121,12 @@ impl ElectionTrigger {
             self.record_leader_contact(heartbeat_delay);
         }
         is_following
+    }
+
+    /// Returns whether this replica has heard from a leader within the lease, or leads a quorum itself.
+    pub fn has_leader(&self) -> bool {
+        self.last_leader_contact().is_some_and(|at| at.elapsed() <= self.lease)
+            || self.pre_vote.has_led_within(self.lease)
     }
 
     pub fn last_leader_contact(&self) -> Option<Instant> {
@@ -161,7 +175,13 @@ impl ElectionTrigger {
 
     /// Starts an election if one is due.
     pub fn tick(self: &Arc<Self>) {
-        self.raft.runtime_config().elect(self.vote_floor.allows_campaign());
+        self.raft
+            .runtime_config()
+            .elect(self.vote_floor.allows_campaign() && self.pre_vote.permits_election());
+        let is_leader = self.raft.metrics().borrow().state == ServerState::Leader;
+        if !is_leader && self.needs_raft_ticks() && !self.has_leader() {
+            self.pre_vote.renew();
+        }
         if self.appends_in_progress.load(Ordering::Acquire) > 0 {
             return;
         }
@@ -185,7 +205,7 @@ impl ElectionTrigger {
     }
 
     /// Returns how long the voter with the first rank waits for a silent leader.
-    fn first_timeout(&self) -> Duration {
+    pub fn first_timeout(&self) -> Duration {
         self.lease + self.heartbeat + self.state.lock().heartbeat_delay
     }
 
@@ -206,7 +226,7 @@ impl ElectionTrigger {
             let outcome = self.run_election().await;
             let mut state = self.state.lock();
             let should_retry = match outcome {
-                Outcome::Decided => false,
+                Outcome::Decided | Outcome::NotPermitted => false,
                 Outcome::Superseded(other) => state.stale_candidate == Some(other),
                 Outcome::Undecided => true,
             };
@@ -221,7 +241,12 @@ impl ElectionTrigger {
     async fn run_election(&self) -> Outcome {
         let mut metrics = self.raft.metrics();
         let before = metrics.borrow_and_update().vote;
-        if self.raft.trigger().elect().await.is_err() {
+        if !self.pre_vote.run().await || self.has_leader() {
+            return Outcome::NotPermitted;
+        }
+        // Another election may have begun during the pre-vote. This attempt then awaits its outcome.
+        let is_unchanged = metrics.borrow().vote == before;
+        if is_unchanged && self.raft.trigger().elect().await.is_err() {
             // The replica has stopped.
             return Outcome::Decided;
         }

@@ -1,5 +1,6 @@
 //! The openraft transport. RPCs use pooled streams, and each snapshot uses its own stream.
 
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -63,6 +64,10 @@ enum RaftRequest {
     },
     /// See [`super::contact`]. Requires [`crate::Feature::Keepalives`].
     Keepalive(LeaderId),
+    /// See [`super::pre_vote`]. Requires [`crate::Feature::PreVotes`].
+    PreVote {
+        candidate: u64,
+    },
 }
 
 impl RaftRequest {
@@ -72,6 +77,7 @@ impl RaftRequest {
             RaftRequest::Append(rpc) | RaftRequest::IdleAppend { rpc, .. } => rpc.vote.leader_id,
             RaftRequest::Vote(rpc) => rpc.vote.leader_id,
             RaftRequest::Keepalive(leader) => *leader,
+            RaftRequest::PreVote { candidate } => LeaderId::new(0, *candidate),
         }
     }
 }
@@ -82,6 +88,7 @@ enum RaftResponse {
     Vote(VoteResponse<u64>),
     Stopped(String),
     Keepalive { is_accepted: bool },
+    PreVote { is_granted: bool },
 }
 
 /// Sent before the snapshot's bytes.
@@ -172,6 +179,18 @@ impl GroupNetwork {
         }
         let voter_sets = metrics.membership_config.membership().get_joint_config();
         self.shared.contacts.lock().quorum_at(metrics.vote.leader_id, voter_sets, now)
+    }
+
+    /// Returns the voters, as two sets during a membership change.
+    pub fn voter_sets(&self) -> Vec<BTreeSet<u64>> {
+        let Some(metrics) = self.shared.metrics.get().map(Metrics::borrow) else { return Vec::new() };
+        metrics.membership_config.membership().get_joint_config().clone()
+    }
+
+    /// Returns whether the peer confirms that it has no leader.
+    pub async fn request_pre_vote(&self, candidate: u64, peer: u64) -> bool {
+        let response = self.shared.client.call(NodeId(peer), &RaftRequest::PreVote { candidate }).await;
+        matches!(response, Ok(RaftResponse::PreVote { is_granted: true }))
     }
 
     /// Sends a keepalive to each peer whose response to a heartbeat is overdue, if this replica is the leader.
@@ -470,9 +489,10 @@ impl RaftResponse {
     fn unexpected<E: std::error::Error>(self) -> PeerError<E> {
         let cause = match self {
             RaftResponse::Stopped(cause) => format!("the peer's replica has stopped: {cause}"),
-            RaftResponse::Append(_) | RaftResponse::Vote(_) | RaftResponse::Keepalive { .. } => {
-                "unexpected response from the peer".to_owned()
-            }
+            RaftResponse::Append(_)
+            | RaftResponse::Vote(_)
+            | RaftResponse::Keepalive { .. }
+            | RaftResponse::PreVote { .. } => "unexpected response from the peer".to_owned(),
         };
         RPCError::Network(NetworkError::new(&AnyError::error(cause)))
     }
@@ -512,6 +532,7 @@ async fn serve_request(
             serve_append(raft, election, rpc, Duration::from_millis(heartbeat_delay_ms.into())).await
         }
         RaftRequest::Vote(rpc) => serve_vote(raft, election, rpc).await,
+        RaftRequest::PreVote { .. } => RaftResponse::PreVote { is_granted: !election.has_leader() },
         RaftRequest::Keepalive(leader) => {
             RaftResponse::Keepalive { is_accepted: election.accept_keepalive(leader) }
         }

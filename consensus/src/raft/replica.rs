@@ -25,6 +25,7 @@ use super::machine::Machine;
 use super::network::{GroupNetwork, serve_rpcs, serve_snapshot};
 use super::pacer::Pacer;
 use super::parallel_sync::ParallelSync;
+use super::pre_vote::PreVote;
 use super::runtime::with_ticks;
 use super::types::{Batch, TypeConfig};
 use crate::consensus::{Compaction, Timings};
@@ -44,6 +45,8 @@ pub struct ReplicaSetup {
     pub idle_epoch: watch::Receiver<Option<Instant>>,
     /// See [`crate::Consensus::set_keepalives`].
     pub keepalives: watch::Receiver<bool>,
+    /// See [`crate::Consensus::set_pre_votes`].
+    pub pre_votes: watch::Receiver<bool>,
     pub compaction: Compaction,
     pub disk: Arc<dyn Disk>,
     pub executor: DiskExecutor,
@@ -112,6 +115,7 @@ impl Replica {
             timings,
             idle_epoch,
             keepalives,
+            pre_votes,
             compaction,
             disk,
             executor,
@@ -172,12 +176,11 @@ impl Replica {
                 .await
                 .context("start Raft")?;
         network.observe(raft.metrics());
-        let lease = Duration::from_millis(timings.election_max_ms);
         let election = Arc::new(ElectionTrigger::new(
             node_id.0,
             raft.clone(),
-            lease,
-            heartbeat,
+            timings,
+            PreVote::new(node_id.0, network.clone(), heartbeat, pre_votes),
             Arc::clone(&recheck),
             vote_floor,
             latest_vote,
@@ -287,6 +290,13 @@ impl Replica {
     pub fn silent_for(&self) -> Duration {
         let led_at = *self.led_at.lock();
         self.last_contact().map_or(led_at, |at| at.max(led_at)).elapsed()
+    }
+
+    /// Returns whether this voter has given up on its leader. The view names that leader until a pre-vote succeeds.
+    pub fn has_lost_leader(&self, view: &View) -> bool {
+        !view.is_leader
+            && view.voters.contains(&self.node_id)
+            && self.silent_for() > self.election.first_timeout()
     }
 
     /// Sends the keepalives that are due. Call this at least on every tick.

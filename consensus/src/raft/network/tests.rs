@@ -41,6 +41,7 @@ async fn message_that_names_another_sender_is_rejected() {
         RaftRequest::Append(append()),
         RaftRequest::IdleAppend { rpc: append(), heartbeat_delay_ms: 1 },
         RaftRequest::Vote(VoteRequest::new(Vote::new(TERM, SENDER.0), None)),
+        RaftRequest::PreVote { candidate: SENDER.0 },
         RaftRequest::Keepalive(vote.leader_id),
     ] {
         let response = deliver::<RaftResponse>(&node, OTHER, rpcs(), &request).await;

@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 
 use crate::ticker::EPOCH;
 
-/// Enables slower heartbeats in idle groups, and keepalives, while every node supports them.
+/// Enables slower heartbeats in idle groups, keepalives and pre-votes, while every node supports them.
 pub fn configure_heartbeats(consensus: Arc<Consensus>, timing: &Timing) -> BoxFuture<'static, ()> {
     // An operator who has changed the timing expects failures to be detected accordingly.
     let idle_epoch = (!timing.is_tuned()).then_some(*EPOCH);
@@ -19,6 +19,7 @@ pub fn configure_heartbeats(consensus: Arc<Consensus>, timing: &Timing) -> BoxFu
         loop {
             consensus.set_idle_schedule(idle_epoch.filter(|_| cluster.supports(Feature::IdleHeartbeats)));
             consensus.set_keepalives(cluster.supports(Feature::Keepalives));
+            consensus.set_pre_votes(cluster.supports(Feature::PreVotes));
             if changes.changed().await.is_err() {
                 return;
             }
