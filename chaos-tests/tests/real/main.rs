@@ -10,6 +10,7 @@ mod drills;
 mod load;
 mod moves;
 mod partitions;
+mod regions;
 mod scenarios;
 mod storm;
 mod timers;
@@ -39,6 +40,7 @@ const LONG: &[&str] = &[
     "corrupt_disk_replica_is_refetched",
     "concurrent_joins_survive_leader_failure",
     "quorum_loss_fences_sandboxes_unless_opted_out",
+    "remote_reads_survive_restarts_of_a_regions_nodes",
     "node_leave_preserves_sandboxes",
     "single_survivor_recovers_all_sandboxes",
     "backup_restores_cluster_and_disks",
@@ -68,6 +70,8 @@ fn main() -> ExitCode {
         (partitions::THREE_NODES, Environment::FaultInjection { nodes: 3 }),
         (partitions::FIVE_NODES, Environment::FaultInjection { nodes: 5 }),
         (moves::FIVE_NODES, Environment::FaultInjection { nodes: 5 }),
+        (regions::THREE_REGIONS, Environment::Regions("us,eu,ap")),
+        (regions::TWO_REGIONS, Environment::Regions("eu,eu,eu,us")),
         (disks::ALL, Environment::FaultInjection { nodes: 3 }),
         (storm::ALL, Environment::FaultInjection { nodes: 3 }),
     ];
@@ -90,6 +94,8 @@ enum Environment {
     Plain,
     /// Like `Plain`, but skips the final checks because the scenario changes the cluster.
     Drill,
+    /// Uses a private network, with one node for each entry in the list of regions. Skips the final checks.
+    Regions(&'static str),
     /// Uses a private network and disks that support fault injection.
     FaultInjection {
         nodes: usize,
@@ -99,7 +105,9 @@ enum Environment {
 /// Runs a scenario. The error is plain text because a backtrace would add nothing.
 fn run(name: &str, scenario: Scenario, environment: Environment) -> Result<(), String> {
     let result = match environment {
-        Environment::FaultInjection { .. } => network::isolated(|| run_scenario(name, scenario, environment)),
+        Environment::FaultInjection { .. } | Environment::Regions(_) => {
+            network::isolated(|| run_scenario(name, scenario, environment))
+        }
         Environment::Plain | Environment::Drill => run_scenario(name, scenario, environment),
     };
     result.map_err(|error| format!("{error:#}"))
@@ -116,6 +124,9 @@ fn run_scenario(name: &str, scenario: Scenario, environment: Environment) -> Res
     let variables = [(NO_LEADER_VARIABLE, String::new())];
     let cluster = match environment {
         Environment::FaultInjection { nodes } => DevCluster::start_on_faulty_disks(&atoll, nodes, &variables),
+        Environment::Regions(regions) => {
+            DevCluster::start_with(&atoll, Runtime::Embedded, regions.split(',').count(), regions, &variables)
+        }
         Environment::Plain | Environment::Drill => {
             DevCluster::start_with(&atoll, Runtime::Embedded, 3, "eu", &variables)
         }
@@ -127,7 +138,7 @@ fn run_scenario(name: &str, scenario: Scenario, environment: Environment) -> Res
         .log(&format!("the cluster is ready after {:.1} s; seed {seed}", started_at.elapsed().as_secs_f64()));
     let outcome = runtime.block_on(async {
         scenario(world.clone()).await?;
-        if environment == Environment::Drill {
+        if matches!(environment, Environment::Drill | Environment::Regions(_)) {
             return Ok(());
         }
         world.log("scenario finished; checking invariants");
