@@ -41,6 +41,8 @@ mod upstream;
 /// A rejected upload is drained within these limits, so that the client can read the response.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 const DRAIN_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// An upload that a sandbox has rejected was authorized, so it is drained for longer and at any size.
+const SANDBOX_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The Pingora proxy. Each thread has its own, with separate connections to the API.
 pub struct EdgeProxy {
@@ -99,7 +101,7 @@ impl EdgeProxy {
         }
         // Closing with unread bytes resets the connection, and the client may lose the response.
         if !awaits_continue && session.as_downstream().as_http1().is_some() {
-            let _ = timeout(DRAIN_TIMEOUT, drain(session)).await;
+            let _ = timeout(DRAIN_TIMEOUT, drain(session, DRAIN_BYTES_MAX)).await;
         }
         Ok(())
     }
@@ -146,9 +148,9 @@ impl EdgeProxy {
     }
 }
 
-async fn drain(session: &mut Session) {
+async fn drain(session: &mut Session, bytes_max: usize) {
     let mut bytes = 0;
-    while bytes < DRAIN_BYTES_MAX && !session.as_downstream_mut().is_body_done() {
+    while bytes < bytes_max && !session.as_downstream_mut().is_body_done() {
         match session.as_downstream_mut().read_request_body().await {
             Ok(Some(chunk)) => bytes += chunk.len(),
             Ok(None) | Err(_) => return,
@@ -354,6 +356,20 @@ impl ProxyHttp for EdgeProxy {
                 error: error.map(|error| error as _),
             },
         );
+        // After an early response, Pingora would close the connection with unread bytes, which resets it.
+        if error.is_none()
+            && !session.as_downstream().is_http2()
+            && !session.as_downstream_mut().is_body_done()
+            && !ctx.request.is_web_socket_upgrade()
+            && !matches!(ctx.route, UpstreamRoute::Local)
+        {
+            session.as_downstream_mut().set_read_timeout(Some(DRAIN_TIMEOUT));
+            let (duration, bytes_max) = match ctx.route {
+                UpstreamRoute::ToSandbox(..) => (SANDBOX_DRAIN_TIMEOUT, usize::MAX),
+                _ => (DRAIN_TIMEOUT, DRAIN_BYTES_MAX),
+            };
+            let _ = timeout(duration, drain(session, bytes_max)).await;
+        }
         let Some(ConnectionState { timer, unsent }) = ConnectionState::of(session.as_downstream()) else {
             return;
         };

@@ -11,6 +11,7 @@ use std::time::Duration;
 use atoll_api::access::{Target, is_reserved_port};
 use atoll_api::preview_host::{PreviewHost, PreviewSubject};
 use atoll_api::tokens::SignedPreviewToken;
+use atoll_linger::{OnReset, ServerStream};
 use atoll_mesh::dial::{ByteStream, DirectoryError, IdleTimer};
 use atoll_mesh::relay::relay_lingering;
 use http::Method;
@@ -122,6 +123,7 @@ impl Gateway {
                     Ok(Ok(stream)) => {
                         let mut client = ClientStream::new(Box::new(stream));
                         client.set_read_limit(ReadLimit::Unlimited);
+                        let mut upstream = ServerStream::new(&mut upstream, OnReset::FailAfterLinger);
                         tokio::select! {
                                                     // Connections commonly end with an error, so ignore it.
                                                     _ = relay_lingering(&mut client, &mut upstream, LINGER) => {}

@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_linger::{OnReset, ServerStream};
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, Version, header};
@@ -38,7 +39,7 @@ pub async fn forward(
     if port == state.own_port {
         return Err(ApiError::bad_request("this port is reserved for the daemon"));
     }
-    let stream = connect(port).await?;
+    let stream = ServerStream::new(connect(port).await?, OnReset::Fail);
     let bad_gateway =
         |error: hyper::Error| ApiError::bad_gateway(format!("port {port} did not respond: {error}"));
     let (mut sender, connection) =

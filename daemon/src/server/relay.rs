@@ -7,6 +7,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use atoll_api::daemon::relay::{CONNECTED, NESTED_LISTENERS, QUERY, RUNNER, SANDBOX};
+use atoll_linger::{OnReset, ServerStream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional_with_sizes};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::mpsc;
@@ -78,9 +79,10 @@ async fn relay(mut runner: TcpStream, toolbox: Toolbox) -> io::Result<()> {
         runner.write_u8(CONNECTED).await?;
         return toolbox.connections.send(runner).await.map_err(io::Error::other);
     }
-    let mut upstream = timeout(CONNECT_TIMEOUT, connect(port)).await??;
+    let upstream = timeout(CONNECT_TIMEOUT, connect(port)).await??;
     upstream.set_nodelay(true)?;
     runner.write_u8(CONNECTED).await?;
+    let mut upstream = ServerStream::new(upstream, OnReset::Eof);
     copy_bidirectional_with_sizes(&mut runner, &mut upstream, BUFFER_BYTES, BUFFER_BYTES).await.map(drop)
 }
 

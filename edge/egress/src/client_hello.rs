@@ -1,6 +1,7 @@
 //! Peeks at a connection's TLS ClientHello to find the server name, and replays the bytes afterwards.
 
 use std::io;
+use std::os::fd::{AsFd, OwnedFd};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -74,6 +75,11 @@ async fn wait_readable(server: Option<&TcpStream>) {
 }
 
 impl Rewound {
+    /// Returns a descriptor that keeps the socket open, unless the process has run out of descriptors.
+    pub(crate) fn duplicate(&self) -> Option<OwnedFd> {
+        self.stream.as_fd().try_clone_to_owned().ok()
+    }
+
     /// Closes the connection with a TCP reset.
     pub(crate) fn reset(self) {
         let _ = self.stream.set_zero_linger();

@@ -1,14 +1,17 @@
 //! Decides whether to intercept each connection or pass it through.
 
 use std::io;
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::egress::{Decision, Verdict};
+use atoll_linger::{LINGER, OnReset, ServerStream};
 use http::StatusCode;
 use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepcnt, set_tcp_keepidle, set_tcp_keepintvl};
 use rustls::RootCertStore;
 use rustls_pki_types::ServerName;
+use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -56,7 +59,12 @@ impl Proxy {
         if is_plain_http && rules.needs_proxy() {
             enforcer.log_connection(&enforcer.firewall_decision(&rules));
             return match server {
-                Ok(server) => relay::serve(enforcer, Version::Http1, client, server).await,
+                Ok(server) => {
+                    let socket = client.duplicate();
+                    let served = relay::serve(enforcer, Version::Http1, client, server).await;
+                    linger(socket).await;
+                    served
+                }
                 Err(error) => reset(client, error),
             };
         }
@@ -103,6 +111,7 @@ impl Proxy {
         };
         let version = if alpn == Some(HTTP_2) { Version::Http2 } else { Version::Http1 };
         let config = self.tls.server_config(&enforcer.guest.authority(), &host, alpn)?;
+        let socket = if version == Version::Http1 { client.duplicate() } else { None };
         let client = with_timeout(HANDSHAKE_DEADLINE, TlsAcceptor::from(config).accept(client))
             .await
             .map_err(|error| {
@@ -111,10 +120,12 @@ impl Proxy {
                 );
                 io::Error::new(error.kind(), message)
             })?;
-        match server {
+        let served = match server {
             Ok(server) => relay::serve(enforcer, version, client, server).await,
             Err((status, message)) => relay::serve_error(version, client, status, &message).await,
-        }
+        };
+        linger(socket).await;
+        served
     }
 
     /// Performs the upstream TLS handshake, which verifies the host before any request is sent.
@@ -145,12 +156,21 @@ fn is_http(protocol: &[u8]) -> bool {
     [HTTP_1_0, HTTP_1_1, HTTP_2].contains(&protocol)
 }
 
-async fn passthrough(enforcer: &Enforcer, mut client: Rewound, mut server: TcpStream) -> io::Result<()> {
+async fn passthrough(enforcer: &Enforcer, mut client: Rewound, server: TcpStream) -> io::Result<()> {
+    let mut server = ServerStream::new(server, OnReset::Eof);
     tokio::select! {
         biased;
         () = enforcer.revoked(None) => reset(client, io::Error::other("the egress rules have changed")),
         copied = tokio::io::copy_bidirectional(&mut client, &mut server) => copied.map(drop),
     }
+}
+
+/// Discards the rest of an upload after hyper has dropped the connection. Closing the socket with unread data would
+/// reset it, and the client could lose the response.
+async fn linger(socket: Option<OwnedFd>) {
+    let Some(Ok(mut client)) = socket.map(|socket| TcpStream::from_std(socket.into())) else { return };
+    let _ = client.shutdown().await;
+    let _ = tokio::time::timeout(LINGER, tokio::io::copy(&mut client, &mut tokio::io::sink())).await;
 }
 
 fn reset(client: Rewound, error: io::Error) -> io::Result<()> {

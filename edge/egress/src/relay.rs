@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use atoll_linger::{OnReset, ServerStream};
 use bytes::Bytes;
 use http::header::{ACCEPT_ENCODING, CONTENT_LENGTH, EXPECT, HOST, TRANSFER_ENCODING, UPGRADE};
 use http::uri::{Authority, Scheme};
@@ -55,7 +56,7 @@ where
     C: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    let host = TokioIo::new(host);
+    let host = TokioIo::new(ServerStream::new(host, OnReset::Fail));
     let (host, connection) = match version {
         Version::Http1 => {
             let (host, connection) = to_http1::Builder::new()

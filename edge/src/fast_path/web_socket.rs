@@ -1,6 +1,7 @@
 //! Tunnels a WebSocket after the upstream has accepted the upgrade. Browsers keep WebSockets open for hours,
 //! so an idle tunnel holds no buffer.
 
+use atoll_linger::{OnReset, ServerStream};
 use atoll_mesh::relay::relay_until_one_ends;
 
 use super::pool::Upstream;
@@ -17,7 +18,8 @@ pub(super) async fn tunnel(
     mut accepted: Response,
     sent: &mut Sent,
 ) -> Result<(), Failure> {
-    let (mut server, buffered) = upstream.into_parts();
+    let (server, buffered) = upstream.into_parts();
+    let mut server = ServerStream::new(server, OnReset::Eof);
     accepted.fields.set(Name::Connection, "Upgrade");
     let mut out = Vec::new();
     accepted.write(&mut out);

@@ -137,6 +137,25 @@ async fn client_disconnect_closes_upstream(via: ProxyPath) {
     }
 }
 
+on_both_paths!(early_response_reaches_a_client_that_sends_its_whole_body_first);
+async fn early_response_reaches_a_client_that_sends_its_whole_body_first(via: ProxyPath) {
+    let world = World::new(via).await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    world.dial.set(PUBLIC, 3000, Ok(listener.local_addr().unwrap()));
+    tokio::spawn(async move {
+        let (mut tcp, _) = listener.accept().await.unwrap();
+        tcp.read_u8().await.unwrap();
+        tcp.write_all(b"HTTP/1.1 413 Too Large\r\nContent-Length: 2\r\n\r\nno").await.unwrap();
+    });
+    // Larger than the socket buffers.
+    let (host, body) = (preview(3000, PUBLIC), "x".repeat(20 << 20));
+    let request = format!("POST / HTTP/1.1\r\nHost: {host}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+
+    let response = raw(world.http, request.as_bytes()).await;
+
+    assert!(response.starts_with("HTTP/1.1 413") && response.ends_with("no"), "{response}");
+}
+
 on_both_paths!(truncated_response_is_an_error_for_client);
 async fn truncated_response_is_an_error_for_client(via: ProxyPath) {
     let world = World::new(via).await;

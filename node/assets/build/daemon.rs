@@ -28,7 +28,8 @@ fn binary_to_embed(workspace: &Path) -> Option<PathBuf> {
     let is_release = env::var("PROFILE").is_ok_and(|profile| profile == "release");
     let profile =
         env::var("ATOLL_DAEMON_PROFILE").ok().or_else(|| is_release.then(|| "daemon".to_owned()))?;
-    for input in ["daemon/src", "daemon/Cargo.toml", "api/src", "api/Cargo.toml", "Cargo.lock"] {
+    for input in ["daemon/src", "daemon/Cargo.toml", "api/src", "api/Cargo.toml", "edge/linger", "Cargo.lock"]
+    {
         println!("cargo::rerun-if-changed={}", workspace.join(input).display());
     }
     Some(build(workspace, &profile))

@@ -26,6 +26,23 @@ fn request(world: &World, path: &str, body: &str) -> Request<Body> {
 }
 
 #[tokio::test]
+async fn early_response_survives_interception_and_passthrough() {
+    let world = World::new(&[HOST, "other.example.org"]).await;
+    let (host, body) = (world.authority_name(), "x".repeat(2_000_000));
+    let request =
+        format!("POST /reject HTTP/1.1\r\nHost: {host}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+
+    for stream in [world.tls(HOST, &["http/1.1"]).await, world.tls_with_real_roots("other.example.org").await]
+    {
+        let (mut stream, mut status) = (stream.unwrap(), [0; 12]);
+        // On a busy machine, the proxy may stop lingering before the upload ends.
+        let _ = stream.write_all(request.as_bytes()).await;
+        stream.read_exact(&mut status).await.unwrap();
+        assert_eq!(&status, b"HTTP/1.1 413");
+    }
+}
+
+#[tokio::test]
 async fn secret_is_injected_upstream_and_masked_in_response() {
     let mut world = World::new(&[HOST]).await;
     let mut client = http1(world.tls(HOST, &["http/1.1"]).await.unwrap()).await;

@@ -240,6 +240,9 @@ async fn respond(
             Response::builder().status(101).header("connection", "upgrade").header("upgrade", "echo");
         return Ok(switching.body(full("")).unwrap());
     }
+    if path == "/reject" {
+        return Ok(Response::builder().status(413).body(full("")).unwrap());
+    }
     if path == "/events" {
         received_tx.send(ReceivedRequest { path, headers, body: String::new() }).unwrap();
         return Ok(Response::new(request.into_body().map_frame(|frame| frame).boxed_unsync()));

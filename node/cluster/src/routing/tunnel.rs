@@ -4,6 +4,7 @@
 use anyhow::Context;
 use atoll_api::access::Target;
 use atoll_api::ids::{Generation, SandboxId};
+use atoll_linger::{OnReset, ServerStream};
 use atoll_mesh::dial::{ByteStream, IdleTimer};
 use atoll_mesh::relay::relay;
 use atoll_mesh::stream::{respond, write_message};
@@ -69,7 +70,8 @@ pub async fn serve_tunnel(
     mut tunnel: ByteStream,
 ) -> anyhow::Result<()> {
     let refusal = match sandboxes.dial(sandbox_id, generation, target, idle_timer).await {
-        Ok(mut sandbox) => {
+        Ok(sandbox) => {
+            let mut sandbox = ServerStream::new(sandbox, OnReset::FailAfterLinger);
             write_message(&mut tunnel, &TunnelResponse::Connected).await?;
             // An error here is the ordinary end of a proxied connection.
             let result = relay(&mut tunnel, &mut sandbox).await;
