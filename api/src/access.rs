@@ -101,6 +101,9 @@ pub struct SandboxFacts {
     /// The pattern for the `Host` header of previews. See [`crate::labels::request_host`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_host: Option<String>,
+    /// See [`crate::labels::https_ports`].
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub https_ports: BTreeSet<u16>,
     /// Whether the sandbox was created through E2B's API.
     #[serde(default)]
     pub is_e2b: bool,
@@ -281,6 +284,7 @@ mod tests {
             previews_revoked_at_ms: 0,
             wakes: false,
             request_host: None,
+            https_ports: Default::default(),
             is_e2b: false,
         }
     }

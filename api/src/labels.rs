@@ -1,5 +1,6 @@
 //! The settings of a sandbox that are stored in its labels, because all clients support labels.
 
+pub mod https_ports;
 pub mod request_host;
 mod typos;
 mod update;
@@ -10,6 +11,7 @@ use crate::architecture::Architecture;
 use crate::durability::{Durability, history_length, wakes_on_request};
 use crate::isolation::{Isolation, wants_docker};
 
+use https_ports::HTTPS_PORTS;
 use request_host::REQUEST_HOST;
 pub use typos::{Typo, find_typo};
 pub use update::{LabelUpdate, keep_pinned};
@@ -34,6 +36,7 @@ impl LabelSettings {
     /// Parses and validates every setting. The error is a user-facing message.
     pub fn parse(labels: &BTreeMap<String, String>) -> Result<LabelSettings, String> {
         labels.get(REQUEST_HOST).map_or(Ok(()), |pattern| request_host::check(REQUEST_HOST, pattern))?;
+        labels.get(HTTPS_PORTS).map(|list| https_ports::parse(HTTPS_PORTS, list)).transpose()?;
         Ok(LabelSettings {
             durability: Durability::from_labels(labels)?,
             wakes_on_request: wakes_on_request(labels)?,
@@ -80,7 +83,9 @@ mod tests {
             (ARCHITECTURE, "arm64"),
         ];
         assert_eq!(parse(&labels), Ok(expected));
-        for label in [COPIES, WAKE_ON_REQUEST, CHECKPOINT_HISTORY, DOCKER, ISOLATION, ARCHITECTURE] {
+        for label in
+            [COPIES, WAKE_ON_REQUEST, CHECKPOINT_HISTORY, DOCKER, ISOLATION, ARCHITECTURE, HTTPS_PORTS]
+        {
             assert!(parse(&[(label, "maybe")]).unwrap_err().contains(label));
         }
         assert!(parse(&[(REQUEST_HOST, "a b")]).unwrap_err().contains(REQUEST_HOST));

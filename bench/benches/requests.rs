@@ -45,6 +45,7 @@ fn access(c: &mut Criterion) {
         previews_revoked_at_ms: 0,
         wakes: false,
         request_host: None,
+        https_ports: Default::default(),
         is_e2b: false,
     };
     let caller = Caller {

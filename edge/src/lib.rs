@@ -25,6 +25,7 @@ mod refusal;
 mod server;
 mod tcp_proxy;
 mod telemetry;
+mod upstream_tls;
 
 pub use cluster_domain::EdgeDomain;
 pub use gateway::ProxyPath;

@@ -88,9 +88,11 @@ fn status(refusal: &Refusal) -> (u16, &'static str, &'static str) {
         Refusal::HeadTooLarge => (431, "Request Header Fields Too Large", "HEADERS_TOO_LARGE"),
         Refusal::Internal => (500, "Internal Server Error", "INTERNAL_SERVER_ERROR"),
         Refusal::PortClosed { .. } => (502, "Bad Gateway", "PORT_CLOSED"),
-        Refusal::InvalidResponse | Refusal::ApiBroken | Refusal::NodeLostInFlight => {
-            (502, "Bad Gateway", "BAD_GATEWAY")
-        }
+        Refusal::InvalidResponse
+        | Refusal::NotPlainHttp { .. }
+        | Refusal::TlsHandshakeFailed
+        | Refusal::ApiBroken
+        | Refusal::NodeLostInFlight => (502, "Bad Gateway", "BAD_GATEWAY"),
         Refusal::Unreachable | Refusal::ApiUnavailable | Refusal::NodeLost => {
             (503, "Service Unavailable", "SERVICE_UNAVAILABLE")
         }

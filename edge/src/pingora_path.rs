@@ -135,8 +135,7 @@ impl EdgeProxy {
                 Exchange::Upgrade => upstream::api_upgrade_peer(self.gateway.connect_api().await?),
             })),
             Resolution::Sandbox(destination) => {
-                let mut stream =
-                    self.gateway.dial(&destination.sandbox, destination.idle_timer, &ctx.info).await?;
+                let mut stream = self.gateway.connect_sandbox(&destination, b"http/1.1", &ctx.info).await?;
                 if let Some(revocation) = destination.revocation {
                     stream = revocation.guard(stream, self.gateway.directory.clone());
                 }
@@ -427,7 +426,9 @@ fn classify_error(error: &Error, route: &UpstreamRoute) -> Option<Refusal> {
         (ErrorSource::Upstream, _) if is_unresponsive => Some(Refusal::Unresponsive),
         (ErrorSource::Upstream, _) if is_node_lost => Some(Refusal::NodeLostInFlight),
         (ErrorSource::Upstream, _) if timed_out => Some(Refusal::TimedOut),
-        (ErrorSource::Upstream, UpstreamRoute::ToSandbox(..)) => Some(Refusal::InvalidResponse),
+        (ErrorSource::Upstream, UpstreamRoute::ToSandbox(destination, _)) => {
+            Some(destination.invalid_response())
+        }
         (ErrorSource::Upstream, _) => match error.etype() {
             ErrorType::ConnectError
             | ErrorType::ConnectRefused

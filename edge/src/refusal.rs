@@ -50,6 +50,17 @@ pub enum Refusal {
     PortClosed { port: u16 },
     #[error("the connection to the sandbox was closed without a valid response")]
     InvalidResponse,
+    /// Most HTTPS servers just close the connection on a plain request, as a server that crashes does.
+    #[error(
+        "the connection to the sandbox was closed without a valid response. If the server on port {port} speaks only \
+         HTTPS, add the port to the label atoll/https-ports, or to https_ports in E2B's SDKs"
+    )]
+    NotPlainHttp { port: u16 },
+    #[error(
+        "the TLS handshake with the server in the sandbox failed. If the server speaks plain HTTP, remove its port \
+         from the label atoll/https-ports, or from https_ports in E2B's SDKs"
+    )]
+    TlsHandshakeFailed,
     /// A request that was in flight may have been carried out, so the client is not asked to retry it.
     #[error("{}", atoll_api::daemon::Unresponsive)]
     Unresponsive,

@@ -449,7 +449,7 @@ impl Worker {
             work_stealing: false,
             upstream_keepalive_pool_size: API_POOL_SIZE,
             max_retries: API_MAX_ATTEMPTS,
-            // No upstream uses TLS. Without a file, Pingora would load the host's root certificates twice for every
+            // No peer uses TLS. Without a file, Pingora would load the host's root certificates twice for every
             // thread, and panic if one of them is unreadable.
             ca_file: Some("/dev/null".to_owned()),
             ..ServerConf::default()

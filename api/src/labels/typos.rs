@@ -2,6 +2,7 @@
 //!
 //! This is separate from [`LabelSettings::parse`](super::LabelSettings::parse), which must accept stored labels.
 
+use super::https_ports::HTTPS_PORTS;
 use super::request_host::REQUEST_HOST;
 use crate::architecture::ARCHITECTURE;
 use crate::durability::{
@@ -12,11 +13,12 @@ use crate::isolation::{DOCKER, ISOLATION, Isolation};
 const NAMESPACE: &str = "atoll";
 /// A sandbox that lacks one of these labels runs with weaker isolation.
 const SECURITY_LABELS: [&str; 2] = [ISOLATION, DOCKER];
-const OTHER_LABELS: [&str; 8] = [
+const OTHER_LABELS: [&str; 9] = [
     ARCHITECTURE,
     CHECKPOINT_HISTORY,
     CHECKPOINT_INTERVAL,
     COPIES,
+    HTTPS_PORTS,
     ON_NODE_LOSS,
     ON_PARTITION,
     REQUEST_HOST,

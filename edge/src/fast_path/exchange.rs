@@ -56,7 +56,9 @@ impl Forwarder {
             (NoResponse::ClientGone, _) => Failure::ClientGone,
             (NoResponse::Unresponsive, _) => Refusal::Unresponsive.into(),
             (NoResponse::NodeLost, _) => Refusal::NodeLostInFlight.into(),
-            (NoResponse::Empty | NoResponse::Malformed, Some(_)) => Refusal::InvalidResponse.into(),
+            (NoResponse::Empty | NoResponse::Malformed, Some(destination)) => {
+                destination.invalid_response().into()
+            }
             (NoResponse::Empty | NoResponse::Malformed, None) => Refusal::ApiBroken.into(),
         };
         let pooled = key
@@ -72,9 +74,7 @@ impl Forwarder {
         }
         let dialing = async {
             match destination {
-                Some(destination) => {
-                    self.gateway.dial(&destination.sandbox, destination.idle_timer, info).await
-                }
+                Some(destination) => self.gateway.connect_sandbox(destination, b"http/1.1", info).await,
                 None => self.gateway.connect_api().await,
             }
         };

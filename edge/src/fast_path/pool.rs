@@ -106,6 +106,7 @@ pub enum PoolKey {
         sandbox_id: SandboxId,
         generation: Generation,
         target: Target,
+        is_https: bool,
         /// Whether the owner node counts the connection's traffic as sandbox activity.
         counts_as_activity: bool,
     },
@@ -117,6 +118,7 @@ impl PoolKey {
             sandbox_id: destination.sandbox.sandbox_id(),
             generation: destination.sandbox.generation(),
             target: destination.sandbox.target(),
+            is_https: destination.is_https,
             counts_as_activity: destination.idle_timer == IdleTimer::Reset,
         }
     }
@@ -201,6 +203,7 @@ mod tests {
             sandbox_id: SandboxId::new(RegionOrdinal::new(0).unwrap(), [sandbox; 14]),
             generation: Generation(generation),
             target: Target::Port(port),
+            is_https: false,
             counts_as_activity,
         }
     }

@@ -216,6 +216,7 @@ mod tests {
             previews_revoked_at_ms: 0,
             wakes: false,
             request_host: None,
+            https_ports: Default::default(),
             is_e2b: false,
         };
         authorize(&Credential::Anonymous, &facts, Target::port(port), 0).unwrap()

@@ -144,6 +144,7 @@ impl Gateway {
                         is_key_unknown,
                         set_cookie,
                         caller,
+                        is_https: port_of(target).is_some_and(|port| facts.https_ports.contains(&port)),
                         request_host: pattern_and_port
                             .and_then(|(pattern, port)| request_host::expand(pattern, port)),
                     });
@@ -217,6 +218,8 @@ pub struct Admitted {
     pub caller: Option<Caller>,
     /// The `Host` that the sandbox's owner has chosen for its servers.
     pub request_host: Option<String>,
+    /// Whether the port is declared to speak HTTPS.
+    pub is_https: bool,
 }
 
 fn timeout_error() -> DirectoryError {

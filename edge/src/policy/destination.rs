@@ -10,6 +10,7 @@ use crate::policy::fair_share::RequestPermit;
 use crate::policy::headers::{self, Audience, Forwarded};
 use crate::policy::redirect;
 use crate::policy::revocation::Revocation;
+use crate::refusal::Refusal;
 use crate::telemetry::request_info::RequestInfo;
 
 /// Sandbox content served under a path would share an origin with the dashboard and its keys. This policy
@@ -43,6 +44,8 @@ pub struct Destination {
     pub target: Vec<u8>,
     /// Replaces `localhost` as the host that a user's server receives.
     pub request_host: Option<String>,
+    /// Whether the port is declared to speak HTTPS.
+    pub is_https: bool,
     pub idle_timer: IdleTimer,
     /// The path prefix that the client used to reach the sandbox, if any.
     pub prefix: Option<String>,
@@ -51,6 +54,14 @@ pub struct Destination {
 }
 
 impl Destination {
+    /// Returns the error for a server that did not send a valid response head.
+    pub fn invalid_response(&self) -> Refusal {
+        match self.audience {
+            Audience::UserCode { port } if !self.is_https => Refusal::NotPlainHttp { port },
+            _ => Refusal::InvalidResponse,
+        }
+    }
+
     /// Rewrites the request headers for the sandbox.
     pub fn rewrite_request(&self, request: &mut Fields, info: &RequestInfo) {
         let has = |name: &[u8]| self.target.windows(name.len()).any(|part| part.eq_ignore_ascii_case(name));

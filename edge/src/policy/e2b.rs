@@ -147,6 +147,7 @@ impl Gateway {
             audience,
             target,
             request_host: None,
+            is_https: admitted.is_https,
             idle_timer: IdleTimer::Reset,
             prefix: Some(SANDBOX_PREFIX.to_owned()),
             cors: Cors::Open,

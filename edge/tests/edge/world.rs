@@ -316,6 +316,7 @@ impl Directory for FakeDirectory {
             previews_revoked_at_ms: self.previews_revoked_at_ms.load(Ordering::SeqCst),
             wakes: false,
             request_host: self.request_host.lock().clone(),
+            https_ports: Default::default(),
             is_e2b: self.is_e2b.load(Ordering::SeqCst),
         })
     }

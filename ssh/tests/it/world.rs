@@ -158,6 +158,7 @@ impl Directory for FakeDirectory {
             previews_revoked_at_ms: 0,
             wakes: false,
             request_host: None,
+            https_ports: Default::default(),
             is_e2b: false,
         })
     }

@@ -8,6 +8,7 @@ use atoll_api::access::{PreviewGrant, SandboxFacts, SshGrant};
 use atoll_api::durability::wakes_on_request;
 use atoll_api::ids::{NodeId, OrganizationId, ParseIdError, SandboxId, WarmPoolId};
 use atoll_api::isolation::IsolationSet;
+use atoll_api::labels::https_ports;
 use atoll_api::labels::request_host::REQUEST_HOST;
 use atoll_api::sandbox::{Desired, Phase, Resources, SandboxSpec};
 use atoll_api::tokens::TokenHash;
@@ -102,6 +103,7 @@ impl SandboxRecord {
             previews_revoked_at_ms: self.access.previews_revoked_at_ms,
             wakes: wakes_on_request(&self.labels).unwrap_or_default(),
             request_host: self.labels.get(REQUEST_HOST).cloned(),
+            https_ports: https_ports::from_labels(&self.labels),
             is_e2b: self.is_e2b(),
         }
     }

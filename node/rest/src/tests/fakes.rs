@@ -535,6 +535,7 @@ pub fn known_sandbox() -> SandboxFacts {
         previews_revoked_at_ms: 0,
         wakes: false,
         request_host: None,
+        https_ports: Default::default(),
         is_e2b: false,
     }
 }
