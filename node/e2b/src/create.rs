@@ -9,6 +9,7 @@ use std::time::Duration;
 use atoll_api::durability::WAKE_ON_REQUEST;
 use atoll_api::ids::SandboxId;
 use atoll_api::labels::LabelUpdate;
+use atoll_api::labels::https_ports::HTTPS_PORTS;
 use atoll_api::labels::request_host::REQUEST_HOST;
 use atoll_api::tokens::TokenHash;
 use atoll_common::config::DEFAULT_RESOURCES;
@@ -90,6 +91,9 @@ fn parse(body: &Value) -> Result<(String, CreateSandbox), ApiError> {
     let mut network = new.network.unwrap_or_default();
     if [new.allow_internet_access, new.allow_internet_access_camel_case].contains(&Some(false)) {
         network.allow_internet_access = Some(false);
+    }
+    if let Some(list) = network.https_ports()? {
+        fields.set.insert(HTTPS_PORTS.to_owned(), list);
     }
     if let Some(pattern) = network.request_host()? {
         fields.set.insert(REQUEST_HOST.to_owned(), pattern.to_owned());

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use atoll_api::egress::{Action, EgressPolicy, PolicyUpdate, RulesUpdate};
+use atoll_api::labels::https_ports::{self, HTTPS_PORTS};
 use atoll_api::labels::request_host::{self, REQUEST_HOST};
 use atoll_api::sandbox::Egress;
 use atoll_consensus::state::region::SandboxRecord;
@@ -28,6 +29,7 @@ pub(crate) struct Network {
     allow_internet_access_camel_case: Option<bool>,
     allow_out: Option<Vec<String>>,
     deny_out: Option<Vec<String>>,
+    https_ports: Option<Vec<i64>>,
     expose_localhost_ports: Option<bool>,
     mask_request_host: Option<String>,
     /// Includes fields that later SDKs add, which may restrict traffic.
@@ -36,6 +38,13 @@ pub(crate) struct Network {
 }
 
 impl Network {
+    /// Returns the value for the label [`HTTPS_PORTS`].
+    pub(crate) fn https_ports(&self) -> Result<Option<String>, ApiError> {
+        let list = self.https_ports.iter().flatten().map(i64::to_string).collect::<Vec<_>>().join(",");
+        let ports = https_ports::parse("httpsPorts", &list).map_err(ApiError::Invalid)?;
+        Ok((!ports.is_empty()).then_some(list))
+    }
+
     /// Returns the value for the label [`REQUEST_HOST`].
     pub(crate) fn request_host(&self) -> Result<Option<&str>, ApiError> {
         let Some(pattern) = self.mask_request_host.as_deref().filter(|pattern| !pattern.is_empty()) else {
@@ -81,6 +90,9 @@ pub(crate) fn describe(record: &SandboxRecord) -> Value {
     }
     let mut network =
         json!({ "allowPublicTraffic": record.access.public, "allowOut": allowed, "denyOut": denied });
+    if record.labels.contains_key(HTTPS_PORTS) {
+        network["httpsPorts"] = json!(https_ports::from_labels(&record.labels));
+    }
     if let Some(pattern) = record.labels.get(REQUEST_HOST) {
         network["maskRequestHost"] = pattern.as_str().into();
     }
@@ -95,6 +107,9 @@ pub(crate) async fn replace(
 ) -> Result<StatusCode, ApiError> {
     if network.allow_public_traffic.is_some() {
         return Err(ApiError::Unsupported("changing allowPublicTraffic".to_owned()));
+    }
+    if network.https_ports()?.is_some() {
+        return Err(ApiError::Unsupported("changing httpsPorts".to_owned()));
     }
     if network.request_host()?.is_some() {
         return Err(ApiError::Unsupported("changing maskRequestHost".to_owned()));

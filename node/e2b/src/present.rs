@@ -2,6 +2,7 @@
 
 use atoll_api::durability::{WAKE_ON_REQUEST, wakes_on_request};
 use atoll_api::e2b::TokenKind;
+use atoll_api::labels::https_ports::HTTPS_PORTS;
 use atoll_api::labels::request_host::REQUEST_HOST;
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_api_rest::Timestamp;
@@ -34,6 +35,7 @@ pub(crate) fn detail(view: &SandboxView) -> Value {
     let template = templates::of_sandbox(&record.spec);
     let mut metadata = record.labels.clone();
     metadata.remove(WAKE_ON_REQUEST);
+    metadata.remove(HTTPS_PORTS);
     metadata.remove(REQUEST_HOST);
     let pauses = record.intervals.timeout.is_some_and(|timeout| timeout.action != TimeoutAction::Delete);
     json!({
