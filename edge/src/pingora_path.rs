@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use atoll_api::daemon::Unresponsive;
+use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::ConnectionLost;
 use bytes::Bytes;
 use http::{Method, header};
 use pingora::http::{RequestHeader, ResponseHeader};
 use pingora::modules::http::HttpModules;
+use pingora::protocols::http::HttpTask;
 use pingora::proxy::{FailToProxy, ProxyHttp, ProxyWarnLogContext, Session};
 use pingora::upstreams::peer::HttpPeer;
 use pingora::{Error, ErrorSource, ErrorType};
@@ -34,6 +36,7 @@ use crate::telemetry::request_info::{Outcome, RequestInfo};
 
 pub mod connection_state;
 mod convert;
+mod grpc;
 pub mod h2_budget;
 pub mod h2_unsent;
 mod upstream;
@@ -68,6 +71,15 @@ pub enum UpstreamRoute {
     Local,
     ToApi(Box<HttpPeer>),
     ToSandbox(Box<Destination>, Box<HttpPeer>),
+    ToGrpc(Box<Destination>),
+}
+
+/// What remains to be done for a request that has been routed.
+enum Prepared {
+    /// Pingora forwards the request to the route's peer.
+    Peer,
+    Reply(LocalReply),
+    Grpc(Box<Destination>, ByteStream),
 }
 
 impl EdgeProxy {
@@ -81,6 +93,12 @@ impl EdgeProxy {
             session.set_keepalive(None);
         }
         let reply = self.gateway.error_reply(&ctx.request, &ctx.info, refusal);
+        if grpc::is_call(session.req_header()) {
+            let mut response = convert::response_header(&reply.head(&ctx.info.request_id))?;
+            grpc::describe_refusal(&mut response, refusal)?;
+            let head = HttpTask::Header(Box::new(response), true);
+            return session.as_downstream_mut().response_duplex_vec(vec![head]).await.map(drop);
+        }
         self.send(session, ctx, reply).await
     }
 
@@ -116,18 +134,13 @@ impl EdgeProxy {
         ctx.reservation.is_some()
     }
 
-    /// Routes the request and connects to the upstream. Returns a reply if the edge handles the request
-    /// itself.
-    async fn prepare(
-        &self,
-        session: &Session,
-        ctx: &mut RequestContext,
-    ) -> Result<Option<LocalReply>, Refusal> {
+    /// Routes the request and connects to the upstream.
+    async fn prepare(&self, session: &Session, ctx: &mut RequestContext) -> Result<Prepared, Refusal> {
         let request = &ctx.request;
         let raw_head = session.as_downstream().as_http1().map(|http1| http1.get_headers_raw_bytes());
         let exchange = if request.is_web_socket_upgrade() { Exchange::Upgrade } else { Exchange::Plain };
         ctx.route = match self.gateway.resolve(request, raw_head.as_deref(), &mut ctx.info).await? {
-            Resolution::Reply(reply) => return Ok(Some(reply)),
+            Resolution::Reply(reply) => return Ok(Prepared::Reply(reply)),
             Resolution::Api => UpstreamRoute::ToApi(Box::new(match exchange {
                 Exchange::Plain => {
                     upstream::api_peer(&self.gateway.api_socket).map_err(|_| Refusal::Internal)?
@@ -135,15 +148,22 @@ impl EdgeProxy {
                 Exchange::Upgrade => upstream::api_upgrade_peer(self.gateway.connect_api().await?),
             })),
             Resolution::Sandbox(destination) => {
-                let mut stream = self.gateway.connect_sandbox(&destination, b"http/1.1", &ctx.info).await?;
+                let is_grpc = matches!(destination.audience, Audience::UserCode { .. })
+                    && grpc::is_call(session.req_header());
+                let alpn = if is_grpc { "h2" } else { "http/1.1" };
+                let mut stream =
+                    self.gateway.connect_sandbox(&destination, alpn.as_bytes(), &ctx.info).await?;
                 if let Some(revocation) = destination.revocation {
                     stream = revocation.guard(stream, self.gateway.directory.clone());
+                }
+                if is_grpc {
+                    return Ok(Prepared::Grpc(Box::new(destination), stream));
                 }
                 let peer = upstream::sandbox_peer(&destination.sandbox, stream, exchange);
                 UpstreamRoute::ToSandbox(Box::new(destination), Box::new(peer))
             }
         };
-        Ok(None)
+        Ok(Prepared::Peer)
     }
 }
 
@@ -208,8 +228,21 @@ impl ProxyHttp for EdgeProxy {
             return self.send(session, ctx, reply).await.map(|()| true);
         }
         match self.prepare(session, ctx).await {
-            Ok(None) => Ok(false),
-            Ok(Some(reply)) => {
+            Ok(Prepared::Peer) => Ok(false),
+            Ok(Prepared::Grpc(mut destination, stream)) => {
+                let client = session.as_downstream_mut();
+                let result = Box::pin(grpc::forward(
+                    client,
+                    stream,
+                    &mut destination,
+                    &ctx.info,
+                    &mut ctx.reservation,
+                ))
+                .await;
+                ctx.route = UpstreamRoute::ToGrpc(destination);
+                result.map(|()| true)
+            }
+            Ok(Prepared::Reply(reply)) => {
                 self.send(session, ctx, reply).await?;
                 Ok(true)
             }
@@ -227,8 +260,8 @@ impl ProxyHttp for EdgeProxy {
     ) -> pingora::Result<Box<HttpPeer>> {
         match &ctx.route {
             UpstreamRoute::ToApi(peer) | UpstreamRoute::ToSandbox(_, peer) => Ok(peer.clone()),
-            UpstreamRoute::Local => {
-                Err(Error::explain(ErrorType::InternalError, "the request was not routed"))
+            UpstreamRoute::Local | UpstreamRoute::ToGrpc(_) => {
+                Err(Error::explain(ErrorType::InternalError, "the request has no peer"))
             }
         }
     }
@@ -295,7 +328,9 @@ impl ProxyHttp for EdgeProxy {
             normalize_hop_by_hop(&mut response.fields);
             response.fields.set(Name::RequestId, ctx.info.request_id.as_str());
             match &mut ctx.route {
-                UpstreamRoute::ToSandbox(destination, _) => destination.rewrite_response(response, &ctx.info),
+                UpstreamRoute::ToSandbox(destination, _) | UpstreamRoute::ToGrpc(destination) => {
+                    destination.rewrite_response(response, &ctx.info)
+                }
                 UpstreamRoute::ToApi(_) | UpstreamRoute::Local => {
                     self.gateway.rewrite_api_response(&mut response.fields, &ctx.request.method, &ctx.info);
                 }
@@ -426,9 +461,10 @@ fn classify_error(error: &Error, route: &UpstreamRoute) -> Option<Refusal> {
         (ErrorSource::Upstream, _) if is_unresponsive => Some(Refusal::Unresponsive),
         (ErrorSource::Upstream, _) if is_node_lost => Some(Refusal::NodeLostInFlight),
         (ErrorSource::Upstream, _) if timed_out => Some(Refusal::TimedOut),
-        (ErrorSource::Upstream, UpstreamRoute::ToSandbox(destination, _)) => {
-            Some(destination.invalid_response())
-        }
+        (
+            ErrorSource::Upstream,
+            UpstreamRoute::ToSandbox(destination, _) | UpstreamRoute::ToGrpc(destination),
+        ) => Some(destination.invalid_response()),
         (ErrorSource::Upstream, _) => match error.etype() {
             ErrorType::ConnectError
             | ErrorType::ConnectRefused
