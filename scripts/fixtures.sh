@@ -31,6 +31,7 @@ VS_CODE_SERVER=openvscode-server=1.96.0
 SSHJ=com.hierynomus:sshj:0.41.2
 H2SPEC=github.com/summerwind/h2spec/cmd/h2spec@v2.2.1+incompatible
 SSH_AUDIT=ssh-audit==3.9.0
+GRPC=grpcio==1.86.1
 VITE=vite@6.3.5
 DJANGO=django==4.2.23
 # Agent frameworks and coding agents. The pages in docs/integrations list the same versions.
@@ -277,6 +278,11 @@ with_e2b_sdks() {
 with_schemathesis() {
   cached pip_install "$SCHEMATHESIS"
   export ATOLL_SCHEMATHESIS=$fixture/bin/schemathesis
+}
+
+with_grpc() {
+  cached pip_install "$GRPC"
+  export ATOLL_GRPC_PYTHON=$fixture/bin/python
 }
 
 with_prometheus() {

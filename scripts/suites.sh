@@ -110,6 +110,7 @@ prepare_default() {
   with_toolbox_programs
   with_pinned_sdks
   with_schemathesis
+  with_grpc
   with_prometheus
 }
 run_default() {

@@ -7,4 +7,5 @@ pub mod domains;
 pub mod egress;
 pub mod frameworks;
 pub mod links;
+pub mod protocols;
 pub mod secrets;

@@ -12,7 +12,7 @@ use crate::clients::{cli, e2b, editors, manual, sdk};
 use crate::cluster::{credentials, membership, processes};
 use crate::harness::world::World;
 use crate::images::{builds, catalogue, default_snapshot, registry};
-use crate::network::{audits, data_path, domains, links, secrets};
+use crate::network::{audits, data_path, domains, links, protocols, secrets};
 use crate::observability::{events, monitoring, telemetry};
 use crate::rest::{api, bad_input, coverage, lists, names, warnings};
 use crate::sandboxes::{
@@ -119,6 +119,7 @@ const ON_GVISOR: &[&[TestCase]] = &[
     disks::TESTS,
     e2b::TESTS,
     links::TESTS,
+    protocols::TESTS,
     services::EMBEDDED_TESTS,
     services::TESTS,
     settings::TESTS,
