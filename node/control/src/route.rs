@@ -67,8 +67,13 @@ impl ControlPlane {
                 }
                 let create = Box::pin(self.with_buckets(caller, create.clone())).await?;
                 let region = self.region_of(caller, request_id, &create).await?;
-                let create = ops::Create(create).into();
-                return Box::pin(self.perform_with_unique_name(&region, caller, request_id, create)).await;
+                let (mounts, create) = (create.volumes.clone(), ops::Create(create).into());
+                let created =
+                    Box::pin(self.perform_with_unique_name(&region, caller, request_id, create)).await;
+                if matches!(created, Err(OpError::NotFound(_))) {
+                    Box::pin(self.reject_remote_volumes(&region, caller, request_id, &mounts)).await?;
+                }
+                return created;
             }
             SandboxOp::GetTermination(ops::GetTermination { sandbox }) => {
                 self.cluster.require(Feature::TerminationReasons, "does not record termination reasons")?;

@@ -69,6 +69,30 @@ impl ControlPlane {
         Ok(VolumeList { volumes: volumes.into_iter().map(AnyVolume::Disk).collect(), unreachable_regions })
     }
 
+    /// Fails if one of the volumes exists only outside the new sandbox's region, which reports it as missing.
+    pub(crate) async fn reject_remote_volumes(
+        &self,
+        region: &RegionName,
+        caller: &Caller,
+        request_id: &RequestId,
+        mounts: &[MountSpec],
+    ) -> Result<(), OpError> {
+        for MountSpec { volume, .. } in mounts {
+            let op = Volume { volume: volume.clone() };
+            let inside = Box::pin(self.perform_in(region, caller, request_id, op.clone().into())).await;
+            if !matches!(inside, Err(OpError::NotFound(_))) {
+                continue;
+            }
+            let found = Box::pin(self.perform_for(volume.clone(), caller, request_id, op.into())).await;
+            let Ok(view) = found.and_then(Volume::read) else { break };
+            return Err(OpError::BadRequest(format!(
+                "volume {volume} is in region {}, but the sandbox must run in region {region}; mount volumes of one region only",
+                view.disk.region
+            )));
+        }
+        Ok(())
+    }
+
     /// Returns the region of the volumes that a new sandbox mounts.
     pub(crate) async fn region_of_volumes(
         &self,

@@ -5,4 +5,5 @@ pub mod bad_input;
 pub mod coverage;
 pub mod lists;
 pub mod names;
+pub mod regions;
 pub mod warnings;

@@ -14,7 +14,7 @@ use crate::harness::world::World;
 use crate::images::{builds, catalogue, default_snapshot, registry};
 use crate::network::{audits, data_path, domains, links, protocols, secrets};
 use crate::observability::{events, monitoring, telemetry};
-use crate::rest::{api, bad_input, coverage, lists, names, warnings};
+use crate::rest::{api, bad_input, coverage, lists, names, regions, warnings};
 use crate::sandboxes::{
     commands, isolation, moves, ordinary_tasks, resources, resumed_memory, services, settings, termination,
     toolbox, warm_pools,
@@ -120,6 +120,7 @@ const ON_GVISOR: &[&[TestCase]] = &[
     e2b::TESTS,
     links::TESTS,
     protocols::TESTS,
+    regions::TESTS,
     services::EMBEDDED_TESTS,
     services::TESTS,
     settings::TESTS,
