@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::ParseIdError;
+use crate::ids::{ParseIdError, RegionName};
 
 pub const DNS_PORT: u16 = 53;
 pub const HTTPS_PORT: u16 = 443;
@@ -40,6 +40,10 @@ impl DomainName {
 
     pub fn ssh_host(&self) -> String {
         format!("{SSH_LABEL}.{self}")
+    }
+
+    pub fn region_host(&self, region: &RegionName) -> String {
+        format!("{region}.{REGION_LABEL}.{self}")
     }
 
     /// Returns the host name of the name server at this zero-based position.

@@ -42,6 +42,12 @@ pub struct DaytonaConfiguration {
     /// An opaque value that changes with the addresses of the nodes, which `/cluster` lists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nodes_digest: Option<String>,
+    /// The API URL of each region. Present only if the request's host resolves to several regions.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub region_api_urls: BTreeMap<String, String>,
+    /// The hosts that reach a region's sandboxes more directly than `sshGatewayHost`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub region_ssh_hosts: BTreeMap<String, String>,
 }
 
 /// The identity provider. The fields are empty if the cluster has none.

@@ -12,6 +12,7 @@ mod memory_size;
 pub(crate) mod middleware;
 mod permissions;
 pub(crate) mod present;
+mod region_hosts;
 mod sandbox_token;
 pub(crate) mod sdk_compat;
 pub(crate) mod strict;

@@ -23,7 +23,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use atoll_api::file_link::SigningSecret;
-use atoll_api::ids::NodeId;
+use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api_rest::OidcConfig;
 use atoll_common::tenant_pool::TenantPool;
 use atoll_mesh::dial::Directory;
@@ -149,6 +149,11 @@ impl RestParts {
             Some((name, port)) => (name.ssh_host(), port),
             None => (self.settings.ssh_host.clone(), self.settings.ssh_port),
         }
+    }
+
+    fn ssh_address_of(&self, sandbox_id: SandboxId) -> (String, u16) {
+        let (host, port) = self.ssh_address();
+        (self.facts.region_ssh_host(sandbox_id.region()).unwrap_or(host), port)
     }
 }
 

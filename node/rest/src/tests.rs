@@ -10,6 +10,7 @@ pub(crate) mod fixtures;
 mod harness;
 mod permissions;
 mod reference;
+mod regions;
 mod routes;
 mod sandbox_responses;
 mod service;

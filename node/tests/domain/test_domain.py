@@ -105,7 +105,7 @@ class Domain(FailoverTest):
     def check_answers(self, service):
         _, url, ssh = service
         self.assertRegex(url, rf"^https://8000-[-0-9a-f]+\.preview\.{DOMAIN}$")
-        self.assertRegex(ssh, rf"^ssh -p 9102 \S+@ssh\.{DOMAIN}$")
+        self.assertRegex(ssh, rf"^ssh -p 9102 \S+@eu\.region\.{DOMAIN}$")
         wait_until(lambda: resolve(DOMAIN) == self.addresses | {TRANSLATED})
         wait_until(lambda: resolve(url.removeprefix("https://")) == self.addresses)
         wait_until(lambda: resolve(f"us.region.{DOMAIN}") == {TRANSLATED})

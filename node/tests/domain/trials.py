@@ -57,7 +57,8 @@ class FailoverTest(ClusterTest):
         }
         self.admin = client
         config = self.api("GET", "/config")
-        host = f"[{config['sshGatewayHost']}]:{config['sshGatewayPort']}"
+        names = [config["sshGatewayHost"], *config.get("regionSshHosts", {}).values()]
+        host = ",".join(f"[{name}]:{config['sshGatewayPort']}" for name in names)
         client.run(f"echo '{host} {config['sshGatewayHostKeys'][0]}' >/etc/ssh/ssh_known_hosts")
 
     def api(self, method, path, body=None):

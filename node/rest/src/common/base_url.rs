@@ -4,9 +4,11 @@
 use std::fmt::Display;
 use std::str::FromStr;
 
-use atoll_api::cluster_domain::DomainName;
-use atoll_api::ids::{ParseIdError, SandboxId};
+use atoll_api::cluster_domain::{DomainName, REGION_LABEL};
+use atoll_api::ids::{ParseIdError, RegionName, SandboxId};
 use http::HeaderMap;
+
+use super::region_hosts::RegionalDomain;
 
 /// Scheme and authority of the address that a client used.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -14,6 +16,8 @@ pub struct BaseUrl {
     scheme: Scheme,
     /// `host` or `host:port`.
     authority: String,
+    /// The domain of a cluster with several regions, if the host belongs to it.
+    domain: Option<RegionalDomain>,
 }
 
 /// Where a preview URL names its sandbox and port.
@@ -62,10 +66,11 @@ impl FromStr for BaseUrl {
 
 impl BaseUrl {
     fn new(scheme: &str, authority: &str) -> Option<BaseUrl> {
-        is_authority(authority)
-            .then(|| Scheme::parse(scheme))
-            .flatten()
-            .map(|scheme| BaseUrl { scheme, authority: authority.to_owned() })
+        is_authority(authority).then(|| Scheme::parse(scheme)).flatten().map(|scheme| BaseUrl {
+            scheme,
+            authority: authority.to_owned(),
+            domain: None,
+        })
     }
 
     /// Reads the headers that our own edge has set. Only the edge can reach our socket, so clients cannot forge them.
@@ -75,6 +80,42 @@ impl BaseUrl {
             .zip(text("x-forwarded-host"))
             .and_then(|(scheme, authority)| BaseUrl::new(scheme, authority))
             .unwrap_or_else(|| fallback.clone())
+    }
+
+    /// Ignores the domain unless the client used it. Other clients may not resolve it or trust its certificate.
+    pub(crate) fn with_domain(mut self, domain: Option<RegionalDomain>) -> BaseUrl {
+        self.domain = domain.filter(|domain| domain.name.contains(&self.host_name()));
+        self
+    }
+
+    fn host_name(&self) -> String {
+        self.authority.split(':').next().unwrap_or_default().trim_end_matches('.').to_ascii_lowercase()
+    }
+
+    /// Returns whether DNS, and not the client, chose the region that received the request.
+    pub(crate) fn is_cluster_wide(&self) -> bool {
+        self.domain
+            .as_ref()
+            .is_some_and(|domain| domain.name.child_label(&self.host_name()) != Some(REGION_LABEL))
+    }
+
+    /// Returns the region's address if this client is known to accept its certificate, and otherwise this address.
+    pub(crate) fn near(&self, region: &RegionName) -> BaseUrl {
+        let is_certified = self.domain.as_ref().is_some_and(|domain| domain.is_certified);
+        match is_certified || !self.is_secure() || !self.is_cluster_wide() {
+            true => self.in_region(region),
+            false => self.clone(),
+        }
+    }
+
+    /// Returns the address at which this client reaches a region most directly.
+    pub(crate) fn in_region(&self, region: &RegionName) -> BaseUrl {
+        let mut url = self.clone();
+        if let Some(domain) = &self.domain {
+            let port = self.port().map(|port| format!(":{port}")).unwrap_or_default();
+            url.authority = format!("{}{port}", domain.name.region_host(region));
+        }
+        url
     }
 
     pub fn is_secure(&self) -> bool {
@@ -206,6 +247,19 @@ mod tests {
             ("http", too_long.as_str()),
         ] {
             check(proto, host, advertised.0, advertised.1);
+        }
+    }
+
+    #[test]
+    fn regions_are_named_only_where_the_certificate_cannot_fail() {
+        for (base, is_certified, expected) in [
+            ("https://a.example", true, "https://eu.region.a.example"),
+            ("https://a.example", false, "https://a.example"),
+            ("http://a.example", false, "http://eu.region.a.example"),
+        ] {
+            let domain = RegionalDomain { name: "a.example".parse().unwrap(), is_certified };
+            let url = base.parse::<BaseUrl>().unwrap().with_domain(Some(domain));
+            assert_eq!(url.near(&"eu".parse().unwrap()).base(), expected);
         }
     }
 

@@ -2,7 +2,7 @@
 
 use atoll_api::access::Caller;
 use atoll_api::cluster_domain::DomainName;
-use atoll_api::ids::{OrganizationId, RegionName, UserId};
+use atoll_api::ids::{OrganizationId, RegionName, RegionOrdinal, UserId};
 use atoll_api::tokens::TokenHash;
 use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
@@ -11,6 +11,8 @@ use atoll_consensus::state::cluster::{
 };
 use atoll_ops::callers::{is_login, may_administer};
 use futures_util::future::BoxFuture;
+
+use super::region_hosts::{self, RegionalDomain};
 
 /// Non-blocking reads from this node's replica, which may be slightly stale.
 pub trait ClusterFacts: Send + Sync + 'static {
@@ -30,6 +32,10 @@ pub trait ClusterFacts: Send + Sync + 'static {
     fn domains(&self, organization_id: OrganizationId) -> Vec<(String, DomainRecord)>;
     /// Returns the cluster's domain and its SSH port, if URLs and SSH commands use them.
     fn active_domain(&self) -> Option<(DomainName, u16)>;
+    /// Returns the active domain if the cluster has several regions.
+    fn multi_region_domain(&self) -> Option<RegionalDomain>;
+    /// Returns the host for SSH commands to a region's sandboxes, if it differs from the cluster's.
+    fn region_ssh_host(&self, region: RegionOrdinal) -> Option<String>;
     fn may_administer(&self, caller: &Caller) -> bool;
     fn supports(&self, feature: Feature) -> bool;
 }
@@ -73,6 +79,14 @@ impl ClusterFacts for ClusterGroup {
 
     fn active_domain(&self) -> Option<(DomainName, u16)> {
         self.read(<ClusterState as ClusterFacts>::active_domain)
+    }
+
+    fn multi_region_domain(&self) -> Option<RegionalDomain> {
+        self.read(region_hosts::domain)
+    }
+
+    fn region_ssh_host(&self, region: RegionOrdinal) -> Option<String> {
+        self.read(|state| region_hosts::ssh_host(state, region))
     }
 
     fn may_administer(&self, caller: &Caller) -> bool {
@@ -134,6 +148,14 @@ impl ClusterFacts for ClusterState {
 
     fn active_domain(&self) -> Option<(DomainName, u16)> {
         ClusterState::active_domain(self).map(|settings| (settings.name.clone(), settings.ssh_port))
+    }
+
+    fn multi_region_domain(&self) -> Option<RegionalDomain> {
+        region_hosts::domain(self)
+    }
+
+    fn region_ssh_host(&self, region: RegionOrdinal) -> Option<String> {
+        region_hosts::ssh_host(self, region)
     }
 
     fn may_administer(&self, caller: &Caller) -> bool {

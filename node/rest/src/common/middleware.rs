@@ -48,7 +48,8 @@ pub(crate) async fn handle_request(
 ) -> Response {
     let incoming_id = request.headers().get(RequestId::HEADER).and_then(|id| id.to_str().ok()?.parse().ok());
     let request_id = incoming_id.unwrap_or_else(|| RequestId::from_random(rand::random()));
-    let base_url = BaseUrl::from_headers(request.headers(), &state.settings.http_base);
+    let base_url = BaseUrl::from_headers(request.headers(), &state.settings.http_base)
+        .with_domain(state.facts.multi_region_domain());
     let path = errors::truncated_path(request.uri());
     let span = tracing::info_span!("request", %request_id, method = %request.method(), path);
     let warnings = Arc::<Warnings>::default();

@@ -132,7 +132,7 @@ pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, compat: SdkCompat) 
         runner_id: record.waiting.is_none().then(|| record.placement.node_id.to_string()),
         queue_timeout: record.waiting.map(|waiting| waiting.minutes),
         queue_timed_out_at: record.waiting.and_then(|waiting| waiting.timed_out_at_ms).map(Timestamp),
-        toolbox_proxy_url: base_url.toolbox(),
+        toolbox_proxy_url: base_url.near(&region).toolbox(),
     }
 }
 

@@ -34,6 +34,10 @@ impl TestApi {
     }
 
     pub fn with(listeners_max: usize, limits: RateLimits) -> TestApi {
+        TestApi::with_state(listeners_max, limits, cluster_state())
+    }
+
+    pub fn with_state(listeners_max: usize, limits: RateLimits, state: ClusterState) -> TestApi {
         let control = Arc::new(FakeControl {
             script: Mutex::new(Box::new(healthy)),
             calls: Mutex::default(),
@@ -66,7 +70,7 @@ impl TestApi {
             control: control.clone(),
             directory: Arc::new(FakeDirectory),
             login_client: None,
-            facts: Arc::new(cluster_state()),
+            facts: Arc::new(state),
             throttle: Arc::new(Throttle::new(limits)),
             readiness,
             metrics: Arc::new(|| Ok(String::new())),

@@ -49,6 +49,15 @@ pub(crate) async fn config(
     let settings = &state.settings;
     let ssh_host_key = (settings.ssh_host_key)();
     let (ssh_host, ssh_port) = state.ssh_address();
+    let nodes = if base_url.is_cluster_wide() { state.facts.nodes() } else { Vec::new() };
+    let region_api_urls = nodes
+        .iter()
+        .map(|node| (node.region.to_string(), format!("{}/api", base_url.in_region(&node.region).base())))
+        .collect();
+    let regions = state.facts.regions().into_iter();
+    let region_ssh_hosts = regions
+        .filter_map(|(name, region)| Some((name.to_string(), state.facts.region_ssh_host(region.ordinal)?)))
+        .collect();
     Json(DaytonaConfiguration {
         version: settings.version.clone(),
         oidc: settings.login.clone(),
@@ -68,6 +77,8 @@ pub(crate) async fn config(
         ssh_gateway_host_keys: vec![ssh_host_key],
         ca_certificate: state.facts.ca_certificate(),
         nodes_digest: Some(nodes_digest(&state)),
+        region_api_urls,
+        region_ssh_hosts,
     })
 }
 

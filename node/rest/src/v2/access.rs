@@ -159,7 +159,8 @@ pub(crate) async fn sign_file(
         .append_pair("expires", &expires_s.to_string())
         .append_pair("signature", &signature)
         .finish();
-    let url = format!("{}/{}{route}?{query}", requester.base_url.toolbox_v2(), view.sandbox_id);
+    let url =
+        format!("{}/{}{route}?{query}", requester.base_url.near(&view.region).toolbox_v2(), view.sandbox_id);
     Ok(Json(SignedFile { signature, expires_at: Timestamp(expires_s * 1000), method, path: file, url }))
 }
 

@@ -55,7 +55,8 @@ pub(super) fn sandbox(state: &RestState, requester: &Requester, view: SandboxVie
     let image_build_id = view.build.as_ref().map(|build| build.snapshot_id.to_string());
     let image = image(&view);
     let labels = labels(&view.record);
-    let (ssh_gateway_host, ssh_gateway_port) = state.ssh_address();
+    let (ssh_gateway_host, ssh_gateway_port) = state.ssh_address_of(view.sandbox_id);
+    let toolbox_proxy_url = requester.base_url.near(&view.region).toolbox_v2();
     let isolation = view.record.isolation();
     // Reuse the v1 representation, including its error reason.
     let dto = v1_view::sandbox(view, &requester.base_url, SdkCompat::LATEST);
@@ -90,7 +91,7 @@ pub(super) fn sandbox(state: &RestState, requester: &Requester, view: SandboxVie
         created_at: dto.created_at,
         updated_at: dto.updated_at,
         last_activity_at: dto.last_activity_at,
-        toolbox_proxy_url: requester.base_url.toolbox_v2(),
+        toolbox_proxy_url,
         ssh_gateway_host,
         ssh_gateway_port,
     }

@@ -97,7 +97,7 @@ pub(super) async fn create_with(
             id: view.sandbox_id,
             name: view.record.name.clone(),
             status: present::status(&view),
-            toolbox_proxy_url: requester.base_url.toolbox_v2(),
+            toolbox_proxy_url: requester.base_url.near(&view.region).toolbox_v2(),
             wait_cap_seconds: WAIT_CAP_S,
             access_token_expires_at: access_token.as_ref().map(|_| Timestamp(expires_at_ms)),
             access_token,
@@ -250,7 +250,7 @@ pub(crate) async fn fork(
         id: view.sandbox_id,
         status: present::status(&view),
         forked_from: parent,
-        toolbox_proxy_url: requester.base_url.toolbox_v2(),
+        toolbox_proxy_url: requester.base_url.near(&view.region).toolbox_v2(),
     };
     Ok((StatusCode::ACCEPTED, Json(forked)))
 }

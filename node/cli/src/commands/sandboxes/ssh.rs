@@ -55,9 +55,11 @@ impl SshConfig {
             Some(token) => token,
             None => new_token(client, sandbox_id).await?,
         };
+        let region_host =
+            info["target"].as_str().and_then(|region| service["regionSshHosts"][region].as_str());
         let lines = format!(
             "Host {HOST}\nHostName {}\nPort {}\n{USER_PREFIX}{token}\nHostKeyAlias {HOST}\nUserKnownHostsFile \"{}\"\nStrictHostKeyChecking yes\nConnectTimeout {CONNECT_TIMEOUT_S}\n",
-            str_field(&service, "sshGatewayHost")?,
+            region_host.unwrap_or(str_field(&service, "sshGatewayHost")?),
             service["sshGatewayPort"],
             known_hosts.display()
         );

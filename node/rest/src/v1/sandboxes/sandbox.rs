@@ -370,8 +370,8 @@ pub(crate) async fn toolbox_proxy_url(
     requester: Requester,
     path: PathParams,
 ) -> Result<Json<ToolboxProxyUrl>, ApiError> {
-    requester.perform(ops::Get { sandbox: path.sandbox()? }).await?;
-    Ok(Json(ToolboxProxyUrl { url: requester.base_url.toolbox() }))
+    let view = requester.perform(ops::Get { sandbox: path.sandbox()? }).await?;
+    Ok(Json(ToolboxProxyUrl { url: requester.base_url.near(&view.region).toolbox() }))
 }
 
 /// Returns the URL of a port of the sandbox, and the token that gives access to it.
@@ -486,9 +486,9 @@ pub(crate) async fn issue_ssh(
         expires_in_minutes: minutes.unsigned_abs(),
         concurrent: queries.flag("concurrent")?,
     };
-    let (host, port) = state.ssh_address();
     let SshAccess { id, sandbox_id, token, created_at_ms, expires_at_ms, is_concurrent } =
         requester.perform(op).await?;
+    let (host, port) = state.ssh_address_of(sandbox_id);
     Ok(Json(SshAccessDto {
         id,
         sandbox_id,
