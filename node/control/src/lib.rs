@@ -23,6 +23,7 @@ mod region;
 mod requirements;
 mod route;
 mod sandboxes;
+mod stable_target;
 mod volumes;
 mod webhooks;
 

@@ -181,6 +181,12 @@ impl Control for ControlPlane {
         .await
     }
 
+    fn set_stable_target(&self, caller: &Caller, op: &mut Op) {
+        if let Some(target) = self.open_target(caller, op) {
+            *target = self.stable_region(caller);
+        }
+    }
+
     async fn largest_node_memory_mib(&self, region: Option<&RegionName>) -> Option<u64> {
         self.node_memory.largest_mib(&self.cluster_handler, region).await
     }

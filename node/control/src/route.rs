@@ -230,9 +230,10 @@ impl ControlPlane {
         op: VolumeOp,
     ) -> Result<OpResponse, OpError> {
         match &op {
-            VolumeOp::CreateVolume(ops::CreateVolume { name, .. }) => {
+            VolumeOp::CreateVolume(ops::CreateVolume { name, target, .. }) => {
                 self.bucket_handler.require_name_available(caller, name).await?;
-                let region = default_region(&self.cluster, &self.home, caller);
+                let region =
+                    target.clone().unwrap_or_else(|| default_region(&self.cluster, &self.home, caller));
                 self.perform_in(&region, caller, request_id, op.into()).await
             }
             VolumeOp::CreateBucket(ops::CreateBucket(spec)) => {

@@ -185,7 +185,7 @@ impl RegionHandler {
         caller: &Caller,
         create: CreateVolume,
     ) -> Result<VolumeView, OpError> {
-        let CreateVolume { name, disk_gib, labels } = create;
+        let CreateVolume { name, disk_gib, labels, target: _ } = create;
         self.cluster.require(Feature::Volumes, "does not support volumes")?;
         if !self.peers.features(self.peers.me()).volumes {
             return Err(OpError::BadRequest(format!(

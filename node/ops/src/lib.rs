@@ -39,6 +39,9 @@ pub trait Control: Send + Sync + 'static {
     /// Executes an operation. Always returns within [`OP_TIMEOUT_MS`], even if other nodes fail.
     async fn perform(&self, caller: &Caller, request_id: &RequestId, op: Op) -> Result<OpResponse, OpError>;
 
+    /// Gives an operation that would use the receiving node's region the same target on every node.
+    fn set_stable_target(&self, caller: &Caller, op: &mut Op);
+
     /// Returns the real memory of the largest node in a region or in the cluster, if any node has reported it.
     async fn largest_node_memory_mib(&self, region: Option<&RegionName>) -> Option<u64>;
 }

@@ -38,6 +38,8 @@ class Domain(FailoverTest):
         self.enable()
         self.set_up_client(client, f"https://{DOMAIN}/api", self.internet.public_root())
         service = self.create_service()
+        with self.subTest("default region"):
+            self.check_default_region()
         for check in (self.check_answers, self.check_refusals, self.check_cordon, self.check_partition):
             with self.subTest(check.__name__):
                 check(service)
@@ -114,6 +116,19 @@ class Domain(FailoverTest):
         self.assertIsInstance(json.loads(self.admin.run(e2b).stdout), list)
         headers = self.admin.run(f"curl -sS -D - -o /dev/null https://{DOMAIN}/dashboard/").stdout
         self.assertIn(f"frame-src *.preview.{DOMAIN} ", headers)
+
+    def check_default_region(self):
+        def create(address, path, body):
+            curl = f'curl -fsS --resolve {DOMAIN}:443:{address} -H "Authorization: Bearer $DAYTONA_API_KEY"'
+            request = f"-H 'Idempotency-Key: once' --json '{json.dumps(body)}' https://{DOMAIN}/api{path}"
+            return json.loads(self.admin.run(f"{curl} {request}").stdout)
+
+        wait_until(lambda: TRANSLATED in resolve(DOMAIN))
+        first, retry = (create(address, "/sandbox", {}) for address in (TRANSLATED, self.eu[0].address))
+        self.assertEqual((first["id"], first["target"]), (retry["id"], "eu"))
+        self.assertEqual(first["toolboxProxyUrl"], f"https://eu.region.{DOMAIN}/toolbox")
+        self.assertEqual(create(TRANSLATED, "/volumes", {"name": "data", "size": 1})["target"], "eu")
+        self.admin.run(f"atoll sandbox delete {first['id']} && atoll volume delete data")
 
     def check_refusals(self, _):
         server = self.eu[0].address

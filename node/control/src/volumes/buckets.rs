@@ -77,7 +77,7 @@ impl BucketHandler {
     }
 
     /// Looks up a bucket in the local replica.
-    fn find(&self, caller: &Caller, volume: &SandboxReference) -> Option<BucketView> {
+    pub(crate) fn find(&self, caller: &Caller, volume: &SandboxReference) -> Option<BucketView> {
         self.cluster.read(|state| {
             let mut own = state.buckets_of(caller.organization_id);
             let found = own.find(|(id, record)| match volume {

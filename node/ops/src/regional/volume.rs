@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_api::ids::SandboxId;
+use atoll_api::ids::{RegionName, SandboxId};
 
 use crate::{AnyVolume, BucketSpec, SandboxReference, VolumeList, VolumeView};
 
@@ -11,7 +11,10 @@ regional_operations! {
         CreateVolume {
             name: String,
             disk_gib: Option<u32>,
-            labels: BTreeMap<String, String>
+            labels: BTreeMap<String, String>,
+            /// Only the receiving node reads this.
+            #[serde(skip)]
+            target: Option<RegionName>,
         } -> VolumeView,
         /// Registers a bucket. Fails if the keys do not grant read access.
         CreateBucket(BucketSpec) -> AnyVolume,

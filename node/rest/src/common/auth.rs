@@ -60,9 +60,12 @@ impl Requester {
     }
 
     /// Applies the checks that all APIs share. The future is boxed because a check may perform an operation.
-    fn perform_checked(&self, op: Op) -> BoxFuture<'_, Result<OpResponse, ApiError>> {
+    fn perform_checked(&self, mut op: Op) -> BoxFuture<'_, Result<OpResponse, ApiError>> {
         Box::pin(async move {
             label_typos::check(self, &op).await?;
+            if self.base_url.is_cluster_wide() {
+                self.state.control.set_stable_target(&self.caller, &mut op);
+            }
             let sets_memory = memory_size::is_set_by(&op);
             let may_cold_start = cold_starts::may_follow(&op);
             let response = self.state.control.perform(&self.caller, &self.request_id, op).await?;

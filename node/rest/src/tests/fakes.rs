@@ -27,6 +27,12 @@ impl Control for FakeControl {
         (self.script.lock())(&op)
     }
 
+    fn set_stable_target(&self, _: &Caller, op: &mut Op) {
+        if let Op::Region(RegionOp::Sandbox(SandboxOp::Create(create))) = op {
+            create.0.target = "oldest".parse().ok();
+        }
+    }
+
     async fn largest_node_memory_mib(&self, _: Option<&atoll_api::ids::RegionName>) -> Option<u64> {
         Some(24 * 1024)
     }

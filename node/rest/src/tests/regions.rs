@@ -74,3 +74,21 @@ async fn only_the_cluster_wide_name_offers_a_choice_of_regions() {
     assert_eq!(config["regionApiUrls"], Value::Null);
     assert_eq!(config["regionSshHosts"]["us"], "us.region.box.example");
 }
+
+#[tokio::test]
+async fn only_creates_through_a_cluster_wide_name_get_the_stable_target() {
+    let api = api_with_domain(&["eu", "us"], 22);
+    for (host, has_target) in [
+        ("box.example", true),
+        ("api.preview.box.example", true),
+        ("us.region.box.example", false),
+        ("192.0.2.1", false),
+    ] {
+        send_to(&api, host, "POST", "/api/sandbox").await;
+
+        let Some(Op::Region(RegionOp::Sandbox(SandboxOp::Create(create)))) = api.last_op() else {
+            panic!("no create through {host}");
+        };
+        assert_eq!(create.0.target.is_some(), has_target, "{host}");
+    }
+}

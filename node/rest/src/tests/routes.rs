@@ -245,7 +245,7 @@ fn route_cases() -> Vec<RouteCase> {
             Some(catalogue::UpdateRegistry { registry_id, registry: params(None, Some("x")) }.into()), "DockerRegistry"),
         ("DELETE", format!("/api/docker-registry/{registry_id}"), Value::Null, 204, Some(catalogue::DeleteRegistry { registry_id }.into()), ""),
         ("GET", "/api/volumes".to_owned(), Value::Null, 200, Some(regional::ListVolumes {}.into()), "List[VolumeDto]"),
-        ("POST", "/api/volumes".to_owned(), json!({"name": "data"}), 200, Some(regional::CreateVolume { name: "data".into(), disk_gib: None, labels: BTreeMap::new() }.into()), "VolumeDto"),
+        ("POST", "/api/volumes".to_owned(), json!({"name": "data"}), 200, Some(regional::CreateVolume { name: "data".into(), disk_gib: None, labels: BTreeMap::new(), target: None }.into()), "VolumeDto"),
         ("POST", "/api/volumes".to_owned(), json!({"name": "theirs", "bucket": {"bucket": "b", "accessKeyId": "a", "secretAccessKey": "s"}}), 200,
             Some(regional::CreateBucket(bucket()).into()), "VolumeDto"),
         ("GET", format!("/api/volumes/{id}"), Value::Null, 200, Some(regional::FindVolume { volume: by_id() }.into()), "VolumeDto"),

@@ -46,7 +46,7 @@ pub(crate) async fn create_volume(
     }
     let (disk_gib, labels) =
         (resource("size", size, DISK_GIB_MAX)?, validate::labels("labels", labels.unwrap_or_default())?);
-    let op = ops::CreateVolume { name: sandbox_name(name)?, disk_gib, labels };
+    let op = ops::CreateVolume { name: sandbox_name(name)?, disk_gib, labels, target: None };
     Ok(Json(present::volume(requester.perform(op).await?)))
 }
 

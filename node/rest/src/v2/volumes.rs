@@ -45,7 +45,8 @@ pub(crate) async fn create(
         }
     }
     let disk_gib = resource("size_gib", size_gib, DISK_GIB_MAX)?;
-    let op = ops::CreateVolume { name: sandbox_name(name)?, disk_gib, labels: Default::default() };
+    let op =
+        ops::CreateVolume { name: sandbox_name(name)?, disk_gib, labels: Default::default(), target: None };
     Ok((StatusCode::CREATED, Json(to_dto(AnyVolume::Disk(requester.perform(op).await?)))))
 }
 
