@@ -8,6 +8,7 @@ mod hints;
 pub mod http;
 mod id_prefix;
 pub mod known_nodes;
+pub mod nearest;
 pub mod partial;
 pub mod probe;
 mod transport;

@@ -129,6 +129,9 @@ class Domain(FailoverTest):
         self.assertEqual(first["toolboxProxyUrl"], f"https://eu.region.{DOMAIN}/toolbox")
         self.assertEqual(create(TRANSLATED, "/volumes", {"name": "data", "size": 1})["target"], "eu")
         self.admin.run(f"atoll sandbox delete {first['id']} && atoll volume delete data")
+        self.assertRegex(
+            self.admin.run("atoll env").stdout, rf"DAYTONA_API_URL='?https://(eu|us)\.region\.{DOMAIN}/api"
+        )
 
     def check_refusals(self, _):
         server = self.eu[0].address

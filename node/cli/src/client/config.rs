@@ -38,9 +38,7 @@ impl ClientConfig {
         let url = typed_url.map(|url| address::normalize(url, ca_cert.as_deref())).transpose()?;
         // A saved key is only sent to the URL that it was saved for. That URL is also the default when only
         // the key is given.
-        let has_url = |saved: &SavedLogin| {
-            url.as_ref().is_none_or(|url| matches!(saved.url().strip_prefix(url), Some("" | "/api")))
-        };
+        let has_url = |saved: &SavedLogin| saved.select_url(url.as_deref()).is_some();
         let saved = match profile {
             None => match login::find(|saved| {
                 has_url(saved) && key.as_ref().is_none_or(|key| *key == saved.api_key)
@@ -91,7 +89,7 @@ impl ClientConfig {
             known_nodes,
             base: saved
                 .as_ref()
-                .map(SavedLogin::url)
+                .and_then(|saved| saved.select_url(url.as_deref()))
                 .or(url.as_deref())
                 .unwrap_or(DEFAULT_API_URL)
                 .to_owned(),

@@ -1,5 +1,6 @@
 //! Finds a node that responds, with requests that carry no credential and have no effect.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use atoll_certs::ca::CaCertificate;
@@ -25,6 +26,9 @@ pub struct NodeConfig {
     /// Releases before 0.4.0 omit this field and the next.
     pub ca_certificate: Option<String>,
     pub nodes_digest: Option<String>,
+    /// Empty unless the address resolves to several regions.
+    #[serde(default)]
+    pub region_api_urls: BTreeMap<String, String>,
 }
 
 impl NodeConfig {

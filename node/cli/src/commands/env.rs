@@ -14,7 +14,7 @@ use crate::client::address::{is_loopback_url, root};
 use crate::client::config::ClientConfig;
 use crate::client::http::{self, Roots};
 use crate::client::probe::{self, NodeConfig};
-use crate::client::{Client, parse};
+use crate::client::{Client, nearest, parse};
 use crate::input::read_text;
 use crate::output::print_line;
 use crate::terminal;
@@ -31,7 +31,10 @@ const NODE_VARIABLE: &str = "NODE_EXTRA_CA_CERTS";
 pub async fn run(api: &ApiArgs) -> Result<()> {
     let (client, ClientConfig { key, ca_cert, .. }) = (Client::new(api)?, ClientConfig::resolve(api)?);
     let config: NodeConfig = parse(client.send(Method::GET, "/config", None).await?)?;
-    let api_url = client.node().await.api_url;
+    let api_url = match nearest::region_url(&client).await {
+        Some(region_url) => region_url,
+        None => client.node().await.api_url,
+    };
     let mut variables = sdk_variables(&api_url, &key.unwrap_or_default(), &config)?;
     let mut cas = ca_cert.as_deref().map(http::read_ca).transpose()?.unwrap_or_default();
     if let Some(ca) = config.ca().map(|ca| ca.to_pem()) {

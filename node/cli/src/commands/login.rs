@@ -20,7 +20,7 @@ use crate::args::{ApiArgs, Output};
 use crate::client::config::{ClientConfig, DEFAULT_API_URL, trim};
 use crate::client::exported_key::{exported_url, is_own};
 use crate::client::http::Timeout;
-use crate::client::{Client, address, error_status, known_nodes, resolve_api_url, str_field};
+use crate::client::{Client, address, error_status, known_nodes, nearest, resolve_api_url, str_field};
 use crate::output::{Table, print_line, show};
 use crate::{input, terminal};
 use endpoint::Trust;
@@ -39,11 +39,20 @@ pub struct SavedLogin {
     pub api_key: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_cert: Option<PathBuf>,
+    /// The API URL of the region that was nearest at the time of the login.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub region_url: Option<String>,
 }
 
 impl SavedLogin {
     pub fn url(&self) -> &str {
         trim(&self.api_url).trim_end_matches('/')
+    }
+
+    /// Returns the login's URL that matches `requested`. Without a request, the nearest region is preferred.
+    pub fn select_url(&self, requested: Option<&str>) -> Option<&str> {
+        let mut urls = self.region_url.as_deref().into_iter().chain([self.url()]);
+        urls.find(|own| requested.is_none_or(|url| matches!(own.strip_prefix(url), Some("" | "/api"))))
     }
 }
 
@@ -252,7 +261,7 @@ pub async fn login(url: Option<String>, pin: Option<CaFingerprint>, mut api: Api
         let client = Client::build(config, Timeout::Request)?;
         let key = client.send(Method::GET, "/api-keys/current", None).await?;
         let name = str_field(&key, "name").map_err(|_| client.error("the server is not an Atoll node"))?;
-        anyhow::Ok((client.url(""), name.to_owned()))
+        anyhow::Ok((client.url(""), name.to_owned(), nearest::region_url(&client).await))
     };
     let verified = match verify(completed_url.clone()).await {
         // A reverse proxy may serve the API at the path as typed.
@@ -261,25 +270,33 @@ pub async fn login(url: Option<String>, pin: Option<CaFingerprint>, mut api: Api
         }
         result => result,
     };
-    let (api_url, key_name) = verified?;
+    let (api_url, key_name, region_url) = verified?;
     // The configuration directory may not exist yet.
     private_dir(&dir).with_context(|| format!("create {}", dir.display()))?;
     forget_nodes(&path);
-    let saved = SavedLogin { api_url: api_url.clone(), api_key, ca_cert };
+    let saved = SavedLogin { api_url: api_url.clone(), api_key, ca_cert, region_url: region_url.clone() };
     write(&path, &saved)?;
     remember_nodes(saved).await?;
     match terminal::is_attached() {
         true => terminal::success(format_args!("Logged in to {api_url} with the key {key_name}")),
         false => print_line(format_args!("logged in to {api_url} with the key {key_name}")),
     }
+    if let Some(region_url) = region_url {
+        terminal::success(format_args!("Using the nearest region, {region_url}"));
+    }
     Ok(())
 }
 
 /// Selecting a node fills the cache of known nodes.
-async fn remember_nodes(SavedLogin { api_url, api_key, ca_cert }: SavedLogin) -> Result<()> {
+async fn remember_nodes(SavedLogin { api_url, api_key, ca_cert, region_url }: SavedLogin) -> Result<()> {
     let known_nodes = known_nodes::file(&api_key);
-    let config =
-        ClientConfig { base: api_url, source: String::new(), key: Some(api_key), ca_cert, known_nodes };
+    let config = ClientConfig {
+        base: region_url.unwrap_or(api_url),
+        source: String::new(),
+        key: Some(api_key),
+        ca_cert,
+        known_nodes,
+    };
     Client::build(config, Timeout::Request)?.node().await;
     Ok(())
 }
@@ -312,7 +329,7 @@ fn dev_login_path() -> Option<PathBuf> {
 /// key explicitly.
 pub fn save_dev_login(api_url: String, api_key: String) {
     if let Some(path) = dev_login_path() {
-        let _ = write(&path, &SavedLogin { api_url, api_key, ca_cert: None });
+        let _ = write(&path, &SavedLogin { api_url, api_key, ca_cert: None, region_url: None });
     }
 }
 
@@ -338,9 +355,30 @@ mod tests {
     }
 
     #[test]
+    fn login_prefers_its_region_and_still_matches_the_domain() {
+        let (domain, region) = ("https://box.example/api", "https://ap.region.box.example/api");
+        let saved = SavedLogin {
+            api_url: domain.into(),
+            api_key: "k".into(),
+            ca_cert: None,
+            region_url: Some(region.into()),
+        };
+
+        assert_eq!(saved.select_url(None), Some(region));
+        assert_eq!(saved.select_url(Some(region)), Some(region));
+        assert_eq!(saved.select_url(Some("https://box.example")), Some(domain));
+        assert_eq!(saved.select_url(Some("https://other.example")), None);
+    }
+
+    #[test]
     fn unnamed_login_is_listed_as_default() {
         let dir = tempfile::tempdir().unwrap();
-        let saved = |url: &str| SavedLogin { api_url: url.into(), api_key: "k".into(), ca_cert: None };
+        let saved = |url: &str| SavedLogin {
+            api_url: url.into(),
+            api_key: "k".into(),
+            ca_cert: None,
+            region_url: None,
+        };
         let profile = |name: &str| name.parse::<Profile>().unwrap();
         write(&dir.path().join(LOGIN_FILE), &saved("one")).unwrap();
         write(&profile("two").file(dir.path()), &saved("two")).unwrap();

@@ -41,7 +41,12 @@ pub fn init(args: &InitArgs) -> LocalBoxFuture<'_, Result<ExitCode>> {
         let api_key = output.trim().to_owned();
         eprintln!("The administrator's API key:");
         print_line(&api_key);
-        match login::save_unless_taken(&SavedLogin { api_url: local_api(&config), api_key, ca_cert: None }) {
+        match login::save_unless_taken(&SavedLogin {
+            api_url: local_api(&config),
+            api_key,
+            ca_cert: None,
+            region_url: None,
+        }) {
             Ok(Some(path)) => eprintln!("Saved the key as this user's login in {}", path.display()),
             Ok(None) => eprintln!("The key is shown only once. Save it with `atoll login`."),
             Err(error) => eprintln!("warning: cannot save the key, which is shown only once: {error:#}"),
