@@ -60,6 +60,9 @@ pub struct SnapshotDto {
     /// Absent if the snapshot is available in every region.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub region_ids: Option<Vec<String>>,
+    /// The reachable regions that store a complete copy. Present only with `locate=true`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stored_in: Option<Vec<String>>,
     /// The node that prepared the snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub initial_runner_id: Option<String>,

@@ -96,6 +96,10 @@ pub struct Config {
     /// The snapshot for create requests that do not specify one.
     #[serde(default = "default_snapshot")]
     pub default_snapshot: String,
+    /// The snapshots to copy to this region in advance, as names or as prefixes that end in `*`. Must match on the
+    /// region's nodes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub mirror_snapshots: Vec<String>,
     /// Rules that give sandboxes [default labels](labels.md#default-labels) by image. Must match on all nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub default_labels: Vec<LabelRule>,
@@ -165,6 +169,7 @@ impl Config {
             trusted_proxies: Vec::new(),
             trust_forwarded_host: false,
             default_snapshot: default_snapshot(),
+            mirror_snapshots: Vec::new(),
             default_labels: Vec::new(),
             linux_vm_class: None,
             runtime: RuntimeConfig::default(),

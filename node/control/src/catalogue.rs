@@ -4,6 +4,7 @@
 mod build;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use atoll_api::access::Caller;
 use atoll_api::ids::RegionName;
@@ -29,6 +30,7 @@ use atoll_ops::*;
 use atoll_store::credentials::password_purpose;
 use atoll_store::layers::LayerCache;
 use atoll_store::names;
+use atoll_store::replication::mirror::Mirror;
 use tracing::info;
 use uuid::Uuid;
 
@@ -37,22 +39,32 @@ use crate::organizations::default_region;
 use crate::region::unavailable;
 use crate::requirements::require_region;
 
+/// After this time, a copy to another region is reported as pending. The receiving node continues it.
+const COPY_WAIT: Duration = Duration::from_secs(15);
+
 pub(crate) struct CatalogueHandler {
     pub(crate) home: RegionName,
     pub(crate) cluster: ClusterGroup,
     pub(crate) secrets: Arc<Secrets>,
     pub(crate) layers: Arc<LayerCache>,
+    pub(crate) mirror: Mirror,
     /// The isolation level of new snapshots of the class `linux-vm`.
     linux_vm_class: Isolation,
 }
 
 impl CatalogueHandler {
-    pub(crate) fn new(config: &Config, node: &NodeContext, layers: Arc<LayerCache>) -> CatalogueHandler {
+    pub(crate) fn new(
+        config: &Config,
+        node: &NodeContext,
+        layers: Arc<LayerCache>,
+        mirror: Mirror,
+    ) -> CatalogueHandler {
         CatalogueHandler {
             home: node.home.clone(),
             cluster: node.cluster.clone(),
             secrets: node.secrets.clone(),
             layers,
+            mirror,
             linux_vm_class: config.linux_vm_class.unwrap_or(Isolation::Gvisor),
         }
     }
@@ -84,6 +96,10 @@ impl CatalogueHandler {
             }
             CatalogueOp::TagSnapshot(ops::TagSnapshot { id_or_name, change }) => {
                 ops::TagSnapshot::reply(self.tag_snapshot(caller, &id_or_name, change).await?)
+            }
+            CatalogueOp::LocateSnapshot(ops::LocateSnapshot { id_or_name }) => {
+                let (_, snapshot) = self.snapshot(caller, &id_or_name)?;
+                ops::LocateSnapshot::reply(self.mirror.locate(&snapshot).await)
             }
             CatalogueOp::WarmSnapshot(warm) => {
                 ops::WarmSnapshot::reply(self.warm_snapshot(caller, warm).await?)
@@ -142,10 +158,25 @@ impl CatalogueHandler {
         let (name, snapshot) = self.snapshot(caller, &warm.id_or_name)?;
         let region = warm.region.unwrap_or_else(|| default_region(&self.cluster, &self.home, caller));
         require_region(&self.cluster, &region)?;
-        match snapshot.unusable_reason(&name, &region) {
-            Some(reason) => Err(OpError::BadRequest(reason)),
-            None => Ok(self.layers.warm_region(snapshot.image, snapshot.architecture, region).await),
+        if let Some(reason) = snapshot.unusable_reason(&name, &region) {
+            return Err(OpError::BadRequest(reason));
         }
+        let mut warming =
+            self.layers.warm_region(snapshot.image.clone(), snapshot.architecture, region.clone()).await;
+        // Warmed layers can be evicted, and do not include the snapshot's memory.
+        if warming.pending == 0 && warming.failures.is_empty() {
+            match tokio::time::timeout(COPY_WAIT, self.mirror.copy(&snapshot, &region)).await {
+                Ok(true) => {}
+                Ok(false) => {
+                    let message = format!(
+                        "no node of region {region} could store a replica of {name}; see `atoll status`"
+                    );
+                    return Err(OpError::Unavailable { message, retry_after_s: 5 });
+                }
+                Err(_) => (warming.ready, warming.pending) = (warming.ready.saturating_sub(1), 1),
+            }
+        }
+        Ok(warming)
     }
 
     async fn registries(&self, caller: &Caller) -> Result<Vec<(Uuid, RegistryRecord)>, OpError> {

@@ -31,6 +31,7 @@ use atoll_ops::*;
 use atoll_reconciler::RunnerHandle;
 use atoll_store::layers::LayerCache;
 use atoll_store::replication::Replication;
+use atoll_store::replication::mirror::Mirror;
 use atoll_store::replicator::Replicator;
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
@@ -121,9 +122,10 @@ impl ControlPlane {
         let Dependencies { activity, dial, draining, layers, runner, webhook_policy, .. } = &dependencies;
         let records = Arc::new(Records::new(node, activity.clone(), draining.clone()));
         let daemons = Daemons::new(records.clone(), dial.clone());
+        let mirror = Mirror::new(config, node.home.clone(), dependencies.replicator.clone());
         Ok(ControlPlane {
             bucket_handler: BucketHandler::new(node, buckets::destination_policy(config)?, records.clone()),
-            catalogue_handler: CatalogueHandler::new(config, node, layers.clone()),
+            catalogue_handler: CatalogueHandler::new(config, node, layers.clone(), mirror),
             cluster_handler: ClusterHandler::new(node, &dependencies, webhook_policy.clone()),
             member_handler: MemberHandler::new(node.cluster.clone(), mailer(config, &node.cluster)?),
             webhook_handler: WebhookHandler::new(node, webhook_policy.clone()),
@@ -148,6 +150,10 @@ impl ControlPlane {
             webhook_policy: dependencies.webhook_policy,
             node_memory: NodeMemory::default(),
         })
+    }
+
+    pub fn mirror(&self) -> Mirror {
+        self.catalogue_handler.mirror.clone()
     }
 
     /// Returns the replication controllers of the region's disks and of the cluster's images.

@@ -321,6 +321,10 @@ mod tests {
         let build = |id| base_template("atoll-base".to_owned(), id).unwrap();
         assert_eq!(build(Uuid::nil()), build(Uuid::nil()));
         assert_ne!(build(Uuid::nil()), build(Uuid::max()));
+        assert!(atoll_store::replication::mirror::derives_template(
+            &build(Uuid::max()).dockerfile,
+            Uuid::max()
+        ));
     }
 
     #[test]

@@ -23,6 +23,8 @@ operations! {
         TagSnapshot { id_or_name: String, change: TagChange } -> (),
         /// Makes the nodes of a region fetch the image, and returns their progress.
         WarmSnapshot { id_or_name: String, region: Option<RegionName> } -> SnapshotWarming,
+        /// Asks the nodes which regions store the snapshot.
+        LocateSnapshot { id_or_name: String } -> Vec<String>,
         DeleteSnapshot { id_or_name: String } -> (),
         /// Lists the registries of the caller's organization.
         ListRegistries {} -> Vec<(Uuid, RegistryRecord)>,

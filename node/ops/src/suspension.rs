@@ -14,7 +14,7 @@ const ALLOWED: &[&str] = &[
      Listed ListInvitations ListMembers ListMessages ListOwnInvitations ListRegistries ListRoles ListSecrets \
      ListServices ListSnapshots ListVolumes ListWarmPools ListWebhooks MessagesOfRegion Metrics Order ReadEgressLog \
      ReadInvitation RevealSecret Usage UsageOfRegion UseBySandbox UseBySandboxInRegion UseOfSandbox UsersOfBucket \
-     ValidateSsh Volume VolumesOfRegion",
+     ValidateSsh Volume VolumesOfRegion LocateSnapshot",
     // They stop or delete something, or keep existing files safe.
     "Archive Delete DeleteCheckpoint DeleteDomain DeleteRegistry DeleteSecret DeleteService DeleteSnapshot \
      DeleteVolume DeleteWarmPool DeleteWebhook Pause Save Stop",

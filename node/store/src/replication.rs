@@ -6,6 +6,7 @@
 
 mod assess;
 pub(crate) mod inventory;
+pub mod mirror;
 pub(crate) mod objects;
 
 use std::collections::BTreeSet;

@@ -316,6 +316,9 @@ pub enum SnapshotCommand {
     Info {
         /// The snapshot's name or ID.
         name: String,
+        /// Also show the regions that store a copy.
+        #[arg(long)]
+        locate: bool,
         #[command(flatten)]
         show: ShowArgs,
     },

@@ -75,8 +75,9 @@ pub async fn run(command: SnapshotCommand) -> Result<()> {
                 print_line(format_args!("{id}  {state:<10} {name:<32} {image}"));
             }
         }
-        SnapshotCommand::Info { name, show: ShowArgs { output, api } } => {
-            let path = format!("/snapshots/{}", percent::encode(&name));
+        SnapshotCommand::Info { name, locate, show: ShowArgs { output, api } } => {
+            let query = if locate { "?locate=true" } else { "" };
+            let path = format!("/snapshots/{}{query}", percent::encode(&name));
             let response = Client::new(&api)?.send(Method::GET, &path, None).await?;
             if terminal::wants_view(output) {
                 views::resources::snapshot(&parse(response)?);

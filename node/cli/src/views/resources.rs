@@ -30,6 +30,7 @@ pub fn snapshot(snapshot: &SnapshotDto) {
         ("State", Cell::state(&state_name(snapshot.state))),
         ("Error", Cell::error(snapshot.error_reason.as_deref().unwrap_or_default())),
         ("Source", source(snapshot)),
+        ("Stored in", Cell::optional(snapshot.stored_in.as_ref().map(|regions| regions.join(", ")))),
         ("Entrypoint", Cell::optional(snapshot.entrypoint.as_ref().map(|args| args.join(" ")))),
         ("CPUs", Cell::new(snapshot.cpu)),
         ("Memory", gib(snapshot.mem)),

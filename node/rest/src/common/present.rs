@@ -270,6 +270,7 @@ pub(crate) fn snapshot(name: String, record: SnapshotRecord, compat: SdkCompat) 
         region_ids: Some(record.regions)
             .filter(|regions| !regions.is_empty())
             .map(|regions| regions.iter().map(RegionName::to_string).collect()),
+        stored_in: None,
         initial_runner_id: record.worker.map(|node_id| node_id.to_string()),
         reference,
         source_sandbox_id,

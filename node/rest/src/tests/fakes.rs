@@ -268,6 +268,7 @@ pub fn healthy_catalogue(op: &CatalogueOp) -> OpResponse {
         | CatalogueOp::CreateSnapshot(_)
         | CatalogueOp::ActivateSnapshot(_)
         | CatalogueOp::RetrySnapshot(_) => OpResponse::Snapshot(Box::new(own_snapshot())),
+        CatalogueOp::LocateSnapshot(_) => OpResponse::Names(vec!["eu".into()]),
         CatalogueOp::WarmSnapshot(_) => OpResponse::Warming(Default::default()),
         CatalogueOp::ListRegistries(_) => OpResponse::Registries(vec![registry()]),
         CatalogueOp::GetRegistry(_) | CatalogueOp::CreateRegistry(_) | CatalogueOp::UpdateRegistry(_) => {

@@ -323,6 +323,7 @@ impl Control {
         for replication in self.replication() {
             tasks.spawn(replication.run(cancel.clone()));
         }
+        tasks.spawn(self.plane.mirror().run(cancel.clone()));
         let warm_pools = Arc::new(WarmPoolController::new(&self.node));
         tasks.spawn(warm_pools.run(cancel.clone()));
         let tokens = PreviewTokenRotator::new(&self.node);

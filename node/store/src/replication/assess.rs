@@ -17,7 +17,7 @@ pub(super) struct Member {
 
 impl Member {
     /// Returns whether the node has a replica, or `None` if it did not respond.
-    fn has(&self, object: &Object) -> Option<bool> {
+    pub(super) fn has(&self, object: &Object) -> Option<bool> {
         self.inventory.as_ref().map(|inventory| inventory.contains(object))
     }
 }

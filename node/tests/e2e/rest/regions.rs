@@ -6,7 +6,10 @@ use serde_json::json;
 use crate::TestCase;
 use crate::harness::world::{EU, US, World};
 
-pub const TESTS: &[TestCase] = &[("mounting_volumes_of_two_regions_names_both_regions", scattered_volumes)];
+pub const TESTS: &[TestCase] = &[
+    ("mounting_volumes_of_two_regions_names_both_regions", scattered_volumes),
+    ("snapshot_is_stored_in_another_region_only_on_request", snapshot_copy),
+];
 
 fn scattered_volumes(world: &World) {
     let ids = [(EU[0], "scattered-eu"), (US, "scattered-us")].map(|(node, name)| {
@@ -23,4 +26,24 @@ fn scattered_volumes(world: &World) {
     for id in ids {
         world.api(EU[0], Method::DELETE, &format!("/volumes/{id}"), None);
     }
+}
+
+fn snapshot_copy(world: &World) {
+    let source = world.create(EU[0]);
+    assert_eq!(world.exec(EU[0], &source, "echo copied >file").0, 0);
+    let body = json!({ "name": "travelling" });
+    world.api(EU[0], Method::POST, &format!("/sandbox/{}/snapshot", source.id), Some(body)).expect(200);
+    let stored_in = || world.get(US, "/snapshots/travelling?locate=true").json()["storedIn"].clone();
+    let wait_for = |regions: &[&str]| {
+        world.eventually(atoll_wait::TIMEOUT, || {
+            let found = stored_in();
+            (found == json!(regions), found)
+        })
+    };
+    wait_for(&["eu"]);
+
+    world.atoll(&["snapshot", "warm", "travelling", "--region", "us"]).unwrap();
+
+    wait_for(&["eu", "us"]);
+    world.api(US, Method::DELETE, "/snapshots/travelling", None).expect(200);
 }

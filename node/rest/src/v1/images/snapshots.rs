@@ -90,11 +90,22 @@ pub(crate) async fn list(
 /// Returns one snapshot by id or name.
 #[utoipa::path(
     get, path = "/snapshots/{id}", operation_id = "getSnapshot", tag = "snapshots", security(("bearer" = [])),
-    params(("id" = String, Path, description = "id or name")),
+    params(("id" = String, Path, description = "id or name"),
+        ("locate" = Option<bool>, Query, description = "ask the nodes which regions store the snapshot")),
     responses((status = 200, body = SnapshotDto), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn read(requester: Requester, path: PathParams) -> Result<Json<SnapshotDto>, ApiError> {
-    perform_and_present(&requester, ops::GetSnapshot { id_or_name: reference(&path)? }).await
+pub(crate) async fn read(
+    requester: Requester,
+    path: PathParams,
+    queries: QueryParams,
+) -> Result<Json<SnapshotDto>, ApiError> {
+    let Json(mut snapshot) =
+        perform_and_present(&requester, ops::GetSnapshot { id_or_name: reference(&path)? }).await?;
+    if queries.flag("locate")? == Some(true) {
+        let locate = ops::LocateSnapshot { id_or_name: snapshot.id.to_string() };
+        snapshot.stored_in = Some(requester.perform(locate).await?);
+    }
+    Ok(Json(snapshot))
 }
 
 /// Deletes a snapshot. Sandboxes that were created from it are kept.

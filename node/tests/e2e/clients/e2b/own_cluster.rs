@@ -25,6 +25,7 @@ pub fn tests() -> Vec<Trial> {
     tests.push(Suite::E2b.test("file_metadata_and_host_mask_survive_failover", || catch_panic(failover)));
     tests.push(Suite::E2b.test("snapshot_add_provides_a_template", || catch_panic(snapshot_add)));
     tests.push(Suite::E2b.test("e2b_templates", || catch_panic(templates)));
+    tests.push(Suite::E2b.test("derived_template_outlives_its_region", || catch_panic(mirrored_template)));
     tests
 }
 
@@ -45,6 +46,26 @@ fn start_without_templates() -> World {
 
 fn templates() {
     run_client(&start_without_templates(), "ATOLL_E2B_PYTHON", "templates.py", "templates");
+}
+
+fn mirrored_template() {
+    let (world, us) = (start_without_templates(), 1);
+    let create = |node: usize| {
+        let request = world.http.post(format!("{}/e2b/v2/sandboxes", world.cluster.node(node).http));
+        let request = request.header("x-api-key", &world.cluster.ready.api_key);
+        world.send(request.json(&json!({ "templateID": "base" }))).expect(201).json()
+    };
+    let path = format!("/v2/sandboxes/{}", create(us)["sandboxID"].as_str().unwrap());
+    let build = world.get(us, &path).expect(200).json()["image_build_id"].clone();
+    let path = format!("/snapshots/{}?locate=true", build.as_str().unwrap());
+    world.eventually(TIMEOUT, || {
+        let snapshot = world.get(OWNER, &path).expect(200).json();
+        (snapshot["storedIn"] == json!(["eu", "us"]), snapshot)
+    });
+
+    world.cluster.kill(us).unwrap();
+
+    create(OWNER);
 }
 
 fn snapshot_add() {

@@ -76,6 +76,7 @@ const EXEMPT: &[(&str, &str)] = &[
         "members of a warm pool have no user data until a create claims them",
         "CreateWarmPool DeleteWarmPool ResizeWarmPool",
     ),
+    ("it only reads the inventories of nodes", "LocateSnapshot"),
     ("they fetch or build an image again from its source", "RetrySnapshot WarmSnapshot"),
     ("the bucket's service stores the files", "CreateBucket"),
 ];
