@@ -182,6 +182,8 @@ pub enum Feature {
     PinnedCheckpoints,
     /// Batches of forks with names and labels.
     NamedForks,
+    /// Forks into another region.
+    CrossRegionForks,
     /// Raft messages that keep a leader in place while a disk is slow.
     Keepalives,
     /// Probes of the links between regions, and access lists for replicas that lag behind.
@@ -227,6 +229,7 @@ impl Feature {
             Self::KeyRotation | Self::ApiKeys | Self::ReplicaBucket | Self::Volumes | Self::Traces => 8,
             Self::Secrets => 9,
             Self::RegionProbes => 22,
+            Self::CrossRegionForks => 22,
             Self::ConcurrentSshTokens | Self::PlacementLookups => 21,
             Self::Organizations | Self::SandboxTokens | Self::OutboundProxies => 10,
             Self::PreVotes => 22,

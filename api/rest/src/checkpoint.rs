@@ -131,6 +131,8 @@ pub struct CreateForks {
     pub names: Option<Vec<String>>,
     /// Labels to set in addition to the parent's.
     pub labels: Option<BTreeMap<String, String>>,
+    /// If given, this must be the parent's region.
+    pub target: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

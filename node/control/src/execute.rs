@@ -1,7 +1,7 @@
 //! Executes a regional operation in this node's region, by calling the handler for its subject.
 
 use atoll_api::access::Caller;
-use atoll_ops::regional::{self as ops, AuditOp, DiskOp, RegionOp, SandboxOp, VolumeOp};
+use atoll_ops::regional::{self as ops, AuditOp, DiskOp, PeerOp, RegionOp, SandboxOp, VolumeOp};
 use atoll_ops::{OpError, OpResponse, TypedOp};
 
 use crate::plane::ControlPlane;
@@ -12,6 +12,7 @@ impl ControlPlane {
         match op {
             RegionOp::Sandbox(op) => self.region_handler.perform_sandbox(caller, op).await,
             RegionOp::Disk(op) => self.region_handler.perform_disk(caller, op).await,
+            RegionOp::Peer(op) => Box::pin(self.region_handler.perform_peer(caller, op)).await,
             RegionOp::Volume(op) => self.perform_volume(caller, op).await,
             RegionOp::Settings(op) => self.settings_handler.perform(caller, op).await,
             RegionOp::Service(op) => self.service_handler.perform(caller, op).await,
@@ -85,6 +86,13 @@ impl RegionHandler {
             SandboxOp::Touch(ops::Touch { sandbox }) => {
                 ops::Touch::reply(self.daemons.touch(caller, sandbox).await?)
             }
+        })
+    }
+
+    async fn perform_peer(&self, caller: &Caller, op: PeerOp) -> Result<OpResponse, OpError> {
+        Ok(match op {
+            PeerOp::ExportFork(op) => ops::ExportFork::reply(self.export_fork(caller, &op.sandbox).await?),
+            PeerOp::ImportFork(op) => ops::ImportFork::reply(self.import_fork(caller, op).await?),
         })
     }
 

@@ -45,7 +45,7 @@ impl ControlPlane {
             RegionOp::Audit(AuditOp::Audit(ops::Audit(query))) => {
                 self.audit(caller, request_id, &query).await.map(ops::Audit::reply)
             }
-            RegionOp::Audit(AuditOp::AuditOfNode(_)) | RegionOp::Outbox(_) => {
+            RegionOp::Audit(AuditOp::AuditOfNode(_)) | RegionOp::Outbox(_) | RegionOp::Peer(_) => {
                 self.perform_local(caller, op).await
             }
         }
@@ -166,6 +166,12 @@ impl ControlPlane {
         }
         if let DiskOp::DeleteCheckpoint(_) | DiskOp::RollBack(_) | DiskOp::DiffCheckpoints(_) = op {
             return self.perform_for_part(op.sandbox().clone(), caller, request_id, op.into()).await;
+        }
+        if let DiskOp::Fork(fork) = &op
+            && let Some(target) = &fork.target
+            && *target != self.find_region(&fork.sandbox, caller, request_id).await?
+        {
+            return Box::pin(self.fork_into(target, caller, request_id, fork.clone())).await;
         }
         let creates_names = match &op {
             DiskOp::Fork(fork) => fork.name.is_some(),

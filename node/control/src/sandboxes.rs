@@ -4,6 +4,7 @@ pub(crate) mod access;
 mod base_images;
 pub(crate) mod claim;
 pub(crate) mod create;
+mod cross_region_fork;
 pub(crate) mod daemons;
 mod default_labels;
 mod diff;

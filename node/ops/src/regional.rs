@@ -43,6 +43,7 @@ mod disk;
 mod egress;
 mod list;
 mod outbox;
+mod peer;
 mod reads;
 mod sandbox;
 mod services;
@@ -58,6 +59,7 @@ pub use disk::*;
 pub use egress::*;
 pub use list::*;
 pub use outbox::*;
+pub use peer::*;
 pub use sandbox::*;
 pub use services::*;
 pub use settings::*;
@@ -123,6 +125,7 @@ subjects! {
     Usage(UsageOp),
     Audit(AuditOp),
     Outbox(OutboxOp),
+    Peer(PeerOp),
 }
 
 // `#[serde(untagged)]` would buffer the input in a form that claims to be human-readable. Ids, which MessagePack

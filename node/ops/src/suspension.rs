@@ -65,7 +65,8 @@ mod tests {
 
     const DENIED: &str = "ActivateSnapshot Create CreateBucket CreateCheckpoint CreateRegistry CreateSecret \
         CreateSnapshot CreateVolume CreateWarmPool CreateWebhook Fork ForkMany GrantPush Invite PointDomain Recover \
-        Resize RestartService RestoreCheckpoint RetrySnapshot SetService Snapshot Start TagSnapshot WarmSnapshot";
+        Resize RestartService RestoreCheckpoint RetrySnapshot SetService Snapshot Start TagSnapshot WarmSnapshot \
+        ExportFork ImportFork";
 
     #[test]
     fn every_operation_is_classified_once() {

@@ -183,6 +183,9 @@ pub struct ForkSandbox {
     /// Unique within the organization. Defaults to the fork's ID.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
+    /// The fork's region. Defaults to the parent's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
 }
 
 /// The complete set of a sandbox's secrets.

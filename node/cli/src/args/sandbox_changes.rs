@@ -20,6 +20,9 @@ pub struct ForkArgs {
     /// Also copy running processes, which requires gVisor.
     #[arg(long)]
     pub memory: bool,
+    /// Create one fork in this region, with the parent's files only.
+    #[arg(long, conflicts_with_all = ["count", "labels", "memory"])]
+    pub region: Option<String>,
     #[command(flatten)]
     pub api: ApiArgs,
 }

@@ -91,7 +91,7 @@ impl RegionHandler {
     }
 
     pub(crate) async fn fork(&self, caller: &Caller, fork: ops::Fork) -> Result<SandboxView, OpError> {
-        let ops::Fork { sandbox, name, request, memory } = fork;
+        let ops::Fork { sandbox, name, request, memory, target: _ } = fork;
         if let Some(request) = request {
             self.cluster.require(Feature::SandboxTokens, "does not support idempotent forks")?;
             if let Some(sandbox_id) = self.created_by(caller, request) {

@@ -13,7 +13,7 @@ use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{ClusterCommand, ClusterOutcome, NameReservation};
 use atoll_consensus::state::region::IdempotencyKey;
-use atoll_ops::regional::{self as ops, DiskOp, RegionOp, SandboxOp};
+use atoll_ops::regional::{self as ops, DiskOp, PeerOp, RegionOp, SandboxOp};
 use atoll_ops::*;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
@@ -175,6 +175,7 @@ fn new_names(op: &RegionOp) -> (Vec<String>, Option<IdempotencyKey>) {
             (Vec::from_iter(create.name.clone()), create.request)
         }
         RegionOp::Disk(DiskOp::Fork(fork)) => (Vec::from_iter(fork.name.clone()), fork.request),
+        RegionOp::Peer(PeerOp::ImportFork(fork)) => (Vec::from_iter(fork.name.clone()), fork.request),
         // A batch stays in its parent's region, so a sandbox elsewhere is never from an earlier attempt.
         RegionOp::Disk(DiskOp::ForkMany(batch)) => (batch.names.clone(), None),
         _ => (Vec::new(), None),

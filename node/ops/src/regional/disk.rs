@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::ids::RegionName;
 use atoll_consensus::state::region::{HistoryEntry, IdempotencyKey};
 use atoll_images::history::Diff;
 use serde::{Deserialize, Serialize};
@@ -22,6 +23,9 @@ regional_operations! {
             name: Option<String>,
             request: Option<IdempotencyKey>,
             memory: Option<bool>,
+            /// Defaults to the parent's region. Only the receiving node reads this.
+            #[serde(skip)]
+            target: Option<RegionName>,
         } -> SandboxView,
         /// Creates `count` forks from one capture, spread over the region's nodes, and returns a result for
         /// each. Fails if none can be created. A fork that fails to start is deleted. If `request` has the key

@@ -118,7 +118,14 @@ fn operations_keep_their_released_encoding() {
         ),
         (ValidateSsh { token: "t".into() }.into(), "81ab56616c696461746553736881a5746f6b656ea174"),
         (
-            Fork { sandbox: id().into(), name: Some("f".into()), request: None, memory: Some(true) }.into(),
+            Fork {
+                sandbox: id().into(),
+                name: Some("f".into()),
+                request: None,
+                memory: Some(true),
+                target: None,
+            }
+            .into(),
             "81a4466f726b84a773616e64626f7881a24964d92430303031303230322d303230322d383230322d38323032\
              2d303230323032303230323032a46e616d65a166a772657175657374c0a66d656d6f7279c3",
         ),

@@ -221,6 +221,7 @@ pub fn healthy_sandboxes(op: &RegionOp) -> Result<OpResponse, OpError> {
                 Ok(OpResponse::Audit(AuditPage { entries: vec![audit_entry(2), audit_entry(1)], total: 5 }))
             }
         },
+        RegionOp::Peer(_) => Err(OpError::Internal("no handler calls this operation".into())),
         RegionOp::Outbox(op) => match op {
             OutboxOp::WatchInRegion(_) | OutboxOp::MessagesOfRegion(_) | OutboxOp::ResendInRegion(_) => {
                 Err(OpError::Internal("no handler calls this operation".into()))

@@ -225,6 +225,8 @@ pub struct ForkSandbox {
     /// Whether the fork resumes this sandbox's processes instead of starting from its files only. This
     /// requires gVisor, where it is the default. On other runtimes, `true` is rejected.
     pub memory: Option<bool>,
+    /// The fork's region. Defaults to the parent's. A fork into another region copies only files.
+    pub target: Option<String>,
 }
 
 #[derive(Debug, Clone, Serialize, ToSchema)]

@@ -242,9 +242,14 @@ pub(crate) async fn fork(
     if let Some(memory) = body.memory {
         params["memory"] = memory.into();
     }
+    let target = non_empty(body.target).map(|region| validate::region("target", &region)).transpose()?;
+    if let Some(target) = &target {
+        params["target"] = target.as_str().into();
+    }
     let request = idempotency::fingerprint(&headers, &params)?;
-    let view =
-        requester.perform(ops::Fork { sandbox: parent.into(), name, request, memory: body.memory }).await?;
+    let view = requester
+        .perform(ops::Fork { sandbox: parent.into(), name, request, memory: body.memory, target })
+        .await?;
     idempotency::check_key_reuse(&view, request)?;
     let forked = Forked {
         id: view.sandbox_id,

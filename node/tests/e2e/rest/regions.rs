@@ -9,6 +9,7 @@ use crate::harness::world::{EU, US, World};
 pub const TESTS: &[TestCase] = &[
     ("mounting_volumes_of_two_regions_names_both_regions", scattered_volumes),
     ("snapshot_is_stored_in_another_region_only_on_request", snapshot_copy),
+    ("fork_into_another_region_keeps_files_and_restrictions", fork),
 ];
 
 fn scattered_volumes(world: &World) {
@@ -46,4 +47,20 @@ fn snapshot_copy(world: &World) {
 
     wait_for(&["eu", "us"]);
     world.api(US, Method::DELETE, "/snapshots/travelling", None).expect(200);
+}
+
+fn fork(world: &World) {
+    let parent = world.create_with(EU[0], json!({ "env": { "KEPT": "yes" }, "networkBlockAll": true }));
+    assert_eq!(world.exec(EU[0], &parent, "echo forked >file").0, 0);
+    let path = format!("/sandbox/{}", parent.id);
+    let post = |route: &str, body| world.api(EU[1], Method::POST, &format!("{path}/{route}"), Some(body));
+    post("fork", json!({ "target": "mars" })).expect(400);
+    post("forks", json!({ "target": "us", "count": 2 })).expect(400);
+
+    let created = post("fork", json!({ "target": "us", "name": "emigrant" })).expect(200).json();
+
+    let fork = world.track(&created);
+    assert_eq!((fork.owner, &created["networkBlockAll"]), (US, &json!(true)));
+    world.api(EU[0], Method::DELETE, &path, None).expect(200);
+    assert_eq!(world.exec(US, &fork, "echo $KEPT $(cat file)").1.trim(), "yes forked");
 }

@@ -17,9 +17,16 @@ pub async fn run(args: ForkArgs) -> Result<()> {
     if args.count.is_some() || args.memory || !args.labels.is_empty() {
         return fork_many(&client, args).await;
     }
-    let (path, body) = (path(&args.sandbox, "/fork"), json!({ "name": args.name }));
+    let (path, mut body) = (path(&args.sandbox, "/fork"), json!({ "name": args.name }));
+    if let Some(region) = &args.region {
+        body["target"] = json!(region);
+    }
     let fork = with_spinner("copying the disk", client.send(Method::POST, &path, Some(body))).await?;
     print_line(str_field(&fork, "id")?);
+    ensure!(
+        args.region.is_none_or(|region| fork["target"] == region),
+        "the fork is in its parent's region, because the cluster does not support --region; upgrade the cluster"
+    );
     Ok(())
 }
 

@@ -45,6 +45,13 @@ pub(crate) async fn fork_many(
     let request = idempotency::fingerprint(&headers, &content)?;
     let names = body.names.map(|names| fork_names(names, count)).transpose()?.unwrap_or_default();
     let labels = validate::labels("labels", body.labels.unwrap_or_default())?;
+    if let Some(target) = non_empty(body.target)
+        && requester.perform(ops::Get { sandbox: sandbox.clone() }).await?.region.as_str() != target
+    {
+        let message =
+            "target: a batch stays in its parent's region; fork once into the target, and fork that sandbox";
+        return Err(ApiError::Invalid(message.to_owned()));
+    }
     let results = requester.perform(ops::ForkMany { sandbox, count, names, labels, request, memory }).await?;
     results.iter().flatten().try_for_each(|view| idempotency::check_key_reuse(view, request))?;
     let results = results.into_iter().map(|result| match result {

@@ -10,7 +10,7 @@ use crate::common::errors::ApiError;
 use crate::common::input::{Body, NAME_CHARS_MAX, PathParams, QueryParams};
 use crate::common::present;
 use crate::common::template_versions::authorize_snapshot_name;
-use crate::common::validate::{non_empty, sandbox_name};
+use crate::common::validate::{self, non_empty, sandbox_name};
 
 /// Creates a snapshot of the sandbox's files. Sandboxes can be created from it on any node.
 ///
@@ -53,9 +53,14 @@ pub(crate) async fn fork(
     Body(body): Body<ForkSandbox>,
 ) -> Result<Json<Sandbox>, ApiError> {
     let name = non_empty(body.name).map(sandbox_name).transpose()?;
+    let target = non_empty(body.target).map(|region| validate::region("target", &region)).transpose()?;
     // v1 clients expect a fork to copy files only.
     let memory = Some(false);
-    perform_and_present(&requester, ops::Fork { sandbox: path.sandbox()?, name, request: None, memory }).await
+    perform_and_present(
+        &requester,
+        ops::Fork { sandbox: path.sandbox()?, name, request: None, memory, target },
+    )
+    .await
 }
 
 /// Lists the sandboxes that were forked from this one. Deleted ones are not kept, so `includeDestroyed` has no effect.

@@ -77,6 +77,7 @@ const EXEMPT: &[(&str, &str)] = &[
         "CreateWarmPool DeleteWarmPool ResizeWarmPool",
     ),
     ("it only reads the inventories of nodes", "LocateSnapshot"),
+    ("they are a Save and a Create in different regions", "ExportFork ImportFork"),
     ("they fetch or build an image again from its source", "RetrySnapshot WarmSnapshot"),
     ("the bucket's service stores the files", "CreateBucket"),
 ];
