@@ -107,6 +107,8 @@ pub enum Feature {
     TlsAlpnChallenges,
     /// Sandbox names that are reserved across all regions.
     GlobalNames,
+    /// Name reservations in the region's log instead of the cluster's.
+    RegionalReservations,
     /// Organization settings.
     OrganizationSettings,
     /// Custom domains.
@@ -230,6 +232,7 @@ impl Feature {
             Self::Secrets => 9,
             Self::RegionProbes => 22,
             Self::CrossRegionForks => 22,
+            Self::CrossRegionForks | Self::RegionalReservations => 22,
             Self::ConcurrentSshTokens | Self::PlacementLookups => 21,
             Self::Organizations | Self::SandboxTokens | Self::OutboundProxies => 10,
             Self::PreVotes => 22,

@@ -44,6 +44,7 @@ pub use record::{Access, Failover, Origin, RecordKind, Resize, RestorePointFailu
 pub use sandbox::build::BuildOutcome;
 pub use sandbox::idle_policy::{IdleAction, IdleChange, IdlePolicy};
 pub use sandbox::lifecycle::{PUBLIC_PORTS_MAX, RETRY_WINDOW_MS};
+pub use sandbox::reserved_names::ReservedNames;
 pub use sandbox::stage::{ActiveOperation, Stage, StartKind};
 pub use sandbox::termination::TerminationLog;
 pub use sandbox::timeout::{Timeout, TimeoutAction, TimeoutChange};
@@ -76,6 +77,8 @@ pub struct RegionState {
     pub sandboxes: BTreeMap<SandboxId, SandboxRecord>,
     /// Names are unique within an organization.
     pub names: BTreeMap<OrganizationId, BTreeMap<String, SandboxId>>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub reserved_names: BTreeMap<uuid::Uuid, ReservedNames>,
     pub ssh_tokens: BTreeMap<TokenHash, SshTokenRecord>,
     pub preview_tokens: BTreeMap<TokenHash, PreviewTokenRecord>,
     /// IDs of deleted sandboxes that a delayed duplicate `CreateSandbox` must not recreate, with their expiry
@@ -109,6 +112,8 @@ struct StoredRegion {
     nodes: BTreeMap<NodeId, RegionNode>,
     sandboxes: BTreeMap<SandboxId, SandboxRecord>,
     names: BTreeMap<OrganizationId, BTreeMap<String, SandboxId>>,
+    #[serde(default)]
+    reserved_names: BTreeMap<uuid::Uuid, ReservedNames>,
     ssh_tokens: BTreeMap<TokenHash, SshTokenRecord>,
     preview_tokens: BTreeMap<TokenHash, PreviewTokenRecord>,
     #[serde(default)]
@@ -140,6 +145,7 @@ impl From<StoredRegion> for RegionState {
             nodes,
             sandboxes,
             names,
+            reserved_names,
             ssh_tokens,
             preview_tokens,
             tombstones,
@@ -159,6 +165,7 @@ impl From<StoredRegion> for RegionState {
             nodes,
             sandboxes,
             names,
+            reserved_names,
             ssh_tokens,
             preview_tokens,
             tombstones,

@@ -91,6 +91,8 @@ impl RegionHandler {
 
     async fn perform_peer(&self, caller: &Caller, op: PeerOp) -> Result<OpResponse, OpError> {
         Ok(match op {
+            PeerOp::ReserveNames(op) => ops::ReserveNames::reply(self.reserve_names(caller, op).await?),
+            PeerOp::FindNames(op) => ops::FindNames::reply(self.find_names(caller, &op.names).await?),
             PeerOp::ExportFork(op) => ops::ExportFork::reply(self.export_fork(caller, &op.sandbox).await?),
             PeerOp::ImportFork(op) => ops::ImportFork::reply(self.import_fork(caller, op).await?),
         })

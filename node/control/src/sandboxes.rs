@@ -15,6 +15,7 @@ mod fork_batch;
 mod history;
 mod lifecycle;
 mod links;
+mod name_reservations;
 mod names;
 mod placement;
 mod resources;

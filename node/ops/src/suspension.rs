@@ -66,7 +66,7 @@ mod tests {
     const DENIED: &str = "ActivateSnapshot Create CreateBucket CreateCheckpoint CreateRegistry CreateSecret \
         CreateSnapshot CreateVolume CreateWarmPool CreateWebhook Fork ForkMany GrantPush Invite PointDomain Recover \
         Resize RestartService RestoreCheckpoint RetrySnapshot SetService Snapshot Start TagSnapshot WarmSnapshot \
-        ExportFork ImportFork";
+        ExportFork FindNames ImportFork ReserveNames";
 
     #[test]
     fn every_operation_is_classified_once() {

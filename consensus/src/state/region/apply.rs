@@ -134,6 +134,7 @@ impl RegionState {
                 self.fork_sandbox(parent, sandbox_id, *sandbox, memory, source, now_ms)
             }
             ForkMany { batch, now_ms } => self.fork_many(&batch, now_ms),
+            SetReservedNames { id, reserved, now_ms } => self.set_reserved_names(id, reserved, now_ms),
             History { sandbox_id, command, now_ms } => self.apply_history(sandbox_id, command, now_ms),
             CreateUnbuilt { sandbox_id, snapshot_id, sandbox, now_ms } => {
                 self.create_unbuilt(sandbox_id, snapshot_id, *sandbox, InitialPlacement::OnNode, now_ms)

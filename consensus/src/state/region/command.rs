@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     BucketUpdate, BuildOutcome, CaptureKind, CaptureOutcome, DefaultQuota, ForkBatch, ForkSource,
     HistoryCommand, IdempotencyKey, Issuer, MemoryOutcome, MemoryPolicy, Move, NodeHealth, QuotaChange,
-    RemovalLock, SavedDisk, Timeout, TimeoutChange,
+    RemovalLock, ReservedNames, SavedDisk, Timeout, TimeoutChange,
 };
 use crate::state::outbox::OutboxCommand;
 
@@ -346,6 +346,12 @@ pub enum RegionCommand {
     /// can be created. Proposed only if every node supports it.
     ForkMany {
         batch: Box<ForkBatch>,
+        now_ms: u64,
+    },
+    /// Replaces a reservation, or releases it if it has no names. Requires [`crate::Feature::RegionalReservations`].
+    SetReservedNames {
+        id: uuid::Uuid,
+        reserved: ReservedNames,
         now_ms: u64,
     },
     /// Changes a sandbox's checkpoint history, or rolls the sandbox back. Proposed only if every node supports it.

@@ -1,5 +1,5 @@
-//! Keeps sandbox names unique across regions: reserves the name in the `cluster` group, checks the other
-//! regions, creates the sandbox and releases the reservation.
+//! Keeps sandbox names unique across regions: reserves the name, checks the other regions, creates the sandbox and
+//! releases the reservation. Until every node supports [`NameClaim`], reservations are in the `cluster` group.
 //!
 //! A region outage must not block other regions, so a region or group that does not respond in time is
 //! skipped. In that case a name can be duplicated.
@@ -20,13 +20,14 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, warn};
 use uuid::Uuid;
 
+use super::name_reservations::NameClaim;
 use crate::plane::ControlPlane;
 
 /// Applies separately to the `cluster` group and to the regions. Allows several intercontinental round trips.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for a request that has just finished to release its reservation.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-const RETRY_DELAY: Duration = Duration::from_millis(200);
+pub(super) const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 impl ControlPlane {
     /// Executes an operation in a region, unless it would create a sandbox whose name is taken in another
@@ -46,15 +47,20 @@ impl ControlPlane {
         if names.is_empty() || others.is_empty() || self.names_per_region {
             return Box::pin(self.perform_in(region, caller, request_id, op)).await;
         }
-        let reservations = self.reserve_all(region, caller, &names).await?;
+        let claim = NameClaim { plane: self, caller, request_id, region, id: Uuid::new_v4() };
+        let (holder, cluster_reservations) = if self.cluster.supports(Feature::RegionalReservations) {
+            (claim.acquire(&names, &others).await.inspect_err(|_| claim.release())?, None)
+        } else {
+            let reservations = self.reserve_all(region, caller, &names).await?;
+            let holders =
+                join_all(names.iter().map(|name| self.find_name_holder(&others, caller, request_id, name)));
+            (holders.await.into_iter().flatten().next(), Some(reservations))
+        };
         let is_retry = |view: &SandboxView| {
             request
                 .zip(view.record.origin.request)
                 .is_some_and(|(current, original)| current.key == original.key)
         };
-        let holders =
-            join_all(names.iter().map(|name| self.find_name_holder(&others, caller, request_id, name)));
-        let holder = holders.await.into_iter().flatten().next();
         let region = match holder {
             None => Ok(region.clone()),
             Some(view) if is_retry(&view) => Ok(view.region),
@@ -69,7 +75,10 @@ impl ControlPlane {
         };
         let outcome_unknown = matches!(response, Err(OpError::Unavailable { .. } | OpError::TimedOut(_)));
         if !outcome_unknown {
-            reservations.into_iter().for_each(|id| self.release(id));
+            match cluster_reservations {
+                Some(reservations) => reservations.into_iter().for_each(|id| self.release(id)),
+                None => claim.release(),
+            }
         }
         response
     }

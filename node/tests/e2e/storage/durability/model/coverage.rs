@@ -78,6 +78,7 @@ const EXEMPT: &[(&str, &str)] = &[
     ),
     ("it only reads the inventories of nodes", "LocateSnapshot"),
     ("they are a Save and a Create in different regions", "ExportFork ImportFork"),
+    ("they concern only reservations, which end with their request", "FindNames ReserveNames"),
     ("they fetch or build an image again from its source", "RetrySnapshot WarmSnapshot"),
     ("the bucket's service stores the files", "CreateBucket"),
 ];
