@@ -6,10 +6,12 @@ from .host import TIMEOUT_S, WORK, wait_until
 from .lan import GATEWAY, network
 from .machine import BindMount
 from .overlay import ClientMachine, OverlayMachine
+from .regions import ROUND_TRIPS_MS, RegionsTest, wide_area_links
 
 __all__ = [
     "GATEWAY",
     "INSTALL",
+    "ROUND_TRIPS_MS",
     "TIMEOUT_S",
     "WORK",
     "BindMount",
@@ -18,7 +20,9 @@ __all__ = [
     "DebianMachine",
     "MachineTest",
     "OverlayMachine",
+    "RegionsTest",
     "network",
     "release_directory",
     "wait_until",
+    "wide_area_links",
 ]

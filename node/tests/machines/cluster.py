@@ -40,9 +40,9 @@ class MachineTest(unittest.TestCase):
 class ClusterTest(MachineTest):
     """Runs administrative commands on the machine `admin`."""
 
-    def create_cluster(self, variables=""):
+    def create_cluster(self, variables="", region="eu"):
         self.admin = self.machine()
-        self.key = self.admin.output(f"{variables} atoll cluster init --enable --isolation gvisor --region eu")
+        self.key = self.admin.output(f"{variables} atoll cluster init --enable --isolation gvisor --region {region}")
         self.wait_until_unpacked(self.admin)
         return self.admin
 

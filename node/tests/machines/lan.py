@@ -4,6 +4,8 @@ Faults are nftables rules on the bridge that scripts/machines.sh creates. They a
 reboots and firewall reloads.
 """
 
+import itertools
+import math
 from contextlib import contextmanager
 
 from .delay import DelayLine
@@ -25,7 +27,17 @@ table netdev delays
 LOSS_RESOLUTION = 1_000_000
 
 
+def as_list(side: object) -> list:
+    return list(side) if isinstance(side, list | tuple) else [side]
+
+
+def pairs(senders: object, receivers: object) -> list[tuple]:
+    return list(itertools.product(as_list(senders), as_list(receivers)))
+
+
 class Network:
+    """In each fault, `machine` and `peer` may also be lists of machines."""
+
     def __init__(self):
         self.connected, self.drop_rules, self.delay_lines = set(), [], {}
 
@@ -57,24 +69,34 @@ class Network:
         return self._drop(machine, peer, f"numgen random mod {LOSS_RESOLUTION} < {threshold}")
 
     @contextmanager
-    def delay(self, machine, peer, *, round_trip_ms):
-        """Adds to the round-trip time between two machines, until the context exits."""
-        assert (machine, peer) not in self.delay_lines, f"{machine.name} and {peer.name} already have a delay"
-        with DelayLine(f"{machine.name}-{peer.name}", BRIDGE, round_trip_ms / 2000) as line:
-            self.delay_lines[machine, peer] = self.delay_lines[peer, machine] = line
+    def delay(self, machine, peer, *, round_trip_ms, mbit_per_s=math.inf):
+        """Puts a slow link between two sides, until the context exits. A side's machines share its rate."""
+        shape = round_trip_ms / 2000, mbit_per_s * 1e6
+        with self._delay_one_way(pairs(machine, peer), *shape), self._delay_one_way(pairs(peer, machine), *shape):
+            yield
+
+    @contextmanager
+    def _delay_one_way(self, paths: list[tuple], delay_s: float, bits_per_s: float):
+        name = "-".join(machine.name for machine in paths[0])
+        assert self.delay_lines.keys().isdisjoint(paths), f"the link {name} overlaps another delay"
+        with DelayLine(name, BRIDGE, delay_s, bits_per_s) as line:
+            self.delay_lines.update(dict.fromkeys(paths, line))
             try:
                 self._apply()
                 yield
             finally:
-                del self.delay_lines[machine, peer], self.delay_lines[peer, machine]
+                for path in paths:
+                    del self.delay_lines[path]
                 self._apply()
 
     @contextmanager
     def _drop(self, machine, peer, condition):
-        if peer:
-            matches = [f"received ether saddr {a.mac} oifname {b.name}" for a, b in ((machine, peer), (peer, machine))]
+        if peer is not None:
+            paths = pairs(machine, peer) + pairs(peer, machine)
+            matches = [f"received ether saddr {a.mac} oifname {b.name}" for a, b in paths]
         else:
-            matches = [f"sent ether saddr {machine.mac}", f"received oifname {machine.name}"]
+            matches = [f"sent ether saddr {each.mac}" for each in as_list(machine)]
+            matches += [f"received oifname {each.name}" for each in as_list(machine)]
         rules = "\n".join(f"add rule bridge faults {match} {condition} drop" for match in matches)
         self.drop_rules.append(rules)
         try:
