@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::{self, Display};
 
 use anyhow::{Context, Result, bail, ensure};
-use atoll_api::ids::NodeId;
+use atoll_api::ids::{NodeId, RegionName};
 use atoll_certs::identity::NodeIdentity;
 use atoll_common::clock::now_ms;
 use atoll_common::config::Config;
@@ -36,6 +36,27 @@ struct Group {
 struct SandboxCounts {
     recoverable: usize,
     lost: usize,
+    /// The other regions with lost nodes. This node has no replica of their state.
+    uncounted_regions: BTreeSet<RegionName>,
+}
+
+impl Display for SandboxCounts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let SandboxCounts { recoverable, lost, uncounted_regions } = self;
+        let scope = if uncounted_regions.is_empty() { "" } else { " in this node's region" };
+        writeln!(
+            f,
+            "Sandboxes of the lost nodes{scope}: {recoverable} restart from their last checkpoints, {lost} are lost."
+        )?;
+        for region in uncounted_regions {
+            writeln!(
+                f,
+                "Sandboxes in region {region}: unknown to this node. If no node of {region} survives, all are lost \
+                 until you run `atoll cluster restore --region {region} --token TOKEN` with a backup."
+            )?;
+        }
+        Ok(())
+    }
 }
 
 impl Group {
@@ -77,7 +98,9 @@ impl Recovery {
         };
         let lost: Vec<(NodeId, String)> = lost.iter().map(find).collect::<Result<_>>()?;
         let ids: BTreeSet<NodeId> = lost.iter().map(|(node_id, _)| *node_id).collect();
-        let mut sandboxes = SandboxCounts::default();
+        let regions = ids.iter().map(|node_id| &nodes[node_id].region);
+        let uncounted_regions = regions.filter(|region| **region != config.region).cloned().collect();
+        let mut sandboxes = SandboxCounts { uncounted_regions, ..SandboxCounts::default() };
         for (.., loss) in region_group.state.losses(&ids) {
             match loss {
                 Loss::Everything => sandboxes.lost += 1,
@@ -133,14 +156,29 @@ impl Display for Recovery {
                 "{name}: {voters_lost} of {voters} voters are lost; {verdict} (last log index {index}, term {term})"
             )?;
         }
-        let SandboxCounts { recoverable, lost } = self.sandboxes;
-        writeln!(
-            f,
-            "Sandboxes of the lost nodes: {recoverable} restart from their last checkpoints, {lost} are lost."
-        )?;
+        write!(f, "{}", self.sandboxes)?;
         write!(
             f,
             "Writes that only the lost nodes stored are lost. If several nodes survive, recover only the one with the highest term, then log index."
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sandboxes_of_another_region_are_reported_as_unknown() {
+        let mut counts = SandboxCounts::default();
+        assert!(counts.to_string().starts_with("Sandboxes of the lost nodes: 0 restart"));
+
+        counts.uncounted_regions.insert("eu".parse().unwrap());
+
+        let report = counts.to_string();
+        assert!(
+            report.contains("in this node's region: 0") && report.contains("region eu: unknown"),
+            "{report}"
+        );
     }
 }

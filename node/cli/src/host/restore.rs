@@ -66,9 +66,13 @@ fn restored_region(
         region.sandboxes.iter().filter(|(_, it)| it.desired != Desired::Deleted && it.warm_pool().is_none());
     let before: Vec<_> = of_users.map(|(id, record)| (*id, BackupObject::disk(*id, record))).collect();
     let region = region.restored_on(node_id, &images, backup.taken_at_ms, now_ms());
-    let mut sandboxes_lost = 0;
+    let (mut sandboxes, mut sandboxes_lost) = (0, 0);
     for (sandbox_id, object) in before {
-        if region.sandboxes.get(&sandbox_id).and_then(|record| record.restore_point()).is_none() {
+        // A skipped sandbox keeps its record, with the restore point, until the leader withdraws its node.
+        let kept = region.sandboxes.get(&sandbox_id).filter(|record| record.desired != Desired::Deleted);
+        if kept.is_some_and(|record| record.restore_point().is_some()) {
+            sandboxes += 1;
+        } else {
             sandboxes_lost += 1;
             skipped.insert(object);
         }
@@ -81,7 +85,7 @@ fn restored_region(
         node_id: None,
         has_joined: false,
         is_damaged: *is_damaged,
-        sandboxes: region.sandboxes.values().filter(|record| record.restore_point().is_some()).count(),
+        sandboxes,
         sandboxes_lost,
         skipped,
         rolled_back,

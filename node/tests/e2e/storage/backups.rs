@@ -285,6 +285,10 @@ fn corrupt_replicas() {
     let (is_complete, output) = file.write(&cluster, through);
     assert!(!is_complete && output.contains("backup.previous-1"), "{output}");
     let (_, report) = file.dry_run();
+    assert!(
+        report.contains("would restore 3 sandboxes") && report.contains("\n2 sandboxes cannot"),
+        "{report}"
+    );
     for output in [&output, &report] {
         let named =
             [lost.as_str(), &rewound, "volume shared", &repaired, &user].map(|name| output.contains(name));

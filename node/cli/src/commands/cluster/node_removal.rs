@@ -87,21 +87,19 @@ pub async fn remove(args: &NodeArgs, force: bool) -> Result<()> {
     if lost.at_risk > 0 {
         eprintln!("warning: removing {name} loses this data:{}", list_disks_at_risk(&lost));
     }
-    let and_volumes = if volumes > 0 { format!(" and {volumes} volumes") } else { String::new() };
+    let contents = describe_contents(&health, sandboxes, volumes);
     let may_lose_data = match force || is_removal_guarded(&client).await? {
         true => args.dry_run && (lost.at_risk > 0 || !listed.is_empty()),
         false => sandboxes + volumes > 0 || !listed.is_empty(),
     };
     if !force && (health != "down" || may_lose_data) {
         bail!(
-            "{name} is {health} and has {sandboxes} sandboxes{and_volumes}. Use `atoll node leave` while it runs, or --force to \
+            "{name} is {health} and has {contents}. Use `atoll node leave` while it runs, or --force to \
              remove it now and lose the data that has no other replica"
         );
     }
     if args.dry_run {
-        print_line(format_args!(
-            "{name} is {health}, has {sandboxes} sandboxes{and_volumes}, and would be removed permanently"
-        ));
+        print_line(format_args!("{name} is {health}, has {contents}, and would be removed permanently"));
         return Ok(());
     }
     client.send(Method::DELETE, &format!("/cluster/nodes/{id}?force={force}"), None).await?;
@@ -109,6 +107,15 @@ pub async fn remove(args: &NodeArgs, force: bool) -> Result<()> {
         "{name} was removed from the cluster. Its machine needs `atoll node reset` before it can join again"
     ));
     Ok(())
+}
+
+/// Only a node's own region can count its sandboxes. The API reports zero when it has no report from that region.
+fn describe_contents(health: &str, sandboxes: u64, volumes: u64) -> String {
+    match (health, volumes) {
+        ("unknown", _) => "an unknown number of sandboxes (its region has not reported them)".to_owned(),
+        (_, 0) => format!("{sandboxes} sandboxes"),
+        _ => format!("{sandboxes} sandboxes and {volumes} volumes"),
+    }
 }
 
 /// Returns whether every node refuses a removal that loses data. Releases up to 0.4.0 leave that to the client.
@@ -135,4 +142,16 @@ fn list_unsaved(step: &DrainStep) -> String {
         .iter()
         .map(|name| format!("sandbox {name}: its latest changes are on this node only"));
     list(lines, step.only_here as usize)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_of_an_unreachable_region_is_not_described_as_empty() {
+        assert!(describe_contents("unknown", 0, 0).starts_with("an unknown number of sandboxes"));
+        assert_eq!(describe_contents("down", 0, 0), "0 sandboxes");
+        assert_eq!(describe_contents("ready", 3, 2), "3 sandboxes and 2 volumes");
+    }
 }
