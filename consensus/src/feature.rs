@@ -160,6 +160,8 @@ pub enum Feature {
     RegionLifecycle,
     /// Removal locks and checked removals, so that the server refuses a node removal that loses data.
     GuardedRemoval,
+    /// Restoring a lost region from a backup into the surviving cluster.
+    LostRegionRestore,
     /// SSH tokens that do not replace each other, and their listing and revocation by ID.
     ConcurrentSshTokens,
     /// Lookups with which another region learns whether a sandbox is about to fail over.
@@ -224,6 +226,7 @@ impl Feature {
             Self::TemplateTags | Self::ArchiveCopies => 21,
             Self::SigningKeys => 4,
             Self::GuardedRemoval => 22,
+            Self::LostRegionRestore => 22,
             Self::Resizing | Self::SortedLists | Self::ActivityReports => 5,
             Self::LinkedSandboxes => 6,
             Self::IdlePolicies => 22,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
-use atoll_api::ids::{NodeId, RegionName};
+use atoll_api::ids::{NodeId, RegionName, RegionOrdinal};
 use atoll_api::sandbox::Resources;
 use atoll_certs::ca::{CaCertificate, CaFingerprint, NODE_SERVER_NAME};
 use atoll_certs::identity::{IdentityError, NodeIdentity, NodeKey};
@@ -59,6 +59,9 @@ pub struct JoinRequest {
     /// Set if the node is restoring its region from a backup of the cluster with this ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restores: Option<Uuid>,
+    /// The region's ordinal in that backup. Releases up to 0.4.0 omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored_ordinal: Option<RegionOrdinal>,
     /// Set if the node responds to probes at its mesh address. Earlier releases omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dial_back: Option<DialBack>,

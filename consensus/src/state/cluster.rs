@@ -311,6 +311,15 @@ pub enum ClusterCommand {
     RemoveRegion {
         name: RegionName,
     },
+    /// Admits a node that has its region's state from a backup, and gives the region the ordinal in that backup's
+    /// sandbox IDs. Rejected if the region has any other node.
+    RestoreRegion {
+        token_hash: Option<TokenHash>,
+        node_id: NodeId,
+        node: NodeRecord,
+        ordinal: RegionOrdinal,
+        now_ms: u64,
+    },
     /// Lets a joining node bootstrap its region again, empty. Rejected if the region has any other node.
     ResetRegion {
         node_id: NodeId,
@@ -630,6 +639,8 @@ pub enum ClusterRejection {
     RegionUnknown(RegionName),
     #[error("region {0} still has nodes; remove them first with `atoll node leave`")]
     RegionHasNodes(RegionName),
+    #[error("the sandbox IDs of this backup now belong to region {0}; restore it as a separate cluster")]
+    RegionOrdinalTaken(RegionName),
     /// Resize the existing pool instead.
     #[error("a warm pool of this snapshot already exists in this region: {0}")]
     WarmPoolExists(WarmPoolId),

@@ -456,10 +456,10 @@ pub enum ClusterCommand {
         /// The region to restore on this machine.
         #[arg(long)]
         region: RegionName,
-        /// A node of the restored cluster. Default: the addresses in the token.
+        /// A node of the running cluster. Default: the addresses in the token.
         #[arg(long, value_name = "HOST[:PORT]", requires = "token")]
         peer: Option<String>,
-        /// Restore a further region: a join token of the cluster that was restored from the same backup.
+        /// Restore only the region, into the running cluster that issued this join token.
         #[arg(long)]
         token: Option<String>,
         /// Verify the backup and show its contents without restoring it.

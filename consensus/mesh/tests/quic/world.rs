@@ -307,6 +307,7 @@ pub fn join_request(key: &NodeKey, token: &JoinToken, name: &str) -> JoinRequest
         },
         command_version: 1,
         restores: None,
+        restored_ordinal: None,
         dial_back: None,
         settings: None,
         software_version: "test".into(),

@@ -35,6 +35,10 @@ impl ClusterState {
                 self.remove_checked_node(node_id, removed_before, now_ms)
             }
             RemoveRegion { name } => self.remove_region(&name),
+            RestoreRegion { token_hash, node_id, node, ordinal, now_ms } => self
+                .check_admission(token_hash, node_id, &node, now_ms)
+                .and_then(|()| self.restore_region(&node.region, ordinal, node_id, now_ms))
+                .and_then(|()| self.admit_node(token_hash, node_id, node, now_ms)),
             ResetRegion { node_id, now_ms } => self.reset_region(node_id, now_ms),
             CordonNode { node_id, cordoned } => self.member_mut(node_id).map(|node| node.cordoned = cordoned),
             HoldVersion { command_version } => {

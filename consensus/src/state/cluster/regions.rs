@@ -31,6 +31,36 @@ impl ClusterState {
         Ok(())
     }
 
+    /// Recreates a region without nodes under its earlier ordinal. Its warm pools stay.
+    pub(super) fn restore_region(
+        &mut self,
+        name: &RegionName,
+        ordinal: RegionOrdinal,
+        bootstrap_node: NodeId,
+        now_ms: u64,
+    ) -> ApplyResult {
+        if self
+            .regions
+            .get(name)
+            .is_some_and(|it| (it.ordinal, it.bootstrap_node) == (ordinal, bootstrap_node))
+        {
+            return Ok(());
+        }
+        if self.has_nodes_in(name) {
+            return Err(ClusterRejection::RegionHasNodes(name.clone()));
+        }
+        let used = self.regions.iter().map(|(other, region)| (other, &region.ordinal));
+        let conflict =
+            used.chain(&self.unrestored_regions).find(|(other, taken)| *other != name && **taken == ordinal);
+        if let Some((other, _)) = conflict {
+            return Err(ClusterRejection::RegionOrdinalTaken(other.clone()));
+        }
+        self.unrestored_regions.insert(name.clone(), ordinal);
+        self.create_region(name, bootstrap_node, now_ms)?;
+        self.retired_ordinals.remove(&ordinal);
+        Ok(())
+    }
+
     fn free_ordinal(&self) -> Option<RegionOrdinal> {
         let used = self.regions.values().map(|region| region.ordinal);
         let taken: BTreeSet<RegionOrdinal> = used.chain(self.unrestored_regions.values().copied()).collect();

@@ -1,4 +1,4 @@
-//! Restores a cluster offline from a backup, with this machine as its only node.
+//! Restores a cluster offline from a backup, with this machine as its only node, or one region into a running cluster.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
@@ -16,6 +16,7 @@ use atoll_common::clock::now_ms;
 use atoll_common::config::{Config, Layout, Settings};
 use atoll_consensus::Offline;
 use atoll_consensus::state::region::RegionState;
+use atoll_images::store::Store;
 use atoll_mesh::stream::GroupName;
 use atoll_ops::{Backup, BackupObject};
 use atoll_store::open_store;
@@ -98,7 +99,7 @@ fn restored_region(
 pub struct Outcome {
     /// `None` in a dry run.
     pub node_id: Option<NodeId>,
-    /// Whether the node joined a previously restored cluster.
+    /// Whether the node joined a running cluster.
     pub has_joined: bool,
     pub is_damaged: bool,
     pub sandboxes: usize,
@@ -162,12 +163,8 @@ pub async fn restore<R: Read>(config: &Config, file: BackupFile<R>) -> Result<Ou
     let (now, now_ms, key) = (SystemTime::now(), now_ms(), NodeKey::generate());
     let node_id = key.node_id();
     let (region, outcome) = restored_region(&mut contents, region_name, node_id)?;
-    let Backup { secret, cluster, tags, .. } = contents.backup;
-    for tag in tags.iter().flat_map(|tags| &tags.records) {
-        if contents.blobs.check_image(tag.digest).is_ok() {
-            store.import_name(tag).with_context(|| format!("restore the tag {}", tag.name))?;
-        }
-    }
+    restore_tags(&store, &contents)?;
+    let Backup { secret, cluster, .. } = contents.backup;
     let cluster_identity = cluster.identity.as_ref().context("the backup has no cluster identity")?;
     if cluster_identity.denies_private_networks {
         config.deny_private_networks_by_default()?;
@@ -190,7 +187,8 @@ pub async fn restore<R: Read>(config: &Config, file: BackupFile<R>) -> Result<Ou
     Ok(Outcome { node_id: Some(node_id), ..outcome })
 }
 
-/// Restores one more region, and joins the cluster that [`restore`] has started from the same backup.
+/// Restores a region that has no nodes, and joins its cluster. The backup's cluster-wide state is not used, so keys
+/// that the cluster has revoked stay revoked.
 pub async fn restore_region<R: Read>(
     config: &Config,
     file: BackupFile<R>,
@@ -200,11 +198,15 @@ pub async fn restore_region<R: Read>(
     let (region_name, layout) = (&config.region, config.layout());
     ensure_has_region(&file.backup, region_name)?;
     prepare_data_dir(config)?;
-    let mut contents = file.read(Some(&open_store(config)?)).await?;
+    let store = open_store(config)?;
+    let mut contents = file.read(Some(&store)).await?;
+    restore_tags(&store, &contents)?;
     let cluster_id =
         contents.backup.cluster.identity.as_ref().context("the backup has no cluster identity")?.cluster_id;
+    let record = contents.backup.cluster.regions.get(region_name);
+    let ordinal = record.with_context(|| format!("the backup has no region {region_name}"))?.ordinal;
 
-    let identity = target.request_admission(config, explicit, Some(cluster_id)).await?;
+    let identity = target.request_admission(config, explicit, Some((cluster_id, ordinal))).await?;
     let node_id = identity.node_id();
     let (region, outcome) = restored_region(&mut contents, region_name, node_id)?;
     let group = GroupName::Region(region_name.clone());
@@ -213,6 +215,15 @@ pub async fn restore_region<R: Read>(
         .context("write the region's state")?;
     identity.save(&layout.identity_dir()).context("save the identity")?;
     Ok(Outcome { node_id: Some(node_id), has_joined: true, omitted_regions: Vec::new(), ..outcome })
+}
+
+fn restore_tags(store: &Store, contents: &Contents) -> Result<()> {
+    for tag in contents.backup.tags.iter().flat_map(|tags| &tags.records) {
+        if contents.blobs.check_image(tag.digest).is_ok() {
+            store.import_name(tag).with_context(|| format!("restore the tag {}", tag.name))?;
+        }
+    }
+    Ok(())
 }
 
 fn empty_storage(layout: &Layout) -> Result<Offline> {

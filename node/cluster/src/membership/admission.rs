@@ -150,8 +150,15 @@ impl JoinHandler for Admission {
         let settings =
             self.settings_for(&request).map_err(|error| JoinRefusal::Unacceptable(format!("{error:#}")))?;
         self.dial_back(&request).await?;
-        self.remove_region_if_empty(&request.region).await?;
-        let admit = ClusterCommand::AdmitNode { token_hash, node_id, node, now_ms: now_ms() };
+        let admit = match request.restored_ordinal {
+            Some(ordinal) if self.cluster.supports(Feature::LostRegionRestore) => {
+                ClusterCommand::RestoreRegion { token_hash, node_id, node, ordinal, now_ms: now_ms() }
+            }
+            _ => {
+                self.remove_region_if_empty(&request.region).await?;
+                ClusterCommand::AdmitNode { token_hash, node_id, node, now_ms: now_ms() }
+            }
+        };
         if let ClusterOutcome::Rejected(rejection) = self.propose(admit).await? {
             return Err(refusal(rejection));
         }
@@ -269,17 +276,27 @@ fn check_restore(state: &ClusterState, request: &JoinRequest, node_id: NodeId) -
         return Err("this cluster was restored by a newer release; upgrade the node first".into());
     }
     let Some(cluster_id) = request.restores else { return Ok(()) };
-    let is_same_cluster = state.identity.as_ref().is_some_and(|identity| identity.cluster_id == cluster_id);
-    let is_vacant =
-        state.unrestored_regions.contains_key(&request.region) || is_bootstrap_node(state, request, node_id);
-    if is_same_cluster && is_vacant {
+    if state.identity.as_ref().is_none_or(|identity| identity.cluster_id != cluster_id) {
+        return Err("the backup belongs to another cluster; omit --token to restore it separately".into());
+    }
+    let region = &request.region;
+    if state.unrestored_regions.contains_key(region) || is_bootstrap_node(state, request, node_id) {
         return Ok(());
     }
-    Err(format!(
-        "region {} already has nodes, or the cluster was not restored from this backup; \
-         use `atoll node join` to add a node",
-        request.region
-    ))
+    let members: Vec<String> = state.node_ids_of_region(region).map(|node| state.node_name(node)).collect();
+    if !members.is_empty() {
+        return Err(format!(
+            "region {region} already has nodes: {}. If they are permanently lost, remove each with \
+             `atoll cluster remove-node --force`. To add a node, use `atoll node join`",
+            members.join(", ")
+        ));
+    }
+    if request.restored_ordinal.is_none() || !state.supports(Feature::LostRegionRestore) {
+        return Err(
+            "to restore a region into a running cluster, first upgrade all nodes and this machine".into()
+        );
+    }
+    Ok(())
 }
 
 fn refusal(rejection: ClusterRejection) -> JoinRefusal {

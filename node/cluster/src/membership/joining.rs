@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail, ensure};
-use atoll_api::ids::NodeId;
+use atoll_api::ids::{NodeId, RegionOrdinal};
 use atoll_certs::identity::{NodeIdentity, NodeKey};
 use atoll_certs::join_token::JoinToken;
 use atoll_common::config::{Config, Settings};
@@ -40,7 +40,7 @@ impl JoinTarget {
         &'a self,
         config: &'a Config,
         explicit: &'a Settings,
-        restores: Option<uuid::Uuid>,
+        restores: Option<(uuid::Uuid, RegionOrdinal)>,
     ) -> BoxFuture<'a, Result<NodeIdentity>> {
         Box::pin(async move {
             prepare_data_dir(config)?;
@@ -51,7 +51,8 @@ impl JoinTarget {
                 socket.with_context(|| format!("listen for the mesh on {} (UDP)", config.listen.mesh))?;
             let dial_back = DialBack::generate();
             let request = JoinRequest {
-                restores,
+                restores: restores.map(|(cluster_id, _)| cluster_id),
+                restored_ordinal: restores.map(|(_, ordinal)| ordinal),
                 dial_back: Some(dial_back),
                 settings: Some(explicit.shared().to_string()),
                 ..self.request(config, &key)
@@ -102,6 +103,7 @@ impl JoinTarget {
             command_version: COMMAND_VERSION,
             software_version: env!("CARGO_PKG_VERSION").to_owned(),
             restores: None,
+            restored_ordinal: None,
             dial_back: None,
             settings: None,
         }

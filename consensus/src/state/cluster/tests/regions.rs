@@ -54,3 +54,53 @@ fn only_a_sole_joining_node_resets_its_region() {
     let once = state.clone();
     assert_eq!((state.apply(reset), state), (APPLIED, once));
 }
+
+fn restore_us(token: &str, node: u64, ordinal: atoll_api::ids::RegionOrdinal) -> ClusterCommand {
+    ClusterCommand::RestoreRegion {
+        token_hash: Some(TokenHash::of(token)),
+        node_id: NodeId(node),
+        node: record(&format!("n{node}"), "us"),
+        ordinal,
+        now_ms: NOW_MS,
+    }
+}
+
+#[test]
+fn a_restored_region_has_its_ordinal_even_after_a_removal_or_a_plain_join() {
+    let (mut emptied, us) = (cluster(&[2]), region("us"));
+    let ordinal = emptied.regions[&us].ordinal;
+    emptied.apply(remove_node(2));
+    let mut removed = emptied.clone();
+    removed.apply(ClusterCommand::RemoveRegion { name: us.clone() });
+    let mut rejoined = removed.clone();
+    join_us(&mut rejoined, 3);
+    rejoined.apply(remove_node(3));
+
+    for mut state in [emptied, removed, rejoined] {
+        assert_eq!(state.apply(restore_us("t", 4, ordinal)), APPLIED);
+
+        assert_eq!((state.regions[&us].ordinal, state.regions[&us].bootstrap_node), (ordinal, NodeId(4)));
+        assert!(state.unrestored_regions.is_empty() && !state.retired_ordinals.contains(&ordinal));
+        state.check_invariants();
+        let once = state.clone();
+        assert_eq!((state.apply(restore_us("t", 4, ordinal)), state), (APPLIED, once));
+    }
+}
+
+#[test]
+fn a_restore_needs_an_empty_region_a_token_a_new_node_and_a_free_ordinal() {
+    let mut state = cluster(&[2]);
+    let [eu, us] = ["eu", "us"].map(|name| state.regions[&region(name)].ordinal);
+    assert_eq!(state.apply(restore_us("t", 3, us)), ClusterOutcome::Rejected(RegionHasNodes(region("us"))));
+    state.apply(remove_node(2));
+    let before = state.clone();
+
+    for (command, rejection) in [
+        (restore_us("other", 3, us), JoinTokenUnknown),
+        (restore_us("t", 2, us), NodeRemoved),
+        (restore_us("t", 3, eu), RegionOrdinalTaken(region("eu"))),
+    ] {
+        assert_eq!(state.apply(command), ClusterOutcome::Rejected(rejection));
+        assert_eq!(state, before);
+    }
+}
