@@ -52,7 +52,7 @@ pub use sandbox::tokens::{CONCURRENT_SSH_TOKENS_MAX, PREVIEW_TOKENS_PER_SANDBOX_
 pub use scheduling::link::LINKED_MAX;
 pub use scheduling::moves::Move;
 pub use scheduling::queue::{TIMED_OUT_MAX, WAITING_MAX, Waiting};
-pub use storage::bucket::{BUCKET_LAG_MS_MAX, BucketCopy, BucketUpdate};
+pub use storage::bucket::{BUCKET_LAG_MS_MAX, BucketCopy, BucketIndex, BucketIndexEntry, BucketUpdate};
 pub use storage::capture::{
     CAPTURES_MAX, CaptureKind, CaptureOutcome, CapturePurpose, Disk, ForkSource, MemoryOutcome, MemoryPolicy,
     SavedDisk, SnapshotTaken,

@@ -5,10 +5,12 @@
 //!
 //! - `blobs/sha256/<hex>`: image blobs. A manifest is written only after all blobs it references.
 //! - `uploads/<hex>`: manifests of uploads in progress.
+//! - `restore-points.json`: the newest image of each sandbox, for a restore of the region.
 //!
 //! A cluster restored from a backup has a different bootstrap node, so it never deletes objects that the
 //! original cluster needs.
 
+mod index;
 mod sweep;
 mod upload;
 

@@ -6,10 +6,41 @@ use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
 
 use super::{
-    Disk, Failover, HistoryEntry, NodeHealth, RegionCommand, RegionState, SandboxRecord, SavedDisk, Storage,
+    BucketCopy, BucketIndexEntry, Disk, Failover, HistoryEntry, NodeHealth, RegionCommand, RegionState,
+    SandboxRecord, SavedDisk, Storage,
 };
 
+impl SandboxRecord {
+    /// Returns whether a restore takes `copy` instead of the backup's disk. `images` are intact in the backup.
+    pub fn prefers_bucket_copy(&self, copy: &BucketCopy, images: &BTreeSet<String>) -> bool {
+        let had_disk = self.waiting.is_none() && self.storage.disk != Disk::Awaited;
+        let is_wanted = self.desired != Desired::Deleted && self.warm_pool().is_none();
+        let history = self.storage.history.entries.iter().rev().map(|entry| &entry.disk);
+        let in_backup =
+            self.restore_point().into_iter().chain(history).find(|disk| images.contains(&disk.image));
+        had_disk
+            && is_wanted
+            && in_backup.is_none_or(|disk| !copy.is_discarded && disk.taken_at_ms < copy.taken_at_ms)
+    }
+}
+
 impl RegionState {
+    /// Makes an image from the bucket the sandbox's restore point. Call this before [`RegionState::restored_on`].
+    pub fn adopt_bucket_copy(&mut self, sandbox_id: SandboxId, entry: BucketIndexEntry) {
+        let BucketIndexEntry { copy: BucketCopy { image, bytes, taken_at_ms, .. }, disk_gib } = entry;
+        self.update_record(sandbox_id, |record| {
+            let holders = BTreeSet::from([record.placement.node_id]);
+            let saved = SavedDisk { image, bytes, taken_at_ms, holders, mark: None, in_bucket: None };
+            if record.is_archived() {
+                record.storage.disk = Disk::Saved(saved);
+            } else {
+                record.storage.last_restore_point = Some(saved);
+            }
+            record.storage.memory = None;
+            record.spec.resources.disk_gib = record.spec.resources.disk_gib.max(disk_gib);
+        });
+    }
+
     /// Gives each sandbox whose disk is not among `images` the newest checkpoint of its history that is. Returns
     /// those sandboxes with their checkpoints. Call this before [`RegionState::restored_on`].
     pub fn fall_back_to_history(

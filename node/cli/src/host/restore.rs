@@ -1,5 +1,7 @@
 //! Restores a cluster offline from a backup, with this machine as its only node, or one region into a running cluster.
 
+mod bucket;
+
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
 use std::io::{self, Read};
@@ -36,7 +38,7 @@ fn ensure_has_region(backup: &Backup, region: &RegionName) -> Result<()> {
 /// Verifies the file by reading it to the end, and reports what a restore would recover.
 pub async fn dry_run<R: Read>(file: BackupFile<R>, region_name: &RegionName) -> Result<Outcome> {
     ensure_has_region(&file.backup, region_name)?;
-    Ok(restored_region(&mut file.read(None).await?, region_name, NodeId(1))?.1)
+    Ok(restored_region(&mut file.read(None).await?, region_name, NodeId(1), BTreeSet::new())?.1)
 }
 
 /// Takes a region's state out of the backup, without the objects whose images are incomplete.
@@ -44,15 +46,17 @@ fn restored_region(
     contents: &mut Contents,
     region_name: &RegionName,
     node_id: NodeId,
+    from_bucket: BTreeSet<String>,
 ) -> Result<(RegionState, Outcome)> {
     let Contents { backup, blobs, is_damaged } = contents;
     let mut region = backup
         .regions
         .remove(region_name)
         .with_context(|| format!("the backup has no region {region_name}"))?;
-    let (mut images, mut skipped) = (BTreeSet::new(), BTreeSet::new());
+    let (mut images, mut skipped) = (from_bucket, BTreeSet::new());
     for (object, image) in Backup::region_contents(&region).into_iter().chain(backup.shared_contents()) {
         match pinned_digest(&image).map(|manifest| blobs.check_image(manifest)) {
+            _ if images.contains(&image) => continue,
             Some(Ok(())) => images.insert(image),
             Some(Err(_)) | None => skipped.insert(object),
         };
@@ -159,10 +163,11 @@ pub async fn restore<R: Read>(config: &Config, file: BackupFile<R>) -> Result<Ou
     let layout = config.layout();
     let store = open_store(config)?;
     let mut contents = file.read(Some(&store)).await?;
+    let from_bucket = bucket::fetch_newer_disks(config, &store, &mut contents).await?;
 
     let (now, now_ms, key) = (SystemTime::now(), now_ms(), NodeKey::generate());
     let node_id = key.node_id();
-    let (region, outcome) = restored_region(&mut contents, region_name, node_id)?;
+    let (region, outcome) = restored_region(&mut contents, region_name, node_id, from_bucket)?;
     restore_tags(&store, &contents)?;
     let Backup { secret, cluster, .. } = contents.backup;
     let cluster_identity = cluster.identity.as_ref().context("the backup has no cluster identity")?;
@@ -200,6 +205,7 @@ pub async fn restore_region<R: Read>(
     prepare_data_dir(config)?;
     let store = open_store(config)?;
     let mut contents = file.read(Some(&store)).await?;
+    let from_bucket = bucket::fetch_newer_disks(config, &store, &mut contents).await?;
     restore_tags(&store, &contents)?;
     let cluster_id =
         contents.backup.cluster.identity.as_ref().context("the backup has no cluster identity")?.cluster_id;
@@ -208,7 +214,7 @@ pub async fn restore_region<R: Read>(
 
     let identity = target.request_admission(config, explicit, Some((cluster_id, ordinal))).await?;
     let node_id = identity.node_id();
-    let (region, outcome) = restored_region(&mut contents, region_name, node_id)?;
+    let (region, outcome) = restored_region(&mut contents, region_name, node_id, from_bucket)?;
     let group = GroupName::Region(region_name.clone());
     empty_storage(&layout)?
         .bootstrap_with_state(&group, node_id, region)

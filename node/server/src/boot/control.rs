@@ -329,6 +329,7 @@ impl Control {
         let tokens = PreviewTokenRotator::new(&self.node);
         tasks.spawn(tokens.run(cancel.clone()));
         if let Some(bucket) = &sandboxes.bucket {
+            tasks.spawn(bucket.clone().publish_index(replicas.region.clone(), cancel.clone()));
             tasks.spawn(Sweep::run(bucket.clone(), replicas.region.clone(), cancel.clone()));
         }
     }

@@ -120,7 +120,10 @@ impl Sweep {
             };
             manifests.insert(digest, parts);
         }
-        for image in (self.replicas)().await? {
+        let mut images = (self.replicas)().await?;
+        // The index lags behind the region's state, and a restore needs the images that it names.
+        images.extend(self.bucket.read_index().await?.into_values().map(|entry| entry.copy.image));
+        for image in images {
             let digest = digest_of(&image)?;
             let cached = self.manifests.get(&digest).cloned();
             let parts = match cached {

@@ -3,7 +3,8 @@
 use std::io::Read;
 use std::path::Path as FilePath;
 
-use atoll_api::ids::NodeId;
+use atoll_api::ids::{NodeId, RegionOrdinal, SandboxId};
+use atoll_consensus::state::region::{BucketCopy, BucketIndex, BucketIndexEntry};
 use atoll_images::ImageSource;
 use atoll_images::store::{ManifestOrIndex, Reference, Registries, Store, StoreConfig};
 use atoll_mesh::sim::{NetworkConditions, SimNetwork};
@@ -129,6 +130,36 @@ async fn image_is_fetched_from_bucket_when_no_node_has_it() {
     assert!(fixture.bucket.has_image(&image).await.unwrap());
     let parts = fetch(&fixture, &image).await.unwrap();
     assert!(parts == [b"small".to_vec(), big(), b"{}".to_vec()]);
+}
+
+#[tokio::test]
+async fn indexed_image_survives_a_sweep_and_is_downloaded_only_if_intact() {
+    let fixture = Fixture::new();
+    assert!(fixture.bucket.read_index().await.unwrap().is_empty());
+    let image = fixture.image(&[b"a layer"]).await;
+    fixture.upload(&image).await;
+    let copy = BucketCopy { image: image.clone(), bytes: 7, taken_at_ms: 1, is_discarded: false };
+    let id = SandboxId::new(RegionOrdinal::new(0).unwrap(), [1; 14]);
+    let index = BucketIndex::from([(id, BucketIndexEntry { copy, disk_gib: 1 })]);
+    fixture.bucket.write_index(&index).await.unwrap();
+    fixture.recorded.lock().clear();
+
+    assert_eq!(fixture.sweep().round().await.unwrap(), 0);
+
+    assert_eq!(fixture.bucket.read_index().await.unwrap(), index);
+    let download = async || {
+        let dir = tempfile::tempdir().unwrap();
+        let store = store_at(dir.path());
+        let is_intact = fixture.bucket.download_image(&store, &image).await.unwrap();
+        assert_eq!(store.has_replica(upload::digest_of(&image).unwrap()), is_intact);
+        is_intact
+    };
+    assert!(download().await);
+    let layer = fixture.service.objects(&Digest::of(b"a layer").hex()).remove(0);
+    std::fs::write(&layer, b"a lxyer").unwrap();
+    assert!(!download().await);
+    std::fs::remove_file(&layer).unwrap();
+    assert!(!download().await);
 }
 
 #[tokio::test]

@@ -1,6 +1,8 @@
 //! Tracks the disk copies in a region's bucket. The bucket is a fallback for when no other node has a
 //! replica.
 
+use std::collections::BTreeMap;
+
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::Placement;
 use serde::{Deserialize, Serialize};
@@ -30,6 +32,16 @@ pub enum BucketUpdate {
     Has(BucketCopy),
     /// The image is no longer in the bucket.
     Lost { image: String },
+}
+
+/// The newest restore point of each sandbox and volume in the bucket.
+pub type BucketIndex = BTreeMap<SandboxId, BucketIndexEntry>;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketIndexEntry {
+    pub copy: BucketCopy,
+    /// The disk may have grown since a backup, and its files may not fit the earlier size.
+    pub disk_gib: u32,
 }
 
 impl SavedDisk {
@@ -67,6 +79,14 @@ impl SandboxRecord {
 }
 
 impl RegionState {
+    pub fn bucket_index(&self) -> BucketIndex {
+        let entries = self.sandboxes.iter().filter_map(|(sandbox_id, record)| {
+            let copy = record.restore_point()?.in_bucket.clone()?;
+            Some((*sandbox_id, BucketIndexEntry { copy, disk_gib: record.spec.resources.disk_gib }))
+        });
+        entries.collect()
+    }
+
     /// Returns the sandboxes whose disks this node must upload. An archived sandbox has no owner, so the
     /// first live holder uploads it.
     pub fn uploads_for(&self, node_id: NodeId) -> impl Iterator<Item = (SandboxId, &SandboxRecord)> {

@@ -383,6 +383,33 @@ fn a_restore_replaces_a_missing_disk_with_the_newest_intact_checkpoint() {
 }
 
 #[test]
+fn a_restore_prefers_the_bucket_if_it_is_newer_or_the_backup_has_no_disk() {
+    let (mut world, id) = (with_checkpoints(0), sandbox_id(1));
+    world.accept(periodic(1));
+    let mut backup = world.state.clone();
+    world.accept(periodic(2));
+    let update = BucketUpdate::Has(world.record(1).restore_point().unwrap().to_bucket_copy());
+    world.accept(RegionCommand::NoteBucketCopy { sandbox_id: id, placement: at(1, 1), update });
+    let mut entry = world.state.bucket_index().remove(&id).unwrap();
+    entry.disk_gib += 1;
+
+    let (record, images) = (&backup.sandboxes[&id], [checkpoint(1).image, checkpoint(2).image].into());
+    assert!(record.prefers_bucket_copy(&entry.copy, &images));
+    let older = BucketCopy { taken_at_ms: NOW_MS, ..entry.copy.clone() };
+    for copy in [older, BucketCopy { is_discarded: true, ..entry.copy.clone() }] {
+        assert!(!record.prefers_bucket_copy(&copy, &images));
+        assert!(record.prefers_bucket_copy(&copy, &Default::default()));
+    }
+
+    backup.adopt_bucket_copy(id, entry.clone());
+    let state = backup.restored_on(NodeId(9), &images, NOW_MS, NOW_MS);
+
+    state.check_invariants();
+    assert_eq!(state.sandboxes[&id].restore_point().unwrap().image, checkpoint(2).image);
+    assert_eq!(state.sandboxes[&id].spec.resources.disk_gib, entry.disk_gib);
+}
+
+#[test]
 fn a_batch_shares_one_capture_and_stops_when_the_nodes_are_full() {
     let batch = |first: u8| RegionCommand::ForkMany {
         batch: Box::new(ForkBatch {
