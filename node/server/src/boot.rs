@@ -8,6 +8,7 @@
 mod control;
 mod host;
 mod listeners;
+mod removed;
 mod replicas;
 mod sandboxes;
 mod tasks;
@@ -17,7 +18,7 @@ use std::os::fd::AsFd;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use atoll_cluster::membership::removal::wait_until_removed;
+use atoll_cluster::membership::removal::{Removed, wait_until_removed};
 use atoll_cluster::membership::startup::{RESET_HINT, detect_removal};
 use atoll_common::config::{Config, Layout};
 use atoll_common::files::private_dir;
@@ -84,6 +85,11 @@ pub fn run(
                 info!("shutdown requested during startup: {error:#}");
                 return Ok(());
             }
+            Err(error) if error.is::<Removed>() => {
+                cancel.cancel();
+                removed::stop_sandboxes(config).await;
+                return Err(error);
+            }
             Err(error) => return Err(error),
         };
         abort_startup.abort();
@@ -97,8 +103,15 @@ pub fn run(
         };
 
         if is_removed {
-            reject_clients_until(&stop, listeners, &control).await;
-            control.leave().await;
+            let stop_sandboxes = async {
+                control.leave().await;
+                sandboxes.runner.shutdown().await;
+                removed::stop_sandboxes(config).await;
+            };
+            tokio::join!(
+                reject_clients_until(&stop, listeners, &control),
+                stop.run_until_cancelled(stop_sandboxes)
+            );
         } else {
             if failure.is_none()
                 && shutdown::is_announced(config)

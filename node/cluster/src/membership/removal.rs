@@ -11,6 +11,8 @@ use atoll_mesh::link::{Link, LinkError, RefusalKind};
 use atoll_mesh::stream::StreamHeader;
 use futures_util::future::{BoxFuture, join_all};
 
+use super::startup::RESET_HINT;
+
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Several heartbeat intervals of an idle group.
 const RECENT_CONTACT: Duration = Duration::from_secs(3);
@@ -18,34 +20,66 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Limits the dials during an outage, when every node checks. Later checks ask other peers.
 const PEERS_PER_CHECK: usize = 5;
 
+/// The error with which a removed node fails to start.
+#[derive(Debug, thiserror::Error)]
+#[error("this node was removed from the cluster; {}", RESET_HINT)]
+pub struct Removed;
+
 /// Completes once this node is known to have been removed.
 pub fn wait_until_removed<'a>(cluster: &'a ClusterGroup, link: &'a dyn Link) -> BoxFuture<'a, ()> {
     Box::pin(async move {
-        let me = link.local_node();
-        let mut offset = 0;
-        loop {
+        let mut round = 0;
+        while !is_removed(cluster, link, round).await {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            if cluster.read(|state| state.removed_nodes.contains_key(&me)) {
-                return;
-            }
-            // Peers disconnect a node when they apply its removal, so the node rarely receives that log entry.
-            // A recent heartbeat avoids the read, which costs the leader a round trip to its quorum.
-            if cluster.had_contact_within(RECENT_CONTACT) || cluster.linearize_promptly().await.is_ok() {
-                continue;
-            }
-            let peers: Vec<NodeId> =
-                cluster.read(|state| state.nodes.keys().copied().filter(|peer| *peer != me).collect());
-            let asked: Vec<NodeId> =
-                peers.iter().copied().cycle().skip(offset).take(PEERS_PER_CHECK.min(peers.len())).collect();
-            if any_reports_removal(link, &asked).await {
-                return;
-            }
-            offset = (offset + PEERS_PER_CHECK) % peers.len().max(1);
+            round += 1;
         }
     })
 }
 
-async fn any_reports_removal(link: &dyn Link, peers: &[NodeId]) -> bool {
+async fn is_removed(cluster: &ClusterGroup, link: &dyn Link, round: usize) -> bool {
+    let me = link.local_node();
+    if cluster.read(|state| state.removed_nodes.contains_key(&me)) {
+        return true;
+    }
+    // A region that was declared lost may return with a quorum of the former voters, so a leader proves nothing.
+    let remote: Vec<NodeId> = cluster.read(|state| {
+        let home = state.nodes.get(&me).map(|node| &node.region);
+        state.nodes.iter().filter(|(_, node)| Some(&node.region) != home).map(|(peer, _)| *peer).collect()
+    });
+    if any_reports_removal(link, &rotate(&remote, round, 1)).await {
+        return true;
+    }
+    // Peers disconnect a node when they apply its removal, so the node rarely receives that log entry.
+    // A recent heartbeat avoids the read, which costs the leader a round trip to its quorum.
+    if cluster.had_contact_within(RECENT_CONTACT) || cluster.linearize_promptly().await.is_ok() {
+        return false;
+    }
+    let peers: Vec<NodeId> =
+        cluster.read(|state| state.nodes.keys().copied().filter(|peer| *peer != me).collect());
+    any_reports_removal(link, &rotate(&peers, round, PEERS_PER_CHECK)).await
+}
+
+/// Returns up to `count` peers, so that successive rounds cover all of them.
+fn rotate(peers: &[NodeId], round: usize, count: usize) -> Vec<NodeId> {
+    let offset = (round * count) % peers.len().max(1);
+    peers.iter().copied().cycle().skip(offset).take(count.min(peers.len())).collect()
+}
+
+pub(super) async fn any_reports_removal(link: &dyn Link, peers: &[NodeId]) -> bool {
     let dials = join_all(peers.iter().map(|peer| link.open(*peer, StreamHeader::Status, DIAL_TIMEOUT))).await;
     dials.iter().any(|dial| matches!(dial, Err(LinkError::Refused { kind: RefusalKind::Removed, .. })))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn successive_rounds_ask_every_peer() {
+        let peers = [1, 2, 3].map(NodeId);
+
+        assert_eq!([0, 1, 2].map(|round| rotate(&peers, round, 1)[0]), peers);
+        assert_eq!(rotate(&peers, 1, 5), [3, 1, 2].map(NodeId));
+        assert!(rotate(&[], 7, 1).is_empty());
+    }
 }

@@ -12,6 +12,8 @@ use atoll_mesh::stream::StreamHeader;
 use futures_util::future::{BoxFuture, join_all};
 use tracing::debug;
 
+use super::removal::{Removed, any_reports_removal};
+
 pub const RESET_HINT: &str = "run `atoll node reset` on this machine, then join again";
 
 const REGION_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -33,10 +35,14 @@ pub fn detect_removal<'a>(
         while refused_rounds < MAX_REFUSED_ROUNDS {
             tokio::time::sleep(REMOVAL_POLL_INTERVAL).await;
             if cluster.read(|state| state.removed_nodes.contains_key(&me)) {
-                return anyhow!("this node was removed from the cluster; {RESET_HINT}");
+                return anyhow::Error::new(Removed);
             }
             let peers: Vec<NodeId> = cluster
                 .read(|state| state.nodes.keys().chain(seeds).copied().filter(|peer| *peer != me).collect());
+            // Nodes that were removed together still accept each other.
+            if any_reports_removal(link, &peers).await {
+                return anyhow::Error::new(Removed);
+            }
             refused_rounds = if is_refused(link, &peers).await { refused_rounds + 1 } else { 0 };
         }
         anyhow!(
