@@ -29,6 +29,7 @@ pub fn tests() -> Vec<Trial> {
         test(Suite::Faults, "every_kind_of_data_is_saved_or_named", every_kind_of_data),
         test(Suite::Faults, "corrupt_replicas_are_replaced_or_named", corrupt_replicas),
         test(Suite::Faults, "access_settings_survive_crashes_and_a_restore", access_settings),
+        test(Suite::Faults, "a_lost_region_is_restored_into_the_surviving_cluster", lost_region),
     ];
     // 0.1.0 cannot make backups.
     let has_backups =
@@ -164,6 +165,45 @@ fn latest_writes() {
     file.restore(&mut cluster);
     assert_file(&cluster, &id, "new");
     assert_eq!(cluster.exec(&id, "cat /data/file"), "new");
+}
+
+fn lost_region() {
+    // The first node is the cluster's only voter.
+    let dev = DevCluster::start(Path::new(ATOLL), Runtime::Gvisor, 2, "us,eu").unwrap();
+    let (mut cluster, file) = (Cluster::new(dev), BackupFile::new());
+    let id = create(&cluster, "web", json!({ "target": "eu" }));
+    let preview_path = format!("/api/sandbox/{id}/ports/8000/preview-url");
+    let (preview, ssh) = (cluster.get(&preview_path), cluster.act(&id, "ssh-access"));
+    let key = cluster.post("/api/api-keys", json!({ "name": "revoked" }));
+    let (is_complete, output) = file.write(&cluster, 0);
+    assert!(is_complete, "{output}");
+    cluster.call(Method::DELETE, "/api/api-keys/revoked", None);
+
+    // The node's runner keeps the sandbox running.
+    cluster.kill("n2");
+    let (report, _) = cluster.atoll(&["cluster", "remove-node", "--force", "--dry-run", "n2"]);
+    assert!(report.contains("an unknown number of sandboxes"), "{report}");
+    cluster.atoll(&["cluster", "remove-node", "--force", "n2"]);
+    let (peer, token) = (cluster.nodes[0].mesh.clone(), cluster.join_token());
+    let join = ["--peer", peer.as_str(), "--token", token.as_str()];
+    cluster.add(&[&file.restore_arguments()[..], &join[..]].concat()).unwrap();
+
+    assert_file(&cluster, &id, "web-content");
+    assert_eq!(cluster.get(&preview_path)["token"], preview["token"]);
+    let validate = format!("/api/sandbox/ssh-access/validate?token={}", ssh["token"].as_str().unwrap());
+    assert_eq!(cluster.get(&validate)["valid"], true);
+    // The remaining requests go to the restored node.
+    cluster.nodes.reverse();
+    let url = cluster.request(Method::GET, "/api/sandbox").build().unwrap().url().clone();
+    cluster.world.send(cluster.world.http.get(url).bearer_auth(key["value"].as_str().unwrap())).expect(401);
+
+    let dev = &cluster.world.cluster;
+    dev.restart(1).unwrap();
+    cluster.world.eventually(TIMEOUT, || {
+        let log = fs::read_to_string(dev.node(1).data_dir.join("node.log")).unwrap();
+        (log.contains("stopped a sandbox of this removed node"), "the old node stops its sandbox")
+    });
+    assert_file(&cluster, &id, "web-content");
 }
 
 fn every_kind_of_data() {
