@@ -29,6 +29,7 @@ SUITES=(
   scale "200 simulated nodes; 50 real nodes and a large job on a release build (ATOLL_SCALE_OPTIONS overrides options of bench/scale.py)"
   soak "mixed work through the SDKs with random node faults, on a release build (ATOLL_SOAK_OPTIONS has options of node/tests/soak/soak.py)"
   join "joining, replacing and resetting nodes, cluster checks, support bundles and clients on another machine, in network namespaces"
+  regions "three regions of installed machines on slow links: partitions, a lost region, and ATOLL_REGIONS_MINUTES of random faults"
   fuzz "parser fuzzing, and more generated API requests"
   upgrade "rolling upgrades from each release (ATOLL_RELEASES=DIR has prebuilt atoll-COMMIT[.xz])"
   packages "Debian packages, tarballs, the container image, the Helm chart and the Terraform module"
@@ -271,6 +272,13 @@ run_soak() {
 
 prepare_join() { with_snapshot; with_gvisor; with_pinned_sdks; with_e2b_sdks; with_debian_machines; install_packages openssh-client; }
 run_join() { build_portable; node/tests/machines/run.sh join -k "${ATOLL_TEST_FILTER:-test}"; }
+
+prepare_regions() { with_snapshot; with_gvisor; with_debian_machines; install_packages bind9-dnsutils; }
+run_regions() {
+  build_portable
+  ATOLL_TEST_TIMEOUT_S=${ATOLL_TEST_TIMEOUT_S:-$((60 * (${ATOLL_REGIONS_MINUTES:-2} + 10)))} \
+    node/tests/machines/run.sh regions -k "${ATOLL_TEST_FILTER:-test}"
+}
 
 prepare_fuzz() { with_snapshot; with_schemathesis; }
 run_fuzz() { rust_tests fuzz; scripts/fuzz.sh; count_passed "$(find chaos-tests/fuzz/targets -maxdepth 1 -name '*.rs' | wc -l)"; }
