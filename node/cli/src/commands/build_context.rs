@@ -11,8 +11,8 @@ use atoll_images::build::{IGNORE_FILE, Ignore, uses_context};
 use futures_util::TryStreamExt;
 use reqwest::header::CONTENT_LENGTH;
 use reqwest::{Body, Method};
+use ring::digest;
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
 use tar::{Builder, EntryType, Header};
 use tokio_util::io::ReaderStream;
 
@@ -69,7 +69,11 @@ fn pack(dir: &Path, dockerfile_ignore: &Path) -> Result<PackedContext> {
     };
     let ignore =
         Ignore::from_bytes(&rules).map_err(|reason| anyhow::anyhow!("{}: {reason}", file.display()))?;
-    let out = HashingWriter { file: tempfile::tempfile()?, sha256: Sha256::new(), bytes: 0 };
+    let out = HashingWriter {
+        file: tempfile::tempfile()?,
+        sha256: digest::Context::new(&digest::SHA256),
+        bytes: 0,
+    };
     // Omit an overridden `.dockerignore`, or the node would apply its rules as well.
     let omit_ignore_file = file == dockerfile_ignore;
     let mut packer = Packer { dir, ignore, omit_ignore_file, tar: Builder::new(out) };
@@ -77,7 +81,7 @@ fn pack(dir: &Path, dockerfile_ignore: &Path) -> Result<PackedContext> {
     let HashingWriter { mut file, sha256, bytes } =
         packer.tar.into_inner().context("write the build context")?;
     file.rewind()?;
-    Ok(PackedContext { tar: file, bytes, sha256: hex::encode(sha256.finalize()) })
+    Ok(PackedContext { tar: file, bytes, sha256: hex::encode(sha256.finish()) })
 }
 
 struct Packer<'a> {
@@ -167,7 +171,7 @@ fn mode_of(_: &Metadata) -> u32 {
 
 struct HashingWriter {
     file: File,
-    sha256: Sha256,
+    sha256: digest::Context,
     bytes: u64,
 }
 
