@@ -3,8 +3,10 @@
 mod compact;
 mod contents;
 mod diff;
+mod flatten;
 mod listing;
 mod patch;
+mod patched_file;
 mod prune;
 #[cfg(test)]
 mod tests;
@@ -13,4 +15,5 @@ mod tree;
 pub(crate) use compact::compact;
 pub use contents::Patch;
 pub use diff::{Change, ChangeKind, Diff, DiffOptions, FileKind, diff};
+pub use flatten::{Flattened, flatten, has_patches};
 pub use prune::{Pruned, prune};

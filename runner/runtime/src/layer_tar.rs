@@ -1,12 +1,13 @@
 //! Reads untrusted tar archives of image layers within bounds, and writes such archives.
 //!
-//! The `layer_index` fuzz target includes the parsing modules by path.
+//! The `layer_index` and `layer_patch` fuzz targets include the parsing modules by path.
 
 mod blob_reader;
 mod entry_path;
 mod error;
 mod extended;
 mod links;
+pub mod patch;
 mod reader;
 mod split;
 mod writer;

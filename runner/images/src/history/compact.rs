@@ -15,6 +15,7 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
 use super::listing::{Inode, Lister, open_layers};
+use super::patched_file::append_merged;
 use super::tree::{Node, Tree};
 use crate::overlay::ancestors;
 use crate::store::{BlobWriter, Store, StoreError};
@@ -24,7 +25,7 @@ pub(super) const DEPTH_MAX: usize = 32;
 /// The number of captured layers that a merge leaves as they are.
 const UNMERGED_LAYERS: usize = 22;
 /// Keeps a merged layer within the size that the runtime unpacks.
-const MERGED_BYTES_MAX: u64 = 64 << 30;
+pub(super) const MERGED_BYTES_MAX: u64 = 64 << 30;
 /// Limits concurrent merges, because each holds a file listing in memory.
 pub(super) static MERGES: Semaphore = Semaphore::const_new(2);
 /// Bounds the wait for other merges.
@@ -95,11 +96,13 @@ fn write_tar(tree: &Tree, out: impl Write) -> io::Result<()> {
         if let Some(inode) = node.inode() {
             let head = header(escaped.clone(), inode);
             let first_name = *first_names.entry(Rc::as_ptr(inode)).or_insert(path);
-            if first_name == path.as_slice() {
-                tar.append_stored(&head, inode.content.clone().ok_or(io::ErrorKind::Unsupported)?)?;
+            if first_name != path.as_slice() {
+                let (kind, link) = (Type::HardLink, escape_path(first_name));
+                tar.append(&EntryHeader { kind, link, size: 0, sparse: None, patch: None, ..head }, None)?;
+            } else if head.patch.is_some() {
+                append_merged(&mut tar, head, inode)?;
             } else {
-                let link = escape_path(first_name);
-                tar.append(&EntryHeader { kind: Type::HardLink, link, size: 0, sparse: None, ..head }, None)?;
+                tar.append_stored(&head, inode.content.clone().ok_or(io::ErrorKind::Unsupported)?)?;
             }
         }
         if let Some(marker) = marker(&escaped, node) {
@@ -138,6 +141,7 @@ pub(super) fn header(path: Vec<u8>, Inode { entry, .. }: &Inode) -> EntryHeader 
         xattrs: entry.xattrs.clone(),
         size: entry.size,
         sparse: entry.sparse.clone(),
+        patch: entry.patch.clone(),
     }
 }
 

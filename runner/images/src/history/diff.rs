@@ -14,6 +14,7 @@ use tokio::sync::Semaphore;
 
 use super::contents::{Patch, patches};
 use super::listing::{Content, Inode, Lister, OpenLayer, open_layers};
+use super::patched_file::content_digest;
 use super::tree::{Node, Tree};
 use crate::ImageSource;
 use crate::overlay::ancestors;
@@ -159,6 +160,9 @@ fn differs(old: &Inode, new: &Inode) -> io::Result<bool> {
     match (&old.content, &new.content) {
         _ if old_attributes != new_attributes => Ok(true),
         // A program can restore a file's time after a write.
+        (Some(_), Some(_)) if old.entry.patch.is_some() || new.entry.patch.is_some() => {
+            Ok(content_digest(old)? != content_digest(new)?)
+        }
         (Some(old_content), Some(new_content)) => Ok(old.entry.sparse != new.entry.sparse
             || content_differs(old_content.clone(), new_content.clone())?),
         _ => Ok(false),

@@ -1,11 +1,13 @@
 //! Lists the entries of a layer, with the location of their content.
 
+use std::cell::OnceCell;
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek};
 use std::os::unix::fs::FileExt;
 use std::rc::Rc;
 use std::time::Duration;
 
+use atoll_runtime::layer_tar::patch::DIGEST_BYTES;
 use atoll_runtime::layer_tar::{BlobDecoder, Entry, LayerError, LinkResolver, TarReader};
 use atoll_runtime::{Compression, Layer, RuntimeError};
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -56,6 +58,15 @@ pub(super) struct Inode {
     /// `None` if the layer is compressed.
     pub(super) content: Option<Content>,
     pub(super) position: Position,
+    /// The base of a patch, if the tree to which the patch was added had it.
+    pub(super) base: OnceCell<Rc<Inode>>,
+}
+
+impl Inode {
+    /// Returns this entry and its chain of bases, newest first.
+    pub(super) fn versions(&self) -> impl Iterator<Item = &Inode> {
+        std::iter::successors(Some(self), |inode| inode.base.get().map(Rc::as_ref))
+    }
 }
 
 /// Identifies an entry among those that one [`Lister`] has listed.
@@ -72,6 +83,12 @@ pub(super) struct Content {
     blob: Rc<File>,
     offset: u64,
     pub(super) remaining: u64,
+}
+
+impl Content {
+    pub(super) fn slice(&self, start: u64, length: u64) -> Content {
+        Content { blob: self.blob.clone(), offset: self.offset + start, remaining: length }
+    }
 }
 
 impl Read for Content {
@@ -101,21 +118,32 @@ impl Lister {
             while let Some(mut entry) = tar.next_entry()? {
                 links.resolve(&mut entry)?;
                 let position = Position { layer: index, entry: inodes.len() };
-                inodes.push(Inode { entry: self.charge(entry)?, content: None, position });
+                inodes.push(Inode {
+                    entry: self.charge(entry)?,
+                    content: None,
+                    position,
+                    base: OnceCell::new(),
+                });
             }
             return Ok(inodes);
         }
         let mut blob = layer.blob.try_clone()?;
         blob.rewind()?;
         let blob = Rc::new(blob);
-        let mut tar = TarReader::new(BufReader::new(&*blob));
+        let mut tar = TarReader::with_patches(BufReader::new(&*blob));
         while let Some(mut entry) = tar.next_entry()? {
             links.resolve(&mut entry)?;
-            let remaining =
+            let data =
                 entry.sparse.as_ref().map_or(entry.size, |map| map.0.iter().map(|(_, length)| length).sum());
+            let remaining = data + entry.patch.as_ref().map_or(0, |_| DIGEST_BYTES);
             let content = Content { blob: blob.clone(), offset: tar.skip_content()?, remaining };
             let position = Position { layer: index, entry: inodes.len() };
-            inodes.push(Inode { entry: self.charge(entry)?, content: Some(content), position });
+            inodes.push(Inode {
+                entry: self.charge(entry)?,
+                content: Some(content),
+                position,
+                base: OnceCell::new(),
+            });
         }
         Ok(inodes)
     }
@@ -124,6 +152,10 @@ impl Lister {
         let xattrs: usize =
             entry.xattrs.iter().map(|pair| size_of_val(pair) + pair.0.len() + pair.1.len()).sum();
         let regions = entry.sparse.as_ref().map_or(0, |map| size_of_val(map.0.as_slice()));
+        self.used_bytes += entry
+            .patch
+            .as_ref()
+            .map_or(0, |patch| patch.base.len() + size_of_val(patch.inherited.0.as_slice()));
         // The path is also a key in up to two trees.
         self.used_bytes += ENTRY_OVERHEAD_BYTES + 3 * entry.path.len() + entry.link.len() + xattrs + regions;
         if self.used_bytes > METADATA_BYTES_MAX {

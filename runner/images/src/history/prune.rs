@@ -1,8 +1,10 @@
 //! Removes the content of deleted and overwritten files from the layers of an image.
 //!
 //! A pruned layer keeps all of its entries, and its hidden files become empty. The image therefore has the same files
-//! as before, and images that hide the same files of a layer share its pruned form.
+//! as before, and images that hide the same files of a layer share its pruned form. The bases of visible
+//! patches are kept.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::rc::Rc;
 
@@ -11,8 +13,8 @@ use atoll_runtime::{Compression, Image, Layer, RuntimeError, blocking};
 use tokio::runtime::Handle;
 
 use super::compact::{MERGES, QUEUE_TIMEOUT, header, store_layer};
-use super::listing::{Inode, Lister, open_layers};
-use super::tree::Tree;
+use super::listing::{Inode, Position, open_layers};
+use super::tree::{Node, Tree};
 use crate::store::{ConfigChange, InUseGuard, Reference, Store};
 
 /// A layer is rewritten only if that saves this much, because the new layer is not shared with the sandbox's disk.
@@ -51,17 +53,16 @@ pub(super) async fn prune_layers(
     let (store, runtime, mut pruned) = (store.clone(), Handle::current(), layers.to_vec());
     let pruned = blocking(move || {
         let _permit = permit;
-        let (mut tree, mut lister, mut listings) = (Tree::default(), Lister::default(), Vec::new());
-        for layer in &opened {
-            let inodes: Vec<Rc<Inode>> = lister.list(layer)?.into_iter().map(Rc::new).collect();
-            tree.add_layer(&inodes)?;
-            listings.push(inodes);
-        }
+        let (tree, listings) = Tree::with_listings(&opened)?;
+        let versions = tree.nodes.values().filter_map(Node::inode).flat_map(|inode| inode.versions());
+        let needed: BTreeSet<Position> = versions.map(|inode| inode.position).collect();
         for (index, inodes) in (first..).zip(&listings) {
-            let hidden = inodes.iter().filter(|inode| is_hidden_file(inode));
+            let hidden = inodes.iter().filter(|inode| is_hidden_file(inode, &needed));
             let saved_bytes: u64 = hidden.filter_map(|inode| Some(inode.content.as_ref()?.remaining)).sum();
             if is_rewritable[index] && saved_bytes >= SAVED_BYTES_MIN {
-                pruned[index] = store_layer(&store, &runtime, |out| write_pruned(inodes, out))?;
+                pruned[index] = store_layer(&store, &runtime, |out| {
+                    write_pruned(inodes, &needed, append_unchanged, out)
+                })?;
             }
         }
         Ok(pruned)
@@ -70,12 +71,21 @@ pub(super) async fn prune_layers(
     Ok(Some(pruned).filter(|pruned| pruned != layers))
 }
 
-/// Returns whether no name in the tree refers to a regular file, which leaves the listing as its only owner.
-fn is_hidden_file(inode: &Rc<Inode>) -> bool {
-    inode.entry.kind == Kind::File && Rc::strong_count(inode) == 1
+fn is_hidden_file(inode: &Inode, needed: &BTreeSet<Position>) -> bool {
+    inode.entry.kind == Kind::File && !needed.contains(&inode.position)
 }
 
-fn write_pruned(inodes: &[Rc<Inode>], out: impl Write) -> io::Result<()> {
+fn append_unchanged(tar: &mut TarWriter<impl Write>, head: EntryHeader, inode: &Inode) -> io::Result<()> {
+    tar.append_stored(&head, inode.content.clone().ok_or(io::ErrorKind::Unsupported)?)
+}
+
+/// Writes a layer in which only the `needed` files have content.
+pub(super) fn write_pruned<W: Write>(
+    inodes: &[Rc<Inode>],
+    needed: &BTreeSet<Position>,
+    append_patch: impl Fn(&mut TarWriter<W>, EntryHeader, &Inode) -> io::Result<()>,
+    out: W,
+) -> io::Result<()> {
     let mut tar = TarWriter::new(out);
     for inode in inodes {
         // The writer appends the slash of a directory.
@@ -85,8 +95,11 @@ fn write_pruned(inodes: &[Rc<Inode>], out: impl Write) -> io::Result<()> {
             // The runtime does not unpack devices.
             Kind::Device => {}
             Kind::HardLink => tar.append(&EntryHeader { kind: Type::HardLink, ..head }, None)?,
-            _ if is_hidden_file(inode) => tar.append(&EntryHeader { size: 0, sparse: None, ..head }, None)?,
-            _ => tar.append_stored(&head, inode.content.clone().ok_or(io::ErrorKind::Unsupported)?)?,
+            _ if is_hidden_file(inode, needed) => {
+                tar.append(&EntryHeader { size: 0, sparse: None, patch: None, ..head }, None)?
+            }
+            _ if head.patch.is_some() => append_patch(&mut tar, head, inode)?,
+            _ => append_unchanged(&mut tar, head, inode)?,
         }
     }
     tar.finish()

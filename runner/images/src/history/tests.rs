@@ -14,6 +14,8 @@ use super::*;
 use crate::ImageSource;
 use crate::store::{Registries, Store, StoreConfig};
 
+mod patched_files;
+
 fn organization(n: u8) -> OrganizationId {
     OrganizationId(format!("{n:032x}").parse().unwrap())
 }

@@ -9,8 +9,21 @@ use crate::overlay::{self, Overlay, added_path};
 
 pub(super) type Tree = Overlay<Rc<Inode>>;
 pub(super) type Node = overlay::Node<Rc<Inode>>;
+/// The entries of one layer.
+type Listing = Vec<Rc<Inode>>;
 
 impl Tree {
+    /// Stacks layers, and also returns their entries.
+    pub(super) fn with_listings(layers: &[OpenLayer]) -> Result<(Tree, Vec<Listing>), LayerError> {
+        let (mut tree, mut lister, mut listings) = (Tree::default(), Lister::default(), Vec::new());
+        for layer in layers {
+            let inodes: Listing = lister.list(layer)?.into_iter().map(Rc::new).collect();
+            tree.add_layer(&inodes)?;
+            listings.push(inodes);
+        }
+        Ok((tree, listings))
+    }
+
     /// Adds layers on top, lowest first.
     pub(super) fn with_layers(
         mut self,
@@ -24,7 +37,14 @@ impl Tree {
     }
 
     /// Adds the entries of one layer on top. The tree keeps a reference to those that stay visible.
-    pub(super) fn add_layer(&mut self, inodes: &[Rc<Inode>]) -> Result<(), LayerError> {
+    fn add_layer(&mut self, inodes: &[Rc<Inode>]) -> Result<(), LayerError> {
+        for inode in inodes {
+            if let Some(patch) = &inode.entry.patch
+                && let Some(base) = self.link_target(&EntryPath::parse(&patch.base)?.joined())
+            {
+                inode.base.get_or_init(|| base);
+            }
+        }
         inodes.iter().try_for_each(|inode| self.apply_marker(&EntryPath::parse(&inode.entry.path)?))?;
         inodes.iter().try_for_each(|inode| self.add(inode))
     }

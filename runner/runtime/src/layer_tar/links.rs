@@ -198,6 +198,7 @@ mod tests {
             xattrs: Vec::new(),
             size: 0,
             sparse: None,
+            patch: None,
             object: None,
         }
     }

@@ -9,6 +9,7 @@ use tar::{EntryType, Header};
 
 use super::LayerError;
 use super::extended::{Extended, SparseMap};
+use super::patch::{self, DIGEST_BYTES, FilePatch, intersect};
 use crate::image::Digest;
 
 pub const BLOCK: usize = 512;
@@ -33,6 +34,8 @@ pub struct Entry {
     pub size: u64,
     /// The data regions, if this is a sparse file.
     pub sparse: Option<SparseMap>,
+    /// Set if the file is stored as a patch. Its digest then follows its data regions.
+    pub patch: Option<FilePatch>,
     /// The digest that replaces the content in an index.
     pub object: Option<Digest>,
 }
@@ -61,11 +64,17 @@ pub struct TarReader<R> {
     content_left: u64,
     padding: u64,
     is_index: bool,
+    accepts_patches: bool,
 }
 
 impl<R: Read> TarReader<R> {
     pub fn new(input: R) -> TarReader<R> {
-        TarReader { input, content_left: 0, padding: 0, is_index: false }
+        TarReader { input, content_left: 0, padding: 0, is_index: false, accepts_patches: false }
+    }
+
+    /// Creates a reader for a caller that handles [`Entry::patch`]. Other readers reject patches.
+    pub fn with_patches(input: R) -> TarReader<R> {
+        TarReader { accepts_patches: true, ..TarReader::new(input) }
     }
 
     /// Creates a reader for the output of [`super::split()`].
@@ -107,7 +116,12 @@ impl<R: Read> TarReader<R> {
     ) -> Result<Entry, LayerError> {
         let stored = extended.size.map_or_else(|| stored_size(header), Ok)?;
         let path = extended.path.unwrap_or_else(|| header.path_bytes().into_owned());
+        let is_patch = entry_type.as_byte() == patch::ENTRY_TYPE;
         let kind = match entry_type {
+            _ if is_patch && self.accepts_patches => Kind::File,
+            _ if is_patch => {
+                return Err(LayerError::Bad("it is part of a saved disk; use a snapshot instead".to_owned()));
+            }
             EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse if path.ends_with(b"/") => {
                 Kind::Dir
             }
@@ -143,7 +157,7 @@ impl<R: Read> TarReader<R> {
                 (i64::try_from(number(&header.as_bytes()[136..148], header.mtime())?).unwrap_or(i64::MAX), 0)
             }
         };
-        self.with_object(Entry {
+        let entry = Entry {
             kind,
             path,
             link: extended.link.unwrap_or_else(|| {
@@ -157,8 +171,24 @@ impl<R: Read> TarReader<R> {
             xattrs: extended.xattrs,
             size,
             sparse,
+            patch: None,
             object: None,
-        })
+        };
+        if is_patch { self.with_patch(entry) } else { self.with_object(entry) }
+    }
+
+    fn with_patch(&mut self, mut entry: Entry) -> Result<Entry, LayerError> {
+        let inherited = self.map_in_content()?;
+        inherited.check(entry.size, u64::MAX)?;
+        let is_valid = entry.sparse.as_ref().is_some_and(|stored| {
+            let data: u64 = stored.0.iter().map(|(_, length)| length).sum();
+            data + DIGEST_BYTES == self.content_left && intersect(&stored.0, &inherited.0).is_empty()
+        });
+        if !is_valid {
+            return Err(LayerError::Bad("its tar has a malformed patch".to_owned()));
+        }
+        entry.patch = Some(FilePatch { base: std::mem::take(&mut entry.link), inherited });
+        Ok(entry)
     }
 
     fn with_object(&mut self, mut entry: Entry) -> Result<Entry, LayerError> {

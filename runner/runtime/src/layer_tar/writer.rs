@@ -7,6 +7,7 @@ use rustix::fs::Stat;
 use tar::{EntryType, Header};
 
 use super::extended::{REGIONS_MAX, SparseMap, XATTRS_MAX};
+use super::patch::{self, DIGEST_BYTES, FilePatch, LAYER_TRAILER};
 use super::reader::{BLOCK, EXTENSION_BYTES_MAX};
 
 const NAME_FIELD_BYTES: usize = 100;
@@ -37,6 +38,8 @@ pub struct EntryHeader {
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
     pub size: u64,
     pub sparse: Option<SparseMap>,
+    /// Requires `sparse`.
+    pub patch: Option<FilePatch>,
 }
 
 impl EntryHeader {
@@ -53,12 +56,26 @@ impl EntryHeader {
             xattrs: Vec::new(),
             size: 0,
             sparse: None,
+            patch: None,
         }
     }
 
     /// The size of the content without its holes.
     pub fn stored_bytes(&self) -> u64 {
         self.sparse.as_ref().map_or(self.size, |map| map.0.iter().map(|(_, length)| length).sum())
+    }
+
+    /// The size of the content that follows the maps.
+    fn content_bytes(&self) -> u64 {
+        self.stored_bytes() + self.patch.as_ref().map_or(0, |_| DIGEST_BYTES)
+    }
+
+    fn maps(&self) -> impl Iterator<Item = &SparseMap> {
+        self.sparse.iter().chain(self.patch.iter().map(|patch| &patch.inherited))
+    }
+
+    fn link_name(&self) -> &[u8] {
+        self.patch.as_ref().map_or(&self.link, |patch| &patch.base)
     }
 
     pub fn marker(path: &[u8]) -> EntryHeader {
@@ -74,6 +91,7 @@ impl EntryHeader {
             xattrs: Vec::new(),
             size: 0,
             sparse: None,
+            patch: None,
         }
     }
 }
@@ -82,11 +100,16 @@ pub struct TarWriter<W: Write> {
     out: BufWriter<W>,
     /// Whether to zero-pad files that are shorter than their declared size.
     pad_short_files: bool,
+    has_patches: bool,
 }
 
 impl<W: Write> TarWriter<W> {
     pub fn new(out: W) -> TarWriter<W> {
-        TarWriter { out: BufWriter::with_capacity(128 * 1024, out), pad_short_files: false }
+        TarWriter {
+            out: BufWriter::with_capacity(128 * 1024, out),
+            pad_short_files: false,
+            has_patches: false,
+        }
     }
 
     /// Creates a writer that zero-pads files that shrink while they are read.
@@ -113,17 +136,33 @@ impl<W: Write> TarWriter<W> {
     /// Like [`TarWriter::append`], but `content` is as a tar stores it: for a sparse file, only its regions.
     pub fn append_stored(&mut self, head: &EntryHeader, content: impl Read) -> io::Result<()> {
         let stored = self.begin(head)?;
-        let length = head.stored_bytes();
+        let length = head.content_bytes();
         if io::copy(&mut content.take(length), &mut self.out)? < length {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         self.pad_to_block(stored)
     }
 
+    /// Like [`TarWriter::append_stored`], for content that `write` produces. It must write all of it, or fail.
+    pub fn append_with(
+        &mut self,
+        head: &EntryHeader,
+        write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let stored = self.begin(head)?;
+        write(&mut self.out)?;
+        self.pad_to_block(stored)
+    }
+
+    pub fn has_patches(&self) -> bool {
+        self.has_patches
+    }
+
     /// Writes the headers and the map of a sparse file. Returns the length of the stored content, map included.
     fn begin(&mut self, head: &EntryHeader) -> io::Result<u64> {
-        let map = head.sparse.as_ref().map(map_bytes);
-        let stored = map.as_ref().map_or(0, |map| map.len() as u64) + head.stored_bytes();
+        let maps: Vec<u8> = head.maps().flat_map(map_bytes).collect();
+        let stored = maps.len() as u64 + head.content_bytes();
+        self.has_patches |= head.patch.is_some();
         let path = match head.kind {
             Type::Dir if head.path.is_empty() => b"./".to_vec(),
             Type::Dir => [&head.path, b"/".as_slice()].concat(),
@@ -138,24 +177,25 @@ impl<W: Write> TarWriter<W> {
             self.out.write_all(&records)?;
             self.pad_to_block(records.len() as u64)?;
         }
-        let mut header = header(entry_type(head.kind), &path, stored);
+        let mut header = header(entry_type(head), &path, stored);
         header.set_mode(head.mode);
         header.set_uid(head.uid.into());
         header.set_gid(head.gid.into());
         header.set_mtime(u64::try_from(head.mtime_s).unwrap_or(0).min(OCTAL_MAX));
-        let link = &head.link[..head.link.len().min(NAME_FIELD_BYTES)];
+        let link = &head.link_name()[..head.link_name().len().min(NAME_FIELD_BYTES)];
         header.as_mut_bytes()[157..157 + link.len()].copy_from_slice(link);
         header.set_cksum();
         self.out.write_all(header.as_bytes())?;
-        if let Some(map) = &map {
-            self.out.write_all(map)?;
-        }
+        self.out.write_all(&maps)?;
         Ok(stored)
     }
 
     /// Writes the end marker and flushes.
     pub fn finish(mut self) -> io::Result<()> {
         self.out.write_all(&[0; 2 * BLOCK])?;
+        if self.has_patches {
+            self.out.write_all(&LAYER_TRAILER)?;
+        }
         self.out.flush()
     }
 
@@ -185,7 +225,7 @@ fn check_readable(head: &EntryHeader, records: &[u8]) -> io::Result<()> {
         )
     } else if head.xattrs.iter().any(|(name, _)| name.contains(&b'=')) {
         "has an extended attribute with '=' in its name".to_owned()
-    } else if head.sparse.as_ref().is_some_and(|map| map.0.len() > REGIONS_MAX) {
+    } else if head.maps().any(|map| map.0.len() > REGIONS_MAX) {
         format!("has more than {REGIONS_MAX} holes")
     } else {
         return Ok(());
@@ -193,8 +233,9 @@ fn check_readable(head: &EntryHeader, records: &[u8]) -> io::Result<()> {
     Err(io::Error::other(format!("/{} cannot be stored because it {problem}", head.path.escape_ascii())))
 }
 
-fn entry_type(kind: Type) -> EntryType {
-    match kind {
+fn entry_type(head: &EntryHeader) -> EntryType {
+    match head.kind {
+        Type::File if head.patch.is_some() => EntryType::new(patch::ENTRY_TYPE),
         Type::File => EntryType::Regular,
         Type::Dir => EntryType::Directory,
         Type::Symlink => EntryType::Symlink,
@@ -228,8 +269,8 @@ fn records(head: &EntryHeader, path: &[u8], stored: u64) -> Vec<u8> {
     if path.len() > NAME_FIELD_BYTES {
         record(&mut records, b"path", path);
     }
-    if head.link.len() > NAME_FIELD_BYTES {
-        record(&mut records, b"linkpath", &head.link);
+    if head.link_name().len() > NAME_FIELD_BYTES {
+        record(&mut records, b"linkpath", head.link_name());
     }
     if stored > OCTAL_MAX {
         record(&mut records, b"size", stored.to_string().as_bytes());

@@ -1,0 +1,97 @@
+//! Tests that merging, pruning and flattening keep the content of patched files.
+
+use atoll_runtime::layer_tar::SparseMap;
+use atoll_runtime::layer_tar::patch::{FilePatch, coalesce, file_digest, hash_blocks};
+
+use super::super::flatten::flatten_layers;
+use super::*;
+
+/// Stores a layer that patches `a` to `content`, and links `b` to it. Only capital letters are stored.
+async fn patch_layer(store: &Store, content: &str) -> Layer {
+    let (size, result) = (content.len() as u64, content.to_lowercase().into_bytes());
+    let [stored, inherited] = [u8::is_ascii_uppercase, u8::is_ascii_lowercase].map(|is_wanted| {
+        SparseMap(coalesce(
+            (0..size).filter(|at| is_wanted(&content.as_bytes()[*at as usize])).map(|at| (at, 1)),
+        ))
+    });
+    let hashes = hash_blocks(size, &[(0, size)], |_, buffer| result.as_slice().read_exact(buffer)).unwrap();
+    let mut data = content.matches(char::is_uppercase).collect::<String>().to_lowercase().into_bytes();
+    data.extend(file_digest(size, &hashes).as_bytes());
+    let patch = Some(FilePatch { base: b"a".to_vec(), inherited });
+    let mut bytes = Vec::new();
+    let mut tar = TarWriter::new(&mut bytes);
+    let head = EntryHeader { size, sparse: Some(stored), patch, ..EntryHeader::marker(b"a") };
+    tar.append_stored(&head, data.as_slice()).unwrap();
+    tar.append(&EntryHeader { kind: Type::HardLink, link: head.path, ..EntryHeader::marker(b"b") }, None)
+        .unwrap();
+    tar.finish().unwrap();
+    let mut writer = store.writer().unwrap();
+    writer.write(&bytes).await.unwrap();
+    store.finish_layer(writer).await.unwrap()
+}
+
+/// Returns an image in which only the link to a patched file is left.
+async fn chain(store: &Store) -> Vec<Layer> {
+    let mut all = layers(store, &["image=1", &format!("a=abcdef{}", "x".repeat(1 << 20))]).await;
+    for content in ["aGHdef", "agI\0e", "JgiKeLM"] {
+        all.push(patch_layer(store, content).await);
+    }
+    all.extend(layers(store, &[".wh.a"]).await);
+    all
+}
+
+#[tokio::test]
+async fn any_range_can_be_merged_and_then_flattened() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store(&dir);
+    let all = chain(&store).await;
+    for (start, end) in (1..6).flat_map(|start| (start + 1..=6).map(move |end| (start, end))) {
+        let merged = merge(&store, &all[start..end]).await.unwrap();
+        let flat = flatten_layers(&store, &[&all[..start], &merged, &all[end..]].concat()).await.unwrap();
+
+        for layer in &flat {
+            // This reader rejects patches.
+            describe(&store, layer).await;
+        }
+        let files = describe(&store, &merge(&store, &flat).await.unwrap()[0]).await;
+        assert_eq!(files, ".wh.a b=jgikelm image=1", "{start}..{end}");
+    }
+}
+
+#[tokio::test]
+async fn flattening_fails_without_any_earlier_version() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store(&dir);
+    for dropped in 1..4 {
+        let mut all = chain(&store).await;
+        all.remove(dropped);
+        let error = flatten_layers(&store, &all).await.unwrap_err().to_string();
+        assert!(error.contains("/a does not match its checksum"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn pruning_keeps_a_base_until_its_patch_is_hidden() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store(&dir);
+    let mut all = chain(&store).await;
+    assert_eq!(prune_layers(&store, &all, |_| true).await.unwrap(), None);
+
+    all.extend(layers(&store, &[".wh.b"]).await);
+    let pruned = prune_layers(&store, &all, |_| true).await.unwrap().unwrap();
+
+    assert_eq!(describe(&store, &pruned[1]).await, "a");
+    merge(&store, &pruned[1..4]).await.expect("hidden patches do not need their base");
+}
+
+#[tokio::test]
+async fn a_diff_compares_the_patched_content() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store(&dir);
+    let base = layers(&store, &["a=abc"]).await;
+    for (content, changes) in [("aBc", 0), ("aXc", 1)] {
+        let patched = [base[0], patch_layer(&store, content).await];
+        let found = diff(&store, organization(9), &base, &patched, options("/a", 10)).await.unwrap();
+        assert_eq!(found.total, changes, "{content}");
+    }
+}
