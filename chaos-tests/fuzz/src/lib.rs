@@ -22,6 +22,7 @@ mod runtime {
         mod entry_path;
         mod error;
         mod extended;
+        pub mod patch;
         mod reader;
         mod split;
 
@@ -56,4 +57,24 @@ pub fn split_into_reads(input: &[u8]) -> Vec<&[u8]> {
         rest = tail;
     }
     reads
+}
+
+const HEADER_BYTES: usize = 512;
+const MAGIC_OFFSET: usize = 257;
+const CHECKSUM_OFFSET: usize = 148;
+
+/// Lets mutated tar headers pass the checksum test. They are found by their magic, because an index is not aligned.
+pub fn with_valid_checksums(input: &[u8]) -> Vec<u8> {
+    let (mut bytes, mut at) = (input.to_vec(), 0);
+    while let Some(header) = bytes.get_mut(at..at + HEADER_BYTES) {
+        if !header[MAGIC_OFFSET..].starts_with(b"ustar") {
+            at += 1;
+            continue;
+        }
+        header[CHECKSUM_OFFSET..][..8].fill(b' ');
+        let sum: u32 = header.iter().copied().map(u32::from).sum();
+        header[CHECKSUM_OFFSET..][..8].copy_from_slice(format!("{sum:07o}\0").as_bytes());
+        at += HEADER_BYTES;
+    }
+    bytes
 }
