@@ -141,6 +141,16 @@ pub enum Compression {
     Zstd,
 }
 
+/// How a saved disk stores a large file that has changed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LayerFormat {
+    /// Whole, so that every release can read it.
+    #[default]
+    Oci,
+    /// As a patch, if an earlier layer of the disk has much of its content.
+    Patches,
+}
+
 /// The part of an OCI image configuration that says how to run it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageConfig {

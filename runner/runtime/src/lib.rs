@@ -33,7 +33,7 @@ pub use capabilities::{
 pub use daemon_sample::DaemonSample;
 pub use disk_space::{DiskSpace, NoSpace, SpaceMeter};
 pub use host_memory::HostMemory;
-pub use image::{CommittedImage, Compression, Digest, Image, ImageConfig, Layer, NotADigest};
+pub use image::{CommittedImage, Compression, Digest, Image, ImageConfig, Layer, LayerFormat, NotADigest};
 pub use keyed_mutex::{AsyncKeyGuard, AsyncKeyedMutex};
 pub use layer_part::{LayerEvent, LayerPart, OBJECTS_PER_PART_MAX, ObjectId};
 pub use mount_dir::MountDir;

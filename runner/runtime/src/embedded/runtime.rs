@@ -349,7 +349,7 @@ impl Runtime for EmbeddedRuntime {
 
     async fn missing_blobs(&self, image: &Image) -> Result<Vec<Digest>, RuntimeError> {
         let (context, image) = (self.shared.context.clone(), image.clone());
-        blocking(move || Ok(context.layers.missing(&image))).await
+        blocking(move || Ok(context.layers.blobs_to_import(&image))).await
     }
 
     async fn import(&self, image: &Image, blobs: Vec<(Digest, File)>) -> Result<(), RuntimeError> {
@@ -364,7 +364,7 @@ impl Runtime for EmbeddedRuntime {
                     context.layers.add(layer, file.try_clone().map_err(crate::layer_tar::LayerError::Io)?)?;
                 }
             }
-            Ok(())
+            Ok(context.layers.finish_import(&image)?)
         })
         .await
     }

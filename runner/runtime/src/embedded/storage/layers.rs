@@ -9,6 +9,7 @@
 //!         blobs/<hex>        compressed blobs verified to have this content; absent in older versions
 //!         unlisted           directories that exist only as parents of entries; absent in older versions
 //!         hard-links         the names of hard-linked files, if there are few; see hard_links.rs
+//!         patches assembled/ the files that are stored as patches, and which are complete; see assembly.rs
 //!         orphaned           its blob was deleted; see orphans.rs
 //!     <hex of a stack>/      the same for a stack's top layer (see unlisted.rs); root/ only if needed
 //!         top                marks a top layer, which no image may refer to
@@ -32,12 +33,14 @@ use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
 
 use crate::disk_space::{DiskSpace, SpaceMeter};
-use crate::image::{Digest, Image, Layer};
+use crate::image::{Compression, Digest, Image, Layer};
 use crate::layer_tar::{BlobReader, LayerError, TarReader};
 use indexed::{IndexedLayer, ObjectPool};
 use oversized::OversizedLayers;
 use unlisted::Unlisted;
 
+mod assembly;
+mod blocks;
 mod budget;
 mod hard_links;
 mod index;
@@ -172,6 +175,7 @@ impl LayerStore {
         let layers = unique_layers(image);
         let roots: Option<Vec<PathBuf>> = layers.iter().map(|diff_id| self.path(diff_id)).collect();
         let Some(mut stack) = roots else { return Ok(None) };
+        self.assemble(image)?;
         if self.is_all_listed(&layers[1..])? {
             return Ok(Some(stack));
         }
@@ -298,7 +302,10 @@ impl LayerStore {
     fn unpack(&self, layer: &Layer, blob: File, partial: &Path) -> Result<(), LayerError> {
         let root = create_root(partial)?;
         let mut blob = self.reader(layer, blob)?;
-        let mut tar = TarReader::new(&mut blob);
+        let mut tar = match layer.compression {
+            Compression::None => TarReader::with_patches(&mut blob),
+            Compression::Gzip | Compression::Zstd => TarReader::new(&mut blob),
+        };
         let unpacked =
             unpack::unpack(&mut tar, root.as_fd(), self.limits, None, Some(SpaceMeter::new(partial)))?;
         tar.drain()?;
@@ -306,6 +313,7 @@ impl LayerStore {
         verify_blob(layer, blob.digest(), partial)?;
         unlisted::write(&partial.join(UNLISTED), &unpacked.unlisted)?;
         hard_links::record(partial, &unpacked.hard_links)?;
+        unpacked.patches.save(partial)?;
         write_info(
             partial,
             LayerInfo { disk_bytes: unpacked.disk_bytes, entries: unpacked.entries, object_bytes: 0 },
@@ -439,7 +447,9 @@ impl LayerStore {
             // An incomplete layer is charged for the size that it will reach.
             let is_incomplete =
                 info.object_bytes > 0 && IndexedLayer::open(&dir).is_some_and(|layer| !layer.is_complete());
-            let bytes = info.disk_bytes + if is_incomplete { info.object_bytes } else { 0 };
+            let bytes = info.disk_bytes
+                + assembly::assembled_bytes(&dir)
+                + if is_incomplete { info.object_bytes } else { 0 };
             layers.push(StoredLayer { diff_id: digest, dir, bytes, used: metadata.modified()? });
         }
         Ok(layers)

@@ -16,10 +16,14 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
+use super::assembly::{LIST_BYTES_MAX, list_bytes};
+use super::blocks::{LargeFile, is_patchable};
 use super::budget::Budget;
 use super::index::{DirIndex, Index, IndexBuilder};
 use super::overlay::{EntrySource, Origin, OverlayDirs, OverlayReader, join};
 use super::unpack::{ID_MAX, Limits, proc_fd_path};
+use crate::image::LayerFormat;
+use crate::layer_tar::patch::BLOCK_BYTES;
 use crate::layer_tar::{
     EntryHeader, OPAQUE_NAME, PATH_BYTES_MAX, SparseMap, TarWriter, Type, WHITEOUT_PREFIX, escape_path,
 };
@@ -69,13 +73,27 @@ pub fn write_changes(
     mode: ReadMode,
     out: impl Write,
 ) -> io::Result<Index> {
+    write_changes_as(LayerFormat::Oci, overlay, before, from, racy_since_ns, mode, out)
+}
+
+/// Like [`write_changes`], in any format. A measurement omits the files that may become patches.
+pub fn write_changes_as(
+    format: LayerFormat,
+    overlay: &OverlayDirs,
+    before: &Index,
+    from: u32,
+    racy_since_ns: i64,
+    mode: ReadMode,
+    out: impl Write,
+) -> io::Result<Index> {
     let reader = OverlayReader::open(overlay)?;
     let root = fstat(reader.open_topmost(b"")?)?;
     let builder = IndexBuilder::new(before, racy_since_ns);
     let tar = if mode == ReadMode::Live { TarWriter::with_padding(out) } else { TarWriter::new(out) };
     let (links, listed) = (HashMap::new(), HashSet::new());
+    let budget = Budget::new(Limits::default());
     let mut walk =
-        Walk { reader, tar, mode, links, builder, from, listed, budget: Budget::new(Limits::default()) };
+        Walk { reader, tar, mode, links, builder, from, listed, budget, format, patch_list_bytes: 0 };
     let root = walk.builder.entry_for(before.root.as_ref(), &root, false);
     walk.builder.current.root = Some(root);
     if root.changed > from {
@@ -89,6 +107,7 @@ pub fn write_changes(
     if from > 0 && walk.links.values().any(|links| links.written < links.total) {
         return Err(io::Error::other("only some of a file's hard links have changed"));
     }
+    walk.builder.current.has_patches = walk.tar.has_patches();
     walk.tar.finish()?;
     Ok(walk.builder.current)
 }
@@ -98,6 +117,9 @@ struct Walk<'a, W: Write> {
     tar: TarWriter<W>,
     budget: Budget,
     mode: ReadMode,
+    format: LayerFormat,
+    /// An upper bound for the memory that the unpacker needs for this layer's patches.
+    patch_list_bytes: usize,
     /// Hard-linked files, by device and inode.
     links: HashMap<(u64, u64), HardLinks>,
     builder: IndexBuilder<'a>,
@@ -188,7 +210,7 @@ impl<W: Write> Walk<'_, W> {
             let before = self.builder.before.dirs.get(path).and_then(|before| before.entries.get(&name));
             let index_entry = self.builder.entry_for(before, &stat, force_changed);
             dir_index.entries.insert(name.clone(), index_entry);
-            found.push((name, source, full_path, stat, index_entry.changed > self.from));
+            found.push((name, source, full_path, stat, index_entry.changed));
         }
         if is_complete && !force_changed {
             dir_index.removed = self.builder.removed(path, &dir_index.entries);
@@ -201,9 +223,12 @@ impl<W: Write> Walk<'_, W> {
             }
         }
         let mut subdirs = Vec::new();
-        for (name, source, full_path, stat, has_changed) in found {
+        for (name, source, full_path, stat, changed) in found {
+            let has_changed = changed > self.from;
             if has_changed {
-                self.write_entry(source, &name, &full_path, &stat)?;
+                self.write_entry(source, &name, &full_path, &stat, changed)?;
+            } else if let Some(table) = self.builder.before.tables.get(&full_path) {
+                self.builder.current.tables.insert(full_path.clone(), table.clone());
             }
             if FileType::from_raw_mode(stat.st_mode) == FileType::Directory {
                 let replaces = self.builder.replaces(path, &name, &full_path);
@@ -223,12 +248,14 @@ impl<W: Write> Walk<'_, W> {
         Ok(())
     }
 
+    /// `changed` is the checkpoint at which the entry last changed.
     fn write_entry(
         &mut self,
         source: EntrySource<'_>,
         name: &[u8],
         full_path: &[u8],
         stat: &Stat,
+        changed: u32,
     ) -> io::Result<()> {
         let kind = FileType::from_raw_mode(stat.st_mode);
         if kind == FileType::CharacterDevice {
@@ -260,7 +287,45 @@ impl<W: Write> Walk<'_, W> {
             let links = HardLinks { first: head.path.clone(), written: 1, total };
             self.links.insert((stat.st_dev, stat.st_ino), links);
         }
-        self.append(&head, content.as_mut())
+        match &content {
+            Some(file) if self.admit_large(&head, stat) => self.append_large(&head, file, full_path, changed),
+            _ => self.append(&head, content.as_mut()),
+        }
+    }
+
+    /// Returns whether the file may become a patch, and if so counts it against the unpacker's limit.
+    fn admit_large(&mut self, head: &EntryHeader, stat: &Stat) -> bool {
+        if self.format == LayerFormat::Oci || !is_patchable(head) {
+            return false;
+        }
+        let blocks = (head.stored_bytes() / BLOCK_BYTES) as usize;
+        let regions = blocks + head.sparse.as_ref().map_or(1, |map| map.0.len());
+        let links = (stat.st_nlink as usize).saturating_sub(1) * list_bytes(&[0; PATH_BYTES_MAX], b"", 0);
+        self.patch_list_bytes += list_bytes(&head.path, &head.path, regions) + links;
+        // The rest is left for merges of inherited layers.
+        self.patch_list_bytes <= LIST_BYTES_MAX / 8
+    }
+
+    fn append_large(&mut self, head: &EntryHeader, file: &File, path: &[u8], changed: u32) -> io::Result<()> {
+        // A snapshot stores the whole file in this layer.
+        self.budget.charge(head)?;
+        let (before, number) = (self.builder.before.tables.get(path), self.builder.current.number);
+        let large = LargeFile {
+            head,
+            file,
+            before,
+            is_modified: changed == number,
+            from: self.from,
+            mode: self.mode,
+        };
+        match self.mode {
+            ReadMode::SizeOnly | ReadMode::Estimate if large.has_base() => {}
+            ReadMode::SizeOnly | ReadMode::Estimate => self.tar.append_stored(head, Placeholder)?,
+            ReadMode::Quiesced | ReadMode::Live => {
+                self.builder.current.tables.insert(path.to_vec(), large.write(&mut self.tar, number)?);
+            }
+        }
+        Ok(())
     }
 
     fn append(&mut self, head: &EntryHeader, content: Option<&mut File>) -> io::Result<()> {
@@ -424,7 +489,7 @@ fn portable(name: &[u8], value: Vec<u8>) -> Vec<u8> {
 }
 
 /// Returns `None` if the file's holes are too small for a map.
-fn sparse_map(file: &File, size: u64) -> io::Result<Option<SparseMap>> {
+pub(super) fn sparse_map(file: &File, size: u64) -> io::Result<Option<SparseMap>> {
     let mut regions = Vec::new();
     let (mut offset, mut content) = (0, 0);
     while offset < size {

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use rustix::fs::Stat;
 use serde::{Deserialize, Serialize};
 
+use super::blocks::BlockTable;
 use super::overlay::join;
 
 /// Sentinel ctime for an entry that could have changed again within the same timestamp. It never matches a
@@ -29,6 +30,12 @@ pub struct Index {
     /// Size of the image's files in renamed directories. They are in the checkpoint but not on the disk.
     #[serde(default)]
     pub renamed_bytes: u64,
+    /// The saved content of large files, by path. Omitted if empty, so that earlier releases can read the index.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) tables: BTreeMap<Vec<u8>, BlockTable>,
+    /// Whether the layer that was just written has patches.
+    #[serde(skip)]
+    pub has_patches: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

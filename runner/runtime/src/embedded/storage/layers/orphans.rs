@@ -37,6 +37,13 @@ impl LayerStore {
         Ok(())
     }
 
+    /// Removes a layer that may be corrupt, now or as soon as no holder claims it.
+    pub(super) fn remove_when_unclaimed(&self, diff_id: &Digest) -> Result<(), LayerError> {
+        let dir = self.layer_dir(diff_id);
+        ignore_not_found(File::create(dir.join(ORPHANED)).map(drop))?;
+        self.remove_if_orphaned(diff_id, &dir).map(drop)
+    }
+
     /// Claims the layers of a sandbox that is about to be created. The claim is not synced: if it is lost with
     /// a layer, the sandbox's next start imports the layer again.
     pub fn claim_for_sandbox(

@@ -26,6 +26,7 @@ mod indexed;
 mod limits;
 mod linked_files;
 mod orphans;
+mod patches;
 mod renames;
 mod store;
 

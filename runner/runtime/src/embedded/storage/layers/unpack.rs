@@ -15,6 +15,7 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
+use super::assembly::Patches;
 use super::hard_links;
 use super::indexed::{Stubs, redirect};
 use super::unlisted::{self, Unlisted};
@@ -60,6 +61,7 @@ pub struct Unpacked {
     pub unlisted: Unlisted,
     /// The names of hard-linked files. Incomplete if there are more than [`hard_links::PATHS_MAX`].
     pub(super) hard_links: hard_links::Paths,
+    pub(super) patches: Patches,
 }
 
 /// Unpacks the tar into `root`, which must be empty and have no other writers. An index needs `stubs`, and a
@@ -94,6 +96,7 @@ pub fn unpack<R: Read>(
         });
         unpacker.charge(ENTRY_BYTES)?;
         unpacker.add(&entry, target.as_deref(), tar)?;
+        unpacker.summary.patches.record(&entry, tar)?;
     }
     unpacker.set_dir_times()?;
     Ok(unpacker.summary)
@@ -496,7 +499,7 @@ impl Unpacker<'_> {
     }
 }
 
-const BENEATH: ResolveFlags = ResolveFlags::BENEATH
+pub(super) const BENEATH: ResolveFlags = ResolveFlags::BENEATH
     .union(ResolveFlags::NO_SYMLINKS)
     .union(ResolveFlags::NO_MAGICLINKS)
     .union(ResolveFlags::NO_XDEV);

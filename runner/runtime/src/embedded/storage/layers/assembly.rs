@@ -1,0 +1,286 @@
+//! Completes the files that a layer stores as patches.
+//!
+//! A patch is unpacked as a file with holes in place of its inherited ranges. They are filled in before the first
+//! stack in which the file is visible is mounted, so a chain of patches costs one copy. The patch's digest fixes the
+//! result, so all stacks can share it. Assembly writes only to the inherited ranges, and is repeated after a crash.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{
+    FallocateFlags, FlockOperation, Mode, OFlags, Timespec, Timestamps, fallocate, futimens, openat2,
+};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+
+use super::LayerStore;
+use super::diff::sparse_map;
+use super::indexed::open_content;
+use super::lookup::lookup_path;
+use super::unpack::BENEATH;
+use crate::disk_space::SpaceMeter;
+use crate::image::{Compression, Digest, Image};
+use crate::layer_tar::patch::{Region, file_digest, hash_blocks, intersect, stored_regions, subtract};
+use crate::layer_tar::{Entry, EntryPath, Kind, LayerError, PathKind};
+
+/// The file in a layer's directory that holds its [`Patches`].
+const LIST: &str = "patches";
+/// The directory that has a marker for each complete file. A marker contains the number of bytes that were copied.
+const ASSEMBLED: &str = "assembled";
+/// Maximum memory for one layer's [`Patches`].
+pub(super) const LIST_BYTES_MAX: usize = 256 << 20;
+/// The approximate memory per name, in addition to its variable fields.
+const NAME_OVERHEAD_BYTES: usize = 256;
+
+/// The patches of one layer.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Patches {
+    files: Vec<PatchedFile>,
+    /// Indexes into `files`. Hard links share one.
+    names: BTreeMap<Vec<u8>, usize>,
+    #[serde(skip)]
+    bytes: usize,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct PatchedFile {
+    path: Vec<u8>,
+    base: Vec<u8>,
+    inherited: Vec<Region>,
+    digest: Digest,
+    mtime: (i64, u32),
+}
+
+/// Returns how much of [`LIST_BYTES_MAX`] a patch or a hard link to one takes.
+pub(super) fn list_bytes(path: &[u8], base: &[u8], regions: usize) -> usize {
+    NAME_OVERHEAD_BYTES + 2 * path.len() + base.len() + regions * size_of::<Region>()
+}
+
+impl Patches {
+    /// Records an entry that was just unpacked, if it is a patch or a link to one. `rest` is its unread content.
+    pub(super) fn record(&mut self, entry: &Entry, rest: &mut impl Read) -> Result<(), LayerError> {
+        if entry.patch.is_none() && self.files.is_empty() {
+            return Ok(());
+        }
+        let path = EntryPath::parse(&entry.path)?;
+        if !matches!(path.kind()?, PathKind::Entry(_)) {
+            return Ok(());
+        }
+        if self.names.contains_key(&path.joined()) {
+            return Err(path.error("replaces a patch in the same layer"));
+        }
+        if let Some(patch) = &entry.patch {
+            let mut digest = [0; 32];
+            rest.read_exact(&mut digest)?;
+            self.bytes += list_bytes(&entry.path, &patch.base, patch.inherited.0.len());
+            self.names.insert(path.joined(), self.files.len());
+            self.files.push(PatchedFile {
+                path: path.joined(),
+                base: EntryPath::parse(&patch.base)?.joined(),
+                inherited: patch.inherited.0.iter().copied().filter(|(_, length)| *length > 0).collect(),
+                digest: Digest::new(digest),
+                mtime: (entry.mtime_s, entry.mtime_ns),
+            });
+        } else if entry.kind == Kind::HardLink
+            && let Some(&number) = self.names.get(&EntryPath::parse(&entry.link)?.joined())
+        {
+            self.bytes += list_bytes(&entry.path, b"", 0);
+            self.names.insert(path.joined(), number);
+        }
+        if self.bytes > LIST_BYTES_MAX { Err(path.error("exceeds the limit on patches")) } else { Ok(()) }
+    }
+
+    pub(super) fn save(&self, layer_dir: &Path) -> io::Result<()> {
+        if self.files.is_empty() {
+            return Ok(());
+        }
+        fs::create_dir(layer_dir.join(ASSEMBLED))?;
+        fs::write(layer_dir.join(LIST), rmp_serde::to_vec_named(self).map_err(io::Error::other)?)
+    }
+
+    fn load(root: &Path) -> io::Result<Patches> {
+        match fs::read(root.with_file_name(LIST)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Patches::default()),
+            read => rmp_serde::from_slice(&read?).map_err(io::Error::other),
+        }
+    }
+}
+
+/// Returns the bytes that assembly has added to a layer.
+pub(super) fn assembled_bytes(layer_dir: &Path) -> u64 {
+    let markers = fs::read_dir(layer_dir.join(ASSEMBLED)).into_iter().flatten().flatten();
+    markers.filter_map(|marker| fs::read_to_string(marker.path()).ok()?.parse::<u64>().ok()).sum()
+}
+
+fn marker(root: &Path, number: usize) -> PathBuf {
+    root.with_file_name(ASSEMBLED).join(number.to_string())
+}
+
+/// Returns the visible, incomplete files of the layer `roots[level]`, with their markers.
+fn pending(roots: &[PathBuf], level: usize) -> io::Result<Vec<(PathBuf, PatchedFile)>> {
+    let Patches { files, names, .. } = Patches::load(&roots[level])?;
+    // A name that is too long to look up counts as visible.
+    let is_hidden = |name: &[u8]| matches!(topmost(&roots[level + 1..], name), Ok(Some(_)));
+    let visible: BTreeSet<usize> =
+        names.iter().filter(|(name, _)| !is_hidden(name)).map(|(_, number)| *number).collect();
+    let files = files.into_iter().enumerate().filter(|(number, _)| visible.contains(number));
+    let files = files.map(|(number, file)| (marker(&roots[level], number), file));
+    Ok(files.filter(|(marker, _)| !marker.exists()).collect())
+}
+
+/// Returns the highest layer that has or hides `path`.
+fn topmost(roots: &[PathBuf], path: &[u8]) -> io::Result<Option<usize>> {
+    let names: Vec<&[u8]> = path.split(|byte| *byte == b'/').collect();
+    for (level, root) in roots.iter().enumerate().rev() {
+        let found = lookup_path(root, &names)?;
+        if found.stat.is_some() || found.hides_lower {
+            return Ok(Some(level));
+        }
+    }
+    Ok(None)
+}
+
+impl LayerStore {
+    fn roots(&self, image: &Image) -> Vec<PathBuf> {
+        image.layers.iter().map(|layer| self.layer_dir(&layer.diff_id).join("root")).collect()
+    }
+
+    /// Like [`LayerStore::missing`], but also names a blob if only [`LayerStore::finish_import`] is left to do.
+    pub fn blobs_to_import(&self, image: &Image) -> Vec<Digest> {
+        let missing = self.missing(image);
+        if !missing.is_empty() {
+            return missing;
+        }
+        let roots = self.roots(image);
+        let level =
+            (0..roots.len()).find(|level| !pending(&roots, *level).is_ok_and(|files| files.is_empty()));
+        level.map(|level| image.layers[level].blob).into_iter().collect()
+    }
+
+    /// Assembles the image's files once all layers are added, because that can take longer than a create may.
+    pub fn finish_import(&self, image: &Image) -> Result<(), LayerError> {
+        if self.missing(image).is_empty() { self.assemble(image) } else { Ok(()) }
+    }
+
+    /// Completes the patched files that are visible in `image`. All layers must be unpacked.
+    pub(super) fn assemble(&self, image: &Image) -> Result<(), LayerError> {
+        let roots = self.roots(image);
+        for (level, layer) in image.layers.iter().enumerate() {
+            for (marker, file) in pending(&roots, level)? {
+                let lock = self.lock(&layer.diff_id, FlockOperation::LockExclusive)?;
+                let mut sources = vec![level];
+                if marker.exists() || file.assemble(&roots[..=level], &marker, &mut sources)? {
+                    continue;
+                }
+                drop(lock);
+                // The next import verifies the blobs of these layers, and replaces a corrupt one with a replica.
+                for source in sources.into_iter().map(|level| &image.layers[level]) {
+                    if source.compression == Compression::None {
+                        self.remove_when_unclaimed(&source.diff_id)?;
+                    }
+                }
+                return Err(LayerError::Io(io::Error::other(format!(
+                    "/{} does not match its checksum, because an earlier version of it is corrupt; try again, \
+                     and the node unpacks its layers again unless a sandbox uses them",
+                    file.path.escape_ascii()
+                ))));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl PatchedFile {
+    /// Completes the file in the last of `roots`, and adds the layers that it reads to `sources`. Returns false if the
+    /// result has the wrong digest.
+    fn assemble(
+        &self,
+        roots: &[PathBuf],
+        marker: &Path,
+        sources: &mut Vec<usize>,
+    ) -> Result<bool, LayerError> {
+        let (root, lowers) = roots.split_last().expect("the patch's own layer is included");
+        let target = open_file(root, &self.path, OFlags::RDWR)?.ok_or_else(|| self.missing_base())?;
+        self.clear(&target)?;
+        let filled = self.fill(&target, lowers, SpaceMeter::new(root), sources);
+        let verified = filled.and_then(|bytes| Ok((digest_of(&target)? == self.digest).then_some(bytes)));
+        let Ok(Some(bytes)) = verified else {
+            self.clear(&target)?;
+            return verified.map(|_| false);
+        };
+        let time = Timespec { tv_sec: self.mtime.0, tv_nsec: self.mtime.1.into() };
+        futimens(&target, &Timestamps { last_access: time, last_modification: time })?;
+        target.sync_all()?;
+        fs::write(marker, bytes.to_string())?;
+        Ok(true)
+    }
+
+    fn clear(&self, target: &File) -> rustix::io::Result<()> {
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        self.inherited.iter().try_for_each(|(offset, length)| fallocate(target, flags, *offset, *length))
+    }
+
+    /// Copies each inherited range from the highest layer that stores it. Returns the number of bytes.
+    fn fill(
+        &self,
+        mut target: &File,
+        mut lowers: &[PathBuf],
+        mut meter: SpaceMeter,
+        sources: &mut Vec<usize>,
+    ) -> Result<u64, LayerError> {
+        let (mut path, mut wanted, mut bytes) = (self.base.clone(), self.inherited.clone(), 0);
+        while !wanted.is_empty() {
+            let level = topmost(lowers, &path)?.ok_or_else(|| self.missing_base())?;
+            sources.push(level);
+            let source =
+                open_file(&lowers[level], &path, OFlags::RDONLY)?.ok_or_else(|| self.missing_base())?;
+            let mut source = &open_content(source, &path, lowers, None)?;
+            let patches = Patches::load(&lowers[level])?;
+            let patch = patches.names.get(&path).and_then(|number| patches.files.get(*number));
+            let (base, inherited) =
+                patch.map(|patch| (patch.base.clone(), patch.inherited.as_slice())).unwrap_or_default();
+            for (offset, length) in intersect(&subtract(&wanted, inherited), &data_regions(source)?) {
+                meter.charge(length)?;
+                source.seek(SeekFrom::Start(offset))?;
+                target.seek(SeekFrom::Start(offset))?;
+                // This shares the blocks on a file system with reflinks.
+                bytes += io::copy(&mut source.take(length), &mut target)?;
+            }
+            (path, wanted, lowers) = (base, intersect(&wanted, inherited), &lowers[..level]);
+        }
+        Ok(bytes)
+    }
+
+    fn missing_base(&self) -> LayerError {
+        LayerError::Bad(format!(
+            "/{} is stored as a patch, and the image lacks its base; use an earlier checkpoint or a backup",
+            self.path.escape_ascii()
+        ))
+    }
+}
+
+/// Returns `None` unless the layer has a regular file at `path`. Follows no symlinks.
+fn open_file(root: &Path, path: &[u8], access: OFlags) -> io::Result<Option<File>> {
+    let flags = access | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = match openat2(File::open(root)?, path, flags, Mode::empty(), BENEATH) {
+        // The last two are a whiteout, without and with `nodev`.
+        Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::NXIO | Errno::ACCESS) => return Ok(None),
+        opened => File::from(opened?),
+    };
+    Ok(file.metadata()?.is_file().then_some(file))
+}
+
+fn data_regions(file: &File) -> io::Result<Vec<Region>> {
+    let size = file.metadata()?.len();
+    Ok(stored_regions(size, sparse_map(file, size)?.as_ref()))
+}
+
+fn digest_of(file: &File) -> io::Result<Digest> {
+    let size = file.metadata()?.len();
+    let hashes =
+        hash_blocks(size, &data_regions(file)?, |offset, buffer| file.read_exact_at(buffer, offset))?;
+    Ok(file_digest(size, &hashes))
+}

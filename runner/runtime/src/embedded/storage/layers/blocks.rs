@@ -1,0 +1,127 @@
+//! Writes large files as patches, by comparing the hashes of their blocks with those of the last checkpoint.
+//!
+//! A table always describes the bytes that were written to the layers, even if the file changed while it was read. The
+//! next checkpoint therefore corrects a torn read.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::unix::fs::FileExt;
+
+use serde::{Deserialize, Serialize};
+
+use super::diff::ReadMode;
+use crate::layer_tar::patch::{
+    BLOCK_BYTES, BlockHash, BlockHashes, FilePatch, block_region, coalesce, file_digest, hash_blocks,
+    intersect, stored_regions,
+};
+use crate::layer_tar::{EntryHeader, SparseMap, TarWriter};
+
+pub(super) const FILE_BYTES_MIN: u64 = 8 << 20;
+/// A base is looked up by its path on the host, which must stay below `PATH_MAX`.
+const PATH_BYTES_MAX: usize = 2048;
+/// A patch inherits at least the file's blocks divided by this. Less would not justify keeping the base.
+const INHERITED_DIVISOR: usize = 4;
+
+/// The saved content of one path. It must be dropped if a checkpoint lacks the path or writes it in another way.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct BlockTable {
+    size: u64,
+    /// By block number: the hash, and the checkpoint since which the block has had it.
+    blocks: BTreeMap<u64, (BlockHash, u32)>,
+}
+
+/// Returns whether a regular file gets a [`BlockTable`].
+pub(super) fn is_patchable(head: &EntryHeader) -> bool {
+    // Assembling a file writes to it, which can clear these privileges.
+    let is_privileged =
+        head.mode & 0o6000 != 0 || head.xattrs.iter().any(|(name, _)| name == b"security.capability");
+    // Each region costs the hash of a whole block.
+    let regions_max = (head.stored_bytes() + FILE_BYTES_MIN) / BLOCK_BYTES;
+    let is_scattered = head.sparse.as_ref().is_some_and(|map| map.0.len() as u64 > regions_max);
+    head.size >= FILE_BYTES_MIN && head.path.len() <= PATH_BYTES_MAX && !is_privileged && !is_scattered
+}
+
+/// A file that belongs in the layer with the changes after checkpoint `from`.
+pub(super) struct LargeFile<'a> {
+    pub(super) head: &'a EntryHeader,
+    pub(super) file: &'a File,
+    pub(super) before: Option<&'a BlockTable>,
+    /// False if the file is only written because its layer is being merged.
+    pub(super) is_modified: bool,
+    pub(super) from: u32,
+    pub(super) mode: ReadMode,
+}
+
+impl LargeFile<'_> {
+    /// Returns whether the retained layers have a block of this file.
+    pub(super) fn has_base(&self) -> bool {
+        self.before.is_some_and(|table| table.blocks.values().any(|(_, since)| *since <= self.from))
+    }
+
+    /// Writes the file, whole or as a patch, and returns its table for the checkpoint `number`.
+    pub(super) fn write(&self, tar: &mut TarWriter<impl Write>, number: u32) -> io::Result<BlockTable> {
+        let size = self.head.size;
+        let (head, mut hashes) =
+            self.plan_patch()?.unwrap_or_else(|| (self.head.clone(), BlockHashes::new()));
+        tar.append_with(&head, |out| {
+            hashes.extend(hash_blocks(
+                size,
+                &stored_regions(size, head.sparse.as_ref()),
+                |offset, buffer| {
+                    self.read(offset, buffer)?;
+                    out.write_all(buffer)
+                },
+            )?);
+            match head.patch {
+                Some(_) => out.write_all(file_digest(size, &hashes).as_bytes()),
+                None => Ok(()),
+            }
+        })?;
+        let dated = |(block, hash)| (block, (hash, self.unchanged_since(block, hash).unwrap_or(number)));
+        Ok(BlockTable { size, blocks: hashes.into_iter().map(dated).collect() })
+    }
+
+    /// Returns the header of a patch and the hashes of its inherited blocks, or `None` to write the whole file.
+    fn plan_patch(&self) -> io::Result<Option<(EntryHeader, BlockHashes)>> {
+        let Some(before) = self.before.filter(|_| self.has_base()) else { return Ok(None) };
+        let size = self.head.size;
+        let data = stored_regions(size, self.head.sparse.as_ref());
+        let current = match self.is_modified || before.size != size {
+            true => hash_blocks(size, &data, |offset, buffer| self.read(offset, buffer))?,
+            false => before.blocks.iter().map(|(block, (hash, _))| (*block, *hash)).collect(),
+        };
+        let (inherited, changed): (BlockHashes, BlockHashes) =
+            current.into_iter().partition(|(block, hash)| {
+                self.unchanged_since(*block, *hash).is_some_and(|since| since <= self.from)
+            });
+        if inherited.len() * INHERITED_DIVISOR <= inherited.len() + changed.len() {
+            return Ok(None);
+        }
+        let regions = |blocks: &BlockHashes| coalesce(blocks.keys().map(|block| block_region(*block, size)));
+        let head = EntryHeader {
+            sparse: Some(SparseMap(intersect(&data, &regions(&changed)))),
+            patch: Some(FilePatch {
+                base: self.head.path.clone(),
+                inherited: SparseMap(regions(&inherited)),
+            }),
+            ..self.head.clone()
+        };
+        Ok(Some((head, inherited)))
+    }
+
+    fn unchanged_since(&self, block: u64, hash: BlockHash) -> Option<u32> {
+        self.before?.blocks.get(&block).filter(|(saved, _)| *saved == hash).map(|(_, since)| *since)
+    }
+
+    fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        match self.file.read_exact_at(buffer, offset) {
+            // The truncation has marked the file as changed.
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && self.mode == ReadMode::Live => {
+                buffer.fill(0);
+                Ok(())
+            }
+            read => read,
+        }
+    }
+}
