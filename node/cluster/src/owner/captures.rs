@@ -25,7 +25,7 @@ use tracing::warn;
 use super::checkpoint_size::HistoryMeter;
 use super::diff_marks::DiffMarks;
 
-pub use snapshots::{register_snapshot, require_inheritance, snapshot_named};
+pub use snapshots::{flatten_disk, register_snapshot, require_inheritance, snapshot_named};
 
 /// Histories are never evicted, so they stop growing before the runner has to freeze sandboxes that write.
 const HISTORY_FREE_BYTES_MIN: u64 = 2 << 30;

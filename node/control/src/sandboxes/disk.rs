@@ -8,7 +8,7 @@ use atoll_api::ids::{Generation, NodeId, SandboxId};
 use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::{Desired, Phase, Placement};
 use atoll_api::tokens::PreviewToken;
-use atoll_cluster::owner::captures::{register_snapshot, require_inheritance, snapshot_named};
+use atoll_cluster::owner::captures::{flatten_disk, register_snapshot, require_inheritance, snapshot_named};
 use atoll_cluster::owner::disk_saver;
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
@@ -62,7 +62,13 @@ impl RegionHandler {
         require_inheritance(&self.cluster, &view.record)?;
         let deadline = self.save_before_capture(&view).await?;
         let (sandbox_id, id) = (view.sandbox_id, uuid::Uuid::new_v4());
-        if let DiskSource::Image(disk) = source {
+        if let DiskSource::Image(mut disk) = source {
+            let started_at = Instant::now();
+            let _flattened = flatten_disk(&self.store, &mut disk)
+                .await
+                .map_err(|message| OpError::Unavailable { message, retry_after_s: 5 })?;
+            // A retry would flatten the disk again, and never have time left for the replicas.
+            let deadline = deadline + started_at.elapsed();
             self.confirm_replicas(&disk, &Replicas::of_snapshot(&view.record), deadline).await?;
             register_snapshot(&self.cluster, &self.group, sandbox_id, &view.record, id, &name, &disk, None)
                 .await

@@ -9,12 +9,13 @@ use atoll_consensus::state::cluster::SnapshotMemory;
 use atoll_consensus::state::region::{
     HistoryCommand, MemoryOutcome, RegionCommand, RegionOutcome, RetainedLayer, SandboxRecord, SavedDisk,
 };
+use atoll_images::history::has_patches;
 use atoll_reconciler::Captured;
 use atoll_runtime::{CommittedImage, Incarnation};
 use atoll_store::replicator::retire_image;
 use tracing::{debug, info, warn};
 
-use super::{Captures, LOW_DISK, register_snapshot};
+use super::{Captures, LOW_DISK, flatten_disk, register_snapshot};
 use crate::owner::checkpoint_size::{HistoryMeter, retained};
 
 impl Captures {
@@ -54,6 +55,13 @@ impl Captures {
 
         let meter = self.meter(sandbox_id, &record);
         let mut disk = original.clone();
+        let flattened = match plan.snapshots().is_empty() {
+            true => Ok(None),
+            false => flatten_disk(&self.store, &mut disk).await,
+        };
+        if let Err(reason) = &flattened {
+            plan.snapshots().into_iter().for_each(|(id, ..)| plan.refuse(id, reason.clone()));
+        }
         let pruned = match plan.checkpoints().is_empty() || self.is_low_on_disk() {
             true => None,
             false => meter.prune_to_fit(&disk, memory_image.map(retained_memory)).await,
@@ -124,9 +132,10 @@ impl Captures {
             let holders = self.replicate(&memory.reference, plan.memory_replicas()).await;
             plan.check_memory(&holders, &self.replicator.live_nodes());
         }
-        // A rollback should not have to wait for the unpacking.
+        // A rollback should not have to wait for the unpacking, unless that costs each checkpoint a copy of a large file.
         let unpack = async {
             if !plan.checkpoints().is_empty()
+                && !Box::pin(has_patches(&self.store, &disk.image)).await.unwrap_or(false)
                 && let Err(error) = self.replicator.prepare(self.me, &disk.image).await
             {
                 warn!(image = disk.image, error, "cannot unpack a checkpoint; a rollback will retry");

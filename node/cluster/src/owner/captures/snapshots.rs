@@ -9,6 +9,8 @@ use atoll_consensus::state::cluster::{
     ClusterCommand, ClusterOutcome, ClusterState, SnapshotMemory, SnapshotRecord, SnapshotSource,
 };
 use atoll_consensus::state::region::{SandboxRecord, SavedDisk, Successor};
+use atoll_images::history::{Flattened, flatten};
+use atoll_images::store::Store;
 use tracing::debug;
 
 /// Looks up a snapshot by name in the sandbox's organization.
@@ -25,6 +27,18 @@ pub fn require_inheritance(cluster: &ClusterGroup, record: &SandboxRecord) -> Re
         cluster.require(Feature::SnapshotEgress, "does not keep the network policy in a snapshot")?;
     }
     Ok(())
+}
+
+/// Replaces a disk that has patches with an ordinary OCI image, as a snapshot requires. The caller must replicate
+/// that image while it holds the result. The error is a message for the user.
+pub async fn flatten_disk(store: &Store, disk: &mut SavedDisk) -> Result<Option<Flattened>, String> {
+    let flattened = Box::pin(flatten(store, &disk.image)).await;
+    let flattened = flattened.map_err(|error| format!("cannot convert the disk to an image: {error}"))?;
+    if let Some(flattened) = &flattened {
+        disk.image.clone_from(&flattened.reference);
+        disk.bytes += flattened.added_bytes;
+    }
+    Ok(flattened)
 }
 
 /// Registers a disk as a snapshot in the catalogue. Idempotent. The inner error is a message for the user.
