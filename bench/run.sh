@@ -10,12 +10,13 @@
 # REFERENCE=FILE    the program of another release, which gvisor-create runs as a second cluster on the next thirty ports
 # RUNTIME=vm        runs the sandboxes in virtual machines, which needs KVM and deploy/vm.sh; lower MANY to fit the memory
 # MANY=500          idle sandboxes kept at once
+# DATABASE_MIB=1000 the size of the large database
 # BASE_PORT=9400    the first of thirty ports for the nodes
 # SMOKE=1           a tenth of the samples: to see whether everything works
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/../deploy/lib.sh"
 need_root
-ALL=(create starts warm burst delete exec e2b files live idle commit month preview connections hostile ssh secrets keys checkpoints forks loss records)
+ALL=(create starts warm burst delete exec e2b files live idle commit month preview connections hostile ssh secrets keys checkpoints forks database loss records)
 [ $# -gt 0 ] || set -- "${ALL[@]}"
 ulimit -n "$(ulimit -Hn)"
 : "${RUNTIME:=embedded}" "${MANY:=500}" "${BASE_PORT:=9400}" "${SMOKE:=}" "${REFERENCE:=}"
@@ -93,10 +94,10 @@ failed=0
 for what in "$@"; do
   # As after a reboot. A program that was just linked lies in the page cache in large pieces, of which the kernel maps some 3 MiB more.
   if [ "$what" = mixed ]; then sync "$ATOLL" && dd if="$ATOLL" iflag=nocache count=0 status=none; fi
-  if [ "$what" = forks ]; then start_nodes --separate-layers; else start_nodes; fi
+  if [ "$what" = forks ] || [ "$what" = database ]; then start_nodes --separate-layers; else start_nodes; fi
   if [ "$what" = gvisor-create ] && [ -n "$REFERENCE" ]; then start_reference; fi
   if ! "$ATOLL_BENCH" run --ready-file "$dir/ready.json" ${reference:+--reference-ready-file "$dir/reference.json"} \
-    --many "$MANY" --seed "$(cache_dir)/base/atoll-base.oci" ${SMOKE:+--smoke} "$what" >"$dir/figures.md"; then
+    --many "$MANY" --database-mib "${DATABASE_MIB:-1000}" --seed "$(cache_dir)/base/atoll-base.oci" ${SMOKE:+--smoke} "$what" >"$dir/figures.md"; then
     failed=1
     tail -n 15 "$dir"/nodes/*/node.log >&2
   fi

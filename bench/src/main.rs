@@ -15,7 +15,7 @@ use baselines::docker::Engine;
 use benchmarks::control_plane::{commit, failover, keys, mixed, month, records};
 use benchmarks::data_path::{connections, exec, files, hostile, preview, secrets, ssh, streaming};
 use benchmarks::sandboxes::{
-    burst, checkpoints, create, delete, e2b, forks, gvisor, gvisor_create, idle, starts, warm,
+    burst, checkpoints, create, database, delete, e2b, forks, gvisor, gvisor_create, idle, starts, warm,
 };
 use harness::cluster::Cluster;
 use harness::nodes::Processes;
@@ -66,6 +66,9 @@ struct RunArgs {
     /// The number of idle sandboxes. The nodes need enough capacity (`atoll dev --sandboxes-max`).
     #[arg(long, value_name = "COUNT", default_value_t = 100)]
     many: usize,
+    /// The size of the large database.
+    #[arg(long, value_name = "MIB", default_value_t = 1000)]
+    database_mib: usize,
     /// The benchmarks to run. Default: all except `mixed`, `gvisor`, `gvisor-create` and `records`.
     #[arg(value_enum)]
     what: Vec<Measurement>,
@@ -135,6 +138,8 @@ enum Measurement {
     Checkpoints,
     /// Forks and rollbacks of a sandbox with 270 MB of files.
     Forks,
+    /// Restore points and forks of a sandbox with a SQLite database.
+    Database,
     /// Downtime when a node is killed or drained.
     Loss,
     /// A region with 100,000 sandboxes. Not run by default. Runs last, because it leaves the records behind.
@@ -257,6 +262,9 @@ async fn run(args: RunArgs) -> Result<()> {
             Measurement::Ssh => ssh::measure(&cluster, &work_dir, effort, &mut report).await,
             Measurement::Checkpoints => checkpoints::measure(&cluster, effort, &mut report).await,
             Measurement::Forks => forks::measure(&cluster, image, effort, &mut report).await,
+            Measurement::Database => {
+                database::measure(&cluster, args.database_mib, effort, &mut report).await
+            }
             Measurement::Keys => keys::measure(&cluster, effort, &mut report).await,
             Measurement::Secrets => secrets::measure(effort, &mut report).await,
             Measurement::Loss => failover::measure(&cluster, &mut processes, effort, &mut report).await,

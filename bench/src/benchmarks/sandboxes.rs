@@ -3,6 +3,7 @@
 pub mod burst;
 pub mod checkpoints;
 pub mod create;
+pub mod database;
 pub mod delete;
 pub mod e2b;
 pub mod forks;
