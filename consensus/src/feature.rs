@@ -141,6 +141,8 @@ pub enum Feature {
     RegionRestore,
     /// Sandbox disks with renamed image directories.
     DirRedirects,
+    /// Saved disks that store large files as patches.
+    FilePatches,
     /// Tokens and invitations that are revoked with the API key that issued them.
     KeyBoundTokens,
     /// Indexed layers that are fetched on demand, and warming of images.
@@ -260,6 +262,7 @@ impl Feature {
             Self::MinIsolation | Self::DefaultIsolation | Self::VmIsolation => 21,
             Self::DockerInSandbox | Self::SandboxClasses => 16,
             Self::LastUses | Self::ClassFilter | Self::VolumeMoves => 17,
+            Self::FilePatches => 22,
             Self::LostNodeArchives => 18,
             Self::SnapshotEgress => 22,
             Self::EgressPolicyUpdates | Self::EgressRuleSets => 21,

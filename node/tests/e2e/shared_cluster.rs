@@ -19,7 +19,7 @@ use crate::sandboxes::{
     commands, isolation, moves, ordinary_tasks, resources, resumed_memory, services, settings, termination,
     toolbox, warm_pools,
 };
-use crate::storage::{buckets, checkpoints, disks, volumes};
+use crate::storage::{buckets, checkpoints, databases, disks, volumes};
 use crate::{TestCase, catch_panic};
 
 /// The tests that run on one cluster.
@@ -115,6 +115,7 @@ const ON_GVISOR: &[&[TestCase]] = &[
     commands::TESTS,
     credentials::TESTS,
     data_path::TESTS,
+    databases::TESTS,
     disks::CHECKPOINT_TESTS,
     disks::TESTS,
     e2b::TESTS,

@@ -8,7 +8,7 @@ use atoll_api::runner::RunnerSpec;
 use atoll_api::sandbox::{Desired, Phase, Resources};
 use atoll_api::termination::{FailureCause, TerminationReason};
 
-use atoll_runtime::{CommittedImage, Incarnation};
+use atoll_runtime::{CommittedImage, Incarnation, LayerFormat};
 
 /// A sandbox that is placed on this node, according to the node's replica of the records.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,6 +51,7 @@ pub struct CaptureRequest {
     pub last: Option<CheckpointTaken>,
     /// See [`CheckpointPolicy::restore_point_ms`].
     pub restore_point_ms: u64,
+    pub format: LayerFormat,
 }
 
 /// The result of a [`CaptureRequest`].
@@ -82,6 +83,7 @@ pub struct CheckpointPolicy {
     /// Whether the record marks `last` as stale. If so, the next check is reported even if it finds no
     /// changes.
     pub is_stale: bool,
+    pub format: LayerFormat,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

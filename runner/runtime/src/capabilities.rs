@@ -15,7 +15,7 @@ use atoll_api::runner::RunnerEgress;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 
-use crate::image::{CommittedImage, Digest, Image, Layer};
+use crate::image::{CommittedImage, Digest, Image, Layer, LayerFormat};
 use crate::layer_part::{LayerEvent, LayerPart, ObjectId};
 #[cfg(doc)]
 use crate::runtime::Runtime;
@@ -50,11 +50,17 @@ pub trait Checkpoints: Send + Sync {
         &self,
         incarnation: Incarnation,
         since: Option<u64>,
+        format: LayerFormat,
     ) -> Result<Option<Changes>, RuntimeError>;
     /// Returns the disk's changes since the checkpoint `since`, or all changes if that checkpoint is unknown.
     /// The sandbox must be stopped or paused until the layer has been read. If reading fails, a retry with
     /// `None` may succeed.
-    async fn changes(&self, incarnation: Incarnation, since: Option<u64>) -> Result<Changes, RuntimeError>;
+    async fn changes(
+        &self,
+        incarnation: Incarnation,
+        since: Option<u64>,
+        format: LayerFormat,
+    ) -> Result<Changes, RuntimeError>;
 }
 
 /// Saves and restores a sandbox's memory.

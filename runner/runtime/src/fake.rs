@@ -26,7 +26,7 @@ use crate::capabilities::{
     MemoryImages, RunnerConnection, SelfTest,
 };
 use crate::daemon_sample::DaemonSample;
-use crate::image::{Digest, Image};
+use crate::image::{Digest, Image, LayerFormat};
 use crate::mount_dir::MountDir;
 use crate::runtime::{
     Exit, Finding, Found, FoundState, HaltMode, Incarnation, LayerTar, Runtime, RuntimeError,
@@ -649,11 +649,17 @@ impl Checkpoints for FakeRuntime {
         &self,
         _incarnation: Incarnation,
         _since: Option<u64>,
+        _format: LayerFormat,
     ) -> Result<Option<Changes>, RuntimeError> {
         Ok(None)
     }
 
-    async fn changes(&self, incarnation: Incarnation, since: Option<u64>) -> Result<Changes, RuntimeError> {
+    async fn changes(
+        &self,
+        incarnation: Incarnation,
+        since: Option<u64>,
+        _format: LayerFormat,
+    ) -> Result<Changes, RuntimeError> {
         self.record_call(FakeCall::Changes, Some(incarnation)).await?;
         let layer = self.commit(incarnation).await?;
         let host = self.host.lock();

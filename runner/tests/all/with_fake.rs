@@ -12,7 +12,7 @@ use atoll_reconciler::{
     CheckpointPolicy, MigrationScope, Origin, ReadyError, ReportKind, RunnerConfig, RunnerDialError,
 };
 use atoll_runtime::fake::{FakeCall, FakeDaemon, FakeLayer, FakeRuntime, Fault};
-use atoll_runtime::{Exit, RuntimeError};
+use atoll_runtime::{Exit, LayerFormat, RuntimeError};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::through;
@@ -381,7 +381,14 @@ async fn failed_flush_fails_a_capture_but_not_a_move() {
 
     // A move takes the same checkpoint as an automatic restore point.
     let name = "atoll.internal/o/s".to_owned();
-    let policy = CheckpointPolicy { name, interval: None, last: None, restore_point_ms: 0, is_stale: false };
+    let policy = CheckpointPolicy {
+        name,
+        interval: None,
+        last: None,
+        restore_point_ms: 0,
+        format: LayerFormat::Patches,
+        is_stale: false,
+    };
     let released = harness.runner.release(incarnation(1, 1), &policy, MigrationScope::Disk).await.unwrap();
     assert!(released.disk.is_some());
 }

@@ -14,7 +14,7 @@ use atoll_images::{EngineImages, ImageSource};
 use atoll_reconciler::{
     Assignment, CaptureRequest, Origin, Report, ReportKind, Runner, RunnerConfig, RunnerHandle,
 };
-use atoll_runtime::{CommittedImage, Incarnation, Runtime, RuntimeError};
+use atoll_runtime::{CommittedImage, Incarnation, LayerFormat, Runtime, RuntimeError};
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
@@ -186,6 +186,7 @@ impl Harness {
             with_memory: false,
             last: None,
             restore_point_ms: 0,
+            format: LayerFormat::Patches,
         };
         self.assignments.get_mut(&number).unwrap().capture = Some(request);
         self.sync();

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
-use atoll_runtime::{Changes, Flush, Runtime};
+use atoll_runtime::{Changes, Flush, LayerFormat, Runtime};
 use tokio::io::AsyncReadExt;
 
 use crate::TestCase;
@@ -34,8 +34,10 @@ pub async fn take_checkpoint(runtime: &dyn Runtime, since: Option<u64>) -> Check
             .unwrap()
     );
     runtime.pause(incarnation(1, 1)).await.unwrap();
-    let checkpoint =
-        read(runtime.checkpoints().unwrap().changes(incarnation(1, 1), since).await.unwrap()).await;
+    let checkpoint = read(
+        runtime.checkpoints().unwrap().changes(incarnation(1, 1), since, LayerFormat::Oci).await.unwrap(),
+    )
+    .await;
     runtime.resume(incarnation(1, 1)).await.unwrap();
     checkpoint
 }
@@ -77,7 +79,12 @@ fn precopy(host: &Host) {
                 .await
                 .is_ok()
         );
-        let little = runtime.checkpoints().unwrap().read_ahead(incarnation(1, 1), Some(since)).await.unwrap();
+        let little = runtime
+            .checkpoints()
+            .unwrap()
+            .read_ahead(incarnation(1, 1), Some(since), LayerFormat::Oci)
+            .await
+            .unwrap();
         assert!(little.is_none(), "small changes are not pre-copied");
         run(&harness.runner, 1, WRITE).await;
 
@@ -89,8 +96,12 @@ fn precopy(host: &Host) {
                 .await
                 .unwrap()
         );
-        let precopied =
-            runtime.checkpoints().unwrap().read_ahead(incarnation(1, 1), Some(since)).await.unwrap();
+        let precopied = runtime
+            .checkpoints()
+            .unwrap()
+            .read_ahead(incarnation(1, 1), Some(since), LayerFormat::Oci)
+            .await
+            .unwrap();
         let precopied = read(precopied.expect("80 MB is enough to pre-copy")).await;
         assert!(precopied.tar.len() > 60_000_000);
         run(&harness.runner, 1, "touch /root/stop; while ! [ -e /root/stopped ]; do sleep 0.1; done").await;

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use atoll_runtime::{Flush, Runtime};
+use atoll_runtime::{Flush, LayerFormat, Runtime};
 
 use crate::TestCase;
 use crate::checkpoints::{content_of, read};
@@ -66,7 +66,8 @@ async fn overwrite_during_read_ahead(
         }
         // The ctime must be too old to count as a recent change.
         tokio::time::sleep(Duration::from_millis(50)).await;
-        read(runtime.checkpoints().unwrap().read_ahead(disk, None).await.unwrap().unwrap()).await
+        read(runtime.checkpoints().unwrap().read_ahead(disk, None, LayerFormat::Oci).await.unwrap().unwrap())
+            .await
     };
     let both = async { tokio::join!(run(&harness.runner, 1, &overwrite), read_ahead) };
     let (written, mut last) = tokio::time::timeout(Duration::from_secs(30), both).await.unwrap();
@@ -76,7 +77,10 @@ async fn overwrite_during_read_ahead(
     let mut content = content_of(&last.tar, &name);
     if runtime.checkpoints().unwrap().has_changed(disk, Some(last.mark), Flush::BestEffort).await.unwrap() {
         runtime.pause(disk).await.unwrap();
-        last = read(runtime.checkpoints().unwrap().changes(disk, Some(last.mark)).await.unwrap()).await;
+        last = read(
+            runtime.checkpoints().unwrap().changes(disk, Some(last.mark), LayerFormat::Oci).await.unwrap(),
+        )
+        .await;
         runtime.resume(disk).await.unwrap();
         if last.tar.len() > FILE_BYTES {
             content = content_of(&last.tar, &name);

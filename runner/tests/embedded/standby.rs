@@ -11,7 +11,7 @@ use atoll_reconciler::{Assignment, CaptureRequest, Captured, ReportKind};
 use atoll_runtime::embedded::gvisor::GvisorConfig;
 use atoll_runtime::embedded::network::Layout;
 use atoll_runtime::embedded::{EmbeddedConfig, EmbeddedRuntime};
-use atoll_runtime::{HostMemory, Runtime};
+use atoll_runtime::{HostMemory, LayerFormat, Runtime};
 use atoll_testkit::dev::process_has_exited;
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -186,8 +186,14 @@ fn is_suspended_and_forked(host: &Host) {
         harness.set_desired(1, Desired::Running);
         harness.until_running(1).await;
         let name = "atoll.internal/o/s".to_owned();
-        harness.assignments.get_mut(&1).unwrap().capture =
-            Some(CaptureRequest { number: 1, name, with_memory: true, last: None, restore_point_ms: 0 });
+        harness.assignments.get_mut(&1).unwrap().capture = Some(CaptureRequest {
+            number: 1,
+            name,
+            with_memory: true,
+            last: None,
+            restore_point_ms: 0,
+            format: LayerFormat::Patches,
+        });
         harness.sync();
         let report = harness.until(1, |kind| matches!(kind, ReportKind::Captured { .. })).await;
         let ReportKind::Captured { result: Ok(Captured { disk, memory: Some(Ok(memory)), .. }), .. } = report

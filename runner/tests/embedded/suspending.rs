@@ -16,7 +16,7 @@ use atoll_reconciler::{Assignment, CaptureRequest, Captured, ReportKind, RunnerH
 use atoll_runtime::embedded::gvisor::GvisorConfig;
 use atoll_runtime::embedded::{EmbeddedConfig, EmbeddedRuntime};
 use atoll_runtime::remote::RemoteRuntime;
-use atoll_runtime::{FoundState, MountDir, Runtime};
+use atoll_runtime::{FoundState, LayerFormat, MountDir, Runtime};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -345,8 +345,14 @@ fn is_forked(host: &Host) {
         let mut open = harness.runner.dial(sandbox(1), Generation(1), Target::Port(3000)).await.unwrap();
 
         let name = "atoll.internal/o/s".to_owned();
-        harness.assignments.get_mut(&1).unwrap().capture =
-            Some(CaptureRequest { number: 1, name, with_memory: true, last: None, restore_point_ms: 0 });
+        harness.assignments.get_mut(&1).unwrap().capture = Some(CaptureRequest {
+            number: 1,
+            name,
+            with_memory: true,
+            last: None,
+            restore_point_ms: 0,
+            format: LayerFormat::Patches,
+        });
         harness.sync();
         let report = harness.until(1, |kind| matches!(kind, ReportKind::Captured { .. })).await;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use atoll_api::runner::RunnerSpec;
 use atoll_api::sandbox::{Phase, VolumeMount, Volumes};
 use atoll_reconciler::ReportKind;
-use atoll_runtime::{Flush, FoundState, Runtime};
+use atoll_runtime::{Flush, FoundState, LayerFormat, Runtime};
 use tokio::io::AsyncReadExt;
 
 use crate::TestCase;
@@ -88,7 +88,7 @@ fn are_restored(host: &Host) {
         let read = async |since| {
             assert!(runtime.checkpoints().unwrap().has_changed(incarnation(VOLUME, 1), since, Flush::BestEffort).await.unwrap());
             runtime.pause(incarnation(VOLUME, 1)).await.unwrap();
-            let mut changes = runtime.checkpoints().unwrap().changes(incarnation(VOLUME, 1), since).await.unwrap();
+            let mut changes = runtime.checkpoints().unwrap().changes(incarnation(VOLUME, 1), since, LayerFormat::Oci).await.unwrap();
             let mut tar = Vec::new();
             changes.layer.read_to_end(&mut tar).await.unwrap();
             runtime.resume(incarnation(VOLUME, 1)).await.unwrap();

@@ -214,6 +214,7 @@ impl Owner {
                 with_memory: record.is_memory_requested(),
                 last: last_checkpoint(record),
                 restore_point_ms: restore_point_ms(record),
+                format: self.captures.layer_format(),
             }),
             checkpoint: self.checkpoint_policy(sandbox_id, record),
             resizing: record.resize.previous.is_some(),
@@ -243,6 +244,7 @@ impl Owner {
             last: last_checkpoint(record),
             restore_point_ms: restore_point_ms(record),
             is_stale: record.storage.is_unsaved || record.storage.restore_point_failure.is_some(),
+            format: self.captures.layer_format(),
         })
     }
 }

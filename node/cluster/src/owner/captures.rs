@@ -15,7 +15,7 @@ use atoll_consensus::capture::{Replicas, Retention};
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::region::{SandboxRecord, SavedDisk};
 use atoll_images::store::{Origin, Reference, Store};
-use atoll_runtime::{CommittedImage, Incarnation};
+use atoll_runtime::{CommittedImage, Incarnation, LayerFormat};
 use atoll_store::bucket::Bucket;
 use atoll_store::replicator::Replicator;
 use atoll_store::retention::fetch_base;
@@ -73,6 +73,11 @@ impl Captures {
     /// Returns whether all nodes run a release that supports restore points.
     pub fn supports_restore_points(&self) -> bool {
         self.cluster.supports(Feature::RestorePoints)
+    }
+
+    /// Returns the best format that all nodes can read, also after a rollback of an upgrade.
+    pub fn layer_format(&self) -> LayerFormat {
+        if self.cluster.supports(Feature::FilePatches) { LayerFormat::Patches } else { LayerFormat::Oci }
     }
 
     fn placement(&self, incarnation: Incarnation) -> Placement {

@@ -27,7 +27,7 @@ pub const SLOW_TESTS: &[TestCase] = &[
 static DIFFS: Mutex<()> = Mutex::new(());
 
 #[track_caller]
-fn run(world: &World, sandbox: &TestSandbox<'_>, command: &str) -> String {
+pub fn run(world: &World, sandbox: &TestSandbox<'_>, command: &str) -> String {
     let (code, output) = world.exec(0, sandbox, command);
     assert_eq!(code, 0, "{command}: {output}");
     output
@@ -39,7 +39,7 @@ fn cli(world: &World, command: &str, sandbox: &TestSandbox<'_>, rest: &[&str]) -
 }
 
 /// Returns the layers of the image that the sandbox's runner has created it from.
-fn layers(world: &World, sandbox: &TestSandbox<'_>) -> Vec<Value> {
+pub fn layers(world: &World, sandbox: &TestSandbox<'_>) -> Vec<Value> {
     let dirs = fs::read_dir(world.cluster.runner_dir(sandbox.owner).join("embedded/sandboxes")).unwrap();
     let dir = dirs.flatten().find(|dir| dir.file_name().to_string_lossy().contains(&sandbox.id)).unwrap();
     let record: Value = serde_json::from_slice(&fs::read(dir.path().join("record.json")).unwrap()).unwrap();

@@ -3,7 +3,8 @@
 
 use atoll_images::store::BlobWriter;
 use atoll_runtime::{
-    Changes, CommittedImage, Flush, Image, Incarnation, Layer, LayerTar, RuntimeError, Unsupported,
+    Changes, CommittedImage, Flush, Image, Incarnation, Layer, LayerFormat, LayerTar, RuntimeError,
+    Unsupported,
 };
 
 use super::Operations;
@@ -42,8 +43,14 @@ impl Operations {
     ) -> Result<Captured, OperationError> {
         let name = &request.name;
         let (last, restore_point_ms) = (request.last.clone(), request.restore_point_ms);
-        let policy =
-            CheckpointPolicy { name: name.clone(), interval: None, last, restore_point_ms, is_stale: false };
+        let policy = CheckpointPolicy {
+            name: name.clone(),
+            interval: None,
+            last,
+            restore_point_ms,
+            is_stale: false,
+            format: request.format,
+        };
         let taken_at_ms = self.chains.advance_time(incarnation, restore_point_ms);
         let memory = match request.with_memory {
             false => None,
@@ -225,7 +232,7 @@ impl Operations {
     ) -> Result<Option<CheckpointTaken>, OperationError> {
         let Some(checkpoints) = self.runtime.checkpoints() else { return Ok(None) };
         let parent = self.checkpoint_base(incarnation, policy).await?;
-        let changes = match checkpoints.read_ahead(incarnation, parent.mark).await? {
+        let changes = match checkpoints.read_ahead(incarnation, parent.mark, policy.format).await? {
             None => return Ok(None),
             Some(changes) => self.read(changes).await,
         };
@@ -234,7 +241,7 @@ impl Operations {
             // Fall back to a full read, as in `read_changes`.
             Err(error) if parent.mark.is_some() && !matches!(error, RuntimeError::DiskFull(_)) => {
                 tracing::debug!(%error, "falling back to a full pre-copy");
-                match checkpoints.read_ahead(incarnation, None).await? {
+                match checkpoints.read_ahead(incarnation, None, policy.format).await? {
                     None => return Ok(None),
                     Some(changes) => self.read(changes).await?,
                 }
@@ -252,8 +259,9 @@ impl Operations {
         mode: Quiesce,
     ) -> Result<CheckpointTaken, OperationError> {
         let parent = self.checkpoint_base(incarnation, policy).await?;
-        let read =
-            self.while_quiesced(incarnation, mode, self.read_changes(incarnation, parent.mark)).await?;
+        let read = self
+            .while_quiesced(incarnation, mode, self.read_changes(incarnation, parent.mark, policy.format))
+            .await?;
         self.stack(incarnation, &parent, read, &policy.name).await
     }
 
@@ -344,11 +352,12 @@ impl Operations {
         &self,
         incarnation: Incarnation,
         since: Option<u64>,
+        format: LayerFormat,
     ) -> Result<DiskDiff, RuntimeError> {
-        match self.read_since(incarnation, since).await {
+        match self.read_since(incarnation, since, format).await {
             Err(error) if since.is_some() && !matches!(error, RuntimeError::DiskFull(_)) => {
                 tracing::debug!(%error, "falling back to a full disk read");
-                self.read_since(incarnation, None).await
+                self.read_since(incarnation, None, format).await
             }
             read => read,
         }
@@ -358,9 +367,10 @@ impl Operations {
         &self,
         incarnation: Incarnation,
         since: Option<u64>,
+        format: LayerFormat,
     ) -> Result<DiskDiff, RuntimeError> {
         let checkpoints = self.runtime.checkpoints().ok_or(Unsupported::Checkpoints)?;
-        self.read(checkpoints.changes(incarnation, since).await?).await
+        self.read(checkpoints.changes(incarnation, since, format).await?).await
     }
 
     async fn read(&self, changes: Changes) -> Result<DiskDiff, RuntimeError> {

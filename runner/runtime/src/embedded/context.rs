@@ -54,7 +54,7 @@ use super::storage::layers::overlay::OverlayDirs;
 use super::storage::mounts::{DataLayers, Mounter};
 use super::storage::volumes;
 use crate::capabilities::Changes;
-use crate::image::Image;
+use crate::image::{Image, LayerFormat};
 use crate::namespace::Namespaces;
 use crate::runtime::{Finding, Incarnation, LayerTar, RuntimeError, host};
 
@@ -351,19 +351,21 @@ impl HostContext {
         &self,
         sandbox: &Arc<Sandbox>,
         since: Option<u64>,
+        format: LayerFormat,
     ) -> Result<Changes, RuntimeError> {
         let overlay = self.overlay_dirs(sandbox)?;
-        checkpoints::changes(sandbox, overlay, since).map_err(host("start reading a sandbox's disk"))
+        checkpoints::changes(sandbox, overlay, since, format).map_err(host("start reading a sandbox's disk"))
     }
 
     pub(crate) fn read_ahead(
         &self,
         sandbox: &Arc<Sandbox>,
         since: Option<u64>,
+        format: LayerFormat,
         wait_for_writes: impl FnOnce() -> io::Result<()>,
     ) -> Result<Option<Changes>, RuntimeError> {
         let overlay = self.overlay_dirs(sandbox)?;
-        checkpoints::read_ahead(sandbox, overlay, since, wait_for_writes)
+        checkpoints::read_ahead(sandbox, overlay, since, format, wait_for_writes)
             .map_err(host("start reading a sandbox's disk"))
     }
 

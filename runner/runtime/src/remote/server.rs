@@ -305,12 +305,12 @@ impl Server {
                 }
                 None => Ok(Reply::Size { bytes: None }),
             },
-            Call::Changes { which, since } => {
+            Call::Changes { which, since, format } => {
                 let checkpoints = runtime.checkpoints().ok_or(Unsupported::Checkpoints)?;
-                return Ok(changes_output(checkpoints.changes(which.into(), since).await?));
+                return Ok(changes_output(checkpoints.changes(which.into(), since, format).await?));
             }
-            Call::ReadAhead { which, since } => match runtime.checkpoints() {
-                Some(checkpoints) => match checkpoints.read_ahead(which.into(), since).await? {
+            Call::ReadAhead { which, since, format } => match runtime.checkpoints() {
+                Some(checkpoints) => match checkpoints.read_ahead(which.into(), since, format).await? {
                     Some(changes) => return Ok(changes_output(changes)),
                     None => Ok(Reply::Done),
                 },

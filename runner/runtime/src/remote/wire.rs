@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::capabilities::Flush;
 use crate::daemon_sample::DaemonSample;
-use crate::image::{CommittedImage, Digest, Image, Layer};
+use crate::image::{CommittedImage, Digest, Image, Layer, LayerFormat};
 use crate::layer_part::{LayerEvent, LayerPart, ObjectId};
 use crate::runtime::{Exit, Finding, Found, FoundState, Incarnation, RuntimeError};
 
@@ -114,10 +114,14 @@ pub(super) enum Call {
     Changes {
         which: WireIncarnation,
         since: Option<u64>,
+        #[serde(default)]
+        format: LayerFormat,
     },
     ReadAhead {
         which: WireIncarnation,
         since: Option<u64>,
+        #[serde(default)]
+        format: LayerFormat,
     },
     Lease {
         ms: Option<u64>,

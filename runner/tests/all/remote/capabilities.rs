@@ -9,7 +9,7 @@ use atoll_runtime::fake::FakeRuntime;
 use atoll_runtime::remote::RemoteRuntime;
 use atoll_runtime::{
     BucketMounts, Checkpoints, Compression, Digest, DiskPressure, EgressTraffic, EngineCommits, Flush, Image,
-    IndexedLayers, Layer, LayerPart, MemoryImages, RuntimeError, SelfTest,
+    IndexedLayers, Layer, LayerFormat, LayerPart, MemoryImages, RuntimeError, SelfTest,
 };
 
 use crate::seam::Server;
@@ -32,7 +32,7 @@ async fn queries_for_missing_capabilities_find_nothing() {
 
     assert_eq!(runtime.has_changed(which, None, Flush::BestEffort).await, Ok(false));
     assert_eq!(runtime.oversized_changes(which, None, 0).await, Ok(None));
-    assert!(runtime.read_ahead(which, None).await.unwrap().is_none());
+    assert!(runtime.read_ahead(which, None, LayerFormat::Oci).await.unwrap().is_none());
     assert!(runtime.memory(which).await.unwrap().is_none());
     assert!(runtime.copy_memory(which).await.unwrap().is_none());
     assert!(runtime.importable_layers(&image).await.unwrap().is_empty());
@@ -52,7 +52,7 @@ async fn calls_that_require_a_missing_capability_fail() {
     let no_indexed_layers = RuntimeError::Host("this runtime does not support indexed layers".into());
 
     assert_eq!(
-        runtime.changes(which, None).await.err(),
+        runtime.changes(which, None, LayerFormat::Oci).await.err(),
         Some(RuntimeError::Spec("this runtime does not support checkpoints".into()))
     );
     assert_eq!(

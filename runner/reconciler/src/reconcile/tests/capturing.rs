@@ -28,6 +28,7 @@ impl Harness {
             with_memory: false,
             last: None,
             restore_point_ms: 0,
+            format: atoll_runtime::LayerFormat::Patches,
         };
         self.assignments.get_mut(&sandbox(number)).unwrap().capture = Some(request);
         self.sync()

@@ -29,6 +29,7 @@ impl Harness {
             interval,
             last,
             restore_point_ms: 0,
+            format: atoll_runtime::LayerFormat::Patches,
             is_stale: false,
         };
         self.assignments.get_mut(&sandbox(number)).unwrap().checkpoint = Some(policy);

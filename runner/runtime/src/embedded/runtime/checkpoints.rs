@@ -11,6 +11,7 @@ use super::EmbeddedRuntime;
 use crate::blocking::blocking;
 use crate::capabilities::{Changes, Checkpoints, Flush};
 use crate::embedded::sandbox::Sandbox;
+use crate::image::LayerFormat;
 use crate::runtime::{Incarnation, RuntimeError};
 
 #[async_trait]
@@ -44,19 +45,25 @@ impl Checkpoints for EmbeddedRuntime {
         &self,
         incarnation: Incarnation,
         since: Option<u64>,
+        format: LayerFormat,
     ) -> Result<Option<Changes>, RuntimeError> {
         let (runtime, sandbox) = (self.clone(), self.sandbox(incarnation).await?);
         blocking(move || {
             let wait_for_writes = || runtime.wait_for_writes(incarnation.sandbox_id, &sandbox);
-            runtime.shared.context.read_ahead(&sandbox, since, wait_for_writes)
+            runtime.shared.context.read_ahead(&sandbox, since, format, wait_for_writes)
         })
         .await
     }
 
-    async fn changes(&self, incarnation: Incarnation, since: Option<u64>) -> Result<Changes, RuntimeError> {
+    async fn changes(
+        &self,
+        incarnation: Incarnation,
+        since: Option<u64>,
+        format: LayerFormat,
+    ) -> Result<Changes, RuntimeError> {
         let sandbox = self.quiesced_sandbox(incarnation).await?;
         let context = self.shared.context.clone();
-        blocking(move || context.write_changes(&sandbox, since)).await
+        blocking(move || context.write_changes(&sandbox, since, format)).await
     }
 }
 

@@ -27,8 +27,9 @@ use crate::capabilities::Changes;
 use crate::embedded::storage::disk::fs_dir;
 use crate::embedded::storage::layer_stream::stream;
 use crate::embedded::storage::layers::Index;
-use crate::embedded::storage::layers::diff::{EMPTY_LAYER_BYTES, ReadMode, write_changes};
+use crate::embedded::storage::layers::diff::{EMPTY_LAYER_BYTES, ReadMode, write_changes, write_changes_as};
 use crate::embedded::storage::layers::overlay::OverlayDirs;
+use crate::image::LayerFormat;
 
 /// Reading more than this would keep the sandbox frozen for more than a few tens of milliseconds.
 const FROZEN_READ_BYTES_MAX: u64 = 8 << 20;
@@ -88,6 +89,8 @@ struct Span {
     /// The layer contains the changes after this checkpoint number.
     from: u32,
     bytes: u64,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_patches: bool,
 }
 
 /// Returns whether the disk has changed since the checkpoint, and syncs it if so. The disk must be mounted.
@@ -166,12 +169,21 @@ pub(crate) fn is_known_to_fit(sandbox: &Sandbox, since: Option<u64>, bytes_max: 
 }
 
 /// Scans the disk for the size of the next layer. Returns `None` if the scan fails, for example because of a
-/// concurrent change.
+/// concurrent change. Patches are not counted, because only reading their files would tell their size.
 pub(crate) fn next_layer_bytes(sandbox: &Sandbox, overlay: &OverlayDirs, since: Option<u64>) -> Option<u64> {
     let mode = if sandbox.live().is_some() { ReadMode::Live } else { ReadMode::Quiesced };
     let plan = LayerPlan::new(sandbox, since, mode);
     let mut out = CountingWriter { out: io::sink(), bytes: 0 };
-    write_changes(overlay, &plan.index, plan.from, i64::MAX, ReadMode::SizeOnly, &mut out).ok()?;
+    write_changes_as(
+        LayerFormat::Patches,
+        overlay,
+        &plan.index,
+        plan.from,
+        i64::MAX,
+        ReadMode::SizeOnly,
+        &mut out,
+    )
+    .ok()?;
     Some(out.bytes)
 }
 
@@ -180,8 +192,9 @@ pub(crate) fn changes(
     sandbox: &Arc<Sandbox>,
     overlay: OverlayDirs,
     since: Option<u64>,
+    format: LayerFormat,
 ) -> io::Result<Changes> {
-    LayerPlan::new(sandbox, since, ReadMode::Quiesced).read(sandbox, overlay, None)
+    LayerPlan::new(sandbox, since, ReadMode::Quiesced).read(sandbox, overlay, format, None)
 }
 
 /// Streams most of a running sandbox's changes, or returns `None` if they are small. Call [`has_changed`]
@@ -191,6 +204,7 @@ pub(crate) fn read_ahead(
     sandbox: &Arc<Sandbox>,
     overlay: OverlayDirs,
     since: Option<u64>,
+    format: LayerFormat,
     wait_for_writes: impl FnOnce() -> io::Result<()>,
 ) -> io::Result<Option<Changes>> {
     let measured = sandbox.disk_activity().measured.take().filter(|(mark, _)| Some(*mark) == since);
@@ -207,7 +221,7 @@ pub(crate) fn read_ahead(
     let barrier_at = SystemTime::now();
     wait_for_writes()?;
     sync(sandbox)?;
-    plan.read(sandbox, overlay, Some(barrier_at)).map(Some)
+    plan.read(sandbox, overlay, format, Some(barrier_at)).map(Some)
 }
 
 /// The plan for the next checkpoint layer.
@@ -241,6 +255,7 @@ impl LayerPlan {
         self,
         sandbox: &Arc<Sandbox>,
         overlay: OverlayDirs,
+        format: LayerFormat,
         barrier_at: Option<SystemTime>,
     ) -> io::Result<Changes> {
         let mode = if barrier_at.is_some() { ReadMode::Live } else { ReadMode::Quiesced };
@@ -262,8 +277,8 @@ impl LayerPlan {
         let sandbox = sandbox.clone();
         let layer = stream(move |out| {
             let mut out = CountingWriter { out, bytes: 0 };
-            let index = write_changes(&overlay, &index, from, racy_since_ns, mode, &mut out)?;
-            layers.push(Span { from, bytes: out.bytes });
+            let index = write_changes_as(format, &overlay, &index, from, racy_since_ns, mode, &mut out)?;
+            layers.push(Span { from, bytes: out.bytes, has_patches: index.has_patches });
             StoredIndex { index, layers, ahead }.save(&sandbox.dir, mark, [since, before])?;
             sandbox.disk_activity().since = writes.map(|writes| (mark, writes));
             Ok(())
@@ -293,7 +308,8 @@ impl StoredIndex {
         let mut bytes = 0;
         let merged = self.layers.iter().rev().take_while(|layer| {
             bytes += layer.bytes;
-            bytes <= merge_bytes
+            // Forks share an assembled file only while its patch stays in the same layer.
+            bytes <= merge_bytes && (!layer.has_patches || self.layers.len() >= DEEP_LAYERS)
         });
         self.layers.len() - merged.count()
     }
@@ -396,7 +412,7 @@ mod tests {
     use super::*;
 
     fn stack(sizes: &[u64]) -> StoredIndex {
-        let layers = sizes.iter().map(|&bytes| Span { from: 0, bytes }).collect();
+        let layers = sizes.iter().map(|&bytes| Span { from: 0, bytes, has_patches: false }).collect();
         StoredIndex { layers, ..StoredIndex::default() }
     }
 
@@ -457,6 +473,18 @@ mod tests {
     fn a_shallow_stack_merges_only_tiny_layers() {
         assert_eq!(stack(&[270 << 20, 4 << 20, 10 << 10]).retained_layers(None, ReadMode::Quiesced), 2);
         assert_eq!(stack(&[1 << 20; DEEP_LAYERS]).retained_layers(None, ReadMode::Quiesced), 8);
+    }
+
+    #[test]
+    fn small_patches_are_merged_only_in_a_deep_stack_and_never_with_their_base() {
+        let mut stored = stack(&[1 << 30]);
+        for _ in 0..2000 {
+            let retained = stored.retained_layers(Some(1 << 30), ReadMode::Live);
+            assert_eq!(retained == stored.layers.len(), stored.layers.len() < DEEP_LAYERS);
+            assert!(retained > 0);
+            let merged: u64 = stored.layers.drain(retained..).map(|layer| layer.bytes).sum();
+            stored.layers.push(Span { from: 0, bytes: merged + (128 << 10), has_patches: true });
+        }
     }
 
     #[test]

@@ -16,7 +16,7 @@ use crate::capabilities::{
     BucketMounts, Changes, Checkpoints, DiskPressure, EgressTraffic, EngineCommits, Flush, IndexedLayers,
     MemoryImages, Outgoing, RunnerConnection, SelfTest,
 };
-use crate::image::{CommittedImage, Digest, Image, Layer};
+use crate::image::{CommittedImage, Digest, Image, Layer, LayerFormat};
 use crate::layer_part::{LayerEvent, LayerPart, ObjectId};
 use crate::remote::wire::{Call, Reply, WireIncarnation};
 use crate::runtime::{Incarnation, LayerTar, Runtime, RuntimeError};
@@ -51,8 +51,9 @@ impl Checkpoints for RemoteRuntime {
         &self,
         incarnation: Incarnation,
         since: Option<u64>,
+        format: LayerFormat,
     ) -> Result<Option<Changes>, RuntimeError> {
-        let call = Call::ReadAhead { which: incarnation.into(), since };
+        let call = Call::ReadAhead { which: incarnation.into(), since, format };
         let Response { reply, mut fds, stream } = self.call(call).await?;
         match (reply, fds.pop()) {
             (Reply::Changes { mark, replaces }, Some(pipe)) => {
@@ -63,8 +64,13 @@ impl Checkpoints for RemoteRuntime {
         }
     }
 
-    async fn changes(&self, incarnation: Incarnation, since: Option<u64>) -> Result<Changes, RuntimeError> {
-        let call = Call::Changes { which: incarnation.into(), since };
+    async fn changes(
+        &self,
+        incarnation: Incarnation,
+        since: Option<u64>,
+        format: LayerFormat,
+    ) -> Result<Changes, RuntimeError> {
+        let call = Call::Changes { which: incarnation.into(), since, format };
         let Response { reply, mut fds, stream } = self.call(call).await?;
         match (reply, fds.pop()) {
             (Reply::Changes { mark, replaces }, Some(pipe)) => {
