@@ -141,6 +141,7 @@ prepare_e2b() {
   with_snapshot
   with_snapshot e2b
   with_snapshot e2b-interpreter
+  with_gvisor
   with_e2b_sdks
   install_packages r-base-core default-jdk-headless
 }

@@ -87,6 +87,12 @@ pub fn groups() -> Vec<Group> {
         },
         embedded(Suite::Faults, &[checkpoints::SLOW_TESTS], &[]),
         embedded(Suite::E2b, &[e2b::SDK_TESTS], &[]),
+        Group {
+            suite: Suite::E2b,
+            runtime: Runtime::Gvisor,
+            concurrent: e2b::FEATURE_TESTS.to_vec(),
+            exclusive: Vec::new(),
+        },
         embedded(Suite::Fuzz, &[bad_input::TESTS], &[]),
         embedded(
             Suite::Clients,

@@ -10,6 +10,7 @@ import json
 import math
 import re
 import sys
+import warnings
 from typing import Any
 
 # Maximum encoded size of all formats of one result.
@@ -30,7 +31,9 @@ def extra_formats(value: Any, charts: Any) -> dict[str, Any]:
         if value.size > CELLS_MAX:
             warn_omitted("data", f"the DataFrame has more than {CELLS_MAX} cells")
             return {}
-        return {"application/vnd.atoll.data+json": to_json(value.to_dict(orient="list"), str)}
+        # The format has one column per name, and pandas warns if it has to drop the others itself.
+        unique = value.loc[:, ~value.columns.duplicated(keep="last")]
+        return {"application/vnd.atoll.data+json": to_json(unique.to_dict(orient="list"), str)}
     if is_instance(value, "matplotlib.figure", "Figure"):
         return {"application/vnd.atoll.chart+json": describe_figure(value, charts)}
     return {}
@@ -73,7 +76,7 @@ def describe_axes(axes: Any, charts: Any) -> dict[str, Any]:
     chart: dict[str, Any] = charts.chart_of_axes(axes)
     chart["title"] = chart["title"] or None
     for index, name in enumerate("xy"):
-        convert_axis(chart, name, index)
+        convert_axis(chart, name, index, getattr(axes, f"{name}axis"))
     for index, element in enumerate(chart["elements"]):
         if chart["type"] == "bar":
             element["value"] = charts.number(element["value"])
@@ -84,15 +87,16 @@ def describe_axes(axes: Any, charts: Any) -> dict[str, Any]:
     return chart
 
 
-def convert_axis(chart: dict[str, Any], name: str, index: int) -> None:
+def convert_axis(chart: dict[str, Any], name: str, index: int, axis: Any) -> None:
     """Adds an axis's unit, and replaces the coordinates of dates and categories with text."""
     unit = UNIT.search(chart[f"{name}_label"])
     chart[f"{name}_unit"] = unit and (unit[1] or unit[2])
     chart[f"{name}_label"] = chart[f"{name}_label"] or None
     ticks, labels = chart.setdefault(f"{name}_ticks", []), chart.setdefault(f"{name}_tick_labels", [])
     points = [point for element in chart["elements"] for point in element.get("points", ())]
-    if chart.get(f"{name}_scale") == "datetime":
-        to_date = sys.modules["matplotlib.dates"].num2date
+    to_date = date_converter(axis, chart.get(f"{name}_scale"))
+    if to_date:
+        chart[f"{name}_scale"] = "datetime"
         ticks[:] = [to_date(tick).isoformat() for tick in ticks]
         for point in points:
             point[index] = to_date(point[index]).isoformat()
@@ -100,6 +104,23 @@ def convert_axis(chart: dict[str, Any], name: str, index: int) -> None:
         categories = {tick: labels[position] for position, tick in enumerate(ticks)}
         for point in points:
             point[index] = categories.get(point[index], point[index])
+
+
+def date_converter(axis: Any, scale: str | None) -> Any:
+    """Returns the function that converts an axis's coordinates to dates, or `None` if they are not dates."""
+    locator = axis.get_major_locator()
+    if not is_instance(locator, "pandas.plotting._matplotlib.converter", "TimeSeries_DateLocator"):
+        return sys.modules["matplotlib.dates"].num2date if scale == "datetime" else None
+
+    # pandas plots a regular time series in periods since 1970, such as hours or months.
+    def start_of_period(ordinal: float) -> Any:
+        with warnings.catch_warnings():
+            # Periods of business days are deprecated, although pandas still plots with them.
+            warnings.simplefilter("ignore")
+            period = sys.modules["pandas"].Period(ordinal=round(ordinal), freq=locator.freq)
+            return period.start_time.tz_localize("UTC")
+
+    return start_of_period
 
 
 def encode(bundle: dict[str, Any]) -> dict[str, str]:

@@ -29,6 +29,12 @@ pub const SDK_TESTS: &[TestCase] = &[
     ("api_host_serves_the_routes_of_early_sdks_and_no_other_api", api_host),
 ];
 
+/// These run on gVisor.
+pub const FEATURE_TESTS: &[TestCase] = &[
+    // Only this one needs more than the default snapshot.
+    ("e2b_sdk_pandas", |world| run_methods(world, "ATOLL_E2B_PYTHON", "features.py", "pandas")),
+];
+
 /// The US node is the last one, both in the shared cluster and in those of [`own_cluster`].
 fn us_node(world: &World) -> &ReadyNode {
     world.cluster.ready.nodes.last().unwrap()

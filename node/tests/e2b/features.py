@@ -1,0 +1,29 @@
+"""Tests single features with E2B's Python SDK. The first argument is a test's name without `test_`."""
+
+import sys
+import unittest
+
+import e2b
+import e2b_code_interpreter
+
+
+class Features(unittest.TestCase):
+    def create(self, template="atoll-base", factory=e2b.Sandbox, **options):
+        sandbox = factory.create(template, **options)
+        self.addCleanup(sandbox.kill)
+        return sandbox
+
+    def test_pandas(self):
+        sandbox = self.create(None, e2b_code_interpreter.Sandbox, timeout=900)
+        sandbox.run_code("import pandas as pd")
+        for frequency, second in [("D", "01-02T00"), ("B", "01-02T00"), ("h", "01-01T01"), ("MS", "02-01T00")]:
+            dates = f"pd.date_range('2024-01-01', periods=3, freq='{frequency}')"
+            run = sandbox.run_code(f"pd.Series([1, 2, 3], {dates}).plot()")
+            (chart,) = [result.chart for result in run.results if result.chart]
+            self.assertEqual((chart.x_scale, run.logs.stderr), ("datetime", []))
+            self.assertEqual([x[:13] for x, _ in chart.elements[0].points[:2]], ["2024-01-01T00", f"2024-{second}"])
+        run = sandbox.run_code("pd.DataFrame([[1, 2]], columns=['a', 'a'])")
+        self.assertEqual((run.results[0].data, run.logs.stderr), ({"a": [2]}, []))
+
+
+unittest.main(argv=["features", f"Features.test_{sys.argv[1]}"], warnings="ignore")
