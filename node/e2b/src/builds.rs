@@ -197,6 +197,15 @@ async fn resolve_base(
     Ok(Base::Snapshot { name: version.snapshot, user: version.record.default_user })
 }
 
+/// Returns E2B's name for a build's state, and whether the build has finished.
+pub(crate) fn status_of(state: &SnapshotState) -> (&'static str, bool) {
+    match state {
+        SnapshotState::Active | SnapshotState::Inactive => ("ready", true),
+        SnapshotState::Error { .. } | SnapshotState::BuildFailed { .. } => ("error", true),
+        _ => ("building", false),
+    }
+}
+
 pub(crate) async fn status(
     State(state): State<RestState>,
     requester: Requester,
@@ -213,11 +222,7 @@ pub(crate) async fn status(
         SnapshotSource::Build { dockerfile, .. } => dockerfile,
         _ => "",
     });
-    let (status, is_finished) = match record.state {
-        SnapshotState::Active | SnapshotState::Inactive => ("ready", true),
-        SnapshotState::Error { .. } | SnapshotState::BuildFailed { .. } => ("error", true),
-        _ => ("building", false),
-    };
+    let (status, is_finished) = status_of(&record.state);
     let log =
         state.build_logs.read(record.key(&snapshot), LogReadMode::Now).collect::<Vec<_>>().await.concat();
     let log = String::from_utf8_lossy(&log);

@@ -17,6 +17,7 @@ mod protocol;
 mod readiness;
 mod snapshots;
 mod tags;
+mod template_info;
 mod templates;
 mod versions;
 
@@ -57,6 +58,9 @@ fn routes() -> Vec<(&'static str, MethodRouter<RestState>, Method, &'static str)
         ("/templates/{template}/files/{hash}", get(builds::upload_link), Method::POST, "/api/v2/build-contexts"),
         ("/v2/templates/{template}/builds/{build}", post(builds::start), Method::POST, "/api/snapshots"),
         ("/templates/{template}/builds/{build}/status", get(builds::status), Method::GET, "/api/snapshots/{id}"),
+        ("/v2/templates", get(template_info::list), Method::GET, "/api/snapshots"),
+        ("/v2/templates/{template}", get(template_info::read), Method::GET, "/api/snapshots/{id}"),
+        ("/templates/{template}/builds", get(template_info::builds), Method::GET, "/api/snapshots/{id}"),
     ]
 }
 

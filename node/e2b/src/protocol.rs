@@ -1,5 +1,7 @@
 //! E2B's HTTP conventions: the API key header, error bodies and pagination.
 
+use std::collections::BTreeMap;
+
 use atoll_api::tokens::ApiKey;
 use atoll_rest::adapter::{ApiError, ErrorMessage, QueryParams};
 use axum::Json;
@@ -70,4 +72,11 @@ pub(crate) fn page_size(queries: &QueryParams) -> Result<u32, ApiError> {
 
 pub(crate) fn page(items: Vec<Value>, next_token: Option<String>) -> Response {
     (next_token.map(|token| [(NEXT_TOKEN, token)]), Json(items)).into_response()
+}
+
+/// Returns the requested page of a complete list. A page's token is the key of its first item.
+pub(crate) fn page_of(mut all: BTreeMap<String, Value>, queries: &QueryParams) -> Result<Response, ApiError> {
+    let mut rest = all.split_off(queries.long_text("nextToken").unwrap_or_default()).into_iter();
+    let items = rest.by_ref().take(page_size(queries)? as usize).map(|(_, item)| item).collect();
+    Ok(page(items, rest.next().map(|(key, _)| key)))
 }

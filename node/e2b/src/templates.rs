@@ -232,13 +232,14 @@ pub(crate) async fn list(
     Ok(Json(all.iter().map(|(name, version)| present(name, version)).collect()))
 }
 
-fn present(name: &str, version: &Version) -> Value {
+pub(crate) fn present(name: &str, version: &Version) -> Value {
     let record = &version.record;
     json!({
         "templateID": name,
         "names": [name],
         "aliases": [name],
         "public": record.organization_id.is_none(),
+        "isDefault": built_in::snapshot_of(name).is_some(),
         "buildID": version.build,
         "buildStatus": "ready",
         "cpuCount": record.default_resources.cpu,

@@ -7,6 +7,13 @@ import e2b
 import e2b_code_interpreter
 
 
+def items(paginator):
+    found = []
+    while paginator.has_next:
+        found += paginator.next_items()
+    return found
+
+
 class Features(unittest.TestCase):
     def create(self, template="atoll-base", factory=e2b.Sandbox, **options):
         sandbox = factory.create(template, **options)
@@ -24,6 +31,25 @@ class Features(unittest.TestCase):
             self.assertEqual([x[:13] for x, _ in chart.elements[0].points[:2]], ["2024-01-01T00", f"2024-{second}"])
         run = sandbox.run_code("pd.DataFrame([[1, 2]], columns=['a', 'a'])")
         self.assertEqual((run.results[0].data, run.logs.stderr), ({"a": [2]}, []))
+
+    def test_builds(self):
+        def build(name, command="true"):
+            return e2b.Template.build(e2b.Template().from_template("atoll-base").run_cmd(command), name).build_id
+
+        def builds(**filters):
+            return [(build.build_id, build.tags) for build in items(e2b.Template.list_builds("app", **filters))]
+
+        first, second = build("app"), build("app:v2")
+        self.assertRaises(e2b.BuildException, build, "app", "false")
+        names = [template.names[0] for template in items(e2b.Template.list(limit=1))]
+        self.assertEqual([name for name in names if name.startswith(("app", "base"))], ["app", "base"])
+        info = e2b.Template.get_info("app")
+        self.assertEqual((info.build_count, info.default_build.build_id, info.is_default), (3, first, False))
+        self.assertTrue(e2b.Template.get_info("base").is_default)
+        self.assertEqual(builds(limit=1)[1:], [(second, ["v2"]), (first, ["default"])])
+        self.assertEqual(builds(tags=["v2", "v3"]), [(second, ["v2"])])
+        self.assertEqual(builds(statuses=[e2b.TemplateBuildStatus.ERROR]), builds()[:1])
+        self.assertRaises(e2b.TemplateNotFoundException, e2b.Template.get_info, "missing")
 
 
 unittest.main(argv=["features", f"Features.test_{sys.argv[1]}"], warnings="ignore")

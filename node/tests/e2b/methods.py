@@ -22,6 +22,7 @@ IS_ASYNC, IS_OLDER = sys.argv[1] == "async", sys.argv[1] == "older"
 NOT_CALLED = {
     # Atoll does not support these.
     "Sandbox": "get_mcp_token get_mcp_url set_paused_retention",
+    # features.py calls these.
     "Template": "get_info list list_builds "
     # These make no request, or only pass a public image's name to from_image.
     "to_json to_dockerfile from_alpine_image from_arch_image from_bun_image from_debian_image from_fedora_image "

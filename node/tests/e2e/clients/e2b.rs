@@ -33,11 +33,16 @@ pub const SDK_TESTS: &[TestCase] = &[
 pub const FEATURE_TESTS: &[TestCase] = &[
     // Only this one needs more than the default snapshot.
     ("e2b_sdk_pandas", |world| run_methods(world, "ATOLL_E2B_PYTHON", "features.py", "pandas")),
+    ("e2b_sdk_builds", |world| run_feature(world, "builds")),
 ];
 
 /// The US node is the last one, both in the shared cluster and in those of [`own_cluster`].
 fn us_node(world: &World) -> &ReadyNode {
     world.cluster.ready.nodes.last().unwrap()
+}
+
+fn run_feature(world: &World, name: &str) {
+    run_client(world, "ATOLL_E2B_PYTHON", "features.py", name);
 }
 
 /// Runs a client that uses the code interpreter. An unoptimized node can take longer to unpack its image than an E2B
