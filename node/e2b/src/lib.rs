@@ -10,6 +10,7 @@ mod create;
 mod dockerfile;
 mod lifecycle;
 mod listing;
+mod logs;
 mod metrics;
 mod network;
 mod present;
@@ -61,6 +62,8 @@ fn routes() -> Vec<(&'static str, MethodRouter<RestState>, Method, &'static str)
         ("/v2/templates", get(template_info::list), Method::GET, "/api/snapshots"),
         ("/v2/templates/{template}", get(template_info::read), Method::GET, "/api/snapshots/{id}"),
         ("/templates/{template}/builds", get(template_info::builds), Method::GET, "/api/snapshots/{id}"),
+        ("/sandboxes/{sandboxId}/logs", get(logs::read), Method::GET, "/api/v2/sandboxes/{id}/logs"),
+        ("/v2/sandboxes/{sandboxId}/logs", get(logs::read), Method::GET, "/api/v2/sandboxes/{id}/logs"),
     ]
 }
 

@@ -1,10 +1,13 @@
 """Tests single features with E2B's Python SDK. The first argument is a test's name without `test_`."""
 
 import sys
+import time
 import unittest
 
 import e2b
 import e2b_code_interpreter
+from e2b.api.client.api.sandboxes import get_sandboxes_sandbox_id_logs, get_v_2_sandboxes_sandbox_id_logs
+from e2b.api.client_sync import get_api_client
 
 
 def items(paginator):
@@ -50,6 +53,20 @@ class Features(unittest.TestCase):
         self.assertEqual(builds(tags=["v2", "v3"]), [(second, ["v2"])])
         self.assertEqual(builds(statuses=[e2b.TemplateBuildStatus.ERROR]), builds()[:1])
         self.assertRaises(e2b.TemplateNotFoundException, e2b.Template.get_info, "missing")
+
+    def test_logs(self):
+        template = e2b.Template().from_template("atoll-base").set_start_cmd("echo out-1; echo out-2", "true")
+        e2b.Template.build(template, "app")
+        client, sandbox_id = get_api_client(e2b.ConnectionConfig()), self.create("app").sandbox_id
+        read, deadline = get_v_2_sandboxes_sandbox_id_logs.sync, time.monotonic() + 60
+        while len(entries := read(sandbox_id, client=client, search="out-").logs) < 2:
+            self.assertLess(time.monotonic(), deadline)
+            time.sleep(0.2)
+        self.assertEqual([entry.message for entry in entries], ["out-1", "out-2"])
+        start = round(entries[0].timestamp.timestamp() * 1000) + 1
+        rest = get_sandboxes_sandbox_id_logs.sync(sandbox_id, client=client, start=start, limit=1)
+        self.assertEqual([entry.line for entry in rest.logs], ["out-2"])
+        self.assertEqual(read(self.create().sandbox_id, client=client).logs, [])
 
 
 unittest.main(argv=["features", f"Features.test_{sys.argv[1]}"], warnings="ignore")

@@ -34,6 +34,7 @@ pub const FEATURE_TESTS: &[TestCase] = &[
     // Only this one needs more than the default snapshot.
     ("e2b_sdk_pandas", |world| run_methods(world, "ATOLL_E2B_PYTHON", "features.py", "pandas")),
     ("e2b_sdk_builds", |world| run_feature(world, "builds")),
+    ("e2b_sdk_logs", |world| run_feature(world, "logs")),
 ];
 
 /// The US node is the last one, both in the shared cluster and in those of [`own_cluster`].
