@@ -32,7 +32,7 @@ use crate::dockerfile::base_template;
 use crate::lifecycle::timeout_seconds;
 use crate::network::Network;
 use crate::protocol::{error_body, permanent_failure, reject_fields};
-use crate::{built_in, present, readiness, templates};
+use crate::{built_in, present, readiness, templates, volumes};
 
 const FORKS_MAX: u32 = 100;
 /// Together these outlast a leader election.
@@ -60,6 +60,7 @@ struct NewSandbox {
     #[serde(rename = "allowInternetAccess")]
     allow_internet_access_camel_case: Option<bool>,
     network: Option<Network>,
+    volume_mounts: Option<Vec<volumes::Mount>>,
 }
 
 #[derive(Deserialize)]
@@ -70,7 +71,7 @@ struct AutoResume {
 /// Returns the template's name and the operation, which has no snapshot yet.
 fn parse(body: &Value) -> Result<(String, CreateSandbox), ApiError> {
     // `mcp` needs nothing from the server, because clients start the template's gateway with a command.
-    reject_fields(["iam", "volumeMounts", "pausedRetentionSeconds"].map(|name| (name, &body[name])))?;
+    reject_fields(["iam", "pausedRetentionSeconds"].map(|name| (name, &body[name])))?;
     let Strict(new) = Strict::<NewSandbox>::deserialize(body)
         .map_err(|error| ApiError::Invalid(format!("invalid body: {error}")))?;
     if new.template.is_empty() {
@@ -108,6 +109,7 @@ fn parse(body: &Value) -> Result<(String, CreateSandbox), ApiError> {
         auto_stop_minutes: Some(0),
         timeout: Some(Timeout::new(timeout_seconds(new.timeout)?, action)),
         egress: network.to_egress()?,
+        volumes: volumes::parse_mounts(new.volume_mounts.unwrap_or_default())?,
         resume_memory: true,
         ..CreateSandbox::default()
     };
@@ -138,7 +140,10 @@ pub(crate) async fn create(
         None => create.snapshot = Some(templates::snapshot_of(&requester, &template).await?),
     }
     let view = match with_retries(deadline, || requester.perform(ops::Create(create.clone()))).await {
-        Err(ApiError::Op(OpError::NotFound(_))) => return Err(templates::not_found(&template)),
+        // With mounts, the missing object may be a volume.
+        Err(ApiError::Op(OpError::NotFound(_))) if create.volumes.is_empty() => {
+            return Err(templates::not_found(&template));
+        }
         result => result?,
     };
     check_key_reuse(&view, client_key)?;

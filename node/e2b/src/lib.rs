@@ -21,10 +21,11 @@ mod tags;
 mod template_info;
 mod templates;
 mod versions;
+mod volumes;
 
 use atoll_rest::RestState;
 use atoll_rest::adapter::{PolicyRoute, with_middleware};
-use axum::routing::{MethodRouter, delete, get, post, put};
+use axum::routing::{MethodRouter, any, delete, get, post, put};
 use axum::{Extension, Router};
 use http::Method;
 
@@ -64,11 +65,15 @@ fn routes() -> Vec<(&'static str, MethodRouter<RestState>, Method, &'static str)
         ("/templates/{template}/builds", get(template_info::builds), Method::GET, "/api/snapshots/{id}"),
         ("/sandboxes/{sandboxId}/logs", get(logs::read), Method::GET, "/api/v2/sandboxes/{id}/logs"),
         ("/v2/sandboxes/{sandboxId}/logs", get(logs::read), Method::GET, "/api/v2/sandboxes/{id}/logs"),
+        ("/volumes", post(volumes::create), Method::POST, "/api/volumes"),
+        ("/volumes", get(volumes::list), Method::GET, "/api/volumes"),
+        ("/volumes/{volumeId}", get(volumes::read), Method::GET, "/api/volumes/{id}"),
+        ("/volumes/{volumeId}", delete(volumes::delete), Method::DELETE, "/api/volumes/{id}"),
     ]
 }
 
 pub fn router(state: RestState) -> Router {
-    let mut api = Router::new();
+    let mut api = Router::new().route("/volumecontent/{*path}", any(volumes::refuse_content));
     for (path, handler, method, route) in routes() {
         api = api.route(path, handler.route_layer(Extension(PolicyRoute(method, route))));
     }

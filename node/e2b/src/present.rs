@@ -12,7 +12,7 @@ use atoll_rest::RestState;
 use atoll_rest::adapter::Requester;
 use serde_json::{Value, json};
 
-use crate::{network, templates};
+use crate::{network, templates, volumes};
 
 /// Clients enable features by this version.
 pub(crate) const ENVD_VERSION: &str = "0.6.4";
@@ -57,6 +57,7 @@ pub(crate) fn detail(view: &SandboxView) -> Value {
         "metadata": metadata,
         "allowInternetAccess": !record.spec.egress.block_all,
         "network": network::describe(record),
+        "volumeMounts": volumes::describe_mounts(&record.spec),
         "lifecycle": {
             "onTimeout": if pauses { "pause" } else { "kill" },
             "autoResume": wakes_on_request(&record.labels) == Ok(true),

@@ -68,5 +68,21 @@ class Features(unittest.TestCase):
         self.assertEqual([entry.line for entry in rest.logs], ["out-2"])
         self.assertEqual(read(self.create().sandbox_id, client=client).logs, [])
 
+    def test_volumes(self):
+        volume = e2b.Volume.create("data")
+        self.assertRaises(e2b.VolumeException, e2b.Volume.create, "data")
+        self.assertEqual([item.volume_id for item in e2b.Volume.list()], [volume.volume_id])
+        self.assertEqual(e2b.Volume.connect(volume.volume_id).name, "data")
+        self.assertRaisesRegex(e2b.VolumeException, "mount the volume", volume.read_file, "/a")
+        for mounts, error in [({"/data": "missing"}, "Volume with name missing"), ({"/etc": volume}, "system dir")]:
+            self.assertRaisesRegex(e2b.SandboxException, error, self.create, volume_mounts=mounts)
+        with self.create(volume_mounts={"/data": volume}) as writer:
+            writer.files.write("/data/a", "kept")
+            self.assertEqual(writer.get_info().volume_mounts, [{"name": "data", "path": "/data"}])
+            self.assertRaises(e2b.VolumeException, e2b.Volume.destroy, volume.volume_id)
+        with self.create(volume_mounts={"/mnt/other": "data"}) as reader:
+            self.assertEqual(reader.commands.run("cat /mnt/other/a").stdout, "kept")
+        self.assertEqual([e2b.Volume.destroy(volume.volume_id) for _ in range(2)], [True, False])
+
 
 unittest.main(argv=["features", f"Features.test_{sys.argv[1]}"], warnings="ignore")

@@ -9,7 +9,7 @@ use atoll_api::ids::RegionName;
 use atoll_api::labels::{LABELS_MAX, LabelSettings, LabelUpdate};
 use atoll_ops::SandboxReference;
 use atoll_store::s3::ContextHash;
-pub(crate) use mounts::{MountFields, mounts};
+pub use mounts::{MountFields, mounts};
 
 use crate::common::errors::ApiError;
 use crate::common::input::{NAME_CHARS_MAX, check_range};
@@ -39,7 +39,7 @@ pub(crate) fn non_empty(text: Option<String>) -> Option<String> {
     text.filter(|text| !text.is_empty())
 }
 
-pub(crate) fn sandbox_name(name: String) -> Result<String, ApiError> {
+pub fn sandbox_name(name: String) -> Result<String, ApiError> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     let ok = name.len() <= NAME_CHARS_MAX
         && name.chars().all(is_allowed)

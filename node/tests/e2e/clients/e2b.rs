@@ -35,6 +35,7 @@ pub const FEATURE_TESTS: &[TestCase] = &[
     ("e2b_sdk_pandas", |world| run_methods(world, "ATOLL_E2B_PYTHON", "features.py", "pandas")),
     ("e2b_sdk_builds", |world| run_feature(world, "builds")),
     ("e2b_sdk_logs", |world| run_feature(world, "logs")),
+    ("e2b_sdk_volumes", |world| run_feature(world, "volumes")),
 ];
 
 /// The US node is the last one, both in the shared cluster and in those of [`own_cluster`].
@@ -154,7 +155,7 @@ fn api(world: &World) {
     ] {
         post("/v2/sandboxes", json!({ "templateID": template, "network": network })).expect(400);
     }
-    assert_eq!(post("/volumes", json!({})).json()["code"], 501);
+    assert_eq!(post("/volumecontent/a/dir", json!({})).json()["code"], 501);
     assert_eq!(call(world, "", Method::GET, "/v2/sandboxes", Value::Null).json()["code"], 401);
 
     let created = post("/v2/sandboxes", json!({ "templateID": template })).expect(201).json();
@@ -220,7 +221,7 @@ fn api_host(world: &World) {
     world.send(request(Method::DELETE, &path)).expect(204);
 }
 
-/// A key with only `write:sandboxes` cannot replace a template through either API.
+/// A key with only `write:sandboxes` cannot replace a template through either API, or read other resources.
 fn check_template_permission(world: &World, tenant: &Tenant<'_>, id: &str) {
     let request = json!({ "name": "sandboxes-only", "permissions": ["write:sandboxes"] });
     let created = tenant.request(US, Method::POST, "/api-keys", Some(request)).json();
@@ -230,6 +231,9 @@ fn check_template_permission(world: &World, tenant: &Tenant<'_>, id: &str) {
     let tags = json!({ "target": "app", "name": "app", "tags": ["stable"] });
     for method in [Method::POST, Method::DELETE] {
         call(world, key, method, "/templates/tags", tags.clone()).expect(403);
+    }
+    for path in ["/volumes", "/volumes/a"] {
+        call(world, key, Method::GET, path, Value::Null).expect(403);
     }
     call(world, key, Method::GET, "/templates/aliases/base", Value::Null).expect(200);
     let snapshot = world.http.post(format!("{}/sandbox/{id}/snapshot", world.cluster.api(US)));

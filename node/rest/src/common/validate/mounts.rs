@@ -27,12 +27,12 @@ const SYSTEM_DIRS: [&str; 13] = [
 ];
 
 /// An API's names for the fields of a mount.
-pub(crate) struct MountFields {
-    pub(crate) volume: &'static str,
-    pub(crate) path: &'static str,
+pub struct MountFields {
+    pub volume: &'static str,
+    pub path: &'static str,
 }
 
-pub(crate) fn mounts(fields: MountFields, requested: Vec<SandboxVolume>) -> Result<Vec<MountSpec>, ApiError> {
+pub fn mounts(fields: MountFields, requested: Vec<SandboxVolume>) -> Result<Vec<MountSpec>, ApiError> {
     let MountFields { volume: volume_field, path: path_field } = fields;
     if requested.len() > VOLUMES_MAX {
         return Err(invalid(format!("at most {VOLUMES_MAX} are allowed")));
