@@ -24,6 +24,7 @@ use crate::message::fields::{Fields, Name};
 use crate::message::target;
 use crate::message::validation::has_unsupported_coding;
 use crate::pingora_path::connection_state::ConnectionState;
+use crate::pingora_path::e2b_stream::E2bStream;
 use crate::pingora_path::h2_budget::{H2Budget, Reservation};
 use crate::pingora_path::upstream::Exchange;
 use crate::policy::client_info::Peer;
@@ -31,11 +32,13 @@ use crate::policy::cookie::Transport;
 use crate::policy::destination::Destination;
 use crate::policy::headers::Audience;
 use crate::policy::resolve::Resolution;
+use crate::policy::revocation::Revocation;
 use crate::refusal::Refusal;
 use crate::telemetry::request_info::{Outcome, RequestInfo};
 
 pub mod connection_state;
 mod convert;
+mod e2b_stream;
 mod grpc;
 pub mod h2_budget;
 pub mod h2_unsent;
@@ -61,6 +64,7 @@ pub struct RequestContext {
     pub request: Request,
     pub info: RequestInfo,
     pub route: UpstreamRoute,
+    e2b_stream: Option<E2bStream>,
     /// Only for HTTP/2.
     reservation: Option<Reservation>,
 }
@@ -153,6 +157,10 @@ impl EdgeProxy {
                 let alpn = if is_grpc { "h2" } else { "http/1.1" };
                 let mut stream =
                     self.gateway.connect_sandbox(&destination, alpn.as_bytes(), &ctx.info).await?;
+                ctx.e2b_stream = E2bStream::of(&destination);
+                if let Some(e2b) = &ctx.e2b_stream {
+                    stream = Revocation::Frozen(e2b.sandbox_id).guard(stream, self.gateway.directory.clone());
+                }
                 if let Some(revocation) = destination.revocation {
                     stream = revocation.guard(stream, self.gateway.directory.clone());
                 }
@@ -186,6 +194,7 @@ impl ProxyHttp for EdgeProxy {
             request: Request::default(),
             info: RequestInfo::new(),
             route: UpstreamRoute::Local,
+            e2b_stream: None,
             reservation: None,
         }
     }
@@ -320,6 +329,9 @@ impl ProxyHttp for EdgeProxy {
             }
             session.as_downstream_mut().set_read_timeout(None);
         }
+        if let Some(stream) = &mut ctx.e2b_stream {
+            stream.begin(response);
+        }
         // A proxy responds with its own version, not the upstream's (RFC 9110 section 6.2).
         response.set_version(http::Version::HTTP_11);
         let mut is_supported = true;
@@ -346,6 +358,9 @@ impl ProxyHttp for EdgeProxy {
         _is_last: bool,
         ctx: &mut RequestContext,
     ) -> pingora::Result<Option<Duration>> {
+        if let (Some(stream), Some(chunk)) = (&mut ctx.e2b_stream, chunk.as_mut()) {
+            stream.filter(chunk);
+        }
         if let (Some(reservation), Some(chunk)) = (&mut ctx.reservation, chunk) {
             reservation.record_response_chunk(chunk.len());
         }
@@ -365,6 +380,9 @@ impl ProxyHttp for EdgeProxy {
             .response_written()
             .is_some_and(|written| !written.status.is_informational() || written.status == 101)
         {
+            if let (ErrorSource::Upstream, Some(stream)) = (error.esource(), ctx.e2b_stream.take()) {
+                stream.abort(session, self.gateway.directory.as_ref()).await;
+            }
             return no_response;
         }
         let Some(refusal) = refusal else {

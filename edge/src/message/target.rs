@@ -143,6 +143,13 @@ pub fn split_preview(target: &[u8]) -> Option<PreviewPath<'_>> {
     Some(PreviewPath { subject, port, rest })
 }
 
+/// Returns whether an E2B client would read the response to this target as a stream.
+pub fn is_e2b_stream(target: &[u8]) -> bool {
+    ["/process.Process/Start", "/process.Process/Connect", "/filesystem.Filesystem/WatchDir", "/execute"]
+        .iter()
+        .any(|path| target.ends_with(path.as_bytes()))
+}
+
 fn end_of_segment(tail: &[u8]) -> usize {
     tail.iter().position(|b| matches!(b, b'/' | b'?')).unwrap_or(tail.len())
 }

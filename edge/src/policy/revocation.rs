@@ -9,6 +9,7 @@ use std::time::Duration;
 use atoll_api::access::{Credential, Issuer, SandboxFacts};
 use atoll_api::ids::SandboxId;
 use atoll_api::permissions::Permission;
+use atoll_api::sandbox::Phase;
 use atoll_api::tokens::TokenHash;
 use atoll_mesh::dial::{ByteStream, Directory};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -24,6 +25,8 @@ pub enum Revocation {
     Issuer(Issuer),
     /// The sandbox's signed previews are revoked after this time.
     Previews { sandbox_id: SandboxId, after_ms: u64 },
+    /// The sandbox is paused or its node is lost. Either can leave a connection open but silent.
+    Frozen(SandboxId),
 }
 
 impl Revocation {
@@ -57,6 +60,11 @@ impl Revocation {
                         .sandbox(sandbox_id)
                         .await
                         .is_ok_and(|facts| facts.previews_revoked_at_ms > after_ms),
+                    // A replica may not know yet that the sandbox has resumed.
+                    Revocation::Frozen(sandbox_id) => {
+                        directory.sandbox(sandbox_id).await.is_ok_and(is_frozen)
+                            && directory.sandbox_consistent(sandbox_id).await.is_ok_and(is_frozen)
+                    }
                 };
                 if is_revoked {
                     return;
@@ -69,6 +77,10 @@ impl Revocation {
     pub fn guard(self, stream: ByteStream, directory: Arc<dyn Directory>) -> ByteStream {
         Box::new(Guarded { stream, pending: Some(self.wait(directory)) })
     }
+}
+
+fn is_frozen(facts: SandboxFacts) -> bool {
+    matches!(facts.phase, Phase::Paused | Phase::Lost)
 }
 
 struct Guarded {

@@ -1,8 +1,11 @@
 """Tests single features with E2B's Python SDK. The first argument is a test's name without `test_`."""
 
+import os
+import signal
 import sys
 import time
 import unittest
+from unittest.mock import patch
 
 import e2b
 import e2b_code_interpreter
@@ -83,6 +86,31 @@ class Features(unittest.TestCase):
         with self.create(volume_mounts={"/mnt/other": "data"}) as reader:
             self.assertEqual(reader.commands.run("cat /mnt/other/a").stdout, "kept")
         self.assertEqual([e2b.Volume.destroy(volume.volume_id) for _ in range(2)], [True, False])
+
+    def test_streams(self):
+        for end in (e2b.Sandbox.kill, e2b.Sandbox.pause, lambda sandbox_id: e2b.Sandbox.set_timeout(sandbox_id, 1)):
+            with self.subTest(end):
+                sandbox = self.create()
+                command = sandbox.commands.run("sleep 600", background=True)
+                handles = [command, sandbox.pty.create(e2b.PtySize(rows=24, cols=80))]
+                # Without this variable, the client uses HTTP/2 and the sandbox's own host.
+                with open("hosts", "a") as hosts:
+                    print("127.0.0.1", sandbox.get_host(49983).split(":")[0], file=hosts)
+                with patch.dict(os.environ):
+                    del os.environ["E2B_SANDBOX_URL"]
+                    handles.append(e2b.Sandbox.connect(sandbox.sandbox_id).commands.connect(command.pid))
+                end(sandbox.sandbox_id)
+                for handle in handles:
+                    self.assertRaisesRegex(e2b.SandboxNotRunningException, "was not found", handle.wait)
+
+        sandbox = self.create(factory=e2b_code_interpreter.Sandbox)
+        with self.assertRaisesRegex(e2b.TimeoutException, "was killed"):
+            sandbox.run_code("import time; print(1, flush=True); time.sleep(600)", on_stdout=lambda _: sandbox.kill())
+
+    def test_outage(self):
+        command = e2b.Sandbox.create("atoll-base").commands.run("sleep 600", background=True, timeout=120)
+        os.kill(int(os.environ["OWNER_PID"]), signal.SIGKILL)
+        self.assertRaisesRegex(e2b.SandboxUnreachableException, "before the stream completed", command.wait)
 
 
 unittest.main(argv=["features", f"Features.test_{sys.argv[1]}"], warnings="ignore")

@@ -323,7 +323,8 @@ class Methods(unittest.IsolatedAsyncioTestCase):
             sandbox = await self.create()
             command = await sandbox.commands.run("sleep 60", background=True)
             await sandbox.kill()
-            with self.assertRaisesRegex(e2b.SandboxException, "sandbox was killed"):
+            # Older SDKs repeat the message of the server.
+            with self.assertRaisesRegex(e2b.SandboxException, "sandbox was (killed|not found)"):
                 await command.wait()
 
     async def test_missing_mcp_gateway(self):

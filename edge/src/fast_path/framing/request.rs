@@ -9,7 +9,7 @@ use httparse::Status;
 use crate::fast_path::framing::ReadLimit;
 use crate::message::Request;
 use crate::message::fields::{self, Fields, Name};
-use crate::message::target::split_toolbox;
+use crate::message::target::{is_e2b_stream, split_toolbox};
 
 /// Requests with more headers are rare and go to Pingora.
 const HEADERS_MAX: usize = 64;
@@ -75,6 +75,8 @@ fn fast_path_request(
         target.starts_with(b"/api/") && split_toolbox(target).is_none() && !fields.has(Name::Upgrade);
     let is_eligible = (is_subdomain(fields.get(Name::Host)?, preview_domain.as_bytes()) || is_for_api)
         && fields.all(Name::Host).count() == 1
+        // Only the Pingora path can end these streams with an error.
+        && !(fields.has(Name::E2bAccessToken) && is_e2b_stream(target))
         && has_only_supported_options(&method, &fields);
     is_eligible.then(|| Request {
         method,

@@ -36,6 +36,7 @@ pub const FEATURE_TESTS: &[TestCase] = &[
     ("e2b_sdk_builds", |world| run_feature(world, "builds")),
     ("e2b_sdk_logs", |world| run_feature(world, "logs")),
     ("e2b_sdk_volumes", |world| run_feature(world, "volumes")),
+    ("e2b_sdk_streams", |world| run_feature(world, "streams")),
 ];
 
 /// The US node is the last one, both in the shared cluster and in those of [`own_cluster`].
@@ -56,6 +57,16 @@ fn run_methods(world: &World, interpreter: &str, script: &str, variant: &str) {
 
 /// Runs a client with a private `/etc/hosts`, to which it adds its sandboxes in place of wildcard DNS.
 fn run_client(world: &World, interpreter: &str, script: &str, variant: &str) {
+    run_client_with(world, interpreter, script, variant, &[]);
+}
+
+fn run_client_with(
+    world: &World,
+    interpreter: &str,
+    script: &str,
+    variant: &str,
+    variables: &[(&str, String)],
+) {
     let tenant = Tenant::new(world, variant);
     let (node, ready) = (us_node(world), &world.cluster.ready);
     let (_, https_port) = node.https.rsplit_once(':').unwrap();
@@ -70,6 +81,7 @@ fn run_client(world: &World, interpreter: &str, script: &str, variant: &str) {
         .args([&format!("{}/tests/e2b/{script}", env!("CARGO_MANIFEST_DIR")), variant])
         .current_dir(&directory)
         .env_clear()
+        .envs(variables.iter().cloned())
         .env("PATH", std::env::var_os("PATH").unwrap())
         .envs(script.ends_with(".mjs").then(|| ("NODE_PATH", fixture(modules))))
         .env("E2B_API_KEY", tenant.key.replace("dtn_", "e2b_"))

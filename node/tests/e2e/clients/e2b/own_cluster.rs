@@ -9,7 +9,7 @@ use libtest_mimic::Trial;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::{call, run_client};
+use super::{call, run_client, run_client_with};
 use crate::auth::organizations::Tenant;
 use crate::catch_panic;
 use crate::harness::internet::{self, Internet};
@@ -26,6 +26,7 @@ pub fn tests() -> Vec<Trial> {
     tests.push(Suite::E2b.test("snapshot_add_provides_a_template", || catch_panic(snapshot_add)));
     tests.push(Suite::E2b.test("e2b_templates", || catch_panic(templates)));
     tests.push(Suite::E2b.test("derived_template_outlives_its_region", || catch_panic(mirrored_template)));
+    tests.push(Suite::E2b.test("e2b_sdk_node_loss_on_gvisor", || catch_panic(outage)));
     tests
 }
 
@@ -84,6 +85,18 @@ fn snapshot_add() {
 fn network_rules(internet: &Internet) {
     internet.use_as_nameserver();
     run_client(&start(), "ATOLL_E2B_PYTHON", "network.py", "network");
+}
+
+fn start_on_gvisor(variables: &[(&str, String)]) -> World {
+    let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
+    let cluster = DevCluster::start_with(atoll, Runtime::Gvisor, 2, "eu,us", variables);
+    World::new(cluster.unwrap_or_else(|error| panic!("{error:#}")))
+}
+
+fn outage() {
+    let world = start_on_gvisor(&[]);
+    let owner = [("OWNER_PID", world.cluster.node(OWNER).pid.to_string())];
+    run_client_with(&world, "ATOLL_E2B_PYTHON", "features.py", "outage", &owner);
 }
 
 /// A stopped process, which continues on drop.
