@@ -49,6 +49,8 @@ pub enum Feature {
     Traces,
     /// Secrets.
     Secrets,
+    /// Secrets have metadata, and count the changes of their value.
+    SecretMetadata,
     /// More than one organization.
     Organizations,
     /// Tokens scoped to one sandbox, and idempotent creates.
@@ -236,8 +238,8 @@ impl Feature {
             Self::KeyRotation | Self::ApiKeys | Self::ReplicaBucket | Self::Volumes | Self::Traces => 8,
             Self::Secrets => 9,
             Self::RegionProbes => 22,
-            Self::CrossRegionForks => 22,
             Self::CrossRegionForks | Self::RegionalReservations => 22,
+            Self::SecretMetadata => 22,
             Self::ConcurrentSshTokens | Self::PlacementLookups => 21,
             Self::Organizations | Self::SandboxTokens | Self::OutboundProxies => 10,
             Self::PreVotes => 22,

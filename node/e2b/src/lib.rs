@@ -16,6 +16,7 @@ mod network;
 mod present;
 mod protocol;
 mod readiness;
+mod secrets;
 mod snapshots;
 mod tags;
 mod template_info;
@@ -69,6 +70,11 @@ fn routes() -> Vec<(&'static str, MethodRouter<RestState>, Method, &'static str)
         ("/volumes", get(volumes::list), Method::GET, "/api/volumes"),
         ("/volumes/{volumeId}", get(volumes::read), Method::GET, "/api/volumes/{id}"),
         ("/volumes/{volumeId}", delete(volumes::delete), Method::DELETE, "/api/volumes/{id}"),
+        ("/secrets", post(secrets::create), Method::POST, "/api/secret"),
+        ("/secrets", get(secrets::list), Method::GET, "/api/secret"),
+        ("/secrets/{secretId}", get(secrets::read), Method::GET, "/api/secret/{id}"),
+        ("/secrets/{secretId}", post(secrets::update), Method::PATCH, "/api/secret/{id}"),
+        ("/secrets/{secretId}", delete(secrets::delete), Method::DELETE, "/api/secret/{id}"),
     ]
 }
 

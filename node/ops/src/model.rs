@@ -192,6 +192,8 @@ pub struct SecretSpec {
     pub description: Option<String>,
     pub hosts: Option<Vec<String>>,
     pub everywhere: Option<bool>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub metadata: Option<BTreeMap<String, String>>,
 }
 
 /// Redacted in debug output.

@@ -14,6 +14,7 @@ pub use crate::common::strict::Strict;
 pub use crate::common::template_versions::{VERSION_SEPARATOR, authorize_snapshot_name, versioned_template};
 pub use crate::common::validate;
 pub use crate::v1::images::snapshots::snapshot_name;
+pub use crate::v1::secrets::{parse_spec as secret_spec, secret_name};
 
 /// A request extension that names the route under `/api` whose permission, rate limit and audit action apply.
 #[derive(Debug, Clone)]

@@ -112,5 +112,18 @@ class Features(unittest.TestCase):
         os.kill(int(os.environ["OWNER_PID"]), signal.SIGKILL)
         self.assertRaisesRegex(e2b.SandboxUnreachableException, "before the stream completed", command.wait)
 
+    def test_secrets(self):
+        created = e2b.Secret.create("API-Key", "first", {"team": "a"})
+        self.assertEqual((created.version, e2b.Secret.fill(created)), (1, e2b.Secret.fill("api-key")))
+        self.assertRaises(e2b.SecretException, e2b.Secret.create, "api-key", "again")
+        for options in [{"randomized_placeholder": True}, {"metadata": {"a": "b" * 9000}}]:
+            self.assertRaises(e2b.SecretException, e2b.Secret.create, "other", "value", **options)
+        updated = e2b.Secret.update("API-Key", "second")
+        self.assertEqual((updated.version, updated.metadata), (2, {"team": "a"}))
+        self.assertEqual(e2b.Secret.get_info(created.secret_id), updated)
+        other = e2b.Secret.create("other", "value")
+        self.assertEqual(items(e2b.Secret.list(limit=1)), [updated, other])
+        self.assertEqual([e2b.Secret.destroy("other"), e2b.Secret.exists("other")], [True, False])
+
 
 unittest.main(argv=["features", f"Features.test_{sys.argv[1]}"], warnings="ignore")

@@ -1,5 +1,6 @@
 //! Secrets that sandboxes can use without seeing their values. Decrypting them requires the cluster secret.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use atoll_api::ids::OrganizationId;
@@ -29,6 +30,12 @@ pub struct SecretRecord {
     pub sealed_value: Vec<u8>,
     pub created_at_ms: u64,
     pub updated_at_ms: u64,
+    /// Requires [`crate::Feature::SecretMetadata`], as does `version`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub metadata: BTreeMap<String, String>,
+    /// Counts the values that the secret has had. `None` for the first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<u64>,
 }
 
 impl fmt::Debug for SecretRecord {

@@ -58,7 +58,7 @@ impl CatalogueHandler {
         name: String,
         params: SecretSpec,
     ) -> Result<(Uuid, SecretRecord), OpError> {
-        let SecretSpec { value, description, hosts, everywhere } = params;
+        let SecretSpec { value, description, hosts, everywhere, metadata } = params;
         let value = value.ok_or_else(|| OpError::BadRequest("value is required".into()))?;
         let (secret_id, now_ms) = (Uuid::new_v4(), now_ms());
         let secret = SecretRecord {
@@ -72,6 +72,8 @@ impl CatalogueHandler {
             sealed_value: Vec::new(),
             created_at_ms: now_ms,
             updated_at_ms: now_ms,
+            metadata: metadata.unwrap_or_default(),
+            version: None,
         };
         let created = self.put_secret(secret_id, None, secret, Some(value)).await?;
         created.ok_or_else(|| OpError::Internal("a new secret's id is taken".into()))
@@ -85,7 +87,7 @@ impl CatalogueHandler {
     ) -> Result<(Uuid, SecretRecord), OpError> {
         for _ in 0..MAX_ATTEMPTS {
             let (_, before) = self.secret(caller, secret_id).await?;
-            let SecretSpec { value, description, hosts, everywhere } = params.clone();
+            let SecretSpec { value, description, hosts, everywhere, metadata } = params.clone();
             let is_widened = hosts.as_ref().is_some_and(|hosts| adds_hosts(&before.hosts, hosts))
                 || everywhere == Some(true) && !before.everywhere;
             if is_widened && value.is_none() && caller.permissions.is_some() {
@@ -93,6 +95,10 @@ impl CatalogueHandler {
                     "to add hosts or to set everywhere, send the value again or ask an owner".into(),
                 ));
             }
+            let version = match value.is_some() && self.cluster.supports(Feature::SecretMetadata) {
+                true => Some(before.version.unwrap_or(1) + 1),
+                false => before.version,
+            };
             let value =
                 value.or_else(|| unseal_value(&self.secrets.current(), secret_id, &before).map(Password));
             let key = Some(before.sealed_key.clone());
@@ -101,6 +107,8 @@ impl CatalogueHandler {
                 hosts: hosts.unwrap_or_else(|| before.hosts.clone()),
                 everywhere: everywhere.unwrap_or(before.everywhere),
                 updated_at_ms: now_ms(),
+                metadata: metadata.unwrap_or_else(|| before.metadata.clone()),
+                version,
                 ..before
             };
             if let Some(updated) = self.put_secret(secret_id, key, secret, value).await? {
@@ -120,6 +128,9 @@ impl CatalogueHandler {
         value: Option<Password>,
     ) -> Result<Option<(Uuid, SecretRecord)>, OpError> {
         self.cluster.require(Feature::Secrets, "does not support secrets")?;
+        if !secret.metadata.is_empty() {
+            self.cluster.require(Feature::SecretMetadata, "does not support metadata on secrets")?;
+        }
         let has_control_chars =
             value.as_ref().is_some_and(|Password(value)| value.chars().any(char::is_control));
         if has_control_chars && !secret.everywhere {

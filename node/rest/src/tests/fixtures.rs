@@ -144,6 +144,8 @@ pub fn secret(n: u64) -> (uuid::Uuid, SecretRecord) {
         everywhere: false,
         sealed_key: b"sealed".to_vec(),
         sealed_value: b"sealed".to_vec(),
+        metadata: Default::default(),
+        version: None,
         created_at_ms: NOW_MS + n,
         updated_at_ms: NOW_MS + n,
     };

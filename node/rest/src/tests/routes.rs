@@ -59,6 +59,7 @@ fn route_cases() -> Vec<RouteCase> {
         description: None,
         hosts: host.map(|host| vec![host.into()]),
         everywhere: None,
+        metadata: None,
     };
     vec![
         ("POST", "/api/sandbox".to_owned(), json!({"labels": {"a": "b"}, "volumes": []}), 200,

@@ -166,7 +166,7 @@ fn secret_id(path: &PathParams) -> Result<uuid::Uuid, ApiError> {
     text.parse().map_err(|_| ApiError::NotFound(format!("Secret {text} not found")))
 }
 
-pub(crate) fn secret_name(name: String) -> Result<String, ApiError> {
+pub fn secret_name(name: String) -> Result<String, ApiError> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
     let ok = (1..=NAME_CHARS_MAX).contains(&name.len())
         && name.chars().all(is_allowed)
@@ -178,7 +178,7 @@ pub(crate) fn secret_name(name: String) -> Result<String, ApiError> {
     })
 }
 
-pub(crate) fn parse_spec(body: UpdateSecret) -> Result<SecretSpec, ApiError> {
+pub fn parse_spec(body: UpdateSecret) -> Result<SecretSpec, ApiError> {
     let UpdateSecret { value, description, hosts, everywhere } = body;
     if value.as_ref().is_some_and(|value| value.is_empty() || value.len() > VALUE_BYTES_MAX) {
         return Err(ApiError::Invalid(format!("value must be 1 to {VALUE_BYTES_MAX} bytes")));
@@ -196,7 +196,7 @@ pub(crate) fn parse_spec(body: UpdateSecret) -> Result<SecretSpec, ApiError> {
     if hosts.as_ref().is_some_and(|hosts| hosts.len() > HOSTS_MAX) {
         return Err(ApiError::Invalid(format!("hosts: at most {HOSTS_MAX} are allowed")));
     }
-    Ok(SecretSpec { value: value.map(Password), description, hosts, everywhere })
+    Ok(SecretSpec { value: value.map(Password), description, hosts, everywhere, metadata: None })
 }
 
 fn write_cursor((key, id): &(String, uuid::Uuid)) -> String {

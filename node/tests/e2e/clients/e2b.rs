@@ -37,6 +37,7 @@ pub const FEATURE_TESTS: &[TestCase] = &[
     ("e2b_sdk_logs", |world| run_feature(world, "logs")),
     ("e2b_sdk_volumes", |world| run_feature(world, "volumes")),
     ("e2b_sdk_streams", |world| run_feature(world, "streams")),
+    ("e2b_sdk_secrets", |world| run_feature(world, "secrets")),
 ];
 
 /// The US node is the last one, both in the shared cluster and in those of [`own_cluster`].
@@ -244,7 +245,7 @@ fn check_template_permission(world: &World, tenant: &Tenant<'_>, id: &str) {
     for method in [Method::POST, Method::DELETE] {
         call(world, key, method, "/templates/tags", tags.clone()).expect(403);
     }
-    for path in ["/volumes", "/volumes/a"] {
+    for path in ["/volumes", "/volumes/a", "/secrets", "/secrets/a"] {
         call(world, key, Method::GET, path, Value::Null).expect(403);
     }
     call(world, key, Method::GET, "/templates/aliases/base", Value::Null).expect(200);

@@ -346,6 +346,8 @@ pub fn secret(org: u128, name: &str) -> SecretRecord {
         everywhere: false,
         sealed_key: vec![7, 7, 7],
         sealed_value: vec![7, 7],
+        metadata: Default::default(),
+        version: None,
         created_at_ms: NOW_MS,
         updated_at_ms: NOW_MS,
     }

@@ -62,7 +62,7 @@ pub(crate) struct AuditGuard {
 /// The identifying fields of a response to a create request. API keys have only a name.
 #[derive(Deserialize)]
 struct Created {
-    #[serde(alias = "sandboxID", alias = "volumeID")]
+    #[serde(alias = "sandboxID", alias = "volumeID", alias = "secretID")]
     id: Option<String>,
     name: Option<String>,
 }
