@@ -54,7 +54,7 @@ pub struct SandboxSpec {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub buckets: Vec<BucketMount>,
     /// Secret IDs, keyed by the environment variable that holds the placeholder. Set only if all nodes
-    /// support secrets.
+    /// support secrets. A key can also be a [`crate::secrets::HeaderRule`].
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<String, Uuid>,
     /// Set only if all nodes support services.

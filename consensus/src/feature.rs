@@ -51,6 +51,8 @@ pub enum Feature {
     Secrets,
     /// Secrets have metadata, and count the changes of their value.
     SecretMetadata,
+    /// A sandbox's secrets can include [`atoll_api::secrets::HeaderRule`]s.
+    HeaderRules,
     /// More than one organization.
     Organizations,
     /// Tokens scoped to one sandbox, and idempotent creates.
@@ -239,7 +241,7 @@ impl Feature {
             Self::Secrets => 9,
             Self::RegionProbes => 22,
             Self::CrossRegionForks | Self::RegionalReservations => 22,
-            Self::SecretMetadata => 22,
+            Self::SecretMetadata | Self::HeaderRules => 22,
             Self::ConcurrentSshTokens | Self::PlacementLookups => 21,
             Self::Organizations | Self::SandboxTokens | Self::OutboundProxies => 10,
             Self::PreVotes => 22,

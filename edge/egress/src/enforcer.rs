@@ -97,7 +97,12 @@ impl Enforcer {
     pub(crate) fn secrets(&self) -> Vec<Secret> {
         let Some(host) = &self.server_name else { return Vec::new() };
         let mut secrets = self.guest.secrets();
-        secrets.retain(|secret| secret.allows_host(host, self.destination.address.port()));
+        let port = self.destination.address.port();
+        let precedence = |secret: &Secret| secret.rule.as_ref()?.precedence(host, port);
+        let highest = secrets.iter().filter_map(precedence).max();
+        secrets
+            .retain(|secret| secret.rule.is_none() || (highest.is_some() && precedence(secret) == highest));
+        secrets.retain(|secret| secret.allows_host(host, port));
         secrets
     }
 
@@ -176,14 +181,17 @@ impl Enforcer {
 
     fn describe<B>(&self, original: &Request<B>) -> Admitted {
         let mut request = HttpRequest::new(original.method().as_str(), original.uri().path());
-        if original.headers().keys().any(|name| is_override_header(name.as_str())) {
+        let candidates = self.secrets();
+        // Rules set their headers only after this decision.
+        let added = candidates.iter().filter_map(|secret| Some(secret.rule.as_ref()?.header.as_str()));
+        if original.headers().keys().map(|name| name.as_str()).chain(added).any(is_override_header) {
             request = request.into_ambiguous();
         }
         // A request for a host other than the verified one gets no secrets, which prevents domain fronting.
         let host = host_of(original).filter(|host| self.server_name.as_ref().is_none_or(|name| name == host));
         let port = self.destination.address.port();
         let (secrets, out_of_scope) = match &host {
-            Some(host) => self.secrets().into_iter().partition(|it| it.allows_request(host, port, &request)),
+            Some(host) => candidates.into_iter().partition(|it| it.allows_request(host, port, &request)),
             None => Default::default(),
         };
         Admitted { host, request, secrets, out_of_scope }

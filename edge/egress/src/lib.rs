@@ -28,7 +28,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use atoll_api::egress::{EgressEvent, HttpRequest, Ruleset};
-use atoll_api::secrets::SecretHost;
+use atoll_api::secrets::{HeaderRule, SecretHost};
 use atoll_certs::sandbox_authority::SandboxAuthority;
 use tokio::sync::watch;
 
@@ -55,9 +55,22 @@ pub struct Secret {
     pub hosts: Vec<SecretHost>,
     /// Whether to also substitute the secret in the URI and body, rather than only in headers.
     pub everywhere: bool,
+    /// If set, the value goes only into this header, and the placeholder is not replaced.
+    pub rule: Option<HeaderRule>,
 }
 
 impl Secret {
+    /// Wraps a rule that refers to no secret.
+    pub fn literal(rule: HeaderRule) -> Secret {
+        Secret {
+            placeholder: String::new(),
+            value: String::new(),
+            hosts: Vec::new(),
+            everywhere: false,
+            rule: Some(rule),
+        }
+    }
+
     pub fn allows_host(&self, host: &str, port: u16) -> bool {
         match self.hosts.is_empty() {
             true => port == atoll_api::secrets::HTTPS_PORT,

@@ -89,6 +89,22 @@ pub(crate) fn substitute_headers(
     Ok(substituted.then_some(encoded_values))
 }
 
+/// Sets the headers of the secrets' rules. Returns whether one of them holds a secret's value.
+pub(crate) fn set_rule_headers(headers: &mut HeaderMap, secrets: &[Secret]) -> Result<bool, InvalidHeader> {
+    let mut has_secret = false;
+    for secret in secrets {
+        let Some(rule) = &secret.rule else { continue };
+        let Ok(header) = HeaderName::from_bytes(rule.header.as_bytes()) else { continue };
+        let Ok(mut value) = HeaderValue::from_bytes(rule.value_with(&secret.value).as_bytes()) else {
+            return Err(InvalidHeader { header });
+        };
+        value.set_sensitive(true);
+        headers.insert(header, value);
+        has_secret |= rule.secret_name().is_some();
+    }
+    Ok(has_secret)
+}
+
 /// Returns whether the secret would be substituted in the request's headers or URI.
 pub(crate) fn has_placeholder<B>(request: &Request<B>, secret: &Secret) -> bool {
     let is_in = |text: &[u8]| memchr::memmem::find(text, secret.placeholder.as_bytes()).is_some();
@@ -195,6 +211,7 @@ mod tests {
             value: value.into(),
             hosts: Vec::new(),
             everywhere: true,
+            rule: None,
         }
     }
 

@@ -26,7 +26,9 @@ use crate::body::{AnyBody, Rewritten};
 use crate::enforcer::{Admitted, Denied, Enforcer};
 use crate::local_reply::{bad_gateway, local_reply};
 use crate::mask::Masks;
-use crate::placeholders::{Escaping, InvalidHeader, Substituter, substitute_headers, substitute_uri};
+use crate::placeholders::{
+    Escaping, InvalidHeader, Substituter, set_rule_headers, substitute_headers, substitute_uri,
+};
 
 /// Larger bodies that may contain a placeholder are streamed without a `Content-Length`.
 const BUFFERED_BODY_BYTES_MAX: u64 = 1 << 20;
@@ -277,12 +279,14 @@ async fn inject_secrets(
     let (mut head, body) = request.into_parts();
     // The body is forwarded immediately, without waiting for `100 Continue`.
     head.headers.remove(EXPECT);
+    let substituted: Vec<Secret> = secrets.iter().filter(|secret| secret.rule.is_none()).cloned().collect();
     let (encoded_values, mut injected) =
-        match substitute_headers(&mut head.headers, secrets).map_err(InjectError::Header)? {
+        match substitute_headers(&mut head.headers, &substituted).map_err(InjectError::Header)? {
             Some(encoded_values) => (encoded_values, true),
             None => (Vec::new(), false),
         };
-    let everywhere: Vec<Secret> = secrets.iter().filter(|secret| secret.everywhere).cloned().collect();
+    injected |= set_rule_headers(&mut head.headers, secrets).map_err(InjectError::Header)?;
+    let everywhere: Vec<Secret> = substituted.into_iter().filter(|secret| secret.everywhere).collect();
     injected |= substitute_uri(&mut head.uri, &everywhere);
     let escaping = Escaping::for_body(&head.headers);
     let body = match everywhere.is_empty() || hyper::body::Body::is_end_stream(&body) {

@@ -2,6 +2,7 @@
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{RegionName, RequestId};
+use atoll_api::secrets::HeaderRule;
 use atoll_api::tokens::SshToken;
 use atoll_consensus::Feature;
 use atoll_ops::regional::{
@@ -11,10 +12,20 @@ use atoll_ops::regional::{
 use atoll_ops::{OpError, OpResponse, SandboxReference, SshValidity, TypedOp};
 
 use crate::organizations::default_region;
+use crate::organizations::secrets::ensure_authority_seed;
 use crate::plane::{ControlPlane, not_found};
 use crate::requirements::confirm_rejection;
 use crate::sandboxes::create::validate_isolation;
 use crate::sandboxes::egress::prepare_policy;
+
+fn sets_header_rules(op: &RegionOp) -> bool {
+    let secrets = match op {
+        RegionOp::Sandbox(SandboxOp::Create(ops::Create(create))) => &create.secrets,
+        RegionOp::Settings(SettingsOp::SetSecrets(set)) => &set.secrets,
+        _ => return false,
+    };
+    secrets.keys().any(|key| HeaderRule::is_key(key))
+}
 
 impl ControlPlane {
     pub(crate) async fn route(
@@ -25,6 +36,10 @@ impl ControlPlane {
     ) -> Result<OpResponse, OpError> {
         if sets_timeout(&op) {
             self.cluster.require(Feature::Timeouts, "does not support sandbox timeouts")?;
+        }
+        if sets_header_rules(&op) {
+            self.cluster.require(Feature::HeaderRules, "does not support header rules")?;
+            Box::pin(ensure_authority_seed(&self.cluster, &self.secrets)).await?;
         }
         match op {
             RegionOp::Sandbox(op) => self.route_sandbox(caller, request_id, op).await,

@@ -32,7 +32,7 @@ use crate::dockerfile::base_template;
 use crate::lifecycle::timeout_seconds;
 use crate::network::Network;
 use crate::protocol::{error_body, permanent_failure, reject_fields};
-use crate::{built_in, present, readiness, templates, volumes};
+use crate::{built_in, header_rules, present, readiness, templates, volumes};
 
 const FORKS_MAX: u32 = 100;
 /// Together these outlast a leader election.
@@ -110,6 +110,7 @@ fn parse(body: &Value) -> Result<(String, CreateSandbox), ApiError> {
         timeout: Some(Timeout::new(timeout_seconds(new.timeout)?, action)),
         egress: network.to_egress()?,
         volumes: volumes::parse_mounts(new.volume_mounts.unwrap_or_default())?,
+        secrets: header_rules::parse(network.rules.as_ref())?,
         resume_memory: true,
         ..CreateSandbox::default()
     };

@@ -8,6 +8,7 @@ mod builds;
 mod built_in;
 mod create;
 mod dockerfile;
+mod header_rules;
 mod lifecycle;
 mod listing;
 mod logs;

@@ -13,6 +13,7 @@ use http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use crate::header_rules::{self, Rules};
 use crate::lifecycle::find;
 use crate::protocol::reject_fields;
 
@@ -27,6 +28,7 @@ pub(crate) struct Network {
     /// The spelling that responses use.
     #[serde(rename = "allowInternetAccess")]
     allow_internet_access_camel_case: Option<bool>,
+    pub(crate) rules: Option<Rules>,
     allow_out: Option<Vec<String>>,
     deny_out: Option<Vec<String>>,
     https_ports: Option<Vec<i64>>,
@@ -115,7 +117,9 @@ pub(crate) async fn replace(
         return Err(ApiError::Unsupported("changing maskRequestHost".to_owned()));
     }
     let Egress { block_all, policy, .. } = network.to_egress()?;
+    let rules = header_rules::parse(network.rules.as_ref())?;
     let view = find(&requester, &path).await?;
+    header_rules::replace(&requester, &view, rules).await?;
     let sandbox = || view.sandbox_id.into();
     let set_block_all = ops::SetEgress {
         sandbox: sandbox(),

@@ -97,6 +97,7 @@ pub async fn measure(effort: Effort, report: &mut Report) -> Result<()> {
         value: VALUE.into(),
         hosts: vec![format!("{HOST}:{}", host.port()).parse()?],
         everywhere: false,
+        rule: None,
     };
     let proxied = SocketAddr::new(IpAddr::V4(ADDRESSES[1]), host.port());
     let listener = TcpListener::bind(proxied).await.context("listen as the proxy")?;

@@ -104,6 +104,7 @@ impl World {
             value: VALUE.into(),
             hosts: vec![format!("{HOST}:{}", address.port()).parse().unwrap()],
             everywhere: false,
+            rule: None,
         };
         World {
             proxy: Arc::new(Proxy::new(Arc::new(roots(&real_ca)))),

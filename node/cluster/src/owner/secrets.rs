@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use atoll_api::ids::SandboxId;
 use atoll_api::runner::{Interception, RunnerSpec};
-use atoll_api::secrets::{HTTPS_PORT, SecretHost};
+use atoll_api::secrets::{HTTPS_PORT, HeaderRule, SecretHost};
 use atoll_certs::sandbox_authority::SandboxAuthority;
 use atoll_certs::seal::ClusterSecret;
 use atoll_common::secrets::Secrets;
@@ -67,6 +67,11 @@ impl SandboxSecrets {
         let mut is_complete = true;
         self.cluster.read(|state| {
             for (variable, secret_id) in &spec.secrets {
+                if HeaderRule::is_key(variable) {
+                    ports.insert(HTTPS_PORT);
+                    is_complete &= secret_id.is_nil() || state.secrets.contains_key(secret_id);
+                    continue;
+                }
                 let Some(secret) = state.secrets.get(secret_id) else {
                     is_complete = false;
                     continue;
@@ -126,18 +131,25 @@ impl SandboxSecrets {
     /// Decrypts the sandbox's secrets. A superseded incarnation has none.
     pub(super) fn unseal(&self, Incarnation { sandbox_id, generation }: Incarnation) -> Vec<Secret> {
         let SandboxSecrets { region, cluster, secrets, .. } = self;
-        let secret_ids = region.read(|state| {
+        let attached = region.read(|state| {
             let record = state.sandboxes.get(&sandbox_id)?;
-            let secret_ids: BTreeSet<Uuid> = record.spec.secrets.values().copied().collect();
-            (record.placement.generation == generation).then_some((record.organization_id, secret_ids))
+            (record.placement.generation == generation)
+                .then(|| (record.organization_id, record.spec.secrets.clone()))
         });
-        let Some((organization_id, secret_ids)) = secret_ids else { return Vec::new() };
-        let records: Vec<(Uuid, SecretRecord)> = cluster.read(|state| {
-            let found = secret_ids.iter().filter_map(|id| Some((*id, state.secrets.get(id)?.clone())));
-            found.filter(|(_, secret)| secret.organization_id == organization_id).collect()
-        });
-        let key = secrets.current();
-        let unseal = |(id, record): (Uuid, SecretRecord)| {
+        let Some((organization_id, attached)) = attached else { return Vec::new() };
+        let (key, mut seen) = (secrets.current(), BTreeSet::new());
+        let unseal = |(name, id): (String, Uuid)| {
+            let rule = match HeaderRule::is_key(&name) {
+                true => Some(HeaderRule::from_key(&name)?),
+                false if seen.insert(id) => None,
+                // Another variable holds the same placeholder.
+                false => return None,
+            };
+            if id.is_nil() {
+                return rule.map(Secret::literal);
+            }
+            let record = cluster.read(|state| state.secrets.get(&id).cloned());
+            let record = record.filter(|secret| secret.organization_id == organization_id)?;
             let Some(value) = unseal_value(&key, id, &record) else {
                 error!(secret = record.name, "cannot decrypt a secret; set its value again");
                 return None;
@@ -149,9 +161,10 @@ impl SandboxSecrets {
                 value,
                 hosts,
                 everywhere: record.everywhere,
+                rule,
             })
         };
-        records.into_iter().filter_map(unseal).collect()
+        attached.into_iter().filter_map(unseal).collect()
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use atoll_api::access::Caller;
 use atoll_api::egress::EgressPolicy;
 use atoll_api::sandbox::Egress;
-use atoll_api::secrets::{HTTPS_PORT, PLACEHOLDER_PREFIX, SecretHost};
+use atoll_api::secrets::{HTTPS_PORT, HeaderRule, PLACEHOLDER_PREFIX, SecretHost};
 use atoll_certs::seal::ClusterSecret;
 use atoll_cluster::owner::secrets::{AUTHORITY_SEED, REPLICATION_TIMEOUT, seal_purpose, unseal_value};
 use atoll_common::clock::now_ms;
@@ -216,7 +216,14 @@ pub(crate) async fn resolve_secrets(
             let by_name: BTreeMap<&str, Uuid> =
                 state.secrets_of(caller.organization_id).map(|(id, secret)| (&*secret.name, *id)).collect();
             let id_of = |(variable, name): (&String, &String)| {
-                Ok((variable.clone(), *by_name.get(name.as_str()).ok_or_else(|| name.clone())?))
+                let exact = by_name.get(name.as_str()).copied();
+                let id = match HeaderRule::from_key(variable) {
+                    None => exact,
+                    Some(rule) if rule.secret_name().is_none() => Some(Uuid::nil()),
+                    // E2B's API stores names in lowercase.
+                    Some(_) => exact.or_else(|| by_name.get(name.to_ascii_lowercase().as_str()).copied()),
+                };
+                Ok((variable.clone(), id.ok_or_else(|| name.clone())?))
             };
             names.iter().map(id_of).collect::<Result<BTreeMap<_, _>, String>>()
         })

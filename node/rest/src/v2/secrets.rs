@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::secrets::HeaderRule;
 use atoll_api_rest::{Timestamp, UpdateSecret};
 use atoll_consensus::state::cluster::SecretRecord;
 use atoll_ops::{SandboxView, catalogue, regional as ops};
@@ -190,6 +191,7 @@ async fn attached_response(requester: &Requester, view: &SandboxView) -> Result<
     // Skip secrets that have since been deleted.
     let bindings: Vec<SecretBinding> = attached
         .iter()
+        .filter(|(env, _)| !HeaderRule::is_key(env))
         .filter_map(|(env, id)| Some(SecretBinding { name: names.get(id)?.clone(), env: env.clone() }))
         .collect();
     let revision = revision(attached);

@@ -17,7 +17,8 @@ use crate::harness::world::{EU, World};
 
 /// The only node in the EU.
 const OWNER: usize = 0;
-const INTERNET_TESTS: &[internet::TestCase] = &[("e2b_network_rules_are_enforced", network_rules)];
+const INTERNET_TESTS: &[internet::TestCase] =
+    &[("e2b_network_rules_are_enforced", network_rules), ("e2b_sdk_header_rules_on_gvisor", header_rules)];
 
 pub fn tests() -> Vec<Trial> {
     let mut tests = internet::tests(Suite::E2b, INTERNET_TESTS);
@@ -91,6 +92,13 @@ fn start_on_gvisor(variables: &[(&str, String)]) -> World {
     let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
     let cluster = DevCluster::start_with(atoll, Runtime::Gvisor, 2, "eu,us", variables);
     World::new(cluster.unwrap_or_else(|error| panic!("{error:#}")))
+}
+
+fn header_rules(internet: &Internet) {
+    internet.use_as_nameserver();
+    let world = start_on_gvisor(&[("SSL_CERT_FILE", internet.path("authorities.pem").display().to_string())]);
+    let log = [("REQUEST_LOG", internet.path("seen").display().to_string())];
+    run_client_with(&world, "ATOLL_E2B_PYTHON", "header_rules.py", "headers", &log);
 }
 
 fn outage() {
