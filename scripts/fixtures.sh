@@ -15,6 +15,7 @@ OLDER_PYTHON_SDKS=(daytona==0.150.0 daytona==0.115.2 daytona==0.110.2)
 OLDER_NODE_SDKS=(@daytonaio/sdk@0.143.0 @daytonaio/sdk@0.192.0)
 # E2B's clients, and a framework that uses them. Releases before 2.51 use older routes.
 E2B_PYTHON_SDK=(e2b==2.68.0 e2b-code-interpreter==2.11.15 openai-agents==0.30.0)
+E2B_DESKTOP_SDK=e2b-desktop==2.7.2
 OLDER_E2B_PYTHON_SDK=e2b==2.30.0
 E2B_NODE_SDK=(e2b@2.62.1 @e2b/code-interpreter@2.9.1)
 OLDER_E2B_NODE_SDK=e2b@2.31.0
@@ -253,6 +254,11 @@ with_older_node_sdks() {
 with_e2b_python_sdk() {
   cached pip_install "${E2B_PYTHON_SDK[@]}"
   export ATOLL_E2B_PYTHON=$fixture/bin/python
+}
+
+with_e2b_desktop_sdk() {
+  cached pip_install "${E2B_PYTHON_SDK[0]}" "$E2B_DESKTOP_SDK"
+  export ATOLL_E2B_DESKTOP_PYTHON=$fixture/bin/python
 }
 
 # One interpreter with both Python SDKs.

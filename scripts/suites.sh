@@ -188,6 +188,8 @@ run_docker_inside() { rust_tests docker_inside; }
 
 prepare_desktop() {
   with_snapshot desktop
+  with_snapshot e2b-desktop
+  with_e2b_desktop_sdk
   with_gvisor
   with_desktop_programs
   with_registry_tools

@@ -114,6 +114,8 @@ impl SandboxFacts {
     pub fn is_public(&self, target: Target) -> bool {
         match target {
             Target::Daemon => false,
+            // The facts list this port only for [`crate::e2b::DESKTOP_SNAPSHOT`].
+            Target::Port(NOVNC_PORT) => self.is_e2b && self.public && self.public_ports.contains(&NOVNC_PORT),
             Target::Port(port) => {
                 !is_reserved_port(port) && (self.public || self.public_ports.contains(&port))
             }

@@ -15,6 +15,8 @@ use crate::file_link::{FileOperation, SigningSecret};
 use crate::sandbox_token::{Claims, Operation, SandboxToken};
 use crate::tokens::TokenHash;
 
+/// The snapshot of the template `desktop`. Atoll's own desktop cannot start in it, so noVNC's port is the user's.
+pub const DESKTOP_SNAPSHOT: &str = "atoll-e2b-desktop";
 /// The Bash script that prepares the environment of build steps, start commands and commands.
 pub const LOGIN_SCRIPT: &str = include_str!("e2b/login.sh");
 /// The file, relative to `/etc`, with which a template lets clients act as any user.

@@ -6,6 +6,7 @@
 #   deploy/base/build.sh desktop                the same with a desktop for computer use, as a second layer: atoll-desktop:…
 #   deploy/base/build.sh docker                 the same with Docker Engine and Compose: atoll-docker:…
 #   deploy/base/build.sh e2b                    the same with the account of E2B's base template: atoll-e2b:…
+#   deploy/base/build.sh e2b-desktop            e2b with a desktop for E2B's desktop SDK: atoll-e2b-desktop:…
 #   deploy/base/build.sh e2b-interpreter        e2b with IPython and data libraries: atoll-e2b-interpreter:…
 #   deploy/base/build.sh VARIANT-debian13       any of these on Debian 13, e.g. atoll-base-debian13:…
 #   deploy/base/build.sh --update [VARIANT]     rebuilds an image that is over a day old, with the current security updates
@@ -53,14 +54,15 @@ case $variant in
     key=$(cat "$here/layer.sh" "$packages" <(echo "$key") | sha256sum | cut -c1-12)
     layers+=("$cache/$key.tar")
     ;;
-  e2b | e2b-interpreter)
+  e2b | e2b-desktop | e2b-interpreter)
     user=user
     image_environment=("${environment[@]/daytona/$user}")
-    [ "$variant" = e2b ] || requirements=("$here/$variant.txt")
+    [ "$variant" != e2b-interpreter ] || requirements=("$here/$variant.txt")
+    [ "$variant" != e2b-desktop ] || requirements=("$here"/{e2b-desktop.sh,layer.sh,desktop.txt})
     key=$(cat "$here/e2b.sh" "${requirements[@]}" <(echo "$key") | sha256sum | cut -c1-12)
     layers+=("$cache/$key.tar")
     ;;
-  *) echo "usage: $0 [--update] [base|desktop|docker|e2b|e2b-interpreter][-debian13]" >&2; exit 2 ;;
+  *) echo "usage: $0 [--update] [base|desktop|docker|e2b|e2b-desktop|e2b-interpreter][-debian13]" >&2; exit 2 ;;
 esac
 layout=$cache/$key.oci
 image=$title:$key
@@ -100,6 +102,7 @@ build_layout() {
 build_layer() {
   local files=("${layers[@]}" "${layers[1]%.tar}.log")
   case $variant in
+    e2b-desktop) "$here/e2b-desktop.sh" "${files[@]}" ;;
     e2b*) "$here/e2b.sh" "${files[@]}" "${requirements[@]}" ;;
     *) "$here/layer.sh" "$packages" "${files[@]}" ;;
   esac

@@ -14,6 +14,8 @@ use crate::versions::Version;
 
 pub(crate) const BASE: &str = "base";
 const BASE_SNAPSHOT: &str = "atoll-e2b";
+/// Unlike the other names, this one is not reserved, because organizations may already have such a template.
+pub(crate) const DESKTOP: &str = "desktop";
 /// Each template and its snapshot.
 const TEMPLATES: [(&str, &str); 2] =
     [(BASE, BASE_SNAPSHOT), ("code-interpreter-v1", "atoll-e2b-interpreter")];

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::e2b::DESKTOP_SNAPSHOT;
 use atoll_api::permissions::Permission;
 use atoll_api::sandbox::SandboxSpec;
 use atoll_api_rest::Timestamp;
@@ -45,6 +46,7 @@ pub(crate) fn name_of(snapshot: &str) -> &str {
 pub(crate) fn of_sandbox(spec: &SandboxSpec) -> &str {
     match spec.env.get(TEMPLATE_VARIABLE).map(String::as_str).map(without_default_tag) {
         Some(built_in::BASE) if is_build(&spec.snapshot) => built_in::BASE,
+        Some(built_in::DESKTOP) if spec.snapshot == DESKTOP_SNAPSHOT => built_in::DESKTOP,
         _ => name_of(&spec.snapshot),
     }
 }
@@ -62,7 +64,8 @@ pub(crate) fn version_name(template: &str, build: Uuid) -> Result<String, ApiErr
 
 pub(crate) fn not_found(template: &str) -> ApiError {
     let reference = Reference::parse(template);
-    ApiError::NotFound(match (built_in::snapshot_of(template), reference.suffix) {
+    let desktop = (template == built_in::DESKTOP).then_some(DESKTOP_SNAPSHOT);
+    ApiError::NotFound(match (built_in::snapshot_of(template).or(desktop), reference.suffix) {
         (Some(snapshot), _) => format!(
             "the template {template} needs the snapshot {snapshot}. To add it, run `atoll snapshot add {}`; \
              see /docs/from-e2b",
@@ -92,7 +95,16 @@ pub(crate) async fn versions(requester: &Requester, template: &str) -> Result<Ve
     read(requester, template, false).await
 }
 
-/// Like [`versions`], but `base` exists even before its first use.
+/// Like [`versions`], but `desktop` is built in unless the organization has its own.
+async fn versions_or_desktop(requester: &Requester, template: &str) -> Result<Versions, ApiError> {
+    let own = versions(requester, template).await?;
+    match own.0.is_empty() && without_default_tag(template) == built_in::DESKTOP {
+        true => versions(requester, DESKTOP_SNAPSHOT).await,
+        false => Ok(own),
+    }
+}
+
+/// Like [`versions_or_desktop`], but `base` exists even before its first use.
 pub(crate) async fn usable_versions(
     state: &RestState,
     requester: &Requester,
@@ -100,12 +112,12 @@ pub(crate) async fn usable_versions(
 ) -> Result<Versions, ApiError> {
     match built_in::stand_in(state, requester, template).await? {
         Some(version) => Ok(Versions(vec![version])),
-        None => versions(requester, template).await,
+        None => versions_or_desktop(requester, template).await,
     }
 }
 
 pub(crate) async fn current(requester: &Requester, template: &str) -> Result<Version, ApiError> {
-    let versions = versions(requester, template).await?;
+    let versions = versions_or_desktop(requester, template).await?;
     let version =
         versions.current(Reference::parse(template).selector()).ok_or_else(|| not_found(template))?;
     match version.is_active() {

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-use atoll_api::access::{PreviewGrant, SandboxFacts, SshGrant};
+use atoll_api::access::{NOVNC_PORT, PreviewGrant, SandboxFacts, SshGrant};
 use atoll_api::durability::wakes_on_request;
+use atoll_api::e2b::DESKTOP_SNAPSHOT;
 use atoll_api::ids::{NodeId, OrganizationId, ParseIdError, SandboxId, WarmPoolId};
 use atoll_api::isolation::IsolationSet;
 use atoll_api::labels::https_ports;
@@ -91,6 +92,11 @@ pub struct Page<'a> {
 
 impl SandboxRecord {
     pub fn facts_of(&self, sandbox_id: SandboxId) -> SandboxFacts {
+        let mut public_ports = self.access.public_ports.clone();
+        public_ports.remove(&NOVNC_PORT);
+        if self.spec.snapshot.strip_suffix("-debian13").unwrap_or(&self.spec.snapshot) == DESKTOP_SNAPSHOT {
+            public_ports.insert(NOVNC_PORT);
+        }
         SandboxFacts {
             sandbox_id,
             organization_id: self.organization_id,
@@ -99,7 +105,7 @@ impl SandboxRecord {
             phase: self.phase_for_users().clone(),
             placement: self.placement,
             signing_key_version: self.access.signing_key_version,
-            public_ports: self.access.public_ports.clone(),
+            public_ports,
             previews_revoked_at_ms: self.access.previews_revoked_at_ms,
             wakes: wakes_on_request(&self.labels).unwrap_or_default(),
             request_host: self.labels.get(REQUEST_HOST).cloned(),

@@ -30,6 +30,7 @@ const FILES: &[(&str, &str)] = from_deploy![
     "base/desktop.txt",
     "base/docker-debian13.txt",
     "base/docker.txt",
+    "base/e2b-desktop.sh",
     "base/e2b-interpreter.txt",
     "base/e2b.sh",
     "base/from-npm.sh",

@@ -32,6 +32,7 @@ pub fn optional_snapshot_defaults(name: &str) -> (&'static str, Resources) {
     match name.strip_suffix("-debian13").unwrap_or(name) {
         BASE_SNAPSHOT => (DEFAULT_USER, DEFAULT_RESOURCES),
         "atoll-e2b" => (E2B_USER, DEFAULT_RESOURCES),
+        "atoll-e2b-desktop" => (E2B_USER, OPTIONAL_SNAPSHOT_RESOURCES),
         "atoll-e2b-interpreter" => (E2B_USER, Resources { memory_gib: 2, ..DEFAULT_RESOURCES }),
         _ => (DEFAULT_USER, OPTIONAL_SNAPSHOT_RESOURCES),
     }

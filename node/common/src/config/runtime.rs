@@ -337,15 +337,17 @@ pub const BASE_SNAPSHOT: &str = "atoll-base";
 
 /// The names of the snapshots and images for computer use, Docker in a sandbox and E2B's templates, and of
 /// all built-in snapshots on Debian 13.
-pub const EXTRA_SNAPSHOTS: [&str; 9] = [
+pub const EXTRA_SNAPSHOTS: [&str; 11] = [
     "atoll-desktop",
     "atoll-docker",
     "atoll-e2b",
+    "atoll-e2b-desktop",
     "atoll-e2b-interpreter",
     "atoll-base-debian13",
     "atoll-desktop-debian13",
     "atoll-docker-debian13",
     "atoll-e2b-debian13",
+    "atoll-e2b-desktop-debian13",
     "atoll-e2b-interpreter-debian13",
 ];
 

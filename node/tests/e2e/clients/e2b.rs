@@ -29,6 +29,8 @@ pub const SDK_TESTS: &[TestCase] = &[
     ("api_host_serves_the_routes_of_early_sdks_and_no_other_api", api_host),
 ];
 
+pub const DESKTOP_TESTS: &[TestCase] = &[("e2b_desktop_sdk", desktop)];
+
 /// These run on gVisor.
 pub const FEATURE_TESTS: &[TestCase] = &[
     // Only this one needs more than the default snapshot.
@@ -209,6 +211,12 @@ fn api(world: &World) {
     });
 }
 
+fn desktop(world: &World) {
+    drop(world.create_and_wait(0, json!({ "snapshot": "atoll-e2b-desktop" })));
+    let browser = ["ATOLL_CHROMIUM", "ATOLL_NODE_MODULES"].map(|name| (name, fixture(name)));
+    run_client_with(world, "ATOLL_E2B_DESKTOP_PYTHON", "desktop.py", "e2b-desktop", &browser);
+}
+
 fn api_host(world: &World) {
     let tenant = Tenant::new(world, "api-host");
     let request =
@@ -264,6 +272,10 @@ fn check_credential_scopes(sandbox: &Connection<'_>) {
     send(sandbox.request(Method::GET, 49999, "/contexts")).expect(401);
     // The sandbox is public, but an anonymous preview does not reach the daemon.
     send(sandbox.world.preview(US, &format!("49999-{}", sandbox.id), Method::GET, "/contexts")).expect(502);
+
+    // Only the desktop template makes noVNC's port public.
+    let novnc = send(sandbox.world.preview(US, &format!("6080-{}", sandbox.id), Method::GET, "/"));
+    assert!([401, 403].contains(&novnc.status), "{}", novnc.body);
 
     let link = sandbox.link(u64::MAX);
     let unaddressed = sandbox.world.http.get(format!("{}{link}", sandbox.world.cluster.node(US).http));

@@ -95,7 +95,7 @@ pub fn desktop_snapshot(world: &World) -> Option<String> {
         let snapshots = world.get(EU[0], "/snapshots?limit=200").expect(200).json();
         let mut names =
             snapshots["items"].as_array().expect("a list").iter().filter_map(|item| item["name"].as_str());
-        let name = names.find(|name| name.contains("desktop"));
+        let name = names.find(|name| name.starts_with("atoll-desktop"));
         name.expect("the desktop snapshot is missing; run deploy/base/build.sh desktop").to_owned()
     })
 }
