@@ -603,7 +603,8 @@ async fn part(
             chunk(head).chain(download.stream()).chain(end).boxed()
         }
         Err(error) => {
-            let body = serde_json::to_string(&error.body("POST", "/files/bulk-download"))
+            // SDK 2 identifies the file by the error's `path`, and not by the part's header.
+            let body = serde_json::to_string(&error.body("POST", &requested))
                 .expect("a struct of strings is always JSON");
             let head = framing.part("error", &requested, "application/json", body.len() as u64);
             chunk(head + &body).chain(end).boxed()

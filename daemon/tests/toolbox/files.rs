@@ -254,9 +254,11 @@ async fn bulk_download_frames_files_and_errors() {
         assert!(head.ends_with(&format!("Content-Length: {}", body.len())), "{head}");
         match content {
             Some(content) => assert_eq!(body, content),
-            None => assert!(
-                serde_json::from_str::<Value>(body).unwrap()["code"].as_str().unwrap().starts_with("FILE_")
-            ),
+            None => {
+                let error: Value = serde_json::from_str(body).unwrap();
+                assert!(error["code"].as_str().unwrap().starts_with("FILE_"));
+                assert_eq!(error["path"], name);
+            }
         }
     }
     assert_eq!(parsed.len(), 5);
