@@ -32,6 +32,7 @@ pub struct Request {
     commit_id: Option<CommitId>,
     username: Option<Secret>,
     password: Option<Secret>,
+    #[serde(alias = "insecureSkipTls")]
     insecure_skip_tls: Option<bool>,
     /// The number of commits to fetch, or 0 for the full history.
     depth: Option<i64>,

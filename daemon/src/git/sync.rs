@@ -25,6 +25,7 @@ pub struct Request {
     branch: Option<Branch>,
     #[serde(default, deserialize_with = "unless_empty")]
     remote: Option<Remote>,
+    #[serde(alias = "setUpstream")]
     set_upstream: Option<bool>,
 }
 
