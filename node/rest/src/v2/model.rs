@@ -619,6 +619,8 @@ pub struct PutSecret {
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub struct Secret {
     pub name: String,
+    /// Always `value`.
+    pub kind: &'static str,
     pub description: String,
     pub allowed_domains: Vec<String>,
     pub created_at: Timestamp,

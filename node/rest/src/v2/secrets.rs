@@ -140,6 +140,7 @@ fn to_dto(secret: SecretRecord) -> Secret {
     Secret {
         cursor: name.clone(),
         name,
+        kind: "value",
         description: description.unwrap_or_default(),
         allowed_domains: if hosts.is_empty() { vec![ANY.to_owned()] } else { hosts },
         created_at: Timestamp(created_at_ms),
