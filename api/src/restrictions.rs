@@ -4,7 +4,7 @@
 //! for these fields, and ignoring one would grant more than the client asked for.
 
 /// The names from all APIs, in lowercase and without separators.
-const FIELDS: [&str; 29] = [
+const FIELDS: [&str; 30] = [
     // Network access
     "allowcidrs",
     "allowdomains",
@@ -22,6 +22,7 @@ const FIELDS: [&str; 29] = [
     "outboundproxy",
     "outboundproxyurl",
     "public",
+    "transparenttcp",
     // Isolation and mounts
     "isolation",
     "readonly",

@@ -117,6 +117,21 @@ async fn volume_without_locks_causes_a_warning() {
 }
 
 #[tokio::test]
+async fn unsupported_restriction_is_rejected() {
+    let api = TestApi::new();
+    let proxy = json!({ "url": "http://proxy.example:3128", "transparent_tcp": true });
+    for (path, body) in [
+        ("/api/v2/sandboxes", json!({ "network_policy": { "outbound_proxy": proxy } })),
+        ("/api/v2/sandboxes", json!({ "network_policy": { "outbound_proxy": { "identity": true } } })),
+        ("/api/v2/auth/token", json!({ "audience": "daytona:analytics" })),
+        ("/api/v2/auth/token", json!({ "resource": "box" })),
+        ("/api/v2/auth/token", json!({ "scope": "read" })),
+    ] {
+        assert_error(&api.request("POST", path, body).await, 400, "NOT_SUPPORTED");
+    }
+}
+
+#[tokio::test]
 async fn restriction_that_would_be_ignored_is_rejected() {
     let api = TestApi::new();
     let mount = json!([{ "volumeId": "data", "mountPath": "/data", "read_only": true }]);

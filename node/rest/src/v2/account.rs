@@ -62,6 +62,10 @@ pub(crate) async fn exchange(
     requester: Requester,
     Body(request): Body<ExchangeToken>,
 ) -> Result<Json<ExchangedToken>, ApiError> {
+    let audience = request.audience.as_ref().filter(|audience| audience.as_str() != "daytona:api");
+    if audience.is_some() || request.resource.is_some() || request.scope.is_some() {
+        return Err(ApiError::Unsupported("limiting a token by audience, resource or scope".to_owned()));
+    }
     if !is_login(&requester.caller) {
         return Err(ApiError::Forbidden("only an ID token can be exchanged; use the API key directly"));
     }

@@ -105,6 +105,12 @@ pub struct OutboundProxy {
     /// Not supported. Put the credentials in the URL.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub credentials_secret: Option<String>,
+    /// Not supported. Programs can bypass the proxy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub transparent_tcp: Option<bool>,
+    /// Not supported.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub identity: Option<bool>,
 }
 
 #[derive(Debug, Clone, Serialize, ToSchema)]
@@ -707,6 +713,12 @@ pub struct ExchangeToken {
     pub subject_token_type: String,
     /// The ID of the organization to scope the token to.
     pub project_id: String,
+    /// Only `daytona:api` is supported.
+    pub audience: Option<String>,
+    /// Not supported.
+    pub resource: Option<String>,
+    /// Not supported.
+    pub scope: Option<String>,
 }
 
 #[derive(Debug, Clone, Serialize, ToSchema)]

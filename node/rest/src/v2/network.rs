@@ -44,9 +44,18 @@ impl PolicyUpdate {
 /// Converts a policy into an update that overwrites all previous settings.
 pub(super) fn to_update(request: NetworkRequest) -> Result<PolicyUpdate, ApiError> {
     let NetworkRequest { block_all, allow_cidrs, allow_domains, outbound_proxy } = request;
-    let OutboundProxy { url, credentials_secret } = outbound_proxy.unwrap_or_default();
+    let OutboundProxy { url, credentials_secret, identity, transparent_tcp } =
+        outbound_proxy.unwrap_or_default();
     if credentials_secret.is_some() {
         return Err(ApiError::Unsupported("outbound_proxy.credentials_secret".to_owned()));
+    }
+    if identity == Some(true) {
+        return Err(ApiError::Unsupported("outbound_proxy.identity".to_owned()));
+    }
+    if transparent_tcp == Some(true) {
+        return Err(ApiError::Unsupported(
+            "outbound_proxy.transparent_tcp (restrict connections with allow_domains instead)".to_owned(),
+        ));
     }
     let proxy = Some(url);
     let has_networks = allow_cidrs.as_ref().is_some_and(|networks| !networks.is_empty());
@@ -127,7 +136,7 @@ fn rules(egress: &Egress) -> NetworkRules {
         block_all: egress.block_all || has_lists,
         allow_cidrs: egress.cidrs.clone(),
         allow_domains: Some(egress.domains.clone()).filter(|domains| !domains.is_empty()),
-        outbound_proxy: egress.proxy.clone().map(|url| OutboundProxy { url, credentials_secret: None }),
+        outbound_proxy: egress.proxy.clone().map(|url| OutboundProxy { url, ..Default::default() }),
     }
 }
 
@@ -182,7 +191,7 @@ mod tests {
 
     #[test]
     fn policy_includes_proxy() {
-        let proxy = OutboundProxy { url: "http://proxy.example:3128".into(), credentials_secret: None };
+        let proxy = OutboundProxy { url: "http://proxy.example:3128".into(), ..Default::default() };
         let request = NetworkRequest { outbound_proxy: Some(proxy.clone()), ..Default::default() };
         let PolicyUpdate { block_all, proxy: url, .. } = to_update(request).unwrap();
         let egress = egress::EgressUpdate { block_all, proxy: url.as_deref(), ..Default::default() }
