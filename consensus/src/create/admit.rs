@@ -81,14 +81,14 @@ pub fn admit(
     region: &RegionState,
     request: SandboxRequest<'_>,
 ) -> Result<Admitted, CreateRejection> {
-    let isolation =
-        check_isolation(cluster, request.organization_id, &request.settings)?.max(request.snapshot.isolation);
+    let minimum = request.snapshot.min_isolation(request.settings.isolation);
+    let isolation = check_isolation(cluster, request.organization_id, &request.settings)?.max(minimum);
     let memory = resumable_memory(cluster, region, &request, isolation);
     let SandboxRequest { organization_id, mut spec, settings, snapshot, near, linked_node, .. } = request;
     spec.docker = settings.has_docker();
     spec.isolation = memory.map_or(isolation, SnapshotMemory::isolation);
-    if settings.isolation.is_some_and(|requested| requested < snapshot.isolation) {
-        return Err(CreateRejection::WeakerThanSnapshot(spec.snapshot, snapshot.isolation));
+    if settings.isolation.is_some_and(|requested| requested < minimum) {
+        return Err(CreateRejection::WeakerThanSnapshot(spec.snapshot, minimum));
     }
     let of_snapshot = architecture::of_requested_snapshot(region, snapshot, settings.architecture);
     spec.architecture = match (settings.architecture, of_snapshot) {

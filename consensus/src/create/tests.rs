@@ -13,7 +13,7 @@ use super::*;
 use crate::place::{Reason, RuntimeFeatures};
 use crate::state::cluster::{
     NodeAddresses, NodeCapacity, NodeRecord, OrganizationRecord, SnapshotMemory, SnapshotRecord,
-    SnapshotState, WarmPoolRecord,
+    SnapshotSource, SnapshotState, WarmPoolRecord,
 };
 use crate::state::region::tests::world::{
     NODE_CAPACITY, NOW_MS, SMALL, World, create, new_sandbox, organization, sandbox_id,
@@ -310,6 +310,23 @@ fn a_label_overrides_the_clusters_default_but_no_requirement() {
         let level = case.admit().map(|sandbox| sandbox.spec.isolation);
 
         assert_eq!(level, expected, "{:?}", (default, organization, snapshot, label));
+    }
+}
+
+#[test]
+fn a_label_overrides_the_level_of_a_snapshots_source() {
+    for (organization, label, expected) in [
+        (SharedKernel, None, Ok(Vm)),
+        (SharedKernel, Some(SharedKernel), Ok(SharedKernel)),
+        (Gvisor, Some(Gvisor), Ok(Gvisor)),
+        (Gvisor, Some(SharedKernel), Err(WeakerThanOrganization(Gvisor))),
+    ] {
+        let mut case = Case::new(|_| {});
+        case.organization().settings.isolation = organization;
+        case.snapshot.source = SnapshotSource::Sandbox { sandbox_id: sandbox_id(1) };
+        (case.snapshot.isolation, case.settings.isolation) = (Vm, label);
+
+        assert_eq!(case.admit().map(|sandbox| sandbox.spec.isolation), expected, "{label:?}");
     }
 }
 

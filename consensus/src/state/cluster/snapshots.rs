@@ -85,7 +85,7 @@ pub struct SnapshotRecord {
     /// The memory of a running sandbox. Set only if every node supports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<SnapshotMemory>,
-    /// Minimum isolation for its sandboxes. Set only if every node supports it.
+    /// See [`SnapshotRecord::min_isolation`]. Set only if every node supports it.
     #[serde(default, skip_serializing_if = "Isolation::is_default")]
     pub isolation: Isolation,
     /// The cause that the worker reported with the last failure.
@@ -251,6 +251,15 @@ pub enum Activation {
 }
 
 impl SnapshotRecord {
+    /// Returns the weakest level of a sandbox whose labels ask for `requested`. A snapshot's class is a requirement,
+    /// but the level of its source sandbox is only a default.
+    pub fn min_isolation(&self, requested: Option<Isolation>) -> Isolation {
+        match (&self.source, requested) {
+            (SnapshotSource::Sandbox { .. }, Some(requested)) => requested,
+            _ => self.isolation,
+        }
+    }
+
     /// Creates an active snapshot of an image that nodes already have.
     pub fn preloaded(
         id: uuid::Uuid,

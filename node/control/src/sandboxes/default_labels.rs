@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use atoll_api::ids::OrganizationId;
-use atoll_api::isolation::{DOCKER, Isolation};
+use atoll_api::isolation::{DOCKER, ISOLATION, Isolation};
 use atoll_api::labels::LabelSettings;
 use atoll_common::config::LabelRule;
 use atoll_consensus::Feature;
@@ -27,12 +27,17 @@ impl RegionHandler {
         snapshot: &SnapshotRecord,
     ) {
         let names = image_names(snapshot_name, &snapshot.source);
+        let requested = Isolation::from_labels(&create.labels).ok().flatten();
+        let minimum = snapshot.min_isolation(requested);
         apply_rules(&mut create.labels, &self.default_labels, &names);
+        if requested.is_none() {
+            remove_weaker_level(&mut create.labels, minimum);
+        }
         // Volumes and links tie a sandbox to one node, which may lack the isolation level.
         let is_standalone = create.volumes.is_empty() && create.linked_to.is_none();
         if names.iter().any(|name| is_dind(name)) && is_standalone {
             let default = self.cluster.read(|state| state.default_isolation_for(organization_id));
-            if self.can_run_docker(level_with_docker(&create.labels, default, snapshot.isolation)) {
+            if self.can_run_docker(level_with_docker(&create.labels, default, minimum)) {
                 add_default(&mut create.labels, DOCKER, "true");
             }
         }
@@ -46,6 +51,13 @@ impl RegionHandler {
                     .values()
                     .any(|node| node.isolation_levels().contains(level) && node.health == NodeHealth::Ready)
             })
+    }
+}
+
+/// Only the request may lower a snapshot's level, and an operator's rule may not.
+fn remove_weaker_level(labels: &mut Labels, minimum: Isolation) {
+    if Isolation::from_labels(labels).ok().flatten().is_some_and(|level| level < minimum) {
+        labels.remove(ISOLATION);
     }
 }
 
@@ -109,6 +121,17 @@ mod tests {
             "ci",
             &SnapshotSource::Build { dockerfile: dockerfile.into(), context_hashes: Vec::new() },
         )
+    }
+
+    #[test]
+    fn a_rule_cannot_lower_the_snapshots_level() {
+        for (level, is_kept) in [("shared-kernel", false), ("gvisor", true), ("vm", true)] {
+            let mut labels = Labels::from([(ISOLATION.to_owned(), level.to_owned())]);
+
+            remove_weaker_level(&mut labels, Isolation::Gvisor);
+
+            assert_eq!(labels.contains_key(ISOLATION), is_kept, "{level}");
+        }
     }
 
     #[test]

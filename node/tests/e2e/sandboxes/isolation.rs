@@ -290,7 +290,11 @@ fn snapshot_restrictions(world: &World) {
         post_v2("/sandboxes", json!({ "image": "confined", "network_policy": { "block_all": false } }));
     check(started_sandbox(world, &opened), false);
     let weaker = json!({ "snapshot": "confined", "labels": { "atoll/isolation": "shared-kernel" } });
-    world.api(0, Method::POST, "/sandbox", Some(weaker)).expect(400);
+    let weaker = world.create_with(0, weaker);
+    let info = world.get(1, &format!("/sandbox/{}", weaker.id)).expect(200).json();
+    assert_eq!(info["isolation"], "shared-kernel", "{info}");
+    assert_eq!(info["networkBlockAll"], true, "{info}");
+    drop(weaker);
     world.api(0, Method::DELETE, "/snapshots/confined", None);
 }
 
