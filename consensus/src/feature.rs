@@ -67,6 +67,8 @@ pub enum Feature {
     EgressRuleSets,
     /// Snapshots that record the network settings of their source sandbox.
     SnapshotEgress,
+    /// Snapshots that must include memory, and whose sandboxes resume from it by default.
+    RequiredSnapshotMemory,
     /// Typed causes beside the failure messages of sandboxes and snapshots.
     FailureCauses,
     /// Members, logins, invitations and quotas.
@@ -268,7 +270,7 @@ impl Feature {
             Self::LastUses | Self::ClassFilter | Self::VolumeMoves => 17,
             Self::FilePatches => 22,
             Self::LostNodeArchives => 18,
-            Self::SnapshotEgress => 22,
+            Self::SnapshotEgress | Self::RequiredSnapshotMemory => 22,
             Self::EgressPolicyUpdates | Self::EgressRuleSets => 21,
             Self::LiveDiffs | Self::RollbackMarks | Self::PinnedCheckpoints | Self::NamedForks => 21,
             Self::DiskPressureReports | Self::UnresponsiveReports | Self::ConditionalStops => 21,

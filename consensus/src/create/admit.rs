@@ -155,8 +155,17 @@ fn resumable_memory<'a>(
     request: &SandboxRequest<'a>,
     isolation: Isolation,
 ) -> Option<&'a SnapshotMemory> {
-    let (settings, snapshot) = (&request.settings, request.snapshot);
-    let memory = snapshot.memory.as_ref().filter(|_| request.resume_memory && !settings.has_docker())?;
+    let (settings, snapshot, spec) = (&request.settings, request.snapshot, &request.spec);
+    // Resumed processes would keep their user and lack these attachments.
+    let is_plain_copy = spec.user == snapshot.default_user
+        && spec.volumes.mounted().is_empty()
+        && spec.buckets.is_empty()
+        && spec.secrets.is_empty();
+    let memory = snapshot.memory.as_ref()?;
+    let is_wanted = request.resume_memory || (memory.resumes_by_default && is_plain_copy);
+    if !is_wanted || settings.has_docker() {
+        return None;
+    }
     let level = memory.isolation();
     if level < isolation || settings.isolation.is_some_and(|requested| requested != level) {
         return None;

@@ -191,9 +191,18 @@ impl Case {
 
     /// Requests the snapshot's memory, which node 2 can resume.
     fn memory(&mut self) -> &mut Case {
-        self.snapshot.memory = Some(SnapshotMemory { image: "memory".into(), bytes: 1 });
+        self.snapshot.memory =
+            Some(SnapshotMemory { image: "memory".into(), bytes: 1, resumes_by_default: false });
         self.world.state.nodes.get_mut(&NodeId(2)).unwrap().isolation = Gvisor;
         self.resume_memory = true;
+        self
+    }
+
+    /// Like [`Case::memory`], but the snapshot asks for the memory instead of the request.
+    fn default_memory(&mut self) -> &mut Case {
+        self.memory().resume_memory = false;
+        self.snapshot.memory.as_mut().unwrap().resumes_by_default = true;
+        self.snapshot.default_user.clone_from(&self.spec.user);
         self
     }
 
@@ -370,6 +379,9 @@ fn virtual_machines_and_gvisor_are_offered_independently() {
 fn memory_is_resumed_only_if_requested_and_possible() {
     let table: &[(&str, Setup, bool)] = &[
         ("requested", |c| _ = c.memory(), true),
+        ("by default", |c| _ = c.default_memory(), true),
+        ("by default, with a mount", |c| _ = c.default_memory().bucket("/data"), false),
+        ("by default, with another user", |c| c.default_memory().spec.user = "other".into(), false),
         ("not requested", |c| c.memory().resume_memory = false, false),
         ("shared kernel", |c| c.memory().settings.isolation = Some(SharedKernel), false),
         ("Docker", |c| _ = c.memory().docker(), false),

@@ -100,9 +100,7 @@ impl RegionHandler {
 
     async fn perform_disk(&self, caller: &Caller, op: DiskOp) -> Result<OpResponse, OpError> {
         Ok(match op {
-            DiskOp::Snapshot(ops::Snapshot { sandbox, name, memory }) => {
-                ops::Snapshot::reply(self.take_snapshot(caller, &sandbox, name, memory).await?)
-            }
+            DiskOp::Snapshot(op) => ops::Snapshot::reply(self.take_snapshot(caller, op).await?),
             DiskOp::Fork(fork) => ops::Fork::reply(self.with_volume_warnings(self.fork(caller, fork).await?)),
             DiskOp::ForkMany(op) => {
                 let forks = Box::pin(self.fork_many(caller, op)).await?.into_iter();

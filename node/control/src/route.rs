@@ -173,6 +173,9 @@ impl ControlPlane {
             self.cluster
                 .require(Feature::CheckpointHistory, "does not support named checkpoints or fork counts")?;
         }
+        if matches!(&op, DiskOp::Snapshot(snapshot) if snapshot.requires_memory) {
+            self.cluster.require(Feature::RequiredSnapshotMemory, "does not support includeMemory")?;
+        }
         if matches!(&op, DiskOp::DiffCheckpoints(diff) if diff.to.is_none()) {
             self.cluster.require(Feature::LiveDiffs, "cannot compare the live disk")?;
         }

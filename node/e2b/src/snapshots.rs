@@ -45,7 +45,14 @@ pub(crate) async fn create(
     }
     templates::prune(&requester, &template).await?;
     let memory = request.memory.or(Some(true));
-    requester.perform(ops::Snapshot { sandbox: path.sandbox()?, name: name.clone(), memory }).await?;
+    requester
+        .perform(ops::Snapshot {
+            sandbox: path.sandbox()?,
+            name: name.clone(),
+            memory,
+            requires_memory: false,
+        })
+        .await?;
     timeout_at(deadline, wait_until_active(&requester, &name)).await.map_err(|_| {
         permanent_failure(format!("the snapshot {template} is not ready yet; look for it in the list later"))
     })??;

@@ -172,7 +172,7 @@ pub struct UpdateSandboxNetworkSettings {
 #[serde(rename_all = "camelCase", default)]
 pub struct CreateSandboxSnapshot {
     pub name: String,
-    /// Not supported, because snapshots contain only files.
+    /// Also saves the running processes, which new sandboxes then resume. Requires gVisor.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub include_memory: Option<bool>,
 }

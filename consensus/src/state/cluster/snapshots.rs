@@ -126,6 +126,10 @@ pub struct SnapshotMemory {
     /// Pinned by digest.
     pub image: String,
     pub bytes: u64,
+    /// Whether sandboxes resume from it without asking, which API v1 cannot do. Requires
+    /// [`crate::Feature::RequiredSnapshotMemory`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub resumes_by_default: bool,
 }
 
 impl SnapshotMemory {

@@ -33,6 +33,8 @@ pub(crate) const CAPTURE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) const RESTORE_POINT_TIMEOUT: Duration = Duration::from_secs(20);
 const FORK_WITHOUT_MEMORY: &str =
     "omit memory to copy only the files; copying memory requires the label atoll/isolation: gvisor";
+const SNAPSHOT_WITHOUT_MEMORY: &str = "a snapshot with memory needs a running or paused sandbox on gVisor, \
+    without volumes or Docker; omit includeMemory to save only the files";
 /// Maximum forks named in an error message.
 const MAX_LISTED_FORKS: usize = 3;
 /// Maximum ancestors returned for one sandbox.
@@ -42,10 +44,10 @@ impl RegionHandler {
     pub(crate) async fn take_snapshot(
         &self,
         caller: &Caller,
-        sandbox: &SandboxReference,
-        name: String,
-        memory: Option<bool>,
+        op: ops::Snapshot,
     ) -> Result<SandboxView, OpError> {
+        let ops::Snapshot { sandbox, name, memory, requires_memory } = op;
+        let sandbox = &sandbox;
         let (view, source) = self.find_disk(caller, sandbox).await?;
         // Mounts are not part of a snapshot, so restored processes would lose access to them.
         let has_mounts =
@@ -54,6 +56,13 @@ impl RegionHandler {
             Some(true) if !has_mounts => self.memory_to_capture(&view.record, None)?,
             _ => MemoryPolicy::Nothing,
         };
+        let has_memory = !memory.is_nothing()
+            && view.record.isolation().saves_memory()
+            && !matches!(source, DiskSource::Image(_));
+        if requires_memory && !has_memory {
+            return Err(OpError::BadRequest(SNAPSHOT_WITHOUT_MEMORY.to_owned()));
+        }
+        let memory = if requires_memory { MemoryPolicy::Required } else { memory };
         self.cluster.linearize().await.map_err(unavailable)?;
         if self.cluster.read(|state| snapshot_named(state, &view.record, &name)).is_some() {
             return Err(OpError::Conflict(format!("a snapshot named {name} already exists")));

@@ -13,8 +13,14 @@ use crate::{OpError, SandboxReference, SandboxView};
 regional_operations! {
     DiskOp in Disk {
         /// Adds the sandbox's disk to the catalogue as a snapshot. Includes its memory if requested and
-        /// available.
-        Snapshot { sandbox: SandboxReference, name: String, memory: Option<bool> } -> SandboxView,
+        /// available. With `requires_memory`, it fails without memory, and new sandboxes resume by default.
+        Snapshot {
+            sandbox: SandboxReference,
+            name: String,
+            memory: Option<bool>,
+            #[serde(default)]
+            requires_memory: bool,
+        } -> SandboxView,
         /// Creates a sandbox with a copy of this one's disk. Copying memory is required (`Some(true)`),
         /// disabled (`Some(false)`) or best effort (`None`). Returns when the fork is running or has failed,
         /// or after 30 s.

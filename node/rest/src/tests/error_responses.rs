@@ -174,7 +174,6 @@ async fn malformed_input_never_reaches_control_plane() {
         ("POST", "/api/sandbox", "{\"name\":\"\u{0}\"}", "JSON"),
         ("POST", "/api/sandbox/box/snapshot", "{}", "name"),
         ("POST", "/api/sandbox/box/snapshot", r#"{"name":"a b"}"#, "name"),
-        ("POST", "/api/sandbox/box/snapshot", r#"{"name":"s","includeMemory":true}"#, "includeMemory"),
         ("POST", "/api/sandbox/box/fork", r#"{"name":"a/b"}"#, "name"),
         ("PATCH", "/api/sandbox/box/labels", r#"{"set":{"a":"x"},"remove":["a"]}"#, "both set and removed"),
         ("PUT", "/api/sandbox/box/labels", "{}", "labels"),

@@ -327,7 +327,9 @@ pub(super) async fn capture_with(
         None => format!("capture-{}", uuid::Uuid::new_v4().simple()),
     };
     authorize_snapshot_name(&requester, &name).await?;
-    let captured = requester.perform(ops::Snapshot { sandbox, name: name.clone(), memory }).await;
+    let captured = requester
+        .perform(ops::Snapshot { sandbox, name: name.clone(), memory, requires_memory: false })
+        .await;
     captured.map_err(images::name_taken)?;
     // The image is registered only after the files are read, which can outlast this request for a large
     // sandbox.

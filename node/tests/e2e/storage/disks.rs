@@ -231,11 +231,11 @@ fn invalid_requests(world: &World) {
     let running = world.create(0);
     let rejected = post(world, 1, &running, "archive", json!({})).expect(400);
     assert!(rejected.body.contains("stopped"), "{}", rejected.body);
-    post(world, 1, &running, "snapshot", json!({ "name": "m", "includeMemory": true })).expect(400);
     post(world, 1, &running, "snapshot", json!({ "name": "a b" })).expect(400);
     world.get(1, &format!("/sandbox/{}/parent", running.id)).expect(404);
     let archived = world.create(1);
     post(world, 0, &archived, "stop", json!({})).expect(200);
+    post(world, 0, &archived, "snapshot", json!({ "name": "m", "includeMemory": true })).expect(400);
     post(world, 0, &archived, "archive", json!({})).expect(200);
     world.api(2, Method::DELETE, &format!("/sandbox/{}", archived.id), None).expect(200);
     let gone = || {

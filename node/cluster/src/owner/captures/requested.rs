@@ -7,7 +7,8 @@ use atoll_consensus::capture::CapturePlan;
 use atoll_consensus::group::GroupError;
 use atoll_consensus::state::cluster::SnapshotMemory;
 use atoll_consensus::state::region::{
-    HistoryCommand, MemoryOutcome, RegionCommand, RegionOutcome, RetainedLayer, SandboxRecord, SavedDisk,
+    HistoryCommand, MemoryOutcome, MemoryPolicy, RegionCommand, RegionOutcome, RetainedLayer, SandboxRecord,
+    SavedDisk,
 };
 use atoll_images::history::has_patches;
 use atoll_reconciler::Captured;
@@ -52,6 +53,13 @@ impl Captures {
         };
         let original = self.local_saved_disk(disk, mark, taken_at_ms);
         let memory_image = memory.as_ref().and_then(|memory| memory.as_ref().ok());
+        for (id, _, policy) in plan.snapshots() {
+            if policy == MemoryPolicy::Required && memory_image.is_none() {
+                let failure = memory.as_ref().and_then(|memory| memory.as_ref().err());
+                let reason = failure.map_or("the sandbox is not running", String::as_str);
+                plan.refuse(id, format!("its memory was not copied: {reason}"));
+            }
+        }
 
         let meter = self.meter(sandbox_id, &record);
         let mut disk = original.clone();
@@ -158,9 +166,11 @@ impl Captures {
         memory: Option<&CommittedImage>,
     ) -> Result<(), GroupError> {
         for (id, name, policy) in plan.snapshots() {
-            let memory = memory
-                .filter(|_| !policy.is_nothing())
-                .map(|memory| SnapshotMemory { image: memory.reference.clone(), bytes: memory.bytes });
+            let memory = memory.filter(|_| !policy.is_nothing()).map(|memory| SnapshotMemory {
+                image: memory.reference.clone(),
+                bytes: memory.bytes,
+                resumes_by_default: policy == MemoryPolicy::Required,
+            });
             match register_snapshot(&self.cluster, &self.region, sandbox_id, record, id, name, disk, memory)
                 .await?
             {

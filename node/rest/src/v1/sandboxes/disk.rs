@@ -27,15 +27,11 @@ pub(crate) async fn snapshot(
     path: PathParams,
     Body(body): Body<CreateSandboxSnapshot>,
 ) -> Result<Json<Sandbox>, ApiError> {
-    if body.include_memory == Some(true) {
-        return Err(ApiError::Unsupported(
-            "includeMemory (a snapshot holds files; leave it out, or pause the sandbox to keep its memory)"
-                .to_owned(),
-        ));
-    }
+    let memory = body.include_memory.filter(|included| *included);
     let name = snapshot_name(body.name)?;
     authorize_snapshot_name(&requester, &name).await?;
-    perform_and_present(&requester, ops::Snapshot { sandbox: path.sandbox()?, name, memory: None }).await
+    let op = ops::Snapshot { sandbox: path.sandbox()?, name, memory, requires_memory: memory.is_some() };
+    perform_and_present(&requester, op).await
 }
 
 /// Creates a sandbox with a copy of this one's files and the same settings.
