@@ -4,13 +4,13 @@
 
 # The unmodified clients. docs/reference/compatibility.md lists the same versions.
 PYTHON_SDK=daytona==0.226.1
-PYTHON_SDK_2='daytona[v0-sdk]==2.13.0'
+PYTHON_SDK_2='daytona[v0-sdk]==2.24.0'
 NODE_SDK=@daytonaio/sdk@0.218.0
-NEWEST_PYTHON_SDK=daytona==0.242.0
-NEWEST_PYTHON_SDK_2='daytona[v0-sdk]==2.17.0'
+NEWEST_PYTHON_SDK=daytona==0.245.0
 NEWEST_NODE_SDK=@daytonaio/sdk@0.230.0
 # 0.110.2 is the last version that uses the API's own toolbox routes.
 OLDER_PYTHON_SDKS=(daytona==0.150.0 daytona==0.115.2 daytona==0.110.2)
+OLDER_PYTHON_SDK_2='daytona[v0-sdk]==2.13.0'
 # Mastra and ComputeSDK pin these versions.
 OLDER_NODE_SDKS=(@daytonaio/sdk@0.143.0 @daytonaio/sdk@0.192.0)
 # E2B's clients, and a framework that uses them. Releases before 2.51 use older routes.
@@ -236,7 +236,7 @@ with_all_sdks() {
   done
   cached pip_install "$NEWEST_PYTHON_SDK"
   export ATOLL_NEWEST_PYTHON=$fixture/bin/python
-  cached pip_install "$NEWEST_PYTHON_SDK_2"
+  cached pip_install "$OLDER_PYTHON_SDK_2"
   ATOLL_SECOND_PYTHONS+=" $fixture/bin/python"
   cached npm_install "$NEWEST_NODE_SDK" "${NODE_TOOLS[@]}"
   export ATOLL_NODE_MODULES=$fixture/node/node_modules

@@ -128,6 +128,7 @@ const ON_GVISOR: &[&[TestCase]] = &[
     links::TESTS,
     protocols::TESTS,
     regions::TESTS,
+    sdk::RECENT_FEATURES,
     services::EMBEDDED_TESTS,
     services::TESTS,
     settings::TESTS,

@@ -521,6 +521,11 @@ def desktop(box) -> None:
     use.mouse.click(x=5, y=5)
     use.mouse.drag(start_x=5, start_y=5, end_x=9, end_y=9)
     use.mouse.scroll(x=5, y=5, direction="down")
+    if hasattr(plain(use.mouse), "down"):
+        use.mouse.down(x=5, y=5)
+        use.mouse.up(x=5, y=5)
+        use.keyboard.down(key="shift")
+        use.keyboard.up(key="shift")
     use.keyboard.type(text="a")
     use.keyboard.key(key="escape")
     use.keyboard.hotkey(keys="ctrl+a")

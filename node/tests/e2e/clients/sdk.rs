@@ -50,6 +50,13 @@ pub const API_V2: &[TestCase] = &[
     ("python_sdk_2_mixes_api_v1_and_v2", mixed_versions),
 ];
 
+pub const RECENT_FEATURES: &[TestCase] = &[("recent_features_of_the_python_sdks_work", |world| {
+    let pythons = fixture("ATOLL_SECOND_PYTHONS");
+    let mut newest = with_timeout(pythons.split_whitespace().next().expect("an interpreter"));
+    newest.arg(Path::new(SCRIPTS).join("recent_features.py"));
+    run_cross_region(world, [newest]);
+})];
+
 /// Atoll's own packages in `sdk/`, used together with the public SDKs.
 pub const ATOLL_PACKAGES: &[TestCase] = &[
     ("atoll_python_package_accepts_daytona_sandboxes", |world| {
