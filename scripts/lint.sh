@@ -26,6 +26,9 @@ checked py | grep -v /tests/ | xargs mypy --strict --cache-dir "$CARGO_TARGET_DI
 say "the test runner"
 PYTHONPATH=scripts python3 -B -m unittest --quiet scripts/tests/test_run_tests.py scripts/tests/test_parity.py
 
+say "the comparison with the newest clients"
+PYTHONPATH=scripts python3 -B -m unittest --quiet scripts/tests/test_client_drift.py
+
 say "the soak test's file model"
 python3 -B -m unittest discover --quiet --start-directory node/tests/soak
 

@@ -21,7 +21,11 @@ import suite_results
 ROOT = Path(__file__).resolve().parents[1]
 PASSED, FAILED, NOT_RUN = "passed", "FAILED", "NOT RUN"
 # The steps that are not suites. Each exits with 2 if it cannot run.
-SCRIPTS = {"files": "scripts/artifacts.sh", "advisories": "scripts/advisories.py"}
+SCRIPTS = {
+    "files": "scripts/artifacts.sh",
+    "advisories": "scripts/advisories.py",
+    "newest_clients": "scripts/newest_clients.py",
+}
 # These variables change how much a suite tests, so the report shows them.
 SUITE_OPTIONS = {"soak": "ATOLL_SOAK_OPTIONS", "scale": "ATOLL_SCALE_OPTIONS"}
 

@@ -38,6 +38,7 @@ class ReleaseCheck(unittest.TestCase):
             "deploy/test.sh": TEST_SH,
             "scripts/artifacts.sh": "#!/bin/sh\n",
             "scripts/advisories.py": "#!/bin/sh\necho cannot reach the database; exit 2",
+            "scripts/newest_clients.py": "#!/bin/sh\n",
             "release/package": "one",
         }
         for name, text in files.items():
