@@ -51,7 +51,8 @@ pub async fn run(args: DoctorArgs, daemon: LoadDaemon) -> Result<ExitCode> {
         let bytes = std::fs::read_to_string(format!("/proc/sys/net/core/{name}")).unwrap_or_default();
         if bytes.trim().parse::<u64>().is_ok_and(|bytes| bytes < MIN_UDP_BUFFER_BYTES) {
             findings.push(Finding::Limitation(format!(
-                "UDP buffers are small, which slows the mesh on fast links: sysctl -w net.core.{name}={MIN_UDP_BUFFER_BYTES}"
+                "UDP buffers are small, which slows the mesh on fast links. atoll-node.service raises the limit when \
+                 it starts; without that service, set net.core.{name}={MIN_UDP_BUFFER_BYTES} or more in /etc/sysctl.d"
             )));
         }
     }
