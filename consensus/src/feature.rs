@@ -19,6 +19,8 @@ pub const COMMAND_VERSION: u32 = 22;
 pub enum Feature {
     /// Warm pools.
     WarmPools,
+    /// Public mesh addresses, and reachability checks between a joining node and all members.
+    PublicAddresses,
     /// Registries, and snapshots that belong to an organization.
     Catalogue,
     /// Sandboxes that wait for an image build.
@@ -229,6 +231,7 @@ impl Feature {
     pub const fn since(self) -> u32 {
         match self {
             Self::WarmPools | Self::Catalogue => 2,
+            Self::PublicAddresses => 22,
             Self::Builds => 3,
             Self::JoinTokenRevocation => 22,
             Self::TemplateTags | Self::ArchiveCopies => 21,

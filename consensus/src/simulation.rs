@@ -280,6 +280,7 @@ impl Simulation {
             zone: None,
             addresses: NodeAddresses {
                 mesh: String::new(),
+                public_mesh: None,
                 http: String::new(),
                 https: None,
                 ssh: String::new(),

@@ -74,6 +74,9 @@ pub struct JoinRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeAddresses {
     pub mesh: String,
+    /// The mesh address for other regions, if it differs. Requires `Feature::PublicAddresses`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub public_mesh: Option<String>,
     pub http: String,
     pub https: Option<String>,
     pub ssh: String,

@@ -66,6 +66,7 @@ impl Case {
             zone: None,
             addresses: NodeAddresses {
                 mesh: String::new(),
+                public_mesh: None,
                 http: String::new(),
                 https: None,
                 ssh: String::new(),

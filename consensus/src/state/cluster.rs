@@ -198,10 +198,21 @@ pub struct NodeRecord {
     pub is_joining: bool,
 }
 
+impl NodeRecord {
+    /// Returns the address at which the nodes of `region` dial this node.
+    pub fn mesh_address_from(&self, region: &RegionName) -> String {
+        let public = self.addresses.public_mesh.as_ref().filter(|_| self.region != *region);
+        public.unwrap_or(&self.addresses.mesh).clone()
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeAddresses {
     /// `host:port`, UDP.
     pub mesh: String,
+    /// The mesh address for other regions, if it differs. Requires `Feature::PublicAddresses`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub public_mesh: Option<String>,
     /// Base URLs as clients see them.
     pub http: String,
     #[serde(default)]

@@ -349,6 +349,9 @@ pub struct GenerateConfigArgs {
     /// 127.0.0.1.
     #[arg(long)]
     pub address: Option<std::net::IpAddr>,
+    /// The node's IP address for clients and other regions, behind one-to-one NAT. Its own region keeps using --address.
+    #[arg(long, value_name = "IP")]
+    pub public_address: Option<std::net::IpAddr>,
     /// The first of four consecutive ports: HTTP, HTTPS, SSH and mesh (UDP).
     #[arg(long, default_value_t = crate::host::addresses::DEFAULT_BASE_PORT)]
     pub base_port: u16,

@@ -357,7 +357,9 @@ impl ClusterHandler {
             nodes.sort_by_key(|(id, node)| {
                 (**id != me, !reachable.contains_key(id), node.is_joining, node.cordoned)
             });
-            nodes.into_iter().map(|(_, node)| node.addresses.mesh.clone()).collect()
+            // The region of the joining node is unknown, so it may need either address.
+            let addresses = nodes.into_iter().map(|(_, node)| &node.addresses);
+            addresses.flat_map(|node| node.public_mesh.iter().chain([&node.mesh])).cloned().collect()
         })
     }
 

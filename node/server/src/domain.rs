@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::ids::NodeId;
-use atoll_cluster::domain::addresses::{PublicAddress, public_address};
+use atoll_cluster::domain::addresses::{PublicAddress, is_private_in_public_zone, public_address};
 use atoll_cluster::domain::zone::zone;
 use atoll_cluster::domain::{NodeReport, Prober};
 use atoll_cluster::routing::region_links::RegionLinks;
@@ -153,6 +153,9 @@ impl DomainController {
         let has_leader = contact.region.lock().elapsed() < LEADER_GRACE;
         let fault =
             https.err().or_else(|| (!has_leader).then(|| "it cannot reach its region's leader".to_owned()));
+        let is_private = self.cluster.read(|state| is_private_in_public_zone(state, self.me, &addresses));
+        let fault =
+            fault.or_else(|| is_private.then(|| format!("it has no public address; {}", addresses::HINT)));
         self.update_report(&mut serving.report, |report| {
             report.unreachable_regions = self.region_links.unreachable();
             (report.addresses, report.fault) = (addresses, fault)

@@ -297,6 +297,7 @@ pub fn join_request(key: &NodeKey, token: &JoinToken, name: &str) -> JoinRequest
         zone: String::new(),
         addresses: NodeAddresses {
             mesh: "127.0.0.1:1".into(),
+            public_mesh: None,
             http: "127.0.0.1:2".into(),
             https: None,
             ssh: "127.0.0.1:3".into(),

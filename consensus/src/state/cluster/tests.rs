@@ -59,6 +59,7 @@ fn record(name: &str, in_region: &str) -> NodeRecord {
 fn addresses(n: u16) -> NodeAddresses {
     NodeAddresses {
         mesh: format!("127.0.0.1:{n}"),
+        public_mesh: None,
         http: format!("http://127.0.0.1:{n}"),
         https: None,
         ssh: format!("127.0.0.1:{n}"),

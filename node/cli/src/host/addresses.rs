@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket}
 use anyhow::{Context, Result, ensure};
 use atoll_certs::join_token::JoinToken;
 use atoll_cluster::membership::joining::JoinTarget;
+use atoll_common::config::{Listen, Settings};
 use atoll_mesh::dial_back::wildcard_for;
 use reqwest::Url;
 
@@ -56,6 +57,21 @@ pub(super) fn detect(target: Option<&JoinTarget>) -> Result<IpAddr> {
     source.with_context(|| {
         format!("cannot resolve or route to {}; name a reachable node with --peer", peers.join(", "))
     })
+}
+
+/// Returns whether no interface of this machine has the address, as behind NAT.
+pub(super) fn is_translated(address: IpAddr) -> bool {
+    UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == std::io::ErrorKind::AddrNotAvailable)
+}
+
+/// Advertises `address` to clients, and in the mesh setting `mesh_key`.
+pub(super) fn advertise(settings: &mut Settings, listen: &Listen, address: IpAddr, mesh_key: &str) {
+    let translated = |socket: SocketAddr| SocketAddr::new(address, socket.port()).to_string();
+    settings.set(mesh_key, translated(listen.mesh));
+    settings.set("advertise.ssh", translated(listen.ssh));
+    if let Some(https) = listen.https {
+        settings.set("advertise.https", format!("https://{}", translated(https)));
+    }
 }
 
 /// Returns the address on the default route or, on an isolated network, the only address.

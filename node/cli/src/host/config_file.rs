@@ -9,6 +9,7 @@ use atoll_cluster::membership::bootstrap::ensure_uninitialized;
 use atoll_cluster::membership::joining::JoinTarget;
 use atoll_common::config::{Config, Listen, RuntimeConfig, Settings, layouts};
 use atoll_common::files::private_dir;
+use atoll_mesh::dial_back::wildcard_for;
 
 use crate::args::GenerateConfigArgs;
 use crate::host::addresses;
@@ -70,7 +71,12 @@ fn generate(
 ) -> Result<PathBuf> {
     let environment = Settings::from_environment()?;
     let mut config = from_options(options, &choose_region(region, &environment, target)?)?;
-    if target.is_some() && options.address.is_none() {
+    let translated = options.address.filter(|address| addresses::is_translated(*address));
+    if let Some(address) = translated {
+        let wildcard = wildcard_for(SocketAddr::new(address, 0)).ip();
+        let http = SocketAddr::from((Ipv4Addr::LOCALHOST, options.base_port));
+        config.listen = Listen { http, ..listen(wildcard, options.base_port)? };
+    } else if options.address.is_none() && (target.is_some() || options.public_address.is_some()) {
         // Plain HTTP stays on loopback unless the operator names an address.
         config.listen =
             Listen { http: config.listen.http, ..listen(addresses::detect(target)?, options.base_port)? };
@@ -78,6 +84,12 @@ fn generate(
     let mut settings = Settings::from_config(&config)?;
     if target.is_some() {
         settings = settings.without_shared();
+    }
+    for (address, key) in [(translated, "advertise.mesh"), (options.public_address, "advertise.public_mesh")]
+    {
+        if let Some(address) = address {
+            addresses::advertise(&mut settings, &config.listen, address, key);
+        }
     }
     if let Some(domain) = &options.preview_domain {
         settings.set("preview_domain", domain.as_str());

@@ -59,6 +59,10 @@ pub(super) fn complete(file: Settings, args: &SetupArgs, target: Option<&JoinTar
             );
         }
     }
+    if let Some(public) = options.public_address {
+        let listen = settings.resolve()?.listen;
+        addresses::advertise(&mut settings, &listen, public, "advertise.public_mesh");
+    }
     Ok(settings)
 }
 
@@ -140,5 +144,15 @@ mod tests {
         assert_eq!((config.name.as_str(), config.region.as_str(), config.runtime.parked), ("n1", "eu", 3));
         assert_eq!(config.addresses().http, "https://10.0.0.5:443");
         assert!(!config.uses_preview_paths());
+    }
+
+    #[test]
+    fn a_public_address_serves_clients_and_other_regions() {
+        let addresses = init("", "--address 10.0.0.5 --public-address 203.0.113.5").addresses();
+
+        assert_eq!(addresses.mesh, "10.0.0.5:9103");
+        assert_eq!(addresses.public_mesh.as_deref(), Some("203.0.113.5:9103"));
+        assert_eq!(addresses.http, "https://203.0.113.5:9101");
+        assert_eq!(addresses.ssh, "203.0.113.5:9102");
     }
 }

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use atoll_api::ids::NodeId;
-use atoll_api::public_address::literal_address;
-use atoll_consensus::state::cluster::{DomainSettings, NodeRecord};
+use atoll_api::public_address::{is_public, is_public_or_documentation, literal_address};
+use atoll_consensus::state::cluster::{ClusterState, DomainSettings, NodeRecord};
 use reqwest::Url;
 
 /// The most addresses of one node.
@@ -31,6 +31,22 @@ pub fn public_address(settings: &DomainSettings, node_id: NodeId, node: &NodeRec
         None if !settings.name.contains(host) => PublicAddress::Host(host.to_owned()),
         Some(_) | None => PublicAddress::Missing,
     }
+}
+
+/// Returns whether `addresses` of a node are all private, although another node has a public address. Clients on the
+/// internet would hang on such an address. Addresses that the operator has set for the domain are always published.
+pub fn is_private_in_public_zone(state: &ClusterState, node_id: NodeId, addresses: &[IpAddr]) -> bool {
+    let Some(domain) = &state.cluster_domain else { return false };
+    let has_public = |addresses: &[IpAddr]| {
+        addresses.iter().any(|address| match address {
+            IpAddr::V4(address) => is_public_or_documentation(*address),
+            IpAddr::V6(_) => is_public(*address),
+        })
+    };
+    let mut all = state.nodes.iter().map(|(id, node)| public_address(&domain.settings, *id, node));
+    !domain.settings.addresses.contains_key(&node_id)
+        && !has_public(addresses)
+        && all.any(|address| matches!(address, PublicAddress::Known(known) if has_public(&known)))
 }
 
 /// Returns whether an address record can hold `address`.

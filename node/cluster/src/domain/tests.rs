@@ -6,7 +6,7 @@ use atoll_consensus::state::cluster::{
     NodeRecord,
 };
 
-use super::addresses::{PublicAddress, public_address};
+use super::addresses::{PublicAddress, is_private_in_public_zone, public_address};
 use super::*;
 
 fn node(number: u64, region: &str, host: &str) -> NodeRecord {
@@ -16,6 +16,7 @@ fn node(number: u64, region: &str, host: &str) -> NodeRecord {
         zone: None,
         addresses: NodeAddresses {
             mesh: format!("{host}:9103"),
+            public_mesh: None,
             http: "http://127.0.0.1:9100".into(),
             https: Some(format!("https://{host}:9101")),
             ssh: format!("{host}:9102"),
@@ -55,6 +56,27 @@ fn name_servers_span_regions_and_only_vacant_positions_change() {
 
     state.nodes.retain(|node_id, _| *node_id == NodeId(4));
     assert_eq!(name_servers::choose(&state), [NodeId(4)]);
+}
+
+#[test]
+fn a_private_address_is_omitted_only_beside_public_addresses() {
+    let (mut state, private) = (cluster(), [IpAddr::from([10, 0, 0, 6])]);
+    state.nodes.insert(NodeId(6), node(6, "eu", "10.0.0.6"));
+    assert!(is_private_in_public_zone(&state, NodeId(6), &private));
+    assert!(!is_private_in_public_zone(&state, NodeId(1), &[IpAddr::from([192, 0, 2, 1])]));
+
+    state.nodes.retain(|node_id, _| *node_id == NodeId(6));
+    assert!(!is_private_in_public_zone(&state, NodeId(6), &private));
+}
+
+#[test]
+fn only_other_regions_dial_the_public_mesh_address() {
+    let (mut node, us) = (node(1, "eu", "10.0.0.1"), "us".parse().unwrap());
+    assert_eq!(node.mesh_address_from(&us), "10.0.0.1:9103");
+
+    node.addresses.public_mesh = Some("192.0.2.1:9103".into());
+    assert_eq!(node.mesh_address_from(&us), "192.0.2.1:9103");
+    assert_eq!(node.mesh_address_from(&node.region), "10.0.0.1:9103");
 }
 
 #[test]

@@ -143,9 +143,11 @@ impl RegionController {
             if self.is_announced.load(Ordering::Relaxed) {
                 return;
             }
+            let mut addresses = self.addresses.clone();
+            addresses.public_mesh.take_if(|_| !self.cluster.supports(Feature::PublicAddresses));
             let update = ClusterCommand::UpdateNode {
                 node_id: self.me,
-                addresses: self.addresses.clone(),
+                addresses,
                 capacity: self.capacity,
                 command_version: COMMAND_VERSION,
             };

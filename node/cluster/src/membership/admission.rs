@@ -33,6 +33,7 @@ const USES_VM: &str = "this cluster uses virtual machines; upgrade the node to 0
 /// The members of the mesh and their addresses. Falls back to the addresses from the join response until the
 /// replica has them.
 pub struct Membership {
+    home: RegionName,
     seed_peers: BTreeMap<NodeId, String>,
     /// Set once consensus is open, which itself needs the mesh.
     cluster: OnceLock<ClusterGroup>,
@@ -42,8 +43,8 @@ pub struct Membership {
 }
 
 impl Membership {
-    pub fn new(seed_peers: BTreeMap<NodeId, String>) -> Membership {
-        Membership { seed_peers, cluster: OnceLock::new(), cache: Mutex::default() }
+    pub fn new(home: RegionName, seed_peers: BTreeMap<NodeId, String>) -> Membership {
+        Membership { home, seed_peers, cluster: OnceLock::new(), cache: Mutex::default() }
     }
 
     /// Switches to the replica as the source of membership. Returns the task that keeps the cache current.
@@ -60,7 +61,8 @@ impl Membership {
 
     fn refresh_cache(&self, cluster: &ClusterGroup) {
         let members = cluster.read(|state| {
-            let addresses = state.nodes.iter().map(|(node_id, node)| (*node_id, node.addresses.mesh.clone()));
+            let addresses =
+                state.nodes.iter().map(|(node_id, node)| (*node_id, node.mesh_address_from(&self.home)));
             state.identity.is_some().then(|| addresses.collect())
         });
         *self.cache.lock() = members;
@@ -70,8 +72,8 @@ impl Membership {
 impl Members for Membership {
     fn address(&self, node_id: NodeId) -> Option<String> {
         let known = self.cluster.get().and_then(|cluster| {
-            let current =
-                cluster.try_read(|state| state.nodes.get(&node_id).map(|node| node.addresses.mesh.clone()));
+            let current = cluster
+                .try_read(|state| state.nodes.get(&node_id).map(|node| node.mesh_address_from(&self.home)));
             current.unwrap_or_else(|| self.cache.lock().as_ref()?.get(&node_id).cloned())
         });
         known.or_else(|| self.seed_peers.get(&node_id).cloned())
@@ -116,6 +118,7 @@ impl JoinHandler for Admission {
             zone: Some(request.zone.clone()).filter(|zone| !zone.is_empty()),
             addresses: NodeAddresses {
                 mesh: request.addresses.mesh.clone(),
+                public_mesh: request.addresses.public_mesh.clone(),
                 http: request.addresses.http.clone(),
                 https: request.addresses.https.clone(),
                 ssh: request.addresses.ssh.clone(),
@@ -149,7 +152,12 @@ impl JoinHandler for Admission {
         checked.map_err(JoinRefusal::Unacceptable)?;
         let settings =
             self.settings_for(&request).map_err(|error| JoinRefusal::Unacceptable(format!("{error:#}")))?;
-        self.dial_back(&request).await?;
+        if node.addresses.public_mesh.is_some() {
+            let supported =
+                self.cluster.require(Feature::PublicAddresses, "does not support public addresses");
+            supported.map_err(|error| JoinRefusal::Unacceptable(error.to_string()))?;
+        }
+        self.dial_back(&request, &node).await?;
         let admit = match request.restored_ordinal {
             Some(ordinal) if self.cluster.supports(Feature::LostRegionRestore) => {
                 ClusterCommand::RestoreRegion { token_hash, node_id, node, ordinal, now_ms: now_ms() }
@@ -169,7 +177,9 @@ impl JoinHandler for Admission {
             .map_err(|error| JoinRefusal::NotNow(format!("this node cannot sign certificates: {error:#}")))?;
         let peers = self.cluster.read(|state| {
             let others = state.nodes.iter().filter(|(id, _)| **id != node_id);
-            others.map(|(id, node)| JoinPeer { node_id: *id, mesh: node.addresses.mesh.clone() }).collect()
+            others
+                .map(|(id, node)| JoinPeer { node_id: *id, mesh: node.mesh_address_from(&request.region) })
+                .collect()
         });
         info!(%node_id, name = %request.name, region = %request.region, "node admitted");
         Ok(JoinResponse {
@@ -195,9 +205,9 @@ impl Admission {
         Ok(self.config.settings_for_joining_node(&request.region, &explicit.parse()?)?.to_string())
     }
 
-    async fn dial_back(&self, request: &JoinRequest) -> Result<(), JoinRefusal> {
+    async fn dial_back(&self, request: &JoinRequest, node: &NodeRecord) -> Result<(), JoinRefusal> {
         let Some(dial_back) = &request.dial_back else { return Ok(()) };
-        let address = &request.addresses.mesh;
+        let address = &node.mesh_address_from(&self.config.region);
         dial_back.probe(address).await.map_err(|error| {
             JoinRefusal::Unacceptable(format!(
                 "{} cannot reach this machine at {address} over UDP ({error}). Open that UDP port, or set a reachable \
@@ -237,6 +247,14 @@ fn check_retry(state: &ClusterState, request: &JoinRequest, node_id: NodeId) -> 
              `atoll cluster remove-node --force {name}`, {RESET_HINT}",
             addresses.mesh
         )),
+        Some(NodeRecord { name, addresses, is_joining: true, .. })
+            if addresses.public_mesh != request.addresses.public_mesh =>
+        {
+            Err(format!(
+                "an earlier join registered this machine with another public address. To change the address, run \
+             `atoll cluster remove-node --force {name}`, {RESET_HINT}"
+            ))
+        }
         _ => Ok(()),
     }
 }

@@ -95,6 +95,7 @@ impl JoinTarget {
             zone: config.zone.clone().unwrap_or_default(),
             addresses: NodeAddresses {
                 mesh: addresses.mesh,
+                public_mesh: addresses.public_mesh,
                 http: addresses.http,
                 https: addresses.https,
                 ssh: addresses.ssh,

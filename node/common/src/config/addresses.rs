@@ -40,11 +40,13 @@ pub struct Advertise {
     pub ssh: Option<String>,
     /// `host:port`.
     pub mesh: Option<String>,
+    /// `host:port` for the nodes of other regions, if they cannot reach `mesh`.
+    pub public_mesh: Option<String>,
 }
 
 impl Config {
     pub fn addresses(&self) -> NodeAddresses {
-        let Advertise { http, https, ssh, mesh } = self.advertise.clone();
+        let Advertise { http, https, ssh, mesh, public_mesh } = self.advertise.clone();
         let https = https.or_else(|| self.listen.https.map(|address| format!("https://{address}")));
         // Other machines cannot use a loopback listener, so they are sent to HTTPS.
         let is_https_only = self.listen.http.ip().is_loopback()
@@ -52,6 +54,7 @@ impl Config {
         let http = http.or_else(|| https.clone().filter(|_| is_https_only));
         NodeAddresses {
             mesh: mesh.unwrap_or_else(|| self.listen.mesh.to_string()),
+            public_mesh,
             http: http.unwrap_or_else(|| format!("http://{}", self.listen.http)),
             https,
             ssh: ssh.unwrap_or_else(|| self.listen.ssh.to_string()),

@@ -23,8 +23,11 @@ impl Config {
         // The networks are also denied if the data directory cannot be read.
         let is_default_closed = || self.layout().deny_private_marker().try_exists().unwrap_or(true);
         let default = || Vec::from_iter(is_default_closed().then(|| "private".to_owned()));
-        let advertised = self.addresses().mesh.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
-        let mut mesh_ports: Vec<u16> = advertised.into_iter().chain([self.listen.mesh.port()]).collect();
+        let addresses = self.addresses();
+        let advertised = addresses.public_mesh.iter().chain([&addresses.mesh]);
+        let ports = advertised.filter_map(|address| address.rsplit_once(':')?.1.parse::<u16>().ok());
+        let mut mesh_ports: Vec<u16> = ports.chain([self.listen.mesh.port()]).collect();
+        mesh_ports.sort_unstable();
         mesh_ports.dedup();
         Ok(Denied {
             networks: parse(

@@ -181,6 +181,7 @@ pub fn cluster_view() -> ClusterView {
         zone: None,
         addresses: NodeAddresses {
             mesh: "127.0.0.1:9103".into(),
+            public_mesh: None,
             http: "http://127.0.0.1:9100".into(),
             https: None,
             ssh: "127.0.0.1:9102".into(),

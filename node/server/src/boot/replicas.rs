@@ -80,7 +80,7 @@ impl Replicas {
 
         let seed_peers = load_seed_peers(layout)?;
         let seeds: Vec<NodeId> = seed_peers.keys().copied().collect();
-        let membership = Arc::new(Membership::new(seed_peers));
+        let membership = Arc::new(Membership::new(config.region.clone(), seed_peers));
         let threads = Threads::start()?;
         let mesh = {
             let _drivers = threads.drivers.enter();

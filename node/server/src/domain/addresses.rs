@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout};
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
-const HINT: &str = "set one with `atoll cluster domain enable --address NODE=IP`";
+pub(super) const HINT: &str = "set one with `atoll cluster domain enable --address NODE=IP`";
 
 /// The addresses to bind, or why there are none.
 pub(super) type LocalAddresses = Result<BTreeSet<IpAddr>, String>;

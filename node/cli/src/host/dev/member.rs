@@ -65,6 +65,7 @@ impl Member {
             name: Some(name),
             data_dir,
             address: Some(args.address),
+            public_address: None,
             base_port: args.base_port + index as u16 * PORTS_PER_NODE,
             image: args.image.clone(),
             cache_dir: args.cache_dir.clone(),

@@ -62,11 +62,12 @@ fn check_unused(name: &DomainName, state: &ClusterState) -> Result<(), OpError> 
         )));
     }
     for node in state.nodes.values() {
-        let host = node.addresses.mesh.rsplit_once(':').map_or("", |(host, _)| host);
-        if name.contains(&host.to_ascii_lowercase()) {
+        let addresses = node.addresses.public_mesh.iter().chain([&node.addresses.mesh]);
+        let mut hosts = addresses.filter_map(|address| Some(address.rsplit_once(':')?.0));
+        if let Some(host) = hosts.find(|host| name.contains(&host.to_ascii_lowercase())) {
             let node = &node.name;
             return Err(Conflict(format!(
-                "the mesh reaches {node} at {host}, within {name}; change its advertise.mesh"
+                "the mesh reaches {node} at {host}, within {name}; change its advertise.mesh or advertise.public_mesh"
             )));
         }
     }
