@@ -15,6 +15,7 @@ use atoll_certs::identity::{IdentityError, NodeIdentity, NodeKey};
 use atoll_certs::join_token::{JoinSecret, JoinToken};
 use atoll_certs::seal::ClusterSecret;
 use atoll_certs::tls;
+use futures_util::future::try_join_all;
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ConnectionError, TransportErrorCode, VarInt};
 use serde::{Deserialize, Serialize};
@@ -68,6 +69,9 @@ pub struct JoinRequest {
     /// The cluster-wide settings that the node sets explicitly, as TOML. Earlier releases omit them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<String>,
+    /// Asks for [`JoinRefusal::ProbeFirst`] instead of admission. Earlier releases omit and ignore it.
+    #[serde(default)]
+    pub probes_members: bool,
 }
 
 /// The addresses at which other machines reach the node.
@@ -145,6 +149,16 @@ pub enum JoinRefusal {
     /// A transient failure. The same request may succeed later.
     #[error("the cluster cannot take a node now: {0}")]
     NotNow(String),
+    /// These members reach the node. It must check that it reaches them too, and then ask again.
+    #[error("the node must first check that it reaches the other nodes")]
+    ProbeFirst(Vec<MemberAddress>),
+}
+
+/// A member's name, and its mesh address for the joining node's region.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberAddress {
+    pub name: String,
+    pub mesh: String,
 }
 
 /// Handles join requests. An accepted node must be admitted before the response is returned.
@@ -186,6 +200,40 @@ enum JoinResult {
 
 /// Requests to join the cluster through the node at `peer` (`host:port`).
 pub async fn join(peer: &str, token: &JoinToken, request: &JoinRequest) -> Result<JoinResponse, JoinError> {
+    let members = match ask(peer, token, request).await {
+        Err(JoinError::Refused(JoinRefusal::ProbeFirst(members))) => members,
+        decided => return decided,
+    };
+    let mut probes = Vec::new();
+    for member in &members {
+        probes.push(probe(&request.name, member, token.ca_fingerprint()));
+    }
+    try_join_all(probes).await?;
+    ask(peer, token, &JoinRequest { probes_members: false, ..request.clone() }).await
+}
+
+/// Checks that this machine, called `own_name`, gets a response to a handshake with `member`.
+async fn probe(own_name: &str, member: &MemberAddress, pin: CaFingerprint) -> Result<(), JoinRefusal> {
+    let MemberAddress { name, mesh } = member;
+    let refusal = |cause: String| {
+        JoinRefusal::Unacceptable(format!(
+            "{own_name} cannot reach {name} at {mesh} over UDP ({cause}). Open that UDP port, or set addresses on \
+             {name}: advertise.mesh for its own region, and advertise.public_mesh for other regions"
+        ))
+    };
+    let addresses = tokio::net::lookup_host(mesh.as_str()).await.map_err(|e| refusal(e.to_string()))?;
+    let mut last_cause = "the name has no address".to_owned();
+    for address in addresses {
+        match connect(mesh, address, pin).await {
+            Err(JoinError::Unreachable { cause, .. }) => last_cause = cause,
+            // During a rotation, a member's certificate may not match the pin.
+            Ok(_) | Err(_) => return Ok(()),
+        }
+    }
+    Err(refusal(last_cause))
+}
+
+async fn ask(peer: &str, token: &JoinToken, request: &JoinRequest) -> Result<JoinResponse, JoinError> {
     let unreachable = |cause: String| JoinError::Unreachable { peer: peer.into(), cause };
     let addresses = tokio::net::lookup_host(peer).await.map_err(|e| unreachable(e.to_string()))?;
     let mut last_error = unreachable("the name has no address".into());
@@ -299,6 +347,7 @@ pub(crate) async fn serve(connection: quinn::Connection, handler: &dyn JoinHandl
     };
     match &decision {
         JoinResult::Joined(_) => info!(%from, "a node joined"),
+        JoinResult::Refused(JoinRefusal::ProbeFirst(_)) => debug!(%from, "a joining node probes the members"),
         JoinResult::Refused(refusal) => info!(%from, %refusal, "rejected a joining node"),
     }
     if let Err(error) = respond(&mut stream, &decision).await {

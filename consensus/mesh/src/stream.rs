@@ -75,6 +75,8 @@ pub enum StreamHeader {
     RelayedHeartbeat,
     /// Requests the status of the receiver's region.
     Status,
+    /// Asks the receiver to probe a joining node. Sent only to nodes that support it.
+    DialBack,
     /// Fetches image blobs from the receiver, or resolves image names there.
     Blob,
     /// Asks the receiver to store a replica of an image.
@@ -130,6 +132,7 @@ impl StreamHeader {
             | StreamHeader::Forward { .. }
             | StreamHeader::Locate
             | StreamHeader::Status
+            | StreamHeader::DialBack
             | StreamHeader::Blob
             | StreamHeader::Hold
             | StreamHeader::BuildLog

@@ -8,6 +8,7 @@ pub mod heartbeat;
 pub mod joining;
 pub mod peers;
 pub mod public_certificate;
+pub mod reachability;
 pub mod removal;
 pub mod startup;
 pub mod trust;

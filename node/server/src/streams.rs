@@ -10,6 +10,7 @@ use atoll_cluster::membership::heartbeat::{
     Route, serve_activity, serve_activity_snapshot, serve_heartbeats,
 };
 use atoll_cluster::membership::peers::Peers;
+use atoll_cluster::membership::reachability::serve_dial_back;
 use atoll_cluster::owner::claims::Claims;
 use atoll_cluster::owner::moves::{LocalMover, serve_drain};
 use atoll_cluster::owner::restore_point_trigger::RestorePointTrigger;
@@ -105,6 +106,7 @@ impl Streams {
                 serve_forward(&self.services()?.control, trace, stream).instrument(span).await
             }
             StreamHeader::Locate => self.services()?.directory.serve_locate(stream).await,
+            StreamHeader::DialBack => serve_dial_back(stream).await,
             StreamHeader::Claim => self.services()?.claims.serve(stream).await,
             StreamHeader::Activity => serve_activity(&self.services()?.sandboxes.activity, stream).await,
             StreamHeader::LastUses => {

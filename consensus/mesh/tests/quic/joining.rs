@@ -95,3 +95,19 @@ async fn concurrent_joins_succeed() {
 
     assert!(joins.join_all().await.iter().all(Result::is_ok));
 }
+
+#[tokio::test]
+async fn a_join_names_the_member_that_it_cannot_reach() {
+    let world = World::new();
+    let (b, silent) = (world.node(), std::net::UdpSocket::bind("127.0.0.1:0").unwrap());
+    let (key, token) = (NodeKey::generate(), JoinToken::generate(world.ca.fingerprint()));
+    let (peer, mut request) = (b.address.to_string(), join_request(&key, &token, "welcome"));
+    request.probes_members = true;
+
+    request.addresses.mesh = silent.local_addr().unwrap().to_string();
+    let error = join(&peer, &token, &request).await.unwrap_err().to_string();
+    assert!(error.contains("welcome cannot reach member at 127.0.0.1:"), "{error}");
+
+    request.addresses.mesh = b.address.to_string();
+    join(&peer, &token, &request).await.unwrap();
+}

@@ -17,7 +17,7 @@ use atoll_certs::tls;
 use atoll_mesh::dial::{ByteStream, IdleTimer};
 use atoll_mesh::endpoint::{Direction, Members, MeshConfig, MeshEndpoint};
 use atoll_mesh::join::{
-    JoinHandler, JoinPeer, JoinRefusal, JoinRequest, JoinResponse, NodeAddresses, NodeCapacity,
+    JoinHandler, JoinPeer, JoinRefusal, JoinRequest, JoinResponse, MemberAddress, NodeAddresses, NodeCapacity,
 };
 use atoll_mesh::link::{Link, LinkError, StreamHandler};
 use atoll_mesh::stream::{GroupName, StreamClass, StreamHeader, call, read_message, respond};
@@ -274,6 +274,11 @@ impl JoinHandler for Joins {
         if request.name != "welcome" {
             return Err(JoinRefusal::TokenUsedUp);
         }
+        if request.probes_members {
+            // The test chooses the member's address.
+            let member = MemberAddress { name: "member".into(), mesh: request.addresses.mesh };
+            return Err(JoinRefusal::ProbeFirst(vec![member]));
+        }
         let node_id = atoll_certs::ca::node_id_of_request(&request.csr_der).unwrap();
         Ok(JoinResponse {
             bootstraps_region: false,
@@ -311,6 +316,7 @@ pub fn join_request(key: &NodeKey, token: &JoinToken, name: &str) -> JoinRequest
         restored_ordinal: None,
         dial_back: None,
         settings: None,
+        probes_members: false,
         software_version: "test".into(),
     }
 }

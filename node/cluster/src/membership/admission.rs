@@ -22,6 +22,7 @@ use atoll_consensus::state::cluster::{
 use atoll_consensus::state::region::{RegionState, SandboxRecord};
 use atoll_mesh::endpoint::Members;
 use atoll_mesh::join::{JoinHandler, JoinPeer, JoinRefusal, JoinRequest, JoinResponse};
+use atoll_mesh::link::Link;
 use parking_lot::Mutex;
 use tracing::info;
 
@@ -101,6 +102,7 @@ impl Members for Membership {
 }
 
 pub struct Admission {
+    pub link: Arc<dyn Link>,
     pub cluster: ClusterGroup,
     pub region: RegionGroup,
     pub secrets: Arc<Secrets>,
@@ -157,7 +159,7 @@ impl JoinHandler for Admission {
                 self.cluster.require(Feature::PublicAddresses, "does not support public addresses");
             supported.map_err(|error| JoinRefusal::Unacceptable(error.to_string()))?;
         }
-        self.dial_back(&request, &node).await?;
+        self.check_reachability(&request, node_id, &node).await?;
         let admit = match request.restored_ordinal {
             Some(ordinal) if self.cluster.supports(Feature::LostRegionRestore) => {
                 ClusterCommand::RestoreRegion { token_hash, node_id, node, ordinal, now_ms: now_ms() }
@@ -203,18 +205,6 @@ impl Admission {
     fn settings_for(&self, request: &JoinRequest) -> Result<String> {
         let Some(explicit) = &request.settings else { return Ok(String::new()) };
         Ok(self.config.settings_for_joining_node(&request.region, &explicit.parse()?)?.to_string())
-    }
-
-    async fn dial_back(&self, request: &JoinRequest, node: &NodeRecord) -> Result<(), JoinRefusal> {
-        let Some(dial_back) = &request.dial_back else { return Ok(()) };
-        let address = &node.mesh_address_from(&self.config.region);
-        dial_back.probe(address).await.map_err(|error| {
-            JoinRefusal::Unacceptable(format!(
-                "{} cannot reach this machine at {address} over UDP ({error}). Open that UDP port, or set a reachable \
-                 address with --address or advertise.mesh",
-                self.config.name
-            ))
-        })
     }
 
     /// An empty region has lost its Raft group. Removing its record makes the joining node bootstrap a new group.

@@ -54,6 +54,7 @@ impl JoinTarget {
                 restores: restores.map(|(cluster_id, _)| cluster_id),
                 restored_ordinal: restores.map(|(_, ordinal)| ordinal),
                 dial_back: Some(dial_back),
+                probes_members: true,
                 settings: Some(explicit.shared().to_string()),
                 ..self.request(config, &key)
             };
@@ -106,6 +107,7 @@ impl JoinTarget {
             restores: None,
             restored_ordinal: None,
             dial_back: None,
+            probes_members: false,
             settings: None,
         }
     }

@@ -114,6 +114,7 @@ impl Replicas {
         });
         let secrets = Arc::new(Secrets::new(cluster.clone(), secret));
         let admission = Arc::new(Admission {
+            link: link.clone(),
             cluster: cluster.clone(),
             region: region.clone(),
             secrets: secrets.clone(),
