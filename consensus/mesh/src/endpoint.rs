@@ -61,7 +61,7 @@ pub struct MeshConfig {
     pub unused_timeout: Duration,
     /// The maximum number of concurrent streams per connection. Further streams wait. Default 16,384.
     pub streams_per_connection_max: u32,
-    /// The maximum number of sandbox streams with slow readers, each buffering up to 2 MiB. Further streams
+    /// The maximum number of sandbox streams with slow readers, each buffering up to 3 MiB. Further streams
     /// are aborted. Default 256.
     pub backlogged_streams_max: usize,
     /// Disable this for network cards and virtual machines where it fails with `EIO`. Default on.

@@ -14,11 +14,12 @@ use quinn::{
 use crate::endpoint::{MeshConfig, SegmentationOffload};
 use crate::quic::stream_limit::StreamLimit;
 
-/// The per-stream receive window, which allows 20 MB/s at a 100 ms round trip.
-const STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
+/// The per-stream receive window, which allows 30 MB/s at a 100 ms round trip. A much larger window is unsafe:
+/// quinn closes a connection when a burst of losses leaves more than 1,024 gaps in one stream.
+const STREAM_WINDOW_BYTES: u32 = 3 * 1024 * 1024;
 /// The per-connection receive window. It is twice what `backlog` allows, because all streams stall when it is
 /// exhausted.
-const CONNECTION_WINDOW_BYTES: u32 = 1024 * 1024 * 1024;
+const CONNECTION_WINDOW_BYTES: u32 = 512 * STREAM_WINDOW_BYTES;
 /// The maximum unacknowledged data per connection.
 const SEND_WINDOW_BYTES: u64 = 64 * 1024 * 1024;
 /// The upper bound for MTU discovery, reached on networks with jumbo frames. quinn sends batches of ten

@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 use crate::world::*;
 
 /// Larger than a stream's receive window.
-const LARGE: u64 = 3 << 20;
+const LARGE: u64 = 4 << 20;
 const SMALL: u64 = 50_000;
 const ABORT_TIMEOUT: Duration = Duration::from_secs(60);
 
