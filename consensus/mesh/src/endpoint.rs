@@ -9,6 +9,7 @@
 
 mod accept;
 mod dial;
+mod transfer;
 pub(crate) mod unused;
 
 use std::io;
@@ -30,6 +31,7 @@ use tracing::{info, warn};
 
 use self::accept::Accepted;
 use self::dial::Dialer;
+use self::transfer::TransferSockets;
 use self::unused::Usage;
 use crate::dial::ByteStream;
 use crate::join::JoinHandler;
@@ -39,7 +41,7 @@ use crate::quic::backlog::Backlog;
 use crate::quic::bytes::QuicStream;
 use crate::quic::stream_limit;
 use crate::quic::transport::{self, Role};
-use crate::quic::{ALPN_BULK, ALPN_JOIN, ALPN_RAFT, CloseCode, link_error};
+use crate::quic::{ALPN_BULK, ALPN_JOIN, ALPN_RAFT, ALPN_TRANSFER, CloseCode, link_error};
 use crate::stream::{StreamClass, StreamHeader, write_header};
 
 /// The maximum number of loopback streams queued for [`MeshEndpoint::serve`].
@@ -57,8 +59,10 @@ pub struct MeshConfig {
     pub idle_timeout: Duration,
     /// How often idle connections send a keep-alive. Must be well below `idle_timeout`. Default 1.6 s.
     pub keep_alive_interval: Duration,
-    /// A connection without streams may be closed after this long. Default 20 s.
+    /// A connection without streams may be closed after this long, or much later if it is distant. Default 20 s.
     pub unused_timeout: Duration,
+    /// A peer is distant if its round trips take at least this long. Default 20 ms.
+    pub distant_round_trip: Duration,
     /// The maximum number of concurrent streams per connection. Further streams wait. Default 16,384.
     pub streams_per_connection_max: u32,
     /// The maximum number of sandbox streams with slow readers, each buffering up to 3 MiB. Further streams
@@ -81,6 +85,7 @@ impl MeshConfig {
             idle_timeout: Duration::from_secs(5),
             keep_alive_interval: Duration::from_millis(1_600),
             unused_timeout: Duration::from_secs(20),
+            distant_round_trip: Duration::from_millis(20),
             streams_per_connection_max: 16_384,
             backlogged_streams_max: 256,
             segmentation_offload: SegmentationOffload::On,
@@ -145,6 +150,7 @@ pub(crate) struct Shared {
     drivers: Handle,
     dialer: Dialer,
     usage: Usage,
+    transfer_sockets: TransferSockets,
     accepted: Accepted,
     backlog: Backlog,
     /// Applies the per-connection stream limit to loopback streams.
@@ -189,6 +195,7 @@ impl MeshEndpoint {
             drivers: Handle::current(),
             dialer: Dialer::default(),
             usage: Usage::default(),
+            transfer_sockets: TransferSockets::default(),
             accepted: Accepted::default(),
             backlog: Backlog::default(),
             local_permits: Arc::new(Semaphore::new(config.streams_per_connection_max as usize)),
@@ -220,6 +227,7 @@ impl MeshEndpoint {
     /// Closes all connections and briefly waits for peers to be notified. Opening a stream fails afterwards.
     pub async fn close(&self) {
         self.shared.dialer.stop();
+        self.shared.transfer_sockets.close();
         self.shared.endpoint.close(CloseCode::Stopping.into(), b"the node is stopping");
         let _ = timeout(CLOSE_TIMEOUT, self.shared.endpoint.wait_idle()).await;
     }
@@ -290,6 +298,26 @@ impl Link for MeshEndpoint {
         };
         timeout(deadline, opened).await.unwrap_or(Err(LinkError::TimedOut(peer)))
     }
+
+    async fn open_transfer(
+        &self,
+        peer: NodeId,
+        header: StreamHeader,
+        deadline: Duration,
+    ) -> Result<ByteStream, LinkError> {
+        let started = tokio::time::Instant::now();
+        if peer != self.shared.local
+            && let Ok(Ok(stream)) =
+                timeout(deadline.min(transfer::WAIT_MAX), transfer::open(&self.shared, peer, &header)).await
+        {
+            return Ok(stream);
+        }
+        self.open(peer, header, deadline.saturating_sub(started.elapsed())).await
+    }
+
+    fn is_distant(&self, peer: NodeId) -> bool {
+        Dialer::is_distant(&self.shared, peer)
+    }
 }
 
 impl MeshEndpoint {
@@ -336,7 +364,7 @@ async fn open_on(
 }
 
 fn server_config(config: &MeshConfig, identity: &NodeIdentity) -> Result<quinn::ServerConfig, TlsError> {
-    let tls = tls::mesh_server_config(identity, &[ALPN_RAFT, ALPN_BULK, ALPN_JOIN])?;
+    let tls = tls::mesh_server_config(identity, &[ALPN_RAFT, ALPN_BULK, ALPN_TRANSFER, ALPN_JOIN])?;
     let crypto = QuicServerConfig::try_from(tls).map_err(|e| TlsError::Certificate(e.to_string()))?;
     let mut server = quinn::ServerConfig::with_crypto(Arc::new(crypto));
     server.transport_config(transport::transport(config, Role::Accepting));

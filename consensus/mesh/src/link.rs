@@ -23,6 +23,22 @@ pub trait Link: Send + Sync + 'static {
         header: StreamHeader,
         deadline: Duration,
     ) -> Result<ByteStream, LinkError>;
+
+    /// Like `open`, for a stream of the class `Bulk` that may carry much data. If possible, the stream gets a congestion
+    /// window that it does not share with interactive streams.
+    async fn open_transfer(
+        &self,
+        peer: NodeId,
+        header: StreamHeader,
+        deadline: Duration,
+    ) -> Result<ByteStream, LinkError> {
+        self.open(peer, header, deadline).await
+    }
+
+    /// Returns whether the peer is connected, and so far away that users notice each round trip.
+    fn is_distant(&self, _peer: NodeId) -> bool {
+        false
+    }
 }
 
 /// Handles inbound streams, each in its own task. Finish a stream with [`crate::stream::respond`] or a

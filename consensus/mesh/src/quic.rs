@@ -14,12 +14,15 @@ use crate::stream::StreamClass;
 
 pub(crate) const ALPN_RAFT: &[u8] = b"atoll-raft/1";
 pub(crate) const ALPN_BULK: &[u8] = b"atoll-bulk/1";
+/// Releases up to 0.4.0 refuse this protocol.
+pub(crate) const ALPN_TRANSFER: &[u8] = b"atoll-transfer/1";
 pub(crate) const ALPN_JOIN: &[u8] = b"atoll-join/1";
 
 pub(crate) fn alpn(class: StreamClass) -> &'static [u8] {
     match class {
         StreamClass::Raft => ALPN_RAFT,
         StreamClass::Bulk => ALPN_BULK,
+        StreamClass::Transfer(_) => ALPN_TRANSFER,
     }
 }
 

@@ -35,6 +35,8 @@ pub enum GroupName {
 pub enum StreamClass {
     Raft,
     Bulk,
+    /// One of several further connections for streams of the class `Bulk`. See [`Link::open_transfer`].
+    Transfer(u8),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -16,13 +16,13 @@ use tokio_util::task::TaskTracker;
 use tracing::{Instrument, debug, debug_span, info, warn};
 
 use super::dial::WELCOME;
-use super::{LocalStream, Shared, close_non_member, close_removed};
+use super::{LocalStream, Shared, close_non_member, close_removed, transfer};
 use crate::join::{self, JoinHandler};
 use crate::link::StreamHandler;
 use crate::quic::backlog::Backlog;
 use crate::quic::bytes::QuicStream;
 use crate::quic::stream_limit::StreamLimit;
-use crate::quic::{ALPN_BULK, ALPN_JOIN, ALPN_RAFT, CloseCode};
+use crate::quic::{ALPN_BULK, ALPN_JOIN, ALPN_RAFT, ALPN_TRANSFER, CloseCode};
 use crate::stream::{StreamClass, StreamError, read_header};
 
 /// The maximum number of concurrent handshakes. Further attempts are refused.
@@ -63,7 +63,8 @@ impl Accepted {
         let mut connections = self.connections.lock();
         connections.push((peer, class, connection.clone()));
         let mut same_peer = connections.iter().filter(|(p, c, _)| *p == peer && *c == class);
-        if same_peer.clone().count() > CONNECTIONS_PER_PEER_MAX
+        let expected = if matches!(class, StreamClass::Transfer(_)) { transfer::CONNECTIONS } else { 1 };
+        if same_peer.clone().count() > CONNECTIONS_PER_PEER_MAX * usize::from(expected)
             && let Some((_, _, oldest)) = same_peer.next()
         {
             oldest.close(CloseCode::Superseded.into(), b"newer connections have taken its place");
@@ -179,6 +180,8 @@ impl Acceptor {
         match protocol(&connection).as_deref() {
             Some(ALPN_RAFT) => self.serve_peer(connection, StreamClass::Raft).await,
             Some(ALPN_BULK) => self.serve_peer(connection, StreamClass::Bulk).await,
+            // Only the dialing side tells its transfer connections apart.
+            Some(ALPN_TRANSFER) => self.serve_peer(connection, StreamClass::Transfer(0)).await,
             Some(ALPN_JOIN) => self.serve_join(connection).await,
             _ => connection.close(CloseCode::ProtocolError.into(), b"unknown protocol"),
         }
@@ -265,6 +268,7 @@ async fn serve_stream(
     handler: &dyn StreamHandler,
     backlog: &Backlog,
 ) {
+    let class = if matches!(class, StreamClass::Transfer(_)) { StreamClass::Bulk } else { class };
     match timeout(HEADER_DEADLINE, read_header(&mut stream)).await {
         Ok(Ok(header)) if header.class() == class => {
             stream.register(backlog, &header);

@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
-use super::{Members, Shared, close_non_member, not_a_member, warn_unusable_identity};
+use super::{Members, Shared, close_non_member, not_a_member, transfer, warn_unusable_identity};
 use crate::link::{LinkError, RefusalKind};
 use crate::quic::transport::{Role, probe, transport};
 use crate::quic::{CloseCode, alpn, link_error, stream_limit};
@@ -35,6 +35,8 @@ const ATTEMPT_DEADLINE: Duration = Duration::from_secs(3);
 /// The initial backoff after a failed attempt. It doubles with each failure.
 const BACK_OFF_MIN: Duration = Duration::from_millis(50);
 const BACK_OFF_MAX: Duration = Duration::from_secs(1);
+/// Transfers can use the shared connection meanwhile. An older peer or a firewall may refuse every attempt.
+const TRANSFER_BACK_OFF: Duration = Duration::from_secs(30);
 /// The maximum number of resolved addresses to try.
 const ADDRESSES_MAX: usize = 4;
 /// The message by which the accepting node confirms admission. It contains the protocol version.
@@ -90,6 +92,10 @@ impl Dialer {
     fn get_or_connect(shared: &Arc<Shared>, peer: NodeId, class: StreamClass) -> Lookup {
         let mut slots = shared.dialer.slots.lock();
         let slot = slots.entry((peer, class)).or_default();
+        let delay = match class {
+            StreamClass::Transfer(_) => TRANSFER_BACK_OFF,
+            StreamClass::Raft | StreamClass::Bulk => back_off(slot.failures),
+        };
         match &slot.state {
             State::Connected(connection) if connection.close_reason().is_none() => {
                 return Lookup::Ready(Ok(connection.clone()));
@@ -97,7 +103,7 @@ impl Dialer {
             State::Connecting { since, outcome } => {
                 return Lookup::Pending { since: *since, outcome: outcome.clone() };
             }
-            State::Failed { at, error } if at.elapsed() < back_off(slot.failures) => {
+            State::Failed { at, error } if at.elapsed() < delay => {
                 return Lookup::Ready(Err(error.clone()));
             }
             State::Idle | State::Connected(_) | State::Failed { .. } => {}
@@ -115,6 +121,22 @@ impl Dialer {
         // The task is bounded by its deadline and by `stopped`, and reports its outcome through the slot.
         shared.drivers.spawn(async move { stopped.run_until_cancelled(attempt).await });
         Lookup::Pending { since, outcome }
+    }
+
+    /// Starts an attempt if one is due, without waiting for it.
+    pub(super) fn connect_ahead(shared: &Arc<Shared>, peer: NodeId, class: StreamClass) {
+        let _ = Dialer::get_or_connect(shared, peer, class);
+    }
+
+    /// Uses the shortest round trip that was ever measured, which load does not inflate.
+    pub(super) fn is_distant(shared: &Shared, peer: NodeId) -> bool {
+        let slots = shared.dialer.slots.lock();
+        let classes = [StreamClass::Raft, StreamClass::Bulk, StreamClass::Transfer(0)];
+        let round_trips = classes.into_iter().filter_map(|class| match &slots.get(&(peer, class))?.state {
+            State::Connected(connection) if connection.close_reason().is_none() => Some(connection.min_rtt()),
+            _ => None,
+        });
+        round_trips.min().is_some_and(|shortest| shortest >= shared.config.distant_round_trip)
     }
 
     /// Returns whether a connection of any class to the peer is up.
@@ -212,7 +234,7 @@ async fn attempt(
     outcome_tx.send_replace(Some(outcome));
     if connected && class == StreamClass::Raft {
         // The first tunnel should not have to wait for a handshake.
-        let _ = Dialer::get_or_connect(&shared, peer, StreamClass::Bulk);
+        Dialer::connect_ahead(&shared, peer, StreamClass::Bulk);
     }
 }
 
@@ -226,7 +248,7 @@ async fn connect(shared: &Shared, peer: NodeId, class: StreamClass) -> Outcome {
     let mut last_error =
         LinkError::Unreachable { peer, cause: format!("{address} resolves to no usable address") };
     for address in addresses {
-        match timeout(per_address_timeout, connect_to(shared, peer, config.clone(), address)).await {
+        match timeout(per_address_timeout, connect_to(shared, peer, class, config.clone(), address)).await {
             Ok(Ok(connection)) => {
                 if let Err(refused) = check_member(&*shared.members, peer) {
                     close_non_member(&connection, peer);
@@ -284,12 +306,13 @@ fn client_config(
 async fn connect_to(
     shared: &Shared,
     peer: NodeId,
+    class: StreamClass,
     config: quinn::ClientConfig,
     address: SocketAddr,
 ) -> Outcome {
     let unreachable = |cause: String| LinkError::Unreachable { peer, cause };
-    let connection = shared
-        .endpoint
+    let connection = transfer::endpoint_for(shared, class)
+        .map_err(|e| unreachable(e.to_string()))?
         .connect_with(config, address, NODE_SERVER_NAME)
         .map_err(|e| unreachable(e.to_string()))?
         .await

@@ -9,12 +9,15 @@ use atoll_api::ids::NodeId;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::Shared;
+use super::dial::Dialer;
+use super::{Shared, transfer};
 use crate::quic::CloseCode;
 use crate::stream::StreamClass;
 
 /// The most recently used bulk connections stay open, so that tunnels among three nodes never wait for a handshake.
 const BULK_CONNECTIONS_KEPT: usize = 2;
+/// A handshake with a distant peer delays a request noticeably, so such connections stay open this many times longer.
+const DISTANT_TIMEOUT_FACTOR: u32 = 90;
 
 /// Keeps a connection open until dropped.
 pub(crate) type UsageGuard = Arc<()>;
@@ -32,6 +35,18 @@ impl Usage {
         let (used_at, guard) = uses.entry((peer, class)).or_insert_with(|| (now, UsageGuard::default()));
         *used_at = now;
         guard.clone()
+    }
+
+    /// Like `acquire`, for the transfer connection that has the fewest streams.
+    pub(super) fn acquire_transfer(&self, peer: NodeId) -> (StreamClass, UsageGuard) {
+        let (mut uses, now) = (self.0.lock(), Instant::now());
+        let class = (0..transfer::CONNECTIONS)
+            .map(StreamClass::Transfer)
+            .min_by_key(|class| uses.get(&(peer, *class)).map_or(1, |(_, guard)| Arc::strong_count(guard)))
+            .expect("there are transfer connections");
+        let (used_at, guard) = uses.entry((peer, class)).or_insert_with(|| (now, UsageGuard::default()));
+        *used_at = now;
+        (class, guard.clone())
     }
 }
 
@@ -55,14 +70,31 @@ fn close_unused(shared: &Shared) {
     }
     connections.sort_by_key(|(used_at, ..)| Reverse(*used_at));
     let mut kept = 0;
-    for (used_at, (_, class), connection) in &connections {
+    for (used_at, (peer, class), connection) in &connections {
+        let factor = if Dialer::is_distant(shared, *peer) { DISTANT_TIMEOUT_FACTOR } else { 1 };
         if *class == StreamClass::Bulk && kept < BULK_CONNECTIONS_KEPT {
             kept += 1;
-        } else if now - *used_at >= shared.config.unused_timeout {
+        } else if now - *used_at >= shared.config.unused_timeout * factor {
             connection.close(CloseCode::Unused.into(), b"the connection is unused");
         }
     }
     uses.retain(|key, (_, guard)| {
         Arc::strong_count(guard) > 1 || connections.iter().any(|(_, live, _)| live == key)
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_transfer_takes_the_connection_with_the_fewest_streams() {
+        let usage = Usage::default();
+        let mut open: Vec<_> = (0..5).map(|_| usage.acquire_transfer(NodeId(1))).collect();
+        let classes: Vec<_> = open.iter().map(|(class, _)| *class).collect();
+        assert_eq!(classes, [0, 1, 2, 3, 0].map(StreamClass::Transfer));
+
+        open.remove(2);
+        assert_eq!(usage.acquire_transfer(NodeId(1)).0, StreamClass::Transfer(2));
+    }
 }

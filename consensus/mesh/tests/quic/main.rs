@@ -6,5 +6,6 @@ mod peer_failure;
 mod refused;
 mod stream_limit;
 mod streams;
+mod transfers;
 mod unused;
 mod world;

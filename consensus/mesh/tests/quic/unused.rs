@@ -21,7 +21,8 @@ async fn echo(stream: &mut ByteStream) {
 #[tokio::test]
 async fn unused_connections_are_closed_and_redialed_but_silent_streams_survive() {
     let world = World::new();
-    let tune = |config| MeshConfig { unused_timeout: UNUSED_TIMEOUT, ..config };
+    let tune =
+        |config| MeshConfig { unused_timeout: UNUSED_TIMEOUT, distant_round_trip: Duration::MAX, ..config };
     let node = world.node_at(world.identity(), "127.0.0.1:0".parse().unwrap(), tune);
     let peers: Vec<Node> = (0..7).map(|_| world.node()).collect();
     let mut streams = Vec::new();
@@ -46,7 +47,8 @@ async fn unused_connections_are_closed_and_redialed_but_silent_streams_survive()
 #[tokio::test]
 async fn an_unused_raft_connection_is_closed_and_redialed() {
     let world = World::new();
-    let tune = |config| MeshConfig { unused_timeout: UNUSED_TIMEOUT, ..config };
+    let tune =
+        |config| MeshConfig { unused_timeout: UNUSED_TIMEOUT, distant_round_trip: Duration::MAX, ..config };
     let node = world.node_at(world.identity(), "127.0.0.1:0".parse().unwrap(), tune);
     let peer = world.node();
     node.ping(peer.id, "first").await.unwrap();

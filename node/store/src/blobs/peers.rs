@@ -241,7 +241,7 @@ impl PeerStores {
     async fn request_offer(&self, peer: NodeId, request: &BlobRequest) -> Result<BlobLookup, LinkError> {
         let exchange = async {
             let broken = |cause: String| LinkError::Broken { peer, cause };
-            let mut stream = self.0.link.open(peer, StreamHeader::Blob, CONNECT_TIMEOUT).await?;
+            let mut stream = self.0.link.open_transfer(peer, StreamHeader::Blob, CONNECT_TIMEOUT).await?;
             let request = write_message(&mut stream, request).await;
             request.map_err(|error| broken(error.to_string()))?;
             let response = read_message(&mut stream, MAX_MESSAGE_BYTES).await;
