@@ -21,6 +21,8 @@ pub enum Feature {
     WarmPools,
     /// Public mesh addresses, and reachability checks between a joining node and all members.
     PublicAddresses,
+    /// Lookups that another region keeps confirming.
+    LookupWatches,
     /// Registries, and snapshots that belong to an organization.
     Catalogue,
     /// Sandboxes that wait for an image build.
@@ -231,7 +233,7 @@ impl Feature {
     pub const fn since(self) -> u32 {
         match self {
             Self::WarmPools | Self::Catalogue => 2,
-            Self::PublicAddresses => 22,
+            Self::PublicAddresses | Self::LookupWatches => 22,
             Self::Builds => 3,
             Self::JoinTokenRevocation => 22,
             Self::TemplateTags | Self::ArchiveCopies => 21,

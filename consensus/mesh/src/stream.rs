@@ -71,6 +71,8 @@ pub enum StreamHeader {
     },
     /// Looks up a sandbox or token in the receiver's region.
     Locate,
+    /// Like `Locate`, but the receiver keeps confirming the result. Sent only to nodes that support it.
+    Watch,
     /// Reports liveness and load.
     Heartbeat,
     /// Like `Heartbeat`, but the response includes the other nodes' heartbeats. Sent only to nodes that support it.
@@ -133,6 +135,7 @@ impl StreamHeader {
             | StreamHeader::Tunnel { .. }
             | StreamHeader::Forward { .. }
             | StreamHeader::Locate
+            | StreamHeader::Watch
             | StreamHeader::Status
             | StreamHeader::DialBack
             | StreamHeader::Blob

@@ -14,3 +14,4 @@ mod placement_status;
 pub mod region_links;
 pub mod revocations;
 pub mod tunnel;
+mod watches;

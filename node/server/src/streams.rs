@@ -106,6 +106,7 @@ impl Streams {
                 serve_forward(&self.services()?.control, trace, stream).instrument(span).await
             }
             StreamHeader::Locate => self.services()?.directory.serve_locate(stream).await,
+            StreamHeader::Watch => self.services()?.directory.serve_watch(stream).await,
             StreamHeader::DialBack => serve_dial_back(stream).await,
             StreamHeader::Claim => self.services()?.claims.serve(stream).await,
             StreamHeader::Activity => serve_activity(&self.services()?.sandboxes.activity, stream).await,

@@ -29,17 +29,18 @@ use crate::routing::key_uses::KeyUses;
 use crate::routing::logins::Logins;
 use crate::routing::placement_status::PlacementStatus;
 use crate::routing::revocations::Revocations;
+use crate::routing::watches::{self, Watches};
 
 /// How long lookups from another region are cached. Stale placements are safe, because the owner checks the
 /// generation.
-const REMOTE_CACHE_TTL: Duration = Duration::from_secs(1);
+pub(super) const REMOTE_CACHE_TTL: Duration = Duration::from_secs(1);
 const REMOTE_CACHE_CAPACITY: usize = 10_000;
 const LOCATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a lookup waits for a node of another region before it also asks the next node.
 const HEDGE_DELAY: Duration = Duration::from_millis(500);
 const LOCATE_ROUNDS_MAX: usize = 2;
 const REMOTE_MOVE_POLL_INTERVAL: Duration = Duration::from_millis(250);
-const MAX_LOCATE_BYTES: usize = 64 * 1024;
+pub(super) const MAX_LOCATE_BYTES: usize = 64 * 1024;
 /// How often to revalidate an active SSH token that belongs to another region.
 const REMOTE_TOKEN_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -51,7 +52,7 @@ pub enum Freshness {
 }
 
 /// A lookup request to another region. Tokens are sent as hashes.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum LocateRequest {
     Sandbox(SandboxId),
     SignedPreview(TokenHash),
@@ -60,7 +61,7 @@ pub enum LocateRequest {
     Placement(SandboxId),
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum LocateResponse {
     Sandbox(Box<SandboxFacts>),
     SignedPreview(PreviewGrant),
@@ -79,6 +80,7 @@ pub struct MeshDirectory {
     /// The node of each other region that last responded to a lookup, which the next lookup asks first.
     last_responders: Mutex<HashMap<RegionName, NodeId>>,
     pub logins: Option<Logins>,
+    watches: Watches,
     pub key_uses: Arc<KeyUses>,
 }
 
@@ -99,8 +101,21 @@ impl Directory for MeshDirectory {
     async fn signed_preview(&self, token: &SignedPreviewToken) -> Result<PreviewGrant, DirectoryError> {
         let region = self.region_of(token.region())?;
         let request = LocateRequest::SignedPreview(token.hash());
-        match self.locate(&region, request, Freshness::Replica).await? {
-            LocateResponse::SignedPreview(grant) => Ok(grant),
+        if region != self.home
+            && let Some(LocateResponse::SignedPreview(grant)) = self.watches.get(&request)
+        {
+            return Ok(grant);
+        }
+        match self.locate(&region, request.clone(), Freshness::Replica).await? {
+            LocateResponse::SignedPreview(grant) => {
+                // The caller looks the sandbox up next, and then finds it in the cache.
+                if region != self.home
+                    && let Ok(facts) = self.facts(grant.sandbox_id, Freshness::Replica).await
+                {
+                    self.watch(&region, &facts, request, LocateResponse::SignedPreview(grant.clone()));
+                }
+                Ok(grant)
+            }
             _ => Err(DirectoryError::NotFound),
         }
     }
@@ -203,6 +218,7 @@ impl MeshDirectory {
             remote_cache: Mutex::default(),
             last_responders: Mutex::default(),
             logins,
+            watches: Watches::new(node.link.clone()),
             key_uses,
         }
     }
@@ -296,7 +312,7 @@ impl MeshDirectory {
         let region = self.region_of(sandbox_id.region())?;
         if region != self.home
             && freshness == Freshness::Replica
-            && let Some(facts) = self.cache_get(sandbox_id)
+            && let Some(facts) = self.watched_facts(sandbox_id).or_else(|| self.cache_get(sandbox_id))
         {
             return Ok(facts);
         }
@@ -304,6 +320,8 @@ impl MeshDirectory {
             LocateResponse::Sandbox(facts) => {
                 if region != self.home {
                     self.cache_insert(&facts);
+                    let result = LocateResponse::Sandbox(facts.clone());
+                    self.watch(&region, &facts, LocateRequest::Sandbox(sandbox_id), result);
                 }
                 Ok(*facts)
             }
@@ -422,7 +440,31 @@ impl MeshDirectory {
         self.cluster.read(name).ok_or(DirectoryError::NotFound)
     }
 
-    fn cache_get(&self, sandbox_id: SandboxId) -> Option<SandboxFacts> {
+    pub fn serve_watch(&self, stream: ByteStream) -> BoxFuture<'_, anyhow::Result<()>> {
+        Box::pin(watches::serve(&self.region, stream))
+    }
+
+    fn watch(
+        &self,
+        region: &RegionName,
+        facts: &SandboxFacts,
+        request: LocateRequest,
+        result: LocateResponse,
+    ) {
+        if facts.phase == Phase::Running && self.cluster.supports(Feature::LookupWatches) {
+            self.watches.start(facts.placement.node_id, &self.forwarder.nodes_of(region), request, result);
+        }
+    }
+
+    /// Returns a distant sandbox whose owner has just confirmed that it is running.
+    pub(super) fn watched_facts(&self, sandbox_id: SandboxId) -> Option<SandboxFacts> {
+        match self.watches.get(&LocateRequest::Sandbox(sandbox_id))? {
+            LocateResponse::Sandbox(facts) => Some(*facts),
+            _ => None,
+        }
+    }
+
+    pub(super) fn cache_get(&self, sandbox_id: SandboxId) -> Option<SandboxFacts> {
         let remote_cache = self.remote_cache.lock();
         let (at, facts) = remote_cache.get(&sandbox_id)?;
         (at.elapsed() < REMOTE_CACHE_TTL).then(|| facts.clone())
@@ -439,7 +481,7 @@ impl MeshDirectory {
     }
 }
 
-fn look_up(state: &RegionState, request: &LocateRequest) -> LocateResponse {
+pub(super) fn look_up(state: &RegionState, request: &LocateRequest) -> LocateResponse {
     let found = match request {
         LocateRequest::Sandbox(id) => state.facts(*id).map(|facts| LocateResponse::Sandbox(Box::new(facts))),
         LocateRequest::SignedPreview(hash) => {
