@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use atoll_api::daemon::Unresponsive;
-use atoll_mesh::dial::ByteStream;
+use atoll_mesh::dial::{ByteStream, DialError};
 use atoll_mesh::link::ConnectionLost;
 use bytes::Bytes;
 use http::{Method, header};
@@ -155,8 +155,10 @@ impl EdgeProxy {
                 let is_grpc = matches!(destination.audience, Audience::UserCode { .. })
                     && grpc::is_call(session.req_header());
                 let alpn = if is_grpc { "h2" } else { "http/1.1" };
-                let mut stream =
-                    self.gateway.connect_sandbox(&destination, alpn.as_bytes(), &ctx.info).await?;
+                let mut stream = match is_grpc || destination.is_https {
+                    true => self.gateway.connect_sandbox(&destination, alpn.as_bytes(), &ctx.info).await?,
+                    false => self.gateway.dial_for(request, &destination, &ctx.info).await?,
+                };
                 ctx.e2b_stream = E2bStream::of(&destination);
                 if let Some(e2b) = &ctx.e2b_stream {
                     stream = Revocation::Frozen(e2b.sandbox_id).guard(stream, self.gateway.directory.clone());
@@ -467,6 +469,9 @@ fn invalid_response(reason: &'static str) -> Box<Error> {
 
 /// Maps a proxy error to a refusal, or to `None` if the client has disconnected.
 fn classify_error(error: &Error, route: &UpstreamRoute) -> Option<Refusal> {
+    if let Some(refused) = error.root_cause().downcast_ref().and_then(DialError::cause_of) {
+        return Some(refused.clone().into());
+    }
     let timed_out = matches!(error.etype(), ErrorType::ReadTimedout | ErrorType::WriteTimedout);
     let is_node_lost = error.root_cause().downcast_ref().is_some_and(ConnectionLost::is_cause_of);
     let is_unresponsive = error.root_cause().downcast_ref().is_some_and(Unresponsive::is_cause_of);

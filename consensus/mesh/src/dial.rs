@@ -9,6 +9,8 @@ use atoll_api::tokens::{ApiKey, Login, SignedPreviewToken, SshToken};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 
+use crate::early_tunnel::Unconfirmed;
+
 /// A bidirectional byte stream. Shutting down the write half sends EOF to the peer.
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
@@ -23,6 +25,12 @@ pub trait Dial: Send + Sync + 'static {
         request_id: &RequestId,
         idle_timer: IdleTimer,
     ) -> Result<ByteStream, DialError>;
+
+    /// Opens a tunnel for HTTP requests to a distant owner, without waiting for its response. If this returns `None`,
+    /// use `dial`.
+    async fn dial_early(&self, _: &AuthorizedSandbox, _: &RequestId, _: IdleTimer) -> Option<Unconfirmed> {
+        None
+    }
 }
 
 /// Verifies a signature made with the sandbox's versioned key. The nearest replica may not have seen a key
@@ -83,6 +91,13 @@ pub enum DialError {
     TimedOut,
     #[error("internal error: {0}")]
     Internal(String),
+}
+
+impl DialError {
+    /// Returns the error of a dial that has failed after [`Dial::dial_early`] returned.
+    pub fn cause_of(error: &std::io::Error) -> Option<&DialError> {
+        error.get_ref()?.downcast_ref()
+    }
 }
 
 #[async_trait]

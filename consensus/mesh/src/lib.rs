@@ -5,6 +5,7 @@
 
 pub mod dial;
 pub mod dial_back;
+pub mod early_tunnel;
 pub mod link;
 pub mod relay;
 pub mod stream;

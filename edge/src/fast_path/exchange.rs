@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use atoll_api::daemon::Unresponsive;
 use atoll_api::sandbox::Phase;
+use atoll_mesh::dial::DialError;
 use atoll_mesh::link::ConnectionLost;
 use bytes::Buf;
 use http::Method;
@@ -38,6 +39,8 @@ enum NoResponse {
     NodeLost,
     /// The sandbox's node has found that the daemon is hung.
     Unresponsive,
+    /// A distant owner has refused the tunnel.
+    Refused(DialError),
     ClientGone,
 }
 
@@ -55,6 +58,7 @@ impl Forwarder {
         let failure = |reason| match (reason, destination) {
             (NoResponse::ClientGone, _) => Failure::ClientGone,
             (NoResponse::Unresponsive, _) => Refusal::Unresponsive.into(),
+            (NoResponse::Refused(error), _) => Refusal::from(error).into(),
             (NoResponse::NodeLost, _) => Refusal::NodeLostInFlight.into(),
             (NoResponse::Empty | NoResponse::Malformed, Some(destination)) => {
                 destination.invalid_response().into()
@@ -74,7 +78,10 @@ impl Forwarder {
         }
         let dialing = async {
             match destination {
-                Some(destination) => self.gateway.connect_sandbox(destination, b"http/1.1", info).await,
+                Some(destination) if destination.is_https => {
+                    self.gateway.connect_sandbox(destination, b"http/1.1", info).await
+                }
+                Some(destination) => self.gateway.dial_for(request, destination, info).await,
                 None => self.gateway.connect_api().await,
             }
         };
@@ -198,6 +205,9 @@ async fn read_response_head(
             () = client.disconnected() => return Err(NoResponse::ClientGone),
             () = &mut abandon, if !received_any => return Err(NoResponse::Empty),
         };
+        if let Some(refused) = filled.as_ref().err().and_then(DialError::cause_of) {
+            return Err(NoResponse::Refused(refused.clone()));
+        }
         match filled {
             Ok(true) => received_any = true,
             Err(error) if Unresponsive::is_cause_of(&error) => return Err(NoResponse::Unresponsive),

@@ -8,6 +8,7 @@ use atoll_api::ids::SandboxId;
 use atoll_api::preview_host::{PreviewHost, PreviewSubject};
 use atoll_api::sandbox_token::SandboxToken;
 use atoll_mesh::dial::{ByteStream, DIAL_DEADLINE_MS, DirectoryError, IdleTimer};
+use atoll_mesh::early_tunnel::{EarlyTunnel, Redial, Replay};
 use http::Method;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
@@ -321,6 +322,30 @@ impl Gateway {
             cors: if cors_disabled { Cors::Passthrough } else { Cors::Open },
             set_cookie: None,
         })
+    }
+
+    /// Like `dial`, but does not wait for a distant owner. The stream's operations may then fail with a `DialError`.
+    pub(crate) async fn dial_for(
+        &self,
+        request: &Request,
+        destination: &Destination,
+        info: &RequestInfo,
+    ) -> Result<ByteStream, Refusal> {
+        let (sandbox, idle_timer) = (&destination.sandbox, destination.idle_timer);
+        // WebSockets carry keystrokes, so they stay off the connections for transfers.
+        if !request.is_web_socket_upgrade()
+            && let Some(tunnel) = self
+                .dial
+                .dial_early(sandbox, &info.request_id, idle_timer)
+                .instrument(info.span.clone())
+                .await
+        {
+            let (dial, sandbox, request_id) = (self.dial.clone(), sandbox.clone(), info.request_id.clone());
+            let redial: Redial = Box::pin(async move { dial.dial(&sandbox, &request_id, idle_timer).await });
+            let replay = if request.method.is_safe() { Replay::Safe } else { Replay::Unsafe };
+            return Ok(Box::new(EarlyTunnel::new(tunnel, replay, redial)));
+        }
+        self.dial(sandbox, idle_timer, info).await
     }
 
     pub(crate) async fn dial(

@@ -161,6 +161,16 @@ async fn invalid_request_id_is_replaced(via: ProxyPath) {
     assert_eq!((id.len(), response.upstream_header("x-request-id").as_deref()), (32, Some(id)));
 }
 
+on_both_paths!(a_request_that_was_sent_early_gets_the_result_of_the_next_dial);
+async fn a_request_that_was_sent_early_gets_the_result_of_the_next_dial(via: ProxyPath) {
+    let world = World::new(via).await;
+    world.dial.has_moved.store(true, std::sync::atomic::Ordering::SeqCst);
+    world.dial.set(PUBLIC, 3001, Err(DialError::NotRunning { state: "stopped".into() }));
+
+    assert_eq!(world.send(get_from(&preview(3000, PUBLIC), "/")).await.status, 200);
+    assert_eq!(world.send(get_from(&preview(3001, PUBLIC), "/")).await.status, 400);
+}
+
 on_both_paths!(dial_errors_map_to_status_and_message);
 async fn dial_errors_map_to_status_and_message(via: ProxyPath) {
     let world = World::new(via).await;

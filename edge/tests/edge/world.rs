@@ -15,6 +15,9 @@ use atoll_api::tokens::{ApiKey, SignedPreviewToken, SshToken, TokenHash};
 pub use atoll_edge::ProxyPath;
 use atoll_edge::{Access, AccessLog, CookieKey, Edge, EdgeConfig, EdgeHandle, EdgeLimits, Traffic};
 use atoll_mesh::dial::{ByteStream, Dial, DialError, Directory, DirectoryError, IdleTimer};
+use atoll_mesh::early_tunnel::Unconfirmed;
+use atoll_mesh::stream::respond;
+use atoll_mesh::tunnel::TunnelResponse;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Path, Request, State, WebSocketUpgrade};
@@ -359,6 +362,8 @@ impl Directory for FakeDirectory {
 
 #[derive(Default)]
 pub struct FakeDial {
+    /// Makes requests go to a distant node first, which no longer owns the sandbox.
+    pub has_moved: AtomicBool,
     pub fallback: Option<SocketAddr>,
     pub upstreams: Mutex<HashMap<(SandboxId, Target), Result<SocketAddr, DialError>>>,
     pub dialed: Mutex<Vec<(SandboxId, Target)>>,
@@ -373,6 +378,19 @@ impl FakeDial {
 
 #[async_trait]
 impl Dial for FakeDial {
+    async fn dial_early(&self, _: &AuthorizedSandbox, _: &RequestId, _: IdleTimer) -> Option<Unconfirmed> {
+        if !self.has_moved.load(Ordering::SeqCst) {
+            return None;
+        }
+        let (tunnel, mut owner) = tokio::io::duplex(64 * 1024);
+        tokio::spawn(async move {
+            // The request must arrive before the response.
+            tokio::io::AsyncReadExt::read_u8(&mut owner).await.unwrap();
+            respond(&mut owner, &TunnelResponse::Moved { current: None }).await.unwrap();
+        });
+        Some(Unconfirmed { tunnel: Box::new(tunnel), is_owner_alive: true })
+    }
+
     async fn dial(
         &self,
         sandbox: &AuthorizedSandbox,

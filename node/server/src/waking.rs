@@ -10,6 +10,7 @@ use atoll_api::access::{AuthorizedSandbox, Caller, SandboxFacts};
 use atoll_api::ids::{RequestId, SandboxId, UserId};
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_mesh::dial::{ByteStream, DIAL_DEADLINE_MS, Dial, DialError, Directory, IdleTimer};
+use atoll_mesh::early_tunnel::Unconfirmed;
 use atoll_ops::regional::{Get, Start};
 use atoll_ops::{Control, OpError, TypedOp};
 use atoll_runtime::AsyncKeyedMutex;
@@ -38,6 +39,15 @@ pub struct WakingDialer {
 
 #[async_trait]
 impl Dial for WakingDialer {
+    async fn dial_early(
+        &self,
+        sandbox: &AuthorizedSandbox,
+        request_id: &RequestId,
+        idle_timer: IdleTimer,
+    ) -> Option<Unconfirmed> {
+        self.dial.dial_early(sandbox, request_id, idle_timer).await
+    }
+
     async fn dial(
         &self,
         sandbox: &AuthorizedSandbox,

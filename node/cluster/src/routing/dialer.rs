@@ -6,10 +6,11 @@ use std::time::Duration;
 use async_trait::async_trait;
 use atoll_api::access::{AuthorizedSandbox, DAEMON_PORT, Target};
 use atoll_api::ids::{NodeId, RequestId, SandboxId};
-use atoll_api::sandbox::Placement;
+use atoll_api::sandbox::{Phase, Placement};
 use atoll_api::trace::SPANS;
 use atoll_common::traces;
 use atoll_mesh::dial::{ByteStream, DIAL_DEADLINE_MS, Dial, DialError, IdleTimer};
+use atoll_mesh::early_tunnel::Unconfirmed;
 use atoll_mesh::link::{Link, LinkError};
 use atoll_mesh::stream::{StreamHeader, read_message};
 use atoll_mesh::tunnel::{TUNNEL_RESPONSE_BYTES_MAX, TunnelResponse};
@@ -34,6 +35,24 @@ pub struct Dialer {
 
 #[async_trait]
 impl Dial for Dialer {
+    async fn dial_early(
+        &self,
+        sandbox: &AuthorizedSandbox,
+        request_id: &RequestId,
+        idle_timer: IdleTimer,
+    ) -> Option<Unconfirmed> {
+        let watched = self.directory.watched_facts(sandbox.sandbox_id());
+        let is_owner_alive = watched.is_some();
+        let facts = watched.or_else(|| self.directory.cache_get(sandbox.sandbox_id()))?;
+        let placement = facts.placement;
+        if facts.phase != Phase::Running || !self.link.is_distant(placement.node_id) {
+            return None;
+        }
+        let header = tunnel_header(sandbox, placement, request_id, idle_timer);
+        let tunnel = self.link.open_transfer(placement.node_id, header, EARLY_OPEN_TIMEOUT).await.ok()?;
+        Some(Unconfirmed { tunnel: self.diagnosed(tunnel, sandbox, placement, request_id), is_owner_alive })
+    }
+
     async fn dial(
         &self,
         sandbox: &AuthorizedSandbox,
@@ -84,6 +103,8 @@ fn may_be_temporary(error: &DialError) -> bool {
 const MOVE_WATCH_DELAY: Duration = Duration::from_millis(250);
 /// Timeout for an unresponsive owner when the sandbox cannot fail over.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// After this long, an early dial gives way to an ordinary dial.
+const EARLY_OPEN_TIMEOUT: Duration = Duration::from_millis(250);
 /// Timeout for asking the owner why it has reset a tunnel.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -176,25 +197,46 @@ impl Dialer {
         request_id: &RequestId,
         idle_timer: IdleTimer,
     ) -> Result<Attempt, DialError> {
-        let header = StreamHeader::Tunnel {
-            sandbox_id: sandbox.sandbox_id(),
-            generation: placement.generation,
-            target: sandbox.target(),
-            request_id: request_id.clone(),
-            idle_timer,
-            trace: traces::current(),
-        };
-        match open_tunnel(self.link.as_ref(), placement.node_id, header).await? {
-            Attempt::Connected(tunnel) if sandbox.target() == Target::Daemon => {
-                let (link, sandbox_id, request_id) =
-                    (self.link.clone(), sandbox.sandbox_id(), request_id.clone());
-                let tunnel = DaemonTunnel::new(tunnel, move || {
-                    Box::pin(is_unresponsive(link.clone(), sandbox_id, placement, request_id.clone()))
-                });
-                Ok(Attempt::Connected(Box::new(tunnel)))
+        let header = tunnel_header(sandbox, placement, request_id, idle_timer);
+        Ok(match open_tunnel(self.link.as_ref(), placement.node_id, header).await? {
+            Attempt::Connected(tunnel) => {
+                Attempt::Connected(self.diagnosed(tunnel, sandbox, placement, request_id))
             }
-            attempt => Ok(attempt),
+            Attempt::Moved => Attempt::Moved,
+        })
+    }
+
+    /// Makes a tunnel to a daemon explain its failure.
+    fn diagnosed(
+        &self,
+        tunnel: ByteStream,
+        sandbox: &AuthorizedSandbox,
+        placement: Placement,
+        request_id: &RequestId,
+    ) -> ByteStream {
+        if sandbox.target() != Target::Daemon {
+            return tunnel;
         }
+        let (link, sandbox_id, request_id) = (self.link.clone(), sandbox.sandbox_id(), request_id.clone());
+        Box::new(DaemonTunnel::new(tunnel, move || {
+            Box::pin(is_unresponsive(link.clone(), sandbox_id, placement, request_id.clone()))
+        }))
+    }
+}
+
+fn tunnel_header(
+    sandbox: &AuthorizedSandbox,
+    placement: Placement,
+    request_id: &RequestId,
+    idle_timer: IdleTimer,
+) -> StreamHeader {
+    StreamHeader::Tunnel {
+        sandbox_id: sandbox.sandbox_id(),
+        generation: placement.generation,
+        target: sandbox.target(),
+        request_id: request_id.clone(),
+        idle_timer,
+        trace: traces::current(),
     }
 }
 
