@@ -312,7 +312,7 @@ run_install() { build_portable; node/tests/machines/run.sh install -k "${ATOLL_T
 prepare_cli() { with_snapshot; install_packages binutils jq; }
 run_cli() { use_fast_build; scripts/client.sh; }
 
-prepare_vm() { with_snapshot; }
+prepare_vm() { with_snapshot; with_gvisor; }
 run_vm() { build_portable; scripts/vm/test.sh; }
 
 prepare_kubelet() { with_snapshot; }

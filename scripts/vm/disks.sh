@@ -56,6 +56,7 @@ make_product() {
   mkdir -p "$tree/target/release" "$tree/base"
   strip -o "$tree/target/release/atoll" "$atoll"
   cp -a "$here/../../deploy" "$tree/deploy"
+  cp -a "$("$here/../../deploy/gvisor.sh" --cached amd64)" "$tree/gvisor"
   cp -aL "$(cache_dir)/base/atoll-base.oci" "$tree/base/"
   if [ -n "$released" ]; then cp -a "$released" "$tree/released"; fi
   rm -f "$out/product.ext4"

@@ -19,6 +19,7 @@ ask() { curl -sS -m 90 -H "Authorization: Bearer $(cat "$key_file")" -H 'Content
 # run SANDBOX COMMAND: what it prints, or the message of the refusal.
 run() { ask "$api/toolbox/$1/process/execute" -d "$(jq -n --arg command "$2" '{$command}')" | jq -r '.result // .message' | sed '$ { /^$/d }'; }
 field() { ask "$api/api/sandbox/$1" | jq -r "$2"; }
+on_gvisor() { [ "$(field "$1" .isolation)" = gvisor ]; }
 # until SECONDS EXPECTED COMMAND…: runs it until it prints that.
 until_prints() {
   local deadline=$(($(date +%s) + $1)) expected=$2 got
