@@ -307,7 +307,8 @@ run_packages() {
 }
 
 prepare_install() { with_snapshot; with_gvisor; with_debian_machines; with_previous_packages; with_postgresql; }
-run_install() { build_portable; node/tests/machines/run.sh install -k "${ATOLL_TEST_FILTER:-test}"; }
+# Ten rolling reboots of an unoptimized build take longer than the default limit.
+run_install() { build_portable; ATOLL_TEST_TIMEOUT_S=${ATOLL_TEST_TIMEOUT_S:-1800} node/tests/machines/run.sh install -k "${ATOLL_TEST_FILTER:-test}"; }
 
 prepare_cli() { with_snapshot; install_packages binutils jq; }
 run_cli() { use_fast_build; scripts/client.sh; }
