@@ -35,6 +35,8 @@ pub enum Feature {
     SortedLists,
     /// Reports between nodes about which sandboxes are in use.
     ActivityReports,
+    /// Cluster-wide settings, and reports of the settings of each node.
+    ClusterSettings,
     /// Linked sandboxes.
     LinkedSandboxes,
     /// Cordoned nodes.
@@ -252,6 +254,7 @@ impl Feature {
             Self::ConcurrentSshTokens | Self::PlacementLookups => 21,
             Self::Organizations | Self::SandboxTokens | Self::OutboundProxies => 10,
             Self::PreVotes => 22,
+            Self::ClusterSettings => 22,
             Self::Members => 11,
             Self::LabelUpdates => 22,
             Self::FailureCauses => 21,

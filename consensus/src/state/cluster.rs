@@ -29,6 +29,7 @@ mod registries;
 mod restore;
 mod rule_sets;
 mod secrets;
+mod settings;
 mod snapshots;
 mod trust;
 mod warm_pools;
@@ -53,6 +54,7 @@ pub use public_certificate::{AcmeAccountRecord, AcmeCommand, PublicCertificateRe
 pub use registries::{REGISTRIES_PER_ORGANIZATION_MAX, RegistryRecord};
 pub use rule_sets::{RULE_SETS_PER_ORGANIZATION_MAX, RuleSetSwap, RuleSetsRecord};
 pub use secrets::{SECRETS_PER_ORGANIZATION_MAX, SecretRecord};
+pub use settings::{SettingsRecord, SettingsReport};
 pub use snapshots::{
     ABANDONED_REASON, Activation, Listing, OwnSnapshots, SNAPSHOTS_PER_ORGANIZATION_MAX,
     SnapshotFailureCause, SnapshotKey, SnapshotMemory, SnapshotRecord, SnapshotReport, SnapshotSource,
@@ -142,6 +144,8 @@ pub struct ClusterState {
     /// The TLS-ALPN-01 key authorization digest for each name in the latest ACME order.
     #[serde(default)]
     pub acme_proofs: BTreeMap<String, [u8; 32]>,
+    #[serde(default, skip_serializing_if = "SettingsRecord::is_unused")]
+    pub settings: SettingsRecord,
     /// Custom domains, by host name.
     #[serde(default)]
     pub domains: BTreeMap<String, DomainRecord>,
@@ -375,6 +379,12 @@ pub enum ClusterCommand {
     /// Requires [`crate::Feature::DefaultIsolation`].
     SetDefaultIsolation {
         isolation: Isolation,
+    },
+    /// Rejected unless the revision is the next one, and the cluster secret has been rotated `secret_rotations` times.
+    /// Requires [`crate::Feature::ClusterSettings`].
+    PutSettings {
+        settings: SettingsRecord,
+        secret_rotations: usize,
     },
     PutOrganization {
         organization_id: OrganizationId,

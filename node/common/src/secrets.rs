@@ -11,6 +11,8 @@ use tracing::error;
 
 /// The purpose label used to seal a rotated secret.
 pub const NEXT_SECRET: &str = "next cluster secret";
+/// The purpose label used to seal the secrets among the cluster-wide settings.
+pub const SETTINGS_SECRETS: &str = "cluster settings";
 
 pub struct Secrets {
     cluster: ClusterGroup,

@@ -55,6 +55,7 @@ impl ClusterState {
                 self.default_quota = self.default_quota.changed(change);
                 Ok(())
             }
+            PutSettings { settings, secret_rotations } => self.put_settings(settings, secret_rotations),
             PutOrganization { organization_id, organization } => {
                 self.put_organization(organization_id, organization)
             }

@@ -19,6 +19,7 @@ mod keys;
 mod members;
 mod organizations;
 mod regions;
+mod settings;
 mod trust;
 mod webhooks;
 

@@ -65,6 +65,8 @@ pub enum Sealed {
     Collector(OrganizationId),
     /// The private key of the certificate for the cluster's domain.
     DomainKey,
+    /// The secrets among the cluster-wide settings.
+    Settings,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,6 +94,7 @@ impl ClusterState {
         );
         all.extend(self.secrets.iter().map(|(id, secret)| (Sealed::Secret(*id), secret.sealed_key.clone())));
         all.extend(self.authority_seed.iter().map(|seed| (Sealed::AuthoritySeed, seed.clone())));
+        all.extend(self.settings.sealed_secrets.iter().map(|sealed| (Sealed::Settings, sealed.clone())));
         let account = self.acme_account.iter();
         all.extend(account.map(|account| (Sealed::AcmeAccount, account.sealed_credentials.clone())));
         let certificate = self.public_certificate.iter();
@@ -122,6 +125,7 @@ impl ClusterState {
                 _ => None,
             },
             Sealed::RegistryPassword(id) => Some(&mut self.registries.get_mut(&id)?.sealed_password),
+            Sealed::Settings => self.settings.sealed_secrets.as_mut(),
             Sealed::AuthoritySeed => self.authority_seed.as_mut(),
             Sealed::Secret(id) => Some(&mut self.secrets.get_mut(&id)?.sealed_key),
             Sealed::AcmeAccount => Some(&mut self.acme_account.as_mut()?.sealed_credentials),

@@ -36,6 +36,7 @@ pub(super) fn inventory(state: &ClusterState, now_ms: u64) -> Vec<ClusterCredent
 fn stored_secret(state: &ClusterState, sealed: Sealed) -> Option<ClusterCredential> {
     Some(match sealed {
         Sealed::CaKey => entry(Kind::ClusterKey, "ca"),
+        Sealed::Settings => entry(Kind::Secret, "cluster-config"),
         Sealed::NextCaKey => entry(Kind::ClusterKey, "next-ca"),
         Sealed::SshHostKey => entry(Kind::ClusterKey, "ssh-host-key"),
         Sealed::AcmeAccount => entry(Kind::ClusterKey, "acme-account"),

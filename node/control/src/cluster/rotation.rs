@@ -10,7 +10,7 @@ use atoll_cluster::membership::public_certificate::{ACME_ACCOUNT, PUBLIC_KEY};
 use atoll_cluster::membership::trust::SEALED_CA_KEY;
 use atoll_cluster::owner::buckets;
 use atoll_cluster::owner::secrets::{AUTHORITY_SEED, seal_purpose};
-use atoll_common::secrets::NEXT_SECRET;
+use atoll_common::secrets::{NEXT_SECRET, SETTINGS_SECRETS};
 use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{
     ClusterCommand, ClusterIdentity, ClusterOutcome, ClusterRejection, Resealed, Sealed,
@@ -100,6 +100,7 @@ fn purpose_of(kind: &Sealed) -> String {
         Sealed::SshHostKey => atoll_certs::ssh_host_key::PURPOSE.to_owned(),
         Sealed::RegistryPassword(registry_id) => password_purpose(*registry_id),
         Sealed::Secret(secret_id) => seal_purpose(*secret_id),
+        Sealed::Settings => SETTINGS_SECRETS.to_owned(),
         Sealed::AuthoritySeed => AUTHORITY_SEED.to_owned(),
         Sealed::AcmeAccount => ACME_ACCOUNT.to_owned(),
         Sealed::PublicKey | Sealed::DomainKey => PUBLIC_KEY.to_owned(),
