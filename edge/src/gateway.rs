@@ -16,6 +16,7 @@ use crate::policy::cors;
 use crate::policy::fair_share::FairShare;
 use crate::policy::keys::EdgeKeys;
 use crate::refusal::Refusal;
+use crate::server::LoginPage;
 use crate::telemetry::access_log::AccessLog;
 use crate::telemetry::audit::AuditSink;
 use crate::telemetry::metrics::Traffic;
@@ -44,7 +45,7 @@ pub struct Gateway {
     pub preview_tcp: bool,
     /// The page that unauthenticated browsers are redirected to from a private preview. If `None`, they are
     /// rejected.
-    pub login_page: Option<String>,
+    pub login_page: Option<Arc<dyn LoginPage>>,
     pub trusted_proxies: TrustedProxies,
     pub api_socket: PathBuf,
     pub keys: EdgeKeys,

@@ -33,7 +33,7 @@ pub use policy::client_info::TrustedProxies;
 pub use policy::cookie::CookieKey;
 pub use policy::keys::EdgeKeys;
 pub use policy::push_credential::PUSH_CREDENTIAL_PREFIX;
-pub use server::{Edge, EdgeConfig, EdgeHandle, EdgeLimits, LocalAddrs};
+pub use server::{Edge, EdgeConfig, EdgeHandle, EdgeLimits, LocalAddrs, LoginPage};
 pub use telemetry::access_log::{Access, AccessLog};
 pub use telemetry::audit::{AuditSink, ToolboxCall};
 pub use telemetry::metrics::Traffic;

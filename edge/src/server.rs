@@ -58,6 +58,12 @@ const H2_SEND_BUFFER_BYTES: usize = 64 * 1024;
 /// How long a connection over the limit has to send its request and read the 503.
 const REJECT_DEADLINE: Duration = Duration::from_secs(5);
 
+/// The dashboard's login page for private previews.
+pub trait LoginPage: std::fmt::Debug + Send + Sync {
+    /// Returns `None` while single sign-on is off.
+    fn url(&self) -> Option<&str>;
+}
+
 #[derive(Debug, Clone)]
 pub struct EdgeConfig {
     /// The HTTP listen address. Port 0 selects a free port.
@@ -72,7 +78,7 @@ pub struct EdgeConfig {
     pub preview_tcp: bool,
     /// The page that unauthenticated browsers are redirected to from a private preview. If `None`, they are
     /// rejected.
-    pub login_page: Option<String>,
+    pub login_page: Option<Arc<dyn LoginPage>>,
     pub trusted_proxies: TrustedProxies,
     /// The Unix socket of this node's API, which gets every request that is not for a sandbox.
     pub api_socket: PathBuf,

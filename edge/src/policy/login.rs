@@ -35,7 +35,8 @@ impl Gateway {
         target: &[u8],
         info: &RequestInfo,
     ) -> Option<LocalReply> {
-        let (page, PreviewSubject::Sandbox(sandbox_id)) = (self.login_page.as_ref()?, &preview.subject)
+        let (page, PreviewSubject::Sandbox(sandbox_id)) =
+            (self.login_page.as_ref()?.url()?, &preview.subject)
         else {
             return None;
         };
@@ -47,7 +48,7 @@ impl Gateway {
         }
         let path: String = byte_serialize(&take_query_parameter(target, QUERY_KEY).0).collect();
         let host = &info.host.as_ref()?.name;
-        let page = self.preview_domains.login_page(host).unwrap_or_else(|| page.clone());
+        let page = self.preview_domains.login_page(host).unwrap_or_else(|| page.to_owned());
         let host: String = byte_serialize(host.as_bytes()).collect();
         Some(redirect(307, format!("{page}/{sandbox_id}/{}?host={host}&path={path}", preview.port)))
     }

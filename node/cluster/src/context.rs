@@ -8,6 +8,7 @@ use atoll_consensus::{ClusterGroup, Consensus, RegionGroup};
 use atoll_mesh::link::Link;
 
 use crate::membership::peers::Peers;
+use crate::settings::LiveSettings;
 
 /// This node's identity, its Raft replicas and its connections to other nodes. A constructor copies the handles that
 /// its component needs.
@@ -20,4 +21,5 @@ pub struct NodeContext {
     pub link: Arc<dyn Link>,
     pub peers: Arc<Peers>,
     pub secrets: Arc<Secrets>,
+    pub settings: Arc<LiveSettings>,
 }

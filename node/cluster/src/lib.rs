@@ -5,6 +5,7 @@
 //! - `domain`: the health and addresses of the nodes behind the cluster's domain.
 //! - `leader`: the loops that run on the leader of a Raft group.
 //! - `owner`: the loops that manage this node's sandboxes.
+//! - `settings`: the cluster-wide settings as they apply to this node.
 //! - `audit`, `mail`: the audit log and invitation emails.
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
@@ -17,5 +18,6 @@ pub mod mail;
 pub mod membership;
 pub mod owner;
 pub mod routing;
+pub mod settings;
 pub mod termination;
 mod ticker;

@@ -37,20 +37,23 @@ pub struct Mailer {
 
 impl Mailer {
     /// Creates a mailer. `node_url` is the base for links unless `link_base` is configured.
-    pub fn new(config: &MailConfig, node_url: &str) -> Result<Mailer> {
+    pub fn new(config: &MailConfig, stored_password: Option<&str>, node_url: &str) -> Result<Mailer> {
         let server = AsyncSmtpTransport::<Tokio1Executor>::from_url(&config.server)
             .map_err(|_| anyhow!("expected smtps://HOST or smtp://HOST"))
             .context("[mail] server")?
             .timeout(Some(SEND_TIMEOUT));
-        let server = match (&config.username, &config.password_file) {
-            (None, None) => server,
-            (Some(user), Some(file)) => {
+        let server = match (&config.username, &config.password_file, stored_password) {
+            (None, None, None) => server,
+            (Some(user), _, Some(password)) => {
+                server.credentials(Credentials::new(user.clone(), password.to_owned()))
+            }
+            (Some(user), Some(file), None) => {
                 let password = std::fs::read_to_string(file);
                 let password =
                     password.with_context(|| format!("[mail] password_file: read {}", file.display()))?;
                 server.credentials(Credentials::new(user.clone(), password.trim_end().to_owned()))
             }
-            _ => bail!("[mail] give username and password_file, or neither"),
+            _ => bail!("[mail] give username and a password (password_file in node.toml), or neither"),
         };
         let server = server.build();
         let from = config
@@ -153,7 +156,7 @@ mod tests {
     fn config_errors_name_the_invalid_setting() {
         let error = |text: &str| {
             let config: MailConfig = toml::from_str(text).unwrap();
-            Mailer::new(&config, "http://here").err().map(|error| format!("{error:#}"))
+            Mailer::new(&config, None, "http://here").err().map(|error| format!("{error:#}"))
         };
         let from = "from = 'Atoll <a@example.org>'";
 

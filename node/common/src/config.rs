@@ -27,6 +27,7 @@ mod runtime;
 mod schema;
 mod settings;
 mod shared;
+pub mod stored;
 mod timing;
 mod traces;
 mod users;

@@ -12,8 +12,8 @@ use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::Resources;
 use atoll_api_rest::SnapshotWarming;
 use atoll_cluster::context::NodeContext;
+use atoll_cluster::settings::LiveSettings;
 use atoll_common::clock::now_ms;
-use atoll_common::config::Config;
 use atoll_common::config::DEFAULT_RESOURCES;
 use atoll_common::secrets::Secrets;
 use atoll_consensus::Feature;
@@ -48,24 +48,18 @@ pub(crate) struct CatalogueHandler {
     pub(crate) secrets: Arc<Secrets>,
     pub(crate) layers: Arc<LayerCache>,
     pub(crate) mirror: Mirror,
-    /// The isolation level of new snapshots of the class `linux-vm`.
-    linux_vm_class: Isolation,
+    settings: Arc<LiveSettings>,
 }
 
 impl CatalogueHandler {
-    pub(crate) fn new(
-        config: &Config,
-        node: &NodeContext,
-        layers: Arc<LayerCache>,
-        mirror: Mirror,
-    ) -> CatalogueHandler {
+    pub(crate) fn new(node: &NodeContext, layers: Arc<LayerCache>, mirror: Mirror) -> CatalogueHandler {
         CatalogueHandler {
             home: node.home.clone(),
             cluster: node.cluster.clone(),
             secrets: node.secrets.clone(),
             layers,
             mirror,
-            linux_vm_class: config.linux_vm_class.unwrap_or(Isolation::Gvisor),
+            settings: node.settings.clone(),
         }
     }
 
@@ -206,7 +200,8 @@ impl CatalogueHandler {
             self.require_tags()?;
         }
         // A request names a class, which stands for its weakest level.
-        let isolation = if isolation.is_default() { isolation } else { isolation.max(self.linux_vm_class) };
+        let linux_vm_class = self.settings.current().config.linux_vm_class.unwrap_or(Isolation::Gvisor);
+        let isolation = if isolation.is_default() { isolation } else { isolation.max(linux_vm_class) };
         if !isolation.is_default() {
             self.cluster.require(Feature::SandboxClasses, "does not support sandbox classes")?;
             self.cluster.read(|state| state.require_level(isolation))?;

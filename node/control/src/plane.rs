@@ -20,7 +20,9 @@ use atoll_cluster::owner::restore_point_trigger::RestorePointTrigger;
 use atoll_cluster::routing::activity::Activity;
 use atoll_cluster::routing::forward::Forwarder;
 use atoll_cluster::routing::key_uses::KeyUses;
+use atoll_cluster::settings::{EffectiveSettings, LiveSettings};
 use atoll_common::config::Config;
+use atoll_common::config::stored::MAIL_PASSWORD;
 use atoll_common::secrets::Secrets;
 use atoll_consensus::group::ClusterGroup;
 use atoll_images::store::Store;
@@ -84,7 +86,7 @@ pub struct Dependencies {
 pub struct ControlPlane {
     pub(crate) me: NodeId,
     pub(crate) home: RegionName,
-    pub(crate) names_per_region: bool,
+    pub(crate) settings: Arc<LiveSettings>,
     pub(crate) cluster: ClusterGroup,
     pub(crate) secrets: Arc<Secrets>,
     pub(crate) records: Arc<Records>,
@@ -123,11 +125,13 @@ impl ControlPlane {
         let records = Arc::new(Records::new(node, activity.clone(), draining.clone()));
         let daemons = Daemons::new(records.clone(), dial.clone());
         let mirror = Mirror::new(config, node.home.clone(), dependencies.replicator.clone());
+        let cluster = node.cluster.clone();
+        let live_mailer = node.settings.component(move |settings| mailer(settings, &cluster))?;
         Ok(ControlPlane {
             bucket_handler: BucketHandler::new(node, buckets::destination_policy(config)?, records.clone()),
-            catalogue_handler: CatalogueHandler::new(config, node, layers.clone(), mirror),
+            catalogue_handler: CatalogueHandler::new(node, layers.clone(), mirror),
             cluster_handler: ClusterHandler::new(node, &dependencies, webhook_policy.clone()),
-            member_handler: MemberHandler::new(node.cluster.clone(), mailer(config, &node.cluster)?),
+            member_handler: MemberHandler::new(node.cluster.clone(), live_mailer),
             webhook_handler: WebhookHandler::new(node, webhook_policy.clone()),
             access_handler: AccessHandler::new(records.clone(), node.secrets.clone()),
             egress_handler: EgressHandler::new(records.clone(), node.peers.clone(), runner.clone()),
@@ -139,7 +143,7 @@ impl ControlPlane {
             usage_handler: UsageHandler::new(records.clone()),
             me: node.me,
             home: node.home.clone(),
-            names_per_region: config.names_per_region,
+            settings: node.settings.clone(),
             cluster: node.cluster.clone(),
             secrets: node.secrets.clone(),
             records,
@@ -162,10 +166,10 @@ impl ControlPlane {
     }
 }
 
-fn mailer(config: &Config, cluster: &ClusterGroup) -> anyhow::Result<Option<Mailer>> {
-    let Some(mail) = &config.mail else { return Ok(None) };
-    let own = config.addresses();
-    let mailer = Mailer::new(mail, &own.https.unwrap_or(own.http))?;
+pub(crate) fn mailer(settings: &EffectiveSettings, cluster: &ClusterGroup) -> anyhow::Result<Option<Mailer>> {
+    let Some(mail) = &settings.config.mail else { return Ok(None) };
+    let own = settings.config.addresses();
+    let mailer = Mailer::new(mail, settings.stored.get(MAIL_PASSWORD), &own.https.unwrap_or(own.http))?;
     Ok(Some(if mail.link_base.is_some() { mailer } else { mailer.with_cluster_domain(cluster.clone()) }))
 }
 

@@ -10,7 +10,8 @@ use atoll_cluster::membership::peers::Peers;
 use atoll_cluster::owner::claims::Claims;
 use atoll_cluster::owner::disk_saver::DiskSaver;
 use atoll_cluster::owner::moves::LocalMover;
-use atoll_common::config::{Config, LabelRule};
+use atoll_cluster::settings::LiveSettings;
+use atoll_common::config::Config;
 use atoll_common::secrets::Secrets;
 use atoll_consensus::group::GroupError;
 use atoll_consensus::state::region::RegionRejection;
@@ -34,7 +35,7 @@ pub(crate) struct RegionHandler {
     pub(crate) peers: Arc<Peers>,
     pub(crate) layers: Arc<LayerCache>,
     pub(crate) default_snapshot: String,
-    pub(crate) default_labels: Vec<LabelRule>,
+    pub(crate) settings: Arc<LiveSettings>,
     pub(crate) claims: Arc<Claims>,
     pub(crate) pending_claims: PendingClaims,
     pub(crate) disks: Arc<DiskSaver>,
@@ -58,7 +59,7 @@ impl RegionHandler {
             peers: node.peers.clone(),
             layers: dependencies.layers.clone(),
             default_snapshot: config.default_snapshot.clone(),
-            default_labels: config.default_labels.clone(),
+            settings: node.settings.clone(),
             claims: dependencies.claims.clone(),
             pending_claims: PendingClaims::default(),
             disks: dependencies.disks.clone(),

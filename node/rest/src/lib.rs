@@ -75,8 +75,8 @@ impl Deref for RestState {
 pub struct RestParts {
     pub control: Arc<dyn Control>,
     pub directory: Arc<dyn Directory>,
-    /// `None` if no identity provider is configured.
-    pub login_client: Option<Arc<atoll_oidc::Client>>,
+    /// Returns `None` if no identity provider is configured.
+    pub login_client: Arc<dyn Fn() -> Option<Arc<atoll_oidc::Client>> + Send + Sync>,
     pub facts: Arc<dyn ClusterFacts>,
     pub objects: ObjectStorage,
     /// Returns the current secret for verifying sandbox tokens.
@@ -128,8 +128,8 @@ pub struct RestSettings {
     pub default_snapshot: String,
     pub ssh_host: String,
     pub ssh_port: u16,
-    /// The identity provider. All fields are empty if only API keys are supported.
-    pub login: OidcConfig,
+    /// Returns the identity provider. All fields are empty if only API keys are supported.
+    pub login: Arc<dyn Fn() -> OidcConfig + Send + Sync>,
     /// Returns the SSH host key in OpenSSH format. The key can be rotated while the node runs.
     pub ssh_host_key: Arc<dyn Fn() -> String + Send + Sync>,
 }

@@ -1,5 +1,7 @@
 //! The dashboard's OAuth endpoints. The node relays these requests to the identity provider.
 
+use std::sync::Arc;
+
 use atoll_oidc::{Client, Grant, LoginError, TokenResponse};
 use axum::Json;
 use axum::body::Body;
@@ -16,8 +18,9 @@ use crate::common::input;
 /// Returns a discovery document that names this node as the token endpoint.
 pub(crate) async fn metadata(State(state): State<RestState>) -> Result<Json<Value>, ApiError> {
     let authorization_endpoint = client(&state)?.authorization_endpoint().await.map_err(unavailable)?;
+    let issuer = (state.settings.login)().issuer;
     Ok(Json(json!({
-        "issuer": state.settings.login.issuer,
+        "issuer": issuer,
         "authorization_endpoint": authorization_endpoint,
         "token_endpoint": "/api/login/token",
     })))
@@ -39,9 +42,9 @@ pub(crate) async fn token(
     Ok((status, [(CACHE_CONTROL, "no-store")], Json(body)).into_response())
 }
 
-fn client(state: &RestState) -> Result<&Client, ApiError> {
+fn client(state: &RestState) -> Result<Arc<Client>, ApiError> {
     let missing = || ApiError::NotFound("single sign-on is not configured; use an API key".to_owned());
-    state.login_client.as_deref().ok_or_else(missing)
+    (state.login_client)().ok_or_else(missing)
 }
 
 fn unavailable(error: LoginError) -> ApiError {

@@ -8,6 +8,7 @@
 mod control;
 mod host;
 mod listeners;
+mod reconfigure;
 mod removed;
 mod replicas;
 mod sandboxes;

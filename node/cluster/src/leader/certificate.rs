@@ -52,7 +52,7 @@ const MAX_FAILURE_CHARS: usize = 400;
 
 /// Orders all of the cluster's certificates, one at a time, while this node leads the `cluster` group.
 pub struct CertificateController {
-    /// The ACME settings in this node's file.
+    /// The ACME settings in `[certificate]`.
     pub configured: Option<AcmeConfig>,
     pub cluster: ClusterGroup,
     pub secrets: Arc<Secrets>,

@@ -11,7 +11,6 @@ use atoll_api::isolation::Isolation;
 use atoll_certs::ca::node_id_of_request;
 use atoll_certs::seal::ClusterSecret;
 use atoll_common::clock::now_ms;
-use atoll_common::config::Config;
 use atoll_common::secrets::Secrets;
 use atoll_consensus::Feature;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
@@ -28,6 +27,7 @@ use tracing::info;
 
 use crate::membership::startup::RESET_HINT;
 use crate::membership::trust::cluster_ca;
+use crate::settings::LiveSettings;
 
 const USES_VM: &str = "this cluster uses virtual machines; upgrade the node to 0.4.0 or later first";
 
@@ -106,7 +106,7 @@ pub struct Admission {
     pub cluster: ClusterGroup,
     pub region: RegionGroup,
     pub secrets: Arc<Secrets>,
-    pub config: Config,
+    pub settings: Arc<LiveSettings>,
 }
 
 #[async_trait]
@@ -148,6 +148,7 @@ impl JoinHandler for Admission {
             }
             check_retry(state, &request, node_id).map_err(JoinRefusal::Unacceptable)?;
             check_isolation(state, request.command_version).map_err(JoinRefusal::Unacceptable)?;
+            check_settings(state, request.command_version).map_err(JoinRefusal::Unacceptable)?;
             check_restore(state, &request, node_id).map_err(JoinRefusal::Unacceptable)
         })?;
         let checked = self.region.read(|state| check_region_isolation(state, request.command_version));
@@ -204,7 +205,8 @@ impl Admission {
 
     fn settings_for(&self, request: &JoinRequest) -> Result<String> {
         let Some(explicit) = &request.settings else { return Ok(String::new()) };
-        Ok(self.config.settings_for_joining_node(&request.region, &explicit.parse()?)?.to_string())
+        let (file, current) = (&self.settings.file, self.settings.current());
+        Ok(current.stored.for_joining_node(file, &request.region, explicit.parse()?)?.to_string())
     }
 
     /// An empty region has lost its Raft group. Removing its record makes the joining node bootstrap a new group.
@@ -247,6 +249,14 @@ fn check_retry(state: &ClusterState, request: &JoinRequest, node_id: NodeId) -> 
         }
         _ => Ok(()),
     }
+}
+
+/// An older node can neither replay nor apply the cluster-wide settings.
+fn check_settings(state: &ClusterState, command_version: u32) -> Result<(), String> {
+    if !state.settings.is_unused() && command_version < Feature::ClusterSettings.since() {
+        return Err("this cluster stores cluster-wide settings; upgrade the node first".into());
+    }
+    Ok(())
 }
 
 /// An older node would ignore the default level, and create sandboxes with weaker isolation.
@@ -368,6 +378,17 @@ mod tests {
         let mut region = RegionState::default();
         region.sandboxes.insert(SandboxId::new(RegionOrdinal::new(0).unwrap(), [1; 14]), record);
         region
+    }
+
+    #[test]
+    fn older_node_cannot_join_once_settings_were_stored() {
+        let (mut state, current) = (ClusterState::default(), Feature::ClusterSettings.since());
+        assert_eq!(check_settings(&state, current - 1), Ok(()));
+
+        state.settings.revision = 1;
+
+        assert!(check_settings(&state, current - 1).is_err());
+        assert_eq!(check_settings(&state, current), Ok(()));
     }
 
     #[test]

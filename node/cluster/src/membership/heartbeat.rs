@@ -27,6 +27,7 @@ use tracing::trace;
 
 use crate::membership::peers::{HEARTBEAT_GAP, Load, Peers};
 use crate::routing::activity::{Activity, ActivityReport, ActivitySnapshot};
+use crate::settings::LiveSettings;
 use crate::ticker::ticker;
 use relay::{Digest, DigestEncoder};
 
@@ -49,7 +50,7 @@ pub struct Heartbeats {
     pub drivers: Handle,
     pub peers: Arc<Peers>,
     pub link: Arc<dyn Link>,
-    pub interval: Duration,
+    pub settings: Arc<LiveSettings>,
     pub load: Box<dyn Fn() -> Load + Send + Sync>,
     pub activity: Arc<Activity>,
     pub grants: Arc<Grants>,
@@ -66,7 +67,7 @@ impl Heartbeats {
     /// restart would reset idle timers, and a sandbox that moves here could be stopped early.
     async fn resync_activity(&self) {
         let mut synced: BTreeMap<NodeId, u32> = BTreeMap::new();
-        let mut tick = ticker(self.interval);
+        let mut tick = ticker(self.interval());
         loop {
             tick.tick().await;
             let mut due = self.peers.reachable();
@@ -91,14 +92,12 @@ impl Heartbeats {
     }
 
     async fn send_heartbeats(&self, cancel: &CancellationToken) {
-        let mut tick = ticker(self.interval);
+        let mut tick = ticker(self.interval());
         let sender = Arc::new(Sender {
             direct: RpcClient::new(self.link.clone(), StreamHeader::Heartbeat),
             relayed: RpcClient::new(self.link.clone(), StreamHeader::RelayedHeartbeat),
             peers: self.peers.clone(),
             grants: self.grants.clone(),
-            // A heartbeat later than a few intervals is useless. The deadline also bounds those in flight.
-            deadline: self.interval * 4,
             was_granted: AtomicBool::new(false),
         });
         let mut sending = JoinSet::new();
@@ -113,6 +112,12 @@ impl Heartbeats {
                 }
             }
             self.broadcast_activity(&mut sending);
+            let interval = self.interval();
+            if tick.period() != interval {
+                tick = ticker(interval);
+            }
+            // A heartbeat later than a few intervals is useless. The deadline also bounds those in flight.
+            let deadline = interval * 4;
             let load = (self.load)();
             let load = Load {
                 clock_ms: Some(self.peers.timer_clock().now_ms),
@@ -132,7 +137,7 @@ impl Heartbeats {
                 sender.relayed.retain_peers(&receivers);
             }
             for node_id in receivers.into_iter().filter(|node_id| *node_id != self.peers.me()) {
-                sending.spawn_on(sender.clone().send(node_id, route, load), &self.drivers);
+                sending.spawn_on(sender.clone().send(node_id, route, load, deadline), &self.drivers);
             }
         }
     }
@@ -167,6 +172,10 @@ impl Heartbeats {
         }
     }
 
+    fn interval(&self) -> Duration {
+        Duration::from_millis(self.settings.current().config.timing.node_heartbeat_ms)
+    }
+
     fn region_peers(&self) -> Vec<NodeId> {
         let me = self.peers.me();
         self.cluster
@@ -194,15 +203,14 @@ struct Sender {
     relayed: RpcClient,
     peers: Arc<Peers>,
     grants: Arc<Grants>,
-    deadline: Duration,
     /// Whether a leader with a quorum has granted a lease since the last tick.
     was_granted: AtomicBool,
 }
 
 impl Sender {
-    async fn send(self: Arc<Self>, node_id: NodeId, route: Route, load: Load) {
+    async fn send(self: Arc<Self>, node_id: NodeId, route: Route, load: Load, deadline: Duration) {
         let sent_at = uptime();
-        let response = timeout(self.deadline, self.exchange(node_id, route, load)).await;
+        let response = timeout(deadline, self.exchange(node_id, route, load)).await;
         match response.unwrap_or(Err(LinkError::TimedOut(node_id))) {
             Ok(Some(grant)) => {
                 self.grants.record(grant, sent_at);

@@ -30,6 +30,7 @@ use crate::routing::logins::Logins;
 use crate::routing::placement_status::PlacementStatus;
 use crate::routing::revocations::Revocations;
 use crate::routing::watches::{self, Watches};
+use crate::settings::Live;
 
 /// How long lookups from another region are cached. Stale placements are safe, because the owner checks the
 /// generation.
@@ -79,7 +80,7 @@ pub struct MeshDirectory {
     pub(crate) remote_cache: Mutex<HashMap<SandboxId, (Instant, SandboxFacts)>>,
     /// The node of each other region that last responded to a lookup, which the next lookup asks first.
     last_responders: Mutex<HashMap<RegionName, NodeId>>,
-    pub logins: Option<Logins>,
+    pub logins: Live<Option<Arc<Logins>>>,
     watches: Watches,
     pub key_uses: Arc<KeyUses>,
 }
@@ -157,7 +158,7 @@ impl Directory for MeshDirectory {
     }
 
     async fn login(&self, login: &Login) -> Result<Caller, DirectoryError> {
-        let caller = self.logins.as_ref().ok_or_else(no_identity_provider)?.caller(login).await?;
+        let caller = (self.logins)().ok_or_else(no_identity_provider)?.caller(login).await?;
         // A user without an organization has no access to lose.
         if caller.organization_id.0.is_nil() {
             return Ok(caller);
@@ -207,7 +208,7 @@ impl MeshDirectory {
     pub fn new(
         node: &NodeContext,
         forwarder: Arc<Forwarder>,
-        logins: Option<Logins>,
+        logins: Live<Option<Arc<Logins>>>,
         key_uses: Arc<KeyUses>,
     ) -> MeshDirectory {
         MeshDirectory {

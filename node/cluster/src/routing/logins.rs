@@ -12,6 +12,7 @@ use atoll_api::ids::{OrganizationId, UserId};
 use atoll_api::tokens::Login;
 use atoll_common::clock::now_ms;
 use atoll_common::config::LoginConfig;
+use atoll_common::config::stored::LOGIN_SECRET;
 use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::{
@@ -25,6 +26,8 @@ use sha2::{Digest, Sha256};
 use tokio::sync::Mutex;
 use tracing::info;
 use uuid::Uuid;
+
+use crate::settings::EffectiveSettings;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_NAME_CHARS: usize = 255;
@@ -42,7 +45,13 @@ pub struct Logins {
 }
 
 impl Logins {
-    pub fn new(config: &LoginConfig, cluster: ClusterGroup) -> Result<Logins> {
+    /// Returns `None` if no identity provider is configured.
+    pub fn configured(settings: &EffectiveSettings, cluster: &ClusterGroup) -> Result<Option<Logins>> {
+        let secret = settings.stored.get(LOGIN_SECRET);
+        settings.config.login.as_ref().map(|login| Logins::new(login, secret, cluster.clone())).transpose()
+    }
+
+    fn new(config: &LoginConfig, stored_secret: Option<&str>, cluster: ClusterGroup) -> Result<Logins> {
         let http = reqwest::Client::builder().connect_timeout(CONNECT_TIMEOUT).redirect(Policy::none());
         let http = http.build().context("set up TLS")?;
         let audiences = config.audiences.iter().chain([&config.client_id]).cloned();
@@ -50,7 +59,7 @@ impl Logins {
         let provider = provider.map_err(|error| anyhow!("[login] issuer: {error}"))?;
         let domains = config.domains.iter().map(|domain| domain.to_lowercase()).collect();
         let secret = config.client_secret_file.as_deref().map(read_secret).transpose();
-        let secret = secret.context("[login] client_secret_file")?;
+        let secret = secret.context("[login] client_secret_file")?.or(stored_secret.map(str::to_owned));
         let client = Arc::new(Client::new(&provider, config.client_id.clone(), secret));
         Ok(Logins {
             provider,

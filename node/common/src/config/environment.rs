@@ -44,7 +44,7 @@ fn from_variables(lookup: impl Fn(&str) -> Option<OsString>) -> Result<Settings>
     Ok(settings)
 }
 
-fn parse(text: &str, kind: Kind) -> Option<Value> {
+pub(super) fn parse(text: &str, kind: Kind) -> Option<Value> {
     match kind {
         Kind::Text => Some(text.into()),
         Kind::List if !text.trim_start().starts_with('[') => {

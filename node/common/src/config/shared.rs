@@ -21,7 +21,7 @@ fn keys(names: &[&str]) -> Vec<&'static str> {
     SCHEMA.iter().map(|(key, _)| key.as_str()).filter(is_listed).collect()
 }
 
-fn is_local_file(key: &str) -> bool {
+pub(super) fn is_local_file(key: &str) -> bool {
     key.ends_with("_file") || key.ends_with("_hook")
 }
 

@@ -78,7 +78,7 @@ impl MemberHandler {
         info!(%organization_id, %invitation_id, by = caller.key_name, "invitation created");
         let invitation = self.cluster.read(|state| view(state, invitation_id, &invitation));
         let link = format!("{dashboard}#invitation={token}");
-        let is_mailed = match &self.mailer {
+        let is_mailed = match (self.mailer)() {
             Some(mailer) => mailer.invite(&invitation, &token).await,
             None => false,
         };

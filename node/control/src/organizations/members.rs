@@ -7,6 +7,7 @@ use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, UserId};
 use atoll_api::permissions::{MemberRole, Permission};
 use atoll_cluster::mail::Mailer;
+use atoll_cluster::settings::Live;
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
@@ -25,12 +26,12 @@ use crate::region::unavailable;
 
 pub(crate) struct MemberHandler {
     pub(super) cluster: ClusterGroup,
-    pub(super) mailer: Option<Arc<Mailer>>,
+    pub(super) mailer: Live<Option<Arc<Mailer>>>,
 }
 
 impl MemberHandler {
-    pub(crate) fn new(cluster: ClusterGroup, mailer: Option<Mailer>) -> MemberHandler {
-        MemberHandler { cluster, mailer: mailer.map(Arc::new) }
+    pub(crate) fn new(cluster: ClusterGroup, mailer: Live<Option<Arc<Mailer>>>) -> MemberHandler {
+        MemberHandler { cluster, mailer }
     }
 
     pub async fn perform(&self, caller: &Caller, op: MemberOp) -> Result<OpResponse, OpError> {

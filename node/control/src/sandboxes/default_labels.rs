@@ -29,7 +29,7 @@ impl RegionHandler {
         let names = image_names(snapshot_name, &snapshot.source);
         let requested = Isolation::from_labels(&create.labels).ok().flatten();
         let minimum = snapshot.min_isolation(requested);
-        apply_rules(&mut create.labels, &self.default_labels, &names);
+        apply_rules(&mut create.labels, &self.settings.current().config.default_labels, &names);
         if requested.is_none() {
             remove_weaker_level(&mut create.labels, minimum);
         }

@@ -44,7 +44,7 @@ impl ControlPlane {
             state.regions.keys().filter(|other| *other != region).filter(has_nodes).cloned().collect()
         });
         let (names, request) = new_names(&op);
-        if names.is_empty() || others.is_empty() || self.names_per_region {
+        if names.is_empty() || others.is_empty() || self.settings.current().config.names_per_region {
             return Box::pin(self.perform_in(region, caller, request_id, op)).await;
         }
         let claim = NameClaim { plane: self, caller, request_id, region, id: Uuid::new_v4() };

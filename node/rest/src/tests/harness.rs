@@ -69,7 +69,7 @@ impl TestApi {
             record_audit: Arc::new(move |entry| recorded.lock().push(entry)),
             control: control.clone(),
             directory: Arc::new(FakeDirectory),
-            login_client: None,
+            login_client: Arc::new(|| None),
             facts: Arc::new(state),
             throttle: Arc::new(Throttle::new(limits)),
             readiness,
@@ -90,7 +90,7 @@ impl TestApi {
                 default_snapshot: "base".into(),
                 ssh_host: "127.0.0.1".into(),
                 ssh_port: 9102,
-                login: Default::default(),
+                login: Arc::new(atoll_api_rest::OidcConfig::default),
                 ssh_host_key: Arc::new(|| "ssh-ed25519 AAAA".into()),
             }),
         });

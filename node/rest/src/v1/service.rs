@@ -60,7 +60,7 @@ pub(crate) async fn config(
         .collect();
     Json(DaytonaConfiguration {
         version: settings.version.clone(),
-        oidc: settings.login.clone(),
+        oidc: (settings.login)(),
         linked_accounts_enabled: false,
         announcements: BTreeMap::new(),
         proxy_template_url: base_url.preview_template(state.preview_style()),

@@ -34,7 +34,7 @@ use atoll_cluster::routing::key_uses::KeyUses;
 use atoll_cluster::routing::local::LocalSandboxes;
 use atoll_cluster::routing::logins::Logins;
 use atoll_cluster::routing::region_links::RegionLinks;
-use atoll_common::config::{Config, RuntimeKind};
+use atoll_common::config::RuntimeKind;
 use atoll_consensus::state::cluster::ClusterState;
 use atoll_consensus::{ClusterGroup, Feature};
 use atoll_control::Telemetry;
@@ -138,7 +138,8 @@ impl Control {
         process.tasks.spawn(process.cancel.clone().run_until_cancelled_owned(region_links.clone().run()));
         let local = LocalSandboxes { runner: runner.clone(), activity: activity.clone() };
         let key_uses = Arc::new(KeyUses::open(process.layout.key_uses_file()));
-        let logins = config.login.as_ref().map(|login| Logins::new(login, cluster.clone())).transpose()?;
+        let users = cluster.clone();
+        let logins = node.settings.component(move |settings| Logins::configured(settings, &users))?;
         let directory = Arc::new(MeshDirectory::new(&node, forwarder.clone(), logins, key_uses.clone()));
         let (persisted_uses, task_cluster, stop) =
             (key_uses.clone(), cluster.clone(), process.cancel.clone());
@@ -180,7 +181,7 @@ impl Control {
             runner: runner.clone(),
             store: store.clone(),
             tasks: process.tasks.tracker.clone(),
-            webhook_policy: webhook_allowlist(config)?,
+            webhook_policy: webhook_allowlist(replicas),
         };
         let plane = Arc::new(ControlPlane::new(config, &node, dependencies)?);
         let build_logs = BuildLogs::new(
@@ -376,15 +377,17 @@ async fn watch_members(mesh: MeshEndpoint, cluster: ClusterGroup, cancel: Cancel
     }
 }
 
-fn webhook_allowlist(config: &Config) -> Result<Arc<DestinationPolicy>> {
-    Ok(Arc::new(DestinationPolicy { allow: config.webhooks.networks()?, setting: "[webhooks] allow" }))
+fn webhook_allowlist(replicas: &Replicas) -> Arc<DestinationPolicy> {
+    let settings = replicas.settings.clone();
+    let allow = Arc::new(move || settings.current().config.webhooks.networks().unwrap_or_default());
+    Arc::new(DestinationPolicy { allow, setting: "[webhooks] allow" })
 }
 
 /// Starts webhook delivery for the Raft groups that this node leads.
 fn spawn_webhook_tasks(process: &Process, replicas: &Replicas) -> Result<()> {
-    let Process { config, tasks, cancel, .. } = process;
+    let Process { tasks, cancel, .. } = process;
     let Replicas { cluster, region, secrets, .. } = replicas;
-    let sender = Arc::new(Sender::new(webhook_allowlist(config)?)?);
+    let sender = Arc::new(Sender::new(webhook_allowlist(replicas))?);
     for worker in dispatchers(cluster, region, secrets, sender, cancel) {
         tasks.spawn(worker);
     }

@@ -8,16 +8,13 @@ use std::time::SystemTime;
 
 use anyhow::{Context, Result};
 use atoll_api::ids::NodeId;
-use atoll_api_rest::OidcConfig;
 use atoll_certs::public_tls::edge_server_config;
 use atoll_cluster::audit;
-use atoll_cluster::leader::certificate::CertificateController;
-use atoll_cluster::membership::public_certificate::watch_certificates;
 use atoll_cluster::membership::trust::{
     ListenerKeys, TrustController, cookie_key, objects_key, signing_secret,
 };
 use atoll_common::clock::now_ms;
-use atoll_common::config::{CertificateSource, Config, RuntimeKind};
+use atoll_common::config::{Config, RuntimeKind};
 use atoll_common::tenant_pool::TenantPool;
 use atoll_common::traces;
 use atoll_consensus::{ClusterGroup, RegionGroup};
@@ -41,7 +38,7 @@ use tokio::net::UnixListener;
 use super::control::Control;
 use super::replicas::{Replicas, public_names};
 use super::sandboxes::Sandboxes;
-use super::{DRAIN_TIMEOUT, Process};
+use super::{DRAIN_TIMEOUT, Process, reconfigure};
 use crate::access_log::AccessLog;
 use crate::domain::{DomainController, allow_preview_frames};
 use crate::metrics::{Metrics, NodeCollector};
@@ -90,11 +87,12 @@ impl Listeners {
         let objects = Issuer::new(objects_key(&replicas.secrets.current()));
         let secrets = replicas.secrets.clone();
         let log = control.audit.clone();
+        let logins = control.directory.logins.clone();
         let state = atoll_rest::RestParts {
             signing_secret: Arc::new(move || signing_secret(&secrets.current())),
             control: control.plane.clone(),
             directory: control.directory.clone(),
-            login_client: control.directory.logins.as_ref().map(|logins| logins.client()),
+            login_client: Arc::new(move || logins().map(|logins| logins.client())),
             facts: Arc::new(replicas.cluster.clone()),
             build_logs: Arc::new(control.build_logs.clone()),
             objects: ObjectStorage::new(objects.clone(), control.contexts.clone()),
@@ -108,7 +106,7 @@ impl Listeners {
             subscribers: spawn_event_tasks(process, replicas, control),
             listeners: TenantPool::new(atoll_rest::LISTENERS_MAX),
             shutdown: cancel.clone(),
-            settings: Arc::new(rest_settings(config, replicas.me, &ssh)?),
+            settings: Arc::new(rest_settings(config, replicas, &ssh)?),
         };
         let registry = registry(process, replicas, sandboxes, control);
         let api = bind_private_socket(&layout.api_socket())?;
@@ -135,7 +133,7 @@ impl Listeners {
             preview_domain: config.preview_domain.clone(),
             preview_warning: config.preview_warning,
             preview_tcp: config.preview_tcp,
-            login_page: config.login.as_ref().map(|_| login_page(config)),
+            login_page: Some(reconfigure::login_page(login_page(config), replicas)),
             trusted_proxies: TrustedProxies {
                 networks: config.trusted_proxies()?,
                 trust_forwarded_host: config.trust_forwarded_host,
@@ -183,7 +181,7 @@ impl Listeners {
         };
         tasks.spawn(domain.run(control.draining.clone()));
         // The CA validates domains through the edge, so start renewal only after the edge is listening.
-        spawn_certificate_tasks(process, replicas, control)?;
+        reconfigure::spawn_certificate_tasks(process, replicas, control);
         serving.store(true, Ordering::Release);
         Ok(Listeners { edge, ssh, serving, start_removed_edge })
     }
@@ -205,22 +203,6 @@ async fn drain(edge: EdgeHandle, ssh: SshHandle, serving: &AtomicBool, control: 
     control.draining.cancel();
     edge.shutdown(DRAIN_TIMEOUT).await;
     ssh.shutdown(DRAIN_TIMEOUT).await;
-}
-
-fn spawn_certificate_tasks(process: &Process, replicas: &Replicas, control: &Control) -> Result<()> {
-    let Process { config, tasks, cancel, .. } = process;
-    let Replicas { cluster, secrets, public, .. } = replicas;
-    let source = config.certificate_source()?;
-    let configured = match &source {
-        Some(CertificateSource::Acme(acme)) => Some(acme.clone()),
-        Some(CertificateSource::Files { .. }) | None => None,
-    };
-    let prober = control.domain_prober.clone();
-    let controller =
-        CertificateController { configured, cluster: cluster.clone(), secrets: secrets.clone(), prober };
-    tasks.spawn(controller.run(cancel.clone()));
-    tasks.spawn(watch_certificates(source, cluster.clone(), secrets.clone(), public.clone(), cancel.clone()));
-    Ok(())
 }
 
 /// Returns the preview login URL, preferring advertised addresses over listen addresses.
@@ -339,23 +321,17 @@ fn edge_limits(files_max: u64) -> EdgeLimits {
     EdgeLimits { connections_max: limits.connections_max.min(affordable.max(64)), ..limits }
 }
 
-fn rest_settings(config: &Config, node_id: NodeId, ssh: &SshHandle) -> Result<atoll_rest::RestSettings> {
+fn rest_settings(config: &Config, replicas: &Replicas, ssh: &SshHandle) -> Result<atoll_rest::RestSettings> {
     let addresses = config.addresses();
     let (ssh_host, ssh_port) =
         addresses.ssh.rsplit_once(':').map_or((addresses.ssh.as_str(), 22), |(host, port)| {
             (host, port.parse().unwrap_or(config.listen.ssh.port()))
         });
     let host_key = ssh.host_key().clone();
-    let login = config.login.as_ref().map(|login| OidcConfig {
-        issuer: login.issuer.clone(),
-        client_id: login.client_id.clone(),
-        audience: login.audiences.first().unwrap_or(&login.client_id).clone(),
-        provider: "oidc".to_owned(),
-        scope: login.scope.clone(),
-    });
+    let settings = replicas.settings.clone();
     Ok(atoll_rest::RestSettings {
-        node_id,
-        login: login.unwrap_or_default(),
+        node_id: replicas.me,
+        login: Arc::new(move || reconfigure::oidc_config(&settings.current().config)),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         preview_domain: config.preview_domain.clone(),
         preview_paths: config.uses_preview_paths(),

@@ -18,7 +18,8 @@ use atoll_cluster::membership::peers::Peers;
 use atoll_cluster::membership::trust::{cluster_ca, renew_node_certificate_if_due, ssh_host_key};
 use atoll_cluster::membership::{bootstrap, startup};
 use atoll_cluster::owner::moves::LocalMover;
-use atoll_common::config::{Config, Layout};
+use atoll_cluster::settings::{LiveSettings, startup_timing};
+use atoll_common::config::{Config, Layout, Timing};
 use atoll_common::secrets::Secrets;
 use atoll_consensus::lease::Grants;
 use atoll_consensus::state::cluster::{ClusterCommand, ClusterIdentity, ClusterOutcome, ClusterRejection};
@@ -39,6 +40,7 @@ pub(super) struct Replicas {
     /// Whether this node has never served requests.
     pub(super) is_joining: bool,
     pub(super) secrets: Arc<Secrets>,
+    pub(super) settings: Arc<LiveSettings>,
     pub(super) mesh: MeshEndpoint,
     pub(super) link: Arc<dyn Link>,
     pub(super) consensus: Arc<Consensus>,
@@ -63,6 +65,7 @@ impl Replicas {
             link: self.link.clone(),
             peers: self.peers.clone(),
             secrets: self.secrets.clone(),
+            settings: self.settings.clone(),
         }
     }
 
@@ -89,9 +92,11 @@ impl Replicas {
         };
         let link: Arc<dyn Link> = Arc::new(mesh.clone());
 
-        let consensus = Consensus::open(consensus_config(config, me, threads.raft.clone()), link.clone())
-            .await
-            .context("open the replicas")?;
+        let timing = startup_timing(config)?;
+        let consensus =
+            Consensus::open(consensus_config(config, &timing, me, threads.raft.clone()), link.clone())
+                .await
+                .context("open the replicas")?;
         let consensus = Arc::new(consensus);
         let region_name = GroupName::Region(config.region.clone());
         consensus.host(region_name).await.context("host the region's replica")?;
@@ -99,7 +104,7 @@ impl Replicas {
         let region = consensus.region(&config.region).context("the region is hosted above")?;
         tasks.spawn(cancel.clone().run_until_cancelled_owned(membership.follow(cluster.clone())));
         tasks.spawn(cancel.clone().run_until_cancelled_owned(pacing::expedite_owners(region.clone())));
-        let heartbeats = pacing::configure_heartbeats(consensus.clone(), &config.timing);
+        let heartbeats = pacing::configure_heartbeats(consensus.clone(), &timing);
         tasks.spawn(cancel.clone().run_until_cancelled_owned(heartbeats));
 
         let peers = Arc::new(Peers::new(me));
@@ -113,12 +118,13 @@ impl Replicas {
             services: OnceLock::new(),
         });
         let secrets = Arc::new(Secrets::new(cluster.clone(), secret));
+        let settings = Arc::new(LiveSettings::new(config.clone(), timing, cluster.clone(), secrets.clone())?);
         let admission = Arc::new(Admission {
             link: link.clone(),
             cluster: cluster.clone(),
             region: region.clone(),
             secrets: secrets.clone(),
-            config: config.clone(),
+            settings: settings.clone(),
         });
         let (endpoint, handler, stop) = (mesh.clone(), streams.clone(), cancel.clone());
         tasks.spawn(async move { endpoint.serve(handler, admission, stop).await });
@@ -139,6 +145,9 @@ impl Replicas {
             error = startup::detect_removal(&cluster, &*link, &seeds) => return Err(error),
             () = cancel.cancelled() => bail!("stopped while waiting for the cluster's state"),
         };
+        // The next stages start from the stored settings. The task logs and retries a failure.
+        let _ = settings.refresh();
+        tasks.spawn(cancel.clone().run_until_cancelled_owned(settings.clone().follow()));
         // The certificate may have expired while this node was offline, and peers would reject it.
         renew_node_certificate_if_due(&cluster, &secret, layout, &mesh)?;
         let ssh_host_key = ssh_host_key(&identity, &secret)?;
@@ -148,6 +157,7 @@ impl Replicas {
             me,
             is_joining,
             secrets,
+            settings,
             mesh,
             link,
             consensus,
@@ -176,8 +186,12 @@ fn load_seed_peers(layout: &Layout) -> Result<BTreeMap<NodeId, String>> {
     }
 }
 
-fn consensus_config(config: &Config, node_id: NodeId, runtime: tokio::runtime::Handle) -> ConsensusConfig {
-    let timing = &config.timing;
+fn consensus_config(
+    config: &Config,
+    timing: &Timing,
+    node_id: NodeId,
+    runtime: tokio::runtime::Handle,
+) -> ConsensusConfig {
     let timings = Timings {
         heartbeat_ms: timing.raft_heartbeat_ms,
         election_min_ms: timing.election_min_ms,

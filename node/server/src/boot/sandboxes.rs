@@ -102,7 +102,7 @@ impl Sandboxes {
             drivers: replicas.streams.drivers.clone(),
             peers: peers.clone(),
             link: link.clone(),
-            interval: Duration::from_millis(config.timing.node_heartbeat_ms),
+            settings: replicas.settings.clone(),
             load: load_reporter(runner.clone(), config),
             activity: activity.clone(),
             grants: grants.clone(),

@@ -2,23 +2,31 @@
 //! send requests to loopback, the cloud metadata service or the operator's private network.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use atoll_api::public_address::{is_public, literal_address};
 use atoll_outbound::AddressPolicy;
 use ipnet::IpNet;
 use reqwest::Url;
 
+use crate::settings::Live;
+
 const MAX_URL_CHARS: usize = 2_000;
 
 /// Permits public addresses and the networks on the operator's allowlist.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone)]
 pub struct DestinationPolicy {
-    pub allow: Vec<IpNet>,
+    pub allow: Live<Vec<IpNet>>,
     /// Name of the allowlist setting, for error messages.
     pub setting: &'static str,
 }
 
 impl DestinationPolicy {
+    /// Creates a policy whose allowlist never changes.
+    pub fn fixed(allow: Vec<IpNet>, setting: &'static str) -> DestinationPolicy {
+        DestinationPolicy { allow: Arc::new(move || allow.clone()), setting }
+    }
+
     /// Parses and validates an endpoint URL. Host names are checked later, each time they are resolved.
     pub fn validate_url(&self, text: &str) -> Result<Url, String> {
         let url: Url = text.trim().parse().map_err(|error| {
@@ -43,7 +51,7 @@ impl DestinationPolicy {
 impl AddressPolicy for DestinationPolicy {
     fn permits(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
-        self.allow.iter().any(|network| network.contains(&address)) || is_public(address)
+        is_public(address) || (self.allow)().iter().any(|network| network.contains(&address))
     }
 
     fn denial_message(&self, host: &str) -> String {
@@ -59,8 +67,8 @@ mod tests {
 
     #[test]
     fn only_public_or_allowlisted_addresses_are_permitted() {
-        let strict = DestinationPolicy { allow: Vec::new(), setting: SETTING };
-        let lenient = DestinationPolicy { allow: vec!["10.0.0.0/8".parse().unwrap()], setting: SETTING };
+        let strict = DestinationPolicy::fixed(Vec::new(), SETTING);
+        let lenient = DestinationPolicy::fixed(vec!["10.0.0.0/8".parse().unwrap()], SETTING);
         for private in [
             "http://127.0.0.1:8080/",
             "http://2130706433/",
@@ -95,7 +103,7 @@ mod tests {
 
     #[test]
     fn invalid_url_error_explains_the_problem() {
-        let policy = DestinationPolicy { allow: Vec::new(), setting: SETTING };
+        let policy = DestinationPolicy::fixed(Vec::new(), SETTING);
         for (invalid, expected) in [
             ("", "https://example.org"),
             ("example.org/hook", "https://example.org"),

@@ -22,10 +22,7 @@ const MAX_RETRIES: usize = 1;
 
 /// Returns the policy that restricts the addresses of bucket endpoints.
 pub fn destination_policy(config: &Config) -> Result<Arc<DestinationPolicy>> {
-    Ok(Arc::new(DestinationPolicy {
-        allow: config.runtime.bucket_networks()?,
-        setting: "runtime.private_buckets",
-    }))
+    Ok(Arc::new(DestinationPolicy::fixed(config.runtime.bucket_networks()?, "runtime.private_buckets")))
 }
 
 #[derive(Debug)]

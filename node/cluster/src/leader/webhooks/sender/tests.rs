@@ -40,7 +40,7 @@ fn receiver(response: &'static str) -> (String, JoinHandle<(http::HeaderMap, Vec
 fn sender(allow: &[&str]) -> Sender {
     atoll_certs::crypto_provider::install();
     let allow = allow.iter().map(|network| network.parse().unwrap()).collect();
-    Sender::new(Arc::new(DestinationPolicy { allow, setting: "[webhooks] allow" })).unwrap()
+    Sender::new(Arc::new(DestinationPolicy::fixed(allow, "[webhooks] allow"))).unwrap()
 }
 
 #[tokio::test]
