@@ -37,6 +37,8 @@ pub enum Feature {
     ActivityReports,
     /// Cluster-wide settings, and reports of the settings of each node.
     ClusterSettings,
+    /// Nodes declare the duration of their lease, and leaders wait for it.
+    LeaseTerms,
     /// Linked sandboxes.
     LinkedSandboxes,
     /// Cordoned nodes.
@@ -254,7 +256,7 @@ impl Feature {
             Self::ConcurrentSshTokens | Self::PlacementLookups => 21,
             Self::Organizations | Self::SandboxTokens | Self::OutboundProxies => 10,
             Self::PreVotes => 22,
-            Self::ClusterSettings => 22,
+            Self::ClusterSettings | Self::LeaseTerms => 22,
             Self::Members => 11,
             Self::LabelUpdates => 22,
             Self::FailureCauses => 21,

@@ -1,7 +1,7 @@
 //! The lease that allows a node to run sandboxes. The region's leader renews it with each heartbeat.
 //!
 //! A grant starts when the heartbeat was *sent*, minus the time since the leader last heard from a quorum. A
-//! new leader may have been elected since then, and it waits `node_down_after_ms` before it reassigns any
+//! new leader may have been elected since then, and it waits at least [`fenced_after_ms`] before it reassigns any
 //! sandboxes.
 //!
 //! ```text
@@ -9,6 +9,8 @@
 //!     ▲                                         │ new grant
 //!     └── resume the remaining sandboxes ◀── catch up; remove reassigned sandboxes
 //! ```
+
+mod terms;
 
 use std::future::Future;
 use std::time::Duration;
@@ -19,6 +21,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::group::RegionGroup;
 use crate::membership::VOTERS_MAX;
+use crate::state::region::LeaseTerms;
+use terms::Declaration;
+pub use terms::fenced_after_ms;
 
 /// Several Raft heartbeats, and a small part of a lease.
 const RECENT_QUORUM_MS: u64 = 1_000;
@@ -65,26 +70,49 @@ pub fn leads_with_quorum(region: &RegionGroup) -> bool {
 
 /// Tracks the expiry of a node's lease. All times are on a local clock that keeps running while the machine
 /// is suspended.
-pub struct Grants {
-    fence_after: Duration,
-    expires_at: Mutex<Duration>,
+pub struct Grants(Mutex<Lease>);
+
+struct Lease {
+    declaration: Declaration,
+    starts_at: Duration,
+    expires_at: Duration,
 }
 
 impl Grants {
     pub fn new(fence_after: Duration) -> Grants {
-        Grants { fence_after, expires_at: Mutex::default() }
+        let declaration = Declaration::new(fence_after.as_millis() as u64);
+        Grants(Mutex::new(Lease { declaration, starts_at: Duration::ZERO, expires_at: Duration::ZERO }))
     }
 
     pub fn record(&self, grant: Grant, sent_at: Duration) {
-        let expires_at =
-            (sent_at + self.fence_after).saturating_sub(Duration::from_millis(grant.quorum_silent_ms));
-        let mut current = self.expires_at.lock();
-        *current = expires_at.max(*current);
+        let (mut lease, silent) = (self.0.lock(), Duration::from_millis(grant.quorum_silent_ms));
+        let duration = Duration::from_millis(lease.declaration.duration_ms);
+        lease.starts_at = lease.starts_at.max(sent_at.saturating_sub(silent));
+        lease.expires_at = lease.expires_at.max((sent_at + duration).saturating_sub(silent));
+    }
+
+    /// Moves towards the terms in this node's settings. Call this before each renewal, from the same task. `wanted`
+    /// is `None` unless every node supports [`crate::Feature::LeaseTerms`].
+    pub fn update_terms(&self, wanted: Option<LeaseTerms>, recorded: Option<LeaseTerms>) {
+        let mut lease = self.0.lock();
+        lease.declaration.update(wanted, recorded);
+        let duration = Duration::from_millis(lease.declaration.duration_ms);
+        lease.expires_at = lease.expires_at.min(lease.starts_at + duration);
+    }
+
+    /// Records that the runner has accepted a lease since the last [`Grants::update_terms`].
+    pub fn mark_enforced(&self) {
+        self.0.lock().declaration.mark_enforced();
+    }
+
+    /// Returns the terms that this node should propose to its region.
+    pub fn undeclared_terms(&self) -> Option<LeaseTerms> {
+        self.0.lock().declaration.due()
     }
 
     /// Returns the remaining lease time, or `None` if the lease has expired.
     pub fn remaining(&self, now: Duration) -> Option<Duration> {
-        let expires_at = *self.expires_at.lock();
+        let expires_at = self.0.lock().expires_at;
         expires_at.checked_sub(now).filter(|remaining| !remaining.is_zero())
     }
 }
@@ -141,6 +169,17 @@ pub async fn renew(holder: &impl LeaseHolder, was_fenced: bool) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn shorter_terms_also_shorten_the_current_lease() {
+        let at = Duration::from_secs;
+        let grants = Grants::new(at(30));
+        grants.record(Grant { quorum_silent_ms: 0 }, at(100));
+
+        grants.update_terms(Some(LeaseTerms { serial: 1, duration_ms: 4_000, raft_heartbeat_ms: 100 }), None);
+
+        assert_eq!(grants.remaining(at(101)), Some(at(3)));
+    }
 
     #[test]
     fn grant_starts_at_send_time_minus_quorum_silence() {

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use atoll_api::ids::{Generation, NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement};
 
+use crate::lease::fenced_after_ms;
 use crate::place::{self, NodeLoadView, Requirements};
 use crate::state::region::{NodeHealth, NodeUsage, RegionCommand, RegionNode, RegionState, SandboxRecord};
 
@@ -18,8 +19,7 @@ pub type Cordoned = BTreeSet<NodeId>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PlanConfig {
-    /// A node that is silent for this long is marked down. Defaults to 6,000 and must exceed the nodes'
-    /// `self_fence_after_ms`.
+    /// A node that is silent for this long is marked down, unless it has declared a lease that may last longer.
     pub node_down_after_ms: u64,
     /// When this node became the region's leader, on the same clock as `now_ms`. A new leader may have missed
     /// heartbeats, for example because it has just started, so it marks no node down until it has led for
@@ -64,7 +64,9 @@ fn update_node_health(
         let silent_ms = loads.get(node_id).and_then(|load| load.heartbeat_age_ms).unwrap_or(u64::MAX);
         // A node that announced a restart gets extra time.
         let timeout_ms = config.node_down_after_ms.saturating_add(node.away_ms);
-        let is_dead = silent_ms >= timeout_ms && leader_for_ms >= timeout_ms;
+        let waited_ms = silent_ms.min(leader_for_ms);
+        let is_dead = waited_ms >= timeout_ms
+            && waited_ms >= fenced_after_ms(state, *node_id).saturating_add(node.away_ms);
         // Half the limit, so that a node close to it does not flap.
         let is_back = silent_ms < config.node_down_after_ms / 2;
         let alive = if cordoned.contains(node_id) { NodeHealth::Cordoned } else { NodeHealth::Ready };
@@ -91,7 +93,9 @@ fn reschedule(
     // A node may have renewed its lease while the command that marked it as down was being committed.
     let may_have_lease = |node_id: &NodeId| {
         let silent_ms = loads.get(node_id).and_then(|load| load.heartbeat_age_ms);
+        let waited_ms = silent_ms.unwrap_or(now_ms.saturating_sub(config.leader_since_ms));
         silent_ms.is_some_and(|silent_ms| silent_ms < config.node_down_after_ms)
+            || waited_ms < fenced_after_ms(state, *node_id)
     };
     let down = state.nodes.iter().filter(|(id, node)| node.health == NodeHealth::Down && !may_have_lease(id));
     let to_place = down

@@ -7,6 +7,7 @@
 mod creates;
 mod machine;
 mod observer;
+mod timing;
 mod users;
 
 use std::collections::BTreeMap;
@@ -56,7 +57,7 @@ const DETECTION_SEEDS: u64 = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InjectedBug {
-    /// The lease lasts longer than the region's failover timeout.
+    /// The lease lasts longer than the region's failover timeout, and the node does not declare it.
     LateFencing,
     /// The lease starts when the response arrives instead of when the heartbeat was sent.
     LeaseStartsAtResponse,

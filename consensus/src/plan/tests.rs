@@ -6,7 +6,6 @@ use atoll_api::sandbox::{Link, Resources, VolumeMount};
 
 use super::*;
 use crate::place::Pressure;
-use crate::state::region::RegionOutcome;
 use crate::state::region::tests::bucket::uploaded;
 use crate::state::region::tests::durability::{
     announce_restart, declare_fencing, held_by, report_checkpoint,
@@ -15,6 +14,7 @@ use crate::state::region::tests::volumes;
 use crate::state::region::tests::world::{
     NODE_CAPACITY, NOW_MS, SMALL, World, at, create, new_sandbox, offer, place, sandbox_id, set_health,
 };
+use crate::state::region::{LeaseTerms, RegionOutcome};
 
 const CONFIG: PlanConfig = PlanConfig { node_down_after_ms: 6_000, leader_since_ms: 0 };
 
@@ -47,6 +47,28 @@ fn healthy_region_yields_empty_plan() {
     let world = World::with_nodes(2).running(1, 1);
 
     assert_eq!(plan(&world.state, &heartbeats(&[(1, 0), (2, 500)]), &Cordoned::new(), NOW_MS, &CONFIG), []);
+}
+
+#[test]
+fn a_leader_waits_for_the_latest_declared_lease_and_the_slowest_raft_heartbeat() {
+    let mut state = World::with_nodes(3).state;
+    for (node, serial, duration_ms, raft_heartbeat_ms, expected_ms) in [
+        (2, 1, 4_000, 100, 6_000),
+        (2, 3, 30_000, 100, 32_100),
+        (2, 2, 4_000, 100, 32_100),
+        (3, 4, 4_000, 2_000, 34_600),
+    ] {
+        let mut command = declare_fencing(node);
+        if let RegionCommand::OfferNode { fence: Some(fence), .. } = &mut command {
+            fence.lease = Some(LeaseTerms { serial, duration_ms, raft_heartbeat_ms });
+        }
+        assert_eq!(state.apply(command), RegionOutcome::Applied);
+
+        let after =
+            |ms: u64| health_changes(&state, &heartbeats(&[(1, 0), (2, ms), (3, 0)]), NOW_MS, &CONFIG);
+        assert!(after(expected_ms - 1).is_empty(), "{serial}");
+        assert_eq!(after(expected_ms), [(2, NodeHealth::Down)]);
+    }
 }
 
 #[test]

@@ -32,7 +32,7 @@ pub(crate) mod tests;
 
 pub use atoll_api::access::Issuer;
 pub use change_log::ChangeCursor;
-pub use command::{FencePromise, Intervals, NewSandbox, RegionCommand};
+pub use command::{FencePromise, Intervals, LeaseTerms, NewSandbox, RegionCommand};
 pub use durability::{
     BackupGap, LiveNodes, Loss, PendingSave, RemovalLock, RemovalRisk, RestorePointState, SaveNeed,
     SaveProgress,
@@ -202,6 +202,8 @@ pub struct RegionNode {
     pub fences: bool,
     #[serde(default)]
     pub away_ms: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<LeaseTerms>,
     /// Whether the node is permanently gone. See [`RegionCommand::GiveUpNode`].
     #[serde(default)]
     pub is_given_up: bool,

@@ -9,7 +9,7 @@ mod moves;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -20,9 +20,9 @@ use atoll_consensus::place::NodeLoadView;
 use atoll_consensus::plan::{Cordoned, Loads, PlanConfig, plan};
 use atoll_consensus::simulation::Simulation;
 use atoll_consensus::state::region::{
-    Disk, FencePromise, NodeHealth, RegionCommand, RegionNode, SandboxRecord,
+    Disk, FencePromise, LeaseTerms, NodeHealth, RegionCommand, RegionNode, SandboxRecord,
 };
-use atoll_consensus::{Consensus, RegionGroup};
+use atoll_consensus::{Consensus, RegionGroup, Timings};
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::{Link, StreamHandler};
 use atoll_mesh::stream::{StreamHeader, call, read_message, respond};
@@ -34,7 +34,8 @@ use super::InjectedBug;
 use super::observer::Observer;
 
 pub const FENCE_AFTER: Duration = Duration::from_secs(4);
-const NODE_DOWN_AFTER_MS: u64 = 6_000;
+/// How far a node's `node_down_after_ms` exceeds its `self_fence_after_ms`.
+const DOWN_MARGIN_MS: u64 = 2_000;
 /// Interval between heartbeats, lease renewals and plans.
 pub const TICK_INTERVAL: Duration = Duration::from_millis(500);
 const RUNNER_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -49,6 +50,8 @@ pub struct Machine {
     bug: Option<InjectedBug>,
     observer: Observer,
     runner: Mutex<Runner>,
+    /// This node's `self_fence_after_ms`.
+    pub fence_after_ms: AtomicU64,
     /// Whether the node process is frozen, as by SIGSTOP.
     pub is_stopped: AtomicBool,
     /// Whether the image store refuses new replicas.
@@ -87,6 +90,7 @@ impl Machine {
             bug,
             observer,
             runner: Mutex::default(),
+            fence_after_ms: AtomicU64::new(FENCE_AFTER.as_millis() as u64),
             is_stopped: AtomicBool::new(false),
             is_full: AtomicBool::new(false),
             is_draining: AtomicBool::new(false),
@@ -258,8 +262,9 @@ impl Process {
         for instance in machine.runner.lock().instances.values_mut() {
             (instance.is_released, instance.schedule) = (false, Default::default());
         }
+        let configured = Duration::from_millis(machine.fence_after_ms.load(Ordering::Relaxed));
         let fence_after =
-            if machine.has_bug(InjectedBug::LateFencing) { FENCE_AFTER * 3 } else { FENCE_AFTER };
+            if machine.has_bug(InjectedBug::LateFencing) { FENCE_AFTER * 3 } else { configured };
         let process = Arc::new(Process {
             machine: Arc::clone(machine),
             region: consensus.region(&Simulation::region()).expect("every node hosts the region"),
@@ -309,9 +314,14 @@ impl Process {
     }
 
     async fn lease_loop(self: Arc<Process>) {
+        // A real node reads its registration before it renews a lease.
+        while self.region.linearize().await.is_err() {
+            sleep(RECONCILE_INTERVAL).await;
+        }
         let mut may_have_declared = false;
         loop {
             self.machine.wait_while_stopped().await;
+            self.update_terms();
             if let Some(grant) = Grant::issue(&self.region) {
                 self.grants.record(grant, self.machine.uptime());
             }
@@ -320,16 +330,26 @@ impl Process {
             may_have_declared |= has_declared_fencing;
             if may_have_declared {
                 let is_fenced = renew(&*self, was_fenced).await;
-                if !has_declared_fencing && !is_fenced {
+                if !is_fenced && (!has_declared_fencing || self.grants.undeclared_terms().is_some()) {
                     self.declare_fencing().await;
                 }
             } else if let Some(remaining) = self.grants.remaining(self.machine.uptime()) {
                 self.machine.extend_lease(remaining);
+                self.grants.mark_enforced();
                 may_have_declared = true;
                 self.declare_fencing().await;
             }
             sleep(TICK_INTERVAL).await;
         }
+    }
+
+    fn update_terms(&self) {
+        let serial = *self.region.changes().borrow();
+        let duration_ms = self.machine.fence_after_ms.load(Ordering::Relaxed);
+        let wanted = LeaseTerms { serial, duration_ms, raft_heartbeat_ms: Timings::default().heartbeat_ms };
+        let recorded = self.region.read(|state| state.nodes.get(&self.machine.id)?.lease);
+        let declares = !self.machine.has_bug(InjectedBug::LateFencing);
+        self.grants.update_terms(declares.then_some(wanted), recorded);
     }
 
     fn has_declared_fencing(&self) -> bool {
@@ -343,7 +363,7 @@ impl Process {
         else {
             return;
         };
-        let fence = Some(FencePromise { fences: true, away_ms: 0 });
+        let fence = Some(FencePromise { fences: true, away_ms: 0, lease: self.grants.undeclared_terms() });
         let now_ms = self.machine.now_ms();
         let offer = RegionCommand::OfferNode {
             node_id,
@@ -446,7 +466,7 @@ impl Process {
             let (loads, now_ms) = (self.loads(), self.machine.now_ms());
             let led_for = leader_since.elapsed().as_millis() as u64;
             let config = PlanConfig {
-                node_down_after_ms: NODE_DOWN_AFTER_MS,
+                node_down_after_ms: self.machine.fence_after_ms.load(Ordering::Relaxed) + DOWN_MARGIN_MS,
                 leader_since_ms: now_ms.saturating_sub(led_for),
             };
             let decisions = self.region.read(|state| plan(state, &loads, &Cordoned::new(), now_ms, &config));
@@ -466,6 +486,7 @@ impl LeaseHolder for Process {
 
     async fn extend_lease(&self, remaining: Duration) -> Result<bool, ()> {
         self.machine.wait_while_stopped().await;
+        self.grants.mark_enforced();
         Ok(self.machine.extend_lease(remaining))
     }
 

@@ -547,6 +547,19 @@ pub enum RegionCommand {
 pub struct FencePromise {
     pub fences: bool,
     pub away_ms: u64,
+    /// `None` keeps the recorded terms. Requires [`crate::Feature::LeaseTerms`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<LeaseTerms>,
+}
+
+/// The settings of one node that determine when a failover is safe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaseTerms {
+    /// The log index that the node had applied. Only a higher serial replaces the terms, so a delayed proposal cannot.
+    pub serial: u64,
+    /// How long the node's sandboxes run after a grant.
+    pub duration_ms: u64,
+    pub raft_heartbeat_ms: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

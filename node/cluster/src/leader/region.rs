@@ -36,6 +36,7 @@ use tracing::{debug, info, warn};
 use crate::context::NodeContext;
 use crate::membership::announcement;
 use crate::membership::peers::Peers;
+use crate::settings::LiveSettings;
 use crate::termination::terminate;
 use crate::ticker::ticker;
 
@@ -58,7 +59,7 @@ pub struct RegionController {
     /// Whether the components of virtual machines are installed. See [`RegionController::offer_vm`].
     pub(crate) has_vm: bool,
     pub(crate) is_vm_emulated: bool,
-    pub(crate) node_down_after_ms: u64,
+    pub(crate) settings: Arc<LiveSettings>,
     /// Whether this node has never served requests.
     pub(crate) is_joining: bool,
     is_announced: AtomicBool,
@@ -86,7 +87,7 @@ impl RegionController {
             min_isolation: config.runtime.min_isolation(),
             has_vm: config.runtime.vm().is_some(),
             is_vm_emulated: config.runtime.vm_insecure_emulation_for_tests,
-            node_down_after_ms: config.timing.node_down_after_ms,
+            settings: node.settings.clone(),
             is_joining,
             is_announced: AtomicBool::new(false),
             link: node.link.clone(),
@@ -117,7 +118,11 @@ impl RegionController {
                     total: self.capacity.total,
                     sandboxes_max: self.capacity.sandboxes_max,
                     now_ms: now_ms(),
-                    fence: fencing_node.map(|node| FencePromise { fences: true, away_ms: node.away_ms }),
+                    fence: fencing_node.map(|node| FencePromise {
+                        fences: true,
+                        away_ms: node.away_ms,
+                        lease: None,
+                    }),
                     isolation: Some(self.isolation),
                     min_isolation: self.cluster.supports(Feature::MinIsolation).then_some(self.min_isolation),
                     vm: (!self.has_vm).then_some(false),
@@ -195,7 +200,11 @@ impl RegionController {
             total: self.capacity.total,
             sandboxes_max: self.capacity.sandboxes_max,
             now_ms: now_ms(),
-            fence: has_grace_period.then_some(FencePromise { fences: true, away_ms: node.away_ms }),
+            fence: has_grace_period.then_some(FencePromise {
+                fences: true,
+                away_ms: node.away_ms,
+                lease: None,
+            }),
             isolation: Some(self.isolation),
             min_isolation: self.cluster.supports(Feature::MinIsolation).then_some(self.min_isolation),
             vm,
@@ -266,7 +275,7 @@ impl RegionController {
         let clock = self.peers.timer_clock();
         let now_ms = clock.now_ms;
         let config = PlanConfig {
-            node_down_after_ms: self.node_down_after_ms,
+            node_down_after_ms: self.settings.current().config.timing.node_down_after_ms,
             leader_since_ms: now_ms.saturating_sub(leader_for.as_millis() as u64),
         };
         let mut cordoned: Cordoned = self.cluster.read(|state| {

@@ -12,7 +12,9 @@ use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::lease::{Grant, Grants, LeaseHolder, renew};
-use atoll_consensus::state::region::{FencePromise, NodeHealth, RegionCommand, RegionNode, RegionOutcome};
+use atoll_consensus::state::region::{
+    FencePromise, LeaseTerms, NodeHealth, RegionCommand, RegionNode, RegionOutcome,
+};
 use atoll_runtime::{Incarnation, RuntimeError, uptime};
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
@@ -20,6 +22,7 @@ use tracing::{debug, info};
 
 use super::Owner;
 use super::assignments::is_fencing_exempt;
+use crate::settings::LiveSettings;
 
 const RENEW_INTERVAL: Duration = Duration::from_millis(500);
 const MIN_FAILOVER_NODES: usize = 3;
@@ -32,6 +35,7 @@ pub struct LeaseController {
     owner: Arc<Owner>,
     cluster: ClusterGroup,
     grants: Arc<Grants>,
+    settings: Arc<LiveSettings>,
     /// Without restore points, this node's sandboxes cannot fail over.
     takes_restore_points: bool,
     /// Whether the runner has a lease from this process.
@@ -43,9 +47,17 @@ impl LeaseController {
         owner: Arc<Owner>,
         cluster: ClusterGroup,
         grants: Arc<Grants>,
+        settings: Arc<LiveSettings>,
         takes_restore_points: bool,
     ) -> LeaseController {
-        LeaseController { owner, cluster, grants, takes_restore_points, lease_sent: AtomicBool::new(false) }
+        LeaseController {
+            owner,
+            cluster,
+            grants,
+            settings,
+            takes_restore_points,
+            lease_sent: AtomicBool::new(false),
+        }
     }
 
     /// Runs until `shutdown` is cancelled, which happens before any other component stops.
@@ -61,6 +73,7 @@ impl LeaseController {
             // Also true while the outcome of a proposed fencing promise is unknown.
             let mut may_have_promised = is_fenced;
             while shutdown.run_until_cancelled(tick.tick()).await.is_some() {
+                self.update_terms();
                 if let Some(grant) = Grant::issue(&self.owner.region) {
                     self.grants.record(grant, uptime());
                 }
@@ -73,7 +86,9 @@ impl LeaseController {
                         let (recorded, required) = self.grace_periods();
                         // Only now is it certain that the runner's earlier, extended lease has been replaced.
                         let is_outdated = self.lease_sent.load(Ordering::Relaxed) && recorded != required;
-                        if !is_fenced && (!has_promised || is_outdated) {
+                        if !is_fenced
+                            && (!has_promised || is_outdated || self.grants.undeclared_terms().is_some())
+                        {
                             self.propose_fence_promise(true, required).await;
                         }
                     }
@@ -106,6 +121,19 @@ impl LeaseController {
         })
     }
 
+    fn update_terms(&self) {
+        let (me, region) = (self.owner.me, &self.owner.region);
+        let serial = *region.changes().borrow();
+        let duration_ms = self.settings.current().config.timing.self_fence_after_ms;
+        let wanted = LeaseTerms {
+            serial,
+            duration_ms,
+            raft_heartbeat_ms: self.settings.raft_timing.raft_heartbeat_ms,
+        };
+        let recorded = region.read(|state| state.nodes.get(&me)?.lease);
+        self.grants.update_terms(self.cluster.supports(Feature::LeaseTerms).then_some(wanted), recorded);
+    }
+
     async fn set_runner_lease(&self, ttl: Option<Duration>) -> Result<bool, RuntimeError> {
         let exempt = self.owner.region.read(|state| {
             let exempt = state.assignments(self.owner.me).filter(|(_, record)| is_fencing_exempt(record));
@@ -118,6 +146,9 @@ impl LeaseController {
         });
         let result = self.owner.runner.lease(ttl, exempt).await;
         self.lease_sent.fetch_or(result.is_ok(), Ordering::Relaxed);
+        if result.is_ok() && ttl.is_some() {
+            self.grants.mark_enforced();
+        }
         result
     }
 
@@ -144,8 +175,9 @@ impl LeaseController {
     }
 
     async fn propose_fence_promise(&self, fences: bool, grace_period: Duration) -> bool {
+        let lease = self.grants.undeclared_terms();
         let (node_id, fence) =
-            (self.owner.me, FencePromise { fences, away_ms: grace_period.as_millis() as u64 });
+            (self.owner.me, FencePromise { fences, away_ms: grace_period.as_millis() as u64, lease });
         let registration = self.owner.region.read(|state| state.nodes.get(&node_id).cloned());
         let Some(RegionNode { total, sandboxes_max, .. }) = registration else { return false };
         let offer = RegionCommand::OfferNode {

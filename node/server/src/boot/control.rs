@@ -304,7 +304,8 @@ impl Control {
         let _ = replicas.streams.moves.set(Arc::new(moves));
         let (cluster, grants) = (replicas.cluster.clone(), replicas.grants.clone());
         let supports_restore_points = config.runtime.kind != RuntimeKind::Docker;
-        let leasing = LeaseController::new(owner, cluster, grants, supports_restore_points);
+        let leasing =
+            LeaseController::new(owner, cluster, grants, replicas.settings.clone(), supports_restore_points);
         let leasing = tasks.spawn(leasing.run(self.leaving.clone()));
         *self.lease_task.lock() = Some(leasing);
         let build_watcher = BuildWatcher::new(&self.node, self.build_logs.clone());

@@ -93,6 +93,7 @@ impl Replicas {
         let link: Arc<dyn Link> = Arc::new(mesh.clone());
 
         let timing = startup_timing(config)?;
+        let grants = Arc::new(Grants::new(Duration::from_millis(timing.self_fence_after_ms)));
         let consensus =
             Consensus::open(consensus_config(config, &timing, me, threads.raft.clone()), link.clone())
                 .await
@@ -164,7 +165,7 @@ impl Replicas {
             cluster,
             region,
             peers,
-            grants: Arc::new(Grants::new(Duration::from_millis(config.timing.self_fence_after_ms))),
+            grants,
             streams,
             ssh_host_key,
             public: PublicCertificates::new(certificate)?,

@@ -168,6 +168,7 @@ mod tests {
         let mut region = RegionState::default();
         for (n, health) in (1..).zip(healths) {
             let node = RegionNode {
+                lease: None,
                 total: RESOURCES,
                 sandboxes_max: 1,
                 health: *health,

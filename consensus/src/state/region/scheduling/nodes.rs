@@ -44,6 +44,7 @@ impl RegionState {
             cordoned: false,
             fences: false,
             away_ms: 0,
+            lease: None,
             is_given_up: false,
             removal_locks: Vec::new(),
             isolation: Isolation::default(),
@@ -54,9 +55,12 @@ impl RegionState {
         node.total = total;
         node.sandboxes_max = sandboxes_max;
         node.isolation = isolation.unwrap_or(node.isolation);
-        let FencePromise { fences, away_ms } =
-            fence.unwrap_or(FencePromise { fences: node.fences, away_ms: 0 });
+        let FencePromise { fences, away_ms, lease } =
+            fence.unwrap_or(FencePromise { fences: node.fences, away_ms: 0, lease: None });
         (node.fences, node.away_ms) = (fences, away_ms);
+        if lease.map(|terms| terms.serial) > node.lease.map(|terms| terms.serial) {
+            node.lease = lease;
+        }
         Ok(())
     }
 

@@ -27,7 +27,7 @@ pub(crate) fn declare_fencing(node: u64) -> RegionCommand {
 pub(crate) fn announce_restart(node: u64, away_ms: u64) -> RegionCommand {
     let mut offer = offer(node);
     if let RegionCommand::OfferNode { fence, .. } = &mut offer {
-        *fence = Some(FencePromise { fences: true, away_ms });
+        *fence = Some(FencePromise { fences: true, away_ms, lease: None });
     }
     offer
 }
