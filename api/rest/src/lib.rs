@@ -12,6 +12,7 @@ use utoipa::ToSchema;
 mod account;
 mod catalogue;
 mod checkpoint;
+mod cluster_config;
 mod cluster_credential;
 mod cluster_domain;
 mod diagnostics;
@@ -43,6 +44,7 @@ pub use checkpoint::{
     Checkpoint, CheckpointDiff, CreateCheckpoint, CreateForks, FileChange, FileChangeKind, FileType,
     ForkError, ForkResult, ForkResults, PatchOmitted, RestoreCheckpoint, Rollback, SandboxDiff,
 };
+pub use cluster_config::{ClusterSetting, UpdateClusterConfig};
 pub use cluster_credential::{ClusterCredential, ClusterCredentialKind};
 pub use cluster_domain::{
     ClusterDomain, ClusterDomainAcme, ClusterDomainNode, ClusterDomainSettings, DelegationRecord,

@@ -16,6 +16,7 @@ use clap::{Args, Parser, Subcommand};
 use crate::commands::login::Profile;
 
 mod checkpoint;
+mod cluster_config;
 mod cluster_domain;
 mod diagnostics;
 mod egress;
@@ -34,6 +35,7 @@ mod user;
 mod values;
 
 pub use checkpoint::{CheckpointCommand, DiffArgs, RestoreArgs};
+pub use cluster_config::ClusterConfigCommand;
 pub use cluster_domain::{ClusterDomainCommand, DomainStatusArgs, EnableDomainArgs};
 pub use diagnostics::{CheckArgs, SupportBundleArgs};
 pub use egress::{EgressArgs, EgressLogArgs, EgressPolicyArgs, RuleSetCommand};
@@ -393,6 +395,9 @@ pub enum ClusterCommand {
     /// Serve the API, previews and SSH under one domain that survives the loss of a node.
     #[command(subcommand)]
     Domain(ClusterDomainCommand),
+    /// Manage the settings that all nodes share, such as SSO and timeouts.
+    #[command(subcommand)]
+    Config(ClusterConfigCommand),
     /// Permanently remove a failed node.
     RemoveNode {
         #[command(flatten)]

@@ -164,6 +164,11 @@ impl LiveSettings {
     }
 }
 
+/// Returns whether a change of the setting takes effect only when a node starts.
+pub fn needs_restart(key: &str) -> bool {
+    raft_timeouts(&Timing::default()).iter().any(|(name, _)| *name == key)
+}
+
 fn raft_timeouts(timing: &Timing) -> [(&'static str, u64); 5] {
     [
         ("timing.raft_heartbeat_ms", timing.raft_heartbeat_ms),

@@ -1,6 +1,7 @@
 //! Operations on the cluster itself: nodes, join tokens and credentials for pushes.
 
 mod backup;
+mod config;
 mod credentials;
 mod diagnostics;
 mod domain;
@@ -30,6 +31,7 @@ use atoll_cluster::owner::moves::{LocalMover, move_next};
 use atoll_cluster::owner::restore_point_trigger::RestorePointTrigger;
 use atoll_cluster::routing::forward::Forwarder;
 use atoll_cluster::routing::key_uses::KeyUses;
+use atoll_cluster::settings::LiveSettings;
 use atoll_common::clock::now_ms;
 use atoll_common::secrets::Secrets;
 use atoll_consensus::group::ClusterGroup;
@@ -67,6 +69,7 @@ pub struct ClusterHandler {
     pub(crate) consensus: Arc<Consensus>,
     pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) secrets: Arc<Secrets>,
+    pub(crate) settings: Arc<LiveSettings>,
     pub(crate) link: Arc<dyn Link>,
     pub(crate) mesh: MeshEndpoint,
     pub(crate) certificates: Arc<PublicCertificates>,
@@ -95,6 +98,7 @@ impl ClusterHandler {
             region: node.region.clone(),
             consensus: node.consensus.clone(),
             secrets: node.secrets.clone(),
+            settings: node.settings.clone(),
             link: node.link.clone(),
             peers: node.peers.clone(),
             forwarder: dependencies.forwarder.clone(),
@@ -164,6 +168,14 @@ impl ClusterHandler {
             ClusterOp::SetDefaultIsolation(ops::SetDefaultIsolation { isolation }) => {
                 self.require_admin(caller)?;
                 ops::SetDefaultIsolation::reply(Box::pin(self.set_default_isolation(isolation)).await?)
+            }
+            ClusterOp::GetClusterConfig(_) => {
+                self.require_admin(caller)?;
+                ops::GetClusterConfig::reply(self.cluster_config()?)
+            }
+            ClusterOp::UpdateClusterConfig(update) => {
+                self.require_admin(caller)?;
+                ops::UpdateClusterConfig::reply(Box::pin(self.update_cluster_config(update)).await?)
             }
             ClusterOp::CordonNode(ops::CordonNode { node_id, cordoned }) => {
                 self.require_admin(caller)?;
@@ -264,6 +276,7 @@ impl ClusterHandler {
             // Without a quorum, these still work or explain how to recover.
             ClusterOp::ListApiKeys(_)
             | ClusterOp::ListRuleSets(_)
+            | ClusterOp::GetClusterConfig(_)
             | ClusterOp::ListWarmPools(_)
             | ClusterOp::CheckClusterDomain(_)
             | ClusterOp::DrainNode(_)

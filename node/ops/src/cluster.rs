@@ -7,7 +7,8 @@ use atoll_api::ids::{NodeId, OrganizationId, RegionName, SandboxId, UserId, Warm
 use atoll_api::isolation::Isolation;
 use atoll_api::permissions::Permissions;
 use atoll_api_rest::{
-    ClusterCredential, ClusterDiagnostics, ClusterDomain, ClusterDomainSettings, ReplicationStatus,
+    ClusterCredential, ClusterDiagnostics, ClusterDomain, ClusterDomainSettings, ClusterSetting,
+    ReplicationStatus,
 };
 use atoll_consensus::state::cluster::{ApiKeyRecord, OrganizationRecord, Suspension};
 use atoll_consensus::state::region::Quota;
@@ -40,6 +41,10 @@ operations! {
         DisableClusterDomain {} -> (),
         /// Sets the level of new sandboxes that ask for none, and of builds. Administrators only.
         SetDefaultIsolation { isolation: Isolation } -> (),
+        /// Lists the settings that the cluster can store. Administrators only.
+        GetClusterConfig {} -> Vec<ClusterSetting>,
+        /// Changes the cluster-wide settings. Any value may be a secret. Administrators only.
+        UpdateClusterConfig { set: BTreeMap<String, Password>, unset: Vec<String> } -> (),
         /// Cordons or uncordons a node, and returns once its region has applied the change. Administrators
         /// only.
         CordonNode { node_id: NodeId, cordoned: bool } -> (),

@@ -14,7 +14,8 @@ use atoll_api::services::{Service, ServiceLogs};
 use atoll_api::termination::Termination;
 use atoll_api::webhooks::MessageId;
 use atoll_api_rest::{
-    ClusterCredential, ClusterDiagnostics, ClusterDomain, ReplicationStatus, SnapshotWarming, SshTokenInfo,
+    ClusterCredential, ClusterDiagnostics, ClusterDomain, ClusterSetting, ReplicationStatus, SnapshotWarming,
+    SshTokenInfo,
 };
 use atoll_consensus::feature::Unsupported;
 use atoll_consensus::state::cluster::{
@@ -198,6 +199,7 @@ pub enum OpResponse {
     Secret(Box<(uuid::Uuid, SecretRecord)>),
     Secrets(Vec<(uuid::Uuid, SecretRecord)>),
     Cluster(ClusterView),
+    ClusterConfig(Vec<ClusterSetting>),
     ClusterDomain(Box<ClusterDomain>),
     Diagnostics(ClusterDiagnostics),
     JoinToken(IssuedJoinToken),
@@ -295,6 +297,7 @@ replies! {
     (uuid::Uuid, SecretRecord) = Secret(Box),
     Vec<(uuid::Uuid, SecretRecord)> = Secrets,
     ClusterView = Cluster,
+    Vec<ClusterSetting> = ClusterConfig,
     IssuedJoinToken = JoinToken,
     Vec<ClusterCredential> = ClusterCredentials,
     PushGrant = PushGrant,

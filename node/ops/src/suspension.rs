@@ -36,7 +36,7 @@ const ALLOWED: &[&str] = &[
     "BackUp CheckReplication CordonNode CreateJoinToken CreateOrganization CreateUser DefaultQuota \
      DeleteOrganization DrainNode GiveDomains HoldVersion RemoveNode RemoveRegion RequireIsolation Rotate SetQuota \
      Suspend CheckClusterDomain DiagnoseCluster DisableClusterDomain EnableClusterDomain SetDefaultIsolation \
-     ListClusterCredentials RevokeClusterCredential",
+     ListClusterCredentials RevokeClusterCredential GetClusterConfig UpdateClusterConfig",
 ];
 
 pub fn is_allowed(op: &Op) -> bool {

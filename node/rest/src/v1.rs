@@ -22,7 +22,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use self::images::{build_logs, object_storage, push_access, registries, snapshots};
-use self::infrastructure::{backup, cluster, cluster_domain, credentials, regions, runners};
+use self::infrastructure::{backup, cluster, cluster_config, cluster_domain, credentials, regions, runners};
 use self::sandboxes::{
     checkpoints, diffs, disk, domains, egress, listing, metrics, rule_sets, sandbox, sandbox_services,
     ssh_tokens, warm_pools,
@@ -214,6 +214,7 @@ pub(crate) fn api(version: &str) -> (Router<RestState>, utoipa::openapi::OpenApi
         .routes(routes!(cluster::remove_region))
         .routes(routes!(cluster_domain::status, cluster_domain::enable, cluster_domain::disable))
         .routes(routes!(cluster::set_default_isolation))
+        .routes(routes!(cluster_config::list, cluster_config::update))
         .routes(routes!(cluster::hold, cluster::end_hold))
         .routes(routes!(quotas::set_default))
         .routes(routes!(cluster::rotate))

@@ -3,6 +3,8 @@
 #[cfg(feature = "node")]
 pub(crate) mod check;
 #[cfg(feature = "node")]
+pub(crate) mod config;
+#[cfg(feature = "node")]
 pub(crate) mod credentials;
 #[cfg(feature = "node")]
 pub(crate) mod domain;

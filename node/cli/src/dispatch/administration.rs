@@ -23,6 +23,7 @@ pub(super) async fn run_cluster(command: ClusterCommand) -> Result<ExitCode> {
         ClusterCommand::Credential(command) => cluster::credentials::run(command).await?,
         ClusterCommand::Login(api) => cluster::login_command::run(&api).await?,
         ClusterCommand::Domain(command) => cluster::domain::run(command).await?,
+        ClusterCommand::Config(command) => cluster::config::run(command).await?,
         ClusterCommand::Status(show) => cluster::nodes::status(show).await?,
         ClusterCommand::Check(args) => return cluster::check::run(args).await,
         ClusterCommand::RemoveNode { node, force } => {

@@ -346,6 +346,7 @@ pub fn healthy_cluster(op: &ClusterOp) -> OpResponse {
             OpResponse::Quota(atoll_consensus::state::region::DefaultQuota::default().changed(*change).quota)
         }
         ClusterOp::UpdateOrganizationEgressPolicy(_) => OpResponse::EgressPolicy(Default::default()),
+        ClusterOp::GetClusterConfig(_) => OpResponse::ClusterConfig(Vec::new()),
         ClusterOp::ListRuleSets(_) => OpResponse::RuleSets(BTreeMap::new()),
         ClusterOp::UpdateRuleSet(op) => OpResponse::Rules(op.update.new_rules()),
         ClusterOp::CheckClusterDomain(_) => OpResponse::ClusterDomain(Box::default()),
@@ -358,6 +359,7 @@ pub fn healthy_cluster(op: &ClusterOp) -> OpResponse {
         | ClusterOp::CordonNode(_)
         | ClusterOp::HoldVersion(_)
         | ClusterOp::SetDefaultIsolation(_)
+        | ClusterOp::UpdateClusterConfig(_)
         | ClusterOp::Rotate(_)
         | ClusterOp::DeleteApiKey(_)
         | ClusterOp::DeleteOrganization(_)

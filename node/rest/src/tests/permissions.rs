@@ -194,6 +194,8 @@ fn required_v1(operation: &str) -> &'static [Permission] {
         | "disableClusterDomain"
         | "rotateClusterKey"
         | "setDefaultIsolation"
+        | "getClusterConfig"
+        | "updateClusterConfig"
         | "updateDefaultQuota"
         | "uncordonNode" => &[],
         new => panic!("add the required permissions for {new}"),

@@ -210,6 +210,8 @@ fn route_cases() -> Vec<RouteCase> {
         ("GET", "/api/cluster/domain".to_owned(), Value::Null, 200, Some(cluster::CheckClusterDomain {}.into()), ""),
         ("PUT", "/api/cluster/domain".to_owned(), json!({"name": ""}), 204, Some(cluster::EnableClusterDomain { settings: Box::default() }.into()), ""),
         ("DELETE", "/api/cluster/domain".to_owned(), Value::Null, 204, Some(cluster::DisableClusterDomain {}.into()), ""),
+        ("GET", "/api/cluster/config".to_owned(), Value::Null, 200, Some(cluster::GetClusterConfig {}.into()), ""),
+        ("PATCH", "/api/cluster/config".to_owned(), json!({"unset": ["login"]}), 204, Some(cluster::UpdateClusterConfig { set: Default::default(), unset: vec!["login".into()] }.into()), ""),
         ("DELETE", "/api/cluster/regions/us".to_owned(), Value::Null, 204, Some(cluster::RemoveRegion { name: "us".parse().unwrap() }.into()), ""),
         ("GET", format!("/api/cluster/blobs/sha256:{}", "0".repeat(64)), Value::Null, 403, None, ""),
         ("GET", "/api/snapshots".to_owned(), Value::Null, 200, Some(catalogue::ListSnapshots {}.into()), "PaginatedSnapshots"),
@@ -479,7 +481,7 @@ async fn openapi_operation_ids_match_reference() {
     // settings, domains, checkpoints, egress, services and webhooks) and the sandbox usage routes, whose reference
     // document has no operation IDs.
     let all: usize = paths.values().map(|item| item.as_object().unwrap().len()).sum();
-    assert_eq!(all, documented + 76);
+    assert_eq!(all, documented + 78);
 
     for (model, required) in Reference::load().required {
         let schema = &document["components"]["schemas"][&model]["required"];

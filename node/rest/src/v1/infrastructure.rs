@@ -2,6 +2,7 @@
 
 pub(super) mod backup;
 pub(super) mod cluster;
+pub(super) mod cluster_config;
 pub(super) mod cluster_domain;
 pub(super) mod credentials;
 pub(super) mod regions;

@@ -250,7 +250,7 @@ fn every_kind_of_data() {
     assert_eq!(cluster.world.send(blob).expect(200).body.len(), 1024);
 }
 
-/// Egress rule sets, SSH tokens and the cluster's domain.
+/// Egress rule sets, SSH tokens, and the cluster's domain and settings.
 fn access_settings() {
     const RULE_SET: &str = "/api/egress-rule-sets/shared";
     const DOMAIN: &str = "/api/cluster/domain";
@@ -275,11 +275,16 @@ fn access_settings() {
     let revoked = cluster.post(&format!("{tokens}?concurrent=true"), json!({}));
     let kept = write(Method::POST, &format!("{tokens}?concurrent=true"), None);
     write(Method::DELETE, &format!("{tokens}/{}", revoked["id"].as_str().unwrap()), None);
+    let login = json!({ "login.issuer": "https://login.example", "login.client_id": "c", "login.client_secret": "s" });
+    cluster.call(Method::PATCH, "/api/cluster/config", Some(json!({ "set": login })));
     write(Method::PUT, DOMAIN, Some(json!({ "name": "sandboxes.example" })));
     let check = |cluster: &Cluster| {
         let mut rules: Vec<String> = serde_json::from_value(cluster.get(RULE_SET)["rules"].take()).unwrap();
         rules.sort();
         assert_eq!(rules, ["deny a.example", "deny b.example"]);
+        let secret = json!({ "key": "login.client_secret", "value": "(set)", "stored": true });
+        assert!(cluster.get("/api/cluster/config").as_array().unwrap().contains(&secret));
+        assert_eq!(cluster.get("/api/config")["oidc"]["issuer"], "https://login.example");
         let listed = cluster.get(&tokens);
         assert_eq!(
             Vec::from_iter(listed.as_array().unwrap().iter().map(|token| &token["id"])),

@@ -55,9 +55,13 @@ pub(crate) struct AuditGuard {
     pub(crate) headers: HeaderMap,
     pub(crate) record: Arc<dyn Fn(AuditEntry) + Send + Sync>,
     pub(crate) status: Option<u16>,
-    /// The ID of the object that the request created.
+    /// The ID of the object that the request created, or its [`AuditTarget`].
     pub(crate) created_id: Option<String>,
 }
+
+/// A response extension that names the target of a request whose path does not.
+#[derive(Clone)]
+pub(crate) struct AuditTarget(pub(crate) String);
 
 /// The identifying fields of a response to a create request. API keys have only a name.
 #[derive(Deserialize)]
@@ -71,6 +75,7 @@ impl AuditGuard {
     /// Records the entry with the response's status and, for a create request, the new object's ID.
     pub(crate) async fn complete(mut self, response: Response) -> Response {
         self.status = Some(response.status().as_u16());
+        self.created_id = response.extensions().get::<AuditTarget>().map(|target| target.0.clone());
         let is_create =
             self.slot.get().is_some_and(|pending| CREATE_ACTIONS.contains(&pending.action.as_str()));
         let is_buffered = response.body().size_hint().exact().is_some();
@@ -220,6 +225,7 @@ fn target_and_action(method: &Method, route: &str) -> (String, String) {
         true if last == "checkpoints" => format!("{by_method}_checkpoint"),
         true if segments.ends_with(&["checkpoints", "restore"]) => "restore_checkpoint".to_owned(),
         true if last == "forks" => "fork".to_owned(),
+        true if (first, last) == ("cluster", "config") => "update_cluster_config".to_owned(),
         true if (first, last) == ("cluster", "rotate") => "rotate_cluster_key".to_owned(),
         true if (first, last) == ("cluster", "credentials") => "revoke_cluster_credential".to_owned(),
         true if (first, last) == ("cluster", "domain") => format!("{by_method}_cluster_domain"),

@@ -65,6 +65,7 @@ const EXEMPT: &[(&str, &str)] = &[
         "they concern only the cluster's domain, which the domain suite checks",
         "CheckClusterDomain DisableClusterDomain EnableClusterDomain",
     ),
+    ("they concern only settings, which are Raft state", "GetClusterConfig UpdateClusterConfig"),
     ("they affect only sandboxes that are created later", "SetDefaultIsolation"),
     ("they affect only processes or timers", "RestartService Touch"),
     (
