@@ -146,6 +146,9 @@ pub struct ClusterState {
     pub acme_proofs: BTreeMap<String, [u8; 32]>,
     #[serde(default, skip_serializing_if = "SettingsRecord::is_unused")]
     pub settings: SettingsRecord,
+    /// The settings that each member reported last.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub node_settings: BTreeMap<NodeId, SettingsReport>,
     /// Custom domains, by host name.
     #[serde(default)]
     pub domains: BTreeMap<String, DomainRecord>,
@@ -307,6 +310,10 @@ pub enum ClusterCommand {
     /// Updates a node's addresses, capacity and version. Proposed whenever the node starts.
     UpdateNode {
         node_id: NodeId,
+        /// Requires [`crate::Feature::ClusterSettings`]. This is not a command of its own, because a node of an earlier
+        /// release may join later and replay the log.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        settings: Option<Box<SettingsReport>>,
         addresses: NodeAddresses,
         capacity: NodeCapacity,
         command_version: u32,

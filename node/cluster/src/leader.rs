@@ -5,6 +5,7 @@ pub mod pacing;
 pub mod preview_tokens;
 pub mod queue;
 pub mod region;
+mod settings_report;
 mod vm_offer;
 pub mod warm_pools;
 pub mod webhooks;

@@ -10,6 +10,7 @@ pub(crate) mod node_memory;
 mod removal;
 mod replication;
 mod rotation;
+mod setting_differences;
 mod status;
 mod warm_pools;
 
@@ -122,6 +123,8 @@ impl ClusterHandler {
                 // Node load would leak the activity of other organizations.
                 if self.require_admin(caller).is_err() {
                     view.nodes.iter_mut().for_each(|node| node.load = None);
+                } else {
+                    view.setting_warnings = self.cluster.read(setting_differences::warnings);
                 }
                 ops::ClusterStatus::reply(view)
             }

@@ -371,6 +371,9 @@ pub struct SandboxPage {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterView {
     pub cluster_id: uuid::Uuid,
+    /// The differences between the nodes' settings. Only administrators see them.
+    #[serde(default)]
+    pub setting_warnings: Vec<atoll_api_rest::ClusterWarning>,
     pub nodes: Vec<NodeView>,
     pub groups: Vec<GroupStatusView>,
     /// See [`atoll_consensus::state::cluster::ClusterState::command_version`].

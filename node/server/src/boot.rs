@@ -144,7 +144,10 @@ async fn start(process: &Process, assets: Assets) -> Result<(Replicas, Sandboxes
         error = detect_removal(&replicas.cluster, &*replicas.link, &[]) => return Err(error),
     };
     let listeners = Listeners::open(process, &replicas, &sandboxes, &control, assets.pages).await?;
-    let announce = async move { controller.announce().await };
+    let announce = async move {
+        controller.announce().await;
+        controller.report_settings().await;
+    };
     process.tasks.spawn(process.cancel.clone().run_until_cancelled_owned(announce));
     Ok((replicas, sandboxes, control, listeners))
 }

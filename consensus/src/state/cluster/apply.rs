@@ -27,9 +27,9 @@ impl ClusterState {
             AdmitNode { token_hash, node_id, node, now_ms } => {
                 self.admit_node(token_hash, node_id, node, now_ms)
             }
-            UpdateNode { node_id, addresses, capacity, command_version } => {
-                self.update_node(node_id, addresses, capacity, command_version)
-            }
+            UpdateNode { node_id, settings, addresses, capacity, command_version } => self
+                .update_node(node_id, addresses, capacity, command_version)
+                .map(|()| self.node_settings.extend(settings.map(|report| (node_id, *report)))),
             RemoveNode { node_id, now_ms } => self.remove_node(node_id, now_ms),
             RemoveCheckedNode { node_id, removed_before, now_ms } => {
                 self.remove_checked_node(node_id, removed_before, now_ms)
@@ -246,6 +246,7 @@ impl ClusterState {
         }
         self.nodes.remove(&node_id).ok_or(ClusterRejection::NodeUnknown)?;
         self.removed_nodes.insert(node_id, now_ms);
+        self.node_settings.remove(&node_id);
         Ok(())
     }
 

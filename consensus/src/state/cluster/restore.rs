@@ -21,6 +21,7 @@ impl ClusterState {
         self.regions.retain(|name, _| *name == home);
         self.warm_pools.retain(|_, pool| pool.region == home);
         self.join_tokens.clear();
+        self.node_settings.clear();
         self.removed_nodes.extend(self.nodes.keys().map(|removed| (*removed, now_ms)));
         self.nodes = [(node_id, node)].into();
         Ok(self)

@@ -295,6 +295,7 @@ fn removed_node_cannot_rejoin() {
     world.accept(admit(Some("t"), 2, record("n2", "eu"), NOW_MS));
     let update = |node| ClusterCommand::UpdateNode {
         node_id: NodeId(node),
+        settings: None,
         addresses: addresses(7),
         capacity: record("x", "eu").capacity,
         command_version: 2,
@@ -327,6 +328,7 @@ fn node_update_preserves_identity() {
 
     world.accept(ClusterCommand::UpdateNode {
         node_id: NodeId(1),
+        settings: None,
         addresses: addresses(7),
         capacity,
         command_version: 2,
@@ -344,6 +346,7 @@ fn cordon_survives_node_update() {
     world.accept(cordon(1, true));
     world.accept(ClusterCommand::UpdateNode {
         node_id: NodeId(1),
+        settings: None,
         addresses: addresses(7),
         capacity: record("n1", "eu").capacity,
         command_version: 2,
@@ -544,6 +547,7 @@ fn any_command() -> impl Strategy<Value = ClusterCommand> {
             .prop_map(|(token_hash, node_id, node, now_ms)| ClusterCommand::AdmitNode { token_hash, node_id, node, now_ms }),
         2 => (a_node(), a_record()).prop_map(|(node_id, node)| ClusterCommand::UpdateNode {
             node_id,
+            settings: None,
             addresses: node.addresses,
             capacity: node.capacity,
             command_version: node.command_version,

@@ -20,7 +20,9 @@ use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::lease::leads_with_quorum;
 use atoll_consensus::plan::{Cordoned, PlanConfig, plan};
 use atoll_consensus::queue::StartThrottle;
-use atoll_consensus::state::cluster::{ClusterCommand, NodeAddresses, NodeCapacity, OrganizationRecord};
+use atoll_consensus::state::cluster::{
+    ClusterCommand, NodeAddresses, NodeCapacity, OrganizationRecord, SettingsReport,
+};
 use atoll_consensus::state::outbox::OutboxCommand;
 use atoll_consensus::state::region::{
     FencePromise, Issuer, NodeHealth, RegionCommand, RegionOutcome, SandboxRecord,
@@ -148,18 +150,22 @@ impl RegionController {
             if self.is_announced.load(Ordering::Relaxed) {
                 return;
             }
-            let mut addresses = self.addresses.clone();
-            addresses.public_mesh.take_if(|_| !self.cluster.supports(Feature::PublicAddresses));
-            let update = ClusterCommand::UpdateNode {
-                node_id: self.me,
-                addresses,
-                capacity: self.capacity,
-                command_version: COMMAND_VERSION,
-            };
-            retry_until_decided("announce this node's addresses", || self.cluster.propose(update.clone()))
-                .await;
+            self.update_node(None).await;
             self.is_announced.store(true, Ordering::Relaxed);
         })
+    }
+
+    pub(super) async fn update_node(&self, settings: Option<Box<SettingsReport>>) {
+        let mut addresses = self.addresses.clone();
+        addresses.public_mesh.take_if(|_| !self.cluster.supports(Feature::PublicAddresses));
+        let update = ClusterCommand::UpdateNode {
+            node_id: self.me,
+            settings,
+            addresses,
+            capacity: self.capacity,
+            command_version: COMMAND_VERSION,
+        };
+        retry_until_decided("announce this node's addresses", || self.cluster.propose(update.clone())).await;
     }
 
     fn architecture(&self) -> Option<Architecture> {

@@ -96,6 +96,7 @@ impl ClusterHandler {
         let default_isolation = self.cluster.read(|state| state.default_isolation);
         Ok(ClusterView {
             cluster_id,
+            setting_warnings: Vec::new(),
             nodes,
             groups,
             command_version,

@@ -195,6 +195,7 @@ pub fn cluster_view() -> ClusterView {
     };
     ClusterView {
         cluster_id: uuid::Uuid::from_u128(4),
+        setting_warnings: Vec::new(),
         nodes: vec![
             NodeView {
                 isolation: Some(atoll_api::isolation::Isolation::Gvisor),

@@ -1,6 +1,8 @@
 //! Tests OpenID Connect logins and invitations, against a certified provider and a mail server that run
 //! locally.
 
+mod cluster_config;
+
 use std::fs::OpenOptions;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -57,6 +59,7 @@ fn all_flows(env: &LoginEnv) {
     email_verification(env);
     invitations(env);
     browser_login(env);
+    cluster_config::replace_the_files(env);
 }
 
 struct LoginEnv {

@@ -46,7 +46,13 @@ fn only_a_sole_joining_node_resets_its_region() {
 
     let mut started = state.clone();
     let NodeRecord { addresses, capacity, command_version, .. } = record("n3", "us");
-    started.apply(ClusterCommand::UpdateNode { node_id: NodeId(3), addresses, capacity, command_version });
+    started.apply(ClusterCommand::UpdateNode {
+        node_id: NodeId(3),
+        settings: None,
+        addresses,
+        capacity,
+        command_version,
+    });
     assert_eq!(started.apply(reset.clone()), rejected);
 
     assert_eq!(state.apply(reset.clone()), APPLIED);

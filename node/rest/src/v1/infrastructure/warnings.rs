@@ -6,9 +6,9 @@ use atoll_api_rest::{Cluster, ClusterGroup, ClusterNode, ClusterWarning, Replica
 
 const FAILOVER_NODES_MIN: usize = 3;
 
-/// Lists the problems of nodes, regions and Raft groups, critical ones first.
+/// Returns the cluster's warnings and the problems of its nodes, regions and Raft groups, critical ones first.
 pub(super) fn for_cluster(cluster: &Cluster) -> Vec<ClusterWarning> {
-    let mut warnings = Vec::new();
+    let mut warnings = cluster.warnings.clone();
     if find_group(cluster, "cluster").is_some_and(|group| spare_voters(group, cluster).is_none()) {
         let advice = "Keys, snapshots and members cannot change until most voters are back.";
         warnings.push(critical("The cluster has no quorum", advice, "/docs/quorum"));
