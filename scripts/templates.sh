@@ -42,10 +42,12 @@ check_chart() {
   helm lint --strict --quiet "$root/deploy/helm/atoll"
   rendered 3 --set agent.enabled=false,founder=one
   grep -q 'ATOLL_FOUNDER, value: "one"' "$work/objects.yml" || die "without the agent, the pod lacks the founder"
+  if grep -q karpenter.sh/disrupted "$work/objects.yml"; then die "without the agent, the pod must block Karpenter's drain"; fi
   rendered 12 --set founder=one,env.ATOLL_PEER=elsewhere:9103,service.type=LoadBalancer,service.annotations.a=b
   if grep -q 'ATOLL_FOUNDER\|-nodes.default.svc' "$work/objects.yml"; then die "the pod could create a cluster, or has two peers"; fi
   rendered 12
   grep -q 'karpenter.sh/do-not-disrupt: "true"' "$work/objects.yml" || die "the pod lacks its annotation"
+  [ "$(grep -c 'key: karpenter.sh/disrupted' "$work/objects.yml")" = 1 ] || die "only the node's pod must tolerate Karpenter's drain"
   rendered 13 --set httpsOnly=true,ingress.enabled=true,filesSecret=files,env.ATOLL_RUNTIME_PARKED=4,priorityClassName=
   rendered 13 --set founder=one,basePort=9200,nodeSelector.pool=sandboxes,tolerations[0].operator=Exists,resources.limits.memory=8Gi \
     --set ingress.enabled=true,ingress.className=nginx,ingress.tlsSecret=tls,ingress.annotations.a=b

@@ -11,9 +11,6 @@ enableServiceLinks: false
 {{- with .Values.nodeSelector }}
 nodeSelector: {{- toYaml . | nindent 2 }}
 {{- end }}
-{{- with .Values.tolerations }}
-tolerations: {{- toYaml . | nindent 2 }}
-{{- end }}
 {{- with hasKey .Values "priorityClassName" | ternary .Values.priorityClassName "system-node-critical" }}
 priorityClassName: {{ . | quote }}
 {{- end }}

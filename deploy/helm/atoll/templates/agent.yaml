@@ -21,6 +21,9 @@ spec:
       hostNetwork: true
       terminationGracePeriodSeconds: {{ int $agent.drainTimeoutSeconds }}
       {{- include "atoll.podSpec" . | nindent 6 }}
+      {{- with .Values.tolerations }}
+      tolerations: {{- toYaml . | nindent 8 }}
+      {{- end }}
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:

@@ -28,6 +28,14 @@ spec:
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 60
       {{- include "atoll.podSpec" . | nindent 6 }}
+      {{- $tolerations := .Values.tolerations | default list }}
+      {{- if $agent.enabled }}
+      # Karpenter's drain would wait forever for this annotated pod. With the toleration, it waits only for the agent's hook.
+      {{- $tolerations = append $tolerations (dict "key" "karpenter.sh/disrupted" "operator" "Exists" "effect" "NoSchedule") }}
+      {{- end }}
+      {{- with $tolerations }}
+      tolerations: {{- toYaml . | nindent 8 }}
+      {{- end }}
       containers:
         - name: node
           image: {{ include "atoll.image" . }}
