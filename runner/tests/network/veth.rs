@@ -16,6 +16,10 @@ const SLOTS: u16 = 200;
 fn sandbox_has_address_loopback_and_no_external_ipv6() {
     in_new_namespace(|| {
         let (layout, sandbox) = (layout(1, "10.88.0.0/16"), Namespace::new());
+        // This stands in for the device that a tunnel driver adds to every new namespace.
+        sandbox.run(|| {
+            ip("link add tunnel0 type bridge");
+        });
 
         let lease = sandbox.attach(&layout, 7);
 

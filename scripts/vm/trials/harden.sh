@@ -3,6 +3,11 @@
 if [[ $host_kernel_arguments = *ipv6.disable=1* && -e /proc/sys/net/ipv6 ]]; then fail "IPv6 is enabled"; fi
 until_prints 0 Yes aa-enabled
 
+# Like Calico, this adds the device tunl0 to every network namespace.
+echo ipip >/etc/modules-load.d/ipip.conf
+modprobe ipip
+unshare --net ip link show tunl0 >/dev/null || fail "a new network namespace has no tunl0"
+
 "mkfs.$host_file_system" -q /dev/vdd
 mkdir -p /mnt/state
 echo "/dev/vdd /mnt/state $host_file_system noexec,nosuid,nodev 0 0" >>/etc/fstab

@@ -13,7 +13,7 @@ use netlink_packet_route::tc::{TcAttribute, TcHandle, TcMessage, TcOption};
 
 use super::inside::with_netns;
 use super::layout::Layout;
-use super::link::{INSIDE_INDEX, LinkError, index_of, step};
+use super::link::{INSIDE_DEVICE, LinkError, index_of, step};
 use super::netlink::Rtnetlink;
 
 /// The attributes and constants of `linux/pkt_sched.h`.
@@ -45,7 +45,10 @@ pub(super) fn limit(
 ) -> Result<(), LinkError> {
     let index = step("look up a veth pair", index_of(&layout.device(slot)))?;
     step(ACTION, add_filter(index, bytes_per_s.get()))?;
-    with_netns(netns, || step(ACTION, add_filter(INSIDE_INDEX, bytes_per_s.get())))
+    with_netns(netns, || {
+        let index = step("look up eth0 in a sandbox", index_of(INSIDE_DEVICE))?;
+        step(ACTION, add_filter(index, bytes_per_s.get()))
+    })
 }
 
 fn add_filter(index: u32, bytes_per_s: u64) -> io::Result<()> {

@@ -16,7 +16,7 @@ use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::layout::Layout;
-use super::link::{INSIDE_INDEX, LinkError, neighbour, step, up, up_message};
+use super::link::{INSIDE_DEVICE, LinkError, index_of, neighbour, step, up, up_message};
 use super::netlink::{Request, Rtnetlink};
 
 pub(super) const LOOPBACK_INDEX: u32 = 1;
@@ -80,12 +80,13 @@ fn write_sysctls() -> Result<(), LinkError> {
 
 fn configure_current_netns(layout: &Layout, address: Ipv4Addr) -> Result<(), LinkError> {
     let mut netlink = step("open a netlink socket in a sandbox", Rtnetlink::open())?;
+    let index = step("look up eth0 in a sandbox", index_of(INSIDE_DEVICE))?;
     let requests = vec![
         up_loopback(),
-        with_address(address),
-        up(INSIDE_INDEX, LinkFlags::Up),
-        neighbour(INSIDE_INDEX, layout.gateway(), Layout::host_mac(address)),
-        default_route(layout.gateway()),
+        with_address(index, address),
+        up(index, LinkFlags::Up),
+        neighbour(index, layout.gateway(), Layout::host_mac(address)),
+        default_route(index, layout.gateway()),
     ];
     step("set up eth0 in a sandbox", netlink.perform(requests))
 }
@@ -102,19 +103,19 @@ fn up_loopback() -> Request {
     (RouteNetlinkMessage::SetLink(up_message(LOOPBACK_INDEX, LinkFlags::Up)), 0)
 }
 
-fn with_address(address: Ipv4Addr) -> Request {
+fn with_address(index: u32, address: Ipv4Addr) -> Request {
     let mut message = AddressMessage::default();
     message.header.family = AddressFamily::Inet;
     message.header.prefix_len = 32;
     message.header.scope = AddressScope::Universe;
-    message.header.index = INSIDE_INDEX;
+    message.header.index = index;
     message.attributes =
         vec![AddressAttribute::Local(IpAddr::V4(address)), AddressAttribute::Address(IpAddr::V4(address))];
     (RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE)
 }
 
 /// Builds the default route. It needs `onlink`, because the gateway is outside the sandbox's /32.
-fn default_route(gateway: Ipv4Addr) -> Request {
+fn default_route(index: u32, gateway: Ipv4Addr) -> Request {
     let mut route = RouteMessage::default();
     route.header.address_family = AddressFamily::Inet;
     route.header.table = RouteHeader::RT_TABLE_MAIN;
@@ -122,7 +123,6 @@ fn default_route(gateway: Ipv4Addr) -> Request {
     route.header.scope = RouteScope::Universe;
     route.header.kind = RouteType::Unicast;
     route.header.flags = RouteFlags::Onlink;
-    route.attributes =
-        vec![RouteAttribute::Gateway(RouteAddress::Inet(gateway)), RouteAttribute::Oif(INSIDE_INDEX)];
+    route.attributes = vec![RouteAttribute::Gateway(RouteAddress::Inet(gateway)), RouteAttribute::Oif(index)];
     (RouteNetlinkMessage::NewRoute(route), NLM_F_CREATE | NLM_F_REPLACE)
 }

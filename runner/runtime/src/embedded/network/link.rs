@@ -31,8 +31,8 @@ use super::layout::Layout;
 use super::netlink::{Request, Rtnetlink};
 use super::{carrier, inside};
 
-/// The index of `eth0`. It is always free, because a new namespace has only `lo`, at index 1.
-pub(super) const INSIDE_INDEX: u32 = 2;
+/// The sandbox's end. Its index varies, because tunnel drivers such as `ipip` add a device to every new namespace.
+pub(super) const INSIDE_DEVICE: &str = "eth0";
 /// The default is one queue per CPU, and each costs a sysfs directory to create and remove.
 pub(super) const QUEUES: u32 = 1;
 
@@ -141,9 +141,8 @@ fn connect(
 
 fn veth_pair(device: &str, address: Ipv4Addr, netns: BorrowedFd<'_>) -> Request {
     let mut peer = LinkMessage::default();
-    peer.header.index = INSIDE_INDEX;
     peer.attributes = vec![
-        LinkAttribute::IfName("eth0".into()),
+        LinkAttribute::IfName(INSIDE_DEVICE.into()),
         LinkAttribute::Address(Layout::sandbox_mac(address).to_vec()),
         LinkAttribute::NumTxQueues(QUEUES),
         LinkAttribute::NumRxQueues(QUEUES),

@@ -23,17 +23,16 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use super::carrier;
 use super::inside::LOOPBACK_INDEX;
-use super::link::{LinkError, QUEUES, neighbour, step, up};
+use super::link::{LinkError, QUEUES, index_of, neighbour, step, up};
 use super::netlink::{Request, Rtnetlink};
 
 struct End {
     name: &'static str,
-    index: u32,
     mac: [u8; 6],
 }
 
-const RUNNER_END: End = End { name: "runner0", index: 3, mac: [2, 0, 0, 0, 0, 1] };
-const GVISOR_END: End = End { name: "atoll0", index: 4, mac: [2, 0, 0, 0, 0, 2] };
+const RUNNER_END: End = End { name: "runner0", mac: [2, 0, 0, 0, 0, 1] };
+const GVISOR_END: End = End { name: "atoll0", mac: [2, 0, 0, 0, 0, 2] };
 const PREFIX_BITS: u8 = 30;
 const LOCAL_TABLE: u8 = 255;
 
@@ -42,25 +41,26 @@ pub(super) fn create() -> Result<(), LinkError> {
     // The kernel also receives every packet addressed to gVisor, and must drop it.
     step("switch forwarding off in a sandbox", fs::write("/proc/sys/net/ipv4/ip_forward", "0"))?;
     let mut netlink = step("open a netlink socket in a sandbox", Rtnetlink::open())?;
+    step("create the relay veth pair in a sandbox", netlink.perform(vec![veth_pair()]))?;
+    let runner = step("look up the relay veth pair", index_of(RUNNER_END.name))?;
+    let gvisor = step("look up the relay veth pair", index_of(GVISOR_END.name))?;
     let requests = vec![
-        veth_pair(),
-        gvisor_address(),
-        up(RUNNER_END.index, LinkFlags::Up | LinkFlags::Noarp),
-        up(GVISOR_END.index, LinkFlags::Up),
-        neighbour(RUNNER_END.index, SANDBOX, GVISOR_END.mac),
-        neighbour(GVISOR_END.index, RUNNER, RUNNER_END.mac),
+        gvisor_address(gvisor),
+        up(runner, LinkFlags::Up | LinkFlags::Noarp),
+        up(gvisor, LinkFlags::Up),
+        neighbour(runner, SANDBOX, GVISOR_END.mac),
+        neighbour(gvisor, RUNNER, RUNNER_END.mac),
         // If the runner's address were assigned to a device, gVisor would take it over.
         local_route(RUNNER),
-        route_to_gvisor(),
+        route_to_gvisor(runner),
     ];
-    step("create the relay veth pair in a sandbox", netlink.perform(requests))?;
+    step("set up the relay veth pair in a sandbox", netlink.perform(requests))?;
     step("wait for a veth pair", carrier::settle(RUNNER_END.name)).map(drop)
 }
 
 fn veth_pair() -> Request {
     let link = |end: End| {
         let mut link = LinkMessage::default();
-        link.header.index = end.index;
         link.attributes = vec![
             LinkAttribute::IfName(end.name.into()),
             LinkAttribute::Address(end.mac.into()),
@@ -77,11 +77,11 @@ fn veth_pair() -> Request {
     (RouteNetlinkMessage::NewLink(pair), NLM_F_CREATE | NLM_F_EXCL)
 }
 
-fn gvisor_address() -> Request {
+fn gvisor_address(index: u32) -> Request {
     let mut message = AddressMessage::default();
     message.header.family = AddressFamily::Inet;
     message.header.prefix_len = PREFIX_BITS;
-    message.header.index = GVISOR_END.index;
+    message.header.index = index;
     message.attributes =
         vec![AddressAttribute::Local(IpAddr::V4(SANDBOX)), AddressAttribute::Address(IpAddr::V4(SANDBOX))];
     (RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE)
@@ -96,12 +96,12 @@ pub(super) fn local_route(address: Ipv4Addr) -> Request {
 }
 
 /// Builds the route to gVisor, which takes effect once gVisor has taken over its address.
-fn route_to_gvisor() -> Request {
+fn route_to_gvisor(index: u32) -> Request {
     let mut route = route(RouteType::Unicast, RouteScope::Link, RouteHeader::RT_TABLE_MAIN);
     route.attributes = vec![
         RouteAttribute::Destination(RouteAddress::Inet(SANDBOX)),
         RouteAttribute::PrefSource(RouteAddress::Inet(RUNNER)),
-        RouteAttribute::Oif(RUNNER_END.index),
+        RouteAttribute::Oif(index),
     ];
     (RouteNetlinkMessage::NewRoute(route), NLM_F_CREATE)
 }
