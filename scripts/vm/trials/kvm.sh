@@ -13,5 +13,12 @@ reports '^note .*/dev/kvm is missing'
 echo 0 >/sys/devices/system/cpu/cpu1/online
 modprobe kvm_amd || skip "the emulator has no SVM"
 doctor
+if grep -q nx_huge_pages=never /root/doctor.log; then
+  note "Linux $(uname -r) cannot freeze a guest; following doctor's advice"
+  until_prints 60 '' modprobe --remove kvm_amd kvm
+  modprobe kvm nx_huge_pages=never
+  modprobe kvm_amd
+  doctor
+fi
 reports '^ok .*a test sandbox (vm) started'
-note "a guest has booted on KVM"
+note "a guest has booted on KVM, and was frozen"

@@ -30,6 +30,8 @@ const RESOURCES: Resources = Resources { cpu: 1, memory_gib: 1, disk_gib: 1 };
 /// How long the daemon may take to start and to respond.
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(30);
 const VERSION_LIMITS: Limits = Limits { timeout: DAEMON_TIMEOUT, body_bytes_max: 4096 };
+const FREEZE_HINT: &str = "before Linux 6.12.2, a kernel thread of KVM cannot be frozen: upgrade the kernel, or boot with \
+    kvm.nx_huge_pages=never if the CPU is not affected by iTLB multihit";
 
 #[async_trait]
 impl SelfTest for EmbeddedRuntime {
@@ -128,6 +130,14 @@ async fn test(
     })?;
 
     let live = runtime.running(incarnation).await?;
+    if live.run.kernel.properties().is_guest {
+        // Every save of a running sandbox needs a freeze.
+        runtime
+            .pause(incarnation)
+            .await
+            .map_err(|error| RuntimeError::Host(format!("{error}; {FREEZE_HINT}")))?;
+        runtime.resume(incarnation).await?;
+    }
     let network = &runtime.shared.context.network;
     let netns = || live.handles.clone_network().map_err(host("hold a network namespace"));
     if live.run.own_network_stack {
