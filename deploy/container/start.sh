@@ -27,6 +27,12 @@ if [ -e /sys/fs/cgroup/cgroup.controllers ]; then
     echo "warning: an OOM kill in one sandbox may terminate the whole container" >&2
 fi
 
+# The runner loads the sandboxes' AppArmor profile through securityfs, which container engines do not mount.
+if grep -qsx Y /sys/module/apparmor/parameters/enabled && [ ! -d /sys/kernel/security/apparmor ]; then
+  mount -t securityfs securityfs /sys/kernel/security ||
+    echo "warning: the host's AppArmor profiles may apply inside sandboxes" >&2
+fi
+
 name=${ATOLL_NAME:-$(hostname)} region=${ATOLL_REGION:-local} host=${ATOLL_HOST:-localhost}
 port=${ATOLL_BASE_PORT:-9100}
 config=/etc/atoll/node.toml

@@ -56,7 +56,8 @@ id=$(create)
 [ "$(find /sys/fs/cgroup -name 'atoll-*' -printf '%h\n')" = "$cgroup" ] || fail "the sandboxes' cgroups are outside the pod"
 runner=$(pgrep --oldest --full '^atoll runner')
 [ "$(cat "/proc/$runner/oom_score_adj")" = -997 ] || fail "the runner is not protected from the OOM killer"
-note "a sandbox runs in the pod's cgroup"
+until_prints 0 'atoll-sandbox (enforce)' run "$id" 'cat /proc/self/attr/current'
+note "a sandbox runs in the pod's cgroup, under its AppArmor profile"
 
 # This exceeds the pod's limit, but not the sandbox's.
 run "$id" 'busybox dd if=/dev/zero of=/dev/null bs=900M count=1' || true
