@@ -156,7 +156,7 @@ fn run_without_node(command: Command) -> Result<ExitCode> {
             // footprint.
             Err(std::process::Command::new("sleep").arg("infinity").exec()).context("exec `sleep infinity`")
         }
-        Command::Runner(args) => block_on(Threads::Two, async {
+        Command::Runner(args) => block_on(Threads::OnePerEightCores, async {
             runner::run(args, atoll_assets::daemon, signals::stop_requested()?).await?;
             Ok(ExitCode::SUCCESS)
         }),
@@ -170,14 +170,24 @@ const STACK_BYTES: usize = 8 * 1024 * 1024;
 
 enum Threads {
     OnePerCore,
+    /// At least two. For the runner, which does most of its work on blocking threads.
+    OnePerEightCores,
     /// For a process that mostly waits for the kernel.
     Two,
 }
 
 fn block_on(threads: Threads, work: impl Future<Output = Result<ExitCode>>) -> Result<ExitCode> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
-    if let Threads::Two = threads {
-        builder.worker_threads(2);
+    match threads {
+        Threads::OnePerCore => {}
+        Threads::OnePerEightCores => {
+            builder.worker_threads(
+                std::thread::available_parallelism().map_or(2, |cores| (cores.get() / 8).max(2)),
+            );
+        }
+        Threads::Two => {
+            builder.worker_threads(2);
+        }
     }
     builder.thread_stack_size(STACK_BYTES).on_thread_start(priority::reset);
     let runtime = builder.enable_all().build().context("start the Tokio runtime")?;

@@ -16,6 +16,7 @@ mod addresses;
 mod bucket;
 mod capacity;
 mod certificate;
+mod concurrency;
 mod default_labels;
 mod denied;
 mod environment;
@@ -38,6 +39,7 @@ pub use addresses::{Advertise, Listen};
 pub use bucket::BucketConfig;
 pub use capacity::Capacity;
 pub use certificate::{AcmeConfig, CertificateConfig, CertificateSource};
+pub use concurrency::Concurrency;
 pub use default_labels::LabelRule;
 pub use environment::setting_variables;
 pub use layout::Layout;
@@ -261,6 +263,7 @@ mod tests {
         let slots = |sandboxes_max, uid_base| {
             let mut config = parsed("").unwrap();
             (config.capacity.sandboxes_max, config.runtime.uid_base) = (Some(sandboxes_max), uid_base);
+            config.capacity.concurrent_builds = Some(2);
             config.slots_max()
         };
 

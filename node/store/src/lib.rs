@@ -107,7 +107,9 @@ impl ImageBuilds {
         let mut steps = SandboxBuildConfig::new(layout.build_steps_dir(), daemon);
         steps.cache.bytes_max = u64::from(config.runtime.builds_budget_gib) << 30;
         let host = SandboxBuildHost::open(runtime, store.clone(), steps).await.context("open the builds")?;
-        let builds = Builds::open(Arc::new(host.clone()), layout.builds_dir(), BuildLimits::default());
+        let limits =
+            BuildLimits { parallel_max: config.concurrency().builds as usize, ..BuildLimits::default() };
+        let builds = Builds::open(Arc::new(host.clone()), layout.builds_dir(), limits);
         Ok(Some(ImageBuilds { builds: builds.context("open the builds' logs")?, host }))
     }
 

@@ -14,7 +14,7 @@ use tokio_util::task::TaskTracker;
 use tracing::{Instrument, Span};
 
 use crate::assignment::{Assignment, Report, ReportKind};
-use crate::handle::{PREPARE_DEADLINE, RunnerStatus, remove_unused_mounts};
+use crate::handle::{PREPARE_DEADLINE, RunnerConfig, RunnerStatus, remove_unused_mounts};
 use crate::last_boot::LastBoot;
 use crate::mount::Mounts;
 use crate::operations::{self, Operations};
@@ -53,6 +53,7 @@ pub(crate) struct Actor {
     /// Empty until the initial scan of the host.
     core: Reconciler,
     operations_max: usize,
+    captures_max: usize,
     operations: Operations,
     inputs: Inputs,
     reports: mpsc::Sender<Report>,
@@ -78,7 +79,7 @@ enum Wakeup {
 
 impl Actor {
     pub(crate) fn new(
-        operations_max: usize,
+        config: &RunnerConfig,
         operations: Operations,
         inputs: Inputs,
         reports: mpsc::Sender<Report>,
@@ -88,10 +89,12 @@ impl Actor {
     ) -> Actor {
         let (events, wakeups) = mpsc::channel(EVENTS_MAX);
         let (running, watches) = (HashMap::new(), HashMap::new());
+        let (operations_max, captures_max) = (config.operations_max.max(1), config.captures_max.max(1));
         let core = Reconciler::new(operations_max, Vec::new(), Instant::now().into_std());
         Actor {
             core,
             operations_max,
+            captures_max,
             operations,
             inputs,
             reports,
@@ -110,6 +113,7 @@ impl Actor {
         let stopping = self.stopping.clone();
         let Some(found) = stopping.run_until_cancelled(self.initial_scan(&mounts)).await else { return };
         self.core = Reconciler::new(self.operations_max, found, Instant::now().into_std());
+        self.core.set_captures_max(self.captures_max);
         if last_boot.has_rebooted() {
             self.core = self.core.after_restart(after_restart);
         }

@@ -28,7 +28,7 @@ use crate::mount::Mounts;
 use crate::operations::Operations;
 use crate::parent_spans::ParentSpans;
 use crate::probe::run_probe_loop;
-use crate::reconcile::{AfterRestart, Counts, IMAGE_FETCH_DEADLINE, Quiesce};
+use crate::reconcile::{AfterRestart, Counts, IMAGE_FETCH_DEADLINE, MAX_CONCURRENT_CAPTURES, Quiesce};
 
 /// Timeout for preparing the host (engine, network, firewall rules), and separately for listing its
 /// sandboxes.
@@ -53,6 +53,8 @@ pub struct RunnerConfig {
     /// Maximum concurrent creates, starts, stops and removals; at least 1. Higher concurrency only adds
     /// contention.
     pub operations_max: usize,
+    /// Maximum concurrent captures, and separately checkpoints; at least 1.
+    pub captures_max: usize,
     /// Maximum concurrent connections per sandbox. Further dials fail with [`RunnerDialError::Overloaded`].
     pub connections_per_sandbox_max: usize,
     /// Timeout for one dial, including the preamble.
@@ -70,6 +72,7 @@ impl RunnerConfig {
             data_dir,
             daemon_binary,
             operations_max: 16,
+            captures_max: MAX_CONCURRENT_CAPTURES,
             connections_per_sandbox_max: 1024,
             dial_deadline: Duration::from_secs(10),
             after_restart: AfterRestart::default(),
@@ -188,7 +191,7 @@ impl Runner {
             config.dial_deadline,
         );
         let actor = Actor::new(
-            config.operations_max.max(1),
+            &config,
             operations.clone(),
             Inputs {
                 assignments: assignments_rx,

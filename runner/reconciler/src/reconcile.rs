@@ -39,6 +39,7 @@ use slot::{Container, FailureKind, IMAGE_GONE, ImageStatus, Kind, MEMORY_GONE, O
 #[derive(Debug)]
 pub struct Reconciler {
     operations_max: usize,
+    captures_max: usize,
     /// `Some` if the machine has rebooted since the runner last ran.
     restarted: Option<AfterRestart>,
     /// `None` until the node sends its first full list. Until then, no operation starts and no sandbox is an
@@ -77,6 +78,7 @@ impl Reconciler {
     pub fn new(operations_max: usize, found: Vec<Found>, now: Instant) -> Reconciler {
         let mut reconciler = Reconciler {
             operations_max,
+            captures_max: MAX_CONCURRENT_CAPTURES,
             restarted: None,
             assignments: None,
             slots: BTreeMap::new(),

@@ -9,8 +9,6 @@ use serde::{Deserialize, Serialize};
 use super::{Config, DEFAULT_RESOURCES};
 
 const SANDBOXES_MAX: u32 = 1000;
-/// Slots that the region never assigns: one for each concurrent build, and one for the node's health probe.
-const RESERVED_SLOTS: u32 = 3;
 /// Nodes on one host get their user IDs in blocks of this many slots.
 const SLOTS_PER_UID_BLOCK: u32 = 1024;
 const CPU_OVERCOMMIT: u32 = 256;
@@ -31,6 +29,12 @@ pub struct Capacity {
     pub disk_gib: Option<u32>,
     /// The maximum number of running sandboxes. Default: 1000.
     pub sandboxes_max: Option<u32>,
+    /// How many starts, stops, deletes and saves run at once. Default: one per CPU, from 16 to 128, and at least 4 × `concurrent_saves`.
+    pub concurrent_operations: Option<u32>,
+    /// How many restore points are saved at once. Forks and snapshots have a second limit of this size. Default: one per 4 CPUs, from 2 to 32.
+    pub concurrent_saves: Option<u32>,
+    /// How many images are built at once. Default: one per 8 CPUs, from 2 to 16.
+    pub concurrent_builds: Option<u32>,
 }
 
 impl Capacity {
@@ -42,6 +46,7 @@ impl Capacity {
             memory_gib: Some(memory_gib.saturating_mul(count)),
             disk_gib: Some(disk_gib.saturating_mul(count)),
             sandboxes_max: Some(count),
+            ..Capacity::default()
         }
     }
 }
@@ -93,7 +98,9 @@ impl Config {
         let sandboxes = self.capacity.sandboxes_max.unwrap_or(SANDBOXES_MAX).min(u16::MAX.into());
         let available = (u32::MAX - self.runtime.uid_base) >> 16;
         let limit = sandboxes.next_multiple_of(SLOTS_PER_UID_BLOCK).min(available);
-        u16::try_from((sandboxes + RESERVED_SLOTS).min(limit).max(sandboxes)).unwrap_or(u16::MAX)
+        // The region never assigns these slots: one for each concurrent build, and one for the node's health probe.
+        let reserved = self.concurrency().builds.saturating_add(1);
+        u16::try_from(sandboxes.saturating_add(reserved).min(limit).max(sandboxes)).unwrap_or(u16::MAX)
     }
 }
 

@@ -93,7 +93,7 @@ pub struct RuntimeConfig {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub vm_insecure_emulation_for_tests: bool,
     /// First host user id given to sandboxes, each of which gets 65536. Every node on one host needs its own range of
-    /// `65536 × (capacity.sandboxes_max + 3)` ids, which includes those of builds.
+    /// `65536 × (capacity.sandboxes_max + capacity.concurrent_builds + 1)` ids.
     pub uid_base: u32,
     /// Maximum number of processes and threads of one sandbox.
     pub pids_max: u32,

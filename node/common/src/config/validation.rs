@@ -50,6 +50,7 @@ impl Config {
             "runtime.layers_dir belongs to root and must be outside data_dir"
         );
         self.sandbox_network()?;
+        self.concurrency().check()?;
         for (host, registry) in &self.runtime.registries {
             registry.mirrors().with_context(|| format!("runtime.registries.\"{host}\""))?;
             ensure!(

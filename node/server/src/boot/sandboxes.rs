@@ -150,6 +150,8 @@ async fn region_bucket(process: &Process, cluster: &ClusterGroup) -> Result<Opti
 
 fn runner_config(config: &Config, roots: &SystemRoots, daemon: Bytes) -> RunnerConfig {
     RunnerConfig {
+        operations_max: config.concurrency().operations as usize,
+        captures_max: config.concurrency().saves as usize,
         after_restart: config.runtime.after_restart,
         roots_pem: roots.pem.clone(),
         probe_image: config.runtime.image.clone(),

@@ -7,13 +7,17 @@ use std::time::Instant;
 use atoll_api::ids::OrganizationId;
 use atoll_runtime::Incarnation;
 
-use super::{CAPTURE_DEADLINE, Kind, MAX_CONCURRENT_CAPTURES, Reconciler};
+use super::{CAPTURE_DEADLINE, Kind, Reconciler};
 
 /// When each organization last began a capture or checkpoint.
 #[derive(Debug, Default)]
 pub(super) struct CaptureTurns(BTreeMap<Option<OrganizationId>, Instant>);
 
 impl Reconciler {
+    pub fn set_captures_max(&mut self, captures_max: usize) {
+        self.captures_max = captures_max;
+    }
+
     /// Returns the sort key that puts first the organization that has waited longest. Other operations have none.
     pub(super) fn last_turn(&self, kind: Kind, incarnation: Incarnation) -> Option<Instant> {
         match kind {
@@ -33,7 +37,7 @@ impl Reconciler {
         let running: Vec<_> =
             self.operations.values().filter(is_same_kind).map(|other| self.organization_of(*other)).collect();
         let organization = self.organization_of(incarnation);
-        if running.len() >= MAX_CONCURRENT_CAPTURES + usize::from(!running.contains(&organization)) {
+        if running.len() >= self.captures_max + usize::from(!running.contains(&organization)) {
             return false;
         }
         self.capture_turns.0.retain(|_, began_at| now - *began_at < CAPTURE_DEADLINE);

@@ -28,7 +28,7 @@ pub const RESIZE_DEADLINE: Duration = Duration::from_secs(60);
 pub const CAPTURE_DEADLINE: Duration = Duration::from_secs(600);
 /// How long a capture may take from its request until it is reported as failed.
 pub const CAPTURE_REQUEST_TIMEOUT: Duration = Duration::from_secs(1200);
-/// The usual limit per node (see `capture_turns`), because each capture saturates a disk and a CPU. Background checkpoints have their own limit of
+/// The default limit per node (see `capture_turns`), because each capture saturates a disk and a CPU. Background checkpoints have their own limit of
 /// the same size, so that a fork does not wait for those of other sandboxes.
 pub const MAX_CONCURRENT_CAPTURES: usize = 2;
 /// Attempts per operation before the sandbox is reported as failed. Removal is retried indefinitely.

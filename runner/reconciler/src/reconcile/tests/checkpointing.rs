@@ -232,6 +232,10 @@ fn organizations_take_turns_and_one_cannot_occupy_every_checkpoint() {
     assert_eq!(running(&harness), [2, 5, 6]);
     harness.complete_checkpoint(5, Ok(None)).complete_checkpoint(6, Ok(None));
     assert_eq!(running(&harness), [2, 3]);
+
+    harness.core.set_captures_max(1);
+    harness.complete_checkpoint(2, Ok(None));
+    assert_eq!(running(&harness), [3], "the fourth sandbox waits under a lower limit");
 }
 
 #[test]
