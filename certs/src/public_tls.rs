@@ -279,6 +279,15 @@ impl PublicCertificates {
         slots.into_iter().filter_map(|slot| slot.read().as_ref()?.certificate.expires_at()).min()
     }
 
+    /// Returns the start and the end of the validity of each of the cluster's publicly trusted certificates.
+    pub fn trusted_validities(&self) -> Vec<(SystemTime, SystemTime)> {
+        let slots = [&self.cluster_domain, &self.trusted];
+        slots
+            .into_iter()
+            .filter_map(|slot| ca::validity(slot.read().as_ref()?.certificate.chain.first()?).ok())
+            .collect()
+    }
+
     fn trusted_for(&self, host: &str) -> Option<Arc<CertifiedKey>> {
         if let Some(custom) = self.custom_domains.read().get(host) {
             return Some(custom.clone());

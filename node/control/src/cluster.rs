@@ -1,6 +1,7 @@
 //! Operations on the cluster itself: nodes, join tokens and credentials for pushes.
 
 mod backup;
+mod certificate_warnings;
 mod config;
 mod credentials;
 mod diagnostics;

@@ -383,6 +383,8 @@ pub struct ClusterView {
     #[serde(default)]
     pub ca_awaits: Vec<NodeId>,
     #[serde(default)]
+    pub certificate_warnings: Vec<atoll_api_rest::ClusterWarning>,
+    #[serde(default)]
     pub latencies: Vec<atoll_api_rest::RegionLatency>,
     #[serde(default)]
     pub broken_links: Vec<atoll_api_rest::BrokenLink>,

@@ -102,6 +102,7 @@ impl ClusterHandler {
             command_version,
             is_held,
             ca_awaits,
+            certificate_warnings: self.certificate_warnings(),
             latencies,
             broken_links,
             default_isolation,

@@ -228,6 +228,7 @@ pub fn cluster_view() -> ClusterView {
         }],
         command_version: 1,
         is_held: false,
+        certificate_warnings: Vec::new(),
         ca_awaits: vec![NodeId(5)],
         latencies: Vec::new(),
         broken_links: Vec::new(),

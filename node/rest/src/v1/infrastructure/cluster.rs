@@ -45,7 +45,7 @@ pub(crate) async fn status(
         default_isolation: view.default_isolation,
         latencies: view.latencies,
         broken_links: view.broken_links,
-        warnings: view.setting_warnings,
+        warnings: [view.setting_warnings, view.certificate_warnings].concat(),
     };
     Ok(Json(Cluster { warnings: warnings::for_cluster(&cluster), ..cluster }))
 }

@@ -201,6 +201,15 @@ mod tests {
     }
 
     #[test]
+    fn warnings_of_the_control_plane_are_kept_and_sorted() {
+        let expiry = warning("A public certificate expires within 20 days", "", "/docs/tls");
+        let status =
+            Cluster { warnings: vec![expiry.clone()], ..cluster(&["ready", "ready", "ready", "down"]) };
+
+        assert_eq!(for_cluster(&status).get(1), Some(&expiry));
+    }
+
+    #[test]
     fn region_needs_a_spare_voter_and_a_spare_ready_node() {
         assert!(titles(&["ready", "ready", "cordoned"]).is_empty());
         assert_eq!(titles(&["ready"]), [FRAGILE]);
