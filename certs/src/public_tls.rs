@@ -14,12 +14,15 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use atoll_api::ids::ParseIdError;
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use parking_lot::RwLock;
 use rustls::ServerConfig;
 use rustls::client::verify_server_name;
 use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
+use x509_parser::extensions::ParsedExtension;
 
 use crate::ca::{self, NODE_SERVER_NAME};
 use crate::crypto_provider;
@@ -141,6 +144,16 @@ impl PublicCertificate {
         let (not_before, not_after) = ca::validity(self.chain.first()?).ok()?;
         let lifetime = not_after.duration_since(not_before).unwrap_or(Duration::ZERO);
         Some(not_before + lifetime * 2 / 3)
+    }
+
+    /// Returns the certificate's ID for ACME Renewal Information (RFC 9773), if it names its issuer's key.
+    pub fn renewal_id(&self) -> Option<String> {
+        let leaf = ca::parse_certificate(self.chain.first()?).ok()?;
+        let issuer = leaf.extensions().iter().find_map(|extension| match extension.parsed_extension() {
+            ParsedExtension::AuthorityKeyIdentifier(authority) => authority.key_identifier.as_ref(),
+            _ => None,
+        })?;
+        Some(format!("{}.{}", URL_SAFE_NO_PAD.encode(issuer.0), URL_SAFE_NO_PAD.encode(leaf.raw_serial())))
     }
 
     pub fn expires_at(&self) -> Option<SystemTime> {

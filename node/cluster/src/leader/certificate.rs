@@ -11,6 +11,7 @@ mod cluster_domain;
 mod dns_hook;
 mod domains;
 mod own_dns;
+mod renewal_info;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,6 +35,7 @@ use crate::membership::public_certificate::{ACME_ACCOUNT, PUBLIC_KEY, unseal_cer
 use crate::ticker::ticker;
 use acme_client::{AcmeClient, ChallengeSolver, Credentials};
 use own_dns::OwnDns;
+use renewal_info::RenewalInfo;
 
 /// Leadership changes do not trigger a state notification, so they are polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -64,6 +66,7 @@ impl CertificateController {
         Box::pin(async move {
             let (mut backoff, mut attempts) = (Backoff::default(), cluster_domain::Attempts::default());
             let mut orders = domains::OrderLimiter::default();
+            let renewal_info = RenewalInfo::default();
             let mut tick = ticker(POLL_INTERVAL);
             let renewing = async {
                 loop {
@@ -71,22 +74,25 @@ impl CertificateController {
                     if !self.is_responsible() {
                         continue;
                     }
+                    renewal_info.check_next().await;
                     if let Some(config) = &self.configured {
-                        self.renewer(config).renew_if_due(&mut backoff).await;
+                        self.renewer(config, &renewal_info).renew_if_due(&mut backoff).await;
                     }
                     let domain = self.cluster.read(|state| state.cluster_domain.clone());
                     let config =
                         domain.as_ref().and_then(|domain| cluster_domain::acme_config(&domain.settings));
                     match domain.as_ref().zip(config.as_ref()) {
                         Some((domain, config)) => {
-                            self.renewer(config).certify_cluster_domain(domain, &mut attempts).await
+                            self.renewer(config, &renewal_info)
+                                .certify_cluster_domain(domain, &mut attempts)
+                                .await
                         }
                         None => attempts = cluster_domain::Attempts::default(),
                     }
                     if let Some(config) = self.configured.as_ref().or(config.as_ref())
                         && self.is_responsible()
                     {
-                        self.renewer(config).certify_next_domain(&mut orders).await;
+                        self.renewer(config, &renewal_info).certify_next_domain(&mut orders).await;
                     }
                 }
             };
@@ -99,8 +105,18 @@ impl CertificateController {
         self.cluster.is_leader() && self.cluster.leader().is_some() && self.cluster.supports(Feature::Acme)
     }
 
-    fn renewer<'a>(&'a self, config: &'a AcmeConfig) -> CertificateRenewer<'a> {
-        CertificateRenewer { config, cluster: &self.cluster, secrets: &self.secrets, prober: &self.prober }
+    fn renewer<'a>(
+        &'a self,
+        config: &'a AcmeConfig,
+        renewal_info: &'a RenewalInfo,
+    ) -> CertificateRenewer<'a> {
+        CertificateRenewer {
+            config,
+            cluster: &self.cluster,
+            secrets: &self.secrets,
+            prober: &self.prober,
+            renewal_info,
+        }
     }
 }
 
@@ -131,6 +147,7 @@ struct CertificateRenewer<'a> {
     cluster: &'a ClusterGroup,
     secrets: &'a Secrets,
     prober: &'a Prober,
+    renewal_info: &'a RenewalInfo,
 }
 
 impl CertificateRenewer<'_> {
@@ -161,8 +178,9 @@ impl CertificateRenewer<'_> {
     }
 
     fn needs_renewal(&self, record: &PublicCertificateRecord, now: SystemTime) -> bool {
-        let certificate = unseal_certificate(record, &self.secrets.current());
-        certificate.ok().and_then(|certificate| certificate.renew_after()).is_none_or(|due| now >= due)
+        let Ok(certificate) = unseal_certificate(record, &self.secrets.current()) else { return true };
+        certificate.renew_after().is_none_or(|due| now >= due)
+            || certificate.renewal_id().is_some_and(|id| self.renewal_info.is_due(id, self.config, now))
     }
 
     async fn renew(&self) -> Result<()> {

@@ -219,6 +219,13 @@ mod tests {
         let output = std::process::Command::new("openssl")
             .args(["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"])
             .args(["-subj", "/CN=a.example", "-addext", "subjectAltName=DNS:a.example"])
+            .args([
+                "-set_serial",
+                "0x87654321",
+                "-addext",
+                "subjectKeyIdentifier=69885B6B87464041E1B37B847BA0AE2CDE01C8D4",
+            ])
+            .args(["-addext", "authorityKeyIdentifier=keyid:always"])
             .args(["-days", &days.to_string(), "-keyout"])
             .arg(key)
             .arg("-out")
@@ -226,6 +233,17 @@ mod tests {
             .output()
             .unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    }
+
+    #[test]
+    fn the_renewal_id_has_the_issuers_key_and_the_serial_with_its_leading_zero() {
+        let dir = tempfile::tempdir().unwrap();
+        generate_certificate(dir.path(), 1);
+
+        let certificate =
+            PublicCertificate::from_files(&dir.path().join("chain.pem"), &dir.path().join("key.pem"));
+
+        assert_eq!(certificate.unwrap().renewal_id().unwrap(), "aYhba4dGQEHhs3uEe6CuLN4ByNQ.AIdlQyE");
     }
 
     #[tokio::test(start_paused = true)]

@@ -215,6 +215,10 @@ async fn validation_errors(order: &mut Order) -> String {
 }
 
 fn builder(config: &AcmeConfig) -> Result<AccountBuilder> {
+    Ok(Account::builder_with_http(Box::new(Http(http_client(config)?))))
+}
+
+pub(super) fn http_client(config: &AcmeConfig) -> Result<reqwest::Client> {
     let mut http =
         reqwest::Client::builder().timeout(REQUEST_TIMEOUT).redirect(Policy::none()).https_only(true);
     if let Some(path) = &config.ca_file {
@@ -226,7 +230,16 @@ fn builder(config: &AcmeConfig) -> Result<AccountBuilder> {
         let bundle = reqwest::Certificate::from_pem_bundle(pem.as_bytes());
         http = http.tls_certs_only(bundle.context("read the ACME server's CA")?);
     }
-    Ok(Account::builder_with_http(Box::new(Http(http.build().context("set up TLS")?))))
+    http.build().context("set up TLS")
+}
+
+pub(super) async fn read_body(response: &mut reqwest::Response) -> Result<Bytes> {
+    let mut buffer = BytesMut::new();
+    while let Some(chunk) = response.chunk().await? {
+        ensure!(buffer.len() + chunk.len() <= MAX_RESPONSE_BYTES, "the authority's response is too long");
+        buffer.extend_from_slice(&chunk);
+    }
+    Ok(buffer.freeze())
 }
 
 struct Http(reqwest::Client);
@@ -243,14 +256,8 @@ impl HttpClient for Http {
             let request = http.request(parts.method, parts.uri.to_string()).headers(parts.headers).body(body);
             let other = |error: reqwest::Error| Error::Other(Box::new(error));
             let mut response = request.send().await.map_err(other)?;
-            let mut buffer = BytesMut::new();
-            while let Some(chunk) = response.chunk().await.map_err(other)? {
-                if buffer.len() + chunk.len() > MAX_RESPONSE_BYTES {
-                    return Err(Error::Other("the authority's response is too long".into()));
-                }
-                buffer.extend_from_slice(&chunk);
-            }
-            let mut buffered = http::Response::new(Full::new(buffer.freeze()));
+            let body = read_body(&mut response).await.map_err(|error| Error::Other(error.into()))?;
+            let mut buffered = http::Response::new(Full::new(body));
             *buffered.status_mut() = response.status();
             *buffered.headers_mut() = response.headers().clone();
             Ok(BytesResponse::from(buffered))
