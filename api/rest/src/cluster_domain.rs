@@ -1,6 +1,7 @@
 //! The cluster's own domain, an Atoll extension.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -32,6 +33,23 @@ pub struct ClusterDomainAcme {
     pub email: Option<String>,
     /// The CA certificate of a private ACME server, in PEM format.
     pub ca_pem: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub external_account: Option<AcmeExternalAccount>,
+}
+
+/// Credentials for external account binding (EAB). The request creates an ACME account with them, and does not store them.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct AcmeExternalAccount {
+    pub key_id: String,
+    /// The HMAC key, in base64url.
+    pub key: String,
+}
+
+impl fmt::Debug for AcmeExternalAccount {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AcmeExternalAccount").field("key_id", &self.key_id).finish_non_exhaustive()
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

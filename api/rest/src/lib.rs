@@ -47,7 +47,8 @@ pub use checkpoint::{
 pub use cluster_config::{ClusterSetting, UpdateClusterConfig};
 pub use cluster_credential::{ClusterCredential, ClusterCredentialKind};
 pub use cluster_domain::{
-    ClusterDomain, ClusterDomainAcme, ClusterDomainNode, ClusterDomainSettings, DelegationRecord,
+    AcmeExternalAccount, ClusterDomain, ClusterDomainAcme, ClusterDomainNode, ClusterDomainSettings,
+    DelegationRecord,
 };
 pub use diagnostics::{ClusterDiagnostics, LinkDiagnostics, LinkFault, NodeDiagnostics};
 pub use domain::{Domain, PointDomain};

@@ -13,6 +13,7 @@ from machines import GATEWAY, WORK, wait_until
 RESOLVER = GATEWAY
 PARENT = "192.0.2.253"
 ACME_DIRECTORY = f"https://{RESOLVER}:14000/dir"
+EAB_KEY = "c2l4dGVlbi1ieXRlLWtleXNpeHRlZW4tYnl0ZS1rZXk"
 
 UNBOUND = """server:
   interface: {address}
@@ -98,6 +99,8 @@ class Internet:
         settings = {
             "listenAddress": f"{RESOLVER}:14000",
             "managementListenAddress": f"{RESOLVER}:15000",
+            "externalAccountBindingRequired": True,
+            "externalAccountMACKeys": {"test": EAB_KEY},
             "certificate": str(self.acme_ca),
             "privateKey": str(key),
             "httpPort": 80,

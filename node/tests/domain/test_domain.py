@@ -6,7 +6,7 @@ import shutil
 import subprocess
 import sys
 
-from internet import ACME_DIRECTORY, RESOLVER, Internet, dig
+from internet import ACME_DIRECTORY, EAB_KEY, RESOLVER, Internet, dig
 from machines import TIMEOUT_S, wait_until
 from trials import FailoverTest
 
@@ -83,7 +83,10 @@ class Domain(FailoverTest):
         self.assertIn("has no domain", first.fails("atoll cluster domain status"))
 
         shutil.copy(self.internet.acme_ca, first.var_lib / "acme.pem")
-        acme = f"--acme {ACME_DIRECTORY} --acme-ca-file /var/lib/acme.pem"
+        acme = f"--acme {ACME_DIRECTORY} --acme-ca-file /var/lib/acme.pem --eab-key-file /var/lib/eab.key"
+        (first.var_lib / "eab.key").write_text(EAB_KEY + "\n")
+        self.assertIn("ACME account", first.fails(f"atoll cluster domain enable {DOMAIN} {acme} --eab-key-id wrong"))
+        acme += " --eab-key-id test"
         enabled = first.run(f"atoll cluster domain enable {DOMAIN} {acme} --address {self.us.name}={TRANSLATED}")
         records = re.findall(r"(?m)^\S+ +IN .*\n", enabled.stdout)
         self.assertIn([f"ns2.{DOMAIN}.", "IN", "A", TRANSLATED], [record.split() for record in records])

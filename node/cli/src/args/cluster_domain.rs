@@ -40,11 +40,17 @@ pub struct EnableDomainArgs {
     /// A PEM file with the CA of a private ACME server.
     #[arg(long, value_name = "FILE")]
     pub acme_ca_file: Option<PathBuf>,
+    /// The key ID for external account binding (EAB), which some CAs require.
+    #[arg(long, value_name = "ID", requires = "eab_key_file", requires = "acme")]
+    pub eab_key_id: Option<String>,
+    /// A file with the HMAC key for external account binding.
+    #[arg(long, value_name = "FILE", requires = "eab_key_id")]
+    pub eab_key_file: Option<PathBuf>,
     /// The contact address of the ACME account.
     #[arg(long, value_name = "ADDRESS")]
     pub email: Option<String>,
     /// Order no certificate. Nodes use their certificate files or the cluster's CA.
-    #[arg(long, conflicts_with_all = ["acme", "acme_ca_file", "email"])]
+    #[arg(long, conflicts_with_all = ["acme", "acme_ca_file", "eab_key_id", "eab_key_file", "email"])]
     pub no_acme: bool,
     #[command(flatten)]
     pub status: DomainStatusArgs,

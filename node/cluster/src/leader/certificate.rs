@@ -6,6 +6,7 @@
 //! can respond to HTTP and TLS challenges (see `atoll_server::acme`). DNS challenges use the cluster's name
 //! servers (see `own_dns`) or the operator's hook (see `dns_hook`). Failures are retried with exponential backoff.
 
+pub mod account;
 mod acme_client;
 mod cluster_domain;
 mod dns_hook;
@@ -21,9 +22,7 @@ use anyhow::{Context, Result, bail, ensure};
 use atoll_certs::public_tls::{CsrKey, PublicCertificate, PublicName};
 use atoll_common::config::AcmeConfig;
 use atoll_common::secrets::Secrets;
-use atoll_consensus::state::cluster::{
-    AcmeAccountRecord, AcmeCommand, ClusterCommand, ClusterOutcome, PublicCertificateRecord,
-};
+use atoll_consensus::state::cluster::{AcmeCommand, ClusterCommand, ClusterOutcome, PublicCertificateRecord};
 use atoll_consensus::{ClusterGroup, Feature};
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
@@ -238,12 +237,8 @@ impl CertificateRenewer<'_> {
     }
 
     async fn create_account(&self) -> Result<AcmeClient> {
-        let (client, credentials) = AcmeClient::new(self.config).await?;
-        let account = AcmeAccountRecord {
-            directory: self.config.directory.clone(),
-            thumbprint: client.thumbprint().to_owned(),
-            sealed_credentials: self.secrets.current().seal(ACME_ACCOUNT, credentials.reveal()),
-        };
+        let external = account::configured_binding(self.config)?;
+        let (client, account) = account::create(self.config, external.as_ref(), self.secrets).await?;
         // Every node needs the account to respond to HTTP challenges. A lagging node costs one failed
         // attempt.
         propose(self.cluster, AcmeCommand::PutAccount(account)).await?;

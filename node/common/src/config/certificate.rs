@@ -27,6 +27,10 @@ pub struct CertificateConfig {
     pub email: Option<String>,
     /// A PEM file with the CA of a private ACME server.
     pub acme_ca_file: Option<PathBuf>,
+    /// The key ID for external account binding (EAB), which some CAs require.
+    pub eab_key_id: Option<String>,
+    /// A file with the base64url-encoded HMAC key for `eab_key_id`, readable only by the node's user.
+    pub eab_key_file: Option<PathBuf>,
 }
 
 /// The validated form of [`CertificateConfig`].
@@ -47,6 +51,8 @@ pub struct AcmeConfig {
     pub ca_file: Option<PathBuf>,
     /// The CA of a private ACME server, if it comes from the cluster state instead of a file.
     pub ca_pem: Option<String>,
+    /// The key ID and the key file for external account binding.
+    pub external_account: Option<(String, PathBuf)>,
 }
 
 impl CertificateConfig {
@@ -54,12 +60,15 @@ impl CertificateConfig {
         match (&self.chain_file, &self.key_file, &self.acme) {
             (Some(chain), Some(key), None) => {
                 let has_acme_settings = !self.names.is_empty()
-                    || [&self.dns_hook, &self.acme_ca_file].iter().any(|path| path.is_some())
+                    || [&self.dns_hook, &self.acme_ca_file, &self.eab_key_file]
+                        .iter()
+                        .any(|path| path.is_some())
                     || self.tls_alpn
+                    || self.eab_key_id.is_some()
                     || self.email.is_some();
                 ensure!(
                     !has_acme_settings,
-                    "names, dns_hook, tls_alpn, email and acme_ca_file are for acme and cannot be used with certificate files"
+                    "names, dns_hook, tls_alpn, email, acme_ca_file and eab_* are for acme and cannot be used with certificate files"
                 );
                 ensure!(
                     chain.is_absolute() && key.is_absolute(),
@@ -95,6 +104,11 @@ impl CertificateConfig {
             is_absolute(&self.dns_hook) && is_absolute(&self.acme_ca_file),
             "dns_hook and acme_ca_file must be absolute paths"
         );
+        ensure!(
+            self.eab_key_id.is_some() == self.eab_key_file.is_some(),
+            "give eab_key_id and eab_key_file, or neither"
+        );
+        ensure!(is_absolute(&self.eab_key_file), "eab_key_file must be an absolute path");
         if let Some(email) = &self.email {
             let is_plain = |c: char| c.is_ascii_graphic() && !matches!(c, ',' | '?' | ':' | '/');
             let (user, domain) = email.split_once('@').context("email must be an address")?;
@@ -112,6 +126,7 @@ impl CertificateConfig {
             email: self.email.clone(),
             ca_file: self.acme_ca_file.clone(),
             ca_pem: None,
+            external_account: self.eab_key_id.clone().zip(self.eab_key_file.clone()),
         })
     }
 }
@@ -148,6 +163,8 @@ mod tests {
 
         for (rest, expected) in [
             ("", "names must list"),
+            ("names=['a.example']\neab_key_id='k'", "or neither"),
+            ("names=['a.example']\neab_key_id='k'\neab_key_file='f'", "absolute"),
             ("names=['*.a.example']", "needs dns_hook"),
             ("names=['localhost']", "a public host name"),
             ("names=['127.0.0.1']", "a public host name"),

@@ -10,10 +10,11 @@ use atoll_api_rest::{ClusterDomain, ClusterDomainNode, ClusterDomainSettings, De
 use atoll_cluster::domain::Reports;
 use atoll_cluster::domain::addresses::ssh_port;
 use atoll_cluster::domain::zone::{addresses_of, delegation_check};
+use atoll_cluster::leader::certificate::account;
 use atoll_cluster::membership::public_certificate::unseal_certificate;
 use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{
-    ClusterCommand, ClusterDomainCommand, ClusterDomainRecord, ClusterState, NodeRecord,
+    AcmeCommand, ClusterCommand, ClusterDomainCommand, ClusterDomainRecord, ClusterState, NodeRecord,
 };
 use atoll_ops::OpError;
 
@@ -22,7 +23,17 @@ use super::ClusterHandler;
 impl ClusterHandler {
     pub(super) async fn enable_cluster_domain(&self, request: ClusterDomainSettings) -> Result<(), OpError> {
         self.cluster.require(Feature::ClusterDomain, "cannot serve a domain")?;
+        let external = request.acme.as_ref().and_then(|acme| acme.external_account.clone());
         let settings = self.cluster.read(|state| settings::parse(request, state))?;
+        // A request for a second domain is rejected below, and must not replace the first domain's account.
+        let has_other_domain = self.cluster.read(|state| {
+            state.cluster_domain.as_ref().is_some_and(|domain| domain.settings.name != settings.name)
+        });
+        if let Some(external) = external.filter(|_| !has_other_domain) {
+            let bound = account::bind(&settings, &external, &self.secrets).await;
+            let account = bound.map_err(|error| OpError::BadRequest(format!("{error:#}")))?;
+            self.propose(ClusterCommand::Acme(Box::new(AcmeCommand::PutAccount(account)))).await?;
+        }
         self.propose(ClusterCommand::ClusterDomain(Box::new(ClusterDomainCommand::Enable(settings)))).await
     }
 

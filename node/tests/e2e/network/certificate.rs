@@ -24,6 +24,7 @@ const ISSUE_TIMEOUT: Duration = Duration::from_secs(120);
 pub const EXPIRY_METRIC: &str = "atoll_public_certificate_expiry_timestamp_seconds";
 /// The certificate lifetime. Renewal happens after two thirds of it.
 const VALIDITY_S: u64 = 45;
+const EAB_KEY: &str = "c2l4dGVlbi1ieXRlLWtleXNpeHRlZW4tYnl0ZS1rZXk";
 
 pub fn tests() -> Vec<Trial> {
     vec![Suite::Acme.test("acme_certificates_are_issued_and_renewed", || {
@@ -51,9 +52,13 @@ fn issue_and_renew(bin_dir: &Path) {
         world.cluster.stop(node).unwrap();
         world.cluster.restart(node).unwrap();
     };
+    let eab_key = authority.dir.path().join("eab.key");
+    std::fs::write(&eab_key, EAB_KEY).unwrap();
+    std::fs::set_permissions(&eab_key, std::fs::Permissions::from_mode(0o644)).unwrap();
+    let eab = format!("eab_key_id = 'test'\neab_key_file = '{}'", eab_key.display());
     let configure_acme = |section: &str| {
         let acme = format!("acme = '{}'\nacme_ca_file = '{}'", authority.directory, authority.ca.display());
-        (0..NODES).for_each(|node| configure(node, &format!("{acme}\n{section}")));
+        (0..NODES).for_each(|node| configure(node, &format!("{acme}\n{eab}\n{section}")));
     };
     let assert_served = |node: usize, host: &str| {
         let port = port_of(&world.cluster.node(node).https);
@@ -190,6 +195,8 @@ impl AcmeServer {
             "httpPort": http_port,
             "tlsPort": tls_port,
             "retryAfter": { "authz": 1, "order": 1 },
+            "externalAccountBindingRequired": true,
+            "externalAccountMACKeys": { "test": EAB_KEY },
             "keyAlgorithm": "ecdsa",
             "profiles": { "default": { "description": "short", "validityPeriod": VALIDITY_S } },
         }});

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use atoll_api::cluster_domain::DomainName;
-use atoll_api_rest::{ClusterDomain, ClusterDomainAcme, ClusterDomainSettings};
+use atoll_api_rest::{AcmeExternalAccount, ClusterDomain, ClusterDomainAcme, ClusterDomainSettings};
 use reqwest::{Method, StatusCode};
 
 use crate::args::{ClusterDomainCommand, DomainStatusArgs, EnableDomainArgs, Output};
@@ -36,7 +36,12 @@ async fn enable(args: &EnableDomainArgs) -> Result<()> {
         current => Some(current?.settings),
     };
     let read = |path| std::fs::read_to_string(path).context("read --acme-ca-file");
-    let settings = merge(current, args, args.acme_ca_file.as_ref().map(read).transpose()?);
+    let mut settings = merge(current, args, args.acme_ca_file.as_ref().map(read).transpose()?);
+    if let (Some(acme), Some(key_id), Some(path)) = (&mut settings.acme, &args.eab_key_id, &args.eab_key_file)
+    {
+        let key = std::fs::read_to_string(path).context("read --eab-key-file")?;
+        acme.external_account = Some(AcmeExternalAccount { key_id: key_id.clone(), key });
+    }
     client.send(Method::PUT, PATH, Some(serde_json::to_value(settings)?)).await?;
     // Nodes open their ports within a second.
     tokio::time::sleep(POLL_INTERVAL).await;
@@ -49,7 +54,12 @@ fn merge(
     args: &EnableDomainArgs,
     ca_pem: Option<String>,
 ) -> ClusterDomainSettings {
-    let default_acme = ClusterDomainAcme { directory: LETS_ENCRYPT.into(), email: None, ca_pem: None };
+    let default_acme = ClusterDomainAcme {
+        directory: LETS_ENCRYPT.into(),
+        email: None,
+        ca_pem: None,
+        external_account: None,
+    };
     let wants_acme = current.is_none() || args.acme.is_some() || args.email.is_some() || ca_pem.is_some();
     let ClusterDomainSettings { mut addresses, ssh_port, acme, .. } = current.unwrap_or_default();
     for given in &args.addresses {
@@ -62,6 +72,7 @@ fn merge(
             email: args.email.clone().or(before.email),
             ca_pem: ca_pem.or(before.ca_pem.filter(|_| directory == before.directory)),
             directory,
+            external_account: None,
         }
     });
     let (name, name_servers) = (args.name.to_string(), args.name_servers.clone());

@@ -25,7 +25,8 @@ const API_TIMEOUT: Duration = Duration::from_secs(30);
 const JOURNAL_LINES_MAX: &str = "--lines=20000";
 /// Only the end of a longer log is kept.
 const LOG_BYTES_MAX: usize = 8 * 1024 * 1024;
-const SECRET_FILE_SETTINGS: [&str; 3] = ["password_file", "secret_key_file", "client_secret_file"];
+const SECRET_FILE_SETTINGS: [&str; 4] =
+    ["eab_key_file", "password_file", "secret_key_file", "client_secret_file"];
 const SECRET_FILE_BYTES_MAX: u64 = 4096;
 
 const SYSTEM_COMMANDS: &[&[&str]] = &[

@@ -7,14 +7,17 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use atoll_api::cluster_domain::DnsChallenge;
+use atoll_api_rest::AcmeExternalAccount;
 use atoll_common::config::AcmeConfig;
 use atoll_consensus::ClusterGroup;
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt, Full};
 use instant_acme::{
     Account, AccountBuilder, AccountCredentials, AuthorizationStatus, BodyWrapper, BytesResponse,
-    ChallengeType, Error, HttpClient, Identifier, KeyAuthorization, NewAccount, NewOrder, Order, OrderStatus,
-    RetryPolicy,
+    ChallengeType, Error, ExternalAccountKey, HttpClient, Identifier, KeyAuthorization, NewAccount, NewOrder,
+    Order, OrderStatus, RetryPolicy,
 };
 use reqwest::redirect::Policy;
 
@@ -28,6 +31,10 @@ const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
 const POLL_POLICY: RetryPolicy =
     RetryPolicy::new().initial_delay(Duration::from_secs(1)).timeout(Duration::from_secs(300));
 const ACCOUNT_UNKNOWN: &str = "urn:ietf:params:acme:error:accountDoesNotExist";
+const BINDING_REQUIRED: &str = "urn:ietf:params:acme:error:externalAccountRequired";
+const BINDING_HINT: &str = "the CA requires external account binding; pass --eab-key-id and --eab-key-file to \
+    `atoll cluster domain enable`, or set eab_key_id and eab_key_file in [certificate]";
+const MAX_BINDING_BYTES: usize = 1024;
 
 pub struct AcmeClient {
     account: Account,
@@ -60,13 +67,22 @@ impl Credentials {
 }
 
 impl AcmeClient {
-    pub async fn new(config: &AcmeConfig) -> Result<(AcmeClient, Credentials)> {
+    pub async fn new(
+        config: &AcmeConfig,
+        external: Option<&AcmeExternalAccount>,
+    ) -> Result<(AcmeClient, Credentials)> {
         let contact = config.email.as_ref().map(|email| format!("mailto:{email}"));
         let contact: Vec<&str> = contact.as_deref().into_iter().collect();
         let new =
             NewAccount { contact: &contact, terms_of_service_agreed: true, only_return_existing: false };
-        let creating = builder(config)?.create(&new, config.directory.clone(), None);
-        let (account, credentials) = creating.await.context("create the ACME account")?;
+        let key = external.map(external_account_key).transpose()?;
+        let creating = builder(config)?.create(&new, config.directory.clone(), key.as_ref());
+        let (account, credentials) = match creating.await {
+            Err(Error::Api(problem)) if problem.r#type.as_deref() == Some(BINDING_REQUIRED) => {
+                bail!("{BINDING_HINT}")
+            }
+            created => created.context("create the ACME account")?,
+        };
         let credentials = serde_json::to_vec(&credentials).context("write the account's credentials")?;
         Ok((AcmeClient { account }, Credentials(credentials)))
     }
@@ -214,6 +230,19 @@ async fn validation_errors(order: &mut Order) -> String {
     if reasons.is_empty() { "no reason given".to_owned() } else { reasons.join("; ") }
 }
 
+fn external_account_key(account: &AcmeExternalAccount) -> Result<ExternalAccountKey> {
+    let (id, key) = (account.key_id.as_str(), account.key.trim().trim_end_matches('='));
+    ensure!(
+        [id, key].iter().all(|text| (1..=MAX_BINDING_BYTES).contains(&text.len())),
+        "the EAB key and its ID must each have 1 to {MAX_BINDING_BYTES} bytes"
+    );
+    // The decoder's error would quote a part of the key.
+    let key = URL_SAFE_NO_PAD
+        .decode(key)
+        .map_err(|_| anyhow!("the EAB key must be in base64url, as the CA shows it"))?;
+    Ok(ExternalAccountKey::new(id.to_owned(), &key))
+}
+
 fn builder(config: &AcmeConfig) -> Result<AccountBuilder> {
     Ok(Account::builder_with_http(Box::new(Http(http_client(config)?))))
 }
@@ -279,5 +308,14 @@ mod tests {
         for name in ["x.a.example", "*.*.a.example", "example", "--help", "", "b.example\n"] {
             assert!(!is_ordered(name, &names), "{name:?}");
         }
+    }
+
+    #[test]
+    fn an_eab_key_is_base64url_with_optional_padding() {
+        let is_valid = |key: &str| {
+            external_account_key(&AcmeExternalAccount { key_id: "id".into(), key: key.into() }).is_ok()
+        };
+
+        assert_eq!(["-_8", "-_8=\n", "\n", "not base64"].map(is_valid), [true, true, false, false]);
     }
 }

@@ -32,6 +32,7 @@ pub(super) fn acme_config(settings: &DomainSettings) -> Option<AcmeConfig> {
         email: acme.email,
         ca_file: None,
         ca_pem: acme.ca_pem,
+        external_account: None,
     })
 }
 

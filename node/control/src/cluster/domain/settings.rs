@@ -44,7 +44,12 @@ pub(super) fn present(settings: &DomainSettings, state: &ClusterState) -> Cluste
             addresses.iter().map(IpAddr::to_string).collect::<Vec<_>>(),
         ))
     });
-    let acme = |DomainAcme { directory, email, ca_pem }| ClusterDomainAcme { directory, email, ca_pem };
+    let acme = |DomainAcme { directory, email, ca_pem }| ClusterDomainAcme {
+        directory,
+        email,
+        ca_pem,
+        external_account: None,
+    };
     ClusterDomainSettings {
         name: settings.name.to_string(),
         name_servers: state.name_servers().iter().map(|(_, node_id)| state.node_name(*node_id)).collect(),
@@ -117,7 +122,7 @@ fn choose_ssh_port(requested: Option<u16>, state: &ClusterState) -> Result<u16, 
 }
 
 fn parse_acme(acme: ClusterDomainAcme, name: &DomainName) -> Result<DomainAcme, OpError> {
-    let ClusterDomainAcme { directory, email, ca_pem } = acme;
+    let ClusterDomainAcme { directory, email, ca_pem, .. } = acme;
     if directory.len() + email.iter().chain(&ca_pem).map(String::len).sum::<usize>() > ACME_BYTES_MAX {
         return Err(BadRequest(format!("the ACME settings must have at most {ACME_BYTES_MAX} bytes")));
     }
