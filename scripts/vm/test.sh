@@ -6,11 +6,12 @@
 #   scripts/vm/test.sh --all                  every trial, on Debian 12 and 13; builds the first release, too
 #   SUITE=trixie scripts/vm/test.sh reboot    one trial: see scripts/vm/trials
 #
-# The trials `upgrade`, `package`, `container`, `pod`, `kvm` and `overcommit` run on a default installation, without the settings of hosts.sh.
+# The trials `upgrade`, `package`, `container`, `pod`, `kvm`, `stopped` and `overcommit` run on a default installation, without the settings of hosts.sh.
 # ATOLL_VM_KEEP names a directory in which the machine keeps running. Later calls run their trials on that machine, without
 # installing again. To stop it, kill the process in DIRECTORY/qemu.pid.
 #
-# ATOLL_VM_TIMEOUT limits each trial, in seconds. The default is 1800, or 3600 for `overcommit`.
+# ATOLL_VM_TIMEOUT limits each trial, in seconds. The default is 1800, 3600 for `overcommit`, and 21600 for `stopped`.
+# ATOLL_VM_STOPPED is the number of sandboxes in `stopped`. The default is 2000.
 #
 # ATOLL_BINARY names the program; without it, it is the release build. An unoptimized one takes some minutes more. ATOLL_PACKAGES names
 # a folder of deploy/package.sh for the trial `container`, which else makes one.
@@ -110,6 +111,7 @@ passed=0 skipped=0
 case ${1:-} in
   --all) for suite in "${HOSTS[@]}"; do try_host "$suite" "${ALL[@]}"; try "$suite" upgrade; try "$suite" package; done; try bookworm container; try bookworm pod ;;
   upgrade | package | container | pod | kvm) try "${SUITE:-bookworm}" "$1" ;;
+  stopped) SECONDS_PER_TRIAL=${ATOLL_VM_TIMEOUT:-21600} try "${SUITE:-bookworm}" install "$1" ;;
   overcommit) SECONDS_PER_TRIAL=${ATOLL_VM_TIMEOUT:-3600} try "${SUITE:-bookworm}" install "$1" ;;
   "") for suite in ${SUITE:-"${HOSTS[@]}"}; do try_host "$suite" "${SHORT[@]}"; done ;;
   *) try_host "${SUITE:-bookworm}" "$@" ;;

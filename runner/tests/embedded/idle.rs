@@ -1,15 +1,21 @@
-//! Tests memory reclaim from idle sandboxes.
+//! Tests that idle sandboxes release their memory and their mounts.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_api::sandbox::Desired;
 use atoll_runtime::embedded::{EmbeddedConfig, EmbeddedRuntime};
+use atoll_runtime::{LayerFormat, Runtime};
 
 use crate::TestCase;
+use crate::checkpoints::read;
 use crate::host::{Host, IMAGE, run};
-use crate::world::{eventually, spec};
+use crate::world::{eventually, incarnation, spec};
 
-pub const TESTS: &[TestCase] = &[("memory_is_reclaimed_only_from_idle_sandboxes", reclaims_memory)];
+pub const TESTS: &[TestCase] = &[
+    ("memory_is_reclaimed_only_from_idle_sandboxes", reclaims_memory),
+    ("a_stopped_sandbox_holds_no_mount_or_loop_device", releases_disk),
+];
 
 const IDLE_AFTER: Duration = Duration::from_secs(2);
 const CACHED_MIB: u64 = 100;
@@ -50,5 +56,37 @@ fn reclaims_memory(host: &Host) {
         eventually("the memory is reclaimed", async || is_reclaimed()).await;
 
         assert_eq!(run(&harness.runner, 1, "md5sum /a/b/file").await.output, sum);
+    });
+}
+
+fn has_loop_device(host: &Host) -> bool {
+    let sandboxes = host.config.state_dir.join("sandboxes").display().to_string();
+    std::fs::read_dir("/sys/block").unwrap().any(|device| {
+        std::fs::read_to_string(device.unwrap().path().join("loop/backing_file"))
+            .is_ok_and(|file| file.starts_with(&sandboxes))
+    })
+}
+
+fn releases_disk(host: &Host) {
+    host.tokio.block_on(async {
+        let config = EmbeddedConfig { idle_after: Duration::from_millis(50), ..host.config.clone() };
+        let runtime = Arc::new(EmbeddedRuntime::open(config).unwrap());
+        let mut harness = host.harness(runtime.clone()).await;
+        let is_released = || !host.upper().exists() && !has_loop_device(host);
+        harness.place(1, spec(IMAGE));
+        harness.until_running(1).await;
+        run(&harness.runner, 1, "echo before >/file").await;
+        assert!(has_loop_device(host));
+
+        harness.set_desired(1, Desired::Stopped);
+        harness.until_stopped(1).await;
+        eventually("the stopped disk is released", async || is_released()).await;
+        let changes = runtime.checkpoints().unwrap().changes(incarnation(1, 1), None, LayerFormat::Oci).await;
+        assert!(String::from_utf8_lossy(&read(changes.unwrap()).await.tar).contains("before"));
+        eventually("the captured disk is released", async || is_released()).await;
+
+        harness.set_desired(1, Desired::Running);
+        harness.until_running(1).await;
+        assert_eq!(run(&harness.runner, 1, "echo after >>/file; cat /file").await.output, "before\nafter\n");
     });
 }

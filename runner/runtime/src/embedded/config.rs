@@ -57,6 +57,7 @@ pub struct EmbeddedConfig {
     pub vm: Option<VmConfig>,
     /// Size above which unused layers are evicted, least recently used first.
     pub layers_budget_bytes: u64,
-    /// A sandbox's page cache is dropped after it has been idle for one to two times this duration.
+    /// A sandbox's page cache is dropped, and a stopped sandbox's disk is unmounted,
+    /// after it has been idle for one to two times this duration.
     pub idle_after: Duration,
 }

@@ -331,13 +331,13 @@ impl HostContext {
 
     /// Mounts a sandbox's disk, and returns the directories of its root file system.
     fn overlay_dirs(&self, sandbox: &Sandbox) -> Result<OverlayDirs, RuntimeError> {
-        self.disks.mount(&sandbox.dir).map_err(host("mount a sandbox's disk"))?;
+        let hold = sandbox.mount_disk(&self.disks).map_err(host("mount a sandbox's disk"))?;
         let image = sandbox.record().image;
         // Only renamed directories need the image, so a disk without any can be saved even if it is missing.
         let lowers = self.layer_dirs(&image).unwrap_or_default();
         let gates = self.gates.as_ref().ok().and_then(Option::as_ref);
         let requester = gates.map(|gates| gates.requester(&self.layers, image.layers));
-        Ok(OverlayDirs { upper: fs_dir(&sandbox.dir).join("upper"), lowers, requester })
+        Ok(OverlayDirs { upper: fs_dir(&sandbox.dir).join("upper"), lowers, requester, _hold: Some(hold) })
     }
 
     /// The sandbox must be stopped or frozen.
@@ -390,6 +390,7 @@ impl HostContext {
     /// Moves a stopped sandbox's directory to the trash and deletes it in the background. Idempotent, because
     /// an earlier call may have been cancelled right after the move.
     pub(crate) fn discard(&self, sandbox: &Sandbox) -> io::Result<()> {
+        sandbox.mark_disk_discarded();
         let number = self.next_trash_id.fetch_add(1, Ordering::Relaxed);
         let trash = self.config.state_dir.join("trash").join(format!("{number:016x}"));
         match fs::rename(&sandbox.dir, &trash) {

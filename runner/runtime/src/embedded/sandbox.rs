@@ -1,6 +1,7 @@
 //! One sandbox on this host, running or not.
 
 pub(crate) mod checkpoints;
+pub(crate) mod disk_use;
 pub(crate) mod etc_files;
 pub(crate) mod kernel;
 pub(crate) mod live;
@@ -21,6 +22,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use self::checkpoints::DiskActivity;
+use self::disk_use::DiskUse;
 use self::live::{FreezeGuard, Live};
 use self::record::{BinaryVersions, LastExit, Record};
 
@@ -38,6 +40,7 @@ pub(crate) struct Sandbox {
     /// Notified on every change to the record.
     changed: watch::Sender<()>,
     disk_activity: Mutex<DiskActivity>,
+    disk_use: Mutex<DiskUse>,
 }
 
 /// Keeps all users of a paused volume frozen until dropped.
@@ -71,6 +74,7 @@ impl Sandbox {
             state,
             changed: watch::channel(()).0,
             disk_activity: Mutex::default(),
+            disk_use: Mutex::default(),
         }
     }
 

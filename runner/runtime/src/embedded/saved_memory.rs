@@ -265,7 +265,7 @@ pub(crate) fn read(context: &HostContext, sandbox: &Sandbox) -> io::Result<Optio
         return Err(io::Error::other("the process that saved it has not exited yet"));
     }
     let dir = dir(&sandbox.dir);
-    context.disks.mount(&sandbox.dir)?;
+    let _hold = sandbox.mount_disk(&context.disks)?;
     let (files, versions_path) = (dir.join(EXPORTED_STATE_DIR), dir.join(VERSIONS_FILE));
     // Remove leftovers from an earlier call.
     remove(&files)?;
@@ -373,7 +373,7 @@ fn install(
         let copied = File::create_new(dir.join(path.file_name().unwrap_or_default()));
         io::copy(&mut image, &mut copied?)?;
     }
-    context.disks.mount(&sandbox.dir)?;
+    let _hold = sandbox.mount_disk(&context.disks)?;
     etc_files::copy(layer, &fs_dir(&sandbox.dir).join("etc"))?;
     let files = layer.join(EXPORTED_STATE_DIR);
     if fs::symlink_metadata(&files).is_ok_and(|metadata| metadata.is_dir()) {

@@ -121,7 +121,7 @@ fn launch(
     timings.limit_us = micros(step);
 
     let step = Instant::now();
-    context.disks.mount(&sandbox.dir).map_err(host("mount a sandbox's disk"))?;
+    let _hold = sandbox.mount_disk(&context.disks).map_err(host("mount a sandbox's disk"))?;
     let hostname = incarnation.sandbox_id.to_string();
     let fs = fs_dir(&sandbox.dir);
     let memory = MemInfo::unused(limits.memory_bytes);

@@ -99,6 +99,14 @@ pub(super) fn spawn_periodic_tasks(shared: &Arc<Shared>) {
         let caches = context.buckets.cache_dirs().unwrap_or_default();
         trimmer.run(&context.disks, all.iter().map(|(_, sandbox)| sandbox.dir.clone()).chain(caches));
     });
+    let disks = shared.context.disks.clone();
+    spawn_periodic(shared, "idle-disks", shared.context.config.idle_after, move |_: &mut (), all| {
+        for (incarnation, sandbox) in all {
+            if let Err(error) = sandbox.unmount_disk_if_idle(&disks) {
+                tracing::warn!(sandbox_id = %incarnation.sandbox_id, %error, "cannot unmount an idle disk; will retry");
+            }
+        }
+    });
     let state_dir = shared.context.config.state_dir.clone();
     spawn_periodic(shared, "disk-queue", QUEUE_INTERVAL, move |limiter: &mut QueueLimiter, all| {
         limiter.run(&state_dir, all.iter().map(|(_, sandbox)| sandbox.dir.clone()));

@@ -12,8 +12,9 @@ use std::io;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 
-use rustix::fs::{SeekFrom, seek};
+use rustix::fs::{SeekFrom, StatVfsMountFlags, seek, statvfs, syncfs};
 use rustix::io::Errno;
 use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, MoveMountFlags, UnmountFlags, fsconfig_create,
@@ -38,6 +39,10 @@ pub(crate) struct Disks {
     unbounded: Option<String>,
     mount_locks: KeyedMutex<PathBuf>,
 }
+
+/// Keeps a disk mounted until it is dropped.
+#[derive(Debug, Clone, Default)]
+pub struct DiskHold(pub(crate) Arc<()>);
 
 impl Disks {
     pub(crate) fn open(templates: PathBuf) -> io::Result<Disks> {
@@ -81,7 +86,14 @@ impl Disks {
         let _guard = self.mount_locks.lock(dir.to_owned());
         let (image, mount_point) = (image(dir), fs_dir(dir));
         fs::create_dir_all(&mount_point)?;
-        if !image.exists() || is_mounted(&mount_point)? {
+        if !image.exists() {
+            return Ok(());
+        }
+        if is_mounted(&mount_point)? {
+            // Undo an interrupted release. A disk that an error has made read-only is not clean.
+            if statvfs(&mount_point)?.f_flag.contains(StatVfsMountFlags::RDONLY) && is_clean(&image)? {
+                mount_remount(&mount_point, MountFlags::NODEV | MountFlags::NOATIME, "")?;
+            }
             return Ok(());
         }
         if !is_clean(&image)? {
@@ -106,6 +118,28 @@ impl Disks {
         }
     }
 
+    /// Unmounts a disk that will be mounted again, and frees its loop device. Fails if a file is open for writing.
+    pub(crate) fn release(&self, dir: &Path) -> io::Result<()> {
+        let _guard = self.mount_locks.lock(dir.to_owned());
+        self.release_locked(dir)
+    }
+
+    fn release_locked(&self, dir: &Path) -> io::Result<()> {
+        let mount_point = fs_dir(dir);
+        if !is_mounted(&mount_point)? {
+            return Ok(());
+        }
+        // Unlike an unmount, this reports failed writes.
+        syncfs(File::open(&mount_point)?)?;
+        // The file system may outlive this mount. Remounting it read-only marks it clean and stops all writes.
+        mount_remount(&mount_point, MountFlags::RDONLY | MountFlags::NODEV | MountFlags::NOATIME, "")?;
+        self.unmount(dir)?;
+        // Newer mount namespaces, such as that of the node's service, have copies of the mount. Removing the mount point
+        // detaches them. It is created again now, because the host's disk may be full later.
+        fs::remove_dir(&mount_point)?;
+        fs::create_dir(&mount_point)
+    }
+
     /// The sandbox must be stopped. Changes nothing if the disk is large enough already, or has no limit.
     pub(crate) fn grow(&self, dir: &Path, gib: u32) -> io::Result<()> {
         let image = image(dir);
@@ -114,13 +148,7 @@ impl Disks {
         }
         // A concurrent trim would discard blocks that resize2fs has written.
         let guard = self.mount_locks.lock(dir.to_owned());
-        let mount_point = fs_dir(dir);
-        if is_mounted(&mount_point)? {
-            // Newer mount namespaces have copies of this mount that keep the file system in use. Remounting
-            // it read-only marks it clean and stops all writes.
-            mount_remount(&mount_point, MountFlags::RDONLY, "")?;
-        }
-        self.unmount(dir)?;
+        self.release_locked(dir)?;
         let file = File::options().write(true).open(&image)?;
         let bytes = u64::from(gib) * GIB;
         if file.metadata()?.len() < bytes {
@@ -243,7 +271,7 @@ fn run(program: &str, arguments: &[&str], image: &Path) -> io::Result<()> {
 
 fn is_mounted(mount_point: &Path) -> io::Result<bool> {
     let parent = mount_point.parent().unwrap_or(mount_point);
-    Ok(fs::metadata(mount_point)?.dev() != fs::metadata(parent)?.dev())
+    Ok(mount_point.try_exists()? && fs::metadata(mount_point)?.dev() != fs::metadata(parent)?.dev())
 }
 
 /// Copies a file without filling its holes.
@@ -347,6 +375,25 @@ mod tests {
         assert_eq!(fs::read(fs_dir(&disk).join("upper/kept")).unwrap(), b"kept");
         disks.unmount(&disk).unwrap();
         run("e2fsck", &["-f", "-n"], &image(&disk)).unwrap();
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_release_spares_writers_and_can_be_interrupted() {
+        let dir = tempfile::tempdir().unwrap();
+        let (disks, disk) = (Disks::open(dir.path().join("templates")).unwrap(), dir.path().join("disk"));
+        let file = fs_dir(&disk).join("upper/file");
+        disks.create(&disk, 1).unwrap();
+        mount_remount(fs_dir(&disk), MountFlags::RDONLY, "").unwrap();
+
+        disks.mount(&disk).unwrap();
+        let writer = File::create(&file).unwrap();
+        assert!(disks.release(&disk).is_err());
+        writer.write_all_at(b"kept", 0).unwrap();
+        drop(writer);
+
+        assert_eq!(fs::read(&file).unwrap(), b"kept");
+        disks.destroy(&disk).unwrap();
     }
 
     mod faults {

@@ -15,6 +15,7 @@ use rustix::io::Errno;
 
 use super::indexed::{ObjectRequester, open_content};
 use super::unpack::OPAQUE_XATTR;
+use crate::embedded::storage::disk::DiskHold;
 use crate::layer_tar::PATH_BYTES_MAX;
 
 const REDIRECT_XATTR: &str = "trusted.overlay.redirect";
@@ -28,12 +29,14 @@ pub struct OverlayDirs {
     pub lowers: Vec<PathBuf>,
     /// Fetches the content that indexed layers among `lowers` still lack.
     pub requester: Option<ObjectRequester>,
+    /// Keeps the disk of `upper` mounted.
+    pub _hold: Option<DiskHold>,
 }
 
 impl OverlayDirs {
     /// Describes an ordinary directory, which has no lower layers.
     pub fn plain(dir: &Path) -> OverlayDirs {
-        OverlayDirs { upper: dir.to_owned(), lowers: Vec::new(), requester: None }
+        OverlayDirs { upper: dir.to_owned(), lowers: Vec::new(), requester: None, _hold: None }
     }
 }
 

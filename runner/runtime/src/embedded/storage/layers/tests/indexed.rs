@@ -44,7 +44,11 @@ impl Fixture {
         let requester =
             Some(ObjectRequester { store: self.store.clone(), layers: vec![*layer], fifo: self.events() });
         let mut tar = Vec::new();
-        diff::write_layer(&OverlayDirs { upper: self.subdir("upper"), lowers, requester }, &mut tar).unwrap();
+        diff::write_layer(
+            &OverlayDirs { upper: self.subdir("upper"), lowers, requester, _hold: None },
+            &mut tar,
+        )
+        .unwrap();
         tree(&self.add(&tar).unwrap().join("new/tree"))
     }
 
