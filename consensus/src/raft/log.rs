@@ -60,6 +60,15 @@ impl LogStore {
         self.latest_vote.clone()
     }
 
+    /// Raises the [`VoteFloor`] to an entry that the leader has committed. This writes at most once while the replica
+    /// catches up, and does not sync, because the leader discards a slow rejection.
+    pub async fn raise_vote_floor(&self, committed: LogId) -> io::Result<()> {
+        if self.vote_floor.raise(committed) {
+            self.write_unsynced(vec![put(LAST_LOST, &committed)?]).await?;
+        }
+        Ok(())
+    }
+
     async fn read<T: DeserializeOwned + Send + 'static>(&self, key: &'static [u8]) -> io::Result<Option<T>> {
         let (disk, space) = (Arc::clone(&self.disk), Arc::clone(&self.space));
         self.executor.run(move || read(&*disk, &space, key)).await
@@ -93,6 +102,7 @@ impl LogStore {
                 self.write_unsynced(changes).await?;
                 let disk = Arc::clone(&self.disk);
                 self.parallel_sync.begin(log_id.index, self.executor.run(move || disk.sync()));
+                self.vote_floor.advance(Some(*log_id));
                 Ok(())
             }
             _ => self.extend_synced(changes, entries.last().map(|entry| entry.log_id)).await,
@@ -101,13 +111,15 @@ impl LogStore {
 
     /// Syncs changes after which the replica has every entry up to `last`, and clears a vote floor that they reach.
     async fn extend_synced(&self, mut changes: Vec<Change>, last: Option<LogId>) -> io::Result<()> {
-        if self.vote_floor.last_lost().is_none_or(|last_lost| last < Some(last_lost)) {
-            return self.write_synced(changes).await;
+        let reaches_floor = self.vote_floor.last_lost().is_some_and(|last_lost| last >= Some(last_lost));
+        if reaches_floor {
+            changes.push(remove(LAST_LOST));
         }
-        changes.push(remove(LAST_LOST));
         self.write_synced(changes).await?;
-        self.vote_floor.clear();
-        tracing::info!(group = &*self.space, "the replica has recovered its lost entries");
+        self.vote_floor.advance(last);
+        if reaches_floor {
+            tracing::info!(group = &*self.space, "the replica has received its missing entries");
+        }
         Ok(())
     }
 
@@ -253,7 +265,7 @@ pub(super) fn repair(disk: &dyn Disk, space: &str, snapshot: Option<LogId>) -> i
         disk.write(space, changes)?;
         disk.sync()?;
     }
-    Ok(VoteFloor::new(last_lost))
+    Ok(VoteFloor::new(last_lost, last_kept))
 }
 
 fn log_state(disk: &dyn Disk, space: &str) -> io::Result<LogState<TypeConfig>> {

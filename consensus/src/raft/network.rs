@@ -29,6 +29,7 @@ use tokio::time::Instant;
 use super::contact::Contacts;
 use super::election::ElectionTrigger;
 use super::learner_delay::{LearnerDelay, can_wait};
+use super::log::LogStore;
 use super::pacer::Pacer;
 use super::parallel_sync::ParallelSync;
 use super::types::{Entry, LeaderId, LogId, Snapshot, SnapshotMeta, TypeConfig, Vote};
@@ -511,15 +512,17 @@ fn check_sender(sender: LeaderId, peer: NodeId) -> Result<(), String> {
 pub async fn serve_rpcs(
     raft: &Raft<TypeConfig>,
     election: &Arc<ElectionTrigger>,
+    log: &LogStore,
     peer: NodeId,
     stream: ByteStream,
 ) -> Result<(), StreamError> {
-    serve_requests(stream, |request| serve_request(raft, election, peer, request)).await
+    serve_requests(stream, |request| serve_request(raft, election, log, peer, request)).await
 }
 
 async fn serve_request(
     raft: &Raft<TypeConfig>,
     election: &Arc<ElectionTrigger>,
+    log: &LogStore,
     peer: NodeId,
     request: RaftRequest,
 ) -> RaftResponse {
@@ -527,9 +530,9 @@ async fn serve_request(
         return RaftResponse::Stopped(cause);
     }
     match request {
-        RaftRequest::Append(rpc) => serve_append(raft, election, rpc, Duration::ZERO).await,
+        RaftRequest::Append(rpc) => serve_append(raft, election, log, rpc, Duration::ZERO).await,
         RaftRequest::IdleAppend { rpc, heartbeat_delay_ms } => {
-            serve_append(raft, election, rpc, Duration::from_millis(heartbeat_delay_ms.into())).await
+            serve_append(raft, election, log, rpc, Duration::from_millis(heartbeat_delay_ms.into())).await
         }
         RaftRequest::Vote(rpc) => serve_vote(raft, election, rpc).await,
         RaftRequest::PreVote { .. } => RaftResponse::PreVote { is_granted: !election.has_leader() },
@@ -559,14 +562,21 @@ async fn serve_vote(
 async fn serve_append(
     raft: &Raft<TypeConfig>,
     election: &ElectionTrigger,
+    log: &LogStore,
     rpc: AppendEntriesRequest<TypeConfig>,
     heartbeat_delay: Duration,
 ) -> RaftResponse {
     let _guard = election.begin_append();
+    let committed = rpc.leader_commit;
     match raft.append_entries(rpc).await {
         Ok(response) => {
             if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
                 election.record_leader_contact(heartbeat_delay);
+            }
+            if let (AppendEntriesResponse::Conflict, Some(committed)) = (&response, committed)
+                && let Err(error) = log.raise_vote_floor(committed).await
+            {
+                tracing::warn!(%error, "cannot record that the log lacks committed entries");
             }
             RaftResponse::Append(response)
         }

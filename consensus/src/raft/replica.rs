@@ -58,6 +58,7 @@ pub struct ReplicaSetup {
 pub struct Replica {
     raft: Raft<TypeConfig>,
     election: Arc<ElectionTrigger>,
+    log: LogStore,
     pacer: Arc<Pacer>,
     keepalives: watch::Receiver<bool>,
     recheck: Arc<Notify>,
@@ -146,7 +147,7 @@ impl Replica {
             tracing::warn!(
                 group = space,
                 last_lost = last_lost.index,
-                "an interrupted snapshot installation lost log entries; waiting for the leader to resend them"
+                "the log lacks committed entries; waiting for the leader to send them"
             );
         }
         let config = Arc::new(Config { enable_elect: vote_floor.allows_campaign(), ..config });
@@ -172,7 +173,7 @@ impl Replica {
         let network =
             GroupNetwork::new(link, group, executor.clone(), heartbeat, parallel_sync, Arc::clone(&pacer));
         let raft: Raft<TypeConfig> =
-            with_ticks(ticks, Raft::new(node_id.0, config, network.clone(), log, state_machine))
+            with_ticks(ticks, Raft::new(node_id.0, config, network.clone(), log.clone(), state_machine))
                 .await
                 .context("start Raft")?;
         network.observe(raft.metrics());
@@ -190,6 +191,7 @@ impl Replica {
             Replica {
                 raft,
                 election,
+                log,
                 pacer,
                 keepalives,
                 recheck,
@@ -395,7 +397,7 @@ impl Replica {
     }
 
     pub async fn serve_rpcs(&self, peer: NodeId, stream: ByteStream) -> Result<(), StreamError> {
-        serve_rpcs(&self.raft, &self.election, peer, stream).await
+        serve_rpcs(&self.raft, &self.election, &self.log, peer, stream).await
     }
 
     pub async fn serve_snapshot(&self, peer: NodeId, stream: ByteStream) -> Result<(), StreamError> {

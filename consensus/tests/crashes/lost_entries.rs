@@ -4,13 +4,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use atoll_api::ids::NodeId;
-use atoll_consensus::Offline;
 use atoll_consensus::disk::memory::MemoryDisk;
 use atoll_consensus::disk::{Change, Disk};
 use atoll_consensus::simulation::Simulation;
 use atoll_consensus::state::cluster::{ClusterCommand, ClusterState};
-use atoll_mesh::stream::GroupName;
+use atoll_consensus::{Consensus, Offline};
+use atoll_mesh::dial::ByteStream;
+use atoll_mesh::link::StreamHandler;
+use atoll_mesh::stream::{GroupName, StreamHeader};
 use tokio::time::sleep;
 
 use crate::{
@@ -111,6 +114,42 @@ async fn recovery_from_quorum_loss_ignores_entries_after_a_gap() {
 
     simulation.commit(N3, put(kept)).await;
     assert_eq!(simulation.node(N3).cluster().read(writes_in), kept + 1);
+}
+
+/// Keeps a node from catching up, although it hears from the leader.
+struct WithoutSnapshots(Consensus);
+
+#[async_trait]
+impl StreamHandler for WithoutSnapshots {
+    async fn handle(&self, peer: NodeId, header: StreamHeader, stream: ByteStream) {
+        if !matches!(header, StreamHeader::RaftSnapshot { group: GroupName::Cluster }) {
+            self.0.serve(peer, header, stream).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn rolled_back_voter_that_has_heard_from_the_leader_rejects_stale_candidates() {
+    let mut simulation = simulation(1);
+    simulation.form_cluster(3).await;
+    let machine_snapshot = simulation.disk(N3).duplicate();
+    simulation.crash(N2).await;
+    put_and_purge(&simulation, N1, 0..WRITES_UNTIL_PURGE).await;
+    simulation.crash(N3).await;
+    simulation.replace_disk(N3, machine_snapshot);
+    simulation.serve_with(|_, consensus| Arc::new(WithoutSnapshots(consensus)));
+    simulation.start(N3).await;
+    sleep(TIMEOUT).await;
+    assert_eq!(simulation.node(N3).cluster().read(writes_in), 0);
+
+    simulation.crash(N1).await;
+    simulation.start(N2).await;
+    assert_no_leader(&simulation).await;
+
+    simulation.disk(N3).sync().unwrap();
+    simulation.crash(N3).await;
+    simulation.start(N3).await;
+    assert_no_leader(&simulation).await;
 }
 
 /// Pins the reason for a rule in the manual. No node in the new quorum has any trace of the write.

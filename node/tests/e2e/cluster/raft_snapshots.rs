@@ -54,7 +54,8 @@ fn crash_during_installation(world: &World) {
     world.cluster.restart(owner).unwrap();
     wait_for_last_update(world, owner, &sandbox);
     let log = fs::read_to_string(world.cluster.node(owner).data_dir.join("node.log")).unwrap();
-    assert!(log.contains("the replica has recovered its lost entries"));
+    let (_, since_restart) = log.rsplit_once("the log lacks committed entries").expect("the gap is reported");
+    assert!(since_restart.contains("the replica has received its missing entries"));
     world.eventually(TIMEOUT, || {
         let request = world.toolbox(owner, &sandbox, Method::POST, "/process/execute");
         let response = world.send(request.json(&json!({ "command": "cat file" })));
