@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Checks the Rust and npm dependencies for security advisories. Run it before each release.
+"""Checks the Rust, npm and Go dependencies for advisories, and the age of gVisor. Run it before each release.
 
 The exit status is 0 if there are none, 1 if there are any, and 2 if a check could not run.
 """
@@ -11,15 +11,23 @@ import os
 import subprocess
 import sys
 import tempfile
+import urllib.request
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import Any
+
+import go_advisories
 
 ROOT = Path(__file__).resolve().parents[1]
 RUSTSEC = "https://github.com/RustSec/advisory-db"
 CRATES_IO = "registry+https://github.com/rust-lang/crates.io-index"
+GO_DATABASE = "https://vuln.go.dev"
 TIMEOUT_S = 300
 MAX_DATABASE_AGE = timedelta(days=30)
+# A fix in gVisor need not have an advisory.
+MAX_PIN_AGE = timedelta(days=60)
 
 
 class Status(enum.IntEnum):
@@ -87,14 +95,19 @@ def check_rust(database: str, work: Path) -> Result:
     errors = [record["fields"] for record in records if record["fields"].get("severity") == "error"]
     if not errors:
         require(checked, "cargo-deny failed")
-    details = [f"database of {updated:%Y-%m-%d}"]
+    details = []
     for error in errors:
         crate = " ".join(error["labels"][0]["span"].split()[:2]) if error.get("labels") else ""
         details.append(f"{error.get('advisory', {}).get('id', error['code'])} {crate}: {error['message']}")
+    return judge(details, updated)
+
+
+def judge(advisories: list[str], updated: datetime) -> Result:
+    details = [f"database of {updated:%Y-%m-%d}", *advisories]
     if datetime.now(UTC) - updated > MAX_DATABASE_AGE:
         details.append(f"the database is older than {MAX_DATABASE_AGE.days} days; update it, or use another mirror")
         return Result(Status.NOT_CHECKED, details)
-    return Result(Status.FAILED if errors else Status.PASSED, details)
+    return Result(Status.FAILED if advisories else Status.PASSED, details)
 
 
 def check_npm() -> Result:
@@ -116,16 +129,58 @@ def check_npm() -> Result:
     return Result(Status.FAILED if report["vulnerabilities"] else Status.PASSED, details)
 
 
+def gvisor_modules(build: Path | None) -> dict[str, str]:
+    if not build:
+        # A first build takes longer than the timeout of `run`.
+        cached = subprocess.run([ROOT / "deploy/gvisor.sh", "--cached"], text=True, capture_output=True, check=False)
+        build = Path(require(cached, "cannot build gVisor").splitlines()[-1])
+    notice = build / "runsc.copyright"
+    modules = go_advisories.linked_modules(notice.read_text() if notice.exists() else "")
+    if not {go_advisories.GVISOR, "stdlib"} <= modules.keys():
+        raise NotCheckedError(f"{notice} does not list the versions of gVisor and Go")
+    return modules
+
+
+def check_pin(modules: dict[str, str]) -> Result:
+    committed = go_advisories.commit_time(modules[go_advisories.GVISOR])
+    details = [f"gVisor of {committed:%Y-%m-%d}"]
+    if datetime.now(UTC) - committed <= MAX_PIN_AGE:
+        return Result(Status.PASSED, details)
+    return Result(Status.FAILED, [*details, f"it is older than {MAX_PIN_AGE.days} days; run deploy/gvisor.sh --pin go"])
+
+
+def check_go(database: str, modules: dict[str, str]) -> Result:
+    def read(path: str) -> Any:
+        try:
+            with urllib.request.urlopen(f"{database.rstrip('/')}/{path}", timeout=TIMEOUT_S) as response:
+                return json.load(response)
+        except (OSError, ValueError) as error:
+            raise NotCheckedError(f"cannot reach the database {database}: {error}") from error
+
+    updated = datetime.fromisoformat(read("index/db.json")["modified"])
+    return judge(list(go_advisories.find(modules, read)), updated)
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rust-database", default=RUSTSEC, help="the Git URL or path of a RustSec mirror")
-    parser.add_argument("--only", choices=["rust", "npm"], help="run one of the checks")
+    parser.add_argument("--go-database", default=GO_DATABASE, help="the URL of a mirror, which may start with file://")
+    parser.add_argument(
+        "--gvisor", type=Path, metavar="DIR", help="a build of deploy/gvisor.sh; default: the cached one"
+    )
+    checks: dict[str, Callable[[argparse.Namespace, Path], Result]] = {
+        "rust": lambda options, work: check_rust(options.rust_database, work),
+        "npm": lambda options, work: check_npm(),
+        "go": lambda options, work: check_go(options.go_database, gvisor_modules(options.gvisor)),
+        "pin": lambda options, work: check_pin(gvisor_modules(options.gvisor)),
+    }
+    parser.add_argument("--only", choices=list(checks), help="run one of the checks")
     options = parser.parse_args()
     worst = Status.PASSED
-    for name in [options.only] if options.only else ["rust", "npm"]:
+    for name in [options.only] if options.only else list(checks):
         try:
             with tempfile.TemporaryDirectory() as work:
-                result = check_rust(options.rust_database, Path(work)) if name == "rust" else check_npm()
+                result = checks[name](options, Path(work))
         except NotCheckedError as error:
             result = Result(Status.NOT_CHECKED, [str(error)])
         print(f"{name}: {result.status.name.replace('_', ' ')}", *result.details, sep="\n  ")

@@ -99,3 +99,35 @@ class Advisories(unittest.TestCase):
         self.assertIn("npm: PASSED", self.check_npm(0, 200, {}))
         self.assertIn("URL react: A test advisory", self.check_npm(1, 200, {"react": [advisory]}))
         self.assertIn("npm: NOT CHECKED\n  cannot reach", self.check_npm(2, 503, {}))
+
+    def check_gvisor(self, status, name, go="1.27.3", age_days=0):
+        pin = f"v0.0.0-{datetime.now(UTC) - timedelta(days=age_days):%Y%m%d%H%M%S}-79e94b173005"
+        (self.dir / "runsc.copyright").write_text(f"======== gvisor.dev/gvisor@{pin}\n\n======== go{go}\n")
+        return self.check(status, f"--only={name}", f"--gvisor={self.dir}", f"--go-database={self.dir.as_uri()}")
+
+    def write_go_database(self, module, *bounds):
+        events = [{"fixed" if index % 2 else "introduced": bound} for index, bound in enumerate(bounds)]
+        files = {
+            "index/db.json": {"modified": f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"},
+            "index/modules.json": [{"path": module, "vulns": [{"id": "GO-1", "fixed": bounds[-1]}]}],
+            "ID/GO-1.json": {"affected": [{"package": {"name": module}, "ranges": [{"events": events}]}]},
+        }
+        for name, content in files.items():
+            (self.dir / name).parent.mkdir(exist_ok=True)
+            (self.dir / name).write_text(json.dumps(content))
+
+    def test_a_gvisor_pin_older_than_60_days_fails(self):
+        self.check_gvisor(0, "pin", age_days=59)
+        self.assertIn("--pin go", self.check_gvisor(1, "pin", age_days=61))
+
+    def test_go_advisories_apply_to_the_versions_in_gvisor(self):
+        self.assertIn("go: NOT CHECKED", self.check_gvisor(2, "go"))
+
+        self.write_go_database("stdlib", "0", "1.26.9", "1.27.0-0", "1.27.10")
+        self.assertIn("GO-1 stdlib 1.27.3", self.check_gvisor(1, "go"))
+        self.check_gvisor(0, "go", go="1.26.9")
+
+        fixed = f"0.0.0-{datetime.now(UTC) - timedelta(days=5):%Y%m%d%H%M%S}-0123456789ab"
+        self.write_go_database("gvisor.dev/gvisor", "0", fixed)
+        self.assertIn("GO-1 gvisor.dev/gvisor", self.check_gvisor(1, "go", age_days=6))
+        self.check_gvisor(0, "go", age_days=4)
