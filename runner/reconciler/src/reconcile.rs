@@ -363,7 +363,14 @@ impl Reconciler {
         let desired_version = assignment.map(|(_, version)| version);
         let Some(slot) = self.slots.get_mut(&incarnation) else { return };
         let Some(running) = slot.operation.take() else { return };
-        slot.waiting_since = now;
+        // A launch keeps its place in the queue. Otherwise no sandbox of a burst would run until all were created.
+        if result.is_err() || !matches!(running.kind, Kind::Create | Kind::Resume) {
+            slot.waiting_since = now;
+        }
+        // A timeout on a saturated node says little about the sandbox, which therefore gets its other attempts.
+        if result.is_err() && self.operations.len() + 1 >= self.operations_max {
+            slot.launch_since = slot.launch_since.and(Some(now));
+        }
         if running.kind == Kind::Resize {
             return self.on_resized(incarnation, running.resources, result, now);
         }

@@ -9,7 +9,7 @@ use atoll_runtime::{Exit, Found, Incarnation};
 
 use crate::assignment::{Assignment, CaptureRequest, Captured, CheckpointPolicy, CheckpointTaken, Report};
 
-/// Timeout from the first create or start for a desired state until the daemon's hello.
+/// Timeout from the first create or start for a desired state until the daemon's hello, without time in the queue.
 pub const LAUNCH_DEADLINE: Duration = Duration::from_secs(30);
 /// How much longer a start may take while the sandbox's kernel or daemon keeps working.
 pub const SLOW_BOOT_DEADLINE: Duration = Duration::from_secs(120);

@@ -147,6 +147,10 @@ impl Reconciler {
             (Kind::Stop, _) => Operation::Stop,
             (Kind::Remove, _) => Operation::Remove,
         };
+        // Time in the queue does not count against the launch's deadline.
+        if let Some(since) = &mut slot.launch_since {
+            *since += now.saturating_duration_since(slot.waiting_since.max(slot.not_before));
+        }
         let deadline = match kind {
             // Creating a volume copies all of its files.
             Kind::Create if is_volume => now + IMAGE_FETCH_DEADLINE,

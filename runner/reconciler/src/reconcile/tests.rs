@@ -12,6 +12,7 @@ use super::slot::MEMORY_LOST;
 use super::*;
 use crate::assignment::{Origin, ReportKind};
 
+mod bursts;
 mod capturing;
 mod checkpointing;
 mod claiming;
