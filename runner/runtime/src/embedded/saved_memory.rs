@@ -357,22 +357,7 @@ fn install(
     layer: &Path,
     versions: BinaryVersions,
 ) -> io::Result<()> {
-    let mut images = Vec::new();
-    for entry in fs::read_dir(layer)? {
-        let path = entry?.path();
-        if path.extension().is_some_and(|kind| kind == "img") {
-            images.push((open_file(&path)?, path));
-        }
-    }
-    let sizes = images.iter().map(|(image, _)| Ok(image.metadata()?.len()));
-    admission::ensure_disk_for(&context.config.state_dir, sizes.sum::<io::Result<u64>>()?)?;
-    let dir = dir(&sandbox.dir);
-    remove(&dir)?;
-    fs::DirBuilder::new().mode(0o700).create(&dir)?;
-    for (mut image, path) in images {
-        let copied = File::create_new(dir.join(path.file_name().unwrap_or_default()));
-        io::copy(&mut image, &mut copied?)?;
-    }
+    share_images(layer, &dir(&sandbox.dir), &context.config.state_dir)?;
     let _hold = sandbox.mount_disk(&context.disks)?;
     etc_files::copy(layer, &fs_dir(&sandbox.dir).join("etc"))?;
     let files = layer.join(EXPORTED_STATE_DIR);
@@ -384,6 +369,27 @@ fn install(
         record.programs = Some(versions);
         record.is_suspended = true;
     })
+}
+
+/// Replaces `dir` with hard links to gVisor's files in `layer`, so that the forks of a batch share their disk space and
+/// page cache. The files never change: a restore mounts them read-only, and a save creates new ones.
+fn share_images(layer: &Path, dir: &Path, state_dir: &Path) -> io::Result<()> {
+    remove(dir)?;
+    fs::DirBuilder::new().mode(0o700).create(dir)?;
+    for entry in fs::read_dir(layer)? {
+        let entry = entry?;
+        let (source, target) = (entry.path(), dir.join(entry.file_name()));
+        if source.extension().is_none_or(|kind| kind != "img") {
+            continue;
+        }
+        let mut image = open_file(&source)?;
+        // The layers may be on another file system.
+        if fs::hard_link(&source, &target).is_err() {
+            admission::ensure_disk_for(state_dir, image.metadata()?.len())?;
+            io::copy(&mut image, &mut File::create_new(target)?)?;
+        }
+    }
+    Ok(())
 }
 
 /// Creates a directory and its parents on a sandbox's disk, without following symlinks.
@@ -518,6 +524,23 @@ mod tests {
         fs::remove_file(&planted).unwrap();
         fs::create_dir(&planted).unwrap();
         assert!(files_in(&dir).is_err() && open_file(&planted).is_err());
+    }
+
+    #[test]
+    fn forks_share_one_image_that_outlives_its_layer() {
+        let temp = tempfile::tempdir().unwrap();
+        let [layer, first, second] = ["layer", "first", "second"].map(|name| temp.path().join(name));
+        fs::create_dir(&layer).unwrap();
+        fs::write(layer.join("pages.img"), "pages").unwrap();
+        fs::write(layer.join("secret"), "of the parent").unwrap();
+
+        for fork in [&first, &second] {
+            share_images(&layer, fork, temp.path()).unwrap();
+        }
+        remove(&layer).unwrap();
+
+        assert_eq!(files_in(&first).unwrap(), [first.join("pages.img")]);
+        assert_eq!(fs::metadata(second.join("pages.img")).unwrap().nlink(), 2);
     }
 
     #[test]
