@@ -86,6 +86,11 @@ fn is_not_pinned(host: &Host) {
 
         assert_eq!(thread_settings(host), BTreeSet::from([(SCHED_OTHER, host_cpus())]));
         assert!(has_fast_path(host));
+        for name in ["shmem_enabled", "defrag"] {
+            let path = format!("/sys/kernel/mm/transparent_hugepage/{name}");
+            let copy = fs::read_to_string(format!("/proc/{}/root{path}", host.init_pid()));
+            assert_eq!(copy.ok(), fs::read_to_string(&path).ok(), "runsc must see the host's {name}");
+        }
     });
 }
 

@@ -3,11 +3,11 @@
 
 use std::convert::Infallible;
 use std::ffi::CString;
-use std::fs;
 use std::os::fd::OwnedFd;
 use std::path::Path;
+use std::{fs, io};
 
-use rustix::fs::{AtFlags, Mode, chmodat, mkdirat};
+use rustix::fs::{AtFlags, Mode, OFlags, chmodat, mkdirat, openat};
 use rustix::mount::MountAttrFlags;
 use rustix::thread::set_no_new_privs;
 use serde::{Deserialize, Serialize};
@@ -30,6 +30,10 @@ const RUNSC_DIRS: [&str; 8] =
 
 /// Size of the root tmpfs, which only holds the container state of `runsc`.
 const RUNSC_ROOT_SIZE: &str = "16m";
+
+/// gVisor uses huge pages only if it can read these settings of the host. It gets copies, and nothing else of `/sys`.
+const HUGE_PAGE_DIR: &str = "kernel/mm/transparent_hugepage";
+const HUGE_PAGE_SETTINGS: [&str; 2] = ["shmem_enabled", "defrag"];
 
 /// The `runsc` command that a sandbox's init process executes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -76,10 +80,23 @@ pub(crate) fn enter_root(
         attach_at(mount, &runsc_root, name).step("attach a directory for gVisor")?;
     }
     root::pivot_into(&runsc_root)?;
+    // Not every kernel has huge pages.
+    let _ = copy_huge_page_settings(&pseudo_mounts.sys);
     // Ignore errors, so that a full disk only affects sandboxes that need this directory.
     let _ = fs::remove_dir_all(SCRATCH);
     let _ = fs::create_dir(SCRATCH);
     fs::write(Path::new("/").join(BUNDLE_DIR).join("config.json"), spec).step("write gVisor's configuration")
+}
+
+fn copy_huge_page_settings(sysfs: &OwnedFd) -> io::Result<()> {
+    let dir = Path::new("/sys").join(HUGE_PAGE_DIR);
+    fs::create_dir_all(&dir)?;
+    for name in HUGE_PAGE_SETTINGS {
+        let flags = OFlags::RDONLY | OFlags::CLOEXEC;
+        let setting = openat(sysfs, format!("{HUGE_PAGE_DIR}/{name}"), flags, Mode::empty())?;
+        fs::write(dir.join(name), io::read_to_string(fs::File::from(setting))?)?;
+    }
+    Ok(())
 }
 
 /// Makes `/tmp` non-empty, because gVisor mounts a tmpfs over an empty `/tmp` and its files would not reach
