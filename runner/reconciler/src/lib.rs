@@ -24,6 +24,7 @@ mod operations;
 mod parent_spans;
 mod probe;
 mod reconcile;
+mod saved_daemon;
 
 pub use assignment::{
     Assignment, CaptureRequest, Captured, CheckpointPolicy, CheckpointTaken, Origin, Report, ReportKind,
@@ -33,6 +34,7 @@ pub use durations::OperationMetrics;
 pub use handle::{
     MigrationScope, Released, Runner, RunnerConfig, RunnerDialError, RunnerHandle, RunnerStatus,
 };
+pub use mount::daemons_dir;
 pub use operations::import_image;
 pub use parent_spans::{ParentSpanGuard, ParentSpans};
 pub use reconcile::{AfterRestart, Counts};

@@ -13,6 +13,7 @@ use tokio::io::AsyncReadExt;
 
 use crate::mount::{Mounts, Secret};
 use crate::operations::import_image;
+use crate::saved_daemon;
 
 /// The name of the first tar entry identifies the [`RestoreTarget`].
 const SECRET_NAME: &[u8] = b"secret";
@@ -71,6 +72,8 @@ pub(crate) async fn restore(
         return Err(RuntimeError::Host(format!("{reference} is not a memory image")));
     };
     let mut blob = images.open(&layer.blob).await?;
+    // The runtime may have the daemon even if this fails.
+    let provided = saved_daemon::provide(images, mounts, incarnation, &layer.blob).await;
     let mounts = mounts.clone();
     blocking(move || {
         let mut prefix = [0; HEAD_BYTES + SECRET_BYTES];
@@ -86,7 +89,14 @@ pub(crate) async fn restore(
     })
     .await?;
     import_image(runtime, images, &memory).await?;
-    runtime.memory_images().ok_or(Unsupported::MemoryImages)?.import_memory(incarnation, &memory).await?;
+    let memory_images = runtime.memory_images().ok_or(Unsupported::MemoryImages)?;
+    match (memory_images.import_memory(incarnation, &memory).await, provided) {
+        // Another attempt may reach a node that has the daemon.
+        (Err(RuntimeError::MemoryLost(reason)), Err(error)) => {
+            return Err(RuntimeError::Host(format!("{reason}; {error}")));
+        }
+        (imported, _) => imported?,
+    }
     // Release the image early, because it is as large as the memory.
     images.release(&memory).await;
     Ok(())
@@ -108,7 +118,7 @@ fn first_entry(target: RestoreTarget, secret: &Secret) -> std::io::Result<Vec<u8
     Ok(entry)
 }
 
-fn io_error(action: &str) -> impl FnOnce(std::io::Error) -> RuntimeError {
+pub(crate) fn io_error(action: &str) -> impl FnOnce(std::io::Error) -> RuntimeError {
     let action = action.to_owned();
     move |error| RuntimeError::Host(format!("cannot {action}: {error}"))
 }

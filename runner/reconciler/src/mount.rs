@@ -68,6 +68,11 @@ impl std::fmt::Debug for Secret {
     }
 }
 
+/// Returns the directory with every daemon that this node has run or fetched, named by their digests.
+pub fn daemons_dir(data_dir: &Path) -> PathBuf {
+    data_dir.join("daemon")
+}
+
 /// The mounts of all sandboxes on this node. Functions block briefly on disk I/O.
 #[derive(Debug, Clone)]
 pub struct Mounts {
@@ -87,7 +92,7 @@ impl Mounts {
             )));
         }
         let sandboxes = data_dir.join("sandboxes");
-        let binaries = data_dir.join("daemon");
+        let binaries = daemons_dir(data_dir);
         let binary = binaries.join(Digest::of(daemon_binary).hex());
         let created = fs::create_dir_all(&sandboxes)
             .and_then(|()| remove_empty_dirs(&sandboxes))
@@ -105,6 +110,11 @@ impl Mounts {
     pub fn trust_of(&self, spec: &RunnerSpec) -> Option<Trust> {
         let authority_pem = spec.egress.authority_pem()?.to_owned();
         Some(Trust { authority_pem, roots_pem: self.roots_pem.to_string() })
+    }
+
+    /// Returns the path of a daemon in [`daemons_dir`], which need not exist.
+    pub fn daemon_path(&self, digest: &Digest) -> PathBuf {
+        self.binary.with_file_name(digest.hex())
     }
 
     pub fn mount_dir(&self, incarnation: Incarnation) -> PathBuf {

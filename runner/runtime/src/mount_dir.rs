@@ -20,6 +20,11 @@ pub struct MountDir {
 }
 
 impl MountDir {
+    /// Where the node puts the daemon of a memory image before it imports that image.
+    pub const SAVED_DAEMON: &'static str = "run/saved-daemon";
+    /// Leaves room for a debug build.
+    pub const DAEMON_BYTES_MAX: u64 = 256 << 20;
+
     /// Opens a trusted directory that the caller created.
     pub fn open(path: &Path) -> Result<MountDir, RuntimeError> {
         let dir = openat(CWD, path, OPEN, Mode::empty()).map_err(|error| unusable(path, error))?;

@@ -16,7 +16,7 @@ use atoll_reconciler::{Assignment, CaptureRequest, Captured, ReportKind, RunnerH
 use atoll_runtime::embedded::gvisor::GvisorConfig;
 use atoll_runtime::embedded::{EmbeddedConfig, EmbeddedRuntime};
 use atoll_runtime::remote::RemoteRuntime;
-use atoll_runtime::{FoundState, LayerFormat, MountDir, Runtime};
+use atoll_runtime::{Digest, FoundState, LayerFormat, MountDir, Runtime};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -366,6 +366,9 @@ fn is_forked(host: &Host) {
         open.read_to_string(&mut response).await.unwrap();
         assert!(response.ends_with("here\n"), "the parent's connection stays open: {response}");
         run(&harness.runner, 1, "echo parent > /root/index.html").await;
+        // The runtime of a node that has joined after an upgrade lacks the parent's daemon.
+        let daemon = host.config.state_dir.join("daemon").join(Digest::of(&host.daemon).hex());
+        std::fs::rename(&daemon, daemon.with_extension("parent")).unwrap();
         let parent = harness.assignments[&1].clone();
         let fork = Assignment {
             sandbox_id: sandbox(2),

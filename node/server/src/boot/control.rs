@@ -199,7 +199,9 @@ impl Control {
             claims,
             restore_point_trigger,
             events: EventServer { home: config.region.clone(), events: events.clone() },
-            blobs: BlobServer::new(store.clone(), blob_access.clone()).with_layers(sandboxes.layers.clone()),
+            blobs: BlobServer::new(store.clone(), blob_access.clone())
+                .with_layers(sandboxes.layers.clone())
+                .with_daemons(atoll_reconciler::daemons_dir(&process.layout.runner_dir())),
             store: store.clone(),
             build_logs: build_logs.clone(),
         };

@@ -1,6 +1,8 @@
 //! The server side of a `Blob` stream.
 
+use std::fs::File;
 use std::io::SeekFrom;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -41,6 +43,7 @@ pub struct BlobServer {
     transfers: Semaphore,
     layers: Option<Arc<LayerCache>>,
     part_transfers: Semaphore,
+    daemons_dir: Option<PathBuf>,
 }
 
 impl BlobServer {
@@ -51,12 +54,24 @@ impl BlobServer {
             transfers: Semaphore::new(MAX_TRANSFERS),
             layers: None,
             part_transfers: Semaphore::new(MAX_PART_TRANSFERS),
+            daemons_dir: None,
         }
     }
 
     /// Also serves the requests that concern the runtime's layers.
     pub fn with_layers(self, layers: Arc<LayerCache>) -> BlobServer {
         BlobServer { layers: Some(layers), ..self }
+    }
+
+    /// Also serves the daemons in `dir`, which other nodes need to restore memory that an earlier release has saved.
+    pub fn with_daemons(self, dir: PathBuf) -> BlobServer {
+        BlobServer { daemons_dir: Some(dir), ..self }
+    }
+
+    fn open_daemon(&self, digest: &Digest) -> Option<(File, u64)> {
+        let file = File::open(self.daemons_dir.as_ref()?.join(digest.hex())).ok()?;
+        let bytes = file.metadata().ok()?.len();
+        (bytes > 0).then_some((file, bytes))
     }
 
     fn layers(&self) -> anyhow::Result<&Arc<LayerCache>> {
@@ -115,7 +130,7 @@ impl BlobServer {
     }
 
     async fn offer(&self, digest: Digest, mut stream: ByteStream) -> anyhow::Result<()> {
-        let Some((file, bytes)) = self.store.open_local(&digest) else {
+        let Some((file, bytes)) = self.store.open_local(&digest).or_else(|| self.open_daemon(&digest)) else {
             return Ok(respond(&mut stream, &BlobResponse::Nothing).await?);
         };
         // A peer never accepts the offer of an empty file, so the transfer would not detect the truncation.

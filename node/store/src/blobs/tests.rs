@@ -60,7 +60,8 @@ impl StoreCluster {
 
     fn start(&self, node_id: NodeId) {
         let store = self.store(node_id).clone();
-        let server = BlobServer::new(store.clone(), Arc::new(BlobAccess::new(store)));
+        let server = BlobServer::new(store.clone(), Arc::new(BlobAccess::new(store)))
+            .with_daemons(self.dir.path().join(format!("daemons-{node_id}")));
         self.network.start(node_id, Arc::new(Handler(server)));
     }
 
@@ -97,6 +98,18 @@ async fn image(store: &Store, layer: &[u8]) -> (Digest, Digest) {
     let part = |(digest, size): (Digest, usize)| json!({"mediaType": "x", "digest": digest, "size": size});
     let manifest = json!({"schemaVersion": 2, "config": part(config), "layers": [part(layer)]});
     (store.put_manifest(manifest.to_string().as_bytes()).await.unwrap().0, layer.0)
+}
+
+#[tokio::test(start_paused = true)]
+async fn daemon_is_fetched_from_a_node_that_has_run_it() {
+    let cluster = StoreCluster::new();
+    let (dir, digest) = (cluster.dir.path().join(format!("daemons-{THREE}")), Digest::of(b"older"));
+    std::fs::create_dir(&dir).unwrap();
+    std::fs::write(dir.join(digest.hex()), "older").unwrap();
+
+    let (file, _) = cluster.store(ONE).fetch_by_digest(digest).await.unwrap();
+
+    assert_eq!(std::io::read_to_string(file).unwrap(), "older");
 }
 
 #[tokio::test(start_paused = true)]

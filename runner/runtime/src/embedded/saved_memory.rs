@@ -32,12 +32,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::admission;
 use super::context::HostContext;
+use super::daemon_binary;
 use super::gvisor::control::{fail_after, image_path, poll_interval, run_runsc, user_namespace};
 use super::gvisor::release::is_digest;
 use super::isolation::cgroup::Limits;
 use super::sandbox::kernel::Kernel;
 use super::sandbox::live::Live;
-use super::sandbox::node_files::NodeFiles;
+use super::sandbox::node_files::{NodeFiles, open_saved_daemon};
 use super::sandbox::record::BinaryVersions;
 use super::sandbox::{Sandbox, etc_files};
 use super::storage::disk::fs_dir;
@@ -331,10 +332,16 @@ fn import_layer(context: &HostContext, sandbox: &Sandbox, layer: &Layer) -> Resu
     if sandbox.record().spec.docker {
         return Err(RuntimeError::MemoryLost("it was saved without the privileges that Docker needs".into()));
     }
+    let offered = open_saved_daemon(&sandbox.record().mount_dir).ok();
+    let has_daemon = daemon_binary::ensure_installed(&context.config.state_dir, &versions.daemon, offered);
+    if !has_daemon.map_err(host_error())? {
+        let reason = "this node has never run the release of Atoll that started the processes";
+        return Err(RuntimeError::MemoryLost(reason.into()));
+    }
     install(context, sandbox, &unpacked, versions).map_err(host_error())
 }
 
-/// Returns the binary versions that an unpacked memory image requires. Fails if this node lacks them.
+/// Returns the binary versions that an unpacked memory image requires. Fails if this node lacks its gVisor.
 fn compatible_versions(context: &HostContext, layer: &Path) -> io::Result<BinaryVersions> {
     let mut json = Vec::new();
     open_file(&layer.join(VERSIONS_FILE))?.take(VERSIONS_BYTES_MAX).read_to_end(&mut json)?;
@@ -343,10 +350,8 @@ fn compatible_versions(context: &HostContext, layer: &Path) -> io::Result<Binary
     if let Some(reason) = gvisor.restore_blocker(&versions.gvisor)? {
         return Err(io::Error::other(reason));
     }
-    if !is_digest(&versions.daemon) || !context.daemon_dir(&versions.daemon, Kernel::Gvisor).is_dir() {
-        return Err(io::Error::other(
-            "this node has never run the release of Atoll that started the processes",
-        ));
+    if !is_digest(&versions.daemon) {
+        return Err(io::Error::other("it names no valid daemon"));
     }
     Ok(versions)
 }

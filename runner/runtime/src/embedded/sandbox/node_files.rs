@@ -9,6 +9,7 @@ use rustix::fs::{CWD, MemfdFlags, Mode, OFlags, ResolveFlags, fstat, memfd_creat
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, socket_with};
 
 use super::record::StoredMountDir;
+use crate::mount_dir::MountDir;
 use crate::runtime::{RuntimeError, host};
 
 const CONFIG_BYTES_MAX: u64 = 1 << 20;
@@ -50,6 +51,15 @@ impl NodeFiles {
         check_owner(&socket, mount_dir.owner)?;
         Ok(NodeFiles { config: memory.into(), hello: connect(&socket)? })
     }
+}
+
+/// Opens [`MountDir::SAVED_DAEMON`]. Its content is not verified.
+pub(crate) fn open_saved_daemon(mount_dir: &StoredMountDir) -> io::Result<File> {
+    let no_symlinks = ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
+    let read = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
+    let file = openat2(CWD, mount_dir.path.join(MountDir::SAVED_DAEMON), read, Mode::empty(), no_symlinks)?;
+    check_owner(&file, mount_dir.owner)?;
+    Ok(File::from(file))
 }
 
 /// Connects without blocking, because the node could bind the socket and never accept.
