@@ -86,6 +86,7 @@ fn cpus(host: &Host) {
         // BusyBox's `nproc` counts the CPUs of its affinity mask.
         let script = "nproc; cd /sys/fs/cgroup; cat memory.max memory/memory.limit_in_bytes 2>/dev/null";
         assert_eq!(output(&harness, script).await, "1\n1073741824\n");
+        assert_eq!(output(&harness, "grep -c '^cpu[0-9]' /proc/stat").await, "1\n");
 
         // Java needs these controllers in /proc/cgroups, and with cgroup v1 also in the mount table.
         let controllers = "for name in cpu cpuacct cpuset memory; do

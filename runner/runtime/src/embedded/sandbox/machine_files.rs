@@ -9,7 +9,9 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::LazyLock;
+use std::time::Duration;
 
+use super::cpu_stat;
 use super::meminfo::MemInfo;
 
 /// Pairs of a generated file in the sandbox's `etc` directory and the kernel file that it overrides.
@@ -17,6 +19,8 @@ pub(crate) const PROC_OVERRIDES: [(&str, &str); 2] = [("meminfo", "meminfo"), ("
 pub(crate) const SYS_OVERRIDES: [(&str, &str); 1] = [("cpus-online", "devices/system/cpu/online")];
 /// Like [`PROC_OVERRIDES`], for the shared kernel only.
 pub(crate) const CGROUPS_OVERRIDE: (&str, &str) = ("cgroups", "cgroups");
+/// Like [`CGROUPS_OVERRIDE`], but the generated file may be missing.
+pub(crate) const STAT_OVERRIDE: (&str, &str) = ("stat", "stat");
 /// Like [`SYS_OVERRIDES`], for gVisor only. Its emulated memory cgroup would report the host's memory.
 pub(crate) const MEMORY_LIMIT_OVERRIDE: (&str, &str) =
     ("memory-limit", "fs/cgroup/memory/memory.limit_in_bytes");
@@ -62,6 +66,7 @@ pub(crate) fn write(dir: &Path, processors: &Processors, cpus: u32, memory: MemI
     overwrite(&dir.join(MEMORY_LIMIT_OVERRIDE.0), &format!("{}\n", memory.total_bytes()))?;
     overwrite(&dir.join(CGROUPS_OVERRIDE.0), &CGROUPS)?;
     overwrite(&dir.join("cpuinfo"), &processors.first(cpus))?;
+    cpu_stat::write(dir, cpus, Duration::ZERO);
     let online = if cpus > 1 { format!("0-{}\n", cpus - 1) } else { "0\n".to_owned() };
     overwrite(&dir.join("cpus-online"), &online)
 }

@@ -1,4 +1,4 @@
-//! Keeps each running sandbox's `/proc/meminfo` in step with its cgroup.
+//! Keeps each running sandbox's `/proc/meminfo` and `/proc/stat` in step with its cgroup.
 //!
 //! Each round reads the sandboxes whose usage has changed recently, and the parent cgroup. The difference is
 //! the usage of all idle sandboxes together. A sweep reads them individually when that difference changes.
@@ -6,13 +6,15 @@
 use std::collections::HashMap;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, LazyLock, Weak};
 use std::time::{Duration, Instant};
 
 use super::Sandbox;
+use super::cpu_stat::{self, BusyMeter};
+use super::kernel::Kernel;
 use super::live::Live;
 use super::machine_files::overwrite;
-use super::size::memory_bytes;
+use super::size::{cpus, memory_bytes};
 use crate::embedded::isolation::cgroup::{Cgroup, MemoryGauge};
 use crate::embedded::storage::disk::fs_dir;
 use crate::runtime::Incarnation;
@@ -24,6 +26,9 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 const SWEEP_THRESHOLD_BYTES: u64 = 1 << 20;
 /// A sandbox is idle once its statistics have been constant for this long.
 const IDLE_AFTER: Duration = Duration::from_secs(5);
+
+static HOST_CPUS: LazyLock<u32> =
+    LazyLock::new(|| std::thread::available_parallelism().map_or(1, |count| count.get() as u32));
 
 /// Fields that parsers expect to find.
 const ZERO_FIELDS: [&str; 14] = [
@@ -173,13 +178,19 @@ impl MemInfoUpdater {
 
 struct Tracked {
     gauge: MemoryGauge,
+    busy: BusyMeter,
     written: Option<MemInfo>,
     changed_at: Instant,
 }
 
 impl Tracked {
     fn open(live: &Live, now: Instant) -> Option<Tracked> {
-        Some(Tracked { gauge: live.cgroup.memory_gauge().ok()?, written: None, changed_at: now })
+        Some(Tracked {
+            gauge: live.cgroup.memory_gauge().ok()?,
+            busy: BusyMeter::default(),
+            written: None,
+            changed_at: now,
+        })
     }
 
     fn is_active(&self, now: Instant) -> bool {
@@ -190,6 +201,18 @@ impl Tracked {
     fn update(&mut self, sandbox: &Sandbox, live: &Live, now: Instant) -> Option<u64> {
         if live.is_waiting_for_disk() {
             return None;
+        }
+        if live.run.kernel == Kernel::Host
+            && let Ok(used) = live.cgroup.cpu_time()
+            && self.busy.record(used, now)
+            && let Ok(_guard) = sandbox.operation_lock.try_lock()
+        {
+            cpu_stat::write(
+                &fs_dir(&sandbox.dir).join("etc"),
+                cpus(&sandbox.record().spec, *HOST_CPUS),
+                used,
+            );
+            self.changed_at = now;
         }
         let bytes = self.gauge.bytes().ok()?;
         let charged_mib = bytes.div_ceil(1 << 20);

@@ -15,7 +15,9 @@ use rustix::process::{chdir, chroot, fchdir, pivot_root};
 
 use super::pseudo_fs::{self, PseudoMounts, attach_at, new_mount};
 use super::{Fault, Step};
-use crate::embedded::sandbox::machine_files::{CGROUPS_OVERRIDE, PROC_OVERRIDES, SYS_OVERRIDES};
+use crate::embedded::sandbox::machine_files::{
+    CGROUPS_OVERRIDE, PROC_OVERRIDES, STAT_OVERRIDE, SYS_OVERRIDES,
+};
 
 /// Mount point of the daemon's directory in the sandbox.
 pub const DAEMON_DIR: &str = ".atoll";
@@ -74,7 +76,8 @@ pub(crate) fn enter_root(
         attach(mount, root, name)?;
     }
     attach_shared_memory(dev, shared_memory_bytes)?;
-    let in_proc = PROC_OVERRIDES.into_iter().chain([CGROUPS_OVERRIDE]);
+    let stat = statat(etc, STAT_OVERRIDE.0, AtFlags::SYMLINK_NOFOLLOW).is_ok().then_some(STAT_OVERRIDE);
+    let in_proc = PROC_OVERRIDES.into_iter().chain([CGROUPS_OVERRIDE]).chain(stat);
     let overrides = in_proc.map(|entry| (proc, entry)).chain(SYS_OVERRIDES.map(|entry| (sys, entry)));
     for (mount, (name, path)) in overrides {
         let source = open_tree(etc, name, CLONE).step("clone the mount of a /proc or /sys override")?;
