@@ -53,6 +53,7 @@ use super::storage::layers::diff::write_layer;
 use super::storage::layers::overlay::OverlayDirs;
 use super::storage::mounts::{DataLayers, Mounter};
 use super::storage::volumes;
+use super::storage::write_tracking::WriteTracer;
 use crate::capabilities::Changes;
 use crate::image::{Image, LayerFormat};
 use crate::namespace::Namespaces;
@@ -82,6 +83,7 @@ pub(crate) struct HostContext {
     pub(crate) cgroups: Arc<Cgroups>,
     /// The error says why sandboxes run without their AppArmor profile.
     apparmor: io::Result<()>,
+    write_tracer: WriteTracer,
     next_trash_id: AtomicU64,
 }
 
@@ -136,6 +138,7 @@ impl HostContext {
             timings: Timings::default(),
             kernels: Kernels::new(config.gvisor.clone(), config.vm.clone(), state),
             apparmor: apparmor::load(),
+            write_tracer: WriteTracer::default(),
             next_trash_id: AtomicU64::new(rand::random()),
             buckets: Buckets::open(
                 state,
@@ -337,7 +340,15 @@ impl HostContext {
         let lowers = self.layer_dirs(&image).unwrap_or_default();
         let gates = self.gates.as_ref().ok().and_then(Option::as_ref);
         let requester = gates.map(|gates| gates.requester(&self.layers, image.layers));
-        Ok(OverlayDirs { upper: fs_dir(&sandbox.dir).join("upper"), lowers, requester, _hold: Some(hold) })
+        let has_device = matches!(device(&sandbox.dir), Ok(Some(_)));
+        let tracker = has_device.then(|| sandbox.disk_activity().tracker(&self.write_tracer));
+        Ok(OverlayDirs {
+            upper: fs_dir(&sandbox.dir).join("upper"),
+            lowers,
+            requester,
+            tracker,
+            _hold: Some(hold),
+        })
     }
 
     /// The sandbox must be stopped or frozen.
@@ -430,6 +441,7 @@ impl HostContext {
 
     /// All sandboxes must have been removed, the pool drained and the network torn down.
     pub(crate) fn teardown(&self) -> io::Result<()> {
+        self.write_tracer.stop();
         let steps = [
             self.buckets.teardown(),
             self.disk_pool.drain(),

@@ -353,6 +353,44 @@ pub fn trim(mount_point: impl AsFd, extent_bytes_min: u64) -> io::Result<()> {
     }
 }
 
+/// Makes [`fiemap`] write back the file's dirty pages first, without flushing the device.
+pub const FIEMAP_FLAG_SYNC: u32 = 1;
+
+/// `struct fiemap_extent`.
+#[repr(C)]
+#[derive(Clone, Copy, Default)]
+pub struct FiemapExtent {
+    pub logical: u64,
+    pub physical: u64,
+    pub length: u64,
+    _reserved64: [u64; 2],
+    pub flags: u32,
+    _reserved: [u32; 3],
+}
+
+/// Returns the first extents that overlap a range of a file.
+pub fn fiemap(file: &File, start: u64, length: u64, flags: u32) -> io::Result<Vec<FiemapExtent>> {
+    const FS_IOC_FIEMAP: c_ulong = 0xC020_660B;
+    const CAPACITY: usize = 256;
+    #[repr(C)]
+    struct Fiemap {
+        start: u64,
+        length: u64,
+        flags: u32,
+        mapped: u32,
+        capacity: u32,
+        reserved: u32,
+        extents: [FiemapExtent; CAPACITY],
+    }
+    let extents = [FiemapExtent::default(); CAPACITY];
+    let mut map = Fiemap { start, length, flags, mapped: 0, capacity: CAPACITY as u32, reserved: 0, extents };
+    // SAFETY: `map` has the layout of `struct fiemap`, followed by as many extents as it declares.
+    match unsafe { libc::ioctl(file.as_raw_fd(), FS_IOC_FIEMAP as _, &raw mut map) } {
+        0 => Ok(map.extents[..map.mapped as usize].to_vec()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
 /// Returns the number of a free loop device, creating one if needed.
 pub fn loop_get_free(control: impl AsFd) -> io::Result<u32> {
     const LOOP_CTL_GET_FREE: c_ulong = 0x4C82;

@@ -27,8 +27,9 @@ use crate::capabilities::Changes;
 use crate::embedded::storage::disk::fs_dir;
 use crate::embedded::storage::layer_stream::stream;
 use crate::embedded::storage::layers::Index;
-use crate::embedded::storage::layers::diff::{EMPTY_LAYER_BYTES, ReadMode, write_changes, write_changes_as};
+use crate::embedded::storage::layers::diff::{EMPTY_LAYER_BYTES, ReadMode, write_changes_as};
 use crate::embedded::storage::layers::overlay::OverlayDirs;
+use crate::embedded::storage::write_tracking::{DiskTracker, WriteTracer};
 use crate::image::LayerFormat;
 
 /// Reading more than this would keep the sandbox frozen for more than a few tens of milliseconds.
@@ -66,6 +67,13 @@ pub(crate) struct DiskActivity {
     synced_from: Option<SystemTime>,
     /// A checkpoint mark and the expected size of the next layer, as [`has_changed`] has just measured it.
     measured: Option<(u64, u64)>,
+    tracker: Option<Arc<DiskTracker>>,
+}
+
+impl DiskActivity {
+    pub(crate) fn tracker(&mut self, tracer: &WriteTracer) -> Arc<DiskTracker> {
+        self.tracker.get_or_insert_with(|| Arc::new(DiskTracker::new(tracer.clone()))).clone()
+    }
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -150,12 +158,13 @@ fn estimated_bytes(overlay: &OverlayDirs, index: &Index) -> Option<u64> {
     (1..=FROZEN_READ_BYTES_MAX).contains(&bytes).then_some(bytes)
 }
 
-/// Returns the size of the changes after checkpoint `from`, or `u64::MAX` if they are too large to read while
-/// the sandbox is frozen, or cannot be measured.
+/// Returns how much a save of the changes after checkpoint `from` reads, or `u64::MAX` if that is too much to read
+/// while the sandbox is frozen, or cannot be measured.
 fn measure(overlay: &OverlayDirs, index: &Index, from: u32, mode: ReadMode) -> u64 {
     let mut out = CountingWriter { out: LimitedSink { remaining: FROZEN_READ_BYTES_MAX as usize }, bytes: 0 };
-    let walked = write_changes(overlay, index, from, i64::MAX, mode, &mut out);
-    walked.map_or(u64::MAX, |_| out.bytes - EMPTY_LAYER_BYTES)
+    let walked = write_changes_as(LayerFormat::Patches, overlay, index, from, i64::MAX, mode, &mut out);
+    let bytes = walked.ok().map(|walked| out.bytes - EMPTY_LAYER_BYTES + walked.patch_read_bytes);
+    bytes.filter(|bytes| *bytes <= FROZEN_READ_BYTES_MAX).unwrap_or(u64::MAX)
 }
 
 /// Returns whether the next layer is within `bytes_max`, based only on the last [`has_changed`] and the disk's
@@ -410,6 +419,7 @@ impl<W: io::Write> io::Write for CountingWriter<W> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::embedded::storage::layers::diff::write_changes;
 
     fn stack(sizes: &[u64]) -> StoredIndex {
         let layers = sizes.iter().map(|&bytes| Span { from: 0, bytes, has_patches: false }).collect();

@@ -1,7 +1,7 @@
 //! Writes large files as patches, by comparing the hashes of their blocks with those of the last checkpoint.
 //!
 //! A table always describes the bytes that were written to the layers, even if the file changed while it was read. The
-//! next checkpoint therefore corrects a torn read.
+//! next checkpoint therefore corrects a torn read. Blocks that write tracking knows to be unchanged are not read.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -11,9 +11,10 @@ use std::os::unix::fs::FileExt;
 use serde::{Deserialize, Serialize};
 
 use super::diff::ReadMode;
+use crate::embedded::storage::write_tracking::{Baseline, DiskTracker};
 use crate::layer_tar::patch::{
-    BLOCK_BYTES, BlockHash, BlockHashes, FilePatch, block_region, coalesce, file_digest, hash_blocks,
-    intersect, stored_regions,
+    BLOCK_BYTES, BlockHash, BlockHashes, FilePatch, Region, block_region, coalesce, file_digest, hash_blocks,
+    intersect, stored_regions, subtract,
 };
 use crate::layer_tar::{EntryHeader, SparseMap, TarWriter};
 
@@ -29,6 +30,21 @@ pub(super) struct BlockTable {
     size: u64,
     /// By block number: the hash, and the checkpoint since which the block has had it.
     blocks: BTreeMap<u64, (BlockHash, u32)>,
+    #[serde(default)]
+    baseline: Option<Baseline>,
+}
+
+impl BlockTable {
+    /// Returns the blocks of `file` that are known to still have their saved content.
+    pub(super) fn unchanged(&self, tracker: &DiskTracker, file: &File, size: u64) -> Vec<Region> {
+        self.baseline.as_ref().map(|baseline| tracker.unchanged(baseline, file, size)).unwrap_or_default()
+    }
+
+    /// Returns the hashes in a region that begins with a block.
+    pub(super) fn hashes_in(&self, (offset, length): Region) -> impl Iterator<Item = (u64, BlockHash)> {
+        let blocks = self.blocks.range(offset / BLOCK_BYTES..(offset + length).div_ceil(BLOCK_BYTES));
+        blocks.map(|(block, (hash, _))| (*block, *hash))
+    }
 }
 
 /// Returns whether a regular file gets a [`BlockTable`].
@@ -51,6 +67,7 @@ pub(super) struct LargeFile<'a> {
     pub(super) is_modified: bool,
     pub(super) from: u32,
     pub(super) mode: ReadMode,
+    pub(super) tracker: Option<&'a DiskTracker>,
 }
 
 impl LargeFile<'_> {
@@ -59,8 +76,32 @@ impl LargeFile<'_> {
         self.before.is_some_and(|table| table.blocks.values().any(|(_, since)| *since <= self.from))
     }
 
+    /// Returns about how much [`LargeFile::write`] would read. It is never 0, which would mean that nothing has changed.
+    pub(super) fn bytes_to_read(&self) -> u64 {
+        let Some(before) = self.before else { return self.head.size };
+        let data = stored_regions(self.head.size, self.head.sparse.as_ref());
+        let unknown: u64 =
+            subtract(&data, &self.known_regions(before)).iter().map(|(_, length)| length).sum();
+        let merged = before.blocks.values().filter(|(_, since)| *since > self.from).count() as u64;
+        (unknown + merged * BLOCK_BYTES).max(1)
+    }
+
+    /// Returns the regions whose hashes in `before` are still valid.
+    fn known_regions(&self, before: &BlockTable) -> Vec<Region> {
+        match self.tracker {
+            _ if !self.is_modified && before.size == self.head.size => vec![(0, before.size)],
+            Some(tracker) => before.unchanged(tracker, self.file, self.head.size),
+            None => Vec::new(),
+        }
+    }
+
     /// Writes the file, whole or as a patch, and returns its table for the checkpoint `number`.
-    pub(super) fn write(&self, tar: &mut TarWriter<impl Write>, number: u32) -> io::Result<BlockTable> {
+    pub(super) fn write(
+        &self,
+        tar: &mut TarWriter<impl Write>,
+        number: u32,
+        baseline: Option<Baseline>,
+    ) -> io::Result<BlockTable> {
         let size = self.head.size;
         let (head, mut hashes) =
             self.plan_patch()?.unwrap_or_else(|| (self.head.clone(), BlockHashes::new()));
@@ -79,7 +120,14 @@ impl LargeFile<'_> {
             }
         })?;
         let dated = |(block, hash)| (block, (hash, self.unchanged_since(block, hash).unwrap_or(number)));
-        Ok(BlockTable { size, blocks: hashes.into_iter().map(dated).collect() })
+        let baseline = match self.before {
+            // Nothing was compared, so a write since the file's `stat` is only covered by the earlier baseline.
+            Some(before) if !self.is_modified => {
+                before.baseline.clone().filter(|old| baseline.is_some_and(|new| new.has_same_extents(old)))
+            }
+            _ => baseline,
+        };
+        Ok(BlockTable { size, blocks: hashes.into_iter().map(dated).collect(), baseline })
     }
 
     /// Returns the header of a patch and the hashes of its inherited blocks, or `None` to write the whole file.
@@ -87,14 +135,13 @@ impl LargeFile<'_> {
         let Some(before) = self.before.filter(|_| self.has_base()) else { return Ok(None) };
         let size = self.head.size;
         let data = stored_regions(size, self.head.sparse.as_ref());
-        let current = match self.is_modified || before.size != size {
-            true => hash_blocks(size, &data, |offset, buffer| self.read(offset, buffer))?,
-            false => before.blocks.iter().map(|(block, (hash, _))| (*block, *hash)).collect(),
-        };
-        let (inherited, changed): (BlockHashes, BlockHashes) =
-            current.into_iter().partition(|(block, hash)| {
-                self.unchanged_since(*block, *hash).is_some_and(|since| since <= self.from)
-            });
+        let known = self.known_regions(before);
+        let hashed = hash_blocks(size, &subtract(&data, &known), |offset, buffer| self.read(offset, buffer))?;
+        let current = known.iter().flat_map(|region| before.hashes_in(*region)).chain(hashed);
+        let (inherited, changed): (Vec<_>, Vec<_>) = current.partition(|(block, hash)| {
+            self.unchanged_since(*block, *hash).is_some_and(|since| since <= self.from)
+        });
+        let (inherited, changed) = (BlockHashes::from_iter(inherited), BlockHashes::from_iter(changed));
         if inherited.len() * INHERITED_DIVISOR <= inherited.len() + changed.len() {
             return Ok(None);
         }

@@ -17,11 +17,12 @@ use rustix::fs::{
 use rustix::io::Errno;
 
 use super::assembly::{LIST_BYTES_MAX, list_bytes};
-use super::blocks::{LargeFile, is_patchable};
+use super::blocks::{FILE_BYTES_MIN, LargeFile, is_patchable};
 use super::budget::Budget;
 use super::index::{DirIndex, Index, IndexBuilder};
 use super::overlay::{EntrySource, Origin, OverlayDirs, OverlayReader, join};
 use super::unpack::{ID_MAX, Limits, proc_fd_path};
+use crate::embedded::storage::write_tracking::{Baseline, Epoch};
 use crate::image::LayerFormat;
 use crate::layer_tar::patch::BLOCK_BYTES;
 use crate::layer_tar::{
@@ -92,8 +93,19 @@ pub fn write_changes_as(
     let tar = if mode == ReadMode::Live { TarWriter::with_padding(out) } else { TarWriter::new(out) };
     let (links, listed) = (HashMap::new(), HashSet::new());
     let budget = Budget::new(Limits::default());
-    let mut walk =
-        Walk { reader, tar, mode, links, builder, from, listed, budget, format, patch_list_bytes: 0 };
+    let mut walk = Walk {
+        overlay,
+        reader,
+        tar,
+        mode,
+        links,
+        builder,
+        from,
+        listed,
+        budget,
+        format,
+        patch_list_bytes: 0,
+    };
     let root = walk.builder.entry_for(before.root.as_ref(), &root, false);
     walk.builder.current.root = Some(root);
     if root.changed > from {
@@ -113,6 +125,7 @@ pub fn write_changes_as(
 }
 
 struct Walk<'a, W: Write> {
+    overlay: &'a OverlayDirs,
     reader: OverlayReader<'a>,
     tar: TarWriter<W>,
     budget: Budget,
@@ -276,6 +289,7 @@ impl<W: Write> Walk<'_, W> {
             };
             return self.append(&head, None);
         }
+        let epoch = self.begin_epoch(source, stat);
         let Some((head, mut content)) = self.skip_if_gone(self.open_entry(source, name, full_path, stat))?
         else {
             return Ok(());
@@ -288,9 +302,20 @@ impl<W: Write> Walk<'_, W> {
             self.links.insert((stat.st_dev, stat.st_ino), links);
         }
         match &content {
-            Some(file) if self.admit_large(&head, stat) => self.append_large(&head, file, full_path, changed),
+            Some(file) if self.admit_large(&head, stat) => {
+                self.append_large(&head, file, full_path, changed, epoch)
+            }
             _ => self.append(&head, content.as_mut()),
         }
+    }
+
+    /// Begins to track the writes to a large file that is about to be opened and read.
+    fn begin_epoch(&self, source: EntrySource<'_>, stat: &Stat) -> Option<Epoch> {
+        let is_tracked = self.format == LayerFormat::Patches
+            && matches!(self.mode, ReadMode::Quiesced | ReadMode::Live)
+            && !source.is_lower
+            && stat.st_size as u64 >= FILE_BYTES_MIN;
+        self.overlay.tracker.as_ref().filter(|_| is_tracked)?.begin_epoch(stat.st_dev)
     }
 
     /// Returns whether the file may become a patch, and if so counts it against the unpacker's limit.
@@ -306,7 +331,14 @@ impl<W: Write> Walk<'_, W> {
         self.patch_list_bytes <= LIST_BYTES_MAX / 8
     }
 
-    fn append_large(&mut self, head: &EntryHeader, file: &File, path: &[u8], changed: u32) -> io::Result<()> {
+    fn append_large(
+        &mut self,
+        head: &EntryHeader,
+        file: &File,
+        path: &[u8],
+        changed: u32,
+        epoch: Option<Epoch>,
+    ) -> io::Result<()> {
         // A snapshot stores the whole file in this layer.
         self.budget.charge(head)?;
         let (before, number) = (self.builder.before.tables.get(path), self.builder.current.number);
@@ -317,12 +349,17 @@ impl<W: Write> Walk<'_, W> {
             is_modified: changed == number,
             from: self.from,
             mode: self.mode,
+            tracker: self.overlay.tracker.as_deref(),
         };
         match self.mode {
-            ReadMode::SizeOnly | ReadMode::Estimate if large.has_base() => {}
+            ReadMode::SizeOnly | ReadMode::Estimate if large.has_base() => {
+                self.builder.current.patch_read_bytes += large.bytes_to_read();
+            }
             ReadMode::SizeOnly | ReadMode::Estimate => self.tar.append_stored(head, Placeholder)?,
             ReadMode::Quiesced | ReadMode::Live => {
-                self.builder.current.tables.insert(path.to_vec(), large.write(&mut self.tar, number)?);
+                let baseline = epoch.and_then(|epoch| Baseline::new(epoch, file, head.size));
+                let table = large.write(&mut self.tar, number, baseline)?;
+                self.builder.current.tables.insert(path.to_vec(), table);
             }
         }
         Ok(())

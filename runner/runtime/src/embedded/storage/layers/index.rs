@@ -36,6 +36,9 @@ pub struct Index {
     /// Whether the layer that was just written has patches.
     #[serde(skip)]
     pub has_patches: bool,
+    /// After a measurement, how much a save would read of the files that may become patches.
+    #[serde(skip)]
+    pub patch_read_bytes: u64,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

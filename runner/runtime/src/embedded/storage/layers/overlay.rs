@@ -9,6 +9,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use rustix::fs::{Dir, Mode, OFlags, ResolveFlags, fgetxattr, open, openat2};
 use rustix::io::Errno;
@@ -16,6 +17,7 @@ use rustix::io::Errno;
 use super::indexed::{ObjectRequester, open_content};
 use super::unpack::OPAQUE_XATTR;
 use crate::embedded::storage::disk::DiskHold;
+use crate::embedded::storage::write_tracking::DiskTracker;
 use crate::layer_tar::PATH_BYTES_MAX;
 
 const REDIRECT_XATTR: &str = "trusted.overlay.redirect";
@@ -31,12 +33,14 @@ pub struct OverlayDirs {
     pub requester: Option<ObjectRequester>,
     /// Keeps the disk of `upper` mounted.
     pub _hold: Option<DiskHold>,
+    /// Set if `upper` is on a loop device of its own.
+    pub(crate) tracker: Option<Arc<DiskTracker>>,
 }
 
 impl OverlayDirs {
     /// Describes an ordinary directory, which has no lower layers.
     pub fn plain(dir: &Path) -> OverlayDirs {
-        OverlayDirs { upper: dir.to_owned(), lowers: Vec::new(), requester: None, _hold: None }
+        OverlayDirs { upper: dir.to_owned(), lowers: Vec::new(), requester: None, tracker: None, _hold: None }
     }
 }
 

@@ -1,9 +1,12 @@
 //! Tests that large files are restored byte for byte from patches. `ATOLL_PATCH_SEED` selects other random changes.
 
+mod tracked;
+
 use std::os::unix::fs::FileExt;
 
 use rustix::fs::{FallocateFlags, fallocate};
 
+use self::tracked::Tracked;
 use super::super::blocks::FILE_BYTES_MIN;
 use super::*;
 use crate::embedded::storage::test_mount::TestMount;
@@ -16,6 +19,8 @@ const STATES_PER_SEED: u64 = 50;
 
 /// A directory and its chain of saves.
 struct Disk {
+    /// Set if the directory is on a loop device, which is unmounted before the fixture is removed.
+    tracked: Option<Tracked>,
     fixture: Fixture,
     root: PathBuf,
     index: Index,
@@ -40,7 +45,13 @@ impl<F: FnMut()> Write for Interrupted<F> {
 impl Disk {
     fn new() -> Disk {
         let fixture = Fixture::new();
-        Disk { root: fixture.subdir("disk"), fixture, index: Index::default(), layers: Vec::new() }
+        Disk {
+            tracked: None,
+            root: fixture.subdir("disk"),
+            fixture,
+            index: Index::default(),
+            layers: Vec::new(),
+        }
     }
 
     /// Saves a file of 8 MiB, and then each of `patches` small changes.
@@ -52,6 +63,11 @@ impl Disk {
             disk.save(LayerFormat::Patches, 0, ReadMode::Quiesced, || ()).unwrap();
         }
         disk
+    }
+
+    fn dirs(&self) -> OverlayDirs {
+        let tracker = self.tracked.as_ref().map(|tracked| tracked.tracker.clone());
+        OverlayDirs { tracker, ..OverlayDirs::plain(&self.root) }
     }
 
     /// Adds a layer that replaces the `merged` topmost ones.
@@ -67,7 +83,7 @@ impl Disk {
         // Every later change gets at least this ctime.
         let now = tempfile::tempfile_in(self.fixture.dir.path())?.metadata()?;
         let racy_since_ns = now.ctime() * 1_000_000_000 + now.ctime_nsec();
-        let (dirs, mut out) = (OverlayDirs::plain(&self.root), Interrupted(Vec::new(), meanwhile));
+        let (dirs, mut out) = (self.dirs(), Interrupted(Vec::new(), meanwhile));
         let index = diff::write_changes_as(format, &dirs, &self.index, from, racy_since_ns, mode, &mut out)?;
         // As after a restart of the runner, only the stored index is left.
         self.index = rmp_serde::from_slice(&rmp_serde::to_vec(&index).unwrap()).unwrap();
@@ -186,10 +202,12 @@ fn check_random_states(states: u64) {
     let first: u64 = std::env::var("ATOLL_PATCH_SEED").map_or(0, |seed| seed.parse().unwrap());
     let mut patched = 0;
     for seed in first..first + states / STATES_PER_SEED {
-        let (mut rng, mut disk) = (StdRng::seed_from_u64(seed), Disk::new());
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut disk = if seed % 4 == 1 { Disk::new() } else { Disk::with_tracking() };
         let root = disk.root.clone();
         for state in 0..STATES_PER_SEED {
             (0..rng.random_range(1..5)).for_each(|_| mutate(&mut rng, &root));
+            disk.disturb_tracking(&mut rng);
             if rng.random_ratio(1, 3) {
                 let mut racer = StdRng::seed_from_u64(rng.random());
                 // A read-ahead may fail, and then leaves no trace.
