@@ -46,6 +46,10 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations: { summary: "Restore points fail for {{ $value }} sandboxes of node {{ $labels.node }}" }
+      - alert: AtollSaveMissedWrites
+        expr: increase(atoll_save_repairs_total[1h]) > 0
+        labels: { severity: critical }
+        annotations: { summary: "Node {{ $labels.node }} found that recent saves of a disk lack a write" }
       - alert: AtollSandboxesUnresponsive
         expr: atoll_sandboxes_unresponsive > 0
         for: 5m

@@ -1,8 +1,9 @@
-//! Latency metrics for sandbox operations, by operation and result.
+//! Metrics for sandbox operations.
 
 use std::time::Duration;
 
 use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
@@ -12,9 +13,12 @@ use crate::reconcile::OperationError;
 /// Bucket bounds in seconds, ranging from a pre-warmed start to a large image pull.
 const BUCKETS: [f64; 12] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0, 15.0, 60.0, 300.0];
 
-/// Operation latency histograms. Clones share state.
+/// Operation latency histograms and counters. Clones share state.
 #[derive(Debug, Clone)]
-pub struct OperationMetrics(Family<Labels, Histogram>);
+pub struct OperationMetrics {
+    durations: Family<Labels, Histogram>,
+    pub(crate) save_repairs: Counter,
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct Labels {
@@ -24,7 +28,10 @@ struct Labels {
 
 impl Default for OperationMetrics {
     fn default() -> OperationMetrics {
-        OperationMetrics(Family::new_with_constructor(|| Histogram::new(BUCKETS)))
+        OperationMetrics {
+            durations: Family::new_with_constructor(|| Histogram::new(BUCKETS)),
+            save_repairs: Counter::default(),
+        }
     }
 }
 
@@ -34,7 +41,12 @@ impl OperationMetrics {
             "atoll_operation_duration",
             "Time that an operation on a sandbox of this node took, by operation and result",
             Unit::Seconds,
-            self.0.clone(),
+            self.durations.clone(),
+        );
+        registry.register(
+            "atoll_save_repairs",
+            "Full saves of a disk that began because write tracking had missed a change",
+            self.save_repairs.clone(),
         );
     }
 
@@ -51,6 +63,6 @@ impl OperationMetrics {
             Err(OperationError::ImageMissing) => "image_missing",
             Err(_) => "failed",
         };
-        self.0.get_or_create(&Labels { operation, result }).observe(elapsed.as_secs_f64());
+        self.durations.get_or_create(&Labels { operation, result }).observe(elapsed.as_secs_f64());
     }
 }

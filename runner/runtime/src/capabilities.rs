@@ -191,6 +191,8 @@ pub struct Changes {
     /// Number of topmost checkpoint layers that this layer replaces. `None` replaces all layers above the
     /// image.
     pub replaces: Option<u32>,
+    /// Whether this layer has the whole disk because earlier checkpoints lack a write.
+    pub is_repair: bool,
 }
 
 /// An intercepted connection that the node must proxy to its original destination.

@@ -664,7 +664,7 @@ impl Checkpoints for FakeRuntime {
         let layer = self.commit(incarnation).await?;
         let host = self.host.lock();
         let sandbox = host.sandboxes.get(&incarnation).ok_or(RuntimeError::NotFound)?;
-        Ok(Changes { layer, mark: sandbox.writes, replaces: since.map(|_| 0) })
+        Ok(Changes { layer, mark: sandbox.writes, replaces: since.map(|_| 0), is_repair: false })
     }
 }
 

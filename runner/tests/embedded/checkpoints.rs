@@ -42,7 +42,7 @@ pub async fn take_checkpoint(runtime: &dyn Runtime, since: Option<u64>) -> Check
     checkpoint
 }
 
-pub async fn read(Changes { mut layer, mark, replaces }: Changes) -> Checkpoint {
+pub async fn read(Changes { mut layer, mark, replaces, .. }: Changes) -> Checkpoint {
     let mut tar = Vec::new();
     layer.read_to_end(&mut tar).await.unwrap();
     Checkpoint { tar, mark, replaces }

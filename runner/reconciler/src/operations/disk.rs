@@ -374,7 +374,10 @@ impl Operations {
     }
 
     async fn read(&self, changes: Changes) -> Result<DiskDiff, RuntimeError> {
-        let Changes { layer, mark, replaces } = changes;
+        let Changes { layer, mark, replaces, is_repair } = changes;
+        if is_repair {
+            self.metrics.save_repairs.inc();
+        }
         Ok(DiskDiff { layer: self.images.read_layer(layer).await?, mark, replaces })
     }
 

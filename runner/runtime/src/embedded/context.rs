@@ -341,7 +341,8 @@ impl HostContext {
         let gates = self.gates.as_ref().ok().and_then(Option::as_ref);
         let requester = gates.map(|gates| gates.requester(&self.layers, image.layers));
         let has_device = matches!(device(&sandbox.dir), Ok(Some(_)));
-        let tracker = has_device.then(|| sandbox.disk_activity().tracker(&self.write_tracer));
+        let tracker =
+            has_device.then(|| sandbox.disk_activity().tracking.tracker(&self.write_tracer)).flatten();
         Ok(OverlayDirs {
             upper: fs_dir(&sandbox.dir).join("upper"),
             lowers,

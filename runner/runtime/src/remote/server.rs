@@ -461,8 +461,8 @@ fn optional_layer(layer: Option<LayerTar>) -> CallOutput {
     }
 }
 
-fn changes_output(Changes { layer, mark, replaces }: Changes) -> CallOutput {
-    CallOutput::Layer(Reply::Changes { mark, replaces }, layer)
+fn changes_output(Changes { layer, mark, replaces, is_repair }: Changes) -> CallOutput {
+    CallOutput::Layer(Reply::Changes { mark, replaces, is_repair }, layer)
 }
 
 fn into_fd(stream: TcpStream) -> Result<OwnedFd, RuntimeError> {

@@ -233,6 +233,8 @@ pub(super) enum Reply {
     Changes {
         mark: u64,
         replaces: Option<u32>,
+        #[serde(default)]
+        is_repair: bool,
     },
     /// Sent with the connected socket.
     Outgoing {

@@ -13,6 +13,8 @@
 //! absorbs the small layers before it. Once most of the stack is obsolete, one layer of the whole disk
 //! replaces it.
 
+pub(crate) mod verification;
+
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -22,6 +24,7 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
+use self::verification::Tracking;
 use super::Sandbox;
 use crate::capabilities::Changes;
 use crate::embedded::storage::disk::fs_dir;
@@ -29,7 +32,6 @@ use crate::embedded::storage::layer_stream::stream;
 use crate::embedded::storage::layers::Index;
 use crate::embedded::storage::layers::diff::{EMPTY_LAYER_BYTES, ReadMode, write_changes_as};
 use crate::embedded::storage::layers::overlay::OverlayDirs;
-use crate::embedded::storage::write_tracking::{DiskTracker, WriteTracer};
 use crate::image::LayerFormat;
 
 /// Reading more than this would keep the sandbox frozen for more than a few tens of milliseconds.
@@ -67,13 +69,7 @@ pub(crate) struct DiskActivity {
     synced_from: Option<SystemTime>,
     /// A checkpoint mark and the expected size of the next layer, as [`has_changed`] has just measured it.
     measured: Option<(u64, u64)>,
-    tracker: Option<Arc<DiskTracker>>,
-}
-
-impl DiskActivity {
-    pub(crate) fn tracker(&mut self, tracer: &WriteTracer) -> Arc<DiskTracker> {
-        self.tracker.get_or_insert_with(|| Arc::new(DiskTracker::new(tracer.clone()))).clone()
-    }
+    pub(crate) tracking: Tracking,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -118,7 +114,7 @@ pub(crate) fn has_changed(sandbox: &Sandbox, overlay: &OverlayDirs, since: Optio
     sync(sandbox)?;
     let current = since.zip(sectors_written(&mount_point)?);
     let last = sandbox.disk_activity().since;
-    if current.is_some() && last == current {
+    if current.is_some() && last == current && !sandbox.disk_activity().tracking.is_repair_due() {
         return Ok(false);
     }
     let Some(stored) = since.and_then(|mark| StoredIndex::load(&sandbox.dir, mark)) else { return Ok(true) };
@@ -244,10 +240,13 @@ struct LayerPlan {
     /// The new layer contains the changes after this checkpoint number.
     from: u32,
     ahead: Option<ReadAhead>,
+    is_repair: bool,
 }
 
 impl LayerPlan {
     fn new(sandbox: &Sandbox, since: Option<u64>, mode: ReadMode) -> LayerPlan {
+        let is_repair = sandbox.disk_activity().tracking.is_repair_due();
+        let since = since.filter(|_| !is_repair);
         let stored = since.and_then(|mark| StoredIndex::load(&sandbox.dir, mark));
         let retained = stored
             .as_ref()
@@ -256,7 +255,7 @@ impl LayerPlan {
         let StoredIndex { index, layers: mut below, ahead } = stored.unwrap_or_default();
         let from = below.get(retained).map_or(if retained == 0 { 0 } else { index.number }, |span| span.from);
         below.truncate(retained);
-        LayerPlan { since, index, below, replaces, from, ahead }
+        LayerPlan { since, index, below, replaces, from, ahead, is_repair }
     }
 
     /// `barrier_at` is set if the sandbox is running. All writes that began before that time have ended.
@@ -268,7 +267,7 @@ impl LayerPlan {
         barrier_at: Option<SystemTime>,
     ) -> io::Result<Changes> {
         let mode = if barrier_at.is_some() { ReadMode::Live } else { ReadMode::Quiesced };
-        let LayerPlan { since, index, below: mut layers, replaces, from, ahead } = self;
+        let LayerPlan { since, index, below: mut layers, replaces, from, ahead, is_repair } = self;
         let mount_point = fs_dir(&sandbox.dir);
         let before = ahead.and_then(|ahead| ahead.of);
         let ahead = (mode == ReadMode::Live).then_some(ReadAhead { of: before.or(since) });
@@ -288,11 +287,13 @@ impl LayerPlan {
             let mut out = CountingWriter { out, bytes: 0 };
             let index = write_changes_as(format, &overlay, &index, from, racy_since_ns, mode, &mut out)?;
             layers.push(Span { from, bytes: out.bytes, has_patches: index.has_patches });
-            StoredIndex { index, layers, ahead }.save(&sandbox.dir, mark, [since, before])?;
-            sandbox.disk_activity().since = writes.map(|writes| (mark, writes));
+            let (stored, mut activity) = (StoredIndex { index, layers, ahead }, sandbox.disk_activity());
+            let save = || stored.save(&sandbox.dir, mark, [since, before]);
+            activity.tracking.finish_checkpoint(stored.index.number, is_repair, save)?;
+            activity.since = writes.map(|writes| (mark, writes));
             Ok(())
         })?;
-        Ok(Changes { layer, mark, replaces })
+        Ok(Changes { layer, mark, replaces, is_repair })
     }
 }
 

@@ -45,6 +45,7 @@ mod budget;
 mod hard_links;
 mod index;
 mod lookup;
+mod missed_writes;
 mod orphans;
 mod oversized;
 mod sudo;

@@ -56,8 +56,8 @@ impl Checkpoints for RemoteRuntime {
         let call = Call::ReadAhead { which: incarnation.into(), since, format };
         let Response { reply, mut fds, stream } = self.call(call).await?;
         match (reply, fds.pop()) {
-            (Reply::Changes { mark, replaces }, Some(pipe)) => {
-                Ok(Some(Changes { layer: layer(pipe, stream)?, mark, replaces }))
+            (Reply::Changes { mark, replaces, is_repair }, Some(pipe)) => {
+                Ok(Some(Changes { layer: layer(pipe, stream)?, mark, replaces, is_repair }))
             }
             (Reply::Done, _) => Ok(None),
             (other, _) => Err(unexpected(&other)),
@@ -73,8 +73,8 @@ impl Checkpoints for RemoteRuntime {
         let call = Call::Changes { which: incarnation.into(), since, format };
         let Response { reply, mut fds, stream } = self.call(call).await?;
         match (reply, fds.pop()) {
-            (Reply::Changes { mark, replaces }, Some(pipe)) => {
-                Ok(Changes { layer: layer(pipe, stream)?, mark, replaces })
+            (Reply::Changes { mark, replaces, is_repair }, Some(pipe)) => {
+                Ok(Changes { layer: layer(pipe, stream)?, mark, replaces, is_repair })
             }
             (other, _) => Err(unexpected(&other)),
         }

@@ -263,7 +263,7 @@ impl PatchedFile {
 }
 
 /// Returns `None` unless the layer has a regular file at `path`. Follows no symlinks.
-fn open_file(root: &Path, path: &[u8], access: OFlags) -> io::Result<Option<File>> {
+pub(super) fn open_file(root: &Path, path: &[u8], access: OFlags) -> io::Result<Option<File>> {
     let flags = access | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = match openat2(File::open(root)?, path, flags, Mode::empty(), BENEATH) {
         // The last two are a whiteout, without and with `nodev`.

@@ -27,11 +27,14 @@ const INHERITED_DIVISOR: usize = 4;
 /// The saved content of one path. It must be dropped if a checkpoint lacks the path or writes it in another way.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct BlockTable {
-    size: u64,
+    pub(super) size: u64,
     /// By block number: the hash, and the checkpoint since which the block has had it.
     blocks: BTreeMap<u64, (BlockHash, u32)>,
     #[serde(default)]
     baseline: Option<Baseline>,
+    /// The last checkpoint that may have relied on write tracking, or 0.
+    #[serde(default)]
+    pub(super) tracked_in: u32,
 }
 
 impl BlockTable {
@@ -127,7 +130,12 @@ impl LargeFile<'_> {
             }
             _ => baseline,
         };
-        Ok(BlockTable { size, blocks: hashes.into_iter().map(dated).collect(), baseline })
+        let tracked_in = match self.before {
+            Some(before) if head.patch.is_some() && !self.is_modified => before.tracked_in,
+            Some(before) if head.patch.is_some() && before.baseline.is_some() => number,
+            _ => 0,
+        };
+        Ok(BlockTable { size, blocks: hashes.into_iter().map(dated).collect(), baseline, tracked_in })
     }
 
     /// Returns the header of a patch and the hashes of its inherited blocks, or `None` to write the whole file.

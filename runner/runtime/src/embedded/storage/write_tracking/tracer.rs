@@ -117,6 +117,14 @@ fn read_counters(device: u64) -> io::Result<Counters> {
 
 #[cfg(test)]
 impl WriteTracer {
+    /// Forgets all writes so far, in a way that the counters do not reveal.
+    pub(crate) fn forget_writes(&self) {
+        if let Some(trace) = self.0.lock().as_mut() {
+            trace.drain();
+            trace.logs.values_mut().for_each(WriteLog::forget);
+        }
+    }
+
     /// Runs `write`, and loses its events.
     pub(crate) fn lose_events(&self, write: impl FnOnce()) {
         let mut slot = self.0.lock();

@@ -60,6 +60,11 @@ impl WriteLog {
         self.epoch
     }
 
+    #[cfg(test)]
+    pub(super) fn forget(&mut self) {
+        self.written_in.clear();
+    }
+
     /// Returns the written regions of the device, or `None` if the epoch is from another log.
     pub(super) fn written_since(&self, epoch: Epoch) -> Option<Vec<Region>> {
         let chunks = (0_u64..).zip(&self.written_in).filter(|(_, number)| **number >= epoch.number);

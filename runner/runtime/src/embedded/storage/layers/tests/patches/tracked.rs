@@ -1,5 +1,6 @@
 //! Tests of write tracking, on a disk like a sandbox's.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use super::*;
@@ -55,11 +56,24 @@ impl Disk {
             5 if path.metadata().is_ok_and(|file| file.len() > BLOCK_BYTES) => {
                 fallocate(open(&path), FallocateFlags::INSERT_RANGE, BLOCK_BYTES, BLOCK_BYTES).unwrap()
             }
+            6..10 => assert!(!self.has_missed_writes(|| {
+                if path.exists() && rng.random_ratio(1, 4) {
+                    edit(rng, &path);
+                }
+            })),
             _ => {}
         }
         if rng.random_ratio(2, 3) {
             self.sync();
         }
+    }
+
+    fn has_missed_writes(&self, mut meanwhile: impl FnMut()) -> bool {
+        let pace = || {
+            meanwhile();
+            Ok(())
+        };
+        self.index.has_missed_writes(0, &self.root, &self.tracked.as_ref().unwrap().tracker, pace).unwrap()
     }
 
     fn sync(&self) {
@@ -107,4 +121,24 @@ fn only_written_blocks_are_read_except_after_lost_events_or_a_restart() {
         disk.save_quiesced();
     }
     disk.assert_restores("all saves");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_dropped_write_fails_the_comparison_and_the_background_check() {
+    let mut disk = Disk::with_tracked_database();
+    disk.commit_row(10);
+    disk.save_quiesced();
+    assert!(!disk.has_missed_writes(|| ()));
+
+    disk.commit_row(100);
+    disk.tracked.as_ref().unwrap().tracer.forget_writes();
+    disk.save_quiesced();
+
+    assert!(disk.has_missed_writes(|| ()));
+    let failure = catch_unwind(AssertUnwindSafe(|| disk.assert_restores("as expected"))).unwrap_err();
+    assert!(failure.downcast_ref::<String>().unwrap().contains("db differs after offset 6553600"));
+    (disk.index, disk.layers) = Default::default();
+    disk.save_quiesced();
+    disk.assert_restores("the repair");
 }
