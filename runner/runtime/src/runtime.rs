@@ -184,6 +184,8 @@ pub enum Finding {
     Limitation(String),
     /// The limitation that images cannot be loaded lazily.
     NoLazyImages(String),
+    /// The limitation that a save reads all of each changed file.
+    NoWriteTracking(String),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -495,7 +495,7 @@ async fn missing_image_and_conflicting_network_are_reported() {
 
     let faults = runtime.check().await.unwrap().into_iter().filter_map(|finding| match finding {
         Finding::Fault(line) => Some(line),
-        Finding::Limitation(_) | Finding::NoLazyImages(_) => None,
+        Finding::Limitation(_) | Finding::NoLazyImages(_) | Finding::NoWriteTracking(_) => None,
     });
     let lines: Vec<String> = faults.collect();
 

@@ -13,6 +13,7 @@ if [ "$host_firewall" = nftables ]; then nft list table inet filter >/etc/nftabl
 doctor || fail "doctor still fails: $(cat /root/doctor.log)"
 cat /root/doctor.log
 reports '^ok .*a test sandbox .* resolved a name'
+reports '^ok .*by write tracking'
 case $host_images in
   lazy) reports '^ok .*loaded lazily' ;;
   unpacked) reports '^note .*unpacked in full.*the kernel is too old' ;;

@@ -68,6 +68,9 @@ pub async fn run(args: DoctorArgs, daemon: LoadDaemon) -> Result<ExitCode> {
     if let Some(mode) = image_mode(&config.runtime, &findings) {
         println!("ok      {mode}");
     }
+    if tracks_writes(&config.runtime, &findings) {
+        println!("ok      saves find changed blocks by write tracking");
+    }
     for isolation in passed {
         println!("ok      a test sandbox ({}) started and resolved a name", isolation.name());
     }
@@ -78,7 +81,9 @@ pub async fn run(args: DoctorArgs, daemon: LoadDaemon) -> Result<ExitCode> {
                 faults += 1;
                 println!("wrong   {line}");
             }
-            Finding::Limitation(line) | Finding::NoLazyImages(line) => println!("note    {line}"),
+            Finding::Limitation(line) | Finding::NoLazyImages(line) | Finding::NoWriteTracking(line) => {
+                println!("note    {line}")
+            }
         }
     }
     if faults > 0 {
@@ -90,13 +95,21 @@ pub async fn run(args: DoctorArgs, daemon: LoadDaemon) -> Result<ExitCode> {
 
 /// Describes how images are loaded, unless a finding already does or the check has failed.
 fn image_mode(config: &RuntimeConfig, findings: &[Finding]) -> Option<&'static str> {
-    let is_capable = findings.iter().all(|finding| matches!(finding, Finding::Limitation(_)));
+    let is_capable = findings
+        .iter()
+        .all(|finding| matches!(finding, Finding::Limitation(_) | Finding::NoWriteTracking(_)));
     let mode = if config.has_lazy_images() {
         "images are deduplicated and loaded lazily"
     } else {
         gate::UNSUPPORTED
     };
     is_capable.then_some(mode)
+}
+
+/// Returns false if a finding says otherwise, or the check has failed.
+fn tracks_writes(config: &RuntimeConfig, findings: &[Finding]) -> bool {
+    config.kind != RuntimeKind::Docker
+        && !findings.iter().any(|finding| matches!(finding, Finding::Fault(_) | Finding::NoWriteTracking(_)))
 }
 
 /// Returns whether the machine has created or joined a cluster. Until then, no runner is expected to respond.
@@ -205,6 +218,15 @@ mod tests {
         assert_eq!(image_mode(&lazy, &[]), Some("images are deduplicated and loaded lazily"));
         assert_eq!(image_mode(&disabled, &[]), Some(gate::UNSUPPORTED));
         assert_eq!(image_mode(&lazy, &[fallback]), None);
+    }
+
+    #[test]
+    fn write_tracking_is_reported_independently_of_the_image_mode() {
+        let config = RuntimeConfig { kind: RuntimeKind::Embedded, ..RuntimeConfig::default() };
+        let hashing = [Finding::NoWriteTracking("no tracefs".to_owned())];
+
+        assert!(tracks_writes(&config, &[Finding::NoLazyImages("no FUSE".to_owned())]));
+        assert!(!tracks_writes(&config, &hashing) && image_mode(&config, &hashing).is_some());
     }
 
     #[test]

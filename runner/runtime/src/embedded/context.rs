@@ -53,7 +53,7 @@ use super::storage::layers::diff::write_layer;
 use super::storage::layers::overlay::OverlayDirs;
 use super::storage::mounts::{DataLayers, Mounter};
 use super::storage::volumes;
-use super::storage::write_tracking::WriteTracer;
+use super::storage::write_tracking::{self, WriteTracer};
 use crate::capabilities::Changes;
 use crate::image::{Image, LayerFormat};
 use crate::namespace::Namespaces;
@@ -430,7 +430,16 @@ impl HostContext {
             let hint = "lazy loading needs Linux 6.8 and FUSE";
             Finding::NoLazyImages(format!("{}: {hint} ({error})", gate::UNSUPPORTED))
         });
-        let storage = overlay.into_iter().chain(unbounded).chain(unpacks);
+        let untracked = match self.disks.unbounded() {
+            Some(_) => Some("loop devices".to_owned()),
+            None => write_tracking::probe().err().map(|error| format!("tracefs without lockdown ({error})")),
+        };
+        let hashes = untracked.map(|need| {
+            Finding::NoWriteTracking(format!(
+                "saves find changed blocks by hashing, which stalls large databases: write tracking needs {need}"
+            ))
+        });
+        let storage = overlay.into_iter().chain(unbounded).chain(unpacks).chain(hashes);
         let unconfined = self.apparmor.as_ref().err().map(|error| {
             Finding::Limitation(format!(
                 "the host's AppArmor profiles apply inside sandboxes, which can break sudo and bwrap there \

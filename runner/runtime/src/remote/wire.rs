@@ -286,6 +286,7 @@ pub(super) struct Diagnostic {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum LimitationCause {
     NoLazyImages,
+    NoWriteTracking,
     #[serde(other)]
     Other,
 }
@@ -380,6 +381,7 @@ impl From<Finding> for Diagnostic {
             Finding::Fault(text) => ("fault", None, text),
             Finding::Limitation(text) => ("limitation", Some(LimitationCause::Other), text),
             Finding::NoLazyImages(text) => ("limitation", Some(LimitationCause::NoLazyImages), text),
+            Finding::NoWriteTracking(text) => ("limitation", Some(LimitationCause::NoWriteTracking), text),
         };
         Diagnostic { kind: kind.to_owned(), text, cause }
     }
@@ -390,6 +392,7 @@ impl From<Diagnostic> for Finding {
         let Diagnostic { kind, text, cause } = diagnostic;
         match (kind.as_str(), cause) {
             ("limitation", Some(LimitationCause::NoLazyImages)) => Finding::NoLazyImages(text),
+            ("limitation", Some(LimitationCause::NoWriteTracking)) => Finding::NoWriteTracking(text),
             ("limitation", None) if text.starts_with(LEGACY_NO_LAZY_IMAGES) => Finding::NoLazyImages(text),
             ("limitation", _) => Finding::Limitation(text),
             _ => Finding::Fault(text),
@@ -460,7 +463,11 @@ mod tests {
     #[test]
     fn a_lack_of_lazy_images_is_recognized_by_its_cause_or_by_the_text_of_an_earlier_runner() {
         let legacy = "images are fetched and unpacked in full: lazy loading needs Linux 6.16 and FUSE";
-        for finding in [Finding::NoLazyImages("reworded".into()), Finding::Limitation(legacy.into())] {
+        for finding in [
+            Finding::NoLazyImages("reworded".into()),
+            Finding::NoWriteTracking("no tracefs".into()),
+            Finding::Limitation(legacy.into()),
+        ] {
             let sent = encode(&Diagnostic::from(finding.clone())).unwrap();
             assert_eq!(Finding::from(decode::<Diagnostic>(&sent).unwrap()), finding);
         }

@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use serde::{Deserialize, Serialize};
 
 use self::extents::{Extent, unchanged_blocks};
+pub(crate) use self::tracefs::probe;
 pub(crate) use self::tracer::WriteTracer;
 pub(crate) use self::write_log::Epoch;
 use crate::embedded::sys::FIEMAP_FLAG_SYNC;

@@ -53,6 +53,12 @@ impl Instances {
     }
 }
 
+/// Fails if this host does not allow tracing. Under lockdown, the event is missing or cannot be opened.
+pub(crate) fn probe() -> io::Result<()> {
+    let instances = Instances::open()?;
+    File::open(instances.path.with_file_name(EVENT).join("enable")).map(drop)
+}
+
 /// Removes the instances that no runner uses. The kernel refuses to remove an instance with an open file.
 pub(super) fn remove_unused() -> io::Result<()> {
     let instances = Instances::open()?;
@@ -180,6 +186,7 @@ mod tests {
     fn an_instance_accepts_any_number_of_devices_and_lasts_until_it_is_dropped() {
         let instance = Instance::create().unwrap();
         remove_unused().unwrap();
+        probe().unwrap();
 
         for count in [1, FILTERED_DEVICES_MAX, 1000] {
             instance.select(&vec![makedev(LOOP_MAJOR, 999_999); count]).unwrap();
