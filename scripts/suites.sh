@@ -313,8 +313,14 @@ run_install() { build_portable; ATOLL_TEST_TIMEOUT_S=${ATOLL_TEST_TIMEOUT_S:-180
 prepare_cli() { with_snapshot; install_packages binutils jq; }
 run_cli() { use_fast_build; scripts/client.sh; }
 
-prepare_vm() { with_snapshot; with_gvisor; }
-run_vm() { build_portable; scripts/vm/test.sh; }
+prepare_vm() { with_snapshot; with_gvisor; install_packages jq; }
+run_vm() {
+  local tests
+  tests=$(cargo build "${TEST_BUILD[@]}" --quiet --message-format=json |
+    jq -r 'select(.target.name == "atoll_runtime" and .profile.test) | .executable')
+  build_portable
+  ATOLL_RUNTIME_TESTS=$tests scripts/vm/test.sh
+}
 
 prepare_kubelet() { with_snapshot; }
 run_kubelet() { build_portable; scripts/vm/test.sh pod; }

@@ -58,6 +58,7 @@ make_product() {
   cp -a "$here/../../deploy" "$tree/deploy"
   cp -a "$("$here/../../deploy/gvisor.sh" --cached amd64)" "$tree/gvisor"
   cp -aL "$(cache_dir)/base/atoll-base.oci" "$tree/base/"
+  if [ -n "${ATOLL_RUNTIME_TESTS:-}" ]; then strip -o "$tree/runtime-tests" "$ATOLL_RUNTIME_TESTS"; fi
   if [ -n "$released" ]; then cp -a "$released" "$tree/released"; fi
   rm -f "$out/product.ext4"
   mkfs.ext4 -q -d "$tree" "$out/product.ext4" "$(($(du -sm "$tree" | cut -f1) * 11 / 10 + 64))M"

@@ -22,12 +22,14 @@ ROLLING_REBOOTS = int(os.environ.get("ATOLL_ROLLING_REBOOTS", 10))
 class Writer:
     """A sandbox whose service is writer.py, and a thread that keeps committing through the node `via`."""
 
+    program = "writer.py"
+
     def __init__(self, test, name, arguments, options="", archive=None):
         self.test, self.name, self.via = test, name, test.admin
         self.commits = []
         admin = test.admin
         admin.run(f"atoll sandbox create {name} --public --auto-stop 0 {options}")
-        self.upload(Path(__file__).with_name("writer.py"), "writer.py")
+        self.upload(Path(__file__).with_name(self.program), "writer.py")
         if archive:
             self.upload(archive, "/dev/shm/files.tar")
             admin.run(f"atoll sandbox exec {name} 'sudo tar -xf /dev/shm/files.tar -C / && rm /dev/shm/files.tar'")
