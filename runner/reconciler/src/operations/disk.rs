@@ -14,6 +14,8 @@ use crate::reconcile::{OperationError, Quiesce};
 
 /// Bounds pre-copy rounds, because a program may write faster than its disk can be read.
 const MAX_PRECOPY_ROUNDS: usize = 3;
+/// A small round can follow an even smaller one that spent a long time hashing.
+const CHEAP_ROUND_BYTES: u64 = 16 << 20;
 
 /// The base for the next checkpoint layer.
 struct CheckpointBase {
@@ -208,9 +210,13 @@ impl Operations {
         policy: &CheckpointPolicy,
     ) -> CheckpointPolicy {
         let mut policy = self.at_head(incarnation, policy);
-        for _ in 0..MAX_PRECOPY_ROUNDS {
+        let mut round_bytes = Vec::new();
+        while is_converging(&round_bytes) {
             match self.precopy_round(incarnation, &policy).await {
-                Ok(Some(checkpoint)) => policy.last = Some(checkpoint),
+                Ok(Some((checkpoint, bytes))) => {
+                    policy.last = Some(checkpoint);
+                    round_bytes.push(bytes);
+                }
                 Ok(None) => break,
                 Err(error) => {
                     tracing::debug!(?error, "pre-copy failed");
@@ -225,11 +231,12 @@ impl Operations {
         policy
     }
 
+    /// Returns the checkpoint and the size of its new layer.
     async fn precopy_round(
         &self,
         incarnation: Incarnation,
         policy: &CheckpointPolicy,
-    ) -> Result<Option<CheckpointTaken>, OperationError> {
+    ) -> Result<Option<(CheckpointTaken, u64)>, OperationError> {
         let Some(checkpoints) = self.runtime.checkpoints() else { return Ok(None) };
         let parent = self.checkpoint_base(incarnation, policy).await?;
         let changes = match checkpoints.read_ahead(incarnation, parent.mark, policy.format).await? {
@@ -248,7 +255,8 @@ impl Operations {
             }
             Err(error) => return Err(error.into()),
         };
-        self.stack(incarnation, &parent, read, &policy.name).await.map(Some)
+        let bytes = read.layer.written();
+        Ok(Some((self.stack(incarnation, &parent, read, &policy.name).await?, bytes)))
     }
 
     /// Saves the changes since the last checkpoint while the sandbox is quiesced.
@@ -394,10 +402,35 @@ impl Operations {
     }
 }
 
+/// Returns whether another pre-copy round is likely to shorten the freeze, given the size of each round so far. Every
+/// round is stored and replicated.
+fn is_converging(round_bytes: &[u64]) -> bool {
+    match round_bytes {
+        [] | [_] => true,
+        [.., previous, last] => {
+            round_bytes.len() < MAX_PRECOPY_ROUNDS && *last <= CHEAP_ROUND_BYTES.max(previous / 2)
+        }
+    }
+}
+
 /// Converts an error that has not left the sandbox frozen.
 fn unreadable(error: RuntimeError) -> OperationError {
     match error.into() {
         OperationError::Transient(reason) => OperationError::Unreadable(reason),
         other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn precopy_continues_only_while_its_rounds_shrink_or_are_cheap() {
+        const MIB: u64 = 1 << 20;
+        assert!(is_converging(&[]) && is_converging(&[200 * MIB]));
+        assert!(is_converging(&[200 * MIB, 100 * MIB]) && is_converging(&[MIB, 10 * MIB]));
+        assert!(!is_converging(&[200 * MIB, 150 * MIB]));
+        assert!(!is_converging(&[MIB; MAX_PRECOPY_ROUNDS]));
     }
 }
