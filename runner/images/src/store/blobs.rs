@@ -204,7 +204,7 @@ impl BlobWriter {
             return Err(StoreError::Invalid(format!("a blob is larger than {} bytes", self.bytes_max)));
         }
         if self.written % WRITEBACK_BYTES < bytes.len() as u64 {
-            self.start_writeback();
+            self.start_writeback().await;
         }
         self.sha256.update(bytes).await?;
         let Some(file) = &mut self.file else {
@@ -222,9 +222,11 @@ impl BlobWriter {
         Ok(written?)
     }
 
-    fn start_writeback(&mut self) {
-        if self.writeback.as_ref().is_some_and(|task| !task.is_finished()) {
-            return;
+    /// Waits for the previous step. On a slow disk, the steps would otherwise grow until one fills the disk's queue,
+    /// which stalls Raft.
+    async fn start_writeback(&mut self) {
+        if let Some(previous) = self.writeback.take() {
+            let _ = previous.await;
         }
         // The kernel reports a write error once per open file, so a duplicated descriptor would hide it from `finish`.
         let path = self.path.clone();
@@ -291,5 +293,24 @@ impl Drop for BlobWriter {
         if self.file.is_some() && (!self.resumable || self.written == 0) {
             let _ = fs::remove_file(&self.path);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_writer_waits_while_the_disk_is_a_step_behind() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut writer = Blobs::open(dir.path(), Reserve::Ignore).unwrap().writer(u64::MAX).unwrap();
+        let slow_disk = tokio::spawn(std::future::pending::<()>());
+        let step = slow_disk.abort_handle();
+        (writer.written, writer.writeback) = (2 * WRITEBACK_BYTES - 1, Some(slow_disk));
+        let mut write = std::pin::pin!(writer.write(b"x"));
+
+        assert!(tokio::time::timeout(Duration::from_millis(20), &mut write).await.is_err());
+        step.abort();
+        write.await.unwrap();
     }
 }
