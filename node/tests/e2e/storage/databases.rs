@@ -36,6 +36,13 @@ fn changed_row(world: &World) {
     assert_eq!(run(world, &fork, CHECK), second);
     assert_eq!(saved_bytes(&fork) / DATA_BYTES, 1, "three saves store the database once");
 
+    let third =
+        run(world, &fork, &format!("sqlite3 db 'update t set version = 1 where rowid = 40' && {CHECK}"));
+    let grandchild = world.track(&post(world, 0, &fork, "fork", json!({})).expect(200).json());
+    assert_eq!(run(world, &grandchild, CHECK), third);
+    assert_eq!(saved_bytes(&grandchild) / DATA_BYTES, 1, "a fork patches its parent's database");
+    drop(grandchild);
+
     call("snapshot", json!({ "name": "of-a-database" }));
     let copy = world.create_with(0, json!({ "snapshot": "of-a-database" }));
     assert_eq!(run(world, &copy, CHECK), second);

@@ -23,7 +23,9 @@ use super::lookup::lookup_path;
 use super::unpack::BENEATH;
 use crate::disk_space::SpaceMeter;
 use crate::image::{Compression, Digest, Image};
-use crate::layer_tar::patch::{Region, file_digest, hash_blocks, intersect, stored_regions, subtract};
+use crate::layer_tar::patch::{
+    BlockHashes, Region, file_digest, hash_blocks, intersect, stored_regions, subtract,
+};
 use crate::layer_tar::{Entry, EntryPath, Kind, LayerError, PathKind};
 
 /// The file in a layer's directory that holds its [`Patches`].
@@ -280,7 +282,21 @@ fn data_regions(file: &File) -> io::Result<Vec<Region>> {
 
 fn digest_of(file: &File) -> io::Result<Digest> {
     let size = file.metadata()?.len();
-    let hashes =
-        hash_blocks(size, &data_regions(file)?, |offset, buffer| file.read_exact_at(buffer, offset))?;
-    Ok(file_digest(size, &hashes))
+    Ok(file_digest(size, &hashes_of(file, size)?))
+}
+
+fn hashes_of(file: &File, size: u64) -> io::Result<BlockHashes> {
+    hash_blocks(size, &data_regions(file)?, |offset, buffer| file.read_exact_at(buffer, offset))
+}
+
+/// Returns the size and hashes of the file at `path` in the stack `roots`, if it was assembled from a patch and still
+/// has that patch's digest. Other files may be in compressed or lazily loaded layers, which cannot hold a base.
+pub(super) fn verified_base(roots: &[PathBuf], path: &[u8], size_max: u64) -> Option<(u64, BlockHashes)> {
+    let root = &roots[topmost(roots, path).ok()??];
+    let file = open_file(root, path, OFlags::RDONLY).ok()??;
+    let size = Some(file.metadata().ok()?.len()).filter(|size| *size <= size_max)?;
+    let patches = Patches::load(root).ok()?;
+    let digest = patches.files.get(*patches.names.get(path)?)?.digest;
+    let hashes = hashes_of(&file, size).ok()?;
+    (file_digest(size, &hashes) == digest).then_some((size, hashes))
 }

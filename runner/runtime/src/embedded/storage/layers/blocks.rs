@@ -7,9 +7,11 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+use super::assembly::verified_base;
 use super::diff::ReadMode;
 use crate::embedded::storage::write_tracking::{Baseline, DiskTracker};
 use crate::layer_tar::patch::{
@@ -38,6 +40,13 @@ pub(super) struct BlockTable {
 }
 
 impl BlockTable {
+    /// Describes the version in the image's layers of a file that now has `size` bytes. The image is checkpoint 0.
+    pub(super) fn of_image(lowers: &[PathBuf], path: &[u8], size: u64) -> Option<BlockTable> {
+        let (size, hashes) = verified_base(lowers, path, size.saturating_mul(INHERITED_DIVISOR as u64))?;
+        let blocks = hashes.into_iter().map(|(block, hash)| (block, (hash, 0))).collect();
+        Some(BlockTable { size, blocks, baseline: None, tracked_in: 0 })
+    }
+
     /// Returns the blocks of `file` that are known to still have their saved content.
     pub(super) fn unchanged(&self, tracker: &DiskTracker, file: &File, size: u64) -> Vec<Region> {
         self.baseline.as_ref().map(|baseline| tracker.unchanged(baseline, file, size)).unwrap_or_default()

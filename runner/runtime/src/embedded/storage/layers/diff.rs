@@ -17,7 +17,7 @@ use rustix::fs::{
 use rustix::io::Errno;
 
 use super::assembly::{LIST_BYTES_MAX, list_bytes};
-use super::blocks::{FILE_BYTES_MIN, LargeFile, is_patchable};
+use super::blocks::{BlockTable, FILE_BYTES_MIN, LargeFile, is_patchable};
 use super::budget::Budget;
 use super::index::{DirIndex, Index, IndexBuilder};
 use super::overlay::{EntrySource, Origin, OverlayDirs, OverlayReader, join};
@@ -342,11 +342,16 @@ impl<W: Write> Walk<'_, W> {
         // A snapshot stores the whole file in this layer.
         self.budget.charge(head)?;
         let (before, number) = (self.builder.before.tables.get(path), self.builder.current.number);
+        let may_inherit = before.is_none()
+            && matches!(self.mode, ReadMode::Quiesced | ReadMode::Live)
+            && (self.from == 0 || !self.builder.before.covers(path));
+        let inherited =
+            may_inherit.then(|| BlockTable::of_image(&self.overlay.lowers, path, head.size)).flatten();
         let large = LargeFile {
             head,
             file,
-            before,
-            is_modified: changed == number,
+            before: before.or(inherited.as_ref()),
+            is_modified: changed == number || inherited.is_some(),
             from: self.from,
             mode: self.mode,
             tracker: self.overlay.tracker.as_deref(),

@@ -64,6 +64,22 @@ pub(super) struct IndexEntry {
 }
 
 impl Index {
+    /// Returns whether any checkpoint so far may have replaced or hidden the image's file at `path`.
+    pub(super) fn covers(&self, path: &[u8]) -> bool {
+        let mut parent = Vec::new();
+        for name in path.split(|byte| *byte == b'/') {
+            let Some(dir) = self.dirs.get(&parent) else { return true };
+            if dir.opaque != 0 || dir.removed.contains_key(name) {
+                return true;
+            }
+            if !dir.entries.contains_key(name) {
+                return false;
+            }
+            parent = join(&parent, name);
+        }
+        true
+    }
+
     /// Returns the names that an estimate examines in an unchanged directory: subdirectories, large files, and
     /// files that were being edited at the last checkpoint.
     pub(super) fn sample(&self, path: &[u8]) -> Option<Vec<Vec<u8>>> {

@@ -23,6 +23,8 @@ struct Disk {
     tracked: Option<Tracked>,
     fixture: Fixture,
     root: PathBuf,
+    /// The unpacked image, if the disk is a fork.
+    lowers: Vec<PathBuf>,
     index: Index,
     /// Each tar, with the checkpoint after which it begins.
     layers: Vec<(u32, Layer, Vec<u8>)>,
@@ -47,6 +49,7 @@ impl Disk {
         let fixture = Fixture::new();
         Disk {
             tracked: None,
+            lowers: Vec::new(),
             root: fixture.subdir("disk"),
             fixture,
             index: Index::default(),
@@ -67,7 +70,7 @@ impl Disk {
 
     fn dirs(&self) -> OverlayDirs {
         let tracker = self.tracked.as_ref().map(|tracked| tracked.tracker.clone());
-        OverlayDirs { tracker, ..OverlayDirs::plain(&self.root) }
+        OverlayDirs { tracker, lowers: self.lowers.clone(), ..OverlayDirs::plain(&self.root) }
     }
 
     /// Adds a layer that replaces the `merged` topmost ones.
@@ -261,6 +264,36 @@ fn a_small_change_stores_one_block_and_a_chain_is_assembled_once() {
 
     let copied = [1, 2, 3].map(|level| assembly::assembled_bytes(disk.unpacked(level).parent().unwrap()));
     assert_eq!(copied, [0, 0, FILE_BYTES_MIN - BLOCK_BYTES]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_fork_patches_its_parents_file_unless_that_is_hidden_or_corrupt() {
+    for case in ["first save", "later save", "hidden", "corrupt"] {
+        let mut disk = Disk::with_patches(1);
+        let save = |disk: &mut Disk, merged: usize| {
+            disk.save(LayerFormat::Patches, merged, ReadMode::Quiesced, || ()).unwrap();
+            disk.layers.last().unwrap().1.blob_bytes / BLOCK_BYTES
+        };
+        disk.import().unwrap();
+        disk.lowers = vec![disk.unpacked(0), disk.unpacked(1)];
+        (disk.root, disk.index) = (disk.fixture.subdir("fork"), Index::default());
+        let (lower, upper) = (disk.unpacked(1).join("db"), disk.root.join("db"));
+        match case {
+            "hidden" => fs::write(&upper, "small").unwrap(),
+            "corrupt" => open(&lower).write_all_at(b"rot", 5 << 20).unwrap(),
+            _ => {}
+        }
+        if case != "first save" {
+            save(&mut disk, 0);
+        }
+        fs::copy(lower, &upper).unwrap();
+        open(&upper).write_all_at(b"fork", 1 << 20).unwrap();
+
+        let expected = if case.ends_with("save") { 1 } else { FILE_BYTES_MIN / BLOCK_BYTES };
+        assert_eq!([save(&mut disk, 0), save(&mut disk, 1)], [expected; 2], "{case}");
+        disk.assert_restores(case);
+    }
 }
 
 #[test]
