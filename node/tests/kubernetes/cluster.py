@@ -132,10 +132,14 @@ class Kubernetes:
             self.processes.append(subprocess.Popen(command.split(), cwd=self.directory, stdout=log, stderr=log))
 
     def start(self):
-        # One self-signed certificate is the CA, the API server's certificate, and its client certificate for kubelets.
+        # One self-signed certificate is the CA and the API server's client certificate for kubelets.
         request = "openssl req -x509 -newkey rsa:2048 -nodes -subj /O=system:masters/CN=kubernetes"
-        names = f"subjectAltName=IP:{CONTROL_PLANE},IP:10.96.0.1"
-        run(*request.split(), "-addext", names, "-keyout", self.key, "-out", self.certificate)
+        run(*request.split(), "-keyout", self.key, "-out", self.certificate)
+        # rustls does not accept a CA as a server's certificate.
+        request = f"""openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=kube-apiserver
+            -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:{CONTROL_PLANE},IP:10.96.0.1"""
+        files = ["-keyout", self.directory / "serving.key", "-out", self.directory / "serving.pem"]
+        run(*request.split(), "-CA", self.certificate, "-CAkey", self.key, *files)
         users = (f"{self.tokens[user]},{user},{user},{group}\n" for user, group in self.groups.items())
         (self.directory / "tokens.csv").write_text("".join(users))
         self.admin_config.write_text(self.kubeconfig("admin"))
@@ -147,7 +151,7 @@ class Kubernetes:
         self.spawn(
             f"""kube-apiserver --etcd-servers=http://127.0.0.1:2379 --advertise-address={CONTROL_PLANE}
             --service-cluster-ip-range=10.96.0.0/24 --allow-privileged --authorization-mode=Node,RBAC
-            --token-auth-file=tokens.csv --tls-cert-file=server.pem --tls-private-key-file=server.key
+            --token-auth-file=tokens.csv --tls-cert-file=serving.pem --tls-private-key-file=serving.key
             --kubelet-client-certificate=server.pem --kubelet-client-key=server.key
             --kubelet-preferred-address-types=InternalIP --service-account-issuer=https://kubernetes.default.svc
             --service-account-key-file=server.key --service-account-signing-key-file=server.key"""
