@@ -9,7 +9,7 @@ set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
 atoll=$1 package=$2 base_package=$3 archive=$4
 port=${ATOLL_BASE_PORT:-19100}
-# What the package depends on, and curl and jq for the Helm chart's agent.
+# What the package depends on, and curl and jq for health checks and operators' scripts.
 # The runner loads its AppArmor profile with the parser in apparmor.
 PACKAGES=apparmor,ca-certificates,curl,e2fsprogs,iproute2,iptables,jq,nftables,passwd
 # Debian's rclone is too old for Google Cloud Storage.

@@ -160,6 +160,9 @@ fn run_without_node(command: Command) -> Result<ExitCode> {
             runner::run(args, atoll_assets::daemon, signals::stop_requested()?).await?;
             Ok(ExitCode::SUCCESS)
         }),
+        command @ Command::HelmAgent(_) => {
+            block_on(Threads::Two, atoll_cli::dispatch::run(command, atoll_assets::daemon))
+        }
         command => block_on(Threads::OnePerCore, atoll_cli::dispatch::run(command, atoll_assets::daemon)),
     }
 }

@@ -20,6 +20,8 @@ mod cluster_config;
 mod cluster_domain;
 mod diagnostics;
 mod egress;
+#[cfg(feature = "node")]
+mod helm_agent;
 mod help;
 #[cfg(test)]
 mod mentions;
@@ -39,6 +41,8 @@ pub use cluster_config::ClusterConfigCommand;
 pub use cluster_domain::{ClusterDomainCommand, DomainStatusArgs, EnableDomainArgs};
 pub use diagnostics::{CheckArgs, SupportBundleArgs};
 pub use egress::{EgressArgs, EgressLogArgs, EgressPolicyArgs, RuleSetCommand};
+#[cfg(feature = "node")]
+pub use helm_agent::{HelmAgentArgs, HelmAgentTask};
 pub use help::{command, parse};
 pub use names::is_blank_line;
 pub use organization::{DomainCommand, KeyCommand, OrganizationCommand, UserCommand};
@@ -188,6 +192,10 @@ pub enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         args: Vec<String>,
     },
+    /// Internal: manages a node's membership for the Helm chart.
+    #[cfg(feature = "node")]
+    #[command(hide = true)]
+    HelmAgent(Box<HelmAgentArgs>),
     /// Internal: holds the cgroup of `atoll-sandboxes.service`.
     #[cfg(feature = "node")]
     #[command(hide = true)]

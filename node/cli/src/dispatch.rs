@@ -38,6 +38,8 @@ pub fn run(
             Command::Doctor(args) => return doctor::run(args, daemon).await,
             #[cfg(feature = "node")]
             Command::SupportBundle(args) => Box::pin(support_bundle::run(*args)).await?,
+            #[cfg(feature = "node")]
+            Command::HelmAgent(args) => Box::pin(crate::helm_agent::run(&args)).await?,
             Command::Sandbox(command) => return sandboxes::run(command).await,
             Command::Checkpoint(command) => commands::checkpoints::run(command).await?,
             Command::Snapshot(command) => commands::snapshots::run(command).await?,

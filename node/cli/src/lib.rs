@@ -12,6 +12,8 @@ mod client;
 pub mod commands;
 pub mod dispatch;
 #[cfg(feature = "node")]
+mod helm_agent;
+#[cfg(feature = "node")]
 pub mod host;
 mod input;
 mod interrupt;
