@@ -11,6 +11,8 @@ pub mod known_nodes;
 pub mod nearest;
 pub mod partial;
 pub mod probe;
+mod received;
+pub mod responses;
 mod transport;
 mod warnings;
 
@@ -19,8 +21,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use atoll_api_rest::Cluster;
 use reqwest::StatusCode;
 use reqwest::header::LOCATION;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::args::ApiArgs;
@@ -29,6 +33,8 @@ use config::ClientConfig;
 use failover::Failover;
 pub use failover::MAX_ATTEMPTS;
 use http::Timeout;
+pub use received::Received;
+use responses::ErrorDetails;
 
 /// The timeout for requests that may run for a long time, such as uploads and log streams.
 pub const LONG_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
@@ -65,7 +71,7 @@ pub fn error_status(error: &anyhow::Error) -> Option<StatusCode> {
 }
 
 /// Converts a JSON response to its type.
-pub fn parse<T: serde::de::DeserializeOwned>(response: Value) -> Result<T> {
+pub fn parse<T: DeserializeOwned>(response: Value) -> Result<T> {
     serde_json::from_value(response).context("this version cannot parse the response")
 }
 
@@ -141,16 +147,19 @@ impl Client {
 
     /// Returns the name and voter count of each Raft group.
     pub async fn groups(&self) -> Result<Vec<(String, usize)>> {
-        let cluster = self.send(reqwest::Method::GET, "/cluster", None).await?;
-        let groups = cluster["groups"].as_array().context("response has no groups")?;
-        groups
-            .iter()
-            .map(|group| {
-                Ok((str_field(group, "name")?.to_owned(), group["voters"].as_array().map_or(0, Vec::len)))
-            })
-            .collect()
+        let cluster: Cluster = self.get("/cluster").await?;
+        Ok(cluster.groups.into_iter().map(|group| (group.name, group.voters.len())).collect())
     }
 
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+        parse(self.send(reqwest::Method::GET, path, None).await?)
+    }
+
+    pub async fn post<T: DeserializeOwned>(&self, path: &str, body: Value) -> Result<T> {
+        parse(self.send(reqwest::Method::POST, path, Some(body)).await?)
+    }
+
+    /// Returns untyped JSON, to be printed, dropped or passed to [`parse`].
     pub async fn send(&self, method: reqwest::Method, path: &str, body: Option<Value>) -> Result<Value> {
         let path = self.expand_id_prefix(path).await?;
         self.send_to(method, &self.url(&path), body).await
@@ -203,9 +212,9 @@ impl Client {
             return Ok(response);
         }
         let bytes = response.bytes().await.context("read the response")?;
-        let error: Value = serde_json::from_slice(&bytes).unwrap_or(Value::Null);
-        let hint = self.hint(status, url, error["code"].as_str()).await;
-        let error = error["message"].as_str().unwrap_or(status.canonical_reason().unwrap_or(status.as_str()));
+        let error: ErrorDetails = serde_json::from_slice(&bytes).unwrap_or_default();
+        let hint = self.hint(status, url, error.code.as_deref()).await;
+        let error = error.message.as_deref().unwrap_or(status.canonical_reason().unwrap_or(status.as_str()));
         Err(self.cluster_error(Some(status), format!("{error}{hint}")))
     }
 

@@ -6,7 +6,8 @@ use anyhow::{Result, ensure};
 use parking_lot::Mutex;
 use reqwest::{Method, StatusCode};
 
-use super::{Client, error_status, str_field};
+use super::responses::{Identified, Page};
+use super::{Client, error_status, parse};
 
 /// The first four digits of an ID are its region, so this leaves 32 random bits. With a shorter prefix, a name such as
 /// `00000042` whose sandbox is gone could match an unrelated sandbox.
@@ -50,8 +51,8 @@ impl Client {
     async fn find_by_prefix(&self, prefix: &str) -> Result<Option<String>> {
         let (page, unreachable_regions) =
             self.get_list(&format!("/sandbox?limit={MATCHES_MAX}&id={prefix}")).await?;
-        let items = page["items"].as_array().into_iter().flatten();
-        let ids = items.map(|item| str_field(item, "id")).collect::<Result<Vec<_>>>()?;
+        let page: Page<Identified> = parse(page)?;
+        let ids: Vec<&str> = page.items.iter().map(|item| item.id.as_str()).collect();
         let Some(id) = ids.first() else { return Ok(None) };
         let missing = format!("no sandbox is named {prefix}");
         ensure!(

@@ -262,6 +262,6 @@ impl Client {
 
 async fn error_message(response: Response) -> String {
     let status = response.status();
-    let body: serde_json::Value = response.json().await.unwrap_or_default();
-    body["message"].as_str().unwrap_or(status.as_str()).to_owned()
+    let body: crate::client::responses::ErrorDetails = response.json().await.unwrap_or_default();
+    body.message.unwrap_or_else(|| status.as_str().to_owned())
 }

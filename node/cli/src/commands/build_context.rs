@@ -12,11 +12,13 @@ use futures_util::TryStreamExt;
 use reqwest::header::CONTENT_LENGTH;
 use reqwest::{Body, Method};
 use ring::digest;
+use serde::Deserialize;
 use serde_json::{Value, json};
 use tar::{Builder, EntryType, Header};
 use tokio_util::io::ReaderStream;
 
-use crate::client::{Client, LONG_TIMEOUT, str_field};
+use crate::client::responses::Link;
+use crate::client::{Client, LONG_TIMEOUT};
 use crate::{input, progress};
 
 /// The largest build context that nodes accept.
@@ -194,24 +196,29 @@ impl Write for HashingWriter {
     }
 }
 
+#[derive(Deserialize)]
+struct Upload {
+    id: String,
+    state: String,
+    parts: Vec<Link>,
+}
+
 /// Uploads the archive and returns its SHA-256 hash, which identifies it in build requests.
 async fn upload(client: &Client, packed: &PackedContext) -> Result<String> {
     let (mut tar, bytes, sha256) = (packed.tar.try_clone()?, packed.bytes, packed.sha256.clone());
     tar.rewind()?;
     let spec = json!({ "bytes": bytes, "sha256": sha256 });
-    let created = client.send(Method::POST, "/v2/build-contexts", Some(spec)).await?;
-    if created["state"] == "ready" {
+    let created: Upload = client.post("/v2/build-contexts", spec).await?;
+    if created.state == "ready" {
         return Ok(sha256);
     }
-    let [part] = created["parts"].as_array().map(Vec::as_slice).unwrap_or_default() else {
-        bail!("the response has no address for the build context")
-    };
+    let [part] = created.parts.as_slice() else { bail!("the response has no address for the build context") };
     let bar = progress::upload_bar("sending the build context:", bytes);
     let stream_bar = bar.clone();
     let chunks = ReaderStream::with_capacity(tokio::fs::File::from_std(tar), 256 * 1024)
         .inspect_ok(move |chunk| stream_bar.inc(chunk.len() as u64));
     // The URL is presigned, so the API key is not sent.
-    let url = str_field(part, "url")?;
+    let url = part.url.as_str();
     let put =
         client.request_without_auth(Method::PUT, url).header(CONTENT_LENGTH, bytes).timeout(LONG_TIMEOUT);
     // Errors name the URL, so its signature is omitted.
@@ -224,7 +231,7 @@ async fn upload(client: &Client, packed: &PackedContext) -> Result<String> {
         "the build context was refused with status {}",
         response.status()
     );
-    let path = format!("/v2/build-contexts/{}/complete", str_field(&created, "id")?);
+    let path = format!("/v2/build-contexts/{}/complete", created.id);
     client.send(Method::POST, &path, Some(json!({}))).await?;
     Ok(sha256)
 }

@@ -3,7 +3,7 @@
 mod diff;
 mod restore;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use atoll_api::percent;
 use atoll_api_rest::{Checkpoint, Rollback};
 use reqwest::{Method, StatusCode};
@@ -11,7 +11,8 @@ use serde_json::json;
 
 use super::{batch, sandboxes};
 use crate::args::{CheckpointCommand, Output, ShowArgs};
-use crate::client::{Client, error_status, parse, str_field};
+use crate::client::responses::Identified;
+use crate::client::{Client, Received, error_status, parse};
 use crate::output::{Table, print_line, show};
 use crate::progress::with_spinner;
 use crate::terminal::{self, Cell};
@@ -23,8 +24,8 @@ pub async fn run(command: CheckpointCommand) -> Result<()> {
         CheckpointCommand::Create { sandbox, name, no_memory, api } => {
             let (client, path) = (Client::new(&api)?, sandboxes::path(&sandbox, "/checkpoints"));
             let body = json!({ "name": name, "memory": no_memory.then_some(false) });
-            let created = with_spinner("saving", client.send(Method::POST, &path, Some(body))).await?;
-            print_line(str_field(&created, "id")?);
+            let created: Identified = with_spinner("saving", client.post(&path, body)).await?;
+            print_line(created.id);
         }
         CheckpointCommand::List { sandbox, show } => list(&sandbox, show).await?,
         CheckpointCommand::Restore(args) => restore::run(args).await?,
@@ -46,9 +47,8 @@ fn path(sandbox: &str, checkpoint: &str, suffix: &str) -> Result<String> {
     Ok(sandboxes::path(sandbox, &format!("/checkpoints/{}{suffix}", percent::encode(checkpoint))))
 }
 
-async fn fetch_all(client: &Client, sandbox: &str) -> Result<Vec<Checkpoint>> {
-    let listed = client.send(Method::GET, &sandboxes::path(sandbox, "/checkpoints"), None).await?;
-    serde_json::from_value(listed).context("the response is not a list of checkpoints")
+async fn fetch_all(client: &Client, sandbox: &str) -> Result<Received<Vec<Checkpoint>>> {
+    client.get(&sandboxes::path(sandbox, "/checkpoints")).await
 }
 
 /// Prints the checkpoints and rollbacks in the order of their times.

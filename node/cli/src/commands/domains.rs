@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use atoll_api::percent;
 use atoll_api_rest::Domain;
 use futures_util::{StreamExt, stream};
@@ -11,7 +11,8 @@ use serde_json::json;
 
 use super::{batch, sandboxes};
 use crate::args::{DomainCommand, Output, ShowArgs};
-use crate::client::Client;
+use crate::client::responses::Named;
+use crate::client::{Client, Received};
 use crate::output::{Table, show};
 use crate::{terminal, views};
 
@@ -29,9 +30,7 @@ pub async fn run(command: DomainCommand) -> Result<()> {
         }
         DomainCommand::List(ShowArgs { output, api }) => {
             let client = Client::new(&api)?;
-            let domains = client.send(Method::GET, "/domains", None).await?;
-            let domains: Vec<Domain> =
-                serde_json::from_value(domains).context("the response is not a list of domains")?;
+            let domains: Received<Vec<Domain>> = client.get("/domains").await?;
             if terminal::wants_view(output) {
                 views::resources::domains(&domains, &sandbox_names(&client, &domains).await);
                 return Ok(());
@@ -62,8 +61,8 @@ pub async fn run(command: DomainCommand) -> Result<()> {
 /// Maps sandbox IDs to names, skipping sandboxes that cannot be fetched.
 async fn sandbox_names<'a>(client: &Client, domains: &'a [Domain]) -> HashMap<&'a str, String> {
     let lookups = stream::iter(domains).map(async |domain| {
-        let sandbox = client.send(Method::GET, &sandboxes::path(&domain.sandbox_id, ""), None).await.ok()?;
-        Some((domain.sandbox_id.as_str(), sandbox["name"].as_str()?.to_owned()))
+        let sandbox: Named = client.get(&sandboxes::path(&domain.sandbox_id, "")).await.ok()?;
+        Some((domain.sandbox_id.as_str(), sandbox.name))
     });
     lookups.buffer_unordered(MAX_CONCURRENT_REQUESTS).filter_map(std::future::ready).collect().await
 }

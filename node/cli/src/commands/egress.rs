@@ -4,21 +4,29 @@ use std::io::{self, ErrorKind, Write};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use atoll_api::egress::{Action, EgressEvent, EgressLog};
+use atoll_api::egress::{Action, EgressEvent};
 use atoll_api_rest::{EgressPolicyDto, Organization, Timestamp, UpdateEgressPolicy};
 use reqwest::{Method, StatusCode};
+use serde::Deserialize;
 use serde_json::json;
 
 use super::rule_sets;
 use super::sandboxes::path;
 use crate::args::{EgressLogArgs, EgressPolicyArgs};
-use crate::client::{Client, error_status, parse};
+use crate::client::{Client, Received, error_status, parse};
 use crate::output::{print_line, sanitize};
 use crate::terminal;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Consecutive server errors that `--follow` tolerates, so that it outlasts a failover.
 const RETRIES_MAX: usize = 120;
+
+#[derive(Deserialize)]
+struct EgressLog {
+    enabled: bool,
+    events: Vec<Received<EgressEvent>>,
+    truncated: bool,
+}
 
 pub async fn log(args: EgressLogArgs) -> Result<()> {
     let (client, mut after_us) = (Client::new(&args.api)?, 0);

@@ -13,11 +13,11 @@ use atoll_process::signals;
 use atoll_runtime::Digest;
 use atoll_store::names::{from_imported_path, imported_path};
 use reqwest::{Method, Response, StatusCode};
-use serde::Serialize;
-use serde_json::Value;
+use serde::{Deserialize, Serialize};
 
 use crate::args::{ApiArgs, ImageCommand, Output, ShowArgs};
 use crate::client::Client;
+use crate::client::responses::ErrorDetails;
 use crate::host::base_snapshot::{self, Freshness};
 use crate::output::{Table, print_line, show};
 use crate::progress::with_spinner;
@@ -168,8 +168,8 @@ struct ImageEntry {
 
 async fn list(registry: &RegistryClient, output: Option<Output>) -> Result<()> {
     let mut images = Vec::new();
-    for repository in registry.list_all("_catalog", "repositories").await? {
-        for tag in registry.list_all(&format!("{repository}/tags/list"), "tags").await? {
+    for repository in registry.list_all("_catalog").await? {
+        for tag in registry.list_all(&format!("{repository}/tags/list")).await? {
             let manifest =
                 registry.request(Method::HEAD, &format!("{repository}/manifests/{tag}"), None).await?;
             let digest =
@@ -255,15 +255,15 @@ impl RegistryClient {
     }
 
     /// Collects every page of a list.
-    async fn list_all(&self, path: &str, field: &str) -> Result<Vec<String>> {
+    async fn list_all(&self, path: &str) -> Result<Vec<String>> {
         let mut items: Vec<String> = Vec::new();
         loop {
             let last = items.last().map(|last| format!("&last={last}")).unwrap_or_default();
             let page = self.request(Method::GET, &format!("{path}?n={PAGE_SIZE}{last}"), None).await?;
-            let page: Value = page.json().await.context("read a list")?;
-            let page = page[field].as_array().cloned().unwrap_or_default();
-            items.extend(page.iter().filter_map(|item| item.as_str().map(str::to_owned)));
-            if page.len() < PAGE_SIZE {
+            let NamePage { names } = page.json().await.context("read a list")?;
+            let is_last = names.len() < PAGE_SIZE;
+            items.extend(names);
+            if is_last {
                 return Ok(items);
             }
         }
@@ -294,13 +294,24 @@ impl RegistryClient {
     }
 }
 
+#[derive(Deserialize)]
+struct NamePage {
+    #[serde(rename = "repositories", alias = "tags")]
+    names: Vec<String>,
+}
+
+#[derive(Default, Deserialize)]
+struct RegistryErrors {
+    errors: Vec<ErrorDetails>,
+}
+
 async fn error_for_status(response: Response) -> Result<Response> {
     let status = response.status();
     if status.is_success() {
         return Ok(response);
     }
-    let body: Value = response.json().await.unwrap_or_default();
-    let message = body["errors"][0]["message"].as_str().map(str::to_owned);
+    let body: RegistryErrors = response.json().await.unwrap_or_default();
+    let message = body.errors.into_iter().next().and_then(|error| error.message);
     match status {
         StatusCode::NOT_FOUND if message.is_none() => bail!("there is no such image"),
         _ => bail!("{}", message.unwrap_or_else(|| status.to_string())),

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use atoll_api::percent;
 use atoll_api::permissions::Permission;
 use atoll_api_rest::{ApiKeyList, Timestamp};
@@ -12,7 +12,8 @@ use serde_json::json;
 use super::batch;
 use super::organizations::find;
 use crate::args::{KeyCommand, ShowArgs};
-use crate::client::{Client, str_field};
+use crate::client::responses::NewKey;
+use crate::client::{Client, Received};
 use crate::output::{Table, print_line, show};
 use crate::{terminal, views};
 
@@ -32,15 +33,13 @@ pub async fn run(command: KeyCommand) -> Result<()> {
                 let expires_at_ms = expires_at.duration_since(SystemTime::UNIX_EPOCH)?.as_millis() as u64;
                 body["expiresAt"] = json!(Timestamp(expires_at_ms));
             }
-            let key = client.send(Method::POST, "/api-keys", Some(body)).await?;
-            print_line(str_field(&key, "value")?);
+            let key: NewKey = client.post("/api-keys", body).await?;
+            print_line(key.value);
             terminal::success("Created the key. Copy it now; it is shown only once.");
             super::cluster::login_command::suggest(&client).await;
         }
         KeyCommand::List(ShowArgs { output, api }) => {
-            let keys = Client::new(&api)?.send(Method::GET, "/api-keys", None).await?;
-            let keys: Vec<ApiKeyList> =
-                serde_json::from_value(keys).context("the response is not a list of keys")?;
+            let keys: Received<Vec<ApiKeyList>> = Client::new(&api)?.get("/api-keys").await?;
             if terminal::wants_view(output) {
                 views::access::keys(&keys);
                 return Ok(());
@@ -51,7 +50,7 @@ pub async fn run(command: KeyCommand) -> Result<()> {
                     keys.iter().map(|key| [key.name.clone(), key.value.clone(), expiry(key), summary(key)]);
                 return show(output, &keys, || Table::new(["NAME", "KEY", "ENDS", "MAY DO"], rows));
             }
-            for key in keys {
+            for key in keys.typed {
                 let (expiry, permissions) = (expiry(&key), summary(&key));
                 print_line(format_args!("{:<24} {:<8} ends {expiry:<24} {permissions}", key.name, key.value));
             }

@@ -20,7 +20,8 @@ use crate::args::{ApiArgs, Output};
 use crate::client::config::{ClientConfig, DEFAULT_API_URL, trim};
 use crate::client::exported_key::{exported_url, is_own};
 use crate::client::http::Timeout;
-use crate::client::{Client, address, error_status, known_nodes, nearest, resolve_api_url, str_field};
+use crate::client::responses::Named;
+use crate::client::{Client, address, error_status, known_nodes, nearest, parse, resolve_api_url};
 use crate::output::{Table, print_line, show};
 use crate::{input, terminal};
 use endpoint::Trust;
@@ -260,8 +261,8 @@ pub async fn login(url: Option<String>, pin: Option<CaFingerprint>, mut api: Api
         };
         let client = Client::build(config, Timeout::Request)?;
         let key = client.send(Method::GET, "/api-keys/current", None).await?;
-        let name = str_field(&key, "name").map_err(|_| client.error("the server is not an Atoll node"))?;
-        anyhow::Ok((client.url(""), name.to_owned(), nearest::region_url(&client).await))
+        let Named { name } = parse(key).map_err(|_| client.error("the server is not an Atoll node"))?;
+        anyhow::Ok((client.url(""), name, nearest::region_url(&client).await))
     };
     let verified = match verify(completed_url.clone()).await {
         // A reverse proxy may serve the API at the path as typed.

@@ -8,7 +8,8 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::args::{OrganizationCommand, Output, QuotaArgs, ShowArgs};
-use crate::client::{Client, str_field};
+use crate::client::responses::{Identified, NewKey};
+use crate::client::{Client, Received};
 use crate::output::{Table, print_line, show};
 use crate::{terminal, views};
 
@@ -19,16 +20,16 @@ pub async fn run(command: OrganizationCommand) -> Result<()> {
         OrganizationCommand::Create { name, region, api } => {
             let client = Client::new(&api)?;
             let body = json!({ "name": name, "defaultRegionId": region });
-            let created = client.send(Method::POST, "/organizations", Some(body)).await?;
-            let body = json!({ "name": FIRST_KEY_NAME, "organizationId": str_field(&created, "id")? });
-            let key = client.send(Method::POST, "/api-keys", Some(body)).await.with_context(|| {
+            let created: Identified = client.post("/organizations", body).await?;
+            let body = json!({ "name": FIRST_KEY_NAME, "organizationId": created.id });
+            let key = client.post::<NewKey>("/api-keys", body).await.with_context(|| {
                 format!("{name} was created, but has no key yet: use `atoll key create {FIRST_KEY_NAME} --organization {name}`")
             })?;
-            print_line(str_field(&key, "value")?);
+            print_line(key.value);
             terminal::success("Created the organization. Copy its API key now; it is shown only once.");
         }
         OrganizationCommand::List(ShowArgs { output, api }) => {
-            let organizations = list(&Client::new(&api)?).await?;
+            let organizations: Received<Vec<Organization>> = Client::new(&api)?.get("/organizations").await?;
             if terminal::wants_view(output) {
                 views::access::organizations(&organizations);
                 return Ok(());
@@ -40,16 +41,14 @@ pub async fn run(command: OrganizationCommand) -> Result<()> {
                     .map(|org| [org.id.to_string(), org.name.clone(), marker(org).to_owned()]);
                 return show(output, &organizations, || Table::new(["ID", "NAME", ""], rows));
             }
-            for org in organizations {
+            for org in organizations.typed {
                 print_line(format_args!("{} {:<32} {}", org.id, org.name, marker(&org)));
             }
         }
         OrganizationCommand::Usage { organization, show: ShowArgs { output, api } } => {
             let client = Client::new(&api)?;
             let path = format!("/organizations/{}/usage", find_or_own(&client, organization).await?.id);
-            let usage = client.send(Method::GET, &path, None).await?;
-            let usage: OrganizationUsageOverview =
-                serde_json::from_value(usage).context("cannot parse the usage response")?;
+            let usage: Received<OrganizationUsageOverview> = client.get(&path).await?;
             if terminal::wants_view(output) {
                 views::access::usage(&usage);
                 return Ok(());
@@ -59,9 +58,7 @@ pub async fn run(command: OrganizationCommand) -> Result<()> {
         OrganizationCommand::Members { organization, show: ShowArgs { output, api } } => {
             let client = Client::new(&api)?;
             let path = format!("/organizations/{}/users", find_or_own(&client, organization).await?.id);
-            let members = client.send(Method::GET, &path, None).await?;
-            let members: Vec<OrganizationUser> =
-                serde_json::from_value(members).context("the response is not a list of members")?;
+            let members: Received<Vec<OrganizationUser>> = client.get(&path).await?;
             if terminal::wants_view(output) {
                 views::access::members(&members);
                 return Ok(());
@@ -173,7 +170,7 @@ pub async fn quota(quota: QuotaArgs, ShowArgs { output, api }: ShowArgs) -> Resu
     };
     let body = serde_json::to_value(&change)?;
     let response = Client::new(&api)?.send(Method::PATCH, "/cluster/quota", Some(body)).await?;
-    let current: UpdateOrganizationRegionQuota = serde_json::from_value(response)?;
+    let current: Received<UpdateOrganizationRegionQuota> = serde_json::from_value(response)?;
     if terminal::wants_view(output) {
         views::cluster::quota(&current);
         return Ok(());

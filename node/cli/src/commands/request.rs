@@ -8,10 +8,11 @@ use std::io::{self, ErrorKind, IsTerminal, Write};
 use anyhow::{Context, Result, bail, ensure};
 use reqwest::header::{CONTENT_TYPE, HOST, HeaderMap, HeaderName, HeaderValue};
 use reqwest::{Method, Response, Url};
+use serde::Deserialize;
 use serde_json::Value;
 
 use crate::args::RequestArgs;
-use crate::client::{Client, partial, str_field};
+use crate::client::{Client, partial};
 use crate::output::print_output;
 use crate::{input, terminal};
 
@@ -98,13 +99,19 @@ fn parse_headers(lines: &[String]) -> Result<HeaderMap> {
     Ok(headers)
 }
 
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct CurrentKey {
+    organization_id: String,
+}
+
 async fn resolve(client: &Client, path: &str) -> Result<Url> {
     let base = Url::parse(&client.url("/")).context("parse the API URL")?;
     if !path.contains(ORGANIZATION_PLACEHOLDER) {
         return urls::resolve(&base, path);
     }
-    let key = client.send(Method::GET, "/api-keys/current", None).await?;
-    urls::resolve(&base, &path.replace(ORGANIZATION_PLACEHOLDER, str_field(&key, "organizationId")?))
+    let key: CurrentKey = client.get("/api-keys/current").await?;
+    urls::resolve(&base, &path.replace(ORGANIZATION_PLACEHOLDER, &key.organization_id))
 }
 
 fn is_json(headers: &HeaderMap) -> bool {

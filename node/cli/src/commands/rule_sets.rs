@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::batch;
 use crate::args::{Output, RuleSetCommand, ShowArgs};
-use crate::client::{Client, parse};
+use crate::client::{Client, Received, parse};
 use crate::output::{Table, print_line, show};
 use crate::terminal;
 
@@ -66,7 +66,7 @@ pub(super) async fn warn_about_missing(client: &Client, policy: &EgressPolicyDto
     }
 }
 
-async fn list(client: &Client) -> Result<Vec<EgressRuleSet>> {
+async fn list(client: &Client) -> Result<Received<Vec<EgressRuleSet>>> {
     parse(client.send(Method::GET, "/egress-rule-sets", None).await?)
 }
 

@@ -4,13 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use atoll_api_rest::{CreateBuildInfo, CreateSandbox, SandboxVolume};
-use reqwest::Method;
-use serde_json::Value;
+use atoll_api_rest::{CreateBuildInfo, CreateSandbox, SandboxState, SandboxVolume};
 
 use super::sandboxes::path;
 use crate::args::{CreateArgs, EnvArgs, SandboxOptions};
-use crate::client::{Client, str_field};
+use crate::client::Client;
+use crate::client::responses::{Sandbox, State};
 use crate::input::env_file;
 use crate::output::print_line;
 use crate::progress::with_spinner;
@@ -28,43 +27,43 @@ pub async fn run(CreateArgs { name, name_flag, options, auto_stop, api }: Create
     };
     let client = Client::new(&api)?;
     let sandbox = create(&client, request).await?;
-    print_line(str_field(&sandbox, "id")?);
+    print_line(&sandbox.id);
     check_error(&client, &sandbox)?;
     if options.image.is_some() {
         wait_until_started(&client, sandbox.clone()).await?;
     }
-    let name = terminal::quote(str_field(&sandbox, "name")?);
+    let name = terminal::quote(&sandbox.name);
     terminal::success(format_args!("Created the sandbox. Open a shell with `atoll sandbox ssh {name}`."));
     Ok(())
 }
 
-pub async fn create(client: &Client, request: CreateSandbox) -> Result<Value> {
+pub async fn create(client: &Client, request: CreateSandbox) -> Result<Sandbox> {
     let body = serde_json::to_value(request)?;
-    with_spinner("creating the sandbox", client.send(Method::POST, "/sandbox", Some(body))).await
+    with_spinner("creating the sandbox", client.post("/sandbox", body)).await
 }
 
-pub async fn wait_until_started(client: &Client, mut sandbox: Value) -> Result<()> {
-    let path = path(str_field(&sandbox, "id")?, "");
+pub async fn wait_until_started(client: &Client, mut sandbox: Sandbox) -> Result<()> {
+    let path = path(&sandbox.id, "");
     let poll = async {
         loop {
             check_error(client, &sandbox)?;
-            match str_field(&sandbox, "state")? {
-                "started" => return Ok(()),
-                state @ ("stopped" | "destroyed") => {
+            match &sandbox.state {
+                State::Known(SandboxState::Started) => return Ok(()),
+                state @ State::Known(SandboxState::Stopped | SandboxState::Destroyed) => {
                     return Err(client.error(format!("the sandbox was {state} while starting")));
                 }
                 _ => tokio::time::sleep(POLL_INTERVAL).await,
             }
-            sandbox = client.send(Method::GET, &path, None).await?;
+            sandbox = client.get(&path).await?;
         }
     };
     let started = with_spinner("starting the sandbox", tokio::time::timeout(START_TIMEOUT, poll)).await;
     started.context("wait for the sandbox to start")?
 }
 
-pub fn check_error(client: &Client, sandbox: &Value) -> Result<()> {
-    let Some(reason) = sandbox["errorReason"].as_str() else { return Ok(()) };
-    Err(client.error(format!("the sandbox is in state {}: {reason}", str_field(sandbox, "state")?)))
+pub fn check_error(client: &Client, sandbox: &Sandbox) -> Result<()> {
+    let Some(reason) = &sandbox.error_reason else { return Ok(()) };
+    Err(client.error(format!("the sandbox is in state {}: {reason}", sandbox.state)))
 }
 
 pub fn request(options: &SandboxOptions) -> Result<CreateSandbox> {

@@ -18,9 +18,9 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail};
 use atoll_api::durability::wakes_on_request;
 use atoll_api::percent;
+use atoll_api_rest::SandboxState::{Archived, Paused, Stopped};
 use reqwest::Method;
-use serde::Serialize;
-use serde_json::Value;
+use serde::{Deserialize, Serialize};
 
 use self::exec::Streams;
 use self::lifecycle::Transition;
@@ -28,7 +28,8 @@ use self::remote_command::RemoteCommand;
 use self::ssh::{HOST, SshConfig};
 use super::{egress, sandbox_create};
 use crate::args::{ExecArgs, Output, SandboxArgs, SandboxCommand, ShowArgs};
-use crate::client::{Client, partial, str_field};
+use crate::client::responses::{Link, Page, Sandbox};
+use crate::client::{Client, Received, parse, partial};
 use crate::output::{Table, print_line, print_output, show};
 use crate::{interrupt, terminal, views};
 
@@ -42,7 +43,7 @@ pub async fn run(command: SandboxCommand) -> Result<ExitCode> {
         SandboxCommand::Info { sandbox, show: ShowArgs { output, api } } => {
             let info = Client::new(&api)?.send(Method::GET, &path(&sandbox, ""), None).await?;
             match terminal::wants_view(output) {
-                true => views::sandboxes::info(&info),
+                true => views::sandboxes::info(&parse(info)?),
                 false => show(output.unwrap_or(Output::Json), &info, || Table::from_fields(&info))?,
             }
         }
@@ -67,8 +68,8 @@ pub async fn run(command: SandboxCommand) -> Result<ExitCode> {
         }
         SandboxCommand::Url { sandbox, port, ttl_s, api } => {
             let path = path(&sandbox, &format!("/ports/{port}/signed-preview-url?expiresInSeconds={ttl_s}"));
-            let signed = Client::new(&api)?.send(Method::GET, &path, None).await?;
-            print_line(str_field(&signed, "url")?);
+            let signed: Link = Client::new(&api)?.get(&path).await?;
+            print_line(signed.url);
         }
         SandboxCommand::Start(args) => lifecycle::run(&args, Transition::Start).await?,
         SandboxCommand::Stop(args) => lifecycle::run(&args, Transition::Stop).await?,
@@ -104,14 +105,14 @@ pub(super) fn path(sandbox: &str, suffix: &str) -> String {
 }
 
 async fn list(client: &Client, query: &str, output: Option<Output>) -> Result<()> {
-    let (mut items, wants_view) = (Vec::new(), terminal::wants_view(output));
-    let fields = ["id", "state", "target", "name"];
+    let (mut items, mut documents, wants_view) = (Vec::new(), Vec::new(), terminal::wants_view(output));
     let unreachable_regions = for_each_sandbox(client, query, |item| {
         if wants_view || output.is_some() {
-            items.push(item);
+            items.push(item.typed);
+            documents.push(item.json);
         } else {
-            let [id, state, target, name] = fields.map(|field| str_field(&item, field));
-            print_line(format_args!("{}  {:<10} {:<8} {}", id?, state?, target?, name?));
+            let Sandbox { id, state, target, name, .. } = item.typed;
+            print_line(format_args!("{id}  {state:<10} {target:<8} {name}"));
         }
         Ok(())
     })
@@ -121,9 +122,8 @@ async fn list(client: &Client, query: &str, output: Option<Output>) -> Result<()
     } else if wants_view {
         views::sandboxes::list(&items);
     } else if let Some(output) = output {
-        let cell = |item: &Value, field| item[field].as_str().unwrap_or_default().to_owned();
-        let rows = items.iter().map(|item| fields.map(|field| cell(item, field)));
-        show(output, &items, || Table::new(["ID", "STATE", "REGION", "NAME"], rows))?;
+        let rows = items.into_iter().map(|item| [item.id, item.state.to_string(), item.target, item.name]);
+        show(output, &documents, || Table::new(["ID", "STATE", "REGION", "NAME"], rows))?;
     }
     partial::warnings(&unreachable_regions, "sandboxes").for_each(terminal::warn);
     Ok(())
@@ -134,15 +134,15 @@ async fn list(client: &Client, query: &str, output: Option<Output>) -> Result<()
 pub async fn for_each_sandbox(
     client: &Client,
     filter: &str,
-    mut callback: impl FnMut(Value) -> Result<()>,
+    mut callback: impl FnMut(Received<Sandbox>) -> Result<()>,
 ) -> Result<BTreeSet<String>> {
     let (mut cursor, mut unreachable_regions) = (String::new(), BTreeSet::new());
     loop {
-        let (mut page, regions) = client.get_list(&format!("/sandbox?limit=200{filter}{cursor}")).await?;
+        let (page, regions) = client.get_list(&format!("/sandbox?limit=200{filter}{cursor}")).await?;
         unreachable_regions.extend(regions);
-        let Value::Array(items) = page["items"].take() else { bail!("response has no items") };
-        items.into_iter().try_for_each(&mut callback)?;
-        match page["nextCursor"].as_str() {
+        let page: Page<Received<Sandbox>> = parse(page)?;
+        page.items.into_iter().try_for_each(&mut callback)?;
+        match page.next_cursor.as_deref() {
             Some(next) => cursor = format!("&cursor={}", percent::encode(next)),
             None => return Ok(unreachable_regions),
         }
@@ -156,14 +156,19 @@ struct Port {
     url: String,
 }
 
+#[derive(Deserialize)]
+struct ListeningPorts {
+    ports: Vec<u64>,
+}
+
 async fn ports(client: &Client, sandbox: &str, output: Option<Output>) -> Result<()> {
     let url = toolbox_url(client, sandbox, "/port").await?;
-    let response = client.send_to(Method::GET, &url, None).await?;
+    let listening: ListeningPorts = parse(client.send_to(Method::GET, &url, None).await?)?;
     let mut ports = Vec::new();
-    for port in response["ports"].as_array().into_iter().flatten().filter_map(Value::as_u64) {
+    for port in listening.ports {
         let preview = path(sandbox, &format!("/ports/{port}/preview-url"));
-        let preview = client.send(Method::GET, &preview, None).await?;
-        ports.push(Port { port, url: str_field(&preview, "url")?.to_owned() });
+        let Link { url } = client.get(&preview).await?;
+        ports.push(Port { port, url });
     }
     if terminal::wants_view(output) {
         if ports.is_empty() {
@@ -177,11 +182,10 @@ async fn ports(client: &Client, sandbox: &str, output: Option<Output>) -> Result
 }
 
 /// Fetches a sandbox, and fails if it must be started before it accepts connections.
-pub(super) async fn find_running(client: &Client, sandbox: &str) -> Result<Value> {
-    let info = client.send(Method::GET, &path(sandbox, ""), None).await?;
-    let labels = serde_json::from_value(info["labels"].clone()).unwrap_or_default();
-    let state = str_field(&info, "state")?;
-    if matches!(state, "stopped" | "paused" | "archived") && wakes_on_request(&labels) != Ok(true) {
+pub(super) async fn find_running(client: &Client, sandbox: &str) -> Result<Sandbox> {
+    let info: Sandbox = client.get(&path(sandbox, "")).await?;
+    let state = &info.state;
+    if state.is_any(&[Stopped, Paused, Archived]) && wakes_on_request(&info.labels) != Ok(true) {
         let name = terminal::quote(sandbox);
         return Err(
             client.error(format!("the sandbox is {state}; start it with `atoll sandbox start {name}`"))
@@ -192,7 +196,7 @@ pub(super) async fn find_running(client: &Client, sandbox: &str) -> Result<Value
 
 pub(super) async fn toolbox_url(client: &Client, sandbox: &str, suffix: &str) -> Result<String> {
     let info = find_running(client, sandbox).await?;
-    Ok(format!("{}/{}{suffix}", str_field(&info, "toolboxProxyUrl")?, str_field(&info, "id")?))
+    Ok(format!("{}/{}{suffix}", info.toolbox_proxy_url, info.id))
 }
 
 /// Copies files with scp. One of `from` and `to` is `SANDBOX:PATH`, and the other is a local path.

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::batch;
 use crate::args::{SecretCommand, ShowArgs};
-use crate::client::{Client, parse};
+use crate::client::{Client, Received};
 use crate::output::{Table, print_line, show};
 use crate::{input, terminal, views};
 
@@ -45,7 +45,7 @@ pub async fn run(command: SecretCommand) -> Result<()> {
                 let rows = items.iter().map(|secret| [secret.name.clone(), hosts(secret)]);
                 return show(output, &items, || Table::new(["NAME", "HOSTS"], rows));
             }
-            for secret in items {
+            for secret in items.typed {
                 print_line(format_args!("{:<32} {}", secret.name, hosts(&secret)));
             }
         }
@@ -63,9 +63,9 @@ pub async fn run(command: SecretCommand) -> Result<()> {
 }
 
 async fn find_secret(client: &Client, name: &str) -> Result<Option<Secret>> {
-    Ok(list_secrets(client).await?.into_iter().find(|secret| secret.name == name))
+    Ok(list_secrets(client).await?.typed.into_iter().find(|secret| secret.name == name))
 }
 
-async fn list_secrets(client: &Client) -> Result<Vec<Secret>> {
-    parse(client.send(Method::GET, "/secret", None).await?)
+async fn list_secrets(client: &Client) -> Result<Received<Vec<Secret>>> {
+    client.get("/secret").await
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::sandbox_create::parse_pairs;
 use super::sandboxes;
 use crate::args::{Output, ServiceArgs, ServiceCommand, SetServiceArgs, ShowArgs};
-use crate::client::Client;
+use crate::client::{Client, Received};
 use crate::output::{Table, print_output, show, state_name};
 use crate::terminal::{self, Cell};
 
@@ -60,7 +60,7 @@ async fn set(args: SetServiceArgs) -> Result<()> {
 
 async fn list(sandbox: &str, ShowArgs { output, api }: ShowArgs) -> Result<()> {
     let services = Client::new(&api)?.send(Method::GET, &sandboxes::path(sandbox, "/services"), None).await?;
-    let services: Vec<Service> =
+    let services: Received<Vec<Service>> =
         serde_json::from_value(services).context("the response is not a list of services")?;
     if !terminal::wants_view(output) {
         // The plain table has no column for errors.

@@ -7,18 +7,27 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use atoll_api::percent;
-use atoll_api_rest::{PaginatedSnapshots, SnapshotDto, SnapshotState, SnapshotWarming};
+use atoll_api_rest::{SnapshotDto, SnapshotState, SnapshotWarming};
 use reqwest::Method;
+use serde::Deserialize;
 use serde_json::json;
 
 use super::batch;
 use super::build_context::build_info;
 use crate::args::{Output, ShowArgs, SnapshotCommand};
-use crate::client::{Client, parse, str_field};
+use crate::client::responses::Identified;
+use crate::client::{Client, Received, parse};
 use crate::output::{Table, print_line, print_output, show, state_name};
 use crate::{progress, terminal, views};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct SnapshotPage {
+    items: Vec<Received<SnapshotDto>>,
+    total_pages: u64,
+}
 
 pub async fn run(command: SnapshotCommand) -> Result<()> {
     match command {
@@ -32,15 +41,15 @@ pub async fn run(command: SnapshotCommand) -> Result<()> {
                 }
                 None => body["imageName"] = json!(image),
             }
-            let created = client.send(Method::POST, "/snapshots", Some(body)).await?;
-            let path = format!("/snapshots/{}", str_field(&created, "id")?);
+            let created: Identified = client.post("/snapshots", body).await?;
+            let path = format!("/snapshots/{}", created.id);
             if is_build && progress::is_visible() {
                 // Ignore a broken log stream. The snapshot's state still reports the result.
                 let url = client.url(&format!("{path}/build-logs?follow=true"));
                 let _ = client.follow(&url, progress::print_build_output).await;
             }
             progress::with_spinner("creating the snapshot", wait_until_active(&client, &path)).await?;
-            print_line(str_field(&created, "id")?);
+            print_line(created.id);
             terminal::success(format_args!("Created snapshot {name}"));
         }
         #[cfg(feature = "node")]
@@ -48,10 +57,11 @@ pub async fn run(command: SnapshotCommand) -> Result<()> {
             built_in::add(&snapshot, &cache_dir, &api).await?
         }
         SnapshotCommand::List(ShowArgs { output, api }) => {
-            let (client, mut page, mut items) = (Client::new(&api)?, 1_u64, Vec::new());
+            let (client, mut page, mut items) =
+                (Client::new(&api)?, 1_u64, Vec::<Received<SnapshotDto>>::new());
             loop {
                 let path = format!("/snapshots?page={page}&limit=100");
-                let response: PaginatedSnapshots = parse(client.send(Method::GET, &path, None).await?)?;
+                let response: SnapshotPage = client.get(&path).await?;
                 items.extend(response.items);
                 if page >= response.total_pages {
                     break;
@@ -59,6 +69,7 @@ pub async fn run(command: SnapshotCommand) -> Result<()> {
                 page += 1;
             }
             if terminal::wants_view(output) {
+                let items: Vec<SnapshotDto> = items.into_iter().map(|item| item.typed).collect();
                 views::resources::snapshots(&items);
                 return Ok(());
             }

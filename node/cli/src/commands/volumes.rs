@@ -8,7 +8,8 @@ use serde_json::json;
 
 use super::batch;
 use crate::args::{BucketArgs, Output, ShowArgs, VolumeCommand};
-use crate::client::{Client, parse, partial, str_field};
+use crate::client::responses::Identified;
+use crate::client::{Client, Received, parse, partial};
 use crate::output::{Table, print_line, show, state_name};
 use crate::{input, terminal, views};
 
@@ -22,14 +23,14 @@ pub async fn run(command: VolumeCommand) -> Result<()> {
             if let Some(bucket) = bucket_from_args(bucket)? {
                 body["bucket"] = serde_json::to_value(bucket)?;
             }
-            let created = Client::new(&api)?.send(Method::POST, "/volumes", Some(body)).await?;
-            print_line(str_field(&created, "id")?);
+            let created: Identified = Client::new(&api)?.post("/volumes", body).await?;
+            print_line(created.id);
             terminal::success(format_args!("Created volume {name}"));
         }
         VolumeCommand::List(ShowArgs { output, api }) => {
             let (response, unreachable_regions) = Client::new(&api)?.get_list("/volumes").await?;
             partial::warnings(&unreachable_regions, "volumes").for_each(terminal::warn);
-            let volumes: Vec<VolumeDto> = parse(response)?;
+            let volumes: Received<Vec<VolumeDto>> = parse(response)?;
             if terminal::wants_view(output) {
                 views::resources::volumes(&volumes);
                 return Ok(());
@@ -48,7 +49,7 @@ pub async fn run(command: VolumeCommand) -> Result<()> {
                 });
                 return show(output, &volumes, || Table::new(["ID", "STATE", "SIZE", "PLACE", "NAME"], rows));
             }
-            for volume in volumes {
+            for volume in volumes.typed {
                 let location = bucket(&volume);
                 let location =
                     location.unwrap_or_else(|| format!("{:<8} {:>5} GiB", volume.target, volume.size));

@@ -1,24 +1,22 @@
 //! `atoll whoami`: shows the cluster and identity that commands use.
 
-use anyhow::{Context, Result};
-use atoll_api_rest::ApiKeyList;
-use reqwest::Method;
+use anyhow::Result;
+use atoll_api_rest::{ApiKeyList, User};
 use serde_json::json;
 
 use crate::args::{Output, ShowArgs};
-use crate::client::{Client, str_field};
+use crate::client::Client;
+use crate::client::responses::Named;
 use crate::output::{self, show};
 use crate::terminal::{self, Cell, Table};
 use crate::views;
 
 pub async fn run(ShowArgs { output, api }: ShowArgs) -> Result<()> {
     let client = Client::new(&api)?;
-    let key = client.send(Method::GET, "/api-keys/current", None).await?;
-    let key: ApiKeyList = serde_json::from_value(key).context("the response is not an API key")?;
+    let key: ApiKeyList = client.get("/api-keys/current").await?;
     let path = format!("/organizations/{}", key.organization_id);
-    let (user, organization) =
-        tokio::try_join!(client.send(Method::GET, "/users/me", None), client.send(Method::GET, &path, None))?;
-    let (email, organization) = (str_field(&user, "email")?, str_field(&organization, "name")?);
+    let (user, organization) = tokio::try_join!(client.get::<User>("/users/me"), client.get::<Named>(&path))?;
+    let (email, organization) = (user.email, organization.name);
     if terminal::wants_view(output) {
         Table::details([
             ("Cluster", Cell::new(client.describe())),

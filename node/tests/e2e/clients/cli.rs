@@ -59,6 +59,7 @@ pub fn tests() -> Vec<Trial> {
         test("cli_terminal_output_matches_its_snapshot", snapshots::terminal),
         test("cli_list_warns_about_unreachable_regions", snapshots::unreachable_regions),
         test("cli_prints_each_api_warning_once", snapshots::warnings),
+        test("cli_prints_the_fields_and_states_of_a_newer_server", snapshots::newer_server),
         test("cli_status_shows_faults_and_warnings", snapshots::faulty_node),
         Suite::Clients.test("cli_drain_states_its_error_once", || catch_panic(snapshots::failed_drain)),
         test("cli_uses_another_node_if_its_node_has_failed", failover::failed_node),

@@ -10,7 +10,7 @@ use reqwest::Method;
 use serde::Serialize;
 
 use crate::args::{DiffArgs, Output};
-use crate::client::Client;
+use crate::client::{Client, Received};
 use crate::commands::sandboxes;
 use crate::output::{Table, print_styled, show, state_name};
 use crate::progress::with_spinner;
@@ -32,10 +32,10 @@ pub async fn run(args: DiffArgs) -> Result<()> {
     let client = Client::new(&args.show.api)?;
     let response = with_spinner("comparing", client.send(Method::GET, &path, None)).await?;
     if args.checkpoint.is_some() {
-        let diff: CheckpointDiff = serde_json::from_value(response).context(NOT_A_DIFF)?;
+        let diff: Received<CheckpointDiff> = serde_json::from_value(response).context(NOT_A_DIFF)?;
         print(&args, &diff, &diff.changes, diff.total)
     } else {
-        let diff: SandboxDiff = serde_json::from_value(response).context(NOT_A_DIFF)?;
+        let diff: Received<SandboxDiff> = serde_json::from_value(response).context(NOT_A_DIFF)?;
         print(&args, &diff, &diff.changes, diff.total)
     }
 }

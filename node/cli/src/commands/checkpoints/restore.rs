@@ -7,7 +7,7 @@ use reqwest::Method;
 use serde_json::json;
 
 use crate::args::RestoreArgs;
-use crate::client::Client;
+use crate::client::{Client, parse};
 use crate::commands::{sandbox_create, sandboxes};
 use crate::output::print_line;
 use crate::progress::with_spinner;
@@ -26,7 +26,7 @@ pub async fn run(args: RestoreArgs) -> Result<()> {
     }
     let body = json!({ "memory": (args.memory || args.no_memory).then_some(args.memory) });
     let restored = with_spinner("rolling back", client.send(Method::POST, &path, Some(body))).await?;
-    sandbox_create::check_error(&client, &restored)?;
+    sandbox_create::check_error(&client, &parse(restored)?)?;
     terminal::success(format_args!("Rolled {sandbox} back to {checkpoint}"));
     Ok(())
 }

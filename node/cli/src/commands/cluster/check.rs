@@ -15,7 +15,6 @@ use atoll_common::clock::now_ms;
 use futures_util::{StreamExt, stream};
 use reqwest::{Method, StatusCode};
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -23,6 +22,7 @@ use self::gateway::Gateways;
 use self::node_tests::NodeTests;
 use self::report::{Problem, Report};
 use crate::args::CheckArgs;
+use crate::client::responses::GatewayConfig;
 use crate::client::{Client, error_status, parse};
 use crate::interrupt;
 use crate::progress::with_spinner;
@@ -91,7 +91,7 @@ impl Survey {
     async fn take(client: &Client, selected: &[String]) -> Result<Survey> {
         let (mut cluster, config) = tokio::try_join!(
             get::<Cluster>(client, "/cluster", STATUS_TIMEOUT),
-            get::<Value>(client, "/config", STATUS_TIMEOUT)
+            get::<GatewayConfig>(client, "/config", STATUS_TIMEOUT)
         )?;
         cluster.nodes.sort_by(|a, b| (&a.region, &a.name).cmp(&(&b.region, &b.name)));
         for name in selected {

@@ -6,7 +6,7 @@ use atoll_api_rest::ClusterCredential;
 use reqwest::Method;
 
 use crate::args::{CredentialCommand, Output, ShowArgs};
-use crate::client::{Client, parse};
+use crate::client::{Client, Received, parse};
 use crate::commands::batch;
 use crate::output::{Table, show, state_name};
 
@@ -25,8 +25,8 @@ pub async fn run(command: CredentialCommand) -> Result<()> {
     }
 }
 
-fn row(credential: &ClusterCredential) -> [String; 5] {
-    let ClusterCredential { kind, id, name, organization, expires_at, .. } = credential.clone();
+fn row(credential: &Received<ClusterCredential>) -> [String; 5] {
+    let ClusterCredential { kind, id, name, organization, expires_at, .. } = credential.typed.clone();
     [state_name(kind), id, cell(name), cell(organization), cell(expires_at)]
 }
 
@@ -34,7 +34,7 @@ pub(super) fn cell(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
-pub(super) async fn fetch(client: &Client) -> Result<Vec<ClusterCredential>> {
+pub(super) async fn fetch(client: &Client) -> Result<Vec<Received<ClusterCredential>>> {
     parse(client.send(Method::GET, "/cluster/credentials", None).await?)
 }
 

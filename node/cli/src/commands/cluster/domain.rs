@@ -8,7 +8,7 @@ use atoll_api_rest::{AcmeExternalAccount, ClusterDomain, ClusterDomainAcme, Clus
 use reqwest::{Method, StatusCode};
 
 use crate::args::{ClusterDomainCommand, DomainStatusArgs, EnableDomainArgs, Output};
-use crate::client::{Client, error_status, parse};
+use crate::client::{Client, Received, error_status, parse};
 use crate::output::{Table, print_line, show};
 use crate::progress::with_spinner;
 use crate::terminal;
@@ -33,7 +33,7 @@ async fn enable(args: &EnableDomainArgs) -> Result<()> {
     let client = Client::new(&args.status.show.api)?;
     let current = match fetch(&client).await {
         Err(error) if error_status(&error) == Some(StatusCode::NOT_FOUND) => None,
-        current => Some(current?.settings),
+        current => Some(current?.typed.settings),
     };
     let read = |path| std::fs::read_to_string(path).context("read --acme-ca-file");
     let mut settings = merge(current, args, args.acme_ca_file.as_ref().map(read).transpose()?);
@@ -79,7 +79,7 @@ fn merge(
     ClusterDomainSettings { name, name_servers, addresses, ssh_port: args.ssh_port.or(ssh_port), acme }
 }
 
-async fn fetch(client: &Client) -> Result<ClusterDomain> {
+async fn fetch(client: &Client) -> Result<Received<ClusterDomain>> {
     parse(client.send(Method::GET, PATH, None).await?)
 }
 

@@ -42,7 +42,7 @@ pub async fn revoke(tokens_or_ids: &[String], api: &ApiArgs) -> Result<()> {
     .await
 }
 
-async fn fetch(client: &Client) -> Result<Vec<ClusterCredential>> {
+async fn fetch(client: &Client) -> Result<Vec<crate::client::Received<ClusterCredential>>> {
     let mut tokens = credentials::fetch(client).await?;
     tokens.retain(|credential| credential.kind == ClusterCredentialKind::JoinToken);
     Ok(tokens)

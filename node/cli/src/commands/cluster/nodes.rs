@@ -7,14 +7,15 @@ use anyhow::{Context, Result, ensure};
 use atoll_api::ids::NodeId;
 use atoll_api::isolation::Isolation;
 use atoll_api_rest::{
-    Cluster, ClusterWarning, DrainNode, DrainStep, MovedSandbox, ReplicationStatus, Severity,
+    Cluster, ClusterNode, ClusterWarning, DrainNode, DrainStep, MovedSandbox, ReplicationStatus, Severity,
 };
 use reqwest::Method;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::object_lists::{list_disks_at_risk, list_objects};
 use crate::args::{ApiArgs, NodeArgs, Output, ShowArgs};
-use crate::client::{Client, str_field};
+use crate::client::{Client, Received};
 use crate::output::{Table, print_line, sanitize, show};
 use crate::{terminal, views};
 
@@ -211,12 +212,12 @@ fn print_warnings(client: &Client, cluster: &Cluster, replication: Option<&Repli
 }
 
 pub async fn list(ShowArgs { output, api }: ShowArgs) -> Result<()> {
-    let mut cluster: Cluster =
-        serde_json::from_value(Client::new(&api)?.send(Method::GET, "/cluster", None).await?)?;
+    let client = Client::new(&api)?;
     if terminal::wants_view(output) {
-        views::cluster::nodes(&cluster);
+        views::cluster::nodes(&client.get::<Cluster>("/cluster").await?);
         return Ok(());
     }
+    let mut cluster: NodeList<Received<ClusterNode>> = client.get("/cluster").await?;
     cluster.nodes.sort_by(|a, b| a.name.cmp(&b.name));
     let rows = cluster.nodes.iter().map(|node| {
         [
@@ -279,12 +280,18 @@ pub async fn hold(api: &ApiArgs, held: bool) -> Result<()> {
     upgrade_status(ShowArgs { output: None, api: api.clone() }).await
 }
 
-#[derive(Clone)]
+#[derive(Deserialize)]
+struct NodeList<T> {
+    nodes: Vec<T>,
+}
+
+#[derive(Clone, Deserialize)]
 pub(super) struct Node {
     pub(super) id: String,
     pub(super) name: String,
     pub(super) health: String,
     pub(super) sandboxes: u64,
+    #[serde(default)]
     pub(super) volumes: u64,
 }
 
@@ -294,9 +301,7 @@ impl Node {
     }
 
     async fn list(client: &Client) -> Result<Vec<Node>> {
-        let cluster = client.send(Method::GET, "/cluster", None).await?;
-        let nodes = cluster["nodes"].as_array().context("the response has no nodes")?;
-        nodes.iter().map(Node::from_json).collect()
+        Ok(client.get::<NodeList<Node>>("/cluster").await?.nodes)
     }
 
     /// Finds a node by its ID or its unique name.
@@ -304,15 +309,5 @@ impl Node {
         let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
         let missing = format!("there is no node {name_or_id}; the cluster has {}", names.join(", "));
         nodes.iter().find(|node| node.id == name_or_id || node.name == name_or_id).context(missing)
-    }
-
-    fn from_json(node: &Value) -> Result<Node> {
-        Ok(Node {
-            id: str_field(node, "id")?.to_owned(),
-            name: str_field(node, "name")?.to_owned(),
-            health: str_field(node, "health")?.to_owned(),
-            sandboxes: node["sandboxes"].as_u64().context("the response has no number of sandboxes")?,
-            volumes: node["volumes"].as_u64().unwrap_or(0),
-        })
     }
 }

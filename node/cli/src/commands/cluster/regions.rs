@@ -1,12 +1,13 @@
 //! `atoll region list | remove`.
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use atoll_api_rest::Cluster;
 use reqwest::Method;
 use serde::Serialize;
 
 use crate::args::{Output, RegionCommand, ShowArgs};
-use crate::client::{Client, str_field};
+use crate::client::Client;
+use crate::client::responses::Named;
 use crate::output::{Table, print_line, show};
 
 #[derive(Serialize)]
@@ -30,11 +31,11 @@ pub async fn run(command: RegionCommand) -> Result<()> {
 
 async fn list(ShowArgs { output, api }: ShowArgs) -> Result<()> {
     let client = Client::new(&api)?;
-    let cluster: Cluster = serde_json::from_value(client.send(Method::GET, "/cluster", None).await?)?;
-    let regions = client.send(Method::GET, "/regions", None).await?;
+    let cluster: Cluster = client.get("/cluster").await?;
+    let regions: Vec<Named> = client.get("/regions").await?;
     let mut summaries = Vec::new();
-    for region in regions.as_array().context("the response has no regions")? {
-        let name = str_field(region, "name")?;
+    for region in regions {
+        let name = region.name.as_str();
         let nodes = || cluster.nodes.iter().filter(|node| node.region == name);
         summaries.push(RegionSummary {
             name: name.to_owned(),

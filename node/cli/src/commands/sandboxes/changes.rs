@@ -1,16 +1,17 @@
 //! `atoll sandbox resize`, `label` and `snapshot`.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use atoll_api::percent;
+use atoll_api_rest::{SandboxLabels, SandboxState};
 use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
 
 use super::path;
 use crate::args::{LabelArgs, ResizeArgs, SandboxSnapshotArgs};
-use crate::client::{Client, error_status, parse, str_field};
+use crate::client::responses::{Identified, Sandbox};
+use crate::client::{Client, error_status, parse};
 use crate::commands::sandbox_create::parse_pairs;
 use crate::output::print_line;
 use crate::progress::with_spinner;
@@ -24,12 +25,11 @@ pub async fn resize(ResizeArgs { sandbox, cpu, memory, disk, api }: ResizeArgs) 
     let memory = memory.map(|size| size.round_up("--memory"));
     let disk = disk.map(|size| size.round_up("--disk"));
     let (client, body) = (Client::new(&api)?, json!({ "cpu": cpu, "memory": memory, "disk": disk }));
-    let resized = change(&client, &path(&sandbox, "/resize"), body, "resizing").await?;
-    let size =
-        format!("{} CPU, {} GiB memory, {} GiB disk", resized["cpu"], resized["memory"], resized["disk"]);
+    let resized = change(&client, &path(&sandbox, "/resize"), body, SandboxState::Resizing).await?;
+    let size = format!("{} CPU, {} GiB memory, {} GiB disk", resized.cpu, resized.memory, resized.disk);
     // A resize that fails after the response restores the previous size.
-    let requested = [("cpu", cpu), ("memory", memory), ("disk", disk)];
-    if requested.iter().any(|(field, value)| value.is_some_and(|value| resized[*field] != value)) {
+    let requested = [(resized.cpu, cpu), (resized.memory, memory), (resized.disk, disk)];
+    if requested.iter().any(|(actual, value)| value.is_some_and(|value| *actual != value)) {
         return Err(client.error(format!("the sandbox was not resized and has {size}; try again")));
     }
     terminal::success(format_args!("Resized {sandbox} to {size}"));
@@ -40,8 +40,7 @@ pub async fn label(LabelArgs { sandbox, labels, remove, api }: LabelArgs) -> Res
     let added = parse_pairs(&labels)?;
     ensure!(!remove.iter().any(|key| added.contains_key(key)), "a label cannot be both set and removed");
     let client = Client::new(&api)?;
-    let info = client.send(Method::GET, &path(&sandbox, ""), None).await?;
-    let current: BTreeMap<String, String> = parse(info["labels"].clone())?;
+    let Sandbox { id, labels: current, .. } = client.get(&path(&sandbox, "")).await?;
     let mut labels = current.clone();
     for key in &remove {
         if labels.remove(key).is_none() {
@@ -51,7 +50,7 @@ pub async fn label(LabelArgs { sandbox, labels, remove, api }: LabelArgs) -> Res
     let update = json!({ "set": added, "remove": remove });
     labels.extend(added);
     if labels != current {
-        let route = path(str_field(&info, "id")?, "/labels");
+        let route = path(&id, "/labels");
         let updated = match client.send(Method::PATCH, &route, Some(update)).await {
             // Version 0.4.0 can only replace all labels.
             Err(error) if error_status(&error) == Some(StatusCode::METHOD_NOT_ALLOWED) => {
@@ -59,7 +58,7 @@ pub async fn label(LabelArgs { sandbox, labels, remove, api }: LabelArgs) -> Res
             }
             response => response?,
         };
-        labels = parse(updated["labels"].clone())?;
+        labels = parse::<SandboxLabels>(updated)?.labels;
     }
     for (key, value) in labels {
         print_line(format!("{key}={value}").replace('\n', " "));
@@ -69,9 +68,10 @@ pub async fn label(LabelArgs { sandbox, labels, remove, api }: LabelArgs) -> Res
 
 pub async fn snapshot(SandboxSnapshotArgs { sandbox, name, api }: SandboxSnapshotArgs) -> Result<()> {
     let client = Client::new(&api)?;
-    change(&client, &path(&sandbox, "/snapshot"), json!({ "name": name }), "snapshotting").await?;
-    let snapshot = client.send(Method::GET, &format!("/snapshots/{}", percent::encode(&name)), None).await;
-    print_line(str_field(&snapshot.context("find the new snapshot")?, "id")?);
+    change(&client, &path(&sandbox, "/snapshot"), json!({ "name": name }), SandboxState::Snapshotting)
+        .await?;
+    let snapshot = client.get::<Identified>(&format!("/snapshots/{}", percent::encode(&name))).await;
+    print_line(snapshot.context("find the new snapshot")?.id);
     let name = terminal::quote(&name);
     terminal::success(format_args!(
         "Created the snapshot. Use it with `atoll sandbox create --snapshot {name}`."
@@ -80,16 +80,16 @@ pub async fn snapshot(SandboxSnapshotArgs { sandbox, name, api }: SandboxSnapsho
 }
 
 /// Requests a change, and returns the sandbox once it has left `state`. The API itself waits for only 30 seconds.
-async fn change(client: &Client, route: &str, body: Value, state: &str) -> Result<Value> {
+async fn change(client: &Client, route: &str, body: Value, state: SandboxState) -> Result<Sandbox> {
     let changing = async {
-        let mut sandbox = client.send(Method::POST, route, Some(body)).await?;
-        while sandbox["state"] == state {
+        let mut sandbox: Sandbox = client.post(route, body).await?;
+        while sandbox.state.is(state) {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let path = path(str_field(&sandbox, "id")?, "");
-            sandbox = client.send(Method::GET, &path, None).await?;
+            let path = path(&sandbox.id, "");
+            sandbox = client.get(&path).await?;
         }
         anyhow::Ok(sandbox)
     };
-    let changed = with_spinner(state, tokio::time::timeout(CHANGE_TIMEOUT, changing)).await;
-    changed.with_context(|| format!("the sandbox is still {state}"))?
+    let changed = with_spinner(state.name(), tokio::time::timeout(CHANGE_TIMEOUT, changing)).await;
+    changed.with_context(|| format!("the sandbox is still {}", state.name()))?
 }

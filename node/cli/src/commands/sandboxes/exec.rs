@@ -10,6 +10,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::{FutureExt, TryStreamExt};
 use reqwest::{Method, StatusCode};
+use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
@@ -17,7 +18,8 @@ use tokio_util::io::StreamReader;
 use tokio_util::sync::CancellationToken;
 
 use super::remote_command::RemoteCommand;
-use crate::client::{Client, MAX_ATTEMPTS, error_status, str_field};
+use crate::client::responses::{Execution, Identified};
+use crate::client::{Client, MAX_ATTEMPTS, error_status, parse};
 use crate::output::stream::{Filter, OutputStream};
 use crate::terminal;
 
@@ -66,7 +68,7 @@ pub async fn run(
     });
     let result = match client.send_to(Method::POST, &processes, Some(body)).await {
         Ok(process) => {
-            let url = format!("{processes}/{}", process_id(&process)?);
+            let url = format!("{processes}/{}", process_id(process)?);
             let result = cancel.run_until_cancelled(follow(client, &url, &mut printer)).await;
             // This frees the log and kills an unfinished command. It fails if the sandbox has stopped.
             let _ = client.send_to(Method::DELETE, &url, None).await;
@@ -86,9 +88,39 @@ pub async fn run(
 }
 
 /// Validates the ID, because the sandbox must not choose the URL of a request that carries the API key.
-fn process_id(process: &Value) -> Result<&str> {
-    let is_valid = |id: &&str| id.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
-    process["id"].as_str().filter(is_valid).context("the sandbox returned an invalid process ID")
+fn process_id(process: Value) -> Result<String> {
+    let Identified { id } = parse(process)?;
+    ensure!(
+        id.chars().all(|c| c.is_ascii_alphanumeric() || c == '-'),
+        "the sandbox returned an invalid process ID"
+    );
+    Ok(id)
+}
+
+#[derive(Deserialize)]
+struct LogEvent {
+    /// Base64.
+    data: String,
+    #[serde(default)]
+    channel: String,
+}
+
+#[derive(Deserialize)]
+struct CursorEvent {
+    cursor: String,
+}
+
+#[derive(Deserialize)]
+struct ErrorEvent {
+    message: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Exit {
+    #[serde(default)]
+    reason: String,
+    exit_code: Option<i64>,
 }
 
 /// A piece of output, which occupies space in the buffer until it is dropped.
@@ -168,31 +200,32 @@ async fn receive<'a>(
         };
         match kind.as_str() {
             "log" => {
-                let bytes = STANDARD.decode(str_field(&data, "data")?).context("decode the output")?;
+                let event: LogEvent = parse(data)?;
+                let bytes = STANDARD.decode(event.data).context("decode the output")?;
                 transfer.received += bytes.len() as u64;
                 offset += bytes.len() as u64;
-                let channel = if data["channel"] == "stderr" { "stderr" } else { "stdout" };
+                let channel = if event.channel == "stderr" { "stderr" } else { "stdout" };
                 let permit = space.acquire_many(u32::try_from(bytes.len() + FRAME_OVERHEAD_BYTES)?).await?;
                 // The receiver outlives this function.
                 let _ = frames.send(Frame { channel, bytes, _space: permit });
             }
             "warning" => {
-                offset = cursor(&data)?;
+                offset = cursor(data)?;
                 transfer.skip_to(offset);
             }
-            "eof" => break cursor(&data)?,
-            "error" => bail!("read the output: {}", str_field(&data, "message")?),
+            "eof" => break cursor(data)?,
+            "error" => bail!("read the output: {}", parse::<ErrorEvent>(data)?.message),
             _ => {}
         }
     };
-    let exit = client.send_to(Method::GET, &format!("{process}/wait"), None).await?;
-    let code = if exit["reason"] == "timed_out" { timed_out() } else { exit_code(exit["exitCode"].as_i64()) };
+    let exit: Exit = parse(client.send_to(Method::GET, &format!("{process}/wait"), None).await?)?;
+    let code = if exit.reason == "timed_out" { timed_out() } else { exit_code(exit.exit_code) };
     Ok((code, Transfer { total, ..transfer }))
 }
 
 /// Returns an event's cursor, which is a byte offset in the output.
-fn cursor(event: &Value) -> Result<u64> {
-    str_field(event, "cursor")?.parse::<u64>().context("parse the log cursor")
+fn cursor(event: Value) -> Result<u64> {
+    parse::<CursorEvent>(event)?.cursor.parse::<u64>().context("parse the log cursor")
 }
 
 /// Returns the type and data of the next server-sent event, or `None` if the stream is closed or broken.
@@ -216,19 +249,20 @@ async fn run_buffered(
     let url = format!("{toolbox}/process/execute");
     let body = json!({ "command": command.line, "envs": command.env, "cwd": command.cwd, "timeout": command.timeout_s });
     let request = client.request(Method::POST, &url).timeout(NO_TIMEOUT).json(&body);
-    let response: Value = match client.send_checked(request, &url).await {
+    let response: Execution = match client.send_checked(request, &url).await {
         Err(error) if error_status(&error) == Some(StatusCode::REQUEST_TIMEOUT) => return Ok(timed_out()),
         response => response?.json().await.context("read the output")?,
     };
-    let channels: &[&str] = match printer.streams {
-        Streams::Merged => &["result"],
-        Streams::Separate => &["stdout", "stderr"],
+    let channels = match printer.streams {
+        Streams::Merged => vec![("stdout", Some(response.result))],
+        Streams::Separate => vec![("stdout", response.stdout), ("stderr", response.stderr)],
     };
-    for channel in channels {
-        printer.write(channel, str_field(&response, channel)?.as_bytes()).await?;
+    for (channel, text) in channels {
+        let text = text.with_context(|| format!("the response has no {channel}"))?;
+        printer.write(channel, text.as_bytes()).await?;
     }
-    printer.report_omitted(response["omittedBytes"].as_u64().unwrap_or(0))?;
-    Ok(exit_code(response["exitCode"].as_i64()))
+    printer.report_omitted(response.omitted_bytes)?;
+    Ok(exit_code(Some(response.exit_code)))
 }
 
 fn timed_out() -> ExitCode {

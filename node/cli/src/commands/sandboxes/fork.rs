@@ -2,15 +2,28 @@
 
 use anyhow::{Context, Result, ensure};
 use atoll_api::sandbox::FORK_BATCH_MAX;
-use reqwest::Method;
+use atoll_api_rest::ForkError;
+use serde::Deserialize;
 use serde_json::json;
 
 use super::path;
 use crate::args::ForkArgs;
-use crate::client::{Client, str_field};
+use crate::client::Client;
+use crate::client::responses::{Identified, Sandbox};
 use crate::commands::sandbox_create::parse_pairs;
 use crate::output::print_line;
 use crate::progress::with_spinner;
+
+#[derive(Deserialize)]
+struct Forks {
+    results: Vec<Fork>,
+}
+
+#[derive(Deserialize)]
+struct Fork {
+    sandbox: Option<Identified>,
+    error: Option<ForkError>,
+}
 
 pub async fn run(args: ForkArgs) -> Result<()> {
     let client = Client::new(&args.api)?;
@@ -21,10 +34,10 @@ pub async fn run(args: ForkArgs) -> Result<()> {
     if let Some(region) = &args.region {
         body["target"] = json!(region);
     }
-    let fork = with_spinner("copying the disk", client.send(Method::POST, &path, Some(body))).await?;
-    print_line(str_field(&fork, "id")?);
+    let fork: Sandbox = with_spinner("copying the disk", client.post(&path, body)).await?;
+    print_line(&fork.id);
     ensure!(
-        args.region.is_none_or(|region| fork["target"] == region),
+        args.region.is_none_or(|region| fork.target == region),
         "the fork is in its parent's region, because the cluster does not support --region; upgrade the cluster"
     );
     Ok(())
@@ -41,12 +54,12 @@ async fn fork_many(client: &Client, args: ForkArgs) -> Result<()> {
     let labels = Some(parse_pairs(&args.labels)?).filter(|labels| !labels.is_empty());
     let body = json!({ "count": count, "memory": args.memory, "names": names, "labels": labels });
     let path = path(&args.sandbox, "/forks");
-    let forks = with_spinner("forking", client.send(Method::POST, &path, Some(body))).await?;
+    let forks: Forks = with_spinner("forking", client.post(&path, body)).await?;
     let mut errors = Vec::new();
-    for result in forks["results"].as_array().context("response has no results")? {
-        match result["sandbox"]["id"].as_str() {
-            Some(id) => print_line(id),
-            None => errors.push(str_field(&result["error"], "message")?),
+    for result in forks.results {
+        match result.sandbox {
+            Some(sandbox) => print_line(sandbox.id),
+            None => errors.push(result.error.context("a fork has neither a sandbox nor an error")?.message),
         }
     }
     let Some(first) = errors.first() else { return Ok(()) };

@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
+use atoll_api_rest::SandboxState::{self, Archived, Paused, Started, Stopped};
 use reqwest::Method;
 
 use super::{filter, for_each_sandbox, path};
 use crate::args::SandboxesArgs;
-use crate::client::{Client, partial, str_field};
+use crate::client::responses::{Sandbox, State};
+use crate::client::{Client, parse, partial};
 use crate::commands::{batch, sandbox_create};
 use crate::output::{print_line, sanitize};
 use crate::progress::with_spinner;
@@ -38,12 +40,12 @@ impl Transition {
     }
 
     /// Returns whether a selected sandbox in this state needs no request.
-    fn is_done(self, state: &str) -> bool {
+    fn is_done(self, state: &State) -> bool {
         match self {
-            Transition::Start => state == "started",
-            Transition::Stop => matches!(state, "stopped" | "archived"),
-            Transition::Pause => matches!(state, "paused" | "stopped" | "archived"),
-            Transition::Archive => state == "archived",
+            Transition::Start => state.is(Started),
+            Transition::Stop => state.is_any(&[Stopped, Archived]),
+            Transition::Pause => state.is_any(&[Paused, Stopped, Archived]),
+            Transition::Archive => state.is(Archived),
             Transition::Delete { .. } => false,
         }
     }
@@ -59,8 +61,8 @@ pub async fn run(args: &SandboxesArgs, transition: Transition) -> Result<()> {
     // The list is newest first, so forks are deleted before their parents.
     let (mut names, mut ids) = (Vec::new(), BTreeMap::<String, String>::new());
     let unreachable_regions = for_each_sandbox(&client, &query, |sandbox| {
-        if !transition.is_done(str_field(&sandbox, "state")?) {
-            let (id, name) = (str_field(&sandbox, "id")?, str_field(&sandbox, "name")?);
+        if !transition.is_done(&sandbox.state) {
+            let (id, name) = (sandbox.id.as_str(), sandbox.name.as_str());
             // Sandboxes in different regions can have the same name.
             let name = if ids.contains_key(name) { id } else { name };
             names.push(name.to_owned());
@@ -88,12 +90,11 @@ pub async fn run(args: &SandboxesArgs, transition: Transition) -> Result<()> {
 
 /// A sandbox may have started during the confirmation, or while earlier ones were being deleted.
 async fn ensure_state(client: &Client, id: &str, states: &[String]) -> Result<()> {
-    let sandbox = client.send(Method::GET, &path(id, ""), None).await?;
-    let (name, state) = (str_field(&sandbox, "name")?, str_field(&sandbox, "state")?);
+    let Sandbox { name, state, .. } = client.get(&path(id, "")).await?;
     ensure!(
-        states.iter().any(|selected| selected == state),
+        states.iter().any(|selected| selected == state.name()),
         "{} is now {state}, so it was kept",
-        sanitize(name)
+        sanitize(&name)
     );
     Ok(())
 }
@@ -114,10 +115,10 @@ async fn apply(client: &Client, sandbox: &str, transition: Transition) -> Result
     let (method, suffix, _) = transition.request();
     let path = path(sandbox, suffix);
     let sandbox = with_spinner("waiting for the sandbox", client.send(method, &path, None)).await?;
-    let state = str_field(&sandbox, "state")?;
+    let sandbox: Sandbox = parse(sandbox)?;
     if !terminal::is_attached() {
-        print_line(format_args!("{}  {state}", str_field(&sandbox, "id")?));
-    } else if state == "error" {
+        print_line(format_args!("{}  {}", sandbox.id, sandbox.state));
+    } else if sandbox.state.is(SandboxState::Error) {
         sandbox_create::check_error(client, &sandbox)?;
     }
     Ok(())

@@ -8,7 +8,8 @@ use serde_json::json;
 
 use super::toolbox_url;
 use crate::args::ProcessArgs;
-use crate::client::Client;
+use crate::client::responses::Execution;
+use crate::client::{Client, parse};
 
 /// How long `timeout` waits after SIGTERM before it sends SIGKILL.
 const KILL_AFTER_S: u32 = 5;
@@ -52,8 +53,8 @@ impl RemoteCommand {
         let exports = format!("rm -f {file}\n{}", self.exports());
         let body = json!({ "command": write, "envs": { "ATOLL_EXPORTS": exports } });
         let url = toolbox_url(client, sandbox, "/process/execute").await?;
-        let written = client.send_to(Method::POST, &url, Some(body)).await?;
-        ensure!(written["exitCode"] == 0, "cannot pass the variables to the sandbox: {}", written["result"]);
+        let written: Execution = parse(client.send_to(Method::POST, &url, Some(body)).await?)?;
+        ensure!(written.exit_code == 0, "cannot pass the variables to the sandbox: {:?}", written.result);
         Ok(format!(". {file} || exit\n{}", self.script()))
     }
 

@@ -6,7 +6,6 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use atoll_api_rest::CreateSandbox;
 use reqwest::{Method, StatusCode};
-use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use super::exec::{self, Streams};
@@ -14,7 +13,8 @@ use super::remote_command::RemoteCommand;
 use super::ssh::{self, HOST, SshConfig};
 use super::{path, toolbox_url};
 use crate::args::RunArgs;
-use crate::client::{Client, error_status, str_field};
+use crate::client::responses::Sandbox;
+use crate::client::{Client, error_status};
 use crate::commands::sandbox_create;
 use crate::{interrupt, terminal};
 
@@ -32,7 +32,7 @@ pub async fn run(args: RunArgs) -> Result<ExitCode> {
         // This request is not cancelled, because the cleanup needs the ID from its response.
         let sandbox = sandbox_create::create(&client, request).await?;
         let result = execute(&client, &sandbox, &args, cancel).await;
-        delete(&client, str_field(&sandbox, "id")?).await;
+        delete(&client, &sandbox.id).await;
         result
     })
     .await
@@ -40,7 +40,7 @@ pub async fn run(args: RunArgs) -> Result<ExitCode> {
 
 async fn execute(
     client: &Client,
-    sandbox: &Value,
+    sandbox: &Sandbox,
     args: &RunArgs,
     cancel: &CancellationToken,
 ) -> Result<ExitCode> {
@@ -48,7 +48,7 @@ async fn execute(
     cancel.run_until_cancelled(started).await.context("interrupted")??;
     // The variables are part of the sandbox.
     let (id, command) =
-        (str_field(sandbox, "id")?, RemoteCommand::new(&args.command, BTreeMap::new(), &args.process)?);
+        (sandbox.id.as_str(), RemoteCommand::new(&args.command, BTreeMap::new(), &args.process)?);
     let Some(options) = ssh::options(args.stdio) else {
         let toolbox = toolbox_url(client, id, "").await?;
         return exec::run(client, &toolbox, &command, Streams::Separate, cancel).await;

@@ -12,13 +12,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use atoll_api::percent;
+use atoll_api_rest::SshAccessValidationDto;
 use atoll_portable::files::{private_dir, write_private};
-use reqwest::{Method, StatusCode};
-use serde_json::Value;
+use reqwest::StatusCode;
 
 use super::ssh_tokens::{self, Kind};
 use crate::args::StdioArgs;
-use crate::client::{Client, error_status, str_field};
+use crate::client::responses::GatewayConfig;
+use crate::client::{Client, error_status};
 use crate::commands::{login, sandboxes};
 use crate::terminal;
 
@@ -37,11 +38,10 @@ pub struct SshConfig {
 impl SshConfig {
     pub async fn prepare(client: &Client, sandbox: &str) -> Result<SshConfig> {
         let info = sandboxes::find_running(client, sandbox).await?;
-        let sandbox_id = str_field(&info, "id")?;
-        let service = client.send(Method::GET, "/config", None).await?;
-        let keys = service["sshGatewayHostKeys"].as_array().context("response has no sshGatewayHostKeys")?;
+        let sandbox_id = info.id.as_str();
+        let service: GatewayConfig = client.get("/config").await?;
         let keys: String =
-            keys.iter().filter_map(Value::as_str).map(|key| format!("{HOST} {key}\n")).collect();
+            service.ssh_gateway_host_keys.iter().map(|key| format!("{HOST} {key}\n")).collect();
         ensure!(!keys.is_empty(), "the cluster did not provide an SSH host key");
 
         let dir = login::config_dir().context("the user has no home directory")?.join("ssh");
@@ -55,12 +55,10 @@ impl SshConfig {
             Some(token) => token,
             None => new_token(client, sandbox_id).await?,
         };
-        let region_host =
-            info["target"].as_str().and_then(|region| service["regionSshHosts"][region].as_str());
         let lines = format!(
             "Host {HOST}\nHostName {}\nPort {}\n{USER_PREFIX}{token}\nHostKeyAlias {HOST}\nUserKnownHostsFile \"{}\"\nStrictHostKeyChecking yes\nConnectTimeout {CONNECT_TIMEOUT_S}\n",
-            region_host.unwrap_or(str_field(&service, "sshGatewayHost")?),
-            service["sshGatewayPort"],
+            service.region_ssh_hosts.get(&info.target).unwrap_or(&service.ssh_gateway_host),
+            service.ssh_gateway_port,
             known_hosts.display()
         );
         write_private(&known_hosts, keys.as_bytes())
@@ -122,8 +120,8 @@ async fn cached_token(client: &Client, config: &Path, sandbox_id: &str) -> Optio
     let contents = std::fs::read_to_string(config).ok()?;
     let token = contents.lines().find_map(|line| line.strip_prefix(USER_PREFIX))?;
     let path = format!("/sandbox/ssh-access/validate?token={}", percent::encode(token));
-    let validation = client.send(Method::GET, &path, None).await.ok()?;
-    (validation["valid"] == true && validation["sandboxId"] == sandbox_id).then(|| token.to_owned())
+    let validation: SshAccessValidationDto = client.get(&path).await.ok()?;
+    (validation.valid && validation.sandbox_id == sandbox_id).then(|| token.to_owned())
 }
 
 fn remove_expired(dir: &Path) {

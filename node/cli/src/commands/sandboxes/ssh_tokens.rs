@@ -7,7 +7,7 @@ use reqwest::Method;
 
 use super::path;
 use crate::args::{Output, ShowArgs, SshTokenCommand};
-use crate::client::{Client, parse};
+use crate::client::{Client, Received, parse};
 use crate::commands::batch;
 use crate::output::{Table, print_line, show};
 use crate::terminal::{self, Cell};
@@ -27,7 +27,7 @@ pub async fn run(command: SshTokenCommand) -> Result<()> {
         }
         SshTokenCommand::List { sandbox, show: ShowArgs { output, api } } => {
             let tokens = Client::new(&api)?.send(Method::GET, &path(&sandbox, "/ssh-access"), None).await?;
-            print(&parse::<Vec<SshTokenInfo>>(tokens)?, output)?;
+            print(&parse(tokens)?, output)?;
         }
         SshTokenCommand::Revoke { sandbox, all: true, api, .. } => {
             Client::new(&api)?.send(Method::DELETE, &path(&sandbox, "/ssh-access"), None).await?;
@@ -61,9 +61,9 @@ pub async fn create(client: &Client, sandbox: &str, ttl_minutes: u32, kind: Kind
     parse(client.send(Method::POST, &path(sandbox, &suffix), None).await?)
 }
 
-fn print(tokens: &[SshTokenInfo], output: Option<Output>) -> Result<()> {
+fn print(tokens: &Received<Vec<SshTokenInfo>>, output: Option<Output>) -> Result<()> {
     if !terminal::wants_view(output) {
-        return show(output.unwrap_or(Output::Table), &tokens, || {
+        return show(output.unwrap_or(Output::Table), tokens, || {
             Table::new(HEADINGS, tokens.iter().map(row))
         });
     }

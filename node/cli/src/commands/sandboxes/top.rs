@@ -11,14 +11,13 @@ use atoll_api_rest::MetricsResponse;
 use atoll_portable::signals;
 use console::Term;
 use futures_util::StreamExt;
-use reqwest::Method;
 use serde::Serialize;
-use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use super::for_each_sandbox;
 use crate::args::{Output, ShowArgs, TopArgs, TopSort};
-use crate::client::{Client, partial, str_field};
+use crate::client::responses::Sandbox;
+use crate::client::{Client, partial};
 use crate::output::{Table, format_size, sanitize, show};
 use crate::progress::with_spinner;
 use crate::terminal;
@@ -187,7 +186,7 @@ async fn fetch_all(client: &Client, names: &[String]) -> Result<Sample> {
     let (mut sandboxes, mut warnings) = (Vec::new(), Vec::new());
     if names.is_empty() {
         let unreachable_regions = for_each_sandbox(client, "&states=started", |sandbox| {
-            sandboxes.push(sandbox);
+            sandboxes.push(sandbox.typed);
             Ok(())
         })
         .await?;
@@ -195,7 +194,7 @@ async fn fetch_all(client: &Client, names: &[String]) -> Result<Sample> {
     }
     for sandbox in names {
         let path = format!("/sandbox/{}", percent::encode(sandbox));
-        sandboxes.push(client.send(Method::GET, &path, None).await?);
+        sandboxes.push(client.get(&path).await?);
     }
     let requests = futures_util::stream::iter(sandboxes.iter().map(|sandbox| fetch_usage(client, sandbox)));
     let usages: Vec<Option<Usage>> = requests.buffer_unordered(MAX_CONCURRENT_REQUESTS).collect().await;
@@ -203,11 +202,10 @@ async fn fetch_all(client: &Client, names: &[String]) -> Result<Sample> {
 }
 
 /// Returns `None` if the sandbox has stopped or does not respond.
-async fn fetch_usage(client: &Client, sandbox: &Value) -> Option<Usage> {
-    let (id, name) = (str_field(sandbox, "id").ok()?, str_field(sandbox, "name").ok()?);
+async fn fetch_usage(client: &Client, sandbox: &Sandbox) -> Option<Usage> {
+    let (id, name) = (sandbox.id.as_str(), sandbox.name.as_str());
     let path = format!("/sandbox/{id}/telemetry/metrics");
-    let response = client.send(Method::GET, &path, None).await.ok()?;
-    let MetricsResponse { series } = serde_json::from_value(response).ok()?;
+    let MetricsResponse { series } = client.get(&path).await.ok()?;
     let value = |name: &str| {
         let series =
             series.iter().find(|series| series.metric_name.strip_prefix("daytona.sandbox.") == Some(name));
@@ -216,7 +214,7 @@ async fn fetch_usage(client: &Client, sandbox: &Value) -> Option<Usage> {
     Some(Usage {
         id: id.to_owned(),
         name: name.to_owned(),
-        region: sandbox["target"].as_str().unwrap_or_default().to_owned(),
+        region: sandbox.target.clone(),
         cpu_used: value("cpu.utilization")?,
         cpus: value("cpu.limit")?,
         memory_used_bytes: value("memory.usage")?,

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use atoll_cluster::membership::bootstrap::optional_snapshot_defaults;
-use reqwest::{Method, StatusCode};
+use reqwest::StatusCode;
 use serde_json::json;
 use tokio::process::Command;
 
 use super::wait_until_active;
 use crate::args::ApiArgs;
-use crate::client::{Client, error_status, str_field};
+use crate::client::responses::Identified;
+use crate::client::{Client, error_status};
 use crate::commands::images;
 use crate::host::base_snapshot;
 use crate::output::print_line;
@@ -33,7 +34,7 @@ pub(super) async fn add(variant: &str, cache_dir: &Path, api: &ApiArgs) -> Resul
     let (client, name) = (Client::new(api)?, format!("atoll-{variant}"));
     let path = format!("/snapshots/{name}");
     // Asking first also reveals a missing login before the long build.
-    let (snapshot, outcome) = match client.send(Method::GET, &path, None).await {
+    let (snapshot, outcome) = match client.get::<Identified>(&path).await {
         Ok(existing) => (existing, format!("Snapshot {name} already exists")),
         Err(error) if error_status(&error) == Some(StatusCode::NOT_FOUND) => {
             let layout = cache_dir.join(format!("base/{name}.oci"));
@@ -49,14 +50,14 @@ pub(super) async fn add(variant: &str, cache_dir: &Path, api: &ApiArgs) -> Resul
                 "memory": resources.memory_gib,
                 "disk": resources.disk_gib,
             });
-            (client.send(Method::POST, "/snapshots", Some(body)).await?, format!("Added snapshot {name}"))
+            (client.post::<Identified>("/snapshots", body).await?, format!("Added snapshot {name}"))
         }
         Err(error) => return Err(error),
     };
     progress::with_spinner("creating the snapshot", wait_until_active(&client, &path))
         .await
         .with_context(|| format!("add {name}; before you try again, run `atoll snapshot delete {name}`"))?;
-    print_line(str_field(&snapshot, "id")?);
+    print_line(snapshot.id);
     terminal::success(format_args!("{outcome}"));
     Ok(())
 }

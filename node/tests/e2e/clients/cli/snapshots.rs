@@ -132,6 +132,30 @@ pub fn faulty_node() {
     }
 }
 
+pub fn newer_server() {
+    let mut responses: Value = serde_json::from_str(RESPONSES).unwrap();
+    responses["/api/sandbox"]["items"][0]["state"] = json!("moving");
+    let cases = [
+        ("sandbox list", "/api/sandbox", "/items/0"),
+        ("sandbox info web", "/api/sandbox/web", ""),
+        ("snapshot list", "/api/snapshots", "/items/0"),
+        ("volume list", "/api/volumes", "/0"),
+        ("key list", "/api/api-keys", "/0"),
+        ("node list", "/api/cluster", "/nodes/0/load"),
+    ];
+    for (_, path, object) in cases {
+        responses[path].pointer_mut(object).unwrap()["newField"] = json!(7);
+    }
+    let server = ReplayServer::start(&responses.to_string());
+
+    for (command, ..) in cases {
+        let arguments: Vec<&str> = command.split(' ').chain(["--output", "json"]).collect();
+        let printed = server.user.run_ok(&arguments);
+        assert!(printed.contains(r#""newField": 7"#), "{command}: {printed}");
+    }
+    assert!(server.user.run_ok(&["sandbox", "list"]).contains("  moving     eu"));
+}
+
 pub fn failed_drain() {
     let plan = json!({ "left": 1, "staying": 0 });
     let mut responses: Value = serde_json::from_str(RESPONSES).unwrap();

@@ -6,13 +6,14 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use atoll_api_rest::{Cluster, ClusterNode};
 use futures_util::future::join_all;
-use serde_json::Value;
 
 use super::assess::{is_up, list};
 use super::report::Problem;
+use crate::client::Client;
 use crate::client::address::root;
 use crate::client::known_nodes::KnownNodes;
-use crate::client::{Client, str_field};
+use crate::client::probe::NodeConfig;
+use crate::client::responses::GatewayConfig;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -36,13 +37,12 @@ pub struct Gateways {
 }
 
 impl Gateways {
-    /// `config` is the response to `GET /config`.
     pub async fn find(
         client: &Client,
         cluster: &Cluster,
-        config: &Value,
+        config: &GatewayConfig,
     ) -> Result<(Gateways, Vec<Problem>)> {
-        let (current, cluster_ca) = (client.node().await, config["caCertificate"].as_str());
+        let (current, cluster_ca) = (client.node().await, config.ca_certificate.as_deref());
         let http = client.http_for_other_nodes(cluster_ca).context("create an HTTP client")?;
         let up: Vec<&ClusterNode> = cluster.nodes.iter().filter(|node| is_up(node)).collect();
         let probes = join_all(up.iter().map(|node| probe(&http, node, &current.api_url, cluster_ca))).await;
@@ -76,11 +76,10 @@ impl Gateways {
         let in_use = Gateway {
             node: None,
             root: root(&current.api_url).to_owned(),
-            ssh: format!("{}:{}", str_field(config, "sshGatewayHost")?, config["sshGatewayPort"]),
+            ssh: format!("{}:{}", config.ssh_gateway_host, config.ssh_gateway_port),
             http: current.http,
         };
-        let keys = config["sshGatewayHostKeys"].as_array().into_iter().flatten();
-        let ssh_host_keys = keys.filter_map(Value::as_str).map(str::to_owned).collect();
+        let ssh_host_keys = config.ssh_gateway_host_keys.clone();
         Ok((Gateways { direct, in_use, http, ssh_host_keys }, problems))
     }
 
@@ -114,10 +113,10 @@ async fn probe(
     let usable = KnownNodes { api_urls, ..KnownNodes::default() }.alternatives(api_url_in_use);
     let Some(api_url) = usable.first() else { return Ok(None) };
     let response = http.get(format!("{api_url}/config")).timeout(PROBE_TIMEOUT).send().await?;
-    let config: Value = response.error_for_status()?.json().await?;
+    let config: NodeConfig = response.error_for_status()?.json().await?;
     // Releases before 0.4.0 do not publish their CA.
-    let is_foreign = config["caCertificate"].as_str().zip(cluster_ca).is_some_and(|(its, ours)| its != ours);
-    ensure!(config["proxyTemplateUrl"].is_string() && !is_foreign, "the address belongs to another server");
+    let is_foreign = config.ca_certificate.as_deref().zip(cluster_ca).is_some_and(|(its, ours)| its != ours);
+    ensure!(config.is_node() && !is_foreign, "the address belongs to another server");
     let (root, ssh) = (root(api_url).to_owned(), node.ssh.clone());
     Ok(Some(Gateway { node: Some(node.name.clone()), root, ssh, http: http.clone() }))
 }

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use atoll_api::isolation::ISOLATION;
 use atoll_api::percent;
 use atoll_api::tokens::SshToken;
-use atoll_api_rest::{Cluster, ClusterNode, CreateSandbox, PortPreviewUrl};
+use atoll_api_rest::{Cluster, ClusterNode, CreateSandbox, PortPreviewUrl, SandboxState, SshAccessDto};
 use atoll_consensus::Feature;
 use futures_util::future::join_all;
 use reqwest::{Method, RequestBuilder, Url};
@@ -19,7 +19,8 @@ use super::assess::READ_LOG;
 use super::gateway::{Gateway, Gateways};
 use super::report::{NodeRow, Problem, Step};
 use super::{describe, is_not_found, ssh};
-use crate::client::{Client, parse, str_field};
+use crate::client::responses::{self, ErrorDetails, Execution};
+use crate::client::{Client, parse};
 use crate::commands::sandboxes::{for_each_sandbox, path};
 
 /// The label whose value identifies the sandboxes of one run.
@@ -150,8 +151,7 @@ impl<'a> NodeTests<'a> {
         let Some(info) = self.step(&mut row.create, CREATE_TIMEOUT, &subject, &remedy, create).await else {
             return;
         };
-        let text = |field: &str| info[field].as_str().unwrap_or_default();
-        let sandbox = Sandbox { node, id: text("id"), toolbox_url: text("toolboxProxyUrl") };
+        let sandbox = Sandbox { node, id: &info.id, toolbox_url: &info.toolbox_proxy_url };
 
         let subject = format!("A command failed in the sandbox on {name}");
         if self
@@ -199,7 +199,11 @@ impl<'a> NodeTests<'a> {
     }
 
     /// Returns `None` if a cluster that cannot be told the node has chosen another one.
-    async fn create(&self, node: &ClusterNode, id: &RefCell<Option<String>>) -> Result<Option<Value>> {
+    async fn create(
+        &self,
+        node: &ClusterNode,
+        id: &RefCell<Option<String>>,
+    ) -> Result<Option<responses::Sandbox>> {
         let can_choose = self.cluster.version >= Feature::RequestedNodes.since();
         // The cluster's warnings report a node without the default level. Test the level that it has.
         let level = node.isolation.filter(|_| node.lacks(self.cluster.default_isolation));
@@ -212,46 +216,51 @@ impl<'a> NodeTests<'a> {
             ttl_minutes: Some(TTL_MINUTES),
             ..CreateSandbox::default()
         })?;
-        let mut info = match can_choose {
-            true => self.client.send(Method::POST, "/sandbox", Some(body)).await?,
+        let mut info: responses::Sandbox = match can_choose {
+            true => self.client.post("/sandbox", body).await?,
             false => self.create_near(node, &body).await?,
         };
-        let path = path(str_field(&info, "id")?, "");
-        id.replace(Some(str_field(&info, "id")?.to_owned()));
-        if !can_choose && info["runnerId"] != node.id.to_string().as_str() {
+        let path = path(&info.id, "");
+        id.replace(Some(info.id.clone()));
+        if !can_choose && info.runner_id != Some(node.id.to_string()) {
             self.report(Problem::warning(
                 format!("Node {} was not tested, because its sandbox was placed elsewhere", node.name),
                 "Upgrade all nodes to 0.4.0 or later, and release any upgrade hold.",
             ));
             return Ok(None);
         }
-        while info["state"] != "started" {
-            if let Some(reason) = info["errorReason"].as_str() {
+        while !info.state.is(SandboxState::Started) {
+            if let Some(reason) = &info.error_reason {
                 bail!("{reason}");
             }
             sleep(POLL_INTERVAL).await;
-            info = self.client.send(Method::GET, &path, None).await?;
+            info = self.client.get(&path).await?;
         }
         Ok(Some(info))
     }
 
     /// Sends the create to the node itself, because placement prefers the node that received the request.
-    async fn create_near(&self, node: &ClusterNode, body: &Value) -> Result<Value> {
+    async fn create_near(&self, node: &ClusterNode, body: &Value) -> Result<responses::Sandbox> {
         let gateway = self.gateways.nearest(node);
         let request = self.client.request(Method::POST, &format!("{}/api/sandbox", gateway.root)).json(body);
         let response = gateway.http.execute(request.build()?).await?;
-        let (status, created) = (response.status(), response.json::<Value>().await?);
-        ensure!(status.is_success(), "{}", created["message"].as_str().unwrap_or(status.as_str()));
+        let status = response.status();
+        if !status.is_success() {
+            let error: ErrorDetails = response.json().await.unwrap_or_default();
+            bail!("{}", error.message.as_deref().unwrap_or(status.as_str()));
+        }
+        let created: responses::Sandbox = response.json().await?;
         // The response's toolbox URL names that node, whose certificate the client for the API may not trust.
-        let id = str_field(&created, "id")?;
-        Ok(self.client.send(Method::GET, &path(id, ""), None).await.unwrap_or(created))
+        let path = path(&created.id, "");
+        Ok(self.client.get(&path).await.unwrap_or(created))
     }
 
     async fn exec(&self, sandbox: &Sandbox<'_>, command: &str) -> Result<String> {
         let url = format!("{}/{}/process/execute", sandbox.toolbox_url, sandbox.id);
         let result = self.client.send_to(Method::POST, &url, Some(json!({ "command": command }))).await?;
-        let output = result["result"].as_str().unwrap_or_default().trim();
-        ensure!(result["exitCode"] == 0, "exit status {}: {output}", result["exitCode"]);
+        let Execution { exit_code, result, .. } = parse(result)?;
+        let output = result.trim();
+        ensure!(exit_code == 0, "exit status {exit_code}: {output}");
         Ok(output.to_owned())
     }
 
@@ -314,7 +323,7 @@ impl<'a> NodeTests<'a> {
         let connect = async {
             let path = path(sandbox.id, &format!("/ssh-access?expiresInMinutes={TTL_MINUTES}"));
             let access = self.client.send(Method::POST, &path, None).await?;
-            let token: SshToken = str_field(&access, "token")?.parse()?;
+            let token: SshToken = parse::<SshAccessDto>(access)?.token.parse()?;
             let command = format!("cat {DIR}/{FILE}");
             let Some(output) = ssh::run(&gateway.ssh, &self.gateways.ssh_host_keys, &token, &command).await?
             else {
@@ -338,12 +347,13 @@ impl<'a> NodeTests<'a> {
             return;
         }
         let replicate = async {
-            let mut info = self.client.send(Method::POST, &path(sandbox.id, "/backup"), None).await?;
-            while info["backupCopies"].as_u64().is_none_or(|copies| copies < 2) {
-                if let Some(reason) = info["backupErrorReason"].as_str() {
+            let mut info: responses::Sandbox =
+                parse(self.client.send(Method::POST, &path(sandbox.id, "/backup"), None).await?)?;
+            while info.backup_copies.is_none_or(|copies| copies < 2) {
+                if let Some(reason) = &info.backup_error_reason {
                     bail!("{reason}");
                 }
-                if info["backupState"] == "None" {
+                if info.backup_state.as_deref() == Some("None") {
                     self.report(Problem::warning(
                         format!(
                             "Node {} takes no restore points, so its sandboxes cannot fail over",
@@ -354,7 +364,7 @@ impl<'a> NodeTests<'a> {
                     return Ok(None);
                 }
                 sleep(POLL_INTERVAL).await;
-                info = self.client.send(Method::GET, &path(sandbox.id, ""), None).await?;
+                info = self.client.get(&path(sandbox.id, "")).await?;
             }
             Ok(Some(()))
         };
@@ -374,7 +384,7 @@ impl<'a> NodeTests<'a> {
         let filter = format!("&labels={}", percent::encode(&json!({ LABEL: self.run_id }).to_string()));
         let mut ids = Vec::new();
         let unreachable = for_each_sandbox(self.client, &filter, |item| {
-            ids.push(str_field(&item, "id")?.to_owned());
+            ids.push(item.typed.id);
             Ok(())
         })
         .await?;
