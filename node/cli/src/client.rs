@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use atoll_api_rest::Cluster;
+use atoll_api_rest::{Cluster, JoinToken};
 use reqwest::StatusCode;
 use reqwest::header::LOCATION;
 use serde::de::DeserializeOwned;
@@ -141,8 +141,7 @@ impl Client {
 
     pub async fn join_token(&self, ttl_s: u64, uses: u32) -> Result<String> {
         let body = json!({ "ttlSeconds": ttl_s, "uses": uses });
-        let response = self.send(reqwest::Method::POST, "/cluster/tokens", Some(body)).await?;
-        Ok(str_field(&response, "token")?.to_owned())
+        Ok(self.post::<JoinToken>("/cluster/tokens", body).await?.token)
     }
 
     /// Returns the name and voter count of each Raft group.
@@ -246,8 +245,4 @@ fn connection_hint(cause: &str) -> &'static str {
     } else {
         "check that the node is running, or choose another with --api-url or --profile"
     }
-}
-
-pub fn str_field<'a>(value: &'a Value, key: &str) -> Result<&'a str> {
-    value[key].as_str().with_context(|| format!("response has no {key}"))
 }

@@ -33,6 +33,12 @@ pub struct NewKey {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
+pub struct NewUser {
+    pub api_key: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct Page<T> {
     pub items: Vec<T>,
     pub next_cursor: Option<String>,
