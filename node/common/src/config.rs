@@ -19,6 +19,7 @@ mod certificate;
 mod concurrency;
 mod default_labels;
 mod denied;
+mod diagnosis;
 mod environment;
 mod layout;
 mod rate_limits;
@@ -41,6 +42,7 @@ pub use capacity::Capacity;
 pub use certificate::{AcmeConfig, CertificateConfig, CertificateSource};
 pub use concurrency::Concurrency;
 pub use default_labels::LabelRule;
+pub use diagnosis::explain_error;
 pub use environment::setting_variables;
 pub use layout::Layout;
 pub use rate_limits::RateLimits;
@@ -191,7 +193,7 @@ impl Config {
 
     /// Loads the configuration from the environment, the file and the inherited settings, in that order of precedence.
     pub fn load(path: &Path) -> Result<Config> {
-        Settings::load(path)?.resolve().with_context(|| format!("check {}", path.display()))
+        Settings::load(path)?.resolve().map_err(|error| explain_error(path, error))
     }
 
     pub fn save(&self, path: &Path) -> Result<()> {

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use atoll_api::ids::RegionName;
 use atoll_cluster::membership::bootstrap::ensure_uninitialized;
 use atoll_cluster::membership::joining::JoinTarget;
-use atoll_common::config::{Config, Listen, RuntimeConfig, Settings, layouts};
+use atoll_common::config::{Config, Listen, RuntimeConfig, Settings, explain_error, layouts};
 use atoll_common::files::private_dir;
 use atoll_mesh::dial_back::wildcard_for;
 
@@ -39,7 +39,7 @@ pub fn load_or_generate(
         None => generate(options, region, target)?,
     };
     let explicit = Settings::load(&path)?;
-    let config = explicit.resolve().with_context(|| format!("check {}", path.display()))?;
+    let config = explicit.resolve().map_err(|error| explain_error(&path, error))?;
     ensure_region(&config, region)?;
     Ok(NewConfig { config, explicit, path })
 }

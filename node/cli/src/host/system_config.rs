@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use anyhow::{Context, Result};
 use atoll_cluster::membership::joining::JoinTarget;
-use atoll_common::config::{Listen, RuntimeConfig, Settings, layouts};
+use atoll_common::config::{Listen, RuntimeConfig, SYSTEM_CONFIG, Settings, explain_error, layouts};
 
 use super::addresses::{self, DEFAULT_BASE_PORT};
 use super::config_file::{choose_region, host_name, listen};
@@ -44,8 +44,9 @@ pub(super) fn complete(file: Settings, args: &SetupArgs, target: Option<&JoinTar
     }
 
     let mut settings = defaults.overridden_by(explicit);
+    let config = settings.resolve().map_err(|error| explain_error(SYSTEM_CONFIG.as_ref(), error))?;
     // A listener on a specific address advertises that address by default.
-    let unadvertised: Vec<_> = public_listeners(&settings.resolve()?.listen)
+    let unadvertised: Vec<_> = public_listeners(&config.listen)
         .filter(|(_, socket)| socket.ip().is_unspecified() || options.address.is_some())
         .filter(|(name, _)| settings.get(&format!("advertise.{name}")).is_none())
         .collect();
