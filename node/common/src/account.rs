@@ -1,9 +1,14 @@
 //! A host user account, identified by name or UID.
 
+use std::ffi::CString;
 use std::fmt;
+use std::path::Path;
 
-use anyhow::{Context, Result};
-use nix::unistd::User;
+use anyhow::{Context, Result, anyhow};
+use nix::unistd::{User, getgrouplist};
+use rustix::fs::{Access, access};
+use rustix::process::{Gid, Uid};
+use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// A user as written in the configuration. A numeric UID needs no passwd entry.
@@ -33,6 +38,27 @@ impl Account {
             format!("this host has no user {self} (runtime.node_user): `useradd --system {self}`, or give a number")
         })?;
         Ok(Ids { uid: user.uid.as_raw(), gid: user.gid.as_raw() })
+    }
+}
+
+impl Ids {
+    /// Asks the kernel whether this user may access `path`, so that parent directories and ACLs count. The user has
+    /// its supplementary groups, as under systemd. Requires root.
+    pub fn check_access(self, path: &Path, mode: Access) -> Result<()> {
+        let groups = match User::from_uid(self.uid.into())? {
+            Some(user) => getgrouplist(&CString::new(user.name)?, user.gid)?,
+            None => Vec::new(),
+        };
+        let groups: Vec<Gid> = groups.into_iter().map(|group| Gid::from_raw(group.as_raw())).collect();
+        let (uid, gid) = (Uid::from_raw(self.uid), Gid::from_raw(self.gid));
+        // These system calls change only the calling thread, which then exits.
+        let check = || -> Result<()> {
+            set_thread_groups(&groups).context("set the groups")?;
+            set_thread_res_gid(gid, gid, gid).context("change the group")?;
+            set_thread_res_uid(uid, uid, uid).context("change the user")?;
+            Ok(access(path, mode)?)
+        };
+        std::thread::scope(|scope| scope.spawn(check).join()).map_err(|_| anyhow!("the check panicked"))?
     }
 }
 

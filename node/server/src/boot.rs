@@ -78,6 +78,7 @@ pub fn run(
         private_dir(&config.data_dir).context("create the data directory private")?;
         let _lock = lock(layout)?;
         std::fs::write(layout.pid_file(), std::process::id().to_string()).context("write the pid file")?;
+        config.record_own_address();
 
         let (replicas, sandboxes, control, listeners) = match start(&process, assets).await {
             Ok(started) => started,

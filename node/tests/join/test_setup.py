@@ -44,6 +44,26 @@ class Setup(ClusterTest):
         machine.run("nft 'table inet site { chain input { type filter hook input priority 0; udp dport 53 drop; }; }'")
         self.assertRegex(machine.run(doctor, status=1).stdout, "(?m)^wrong .*cannot resolve names")
 
+    def test_doctor_finds_what_would_break_the_next_start(self):
+        machine = self.machine()
+        machine.run("ip address add 192.0.2.7/32 dev lo")
+        machine.run("atoll cluster init --enable --address 192.0.2.7")
+        doctor = "atoll doctor --config /etc/atoll/node.toml"
+
+        machine.run("install -m 600 /dev/null /etc/atoll/password")
+        registry = r'\n[runtime.registries.localhost]\nusername = "u"\npassword_file = "/etc/atoll/password"\n'
+        machine.run(f"printf '{registry}' >> /etc/atoll/node.toml")
+        self.assertRegex(machine.run(doctor, status=1).stdout, "(?m)^wrong .*cannot read /etc/atoll/password")
+        machine.run("chown atoll /etc/atoll/password")
+        self.assertIn("this machine can run sandboxes", machine.run(doctor).stdout)
+
+        machine.run("ip address del 192.0.2.7/32 dev lo")
+        self.assertRegex(machine.run(doctor, status=1).stdout, "(?m)^wrong .*192.0.2.7, which this machine no longer")
+
+        for line, expected in [("zome = 1", "line 1: .*did you mean `zone`"), ("zone =", "error at line 1")]:
+            machine.run(f"sed -i '1i {line}' /etc/atoll/node.toml")
+            self.assertRegex(machine.run("atoll doctor", status=1).stdout, f"(?m)^wrong .*{expected}")
+
     def test_doctor_says_that_it_needs_root(self):
         report = self.machine().run("setpriv --reuid=65534 --regid=65534 --clear-groups atoll doctor", status=1)
 

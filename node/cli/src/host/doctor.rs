@@ -1,5 +1,6 @@
 //! `atoll doctor`: checks this machine, and reports what is missing and how to fix it, one line each.
 
+mod installation;
 mod runtime;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -36,6 +37,10 @@ pub async fn run(args: DoctorArgs, daemon: LoadDaemon) -> Result<ExitCode> {
     if args.config.is_some() && config.runtime.kind == RuntimeKind::Docker {
         findings.extend(check_docker(&config));
     }
+    findings.extend(match &args.config {
+        Some(path) => installation::check(&config, path),
+        None => installation::check_installed(),
+    });
     findings.extend(check_base_image(&config.runtime));
     if args.config.is_some() {
         findings.extend(check_exposure(&config)?);

@@ -1,11 +1,12 @@
 //! Settings for the addresses that a node binds and advertises.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 use atoll_consensus::state::cluster::NodeAddresses;
 use serde::{Deserialize, Serialize};
 
 use super::Config;
+use crate::files::write_public;
 
 /// Addresses this node binds, as `ip:port`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -45,6 +46,23 @@ pub struct Advertise {
 }
 
 impl Config {
+    /// Records the advertised mesh IP if this machine has it. `atoll doctor` needs that to distinguish a changed
+    /// address from NAT.
+    pub fn record_own_address(&self) {
+        if let Ok(address) = self.addresses().mesh.parse::<SocketAddr>()
+            && self.recorded_own_address() != Some(address.ip())
+            && UdpSocket::bind((address.ip(), 0)).is_ok()
+            && let Err(error) =
+                write_public(&self.layout().own_address(), address.ip().to_string().as_bytes())
+        {
+            tracing::warn!(%error, "cannot record this machine's address");
+        }
+    }
+
+    pub fn recorded_own_address(&self) -> Option<IpAddr> {
+        std::fs::read_to_string(self.layout().own_address()).ok()?.parse().ok()
+    }
+
     pub fn addresses(&self) -> NodeAddresses {
         let Advertise { http, https, ssh, mesh, public_mesh } = self.advertise.clone();
         let https = https.or_else(|| self.listen.https.map(|address| format!("https://{address}")));

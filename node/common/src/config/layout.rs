@@ -66,6 +66,10 @@ impl Layout {
     pub fn ca_certificate(&self) -> PathBuf {
         self.root.join("ca.pem")
     }
+    /// See [`Config::record_own_address`].
+    pub fn own_address(&self) -> PathBuf {
+        self.root.join("own-address")
+    }
     pub fn pid_file(&self) -> PathBuf {
         self.root.join("node.pid")
     }
@@ -88,6 +92,7 @@ impl Layout {
             self.key_uses_file(),
             self.api_socket(),
             self.ca_certificate(),
+            self.own_address(),
             self.pid_file(),
         ]
     }
