@@ -95,6 +95,12 @@ impl<S: Replicated> Group<S> {
         self.proposer.replica().silent_for() > self.proposer.request_timeout().max(CUT_OFF_AFTER_MIN)
     }
 
+    /// Returns whether this replica is cut off, or has just started and found no leader. A short election does not
+    /// count.
+    pub fn is_stale(&self) -> bool {
+        self.is_cut_off() || (self.leader().is_none() && !self.had_contact_within(CUT_OFF_AFTER_MIN))
+    }
+
     async fn promptly<T>(
         &self,
         request: impl Future<Output = Result<T, GroupError>>,

@@ -191,6 +191,11 @@ async fn no_quorum(world: Arc<World>) -> Result<()> {
         )?;
         world.exec(survivor, &sandbox.id, "true").await.context("without a quorum")?;
     }
+    poll_until(NODE_DOWN_TIMEOUT, "the health of all nodes is unknown", || async {
+        let status = world.api(survivor, Method::GET, "/cluster", None).await.ok()?.body;
+        status["nodes"].as_array()?.iter().all(|node| node["health"] == "unknown").then_some(())
+    })
+    .await?;
     world.restart(&others).await?;
 
     for node in world.nodes() {

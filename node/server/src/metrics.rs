@@ -82,7 +82,8 @@ impl Collector for NodeCollector {
         self.node(&mut writer)?;
         self.clock(&mut writer)?;
         self.groups(&mut writer)?;
-        self.region.read(|state| self.sandboxes(state, &mut writer))?;
+        let is_stale = self.region.is_stale();
+        self.region.read(|state| self.sandboxes(state, is_stale, &mut writer))?;
         self.region.read(|state| queue(state, &mut writer))?;
         self.webhooks(&mut writer)?;
         self.machine(&mut writer)?;
@@ -177,10 +178,11 @@ impl NodeCollector {
         })
     }
 
-    fn sandboxes(&self, state: &RegionState, writer: &mut MetricWriter<'_>) -> fmt::Result {
-        let mut health = BTreeMap::from(["ready", "cordoned", "down"].map(|health| (health, 0_u32)));
+    fn sandboxes(&self, state: &RegionState, is_stale: bool, writer: &mut MetricWriter<'_>) -> fmt::Result {
+        let mut health =
+            BTreeMap::from(["ready", "cordoned", "down", "unknown"].map(|health| (health, 0_u32)));
         for node in state.nodes.values() {
-            *health.entry(health_name(node.health)).or_default() += 1;
+            *health.entry(if is_stale { "unknown" } else { health_name(node.health) }).or_default() += 1;
         }
         let health = health.into_iter().map(|(health, nodes)| ([("health", health)], f64::from(nodes)));
         writer.gauge("atoll_region_nodes", "Nodes in this node's region, by health", None, health)?;

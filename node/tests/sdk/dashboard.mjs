@@ -177,6 +177,11 @@ async function topology() {
   assert.match(await copiedBy(page, '[aria-label="Copy"]'), /^sudo atoll node join --enable (--peer \S+ )?--token \S{32,} --region [a-z]+$/)
   await confirm('Close')
   await closed()
+
+  await page.evaluate(() => dispatchEvent(new Event('offline')))
+  await shows('Health of 3 nodes unknown')
+  await page.evaluate(() => dispatchEvent(new Event('online')))
+  await shows('3 of 3 nodes up')
 }
 
 async function drain() {

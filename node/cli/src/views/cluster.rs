@@ -11,9 +11,13 @@ use crate::terminal::{Cell, Table, count};
 
 pub fn status(description: &str, cluster: &Cluster, replication: Option<&ReplicationStatus>) {
     let ready = cluster.nodes.iter().filter(|node| node.is_ready()).count();
+    let unknown = match cluster.nodes.iter().filter(|node| node.health == "unknown").count() {
+        0 => String::new(),
+        nodes => format!(", {nodes} unknown"),
+    };
     Table::details([
         ("Cluster", Cell::new(description)),
-        ("Nodes", Cell::new(format!("{ready} of {} ready", cluster.nodes.len()))),
+        ("Nodes", Cell::new(format!("{ready} of {} ready{unknown}", cluster.nodes.len()))),
         ("Default isolation", Cell::new(cluster.default_isolation.name())),
         ("Replication", replication.map_or_else(|| Cell::dim("unknown"), replication_health)),
         ("Upgrade", Cell::optional(cluster.held.then_some("on hold; see `atoll cluster upgrade-status`"))),

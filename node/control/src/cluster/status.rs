@@ -145,7 +145,8 @@ impl ClusterHandler {
         });
         let groups = self.consensus.statuses().into_iter().filter(|group| group.name != "cluster");
         RegionStatus {
-            health,
+            // Only a quorum can declare a node down, so the recorded health is outdated without one.
+            health: if self.region.is_stale() { BTreeMap::new() } else { health },
             sandboxes,
             groups: groups.map(GroupStatusView::from).collect(),
             warm,

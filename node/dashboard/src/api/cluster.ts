@@ -1,5 +1,5 @@
 import { type UseQueryResult, useQuery } from '@tanstack/react-query'
-import { useCallback } from 'react'
+import { useCallback, useMemo } from 'react'
 
 import { type Cluster, type Replication, api, unwrap } from './client'
 
@@ -8,8 +8,12 @@ export const clusterQuery = { queryKey: ['cluster'], queryFn: () => unwrap(api.G
 /** Replication is polled rarely, because each check visits every stored object. */
 const REPLICATION_POLL_MS = 60_000
 
-export function useCluster(refetchInterval = 15_000): UseQueryResult<Cluster> {
-  return useQuery({ ...clusterQuery, refetchInterval })
+/** Polls the cluster's status. While that fails, the last known nodes remain, with unknown health. */
+export function useCluster(refetchInterval = 15_000): { data?: Cluster; error: Error | null } {
+  const { data, error, isPaused } = useQuery({ ...clusterQuery, refetchInterval })
+  const isStale = error !== null || isPaused
+  const cluster = useMemo(() => (data && isStale ? { ...data, nodes: data.nodes.map((node) => ({ ...node, health: 'unknown' })) } : data), [data, isStale])
+  return { data: cluster, error }
 }
 
 /** The API reports the load of nodes only to cluster administrators. */

@@ -11,7 +11,7 @@ import { pluralize } from '../../format'
 import { DEFAULT_FILTER, fetchSandboxPage } from '../sandboxes/list'
 import { AddNode } from './AddNode'
 import { type ClusterChange, useClusterChanges } from './changes'
-import { type Region, getRegions, isUp } from './health'
+import { type Region, getRegions, isUnknown, isUp } from './health'
 import { NodeActions } from './NodeActions'
 import { NodeCard } from './NodeCard'
 import { Latencies, RaftGroups, ReplicationHealth } from './tables'
@@ -55,9 +55,11 @@ export function ClusterPage(): ReactNode {
 
 function RegionSection({ region, canManage, sandboxes }: { region: Region; canManage: boolean; sandboxes: SandboxListItem[] }): ReactNode {
   const { name, nodes, group } = region
+  const total = pluralize(nodes.length, 'node')
+  const summary = nodes.every(isUnknown) ? `Health of ${total} unknown` : `${nodes.filter(isUp).length} of ${total} up`
   return (
     <Stack gap="xs">
-      <Heading order={3} title={`Region ${name}`} actions={<Text c="dimmed">{`${nodes.filter(isUp).length} of ${pluralize(nodes.length, 'node')} up`}</Text>} />
+      <Heading order={3} title={`Region ${name}`} actions={<Text c="dimmed">{summary}</Text>} />
       <SimpleGrid cols={{ base: 1, sm: 2, lg: 3 }}>
         {nodes.map((node) => (
           <NodeCard

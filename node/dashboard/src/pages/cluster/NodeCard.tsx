@@ -9,6 +9,7 @@ import type { ClusterGroup, ClusterNode, SandboxListItem } from '../../api/clien
 import { Meter } from '../../components/layout'
 import { StateBadge } from '../../components/values'
 import { formatBytes, formatNumber, pluralize, shortName } from '../../format'
+import { isUp } from './health'
 
 const LINKED_SANDBOXES_MAX = 6
 const MIB = 1024 * 1024
@@ -41,7 +42,7 @@ export function NodeCard({ node, group, sandboxes, actions }: Props): ReactNode 
             {[node.zone, node.https || node.http, node.self && 'serving this page'].filter(Boolean).join(' · ')}
           </Text>
         </div>
-        {node.load && node.health !== 'down' ? <Load load={node.load} /> : null}
+        {node.load && isUp(node) ? <Load load={node.load} /> : null}
         <Divider color="var(--border)" />
         <Group gap="4px 12px">
           <Text fw={500}>{pluralize(node.sandboxes, 'sandbox', 'sandboxes')}</Text>

@@ -38,7 +38,7 @@ function* diffCluster(previous: Cluster, current: Cluster): Generator<string> {
   for (const node of current.nodes) {
     const previousNode = previous.nodes.find(({ id }) => id === node.id)
     if (!previousNode) yield `${node.name} has joined ${node.region}`
-    else if (previousNode.health !== node.health) yield node.health === 'unknown' ? `The region of ${node.name} is unreachable` : `${node.name} is ${node.health}`
+    else if (previousNode.health !== node.health) yield node.health === 'unknown' ? `The health of ${node.name} is unknown` : `${node.name} is ${node.health}`
     else if (node.load?.fault && !previousNode.load?.fault) yield `${node.name}: ${node.load.fault}`
   }
   for (const node of previous.nodes) if (!current.nodes.some(({ id }) => id === node.id)) yield `${node.name} has left`

@@ -11,6 +11,8 @@ export interface Region {
 
 export const isUp = ({ health }: ClusterNode): boolean => health === 'ready' || health === 'cordoned'
 
+export const isUnknown = ({ health }: ClusterNode): boolean => health === 'unknown'
+
 export function getRegions({ nodes, groups }: Cluster): Region[] {
   return [...new Set(nodes.map(({ region }) => region))].sort().map((name) => ({
     name,

@@ -10,7 +10,7 @@ import { type Column, DataTable } from '../../components/DataTable'
 import { ErrorAlert } from '../../components/feedback'
 import { Heading, Panel } from '../../components/layout'
 import { formatNumber, pluralize } from '../../format'
-import { faultTolerance, getRegions } from './health'
+import { faultTolerance, getRegions, isUnknown } from './health'
 
 const LISTED_OBJECTS_MAX = 20
 
@@ -42,6 +42,7 @@ export function RaftGroups({ cluster }: { cluster: Cluster }): ReactNode {
   const formatNodeNames = (ids: string[]): string => ids.map(getNodeName).sort().join(', ') || '–'
   const renderFaultTolerance = (group: ClusterGroup): ReactNode => {
     const failures = group.leader ? faultTolerance(group, cluster.nodes) : -1
+    if (group.leader && cluster.nodes.every(isUnknown)) return 'Unknown'
     return failures > 0 ? pluralize(failures, 'failure') : <Text c={failures ? 'red' : 'orange'}>{failures ? 'No quorum' : 'None'}</Text>
   }
   const columns: Column<ClusterGroup>[] = [

@@ -14,7 +14,7 @@ import { EmptyState, Heading, Loading, Panel } from '../../components/layout'
 import { RelativeTime } from '../../components/values'
 import { formatNumber, pluralize, shortName } from '../../format'
 import { Activity } from '../audit/columns'
-import { getRegions, isUp } from '../cluster/health'
+import { getRegions, isUnknown, isUp } from '../cluster/health'
 import { Warnings } from '../cluster/Warnings'
 import { CreateSandbox } from '../sandboxes/CreateSandbox'
 import { UsageCharts } from './UsageCharts'
@@ -50,6 +50,7 @@ export function Overview(): ReactNode {
 
 function Statistics({ runningCount }: { runningCount?: number }): ReactNode {
   const cluster = useCluster().data
+  const unknown = cluster?.nodes.filter(isUnknown).length
   const allSandboxes = useSandboxes().data
   const regions = useQuery(quotasQuery).data?.regionUsage
   const sumOverRegions = (field: `current${'Cpu' | 'Memory'}Usage`): number | undefined => regions?.reduce((sum, region) => sum + region[field], 0)
@@ -62,7 +63,7 @@ function Statistics({ runningCount }: { runningCount?: number }): ReactNode {
         name="Nodes up"
         Icon={Server}
         value={cluster?.nodes.filter(isUp).length}
-        detail={cluster && `of ${cluster.nodes.length} in ${pluralize(getRegions(cluster).length, 'region')}`}
+        detail={cluster && `of ${cluster.nodes.length} in ${pluralize(getRegions(cluster).length, 'region')}${unknown ? `, ${unknown} unknown` : ''}`}
       />
     </SimpleGrid>
   )

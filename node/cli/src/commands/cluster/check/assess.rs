@@ -39,6 +39,14 @@ pub fn status(cluster: &Cluster) -> Vec<Problem> {
                 node.mesh, node.name
             ),
         )),
+        ("unknown", _)
+            if cluster.groups.iter().any(|group| group.name == format!("region/{}", node.region)) =>
+        {
+            Some(Problem::failure(
+                format!("The health of region {} is unknown without a quorum", node.region),
+                "Start its nodes, and check that the mesh port (UDP) is open between them.",
+            ))
+        }
         ("unknown", _) => Some(Problem::failure(
             format!("Region {} is unreachable", node.region),
             "Check that its nodes run, and that the mesh port (UDP) is open between the regions.",
