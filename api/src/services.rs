@@ -142,6 +142,9 @@ pub struct Service {
     pub pid: Option<i32>,
     /// The number of automatic restarts since the service was last started.
     pub restarts: u32,
+    /// The number of runs that were OOM-killed since the service was last started. Absent if there were none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub oom_kills: Option<u32>,
     /// The exit code of the previous run, or 128 + n for signal n.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exit_code: Option<i32>,
@@ -160,6 +163,7 @@ impl Service {
             state,
             pid: None,
             restarts: 0,
+            oom_kills: None,
             exit_code: None,
             error: None,
         }

@@ -50,6 +50,11 @@ impl LimitWatch {
         self.take_event(victim).or_else(full_disk).map(Notice)
     }
 
+    /// Returns whether a command with this exit code was OOM-killed.
+    pub fn is_oom_kill(self, exit_code: i32) -> bool {
+        exit_code == SIGKILL_EXIT_CODE && LimitWatch::start().oom_kills > self.oom_kills
+    }
+
     /// Returns the notice for an OOM kill or failed fork since the last call.
     pub fn take_notice(&mut self) -> Option<Notice> {
         self.take_event("a process").map(Notice)

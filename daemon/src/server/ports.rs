@@ -46,7 +46,7 @@ pub fn has_nested_listeners() -> bool {
     listening().into_iter().any(|port| is_free(port) && listening().contains(&port))
 }
 
-fn listening() -> BTreeSet<u16> {
+pub fn listening() -> BTreeSet<u16> {
     ["/proc/self/net/tcp", "/proc/self/net/tcp6"]
         .iter()
         // The `tcp6` table is missing if IPv6 is disabled.

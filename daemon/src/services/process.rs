@@ -1,10 +1,12 @@
 //! Starts and stops a service's processes, and checks their readiness.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use atoll_api::access::is_reserved_port;
 use atoll_api::services::ServiceSpec;
 use rustix::process::{Pid, Signal};
 use tokio::io::AsyncReadExt;
@@ -19,6 +21,7 @@ use crate::child::environment::{ClientUpdates, Layers};
 use crate::child::launch::{Input, Output};
 use crate::child::reaper::{Exit, ExitWatch, Reaper};
 use crate::sandbox::Sandbox;
+use crate::server::ports;
 use crate::sys::accounts::only_root_can_modify;
 use crate::utf8::floor_char_boundary;
 
@@ -36,6 +39,8 @@ const READY_COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
 /// A readiness command normally fails for a moment, so its failures are reported only after this time.
 const READY_REPORT_DELAY: Duration = Duration::from_secs(5);
 const READY_OUTPUT_BYTES_MAX: usize = 1024;
+const PORT_REPORT_DELAY: Duration = Duration::from_secs(2);
+const REPORTED_PORTS_MAX: usize = 16;
 
 /// A shell command in its own session. Dropping it kills the session.
 pub(super) struct Process {
@@ -101,26 +106,49 @@ async fn read_output(mut pipe: pipe::Receiver, log: Arc<Log>) {
 }
 
 /// Waits until the service's port accepts connections and its readiness command succeeds. `report` receives the
-/// reason while that command keeps failing.
+/// reason while either check keeps failing.
 pub(super) async fn wait_until_ready(
     sandbox: &Sandbox,
     spec: &ServiceSpec,
-    report: &(dyn Fn(String) + Sync),
+    report: &(dyn Fn(Option<String>) + Sync),
 ) {
     if let Some(port) = spec.port {
-        wait_for_port(port).await;
+        let started = Instant::now();
+        poll(|| async move {
+            let is_open = is_listening(port).await;
+            if started.elapsed() >= PORT_REPORT_DELAY {
+                report((!is_open).then(|| explain_closed_port(port, &ports::listening())));
+            }
+            is_open
+        })
+        .await;
     }
     if let Some(command) = &spec.ready_command {
         let started = Instant::now();
         poll(|| async move {
             let Err(reason) = check(sandbox, spec, command).await else { return true };
             if started.elapsed() >= READY_REPORT_DELAY {
-                report(format!("the ready command {reason}"));
+                report(Some(format!("the ready command {reason}")));
             }
             false
         })
         .await;
     }
+}
+
+fn explain_closed_port(port: u16, listening: &BTreeSet<u16>) -> String {
+    if listening.contains(&port) {
+        return format!("port {port} is not reachable on localhost; listen on 127.0.0.1 or 0.0.0.0");
+    }
+    let others = listening.iter().filter(|other| !is_reserved_port(**other)).take(REPORTED_PORTS_MAX);
+    let others: Vec<String> = others.map(u16::to_string).collect();
+    if others.is_empty() {
+        return format!("nothing listens on port {port} yet");
+    }
+    format!(
+        "nothing listens on port {port}, but the sandbox listens on {}; check the service's port",
+        others.join(", ")
+    )
 }
 
 pub(super) async fn wait_for_port(port: u16) {
@@ -164,4 +192,20 @@ async fn is_listening(port: u16) -> bool {
         }
     }
     false
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_api::access::DAEMON_PORT;
+
+    use super::*;
+
+    #[test]
+    fn a_closed_port_is_explained_by_the_open_ones() {
+        assert_eq!(explain_closed_port(80, &[DAEMON_PORT].into()), "nothing listens on port 80 yet");
+        assert!(
+            explain_closed_port(80, &[DAEMON_PORT, 3000, 3001].into()).contains("listens on 3000, 3001;")
+        );
+        assert!(explain_closed_port(80, &[80].into()).contains("not reachable on localhost"));
+    }
 }

@@ -23,6 +23,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(30);
 const STABLE_UPTIME: Duration = Duration::from_secs(10);
 /// How long a command must run before it can be ready. Its checks may pass although it is about to exit.
 const READY_UPTIME_MIN: Duration = Duration::from_secs(1);
+const OOM_KILLED: &str = "the command was OOM-killed; use less memory or resize the sandbox";
 const LEFT_BACKGROUND_PROCESSES: &str = "the command exited, so its background processes were stopped; run the program in the foreground, without `&`";
 
 pub(super) struct Supervisor {
@@ -161,7 +162,7 @@ impl Supervisor {
             (status.state, status.error) = (ServiceState::Starting, None);
             status.pid = Some(process.pid.as_raw_nonzero().get());
         });
-        let report = |reason: String| self.status.send_modify(|status| status.error = Some(reason));
+        let report = |reason: Option<String>| self.status.send_modify(|status| status.error = reason);
         let ready = async {
             tokio::join!(sleep(READY_UPTIME_MIN), process::wait_until_ready(sandbox, spec, &report))
         };
@@ -184,6 +185,12 @@ impl Supervisor {
         }
         if let Some(notice) = limits.exit_notice(code) {
             self.log.push(notice.after(None).as_bytes());
+        }
+        if limits.is_oom_kill(code) {
+            self.status.send_modify(|status| {
+                status.oom_kills = Some(status.oom_kills.unwrap_or(0).saturating_add(1))
+            });
+            return Ok((code, Some(OOM_KILLED)));
         }
         Ok((code, mistake))
     }

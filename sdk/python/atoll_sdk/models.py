@@ -272,6 +272,10 @@ class Service(Model):
     exit_code: int | None = None
     """The exit code of the previous run, or 128 + n for signal n."""
     name: str
+    oom_kills: int | None = None
+    """The number of runs that were OOM-killed since the service was last started. Absent if there were
+    none.
+    """
     pid: int | None = None
     restarts: int
     """The number of automatic restarts since the service was last started."""

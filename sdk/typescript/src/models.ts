@@ -214,6 +214,8 @@ export interface Service {
   /** The exit code of the previous run, or 128 + n for signal n. */
   exitCode?: number | null
   name: string
+  /** The number of runs that were OOM-killed since the service was last started. Absent if there were none. */
+  oomKills?: number | null
   pid?: number | null
   /** The number of automatic restarts since the service was last started. */
   restarts: number

@@ -64,12 +64,10 @@ async fn list(sandbox: &str, ShowArgs { output, api }: ShowArgs) -> Result<()> {
         serde_json::from_value(services).context("the response is not a list of services")?;
     if !terminal::wants_view(output) {
         // The plain table has no column for errors.
-        for service in services.iter().filter(|service| service.spec.is_none()) {
-            terminal::warn(format_args!(
-                "{}: {}",
-                service.name,
-                service.error.as_deref().unwrap_or("invalid")
-            ));
+        for service in &services {
+            for problem in oom_kills(service).into_iter().chain(service.error.clone()) {
+                terminal::warn(format_args!("{}: {problem}", service.name));
+            }
         }
         return show(output.unwrap_or(Output::Table), &services, || {
             Table::new(HEADINGS, services.iter().map(row))
@@ -78,7 +76,12 @@ async fn list(sandbox: &str, ShowArgs { output, api }: ShowArgs) -> Result<()> {
     let rows = services.iter().map(|service| {
         let [name, _, port, restarts, source, command] = row(service).map(Cell::new);
         let detail = service.error.as_ref().map_or(command, Cell::error);
-        [name, Cell::state(&state_name(service.state)), port, restarts, source, detail]
+        let state = state_name(service.state);
+        let state = match oom_kills(service) {
+            Some(kills) => Cell::error(format!("{state} ({kills})")),
+            None => Cell::state(&state),
+        };
+        [name, state, port, restarts, source, detail]
     });
     terminal::Table::new(HEADINGS, rows)
         .print_or("No services. Add one with `atoll service set SANDBOX NAME COMMAND`.");
@@ -95,6 +98,10 @@ fn row(service: &Service) -> [String; 6] {
         state_name(service.source),
         spec.command,
     ]
+}
+
+fn oom_kills(service: &Service) -> Option<String> {
+    service.oom_kills.map(|kills| terminal::count(kills.into(), "OOM kill"))
 }
 
 fn keeps_exiting(service: &Service) -> bool {

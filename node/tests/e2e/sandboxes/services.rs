@@ -17,7 +17,10 @@ pub const TESTS: &[TestCase] = &[
     ("services_return_after_a_crash_start_and_fork", lifecycle),
     ("services_follow_their_policies_and_limits", policies),
 ];
-pub const EMBEDDED_TESTS: &[TestCase] = &[("services_are_declared_by_files_in_the_image", files)];
+pub const EMBEDDED_TESTS: &[TestCase] = &[
+    ("services_are_declared_by_files_in_the_image", files),
+    ("services_explain_oom_kills_and_wrong_ports", problems),
+];
 /// This leaves one node cordoned and another dead, so it runs last.
 pub const NODE_LOSS_TESTS: &[TestCase] = &[("services_return_after_a_move_and_node_loss", node_loss)];
 
@@ -169,6 +172,21 @@ fn policies(world: &World) {
         });
     }
     services.set("lost", json!({ "command": "true" })).expect(200);
+}
+
+fn problems(world: &World) {
+    let sandbox = world.create_with(EU[0], json!({ "memory": 1 }));
+    let services = Services { world, node: US, sandbox: &sandbox };
+    let command =
+        r#"test -e ran && exec python3 -m http.server 3000; touch ran; python3 -c "b'x' * (2 << 30)""#;
+    services.set("web", json!({ "command": command, "port": 8000 })).expect(200);
+
+    let service = world.eventually(TIMEOUT, || {
+        let service = services.get("/services/web");
+        (service["error"].as_str().is_some_and(|error| error.contains("3000")), service)
+    });
+
+    assert_eq!(service["oomKills"], 1, "{service}");
 }
 
 fn files(world: &World) {

@@ -9,6 +9,7 @@ import { ConfirmButton, ErrorAlert, useAction, useSubmit } from '../../component
 import { type Column, Listing } from '../../components/Listing'
 import { PairFields, parsePairs } from '../../components/PairFields'
 import { StateBadge } from '../../components/values'
+import { pluralize } from '../../format'
 import { LogOutput } from './Logs'
 
 const POLL_INTERVAL_MS = 3_000
@@ -33,7 +34,7 @@ export function Services({ sandbox }: { sandbox: Sandbox }): ReactNode {
   const remove = useAction((name: string) => api.DELETE('/sandbox/{sandboxIdOrName}/services/{name}', { params: { path: { ...path, name } } }), 'services')
   const columns: Column<Service>[] = [
     { name: 'Name', render: (row) => row.name },
-    { name: 'State', render: (row) => <StateBadge state={row.state} reason={row.error} /> },
+    { name: 'State', render: (row) => <State service={row} /> },
     { name: 'Command', render: (row) => (row.spec ? <Code>{row.spec.command}</Code> : <Text>{row.error}</Text>) },
     { name: 'Port', render: (row) => row.spec?.port ?? '–' },
     { name: 'Restarts', render: (row) => row.restarts },
@@ -67,6 +68,16 @@ export function Services({ sandbox }: { sandbox: Sandbox }): ReactNode {
       />
       {names.length ? <ServiceLog sandboxId={sandbox.id} names={names} /> : null}
     </Stack>
+  )
+}
+
+function State({ service: { state, error, oomKills, spec } }: { service: Service }): ReactNode {
+  return (
+    <>
+      <StateBadge state={state} />
+      {oomKills ? <Text c="red">{pluralize(oomKills, 'OOM kill')}</Text> : null}
+      {spec && error ? <Text size="xs" c="dimmed" maw={320} style={{ whiteSpace: 'normal' }}>{error}</Text> : null}
+    </>
   )
 }
 
