@@ -8,6 +8,7 @@
 
 mod files;
 mod log;
+mod log_times;
 mod process;
 pub mod routes;
 mod saved_logs;

@@ -4,7 +4,9 @@
 use atoll_api::services::ServiceLogs;
 use parking_lot::{Mutex, MutexGuard};
 
+use super::log_times::LogTimes;
 use crate::child::output::ring::Ring;
+use crate::sys::clock::now_ms;
 
 const BYTES_MAX: usize = 256 * 1024;
 pub(super) const SAVED_BYTES_MAX: usize = 2 * size_of::<u64>() + BYTES_MAX;
@@ -19,6 +21,9 @@ struct Buffer {
     origin: u64,
     /// The offset of the first byte in `ring`.
     start: u64,
+    /// The offset of the next byte.
+    end: u64,
+    times: LogTimes,
 }
 
 impl Log {
@@ -26,7 +31,13 @@ impl Log {
     /// They stay below [`OFFSET_MAX`].
     pub fn new() -> Log {
         let origin = uuid::Uuid::new_v4().as_u64_pair().0 >> 16;
-        Log(Mutex::new(Buffer { ring: Ring::default(), origin, start: origin }))
+        Log(Mutex::new(Buffer {
+            ring: Ring::default(),
+            origin,
+            start: origin,
+            end: origin,
+            times: LogTimes::default(),
+        }))
     }
 
     /// Serializes the log with its offsets, so that clients can continue to follow it after a restore.
@@ -37,19 +48,28 @@ impl Log {
         saved
     }
 
-    /// Replaces the log with the result of [`Log::to_bytes`]. Invalid input is ignored.
-    pub fn restore(&self, saved: &[u8]) {
+    pub fn times_to_bytes(&self) -> Vec<u8> {
+        self.lock().times.to_bytes()
+    }
+
+    /// Replaces the log with the results of [`Log::to_bytes`] and [`Log::times_to_bytes`]. Invalid input is ignored.
+    pub fn restore(&self, saved: &[u8], times: &[u8]) {
         let Some((origin, rest)) = saved.split_first_chunk::<8>() else { return };
         let Some((start, bytes)) = rest.split_first_chunk::<8>() else { return };
         let (origin, start) = (u64::from_be_bytes(*origin), u64::from_be_bytes(*start));
         if (origin..=OFFSET_MAX).contains(&start) {
-            *self.lock() = Buffer { ring: Ring::default(), origin, start };
+            *self.lock() =
+                Buffer { ring: Ring::default(), origin, start, end: start, times: LogTimes::default() };
             self.push(bytes);
+            self.lock().times = LogTimes::from_bytes(times);
         }
     }
 
     pub fn push(&self, bytes: &[u8]) {
         let mut buffer = self.lock();
+        let offset = buffer.end;
+        buffer.times.record(offset, now_ms() / 1000);
+        buffer.end += bytes.len() as u64;
         buffer.start += buffer.ring.push(bytes) as u64;
     }
 
@@ -63,14 +83,24 @@ impl Log {
 
     /// Returns the output from `offset`, or all retained output if `offset` is outside it.
     pub fn read(&self, offset: u64) -> ServiceLogs {
+        self.read_with(offset, false)
+    }
+
+    /// Like [`Log::read`], and optionally starts each line with its time.
+    pub fn read_with(&self, offset: u64, timestamps: bool) -> ServiceLogs {
         let mut buffer = self.lock();
         let Buffer { origin, start, .. } = *buffer;
-        let retained = buffer.ring.bytes();
+        let Buffer { ring, times, .. } = &mut *buffer;
+        let retained = ring.bytes();
         let is_retained = (start..=start + retained.len() as u64).contains(&offset);
         let from = if is_retained { offset } else { start };
-        let bytes = without_partial_character(&retained[(from - start) as usize..]);
+        let (earlier, bytes) = retained.split_at((from - start) as usize);
+        let bytes = without_partial_character(bytes);
         ServiceLogs {
-            text: String::from_utf8_lossy(bytes).into_owned(),
+            text: match timestamps {
+                true => times.stamp(bytes, from, earlier.last().copied()),
+                false => String::from_utf8_lossy(bytes).into_owned(),
+            },
             next_offset: from + bytes.len() as u64,
             truncated: !is_retained && start > origin,
         }
@@ -98,12 +128,13 @@ mod tests {
         let offset = log.read(0).next_offset;
         log.push(b"two");
 
-        restored.restore(&log.to_bytes());
-        restored.restore(b"too short");
-        restored.restore(&[0xff; 32]);
+        restored.restore(&log.to_bytes(), &log.times_to_bytes());
+        restored.restore(b"too short", &[]);
+        restored.restore(&[0xff; 32], &[]);
 
         assert_eq!(restored.read(0).text, "onetwo");
         assert_eq!(restored.read(offset).text, "two");
+        assert_eq!(restored.read_with(0, true), log.read_with(0, true));
     }
 
     #[test]

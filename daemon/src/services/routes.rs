@@ -46,6 +46,7 @@ struct Query {
     /// Seconds to wait for readiness.
     wait: u64,
     offset: u64,
+    timestamps: bool,
 }
 
 async fn list(
@@ -74,7 +75,7 @@ async fn logs(
     Params(query): Params<Query>,
 ) -> Result<Json<ServiceLogs>, ApiError> {
     wait_for_revision(&state, query.revision).await?;
-    Ok(Json(find(&state, &name)?.log.read(query.offset)))
+    Ok(Json(find(&state, &name)?.log.read_with(query.offset, query.timestamps)))
 }
 
 /// Rereads the service's file and restarts the service. If the file was removed, the service stops.

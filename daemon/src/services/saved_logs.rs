@@ -7,11 +7,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::log::{Log, SAVED_BYTES_MAX};
+use super::log_times;
 use crate::sys::accounts::is_root_only;
 
 /// The log directory and its ancestors, from the top down. Root's file operations are safe from symlink
 /// attacks only if no other user can modify any of them.
 const DIRECTORIES: [&str; 3] = ["var", "var/lib", "var/lib/atoll-service-logs"];
+
+/// The extension of the file with a log's times. A service's name has no dot.
+const TIMES: &str = "times";
 
 pub(super) struct SavedLogs {
     directories: [PathBuf; 3],
@@ -30,8 +34,9 @@ impl SavedLogs {
             }
         }
         let [.., directory] = &self.directories;
-        let mut file = File::options().write(true).create_new(true).mode(0o600).open(directory.join(name))?;
-        file.write_all(&log.to_bytes())
+        let create = |path: PathBuf| File::options().write(true).create_new(true).mode(0o600).open(path);
+        create(directory.join(name))?.write_all(&log.to_bytes())?;
+        create(directory.join(name).with_extension(TIMES))?.write_all(&log.times_to_bytes())
     }
 
     /// Loads the saved logs and removes their files, including those of services that no longer exist.
@@ -41,20 +46,22 @@ impl SavedLogs {
             return Ok(());
         }
         for (name, log) in logs {
+            let path = directory.join(name);
             // A new service has no file.
-            if let Ok(saved) = read(&directory.join(name)) {
-                log.restore(&saved);
+            if let Ok(saved) = read(&path, SAVED_BYTES_MAX) {
+                let times = read(&path.with_extension(TIMES), log_times::SAVED_BYTES_MAX);
+                log.restore(&saved, &times.unwrap_or_default());
             }
         }
         fs::remove_dir_all(directory)
     }
 }
 
-fn read(path: &Path) -> io::Result<Vec<u8>> {
+fn read(path: &Path, bytes_max: usize) -> io::Result<Vec<u8>> {
     // Opening a FIFO would otherwise block.
     let flags = nix::libc::O_NONBLOCK | nix::libc::O_NOFOLLOW;
     let file = File::options().read(true).custom_flags(flags).open(path)?;
     let mut saved = Vec::new();
-    file.take(SAVED_BYTES_MAX as u64).read_to_end(&mut saved)?;
+    file.take(bytes_max as u64).read_to_end(&mut saved)?;
     Ok(saved)
 }

@@ -45,8 +45,12 @@ async fn output(requester: &Requester, view: &SandboxView) -> Result<String, Api
     if is_paused(&view.record) {
         return Ok(String::new());
     }
-    let get =
-        ops::GetServiceLogs { sandbox: view.sandbox_id.into(), name: START_SERVICE.to_owned(), offset: 0 };
+    let get = ops::GetServiceLogs {
+        sandbox: view.sandbox_id.into(),
+        name: START_SERVICE.to_owned(),
+        offset: 0,
+        timestamps: false,
+    };
     match requester.perform(get).await {
         Err(ApiError::Op(OpError::NotFound(_))) => {
             let get = ops::EntrypointLogs { sandbox: view.sandbox_id.into() };

@@ -57,7 +57,12 @@ async fn diagnose(requester: &Requester, view: &SandboxView) -> String {
     let (sandbox, name) = (|| view.sandbox_id.into(), || START_SERVICE.to_owned());
     let (service, logs) = join(
         requester.perform(ops::GetService { sandbox: sandbox(), name: name(), wait_s: 0 }),
-        requester.perform(ops::GetServiceLogs { sandbox: sandbox(), name: name(), offset: 0 }),
+        requester.perform(ops::GetServiceLogs {
+            sandbox: sandbox(),
+            name: name(),
+            offset: 0,
+            timestamps: false,
+        }),
     )
     .await;
     let error = service.ok().filter(|service| service.state.is_pending()).and_then(|service| service.error);

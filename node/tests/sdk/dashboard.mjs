@@ -79,6 +79,8 @@ async function services() {
   await confirm('Create')
   await closed()
   await shows('<i>hello</i>')
+  await press('Timestamps', 'checkbox')
+  await shows('Z <i>hello</i>')
   await press('Remove')
   await confirm('Remove')
   await closed()

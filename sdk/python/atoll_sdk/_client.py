@@ -181,16 +181,19 @@ class Atoll(SyncTransport):
         """
         return self._call(list[models.Service], "GET", f"/sandbox/{segment(sandbox)}/services")
 
-    def get_service_logs(self, sandbox: Reference, name: Reference, *, offset: int | None = None) -> models.ServiceLogs:
+    def get_service_logs(
+        self, sandbox: Reference, name: Reference, *, offset: int | None = None, timestamps: bool | None = None
+    ) -> models.ServiceLogs:
         """Returns a service's recent output.
 
         :param offset: the `nextOffset` of the previous response
+        :param timestamps: whether each line starts with its time
         """
         return self._call(
             models.ServiceLogs,
             "GET",
             f"/sandbox/{segment(sandbox)}/services/{segment(name)}/logs",
-            query={"offset": offset},
+            query={"offset": offset, "timestamps": timestamps},
         )
 
     def restart_service(self, sandbox: Reference, name: Reference) -> models.Service:
@@ -489,17 +492,18 @@ class AsyncAtoll(AsyncTransport):
         return await self._call(list[models.Service], "GET", f"/sandbox/{segment(sandbox)}/services")
 
     async def get_service_logs(
-        self, sandbox: Reference, name: Reference, *, offset: int | None = None
+        self, sandbox: Reference, name: Reference, *, offset: int | None = None, timestamps: bool | None = None
     ) -> models.ServiceLogs:
         """Returns a service's recent output.
 
         :param offset: the `nextOffset` of the previous response
+        :param timestamps: whether each line starts with its time
         """
         return await self._call(
             models.ServiceLogs,
             "GET",
             f"/sandbox/{segment(sandbox)}/services/{segment(name)}/logs",
-            query={"offset": offset},
+            query={"offset": offset, "timestamps": timestamps},
         )
 
     async def restart_service(self, sandbox: Reference, name: Reference) -> models.Service:

@@ -137,6 +137,8 @@ export class Atoll extends Transport {
   async getServiceLogs(sandbox: Reference, name: Reference, options: {
     /** the `nextOffset` of the previous response */
     offset?: number
+    /** whether each line starts with its time */
+    timestamps?: boolean
   } = {}): Promise<models.ServiceLogs> {
     return this.call('GET', `/sandbox/${segment(sandbox)}/services/${segment(name)}/logs`, { query: options })
   }

@@ -22,6 +22,9 @@ pub enum ServiceCommand {
         /// Keep printing new output.
         #[arg(short, long)]
         follow: bool,
+        /// Start each line with its time in UTC.
+        #[arg(short, long)]
+        timestamps: bool,
     },
     /// Restart a service, and wait until it is ready. Rereads its file, if it has one.
     Restart {

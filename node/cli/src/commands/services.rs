@@ -26,7 +26,9 @@ pub async fn run(command: ServiceCommand) -> Result<()> {
     match command {
         ServiceCommand::Set(args) => set(*args).await,
         ServiceCommand::List { sandbox, show } => list(&sandbox, show).await,
-        ServiceCommand::Logs { service, follow } => ServiceClient::new(service)?.print_logs(follow).await,
+        ServiceCommand::Logs { service, follow, timestamps } => {
+            ServiceClient::new(service)?.print_logs(follow, timestamps).await
+        }
         ServiceCommand::Restart { service, wait } => {
             let client = ServiceClient::new(service)?;
             client.wait_until_ready(client.send(Method::POST, "/restart", None).await?, wait).await
@@ -158,10 +160,12 @@ impl ServiceClient {
         Ok(())
     }
 
-    async fn print_logs(&self, follow: bool) -> Result<()> {
+    async fn print_logs(&self, follow: bool, timestamps: bool) -> Result<()> {
         let mut offset = 0;
         loop {
-            let logs: ServiceLogs = self.send(Method::GET, &format!("/logs?offset={offset}"), None).await?;
+            let logs: ServiceLogs = self
+                .send(Method::GET, &format!("/logs?offset={offset}&timestamps={timestamps}"), None)
+                .await?;
             if logs.truncated {
                 eprintln!("[atoll] earlier output was discarded");
             }

@@ -51,9 +51,9 @@ impl ServiceHandler {
                 let service = services.request("POST", &format!("/{name}/restart"), "").await?;
                 ops::RestartService::reply(service.ok_or_else(not_running)?)
             }
-            ServiceOp::GetServiceLogs(ops::GetServiceLogs { name, offset, .. }) => {
-                let logs =
-                    services.request("GET", &format!("/{name}/logs"), &format!("offset={offset}")).await?;
+            ServiceOp::GetServiceLogs(ops::GetServiceLogs { name, offset, timestamps, .. }) => {
+                let query = format!("offset={offset}&timestamps={timestamps}");
+                let logs = services.request("GET", &format!("/{name}/logs"), &query).await?;
                 ops::GetServiceLogs::reply(logs.ok_or_else(not_running)?)
             }
         })

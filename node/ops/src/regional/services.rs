@@ -13,7 +13,14 @@ regional_operations! {
         SetService { sandbox: SandboxReference, name: String, spec: ServiceSpec } -> Service,
         DeleteService { sandbox: SandboxReference, name: String } -> (),
         RestartService { sandbox: SandboxReference, name: String } -> Service,
-        GetServiceLogs { sandbox: SandboxReference, name: String, offset: u64 } -> ServiceLogs,
+        GetServiceLogs {
+            sandbox: SandboxReference,
+            name: String,
+            offset: u64,
+            /// Earlier releases ignore it.
+            #[serde(default)]
+            timestamps: bool,
+        } -> ServiceLogs,
     }
 }
 

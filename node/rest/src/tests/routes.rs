@@ -279,7 +279,7 @@ fn route_cases() -> Vec<RouteCase> {
         ("POST", format!("/api/sandbox/{NAME}/services/web/restart"), Value::Null, 200,
             Some(regional::RestartService { sandbox: by_name(), name: "web".into() }.into()), ""),
         ("GET", format!("/api/sandbox/{NAME}/services/web/logs?offset=7"), Value::Null, 200,
-            Some(regional::GetServiceLogs { sandbox: by_name(), name: "web".into(), offset: 7 }.into()), ""),
+            Some(regional::GetServiceLogs { sandbox: by_name(), name: "web".into(), offset: 7, timestamps: false }.into()), ""),
         ("GET", "/api/regions".to_owned(), Value::Null, 200, None, "List[Region]"),
         ("GET", "/api/shared-regions".to_owned(), Value::Null, 200, None, "List[Region]"),
         ("GET", "/api/regions/eu".to_owned(), Value::Null, 200, None, "Region"),

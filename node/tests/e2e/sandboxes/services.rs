@@ -137,6 +137,8 @@ fn policies(world: &World) {
         cli("logs", &["retry"]).unwrap(),
         "first\n[atoll] exited with code 3; restarting in 100ms\nsecond\n[atoll] exited with code 0\n"
     );
+    let stamped = cli("logs", &["retry", "--timestamps"]).unwrap();
+    assert!(stamped.starts_with("20") && stamped.contains("Z second\n"), "{stamped}");
     let error = cli("set", &["once", "--restart", "never", "--port", "8000", "exit 4"]).unwrap_err();
     assert!(error.contains("exit code 4"), "{error}");
     services.preview().expect(502);

@@ -1,4 +1,4 @@
-import { Button, Code, Group, NativeSelect, Stack, Text, TextInput, Textarea } from '@mantine/core'
+import { Button, Checkbox, Code, Group, NativeSelect, Stack, Text, TextInput, Textarea } from '@mantine/core'
 import { useQuery } from '@tanstack/react-query'
 import { Repeat } from 'lucide-react'
 import { type ReactNode, useState } from 'react'
@@ -115,15 +115,17 @@ function parseSpec(fields: FormValues): ServiceSpec {
 
 function ServiceLog({ sandboxId, names }: { sandboxId: string; names: string[] }): ReactNode {
   const [selected, setSelected] = useState('')
+  const [timestamps, setTimestamps] = useState(false)
   const name = names.includes(selected) ? selected : (names[0] ?? '')
   const log = useQuery({
-    queryKey: ['service-log', sandboxId, name],
-    queryFn: () => unwrap(api.GET('/sandbox/{sandboxIdOrName}/services/{name}/logs', { params: { path: { sandboxIdOrName: sandboxId, name } } })),
+    queryKey: ['service-log', sandboxId, name, timestamps],
+    queryFn: () => unwrap(api.GET('/sandbox/{sandboxIdOrName}/services/{name}/logs', { params: { path: { sandboxIdOrName: sandboxId, name }, query: { timestamps } } })),
     refetchInterval: POLL_INTERVAL_MS,
   })
   return (
     <>
       <NativeSelect label="Log" data={names} value={name} onChange={(event) => setSelected(event.currentTarget.value)} />
+      <Checkbox label="Timestamps" checked={timestamps} onChange={(event) => setTimestamps(event.currentTarget.checked)} />
       <ErrorAlert error={log.error} />
       <LogOutput text={log.data?.text} />
     </>

@@ -83,7 +83,8 @@ pub(crate) async fn restart(requester: Requester, path: PathParams) -> Result<Js
 #[utoipa::path(
     get, path = "/sandbox/{sandboxIdOrName}/services/{name}/logs", operation_id = "getServiceLogs", tag = "services", security(("bearer" = [])),
     params(("sandboxIdOrName" = String, Path), ("name" = String, Path),
-        ("offset" = Option<u64>, Query, description = "the `nextOffset` of the previous response")),
+        ("offset" = Option<u64>, Query, description = "the `nextOffset` of the previous response"),
+        ("timestamps" = Option<bool>, Query, description = "whether each line starts with its time")),
     responses((status = 200, body = ServiceLogs), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn logs(
@@ -93,7 +94,8 @@ pub(crate) async fn logs(
 ) -> Result<Json<ServiceLogs>, ApiError> {
     let (sandbox, name) = target(&path)?;
     let offset = query.number("offset", 0..=i64::MAX)?.unwrap_or(0) as u64;
-    Ok(Json(requester.perform(ops::GetServiceLogs { sandbox, name, offset }).await?))
+    let timestamps = query.flag("timestamps")?.unwrap_or(false);
+    Ok(Json(requester.perform(ops::GetServiceLogs { sandbox, name, offset, timestamps }).await?))
 }
 
 fn target(path: &PathParams) -> Result<(SandboxReference, String), ApiError> {
