@@ -7,7 +7,8 @@
 //! valid preamble, so only its own node can use the port.
 //!
 //! A connection that starts with [`owner_preamble`] carries only the node's own requests, never proxied ones:
-//! a `POST` of [`Identity`] to [`IDENTITY_PATH`] or of [`NewSecret`] to [`SECRET_PATH`].
+//! a `POST` of [`Identity`] to [`IDENTITY_PATH`] or of [`NewSecret`] to [`SECRET_PATH`], and a `GET` of
+//! [`crate::incidents::INCIDENTS_PATH`].
 
 use std::collections::BTreeMap;
 use std::io;

@@ -14,6 +14,7 @@ pub mod e2b;
 pub mod egress;
 pub mod file_link;
 pub mod ids;
+pub mod incidents;
 pub mod isolation;
 pub mod labels;
 pub mod percent;

@@ -186,6 +186,8 @@ pub enum Feature {
     Services,
     /// Termination reasons for automatic stops, and for deleted sandboxes.
     TerminationReasons,
+    /// The history of each sandbox's events.
+    Timelines,
     /// Join tokens that carry mesh addresses.
     JoinTokenPeers,
     /// A single join token can be revoked.
@@ -258,6 +260,7 @@ impl Feature {
             Self::PreVotes => 22,
             Self::ClusterSettings | Self::LeaseTerms => 22,
             Self::Members => 11,
+            Self::Timelines => 22,
             Self::LabelUpdates => 22,
             Self::FailureCauses => 21,
             Self::Isolation | Self::Webhooks => 12,

@@ -222,6 +222,7 @@ impl Simulation {
                 ordinal: Simulation::ordinal(),
                 metered_since_ms: None,
                 itemized_since_ms: None,
+                enables_timelines: false,
             },
             self.offer(node),
         ] {

@@ -36,7 +36,7 @@ pub struct LimitWatch {
 impl LimitWatch {
     pub fn start() -> LimitWatch {
         LimitWatch {
-            oom_kills: read_cgroup(MEMORY_EVENTS, "oom_kill ").unwrap_or(0) + oom_killer::kills(),
+            oom_kills: observe_oom_kills(),
             failed_forks: read_cgroup(PIDS_EVENTS, "max ").unwrap_or(0) + task_limit::times_reached(),
         }
     }
@@ -52,7 +52,7 @@ impl LimitWatch {
 
     /// Returns whether a command with this exit code was OOM-killed.
     pub fn is_oom_kill(self, exit_code: i32) -> bool {
-        exit_code == SIGKILL_EXIT_CODE && LimitWatch::start().oom_kills > self.oom_kills
+        exit_code == SIGKILL_EXIT_CODE && observe_oom_kills() > self.oom_kills
     }
 
     /// Returns the notice for an OOM kill or failed fork since the last call.
@@ -70,6 +70,13 @@ impl LimitWatch {
         }
         (self.failed_forks > before.failed_forks).then(process_limit)?
     }
+}
+
+/// Returns the number of OOM kills so far, and records the new ones as incidents.
+pub fn observe_oom_kills() -> u64 {
+    let total = read_cgroup(MEMORY_EVENTS, "oom_kill ").unwrap_or(0) + oom_killer::kills();
+    crate::incidents::record_oom_kills(total);
+    total
 }
 
 /// A line to append to a command's output.

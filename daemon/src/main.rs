@@ -17,6 +17,7 @@ mod exec;
 mod files;
 mod git;
 mod http;
+mod incidents;
 mod limits;
 mod lsp;
 mod metrics;

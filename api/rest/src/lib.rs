@@ -26,6 +26,7 @@ mod sandbox;
 mod secret;
 mod service;
 mod termination;
+mod timeline;
 mod usage;
 mod volume;
 mod warm_pool;
@@ -78,6 +79,7 @@ pub use service::{
     HostResources, JoinToken, MovedSandbox, NodeLoad, OidcConfig, RegionLatency, Severity,
 };
 pub use termination::SandboxTermination;
+pub use timeline::TimelineEvent;
 pub use usage::{AggregatedUsage, SandboxUsage, UsagePeriod};
 pub use volume::{BucketOfVolume, CreateVolume, VolumeBucket, VolumeDto, VolumeState};
 pub use warm_pool::{CreateWarmPool, UpdateWarmPool, WarmPool};

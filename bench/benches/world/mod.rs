@@ -88,6 +88,7 @@ pub fn empty_region(nodes: u64) -> RegionState {
             ordinal: ordinal(),
             metered_since_ms: None,
             itemized_since_ms: None,
+            enables_timelines: false,
         },
     );
     for node in 1..=nodes {

@@ -37,7 +37,12 @@ fn relevant_calls(mut calls: Vec<&Call>) -> Vec<&Call> {
 
 fn initial(ordinal: RegionOrdinal) -> RegionState {
     let mut state = RegionState::default();
-    state.apply(RegionCommand::BootstrapRegion { ordinal, metered_since_ms: None, itemized_since_ms: None });
+    state.apply(RegionCommand::BootstrapRegion {
+        ordinal,
+        metered_since_ms: None,
+        itemized_since_ms: None,
+        enables_timelines: false,
+    });
     for command in node_offers(5) {
         state.apply(command);
     }

@@ -24,6 +24,7 @@ mod restore;
 mod sandbox;
 mod scheduling;
 mod storage;
+mod timeline;
 mod usage;
 mod zero_as_none;
 
@@ -61,6 +62,7 @@ pub use storage::fork_batch::ForkBatch;
 pub use storage::history::{History, HistoryCommand, HistoryEntry, Rollback};
 pub use storage::history_size::RetainedLayer;
 pub use storage::volumes::{VOLUMES_MAX, VolumeAffinity, summarize_names};
+pub use timeline::{EventKind, TimelineEntry, Timelines};
 pub use usage::footprint::Footprint;
 pub use usage::itemized::{DELETED_RETENTION_DAYS, Item, Itemized, Span};
 pub use usage::meter::{Meter, ResourceTime};
@@ -98,6 +100,8 @@ pub struct RegionState {
     pub itemized: Itemized,
     #[serde(skip_serializing_if = "TerminationLog::is_empty")]
     pub terminations: TerminationLog,
+    #[serde(skip_serializing_if = "Timelines::is_disabled")]
+    pub timelines: Timelines,
     /// Webhook events for sandboxes and volumes.
     pub outbox: Outbox,
     /// Derived from the fields above, so it is never stored.
@@ -135,6 +139,8 @@ struct StoredRegion {
     #[serde(default)]
     terminations: TerminationLog,
     #[serde(default)]
+    timelines: Timelines,
+    #[serde(default)]
     outbox: Outbox,
 }
 
@@ -157,6 +163,7 @@ impl From<StoredRegion> for RegionState {
             meters,
             itemized,
             terminations,
+            timelines,
             outbox,
         } = stored;
         let index = index::Index::default();
@@ -177,6 +184,7 @@ impl From<StoredRegion> for RegionState {
             meters,
             itemized,
             terminations,
+            timelines,
             outbox,
             index,
         };

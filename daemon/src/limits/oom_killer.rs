@@ -103,6 +103,7 @@ fn enforce(threshold: u64, mut brake: Brake) -> u64 {
             let _ = rustix::process::kill_process(victim.pid, Signal::KILL);
             killed.push(victim.pid);
         }
+        crate::incidents::record_oom_kills(kills());
         let deadline = Instant::now() + EXIT_TIMEOUT;
         for victim in &victims {
             while process_table::is_alive(victim.pid) && Instant::now() < deadline {

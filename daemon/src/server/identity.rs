@@ -6,15 +6,17 @@
 //! ATOLL/1 ─▶ Role::Client: the toolbox, as the current user
 //! OWNER/1 ─▶ Role::Owner:  POST /identity ─▶ replaces the toolbox's user and environment
 //!                          POST /secret   ─▶ replaces the secret for new connections
+//!                          GET /incidents ─▶ lists OOM kills and service exits
 //! ```
 
 use std::sync::Arc;
 
 use atoll_api::daemon::{IDENTITY_PATH, Identity, NewSecret, SECRET_PATH};
+use atoll_api::incidents::INCIDENTS_PATH;
 use axum::Router;
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::routing::post;
+use axum::routing::{get, post};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::features::States;
@@ -70,7 +72,7 @@ impl Routers {
         let toolbox = Arc::new(Mutex::new(Toolbox::new(states, identity)));
         let renewal = Router::new().route(SECRET_PATH, post(set_secret)).with_state(secret);
         let owner = Router::new().route(IDENTITY_PATH, post(set_identity)).with_state(toolbox.clone());
-        let owner = owner.merge(renewal);
+        let owner = owner.merge(renewal).route(INCIDENTS_PATH, get(crate::incidents::list));
         Routers { toolbox, owner }
     }
 

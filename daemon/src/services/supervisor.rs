@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use atoll_api::incidents::IncidentKind;
 use atoll_api::services::{RestartPolicy, Service, ServiceSpec, ServiceState};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};
@@ -13,6 +14,7 @@ use tokio::time::{Instant, sleep};
 use super::log::Log;
 use super::process::{self, Process};
 use super::{Definition, Services};
+use crate::incidents;
 use crate::limits::LimitWatch;
 use crate::sandbox::Sandbox;
 use crate::sys::process_table::session_members;
@@ -139,7 +141,18 @@ impl Supervisor {
                 (status.state, status.pid) = (state, None);
                 (status.exit_code, status.error) = (exit_code, error);
             });
-            if state != ServiceState::Backoff || services.sandbox().is_none() {
+            let (service, is_stopping) = (self.status().name, services.sandbox().is_none());
+            match state {
+                _ if is_stopping => {}
+                ServiceState::Backoff => {
+                    incidents::record(IncidentKind::ServiceRestart { service, exit_code })
+                }
+                ServiceState::Failed => {
+                    incidents::record(IncidentKind::ServiceFailure { service, exit_code })
+                }
+                _ => {}
+            }
+            if state != ServiceState::Backoff || is_stopping {
                 return self.log.note(&summary);
             }
             delay = next_delay(delay, started.elapsed());

@@ -14,6 +14,7 @@ pub mod egress_policies;
 pub mod egress_proxy;
 mod idle;
 mod idle_repair;
+pub mod incidents;
 pub mod lease;
 pub mod moves;
 mod restore_point_confirmation;

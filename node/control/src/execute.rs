@@ -65,6 +65,9 @@ impl RegionHandler {
             SandboxOp::GetTermination(ops::GetTermination { sandbox }) => {
                 ops::GetTermination::reply(self.termination(caller, &sandbox).await?)
             }
+            SandboxOp::GetTimeline(ops::GetTimeline { sandbox }) => {
+                ops::GetTimeline::reply(Box::pin(self.timeline(caller, &sandbox)).await?)
+            }
             SandboxOp::Resize(resize) => ops::Resize::reply(self.resize(caller, resize).await?),
             SandboxOp::Recover(ops::Recover { sandbox, skip_start }) => {
                 ops::Recover::reply(self.recover(caller, sandbox, skip_start).await?)

@@ -90,6 +90,10 @@ impl ControlPlane {
                 }
                 return created;
             }
+            SandboxOp::GetTimeline(ops::GetTimeline { sandbox }) => {
+                self.cluster.require(Feature::Timelines, "does not record sandbox events")?;
+                sandbox.clone()
+            }
             SandboxOp::GetTermination(ops::GetTermination { sandbox }) => {
                 self.cluster.require(Feature::TerminationReasons, "does not record termination reasons")?;
                 sandbox.clone()

@@ -22,3 +22,4 @@ mod resources;
 pub(crate) mod services;
 pub(crate) mod settings;
 pub mod telemetry;
+mod timeline;

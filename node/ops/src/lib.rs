@@ -15,7 +15,7 @@ use atoll_api::termination::Termination;
 use atoll_api::webhooks::MessageId;
 use atoll_api_rest::{
     ClusterCredential, ClusterDiagnostics, ClusterDomain, ClusterSetting, ReplicationStatus, SnapshotWarming,
-    SshTokenInfo,
+    SshTokenInfo, TimelineEvent,
 };
 use atoll_consensus::feature::Unsupported;
 use atoll_consensus::state::cluster::{
@@ -217,6 +217,7 @@ pub enum OpResponse {
     Services(Vec<Service>),
     ServiceLogs(ServiceLogs),
     Termination(Termination),
+    Timeline(Vec<TimelineEvent>),
     Drain(DrainStep),
     Backup(Box<Backup>),
     Organization(Box<(OrganizationId, OrganizationRecord)>),
@@ -312,6 +313,7 @@ replies! {
     Vec<Service> = Services,
     ServiceLogs = ServiceLogs,
     Termination = Termination,
+    Vec<TimelineEvent> = Timeline,
     DrainStep = Drain,
     ClusterDomain = ClusterDomain(Box),
     ClusterDiagnostics = Diagnostics,

@@ -10,7 +10,7 @@ use crate::catalogue::CatalogueOp;
 const ALLOWED: &[&str] = &[
     // They only read.
     "Ancestors Audit AuditOfNode ClusterStatus DiffCheckpoints EntrypointLogs FindSnapshots FindVolume Forks Get \
-     GetRegistry GetSecret GetService GetServiceLogs GetSnapshot GetTermination GetWebhook KeptOrder List ListApiKeys \
+     GetRegistry GetSecret GetService GetServiceLogs GetSnapshot GetTermination GetTimeline GetWebhook KeptOrder List ListApiKeys \
      Listed ListInvitations ListMembers ListMessages ListOwnInvitations ListRegistries ListRoles ListSecrets \
      ListServices ListSnapshots ListVolumes ListWarmPools ListWebhooks MessagesOfRegion Metrics Order ReadEgressLog \
      ReadInvitation RevealSecret Usage UsageOfRegion UseBySandbox UseBySandboxInRegion UseOfSandbox UsersOfBucket \

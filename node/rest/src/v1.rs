@@ -75,6 +75,7 @@ pub(crate) fn api(version: &str) -> (Router<RestState>, utoipa::openapi::OpenApi
         .routes(routes!(sandbox::start))
         .routes(routes!(sandbox::stop))
         .routes(routes!(sandbox::termination))
+        .routes(routes!(sandbox::events))
         .routes(routes!(sandbox::pause))
         .routes(routes!(sandbox::resize))
         .routes(routes!(sandbox::recover))

@@ -219,6 +219,15 @@ impl DialTargets {
         self.probes.changes.subscribe()
     }
 
+    pub(crate) async fn dial_owner(&self, incarnation: Incarnation) -> Result<ByteStream, RunnerDialError> {
+        let secret = {
+            let targets = self.targets.read();
+            let entry = targets.get(&incarnation.sandbox_id).filter(|entry| entry.incarnation == incarnation);
+            entry.and_then(|entry| entry.open.as_ref()).ok_or(RunnerDialError::NotRunning)?.secret.clone()
+        };
+        dial_as_owner(&*self.runtime, incarnation, &secret).await
+    }
+
     pub(crate) async fn dial(
         &self,
         incarnation: Incarnation,

@@ -415,6 +415,12 @@ impl RunnerHandle {
         }
     }
 
+    /// Connects to a serving daemon for a request of the owner, which does not count as use. The caller sets the
+    /// timeout.
+    pub async fn dial_as_owner(&self, incarnation: Incarnation) -> Result<ByteStream, RunnerDialError> {
+        self.dial_targets.dial_owner(incarnation).await
+    }
+
     /// Returns the sandboxes whose daemon has stopped responding. Only a request can reveal that, because idle
     /// sandboxes are not probed.
     pub fn unresponsive(&self) -> BTreeSet<Incarnation> {

@@ -21,9 +21,9 @@ impl RegionState {
     pub fn apply(&mut self, command: RegionCommand) -> RegionOutcome {
         use RegionCommand::*;
         let result = match command {
-            BootstrapRegion { ordinal, metered_since_ms, itemized_since_ms } => {
-                self.bootstrap_region(ordinal, metered_since_ms, itemized_since_ms)
-            }
+            BootstrapRegion { ordinal, metered_since_ms, itemized_since_ms, enables_timelines } => self
+                .bootstrap_region(ordinal, metered_since_ms, itemized_since_ms)
+                .map(|()| self.timelines.is_enabled |= enables_timelines),
             OfferNode {
                 node_id,
                 total,
@@ -87,6 +87,9 @@ impl RegionState {
             }
             ReportUnresponsive { sandbox_id, placement, desired_version, is_unresponsive } => {
                 self.report_unresponsive(sandbox_id, placement, desired_version, is_unresponsive)
+            }
+            ReportIncidents { sandbox_id, placement, incidents } => {
+                self.report_incidents(sandbox_id, placement, incidents)
             }
             ReportFault { sandbox_id, placement, reason } => self.report_fault(sandbox_id, placement, reason),
             ReportDeleted { sandbox_id, placement, now_ms } => {
@@ -257,12 +260,14 @@ impl RegionState {
         let phase = record.phase.clone();
         let was_running = record.desired == Desired::Running;
         let node_id = record.placement.node_id;
+        let observed = self.timelines.observe(&record);
         change(&mut record);
         self.track_node_isolation(&mut record, node_id, &phase);
         if !was_running && record.desired == Desired::Running {
             record.restart_timeout();
         }
         record.record_phase_change(&phase);
+        self.timelines.record_change(sandbox_id, observed, &record);
         if NodeUsage::for_record(&record) != before {
             self.accrue_usage(organization_id, used, record.updated_at_ms);
             self.accrue_item(sandbox_id, &record, before);

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use atoll_api::architecture::Architecture;
 use atoll_api::egress::EgressPolicy;
 use atoll_api::ids::{ClaimId, NodeId, OrganizationId, RegionOrdinal, SandboxId, WarmPoolId};
+use atoll_api::incidents::Incident;
 use atoll_api::isolation::Isolation;
 use atoll_api::labels::LabelUpdate;
 use atoll_api::sandbox::{Desired, Egress, Phase, Placement, Resources, SandboxSpec};
@@ -35,6 +36,9 @@ pub enum RegionCommand {
         /// Start time of usage metering per sandbox. The first value wins.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         itemized_since_ms: Option<u64>,
+        /// Starts to record the events of sandboxes. Requires [`crate::Feature::Timelines`].
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        enables_timelines: bool,
     },
     /// A node announces or changes its capacity. An unknown node becomes Ready; the health of a known one does not
     /// change.
@@ -204,6 +208,12 @@ pub enum RegionCommand {
         placement: Placement,
         desired_version: u64,
         is_unresponsive: bool,
+    },
+    /// Adds the incidents that are newer than the last recorded one. Requires [`crate::Feature::Timelines`].
+    ReportIncidents {
+        sandbox_id: SandboxId,
+        placement: Placement,
+        incidents: Vec<Incident>,
     },
     /// Replaces the sandbox's egress policy.
     SetEgressPolicy {

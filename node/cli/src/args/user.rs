@@ -27,6 +27,13 @@ pub enum SandboxCommand {
         #[command(flatten)]
         show: ShowArgs,
     },
+    /// Show what happened to a sandbox: starts, stops, moves, failovers and failures.
+    Events {
+        /// The sandbox's name or ID. A deleted sandbox needs its full ID.
+        sandbox: String,
+        #[command(flatten)]
+        show: ShowArgs,
+    },
     /// Run a command and exit with its status.
     Exec(Box<ExecArgs>),
     /// Open a shell with ssh.

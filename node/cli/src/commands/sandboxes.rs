@@ -1,6 +1,7 @@
 //! `atoll sandbox`.
 
 mod changes;
+mod events;
 mod exec;
 mod filter;
 mod fork;
@@ -48,6 +49,7 @@ pub async fn run(command: SandboxCommand) -> Result<ExitCode> {
             }
         }
         SandboxCommand::Exec(args) => return execute(*args).await,
+        SandboxCommand::Events { sandbox, show } => events::run(&sandbox, show).await?,
         SandboxCommand::Forward { sandbox, ports, api } => {
             return forward::run(&Client::new(&api)?, &sandbox, &ports).await;
         }

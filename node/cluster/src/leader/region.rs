@@ -240,6 +240,7 @@ impl RegionController {
                     ordinal: record.ordinal,
                     metered_since_ms: None,
                     itemized_since_ms: None,
+                    enables_timelines: self.cluster.supports(Feature::Timelines),
                 };
                 retry_until_decided("initialize the region", || self.region.propose(bootstrap.clone())).await;
             }
@@ -327,6 +328,7 @@ impl RegionController {
         decisions.extend(self.stop_suspended());
         decisions.extend(self.enable_metering(now_ms));
         decisions.extend(self.enable_itemized_usage(now_ms));
+        decisions.extend(self.enable_timelines());
         decisions.extend(self.sync_default_quota());
         decisions.extend(self.sync_rule_set_revisions());
         self.propose_in_order(decisions).await;
@@ -380,6 +382,7 @@ impl RegionController {
             ordinal,
             metered_since_ms: Some(now_ms),
             itemized_since_ms: None,
+            enables_timelines: false,
         })
     }
 
@@ -392,6 +395,17 @@ impl RegionController {
             ordinal,
             metered_since_ms: None,
             itemized_since_ms,
+            enables_timelines: false,
+        })
+    }
+
+    fn enable_timelines(&self) -> Option<RegionCommand> {
+        let ordinal = self.region.read(|state| state.ordinal.filter(|_| state.timelines.is_disabled()))?;
+        self.cluster.supports(Feature::Timelines).then_some(RegionCommand::BootstrapRegion {
+            ordinal,
+            metered_since_ms: None,
+            itemized_since_ms: None,
+            enables_timelines: true,
         })
     }
 

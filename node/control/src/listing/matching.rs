@@ -175,6 +175,7 @@ mod tests {
             ordinal,
             metered_since_ms: None,
             itemized_since_ms: None,
+            enables_timelines: false,
         });
         let node_id = NodeId(1);
         state.apply(RegionCommand::OfferNode {

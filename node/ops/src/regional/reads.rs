@@ -10,6 +10,7 @@ impl RegionOp {
                 op,
                 SandboxOp::Get(_)
                     | SandboxOp::GetTermination(_)
+                    | SandboxOp::GetTimeline(_)
                     | SandboxOp::Metrics(_)
                     | SandboxOp::EntrypointLogs(_)
             ),

@@ -1,6 +1,7 @@
 //! Operations on a sandbox's lifecycle and resources.
 
 use atoll_api::termination::Termination;
+use atoll_api_rest::TimelineEvent;
 
 use crate::{CreateSandbox, Metrics as MetricsReport, SandboxReference, SandboxView};
 
@@ -12,6 +13,8 @@ regional_operations! {
         Get { sandbox: SandboxReference } -> SandboxView,
         /// Returns why the sandbox last terminated. Finds a recently deleted sandbox by its ID.
         GetTermination { sandbox: SandboxReference } -> Termination,
+        /// Returns the sandbox's events, oldest first. Finds a recently deleted sandbox by its ID.
+        GetTimeline { sandbox: SandboxReference } -> Vec<TimelineEvent>,
         Start { sandbox: SandboxReference } -> SandboxView,
         Stop { sandbox: SandboxReference, force: bool } -> SandboxView,
         Delete { sandbox: SandboxReference } -> SandboxView,

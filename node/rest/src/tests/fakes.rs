@@ -83,6 +83,7 @@ pub fn healthy_sandboxes(op: &RegionOp) -> Result<OpResponse, OpError> {
             SandboxOp::GetTermination(_) => {
                 Ok(OpResponse::Termination(Termination { reason: TerminationReason::Idle, at_ms: 0 }))
             }
+            SandboxOp::GetTimeline(_) => Ok(OpResponse::Timeline(Vec::new())),
             SandboxOp::Touch(_) => Ok(OpResponse::Done),
         },
         RegionOp::Settings(op) => match op {

@@ -103,6 +103,7 @@ fn required_v1(operation: &str) -> &'static [Permission] {
         | "getSandboxMetrics"
         | "getSandboxParent"
         | "getSandboxTermination"
+        | "listSandboxEvents"
         | "getSnapshot"
         | "getSnapshotBuildLogs"
         | "getSnapshotBuildLogsUrl"

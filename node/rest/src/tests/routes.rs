@@ -136,6 +136,7 @@ fn route_cases() -> Vec<RouteCase> {
         ("POST", format!("/api/sandbox/{NAME}/fork"), Value::Null, 200, Some(regional::Fork { sandbox: by_name(), name: None, request: None, memory: Some(false), target: None }.into()), "Sandbox"),
         ("GET", format!("/api/sandbox/{NAME}/forks?includeDestroyed=true"), Value::Null, 200, Some(regional::Forks { sandbox: by_name() }.into()), "List[Sandbox]"),
         ("GET", format!("/api/sandbox/{NAME}/termination"), Value::Null, 200, Some(regional::GetTermination { sandbox: by_name() }.into()), ""),
+        ("GET", format!("/api/sandbox/{NAME}/events"), Value::Null, 200, Some(regional::GetTimeline { sandbox: by_name() }.into()), ""),
         ("GET", format!("/api/sandbox/{NAME}/parent"), Value::Null, 200, Some(regional::Ancestors { sandbox: by_name() }.into()), "Sandbox"),
         ("GET", format!("/api/sandbox/{NAME}/ancestors"), Value::Null, 200, Some(regional::Ancestors { sandbox: by_name() }.into()), "List[Sandbox]"),
         ("POST", format!("/api/sandbox/{NAME}/forks"), json!({"count": 2, "names": ["a", "b"], "labels": {"x": "y"}}), 200,

@@ -285,6 +285,7 @@ impl Control {
         tasks.spawn(owner.clone().prune_activity(cancel.clone()));
         tasks.spawn(owner.clone().report_disk_pressure(cancel.clone()));
         tasks.spawn(owner.clone().report_unresponsive(cancel.clone()));
+        tasks.spawn(owner.clone().collect_incidents(cancel.clone()));
         tasks.spawn(owner.clone().confirm_restore_points(cancel.clone()));
         tasks.spawn(self.plane.clone().move_left_behind_sandboxes(cancel.clone()));
         tasks.spawn(owner.clone().propose_reports(reports, cancel.clone()));

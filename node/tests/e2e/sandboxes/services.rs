@@ -74,6 +74,17 @@ impl Services<'_> {
         })
     }
 
+    #[track_caller]
+    fn wait_for_event(&self, kind: &str) -> Value {
+        let find =
+            |events: &Value| events.as_array().unwrap().iter().find(|event| event["kind"] == kind).cloned();
+        let events = self.world.eventually(TIMEOUT, || {
+            let events = self.get("/events");
+            (find(&events).is_some(), events)
+        });
+        find(&events).unwrap()
+    }
+
     fn log(&self, name: &str) -> String {
         self.get(&format!("/services/{name}/logs"))["text"].as_str().unwrap().to_owned()
     }
@@ -189,6 +200,14 @@ fn problems(world: &World) {
     });
 
     assert_eq!(service["oomKills"], 1, "{service}");
+    services.wait_for_event("oom_kill");
+    assert_eq!(services.wait_for_event("service_restarted")["service"], "web");
+
+    services.request(Method::DELETE, "", None).expect(200);
+    let events = world.atoll(&["sandbox", "events", &sandbox.id]).unwrap();
+    for text in ["Started on n", "OOM-killed", "Service web exited with code 137", "a client deleted it"] {
+        assert!(events.contains(text), "{text}: {events}");
+    }
 }
 
 fn files(world: &World) {
@@ -236,6 +255,8 @@ fn node_loss(world: &World) {
     let sandbox = world.create(0);
     let services = Services { world, node: sandbox.owner, sandbox: &sandbox };
     services.serve("moved");
+    services.set("job", json!({ "command": "exit 3", "restart": "never" })).expect(200);
+    let incident = services.wait_for_event("service_failed");
     let first_owner = &world.cluster.node(sandbox.owner).name;
     world.atoll(&["node", "drain", first_owner]).unwrap();
     assert_eq!(services.preview().expect(200).body, "moved\n");
@@ -256,4 +277,11 @@ fn node_loss(world: &World) {
     });
     assert_eq!(page, "survived\n");
     println!("the preview URL served again after {:?}", killed_at.elapsed());
+
+    assert_eq!(services.wait_for_event("service_failed"), incident);
+    for kind in ["moved", "node_lost"] {
+        assert_eq!(services.wait_for_event(kind)["node"], world.cluster.node(owner).name);
+    }
+    let failover = services.wait_for_event("failed_over");
+    assert!(failover["lostFrom"].as_str().unwrap() < failover["lostUntil"].as_str().unwrap(), "{failover}");
 }

@@ -1,4 +1,4 @@
-// Creates, restores, compares and deletes checkpoints on a sandbox's timeline, and then changes its size and labels.
+// Creates, restores, compares and deletes checkpoints on a sandbox's timeline, changes its size and labels, and reads its events.
 import assert from 'node:assert/strict'
 
 import { PATIENCE, newPage, play } from '../chromium.mjs'
@@ -65,11 +65,25 @@ async function settings() {
   await shows('2 GiB memory')
 }
 
+async function events(id) {
+  await api('PUT', `/sandbox/${id}/services/job`, { command: 'exit 3', restart: 'never' })
+  await see('Events')
+  await shows('Rolled back to checkpoint before-edit')
+  await shows('Service job exited with code 3')
+  await api('POST', `/sandbox/${id}/stop`)
+  await page.reload(PATIENCE)
+  await shows('Stopped: a client stopped it')
+  const kinds = await page.$$eval('[data-kind]', (items) => items.map((item) => item.dataset.kind))
+  const newestFirst = ['stopped', 'service_failed', 'rolled_back', 'created']
+  assert.deepEqual(kinds.filter((kind) => newestFirst.includes(kind)), newestFirst)
+}
+
 await play(async () => {
   const { id } = await api('POST', '/sandbox', {})
   try {
     await timeline(id)
     await settings()
+    await events(id)
     await page.goto('about:blank')
   } finally {
     await api('DELETE', `/sandbox/${id}`)

@@ -126,6 +126,13 @@ impl SandboxRecord {
         })
     }
 
+    /// Returns the time of the restore point if the sandbox had stopped and was saved before its node was lost.
+    pub(crate) fn final_save_before_loss_ms(&self) -> Option<u64> {
+        let is_final =
+            self.phase == Phase::Lost && !self.was_lost_while_running() && !self.storage.is_unsaved;
+        self.storage.last_restore_point.as_ref().filter(|_| is_final).map(|last| last.taken_at_ms)
+    }
+
     /// Returns whether the sandbox has stopped and its restore point has all of its changes.
     pub(super) fn has_final_restore_point(&self) -> bool {
         matches!(self.desired, Desired::Stopped | Desired::Archived)

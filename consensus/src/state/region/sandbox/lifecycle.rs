@@ -433,6 +433,7 @@ impl RegionState {
     pub(crate) fn mark_deleted(&mut self, sandbox_id: SandboxId, reason: TerminationReason, now_ms: u64) {
         self.delete_linked(sandbox_id, now_ms);
         self.fail_captures(sandbox_id, "the sandbox was deleted", now_ms);
+        self.close_timeline(sandbox_id, reason, now_ms);
         self.free_name(sandbox_id);
         self.drop_tokens_of(sandbox_id);
         self.update_record(sandbox_id, |record| {

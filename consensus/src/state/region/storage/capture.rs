@@ -421,6 +421,7 @@ impl RegionState {
                     self.update_record(sandbox_id, |record| {
                         record.finish_checkpoint(id, name, memory, layers, report, budget)
                     });
+                    self.record_checkpoint_failure(sandbox_id, id, now_ms);
                 }
                 CapturePurpose::Archive => self.finish_archive(sandbox_id, outcome, now_ms),
             }

@@ -20,7 +20,12 @@ fn itemized(mut world: World, hours: u64) -> World {
     for later in 0..2 {
         let itemized_since_ms = Some(after(hours + later));
         let ordinal = region(0);
-        world.accept(RegionCommand::BootstrapRegion { ordinal, metered_since_ms: None, itemized_since_ms });
+        world.accept(RegionCommand::BootstrapRegion {
+            ordinal,
+            metered_since_ms: None,
+            itemized_since_ms,
+            enables_timelines: false,
+        });
     }
     world
 }
@@ -145,6 +150,7 @@ fn no_usage_between_backup_and_restore() {
         ordinal: region(0),
         metered_since_ms,
         itemized_since_ms: None,
+        enables_timelines: false,
     });
     world.accept(RegionCommand::ReportCapture {
         sandbox_id: sandbox_id(1),

@@ -72,12 +72,14 @@ fn region_is_bootstrapped_once() {
         ordinal: region(0),
         metered_since_ms: None,
         itemized_since_ms: None,
+        enables_timelines: false,
     });
     world.reject(
         RegionCommand::BootstrapRegion {
             ordinal: region(1),
             metered_since_ms: None,
             itemized_since_ms: None,
+            enables_timelines: false,
         },
         WrongRegion,
     );

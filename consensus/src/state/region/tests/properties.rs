@@ -119,7 +119,7 @@ fn any_command() -> impl Strategy<Value = RegionCommand> {
     prop_oneof![
         2 => (0..2u16, prop::option::of(a_time()), prop::option::of(a_time())).prop_map(
             |(ordinal, metered_since_ms, itemized_since_ms)| {
-                BootstrapRegion { ordinal: region(ordinal), metered_since_ms, itemized_since_ms }
+                BootstrapRegion { ordinal: region(ordinal), metered_since_ms, itemized_since_ms, enables_timelines: metered_since_ms.is_some() }
             }
         ),
         2 => (a_node(), resources(), 0..5u32, a_time()).prop_map(|(node_id, total, sandboxes_max, now_ms)| {

@@ -81,6 +81,7 @@ fn queued_sandbox_uses_quota_but_is_not_metered() {
         ordinal: region(0),
         metered_since_ms: Some(NOW_MS),
         itemized_since_ms: None,
+        enables_timelines: false,
     });
     let change = QuotaChange { total_cpu: Some(1), ..QuotaChange::default() };
     world.accept(RegionCommand::ChangeQuota { organization_id: organization(1), change, pinned: true });

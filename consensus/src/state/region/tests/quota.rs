@@ -155,6 +155,7 @@ fn usage_is_metered_per_day() {
             ordinal,
             metered_since_ms: Some(at(hour)),
             itemized_since_ms: None,
+            enables_timelines: false,
         });
     }
     assert_eq!(used(&world, 22), [(10, [2, 2, 6])]);

@@ -119,6 +119,7 @@ impl World {
             ordinal: region(0),
             metered_since_ms: None,
             itemized_since_ms: None,
+            enables_timelines: false,
         });
         for node in 1..=count {
             world.accept(offer(node));

@@ -16,6 +16,7 @@ import { SANDBOX_POLL_MS } from '../sandboxes/list'
 import { Checkpoints } from './checkpoints/Checkpoints'
 import { Desktop } from './Desktop'
 import { Egress } from './egress/Egress'
+import { Events } from './Events'
 import { Files } from './files/Files'
 import { ForkDialog } from './ForkDialog'
 import { Logs } from './Logs'
@@ -33,6 +34,7 @@ const TABS: Record<string, { name: string; render: (sandbox: Sandbox) => ReactNo
   files: { name: 'Files', render: (sandbox) => <Files sandbox={sandbox} /> },
   services: { name: 'Services', render: (sandbox) => <Services sandbox={sandbox} /> },
   checkpoints: { name: 'Checkpoints', render: (sandbox) => <Checkpoints sandbox={sandbox} /> },
+  events: { name: 'Events', render: (sandbox) => <Events sandbox={sandbox} /> },
   logs: { name: 'Logs', render: (sandbox) => <Logs sandbox={sandbox} /> },
   egress: { name: 'Egress', render: (sandbox) => <Egress sandbox={sandbox} /> },
   desktop: { name: 'Desktop', render: (sandbox) => <Desktop sandbox={sandbox} /> },
@@ -83,7 +85,7 @@ export function SandboxPage(): ReactNode {
             </Tabs.List>
             {Object.entries(TABS).map(([path, { render }]) => (
               <Tabs.Panel key={path} value={path} pt="md">
-                {isRunning || ['overview', 'checkpoints', 'egress'].includes(path) ? (
+                {isRunning || ['overview', 'checkpoints', 'events', 'egress'].includes(path) ? (
                   <Suspense fallback={<Loading />}>{render(sandbox)}</Suspense>
                 ) : (
                   <EmptyState Icon={Box}>

@@ -2,7 +2,7 @@
 
 use atoll_api_rest::{
     CreateSandbox, ErrorBody, PortPreviewUrl, ResizeSandbox, Sandbox, SandboxLabels, SandboxTermination,
-    SignedPortPreviewUrl, SshAccessDto, SshAccessValidationDto, Timestamp, ToolboxProxyUrl,
+    SignedPortPreviewUrl, SshAccessDto, SshAccessValidationDto, TimelineEvent, Timestamp, ToolboxProxyUrl,
     UpdateSandboxLabels, UpdateSandboxNetworkSettings, UpdateSandboxSecrets,
 };
 use atoll_ops::{
@@ -81,6 +81,21 @@ pub(crate) async fn termination(
     path: PathParams,
 ) -> Result<Json<SandboxTermination>, ApiError> {
     Ok(Json(requester.perform(ops::GetTermination { sandbox: path.sandbox()? }).await?.into()))
+}
+
+/// Lists a sandbox's recent events, oldest first.
+///
+/// A recently deleted sandbox can be looked up by its ID.
+#[utoipa::path(
+    get, path = "/sandbox/{sandboxIdOrName}/events", operation_id = "listSandboxEvents", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path)),
+    responses((status = 200, body = [TimelineEvent]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn events(
+    requester: Requester,
+    path: PathParams,
+) -> Result<Json<Vec<TimelineEvent>>, ApiError> {
+    Ok(Json(requester.perform(ops::GetTimeline { sandbox: path.sandbox()? }).await?))
 }
 
 /// Starts a sandbox. Returns when it runs or has failed, or after 30 s with its state by then.

@@ -69,6 +69,7 @@ pub fn check(world: &World) {
         for (method, path) in [
             (Method::GET, ""),
             (Method::GET, "/termination"),
+            (Method::GET, "/events"),
             (Method::POST, "/stop"),
             (Method::GET, "/checkpoints"),
             (Method::POST, "/checkpoints"),

@@ -37,7 +37,7 @@ const EXEMPT: &[(&str, &str)] = &[
     (
         "they change nothing",
         "Ancestors Audit AuditOfNode ClusterStatus DiffCheckpoints EntrypointLogs FindSnapshots FindVolume Forks Get \
-         GetRegistry GetSecret GetService GetServiceLogs GetSnapshot GetTermination GetWebhook KeptOrder List \
+         GetRegistry GetSecret GetService GetServiceLogs GetSnapshot GetTermination GetTimeline GetWebhook KeptOrder List \
          ListApiKeys Listed ListInvitations ListMembers ListMessages ListOwnInvitations ListRegistries ListRoles \
          ListSecrets ListServices ListSnapshots ListVolumes ListWarmPools ListWebhooks MessagesOfRegion Metrics Order \
          PreviewToken ReadEgressLog ReadInvitation RevealSecret SigningKey Usage UsageOfRegion UseBySandbox \
