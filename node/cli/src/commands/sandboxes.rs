@@ -7,6 +7,7 @@ mod filter;
 mod fork;
 mod forward;
 mod lifecycle;
+mod node_names;
 mod remote_command;
 pub(crate) mod run;
 mod ssh;
@@ -25,6 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use self::exec::Streams;
 use self::lifecycle::Transition;
+use self::node_names::NodeNames;
 use self::remote_command::RemoteCommand;
 use self::ssh::{HOST, SshConfig};
 use super::{egress, sandbox_create};
@@ -42,9 +44,13 @@ pub async fn run(command: SandboxCommand) -> Result<ExitCode> {
             list(&Client::new(&api)?, &filter::to_query(&filter)?, output).await?;
         }
         SandboxCommand::Info { sandbox, show: ShowArgs { output, api } } => {
-            let info = Client::new(&api)?.send(Method::GET, &path(&sandbox, ""), None).await?;
+            let client = Client::new(&api)?;
+            let info = client.send(Method::GET, &path(&sandbox, ""), None).await?;
             match terminal::wants_view(output) {
-                true => views::sandboxes::info(&parse(info)?),
+                true => {
+                    let info: Sandbox = parse(info)?;
+                    views::sandboxes::info(&info, NodeNames::fetch(&client).await.of(&info));
+                }
                 false => show(output.unwrap_or(Output::Json), &info, || Table::from_fields(&info))?,
             }
         }

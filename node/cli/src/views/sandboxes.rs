@@ -22,7 +22,7 @@ pub fn list(sandboxes: &[Sandbox]) {
         .print_or("No sandboxes. Create one with `atoll sandbox create NAME`.");
 }
 
-pub fn info(sandbox: &Sandbox) {
+pub fn info(sandbox: &Sandbox, node: Option<String>) {
     let auto_stop = match sandbox.auto_stop_interval {
         0 => Cell::dim("never"),
         minutes => Cell::new(format!("after {}", count(minutes, "idle minute"))),
@@ -34,6 +34,7 @@ pub fn info(sandbox: &Sandbox) {
         ("Error", Cell::error(sandbox.error_reason.as_deref().unwrap_or_default())),
         ("Last termination", Cell::optional(sandbox.last_termination.as_ref().map(|last| &last.reason))),
         ("Region", Cell::new(&sandbox.target)),
+        ("Node", Cell::optional(node)),
         ("Snapshot", Cell::optional(sandbox.snapshot.as_ref())),
         ("Isolation", Cell::optional(sandbox.isolation.as_ref())),
         ("CPUs", Cell::new(sandbox.cpu)),

@@ -192,6 +192,7 @@ fn sandboxes(world: &World) {
     let top: Value = serde_json::from_str(&user.run_ok(&["top", "--output", "json"])).unwrap();
     let usage = top.as_array().unwrap().iter().find(|entry| entry["id"] == sandbox.id.as_str()).unwrap();
     assert!(usage["memoryUsedBytes"].as_f64() > Some(0.0), "{top}");
+    assert_eq!(usage["node"], world.cluster.node(sandbox.owner).name);
 
     assert!(user.run_ok(&["sandbox", "pause", "by-cli"]).contains("paused"));
     assert!(user.run_ok(&["sandbox", "start", "by-cli"]).contains("started"));

@@ -15,6 +15,7 @@ use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
 use super::for_each_sandbox;
+use super::node_names::NodeNames;
 use crate::args::{Output, ShowArgs, TopArgs, TopSort};
 use crate::client::responses::Sandbox;
 use crate::client::{Client, partial};
@@ -50,6 +51,7 @@ struct Usage {
     memory_bytes: f64,
     disk_used_bytes: f64,
     disk_bytes: f64,
+    node: String,
 }
 
 struct Sample {
@@ -63,7 +65,7 @@ impl Sample {
     fn screen_text(&self) -> String {
         let mut lines = self.warnings.clone();
         if !self.usages.is_empty() {
-            lines.push(table(&self.usages).to_string());
+            lines.push(table_with_nodes(&self.usages).to_string());
         } else if lines.is_empty() {
             lines.push("No running sandboxes. Create one with `atoll sandbox create NAME`.".to_owned());
         }
@@ -74,8 +76,9 @@ impl Sample {
 pub async fn run(args: TopArgs) -> Result<()> {
     let TopArgs { sandboxes, sort, show: ShowArgs { output, api } } = args;
     let client = Client::new(&api)?;
+    let nodes = NodeNames::fetch(&client).await;
     let sample = async || {
-        let mut sample = fetch_all(&client, &sandboxes).await?;
+        let mut sample = fetch_all(&client, &nodes, &sandboxes).await?;
         sample.usages.sort_by(|a, b| compare(sort, a, b));
         anyhow::Ok(sample)
     };
@@ -89,7 +92,9 @@ pub async fn run(args: TopArgs) -> Result<()> {
     });
     let Sample { usages, warnings } = sampled.await?;
     warnings.iter().for_each(terminal::warn);
-    show(output.unwrap_or(Output::Table), &usages, || table(&usages))
+    show(output.unwrap_or(Output::Table), &usages, || {
+        if io::stdout().is_terminal() { table_with_nodes(&usages) } else { table(&usages) }
+    })
 }
 
 async fn watch(stop: CancellationToken, sample: impl AsyncFn() -> Result<Sample>) -> Result<()> {
@@ -169,20 +174,30 @@ fn compare(sort: TopSort, a: &Usage, b: &Usage) -> Ordering {
     ordered.then_with(|| a.name.cmp(&b.name)).then_with(|| a.id.cmp(&b.id))
 }
 
-fn table(usages: &[Usage]) -> Table {
-    let rows = usages.iter().map(|usage| {
-        [
-            usage.name.clone(),
-            usage.region.clone(),
-            format!("{:.0} % of {}", usage.cpu_used, usage.cpus),
-            format!("{} of {}", format_size(usage.memory_used_bytes), format_size(usage.memory_bytes)),
-            format!("{} of {}", format_size(usage.disk_used_bytes), format_size(usage.disk_bytes)),
-        ]
-    });
-    Table::new(["SANDBOX", "REGION", "CPU", "MEMORY", "DISK"], rows)
+fn row(usage: &Usage) -> [String; 5] {
+    [
+        usage.name.clone(),
+        usage.region.clone(),
+        format!("{:.0} % of {}", usage.cpu_used, usage.cpus),
+        format!("{} of {}", format_size(usage.memory_used_bytes), format_size(usage.memory_bytes)),
+        format!("{} of {}", format_size(usage.disk_used_bytes), format_size(usage.disk_bytes)),
+    ]
 }
 
-async fn fetch_all(client: &Client, names: &[String]) -> Result<Sample> {
+/// Scripts parse this table, so it cannot gain a column.
+fn table(usages: &[Usage]) -> Table {
+    Table::new(["SANDBOX", "REGION", "CPU", "MEMORY", "DISK"], usages.iter().map(row))
+}
+
+fn table_with_nodes(usages: &[Usage]) -> Table {
+    let rows = usages.iter().map(|usage| {
+        let [name, region, cpu, memory, disk] = row(usage);
+        [name, region, usage.node.clone(), cpu, memory, disk]
+    });
+    Table::new(["SANDBOX", "REGION", "NODE", "CPU", "MEMORY", "DISK"], rows)
+}
+
+async fn fetch_all(client: &Client, nodes: &NodeNames, names: &[String]) -> Result<Sample> {
     let (mut sandboxes, mut warnings) = (Vec::new(), Vec::new());
     if names.is_empty() {
         let unreachable_regions = for_each_sandbox(client, "&states=started", |sandbox| {
@@ -196,13 +211,14 @@ async fn fetch_all(client: &Client, names: &[String]) -> Result<Sample> {
         let path = format!("/sandbox/{}", percent::encode(sandbox));
         sandboxes.push(client.get(&path).await?);
     }
-    let requests = futures_util::stream::iter(sandboxes.iter().map(|sandbox| fetch_usage(client, sandbox)));
+    let requests =
+        futures_util::stream::iter(sandboxes.iter().map(|sandbox| fetch_usage(client, nodes, sandbox)));
     let usages: Vec<Option<Usage>> = requests.buffer_unordered(MAX_CONCURRENT_REQUESTS).collect().await;
     Ok(Sample { usages: usages.into_iter().flatten().collect(), warnings })
 }
 
 /// Returns `None` if the sandbox has stopped or does not respond.
-async fn fetch_usage(client: &Client, sandbox: &Sandbox) -> Option<Usage> {
+async fn fetch_usage(client: &Client, nodes: &NodeNames, sandbox: &Sandbox) -> Option<Usage> {
     let (id, name) = (sandbox.id.as_str(), sandbox.name.as_str());
     let path = format!("/sandbox/{id}/telemetry/metrics");
     let MetricsResponse { series } = client.get(&path).await.ok()?;
@@ -221,6 +237,7 @@ async fn fetch_usage(client: &Client, sandbox: &Sandbox) -> Option<Usage> {
         memory_bytes: value("memory.limit")?,
         disk_used_bytes: value("filesystem.usage")?,
         disk_bytes: value("filesystem.total")?,
+        node: nodes.of(sandbox).unwrap_or_default(),
     })
 }
 
@@ -239,6 +256,7 @@ mod tests {
             memory_bytes: 1e9,
             disk_used_bytes: 0.0,
             disk_bytes: 1e9,
+            node: "n1".into(),
         }
     }
 
@@ -271,6 +289,9 @@ mod tests {
 
         assert_eq!(text(Vec::new()), "warning");
         let with_table = text(vec![test_usage("web", 1.0, 1.0)]);
-        assert!(with_table.starts_with("warning\n") && with_table.contains("web"), "{with_table}");
+        assert!(
+            with_table.starts_with("warning\n") && with_table.contains("web") && with_table.contains("n1"),
+            "{with_table}"
+        );
     }
 }
