@@ -43,6 +43,13 @@ class InstallTest(MachineTest):
         if "ATOLL_ARTIFACTS" in os.environ:
             self.assertLess(elapsed_s, FIRST_SANDBOX_MAX_S)
 
+        state = "cat /etc/atoll/node.toml /var/lib/atoll/ca.pem; atoll whoami"
+        before = machine.output(state)
+        repeated = machine.run(f"{INSTALL} init --region eu")
+        self.assertEqual((repeated.stdout, machine.output(state)), ("", before))
+        self.assertIn("atoll login ", repeated.stderr)
+        self.assertIn("configured for eu", machine.fails("atoll cluster init --enable --region us"))
+
     def test_downloaded_package_and_tarball_form_a_cluster(self):
         first, second = self.clean_machine(13), self.clean_machine(13)
         url = self.enterContext(serve(RELEASE, GATEWAY))

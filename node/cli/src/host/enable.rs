@@ -32,9 +32,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const DIAGNOSIS_HINT: &str =
     "see `journalctl -u atoll-node -u atoll-runner` and `atoll doctor --config /etc/atoll/node.toml`";
 
+/// Creates a cluster, or only starts the services if this machine already has a node.
 pub fn init(args: &InitArgs) -> LocalBoxFuture<'_, Result<ExitCode>> {
     Box::pin(async move {
         check_host(&args.setup)?;
+        if let Some((config, _)) = existing_node() {
+            ensure_region(&config, args.setup.region.as_ref())?;
+            eprintln!(
+                "This machine already has a node, so its configuration, isolation level and keys are unchanged.\n\
+                 To create a new cluster instead, first erase the node with `atoll node reset`."
+            );
+            start(&config).await?;
+            return Ok(ExitCode::SUCCESS);
+        }
         let Some((config, output)) = create_node(&args.setup, None, args.isolation)? else {
             return Ok(ExitCode::FAILURE);
         };
