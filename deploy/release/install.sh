@@ -148,6 +148,13 @@ restart_node() {
   for unit in atoll-runner atoll-node; do systemctl restart $unit || say "warning: $unit failed to restart"; done
 }
 
+# Starts the node whose data an uninstalled release has left behind.
+start_reinstalled_node() {
+  if [ -n "$installed_version" ] || [ ! -e /var/lib/atoll/identity/node.pem ] || ! has_systemd; then return 0; fi
+  systemctl enable --quiet --now --no-block atoll-runner atoll-node
+  say "Starting this machine's existing node. Check it with 'sudo atoll status'."
+}
+
 install_debs() {
   apt_install ${allow_downgrade:+--allow-downgrades} "$work/$program" ${snapshot:+"$work/$snapshot"} ${vm:+"$work/$vm"}
   # A node looks for atoll-vm only when it starts, and apt restarts it only for another version.
@@ -275,7 +282,7 @@ main() {
     download) download "$1" ;;
     init) install_node; create_cluster "$@" ;;
     join) install_node; $ATOLL node join --enable "$@" ;;
-    *) install_node ;;
+    *) install_node; start_reinstalled_node ;;
   esac
 }
 

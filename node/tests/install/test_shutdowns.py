@@ -139,7 +139,8 @@ class OneMachine(ClusterTest):
 
         machine.run("apt-get remove --yes atoll")
         self.assertNotRegex(machine.output("cat /proc/[0-9]*/cmdline || true"), "runsc|atoll-daemon")
-        machine.run(f"{INSTALL}; systemctl enable --now atoll-runner atoll-node")
+        machine.run(INSTALL)
+        machine.eventually("systemctl is-active atoll-runner && systemctl is-active atoll-node")
         resumed.check()
         restarted.check(processes=3)
 

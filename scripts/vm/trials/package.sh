@@ -59,7 +59,7 @@ note "new sandboxes use the new snapshot"
 dpkg --remove atoll
 [ -z "$(pgrep atoll)" ] || fail "processes are still running: $(pgrep -a atoll)"
 dpkg -i "$package"
-systemctl enable --now atoll-runner atoll-node 2>/dev/null
+until_prints 120 active systemctl is-active atoll-node
 until_prints 120 error field "$id" .state
 ask -X POST "$api/api/sandbox/$id/start" >/dev/null
 until_prints 120 kept run "$id" 'cat /home/daytona/note'
