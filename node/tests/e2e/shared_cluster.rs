@@ -118,6 +118,7 @@ pub fn groups() -> Vec<Group> {
 /// New tests belong here, because installed clusters use gVisor. The suite `slow` repeats them on the shared kernel.
 const ON_GVISOR: &[&[TestCase]] = &[
     checkpoints::TESTS,
+    cli::first_steps::TESTS,
     commands::TESTS,
     credentials::TESTS,
     data_path::TESTS,

@@ -18,5 +18,6 @@ pub(crate) mod node_removal;
 pub(crate) mod nodes;
 mod object_lists;
 pub(crate) mod regions;
+pub(crate) mod releases;
 #[cfg(feature = "node")]
 pub(crate) mod rotate;

@@ -6,6 +6,7 @@ use atoll_api::ids::NodeId;
 use atoll_api::isolation::Isolation;
 use atoll_api_rest::{Cluster, ReplicationStatus, UpdateOrganizationRegionQuota};
 
+use crate::commands::cluster::releases::Releases;
 use crate::output::print_line;
 use crate::terminal::{Cell, Table, count};
 
@@ -105,23 +106,28 @@ fn groups(cluster: &Cluster) {
         .print();
 }
 
-pub fn upgrade_status(cluster: &Cluster, newest: u32) {
+pub fn upgrade_status(cluster: &Cluster, newest: u32, releases: &Releases) {
     let rows = cluster.nodes.iter().map(|node| {
-        let upgrade = if node.version < newest { Cell::state("pending") } else { Cell::new("done") };
+        let is_behind = node.version < newest || releases.is_behind(node.id);
+        let upgrade = if is_behind { Cell::state("pending") } else { Cell::new("done") };
         [
             Cell::new(&node.name),
             Cell::state(&node.health),
             Cell::new(&node.region),
+            Cell::new(releases.of(node)),
             Cell::new(node.version),
             upgrade,
         ]
     });
-    Table::new(["NODE", "HEALTH", "REGION", "VERSION", "UPGRADE"], rows).sorted().print();
+    Table::new(["NODE", "HEALTH", "REGION", "RELEASE", "VERSION", "UPGRADE"], rows).sorted().print();
     let next_step = match (cluster.held, cluster.version < newest) {
         (true, _) => {
             "The upgrade is on hold, so nodes can be rolled back.\nEnable new features with `atoll cluster upgrade-finish`."
         }
         (false, true) => "New features are enabled once all nodes are upgraded.",
+        (false, false) if cluster.nodes.iter().any(|node| releases.is_behind(node.id)) => {
+            "Some nodes run an earlier release."
+        }
         (false, false) => "All nodes are upgraded.",
     };
     print_line(format_args!("\nThe cluster uses version {}. {next_step}", cluster.version));

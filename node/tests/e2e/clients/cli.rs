@@ -1,6 +1,7 @@
 //! Tests the CLI as a user would run it: one login, then commands without a URL or key.
 
 mod failover;
+pub mod first_steps;
 mod login;
 mod request;
 mod run;

@@ -14,6 +14,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::object_lists::{list_disks_at_risk, list_objects};
+use super::releases::Releases;
 use crate::args::{ApiArgs, NodeArgs, Output, ShowArgs};
 use crate::client::{Client, Received};
 use crate::output::{Table, print_line, sanitize, show};
@@ -238,14 +239,15 @@ pub async fn upgrade_status(ShowArgs { output, api }: ShowArgs) -> Result<()> {
         serde_json::from_value(Client::new(&api)?.send(Method::GET, "/cluster", None).await?)?;
     let newest = cluster.nodes.iter().map(|node| node.version).max().unwrap_or_default();
     if terminal::wants_view(output) {
-        views::cluster::upgrade_status(&cluster, newest);
+        views::cluster::upgrade_status(&cluster, newest, &Releases::fetch(&Client::new(&api)?).await);
         return Ok(());
     }
     if let Some(output) = output {
+        let releases = Releases::fetch(&Client::new(&api)?).await;
         let Cluster { nodes, version, held, .. } = &cluster;
         let nodes: Vec<Value> = nodes
             .iter()
-            .map(|node| json!({ "name": node.name, "region": node.region, "health": node.health, "version": node.version }))
+            .map(|node| json!({ "name": node.name, "region": node.region, "health": node.health, "version": node.version, "release": releases.of(node) }))
             .collect();
         let status = json!({ "version": version, "held": held, "nodes": nodes });
         return show(output, &status, || {

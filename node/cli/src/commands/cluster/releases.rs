@@ -1,0 +1,74 @@
+//! The release that each node runs, for `atoll cluster upgrade-status`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use atoll_api::ids::NodeId;
+use atoll_api_rest::{ClusterDiagnostics, ClusterNode};
+use reqwest::Method;
+
+use crate::client::{Client, parse};
+
+/// Diagnostics wait for nodes that are down, which is common during an upgrade.
+const TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The releases that nodes have reported.
+pub struct Releases(BTreeMap<NodeId, String>);
+
+impl Releases {
+    /// Only administrators can read the reports, and only from nodes that run 0.4.0 or later.
+    pub async fn fetch(client: &Client) -> Releases {
+        let request = async {
+            parse::<ClusterDiagnostics>(client.send(Method::GET, "/cluster/diagnostics", None).await?)
+        };
+        let nodes = match tokio::time::timeout(TIMEOUT, request).await {
+            Ok(Ok(diagnostics)) => diagnostics.nodes,
+            Ok(Err(_)) | Err(_) => Vec::new(),
+        };
+        Releases(nodes.into_iter().filter_map(|node| Some((node.id, node.release?))).collect())
+    }
+
+    /// Returns the node's release, or its release series if the node has not reported.
+    pub fn of(&self, node: &ClusterNode) -> &str {
+        self.0.get(&node.id).map_or(series(node.version), String::as_str)
+    }
+
+    /// Returns whether another node runs a later release. Patch releases share a feature version.
+    pub fn is_behind(&self, node: NodeId) -> bool {
+        self.0.get(&node).is_some_and(|own| self.0.values().any(|other| numbers(other) > numbers(own)))
+    }
+}
+
+fn numbers(release: &str) -> Vec<u32> {
+    release.split(['.', '-']).map_while(|part| part.parse().ok()).collect()
+}
+
+fn series(feature_version: u32) -> &'static str {
+    match feature_version {
+        ..=19 => "before 0.3",
+        20 => "0.3.x",
+        21 => "0.4.x",
+        22 => "0.5.x",
+        _ => "after 0.5",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[cfg(feature = "node")]
+    #[test]
+    fn this_release_has_a_series() {
+        let expected = concat!(env!("CARGO_PKG_VERSION_MAJOR"), ".", env!("CARGO_PKG_VERSION_MINOR"), ".x");
+
+        assert_eq!(series(atoll_consensus::feature::COMMAND_VERSION), expected);
+    }
+
+    #[test]
+    fn an_earlier_patch_release_is_behind() {
+        let releases = Releases([(NodeId(1), "0.5.9".to_owned()), (NodeId(2), "0.5.10".to_owned())].into());
+
+        assert_eq!([1, 2, 3].map(|id| releases.is_behind(NodeId(id))), [true, false, false]);
+    }
+}
