@@ -42,6 +42,9 @@ pub struct DaytonaConfiguration {
     /// An opaque value that changes with the addresses of the nodes, which `/cluster` lists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nodes_digest: Option<String>,
+    /// The URL of the cluster's domain, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_url: Option<String>,
     /// The API URL of each region. Present only if the request's host resolves to several regions.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub region_api_urls: BTreeMap<String, String>,

@@ -119,6 +119,7 @@ class Domain(FailoverTest):
         self.assertIsInstance(json.loads(self.admin.run(e2b).stdout), list)
         headers = self.admin.run(f"curl -sS -D - -o /dev/null https://{DOMAIN}/dashboard/").stdout
         self.assertIn(f"frame-src *.preview.{DOMAIN} ", headers)
+        self.assertEqual(self.eu[0].output("atoll cluster login-command"), f"atoll login https://{DOMAIN}")
 
     def check_default_region(self):
         def create(address, path, body):

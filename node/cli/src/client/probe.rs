@@ -26,6 +26,8 @@ pub struct NodeConfig {
     /// Releases before 0.4.0 omit this field and the next.
     pub ca_certificate: Option<String>,
     pub nodes_digest: Option<String>,
+    /// The URL of the cluster's domain. Releases up to 0.4.0 omit it.
+    pub cluster_url: Option<String>,
     /// Empty unless the address resolves to several regions.
     #[serde(default)]
     pub region_api_urls: BTreeMap<String, String>,

@@ -20,6 +20,7 @@ use futures_util::future::LocalBoxFuture;
 use super::config_file::ensure_region;
 use super::{readiness, system_config, systemd};
 use crate::args::{InitArgs, SetupArgs};
+use crate::client::probe;
 use crate::commands::cluster::login_command;
 use crate::commands::login::{self, SavedLogin};
 use crate::output::print_line;
@@ -197,7 +198,8 @@ async fn start(config: &Config) -> Result<()> {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let addresses = config.addresses();
-    let base = addresses.https.unwrap_or(addresses.http);
+    let published = probe::config(&http, &local_api(config)).await.unwrap_or_default();
+    let base = login_command::domain_url(&published).await.or(addresses.https).unwrap_or(addresses.http);
     eprintln!("Node {} is ready in region {}.", config.name, config.region);
     eprintln!("  API:            {base}/api");
     eprintln!("  Dashboard:      {base}/dashboard/");

@@ -77,6 +77,7 @@ pub(crate) async fn config(
         ssh_gateway_host_keys: vec![ssh_host_key],
         ca_certificate: state.facts.ca_certificate(),
         nodes_digest: Some(nodes_digest(&state)),
+        cluster_url: state.facts.active_domain().map(|(name, _)| name.url()),
         region_api_urls,
         region_ssh_hosts,
     })

@@ -30,13 +30,28 @@ pub async fn suggest(client: &Client) {
 async fn for_client(client: &Client) -> Result<String> {
     let config: NodeConfig = parse(client.send(Method::GET, "/config", None).await?)?;
     let ca = config.ca().context("the node does not publish its CA; upgrade it, or copy its ca.pem")?;
+    Ok(for_node(&public_url(client, &config).await?, &ca).await)
+}
+
+/// Returns the URL of the cluster's domain if it responds. A domain without ACME is active before its delegation.
+pub async fn domain_url(config: &NodeConfig) -> Option<String> {
+    let url = config.cluster_url.clone()?;
+    let responds = probe::responds(&format!("{url}/api"), Roots::Unverified).await;
+    responds.then_some(url)
+}
+
+/// Returns the base URL at which other machines reach the cluster.
+pub async fn public_url(client: &Client, config: &NodeConfig) -> Result<String> {
+    if let Some(url) = domain_url(config).await {
+        return Ok(url);
+    }
     let api_url = client.node().await.api_url;
     if api_url.starts_with("https://") && !is_loopback_url(&api_url) {
-        return Ok(for_node(root(&api_url), &ca).await);
+        return Ok(root(&api_url).to_owned());
     }
     let cluster: Cluster = parse(client.send(Method::GET, "/cluster", None).await?)?;
     let node = cluster.nodes.iter().find(|node| node.is_self).context("the node is not a member")?;
-    Ok(for_node(node.https.as_ref().unwrap_or(&node.http), &ca).await)
+    Ok(node.https.as_ref().unwrap_or(&node.http).clone())
 }
 
 /// Pins the CA, unless `base_url` is known to serve another certificate, such as a public one.
