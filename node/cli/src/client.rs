@@ -10,6 +10,7 @@ mod id_prefix;
 pub mod known_nodes;
 pub mod nearest;
 pub mod partial;
+pub mod preview_hosts;
 pub mod probe;
 mod received;
 pub mod responses;

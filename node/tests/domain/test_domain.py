@@ -120,6 +120,8 @@ class Domain(FailoverTest):
         headers = self.admin.run(f"curl -sS -D - -o /dev/null https://{DOMAIN}/dashboard/").stdout
         self.assertIn(f"frame-src *.preview.{DOMAIN} ", headers)
         self.assertEqual(self.eu[0].output("atoll cluster login-command"), f"atoll login https://{DOMAIN}")
+        variables = 'export E2B_SANDBOX_URL=old; eval "$(atoll env)"; echo "${E2B_SANDBOX_URL-unset} $E2B_DOMAIN"'
+        self.assertEqual(self.admin.output(variables), f"unset preview.{DOMAIN}")
 
     def check_default_region(self):
         def create(address, path, body):

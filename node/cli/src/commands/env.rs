@@ -13,6 +13,7 @@ use crate::args::ApiArgs;
 use crate::client::address::{is_loopback_url, root};
 use crate::client::config::ClientConfig;
 use crate::client::http::{self, Roots};
+use crate::client::preview_hosts::PreviewHosts;
 use crate::client::probe::{self, NodeConfig};
 use crate::client::{Client, nearest, parse};
 use crate::input::read_text;
@@ -27,6 +28,8 @@ const END_OF_CERTIFICATE: &str = "-----END CERTIFICATE-----";
 const REPLACING_VARIABLES: [&str; 3] = ["SSL_CERT_FILE", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE"];
 /// Node.js adds these CAs to its own, for all of its HTTP and WebSocket clients.
 const NODE_VARIABLE: &str = "NODE_EXTRA_CA_CERTS";
+/// Lets E2B's SDKs work without wildcard DNS, but makes them omit the sandbox from file links.
+const SANDBOX_URL_VARIABLE: &str = "E2B_SANDBOX_URL";
 
 pub async fn run(api: &ApiArgs) -> Result<()> {
     let (client, ClientConfig { key, ca_cert, .. }) = (Client::new(api)?, ClientConfig::resolve(api)?);
@@ -47,6 +50,10 @@ pub async fn run(api: &ApiArgs) -> Result<()> {
             cas = merge(&cas, &ca);
         }
     }
+    let has_preview_hosts = PreviewHosts::of(&config).serve_https(Roots::SystemAnd(&cas)).await;
+    if has_preview_hosts {
+        variables.retain(|(name, _)| *name != SANDBOX_URL_VARIABLE);
+    }
     if !cas.is_empty() {
         let system = SystemRoots::load().pem;
         for name in REPLACING_VARIABLES {
@@ -57,6 +64,9 @@ pub async fn run(api: &ApiArgs) -> Result<()> {
     // Nothing is printed after an error, so that a shell never evaluates half of the variables.
     for (name, value) in &variables {
         ensure!(!value.contains(char::is_control), "the value of {name} contains a control character");
+    }
+    if has_preview_hosts && std::env::var_os(SANDBOX_URL_VARIABLE).is_some() {
+        print_line(format_args!("unset {SANDBOX_URL_VARIABLE}"));
     }
     for (name, value) in variables {
         print_line(format_args!("export {name}={}", terminal::quote(&value)));
@@ -82,7 +92,7 @@ fn sdk_variables(api_url: &str, key: &str, config: &NodeConfig) -> Result<Vec<(&
             key.strip_prefix("dtn_").map_or_else(|| key.to_owned(), |rest| format!("e2b_{rest}")),
         ),
         ("E2B_API_URL", format!("{}/e2b", root(api_url))),
-        ("E2B_SANDBOX_URL", format!("{}/e2b/sandbox", root(api_url))),
+        (SANDBOX_URL_VARIABLE, format!("{}/e2b/sandbox", root(api_url))),
         ("E2B_DOMAIN", domain),
     ])
 }

@@ -71,6 +71,7 @@ pub fn env(world: &World) {
     let script = r#"
         eval "$(atoll env)"
         test "$(atoll env)" = "$(atoll env)"
+        test "$E2B_SANDBOX_URL" = "$E2B_API_URL/sandbox"
         python3 -c 'import os, urllib.request as r; r.urlopen(os.environ["DAYTONA_API_URL"] + "/health")'
         curl -fsS -o /dev/null -H "X-API-Key: $E2B_API_KEY" "$E2B_API_URL/v2/sandboxes"
         for file in "$SSL_CERT_FILE" "$REQUESTS_CA_BUNDLE"; do test "$(grep -c BEGIN "$file")" -gt 50; done
