@@ -26,6 +26,7 @@ mod help;
 #[cfg(test)]
 mod mentions;
 mod names;
+mod open;
 mod organization;
 #[cfg(test)]
 mod reference;
@@ -45,6 +46,7 @@ pub use egress::{EgressArgs, EgressLogArgs, EgressPolicyArgs, RuleSetCommand};
 pub use helm_agent::{HelmAgentArgs, HelmAgentTask};
 pub use help::{command, parse};
 pub use names::is_blank_line;
+pub use open::OpenArgs;
 pub use organization::{DomainCommand, KeyCommand, OrganizationCommand, UserCommand};
 pub use request::RequestArgs;
 pub use sandbox_changes::{ForkArgs, LabelArgs, ResizeArgs, SandboxSnapshotArgs};

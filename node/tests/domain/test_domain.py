@@ -122,6 +122,7 @@ class Domain(FailoverTest):
         self.assertEqual(self.eu[0].output("atoll cluster login-command"), f"atoll login https://{DOMAIN}")
         variables = 'export E2B_SANDBOX_URL=old; eval "$(atoll env)"; echo "${E2B_SANDBOX_URL-unset} $E2B_DOMAIN"'
         self.assertEqual(self.admin.output(variables), f"unset preview.{DOMAIN}")
+        self.assertIn(f".preview.{DOMAIN}", self.admin.output(f"timeout 60 atoll sandbox open {service[0]} 8000"))
 
     def check_default_region(self):
         def create(address, path, body):

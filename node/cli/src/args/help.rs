@@ -43,6 +43,7 @@ const EXAMPLES: &[&str] = &[
     "atoll sandbox cp ./src web:/tmp/",
     "atoll sandbox logs web",
     "atoll sandbox ports web",
+    "atoll sandbox open web 3000",
     "atoll sandbox forward web 3000 15432:5432",
     "atoll sandbox url web 3000 --ttl-s 600",
     "atoll sandbox start web",

@@ -68,6 +68,8 @@ pub enum SandboxCommand {
         #[command(flatten)]
         show: ShowArgs,
     },
+    /// Open a port in a browser, through a preview URL or a forwarded port.
+    Open(super::OpenArgs),
     /// Forward local ports to a sandbox with ssh, until interrupted.
     Forward {
         /// The sandbox's name or ID.

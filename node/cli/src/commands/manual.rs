@@ -11,18 +11,23 @@ use crate::output::print_line;
 pub fn run(api: &ApiArgs) -> anyhow::Result<()> {
     let api = resolve_api_url(api)?;
     let manual = format!("{}/docs/", api.strip_suffix("/api").unwrap_or(&api));
-    print_line(&manual);
-    if let Some(program) = url_opener()
-        && std::io::stdout().is_terminal()
-    {
-        let opener = Command::new(program).arg(&manual).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-        // Ignore errors, since the URL has already been printed.
-        drop(opener);
-    }
+    open_url(&manual);
     Ok(())
 }
 
-fn url_opener() -> Option<&'static str> {
+/// Prints a URL, and opens it if the user is at a terminal on a desktop.
+pub(super) fn open_url(url: &str) {
+    print_line(url);
+    if let Some(program) = url_opener()
+        && std::io::stdout().is_terminal()
+    {
+        let opener = Command::new(program).arg(url).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+        // Ignore errors, since the URL has already been printed.
+        drop(opener);
+    }
+}
+
+pub(super) fn url_opener() -> Option<&'static str> {
     if cfg!(target_os = "macos") {
         Some("open")
     } else if cfg!(windows) {

@@ -8,6 +8,7 @@ mod fork;
 mod forward;
 mod lifecycle;
 mod node_names;
+mod open;
 mod remote_command;
 pub(crate) mod run;
 mod ssh;
@@ -56,6 +57,7 @@ pub async fn run(command: SandboxCommand) -> Result<ExitCode> {
         }
         SandboxCommand::Exec(args) => return execute(*args).await,
         SandboxCommand::Events { sandbox, show } => events::run(&sandbox, show).await?,
+        SandboxCommand::Open(args) => return open::run(args).await,
         SandboxCommand::Forward { sandbox, ports, api } => {
             return forward::run(&Client::new(&api)?, &sandbox, &ports).await;
         }
@@ -77,7 +79,8 @@ pub async fn run(command: SandboxCommand) -> Result<ExitCode> {
         SandboxCommand::Url { sandbox, port, ttl_s, api } => {
             let path = path(&sandbox, &format!("/ports/{port}/signed-preview-url?expiresInSeconds={ttl_s}"));
             let signed: Link = Client::new(&api)?.get(&path).await?;
-            print_line(signed.url);
+            print_line(&signed.url);
+            open::suggest_for(&signed.url, &sandbox, port);
         }
         SandboxCommand::Start(args) => lifecycle::run(&args, Transition::Start).await?,
         SandboxCommand::Stop(args) => lifecycle::run(&args, Transition::Stop).await?,

@@ -11,6 +11,8 @@ use crate::client::Client;
 use crate::output::print_line;
 use crate::terminal;
 
+pub(super) const SSH_OPTIONS: [&str; 3] = ["-N", "-oExitOnForwardFailure=yes", "-oServerAliveInterval=30"];
+
 pub async fn run(client: &Client, sandbox: &str, ports: &[PortMapping]) -> Result<ExitCode> {
     let ssh = SshConfig::prepare(client, sandbox).await?;
     // Binding first resolves port 0, and reports a port in use more clearly than ssh does.
@@ -25,12 +27,12 @@ pub async fn run(client: &Client, sandbox: &str, ports: &[PortMapping]) -> Resul
     if terminal::is_attached() {
         eprintln!("Press Ctrl-C to stop forwarding.");
     }
-    let mut options = vec!["-N", "-oExitOnForwardFailure=yes", "-oServerAliveInterval=30"];
+    let mut options: Vec<&str> = SSH_OPTIONS.to_vec();
     options.extend(forwards.iter().map(String::as_str));
     ssh.exec("ssh", &options, &[HOST])
 }
 
-fn bind(&PortMapping { local, remote }: &PortMapping) -> Result<TcpListener> {
+pub(super) fn bind(&PortMapping { local, remote }: &PortMapping) -> Result<TcpListener> {
     TcpListener::bind((Ipv4Addr::LOCALHOST, local))
         .with_context(|| format!("cannot listen on port {local} (0:{remote} selects a free port)"))
 }

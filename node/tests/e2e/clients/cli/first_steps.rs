@@ -1,13 +1,17 @@
 //! The commands with which a team starts to use a cluster.
 
+use std::fs;
+
 use serde_json::Value;
 
-use super::User;
+use super::{TIMEOUT, Terminal, User};
 use crate::TestCase;
-use crate::harness::world::World;
+use crate::harness::world::{EU, US, World};
 
-pub const TESTS: &[TestCase] =
-    &[("cli_upgrade_status_shows_the_release_of_each_node_in_the_cluster", releases)];
+pub const TESTS: &[TestCase] = &[
+    ("cli_upgrade_status_shows_the_release_of_each_node_in_the_cluster", releases),
+    ("cli_open_starts_a_browser_with_a_url_that_serves_absolute_paths", open),
+];
 
 fn releases(world: &World) {
     let status = User::logged_in(world).run_ok(&["cluster", "upgrade-status", "--output", "json"]);
@@ -15,4 +19,30 @@ fn releases(world: &World) {
     let status: Value = serde_json::from_str(&status).unwrap();
     let series = concat!(env!("CARGO_PKG_VERSION_MAJOR"), ".", env!("CARGO_PKG_VERSION_MINOR"), ".");
     assert!(status["nodes"][0]["release"].as_str().unwrap().starts_with(series), "{status}");
+}
+
+fn open(world: &World) {
+    let (user, sandbox) = (User::logged_in(world), world.create(EU[0]));
+    assert_eq!(world.exec(US, &sandbox, "echo loaded >/tmp/app.js").0, 0);
+    world.serve(&sandbox, 8000, "python3 -m http.server 8000 --directory /tmp");
+    let browser = "#!/bin/sh\ncurl -fsS --noproxy '*' \"${1%/}/app.js\" >\"$HOME/page\"\n";
+    fs::write(user.home.path().join("xdg-open"), browser).unwrap();
+
+    let url = user.run_ok(&["sandbox", "open", &sandbox.id, "8000"]);
+    assert!(url.starts_with("http://8000-"), "{url}");
+
+    // A browser would not trust the previews on the HTTPS port, so the command forwards the port.
+    let ready = &world.cluster.ready;
+    let ca_cert = ready.ca_cert.to_str().unwrap();
+    user.run_with_input(&["login", &world.cluster.node(US).https, "--ca-cert", ca_cert], &ready.api_key);
+    let desktop = r#"chmod +x xdg-open; export DISPLAY=none PATH="$HOME:$PATH""#;
+    let mut terminal =
+        Terminal::start(&user, &format!("{desktop}; exec atoll sandbox open {} 8000", sandbox.id));
+    terminal.wait_for("http://127.0.0.1:");
+    world.eventually(TIMEOUT, || {
+        let page = fs::read_to_string(user.home.path().join("page")).unwrap_or_default();
+        (page == "loaded\n", page)
+    });
+    terminal.answer("Ctrl-C", "\x03");
+    terminal.finish();
 }
