@@ -110,7 +110,7 @@ pub enum Command {
     /// Manage organizations.
     #[command(subcommand, visible_alias = "org")]
     Organization(OrganizationCommand),
-    /// Create users without an identity provider.
+    /// Invite, create, list and remove users.
     #[command(subcommand)]
     User(UserCommand),
     /// Show the CPU, memory and disk usage of running sandboxes.

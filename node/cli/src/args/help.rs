@@ -75,6 +75,8 @@ const EXAMPLES: &[&str] = &[
     "atoll domain set app.example.org web 3000",
     "atoll key create ci --permission write:sandboxes --days 90",
     "atoll organization create research",
+    "atoll user invite user@example.org --role Developer --role Auditor",
+    "atoll user remove user@example.org",
     "atoll user create user@example.org",
     "atoll top --sort memory",
     "atoll status --output json",

@@ -68,6 +68,44 @@ pub enum DomainCommand {
 
 #[derive(Debug, Subcommand)]
 pub enum UserCommand {
+    /// Invite a user to an organization, and print the single-use link (owners only).
+    Invite {
+        /// The user's email address.
+        email: String,
+        /// The name of a built-in or custom role. Repeatable.
+        #[arg(long = "role", value_name = "ROLE", default_value = "Developer")]
+        roles: Vec<String>,
+        /// Make the user an owner, who has all permissions and manages members.
+        #[arg(long, conflicts_with = "roles")]
+        owner: bool,
+        /// The organization's name or ID. Default: your own.
+        #[arg(long)]
+        organization: Option<String>,
+        #[command(flatten)]
+        api: ApiArgs,
+    },
+    /// List an organization's members and pending invitations.
+    List {
+        /// The organization's name or ID. Default: your own.
+        #[arg(long)]
+        organization: Option<String>,
+        /// List the users of all organizations that you can see.
+        #[arg(long, conflicts_with = "organization")]
+        all: bool,
+        #[command(flatten)]
+        show: ShowArgs,
+    },
+    /// Remove members with their keys, or cancel their invitations (owners only).
+    Remove {
+        /// The users' email addresses or IDs.
+        #[arg(required = true, value_name = "USER")]
+        names: Vec<String>,
+        /// The organization's name or ID. Default: your own.
+        #[arg(long)]
+        organization: Option<String>,
+        #[command(flatten)]
+        api: ApiArgs,
+    },
     /// Create a user with a personal organization, and print their key (administrators only).
     Create {
         /// The user's email address.

@@ -126,7 +126,7 @@ fn usage_table(usage: &OrganizationUsageOverview) -> Table {
     Table::new(["REGION", "CPUS", "MEMORY, GIB", "DISK, GIB"], rows)
 }
 
-async fn find_or_own(client: &Client, organization: Option<String>) -> Result<Organization> {
+pub(super) async fn find_or_own(client: &Client, organization: Option<String>) -> Result<Organization> {
     match organization {
         Some(organization) => find(client, &organization).await,
         None => {
@@ -151,7 +151,7 @@ pub async fn find(client: &Client, organization: &str) -> Result<Organization> {
     Ok(found)
 }
 
-async fn list(client: &Client) -> Result<Vec<Organization>> {
+pub(super) async fn list(client: &Client) -> Result<Vec<Organization>> {
     let organizations = client.send(Method::GET, "/organizations", None).await?;
     serde_json::from_value(organizations).context("the response is not a list of organizations")
 }

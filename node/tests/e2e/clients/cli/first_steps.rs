@@ -2,15 +2,17 @@
 
 use std::fs;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{TIMEOUT, Terminal, User};
 use crate::TestCase;
+use crate::auth::organizations::Tenant;
 use crate::harness::world::{EU, US, World};
 
 pub const TESTS: &[TestCase] = &[
     ("cli_upgrade_status_shows_the_release_of_each_node_in_the_cluster", releases),
     ("cli_open_starts_a_browser_with_a_url_that_serves_absolute_paths", open),
+    ("cli_invites_lists_and_removes_users", users),
 ];
 
 fn releases(world: &World) {
@@ -45,4 +47,30 @@ fn open(world: &World) {
     });
     terminal.answer("Ctrl-C", "\x03");
     terminal.finish();
+}
+
+fn users(world: &World) {
+    let (owner, tenant, api) = (User::new(), Tenant::new(world, "cli-team"), world.cluster.api(EU[0]));
+    owner.run_ok(&["login", "--api-url", &api, "--api-key", &tenant.key]);
+    let redeem = |link: &str| {
+        let body = json!({ "token": link.trim().split_once("#invitation=").unwrap().1, "name": "New" });
+        world.send(world.http.post(format!("{api}/invitations/redeem")).json(&body))
+    };
+    let list = || serde_json::from_str::<Vec<Value>>(&owner.run_ok(&["user", "list", "-o", "json"])).unwrap();
+    assert!(owner.run_err(&["user", "invite", "new@example.org", "--role", "nope"]).contains("Auditor"));
+
+    redeem(&owner.run_ok(&["user", "invite", "new@example.org"])).expect(200);
+    let pending = owner.run_ok(&["user", "invite", "new@example.org", "--owner"]);
+
+    let listed = list();
+    let states: Vec<Value> = listed[1..].iter().map(|user| json!([user["status"], user["roles"]])).collect();
+    assert_eq!(states, [json!(["active", ["Developer"]]), json!(["invited", ["owner"]])]);
+    assert!(owner.run_ok(&["user", "list", "--all"]).contains("new@example.org"));
+    assert!(owner.run_err(&["user", "remove", "new@example.org"]).contains("several users"));
+    // The owner has no address, so an empty argument must not select them.
+    assert!(owner.run_err(&["user", "remove", ""]).contains("has no user"));
+    owner.run_ok(&["user", "remove", listed[2]["id"].as_str().unwrap()]);
+    owner.run_ok(&["user", "remove", "New@example.org"]);
+    redeem(&pending).expect(404);
+    assert_eq!(list().len(), 1);
 }
