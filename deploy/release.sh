@@ -91,6 +91,8 @@ need_root
 install_packages "${BUILD_PACKAGES[@]}" binutils dpkg-dev openssl python3 python3-venv
 public_key_of "$key" "$out" >/dev/null
 check_download_url "$url"
+# The binary names this location in its join commands.
+[ -z "$url" ] || export ATOLL_RELEASE_URL=$url
 check_versions
 [ -z "$(ls -A "$out" 2>/dev/null)" ] || die "$out is not empty; remove it, or pass --out"
 [ -z "$(git -C "$root" status --porcelain 2>/dev/null)" ] || note "warning: the release includes uncommitted changes"

@@ -176,7 +176,7 @@ async function topology() {
   for (const text of [`of ${cpus} core`, `To ${region}`, `Region ${region} cannot survive a node failure`, 'Replication']) await shows(text)
   await press('Add node')
   await press('Create join command')
-  assert.match(await copiedBy(page, '[aria-label="Copy"]'), /^sudo atoll node join --enable (--peer \S+ )?--token \S{32,} --region [a-z]+$/)
+  assert.match(await copiedBy(page, '[aria-label="Copy"]'), /^sudo sh install\.sh join (--peer \S+ )?--token \S{32,} --region [a-z]+$/)
   await confirm('Close')
   await closed()
 

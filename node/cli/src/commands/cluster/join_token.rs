@@ -15,9 +15,19 @@ pub async fn create(ttl_s: u64, uses: u32, api: &ApiArgs) -> Result<()> {
     let token = Client::new(api)?.join_token(ttl_s, uses).await?;
     let peer = if token.parse::<JoinToken>()?.peers().is_empty() { " --peer NODE" } else { "" };
     print_line(&token);
-    eprintln!("\nOn the new machine, run this command with the name of a new or existing region:");
-    eprintln!("  sudo atoll node join --enable{peer} --token {token} --region REGION");
+    let options = format!("{peer} --token {token} --region REGION");
+    eprintln!("\nOn the new machine, {} join{options}", installer(option_env!("ATOLL_RELEASE_URL")));
+    eprintln!("If Atoll is already installed there, run:");
+    eprintln!("  sudo atoll node join --enable{options}");
     Ok(())
+}
+
+/// Says how to run this release's installer. Nothing verifies the script itself, so a download requires HTTPS.
+fn installer(release_url: Option<&str>) -> String {
+    match release_url.filter(|url| url.starts_with("https://")) {
+        Some(url) => format!("run:\n  curl -fsSL {}/install.sh | sudo sh -s --", url.trim_end_matches('/')),
+        None => "get the install.sh of this cluster's release, and run:\n  sudo sh install.sh".to_owned(),
+    }
 }
 
 pub async fn list(ShowArgs { output, api }: ShowArgs) -> Result<()> {
@@ -46,4 +56,17 @@ async fn fetch(client: &Client) -> Result<Vec<crate::client::Received<ClusterCre
     let mut tokens = credentials::fetch(client).await?;
     tokens.retain(|credential| credential.kind == ClusterCredentialKind::JoinToken);
     Ok(tokens)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_installer_is_downloaded_only_over_https() {
+        assert!(installer(Some("https://example.org/1/")).contains(" https://example.org/1/install.sh | "));
+        for url in [None, Some("http://example.org/1")] {
+            assert!(installer(url).ends_with("sudo sh install.sh"));
+        }
+    }
 }

@@ -44,9 +44,9 @@ function JoinForm(): ReactNode {
   return createToken.data ? (
     <Stack gap="sm">
       <Text>
-        <Anchor href="/docs/install" target="_blank">Install Atoll</Anchor> on the new machine, and run this command there:
+        Copy this release’s <Anchor href="/docs/install" target="_blank">installer</Anchor> to the new machine, and run this command there:
       </Text>
-      <CodeBlock text={`sudo atoll node join --enable${peerOption} --token ${createToken.data.token} --region ${region}`} />
+      <CodeBlock text={`sudo sh install.sh join${peerOption} --token ${createToken.data.token} --region ${region}`} />
       <Text c="dimmed">
         Keep the token secret. It admits one node and expires <RelativeTime timestamp={createToken.data.expiresAt} />.
       </Text>
