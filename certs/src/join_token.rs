@@ -3,11 +3,13 @@
 //! The format is `atl1.` followed by the unpadded base64url encoding of the secret (32 bytes) and the SHA-256
 //! hash of the CA certificate (32 bytes). An optional third part, after another dot, encodes the comma-separated
 //! mesh addresses of some nodes in the same way. Releases before 0.3.0 accept only the first two parts.
+//! Any further parts are region names, which releases up to 0.4.0 do not accept.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
-use atoll_api::ids::ParseIdError;
+use atoll_api::ids::{ParseIdError, RegionName};
 use atoll_api::tokens::TokenHash;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -20,6 +22,7 @@ const PREFIX: &str = "atl1.";
 const BODY_CHARS: usize = 86;
 /// Limits the token's length, and the time that a join spends on unreachable nodes.
 const MAX_PEERS: usize = 3;
+const MAX_REGIONS: usize = 64;
 
 /// The part of the token that is sent to the cluster. The cluster stores only its hash.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,11 +51,12 @@ pub struct JoinToken {
     secret: JoinSecret,
     ca_fingerprint: CaFingerprint,
     peers: Vec<String>,
+    regions: Vec<RegionName>,
 }
 
 impl JoinToken {
     pub fn new(secret: JoinSecret, ca_fingerprint: CaFingerprint) -> JoinToken {
-        JoinToken { secret, ca_fingerprint, peers: Vec::new() }
+        JoinToken { secret, ca_fingerprint, peers: Vec::new(), regions: Vec::new() }
     }
 
     pub fn generate(ca_fingerprint: CaFingerprint) -> JoinToken {
@@ -66,6 +70,19 @@ impl JoinToken {
 
     pub fn peers(&self) -> &[String] {
         &self.peers
+    }
+
+    /// Replaces the token's regions. A token without mesh addresses cannot encode them.
+    pub fn with_regions(self, default: RegionName, others: BTreeSet<RegionName>) -> JoinToken {
+        let mut regions = vec![default.clone()];
+        regions.extend(others.into_iter().filter(|region| *region != default).take(MAX_REGIONS - 1));
+        JoinToken { regions, ..self }
+    }
+
+    /// Returns the default region of a joining node, followed by the cluster's other regions. The list may be empty,
+    /// and does not restrict the token.
+    pub fn regions(&self) -> &[RegionName] {
+        &self.regions
     }
 
     pub fn secret(&self) -> &JoinSecret {
@@ -90,7 +107,9 @@ impl JoinToken {
         if self.peers.is_empty() {
             return token;
         }
-        format!("{token}.{}", URL_SAFE_NO_PAD.encode(self.peers.join(",")))
+        let mut parts = vec![token, URL_SAFE_NO_PAD.encode(self.peers.join(","))];
+        parts.extend(self.regions.iter().map(|region| region.as_str().to_owned()));
+        parts.join(".")
     }
 }
 
@@ -114,17 +133,17 @@ impl FromStr for JoinToken {
             what: "join token",
             expected: "the complete output of `atoll cluster token create`, which starts with atl1.",
         };
-        let rest = text.strip_prefix(PREFIX).ok_or(ERROR)?;
-        let (body, peers) = match rest.split_at_checked(BODY_CHARS).ok_or(ERROR)? {
-            (body, "") => (body, Vec::new()),
-            (body, suffix) => (body, suffix.strip_prefix('.').and_then(decode_peers).ok_or(ERROR)?),
-        };
+        let mut parts = text.strip_prefix(PREFIX).ok_or(ERROR)?.splitn(2 + MAX_REGIONS, '.');
+        let body = parts.next().filter(|body| body.len() == BODY_CHARS).ok_or(ERROR)?;
+        let peers = parts.next().map_or(Some(Vec::new()), decode_peers).ok_or(ERROR)?;
+        let regions = parts.map(str::parse).collect::<Result<Vec<RegionName>, _>>().map_err(|_| ERROR)?;
         let bytes = URL_SAFE_NO_PAD.decode(body).map_err(|_| ERROR)?;
         let (secret, fingerprint) = bytes.split_at_checked(32).ok_or(ERROR)?;
         Ok(JoinToken {
             secret: JoinSecret(secret.try_into().map_err(|_| ERROR)?),
             ca_fingerprint: CaFingerprint(fingerprint.try_into().map_err(|_| ERROR)?),
             peers,
+            regions,
         })
     }
 }
@@ -165,6 +184,20 @@ mod tests {
 
         assert_eq!(text.parse::<JoinToken>().unwrap().peers(), &peers[..MAX_PEERS]);
         assert_eq!(text.rsplit_once('.').unwrap().0, bare.reveal());
+    }
+
+    #[test]
+    fn regions_follow_the_peers_with_the_default_first() {
+        let base = JoinToken::generate(CaFingerprint([9; 32])).with_peers(["n1:1".to_owned()]);
+        let [eu, us] = ["eu", "us"].map(|name| name.parse::<RegionName>().unwrap());
+
+        let token = base.clone().with_regions(us.clone(), [eu, us].into());
+
+        assert_eq!(token.reveal(), format!("{}.us.eu", base.reveal()));
+        assert_eq!(token.reveal().parse::<JoinToken>().unwrap(), token);
+        for suffix in [".".to_owned(), ".EU".to_owned(), ".eu".repeat(MAX_REGIONS + 1)] {
+            assert!(format!("{}{suffix}", base.reveal()).parse::<JoinToken>().is_err(), "{suffix}");
+        }
     }
 
     #[test]

@@ -190,6 +190,8 @@ pub enum Feature {
     Timelines,
     /// Join tokens that carry mesh addresses.
     JoinTokenPeers,
+    /// Join tokens that carry region names.
+    JoinTokenRegions,
     /// A single join token can be revoked.
     JoinTokenRevocation,
     /// Requests for a restore point that say which one satisfies them.
@@ -241,7 +243,7 @@ impl Feature {
             Self::WarmPools | Self::Catalogue => 2,
             Self::PublicAddresses | Self::LookupWatches => 22,
             Self::Builds => 3,
-            Self::JoinTokenRevocation => 22,
+            Self::JoinTokenRevocation | Self::JoinTokenRegions => 22,
             Self::TemplateTags | Self::ArchiveCopies => 21,
             Self::SigningKeys => 4,
             Self::GuardedRemoval => 22,

@@ -83,7 +83,7 @@ init_cluster() {
   (umask 077 && atoll cluster init --region "$region" --config $config >$first_key) &&
     echo "The administrator's key is in $first_key"
 }
-join_cluster() { ATOLL_JOIN_TOKEN=$1 atoll node join --no-start --peer "$2" --region "$region" --config $config; }
+join_cluster() { ATOLL_JOIN_TOKEN=$1 atoll node join --no-start --peer "$2" --region "$region" --config $config </dev/null; }
 
 # Executes the instructions of agent/agent.sh until the disk has a node. The agent repeats an instruction that fails.
 follow_agent() {

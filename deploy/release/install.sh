@@ -238,6 +238,12 @@ create_cluster() {
   $ATOLL cluster init --enable "$@"
 }
 
+join_cluster() {
+  # The command asks before it creates a region.
+  if [ -t 1 ] && (: </dev/tty) 2>/dev/null; then input=/dev/tty; else input=/dev/null; fi
+  $ATOLL node join --enable "$@" <$input
+}
+
 clean_up() {
   [ ! -e "$work/staged" ] || sed "s/\$/$STAGED/" "$work/staged" | xargs -d '\n' rm -f || true
   rm -rf "$work"
@@ -281,7 +287,7 @@ main() {
   case $command in
     download) download "$1" ;;
     init) install_node; create_cluster "$@" ;;
-    join) install_node; $ATOLL node join --enable "$@" ;;
+    join) install_node; join_cluster "$@" ;;
     *) install_node; start_reinstalled_node ;;
   esac
 }

@@ -20,6 +20,7 @@ use atoll_cli::commands::backup;
 use atoll_cli::host::addresses::join_target;
 use atoll_cli::host::config_file::{NewConfig, load_or_generate};
 use atoll_cli::host::enable;
+use atoll_cli::host::new_region;
 use atoll_cli::host::recover::Recovery;
 use atoll_cli::host::restore::{self, restore, restore_region};
 use atoll_cli::output::sanitize;
@@ -252,6 +253,7 @@ fn join(JoinArgs { peer, token, setup, no_start, life }: JoinArgs) -> Result<Exi
     }
     let NewConfig { config, mut explicit, path } =
         load_or_generate(setup.config.as_deref(), &setup.generate, setup.region.as_ref(), Some(&target))?;
+    new_region::confirm(&config.region, target.token.regions())?;
     let (config, traces) = init_node_process(config, &path, &life)?;
     block_on(Threads::OnePerCore, async {
         let identity = target.request_admission(&config, &explicit, None).await?;

@@ -334,7 +334,7 @@ pub struct SetupArgs {
     /// Complete /etc/atoll/node.toml, then enable and start the systemd services. Requires root.
     #[arg(long, conflicts_with_all = ["data_dir", "node_user"])]
     pub enable: bool,
-    /// The node's region. A new name creates a region. Default: the configured region, or `local` in a new cluster.
+    /// The node's region. A new name creates a region. Default: the configured region, then the token's, or `local` in a new cluster.
     #[arg(long)]
     pub region: Option<RegionName>,
     /// The configuration file. Default: generate one from the other options.
@@ -525,6 +525,9 @@ pub enum TokenCommand {
         /// The number of nodes that can join with the token.
         #[arg(long, default_value_t = 1)]
         uses: u32,
+        /// The default region of nodes that join with the token. Default: the region of the node that you call.
+        #[arg(long)]
+        region: Option<RegionName>,
         #[command(flatten)]
         api: ApiArgs,
     },

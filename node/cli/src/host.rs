@@ -7,6 +7,7 @@ pub(crate) mod dev;
 pub(crate) mod doctor;
 pub mod enable;
 mod host_ranges;
+pub mod new_region;
 mod readiness;
 pub mod recover;
 pub(crate) mod reset;

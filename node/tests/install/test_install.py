@@ -58,10 +58,11 @@ class InstallTest(MachineTest):
 
         first.run(f"cat /srv/release/install.sh | sh -s -- --from {url} init --region eu --isolation shared-kernel")
         token = first.output("atoll cluster token create")
-        second.run(f"ATOLL_DOWNLOAD_URL={url} {INSTALL} --format tarball join --token {token} --region eu")
+        second.run(f"ATOLL_DOWNLOAD_URL={url} {INSTALL} --format tarball join --token {token}")
 
         nodes = json.loads(first.output("atoll api cluster"))["nodes"]
         self.assertEqual({node["name"] for node in nodes}, {first.name, second.name})
+        self.assertEqual({node["region"] for node in nodes}, {"eu"})
         self.assertIn("shared-kernel", first.output("atoll cluster isolation"))
         self.assertIn("cannot be changed", second.fails(f"{INSTALL} --format deb"))
         self.assert_runs_this_release(second)

@@ -22,7 +22,8 @@ class Faults(ClusterTest):
             first.run("atoll cluster token create")
 
         # Before admission.
-        self.assertIn("--region", new.fails(line.removesuffix("--region eu")))
+        without_any_region = line.removesuffix(".eu --region eu")
+        self.assertIn("--region", new.fails(without_any_region))
         self.assertIn("--name", new.fails(f"{line} --name {first.name}"))
         other_timing = line.replace("sudo", "sudo ATOLL_TIMING_NO_LEADER_MS=5000", 1)
         self.assertIn("timing.no_leader_ms is 9000", new.fails(other_timing))

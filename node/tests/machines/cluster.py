@@ -53,8 +53,9 @@ class ClusterTest(MachineTest):
     def join_line(self, region):
         created = self.admin.run("atoll cluster token create")
         line = re.search("sudo atoll node join .*", created.stderr)[0]
-        self.assertEqual(line, f"sudo atoll node join --enable --token {created.stdout.strip()} --region REGION")
-        return line.removesuffix("REGION") + region
+        command = line.rpartition(" ")[0]
+        self.assertEqual(command, f"sudo atoll node join --enable --token {created.stdout.strip()} --region")
+        return f"{command} {region}"
 
     def join(self, region, machine=None):
         machine = machine or self.machine()

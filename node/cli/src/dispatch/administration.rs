@@ -13,8 +13,8 @@ use crate::host::reset;
 
 pub(super) async fn run_cluster(command: ClusterCommand) -> Result<ExitCode> {
     match command {
-        ClusterCommand::Token(TokenCommand::Create { ttl_s, uses, api }) => {
-            cluster::join_token::create(ttl_s, uses, &api).await?;
+        ClusterCommand::Token(TokenCommand::Create { ttl_s, uses, region, api }) => {
+            cluster::join_token::create(ttl_s, uses, region, &api).await?;
         }
         ClusterCommand::Token(TokenCommand::List(show)) => cluster::join_token::list(show).await?,
         ClusterCommand::Token(TokenCommand::Revoke { names, api }) => {

@@ -60,7 +60,10 @@ pub(super) fn choose_region(
     target: Option<&JoinTarget>,
 ) -> Result<RegionName> {
     let name = option.map(RegionName::as_str).or_else(|| settings.get("region")?.as_str());
-    let name = name.or(target.is_none().then_some(DEFAULT_REGION));
+    let name = name.or(match target {
+        Some(target) => target.token.regions().first().map(RegionName::as_str),
+        None => Some(DEFAULT_REGION),
+    });
     Ok(name.context("the node needs a region; pass a new or existing name with --region")?.parse()?)
 }
 

@@ -170,6 +170,8 @@ fn child_command(target: Option<&JoinTarget>, isolation: Option<Isolation>) -> R
         }
     };
     command.args(["--no-hint", "--config", SYSTEM_CONFIG]).stderr(Stdio::inherit());
+    // The child asks before it creates a region.
+    command.stdin(Stdio::inherit());
     // Like the services, the child reads only the file.
     for variable in setting_variables() {
         command.env_remove(variable);

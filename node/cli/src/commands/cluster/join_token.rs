@@ -1,21 +1,41 @@
 //! `atoll cluster token create | list | revoke`.
 
-use anyhow::{Result, ensure};
-use atoll_api_rest::{ClusterCredential, ClusterCredentialKind};
+use std::collections::BTreeSet;
+
+use anyhow::{Context, Result, ensure};
+use atoll_api::ids::RegionName;
+use atoll_api_rest::{Cluster, ClusterCredential, ClusterCredentialKind};
 use atoll_certs::join_token::JoinToken;
+use atoll_consensus::Feature;
+use reqwest::Method;
 
 use super::credentials::{self, cell};
 use crate::args::{ApiArgs, Output, ShowArgs};
-use crate::client::Client;
+use crate::client::{Client, parse};
 use crate::commands::batch;
+use crate::host::new_region;
 use crate::output::{Table, print_line, show};
 
 /// Scripts read the bare token from standard output, so the join command goes to standard error.
-pub async fn create(ttl_s: u64, uses: u32, api: &ApiArgs) -> Result<()> {
-    let token = Client::new(api)?.join_token(ttl_s, uses).await?;
-    let peer = if token.parse::<JoinToken>()?.peers().is_empty() { " --peer NODE" } else { "" };
+///
+/// The CLI adds the regions, because earlier CLIs fail to parse an API response that has them.
+pub async fn create(ttl_s: u64, uses: u32, region: Option<RegionName>, api: &ApiArgs) -> Result<()> {
+    let client = Client::new(api)?;
+    let cluster: Cluster = parse(client.send(Method::GET, "/cluster", None).await?)?;
+    let existing: BTreeSet<RegionName> =
+        cluster.nodes.iter().filter_map(|node| node.region.parse().ok()).collect();
+    let own = cluster.nodes.iter().find(|node| node.is_self).and_then(|node| node.region.parse().ok());
+    let region: RegionName = region.or(own).context("the node is not a member; pass --region")?;
+    new_region::confirm(&region, &existing)?;
+
+    let mut token: JoinToken = client.join_token(ttl_s, uses).await?.parse()?;
+    if cluster.version >= Feature::JoinTokenRegions.since() {
+        token = token.with_regions(region.clone(), existing);
+    }
+    let peer = if token.peers().is_empty() { " --peer NODE" } else { "" };
+    let token = token.reveal();
     print_line(&token);
-    let options = format!("{peer} --token {token} --region REGION");
+    let options = format!("{peer} --token {token} --region {region}");
     eprintln!("\nOn the new machine, {} join{options}", installer(option_env!("ATOLL_RELEASE_URL")));
     eprintln!("If Atoll is already installed there, run:");
     eprintln!("  sudo atoll node join --enable{options}");

@@ -13,6 +13,7 @@ pub const TESTS: &[TestCase] = &[
     ("cli_upgrade_status_shows_the_release_of_each_node_in_the_cluster", releases),
     ("cli_open_starts_a_browser_with_a_url_that_serves_absolute_paths", open),
     ("cli_invites_lists_and_removes_users", users),
+    ("cli_join_uses_the_region_of_the_token_and_asks_before_creating_one", join_region),
 ];
 
 fn releases(world: &World) {
@@ -73,4 +74,25 @@ fn users(world: &World) {
     owner.run_ok(&["user", "remove", "New@example.org"]);
     redeem(&pending).expect(404);
     assert_eq!(list().len(), 1);
+}
+
+fn join_region(world: &World) {
+    let user = User::logged_in(world);
+    let token = user.run_ok(&["cluster", "token", "create"]);
+    // No node may join the shared cluster.
+    user.run_ok(&["cluster", "token", "revoke", token.trim()]);
+    let join = format!("node join --no-start --base-port 30640 --data-dir node --token {}", token.trim());
+    let error = |options: &str| user.run_err(&format!("{join}{options}").split(' ').collect::<Vec<_>>());
+
+    for command in [join.as_str(), "cluster token create"] {
+        let mut terminal = Terminal::start(&user, &format!("atoll {command} --region eu1"));
+        terminal.answer("Create region eu1? [y/N]: ", "\n");
+        assert!(terminal.finish().contains("no region was created"));
+    }
+    let piped = error(" --region eu1");
+    assert!(piped.contains("eu1 is not a known region") && piped.contains("revoked"), "{piped}");
+
+    assert!(!error("").contains("known region"));
+    let config = fs::read_to_string(user.home.path().join("node/node.toml")).unwrap();
+    assert!(config.contains(r#"region = "us""#), "{config}");
 }
