@@ -81,6 +81,8 @@ pub enum Feature {
     FailureCauses,
     /// Members, logins, invitations and quotas.
     Members,
+    /// Linking an account that uses API keys to an SSO login.
+    LoginLinks,
     /// Sandboxes that require gVisor.
     Isolation,
     /// Webhooks.
@@ -263,6 +265,7 @@ impl Feature {
             Self::ClusterSettings | Self::LeaseTerms => 22,
             Self::Members => 11,
             Self::Timelines => 22,
+            Self::LoginLinks => 22,
             Self::LabelUpdates => 22,
             Self::FailureCauses => 21,
             Self::Isolation | Self::Webhooks => 12,

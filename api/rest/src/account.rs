@@ -200,3 +200,10 @@ pub struct SshAuthorities {
 pub struct GivenDomains {
     pub domains: Vec<String>,
 }
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct LinkLogin {
+    /// An ID token from the cluster's identity provider.
+    pub id_token: String,
+}

@@ -33,8 +33,8 @@ mod warm_pool;
 mod webhook;
 
 pub use account::{
-    ApiKeyList, ApiKeyResponse, CreateApiKey, CreateOrganization, CreateUser, GivenDomains, NewUser,
-    Organization, OtelConfig, RequiredIsolation, SshAuthorities, User, UserPublicKey,
+    ApiKeyList, ApiKeyResponse, CreateApiKey, CreateOrganization, CreateUser, GivenDomains, LinkLogin,
+    NewUser, Organization, OtelConfig, RequiredIsolation, SshAuthorities, User, UserPublicKey,
 };
 pub use catalogue::{
     BuildInfo, BuildLogsUrl, CreateDockerRegistry, CreateSnapshot, DockerRegistry, PaginatedSnapshots,

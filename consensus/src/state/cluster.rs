@@ -19,6 +19,7 @@ mod domains;
 mod invitations;
 mod join_tokens;
 mod keys;
+mod login_links;
 mod members;
 mod names;
 mod organizations;
@@ -597,6 +598,11 @@ pub enum ClusterCommand {
         joining: Box<Invitee>,
         now_ms: u64,
     },
+    /// Gives the membership behind an API key to an SSO user. Requires `Feature::LoginLinks`.
+    LinkLogin {
+        key_hash: TokenHash,
+        user_id: UserId,
+    },
     /// Cancels an invitation, if it exists.
     EndInvitation {
         invitation_id: uuid::Uuid,
@@ -709,6 +715,14 @@ pub enum ClusterRejection {
     NotMember,
     #[error("you are already a member of the organization")]
     MemberAlready,
+    #[error(
+        "the API key's user does not have the verified email address of your login; ask for a new invitation"
+    )]
+    LinkEmailDiffers,
+    #[error(
+        "the API key expires or lacks some of your permissions; use another key, or ask for a new invitation"
+    )]
+    LinkKeyLimited,
     #[error("the organization needs an owner; make another member an owner first")]
     LastOwner,
     #[error("there is no role {0}")]

@@ -57,5 +57,7 @@ operations! {
         ReadInvitation { token: Password } -> InvitationView,
         /// Accepts an invitation by its token. Creates a user if the caller is anonymous.
         RedeemInvitation { token: Password, name: Option<String> } -> Joined,
+        /// Gives the membership of the caller's API key to `user_id`, whose login the API has verified.
+        LinkLogin { user_id: UserId } -> MemberView,
     }
 }

@@ -31,7 +31,7 @@ const ALLOWED: &[&str] = &[
     "RefreshWebhooks ResendInRegion ResendMessage TestWebhook WatchInRegion",
     // They manage members and rotate keys, or concern the user's other organizations.
     "AcceptInvitation CancelInvitation CreateApiKey DeclineInvitation DeleteApiKey DeleteRole PutRole \
-     RedeemInvitation RemoveMember ReviseInvitation SetAccess",
+     LinkLogin RedeemInvitation RemoveMember ReviseInvitation SetAccess",
     // They require an administrator, whose own organization may be suspended.
     "BackUp CheckReplication CordonNode CreateJoinToken CreateOrganization CreateUser DefaultQuota \
      DeleteOrganization DrainNode GiveDomains HoldVersion RemoveNode RemoveRegion RequireIsolation Rotate SetQuota \

@@ -149,6 +149,7 @@ pub(crate) fn api(version: &str) -> (Router<RestState>, utoipa::openapi::OpenApi
         .routes(routes!(api_keys::delete_for_user))
         .routes(routes!(account::current_user))
         .routes(routes!(account::create_user))
+        .routes(routes!(members::link_login))
         .routes(routes!(organizations::create, organizations::list))
         .routes(routes!(organizations::read, organizations::delete))
         .routes(routes!(organizations::set_default_region))

@@ -122,6 +122,7 @@ impl ClusterState {
                 self.update_organization(organization_id, change)
             }
             LogIn { user_id, user, organization } => self.log_in(user_id, *user, *organization),
+            LinkLogin { key_hash, user_id } => self.link_login(key_hash, user_id),
             SetMemberAccess { organization_id, user_id, role, role_ids, now_ms } => {
                 self.set_member_access(organization_id, user_id, role, role_ids, now_ms)
             }

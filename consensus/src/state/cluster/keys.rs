@@ -86,7 +86,10 @@ impl ClusterState {
     pub fn issuer_may(&self, issuer: Issuer, permission: Permission, now_ms: u64) -> bool {
         let Issuer { organization_id, user_id, key } = issuer;
         let credential_allows = match key {
-            Some(hash) => self.api_key(hash, now_ms).is_some_and(|key| allow(&key.permissions, permission)),
+            // Linking a login gives a key to another user.
+            Some(hash) => self
+                .api_key(hash, now_ms)
+                .is_some_and(|key| key.user_id == user_id && allow(&key.permissions, permission)),
             None => !self.has_left(organization_id, user_id),
         };
         credential_allows

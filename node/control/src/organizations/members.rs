@@ -22,6 +22,7 @@ use tracing::info;
 use uuid::Uuid;
 
 use super::keys::visible_keys;
+use crate::caller_key::CallerKey;
 use crate::region::unavailable;
 
 pub(crate) struct MemberHandler {
@@ -49,6 +50,9 @@ impl MemberHandler {
                 ops::ListMembers::reply(self.cluster.read(|state| members_of(state, organization_id)))
             }
             MemberOp::SetAccess(set) => ops::SetAccess::reply(self.set_access(caller, set).await?),
+            MemberOp::LinkLogin(ops::LinkLogin { user_id }) => {
+                ops::LinkLogin::reply(self.link_login(caller, user_id).await?)
+            }
             MemberOp::RemoveMember(remove) => {
                 ops::RemoveMember::reply(self.remove_member(caller, remove).await?)
             }
@@ -139,6 +143,19 @@ impl MemberHandler {
         let command = ClusterCommand::SetMemberAccess { organization_id, user_id, role, role_ids, now_ms };
         self.propose(command).await?;
         info!(%organization_id, %user_id, ?role, by = caller.key_name, "member's access changed");
+        self.cluster.linearize().await.map_err(unavailable)?;
+        let mut members = self.cluster.read(|state| members_of(state, organization_id)).into_iter();
+        members.find(|member| member.user_id == user_id).ok_or_else(no_member)
+    }
+
+    async fn link_login(&self, caller: &Caller, user_id: UserId) -> Result<MemberView, OpError> {
+        self.cluster.require(Feature::LoginLinks, "cannot link accounts")?;
+        let key_hash = CallerKey::lookup(&self.cluster, caller).await?.hash.ok_or_else(|| {
+            OpError::BadRequest("authenticate with an API key of the account that you want to link".into())
+        })?;
+        self.propose(ClusterCommand::LinkLogin { key_hash, user_id }).await?;
+        let organization_id = caller.organization_id;
+        info!(%organization_id, %user_id, previous = %caller.user_id, "account linked to a login");
         self.cluster.linearize().await.map_err(unavailable)?;
         let mut members = self.cluster.read(|state| members_of(state, organization_id)).into_iter();
         members.find(|member| member.user_id == user_id).ok_or_else(no_member)

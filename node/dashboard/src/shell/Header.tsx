@@ -5,6 +5,7 @@ import type { ReactNode } from 'react'
 import { useCurrentUser } from '../api/identity'
 import { IconButton } from '../components/IconButton'
 import { logOut } from '../session'
+import { LinkAccountButton } from './LinkAccount'
 import { OrganizationSwitcher } from './OrganizationSwitcher'
 
 export function Header({ burger }: { burger: ReactNode }): ReactNode {
@@ -31,6 +32,7 @@ export function Header({ burger }: { burger: ReactNode }): ReactNode {
             </Text>
           </>
         ) : null}
+        <LinkAccountButton />
         <IconButton label={`Switch to ${nextScheme} mode`} Icon={nextScheme === 'dark' ? Moon : Sun} onClick={() => setColorScheme(nextScheme)} />
         <IconButton label="Log out" Icon={LogOut} onClick={logOut} />
       </Group>

@@ -12,6 +12,7 @@ import { Preview } from '../pages/Preview'
 import { SandboxPage } from '../pages/sandbox/SandboxPage'
 import { ErrorBoundary } from './ErrorBoundary'
 import { Header } from './Header'
+import { LinkAccountOffer } from './LinkAccount'
 import { NAV_GROUPS, PAGES } from './pages'
 import { PendingInvitations } from './PendingInvitations'
 
@@ -34,6 +35,7 @@ export function Shell(): ReactNode {
       <AppShell.Main ref={mainRef} tabIndex={-1} style={{ outline: 'none' }}>
         <Box maw={1320} mx="auto">
           <PendingInvitations />
+          <LinkAccountOffer />
           <ErrorBoundary key={section}>
             <Routes>
               {PAGES.map(({ path, Component }) => (

@@ -449,7 +449,7 @@ pub fn healthy_members(op: &MemberOp) -> OpResponse {
     };
     match op {
         MemberOp::ListMembers(_) => OpResponse::Members(vec![member()]),
-        MemberOp::SetAccess(_) => OpResponse::Member(Box::new(member())),
+        MemberOp::SetAccess(_) | MemberOp::LinkLogin(_) => OpResponse::Member(Box::new(member())),
         MemberOp::ListRoles(_) => OpResponse::Roles(vec![role()]),
         MemberOp::PutRole(_) => OpResponse::Role(Box::new(role())),
         MemberOp::ListInvitations(_) | MemberOp::ListOwnInvitations(_) => {

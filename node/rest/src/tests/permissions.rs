@@ -111,6 +111,7 @@ fn required_v1(operation: &str) -> &'static [Permission] {
         | "listAvailableRegions"
         | "createOrganization"
         | "createUser"
+        | "linkLogin"
         | "listDomains"
         | "giveDomains"
         | "setSshAuthorities"

@@ -351,4 +351,21 @@ fn invitations(env: &LoginEnv) {
         let status = as_member(Method::GET, "/sandbox", None).status;
         (status == 403, status)
     });
+
+    // Carol's first login is a separate account, until she links it with her key.
+    let login = env.log_in("carol");
+    let link = |credential: &str, token: &str| {
+        env.request(0, credential, Method::POST, "/users/me/link", Some(json!({ "idToken": token })), None)
+    };
+    let sandboxes = || env.request(0, &login, Method::GET, "/sandbox", None, Some(organization));
+    sandboxes().expect(403);
+    link(carol, &ada).expect(409);
+    link(carol, carol).expect(400);
+    link(&login, &login).expect(400);
+    assert_eq!(link(carol, &login).expect(200).json()["role"], "owner");
+    sandboxes().expect(200);
+    let user = |credential: &str| {
+        env.request(0, credential, Method::GET, "/users/me", None, None).expect(200).json()
+    };
+    assert_eq!(user(carol), user(&login));
 }

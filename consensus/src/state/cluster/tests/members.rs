@@ -134,6 +134,59 @@ fn world() -> World {
     world
 }
 
+fn link(key: &str, login: u128) -> ClusterCommand {
+    ClusterCommand::LinkLogin { key_hash: hash(key), user_id: user_id(login) }
+}
+
+/// Adds user 3, who has the address of user 2, as an owner of organizations 1 and 11 with a key to each.
+fn world_with_second_account() -> World {
+    let mut world = world();
+    for (invitation, to, key) in [(30, 11, "invited"), (31, 1, "elsewhere")] {
+        world.accept(invite(invitation, to, "u2@example.org", MemberRole::Owner));
+        world.accept(accept(invitation, 3, Some("u2")));
+        world.accept(key_of(to, 3, key));
+    }
+    world
+}
+
+#[test]
+fn linking_transfers_only_the_organization_of_the_key() {
+    let mut world = world_with_second_account();
+
+    world.accept(link("invited", 2));
+    world.accept(link("invited", 2));
+
+    let memberships = |n| world.state.memberships(user_id(n)).collect::<Vec<_>>();
+    assert_eq!(memberships(2), [organization(11), organization(12)]);
+    assert_eq!(memberships(3), [organization(1)]);
+    let users = ["invited", "elsewhere"].map(|key| world.state.api_keys[&hash(key)].user_id);
+    assert_eq!(users, [user_id(2), user_id(3)]);
+}
+
+#[test]
+fn linking_needs_an_unrestricted_key_and_the_same_verified_address() {
+    let mut world = world_with_second_account();
+    let full = world.state.api_keys[&hash("invited")].clone();
+    for key in [
+        ApiKeyRecord { name: "expiring".into(), expires_at_ms: Some(NOW_MS + 1), ..full.clone() },
+        ApiKeyRecord { name: "narrow".into(), permissions: Some([Permission::ManageApiKeys].into()), ..full },
+    ] {
+        let name = key.name.clone();
+        world.accept(ClusterCommand::CreateApiKey { key_hash: hash(&name), key });
+        world.reject(link(&name, 2), ClusterRejection::LinkKeyLimited);
+    }
+    world.reject(link("unknown", 2), ClusterRejection::NotFound);
+    world.reject(link("first", 2), ClusterRejection::LinkEmailDiffers);
+    world.reject(link("elsewhere", 1), ClusterRejection::LinkEmailDiffers);
+
+    world.accept(invite(32, 11, "u2@example.org", MemberRole::Member));
+    world.accept(accept(32, 2, None));
+    world.reject(link("invited", 2), ClusterRejection::MemberAlready);
+
+    world.state.users.get_mut(&user_id(2)).unwrap().email_verified = false;
+    world.reject(link("elsewhere", 2), ClusterRejection::LinkEmailDiffers);
+}
+
 #[test]
 fn first_login_creates_personal_organization() {
     let mut world = world();

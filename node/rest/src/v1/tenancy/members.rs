@@ -4,17 +4,21 @@ use std::collections::BTreeSet;
 
 use atoll_api::ids::UserId;
 use atoll_api::permissions::{MemberRole, Permission};
+use atoll_api::tokens::Login;
 use atoll_api_rest::{
-    ErrorBody, OrganizationRole, OrganizationUser, RoleRequest, Timestamp, UpdateOrganizationMemberAccess,
+    ErrorBody, LinkLogin, OrganizationRole, OrganizationUser, RoleRequest, Timestamp,
+    UpdateOrganizationMemberAccess,
 };
 use atoll_ops::{MemberView, RoleView, members as ops};
 use axum::Json;
+use axum::extract::State;
 use http::StatusCode;
 use uuid::Uuid;
 
 use super::api_keys::{parse_permissions, validate_name};
 use super::organizations::organization_param;
-use crate::common::auth::Requester;
+use crate::RestState;
+use crate::common::auth::{BearerCredential, Requester, authenticate};
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, PathParams};
 
@@ -52,6 +56,23 @@ pub(crate) async fn set_access(
         role_ids: body.assigned_role_ids,
     };
     Ok(Json(member(requester.perform(op).await?)))
+}
+
+/// Transfers the membership of the caller's API key to the SSO login with the same email address.
+#[utoipa::path(
+    post, path = "/users/me/link", operation_id = "linkLogin", tag = "users", security(("bearer" = [])),
+    request_body = LinkLogin,
+    responses((status = 200, body = OrganizationUser), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn link_login(
+    State(state): State<RestState>,
+    requester: Requester,
+    Body(body): Body<LinkLogin>,
+) -> Result<Json<OrganizationUser>, ApiError> {
+    let login = Login::parse(&body.id_token, None)
+        .ok_or_else(|| ApiError::Invalid("idToken must be an ID token from the identity provider".into()))?;
+    let user_id = authenticate(&state, &BearerCredential::Login(login)).await?.user_id;
+    Ok(Json(member(requester.perform(ops::LinkLogin { user_id }).await?)))
 }
 
 /// Removes a member with the API keys that they have in the organization, for owners.

@@ -15,13 +15,17 @@ const follow = (name) => page.locator(`::-p-aria(${name}[role="link"])`).setTime
 const write = (label, text) => page.locator(`::-p-aria(${label}[role="textbox"])`).setTimeout(PATIENCE.timeout).fill(text)
 const shows = (text) => page.waitForFunction((text) => document.body.innerText.includes(text), PATIENCE, text)
 
-async function logIn() {
-  await page.goto(base + toPreview, PATIENCE)
+async function logInAs(name) {
   await press(`Log in with ${new URL(issuer).host}`)
-  await page.locator('input[name="login"]').setTimeout(PATIENCE.timeout).fill('grace')
+  await page.locator('input[name="login"]').setTimeout(PATIENCE.timeout).fill(name)
   await page.locator('input[name="password"]').fill('any')
   await page.locator('button[type="submit"]').click()
   await page.locator('::-p-text(Continue)').setTimeout(PATIENCE.timeout).click()
+}
+
+async function logIn() {
+  await page.goto(base + toPreview, PATIENCE)
+  await logInAs('grace')
   await shows('only for grace')
   assert.equal(new URL(page.url()).search, '?a=b&c', 'nothing of the login stays in the address')
   await page.goto(`${base}/dashboard/`, PATIENCE)
@@ -53,14 +57,27 @@ async function join(link) {
   await write('Your name', 'Heidi')
   await press('Join and get an API key')
   await shows('dtn_')
+  const key = await page.evaluate(() => document.body.innerText.match(/dtn_[0-9a-f]{64}/)[0])
   await press('Log in with this key')
   await follow('Members')
   await shows('Heidi')
+  return key
+}
+
+async function linkAccount(key) {
+  // The provider would otherwise continue the previous user's session.
+  await (await page.createCDPSession()).send('Network.clearBrowserCookies')
+  await press('Log out')
+  await logInAs('heidi')
+  await press('Link your earlier account')
+  await page.locator('[role="dialog"] input[name="key"]').setTimeout(PATIENCE.timeout).fill(key)
+  await press('Link')
+  await page.waitForSelector('[aria-label="Organization: grace"]', PATIENCE)
 }
 
 await play(async () => {
   await logIn()
-  await join(await invite())
+  await linkAccount(await join(await invite()))
   const ours = complaints.filter((complaint) => !/^https?:/.test(complaint) || complaint.startsWith(base))
   complaints.splice(0, complaints.length, ...ours)
 })

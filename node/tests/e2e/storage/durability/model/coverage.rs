@@ -48,7 +48,7 @@ const EXEMPT: &[(&str, &str)] = &[
         "AcceptInvitation ActivateSnapshot CancelInvitation CreateApiKey CreateJoinToken CreateOrganization \
          CreateRegistry CreateSecret CreateUser CreateWebhook DeclineInvitation DefaultQuota DeleteApiKey DeleteDomain \
          DeleteRegistry DeleteRole DeleteSecret DeleteService DeleteWebhook ExpirePreview ExpirePreviews GiveDomains \
-         GrantAccess GrantPush HoldVersion Invite IssueSsh PointDomain PutRole RedeemInvitation RefreshWebhooks \
+         GrantAccess GrantPush HoldVersion Invite IssueSsh LinkLogin PointDomain PutRole RedeemInvitation RefreshWebhooks \
          RemoveMember RemoveRegion RequireIsolation ResendInRegion ResendMessage ReviseInvitation ReviseWebhook \
          RevokeSsh Rotate RotateSecret RotateSigningKey SetAccess SetCollector SetDefaultQueue SetDefaultRegion \
          SetEgress SetEgressPolicy SetLabels SetOrganizationEgressPolicy SetPublic SetPublicPort SetQuota SetSecrets \
