@@ -35,6 +35,8 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(4);
 const TAG_REPLICAS: usize = 2;
 
 const STATE_PATH: &str = "/cluster/backup?partial=true";
+const NO_DISKS: &str =
+    "warning: a backup without disks restores no sandboxes or volumes; add --disks to include them";
 
 /// The cluster's state, with the bytes that the node sent. They may have fields that this release does not know.
 struct State {
@@ -54,6 +56,9 @@ pub async fn dry_run(with_disks: bool, api: &ApiArgs) -> Result<()> {
             .extend(unsaved.map(|(id, record, why)| format!("{}: {why}", BackupObject::disk(id, record))));
     }
     println!("A backup would contain {}", summary(&backup, images));
+    if !with_disks {
+        eprintln!("{NO_DISKS}");
+    }
     ensure_complete(&omissions)
 }
 
@@ -95,6 +100,9 @@ pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &Ap
     }
     partial.commit(&destination)?;
     println!("{}: {}, {:.1} MB", destination.display(), summary(&backup, images), bytes as f64 / 1e6);
+    if !with_disks {
+        eprintln!("{NO_DISKS}");
+    }
     omissions.extend(lost_images);
     let mut named = BTreeSet::new();
     for (id, record, why) in backup.unsaved().filter(|(id, ..)| unsaved.contains(id)) {

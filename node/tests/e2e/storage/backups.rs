@@ -158,6 +158,10 @@ fn latest_writes() {
     cluster.act(&id, "backup");
     cluster.exec(&id, "printf new | tee file > /data/file");
 
+    let (_, warning) =
+        cluster.atoll(&["cluster", "backup", &file.path, "--passphrase-file", &file.passphrase, "--dry-run"]);
+    assert!(warning.contains("restores no sandboxes"), "{warning}");
+
     // This node is in the other region.
     let (is_complete, output) = file.write(&cluster, 1);
 
