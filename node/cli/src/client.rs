@@ -8,6 +8,8 @@ mod hints;
 pub mod http;
 mod id_prefix;
 pub mod known_nodes;
+#[cfg(feature = "node")]
+pub mod local_root;
 pub mod nearest;
 pub mod partial;
 pub mod preview_hosts;
@@ -131,6 +133,8 @@ impl Client {
     }
 
     pub fn build(config: ClientConfig, timeout: Timeout) -> Result<Client> {
+        #[cfg(feature = "node")]
+        let config = local_root::complete(config)?;
         let ClientConfig { base, source, key, ca_cert, known_nodes } = config;
         let key = key.filter(|key| !key.is_empty()).with_context(|| format!("{base}: {NO_KEY}"))?;
         if let Some(c) = key.chars().find(|c| !c.is_ascii_graphic()) {

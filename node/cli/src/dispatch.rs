@@ -25,6 +25,8 @@ pub fn run(
     command: Command,
     #[cfg(feature = "node")] daemon: LoadDaemon,
 ) -> LocalBoxFuture<'static, Result<ExitCode>> {
+    #[cfg(feature = "node")]
+    client::local_root::allow_for(&command);
     Box::pin(async move {
         match command {
             #[cfg(feature = "node")]

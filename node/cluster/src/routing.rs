@@ -9,6 +9,7 @@ pub mod forward;
 mod hedge;
 pub mod key_uses;
 pub mod local;
+pub mod local_keys;
 pub mod logins;
 mod placement_status;
 pub mod region_links;

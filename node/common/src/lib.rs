@@ -6,6 +6,7 @@
 pub mod account;
 pub mod body_limit;
 pub mod config;
+pub mod local_access;
 pub mod log_line;
 pub mod secrets;
 pub mod tenant_pool;

@@ -6,6 +6,7 @@ mod access_log;
 mod acme;
 pub mod boot;
 mod domain;
+mod local_root;
 mod mcp;
 mod metrics;
 mod streams;

@@ -43,7 +43,7 @@ pub fn router(
 }
 
 /// Replaces a wildcard listen address with loopback.
-fn connect_address(listen: SocketAddr) -> SocketAddr {
+pub(crate) fn connect_address(listen: SocketAddr) -> SocketAddr {
     let ip = match listen.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),

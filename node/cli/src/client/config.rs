@@ -12,6 +12,8 @@ use crate::commands::login::{self, SavedLogin};
 use crate::terminal;
 
 pub const DEFAULT_API_URL: &str = "http://127.0.0.1:9100/api";
+/// The source of a URL that no option, variable or login has chosen.
+pub const DEFAULT_SOURCE: &str = "the default";
 const FROM_ENV: &str = "from DAYTONA_API_URL";
 
 pub struct ClientConfig {
@@ -75,7 +77,7 @@ impl ClientConfig {
         let source = match typed_url {
             Some(url) if is_from_env("--api-url", url, "DAYTONA_API_URL") => FROM_ENV,
             Some(_) => "from the command line",
-            None => saved_source.as_deref().unwrap_or("the default"),
+            None => saved_source.as_deref().unwrap_or(DEFAULT_SOURCE),
         };
         let known_nodes = match (&saved, &key, &url) {
             (Some(saved), ..) => known_nodes::file(&saved.api_key),

@@ -26,6 +26,7 @@ use crate::context::NodeContext;
 use crate::routing::forward::Forwarder;
 use crate::routing::hedge::first_success;
 use crate::routing::key_uses::KeyUses;
+use crate::routing::local_keys::LocalKeys;
 use crate::routing::logins::Logins;
 use crate::routing::placement_status::PlacementStatus;
 use crate::routing::revocations::Revocations;
@@ -83,6 +84,7 @@ pub struct MeshDirectory {
     pub logins: Live<Option<Arc<Logins>>>,
     watches: Watches,
     pub key_uses: Arc<KeyUses>,
+    pub local_keys: LocalKeys,
 }
 
 #[async_trait]
@@ -145,6 +147,9 @@ impl Directory for MeshDirectory {
         };
         let mut caller = lookup();
         if caller.is_none() {
+            if let Some(local) = self.local_keys.caller(key) {
+                return Ok(local);
+            }
             // The key may have just been created through another node. Concurrent callers share one round
             // trip to the leader.
             let unreachable = |error: GroupError| DirectoryError::Unreachable(error.to_string());
@@ -221,6 +226,7 @@ impl MeshDirectory {
             logins,
             watches: Watches::new(node.link.clone()),
             key_uses,
+            local_keys: LocalKeys::default(),
         }
     }
 

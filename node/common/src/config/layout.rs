@@ -63,6 +63,9 @@ impl Layout {
     pub fn api_socket(&self) -> PathBuf {
         self.root.join("api.sock")
     }
+    pub fn root_socket(&self) -> PathBuf {
+        self.root.join(crate::local_access::ROOT_SOCKET)
+    }
     pub fn ca_certificate(&self) -> PathBuf {
         self.root.join("ca.pem")
     }
@@ -91,6 +94,7 @@ impl Layout {
             self.audit_dir(),
             self.key_uses_file(),
             self.api_socket(),
+            self.root_socket(),
             self.ca_certificate(),
             self.own_address(),
             self.pid_file(),

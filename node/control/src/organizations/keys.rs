@@ -8,7 +8,9 @@ use atoll_cluster::membership::bootstrap::hint;
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{ApiKeyRecord, ClusterCommand, ClusterState};
-use atoll_ops::callers::{LOGIN_NAME_PREFIX, PUSH_GRANT_NAME_PREFIX, is_login, may_administer};
+use atoll_ops::callers::{
+    LOGIN_NAME_PREFIX, PUSH_GRANT_NAME_PREFIX, is_local_admin, is_login, may_administer,
+};
 use atoll_ops::{NewApiKey, OpError, Password, cluster as ops};
 use tracing::info;
 
@@ -55,6 +57,8 @@ impl ClusterHandler {
             },
             _ => (caller.organization_id, caller.user_id, caller.permissions.clone()),
         };
+        // The key's holder must not share the identity of root on a node.
+        let user_id = if is_local_admin(caller) { UserId(uuid::Uuid::new_v4()) } else { user_id };
         if let Some(reserved) =
             [PUSH_GRANT_NAME_PREFIX, LOGIN_NAME_PREFIX].iter().find(|reserved| name.starts_with(**reserved))
         {

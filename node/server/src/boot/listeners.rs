@@ -41,6 +41,7 @@ use super::sandboxes::Sandboxes;
 use super::{DRAIN_TIMEOUT, Process, reconfigure};
 use crate::access_log::AccessLog;
 use crate::domain::{DomainController, allow_preview_frames};
+use crate::local_root::LocalRoot;
 use crate::metrics::{Metrics, NodeCollector};
 use crate::waking::WakingDialer;
 use crate::{acme, mcp, traced};
@@ -182,6 +183,7 @@ impl Listeners {
         tasks.spawn(domain.run(control.draining.clone()));
         // The CA validates domains through the edge, so start renewal only after the edge is listening.
         reconfigure::spawn_certificate_tasks(process, replicas, control);
+        spawn_local_administration(process, replicas, control)?;
         serving.store(true, Ordering::Release);
         Ok(Listeners { edge, ssh, serving, start_removed_edge })
     }
@@ -195,6 +197,22 @@ impl Listeners {
         drain(self.edge, self.ssh, &self.serving, control).await;
         (self.start_removed_edge)().context("reopen the edge")
     }
+}
+
+/// Starts the tasks that let processes on this machine use the API. They stop before the edge releases its port.
+fn spawn_local_administration(process: &Process, replicas: &Replicas, control: &Control) -> Result<()> {
+    let Process { config, layout, tasks, .. } = process;
+    let (http, keys) = (mcp::connect_address(config.listen.http), &control.directory.local_keys);
+    let root = LocalRoot {
+        node_name: config.name.clone(),
+        http,
+        cluster: replicas.cluster.clone(),
+        keys: keys.clone(),
+        audit: control.audit.clone(),
+    };
+    let socket = bind_private_socket(&layout.root_socket())?;
+    tasks.spawn(control.draining.clone().run_until_cancelled_owned(root.serve(socket)));
+    Ok(())
 }
 
 async fn drain(edge: EdgeHandle, ssh: SshHandle, serving: &AtomicBool, control: &Control) {

@@ -169,6 +169,33 @@ fn latest_writes() {
     file.restore(&mut cluster);
     assert_file(&cluster, &id, "new");
     assert_eq!(cluster.exec(&id, "cat /data/file"), "new");
+    root_administers_without_a_login(&cluster);
+}
+
+fn root_administers_without_a_login(cluster: &Cluster) {
+    let (node, home) = (&cluster.nodes[0], tempfile::tempdir().unwrap());
+    let as_root = |arguments: &str| {
+        let mut command = Command::new(ATOLL);
+        command.env_clear().env("HOME", home.path()).env("ATOLL_DATA_DIR", &node.data_dir);
+        run(command.args(arguments.split(' ')))
+    };
+
+    let (has_status, status) = as_root("status");
+    let (has_key, key) = as_root("key create rescue --administrator");
+
+    assert!(has_status && status.contains(&node.name), "{status}");
+    assert!(has_key, "{key}");
+    assert!(as_root("env").1.contains("there is no API key"));
+    let request = cluster.world.http.get(format!("{}/api/cluster/credentials", node.http));
+    assert_eq!(cluster.world.send(request.bearer_auth(key.lines().next().unwrap())).status, 200);
+    let organization = &cluster.world.cluster.ready.organization_id;
+    let actor = format!("login of root on {}", node.name);
+    for filter in ["action=local_login", "targetId=rescue"] {
+        cluster.world.eventually(TIMEOUT, || {
+            let log = cluster.get(&format!("/api/audit/organizations/{organization}?{filter}"));
+            (log["items"][0]["actorEmail"] == actor.as_str(), log)
+        });
+    }
 }
 
 fn lost_region() {

@@ -23,7 +23,7 @@ pub struct Node {
     pub name: String,
     pub mesh: String,
     pub data_dir: PathBuf,
-    http: String,
+    pub http: String,
     process: Process,
 }
 
