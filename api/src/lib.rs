@@ -5,6 +5,7 @@
 
 pub mod access;
 pub mod architecture;
+pub mod backups;
 pub mod buckets;
 pub mod channel;
 pub mod cluster_domain;

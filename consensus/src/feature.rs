@@ -234,6 +234,8 @@ pub enum Feature {
     VmIsolation,
     /// Reports that a sandbox has restarted from its files instead of resuming.
     ColdStartReports,
+    /// Backups that the cluster's leader writes on a schedule.
+    ScheduledBackups,
     /// Moving paused sandboxes with their saved memory.
     PausedMoves,
 }
@@ -256,6 +258,7 @@ impl Feature {
             Self::Cordons | Self::RestorePoints => 7,
             Self::KeyRotation | Self::ApiKeys | Self::ReplicaBucket | Self::Volumes | Self::Traces => 8,
             Self::Secrets => 9,
+            Self::ScheduledBackups => 22,
             Self::RegionProbes => 22,
             Self::CrossRegionForks | Self::RegionalReservations => 22,
             Self::SecretMetadata | Self::HeaderRules => 22,

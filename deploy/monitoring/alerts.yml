@@ -92,6 +92,11 @@ groups:
         expr: max by (group) (delta(atoll_webhook_messages{state="dropped"}[1h])) > 0
         labels: { severity: warning }
         annotations: { summary: "The webhook queue of {{ $labels.group }} is full and has dropped events" }
+      - alert: AtollBackupOverdue
+        expr: min by (job) (atoll_backup_age_seconds) > 2 * max by (job) (atoll_backup_interval_seconds)
+        for: 5m
+        labels: { severity: critical }
+        annotations: { summary: "There was no complete backup for {{ $value | humanizeDuration }}" }
       - alert: AtollDataFolderFull
         expr: atoll_data_folder_bytes{kind="available"} / ignoring(kind) atoll_data_folder_bytes{kind="total"} < 0.1
         for: 10m

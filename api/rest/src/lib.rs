@@ -10,6 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use utoipa::ToSchema;
 
 mod account;
+mod backup_schedule;
 mod catalogue;
 mod checkpoint;
 mod cluster_config;
@@ -36,6 +37,7 @@ pub use account::{
     ApiKeyList, ApiKeyResponse, CreateApiKey, CreateOrganization, CreateUser, GivenDomains, LinkLogin,
     NewUser, Organization, OtelConfig, RequiredIsolation, SshAuthorities, User, UserPublicKey,
 };
+pub use backup_schedule::{BackupAttempt, BackupHealth, BackupSchedule, SetBackupSchedule};
 pub use catalogue::{
     BuildInfo, BuildLogsUrl, CreateDockerRegistry, CreateSnapshot, DockerRegistry, PaginatedSnapshots,
     Region, RegionType, RegistryPushAccessDto, RegistryType, SnapshotDto, SnapshotState, SnapshotWarming,

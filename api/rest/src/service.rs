@@ -105,6 +105,9 @@ pub struct Cluster {
     /// The isolation level of new sandboxes that have no `atoll/isolation` label.
     #[serde(default)]
     pub default_isolation: Isolation,
+    /// The state of scheduled backups. Omitted without a schedule.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backups: Option<crate::BackupHealth>,
     /// Round-trip times within and between regions. Pairs without an open connection are omitted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub latencies: Vec<RegionLatency>,

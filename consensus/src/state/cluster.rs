@@ -13,6 +13,7 @@ use super::outbox::Outbox;
 use super::region::{DefaultQuota, QuotaChange};
 
 mod apply;
+mod backups;
 mod buckets;
 mod cluster_domain;
 mod domains;
@@ -40,6 +41,7 @@ mod webhooks;
 mod tests;
 
 use apply::ApplyResult;
+pub use backups::{BackupCommand, BackupScheduleRecord};
 pub use buckets::{BUCKETS_PER_ORGANIZATION_MAX, BucketRecord};
 pub use cluster_domain::{ClusterDomainCommand, ClusterDomainRecord, DomainAcme, DomainSettings};
 pub use domains::{DomainCommand, DomainRecord, is_within};
@@ -153,6 +155,8 @@ pub struct ClusterState {
     /// Custom domains, by host name.
     #[serde(default)]
     pub domains: BTreeMap<String, DomainRecord>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backups: Option<BackupScheduleRecord>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_domain: Option<ClusterDomainRecord>,
     /// The level of new sandboxes that ask for none. Read it with [`ClusterState::default_isolation_for`].
@@ -609,6 +613,8 @@ pub enum ClusterCommand {
     },
     /// Proposed only if every node supports it.
     Webhook(WebhookCommand),
+    /// Requires [`crate::Feature::ScheduledBackups`].
+    Backup(Box<BackupCommand>),
     /// Proposed only if every node supports it.
     Acme(Box<AcmeCommand>),
     /// Proposed only if every node supports it.

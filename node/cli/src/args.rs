@@ -15,6 +15,8 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::commands::login::Profile;
 
+#[cfg(feature = "node")]
+mod backup;
 mod checkpoint;
 mod cluster_config;
 mod cluster_domain;
@@ -37,6 +39,8 @@ mod ssh_token;
 mod user;
 mod values;
 
+#[cfg(feature = "node")]
+pub use backup::{BackupBucketArgs, BackupScheduleCommand, SetBackupScheduleArgs};
 pub use checkpoint::{CheckpointCommand, DiffArgs, RestoreArgs};
 pub use cluster_config::ClusterConfigCommand;
 pub use cluster_domain::{ClusterDomainCommand, DomainStatusArgs, EnableDomainArgs};
@@ -198,6 +202,10 @@ pub enum Command {
     #[cfg(feature = "node")]
     #[command(hide = true)]
     HelmAgent(Box<HelmAgentArgs>),
+    /// Internal: the process that writes a scheduled backup.
+    #[cfg(feature = "node")]
+    #[command(name = atoll_common::backup_job::BACKUP_JOB, hide = true)]
+    BackupJob,
     /// Internal: holds the cgroup of `atoll-sandboxes.service`.
     #[cfg(feature = "node")]
     #[command(hide = true)]
@@ -464,6 +472,9 @@ pub enum ClusterCommand {
         #[command(flatten)]
         api: ApiArgs,
     },
+    /// Back up the cluster regularly to an S3 bucket or a directory.
+    #[command(subcommand)]
+    BackupSchedule(BackupScheduleCommand),
     /// Restore a cluster from a backup on a new machine.
     Restore {
         /// The backup file.

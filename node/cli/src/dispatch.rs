@@ -33,6 +33,8 @@ pub fn run(
             Command::Cluster(command) => return administration::run_cluster(command).await,
             #[cfg(feature = "node")]
             Command::Node(command) => administration::run_node(command, daemon).await?,
+            #[cfg(feature = "node")]
+            Command::BackupJob => Box::pin(commands::backup::job::run()).await?,
             Command::Region(command) => cluster::regions::run(command).await?,
             #[cfg(feature = "node")]
             Command::Dev(args) => dev::run(args, daemon, signals::stop_requested()?).await?,

@@ -56,6 +56,11 @@ fn relative_time(at_ms: u64, now_ms: u64) -> String {
     if at_ms > now_ms { format!("in {amount}") } else { format!("{amount} ago") }
 }
 
+/// Formats a time relative to now.
+pub fn time_or_never(at: Option<atoll_api_rest::Timestamp>) -> String {
+    at.map_or_else(|| "never".to_owned(), |at| relative_time(at.0, atoll_portable::clock::now_ms()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

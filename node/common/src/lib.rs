@@ -4,6 +4,7 @@
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 
 pub mod account;
+pub mod backup_job;
 pub mod body_limit;
 pub mod config;
 pub mod local_access;

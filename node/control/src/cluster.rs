@@ -1,6 +1,7 @@
 //! Operations on the cluster itself: nodes, join tokens and credentials for pushes.
 
 mod backup;
+mod backup_schedule;
 mod certificate_warnings;
 mod config;
 mod credentials;
@@ -208,6 +209,14 @@ impl ClusterHandler {
                 self.require_admin(caller)?;
                 ops::DefaultQuota::reply(self.default_quota(change).await?)
             }
+            ClusterOp::GetBackupSchedule(_) => {
+                self.require_admin(caller)?;
+                ops::GetBackupSchedule::reply(self.require_backup_schedule()?)
+            }
+            ClusterOp::ScheduleBackups(ops::ScheduleBackups { request }) => {
+                self.require_admin(caller)?;
+                ops::ScheduleBackups::reply(Box::pin(self.schedule_backups(request)).await?)
+            }
             ClusterOp::BackUp(request) => {
                 self.require_admin(caller)?;
                 ops::BackUp::reply(self.back_up(request).await?)
@@ -281,6 +290,7 @@ impl ClusterHandler {
             ClusterOp::ListApiKeys(_)
             | ClusterOp::ListRuleSets(_)
             | ClusterOp::GetClusterConfig(_)
+            | ClusterOp::GetBackupSchedule(_)
             | ClusterOp::ListWarmPools(_)
             | ClusterOp::CheckClusterDomain(_)
             | ClusterOp::DrainNode(_)

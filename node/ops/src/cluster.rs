@@ -66,6 +66,10 @@ operations! {
         /// failing. With `checkpoint`, it requests a restore point of each unsaved disk, and with `changes`, of each
         /// disk that has changed. Administrators only.
         BackUp { partial: bool, checkpoint: bool, changes: bool } -> Backup,
+        /// Returns the backup schedule without its secrets. Administrators only.
+        GetBackupSchedule {} -> atoll_api_rest::BackupSchedule,
+        /// Replaces the backup schedule, which starts a backup. `None` removes it. Administrators only.
+        ScheduleBackups { request: Option<Box<atoll_api_rest::SetBackupSchedule>> } -> (),
         /// Creates a short-lived API key for pushing images to the caller's organization.
         GrantPush {} -> PushGrant,
         /// Lists the unexpired keys of the caller's organization, excluding push credentials.

@@ -14,8 +14,8 @@ use atoll_api::services::{Service, ServiceLogs};
 use atoll_api::termination::Termination;
 use atoll_api::webhooks::MessageId;
 use atoll_api_rest::{
-    ClusterCredential, ClusterDiagnostics, ClusterDomain, ClusterSetting, ReplicationStatus, SnapshotWarming,
-    SshTokenInfo, TimelineEvent,
+    BackupSchedule, ClusterCredential, ClusterDiagnostics, ClusterDomain, ClusterSetting, ReplicationStatus,
+    SnapshotWarming, SshTokenInfo, TimelineEvent,
 };
 use atoll_consensus::feature::Unsupported;
 use atoll_consensus::state::cluster::{
@@ -220,6 +220,7 @@ pub enum OpResponse {
     Timeline(Vec<TimelineEvent>),
     Drain(DrainStep),
     Backup(Box<Backup>),
+    BackupSchedule(Box<BackupSchedule>),
     Organization(Box<(OrganizationId, OrganizationRecord)>),
     Member(Box<MemberView>),
     Members(Vec<MemberView>),
@@ -314,6 +315,7 @@ replies! {
     ServiceLogs = ServiceLogs,
     Termination = Termination,
     Vec<TimelineEvent> = Timeline,
+    BackupSchedule = BackupSchedule(Box),
     DrainStep = Drain,
     ClusterDomain = ClusterDomain(Box),
     ClusterDiagnostics = Diagnostics,

@@ -385,6 +385,8 @@ pub struct ClusterView {
     #[serde(default)]
     pub certificate_warnings: Vec<atoll_api_rest::ClusterWarning>,
     #[serde(default)]
+    pub backups: Option<atoll_api_rest::BackupHealth>,
+    #[serde(default)]
     pub latencies: Vec<atoll_api_rest::RegionLatency>,
     #[serde(default)]
     pub broken_links: Vec<atoll_api_rest::BrokenLink>,

@@ -32,6 +32,8 @@ const ALLOWED: &[&str] = &[
     // They manage members and rotate keys, or concern the user's other organizations.
     "AcceptInvitation CancelInvitation CreateApiKey DeclineInvitation DeleteApiKey DeleteRole PutRole \
      LinkLogin RedeemInvitation RemoveMember ReviseInvitation SetAccess",
+    // They concern the backups of the whole cluster.
+    "GetBackupSchedule ScheduleBackups",
     // They require an administrator, whose own organization may be suspended.
     "BackUp CheckReplication CordonNode CreateJoinToken CreateOrganization CreateUser DefaultQuota \
      DeleteOrganization DrainNode GiveDomains HoldVersion RemoveNode RemoveRegion RequireIsolation Rotate SetQuota \

@@ -16,3 +16,10 @@ pub fn protect() {
         tracing::info!(%error, "cannot lower the OOM score; grant CAP_SYS_RESOURCE to protect this process");
     }
 }
+
+/// Gives up the protection that a child process has inherited.
+pub fn unprotect() {
+    if let Err(error) = fs::write(OWN_SCORE, "0") {
+        tracing::info!(%error, "cannot reset the OOM score");
+    }
+}

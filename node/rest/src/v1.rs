@@ -222,6 +222,7 @@ pub(crate) fn api(version: &str) -> (Router<RestState>, utoipa::openapi::OpenApi
         .routes(routes!(cluster::rotate))
         .routes(routes!(backup::state))
         .routes(routes!(backup::blob))
+        .routes(routes!(backup::schedule, backup::set_schedule, backup::delete_schedule))
         .routes(routes!(service::config))
         .routes(routes!(service::alive))
         .routes(routes!(service::ready))

@@ -4,6 +4,7 @@
 
 mod access_log;
 mod acme;
+mod backups;
 pub mod boot;
 mod domain;
 mod local_root;

@@ -86,6 +86,7 @@ impl Collector for NodeCollector {
         self.region.read(|state| self.sandboxes(state, is_stale, &mut writer))?;
         self.region.read(|state| queue(state, &mut writer))?;
         self.webhooks(&mut writer)?;
+        self.backups(&mut writer)?;
         self.machine(&mut writer)?;
         process(&mut writer, self.started_at)
     }
@@ -134,6 +135,18 @@ impl NodeCollector {
             None,
             fenced,
         )
+    }
+
+    fn backups(&self, writer: &mut MetricWriter<'_>) -> fmt::Result {
+        let times = self.consensus.cluster().read(|state| {
+            let schedule = &state.backups.as_ref()?.schedule;
+            Some([schedule.age_ms(now_ms()), schedule.settings.interval_ms()])
+        });
+        let [age, interval] = times.unwrap_or_default().map(|ms| ms as f64 / 1_000.0);
+        let help = "Age of the last complete scheduled backup, or of a schedule that has none";
+        writer.scalar("atoll_backup_age", help, Some(Unit::Seconds), age)?;
+        let help = "Interval of scheduled backups; 0 without a schedule";
+        writer.scalar("atoll_backup_interval", help, Some(Unit::Seconds), interval)
     }
 
     fn clock(&self, writer: &mut MetricWriter<'_>) -> fmt::Result {

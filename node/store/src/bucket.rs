@@ -10,6 +10,7 @@
 //! A cluster restored from a backup has a different bootstrap node, so it never deletes objects that the
 //! original cluster needs.
 
+mod files;
 mod index;
 mod sweep;
 mod upload;
@@ -53,8 +54,10 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long blob lookups skip the bucket after a failure.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(10);
-/// The multipart threshold and part size. S3 allows 10,000 parts per object.
+/// The multipart threshold and the minimum part size.
 const PART_BYTES: usize = 8 << 20;
+/// S3's limit per object.
+const MAX_PARTS: u64 = 10_000;
 /// Concurrent part uploads per blob. Each buffers [`PART_BYTES`] in memory.
 const MAX_CONCURRENT_PARTS: usize = 3;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -123,6 +126,11 @@ impl Bucket {
             .with_context(|| format!("read the bucket's key in {}", file.display()))?;
         let secret_key = secret.trim().to_owned();
         ensure!(!secret_key.is_empty(), "the bucket's key in {} is empty", file.display());
+        Bucket::with_secret_key(config, secret_key, dir)
+    }
+
+    /// Like [`Bucket::open`], but ignores the configuration's key file.
+    pub fn with_secret_key(config: &BucketConfig, secret_key: String, dir: &str) -> Result<Bucket> {
         let path_style = config.path_style.unwrap_or(config.endpoint.is_some());
         // Always pass credentials explicitly. Otherwise the library would query the instance metadata
         // service.
@@ -227,9 +235,13 @@ impl Bucket {
     /// Uploads a blob atomically. The service must clean up any incomplete multipart upload that is left
     /// behind.
     async fn put(&self, digest: &Digest, file: File, bytes: u64) -> Result<(), BucketError> {
-        let path = self.blob_path(digest);
+        self.put_at(self.blob_path(digest), file, bytes).await
+    }
+
+    async fn put_at(&self, path: Path, file: File, bytes: u64) -> Result<(), BucketError> {
         let mut file = tokio::fs::File::from_std(file);
-        let unreadable = |error: std::io::Error| BucketError::Transient(format!("read {digest}: {error}"));
+        let unreadable =
+            |error: std::io::Error| BucketError::Transient(format!("read the data for {path}: {error}"));
         if bytes <= PART_BYTES as u64 {
             let mut content = Vec::with_capacity(bytes as usize);
             file.read_to_end(&mut content).await.map_err(unreadable)?;
@@ -237,7 +249,8 @@ impl Bucket {
         }
         let upload =
             self.track_health(self.0.service.put_multipart(&path).await.map_err(BucketError::from))?;
-        let mut parts = WriteMultipart::new_with_chunk_size(upload, PART_BYTES);
+        let part_bytes = PART_BYTES.max(bytes.div_ceil(MAX_PARTS) as usize);
+        let mut parts = WriteMultipart::new_with_chunk_size(upload, part_bytes);
         let sent = async {
             loop {
                 parts.wait_for_capacity(MAX_CONCURRENT_PARTS).await?;

@@ -142,6 +142,7 @@ impl ClusterState {
                 Ok(())
             }
             Webhook(command) => self.apply_to_webhooks(command),
+            Backup(command) => self.apply_to_backups(*command),
             Acme(command) => self.apply_to_acme(*command),
             ClusterDomain(command) => self.apply_to_cluster_domain(*command),
             SetDefaultIsolation { isolation } => {

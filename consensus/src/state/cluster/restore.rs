@@ -22,6 +22,9 @@ impl ClusterState {
         self.warm_pools.retain(|_, pool| pool.region == home);
         self.join_tokens.clear();
         self.node_settings.clear();
+        if let Some(record) = &mut self.backups {
+            record.schedule.is_paused = true;
+        }
         self.removed_nodes.extend(self.nodes.keys().map(|removed| (*removed, now_ms)));
         self.nodes = [(node_id, node)].into();
         Ok(self)

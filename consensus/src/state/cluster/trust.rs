@@ -67,6 +67,8 @@ pub enum Sealed {
     DomainKey,
     /// The secrets among the cluster-wide settings.
     Settings,
+    /// The passphrase and the bucket key of scheduled backups.
+    BackupSecrets,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,6 +97,7 @@ impl ClusterState {
         all.extend(self.secrets.iter().map(|(id, secret)| (Sealed::Secret(*id), secret.sealed_key.clone())));
         all.extend(self.authority_seed.iter().map(|seed| (Sealed::AuthoritySeed, seed.clone())));
         all.extend(self.settings.sealed_secrets.iter().map(|sealed| (Sealed::Settings, sealed.clone())));
+        all.extend(self.backups.iter().map(|record| (Sealed::BackupSecrets, record.sealed_secrets.clone())));
         let account = self.acme_account.iter();
         all.extend(account.map(|account| (Sealed::AcmeAccount, account.sealed_credentials.clone())));
         let certificate = self.public_certificate.iter();
@@ -127,6 +130,7 @@ impl ClusterState {
             Sealed::RegistryPassword(id) => Some(&mut self.registries.get_mut(&id)?.sealed_password),
             Sealed::Settings => self.settings.sealed_secrets.as_mut(),
             Sealed::AuthoritySeed => self.authority_seed.as_mut(),
+            Sealed::BackupSecrets => Some(&mut self.backups.as_mut()?.sealed_secrets),
             Sealed::Secret(id) => Some(&mut self.secrets.get_mut(&id)?.sealed_key),
             Sealed::AcmeAccount => Some(&mut self.acme_account.as_mut()?.sealed_credentials),
             Sealed::PublicKey => Some(&mut self.public_certificate.as_mut()?.sealed_key),

@@ -86,6 +86,7 @@ const EXAMPLES: &[&str] = &[
     "atoll support-bundle --hours 2 bundle.tar.gz",
     "atoll cluster domain enable sandboxes.example.org --email admin@example.org",
     "atoll cluster backup cluster.backup --passphrase-file passphrase.txt --disks",
+    "atoll cluster backup-schedule set /var/backups/atoll --passphrase-file passphrase.txt",
     "atoll node drain n2 --dry-run",
     "atoll api sandbox --paginate -f states=started",
     "atoll api sandbox -f name=web -F cpu=2 -f 'labels[team]=search'",

@@ -3,6 +3,9 @@
 mod changes;
 mod destination;
 mod images;
+pub(crate) mod job;
+pub(crate) mod repository;
+pub(crate) mod schedule;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -66,29 +69,16 @@ pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &Ap
     let passphrase = passphrase(passphrase_file)?;
     let client = Client::without_timeout(api)?;
     let partial = PartialFile::create(file)?;
-    let missed = if with_disks { save_changes(&client).await? } else { MissedChanges::default() };
-    let (state, unsaved) = match with_disks {
-        true => read_saved_state(&client).await?,
-        false => (read_state(&client, STATE_PATH).await?, BTreeSet::new()),
-    };
-    let mut out = Sealer::new(partial.writer()?, &passphrase).context("write the backup")?;
-    write_state(&mut out, &state.encoded).context("write the backup")?;
-    let mut backup = state.backup;
-    let (mut images, mut lost_images) = (0, Vec::new());
-    if with_disks {
-        (images, lost_images) = save_images(&client, &mut backup, &mut out).await?;
-        lost_images.extend(unlisted_tags(&backup));
-    }
-    out.finish().context("write the backup")?;
+    let Written { backup, images, lacks_images, omissions } =
+        write(&client, partial.writer()?, &passphrase, with_disks).await?;
     let bytes = partial.sync()?;
 
-    let mut omissions = missing_regions(&backup);
     let mut destination = file.to_owned();
-    if !omissions.is_empty() && file.exists() {
+    if !missing_regions(&backup).is_empty() && file.exists() {
         eprintln!("warning: the new backup lacks a region, so it does not replace {}", file.display());
         destination = with_suffix(file, ".incomplete");
     }
-    if (!with_disks || !lost_images.is_empty())
+    if (!with_disks || lacks_images)
         && let Some(preserved) = preserve_disks(&destination, &passphrase)?
     {
         let problem =
@@ -103,6 +93,34 @@ pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &Ap
     if !with_disks {
         eprintln!("{NO_DISKS}");
     }
+    ensure_complete(&omissions)
+}
+
+/// What a backup file contains.
+struct Written {
+    backup: Backup,
+    images: usize,
+    lacks_images: bool,
+    omissions: Vec<String>,
+}
+
+async fn write(client: &Client, file: File, passphrase: &str, with_disks: bool) -> Result<Written> {
+    let missed = if with_disks { save_changes(client).await? } else { MissedChanges::default() };
+    let (state, unsaved) = match with_disks {
+        true => read_saved_state(client).await?,
+        false => (read_state(client, STATE_PATH).await?, BTreeSet::new()),
+    };
+    let mut out = Sealer::new(file, passphrase).context("write the backup")?;
+    write_state(&mut out, &state.encoded).context("write the backup")?;
+    let mut backup = state.backup;
+    let (mut images, mut lost_images) = (0, Vec::new());
+    if with_disks {
+        (images, lost_images) = save_images(client, &mut backup, &mut out).await?;
+        lost_images.extend(unlisted_tags(&backup));
+    }
+    out.finish().context("write the backup")?;
+
+    let (mut omissions, lacks_images) = (missing_regions(&backup), !lost_images.is_empty());
     omissions.extend(lost_images);
     let mut named = BTreeSet::new();
     for (id, record, why) in backup.unsaved().filter(|(id, ..)| unsaved.contains(id)) {
@@ -110,7 +128,7 @@ pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &Ap
         named.insert(id);
     }
     omissions.extend(missed.omissions(&backup, &named));
-    ensure_complete(&omissions)
+    Ok(Written { backup, images, lacks_images, omissions })
 }
 
 /// Requests a restore point of each disk that is unsaved now, and waits for those restore points. Returns the state

@@ -2,7 +2,8 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
+use atoll_api::backups::BackupLocation;
 use serde::{Deserialize, Serialize};
 
 /// An optional S3 bucket for [replicas of restore points](../operate/replica-bucket.md). It must match on all
@@ -34,7 +35,30 @@ pub struct BucketConfig {
 }
 
 impl BucketConfig {
+    /// Returns the validated bucket of a backup location, without a key file. A directory has none.
+    pub fn for_backups(location: &BackupLocation) -> Result<Option<BucketConfig>> {
+        let Some((name, prefix)) = location.bucket() else { return Ok(None) };
+        let config = BucketConfig {
+            name: name.to_owned(),
+            endpoint: location.endpoint.clone(),
+            region: location.region.clone().unwrap_or_else(default_bucket_region),
+            prefix: prefix.to_owned(),
+            path_style: None,
+            disable_bulk_delete: true,
+            access_key_id: location.access_key_id.clone().context("a bucket needs an access key ID")?,
+            secret_key_file: PathBuf::new(),
+        };
+        config.check_service().context("invalid bucket")?;
+        Ok(Some(config))
+    }
+
     pub(super) fn check(&self) -> Result<()> {
+        self.check_service()?;
+        ensure!(self.secret_key_file.is_absolute(), "secret_key_file must be an absolute path");
+        Ok(())
+    }
+
+    fn check_service(&self) -> Result<()> {
         let is_label = |c: u8| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, b'-' | b'.');
         ensure!(
             (3..=63).contains(&self.name.len()) && self.name.bytes().all(is_label),
@@ -62,7 +86,6 @@ impl BucketConfig {
             self.prefix
         );
         ensure!(!self.access_key_id.trim().is_empty(), "access_key_id is empty");
-        ensure!(self.secret_key_file.is_absolute(), "secret_key_file must be an absolute path");
         Ok(())
     }
 }

@@ -39,6 +39,7 @@ fn stored_secret(state: &ClusterState, sealed: Sealed) -> Option<ClusterCredenti
         Sealed::Settings => entry(Kind::Secret, "cluster-config"),
         Sealed::NextCaKey => entry(Kind::ClusterKey, "next-ca"),
         Sealed::SshHostKey => entry(Kind::ClusterKey, "ssh-host-key"),
+        Sealed::BackupSecrets => entry(Kind::Secret, "backup-schedule"),
         Sealed::AcmeAccount => entry(Kind::ClusterKey, "acme-account"),
         Sealed::PublicKey => entry(Kind::ClusterKey, "public-certificate"),
         Sealed::DomainKey => entry(Kind::ClusterKey, "domain-certificate"),

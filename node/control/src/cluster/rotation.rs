@@ -102,6 +102,7 @@ fn purpose_of(kind: &Sealed) -> String {
         Sealed::Secret(secret_id) => seal_purpose(*secret_id),
         Sealed::Settings => SETTINGS_SECRETS.to_owned(),
         Sealed::AuthoritySeed => AUTHORITY_SEED.to_owned(),
+        Sealed::BackupSecrets => atoll_api::backups::SEAL_PURPOSE.to_owned(),
         Sealed::AcmeAccount => ACME_ACCOUNT.to_owned(),
         Sealed::PublicKey | Sealed::DomainKey => PUBLIC_KEY.to_owned(),
         Sealed::Collector(organization_id) => telemetry::purpose(*organization_id),

@@ -103,6 +103,7 @@ impl ClusterHandler {
             is_held,
             ca_awaits,
             certificate_warnings: self.certificate_warnings(),
+            backups: self.backup_schedule().map(|schedule| schedule.health),
             latencies,
             broken_links,
             default_isolation,

@@ -352,6 +352,8 @@ pub fn healthy_cluster(op: &ClusterOp) -> OpResponse {
         ClusterOp::UpdateRuleSet(op) => OpResponse::Rules(op.update.new_rules()),
         ClusterOp::CheckClusterDomain(_) => OpResponse::ClusterDomain(Box::default()),
         ClusterOp::BackUp(_) => OpResponse::Backup(Box::new(backup())),
+        ClusterOp::GetBackupSchedule(_) => OpResponse::BackupSchedule(Box::default()),
+        ClusterOp::ScheduleBackups(_) => OpResponse::Done,
         ClusterOp::RemoveNode(_)
         | ClusterOp::RemoveRegion(_)
         | ClusterOp::RevokeClusterCredential(_)

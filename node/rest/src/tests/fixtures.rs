@@ -194,6 +194,7 @@ pub fn cluster_view() -> ClusterView {
         is_joining: false,
     };
     ClusterView {
+        backups: None,
         cluster_id: uuid::Uuid::from_u128(4),
         setting_warnings: Vec::new(),
         nodes: vec![

@@ -206,6 +206,10 @@ fn route_cases() -> Vec<RouteCase> {
         ("DELETE", "/api/cluster/hold".to_owned(), Value::Null, 204, Some(cluster::HoldVersion { held: false }.into()), ""),
         ("PATCH", "/api/cluster/quota".to_owned(), json!({"totalCpuQuota": 4}), 200,
             Some(cluster::DefaultQuota { change: QuotaChange { total_cpu: Some(4), ..Default::default() } }.into()), ""),
+        ("GET", "/api/cluster/backup-schedule".to_owned(), Value::Null, 200, Some(cluster::GetBackupSchedule {}.into()), ""),
+        ("PUT", "/api/cluster/backup-schedule".to_owned(), json!(atoll_api_rest::SetBackupSchedule::default()), 204,
+            Some(cluster::ScheduleBackups { request: Some(Box::default()) }.into()), ""),
+        ("DELETE", "/api/cluster/backup-schedule".to_owned(), Value::Null, 204, Some(cluster::ScheduleBackups { request: None }.into()), ""),
         ("GET", "/api/cluster/backup".to_owned(), Value::Null, 200, Some(cluster::BackUp { partial: false, checkpoint: false, changes: false }.into()), ""),
         ("PUT", "/api/cluster/isolation".to_owned(), json!({"isolation": "gvisor"}), 204, Some(cluster::SetDefaultIsolation { isolation: atoll_api::isolation::Isolation::Gvisor }.into()), ""),
         ("GET", "/api/cluster/domain".to_owned(), Value::Null, 200, Some(cluster::CheckClusterDomain {}.into()), ""),
@@ -482,7 +486,7 @@ async fn openapi_operation_ids_match_reference() {
     // settings, domains, checkpoints, egress, services and webhooks) and the sandbox usage routes, whose reference
     // document has no operation IDs.
     let all: usize = paths.values().map(|item| item.as_object().unwrap().len()).sum();
-    assert_eq!(all, documented + 79);
+    assert_eq!(all, documented + 82);
 
     for (model, required) in Reference::load().required {
         let schema = &document["components"]["schemas"][&model]["required"];

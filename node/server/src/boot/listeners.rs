@@ -40,6 +40,7 @@ use super::replicas::{Replicas, public_names};
 use super::sandboxes::Sandboxes;
 use super::{DRAIN_TIMEOUT, Process, reconfigure};
 use crate::access_log::AccessLog;
+use crate::backups::BackupScheduler;
 use crate::domain::{DomainController, allow_preview_frames};
 use crate::local_root::LocalRoot;
 use crate::metrics::{Metrics, NodeCollector};
@@ -212,6 +213,15 @@ fn spawn_local_administration(process: &Process, replicas: &Replicas, control: &
     };
     let socket = bind_private_socket(&layout.root_socket())?;
     tasks.spawn(control.draining.clone().run_until_cancelled_owned(root.serve(socket)));
+    let backups = BackupScheduler {
+        node_name: config.name.clone(),
+        data_dir: config.data_dir.clone(),
+        http,
+        cluster: replicas.cluster.clone(),
+        secrets: replicas.secrets.clone(),
+        keys: keys.clone(),
+    };
+    tasks.spawn(control.draining.clone().run_until_cancelled_owned(backups.run()));
     Ok(())
 }
 

@@ -191,6 +191,9 @@ pub async fn status(ShowArgs { output, api }: ShowArgs) -> Result<()> {
 
 /// Scripts may parse the status tables, so the warnings go to standard error.
 fn print_warnings(client: &Client, cluster: &Cluster, replication: Option<&ReplicationStatus>) {
+    if let Some(backups) = &cluster.backups {
+        eprintln!("\nLast complete backup: {}", terminal::time_or_never(backups.last_success_at));
+    }
     let of_replication = replication.iter().flat_map(|replication| &replication.warnings);
     let mut warnings: Vec<&ClusterWarning> = cluster.warnings.iter().chain(of_replication).collect();
     warnings.sort_by_key(|warning| warning.severity);

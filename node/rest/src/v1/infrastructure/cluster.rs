@@ -42,6 +42,7 @@ pub(crate) async fn status(
         version: view.command_version,
         held: view.is_held,
         ca_awaits,
+        backups: view.backups,
         default_isolation: view.default_isolation,
         latencies: view.latencies,
         broken_links: view.broken_links,

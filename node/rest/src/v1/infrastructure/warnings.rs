@@ -21,6 +21,7 @@ pub(super) fn for_cluster(cluster: &Cluster) -> Vec<ClusterWarning> {
         let advice = format!("It is waiting for {}.", cluster.ca_awaits.join(", "));
         warnings.push(warning("A CA rotation is in progress", &advice, "/docs/key-rotation"));
     }
+    warnings.extend(for_backups(cluster));
     let regions: BTreeSet<&str> = cluster.nodes.iter().map(|node| node.region.as_str()).collect();
     warnings.extend(regions.iter().filter_map(|region| for_region(cluster, region)));
     warnings.extend(regions.iter().filter_map(|region| for_isolation(cluster, region)));
@@ -44,6 +45,19 @@ pub(super) fn for_replication(status: &ReplicationStatus) -> Vec<ClusterWarning>
         warnings.push(warning(&title, "Repair is automatic if enough nodes are up.", "/docs/durability"));
     }
     warnings
+}
+
+fn for_backups(cluster: &Cluster) -> Option<ClusterWarning> {
+    let backups = cluster.backups.as_ref()?;
+    let advice = "An administrator can see the cause with `atoll cluster backup-schedule status`.";
+    if backups.paused {
+        let advice = "Once all regions are restored, run `atoll cluster backup-schedule set` again.";
+        Some(warning("Backups are paused after a restore", advice, "/docs/backup"))
+    } else if backups.overdue {
+        Some(critical("A complete backup is overdue", advice, "/docs/backup"))
+    } else {
+        backups.failing.then(|| warning("The last backup had a problem", advice, "/docs/backup"))
+    }
 }
 
 fn for_region(cluster: &Cluster, name: &str) -> Option<ClusterWarning> {
@@ -164,6 +178,18 @@ mod tests {
         let cluster = json!({ "clusterId": uuid::Uuid::nil(), "nodes": nodes.collect::<Vec<_>>(), "groups": [group],
             "version": 1, "held": false });
         serde_json::from_value(cluster).unwrap()
+    }
+
+    #[test]
+    fn a_backup_is_overdue_after_two_intervals() {
+        let mut schedule = atoll_api::backups::Schedule { last_success_ms: Some(1), ..Default::default() };
+        schedule.settings.interval_minutes = 1;
+        let severity_at = |now_ms| {
+            let backups = Some(atoll_api_rest::BackupSchedule::new(&schedule, now_ms).health);
+            for_cluster(&Cluster { backups, ..cluster(&["ready"; 3]) }).pop().map(|warning| warning.severity)
+        };
+
+        assert_eq!([120_001, 120_002].map(severity_at), [None, Some(Severity::Critical)]);
     }
 
     fn titles(health: &[&str]) -> Vec<String> {

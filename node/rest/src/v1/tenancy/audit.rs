@@ -224,6 +224,7 @@ fn target_and_action(method: &Method, route: &str) -> (String, String) {
         true if (last, method) == ("ssh-access", &Method::DELETE) => "revoke_ssh_access".to_owned(),
         true if last == "checkpoints" => format!("{by_method}_checkpoint"),
         true if segments.ends_with(&["checkpoints", "restore"]) => "restore_checkpoint".to_owned(),
+        true if last == "backup-schedule" => format!("{by_method}_backup_schedule"),
         true if last == "forks" => "fork".to_owned(),
         true if (first, last) == ("cluster", "config") => "update_cluster_config".to_owned(),
         true if (first, last) == ("cluster", "rotate") => "rotate_cluster_key".to_owned(),

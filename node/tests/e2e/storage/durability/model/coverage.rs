@@ -55,6 +55,7 @@ const EXEMPT: &[(&str, &str)] = &[
          SetService SetSshAuthorities SignPreview TagSnapshot TestWebhook UpdateRegistry UpdateSecret WatchInRegion",
     ),
     ("it changes the same state as SetLabels", "UpdateLabels"),
+    ("they only decide when BackUp runs", "GetBackupSchedule ScheduleBackups"),
     ("it proposes the same command as RevokeSsh", "RevokeSshById"),
     ("they concern only credentials, which are Raft state", "ListClusterCredentials RevokeClusterCredential"),
     (

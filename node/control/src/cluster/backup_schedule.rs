@@ -1,0 +1,52 @@
+//! Reads and changes the backup schedule.
+
+use atoll_api::backups::SEAL_PURPOSE;
+use atoll_api_rest::{BackupSchedule, SetBackupSchedule};
+use atoll_common::clock::now_ms;
+use atoll_common::config::BucketConfig;
+use atoll_consensus::Feature;
+use atoll_consensus::state::cluster::{BackupCommand, ClusterCommand};
+use atoll_ops::OpError;
+
+use super::ClusterHandler;
+
+impl ClusterHandler {
+    pub(super) fn backup_schedule(&self) -> Option<BackupSchedule> {
+        self.cluster.read(|state| Some(BackupSchedule::new(&state.backups.as_ref()?.schedule, now_ms())))
+    }
+
+    pub(super) fn require_backup_schedule(&self) -> Result<BackupSchedule, OpError> {
+        let message = "no backups are scheduled; run `atoll cluster backup-schedule set`";
+        self.backup_schedule().ok_or_else(|| OpError::NotFound(message.into()))
+    }
+
+    pub(super) async fn schedule_backups(
+        &self,
+        request: Option<Box<SetBackupSchedule>>,
+    ) -> Result<(), OpError> {
+        self.cluster.require(Feature::ScheduledBackups, "does not support scheduled backups")?;
+        let command = match request {
+            Some(request) => self.seal_schedule(*request)?,
+            None => BackupCommand::Remove,
+        };
+        self.propose(ClusterCommand::Backup(Box::new(command))).await
+    }
+
+    fn seal_schedule(&self, request: SetBackupSchedule) -> Result<BackupCommand, OpError> {
+        let SetBackupSchedule { settings, secrets } = request;
+        settings.check(&secrets).map_err(|message| OpError::BadRequest(message.into()))?;
+        BucketConfig::for_backups(&settings.destination)
+            .map_err(|error| OpError::BadRequest(format!("{error:#}")))?;
+        let plaintext = serde_json::to_vec(&secrets).map_err(|error| OpError::Internal(error.to_string()))?;
+        // Count the rotations before reading the secret, so that a concurrent rotation causes a rejection.
+        let rotations = self.cluster.read(|state| state.new_secrets.len());
+        let sealed_secrets = self.secrets.current().seal(SEAL_PURPOSE, &plaintext);
+        Ok(BackupCommand::Set {
+            revision: uuid::Uuid::new_v4(),
+            settings,
+            sealed_secrets,
+            rotations,
+            now_ms: now_ms(),
+        })
+    }
+}
