@@ -77,6 +77,8 @@ pub struct ClusterHandler {
     pub(crate) mesh: MeshEndpoint,
     pub(crate) certificates: Arc<PublicCertificates>,
     pub(crate) mover: LocalMover,
+    /// See [`atoll_ops::Backup::file_settings`].
+    file_settings: String,
     pub(crate) restore_point_trigger: Arc<RestorePointTrigger>,
     pub(crate) disk_replication: Arc<Replication>,
     pub(crate) image_replication: Arc<Replication>,
@@ -108,6 +110,7 @@ impl ClusterHandler {
             mesh: dependencies.mesh.clone(),
             certificates: dependencies.certificates.clone(),
             mover: dependencies.mover.clone(),
+            file_settings: dependencies.file_settings.clone(),
             restore_point_trigger: dependencies.restore_point_trigger.clone(),
             domain_prober: dependencies.domain_prober.clone(),
             key_uses: dependencies.key_uses.clone(),

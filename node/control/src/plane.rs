@@ -70,6 +70,7 @@ pub struct Dependencies {
     pub domain_prober: Arc<Prober>,
     /// Cancelled on shutdown. Waiting operations then return the current state.
     pub draining: CancellationToken,
+    pub file_settings: String,
     pub forwarder: Arc<Forwarder>,
     pub key_uses: Arc<KeyUses>,
     pub layers: Arc<LayerCache>,

@@ -34,6 +34,9 @@ pub struct Backup {
     /// The sandboxes whose node has never created a disk, for example because of a failure. They have nothing to save.
     #[serde(default)]
     pub diskless: BTreeSet<SandboxId>,
+    /// The cluster-wide settings in the file of the node that took the backup, as TOML.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub file_settings: Option<String>,
     /// The disks that may have changed since their restore point. `None` unless this was requested and is supported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub saves: Option<BTreeMap<SandboxId, BackupSave>>,

@@ -15,6 +15,7 @@ fn state(taken_at_ms: u64) -> Vec<u8> {
         tags: None,
         checkpoints_awaited: BTreeSet::new(),
         diskless: BTreeSet::new(),
+        file_settings: None,
         saves: None,
     };
     wire::encode(&backup).unwrap()

@@ -1,6 +1,7 @@
 //! Restores a cluster offline from a backup, with this machine as its only node, or one region into a running cluster.
 
 mod bucket;
+mod settings;
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
@@ -169,6 +170,14 @@ pub async fn restore<R: Read>(config: &Config, file: BackupFile<R>) -> Result<Ou
     let node_id = key.node_id();
     let (region, outcome) = restored_region(&mut contents, region_name, node_id, from_bucket)?;
     restore_tags(&store, &contents)?;
+    if let Some(saved) = &contents.backup.file_settings {
+        for table in settings::inherit(config, saved)? {
+            eprintln!(
+                "warning: the previous node.toml had [{table}] with local files, which no backup contains; \
+                 configure it again unless the cluster stores it"
+            );
+        }
+    }
     let Backup { secret, cluster, .. } = contents.backup;
     let cluster_identity = cluster.identity.as_ref().context("the backup has no cluster identity")?;
     if cluster_identity.denies_private_networks {

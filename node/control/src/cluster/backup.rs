@@ -73,6 +73,7 @@ impl ClusterHandler {
             tags: Some(BackupTags { records, unreachable }),
             checkpoints_awaited: BTreeSet::new(),
             diskless: BTreeSet::new(),
+            file_settings: Some(self.file_settings.clone()),
             saves: None,
         };
         if changes && self.cluster.supports(Feature::ConfirmedSaves) {

@@ -282,6 +282,7 @@ pub fn backup() -> atoll_ops::Backup {
         checkpoints_awaited: Default::default(),
         saves: None,
         diskless: Default::default(),
+        file_settings: None,
     }
 }
 

@@ -172,6 +172,7 @@ impl Control {
             disks: disks.clone(),
             domain_prober: domain_prober.clone(),
             draining: draining.clone(),
+            file_settings: atoll_common::config::Settings::from_config(config)?.shared().to_string(),
             forwarder,
             key_uses,
             layers: sandboxes.layers.clone(),
