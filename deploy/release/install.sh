@@ -27,6 +27,8 @@ Commands:
   init [OPTIONS]      Install, then create a cluster that runs sandboxes on gVisor by default.
                       Takes the options of 'atoll cluster init'
   join [OPTIONS]      Install, then join a cluster. Takes the options of 'atoll node join'
+  restore SOURCE      Install, then restore a cluster from a backup file, a directory or an s3:// URL.
+                      Takes the options of 'atoll cluster restore'
   download DIR        Save the verified files for an offline installation, and install nothing
 
 Options:
@@ -41,6 +43,7 @@ Options:
 Examples:
   sudo sh install.sh init --region eu
   sudo sh install.sh join --token TOKEN --region eu
+  sudo sh install.sh restore /var/backups/atoll --passphrase-file passphrase.txt
 EOF
 }
 
@@ -260,13 +263,14 @@ main() {
       --with-vm:*) with_vm=yes ;;
       --allow-downgrade:*) allow_downgrade=yes ;;
       -h:* | --help:* | *:-h | *:--help) usage && exit ;;
-      init:* | join:* | download:*) command=$1 ;;
+      init:* | join:* | restore:* | download:*) command=$1 ;;
       --from: | --format: | --arch:) die "$1 needs a value" ;;
       *) die "unknown argument '$1'; see --help" ;;
     esac
     shift
   done
   case $VERSION in @*) die "this is the template of install.sh; use the copy in a release" ;; esac
+  [ "$command:$#" != restore:0 ] || die "'restore' needs a backup and --passphrase-file; see --help"
   PATH=$PATH:/usr/sbin:/sbin
   umask 022
   if [ "$command" = download ]; then
@@ -286,6 +290,7 @@ main() {
   fetch_checksums
   case $command in
     download) download "$1" ;;
+    restore) install_node; $ATOLL cluster restore --enable "$@" ;;
     init) install_node; create_cluster "$@" ;;
     join) install_node; join_cluster "$@" ;;
     *) install_node; start_reinstalled_node ;;

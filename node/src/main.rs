@@ -14,7 +14,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use atoll_api::trace::SPANS;
 use atoll_assets::{dashboard, manual};
-use atoll_cli::args::{ClusterCommand, Command, JoinArgs, LifecycleArgs, NodeCommand};
+use atoll_cli::args::{ClusterCommand, Command, JoinArgs, LifecycleArgs, NodeCommand, RestoreClusterArgs};
 use atoll_cli::backup_file::BackupFile;
 use atoll_cli::commands::backup;
 use atoll_cli::host::addresses::join_target;
@@ -89,40 +89,7 @@ fn run_without_node(command: Command) -> Result<ExitCode> {
             }
             Ok(ExitCode::SUCCESS)
         }
-        Command::Cluster(ClusterCommand::Restore {
-            file,
-            passphrase_file,
-            region,
-            peer,
-            token,
-            dry_run,
-            config,
-            generate,
-        }) => {
-            // Open the files before dropping privileges, since they may be readable only by root.
-            let passphrase = backup::passphrase(&passphrase_file)?;
-            let file = std::fs::File::open(&file).with_context(|| format!("read {}", file.display()))?;
-            let backup = BackupFile::open(std::io::BufReader::new(file), &passphrase)?;
-            if dry_run {
-                return block_on(Threads::OnePerCore, async {
-                    let outcome = restore::dry_run(backup, &region).await?;
-                    println!("{outcome}\nDry run: nothing was changed.");
-                    Ok(if outcome.is_damaged { ExitCode::FAILURE } else { ExitCode::SUCCESS })
-                });
-            }
-            let target = token.map(|token| join_target(&token, peer.as_deref())).transpose()?;
-            let NewConfig { mut config, explicit, path } =
-                load_or_generate(config.as_deref(), &generate, Some(&region), target.as_ref())?;
-            privileges::switch_to_node_user(&mut config)?;
-            block_on(Threads::OnePerCore, async {
-                let outcome = match &target {
-                    Some(target) => restore_region(&config, backup, &explicit, target).await?,
-                    None => restore(&config, backup).await?,
-                };
-                println!("{outcome}\n{}", start_hint(&path));
-                Ok(ExitCode::SUCCESS)
-            })
-        }
+        Command::Cluster(ClusterCommand::Restore(args)) => restore_cluster(*args),
         Command::Cluster(ClusterCommand::Recover { config, lost, yes }) => {
             let mut config = Config::load(&config)?;
             privileges::switch_to_node_user(&mut config)?;
@@ -269,6 +236,45 @@ fn join(JoinArgs { peer, token, setup, no_start, life }: JoinArgs) -> Result<Exi
         // Apply the inherited settings, but keep the paths that dropping privileges may have rewritten.
         explicit.set("data_dir", config.data_dir.display().to_string());
         start_node(Config { runtime: config.runtime, ..explicit.resolve()? }, traces, life).await
+    })
+}
+
+fn restore_cluster(args: RestoreClusterArgs) -> Result<ExitCode> {
+    let RestoreClusterArgs { source, passphrase_file, peer, token, dry_run, bucket, mut setup } = args;
+    if setup.enable && !dry_run {
+        restore::services::check(&setup)?;
+    }
+    // Open the files before dropping privileges, since they may be readable only by root.
+    let passphrase = backup::passphrase(&passphrase_file)?;
+    let file = restore::source::open(&source, &bucket)?;
+    let backup = BackupFile::open(std::io::BufReader::new(&file), &passphrase)?;
+    let region = restore::source::choose_region(&backup.backup, setup.region.as_ref())?;
+    if dry_run {
+        return block_on(Threads::OnePerCore, async {
+            let outcome = restore::dry_run(backup, &region).await?;
+            println!("{outcome}\nDry run: nothing was changed.");
+            Ok(if outcome.is_damaged { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+        });
+    }
+    let target = token.map(|token| join_target(&token, peer.as_deref())).transpose()?;
+    if setup.enable {
+        setup.region = Some(region);
+        let work = restore::services::restore(&setup, target.as_ref(), &file, &passphrase, &backup.backup);
+        return block_on(Threads::Two, work);
+    }
+    let NewConfig { mut config, explicit, path } =
+        load_or_generate(setup.config.as_deref(), &setup.generate, Some(&region), target.as_ref())?;
+    privileges::switch_to_node_user(&mut config)?;
+    block_on(Threads::OnePerCore, async {
+        let outcome = match &target {
+            Some(target) => restore_region(&config, backup, &explicit, target).await?,
+            None => restore(&config, backup).await?,
+        };
+        println!("{outcome}");
+        if !setup.no_hint {
+            println!("{}", start_hint(&path));
+        }
+        Ok(ExitCode::SUCCESS)
     })
 }
 

@@ -40,7 +40,7 @@ mod user;
 mod values;
 
 #[cfg(feature = "node")]
-pub use backup::{BackupBucketArgs, BackupScheduleCommand, SetBackupScheduleArgs};
+pub use backup::{BackupBucketArgs, BackupScheduleCommand, RestoreClusterArgs, SetBackupScheduleArgs};
 pub use checkpoint::{CheckpointCommand, DiffArgs, RestoreArgs};
 pub use cluster_config::ClusterConfigCommand;
 pub use cluster_domain::{ClusterDomainCommand, DomainStatusArgs, EnableDomainArgs};
@@ -476,30 +476,7 @@ pub enum ClusterCommand {
     #[command(subcommand)]
     BackupSchedule(BackupScheduleCommand),
     /// Restore a cluster from a backup on a new machine.
-    Restore {
-        /// The backup file.
-        file: PathBuf,
-        /// A file that contains the passphrase.
-        #[arg(long, value_name = "FILE")]
-        passphrase_file: PathBuf,
-        /// The region to restore on this machine.
-        #[arg(long)]
-        region: RegionName,
-        /// A node of the running cluster. Default: the addresses in the token.
-        #[arg(long, value_name = "HOST[:PORT]", requires = "token")]
-        peer: Option<String>,
-        /// Restore only the region, into the running cluster that issued this join token.
-        #[arg(long)]
-        token: Option<String>,
-        /// Verify the backup and show its contents without restoring it.
-        #[arg(long)]
-        dry_run: bool,
-        /// The configuration file. Default: generate one from the other options.
-        #[arg(long, value_name = "FILE")]
-        config: Option<PathBuf>,
-        #[command(flatten)]
-        generate: GenerateConfigArgs,
-    },
+    Restore(Box<RestoreClusterArgs>),
     /// Recover from permanent quorum loss, using this machine's stopped node.
     Recover {
         /// The configuration file.

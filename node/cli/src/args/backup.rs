@@ -1,10 +1,10 @@
-//! The arguments of scheduled backups.
+//! The arguments of scheduled backups and of restores.
 
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use super::{ApiArgs, ShowArgs};
+use super::{ApiArgs, SetupArgs, ShowArgs};
 
 #[derive(Debug, Subcommand)]
 pub enum BackupScheduleCommand {
@@ -36,6 +36,29 @@ pub struct SetBackupScheduleArgs {
     pub bucket: BackupBucketArgs,
     #[command(flatten)]
     pub api: ApiArgs,
+}
+
+#[derive(Debug, Args)]
+#[command(mut_arg("region", |arg| arg.help("The region to restore on this machine. Default: the backup's only region")))]
+pub struct RestoreClusterArgs {
+    /// A backup's path or `s3://` URL, or a schedule's destination for its newest backup.
+    pub source: PathBuf,
+    /// A file that contains the passphrase.
+    #[arg(long, value_name = "FILE")]
+    pub passphrase_file: PathBuf,
+    /// A node of the running cluster. Default: the addresses in the token.
+    #[arg(long, value_name = "HOST[:PORT]", requires = "token")]
+    pub peer: Option<String>,
+    /// Restore only the region, into the running cluster that issued this join token.
+    #[arg(long)]
+    pub token: Option<String>,
+    /// Verify the backup and show its contents without restoring it.
+    #[arg(long)]
+    pub dry_run: bool,
+    #[command(flatten)]
+    pub bucket: BackupBucketArgs,
+    #[command(flatten)]
+    pub setup: SetupArgs,
 }
 
 // The access to a bucket with backups. (Not a doc comment: clap would show it as a subcommand's help.)

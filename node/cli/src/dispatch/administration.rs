@@ -46,7 +46,7 @@ pub(super) async fn run_cluster(command: ClusterCommand) -> Result<ExitCode> {
         ClusterCommand::Backup { file, passphrase_file, disks, api, .. } => {
             backup::run(&file, &passphrase_file, disks, &api).await?;
         }
-        ClusterCommand::Init(_) | ClusterCommand::Restore { .. } | ClusterCommand::Recover { .. } => {
+        ClusterCommand::Init(_) | ClusterCommand::Restore(_) | ClusterCommand::Recover { .. } => {
             unreachable!("main runs these commands")
         }
     }

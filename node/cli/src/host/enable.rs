@@ -100,7 +100,7 @@ pub fn join<'a>(args: &'a SetupArgs, target: &'a JoinTarget) -> LocalBoxFuture<'
     })
 }
 
-fn check_host(args: &SetupArgs) -> Result<()> {
+pub(super) fn check_host(args: &SetupArgs) -> Result<()> {
     ensure!(
         args.config.as_deref().is_none_or(|path| path == Path::new(SYSTEM_CONFIG)),
         "the services read {SYSTEM_CONFIG}; move the configuration there, or omit --enable"
@@ -113,7 +113,7 @@ fn check_host(args: &SetupArgs) -> Result<()> {
     Ok(())
 }
 
-fn existing_node() -> Option<(Config, NodeIdentity)> {
+pub(super) fn existing_node() -> Option<(Config, NodeIdentity)> {
     let config = Config::load(Path::new(SYSTEM_CONFIG)).ok()?;
     let identity = NodeIdentity::load(&config.layout().identity_dir()).ok()??;
     Some((config, identity))
@@ -124,6 +124,15 @@ fn create_node(
     args: &SetupArgs,
     target: Option<&JoinTarget>,
     isolation: Option<Isolation>,
+) -> Result<Option<(Config, String)>> {
+    create_node_with(args, target, child_command(target, isolation)?)
+}
+
+/// Completes the configuration, and runs `child` to create the node.
+pub(super) fn create_node_with(
+    args: &SetupArgs,
+    target: Option<&JoinTarget>,
+    mut child: Command,
 ) -> Result<Option<(Config, String)>> {
     let path = Path::new(SYSTEM_CONFIG);
     let previous = match std::fs::read_to_string(path) {
@@ -144,7 +153,7 @@ fn create_node(
     }
     settings.save(path)?;
 
-    let output = child_command(target, isolation)?.output().context("create the node")?;
+    let output = child.output().context("create the node")?;
     if output.status.success() {
         return Ok(Some((config, String::from_utf8(output.stdout)?)));
     }
@@ -183,7 +192,7 @@ fn local_api(config: &Config) -> String {
     format!("http://{}/api", config.listen.http)
 }
 
-async fn start(config: &Config) -> Result<()> {
+pub(super) async fn start(config: &Config) -> Result<()> {
     eprintln!("Starting atoll-runner and atoll-node");
     systemd::enable_and_start()?;
     let http = reqwest::Client::builder().no_proxy().timeout(REQUEST_TIMEOUT).build()?;

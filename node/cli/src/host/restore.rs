@@ -1,7 +1,10 @@
 //! Restores a cluster offline from a backup, with this machine as its only node, or one region into a running cluster.
 
 mod bucket;
+mod next_steps;
+pub mod services;
 mod settings;
+pub mod source;
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};

@@ -1,5 +1,7 @@
 //! A cluster backup saves or names all user data, and a restore skips only what is damaged.
 
+mod schedule;
+
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -27,6 +29,7 @@ pub fn tests() -> Vec<Trial> {
     let mut tests = vec![
         test(Suite::Default, "writes_since_the_last_restore_point_are_included", latest_writes),
         test(Suite::Faults, "every_kind_of_data_is_saved_or_named", every_kind_of_data),
+        test(Suite::Faults, "a_schedule_survives_its_leader_and_is_restored_from_s3", schedule::to_a_bucket),
         test(Suite::Faults, "corrupt_replicas_are_replaced_or_named", corrupt_replicas),
         test(Suite::Faults, "access_settings_survive_crashes_and_a_restore", access_settings),
         test(Suite::Faults, "a_lost_region_is_restored_into_the_surviving_cluster", lost_region),

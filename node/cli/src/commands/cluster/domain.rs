@@ -112,7 +112,7 @@ async fn report(client: &Client, args: &DomainStatusArgs) -> Result<()> {
 }
 
 /// Formats the records as lines of a zone file.
-fn records(domain: &ClusterDomain) -> String {
+pub fn records(domain: &ClusterDomain) -> String {
     let width = domain.records.iter().map(|record| record.name.len()).max().unwrap_or(0);
     let lines =
         domain.records.iter().map(|it| format!("{:width$}  IN  {:4}  {}\n", it.name, it.kind, it.value));
