@@ -245,31 +245,17 @@ impl Feature {
     pub const fn since(self) -> u32 {
         match self {
             Self::WarmPools | Self::Catalogue => 2,
-            Self::PublicAddresses | Self::LookupWatches => 22,
             Self::Builds => 3,
-            Self::JoinTokenRevocation | Self::JoinTokenRegions => 22,
             Self::TemplateTags | Self::ArchiveCopies => 21,
             Self::SigningKeys => 4,
-            Self::GuardedRemoval => 22,
-            Self::LostRegionRestore => 22,
             Self::Resizing | Self::SortedLists | Self::ActivityReports => 5,
             Self::LinkedSandboxes => 6,
-            Self::IdlePolicies => 22,
             Self::Cordons | Self::RestorePoints => 7,
             Self::KeyRotation | Self::ApiKeys | Self::ReplicaBucket | Self::Volumes | Self::Traces => 8,
             Self::Secrets => 9,
-            Self::ScheduledBackups => 22,
-            Self::RegionProbes => 22,
-            Self::CrossRegionForks | Self::RegionalReservations => 22,
-            Self::SecretMetadata | Self::HeaderRules => 22,
             Self::ConcurrentSshTokens | Self::PlacementLookups => 21,
             Self::Organizations | Self::SandboxTokens | Self::OutboundProxies => 10,
-            Self::PreVotes => 22,
-            Self::ClusterSettings | Self::LeaseTerms => 22,
             Self::Members => 11,
-            Self::Timelines => 22,
-            Self::LoginLinks => 22,
-            Self::LabelUpdates => 22,
             Self::FailureCauses => 21,
             Self::Isolation | Self::Webhooks => 12,
             Self::Acme
@@ -289,9 +275,7 @@ impl Feature {
             Self::MinIsolation | Self::DefaultIsolation | Self::VmIsolation => 21,
             Self::DockerInSandbox | Self::SandboxClasses => 16,
             Self::LastUses | Self::ClassFilter | Self::VolumeMoves => 17,
-            Self::FilePatches => 22,
             Self::LostNodeArchives => 18,
-            Self::SnapshotEgress | Self::RequiredSnapshotMemory => 22,
             Self::EgressPolicyUpdates | Self::EgressRuleSets => 21,
             Self::LiveDiffs | Self::RollbackMarks | Self::PinnedCheckpoints | Self::NamedForks => 21,
             Self::DiskPressureReports | Self::UnresponsiveReports | Self::ConditionalStops => 21,
@@ -316,7 +300,30 @@ impl Feature {
             | Self::JoinTokenPeers
             | Self::EgressPolicies => 20,
             Self::ConfirmedSaves | Self::OwnerlessDisks | Self::Keepalives | Self::SandboxLayerClaims => 21,
-            Self::ColdStartReports | Self::PausedMoves => 22,
+            Self::ClusterSettings
+            | Self::ColdStartReports
+            | Self::CrossRegionForks
+            | Self::FilePatches
+            | Self::GuardedRemoval
+            | Self::HeaderRules
+            | Self::IdlePolicies
+            | Self::JoinTokenRegions
+            | Self::JoinTokenRevocation
+            | Self::LabelUpdates
+            | Self::LeaseTerms
+            | Self::LoginLinks
+            | Self::LookupWatches
+            | Self::LostRegionRestore
+            | Self::PausedMoves
+            | Self::PreVotes
+            | Self::PublicAddresses
+            | Self::RegionProbes
+            | Self::RegionalReservations
+            | Self::RequiredSnapshotMemory
+            | Self::ScheduledBackups
+            | Self::SecretMetadata
+            | Self::SnapshotEgress
+            | Self::Timelines => 22,
         }
     }
 }
