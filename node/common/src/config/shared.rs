@@ -22,7 +22,8 @@ fn keys(names: &[&str]) -> Vec<&'static str> {
 }
 
 pub(super) fn is_local_file(key: &str) -> bool {
-    key.ends_with("_file") || key.ends_with("_hook")
+    // The ID names the key in a local file.
+    key.ends_with("_file") || key.ends_with("_hook") || key.ends_with("eab_key_id")
 }
 
 impl Settings {

@@ -228,8 +228,9 @@ impl StoredSettings {
 }
 
 fn with_local_paths(stored: CertificateConfig, file: &Config) -> CertificateConfig {
-    let CertificateConfig { dns_hook, acme_ca_file, .. } = file.certificate.clone().unwrap_or_default();
-    CertificateConfig { dns_hook, acme_ca_file, ..stored }
+    let CertificateConfig { dns_hook, acme_ca_file, eab_key_id, eab_key_file, .. } =
+        file.certificate.clone().unwrap_or_default();
+    CertificateConfig { dns_hook, acme_ca_file, eab_key_id, eab_key_file, ..stored }
 }
 
 fn check_key(key: &str) -> Result<()> {

@@ -87,6 +87,7 @@ fn named_files(config: &Config) -> Vec<(&'static str, PathBuf)> {
         ("certificate.chain_file", certificate.and_then(|it| it.chain_file.clone())),
         ("certificate.key_file", certificate.and_then(|it| it.key_file.clone())),
         ("certificate.acme_ca_file", certificate.and_then(|it| it.acme_ca_file.clone())),
+        ("certificate.eab_key_file", certificate.and_then(|it| it.eab_key_file.clone())),
         (DNS_HOOK, certificate.and_then(|it| it.dns_hook.clone())),
     ];
     let registries =
