@@ -17,6 +17,7 @@ class Atoll(SyncTransport):
         labels: dict[str, str] | None = None,
         memory: bool | None = None,
         names: list[str] | None = None,
+        target: str | None = None,
     ) -> models.ForkResults:
         """Creates several forks from one capture, spread over the nodes of the sandbox's region. Returns when
         all forks have started, or after 30 s. If only some fit into the quota or the nodes, the results for
@@ -25,12 +26,13 @@ class Atoll(SyncTransport):
         :param labels: Labels to set in addition to the parent's.
         :param memory: Whether to copy memory, which requires gVisor. By default it is copied if possible.
         :param names: One name for each fork. By default a fork's name is its ID.
+        :param target: If given, this must be the parent's region.
         """
         return self._call(
             models.ForkResults,
             "POST",
             f"/sandbox/{segment(sandbox)}/forks",
-            body={"count": count, "labels": labels, "memory": memory, "names": names},
+            body={"count": count, "labels": labels, "memory": memory, "names": names, "target": target},
         )
 
     def create_checkpoint(
@@ -325,6 +327,7 @@ class AsyncAtoll(AsyncTransport):
         labels: dict[str, str] | None = None,
         memory: bool | None = None,
         names: list[str] | None = None,
+        target: str | None = None,
     ) -> models.ForkResults:
         """Creates several forks from one capture, spread over the nodes of the sandbox's region. Returns when
         all forks have started, or after 30 s. If only some fit into the quota or the nodes, the results for
@@ -333,12 +336,13 @@ class AsyncAtoll(AsyncTransport):
         :param labels: Labels to set in addition to the parent's.
         :param memory: Whether to copy memory, which requires gVisor. By default it is copied if possible.
         :param names: One name for each fork. By default a fork's name is its ID.
+        :param target: If given, this must be the parent's region.
         """
         return await self._call(
             models.ForkResults,
             "POST",
             f"/sandbox/{segment(sandbox)}/forks",
-            body={"count": count, "labels": labels, "memory": memory, "names": names},
+            body={"count": count, "labels": labels, "memory": memory, "names": names, "target": target},
         )
 
     async def create_checkpoint(

@@ -18,6 +18,8 @@ export class Atoll extends Transport {
     memory?: boolean | null
     /** One name for each fork. By default a fork's name is its ID. */
     names?: Array<string> | null
+    /** If given, this must be the parent's region. */
+    target?: string | null
   }): Promise<models.ForkResults> {
     return this.call('POST', `/sandbox/${segment(sandbox)}/forks`, { body: options })
   }
