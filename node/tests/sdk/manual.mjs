@@ -29,6 +29,8 @@ await play(async () => {
   }
   await page.goto(`${docs}/operating#upgrading`, PATIENCE)
   await page.waitForSelector('h1#upgrade', PATIENCE)
+  await page.goto(`${docs}/memory#thresholds`, PATIENCE)
+  await page.waitForSelector('h2#memory-thresholds', PATIENCE)
 
   await page.goto(`${docs}/first-steps`, PATIENCE)
   const copied = await copiedBy(page, '.example button')

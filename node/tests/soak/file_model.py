@@ -1,4 +1,4 @@
-"""The files that a sandbox or volume may have, according to the failure table in docs/operate/failover.md.
+"""The files that a sandbox or volume may have, according to the failure table in docs/reference/failures.md.
 
 Each write is atomic and leads to a new version. Only a failover may return to an older version, and then neither to
 one before the last save nor to one before the checkpoint that it reports. This module does no I/O.

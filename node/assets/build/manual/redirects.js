@@ -1,4 +1,5 @@
 // Redirects links to sections that have moved to another page. The server cannot do this, because it never sees the fragment.
+// A key without a page applies to every page.
 const MOVED_SECTIONS = new Map([
   ["the-services", "create-cluster#services"],
   ["which-failure-loses-what", "failover"],
@@ -44,7 +45,45 @@ const MOVED_SECTIONS = new Map([
   ["snapshots-from-a-dockerfile", "snapshots#from-a-dockerfile"],
   ["isolation-boundaries-and-their-tests", "isolation-tests"],
   ["fix-a-failing-checkpoint", "durability#fix-a-disk-that-cannot-be-saved"],
+  ["api-keys#permissions", "permissions"],
+  ["architectures#moves-failover-and-replicas", "image-support#architectures"],
+  ["autoscaling#limits", "autoscaling#write-a-provider"],
+  ["clocks#effects-of-a-wrong-clock", "failures#effects-of-a-wrong-clock"],
+  ["clocks#limits", "failures#effects-of-a-wrong-clock"],
+  ["cluster-check#limits", "diagnostics#cluster-checks"],
+  ["cluster-check#test-sandboxes", "diagnostics#cluster-checks"],
+  ["cluster-check#what-it-tests", "diagnostics#cluster-checks"],
+  ["cluster-domain#abuse-limits", "networking#abuse-limits"],
+  ["cluster-domain#failures", "networking#dns-answers"],
+  ["cluster-domain#names", "networking#names"],
+  ["cluster-domain#ports-and-privileges", "networking#ports-and-privileges"],
+  ["failover#timers-during-a-failure", "failures#timers-during-a-failure"],
+  ["images#build-requirements", "image-support#build-requirements"],
+  ["images#compressed-layers-of-pulled-images", "image-store#blob-retention"],
+  ["images#copy-snapshots-to-other-regions", "regions#copy-data-to-another-region"],
+  ["images#debian-13", "image-support#debian-13"],
+  ["images#image-resolution", "image-support#image-resolution"],
+  ["images#layer-formats", "image-support#layer-formats"],
+  ["images#seeds", "image-support#seeds"],
+  ["isolation#cached-files", "isolation-limits#cached-files"],
+  ["isolation#restore-points-and-checkpoints", "isolation-limits#restore-points-and-checkpoints"],
+  ["isolation#security-boundary", "isolation-limits#security-boundary"],
+  ["join#sandbox-names", "regions#sandbox-names"],
+  ["kubernetes#karpenter", "helm-chart#karpenter"],
+  ["kubernetes#troubleshoot-an-agent", "helm-chart#troubleshoot-an-agent"],
+  ["kubernetes#what-is-tested", "platforms#tested"],
+  ["memory#oom-scores", "node-resources#oom-scores"],
+  ["memory#placement", "node-resources#memory-thresholds"],
+  ["memory#thresholds", "node-resources#memory-thresholds"],
+  ["overload#cpu-shares", "node-resources#cpu-shares"],
+  ["regions#network-partitions", "failures#network-partitions"],
+  ["replica-bucket#behavior", "saved-data#replica-bucket"],
+  ["requirements#default-sandbox-size", "image-support#default-sandbox-size"],
+  ["requirements#dns", "cluster-domain"],
+  ["sizing#limits", "sizing#costs-that-grow-with-a-region"],
+  ["upgrade#from-010", "versions#from-010"],
 ])
 
 const section = location.hash.slice(1)
-if (MOVED_SECTIONS.has(section) && !document.getElementById(section)) location.replace(MOVED_SECTIONS.get(section))
+const target = MOVED_SECTIONS.get(location.pathname.split('/').pop() + location.hash) ?? MOVED_SECTIONS.get(section)
+if (target && !document.getElementById(section)) location.replace(target)
