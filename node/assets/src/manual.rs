@@ -38,7 +38,6 @@ fn page(path: &str) -> Option<&'static File> {
     let name = match name {
         "features" => "overview",
         "operating" => "create-cluster",
-        "sdk" => "run-code",
         name => name,
     };
     FILES.iter().find(|file| file.path == name)
@@ -113,6 +112,13 @@ mod tests {
             );
         }
         assert!(links.len() > 5, "{}", links.len());
+    }
+
+    #[test]
+    fn no_redirect_hides_a_page() {
+        for file in FILES {
+            assert_eq!(page(file.path).unwrap().path, file.path);
+        }
     }
 
     #[test]
