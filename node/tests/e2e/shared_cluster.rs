@@ -83,7 +83,7 @@ pub fn groups() -> Vec<Group> {
             suite: Suite::Desktop,
             runtime: Runtime::Gvisor,
             concurrent: toolbox::TESTS.to_vec(),
-            exclusive: [sdk::BROWSER, e2b::DESKTOP_TESTS].concat(),
+            exclusive: [sdk::BROWSER, e2b::DESKTOP_TESTS, manual::DESKTOP_TESTS].concat(),
         },
         embedded(Suite::Faults, &[checkpoints::SLOW_TESTS], &[]),
         embedded(Suite::E2b, &[e2b::SDK_TESTS], &[]),

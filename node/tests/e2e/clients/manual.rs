@@ -16,6 +16,8 @@ use crate::{TestCase, catch_panic};
 pub const TESTS: &[TestCase] =
     &[("every_node_serves_the_manual", served), ("the_manuals_user_examples_work", user_examples)];
 
+pub const DESKTOP_TESTS: &[TestCase] = &[("the_manuals_computer_use_example_works", computer_use)];
+
 pub fn tests() -> Vec<Trial> {
     let test = |name: &str, body: fn(&World)| {
         Suite::Default.test(name, move || {
@@ -103,6 +105,17 @@ fn user_examples(world: &World) {
         }
     }
     assert!(compared > 10, "{compared}");
+}
+
+fn computer_use(world: &World) {
+    let page = pages().into_iter().find(|page| page.path.ends_with("computer-use.md")).unwrap();
+    let example = page.examples().into_iter().find(|example| example.language == "py").unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let mut python = with_timeout(&fixture("ATOLL_PYTHON"));
+    python.env("DAYTONA_API_URL", format!("{}/api", world.cluster.node(US).https));
+    python.env("DAYTONA_API_KEY", &world.cluster.ready.api_key);
+    run(world, python.current_dir(directory.path()).args(["-c", example.code]));
+    assert!(std::fs::read(directory.path().join("screen.png")).unwrap().starts_with(b"\x89PNG"));
 }
 
 /// SDK versions differ in whether they keep a command's final newline.
