@@ -10,6 +10,7 @@ import fcntl
 import hashlib
 import json
 import os
+import shutil
 import subprocess
 import sys
 import time
@@ -37,6 +38,8 @@ class Result:
     notes: list[str] = field(default_factory=list)
     seconds: int = 0
     commit: str = ""
+    # The failed attempts with these files, including this one.
+    failures: int = 0
 
 
 def verify(directory: Path, public_key: Path) -> str:
@@ -100,6 +103,8 @@ def save(state: Path, step: str, result: Result) -> None:
 def describe(step: str, result: Result, commit: str) -> str:
     duration = f"{result.seconds // 60}:{result.seconds % 60:02}" if result.commit else ""
     notes = result.notes + ([f"with the tests of {result.commit}"] if result.commit not in ("", commit) else [])
+    if earlier := result.failures - (result.status == FAILED):
+        notes.append(f"earlier attempts that failed: {earlier}; see {step}.failed-*.log")
     return "\n    ".join([f"{step:14} {result.status:8} {duration:>6}  {result.summary}".rstrip(), *notes])
 
 
@@ -136,10 +141,14 @@ def main() -> int:
                 if step in options.skip:
                     continue
                 print(f"running {step}; its log is {state / step}.log", file=sys.stderr, flush=True)
-                save(state, step, Result(NOT_RUN, "it has not finished"))
+                failures = load(state, step).failures
+                save(state, step, Result(NOT_RUN, "it has not finished", failures=failures))
                 started = time.monotonic()
                 result = run_step(step, directory, state)
                 result.seconds, result.commit = round(time.monotonic() - started), commit
+                result.failures = failures + (result.status == FAILED)
+                if result.status == FAILED:
+                    shutil.copy(state / f"{step}.log", state / f"{step}.failed-{result.failures}.log")
                 save(state, step, result)
                 print(describe(step, result, commit), file=sys.stderr, flush=True)
 

@@ -71,7 +71,10 @@ class ReleaseCheck(unittest.TestCase):
         self.assertRegex(report, r"advisories +NOT RUN .*\n +cannot reach the database")
 
         (self.dir / "fixed").touch()
-        self.assertEqual(self.check(2, "--skip", "skipped")[1], ["flaky", "unprepared"])
+        report, started = self.check(2, "--skip", "skipped")
+        self.assertEqual(started, ["flaky", "unprepared"])
+        self.assertRegex(report, r"flaky +passed .*\n +earlier attempts that failed: 1")
+        self.assertEqual([log.name for log in self.dir.glob("target/**/*.failed-*")], ["flaky.failed-1.log"])
 
     def test_results_apply_only_to_the_same_files(self):
         self.check(2, "good")
