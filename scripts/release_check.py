@@ -21,11 +21,12 @@ import suite_results
 
 ROOT = Path(__file__).resolve().parents[1]
 PASSED, FAILED, NOT_RUN = "passed", "FAILED", "NOT RUN"
-# The steps that are not suites. Each exits with 2 if it cannot run.
+# The steps that are not suites. Each exits with 2 if it cannot run, and may end with a line "summary: TEXT".
 SCRIPTS = {
     "files": "scripts/artifacts.sh",
     "advisories": "scripts/advisories.py",
     "newest_clients": "scripts/newest_clients.py",
+    "fresh_clone": "scripts/fresh_clone.sh",
 }
 # These variables change how much a suite tests, so the report shows them.
 SUITE_OPTIONS = {"soak": "ATOLL_SOAK_OPTIONS", "scale": "ATOLL_SCALE_OPTIONS"}
@@ -82,7 +83,8 @@ def run_step(step: str, directory: Path, state: Path) -> Result:
     lines = [line.strip() for line in log.read_text(errors="replace").splitlines() if line.strip()]
     if step in SCRIPTS:
         status = {0: PASSED, 2: NOT_RUN}.get(code, FAILED)
-        return Result(status, "", [] if status == PASSED else lines[-6:])
+        summary = lines[-1].partition("summary: ")[2] if lines else ""
+        return Result(status, summary, [] if status == PASSED else lines[-6:])
     result = judge_suite(report.read_text().splitlines() if report.exists() else [], lines[-1] if lines else "")
     if options := os.environ.get(SUITE_OPTIONS.get(step, "")):
         result.notes.append(f"with {SUITE_OPTIONS[step]}={options}")

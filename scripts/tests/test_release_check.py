@@ -39,6 +39,7 @@ class ReleaseCheck(unittest.TestCase):
             "scripts/artifacts.sh": "#!/bin/sh\n",
             "scripts/advisories.py": "#!/bin/sh\necho cannot reach the database; exit 2",
             "scripts/newest_clients.py": "#!/bin/sh\n",
+            "scripts/fresh_clone.sh": "#!/bin/sh\necho summary: 7 s",
             "release/package": "one",
         }
         for name, text in files.items():
@@ -69,6 +70,7 @@ class ReleaseCheck(unittest.TestCase):
         self.assertRegex(report, r"skipped +NOT RUN .*\n +1 skipped: it needs cgroup v1")
         self.assertRegex(report, r"unprepared +NOT RUN .*could not install qemu")
         self.assertRegex(report, r"advisories +NOT RUN .*\n +cannot reach the database")
+        self.assertRegex(report, r"fresh_clone +passed .* 7 s")
 
         (self.dir / "fixed").touch()
         report, started = self.check(2, "--skip", "skipped")
