@@ -33,7 +33,7 @@ say "the soak test's file model"
 python3 -B -m unittest discover --quiet --start-directory node/tests/soak
 
 say "the benchmark tools, their table and their chart"
-python3 -B -m unittest --quiet scripts/tests/test_bench_results.py
+python3 -B -m unittest --quiet scripts/tests/test_bench_{results,compare}.py
 python3 -B bench/render.py --check
 
 say "cargo deny"

@@ -29,7 +29,11 @@ SCRIPTS = {
     "fresh_clone": "scripts/fresh_clone.sh",
 }
 # These variables change how much a suite tests, so the report shows them.
-SUITE_OPTIONS = {"soak": "ATOLL_SOAK_OPTIONS", "scale": "ATOLL_SCALE_OPTIONS"}
+SUITE_OPTIONS = {
+    "soak": "ATOLL_SOAK_OPTIONS",
+    "scale": "ATOLL_SCALE_OPTIONS",
+    "benchmarks": "ATOLL_BENCHMARKS_OPTIONS",
+}
 
 
 @dataclass

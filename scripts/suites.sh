@@ -27,6 +27,7 @@ SUITES=(
   faults "long fault scenarios"
   jobs "node loss during a job, memory pressure, the autoscaler, and overcommit with swap in QEMU"
   scale "200 simulated nodes; 50 real nodes and a large job on a release build (ATOLL_SCALE_OPTIONS overrides options of bench/scale.py)"
+  benchmarks "the main rows of bench/RESULTS.md beside the previous release (ATOLL_BENCHMARKS_OPTIONS has options of bench/compare.py)"
   soak "mixed work through the SDKs with random node faults, on a release build (ATOLL_SOAK_OPTIONS has options of node/tests/soak/soak.py)"
   join "joining, replacing and resetting nodes, cluster checks, support bundles and clients on another machine, in network namespaces"
   regions "three regions of installed machines on slow links: partitions, a lost region, and ATOLL_REGIONS_MINUTES of random faults"
@@ -257,6 +258,22 @@ run_scale() {
   unshare --net sh -c 'ip link set lo up && exec "$@"' sh bench/scale.py nodes job \
     --atoll "${ATOLL_BINARY:-$CARGO_TARGET_DIR/release/atoll}" --rounds 1 --seconds 5 --tasks 2000 --capacity 150 "${options[@]}"
   count_passed 2
+}
+
+prepare_benchmarks() { with_docker; with_gvisor; with_previous_packages; install_packages procps; }
+run_benchmarks() {
+  local options previous
+  read -ra options <<<"${ATOLL_BENCHMARKS_OPTIONS:-}"
+  previous=$(cache_dir)/released/unpacked
+  rm -rf "$previous"
+  (umask 022 && mkdir -p "$previous" && tar -C "$previous" -xzf "$ATOLL_PREVIOUS_PACKAGES"/*.tar.gz)
+  # scripts/released.sh builds with the same profile.
+  [ -n "${ATOLL_BINARY:-}" ] || cargo build --release --locked -p atoll-node
+  [ -n "${ATOLL_BENCH:-}" ] || cargo build --release --locked -p atoll-bench
+  python3 -B bench/compare.py --atoll "${ATOLL_BINARY:-$CARGO_TARGET_DIR/release/atoll}" \
+    --atoll-bench "${ATOLL_BENCH:-$CARGO_TARGET_DIR/release/atoll-bench}" \
+    --previous "$previous/usr/bin/atoll" --previous-gvisor "$previous/usr/lib/atoll/gvisor" "${options[@]}"
+  count_passed
 }
 
 prepare_soak() {
