@@ -23,6 +23,8 @@ run_on_machines() {
   ATOLL_CACHE_DIR=$(cache_dir)
   export ATOLL_CACHE_DIR ATOLL_MACHINES_WORK=$directory ATOLL_MACHINES_CGROUPS="${hierarchies[*]}"
   export PYTHONPATH=${root:?}/node/tests:$root/bench:$root/scripts/tests
+  # These tests combine the helpers of other suites.
+  [ "$1" != production ] || PYTHONPATH+=:$root/node/tests/install:$root/node/tests/regions:$root/node/tests/soak
   unset {http,https,all}_proxy {HTTP,HTTPS,ALL}_PROXY
   # Suites that need a resolver start it on the bridge's address.
   echo "nameserver 192.0.2.254" >"$directory/resolv.conf"

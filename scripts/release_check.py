@@ -31,6 +31,7 @@ SCRIPTS = {
 # These variables change how much a suite tests, so the report shows them.
 SUITE_OPTIONS = {
     "soak": "ATOLL_SOAK_OPTIONS",
+    "region_soak": "ATOLL_SOAK_MINUTES",
     "scale": "ATOLL_SCALE_OPTIONS",
     "benchmarks": "ATOLL_BENCHMARKS_OPTIONS",
 }

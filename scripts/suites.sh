@@ -31,6 +31,8 @@ SUITES=(
   soak "mixed work through the SDKs with random node faults, on a release build (ATOLL_SOAK_OPTIONS has options of node/tests/soak/soak.py)"
   join "joining, replacing and resetting nodes, cluster checks, support bundles and clients on another machine, in network namespaces"
   regions "three regions of installed machines on slow links: partitions, a lost region, and ATOLL_REGIONS_MINUTES of random faults"
+  region_upgrade "a rolling upgrade from the previous release by install.sh, on six machines in two regions"
+  region_soak "that cluster with reboots, power cuts, cut links and backups for ATOLL_SOAK_MINUTES (120), and then its restore"
   fuzz "parser fuzzing, and more generated API requests"
   upgrade "rolling upgrades from each release (ATOLL_RELEASES=DIR has prebuilt atoll-COMMIT[.xz])"
   packages "Debian packages, tarballs, the container image, the Helm chart and the Terraform module"
@@ -298,6 +300,19 @@ run_regions() {
   build_portable
   ATOLL_TEST_TIMEOUT_S=${ATOLL_TEST_TIMEOUT_S:-$((60 * (${ATOLL_REGIONS_MINUTES:-2} + 10)))} \
     node/tests/machines/run.sh regions -k "${ATOLL_TEST_FILTER:-test}"
+}
+
+prepare_region_upgrade() { prepare_install; }
+run_region_upgrade() {
+  build_portable
+  ATOLL_TEST_TIMEOUT_S=${ATOLL_TEST_TIMEOUT_S:-3600} node/tests/machines/run.sh production -k test_upgrade
+}
+
+prepare_region_soak() { with_snapshot; with_gvisor; with_debian_machines; with_previous_packages; }
+run_region_soak() {
+  build_portable
+  export ATOLL_SOAK_MINUTES=${ATOLL_SOAK_MINUTES:-120}
+  ATOLL_TEST_TIMEOUT_S=${ATOLL_TEST_TIMEOUT_S:-$((60 * (ATOLL_SOAK_MINUTES + 90)))} node/tests/machines/run.sh production -k test_soak
 }
 
 prepare_fuzz() { with_snapshot; with_schemathesis; }

@@ -4,10 +4,12 @@ import itertools
 import random
 import threading
 import time
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
 
 from machines import network
+from machines.machine import Machine
 from world import REQUEST_ERRORS, World
 
 NODE_FAULTS = ["restart", "power cut", "isolation"]
@@ -64,15 +66,17 @@ def link_fault(world: World, rng: random.Random) -> AbstractContextManager:
     return network.cut(world.nodes[a], world.outside(a) if kind == "region cut" else world.nodes[b])
 
 
-def node_fault(world: World, workload: Workload, rng: random.Random) -> None:
+def node_fault(world: World, workload: Workload, rng: random.Random, kind: str) -> Machine:
     nodes = world.nodes[workload.region]
     # A region with one node cannot fail over.
-    kind = rng.choice(NODE_FAULTS) if len(nodes) > 1 else "restart"
+    kind = kind if len(nodes) > 1 else "restart"
     node = rng.choice([world.owner(workload.region), *nodes])
     print(time.strftime("%X"), kind, node.name, workload.region, flush=True)
     workload.unhealthy_until = float("inf")
     if kind == "restart":
         node.run("systemctl restart atoll-node")
+    elif kind == "reboot":
+        node.reboot()
     elif kind == "power cut":
         node.cut_power()
         time.sleep(rng.uniform(*FAULT_S))
@@ -83,19 +87,31 @@ def node_fault(world: World, workload: Workload, rng: random.Random) -> None:
             time.sleep(rng.uniform(*FAULT_S))
     world.wait_until_serving(workload.region)
     workload.unhealthy_until = time.monotonic()
+    return node
 
 
-def run(world: World, duration_s: float, seed: int) -> list[Workload]:
+def run(
+    world: World,
+    duration_s: float,
+    seed: int,
+    kinds: Sequence[str] = NODE_FAULTS,
+    after_fault: Callable[[str, Machine], None] | None = None,
+) -> list[Workload]:
+    """The kinds of node faults take turns, so that a short run has as many of them as possible."""
     print(f"\nATOLL_REGIONS_SEED={seed}", flush=True)
     rng, stop, deadline = random.Random(seed), threading.Event(), time.monotonic() + duration_s
     workloads = [Workload(world, region) for region in world.nodes]
     with ThreadPoolExecutor(len(workloads)) as pool:
         clients = [pool.submit(workload.run, stop) for workload in workloads]
         try:
-            while time.monotonic() < deadline:
+            for kind in itertools.cycle(rng.sample(kinds, len(kinds))):
+                if time.monotonic() >= deadline:
+                    break
                 with link_fault(world, rng):
                     time.sleep(rng.uniform(*FAULT_S))
-                    node_fault(world, rng.choice(workloads), rng)
+                    node = node_fault(world, rng.choice(workloads), rng, kind)
+                if after_fault:
+                    after_fault(kind, node)
                 time.sleep(rng.uniform(0, 10))
         finally:
             stop.set()

@@ -71,10 +71,10 @@ class World(RegionsTest):
         wait_until(is_started, description=f"{sandbox} has started", timeout_s=2 * REQUEST_TIMEOUT_S)
         return sandbox
 
-    def owner(self, region: str) -> Machine:
-        """Returns the node of the region's shared sandbox."""
+    def owner(self, region: str, sandbox: str = "") -> Machine:
+        """Returns the node of a sandbox, by default of the region's shared one."""
         via = self.nodes[region][0]
-        node_id = self.api(via, "GET", f"/sandbox/{self.sandboxes[region]}")["runnerId"]
+        node_id = self.api(via, "GET", f"/sandbox/{sandbox or self.sandboxes[region]}")["runnerId"]
         [name] = [node["name"] for node in self.api(via, "GET", "/cluster")["nodes"] if node["id"] == node_id]
         return next(node for node in self.nodes[region] if node.name == name)
 
