@@ -4,10 +4,8 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use atoll_api::incidents::{INCIDENTS_MAX, Incident, IncidentKind};
-use axum::Json;
 use parking_lot::Mutex;
 
-use crate::limits;
 use crate::sys::clock::now_ms;
 
 static INCIDENTS: Mutex<VecDeque<Incident>> = Mutex::new(VecDeque::new());
@@ -25,9 +23,8 @@ pub fn record_oom_kills(total: u64) {
     }
 }
 
-pub async fn list() -> Json<VecDeque<Incident>> {
-    limits::observe_oom_kills();
-    Json(INCIDENTS.lock().clone())
+pub fn latest() -> VecDeque<Incident> {
+    INCIDENTS.lock().clone()
 }
 
 fn push(incidents: &mut VecDeque<Incident>, kind: IncidentKind, now_ms: u64) {

@@ -14,6 +14,7 @@ pub mod priority;
 pub mod process_table;
 pub mod resources;
 pub mod small_file;
+pub mod socket_table;
 pub mod ticker;
 pub mod user_namespace;
 pub mod workers;

@@ -72,7 +72,7 @@ impl Routers {
         let toolbox = Arc::new(Mutex::new(Toolbox::new(states, identity)));
         let renewal = Router::new().route(SECRET_PATH, post(set_secret)).with_state(secret);
         let owner = Router::new().route(IDENTITY_PATH, post(set_identity)).with_state(toolbox.clone());
-        let owner = owner.merge(renewal).route(INCIDENTS_PATH, get(crate::incidents::list));
+        let owner = owner.merge(renewal).route(INCIDENTS_PATH, get(super::info::incidents));
         Routers { toolbox, owner }
     }
 

@@ -1,8 +1,9 @@
 //! Endpoints that describe the daemon and its sandbox, and that set the environment of future processes.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
+use atoll_api::incidents::Incident;
 use axum::Json;
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
@@ -11,6 +12,12 @@ use serde_json::{Value, json};
 use crate::child::environment::{Update, first_invalid};
 use crate::http::errors::{ApiError, JsonBody};
 use crate::sandbox::Sandbox;
+use crate::{incidents, limits};
+
+pub async fn incidents() -> Json<VecDeque<Incident>> {
+    limits::observe_oom_kills();
+    Json(incidents::latest())
+}
 
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 

@@ -28,7 +28,7 @@ pub fn router(states: &States) -> Router {
         .nest_service("/v2", v2)
         .route(atoll_api::channel::CHANNEL_PATH, get(channel::open).with_state(states.channels()))
         .nest_service("/e2b", e2b::service(states.e2b()))
-        .route(atoll_api::incidents::INCIDENTS_PATH, get(crate::incidents::list))
+        .route(atoll_api::incidents::INCIDENTS_PATH, get(super::info::incidents))
         .route("/waiters", get(waiters::count).with_state(states.features.waiters.clone()))
         .route("/job-idle-seconds", get(jobs::idle::seconds).with_state(states.jobs()))
         .merge(crate::services::routes::router().with_state(states.services()))

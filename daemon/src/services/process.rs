@@ -21,8 +21,8 @@ use crate::child::environment::{ClientUpdates, Layers};
 use crate::child::launch::{Input, Output};
 use crate::child::reaper::{Exit, ExitWatch, Reaper};
 use crate::sandbox::Sandbox;
-use crate::server::ports;
 use crate::sys::accounts::only_root_can_modify;
+use crate::sys::socket_table;
 use crate::utf8::floor_char_boundary;
 
 /// The grace period between SIGTERM and SIGKILL.
@@ -117,7 +117,7 @@ pub(super) async fn wait_until_ready(
         poll(|| async move {
             let is_open = is_listening(port).await;
             if started.elapsed() >= PORT_REPORT_DELAY {
-                report((!is_open).then(|| explain_closed_port(port, &ports::listening())));
+                report((!is_open).then(|| explain_closed_port(port, &socket_table::listening())));
             }
             is_open
         })
