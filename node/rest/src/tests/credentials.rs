@@ -18,9 +18,9 @@ const EXCEPTIONS: [(&str, &str); 4] = [
     ),
     ("The cluster secret in a backup", "backUpCluster"),
 ];
-/// These return a pagination cursor, public keys, the name of a secret, or an empty token.
+/// These return a pagination cursor, public keys, the name of a secret or a setting, or an empty field.
 const NO_CREDENTIAL: &str = "getOrganizationAuditLogs getAuthenticatedUser getNetworkPolicy setNetworkPolicy \
-    WebhookController_getAppPortalAccess";
+    WebhookController_getAppPortalAccess getClusterConfig getClusterDomain";
 
 /// Returns whether a schema has a property that is named like a credential.
 fn has_credential(document: &Value, schema: &Value) -> bool {
