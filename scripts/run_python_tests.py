@@ -19,6 +19,7 @@ class TestTimeout(BaseException):
 
 class CountingResult(unittest.TextTestResult):
     passed = 0
+    reported = (0, 0)
 
     def startTest(self, test: unittest.TestCase) -> None:
         def interrupt(*_: object) -> None:
@@ -32,6 +33,10 @@ class CountingResult(unittest.TextTestResult):
     def stopTest(self, test: unittest.TestCase) -> None:
         signal.setitimer(signal.ITIMER_REAL, 0)
         super().stopTest(test)
+        # A suite can take hours, so a failure is also shown as soon as it happens.
+        self.printErrorList("ERROR", self.errors[self.reported[0] :])
+        self.printErrorList("FAIL", self.failures[self.reported[1] :])
+        self.reported = (len(self.errors), len(self.failures))
 
     def addSuccess(self, test: unittest.TestCase) -> None:
         super().addSuccess(test)
