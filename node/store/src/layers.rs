@@ -129,6 +129,12 @@ impl LayerCache {
         self.import_blobs(self.layers_to_index(&image).await).await
     }
 
+    /// Adds the missing content of an image's indexed layers from their blobs.
+    pub(crate) async fn complete(&self, reference: &str) -> Result<(), RuntimeError> {
+        let image = self.node.source.resolve(reference).await?;
+        self.import_blobs(self.layers_to_index(&image).await).await
+    }
+
     /// Indexes a layer while the rest of its image is downloaded. The runtime imports each layer only once.
     async fn index_early(self: Arc<Self>, layer: Layer) {
         let layers = self.layers_to_index(&image_of(vec![layer])).await;

@@ -64,13 +64,18 @@ fn registries(config: &Config) -> Result<Registries> {
 
 /// Unpacks the default snapshot's image, so that the first create does not wait for it. Does not fetch a
 /// missing image, because the node works without it.
-pub async fn unpack_base(config: &Config, store: &Store, runner: &RunnerHandle) {
+pub async fn unpack_base(config: &Config, store: &Store, runner: &RunnerHandle, layers: &layers::LayerCache) {
     let image = &config.runtime.image;
     let is_local = image.parse().is_ok_and(|name| store.local_name(&name).is_some());
     if config.runtime.kind == RuntimeKind::Docker || !is_local {
         return;
     }
-    match runner.ensure_image(image).await {
+    let unpack = async {
+        runner.ensure_image(image).await?;
+        // That may have fetched only an index. Sandboxes would then read each file from another node, possibly far away.
+        layers.complete(image).await
+    };
+    match unpack.await {
         Ok(()) => info!(%image, "the base image is unpacked"),
         Err(error) => warn!(%image, %error, "the base image is not unpacked, a create will try again"),
     }

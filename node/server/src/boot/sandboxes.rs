@@ -91,7 +91,7 @@ impl Sandboxes {
         let bucket = region_bucket(process, cluster).await?;
         store.set_peers(Arc::new(RemoteSources { nodes: peer_stores.clone(), bucket: bucket.clone() }));
         layers.start();
-        let (base, stop) = (unpack_base(config, &store, &runner), cancel.clone());
+        let (base, stop) = (unpack_base(config, &store, &runner, layers.clone()), cancel.clone());
         tasks.spawn(async move { stop.run_until_cancelled(base).await });
 
         let activity = Arc::new(Activity::default());
@@ -163,9 +163,10 @@ fn unpack_base(
     config: &Config,
     store: &Store,
     runner: &RunnerHandle,
+    layers: Arc<LayerCache>,
 ) -> impl Future<Output = ()> + Send + 'static {
     let (config, store, runner) = (config.clone(), store.clone(), runner.clone());
-    async move { atoll_store::unpack_base(&config, &store, &runner).await }
+    async move { atoll_store::unpack_base(&config, &store, &runner, &layers).await }
 }
 
 fn load_reporter(runner: RunnerHandle, config: &Config) -> Box<dyn Fn() -> Load + Send + Sync> {
