@@ -85,20 +85,25 @@ class Independence(unittest.TestCase):
 
     def test_copied_snapshots_and_default_templates_work_without_their_region(self):
         def use_default_template(node):
+            """Returns the ID of the template's build."""
             sandbox = world.request(node, "POST", "/e2b/sandboxes", {"templateID": "base"})["sandboxID"]
             self.assertEqual(world.request(node, "GET", f"/e2b/sandboxes/{sandbox}")["state"], "running")
+            build = world.api(node, "GET", f"/v2/sandboxes/{sandbox}")["image_build_id"]
             world.request(node, "DELETE", f"/e2b/sandboxes/{sandbox}")
+            return build
 
         def regions_of(snapshot):
             return world.api(self.us, "GET", f"/snapshots/{snapshot}?locate=true").get("storedIn", [])
 
-        use_default_template(self.eu)
-        world.execute(self.eu, world.sandboxes["eu"], "echo eu >origin")
-        world.api(self.eu, "POST", f"/sandbox/{world.sandboxes['eu']}/snapshot", {"name": "from-eu"})
+        template = use_default_template(self.eu)
+        # The witness would mistake a copy of the shared sandbox for a second instance.
+        source = world.create(self.eu)
+        world.execute(self.eu, source, "echo eu >origin")
+        world.api(self.eu, "POST", f"/sandbox/{source}/snapshot", {"name": "from-eu"})
         world.admin.eventually("atoll snapshot warm from-eu --region us")
-        # All other snapshots are default templates, which are copied without a request.
-        names = [snapshot["name"] for snapshot in world.api(self.eu, "GET", "/snapshots")["items"]]
-        wait_until(lambda: all("us" in regions_of(name) for name in names), timeout_s=120)
+        world.api(self.eu, "DELETE", f"/sandbox/{source}")
+        # The template is copied without a request.
+        wait_until(lambda: all("us" in regions_of(snapshot) for snapshot in (template, "from-eu")), timeout_s=120)
 
         with cut_off("eu"):
             use_default_template(self.us)
@@ -164,19 +169,13 @@ class Loss(unittest.TestCase):
         world.execute(world.admin, sandbox, "echo kept >file")
         world.back_up("--disks")
         shutil.move(world.admin.var_lib / "backup", new.var_lib / "backup")
-        config = (old[0].root / "etc/atoll/node.toml").read_text()
-        config = config.replace(old[0].address, new.address).replace(f'"{old[0].name}"', f'"{new.name}"')
-        (new.var_lib / "node.toml").write_text(config)
 
         with network.cut(old, [new, *world.outside("eu")]):
             for node in old:
                 world.admin.eventually(f"atoll cluster remove-node --force {node.name}")
             token = world.admin.eventually("atoll cluster token create")
-            new.run(f"""
-                install -D -m 644 /var/lib/node.toml /etc/atoll/node.toml
-                atoll cluster restore /var/lib/backup --passphrase-file <(echo passphrase) --region eu \\
-                    --token {token} --config /etc/atoll/node.toml
-                systemctl enable --now atoll-runner atoll-node""")
+            options = f"--passphrase-file <(echo passphrase) --region eu --token {token}"
+            new.run(f"atoll cluster restore --enable /var/lib/backup {options}")
             world.nodes["eu"] = [new]
             world.wait_until_serving("eu")
             self.assertEqual(world.execute(world.admin, sandbox, "cat file"), "kept")
