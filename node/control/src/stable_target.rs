@@ -3,7 +3,8 @@
 
 use atoll_api::access::Caller;
 use atoll_api::ids::RegionName;
-use atoll_consensus::state::cluster::{ClusterState, RegionRecord};
+use atoll_consensus::Feature;
+use atoll_consensus::state::cluster::ClusterState;
 use atoll_ops::Op;
 use atoll_ops::catalogue::CatalogueOp;
 use atoll_ops::cluster::ClusterOp;
@@ -38,13 +39,13 @@ impl ControlPlane {
         target.is_none().then_some(target)
     }
 
-    /// Returns the oldest region, unless it is unreachable or the organization has a default region.
+    /// Returns the oldest region, unless it is unavailable or the organization has a default region.
     pub(crate) fn stable_region(&self, caller: &Caller) -> Option<RegionName> {
         let region = self.cluster.read(|state| match has_default_region(state, caller) {
             true => None,
-            false => oldest(state.regions.iter().filter(|(name, _)| state.has_nodes_in(name))),
+            false => oldest_open_region(state),
         })?;
-        (!self.forwarder.region_links.unreachable().contains(&region)).then_some(region)
+        (!self.forwarder.region_links.is_unavailable(&region)).then_some(region)
     }
 }
 
@@ -53,29 +54,78 @@ fn has_default_region(state: &ClusterState, caller: &Caller) -> bool {
     organization.and_then(|own| own.default_region.as_ref()).is_some_and(|region| state.has_nodes_in(region))
 }
 
-fn oldest<'a>(regions: impl Iterator<Item = (&'a RegionName, &'a RegionRecord)>) -> Option<RegionName> {
-    regions.min_by_key(|(_, region)| (region.created_at_ms, region.ordinal)).map(|(name, _)| name.clone())
+/// Returns the oldest region that is not cordoned. Without probes, a node could not notice that region's failure.
+fn oldest_open_region(state: &ClusterState) -> Option<RegionName> {
+    if !state.supports(Feature::RegionProbes) {
+        return None;
+    }
+    let is_open = |name: &RegionName| state.nodes.values().any(|node| node.region == *name && !node.cordoned);
+    let open = state.regions.iter().filter(|(name, _)| is_open(name));
+    open.min_by_key(|(_, region)| (region.created_at_ms, region.ordinal)).map(|(name, _)| name.clone())
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use atoll_api::ids::{NodeId, RegionOrdinal};
+    use atoll_api::sandbox::Resources;
+    use atoll_consensus::state::cluster::{NodeAddresses, NodeCapacity, NodeCas, NodeRecord, RegionRecord};
 
     use super::*;
 
+    /// Each region has one node, whose ID is the region's ordinal.
+    fn cluster() -> ClusterState {
+        let mut state = ClusterState::default();
+        for (name, ordinal, created_at_ms) in [("us", 1_u16, 10), ("eu", 2, 10), ("ap", 0, 20)] {
+            let (region, node_id) = (name.parse::<RegionName>().unwrap(), NodeId(ordinal.into()));
+            let ordinal = RegionOrdinal::new(ordinal).unwrap();
+            let record = RegionRecord { ordinal, bootstrap_node: node_id, created_at_ms };
+            state.regions.insert(region.clone(), record);
+            let node = NodeRecord {
+                name: name.into(),
+                region,
+                zone: None,
+                addresses: NodeAddresses {
+                    mesh: String::new(),
+                    public_mesh: None,
+                    http: String::new(),
+                    https: None,
+                    ssh: String::new(),
+                },
+                capacity: NodeCapacity {
+                    total: Resources { cpu: 1, memory_gib: 1, disk_gib: 1 },
+                    sandboxes_max: 1,
+                },
+                command_version: Feature::RegionProbes.since(),
+                joined_at_ms: created_at_ms,
+                cordoned: false,
+                cas: NodeCas::default(),
+                is_joining: false,
+            };
+            state.nodes.insert(node_id, node);
+        }
+        state
+    }
+
     #[test]
     fn a_new_region_does_not_become_the_default() {
-        let region = |name: &str, ordinal, created_at_ms| {
-            let ordinal = RegionOrdinal::new(ordinal).unwrap();
-            (
-                name.parse::<RegionName>().unwrap(),
-                RegionRecord { ordinal, bootstrap_node: NodeId(1), created_at_ms },
-            )
-        };
-        let regions = BTreeMap::from([region("us", 1, 10), region("eu", 2, 10), region("ap", 0, 20)]);
+        assert_eq!(oldest_open_region(&cluster()).unwrap().as_str(), "us");
+    }
 
-        assert_eq!(oldest(regions.iter()).unwrap().as_str(), "us");
+    #[test]
+    fn a_cordoned_region_is_not_the_default() {
+        let mut state = cluster();
+
+        state.nodes.get_mut(&NodeId(1)).unwrap().cordoned = true;
+
+        assert_eq!(oldest_open_region(&state).unwrap().as_str(), "eu");
+    }
+
+    #[test]
+    fn there_is_no_default_during_an_upgrade_from_a_release_without_probes() {
+        let mut state = cluster();
+
+        state.nodes.get_mut(&NodeId(2)).unwrap().command_version -= 1;
+
+        assert_eq!(oldest_open_region(&state), None);
     }
 }

@@ -27,7 +27,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How long a probe waits for one node before it also asks the next.
 const HEDGE_DELAY: Duration = Duration::from_millis(500);
 const NODES_PER_ROUND_MAX: usize = 3;
-/// A link is down once its probes have failed for this long.
+/// How long probes must fail before a link is down, or find no serving node before a region is unavailable.
 const DOWN_AFTER: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -46,6 +46,8 @@ struct LinkState {
     skipped: usize,
     failing_since: Option<Instant>,
     is_down: bool,
+    unserved_since: Option<Instant>,
+    is_unavailable: bool,
 }
 
 impl LinkState {
@@ -55,6 +57,8 @@ impl LinkState {
         self.skipped = if serving.is_some() { 0 } else { self.skipped.wrapping_add(NODES_PER_ROUND_MAX) };
         self.failing_since = response.is_none().then_some(self.failing_since.unwrap_or(now));
         self.is_down = self.failing_since.is_some_and(|since| now - since >= DOWN_AFTER);
+        self.unserved_since = serving.is_none().then_some(self.unserved_since.unwrap_or(now));
+        self.is_unavailable = self.unserved_since.is_some_and(|since| now - since >= DOWN_AFTER);
     }
 }
 
@@ -96,6 +100,11 @@ impl RegionLinks {
             .filter(|(_, state)| state.is_down)
             .map(|(region, _)| region.clone())
             .collect()
+    }
+
+    /// Returns whether another region is unreachable, or responds but serves no requests, as without its quorum.
+    pub fn is_unavailable(&self, region: &RegionName) -> bool {
+        self.state(region).is_unavailable
     }
 
     /// Returns the region's nodes, starting with one that serves requests.
@@ -188,6 +197,19 @@ mod tests {
         });
 
         assert_eq!(is_down, [false, false, true, false, false]);
+    }
+
+    #[test]
+    fn a_region_is_unavailable_until_a_node_serves_again() {
+        let (mut state, start) = (LinkState::default(), Instant::now());
+        let rounds = [(0, None), (2, response(1, false)), (3, response(1, false)), (4, response(2, true))];
+
+        let is_unavailable = rounds.map(|(second, response)| {
+            state.record(response, start + Duration::from_secs(second));
+            state.is_unavailable
+        });
+
+        assert_eq!(is_unavailable, [false, false, true, false]);
     }
 
     #[test]
