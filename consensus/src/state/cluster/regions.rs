@@ -31,7 +31,8 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Recreates a region without nodes under its earlier ordinal. Its warm pools stay.
+    /// Recreates a region without nodes under its earlier ordinal. It keeps its warm pools, and its age, which
+    /// determines the default region.
     pub(super) fn restore_region(
         &mut self,
         name: &RegionName,
@@ -55,8 +56,10 @@ impl ClusterState {
         if let Some((other, _)) = conflict {
             return Err(ClusterRejection::RegionOrdinalTaken(other.clone()));
         }
+        let earlier = self.regions.get(name).filter(|region| region.ordinal == ordinal);
+        let created_at_ms = earlier.map_or(now_ms, |region| region.created_at_ms);
         self.unrestored_regions.insert(name.clone(), ordinal);
-        self.create_region(name, bootstrap_node, now_ms)?;
+        self.create_region(name, bootstrap_node, created_at_ms)?;
         self.retired_ordinals.remove(&ordinal);
         Ok(())
     }

@@ -94,6 +94,18 @@ fn a_restored_region_has_its_ordinal_even_after_a_removal_or_a_plain_join() {
 }
 
 #[test]
+fn a_restored_region_keeps_its_age() {
+    let (mut state, us) = (cluster(&[2]), region("us"));
+    state.regions.get_mut(&us).unwrap().created_at_ms = 1;
+    let ordinal = state.regions[&us].ordinal;
+    state.apply(remove_node(2));
+
+    assert_eq!(state.apply(restore_us("t", 3, ordinal)), APPLIED);
+
+    assert_eq!(state.regions[&us].created_at_ms, 1);
+}
+
+#[test]
 fn a_restore_needs_an_empty_region_a_token_a_new_node_and_a_free_ordinal() {
     let mut state = cluster(&[2]);
     let [eu, us] = ["eu", "us"].map(|name| state.regions[&region(name)].ordinal);
