@@ -102,7 +102,7 @@ impl BaseUrl {
     /// Returns the region's address if this client is known to accept its certificate, and otherwise this address.
     pub(crate) fn near(&self, region: &RegionName) -> BaseUrl {
         let is_certified = self.domain.as_ref().is_some_and(|domain| domain.is_certified);
-        match is_certified || !self.is_secure() || !self.is_cluster_wide() {
+        match is_certified || !self.is_secure() {
             true => self.in_region(region),
             false => self.clone(),
         }
@@ -255,6 +255,7 @@ mod tests {
         for (base, is_certified, expected) in [
             ("https://a.example", true, "https://eu.region.a.example"),
             ("https://a.example", false, "https://a.example"),
+            ("https://us.region.a.example", false, "https://us.region.a.example"),
             ("http://a.example", false, "http://eu.region.a.example"),
         ] {
             let domain = RegionalDomain { name: "a.example".parse().unwrap(), is_certified };

@@ -29,8 +29,11 @@ fn api_with_domain(regions: &[&str], node_ssh_port: u16) -> TestApi {
 }
 
 async fn send_to(api: &TestApi, host: &str, method: &str, path: &str) -> Value {
-    let request =
-        with_key(method, path).header("x-forwarded-proto", "https").header("x-forwarded-host", host);
+    send_over(api, "https", host, method, path).await
+}
+
+async fn send_over(api: &TestApi, scheme: &str, host: &str, method: &str, path: &str) -> Value {
+    let request = with_key(method, path).header("x-forwarded-proto", scheme).header("x-forwarded-host", host);
     let request = request.header("content-type", "application/json");
     api.send(request.body(Body::from("{}")).unwrap()).await.body
 }
@@ -38,17 +41,18 @@ async fn send_to(api: &TestApi, host: &str, method: &str, path: &str) -> Value {
 #[tokio::test]
 async fn toolbox_urls_name_the_region_for_clients_of_the_domain() {
     let api = api_with_domain(&["eu", "us"], 22);
-    for (host, expected) in [
-        // The operator's own certificate may not cover the regions.
-        ("box.example", "box.example"),
-        ("Us.Region.Box.Example:9101", "eu.region.box.example:9101"),
-        ("us.region.box.example", "eu.region.box.example"),
-        ("192.0.2.1:9101", "192.0.2.1:9101"),
+    for (scheme, host, expected) in [
+        // The operator's own certificate may not cover the regions, or only some of them.
+        ("https", "box.example", "box.example"),
+        ("https", "us.region.box.example", "us.region.box.example"),
+        ("http", "box.example", "eu.region.box.example"),
+        ("http", "Us.Region.Box.Example:9100", "eu.region.box.example:9100"),
+        ("http", "192.0.2.1:9100", "192.0.2.1:9100"),
     ] {
-        let v1 = send_to(&api, host, "GET", "/api/sandbox/box").await;
-        assert_eq!(v1["toolboxProxyUrl"], format!("https://{expected}/toolbox"));
-        let v2 = send_to(&api, host, "GET", &format!("/api/v2/sandboxes/{}", sandbox_id())).await;
-        assert_eq!(v2["toolbox_proxy_url"], format!("https://{expected}/api/v2/toolbox"));
+        let v1 = send_over(&api, scheme, host, "GET", "/api/sandbox/box").await;
+        assert_eq!(v1["toolboxProxyUrl"], format!("{scheme}://{expected}/toolbox"));
+        let v2 = send_over(&api, scheme, host, "GET", &format!("/api/v2/sandboxes/{}", sandbox_id())).await;
+        assert_eq!(v2["toolbox_proxy_url"], format!("{scheme}://{expected}/api/v2/toolbox"));
     }
 }
 
