@@ -7,6 +7,7 @@ use anyhow::{Context, Result, bail};
 use atoll_api::backups::BackupOutcome;
 use atoll_api::backups::names::BackupName;
 use atoll_common::backup_job::{BackupJob, BackupReport};
+use atoll_consensus::state::cluster::ClusterState;
 use atoll_process::{oom_score, parent};
 use tokio_util::sync::CancellationToken;
 
@@ -65,11 +66,21 @@ async fn back_up(job: &BackupJob) -> Result<BackupReport> {
 async fn fill(job: &BackupJob, file: &File, place: &str) -> Result<Vec<String>> {
     let client = Client::build(client_config(&job.access), Timeout::Connect)?;
     let writing = Box::pin(write(&client, file.try_clone()?, &job.secrets.passphrase, true));
-    tokio::select! {
+    let written = tokio::select! {
         biased;
         () = wait_until_nearly_full(file) => bail!("the backup does not fit into {place}; free disk space there"),
-        written = writing => Ok(written?.omissions),
-    }
+        written = writing => written?,
+    };
+    Ok([regions_without_nodes(&written.backup.cluster), written.omissions].concat())
+}
+
+/// Describes the regions that may be lost. Their nodes are removed before they are restored, and until then retention
+/// must keep the backups that contain them.
+fn regions_without_nodes(cluster: &ClusterState) -> Vec<String> {
+    let line = |region| {
+        format!("region {region}: it has no nodes; restore it, or run `atoll region remove {region}`")
+    };
+    cluster.regions.keys().filter(|region| !cluster.has_nodes_in(region)).map(line).collect()
 }
 
 async fn wait_until_nearly_full(file: &File) {
@@ -79,5 +90,26 @@ async fn wait_until_nearly_full(file: &File) {
     };
     while !rustix::fs::fstatvfs(file).is_ok_and(is_nearly_full) {
         tokio::time::sleep(SPACE_CHECK_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_api::ids::{NodeId, RegionOrdinal};
+    use atoll_consensus::state::cluster::RegionRecord;
+
+    use super::*;
+
+    #[test]
+    fn a_region_without_nodes_makes_a_scheduled_backup_incomplete() {
+        let mut cluster = ClusterState::default();
+        assert!(regions_without_nodes(&cluster).is_empty());
+        let ordinal = RegionOrdinal::new(0).unwrap();
+        let region = RegionRecord { ordinal, bootstrap_node: NodeId(1), created_at_ms: 0 };
+
+        cluster.regions.insert("us".parse().unwrap(), region);
+
+        let error = ensure_complete(&regions_without_nodes(&cluster)).unwrap_err().to_string();
+        assert!(error.contains("atoll region remove us"), "{error}");
     }
 }
