@@ -251,10 +251,13 @@ fn check_retry(state: &ClusterState, request: &JoinRequest, node_id: NodeId) -> 
     }
 }
 
-/// An older node can neither replay nor apply the cluster-wide settings.
+/// An older node can neither replay nor apply the cluster-wide settings, and its membership would stop scheduled backups.
 fn check_settings(state: &ClusterState, command_version: u32) -> Result<(), String> {
     if !state.settings.is_unused() && command_version < Feature::ClusterSettings.since() {
         return Err("this cluster stores cluster-wide settings; upgrade the node first".into());
+    }
+    if state.backups.is_some() && command_version < Feature::ScheduledBackups.since() {
+        return Err("this cluster has a backup schedule; upgrade the node first".into());
     }
     Ok(())
 }
@@ -336,6 +339,7 @@ mod tests {
     use atoll_api::isolation::Isolation::{Gvisor, SharedKernel, Vm};
     use atoll_api::sandbox::{Desired, Phase, Placement, Resources, SandboxSpec};
     use atoll_api::tokens::TokenHash;
+    use atoll_consensus::state::cluster::BackupScheduleRecord;
     use atoll_consensus::state::region::{Access, Intervals};
 
     use super::*;
@@ -386,6 +390,20 @@ mod tests {
         assert_eq!(check_settings(&state, current - 1), Ok(()));
 
         state.settings.revision = 1;
+
+        assert!(check_settings(&state, current - 1).is_err());
+        assert_eq!(check_settings(&state, current), Ok(()));
+    }
+
+    #[test]
+    fn older_node_cannot_join_while_backups_are_scheduled() {
+        let (mut state, current) = (ClusterState::default(), Feature::ScheduledBackups.since());
+
+        state.backups = Some(BackupScheduleRecord {
+            revision: uuid::Uuid::nil(),
+            schedule: Default::default(),
+            sealed_secrets: Vec::new(),
+        });
 
         assert!(check_settings(&state, current - 1).is_err());
         assert_eq!(check_settings(&state, current), Ok(()));
