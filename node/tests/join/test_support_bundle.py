@@ -18,7 +18,7 @@ mirrors = ["http://127.0.0.1:1/path-secret"]
 """
 # Writes a file to the journal as output of the node's unit.
 LOG_MESSAGES = """
-mkdir /run/systemd/system/atoll-node.service.d
+mkdir -p /run/systemd/system/atoll-node.service.d
 printf '[Service]\\nExecReload=+cat /var/lib/messages' >/run/systemd/system/atoll-node.service.d/log.conf
 systemctl daemon-reload; systemctl reload atoll-node; journalctl --sync
 """
