@@ -33,6 +33,7 @@ SUITE_OPTIONS = {
     "soak": "ATOLL_SOAK_OPTIONS",
     "region_soak": "ATOLL_SOAK_MINUTES",
     "scale": "ATOLL_SCALE_OPTIONS",
+    "stopped": "ATOLL_STOPPED_COUNT",
     "benchmarks": "ATOLL_BENCHMARKS_OPTIONS",
 }
 

@@ -27,6 +27,7 @@ SUITES=(
   faults "long fault scenarios"
   jobs "node loss during a job, memory pressure, the autoscaler, and overcommit with swap in QEMU"
   scale "200 simulated nodes; 50 real nodes and a large job on a release build (ATOLL_SCALE_OPTIONS overrides options of bench/scale.py)"
+  stopped "the mounts, loop devices and create latency of an installed node with ATOLL_STOPPED_COUNT (2000) stopped sandboxes"
   benchmarks "the main rows of bench/RESULTS.md beside the previous release (ATOLL_BENCHMARKS_OPTIONS has options of bench/compare.py)"
   soak "mixed work through the SDKs with random node faults, on a release build (ATOLL_SOAK_OPTIONS has options of node/tests/soak/soak.py)"
   join "joining, replacing and resetting nodes, cluster checks, support bundles and clients on another machine, in network namespaces"
@@ -260,6 +261,14 @@ run_scale() {
   unshare --net sh -c 'ip link set lo up && exec "$@"' sh bench/scale.py nodes job \
     --atoll "${ATOLL_BINARY:-$CARGO_TARGET_DIR/release/atoll}" --rounds 1 --seconds 5 --tasks 2000 --capacity 150 "${options[@]}"
   count_passed 2
+}
+
+prepare_stopped() { with_snapshot; with_gvisor; with_debian_machines; }
+run_stopped() {
+  # The test compares latencies, which an unoptimized build distorts.
+  [ -n "${ATOLL_BINARY:-}" ] || cargo build --release --locked -p atoll-node
+  ATOLL_BINARY=${ATOLL_BINARY:-$CARGO_TARGET_DIR/release/atoll} ATOLL_TEST_TIMEOUT_S=${ATOLL_TEST_TIMEOUT_S:-3600} \
+    node/tests/machines/run.sh stopped
 }
 
 prepare_benchmarks() { with_docker; with_gvisor; with_previous_packages; install_packages procps; }
