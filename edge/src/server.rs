@@ -55,6 +55,9 @@ const API_POOL_SIZE: usize = 64;
 const API_MAX_ATTEMPTS: usize = 2;
 /// The per-stream send buffer, which fills while the client is not reading.
 const H2_SEND_BUFFER_BYTES: usize = 64 * 1024;
+/// The memory for a connection's unread small frames, beyond which `h2` closes it. This holds about 1,000 short gRPC
+/// messages. The default holds 130, which a client can send before the edge has connected to the sandbox.
+const H2_FRAME_BUDGET_BYTES: usize = 256 * 1024;
 /// How long a connection over the limit has to send its request and read the 503.
 const REJECT_DEADLINE: Duration = Duration::from_secs(5);
 
@@ -466,6 +469,7 @@ impl Worker {
         let mut h2 = pingora::protocols::http::v2::server::default_h2_options();
         h2.max_concurrent_streams(self.limits.h2_streams_max);
         h2.max_send_buffer_size(H2_SEND_BUFFER_BYTES);
+        h2.data_frame_budget(H2_FRAME_BUDGET_BYTES);
         proxy.h2_options = Some(h2);
         let mut options = HttpServerOptions::default();
         options.h2_idle_timeout = Some(self.limits.h2_idle_timeout);

@@ -4,17 +4,19 @@
 //! two-way stream whose server reads the next message only after it has sent a reply.
 
 use std::future::poll_fn;
+use std::io;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 
 use atoll_mesh::dial::ByteStream;
-use bytes::Bytes;
-use h2::client::ResponseFuture;
+use bytes::{Bytes, BytesMut};
+use h2::client::{Connection, ResponseFuture};
 use h2::{Reason, RecvStream, SendStream};
 use http::{HeaderMap, HeaderValue, Uri, Version, header};
 use pingora::http::{RequestHeader, ResponseHeader};
 use pingora::protocols::http::{HttpTask, ServerSession};
 use pingora::{Error, ErrorType};
-use tokio_util::task::AbortOnDropHandle;
+use tokio::io::{AsyncRead, AsyncReadExt, Join, ReadBuf, ReadHalf, Take, WriteHalf};
 
 use super::convert;
 use super::h2_budget::Reservation;
@@ -26,6 +28,10 @@ use crate::telemetry::request_info::RequestInfo;
 /// How much of a response the edge buffers. This is within the queue size that `h2_budget` reserves.
 const WINDOW_BYTES: u32 = 256 * 1024;
 const SEND_BUFFER_BYTES: usize = 32 * 1024;
+/// How much is read from the server before its frames are merged.
+const READ_BYTES_MAX: u64 = 8 * 1024;
+/// `h2` counts up to 256 bytes for each queued frame. This covers a read of the smallest frames, which have 10 bytes.
+const FRAME_BUDGET_BYTES: usize = 256 * 1024;
 const METADATA_BYTES_MAX: u32 = 64 * 1024;
 const CONTENT_TYPE: &str = "application/grpc";
 const STATUS: &str = "grpc-status";
@@ -70,14 +76,16 @@ pub async fn forward(
         .enable_push(false)
         .initial_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES)
+        .data_frame_budget(FRAME_BUDGET_BYTES)
         .max_send_buffer_size(SEND_BUFFER_BYTES)
         .max_header_list_size(METADATA_BYTES_MAX);
+    let (reader, writer) = tokio::io::split(stream);
+    let stream = tokio::io::join(PacedReader(reader.take(READ_BYTES_MAX)), writer);
     let (sender, connection) = builder.handshake::<_, Bytes>(stream).await.map_err(upstream_error)?;
-    let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
     let mut sender = sender.ready().await.map_err(upstream_error)?;
     let (head, body) = sender.send_request(request, false).map_err(upstream_error)?;
     let mut upload = Upload { body, unsent: Bytes::new(), is_open: true };
-    let mut download = Download { head, body: None };
+    let mut download = Download { connection: Some(connection), head, body: None, unsent: BytesMut::new() };
     let mut received_bytes = 0;
     loop {
         let is_sending = !upload.unsent.is_empty();
@@ -87,7 +95,7 @@ pub async fn forward(
         // An idle read only waits for the client to cancel.
         let is_idle = is_sending || !upload.is_open;
         let received = tokio::select! {
-            received = download.receive() => received,
+            received = poll_fn(|cx| download.poll_receive(cx)) => received,
             () = poll_fn(|cx| upload.poll_send(cx)), if is_sending => continue,
             read = client.read_body_or_idle(is_idle) => {
                 match read.map_err(|_| cancelled())? {
@@ -115,7 +123,12 @@ pub async fn forward(
             }
             _ => {}
         }
-        if client.response_duplex_vec(vec![task]).await? {
+        let mut write = pin!(client.response_duplex_vec(vec![task]));
+        let written = poll_fn(|cx| {
+            download.fill(cx);
+            write.as_mut().poll(cx)
+        });
+        if written.await? {
             return Ok(());
         }
     }
@@ -187,27 +200,70 @@ impl Upload {
     }
 }
 
+/// The response. `h2` closes a connection once a few hundred small frames are queued, although they fit the window. A
+/// stream of short messages has that many, so their data is moved to one buffer as soon as it is read.
 struct Download {
+    /// `None` once it has closed.
+    connection: Option<Connection<Join<PacedReader, WriteHalf<ByteStream>>, Bytes>>,
     head: ResponseFuture,
     /// `None` until the head has arrived.
     body: Option<RecvStream>,
+    /// Counts against the window, which therefore bounds it.
+    unsent: BytesMut,
 }
 
 impl Download {
-    /// Returns the next part of the response. Cancel safe.
-    async fn receive(&mut self) -> Result<HttpTask, h2::Error> {
-        let Some(body) = &mut self.body else {
-            let (head, body) = (&mut self.head).await?.into_parts();
+    /// Empties the queue of frames, and then drives the connection. New frames wake the task again.
+    fn fill(&mut self, cx: &mut Context<'_>) {
+        if let Some(body) = &mut self.body {
+            while let Poll::Ready(Some(Ok(data))) = body.poll_data(cx) {
+                self.unsent.extend_from_slice(&data);
+            }
+        }
+        // The streams report the connection's error.
+        self.connection.take_if(|connection| Pin::new(connection).poll(cx).is_ready());
+    }
+
+    /// Returns the next part of the response.
+    fn poll_receive(&mut self, cx: &mut Context<'_>) -> Poll<Result<HttpTask, h2::Error>> {
+        if self.body.is_none()
+            && let Poll::Ready(response) = Pin::new(&mut self.head).poll(cx)
+        {
+            let (head, body) = response?.into_parts();
             // A status in the head is valid only if the same frame ends the stream.
             let is_last = head.headers.contains_key(STATUS);
             self.body = Some(body);
-            return Ok(HttpTask::Header(Box::new(ResponseHeader::from(head)), is_last));
-        };
-        let Some(data) = body.data().await.transpose()? else {
-            return Ok(HttpTask::Trailer(body.trailers().await?.map(Box::new)));
-        };
+            return Poll::Ready(Ok(HttpTask::Header(Box::new(ResponseHeader::from(head)), is_last)));
+        }
+        self.fill(cx);
+        let Some(body) = &mut self.body else { return Poll::Pending };
+        if self.unsent.is_empty() {
+            let Some(data) = ready!(body.poll_data(cx)).transpose()? else {
+                return body.poll_trailers(cx).map_ok(|trailers| HttpTask::Trailer(trailers.map(Box::new)));
+            };
+            self.unsent.extend_from_slice(&data);
+        }
+        let data = self.unsent.split_to(self.unsent.len().min(SEND_BUFFER_BYTES)).freeze();
         let _ = body.flow_control().release_capacity(data.len());
-        Ok(HttpTask::Body(Some(data), false))
+        Poll::Ready(Ok(HttpTask::Body(Some(data), false)))
+    }
+}
+
+/// Yields after every [`READ_BYTES_MAX`], because `h2` otherwise queues all frames that have arrived.
+struct PacedReader(Take<ReadHalf<ByteStream>>);
+
+impl AsyncRead for PacedReader {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.0.limit() == 0 {
+            self.0.set_limit(READ_BYTES_MAX);
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        Pin::new(&mut self.0).poll_read(cx, buf)
     }
 }
 

@@ -9,6 +9,7 @@ mod cluster_domain;
 mod connection_limit;
 mod drain;
 mod e2b_hosts;
+mod grpc;
 mod hostile;
 mod paths;
 mod streaming;
