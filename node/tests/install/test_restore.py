@@ -3,6 +3,7 @@
 import json
 import re
 import shutil
+import time
 from datetime import UTC, datetime
 
 from identity_provider import CLIENT_ID, CLIENT_SECRET, identity_provider
@@ -96,10 +97,14 @@ class RestoreTest(ThreeNodeTest):
         change = "atoll cluster config set timing.self_fence_after_ms={} timing.node_down_after_ms={}".format
         self.third.run(change(30_000, 35_000))
         owner = self.info("web")["runnerId"]
+        # No API shows when a node has declared its lease. It tries twice a second.
+        time.sleep(10)
+        cut_at = time.monotonic()
         with network.cut(self.third, [self.admin, self.second]):
             self.admin.eventually(change(5000, 7000))
             wait_until(lambda: self.fetch(self.admin, url) == "web", description="the sandbox has failed over")
             self.assertEqual(self.fetch(self.third, url), "", "two copies serve the same URL")
+            self.assertGreater(time.monotonic() - cut_at, 25, "the leader did not wait for the long lease")
             self.assertNotEqual(self.info("web")["runnerId"], owner)
         self.wait_until_healthy()
 
