@@ -25,11 +25,13 @@ use crate::builds::{BASE, add_base};
 use crate::gvisor::copy_installed;
 use crate::host::{Host, IMAGE, post, run};
 use crate::seam::Server;
+use crate::volumes::{VOLUME, spec_with_mount, volume_spec};
 use crate::world::{Harness, eventually, incarnation, sandbox, spec};
 
 pub const TESTS: &[TestCase] = &[
     ("suspend_releases_memory_and_resumes", resumes),
     ("suspend_returns_before_its_slot_is_released", releases_its_slot_later),
+    ("suspend_waits_for_a_checkpoint_of_a_volume", waits_for_its_volume),
     ("suspended_sandbox_survives_runner_restart", outlives_its_runner),
     ("corrupt_memory_image_causes_reported_cold_start", cold_starts),
     ("unsupported_suspend_falls_back_to_freeze", is_frozen_instead),
@@ -143,6 +145,30 @@ fn resumes(host: &Host) {
             assert!(page(&harness.runner).await.ends_with("here\n"));
             pause(&mut harness).await;
         }
+    });
+}
+
+fn waits_for_its_volume(host: &Host) {
+    host.tokio.block_on(async {
+        let runtime = host.runtime();
+        let mut harness = host.harness(runtime.clone()).await;
+        harness.place(VOLUME, volume_spec(IMAGE));
+        harness.until_running(VOLUME).await;
+        harness.place(1, RunnerSpec { isolation: Isolation::Gvisor, ..spec_with_mount("root", "/data", "") });
+        harness.until_running(1).await;
+        let (volume, user) = (incarnation(VOLUME, 1), incarnation(1, 1));
+        let memory_images = runtime.memory_images().unwrap();
+
+        runtime.pause(volume).await.unwrap();
+        let end_checkpoint = async {
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            runtime.resume(volume).await
+        };
+        let (suspended, resumed) = tokio::join!(memory_images.suspend(user), end_checkpoint);
+
+        suspended.and(resumed).unwrap();
+        assert!(memory_images.memory(user).await.unwrap().is_some(), "the sandbox is only frozen");
+        harness.runner.destroy_all().await.unwrap();
     });
 }
 

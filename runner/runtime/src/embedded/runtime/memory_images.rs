@@ -5,14 +5,25 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
-use super::EmbeddedRuntime;
 use super::flush::flush_guest;
 use super::lifecycle::lock_volumes;
+use super::{EmbeddedRuntime, QUIESCE_TIMEOUT, Shared};
 use crate::blocking::blocking;
 use crate::capabilities::{Flush, MemoryImages};
+use crate::embedded::sandbox::Sandbox;
+use crate::embedded::sandbox::live::Live;
 use crate::embedded::saved_memory;
 use crate::image::Image;
 use crate::runtime::{Incarnation, LayerTar, Runtime, RuntimeError, host};
+
+impl Shared {
+    /// Returns whether the sandbox is frozen, other than for a read of one of its volumes, which ends by itself.
+    async fn stays_quiesced(&self, sandbox: &Sandbox, live: &Live) -> Result<bool, RuntimeError> {
+        let volumes = self.volumes_of(sandbox).unwrap_or_default();
+        let _volume_guards = tokio::time::timeout(QUIESCE_TIMEOUT, lock_volumes(&volumes)).await;
+        live.is_quiesced().map_err(host("read a sandbox's cgroup state"))
+    }
+}
 
 #[async_trait]
 impl MemoryImages for EmbeddedRuntime {
@@ -35,8 +46,7 @@ impl MemoryImages for EmbeddedRuntime {
             let Some(live) = sandbox.live().filter(|_| !sandbox.record().is_suspended) else {
                 return Ok(sandbox.record().is_suspended);
             };
-            if !live.run.kernel.properties().can_save_memory
-                || live.is_quiesced().map_err(host("read a sandbox's cgroup state"))?
+            if !live.run.kernel.properties().can_save_memory || shared.stays_quiesced(&sandbox, &live).await?
             {
                 return Ok(false);
             }
@@ -83,7 +93,7 @@ impl MemoryImages for EmbeddedRuntime {
             if !live.run.kernel.properties().can_save_memory {
                 return Ok(None);
             }
-            if live.is_quiesced().map_err(host("read a sandbox's cgroup state"))? {
+            if shared.stays_quiesced(&sandbox, &live).await? {
                 return Err(to_error()(io::Error::other("it is paused, and its memory is not on disk")));
             }
             // Prevent a volume read from freezing the sandbox during the copy.
