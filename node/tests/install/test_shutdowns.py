@@ -17,6 +17,8 @@ from machines import INSTALL, ClusterTest, wait_until
 from three_nodes import ThreeNodeTest
 
 ROLLING_REBOOTS = int(os.environ.get("ATOLL_ROLLING_REBOOTS", 10))
+# These lines show which step of a move has caused a gap.
+MOVE_LOG = "handed over|move failed|evacuated this node"
 
 
 class Writer:
@@ -97,6 +99,7 @@ class ThreeMachines(ThreeNodeTest):
             print(node.name, {writer.name: round(writer.longest_gap_s(started), 1) for writer in writers}, flush=True)
             node.boot()
             self.wait_until_healthy()
+            print(node.attempt(f"journalctl --boot -1 --unit atoll-node | grep -E '{MOVE_LOG}'").stdout, flush=True)
 
     def test_a_shutdown_of_all_machines_loses_no_commit_and_restarts_no_process(self):
         writer = Writer(self, "sqlite", "sqlite db")

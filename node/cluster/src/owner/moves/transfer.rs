@@ -9,6 +9,8 @@ use atoll_consensus::moves::{Handover, MovePlan, barrier};
 use atoll_consensus::state::region::{Move, RegionOutcome, SandboxRecord};
 use atoll_reconciler::{MigrationScope, Released};
 use atoll_runtime::Incarnation;
+use futures_util::future::BoxFuture;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use tracing::{info, warn};
 
 use super::Mover;
@@ -19,6 +21,8 @@ const HANDOFF_TIMEOUT: Duration = Duration::from_secs(20);
 const MEMORY_HANDOFF_TIMEOUT: Duration = Duration::from_secs(120);
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// How many images the target fetches and unpacks at a time. For a small image, it mostly waits for its disk.
+const SENDS_MAX: usize = 4;
 
 type Member = (SandboxId, SandboxRecord);
 
@@ -42,7 +46,8 @@ impl Mover {
 
         let started = Instant::now();
         let committed = tokio::time::timeout(limit, self.freeze_and_commit(plan, to)).await;
-        if let Err(reason) = committed.unwrap_or_else(|_| Err("the move timed out".to_owned()))
+        let committed = committed.unwrap_or_else(|_| Err("the move timed out".to_owned()));
+        if let Err(reason) = committed.clone()
             && self.resume_unmoved(&plan.members).await
         {
             warn!(%sandbox_id, reason, "sandbox move failed");
@@ -52,11 +57,18 @@ impl Mover {
             return Err(reason);
         }
         self.failed_with_memory.lock().remove(&sandbox_id);
-        for (id, _) in &plan.members {
+        let elapsed_ms = |at: Instant| (at - started).as_millis() as u64;
+        let (saved_ms, sent_ms) =
+            committed.ok().map(|(saved, sent)| (elapsed_ms(saved), elapsed_ms(sent))).unzip();
+        let committed_ms = elapsed_ms(Instant::now());
+        // The volumes come last, and start before their sandboxes.
+        let mut settled_ms = Vec::new();
+        for (id, _) in plan.members.iter().rev() {
             self.wait_until_settled(*id, to).await?;
+            settled_ms.push(elapsed_ms(Instant::now()));
         }
-        let interruption_ms = started.elapsed().as_millis() as u64;
-        info!(%sandbox_id, %to, interruption_ms, "handed over");
+        let interruption_ms = elapsed_ms(Instant::now());
+        info!(%sandbox_id, %to, saved_ms, sent_ms, committed_ms, ?settled_ms, interruption_ms, "handed over");
         Ok((to, interruption_ms))
     }
 
@@ -65,47 +77,49 @@ impl Mover {
         self.owner.region.read(|state| plan.target(state, &loads))
     }
 
-    async fn freeze_and_commit(&self, plan: &MovePlan, to: NodeId) -> Result<(), String> {
-        let mut moves = Vec::new();
+    /// Returns when the members were saved, and when the target had their images.
+    async fn freeze_and_commit(&self, plan: &MovePlan, to: NodeId) -> Result<(Instant, Instant), String> {
+        let (mut moves, mut sends) = (Vec::new(), Vec::new());
         for (sandbox_id, record) in &plan.members {
-            let contents = if plan.moves_memory_of(record) {
-                MigrationScope::DiskAndMemory
-            } else {
-                MigrationScope::Disk
-            };
-            moves.push(self.freeze_and_send(*sandbox_id, record, to, contents).await?);
+            let handover = self.freeze(plan, *sandbox_id, record).await?;
+            sends.extend(handover.memory.clone().map(|image| self.send(to, image)));
+            sends.extend(handover.disk.clone().map(|(image, _)| self.send(to, image)));
+            let moved = handover.into_move(*sandbox_id, record, to, now_ms());
+            moves.push(moved.ok_or("it has no restore point; the Docker runtime does not take any")?);
         }
+        let saved_at = Instant::now();
+        stream::iter(sends).buffer_unordered(SENDS_MAX).try_collect::<()>().await?;
+        let sent_at = Instant::now();
         let command = self.owner.region.read(|state| plan.commit(state, moves, now_ms()));
         match self.owner.region.propose(command).await {
-            Ok(RegionOutcome::Applied) => Ok(()),
+            Ok(RegionOutcome::Applied) => Ok((saved_at, sent_at)),
             Ok(RegionOutcome::Rejected(rejection)) => Err(rejection.to_string()),
             Err(error) => Err(error.to_string()),
         }
     }
 
-    async fn freeze_and_send(
+    async fn freeze(
         &self,
+        plan: &MovePlan,
         sandbox_id: SandboxId,
         record: &SandboxRecord,
-        to: NodeId,
-        contents: MigrationScope,
-    ) -> Result<Move, String> {
+    ) -> Result<Handover, String> {
         let policy = self
             .owner
             .checkpoint_policy(sandbox_id, record)
             .ok_or("some nodes do not support restore points yet")?;
+        let scope =
+            if plan.moves_memory_of(record) { MigrationScope::DiskAndMemory } else { MigrationScope::Disk };
         let incarnation = Incarnation { sandbox_id, generation: record.placement.generation };
-        let Released { disk, memory, .. } = self.owner.runner.release(incarnation, &policy, contents).await?;
-        let memory = memory.map(|image| image.reference);
-        if let Some(image) = &memory {
-            self.replicator.prepare(to, image).await?;
-        }
-        let disk = disk.map(|taken| (taken.image.reference, taken.image.bytes));
-        if let Some((image, _)) = &disk {
-            self.replicator.prepare_start(to, image).await?;
-        }
-        let moved = Handover { disk, memory }.into_move(sandbox_id, record, to, now_ms());
-        moved.ok_or_else(|| "it has no restore point; the Docker runtime does not take any".to_owned())
+        let Released { disk, memory, .. } = self.owner.runner.release(incarnation, &policy, scope).await?;
+        Ok(Handover {
+            disk: disk.map(|taken| (taken.image.reference, taken.image.bytes)),
+            memory: memory.map(|image| image.reference),
+        })
+    }
+
+    fn send(&self, to: NodeId, image: String) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move { self.replicator.prepare_start(to, &image).await })
     }
 
     /// Resumes the members that this node still owns, and returns whether there are any. A proposal that has failed may
