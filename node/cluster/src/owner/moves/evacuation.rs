@@ -38,6 +38,8 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long each round of moves waits for sandboxes that are starting, stopping or being copied.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a move waits for the restore points that precede it.
+const PRESAVE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MOVE_ROUNDS: usize = 3;
 const CONCURRENCY_MAX: usize = 8;
@@ -130,7 +132,21 @@ impl Mover {
         plans
     }
 
+    /// Replicates the changes made while the plan waited for its turn, which would otherwise lengthen the interruption.
+    async fn save_before_move(&self, plan: &MovePlan) {
+        let shutdowns = self.owner.shutdowns();
+        if !self.owner.region.read(|state| shutdowns.should_move(state)) {
+            return;
+        }
+        let running = plan.members.iter().filter(|(_, record)| record.phase == Phase::Running);
+        let running: Vec<Disk> = running.map(|(id, record)| Disk::new(*id, record)).collect();
+        if let Err(unsaved) = self.owner.disks.save(running, Instant::now() + PRESAVE_TIMEOUT).await {
+            warn!(%unsaved, "a move includes changes that were not sent in advance");
+        }
+    }
+
     async fn try_move(&self, sandbox_id: SandboxId, plan: &MovePlan) {
+        self.save_before_move(plan).await;
         let (shutdowns, support) = (self.owner.shutdowns(), self.owner.cluster.read(MoveSupport::of));
         // The records may have changed while the plan waited for its turn.
         let current = self.owner.region.read(|state| {
