@@ -76,7 +76,8 @@ impl Dial for Dialer {
                 }
                 progress.is_waiting = true;
                 debug!(%sandbox_id, %error, "waiting for the sandbox to come back");
-                sleep(delay).await;
+                let started = Box::pin(self.directory.wait_until_started(sandbox_id, status.as_ref()));
+                let _ = tokio::time::timeout(delay, started).await;
                 delay = (delay * 2).min(RETRY_DELAY_MAX);
             }
         };

@@ -278,6 +278,16 @@ impl MeshDirectory {
         }
     }
 
+    /// Waits until the sandbox has started since it had the status `before`. Never returns for another region.
+    pub(super) async fn wait_until_started(&self, sandbox_id: SandboxId, before: Option<&PlacementStatus>) {
+        let mut changes = self.region.changes();
+        while !self.local_status(sandbox_id).is_some_and(|status| status.has_started_since(before)) {
+            if changes.changed().await.is_err() {
+                std::future::pending().await
+            }
+        }
+    }
+
     /// Returns the placement of a sandbox, or an error if it is not running.
     pub async fn running_placement(
         &self,

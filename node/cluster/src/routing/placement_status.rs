@@ -49,6 +49,11 @@ impl PlacementStatus {
         self.may_return || was_outdated || progress.is_waiting && self.is_going_to_run()
     }
 
+    pub(super) fn has_started_since(&self, before: Option<&PlacementStatus>) -> bool {
+        self.phase == Phase::Running
+            && before.is_some_and(|it| it.phase != Phase::Running || it.placement != self.placement)
+    }
+
     /// Converts the last error of a dial into the error for the client.
     pub(super) fn explain(&self, error: DialError) -> DialError {
         match error {
@@ -92,6 +97,17 @@ mod tests {
         assert!(running.should_retry(&first(Some(OLD))) && running.should_retry(&first(None)));
         assert!(!running.should_retry(&first(Some(NEW))));
         assert!(!status(Desired::Stopped, Phase::Stopping).should_retry(&waiting));
+    }
+
+    #[test]
+    fn only_a_start_ends_the_delay_between_attempts() {
+        let [starting, running] =
+            [Phase::Starting, Phase::Running].map(|phase| status(Desired::Running, phase));
+        let moving = PlacementStatus { placement: OLD, ..running.clone() };
+
+        assert!(running.has_started_since(Some(&starting)) && running.has_started_since(Some(&moving)));
+        assert!(!starting.has_started_since(Some(&moving)));
+        assert!(!moving.has_started_since(Some(&moving)) && !running.has_started_since(None));
     }
 
     #[test]
