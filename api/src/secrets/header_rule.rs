@@ -2,7 +2,8 @@
 //!
 //! A rule is a second way to attach a secret. Its [key](HeaderRule::to_key) takes the place of a variable's name in
 //! [`crate::sandbox::SandboxSpec::secrets`], so it is stored, inherited and placed like any attached secret. A key has
-//! spaces, which no variable has. A rule without a secret maps to the nil ID.
+//! spaces, which no variable has. A rule without a secret maps to the nil ID. The control plane encrypts a key before
+//! it is stored, because a value may be a credential.
 
 use super::HTTPS_PORT;
 use crate::egress::Domain;
@@ -30,6 +31,8 @@ impl HeaderRule {
             Err("a rule cannot set this header")
         } else if value.chars().any(char::is_control) {
             Err("a header's value cannot contain control characters")
+        } else if rule.secret_name() == Some("") {
+            Err("a reference to a secret must have a name")
         } else if rule.value_with("").contains("${e2b.") {
             Err("a header's value can refer to only one secret, and to no identity token")
         } else {
@@ -41,7 +44,7 @@ impl HeaderRule {
         format!("{} {} {}", self.domain, self.header, self.value)
     }
 
-    /// Returns `None` for the name of a variable.
+    /// Returns `None` for the name of a variable, and for an encrypted key.
     pub fn from_key(key: &str) -> Option<HeaderRule> {
         let (domain, rest) = key.split_once(' ')?;
         let (header, value) = rest.split_once(' ')?;
@@ -95,6 +98,7 @@ mod tests {
             ("a", "b\r\nc: d"),
             ("a", "${e2b.secrets.a}${e2b.secrets.b}"),
             ("a", "${e2b.secrets.a"),
+            ("a", "${e2b.secrets.}"),
             ("a", "${e2b.identity.tokens.a}"),
         ] {
             assert!(HeaderRule::new("a.org".parse().unwrap(), header, value).is_err(), "{header}: {value}");

@@ -1,5 +1,7 @@
 //! Decides which region executes a regional operation, or gathers its result from all regions.
 
+use std::collections::BTreeMap;
+
 use atoll_api::access::Caller;
 use atoll_api::ids::{RegionName, RequestId};
 use atoll_api::secrets::HeaderRule;
@@ -12,19 +14,20 @@ use atoll_ops::regional::{
 use atoll_ops::{OpError, OpResponse, SandboxReference, SshValidity, TypedOp};
 
 use crate::organizations::default_region;
-use crate::organizations::secrets::ensure_authority_seed;
+use crate::organizations::secrets::seal_header_rules;
 use crate::plane::{ControlPlane, not_found};
 use crate::requirements::confirm_rejection;
 use crate::sandboxes::create::validate_isolation;
 use crate::sandboxes::egress::prepare_policy;
 
-fn sets_header_rules(op: &RegionOp) -> bool {
+/// Returns the secrets that the operation attaches, if they include header rules.
+fn secrets_with_header_rules(op: &mut RegionOp) -> Option<&mut BTreeMap<String, String>> {
     let secrets = match op {
-        RegionOp::Sandbox(SandboxOp::Create(ops::Create(create))) => &create.secrets,
-        RegionOp::Settings(SettingsOp::SetSecrets(set)) => &set.secrets,
-        _ => return false,
+        RegionOp::Sandbox(SandboxOp::Create(ops::Create(create))) => &mut create.secrets,
+        RegionOp::Settings(SettingsOp::SetSecrets(set)) => &mut set.secrets,
+        _ => return None,
     };
-    secrets.keys().any(|key| HeaderRule::is_key(key))
+    Some(secrets).filter(|secrets| secrets.keys().any(|key| HeaderRule::is_key(key)))
 }
 
 impl ControlPlane {
@@ -32,14 +35,13 @@ impl ControlPlane {
         &self,
         caller: &Caller,
         request_id: &RequestId,
-        op: RegionOp,
+        mut op: RegionOp,
     ) -> Result<OpResponse, OpError> {
         if sets_timeout(&op) {
             self.cluster.require(Feature::Timeouts, "does not support sandbox timeouts")?;
         }
-        if sets_header_rules(&op) {
-            self.cluster.require(Feature::HeaderRules, "does not support header rules")?;
-            Box::pin(ensure_authority_seed(&self.cluster, &self.secrets)).await?;
+        if let Some(attached) = secrets_with_header_rules(&mut op) {
+            Box::pin(seal_header_rules(&self.cluster, &self.secrets, attached)).await?;
         }
         match op {
             RegionOp::Sandbox(op) => self.route_sandbox(caller, request_id, op).await,

@@ -31,7 +31,7 @@ fn invalid(reason: impl std::fmt::Display) -> ApiError {
     ApiError::Invalid(format!("network.rules: {reason}"))
 }
 
-/// Returns the name of each rule's secret by the rule's key.
+/// Returns the name of each rule's secret by the rule's key. The name is empty if the rule has no secret.
 pub(crate) fn parse(rules: Option<&Rules>) -> Result<BTreeMap<String, String>, ApiError> {
     let (mut parsed, mut without_headers) = (BTreeMap::new(), Vec::new());
     for (name, rules) in rules.into_iter().flatten() {

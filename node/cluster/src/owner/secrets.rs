@@ -4,6 +4,7 @@
 //! node. The node looks up the sandbox's secrets, and `atoll_egress` substitutes their values on the way to
 //! the host.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,6 +19,8 @@ use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::cluster::SecretRecord;
 use atoll_egress::Secret;
 use atoll_runtime::Incarnation;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use parking_lot::Mutex;
 use tracing::error;
 use uuid::Uuid;
@@ -28,6 +31,11 @@ pub const REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Purpose label for the sealed seed from which sandbox CAs are derived.
 pub const AUTHORITY_SEED: &str = "seed of sandboxes' authorities";
+
+/// Purpose label for sealed header rules.
+const HEADER_RULE: &str = "header rule";
+/// Its space marks a sealed key as that of a rule.
+const SEALED_RULE_PREFIX: &str = "rule ";
 
 /// Returns the purpose label that binds a sealed key and value to their secret.
 pub fn seal_purpose(secret_id: Uuid) -> String {
@@ -43,6 +51,24 @@ pub fn unseal_value(
     let key = cluster_secret.unseal(&seal_purpose(secret_id), &secret.sealed_key).ok()?;
     let key = ClusterSecret::from_bytes(key.try_into().ok()?);
     String::from_utf8(key.unseal(&seal_purpose(secret_id), &secret.sealed_value).ok()?).ok()
+}
+
+/// Decrypts the seed of the sandboxes' CAs. Returns `None` if the cluster has none yet.
+pub fn unseal_seed(cluster: &ClusterGroup, secrets: &Secrets) -> Option<ClusterSecret> {
+    let sealed = cluster.read(|state| state.authority_seed.clone())?;
+    let seed = secrets.current().unseal(AUTHORITY_SEED, &sealed).ok()?;
+    Some(ClusterSecret::from_bytes(seed.try_into().ok()?))
+}
+
+/// Returns the key under which a rule is stored. It is sealed with the seed, because a rotation of the cluster secret
+/// cannot reseal the regions' records.
+pub fn seal_rule(seed: &ClusterSecret, rule: &HeaderRule) -> String {
+    format!("{SEALED_RULE_PREFIX}{}", STANDARD.encode(seed.seal(HEADER_RULE, rule.to_key().as_bytes())))
+}
+
+fn unseal_rule(seed: &ClusterSecret, key: &str) -> Option<HeaderRule> {
+    let sealed = STANDARD.decode(key.strip_prefix(SEALED_RULE_PREFIX)?).ok()?;
+    HeaderRule::from_key(&String::from_utf8(seed.unseal(HEADER_RULE, &sealed).ok()?).ok()?)
 }
 
 pub struct SandboxSecrets {
@@ -114,9 +140,7 @@ impl SandboxSecrets {
         if let Some(authority) = authorities.get(&sandbox_id) {
             return Some(authority.clone());
         }
-        let sealed = self.cluster.read(|state| state.authority_seed.clone())?;
-        let seed = self.secrets.current().unseal(AUTHORITY_SEED, &sealed).ok()?;
-        let seed = ClusterSecret::from_bytes(seed.try_into().ok()?);
+        let seed = unseal_seed(&self.cluster, &self.secrets)?;
         let authority = Arc::new(SandboxAuthority::derive(&seed, sandbox_id));
         authorities.insert(sandbox_id, authority.clone());
         Some(authority)
@@ -138,9 +162,16 @@ impl SandboxSecrets {
         });
         let Some((organization_id, attached)) = attached else { return Vec::new() };
         let (key, mut seen) = (secrets.current(), BTreeSet::new());
+        let seed = LazyCell::new(|| unseal_seed(cluster, secrets));
         let unseal = |(name, id): (String, Uuid)| {
             let rule = match HeaderRule::is_key(&name) {
-                true => Some(HeaderRule::from_key(&name)?),
+                true => {
+                    let Some(rule) = (*seed).as_ref().and_then(|seed| unseal_rule(seed, &name)) else {
+                        error!(%sandbox_id, "cannot decrypt a header rule; set the network rules again");
+                        return None;
+                    };
+                    Some(rule)
+                }
                 false if seen.insert(id) => None,
                 // Another variable holds the same placeholder.
                 false => return None,
@@ -171,4 +202,22 @@ impl SandboxSecrets {
 /// Parses the secret's hosts, which were validated when it was created.
 fn hosts_of(secret: &SecretRecord) -> Vec<SecretHost> {
     secret.hosts.iter().filter_map(|host| host.parse().ok()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_header_rule_is_readable_only_with_the_seed() {
+        let rule = HeaderRule::new("a.org".parse().unwrap(), "X-Key", "Bearer hush-hush").unwrap();
+        let seed = ClusterSecret::generate();
+
+        let key = seal_rule(&seed, &rule);
+
+        assert!(HeaderRule::is_key(&key) && HeaderRule::from_key(&key).is_none(), "{key}");
+        assert!(!key.contains("hush-hush"), "{key}");
+        assert!(unseal_rule(&seed, &key) == Some(rule));
+        assert!(unseal_rule(&ClusterSecret::generate(), &key).is_none());
+    }
 }

@@ -7,7 +7,9 @@ use atoll_api::egress::EgressPolicy;
 use atoll_api::sandbox::Egress;
 use atoll_api::secrets::{HTTPS_PORT, HeaderRule, PLACEHOLDER_PREFIX, SecretHost};
 use atoll_certs::seal::ClusterSecret;
-use atoll_cluster::owner::secrets::{AUTHORITY_SEED, REPLICATION_TIMEOUT, seal_purpose, unseal_value};
+use atoll_cluster::owner::secrets::{
+    AUTHORITY_SEED, REPLICATION_TIMEOUT, seal_purpose, seal_rule, unseal_seed, unseal_value,
+};
 use atoll_common::clock::now_ms;
 use atoll_common::secrets::Secrets;
 use atoll_consensus::Feature;
@@ -189,7 +191,28 @@ pub(crate) async fn ensure_authority_seed(cluster: &ClusterGroup, secrets: &Secr
         put.map_err(unavailable)?;
         cluster.linearize().await.map_err(unavailable)?;
     }
-    Err(OpError::Unavailable { message: "the cluster's secret is being replaced".into(), retry_after_s: 1 })
+    Err(rotation_in_progress())
+}
+
+fn rotation_in_progress() -> OpError {
+    OpError::Unavailable { message: "the cluster's secret is being replaced".into(), retry_after_s: 1 }
+}
+
+/// Encrypts the header rules among the secrets that a request attaches to a sandbox.
+pub(crate) async fn seal_header_rules(
+    cluster: &ClusterGroup,
+    secrets: &Secrets,
+    attached: &mut BTreeMap<String, String>,
+) -> Result<(), OpError> {
+    cluster.require(Feature::HeaderRules, "does not support header rules")?;
+    ensure_authority_seed(cluster, secrets).await?;
+    let seed = unseal_seed(cluster, secrets).ok_or_else(rotation_in_progress)?;
+    let seal = |(key, name): (String, String)| match HeaderRule::from_key(&key) {
+        Some(rule) => (seal_rule(&seed, &rule), name),
+        None => (key, name),
+    };
+    *attached = std::mem::take(attached).into_iter().map(seal).collect();
+    Ok(())
 }
 
 /// An empty list stands for every host on port 443.
@@ -217,11 +240,11 @@ pub(crate) async fn resolve_secrets(
                 state.secrets_of(caller.organization_id).map(|(id, secret)| (&*secret.name, *id)).collect();
             let id_of = |(variable, name): (&String, &String)| {
                 let exact = by_name.get(name.as_str()).copied();
-                let id = match HeaderRule::from_key(variable) {
-                    None => exact,
-                    Some(rule) if rule.secret_name().is_none() => Some(Uuid::nil()),
+                let id = match HeaderRule::is_key(variable) {
+                    false => exact,
+                    true if name.is_empty() => Some(Uuid::nil()),
                     // E2B's API stores names in lowercase.
-                    Some(_) => exact.or_else(|| by_name.get(name.to_ascii_lowercase().as_str()).copied()),
+                    true => exact.or_else(|| by_name.get(name.to_ascii_lowercase().as_str()).copied()),
                 };
                 Ok((variable.clone(), id.ok_or_else(|| name.clone())?))
             };
