@@ -30,7 +30,8 @@ pub(crate) struct Baseline {
 }
 
 impl Baseline {
-    /// `epoch` must have begun before the file's holes were listed, and the file must be read afterwards.
+    /// Call this before the file's holes are listed and its data is read. A direct write to a preallocated range can
+    /// reach the device before `epoch`, and still look like a hole until its system call ends.
     pub(crate) fn new(epoch: Epoch, file: &File, size: u64) -> Option<Baseline> {
         Some(Baseline { epoch, extents: extents::list(file, size, 0).ok()? })
     }

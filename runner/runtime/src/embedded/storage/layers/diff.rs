@@ -22,7 +22,7 @@ use super::budget::Budget;
 use super::index::{DirIndex, Index, IndexBuilder};
 use super::overlay::{EntrySource, Origin, OverlayDirs, OverlayReader, join};
 use super::unpack::{ID_MAX, Limits, proc_fd_path};
-use crate::embedded::storage::write_tracking::{Baseline, Epoch};
+use crate::embedded::storage::write_tracking::Baseline;
 use crate::image::LayerFormat;
 use crate::layer_tar::patch::BLOCK_BYTES;
 use crate::layer_tar::{
@@ -289,8 +289,8 @@ impl<W: Write> Walk<'_, W> {
             };
             return self.append(&head, None);
         }
-        let epoch = self.begin_epoch(source, stat);
-        let Some((head, mut content)) = self.skip_if_gone(self.open_entry(source, name, full_path, stat))?
+        let Some((head, mut content, baseline)) =
+            self.skip_if_gone(self.open_entry(source, name, full_path, stat))?
         else {
             return Ok(());
         };
@@ -303,19 +303,20 @@ impl<W: Write> Walk<'_, W> {
         }
         match &content {
             Some(file) if self.admit_large(&head, stat) => {
-                self.append_large(&head, file, full_path, changed, epoch)
+                self.append_large(&head, file, full_path, changed, baseline)
             }
             _ => self.append(&head, content.as_mut()),
         }
     }
 
-    /// Begins to track the writes to a large file that is about to be opened and read.
-    fn begin_epoch(&self, source: EntrySource<'_>, stat: &Stat) -> Option<Epoch> {
+    /// Begins to track the writes to a large file that is about to be read.
+    fn baseline(&self, source: EntrySource<'_>, stat: &Stat, file: &File) -> Option<Baseline> {
         let is_tracked = self.format == LayerFormat::Patches
             && matches!(self.mode, ReadMode::Quiesced | ReadMode::Live)
             && !source.is_lower
             && stat.st_size as u64 >= FILE_BYTES_MIN;
-        self.overlay.tracker.as_ref().filter(|_| is_tracked)?.begin_epoch(stat.st_dev)
+        let epoch = self.overlay.tracker.as_ref().filter(|_| is_tracked)?.begin_epoch(stat.st_dev)?;
+        Baseline::new(epoch, file, stat.st_size as u64)
     }
 
     /// Returns whether the file may become a patch, and if so counts it against the unpacker's limit.
@@ -337,7 +338,7 @@ impl<W: Write> Walk<'_, W> {
         file: &File,
         path: &[u8],
         changed: u32,
-        epoch: Option<Epoch>,
+        baseline: Option<Baseline>,
     ) -> io::Result<()> {
         // A snapshot stores the whole file in this layer.
         self.budget.charge(head)?;
@@ -362,7 +363,6 @@ impl<W: Write> Walk<'_, W> {
             }
             ReadMode::SizeOnly | ReadMode::Estimate => self.tar.append_stored(head, Placeholder)?,
             ReadMode::Quiesced | ReadMode::Live => {
-                let baseline = epoch.and_then(|epoch| Baseline::new(epoch, file, head.size));
                 let table = large.write(&mut self.tar, number, baseline)?;
                 self.builder.current.tables.insert(path.to_vec(), table);
             }
@@ -385,7 +385,7 @@ impl<W: Write> Walk<'_, W> {
         name: &[u8],
         full_path: &[u8],
         stat: &Stat,
-    ) -> io::Result<(EntryHeader, Option<File>)> {
+    ) -> io::Result<(EntryHeader, Option<File>, Option<Baseline>)> {
         let dir = source.dir;
         match FileType::from_raw_mode(stat.st_mode) {
             FileType::RegularFile => {
@@ -394,15 +394,16 @@ impl<W: Write> Walk<'_, W> {
                 let file = File::from(openat(dir, name, flags, Mode::empty())?);
                 let file = self.reader.content(file, source, full_path)?;
                 head.size = stat.st_size as u64;
+                let baseline = self.baseline(source, stat, &file);
                 head.sparse = sparse_map(&file, head.size)?;
-                Ok((head, Some(file)))
+                Ok((head, Some(file), baseline))
             }
             FileType::Symlink => {
                 let mut head = self.head(dir, name, full_path, Type::Symlink, stat)?;
                 head.link = readlinkat(dir, name, Vec::new())?.into_bytes();
-                Ok((head, None))
+                Ok((head, None, None))
             }
-            _ => Ok((self.head(dir, name, full_path, Type::Fifo, stat)?, None)),
+            _ => Ok((self.head(dir, name, full_path, Type::Fifo, stat)?, None, None)),
         }
     }
 
