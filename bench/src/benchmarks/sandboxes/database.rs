@@ -14,6 +14,8 @@ use crate::harness::report::Report;
 const SMALL_MIB: usize = 10;
 /// The database grows in steps, so that no request times out.
 const STEP_MIB: usize = 100;
+/// A larger database is not forked, because the first write in a fork would copy it for longer than a request may take.
+const FORKED_MIB_MAX: usize = 2000;
 const ROUNDS: usize = 3;
 const LOAD_SECONDS: usize = 130;
 const INTERVALS_S: [u32; 2] = [60, 5];
@@ -46,25 +48,32 @@ impl Database<'_> {
         let mut add = |label: &str, samples: Samples| {
             report.figure(&format!("{} MiB database, {label}", self.mib), &samples, "");
         };
-        let (mut times, mut written) = (Vec::new(), Vec::new());
+        let (mut saves, mut forks, mut first_writes) = (Vec::new(), Vec::new(), Vec::new());
         for _ in 0..effort.samples(ROUNDS) {
             self.sql(&self.sandbox, UPDATE).await?;
             let before = written_mib()?;
             let (save, ()) = timed(self.save()).await?;
             let saved = written_mib()?;
+            saves.push((save, saved - before));
+            if self.mib > FORKED_MIB_MAX {
+                continue;
+            }
             self.sql(&self.sandbox, UPDATE).await?;
             let (fork, child) = timed(self.fork()).await?;
-            written.push([saved - before, written_mib()? - saved]);
+            forks.push((fork, written_mib()? - saved));
             let write = timed(self.sql(&child, UPDATE)).await;
             remove(self.cluster, &child).await?;
-            times.push([save, fork, write?.0]);
+            first_writes.push(write?.0);
         }
-        for (index, label) in ["restore point after one row", "fork after one row"].into_iter().enumerate() {
-            add(label, Samples::from_latencies(times.iter().map(|round| round[index]))?);
-            let mib = written.iter().map(|round| round[index]).collect();
+        let operations = [("restore point after one row", saves), ("fork after one row", forks)];
+        for (label, rounds) in operations.into_iter().filter(|(_, rounds)| !rounds.is_empty()) {
+            let (times, mib): (Vec<Duration>, Vec<f64>) = rounds.into_iter().unzip();
+            add(label, Samples::from_latencies(times)?);
             add(&format!("{label}, written"), Samples::from_mebibytes(mib)?);
         }
-        add("first write in the fork", Samples::from_latencies(times.iter().map(|round| round[2]))?);
+        if !first_writes.is_empty() {
+            add("first write in the fork", Samples::from_latencies(first_writes)?);
+        }
         for interval_s in INTERVALS_S {
             self.save().await?;
             let (seconds, before) = (effort.samples(LOAD_SECONDS), written_mib()?);
