@@ -188,8 +188,9 @@ def assert_no_panics(logs: list[Path]) -> None:
 
 
 def dev_cluster(
-    atoll: str, nodes: int, regions: int = 1, sandboxes_per_node: int = 100
+    atoll: str, nodes: int, regions: int = 1, sandboxes_per_node: int = 100, runtime: str = "embedded"
 ) -> AbstractContextManager[Cluster]:
     """Starts a cluster whose capacity does not depend on the machine."""
     names = ",".join(f"r{number}" for number in range(regions))
-    return start_cluster(atoll, f"--nodes={nodes}", f"--regions={names}", f"--sandboxes-max={sandboxes_per_node}")
+    options = f"--nodes={nodes}", f"--regions={names}", f"--sandboxes-max={sandboxes_per_node}", f"--runtime={runtime}"
+    return start_cluster(atoll, *options)

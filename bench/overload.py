@@ -281,7 +281,8 @@ def rounds_per_second(client: Client, sandboxes: list[Any], workload: Workload, 
 def run_trial(atoll: str, workload: Workload, args: argparse.Namespace, results: Results) -> None:
     require_disk(workload, args)
     # Each node also has room for the other organization's sandboxes.
-    with dev_cluster(atoll, NODES, sandboxes_per_node=math.ceil(args.sandboxes / NODES) + 8) as cluster:
+    capacity = math.ceil(args.sandboxes / NODES) + 8
+    with dev_cluster(atoll, NODES, sandboxes_per_node=capacity, runtime=args.runtime) as cluster:
         neighbor, busy = Neighbor(cluster), cluster.new_organization("busy")
         sandboxes = [create_started(busy[number % NODES]) for number in range(args.sandboxes)]
         time.sleep(SETTLE_S)
@@ -358,6 +359,7 @@ def main() -> None:
     parser.add_argument("--workloads", nargs="+", choices=names, default=names, help="the work of each sandbox")
     parser.add_argument("--atoll", default="target/release/atoll", help="the build to measure")
     parser.add_argument("--reference", help="a build to compare with")
+    parser.add_argument("--runtime", default="embedded", choices=["embedded", "gvisor"], help="gvisor needs runsc")
     parser.add_argument("--rounds", type=int, default=1, help="repetitions of each workload")
     parser.add_argument("--sandboxes", type=int, default=100, help="number of busy sandboxes")
     parser.add_argument("--seconds", type=int, default=60, help="length of a workload")
