@@ -5,7 +5,10 @@ import subprocess
 import time
 import unittest
 from pathlib import Path
+from urllib.error import HTTPError
+from urllib.request import urlopen
 
+import e2b
 from e2b_desktop import Sandbox
 from PIL import Image
 
@@ -35,6 +38,15 @@ class Desktop(unittest.TestCase):
             desktop.stream.stop()
             # With this program, the daemon could serve a desktop without a password on the public port.
             self.assertEqual(desktop.commands.run("command -v websockify || true").stdout, "")
+
+    def test_stream_is_private_without_public_traffic(self):
+        with e2b.Sandbox.create("desktop", network={"allow_public_traffic": False}) as sandbox:
+            host = sandbox.get_host(6080)
+            with open("hosts", "a") as hosts:
+                print("127.0.0.1", host.split(":")[0], file=hosts)
+            with self.assertRaises(HTTPError) as refused:
+                urlopen(f"https://{host}/vnc.html")
+            self.assertIn(refused.exception.code, (401, 403))
 
 
 unittest.main(argv=["desktop"], warnings="ignore")

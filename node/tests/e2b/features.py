@@ -1,16 +1,48 @@
 """Tests single features with E2B's Python SDK. The first argument is a test's name without `test_`."""
 
+import asyncio
+import json
 import os
 import signal
 import sys
 import time
 import unittest
 from unittest.mock import patch
+from urllib.error import HTTPError
+from urllib.request import Request, urlopen
 
 import e2b
 import e2b_code_interpreter
 from e2b.api.client.api.sandboxes import get_sandboxes_sandbox_id_logs, get_v_2_sandboxes_sandbox_id_logs
 from e2b.api.client_sync import get_api_client
+
+# Its response has no length, and ends without a TLS close_notify.
+HTTPS_SERVER = """
+import ssl, sys
+from wsgiref.simple_server import make_server
+server = make_server("", int(sys.argv[1]), lambda request, start: start("200 OK", []) and [b"over ", b"TLS"])
+context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+context.load_cert_chain("cert.pem", "key.pem")
+server.socket = context.wrap_socket(server.socket, server_side=True)
+server.serve_forever()
+"""
+# The cluster's nodes by ID, each with its `http` URL and `pid`.
+NODES = json.loads(os.environ["NODES"])
+
+
+def resolvable(host):
+    with open("hosts", "a") as hosts:
+        print("127.0.0.1", host.split(":")[0], file=hosts)
+    return host
+
+
+async def watch_until_killed(sandbox_id):
+    sandbox, ended = await e2b.AsyncSandbox.connect(sandbox_id), asyncio.get_running_loop().create_future()
+    handle = await sandbox.files.watch_dir("/tmp", lambda _: None, on_exit=ended.set_result, timeout=300)
+    await sandbox.kill()
+    error = await ended
+    await handle.stop()
+    return error
 
 
 def items(paginator):
@@ -91,26 +123,64 @@ class Features(unittest.TestCase):
         for end in (e2b.Sandbox.kill, e2b.Sandbox.pause, lambda sandbox_id: e2b.Sandbox.set_timeout(sandbox_id, 1)):
             with self.subTest(end):
                 sandbox = self.create()
-                command = sandbox.commands.run("sleep 600", background=True)
-                handles = [command, sandbox.pty.create(e2b.PtySize(rows=24, cols=80))]
-                # Without this variable, the client uses HTTP/2 and the sandbox's own host.
-                with open("hosts", "a") as hosts:
-                    print("127.0.0.1", sandbox.get_host(49983).split(":")[0], file=hosts)
-                with patch.dict(os.environ):
-                    del os.environ["E2B_SANDBOX_URL"]
-                    handles.append(e2b.Sandbox.connect(sandbox.sandbox_id).commands.connect(command.pid))
+                command = sandbox.commands.run("sleep 600", background=True, timeout=300)
+                handles = [command, sandbox.pty.create(e2b.PtySize(rows=24, cols=80), timeout=300)]
+                resolvable(sandbox.get_host(49983))
+                # Without a URL, the client uses HTTP/2 and the sandbox's own host.
+                for url in ["", *(f"{node['http']}/e2b/sandbox" for node in NODES.values())]:
+                    with patch.dict(os.environ, E2B_SANDBOX_URL=url):
+                        handles.append(e2b.Sandbox.connect(sandbox.sandbox_id).commands.connect(command.pid, 300))
                 end(sandbox.sandbox_id)
                 for handle in handles:
                     self.assertRaisesRegex(e2b.SandboxNotRunningException, "was not found", handle.wait)
+
+        error = asyncio.run(watch_until_killed(self.create().sandbox_id))
+        self.assertIsInstance(error, e2b.SandboxNotRunningException)
 
         sandbox = self.create(factory=e2b_code_interpreter.Sandbox)
         with self.assertRaisesRegex(e2b.TimeoutException, "was killed"):
             sandbox.run_code("import time; print(1, flush=True); time.sleep(600)", on_stdout=lambda _: sandbox.kill())
 
+    def kill_owner_during_command(self, sandbox, message):
+        url = os.environ["E2B_API_URL"].removesuffix("/e2b") + f"/api/sandbox/{sandbox.sandbox_id}"
+        key = os.environ["E2B_API_KEY"].replace("e2b_", "dtn_", 1)
+        owner = json.load(urlopen(Request(url, headers={"Authorization": f"Bearer {key}"})))["runnerId"]
+        command = sandbox.commands.run("sleep 600", background=True, timeout=120)
+        os.kill(NODES[owner]["pid"], signal.SIGKILL)
+        self.assertRaisesRegex(e2b.SandboxUnreachableException, message, command.wait)
+
     def test_outage(self):
-        command = e2b.Sandbox.create("atoll-base").commands.run("sleep 600", background=True, timeout=120)
-        os.kill(int(os.environ["OWNER_PID"]), signal.SIGKILL)
-        self.assertRaisesRegex(e2b.SandboxUnreachableException, "before the stream completed", command.wait)
+        self.kill_owner_during_command(e2b.Sandbox.create("atoll-base"), "before the stream completed")
+
+    def test_failover(self):
+        sandbox = e2b.Sandbox.create("atoll-base", timeout=900)
+        sandbox.files.write("kept", "yes")
+        # A pause saves the files on another node.
+        sandbox.pause(mode="filesystem")
+        sandbox.connect(timeout=900)
+        self.kill_owner_during_command(sandbox, "before the stream completed|node was lost")
+        deadline = time.monotonic() + 120
+        while True:
+            try:
+                return self.assertEqual(sandbox.commands.run("cat kept").stdout, "yes")
+            except e2b.SandboxException as error:
+                self.assertLess(time.monotonic(), deadline, error)
+                time.sleep(0.2)
+
+    def test_https(self):
+        sandbox = self.create(network={"https_ports": [8443]})
+        info = sandbox.get_info()
+        self.assertEqual((info.network["https_ports"], info.metadata), ([8443], {}))
+        sandbox.files.write("tls.py", HTTPS_SERVER)
+        sandbox.commands.run("openssl req -x509 -nodes -subj /CN=dev -keyout key.pem -out cert.pem")
+        for port in (8443, 8444):
+            wait = f"until curl -skI https://127.0.0.1:{port}; do sleep .2; done"
+            sandbox.commands.run(f"python3 tls.py {port} &>/dev/null & {wait}")
+        self.assertEqual(urlopen(f"https://{resolvable(sandbox.get_host(8443))}").read(), b"over TLS")
+        with self.assertRaises(HTTPError) as undeclared:
+            urlopen(f"https://{resolvable(sandbox.get_host(8444))}")
+        self.assertEqual(undeclared.exception.code, 502)
+        self.assertIn("https_ports", undeclared.exception.read().decode())
 
     def test_secrets(self):
         created = e2b.Secret.create("API-Key", "first", {"team": "a"})

@@ -49,6 +49,11 @@ class HeaderRules(unittest.TestCase):
             sandbox.update_network({})
             self.wait_for(sandbox, HOST, "own")
 
+    def test_first_rule_reaches_a_running_sandbox(self):
+        with Sandbox.create("atoll-base") as sandbox:
+            sandbox.update_network(network({HOST: "late"}))
+            self.wait_for(sandbox, HOST, "late")
+
     def test_invalid_rules_are_refused(self):
         for rules, error in [
             (network({HOST: Secret.fill("missing")}), "no secret named"),

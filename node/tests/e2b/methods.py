@@ -34,16 +34,6 @@ ECHO_HOST = """
 from wsgiref.simple_server import make_server
 make_server("", 8000, lambda request, start: start("200 OK", []) and [request["HTTP_HOST"].encode()]).serve_forever()
 """
-# Its response has no length, and ends without a TLS close_notify.
-HTTPS_SERVER = """
-import ssl
-from wsgiref.simple_server import make_server
-server = make_server("", 8443, lambda request, start: start("200 OK", []) and [b"over ", b"TLS"])
-context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-context.load_cert_chain("cert.pem", "key.pem")
-server.socket = context.wrap_socket(server.socket, server_side=True)
-server.serve_forever()
-"""
 public, called = set(), set()
 
 
@@ -289,17 +279,6 @@ class Methods(unittest.IsolatedAsyncioTestCase):
             self.assertEqual((network["allow_out"], network["deny_out"]), (allowed, denied))
         with self.subTest(), self.assertRaisesRegex(e2b.SandboxException, "maskRequestHost must be a host"):
             await Sandbox.create(network={"mask_request_host": "https://localhost"})
-
-    @unittest.skipIf(IS_OLDER, "https_ports requires a newer SDK")
-    async def test_https_ports(self):
-        sandbox = await self.create(network={"https_ports": [8443]})
-        info = await sandbox.get_info()
-        self.assertEqual((info.network["https_ports"], info.metadata), ([8443], {}))
-        await sandbox.files.write("tls.py", HTTPS_SERVER)
-        await output(sandbox, "openssl req -x509 -nodes -subj /CN=dev -keyout key.pem -out cert.pem")
-        await output(sandbox, "python3 tls.py &>/dev/null & until curl -skI https://127.0.0.1:8443; do sleep .2; done")
-        add_host(host := await sandbox.get_host(8443))
-        self.assertEqual(urlopen(f"http://{host}").read(), b"over TLS")
 
     @unittest.skipIf(IS_OLDER, "forks require a newer SDK")
     async def test_fork_keeps_file_metadata_and_host_mask(self):

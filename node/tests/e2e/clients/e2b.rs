@@ -39,6 +39,7 @@ pub const FEATURE_TESTS: &[TestCase] = &[
     ("e2b_sdk_logs", |world| run_feature(world, "logs")),
     ("e2b_sdk_volumes", |world| run_feature(world, "volumes")),
     ("e2b_sdk_streams", |world| run_feature(world, "streams")),
+    ("e2b_sdk_https_ports", |world| run_feature(world, "https")),
     ("e2b_sdk_secrets", |world| run_feature(world, "secrets")),
 ];
 
@@ -77,6 +78,8 @@ fn run_client_with(
         "older-javascript" => "ATOLL_OLDER_E2B_NODE_MODULES",
         _ => "ATOLL_E2B_NODE_MODULES",
     };
+    let describe = |node: &ReadyNode| (node.id.clone(), json!({ "http": node.http, "pid": node.pid }));
+    let nodes = Value::Object(ready.nodes.iter().map(describe).collect());
     let directory = tempfile::tempdir().unwrap();
     let setup = r#"cp /etc/hosts hosts && mount --bind hosts /etc/hosts && exec timeout 15m "$@""#;
     let output = Command::new("unshare")
@@ -87,6 +90,7 @@ fn run_client_with(
         .envs(variables.iter().cloned())
         .env("PATH", std::env::var_os("PATH").unwrap())
         .envs(script.ends_with(".mjs").then(|| ("NODE_PATH", fixture(modules))))
+        .env("NODES", nodes.to_string())
         .env("E2B_API_KEY", tenant.key.replace("dtn_", "e2b_"))
         .envs(["E2B_API_URL", "E2B_VOLUME_API_URL"].map(|name| (name, format!("{}/e2b", node.http))))
         .env("E2B_SANDBOX_URL", format!("{}/e2b/sandbox", node.http))

@@ -9,7 +9,7 @@ use libtest_mimic::Trial;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::{call, run_client, run_client_with};
+use super::{call, run_client, run_client_with, run_feature};
 use crate::auth::organizations::Tenant;
 use crate::catch_panic;
 use crate::harness::internet::{self, Internet};
@@ -28,6 +28,7 @@ pub fn tests() -> Vec<Trial> {
     tests.push(Suite::E2b.test("e2b_templates", || catch_panic(templates)));
     tests.push(Suite::E2b.test("derived_template_outlives_its_region", || catch_panic(mirrored_template)));
     tests.push(Suite::E2b.test("e2b_sdk_node_loss_on_gvisor", || catch_panic(outage)));
+    tests.push(Suite::E2b.test("e2b_sdk_failover_on_gvisor", || catch_panic(stream_failover)));
     tests
 }
 
@@ -88,23 +89,28 @@ fn network_rules(internet: &Internet) {
     run_client(&start(), "ATOLL_E2B_PYTHON", "network.py", "network");
 }
 
-fn start_on_gvisor(variables: &[(&str, String)]) -> World {
+/// `regions` names the region of each node.
+fn start_on_gvisor(regions: &str, variables: &[(&str, String)]) -> World {
     let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
-    let cluster = DevCluster::start_with(atoll, Runtime::Gvisor, 2, "eu,us", variables);
+    let cluster =
+        DevCluster::start_with(atoll, Runtime::Gvisor, regions.split(',').count(), regions, variables);
     World::new(cluster.unwrap_or_else(|error| panic!("{error:#}")))
 }
 
 fn header_rules(internet: &Internet) {
     internet.use_as_nameserver();
-    let world = start_on_gvisor(&[("SSL_CERT_FILE", internet.path("authorities.pem").display().to_string())]);
+    let authorities = [("SSL_CERT_FILE", internet.path("authorities.pem").display().to_string())];
+    let world = start_on_gvisor("eu,us", &authorities);
     let log = [("REQUEST_LOG", internet.path("seen").display().to_string())];
     run_client_with(&world, "ATOLL_E2B_PYTHON", "header_rules.py", "headers", &log);
 }
 
 fn outage() {
-    let world = start_on_gvisor(&[]);
-    let owner = [("OWNER_PID", world.cluster.node(OWNER).pid.to_string())];
-    run_client_with(&world, "ATOLL_E2B_PYTHON", "features.py", "outage", &owner);
+    run_feature(&start_on_gvisor("eu,us", &[]), "outage");
+}
+
+fn stream_failover() {
+    run_feature(&start_on_gvisor("eu,eu,eu,us", &[]), "failover");
 }
 
 /// A stopped process, which continues on drop.
