@@ -85,12 +85,15 @@ fn differential(world: &World) {
 
 fn grpc(world: &World) {
     let mut client = Command::new(fixture("ATOLL_GRPC_PYTHON"));
-    let sandbox = start_server(world, json!({ "labels": { "atoll/https-ports": "9443" } }));
+    let labels = json!({ "atoll/https-ports": "9443", "atoll/wake-on-request": "true" });
+    let sandbox = start_server(world, json!({ "labels": labels }));
     client.arg("grpc_calls.py").arg(&world.cluster.ready.ca_cert).arg(world.preview_token(&sandbox, 9000));
     for (node, port) in [(sandbox.owner, 9000), (US, 9000), (world.non_owner(&sandbox), 9443)] {
         client
             .arg(world.cluster.node(node).https.trim_start_matches("https://"))
             .arg(host(world, &sandbox, port));
     }
+    // The first call wakes the sandbox.
+    world.api(0, Method::POST, &format!("/sandbox/{}/pause", sandbox.id), None).expect(200);
     stdout(&mut client);
 }

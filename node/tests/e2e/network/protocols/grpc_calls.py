@@ -40,6 +40,9 @@ def check(channel):
     bulk = [bytes([number]) * 100_000 for number in range(20)]
     assert list(streaming(iter(bulk), **options)) == bulk
 
+    # Each of these can be a frame of its own.
+    assert list(streaming(iter([b"a"] * 900), **options)) == [b"a"] * 900
+
     status = failure(lambda: channel.unary_unary("/Test/Reject")(bytes(2_000_000), **options))
     assert status == ("RESOURCE_EXHAUSTED", "too large"), status
 
