@@ -14,7 +14,7 @@ OLDER_PYTHON_SDK_2='daytona[v0-sdk]==2.13.0'
 # Mastra and ComputeSDK pin these versions.
 OLDER_NODE_SDKS=(@daytonaio/sdk@0.143.0 @daytonaio/sdk@0.192.0)
 # E2B's clients, and a framework that uses them. Releases before 2.51 use older routes.
-E2B_PYTHON_SDK=(e2b==2.68.0 e2b-code-interpreter==2.11.15 openai-agents==0.30.0)
+E2B_PYTHON_SDK=(e2b==2.68.0 e2b-code-interpreter==2.11.16 openai-agents==0.30.0)
 E2B_DESKTOP_SDK=e2b-desktop==2.7.2
 OLDER_E2B_PYTHON_SDK=e2b==2.30.0
 E2B_NODE_SDK=(e2b@2.62.1 @e2b/code-interpreter@2.9.1)
