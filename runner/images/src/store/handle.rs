@@ -2,6 +2,7 @@
 
 mod fetch;
 mod image_source;
+mod patch_check;
 pub(super) mod pull;
 
 use std::collections::{HashMap, HashSet};

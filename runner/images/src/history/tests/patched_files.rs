@@ -5,6 +5,7 @@ use atoll_runtime::layer_tar::patch::{FilePatch, coalesce, file_digest, hash_blo
 
 use super::super::flatten::flatten_layers;
 use super::*;
+use crate::store::{ConfigChange, Progress, StoreError};
 
 /// Stores a layer that patches `a` to `content`, and links `b` to it. Only capital letters are stored.
 async fn patch_layer(store: &Store, content: &str) -> Layer {
@@ -94,4 +95,31 @@ async fn a_diff_compares_the_patched_content() {
         let found = diff(&store, organization(9), &base, &patched, options("/a", 10)).await.unwrap();
         assert_eq!(found.total, changes, "{content}");
     }
+}
+
+#[tokio::test]
+async fn only_a_replica_may_be_pulled_with_patches() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store(&dir);
+    let commit = async |layers: &[Layer]| {
+        store.commit_image(None, layers, ConfigChange::Keep).await.unwrap().0.to_string()
+    };
+    let saved = chain(&store).await;
+    // This layer has its patch after another file, and lacks the end marker and the trailer.
+    let mut writer = store.writer().unwrap();
+    for (layer, blocks_cut) in [(saved[0], 2), (saved[2], 3)] {
+        let mut tar = Vec::new();
+        store.open_local(&layer.blob).unwrap().0.read_to_end(&mut tar).unwrap();
+        writer.write(&tar[..tar.len() - blocks_cut * 512]).await.unwrap();
+    }
+    let crafted = [saved[1], store.finish_layer(writer).await.unwrap()];
+
+    for layers in [&saved[..], &crafted[..]] {
+        let image = commit(layers).await;
+        let error = store.pull(&image, None, Progress::default()).await.unwrap_err();
+        assert!(matches!(&error, StoreError::Invalid(text) if text.contains("has a patch")), "{error}");
+        store.pull_replica(&image).await.unwrap();
+    }
+    let snapshot = commit(&flatten_layers(&store, &saved).await.unwrap()).await;
+    store.pull(&snapshot, None, Progress::default()).await.unwrap();
 }

@@ -74,16 +74,21 @@ impl Store {
     /// Fetches a complete image. Every pull resolves the tag and checks the credentials with the registry, so
     /// a cached private image is never served to an unauthorized caller. Names imported on this node skip
     /// this check.
+    ///
+    /// Every image that a user supplies passes through here before it is unpacked, so this rejects patches.
     pub async fn pull(
         &self,
         reference: &str,
         credentials: Option<Credentials>,
         progress: Progress,
     ) -> Result<PulledImage, StoreError> {
-        self.pull_for(reference, credentials, progress, Architectures::Host).await
+        let pulled = self.pull_for(reference, credentials, progress, Architectures::Host).await?;
+        self.reject_patches(&pulled.image).await?;
+        Ok(pulled)
     }
 
-    /// Like [`Store::pull`], for the replica of a cluster-local image that may have another architecture.
+    /// Like [`Store::pull`], for the replica of a cluster-local image that may have another architecture, or be a
+    /// saved disk with patches.
     pub async fn pull_replica(&self, reference: &str) -> Result<PulledImage, StoreError> {
         self.pull_for(reference, None, Progress::default(), Architectures::Any).await
     }

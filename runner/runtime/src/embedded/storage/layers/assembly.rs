@@ -172,6 +172,12 @@ impl LayerStore {
         let roots = self.roots(image);
         for (level, layer) in image.layers.iter().enumerate() {
             for (marker, file) in pending(&roots, level)? {
+                // A compressed copy of a saved disk's layer shares its directory, and is not unpacked itself.
+                if layer.compression != Compression::None {
+                    return Err(LayerError::Bad(
+                        "it is part of a saved disk; use a snapshot instead".to_owned(),
+                    ));
+                }
                 let lock = self.lock(&layer.diff_id, FlockOperation::LockExclusive)?;
                 let mut sources = vec![level];
                 if marker.exists() || file.assemble(&roots[..=level], &marker, &mut sources)? {

@@ -360,3 +360,16 @@ fn a_base_must_be_a_regular_file_in_the_image() {
         assert!(matches!(disk.import(), Err(LayerError::Bad(_))), "{base}");
     }
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_compressed_copy_of_a_patch_is_not_assembled() {
+    let mut disk = Disk::with_patches(1);
+    let (_, layer, tar) = &mut disk.layers[1];
+    disk.fixture.add(tar).unwrap();
+    *tar = zstd::encode_all(tar.as_slice(), 3).unwrap();
+    *layer = Layer { diff_id: layer.diff_id, compression: Compression::Zstd, ..layer_of(tar) };
+
+    assert!(matches!(disk.import(), Err(LayerError::Bad(_))));
+    assert_eq!(assembly::assembled_bytes(disk.unpacked(1).parent().unwrap()), 0);
+}
