@@ -1,5 +1,7 @@
 //! Compares a checkpoint with another checkpoint, or with the live disk.
 
+use std::time::Duration;
+
 use atoll_api::access::Caller;
 use atoll_cluster::owner::disk_saver::Disk;
 use atoll_consensus::state::region::{HistoryEntry, SandboxRecord};
@@ -8,10 +10,12 @@ use atoll_ops::{OpError, SandboxReference, regional as ops};
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::disk::RESTORE_POINT_TIMEOUT;
 use super::disk_source::DiskSource;
 use super::history::find_checkpoint;
 use crate::region::RegionHandler;
+
+/// Time limit for saving the live disk, which leaves time for the comparison.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl RegionHandler {
     pub(crate) async fn diff_checkpoints(
@@ -54,7 +58,7 @@ impl RegionHandler {
             return Err(OpError::BadRequest("a linked sandbox can compare only its checkpoints".into()));
         }
         let disk = Disk::for_diff(view.sandbox_id, &view.record);
-        self.disks.save(vec![disk], Instant::now() + RESTORE_POINT_TIMEOUT).await?;
+        self.disks.save(vec![disk], Instant::now() + SAVE_TIMEOUT).await?;
         let record = self.find(caller, sandbox)?.record;
         let saved = record.restore_point().ok_or_else(|| diff_failed("the disk is not ready; try again"))?;
         Ok(saved.image.clone())
