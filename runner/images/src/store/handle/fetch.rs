@@ -105,7 +105,10 @@ impl Store {
             }
         }
         let (Some(remote), Some(bytes)) = (remote, bytes) else {
-            return Err(StoreError::NotFound(format!("no node has {digest}: pull or push the image again")));
+            return Err(StoreError::NotFound(format!(
+                "no node has {digest}: pull or push the image again, or use another checkpoint or a backup if \
+                 it is part of a saved disk"
+            )));
         };
         self.download(&remote, digest, bytes, progress).await?;
         self.open_local(&digest).ok_or_else(|| {
