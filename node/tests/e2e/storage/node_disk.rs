@@ -16,6 +16,7 @@ use crate::catch_panic;
 use crate::harness::small_disk::SmallDisk;
 use crate::harness::world::{TestSandbox, World};
 use crate::images::catalogue::{ExternalRegistry, wait_for_snapshot};
+use crate::storage::checkpoints;
 
 pub fn tests() -> Vec<Trial> {
     let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
@@ -32,6 +33,10 @@ pub fn tests() -> Vec<Trial> {
         Suite::Faults.test("node_disk::a_corrupt_deduplicated_file_reaches_no_new_image", move || {
             run(separate(1), corrupt_file)
         }),
+        Suite::Slow
+            .test("node_disk::a_corrupt_or_missing_base_of_a_patch_is_repaired_or_reported", move || {
+                run(separate(2), damaged_base)
+            }),
     ]
 }
 
@@ -141,6 +146,50 @@ fn corrupt_file(world: &World) {
     pull_and_read("another-layer", &second);
     flip_bit();
     pull_and_read("same-layer", &first);
+}
+
+fn damaged_base(world: &World) {
+    const FILE_BYTES: u64 = 9_000_000;
+    let store = |node: usize| world.cluster.node(node).data_dir.join("store");
+    for case in ["corrupt", "missing", "without-replica"] {
+        let sandbox = world.create_and_wait(0, json!({ "checkpointInterval": 0 }));
+        let shell = |command: &str| checkpoints::run(world, &sandbox, command);
+        let line = format!("base-{case}");
+        shell(&format!("yes {line} | head -c {FILE_BYTES} > db"));
+        post(world, &sandbox, "backup", json!({}));
+        let expected = shell("printf row | dd of=db conv=notrunc 2> /dev/null && cksum db");
+        // A checkpoint with patches is not unpacked before a rollback, so the rollback reads the base's blob.
+        post(world, &sandbox, "checkpoints", json!({ "name": "patched", "memory": false }));
+        shell("echo later > db");
+
+        let is_base = |path: &PathBuf| {
+            path.metadata().is_ok_and(|metadata| metadata.len() / FILE_BYTES == 1)
+                && fs::read(path).unwrap().windows(line.len()).any(|window| window == line.as_bytes())
+        };
+        let blobs = fs::read_dir(store(sandbox.owner).join("blobs/sha256")).unwrap();
+        let bases: Vec<PathBuf> = blobs.map(|blob| blob.unwrap().path()).filter(is_base).collect();
+        let [base] = &bases[..] else { panic!("{case}: the file should be stored once: {bases:?}") };
+        let (intact, digest) = (fs::read(base).unwrap(), base.file_name().unwrap().to_str().unwrap());
+        match case {
+            "missing" => fs::remove_file(base).unwrap(),
+            _ => File::options().write(true).open(base).unwrap().write_all_at(b"rot", 5 << 20).unwrap(),
+        }
+        if case == "without-replica" {
+            let other = store(1 - sandbox.owner);
+            let (replica, hidden) = (other.join("blobs/sha256").join(digest), other.join("hidden"));
+            fs::rename(&replica, &hidden).unwrap();
+            let path = format!("/sandbox/{}/checkpoints/patched/restore", sandbox.id);
+            let error = world.api(0, Method::POST, &path, Some(json!({}))).expect(503).body;
+            assert!(error.contains("the sandbox is unchanged") && error.contains(digest), "{error}");
+            assert_eq!(shell("cat db"), "later\n");
+            fs::rename(hidden, replica).unwrap();
+        }
+
+        post(world, &sandbox, "checkpoints/patched/restore", json!({}));
+
+        assert_eq!(shell("cksum db"), expected, "{case}");
+        assert!(fs::read(base).unwrap() == intact, "{case}: the owner's copy was not repaired");
+    }
 }
 
 fn layers_dir(world: &World, node: usize) -> PathBuf {
