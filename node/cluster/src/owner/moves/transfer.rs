@@ -6,7 +6,7 @@ use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::Phase;
 use atoll_common::clock::now_ms;
 use atoll_consensus::moves::{Handover, MovePlan, barrier};
-use atoll_consensus::state::region::{Move, RegionOutcome, SandboxRecord};
+use atoll_consensus::state::region::{RegionOutcome, SandboxRecord};
 use atoll_reconciler::{MigrationScope, Released};
 use atoll_runtime::Incarnation;
 use futures_util::future::BoxFuture;
