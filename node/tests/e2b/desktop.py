@@ -24,7 +24,9 @@ class Desktop(unittest.TestCase):
         with Sandbox.create(resolution=(800, 600), timeout=900) as desktop:
             self.assertEqual(desktop.get_screen_size(), (800, 600))
             desktop.commands.run("xfce4-terminal --maximize", background=True, timeout=0).disconnect()
-            desktop.commands.run("xdotool search --sync --onlyvisible --class xfce4-terminal", timeout=120)
+            # Even with --sync, the search exits if one of the starting desktop's windows closes while it runs.
+            search = "xdotool search --onlyvisible --class xfce4-terminal || true"
+            self.wait_for(lambda: desktop.commands.run(search).stdout)
             desktop.left_click(300, 200)
             self.assertEqual(desktop.get_cursor_position(), (300, 200))
             desktop.write("touch /tmp/typed")
