@@ -51,6 +51,7 @@ pub use runtime::{
     default_image, layouts,
 };
 pub use settings::{SYSTEM_CONFIG, Settings};
+pub use shared::SERVICES;
 pub use timing::Timing;
 pub use traces::TracesConfig;
 pub use users::{LoginConfig, MailConfig};

@@ -8,12 +8,19 @@ use super::schema::SCHEMA;
 use super::{Config, Settings};
 
 /// Inherited, but a node may set another value.
-const OVERRIDABLE: &[&str] =
-    &["preview_domain", "preview_paths", "preview_warning", "preview_tcp", "default_snapshot"];
+const OVERRIDABLE: &[&str] = &[
+    "preview_domain",
+    "preview_paths",
+    "preview_warning",
+    "preview_tcp",
+    "default_snapshot",
+    "default_labels",
+    "linux_vm_class",
+];
 /// Inherited key by key, and equal on all nodes.
 const UNIFORM: &[&str] = &["names_per_region", "timing", "webhooks"];
-/// Optional tables that are equal on all nodes. Each is inherited as a whole, unless it refers to a local file.
-const SERVICES: &[&str] = &["login", "certificate", "bucket"];
+/// Optional tables that are inherited as a whole, unless they refer to a local file. Only `mail` may differ.
+pub const SERVICES: &[&str] = &["login", "certificate", "bucket", "mail"];
 
 /// Returns the keys of the given top-level settings and tables.
 fn keys(names: &[&str]) -> Vec<&'static str> {
@@ -102,11 +109,12 @@ impl Config {
         Ok(omitted)
     }
 
-    /// Omits certificate files, which belong to one node, and the bucket of another region.
+    /// Omits certificate files, which belong to one node, the mail server, and the bucket of another region.
     fn comparable(&self, region: &RegionName) -> Result<Settings> {
         let mut config = self.clone();
         config.certificate.take_if(|certificate| certificate.acme.is_none());
         config.bucket.take_if(|_| self.region != *region);
+        config.mail = None;
         Settings::from_config(&config)
     }
 
@@ -187,6 +195,7 @@ mod tests {
     fn defaults_local_files_and_other_regions_buckets_do_not_conflict() {
         join("", "eu", "names_per_region = false\nwebhooks.allow = []").unwrap();
         join("certificate = { chain_file = '/a', key_file = '/b' }", "eu", "").unwrap();
+        join("mail = { server = 'smtp://m', from = 'a@a.test', password_file = '/p' }", "eu", "").unwrap();
         join(BUCKET, "eu", &BUCKET.replace("/key", "/other")).unwrap();
         assert_eq!(join(BUCKET, "us", "").unwrap().get("bucket"), None);
     }

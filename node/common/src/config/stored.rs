@@ -202,6 +202,7 @@ impl StoredSettings {
         let mut own = file.clone();
         own.login.take_if(|_| self.has("login"));
         own.certificate.take_if(|_| self.has("certificate"));
+        own.mail.take_if(|_| self.has("mail"));
         for key in self.0.keys().map(String::as_str) {
             explicit.remove(if SERVICES.contains(&section(key)) { section(key) } else { key });
         }

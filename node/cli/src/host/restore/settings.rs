@@ -1,11 +1,8 @@
 //! Lets a restored node inherit the settings of the node that took the backup, as a joining node would.
 
 use anyhow::{Context, Result};
-use atoll_common::config::{Config, Settings};
+use atoll_common::config::{Config, SERVICES, Settings};
 use atoll_common::files::write_private;
-
-/// The tables that are not inherited if they refer to local files.
-const SERVICES: [&str; 3] = ["login", "certificate", "bucket"];
 
 /// Saves the inherited settings, and returns the tables that this node still lacks.
 pub fn inherit(config: &Config, saved: &str) -> Result<Vec<&'static str>> {
@@ -21,7 +18,8 @@ pub fn inherit(config: &Config, saved: &str) -> Result<Vec<&'static str>> {
         }
     };
     Ok(SERVICES
-        .into_iter()
+        .iter()
+        .copied()
         .filter(|table| saved.get(table).is_some() && effective.get(table).is_none())
         .collect())
 }
@@ -37,12 +35,16 @@ mod tests {
             "name = 'n'\nregion = 'eu'\nlisten = { ssh = '[::]:1', mesh = '[::]:2' }".parse().unwrap();
         file.set("data_dir", dir.path().to_str().unwrap());
         let clean = file.resolve().unwrap();
-        let saved = "preview_domain = 'apps.test'\n[login]\nissuer = 'https://i'\nclient_id = 'c'";
+        let saved = "preview_domain = 'apps.test'\nlinux_vm_class = 'vm'\n\
+            default_labels = [{ image = '*', labels = { team = 'a' } }]\n\
+            mail = { server = 'smtp://m', from = 'a@a.test' }\n[login]\nissuer = 'https://i'\nclient_id = 'c'";
 
         assert!(inherit(&clean, saved).unwrap().is_empty());
 
         let restored = file.resolve().unwrap();
         assert_eq!(restored.preview_domain, "apps.test");
+        assert_eq!(restored.linux_vm_class, Some(atoll_api::isolation::Isolation::Vm));
+        assert_eq!((restored.default_labels.len(), restored.mail.is_some()), (1, true));
         assert_eq!(restored.login.unwrap().client_id, "c");
         assert_eq!(inherit(&clean, &format!("{saved}\nclient_secret_file = '/s'")).unwrap(), ["login"]);
     }
