@@ -2,8 +2,8 @@
 
     ATOLL_BINARY=target/release/atoll node/tests/machines/run.sh join between_regions
 
-ATOLL_BENCH_MBIT sets the link's rate (default 500; a debug build needs about 16). ATOLL_BENCH_QUICK=1 measures for
-about two minutes. A missed target is printed, and does not fail the run.
+Needs root and `ssh`. ATOLL_BENCH_MBIT sets the link's rate (default 500; a debug build needs about 16).
+ATOLL_BENCH_QUICK=1 takes fewer and shorter samples. A missed target is printed, and does not fail the run.
 """
 
 # The machine fixture is test code without annotations.
@@ -15,23 +15,27 @@ import json
 import os
 import socket
 import statistics
+import subprocess
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
+from typing import Any
 from urllib.parse import urlsplit
 
 from machines import ClusterTest, network, wait_until
 from machines.machine import Machine
 
 MBIT_PER_S = float(os.environ.get("ATOLL_BENCH_MBIT", "500"))
-SAMPLES, TRANSFER_S = (1, 4) if os.environ.get("ATOLL_BENCH_QUICK") else (3, 12)
+IS_QUICK = bool(os.environ.get("ATOLL_BENCH_QUICK"))
+# The number of requests for each pause in seconds.
+SAMPLES = {0: 9, 2: 1, 30: 1} if IS_QUICK else {0: 9, 2: 3, 30: 2}
+TRANSFER_S = 4 if IS_QUICK else 8
 ROUND_TRIP_S = 0.083
 TIMEOUT_S = 120
 CLONE_NEWNET = 0x40000000
-# The loss in percent, the number of flows, the Mbit/s that size each flow, TCP's algorithm, and the target ratio.
-TRANSFERS = [(0, 1, 250, "cubic", 0.9), (0.1, 1, 10, "bbr", 0.5), (1, 4, 1.5, "cubic", 1.0)]
+SSH_OPTIONS = ["-F/dev/null", "-oBatchMode=yes", "-oStrictHostKeyChecking=no", "-oUserKnownHostsFile=/dev/null"]
 
 
 def socket_on(machine: Machine) -> socket.socket:
@@ -83,9 +87,13 @@ def seconds(action: Callable[[], object], flows: int = 1) -> float:
     return time.monotonic() - started
 
 
-def median_seconds(action: Callable[[], object], count: int = 9, idle_s: float = 0) -> float:
+def transfer_bytes(expected_mbit_per_s: float) -> int:
+    return int(min(expected_mbit_per_s, MBIT_PER_S) * TRANSFER_S * 1e6 / 8)
+
+
+def median_seconds(action: Callable[[], object], idle_s: int = 0) -> float:
     samples = []
-    for _ in range(count):
+    for _ in range(SAMPLES[idle_s]):
         time.sleep(idle_s)
         samples.append(seconds(action))
     return statistics.median(samples)
@@ -95,6 +103,11 @@ def report(name: str, result: str, target: str, *, is_met: bool) -> None:
     print(f"| {name} | {result} | {target} | {'met' if is_met else 'MISSED'} |", flush=True)
 
 
+def report_round_trips(name: str, extra_s: float) -> None:
+    trips = extra_s / ROUND_TRIP_S
+    report(name, f"{trips:.2f} round trips", "≤ 1.3", is_met=trips <= 1.3)
+
+
 class BetweenRegions(ClusterTest):
     def test_requests_and_transfers(self) -> None:
         self.owner, self.gateway = self.create_cluster(), self.machine()
@@ -102,20 +115,29 @@ class BetweenRegions(ClusterTest):
         with network.delay(self.owner, self.gateway, round_trip_ms=1000 * ROUND_TRIP_S, mbit_per_s=MBIT_PER_S):
             self.join("us", self.gateway)
             self.wait_until_unpacked(self.gateway)
-            self.owner.run("atoll sandbox create far --region eu")
-            self.sandbox = json.loads(self.call(self.owner, "/api/sandbox/far"))["id"]
+            self.sandbox = self.owner.output("atoll sandbox create --region eu")
             print(f"\n| {1000 * ROUND_TRIP_S:.0f} ms, {MBIT_PER_S:g} Mbit/s | Result | Target | |\n|---|---|---|---|")
-            self.measure_requests()
-            self.measure_saturation()
-            self.measure_transfers()
+            for measure in (
+                self.measure_requests,
+                self.measure_named_creates,
+                self.measure_without_loss,
+                self.measure_saturation,
+                self.measure_low_loss,
+                self.measure_high_loss,
+            ):
+                with self.subTest(measure.__name__):
+                    measure()
 
     def call(self, via: Machine, path: str, body: bytes | None = None, kind: str = "application/json") -> bytes:
         status, response = send(via, path, {"Authorization": f"Bearer {self.key}", "Content-Type": kind}, body)
         self.assertLess(status, 300, response[:300])
         return response
 
-    def command(self, via: Machine, command: str = "true") -> None:
-        self.call(via, f"/toolbox/{self.sandbox}/process/execute", json.dumps({"command": command}).encode())
+    def post(self, via: Machine, path: str, body: object) -> Any:
+        return json.loads(self.call(via, path, json.dumps(body).encode()))
+
+    def command(self, via: Machine) -> None:
+        self.post(via, f"/toolbox/{self.sandbox}/process/execute", {"command": "true"})
 
     def upload(self, via: Machine, size: int = 1000) -> None:
         head = b'--end\r\nContent-Disposition: form-data; name="file"; filename="f"\r\n\r\n'
@@ -125,20 +147,20 @@ class BetweenRegions(ClusterTest):
     def download(self) -> None:
         self.call(self.gateway, f"/toolbox/{self.sandbox}/files/download?path=/var/tmp/data")
 
-    def prepare_download(self, mbit_per_s: float) -> int:
-        size = int(min(mbit_per_s, MBIT_PER_S) * TRANSFER_S * 1e6 / 8)
+    def prepare_download(self, expected_mbit_per_s: float) -> int:
+        size = transfer_bytes(expected_mbit_per_s)
         self.upload(self.owner, size)
         return size
 
     def measure_requests(self) -> None:
         """Counts the time beyond that of the same request on the owner."""
-        self.command(self.owner, "setsid python3 -m http.server -d /var/tmp 8000 </dev/null >/dev/null 2>&1 &")
+        self.owner.run(f"atoll service set {self.sandbox} web -- python3 -m http.server -d /var/tmp 8000")
         port = f"/api/sandbox/{self.sandbox}/ports/8000"
         plain, signed = (
             json.loads(self.call(self.owner, f"{port}/{kind}"))
             for kind in ("preview-url", "signed-preview-url?expiresInSeconds=3600")
         )
-        wait_until(lambda: preview(self.gateway, plain, is_signed=False) == 200)
+        wait_until(lambda: preview(self.gateway, plain, is_signed=False) == 200, timeout_s=60)
         requests: list[tuple[str, Callable[[Machine], None], list[int]]] = [
             ("Command", self.command, [0, 2, 30]),
             ("Small upload", self.upload, [0]),
@@ -148,22 +170,41 @@ class BetweenRegions(ClusterTest):
         for name, request, pauses in requests:
             local_s = median_seconds(partial(request, self.owner))
             for idle_s in pauses:
-                remote_s = median_seconds(partial(request, self.gateway), SAMPLES if idle_s else 9, idle_s)
-                trips = (remote_s - local_s) / ROUND_TRIP_S
-                report(f"{name} after {idle_s} s", f"{trips:.2f} round trips", "≤ 1.3", is_met=trips <= 1.3)
+                remote_s = median_seconds(partial(request, self.gateway), idle_s)
+                report_round_trips(f"{name} after {idle_s} s", remote_s - local_s)
 
         self.call(self.owner, f"{port}/signed-preview-url/{signed['token']}/expire", b"")
         time.sleep(1 + ROUND_TRIP_S)
         self.assertNotEqual(preview(self.gateway, signed, is_signed=True), 200, "a watch outlived a revocation")
 
+    def measure_named_creates(self) -> None:
+        """Counts the time beyond that of a create without a name, in the region that does not lead the cluster."""
+
+        def create_s(**options: str) -> float:
+            # The node replaces its standby gVisor instance during the pause.
+            time.sleep(1)
+            started = time.monotonic()
+            sandbox = self.post(self.gateway, "/api/sandbox", {"target": "us", **options})["id"]
+            elapsed = time.monotonic() - started
+            self.gateway.run(f"atoll sandbox delete {sandbox}")
+            return elapsed
+
+        extra_s = [create_s(name=f"named-{number}") - create_s() for number in range(SAMPLES[0])]
+        report_round_trips("Named create within a region", statistics.median(extra_s))
+
     def measure_saturation(self) -> None:
         """The link's own queue delays every packet, so the baseline is a link that TCP saturates."""
         size = self.prepare_download(min(250, MBIT_PER_S) / 4)
-        options = f"DAYTONA_API_URL=http://127.0.0.1:9100/api DAYTONA_API_KEY={self.key}"
-        script = f"{options} atoll sandbox exec --interactive {self.sandbox} -- cat"
-        with self.gateway.spawn(script, interactive=True) as terminal, ThreadPoolExecutor(1) as thread:
+        token = self.post(self.owner, f"/api/sandbox/{self.sandbox}/ssh-access", {})["token"]
+        # The machines have no SSH client.
+        ssh = [*self.gateway.enter_network(), "ssh", *SSH_OPTIONS, "-p9102", "-l", token, self.gateway.address, "cat"]
+        with (
+            subprocess.Popen(ssh, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as terminal,
+            ThreadPoolExecutor(1) as thread,
+        ):
 
             def keystroke() -> None:
+                assert terminal.stdout
                 print("x", file=terminal.stdin, flush=True)
                 self.assertEqual(terminal.stdout.readline().strip(), "x")
 
@@ -181,16 +222,31 @@ class BetweenRegions(ClusterTest):
         result = f"{own:.0f} ms; beside TCP {tcp:.0f}"
         report("Keystroke beside four downloads", result, "≤ 1.3 times", is_met=own <= 1.3 * tcp)
 
-    def measure_transfers(self) -> None:
-        for percent, flows, mbit_per_s, algorithm, target in TRANSFERS:
-            size = self.prepare_download(mbit_per_s)
-            transfers: dict[str, Callable[[], None]] = {"download": self.download}
-            if flows == 1:
-                transfers["upload"] = partial(self.upload, self.gateway, size)
-            mbit = flows * size * 8 / 1e6
-            with network.loss(self.owner, self.gateway, percent=percent):
-                tcp = mbit / seconds(partial(tcp_transfer, self.owner, self.gateway, size, algorithm), flows)
-                for name, transfer in transfers.items():
-                    own = mbit / seconds(transfer, flows)
-                    row, result = f"{flows} {name} at {percent} % loss", f"{own:.1f} Mbit/s; {algorithm} {tcp:.1f}"
-                    report(row, result, f"≥ {target} times", is_met=own >= target * tcp)
+    def measure_without_loss(self) -> None:
+        self.compare_transfers(0, self.prepare_download(250), "cubic", transfer_bytes(250), target=0.9)
+
+    def measure_low_loss(self) -> None:
+        size = self.prepare_download(10)
+        with network.loss(self.owner, self.gateway, percent=0.1):
+            self.compare_transfers(0.1, size, "bbr", transfer_bytes(100), target=0.5)
+
+    def measure_high_loss(self) -> None:
+        size = self.prepare_download(2)
+        with network.loss(self.owner, self.gateway, percent=1):
+            self.compare_transfers(1, size, "cubic", size, target=1, flows=4)
+
+    def compare_transfers(
+        self, percent: float, size: int, algorithm: str, tcp_size: int, *, target: float, flows: int = 1
+    ) -> None:
+        transfers: dict[str, Callable[[], None]] = {"download": self.download}
+        if flows == 1:
+            transfers["upload"] = partial(self.upload, self.gateway, size)
+        tcp_s = seconds(partial(tcp_transfer, self.owner, self.gateway, tcp_size, algorithm), flows)
+        tcp = flows * tcp_size * 8 / 1e6 / tcp_s
+        for name, transfer in transfers.items():
+            if percent:
+                # The mesh's connections still have the congestion windows of the previous measurement.
+                seconds(transfer, flows)
+            own = flows * size * 8 / 1e6 / seconds(transfer, flows)
+            row, result = f"{flows} {name} at {percent} % loss", f"{own:.1f} Mbit/s; {algorithm} {tcp:.1f}"
+            report(row, result, f"≥ {target} times", is_met=own >= target * tcp)

@@ -7,6 +7,7 @@
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/../../../deploy/lib.sh"
+. "$root/scripts/fixtures.sh"
 . "$root/scripts/machines.sh"
 
 # Sets $release. Packing takes minutes, so the suites share the result until the binary or deploy/ changes.
@@ -23,6 +24,8 @@ make_release() {
 }
 
 prepare_machines "${1:?usage: $0 SUITE [OPTION…]}"
+# deploy/test.sh installs this fixture, but benchmarks run without it.
+[ -n "${ATOLL_DEBIAN_12:-}" ] || with_debian_machines
 release=${ATOLL_ARTIFACTS:-}
 [ -n "$release" ] || make_release
 ATOLL_MACHINES_RELEASE=$release run_on_machines "$@"
