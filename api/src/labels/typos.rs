@@ -47,7 +47,9 @@ pub fn find_typo(key: &str, value: &str) -> Option<Typo> {
     let names_level = |level: Isolation| value.trim().eq_ignore_ascii_case(level.name());
     let wants_own_kernel = names_level(Isolation::Gvisor) || names_level(Isolation::Vm);
     let is_about_isolation = wants_own_kernel || letters.contains("isolat") || letters.contains("gvisor");
-    let security_label = SECURITY_LABELS.into_iter().find(|label| resembles(&letters, label));
+    let names = names_after_namespace(&letters);
+    let is_similar = |label: &&str| names.iter().any(|name| resembles(name, label));
+    let security_label = SECURITY_LABELS.into_iter().find(is_similar);
     if let Some(label) = security_label.or((is_in_namespace && is_about_isolation).then_some(ISOLATION)) {
         return Some(Typo::Unsafe(format!(
             "the label {key} has no effect, so the sandbox may be less isolated than intended; did you mean {label}?"
@@ -55,7 +57,7 @@ pub fn find_typo(key: &str, value: &str) -> Option<Typo> {
     }
     // Without the namespace, this may be the user's own label.
     let lacks_namespace = letters == "isolation" && wants_own_kernel;
-    let similar = OTHER_LABELS.into_iter().find(|label| resembles(&letters, label));
+    let similar = OTHER_LABELS.into_iter().find(is_similar);
     let hint = match similar.or(lacks_namespace.then_some(ISOLATION)) {
         Some(label) => format!("did you mean {label}?"),
         None if is_in_namespace => "use another prefix for your own labels".to_owned(),
@@ -69,13 +71,16 @@ fn normalize(text: &str) -> String {
     text.chars().filter(|c| c.is_alphanumeric()).flat_map(char::to_lowercase).collect()
 }
 
-/// Compares the namespace and the name separately, so that `tool/isolation` is not a typo.
-fn resembles(letters: &str, label: &str) -> bool {
-    let name = normalize(label.trim_start_matches(NAMESPACE));
-    let name_edits = if name.len() <= SHORT_NAME_CHARS { 1 } else { 2 };
-    let mut splits =
-        letters.char_indices().skip(NAMESPACE.len() - 1).take(3).map(|(at, _)| letters.split_at(at));
-    splits.any(|(start, rest)| is_within(start, NAMESPACE, 1) && is_within(rest, &name, name_edits))
+/// Returns what follows each prefix that resembles the namespace. The namespace and the name are compared separately,
+/// so that `tool/isolation` is not a typo.
+fn names_after_namespace(letters: &str) -> Vec<&str> {
+    let splits = letters.char_indices().skip(NAMESPACE.len() - 1).take(3).map(|(at, _)| letters.split_at(at));
+    splits.filter(|(start, _)| is_within(start, NAMESPACE, 1)).map(|(_, rest)| rest).collect()
+}
+
+fn resembles(name: &str, label: &str) -> bool {
+    let known = normalize(label.trim_start_matches(NAMESPACE));
+    is_within(name, &known, if known.len() <= SHORT_NAME_CHARS { 1 } else { 2 })
 }
 
 fn is_within(text: &str, ascii: &str, edits: usize) -> bool {
