@@ -5,7 +5,8 @@
     bench/measure.py --atoll FILE --save STEP...   repeats these steps
 
 The steps on gVisor need the same runsc in PATH and in Docker (`dockerd --add-runtime runsc=FILE`).
-The image steps need docker-registry, skopeo and busybox-static. The fsync step needs 22 GiB in TMPDIR.
+The image steps need docker-registry, skopeo and busybox-static. The fsync step needs 22 GiB in TMPDIR,
+database-tenfold needs 35 GiB, and database-postgresql needs micromamba.
 Raw tables and logs are kept in target/bench/. The exit status is 1 if a figure is missing.
 """
 

@@ -4,6 +4,7 @@
 #   bench/run.sh                  everything
 #   bench/run.sh create delete    only these
 #                                 (see ALL below; only when named: gvisor and gvisor-create, which need runsc, and mixed, which takes 80 minutes)
+#   bench/run.sh database-log     a variant of database: -log, -volume, -postgresql, or -tenfold, which needs 35 GiB in TMPDIR
 #
 # RUNTIME=docker    measures the docker runtime's nodes instead of the embedded runtime's
 # RUNTIME=gvisor    runs the sandboxes on gVisor, which needs a recent runsc in PATH (deploy/gvisor.sh)
@@ -15,6 +16,7 @@
 # SMOKE=1           a tenth of the samples: to see whether everything works
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/../deploy/lib.sh"
+. "$root/scripts/fixtures.sh"
 need_root
 ALL=(create starts warm burst delete exec e2b files live idle commit month preview connections hostile ssh secrets keys checkpoints forks database loss records)
 [ $# -gt 0 ] || set -- "${ALL[@]}"
@@ -94,10 +96,12 @@ failed=0
 for what in "$@"; do
   # As after a reboot. A program that was just linked lies in the page cache in large pieces, of which the kernel maps some 3 MiB more.
   if [ "$what" = mixed ]; then sync "$ATOLL" && dd if="$ATOLL" iflag=nocache count=0 status=none; fi
-  if [ "$what" = forks ] || [ "$what" = database ]; then start_nodes --separate-layers; else start_nodes; fi
+  if [ "$what" = database-postgresql ]; then with_postgresql >&2; fi
+  if [[ $what = forks || $what = database* ]]; then start_nodes --separate-layers; else start_nodes; fi
   if [ "$what" = gvisor-create ] && [ -n "$REFERENCE" ]; then start_reference; fi
   if ! "$ATOLL_BENCH" run --ready-file "$dir/ready.json" ${reference:+--reference-ready-file "$dir/reference.json"} \
-    --many "$MANY" --database-mib "${DATABASE_MIB:-1000}" --seed "$(cache_dir)/base/atoll-base.oci" ${SMOKE:+--smoke} "$what" >"$dir/figures.md"; then
+    --many "$MANY" --database-mib "${DATABASE_MIB:-1000}" ${ATOLL_POSTGRESQL:+--postgresql "$ATOLL_POSTGRESQL"} \
+    --seed "$(cache_dir)/base/atoll-base.oci" ${SMOKE:+--smoke} "$what" >"$dir/figures.md"; then
     failed=1
     tail -n 15 "$dir"/nodes/*/node.log >&2
   fi

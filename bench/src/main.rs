@@ -14,6 +14,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use baselines::docker::Engine;
 use benchmarks::control_plane::{commit, failover, keys, mixed, month, records};
 use benchmarks::data_path::{connections, exec, files, hostile, preview, secrets, ssh, streaming};
+use benchmarks::sandboxes::database::Workload;
 use benchmarks::sandboxes::{
     burst, checkpoints, create, database, delete, e2b, forks, gvisor, gvisor_create, idle, starts, warm,
 };
@@ -69,7 +70,10 @@ struct RunArgs {
     /// The size of the large database.
     #[arg(long, value_name = "MIB", default_value_t = 1000)]
     database_mib: usize,
-    /// The benchmarks to run. Default: all except `mixed`, `gvisor`, `gvisor-create` and `records`.
+    /// An archive of /opt/postgresql, for `database-postgresql`.
+    #[arg(long, value_name = "FILE")]
+    postgresql: Option<PathBuf>,
+    /// The benchmarks to run. Default: all except `mixed`, `gvisor`, `gvisor-create`, `database-*` and `records`.
     #[arg(value_enum)]
     what: Vec<Measurement>,
 }
@@ -140,6 +144,12 @@ enum Measurement {
     Forks,
     /// Restore points and forks of a sandbox with a SQLite database.
     Database,
+    /// Restore points of a database of ten times the size. Not run by default, like the next three.
+    DatabaseTenfold,
+    DatabaseVolume,
+    /// Restore points of a file that is only appended to.
+    DatabaseLog,
+    DatabasePostgresql,
     /// Downtime when a node is killed or drained.
     Loss,
     /// A region with 100,000 sandboxes. Not run by default. Runs last, because it leaves the records behind.
@@ -217,12 +227,19 @@ async fn run(args: RunArgs) -> Result<()> {
         None => cluster.disk_dir()?,
     };
     let effort = Effort::new(args.smoke);
-    let image = args.base.image.as_str();
+    let (image, mib) = (args.base.image.as_str(), args.database_mib);
     let all = Measurement::value_variants();
     let selected = all.iter().filter(|measurement| match args.what.is_empty() {
         true => !matches!(
             measurement,
-            Measurement::Records | Measurement::Gvisor | Measurement::GvisorCreate | Measurement::Mixed
+            Measurement::Records
+                | Measurement::Gvisor
+                | Measurement::GvisorCreate
+                | Measurement::Mixed
+                | Measurement::DatabaseTenfold
+                | Measurement::DatabaseVolume
+                | Measurement::DatabaseLog
+                | Measurement::DatabasePostgresql
         ),
         false => args.what.contains(measurement),
     });
@@ -263,8 +280,23 @@ async fn run(args: RunArgs) -> Result<()> {
             Measurement::Checkpoints => checkpoints::measure(&cluster, effort, &mut report).await,
             Measurement::Forks => forks::measure(&cluster, image, effort, &mut report).await,
             Measurement::Database => {
-                database::measure(&cluster, args.database_mib, effort, &mut report).await
+                database::measure(&cluster, Workload::Sqlite, mib, effort, &mut report).await
             }
+            Measurement::DatabaseTenfold => {
+                database::measure(&cluster, Workload::TenfoldSqlite, mib, effort, &mut report).await
+            }
+            Measurement::DatabaseVolume => {
+                database::measure(&cluster, Workload::SqliteOnVolume, mib, effort, &mut report).await
+            }
+            Measurement::DatabaseLog => {
+                database::measure(&cluster, Workload::Log, mib, effort, &mut report).await
+            }
+            Measurement::DatabasePostgresql => match args.postgresql.as_deref().context("set --postgresql") {
+                Ok(archive) => {
+                    database::measure(&cluster, Workload::Postgresql(archive), mib, effort, &mut report).await
+                }
+                Err(error) => Err(error),
+            },
             Measurement::Keys => keys::measure(&cluster, effort, &mut report).await,
             Measurement::Secrets => secrets::measure(effort, &mut report).await,
             Measurement::Loss => failover::measure(&cluster, &mut processes, effort, &mut report).await,

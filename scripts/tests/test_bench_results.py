@@ -29,6 +29,21 @@ IMAGES_OUTPUT = """| Measurement | Atoll | Docker |
 | Extra disk for a second image, on a node that runs it (MiB) | 436.00 | 1356.00 |
 | First command when another node has the image (s) | 0.80 |  |
 """
+DATABASE_OUTPUT = """| measurement | Atoll: median | p99 | n | reference | median | p99 | n | Atoll ÷ reference |
+|---|---|---|---|---|---|---|---|---|
+| 1000 MiB SQLite: restore point after one commit | 90.0 ms | 95.0 ms | 5 | 10 MiB | 60.0 ms | 70.0 ms | 5 | 1.50 |
+| 1000 MiB SQLite: restore point after one commit, written | 2.00 MiB | – | 1 | 10 MiB | 1.00 MiB | – | 1 | 2.00 |
+| 1000 MiB SQLite: first fork, written | 2010.00 MiB | – | 1 | 10 MiB | 30.00 MiB | – | 1 | 67.00 |
+| 1000 MiB SQLite: fork after one commit, written | 1010.00 MiB | – | 1 | 10 MiB | 20.00 MiB | – | 1 | 50.50 |
+| 1000 MiB SQLite: first write in a fork | 5000.0 ms | – | 1 | 10 MiB | 200.0 ms | – | 1 | 25.00 |
+
+| measurement | median | p99 | n | target |
+|---|---|---|---|---|
+| 1000 MiB SQLite: 650 commits in 130 s, saved every 60 s, written | 140.00 MiB | – | 1 |  |
+| 1000 MiB SQLite: 650 commits in 130 s, saved every 60 s, longest stall | 80.0 ms | – | 1 |  |
+| 1000 MiB SQLite: 650 commits in 130 s, saved every 5 s, written | 240.00 MiB | – | 1 |  |
+| 1000 MiB SQLite: 650 commits in 130 s, saved every 5 s, longest stall | 90.0 ms | – | 1 |  |
+"""
 
 
 def printed(function, *arguments):
@@ -63,6 +78,7 @@ def sample_outputs():
     outputs = dict(zip(parts[::2], parts[1::2], strict=True))
     outputs |= {"operations": operations_output(), "images": IMAGES_OUTPUT, "spread": spread_output()}
     outputs |= {f"overload-{workload}": overload_output(workload) for workload in ("files", "fsync")}
+    outputs |= {step: DATABASE_OUTPUT for step in STEPS if step.startswith("database")}
     return {step: outputs.get(step) or outputs[step.removesuffix("-gvisor")] for step in STEPS}
 
 
@@ -94,6 +110,9 @@ class Extraction(unittest.TestCase):
             "resume.shared": Figure(20, "ms", None, 2),
             "failover.shared": Figure(7793, "ms", None, 50),
             "new-image.shared": Figure(5960, "ms", 18000),
+            "database-save.gvisor": Figure(90, "ms", 60, 5),
+            "database-load-written.gvisor": Figure(140, "MiB", None, 1),
+            "database-5s-written.gvisor": Figure(240, "MiB", None, 1),
             "spread.shared": Figure(64, "ms", 20),
             "create-beside-fsync.shared": Figure(250, "ms", 10, 2),
             "restore-point-age.shared": Figure(90_000, "ms"),

@@ -1,9 +1,10 @@
-//! Measures restore points and forks of a sandbox with a small and with a large SQLite database.
+//! Measures restore points and forks of a sandbox with a large database, beside those with a small one.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
-use reqwest::{Method, StatusCode};
+use anyhow::{Context, Result, bail, ensure};
+use reqwest::{Method, RequestBuilder, StatusCode};
 use serde_json::{Value, json};
 
 use crate::Effort;
@@ -11,116 +12,232 @@ use crate::harness::cluster::{Cluster, Sandbox, remove, send_ok};
 use crate::harness::measure::{Samples, timed};
 use crate::harness::report::Report;
 
+const PROGRAM: &str = include_str!("../../../database_workload.py");
+/// The uploads are in memory, so that they do not change the disk.
+const PROGRAM_PATH: &str = "/dev/shm/workload.py";
+const ARCHIVE_PATH: &str = "/dev/shm/postgresql.tar";
+const VOLUME_PATH: &str = "/data";
 const SMALL_MIB: usize = 10;
-/// The database grows in steps, so that no request times out.
-const STEP_MIB: usize = 100;
 /// A larger database is not forked, because the first write in a fork would copy it for longer than a request may take.
 const FORKED_MIB_MAX: usize = 2000;
-const ROUNDS: usize = 3;
-const LOAD_SECONDS: usize = 130;
-const INTERVALS_S: [u32; 2] = [60, 5];
-const TIMEOUT: Duration = Duration::from_secs(600);
+const SAVES: usize = 5;
+const FORKS: usize = 3;
+const COMMITS: usize = 650;
+/// Five commits a second, at the default interval and at the shortest one.
+const LOADS: [Load; 2] = [Load { seconds: 130, interval_s: 60 }, Load { seconds: 130, interval_s: 5 }];
+/// The commits and saves of the first load, in half the time.
+const DOUBLE_PACE: Load = Load { seconds: 65, interval_s: 30 };
+const TIMEOUT: Duration = Duration::from_secs(900);
+const SAVE_ATTEMPTS: usize = 25;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Changes one random row.
-const UPDATE: &str = "update t set data = randomblob(4000) \
-    where rowid = (select 1 + abs(random()) % (select max(rowid) from t))";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Workload<'a> {
+    /// The only workload that is forked, and that runs all of [`LOADS`].
+    Sqlite,
+    TenfoldSqlite,
+    SqliteOnVolume,
+    Log,
+    /// Holds the archive from `with_postgresql` in `scripts/fixtures.sh`.
+    Postgresql(&'a Path),
+}
+
+impl Workload<'_> {
+    /// Returns the program's name for the workload, and the report's.
+    fn names(self) -> (&'static str, &'static str) {
+        match self {
+            Workload::Sqlite | Workload::TenfoldSqlite => ("sqlite", "SQLite"),
+            Workload::SqliteOnVolume => ("sqlite", "SQLite on a volume"),
+            Workload::Log => ("log", "log"),
+            Workload::Postgresql(_) => ("postgresql", "PostgreSQL"),
+        }
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Load {
+    seconds: usize,
+    interval_s: u32,
+}
 
 struct Database<'a> {
     cluster: &'a Cluster,
+    workload: Workload<'a>,
     sandbox: Sandbox,
+    volume_id: Option<String>,
     mib: usize,
 }
 
-pub async fn measure(cluster: &Cluster, large_mib: usize, effort: Effort, report: &mut Report) -> Result<()> {
-    for mib in [SMALL_MIB, effort.samples(large_mib)] {
-        let settings = json!({ "disk": mib / 900 + 2, "labels": { "atoll/checkpoint-interval": "0" } });
-        let database = Database { cluster, sandbox: cluster.create_with(0, settings).await?, mib };
-        let result = database.measure(effort, report).await;
-        result.and(remove(cluster, &database.sandbox).await)?;
+pub async fn measure(
+    cluster: &Cluster,
+    workload: Workload<'_>,
+    mib: usize,
+    effort: Effort,
+    report: &mut Report,
+) -> Result<()> {
+    let mib = effort.samples(if workload == Workload::TenfoldSqlite { 10 * mib } else { mib });
+    let forks = if workload == Workload::Sqlite && mib <= FORKED_MIB_MAX { FORKS } else { 0 };
+    let loads: &[Load] = if workload == Workload::Sqlite { &LOADS } else { &[DOUBLE_PACE] };
+    let label = |text: &str| format!("{mib} MiB {}: {text}", workload.names().1);
+
+    let small = Database::create(cluster, workload, SMALL_MIB).await?;
+    let references = small.measure_operations(forks).await;
+    let removed = small.remove().await;
+    let references = references?;
+    removed?;
+
+    let large = Database::create(cluster, workload, mib).await?;
+    let result: Result<()> = async {
+        for ((text, ours), (_, reference)) in large.measure_operations(forks).await?.iter().zip(&references) {
+            report.compare(&label(text), ours, &format!("{SMALL_MIB} MiB"), reference);
+        }
+        for Load { seconds, interval_s } in loads.iter().copied() {
+            let (commits, seconds) = (effort.samples(COMMITS), effort.samples(seconds));
+            let (written, stall) = large.measure_load(commits, Load { seconds, interval_s }).await?;
+            let load = label(&format!("{commits} commits in {seconds} s, saved every {interval_s} s"));
+            report.figure(&format!("{load}, written"), &Samples::from_mebibytes(vec![written])?, "");
+            report.figure(&format!("{load}, longest stall"), &Samples::from_latencies([stall])?, "");
+        }
+        Ok(())
     }
+    .await;
     report.note("Database: the bytes are all writes to the host's disks, so keep the host otherwise idle.");
-    Ok(())
+    result.and(large.remove().await)
 }
 
-impl Database<'_> {
-    async fn measure(&self, effort: Effort, report: &mut Report) -> Result<()> {
-        self.fill().await?;
-        let mut add = |label: &str, samples: Samples| {
-            report.figure(&format!("{} MiB database, {label}", self.mib), &samples, "");
-        };
-        let (mut saves, mut forks, mut first_writes) = (Vec::new(), Vec::new(), Vec::new());
-        for _ in 0..effort.samples(ROUNDS) {
-            self.sql(&self.sandbox, UPDATE).await?;
-            let before = written_mib()?;
-            let (save, ()) = timed(self.save()).await?;
-            let saved = written_mib()?;
-            saves.push((save, saved - before));
-            if self.mib > FORKED_MIB_MAX {
-                continue;
-            }
-            self.sql(&self.sandbox, UPDATE).await?;
-            let (fork, child) = timed(self.fork()).await?;
-            forks.push((fork, written_mib()? - saved));
-            let write = timed(self.sql(&child, UPDATE)).await;
-            remove(self.cluster, &child).await?;
-            first_writes.push(write?.0);
+impl<'a> Database<'a> {
+    async fn create(cluster: &'a Cluster, workload: Workload<'a>, mib: usize) -> Result<Database<'a>> {
+        let disk_gib = mib / 900 + 2;
+        let mut settings = json!({ "disk": disk_gib, "labels": interval_label(0) });
+        let mut volume_id = None;
+        if workload == Workload::SqliteOnVolume {
+            // A volume's labels cannot be changed later.
+            let (name, labels) = (uuid::Uuid::new_v4().to_string(), interval_label(DOUBLE_PACE.interval_s));
+            let body = json!({ "name": format!("db-{name}"), "size": disk_gib, "labels": labels });
+            let volume: Value =
+                serde_json::from_str(&send_ok(cluster.api(0, Method::POST, "/volumes").json(&body)).await?)?;
+            let id = volume["id"].as_str().context("the volume has no ID")?;
+            settings["volumes"] = json!([{ "volumeId": id, "mountPath": VOLUME_PATH }]);
+            volume_id = Some(id.to_owned());
         }
-        let operations = [("restore point after one row", saves), ("fork after one row", forks)];
-        for (label, rounds) in operations.into_iter().filter(|(_, rounds)| !rounds.is_empty()) {
-            let (times, mib): (Vec<Duration>, Vec<f64>) = rounds.into_iter().unzip();
-            add(label, Samples::from_latencies(times)?);
-            add(&format!("{label}, written"), Samples::from_mebibytes(mib)?);
-        }
-        if !first_writes.is_empty() {
-            add("first write in the fork", Samples::from_latencies(first_writes)?);
-        }
-        for interval_s in INTERVALS_S {
-            self.save().await?;
-            let (seconds, before) = (effort.samples(LOAD_SECONDS), written_mib()?);
-            let stall = self.commit_for(seconds, interval_s).await?;
-            let label = format!("five commits a second for {seconds} s, saved every {interval_s} s");
-            add(&format!("{label}, written"), Samples::from_mebibytes(vec![written_mib()? - before])?);
-            add(&format!("{label}, longest stall"), Samples::from_latencies([stall])?);
+        let sandbox = cluster.create_with(0, settings).await?;
+        Ok(Database { cluster, workload, sandbox, volume_id, mib })
+    }
+
+    async fn remove(&self) -> Result<()> {
+        remove(self.cluster, &self.sandbox).await?;
+        if let Some(id) = &self.volume_id {
+            send_ok(self.cluster.api(0, Method::DELETE, &format!("/volumes/{id}"))).await?;
         }
         Ok(())
     }
 
-    async fn fill(&self) -> Result<()> {
-        self.sql(&self.sandbox, "create table t(data)").await?;
-        for filled in (0..self.mib).step_by(STEP_MIB) {
-            // Each row takes one page of 4 KiB.
-            let rows = STEP_MIB.min(self.mib - filled) * 256;
-            let numbers =
-                format!("with recursive n(i) as (select 1 union all select i + 1 from n limit {rows})");
-            self.sql(&self.sandbox, &format!("{numbers} insert into t select randomblob(4000) from n"))
-                .await?;
+    /// Fills the database, and returns the same labels for every size.
+    async fn measure_operations(&self, forks: usize) -> Result<Vec<(String, Samples)>> {
+        self.fill().await?;
+        let (first_save, ()) = timed(self.save()).await?;
+        let mut rows = vec![("first restore point".to_owned(), Samples::from_latencies([first_save])?)];
+        let (mut saves, mut forked, mut first_writes) = (Vec::new(), Vec::new(), Vec::new());
+        for _ in 0..SAVES {
+            self.run("1").await?;
+            let before = written_mib()?;
+            let (time, ()) = timed(self.save()).await?;
+            saves.push((time, written_mib()? - before));
         }
-        self.save().await
+        for _ in 0..forks {
+            self.run("1").await?;
+            let before = written_mib()?;
+            let (time, child) = timed(self.fork()).await?;
+            forked.push((time, written_mib()? - before));
+            let update = "sqlite3 db 'update t set data = randomblob(4000) where rowid = 1'";
+            let write = timed(self.cluster.exec(child.owner, &child.id, update)).await;
+            remove(self.cluster, &child).await?;
+            first_writes.push(write?.0);
+        }
+        // The first fork also unpacks the database's first save.
+        let (first_fork, later_forks) = forked.split_at(forks.min(1));
+        let operations = [
+            ("restore point after one commit", saves.as_slice()),
+            ("first fork", first_fork),
+            ("fork after one commit", later_forks),
+        ];
+        for (label, rounds) in operations.into_iter().filter(|(_, rounds)| !rounds.is_empty()) {
+            let (times, mib): (Vec<Duration>, Vec<f64>) = rounds.iter().copied().unzip();
+            rows.push((label.to_owned(), Samples::from_latencies(times)?));
+            rows.push((format!("{label}, written"), Samples::from_mebibytes(mib)?));
+        }
+        if !first_writes.is_empty() {
+            rows.push(("first write in a fork".to_owned(), Samples::from_latencies(first_writes)?));
+        }
+        Ok(rows)
     }
 
-    async fn sql(&self, sandbox: &Sandbox, statement: &str) -> Result<String> {
-        self.cluster.exec(sandbox.owner, &sandbox.id, &format!("sqlite3 db '{statement}'")).await
+    /// Returns the MiB written until every commit is saved, and the longest delay of a commit.
+    async fn measure_load(&self, commits: usize, load: Load) -> Result<(f64, Duration)> {
+        self.save().await?;
+        let before = written_mib()?;
+        let labels = json!({ "labels": interval_label(load.interval_s) });
+        send_ok(self.request(Method::PUT, "labels").json(&labels)).await?;
+        let stall_us = self.run(&format!("{commits} {}", load.seconds)).await?;
+        self.save().await?;
+        Ok((written_mib()? - before, Duration::from_micros(stall_us.trim().parse()?)))
     }
 
-    fn request(&self, method: Method, operation: &str) -> reqwest::RequestBuilder {
-        self.cluster.api(self.sandbox.owner, method, &format!("/sandbox/{}/{operation}", self.sandbox.id))
+    async fn fill(&self) -> Result<()> {
+        self.upload(PROGRAM_PATH, PROGRAM.as_bytes().to_vec()).await?;
+        if let Workload::Postgresql(archive) = self.workload {
+            let content = std::fs::read(archive).with_context(|| format!("read {}", archive.display()))?;
+            self.upload(ARCHIVE_PATH, content).await?;
+            let unpack = format!("sudo tar -xf {ARCHIVE_PATH} -C / && rm {ARCHIVE_PATH}");
+            self.cluster.exec(self.sandbox.owner, &self.sandbox.id, &unpack).await?;
+        }
+        self.run("fill").await.map(drop)
+    }
+
+    async fn upload(&self, path: &str, content: Vec<u8>) -> Result<()> {
+        let request = self.toolbox(&format!("/files/upload-v2?path={path}"));
+        send_ok(request.header("content-type", "application/octet-stream").body(content)).await.map(drop)
+    }
+
+    /// Runs the workload's program, and returns its output.
+    async fn run(&self, arguments: &str) -> Result<String> {
+        let dir = if self.volume_id.is_some() { VOLUME_PATH } else { "." };
+        let (engine, mib) = (self.workload.names().0, self.mib);
+        let command = format!("cd {dir} && python3 -B {PROGRAM_PATH} {engine} {mib} {arguments}");
+        let body = json!({ "command": command, "timeout": TIMEOUT.as_secs() });
+        let response: Value =
+            serde_json::from_str(&send_ok(self.toolbox("/process/execute").json(&body)).await?)?;
+        ensure!(response["exitCode"] == 0, "{command:?} failed: {response}");
+        Ok(response["result"].as_str().unwrap_or_default().to_owned())
+    }
+
+    fn toolbox(&self, path: &str) -> RequestBuilder {
+        self.cluster.toolbox(self.sandbox.owner, &self.sandbox.id, Method::POST, path).timeout(TIMEOUT)
+    }
+
+    fn request(&self, method: Method, operation: &str) -> RequestBuilder {
+        let path = format!("/sandbox/{}/{operation}", self.sandbox.id);
+        self.cluster.api(self.sandbox.owner, method, &path).timeout(TIMEOUT)
     }
 
     /// Takes a restore point, which can outlast several requests.
     async fn save(&self) -> Result<()> {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
+        for _ in 0..SAVE_ATTEMPTS {
             let response = self.request(Method::POST, "backup").send().await?;
-            if response.status() != StatusCode::SERVICE_UNAVAILABLE || Instant::now() > deadline {
-                response.error_for_status()?;
+            let (status, body) = (response.status(), response.text().await?);
+            if status.is_success() {
                 return Ok(());
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            ensure!(status == StatusCode::SERVICE_UNAVAILABLE, "the save returned {status}: {body}");
+            eprintln!("   repeating a save that returned {status}: {body}");
+            tokio::time::sleep(RETRY_DELAY).await;
         }
+        bail!("the disk was not saved after {SAVE_ATTEMPTS} requests")
     }
 
     async fn fork(&self) -> Result<Sandbox> {
-        let request = self.request(Method::POST, "fork").timeout(TIMEOUT).json(&json!({}));
+        let request = self.request(Method::POST, "fork").json(&json!({}));
         let mut child: Value = serde_json::from_str(&send_ok(request).await?)?;
         let path = format!("/sandbox/{}", child["id"].as_str().context("the fork has no ID")?);
         let deadline = Instant::now() + TIMEOUT;
@@ -130,31 +247,10 @@ impl Database<'_> {
         }
         self.cluster.started(&child)
     }
+}
 
-    /// Returns the longest delay of a commit, including a freeze between two commits.
-    async fn commit_for(&self, seconds: usize, interval_s: u32) -> Result<Duration> {
-        let labels = json!({ "labels": { "atoll/checkpoint-interval": interval_s.to_string() } });
-        send_ok(self.request(Method::PUT, "labels").json(&labels)).await?;
-        let command = format!(
-            "python3 -c \"
-import sqlite3, time
-db = sqlite3.connect('db', isolation_level=None)
-last, longest = time.monotonic(), 0
-end = last + {seconds}
-while last < end:
-    time.sleep(0.2)
-    db.execute('{UPDATE}')
-    now = time.monotonic()
-    longest, last = max(longest, now - last - 0.2), now
-print(int(longest * 1e6))\""
-        );
-        let request =
-            self.cluster.toolbox(self.sandbox.owner, &self.sandbox.id, Method::POST, "/process/execute");
-        let body = json!({ "command": command, "timeout": TIMEOUT.as_secs() });
-        let response: Value = serde_json::from_str(&send_ok(request.timeout(TIMEOUT).json(&body)).await?)?;
-        ensure!(response["exitCode"] == 0, "the commits failed: {response}");
-        Ok(Duration::from_micros(response["result"].as_str().unwrap_or_default().trim().parse()?))
-    }
+fn interval_label(interval_s: u32) -> Value {
+    json!({ "atoll/checkpoint-interval": interval_s.to_string() })
 }
 
 /// Flushes the page cache, and returns how much has been written to the host's disks since it booted.
