@@ -10,8 +10,8 @@
 //! the writes in progress: every write then either precedes the read, or marks its file as changed.
 //!
 //! A checkpoint is a stack of layers on top of the sandbox's image. To keep the stack shallow, each new layer
-//! absorbs the small layers before it. Once most of the stack is obsolete, one layer of the whole disk
-//! replaces it.
+//! absorbs the small layers before it. Once most of the stack is obsolete, one layer replaces it, except for
+//! the bases of patches that are still mostly current.
 
 pub(crate) mod verification;
 
@@ -52,6 +52,8 @@ const SMALL_INDEX_BYTES: u64 = 16 << 10;
 /// this limits the number of small files that the estimate can miss.
 const ESTIMATE_SECTORS_MAX: u64 = 1024;
 const LAYERS_MAX: usize = 48;
+/// A rewrite retains at most this many layers, so that the stack is shallow afterwards.
+const BASE_LAYERS_MAX: usize = DEEP_LAYERS / 2;
 /// The stack is rewritten when it exceeds twice the disk's usage by this much.
 const SLACK_BYTES: u64 = 64 << 20;
 /// Maximum lag of file timestamps behind the system clock.
@@ -309,19 +311,41 @@ impl StoredIndex {
         let is_stale =
             used_bytes.is_some_and(|used| total > used.saturating_mul(2).saturating_add(SLACK_BYTES));
         if is_stale || self.layers.len() >= LAYERS_MAX {
+            return self.base_layers(used_bytes);
+        }
+        let is_deep = self.layers.len() >= DEEP_LAYERS;
+        let merge_bytes =
+            if is_deep { MERGE_BYTES_MIN.max(total / MERGE_DIVISOR) } else { SHALLOW_MERGE_BYTES };
+        let (mut retained, mut above) = (self.layers.len(), 0);
+        for (level, layer) in self.layers.iter().enumerate().rev() {
+            // Forks share an assembled file only while its patch stays in the same layer.
+            if above + layer.bytes > merge_bytes || layer.has_patches && !is_deep {
+                break;
+            }
+            // A large patch waits for as much new data, or every save of a deep stack would rewrite it.
+            if !layer.has_patches || layer.bytes <= above {
+                retained = level;
+            }
+            above += layer.bytes;
+        }
+        retained
+    }
+
+    /// Returns how many layers a rewrite of the stack retains as the bases of its patches. The result may exceed the
+    /// disk's usage by only a half, so that it is not obsolete again soon.
+    fn base_layers(&self, used_bytes: Option<u64>) -> usize {
+        if !self.layers.iter().any(|layer| layer.has_patches) {
             return 0;
         }
-        let merge_bytes = match self.layers.len() {
-            ..DEEP_LAYERS => SHALLOW_MERGE_BYTES,
-            _ => MERGE_BYTES_MIN.max(total / MERGE_DIVISOR),
+        let used = used_bytes.unwrap_or_else(|| self.index.bytes_since(0));
+        let fits = |retained: &usize| {
+            let below: u64 = self.layers[..*retained].iter().map(|layer| layer.bytes).sum();
+            let merged = self.index.bytes_since(self.layers[*retained].from);
+            below.saturating_add(merged) <= used.saturating_add(used / 2)
         };
-        let mut bytes = 0;
-        let merged = self.layers.iter().rev().take_while(|layer| {
-            bytes += layer.bytes;
-            // Forks share an assembled file only while its patch stays in the same layer.
-            bytes <= merge_bytes && (!layer.has_patches || self.layers.len() >= DEEP_LAYERS)
-        });
-        self.layers.len() - merged.count()
+        // At least two layers are merged, because one alone would not shrink.
+        let most = BASE_LAYERS_MAX.min(self.layers.len().saturating_sub(2));
+        (1..=most).rev().find(fits).unwrap_or(0)
     }
 
     /// Returns the size of the layers that the next one replaces if it is read ahead.
@@ -496,6 +520,50 @@ mod tests {
             let merged: u64 = stored.layers.drain(retained..).map(|layer| layer.bytes).sum();
             stored.layers.push(Span { from: 0, bytes: merged + (128 << 10), has_patches: true });
         }
+    }
+
+    #[test]
+    fn a_stack_that_stays_deep_does_not_rewrite_its_top_patch_at_every_save() {
+        const PATCH_BYTES: u64 = 128 << 10;
+        let mut sizes = [1 << 20; DEEP_LAYERS];
+        // No merge reaches below this layer.
+        sizes[DEEP_LAYERS - 1] = 1 << 30;
+        let (mut stored, mut written) = (stack(&sizes), 0);
+        for _ in 0..1000 {
+            let retained = stored.retained_layers(None, ReadMode::Live);
+            let merged: u64 = stored.layers.drain(retained..).map(|layer| layer.bytes).sum();
+            stored.layers.push(Span { from: 0, bytes: merged + PATCH_BYTES, has_patches: true });
+            written += merged + PATCH_BYTES;
+            assert!(stored.layers.len() < 2 * DEEP_LAYERS);
+        }
+        assert!(written < 10 * 1000 * PATCH_BYTES, "{written}");
+    }
+
+    #[test]
+    fn a_rewrite_retains_the_base_of_a_file_until_much_of_it_has_changed() {
+        const FILE_BYTES: u64 = 8 << 20;
+        let temp = tempfile::tempdir().unwrap();
+        let (overlay, mut content) = (OverlayDirs::plain(temp.path()), vec![1u8; FILE_BYTES as usize]);
+        // Every ctime counts as racy, so the test does not depend on the resolution of timestamps.
+        let save = |content: &[u8], index: &Index| {
+            fs::write(temp.path().join("db"), content).unwrap();
+            let (format, mode) = (LayerFormat::Patches, ReadMode::Quiesced);
+            write_changes_as(format, &overlay, index, index.number, 0, mode, io::sink()).unwrap()
+        };
+        let retained = |index: &Index, patches: usize, bytes: u64| {
+            let mut stored = StoredIndex { index: index.clone(), ..stack(&[FILE_BYTES]) };
+            stored.layers.extend(vec![Span { from: 1, bytes, has_patches: true }; patches]);
+            stored.retained_layers(Some(FILE_BYTES), ReadMode::Live)
+        };
+        let base = save(&content, &Index::default());
+
+        content[0] = 2;
+        let patched = save(&content, &base);
+        assert_eq!(retained(&patched, LAYERS_MAX - 1, 64 << 10), BASE_LAYERS_MAX);
+        assert_eq!(retained(&patched, 20, 5 << 20), 1);
+
+        content[..5 << 20].fill(3);
+        assert_eq!(retained(&save(&content, &patched), 20, 5 << 20), 0);
     }
 
     #[test]

@@ -52,6 +52,13 @@ impl BlockTable {
         self.baseline.as_ref().map(|baseline| tracker.unchanged(baseline, file, size)).unwrap_or_default()
     }
 
+    /// Returns about how much of the file a layer with the changes after checkpoint `from` stores.
+    pub(super) fn bytes_since(&self, from: u32) -> u64 {
+        let changed = self.blocks.values().filter(|(_, since)| *since > from).count();
+        let is_whole = (self.blocks.len() - changed) * INHERITED_DIVISOR <= self.blocks.len();
+        if is_whole { self.size } else { changed as u64 * BLOCK_BYTES }
+    }
+
     /// Returns the hashes in a region that begins with a block.
     pub(super) fn hashes_in(&self, (offset, length): Region) -> impl Iterator<Item = (u64, BlockHash)> {
         let blocks = self.blocks.range(offset / BLOCK_BYTES..(offset + length).div_ceil(BLOCK_BYTES));

@@ -18,6 +18,8 @@ use super::overlay::join;
 const RACY_CTIME: i64 = i64::MIN;
 /// An estimate examines every file above this size, because even a tiny change adds the whole file to the layer.
 const SMALL_FILE_BYTES: i64 = 32 << 10;
+/// The typical size of an entry's headers and padding in a layer.
+const HEADER_BYTES: u64 = 2 << 10;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Index {
@@ -64,6 +66,23 @@ pub(super) struct IndexEntry {
 }
 
 impl Index {
+    /// Estimates the size of one layer with all changes after checkpoint `from`.
+    pub fn bytes_since(&self, from: u32) -> u64 {
+        let mut bytes: u64 = 0;
+        for (path, dir) in &self.dirs {
+            let whiteouts = dir.removed.values().filter(|number| **number > from).count() as u64;
+            bytes = bytes.saturating_add(whiteouts * HEADER_BYTES);
+            for (name, entry) in dir.entries.iter().filter(|(_, entry)| entry.changed > from) {
+                let content = match self.tables.get(&join(path, name)) {
+                    Some(table) => table.bytes_since(from),
+                    None => entry.size.unwrap_or(0) as u64,
+                };
+                bytes = bytes.saturating_add(content).saturating_add(HEADER_BYTES);
+            }
+        }
+        bytes
+    }
+
     /// Returns whether any checkpoint so far may have replaced or hidden the image's file at `path`.
     pub(super) fn covers(&self, path: &[u8]) -> bool {
         let mut parent = Vec::new();
