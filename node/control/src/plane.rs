@@ -178,7 +178,7 @@ pub(crate) fn mailer(settings: &EffectiveSettings, cluster: &ClusterGroup) -> an
 impl Control for ControlPlane {
     async fn perform(&self, caller: &Caller, request_id: &RequestId, op: Op) -> Result<OpResponse, OpError> {
         let span = info_span!(target: SPANS, "verb", "otel.name" = op.name());
-        with_op_timeout(async {
+        with_op_timeout(op.timeout_ms(), async {
             confirm_rejection(&self.cluster, || check_suspension(&self.cluster, caller, &op)).await?;
             match op {
                 Op::Region(op) => self.route(caller, request_id, op).await,
@@ -204,9 +204,10 @@ impl Control for ControlPlane {
 }
 
 async fn with_op_timeout(
+    timeout_ms: u64,
     operation: impl Future<Output = Result<OpResponse, OpError>>,
 ) -> Result<OpResponse, OpError> {
-    let deadline = Duration::from_millis(OP_TIMEOUT_MS);
+    let deadline = Duration::from_millis(timeout_ms);
     let timed_out = |_| Err(OpError::TimedOut(format!("no response within {} s", deadline.as_secs())));
     tokio::time::timeout(deadline, operation).await.unwrap_or_else(timed_out)
 }
@@ -218,7 +219,7 @@ impl ControlPlane {
         if matches!(op, RegionOp::Outbox(_)) {
             self.cluster.catch_up().await;
         }
-        with_op_timeout(self.perform_local(caller, op)).await
+        with_op_timeout(op.timeout_ms(), self.perform_local(caller, op)).await
     }
 
     pub(crate) async fn perform_in(

@@ -37,7 +37,7 @@ pub use model::*;
 
 #[async_trait]
 pub trait Control: Send + Sync + 'static {
-    /// Executes an operation. Always returns within [`OP_TIMEOUT_MS`], even if other nodes fail.
+    /// Executes an operation. Always returns within [`Op::timeout_ms`], even if other nodes fail.
     async fn perform(&self, caller: &Caller, request_id: &RequestId, op: Op) -> Result<OpResponse, OpError>;
 
     /// Gives an operation that would use the receiving node's region the same target on every node.
@@ -49,6 +49,9 @@ pub trait Control: Send + Sync + 'static {
 
 /// Longer than the public API's limit for a cold create (30 s), and shorter than the SDK timeout (60 s).
 pub const OP_TIMEOUT_MS: u64 = 40_000;
+/// Replaces [`OP_TIMEOUT_MS`] for a requested restore point, because the first save of a large disk takes minutes. A
+/// save that fails, or loses its node, ends the operation sooner.
+pub const RESTORE_POINT_TIMEOUT_MS: u64 = 300_000;
 
 /// An operation with a statically known response type.
 pub trait TypedOp: Into<Op> + Send {
@@ -164,6 +167,13 @@ impl Op {
             Op::Cluster(op) => op.name(),
             Op::Member(op) => op.name(),
             Op::Webhook(op) => op.name(),
+        }
+    }
+
+    pub fn timeout_ms(&self) -> u64 {
+        match self {
+            Op::Region(op) => op.timeout_ms(),
+            _ => OP_TIMEOUT_MS,
         }
     }
 }

@@ -128,6 +128,15 @@ subjects! {
     Peer(PeerOp),
 }
 
+impl RegionOp {
+    pub fn timeout_ms(&self) -> u64 {
+        match self {
+            RegionOp::Disk(DiskOp::TakeRestorePoint(_)) => crate::RESTORE_POINT_TIMEOUT_MS,
+            _ => crate::OP_TIMEOUT_MS,
+        }
+    }
+}
+
 // `#[serde(untagged)]` would buffer the input in a form that claims to be human-readable. Ids, which MessagePack
 // carries in binary, could then not be decoded.
 impl<'de> Deserialize<'de> for RegionOp {

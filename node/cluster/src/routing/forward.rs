@@ -12,7 +12,7 @@ use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamError, StreamHeader, read_message, write_message};
 use atoll_ops::regional::RegionOp;
-use atoll_ops::{OP_TIMEOUT_MS, OpError, OpResponse};
+use atoll_ops::{OpError, OpResponse};
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
@@ -63,7 +63,7 @@ impl Forwarder {
             let call = async {
                 let header =
                     StreamHeader::Forward { request_id: request_id.clone(), trace: traces::current() };
-                let timeout = Duration::from_millis(OP_TIMEOUT_MS);
+                let timeout = Duration::from_millis(request.op.timeout_ms());
                 if request.op.is_repeatable() {
                     return Ok(self.read_region(region, header, &request, timeout, is_final).await);
                 }

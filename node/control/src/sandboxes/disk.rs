@@ -17,7 +17,7 @@ use atoll_consensus::place::Requirements;
 use atoll_consensus::state::region::{
     CaptureOutcome, Disk, MemoryPolicy, NewSandbox, RegionCommand, SandboxRecord, SavedDisk, Successor,
 };
-use atoll_ops::{OP_TIMEOUT_MS, OpError, SandboxReference, SandboxView, regional as ops};
+use atoll_ops::{OpError, RESTORE_POINT_TIMEOUT_MS, SandboxReference, SandboxView, regional as ops};
 use tokio::time::Instant;
 use tracing::info;
 
@@ -29,9 +29,8 @@ use crate::region::{RegionHandler, unavailable};
 /// A request returns after this time even if the capture is unfinished. The sandbox's state shows that it is
 /// in progress.
 pub(crate) const CAPTURE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time limit for taking and replicating a restore point. The first save of a large disk needs all the time that an
-/// operation has; the rest is for the response.
-const RESTORE_POINT_TIMEOUT: Duration = Duration::from_millis(OP_TIMEOUT_MS - 5_000);
+/// Time limit for taking and replicating a restore point. The rest of the operation's time is for the response.
+const RESTORE_POINT_TIMEOUT: Duration = Duration::from_millis(RESTORE_POINT_TIMEOUT_MS - 5_000);
 const FORK_WITHOUT_MEMORY: &str =
     "omit memory to copy only the files; copying memory requires the label atoll/isolation: gvisor";
 const SNAPSHOT_WITHOUT_MEMORY: &str = "a snapshot with memory needs a running or paused sandbox on gVisor, \

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use atoll_api::ids::RequestId;
-use atoll_ops::OP_TIMEOUT_MS;
+use atoll_ops::{OP_TIMEOUT_MS, RESTORE_POINT_TIMEOUT_MS};
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
@@ -27,8 +27,8 @@ use crate::RestState;
 use crate::v1::service;
 use crate::v1::tenancy::audit::{AuditGuard, AuditSlot};
 
-/// The operation timeout plus time to read the body.
-const REQUEST_TIMEOUT_MS: u64 = OP_TIMEOUT_MS + 10_000;
+/// The time to read the body, which a request has in addition to its operation's timeout.
+const BODY_TIMEOUT_MS: u64 = 10_000;
 
 /// Per-request data that the middleware passes to handlers.
 #[derive(Debug, Clone)]
@@ -131,12 +131,19 @@ async fn run_with_rate_limits(
 /// Returns a response even after a panic or timeout. If the connection just closed, SDKs would retry the
 /// request, even a create.
 async fn run_with_timeout(request: Request, next: Next) -> Response {
-    let deadline = Duration::from_millis(REQUEST_TIMEOUT_MS);
+    let deadline = request_timeout(request.method(), request.uri().path());
     match tokio::time::timeout(deadline, AssertUnwindSafe(next.run(request)).catch_unwind()).await {
         Ok(Ok(response)) => response,
         Ok(Err(_)) => ApiError::Bug("a handler panicked".to_owned()).into_response(),
         Err(_) => ApiError::TimedOut(deadline.as_secs()).into_response(),
     }
+}
+
+fn request_timeout(method: &Method, path: &str) -> Duration {
+    let is_restore_point =
+        *method == Method::POST && path.starts_with("/api/sandbox/") && path.ends_with("/backup");
+    let operation_ms = if is_restore_point { RESTORE_POINT_TIMEOUT_MS } else { OP_TIMEOUT_MS };
+    Duration::from_millis(operation_ms + BODY_TIMEOUT_MS)
 }
 
 /// Allows every origin, as SDKs run in browsers. That is safe because keys are sent in a header and never in a cookie.
@@ -158,4 +165,22 @@ fn preflight(request: &Request) -> Option<Response> {
     headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, requested.unwrap_or(default_headers));
     headers.insert(ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static("86400"));
     Some(response)
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_ops::{Op, SandboxReference, regional};
+
+    use super::*;
+
+    #[test]
+    fn only_a_request_for_a_restore_point_outlasts_the_usual_timeout() {
+        let sandbox = SandboxReference::Name("db".into());
+        let save: Op = regional::TakeRestorePoint { sandbox }.into();
+        let timeout = Duration::from_millis(save.timeout_ms());
+
+        assert!(request_timeout(&Method::POST, "/api/sandbox/db/backup") > timeout);
+        assert!(request_timeout(&Method::POST, "/api/sandbox/db/fork") < timeout);
+        assert!(request_timeout(&Method::GET, "/api/sandbox/backup") < timeout);
+    }
 }

@@ -256,12 +256,11 @@ fn never_replicated(region: &Region) {
     region.world.eventually(FAILOVER_TIMEOUT, || (health() == 4.0, health()));
     let sandbox = region.sandbox_with_file("alone");
     assert_eq!(sandbox.owner, 0);
-    // Only the bucket can save the checkpoint, and a node's first upload takes longer than a request waits.
-    region.world.eventually(UPLOAD_TIMEOUT, || {
-        let response = region.world.api(0, Method::POST, &format!("/sandbox/{}/backup", sandbox.id), None);
-        assert!(response.status == 200 || response.body.contains("still being saved"), "{}", response.body);
-        (response.status == 200, response.body)
-    });
+    // Only the bucket can save the checkpoint, and a node's first upload takes longer than other requests wait.
+    let world = &region.world;
+    let url = format!("{}/api/sandbox/{}/backup", world.cluster.node(0).http, sandbox.id);
+    let request = world.http.post(url).bearer_auth(&world.cluster.ready.api_key);
+    world.send(request.timeout(UPLOAD_TIMEOUT)).expect(200);
     assert!(region.metric(0, "atoll_sandboxes_without_copy") >= 1.0);
     region.service.lock().stop();
     let fetched = region.fetch_count();
