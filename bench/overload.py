@@ -43,7 +43,7 @@ WATCH_INTERVAL_S = 1
 # Real clients run on other machines, so the measuring threads must not wait for this machine's CPUs.
 CLIENT_NICENESS = -15
 # Time to hand the workload to one sandbox. All sandboxes then start it at the same moment.
-LAUNCH_S = 0.1
+LAUNCH_S = {"embedded": 0.1, "gvisor": 0.25}
 # New sandboxes get their first checkpoint after 5 s.
 SETTLE_S = 8
 # Limit for the last round of a workload, after the measurement.
@@ -288,7 +288,7 @@ def run_trial(atoll: str, workload: Workload, args: argparse.Namespace, results:
         time.sleep(SETTLE_S)
         neighbor.measure(results.idle, args.idle_seconds)
 
-        start = math.ceil(time.time() + 3 + LAUNCH_S * args.sandboxes)
+        start = math.ceil(time.time() + 3 + LAUNCH_S[args.runtime] * args.sandboxes)
         end = start + args.seconds
         launch(busy, sandboxes, workload, start, end)
         terms_before, leases_before = terms(cluster), lost_leases(cluster)
