@@ -12,7 +12,7 @@ use std::io::{self, Read};
 use std::time::SystemTime;
 
 use anyhow::{Context, Result, ensure};
-use atoll_api::ids::{NodeId, RegionName};
+use atoll_api::ids::{NodeId, RegionName, SandboxId};
 use atoll_api::sandbox::Desired;
 use atoll_certs::identity::NodeKey;
 use atoll_cluster::membership::bootstrap::{node_record, prepare_data_dir};
@@ -98,6 +98,7 @@ fn restored_region(
         sandboxes_lost,
         skipped,
         rolled_back,
+        with_tokens: region.sandboxes_with_tokens(now_ms()),
         omitted_regions: backup.regions.keys().cloned().collect(),
     };
     Ok((region, outcome))
@@ -117,6 +118,8 @@ pub struct Outcome {
     pub skipped: BTreeSet<BackupObject>,
     /// The sandboxes that get a checkpoint of their history in place of their disk, with its name.
     pub rolled_back: Vec<(BackupObject, String)>,
+    /// The sandboxes with tokens that may have been revoked after the backup.
+    pub with_tokens: BTreeSet<SandboxId>,
     pub omitted_regions: Vec<RegionName>,
 }
 
@@ -155,6 +158,23 @@ impl Display for Outcome {
         }
         for region in omitted_regions {
             write!(f, "\nRegion {region} is not restored here; restore it on another machine with --token.")?;
+        }
+        if *sandboxes > 0 {
+            write!(
+                f,
+                "\nSandboxes get the tokens, signing keys, public ports and egress rules that they had in the backup. \
+                 Repeat any later revocation or restriction."
+            )?;
+        }
+        if !self.with_tokens.is_empty() {
+            write!(
+                f,
+                "\nThese sandboxes have unexpired SSH tokens or signed preview URLs. To revoke them, use \
+                 `atoll sandbox ssh-token revoke ID --all` and `POST /api/v2/sandboxes/ID/signed-preview-urls/revoke`."
+            )?;
+        }
+        for sandbox_id in &self.with_tokens {
+            write!(f, "\n  {sandbox_id}")?;
         }
         Ok(())
     }

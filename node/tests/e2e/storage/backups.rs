@@ -212,6 +212,8 @@ fn lost_region() {
     let (is_complete, output) = file.write(&cluster, 0);
     assert!(is_complete, "{output}");
     cluster.call(Method::DELETE, "/api/api-keys/revoked", None);
+    let (_, report) = file.dry_run();
+    assert!(report.contains("unexpired SSH tokens") && report.contains(&format!("\n  {id}")), "{report}");
 
     // The node's runner keeps the sandbox running.
     cluster.kill("n2");

@@ -128,6 +128,14 @@ impl RegionState {
         Ok(())
     }
 
+    /// Returns the sandboxes that have an unexpired SSH token or signed preview URL.
+    pub fn sandboxes_with_tokens(&self, now_ms: u64) -> BTreeSet<SandboxId> {
+        let ssh = self.ssh_tokens.values().map(|token| (token.sandbox_id, token.expires_at_ms));
+        let previews = self.preview_tokens.values().map(|token| (token.sandbox_id, token.expires_at_ms));
+        let valid = ssh.chain(previews).filter(|(_, expires_at_ms)| now_ms < *expires_at_ms);
+        valid.map(|(sandbox_id, _)| sandbox_id).collect()
+    }
+
     /// Returns the issuers of all stored tokens.
     pub fn issuers(&self) -> impl Iterator<Item = Issuer> {
         self.index.issuers.keys().copied()

@@ -31,6 +31,19 @@ fn token_is_valid_until_expiry() {
     assert_eq!(ssh_target(&world, 2, NOW_MS), None, "a preview token does not grant SSH access");
 }
 
+#[test]
+fn a_sandbox_is_listed_until_its_tokens_expire() {
+    let mut world = World::with_nodes(1).running(1, 1).running(2, 1);
+    world.accept(ssh_token(1, 1, NOW_MS + 10));
+    world.accept(preview_token(2, 2, 3000, NOW_MS + 20));
+
+    let listed = |now_ms| Vec::from_iter(world.state.sandboxes_with_tokens(now_ms));
+
+    assert_eq!(listed(NOW_MS + 9), [sandbox_id(1), sandbox_id(2)]);
+    assert_eq!(listed(NOW_MS + 10), [sandbox_id(2)]);
+    assert!(listed(NOW_MS + 20).is_empty());
+}
+
 /// Issues a token for sandbox 1 that is valid for 10 ms.
 fn concurrent_token(token_hash: TokenHash, now_ms: u64) -> RegionCommand {
     RegionCommand::IssueSshToken {
