@@ -40,11 +40,13 @@ def wait_until(
 class Client:
     """A client of one node, with a connection for each thread."""
 
+    timeout_s = TIMEOUT_S
+
     def __init__(self, url: str, key: str) -> None:
         self.address, self.key, self.local = urlsplit(url).netloc, key, threading.local()
 
     def connect(self) -> http.client.HTTPConnection:
-        return http.client.HTTPConnection(self.address, timeout=TIMEOUT_S)
+        return http.client.HTTPConnection(self.address, timeout=self.timeout_s)
 
     def close(self) -> None:
         """Closes this thread's connection."""

@@ -1,11 +1,12 @@
 #!/usr/bin/env python3
 """Measures bursts, forks, previews, commands and builds on gVisor, beside an earlier release and plain runsc.
 
-    bench/gvisor_fleets.py [--atoll target/release/atoll] [--baseline ATOLL] [--only ROW …]
-    bench/gvisor_fleets.py --only creates --count 300 --busy-loops 2 --rounds 1 --no-plain --no-docker
+    bench/gvisor_fleets.py [--atoll target/release/atoll] [--baseline ATOLL --baseline-gvisor DIR] [--only ROW …]
+    bench/gvisor_fleets.py --only creates --count 300 --busy-loops 2 --rounds 1 --no-plain
 
 Needs root, wrk, the default snapshot (deploy/base/build.sh) and a recent runsc in PATH. The projects also run in
-Docker, with runsc too if it was started with `--add-runtime runsc=PATH`. Any failed sandbox fails the run.
+Docker, with runsc too if it was started with `--add-runtime runsc=PATH`. A failed measurement is left out of the
+table, and fails the run at its end.
 """
 
 import argparse
@@ -13,11 +14,13 @@ import contextlib
 import json
 import os
 import re
+import shutil
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
+import traceback
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -42,6 +45,25 @@ COMMAND_SAMPLES = 10
 LOAD = ["wrk", "--threads=1", "--connections=32", "--duration=5s", "--timeout=5s"]
 BURST_TIMEOUT_S = 900
 BURST_POLL_INTERVAL_S = 1
+CONCURRENT_DELETES = 8
+IDLE_SHARE_MIN = 0.85
+IDLE_INTERVAL_S = 0.3
+IDLE_TIMEOUT_S = 20
+
+
+def wait_until_idle() -> None:
+    """Waits for background work, such as the removal of deleted sandboxes and the boot of standby instances."""
+
+    def idle_seconds() -> float:
+        return float(Path("/proc/uptime").read_text().split()[1]) / (os.cpu_count() or 1)
+
+    deadline = time.monotonic() + IDLE_TIMEOUT_S
+    while time.monotonic() < deadline:
+        before = idle_seconds()
+        time.sleep(IDLE_INTERVAL_S)
+        if idle_seconds() - before >= IDLE_SHARE_MIN * IDLE_INTERVAL_S:
+            return
+    print("warning: the machine is not idle", file=sys.stderr)
 
 
 def request_rate(*command: str) -> float:
@@ -68,6 +90,7 @@ class OnAtoll:
 
     def __init__(self, cluster: dev_cluster.Cluster, count: int) -> None:
         self.cluster, self.client, self.count = cluster, cluster.client(0), count
+        self.client.timeout_s = BURST_TIMEOUT_S
         self.sandboxes: list[Any] = []
 
     def start(self, **options: object) -> Any:
@@ -83,11 +106,15 @@ class OnAtoll:
         self.client.run(sandbox, "true")
         return sandbox
 
+    def start_alone(self, **options: object) -> Any:
+        sandbox = self.start(**options)
+        wait_until_idle()
+        return sandbox
+
     def clean_up(self) -> None:
-        for sandbox in self.sandboxes:
-            self.client.delete(sandbox)
-        time.sleep(operations.SETTLE_S + operations.SETTLE_S_PER_FORK * len(self.sandboxes))
-        self.sandboxes.clear()
+        sandboxes, self.sandboxes = self.sandboxes, []
+        with ThreadPoolExecutor(CONCURRENT_DELETES) as pool:
+            list(pool.map(self.client.delete, sandboxes))
 
     def creates(self) -> Iterator[Sample]:
         yield CREATES.format(self.count), time_concurrently(self.count, self.start)
@@ -97,21 +124,21 @@ class OnAtoll:
             yield FORKS.format(self.count), seconds
 
     def previews(self) -> Iterator[Sample]:
-        sandbox = self.start(public=True)
+        sandbox = self.start_alone(public=True)
         self.client.run(sandbox, workloads.SERVE)
         url = self.client.api("GET", f"/sandbox/{sandbox['id']}/ports/{workloads.PORT}/preview-url")["url"]
         yield PREVIEWS, request_rate(*LOAD, f"--header=Host: {urlsplit(url).netloc}", f"http://{self.client.address}/")
 
     def commands(self) -> Iterator[Sample]:
-        yield from later_commands(partial(self.client.run, self.start()))
+        yield from later_commands(partial(self.client.run, self.start_alone()))
 
     def launches(self) -> Iterator[Sample]:
         for cpus, label in LAUNCHES.items():
-            yield label, int(self.client.run(self.start(cpu=cpus), workloads.LAUNCHES)) / 1e6
+            yield label, int(self.client.run(self.start_alone(cpu=cpus), workloads.LAUNCHES)) / 1e6
 
     def projects(self) -> Iterator[Sample]:
         for label, command in workloads.PROJECTS.items():
-            yield label, timed(self.client.run, self.start(), command)
+            yield label, timed(self.client.run, self.start_alone(), command)
 
 
 class OnRunsc:
@@ -185,7 +212,7 @@ def print_table(rows: dict[str, dict[str, list[float]]]) -> None:
         cells = dict.fromkeys(columns, "–")
         for name, median in medians.items():
             cells[name] = f"{median:,.0f}/s" if label == PREVIEWS else f"{1000 * median:,.0f} ms"
-            cells[name] += f" ({medians[ATOLL] / median:.2f} ×)" if name != ATOLL else ""
+            cells[name] += f" ({medians[ATOLL] / median:.2f} ×)" if name != ATOLL and ATOLL in medians else ""
         print(f"| {label} | {' | '.join(cells.values())} |")
     print("\n- The figures are medians, and the ratios are Atoll ÷ that column.")
     print("- Plain runsc is pinned to one CPU, writes to memory, has no proxy, and runs commands with `runsc exec`.")
@@ -204,14 +231,25 @@ def main() -> None:
     parser.add_argument("--no-plain", action="store_true")
     parser.add_argument("--no-docker", action="store_true")
     args = parser.parse_args()
-    available = {} if args.no_docker else json.loads(operations.docker("info", "--format", "{{json .Runtimes}}"))
+    for program in ["runsc", "wrk"] if "previews" in args.only else ["runsc"]:
+        if not shutil.which(program):
+            parser.error(f"{program} is not in PATH")
+    has_docker = "projects" in args.only and not args.no_docker
+    available = json.loads(operations.docker("info", "--format", "{{json .Runtimes}}")) if has_docker else {}
     rows: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
+    failures: list[str] = []
     load = os.getloadavg()[0]
 
-    def record(name: str, samples: Iterator[Sample]) -> None:
-        for label, value in samples:
-            rows[label][name].append(value)
-            print(f"{name}: {label}: {value:.4f}", file=sys.stderr)
+    def record(name: str, row: str, samples: Iterator[Sample]) -> None:
+        if not args.busy_loops:
+            wait_until_idle()
+        try:
+            for label, value in samples:
+                rows[label][name].append(value)
+                print(f"{name}: {label}: {value:.4f}", file=sys.stderr)
+        except Exception:
+            traceback.print_exc()
+            failures.append(f"{row} ({name})")
 
     with contextlib.ExitStack() as stack:
         subjects = start_subjects(args, stack)
@@ -219,13 +257,17 @@ def main() -> None:
             stack.callback(stack.enter_context(subprocess.Popen(["sh", "-c", "while :; do :; done"])).kill)
         for row in args.only * args.rounds:
             for name, subject in subjects.items():
-                record(name, getattr(subject, row)())
+                record(name, row, getattr(subject, row)())
                 subject.clean_up()
             for name, runtime in (RUNSC, "runsc"), (RUNC, "runc"):
                 if row == "projects" and runtime in available:
-                    record(name, operations.in_container(runtime, list(workloads.PROJECTS.items())))
-    print_table(rows)
-    print(f"- Nodes: {args.nodes}. Cores: {os.cpu_count()}. Busy loops: {args.busy_loops}. Load before: {load:.2f}.")
+                    record(name, row, operations.in_container(runtime, list(workloads.PROJECTS.items())))
+        # Stopping the clusters can fail too.
+        print_table(rows)
+        print(f"- Rounds: {args.rounds}. Nodes: {args.nodes}. Busy loops: {args.busy_loops}.", end=" ")
+        print(f"Cores: {os.cpu_count()}. Load before: {load:.2f}.", flush=True)
+    if failures:
+        sys.exit(f"error: these measurements failed: {', '.join(failures)}")
 
 
 if __name__ == "__main__":
