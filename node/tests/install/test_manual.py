@@ -86,3 +86,23 @@ class ManualTest(ClusterTest):
 
         self.wait_until_unpacked(machine)
         self.assertIn("gVisor", machine.output("atoll run -- sudo dmesg"))
+
+    @unittest.skipUnless(any(release_directory().glob("atoll-base-*-amd64.tar")), "the example names amd64 tarballs")
+    def test_the_manual_installs_tarballs_without_the_script(self) -> None:
+        machine = self.clean_machine()
+        machine.run("apt-get install --no-install-recommends ca-certificates e2fsprogs iproute2 iptables nftables")
+
+        machine.run(install_example("tar -C /"))
+        machine.run(shell_blocks("operate/create-cluster.md")[0])
+
+        self.wait_until_unpacked(machine)
+        self.assertIn("gVisor", machine.output("atoll run -- sudo dmesg"))
+
+    @unittest.skipUnless(any(release_directory().glob("atoll-cli-*-linux-amd64.tar.gz")), "there is no amd64 client")
+    def test_the_manual_unpacks_the_client(self) -> None:
+        machine = self.clean_machine()
+        [unpack] = [block for block in shell_blocks("get-started/install-cli.md") if "tar -C" in block]
+
+        machine.run(unpack)
+
+        self.assertIn("atoll ", machine.output("~/.local/bin/atoll --version"))
