@@ -1,5 +1,6 @@
 //! Generates the CLI reference, and checks the commands that the manual shows.
 
+use std::collections::HashMap;
 use std::fmt::Write as _;
 
 use atoll_testkit::manual;
@@ -21,11 +22,19 @@ fn page() -> String {
     write_arguments(&mut page, shared.get_arguments());
     let mut cli = command().disable_help_subcommand(true);
     cli.build();
-    write_subcommands(&mut page, &cli, &shared, "##");
+    write_subcommands(&mut page, &cli, &shared, "##", &mut HashMap::new());
     page
 }
 
-fn write_subcommands(page: &mut String, parent: &Command, shared: &Command, heading: &str) {
+/// Describes an option under the first command that has it, and links later commands to that description.
+/// `anchors` maps the table row of each option that was described to its command's section.
+fn write_subcommands(
+    page: &mut String,
+    parent: &Command,
+    shared: &Command,
+    heading: &str,
+    anchors: &mut HashMap<String, String>,
+) {
     for command in parent.get_subcommands().filter(|command| !command.is_hide_set()) {
         let name = command.get_bin_name().unwrap();
         let about = command.get_about().unwrap_or_else(|| panic!("{name} has no help"));
@@ -35,22 +44,33 @@ fn write_subcommands(page: &mut String, parent: &Command, shared: &Command, head
         }
         let is_specific =
             |argument: &&Arg| shared.get_arguments().all(|other| other.get_help() != argument.get_help());
-        write_arguments(
-            page,
-            command
-                .get_positionals()
-                .chain(command.get_arguments().filter(|argument| !argument.is_positional()))
-                .filter(is_specific),
-        );
-        write_subcommands(page, command, shared, "###");
+        let options = command.get_arguments().filter(|argument| !argument.is_positional());
+        let mut described: Vec<&Arg> = Vec::new();
+        let mut links: Vec<String> = Vec::new();
+        for argument in command.get_positionals().chain(options).filter(is_specific).filter(is_documented) {
+            if let Some(long) = argument.get_long().filter(|_| !argument.is_required_set()) {
+                if let Some(anchor) = anchors.get(&row(argument)) {
+                    links.push(format!("[`--{long}`](#{anchor})"));
+                    continue;
+                }
+                anchors.insert(row(argument), name.replace(' ', "-"));
+            }
+            described.push(argument);
+        }
+        write_arguments(page, described.into_iter());
+        if !links.is_empty() {
+            writeln!(page, "\nShared options: {}.", links.join(", ")).unwrap();
+        }
+        write_subcommands(page, command, shared, "###", anchors);
     }
 }
 
+fn is_documented(argument: &&Arg) -> bool {
+    !argument.is_hide_set() && argument.get_id() != "help"
+}
+
 fn write_arguments<'a>(page: &mut String, arguments: impl Iterator<Item = &'a Arg>) {
-    let rows: String = arguments
-        .filter(|argument| !argument.is_hide_set() && argument.get_id() != "help")
-        .map(row)
-        .collect();
+    let rows: String = arguments.filter(is_documented).map(row).collect();
     if !rows.is_empty() {
         write!(page, "\n| Argument | Description |\n|---|---|\n{rows}").unwrap();
     }
