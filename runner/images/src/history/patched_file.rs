@@ -56,7 +56,7 @@ impl Combined {
             content.slice(offset - start, buffer.len() as u64).read_exact(buffer)?;
             out.write_all(buffer)
         })?;
-        Ok(file_digest(size, &hashes))
+        Ok(file_digest(size, hashes))
     }
 }
 

@@ -14,8 +14,6 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use ring::digest::{Context, SHA256};
-
 use super::extended::SparseMap;
 use super::reader::BLOCK;
 use crate::image::Digest;
@@ -76,14 +74,16 @@ pub fn hash_blocks(
     Ok(hashes)
 }
 
-/// Returns the digest with which a patch identifies the content of its file.
-pub fn file_digest(size: u64, hashes: &BlockHashes) -> Digest {
-    let mut sha256 = Context::new(&SHA256);
-    sha256.update(&size.to_be_bytes());
+/// Returns the digest with which a patch identifies the content of its file. `hashes` is in the order of the
+/// block numbers.
+pub fn file_digest(size: u64, hashes: impl IntoIterator<Item = (u64, BlockHash)>) -> Digest {
+    let hashes = hashes.into_iter();
+    let mut words = Vec::with_capacity(1 + 3 * hashes.size_hint().0);
+    words.push(size.to_be_bytes());
     for (number, [high, low]) in hashes {
-        sha256.update([*number, *high, *low].map(u64::to_be_bytes).as_flattened());
+        words.extend([number, high, low].map(u64::to_be_bytes));
     }
-    Digest::from_context(sha256)
+    Digest::of(words.as_flattened())
 }
 
 /// Returns the bytes of a block that begins within a file of `size` bytes.
@@ -161,7 +161,7 @@ mod tests {
                 Ok(())
             });
             assert_eq!(
-                file_digest(200_000, &hashes.unwrap()).hex(),
+                file_digest(200_000, hashes.unwrap()).hex(),
                 "be6a5c6e0793483722cc7a50bf3dd07796e38223f915663c59533c0495766426"
             );
         }

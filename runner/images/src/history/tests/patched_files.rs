@@ -17,7 +17,7 @@ async fn patch_layer(store: &Store, content: &str) -> Layer {
     });
     let hashes = hash_blocks(size, &[(0, size)], |_, buffer| result.as_slice().read_exact(buffer)).unwrap();
     let mut data = content.matches(char::is_uppercase).collect::<String>().to_lowercase().into_bytes();
-    data.extend(file_digest(size, &hashes).as_bytes());
+    data.extend(file_digest(size, hashes).as_bytes());
     let patch = Some(FilePatch { base: b"a".to_vec(), inherited });
     let mut bytes = Vec::new();
     let mut tar = TarWriter::new(&mut bytes);

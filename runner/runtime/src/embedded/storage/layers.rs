@@ -40,6 +40,7 @@ use oversized::OversizedLayers;
 use unlisted::Unlisted;
 
 mod assembly;
+mod block_list;
 mod blocks;
 mod budget;
 mod hard_links;

@@ -288,7 +288,7 @@ fn data_regions(file: &File) -> io::Result<Vec<Region>> {
 
 fn digest_of(file: &File) -> io::Result<Digest> {
     let size = file.metadata()?.len();
-    Ok(file_digest(size, &hashes_of(file, size)?))
+    Ok(file_digest(size, hashes_of(file, size)?))
 }
 
 fn hashes_of(file: &File, size: u64) -> io::Result<BlockHashes> {
@@ -304,5 +304,5 @@ pub(super) fn verified_base(roots: &[PathBuf], path: &[u8], size_max: u64) -> Op
     let patches = Patches::load(root).ok()?;
     let digest = patches.files.get(*patches.names.get(path)?)?.digest;
     let hashes = hashes_of(&file, size).ok()?;
-    (file_digest(size, &hashes) == digest).then_some((size, hashes))
+    (file_digest(size, hashes.clone()) == digest).then_some((size, hashes))
 }

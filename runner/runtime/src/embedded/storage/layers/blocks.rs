@@ -3,7 +3,6 @@
 //! A table always describes the bytes that were written to the layers, even if the file changed while it was read. The
 //! next checkpoint therefore corrects a torn read. Blocks that write tracking knows to be unchanged are not read.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
@@ -12,11 +11,12 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use super::assembly::verified_base;
+use super::block_list::{Block, BlockList};
 use super::diff::ReadMode;
 use crate::embedded::storage::write_tracking::{Baseline, DiskTracker};
 use crate::layer_tar::patch::{
-    BLOCK_BYTES, BlockHash, BlockHashes, FilePatch, Region, block_region, coalesce, file_digest, hash_blocks,
-    intersect, stored_regions, subtract,
+    BLOCK_BYTES, BlockHash, FilePatch, Region, block_region, coalesce, file_digest, hash_blocks, intersect,
+    stored_regions, subtract,
 };
 use crate::layer_tar::{EntryHeader, SparseMap, TarWriter};
 
@@ -30,8 +30,7 @@ const INHERITED_DIVISOR: usize = 4;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct BlockTable {
     pub(super) size: u64,
-    /// By block number: the hash, and the checkpoint since which the block has had it.
-    blocks: BTreeMap<u64, (BlockHash, u32)>,
+    blocks: BlockList,
     #[serde(default)]
     baseline: Option<Baseline>,
     /// The last checkpoint that may have relied on write tracking, or 0.
@@ -43,7 +42,9 @@ impl BlockTable {
     /// Describes the version in the image's layers of a file that now has `size` bytes. The image is checkpoint 0.
     pub(super) fn of_image(lowers: &[PathBuf], path: &[u8], size: u64) -> Option<BlockTable> {
         let (size, hashes) = verified_base(lowers, path, size.saturating_mul(INHERITED_DIVISOR as u64))?;
-        let blocks = hashes.into_iter().map(|(block, hash)| (block, (hash, 0))).collect();
+        let blocks = BlockList::new(
+            hashes.into_iter().map(|(number, hash)| Block { number, hash, since: 0 }).collect(),
+        );
         Some(BlockTable { size, blocks, baseline: None, tracked_in: 0 })
     }
 
@@ -54,15 +55,14 @@ impl BlockTable {
 
     /// Returns about how much of the file a layer with the changes after checkpoint `from` stores.
     pub(super) fn bytes_since(&self, from: u32) -> u64 {
-        let changed = self.blocks.values().filter(|(_, since)| *since > from).count();
+        let changed = self.blocks.count_changed_after(from);
         let is_whole = (self.blocks.len() - changed) * INHERITED_DIVISOR <= self.blocks.len();
         if is_whole { self.size } else { changed as u64 * BLOCK_BYTES }
     }
 
     /// Returns the hashes in a region that begins with a block.
-    pub(super) fn hashes_in(&self, (offset, length): Region) -> impl Iterator<Item = (u64, BlockHash)> {
-        let blocks = self.blocks.range(offset / BLOCK_BYTES..(offset + length).div_ceil(BLOCK_BYTES));
-        blocks.map(|(block, (hash, _))| (*block, *hash))
+    pub(super) fn hashes_in(&self, region: Region) -> impl Iterator<Item = (u64, BlockHash)> {
+        self.blocks.within(region).iter().map(|block| (block.number, block.hash))
     }
 }
 
@@ -92,7 +92,7 @@ pub(super) struct LargeFile<'a> {
 impl LargeFile<'_> {
     /// Returns whether the retained layers have a block of this file.
     pub(super) fn has_base(&self) -> bool {
-        self.before.is_some_and(|table| table.blocks.values().any(|(_, since)| *since <= self.from))
+        self.before.is_some_and(|table| table.blocks.iter().any(|block| block.since <= self.from))
     }
 
     /// Returns about how much [`LargeFile::write`] would read. It is never 0, which would mean that nothing has changed.
@@ -101,7 +101,7 @@ impl LargeFile<'_> {
         let data = stored_regions(self.head.size, self.head.sparse.as_ref());
         let unknown: u64 =
             subtract(&data, &self.known_regions(before)).iter().map(|(_, length)| length).sum();
-        let merged = before.blocks.values().filter(|(_, since)| *since > self.from).count() as u64;
+        let merged = before.blocks.count_changed_after(self.from) as u64;
         (unknown + merged * BLOCK_BYTES).max(1)
     }
 
@@ -122,23 +122,20 @@ impl LargeFile<'_> {
         baseline: Option<Baseline>,
     ) -> io::Result<BlockTable> {
         let size = self.head.size;
-        let (head, mut hashes) =
-            self.plan_patch()?.unwrap_or_else(|| (self.head.clone(), BlockHashes::new()));
+        let (head, mut blocks) =
+            self.plan_patch(number)?.unwrap_or_else(|| (self.head.clone(), BlockList::default()));
         tar.append_with(&head, |out| {
-            hashes.extend(hash_blocks(
-                size,
-                &stored_regions(size, head.sparse.as_ref()),
-                |offset, buffer| {
-                    self.read(offset, buffer)?;
-                    out.write_all(buffer)
-                },
-            )?);
+            let stored = hash_blocks(size, &stored_regions(size, head.sparse.as_ref()), |offset, buffer| {
+                self.read(offset, buffer)?;
+                out.write_all(buffer)
+            })?;
+            blocks.add(stored.into_iter().map(|hashed| self.dated(hashed, number)));
+            let hashes = blocks.iter().map(|block| (block.number, block.hash));
             match head.patch {
-                Some(_) => out.write_all(file_digest(size, &hashes).as_bytes()),
+                Some(_) => out.write_all(file_digest(size, hashes).as_bytes()),
                 None => Ok(()),
             }
         })?;
-        let dated = |(block, hash)| (block, (hash, self.unchanged_since(block, hash).unwrap_or(number)));
         let baseline = match self.before {
             // Nothing was compared, so a write since the file's `stat` is only covered by the earlier baseline.
             Some(before) if !self.is_modified => {
@@ -151,25 +148,25 @@ impl LargeFile<'_> {
             Some(before) if head.patch.is_some() && before.baseline.is_some() => number,
             _ => 0,
         };
-        Ok(BlockTable { size, blocks: hashes.into_iter().map(dated).collect(), baseline, tracked_in })
+        Ok(BlockTable { size, blocks, baseline, tracked_in })
     }
 
-    /// Returns the header of a patch and the hashes of its inherited blocks, or `None` to write the whole file.
-    fn plan_patch(&self) -> io::Result<Option<(EntryHeader, BlockHashes)>> {
+    /// Returns the header of a patch and its inherited blocks, or `None` to write the whole file.
+    fn plan_patch(&self, number: u32) -> io::Result<Option<(EntryHeader, BlockList)>> {
         let Some(before) = self.before.filter(|_| self.has_base()) else { return Ok(None) };
         let size = self.head.size;
         let data = stored_regions(size, self.head.sparse.as_ref());
         let known = self.known_regions(before);
         let hashed = hash_blocks(size, &subtract(&data, &known), |offset, buffer| self.read(offset, buffer))?;
-        let current = known.iter().flat_map(|region| before.hashes_in(*region)).chain(hashed);
-        let (inherited, changed): (Vec<_>, Vec<_>) = current.partition(|(block, hash)| {
-            self.unchanged_since(*block, *hash).is_some_and(|since| since <= self.from)
-        });
-        let (inherited, changed) = (BlockHashes::from_iter(inherited), BlockHashes::from_iter(changed));
+        let kept = known.iter().flat_map(|region| before.blocks.within(*region)).copied();
+        let current = kept.chain(hashed.into_iter().map(|hashed| self.dated(hashed, number)));
+        let (inherited, changed) = current.partition(|block| block.since <= self.from);
+        let (inherited, changed) = (BlockList::new(inherited), BlockList::new(changed));
         if inherited.len() * INHERITED_DIVISOR <= inherited.len() + changed.len() {
             return Ok(None);
         }
-        let regions = |blocks: &BlockHashes| coalesce(blocks.keys().map(|block| block_region(*block, size)));
+        let regions =
+            |blocks: &BlockList| coalesce(blocks.iter().map(|block| block_region(block.number, size)));
         let head = EntryHeader {
             sparse: Some(SparseMap(intersect(&data, &regions(&changed)))),
             patch: Some(FilePatch {
@@ -181,8 +178,10 @@ impl LargeFile<'_> {
         Ok(Some((head, inherited)))
     }
 
-    fn unchanged_since(&self, block: u64, hash: BlockHash) -> Option<u32> {
-        self.before?.blocks.get(&block).filter(|(saved, _)| *saved == hash).map(|(_, since)| *since)
+    /// Returns the saved block if it has this hash, or else one that is new in `checkpoint`.
+    fn dated(&self, (number, hash): (u64, BlockHash), checkpoint: u32) -> Block {
+        let saved = self.before.and_then(|table| table.blocks.find(number));
+        saved.filter(|block| block.hash == hash).unwrap_or(Block { number, hash, since: checkpoint })
     }
 
     fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
