@@ -7,6 +7,7 @@ mod requested;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement};
@@ -25,6 +26,22 @@ pub struct Replicas {
     /// The nodes that already have the disk's earlier layers.
     pub preferred: BTreeSet<NodeId>,
     pub retention: Retention,
+    pub tie_breaker: TieBreaker,
+}
+
+/// Orders the nodes that are equally good for a replica. The order differs between disks, which spreads the replicas.
+/// It is the same for all images of one disk, so saves that overlap do not send their shared layers to several nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TieBreaker(u64);
+
+impl TieBreaker {
+    pub fn of(disk: impl Hash) -> TieBreaker {
+        TieBreaker(BuildHasherDefault::<DefaultHasher>::default().hash_one(disk))
+    }
+
+    pub fn rank(self, node_id: NodeId) -> u64 {
+        TieBreaker::of((self.0, node_id)).0
+    }
 }
 
 /// How a node keeps its replica until the cluster's state refers to it.
@@ -41,7 +58,8 @@ impl Replicas {
         let earlier =
             record.restore_point().or(record.storage.history.entries.last().map(|entry| &entry.disk));
         let preferred = earlier.map(|earlier| earlier.holders.clone()).unwrap_or_default();
-        Replicas { count: record.durability().copies, preferred, retention }
+        let tie_breaker = TieBreaker::of((&record.name, record.created_at_ms));
+        Replicas { count: record.durability().copies, preferred, retention, tie_breaker }
     }
 
     /// Returns the replicas of an image that is to become the restore point.

@@ -139,3 +139,19 @@ fn a_stop_is_saved_once_its_final_checkpoint_is_recorded_and_replicated() {
     assert!(!is_stop_saved(unsaved.record(1), &without_holder, Some(NOW_MS)));
     assert!(!is_stop_saved(stopped_with_reports(&[true]).record(1), &live(3), Some(NOW_MS)), "it is marked");
 }
+
+#[test]
+fn overlapping_saves_of_a_disk_choose_the_same_node_and_other_disks_choose_others() {
+    let mut record = requests("checkpoint");
+    let chosen = |record: &SandboxRecord, image: &str| {
+        let Replicas { tie_breaker, .. } = Replicas::of_restore_point(record, image);
+        (1..=4).map(NodeId).min_by_key(|node_id| tie_breaker.rank(*node_id)).unwrap()
+    };
+    let mut used = BTreeSet::new();
+    for _ in 0..100 {
+        record.created_at_ms += 1;
+        assert_eq!(chosen(&record, "first"), chosen(&record, "second"));
+        used.insert(chosen(&record, "first"));
+    }
+    assert_eq!(used.len(), 4);
+}

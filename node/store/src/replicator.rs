@@ -10,7 +10,7 @@ use std::time::Duration;
 use atoll_api::architecture::Architecture;
 use atoll_api::ids::NodeId;
 use atoll_consensus::Feature;
-use atoll_consensus::capture::{Replicas, Retention};
+use atoll_consensus::capture::{Replicas, Retention, TieBreaker};
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::region::{LiveNodes, NodeHealth};
 use atoll_images::store::{NameRecord, Origin, Reference, Store};
@@ -19,7 +19,6 @@ use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamHeader, read_message, respond, write_message};
 use atoll_reconciler::RunnerHandle;
 use futures_util::future::BoxFuture;
-use rand::seq::SliceRandom;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::Semaphore;
@@ -62,7 +61,7 @@ impl Replicator {
             ..HoldRequest::default()
         };
         if let Ok(_permit) = self.permits.acquire().await
-            && self.copy_to(&BTreeSet::new(), 1, hold).await.is_empty()
+            && self.copy_once(hold).await.is_empty()
         {
             warn!(reference, "a pushed image is on this node only");
         }
@@ -80,7 +79,7 @@ impl Replicator {
             replica_names: Some(Vec::new()),
             ..HoldRequest::default()
         };
-        if tokio::time::timeout(PULLED_COPY_TIMEOUT, self.copy_to(&BTreeSet::new(), 1, hold)).await.is_err() {
+        if tokio::time::timeout(PULLED_COPY_TIMEOUT, self.copy_once(hold)).await.is_err() {
             info!(reference, "a pulled image has no replica yet");
         }
     }
@@ -99,27 +98,26 @@ impl Replicator {
             }
             _ => holders.iter().find_map(|holder| state.node_architecture(*holder)),
         });
-        let targets = self.rank(candidates.clone(), holders, &BTreeSet::new(), architecture);
+        let targets = self.rank(candidates.clone(), holders, &anywhere(assessment.missing()), architecture);
         self.copy_to_first(&targets, assessment.missing(), &hold).await
     }
 
     /// Replicates an image to up to `count` nodes and returns them. An empty result is not an error; the
     /// image then remains only on this node.
     pub async fn copy(&self, reference: &str, count: usize) -> BTreeSet<NodeId> {
-        let replicas = Replicas { count, preferred: BTreeSet::new(), retention: Retention::Named };
-        self.copy_for(self.me, reference, &replicas).await
+        self.copy_for(self.me, reference, &anywhere(count)).await
     }
 
     /// Replicates an image to nodes other than `owner`, and returns those that have confirmed it.
     pub async fn copy_for(&self, owner: NodeId, reference: &str, replicas: &Replicas) -> BTreeSet<NodeId> {
         let hold = HoldRequest::new(reference, &replicas.retention);
-        self.copy_to_first(&self.targets(Some(owner), &replicas.preferred), replicas.count, &hold).await
+        self.copy_to_first(&self.targets(Some(owner), replicas), replicas.count, &hold).await
     }
 
     /// Like [`Replicator::copy_for`], for an image without an owner. It needs one more replica in the owner's place.
     pub async fn copy_ownerless(&self, reference: &str, replicas: &Replicas) -> BTreeSet<NodeId> {
         let hold = HoldRequest::new(reference, &replicas.retention);
-        self.copy_to_first(&self.targets(None, &replicas.preferred), replicas.count + 1, &hold).await
+        self.copy_to_first(&self.targets(None, replicas), replicas.count + 1, &hold).await
     }
 
     /// Returns the nodes of the region that can store a replica now.
@@ -142,39 +140,32 @@ impl Replicator {
             .await
     }
 
-    async fn copy_to(
-        &self,
-        preferred: &BTreeSet<NodeId>,
-        count: usize,
-        hold: HoldRequest,
-    ) -> BTreeSet<NodeId> {
-        self.copy_to_first(&self.targets(Some(self.me), preferred), count, &hold).await
+    async fn copy_once(&self, hold: HoldRequest) -> BTreeSet<NodeId> {
+        self.copy_to_first(&self.targets(Some(self.me), &anywhere(1)), 1, &hold).await
     }
 
     /// Returns the live nodes other than `owner`, best first.
-    fn targets(&self, owner: Option<NodeId>, preferred: &BTreeSet<NodeId>) -> Vec<NodeId> {
+    fn targets(&self, owner: Option<NodeId>, replicas: &Replicas) -> Vec<NodeId> {
         let others: Vec<NodeId> = self.region.read(|state| {
             let up = state.nodes.iter().filter(|(_, node)| node.health != NodeHealth::Down);
             up.map(|(node_id, _)| *node_id).filter(|node_id| Some(*node_id) != owner).collect()
         });
         let architecture = self.region.read(|state| {
-            owner.iter().chain(preferred).find_map(|node_id| state.node_architecture(*node_id))
+            owner.iter().chain(&replicas.preferred).find_map(|node_id| state.node_architecture(*node_id))
         });
-        self.rank(others, &owner.into_iter().collect(), preferred, architecture)
+        self.rank(others, &owner.into_iter().collect(), replicas, architecture)
     }
 
-    /// Sorts the candidates for a new replica, best first. The `preferred` nodes already have most of the
-    /// image. A node of another `architecture` keeps the data safe, but a sandbox cannot restart there.
+    /// Sorts the candidates for a new replica, best first. A node of another `architecture` keeps the data safe, but a
+    /// sandbox cannot restart there.
     fn rank(
         &self,
         mut candidates: Vec<NodeId>,
         holders: &BTreeSet<NodeId>,
-        preferred: &BTreeSet<NodeId>,
+        Replicas { preferred, tie_breaker, .. }: &Replicas,
         architecture: Option<Architecture>,
     ) -> Vec<NodeId> {
         let foreign = self.region.read(|state| state.foreign_nodes(architecture));
-        // Ties are broken randomly, which spreads the replicas.
-        candidates.shuffle(&mut rand::rng());
         self.cluster.read(|state| {
             let zone = |node_id: &NodeId| state.nodes.get(node_id).and_then(|node| node.zone.as_ref());
             candidates.retain(|node_id| state.nodes.contains_key(node_id));
@@ -186,6 +177,7 @@ impl Replicator {
                     shares_zone,
                     foreign.contains(node_id),
                     !preferred.contains(node_id),
+                    tie_breaker.rank(*node_id),
                 )
             });
         });
@@ -229,6 +221,12 @@ impl Replicator {
         };
         tokio::time::timeout(COPY_TIMEOUT, exchange).await.unwrap_or_else(|_| Err("took too long".to_owned()))
     }
+}
+
+/// Describes replicas that may go to any nodes, which are chosen at random.
+fn anywhere(count: usize) -> Replicas {
+    let tie_breaker = TieBreaker::of(rand::random::<u64>());
+    Replicas { count, preferred: BTreeSet::new(), retention: Retention::Named, tie_breaker }
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
