@@ -21,9 +21,10 @@ use super::diff_marks::DiffMarks;
 use super::restore_point_trigger::{Purpose, RestorePointTrigger, Scheduled};
 use crate::context::NodeContext;
 
-/// How often a restore point is requested again. Most saves finish sooner, and a slower one can cause extra restore
-/// points.
-const REPEAT_INTERVAL: Duration = Duration::from_secs(3);
+/// When a restore point is first requested again. Most saves finish sooner. During a slower one, each request adds a
+/// restore point that waits for the same transfer, so the delay doubles.
+const REPEAT_DELAY: Duration = Duration::from_secs(3);
+const REPEAT_DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// A disk that an operation must save.
 pub struct Disk {
@@ -176,8 +177,10 @@ impl DiskSaver {
     /// Repeats a request for a restore point, because the owner forgets it if its node process restarts. The responses
     /// are ignored: any restore point after the first request completes the save.
     async fn repeat_request(&self, id: SandboxId, record: &SandboxRecord, purpose: Purpose) -> Infallible {
+        let mut delay = REPEAT_DELAY;
         loop {
-            sleep(REPEAT_INTERVAL).await;
+            sleep(delay).await;
+            delay = REPEAT_DELAY_MAX.min(2 * delay);
             // Without a mark, the owner reports a restore point even if the disk has not changed.
             if let Err(reason) = self.restore_point_trigger.request(id, record, None, purpose).await {
                 debug!(sandbox_id = %id, reason, "cannot repeat the request for a restore point");
