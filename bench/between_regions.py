@@ -32,6 +32,8 @@ IS_QUICK = bool(os.environ.get("ATOLL_BENCH_QUICK"))
 # The number of requests for each pause in seconds.
 SAMPLES = {0: 9, 2: 1, 30: 1} if IS_QUICK else {0: 9, 2: 3, 30: 2}
 TRANSFER_S = 4 if IS_QUICK else 8
+# The mesh's connections keep the congestion windows of earlier transfers, and need this long to adapt to loss.
+SETTLE_S = 20
 ROUND_TRIP_S = 0.083
 TIMEOUT_S = 120
 CLONE_NEWNET = 0x40000000
@@ -186,7 +188,7 @@ class BetweenRegions(ClusterTest):
             started = time.monotonic()
             sandbox = self.post(self.gateway, "/api/sandbox", {"target": "us", **options})["id"]
             elapsed = time.monotonic() - started
-            self.gateway.run(f"atoll sandbox delete {sandbox}")
+            self.owner.run(f"atoll sandbox delete {sandbox}")
             return elapsed
 
         extra_s = [create_s(name=f"named-{number}") - create_s() for number in range(SAMPLES[0])]
@@ -244,8 +246,8 @@ class BetweenRegions(ClusterTest):
         tcp_s = seconds(partial(tcp_transfer, self.owner, self.gateway, tcp_size, algorithm), flows)
         tcp = flows * tcp_size * 8 / 1e6 / tcp_s
         for name, transfer in transfers.items():
-            if percent:
-                # The mesh's connections still have the congestion windows of the previous measurement.
+            settled_at = time.monotonic() + (SETTLE_S if percent else 0)
+            while time.monotonic() < settled_at:
                 seconds(transfer, flows)
             own = flows * size * 8 / 1e6 / seconds(transfer, flows)
             row, result = f"{flows} {name} at {percent} % loss", f"{own:.1f} Mbit/s; {algorithm} {tcp:.1f}"
