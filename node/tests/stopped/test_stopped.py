@@ -63,7 +63,8 @@ def with_loop_device(sandboxes):
 
 class Stopped(ClusterTest):
     def single_node(self):
-        machine = self.create_cluster(f"ATOLL_CAPACITY_DISK_GIB={100 * (COUNT + 1)}")
+        capacity = f"ATOLL_CAPACITY_DISK_GIB={100 * (COUNT + 1)} ATOLL_CAPACITY_SANDBOXES_MAX={COUNT + 10}"
+        machine = self.create_cluster(capacity)
         node = Node(machine, self.key)
         self.addCleanup(node.close)
         return node
