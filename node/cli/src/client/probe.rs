@@ -51,7 +51,10 @@ pub async fn config(http: &reqwest::Client, api: &str) -> Option<NodeConfig> {
     if response.status() == StatusCode::NOT_FOUND {
         response = get("/config").await.ok()?;
     }
-    let mut response = Some(response).filter(|response| !response.status().is_server_error())?;
+    // E2B's API, which a node serves below the preview domain, responds to unknown paths with 501.
+    if response.status().is_server_error() && response.status() != StatusCode::NOT_IMPLEMENTED {
+        return None;
+    }
     let mut body = Vec::new();
     while body.len() <= MAX_RESPONSE_BYTES
         && let Some(chunk) = response.chunk().await.ok()?
@@ -83,5 +86,30 @@ pub async fn first<T, F: Future<Output = Option<T>>>(attempts: Vec<F>) -> Option
             () = tokio::time::sleep(delay), if has_more => {}
         }
         delay = STAGGER;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader, Write};
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_e2b_api_responds_and_a_proxy_without_its_node_does_not() {
+        atoll_certs::crypto_provider::install();
+        for (status, expected) in [("501 Not Implemented", true), ("502 Bad Gateway", false)] {
+            let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+            let url = format!("http://{}", listener.local_addr().unwrap());
+            let server = std::thread::spawn(move || {
+                let (mut stream, _) = listener.accept().unwrap();
+                BufReader::new(&stream).lines().map(Result::unwrap).find(String::is_empty).unwrap();
+                write!(stream, "HTTP/1.1 {status}\r\ncontent-length: 0\r\n\r\n").unwrap();
+            });
+
+            assert_eq!(responds(&url, Roots::Unverified).await, expected, "{status}");
+            server.join().unwrap();
+        }
     }
 }
