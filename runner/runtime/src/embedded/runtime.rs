@@ -355,16 +355,12 @@ impl Runtime for EmbeddedRuntime {
     async fn import(&self, image: &Image, blobs: Vec<(Digest, File)>) -> Result<(), RuntimeError> {
         let (context, image) = (self.shared.context.clone(), image.clone());
         blocking(move || {
-            for (blob, file) in blobs {
-                let mut layers = image.layers.iter().filter(|layer| layer.blob == blob).peekable();
-                layers
-                    .peek()
-                    .ok_or_else(|| RuntimeError::Spec(format!("{blob} is not a layer of the image")))?;
-                for layer in layers {
-                    context.layers.add(layer, file.try_clone().map_err(crate::layer_tar::LayerError::Io)?)?;
+            for (blob, _) in &blobs {
+                if !image.layers.iter().any(|layer| layer.blob == *blob) {
+                    return Err(RuntimeError::Spec(format!("{blob} is not a layer of the image")));
                 }
             }
-            Ok(context.layers.finish_import(&image)?)
+            Ok(context.layers.import_image(&image, &blobs.into_iter().collect())?)
         })
         .await
     }

@@ -23,6 +23,7 @@ pub struct BlobDecoder {
 pub struct BlobReader {
     tar: BlobDecoder,
     sha256: Context,
+    position: u64,
 }
 
 impl BlobDecoder {
@@ -51,7 +52,13 @@ impl BlobDecoder {
 impl BlobReader {
     /// See [`BlobDecoder::new`].
     pub fn new(blob: File, compression: Compression, bytes_max: u64) -> io::Result<BlobReader> {
-        Ok(BlobReader { tar: BlobDecoder::new(blob, compression, bytes_max)?, sha256: Context::new(&SHA256) })
+        let tar = BlobDecoder::new(blob, compression, bytes_max)?;
+        Ok(BlobReader { tar, sha256: Context::new(&SHA256), position: 0 })
+    }
+
+    /// Returns how many bytes of the tar have been read.
+    pub fn position(&self) -> u64 {
+        self.position
     }
 
     /// Returns the compression that the blob really has.
@@ -92,6 +99,7 @@ impl Read for BlobReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.tar.read(buffer)?;
         self.sha256.update(&buffer[..count]);
+        self.position += count as u64;
         Ok(count)
     }
 }

@@ -82,6 +82,10 @@ impl<R: Read> TarReader<R> {
         TarReader { is_index: true, ..TarReader::new(input) }
     }
 
+    pub fn input(&self) -> &R {
+        &self.input
+    }
+
     pub(super) fn input_mut(&mut self) -> &mut R {
         &mut self.input
     }

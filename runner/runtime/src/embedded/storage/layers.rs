@@ -9,7 +9,7 @@
 //!         blobs/<hex>        compressed blobs verified to have this content; absent in older versions
 //!         unlisted           directories that exist only as parents of entries; absent in older versions
 //!         hard-links         the names of hard-linked files, if there are few; see hard_links.rs
-//!         patches assembled/ the files that are stored as patches, and which are complete; see assembly.rs
+//!         patches assembled/ the patched and deferred files, and which are complete; see assembly.rs
 //!         orphaned           its blob was deleted; see orphans.rs
 //!     <hex of a stack>/      the same for a stack's top layer (see unlisted.rs); root/ only if needed
 //!         top                marks a top layer, which no image may refer to
@@ -35,6 +35,8 @@ use serde::{Deserialize, Serialize};
 use crate::disk_space::{DiskSpace, SpaceMeter};
 use crate::image::{Compression, Digest, Image, Layer};
 use crate::layer_tar::{BlobReader, LayerError, TarReader};
+use assembly::{Blobs, deferred};
+use hard_links::Paths;
 use indexed::{IndexedLayer, ObjectPool};
 use oversized::OversizedLayers;
 use unlisted::Unlisted;
@@ -177,7 +179,7 @@ impl LayerStore {
         let layers = unique_layers(image);
         let roots: Option<Vec<PathBuf>> = layers.iter().map(|diff_id| self.path(diff_id)).collect();
         let Some(mut stack) = roots else { return Ok(None) };
-        self.assemble(image)?;
+        self.assemble(image, &Blobs::new())?;
         if self.is_all_listed(&layers[1..])? {
             return Ok(Some(stack));
         }
@@ -195,7 +197,12 @@ impl LayerStore {
     }
 
     /// Unpacks `blob`, or only verifies it if the layer exists. Waits for any concurrent unpack.
-    pub fn add(&self, layer: &Layer, mut blob: File) -> Result<(), LayerError> {
+    pub fn add(&self, layer: &Layer, blob: File) -> Result<(), LayerError> {
+        self.add_below(layer, blob, &Paths::new())
+    }
+
+    /// Like [`LayerStore::add`], for a layer below patches with these `bases`.
+    fn add_below(&self, layer: &Layer, mut blob: File, bases: &Paths) -> Result<(), LayerError> {
         if self.is_top(layer) {
             return Err(LayerError::Bad(format!("{} is not the digest of a layer", layer.diff_id)));
         }
@@ -203,7 +210,7 @@ impl LayerStore {
         if self.path(&layer.diff_id).is_none() {
             DiskSpace::of(&self.dir)?.ensure(blob.metadata()?.len())?;
         }
-        self.ensure(&layer.diff_id, |partial| self.unpack(layer, blob.try_clone()?, partial))?;
+        self.ensure(&layer.diff_id, |partial| self.unpack(layer, blob.try_clone()?, bases, partial))?;
         if self.is_verified(layer) {
             return Ok(());
         }
@@ -301,15 +308,19 @@ impl LayerStore {
         Ok(freed)
     }
 
-    fn unpack(&self, layer: &Layer, blob: File, partial: &Path) -> Result<(), LayerError> {
+    fn unpack(&self, layer: &Layer, blob: File, bases: &Paths, partial: &Path) -> Result<(), LayerError> {
         let root = create_root(partial)?;
+        let may_defer = !bases.is_empty() && deferred::saves_a_copy(layer, partial);
         let mut blob = self.reader(layer, blob)?;
         let mut tar = match layer.compression {
             Compression::None => TarReader::with_patches(&mut blob),
             Compression::Gzip | Compression::Zstd => TarReader::new(&mut blob),
         };
+        let meter = Some(SpaceMeter::new(partial));
         let unpacked =
-            unpack::unpack(&mut tar, root.as_fd(), self.limits, None, Some(SpaceMeter::new(partial)))?;
+            unpack::unpack_deferring(&mut tar, root.as_fd(), self.limits, None, meter, |entry, blob| {
+                (may_defer && deferred::is_base(entry, bases)).then(|| blob.position())
+            })?;
         tar.drain()?;
         fs::create_dir(partial.join(BLOBS))?;
         verify_blob(layer, blob.digest(), partial)?;

@@ -4,9 +4,11 @@
 //! stack in which the file is visible is mounted, so a chain of patches costs one copy. The patch's digest fixes the
 //! result, so all stacks can share it. Assembly writes only to the inherited ranges, and is repeated after a crash.
 
+pub(super) mod deferred;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io::{self, Read, Seek, SeekFrom};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -18,11 +20,12 @@ use serde::{Deserialize, Serialize};
 
 use super::LayerStore;
 use super::diff::sparse_map;
+use super::hard_links::Paths;
 use super::indexed::open_content;
 use super::lookup::lookup_path;
 use super::unpack::BENEATH;
 use crate::disk_space::SpaceMeter;
-use crate::image::{Compression, Digest, Image};
+use crate::image::{Compression, Digest, Image, Layer};
 use crate::layer_tar::patch::{
     BlockHashes, Region, file_digest, hash_blocks, intersect, stored_regions, subtract,
 };
@@ -37,7 +40,10 @@ pub(super) const LIST_BYTES_MAX: usize = 256 << 20;
 /// The approximate memory per name, in addition to its variable fields.
 const NAME_OVERHEAD_BYTES: usize = 256;
 
-/// The patches of one layer.
+/// The open blobs of an import.
+pub(super) type Blobs = BTreeMap<Digest, File>;
+
+/// The patches and the [`deferred`] files of one layer.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Patches {
     files: Vec<PatchedFile>,
@@ -51,9 +57,14 @@ pub(super) struct Patches {
 struct PatchedFile {
     path: Vec<u8>,
     base: Vec<u8>,
+    /// The ranges that the unpacker has not written.
     inherited: Vec<Region>,
-    digest: Digest,
+    /// `None` for a deferred file, which the layer's digest covers.
+    digest: Option<Digest>,
     mtime: (i64, u32),
+    /// Set for a deferred file. The layer's tar has its `inherited` ranges in sequence from this offset.
+    #[serde(default)]
+    tar_offset: Option<u64>,
 }
 
 /// Returns how much of [`LIST_BYTES_MAX`] a patch or a hard link to one takes.
@@ -62,9 +73,15 @@ pub(super) fn list_bytes(path: &[u8], base: &[u8], regions: usize) -> usize {
 }
 
 impl Patches {
-    /// Records an entry that was just unpacked, if it is a patch or a link to one. `rest` is its unread content.
-    pub(super) fn record(&mut self, entry: &Entry, rest: &mut impl Read) -> Result<(), LayerError> {
-        if entry.patch.is_none() && self.files.is_empty() {
+    /// Records an entry that was just unpacked, if it is a patch, a deferred file or a link to one. `rest` is its unread
+    /// content.
+    pub(super) fn record(
+        &mut self,
+        entry: &Entry,
+        tar_offset: Option<u64>,
+        rest: &mut impl Read,
+    ) -> Result<(), LayerError> {
+        if entry.patch.is_none() && tar_offset.is_none() && self.files.is_empty() {
             return Ok(());
         }
         let path = EntryPath::parse(&entry.path)?;
@@ -74,17 +91,26 @@ impl Patches {
         if self.names.contains_key(&path.joined()) {
             return Err(path.error("replaces a patch in the same layer"));
         }
-        if let Some(patch) = &entry.patch {
-            let mut digest = [0; 32];
-            rest.read_exact(&mut digest)?;
-            self.bytes += list_bytes(&entry.path, &patch.base, patch.inherited.0.len());
+        if entry.patch.is_some() || tar_offset.is_some() {
+            let (base, mut inherited, digest) = match &entry.patch {
+                Some(patch) => {
+                    let mut digest = [0; 32];
+                    rest.read_exact(&mut digest)?;
+                    let base = EntryPath::parse(&patch.base)?.joined();
+                    (base, patch.inherited.0.clone(), Some(Digest::new(digest)))
+                }
+                None => (Vec::new(), stored_regions(entry.size, entry.sparse.as_ref()), None),
+            };
+            self.bytes += list_bytes(&entry.path, &base, inherited.len());
+            inherited.retain(|(_, length)| *length > 0);
             self.names.insert(path.joined(), self.files.len());
             self.files.push(PatchedFile {
                 path: path.joined(),
-                base: EntryPath::parse(&patch.base)?.joined(),
-                inherited: patch.inherited.0.iter().copied().filter(|(_, length)| *length > 0).collect(),
-                digest: Digest::new(digest),
+                base,
+                inherited,
+                digest,
                 mtime: (entry.mtime_s, entry.mtime_ns),
+                tar_offset,
             });
         } else if entry.kind == Kind::HardLink
             && let Some(&number) = self.names.get(&EntryPath::parse(&entry.link)?.joined())
@@ -150,28 +176,50 @@ impl LayerStore {
         image.layers.iter().map(|layer| self.layer_dir(&layer.diff_id).join("root")).collect()
     }
 
-    /// Like [`LayerStore::missing`], but also names a blob if only [`LayerStore::finish_import`] is left to do.
+    /// Like [`LayerStore::missing`], but also names a blob if only the assembly is left to do, and the blobs that the
+    /// assembly may read.
     pub fn blobs_to_import(&self, image: &Image) -> Vec<Digest> {
-        let missing = self.missing(image);
-        if !missing.is_empty() {
-            return missing;
-        }
+        let mut blobs = self.missing(image);
         let roots = self.roots(image);
-        let level =
-            (0..roots.len()).find(|level| !pending(&roots, *level).is_ok_and(|files| files.is_empty()));
-        level.map(|level| image.layers[level].blob).into_iter().collect()
+        if blobs.is_empty() {
+            let level =
+                (0..roots.len()).find(|level| !pending(&roots, *level).is_ok_and(|files| files.is_empty()));
+            let Some(level) = level else { return blobs };
+            blobs.push(image.layers[level].blob);
+        }
+        for (layer, root) in image.layers.iter().zip(&roots) {
+            if !blobs.contains(&layer.blob) && deferred::has_files(root) {
+                blobs.push(layer.blob);
+            }
+        }
+        blobs
     }
 
-    /// Assembles the image's files once all layers are added, because that can take longer than a create may.
-    pub fn finish_import(&self, image: &Image) -> Result<(), LayerError> {
-        if self.missing(image).is_empty() { self.assemble(image) } else { Ok(()) }
+    /// Adds the layers of `blobs`. If no layer is missing afterwards, also assembles the image's files, because that
+    /// can take longer than a create may.
+    pub fn import_image(&self, image: &Image, blobs: &BTreeMap<Digest, File>) -> Result<(), LayerError> {
+        let mut bases = Paths::new();
+        // The higher layers come first, because their patches decide which files are deferred.
+        for layer in image.layers.iter().rev() {
+            if let Some(blob) = blobs.get(&layer.blob) {
+                self.add_below(layer, blob.try_clone()?, &bases)?;
+            }
+            let root = self.layer_dir(&layer.diff_id).join("root");
+            bases.retain(|base| matches!(topmost(std::slice::from_ref(&root), base), Ok(None)));
+            let patches = Patches::load(&root)?.files.into_iter().filter(|file| !file.is_deferred());
+            bases.extend(patches.map(|patch| patch.base));
+        }
+        if self.missing(image).is_empty() { self.assemble(image, blobs) } else { Ok(()) }
     }
 
-    /// Completes the patched files that are visible in `image`. All layers must be unpacked.
-    pub(super) fn assemble(&self, image: &Image) -> Result<(), LayerError> {
+    /// Completes the patched and deferred files that are visible in `image`. All layers must be unpacked.
+    pub(super) fn assemble(&self, image: &Image, blobs: &Blobs) -> Result<(), LayerError> {
         let roots = self.roots(image);
         for (level, layer) in image.layers.iter().enumerate() {
-            for (marker, file) in pending(&roots, level)? {
+            let (unwritten, patched): (Vec<_>, Vec<_>) =
+                pending(&roots, level)?.into_iter().partition(|(_, file)| file.is_deferred());
+            self.unpack_deferred(layer, &roots[level], unwritten, blobs)?;
+            for (marker, file) in patched {
                 // A compressed copy of a saved disk's layer shares its directory, and is not unpacked itself.
                 if layer.compression != Compression::None {
                     return Err(LayerError::Bad(
@@ -180,7 +228,8 @@ impl LayerStore {
                 }
                 let lock = self.lock(&layer.diff_id, FlockOperation::LockExclusive)?;
                 let mut sources = vec![level];
-                if marker.exists() || file.assemble(&roots[..=level], &marker, &mut sources)? {
+                let stack = Stack { roots: &roots[..=level], layers: &image.layers, blobs };
+                if marker.exists() || file.assemble(stack, &marker, &mut sources)? {
                     continue;
                 }
                 drop(lock);
@@ -201,29 +250,50 @@ impl LayerStore {
     }
 }
 
+/// The lowest layers of an image. `roots` and `layers` have the same indexes.
+#[derive(Clone, Copy)]
+struct Stack<'a> {
+    roots: &'a [PathBuf],
+    layers: &'a [Layer],
+    blobs: &'a Blobs,
+}
+
 impl PatchedFile {
-    /// Completes the file in the last of `roots`, and adds the layers that it reads to `sources`. Returns false if the
-    /// result has the wrong digest.
+    /// Completes the file in the top layer of `stack`, and adds the layers that it reads to `sources`. Returns false if
+    /// the result has the wrong digest.
     fn assemble(
         &self,
-        roots: &[PathBuf],
+        stack: Stack<'_>,
         marker: &Path,
         sources: &mut Vec<usize>,
     ) -> Result<bool, LayerError> {
-        let (root, lowers) = roots.split_last().expect("the patch's own layer is included");
-        let target = open_file(root, &self.path, OFlags::RDWR)?.ok_or_else(|| self.missing_base())?;
+        let (root, lowers) = stack.roots.split_last().expect("the patch's own layer is included");
+        let target = self.open(root)?;
         self.clear(&target)?;
-        let filled = self.fill(&target, lowers, SpaceMeter::new(root), sources);
-        let verified = filled.and_then(|bytes| Ok((digest_of(&target)? == self.digest).then_some(bytes)));
+        let filled = self.fill(&target, Stack { roots: lowers, ..stack }, SpaceMeter::new(root), sources);
+        let verified =
+            filled.and_then(|bytes| Ok((Some(digest_of(&target)?) == self.digest).then_some(bytes)));
         let Ok(Some(bytes)) = verified else {
             self.clear(&target)?;
             return verified.map(|_| false);
         };
-        let time = Timespec { tv_sec: self.mtime.0, tv_nsec: self.mtime.1.into() };
-        futimens(&target, &Timestamps { last_access: time, last_modification: time })?;
-        target.sync_all()?;
-        fs::write(marker, bytes.to_string())?;
+        self.mark_complete(&target, marker, bytes)?;
         Ok(true)
+    }
+
+    fn open(&self, root: &Path) -> Result<File, LayerError> {
+        open_file(root, &self.path, OFlags::RDWR)?.ok_or_else(|| self.missing_base())
+    }
+
+    fn mark_complete(&self, target: &File, marker: &Path, bytes: u64) -> io::Result<()> {
+        let time = Timespec { tv_sec: self.mtime.0, tv_nsec: self.mtime.1.into() };
+        futimens(target, &Timestamps { last_access: time, last_modification: time })?;
+        target.sync_all()?;
+        // The marker must survive a power loss, because a start has no blobs with which to repeat the assembly.
+        let mut file = File::create(marker)?;
+        file.write_all(bytes.to_string().as_bytes())?;
+        file.sync_all()?;
+        File::open(marker.parent().expect("a marker is in a directory"))?.sync_all()
     }
 
     fn clear(&self, target: &File) -> rustix::io::Result<()> {
@@ -234,28 +304,36 @@ impl PatchedFile {
     /// Copies each inherited range from the highest layer that stores it. Returns the number of bytes.
     fn fill(
         &self,
-        mut target: &File,
-        mut lowers: &[PathBuf],
+        target: &File,
+        below: Stack<'_>,
         mut meter: SpaceMeter,
         sources: &mut Vec<usize>,
     ) -> Result<u64, LayerError> {
         let (mut path, mut wanted, mut bytes) = (self.base.clone(), self.inherited.clone(), 0);
+        let mut lowers = below.roots;
         while !wanted.is_empty() {
             let level = topmost(lowers, &path)?.ok_or_else(|| self.missing_base())?;
             sources.push(level);
             let source =
                 open_file(&lowers[level], &path, OFlags::RDONLY)?.ok_or_else(|| self.missing_base())?;
-            let mut source = &open_content(source, &path, lowers, None)?;
+            let source = open_content(source, &path, lowers, None)?;
             let patches = Patches::load(&lowers[level])?;
             let patch = patches.names.get(&path).and_then(|number| patches.files.get(*number));
+            if let Some(file) = patch.filter(|file| file.is_deferred()) {
+                let layer = &below.layers[level];
+                if layer.compression != Compression::None {
+                    return Err(self.missing_base());
+                }
+                let blob = deferred::blob_of(layer, below.blobs)?;
+                for (from, region) in file.locate_in_tar(&wanted) {
+                    bytes += copy_region(blob, from, target, region, &mut meter)?;
+                }
+                break;
+            }
             let (base, inherited) =
                 patch.map(|patch| (patch.base.clone(), patch.inherited.as_slice())).unwrap_or_default();
-            for (offset, length) in intersect(&subtract(&wanted, inherited), &data_regions(source)?) {
-                meter.charge(length)?;
-                source.seek(SeekFrom::Start(offset))?;
-                target.seek(SeekFrom::Start(offset))?;
-                // This shares the blocks on a file system with reflinks.
-                bytes += io::copy(&mut source.take(length), &mut target)?;
+            for region in intersect(&subtract(&wanted, inherited), &data_regions(&source)?) {
+                bytes += copy_region(&source, region.0, target, region, &mut meter)?;
             }
             (path, wanted, lowers) = (base, intersect(&wanted, inherited), &lowers[..level]);
         }
@@ -268,6 +346,21 @@ impl PatchedFile {
             self.path.escape_ascii()
         ))
     }
+}
+
+/// Fills a region of `target` from the offset `from` of `source`. Returns the number of bytes.
+fn copy_region(
+    mut source: &File,
+    from: u64,
+    mut target: &File,
+    (offset, length): Region,
+    meter: &mut SpaceMeter,
+) -> io::Result<u64> {
+    meter.charge(length)?;
+    source.seek(SeekFrom::Start(from))?;
+    target.seek(SeekFrom::Start(offset))?;
+    // This shares the blocks on a file system with reflinks.
+    io::copy(&mut source.take(length), &mut target)
 }
 
 /// Returns `None` unless the layer has a regular file at `path`. Follows no symlinks.
@@ -302,7 +395,7 @@ pub(super) fn verified_base(roots: &[PathBuf], path: &[u8], size_max: u64) -> Op
     let file = open_file(root, path, OFlags::RDONLY).ok()??;
     let size = Some(file.metadata().ok()?.len()).filter(|size| *size <= size_max)?;
     let patches = Patches::load(root).ok()?;
-    let digest = patches.files.get(*patches.names.get(path)?)?.digest;
+    let digest = patches.files.get(*patches.names.get(path)?)?.digest?;
     let hashes = hashes_of(&file, size).ok()?;
     (file_digest(size, hashes.clone()) == digest).then_some((size, hashes))
 }

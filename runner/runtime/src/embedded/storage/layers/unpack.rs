@@ -70,8 +70,21 @@ pub fn unpack<R: Read>(
     tar: &mut TarReader<R>,
     root: BorrowedFd<'_>,
     limits: Limits,
+    stubs: Option<&mut Stubs<'_>>,
+    meter: Option<SpaceMeter>,
+) -> Result<Unpacked, LayerError> {
+    unpack_deferring(tar, root, limits, stubs, meter, |_, _| None)
+}
+
+/// Like [`unpack`], but omits the content of each file for which `defer` returns the content's offset in the tar.
+/// `defer` receives the entry and the tar's input. The caller must save [`Unpacked::patches`].
+pub(super) fn unpack_deferring<R: Read>(
+    tar: &mut TarReader<R>,
+    root: BorrowedFd<'_>,
+    limits: Limits,
     mut stubs: Option<&mut Stubs<'_>>,
     meter: Option<SpaceMeter>,
+    defer: impl Fn(&Entry, &R) -> Option<u64>,
 ) -> Result<Unpacked, LayerError> {
     let mut unpacker = Unpacker {
         root,
@@ -94,12 +107,28 @@ pub fn unpack<R: Read>(
         let target = entry.object.map(|digest| {
             stubs.as_mut().expect("an index is unpacked with stubs").target(digest, entry.size)
         });
+        let tar_offset = defer(&entry, tar.input());
+        let content = match (target.as_deref(), tar_offset) {
+            (Some(target), _) => Content::Stub(target),
+            (None, Some(_)) => Content::Deferred,
+            (None, None) => Content::Stored,
+        };
         unpacker.charge(ENTRY_BYTES)?;
-        unpacker.add(&entry, target.as_deref(), tar)?;
-        unpacker.summary.patches.record(&entry, tar)?;
+        unpacker.add(&entry, content, tar)?;
+        unpacker.summary.patches.record(&entry, tar_offset, tar)?;
     }
     unpacker.set_dir_times()?;
     Ok(unpacker.summary)
+}
+
+/// How a regular file gets its content.
+#[derive(Clone, Copy)]
+enum Content<'a> {
+    Stored,
+    /// The file becomes a stub with this redirect.
+    Stub(&'a str),
+    /// The file stays a hole until an image needs it.
+    Deferred,
 }
 
 struct Unpacker<'a> {
@@ -126,11 +155,10 @@ impl Unpacker<'_> {
         self.charge(bytes)
     }
 
-    /// `target` is the redirect of a file that becomes a stub.
     fn add<R: Read>(
         &mut self,
         entry: &Entry,
-        target: Option<&str>,
+        content: Content<'_>,
         tar: &mut TarReader<R>,
     ) -> Result<(), LayerError> {
         let path = EntryPath::parse(&entry.path)?;
@@ -151,7 +179,7 @@ impl Unpacker<'_> {
             PathKind::Whiteout(name) => self.whiteout(&path, name),
             PathKind::Entry(name) => match entry.kind {
                 Kind::Dir => self.dir(entry, &path, name, owner),
-                Kind::File => self.file(entry, &path, name, owner, target, tar),
+                Kind::File => self.file(entry, &path, name, owner, content, tar),
                 Kind::Symlink => self.symlink(entry, &path, name, owner),
                 Kind::HardLink => self.hard_link(entry, &path, name),
                 Kind::Fifo => self.fifo(entry, &path, name, owner),
@@ -199,7 +227,7 @@ impl Unpacker<'_> {
         path: &EntryPath<'_>,
         name: &[u8],
         owner: Owner,
-        target: Option<&str>,
+        content: Content<'_>,
         tar: &mut TarReader<R>,
     ) -> Result<(), LayerError> {
         if entry.size > self.limits.file_bytes {
@@ -212,10 +240,11 @@ impl Unpacker<'_> {
         self.cache_parent(path, parent);
         let mut file = File::from(file);
         let content_before = self.content;
-        match (target, &entry.sparse) {
-            (Some(target), _) => redirect(&file, target)?,
-            (None, None) => self.copy(&mut file, entry.size, tar, path)?,
-            (None, Some(map)) => {
+        match (content, &entry.sparse) {
+            (Content::Stub(target), _) => redirect(&file, target)?,
+            (Content::Deferred, _) => {}
+            (Content::Stored, None) => self.copy(&mut file, entry.size, tar, path)?,
+            (Content::Stored, Some(map)) => {
                 for (offset, length) in &map.0 {
                     file.seek(SeekFrom::Start(*offset))?;
                     self.copy(&mut file, *length, tar, path)?;

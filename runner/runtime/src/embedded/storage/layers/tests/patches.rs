@@ -1,5 +1,6 @@
 //! Tests that large files are restored byte for byte from patches. `ATOLL_PATCH_SEED` selects other random changes.
 
+mod deferred_bases;
 mod tracked;
 
 use std::os::unix::fs::FileExt;
@@ -102,10 +103,10 @@ impl Disk {
     fn import(&self) -> Result<(), LayerError> {
         let (store, image) = (&self.fixture.store, self.image());
         let wanted = store.blobs_to_import(&image);
-        for (_, layer, tar) in self.layers.iter().filter(|(_, layer, _)| wanted.contains(&layer.blob)) {
-            store.add(layer, file_of(tar))?;
-        }
-        if wanted.is_empty() { Ok(()) } else { store.finish_import(&image) }
+        let layers = self.layers.iter().filter(|(_, layer, _)| wanted.contains(&layer.blob));
+        let blobs: BTreeMap<Digest, File> =
+            layers.map(|(_, layer, tar)| (layer.blob, file_of(tar))).collect();
+        if blobs.is_empty() { Ok(()) } else { store.import_image(&image, &blobs) }
     }
 
     fn unpacked(&self, level: usize) -> PathBuf {
@@ -327,6 +328,7 @@ fn assembly_is_repeated_after_a_full_disk_or_a_crash() {
     let mount = TestMount::new(Path::new("tmpfs"), &["-t", "tmpfs", "-o", "size=24m"]);
     let mut disk = Disk::with_patches(1);
     disk.fixture.store = LayerStore::open(&mount.path()).unwrap();
+    disk.fixture.add(&disk.layers[0].2).unwrap();
     fs::write(mount.path().join("filler"), vec![1; 8 << 20]).unwrap();
 
     assert!(
