@@ -339,7 +339,8 @@ fn sees_its_limits(host: &Host) {
         // Use host IDs above the kernel's limit for `ping_group_range`.
         let high = atoll_runtime::embedded::EmbeddedConfig { uid_base: 3 << 30, ..host.config.clone() };
         let runtime = atoll_runtime::embedded::EmbeddedRuntime::open(high).unwrap();
-        let mut harness = host.harness(std::sync::Arc::new(runtime)).await;
+        let runtime = std::sync::Arc::new(runtime);
+        let mut harness = host.harness(runtime.clone()).await;
         harness.place(1, spec(IMAGE));
         harness.until_running(1).await;
 
@@ -347,6 +348,14 @@ fn sees_its_limits(host: &Host) {
                     echo $OMP_NUM_THREADS; cat /proc/sys/net/ipv4/ping_group_range";
         let output = run(&harness.runner, 1, script).await.output;
         assert_eq!(output, "MemTotal:        1048576 kB\n1\n0\n1\n0\t65535\n");
+
+        // psutil counts the distinct lists of each core's threads, and `lscpu` counts the present CPUs.
+        let script = "cd /sys/devices/system/cpu; cat cpu[0-9]*/topology/core_cpus_list present";
+        assert_eq!(run(&harness.runner, 1, script).await.output, "0\n0\n");
+        if std::thread::available_parallelism().unwrap().get() > 1 {
+            runtime.resize(incarnation(1, 1), &Resources { cpu: 2, ..spec(IMAGE).resources }).await.unwrap();
+            assert_eq!(run(&harness.runner, 1, script).await.output, "0\n1\n0-1\n");
+        }
         harness.runner.destroy_all().await.unwrap();
     });
 }

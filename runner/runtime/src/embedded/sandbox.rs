@@ -1,6 +1,7 @@
 //! One sandbox on this host, running or not.
 
 pub(crate) mod checkpoints;
+pub(crate) mod cpu_dir;
 mod cpu_stat;
 pub(crate) mod disk_use;
 pub(crate) mod etc_files;

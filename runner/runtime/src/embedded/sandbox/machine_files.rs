@@ -11,12 +11,14 @@ use std::path::Path;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use super::cpu_stat;
 use super::meminfo::MemInfo;
+use super::{cpu_dir, cpu_stat};
 
 /// Pairs of a generated file in the sandbox's `etc` directory and the kernel file that it overrides.
 pub(crate) const PROC_OVERRIDES: [(&str, &str); 2] = [("meminfo", "meminfo"), ("cpuinfo", "cpuinfo")];
 pub(crate) const SYS_OVERRIDES: [(&str, &str); 1] = [("cpus-online", "devices/system/cpu/online")];
+/// Like [`SYS_OVERRIDES`], for the shared kernel only. The generated directory may be missing.
+pub(crate) const CPU_DIR_OVERRIDE: (&str, &str) = ("cpu", "devices/system/cpu");
 /// Like [`PROC_OVERRIDES`], for the shared kernel only.
 pub(crate) const CGROUPS_OVERRIDE: (&str, &str) = ("cgroups", "cgroups");
 /// Like [`CGROUPS_OVERRIDE`], but the generated file may be missing.
@@ -67,8 +69,14 @@ pub(crate) fn write(dir: &Path, processors: &Processors, cpus: u32, memory: MemI
     overwrite(&dir.join(CGROUPS_OVERRIDE.0), &CGROUPS)?;
     overwrite(&dir.join("cpuinfo"), &processors.first(cpus))?;
     cpu_stat::write(dir, cpus, Duration::ZERO);
-    let online = if cpus > 1 { format!("0-{}\n", cpus - 1) } else { "0\n".to_owned() };
-    overwrite(&dir.join("cpus-online"), &online)
+    overwrite(&dir.join("cpus-online"), &cpu_list(cpus))?;
+    cpu_dir::write(dir, cpus);
+    Ok(())
+}
+
+/// Formats the first `cpus` CPUs as the kernel does.
+pub(super) fn cpu_list(cpus: u32) -> String {
+    if cpus > 1 { format!("0-{}\n", cpus - 1) } else { "0\n".to_owned() }
 }
 
 /// Adds controllers that are missing from `/proc/cgroups`. Since Linux 6.12, that file omits those that were built

@@ -15,9 +15,11 @@ use rustix::process::{chdir, chroot, fchdir, pivot_root};
 
 use super::pseudo_fs::{self, PseudoMounts, attach_at, new_mount};
 use super::{Fault, Step};
+use crate::embedded::sandbox::cpu_dir::KERNEL_DIR;
 use crate::embedded::sandbox::machine_files::{
-    CGROUPS_OVERRIDE, PROC_OVERRIDES, STAT_OVERRIDE, SYS_OVERRIDES,
+    CGROUPS_OVERRIDE, CPU_DIR_OVERRIDE, PROC_OVERRIDES, STAT_OVERRIDE, SYS_OVERRIDES,
 };
+use crate::embedded::sys::mount_setattr;
 
 /// Mount point of the daemon's directory in the sandbox.
 pub const DAEMON_DIR: &str = ".atoll";
@@ -87,7 +89,22 @@ pub(crate) fn enter_root(
             attached => attached.step("attach a /proc or /sys override")?,
         }
     }
+    match override_cpu_dir(etc, sys) {
+        // A full disk has prevented the directory's creation.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        attached => attached.step("attach the CPU topology")?,
+    }
     overmount_root(root)
+}
+
+/// Mounts the generated CPU directory over the kernel's, which stays reachable in a subdirectory.
+fn override_cpu_dir(etc: &OwnedFd, sys: &OwnedFd) -> io::Result<()> {
+    let (name, path) = CPU_DIR_OVERRIDE;
+    let generated = open_tree(etc, name, CLONE)?;
+    let original = open_tree(sys, path, CLONE)?;
+    mount_setattr(&generated, u64::from(MountAttrFlags::MOUNT_ATTR_RDONLY.bits()), None, false)?;
+    attach_at(&generated, sys, path)?;
+    attach_at(&original, &generated, KERNEL_DIR)
 }
 
 /// Mounts `root` over the staging directory, which is all that this namespace contains. No path can reach
