@@ -14,13 +14,14 @@
 //! For a fork, the memory is saved to a separate directory, and the processes resume once the disk has been
 //! captured too.
 
+mod tree_copy;
+
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::ops::RangeInclusive;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -47,7 +48,6 @@ use super::storage::layers::LayerStore;
 use super::storage::layers::diff::write_layer;
 use super::storage::layers::overlay::OverlayDirs;
 use super::storage::mounts::idmapped;
-use super::sys::SYSTEM_PATH;
 use crate::image::{Digest, Image, Layer};
 use crate::runtime::{LayerTar, RuntimeError, host};
 
@@ -283,7 +283,7 @@ pub(crate) fn read(context: &HostContext, sandbox: &Sandbox) -> io::Result<Optio
 fn add_metadata(sandbox: &Sandbox, dir: &Path, versions: &BinaryVersions) -> io::Result<()> {
     let upper = File::open(fs_dir(&sandbox.dir).join("upper"))?;
     if let Ok(daemon_state) = openat2(&upper, DAEMON_STATE_DIR, DIR_FLAGS, Mode::empty(), RESOLVE_FLAGS) {
-        copy(&proc_fd_path(&daemon_state), &dir.join(EXPORTED_STATE_DIR))?;
+        tree_copy::copy(daemon_state, create_dir_beneath(dir, EXPORTED_STATE_DIR)?)?;
     }
     etc_files::copy(&fs_dir(&sandbox.dir).join("etc"), dir)?;
     File::create_new(dir.join(VERSIONS_FILE))?.write_all(&serde_json::to_vec(versions)?)
@@ -368,7 +368,7 @@ fn install(
     let files = layer.join(EXPORTED_STATE_DIR);
     if fs::symlink_metadata(&files).is_ok_and(|metadata| metadata.is_dir()) {
         let state_dir = create_dir_beneath(&fs_dir(&sandbox.dir).join("upper"), DAEMON_STATE_DIR)?;
-        copy(&files, &proc_fd_path(&state_dir))?;
+        tree_copy::copy(File::open(&files)?.into(), state_dir)?;
     }
     sandbox.update_record(|record| {
         record.programs = Some(versions);
@@ -397,7 +397,7 @@ fn share_images(layer: &Path, dir: &Path, state_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Creates a directory and its parents on a sandbox's disk, without following symlinks.
+/// Creates a directory and its parents on a sandbox's disk or in a memory image, without following symlinks.
 fn create_dir_beneath(disk: &Path, path: &str) -> io::Result<OwnedFd> {
     let mut current = OwnedFd::from(File::open(disk)?);
     for name in path.split('/') {
@@ -411,23 +411,6 @@ fn create_dir_beneath(disk: &Path, path: &str) -> io::Result<OwnedFd> {
         fchmod(&current, mode)?;
     }
     Ok(current)
-}
-
-/// Returns a path that another process can use while the descriptor stays open.
-fn proc_fd_path(dir: &OwnedFd) -> PathBuf {
-    format!("/proc/{}/fd/{}", std::process::id(), dir.as_raw_fd()).into()
-}
-
-/// Copies a directory recursively, preserving attributes.
-fn copy(from: &Path, to: &Path) -> io::Result<()> {
-    fs::create_dir_all(to)?;
-    let mut command = Command::new("cp");
-    command.env_clear().env("PATH", SYSTEM_PATH).args(["-a", "--"]).arg(from.join(".")).arg(to);
-    let output = command.stdin(Stdio::null()).output()?;
-    match output.status.success() {
-        true => Ok(()),
-        false => Err(io::Error::other(format!("cp: {}", String::from_utf8_lossy(&output.stderr).trim()))),
-    }
 }
 
 /// Discards a suspended sandbox's saved memory.
@@ -558,7 +541,8 @@ mod tests {
         fs::write(state.join("sessions"), "two").unwrap();
         fs::set_permissions(&state, fs::Permissions::from_mode(0o700)).unwrap();
 
-        copy(&state, &proc_fd_path(&create_dir_beneath(&disk, DAEMON_STATE_DIR).unwrap())).unwrap();
+        let target = create_dir_beneath(&disk, DAEMON_STATE_DIR).unwrap();
+        tree_copy::copy(File::open(&state).unwrap().into(), target).unwrap();
         let path = disk.join(DAEMON_STATE_DIR);
         assert_eq!(fs::read(path.join("sessions")).unwrap(), b"two");
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o700);
