@@ -122,7 +122,7 @@ fn gibibytes(bytes: u64) -> u64 {
 /// Reads the number that follows `key`. The visible cgroup is the sandbox's only if the daemon is PID 1 on the
 /// shared kernel.
 fn read_cgroup(file: CgroupFile, key: &str) -> Option<u64> {
-    if !rustix::process::getpid().is_init() || !kernel::exposes_host_cgroups() {
+    if !kernel::exposes_host_cgroups() || !rustix::process::getpid().is_init() {
         return None;
     }
     let text = file.iter().find_map(|name| std::fs::read_to_string(format!("/sys/fs/cgroup/{name}")).ok())?;

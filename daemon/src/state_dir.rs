@@ -58,6 +58,13 @@ impl ScratchDir {
         std::mem::take(&mut std::mem::ManuallyDrop::new(self).0)
     }
 
+    /// Removes a directory that should be empty, with fewer system calls than a drop.
+    pub fn remove_empty(self) {
+        if fs::remove_dir(&self.0).is_ok() {
+            self.keep();
+        }
+    }
+
     pub fn is_in_memory(&self) -> bool {
         self.parent() == Some(Path::new(MEMORY_DIR))
     }

@@ -196,7 +196,7 @@ impl Launcher {
             false => None,
         };
         let extra_fd = parameters.as_ref().map(|file| file.as_fd()).or(extra_fd);
-        let (status_writer, mut status) = output_pipe()?;
+        let (status_writer, mut status) = status_pipe()?;
         let mut starting = self.fork(self.setup(launch)?, streams, extra_fd, status_writer)?;
         let (pid, exit) = (starting.pid, starting.exit.clone());
         let mut errno = [0; size_of::<i32>()];
@@ -283,6 +283,12 @@ impl Drop for Starting<'_> {
 fn output_pipe() -> io::Result<(OwnedFd, pipe::Receiver)> {
     let (reader, writer) = pipe_with(PipeFlags::CLOEXEC)?;
     Ok((writer, pipe::Receiver::from_owned_fd(reader)?))
+}
+
+/// Like [`output_pipe`], with fewer system calls. The child's end is non-blocking too, which its one short write allows.
+fn status_pipe() -> io::Result<(OwnedFd, pipe::Receiver)> {
+    let (reader, writer) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
+    Ok((writer, pipe::Receiver::from_owned_fd_unchecked(reader)?))
 }
 
 fn null_output() -> io::Result<OwnedFd> {

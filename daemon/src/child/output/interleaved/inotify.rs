@@ -9,12 +9,11 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
-use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
-use rustix::fs::{CWD, FileType, Mode, OFlags, mknodat, open};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, mknodat, openat, unlinkat};
 use tokio::io::unix::AsyncFd;
 
 use super::line_merge::Batch;
@@ -47,8 +46,10 @@ impl ReadEnds {
     /// Creates the FIFOs, and also returns their write ends.
     pub fn new() -> io::Result<(ReadEnds, [OwnedFd; 2])> {
         let dir = ScratchDir::in_memory()?;
-        let (out, stdout) = create_fifo(&dir.join("stdout"))?;
-        let (err, stderr) = create_fifo(&dir.join("stderr"))?;
+        // An absolute path costs gVisor a system call on the host, which revalidates the root file system.
+        let open_dir = File::open(&*dir)?;
+        let (out, stdout) = create_fifo(&open_dir, "stdout")?;
+        let (err, stderr) = create_fifo(&open_dir, "stderr")?;
         let events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
         let watch =
             |name| inotify::add_watch(&events, dir.join(name), WatchFlags::MODIFY | WatchFlags::CLOSE_WRITE);
@@ -56,7 +57,11 @@ impl ReadEnds {
         // inotify coalesces identical consecutive events. A second event for each write prevents that.
         watch(".")?;
         let events = async_fd::descriptor(events)?;
-        let ends = ReadEnds { events, watches, pipes: [Some(out), Some(err)], _dir: File::open(&*dir)? };
+        for name in ["stdout", "stderr"] {
+            unlinkat(&open_dir, name, AtFlags::empty())?;
+        }
+        dir.remove_empty();
+        let ends = ReadEnds { events, watches, pipes: [Some(out), Some(err)], _dir: open_dir };
         Ok((ends, [stdout, stderr]))
     }
 
@@ -109,10 +114,10 @@ impl ReadEnds {
 }
 
 /// Returns a non-blocking read end and a blocking write end.
-fn create_fifo(path: &Path) -> io::Result<(File, OwnedFd)> {
-    mknodat(CWD, path, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?;
-    let reader = open(path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?;
-    let writer = open(path, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?;
+fn create_fifo(dir: &File, name: &str) -> io::Result<(File, OwnedFd)> {
+    mknodat(dir, name, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?;
+    let reader = openat(dir, name, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?;
+    let writer = openat(dir, name, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?;
     rustix::pipe::fcntl_setpipe_size(&writer, PIPE_BYTES)?;
     Ok((reader.into(), writer))
 }
