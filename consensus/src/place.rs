@@ -23,8 +23,6 @@ pub use capabilities::{NodeCapabilities, RequiredCapabilities, Requirements, Run
 /// A node that is silent for longer than this (five heartbeats) gets no new sandboxes, well before it is
 /// marked down.
 pub const SILENT_AFTER_MS: u64 = 2_500;
-/// A node with this many creates in progress is skipped.
-pub const CREATES_IN_FLIGHT_MAX: u32 = 128;
 
 /// Load score added for each create in progress. Scores are in thousandths of a node.
 const CREATE_PENALTY: u64 = 20;
@@ -126,7 +124,6 @@ pub enum Reason {
     Failing,
     Flapping,
     Rejected,
-    Busy { creates_in_flight: u32 },
     Cpus { free: u64, total: u64 },
     Memory { free_gib: u64, total_gib: u64 },
     Disk { free_gib: u64, total_gib: u64 },
@@ -267,8 +264,6 @@ pub(crate) fn skip_reason(
         Some(Reason::Disk { free_gib: free.disk_gib, total_gib: total.disk_gib.into() })
     } else if free.sandboxes == 0 {
         Some(Reason::Full { sandboxes_max: node.sandboxes_max })
-    } else if load.creates_in_flight >= CREATES_IN_FLIGHT_MAX {
-        Some(Reason::Busy { creates_in_flight: load.creates_in_flight })
     } else {
         None
     }
@@ -334,7 +329,6 @@ impl fmt::Display for Reason {
             Reason::Failing => f.write_str("creates failed there repeatedly"),
             Reason::Flapping => f.write_str("is flapping"),
             Reason::Rejected => f.write_str("refused it just now"),
-            Reason::Busy { creates_in_flight } => write!(f, "busy with {creates_in_flight} other creates"),
             Reason::Cpus { free, total } => write!(f, "{free} of {total} CPUs free"),
             Reason::Memory { free_gib, total_gib } => write!(f, "{free_gib} of {total_gib} GiB memory free"),
             Reason::Disk { free_gib, total_gib } => write!(f, "{free_gib} of {total_gib} GiB disk free"),

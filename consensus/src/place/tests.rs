@@ -94,10 +94,6 @@ fn error_lists_reason_for_each_node() {
         one(NodeLoadView { cannot_run: true, ..HEALTHY }),
         format!("{n1}: cannot run sandboxes (run `atoll doctor` on it)")
     );
-    assert_eq!(
-        one(NodeLoadView { creates_in_flight: CREATES_IN_FLIGHT_MAX, ..HEALTHY }),
-        format!("{n1}: busy with 128 other creates")
-    );
     assert_eq!(needs(Resources { cpu: NODE_CAPACITY.cpu + 1, ..SMALL }), format!("{n1}: 4 of 4 CPUs free"));
     assert_eq!(
         needs(Resources { memory_gib: NODE_CAPACITY.memory_gib + 1, ..SMALL }),
@@ -194,6 +190,13 @@ fn less_loaded_node_wins() {
             assert_eq!(fixture.place(random), Ok(NodeId(2)));
         }
     }
+}
+
+#[test]
+fn creates_in_progress_do_not_exclude_a_node() {
+    let fixture = Fixture::with_nodes(1).load(1, NodeLoadView { creates_in_flight: 1_000, ..HEALTHY });
+
+    assert_eq!(fixture.place(0), Ok(NodeId(1)));
 }
 
 #[test]
