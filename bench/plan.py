@@ -67,6 +67,8 @@ STEPS = {
     "database-tenfold": run_sh_on_gvisor("database-tenfold", 6.5),
     "overload-files": Step(f"{OVERLOAD} files", 3.5),
     "overload-fsync": Step(f"{OVERLOAD} fsync", 4),
+    "overload-files-gvisor": Step(f"{OVERLOAD} files --runtime gvisor", 6, needs_runsc=True),
+    "overload-fsync-gvisor": Step(f"{OVERLOAD} fsync --runtime gvisor", 5, needs_runsc=True),
 }
 
 
@@ -294,19 +296,19 @@ ROWS = [
         "command-beside-copies",
         "Command beside 100 sandboxes that copy files",
         "overload",
-        Source("overload-files", ".*: other organization's command, median", IDLE, "≤ 3 ×"),
+        *both(Source("overload-files", ".*: other organization's command, median", IDLE, "≤ 3 ×"), target="≤ 3 ×"),
     ),
     Row(
         "create-beside-fsync",
         "Create beside 100 sandboxes that call `fsync`",
         "overload",
-        Source("overload-fsync", ".*: other organization's create, median", IDLE, "≤ 5 ×"),
+        *both(Source("overload-fsync", ".*: other organization's create, median", IDLE, "≤ 5 ×"), target="≤ 5 ×"),
     ),
     Row(
         "restore-point-age",
         "Their oldest restore point",
         "overload",
-        Source("overload-fsync", ".*: oldest (checkpoint|restore point)", target="≤ 60 s"),
+        *both(Source("overload-fsync", ".*: oldest (checkpoint|restore point)", target="≤ 60 s"), target="≤ 60 s"),
     ),
 ]
 SOURCES = {key: source for row in ROWS for key, source in row.sources()}
