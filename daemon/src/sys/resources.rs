@@ -1,9 +1,5 @@
 //! The CPUs and memory that the runtime has allocated to the sandbox.
 
-use std::fs::File;
-use std::os::unix::fs::FileExt;
-use std::sync::{LazyLock, OnceLock};
-
 use super::small_file::{field, read_small};
 
 /// Set only in the daemon's environment, and not passed to user processes.
@@ -30,25 +26,19 @@ pub fn memory_limit() -> Option<u64> {
 /// while the environment has only the initial limits.
 pub fn has_virtual_proc() -> bool {
     // Avoid comparing with `sysinfo`, which iterates over every disk of the host.
-    static IS_VIRTUAL: LazyLock<bool> = LazyLock::new(|| {
-        rustix::fs::statfs("/proc/meminfo").is_ok_and(|found| found.f_type != rustix::fs::PROC_SUPER_MAGIC)
-    });
-    *IS_VIRTUAL
+    rustix::fs::statfs("/proc/meminfo").is_ok_and(|found| found.f_type != rustix::fs::PROC_SUPER_MAGIC)
 }
 
 fn virtual_cpus() -> Option<u64> {
-    /// Stays open, because every start of a program reads it. The runtime overwrites the file in place.
-    static ONLINE: OnceLock<File> = OnceLock::new();
     if !has_virtual_proc() {
         return None;
     }
-    if ONLINE.get().is_none() {
-        let _ = ONLINE.set(File::open("/sys/devices/system/cpu/online").ok()?);
-    }
-    let mut bytes = [0u8; 256];
-    let length = ONLINE.get()?.read_at(&mut bytes, 0).ok()?;
-    let list = std::str::from_utf8(&bytes[..length]).ok()?;
-    let last = list.trim().rsplit(['-', ',']).next()?.parse::<u64>().ok()?;
+    let last = read_small("/sys/devices/system/cpu/online")?
+        .trim()
+        .rsplit(['-', ','])
+        .next()?
+        .parse::<u64>()
+        .ok()?;
     Some(last + 1)
 }
 
