@@ -20,7 +20,7 @@ use super::connect::{Messages, StreamOptions, message};
 use super::entry::Entry;
 use super::{E2bState, Reply};
 use crate::files::staged::is_temporary;
-use crate::files::watch::{Change, Watcher, api_error};
+use crate::files::watch::{Change, ChangeKind, Watcher, api_error};
 use crate::http::errors::{ApiError, JsonBody};
 
 const POLLED_WATCHERS_MAX: usize = 64;
@@ -50,10 +50,10 @@ struct Event {
 }
 
 impl Event {
-    fn new(kind: &str, name: &str) -> Event {
+    fn new(kind: ChangeKind, name: &str) -> Event {
         Event {
             name: name.to_owned(),
-            r#type: format!("EVENT_TYPE_{}", kind.to_ascii_uppercase()),
+            r#type: format!("EVENT_TYPE_{}", kind.name().to_ascii_uppercase()),
             entry: None,
         }
     }
@@ -104,14 +104,14 @@ impl EventSource {
         let mut events = Vec::new();
         for Change { kind, name, is_found_file, .. } in changes {
             if is_temporary(&name) {
-                self.is_committing |= kind == "rename";
+                self.is_committing |= kind == ChangeKind::Rename;
                 continue;
             }
             events.push(Event::new(kind, &name));
             if is_found_file {
-                events.push(Event::new("write", &name));
-            } else if kind == "create" && std::mem::take(&mut self.is_committing) {
-                events.extend(["chmod", "write"].map(|kind| Event::new(kind, &name)));
+                events.push(Event::new(ChangeKind::Write, &name));
+            } else if kind == ChangeKind::Create && std::mem::take(&mut self.is_committing) {
+                events.extend([ChangeKind::Chmod, ChangeKind::Write].map(|kind| Event::new(kind, &name)));
             }
         }
         events

@@ -136,7 +136,7 @@ impl Watcher {
         let (differences, poller) = self.workers.run(move || (poller.poll(), poller)).await;
         self.watch.poller = poller;
         for Difference { kind, path, is_dir } in differences? {
-            let (name, is_new) = (relative_path(&self.watch.root, &path), kind == "create");
+            let (name, is_new) = (relative_path(&self.watch.root, &path), kind == ChangeKind::Create);
             changes.push(Change { kind, name, is_dir, is_found_file: is_new && !is_dir });
             if is_new && is_dir && self.watch.is_recursive {
                 new_dirs.push(path);
@@ -176,8 +176,31 @@ struct Watch {
     poller: Poller,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum ChangeKind {
+    Create,
+    Write,
+    Remove,
+    /// The old name of a renamed file. Its new name is reported as created.
+    Rename,
+    Chmod,
+}
+
+impl ChangeKind {
+    /// Returns the kind's name in the API.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Create => "create",
+            Self::Write => "write",
+            Self::Remove => "remove",
+            Self::Rename => "rename",
+            Self::Chmod => "chmod",
+        }
+    }
+}
+
 pub struct Change {
-    pub kind: &'static str,
+    pub kind: ChangeKind,
     /// The path relative to the watched root.
     pub name: String,
     is_dir: bool,
@@ -231,7 +254,7 @@ impl Watch {
                     if let Some(found) = &mut found {
                         let is_found_file = entry.file_type().is_ok_and(|kind| kind.is_file());
                         let name = relative_path(&self.root, &path);
-                        found.push(Change { kind: "create", name, is_dir, is_found_file });
+                        found.push(Change { kind: ChangeKind::Create, name, is_dir, is_found_file });
                     }
                     if is_dir {
                         dirs.push(path);
@@ -265,10 +288,10 @@ impl Watch {
                 let path = name.map_or_else(|| dir.clone(), |name| dir.join(name));
                 let is_dir = flags.contains(ReadFlags::ISDIR);
                 self.poller.note_reported(kind, &path);
-                if is_dir && kind == "create" && self.is_recursive {
+                if is_dir && kind == ChangeKind::Create && self.is_recursive {
                     new_dirs.push(path.clone());
                 }
-                if is_dir && kind == "rename" {
+                if is_dir && kind == ChangeKind::Rename {
                     moved.insert(path.clone());
                 }
                 found.push(Change {
@@ -293,13 +316,13 @@ impl Watch {
     }
 }
 
-fn kind(flags: ReadFlags) -> Option<&'static str> {
+fn kind(flags: ReadFlags) -> Option<ChangeKind> {
     [
-        (ReadFlags::CREATE | ReadFlags::MOVED_TO, "create"),
-        (ReadFlags::MODIFY, "write"),
-        (ReadFlags::DELETE, "remove"),
-        (ReadFlags::MOVED_FROM, "rename"),
-        (ReadFlags::ATTRIB, "chmod"),
+        (ReadFlags::CREATE | ReadFlags::MOVED_TO, ChangeKind::Create),
+        (ReadFlags::MODIFY, ChangeKind::Write),
+        (ReadFlags::DELETE, ChangeKind::Remove),
+        (ReadFlags::MOVED_FROM, ChangeKind::Rename),
+        (ReadFlags::ATTRIB, ChangeKind::Chmod),
     ]
     .into_iter()
     .find_map(|(mask, kind)| flags.intersects(mask).then_some(kind))
@@ -326,7 +349,7 @@ async fn next_events(watcher: Option<Watcher>) -> Option<(Bytes, Option<Watcher>
     };
     let mut text = Vec::new();
     for Change { kind, name, is_dir, .. } in changes {
-        let data = json!({ "type": kind, "name": name, "isDir": is_dir, "timestamp": now_ms() });
+        let data = json!({ "type": kind.name(), "name": name, "isDir": is_dir, "timestamp": now_ms() });
         text.extend_from_slice(&event("fs", &data));
     }
     if overflows > 0 {

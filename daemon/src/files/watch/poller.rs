@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::ChangeKind;
+
 /// Bounds the memory of one watch. Beyond it, polling fails with [`io::ErrorKind::QuotaExceeded`].
 pub const ENTRIES_MAX: usize = 100_000;
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -18,7 +20,7 @@ const IDLE_FACTOR: u32 = 10;
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Difference {
-    pub kind: &'static str,
+    pub kind: ChangeKind,
     pub path: PathBuf,
     pub is_dir: bool,
 }
@@ -37,7 +39,7 @@ pub struct Poller {
     dirs: BTreeMap<PathBuf, Listing>,
     entries: usize,
     /// The paths that inotify has reported as created or removed since the last poll, with that kind.
-    reported: HashSet<(&'static str, PathBuf)>,
+    reported: HashSet<(ChangeKind, PathBuf)>,
     /// `None` while there is nothing to poll.
     due_at: Option<Instant>,
 }
@@ -55,11 +57,11 @@ impl Poller {
 
     /// Keeps the next poll from repeating a creation or removal. Writes are repeated, because another sandbox may
     /// have written too.
-    pub fn note_reported(&mut self, kind: &'static str, path: &Path) {
+    pub fn note_reported(&mut self, kind: ChangeKind, path: &Path) {
         let kind = match kind {
-            "create" => "create",
-            "remove" | "rename" => "remove",
-            _ => return,
+            ChangeKind::Create => ChangeKind::Create,
+            ChangeKind::Remove | ChangeKind::Rename => ChangeKind::Remove,
+            ChangeKind::Write | ChangeKind::Chmod => return,
         };
         if self.reported.len() < ENTRIES_MAX && path.parent().is_some_and(|dir| self.dirs.contains_key(dir)) {
             self.reported.insert((kind, path.to_owned()));
@@ -138,14 +140,14 @@ fn compare(dir: &Path, before: &Listing, after: &Listing, differences: &mut Vec<
     };
     for (name, old) in before {
         if after.get(name).is_none_or(|new| new.is_dir != old.is_dir) {
-            report("remove", name, old);
+            report(ChangeKind::Remove, name, old);
         }
     }
     for (name, new) in after {
         match before.get(name).filter(|old| old.is_dir == new.is_dir) {
-            None => report("create", name, new),
-            Some(old) if !new.is_dir && old.content != new.content => report("write", name, new),
-            Some(old) if old.mode != new.mode => report("chmod", name, new),
+            None => report(ChangeKind::Create, name, new),
+            Some(old) if !new.is_dir && old.content != new.content => report(ChangeKind::Write, name, new),
+            Some(old) if old.mode != new.mode => report(ChangeKind::Chmod, name, new),
             Some(_) => {}
         }
     }
@@ -160,7 +162,7 @@ mod tests {
 
     fn poll(poller: &mut Poller) -> Vec<String> {
         let describe = |found: Difference| {
-            format!("{} {}", found.kind, found.path.file_name().unwrap().to_string_lossy())
+            format!("{} {}", found.kind.name(), found.path.file_name().unwrap().to_string_lossy())
         };
         poller.poll().unwrap().into_iter().map(describe).collect()
     }
@@ -205,7 +207,7 @@ mod tests {
         for name in ["own", "other"] {
             fs::write(dir.path().join(name), "").unwrap();
         }
-        poller.note_reported("create", &dir.path().join("own"));
+        poller.note_reported(ChangeKind::Create, &dir.path().join("own"));
 
         assert_eq!(poll(&mut poller), ["create other"]);
     }
