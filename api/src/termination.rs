@@ -1,4 +1,4 @@
-//! The machine-readable reason why a sandbox terminated.
+//! The machine-readable reasons why a sandbox terminated or a request failed.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,6 +7,9 @@ pub const OUT_OF_MEMORY: &str = "the sandbox ran out of memory";
 /// The failure message of a sandbox whose disk is lost. Releases before 0.4.0 match on this text.
 pub const DISK_GONE: &str =
     "the sandbox's container is no longer on its node; starting it again makes an empty one";
+/// The failure message of a paused sandbox whose memory is lost. Releases before 0.5.0 record only this text.
+pub const MEMORY_LOST: &str =
+    "the paused sandbox was terminated and its memory is lost; its files are kept, start it again";
 
 /// Why a sandbox is in the failed phase. Code decides by this value, and the message is only for people.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -14,6 +17,7 @@ pub enum FailureCause {
     OutOfMemory,
     /// The sandbox's disk is no longer on its node.
     DiskGone,
+    MemoryLost,
     #[serde(other)]
     Other,
 }
@@ -23,10 +27,27 @@ impl FailureCause {
     pub fn from_legacy_message(message: &str) -> FailureCause {
         match message {
             DISK_GONE => FailureCause::DiskGone,
+            MEMORY_LOST => FailureCause::MemoryLost,
             _ if message.starts_with(OUT_OF_MEMORY) => FailureCause::OutOfMemory,
             _ => FailureCause::Other,
         }
     }
+}
+
+/// The cause of a failed request, or of a sandbox's `error` state, on which a client can act.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum ErrorCause {
+    /// The sandbox's node is down or does not respond.
+    NodeLost,
+    /// The processes of a paused sandbox are gone. A start uses its files.
+    MemoryLost,
+    /// The files are still being replicated. Repeat the request.
+    SavePending,
+    /// A cause that a later release has added.
+    #[serde(other)]
+    Other,
 }
 
 /// Why a sandbox's processes were terminated, or why the sandbox was deleted.
@@ -92,6 +113,10 @@ mod tests {
             (
                 "the sandbox's container is no longer on its node; starting it again makes an empty one",
                 DiskGone,
+            ),
+            (
+                "the paused sandbox was terminated and its memory is lost; its files are kept, start it again",
+                MemoryLost,
             ),
             ("the sandbox was killed (exit code 137)", Other),
         ] {

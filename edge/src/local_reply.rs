@@ -2,6 +2,7 @@
 //! status codes.
 
 use atoll_api::ids::{RequestId, SandboxId};
+use atoll_api::termination::ErrorCause;
 use http::StatusCode;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -61,6 +62,8 @@ struct Body<'a> {
     error: &'static str,
     message: String,
     code: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cause: Option<ErrorCause>,
     source: &'static str,
 }
 
@@ -118,8 +121,18 @@ pub fn refusal(refusal: &Refusal, path: &str, format: Format, now: OffsetDateTim
         Format::Json => {
             let timestamp = now.format(&Rfc3339).unwrap_or_default();
             let message = refusal.to_string();
-            let body =
-                Body { path, timestamp, status_code: status, error, message, code, source: "DAYTONA_PROXY" };
+            let is_node_lost = matches!(refusal, Refusal::NodeLost | Refusal::NodeLostInFlight);
+            let cause = is_node_lost.then_some(ErrorCause::NodeLost);
+            let body = Body {
+                path,
+                timestamp,
+                status_code: status,
+                error,
+                message,
+                code,
+                cause,
+                source: "DAYTONA_PROXY",
+            };
             ("application/json; charset=utf-8", serde_json::to_vec(&body).unwrap_or_default())
         }
         Format::Html => ("text/html; charset=utf-8", page(refusal, status, error).into_bytes()),
@@ -324,6 +337,18 @@ mod tests {
         let message = body["message"].as_str().unwrap();
         assert!(message.starts_with("sandbox is stopped. Is the Sandbox started?"), "{message}");
         assert!(message.contains("atoll sandbox start") && message.contains(WAKE_ON_REQUEST), "{message}");
+    }
+
+    #[test]
+    fn node_loss_has_a_cause() {
+        let cause = |reason| {
+            let body: Value = serde_json::from_slice(&reply_for(reason, Format::Json).body).unwrap();
+            body.get("cause").cloned()
+        };
+
+        assert_eq!(cause(Refusal::NodeLost), Some("node_lost".into()));
+        assert_eq!(cause(Refusal::NodeLostInFlight), Some("node_lost".into()));
+        assert_eq!(cause(Refusal::Unreachable), None);
     }
 
     #[test]

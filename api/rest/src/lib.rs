@@ -6,6 +6,7 @@
 
 use std::fmt;
 
+use atoll_api::termination::ErrorCause;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use utoipa::ToSchema;
 
@@ -106,6 +107,8 @@ pub struct ErrorBody {
     pub message: String,
     /// A machine-readable code, such as `NOT_FOUND` or `CONFLICT`.
     pub code: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cause: Option<ErrorCause>,
     pub source: ErrorSource,
 }
 

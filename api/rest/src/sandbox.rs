@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use atoll_api::ids::{OrganizationId, SandboxId};
 use atoll_api::isolation::Isolation;
+use atoll_api::termination::ErrorCause;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -67,6 +68,8 @@ pub struct Sandbox {
     pub desired_state: SandboxDesiredState,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error_reason: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error_cause: Option<ErrorCause>,
     /// True while the sandbox is running but its daemon does not respond. Stop and start the sandbox to recover.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unresponsive: Option<bool>,

@@ -165,7 +165,7 @@ impl CatalogueHandler {
                     let message = format!(
                         "no node of region {region} could store a replica of {name}; see `atoll status`"
                     );
-                    return Err(OpError::Unavailable { message, retry_after_s: 5 });
+                    return Err(OpError::unavailable(message, 5));
                 }
                 Err(_) => (warming.ready, warming.pending) = (warming.ready.saturating_sub(1), 1),
             }

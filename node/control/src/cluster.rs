@@ -326,9 +326,8 @@ impl ClusterHandler {
             }
         };
         let done = tokio::time::timeout(CORDON_TIMEOUT, applied).await;
-        done.map_err(|_| OpError::Unavailable {
-            message: "the node's region will apply this change once it has a leader".into(),
-            retry_after_s: 5,
+        done.map_err(|_| {
+            OpError::unavailable("the node's region will apply this change once it has a leader", 5)
         })
     }
 
@@ -343,7 +342,7 @@ impl ClusterHandler {
             return Err(OpError::Conflict("cordon the node first".into()));
         }
         let step = move_next(&self.mover, self.link.as_ref(), drain).await;
-        step.map_err(|message| OpError::Unavailable { message, retry_after_s: 1 })
+        step.map_err(|message| OpError::unavailable(message, 1))
     }
 
     /// Returns the node's health as reported by its region, or `None` if the region is unreachable.

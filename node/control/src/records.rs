@@ -120,7 +120,7 @@ impl Records {
             }
             let changed = tokio::time::timeout(remaining, changes.changed());
             if let Some(Ok(Err(_closed))) = self.draining.run_until_cancelled(changed).await {
-                return Err(OpError::Unavailable { message: "node is stopping".into(), retry_after_s: 1 });
+                return Err(OpError::unavailable("node is stopping", 1));
             }
         }
     }

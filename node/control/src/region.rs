@@ -89,7 +89,7 @@ pub(crate) fn unavailable(error: GroupError) -> OpError {
         // A retry cannot help: the command will never fit.
         GroupError::TooLarge { .. } => OpError::BadRequest(message),
         GroupError::NoLeader { .. } | GroupError::Overloaded { .. } | GroupError::Stopped { .. } => {
-            OpError::Unavailable { message, retry_after_s: 1 }
+            OpError::unavailable(message, 1)
         }
     }
 }
@@ -108,7 +108,7 @@ pub(crate) fn map_rejection(rejection: RegionRejection) -> OpError {
         | RegionRejection::RollbackOfLinked => OpError::Conflict(message),
         RegionRejection::VolumeInUse(_) | RegionRejection::WebhookQueueFull => OpError::Conflict(message),
         RegionRejection::TooManyVolumes(_) | RegionRejection::TooManyPorts(_) => OpError::BadRequest(message),
-        RegionRejection::VolumeElsewhere(_) => OpError::Unavailable { message, retry_after_s: 1 },
+        RegionRejection::VolumeElsewhere(_) => OpError::unavailable(message, 1),
         RegionRejection::NameTaken(_)
         | RegionRejection::Repeated(_)
         | RegionRejection::Deleting

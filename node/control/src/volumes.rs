@@ -192,10 +192,10 @@ impl RegionHandler {
                 "cannot create a volume in this region: {DOCKER_UNSUPPORTED}"
             )));
         }
-        let ordinal = self.group.read(|state| state.ordinal).ok_or_else(|| OpError::Unavailable {
-            message: format!("region {} is initializing", self.region),
-            retry_after_s: 1,
-        })?;
+        let ordinal = self
+            .group
+            .read(|state| state.ordinal)
+            .ok_or_else(|| OpError::unavailable(format!("region {} is initializing", self.region), 1))?;
         let (snapshot_name, snapshot) = self.snapshot(caller, None).await?;
         let resources = Resources { disk_gib: disk_gib.unwrap_or(RESOURCES.disk_gib), ..RESOURCES };
         let sandbox_id = SandboxId::new(ordinal, rand::random());
@@ -324,7 +324,7 @@ impl RegionHandler {
             if locate(*volume).is_some_and(|(.., node_id)| node_id != volume_node) {
                 let reason = moved.err().unwrap_or_else(|| "it is busy".to_owned());
                 let message = format!("volume {name} is not on the node of the others yet: {reason}");
-                return Err(OpError::Unavailable { message, retry_after_s: 5 });
+                return Err(OpError::unavailable(message, 5));
             }
         }
         Ok(Some(volume_node))
@@ -340,10 +340,9 @@ impl RegionHandler {
         match self.group.read(|state| state.volume_affinity(view.sandbox_id, &view.record)) {
             VolumeAffinity::Any => Ok(PlacementConstraint::Near(near)),
             VolumeAffinity::Node(volume_node) => Ok(PlacementConstraint::Pinned(volume_node, BESIDE_VOLUMES)),
-            VolumeAffinity::Blocked => Err(OpError::Unavailable {
-                message: "a volume of the sandbox has no node now".into(),
-                retry_after_s: 5,
-            }),
+            VolumeAffinity::Blocked => {
+                Err(OpError::unavailable("a volume of the sandbox has no node now", 5))
+            }
         }
     }
 
@@ -367,16 +366,13 @@ impl RegionHandler {
                 if view.record.is_archived() { Ok(view) } else { Err(moving()) }
             }
             Phase::Archiving => Err(moving()),
-            Phase::Lost => Err(OpError::Unavailable {
-                message: "the sandbox's node is recovering; try again".into(),
-                retry_after_s: 1,
-            }),
+            Phase::Lost => Err(OpError::unavailable("the sandbox's node is recovering; try again", 1)),
             _ => Ok(view),
         }
     }
 }
 
 fn moving() -> OpError {
-    let message = "the sandbox is moving to the node of its volumes; try again".into();
-    OpError::Unavailable { message, retry_after_s: 5 }
+    let message = "the sandbox is moving to the node of its volumes; try again";
+    OpError::unavailable(message, 5)
 }

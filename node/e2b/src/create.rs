@@ -332,7 +332,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn clients_retry_only_creates_that_had_no_effect() {
-        let no_leader = || OpError::Unavailable { message: "no leader".into(), retry_after_s: 1 };
+        let no_leader = || OpError::unavailable("no leader", 1);
         let full = || OpError::NoCapacity("full".into());
 
         assert_eq!(status_after(&[no_leader(), OpError::TimedOut("slow".into())]).await, 201);

@@ -11,7 +11,7 @@ use atoll_api::access::Caller;
 use atoll_api::egress::{EgressLog, EgressPolicy, Rule, RuleSets};
 use atoll_api::ids::{OrganizationId, RegionName, RequestId, SandboxId};
 use atoll_api::services::{Service, ServiceLogs};
-use atoll_api::termination::Termination;
+use atoll_api::termination::{ErrorCause, Termination};
 use atoll_api::webhooks::MessageId;
 use atoll_api_rest::{
     BackupSchedule, ClusterCredential, ClusterDiagnostics, ClusterDomain, ClusterSetting, ReplicationStatus,
@@ -410,7 +410,12 @@ pub enum OpError {
     NoCapacity(String),
     /// The client should retry: no leader, region unreachable, too many proposals.
     #[error("{message}")]
-    Unavailable { message: String, retry_after_s: u32 },
+    Unavailable {
+        message: String,
+        retry_after_s: u32,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        cause: Option<ErrorCause>,
+    },
     #[error("{0}")]
     TimedOut(String),
     #[error("internal error: {0}")]
@@ -418,14 +423,28 @@ pub enum OpError {
 }
 
 impl OpError {
+    pub fn unavailable(message: impl Into<String>, retry_after_s: u32) -> OpError {
+        OpError::Unavailable { message: message.into(), retry_after_s, cause: None }
+    }
+
+    /// Returns the error for an operation that has not yet replicated the files that it must save.
+    pub fn save_pending(message: impl Into<String>) -> OpError {
+        OpError::Unavailable {
+            message: message.into(),
+            retry_after_s: 5,
+            cause: Some(ErrorCause::SavePending),
+        }
+    }
+
     /// Returns the error for an operation that needs a lost node. `detail` completes the message.
     pub fn node_lost(detail: &str) -> OpError {
-        OpError::Unavailable { message: format!("the sandbox's node was lost {detail}"), retry_after_s: 5 }
+        let message = format!("the sandbox's node was lost {detail}");
+        OpError::Unavailable { message, retry_after_s: 5, cause: Some(ErrorCause::NodeLost) }
     }
 }
 
 impl From<Unsupported> for OpError {
     fn from(unsupported: Unsupported) -> Self {
-        OpError::Unavailable { message: unsupported.to_string(), retry_after_s: 60 }
+        OpError::unavailable(unsupported.to_string(), 60)
     }
 }

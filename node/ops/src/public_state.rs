@@ -1,7 +1,7 @@
 //! The state of a sandbox as the public API names it, for responses, filters and events.
 
 use atoll_api::sandbox::{Desired, Phase};
-use atoll_api::termination::FailureCause;
+use atoll_api::termination::{ErrorCause, FailureCause};
 use atoll_api_rest::{BuildProgress, SandboxState, StartProgress, Timestamp, VolumeState};
 use atoll_consensus::state::region::{
     ActiveOperation, Disk, Failover, RegionState, RestorePointState, SandboxRecord, Stage, StartKind,
@@ -79,16 +79,24 @@ pub fn is_recoverable(record: &SandboxRecord) -> bool {
 /// Fails unless the response to a stop says that the sandbox and its volumes are saved. This is for APIs whose responses
 /// have no backup state.
 pub fn require_saved(stopped: SandboxView) -> Result<SandboxView, OpError> {
-    let message = match stopped.record.restore_point_state() {
-        RestorePointState::None | RestorePointState::Completed => return Ok(stopped),
+    match stopped.record.restore_point_state() {
+        RestorePointState::None | RestorePointState::Completed => Ok(stopped),
         RestorePointState::InProgress => {
-            "the sandbox's files are still being saved; repeat the request".to_owned()
+            Err(OpError::save_pending("the sandbox's files are still being saved; repeat the request"))
         }
         RestorePointState::Error(failure) => {
-            format!("the sandbox has stopped, but its files are not saved: {}", failure.reason)
+            let message = format!("the sandbox has stopped, but its files are not saved: {}", failure.reason);
+            Err(OpError::unavailable(message, 5))
         }
-    };
-    Err(OpError::Unavailable { message, retry_after_s: 5 })
+    }
+}
+
+/// Returns why a sandbox is in the `error` state, if a client can act on it.
+pub fn error_cause(record: &SandboxRecord) -> Option<ErrorCause> {
+    match record.failure_cause() {
+        Some(FailureCause::MemoryLost) => Some(ErrorCause::MemoryLost),
+        _ => (record.phase == Phase::Lost).then_some(ErrorCause::NodeLost),
+    }
 }
 
 /// Returns the message for a sandbox or volume whose owner has reported a failure with this reason.

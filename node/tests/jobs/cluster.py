@@ -18,6 +18,7 @@ class ApiError(Exception):
     def __init__(self, status, body):
         super().__init__(status, body)
         self.status, self.code, self.message = status, body["code"], body["message"]
+        self.cause = body.get("cause")
 
 
 class ClusterTest(unittest.TestCase):

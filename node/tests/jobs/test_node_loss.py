@@ -27,12 +27,12 @@ class NodeLoss(ClusterTest):
     def assert_node_lost(self, status, function, *arguments):
         with self.assertRaisesRegex(ApiError, MESSAGE) as caught:
             function(*arguments)
-        self.assertEqual(caught.exception.status, status)
+        self.assertEqual((caught.exception.status, caught.exception.cause), (status, "node_lost"))
 
     def run_steps(self, number, sandbox):
         """Runs two commands, of which the second depends on a file of the first."""
         if sandbox["state"] == "error":
-            self.assertIn(MESSAGE, sandbox["errorReason"])
+            self.assertEqual(sandbox.get("errorCause"), "node_lost", sandbox)
             return "lost"
         try:
             self.assertEqual(self.execute(sandbox["id"], f"printf {number} >input; sleep 0.2"), "")
@@ -41,7 +41,7 @@ class NodeLoss(ClusterTest):
             result = self.execute(sandbox["id"], "sha256sum input")
         except ApiError as error:
             self.assertEqual(sandbox["runnerId"], self.victim["id"], error)
-            self.assertIn(MESSAGE, error.message)
+            self.assertEqual(error.cause, "node_lost", error)
             return "lost"
         self.assertEqual(result, hashlib.sha256(str(number).encode()).hexdigest() + "  input")
         return "correct"

@@ -98,6 +98,7 @@ class Sandbox(Model):
     """GiB."""
     domain_allow_list: str | None = None
     env: dict[str, str]
+    error_cause: Literal["node_lost", "memory_lost", "save_pending", "other"] | str | None = None
     error_reason: str | None = None
     gpu: int
     id: str

@@ -71,6 +71,7 @@ export interface Sandbox {
   disk: number
   domainAllowList?: string | null
   env: Record<string, string>
+  errorCause?: "node_lost" | "memory_lost" | "save_pending" | "other" | null
   errorReason?: string | null
   gpu: number
   id: string

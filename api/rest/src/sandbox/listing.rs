@@ -95,6 +95,7 @@ impl From<Sandbox> for SandboxListItem {
             state,
             desired_state,
             error_reason,
+            error_cause: _,
             unresponsive,
             last_termination,
             recoverable,

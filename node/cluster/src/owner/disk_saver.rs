@@ -77,9 +77,8 @@ impl From<Unsaved> for OpError {
     fn from(unsaved: Unsaved) -> OpError {
         match unsaved.cause {
             Cause::NodeLost => OpError::node_lost(&format!("before {} was saved", unsaved.subject)),
-            Cause::InProgress | Cause::Failed(_) => {
-                OpError::Unavailable { message: unsaved.to_string(), retry_after_s: 5 }
-            }
+            Cause::InProgress => OpError::save_pending(unsaved.to_string()),
+            Cause::Failed(_) => OpError::unavailable(unsaved.to_string(), 5),
         }
     }
 }

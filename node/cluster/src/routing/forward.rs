@@ -69,15 +69,10 @@ impl Forwarder {
                 }
                 self.call_region(region, header, &request, timeout).await
             };
-            let response: Option<ForwardResponse> = call
-                .instrument(span)
-                .await
-                .map_err(|error| OpError::Unavailable { message: error, retry_after_s: 1 })?;
+            let response: Option<ForwardResponse> =
+                call.instrument(span).await.map_err(|error| OpError::unavailable(error, 1))?;
             response.unwrap_or_else(|| {
-                Err(OpError::Unavailable {
-                    message: format!("no node of region {region} can be reached"),
-                    retry_after_s: 1,
-                })
+                Err(OpError::unavailable(format!("no node of region {region} can be reached"), 1))
             })
         })
     }

@@ -57,7 +57,7 @@ impl ClusterHandler {
                 Err(cause) if partial => tracing::warn!(%region, cause, "the backup omits a region"),
                 Err(cause) => {
                     let message = format!("region {region} cannot be backed up now: {cause}");
-                    return Err(OpError::Unavailable { message, retry_after_s: 5 });
+                    return Err(OpError::unavailable(message, 5));
                 }
             }
         }

@@ -56,9 +56,7 @@ impl ClusterHandler {
     }
 
     fn latest_settings(&self) -> Result<Arc<EffectiveSettings>, OpError> {
-        self.settings
-            .refresh()
-            .map_err(|error| OpError::Unavailable { message: format!("{error:#}"), retry_after_s: 1 })?;
+        self.settings.refresh().map_err(|error| OpError::unavailable(format!("{error:#}"), 1))?;
         Ok(self.settings.current())
     }
 }

@@ -50,10 +50,7 @@ impl ClusterHandler {
             let (version, is_held) = (state.command_version(), state.held_version.is_some());
             (id, state.nodes.clone(), regions, version, is_held, state.nodes_blocking_ca_rotation())
         });
-        let cluster_id = cluster_id.ok_or_else(|| OpError::Unavailable {
-            message: "the cluster is initializing".into(),
-            retry_after_s: 1,
-        })?;
+        let cluster_id = cluster_id.ok_or_else(|| OpError::unavailable("the cluster is initializing", 1))?;
         let mut all = self.local_status();
         all.groups.insert(0, self.cluster.status().into());
         let others =

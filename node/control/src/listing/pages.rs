@@ -213,7 +213,7 @@ impl ControlPlane {
                 Ok(Err(error)) if region == self.home => return Err(error),
                 Err(_) if region == self.home => {
                     let message = format!("region {region} did not respond in time; retry the request");
-                    return Err(OpError::Unavailable { message, retry_after_s: 1 });
+                    return Err(OpError::unavailable(message, 1));
                 }
                 Ok(Err(OpError::Unavailable { .. })) | Err(_) => unreachable_regions.push(region),
                 Ok(Err(error)) => return Err(error),

@@ -195,7 +195,7 @@ pub(crate) async fn ensure_authority_seed(cluster: &ClusterGroup, secrets: &Secr
 }
 
 fn rotation_in_progress() -> OpError {
-    OpError::Unavailable { message: "the cluster's secret is being replaced".into(), retry_after_s: 1 }
+    OpError::unavailable("the cluster's secret is being replaced", 1)
 }
 
 /// Encrypts the header rules among the secrets that a request attaches to a sandbox.

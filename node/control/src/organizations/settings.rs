@@ -25,8 +25,8 @@ impl ClusterHandler {
             .map_err(OpError::BadRequest)?;
         self.update_setting(organization_id, OrganizationChange::Collector(Some(collector))).await?;
         if self.secrets.current().reveal() != secret.reveal() {
-            let message = "the cluster secret was rotated concurrently; try again".into();
-            return Err(OpError::Unavailable { message, retry_after_s: 1 });
+            let message = "the cluster secret was rotated concurrently; try again";
+            return Err(OpError::unavailable(message, 1));
         }
         Ok(())
     }

@@ -115,10 +115,10 @@ impl RegionHandler {
         snapshot: SnapshotRecord,
     ) -> Result<SandboxView, OpError> {
         let Attachments { linked_to, mounts, secrets } = attachments;
-        let ordinal = self.group.read(|state| state.ordinal).ok_or_else(|| OpError::Unavailable {
-            message: format!("region {} is initializing", self.region),
-            retry_after_s: 1,
-        })?;
+        let ordinal = self
+            .group
+            .read(|state| state.ordinal)
+            .ok_or_else(|| OpError::unavailable(format!("region {} is initializing", self.region), 1))?;
         if create.ttl_minutes.is_some() {
             require_resizing(&self.cluster)?;
         }

@@ -95,10 +95,10 @@ impl RegionHandler {
         if let Some(sandbox_id) = request.and_then(|request| self.created_by(caller, request)) {
             return self.wait_until_created(sandbox_id).await;
         }
-        let ordinal = self.group.read(|state| state.ordinal).ok_or_else(|| OpError::Unavailable {
-            message: format!("region {} is initializing", self.region),
-            retry_after_s: 1,
-        })?;
+        let ordinal = self
+            .group
+            .read(|state| state.ordinal)
+            .ok_or_else(|| OpError::unavailable(format!("region {} is initializing", self.region), 1))?;
         if let Some(policy) = &parent.record.spec.egress.policy {
             self.confirm_rule_sets(caller, &policy.rules).await?;
         }

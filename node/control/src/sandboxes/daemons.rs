@@ -55,11 +55,10 @@ impl Daemons {
             Ok(stream) => Ok(Some(stream)),
             Err(DialError::NotRunning { .. } | DialError::Starting) => Ok(None),
             Err(DialError::NodeLost) => Err(OpError::node_lost("and cannot be reached; try again later")),
-            Err(error @ DialError::Unresponsive) => Err(OpError::Unavailable {
-                message: error.to_string(),
-                retry_after_s: UNRESPONSIVE_RETRY_AFTER_S,
-            }),
-            Err(error) => Err(OpError::Unavailable { message: error.to_string(), retry_after_s: 1 }),
+            Err(error @ DialError::Unresponsive) => {
+                Err(OpError::unavailable(error.to_string(), UNRESPONSIVE_RETRY_AFTER_S))
+            }
+            Err(error) => Err(OpError::unavailable(error.to_string(), 1)),
         }
     }
 
@@ -91,10 +90,8 @@ impl Daemons {
             return Ok(Metrics(None));
         };
         let body = Request::get(path, METRICS_LIMITS).text(Box::new(stream)).await;
-        body.map(|body| Metrics(Some(body))).map_err(|error| OpError::Unavailable {
-            message: format!("cannot read the sandbox's metrics: {error}"),
-            retry_after_s: 1,
-        })
+        body.map(|body| Metrics(Some(body)))
+            .map_err(|error| OpError::unavailable(format!("cannot read the sandbox's metrics: {error}"), 1))
     }
 
     /// Returns the entrypoint's log. A long log is truncated at the end to fit in a response between nodes.
@@ -112,9 +109,7 @@ impl Daemons {
             .truncating()
             .text(Box::new(stream))
             .await;
-        body.map(|body| Metrics(Some(body))).map_err(|error| OpError::Unavailable {
-            message: format!("cannot read the entrypoint's log: {error}"),
-            retry_after_s: 1,
-        })
+        body.map(|body| Metrics(Some(body)))
+            .map_err(|error| OpError::unavailable(format!("cannot read the entrypoint's log: {error}"), 1))
     }
 }

@@ -73,5 +73,5 @@ fn previous_checkpoint(record: &SandboxRecord, id: Uuid) -> Result<&HistoryEntry
 }
 
 fn diff_failed(error: impl std::fmt::Display) -> OpError {
-    OpError::Unavailable { message: format!("cannot compare the files: {error}"), retry_after_s: 5 }
+    OpError::unavailable(format!("cannot compare the files: {error}"), 5)
 }

@@ -75,7 +75,7 @@ impl RegionHandler {
             let started_at = Instant::now();
             let _flattened = flatten_disk(&self.store, &mut disk)
                 .await
-                .map_err(|message| OpError::Unavailable { message, retry_after_s: 5 })?;
+                .map_err(|message| OpError::unavailable(message, 5))?;
             // A retry would flatten the disk again, and never have time left for the replicas.
             let deadline = deadline + started_at.elapsed();
             self.confirm_replicas(&disk, &Replicas::of_snapshot(&view.record), deadline).await?;
@@ -98,10 +98,7 @@ impl RegionHandler {
             Some(_) if view.record.phase == Phase::Lost => {
                 Err(OpError::node_lost("before the snapshot was created"))
             }
-            Some(reason) => Err(OpError::Unavailable {
-                message: format!("the snapshot was not created: {reason}"),
-                retry_after_s: 1,
-            }),
+            Some(reason) => Err(OpError::unavailable(format!("the snapshot was not created: {reason}"), 1)),
         }
     }
 
@@ -287,10 +284,10 @@ impl RegionHandler {
             .await?;
         let view = settled.ok_or_else(|| not_found(&sandbox_id))?;
         match &view.record.storage.archive_failure {
-            Some(reason) if view.record.desired == Desired::Stopped => Err(OpError::Unavailable {
-                message: format!("the sandbox was not archived and remains stopped: {reason}"),
-                retry_after_s: 5,
-            }),
+            Some(reason) if view.record.desired == Desired::Stopped => Err(OpError::unavailable(
+                format!("the sandbox was not archived and remains stopped: {reason}"),
+                5,
+            )),
             _ => Ok(view),
         }
     }

@@ -84,8 +84,7 @@ impl RegionHandler {
         if !image.image.parse::<Reference>().is_ok_and(|name| name.is_local()) {
             return Ok(image.holders.clone());
         }
-        let unavailable =
-            |message: &str| OpError::Unavailable { message: message.to_owned(), retry_after_s: 5 };
+        let unavailable = |message: &str| OpError::unavailable(message, 5);
         let holders = timeout_at(deadline, self.replicator.copy_ownerless(&image.image, replicas)).await;
         let holders =
             holders.map_err(|_| unavailable("the sandbox's disk is still being replicated; try again"))?;

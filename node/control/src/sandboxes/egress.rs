@@ -183,5 +183,5 @@ impl EgressHandler {
 }
 
 fn log_unavailable(reason: impl std::fmt::Display) -> OpError {
-    OpError::Unavailable { message: format!("cannot read the egress log: {reason}"), retry_after_s: 1 }
+    OpError::unavailable(format!("cannot read the egress log: {reason}"), 1)
 }

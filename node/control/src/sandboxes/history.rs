@@ -215,5 +215,5 @@ pub(super) fn find_checkpoint<'a>(
 fn not_ready(reason: impl std::fmt::Display) -> OpError {
     let message =
         format!("the sandbox is unchanged, because it cannot start from the checkpoint now: {reason}");
-    OpError::Unavailable { message, retry_after_s: 5 }
+    OpError::unavailable(message, 5)
 }

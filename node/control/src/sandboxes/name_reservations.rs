@@ -71,7 +71,7 @@ impl NameClaim<'_> {
                 && contended_at.get_or_insert_with(Instant::now).elapsed() > RELEASE_TIMEOUT
             {
                 let message = format!("region {rival} is creating a sandbox with this name; try again");
-                return Err(OpError::Unavailable { message, retry_after_s: 1 });
+                return Err(OpError::unavailable(message, 1));
             }
             match next_step(self.region, is_reserved, rival) {
                 Step::Create => return Ok(None),

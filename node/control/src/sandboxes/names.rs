@@ -128,7 +128,7 @@ impl ControlPlane {
                     sleep(RETRY_DELAY).await
                 }
                 Ok(Ok(ClusterOutcome::Rejected(rejection))) => {
-                    return Err(OpError::Unavailable { message: rejection.to_string(), retry_after_s: 1 });
+                    return Err(OpError::unavailable(rejection.to_string(), 1));
                 }
                 Ok(Err(_)) | Err(_) => {
                     warn!(name, "the cluster group did not confirm the name reservation");

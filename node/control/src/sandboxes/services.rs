@@ -155,5 +155,5 @@ fn not_running() -> OpError {
 }
 
 fn unavailable(error: impl Display) -> OpError {
-    OpError::Unavailable { message: format!("cannot read the sandbox's services: {error}"), retry_after_s: 1 }
+    OpError::unavailable(format!("cannot read the sandbox's services: {error}"), 1)
 }

@@ -126,10 +126,8 @@ impl BucketHandler {
             BucketAccess { endpoint, region, bucket, prefix, read_only, access_key_id, secret_access_key };
         service::check(&self.destination_policy, &access, detail).await.map_err(OpError::BadRequest)?;
         let ordinal = self.cluster.read(|state| state.regions.get(&self.home).map(|region| region.ordinal));
-        let ordinal = ordinal.ok_or_else(|| OpError::Unavailable {
-            message: format!("region {} is initializing", self.home),
-            retry_after_s: 1,
-        })?;
+        let ordinal = ordinal
+            .ok_or_else(|| OpError::unavailable(format!("region {} is initializing", self.home), 1))?;
         let bucket_id = SandboxId::new(ordinal, rand::random());
         let BucketAccess { endpoint, region, bucket, prefix, access_key_id, secret_access_key, .. } = access;
         let mut record = BucketRecord {

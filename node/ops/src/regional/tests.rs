@@ -158,3 +158,24 @@ fn operations_keep_their_released_encoding() {
         assert_eq!(wire::decode::<RegionOp>(&hex::decode(released).unwrap()).unwrap(), op);
     }
 }
+
+#[test]
+fn errors_with_a_cause_pass_between_releases() {
+    use crate::OpError;
+
+    #[derive(Debug, PartialEq, serde::Serialize, serde::Deserialize)]
+    enum ReleasedError {
+        Unavailable { message: String, retry_after_s: u32 },
+    }
+    let released = ReleasedError::Unavailable { message: "m".into(), retry_after_s: 5 };
+
+    assert_eq!(wire::encode(&OpError::unavailable("m", 5)).unwrap(), wire::encode(&released).unwrap());
+    assert_eq!(
+        wire::decode::<OpError>(&wire::encode(&released).unwrap()).unwrap(),
+        OpError::unavailable("m", 5)
+    );
+    assert_eq!(
+        wire::decode::<ReleasedError>(&wire::encode(&OpError::save_pending("m")).unwrap()).unwrap(),
+        released
+    );
+}

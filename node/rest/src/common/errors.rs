@@ -188,6 +188,10 @@ pub(crate) fn finish(response: Response, path: &str, request_id: &RequestId) -> 
         error: status.canonical_reason().unwrap_or("Error").to_owned(),
         message: error.public_message(),
         code: code.to_owned(),
+        cause: match error {
+            ApiError::Op(OpError::Unavailable { cause, .. }) => cause,
+            _ => None,
+        },
         source: ErrorSource::DaytonaApi,
     };
     parts.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -260,8 +264,8 @@ mod tests {
             (op(OpError::NotFound(text())), 404, None),
             (op(OpError::Conflict(text())), 409, None),
             (op(OpError::NoCapacity(text())), 503, Some("5")),
-            (op(OpError::Unavailable { message: text(), retry_after_s: 3 }), 503, Some("3")),
-            (op(OpError::Unavailable { message: text(), retry_after_s: 0 }), 503, Some("1")),
+            (op(OpError::unavailable(text(), 3)), 503, Some("3")),
+            (op(OpError::unavailable(text(), 0)), 503, Some("1")),
             (op(OpError::TimedOut(text())), 504, None),
             (op(OpError::Internal(text())), 500, None),
             (DirectoryError::NotFound.into(), 401, None),

@@ -10,7 +10,9 @@ use atoll_api_rest::{
 use atoll_consensus::state::cluster::{SnapshotRecord, SnapshotSource, SnapshotState as State};
 use atoll_consensus::state::region::{RestorePointState, SandboxRecord, SavedDisk};
 use atoll_ops::builds::is_build;
-use atoll_ops::public_state::{failure_message, is_recoverable, public_failover, state_of, volume_state};
+use atoll_ops::public_state::{
+    error_cause, failure_message, is_recoverable, public_failover, state_of, volume_state,
+};
 use atoll_ops::volume_names::volume_name;
 use atoll_ops::{AnyVolume, BucketView, BuildView, SandboxView, VolumeView, WarmPoolView};
 use axum::response::Response;
@@ -63,6 +65,7 @@ pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, compat: SdkCompat) 
     let backup_bytes = last_backup.map(|last| last.bytes);
     let is_unresponsive = record.is_unresponsive();
     let isolation = record.isolation();
+    let error_cause = error_cause(&record).filter(|_| state == SandboxState::Error);
     let (error_reason, recoverable) = match &record.phase {
         Phase::Running if record.is_frozen_for_disk() => (Some(FROZEN_FOR_DISK.to_owned()), None),
         Phase::Running if is_unresponsive => (Some(Unresponsive.to_string()), None),
@@ -102,6 +105,7 @@ pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, compat: SdkCompat) 
         state,
         desired_state,
         error_reason,
+        error_cause,
         unresponsive: is_unresponsive.then_some(true),
         recoverable,
         warm_pool_id: record.origin.warm.map(|warm| warm.pool_id.0),

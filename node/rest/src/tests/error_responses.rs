@@ -132,7 +132,7 @@ async fn operation_errors_map_to_status_codes() {
         (OpError::NotFound("m".into()), 404, "NOT_FOUND", None),
         (OpError::Conflict("m".into()), 409, "CONFLICT", None),
         (OpError::NoCapacity("m".into()), 503, "NO_ROOM", Some("5")),
-        (OpError::Unavailable { message: "m".into(), retry_after_s: 2 }, 503, "UNAVAILABLE", Some("2")),
+        (OpError::unavailable("m", 2), 503, "UNAVAILABLE", Some("2")),
         (OpError::TimedOut("m".into()), 504, "TIMEOUT", None),
         (OpError::Internal("inside".into()), 500, "INTERNAL", None),
     ] {
@@ -144,6 +144,22 @@ async fn operation_errors_map_to_status_codes() {
         assert!(message == "m" || (status == 500 && !message.contains("inside")), "{message}");
         assert_eq!(response.body["path"], "/api/sandbox/box");
         assert_eq!(response.headers.get("retry-after").map(|v| v.to_str().unwrap()), retry);
+    }
+}
+
+#[tokio::test]
+async fn errors_on_which_clients_act_have_a_cause() {
+    for (error, cause) in [
+        (OpError::node_lost("during the stop"), Some("node_lost")),
+        (OpError::save_pending("m"), Some("save_pending")),
+        (OpError::unavailable("m", 1), None),
+    ] {
+        let api = TestApi::new().with_script(move |_| Err(error.clone()));
+
+        let response = api.request("GET", "/api/sandbox/box", Value::Null).await;
+
+        assert_error(&response, 503, "UNAVAILABLE");
+        assert_eq!(response.body.get("cause"), cause.map(Value::from).as_ref());
     }
 }
 

@@ -33,10 +33,13 @@ async fn links_use_the_base_url_of_the_request() {
 
 #[tokio::test]
 async fn failed_sandbox_reports_error_reason() {
-    for (phase, recoverable, needle) in [
-        (Phase::Lost, true, "cannot be reached"),
-        (Phase::Failed { reason: "it was killed".into() }, true, "killed"),
-        (Phase::Failed { reason: atoll_api::termination::DISK_GONE.into() }, false, "no longer on its node"),
+    use atoll_api::termination::{DISK_GONE, MEMORY_LOST};
+
+    for (phase, recoverable, needle, cause) in [
+        (Phase::Lost, true, "cannot be reached", Some("node_lost")),
+        (Phase::Failed { reason: "it was killed".into() }, true, "killed", None),
+        (Phase::Failed { reason: DISK_GONE.into() }, false, "no longer on its node", None),
+        (Phase::Failed { reason: MEMORY_LOST.into() }, true, "its memory is lost", Some("memory_lost")),
     ] {
         let api = TestApi::new().with_script(move |_| {
             let mut view = view();
@@ -48,6 +51,7 @@ async fn failed_sandbox_reports_error_reason() {
 
         assert_eq!((&body["state"], &body["recoverable"]), (&json!("error"), &json!(recoverable)));
         assert!(body["errorReason"].as_str().unwrap().contains(needle));
+        assert_eq!(body["errorCause"].as_str(), cause);
     }
 }
 

@@ -161,7 +161,7 @@ fn store_error(error: StoreError) -> ApiError {
         StoreError::Invalid(message) => ApiError::Invalid(message),
         error => {
             let message = format!("the build context store is not responding: {error}");
-            ApiError::Op(OpError::Unavailable { message, retry_after_s: RETRY_AFTER_S })
+            ApiError::Op(OpError::unavailable(message, RETRY_AFTER_S))
         }
     }
 }

@@ -3,8 +3,9 @@
 use std::time::Instant;
 
 use atoll_api::sandbox::{Desired, Phase};
+use atoll_api::termination::MEMORY_LOST;
 
-use super::slot::{Container, Failure, FailureKind, MEMORY_LOST, Slot};
+use super::slot::{Container, Failure, FailureKind, Slot};
 use super::{Action, REPORT_RETRY_INTERVAL, Reconciler};
 use crate::assignment::{Assignment, Origin, Report, ReportKind};
 

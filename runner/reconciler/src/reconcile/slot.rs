@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use atoll_api::runner::{RunnerEgress, RunnerSpec};
 use atoll_api::sandbox::{Desired, Phase, Resources};
-use atoll_api::termination::{DISK_GONE, FailureCause, OUT_OF_MEMORY, TerminationReason};
+use atoll_api::termination::{DISK_GONE, FailureCause, MEMORY_LOST, OUT_OF_MEMORY, TerminationReason};
 use atoll_runtime::{Exit, FoundState};
 
 use super::capturing::CaptureState;
@@ -21,8 +21,6 @@ pub(super) const IMAGE_GONE: &str = "the image was removed from the node while t
 pub(super) const RESTARTED: &str =
     "the machine that runs this sandbox was restarted; its files are kept, start it again";
 const REBOOTED: &str = "the sandbox was restarted from its files, because its machine was restarted";
-pub(super) const MEMORY_LOST: &str =
-    "the paused sandbox was terminated and its memory is lost; its files are kept, start it again";
 
 /// Prefix of the reason reported for a cold start.
 pub(super) const MEMORY_GONE: &str =
@@ -282,7 +280,10 @@ impl Slot {
         // running.
         if assignment.desired == Desired::Running {
             match &assignment.phase {
-                Phase::Resuming => self.fail(Some(assignment.desired_version), MEMORY_LOST),
+                Phase::Resuming => {
+                    let cause = Some(FailureCause::MemoryLost);
+                    self.fail_with_cause(Some(assignment.desired_version), MEMORY_LOST, cause);
+                }
                 Phase::Running => {
                     let exit = Exit { code: exit_code, out_of_memory: false, kernel_panic: false };
                     self.fail(Some(assignment.desired_version), &describe_exit(&exit));

@@ -6,9 +6,9 @@ use std::time::Duration;
 use atoll_api::ids::RegionOrdinal;
 use atoll_api::runner::RunnerSpec;
 use atoll_api::sandbox::{Resources, SandboxSpec};
+use atoll_api::termination::MEMORY_LOST;
 use atoll_runtime::CommittedImage;
 
-use super::slot::MEMORY_LOST;
 use super::*;
 use crate::assignment::{Origin, ReportKind};
 
