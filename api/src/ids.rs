@@ -1,6 +1,7 @@
 //! ID newtypes. Each parses strictly and displays in the form used in URLs and logs.
 
 use std::fmt;
+use std::ops::Deref;
 use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
@@ -152,40 +153,83 @@ impl FromStr for SandboxId {
     }
 }
 
-/// An organization: the unit that owns sandboxes, names and keys.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct OrganizationId(pub Uuid);
+/// Defines IDs that are stored, sent and displayed as plain UUIDs.
+macro_rules! uuid_ids {
+    ($($(#[$doc:meta])* $id:ident,)*) => {$(
+        $(#[$doc])*
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+        #[serde(transparent)]
+        pub struct $id(pub Uuid);
 
-impl fmt::Display for OrganizationId {
+        impl fmt::Display for $id {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                self.0.fmt(f)
+            }
+        }
+    )*};
+}
+
+uuid_ids! {
+    /// An organization: the unit that owns sandboxes, names and keys.
+    OrganizationId,
+    /// A user of the API.
+    UserId,
+    /// A warm pool of pre-started sandboxes.
+    WarmPoolId,
+    /// A create request that claims a sandbox from a warm pool. It distinguishes a retry from a new request.
+    ClaimId,
+    /// A snapshot in the catalogue. A snapshot that is deleted and created again keeps its name, but not its ID.
+    SnapshotId,
+    /// A checkpoint in a sandbox's history.
+    CheckpointId,
+}
+
+/// The reference by which a node's store or engine finds an image, as opposed to a snapshot's name or an image name
+/// that a user has entered. Saved disks and memory are pinned by digest. Any text is valid, because the Docker runtime
+/// passes it to the engine.
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct ImageRef(String);
+
+impl ImageRef {
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl Deref for ImageRef {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        &self.0
+    }
+}
+
+impl From<String> for ImageRef {
+    fn from(reference: String) -> ImageRef {
+        ImageRef(reference)
+    }
+}
+
+impl From<&str> for ImageRef {
+    fn from(reference: &str) -> ImageRef {
+        ImageRef(reference.to_owned())
+    }
+}
+
+impl PartialEq<&str> for ImageRef {
+    fn eq(&self, other: &&str) -> bool {
+        self.0 == *other
+    }
+}
+
+impl fmt::Display for ImageRef {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
 }
 
-/// The ID of a warm pool of pre-started sandboxes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct WarmPoolId(pub Uuid);
-
-impl fmt::Display for WarmPoolId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
-/// Identifies a create request that claims a sandbox from a warm pool, to distinguish a retry from a new
-/// request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct ClaimId(pub Uuid);
-
-/// A user of the API.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct UserId(pub Uuid);
-
-impl fmt::Display for UserId {
+impl fmt::Debug for ImageRef {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
@@ -307,6 +351,17 @@ mod tests {
         }
         assert_eq!(RegionOrdinal::new(RegionOrdinal::COUNT), None);
         assert_eq!(RegionOrdinal::from_base36(*b"A0"), None);
+    }
+
+    #[test]
+    fn newtypes_keep_the_released_encoding() {
+        use crate::wire::encode;
+
+        let uuid = Uuid::from_u128(7);
+
+        assert_eq!(encode(&SnapshotId(uuid)).unwrap(), encode(&uuid).unwrap());
+        assert_eq!(encode(&CheckpointId(uuid)).unwrap(), encode(&uuid).unwrap());
+        assert_eq!(encode(&ImageRef::from("debian:12")).unwrap(), encode(&"debian:12").unwrap());
     }
 
     #[test]

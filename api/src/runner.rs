@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use crate::buckets::BucketMount;
 use crate::egress::EgressPolicy;
-use crate::ids::OrganizationId;
+use crate::ids::{ImageRef, OrganizationId};
 use crate::isolation::Isolation;
 use crate::sandbox::{Egress, Link, Resources, SandboxSpec, Volumes, yes};
 use crate::services::DeclaredServices;
@@ -24,7 +24,7 @@ pub const ORGANIZATION_VARIABLE: &str = "DAYTONA_ORGANIZATION_ID";
 pub struct RunnerSpec {
     pub snapshot: String,
     /// The image that the disk is created from, which may be a saved disk.
-    pub image: String,
+    pub image: ImageRef,
     pub user: String,
     /// Includes the variables that describe the sandbox, and the placeholders of its secrets.
     pub env: BTreeMap<String, String>,

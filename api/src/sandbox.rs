@@ -8,7 +8,7 @@ use uuid::Uuid;
 use crate::architecture::Architecture;
 use crate::buckets::BucketMount;
 use crate::egress::EgressPolicy;
-use crate::ids::{Generation, NodeId, SandboxId};
+use crate::ids::{Generation, ImageRef, NodeId, SandboxId};
 use crate::isolation::Isolation;
 use crate::services::DeclaredServices;
 
@@ -31,7 +31,7 @@ pub struct SandboxSpec {
     /// Name of the snapshot in the catalogue, as the user gave it.
     pub snapshot: String,
     /// The image that the runtime starts. For Docker, a reference to an image that exists on the node.
-    pub image: String,
+    pub image: ImageRef,
     /// The account that user commands run as.
     pub user: String,
     pub env: BTreeMap<String, String>,
@@ -78,7 +78,7 @@ impl SandboxSpec {
     pub fn new(image: &str, user: &str, resources: Resources) -> SandboxSpec {
         SandboxSpec {
             snapshot: image.to_owned(),
-            image: image.to_owned(),
+            image: image.into(),
             user: user.to_owned(),
             env: BTreeMap::new(),
             entrypoint: Vec::new(),

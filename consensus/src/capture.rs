@@ -9,7 +9,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 
-use atoll_api::ids::{NodeId, SandboxId};
+use atoll_api::ids::{ImageRef, NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement};
 
 pub use requested::CapturePlan;
@@ -48,7 +48,7 @@ impl TieBreaker {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Retention {
     /// Without a name. The image that it supersedes may be evicted.
-    Unnamed { supersedes: Option<String> },
+    Unnamed { supersedes: Option<ImageRef> },
     /// With a name, because the image may outlive its sandbox.
     Named,
 }
@@ -63,7 +63,7 @@ impl Replicas {
     }
 
     /// Returns the replicas of an image that is to become the restore point.
-    pub fn of_restore_point(record: &SandboxRecord, image: &str) -> Replicas {
+    pub fn of_restore_point(record: &SandboxRecord, image: &ImageRef) -> Replicas {
         let supersedes = record.restore_point().map(|last| last.image.clone()).filter(|last| last != image);
         Replicas::of(record, Retention::Unnamed { supersedes })
     }

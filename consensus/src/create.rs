@@ -19,9 +19,8 @@ mod tests;
 use std::collections::BTreeMap;
 
 use atoll_api::architecture::Architecture;
-use atoll_api::ids::{NodeId, RegionName, WarmPoolId};
+use atoll_api::ids::{NodeId, RegionName, SnapshotId, WarmPoolId};
 use atoll_api::isolation::Isolation;
-use uuid::Uuid;
 
 pub use admit::{Admitted, SandboxRequest, admit, check_isolation};
 pub use placement::{
@@ -64,7 +63,7 @@ pub enum CreatePlan {
     Place(Target),
     /// Reserve capacity. The sandbox starts once the snapshot's image is built.
     WaitForBuild {
-        snapshot_id: Uuid,
+        snapshot_id: SnapshotId,
         target: Target,
     },
     /// Queue the sandbox until a node has capacity. The fields are those of `QueueSandbox`.

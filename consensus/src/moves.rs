@@ -8,7 +8,7 @@ mod tests;
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
-use atoll_api::ids::{NodeId, SandboxId};
+use atoll_api::ids::{ImageRef, NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement};
 
 use crate::Feature;
@@ -151,8 +151,8 @@ pub fn barrier() -> RegionCommand {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Handover {
     /// The image of the disk and its size, or `None` if the disk has not changed since the last restore point.
-    pub disk: Option<(String, u64)>,
-    pub memory: Option<String>,
+    pub disk: Option<(ImageRef, u64)>,
+    pub memory: Option<ImageRef>,
 }
 
 impl Handover {

@@ -1,7 +1,7 @@
 //! Tests that sandboxes stay on their architecture. The tests of creates are in [`crate::create`].
 
 use atoll_api::architecture::Architecture::{Amd64, Arm64};
-use atoll_api::ids::NodeId;
+use atoll_api::ids::{NodeId, SnapshotId};
 
 use super::*;
 use crate::place::{NodeLoadView, Requirements};
@@ -42,9 +42,10 @@ fn the_default_is_the_architecture_of_most_uncordoned_nodes() {
 fn a_snapshot_without_an_architecture_has_that_of_its_worker_or_the_default() {
     let region = world(&[Arm64, Amd64, Amd64]).state;
     let source = SnapshotSource::Image { name: "a:1".into() };
-    let pending = SnapshotRecord::pending(uuid::Uuid::nil(), organization(1), source, SMALL, NOW_MS);
+    let pending =
+        SnapshotRecord::pending(SnapshotId(uuid::Uuid::nil()), organization(1), source, SMALL, NOW_MS);
     let old = SnapshotRecord { image: "a@1".into(), worker: Some(NodeId(1)), ..pending.clone() };
-    let built_in = SnapshotRecord::preloaded(uuid::Uuid::nil(), "base".into(), SMALL, NOW_MS);
+    let built_in = SnapshotRecord::preloaded(SnapshotId(uuid::Uuid::nil()), "base".into(), SMALL, NOW_MS);
 
     assert_eq!(of_snapshot(&region, &pending), Some(Amd64));
     assert_eq!(of_snapshot(&region, &old), Some(Arm64));

@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_api::ids::{NodeId, SandboxId};
+use atoll_api::ids::{CheckpointId, NodeId, SandboxId, SnapshotId};
 use uuid::Uuid;
 
 use super::{NO_REPLICA, Replicas};
@@ -41,7 +41,7 @@ impl<'a> CapturePlan<'a> {
     }
 
     /// Returns the manual checkpoints.
-    pub fn checkpoints(&self) -> Vec<(Uuid, MemoryPolicy)> {
+    pub fn checkpoints(&self) -> Vec<(CheckpointId, MemoryPolicy)> {
         let checkpoint = |purpose: &&CapturePurpose| match purpose {
             CapturePurpose::Checkpoint { id, memory, .. } => Some((*id, *memory)),
             _ => None,
@@ -50,7 +50,7 @@ impl<'a> CapturePlan<'a> {
     }
 
     /// Returns the ID, name and memory policy of each snapshot.
-    pub fn snapshots(&self) -> Vec<(Uuid, &'a str, MemoryPolicy)> {
+    pub fn snapshots(&self) -> Vec<(SnapshotId, &'a str, MemoryPolicy)> {
         let snapshot = |purpose: &'a CapturePurpose| match purpose {
             CapturePurpose::Snapshot { id, name, memory } => Some((*id, name.as_str(), *memory)),
             _ => None,
@@ -153,7 +153,8 @@ impl<'a> CapturePlan<'a> {
 /// Returns the ID of a checkpoint or a snapshot.
 fn id_of(purpose: &CapturePurpose) -> Option<Uuid> {
     match purpose {
-        CapturePurpose::Snapshot { id, .. } | CapturePurpose::Checkpoint { id, .. } => Some(*id),
+        CapturePurpose::Snapshot { id, .. } => Some(id.0),
+        CapturePurpose::Checkpoint { id, .. } => Some(id.0),
         CapturePurpose::Fork { .. } | CapturePurpose::Forks { .. } | CapturePurpose::Archive => None,
     }
 }

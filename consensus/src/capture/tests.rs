@@ -1,3 +1,4 @@
+use atoll_api::ids::{CheckpointId, SnapshotId};
 use uuid::Uuid;
 
 use super::*;
@@ -18,8 +19,10 @@ fn requests(words: &str) -> SandboxRecord {
         let memory = if word.ends_with('+') { MemoryPolicy::BestEffort } else { MemoryPolicy::Nothing };
         record.request_capture(match word.trim_end_matches('+') {
             "fork" => CapturePurpose::Fork { child: sandbox_id(2), memory },
-            "snapshot" => CapturePurpose::Snapshot { id, name: word.into(), memory },
-            "checkpoint" => CapturePurpose::Checkpoint { id, name: None, memory, layers: Vec::new() },
+            "snapshot" => CapturePurpose::Snapshot { id: SnapshotId(id), name: word.into(), memory },
+            "checkpoint" => {
+                CapturePurpose::Checkpoint { id: CheckpointId(id), name: None, memory, layers: Vec::new() }
+            }
             _ => CapturePurpose::Archive,
         });
     }
@@ -144,7 +147,7 @@ fn a_stop_is_saved_once_its_final_checkpoint_is_recorded_and_replicated() {
 fn overlapping_saves_of_a_disk_choose_the_same_node_and_other_disks_choose_others() {
     let mut record = requests("checkpoint");
     let chosen = |record: &SandboxRecord, image: &str| {
-        let Replicas { tie_breaker, .. } = Replicas::of_restore_point(record, image);
+        let Replicas { tie_breaker, .. } = Replicas::of_restore_point(record, &image.into());
         (1..=4).map(NodeId).min_by_key(|node_id| tie_breaker.rank(*node_id)).unwrap()
     };
     let mut used = BTreeSet::new();

@@ -4,11 +4,10 @@ use std::path::Path;
 
 use atoll_api::architecture::Architecture;
 use atoll_api::egress::EgressPolicy;
-use atoll_api::ids::{NodeId, OrganizationId};
+use atoll_api::ids::{ImageRef, NodeId, OrganizationId, SnapshotId};
 use atoll_api::isolation::{DOCKER_DATA, Isolation};
 use atoll_api::labels::LabelSettings;
 use atoll_api::sandbox::SandboxSpec;
-use uuid::Uuid;
 
 use super::{BESIDE_VOLUMES, CreateRejection, PlacementConstraint};
 use crate::place::Requirements;
@@ -42,9 +41,9 @@ pub struct Admitted {
     pub organization_id: OrganizationId,
     pub spec: SandboxSpec,
     /// The memory image to resume from. The owner checks later whether its runtime's version is compatible.
-    pub memory: Option<String>,
+    pub memory: Option<ImageRef>,
     /// The snapshot whose image is not built yet.
-    pub pending_build: Option<Uuid>,
+    pub pending_build: Option<SnapshotId>,
     /// The node of the sandbox's volumes. The caller sets it once it has moved them to one node.
     pub volume_node: Option<NodeId>,
     /// The node that an administrator has asked for. The caller sets it.

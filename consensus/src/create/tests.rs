@@ -2,13 +2,15 @@
 
 use atoll_api::buckets::BucketMount;
 use atoll_api::egress::EgressPolicy;
-use atoll_api::ids::{SandboxId, UserId};
+use atoll_api::ids::{SandboxId, SnapshotId, UserId};
 use atoll_api::isolation::Isolation::{Gvisor, SharedKernel, Vm};
 use atoll_api::labels::LabelSettings;
 use atoll_api::sandbox::{Phase, Resources, VolumeMount, Volumes};
 
 use super::CreateRejection::*;
 use super::placement::{MAX_PROPOSALS, PEER_DISCOVERY_MS};
+use uuid::Uuid;
+
 use super::*;
 use crate::place::{Reason, RuntimeFeatures};
 use crate::state::cluster::{
@@ -21,7 +23,7 @@ use crate::state::region::tests::world::{
 use crate::state::region::{NewSandbox, RegionCommand, RegionRejection};
 
 const POOL: WarmPoolId = WarmPoolId(Uuid::from_u128(7));
-const SNAPSHOT: Uuid = Uuid::from_u128(8);
+const SNAPSHOT: SnapshotId = SnapshotId(Uuid::from_u128(8));
 
 type Setup = fn(&mut Case);
 

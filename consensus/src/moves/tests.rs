@@ -79,7 +79,7 @@ fn a_moved_disk_is_on_both_nodes_and_is_not_older_than_its_restore_point() {
     assert_eq!(hand_over(&world, None, NOW_MS), None);
     world.accept(report_checkpoint(3, (1, 1), held_by(&[1])));
 
-    let (both, changed) = (held_by(&[1, 2]), || Some(("new".to_owned(), 1)));
+    let (both, changed) = (held_by(&[1, 2]), || Some(("new".into(), 1)));
     assert_eq!(hand_over(&world, None, NOW_MS + 9), Some((both.image, NOW_MS, both.holders.clone())));
     assert_eq!(
         hand_over(&world, changed(), NOW_MS + 9),
@@ -103,7 +103,7 @@ fn world_with_gvisor(n: u8) -> World {
 fn move_command(world: &World, n: u8) -> RegionCommand {
     let plan = plan(world, n);
     let moves = plan.members.iter().filter_map(|(id, record)| {
-        let memory = plan.moves_memory_of(record).then(|| "memory".to_owned());
+        let memory = plan.moves_memory_of(record).then(|| "memory".into());
         Handover { disk: Some(("image".into(), 1)), memory }.into_move(*id, record, NodeId(2), NOW_MS)
     });
     plan.commit(&world.state, moves.collect(), NOW_MS)

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_api::ids::{OrganizationId, SandboxId};
+use atoll_api::ids::{OrganizationId, SandboxId, SnapshotId};
 use atoll_api::isolation::Isolation;
 use atoll_api::termination::Termination;
 use serde::{Deserialize, Serialize};
@@ -94,7 +94,7 @@ pub struct SandboxChange {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotChange {
-    pub snapshot_id: Uuid,
+    pub snapshot_id: SnapshotId,
     pub name: String,
     pub created_at_ms: u64,
     /// The state's name in the public API, or `None` if the snapshot was created.

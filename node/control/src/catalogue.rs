@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::access::Caller;
-use atoll_api::ids::RegionName;
+use atoll_api::ids::{RegionName, SnapshotId};
 use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::Resources;
 use atoll_api_rest::SnapshotWarming;
@@ -229,7 +229,13 @@ impl CatalogueHandler {
             isolation,
             regions: region.into_iter().collect(),
             made_in: Some(build_region),
-            ..SnapshotRecord::pending(Uuid::new_v4(), caller.organization_id, source, resources, now_ms)
+            ..SnapshotRecord::pending(
+                SnapshotId(Uuid::new_v4()),
+                caller.organization_id,
+                source,
+                resources,
+                now_ms,
+            )
         };
         let key = snapshot.key(&name);
         self.propose(ClusterCommand::CreateSnapshot { name, snapshot: Box::new(snapshot) }).await?;

@@ -74,6 +74,7 @@ async fn find(requester: &Requester, snapshot: &str) -> Result<Option<Version>, 
 
 #[cfg(test)]
 mod tests {
+    use atoll_api::ids::{ImageRef, SnapshotId};
     use atoll_api::isolation::Isolation;
     use atoll_common::config::DEFAULT_RESOURCES;
     use atoll_consensus::state::cluster::SnapshotRecord;
@@ -82,7 +83,14 @@ mod tests {
 
     #[test]
     fn base_is_not_derived_from_a_restricted_snapshot() {
-        let open = || SnapshotRecord::preloaded(uuid::Uuid::nil(), String::new(), DEFAULT_RESOURCES, 0);
+        let open = || {
+            SnapshotRecord::preloaded(
+                SnapshotId(uuid::Uuid::nil()),
+                ImageRef::default(),
+                DEFAULT_RESOURCES,
+                0,
+            )
+        };
         let is_usable = |record| is_unrestricted(&Version::new(("atoll-base".to_owned(), record)));
 
         assert!(is_usable(open()));

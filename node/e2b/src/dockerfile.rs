@@ -3,6 +3,7 @@
 mod steps;
 
 use atoll_api::e2b::{ALLOW_ROOT_FILE, LOGIN_SCRIPT, ROOT_WORK_DIR_FILE};
+use atoll_api::ids::SnapshotId;
 use atoll_ops::BuildSpec;
 use atoll_rest::adapter::{ApiError, validate};
 use serde::Deserialize;
@@ -48,7 +49,7 @@ pub(crate) enum Base {
     /// The default snapshot, which the build turns into the template `base`.
     Default {
         name: String,
-        id: Uuid,
+        id: SnapshotId,
     },
 }
 
@@ -80,7 +81,7 @@ struct Step {
 }
 
 /// Returns the build that derives the template `base` from the default snapshot.
-pub(crate) fn base_template(name: String, id: Uuid) -> Result<BuildSpec, ApiError> {
+pub(crate) fn base_template(name: String, id: SnapshotId) -> Result<BuildSpec, ApiError> {
     Recipe::default().to_build(&Base::Default { name, id }, Uuid::nil(), CopyMode::OwnArchive)
 }
 
@@ -319,11 +320,11 @@ mod tests {
     #[test]
     fn base_template_is_one_build_for_each_default_snapshot() {
         let build = |id| base_template("atoll-base".to_owned(), id).unwrap();
-        assert_eq!(build(Uuid::nil()), build(Uuid::nil()));
-        assert_ne!(build(Uuid::nil()), build(Uuid::max()));
+        assert_eq!(build(SnapshotId(Uuid::nil())), build(SnapshotId(Uuid::nil())));
+        assert_ne!(build(SnapshotId(Uuid::nil())), build(SnapshotId(Uuid::max())));
         assert!(atoll_store::replication::mirror::derives_template(
-            &build(Uuid::max()).dockerfile,
-            Uuid::max()
+            &build(SnapshotId(Uuid::max())).dockerfile,
+            SnapshotId(Uuid::max())
         ));
     }
 

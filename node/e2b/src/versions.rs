@@ -68,7 +68,7 @@ impl Version {
         let build = snapshot.rsplit_once(VERSION_SEPARATOR).and_then(|(_, build)| build.parse().ok());
         let tag = Reference::parse(versioned_template(&snapshot).unwrap_or(&snapshot)).selector().to_owned();
         let tags = record.tags.clone().unwrap_or_else(|| [(tag, record.created_at_ms)].into());
-        Version { build: build.unwrap_or(record.id), tags, snapshot, record }
+        Version { build: build.unwrap_or(record.id.0), tags, snapshot, record }
     }
 
     /// Returns the template's name, without a tag.
@@ -156,6 +156,7 @@ impl Versions {
 
 #[cfg(test)]
 mod tests {
+    use atoll_api::ids::{ImageRef, SnapshotId};
     use atoll_common::config::DEFAULT_RESOURCES;
 
     use super::*;
@@ -163,13 +164,16 @@ mod tests {
     /// The number is the build's ID and its creation time.
     fn plain(name: &str, number: u64) -> (String, SnapshotRecord) {
         let id = Uuid::from_u128(number.into());
-        (name.to_owned(), SnapshotRecord::preloaded(id, String::new(), DEFAULT_RESOURCES, number))
+        (
+            name.to_owned(),
+            SnapshotRecord::preloaded(SnapshotId(id), ImageRef::default(), DEFAULT_RESOURCES, number),
+        )
     }
 
     fn build(name: &str, number: u64, state: SnapshotState) -> (String, SnapshotRecord) {
         let (_, record) = plain(name, number);
-        let snapshot = format!("{name}{VERSION_SEPARATOR}{}", record.id.simple());
-        (snapshot, SnapshotRecord { id: Uuid::max(), state, ..record })
+        let snapshot = format!("{name}{VERSION_SEPARATOR}{}", record.id.0.simple());
+        (snapshot, SnapshotRecord { id: SnapshotId(Uuid::max()), state, ..record })
     }
 
     fn snapshots() -> Vec<(String, SnapshotRecord)> {

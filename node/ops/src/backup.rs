@@ -5,7 +5,7 @@ mod saves;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use atoll_api::ids::{NodeId, OrganizationId, RegionName, SandboxId};
+use atoll_api::ids::{ImageRef, NodeId, OrganizationId, RegionName, SandboxId};
 use atoll_api::sandbox::Desired;
 use atoll_certs::seal::ClusterSecret;
 use atoll_consensus::state::cluster::{ClusterState, SnapshotRecord, SnapshotSource};
@@ -102,14 +102,14 @@ impl Backup {
     }
 
     /// Returns every object whose image exists only in the cluster, with that image.
-    pub fn contents(&self) -> BTreeMap<BackupObject, String> {
+    pub fn contents(&self) -> BTreeMap<BackupObject, ImageRef> {
         let mut contents = self.shared_contents();
         contents.extend(self.regions.values().flat_map(Backup::region_contents));
         contents
     }
 
     /// Returns the part of [`Backup::contents`] that belongs to a region: disks and checkpoints.
-    pub fn region_contents(region: &RegionState) -> BTreeMap<BackupObject, String> {
+    pub fn region_contents(region: &RegionState) -> BTreeMap<BackupObject, ImageRef> {
         let mut contents = BTreeMap::new();
         for (sandbox_id, record) in user_records(region) {
             if let Some(restore_point) = record.restore_point() {
@@ -127,7 +127,7 @@ impl Backup {
     }
 
     /// Returns the part of [`Backup::contents`] that belongs to no region: snapshots and tagged images.
-    pub fn shared_contents(&self) -> BTreeMap<BackupObject, String> {
+    pub fn shared_contents(&self) -> BTreeMap<BackupObject, ImageRef> {
         let mut contents = BTreeMap::new();
         for (name, snapshot) in self.cluster.all_snapshots() {
             let organization_id = snapshot.organization_id;
@@ -143,7 +143,7 @@ impl Backup {
         for tag in self.tags.iter().flat_map(|tags| &tags.records) {
             contents.insert(
                 BackupObject::Image { tag: tag.name.clone() },
-                format!("{}@{}", tag.name, tag.digest),
+                format!("{}@{}", tag.name, tag.digest).into(),
             );
         }
         contents

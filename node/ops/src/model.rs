@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::architecture::Architecture;
 use atoll_api::buckets::{BucketMount, Endpoint};
-use atoll_api::ids::{NodeId, OrganizationId, RegionName, SandboxId, UserId, WarmPoolId};
+use atoll_api::ids::{
+    ImageRef, NodeId, OrganizationId, RegionName, SandboxId, SnapshotId, UserId, WarmPoolId,
+};
 use atoll_api::isolation::Isolation;
 use atoll_api::permissions::{MemberRole, Permission};
 use atoll_api::sandbox::{Egress, Resources};
@@ -347,13 +349,13 @@ pub struct VolumeList {
 /// A build, as recorded in the catalogue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BuildView {
-    pub snapshot_id: uuid::Uuid,
+    pub snapshot_id: SnapshotId,
     pub dockerfile: String,
     pub context_hashes: Vec<String>,
     pub created_at_ms: u64,
     pub updated_at_ms: u64,
     /// Empty until it is built.
-    pub image: String,
+    pub image: ImageRef,
     pub progress: BuildProgress,
 }
 

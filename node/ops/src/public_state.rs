@@ -47,7 +47,7 @@ pub fn state_at(stage: &Stage, progress: BuildProgress) -> SandboxState {
 pub fn public_failover(failover: &Failover) -> atoll_api_rest::Failover {
     atoll_api_rest::Failover {
         at: Timestamp(failover.at_ms),
-        checkpoint: failover.checkpoint_image.clone(),
+        checkpoint: failover.checkpoint_image.to_string(),
         checkpoint_created_at: Timestamp(failover.checkpoint_taken_at_ms),
     }
 }

@@ -59,6 +59,8 @@ pub fn egress_of(create: &CreateSandbox, of_snapshot: Option<&Egress>) -> Egress
 
 #[cfg(test)]
 mod tests {
+    use atoll_api::ids::SnapshotId;
+
     use super::*;
 
     #[test]
@@ -68,7 +70,7 @@ mod tests {
         let listed = || Egress { domains: vec!["a.example".into()], ..open() };
         let log = || Some(Box::new(EgressPolicy { log: true, ..EgressPolicy::default() }));
         let mut snapshot =
-            SnapshotRecord::preloaded(Default::default(), "image".into(), Resources::default(), 0);
+            SnapshotRecord::preloaded(SnapshotId(uuid::Uuid::nil()), "image".into(), Resources::default(), 0);
         snapshot.egress = Some(Box::new(blocked()));
 
         for (egress, replaces_egress, expected) in [

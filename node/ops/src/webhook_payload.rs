@@ -163,7 +163,7 @@ impl Volume {
 
 fn snapshot(organization_id: OrganizationId, at: Timestamp, change: &SnapshotChange) -> Option<Payload> {
     let state = |name: &String| serde_json::from_value::<SnapshotState>(json!(name)).ok();
-    let (id, name) = (change.snapshot_id, change.name.clone());
+    let (id, name) = (change.snapshot_id.0, change.name.clone());
     match (&change.before, &change.after) {
         (None, None) => None,
         (_, None) => {

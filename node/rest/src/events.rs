@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use atoll_api::ids::{RegionName, SandboxId};
+use atoll_api::ids::{RegionName, SandboxId, SnapshotId};
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::cluster::{ClusterState, Listing, SnapshotRecord};
@@ -34,7 +34,7 @@ struct PublishedSandboxes {
 }
 
 /// The snapshots as last published, by id, with their names.
-type PublishedSnapshots = HashMap<uuid::Uuid, Arc<(String, SnapshotRecord)>>;
+type PublishedSnapshots = HashMap<SnapshotId, Arc<(String, SnapshotRecord)>>;
 
 /// How long to keep diffing after the last subscriber leaves. Clients reconnect often, and starting over
 /// requires a full scan.
@@ -252,12 +252,12 @@ mod tests {
     fn snapshot_creation_state_change_and_removal_emit_events() {
         let resources = Resources { cpu: 1, memory_gib: 1, disk_gib: 1 };
         let snapshot = |state: State| {
-            let base = SnapshotRecord::preloaded(uuid::Uuid::nil(), "a".into(), resources, 1);
+            let base = SnapshotRecord::preloaded(SnapshotId(uuid::Uuid::nil()), "a".into(), resources, 1);
             Arc::new(("s".to_owned(), SnapshotRecord { state, ..base }))
         };
         let none = PublishedSnapshots::new();
-        let pulling = PublishedSnapshots::from([(uuid::Uuid::nil(), snapshot(State::Pulling))]);
-        let active = PublishedSnapshots::from([(uuid::Uuid::nil(), snapshot(State::Active))]);
+        let pulling = PublishedSnapshots::from([(SnapshotId(uuid::Uuid::nil()), snapshot(State::Pulling))]);
+        let active = PublishedSnapshots::from([(SnapshotId(uuid::Uuid::nil()), snapshot(State::Active))]);
 
         let diff = |before, current| snapshot_events(before, current);
         assert!(matches!(diff(&none, &pulling)[..], [SnapshotEvent::Created(_)]));

@@ -15,7 +15,7 @@ mod serve;
 #[cfg(test)]
 mod tests;
 
-use atoll_api::ids::{NodeId, OrganizationId, RegionName};
+use atoll_api::ids::{ImageRef, NodeId, OrganizationId, RegionName};
 use atoll_consensus::ClusterGroup;
 use atoll_images::store::NameRecord;
 use atoll_runtime::{Digest, Layer, LayerPart};
@@ -59,7 +59,7 @@ pub enum BlobRequest {
     /// Asks whether the receiver's runtime can mount these layers. The response is `HasLayers`.
     HasLayers { layers: Vec<Layer> },
     /// Makes the receiver fetch a whole image for its runtime. The response is `Warm`.
-    Warm { reference: String },
+    Warm { reference: ImageRef },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -12,7 +12,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use anyhow::Context;
-use atoll_api::ids::NodeId;
+use atoll_api::ids::{NodeId, SnapshotId};
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::{SnapshotKey, SnapshotRecord, SnapshotState};
 use atoll_images::build::{BuildLog, Builds};
@@ -40,7 +40,7 @@ const MAX_FRAME_BYTES: usize = 1 << 20;
 /// One attempt to build a snapshot. The `Display` form is the build's ID on the building node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BuildId {
-    pub snapshot_id: uuid::Uuid,
+    pub snapshot_id: SnapshotId,
     pub attempt: u64,
 }
 

@@ -164,9 +164,9 @@ impl Catalogue {
                     tokio::join!(self.layers.index_fully(image), self.replicator.copy_pulled(image));
                 // If indexing fails, the first create tries again and reports the error.
                 if let Err(error) = indexed {
-                    warn!(image, %error, "cannot index an image");
+                    warn!(%image, %error, "cannot index an image");
                 }
-                info!(snapshot = key.name, snapshot_id = %key.id, image, size_bytes, "snapshot ready");
+                info!(snapshot = key.name, snapshot_id = %key.id, %image, size_bytes, "snapshot ready");
             }
             SnapshotReport::Failed { reason, .. } => {
                 info!(snapshot = key.name, snapshot_id = %key.id, reason, "snapshot failed");

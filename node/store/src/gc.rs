@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use atoll_api::ids::OrganizationId;
+use atoll_api::ids::{ImageRef, OrganizationId};
 use atoll_consensus::Feature;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::cluster::SnapshotRecord;
@@ -41,7 +41,7 @@ pub struct GarbageCollector {
     pub builds: Option<SandboxBuildHost>,
     pub budget_bytes: u64,
     /// The images in use at the last collection for which both Raft replicas were current.
-    pub last_known_in_use: BTreeSet<String>,
+    pub last_known_in_use: BTreeSet<ImageRef>,
 }
 
 impl GarbageCollector {
@@ -132,7 +132,7 @@ impl GarbageCollector {
         repositories
     }
 
-    fn images_in_use(&self) -> BTreeSet<String> {
+    fn images_in_use(&self) -> BTreeSet<ImageRef> {
         let mut images = self.cluster.read(|state| {
             let memory = |snapshot: &SnapshotRecord| Some(snapshot.memory.as_ref()?.image.clone());
             let images = state
@@ -143,13 +143,13 @@ impl GarbageCollector {
         self.region.read(|state| {
             images.extend(state.sandboxes.values().map(|sandbox| sandbox.spec.image.clone()));
             // Includes archived sandboxes, which exist only as an image.
-            images.extend(state.sandboxes.values().filter_map(|sandbox| sandbox.image().map(str::to_owned)));
+            images.extend(state.sandboxes.values().filter_map(|sandbox| sandbox.image().cloned()));
             let restore_points =
                 state.sandboxes.values().filter_map(|sandbox| sandbox.storage.last_restore_point.as_ref());
             images.extend(restore_points.map(|saved| saved.image.clone()));
             images.extend(state.sandboxes.values().filter_map(|sandbox| sandbox.storage.memory.clone()));
             let histories = state.sandboxes.values().flat_map(|sandbox| sandbox.storage.history.images());
-            images.extend(histories.map(str::to_owned));
+            images.extend(histories.cloned());
         });
         images
     }
@@ -210,8 +210,8 @@ fn remove_names_of(store: &Store, organizations: &[OrganizationId]) -> Result<()
 }
 
 /// Resolves images to manifest digests. Unknown names are skipped, because this node has no blobs for them.
-fn root_digests(store: &Store, images: &BTreeSet<String>) -> BTreeSet<Digest> {
-    let digest = |image: &String| {
+fn root_digests(store: &Store, images: &BTreeSet<ImageRef>) -> BTreeSet<Digest> {
+    let digest = |image: &ImageRef| {
         if let Ok(digest) = image.parse::<Digest>() {
             return Some(digest);
         }
@@ -242,7 +242,7 @@ mod tests {
             "no name at all".to_owned(),
         ];
 
-        assert_eq!(root_digests(&store, &images.into()), [plain, pinned, tagged].into());
+        assert_eq!(root_digests(&store, &images.map(ImageRef::from).into()), [plain, pinned, tagged].into());
     }
 
     #[test]

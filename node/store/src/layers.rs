@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use async_trait::async_trait;
-use atoll_api::ids::{NodeId, RegionName};
+use atoll_api::ids::{ImageRef, NodeId, RegionName};
 use atoll_consensus::{ClusterGroup, Feature, RegionGroup};
 use atoll_images::ImageSource;
 use atoll_images::store::{BLOB_BYTES_MAX, LayerIndexer, Store};
@@ -123,14 +123,14 @@ impl LayerCache {
     }
 
     /// Indexes all suitable layers from their blobs, so that other nodes can start from this one.
-    pub(crate) async fn index_fully(&self, reference: &str) -> Result<(), RuntimeError> {
+    pub(crate) async fn index_fully(&self, reference: &ImageRef) -> Result<(), RuntimeError> {
         let image = self.node.source.resolve(reference).await?;
         self.verify_reused_layers(&image).await;
         self.import_blobs(self.layers_to_index(&image).await).await
     }
 
     /// Adds the missing content of an image's indexed layers from their blobs.
-    pub(crate) async fn complete(&self, reference: &str) -> Result<(), RuntimeError> {
+    pub(crate) async fn complete(&self, reference: &ImageRef) -> Result<(), RuntimeError> {
         let image = self.node.source.resolve(reference).await?;
         self.import_blobs(self.layers_to_index(&image).await).await
     }

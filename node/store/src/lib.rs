@@ -21,6 +21,7 @@ pub mod scrub;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
+use atoll_api::ids::ImageRef;
 use atoll_common::config::{Config, RuntimeKind};
 use atoll_images::build::{BuildLimits, Builds};
 use atoll_images::store::{CredentialsFile, HostPolicy, Registries, Store, StoreConfig};
@@ -65,7 +66,7 @@ fn registries(config: &Config) -> Result<Registries> {
 /// Unpacks the default snapshot's image, so that the first create does not wait for it. Does not fetch a
 /// missing image, because the node works without it.
 pub async fn unpack_base(config: &Config, store: &Store, runner: &RunnerHandle, layers: &layers::LayerCache) {
-    let image = &config.runtime.image;
+    let image = &ImageRef::from(config.runtime.image.as_str());
     let is_local = image.parse().is_ok_and(|name| store.local_name(&name).is_some());
     if config.runtime.kind == RuntimeKind::Docker || !is_local {
         return;

@@ -110,7 +110,7 @@ impl Replication {
             let describe = |assessment: Assessment| UnderReplicatedObject {
                 kind: assessment.object.kind,
                 name: assessment.object.name,
-                image: assessment.object.image,
+                image: assessment.object.image.to_string(),
                 nodes: assessment.holders.into_iter().collect(),
                 desired_replicas: assessment.target,
             };
@@ -232,7 +232,7 @@ impl Replication {
     async fn repair(&self, mut assessment: Assessment) {
         if assessment.missing() > 0 {
             for node_id in self.replicator.repair(&assessment).await {
-                info!(image = assessment.object.image, %node_id, "replica added");
+                info!(image = %assessment.object.image, %node_id, "replica added");
                 assessment.holders.insert(node_id);
             }
         }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::architecture::Architecture;
-use atoll_api::ids::NodeId;
+use atoll_api::ids::{ImageRef, NodeId};
 use atoll_consensus::Feature;
 use atoll_consensus::capture::{Replicas, Retention, TieBreaker};
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
@@ -54,7 +54,7 @@ impl Replicator {
     }
 
     /// Replicates a pushed image and the records of its names to one more node.
-    pub async fn copy_pushed(self, reference: String, names: Vec<NameRecord>) {
+    pub async fn copy_pushed(self, reference: ImageRef, names: Vec<NameRecord>) {
         let hold = HoldRequest {
             reference: reference.clone(),
             replica_names: Some(names),
@@ -63,12 +63,12 @@ impl Replicator {
         if let Ok(_permit) = self.permits.acquire().await
             && self.copy_once(hold).await.is_empty()
         {
-            warn!(reference, "a pushed image is on this node only");
+            warn!(%reference, "a pushed image is on this node only");
         }
     }
 
     /// Replicates an image from an external registry to one more node. Does nothing for an internal image.
-    pub(crate) async fn copy_pulled(&self, reference: &str) {
+    pub(crate) async fn copy_pulled(&self, reference: &ImageRef) {
         let is_external = reference.parse::<Reference>().is_ok_and(|name| !name.is_local());
         // Older nodes accept only internal images.
         if !is_external || !self.cluster.supports(Feature::LazyImages) {
@@ -80,7 +80,7 @@ impl Replicator {
             ..HoldRequest::default()
         };
         if tokio::time::timeout(PULLED_COPY_TIMEOUT, self.copy_once(hold)).await.is_err() {
-            info!(reference, "a pulled image has no replica yet");
+            info!(%reference, "a pulled image has no replica yet");
         }
     }
 
@@ -104,18 +104,23 @@ impl Replicator {
 
     /// Replicates an image to up to `count` nodes and returns them. An empty result is not an error; the
     /// image then remains only on this node.
-    pub async fn copy(&self, reference: &str, count: usize) -> BTreeSet<NodeId> {
+    pub async fn copy(&self, reference: &ImageRef, count: usize) -> BTreeSet<NodeId> {
         self.copy_for(self.me, reference, &anywhere(count)).await
     }
 
     /// Replicates an image to nodes other than `owner`, and returns those that have confirmed it.
-    pub async fn copy_for(&self, owner: NodeId, reference: &str, replicas: &Replicas) -> BTreeSet<NodeId> {
+    pub async fn copy_for(
+        &self,
+        owner: NodeId,
+        reference: &ImageRef,
+        replicas: &Replicas,
+    ) -> BTreeSet<NodeId> {
         let hold = HoldRequest::new(reference, &replicas.retention);
         self.copy_to_first(&self.targets(Some(owner), replicas), replicas.count, &hold).await
     }
 
     /// Like [`Replicator::copy_for`], for an image without an owner. It needs one more replica in the owner's place.
-    pub async fn copy_ownerless(&self, reference: &str, replicas: &Replicas) -> BTreeSet<NodeId> {
+    pub async fn copy_ownerless(&self, reference: &ImageRef, replicas: &Replicas) -> BTreeSet<NodeId> {
         let hold = HoldRequest::new(reference, &replicas.retention);
         self.copy_to_first(&self.targets(None, replicas), replicas.count + 1, &hold).await
     }
@@ -129,13 +134,13 @@ impl Replicator {
     }
 
     /// Makes a node fetch and unpack an image, so that a sandbox can start from it immediately.
-    pub async fn prepare(&self, node_id: NodeId, reference: &str) -> Result<(), String> {
+    pub async fn prepare(&self, node_id: NodeId, reference: &ImageRef) -> Result<(), String> {
         self.request_hold(node_id, &HoldRequest::unpacked(reference)).await
     }
 
     /// Like [`Replicator::prepare`], but fails if the node would then refuse to create a sandbox. Call this before
     /// discarding the sandbox's current disk.
-    pub async fn prepare_start(&self, node_id: NodeId, reference: &str) -> Result<(), String> {
+    pub async fn prepare_start(&self, node_id: NodeId, reference: &ImageRef) -> Result<(), String> {
         self.request_hold(node_id, &HoldRequest { is_for_start: true, ..HoldRequest::unpacked(reference) })
             .await
     }
@@ -199,7 +204,7 @@ impl Replicator {
                 }
                 Err(error) => {
                     failures += 1;
-                    warn!(reference, %node_id, error, "cannot replicate an image to a node");
+                    warn!(%reference, %node_id, error, "cannot replicate an image to a node");
                 }
             }
         }
@@ -231,10 +236,10 @@ fn anywhere(count: usize) -> Replicas {
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct HoldRequest {
-    reference: String,
+    reference: ImageRef,
     /// An image that this one supersedes.
     #[serde(default)]
-    old: Option<String>,
+    old: Option<ImageRef>,
     /// Retain the image only while the cluster state references it.
     #[serde(default)]
     is_unnamed: bool,
@@ -250,14 +255,14 @@ struct HoldRequest {
 }
 
 impl HoldRequest {
-    fn unpacked(reference: &str) -> HoldRequest {
+    fn unpacked(reference: &ImageRef) -> HoldRequest {
         HoldRequest {
             is_unpacked: true,
             ..HoldRequest::new(reference, &Retention::Unnamed { supersedes: None })
         }
     }
 
-    fn new(reference: &str, retention: &Retention) -> HoldRequest {
+    fn new(reference: &ImageRef, retention: &Retention) -> HoldRequest {
         let hold = HoldRequest { reference: reference.to_owned(), ..HoldRequest::default() };
         match retention {
             Retention::Named => hold,
@@ -281,7 +286,7 @@ pub fn serve_hold<'a>(
             read_message(&mut stream, MAX_MESSAGE_BYTES).await?;
         let holding = async {
             hold(store, &reference, is_unnamed, replica_names).await?;
-            supersede(store, old.as_deref());
+            supersede(store, old.as_ref());
             if is_unpacked {
                 runner.ensure_image(&reference).await.map_err(|error| error.to_string())?;
             }
@@ -295,8 +300,8 @@ pub fn serve_hold<'a>(
             Err(_) => Err("took too long".to_owned()),
         };
         match &held {
-            Ok(()) => debug!(reference, "stored an image replica"),
-            Err(reason) => info!(reference, reason, "cannot store a replica of an image"),
+            Ok(()) => debug!(%reference, "stored an image replica"),
+            Err(reason) => info!(%reference, reason, "cannot store a replica of an image"),
         }
         Ok(respond(&mut stream, &held).await?)
     })
@@ -304,14 +309,14 @@ pub fn serve_hold<'a>(
 
 /// Lets the store evict a sandbox's previous restore point under disk pressure. A write-heavy sandbox produces a
 /// new one every minute.
-pub fn supersede(store: &Store, old: Option<&str>) {
+pub fn supersede(store: &Store, old: Option<&ImageRef>) {
     if let Some(old) = old.and_then(|old| old.parse().ok()) {
         store.supersede(&old);
     }
 }
 
 /// Lets the store delete a pinned image as soon as it is unused.
-pub async fn retire_image(store: &Store, image: &str) {
+pub async fn retire_image(store: &Store, image: &ImageRef) {
     let digest = image.parse::<Reference>().ok().and_then(|reference| reference.digest());
     let store = store.clone();
     if let Some(digest) = digest {
@@ -321,7 +326,7 @@ pub async fn retire_image(store: &Store, image: &str) {
 
 async fn hold(
     store: &Store,
-    reference: &str,
+    reference: &ImageRef,
     is_unnamed: bool,
     replica_names: Option<Vec<NameRecord>>,
 ) -> HoldResponse {

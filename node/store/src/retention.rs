@@ -8,6 +8,7 @@ mod surplus;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use atoll_api::ids::ImageRef;
 use atoll_api::sandbox::Desired;
 use atoll_consensus::Feature;
 use atoll_images::store::{Reference, Store};
@@ -72,7 +73,7 @@ impl BlobRetention {
         let manifests: BTreeSet<Digest> = self.replicator.region.read(|state| {
             let records = state.assignments(self.replicator.me).map(|(_, record)| record);
             let live = records.filter(|record| record.desired != Desired::Deleted);
-            let images: BTreeSet<&str> = live.filter_map(|record| record.image()).collect();
+            let images: BTreeSet<&ImageRef> = live.filter_map(|record| record.image()).collect();
             images.into_iter().filter_map(manifest_of).collect()
         });
         fetches.retain(|manifest, _| manifests.contains(manifest));
@@ -117,7 +118,7 @@ impl BlobRetention {
 
 /// Fetches the pruned base layers of a captured image, so that this node has a complete replica. A failure is only
 /// logged, because other nodes can still assemble their replicas from this node and from those with the base.
-pub fn fetch_base<'a>(store: &'a Store, image: &'a str) -> BoxFuture<'a, ()> {
+pub fn fetch_base<'a>(store: &'a Store, image: &'a ImageRef) -> BoxFuture<'a, ()> {
     Box::pin(async move {
         if let Some(manifest) = manifest_of(image) {
             try_fetch(store, manifest).await;
@@ -135,6 +136,6 @@ async fn try_fetch(store: &Store, manifest: Digest) -> bool {
     false
 }
 
-fn manifest_of(image: &str) -> Option<Digest> {
+fn manifest_of(image: &ImageRef) -> Option<Digest> {
     image.parse::<Reference>().ok()?.digest()
 }

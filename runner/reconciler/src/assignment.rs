@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_api::ids::{Generation, SandboxId};
+use atoll_api::ids::{Generation, ImageRef, SandboxId};
 use atoll_api::runner::RunnerSpec;
 use atoll_api::sandbox::{Desired, Phase, Resources};
 use atoll_api::termination::{FailureCause, TerminationReason};
@@ -32,7 +32,7 @@ pub struct Assignment {
     /// The resources in `spec` have changed, and the result of the resize is not recorded yet.
     pub resizing: bool,
     /// The memory image to resume from, taken on the previous node or from the parent of a fork.
-    pub memory: Option<String>,
+    pub memory: Option<ImageRef>,
     /// Whether the sandbox keeps running and serving while this node is fenced.
     pub is_fence_exempt: bool,
     pub origin: Origin,

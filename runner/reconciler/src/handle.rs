@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use atoll_api::access::Target;
 use atoll_api::egress::{EgressEvent, EgressLog};
-use atoll_api::ids::{Generation, SandboxId};
+use atoll_api::ids::{Generation, ImageRef, SandboxId};
 use atoll_images::ImageSource;
 use atoll_runtime::{
     ByteStream, CommittedImage, Finding, Flush, Incarnation, Outgoing, Runtime, RuntimeError, blocking,
@@ -458,7 +458,7 @@ impl RunnerHandle {
     }
 
     /// Fetches and unpacks an image in advance, so that creates do not have to wait for it.
-    pub async fn ensure_image(&self, image_reference: &str) -> Result<(), RuntimeError> {
+    pub async fn ensure_image(&self, image_reference: &ImageRef) -> Result<(), RuntimeError> {
         let result =
             tokio::time::timeout(IMAGE_FETCH_DEADLINE, self.operations.ensure_image(image_reference)).await;
         result.unwrap_or_else(|_| {

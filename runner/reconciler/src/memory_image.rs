@@ -4,6 +4,7 @@
 
 use std::io::{Cursor, Read};
 
+use atoll_api::ids::ImageRef;
 use atoll_images::ImageSource;
 use atoll_runtime::layer_tar::{EntryHeader, TarWriter};
 use atoll_runtime::{
@@ -65,7 +66,7 @@ pub(crate) async fn restore(
     images: &dyn ImageSource,
     mounts: &Mounts,
     incarnation: Incarnation,
-    reference: &str,
+    reference: &ImageRef,
 ) -> Result<(), RuntimeError> {
     let memory = images.resolve(reference).await?;
     let [layer] = &memory.layers[..] else {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use atoll_api::access::Target;
 use atoll_api::daemon::{Identity, Unresponsive};
+use atoll_api::ids::ImageRef;
 use atoll_api::runner::RunnerSpec;
 use atoll_daemon_client::Request;
 use atoll_images::ImageSource;
@@ -156,7 +157,11 @@ impl Operations {
         }
     }
 
-    async fn restore_memory(&self, incarnation: Incarnation, memory: &str) -> Result<(), OperationError> {
+    async fn restore_memory(
+        &self,
+        incarnation: Incarnation,
+        memory: &ImageRef,
+    ) -> Result<(), OperationError> {
         let mut attempts = 1;
         loop {
             let restored =
@@ -175,13 +180,13 @@ impl Operations {
     }
 
     /// Returns the image, or `None` if any part must be fetched or unpacked first.
-    async fn local_image(&self, reference: &str) -> Result<Option<Image>, RuntimeError> {
+    async fn local_image(&self, reference: &ImageRef) -> Result<Option<Image>, RuntimeError> {
         let image = self.images.resolve(reference).await?;
         Ok(self.runtime.missing_blobs(&image).await?.is_empty().then_some(image))
     }
 
     /// Fetches and unpacks an image, so that sandboxes can be created from it.
-    pub(crate) async fn ensure_image(&self, reference: &str) -> Result<(), RuntimeError> {
+    pub(crate) async fn ensure_image(&self, reference: &ImageRef) -> Result<(), RuntimeError> {
         let image = self.images.resolve(reference).await?;
         import_image(&*self.runtime, &*self.images, &image).await
     }

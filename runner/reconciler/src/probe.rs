@@ -74,7 +74,7 @@ async fn step(operations: &Operations, operation: Operation) -> Result<(), Opera
 pub(crate) fn spec(image: &str) -> RunnerSpec {
     RunnerSpec {
         snapshot: "probe".to_owned(),
-        image: image.to_owned(),
+        image: image.into(),
         user: "root".to_owned(),
         env: BTreeMap::new(),
         entrypoint: Vec::new(),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
+use atoll_api::ids::ImageRef;
 use serde::{Deserialize, Serialize};
 
 /// A SHA-256 as OCI writes it: `sha256:` and 64 hex digits.
@@ -167,7 +168,7 @@ pub struct ImageConfig {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommittedImage {
     /// Pinned by its digest.
-    pub reference: String,
+    pub reference: ImageRef,
     /// Size of the changes on top of the sandbox's base image.
     pub bytes: u64,
 }

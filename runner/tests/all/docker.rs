@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use atoll_api::access::Target;
-use atoll_api::ids::{Generation, NodeId};
+use atoll_api::ids::{Generation, ImageRef, NodeId};
 use atoll_api::runner::{RunnerEgress, RunnerSpec};
 use atoll_api::sandbox::{Desired, Phase, Resources};
 use atoll_images::EngineImages;
@@ -429,7 +429,7 @@ async fn store_image_is_loaded_into_engine_and_removed_on_teardown() {
     let imported = store.import_archive(saved).await.unwrap();
     assert!(save.wait().unwrap().success());
     let name: Reference = "atoll.internal/test/box:1".parse().unwrap();
-    let pinned = name.pinned(imported[0].digest).to_string();
+    let pinned = ImageRef::from(name.pinned(imported[0].digest).to_string());
     let engine_tag =
         format!("atoll.internal/image:{}", store.resolve(&pinned).await.unwrap().id.unwrap().hex());
     let runtime = host.runtime();
@@ -453,7 +453,7 @@ async fn store_image_is_loaded_into_engine_and_removed_on_teardown() {
     runtime.resume(incarnation(1, 1)).await.unwrap();
     let exists = |image: &str| !docker(&["image", "ls", "-q", "--no-trunc", image]).is_empty();
     let ids = || docker(&["image", "ls", "-aq", "--no-trunc"]);
-    assert!(exists(&engine_tag) && ids().contains(&disk.reference));
+    assert!(exists(&engine_tag) && ids().contains(disk.reference.as_str()));
     let again = tokio::join!(harness.runner.ensure_image(&pinned), harness.runner.ensure_image(&pinned));
     assert_eq!(again, (Ok(()), Ok(())));
 
@@ -462,7 +462,7 @@ async fn store_image_is_loaded_into_engine_and_removed_on_teardown() {
     host.runtime().teardown().await.unwrap();
 
     assert_eq!(host.leftovers(), Vec::<String>::new());
-    assert!(!exists(&engine_tag) && !ids().contains(&disk.reference));
+    assert!(!exists(&engine_tag) && !ids().contains(disk.reference.as_str()));
     assert!(exists(IMAGE), "the operator's image is retained");
 }
 

@@ -175,7 +175,7 @@ fn is_suspended_and_forked(host: &Host) {
         let runner_config = host.dir.config(host.daemon.clone());
         let mut harness =
             Harness::start_with(runner_config, open(config(host)), Arc::new(store)).await.unwrap();
-        let of_image = |image: &str| RunnerSpec { image: image.to_owned(), ..on_gvisor() };
+        let of_image = |image: &str| RunnerSpec { image: image.into(), ..on_gvisor() };
         let instance = boot_instance(host, &mut harness, of_image(BASE)).await;
         start(&mut harness, 1, of_image(BASE)).await;
         assert!(host.init_pids().contains(&instance));

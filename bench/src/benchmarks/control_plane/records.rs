@@ -306,7 +306,7 @@ fn commands(
         };
         let set_desired = |desired| RegionCommand::SetDesired { sandbox_id, desired, now_ms, reason: None };
         let disk = SavedDisk {
-            image: format!("atoll.internal/bench/disk@sha256:{number:064x}"),
+            image: format!("atoll.internal/bench/disk@sha256:{number:064x}").into(),
             bytes: 1 << 20,
             taken_at_ms: now_ms,
             holders: [holder].into(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use atoll_api::ids::NodeId;
+use atoll_api::ids::{NodeId, SnapshotId};
 use atoll_api::labels::LabelSettings;
 use atoll_api::sandbox::Resources;
 use atoll_consensus::create::{
@@ -38,7 +38,12 @@ impl Region {
             organization_id: new.organization_id,
             spec: new.spec.clone(),
             settings: LabelSettings::parse(&new.labels).expect("the simulation's labels are valid"),
-            snapshot: &SnapshotRecord::preloaded(Uuid::nil(), new.spec.image.clone(), new.spec.resources, 0),
+            snapshot: &SnapshotRecord::preloaded(
+                SnapshotId(Uuid::nil()),
+                new.spec.image.clone(),
+                new.spec.resources,
+                0,
+            ),
             resume_memory: false,
             queue_minutes: None,
             near: via,

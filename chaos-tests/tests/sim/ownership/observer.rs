@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use atoll_api::ids::{Generation, NodeId, SandboxId};
+use atoll_api::ids::{Generation, ImageRef, NodeId, SandboxId};
 use atoll_consensus::state::region::SandboxRecord;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -23,7 +23,7 @@ struct Observations {
     /// The highest work counter in an acknowledged checkpoint of each sandbox.
     saved: BTreeMap<SandboxId, u64>,
     /// The nodes that store each image.
-    replicas: BTreeMap<String, BTreeSet<NodeId>>,
+    replicas: BTreeMap<ImageRef, BTreeSet<NodeId>>,
     /// How often each kind of operation has succeeded.
     successes: BTreeMap<String, u64>,
     violations: Vec<String>,
@@ -69,11 +69,11 @@ impl Observer {
         self.count(operation);
     }
 
-    pub fn record_replica(&self, image: &str, node: NodeId) {
+    pub fn record_replica(&self, image: &ImageRef, node: NodeId) {
         self.observations.lock().replicas.entry(image.to_owned()).or_default().insert(node);
     }
 
-    pub fn holders(&self, image: &str) -> BTreeSet<NodeId> {
+    pub fn holders(&self, image: &ImageRef) -> BTreeSet<NodeId> {
         self.observations.lock().replicas.get(image).cloned().unwrap_or_default()
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use atoll_api::ids::{Generation, NodeId, SandboxId};
+use atoll_api::ids::{CheckpointId, Generation, NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_consensus::RegionGroup;
 use atoll_consensus::state::region::{
@@ -150,8 +150,10 @@ impl Request<'_> {
     }
 
     async fn checkpoint(&self) -> Option<()> {
-        let (sandbox_id, id) =
-            (self.user.sandbox_id, Uuid::from_u128(self.user.network.random_below(u64::MAX).into()));
+        let (sandbox_id, id) = (
+            self.user.sandbox_id,
+            CheckpointId(Uuid::from_u128(self.user.network.random_below(u64::MAX).into())),
+        );
         let command = HistoryCommand::Create {
             id,
             name: None,

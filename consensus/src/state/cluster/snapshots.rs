@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use atoll_api::architecture::Architecture;
-use atoll_api::ids::{NodeId, OrganizationId, RegionName, SandboxId};
+use atoll_api::ids::{ImageRef, NodeId, OrganizationId, RegionName, SandboxId, SnapshotId};
 use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::{Egress, Resources};
 use serde::{Deserialize, Serialize};
@@ -41,9 +41,9 @@ pub type OwnSnapshots = BTreeMap<String, SnapshotRecord>;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotRecord {
-    pub id: uuid::Uuid,
+    pub id: SnapshotId,
     /// An immutable image reference for a node's store or engine. Empty until it is resolved.
-    pub image: String,
+    pub image: ImageRef,
     pub entrypoint: Vec<String>,
     /// Empty until it is read from the image.
     pub default_user: String,
@@ -124,7 +124,7 @@ pub enum SnapshotFailureCause {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotMemory {
     /// Pinned by digest.
-    pub image: String,
+    pub image: ImageRef,
     pub bytes: u64,
     /// Whether sandboxes resume from it without asking, which API v1 cannot do. Requires
     /// [`crate::Feature::RequiredSnapshotMemory`].
@@ -224,14 +224,14 @@ impl fmt::Display for SnapshotState {
 pub struct SnapshotKey {
     pub organization_id: Option<OrganizationId>,
     pub name: String,
-    pub id: uuid::Uuid,
+    pub id: SnapshotId,
 }
 
 /// The result of an attempt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotReport {
     Ready {
-        image: String,
+        image: ImageRef,
         size_bytes: u64,
         /// The image's default. A value set when the snapshot was created takes precedence.
         user: String,
@@ -266,8 +266,8 @@ impl SnapshotRecord {
 
     /// Creates an active snapshot of an image that nodes already have.
     pub fn preloaded(
-        id: uuid::Uuid,
-        image: String,
+        id: SnapshotId,
+        image: ImageRef,
         default_resources: Resources,
         now_ms: u64,
     ) -> SnapshotRecord {
@@ -302,7 +302,7 @@ impl SnapshotRecord {
 
     /// Creates a snapshot that still has to be prepared.
     pub fn pending(
-        id: uuid::Uuid,
+        id: SnapshotId,
         organization_id: OrganizationId,
         source: SnapshotSource,
         default_resources: Resources,
@@ -312,7 +312,7 @@ impl SnapshotRecord {
             source,
             state: SnapshotState::Pending,
             organization_id: Some(organization_id),
-            ..SnapshotRecord::preloaded(id, String::new(), default_resources, now_ms)
+            ..SnapshotRecord::preloaded(id, ImageRef::default(), default_resources, now_ms)
         }
     }
 
@@ -591,7 +591,7 @@ impl ClusterState {
         if let Some(found) = all().find_map(|all| all.get_key_value(name_or_id)) {
             return Some(found);
         }
-        let id: uuid::Uuid = name_or_id.parse().ok()?;
+        let id = SnapshotId(name_or_id.parse().ok()?);
         all().find_map(|all| all.iter().find(|(_, snapshot)| snapshot.id == id))
     }
 

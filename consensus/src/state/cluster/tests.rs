@@ -1,6 +1,6 @@
 //! Tests for the cluster state machine.
 
-use atoll_api::ids::{NodeId, OrganizationId, RegionName, RegionOrdinal, UserId, WarmPoolId};
+use atoll_api::ids::{NodeId, OrganizationId, RegionName, RegionOrdinal, SnapshotId, UserId, WarmPoolId};
 use atoll_api::sandbox::Resources;
 use atoll_api::tokens::TokenHash;
 use atoll_api::wire;
@@ -413,7 +413,7 @@ fn a_snapshot_is_replaced_and_deleted_by_name() {
     let mut world = World::bootstrapped(1);
     let put = |image: &str| ClusterCommand::PutSnapshot {
         name: "base".into(),
-        snapshot: SnapshotRecord::preloaded(uuid::Uuid::nil(), image.into(), RESOURCES, NOW_MS),
+        snapshot: SnapshotRecord::preloaded(SnapshotId(uuid::Uuid::nil()), image.into(), RESOURCES, NOW_MS),
     };
 
     world.accept(put("a"));
@@ -426,7 +426,7 @@ fn a_snapshot_is_replaced_and_deleted_by_name() {
 }
 
 fn snapshot() -> SnapshotRecord {
-    SnapshotRecord::preloaded(uuid::Uuid::nil(), "a".into(), RESOURCES, NOW_MS)
+    SnapshotRecord::preloaded(SnapshotId(uuid::Uuid::nil()), "a".into(), RESOURCES, NOW_MS)
 }
 
 fn pool_id(n: u128) -> WarmPoolId {

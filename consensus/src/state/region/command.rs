@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::architecture::Architecture;
 use atoll_api::egress::EgressPolicy;
-use atoll_api::ids::{ClaimId, NodeId, OrganizationId, RegionOrdinal, SandboxId, WarmPoolId};
+use atoll_api::ids::{
+    ClaimId, ImageRef, NodeId, OrganizationId, RegionOrdinal, SandboxId, SnapshotId, WarmPoolId,
+};
 use atoll_api::incidents::Incident;
 use atoll_api::isolation::Isolation;
 use atoll_api::labels::LabelUpdate;
@@ -374,7 +376,7 @@ pub enum RegionCommand {
     /// `ReportBuild`. Duplicates are handled as for `CreateSandbox`.
     CreateUnbuilt {
         sandbox_id: SandboxId,
-        snapshot_id: uuid::Uuid,
+        snapshot_id: SnapshotId,
         sandbox: Box<NewSandbox>,
         now_ms: u64,
     },
@@ -383,7 +385,7 @@ pub enum RegionCommand {
     /// `CreateSandbox`. Proposed only if every node supports it.
     QueueSandbox {
         sandbox_id: SandboxId,
-        snapshot_id: Option<uuid::Uuid>,
+        snapshot_id: Option<SnapshotId>,
         minutes: u32,
         /// The organization's queue limit. Set only if every node supports it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -401,7 +403,7 @@ pub enum RegionCommand {
     /// report it, and the first report wins.
     ReportBuild {
         sandbox_id: SandboxId,
-        snapshot_id: uuid::Uuid,
+        snapshot_id: SnapshotId,
         outcome: BuildOutcome,
         now_ms: u64,
     },
@@ -409,7 +411,7 @@ pub enum RegionCommand {
     /// Stopped, and in its desired state. Idempotent while snapshot `id` is in progress or is the latest.
     SnapshotSandbox {
         sandbox_id: SandboxId,
-        id: uuid::Uuid,
+        id: SnapshotId,
         name: String,
         now_ms: u64,
         #[serde(default, skip_serializing_if = "MemoryPolicy::is_nothing")]
@@ -513,7 +515,7 @@ pub enum RegionCommand {
         now_ms: u64,
         /// See [`SandboxRecord::memory`]. Proposed only if every node supports it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        memory: Option<String>,
+        memory: Option<ImageRef>,
     },
     /// Updates the record of the disk's copy in the region's bucket. An older copy never replaces a newer
     /// one. Rejected with `StaleGeneration` unless the placement matches.
@@ -593,7 +595,7 @@ pub struct NewSandbox {
     pub request: Option<IdempotencyKey>,
     /// See [`SandboxRecord::memory`]. Set only if every node supports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub memory: Option<String>,
+    pub memory: Option<ImageRef>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,6 +1,7 @@
 //! Decides what a fork, snapshot, rollback, move, failover and restore inherit from a sandbox.
 
 use atoll_api::architecture::Architecture;
+use atoll_api::ids::ImageRef;
 use atoll_api::sandbox::{Egress, Placement, SandboxSpec};
 
 use super::{Access, SandboxRecord, Storage};
@@ -19,11 +20,11 @@ pub enum Successor<'a> {
     },
     Rollback {
         to: Placement,
-        memory_image: Option<String>,
+        memory_image: Option<ImageRef>,
     },
     Move {
         to: Placement,
-        memory_image: Option<String>,
+        memory_image: Option<ImageRef>,
     },
     /// A placement by the leader: after the loss of a node, after a restore of a backup, or from the queue.
     Failover {
@@ -167,6 +168,7 @@ impl SandboxRecord {
 
 #[cfg(test)]
 mod tests {
+    use atoll_api::ids::SnapshotId;
     use atoll_api::isolation::Isolation;
     use uuid::Uuid;
 
@@ -179,7 +181,8 @@ mod tests {
         source.spec.egress.block_all = true;
         source.spec.isolation = Isolation::Gvisor;
         source.spec.allow_sudo = false;
-        let mut snapshot = SnapshotRecord::preloaded(Uuid::nil(), "image".into(), source.spec.resources, 0);
+        let mut snapshot =
+            SnapshotRecord::preloaded(SnapshotId(Uuid::nil()), "image".into(), source.spec.resources, 0);
         let (to, built_for) = (at(2, 2), source.spec.architecture);
 
         for successor in [

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_api::ids::{OrganizationId, SandboxId};
+use atoll_api::ids::{ImageRef, OrganizationId, SandboxId, SnapshotId};
 use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::{Desired, Phase, Placement, Resources, SandboxSpec, Volumes};
 use atoll_api::termination::{FailureCause, Termination};
@@ -96,7 +96,7 @@ pub struct Storage {
     /// it.
     pub failover: Option<Failover>,
     /// The memory image to resume from after a move, a fork or a create from a snapshot. Cleared once the sandbox runs.
-    pub memory: Option<String>,
+    pub memory: Option<ImageRef>,
     /// Pending requests to save the disk as an image, by sequence number.
     pub captures: BTreeMap<u64, CapturePurpose>,
     /// The number of captures requested so far.
@@ -124,7 +124,7 @@ pub struct RestorePointFailure {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failover {
     pub at_ms: u64,
-    pub checkpoint_image: String,
+    pub checkpoint_image: ImageRef,
     pub checkpoint_taken_at_ms: u64,
 }
 
@@ -140,7 +140,7 @@ pub struct Origin {
     /// The sandbox that this one was forked from, which may no longer exist.
     pub parent: Option<SandboxId>,
     /// The snapshot that is built as this sandbox's image, which may no longer exist.
-    pub build: Option<uuid::Uuid>,
+    pub build: Option<SnapshotId>,
     /// Set if the sandbox was created for a warm pool.
     pub warm: Option<Warm>,
     /// Set if the create request had an idempotency key.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use atoll_api::ids::{NodeId, SandboxId};
+use atoll_api::ids::{ImageRef, NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
 
 use super::{
@@ -12,7 +12,7 @@ use super::{
 
 impl SandboxRecord {
     /// Returns whether a restore takes `copy` instead of the backup's disk. `images` are intact in the backup.
-    pub fn prefers_bucket_copy(&self, copy: &BucketCopy, images: &BTreeSet<String>) -> bool {
+    pub fn prefers_bucket_copy(&self, copy: &BucketCopy, images: &BTreeSet<ImageRef>) -> bool {
         let had_disk = self.waiting.is_none() && self.storage.disk != Disk::Awaited;
         let is_wanted = self.desired != Desired::Deleted && self.warm_pool().is_none();
         let history = self.storage.history.entries.iter().rev().map(|entry| &entry.disk);
@@ -45,7 +45,7 @@ impl RegionState {
     /// those sandboxes with their checkpoints. Call this before [`RegionState::restored_on`].
     pub fn fall_back_to_history(
         &mut self,
-        images: &BTreeSet<String>,
+        images: &BTreeSet<ImageRef>,
         now_ms: u64,
     ) -> Vec<(SandboxId, HistoryEntry)> {
         let fallback = |record: &SandboxRecord| {
@@ -73,7 +73,7 @@ impl RegionState {
     pub fn restored_on(
         mut self,
         node_id: NodeId,
-        images: &BTreeSet<String>,
+        images: &BTreeSet<ImageRef>,
         saved_at_ms: u64,
         now_ms: u64,
     ) -> RegionState {

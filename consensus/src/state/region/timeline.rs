@@ -9,7 +9,7 @@ mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use atoll_api::ids::{NodeId, SandboxId};
+use atoll_api::ids::{CheckpointId, NodeId, SandboxId};
 use atoll_api::incidents::{INCIDENTS_MAX, Incident, IncidentKind};
 use atoll_api::sandbox::{Desired, Placement};
 use atoll_api::services::validate_name;
@@ -211,7 +211,7 @@ impl RegionState {
     }
 
     /// Records the failure, if any, of a manual checkpoint. The record does not have its time.
-    pub(super) fn record_checkpoint_failure(&mut self, sandbox_id: SandboxId, id: uuid::Uuid, now_ms: u64) {
+    pub(super) fn record_checkpoint_failure(&mut self, sandbox_id: SandboxId, id: CheckpointId, now_ms: u64) {
         if let Some(record) = self.sandboxes.get(&sandbox_id)
             && let Some((failed, reason)) = &record.storage.history.failure
             && *failed == id

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use atoll_api::ids::SandboxId;
+use atoll_api::ids::{ImageRef, SandboxId};
 use atoll_api::wire;
 use atoll_certs::sealed_file::Sealer;
 use atoll_ops::{Backup, BackupObject};
@@ -250,7 +250,7 @@ fn ensure_complete(omissions: &[String]) -> Result<()> {
     Ok(())
 }
 
-fn count_images<'a>(images: impl IntoIterator<Item = &'a String>) -> usize {
+fn count_images<'a>(images: impl IntoIterator<Item = &'a ImageRef>) -> usize {
     images.into_iter().collect::<BTreeSet<_>>().len()
 }
 

@@ -12,7 +12,7 @@ use std::io::{self, Read};
 use std::time::SystemTime;
 
 use anyhow::{Context, Result, ensure};
-use atoll_api::ids::{NodeId, RegionName, SandboxId};
+use atoll_api::ids::{ImageRef, NodeId, RegionName, SandboxId};
 use atoll_api::sandbox::Desired;
 use atoll_certs::identity::NodeKey;
 use atoll_cluster::membership::bootstrap::{node_record, prepare_data_dir};
@@ -50,7 +50,7 @@ fn restored_region(
     contents: &mut Contents,
     region_name: &RegionName,
     node_id: NodeId,
-    from_bucket: BTreeSet<String>,
+    from_bucket: BTreeSet<ImageRef>,
 ) -> Result<(RegionState, Outcome)> {
     let Contents { backup, blobs, is_damaged } = contents;
     let mut region = backup

@@ -4,7 +4,7 @@
 use std::time::SystemTime;
 
 use anyhow::{Context, Result, bail, ensure};
-use atoll_api::ids::{NodeId, OrganizationId, UserId};
+use atoll_api::ids::{NodeId, OrganizationId, SnapshotId, UserId};
 use atoll_api::isolation::{Isolation, IsolationSet};
 use atoll_api::sandbox::Resources;
 use atoll_api::tokens::ApiKey;
@@ -145,8 +145,8 @@ pub fn init_cluster(
             snapshot: SnapshotRecord {
                 default_user: DEFAULT_USER.into(),
                 ..SnapshotRecord::preloaded(
-                    uuid::Uuid::new_v4(),
-                    config.runtime.image.clone(),
+                    SnapshotId(uuid::Uuid::new_v4()),
+                    config.runtime.image.as_str().into(),
                     DEFAULT_RESOURCES,
                     now_ms,
                 )
@@ -161,7 +161,8 @@ pub fn init_cluster(
     for name in EXTRA_SNAPSHOTS.into_iter().filter(|name| *name != config.default_snapshot) {
         if config.runtime.seeds.iter().any(|seed| seed.ends_with(format!("{name}.oci")) && seed.exists()) {
             let (user, resources) = optional_snapshot_defaults(name);
-            let base = SnapshotRecord::preloaded(uuid::Uuid::new_v4(), name.into(), resources, now_ms);
+            let base =
+                SnapshotRecord::preloaded(SnapshotId(uuid::Uuid::new_v4()), name.into(), resources, now_ms);
             let snapshot = SnapshotRecord { default_user: user.into(), ..base };
             commands.push(ClusterCommand::PutSnapshot { name: name.into(), snapshot });
         }

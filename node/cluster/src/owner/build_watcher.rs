@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use atoll_api::ids::{NodeId, RegionName, SandboxId};
+use atoll_api::ids::{NodeId, RegionName, SandboxId, SnapshotId};
 use atoll_common::clock::now_ms;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::cluster::{
@@ -38,7 +38,7 @@ pub struct BuildWatcher {
 /// Builds in other regions, by snapshot ID. Their logs are read only to keep the builds alive.
 #[derive(Default)]
 struct RemoteBuilds {
-    builds: HashMap<uuid::Uuid, tokio::task::AbortHandle>,
+    builds: HashMap<SnapshotId, tokio::task::AbortHandle>,
     readers: JoinSet<()>,
 }
 
@@ -138,7 +138,7 @@ impl BuildWatcher {
 
     /// The snapshots that sandboxes of this node wait for, and their current attempts.
     fn awaited(&self, predicate: impl Fn(&SnapshotRecord) -> bool) -> Vec<(SnapshotKey, u64)> {
-        let awaited: HashMap<uuid::Uuid, (SnapshotKey, u64)> = self.cluster.read(|cluster| {
+        let awaited: HashMap<SnapshotId, (SnapshotKey, u64)> = self.cluster.read(|cluster| {
             self.region.read(|region| {
                 let found = region.unbuilt(self.me).filter_map(|(_, record, snapshot_id)| {
                     let (name, snapshot) =
@@ -153,7 +153,7 @@ impl BuildWatcher {
 
     /// Returns the sandboxes whose build has finished. The outcome is `None` if the catalogue has no such
     /// build.
-    fn finished(&self) -> Vec<(SandboxId, uuid::Uuid, Option<BuildOutcome>)> {
+    fn finished(&self) -> Vec<(SandboxId, SnapshotId, Option<BuildOutcome>)> {
         self.cluster.read(|cluster| {
             self.region.read(|region| {
                 let unbuilt = region.unbuilt(self.me);
@@ -170,7 +170,7 @@ impl BuildWatcher {
 fn outcome(
     cluster: &ClusterState,
     record: &SandboxRecord,
-    snapshot_id: uuid::Uuid,
+    snapshot_id: SnapshotId,
 ) -> Option<Option<BuildOutcome>> {
     let Some((_, snapshot)) = cluster.snapshot(record.organization_id, &snapshot_id.to_string()) else {
         return Some(None);

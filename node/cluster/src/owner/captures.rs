@@ -8,7 +8,7 @@ mod snapshots;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use atoll_api::ids::{NodeId, SandboxId};
+use atoll_api::ids::{ImageRef, NodeId, SandboxId};
 use atoll_api::sandbox::Placement;
 use atoll_consensus::Feature;
 use atoll_consensus::capture::{Replicas, Retention};
@@ -107,7 +107,7 @@ impl Captures {
     }
 
     /// Replicates an image, and returns all nodes that have it.
-    async fn replicate(&self, image: &str, replicas: Option<Replicas>) -> BTreeSet<NodeId> {
+    async fn replicate(&self, image: &ImageRef, replicas: Option<Replicas>) -> BTreeSet<NodeId> {
         let mut holders = BTreeSet::from([self.me]);
         if let Some(replicas) = replicas {
             if replicas.retention == Retention::Named {
@@ -121,13 +121,13 @@ impl Captures {
 
     /// Tags the image so that it survives until its snapshot is registered, even if the sandbox is deleted
     /// first.
-    fn tag_locally(&self, image: &str) {
+    fn tag_locally(&self, image: &ImageRef) {
         // Docker Engine stores its own images.
         let Some(name) = image.parse().ok().filter(Reference::is_local) else { return };
         let tagged =
             name.digest().map(|digest| self.store.set_name(&name, digest, Origin::Given)).transpose();
         if let Err(error) = tagged {
-            warn!(image, %error, "cannot tag a captured image");
+            warn!(%image, %error, "cannot tag a captured image");
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_api::ids::SandboxId;
+use atoll_api::ids::{ImageRef, SandboxId};
 use atoll_api::tokens::TokenHash;
 use atoll_consensus::group::RegionGroup;
 use atoll_consensus::state::region::{RetainedLayer, SandboxRecord, SavedDisk};
@@ -49,7 +49,7 @@ impl HistoryMeter<'_> {
             added.contains(&layer) && !counted.contains(&&layer)
         };
         let pruned = Box::pin(prune(self.store, &image, may_rewrite)).await;
-        pruned.inspect_err(|error| warn!(image = disk.image, %error, "cannot prune a checkpoint")).ok()?
+        pruned.inspect_err(|error| warn!(image = %disk.image, %error, "cannot prune a checkpoint")).ok()?
     }
 
     /// Returns the sandbox's snapshot and the checkpoint's image.
@@ -71,7 +71,7 @@ fn retained_layer(layer: &Layer) -> RetainedLayer {
     retained(&layer.blob.to_string(), layer.blob_bytes)
 }
 
-async fn resolve(store: &Store, image: &str) -> Option<Image> {
+async fn resolve(store: &Store, image: &ImageRef) -> Option<Image> {
     tokio::time::timeout(RESOLVE_TIMEOUT, Box::pin(store.resolve(image))).await.ok()?.ok()
 }
 

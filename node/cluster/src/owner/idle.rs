@@ -72,7 +72,7 @@ fn delete_if_due(record: &SandboxRecord, idle_for: impl Fn(u64) -> bool) -> Opti
 mod tests {
     use std::collections::BTreeMap;
 
-    use atoll_api::ids::{Generation, NodeId, OrganizationId};
+    use atoll_api::ids::{Generation, ImageRef, NodeId, OrganizationId};
     use atoll_api::sandbox::{Placement, Resources, SandboxSpec, Volumes};
     use atoll_api::tokens::TokenHash;
     use atoll_consensus::clock::Skew;
@@ -209,7 +209,7 @@ mod tests {
     fn lost_sandbox_is_archived_only_with_current_checkpoint() {
         let idle = |taken_at_ms, lost_at_ms| {
             let mut sandbox = record(Phase::Lost, Desired::Stopped, 0, -1);
-            let (image, holders) = (String::new(), [NodeId(2)].into());
+            let (image, holders) = (ImageRef::default(), [NodeId(2)].into());
             sandbox.storage.last_restore_point =
                 Some(SavedDisk { image, bytes: 1, taken_at_ms, holders, mark: Some(1), in_bucket: None });
             (sandbox.intervals.auto_archive_minutes, sandbox.untouched_since_ms, sandbox.updated_at_ms) =

@@ -36,7 +36,7 @@ impl SpecCache {
         if let Some(cached) = self.entries.get_mut(&sandbox_id).filter(|cached| {
             cached.source == record.spec
                 && cached.name == record.name
-                && cached.spec.image == image
+                && cached.spec.image == *image
                 && cached.spec.dir_redirects == dir_redirects
         }) {
             cached.round = self.round;

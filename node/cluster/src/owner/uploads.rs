@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use atoll_api::ids::{NodeId, SandboxId};
+use atoll_api::ids::{ImageRef, NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Placement};
 use atoll_consensus::Feature;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
@@ -91,14 +91,14 @@ impl RestorePointUploader {
 
     async fn upload_one(&self, bucket: &Bucket, upload: Upload) -> Result<(), BucketError> {
         let Upload { sandbox_id, placement, disk } = upload;
-        let (started, earlier) = (Instant::now(), disk.in_bucket.as_ref().map(|copy| copy.image.as_str()));
+        let (started, earlier) = (Instant::now(), disk.in_bucket.as_ref().map(|copy| &copy.image));
         let uploading =
             tokio::time::timeout(UPLOAD_TIMEOUT, bucket.upload_image(&self.store, &disk.image, earlier));
         uploading
             .await
             .map_err(|_| BucketError::Transient(format!("it took longer than {UPLOAD_TIMEOUT:?}")))??;
         self.report(sandbox_id, placement, BucketUpdate::Has(disk.to_bucket_copy())).await?;
-        debug!(%sandbox_id, image = disk.image, ms = started.elapsed().as_millis() as u64, "restore point uploaded");
+        debug!(%sandbox_id, image = %disk.image, ms = started.elapsed().as_millis() as u64, "restore point uploaded");
         bucket.remove_upload_marker(&disk.image).await
     }
 
@@ -115,7 +115,7 @@ impl RestorePointUploader {
     }
 
     async fn verify_all(&self) -> Result<(), BucketError> {
-        let recorded: Vec<(SandboxId, Placement, String)> = self.region.read(|state| {
+        let recorded: Vec<(SandboxId, Placement, ImageRef)> = self.region.read(|state| {
             let recorded = state.uploads_for(self.me).filter_map(|(sandbox_id, record)| {
                 let copy = record.last_disk()?.in_bucket.as_ref()?;
                 Some((sandbox_id, record.placement, copy.image.clone()))
@@ -128,7 +128,7 @@ impl RestorePointUploader {
                 None => false,
             };
             if !exists {
-                warn!(%sandbox_id, image, "a replica is missing from the bucket");
+                warn!(%sandbox_id, %image, "a replica is missing from the bucket");
                 self.report(sandbox_id, placement, BucketUpdate::Lost { image }).await?;
             }
         }

@@ -2,7 +2,7 @@
 //! hash. Later requests with the same content reuse that snapshot.
 
 use atoll_api::access::Caller;
-use atoll_api::ids::OrganizationId;
+use atoll_api::ids::{OrganizationId, SnapshotId};
 use atoll_common::clock::now_ms;
 use atoll_common::config::DEFAULT_RESOURCES;
 use atoll_consensus::Feature;
@@ -65,7 +65,7 @@ impl RegionHandler {
             dockerfile: params.dockerfile.clone(),
             context_hashes: params.context_hashes.clone(),
         };
-        let id = uuid::Uuid::new_v4();
+        let id = SnapshotId(uuid::Uuid::new_v4());
         let pending = SnapshotRecord::pending(id, organization_id, source, DEFAULT_RESOURCES, now_ms());
         let snapshot =
             SnapshotRecord { listing: Listing::Unlisted, made_in: Some(self.region.clone()), ..pending };

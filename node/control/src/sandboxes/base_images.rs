@@ -40,7 +40,7 @@ pub(super) fn authorize_name(state: &ClusterState, caller: &Caller, name: &str) 
 
 #[cfg(test)]
 mod tests {
-    use atoll_api::ids::OrganizationId;
+    use atoll_api::ids::{OrganizationId, SnapshotId};
     use atoll_api::sandbox::Resources;
     use atoll_consensus::state::cluster::SnapshotRecord;
     use uuid::Uuid;
@@ -64,7 +64,8 @@ mod tests {
             ("built", build("team/app"), SnapshotState::Active),
             ("failed", build("mine"), SnapshotState::BuildFailed { reason: "no such image".into() }),
         ] {
-            let pending = SnapshotRecord::pending(Uuid::nil(), own, source, Resources::default(), 0);
+            let pending =
+                SnapshotRecord::pending(SnapshotId(Uuid::nil()), own, source, Resources::default(), 0);
             cluster
                 .own_snapshots
                 .entry(own)

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use atoll_api::access::Caller;
+use atoll_api::ids::{CheckpointId, ImageRef};
 use atoll_cluster::owner::disk_saver::Disk;
 use atoll_consensus::state::region::{HistoryEntry, SandboxRecord};
 use atoll_images::history::{DiffOptions, diff};
 use atoll_ops::{OpError, SandboxReference, regional as ops};
 use tokio::time::Instant;
-use uuid::Uuid;
 
 use super::disk_source::DiskSource;
 use super::history::find_checkpoint;
@@ -49,7 +49,7 @@ impl RegionHandler {
 
     /// Returns an image with every change made before this call. It is the sandbox's restore point, which is not part
     /// of the history and therefore counts toward none of its limits.
-    async fn live_image(&self, caller: &Caller, sandbox: &SandboxReference) -> Result<String, OpError> {
+    async fn live_image(&self, caller: &Caller, sandbox: &SandboxReference) -> Result<ImageRef, OpError> {
         let (view, source) = self.find_disk(caller, sandbox).await?;
         if let DiskSource::Image(disk) = source {
             return Ok(disk.image);
@@ -65,7 +65,7 @@ impl RegionHandler {
     }
 }
 
-fn previous_checkpoint(record: &SandboxRecord, id: Uuid) -> Result<&HistoryEntry, OpError> {
+fn previous_checkpoint(record: &SandboxRecord, id: CheckpointId) -> Result<&HistoryEntry, OpError> {
     let previous = record.storage.history.entries.iter().take_while(|entry| entry.id != id).last();
     previous.ok_or_else(|| {
         OpError::BadRequest("this is the oldest checkpoint; choose another to compare it with".into())

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use atoll_api::access::Caller;
-use atoll_api::ids::{Generation, NodeId, SandboxId};
+use atoll_api::ids::{Generation, NodeId, SandboxId, SnapshotId};
 use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::{Desired, Phase, Placement};
 use atoll_api::tokens::PreviewToken;
@@ -70,7 +70,7 @@ impl RegionHandler {
         self.cluster.read(|state| base_images::authorize_name(state, caller, &name))?;
         require_inheritance(&self.cluster, &view.record)?;
         let deadline = self.save_before_capture(&view).await?;
-        let (sandbox_id, id) = (view.sandbox_id, uuid::Uuid::new_v4());
+        let (sandbox_id, id) = (view.sandbox_id, SnapshotId(uuid::Uuid::new_v4()));
         if let DiskSource::Image(mut disk) = source {
             let started_at = Instant::now();
             let _flattened = flatten_disk(&self.store, &mut disk)

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use atoll_api::access::Caller;
-use atoll_api::ids::{Generation, NodeId, SandboxId};
+use atoll_api::ids::{CheckpointId, Generation, NodeId, SandboxId};
 use atoll_api::sandbox::{Phase, Placement};
 use atoll_cluster::owner::checkpoint_size::HistoryMeter;
 use atoll_common::clock::now_ms;
@@ -41,7 +41,7 @@ impl RegionHandler {
         if view.record.phase == Phase::Archiving {
             return Err(map_rejection(RegionRejection::InTransition));
         }
-        let (id, memory) = (Uuid::new_v4(), self.memory_to_capture(&view.record, memory)?);
+        let (id, memory) = (CheckpointId(Uuid::new_v4()), self.memory_to_capture(&view.record, memory)?);
         let kept = keep.map(|checkpoint| find_checkpoint(&view.record, &checkpoint)).transpose()?;
         if let Some(entry) = kept.filter(|entry| entry.is_automatic) {
             self.cluster.require(Feature::PinnedCheckpoints, "cannot keep an automatic checkpoint")?;
@@ -73,7 +73,7 @@ impl RegionHandler {
     async fn checkpoint_from_image(
         &self,
         SandboxView { sandbox_id, record, .. }: &SandboxView,
-        id: Uuid,
+        id: CheckpointId,
         name: Option<String>,
         mut disk: SavedDisk,
         deadline: tokio::time::Instant,
@@ -205,7 +205,7 @@ pub(super) fn find_checkpoint<'a>(
     id_or_name: &str,
 ) -> Result<&'a HistoryEntry, OpError> {
     let history = &record.storage.history;
-    let found = match id_or_name.parse() {
+    let found = match id_or_name.parse().map(CheckpointId) {
         Ok(id) => history.get(id),
         Err(_) => history.entries.iter().find(|entry| entry.name.as_deref() == Some(id_or_name)),
     };

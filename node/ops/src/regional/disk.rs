@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use atoll_api::ids::RegionName;
+use atoll_api::ids::{CheckpointId, RegionName};
 use atoll_consensus::state::region::{HistoryEntry, IdempotencyKey};
 use atoll_images::history::Diff;
 use serde::{Deserialize, Serialize};
-use uuid::Uuid;
 
 use crate::{OpError, SandboxReference, SandboxView};
 
@@ -88,9 +87,9 @@ regional_operations! {
 /// The files that differ between a checkpoint and another one or the live disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointDiff {
-    pub from: Uuid,
+    pub from: CheckpointId,
     /// `None` stands for the live disk.
-    pub to: Option<Uuid>,
+    pub to: Option<CheckpointId>,
     pub diff: Diff,
 }
 

@@ -33,7 +33,7 @@ fn build_info(build: BuildView) -> BuildInfo {
         context_hashes: build.context_hashes,
         created_at: Timestamp(build.created_at_ms),
         updated_at: Timestamp(build.updated_at_ms),
-        snapshot_ref: build.image,
+        snapshot_ref: build.image.to_string(),
     }
 }
 
@@ -237,7 +237,7 @@ pub fn snapshot_state(state: &State) -> SnapshotState {
 pub(crate) fn snapshot(name: String, record: SnapshotRecord, compat: SdkCompat) -> SnapshotDto {
     let created_at = Timestamp(record.created_at_ms);
     let updated_at = Timestamp(record.updated_at_ms.max(record.created_at_ms));
-    let reference = Some(record.image).filter(|image| !image.is_empty());
+    let reference = Some(record.image.to_string()).filter(|image| !image.is_empty());
     let (image_name, build_info, source_sandbox_id) = match record.source {
         SnapshotSource::Given => (reference.clone(), None, None),
         SnapshotSource::Image { name } => (Some(name), None, None),
@@ -254,7 +254,7 @@ pub(crate) fn snapshot(name: String, record: SnapshotRecord, compat: SdkCompat) 
         SnapshotSource::Sandbox { sandbox_id } => (None, None, Some(sandbox_id.to_string())),
     };
     SnapshotDto {
-        id: record.id,
+        id: record.id.0,
         organization_id: record.organization_id,
         general: record.organization_id.is_none(),
         name,

@@ -1,5 +1,6 @@
 //! Fakes of the API's dependencies: the control plane, the directory and build logs.
 
+use atoll_api::ids::{CheckpointId, SnapshotId};
 use atoll_api::services::{Service, ServiceSource, ServiceState};
 use atoll_api::termination::{Termination, TerminationReason};
 use atoll_ops::regional::ServiceOp;
@@ -152,7 +153,7 @@ pub fn healthy_sandboxes(op: &RegionOp) -> Result<OpResponse, OpError> {
             }),
             DiskOp::Snapshot(_) => sandbox(&|record| {
                 let purpose = CapturePurpose::Snapshot {
-                    id: uuid::Uuid::nil(),
+                    id: SnapshotId(uuid::Uuid::nil()),
                     name: "s".into(),
                     memory: Default::default(),
                 };
@@ -164,7 +165,7 @@ pub fn healthy_sandboxes(op: &RegionOp) -> Result<OpResponse, OpError> {
             }
             DiskOp::CreateCheckpoint(_) | DiskOp::DeleteCheckpoint(_) => {
                 Ok(OpResponse::Checkpoint(Box::new(atoll_consensus::state::region::HistoryEntry {
-                    id: uuid::Uuid::nil(),
+                    id: CheckpointId(uuid::Uuid::nil()),
                     name: None,
                     is_automatic: false,
                     disk: checkpoint(),
@@ -174,8 +175,8 @@ pub fn healthy_sandboxes(op: &RegionOp) -> Result<OpResponse, OpError> {
             }
             DiskOp::DiffCheckpoints(_) => {
                 Ok(OpResponse::CheckpointDiff(atoll_ops::regional::CheckpointDiff {
-                    from: uuid::Uuid::nil(),
-                    to: Some(uuid::Uuid::nil()),
+                    from: CheckpointId(uuid::Uuid::nil()),
+                    to: Some(CheckpointId(uuid::Uuid::nil())),
                     diff: Default::default(),
                 }))
             }

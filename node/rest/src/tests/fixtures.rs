@@ -1,5 +1,7 @@
 //! Sample records from a healthy cluster.
 
+use atoll_api::ids::{ImageRef, SnapshotId};
+
 use super::*;
 
 pub fn sandbox_id() -> SandboxId {
@@ -94,7 +96,7 @@ pub fn snapshot_record(n: u128) -> SnapshotRecord {
     SnapshotRecord {
         default_user: "daytona".into(),
         ..SnapshotRecord::preloaded(
-            uuid::Uuid::from_u128(n),
+            SnapshotId(uuid::Uuid::from_u128(n)),
             "atoll/base:1".into(),
             Resources { cpu: 1, memory_gib: 1, disk_gib: 3 },
             NOW_MS,
@@ -289,7 +291,7 @@ pub fn backup() -> atoll_ops::Backup {
 /// Returns a sandbox whose image has not been built yet.
 pub fn unbuilt(phase: Phase, progress: BuildProgress) -> SandboxView {
     let mut view = view();
-    let snapshot_id = uuid::Uuid::from_u128(9);
+    let snapshot_id = SnapshotId(uuid::Uuid::from_u128(9));
     view.record.spec.snapshot = "@build/abc".into();
     (view.record.origin.build, view.record.storage.disk, view.record.phase) =
         (Some(snapshot_id), Disk::Awaited, phase);
@@ -299,7 +301,7 @@ pub fn unbuilt(phase: Phase, progress: BuildProgress) -> SandboxView {
         context_hashes: vec!["abc".into()],
         created_at_ms: NOW_MS,
         updated_at_ms: NOW_MS,
-        image: String::new(),
+        image: ImageRef::default(),
         progress,
     });
     view

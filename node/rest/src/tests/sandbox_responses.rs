@@ -1,5 +1,7 @@
 //! The representation of sandboxes in responses.
 
+use atoll_api::ids::SnapshotId;
+
 use super::*;
 
 #[tokio::test]
@@ -156,8 +158,11 @@ fn state_reflects_disk_operations() {
         change(&mut record);
         public_state(&record, BuildProgress::Waiting)
     };
-    let snapshot =
-        || CapturePurpose::Snapshot { id: uuid::Uuid::nil(), name: "s".into(), memory: Default::default() };
+    let snapshot = || CapturePurpose::Snapshot {
+        id: SnapshotId(uuid::Uuid::nil()),
+        name: "s".into(),
+        memory: Default::default(),
+    };
     let snapshotting = |record: &mut SandboxRecord| drop(record.storage.captures.insert(1, snapshot()));
 
     assert_eq!(state(&snapshotting), SandboxState::Snapshotting);

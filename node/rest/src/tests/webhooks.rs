@@ -1,5 +1,6 @@
 //! Webhook payloads and message listings.
 
+use atoll_api::ids::SnapshotId;
 use atoll_consensus::state::region::Failover;
 use atoll_ops::webhook_payload::Payload;
 
@@ -38,7 +39,7 @@ fn each_event_is_sent_in_the_documented_shape() {
     };
     let snapshot_event = |before: Option<&str>, after: Option<&str>| {
         OutboxEvent::Snapshot(SnapshotChange {
-            snapshot_id: uuid::Uuid::nil(),
+            snapshot_id: SnapshotId(uuid::Uuid::nil()),
             name: "mine".into(),
             created_at_ms: NOW_MS,
             before: before.map(str::to_owned),

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use atoll_api::ids::ImageRef;
 use atoll_consensus::RegionGroup;
 use atoll_consensus::state::region::{BucketIndex, RegionState};
 use atoll_images::store::{Store, StoreError};
@@ -61,7 +62,7 @@ impl Bucket {
     }
 
     /// Copies an image into `store`. Returns false if a part of it is missing or corrupt.
-    pub async fn download_image(&self, store: &Store, image: &str) -> Result<bool> {
+    pub async fn download_image(&self, store: &Store, image: &ImageRef) -> Result<bool> {
         let manifest = digest_of(image)?;
         let json = match self.get_small(&self.blob_path(&manifest)).await {
             Ok(json) if Digest::of(&json) == manifest => json,

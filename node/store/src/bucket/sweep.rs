@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use atoll_api::ids::ImageRef;
 use atoll_common::clock::now_ms;
 use atoll_consensus::RegionGroup;
 use atoll_runtime::Digest;
@@ -26,7 +27,7 @@ const BATCHES_PER_ROUND: usize = 20;
 const ABANDONED_AFTER_MS: u64 = 24 * 3600 * 1000;
 
 /// Returns the images that the region state currently records as being in the bucket.
-type ListReplicas = dyn Fn() -> BoxFuture<'static, Result<BTreeSet<String>, BucketError>> + Send + Sync;
+type ListReplicas = dyn Fn() -> BoxFuture<'static, Result<BTreeSet<ImageRef>, BucketError>> + Send + Sync;
 
 pub struct Sweep {
     bucket: Bucket,
@@ -132,7 +133,7 @@ impl Sweep {
                     Some(parts) => parts,
                     // The owner's periodic verification detects this.
                     None => {
-                        debug!(image, "not in the bucket any more");
+                        debug!(%image, "not in the bucket any more");
                         continue;
                     }
                 },
@@ -167,7 +168,7 @@ impl Sweep {
     }
 }
 
-async fn recorded_replicas(region: RegionGroup) -> Result<BTreeSet<String>, BucketError> {
+async fn recorded_replicas(region: RegionGroup) -> Result<BTreeSet<ImageRef>, BucketError> {
     region.linearize().await.map_err(|error| BucketError::Transient(error.to_string()))?;
     Ok(region.read(|state| {
         let replicas = state.sandboxes.values().flat_map(|record| record.bucket_copies());

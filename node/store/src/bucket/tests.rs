@@ -3,7 +3,7 @@
 use std::io::Read;
 use std::path::Path as FilePath;
 
-use atoll_api::ids::{NodeId, RegionOrdinal, SandboxId};
+use atoll_api::ids::{ImageRef, NodeId, RegionOrdinal, SandboxId};
 use atoll_consensus::state::region::{BucketCopy, BucketIndex, BucketIndexEntry};
 use atoll_images::ImageSource;
 use atoll_images::store::{ManifestOrIndex, Reference, Registries, Store, StoreConfig};
@@ -23,7 +23,7 @@ struct Fixture {
     /// The local store, which has all images.
     store: Store,
     /// The replicas recorded in the simulated region state.
-    recorded: Arc<Mutex<Vec<String>>>,
+    recorded: Arc<Mutex<Vec<ImageRef>>>,
     _dir: tempfile::TempDir,
 }
 
@@ -55,7 +55,7 @@ impl Fixture {
     }
 
     /// Creates an image with these layers and returns its pinned reference.
-    async fn image(&self, layers: &[&[u8]]) -> String {
+    async fn image(&self, layers: &[&[u8]]) -> ImageRef {
         let part = async |content: &[u8]| {
             let digest = self.store.put_bytes(content).await.unwrap();
             json!({ "mediaType": "x", "digest": digest, "size": content.len() })
@@ -67,10 +67,10 @@ impl Fixture {
         }
         let manifest = json!({ "schemaVersion": 2, "config": config, "layers": parts });
         let digest = self.store.put_manifest(manifest.to_string().as_bytes()).await.unwrap().0;
-        format!("atoll.internal/o/s@{digest}")
+        format!("atoll.internal/o/s@{digest}").into()
     }
 
-    async fn upload(&self, image: &str) {
+    async fn upload(&self, image: &ImageRef) {
         self.bucket.upload_image(&self.store, image, None).await.unwrap();
         self.recorded.lock().push(image.to_owned());
         self.bucket.remove_upload_marker(image).await.unwrap();
@@ -101,7 +101,7 @@ fn big() -> Vec<u8> {
 }
 
 /// Fetches all blobs of an image into an empty store that has no peers.
-async fn fetch(fixture: &Fixture, image: &str) -> Result<Vec<Vec<u8>>, RuntimeError> {
+async fn fetch(fixture: &Fixture, image: &ImageRef) -> Result<Vec<Vec<u8>>, RuntimeError> {
     let dir = tempfile::tempdir().unwrap();
     let store = store_at(dir.path());
     let nodes = PeerStores::new(SimNetwork::new(1, NetworkConditions::reliable()).link(NodeId(1)), Vec::new);

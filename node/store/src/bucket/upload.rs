@@ -10,6 +10,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use atoll_api::ids::ImageRef;
 use atoll_images::store::{MANIFEST_BYTES_MAX, ManifestOrIndex, Reference, Store};
 use atoll_runtime::Digest;
 use bytes::Bytes;
@@ -28,8 +29,8 @@ impl Bucket {
     pub async fn upload_image(
         &self,
         store: &Store,
-        image: &str,
-        earlier: Option<&str>,
+        image: &ImageRef,
+        earlier: Option<&ImageRef>,
     ) -> Result<(), BucketError> {
         let manifest = digest_of(image)?;
         let _in_use = store.mark_in_use(manifest);
@@ -67,13 +68,13 @@ impl Bucket {
     }
 
     /// Removes the marker that protects an image's blobs during its upload.
-    pub async fn remove_upload_marker(&self, image: &str) -> Result<(), BucketError> {
+    pub async fn remove_upload_marker(&self, image: &ImageRef) -> Result<(), BucketError> {
         self.delete(&self.upload_path(&digest_of(image)?)).await
     }
 
     /// Returns whether the bucket has the image's manifest. Only `NoSuchKey` proves absence, because a proxy
     /// or a missing bucket can also return 404.
-    pub async fn has_image(&self, image: &str) -> Result<bool, BucketError> {
+    pub async fn has_image(&self, image: &ImageRef) -> Result<bool, BucketError> {
         let manifest = digest_of(image)?;
         match self.get_small(&self.blob_path(&manifest)).await {
             Ok(json) => Ok(Digest::of(&json) == manifest),
@@ -95,7 +96,7 @@ impl Bucket {
     }
 }
 
-pub(super) fn digest_of(image: &str) -> Result<Digest, BucketError> {
+pub(super) fn digest_of(image: &ImageRef) -> Result<Digest, BucketError> {
     let digest = image.parse::<Reference>().ok().and_then(|name| name.digest());
     digest.ok_or_else(|| BucketError::Transient(format!("{image} is not pinned by a digest")))
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use atoll_api::architecture::Architecture;
 use atoll_api::egress::EgressPolicy;
-use atoll_api::ids::OrganizationId;
+use atoll_api::ids::{ImageRef, OrganizationId};
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::{SnapshotKey, SnapshotReport, SnapshotState};
 use atoll_images::build::{AuthorizedBase, BaseAccess, BuildRequest, BuildState, Builds, StartError};
@@ -145,9 +145,9 @@ impl Builder {
         let name = Reference::local(&organization_id.to_string(), &repository, Version::Digest(digest))?;
         let _in_use = self.store.mark_in_use(digest);
         full_disk::retry(|| std::future::ready(self.store.set_name(&name, digest, Origin::Given))).await?;
-        let pinned = name.to_string();
+        let pinned = ImageRef::from(name.to_string());
         if self.replicator.copy(&pinned, 1).await.is_empty() {
-            warn!(image = pinned, "a built image has no replica on another node");
+            warn!(image = %pinned, "a built image has no replica on another node");
         }
         let ImageConfig { entrypoint, cmd, user, .. } = image.config.clone();
         Ok(SnapshotReport::Ready {
@@ -195,7 +195,7 @@ impl BaseAccess for OrganizationImages {
     async fn authorize(&self, reference: &str) -> Result<AuthorizedBase, String> {
         let snapshot_image = self.cluster.read(|state| {
             let snapshot = state.snapshot_named(self.organization_id, reference)?;
-            (snapshot.state == SnapshotState::Active).then(|| snapshot.image.clone())
+            (snapshot.state == SnapshotState::Active).then(|| snapshot.image.to_string())
         });
         if let Some(reference) = snapshot_image {
             return Ok(AuthorizedBase { reference, identities: Vec::new() });

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_api::ids::{NodeId, RegionName};
+use atoll_api::ids::{NodeId, RegionName, SnapshotId};
 use atoll_api::isolation::Isolation;
 use atoll_consensus::architecture;
 use atoll_consensus::state::cluster::{
@@ -14,7 +14,7 @@ use atoll_consensus::state::cluster::{
 use atoll_consensus::state::region::{NodeHealth, RegionState, SandboxRecord};
 
 /// The attempts running on this node, by snapshot ID.
-pub type ActiveAttempts = BTreeMap<uuid::Uuid, u64>;
+pub type ActiveAttempts = BTreeMap<SnapshotId, u64>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Task {
@@ -130,7 +130,7 @@ fn affinity_key(snapshot: &SnapshotRecord) -> u64 {
             return dockerfile.bytes().map(u64::from).fold(SEED, mix);
         }
         SnapshotSource::Given | SnapshotSource::Image { .. } | SnapshotSource::Sandbox { .. } => {
-            snapshot.id.as_u64_pair()
+            snapshot.id.0.as_u64_pair()
         }
     };
     mix(mix(SEED, high), low)
@@ -191,8 +191,13 @@ mod tests {
     fn snapshot(id: u128) -> SnapshotRecord {
         let source = SnapshotSource::Image { name: "a:1".into() };
         let organization_id = OrganizationId(uuid::Uuid::from_u128(1));
-        let pending =
-            SnapshotRecord::pending(uuid::Uuid::from_u128(id), organization_id, source, RESOURCES, 1);
+        let pending = SnapshotRecord::pending(
+            SnapshotId(uuid::Uuid::from_u128(id)),
+            organization_id,
+            source,
+            RESOURCES,
+            1,
+        );
         SnapshotRecord { made_in: Some(eu()), ..pending }
     }
 
@@ -207,7 +212,7 @@ mod tests {
 
     fn assigned(me: u64, cluster: &ClusterState, region: &RegionState) -> Vec<(u128, u64)> {
         let tasks = tasks(NodeId(me), &eu(), cluster, region, &ActiveAttempts::new());
-        tasks.iter().map(|task| (task.key.id.as_u128(), task.attempt)).collect()
+        tasks.iter().map(|task| (task.key.id.0.as_u128(), task.attempt)).collect()
     }
 
     use NodeHealth::{Cordoned, Down, Ready};

@@ -71,7 +71,7 @@ fn ready(pulled: PulledImage) -> SnapshotReport {
     let PulledImage { pinned, image, bytes, .. } = pulled;
     let ImageConfig { entrypoint, cmd, user, .. } = image.config;
     SnapshotReport::Ready {
-        image: pinned,
+        image: pinned.into(),
         size_bytes: bytes,
         // An image without a user runs as root.
         user: user.unwrap_or_else(|| "root".to_owned()),

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use atoll_api::ids::{NodeId, RegionName};
+use atoll_api::ids::{ImageRef, NodeId, RegionName};
 use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{ClusterState, SnapshotRecord};
 use atoll_consensus::state::region::NodeHealth;
@@ -23,11 +23,11 @@ const MAX_IMAGES: usize = 10_000;
 
 /// The holders of each image, and the time of the last refresh.
 #[derive(Default)]
-pub(super) struct Holders(Mutex<HashMap<String, (Vec<NodeId>, Instant)>>);
+pub(super) struct Holders(Mutex<HashMap<ImageRef, (Vec<NodeId>, Instant)>>);
 
 impl Holders {
     /// Returns the holders, or `guess` for an unknown image, and whether the caller must refresh them.
-    fn get(&self, image: &str, guess: NodeId, now: Instant) -> (Vec<NodeId>, bool) {
+    fn get(&self, image: &ImageRef, guess: NodeId, now: Instant) -> (Vec<NodeId>, bool) {
         let mut images = self.0.lock();
         let holders = match images.get(image) {
             Some((holders, at)) if now.duration_since(*at) < REFRESH_INTERVAL => {
@@ -43,7 +43,7 @@ impl Holders {
         (holders, true)
     }
 
-    fn set(&self, image: &str, found: Vec<NodeId>) {
+    fn set(&self, image: &ImageRef, found: Vec<NodeId>) {
         if let Some((holders, _)) = self.0.lock().get_mut(image) {
             *holders = found;
         }
@@ -86,7 +86,7 @@ impl LayerCache {
         holders
     }
 
-    async fn refresh_holders(self: Arc<Self>, reference: String, region: RegionName) {
+    async fn refresh_holders(self: Arc<Self>, reference: ImageRef, region: RegionName) {
         let Ok(Ok(image)) = tokio::time::timeout(QUERY_TIMEOUT, self.node.source.resolve(&reference)).await
         else {
             return;
@@ -107,11 +107,12 @@ mod tests {
     #[test]
     fn one_caller_per_interval_refreshes_while_all_use_the_last_result() {
         let (holders, now, [worker, other]) = (Holders::default(), Instant::now(), [1, 2].map(NodeId));
+        let image = ImageRef::from("image");
 
-        assert_eq!(holders.get("image", worker, now), (vec![worker], true));
-        assert_eq!(holders.get("image", worker, now), (vec![worker], false));
-        holders.set("image", vec![other]);
-        assert_eq!(holders.get("image", worker, now + REFRESH_INTERVAL), (vec![other], true));
-        assert_eq!(holders.get("image", worker, now + REFRESH_INTERVAL), (vec![other], false));
+        assert_eq!(holders.get(&image, worker, now), (vec![worker], true));
+        assert_eq!(holders.get(&image, worker, now), (vec![worker], false));
+        holders.set(&image, vec![other]);
+        assert_eq!(holders.get(&image, worker, now + REFRESH_INTERVAL), (vec![other], true));
+        assert_eq!(holders.get(&image, worker, now + REFRESH_INTERVAL), (vec![other], false));
     }
 }

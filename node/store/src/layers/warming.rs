@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::architecture::Architecture;
-use atoll_api::ids::RegionName;
+use atoll_api::ids::{ImageRef, RegionName};
 use atoll_api_rest::{SnapshotWarming, WarmingFailure};
 use atoll_reconciler::import_image;
 use atoll_runtime::RuntimeError;
@@ -37,7 +37,7 @@ pub enum WarmState {
 
 pub(super) struct Jobs {
     /// A failed job stays until its failure has been reported.
-    states: Mutex<HashMap<String, watch::Receiver<WarmState>>>,
+    states: Mutex<HashMap<ImageRef, watch::Receiver<WarmState>>>,
     permits: Semaphore,
 }
 
@@ -51,7 +51,7 @@ impl LayerCache {
     /// Starts or continues warming, and returns its progress.
     pub fn warm_region(
         &self,
-        reference: String,
+        reference: ImageRef,
         architecture: Option<Architecture>,
         region: RegionName,
     ) -> BoxFuture<'_, SnapshotWarming> {
@@ -77,7 +77,7 @@ impl LayerCache {
         })
     }
 
-    pub(crate) async fn warm(self: &Arc<Self>, reference: &str) -> WarmState {
+    pub(crate) async fn warm(self: &Arc<Self>, reference: &ImageRef) -> WarmState {
         let Some(mut job) = self.warming_job(reference) else { return WarmState::Pending };
         let _ = timeout(RESPONSE_DELAY_MAX, job.changed()).await;
         let state = job.borrow().clone();
@@ -87,7 +87,7 @@ impl LayerCache {
         state
     }
 
-    fn warming_job(self: &Arc<Self>, reference: &str) -> Option<watch::Receiver<WarmState>> {
+    fn warming_job(self: &Arc<Self>, reference: &ImageRef) -> Option<watch::Receiver<WarmState>> {
         let mut jobs = self.warming.states.lock();
         let is_full = jobs.len() >= MAX_JOBS;
         jobs.retain(|_, job| match *job.borrow() {
@@ -111,7 +111,7 @@ impl LayerCache {
         jobs.get(reference).cloned()
     }
 
-    async fn fetch_completely(&self, reference: &str) -> Result<(), RuntimeError> {
+    async fn fetch_completely(&self, reference: &ImageRef) -> Result<(), RuntimeError> {
         let image = self.node.source.resolve(reference).await?;
         let layers = self.layers_to_index(&image).await;
         if layers.is_empty() && self.node.runtime.missing_blobs(&image).await?.is_empty() {

@@ -115,7 +115,7 @@ impl Registry {
         }
         if let Some(replicator) = &self.replicator {
             let name = repository.reference(pinned)?.to_string();
-            self.tasks.spawn(replicator.clone().copy_pushed(name, names));
+            self.tasks.spawn(replicator.clone().copy_pushed(name.into(), names));
         }
         let mut response = Response::new(Body::empty());
         *response.status_mut() = StatusCode::CREATED;

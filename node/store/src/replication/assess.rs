@@ -94,7 +94,7 @@ mod tests {
         nodes: &str,
         leaving: Option<u64>,
     ) -> Option<(usize, Vec<u64>)> {
-        let image = format!("{host}/org/app@{}", Digest::of(b"app"));
+        let image = format!("{host}/org/app@{}", Digest::of(b"app")).into();
         let object = Object::new(ObjectKind::Snapshot, "app", &image, referrer).unwrap();
         let member = |(node, id): (&str, u64)| {
             let (region, state) = node.split_at(2);

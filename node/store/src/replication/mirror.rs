@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use atoll_api::ids::{NodeId, RegionName};
+use atoll_api::ids::{NodeId, RegionName, SnapshotId};
 use atoll_api_rest::ObjectKind;
 use atoll_common::config::Config;
 use atoll_consensus::state::cluster::{ClusterState, Listing, SnapshotRecord, SnapshotSource, SnapshotState};
@@ -70,7 +70,7 @@ impl Policy {
 }
 
 /// Returns whether the Dockerfile derives E2B's template `base` from the default snapshot with this ID.
-pub fn derives_template(dockerfile: &str, default_snapshot: uuid::Uuid) -> bool {
+pub fn derives_template(dockerfile: &str, default_snapshot: SnapshotId) -> bool {
     dockerfile.lines().next().is_some_and(|line| line.contains(&format!("({default_snapshot}, Atoll ")))
 }
 
@@ -180,7 +180,8 @@ mod tests {
 
     #[test]
     fn only_default_templates_and_listed_names_leave_their_region() {
-        let default = SnapshotRecord::preloaded(Uuid::nil(), "image".into(), Default::default(), 0);
+        let default =
+            SnapshotRecord::preloaded(SnapshotId(Uuid::nil()), "image".into(), Default::default(), 0);
         let mut state = ClusterState::default();
         state.snapshots.insert("atoll-base".into(), default.clone());
         let patterns = vec!["app-*".to_owned(), "tests".to_owned()];

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_api::ids::{NodeId, SandboxId};
+use atoll_api::ids::{ImageRef, NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Placement};
 use atoll_api_rest::{DiskAtRisk, ObjectKind, Timestamp};
 use atoll_consensus::state::cluster::{ClusterState, SnapshotSource};
@@ -21,7 +21,7 @@ pub struct Object {
     pub kind: ObjectKind,
     pub name: String,
     /// A reference that is pinned to `manifest`.
-    pub image: String,
+    pub image: ImageRef,
     pub manifest: Digest,
     /// The configured replica count, including the owner's copy.
     pub replicas: usize,
@@ -47,7 +47,7 @@ pub enum Referrer {
 
 impl Object {
     /// Returns `None` for an image that is not in the nodes' stores, such as one in Docker Engine.
-    pub(super) fn new(kind: ObjectKind, name: &str, image: &str, referrer: Referrer) -> Option<Object> {
+    pub(super) fn new(kind: ObjectKind, name: &str, image: &ImageRef, referrer: Referrer) -> Option<Object> {
         let is_pulled = matches!(referrer, Referrer::PulledSnapshot);
         let manifest =
             image.parse::<Reference>().ok().filter(|image| is_pulled || image.is_local())?.digest()?;
@@ -139,7 +139,7 @@ pub(super) fn tagged<'a>(state: &ClusterState, records: impl Iterator<Item = &'a
     let is_live =
         |tag: &NameRecord| !tag.is_removed() && !deleted.iter().any(|prefix| tag.name.starts_with(prefix));
     let object = |tag: NameRecord| {
-        let image = tag.name.parse::<Reference>().ok()?.pinned(tag.digest).to_string();
+        let image = tag.name.parse::<Reference>().ok()?.pinned(tag.digest).to_string().into();
         Object::new(ObjectKind::Image, &tag.name, &image, Referrer::Tag(tag.clone()))
     };
     latest.into_values().flatten().filter(is_live).filter_map(object).collect()

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use atoll_api::ids::ImageRef;
 use atoll_runtime::layer_tar::patch;
 use atoll_runtime::{Compression, Image, Layer, RuntimeError, blocking};
 use tokio::runtime::Handle;
@@ -17,7 +18,7 @@ use crate::store::{ConfigChange, InUseGuard, Reference, Store, StoreError};
 
 /// An image that stays in the store for as long as this value exists.
 pub struct Flattened {
-    pub reference: String,
+    pub reference: ImageRef,
     /// How much larger than the saved disk it is.
     pub added_bytes: u64,
     _guard: InUseGuard,
@@ -58,7 +59,7 @@ pub async fn flatten(store: &Store, reference: &str) -> Result<Option<Flattened>
     let total = |layers: &[Layer]| layers.iter().map(|layer| layer.blob_bytes).sum::<u64>();
     let added_bytes = total(&layers).saturating_sub(total(&image.layers));
     let name: Reference = reference.parse()?;
-    let reference = name.pinned(digest).to_string();
+    let reference = name.pinned(digest).to_string().into();
     Ok(Some(Flattened { reference, added_bytes, _guard: store.keep_unnamed(&name, digest) }))
 }
 

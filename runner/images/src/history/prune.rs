@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::rc::Rc;
 
+use atoll_api::ids::ImageRef;
 use atoll_runtime::layer_tar::{EntryHeader, Kind, TarWriter, Type};
 use atoll_runtime::{Compression, Image, Layer, RuntimeError, blocking};
 use tokio::runtime::Handle;
@@ -22,7 +23,7 @@ const SAVED_BYTES_MIN: u64 = 1 << 20;
 
 /// An image that stays in the store for as long as this value exists.
 pub struct Pruned {
-    pub reference: String,
+    pub reference: ImageRef,
     _guard: InUseGuard,
 }
 
@@ -37,7 +38,10 @@ pub async fn prune(
     let base = Image { layers: Vec::new(), ..image.clone() };
     let (digest, _) = store.commit_image(Some(&base), &layers, ConfigChange::Keep).await?;
     let name: Reference = image.reference.parse()?;
-    Ok(Some(Pruned { reference: name.pinned(digest).to_string(), _guard: store.keep_unnamed(&name, digest) }))
+    Ok(Some(Pruned {
+        reference: name.pinned(digest).to_string().into(),
+        _guard: store.keep_unnamed(&name, digest),
+    }))
 }
 
 pub(super) async fn prune_layers(

@@ -342,7 +342,7 @@ fn spec(
 ) -> RunnerSpec {
     RunnerSpec {
         snapshot: "build".to_owned(),
-        image: image.reference.clone(),
+        image: image.reference.as_str().into(),
         // The daemon's user. The step's user is sent with its program.
         user: "root".to_owned(),
         env: BTreeMap::new(),

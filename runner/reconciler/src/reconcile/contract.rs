@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use atoll_api::ids::ImageRef;
 use atoll_api::runner::RunnerSpec;
 use atoll_api::sandbox::Volumes;
 use atoll_runtime::{Exit, Found, Incarnation};
@@ -158,7 +159,7 @@ pub enum Operation {
     /// resume.
     Recall {
         spec: Arc<RunnerSpec>,
-        memory: String,
+        memory: ImageRef,
     },
     /// Start the sandbox with a new secret, and wait for the daemon's hello.
     Start(Arc<RunnerSpec>),

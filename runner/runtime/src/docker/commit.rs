@@ -29,5 +29,5 @@ pub(crate) async fn commit(
         .await
         .map_err(|error| error.into_host_error("inspect the sandbox's image"))?;
     let bytes = inspected.first().and_then(|layer| u64::try_from(layer.size).ok()).unwrap_or_default();
-    Ok(CommittedImage { reference: committed.id, bytes })
+    Ok(CommittedImage { reference: committed.id.into(), bytes })
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use atoll_api::ids::{NodeId, SandboxId};
+use atoll_api::ids::{ImageRef, NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_consensus::capture::{
     CapturePlan, Replicas, is_stop_saved, report_restore_point, restore_point_outcome,
@@ -58,14 +58,14 @@ impl Machine {
         let restore_point_ms = record.restore_point().map_or(0, |last| last.taken_at_ms);
         let taken_at_ms = instance.schedule.next_time(restore_point_ms, self.now_ms());
         instance.schedule.time_ms = taken_at_ms;
-        let image = format!("{sandbox_id}-{}-{}", instance.generation, instance.work);
+        let image = ImageRef::from(format!("{sandbox_id}-{}-{}", instance.generation, instance.work));
         self.observer.record_replica(&image, self.id);
         let (bytes, holders) = (instance.work, [self.id].into());
         SavedDisk { image, bytes, taken_at_ms, holders, mark: Some(taken_at_ms), in_bucket: None }
     }
 
     pub(super) async fn serve_hold(&self, mut stream: ByteStream) {
-        let Ok(image) = read_message::<_, String>(&mut stream, MAX_REQUEST_BYTES).await else { return };
+        let Ok(image) = read_message::<_, ImageRef>(&mut stream, MAX_REQUEST_BYTES).await else { return };
         self.wait_while_stopped().await;
         if !self.is_full.load(Ordering::Relaxed) {
             self.observer.record_replica(&image, self.id);
@@ -196,7 +196,7 @@ impl Process {
     }
 
     /// Returns the nodes that have confirmed the image, including this one.
-    async fn replicate(&self, image: &str, replicas: Option<Replicas>) -> BTreeSet<NodeId> {
+    async fn replicate(&self, image: &ImageRef, replicas: Option<Replicas>) -> BTreeSet<NodeId> {
         let mut holders = BTreeSet::from([self.machine.id]);
         let Some(Replicas { count, preferred, .. }) = replicas else { return holders };
         let mut targets = self.peers.clone();
@@ -213,7 +213,7 @@ impl Process {
     }
 
     /// Returns whether the node has confirmed a replica of the image.
-    pub(super) async fn hold(&self, node: NodeId, image: &str) -> bool {
+    pub(super) async fn hold(&self, node: NodeId, image: &ImageRef) -> bool {
         let held = call(self.link.as_ref(), node, StreamHeader::Hold, &image, REQUEST_TIMEOUT).await;
         self.machine.wait_while_stopped().await;
         held.unwrap_or(false)

@@ -1,5 +1,7 @@
 //! Tests for snapshots, registries and secrets.
 
+use atoll_api::ids::SnapshotId;
+
 use super::*;
 
 const ME: NodeId = NodeId(1);
@@ -14,7 +16,11 @@ fn catalogue() -> World {
 }
 
 fn key(name: &str, id: u128) -> SnapshotKey {
-    SnapshotKey { organization_id: Some(organization(1)), name: name.into(), id: uuid::Uuid::from_u128(id) }
+    SnapshotKey {
+        organization_id: Some(organization(1)),
+        name: name.into(),
+        id: SnapshotId(uuid::Uuid::from_u128(id)),
+    }
 }
 
 fn image() -> SnapshotSource {
@@ -198,7 +204,7 @@ fn snapshot_names_are_unique_per_organization() {
     let mut world = catalogue();
     world.accept(ClusterCommand::PutSnapshot {
         name: "base".into(),
-        snapshot: SnapshotRecord::preloaded(uuid::Uuid::nil(), "b".into(), RESOURCES, NOW_MS),
+        snapshot: SnapshotRecord::preloaded(SnapshotId(uuid::Uuid::nil()), "b".into(), RESOURCES, NOW_MS),
     });
     world.accept(create(&key("a", 1), image()));
 
@@ -209,7 +215,7 @@ fn snapshot_names_are_unique_per_organization() {
     world.reject(create(&unknown_organization, image()), NotFound);
 
     let lookup = |organization_id, name: &str| {
-        world.state.snapshot(organization_id, name).map(|(_, snapshot)| snapshot.id.as_u128())
+        world.state.snapshot(organization_id, name).map(|(_, snapshot)| snapshot.id.0.as_u128())
     };
     assert_eq!(lookup(organization(1), "a"), Some(1));
     assert_eq!(lookup(organization(2), "a"), Some(2));
@@ -408,7 +414,7 @@ fn secrets_are_scoped_and_uniquely_named() {
 fn version_1_record_decodes_as_global_snapshot() {
     #[derive(serde::Serialize)]
     struct First {
-        id: uuid::Uuid,
+        id: SnapshotId,
         image: &'static str,
         entrypoint: Vec<String>,
         default_user: &'static str,
@@ -417,7 +423,7 @@ fn version_1_record_decodes_as_global_snapshot() {
         created_at_ms: u64,
     }
     let first = First {
-        id: uuid::Uuid::nil(),
+        id: SnapshotId(uuid::Uuid::nil()),
         image: "atoll-base:latest",
         entrypoint: vec![],
         default_user: "daytona",

@@ -1,5 +1,7 @@
 //! Organizations.
 
+use atoll_api::ids::SnapshotId;
+
 use super::*;
 
 fn create(n: u128, name: &str) -> ClusterCommand {
@@ -46,7 +48,7 @@ fn deleting_organization_removes_only_its_resources() {
         world.accept(ClusterCommand::CreateApiKey { key_hash: hash(&key.name), key });
         let source = SnapshotSource::Image { name: "debian:12".into() };
         let id = uuid::Uuid::from_u128(n);
-        let snapshot = SnapshotRecord::pending(id, organization(n), source, RESOURCES, NOW_MS);
+        let snapshot = SnapshotRecord::pending(SnapshotId(id), organization(n), source, RESOURCES, NOW_MS);
         world.accept(ClusterCommand::CreateSnapshot { name: "own".into(), snapshot: Box::new(snapshot) });
         world.accept(ClusterCommand::CreateWarmPool { pool_id: pool_id(n), pool: pool(n, "own", 1) });
     }

@@ -1,5 +1,7 @@
 //! Tests for webhook endpoints and cluster events.
 
+use atoll_api::ids::SnapshotId;
+
 use super::*;
 use crate::state::outbox::{BucketChange, Event, OutboxCommand, SnapshotChange};
 
@@ -150,11 +152,12 @@ fn gone_endpoint_is_disabled_until_reenabled() {
 fn snapshot_lifecycle_emits_events() {
     let mut world = with_endpoint();
     let source = SnapshotSource::Image { name: "alpine".into() };
-    let snapshot = SnapshotRecord::pending(id(5), organization(1), source.clone(), RESOURCES, NOW_MS);
+    let snapshot =
+        SnapshotRecord::pending(SnapshotId(id(5)), organization(1), source.clone(), RESOURCES, NOW_MS);
     let key = snapshot.key("mine");
     let unlisted = SnapshotRecord {
         listing: Listing::Unlisted,
-        ..SnapshotRecord::pending(id(6), organization(1), source, RESOURCES, NOW_MS)
+        ..SnapshotRecord::pending(SnapshotId(id(6)), organization(1), source, RESOURCES, NOW_MS)
     };
 
     world.accept(ClusterCommand::CreateSnapshot { name: "mine".into(), snapshot: Box::new(snapshot) });

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_api::ids::{OrganizationId, SandboxId};
+use atoll_api::ids::{ImageRef, OrganizationId, SandboxId, SnapshotId};
 use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::{Desired, Phase, Placement, Resources, SandboxSpec};
 use atoll_api::termination::{FailureCause, Termination};
@@ -50,7 +50,7 @@ pub(super) struct StoredRecord {
     #[serde(default)]
     parent: Option<SandboxId>,
     #[serde(default)]
-    build: Option<uuid::Uuid>,
+    build: Option<SnapshotId>,
     #[serde(default)]
     captures: BTreeMap<u64, CapturePurpose>,
     #[serde(default)]
@@ -86,7 +86,7 @@ pub(super) struct StoredRecord {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     public_ports: BTreeSet<u16>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    memory: Option<String>,
+    memory: Option<ImageRef>,
     #[serde(default, skip_serializing_if = "is_zero")]
     previews_revoked_at_ms: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -6,7 +6,7 @@
 //!                                                     └ Failed ─▶ Failed permanently
 //! ```
 
-use atoll_api::ids::SandboxId;
+use atoll_api::ids::{ImageRef, SandboxId, SnapshotId};
 use atoll_api::sandbox::{Phase, SandboxSpec};
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +18,7 @@ use crate::state::region::{Disk, NewSandbox, RegionRejection, RegionState, Sandb
 pub enum BuildOutcome {
     /// `user` and `entrypoint` are the image's defaults, used if the create request omitted them.
     Built {
-        image: String,
+        image: ImageRef,
         user: String,
         entrypoint: Vec<String>,
     },
@@ -31,7 +31,7 @@ impl RegionState {
     pub(crate) fn create_unbuilt(
         &mut self,
         sandbox_id: SandboxId,
-        snapshot_id: uuid::Uuid,
+        snapshot_id: SnapshotId,
         sandbox: NewSandbox,
         initial: InitialPlacement,
         now_ms: u64,
@@ -41,7 +41,7 @@ impl RegionState {
                 record.origin.build == Some(snapshot_id) && record.matches_build_request(sandbox);
             return if is_duplicate { Ok(()) } else { Err(RegionRejection::IdTaken) };
         }
-        let spec = SandboxSpec { image: String::new(), ..sandbox.spec };
+        let spec = SandboxSpec { image: ImageRef::default(), ..sandbox.spec };
         self.create_sandbox(sandbox_id, None, NewSandbox { spec, ..sandbox }, initial, now_ms)?;
         self.update_record(sandbox_id, |record| {
             record.origin.build = Some(snapshot_id);
@@ -53,7 +53,7 @@ impl RegionState {
     pub(crate) fn report_build(
         &mut self,
         sandbox_id: SandboxId,
-        snapshot_id: uuid::Uuid,
+        snapshot_id: SnapshotId,
         outcome: BuildOutcome,
         now_ms: u64,
     ) -> ApplyResult {
@@ -87,7 +87,7 @@ impl RegionState {
     pub fn unbuilt(
         &self,
         node_id: atoll_api::ids::NodeId,
-    ) -> impl Iterator<Item = (SandboxId, &SandboxRecord, uuid::Uuid)> {
+    ) -> impl Iterator<Item = (SandboxId, &SandboxRecord, SnapshotId)> {
         let from_builds =
             self.index.by_node.get(&node_id).into_iter().flat_map(|on_node| &on_node.from_builds);
         let waiting = from_builds

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use atoll_api::ids::SandboxId;
+use atoll_api::ids::{ImageRef, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement};
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +18,7 @@ pub struct Move {
     pub placement: Placement,
     pub checkpoint: SavedDisk,
     /// The memory image to resume from.
-    pub memory: Option<String>,
+    pub memory: Option<ImageRef>,
     /// The [`SandboxRecord::paused_version`] that the owner has read. Requires [`crate::Feature::PausedMoves`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub paused_version: Option<u64>,

@@ -5,7 +5,7 @@
 //!                                                 └ TimeOutSandbox ─▶ deleted; readable for a day
 //! ```
 
-use atoll_api::ids::{OrganizationId, SandboxId};
+use atoll_api::ids::{OrganizationId, SandboxId, SnapshotId};
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_api::termination::TerminationReason;
 use serde::{Deserialize, Serialize};
@@ -87,7 +87,7 @@ impl RegionState {
     pub(crate) fn queue_sandbox(
         &mut self,
         sandbox_id: SandboxId,
-        snapshot_id: Option<uuid::Uuid>,
+        snapshot_id: Option<SnapshotId>,
         minutes: u32,
         waiting_max: Option<u64>,
         sandbox: NewSandbox,

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_api::ids::{NodeId, SandboxId};
+use atoll_api::ids::{ImageRef, NodeId, SandboxId};
 use atoll_api::sandbox::Placement;
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +18,7 @@ pub const BUCKET_LAG_MS_MAX: u64 = 5 * 60_000;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketCopy {
     /// Pinned by digest.
-    pub image: String,
+    pub image: ImageRef,
     pub bytes: u64,
     pub taken_at_ms: u64,
     /// Whether a rollback has discarded this disk. The copy remains as a last resort until the next upload.
@@ -31,7 +31,7 @@ pub enum BucketUpdate {
     /// The upload is complete.
     Has(BucketCopy),
     /// The image is no longer in the bucket.
-    Lost { image: String },
+    Lost { image: ImageRef },
 }
 
 /// The newest restore point of each sandbox and volume in the bucket.

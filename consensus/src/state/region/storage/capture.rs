@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_api::ids::{NodeId, SandboxId};
+use atoll_api::ids::{CheckpointId, ImageRef, NodeId, SandboxId, SnapshotId};
 use atoll_api::sandbox::{Desired, Phase, Placement};
 use serde::{Deserialize, Serialize};
 
@@ -43,7 +43,7 @@ pub enum Disk {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedDisk {
     /// Pinned by digest, so that it resolves on every node.
-    pub image: String,
+    pub image: ImageRef,
     /// Size of the data written by the sandbox.
     pub bytes: u64,
     pub taken_at_ms: u64,
@@ -61,7 +61,7 @@ pub struct SavedDisk {
 pub enum CapturePurpose {
     /// A snapshot, which the owner adds to the catalogue before it reports the capture.
     Snapshot {
-        id: uuid::Uuid,
+        id: SnapshotId,
         name: String,
         #[serde(default, skip_serializing_if = "MemoryPolicy::is_nothing")]
         memory: MemoryPolicy,
@@ -79,7 +79,7 @@ pub enum CapturePurpose {
     },
     /// A manual checkpoint for the sandbox's history.
     Checkpoint {
-        id: uuid::Uuid,
+        id: CheckpointId,
         name: Option<String>,
         memory: MemoryPolicy,
         /// Empty until the owner has measured the capture.
@@ -124,7 +124,7 @@ impl ForkSource {
 pub enum MemoryOutcome {
     /// A memory image that is consistent with the disk, pinned like [`SavedDisk::image`].
     Taken {
-        image: String,
+        image: ImageRef,
     },
     Failed {
         reason: String,
@@ -206,13 +206,13 @@ impl MemoryPolicy {
 /// The result of a snapshot. Only the last one is kept, for callers that wait for it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotTaken {
-    pub id: uuid::Uuid,
+    pub id: SnapshotId,
     pub failure: Option<String>,
 }
 
 impl SandboxRecord {
     /// Returns the image that the disk is created from, or `None` if it does not exist yet.
-    pub fn image(&self) -> Option<&str> {
+    pub fn image(&self) -> Option<&ImageRef> {
         match &self.storage.disk {
             Disk::Image => Some(&self.spec.image),
             Disk::Awaited => None,
@@ -333,7 +333,7 @@ impl RegionState {
     pub(crate) fn snapshot_sandbox(
         &mut self,
         sandbox_id: SandboxId,
-        id: uuid::Uuid,
+        id: SnapshotId,
         name: String,
         memory: MemoryPolicy,
         now_ms: u64,
@@ -467,13 +467,13 @@ impl RegionState {
     fn finish_snapshot(
         &mut self,
         sandbox_id: SandboxId,
-        id: uuid::Uuid,
+        id: SnapshotId,
         report: &CaptureReport,
         now_ms: u64,
     ) {
         let Some(record) = self.sandboxes.get_mut(&sandbox_id) else { return };
         let failure = match &report.outcome {
-            CaptureOutcome::Taken(_) => report.refused.get(&id).cloned(),
+            CaptureOutcome::Taken(_) => report.refused.get(&id.0).cloned(),
             CaptureOutcome::Failed { reason } => Some(reason.clone()),
         };
         record.storage.snapshot_taken = Some(SnapshotTaken { id, failure });

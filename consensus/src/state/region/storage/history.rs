@@ -6,10 +6,9 @@
 use std::collections::BTreeSet;
 
 use atoll_api::durability::{HISTORY_MAX, history_length};
-use atoll_api::ids::{NodeId, SandboxId};
+use atoll_api::ids::{CheckpointId, ImageRef, NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement};
 use serde::{Deserialize, Serialize};
-use uuid::Uuid;
 
 use super::capture::{CaptureReport, SHARES_KERNEL, check_capture};
 use super::history_size::HistoryBudget;
@@ -27,7 +26,7 @@ pub struct History {
     /// Oldest first.
     pub entries: Vec<HistoryEntry>,
     /// The last manual checkpoint that has failed and the reason, for the caller that waits for it.
-    pub failure: Option<(Uuid, String)>,
+    pub failure: Option<(CheckpointId, String)>,
     /// The latest rollbacks, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rollbacks: Vec<Rollback>,
@@ -36,7 +35,7 @@ pub struct History {
 /// A completed rollback. It outlives its checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollback {
-    pub checkpoint_id: Uuid,
+    pub checkpoint_id: CheckpointId,
     pub checkpoint_name: Option<String>,
     /// Later than every checkpoint of the discarded disk.
     pub at_ms: u64,
@@ -44,14 +43,14 @@ pub struct Rollback {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryEntry {
-    pub id: Uuid,
+    pub id: CheckpointId,
     pub name: Option<String>,
     /// Whether this is a periodic checkpoint, which newer ones evict.
     pub is_automatic: bool,
     /// Replica repair does not update the holders, so they are only a hint.
     pub disk: SavedDisk,
     /// A memory image that is consistent with the disk.
-    pub memory: Option<String>,
+    pub memory: Option<ImageRef>,
     /// The layers of the disk and the memory that count toward the size limit.
     #[serde(default)]
     pub layers: Vec<RetainedLayer>,
@@ -61,29 +60,34 @@ pub struct HistoryEntry {
 pub enum HistoryCommand {
     /// Requests a manual checkpoint from the owner. An archived sandbox gets it immediately, with
     /// `archive_layers` as its layers.
-    Create { id: Uuid, name: Option<String>, memory: MemoryPolicy, archive_layers: Vec<RetainedLayer> },
+    Create {
+        id: CheckpointId,
+        name: Option<String>,
+        memory: MemoryPolicy,
+        archive_layers: Vec<RetainedLayer>,
+    },
     /// Adds a manual checkpoint that the proposer has replicated, because the sandbox is archived or its node is lost.
     /// Requires [`crate::Feature::OwnerlessDisks`].
-    Add { id: Uuid, name: Option<String>, disk: Box<SavedDisk>, layers: Vec<RetainedLayer> },
+    Add { id: CheckpointId, name: Option<String>, disk: Box<SavedDisk>, layers: Vec<RetainedLayer> },
     /// Records the layers of a pending manual checkpoint before it is replicated. Rejected if they do not fit.
-    Admit { id: Uuid, layers: Vec<RetainedLayer> },
+    Admit { id: CheckpointId, layers: Vec<RetainedLayer> },
     /// Retains `image` if it is the latest periodic checkpoint, unless the history has it already.
     Keep {
-        id: Uuid,
-        image: String,
+        id: CheckpointId,
+        image: ImageRef,
         layers: Vec<RetainedLayer>,
         /// An image with the same files to retain instead. Requires [`crate::Feature::OwnerlessDisks`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pruned: Option<Box<SavedDisk>>,
     },
     /// Makes an automatic checkpoint a manual one. Requires [`crate::Feature::PinnedCheckpoints`].
-    Pin { id: Uuid },
+    Pin { id: CheckpointId },
     /// Succeeds if the checkpoint is already gone.
-    Delete { id: Uuid },
+    Delete { id: CheckpointId },
     /// Restarts the sandbox from a checkpoint. Requires the next generation, on the same node unless
     /// [`RegionState::may_roll_back_elsewhere`]. `holders` are the nodes that have just confirmed a replica of the checkpoint's disk.
     RollBack {
-        id: Uuid,
+        id: CheckpointId,
         placement: Placement,
         with_memory: bool,
         holders: BTreeSet<NodeId>,
@@ -95,8 +99,8 @@ pub enum HistoryCommand {
 
 impl HistoryEntry {
     /// The images that the cluster must retain for this checkpoint.
-    pub fn images(&self) -> impl Iterator<Item = &str> {
-        self.memory.as_deref().into_iter().chain([self.disk.image.as_str()])
+    pub fn images(&self) -> impl Iterator<Item = &ImageRef> {
+        self.memory.iter().chain([&self.disk.image])
     }
 }
 
@@ -105,11 +109,11 @@ impl History {
         self.entries.is_empty() && self.failure.is_none() && self.rollbacks.is_empty()
     }
 
-    pub fn get(&self, id: Uuid) -> Option<&HistoryEntry> {
+    pub fn get(&self, id: CheckpointId) -> Option<&HistoryEntry> {
         self.entries.iter().find(|entry| entry.id == id)
     }
 
-    pub fn images(&self) -> impl Iterator<Item = &str> {
+    pub fn images(&self) -> impl Iterator<Item = &ImageRef> {
         self.entries.iter().flat_map(HistoryEntry::images)
     }
 
@@ -133,7 +137,7 @@ impl History {
     }
 
     /// Keeps the checkpoints whose images a backup has restored on a node.
-    pub(crate) fn restore_on(&mut self, node_id: NodeId, images: &BTreeSet<String>) {
+    pub(crate) fn restore_on(&mut self, node_id: NodeId, images: &BTreeSet<ImageRef>) {
         self.entries.retain(|entry| images.contains(&entry.disk.image));
         for entry in &mut self.entries {
             entry.disk.holders = BTreeSet::from([node_id]);
@@ -145,7 +149,7 @@ impl History {
 /// Checks the name and the number of manual checkpoints. Returns `false` for a repeated request.
 fn is_new_checkpoint(
     record: &SandboxRecord,
-    id: Uuid,
+    id: CheckpointId,
     name: &Option<String>,
 ) -> Result<bool, RegionRejection> {
     let manual = record.storage.history.entries.iter().filter(|entry| !entry.is_automatic);
@@ -164,11 +168,11 @@ fn is_new_checkpoint(
 }
 
 fn captured_images(
-    id: Uuid,
+    id: CheckpointId,
     policy: MemoryPolicy,
     report: &CaptureReport,
-) -> Result<(SavedDisk, Option<String>), String> {
-    let disk = match (&report.outcome, report.refused.get(&id)) {
+) -> Result<(SavedDisk, Option<ImageRef>), String> {
+    let disk = match (&report.outcome, report.refused.get(&id.0)) {
         (CaptureOutcome::Failed { reason }, _) | (_, Some(reason)) => return Err(reason.clone()),
         (CaptureOutcome::Taken(disk), None) => disk.clone(),
     };
@@ -207,7 +211,7 @@ impl SandboxRecord {
     }
 
     /// The ID and name of each manual checkpoint that the owner has not reported yet.
-    pub fn pending_checkpoints(&self) -> impl Iterator<Item = (Uuid, &Option<String>)> {
+    pub fn pending_checkpoints(&self) -> impl Iterator<Item = (CheckpointId, &Option<String>)> {
         self.storage.captures.values().filter_map(|purpose| match purpose {
             CapturePurpose::Checkpoint { id, name, .. } => Some((*id, name)),
             _ => None,
@@ -232,7 +236,7 @@ impl SandboxRecord {
         budget.trim(&mut self.storage.history);
     }
 
-    fn set_pending_layers(&mut self, checkpoint_id: Uuid, measured: Vec<RetainedLayer>) {
+    fn set_pending_layers(&mut self, checkpoint_id: CheckpointId, measured: Vec<RetainedLayer>) {
         for purpose in self.storage.captures.values_mut() {
             if let CapturePurpose::Checkpoint { id, layers, .. } = purpose
                 && *id == checkpoint_id
@@ -246,7 +250,7 @@ impl SandboxRecord {
     /// Records the result of a manual checkpoint.
     pub(super) fn finish_checkpoint(
         &mut self,
-        id: Uuid,
+        id: CheckpointId,
         name: Option<String>,
         policy: MemoryPolicy,
         layers: Vec<RetainedLayer>,
@@ -265,13 +269,13 @@ impl SandboxRecord {
 
     fn keep_last_checkpoint(
         &mut self,
-        id: Uuid,
-        image: &str,
+        id: CheckpointId,
+        image: &ImageRef,
         pruned: Option<SavedDisk>,
         layers: Vec<RetainedLayer>,
         budget: &HistoryBudget,
     ) {
-        let Some(last) = self.storage.last_restore_point.as_ref().filter(|last| last.image == image) else {
+        let Some(last) = self.storage.last_restore_point.as_ref().filter(|last| last.image == *image) else {
             return;
         };
         let disk = pruned.unwrap_or_else(|| last.clone());
@@ -283,7 +287,7 @@ impl SandboxRecord {
     }
 
     /// Lists the rollback that [`Self::restart_from`] has just applied.
-    fn list_rollback(&mut self, checkpoint_id: Uuid) {
+    fn list_rollback(&mut self, checkpoint_id: CheckpointId) {
         let at_ms = self.restore_point().map_or(0, |restored| restored.taken_at_ms);
         let history = &mut self.storage.history;
         let checkpoint_name = history.get(checkpoint_id).and_then(|entry| entry.name.clone());
@@ -296,7 +300,7 @@ impl SandboxRecord {
     fn restart_from(
         &mut self,
         mut disk: SavedDisk,
-        memory: Option<String>,
+        memory: Option<ImageRef>,
         placement: Placement,
         now_ms: u64,
     ) {
@@ -372,7 +376,7 @@ impl RegionState {
     fn create_checkpoint(
         &mut self,
         sandbox_id: SandboxId,
-        id: Uuid,
+        id: CheckpointId,
         name: Option<String>,
         memory: MemoryPolicy,
         archive_layers: Vec<RetainedLayer>,
@@ -391,7 +395,7 @@ impl RegionState {
         })
     }
 
-    fn pin_checkpoint(&mut self, sandbox_id: SandboxId, id: Uuid) -> ApplyResult {
+    fn pin_checkpoint(&mut self, sandbox_id: SandboxId, id: CheckpointId) -> ApplyResult {
         let record = self.live_record(sandbox_id)?;
         let entry = record.storage.history.get(id).ok_or(RegionRejection::CheckpointUnknown)?;
         if is_new_checkpoint(record, id, &None)? {
@@ -409,7 +413,7 @@ impl RegionState {
     fn add_checkpoint(
         &mut self,
         sandbox_id: SandboxId,
-        id: Uuid,
+        id: CheckpointId,
         name: Option<String>,
         disk: SavedDisk,
         layers: Vec<RetainedLayer>,
@@ -425,7 +429,7 @@ impl RegionState {
     fn roll_back(
         &mut self,
         sandbox_id: SandboxId,
-        id: Uuid,
+        id: CheckpointId,
         placement: Placement,
         with_memory: bool,
         holders: BTreeSet<NodeId>,

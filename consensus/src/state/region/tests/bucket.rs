@@ -17,7 +17,7 @@ pub(crate) fn uploaded(n: u8, owner: (u64, u64), checkpoint: &SavedDisk) -> Regi
 
 /// Returns a checkpoint taken `ms` after the one from [`held_by`].
 fn later(ms: u64, nodes: &[u64]) -> SavedDisk {
-    SavedDisk { image: format!("{ms} ms later"), taken_at_ms: NOW_MS + ms, ..held_by(nodes) }
+    SavedDisk { image: format!("{ms} ms later").into(), taken_at_ms: NOW_MS + ms, ..held_by(nodes) }
 }
 
 fn in_bucket(world: &World) -> Option<&BucketCopy> {

@@ -1,13 +1,13 @@
 //! Sandboxes that wait for their image to be built.
 
-use atoll_api::ids::NodeId;
+use atoll_api::ids::{NodeId, SnapshotId};
 use atoll_api::sandbox::{Desired, Phase};
 
 use super::world::*;
 use crate::state::region::RegionRejection::*;
 use crate::state::region::*;
 
-const BUILD: uuid::Uuid = uuid::Uuid::from_u128(7);
+const BUILD: SnapshotId = SnapshotId(uuid::Uuid::from_u128(7));
 
 fn create_unbuilt(n: u8, node: u64) -> RegionCommand {
     let mut sandbox = new_sandbox(&format!("s{n}"), node);
@@ -43,7 +43,7 @@ fn sandbox_starts_from_built_image() {
     world.accept(report_build(1, built()));
 
     let record = world.record(1);
-    assert_eq!((record.image(), record.spec.user.as_str()), (Some("built"), "app"));
+    assert_eq!((record.image(), record.spec.user.as_str()), (Some(&"built".into()), "app"));
     assert_eq!(record.spec.entrypoint, ["serve"]);
     assert_eq!(world.state.unbuilt(NodeId(1)).count(), 0);
     world.accept(world.report(1, Phase::Running));
@@ -87,7 +87,7 @@ fn failed_build_only_allows_delete() {
 fn first_matching_build_report_wins() {
     let mut world = World::with_nodes(1);
     world.accept(create_unbuilt(1, 1));
-    let other = uuid::Uuid::from_u128(8);
+    let other = SnapshotId(uuid::Uuid::from_u128(8));
     let outcome = built();
     world.reject(
         RegionCommand::ReportBuild { sandbox_id: sandbox_id(1), snapshot_id: other, outcome, now_ms: NOW_MS },
@@ -97,7 +97,7 @@ fn first_matching_build_report_wins() {
 
     world.accept(report_build(1, not_built()));
 
-    assert_eq!(world.record(1).image(), Some("built"));
+    assert_eq!(world.record(1).image(), Some(&"built".into()));
     world.reject(report_build(2, built()), NotFound);
     world.accept(world.set_desired(1, Desired::Deleted));
     world.reject(report_build(1, built()), Deleting);
@@ -126,5 +126,5 @@ fn unbuilt_sandbox_can_be_rescheduled() {
     world.accept(RegionCommand::PlaceSandbox { sandbox_id, placement, now_ms: NOW_MS });
     world.accept(report_build(1, built()));
 
-    assert_eq!((world.record(1).image(), world.record(1).placement), (Some("built"), at(2, 2)));
+    assert_eq!((world.record(1).image(), world.record(1).placement), (Some(&"built".into()), at(2, 2)));
 }

@@ -1,6 +1,6 @@
 //! Tests for snapshots, forks and archives.
 
-use atoll_api::ids::NodeId;
+use atoll_api::ids::{NodeId, SnapshotId};
 use atoll_api::sandbox::{Desired, Phase};
 
 use super::world::*;
@@ -24,7 +24,7 @@ fn fork_with(parent: u8, child: u8, memory: MemoryPolicy) -> RegionCommand {
 }
 
 fn snapshot(n: u8, id: u128) -> RegionCommand {
-    let (id, name) = (uuid::Uuid::from_u128(id), format!("snapshot{id}"));
+    let (id, name) = (SnapshotId(uuid::Uuid::from_u128(id)), format!("snapshot{id}"));
     let memory = MemoryPolicy::Nothing;
     RegionCommand::SnapshotSandbox { sandbox_id: sandbox_id(n), id, name, now_ms: NOW_MS, memory }
 }
@@ -85,7 +85,7 @@ fn fork_starts_from_parent_capture() {
     world.reject(world.report(2, Phase::Running), NotReportable);
     world.accept(world.capture_report(1, CaptureOutcome::Taken(checkpoint(1))));
 
-    assert_eq!(world.record(2).image(), Some(checkpoint(1).image.as_str()));
+    assert_eq!(world.record(2).image(), Some(&checkpoint(1).image));
     assert_eq!(world.record(1).pending_capture(), None);
     assert_eq!(world.record(1).phase, Phase::Running, "the parent keeps running");
     assert_eq!(world.state.forks(sandbox_id(1)).map(|(id, _)| id).collect::<Vec<_>>(), [sandbox_id(2)]);
@@ -350,7 +350,7 @@ fn restore_keeps_identity_and_increments_generation() {
         (record.desired, &record.phase, record.placement),
         (Desired::Running, &Phase::Pending, at(2, 2))
     );
-    assert_eq!(record.image(), Some(checkpoint(7).image.as_str()));
+    assert_eq!(record.image(), Some(&checkpoint(7).image));
     assert_eq!(
         (&record.name, record.access.preview_token_hash),
         (&before.name, before.access.preview_token_hash)

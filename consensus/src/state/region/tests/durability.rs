@@ -169,7 +169,7 @@ fn restore_keeps_mounted_volume_as_empty() {
     let restored = |images: &[&str]| {
         let mut world = super::volumes::world(1);
         world.accept(report_checkpoint(2, (1, 1), held_by(&[1])));
-        let images = images.iter().map(|image| (*image).to_owned()).collect();
+        let images = images.iter().map(|image| (*image).into()).collect();
         world.state = world.state.clone().restored_on(atoll_api::ids::NodeId(9), &images, NOW_MS, NOW_MS);
         world.state.check_invariants();
         world
@@ -191,7 +191,7 @@ fn restore_keeps_only_sandboxes_with_disks() {
     world.accept(report_checkpoint(2, (2, 1), SavedDisk { image: "two".into(), ..held_by(&[2, 3]) }));
     let node_id = atoll_api::ids::NodeId(9);
 
-    let images = ["one".to_owned(), "two".to_owned()].into();
+    let images = ["one".into(), "two".into()].into();
     world.state = world.state.clone().restored_on(node_id, &images, NOW_MS, NOW_MS);
     world.state.check_invariants();
 

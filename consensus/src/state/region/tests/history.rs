@@ -1,7 +1,7 @@
 //! Tests for checkpoint histories, rollbacks and batches of forks.
 
 use atoll_api::durability::{CHECKPOINT_HISTORY, HISTORY_MAX};
-use atoll_api::ids::NodeId;
+use atoll_api::ids::{CheckpointId, NodeId};
 use atoll_api::sandbox::{Desired, Phase, Placement};
 use uuid::Uuid;
 
@@ -11,8 +11,8 @@ use super::world::*;
 use crate::state::region::RegionRejection::*;
 use crate::state::region::*;
 
-fn id(n: u8) -> Uuid {
-    Uuid::from_u128(n.into())
+fn id(n: u8) -> CheckpointId {
+    CheckpointId(Uuid::from_u128(n.into()))
 }
 
 fn command(command: HistoryCommand) -> RegionCommand {
@@ -74,13 +74,13 @@ fn with_checkpoints(count: u8) -> World {
     let mut world = World::with_nodes(3).running(1, 1);
     for n in 1..=count {
         world.accept(request(n, &format!("c{n}")));
-        let memory = Some(MemoryOutcome::Taken { image: format!("memory{n}") });
+        let memory = Some(MemoryOutcome::Taken { image: format!("memory{n}").into() });
         world.accept(world.capture_report_with(1, CaptureOutcome::Taken(checkpoint(n)), memory));
     }
     world
 }
 
-fn ids(world: &World) -> Vec<Uuid> {
+fn ids(world: &World) -> Vec<CheckpointId> {
     world.record(1).storage.history.entries.iter().map(|entry| entry.id).collect()
 }
 
@@ -97,7 +97,7 @@ fn a_rollback_replaces_the_disk_and_rejects_reports_about_the_old_one() {
     world.reject(roll_back(2, at(1, 2)), InTransition);
     world.reject(periodic(9), StaleGeneration { current: at(1, 2).generation });
     let record = world.record(1);
-    assert_eq!(record.image(), Some(checkpoint(1).image.as_str()));
+    assert_eq!(record.image(), Some(&checkpoint(1).image));
     assert_eq!(record.restore_point().unwrap().image, checkpoint(1).image);
     assert_eq!(record.storage.memory.as_deref(), Some("memory1"));
     assert_eq!(ids(&world), [id(1), id(2)]);
@@ -362,7 +362,7 @@ fn a_restored_backup_lists_only_checkpoints_that_it_contains() {
 
     state.check_invariants();
     let history = &state.sandboxes[&sandbox_id(1)].storage.history;
-    assert_eq!(history.images().collect::<Vec<_>>(), [checkpoint(2).image]);
+    assert_eq!(history.images().collect::<Vec<_>>(), [&checkpoint(2).image]);
 }
 
 #[test]
@@ -506,7 +506,7 @@ fn a_sandbox_of_a_lost_node_rolls_back_on_another_node() {
     world.accept(roll_back(1, at(2, 2)));
 
     assert_eq!((world.phase(1), world.record(1).placement), (&Phase::Pending, at(2, 2)));
-    assert_eq!(world.record(1).image(), Some(checkpoint(1).image.as_str()));
+    assert_eq!(world.record(1).image(), Some(&checkpoint(1).image));
     assert_eq!(world.record(1).storage.failover, None);
 }
 
@@ -537,7 +537,7 @@ fn a_stopped_sandbox_of_a_lost_node_is_forked_and_checkpointed_from_its_restore_
     world.accept(add(2, "c2"));
     world.accept(add(2, "c2"));
 
-    assert_eq!(world.record(2).image(), Some(checkpoint(2).image.as_str()));
+    assert_eq!(world.record(2).image(), Some(&checkpoint(2).image));
     assert_eq!(ids(&world), [id(1), id(2)]);
     assert!(world.record(1).storage.captures.is_empty());
     with_checkpoints(0).reject(add(2, "c2"), InTransition);

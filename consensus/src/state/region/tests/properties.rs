@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_api::ids::{ClaimId, Generation, NodeId, SandboxId, WarmPoolId};
+use atoll_api::ids::{ClaimId, Generation, ImageRef, NodeId, SandboxId, SnapshotId, WarmPoolId};
 use atoll_api::sandbox::{Desired, Link, Phase, Placement, Resources, Volumes};
 use atoll_api::wire;
 use proptest::collection::vec;
@@ -182,11 +182,11 @@ fn any_command() -> impl Strategy<Value = RegionCommand> {
             }
         ),
         4 => (a_sandbox(), 1..=2u128, a_new_sandbox(), a_time()).prop_map(|(sandbox_id, id, sandbox, now_ms)| {
-            CreateUnbuilt { sandbox_id, snapshot_id: uuid::Uuid::from_u128(id), sandbox, now_ms }
+            CreateUnbuilt { sandbox_id, snapshot_id: SnapshotId(uuid::Uuid::from_u128(id)), sandbox, now_ms }
         }),
         4 => (a_sandbox(), prop::option::weighted(0.3, 1..=2u128), 0..3u32, a_new_sandbox(), a_time()).prop_map(
             |(sandbox_id, id, minutes, sandbox, now_ms)| {
-                QueueSandbox { sandbox_id, snapshot_id: id.map(uuid::Uuid::from_u128), minutes, waiting_max: None, sandbox, now_ms }
+                QueueSandbox { sandbox_id, snapshot_id: id.map(uuid::Uuid::from_u128).map(SnapshotId), minutes, waiting_max: None, sandbox, now_ms }
             }
         ),
         2 => (a_sandbox(), a_time()).prop_map(|(sandbox_id, now_ms)| TimeOutSandbox { sandbox_id, now_ms }),
@@ -195,10 +195,10 @@ fn any_command() -> impl Strategy<Value = RegionCommand> {
                 true => BuildOutcome::Built { image: "built".into(), user: "u".into(), entrypoint: vec!["e".into()] },
                 false => BuildOutcome::Failed { reason: "reason".into() },
             };
-            ReportBuild { sandbox_id, snapshot_id: uuid::Uuid::from_u128(id), outcome, now_ms }
+            ReportBuild { sandbox_id, snapshot_id: SnapshotId(uuid::Uuid::from_u128(id)), outcome, now_ms }
         }),
         2 => (a_sandbox(), 1..=3u128, a_time(), a_memory_policy()).prop_map(|(sandbox_id, id, now_ms, memory)| {
-            let (id, name) = (uuid::Uuid::from_u128(id), format!("snapshot{id}"));
+            let (id, name) = (SnapshotId(uuid::Uuid::from_u128(id)), format!("snapshot{id}"));
             SnapshotSandbox { sandbox_id, id, name, now_ms, memory }
         }),
         6 => (a_sandbox(), a_placement(), 0..4u64, any::<bool>(), a_time(), prop::option::of(any::<bool>())).prop_map(
@@ -369,7 +369,7 @@ fn had_no_node(state: &RegionState, sandbox_id: &SandboxId) -> bool {
     state.sandboxes.get(sandbox_id).is_some_and(|record| !record.has_node())
 }
 
-fn image(record: &SandboxRecord) -> Option<&str> {
+fn image(record: &SandboxRecord) -> Option<&ImageRef> {
     match &record.storage.disk {
         Disk::Saved(checkpoint) => Some(&checkpoint.image),
         _ => None,

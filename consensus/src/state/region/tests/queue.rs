@@ -1,5 +1,6 @@
 //! Tests for sandboxes that wait for capacity.
 
+use atoll_api::ids::SnapshotId;
 use atoll_api::sandbox::{Desired, Phase, Resources};
 
 use super::world::*;
@@ -159,7 +160,7 @@ fn oldest_timed_out_record_is_evicted() {
 #[test]
 fn queued_sandbox_still_waits_for_build() {
     let mut world = World::with_nodes(1);
-    let build = uuid::Uuid::from_u128(3);
+    let build = SnapshotId(uuid::Uuid::from_u128(3));
     let RegionCommand::QueueSandbox { sandbox_id: id, minutes, sandbox, now_ms, .. } =
         queue(1, new_sandbox("s1", 1), 5)
     else {

@@ -1,7 +1,7 @@
 //! Tests for warm pool members.
 
 use atoll_api::egress::{Action, EgressPolicy};
-use atoll_api::ids::{ClaimId, NodeId, WarmPoolId};
+use atoll_api::ids::{ClaimId, NodeId, SnapshotId, WarmPoolId};
 use atoll_api::sandbox::{Desired, Egress, Phase, SandboxSpec};
 use atoll_api::tokens::TokenHash;
 
@@ -219,7 +219,7 @@ fn unclaimed_member_only_allows_delete() {
         memory: MemoryPolicy::Nothing,
         source: Default::default(),
     };
-    let id = uuid::Uuid::from_u128(9);
+    let id = SnapshotId(uuid::Uuid::from_u128(9));
     let snapshot = RegionCommand::SnapshotSandbox {
         sandbox_id: sandbox_id(1),
         id,

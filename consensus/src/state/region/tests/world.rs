@@ -51,7 +51,7 @@ pub(crate) fn failed(reason: &str) -> Phase {
 
 pub(crate) fn checkpoint(n: u8) -> SavedDisk {
     SavedDisk {
-        image: format!("atoll.internal/o/s@sha256:{n}"),
+        image: format!("atoll.internal/o/s@sha256:{n}").into(),
         bytes: u64::from(n),
         taken_at_ms: NOW_MS,
         holders: [NodeId(1)].into(),

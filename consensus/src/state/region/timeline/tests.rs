@@ -72,7 +72,7 @@ fn a_failover_loses_an_interval_only_if_the_sandbox_was_running() {
     for (mut world, lost_ms) in
         [(enabled().running(1, 1), Some((NOW_MS, NOW_MS + 3))), (enabled().stopped(1, 1), None)]
     {
-        let (image, holders) = ("image".to_owned(), [N1, N2].into());
+        let (image, holders) = ("image".into(), [N1, N2].into());
         let saved =
             SavedDisk { image, bytes: 1, taken_at_ms: NOW_MS, holders, mark: Some(1), in_bucket: None };
         world.state.update_record(sandbox_id(1), |record| record.storage.last_restore_point = Some(saved));

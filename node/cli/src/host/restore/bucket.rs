@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result};
+use atoll_api::ids::ImageRef;
 use atoll_common::config::Config;
 use atoll_images::store::Store;
 use atoll_ops::{Backup, BackupObject};
@@ -18,7 +19,7 @@ pub async fn fetch_newer_disks(
     config: &Config,
     store: &Store,
     contents: &mut Contents,
-) -> Result<BTreeSet<String>> {
+) -> Result<BTreeSet<ImageRef>> {
     let Contents { backup, blobs, .. } = contents;
     let mut fetched = BTreeSet::new();
     let region = backup.regions.get_mut(&config.region).context("the backup lacks the region")?;
@@ -30,8 +31,9 @@ pub async fn fetch_newer_disks(
         }
         return Ok(fetched);
     };
-    let is_intact = |image: &String| pinned_digest(image).is_some_and(|it| blobs.check_image(it).is_ok());
-    let intact: BTreeSet<String> = Backup::region_contents(region).into_values().filter(is_intact).collect();
+    let is_intact = |image: &ImageRef| pinned_digest(image).is_some_and(|it| blobs.check_image(it).is_ok());
+    let intact: BTreeSet<ImageRef> =
+        Backup::region_contents(region).into_values().filter(is_intact).collect();
     let (mut adopted, mut unknown) = (0, 0);
     for (sandbox_id, entry) in bucket.read_index().await.context(HINT)? {
         let Some(record) = region.sandboxes.get(&sandbox_id) else {

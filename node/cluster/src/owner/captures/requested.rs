@@ -57,7 +57,7 @@ impl Captures {
             if policy == MemoryPolicy::Required && memory_image.is_none() {
                 let failure = memory.as_ref().and_then(|memory| memory.as_ref().err());
                 let reason = failure.map_or("the sandbox is not running", String::as_str);
-                plan.refuse(id, format!("its memory was not copied: {reason}"));
+                plan.refuse(id.0, format!("its memory was not copied: {reason}"));
             }
         }
 
@@ -68,7 +68,7 @@ impl Captures {
             false => flatten_disk(&self.store, &mut disk).await,
         };
         if let Err(reason) = &flattened {
-            plan.snapshots().into_iter().for_each(|(id, ..)| plan.refuse(id, reason.clone()));
+            plan.snapshots().into_iter().for_each(|(id, ..)| plan.refuse(id.0, reason.clone()));
         }
         let pruned = match plan.checkpoints().is_empty() || self.is_low_on_disk() {
             true => None,
@@ -115,7 +115,7 @@ impl Captures {
     ) -> Result<(), GroupError> {
         for (id, policy) in plan.checkpoints() {
             if self.is_low_on_disk() {
-                plan.refuse(id, LOW_DISK.to_owned());
+                plan.refuse(id.0, LOW_DISK.to_owned());
                 continue;
             }
             let mut layers = meter.layers(disk).await;
@@ -123,7 +123,7 @@ impl Captures {
             let command = HistoryCommand::Admit { id, layers };
             let admit = RegionCommand::History { sandbox_id: meter.sandbox_id, command, now_ms: now_ms() };
             if let RegionOutcome::Rejected(rejection) = self.region.propose(admit).await? {
-                plan.refuse(id, rejection.to_string());
+                plan.refuse(id.0, rejection.to_string());
             }
         }
         Ok(())
@@ -146,7 +146,7 @@ impl Captures {
                 && !Box::pin(has_patches(&self.store, &disk.image)).await.unwrap_or(false)
                 && let Err(error) = self.replicator.prepare(self.me, &disk.image).await
             {
-                warn!(image = disk.image, error, "cannot unpack a checkpoint; a rollback will retry");
+                warn!(image = %disk.image, error, "cannot unpack a checkpoint; a rollback will retry");
             }
         };
         let (holders, ()) = tokio::join!(self.replicate(&disk.image, plan.disk_replicas()), unpack);
@@ -175,7 +175,7 @@ impl Captures {
                 .await?
             {
                 Ok(()) => info!(%sandbox_id, name, "snapshot created"),
-                Err(reason) => plan.refuse(id, reason),
+                Err(reason) => plan.refuse(id.0, reason),
             }
         }
         Ok(())

@@ -1,6 +1,6 @@
 //! Advances a sandbox's restore point. After a failure, the next one includes the same changes.
 
-use atoll_api::ids::SandboxId;
+use atoll_api::ids::{CheckpointId, SandboxId};
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::capture::{Replicas, is_stop_saved, report_restore_point, restore_point_outcome};
@@ -76,7 +76,7 @@ impl Captures {
         let replicas = Replicas::of_restore_point(&before, &saved.image);
         let holders = self.replicate(&saved.image, Some(replicas)).await;
         let Some(record) = self.record(incarnation) else { return Ok(false) };
-        let old = record.restore_point().map(|last| last.image.as_str());
+        let old = record.restore_point().map(|last| &last.image);
         let is_new = old != Some(&saved.image);
         let live = self.replicator.live_nodes();
         let outcome = restore_point_outcome(&record, SavedDisk { holders, ..saved }, &live, self.has_bucket);
@@ -118,8 +118,12 @@ impl Captures {
         {
             pruned.holders = self.replicate(&pruned.image, Some(Replicas::of_history_entry(&record))).await;
         }
-        let command =
-            HistoryCommand::Keep { id: uuid::Uuid::new_v4(), image: last.image.clone(), layers, pruned };
+        let command = HistoryCommand::Keep {
+            id: CheckpointId(uuid::Uuid::new_v4()),
+            image: last.image.clone(),
+            layers,
+            pruned,
+        };
         let keep = RegionCommand::History { sandbox_id, command, now_ms: now_ms() };
         if self.region.read(|state| state.exceeds_footprint(&keep, Footprint::LIMIT)) {
             return;

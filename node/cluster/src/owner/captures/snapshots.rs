@@ -1,6 +1,6 @@
 //! Registers captured disks as snapshots in the catalogue.
 
-use atoll_api::ids::SandboxId;
+use atoll_api::ids::{SandboxId, SnapshotId};
 use atoll_api::sandbox::Egress;
 use atoll_common::clock::now_ms;
 use atoll_consensus::feature::{Feature, Unsupported};
@@ -48,7 +48,7 @@ pub async fn register_snapshot(
     region: &RegionGroup,
     sandbox_id: SandboxId,
     record: &SandboxRecord,
-    id: uuid::Uuid,
+    id: SnapshotId,
     name: &str,
     saved: &SavedDisk,
     memory: Option<SnapshotMemory>,
@@ -67,7 +67,7 @@ pub async fn register_snapshot(
     let mut snapshot = SnapshotRecord { source, size_bytes: Some(saved.bytes), memory, ..base };
     let built_for = region.read(|state| state.sandbox_architecture(record));
     record.clone().pass_to(Successor::Snapshot { snapshot: &mut snapshot, built_for });
-    debug!(%sandbox_id, name, image = snapshot.image, "registering a snapshot");
+    debug!(%sandbox_id, name, image = %snapshot.image, "registering a snapshot");
     let command = ClusterCommand::CreateSnapshot { name: name.to_owned(), snapshot: Box::new(snapshot) };
     Ok(match cluster.propose(command).await? {
         ClusterOutcome::Applied => Ok(()),

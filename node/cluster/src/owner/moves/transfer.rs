@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use atoll_api::ids::{NodeId, SandboxId};
+use atoll_api::ids::{ImageRef, NodeId, SandboxId};
 use atoll_api::sandbox::Phase;
 use atoll_common::clock::now_ms;
 use atoll_consensus::moves::{Handover, MovePlan, barrier};
@@ -118,7 +118,7 @@ impl Mover {
         })
     }
 
-    fn send(&self, to: NodeId, image: String) -> BoxFuture<'_, Result<(), String>> {
+    fn send(&self, to: NodeId, image: ImageRef) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move { self.replicator.prepare_start(to, &image).await })
     }
 

@@ -57,7 +57,7 @@ impl ImageSource for Store {
         let name: Reference = name.parse()?;
         let (digest, bytes) = self.commit_capture(base, below, layer).await?;
         self.unnamed().insert(&name.repository, digest);
-        Ok(CommittedImage { reference: name.pinned(digest).to_string(), bytes })
+        Ok(CommittedImage { reference: name.pinned(digest).to_string().into(), bytes })
     }
 
     async fn release(&self, image: &Image) {

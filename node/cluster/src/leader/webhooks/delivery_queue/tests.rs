@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use atoll_api::ids::SnapshotId;
 use atoll_api::webhooks::WebhookEvent;
 use atoll_consensus::replicated::{HasOutbox, Replicated};
 use atoll_consensus::state::cluster::{
@@ -87,7 +88,8 @@ impl Fixture {
         use atoll_consensus::state::cluster::{SnapshotRecord, SnapshotSource};
         let source = SnapshotSource::Image { name: "alpine".into() };
         let resources = Resources { cpu: 1, memory_gib: 1, disk_gib: 1 };
-        let snapshot = SnapshotRecord::pending(endpoint(n), organization(org), source, resources, NOW_MS);
+        let snapshot =
+            SnapshotRecord::pending(SnapshotId(endpoint(n)), organization(org), source, resources, NOW_MS);
         let name = n.to_string();
         self.apply(ClusterCommand::CreateSnapshot { name, snapshot: Box::new(snapshot) });
     }
