@@ -29,8 +29,11 @@ pub fn raise() {
         IOPRIO_CLASS_NONE => set_io_priority(RAISED_IO_PRIORITY),
         _ => Ok(()),
     };
-    if let Err(error) = cpu.and(disk) {
+    if let Err(error) = cpu {
         tracing::info!(%error, "cannot raise the priority of Raft; grant CAP_SYS_NICE to protect it from overload");
+    } else if let Err(error) = disk {
+        // The systemd unit has raised the CPU priority, and raises the I/O priority once the node has started.
+        tracing::debug!(%error, "cannot raise the I/O priority of Raft");
     }
 }
 
