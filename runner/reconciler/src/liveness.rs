@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use atoll_daemon_client::{DaemonError, Limits, Request};
-use atoll_runtime::{ByteStream, DaemonSample, Incarnation, Runtime};
+use atoll_runtime::{ByteStream, DaemonSample, Incarnation, Runtime, RuntimeError};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -82,15 +82,17 @@ pub(crate) async fn until_starved(runtime: &dyn Runtime, incarnation: Incarnatio
 /// Resolves once `deadline` has passed and a starting sandbox makes no progress. gVisor can take longer than that to
 /// boot on a slow or overloaded host, where a restart would only repeat the work.
 pub(crate) async fn until_stalled(runtime: &dyn Runtime, incarnation: Incarnation, deadline: Duration) {
-    let sample = || async { timeout(RUNTIME_TIMEOUT, runtime.sample_daemon(incarnation)).await.ok()?.ok() };
+    let sample = || timeout(RUNTIME_TIMEOUT, runtime.sample_daemon(incarnation));
     sleep(deadline.saturating_sub(assess::STALLED_AFTER)).await;
-    let mut before = sample().await.unwrap_or_default();
+    let mut before = sample().await.ok().and_then(Result::ok);
     loop {
         sleep(assess::STALLED_AFTER).await;
-        match sample().await {
-            Some(after) if assess::is_booting(&before, &after) => before = after,
+        before = match sample().await {
+            Ok(Ok(after)) if before.is_none_or(|before| assess::is_booting(&before, &after)) => Some(after),
+            // The runtime is still preparing the sandbox. A node's first start also copies gVisor.
+            Ok(Err(RuntimeError::NotRunning)) => None,
             _ => return,
-        }
+        };
     }
 }
 

@@ -212,15 +212,30 @@ async fn endless_boot_fails_the_start() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn hung_runtime_fails_the_start_without_extra_time() {
+async fn slow_preparation_does_not_fail_the_start() {
+    let (fake, dir) = (FakeRuntime::new(), TestDir::new());
+    let mut harness = start_harness(&fake, &dir).await;
+    fake.set_fault(FakeCall::Start, Some(Fault::Delay(Duration::from_secs(60))));
+
+    harness.place(1, test_spec());
+    tokio::time::sleep(Duration::from_secs(50)).await;
+
+    harness.until_running(1).await;
+    assert_eq!(fake.calls(FakeCall::Start), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn hung_runtime_fails_the_start() {
     let (fake, dir) = (FakeRuntime::new(), TestDir::new());
     let mut harness = start_harness(&fake, &dir).await;
     fake.set_fault(FakeCall::Start, Some(Fault::Hang));
 
     harness.place(1, test_spec());
+    tokio::time::sleep(Duration::from_secs(140)).await;
 
     let reason = harness.until_failed(1).await;
-    assert!(reason.contains("not ready within 30 s"), "{reason}");
+    // A separate runner has a timeout of its own.
+    assert!(reason.contains("not ready in time") || reason.contains("did not start within"), "{reason}");
 }
 
 #[tokio::test(start_paused = true)]
