@@ -17,8 +17,10 @@ use parking_lot::{Mutex, RwLock};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::handle::RunnerDialError;
+use crate::late_accept;
 use crate::liveness::{Liveness, Probes};
 use crate::mount::Secret;
 use crate::reconcile::{Reachability, StartProgress};
@@ -254,9 +256,17 @@ impl DialTargets {
         let permit = permits.try_acquire_owned().map_err(|_| RunnerDialError::Overloaded)?;
         let dialling = dial_target(&*self.runtime, incarnation, target, &secret);
         let dialled = tokio::time::timeout(self.dial_deadline, dialling).await;
-        let stream = match dialled.unwrap_or(Err(RunnerDialError::TimedOut)) {
-            Ok(stream) if is_daemon => liveness.watch(stream),
-            Ok(stream) => stream,
+        let (stream, relay) = match dialled.unwrap_or(Err(RunnerDialError::TimedOut)) {
+            Ok(stream) if is_daemon => (liveness.watch(stream), None),
+            Ok(stream) => (stream, None),
+            Err(RunnerDialError::TimedOut) if is_daemon => {
+                let runtime = self.runtime.clone();
+                let (stream, relay) = late_accept::connect(self.dial_deadline, move || {
+                    let (runtime, secret) = (runtime.clone(), secret.clone());
+                    async move { dial_target(&*runtime, incarnation, target, &secret).await }
+                });
+                (liveness.watch(stream), Some(relay))
+            }
             Err(error) => {
                 // If the sandbox has its own network stack, the daemon relays connections to the other ports.
                 if is_daemon || error == RunnerDialError::TimedOut {
@@ -271,6 +281,7 @@ impl DialTargets {
             stream,
             abort: Box::pin(abort.child_token().cancelled_owned()),
             _permit: permit,
+            _relay: relay,
         }))
     }
 }
@@ -359,6 +370,8 @@ struct LimitedStream {
     stream: ByteStream,
     abort: Pin<Box<WaitForCancellationFutureOwned>>,
     _permit: OwnedSemaphorePermit,
+    /// See [`late_accept`].
+    _relay: Option<AbortOnDropHandle<()>>,
 }
 
 impl AsyncRead for LimitedStream {

@@ -17,6 +17,7 @@ mod durations;
 mod handle;
 mod identity;
 mod last_boot;
+mod late_accept;
 mod liveness;
 mod memory_image;
 mod mount;

@@ -85,8 +85,25 @@ async fn hanging_dial_times_out() {
 
     fake.set_fault(FakeCall::Dial, Some(Fault::Hang));
 
-    let dialled = harness.runner.dial(sandbox(1), Generation(1), Target::Daemon).await.map(drop);
+    let dialled = harness.runner.dial(sandbox(1), Generation(1), Target::Port(80)).await.map(drop);
     assert_eq!(dialled, Err(RunnerDialError::TimedOut));
+}
+
+#[tokio::test]
+async fn request_waits_for_a_daemon_that_accepts_late() {
+    let (fake, dir) = (FakeRuntime::new(), TestDir::new());
+    let mut harness = start_harness(&fake, &dir).await;
+    harness.place(1, test_spec());
+    harness.until_running(1).await;
+    fake.set_fault(FakeCall::Dial, Some(Fault::Error(RuntimeError::TimedOut("starved".into()))));
+
+    let mut stream = harness.runner.dial(sandbox(1), Generation(1), Target::Daemon).await.unwrap();
+    stream.write_all(b"GET /version HTTP/1.1\r\n\r\n").await.unwrap();
+    fake.set_fault(FakeCall::Dial, None);
+
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -21,18 +21,27 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const HINT: &str = "restart the sandbox";
 
 pub fn tests() -> Vec<Trial> {
-    let test = |name: &str, body: fn(&World)| {
+    let test = |name: &str, runtime: Runtime, body: fn(&World)| {
         Suite::Faults.test(name, move || {
             let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
-            let cluster =
-                DevCluster::start(atoll, Runtime::Embedded, 2, "eu").map_err(|error| format!("{error:#}"))?;
+            let cluster = DevCluster::start(atoll, runtime, 2, "eu").map_err(|error| format!("{error:#}"))?;
             let world = World::new(cluster);
             catch_panic(|| body(&world)).inspect_err(|_| eprintln!("{}", world.cluster.logs()))
         })
     };
     vec![
-        test("unresponsive::a_hung_daemon_is_reported_and_its_sandbox_stays_manageable", hung),
-        test("unresponsive::busy_and_throttled_sandboxes_are_not_reported", busy),
+        test(
+            "unresponsive::a_hung_daemon_is_reported_and_its_sandbox_stays_manageable",
+            Runtime::Embedded,
+            hung,
+        ),
+        test("unresponsive::busy_and_throttled_sandboxes_are_not_reported", Runtime::Embedded, busy),
+        test(
+            "unresponsive::a_hung_gvisor_is_reported_and_its_sandbox_stays_manageable",
+            Runtime::Gvisor,
+            hung,
+        ),
+        test("unresponsive::commands_wait_for_a_throttled_gvisor", Runtime::Gvisor, busy),
     ]
 }
 
