@@ -9,7 +9,7 @@ from plan import GVISOR, ROWS, SHARED
 PANELS = ["create", "command", "idle-memory", "fork", "forks", "tree"]
 # An image cannot follow the theme of its page, so these colours suit both white and dark backgrounds.
 TEXT_COLOUR = "#737d8c"
-LEVELS = {SHARED: ("Shared kernel", "#2f81f7"), GVISOR: ("gVisor", "#d9770b")}
+LEVELS = {GVISOR: ("gVisor", "#d9770b"), SHARED: ("Shared kernel", "#2f81f7")}
 COLUMNS = 3
 PANEL_WIDTH, PANEL_HEIGHT = 275, 76
 LEGEND_HEIGHT, LEGEND_ENTRY_WIDTH = 34, 140
@@ -40,7 +40,7 @@ def panel(results: Results, key: str, x: int, y: int) -> Iterator[str]:
 
 def draw(results: Results) -> str:
     width, height = COLUMNS * PANEL_WIDTH, LEGEND_HEIGHT + len(PANELS) // COLUMNS * PANEL_HEIGHT - 16
-    elements = [f"<title>Atoll {escape(results.version)} on the shared kernel and on gVisor</title>"]
+    elements = [f"<title>Atoll {escape(results.version)} on gVisor and on the shared kernel</title>"]
     for number, (name, colour) in enumerate(LEVELS.values()):
         elements += bar(number * LEGEND_ENTRY_WIDTH, 2, BAR_HEIGHT, colour, name)
     elements.append(text(PANEL_WIDTH, 14, "Shorter is better. Each panel has its own scale."))

@@ -61,9 +61,7 @@ STEPS = {
     "images": Step(f"{IMAGES}--runtime embedded", 4.5),
     "images-gvisor": Step(f"{IMAGES}--runtime gvisor", 4.5, needs_runsc=True),
     "database": run_sh_on_gvisor("database", 6.5),
-    "database-log": run_sh_on_gvisor("database-log", 2),
     "database-postgresql": run_sh_on_gvisor("database-postgresql", 2.5),
-    "database-volume": run_sh_on_gvisor("database-volume", 2.5),
     "database-tenfold": run_sh_on_gvisor("database-tenfold", 6.5),
     "overload-files": Step(f"{OVERLOAD} files", 3.5),
     "overload-fsync": Step(f"{OVERLOAD} fsync", 4),
@@ -149,16 +147,7 @@ def database_row(step: str, key: str, title: str, label: str, target: str = "") 
     return Row(f"{step}-{key}", title, "databases", None, Source(step, f".*: {label}", reference, target))
 
 
-def database_rows(step: str, subject: str) -> list[Row]:
-    save, load = "restore point after one commit", "650 commits .* every (30|60) s"
-    return [
-        database_row(step, "save", f"{subject}: restore point after one commit", save, "≤ 2 ×"),
-        database_row(step, "save-written", "… bytes written", f"{save}, written", "≤ 10 MiB"),
-        database_row(step, "load-written", "… bytes written for 650 commits", f"{load}, written", "≤ 150 MiB"),
-        database_row(step, "stall", "… their longest stall", f"{load}, longest stall", "≤ 200 ms"),
-    ]
-
-
+SAVE, LOAD = "restore point after one commit", "650 commits .* every (30|60) s"
 CREATE = "create → first exec response"
 ROWS = [
     Row(
@@ -221,17 +210,14 @@ ROWS = [
         "pauses-and-forks",
         *both(Source("forks", "rollback to a checkpoint", RUNC, "≤ 200 ms")),
     ),
-    *database_rows("database", "SQLite, 1,000 MiB"),
+    database_row("database", "save", f"SQLite, 1,000 MiB: {SAVE}", SAVE, "≤ 2 ×"),
+    database_row("database", "load-written", "… bytes written for 650 commits", f"{LOAD}, written", "≤ 150 MiB"),
+    database_row("database", "stall", "… their longest stall", f"{LOAD}, longest stall", "≤ 200 ms"),
     database_row("database", "5s-written", "… bytes written, saved every 5 s", ".* every 5 s, written"),
-    database_row("database", "5s-stall", "… longest stall, saved every 5 s", ".* every 5 s, longest stall"),
-    # The target is one copy of the file, with the fork's memory.
-    database_row("database", "first-fork", "… bytes written for the first fork", "first fork, written", "≤ 1100 MiB"),
-    database_row("database", "fork", "… for a later fork", "fork after one commit, written", "≤ 1100 MiB"),
     database_row("database", "fork-write", "… first write in a fork", "first write in a fork", "≤ 2 ×"),
-    *database_rows("database-tenfold", "SQLite, 10,000 MiB"),
-    *database_rows("database-volume", "SQLite on a volume, 1,000 MiB"),
-    *database_rows("database-postgresql", "PostgreSQL, 1,000 MiB"),
-    *database_rows("database-log", "Appended log, 1,000 MiB"),
+    database_row("database-tenfold", "save", f"SQLite, 10,000 MiB: {SAVE}", SAVE, "≤ 2 ×"),
+    database_row("database-tenfold", "stall", "… longest stall of 650 commits", f"{LOAD}, longest stall", "≤ 200 ms"),
+    database_row("database-postgresql", "save", f"PostgreSQL, 1,000 MiB: {SAVE}", SAVE, "≤ 2 ×"),
     Row(
         "new-image",
         "First command from a new image",

@@ -42,7 +42,7 @@ def target_cell(row: Row) -> str:
     shared, gvisor = (source.target if source else "" for source in (row.shared, row.gvisor))
     if not row.shared or not row.gvisor or shared == gvisor:
         return shared or gvisor or NONE
-    return f"{shared or NONE} / {gvisor or NONE}"
+    return f"{gvisor or NONE} / {shared or NONE}"
 
 
 def table(results: Results) -> str:
@@ -50,11 +50,11 @@ def table(results: Results) -> str:
         f"Atoll {results.version}, commit {results.commit}, measured {results.date} on {results.machine}.",
         f"The references are {results.references}.",
         *(f"\n> **Note:** {note}" for note in results.notes),
-        "\n| Measurement | Shared kernel | Reference | gVisor | Reference | Target |\n|---|---|---|---|---|---|",
+        "\n| Measurement | gVisor | Reference | Shared kernel | Reference | Target |\n|---|---|---|---|---|---|",
     ]
     for row in ROWS:
         cells = [f"[{row.title}](#{row.section})"]
-        for level, source in (SHARED, row.shared), (GVISOR, row.gvisor):
+        for level, source in (GVISOR, row.gvisor), (SHARED, row.shared):
             cells += level_cells(source, results.figures.get(f"{row.key}.{level}"))
         lines.append(f"| {' | '.join(cells)} | {target_cell(row)} |")
     return "\n".join(lines) + "\n"

@@ -143,7 +143,7 @@ class Rendering(InDirectory):
 
     def test_a_row_shows_both_levels_and_marks_only_the_missed_target(self):
         found = {"tree.shared": Figure(900, "ms", 1000), "tree.gvisor": Figure(7571.4, "ms", 1454.4)}
-        cells = "| 900 ms (0.90 ×) | Docker: 1.00 s | **7.57 s (5.21 ×)** | Docker: 1.45 s | ≤ 1 × / ≤ 5 × |"
+        cells = "| **7.57 s (5.21 ×)** | Docker: 1.45 s | 900 ms (0.90 ×) | Docker: 1.00 s | ≤ 5 × / ≤ 1 × |"
         self.assertIn(cells, self.row("Copy, search and delete a tree", found))
 
     def test_a_lower_bound_is_missed_from_below(self):
@@ -151,12 +151,12 @@ class Rendering(InDirectory):
         self.assertNotIn("**", self.row("API writes", {"writes.shared": Figure(1000, "/s", 1000)}))
 
     def test_a_missing_figure_differs_from_a_level_without_a_step(self):
-        self.assertIn("| not measured | – | – | – |", self.row("API writes", {}))
+        self.assertIn("| – | – | not measured | – |", self.row("API writes", {}))
 
     def test_bars_are_proportional_and_a_missing_figure_has_none(self):
         found = {"fork.shared": Figure(400, "ms"), "fork.gvisor": Figure(2000, "ms")}
         svg = ElementTree.fromstring(chart.draw(results_with(found)))
-        _, _, shared, gvisor = (float(bar.get("width")) for bar in svg.findall("{*}rect"))
+        _, _, gvisor, shared = (float(bar.get("width")) for bar in svg.findall("{*}rect"))
         self.assertEqual(gvisor / shared, 5)
         self.assertLessEqual({"400 ms", "2.00 s", "gVisor: not measured"}, set(svg.itertext()))
 
