@@ -193,8 +193,9 @@ impl RegionHandler {
         if requested == Some(false) || !has_memory {
             return Ok(MemoryPolicy::Nothing);
         }
-        if parent.spec.docker {
-            let refusal = "the memory of a sandbox with Docker cannot be copied; omit memory".to_owned();
+        if parent.spec.docker || parent.is_unresponsive() {
+            let obstacle = if parent.spec.docker { "Docker" } else { "a hung daemon" };
+            let refusal = format!("the memory of a sandbox with {obstacle} cannot be copied; omit memory");
             return requested.map_or(Ok(MemoryPolicy::Nothing), |_| Err(OpError::Conflict(refusal)));
         }
         let supported = self.cluster.require(Feature::MemoryForks, "cannot copy memory");

@@ -45,12 +45,25 @@ pub fn tests() -> Vec<Trial> {
     ]
 }
 
-/// Returns the host's ID of the sandbox's daemon.
-fn daemon_pid(world: &World, sandbox: &TestSandbox<'_>) -> u32 {
+/// Returns the host's ID of the sandbox's first process: its daemon, or `runsc` on gVisor.
+fn first_pid(world: &World, sandbox: &TestSandbox<'_>) -> u32 {
     let dirs = fs::read_dir(world.cluster.runner_dir(sandbox.owner).join("embedded/sandboxes")).unwrap();
     let dir = dirs.flatten().find(|dir| dir.file_name().to_string_lossy().contains(&sandbox.id)).unwrap();
     let record: Value = serde_json::from_slice(&fs::read(dir.path().join("record.json")).unwrap()).unwrap();
     u32::try_from(record["run"]["pid"].as_u64().unwrap()).unwrap()
+}
+
+/// Signals the daemon. On gVisor, it signals the children of `runsc`, which include the kernel that runs the daemon.
+fn signal_daemon(world: &World, sandbox: &TestSandbox<'_>, name: &str) {
+    let pid = first_pid(world, sandbox);
+    if world.cluster.runtime != Runtime::Gvisor {
+        return signal(pid, name).unwrap();
+    }
+    for thread in fs::read_dir(format!("/proc/{pid}/task")).unwrap() {
+        for child in fs::read_to_string(thread.unwrap().path().join("children")).unwrap().split_whitespace() {
+            signal(child.parse().unwrap(), name).unwrap();
+        }
+    }
 }
 
 fn other_node(sandbox: &TestSandbox<'_>) -> usize {
@@ -126,7 +139,7 @@ fn hung(world: &World) {
     let idle = world.create(0);
     for sandbox in sandboxes.iter().chain([&idle]) {
         assert_eq!(world.exec(0, sandbox, "echo kept > ~/file").0, 0);
-        signal(daemon_pid(world, sandbox), "STOP").unwrap();
+        signal_daemon(world, sandbox, "STOP");
     }
 
     // Each client has its own sandbox, which shows that each one alone leads to the detection.
@@ -170,7 +183,7 @@ fn hung(world: &World) {
         post(world, sandbox, "start", json!({})).expect(200);
         assert_healthy(sandbox);
     };
-    signal(daemon_pid(world, recovered), "CONT").unwrap();
+    signal_daemon(world, recovered, "CONT");
     assert_healthy(recovered);
     restart(restarted);
     restart(&idle);
@@ -234,10 +247,12 @@ fn busy(world: &World) {
         |count: u32| format!("for i in $(seq {count}); do timeout 45 sh -c 'while :; do :; done' & done");
     let background = format!("({}) >/dev/null 2>&1", spin(4));
     assert_eq!(world.exec(0, &throttled, &background).0, 0);
-    let throttle = Throttle::new(daemon_pid(world, &throttled));
+    let throttle = Throttle::new(first_pid(world, &throttled));
+    // Beside more loops, gVisor would take minutes to start them all.
+    let busy_loops = if world.cluster.runtime == Runtime::Gvisor { 16 } else { 100 };
     let commands = [
         (&sleeping, format!("sleep {}; echo done", DURATION.as_secs())),
-        (&busy, format!("{}; wait; echo done", spin(100))),
+        (&busy, format!("{}; wait; echo done", spin(busy_loops))),
         (&throttled, "echo done".to_owned()),
     ];
 

@@ -12,6 +12,8 @@ impl SandboxRecord {
             Some("it does not run on gVisor")
         } else if self.spec.docker {
             Some("it runs Docker")
+        } else if self.is_unresponsive() {
+            Some("its daemon is hung")
         } else if self.phase == Phase::Paused && self.stop_reason.is_some() {
             Some("its pause did not save its memory")
         } else {
