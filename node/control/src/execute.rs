@@ -9,21 +9,23 @@ use crate::region::RegionHandler;
 
 impl ControlPlane {
     pub(crate) async fn perform_local(&self, caller: &Caller, op: RegionOp) -> Result<OpResponse, OpError> {
+        // Unboxed, the largest handler would add tens of kilobytes to the future of every request, and each layer
+        // around it would copy them.
         match op {
-            RegionOp::Sandbox(op) => self.region_handler.perform_sandbox(caller, op).await,
-            RegionOp::Disk(op) => self.region_handler.perform_disk(caller, op).await,
+            RegionOp::Sandbox(op) => Box::pin(self.region_handler.perform_sandbox(caller, op)).await,
+            RegionOp::Disk(op) => Box::pin(self.region_handler.perform_disk(caller, op)).await,
             RegionOp::Peer(op) => Box::pin(self.region_handler.perform_peer(caller, op)).await,
-            RegionOp::Volume(op) => self.perform_volume(caller, op).await,
-            RegionOp::Settings(op) => self.settings_handler.perform(caller, op).await,
-            RegionOp::Service(op) => self.service_handler.perform(caller, op).await,
-            RegionOp::Egress(op) => self.egress_handler.perform(caller, op).await,
-            RegionOp::Access(op) => self.access_handler.perform(caller, op).await,
-            RegionOp::List(op) => self.list_handler.perform(caller, op).await,
-            RegionOp::Usage(op) => self.usage_handler.perform(caller, op).await,
-            RegionOp::Outbox(op) => self.outbox_handler.perform(caller, op).await,
+            RegionOp::Volume(op) => Box::pin(self.perform_volume(caller, op)).await,
+            RegionOp::Settings(op) => Box::pin(self.settings_handler.perform(caller, op)).await,
+            RegionOp::Service(op) => Box::pin(self.service_handler.perform(caller, op)).await,
+            RegionOp::Egress(op) => Box::pin(self.egress_handler.perform(caller, op)).await,
+            RegionOp::Access(op) => Box::pin(self.access_handler.perform(caller, op)).await,
+            RegionOp::List(op) => Box::pin(self.list_handler.perform(caller, op)).await,
+            RegionOp::Usage(op) => Box::pin(self.usage_handler.perform(caller, op)).await,
+            RegionOp::Outbox(op) => Box::pin(self.outbox_handler.perform(caller, op)).await,
             RegionOp::Audit(
                 AuditOp::Audit(ops::Audit(query)) | AuditOp::AuditOfNode(ops::AuditOfNode(query)),
-            ) => Ok(ops::AuditOfNode::reply(self.audit.search(query).await)),
+            ) => Ok(ops::AuditOfNode::reply(Box::pin(self.audit.search(query)).await)),
         }
     }
 

@@ -182,10 +182,10 @@ impl Control for ControlPlane {
             confirm_rejection(&self.cluster, || check_suspension(&self.cluster, caller, &op)).await?;
             match op {
                 Op::Region(op) => self.route(caller, request_id, op).await,
-                Op::Catalogue(op) => self.catalogue_handler.perform(caller, op).await,
-                Op::Cluster(op) => self.cluster_handler.perform(caller, op).await,
-                Op::Member(op) => self.member_handler.perform(caller, op).await,
-                Op::Webhook(op) => self.webhooks(caller, request_id, op).await,
+                Op::Catalogue(op) => Box::pin(self.catalogue_handler.perform(caller, op)).await,
+                Op::Cluster(op) => Box::pin(self.cluster_handler.perform(caller, op)).await,
+                Op::Member(op) => Box::pin(self.member_handler.perform(caller, op)).await,
+                Op::Webhook(op) => Box::pin(self.webhooks(caller, request_id, op)).await,
             }
         })
         .instrument(span)

@@ -44,7 +44,7 @@ impl ControlPlane {
             Box::pin(seal_header_rules(&self.cluster, &self.secrets, attached)).await?;
         }
         match op {
-            RegionOp::Sandbox(op) => self.route_sandbox(caller, request_id, op).await,
+            RegionOp::Sandbox(op) => Box::pin(self.route_sandbox(caller, request_id, op)).await,
             RegionOp::Settings(SettingsOp::UpdateEgressPolicy(op)) => {
                 Box::pin(self.update_egress_policy(caller, request_id, op)).await
             }
@@ -55,12 +55,12 @@ impl ControlPlane {
             }
             RegionOp::Egress(op) => Box::pin(self.route_egress(caller, request_id, op)).await,
             RegionOp::Access(op) => self.route_access(caller, request_id, op).await,
-            RegionOp::Disk(op) => self.route_disk(caller, request_id, op).await,
-            RegionOp::List(op) => self.route_list(caller, request_id, op).await,
-            RegionOp::Volume(op) => self.route_volume(caller, request_id, op).await,
-            RegionOp::Usage(op) => self.route_usage(caller, request_id, op).await,
+            RegionOp::Disk(op) => Box::pin(self.route_disk(caller, request_id, op)).await,
+            RegionOp::List(op) => Box::pin(self.route_list(caller, request_id, op)).await,
+            RegionOp::Volume(op) => Box::pin(self.route_volume(caller, request_id, op)).await,
+            RegionOp::Usage(op) => Box::pin(self.route_usage(caller, request_id, op)).await,
             RegionOp::Audit(AuditOp::Audit(ops::Audit(query))) => {
-                self.audit(caller, request_id, &query).await.map(ops::Audit::reply)
+                Box::pin(self.audit(caller, request_id, &query)).await.map(ops::Audit::reply)
             }
             RegionOp::Audit(AuditOp::AuditOfNode(_)) | RegionOp::Outbox(_) | RegionOp::Peer(_) => {
                 self.perform_local(caller, op).await
