@@ -36,6 +36,10 @@ const BATCHES_IN_FLIGHT_MAX: usize = 2;
 /// Maximum concurrent batches on the leader. openraft sends one append at a time to each follower, so a
 /// second batch would arrive no sooner and would cost every disk another sync.
 const BATCHES_WRITTEN_MAX: usize = 1;
+/// After a batch of this size, the next one waits for [`BATCH_DELAY`]. Raft's thread preempts the request handlers, so it
+/// would otherwise spend a busy machine's CPU time on many small batches. A few clients are never delayed.
+const BUSY_BATCH_PROPOSALS: usize = 8;
+const BATCH_DELAY: Duration = Duration::from_millis(2);
 const PROPOSALS_QUEUED_MAX: usize = 4096;
 const READERS_QUEUED_MAX: usize = 4096;
 /// Delay between retries. A leader change ends it early.
@@ -256,6 +260,7 @@ impl Proposer {
     async fn batch_proposals(self: Arc<Proposer>, mut queue: mpsc::Receiver<Pending<Proposal, Committed>>) {
         let mut in_flight = JoinSet::new();
         let mut next: Option<Pending<Proposal, Committed>> = None;
+        let mut is_busy = false;
         loop {
             while in_flight.len()
                 >= if self.leadership.current().is_local {
@@ -272,6 +277,9 @@ impl Proposer {
             }) else {
                 return;
             };
+            if is_busy && queue.len() < BATCH_PROPOSALS_MAX {
+                sleep(BATCH_DELAY).await;
+            }
             let mut bytes = first.request.command.0.len();
             let mut batch = vec![first];
             while batch.len() < BATCH_PROPOSALS_MAX {
@@ -284,6 +292,7 @@ impl Proposer {
                 batch.push(pending);
             }
             batch.retain(|pending| !pending.reply.is_closed());
+            is_busy = batch.len() >= BUSY_BATCH_PROPOSALS;
             while in_flight.try_join_next().is_some() {}
             in_flight.spawn(Arc::clone(&self).submit_batch(batch));
         }
