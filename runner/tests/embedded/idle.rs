@@ -6,6 +6,8 @@ use std::time::Duration;
 use atoll_api::sandbox::Desired;
 use atoll_runtime::embedded::{EmbeddedConfig, EmbeddedRuntime};
 use atoll_runtime::{LayerFormat, Runtime};
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use rustix::io::ioctl_fionread;
 
 use crate::TestCase;
 use crate::checkpoints::read;
@@ -40,6 +42,8 @@ fn reclaims_memory(host: &Host) {
         harness.place(1, spec(IMAGE));
         harness.until_running(1).await;
         run(&harness.runner, 1, "touch /busy; (while [ -e /busy ]; do :; done) >/dev/null 2>&1 &").await;
+        // The runner skips a small sandbox, so this one must stay large even if the host evicts its cache.
+        run(&harness.runner, 1, "dd if=/dev/zero of=/dev/shm/large bs=1M count=20").await;
         let baseline = memory_mib(host);
         // Fill the page cache, and allocate and free anonymous memory.
         let work = format!(
@@ -48,12 +52,15 @@ fn reclaims_memory(host: &Host) {
         );
         let sum = run(&harness.runner, 1, &work).await.output;
 
-        // The runner evicts the whole file. A host with proactive reclaim may evict a part of it earlier.
-        let is_reclaimed = || memory_mib(host) < baseline + CACHED_MIB / 4;
+        // A host with proactive reclaim may evict the file at any time, but only the runner opens it.
+        let opens = inotify::init(CreateFlags::CLOEXEC).unwrap();
+        inotify::add_watch(&opens, host.upper().join("a/b/file"), WatchFlags::OPEN).unwrap();
+        let was_opened = || ioctl_fionread(&opens).unwrap() > 0;
         tokio::time::sleep(IDLE_AFTER * 3).await;
-        assert!(!is_reclaimed(), "{baseline} MiB, then {}", memory_mib(host));
+        assert!(!was_opened(), "the runner evicted a file of a busy sandbox");
         run(&harness.runner, 1, "rm /busy").await;
-        eventually("the memory is reclaimed", async || is_reclaimed()).await;
+        let is_reclaimed = async || was_opened() && memory_mib(host) < baseline + CACHED_MIB / 4;
+        eventually("the memory is reclaimed", is_reclaimed).await;
 
         assert_eq!(run(&harness.runner, 1, "md5sum /a/b/file").await.output, sum);
     });
