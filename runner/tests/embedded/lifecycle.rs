@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use atoll_api::sandbox::{Desired, Phase, Resources};
 use atoll_reconciler::ReportKind;
-use atoll_runtime::{Compression, Digest, FoundState, Layer, Runtime, RuntimeError};
+use atoll_runtime::{Compression, Digest, FoundState, Layer, MountDir, Runtime, RuntimeError};
 use sha2::{Digest as _, Sha256};
 use tokio::io::AsyncReadExt;
 
@@ -20,6 +20,7 @@ pub const TESTS: &[TestCase] = &[
     ("sandbox_runs_commands_and_is_cleaned_up", runs_and_leaves_nothing),
     ("disk_persists_across_stop_and_start", keeps_its_disk),
     ("delete_during_start_leaks_nothing", deleted_while_it_starts),
+    ("removal_waits_for_a_cancelled_create", removed_after_cancelled_create),
     ("concurrent_removal_succeeds", removed_twice),
     ("pause_freezes_until_resume", pauses),
     ("paused_sandbox_does_not_run_during_removal", removed_while_paused),
@@ -87,6 +88,31 @@ fn deleted_while_it_starts(host: &Host) {
         harness.runner.destroy_all().await.unwrap();
     });
     assert_eq!(host.leftovers(), Vec::<String>::new());
+}
+
+fn removed_after_cancelled_create(host: &Host) {
+    host.tokio.block_on(async {
+        let runtime = host.runtime();
+        let mut harness = host.harness(runtime.clone()).await;
+        harness.place(1, spec(IMAGE));
+        harness.until_running(1).await;
+        harness.runner.shutdown().await;
+        let image = runtime.base(incarnation(1, 1)).await.unwrap();
+        let (cancelled, spec, dir) =
+            (incarnation(2, 1), spec(IMAGE), MountDir::open(host.dir.path()).unwrap());
+        tokio::select! {
+            biased;
+            created = runtime.create(cancelled, &spec, &image, &dir) => created.unwrap(),
+            () = std::future::ready(()) => {}
+        }
+
+        runtime.remove(cancelled).await.unwrap();
+
+        // A create that is still in progress would finish within this time.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert_eq!(runtime.list().await.unwrap().len(), 1);
+        assert_eq!(host.uppers().len(), 1);
+    });
 }
 
 fn removed_twice(host: &Host) {

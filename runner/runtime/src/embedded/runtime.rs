@@ -50,7 +50,7 @@ use crate::capabilities::{
 };
 use crate::daemon_sample::DaemonSample;
 use crate::image::{Digest, Image};
-use crate::keyed_mutex::KeyedMutex;
+use crate::keyed_mutex::AsyncKeyedMutex;
 use crate::mount_dir::MountDir;
 use crate::runtime::{
     Exit, Finding, Found, FoundState, HaltMode, Incarnation, LayerTar, Runtime, RuntimeError, host,
@@ -82,7 +82,8 @@ struct Shared {
     /// See [`DiskPressure::frozen_for_disk`].
     frozen_for_disk: tokio::sync::watch::Sender<Vec<Incarnation>>,
     sandboxes: Mutex<SandboxTable>,
-    create_locks: KeyedMutex<Incarnation>,
+    /// Held until a create has finished, even if its caller was cancelled. A retry or a removal waits for it.
+    create_locks: AsyncKeyedMutex<Incarnation>,
     /// Keeps an older list of sandboxes from replacing the layer claims of a newer one.
     collect_lock: Mutex<()>,
     /// Held while a [`cleanup`] runs.
@@ -137,7 +138,7 @@ impl EmbeddedRuntime {
                 sandbox_added: Default::default(),
                 frozen_for_disk: Default::default(),
                 sandboxes: Mutex::default(),
-                create_locks: KeyedMutex::default(),
+                create_locks: AsyncKeyedMutex::default(),
                 collect_lock: Mutex::default(),
                 cleanup_lock: Arc::default(),
                 shutdown: CancellationToken::new(),
@@ -393,6 +394,7 @@ impl Runtime for EmbeddedRuntime {
         image: &Image,
         mount_dir: &MountDir,
     ) -> Result<(), RuntimeError> {
+        let guard = self.shared.create_locks.lock(incarnation).await;
         match self.sandbox(incarnation).await {
             Err(RuntimeError::NotFound) => {}
             found => return found.map(drop),
@@ -409,11 +411,7 @@ impl Runtime for EmbeddedRuntime {
         // Registered in the blocking task, so that it can be found and removed even if the caller is dropped.
         let runtime = self.clone();
         blocking(move || {
-            // Creating a large volume may outlast the caller's timeout, so a retry can arrive concurrently.
-            let _guard = runtime.shared.create_locks.lock(incarnation);
-            if runtime.sandboxes().contains_key(&incarnation) {
-                return Ok(());
-            }
+            let _guard = guard;
             let sandbox = runtime.shared.context.create_sandbox(incarnation, record)?;
             runtime.sandboxes().entry(incarnation).or_insert_with(|| Arc::new(sandbox));
             runtime.shared.sandbox_added.send_replace(());
@@ -546,6 +544,7 @@ impl Runtime for EmbeddedRuntime {
     }
 
     async fn remove(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
+        drop(self.shared.create_locks.lock(incarnation).await);
         let sandbox = match self.sandbox(incarnation).await {
             Err(RuntimeError::NotFound) => return Ok(()),
             sandbox => sandbox?,
