@@ -422,9 +422,7 @@ impl Runtime for EmbeddedRuntime {
 
     async fn start(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
         let (shared, sandbox) = (self.shared.clone(), self.sandbox(incarnation).await?);
-        // Spawn for cancellation safety. Otherwise a started sandbox could be left without a watcher.
-        let starting = tokio::spawn(async move {
-            let guard = sandbox.operation_lock.lock().await;
+        let starting = sandbox.run_operation("a start", |sandbox, guard| async move {
             if sandbox.live().is_some() {
                 return Ok(());
             }
@@ -433,17 +431,12 @@ impl Runtime for EmbeddedRuntime {
             drop(guard);
             wait_for_boot(&sandbox, live, incarnation).await
         });
-        starting
-            .await
-            .unwrap_or_else(|error| Err(RuntimeError::Host(format!("a start was interrupted: {error}"))))
+        starting.await
     }
 
     async fn pause(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
         let (runtime, sandbox) = (self.clone(), self.sandbox(incarnation).await?);
-        // Cancellation before the lock is acquired has no effect. After that, the pause completes before any
-        // resume.
-        let guard = sandbox.operation_lock.clone().lock_owned().await;
-        let pausing = tokio::spawn(async move {
+        let pausing = sandbox.run_operation("a pause", |sandbox, guard| async move {
             let _guard = guard;
             if sandbox.record().is_suspended {
                 return Ok(());
@@ -455,16 +448,13 @@ impl Runtime for EmbeddedRuntime {
                 Volumes::None | Volumes::Mounted(_) => Ok(()),
             }
         });
-        pausing
-            .await
-            .unwrap_or_else(|error| Err(RuntimeError::Host(format!("a pause was interrupted: {error}"))))
+        pausing.await
     }
 
     async fn resume(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
         let (shared, sandbox) = (self.shared.clone(), self.sandbox(incarnation).await?);
-        // Spawn for cancellation safety, as in `start`.
-        let resuming = tokio::spawn(async move {
-            let _guard = sandbox.operation_lock.lock().await;
+        let resuming = sandbox.run_operation("a resume", |sandbox, guard| async move {
+            let _guard = guard;
             thaw_volume_users(&sandbox).await?;
             if sandbox.record().is_suspended {
                 return shared.restore(&sandbox, incarnation).await;
@@ -477,9 +467,7 @@ impl Runtime for EmbeddedRuntime {
             })
             .await
         });
-        resuming
-            .await
-            .unwrap_or_else(|error| Err(RuntimeError::Host(format!("a resume was interrupted: {error}"))))
+        resuming.await
     }
 
     async fn commit(&self, incarnation: Incarnation) -> Result<LayerTar, RuntimeError> {

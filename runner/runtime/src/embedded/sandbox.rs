@@ -21,12 +21,13 @@ use std::sync::Arc;
 
 use atoll_api::ids::OrganizationId;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::watch;
+use tokio::sync::{OwnedMutexGuard, watch};
 
 use self::checkpoints::DiskActivity;
 use self::disk_use::DiskUse;
 use self::live::{FreezeGuard, Live};
 use self::record::{BinaryVersions, LastExit, Record};
+use crate::runtime::RuntimeError;
 
 pub(crate) struct Sandbox {
     pub(crate) dir: PathBuf,
@@ -78,6 +79,24 @@ impl Sandbox {
             disk_activity: Mutex::default(),
             disk_use: Mutex::default(),
         }
+    }
+
+    /// Acquires the operation lock, and runs `operation` to its end even if the caller is cancelled.
+    ///
+    /// The lock is acquired before the task is spawned. Otherwise a cancelled operation could take effect after a later
+    /// one, such as a start after a removal.
+    pub(crate) async fn run_operation<T, F>(
+        self: Arc<Sandbox>,
+        name: &str,
+        operation: impl FnOnce(Arc<Sandbox>, OwnedMutexGuard<()>) -> F,
+    ) -> Result<T, RuntimeError>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, RuntimeError>> + Send + 'static,
+    {
+        let guard = self.operation_lock.clone().lock_owned().await;
+        let finished = tokio::spawn(operation(self, guard)).await;
+        finished.unwrap_or_else(|error| Err(RuntimeError::Host(format!("{name} was interrupted: {error}"))))
     }
 
     /// Cancels any memory save or restore in progress, then acquires the operation lock.

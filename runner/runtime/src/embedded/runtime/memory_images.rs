@@ -40,9 +40,8 @@ impl MemoryImages for EmbeddedRuntime {
             }
             return Ok(());
         }
-        // Spawn so that the suspend completes even if the caller is cancelled and retries.
-        let suspending = tokio::spawn(async move {
-            let guard = Arc::new(sandbox.operation_lock.clone().lock_owned().await);
+        let suspending = sandbox.run_operation("a pause", |sandbox, guard| async move {
+            let guard = Arc::new(guard);
             let Some(live) = sandbox.live().filter(|_| !sandbox.record().is_suspended) else {
                 return Ok(sandbox.record().is_suspended);
             };
@@ -60,10 +59,7 @@ impl MemoryImages for EmbeddedRuntime {
                 }
             }
         });
-        let suspended = suspending.await;
-        match suspended
-            .unwrap_or_else(|error| Err(RuntimeError::Host(format!("a pause was interrupted: {error}"))))
-        {
+        match suspending.await {
             Ok(false) => self.pause(incarnation).await,
             Err(error @ RuntimeError::MemoryKept(_)) => self.pause(incarnation).await.and(Err(error)),
             written => written.map(drop),
@@ -78,9 +74,8 @@ impl MemoryImages for EmbeddedRuntime {
 
     async fn copy_memory(&self, incarnation: Incarnation) -> Result<Option<LayerTar>, RuntimeError> {
         let (shared, sandbox) = (self.shared.clone(), self.sandbox(incarnation).await?);
-        // Spawn so that the copy completes even if the caller is cancelled and then resumes the sandbox.
-        let copying = tokio::spawn(async move {
-            let _guard = sandbox.operation_lock.lock().await;
+        let copying = sandbox.run_operation("a copy", |sandbox, guard| async move {
+            let _guard = guard;
             let (context, task_sandbox, to_error) =
                 (shared.context.clone(), sandbox.clone(), || host("copy a sandbox's memory"));
             if sandbox.record().is_suspended {
@@ -104,22 +99,16 @@ impl MemoryImages for EmbeddedRuntime {
                 .await
                 .map(Some)
         });
-        copying
-            .await
-            .unwrap_or_else(|error| Err(RuntimeError::Host(format!("a copy was interrupted: {error}"))))
+        copying.await
     }
 
     async fn import_memory(&self, incarnation: Incarnation, memory: &Image) -> Result<(), RuntimeError> {
         let (context, sandbox) = (self.shared.context.clone(), self.sandbox(incarnation).await?);
         let memory = memory.clone();
-        // Spawn so that cancellation cannot release the lock and let the sandbox start mid-import.
-        let importing = tokio::spawn(async move {
-            let _guard = sandbox.operation_lock.lock().await;
-            let task_sandbox = sandbox.clone();
-            blocking(move || saved_memory::import(&context, &task_sandbox, &memory)).await
+        let importing = sandbox.run_operation("a memory import", |sandbox, guard| async move {
+            let _guard = guard;
+            blocking(move || saved_memory::import(&context, &sandbox, &memory)).await
         });
-        importing.await.unwrap_or_else(|error| {
-            Err(RuntimeError::Host(format!("a memory import was interrupted: {error}")))
-        })
+        importing.await
     }
 }

@@ -85,7 +85,11 @@ impl Disks {
         // The lock prevents a double mount, and running fsck on a mounted file system.
         let _guard = self.mount_locks.lock(dir.to_owned());
         let (image, mount_point) = (image(dir), fs_dir(dir));
-        fs::create_dir_all(&mount_point)?;
+        // A cancelled operation may get here after the sandbox's removal, and must not create its directory again.
+        match fs::create_dir(&mount_point) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+            _ => {}
+        }
         if !image.exists() {
             return Ok(());
         }
@@ -354,6 +358,17 @@ fn attach_loop(image: &Path) -> io::Result<(String, File)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn mounting_a_removed_disk_creates_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let (disks, removed) =
+            (Disks::open(dir.path().join("templates")).unwrap(), dir.path().join("removed"));
+
+        assert_eq!(disks.mount(&removed).unwrap_err().kind(), io::ErrorKind::NotFound);
+
+        assert!(!removed.exists());
+    }
 
     #[test]
     #[ignore = "needs root"]
