@@ -30,6 +30,7 @@ use crate::world::{Harness, eventually, incarnation, sandbox, spec};
 
 pub const TESTS: &[TestCase] = &[
     ("suspend_releases_memory_and_resumes", resumes),
+    ("pause_requested_during_a_fence_releases_memory", is_paused_while_fenced),
     ("suspend_returns_before_its_slot_is_released", releases_its_slot_later),
     ("suspend_waits_for_a_checkpoint_of_a_volume", waits_for_its_volume),
     ("suspended_sandbox_survives_runner_restart", outlives_its_runner),
@@ -145,6 +146,25 @@ fn resumes(host: &Host) {
             assert!(page(&harness.runner).await.ends_with("here\n"));
             pause(&mut harness).await;
         }
+    });
+}
+
+fn is_paused_while_fenced(host: &Host) {
+    host.tokio.block_on(async {
+        let runtime = host.runtime();
+        let mut harness = host.harness(runtime.clone()).await;
+        start_counter(&mut harness).await;
+        harness.runner.set_fenced(true);
+        let is_fenced =
+            async || harness.runner.dial(sandbox(1), Generation(1), Target::Port(3000)).await.is_err();
+        eventually("the runner is fenced", is_fenced).await;
+        runtime.pause(incarnation(1, 1)).await.unwrap();
+
+        harness.set_desired(1, Desired::Paused);
+        harness.runner.set_fenced(false);
+        harness.until(1, |kind| *kind == ReportKind::Phase(Phase::Paused)).await;
+
+        assert_eq!(resident_kib(&host.config), (0, 0));
     });
 }
 

@@ -173,7 +173,7 @@ impl Reconciler {
                 if slot.capturing.attempts >= ATTEMPTS_MAX {
                     slot.capturing.fail(&reason);
                 // Skip the backoff if the sandbox may still be frozen, because it must be resumed first.
-                } else if slot.container != Container::MaybeFrozen {
+                } else if slot.container != Container::MaybeQuiesced {
                     slot.not_before = now + backoff(slot.capturing.attempts);
                 }
             }

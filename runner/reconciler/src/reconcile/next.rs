@@ -1,17 +1,18 @@
 //! Chooses the next operation for each sandbox.
 //!
-//! A container is in one of seven states, and its assignment sets the goal. The operation follows from this
+//! A container is in one of eight states, and its assignment sets the goal. The operation follows from this
 //! table (`-` means none), so a lost message only causes a delay:
 //!
 //! ```text
-//!              Serving   Frozen   Down    Gone
-//!  Absent      Create    -        -       (pruned)  Provide instead of Create if the image is missing
-//!  Stopped     Start     -        -       Remove
-//!  Unverified  Adopt     Pause    Stop    Remove    running; its daemon has not responded to this process
-//!  Serving     -         Pause    Stop    Remove    running; its daemon has sent a hello or responded
-//!  Frozen      Resume    -        Stop    Remove
-//!  MaybeFrozen Resume    Pause    Stop    Remove    a pause or resume failed midway
-//!  Uncertain   Stop      Stop     Stop    Remove    another operation failed midway; it may be running
+//!                Serving   Frozen   Down    Gone
+//!  Absent        Create    -        -       (pruned)  Provide instead of Create if the image is missing
+//!  Stopped       Start     -        -       Remove
+//!  Unverified    Adopt     Pause    Stop    Remove    running; its daemon has not responded to this process
+//!  Serving       -         Pause    Stop    Remove    running; its daemon has sent a hello or responded
+//!  Frozen        Resume    -        Stop    Remove
+//!  MaybeFrozen   Resume    Pause    Stop    Remove    a pause or resume failed midway
+//!  MaybeQuiesced Resume    Resume   Stop    Remove    an unfinished capture or a fence may have frozen it
+//!  Uncertain     Stop      Stop     Stop    Remove    another operation failed midway; it may be running
 //! ```
 //!
 //! The goal `AsIs` never causes an operation. `Archived` acts like `Gone`, but keeps the slot.
@@ -256,11 +257,17 @@ impl Reconciler {
             (Container::Stopped, Goal::Serving) => Kind::Start,
             (Container::Unverified, Goal::Serving) => Kind::Adopt,
             (Container::Frozen | Container::MaybeFrozen, Goal::Serving) => Kind::Resume,
+            // A pause cannot save the memory of a frozen sandbox, because gVisor itself is frozen.
+            (Container::MaybeQuiesced, Goal::Serving | Goal::Frozen) => Kind::Resume,
             (Container::Unverified | Container::Serving | Container::MaybeFrozen, Goal::Frozen) => {
                 Kind::Pause
             }
             (
-                Container::Unverified | Container::Serving | Container::Frozen | Container::MaybeFrozen,
+                Container::Unverified
+                | Container::Serving
+                | Container::Frozen
+                | Container::MaybeFrozen
+                | Container::MaybeQuiesced,
                 Goal::Down,
             ) => Kind::Stop,
         };

@@ -121,7 +121,9 @@ impl Reconciler {
             (Desired::Running, Container::Serving) if !busy => Phase::Running,
             // Frozen by a fence rather than on request. It resumes immediately.
             (Desired::Running, Container::Frozen) if assignment.phase == Phase::Running => Phase::Running,
-            (Desired::Running, Container::Frozen | Container::MaybeFrozen) => Phase::Resuming,
+            (Desired::Running, Container::Frozen | Container::MaybeFrozen | Container::MaybeQuiesced) => {
+                Phase::Resuming
+            }
             (Desired::Running, Container::Unverified) if was_frozen => Phase::Resuming,
             (Desired::Running, _) => Phase::Starting,
             (Desired::Paused, Container::Frozen) if !busy => Phase::Paused,

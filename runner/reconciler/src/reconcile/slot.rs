@@ -80,6 +80,7 @@ pub(super) enum Container {
     Serving,
     Frozen,
     MaybeFrozen,
+    MaybeQuiesced,
     Uncertain,
 }
 
@@ -406,6 +407,7 @@ impl Slot {
             | Container::Stopped
             | Container::Unverified
             | Container::Serving
+            | Container::MaybeQuiesced
             | Container::Uncertain => false,
         }
     }
@@ -416,7 +418,7 @@ impl Slot {
         if matches!(self.container, Container::Serving | Container::Unverified) {
             // A requested pause must still be performed.
             let should_pause = desired == Some(Desired::Paused);
-            self.container = if should_pause { Container::MaybeFrozen } else { Container::Frozen };
+            self.container = if should_pause { Container::MaybeQuiesced } else { Container::Frozen };
         }
     }
 
@@ -424,7 +426,7 @@ impl Slot {
     /// to.
     pub(super) fn state_after_lease_error(&self, kind: Kind) -> Container {
         match self.state_after_failure(kind) {
-            Container::MaybeFrozen if kind != Kind::Pause => Container::Frozen,
+            Container::MaybeFrozen | Container::MaybeQuiesced if kind != Kind::Pause => Container::Frozen,
             container => container,
         }
     }
@@ -438,7 +440,7 @@ impl Slot {
             Kind::SetEgress | Kind::Resize | Kind::Identify => self.container,
             // The sandbox was frozen for the read and may still be, unless it has exited.
             Kind::Capture | Kind::Checkpoint if self.container == Container::Serving => {
-                Container::MaybeFrozen
+                Container::MaybeQuiesced
             }
             Kind::Capture | Kind::Checkpoint => self.container,
         }

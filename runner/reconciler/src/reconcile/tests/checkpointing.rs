@@ -138,6 +138,18 @@ fn desired_state_change_cancels_checkpoint() {
 }
 
 #[test]
+fn a_pause_that_cancels_a_checkpoint_thaws_the_sandbox_first() {
+    let mut harness = Harness::new();
+    harness.running(1).set_policy(1, Some(INTERVAL), None).advance(Duration::from_secs(5));
+    harness.set_desired(1, Desired::Paused).complete_checkpoint(1, Err(OperationError::Cancelled));
+
+    harness.ok(1);
+
+    assert_eq!(harness.operations(), ["Checkpoint g1", "Cancel", "Resume g1", "Pause g1"]);
+    assert!(harness.core.reachable().all(|reachable| !reachable.serving));
+}
+
+#[test]
 fn failed_checkpoint_resumes_sandbox_and_backs_off() {
     let mut harness = Harness::new();
     harness.running(1).set_policy(1, Some(INTERVAL), None).advance(Duration::from_secs(5)).operations();

@@ -114,9 +114,9 @@ fn pause_requested_during_fence_runs_afterwards() {
     let mut harness = Harness::new();
     harness.running(1).handle(Event::Fenced(true)).set_desired(1, Desired::Paused);
 
-    harness.handle(Event::Fenced(false));
+    harness.handle(Event::Fenced(false)).ok(1);
 
-    assert_eq!(harness.operations(), ["Pause g1"]);
+    assert_eq!(harness.operations(), ["Resume g1", "Pause g1"]);
 }
 
 #[test]
