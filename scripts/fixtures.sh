@@ -291,8 +291,13 @@ with_grpc() {
   export ATOLL_GRPC_PYTHON=$fixture/bin/python
 }
 
+unpack_prometheus() {
+  unpack_package "$@"
+  # Debian 13 packages promtool separately.
+  [ -x "$1/usr/bin/promtool" ] || unpack_package "$1" promtool
+}
 with_prometheus() {
-  cached unpack_package prometheus
+  cached unpack_prometheus prometheus
   export ATOLL_PROMETHEUS=$fixture/usr/bin
 }
 
@@ -303,12 +308,14 @@ with_pebble() {
 
 # Both are only unpacked, because installing them would start a service on the host.
 with_unbound_and_haproxy() {
-  install_packages bind9-dnsutils openssh-client libevent-2.1-7 libnghttp2-14 libprotobuf-c1 libpython3.11 liblua5.3-0 \
-    libopentracing-c-wrapper0
+  local libraries
   cached unpack_package unbound
   export ATOLL_UNBOUND=$fixture/usr/sbin/unbound
   cached unpack_package haproxy
   export ATOLL_HAPROXY=$fixture/usr/sbin/haproxy
+  # Their names differ between Debian releases.
+  mapfile -t libraries < <(apt-cache depends unbound haproxy | awk '$1 == "Depends:" && $2 ~ /^lib/ { print $2 }')
+  install_packages bind9-dnsutils openssh-client "${libraries[@]}"
 }
 
 # Debian 12's rclone is too old for Google Cloud Storage.
