@@ -67,7 +67,7 @@ pub trait Checkpoints: Send + Sync {
 #[async_trait]
 pub trait MemoryImages: Send + Sync {
     /// Like [`Runtime::pause`], but if supported, saves the memory to disk and frees it, which breaks open
-    /// connections. Does nothing if the sandbox is already paused. Fails with [`RuntimeError::MemoryKept`] if
+    /// connections. Does nothing if the memory is already saved. Fails with [`RuntimeError::MemoryKept`] if
     /// a gVisor sandbox could only be frozen.
     async fn suspend(&self, incarnation: Incarnation) -> Result<(), RuntimeError>;
     /// Returns a suspended sandbox's memory as an uncompressed OCI layer, or `None` if the memory is not on

@@ -16,7 +16,7 @@ use atoll_reconciler::{Assignment, CaptureRequest, Captured, ReportKind, RunnerH
 use atoll_runtime::embedded::gvisor::GvisorConfig;
 use atoll_runtime::embedded::{EmbeddedConfig, EmbeddedRuntime};
 use atoll_runtime::remote::RemoteRuntime;
-use atoll_runtime::{Digest, FoundState, LayerFormat, MountDir, Runtime};
+use atoll_runtime::{Digest, FoundState, LayerFormat, MountDir, Runtime, RuntimeError};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -31,6 +31,7 @@ use crate::world::{Harness, eventually, incarnation, sandbox, spec};
 pub const TESTS: &[TestCase] = &[
     ("suspend_releases_memory_and_resumes", resumes),
     ("pause_requested_during_a_fence_releases_memory", is_paused_while_fenced),
+    ("suspend_of_a_frozen_sandbox_reports_the_kept_memory", is_already_frozen),
     ("suspend_returns_before_its_slot_is_released", releases_its_slot_later),
     ("suspend_waits_for_a_checkpoint_of_a_volume", waits_for_its_volume),
     ("suspended_sandbox_survives_runner_restart", outlives_its_runner),
@@ -146,6 +147,21 @@ fn resumes(host: &Host) {
             assert!(page(&harness.runner).await.ends_with("here\n"));
             pause(&mut harness).await;
         }
+    });
+}
+
+fn is_already_frozen(host: &Host) {
+    host.tokio.block_on(async {
+        let runtime = host.runtime();
+        let mut harness = host.harness(runtime.clone()).await;
+        start_counter(&mut harness).await;
+        harness.runner.shutdown().await;
+        runtime.pause(incarnation(1, 1)).await.unwrap();
+
+        let suspended = runtime.memory_images().unwrap().suspend(incarnation(1, 1)).await;
+
+        assert!(matches!(suspended, Err(RuntimeError::MemoryKept(_))), "{suspended:?}");
+        assert_eq!(runtime.list().await.unwrap()[0].state, FoundState::Paused);
     });
 }
 

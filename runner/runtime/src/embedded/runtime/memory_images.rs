@@ -45,9 +45,15 @@ impl MemoryImages for EmbeddedRuntime {
             let Some(live) = sandbox.live().filter(|_| !sandbox.record().is_suspended) else {
                 return Ok(sandbox.record().is_suspended);
             };
-            if !live.run.kernel.properties().can_save_memory || shared.stays_quiesced(&sandbox, &live).await?
-            {
+            if !live.run.kernel.properties().can_save_memory {
                 return Ok(false);
+            }
+            if shared.stays_quiesced(&sandbox, &live).await? {
+                let reason = match live.is_waiting_for_disk() {
+                    true => "its node's disk is nearly full",
+                    false => "gVisor cannot save a sandbox that was already frozen",
+                };
+                return Err(RuntimeError::MemoryKept(reason.to_owned()));
             }
             match shared.write_memory(&sandbox, &live, guard.clone()).await {
                 Ok(()) => Ok(true),
