@@ -231,7 +231,8 @@ impl Liveness {
 
     /// Returns once the daemon has responded. Meanwhile, marks it as unresponsive if it is hung.
     async fn probe(&self) {
-        let is_delivered = AtomicBool::new(false);
+        // A hung gVisor does not accept the connection, so the wait for the first dial counts too.
+        let is_delivered = AtomicBool::new(true);
         let mut response = std::pin::pin!(self.until_response(&is_delivered));
         let verdict = tokio::select! {
             biased;

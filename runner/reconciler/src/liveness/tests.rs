@@ -7,6 +7,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 
 use super::*;
 
+const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 const HOUR: Duration = Duration::from_secs(3600);
 /// The documented time within which a hung daemon is detected.
 const DETECTION: Duration = Duration::from_secs(30);
@@ -23,7 +24,11 @@ struct FakeDaemon {
 impl Daemon for FakeDaemon {
     async fn connect(&self) -> Result<ByteStream, RunnerDialError> {
         self.probes.fetch_add(1, Ordering::Relaxed);
-        if let Some(error) = self.dial_error.lock().clone() {
+        let dial_error = self.dial_error.lock().clone();
+        if let Some(error) = dial_error {
+            if error == RunnerDialError::TimedOut {
+                sleep(DIAL_TIMEOUT).await;
+            }
             return Err(error);
         }
         let ((client, mut server), mut is_running) = (duplex(1024), self.is_running.subscribe());
@@ -138,6 +143,17 @@ async fn a_silent_daemon_is_unresponsive_only_if_the_probe_reaches_it_and_it_can
         sleep(SAMPLE_INTERVAL).await;
         assert!(liveness.probes.tasks.is_empty());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn dials_that_time_out_do_not_delay_the_detection() {
+    let (liveness, daemon) = track();
+    *daemon.dial_error.lock() = Some(RunnerDialError::TimedOut);
+
+    liveness.expect_response();
+    sleep(Duration::from_secs(20)).await;
+
+    assert!(liveness.is_unresponsive());
 }
 
 #[tokio::test(start_paused = true)]
