@@ -59,7 +59,8 @@ impl PlacementStatus {
         match error {
             _ if self.phase == Phase::Lost => DialError::NodeLost,
             DialError::NotRunning { .. } if self.is_going_to_run() => DialError::Starting,
-            DialError::TimedOut if self.may_return => {
+            // A running sandbox with a replica may return too, but it is only slow while its node is up.
+            DialError::TimedOut if self.may_return && self.phase != Phase::Running => {
                 DialError::Unreachable("the sandbox is about to start on another node".into())
             }
             error => error,
@@ -108,6 +109,17 @@ mod tests {
         assert!(running.has_started_since(Some(&starting)) && running.has_started_since(Some(&moving)));
         assert!(!starting.has_started_since(Some(&moving)));
         assert!(!moving.has_started_since(Some(&moving)) && !running.has_started_since(None));
+    }
+
+    #[test]
+    fn a_slow_sandbox_is_not_reported_as_moving() {
+        let explain = |phase| {
+            PlacementStatus { may_return: true, ..status(Desired::Running, phase) }
+                .explain(DialError::TimedOut)
+        };
+
+        assert_eq!(explain(Phase::Running), DialError::TimedOut);
+        assert!(matches!(explain(Phase::Starting), DialError::Unreachable(_)));
     }
 
     #[test]
