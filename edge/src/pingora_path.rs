@@ -370,6 +370,29 @@ impl ProxyHttp for EdgeProxy {
     }
 
     /// Called when forwarding fails. If no response has begun, the edge sends an error.
+    /// Retries a request whose pooled connection the API has closed, as it does after a body that it did not read.
+    /// Pingora's default retries only failed reads, but on a Unix socket the write fails first.
+    fn error_while_proxy(
+        &self,
+        _peer: &HttpPeer,
+        session: &mut Session,
+        mut error: Box<Error>,
+        _ctx: &mut RequestContext,
+        is_reused: bool,
+    ) -> Box<Error> {
+        // Only the context tells a failure to write the head from a failure to write the body.
+        let is_unsent = error.etype == ErrorType::WriteError
+            && error.context.as_ref().is_some_and(|context| context.as_str().contains("request header"));
+        if is_unsent {
+            error.set_retry(is_reused);
+        } else if session.req_header().method.is_idempotent() && !session.as_ref().retry_buffer_truncated() {
+            error.retry.decide_reuse(is_reused);
+        } else {
+            error.set_retry(false);
+        }
+        error
+    }
+
     async fn fail_to_proxy(
         &self,
         session: &mut Session,

@@ -34,6 +34,8 @@ const HOP_BY_HOP: [Name; 4] = [Name::Connection, Name::Http2Settings, Name::Prox
 enum NoResponse {
     /// No bytes were received.
     Empty,
+    /// No bytes were received, and the request could not be written.
+    Unsent,
     Malformed,
     /// The connection to the sandbox's node was lost before any bytes were received.
     NodeLost,
@@ -60,10 +62,12 @@ impl Forwarder {
             (NoResponse::Unresponsive, _) => Refusal::Unresponsive.into(),
             (NoResponse::Refused(error), _) => Refusal::from(error).into(),
             (NoResponse::NodeLost, _) => Refusal::NodeLostInFlight.into(),
-            (NoResponse::Empty | NoResponse::Malformed, Some(destination)) => {
+            (NoResponse::Empty | NoResponse::Unsent | NoResponse::Malformed, Some(destination)) => {
                 destination.invalid_response().into()
             }
-            (NoResponse::Empty | NoResponse::Malformed, None) => Refusal::ApiBroken.into(),
+            (NoResponse::Empty | NoResponse::Unsent | NoResponse::Malformed, None) => {
+                Refusal::ApiBroken.into()
+            }
         };
         let pooled = key
             .filter(|_| destination.is_none_or(|destination| destination.is_running))
@@ -73,6 +77,7 @@ impl Forwarder {
             match read_response_head(client, upstream, &wire, request, sandbox_stopped).await {
                 // The pooled connection closed while the request was in flight, so retry.
                 Err(NoResponse::Empty | NoResponse::NodeLost) if request.method.is_idempotent() => {}
+                Err(NoResponse::Unsent) => {}
                 response => return response.map_err(failure),
             }
         }
@@ -173,13 +178,13 @@ async fn read_response_head(
     abandon: impl Future<Output = ()>,
 ) -> Result<(Upstream, ResponseHead), NoResponse> {
     let mut abandon = pin!(abandon);
-    tokio::select! {
+    let is_sent = tokio::select! {
         biased;
-        // Ignore write errors: they also surface on read, and the upstream may respond without reading the
-        // whole request.
-        _ = upstream.send(wire) => {}
+        // Continue after a write error: it also surfaces on read, and the upstream may respond without reading
+        // the whole request.
+        sent = upstream.send(wire) => sent.is_ok(),
         () = client.disconnected() => return Err(NoResponse::ClientGone),
-    }
+    };
     let (mut received_any, mut scanner) = (false, HeadScanner::default());
     loop {
         let scanned = scanner.response(&mut upstream.buffer, &request.method);
@@ -213,7 +218,8 @@ async fn read_response_head(
             Err(error) if Unresponsive::is_cause_of(&error) => return Err(NoResponse::Unresponsive),
             Ok(false) | Err(_) if received_any => return Err(NoResponse::Malformed),
             Err(error) if ConnectionLost::is_cause_of(&error) => return Err(NoResponse::NodeLost),
-            Ok(false) | Err(_) => return Err(NoResponse::Empty),
+            Ok(false) | Err(_) if is_sent => return Err(NoResponse::Empty),
+            Ok(false) | Err(_) => return Err(NoResponse::Unsent),
         }
     }
 }

@@ -1,9 +1,13 @@
 //! Requests that are not for a sandbox go to this node's API.
 
+use std::io::{BufRead, BufReader, Write};
+use std::net::Shutdown;
+use std::os::unix::net::UnixListener;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use atoll_edge::{CookieKey, Edge, EdgeConfig, EdgeLimits, Traffic};
+use atoll_edge::{CookieKey, Edge, EdgeConfig, EdgeHandle, EdgeLimits, Traffic};
 use futures_util::{SinkExt, StreamExt};
 use prometheus_client::encoding::prometheus_text::encode;
 use prometheus_client::registry::Registry;
@@ -95,9 +99,7 @@ async fn requests_are_counted_by_endpoint_and_status_class(via: ProxyPath) {
     }
 }
 
-on_both_paths!(unavailable_api_returns_503);
-async fn unavailable_api_returns_503(via: ProxyPath) {
-    let world = World::new(via).await;
+fn edge_with_api(world: &World, via: ProxyPath, api_socket: PathBuf) -> EdgeHandle {
     let config = EdgeConfig {
         http: "127.0.0.1:0".parse().unwrap(),
         https: None,
@@ -106,7 +108,7 @@ async fn unavailable_api_returns_503(via: ProxyPath) {
         preview_tcp: false,
         login_page: None,
         trusted_proxies: atoll_edge::TrustedProxies::default(),
-        api_socket: "/nonexistent/api.sock".into(),
+        api_socket,
         cookie_key: CookieKey::new([5; 32]),
         signing_secret: signing_secret(),
         threads: Some(1),
@@ -116,7 +118,39 @@ async fn unavailable_api_returns_503(via: ProxyPath) {
         access_log: None,
         traces: Arc::new(()),
     };
-    let edge = Edge::start(config, None, world.directory.clone(), world.dial.clone()).unwrap();
+    Edge::start(config, None, world.directory.clone(), world.dial.clone()).unwrap()
+}
+
+on_both_paths!(request_is_resent_if_the_api_has_closed_its_pooled_connection);
+async fn request_is_resent_if_the_api_has_closed_its_pooled_connection(via: ProxyPath) {
+    let (world, dir) = (World::new(via).await, tempfile::tempdir().unwrap());
+    let socket = dir.path().join("api.sock");
+    let listener = UnixListener::bind(&socket).unwrap();
+    // Each connection refuses a second request, but closes too late for the pool to notice.
+    let api = std::thread::spawn(move || {
+        for stream in listener.incoming().take(3) {
+            let mut stream = stream.unwrap();
+            BufReader::new(&stream).lines().find(|line| line.as_ref().unwrap().is_empty());
+            stream.shutdown(Shutdown::Read).unwrap();
+            stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").unwrap();
+            std::thread::sleep(Duration::from_millis(200));
+        }
+    });
+    let edge = edge_with_api(&world, via, socket);
+    let requests = [("GET", "keep-alive"), ("GET", "keep-alive"), ("POST", "close")].map(|(method, connection)| {
+        format!("{method} /api/x HTTP/1.1\r\nHost: node\r\nContent-Length: 0\r\nConnection: {connection}\r\n\r\n")
+    });
+
+    let responses = raw(edge.local_addrs().http, requests.concat().as_bytes()).await;
+
+    assert_eq!(responses.matches("HTTP/1.1 200").count(), 3, "{responses}");
+    api.join().unwrap();
+}
+
+on_both_paths!(unavailable_api_returns_503);
+async fn unavailable_api_returns_503(via: ProxyPath) {
+    let world = World::new(via).await;
+    let edge = edge_with_api(&world, via, "/nonexistent/api.sock".into());
 
     let response =
         Client::connect(edge.local_addrs().http).await.send(get_from("localhost", "/api/health")).await;
