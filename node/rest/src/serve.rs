@@ -1,12 +1,20 @@
 //! Serves the router on a Unix socket that only our own edge can reach. Connections and waiting times are bounded.
 
+use std::convert::Infallible;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use atoll_ops::OP_TIMEOUT_MS;
 use axum::Router;
+use axum::response::Response;
 use futures_util::future::BoxFuture;
+use http::{HeaderValue, Request, header};
+use hyper::body::{Body, Bytes, Frame, Incoming, SizeHint};
 use hyper::server::conn::http1;
+use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::net::{UnixListener, UnixStream};
@@ -75,10 +83,11 @@ async fn next_connection(
 }
 
 async fn serve_connection(stream: UnixStream, router: Router, cancel: CancellationToken) {
+    let router = TowerToHyperService::new(router);
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(Duration::from_millis(HEADER_TIMEOUT_MS))
-        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router))
+        .serve_connection(TokioIo::new(stream), service_fn(move |request| respond(&router, request)))
         .with_upgrades();
     let mut connection = std::pin::pin!(connection);
     let result = tokio::select! {
@@ -90,5 +99,52 @@ async fn serve_connection(stream: UnixStream, router: Router, cancel: Cancellati
     };
     if let Err(error) = result {
         tracing::debug!(%error, "connection ended early");
+    }
+}
+
+/// Adds `Connection: close` if the handler has not read the whole request body. hyper may then close the connection,
+/// and without the header, the edge could already have sent another client's request on it.
+fn respond(
+    router: &TowerToHyperService<Router>,
+    request: Request<Incoming>,
+) -> BoxFuture<'static, Result<Response, Infallible>> {
+    let is_read = Arc::new(AtomicBool::new(request.body().is_end_stream()));
+    let response = router.call(request.map(|body| TrackedBody { body, is_read: is_read.clone() }));
+    Box::pin(async move {
+        let mut response = response.await?;
+        if !is_read.load(Ordering::Relaxed) {
+            response.headers_mut().entry(header::CONNECTION).or_insert(HeaderValue::from_static("close"));
+        }
+        Ok(response)
+    })
+}
+
+/// A request body that records whether it has been read to its end.
+struct TrackedBody {
+    body: Incoming,
+    is_read: Arc<AtomicBool>,
+}
+
+impl Body for TrackedBody {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+        if frame.is_none() || self.body.is_end_stream() {
+            self.is_read.store(true, Ordering::Relaxed);
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
     }
 }

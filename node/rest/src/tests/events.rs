@@ -114,6 +114,35 @@ async fn in_flight_request_completes_during_shutdown() {
 }
 
 #[tokio::test]
+async fn only_response_before_end_of_request_body_closes_connection() {
+    let server = TestServer::new(TestApi::new());
+    let mut stream = server.connect();
+    let post = |key: &str, rest: &str| {
+        format!(
+            "POST /api/sandbox HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {key}\r\n\
+             content-type: application/json\r\n{rest}"
+        )
+    };
+    let requests = [
+        post(key().reveal(), "content-length: 1\r\n\r\n["),
+        post(key().reveal(), "transfer-encoding: chunked\r\n\r\n1\r\n[\r\n0\r\n\r\n"),
+        post("wrong", "content-length: 0\r\n\r\n"),
+        post("wrong", "content-length: 2\r\n\r\n"),
+    ];
+
+    stream.write_all(requests.concat().as_bytes()).await.unwrap();
+
+    let mut responses = String::new();
+    with_timeout(stream.read_to_string(&mut responses)).await.unwrap();
+    let summary: Vec<_> = responses
+        .split("HTTP/1.1 ")
+        .skip(1)
+        .map(|response| (&response[..3], response.contains("connection: close")))
+        .collect();
+    assert_eq!(summary, [("400", false), ("400", false), ("401", false), ("401", true)]);
+}
+
+#[tokio::test]
 async fn listener_receives_only_own_organizations_sandboxes() {
     let server = TestServer::new(TestApi::new());
     let mut socket = Socket::connected(&server).await;
