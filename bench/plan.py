@@ -40,12 +40,11 @@ OVERLOAD = 'bench/overload.py --atoll "$ATOLL" --write-mib 100 --workloads'
 STEPS = {
     "create": run_sh("create", 2),
     "create-gvisor": run_sh_on_gvisor("gvisor-create", 3.5),
-    "warm": run_sh("warm", 0.5),
-    "warm-gvisor": run_sh_on_gvisor("warm", 1.5),
     "burst": run_sh("burst", 0.5),
     "burst-gvisor": run_sh_on_gvisor("burst", 1.5),
     "operations": Step(f"{OPERATIONS} embedded", 1.5),
     "operations-gvisor": Step(f"{OPERATIONS} gvisor", 2, needs_runsc=True),
+    "projects": Step('bench/gvisor_fleets.py --atoll "$ATOLL" --only projects --no-plain', 6, needs_runsc=True),
     "e2b": run_sh("e2b", 0.5),
     "idle": run_sh("idle", 1.5),
     "preview": run_sh("preview", 2.5),
@@ -77,7 +76,7 @@ class Reference:
     pattern: str
 
 
-RUNC = Reference("Docker", r"Docker( with runc)?|`docker (run -d|commit|rm)`.*")
+RUNC = Reference("Docker", r"Docker( with runc)?|`docker (run -d|commit)`.*")
 RUNSC = Reference("Docker with runsc", r"Docker with runsc|`docker run --runtime runsc`")
 NGINX = Reference("nginx", "nginx to .*")
 ETCD = Reference("etcd", "etcd, .*")
@@ -164,7 +163,6 @@ ROWS = [
         None,
         Source("create-gvisor", f"{CREATE}, 50 consecutive creates", RUNSC, "≤ 0.2 ×"),
     ),
-    Row("warm", "The same, from a warm pool", "creates", *both(Source("warm", "… including the first exec"))),
     Row(
         "spread",
         "The same, through any of 50 nodes",
@@ -195,6 +193,13 @@ ROWS = [
         "commands-and-files",
         *both(Source("operations", "copy, search and delete a tree", RUNC, "≤ 1 ×"), target="≤ 5 ×"),
     ),
+    Row(
+        "project",
+        "Install, build and test a Node.js project",
+        "commands-and-files",
+        None,
+        Source("projects", "install, build and test a Node.js project", RUNSC, "≤ 1 ×"),
+    ),
     Row("pause", "Pause", "pauses-and-forks", *both(Source("operations", "pause, until the response"))),
     Row("resume", "Resume", "pauses-and-forks", *both(Source("operations", "resume"))),
     Row("fork", "Fork", "pauses-and-forks", *both(Source("forks", "fork after changing one line", RUNC, "≤ 200 ms"))),
@@ -204,19 +209,11 @@ ROWS = [
         "pauses-and-forks",
         *both(Source("forks", "100 forks, later batches", target="≤ 3 s"), target="≤ 3 s"),
     ),
-    Row(
-        "rollback",
-        "Roll back",
-        "pauses-and-forks",
-        *both(Source("forks", "rollback to a checkpoint", RUNC, "≤ 200 ms")),
-    ),
     database_row("database", "save", f"SQLite, 1,000 MiB: {SAVE}", SAVE, "≤ 2 ×"),
     database_row("database", "load-written", "… bytes written for 650 commits", f"{LOAD}, written", "≤ 150 MiB"),
     database_row("database", "stall", "… their longest stall", f"{LOAD}, longest stall", "≤ 200 ms"),
-    database_row("database", "5s-written", "… bytes written, saved every 5 s", ".* every 5 s, written"),
     database_row("database", "fork-write", "… first write in a fork", "first write in a fork", "≤ 2 ×"),
     database_row("database-tenfold", "save", f"SQLite, 10,000 MiB: {SAVE}", SAVE, "≤ 2 ×"),
-    database_row("database-tenfold", "stall", "… longest stall of 650 commits", f"{LOAD}, longest stall", "≤ 200 ms"),
     database_row("database-postgresql", "save", f"PostgreSQL, 1,000 MiB: {SAVE}", SAVE, "≤ 2 ×"),
     Row(
         "new-image",
@@ -236,13 +233,6 @@ ROWS = [
         "memory",
         Source("idle", "host memory used per idle sandbox"),
         Source("idle-preview-gvisor", "on gVisor: host memory used by each of 50 idle sandboxes", RUNSC),
-    ),
-    Row(
-        "standby-memory",
-        "Standby memory per node",
-        "memory",
-        None,
-        Source("create-gvisor", "memory on standby on the fullest node"),
     ),
     Row("node-memory", "Memory of a node", "memory", Source("commit", "resident memory per node after the run")),
     Row(
@@ -272,12 +262,6 @@ ROWS = [
         *both(Source("loss", "owner killed → .*", target="≤ 10 s", is_slowest=True), target="≤ 10 s"),
     ),
     Row("move", "Downtime of a planned move", "failover", *both(Source("loss", "planned move, .*", target="≤ 1 s"))),
-    Row(
-        "election",
-        "Write outage after a leader crash, slowest",
-        "failover",
-        Source("loss", "region leader killed .*", target="≤ 1.5 s", is_slowest=True),
-    ),
     Row(
         "command-beside-copies",
         "Command beside 100 sandboxes that copy files",

@@ -14,6 +14,7 @@ from xml.etree import ElementTree
 sys.path.insert(0, str(Path(__file__).parents[2] / "bench"))
 import chart  # noqa: E402
 import figures  # noqa: E402
+import gvisor_fleets  # noqa: E402
 import gvisor_operations  # noqa: E402
 import measure  # noqa: E402
 import overload  # noqa: E402
@@ -59,6 +60,11 @@ def operations_output():
     return printed(gvisor_operations.print_table, rows)
 
 
+def projects_output():
+    samples = {gvisor_operations.ATOLL: [20.5], gvisor_operations.RUNSC: [15]}
+    return printed(gvisor_fleets.print_table, {"install, build and test a Node.js project": samples})
+
+
 def overload_output(workload):
     trial = overload.Results(rounds_per_s=[1], checkpoint_ages_s=[50, 90])
     for kind in "command", "create":
@@ -77,6 +83,7 @@ def sample_outputs():
     _, *parts = re.split(r"^### (.*)\n", Path(__file__).with_name("bench_output.txt").read_text(), flags=re.MULTILINE)
     outputs = dict(zip(parts[::2], parts[1::2], strict=True))
     outputs |= {"operations": operations_output(), "images": IMAGES_OUTPUT, "spread": spread_output()}
+    outputs["projects"] = projects_output()
     outputs |= {f"overload-{workload}": overload_output(workload) for workload in ("files", "fsync")}
     outputs |= {step: DATABASE_OUTPUT for step in STEPS if step.startswith("database")}
     return {step: outputs.get(step) or outputs[step.removesuffix("-gvisor")] for step in STEPS}
@@ -107,12 +114,12 @@ class Extraction(unittest.TestCase):
             "create.shared": Figure(17.7, "ms", 279.6, 200),
             "command.gvisor": Figure(21.1, "ms", 82.5, 100),
             "preview.gvisor": Figure(14646, "/s", 9396, 5),
+            "project.gvisor": Figure(20_500, "ms", 15_000),
             "resume.shared": Figure(20, "ms", None, 2),
             "failover.shared": Figure(7793, "ms", None, 50),
             "new-image.shared": Figure(5960, "ms", 18000),
             "database-save.gvisor": Figure(90, "ms", 60, 5),
             "database-load-written.gvisor": Figure(140, "MiB", None, 1),
-            "database-5s-written.gvisor": Figure(240, "MiB", None, 1),
             "spread.shared": Figure(64, "ms", 20),
             "create-beside-fsync.shared": Figure(250, "ms", 10, 2),
             "restore-point-age.shared": Figure(90_000, "ms"),
