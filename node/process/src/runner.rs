@@ -48,6 +48,9 @@ pub struct RunnerArgs {
     /// Remove all sandboxes when the parent exits.
     #[arg(long, hide = true, requires = "parent")]
     pub remove_with_parent: bool,
+    /// Do not lock the executable in memory, because another runner on this machine does.
+    #[arg(long, hide = true, requires = "parent")]
+    pub no_program_lock: bool,
 }
 
 pub fn run(
@@ -63,7 +66,9 @@ pub fn run(
         }
         ensure_owned_by_root(&args.config, node)?;
         crate::oom_score::protect();
-        crate::program_pages::lock();
+        if !args.no_program_lock {
+            crate::program_pages::lock();
+        }
         // Sandboxes inherit the hard limit, and gVisor needs descriptors for every watched directory.
         crate::privileges::raise_file_limit();
         let parent_watch = parent::watch(args.parent, &cancel)?;

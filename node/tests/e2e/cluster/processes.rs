@@ -65,6 +65,7 @@ fn program_is_locked(world: &World) {
 
     assert_eq!(inodes[0], inodes[1], "the node must run the file that the runner has locked");
     assert!(kib(&runner["VmLck"]) >= kib(&node["VmExe"]) + kib(&node["VmLib"]), "{}", runner["VmLck"]);
+    assert_eq!(kib(&status(world.cluster.runner_pid(1).unwrap())["VmLck"]), 0, "one lock is enough");
 }
 
 fn other_users(world: &World) {

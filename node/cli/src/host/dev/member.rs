@@ -46,6 +46,7 @@ const LOOPBACK: [&str; 2] = ["127.0.0.0/8", "::1/128"];
 pub(super) struct Member {
     pub(super) config: Config,
     pub(super) config_path: PathBuf,
+    index: usize,
     node: Option<Child>,
     is_exit_reported: bool,
     runner: Option<Child>,
@@ -101,7 +102,7 @@ impl Member {
             config.capacity = Capacity::for_default_sandboxes(count);
         }
         config.save(&config_path)?;
-        Ok(Member { config, config_path, node: None, is_exit_reported: false, runner: None })
+        Ok(Member { config, config_path, index, node: None, is_exit_reported: false, runner: None })
     }
 
     /// Starts the runner. Its state directory is created first, so that the node can open it regardless of
@@ -115,6 +116,10 @@ impl Member {
             std::fs::create_dir_all(&state_dir)?;
         }
         let mut command = self.command(&["runner", "--remove-with-parent"], &self.runner_log())?;
+        // One lock protects all nodes, and each further one slows the kernel's scans of those pages.
+        if self.index > 0 {
+            command.arg("--no-program-lock");
+        }
         self.runner =
             Some(command.spawn().with_context(|| format!("start the runner of {}", self.config.name))?);
         Ok(())
