@@ -1,6 +1,7 @@
 """Two regions of three machines that start on the previous release, with sandboxes in use."""
 
 import os
+import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -14,8 +15,17 @@ from world import World
 NODE_COUNTS = {"eu": 3, "us": 3}
 # The network storage, as the test process and the machines see it.
 STORAGE, BACKUPS = WORK / "backups", "/var/backups/atoll"
+JOURNALS = Path(os.environ["CARGO_TARGET_DIR"]) / "test-logs/production"
 RUNNING_VERSIONS = """for unit in atoll-runner atoll-node; do
     /proc/$(systemctl show --property MainPID --value $unit)/exe --version; done"""
+
+
+def keep_journal(machine: Machine) -> None:
+    """Copies the journal of all boots to the host. The machine may be off."""
+    JOURNALS.mkdir(parents=True, exist_ok=True)
+    command = ["journalctl", "--directory", "/var/log/journal", "--output", "short-precise"]
+    with (JOURNALS / f"{machine.name}.log").open("w") as file:
+        subprocess.run(["chroot", machine.root, *command], stdout=file, stderr=file, check=False)
 
 
 class Deployment(World):
@@ -32,7 +42,9 @@ class Deployment(World):
     def boot(self, machine: Machine) -> Machine:
         previous = Path(os.environ["ATOLL_PREVIOUS_PACKAGES"])
         machine.bind_mounts += [BindMount(STORAGE, BACKUPS, "rw"), BindMount(previous, "/srv/previous")]
-        return super().boot(machine)
+        super().boot(machine)
+        self.addCleanup(keep_journal, machine)
+        return machine
 
     def machine(self, debian: int = 12) -> DebianMachine:
         machine = self.clean_machine(debian)
