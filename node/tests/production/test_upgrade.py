@@ -1,4 +1,4 @@
-"""A rolling upgrade from the previous release with install.sh."""
+"""A rolling upgrade from the previous release with install.sh, followed by reboots."""
 
 import os
 import time
@@ -19,3 +19,10 @@ class Upgrade(Deployment):
         for writer in postgres, *(database.writer for database in self.databases):
             print(f"{writer.name}: the longest gap between two commits was {writer.longest_gap_s(started):.1f} s")
         self.verify_and_change([Files(self, region, "paused") for region in self.nodes])
+
+        # These processes still run on the previous release's gVisor.
+        for database in self.databases:
+            database.node.reboot()
+            self.wait_until_healed()
+            self.verify_and_change(self.modeled)
+        postgres.check()

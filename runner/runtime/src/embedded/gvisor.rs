@@ -259,14 +259,18 @@ fn find_kernel_process(init_pid: i32) -> Option<OwnedFd> {
 mod tests {
     use super::*;
 
-    /// Creates or replaces `dir/runsc` with a script that lists these flags.
+    /// Creates or replaces `dir/runsc` with a script that lists these flags. The last one is also its version.
     pub(super) fn fake_runsc(dir: &Path, flags: &str) -> PathBuf {
         let runsc = dir.join(RUNSC);
         // Write from a subprocess to avoid ETXTBSY, which occurs if a concurrent fork inherits our write
         // descriptor.
-        let write = r#"mkdir -p "${1%/*}" && printf '#!/bin/sh\nprintf " -%%s\\n" %s\n' "$2" > "$1" && chmod 755 "$1""#;
+        let write = r#"mkdir -p "${1%/*}" && printf %s "$2" > "$1" && chmod 755 "$1""#;
+        let version = flags.rsplit(' ').next().unwrap();
+        let script = format!(
+            "#!/bin/sh\n[ \"$1\" != --version ] || exec echo runsc version {version}\nprintf ' -%s\\n' {flags}\n"
+        );
         assert!(
-            Command::new("sh").args(["-c", write, "sh"]).arg(&runsc).arg(flags).status().unwrap().success()
+            Command::new("sh").args(["-c", write, "sh"]).arg(&runsc).arg(script).status().unwrap().success()
         );
         runsc
     }

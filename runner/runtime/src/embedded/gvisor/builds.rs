@@ -27,13 +27,22 @@ use crate::embedded::sys::SYSTEM_PATH;
 const UNUSED_BUILDS_MAX: usize = 4;
 const FLAGS_FILE: &str = "flags";
 const PARTIAL_DIR: &str = "partial";
-/// Pairs of a released build's ID and the version of the builds that can replace it. Each restores the other's
-/// memory, so a sandbox keeps its release ID while it runs on a substitute.
-const SUBSTITUTES: [(&str, &str); 1] = [(
-    // Atoll 0.4.0 for amd64.
-    "7d0f9d1bcef1bb2ce4795edf6ea4a2d2805ceb1a8d44551960ca137f39029277",
-    "v0.0.0-20261203234649-79e94b173005+atoll.modified",
-)];
+const SUBSTITUTES: [Substitute; 1] = [Substitute {
+    // Atoll 0.4.0. The ID is that of its build for amd64 on Debian 12.
+    released_id: "7d0f9d1bcef1bb2ce4795edf6ea4a2d2805ceb1a8d44551960ca137f39029277",
+    released_version: "v0.0.0-20261203234649-79e94b173005",
+    version: "v0.0.0-20261203234649-79e94b173005+atoll.modified",
+}];
+
+/// A build that replaces a released one. Each restores the other's memory, so a sandbox keeps its release ID while it
+/// runs on a substitute.
+struct Substitute {
+    /// Identifies the released build on a node that has no copy of it.
+    released_id: &'static str,
+    /// Identifies a copy, whose ID depends on the architecture and the C compiler.
+    released_version: &'static str,
+    version: &'static str,
+}
 
 /// A build in the state directory. Its files never change.
 #[derive(Debug)]
@@ -41,6 +50,8 @@ pub(crate) struct Build {
     pub(super) dir: PathBuf,
     pub(super) release: Release,
     pub(super) flags: BTreeSet<String>,
+    /// `None` if the copy cannot be executed in place.
+    version: Option<String>,
 }
 
 /// All methods block. The first use of a build hashes it, which takes a few hundred milliseconds.
@@ -79,19 +90,28 @@ impl Builds {
         found.ok_or_else(|| self.preferred.changed())
     }
 
-    /// Returns the build with this release ID, or else an installed substitute.
+    /// Returns an installed substitute, or else the build with this release ID. The substitute comes first because
+    /// it has fixes that a restore needs, such as stable inode numbers.
     pub(super) fn find(&self, id: &str) -> io::Result<Option<Arc<Build>>> {
-        if let Some(build) = self.find_exact(id)? {
-            return Ok(Some(build));
+        let exact = self.find_exact(id)?;
+        // The operator may have chosen the released build.
+        if self.preferred.release().is_ok_and(|release| release.id == id) {
+            return Ok(exact);
         }
-        let Some((_, version)) = SUBSTITUTES.into_iter().find(|(replaced, _)| *replaced == id) else {
-            return Ok(None);
-        };
-        match std::iter::once(&self.preferred).chain(&self.others).find(|source| source.has_version(version))
-        {
-            Some(source) => self.find_exact(&source.release()?.id),
-            None => Ok(None),
+        let version = exact.as_ref().and_then(|build| build.version.as_deref());
+        let substitute =
+            SUBSTITUTES.iter().find(|it| it.released_id == id || Some(it.released_version) == version);
+        let source = substitute.and_then(|substitute| {
+            self.sources().find(|source| version_of(&source.path).as_deref() == Some(substitute.version))
+        });
+        match source {
+            Some(source) => Ok(self.find_exact(&source.release()?.id)?.or(exact)),
+            None => Ok(exact),
         }
+    }
+
+    fn sources(&self) -> impl Iterator<Item = &Source> {
+        std::iter::once(&self.preferred).chain(&self.others)
     }
 
     /// Returns the build with this release ID, and marks it as used. Copies it first if it is only installed.
@@ -150,7 +170,7 @@ impl Builds {
         if let Some(build) = load(self.dir.join(id), id)? {
             return Ok(Some(build));
         }
-        for source in std::iter::once(&self.preferred).chain(&self.others) {
+        for source in self.sources() {
             if let Some(release) = source.release().ok().filter(|release| release.id == id) {
                 return self.copy(source, release).map(Some);
             }
@@ -174,7 +194,13 @@ impl Builds {
         if copied.is_err() {
             let _ = remove(&partial);
         }
-        copied.map(|()| Build { dir, release, flags })
+        copied.map(|()| Build::new(dir, release, flags))
+    }
+}
+
+impl Build {
+    fn new(dir: PathBuf, release: Release, flags: BTreeSet<String>) -> Build {
+        Build { version: version_of(&dir.join(RUNSC)), dir, release, flags }
     }
 }
 
@@ -186,13 +212,6 @@ impl Source {
     fn release(&self) -> io::Result<Release> {
         let runsc = self.path.canonicalize()?;
         self.releases.detect(&runsc, &runsc.with_file_name(SIDECAR_DIR))
-    }
-
-    fn has_version(&self, version: &str) -> bool {
-        let output = Command::new(&self.path).arg("--version").stdin(Stdio::null()).env_clear().output();
-        output.is_ok_and(|output| {
-            String::from_utf8_lossy(&output.stdout).lines().any(|line| line.ends_with(version))
-        })
     }
 
     fn changed(&self) -> io::Error {
@@ -211,7 +230,13 @@ fn load(dir: PathBuf, id: &str) -> io::Result<Option<Build>> {
     };
     let flags: BTreeSet<String> = serde_json::from_slice(&flags).unwrap_or_default();
     let is_intact = release.id == id && flags.contains(OLDEST_FLAG);
-    Ok(is_intact.then_some(Build { dir, release, flags }))
+    Ok(is_intact.then(|| Build::new(dir, release, flags)))
+}
+
+fn version_of(runsc: &Path) -> Option<String> {
+    let output = Command::new(runsc).arg("--version").stdin(Stdio::null()).env_clear().output().ok()?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    Some(text.lines().next()?.strip_prefix("runsc version ")?.to_owned())
 }
 
 fn write_files(dir: &Path, runsc: &Path, flags: &BTreeSet<String>) -> io::Result<()> {
@@ -254,7 +279,7 @@ mod tests {
     use super::super::tests::fake_runsc;
     use super::*;
 
-    /// Installs a build that has the flag `marker`, in place of the previous one.
+    /// Installs a build that has `marker` as a flag and as its version, in place of the previous one.
     fn install(root: &Path, marker: &str) -> PathBuf {
         fake_runsc(&root.join("installed"), &format!("{OLDEST_FLAG} {marker}"))
     }
@@ -299,7 +324,7 @@ mod tests {
     #[test]
     fn missing_build_is_replaced_only_by_its_substitute() {
         let root = tempfile::tempdir().unwrap();
-        let (id, version) = SUBSTITUTES[0];
+        let Substitute { released_id: id, version, .. } = SUBSTITUTES[0];
         let builds = open(root.path(), &[]);
         install(root.path(), "another-version");
         assert!(builds.find(id).unwrap().is_none());
@@ -308,6 +333,34 @@ mod tests {
 
         assert_eq!(builds.find(id).unwrap().unwrap().dir, builds.preferred().unwrap().dir);
         assert!(builds.find(&"0".repeat(64)).unwrap().is_none());
+    }
+
+    #[test]
+    fn substitute_is_preferred_to_a_copy_of_the_released_build() {
+        let root = tempfile::tempdir().unwrap();
+        let builds = open(root.path(), &[]);
+        install(root.path(), SUBSTITUTES[0].released_version);
+        let released = builds.preferred().unwrap();
+        install(root.path(), "another-version");
+        let other = builds.preferred().unwrap();
+        let find = |build: &Build| builds.find(&build.release.id).unwrap().unwrap().dir.clone();
+        assert_eq!(find(&released), released.dir);
+
+        install(root.path(), SUBSTITUTES[0].version);
+
+        assert_eq!(find(&released), builds.preferred().unwrap().dir);
+        assert_eq!(find(&other), other.dir);
+    }
+
+    #[test]
+    fn preferred_build_is_not_replaced() {
+        let root = tempfile::tempdir().unwrap();
+        install(root.path(), SUBSTITUTES[0].released_version);
+        let flags = format!("{OLDEST_FLAG} {}", SUBSTITUTES[0].version);
+        let builds = open(root.path(), &[fake_runsc(&root.path().join("included"), &flags)]);
+        let preferred = builds.preferred().unwrap();
+
+        assert_eq!(builds.find(&preferred.release.id).unwrap().unwrap().dir, preferred.dir);
     }
 
     #[test]
