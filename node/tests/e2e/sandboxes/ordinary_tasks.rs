@@ -30,6 +30,7 @@ pub const TESTS: &[TestCase] = &[
     ("forked_workers_share_their_parents_memory", linux_behavior::forked_workers),
     ("overlapping_listeners_conflict_alike_at_both_levels", linux_behavior::listeners),
     ("deleted_named_pipe_survives_a_fork_with_memory", open_files::deleted_pipe),
+    ("loopback_connections_reuse_their_ports_after_a_pause", open_files::listener),
     ("vmstat_runs_at_both_levels", linux_behavior::vmstat),
     ("hardware_watchpoint_takes_effect_or_fails", linux_behavior::watchpoint),
 ];

@@ -72,6 +72,15 @@ pub(super) fn terminal(world: &World) {
     assert_eq!(use_file(world, &fork_with_memory(world, &parent)), "1\n");
 }
 
+pub(super) fn listener(world: &World) {
+    let sandbox = world.create_with(0, create_request(GVISOR));
+    run(world, &sandbox, &python(PROGRAM, "listener"));
+
+    while_paused(world, &sandbox, || ());
+
+    assert_eq!(use_file(world, &sandbox), "1\n");
+}
+
 pub(super) fn deleted_pipe(world: &World) {
     let parent = world.create_with(0, create_request(GVISOR));
     run(world, &parent, &python(PROGRAM, "deleted_pipe"));

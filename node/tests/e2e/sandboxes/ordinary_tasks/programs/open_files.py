@@ -1,7 +1,7 @@
 """Keeps a file open in a background process, to use it after the sandbox's memory was saved and restored.
 
-Usage: open_files.py database|log|deleted_pipe|terminal    starts the process
-       open_files.py use                                   makes it use its file, and prints the result
+Usage: open_files.py database|log|deleted_pipe|terminal|listener    starts the process
+       open_files.py use                                            makes it use its file, and prints the result
 """
 
 import itertools
@@ -58,6 +58,17 @@ def terminal():
         assert text == b"one\ntwo\nthree\n", text
 
 
+def listener():
+    server = socket.create_server(("127.0.0.1", 8000))
+    for count in itertools.count():
+        for port in range(10000, 10030):
+            with socket.create_connection(server.getsockname(), timeout=5, source_address=("", port)) as client:
+                # The side that closes first stays in TIME_WAIT.
+                server.accept()[0].close()
+                assert client.recv(1) == b""
+        yield count
+
+
 def serve(server, steps):
     os.setsid()
     for fd in range(3):
@@ -76,7 +87,7 @@ with socket.socket(socket.AF_UNIX) as channel:
         channel.connect(ADDRESS)
         print(channel.recv(4096).decode())
     else:
-        steps = {"database": database, "log": log, "deleted_pipe": deleted_pipe, "terminal": terminal}[sys.argv[1]]()
+        steps = {use.__name__: use for use in (database, log, deleted_pipe, terminal, listener)}[sys.argv[1]]()
         channel.bind(ADDRESS)
         channel.listen()
         next(steps)
