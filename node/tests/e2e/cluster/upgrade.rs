@@ -104,7 +104,10 @@ fn rolling_upgrade(released: &OsStr) {
         let upgraded = std::panic::catch_unwind(AssertUnwindSafe(|| upgrade(world, released)));
         is_done.store(true, Ordering::Relaxed);
         let written = writer.join().expect("join the writer thread");
-        upgraded.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        if let Err(panic) = upgraded {
+            eprintln!("{}", world.cluster.logs());
+            std::panic::resume_unwind(panic);
+        }
         written
     });
     // An unacknowledged write may still have been applied.
@@ -178,6 +181,7 @@ fn upgrade(world: &World, released: &OsStr) {
         }
         // Check the mixed-version cluster through every node.
         for entry_node in EU {
+            eprintln!("checking through node {entry_node} after the upgrade of node {node}");
             wait_for_state(world, entry_node, &running, "started");
             wait_for_preview(entry_node);
             assert_eq!(world.exec(entry_node, &running, "cat /srv/file"), (0, CONTENTS.to_owned()));
