@@ -32,6 +32,9 @@ use crate::client::Client;
 const MAX_ROUNDS: u32 = 4;
 /// The backup stops waiting for restore points if none completes in this time.
 const RESTORE_POINT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long each pass waits for nodes that became unreachable during it. A reboot or a short outage then does not waste
+/// the images that are already saved.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(120);
 const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(4);
 /// Each tag is on this many nodes, so fewer unreachable nodes hide no replicated tag.
@@ -185,9 +188,7 @@ async fn save_images(
         }
         let newer = match lost.is_empty() {
             true => None,
-            false => {
-                Some(read_state(client, STATE_PATH).await?).filter(|newer| covers(&newer.backup, backup))
-            }
+            false => read_covering_state(client, backup).await?,
         };
         if let Some(newer) = &newer {
             // Objects that were deleted during the backup are not missed.
@@ -203,6 +204,20 @@ async fn save_images(
         *backup = newer.backup;
         saver.forget_failures();
         round += 1;
+    }
+}
+
+/// Returns a newer state that [`covers`] `older`, or `None` if some of its nodes stay unreachable.
+async fn read_covering_state(client: &Client, older: &Backup) -> Result<Option<State>> {
+    let deadline = Instant::now() + OUTAGE_TIMEOUT;
+    loop {
+        let newer = read_state(client, STATE_PATH).await;
+        let newer = newer.map(|newer| Some(newer).filter(|newer| covers(&newer.backup, older)));
+        if matches!(newer, Ok(Some(_))) || Instant::now() >= deadline {
+            return newer;
+        }
+        eprintln!("Waiting for nodes that have become unreachable");
+        tokio::time::sleep(MAX_POLL_INTERVAL).await;
     }
 }
 

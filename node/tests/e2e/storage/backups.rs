@@ -3,8 +3,10 @@
 mod schedule;
 
 use std::fs;
+use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use atoll_testkit::dev::{DevCluster, Runtime};
 use atoll_testkit::{Suite, fixture};
@@ -33,6 +35,7 @@ pub fn tests() -> Vec<Trial> {
         test(Suite::Faults, "corrupt_replicas_are_replaced_or_named", corrupt_replicas),
         test(Suite::Faults, "access_settings_survive_crashes_and_a_restore", access_settings),
         test(Suite::Faults, "a_lost_region_is_restored_into_the_surviving_cluster", lost_region),
+        test(Suite::Faults, "a_backup_waits_for_a_region_that_returns", short_outage),
     ];
     // 0.1.0 cannot make backups.
     let has_backups =
@@ -45,7 +48,7 @@ pub fn tests() -> Vec<Trial> {
 }
 
 struct BackupFile {
-    _dir: tempfile::TempDir,
+    dir: tempfile::TempDir,
     path: String,
     passphrase: String,
 }
@@ -56,16 +59,27 @@ impl BackupFile {
         let [path, passphrase] =
             ["backup", "passphrase"].map(|name| format!("{}/{name}", dir.path().display()));
         fs::write(&passphrase, "correct horse").unwrap();
-        BackupFile { _dir: dir, path, passphrase }
+        BackupFile { dir, path, passphrase }
     }
 
     /// Backs up the cluster through one of its initial nodes, with the cluster's own release.
     fn write(&self, cluster: &Cluster, node: usize) -> (bool, String) {
+        run(&mut self.command(cluster, node))
+    }
+
+    fn command(&self, cluster: &Cluster, node: usize) -> Command {
         let dev = &cluster.world.cluster;
-        run(Command::new(&dev.ready.join_command[0])
+        let mut command = Command::new(&dev.ready.join_command[0]);
+        command
             .args(["cluster", "backup", &self.path, "--passphrase-file", &self.passphrase, "--disks"])
             .env("DAYTONA_API_URL", dev.api(node))
-            .env("DAYTONA_API_KEY", &dev.ready.api_key))
+            .env("DAYTONA_API_KEY", &dev.ready.api_key);
+        command
+    }
+
+    fn is_receiving_base_image(&self) -> bool {
+        let mut entries = fs::read_dir(&self.dir).unwrap().flatten();
+        entries.any(|entry| entry.metadata().is_ok_and(|metadata| metadata.len() > MAX_LAYER_BYTES))
     }
 
     fn restore_arguments(&self) -> [&str; 7] {
@@ -240,6 +254,30 @@ fn lost_region() {
         (log.contains("stopped a sandbox of this removed node"), "the old node stops its sandbox")
     });
     assert_file(&cluster, &id, "web-content");
+}
+
+fn short_outage() {
+    let dev = DevCluster::start(Path::new(ATOLL), Runtime::Embedded, 2, "us,eu").unwrap();
+    let (cluster, file) = (Cluster::new(dev), BackupFile::new());
+    // One of the disks follows the base image in the backup.
+    for name in ["first", "second"] {
+        create(&cluster, name, json!({ "target": "eu" }));
+    }
+    let mut backup = file.command(&cluster, 0).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut messages = BufReader::new(backup.stderr.take().unwrap()).lines().map(Result::unwrap);
+    while !file.is_receiving_base_image() {
+        assert_eq!(backup.try_wait().unwrap(), None, "{:?}", Vec::from_iter(messages));
+        std::thread::sleep(Duration::from_millis(5));
+    }
+
+    cluster.world.cluster.kill(1).unwrap();
+    let has_waited = messages.any(|line| line.starts_with("Waiting for nodes"));
+    cluster.world.cluster.restart(1).unwrap();
+
+    let remaining = Vec::from_iter(messages);
+    assert!(backup.wait().unwrap().success() && has_waited, "{remaining:?}");
+    let (is_intact, report) = file.dry_run();
+    assert!(is_intact, "{report}");
 }
 
 fn every_kind_of_data() {
