@@ -14,6 +14,7 @@ use futures_util::future::{BoxFuture, join_all};
 use super::startup::RESET_HINT;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(250);
 /// Several heartbeat intervals of an idle group.
 const RECENT_CONTACT: Duration = Duration::from_secs(3);
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,9 +37,21 @@ pub fn wait_until_removed<'a>(cluster: &'a ClusterGroup, link: &'a dyn Link) -> 
     })
 }
 
+/// Like [`wait_until_removed`], but asks the peers immediately. For a node that has proposed its own removal.
+pub fn confirm_removal<'a>(cluster: &'a ClusterGroup, link: &'a dyn Link) -> BoxFuture<'a, ()> {
+    Box::pin(async move {
+        for round in 0.. {
+            tokio::time::sleep(CONFIRM_INTERVAL).await;
+            if has_applied_removal(cluster, link) || peers_report_removal(cluster, link, round).await {
+                return;
+            }
+        }
+    })
+}
+
 async fn is_removed(cluster: &ClusterGroup, link: &dyn Link, round: usize) -> bool {
     let me = link.local_node();
-    if cluster.read(|state| state.removed_nodes.contains_key(&me)) {
+    if has_applied_removal(cluster, link) {
         return true;
     }
     // A region that was declared lost may return with a quorum of the former voters, so a leader proves nothing.
@@ -54,6 +67,15 @@ async fn is_removed(cluster: &ClusterGroup, link: &dyn Link, round: usize) -> bo
     if cluster.had_contact_within(RECENT_CONTACT) || cluster.linearize_promptly().await.is_ok() {
         return false;
     }
+    peers_report_removal(cluster, link, round).await
+}
+
+fn has_applied_removal(cluster: &ClusterGroup, link: &dyn Link) -> bool {
+    cluster.read(|state| state.removed_nodes.contains_key(&link.local_node()))
+}
+
+async fn peers_report_removal(cluster: &ClusterGroup, link: &dyn Link, round: usize) -> bool {
+    let me = link.local_node();
     let peers: Vec<NodeId> =
         cluster.read(|state| state.nodes.keys().copied().filter(|peer| *peer != me).collect());
     any_reports_removal(link, &rotate(&peers, round, PEERS_PER_CHECK)).await

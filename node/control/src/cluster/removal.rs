@@ -6,6 +6,7 @@
 use std::time::{Duration, Instant};
 
 use atoll_api::ids::{NodeId, RegionName, SandboxId};
+use atoll_cluster::membership::removal::confirm_removal;
 use atoll_cluster::owner::restore_point_trigger::{Purpose, Scheduled};
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
@@ -49,20 +50,19 @@ impl ClusterHandler {
         let unchecked = ClusterCommand::RemoveNode { node_id, now_ms: now_ms() };
         // A node that has never served requests has no data, and its region may not exist yet.
         let Some(node) = node.filter(|node| !is_forced && !node.is_joining) else {
-            return self.propose(unchecked).await;
+            return self.propose_removal(node_id, unchecked).await;
         };
         if !self.cluster.supports(Feature::GuardedRemoval) {
             refuse_losses(&node.name, self.losses(&node.region, node_id, None).await)?;
-            return self.propose(unchecked).await;
+            return self.propose_removal(node_id, unchecked).await;
         }
 
         let lock = RemovalLock { id: rand::random(), expires_at_ms: now_ms() + LOCK_TTL_MS };
         let losses = timeout(CHECK_TIMEOUT, self.losses(&node.region, node_id, Some(lock))).await;
         let mut result = refuse_losses(&node.name, losses.unwrap_or_else(|_| Err("timed out".to_owned())));
         if result.is_ok() {
-            result = self
-                .propose(ClusterCommand::RemoveCheckedNode { node_id, removed_before, now_ms: now_ms() })
-                .await;
+            let checked = ClusterCommand::RemoveCheckedNode { node_id, removed_before, now_ms: now_ms() };
+            result = self.propose_removal(node_id, checked).await;
         }
         // A proposal that has timed out may still commit. The region's leader releases any lock that remains.
         if !matches!(result, Err(OpError::Unavailable { .. })) {
@@ -70,6 +70,14 @@ impl ClusterHandler {
             let _ = timeout(UNLOCK_TIMEOUT, self.set_lock_in(&node.region, unlock)).await;
         }
         result
+    }
+
+    /// The leader disconnects a node when it applies the removal, so that node may never receive the outcome.
+    async fn propose_removal(&self, node_id: NodeId, command: ClusterCommand) -> Result<(), OpError> {
+        tokio::select! {
+            result = self.propose(command) => result,
+            () = confirm_removal(&self.cluster, &*self.link), if node_id == self.link.local_node() => Ok(()),
+        }
     }
 
     /// Waits until no group with other members has this node as its only voter.
