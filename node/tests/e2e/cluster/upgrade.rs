@@ -11,6 +11,7 @@ use std::process::{Child, Command};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use atoll_common::config::Timing;
 use atoll_testkit::dev::{DevCluster, Runtime, signal};
 use atoll_testkit::{Suite, fixture};
 use libtest_mimic::Trial;
@@ -178,6 +179,8 @@ fn upgrade(world: &World, released: &OsStr) {
             std::thread::sleep(Duration::from_secs(2));
             world.cluster.thaw(EU[0]).unwrap();
             replace(world, EU[2], Path::new(released));
+            // A lease from before the outage can still expire, which closes the connections to its node's sandboxes.
+            std::thread::sleep(Duration::from_millis(Timing::default().self_fence_after_ms));
         }
         // Check the mixed-version cluster through every node.
         for entry_node in EU {
