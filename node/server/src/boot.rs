@@ -101,7 +101,7 @@ pub fn run(
         let (failure, is_removed) = tokio::select! {
             _ = stop.cancelled() => (None, false),
             cause = replicas.consensus.stopped() => (Some(cause), false),
-            () = wait_until_removed(&replicas.cluster, &*replicas.link) => (None, true),
+            () = wait_until_removed(&replicas.cluster, &*replicas.link, &control.region_links) => (None, true),
         };
 
         if is_removed {

@@ -2,6 +2,7 @@
 
 pub mod clock_skew;
 pub mod credentials;
+pub mod idle;
 pub mod leave;
 pub mod membership;
 pub mod processes;

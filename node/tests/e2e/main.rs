@@ -42,6 +42,7 @@ fn main() -> ExitCode {
         network::certificate::tests(),
         clients::cli::tests(),
         sandboxes::queue::tests(),
+        cluster::idle::tests(),
         cluster::leave::tests(),
         cluster::quorum::tests(),
         cluster::clock_skew::tests(),

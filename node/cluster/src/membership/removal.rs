@@ -12,6 +12,7 @@ use atoll_mesh::stream::StreamHeader;
 use futures_util::future::{BoxFuture, join_all};
 
 use super::startup::RESET_HINT;
+use crate::routing::region_links::RegionLinks;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(250);
@@ -27,10 +28,14 @@ const PEERS_PER_CHECK: usize = 5;
 pub struct Removed;
 
 /// Completes once this node is known to have been removed.
-pub fn wait_until_removed<'a>(cluster: &'a ClusterGroup, link: &'a dyn Link) -> BoxFuture<'a, ()> {
+pub fn wait_until_removed<'a>(
+    cluster: &'a ClusterGroup,
+    link: &'a dyn Link,
+    regions: &'a RegionLinks,
+) -> BoxFuture<'a, ()> {
     Box::pin(async move {
         let mut round = 0;
-        while !is_removed(cluster, link, round).await {
+        while !is_removed(cluster, link, regions, round).await {
             tokio::time::sleep(CHECK_INTERVAL).await;
             round += 1;
         }
@@ -49,16 +54,15 @@ pub fn confirm_removal<'a>(cluster: &'a ClusterGroup, link: &'a dyn Link) -> Box
     })
 }
 
-async fn is_removed(cluster: &ClusterGroup, link: &dyn Link, round: usize) -> bool {
-    let me = link.local_node();
+async fn is_removed(cluster: &ClusterGroup, link: &dyn Link, regions: &RegionLinks, round: usize) -> bool {
     if has_applied_removal(cluster, link) {
         return true;
     }
     // A region that was declared lost may return with a quorum of the former voters, so a leader proves nothing.
-    let remote: Vec<NodeId> = cluster.read(|state| {
-        let home = state.nodes.get(&me).map(|node| &node.region);
-        state.nodes.iter().filter(|(_, node)| Some(&node.region) != home).map(|(peer, _)| *peer).collect()
-    });
+    // A region that responds to this node's probes still admits it, so a healthy cluster needs no dial.
+    let unreachable = regions.unreachable();
+    let remote: Vec<NodeId> = cluster
+        .read(|state| unreachable.iter().flat_map(|region| state.node_ids_of_region(region)).collect());
     if any_reports_removal(link, &rotate(&remote, round, 1)).await {
         return true;
     }
