@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs Kubernetes, builds images of ATOLL_BINARY and of the previous release, and runs the tests of this directory.
+# Installs Kubernetes, builds images of ATOLL_BINARY and of two earlier releases, and runs the tests of this directory.
 # The arguments are those of Python's unittest. The logs stay in target/test-logs/kubernetes.
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
@@ -7,7 +7,8 @@ set -euo pipefail
 . "$root/scripts/machines.sh"
 . "$root/scripts/pod-images.sh"
 KUBERNETES=1.34.3
-PREVIOUS_RELEASE=b3e536b
+# 0.3.0, whose chart has no agent, and 0.4.0.
+EARLIER_RELEASES=(b3e536b fabb6f8)
 
 chart_version() { sed -n 's/^version: //p' "$1/helm/atoll/Chart.yaml"; }
 
@@ -22,13 +23,16 @@ install_programs() {
 }
 
 make_images() {
-  local released
-  released=$("$root/scripts/released.sh" $PREVIOUS_RELEASE)
-  mkdir "$directory/previous"
-  git -C "$root" archive $PREVIOUS_RELEASE:deploy | tar -x -C "$directory/previous"
+  local release released deploy
   make_pause_image "$directory/pause.oci"
   make_node_image "$directory/current.oci" "$(chart_version "$root/deploy")" "$ATOLL_BINARY" "$root/deploy"
-  make_node_image "$directory/previous.oci" "$(chart_version "$directory/previous")" "$released/target/release/atoll" "$directory/previous"
+  for release in "${EARLIER_RELEASES[@]}"; do
+    released=$("$root/scripts/released.sh" "$release")
+    deploy=$directory/$release
+    mkdir "$deploy"
+    git -C "$root" archive "$release:deploy" | tar -x -C "$deploy"
+    make_node_image "$deploy.oci" "$(chart_version "$deploy")" "$released/target/release/atoll" "$deploy"
+  done
 }
 
 prepare_machines kubernetes
