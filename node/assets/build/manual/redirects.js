@@ -100,4 +100,4 @@ const MOVED_SECTIONS = new Map([
 
 const section = location.hash.slice(1)
 const target = MOVED_SECTIONS.get(location.pathname.split('/').pop() + location.hash) ?? MOVED_SECTIONS.get(section)
-if (target && !document.getElementById(section)) location.replace(target)
+if (section && target && !document.getElementById(section)) location.replace(target)
