@@ -98,10 +98,12 @@ enum Fault {
     StalledDisks,
     /// The leader's disk stalls, and the leader is then isolated.
     IsolatedStalledLeader,
+    /// The node is isolated, and returns with a stalled disk. It gets a lease before its replica has caught up.
+    ReturnsStalled,
 }
 
 impl Fault {
-    const ALL: [Fault; 12] = [
+    const ALL: [Fault; 13] = [
         Fault::Crash,
         Fault::Freeze,
         Fault::Isolated,
@@ -114,6 +116,7 @@ impl Fault {
         Fault::FullDisks,
         Fault::StalledDisks,
         Fault::IsolatedStalledLeader,
+        Fault::ReturnsStalled,
     ];
 }
 
@@ -340,6 +343,13 @@ impl Region {
                 network.partition(&[leader], &rest);
                 sleep(duration).await;
             }
+            Fault::ReturnsStalled => {
+                network.partition(&[victim], &others);
+                sleep(duration).await;
+                self.simulation.stall_disk(victim, FENCE_AFTER);
+                network.heal();
+                sleep(FENCE_AFTER).await;
+            }
             Fault::PacketLoss => {
                 network.set_conditions(NetworkConditions::lossy());
                 sleep(duration).await;
@@ -470,7 +480,7 @@ mod faults {
             (InjectedBug::LeaseStartsAtResponse, Fault::DelayedResponse),
             (InjectedBug::GrantsWithoutQuorum, Fault::IsolatedWithLeader),
             (InjectedBug::RunnerIgnoresExpiry, Fault::Freeze),
-            (InjectedBug::ResumesFromStaleReplica, Fault::Isolated),
+            (InjectedBug::ResumesFromStaleReplica, Fault::ReturnsStalled),
         ];
         let mut undetected = Vec::new();
         for (bug, fault) in bugs {
