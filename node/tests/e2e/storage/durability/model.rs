@@ -217,7 +217,7 @@ impl Model {
         self.save(Save::Archive, 0);
         self.cluster.join();
         while self.cluster.nodes.len() > 1 {
-            self.cluster.leave(&self.cluster.nodes[0].name.clone());
+            self.leave(&self.cluster.nodes[0].name.clone());
         }
         for index in 0..self.sandboxes.len() {
             self.start_and_verify(index);

@@ -32,18 +32,22 @@ impl Model {
     pub fn leave_any_node(&mut self) {
         let node = self.random_node();
         let affected = self.sandboxes_on(&node);
-        // A node does not leave with paused memory that cannot move.
-        for &index in &affected {
-            if self.sandboxes[index].state == "paused" && self.setup != Setup::Gvisor {
-                self.start_and_verify(index);
-            }
-        }
-        self.cluster.leave(&node);
+        self.leave(&node);
         for index in affected {
             if self.sandboxes[index].state != "stopped" {
                 self.start_and_verify(index);
             }
         }
+    }
+
+    /// Resumes the node's sandboxes first if necessary, because it does not leave with memory that cannot move.
+    pub fn leave(&mut self, node: &str) {
+        for index in self.sandboxes_on(node) {
+            if self.sandboxes[index].state == "paused" && self.setup != Setup::Gvisor {
+                self.start_and_verify(index);
+            }
+        }
+        self.cluster.leave(node);
     }
 
     pub fn save_and_kill(&mut self, index: usize) {
