@@ -19,6 +19,9 @@ use crate::isolation;
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A node's sandboxes fail over only once it has promised to fence them. In a new cluster, it does so at its next
+/// lease renewal, which no API reports.
+const FENCING_PROMISE_DELAY: Duration = Duration::from_secs(1);
 
 /// Sets `timing.no_leader_ms` on all nodes. An empty value selects the production default.
 pub const NO_LEADER_VARIABLE: &str = "ATOLL_TIMING_NO_LEADER_MS";
@@ -94,6 +97,7 @@ pub struct DevCluster {
     disks: Vec<FaultyDisk>,
     dir: tempfile::TempDir,
     pub ready: Ready,
+    ready_at: Instant,
     /// Restarted node processes with their node index. The last entry for an index is the current process.
     restarted: Mutex<Vec<(usize, Child)>>,
     /// Restarted runner processes.
@@ -218,6 +222,7 @@ impl DevCluster {
             disks,
             dir,
             ready,
+            ready_at: Instant::now(),
             restarted: Mutex::default(),
             runners: Mutex::default(),
         };
@@ -269,6 +274,7 @@ impl DevCluster {
 
     /// Sends SIGKILL to several nodes at once and waits for them to exit.
     pub fn kill_all(&self, indices: &[usize]) -> Result<()> {
+        std::thread::sleep(FENCING_PROMISE_DELAY.saturating_sub(self.ready_at.elapsed()));
         let pids: Vec<u32> = indices.iter().map(|index| self.pid(*index)).collect();
         signal_all(&pids, "KILL")?;
         let deadline = Instant::now() + STOP_TIMEOUT;
