@@ -94,10 +94,11 @@ else
 fi
 
 set +e -o pipefail
+# Linux does not initialize this machine's legacy PIC, and would take its timer interrupt for a divide error.
 /usr/bin/setpriv --reuid="$qemu_uid" --regid="$qemu_uid" --clear-groups /usr/bin/qemu-system-x86_64 \
   -nodefaults -no-user-config -display none -no-reboot -L /share/components/firmware \
   -sandbox on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny \
-  -machine microvm,acpi=on,rtc=on,memory-backend=memory -global virtio-mmio.force-legacy=false \
+  -machine microvm,acpi=on,rtc=on,pic=off,memory-backend=memory -global virtio-mmio.force-legacy=false \
   -smp "$cpus" -m "$guest_mib" -object "memory-backend-memfd,id=memory,size=${guest_mib}M,share=on" \
   -kernel /share/components/vmlinux -initrd /share/components/initramfs.cpio -append "$kernel_arguments" \
   -serial stdio -device virtio-rng-device -device virtio-balloon-device,free-page-reporting=on \
