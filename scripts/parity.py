@@ -20,7 +20,7 @@ MODEL_BASED = re.compile(r"faults::durability::(\w+_match_the_model|every_save_s
 # These tests use mock nodes or read source files. They would pass at any level, and so inflate the share.
 WITHOUT_SANDBOXES = re.compile(r"cli_\w+|durability::the_model_covers_every_operation|imports::\w+")
 # These tests choose gVisor themselves. Each has a twin on the shared kernel, or compares the two levels.
-ALREADY_ON_GVISOR = re.compile(r"^on_gvisor::|::levels::|_on_gvisor$")
+ALREADY_ON_GVISOR = re.compile(r"^on_gvisor::|::levels::|_on_gvisor(_match_the_model)?$|::random_operations_match")
 # An emulated guest takes several CPU-seconds to boot, so `vm` runs only the end-to-end tests of the features that pass
 # through the guest or read its disk. A test's name must contain one of these.
 GUEST_FEATURES = re.compile(

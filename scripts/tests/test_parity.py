@@ -23,6 +23,7 @@ class Selection(unittest.TestCase):
             (parity.END_TO_END, "embedded::toolbox_survives_fuzzing", "slow", True),
             (parity.END_TO_END, "e2b::embedded::python_sdk", "e2b", True),
             (parity.END_TO_END, "faults::durability::many_random_operations_match_the_model", "faults", True),
+            (parity.END_TO_END, "faults::durability::a_thousand_operations_on_gvisor_match_the_model", "faults", False),
             (parity.TOOLBOX, "files::upload", "default", True),
             (parity.END_TO_END, "faults::durability::a_backup_restores_every_region", "faults", False),
             (parity.END_TO_END, "on_gvisor::processes_survive_a_node_drain", "default", False),
@@ -36,7 +37,8 @@ class Selection(unittest.TestCase):
             (parity.TOOLBOX, "git::clone", True),
             (parity.TOOLBOX, "e2b::interpreter::python_runs_notebook_code", False),
             (parity.END_TO_END, "embedded::ssh_allocates_a_pty", True),
-            (parity.END_TO_END, "durability::random_operations_match_the_model", True),
+            (parity.END_TO_END, "durability::checkpoints_succeed_or_fail_visibly", True),
+            (parity.END_TO_END, "durability::random_operations_match_the_model", False),
             (parity.END_TO_END, "embedded::list_filters_match_exactly", False),
         ]:
             self.assertEqual(parity.includes("vm", binary, test, "default"), expected, test)
