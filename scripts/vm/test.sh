@@ -23,8 +23,8 @@ here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 SETUP=(harden install doctor)
 # The trial `gvisor` makes that level the default for the trials after it.
 ON_GVISOR=(gvisor restarts limits checkpoints reboot)
-SHORT=(restarts limits bandwidth dns previews ssh checkpoints patches images apparmor volumes "${ON_GVISOR[@]}" reset)
-ALL=(restarts limits bandwidth dns previews ssh checkpoints patches images ways reboot firewall apparmor session removal volumes "${ON_GVISOR[@]}" reset)
+SHORT=(restarts limits bandwidth reloads dns previews ssh checkpoints patches images apparmor volumes "${ON_GVISOR[@]}" reset)
+ALL=(restarts limits bandwidth reloads dns previews ssh checkpoints patches images ways reboot firewall apparmor session removal volumes "${ON_GVISOR[@]}" reset)
 SECONDS_PER_TRIAL=${ATOLL_VM_TIMEOUT:-1800}
 program=${ATOLL_BINARY:-$CARGO_TARGET_DIR/release/atoll}
 

@@ -11,5 +11,6 @@ mod isolation;
 mod links;
 mod namespace;
 mod policies;
+mod reloads;
 mod veth;
 mod world;

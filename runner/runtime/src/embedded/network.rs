@@ -28,6 +28,7 @@ mod layout;
 mod ledger;
 pub mod link;
 mod links;
+mod listing;
 mod monitor;
 mod netlink;
 mod nft;

@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 
 use super::layout::Layout;
 use super::link;
+use super::listing::Listing;
 use super::resolver::nameservers;
 use super::{anchor, blocking, guard, nft, overlap_error, rules};
 use crate::runtime::{Finding, RuntimeError};
@@ -34,7 +35,8 @@ pub(super) async fn check(layout: Layout, configured: &[SocketAddr]) -> Result<V
             "this host has no external route, so sandboxes have no network access; add a default route";
         findings.push(Finding::Limitation(message.into()));
     }
-    match nft::probe(&rules::script(&layout, &super::Denied::default(), &uplinks)).await {
+    match nft::probe(&rules::script(&layout, &super::Denied::default(), &uplinks, &Listing::default())).await
+    {
         Ok(()) => findings.extend(firewalls::check(&layout).await?),
         Err(error) => findings.push(Finding::Fault(error.to_string())),
     }

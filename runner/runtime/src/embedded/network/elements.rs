@@ -93,7 +93,7 @@ pub(super) enum Change {
 }
 
 impl Element {
-    fn set(&self) -> Set {
+    pub(super) fn set(&self) -> Set {
         match self {
             Element::Restricted(_) => Set::Restricted,
             Element::Allowed(..) => Set::Allowed,

@@ -12,6 +12,7 @@ use ipnet::Ipv4Net;
 use serde_json::Value;
 
 use super::elements::{Change, Element, Set};
+use super::listing::Listing;
 use super::rules::PIN_TTL_S;
 
 /// Maximum number of DNS-resolved addresses allowed for one sandbox at a time.
@@ -34,20 +35,13 @@ struct Pin {
     expires_at: Instant,
 }
 
-/// The contents of the kernel's sets, as listed by `nft`.
-pub(super) struct Listed<'a> {
-    pub(super) restricted: &'a Value,
-    pub(super) allowed: &'a Value,
-    pub(super) pinned: &'a Value,
-}
-
 impl Ledger {
     /// Rebuilds the ledger from the kernel's sets, which a previous process may have filled. Fails closed by
     /// returning changes that remove unrecognized elements.
-    pub(super) fn adopt(&mut self, listed: &Listed<'_>, now: Instant) -> Vec<Change> {
+    pub(super) fn adopt(&mut self, listing: &Listing, now: Instant) -> Vec<Change> {
         let known = std::mem::take(&mut self.restricted);
         let mut changes = Vec::new();
-        for element in elements(listed.restricted) {
+        for element in listing.elements(&Set::Restricted.name()) {
             match element.value.as_str().and_then(|address| address.parse().ok()) {
                 Some(address) => drop(self.restricted.entry(address).or_default()),
                 None => {
@@ -55,7 +49,7 @@ impl Ledger {
                 }
             }
         }
-        for element in elements(listed.allowed) {
+        for element in listing.elements(&Set::Allowed.name()) {
             let Some((from, to)) = parse_pair(element.value) else {
                 tracing::warn!(%element.value, "unrecognized element in the allowed set; flushing the set");
                 self.restricted.values_mut().for_each(|allowlist| allowlist.networks.clear());
@@ -64,7 +58,7 @@ impl Ledger {
             };
             self.restricted.entry(from).or_default().networks.insert(to);
         }
-        for element in elements(listed.pinned) {
+        for element in listing.elements(&Set::Pinned.name()) {
             let Some((from, to)) = parse_pair(element.value).filter(|(_, to)| to.prefix_len() == 32) else {
                 tracing::warn!(%element.value, "unrecognized element in the pinned set; flushing the set");
                 self.restricted.values_mut().for_each(|allowlist| allowlist.pins.clear());
@@ -197,26 +191,6 @@ impl Ledger {
 
 fn pinned(from: Ipv4Addr, to: Ipv4Addr, name: &str) -> Element {
     Element::Pinned { from, to, name: name.to_owned(), timeout_s: PIN_TTL_S }
-}
-
-struct ListedElement<'a> {
-    value: &'a Value,
-    comment: Option<&'a str>,
-    expires_s: Option<u64>,
-}
-
-fn elements(listed: &Value) -> impl Iterator<Item = ListedElement<'_>> {
-    let sets = listed["nftables"].as_array().into_iter().flatten();
-    sets.filter_map(|entry| entry["set"]["elem"].as_array()).flatten().map(|element| {
-        match element.get("elem") {
-            Some(inner) => ListedElement {
-                value: &inner["val"],
-                comment: inner["comment"].as_str(),
-                expires_s: inner["expires"].as_u64(),
-            },
-            None => ListedElement { value: element, comment: None, expires_s: None },
-        }
-    })
 }
 
 fn parse_pair(value: &Value) -> Option<(Ipv4Addr, Ipv4Net)> {

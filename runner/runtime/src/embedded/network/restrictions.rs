@@ -11,13 +11,13 @@ use atoll_api::egress::Ruleset;
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::Link;
 use parking_lot::RwLock;
-use serde_json::Value;
 
 use super::denied::Denied;
 use super::elements::{self, Change, Element, Set};
 use super::layout::Layout;
-use super::ledger::{Ledger, Listed};
+use super::ledger::Ledger;
 use super::links::{Links, Pair};
+use super::listing::Listing;
 use super::policy_sets::{Networks, is_proxy_only, permits};
 use super::{blocking, link, nft, rules};
 use crate::runtime::RuntimeError;
@@ -78,9 +78,10 @@ impl Restrictions {
     pub(super) async fn reload(&self, uplinks: &BTreeSet<String>) -> Result<(), RuntimeError> {
         let mut rules = self.rules.lock().await;
         rules.in_sync = false;
-        let (reconciled, _) = self.reconcile(&mut rules).await?;
+        let listing = Listing::read(&self.layout).await?;
+        let reconciled = self.reconcile(&mut rules, &listing);
         let log = rules.log_group.map(|group| rules::log_script(&self.layout, group)).unwrap_or_default();
-        let script = rules::script(&self.layout, &self.denied, uplinks)
+        let script = rules::script(&self.layout, &self.denied, uplinks, &listing)
             + &log
             + &elements::script(&self.layout, &reconciled);
         nft::apply(&script).await?;
@@ -112,35 +113,26 @@ impl Restrictions {
         if rules.in_sync {
             return Ok(());
         }
-        match self.reconcile(rules).await? {
-            (changes, Table::Present) => {
-                rules.in_sync = true;
-                self.apply(rules, changes).await
-            }
-            (_, Table::Missing) => Err(RuntimeError::Host(
+        let listing = Listing::read(&self.layout).await?;
+        let changes = self.reconcile(rules, &listing);
+        if !has_ledger_sets(&listing) {
+            return Err(RuntimeError::Host(
                 "the sandbox firewall rules are not in place; they are restored automatically, so check the runner's \
                  log if this persists"
                     .into(),
-            )),
+            ));
         }
+        rules.in_sync = true;
+        self.apply(rules, changes).await
     }
 
-    /// Reads the kernel's sets and returns the changes needed to reach the desired state.
-    async fn reconcile(&self, rules: &mut Rules) -> Result<(Vec<Change>, Table), RuntimeError> {
-        let listed = |set: Set| list_set(&self.layout, set);
-        let (restricted, allowed, pinned) =
-            tokio::try_join!(listed(Set::Restricted), listed(Set::Allowed), listed(Set::Pinned))?;
-        let is_missing = [&restricted, &allowed, &pinned].into_iter().any(Value::is_null);
-        let table = if is_missing { Table::Missing } else { Table::Present };
-        let listed = Listed { restricted: &restricted, allowed: &allowed, pinned: &pinned };
-        let mut changes = match table {
-            Table::Present => rules.ledger.adopt(&listed, Instant::now()),
-            Table::Missing => rules.ledger.refill(),
+    /// Returns the changes that bring the kernel's sets to the desired state.
+    fn reconcile(&self, rules: &mut Rules, listing: &Listing) -> Vec<Change> {
+        let mut changes = match has_ledger_sets(listing) {
+            true => rules.ledger.adopt(listing, Instant::now()),
+            false => rules.ledger.refill(),
         };
-        // Rebuild these sets instead of reading them, since all running sandboxes are registered.
-        changes.extend(
-            [Set::Linked, Set::Intercepted, Set::Blocked, Set::ProxyOnly, Set::Logged].map(Change::Flush),
-        );
+        // The other sets are rebuilt instead of adopted, since all running sandboxes are registered.
         rules.policy_elements.clear();
         rules.proxy_only.clear();
         rules.linked.clear();
@@ -156,7 +148,10 @@ impl Restrictions {
                 changes.extend(rules.restrict(*address, allowed));
             }
         }
-        Ok((changes, table))
+        let rebuilt = [Set::Linked, Set::Intercepted, Set::Blocked, Set::ProxyOnly, Set::Logged];
+        let outdated =
+            rebuilt.into_iter().filter(|set| !listing.matches(&set.name(), &added_to(*set, &changes)));
+        outdated.map(Change::Flush).chain(changes.iter().cloned()).collect()
     }
 
     /// Applies an egress policy. The resolver's view is updated first, so that it fails closed.
@@ -355,13 +350,14 @@ fn diff_and_replace<T: Clone + Ord>(
     changes
 }
 
-enum Table {
-    Present,
-    Missing,
+fn has_ledger_sets(listing: &Listing) -> bool {
+    [Set::Restricted, Set::Allowed, Set::Pinned].iter().all(|set| listing.has_set(&set.name()))
 }
 
-/// Returns `Null` if there is no such set.
-async fn list_set(layout: &Layout, set: Set) -> Result<Value, RuntimeError> {
-    let found = nft::list(&["set", "inet", &layout.table(), &set.name()]).await?;
-    Ok(found.unwrap_or(Value::Null))
+fn added_to(set: Set, changes: &[Change]) -> Vec<String> {
+    let added = changes.iter().filter_map(|change| match change {
+        Change::Add(element) if element.set() == set => Some(element.to_string()),
+        _ => None,
+    });
+    added.collect()
 }

@@ -17,6 +17,7 @@ use super::elements::Set;
 use super::guard::MARK;
 use super::interception;
 use super::layout::{DEVICE_PREFIX, Layout};
+use super::listing::Listing;
 
 /// How long a resolved address stays allowed after the last DNS response or the last packet to it. DNS TTLs
 /// are shorter (see [`super::resolver`]).
@@ -32,7 +33,12 @@ const LOG_RATE: &str = "100/second burst 500 packets";
 const BOGONS: &str = "0.0.0.0/8, 127.0.0.0/8, 169.254.0.0/16, 224.0.0.0/4, 240.0.0.0/4";
 /// Returns a script that creates or refreshes the table, preserving the elements of per-sandbox sets.
 /// `uplinks` are the devices that lead off this host.
-pub(super) fn script(layout: &Layout, denied: &Denied, uplinks: &BTreeSet<String>) -> String {
+pub(super) fn script(
+    layout: &Layout,
+    denied: &Denied,
+    uplinks: &BTreeSet<String>,
+    listing: &Listing,
+) -> String {
     let table = layout.table();
     let (our_devices, gateway, range) =
         (format!("\"{}*\"", layout.anchor()), layout.gateway(), layout.range());
@@ -50,11 +56,8 @@ pub(super) fn script(layout: &Layout, denied: &Denied, uplinks: &BTreeSet<String
          add set inet {table} {} {{ type ipv4_addr . inet_service; }}\n\
          add set inet {table} flows {{ typeof ip saddr; size 65535; flags dynamic; }}\n\
          add set inet {table} denied {{ typeof ip daddr; flags interval; }}\n\
-         flush set inet {table} denied\n\
          add set inet {table} mesh_ports {{ typeof udp dport; }}\n\
-         flush set inet {table} mesh_ports\n\
-         add set inet {table} uplinks {{ typeof meta oifname; }}\n\
-         flush set inet {table} uplinks\n",
+         add set inet {table} uplinks {{ typeof meta oifname; }}\n",
         Set::Restricted.name(),
         Set::Allowed.name(),
         Set::Pinned.name(),
@@ -71,6 +74,10 @@ pub(super) fn script(layout: &Layout, denied: &Denied, uplinks: &BTreeSet<String
         format!("@{}", set.name())
     });
     let mut elements = |set: &str, elements: Vec<String>| {
+        if listing.matches(set, &elements) {
+            return;
+        }
+        let _ = writeln!(script, "flush set inet {table} {set}");
         if !elements.is_empty() {
             let _ = writeln!(script, "add element inet {table} {set} {{ {} }}", elements.join(", "));
         }

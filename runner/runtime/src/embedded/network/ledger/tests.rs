@@ -13,6 +13,16 @@ fn networks(texts: &[&str]) -> Vec<Ipv4Net> {
     texts.iter().map(|text| text.parse().unwrap()).collect()
 }
 
+/// Lists a table in which `SANDBOX` is restricted.
+fn listing(allowed: &Value, pinned: &Value) -> Listing {
+    Listing(json!({ "nftables": [
+        { "metainfo": {} },
+        { "set": { "name": "restricted1", "elem": [SANDBOX] } },
+        { "set": { "name": "allowed1", "elem": allowed } },
+        { "set": { "name": "pinned1", "elem": pinned } },
+    ] }))
+}
+
 /// Formats each change as `+element`, `-element` or `flush set`.
 fn format_changes(changes: &[Change]) -> Vec<String> {
     let mut effect: Vec<String> = Vec::new();
@@ -87,15 +97,13 @@ fn pin_must_match_name_and_be_fresh() {
 #[test]
 fn adopt_restores_state_and_deletes_unnamed_pins() {
     let (mut ledger, now) = (ledger(), Instant::now());
-    let set = |elements: Value| json!({ "nftables": [{ "metainfo": {} }, { "set": { "elem": elements } }] });
-    let restricted = set(json!(["10.88.0.5"]));
-    let allowed = set(json!([{ "concat": ["10.88.0.5", { "prefix": { "addr": "10.0.0.0", "len": 8 } }] }]));
-    let pinned = set(json!([
+    let allowed = json!([{ "concat": ["10.88.0.5", { "prefix": { "addr": "10.0.0.0", "len": 8 } }] }]);
+    let pinned = json!([
         { "elem": { "val": { "concat": ["10.88.0.5", "192.0.2.7"] }, "expires": 3599, "comment": "a.org" } },
         { "elem": { "val": { "concat": ["10.88.0.5", "192.0.2.8"] }, "expires": 3599 } },
-    ]));
+    ]);
 
-    let changes = ledger.adopt(&Listed { restricted: &restricted, allowed: &allowed, pinned: &pinned }, now);
+    let changes = ledger.adopt(&listing(&allowed, &pinned), now);
 
     assert_eq!(format_changes(&changes), ["-10.88.0.5 . 192.0.2.8 timeout 3600s"]);
     assert!(ledger.is_pinned(SANDBOX, "a.org", SITE, now));
@@ -106,12 +114,9 @@ fn adopt_restores_state_and_deletes_unnamed_pins() {
 #[test]
 fn set_with_unrecognized_elements_is_flushed() {
     let (mut ledger, now) = (ledger(), Instant::now());
-    let set = |elements: Value| json!({ "nftables": [{ "set": { "elem": elements } }] });
-    let unrecognized = set(json!([{ "range": ["10.0.0.0", "10.0.0.9"] }]));
+    let unrecognized = json!([{ "range": ["10.0.0.0", "10.0.0.9"] }]);
 
-    let listed =
-        Listed { restricted: &set(json!(["10.88.0.5"])), allowed: &unrecognized, pinned: &unrecognized };
-    let changes = ledger.adopt(&listed, now);
+    let changes = ledger.adopt(&listing(&unrecognized, &unrecognized), now);
 
     assert_eq!(format_changes(&changes), ["flush allowed1", "flush pinned1"]);
     assert_eq!(format_changes(&ledger.unrestrict(SANDBOX)), ["-10.88.0.5"]);
