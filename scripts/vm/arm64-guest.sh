@@ -29,7 +29,8 @@ set_up_machine() {
   ip link set lo up
   # Loaded on demand, in emulation, they take longer than the runner waits for nft.
   /sbin/modprobe --all loop overlay bridge veth nf_tables nft_chain_nat nft_masq nft_nat nft_ct nft_reject_inet nft_fib_inet nft_limit nft_compat
-  echo 'root:x:0:0::/root:/bin/sh' >/etc/passwd
+  # The package's installation script, which creates the node's user, does not run here.
+  printf 'root:x:0:0::/root:/bin/sh\natoll:x:999:999::/nonexistent:/bin/false\n' >/etc/passwd
   echo '127.0.0.1 localhost' >/etc/hosts
   : >/etc/resolv.conf
 }
