@@ -329,10 +329,17 @@ impl DevCluster {
 
     /// Restarts a node with a different binary, such as that of another release.
     pub fn restart_as(&self, index: usize, atoll: &Path) -> Result<()> {
+        self.restart_with(index, atoll, &[])
+    }
+
+    /// Like [`DevCluster::restart_as`], with additional environment variables. A restarted node does not inherit
+    /// those of [`DevCluster::start_with`].
+    pub fn restart_with(&self, index: usize, atoll: &Path, variables: &[(&str, String)]) -> Result<()> {
         let node = self.node(index);
         let log = fs::OpenOptions::new().append(true).create(true).open(node.data_dir.join("node.log"))?;
         let child = Command::new(atoll)
             .args(&node.restart_command[1..])
+            .envs(variables.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)

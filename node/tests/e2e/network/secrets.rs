@@ -12,6 +12,7 @@ use crate::harness::internet::{HOST, Internet, OTHER_HOST, TestCase};
 use crate::harness::world::{TestSandbox, World};
 
 const VALUE: &str = "sk-live-5up3r53cr37";
+const ROTATED_VALUE: &str = "sk-live-rotated";
 
 pub const TESTS: &[TestCase] = &[("secret_reaches_the_host_but_not_the_sandbox", injection)];
 
@@ -36,11 +37,15 @@ fn no_secrets(world: &World) {
     world.api(2, Method::DELETE, &path, None).expect(204);
 }
 
+/// Returns the environment variables that make a node trust the host's certificate.
+fn trust_variables(internet: &Internet) -> [(&'static str, String); 1] {
+    [("SSL_CERT_FILE", internet.path("authorities.pem").display().to_string())]
+}
+
 /// Starts a cluster with the secret `prod`, and returns the cluster and the secret.
 fn cluster_with_secret(internet: &Internet) -> (World, Value) {
     let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
-    let variables = [("SSL_CERT_FILE", internet.path("authorities.pem").display().to_string())];
-    let cluster = DevCluster::start_with(atoll, Runtime::Embedded, 2, "eu,eu", &variables);
+    let cluster = DevCluster::start_with(atoll, Runtime::Embedded, 2, "eu,eu", &trust_variables(internet));
     let world = World::new(cluster.unwrap_or_else(|error| panic!("{error:#}")));
     let secret = json!({ "name": "prod", "value": VALUE, "hosts": [HOST] });
     let secret = world.api(0, Method::POST, "/secret", Some(secret)).expect(201).json();
@@ -73,23 +78,24 @@ fn injection(internet: &Internet) {
     assert_eq!(internet.last_request()["headers"]["X-Key"], placeholder);
 
     let path = format!("/secret/{}", secret["id"].as_str().unwrap());
-    world.api(1, Method::PATCH, &path, Some(json!({ "value": "sk-live-rotated" }))).expect(200);
-    wait_until_injected(internet, &world, &sandbox, "sk-live-rotated");
+    world.api(1, Method::PATCH, &path, Some(json!({ "value": ROTATED_VALUE }))).expect(200);
+    wait_until_injected(internet, &world, &sandbox, "/new-value");
     // Injection resumes after a node restart, which the sandbox survives.
     world.cluster.kill(sandbox.owner).unwrap();
-    world.cluster.restart(sandbox.owner).unwrap();
+    let atoll = Path::new(&world.cluster.node(sandbox.owner).restart_command[0]);
+    world.cluster.restart_with(sandbox.owner, atoll, &trust_variables(internet)).unwrap();
     world.eventually(TIMEOUT, || {
         let ready = world.http.get(format!("{}/health/ready", world.cluster.api(sandbox.owner)));
         let ready = world.try_send(ready).is_ok_and(|response| response.status == 200);
         (ready, ready)
     });
-    wait_until_injected(internet, &world, &sandbox, "sk-live-rotated");
+    wait_until_injected(internet, &world, &sandbox, "/restarted-node");
 
     // Rotating the cluster secret must preserve the value, which has its own key, and the sandbox's CA, which
     // running programs read only once.
     let sandbox_ca = run(&world, &sandbox, "cat $NODE_EXTRA_CA_CERTS");
     world.api(0, Method::POST, "/cluster/rotate/secret", None).expect(204);
-    wait_until_injected(internet, &world, &sandbox, "sk-live-rotated");
+    wait_until_injected(internet, &world, &sandbox, "/new-cluster-secret");
     assert_eq!(run(&world, &sandbox, "cat $NODE_EXTRA_CA_CERTS"), sandbox_ca);
     let error = world.api(0, Method::PATCH, &path, Some(json!({ "value": "a\nb" }))).expect(400).body;
     assert!(error.contains("set everywhere to true"), "{error}");
@@ -168,24 +174,27 @@ fn check_live_updates(internet: &Internet, world: &World, placeholder: &str) {
 
     set(json!([{ "KEY": "prod" }]));
     wait_for_value(placeholder);
-    wait_until_injected(internet, world, &sandbox, "sk-live-rotated");
+    wait_until_injected(internet, world, &sandbox, "/attached");
     set(json!([]));
     wait_for_value("none");
     run(world, &sandbox, &format!("curl -sSk https://{HOST} -H 'X-Key: {placeholder}'"));
     assert_eq!(internet.last_request()["headers"]["X-Key"], placeholder);
 }
 
+/// Waits until the host receives the rotated value. Each call needs its own `url_path`, so that the request
+/// of an earlier call does not satisfy it.
 #[track_caller]
-fn wait_until_injected(internet: &Internet, world: &World, sandbox: &TestSandbox<'_>, value: &str) {
+fn wait_until_injected(internet: &Internet, world: &World, sandbox: &TestSandbox<'_>, url_path: &str) {
     let _sent = world.eventually(TIMEOUT, || {
         let path = "/process/execute";
-        let command = format!("curl -sS --max-time 5 https://{HOST} -H \"X-Key: $KEY\"");
+        let command = format!("curl -sS --max-time 5 https://{HOST}{url_path} -H \"X-Key: $KEY\"");
         let request = world
             .toolbox(1 - sandbox.owner, sandbox, Method::POST, path)
             .json(&json!({ "command": command }));
         let output = world.try_send(request).map(|response| response.body);
-        let seen = internet.last_request()["headers"]["X-Key"].clone();
-        (seen == value, (seen, output.map_err(|error| error.to_string())))
+        let seen = internet.last_request();
+        let injected = seen["path"] == url_path && seen["headers"]["X-Key"] == ROTATED_VALUE;
+        (injected, (seen, output.map_err(|error| error.to_string())))
     });
 }
 
