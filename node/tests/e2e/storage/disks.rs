@@ -74,7 +74,8 @@ fn backup(world: &World) {
     }
     assert_eq!(copies, 2);
 
-    assert_eq!(world.exec(0, &sandbox, "touch /tmp/new").0, 0);
+    // A file that changed within `FILE_CLOCK_LAG` of a checkpoint is also saved by the next one.
+    assert_eq!(world.exec(0, &sandbox, "touch /tmp/new && sleep 0.1").0, 0);
     let (second, _) = save();
 
     assert_ne!(second, first);
