@@ -29,6 +29,7 @@ class Soak(Deployment):
                 print(f"{workload.region}: {len(workload.saved)} saved files")
                 self.assertTrue(workload.saved)
                 self.assertFalse(workload.lost_files())
+            with self.subTest(f"requests in {workload.region}"):
                 self.assertFalse(workload.failures)
 
         self.lose_all_machines_after_the_next_backup()

@@ -17,6 +17,8 @@ LINK_FAULTS = ["region cut", "link cut", "loss"]
 # Long enough for a failover.
 FAULT_S = (10, 25)
 STEPS_PER_CREATE = 10
+# A long run saves thousands of files, and each request has a fixed timeout.
+FILES_PER_READ = 200
 
 
 class Workload:
@@ -40,9 +42,12 @@ class Workload:
                     self.failures.append(f"{time.strftime('%X')} {self.region}: {error!r}")
 
     def lost_files(self) -> set[str]:
-        return self.saved - set(
-            self.world.execute(self.world.nodes[self.region][0], self.sandbox, "cat saved-*").split()
-        )
+        node, names = self.world.nodes[self.region][0], [f"saved-{step}" for step in self.saved]
+        found: set[str] = set()
+        for start in range(0, len(names), FILES_PER_READ):
+            batch = " ".join(names[start : start + FILES_PER_READ])
+            found.update(self.world.execute(node, self.sandbox, f"cat {batch} 2>/dev/null || true").split())
+        return self.saved - found
 
     def _step(self, step: int) -> None:
         world, nodes = self.world, self.world.nodes[self.region]
