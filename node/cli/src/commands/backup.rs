@@ -6,6 +6,7 @@ mod images;
 pub(crate) mod job;
 pub(crate) mod repository;
 pub(crate) mod schedule;
+mod state;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -14,15 +15,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use atoll_api::ids::{ImageRef, SandboxId};
-use atoll_api::wire;
 use atoll_certs::sealed_file::Sealer;
 use atoll_ops::{Backup, BackupObject};
-use bytes::Bytes;
 use reqwest::{Method, Response};
 
 use self::changes::{MissedChanges, save_changes};
 use self::destination::{PartialFile, preserve_disks, with_suffix};
 use self::images::ImageSaver;
+use self::state::{STATE_PATH, State, StateReader, covers, read_state};
 use crate::args::ApiArgs;
 use crate::backup_file::{PROGRESS_INTERVAL, write_newer_state, write_state};
 use crate::client::Client;
@@ -32,23 +32,13 @@ use crate::client::Client;
 const MAX_ROUNDS: u32 = 4;
 /// The backup stops waiting for restore points if none completes in this time.
 const RESTORE_POINT_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long each pass waits for nodes that became unreachable during it. A reboot or a short outage then does not waste
-/// the images that are already saved.
-const OUTAGE_TIMEOUT: Duration = Duration::from_secs(120);
 const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(4);
 /// Each tag is on this many nodes, so fewer unreachable nodes hide no replicated tag.
 const TAG_REPLICAS: usize = 2;
 
-const STATE_PATH: &str = "/cluster/backup?partial=true";
 const NO_DISKS: &str =
     "warning: a backup without disks restores no sandboxes or volumes; add --disks to include them";
-
-/// The cluster's state, with the bytes that the node sent. They may have fields that this release does not know.
-struct State {
-    encoded: Bytes,
-    backup: Backup,
-}
 
 pub async fn dry_run(with_disks: bool, api: &ApiArgs) -> Result<()> {
     let backup = read_state(&Client::without_timeout(api)?, STATE_PATH).await?.backup;
@@ -108,17 +98,18 @@ struct Written {
 }
 
 async fn write(client: &Client, file: File, passphrase: &str, with_disks: bool) -> Result<Written> {
-    let missed = if with_disks { save_changes(client).await? } else { MissedChanges::default() };
+    let mut reader = StateReader::new(client);
+    let missed = if with_disks { save_changes(&mut reader).await? } else { MissedChanges::default() };
     let (state, unsaved) = match with_disks {
-        true => read_saved_state(client).await?,
-        false => (read_state(client, STATE_PATH).await?, BTreeSet::new()),
+        true => read_saved_state(&mut reader).await?,
+        false => (reader.read(STATE_PATH).await?, BTreeSet::new()),
     };
     let mut out = Sealer::new(file, passphrase).context("write the backup")?;
     write_state(&mut out, &state.encoded).context("write the backup")?;
     let mut backup = state.backup;
     let (mut images, mut lost_images) = (0, Vec::new());
     if with_disks {
-        (images, lost_images) = save_images(client, &mut backup, &mut out).await?;
+        (images, lost_images) = save_images(client, &mut reader, &mut backup, &mut out).await?;
         lost_images.extend(unlisted_tags(&backup));
     }
     out.finish().context("write the backup")?;
@@ -137,10 +128,10 @@ async fn write(client: &Client, file: File, passphrase: &str, with_disks: bool) 
 /// Requests a restore point of each disk that is unsaved now, and waits for those restore points. Returns the state
 /// after that, and the disks that are still unsaved. Sandboxes that are created or stopped in the meantime are not
 /// awaited, or a backup of a busy cluster would never end.
-async fn read_saved_state(client: &Client) -> Result<(State, BTreeSet<SandboxId>)> {
+async fn read_saved_state(reader: &mut StateReader<'_>) -> Result<(State, BTreeSet<SandboxId>)> {
     let path = format!("{STATE_PATH}&checkpoint=true");
     let unsaved_in = |backup: &Backup| backup.unsaved().map(|(id, ..)| id).collect::<BTreeSet<_>>();
-    let mut state = read_state(client, &path).await?;
+    let mut state = reader.read(&path).await?;
     let mut unsaved = unsaved_in(&state.backup);
     let (mut interval, mut last_progress) = (INITIAL_POLL_INTERVAL, Instant::now());
     loop {
@@ -153,7 +144,7 @@ async fn read_saved_state(client: &Client) -> Result<(State, BTreeSet<SandboxId>
         }
         tokio::time::sleep(interval).await;
         interval = MAX_POLL_INTERVAL.min(interval * 2);
-        let newer = read_state(client, &path).await?;
+        let newer = reader.read(&path).await?;
         if !covers(&newer.backup, &state.backup) {
             continue;
         }
@@ -169,6 +160,7 @@ async fn read_saved_state(client: &Client) -> Result<(State, BTreeSet<SandboxId>
 /// of saved images, and a line for each object whose image is not saved.
 async fn save_images(
     client: &Client,
+    reader: &mut StateReader<'_>,
     backup: &mut Backup,
     out: &mut Sealer<File>,
 ) -> Result<(usize, Vec<String>)> {
@@ -188,7 +180,7 @@ async fn save_images(
         }
         let newer = match lost.is_empty() {
             true => None,
-            false => read_covering_state(client, backup).await?,
+            false => reader.read_covering(backup).await?,
         };
         if let Some(newer) = &newer {
             // Objects that were deleted during the backup are not missed.
@@ -205,30 +197,6 @@ async fn save_images(
         saver.forget_failures();
         round += 1;
     }
-}
-
-/// Returns a newer state that [`covers`] `older`, or `None` if some of its nodes stay unreachable.
-async fn read_covering_state(client: &Client, older: &Backup) -> Result<Option<State>> {
-    let deadline = Instant::now() + OUTAGE_TIMEOUT;
-    loop {
-        let newer = read_state(client, STATE_PATH).await;
-        let newer = newer.map(|newer| Some(newer).filter(|newer| covers(&newer.backup, older)));
-        if matches!(newer, Ok(Some(_))) || Instant::now() >= deadline {
-            return newer;
-        }
-        eprintln!("Waiting for nodes that have become unreachable");
-        tokio::time::sleep(MAX_POLL_INTERVAL).await;
-    }
-}
-
-/// Returns whether every region and node that contributed to `older` has also contributed to `newer`. Only then is
-/// an object that `newer` lacks known to be deleted.
-fn covers(newer: &Backup, older: &Backup) -> bool {
-    let has_tags = match (&newer.tags, &older.tags) {
-        (Some(newer), Some(older)) => newer.unreachable.is_subset(&older.unreachable),
-        (_, older) => older.is_none(),
-    };
-    has_tags && older.regions.keys().all(|region| newer.regions.contains_key(region))
 }
 
 fn missing_regions(backup: &Backup) -> Vec<String> {
@@ -275,15 +243,6 @@ fn summary(backup: &Backup, images: usize) -> String {
         "{sandboxes} sandboxes in {} regions, {images} images of disks and snapshots",
         backup.regions.len()
     )
-}
-
-async fn read_state(client: &Client, path: &str) -> Result<State> {
-    let response = client.get_raw(path).await?;
-    ensure!(response.status().is_success(), "{}", error_message(response).await);
-    let encoded = response.bytes().await.context("read the cluster's state")?;
-    let backup = wire::decode(&encoded)
-        .context("invalid backup response; check that the node is at least as new as this CLI")?;
-    Ok(State { encoded, backup })
 }
 
 pub fn passphrase(file: &Path) -> Result<String> {

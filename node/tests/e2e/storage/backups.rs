@@ -5,7 +5,7 @@ mod schedule;
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use atoll_testkit::dev::{DevCluster, Runtime};
@@ -23,6 +23,7 @@ const ATOLL: &str = env!("CARGO_BIN_EXE_atoll");
 const RELEASED: &str = "ATOLL_RELEASED";
 /// The layers that the tests write are smaller than this, and those of the base image are larger.
 const MAX_LAYER_BYTES: u64 = 1 << 20;
+const WAITING: &str = "for unreachable nodes";
 
 pub fn tests() -> Vec<Trial> {
     let test = |suite: Suite, name: &str, body: fn()| {
@@ -36,6 +37,7 @@ pub fn tests() -> Vec<Trial> {
         test(Suite::Faults, "access_settings_survive_crashes_and_a_restore", access_settings),
         test(Suite::Faults, "a_lost_region_is_restored_into_the_surviving_cluster", lost_region),
         test(Suite::Faults, "a_backup_waits_for_a_region_that_returns", short_outage),
+        test(Suite::Faults, "a_backup_waits_for_a_region_that_is_down_at_its_start", outage_at_the_start),
     ];
     // 0.1.0 cannot make backups.
     let has_backups =
@@ -65,6 +67,14 @@ impl BackupFile {
     /// Backs up the cluster through one of its initial nodes, with the cluster's own release.
     fn write(&self, cluster: &Cluster, node: usize) -> (bool, String) {
         run(&mut self.command(cluster, node))
+    }
+
+    /// Starts a backup, and returns its messages too.
+    fn spawn(&self, cluster: &Cluster, node: usize) -> (Child, impl Iterator<Item = String> + use<>) {
+        let mut backup =
+            self.command(cluster, node).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+        let messages = BufReader::new(backup.stderr.take().unwrap()).lines().map(Result::unwrap);
+        (backup, messages)
     }
 
     fn command(&self, cluster: &Cluster, node: usize) -> Command {
@@ -263,21 +273,40 @@ fn short_outage() {
     for name in ["first", "second"] {
         create(&cluster, name, json!({ "target": "eu" }));
     }
-    let mut backup = file.command(&cluster, 0).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-    let mut messages = BufReader::new(backup.stderr.take().unwrap()).lines().map(Result::unwrap);
+    let (mut backup, mut messages) = file.spawn(&cluster, 0);
     while !file.is_receiving_base_image() {
         assert_eq!(backup.try_wait().unwrap(), None, "{:?}", Vec::from_iter(messages));
         std::thread::sleep(Duration::from_millis(5));
     }
 
     cluster.world.cluster.kill(1).unwrap();
-    let has_waited = messages.any(|line| line.starts_with("Waiting for nodes"));
+    let has_waited = messages.any(|line| line.ends_with(WAITING));
     cluster.world.cluster.restart(1).unwrap();
 
     let remaining = Vec::from_iter(messages);
     assert!(backup.wait().unwrap().success() && has_waited, "{remaining:?}");
     let (is_intact, report) = file.dry_run();
     assert!(is_intact, "{report}");
+}
+
+fn outage_at_the_start() {
+    let dev = DevCluster::start(Path::new(ATOLL), Runtime::Gvisor, 2, "us,eu").unwrap();
+    let (mut cluster, file) = (Cluster::new(dev), BackupFile::new());
+    let id = create(&cluster, "web", json!({ "target": "eu" }));
+    let dev = &cluster.world.cluster;
+    dev.kill(1).unwrap();
+
+    let (mut backup, mut messages) = file.spawn(&cluster, 0);
+    let has_waited = messages.any(|line| line.ends_with(WAITING));
+    // The node that serves the backup restarts too.
+    dev.kill(0).unwrap();
+    dev.restart(0).unwrap();
+    dev.restart(1).unwrap();
+
+    let remaining = Vec::from_iter(messages);
+    assert!(backup.wait().unwrap().success() && has_waited, "{remaining:?}");
+    file.restore(&mut cluster);
+    assert_file(&cluster, &id, "web-content");
 }
 
 fn every_kind_of_data() {

@@ -7,9 +7,9 @@ use anyhow::Result;
 use atoll_api::ids::{RegionName, SandboxId};
 use atoll_ops::{AwaitedSaves, Backup, BackupObject};
 
-use super::{INITIAL_POLL_INTERVAL, MAX_POLL_INTERVAL, RESTORE_POINT_TIMEOUT, STATE_PATH, read_state};
+use super::state::{STATE_PATH, StateReader};
+use super::{INITIAL_POLL_INTERVAL, MAX_POLL_INTERVAL, RESTORE_POINT_TIMEOUT};
 use crate::backup_file::PROGRESS_INTERVAL;
-use crate::client::Client;
 
 /// The requests are repeated after this long without progress, because a node forgets them when it restarts.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(10);
@@ -24,9 +24,9 @@ pub(super) struct MissedChanges {
 }
 
 /// Requests a restore point of each disk that has changed, and waits for those restore points.
-pub(super) async fn save_changes(client: &Client) -> Result<MissedChanges> {
+pub(super) async fn save_changes(reader: &mut StateReader<'_>) -> Result<MissedChanges> {
     let request_path = format!("{STATE_PATH}&changes=true");
-    let first = read_state(client, &request_path).await?.backup;
+    let first = reader.read(&request_path).await?.backup;
     if first.saves.is_none() {
         eprintln!(
             "warning: until all nodes are upgraded, a backup lacks the changes since each restore point"
@@ -48,10 +48,10 @@ pub(super) async fn save_changes(client: &Client) -> Result<MissedChanges> {
         tokio::time::sleep(interval).await;
         interval = MAX_POLL_INTERVAL.min(interval * 2);
         if progressed_at.max(requested_at).elapsed() >= REPEAT_INTERVAL {
-            saves.update(&read_state(client, &request_path).await?.backup);
+            saves.update(&reader.read(&request_path).await?.backup);
             requested_at = Instant::now();
         } else {
-            saves.update(&read_state(client, STATE_PATH).await?.backup);
+            saves.update(&reader.read(STATE_PATH).await?.backup);
         }
         if saves.remaining() < remaining {
             progressed_at = Instant::now();
