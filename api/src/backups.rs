@@ -141,14 +141,23 @@ impl Schedule {
         let interval_ms = self.settings.interval_ms();
         // A time in the far future comes from a wrong clock, and must not stop the backups.
         let has_waited = |last: &Attempt| match last.outcome {
-            BackupOutcome::Complete | BackupOutcome::Incomplete => {
+            BackupOutcome::Complete => now_ms.abs_diff(last.started_at_ms) >= interval_ms,
+            BackupOutcome::Incomplete => {
                 now_ms.abs_diff(last.started_at_ms) >= interval_ms
+                    || now_ms.abs_diff(last.updated_at_ms) >= self.lateness_ms(last).max(RETRY_MS)
             }
             BackupOutcome::Started | BackupOutcome::Failed => {
                 now_ms.abs_diff(last.updated_at_ms) >= interval_ms.min(RETRY_MS)
             }
         };
         !self.is_paused && self.last_attempt.as_ref().is_none_or(has_waited)
+    }
+
+    /// Returns how long a complete backup had been due when `attempt` started. As a delay, this doubles with each
+    /// attempt, so that a permanent omission causes only a few additional backups.
+    fn lateness_ms(&self, attempt: &Attempt) -> u64 {
+        let after_success = self.last_success_ms.map(|at_ms| at_ms + self.settings.interval_ms());
+        attempt.started_at_ms.saturating_sub(after_success.unwrap_or(self.created_at_ms))
     }
 
     /// Returns the age of the last complete backup, or of the schedule if there is none.
@@ -172,6 +181,10 @@ mod tests {
         BackupSettings { destination, interval_minutes: 60, keep: 3 }
     }
 
+    fn attempt(at_ms: u64, outcome: BackupOutcome) -> Attempt {
+        Attempt { node_name: "n1".into(), started_at_ms: at_ms, updated_at_ms: at_ms, outcome, problem: None }
+    }
+
     #[test]
     fn failed_and_interrupted_backups_are_repeated_before_the_interval_ends() {
         let new = Schedule { settings: hourly("/backups"), ..Schedule::default() };
@@ -179,24 +192,36 @@ mod tests {
         assert!(!Schedule { is_paused: true, ..new.clone() }.is_due(HOUR_MS));
         for (outcome, delay_ms) in [
             (BackupOutcome::Complete, HOUR_MS),
-            (BackupOutcome::Incomplete, HOUR_MS),
             (BackupOutcome::Failed, RETRY_MS),
             (BackupOutcome::Started, RETRY_MS),
         ] {
             let at_ms = 100 * HOUR_MS;
-            let attempt = Attempt {
-                node_name: "n1".into(),
-                started_at_ms: at_ms,
-                updated_at_ms: at_ms,
-                outcome,
-                problem: None,
-            };
-            let schedule = Schedule { last_attempt: Some(attempt), ..new.clone() };
+            let schedule = Schedule { last_attempt: Some(attempt(at_ms, outcome)), ..new.clone() };
 
             let due =
                 [at_ms - 1, at_ms + delay_ms - 1, at_ms + delay_ms, 0].map(|now_ms| schedule.is_due(now_ms));
 
             assert_eq!(due, [false, false, true, true], "{outcome:?}");
+        }
+    }
+
+    #[test]
+    fn incomplete_backups_are_repeated_with_growing_delays() {
+        const MINUTE_MS: u64 = 60_000;
+        for (last_success_ms, first) in [(None, 0), (Some(0), 60)] {
+            let mut schedule =
+                Schedule { settings: hourly("/backups"), last_success_ms, ..Schedule::default() };
+            let mut starts = Vec::new();
+
+            for minute in 0..240 {
+                let at_ms = (first + minute) * MINUTE_MS;
+                if schedule.is_due(at_ms) {
+                    schedule.last_attempt = Some(attempt(at_ms, BackupOutcome::Incomplete));
+                    starts.push(minute);
+                }
+            }
+
+            assert_eq!(starts, [0, 10, 20, 40, 80, 140, 200]);
         }
     }
 
