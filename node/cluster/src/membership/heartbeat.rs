@@ -150,6 +150,8 @@ impl Heartbeats {
             return;
         }
         let Some(report) = self.activity.take_report() else { return };
+        // A broadcast may have to connect to every peer, which costs more than a short-lived sandbox itself.
+        let Some(report) = self.region.read(|state| report.without(|id| state.is_gone(id))) else { return };
         let report = Arc::new(report);
         for node_id in self.region_peers() {
             let (link, report, waiters) = (self.link.clone(), report.clone(), waiters.clone());

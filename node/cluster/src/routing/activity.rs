@@ -26,6 +26,14 @@ pub struct ActivityReport {
     pub used_at_ms: Vec<(SandboxId, u64)>,
 }
 
+impl ActivityReport {
+    /// Removes the entries of some sandboxes. Returns `None` if no entry remains.
+    pub fn without(mut self, is_excluded: impl Fn(SandboxId) -> bool) -> Option<ActivityReport> {
+        self.used_at_ms.retain(|(sandbox_id, _)| !is_excluded(*sandbox_id));
+        (!self.used_at_ms.is_empty()).then_some(self)
+    }
+}
+
 /// All activity known to a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ActivitySnapshot {
@@ -203,6 +211,16 @@ mod tests {
             (None, None),
             "activity is sent once and not forwarded"
         );
+    }
+
+    #[test]
+    fn a_report_of_only_excluded_sandboxes_is_dropped() {
+        let report = ActivityReport { used_at_ms: vec![(sandbox(1), 7), (sandbox(2), 8)] };
+
+        let remainder = report.without(|it| it == sandbox(1)).unwrap();
+
+        assert_eq!(remainder.used_at_ms, [(sandbox(2), 8)]);
+        assert_eq!(remainder.without(|it| it == sandbox(2)), None);
     }
 
     #[test]
