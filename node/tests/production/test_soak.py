@@ -3,7 +3,7 @@
 import json
 import os
 import random
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import random_faults
 from deployment import BACKUPS, STORAGE, Deployment
@@ -13,6 +13,8 @@ from test_restore import PASSPHRASE
 FAULTS = ["reboot", *random_faults.NODE_FAULTS]
 NODE_LOSSES = {"power cut", "isolation"}
 BACKUP_MINUTES = 5
+# The loss of a node interrupts a backup or leaves it incomplete, and that can happen several times in a row.
+BACKUP_AGE_MAX = timedelta(minutes=6 * BACKUP_MINUTES)
 
 
 class Soak(Deployment):
@@ -21,6 +23,7 @@ class Soak(Deployment):
         self.upgrade()
         self.admin.run(f"atoll cluster backup-schedule set {BACKUPS} {PASSPHRASE} --every {BACKUP_MINUTES}m --keep 1")
 
+        self.backup_ages = []
         workloads = random_faults.run(self, 60 * int(os.environ["ATOLL_SOAK_MINUTES"]), seed, FAULTS, self.after_fault)
 
         for workload in workloads:
@@ -31,6 +34,10 @@ class Soak(Deployment):
                 self.assertFalse(workload.lost_files())
             with self.subTest(f"requests in {workload.region}"):
                 self.assertFalse(workload.failures)
+
+        with self.subTest("scheduled backups"):
+            print(f"the last complete backup was at most {max(self.backup_ages)} old")
+            self.assertLess(max(self.backup_ages), BACKUP_AGE_MAX)
 
         self.lose_all_machines_after_the_next_backup()
         self.restore()
@@ -44,7 +51,9 @@ class Soak(Deployment):
     def after_fault(self, kind, node):
         self.wait_until_healed()
         self.verify_and_change(self.modeled, lost=node if kind in NODE_LOSSES else None)
-        print(f"verified; the last complete backup started at {self.last_backup_at():%X}", flush=True)
+        last_backup_at = self.last_backup_at()
+        self.backup_ages.append(datetime.now(UTC) - last_backup_at)
+        print(f"verified; the last complete backup started at {last_backup_at:%X}", flush=True)
 
     def last_backup_at(self):
         schedule = json.loads(self.admin.eventually("atoll cluster backup-schedule status --output json"))
