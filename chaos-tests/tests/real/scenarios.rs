@@ -338,7 +338,7 @@ async fn assert_token_works(world: &World, node: usize, token: &str) -> Result<(
     let cluster = world.api(node, Method::GET, "/cluster", None).await?.body;
     let nodes = cluster["nodes"].as_array().context("nodes")?;
     let guest = nodes.iter().find(|node| node["name"] == "guest").context("the node is a member")?;
-    let path = format!("/cluster/nodes/{}", guest["id"].as_str().context("an id")?);
+    let path = format!("/cluster/nodes/{}?force=true", guest["id"].as_str().context("an id")?);
     let removed = world.api(node, Method::DELETE, &path, None).await?;
     ensure!(removed.status < 300, "{} {}", removed.status, removed.body);
     Ok(())

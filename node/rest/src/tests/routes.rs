@@ -465,6 +465,27 @@ async fn every_route_calls_its_operation_and_responds_in_the_documented_shape() 
 }
 
 #[tokio::test]
+async fn only_the_force_parameter_forces_a_node_removal() {
+    for route in ["cluster/nodes", "runners"] {
+        for (query, force) in [("", false), ("?force=false", false), ("?force=true", true)] {
+            let api = TestApi::new();
+            let path = format!("/api/{route}/{}{query}", NodeId(6));
+            // These are reqwest's default headers.
+            let request = with_key("DELETE", &path).header("accept", "*/*");
+
+            let response = api.send(request.body(Body::empty()).unwrap()).await;
+
+            assert_eq!(response.status, 204, "{path}: {}", response.body);
+            assert_eq!(
+                api.last_op(),
+                Some(cluster::RemoveNode { node_id: NodeId(6), force }.into()),
+                "{path}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
 async fn openapi_operation_ids_match_reference() {
     let api = TestApi::new();
     let document = api.request("GET", "/api/openapi.json", Value::Null).await.body;

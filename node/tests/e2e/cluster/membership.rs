@@ -71,7 +71,7 @@ pub(super) fn run_atoll(world: &World, command: &[&str]) -> (String, bool) {
 /// Removes a node that joined but never ran, which would otherwise remain a member.
 fn remove(world: &World, name: &str) {
     let id = wait_for_member(world, name);
-    let response = world.api(1, Method::DELETE, &format!("/cluster/nodes/{id}"), None);
+    let response = world.api(1, Method::DELETE, &format!("/cluster/nodes/{id}?force=true"), None);
     assert!(response.status < 300, "{}", response.body);
 }
 

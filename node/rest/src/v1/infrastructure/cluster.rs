@@ -9,8 +9,7 @@ use atoll_consensus::state::region::NodeHealth;
 use atoll_ops::{GroupStatusView, IssuedJoinToken, NodeView, RotationTarget, cluster as ops};
 use axum::Json;
 use axum::extract::State;
-use http::header::{ACCEPT, USER_AGENT};
-use http::{HeaderMap, StatusCode};
+use http::StatusCode;
 
 use super::warnings;
 use crate::RestState;
@@ -234,13 +233,8 @@ pub(crate) async fn remove_node(
     requester: Requester,
     path: PathParams,
     query: QueryParams,
-    headers: HeaderMap,
 ) -> Result<StatusCode, ApiError> {
-    // CLIs up to 0.4.0 check for losses themselves, and send the same request with and without `--force`. Only
-    // their headers identify them.
-    let may_be_old_cli =
-        !headers.contains_key(USER_AGENT) && headers.get(ACCEPT).is_some_and(|value| value == "*/*");
-    let force = query.flag("force")?.unwrap_or(may_be_old_cli);
+    let force = query.flag("force")?.unwrap_or(false);
     requester.perform(ops::RemoveNode { node_id: node_id(&path)?, force }).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -177,12 +177,11 @@ pub fn removal_warnings() {
     });
     let path = format!("/api/cluster/nodes/{}", cluster.world.cluster.node(1).id);
     let delete = |query: &str| cluster.world.send(cluster.request(Method::DELETE, &format!("{path}{query}")));
-    cluster.world.send(cluster.request(Method::DELETE, &path).header("user-agent", "curl")).expect(409);
+    delete("").expect(409);
     let (_, warning) = cluster.atoll(&["cluster", "remove-node", "--force", "--dry-run", "n2"]);
     assert!(names_the_losses(&warning), "{warning}");
     delete("?force=false").expect(409);
-    // A CLI up to 0.4.0 lists the losses as above, and then sends this request.
-    delete("").expect(204);
+    delete("?force=true").expect(204);
     cluster.wait_for(&running, "started");
     assert_eq!(cluster.exec(&running, "cat file"), "kept\n");
 }
