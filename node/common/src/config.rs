@@ -22,6 +22,7 @@ mod denied;
 mod diagnosis;
 mod environment;
 mod layout;
+mod node_url;
 mod rate_limits;
 #[cfg(test)]
 mod reference;
@@ -45,6 +46,7 @@ pub use default_labels::LabelRule;
 pub use diagnosis::explain_error;
 pub use environment::setting_variables;
 pub use layout::Layout;
+pub use node_url::{NodeUrl, ParseNodeUrlError};
 pub use rate_limits::RateLimits;
 pub use runtime::{
     BASE_SNAPSHOT, CACHE_DIR, EXTRA_SNAPSHOTS, RuntimeConfig, RuntimeKind, UID_BASE, base_layout,
@@ -317,6 +319,15 @@ mod tests {
         assert_eq!(config.addresses().http, "http://127.0.0.1:9100");
         assert_eq!(config.preview_domain, "preview.localhost");
         assert!(config.capacity().total.cpu >= 16);
+    }
+
+    #[test]
+    fn advertised_urls_have_no_trailing_slash() {
+        let config =
+            parsed("[advertise]\nhttp = 'http://[fd00::5]/'\nhttps = 'https://n1.example.org/'").unwrap();
+
+        assert_eq!(config.addresses().http, "http://[fd00::5]");
+        assert_eq!(config.addresses().https.unwrap(), "https://n1.example.org");
     }
 
     #[test]

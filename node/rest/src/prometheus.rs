@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use atoll_common::config::NodeUrl;
 use axum::Json;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
@@ -42,14 +43,14 @@ pub(crate) async fn targets(
 ) -> Result<Json<Vec<Target>>, ApiError> {
     require_admin(&state, &requester)?;
     let target = |node: atoll_consensus::state::cluster::NodeRecord| {
-        let (scheme, address) = node.addresses.http.split_once("://")?;
+        let url: NodeUrl = node.addresses.http.parse().ok()?;
         let labels = [
-            ("__scheme__", scheme.to_owned()),
+            ("__scheme__", url.scheme().to_owned()),
             ("node", node.name.clone()),
             ("region", node.region.to_string()),
             ("zone", node.zone.clone().unwrap_or_default()),
         ];
-        Some(Target { targets: [address.trim_end_matches('/').to_owned()], labels: labels.into() })
+        Some(Target { targets: [url.authority().to_owned()], labels: labels.into() })
     };
     Ok(Json(state.facts.nodes().into_iter().filter_map(target).collect()))
 }

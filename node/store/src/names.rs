@@ -5,6 +5,7 @@ pub mod shadowing;
 
 use atoll_api::cluster_domain::REGION_LABEL;
 use atoll_api::ids::{OrganizationId, SandboxId};
+use atoll_common::config::NodeUrl;
 use atoll_consensus::state::cluster::ClusterState;
 use atoll_images::store::{LOCAL_HOST, NameRecord, Reference, Store, StoreError};
 
@@ -105,7 +106,8 @@ fn is_cluster_host(state: &ClusterState, host: &str) -> bool {
         let addresses = &node.addresses;
         std::iter::once(&addresses.http).chain(&addresses.https)
     });
-    urls.any(|url| url.split_once("://").is_some_and(|(_, at)| at == host)) || is_domain_host(state, host)
+    urls.any(|url| url.parse::<NodeUrl>().is_ok_and(|url| url.authority() == host))
+        || is_domain_host(state, host)
 }
 
 /// Returns whether `host`, with any port or none, is a name of the API in the cluster's domain.

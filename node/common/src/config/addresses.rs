@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use atoll_consensus::state::cluster::NodeAddresses;
 use serde::{Deserialize, Serialize};
 
-use super::Config;
+use super::{Config, NodeUrl};
 use crate::files::write_public;
 
 /// Addresses this node binds, as `ip:port`.
@@ -34,9 +34,9 @@ fn default_http() -> SocketAddr {
 #[serde(deny_unknown_fields)]
 pub struct Advertise {
     /// Base URL, such as `http://10.0.0.5:9100`.
-    pub http: Option<String>,
+    pub http: Option<NodeUrl>,
     /// Base URL, such as `https://n1.example.org:9101`.
-    pub https: Option<String>,
+    pub https: Option<NodeUrl>,
     /// `host:port`.
     pub ssh: Option<String>,
     /// `host:port`.
@@ -65,6 +65,7 @@ impl Config {
 
     pub fn addresses(&self) -> NodeAddresses {
         let Advertise { http, https, ssh, mesh, public_mesh } = self.advertise.clone();
+        let (http, https) = (http.map(String::from), https.map(String::from));
         let https = https.or_else(|| self.listen.https.map(|address| format!("https://{address}")));
         // Other machines cannot use a loopback listener, so they are sent to HTTPS.
         let is_https_only = self.listen.http.ip().is_loopback()

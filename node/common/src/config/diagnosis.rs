@@ -115,6 +115,7 @@ mod tests {
             ("xyzzy = 3", 7, "remove it"),
             ("[runtime]\n\nparked = 'many'", 9, "expected"),
             ("[runtime]\nparked = 999", 8, "at most 256"),
+            ("[advertise]\nhttps = 'https://n1.example.org/api'", 8, "must not have a path"),
             ("[bucket]\nname = 'copies'", 7, "missing field"),
         ] {
             let message = message(appended, Settings::default());

@@ -236,8 +236,8 @@ async fn drain(edge: EdgeHandle, ssh: SshHandle, serving: &AtomicBool, control: 
 /// Returns the preview login URL, preferring advertised addresses over listen addresses.
 fn login_page(config: &Config) -> String {
     let (advertised, local) = (config.advertise.clone(), config.addresses());
-    let base = advertised.https.or(advertised.http).or(local.https).unwrap_or(local.http);
-    format!("{}/dashboard/preview", base.trim_end_matches('/'))
+    let base = advertised.https.or(advertised.http).map(String::from).or(local.https).unwrap_or(local.http);
+    format!("{base}/dashboard/preview")
 }
 
 fn access_log(process: &Process) -> Result<Option<Arc<dyn atoll_edge::AccessLog>>> {

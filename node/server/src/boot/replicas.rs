@@ -19,7 +19,7 @@ use atoll_cluster::membership::trust::{cluster_ca, renew_node_certificate_if_due
 use atoll_cluster::membership::{bootstrap, startup};
 use atoll_cluster::owner::moves::LocalMover;
 use atoll_cluster::settings::{LiveSettings, startup_timing};
-use atoll_common::config::{Config, Layout, Timing};
+use atoll_common::config::{Config, Layout, NodeUrl, Timing};
 use atoll_common::secrets::Secrets;
 use atoll_consensus::lease::Grants;
 use atoll_consensus::state::cluster::{ClusterCommand, ClusterIdentity, ClusterOutcome, ClusterRejection};
@@ -254,27 +254,46 @@ async fn wait_for_cluster_state(
 }
 
 pub(super) fn public_names(config: &Config) -> Result<Vec<PublicName>> {
-    let host = |url: &str| -> Option<String> {
-        let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
-        Some(
-            rest.split('/')
-                .next()?
-                .rsplit_once(':')
-                .map_or(rest, |(host, _)| host)
-                .trim_matches(['[', ']'])
-                .to_owned(),
-        )
-    };
     let addresses = config.addresses();
-    let mut names = vec![
-        "localhost".to_owned(),
-        "127.0.0.1".to_owned(),
-        config.preview_domain.clone(),
-        format!("*.{}", config.preview_domain),
-    ];
-    names.extend(host(&addresses.http));
-    names.extend(addresses.https.as_deref().and_then(host));
-    names.sort();
+    let domain = &config.preview_domain;
+    let mut names: Vec<PublicName> = Vec::new();
+    for name in ["localhost", "127.0.0.1", domain, &format!("*.{domain}")] {
+        names.push(name.parse()?);
+    }
+    for url in addresses.https.iter().chain([&addresses.http]) {
+        names.push(url.parse::<NodeUrl>().with_context(|| format!("cannot advertise {url}"))?.host().clone());
+    }
+    names.sort_by_cached_key(PublicName::to_string);
     names.dedup();
-    names.iter().map(|name| Ok(name.parse()?)).collect()
+    Ok(names)
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_common::config::Listen;
+
+    use super::*;
+
+    #[test]
+    fn the_certificate_covers_the_hosts_of_urls_without_a_port() {
+        let address = "127.0.0.1:9100".parse().unwrap();
+        let listen = Listen { http: address, https: None, ssh: address, mesh: address };
+        let mut config = Config::new("n1".into(), "eu".parse().unwrap(), "/data".into(), listen);
+        config.advertise.http = Some("http://[fd00::5]".parse().unwrap());
+        config.advertise.https = Some("https://n1.example.org/".parse().unwrap());
+
+        let names: Vec<String> = public_names(&config).unwrap().iter().map(PublicName::to_string).collect();
+
+        assert_eq!(
+            names,
+            [
+                "*.preview.localhost",
+                "127.0.0.1",
+                "fd00::5",
+                "localhost",
+                "n1.example.org",
+                "preview.localhost"
+            ]
+        );
+    }
 }
