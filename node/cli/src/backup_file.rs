@@ -5,7 +5,7 @@
 //! its digest as text. A record preceded by [`NEWER_STATE_MARKER`] instead is a [`Backup`] that replaces the
 //! earlier one.
 //!
-//! Releases before 0.4.0 did not verify the blobs that they wrote, so a reader trusts no digest.
+//! A stored backup may contain a blob that was not verified when it was written, so a reader trusts no digest.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};

@@ -1,4 +1,4 @@
-//! The arguments of the Helm chart's agent. Every chart since 0.4.0 sets the same variables.
+//! The arguments of the Helm chart's agent. The previous release's chart must be able to set them.
 
 use clap::{Args, ValueEnum};
 

@@ -8,7 +8,6 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use atoll_portable::clock::now_ms;
 use reqwest::{Request, Response, Url};
 use tokio::sync::Mutex;
 
@@ -23,8 +22,6 @@ pub const MAX_ATTEMPTS: usize = 3;
 /// A node that has responded this recently is used without a probe.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often the nodes are listed if the cluster reports no digest.
-const REFRESH_INTERVAL_MS: u64 = 3_600_000;
 
 #[derive(Clone)]
 pub struct Node {
@@ -197,12 +194,10 @@ impl Node {
     }
 }
 
-/// Updates the cache if the nodes or the CA have changed, or if an earlier release wrote it.
+/// Updates the cache if the nodes or the CA have changed.
 async fn refresh(node: &Node, config: NodeConfig, known: &KnownNodes, file: &Path, key: &str) -> Result<()> {
-    let is_node = config.is_node();
-    let digest = config.nodes_digest.unwrap_or_else(|| (now_ms() / REFRESH_INTERVAL_MS).to_string());
-    if is_node
-        && (digest != known.digest || config.ca_certificate != known.ca_pem || known.http_urls.is_empty())
+    if let Some(digest) = config.nodes_digest
+        && (digest != known.digest || config.ca_certificate != known.ca_pem)
     {
         let request = node.http.get(format!("{}/cluster", node.api_url)).bearer_auth(key);
         let cluster = request.timeout(REFRESH_TIMEOUT).send().await?.error_for_status()?.json().await?;

@@ -23,7 +23,6 @@ pub struct KnownNodes {
     /// In order of preference.
     pub api_urls: Vec<String>,
     /// The nodes' plain HTTP addresses, which are recognized but never selected.
-    #[serde(default)]
     pub http_urls: Vec<String>,
 }
 

@@ -23,10 +23,9 @@ const MAX_RESPONSE_BYTES: usize = 256 * 1024;
 #[serde(rename_all = "camelCase")]
 pub struct NodeConfig {
     pub proxy_template_url: Option<String>,
-    /// Releases before 0.4.0 omit this field and the next.
     pub ca_certificate: Option<String>,
     pub nodes_digest: Option<String>,
-    /// The URL of the cluster's domain. Releases up to 0.4.0 omit it.
+    /// The URL of the cluster's domain, if it has one.
     pub cluster_url: Option<String>,
     /// Empty unless the address resolves to several regions.
     #[serde(default)]
@@ -45,12 +44,7 @@ impl NodeConfig {
 
 /// Returns `None` if the server does not respond, or is a proxy whose node does not.
 pub async fn config(http: &reqwest::Client, api: &str) -> Option<NodeConfig> {
-    let get = |path: &str| http.get(format!("{api}{path}")).timeout(PROBE_TIMEOUT).send();
-    let mut response = get("/health/config").await.ok()?;
-    // Releases before 0.4.0 have only the rate-limited route.
-    if response.status() == StatusCode::NOT_FOUND {
-        response = get("/config").await.ok()?;
-    }
+    let mut response = http.get(format!("{api}/health/config")).timeout(PROBE_TIMEOUT).send().await.ok()?;
     // E2B's API, which a node serves below the preview domain, responds to unknown paths with 501.
     if response.status().is_server_error() && response.status() != StatusCode::NOT_IMPLEMENTED {
         return None;

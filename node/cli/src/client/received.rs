@@ -36,7 +36,7 @@ impl<'de, T: DeserializeOwned> Deserialize<'de> for Received<T> {
     }
 }
 
-/// Writes every field that the server sent, and the defaults of the fields that an older server omitted.
+/// Writes every field that the server sent, and the defaults of the fields that it omitted.
 impl<T: Serialize> Serialize for Received<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let known = serde_json::to_value(&self.typed).map_err(<S::Error as ser::Error>::custom)?;

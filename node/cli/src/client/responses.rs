@@ -1,7 +1,7 @@
 //! Partial response types, which name only the fields that commands read.
 //!
-//! A type of `atoll_api_rest` fails to parse if an older server omits a required field, or if a newer server sends a
-//! new variant. That must not break the basic sandbox commands, or hide the ID or key of a resource that was created.
+//! A type of `atoll_api_rest` fails to parse if a required field is missing, or if a newer server sends a new
+//! variant. That must not break the basic sandbox commands, or hide the ID or key of a resource that was created.
 
 mod sandbox;
 

@@ -6,13 +6,13 @@ mod restore;
 use anyhow::{Result, ensure};
 use atoll_api::percent;
 use atoll_api_rest::{Checkpoint, Rollback};
-use reqwest::{Method, StatusCode};
+use reqwest::Method;
 use serde_json::json;
 
 use super::{batch, sandboxes};
 use crate::args::{CheckpointCommand, Output, ShowArgs};
 use crate::client::responses::Identified;
-use crate::client::{Client, Received, error_status, parse};
+use crate::client::{Client, Received};
 use crate::output::{Table, print_line, show};
 use crate::progress::with_spinner;
 use crate::terminal::{self, Cell};
@@ -53,12 +53,7 @@ async fn fetch_all(client: &Client, sandbox: &str) -> Result<Received<Vec<Checkp
 
 /// Prints the checkpoints and rollbacks in the order of their times.
 async fn print_timeline(client: &Client, sandbox: &str, checkpoints: &[Checkpoint]) -> Result<()> {
-    let rollbacks: Vec<Rollback> =
-        match client.send(Method::GET, &sandboxes::path(sandbox, "/rollbacks"), None).await {
-            // Nodes before 0.4.0 do not list rollbacks.
-            Err(error) if error_status(&error) == Some(StatusCode::NOT_FOUND) => Vec::new(),
-            listed => parse(listed?)?,
-        };
+    let rollbacks: Vec<Rollback> = client.get(&sandboxes::path(sandbox, "/rollbacks")).await?;
     let checkpoints = checkpoints.iter().map(|checkpoint| {
         let ([id, _, contents, name], at) = (row(checkpoint), checkpoint.created_at);
         (at.0, [Cell::new(id), Cell::time(at), Cell::new(contents), Cell::new(name)])

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use atoll_api::egress::{Action, EgressEvent};
 use atoll_api_rest::{EgressPolicyDto, Organization, Timestamp, UpdateEgressPolicy};
-use reqwest::{Method, StatusCode};
+use reqwest::Method;
 use serde::Deserialize;
 use serde_json::json;
 
@@ -113,15 +113,7 @@ async fn update(
 ) -> Result<EgressPolicyDto> {
     let Some(update) = args.update()? else { return Ok(current) };
     let body = json!(UpdateEgressPolicy::from(&update));
-    match client.send(Method::PATCH, path, Some(body)).await {
-        // Version 0.3.0 can only replace a policy.
-        Err(error) if error_status(&error) == Some(StatusCode::METHOD_NOT_ALLOWED) => {
-            let policy = EgressPolicyDto::from(update.apply_to(&current.parse()?)?);
-            client.send(Method::PUT, path, Some(json!(policy))).await?;
-            Ok(policy)
-        }
-        response => parse(response?),
-    }
+    parse(client.send(Method::PATCH, path, Some(body)).await?)
 }
 
 fn print_policy(policy: &EgressPolicyDto) {

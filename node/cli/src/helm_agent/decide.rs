@@ -106,7 +106,7 @@ fn bootstrap(args: &HelmAgentArgs, observed: &Observed) -> Plan {
     if !args.founder.is_empty() && args.founder != args.machine {
         return wait(format!("waiting for {} to create the cluster", args.founder));
     }
-    // A release of an earlier chart has a cluster but no state yet, so every machine must report an empty disk.
+    // The disks may hold a cluster that the state does not record, so every machine must report an empty disk.
     if observed.expected_nodes == 0 || pods.nodes.len() < observed.expected_nodes {
         return wait("waiting for the nodes' pods to be scheduled");
     }

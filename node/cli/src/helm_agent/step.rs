@@ -209,7 +209,7 @@ async fn find_peer(args: &HelmAgentArgs, pods: &Pods, secret: &Credentials) -> R
     bail!("{reason}")
 }
 
-/// The wait lets the Services drop the node before its machine disappears. A pod before 0.4.0 never responds.
+/// The wait lets the Services drop the node before its machine disappears.
 async fn erase() -> Result<()> {
     log_line("waiting for the node's pod to erase the node, which has left the cluster");
     files::write_line(files::INSTRUCTION, RESET)?;

@@ -18,7 +18,6 @@ use anyhow::{Context, Result, bail, ensure};
 use atoll_api::ids::NodeId;
 use atoll_api::isolation::Isolation;
 use atoll_certs::identity::NodeIdentity;
-use atoll_certs::join_token::JoinToken;
 use atoll_cluster::membership::bootstrap;
 use atoll_common::config::{RuntimeKind, default_image};
 use atoll_process::runtimes::LoadDaemon;
@@ -142,8 +141,7 @@ async fn serve(
             "--peer".into(),
             peer,
             "--token".into(),
-            // Without addresses in the token, earlier releases can run this command too.
-            token.parse::<JoinToken>()?.with_peers([]).reveal(),
+            token,
             "--region".into(),
             nodes[0].config.region.to_string(),
             "--runtime".into(),

@@ -226,14 +226,12 @@ async fn list(cluster: &Cluster, arguments: &Arguments) -> ToolResult {
     query.extend(arguments.optional("cursor").map(|cursor| ("cursor".to_owned(), cursor.to_owned())));
     let found = cluster.api(Method::GET, "/sandbox", Payload::Query(query)).await?;
     let line = |sandbox: &Value| {
-        // Releases before 0.4.0 do not report the level.
-        let isolation = sandbox["isolation"].as_str().map(|level| format!(" isolation: {level}"));
         format!(
-            "{} {} ({}){}",
+            "{} {} ({}) isolation: {}",
             str_or_empty(&sandbox["id"]),
             str_or_empty(&sandbox["state"]),
             str_or_empty(&sandbox["name"]),
-            isolation.unwrap_or_default()
+            str_or_empty(&sandbox["isolation"])
         )
     };
     let mut lines: Vec<String> = found["items"].as_array().into_iter().flatten().map(line).collect();

@@ -62,6 +62,7 @@ pub fn tests() -> Vec<Trial> {
         test("cli_prints_each_api_warning_once", snapshots::warnings),
         test("cli_prints_the_fields_and_states_of_a_newer_server", snapshots::newer_server),
         test("cli_status_shows_faults_and_warnings", snapshots::faulty_node),
+        test("cli_administers_a_node_that_waits_for_an_upgrade", snapshots::waiting_node),
         Suite::Clients.test("cli_drain_states_its_error_once", || catch_panic(snapshots::failed_drain)),
         test("cli_uses_another_node_if_its_node_has_failed", failover::failed_node),
         test("cli_learns_about_new_nodes", failover::new_node),

@@ -1,4 +1,4 @@
-//! A sandbox as any release describes it, in a list or by itself.
+//! A sandbox as the API describes it, in a list or by itself.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -96,8 +96,8 @@ mod tests {
 
     #[test]
     fn fields_may_be_missing_and_variants_may_be_new() {
-        let old: Sandbox = from_value(json!({ "id": "a", "state": "started" })).unwrap();
-        assert!(old.state.is(SandboxState::Started));
+        let minimal: Sandbox = from_value(json!({ "id": "a", "state": "started" })).unwrap();
+        assert!(minimal.state.is(SandboxState::Started));
 
         let new = json!({ "id": "a", "state": "moving", "isolation": "new", "lastTermination": { "reason": "new" } });
         let new: Sandbox = from_value(new).unwrap();

@@ -27,11 +27,6 @@ pub(super) struct MissedChanges {
 pub(super) async fn save_changes(reader: &mut StateReader<'_>) -> Result<MissedChanges> {
     let request_path = format!("{STATE_PATH}&changes=true");
     let first = reader.read(&request_path).await?.backup;
-    if first.saves.is_none() {
-        eprintln!(
-            "warning: until all nodes are upgraded, a backup lacks the changes since each restore point"
-        );
-    }
     let mut saves = AwaitedSaves::new(&first);
     let mut interval = INITIAL_POLL_INTERVAL;
     let (mut progressed_at, mut requested_at) = (Instant::now(), Instant::now());

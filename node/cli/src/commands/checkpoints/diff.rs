@@ -57,12 +57,6 @@ fn print(args: &DiffArgs, diff: &impl Serialize, changes: &[FileChange], total: 
     if total > changes.len() as u64 {
         terminal::warn(format_args!("showing {} of {total} changes; narrow them with --path", changes.len()));
     }
-    let lacks_patch = |file: &FileChange| {
-        file.file_type == FileType::File && file.patch.is_none() && file.patch_omitted.is_none()
-    };
-    if args.patch && changes.iter().any(lacks_patch) {
-        terminal::warn("the node runs an older version that cannot show changed lines; upgrade it");
-    }
     let omitted =
         changes.iter().filter(|file| file.patch_omitted == Some(PatchOmitted::LimitReached)).count();
     if omitted > 0 {

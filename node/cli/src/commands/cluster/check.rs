@@ -71,10 +71,6 @@ async fn check(client: &Client, args: &CheckArgs, cancel: &CancellationToken) ->
         Ok((diagnostics, client_offset_ms)) => {
             assess::diagnostics(&mut report, &cluster, &diagnostics, client_offset_ms);
         }
-        Err(error) if is_not_found(&error) => report.add(Problem::warning(
-            "Clocks, certificate lifetimes and links were not checked, because this node runs a release before 0.4.0",
-            "Upgrade the nodes, or use the API URL of an upgraded node.",
-        )),
         Err(error) => report.add(unavailable("The nodes' measurements", &error)),
     }
     Ok(report.finish(started.elapsed()))

@@ -6,7 +6,6 @@ use anyhow::{Context, Result, ensure};
 use atoll_api::ids::RegionName;
 use atoll_api_rest::{Cluster, ClusterCredential, ClusterCredentialKind};
 use atoll_certs::join_token::JoinToken;
-use atoll_consensus::Feature;
 use reqwest::Method;
 
 use super::credentials::{self, cell};
@@ -17,8 +16,6 @@ use crate::host::new_region;
 use crate::output::{Table, print_line, show};
 
 /// Scripts read the bare token from standard output, so the join command goes to standard error.
-///
-/// The CLI adds the regions, because earlier CLIs fail to parse an API response that has them.
 pub async fn create(ttl_s: u64, uses: u32, region: Option<RegionName>, api: &ApiArgs) -> Result<()> {
     let client = Client::new(api)?;
     let cluster: Cluster = parse(client.send(Method::GET, "/cluster", None).await?)?;
@@ -28,10 +25,8 @@ pub async fn create(ttl_s: u64, uses: u32, region: Option<RegionName>, api: &Api
     let region: RegionName = region.or(own).context("the node is not a member; pass --region")?;
     new_region::confirm(&region, &existing)?;
 
-    let mut token: JoinToken = client.join_token(ttl_s, uses).await?.parse()?;
-    if cluster.version >= Feature::JoinTokenRegions.since() {
-        token = token.with_regions(region.clone(), existing);
-    }
+    let token: JoinToken = client.join_token(ttl_s, uses).await?.parse()?;
+    let token = token.with_regions(region.clone(), existing);
     let peer = if token.peers().is_empty() { " --peer NODE" } else { "" };
     let token = token.reveal();
     print_line(&token);

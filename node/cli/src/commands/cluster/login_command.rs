@@ -29,7 +29,7 @@ pub async fn suggest(client: &Client) {
 
 async fn for_client(client: &Client) -> Result<String> {
     let config: NodeConfig = parse(client.send(Method::GET, "/config", None).await?)?;
-    let ca = config.ca().context("the node does not publish its CA; upgrade it, or copy its ca.pem")?;
+    let ca = config.ca().context("the node does not publish its CA; copy its ca.pem")?;
     Ok(for_node(&public_url(client, &config).await?, &ca).await)
 }
 

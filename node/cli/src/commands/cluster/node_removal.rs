@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use atoll_api_rest::{Cluster, DrainNode, DrainStep, ReplicationStatus};
-use atoll_consensus::Feature;
 use reqwest::Method;
 use serde_json::json;
 
 use super::nodes::{Node, drain_step, move_sandboxes};
 use super::object_lists::{list, list_disks_at_risk, list_objects};
+use super::releases::MIN_VERSION;
 use crate::args::NodeArgs;
 use crate::client::Client;
 use crate::output::{print_line, sanitize};
@@ -69,6 +69,13 @@ pub async fn leave(args: &NodeArgs, force: bool) -> Result<()> {
 pub async fn remove(args: &NodeArgs, force: bool) -> Result<()> {
     let client = Client::new(&args.api)?;
     let Node { id, name, health, sandboxes, volumes } = Node::find(&client, &args.node).await?;
+    if !force {
+        // An unsupported cluster would remove the node without checking for data loss.
+        ensure!(
+            client.get::<Cluster>("/cluster").await?.version >= MIN_VERSION,
+            "the cluster cannot check what the removal would lose; upgrade it to 0.5.0 or later, or use --force"
+        );
+    }
     let mut lost = match evacuate(&client, &id, true).await {
         Ok(status) => status,
         // A stolen machine must be removable whatever state the cluster is in.
@@ -88,10 +95,7 @@ pub async fn remove(args: &NodeArgs, force: bool) -> Result<()> {
         eprintln!("warning: removing {name} loses this data:{}", list_disks_at_risk(&lost));
     }
     let contents = describe_contents(&health, sandboxes, volumes);
-    let may_lose_data = match force || is_removal_guarded(&client).await? {
-        true => args.dry_run && (lost.at_risk > 0 || !listed.is_empty()),
-        false => sandboxes + volumes > 0 || !listed.is_empty(),
-    };
+    let may_lose_data = args.dry_run && (lost.at_risk > 0 || !listed.is_empty());
     if !force && (health != "down" || may_lose_data) {
         bail!(
             "{name} is {health} and has {contents}. Use `atoll node leave` while it runs, or --force to \
@@ -118,19 +122,8 @@ fn describe_contents(health: &str, sandboxes: u64, volumes: u64) -> String {
     }
 }
 
-/// Returns whether every node refuses a removal that loses data. Releases up to 0.4.0 leave that to the client.
-async fn is_removal_guarded(client: &Client) -> Result<bool> {
-    let cluster: Cluster = serde_json::from_value(client.send(Method::GET, "/cluster", None).await?)?;
-    Ok(cluster.version >= Feature::GuardedRemoval.since())
-}
-
 /// Returns the objects that depend on the node, and starts to copy them unless this is a dry run.
 async fn evacuate(client: &Client, node_id: &str, dry_run: bool) -> Result<ReplicationStatus> {
-    let cluster: Cluster = serde_json::from_value(client.send(Method::GET, "/cluster", None).await?)?;
-    if cluster.nodes.iter().any(|node| node.version < Feature::Inventories.since()) {
-        eprintln!("warning: archives, snapshots and images are not checked until all nodes are upgraded");
-        return Ok(ReplicationStatus::default());
-    }
     let path = format!("/cluster/nodes/{node_id}/evacuate");
     let response = client.send(Method::POST, &path, Some(json!({ "dryRun": dry_run }))).await?;
     serde_json::from_value(response).context("parse the replication status")

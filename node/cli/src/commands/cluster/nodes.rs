@@ -56,7 +56,6 @@ pub(super) async fn drain_step(client: &Client, node_id: &str, request: DrainNod
     serde_json::from_value(response).context("cannot parse the drain response")
 }
 
-/// Earlier releases report only the number of sandboxes that stay.
 fn is_drained(step: &DrainStep) -> bool {
     step.staying == 0 && step.unmovable.is_empty()
 }
@@ -145,7 +144,8 @@ pub async fn status(ShowArgs { output, api }: ShowArgs) -> Result<()> {
         client.send(Method::GET, "/cluster/replication", None)
     );
     let mut response = response?;
-    // The rest of the status is also available to other users, without a quorum, and from earlier releases.
+    // The rest of the status is also available to other users, without a quorum, and while a node waits for an
+    // upgrade of the other nodes.
     if let (Some(fields), Ok(replication)) = (response.as_object_mut(), &replication) {
         fields.insert("replication".into(), replication.clone());
     }
@@ -296,6 +296,7 @@ pub(super) struct Node {
     pub(super) name: String,
     pub(super) health: String,
     pub(super) sandboxes: u64,
+    /// Zero if the node's region is unreachable.
     #[serde(default)]
     pub(super) volumes: u64,
 }

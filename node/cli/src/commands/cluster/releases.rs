@@ -9,6 +9,8 @@ use reqwest::Method;
 
 use crate::client::{Client, parse};
 
+/// The version of 0.5.0, which is the earliest release that this CLI supports.
+pub const MIN_VERSION: u32 = 22;
 /// Diagnostics wait for nodes that are down, which is common during an upgrade.
 const TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -16,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(8);
 pub struct Releases(BTreeMap<NodeId, String>);
 
 impl Releases {
-    /// Only administrators can read the reports, and only from nodes that run 0.4.0 or later.
+    /// Only administrators can read the reports. A node that waits for an upgrade of the other nodes has none.
     pub async fn fetch(client: &Client) -> Releases {
         let request = async {
             parse::<ClusterDiagnostics>(client.send(Method::GET, "/cluster/diagnostics", None).await?)
@@ -45,11 +47,10 @@ fn numbers(release: &str) -> Vec<u32> {
 
 fn series(feature_version: u32) -> &'static str {
     match feature_version {
-        ..=19 => "before 0.3",
-        20 => "0.3.x",
-        21 => "0.4.x",
+        ..MIN_VERSION => "before 0.5.0",
         22 => "0.5.x",
-        _ => "after 0.5",
+        23 => "0.6.x",
+        _ => "after 0.6",
     }
 }
 
@@ -57,12 +58,14 @@ fn series(feature_version: u32) -> &'static str {
 mod tests {
     use super::*;
 
+    /// The package's version may lag behind the series until the release is made.
     #[cfg(feature = "node")]
     #[test]
     fn this_release_has_a_series() {
-        let expected = concat!(env!("CARGO_PKG_VERSION_MAJOR"), ".", env!("CARGO_PKG_VERSION_MINOR"), ".x");
+        let series = series(atoll_consensus::feature::COMMAND_VERSION);
 
-        assert_eq!(series(atoll_consensus::feature::COMMAND_VERSION), expected);
+        assert!(series.ends_with(".x"), "{series}");
+        assert!(numbers(series)[..] >= numbers(env!("CARGO_PKG_VERSION"))[..2], "{series}");
     }
 
     #[test]

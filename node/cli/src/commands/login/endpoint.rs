@@ -73,7 +73,7 @@ async fn find_node(candidates: &[String]) -> Result<Option<(String, NodeConfig)>
 async fn verify_pin(api_url: &str, config: &NodeConfig, pin: CaFingerprint) -> Result<CaCertificate> {
     let node = root(api_url);
     let ca = config.ca().with_context(|| {
-        format!("{node} does not publish its CA, which needs release 0.4.0; pass its ca.pem with --ca-cert")
+        format!("{node} does not publish its CA; check that it runs 0.5.0 or later, or pass its ca.pem with --ca-cert")
     })?;
     ensure!(
         ca.fingerprint() == pin,

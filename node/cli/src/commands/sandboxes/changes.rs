@@ -5,13 +5,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use atoll_api::percent;
 use atoll_api_rest::{SandboxLabels, SandboxState};
-use reqwest::{Method, StatusCode};
+use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::path;
 use crate::args::{LabelArgs, ResizeArgs, SandboxSnapshotArgs};
 use crate::client::responses::{Identified, Sandbox};
-use crate::client::{Client, error_status, parse};
+use crate::client::{Client, parse};
 use crate::commands::sandbox_create::parse_pairs;
 use crate::output::print_line;
 use crate::progress::with_spinner;
@@ -50,14 +50,7 @@ pub async fn label(LabelArgs { sandbox, labels, remove, api }: LabelArgs) -> Res
     let update = json!({ "set": added, "remove": remove });
     labels.extend(added);
     if labels != current {
-        let route = path(&id, "/labels");
-        let updated = match client.send(Method::PATCH, &route, Some(update)).await {
-            // Version 0.4.0 can only replace all labels.
-            Err(error) if error_status(&error) == Some(StatusCode::METHOD_NOT_ALLOWED) => {
-                client.send(Method::PUT, &route, Some(json!({ "labels": labels }))).await?
-            }
-            response => response?,
-        };
+        let updated = client.send(Method::PATCH, &path(&id, "/labels"), Some(update)).await?;
         labels = parse::<SandboxLabels>(updated)?.labels;
     }
     for (key, value) in labels {

@@ -74,7 +74,8 @@ pub async fn run(
             let _ = client.send_to(Method::DELETE, &url, None).await;
             result
         }
-        // The sandbox was started by 0.1.0, which lacks the process API, or is at that API's process limit.
+        // A sandbox keeps the daemon that it was started with, which may lack the process API. That API also has a
+        // process limit.
         Err(error) if matches!(error_status(&error), Some(StatusCode::NOT_FOUND | StatusCode::CONFLICT)) => {
             cancel.run_until_cancelled(run_buffered(client, toolbox, command, &mut printer)).await
         }

@@ -9,7 +9,7 @@ use serde_json::json;
 use super::path;
 use crate::args::ForkArgs;
 use crate::client::Client;
-use crate::client::responses::{Identified, Sandbox};
+use crate::client::responses::Identified;
 use crate::commands::sandbox_create::parse_pairs;
 use crate::output::print_line;
 use crate::progress::with_spinner;
@@ -34,12 +34,8 @@ pub async fn run(args: ForkArgs) -> Result<()> {
     if let Some(region) = &args.region {
         body["target"] = json!(region);
     }
-    let fork: Sandbox = with_spinner("copying the disk", client.post(&path, body)).await?;
+    let fork: Identified = with_spinner("copying the disk", client.post(&path, body)).await?;
     print_line(&fork.id);
-    ensure!(
-        args.region.is_none_or(|region| fork.target == region),
-        "the fork is in its parent's region, because the cluster does not support --region; upgrade the cluster"
-    );
     Ok(())
 }
 

@@ -1,7 +1,7 @@
 //! Generates a configuration file that lets the system's ssh and scp connect to a sandbox.
 //!
 //! The token goes in a file because command lines are visible to all users. Later calls reuse the token,
-//! because a sandbox's tokens are limited, and on an older cluster a new token closes the previous one's sessions.
+//! because a sandbox's tokens are limited.
 
 use std::fs::File;
 #[cfg(unix)]

@@ -19,11 +19,6 @@ pub async fn run(command: SshTokenCommand) -> Result<()> {
         SshTokenCommand::Create { sandbox, ttl_minutes, api } => {
             let access = create(&Client::new(&api)?, &sandbox, ttl_minutes, Kind::Concurrent).await?;
             print_line(&access.ssh_command);
-            if !access.concurrent {
-                terminal::warn(
-                    "this token replaced the previous one; upgrade the cluster for concurrent tokens",
-                );
-            }
         }
         SshTokenCommand::List { sandbox, show: ShowArgs { output, api } } => {
             let tokens = Client::new(&api)?.send(Method::GET, &path(&sandbox, "/ssh-access"), None).await?;
@@ -49,7 +44,7 @@ pub async fn run(command: SshTokenCommand) -> Result<()> {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// An older cluster creates an exclusive token instead.
+    /// The sandbox's other tokens stay valid.
     Concurrent,
     /// The token replaces the previous exclusive token.
     Exclusive,

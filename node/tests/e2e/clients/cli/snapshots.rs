@@ -3,13 +3,17 @@
 
 use std::fs;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use atoll_api_rest::Timestamp;
 use atoll_common::clock::now_ms;
-use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri};
-use axum::routing::post;
+use axum::extract::Request;
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
+use axum::middleware::{Next, from_fn};
+use axum::response::IntoResponse;
+use axum::routing::{delete, get, post};
 use axum::{Json, Router};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
@@ -43,7 +47,7 @@ const OTHER_COMMANDS: &[&str] = &[
     "whoami",
     "sandbox ports web",
     "sandbox stop no-such web",
-    // Like 0.1.0, the server lacks the streaming process API.
+    // The sandbox's daemon lacks the streaming process API.
     "sandbox exec web make",
 ];
 
@@ -168,11 +172,58 @@ pub fn failed_drain() {
     });
     let routes =
         Router::new().route("/api/cluster/nodes/{id}/drain", post(move || std::future::ready(step())));
-    let server = ReplayServer::with_routes(&responses.to_string(), HeaderMap::new(), routes);
+    let server = ReplayServer::serve(&responses.to_string(), HeaderMap::new(), |replay| replay.merge(routes));
 
     let stderr = server.user.run_err(&["node", "drain", "n2"]);
 
     assert_eq!(stderr.matches("no other node has capacity").count(), 1, "{stderr}");
+}
+
+/// A node that waits for an upgrade of the other nodes serves only the status, forced removals and the hold's release.
+pub fn waiting_node() {
+    const ADVICE: &str = "upgrade n2 to 0.5.0 or later";
+    let mut cluster = serde_json::from_str::<Value>(RESPONSES).unwrap()["/api/cluster"].take();
+    cluster["version"] = json!(21);
+    cluster["nodes"][0]["version"] = json!(21);
+    cluster["nodes"][1]["version"] = json!(23);
+    let changes = Arc::new(Mutex::new(Vec::new()));
+    let recorded = changes.clone();
+    let record = delete(move |uri: Uri| {
+        recorded.lock().push(uri.to_string());
+        std::future::ready(StatusCode::NO_CONTENT)
+    });
+    let routes = Router::new()
+        .route("/api/cluster", get(move || std::future::ready(Json(cluster.clone()))))
+        .route("/api/cluster/nodes/{id}", record.clone())
+        .route("/api/cluster/hold", record);
+    // The user has logged in before the upgrade.
+    let is_waiting = Arc::new(AtomicBool::new(false));
+    let has_started_to_wait = is_waiting.clone();
+    let refuse = from_fn(move |request: Request, next: Next| {
+        let is_served = request.uri().path() == "/api/cluster" || request.method() == Method::DELETE;
+        let is_refused = has_started_to_wait.load(Ordering::SeqCst) && !is_served;
+        async move {
+            match is_refused {
+                true => (StatusCode::SERVICE_UNAVAILABLE, Json(json!({ "message": ADVICE }))).into_response(),
+                false => next.run(request).await,
+            }
+        }
+    });
+    let server =
+        ReplayServer::serve(RESPONSES, HeaderMap::new(), |replay| replay.merge(routes).layer(refuse));
+    is_waiting.store(true, Ordering::SeqCst);
+
+    assert!(server.user.run_err(&["sandbox", "list"]).contains(ADVICE));
+    assert!(server.on_terminal("NO_COLOR=1 atoll cluster status").contains("2 of 2 ready"));
+    let screen = server.on_terminal("NO_COLOR=1 atoll cluster upgrade-status");
+    for row in ["n1    ready   eu      0.6.x         23       done", "us      before 0.5.0  21       pending"]
+    {
+        assert!(screen.contains(row), "{row}: {screen}");
+    }
+    assert!(server.user.run_err(&["cluster", "remove-node", "n2"]).contains("upgrade it to 0.5.0"));
+    server.user.run_ok(&["cluster", "remove-node", "--force", "n2"]);
+    server.user.run_ok(&["cluster", "upgrade-finish"]);
+    assert_eq!(*changes.lock(), ["/api/cluster/nodes/2b8590f3be45c357?force=true", "/api/cluster/hold"]);
 }
 
 struct ReplayServer {
@@ -188,10 +239,11 @@ impl ReplayServer {
     }
 
     fn with_headers(responses: &str, headers: HeaderMap) -> ReplayServer {
-        ReplayServer::with_routes(responses, headers, Router::new())
+        ReplayServer::serve(responses, headers, |replay| replay)
     }
 
-    fn with_routes(responses: &str, headers: HeaderMap, routes: Router) -> ReplayServer {
+    /// `extend` adds routes or middleware to the router that replays the responses.
+    fn serve(responses: &str, headers: HeaderMap, extend: impl FnOnce(Router) -> Router) -> ReplayServer {
         let runtime = Runtime::new().unwrap();
         let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
@@ -200,7 +252,7 @@ impl ReplayServer {
             let body = responses.get(uri.path()).cloned().map(Json).ok_or(StatusCode::NOT_FOUND);
             std::future::ready((headers.clone(), body))
         };
-        runtime.spawn(axum::serve(listener, routes.fallback(replay)).into_future());
+        runtime.spawn(axum::serve(listener, extend(Router::new().fallback(replay))).into_future());
         let user = User::new();
         user.run_ok(&["login", &url, "--api-key", "key"]);
         ReplayServer { url, user, _runtime: runtime }

@@ -29,7 +29,7 @@ pub fn is_up(node: &ClusterNode) -> bool {
     matches!(node.health.as_str(), "ready" | "cordoned")
 }
 
-/// The nodes' problems use the titles of the cluster's own warnings, which earlier releases lack.
+/// The nodes' problems use the titles of the cluster's own warnings, so that each is reported once.
 pub fn status(cluster: &Cluster) -> Vec<Problem> {
     let of_node = |node: &ClusterNode| match (node.health.as_str(), node.fault()) {
         ("down", _) => Some(Problem::failure(
@@ -95,22 +95,17 @@ pub fn domain(domain: &ClusterDomain) -> Vec<Problem> {
 
 /// Adds the clocks, certificates and links to the report. Nodes that are down have a failure already.
 pub fn diagnostics(report: &mut Report, cluster: &Cluster, all: &ClusterDiagnostics, client_offset_ms: i64) {
-    let (mut measured, mut older) = (Vec::new(), Vec::new());
+    let mut measured = Vec::new();
     for node in cluster.nodes.iter().filter(|node| is_up(node)) {
         match all.nodes.iter().find(|diagnostics| diagnostics.id == node.id) {
-            None => older.push(node.name.as_str()),
+            // The node was removed during the check.
+            None => {}
             Some(NodeDiagnostics { error: Some(error), .. }) => report.add(Problem::failure(
                 format!("Node {} did not send its measurements: {error}", node.name),
                 open_mesh_port(node),
             )),
             Some(diagnostics) => measured.push((node, diagnostics)),
         }
-    }
-    if !older.is_empty() {
-        report.add(Problem::warning(
-            format!("The clocks, certificate lifetimes and links of {} were not checked", list(&older)),
-            "Upgrade these nodes to 0.4.0 or later.",
-        ));
     }
     let offsets: Vec<i64> =
         measured.iter().filter_map(|(_, diagnostics)| diagnostics.clock_offset_ms).collect();
@@ -250,10 +245,10 @@ mod tests {
     fn healthy(nodes: u64) -> (Cluster, Vec<NodeDiagnostics>) {
         let node = |id: u64| {
             json!({ "id": NodeId(id), "name": format!("n{id}"), "region": if id == 0 { "us" } else { "eu" },
-                "health": "ready", "version": 21, "sandboxes": 0, "http": "", "ssh": "", "mesh": format!("n{id}:9103"),
+                "health": "ready", "version": 22, "sandboxes": 0, "http": "", "ssh": "", "mesh": format!("n{id}:9103"),
                 "self": false })
         };
-        let cluster = json!({ "clusterId": "00000000-0000-0000-0000-000000000000", "groups": [], "version": 21,
+        let cluster = json!({ "clusterId": "00000000-0000-0000-0000-000000000000", "groups": [], "version": 22,
             "held": false, "nodes": (0..nodes).map(node).collect::<Vec<_>>() });
         let link = |to| LinkDiagnostics {
             to: NodeId(to),
@@ -347,17 +342,12 @@ mod tests {
     }
 
     #[test]
-    fn down_node_fails_once_and_older_node_only_warns() {
+    fn down_node_fails_once() {
         let (mut cluster, mut nodes) = healthy(3);
         cluster.nodes[0].health = "down".into();
         nodes[0].error = Some("timed out".into());
         nodes[1].links[0].fault = Some(LinkFault::Unreachable);
-        nodes.pop();
 
-        let expected = [
-            "Failure: Node n0 is down",
-            "Warning: The clocks, certificate lifetimes and links of n2 were not checked",
-        ];
-        assert_eq!(assess(&cluster, nodes, 0).1, expected);
+        assert_eq!(assess(&cluster, nodes, 0).1, ["Failure: Node n0 is down"]);
     }
 }

@@ -89,12 +89,6 @@ impl Gateways {
         let (before, after) = self.direct.split_at(index);
         after.iter().chain(before).find_map(|(_, gateway)| gateway.as_ref()).unwrap_or(&self.in_use)
     }
-
-    /// Returns the node's own address if this machine reaches it, and otherwise the address in use.
-    pub fn nearest(&self, node: &ClusterNode) -> &Gateway {
-        let own = self.direct.iter().find(|(name, _)| *name == node.name);
-        own.and_then(|(_, gateway)| gateway.as_ref()).unwrap_or(&self.in_use)
-    }
 }
 
 fn base(node: &ClusterNode) -> &str {
@@ -114,8 +108,7 @@ async fn probe(
     let Some(api_url) = usable.first() else { return Ok(None) };
     let response = http.get(format!("{api_url}/config")).timeout(PROBE_TIMEOUT).send().await?;
     let config: NodeConfig = response.error_for_status()?.json().await?;
-    // Releases before 0.4.0 do not publish their CA.
-    let is_foreign = config.ca_certificate.as_deref().zip(cluster_ca).is_some_and(|(its, ours)| its != ours);
+    let is_foreign = config.ca_certificate.as_deref() != cluster_ca;
     ensure!(config.is_node() && !is_foreign, "the address belongs to another server");
     let (root, ssh) = (root(api_url).to_owned(), node.ssh.clone());
     Ok(Some(Gateway { node: Some(node.name.clone()), root, ssh, http: http.clone() }))

@@ -8,10 +8,9 @@ use atoll_api::isolation::ISOLATION;
 use atoll_api::percent;
 use atoll_api::tokens::SshToken;
 use atoll_api_rest::{Cluster, ClusterNode, CreateSandbox, PortPreviewUrl, SandboxState, SshAccessDto};
-use atoll_consensus::Feature;
 use futures_util::future::join_all;
 use reqwest::{Method, RequestBuilder, Url};
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
@@ -19,7 +18,7 @@ use super::assess::READ_LOG;
 use super::gateway::{Gateway, Gateways};
 use super::report::{NodeRow, Problem, Step};
 use super::{describe, is_not_found, ssh};
-use crate::client::responses::{self, ErrorDetails, Execution};
+use crate::client::responses::{self, Execution};
 use crate::client::{Client, parse};
 use crate::commands::sandboxes::{for_each_sandbox, path};
 
@@ -147,7 +146,7 @@ impl<'a> NodeTests<'a> {
         let name = &node.name;
         let subject = format!("No sandbox starts on {name}");
         let remedy = format!("If the message names no limit or snapshot, the node is at fault. {READ_LOG}");
-        let create = self.create(node, id);
+        let create = async { self.create(node, id).await.map(Some) };
         let Some(info) = self.step(&mut row.create, CREATE_TIMEOUT, &subject, &remedy, create).await else {
             return;
         };
@@ -198,37 +197,21 @@ impl<'a> NodeTests<'a> {
         self.problems.borrow_mut().push(problem);
     }
 
-    /// Returns `None` if a cluster that cannot be told the node has chosen another one.
-    async fn create(
-        &self,
-        node: &ClusterNode,
-        id: &RefCell<Option<String>>,
-    ) -> Result<Option<responses::Sandbox>> {
-        let can_choose = self.cluster.version >= Feature::RequestedNodes.since();
+    async fn create(&self, node: &ClusterNode, id: &RefCell<Option<String>>) -> Result<responses::Sandbox> {
         // The cluster's warnings report a node without the default level. Test the level that it has.
         let level = node.isolation.filter(|_| node.lacks(self.cluster.default_isolation));
         let level = level.map(|level| (ISOLATION.to_owned(), level.name().to_owned()));
         let body = serde_json::to_value(CreateSandbox {
             snapshot: self.snapshot.map(str::to_owned),
             target: Some(node.region.clone()),
-            node_id: can_choose.then(|| node.id.to_string()),
+            node_id: Some(node.id.to_string()),
             labels: Some([(LABEL.to_owned(), self.run_id.clone())].into_iter().chain(level).collect()),
             ttl_minutes: Some(TTL_MINUTES),
             ..CreateSandbox::default()
         })?;
-        let mut info: responses::Sandbox = match can_choose {
-            true => self.client.post("/sandbox", body).await?,
-            false => self.create_near(node, &body).await?,
-        };
+        let mut info: responses::Sandbox = self.client.post("/sandbox", body).await?;
         let path = path(&info.id, "");
         id.replace(Some(info.id.clone()));
-        if !can_choose && info.runner_id != Some(node.id.to_string()) {
-            self.report(Problem::warning(
-                format!("Node {} was not tested, because its sandbox was placed elsewhere", node.name),
-                "Upgrade all nodes to 0.4.0 or later, and release any upgrade hold.",
-            ));
-            return Ok(None);
-        }
         while !info.state.is(SandboxState::Started) {
             if let Some(reason) = &info.error_reason {
                 bail!("{reason}");
@@ -236,23 +219,7 @@ impl<'a> NodeTests<'a> {
             sleep(POLL_INTERVAL).await;
             info = self.client.get(&path).await?;
         }
-        Ok(Some(info))
-    }
-
-    /// Sends the create to the node itself, because placement prefers the node that received the request.
-    async fn create_near(&self, node: &ClusterNode, body: &Value) -> Result<responses::Sandbox> {
-        let gateway = self.gateways.nearest(node);
-        let request = self.client.request(Method::POST, &format!("{}/api/sandbox", gateway.root)).json(body);
-        let response = gateway.http.execute(request.build()?).await?;
-        let status = response.status();
-        if !status.is_success() {
-            let error: ErrorDetails = response.json().await.unwrap_or_default();
-            bail!("{}", error.message.as_deref().unwrap_or(status.as_str()));
-        }
-        let created: responses::Sandbox = response.json().await?;
-        // The response's toolbox URL names that node, whose certificate the client for the API may not trust.
-        let path = path(&created.id, "");
-        Ok(self.client.get(&path).await.unwrap_or(created))
+        Ok(info)
     }
 
     async fn exec(&self, sandbox: &Sandbox<'_>, command: &str) -> Result<String> {
