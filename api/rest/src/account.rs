@@ -17,9 +17,8 @@ pub struct ApiKeyList {
     pub value: String,
     pub created_at: Timestamp,
     pub permissions: Vec<String>,
-    /// Whether the key can administer the cluster. Nodes before 0.3.0 omit this field.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub administrator: Option<bool>,
+    /// Whether the key can administer the cluster.
+    pub administrator: bool,
     /// The last use, to the minute. Null if no use is recorded.
     #[schema(required = true)]
     pub last_used_at: Option<Timestamp>,
@@ -134,16 +133,13 @@ pub struct Organization {
     #[schema(required = true)]
     pub otel_config: Option<OtelConfig>,
     /// The domains, including subdomains, that the organization may route to its sandboxes. An Atoll extension.
-    #[serde(default)]
     pub domains: Vec<String>,
     /// The public keys of the trusted SSH CAs. An Atoll extension.
-    #[serde(default)]
     pub ssh_authorities: Vec<String>,
     /// The policy that applies to all of the organization's sandboxes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress_policy: Option<crate::EgressPolicyDto>,
     /// The minimum isolation of new sandboxes and builds. An Atoll extension.
-    #[serde(default)]
     pub isolation: Isolation,
     #[schema(required = true)]
     pub authenticated_rate_limit_ttl_seconds: Option<u32>,

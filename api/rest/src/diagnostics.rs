@@ -11,7 +11,6 @@ use crate::Timestamp;
 pub struct ClusterDiagnostics {
     /// The responding node's clock at the end of the measurements.
     pub now: Timestamp,
-    /// Nodes that run a release before 0.4.0 are omitted.
     pub nodes: Vec<NodeDiagnostics>,
 }
 
@@ -23,7 +22,7 @@ pub struct NodeDiagnostics {
     pub id: NodeId,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
-    /// The node's release, such as `0.4.0`.
+    /// The node's release, such as `0.5.0`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub release: Option<String>,
     /// How far the node's clock is ahead of the responding node's.

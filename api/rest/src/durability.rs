@@ -66,10 +66,8 @@ pub struct ReplicationStatus {
     pub unreachable_regions: Vec<String>,
     /// The number of sandboxes and volumes that would lose data if the node in question were removed now. Without such
     /// a node, this counts those of all nodes that are down.
-    #[serde(default)]
     pub at_risk: usize,
     /// Up to 1,000 of those sandboxes and volumes, those that would lose everything first.
-    #[serde(default)]
     pub disks_at_risk: Vec<DiskAtRisk>,
     /// A summary of the problems, critical ones first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -124,9 +124,8 @@ pub struct Sandbox {
     pub updated_at: Timestamp,
     pub last_activity_at: Timestamp,
     pub sandbox_class: String,
-    /// The isolation level at which the sandbox runs. An Atoll extension, absent before 0.4.0.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub isolation: Option<Isolation>,
+    /// The isolation level at which the sandbox runs. An Atoll extension.
+    pub isolation: Isolation,
     /// The owner node. Absent while the sandbox is queued.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub runner_id: Option<String>,

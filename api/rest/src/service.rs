@@ -40,8 +40,7 @@ pub struct DaytonaConfiguration {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_certificate: Option<String>,
     /// An opaque value that changes with the addresses of the nodes, which `/cluster` lists.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub nodes_digest: Option<String>,
+    pub nodes_digest: String,
     /// The URL of the cluster's domain, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_url: Option<String>,
@@ -100,10 +99,8 @@ pub struct Cluster {
     /// Whether an upgrade hold is active, so that nodes can be downgraded.
     pub held: bool,
     /// Names of the nodes that a new CA waits for. Empty unless the CA is being replaced.
-    #[serde(default)]
     pub ca_awaits: Vec<String>,
     /// The isolation level of new sandboxes that have no `atoll/isolation` label.
-    #[serde(default)]
     pub default_isolation: Isolation,
     /// The state of scheduled backups. Omitted without a schedule.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -174,7 +171,7 @@ pub struct ClusterNode {
     pub version: u32,
     /// The number of sandboxes placed on the node.
     pub sandboxes: u32,
-    /// The number of volumes placed on the node. Absent if a release before 0.4.0 counted them as sandboxes.
+    /// The number of volumes placed on the node. Absent if its region is unreachable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volumes: Option<u32>,
     /// The strongest isolation that the node offers, apart from `vm`. Absent if its region is unreachable.
@@ -232,7 +229,7 @@ pub struct NodeLoad {
     /// Why the node receives no new sandboxes despite being `ready`.
     #[schema(required = true)]
     pub fault: Option<String>,
-    /// Absent if the node has not reported it. Releases before 0.3.0 never do.
+    /// Absent if the node has not reported it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<HostResources>,
 }
@@ -300,21 +297,16 @@ pub struct DrainStep {
     /// Running or paused sandboxes and volumes that can still be moved.
     pub left: u32,
     /// How many of `left` are volumes.
-    #[serde(default)]
     pub volumes_left: u32,
     /// Running sandboxes that cannot be moved, excluding volumes and warm pool members.
     pub staying: u32,
     /// Up to 100 active sandboxes and volumes that cannot be moved, each described with its name and the reason.
-    #[serde(default)]
     pub unmovable: Vec<String>,
     /// Up to 100 sandboxes that will move without their processes, each described with its name and the reason.
-    #[serde(default)]
     pub restarting: Vec<String>,
     /// Sandboxes, running or not, whose disk has no replica on another node.
-    #[serde(default)]
     pub only_here: u32,
     /// The names of up to 100 of those sandboxes.
-    #[serde(default)]
     pub only_here_names: Vec<String>,
 }
 
@@ -329,7 +321,6 @@ pub struct MovedSandbox {
     /// How long the sandbox was unavailable.
     pub interruption_ms: u64,
     /// The moved sandboxes that have unexpectedly lost their processes, each described with its name and the reason.
-    #[serde(default)]
     pub restarted: Vec<String>,
 }
 

@@ -182,9 +182,8 @@ pub struct SandboxCreatedWebhook {
     pub organization_id: OrganizationId,
     pub state: SandboxState,
     pub sandbox_class: String,
-    /// The isolation level at which the sandbox runs. An Atoll extension, absent before 0.4.0.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub isolation: Option<Isolation>,
+    /// The isolation level at which the sandbox runs. An Atoll extension.
+    pub isolation: Isolation,
     pub created_at: Timestamp,
 }
 
@@ -200,7 +199,7 @@ pub struct SandboxStateUpdatedWebhook {
     pub organization_id: OrganizationId,
     pub old_state: SandboxState,
     pub new_state: SandboxState,
-    /// The isolation level at which the sandbox runs. An Atoll extension, absent before 0.4.0 and after deletion.
+    /// The isolation level at which the sandbox runs. An Atoll extension, absent after deletion.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub isolation: Option<Isolation>,
     /// Present if the sandbox is restarting from a restore point because its node was lost.

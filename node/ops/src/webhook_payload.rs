@@ -78,7 +78,7 @@ fn sandbox(organization_id: OrganizationId, at: Timestamp, change: &SandboxChang
     // Build progress is in the catalogue, which this Raft group cannot see.
     let state = |stage: &Stage| state_at(stage, BuildProgress::Waiting);
     let new_state = change.after.as_ref().map_or(SandboxState::Destroyed, state);
-    let isolation = change.after.is_some().then_some(change.isolation.max(change.node_isolation));
+    let isolation = change.isolation.max(change.node_isolation);
     let Some(old_state) = change.before.as_ref().map(state) else {
         let event = WebhookEvent::SandboxCreated;
         return build_payload(
@@ -108,7 +108,7 @@ fn sandbox(organization_id: OrganizationId, at: Timestamp, change: &SandboxChang
             organization_id,
             old_state,
             new_state,
-            isolation,
+            isolation: change.after.is_some().then_some(isolation),
             failover: change.failover.as_deref().map(public_failover),
             last_termination: change.termination.map(Into::into),
             updated_at: at,

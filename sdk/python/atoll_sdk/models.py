@@ -102,8 +102,8 @@ class Sandbox(Model):
     error_reason: str | None = None
     gpu: int
     id: str
-    isolation: Literal["shared-kernel", "gvisor", "vm"] | str | None = None
-    """The isolation level at which the sandbox runs. An Atoll extension, absent before 0.4.0."""
+    isolation: Literal["shared-kernel", "gvisor", "vm"] | str
+    """The isolation level at which the sandbox runs. An Atoll extension."""
     kvm: bool
     labels: dict[str, str]
     last_activity_at: datetime

@@ -75,8 +75,8 @@ export interface Sandbox {
   errorReason?: string | null
   gpu: number
   id: string
-  /** The isolation level at which the sandbox runs. An Atoll extension, absent before 0.4.0. */
-  isolation?: "shared-kernel" | "gvisor" | "vm" | null
+  /** The isolation level at which the sandbox runs. An Atoll extension. */
+  isolation: "shared-kernel" | "gvisor" | "vm"
   kvm: boolean
   labels: Record<string, string>
   lastActivityAt: string

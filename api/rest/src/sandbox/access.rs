@@ -39,8 +39,7 @@ pub struct SshAccessDto {
     pub updated_at: Timestamp,
     /// The full command line. Clients split it at spaces and run it.
     pub ssh_command: String,
-    /// Whether the token is concurrent. Always false until every node of the cluster supports concurrent tokens.
-    #[serde(default)]
+    /// Whether the token is concurrent.
     pub concurrent: bool,
 }
 

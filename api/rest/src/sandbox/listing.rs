@@ -26,9 +26,8 @@ pub struct SandboxListItem {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub queue_timeout: Option<u32>,
     pub sandbox_class: String,
-    /// The isolation level at which the sandbox runs. An Atoll extension, absent before 0.4.0.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub isolation: Option<Isolation>,
+    /// The isolation level at which the sandbox runs. An Atoll extension.
+    pub isolation: Isolation,
     pub state: SandboxState,
     pub desired_state: SandboxDesiredState,
     #[serde(skip_serializing_if = "Option::is_none")]

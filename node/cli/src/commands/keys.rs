@@ -70,9 +70,8 @@ pub async fn run(command: KeyCommand) -> Result<()> {
 /// Abbreviates the full sets of permissions, which are too long for one line.
 fn summary(ApiKeyList { permissions, administrator, .. }: &ApiKeyList) -> String {
     let has = |permission: &Permission| permissions.iter().any(|name| name == permission.name());
-    let (admin, others): (Vec<&Permission>, Vec<&Permission>) =
-        Permission::ALL.iter().partition(|permission| Permission::ADMIN_ONLY.contains(permission));
-    match (others.into_iter().all(has), administrator.unwrap_or_else(|| admin.into_iter().all(has))) {
+    let mut others = Permission::ALL.iter().filter(|permission| !Permission::ADMIN_ONLY.contains(permission));
+    match (others.all(has), *administrator) {
         (true, true) => "everything, also the cluster".to_owned(),
         (true, false) => "everything".to_owned(),
         _ => permissions.join(" "),

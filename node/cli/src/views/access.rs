@@ -25,7 +25,7 @@ pub fn permissions(key: &ApiKeyList) -> Cell {
         Permission::ALL.iter().filter(|permission| !Permission::ADMIN_ONLY.contains(permission));
     let has_all = ordinary.all(|permission| key.permissions.iter().any(|name| name == permission.name()));
     let mut names = if has_all { vec!["all".to_owned()] } else { key.permissions.clone() };
-    if key.administrator == Some(true) {
+    if key.administrator {
         names.push("cluster administrator".to_owned());
     }
     Cell::new(names.join(", "))

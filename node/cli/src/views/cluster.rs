@@ -160,7 +160,8 @@ mod tests {
         let latencies = [("eu", "eu"), ("eu", "us"), ("us", "eu"), ("ap", "us")]
             .map(|(from, to)| json!({ "from": from, "to": to, "roundTripMicros": 83 }));
         let cluster = json!({ "clusterId": "00000000-0000-0000-0000-000000000000", "nodes": [], "groups": [],
-            "version": 1, "held": false, "latencies": latencies, "brokenLinks": [{ "from": "us", "to": "ap" }] });
+            "version": 1, "held": false, "caAwaits": [], "defaultIsolation": "shared-kernel",
+            "latencies": latencies, "brokenLinks": [{ "from": "us", "to": "ap" }] });
 
         let links = link_round_trips(&serde_json::from_value(cluster).unwrap());
 

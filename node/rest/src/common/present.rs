@@ -132,7 +132,7 @@ pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, compat: SdkCompat) 
         updated_at: Timestamp(record.updated_at_ms),
         last_activity_at: Timestamp(last_activity_at_ms.max(record.created_at_ms)),
         sandbox_class: record.spec.isolation.class().to_owned(),
-        isolation: Some(isolation),
+        isolation,
         runner_id: record.waiting.is_none().then(|| record.placement.node_id.to_string()),
         queue_timeout: record.waiting.map(|waiting| waiting.minutes),
         queue_timed_out_at: record.waiting.and_then(|waiting| waiting.timed_out_at_ms).map(Timestamp),

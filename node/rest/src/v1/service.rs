@@ -76,7 +76,7 @@ pub(crate) async fn config(
         ssh_gateway_host_key_fingerprints: fingerprint(&ssh_host_key).into_iter().collect(),
         ssh_gateway_host_keys: vec![ssh_host_key],
         ca_certificate: state.facts.ca_certificate(),
-        nodes_digest: Some(nodes_digest(&state)),
+        nodes_digest: nodes_digest(&state),
         cluster_url: state.facts.active_domain().map(|(name, _)| name.url()),
         region_api_urls,
         region_ssh_hosts,

@@ -62,7 +62,7 @@ fn healthy() -> Observed {
     let groups = ["cluster", "region/eu"]
         .map(|name| json!({ "name": name, "leader": IDS[1], "term": 1, "voters": IDS, "learners": [] }));
     let status = json!({ "clusterId": "ad5eede5-b5c1-46e7-9c04-c8206ff6af96", "nodes": nodes, "groups": groups,
-        "version": 1, "held": false });
+        "version": 1, "held": false, "caAwaits": [], "defaultIsolation": "shared-kernel" });
     let secret = Credentials { api_key: Some("key".into()), ca_pem: Some("ca".into()) };
     let local = LocalFiles { has_node: true, credentials: secret.clone(), ..LocalFiles::default() };
     let mut observed =

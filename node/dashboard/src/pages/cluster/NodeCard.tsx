@@ -57,7 +57,7 @@ export function NodeCard({ node, group, sandboxes, actions }: Props): ReactNode 
   )
 }
 
-/** Shows a node's CPU load, memory usage and allocations. Nodes on earlier releases do not report `host`. */
+/** Shows a node's CPU load, memory usage and allocations. */
 function Load({ load: { busyPercent, cpu, memoryGib, diskGib, host } }: { load: NonNullable<ClusterNode['load']> }): ReactNode {
   const allocations = [
     ['vCPUs', cpu, ''],

@@ -22,7 +22,7 @@ export function Overview({ sandbox }: { sandbox: Sandbox }): ReactNode {
     ['ID', <Code key="id">{sandbox.id}</Code>],
     ['Location', `${sandbox.target} / ${getNodeName(sandbox.runnerId ?? '')}`],
     ['Snapshot', sandbox.snapshot ?? '–'],
-    ['Isolation', sandbox.isolation ?? '–'],
+    ['Isolation', sandbox.isolation],
     ['Size', `${sandbox.cpu} CPU, ${sandbox.memory} GiB memory, ${sandbox.disk} GiB disk`],
     ['User', sandbox.user],
     ['Created', <RelativeTime key="made" timestamp={sandbox.createdAt} />],

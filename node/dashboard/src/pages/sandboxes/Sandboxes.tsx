@@ -191,7 +191,7 @@ function useColumns(): Column<SandboxListItem>[] {
       { name: 'Location', render: (row) => [row.target, getNodeName(row.runnerId ?? '')].filter(Boolean).join(' / ') },
       { name: 'Size', render: (row) => <Text truncate>{`${row.cpu} CPU, ${row.memory} GiB, ${row.disk} GiB disk`}</Text> },
       { name: 'Snapshot', render: (row) => <Text truncate maw={160} title={row.snapshot ?? undefined}>{row.snapshot ?? '–'}</Text> },
-      { name: 'Isolation', render: (row) => <Text truncate>{row.isolation ?? '–'}</Text> },
+      { name: 'Isolation', render: (row) => <Text truncate>{row.isolation}</Text> },
       { name: 'Last used', render: (row) => <RelativeTime timestamp={row.lastActivityAt} /> },
     ]
     return [...baseColumns, ...(isNarrow ? [] : wideScreenColumns), { name: '', render: (row) => <RowActions sandbox={row} /> }]

@@ -176,7 +176,7 @@ mod tests {
         let (voters, learners) = ids.split_at(ids.len().min(3));
         let group = json!({ "name": "region/eu", "leader": ids[0], "term": 1, "voters": voters, "learners": learners });
         let cluster = json!({ "clusterId": uuid::Uuid::nil(), "nodes": nodes.collect::<Vec<_>>(), "groups": [group],
-            "version": 1, "held": false });
+            "version": 1, "held": false, "caAwaits": [], "defaultIsolation": "shared-kernel" });
         serde_json::from_value(cluster).unwrap()
     }
 

@@ -143,7 +143,7 @@ fn permission_names(key: &ApiKeyRecord) -> Vec<String> {
 fn to_dto(key: ApiKeyRecord) -> ApiKeyList {
     ApiKeyList {
         permissions: permission_names(&key),
-        administrator: Some(key.may_administer),
+        administrator: key.may_administer,
         name: key.name,
         value: key.hint,
         created_at: Timestamp(key.created_at_ms),

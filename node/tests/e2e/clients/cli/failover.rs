@@ -112,7 +112,8 @@ fn respond(request: &str, nodes: &[Node], index: usize) -> String {
     let response = match request.rsplit(['/', '&']).next().unwrap() {
         "config" => json!({ "proxyTemplateUrl": "", "nodesDigest": nodes.len().to_string() }),
         "cluster" => json!({ "clusterId": "ad5eede5-b5c1-46e7-9c04-c8206ff6af96", "groups": [], "version": 1,
-            "held": false, "nodes": nodes.iter().enumerate().map(describe).collect::<Vec<Value>>() }),
+            "held": false, "caAwaits": [], "defaultIsolation": "shared-kernel",
+            "nodes": nodes.iter().enumerate().map(describe).collect::<Vec<Value>>() }),
         // The output is "one two", and the first response ends after "one ".
         "cursor=0" => return "event: log\ndata: {\"data\":\"b25lIA==\"}\n\n".into(),
         "cursor=4" => {

@@ -161,7 +161,8 @@ pub fn newer_server() {
 }
 
 pub fn failed_drain() {
-    let plan = json!({ "left": 1, "staying": 0 });
+    let plan = json!({ "left": 1, "volumesLeft": 0, "staying": 0, "unmovable": [], "restarting": [], "onlyHere": 0,
+        "onlyHereNames": [] });
     let mut responses: Value = serde_json::from_str(RESPONSES).unwrap();
     responses["/api/cluster/nodes/2b8590f3be45c357/cordon"] = json!({});
     let steps = AtomicUsize::new(0);

@@ -249,7 +249,8 @@ mod tests {
                 "self": false })
         };
         let cluster = json!({ "clusterId": "00000000-0000-0000-0000-000000000000", "groups": [], "version": 22,
-            "held": false, "nodes": (0..nodes).map(node).collect::<Vec<_>>() });
+            "held": false, "caAwaits": [], "defaultIsolation": "shared-kernel",
+            "nodes": (0..nodes).map(node).collect::<Vec<_>>() });
         let link = |to| LinkDiagnostics {
             to: NodeId(to),
             fault: None,
