@@ -2,8 +2,7 @@
 //!
 //! The format is `atl1.` followed by the unpadded base64url encoding of the secret (32 bytes) and the SHA-256
 //! hash of the CA certificate (32 bytes). An optional third part, after another dot, encodes the comma-separated
-//! mesh addresses of some nodes in the same way. Releases before 0.3.0 accept only the first two parts.
-//! Any further parts are region names, which releases up to 0.4.0 do not accept.
+//! mesh addresses of some nodes in the same way. Any further parts are region names.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -371,8 +371,7 @@ fn server_config(config: &MeshConfig, identity: &NodeIdentity) -> Result<quinn::
     Ok(server)
 }
 
-/// The reason with which a connection to or from a non-member is refused. Releases before 0.4.0 match on this
-/// text.
+/// The reason with which a connection to or from a non-member is refused.
 fn not_a_member(node: NodeId) -> String {
     format!("node {node} is not a member of this cluster")
 }

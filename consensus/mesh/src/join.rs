@@ -43,6 +43,7 @@ const RESPONSE_DEADLINE: Duration = Duration::from_secs(25);
 /// How long each side waits for the connection to close cleanly.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The request of any release must decode, so that the cluster can refuse an unsupported node with a reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
     pub token_secret: JoinSecret,
@@ -60,16 +61,16 @@ pub struct JoinRequest {
     /// Set if the node is restoring its region from a backup of the cluster with this ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restores: Option<Uuid>,
-    /// The region's ordinal in that backup. Releases up to 0.4.0 omit it.
+    /// The region's ordinal in that backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_ordinal: Option<RegionOrdinal>,
-    /// Set if the node responds to probes at its mesh address. Earlier releases omit it.
+    /// Set if the node responds to probes at its mesh address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dial_back: Option<DialBack>,
-    /// The cluster-wide settings that the node sets explicitly, as TOML. Earlier releases omit them.
+    /// The cluster-wide settings that the node sets explicitly, as TOML.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<String>,
-    /// Asks for [`JoinRefusal::ProbeFirst`] instead of admission. Earlier releases omit and ignore it.
+    /// Asks for [`JoinRefusal::ProbeFirst`] instead of admission.
     #[serde(default)]
     pub probes_members: bool,
 }
@@ -78,7 +79,7 @@ pub struct JoinRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeAddresses {
     pub mesh: String,
-    /// The mesh address for other regions, if it differs. Requires `Feature::PublicAddresses`.
+    /// The mesh address for other regions, if it differs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub public_mesh: Option<String>,
     pub http: String,
@@ -101,14 +102,12 @@ pub struct JoinResponse {
     pub cluster_id: Uuid,
     /// The current members, which the new node dials first.
     pub peers: Vec<JoinPeer>,
-    /// Whether the node is the first one of its region. Earlier releases omit it.
-    #[serde(default, rename = "is_founder")]
+    /// Whether the node is the first one of its region.
+    #[serde(rename = "is_founder")]
     pub bootstraps_region: bool,
-    /// The cluster's default for `runtime.denied_networks`. Earlier releases omit it.
-    #[serde(default)]
+    /// The cluster's default for `runtime.denied_networks`.
     pub denies_private_networks: bool,
-    /// The cluster-wide settings for the node to inherit, as TOML. Earlier releases omit them.
-    #[serde(default)]
+    /// The cluster-wide settings for the node to inherit, as TOML.
     pub settings: String,
 }
 
@@ -181,7 +180,7 @@ pub enum JoinError {
     #[error("{peer} did not respond in time")]
     TimedOut { peer: String },
     /// A bug, or incompatible versions.
-    #[error("unexpected response from {peer}: {cause}")]
+    #[error("unexpected response from {peer}: {cause}; check that it runs 0.5.0 or later")]
     Protocol { peer: String, cause: String },
 }
 

@@ -14,7 +14,6 @@ use crate::stream::StreamClass;
 
 pub(crate) const ALPN_RAFT: &[u8] = b"atoll-raft/1";
 pub(crate) const ALPN_BULK: &[u8] = b"atoll-bulk/1";
-/// Releases up to 0.4.0 refuse this protocol.
 pub(crate) const ALPN_TRANSFER: &[u8] = b"atoll-transfer/1";
 pub(crate) const ALPN_JOIN: &[u8] = b"atoll-join/1";
 
@@ -42,7 +41,7 @@ pub(crate) enum CloseCode {
     /// Too many concurrent connections of this kind. The peer should retry.
     Busy = 5,
     Unused = 6,
-    /// The dialing node was removed from the cluster. Releases before 0.4.0 send `NotAMember` instead.
+    /// The dialing node was removed from the cluster.
     Removed = 7,
 }
 

@@ -54,10 +54,8 @@ pub enum StreamHeader {
         generation: Generation,
         target: Target,
         request_id: RequestId,
-        /// Older nodes omit this field.
-        #[serde(default)]
         idle_timer: IdleTimer,
-        /// The request's trace context, if any. Older nodes omit and ignore this field.
+        /// The request's trace context, if any.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         trace: Option<TraceParent>,
     },
@@ -71,15 +69,15 @@ pub enum StreamHeader {
     },
     /// Looks up a sandbox or token in the receiver's region.
     Locate,
-    /// Like `Locate`, but the receiver keeps confirming the result. Sent only to nodes that support it.
+    /// Like `Locate`, but the receiver keeps confirming the result.
     Watch,
     /// Reports liveness and load.
     Heartbeat,
-    /// Like `Heartbeat`, but the response includes the other nodes' heartbeats. Sent only to nodes that support it.
+    /// Like `Heartbeat`, but the response includes the other nodes' heartbeats.
     RelayedHeartbeat,
     /// Requests the status of the receiver's region.
     Status,
-    /// Asks the receiver to probe a joining node. Sent only to nodes that support it.
+    /// Asks the receiver to probe a joining node.
     DialBack,
     /// Fetches image blobs from the receiver, or resolves image names there.
     Blob,
@@ -89,36 +87,34 @@ pub enum StreamHeader {
     BuildLog,
     /// Asks whether a claim has taken effect on one of the receiver's sandboxes.
     Claim,
-    /// Reports the sandboxes that the sender has seen in use. Sent only to nodes that support it.
+    /// Reports the sandboxes that the sender has seen in use.
     Activity,
-    /// Asks the receiver for a restore point of a sandbox now. Sent only to nodes that support it.
+    /// Asks the receiver for a restore point of a sandbox now.
     #[serde(rename = "Checkpoint")]
     RestorePoint,
-    /// Requests the full state of the receiver's region. Sent only to nodes that support it.
+    /// Requests the full state of the receiver's region.
     Backup,
-    /// Asks the receiver to move its next sandbox to another node. Sent only to nodes that support it.
+    /// Asks the receiver to move its next sandbox to another node.
     Drain,
-    /// Passes the trace context for a sandbox that the receiver is about to create. Sent only to nodes that
-    /// support it.
+    /// Passes the trace context for a sandbox that the receiver is about to create.
     Cause,
-    /// Subscribes to sandbox events in the receiver's region. Sent only to nodes that support it.
+    /// Subscribes to sandbox events in the receiver's region.
     Events,
-    /// Requests the last-use times of sandboxes in the receiver's region. Sent only to nodes that support it.
+    /// Requests the last-use times of sandboxes in the receiver's region.
     LastUses,
-    /// Requests the times at which the receiver last saw certain API keys. Sent only to nodes that support
-    /// it.
+    /// Requests the times at which the receiver last saw certain API keys.
     KeyUses,
-    /// A request to count the replicas in the receiver's region. Sent only to nodes that support it.
+    /// A request to count the replicas in the receiver's region.
     Replication,
     /// Asks whether the receiver serves the cluster's domain. Sent only while the cluster has one.
     Domain,
-    /// Checks the link to the receiver's region. Sent only to nodes that support it.
+    /// Checks the link to the receiver's region.
     RegionProbe,
-    /// Requests the keys and memberships that the receiver considers valid. Sent only to nodes that support it.
+    /// Requests the keys and memberships that the receiver considers valid.
     AccessList,
-    /// Measures the link to the receiver, or requests its diagnostics. Sent only to nodes that support it.
+    /// Measures the link to the receiver, or requests its diagnostics.
     Diagnostics,
-    /// Locks or unlocks a node of the receiver's region for its removal. Sent only to nodes that support it.
+    /// Locks or unlocks a node of the receiver's region for its removal.
     Removal,
 }
 
@@ -334,61 +330,12 @@ mod tests {
     }
 
     #[test]
-    fn tunnel_from_older_node_resets_idle_timer() {
-        #[derive(Serialize)]
-        enum Older {
-            Tunnel { sandbox_id: SandboxId, generation: Generation, target: Target, request_id: RequestId },
-        }
-        let StreamHeader::Tunnel { sandbox_id, generation, target, request_id, .. } = tunnel() else {
-            unreachable!("`tunnel` returns a tunnel header")
-        };
-        let bytes = wire::encode(&Older::Tunnel { sandbox_id, generation, target, request_id }).unwrap();
-
-        let header = wire::decode(&bytes).unwrap();
-
-        assert!(
-            matches!(header, StreamHeader::Tunnel { idle_timer: IdleTimer::Reset, trace: None, .. }),
-            "{header:?}"
-        );
-    }
-
-    #[test]
-    fn older_nodes_decode_headers_with_trace_context() {
-        #[derive(Debug, PartialEq, Serialize, Deserialize)]
-        enum Older {
-            Tunnel {
-                sandbox_id: SandboxId,
-                generation: Generation,
-                target: Target,
-                request_id: RequestId,
-                #[serde(default)]
-                idle_timer: IdleTimer,
-            },
-            Forward {
-                request_id: RequestId,
-            },
-        }
-        let request_id = RequestId::from_random([1; 16]);
-        let traced = StreamHeader::Forward { request_id: request_id.clone(), trace: Some(trace()) };
-        let untraced = StreamHeader::Forward { request_id: request_id.clone(), trace: None };
-        let older = Older::Forward { request_id };
-
-        assert_eq!(wire::decode::<Older>(&wire::encode(&traced).unwrap()).unwrap(), older);
-        assert!(matches!(
-            wire::decode(&wire::encode(&tunnel()).unwrap()).unwrap(),
-            Older::Tunnel { idle_timer: IdleTimer::Ignore, .. }
-        ));
-        assert_eq!(wire::decode::<StreamHeader>(&wire::encode(&older).unwrap()).unwrap(), untraced);
-        assert_eq!(wire::encode(&untraced).unwrap(), wire::encode(&older).unwrap(), "nothing is added");
-    }
-
-    #[test]
     fn restore_point_header_keeps_its_released_name() {
         #[derive(Serialize)]
-        enum Older {
+        enum Released {
             Checkpoint,
         }
-        let written = wire::encode(&Older::Checkpoint).unwrap();
+        let written = wire::encode(&Released::Checkpoint).unwrap();
 
         assert_eq!(wire::encode(&StreamHeader::RestorePoint).unwrap(), written);
         assert_eq!(wire::decode::<StreamHeader>(&written).unwrap(), StreamHeader::RestorePoint);

@@ -33,7 +33,7 @@ pub enum DialFault {
     },
     Unreachable {
         cause: String,
-        /// Marks [`DialError::Unresponsive`]. Releases before 0.4.0 could not decode a new variant.
+        /// Marks [`DialError::Unresponsive`].
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         is_unresponsive: bool,
     },
@@ -85,19 +85,6 @@ mod tests {
     use super::*;
     use atoll_api::ids::{Generation, NodeId};
     use atoll_api::wire;
-
-    #[test]
-    fn earlier_releases_decode_an_unresponsive_daemon_as_unreachable() {
-        #[derive(Deserialize)]
-        enum Released {
-            Unreachable { cause: String },
-        }
-        let sent = wire::encode(&DialFault::from(DialError::Unresponsive)).unwrap();
-
-        let Released::Unreachable { cause } = wire::decode::<Released>(&sent).unwrap();
-
-        assert!(cause.contains("restart the sandbox"), "{cause}");
-    }
 
     #[test]
     fn responses_and_errors_round_trip() {

@@ -35,7 +35,7 @@ const ATTEMPT_DEADLINE: Duration = Duration::from_secs(3);
 /// The initial backoff after a failed attempt. It doubles with each failure.
 const BACK_OFF_MIN: Duration = Duration::from_millis(50);
 const BACK_OFF_MAX: Duration = Duration::from_secs(1);
-/// Transfers can use the shared connection meanwhile. An older peer or a firewall may refuse every attempt.
+/// Transfers can use the shared connection meanwhile. A firewall may refuse every attempt.
 const TRANSFER_BACK_OFF: Duration = Duration::from_secs(30);
 /// The maximum number of resolved addresses to try.
 const ADDRESSES_MAX: usize = 4;

@@ -26,7 +26,7 @@ pub(crate) struct StreamLimit<'a> {
     connection: &'a Connection,
     limit: u32,
     max: u32,
-    can_signal: bool,
+    has_announced: bool,
     cycle: Cycle,
 }
 
@@ -53,7 +53,7 @@ impl StreamLimit<'_> {
             connection,
             limit: StreamLimit::initial(max),
             max,
-            can_signal: false,
+            has_announced: false,
             cycle: Cycle::begin(),
         }
     }
@@ -62,14 +62,14 @@ impl StreamLimit<'_> {
     pub(crate) async fn accept(&mut self, active: u32) -> Result<(SendStream, RecvStream), ConnectionError> {
         self.adjust(active);
         loop {
-            let accepts_signals = self.limit < self.max || !self.can_signal;
+            let accepts_signals = self.limit < self.max || !self.has_announced;
             tokio::select! {
                 biased;
                 accepted = self.connection.accept_bi() => return accepted,
                 Ok(mut signal) = self.connection.accept_uni(), if accepts_signals => {
                     // Reading to EOF lets the peer send its next signal immediately.
                     let _ = signal.read(&mut [0]).now_or_never();
-                    if std::mem::replace(&mut self.can_signal, true) {
+                    if std::mem::replace(&mut self.has_announced, true) {
                         self.set_limit(self.limit.saturating_mul(2));
                     }
                 }
@@ -79,10 +79,8 @@ impl StreamLimit<'_> {
 
     fn adjust(&mut self, active: u32) {
         self.cycle.streams += 1;
-        // A peer that cannot signal may still hold every stream that it has opened.
-        let used = if self.can_signal { active } else { active.max(self.cycle.streams) };
         // Raise the limit before the peer blocks, which would cost a round trip.
-        if used >= self.limit / 2 {
+        if active >= self.limit / 2 {
             return self.set_limit(self.limit.saturating_mul(2));
         }
         self.cycle.peak_active = self.cycle.peak_active.max(active);
@@ -106,8 +104,7 @@ impl StreamLimit<'_> {
     }
 }
 
-/// Tells the peer that this node signals when it is blocked, so the limit can stay low. Earlier releases do
-/// not accept this stream.
+/// Tells the peer that this node signals when it is blocked, without which a node of 0.5.0 keeps raising the limit.
 pub(crate) fn announce(connection: &Connection) {
     drop(connection.open_uni().now_or_never());
 }

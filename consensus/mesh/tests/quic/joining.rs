@@ -2,11 +2,14 @@
 
 use std::time::SystemTime;
 
+use atoll_api::ids::RegionName;
+use atoll_api::wire;
+use atoll_certs::ca::CaFingerprint;
 use atoll_certs::identity::NodeKey;
-use atoll_certs::join_token::JoinToken;
+use atoll_certs::join_token::{JoinSecret, JoinToken};
 use atoll_certs::seal::ClusterSecret;
 use atoll_certs::tls;
-use atoll_mesh::join::{JoinError, JoinRefusal, join};
+use atoll_mesh::join::{JoinError, JoinRefusal, JoinRequest, NodeAddresses, NodeCapacity, join};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -25,6 +28,37 @@ async fn node_joins_with_valid_token() {
     let identity = response.identity(key, SystemTime::now()).unwrap();
     let joined = world.node_at(identity, "127.0.0.1:0".parse().unwrap(), |config| config);
     assert_eq!(joined.ping(b.id, "hello").await, Ok((joined.id, "hello".into())));
+}
+
+/// The cluster must read the request of an unsupported node to tell it why it is refused.
+#[test]
+fn a_request_with_only_the_original_fields_decodes() {
+    #[derive(serde::Serialize)]
+    struct Original {
+        token_secret: JoinSecret,
+        csr_der: Vec<u8>,
+        name: String,
+        region: RegionName,
+        zone: String,
+        addresses: NodeAddresses,
+        capacity: NodeCapacity,
+        command_version: u32,
+        software_version: String,
+    }
+    let request = join_request(&NodeKey::generate(), &JoinToken::generate(CaFingerprint([1; 32])), "old");
+    let original = Original {
+        token_secret: request.token_secret.clone(),
+        csr_der: request.csr_der.clone(),
+        name: request.name.clone(),
+        region: request.region.clone(),
+        zone: request.zone.clone(),
+        addresses: request.addresses.clone(),
+        capacity: request.capacity,
+        command_version: request.command_version,
+        software_version: request.software_version.clone(),
+    };
+
+    assert_eq!(wire::decode::<JoinRequest>(&wire::encode(&original).unwrap()).unwrap(), request);
 }
 
 #[tokio::test]

@@ -13,14 +13,12 @@ use crate::world::*;
 const LOW_LOAD_STREAMS: usize = 1_200;
 const LOW_LOAD_PAUSE: Duration = Duration::from_millis(3);
 
-/// Returns how many streams a peer can open without blocking after a period of sequential use.
-async fn credit_after_low_load(can_signal: bool) -> usize {
+#[tokio::test]
+async fn limit_shrinks_after_sequential_use() {
     let world = World::new();
     let (a, b) = (world.node(), world.node());
     let connection = a.raw(&b, b"atoll-bulk/1").await;
-    if can_signal {
-        drop(connection.open_uni().await.unwrap());
-    }
+    drop(connection.open_uni().await.unwrap());
     for _ in 0..LOW_LOAD_STREAMS {
         let (mut send, mut recv) = connection.open_bi().await.unwrap();
         write_header(&mut send, &ECHO).await.unwrap();
@@ -29,15 +27,8 @@ async fn credit_after_low_load(can_signal: bool) -> usize {
         sleep(LOW_LOAD_PAUSE).await;
     }
     let opened: Vec<_> = std::iter::from_fn(|| connection.open_bi().now_or_never()?.ok()).collect();
-    opened.len()
-}
 
-#[tokio::test]
-async fn limit_shrinks_only_if_peer_can_signal() {
-    let (current, legacy) = tokio::join!(credit_after_low_load(true), credit_after_low_load(false));
-
-    assert!((1..=32).contains(&current), "{current}");
-    assert!(legacy > LOW_LOAD_STREAMS, "{legacy}");
+    assert!((1..=32).contains(&opened.len()), "{}", opened.len());
 }
 
 #[tokio::test]

@@ -33,13 +33,13 @@ async fn transfers_to_a_distant_peer_have_their_own_connections_and_ports() {
 }
 
 #[tokio::test]
-async fn a_transfer_to_an_earlier_release_uses_the_shared_connection() {
+async fn a_transfer_uses_the_shared_connection_if_its_own_is_refused() {
     let world = World::new();
-    let (a, old) = (world.node(), world.identity());
-    let tls = tls::mesh_server_config(&old, &[b"atoll-bulk/1".as_slice()]).unwrap();
+    let (a, peer) = (world.node(), world.identity());
+    let tls = tls::mesh_server_config(&peer, &[b"atoll-bulk/1".as_slice()]).unwrap();
     let config = quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(tls).unwrap()));
     let endpoint = quinn::Endpoint::server(config, "127.0.0.1:0".parse().unwrap()).unwrap();
-    world.addresses.lock().insert(old.node_id(), endpoint.local_addr().unwrap().to_string());
+    world.addresses.lock().insert(peer.node_id(), endpoint.local_addr().unwrap().to_string());
     let serve = async {
         loop {
             let Ok(connection) = endpoint.accept().await.unwrap().await else { continue };
@@ -48,7 +48,7 @@ async fn a_transfer_to_an_earlier_release_uses_the_shared_connection() {
         }
     };
     let open =
-        async { after_handshake(|| a.mesh.open_transfer(old.node_id(), ECHO, TIMEOUT)).await.unwrap() };
+        async { after_handshake(|| a.mesh.open_transfer(peer.node_id(), ECHO, TIMEOUT)).await.unwrap() };
 
     let (connection, _stream) = tokio::join!(serve, open);
 
