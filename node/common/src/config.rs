@@ -125,7 +125,6 @@ pub struct Config {
     pub capacity: Capacity,
     #[serde(default)]
     pub timing: Timing,
-    // Omitted when unset, because earlier releases reject unknown fields.
     #[serde(default, skip_serializing_if = "TracesConfig::is_unset")]
     pub traces: TracesConfig,
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -52,8 +52,8 @@ pub struct RuntimeConfig {
     /// IPv4 network of the sandboxes. It must not be in use on this host, and every node on one host needs its own.
     pub network: String,
     /// IPv4 networks that no sandbox can reach. `"private"` means 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16 and
-    /// 100.64.0.0/10. Default: `["private"]`, but `[]` in `atoll dev` and in clusters created before 0.3.0. Not
-    /// enforced on Docker.
+    /// 100.64.0.0/10. Default: `["private"]`, but `[]` in `atoll dev` and in clusters that were created without this
+    /// default. Not enforced on Docker.
     pub denied_networks: Option<Vec<String>>,
     /// Exceptions from `denied_networks`, such as a package mirror.
     #[serde(skip_serializing_if = "Vec::is_empty")]

@@ -106,7 +106,7 @@ fn assert_claim_applied(world: &World, sandbox: &TestSandbox<'_>) {
     for node in EU {
         assert_eq!(world.exec(node, sandbox, command), (0, expected.clone()));
     }
-    // A variable that 0.1.0 did not send would reset the environment of its daemons after an upgrade.
+    // A new variable would reset the environment of the daemons that were started before an upgrade.
     assert_eq!(world.exec(EU[0], sandbox, "printenv ATOLL_SANDBOX_NAME"), (1, String::new()));
 }
 
