@@ -79,7 +79,7 @@ pub use secret::{CreateSecret, ListSecretsResponse, Secret, UpdateSecret};
 pub use service::{
     Allocation, Announcement, BrokenLink, Cluster, ClusterGroup, ClusterNode, ClusterWarning,
     CreateJoinToken, DaytonaConfiguration, DefaultIsolation, DrainNode, DrainStep, Health, HealthIndicator,
-    HostResources, JoinToken, MovedSandbox, NodeLoad, OidcConfig, RegionLatency, Severity,
+    HostResources, JoinToken, MovedSandbox, NodeHealth, NodeLoad, OidcConfig, RegionLatency, Severity,
 };
 pub use termination::SandboxTermination;
 pub use timeline::TimelineEvent;

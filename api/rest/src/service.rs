@@ -1,6 +1,7 @@
 //! Client configuration, health and cluster status.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::isolation::{Isolation, IsolationSet};
@@ -165,8 +166,7 @@ pub struct ClusterNode {
     pub region: String,
     #[schema(required = true)]
     pub zone: Option<String>,
-    /// `ready`, `cordoned`, `down`, or `unknown` if its region is unreachable.
-    pub health: String,
+    pub health: NodeHealth,
     /// The highest feature version that the node supports.
     pub version: u32,
     /// The number of sandboxes placed on the node.
@@ -214,7 +214,42 @@ impl ClusterNode {
 
     /// Returns whether the node accepts new sandboxes.
     pub fn is_ready(&self) -> bool {
-        self.health == "ready" && self.fault().is_none()
+        self.health == NodeHealth::Ready && self.fault().is_none()
+    }
+}
+
+/// A node's health, which is `unknown` if its region is unreachable or has no quorum. Later releases may add values,
+/// which clients should treat as `unknown`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum NodeHealth {
+    Ready,
+    Cordoned,
+    Down,
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+impl NodeHealth {
+    pub fn name(self) -> &'static str {
+        match self {
+            NodeHealth::Ready => "ready",
+            NodeHealth::Cordoned => "cordoned",
+            NodeHealth::Down => "down",
+            NodeHealth::Unknown => "unknown",
+        }
+    }
+
+    /// Returns whether the node is known to be running. A node that is not up is not necessarily down.
+    pub fn is_up(self) -> bool {
+        matches!(self, NodeHealth::Ready | NodeHealth::Cordoned)
+    }
+}
+
+impl fmt::Display for NodeHealth {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.name())
     }
 }
 
@@ -329,4 +364,25 @@ pub struct MovedSandbox {
 pub struct JoinToken {
     pub token: String,
     pub expires_at: Timestamp,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::NodeHealth::{self, Cordoned, Down, Ready, Unknown};
+
+    #[test]
+    fn health_is_encoded_as_its_name() {
+        for (health, name) in [(Ready, "ready"), (Cordoned, "cordoned"), (Down, "down"), (Unknown, "unknown")]
+        {
+            assert_eq!((json!(health), health.name()), (json!(name), name));
+            assert_eq!(from_value::<NodeHealth>(json!(name)).unwrap(), health);
+        }
+    }
+
+    #[test]
+    fn health_from_a_later_release_is_unknown() {
+        assert_eq!(from_value::<NodeHealth>(json!("rebooting")).unwrap(), Unknown);
+    }
 }

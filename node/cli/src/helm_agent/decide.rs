@@ -6,7 +6,7 @@ mod tests;
 use std::collections::BTreeSet;
 
 use atoll_api::ids::NodeId;
-use atoll_api_rest::{Cluster, ClusterGroup, ClusterNode};
+use atoll_api_rest::{Cluster, ClusterGroup, ClusterNode, NodeHealth};
 
 use super::observed::{BOOTSTRAP, INITIALIZED, MachineState, Machines, Observed, Pod, Pods, RESET};
 use crate::args::HelmAgentArgs;
@@ -162,9 +162,7 @@ fn check_member(args: &HelmAgentArgs, observed: &Observed, cluster: &Cluster) ->
             wait("the drain hook was interrupted; drain the machine again, or uncordon it")
         }
         (Some(node), true) => repeat(vec![Action::Uncordon(node.id), Action::Record(MachineState::Member)]),
-        (Some(node), false) if !matches!(node.health.as_str(), "ready" | "cordoned") => {
-            wait(format!("the node is {}", node.health))
-        }
+        (Some(node), false) if !node.health.is_up() => wait(format!("the node is {}", node.health)),
         // The next machine must not be drained before the Raft groups have replaced their last voter.
         (Some(node), false) if cluster.groups.iter().any(|group| needs_vote(group, node.id)) => {
             wait("waiting for the node to become a voter")
@@ -282,7 +280,7 @@ fn is_leaving(args: &HelmAgentArgs, observed: &Observed) -> bool {
 }
 
 fn is_down(node: &ClusterNode) -> bool {
-    node.health == "down"
+    node.health == NodeHealth::Down
 }
 
 fn remove_lost(node: &ClusterNode) -> Action {

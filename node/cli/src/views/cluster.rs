@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use atoll_api::ids::NodeId;
 use atoll_api::isolation::Isolation;
-use atoll_api_rest::{Cluster, ReplicationStatus, UpdateOrganizationRegionQuota};
+use atoll_api_rest::{Cluster, NodeHealth, ReplicationStatus, UpdateOrganizationRegionQuota};
 
 use crate::commands::cluster::releases::Releases;
 use crate::output::print_line;
@@ -12,7 +12,7 @@ use crate::terminal::{Cell, Table, count};
 
 pub fn status(description: &str, cluster: &Cluster, replication: Option<&ReplicationStatus>) {
     let ready = cluster.nodes.iter().filter(|node| node.is_ready()).count();
-    let unknown = match cluster.nodes.iter().filter(|node| node.health == "unknown").count() {
+    let unknown = match cluster.nodes.iter().filter(|node| node.health == NodeHealth::Unknown).count() {
         0 => String::new(),
         nodes => format!(", {nodes} unknown"),
     };
@@ -71,7 +71,7 @@ pub fn nodes(cluster: &Cluster) {
     let rows = cluster.nodes.iter().map(|node| {
         [
             Cell::new(&node.name),
-            if node.fault().is_some() { Cell::error("faulty") } else { Cell::state(&node.health) },
+            if node.fault().is_some() { Cell::error("faulty") } else { Cell::state(node.health.name()) },
             Cell::new(&node.region),
             Cell::optional(node.zone.as_ref()),
             Cell::new(node.sandboxes),
@@ -112,7 +112,7 @@ pub fn upgrade_status(cluster: &Cluster, newest: u32, releases: &Releases) {
         let upgrade = if is_behind { Cell::state("pending") } else { Cell::new("done") };
         [
             Cell::new(&node.name),
-            Cell::state(&node.health),
+            Cell::state(node.health.name()),
             Cell::new(&node.region),
             Cell::new(releases.of(node)),
             Cell::new(node.version),

@@ -12,7 +12,7 @@ const REPLICATION_POLL_MS = 60_000
 export function useCluster(refetchInterval = 15_000): { data?: Cluster; error: Error | null } {
   const { data, error, isPaused } = useQuery({ ...clusterQuery, refetchInterval })
   const isStale = error !== null || isPaused
-  const cluster = useMemo(() => (data && isStale ? { ...data, nodes: data.nodes.map((node) => ({ ...node, health: 'unknown' })) } : data), [data, isStale])
+  const cluster = useMemo(() => (data && isStale ? { ...data, nodes: data.nodes.map((node) => ({ ...node, health: 'unknown' as const })) } : data), [data, isStale])
   return { data: cluster, error }
 }
 

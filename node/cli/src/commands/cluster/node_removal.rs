@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use atoll_api_rest::{Cluster, DrainNode, DrainStep, ReplicationStatus};
+use atoll_api_rest::{Cluster, DrainNode, DrainStep, NodeHealth, ReplicationStatus};
 use reqwest::Method;
 use serde_json::json;
 
@@ -94,9 +94,9 @@ pub async fn remove(args: &NodeArgs, force: bool) -> Result<()> {
     if lost.at_risk > 0 {
         eprintln!("warning: removing {name} loses this data:{}", list_disks_at_risk(&lost));
     }
-    let contents = describe_contents(&health, sandboxes, volumes);
+    let contents = describe_contents(health, sandboxes, volumes);
     let may_lose_data = args.dry_run && (lost.at_risk > 0 || !listed.is_empty());
-    if !force && (health != "down" || may_lose_data) {
+    if !force && (health != NodeHealth::Down || may_lose_data) {
         bail!(
             "{name} is {health} and has {contents}. Use `atoll node leave` while it runs, or --force to \
              remove it now and lose the data that has no other replica"
@@ -114,9 +114,11 @@ pub async fn remove(args: &NodeArgs, force: bool) -> Result<()> {
 }
 
 /// Only a node's own region can count its sandboxes. The API reports zero when it has no report from that region.
-fn describe_contents(health: &str, sandboxes: u64, volumes: u64) -> String {
+fn describe_contents(health: NodeHealth, sandboxes: u64, volumes: u64) -> String {
     match (health, volumes) {
-        ("unknown", _) => "an unknown number of sandboxes (its region has not reported them)".to_owned(),
+        (NodeHealth::Unknown, _) => {
+            "an unknown number of sandboxes (its region has not reported them)".to_owned()
+        }
         (_, 0) => format!("{sandboxes} sandboxes"),
         _ => format!("{sandboxes} sandboxes and {volumes} volumes"),
     }
@@ -143,8 +145,8 @@ mod tests {
 
     #[test]
     fn a_node_of_an_unreachable_region_is_not_described_as_empty() {
-        assert!(describe_contents("unknown", 0, 0).starts_with("an unknown number of sandboxes"));
-        assert_eq!(describe_contents("down", 0, 0), "0 sandboxes");
-        assert_eq!(describe_contents("ready", 3, 2), "3 sandboxes and 2 volumes");
+        assert!(describe_contents(NodeHealth::Unknown, 0, 0).starts_with("an unknown number of sandboxes"));
+        assert_eq!(describe_contents(NodeHealth::Down, 0, 0), "0 sandboxes");
+        assert_eq!(describe_contents(NodeHealth::Ready, 3, 2), "3 sandboxes and 2 volumes");
     }
 }

@@ -7,7 +7,8 @@ use anyhow::{Context, Result, ensure};
 use atoll_api::ids::NodeId;
 use atoll_api::isolation::Isolation;
 use atoll_api_rest::{
-    Cluster, ClusterNode, ClusterWarning, DrainNode, DrainStep, MovedSandbox, ReplicationStatus, Severity,
+    Cluster, ClusterNode, ClusterWarning, DrainNode, DrainStep, MovedSandbox, NodeHealth, ReplicationStatus,
+    Severity,
 };
 use reqwest::Method;
 use serde::Deserialize;
@@ -171,7 +172,7 @@ pub async fn status(ShowArgs { output, api }: ShowArgs) -> Result<()> {
             let zone = node.zone.clone().unwrap_or_default();
             let sandboxes = node.sandboxes.to_string();
             let isolation = node.strongest_isolation().map_or("", Isolation::name).to_owned();
-            let (name, region, health) = (node.name.clone(), node.region.clone(), node.health.clone());
+            let (name, region, health) = (node.name.clone(), node.region.clone(), node.health.to_string());
             [name, region, zone, health, sandboxes, node.http.clone(), isolation]
         }),
     ));
@@ -226,7 +227,7 @@ pub async fn list(ShowArgs { output, api }: ShowArgs) -> Result<()> {
     let rows = cluster.nodes.iter().map(|node| {
         [
             node.name.clone(),
-            node.health.clone(),
+            node.health.to_string(),
             node.region.clone(),
             node.sandboxes.to_string(),
             node.id.to_string(),
@@ -257,7 +258,7 @@ pub async fn upgrade_status(ShowArgs { output, api }: ShowArgs) -> Result<()> {
             let rows = cluster
                 .nodes
                 .into_iter()
-                .map(|node| [node.name, node.region, node.health, node.version.to_string()]);
+                .map(|node| [node.name, node.region, node.health.to_string(), node.version.to_string()]);
             Table::new(["NODE", "REGION", "HEALTH", "VERSION"], rows)
         });
     }
@@ -294,7 +295,7 @@ struct NodeList<T> {
 pub(super) struct Node {
     pub(super) id: String,
     pub(super) name: String,
-    pub(super) health: String,
+    pub(super) health: NodeHealth,
     pub(super) sandboxes: u64,
     /// Zero if the node's region is unreachable.
     #[serde(default)]

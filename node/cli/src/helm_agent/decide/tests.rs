@@ -16,7 +16,9 @@ type Change = fn(&mut Observed);
 const DRAINING: Change = |it| it.is_draining = true;
 const LEAVING: Change = |it| set(it, "machine.m1", "leaving");
 const REMOVED: Change = |it| cluster(it).nodes.retain(|node| node.name != "m1");
-const DOWN: Change = |it| cluster(it).nodes[0].health = "down".into();
+const DOWN: Change = |it| cluster(it).nodes[0].health = NodeHealth::Down;
+const NEW_HEALTH: Change =
+    |it| cluster(it).nodes[0].health = serde_json::from_value(json!("rebooting")).unwrap();
 const NO_QUORUM: Change = |it| it.cluster = Err("no leader is known".into());
 const TRIED: Change = |it| it.local.has_tried_to_join = true;
 const ERASED: Change = |it| it.local = LocalFiles::default();
@@ -204,8 +206,9 @@ fn an_agent_is_ready_while_its_node_is_up_and_no_group_needs_its_vote() {
         group.learners.push(group.voters.remove(0));
     };
     assert_eq!(when_member(&[]), done(vec![]));
-    assert_eq!(when_member(&[|it| cluster(it).nodes[0].health = "cordoned".into()]), done(vec![]));
+    assert_eq!(when_member(&[|it| cluster(it).nodes[0].health = NodeHealth::Cordoned]), done(vec![]));
     assert_waits(when_member(&[DOWN]), "the node is down");
+    assert_waits(when_member(&[NEW_HEALTH]), "the node is unknown");
     assert_waits(when_member(&[learner]), "become a voter");
     assert_eq!(when_member(&[learner, |it| cluster(it).groups[1].voters.push(NodeId(4))]), done(vec![]));
     assert_eq!(when_member(&[learner, |it| cluster(it).groups[1].voters.truncate(1)]), done(vec![]));
@@ -257,6 +260,7 @@ fn deleted_machines_are_removed_when_down_and_forgotten_afterwards() {
     assert!(actions(|_| {}).is_empty());
     assert!(actions(NO_QUORUM).is_empty());
     assert_eq!(actions(DOWN), [lost(1)]);
+    assert_eq!(actions(NEW_HEALTH), []);
     assert_eq!(actions(REMOVED), [Forget("m1".into())]);
 
     let mut observed = healthy();

@@ -11,7 +11,8 @@ export interface Region {
 
 export const isUp = ({ health }: ClusterNode): boolean => health === 'ready' || health === 'cordoned'
 
-export const isUnknown = ({ health }: ClusterNode): boolean => health === 'unknown'
+/** A value that a later release has added also counts as unknown. */
+export const isUnknown = (node: ClusterNode): boolean => !isUp(node) && node.health !== 'down'
 
 export function getRegions({ nodes, groups }: Cluster): Region[] {
   return [...new Set(nodes.map(({ region }) => region))].sort().map((name) => ({

@@ -3,9 +3,9 @@
 use atoll_api::ids::{NodeId, RegionName};
 use atoll_api_rest::{
     Cluster, ClusterDiagnostics, ClusterGroup, ClusterNode, CreateJoinToken, DefaultIsolation, DrainNode,
-    DrainStep, ErrorBody, JoinToken, MovedSandbox, ReplicationStatus, Timestamp,
+    DrainStep, ErrorBody, JoinToken, MovedSandbox, NodeHealth, ReplicationStatus, Timestamp,
 };
-use atoll_consensus::state::region::NodeHealth;
+use atoll_consensus::state::region;
 use atoll_ops::{GroupStatusView, IssuedJoinToken, NodeView, RotationTarget, cluster as ops};
 use axum::Json;
 use axum::extract::State;
@@ -53,17 +53,17 @@ pub(crate) async fn status(
 fn node(view: NodeView, local_id: NodeId) -> ClusterNode {
     let NodeView { node_id, record, health, sandboxes, volumes, isolation, vm, load } = view;
     let health = match health {
-        Some(NodeHealth::Ready) => "ready",
-        Some(NodeHealth::Cordoned) => "cordoned",
-        Some(NodeHealth::Down) => "down",
-        None => "unknown",
+        Some(region::NodeHealth::Ready) => NodeHealth::Ready,
+        Some(region::NodeHealth::Cordoned) => NodeHealth::Cordoned,
+        Some(region::NodeHealth::Down) => NodeHealth::Down,
+        None => NodeHealth::Unknown,
     };
     ClusterNode {
         id: node_id,
         name: record.name,
         region: record.region.to_string(),
         zone: record.zone,
-        health: health.to_owned(),
+        health,
         version: record.command_version,
         sandboxes,
         volumes,

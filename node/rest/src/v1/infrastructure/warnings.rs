@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use atoll_api_rest::{Cluster, ClusterGroup, ClusterNode, ClusterWarning, ReplicationStatus, Severity};
+use atoll_api_rest::{
+    Cluster, ClusterGroup, ClusterNode, ClusterWarning, NodeHealth, ReplicationStatus, Severity,
+};
 
 const FAILOVER_NODES_MIN: usize = 3;
 
@@ -116,7 +118,7 @@ fn for_links(cluster: &Cluster) -> Vec<ClusterWarning> {
 }
 
 fn for_node(node: &ClusterNode) -> Option<ClusterWarning> {
-    if node.health == "down" {
+    if node.health == NodeHealth::Down {
         let advice = "Restart the node, or remove it if it is permanently lost.";
         return Some(critical(&format!("Node {} is down", node.name), advice, "/docs/maintenance"));
     }
@@ -130,8 +132,8 @@ fn find_group<'a>(cluster: &'a Cluster, name: &str) -> Option<&'a ClusterGroup> 
 
 /// Returns how many more voters can fail, or `None` if the group has no quorum.
 fn spare_voters(group: &ClusterGroup, cluster: &Cluster) -> Option<usize> {
-    let is_up = |node: &&ClusterNode| matches!(node.health.as_str(), "ready" | "cordoned");
-    let up = cluster.nodes.iter().filter(is_up).filter(|node| group.voters.contains(&node.id)).count();
+    let up =
+        cluster.nodes.iter().filter(|node| node.health.is_up() && group.voters.contains(&node.id)).count();
     group.leader.and(up.checked_sub(group.voters.len() / 2 + 1))
 }
 

@@ -139,6 +139,7 @@ pub fn faulty_node() {
 pub fn newer_server() {
     let mut responses: Value = serde_json::from_str(RESPONSES).unwrap();
     responses["/api/sandbox"]["items"][0]["state"] = json!("moving");
+    responses["/api/cluster"]["nodes"][0]["health"] = json!("rebooting");
     let cases = [
         ("sandbox list", "/api/sandbox", "/items/0"),
         ("sandbox info web", "/api/sandbox/web", ""),
@@ -158,6 +159,7 @@ pub fn newer_server() {
         assert!(printed.contains(r#""newField": 7"#), "{command}: {printed}");
     }
     assert!(server.user.run_ok(&["sandbox", "list"]).contains("  moving     eu"));
+    assert!(server.user.run_ok(&["node", "list", "--output", "json"]).contains(r#""health": "rebooting""#));
 }
 
 pub fn failed_drain() {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use atoll_api::ids::NodeId;
 use atoll_api_rest::{
     Cluster, ClusterDiagnostics, ClusterDomain, ClusterNode, ClusterWarning, LinkFault, NodeDiagnostics,
-    ReplicationStatus, Severity, Timestamp,
+    NodeHealth, ReplicationStatus, Severity, Timestamp,
 };
 use atoll_consensus::clock::SKEW_MAX_MS;
 
@@ -26,20 +26,20 @@ pub const READ_LOG: &str =
     "Run `atoll doctor` on the node, and read `journalctl -u atoll-node -u atoll-runner`.";
 
 pub fn is_up(node: &ClusterNode) -> bool {
-    matches!(node.health.as_str(), "ready" | "cordoned")
+    node.health.is_up()
 }
 
 /// The nodes' problems use the titles of the cluster's own warnings, so that each is reported once.
 pub fn status(cluster: &Cluster) -> Vec<Problem> {
-    let of_node = |node: &ClusterNode| match (node.health.as_str(), node.fault()) {
-        ("down", _) => Some(Problem::failure(
+    let of_node = |node: &ClusterNode| match (node.health, node.fault()) {
+        (NodeHealth::Down, _) => Some(Problem::failure(
             format!("Node {} is down", node.name),
             format!(
                 "Start the node and allow UDP to {}, or remove it with `atoll cluster remove-node {}`.",
                 node.mesh, node.name
             ),
         )),
-        ("unknown", _)
+        (NodeHealth::Unknown, _)
             if cluster.groups.iter().any(|group| group.name == format!("region/{}", node.region)) =>
         {
             Some(Problem::failure(
@@ -47,7 +47,7 @@ pub fn status(cluster: &Cluster) -> Vec<Problem> {
                 "Start its nodes, and check that the mesh port (UDP) is open between them.",
             ))
         }
-        ("unknown", _) => Some(Problem::failure(
+        (NodeHealth::Unknown, _) => Some(Problem::failure(
             format!("Region {} is unreachable", node.region),
             "Check that its nodes run, and that the mesh port (UDP) is open between the regions.",
         )),
@@ -345,7 +345,7 @@ mod tests {
     #[test]
     fn down_node_fails_once() {
         let (mut cluster, mut nodes) = healthy(3);
-        cluster.nodes[0].health = "down".into();
+        cluster.nodes[0].health = NodeHealth::Down;
         nodes[0].error = Some("timed out".into());
         nodes[1].links[0].fault = Some(LinkFault::Unreachable);
 

@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use anyhow::Result;
-use atoll_api_rest::{ClusterNode, Timestamp};
+use atoll_api_rest::{ClusterNode, NodeHealth, Timestamp};
 use console::{Term, style};
 use serde::Serialize;
 
@@ -35,7 +35,7 @@ pub struct Report {
 pub struct NodeRow {
     pub name: String,
     pub region: String,
-    pub health: String,
+    pub health: NodeHealth,
     pub release: Option<String>,
     pub create: Step,
     pub exec: Step,
@@ -53,13 +53,13 @@ pub struct NodeRow {
 
 impl NodeRow {
     pub fn new(node: &ClusterNode) -> NodeRow {
-        let (name, region, health) = (node.name.clone(), node.region.clone(), node.health.clone());
+        let (name, region, health) = (node.name.clone(), node.region.clone(), node.health);
         NodeRow { name, region, health, ..NodeRow::default() }
     }
 
     fn cells(&self) -> [String; 10] {
         let create = match self.create {
-            Step::Skipped if self.health != "ready" => self.health.clone(),
+            Step::Skipped if self.health != NodeHealth::Ready => self.health.to_string(),
             step => step.to_string(),
         };
         [
