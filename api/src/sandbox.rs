@@ -44,31 +44,25 @@ pub struct SandboxSpec {
     /// Whether `sudo` works in the sandbox, which requires leaving `no_new_privs` unset.
     #[serde(default = "yes")]
     pub allow_sudo: bool,
-    /// Set only if all nodes support links.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub link: Option<Link>,
-    /// Set only if all nodes support volumes.
     #[serde(default, skip_serializing_if = "Volumes::is_none")]
     pub volumes: Volumes,
-    /// Set only if all nodes support bucket mounts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub buckets: Vec<BucketMount>,
-    /// Secret IDs, keyed by the environment variable that holds the placeholder. Set only if all nodes
-    /// support secrets. A key can also be a [`crate::secrets::HeaderRule`].
+    /// Secret IDs, keyed by the environment variable that holds the placeholder. A key can also be a [`crate::secrets::HeaderRule`].
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<String, Uuid>,
-    /// Set only if all nodes support services.
     #[serde(default, skip_serializing_if = "DeclaredServices::is_unused")]
     pub services: DeclaredServices,
-    /// The minimum isolation level. Set only if all nodes support this field.
+    /// The minimum isolation level.
     #[serde(default, skip_serializing_if = "Isolation::is_default")]
     pub isolation: Isolation,
-    /// Whether Docker runs in the sandbox, on gVisor's kernel and network stack. Set only if all nodes
-    /// support this field.
+    /// Whether Docker runs in the sandbox, on gVisor's kernel and network stack.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub docker: bool,
     /// The architecture that the image or the user requires. If `None`, the sandbox may start on any node, and then
-    /// keeps that node's architecture. Set only if all nodes support this field.
+    /// keeps that node's architecture.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub architecture: Option<Architecture>,
 }
@@ -172,8 +166,7 @@ pub struct Egress {
     pub cidrs_as_given: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub domains_as_given: Option<String>,
-    /// The HTTP proxy URL passed to programs. It may contain a password. Set only if all nodes support this
-    /// field.
+    /// The HTTP proxy URL passed to programs. It may contain a password.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proxy: Option<String>,
     /// Applies in addition to the allow lists. Set only if all nodes support egress policies.

@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The start of the failure message of an OOM-killed sandbox. Releases before 0.4.0 match on this text.
+/// The start of the failure message of an OOM-killed sandbox.
 pub const OUT_OF_MEMORY: &str = "the sandbox ran out of memory";
-/// The failure message of a sandbox whose disk is lost. Releases before 0.4.0 match on this text.
+/// The failure message of a sandbox whose disk is lost.
 pub const DISK_GONE: &str =
     "the sandbox's container is no longer on its node; starting it again makes an empty one";
 /// The failure message of a paused sandbox whose memory is lost. Releases before 0.5.0 record only this text.

@@ -117,8 +117,7 @@ struct Host {
     disk: Arc<dyn Disk>,
     executor: DiskExecutor,
     idle_epoch: watch::Sender<Option<Instant>>,
-    keepalives: watch::Sender<bool>,
-    pre_votes: watch::Sender<bool>,
+    extensions: watch::Sender<bool>,
     failure: watch::Sender<Option<String>>,
     cancelled: CancellationToken,
     tasks: TaskTracker,
@@ -166,8 +165,7 @@ impl Consensus {
             disk,
             executor,
             idle_epoch: watch::Sender::new(None),
-            keepalives: watch::Sender::new(false),
-            pre_votes: watch::Sender::new(false),
+            extensions: watch::Sender::new(false),
             failure: watch::Sender::new(None),
             cancelled: CancellationToken::new(),
             tasks: TaskTracker::new(),
@@ -249,36 +247,12 @@ impl Consensus {
         }
     }
 
-    /// Waits until all nodes support command version `since`, then switches to a storage format that earlier
-    /// releases cannot read.
-    pub async fn upgrade_storage_format(&self, since: u32) -> std::io::Result<()> {
-        let cluster = self.cluster();
-        let mut changes = cluster.changes();
-        while cluster.read(|state| state.command_version()) < since {
-            if changes.changed().await.is_err() {
-                return Ok(());
-            }
-        }
-        let disk = Arc::clone(&self.node.host.disk);
-        self.node.host.executor.run(move || disk.upgrade_format()).await
-    }
-
-    /// Lets the idle groups that this node leads send fewer heartbeats, on a schedule that starts at `epoch`.
-    /// Every node must support [`crate::Feature::IdleHeartbeats`]. `None`, the default, disables this.
-    pub fn set_idle_schedule(&self, epoch: Option<Instant>) {
-        self.node.host.idle_epoch.send_replace(epoch);
-    }
-
-    /// Lets the groups that this node leads survive a disk stall without an election. Every node must support
-    /// [`crate::Feature::Keepalives`]. This is off by default.
-    pub fn set_keepalives(&self, is_enabled: bool) {
-        self.node.host.keepalives.send_replace(is_enabled);
-    }
-
-    /// Makes this node ask the voters before it starts an election. Every node must support
-    /// [`crate::Feature::PreVotes`]. This is off by default.
-    pub fn set_pre_votes(&self, is_enabled: bool) {
-        self.node.host.pre_votes.send_replace(is_enabled);
+    /// Enables keepalives and pre-votes. With `idle_epoch`, idle groups also send fewer heartbeats, on a schedule that
+    /// starts then. Until this call, the replicas send only standard Raft messages, so that they can form a quorum
+    /// with nodes of any release.
+    pub fn enable_extensions(&self, idle_epoch: Option<Instant>) {
+        self.node.host.idle_epoch.send_replace(idle_epoch);
+        self.node.host.extensions.send_replace(true);
     }
 
     pub fn statuses(&self) -> Vec<GroupStatus> {
@@ -330,8 +304,7 @@ impl Host {
             space: space.clone(),
             timings,
             idle_epoch: self.idle_epoch.subscribe(),
-            keepalives: self.keepalives.subscribe(),
-            pre_votes: self.pre_votes.subscribe(),
+            extensions: self.extensions.subscribe(),
             compaction: self.compaction,
             disk: Arc::clone(&self.disk),
             executor: self.executor.clone(),

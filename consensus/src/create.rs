@@ -27,12 +27,8 @@ pub use placement::{
     Attempts, BESIDE_VOLUMES, Delay, PlacementConstraint, PlacementStep, Target, plan_placement,
 };
 
-use crate::Feature;
-use crate::feature::Unsupported;
 use crate::place::{NodeCapabilities, NodeLoadView, SkippedNode, Unschedulable};
-use crate::queue::{
-    Exclusions, QUEUE_DEPTH_MAX, could_ever_fit, has_backlog, is_behind_reservation, must_yield,
-};
+use crate::queue::{Exclusions, could_ever_fit, has_backlog, is_behind_reservation, must_yield};
 use crate::state::cluster::ClusterState;
 use crate::state::region::RegionState;
 
@@ -66,10 +62,9 @@ pub enum CreatePlan {
         snapshot_id: SnapshotId,
         target: Target,
     },
-    /// Queue the sandbox until a node has capacity. The fields are those of `QueueSandbox`.
+    /// Queue the sandbox until a node has capacity.
     Queue {
         minutes: u32,
-        waiting_max: Option<u64>,
     },
     /// Plan again after a delay.
     Retry(Delay),
@@ -79,7 +74,6 @@ pub enum CreatePlan {
 /// Why a sandbox is not created or placed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CreateRejection {
-    Unsupported(Unsupported),
     /// The labels ask for weaker isolation than the organization requires.
     WeakerThanOrganization(Isolation),
     /// The labels ask for weaker isolation than this snapshot requires.
@@ -107,12 +101,6 @@ pub enum CreateRejection {
     Refused {
         nodes: usize,
     },
-}
-
-impl From<Unsupported> for CreateRejection {
-    fn from(unsupported: Unsupported) -> CreateRejection {
-        CreateRejection::Unsupported(unsupported)
-    }
 }
 
 impl CreateRejection {
@@ -183,8 +171,7 @@ fn claimable_pool(view: &RegionView<'_>, sandbox: &Admitted) -> Option<WarmPoolI
 fn queue_plan(view: &RegionView<'_>, sandbox: &Admitted) -> Option<CreatePlan> {
     // The queue may place a sandbox on any node.
     let minutes = sandbox.queue_minutes.filter(|_| sandbox.requested_node.is_none())?;
-    let waiting_max = view.cluster.supports(Feature::LongQueues).then_some(QUEUE_DEPTH_MAX);
-    could_ever_fit(view.region, sandbox.requirements()).then_some(CreatePlan::Queue { minutes, waiting_max })
+    could_ever_fit(view.region, sandbox.requirements()).then_some(CreatePlan::Queue { minutes })
 }
 
 /// Returns whether the sandbox belongs at the end of its organization's queue, even if a node has capacity. Returns

@@ -46,12 +46,6 @@ pub trait Disk: Send + Sync + 'static {
     /// Makes all earlier writes durable.
     fn sync(&self) -> io::Result<()>;
 
-    /// Switches to a faster format that earlier releases cannot read. Call this only once a downgrade is
-    /// ruled out.
-    fn upgrade_format(&self) -> io::Result<()> {
-        Ok(())
-    }
-
     fn snapshot(&self, space: &str) -> io::Result<Option<SnapshotFile>>;
 
     /// Saves the snapshot unless a newer one exists. A greater name means a newer snapshot.

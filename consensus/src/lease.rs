@@ -91,9 +91,8 @@ impl Grants {
         lease.expires_at = lease.expires_at.max((sent_at + duration).saturating_sub(silent));
     }
 
-    /// Moves towards the terms in this node's settings. Call this before each renewal, from the same task. `wanted`
-    /// is `None` unless every node supports [`crate::Feature::LeaseTerms`].
-    pub fn update_terms(&self, wanted: Option<LeaseTerms>, recorded: Option<LeaseTerms>) {
+    /// Moves towards the terms in this node's settings. Call this before each renewal, from the same task.
+    pub fn update_terms(&self, wanted: LeaseTerms, recorded: Option<LeaseTerms>) {
         let mut lease = self.0.lock();
         lease.declaration.update(wanted, recorded);
         let duration = Duration::from_millis(lease.declaration.duration_ms);
@@ -176,7 +175,7 @@ mod tests {
         let grants = Grants::new(at(30));
         grants.record(Grant { quorum_silent_ms: 0 }, at(100));
 
-        grants.update_terms(Some(LeaseTerms { serial: 1, duration_ms: 4_000, raft_heartbeat_ms: 100 }), None);
+        grants.update_terms(LeaseTerms { serial: 1, duration_ms: 4_000, raft_heartbeat_ms: 100 }, None);
 
         assert_eq!(grants.remaining(at(101)), Some(at(3)));
     }

@@ -11,7 +11,6 @@ mod controllers;
 pub mod create;
 pub mod disk;
 pub mod expiry;
-pub mod feature;
 pub mod group;
 pub mod lease;
 pub mod membership;
@@ -28,10 +27,10 @@ pub mod shutdown;
 #[cfg(feature = "simulation")]
 pub mod simulation;
 pub mod state;
+pub mod version;
 pub mod warm;
 
 pub use consensus::{Compaction, Consensus, ConsensusConfig, Timings};
-pub use feature::Feature;
 pub use group::{ClusterGroup, Group, GroupError, GroupStatus, RegionGroup};
 pub use raft::seed_this_thread;
 pub use raft::{Offline, StoredReplica};

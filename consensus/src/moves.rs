@@ -11,39 +11,13 @@ use std::ops::Bound;
 use atoll_api::ids::{ImageRef, NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement};
 
-use crate::Feature;
 use crate::plan::{Loads, next_owner};
-use crate::state::cluster::ClusterState;
 use crate::state::region::{Move, RegionCommand, RegionState, SandboxRecord, SavedDisk};
 
-/// What every node of the cluster can move, besides the disks of sandboxes without volumes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct MoveSupport {
-    pub memory: bool,
-    /// Volumes that no sandbox mounts.
-    pub volumes: bool,
-    /// Volumes together with the sandboxes that mount them.
-    pub groups: bool,
-    pub paused: bool,
-}
-
-impl MoveSupport {
-    pub const ALL: MoveSupport = MoveSupport { memory: true, volumes: true, groups: true, paused: true };
-
-    pub fn of(cluster: &ClusterState) -> MoveSupport {
-        MoveSupport {
-            memory: cluster.supports(Feature::SuspendToDisk),
-            volumes: cluster.supports(Feature::VolumeMoves),
-            groups: cluster.supports(Feature::GroupMoves),
-            paused: cluster.supports(Feature::PausedMoves),
-        }
-    }
-
-    /// Returns whether the sandbox is paused and its memory cannot move. Nobody would notice the loss until the next
-    /// start, so such a sandbox never moves.
-    pub fn is_pinned_by_memory(self, record: &SandboxRecord) -> bool {
-        record.desired == Desired::Paused && (!self.paused || record.memory_blocker().is_some())
-    }
+/// Returns whether the sandbox is paused and its memory cannot move. Nobody would notice the loss until the next start,
+/// so such a sandbox never moves.
+pub fn is_pinned_by_memory(record: &SandboxRecord) -> bool {
+    record.desired == Desired::Paused && record.memory_blocker().is_some()
 }
 
 /// The running or paused sandboxes and the volumes of a node.
@@ -55,22 +29,27 @@ pub struct Drain {
 }
 
 impl Drain {
-    pub fn of(state: &RegionState, owner: NodeId, support: MoveSupport) -> Drain {
-        let is_pinned = |id: &SandboxId| {
-            state.sandboxes.get(id).is_some_and(|record| support.is_pinned_by_memory(record))
-        };
+    pub fn of(state: &RegionState, owner: NodeId) -> Drain {
+        let is_pinned = |id: &SandboxId| state.sandboxes.get(id).is_some_and(is_pinned_by_memory);
         let mut grouped = BTreeSet::new();
-        for (id, _) in state.assignments(owner).filter(|(_, record)| support.groups && record.is_volume()) {
+        for (id, _) in state.assignments(owner).filter(|(_, record)| record.is_volume()) {
             if !grouped.contains(&id) {
                 let group = state.move_group(id).filter(|group| !group.iter().any(is_pinned));
                 grouped.extend(group.into_iter().flatten());
             }
         }
+        Drain::with_groups(state, owner, &grouped)
+    }
+
+    /// Like [`Drain::of`], but a volume that a running sandbox mounts stays, and so does that sandbox.
+    pub fn without_groups(state: &RegionState, owner: NodeId) -> Drain {
+        Drain::with_groups(state, owner, &BTreeSet::new())
+    }
+
+    fn with_groups(state: &RegionState, owner: NodeId, grouped: &BTreeSet<SandboxId>) -> Drain {
         let mut drain = Drain { movable: BTreeSet::new(), staying: 0 };
-        for (id, record) in state.assignments(owner).filter(|(id, _)| !is_pinned(id)) {
-            if grouped.contains(&id)
-                || state.is_movable(id, record) && (support.volumes || !record.is_volume())
-            {
+        for (id, record) in state.assignments(owner).filter(|(_, record)| !is_pinned_by_memory(record)) {
+            if grouped.contains(&id) || state.is_movable(id, record) {
                 drain.movable.insert(id);
             } else if record.phase == Phase::Running && !record.is_volume() && record.warm_pool().is_none() {
                 drain.staying += 1;
@@ -88,18 +67,13 @@ impl Drain {
 
     /// Removes a sandbox and everything that must move with it, and returns their plan. Returns `None` if it cannot
     /// move.
-    pub fn take(
-        &mut self,
-        state: &RegionState,
-        sandbox_id: SandboxId,
-        support: MoveSupport,
-    ) -> Option<MovePlan> {
+    pub fn take(&mut self, state: &RegionState, sandbox_id: SandboxId) -> Option<MovePlan> {
         self.movable.get(&sandbox_id)?;
         let group = state.move_group(sandbox_id)?.into_iter().filter(|id| self.movable.remove(id));
         let mut members: Vec<_> =
             group.filter_map(|id| Some((id, state.sandboxes.get(&id)?.clone()))).collect();
         members.sort_by_key(|(_, record)| record.is_volume());
-        Some(MovePlan { members, can_move_memory: support.memory })
+        Some(MovePlan { members, can_move_memory: true })
     }
 }
 
@@ -126,7 +100,7 @@ impl MovePlan {
         next_owner(state, loads, last, others)
     }
 
-    /// Returns the command that commits the members' moves. Earlier releases understand only `MoveSandbox`.
+    /// Returns the command that commits the members' moves.
     pub fn commit(&self, state: &RegionState, mut moves: Vec<Move>, now_ms: u64) -> RegionCommand {
         let is_standalone = matches!(&self.members[..], [(id, _)] if state.users_of(*id).next().is_none());
         match moves.pop_if(|single| is_standalone && single.paused_version.is_none()) {

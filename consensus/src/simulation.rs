@@ -163,9 +163,7 @@ impl Simulation {
         let executor = DiskExecutor::Simulated(Arc::clone(latency));
         let opened = Consensus::open_on(config, self.network.link(node), disk, executor).await;
         let consensus = opened.expect("a node can start from its synced data");
-        consensus.set_idle_schedule(Some(Instant::now()));
-        consensus.set_keepalives(true);
-        consensus.set_pre_votes(true);
+        consensus.enable_extensions(Some(Instant::now()));
         consensus.host(GroupName::Region(Simulation::region())).await.expect("a node can host its region");
         self.network.start(node, (self.make_handler)(node, consensus.clone()));
         sim_node.running = Some(consensus.clone());

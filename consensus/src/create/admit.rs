@@ -2,7 +2,6 @@
 
 use std::path::Path;
 
-use atoll_api::architecture::Architecture;
 use atoll_api::egress::EgressPolicy;
 use atoll_api::ids::{ImageRef, NodeId, OrganizationId, SnapshotId};
 use atoll_api::isolation::{DOCKER_DATA, Isolation};
@@ -10,10 +9,10 @@ use atoll_api::labels::LabelSettings;
 use atoll_api::sandbox::SandboxSpec;
 
 use super::{BESIDE_VOLUMES, CreateRejection, PlacementConstraint};
+use crate::architecture;
 use crate::place::Requirements;
 use crate::state::cluster::{ClusterState, SnapshotMemory, SnapshotRecord, SnapshotState};
 use crate::state::region::{NodeHealth, RegionNode, RegionState};
-use crate::{Feature, architecture};
 
 /// A create request in which all names are resolved.
 #[derive(Debug, Clone)]
@@ -82,7 +81,7 @@ pub fn admit(
 ) -> Result<Admitted, CreateRejection> {
     let minimum = request.snapshot.min_isolation(request.settings.isolation);
     let isolation = check_isolation(cluster, request.organization_id, &request.settings)?.max(minimum);
-    let memory = resumable_memory(cluster, region, &request, isolation);
+    let memory = resumable_memory(region, &request, isolation);
     let SandboxRequest { organization_id, mut spec, settings, snapshot, near, linked_node, .. } = request;
     spec.docker = settings.has_docker();
     spec.isolation = memory.map_or(isolation, SnapshotMemory::isolation);
@@ -94,13 +93,7 @@ pub fn admit(
         (Some(requested), Some(actual)) if requested != actual => {
             return Err(CreateRejection::OtherArchitectureThanSnapshot(spec.snapshot, actual));
         }
-        // Clusters of earlier releases have one architecture.
-        (Some(Architecture::HOST), None) if !cluster.supports(Feature::Architectures) => None,
-        (Some(requested), None) => {
-            cluster.require(Feature::Architectures, "does not support placement by architecture")?;
-            Some(requested)
-        }
-        (_, actual) => actual,
+        (requested, actual) => requested.or(actual),
     };
     let mut mounts = spec.volumes.mounted().iter().chain(spec.buckets.iter().map(|bucket| &bucket.mount));
     if spec.docker && mounts.any(|mount| Path::new(&mount.path).starts_with(DOCKER_DATA)) {
@@ -108,7 +101,7 @@ pub fn admit(
     }
     let default_minutes = || cluster.organizations.get(&organization_id)?.default_queue_minutes;
     // A linked sandbox must be placed with a sandbox that is running now.
-    let can_queue = linked_node.is_none() && cluster.supports(Feature::CreateQueue);
+    let can_queue = linked_node.is_none();
     // A replica that lacks the organization assumes no policy. The sandbox's owner enforces it in either case.
     let organization_policy = cluster.egress_policy(organization_id).ok().and_then(EgressPolicy::non_empty);
     Ok(Admitted {
@@ -127,7 +120,7 @@ pub fn admit(
 }
 
 /// Returns the isolation level that the labels ask for, or else the default. Fails if it is weaker than the
-/// organization requires, or if a node on an older release might ignore it.
+/// organization requires.
 pub fn check_isolation(
     cluster: &ClusterState,
     organization_id: OrganizationId,
@@ -140,16 +133,11 @@ pub fn check_isolation(
     if isolation < required {
         return Err(CreateRejection::WeakerThanOrganization(required));
     }
-    cluster.require_level(isolation)?;
-    if settings.has_docker() {
-        cluster.require(Feature::DockerInSandbox, "does not support Docker in sandboxes")?;
-    }
     Ok(isolation)
 }
 
 /// Returns the snapshot's memory if the sandbox can resume from it without falling below `isolation`.
 fn resumable_memory<'a>(
-    cluster: &ClusterState,
     region: &RegionState,
     request: &SandboxRequest<'a>,
     isolation: Isolation,
@@ -176,5 +164,5 @@ fn resumable_memory<'a>(
             && node.health == NodeHealth::Ready
             && node.architecture.zip(architecture).is_none_or(|(own, required)| own == required)
     };
-    (cluster.supports(Feature::MemoryForks) && region.nodes.values().any(can_resume)).then_some(memory)
+    region.nodes.values().any(can_resume).then_some(memory)
 }

@@ -146,11 +146,6 @@ impl Case {
         self.cluster.organizations.get_mut(&organization(1)).unwrap()
     }
 
-    fn hold_before(&mut self, feature: Feature) -> &mut Case {
-        self.cluster.held_version = Some(feature.since() - 1);
-        self
-    }
-
     fn pool(&mut self) -> &mut Case {
         let pool = WarmPoolRecord {
             organization_id: organization(1),
@@ -248,7 +243,7 @@ fn on(node: u64) -> CreatePlan {
 }
 
 fn queued(minutes: u32) -> CreatePlan {
-    CreatePlan::Queue { minutes, waiting_max: Some(QUEUE_DEPTH_MAX) }
+    CreatePlan::Queue { minutes }
 }
 
 #[track_caller]
@@ -260,7 +255,6 @@ fn assert_plans(table: &[(&str, Setup, CreatePlan)]) {
 
 #[test]
 fn isolation_is_never_weaker_than_anyone_asks_for() {
-    let held = || Err(Unsupported(crate::feature::Unsupported::UpgradeHeld));
     let table: &[(&str, Setup, Result<_, _>)] = &[
         ("default", |_| {}, Ok(SharedKernel)),
         ("label", |c| c.settings.isolation = Some(Gvisor), Ok(Gvisor)),
@@ -277,12 +271,9 @@ fn isolation_is_never_weaker_than_anyone_asks_for() {
             |c| (c.settings.isolation, c.snapshot.isolation) = (Some(SharedKernel), Gvisor),
             Err(WeakerThanSnapshot("base".into(), Gvisor)),
         ),
-        ("older nodes", |c| c.hold_before(Feature::Isolation).settings.isolation = Some(Gvisor), held()),
         ("VM", |c| c.settings.isolation = Some(Vm), Ok(Vm)),
-        ("VM on older nodes", |c| c.hold_before(Feature::VmIsolation).settings.isolation = Some(Vm), held()),
         ("VM instead of memory", |c| c.memory().cluster.default_isolation = Vm, Ok(Vm)),
         ("Docker with a stronger default", |c| c.docker().cluster.default_isolation = Vm, Ok(Vm)),
-        ("Docker on older nodes", |c| _ = c.hold_before(Feature::DockerInSandbox).docker(), held()),
         (
             "bucket in Docker's directory",
             |c| _ = c.docker().bucket("/var/lib/docker/x"),
@@ -389,7 +380,6 @@ fn memory_is_resumed_only_if_requested_and_possible() {
         ("shared kernel", |c| c.memory().settings.isolation = Some(SharedKernel), false),
         ("Docker", |c| _ = c.memory().docker(), false),
         ("no gVisor", |c| c.memory().world = World::with_nodes(2), false),
-        ("older nodes", |c| _ = c.memory().hold_before(Feature::MemoryForks), false),
     ];
     for (name, setup, expected) in table {
         assert_eq!(Case::new(*setup).admit().unwrap().memory.is_some(), *expected, "{name}");
@@ -473,11 +463,6 @@ fn a_sandbox_is_queued_if_it_may_wait_and_must() {
             |c| (c.fill(&[2]).queue_minutes, c.volume_node) = (Some(5), Some(NodeId(2))),
             queued(5),
         ),
-        (
-            "older nodes",
-            |c| c.fill(&[1, 2]).hold_before(Feature::LongQueues).queue_minutes = Some(5),
-            CreatePlan::Queue { minutes: 5, waiting_max: None },
-        ),
         ("behind a backlog", |c| c.enqueue(101).queue_minutes = Some(5), queued(5)),
         ("behind a short queue", |c| _ = c.enqueue(1), CreatePlan::Retry(Delay::Queue)),
         ("after yielding", |c| c.enqueue(1).attempts.record_delay(Delay::Queue, MAX_YIELD_MS), on(1)),
@@ -488,7 +473,6 @@ fn a_sandbox_is_queued_if_it_may_wait_and_must() {
 fn a_sandbox_that_cannot_wait_is_rejected_with_the_reason() {
     let table: &[(&str, Setup)] = &[
         ("no queue timeout", |c| _ = c.fill(&[1, 2])),
-        ("older nodes", |c| c.fill(&[1, 2]).hold_before(Feature::CreateQueue).queue_minutes = Some(5)),
         ("larger than any node", |c| {
             (c.spec.resources, c.queue_minutes) = (Resources { cpu: 99, ..SMALL }, Some(5))
         }),
@@ -579,9 +563,6 @@ fn a_sandbox_is_placed_on_the_architecture_of_its_snapshot_or_its_label() {
     let conflict =
         Case::new(|c| (c.snapshot.architecture, c.settings.architecture) = (Some(Arm64), Some(Amd64)));
     assert_eq!(conflict.admit(), Err(OtherArchitectureThanSnapshot("base".into(), Arm64)));
-    let held =
-        Case::new(|c| c.hold_before(Feature::Architectures).settings.architecture = Some(Architecture::HOST));
-    assert_eq!(held.admit().unwrap().spec.architecture, None);
 }
 
 #[test]

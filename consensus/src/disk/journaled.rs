@@ -8,13 +8,10 @@
 //! All pending writes share one append and one fdatasync. Most Raft entries are purged within a segment. The
 //! rest are rewritten at the start of the next segment unless they are large, because sled would use several
 //! times their size in memory for entries that are about to be purged.
-//!
-//! A directory created by an earlier release is used without a journal, which that release cannot read, until
-//! [`Disk::upgrade_format`] is called.
 
 use std::io;
 use std::ops::{Bound, Range};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
@@ -32,7 +29,6 @@ const SEGMENT_BYTES: u64 = 8 * 1024 * 1024;
 const FLUSH_BATCH_SIZE: usize = 256;
 
 pub struct JournaledDisk {
-    dir: PathBuf,
     segment_bytes: u64,
     shared: Arc<Shared>,
     /// Held while syncing the journal. The next holder either finds its writes already synced, or syncs all
@@ -47,7 +43,6 @@ struct Shared {
 
 #[derive(Default)]
 struct Memory {
-    is_journaled: bool,
     memtable: Memtable,
     flushing: Arc<Memtable>,
     /// Encoded changes that are in `memtable` but not yet in the journal.
@@ -55,10 +50,8 @@ struct Memory {
     writes: u64,
 }
 
-#[derive(Default)]
 struct SyncState {
-    /// `None` if writes are synced through sled directly.
-    journal: Option<Journal>,
+    journal: Journal,
     writes: u64,
     flusher: Option<JoinHandle<io::Result<()>>>,
 }
@@ -70,47 +63,13 @@ impl JournaledDisk {
 
     /// Like [`JournaledDisk::open`]. Tests use small segments to make the journal rotate.
     pub fn open_with_segment_size(segment_bytes: u64, dir: &Path) -> anyhow::Result<JournaledDisk> {
-        let sled = SledDisk::open(dir)?;
-        let disk = JournaledDisk {
-            dir: dir.to_owned(),
-            segment_bytes,
-            shared: Arc::new(Shared { sled, memory: RwLock::default() }),
-            sync_state: Mutex::default(),
-        };
-        if let Some(key) = disk.shared.sled.journal_key()? {
-            disk.recover(&key).context("read the journal of the Raft log")?;
-            disk.begin_journal().context("begin a journal of the Raft log")?;
-        } else if disk.shared.sled.is_new() {
-            disk.begin_journal().context("begin a journal of the Raft log")?;
+        let shared = Arc::new(Shared { sled: SledDisk::open(dir)?, memory: RwLock::default() });
+        if let Some(key) = shared.sled.journal_key()? {
+            shared.recover(dir, &key).context("read the journal of the Raft log")?;
         }
-        Ok(disk)
-    }
-
-    fn recover(&self, key: &Key) -> io::Result<()> {
-        let mut memtable = Memtable::default();
-        for body in Journal::read(&self.dir, key)? {
-            for (space, change) in decode(&body)? {
-                memtable.apply(&space, vec![change], |range| self.shared.sled.keys(&space, range.clone()))?;
-            }
-        }
-        self.shared.flush(&memtable)
-    }
-
-    /// Starts a new journal with a new key. All earlier writes must already be in sled.
-    fn begin_journal(&self) -> io::Result<()> {
-        let mut sync_state = self.sync_state.lock();
-        // Block writes during the switch.
-        let mut memory = self.shared.memory.write();
-        if memory.is_journaled {
-            return Ok(());
-        }
-        let key = uuid::Uuid::new_v4().into_bytes();
-        self.shared.sled.set_journal_key(&key)?;
-        let journal = Journal::create(&self.dir, key, self.segment_bytes)?;
-        sync_dir(&self.dir)?;
-        sync_state.journal = Some(journal);
-        memory.is_journaled = true;
-        Ok(())
+        let journal = shared.begin_journal(dir, segment_bytes).context("begin a journal of the Raft log")?;
+        let sync_state = Mutex::new(SyncState { journal, writes: 0, flusher: None });
+        Ok(JournaledDisk { segment_bytes, shared, sync_state })
     }
 
     /// Applies the changes in memory and buffers them for the next sync.
@@ -133,6 +92,25 @@ impl JournaledDisk {
 }
 
 impl Shared {
+    fn recover(&self, dir: &Path, key: &Key) -> io::Result<()> {
+        let mut memtable = Memtable::default();
+        for body in Journal::read(dir, key)? {
+            for (space, change) in decode(&body)? {
+                memtable.apply(&space, vec![change], |range| self.sled.keys(&space, range.clone()))?;
+            }
+        }
+        self.flush(&memtable)
+    }
+
+    /// Starts a new journal with a new key. All earlier writes must already be in sled.
+    fn begin_journal(&self, dir: &Path, segment_bytes: u64) -> io::Result<Journal> {
+        let key = uuid::Uuid::new_v4().into_bytes();
+        self.sled.set_journal_key(&key)?;
+        let journal = Journal::create(dir, key, segment_bytes)?;
+        sync_dir(dir)?;
+        Ok(journal)
+    }
+
     /// Writes the memtable to sled and syncs it.
     fn flush(&self, memtable: &Memtable) -> io::Result<()> {
         for (space, pairs) in &memtable.spaces {
@@ -256,19 +234,13 @@ impl Disk for JournaledDisk {
     }
 
     fn write(&self, space: &str, changes: Vec<Change>) -> io::Result<()> {
-        let mut memory = self.shared.memory.write();
-        if !memory.is_journaled {
-            return self.shared.sled.write(space, changes);
-        }
-        self.buffer(&mut memory, space, changes)
+        self.buffer(&mut self.shared.memory.write(), space, changes)
     }
 
     fn try_write(&self, space: &str, changes: Vec<Change>) -> io::Result<Option<Vec<Change>>> {
         let only_puts = changes.iter().all(|change| matches!(change, Change::Put { .. }));
         match self.shared.memory.try_write() {
-            Some(mut memory) if memory.is_journaled && only_puts => {
-                self.buffer(&mut memory, space, changes).map(|()| None)
-            }
+            Some(mut memory) if only_puts => self.buffer(&mut memory, space, changes).map(|()| None),
             // The lock holder may be blocked reading sled.
             Some(_) | None => Ok(Some(changes)),
         }
@@ -278,7 +250,6 @@ impl Disk for JournaledDisk {
         let target = self.shared.memory.read().writes;
         let mut sync_state = self.sync_state.lock();
         let SyncState { journal, writes, flusher } = &mut *sync_state;
-        let Some(journal) = journal else { return self.shared.sled.sync() };
         if *writes >= target {
             return Ok(());
         }
@@ -312,10 +283,6 @@ impl Disk for JournaledDisk {
             *flusher = Some(spawned.inspect_err(|_| journal.poison())?);
         }
         Ok(())
-    }
-
-    fn upgrade_format(&self) -> io::Result<()> {
-        self.begin_journal()
     }
 
     fn snapshot(&self, space: &str) -> io::Result<Option<SnapshotFile>> {
@@ -443,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn old_format_is_kept_until_upgrade() {
+    fn directory_without_a_journal_keeps_its_pairs() {
         let dir = tempfile::tempdir().unwrap();
         let put = |number: u8| vec![Change::Put { key: vec![number], value: vec![number; 9] }];
         let count = |disk: &dyn Disk| disk.scan("cluster", vec![0]..vec![0xff], usize::MAX).unwrap().len();
@@ -456,19 +423,8 @@ mod tests {
         disk.write("cluster", put(2)).unwrap();
         disk.sync().unwrap();
         drop(disk);
-        let earlier = SledDisk::open(dir.path()).unwrap();
-        assert_eq!(count(&earlier), 2);
-        assert!(earlier.journal_key().unwrap().is_none());
-        drop(earlier);
 
-        let disk = JournaledDisk::open(dir.path()).unwrap();
-        disk.write("cluster", put(3)).unwrap();
-        disk.upgrade_format().unwrap();
-        disk.write("cluster", put(4)).unwrap();
-        disk.sync().unwrap();
-        drop(disk);
-        let disk = JournaledDisk::open(dir.path()).unwrap();
-        assert_eq!(count(&disk), 4);
+        assert_eq!(count(&JournaledDisk::open(dir.path()).unwrap()), 2);
     }
 
     #[test]

@@ -22,7 +22,7 @@ use super::{Change, Disk, Pair, SnapshotBytes, SnapshotFile, SnapshotSink, journ
 
 const FORMAT_KEY: &[u8] = b"format";
 const PLAIN: &[u8] = b"1";
-/// Format in which the latest writes are in a journal. Earlier releases cannot read it.
+/// Format in which the latest writes are in a journal.
 const JOURNALED: &[u8] = b"2";
 const JOURNAL_KEY: &[u8] = b"journal";
 const CACHE_BYTES: u64 = 2 * 1024 * 1024;
@@ -45,7 +45,6 @@ pub struct SledDisk {
     /// A second handle to sled's data file. An fdatasync on it covers sled's dirty pages and the file length.
     data: File,
     snapshots_dir: PathBuf,
-    is_new: bool,
     temp_counter: AtomicU64,
     _lock: File,
 }
@@ -64,8 +63,7 @@ impl SledDisk {
         let data = File::open(sled_dir.join("db")).context("open sled's data file")?;
         let snapshots_dir = data_dir.join("snapshots");
         fs::create_dir_all(&snapshots_dir).with_context(|| format!("create {}", snapshots_dir.display()))?;
-        let is_new = db.get(FORMAT_KEY)?.is_none() && db.tree_names().len() == 1;
-        let disk = SledDisk { db, data, snapshots_dir, is_new, temp_counter: AtomicU64::new(0), _lock: lock };
+        let disk = SledDisk { db, data, snapshots_dir, temp_counter: AtomicU64::new(0), _lock: lock };
         disk.check_format()?;
         disk.sync().context("sync the Raft log")?;
         // Make the directory entries durable too.
@@ -79,7 +77,7 @@ impl SledDisk {
     fn check_format(&self) -> anyhow::Result<()> {
         match self.db.get(FORMAT_KEY)? {
             Some(version) if version == PLAIN || version == JOURNALED => {}
-            None if self.is_new => {
+            None if self.db.tree_names().len() == 1 => {
                 self.db.insert(FORMAT_KEY, PLAIN)?;
             }
             found => bail!(
@@ -90,19 +88,13 @@ impl SledDisk {
         Ok(())
     }
 
-    /// Returns whether the database was newly created.
-    pub fn is_new(&self) -> bool {
-        self.is_new
-    }
-
     /// Returns the journal key, or `None` if there is no journal.
     pub fn journal_key(&self) -> anyhow::Result<Option<journal::Key>> {
         let key = self.db.get(JOURNAL_KEY)?;
         key.map(|key| key.as_ref().try_into().context("the key of the journal is damaged")).transpose()
     }
 
-    /// Stores the journal key and syncs all writes. Releases without journal support reject this directory
-    /// afterwards.
+    /// Stores the journal key and syncs all writes.
     pub fn set_journal_key(&self, key: &journal::Key) -> io::Result<()> {
         let mut batch = sled::Batch::default();
         batch.insert(FORMAT_KEY, JOURNALED);

@@ -44,22 +44,21 @@ impl Declaration {
         Declaration { duration_ms, target: None, stage: Stage::New }
     }
 
-    /// `wanted` is `None` while some nodes would discard a declaration.
-    pub(super) fn update(&mut self, wanted: Option<LeaseTerms>, recorded: Option<LeaseTerms>) {
+    pub(super) fn update(&mut self, wanted: LeaseTerms, recorded: Option<LeaseTerms>) {
         let next_serial = recorded.map_or(0, |terms| terms.serial.saturating_add(1));
-        let is_current = self.target.zip(wanted).is_some_and(|(target, wanted)| {
+        let is_current = self.target.is_some_and(|target| {
             let is_same = target == LeaseTerms { serial: target.serial, ..wanted };
             is_same && (recorded == Some(target) || target.serial >= next_serial)
         });
         if !is_current {
             // Even terms that equal the recorded ones are declared again, because others may still be in transit.
-            self.target = wanted.map(|terms| LeaseTerms { serial: terms.serial.max(next_serial), ..terms });
+            self.target = Some(LeaseTerms { serial: wanted.serial.max(next_serial), ..wanted });
             self.stage = Stage::New;
         }
         if let Some(terms) = recorded.filter(|_| recorded == self.target) {
             (self.duration_ms, self.stage) = (terms.duration_ms, Stage::Recorded);
         }
-        for terms in wanted.into_iter().chain(recorded) {
+        for terms in recorded.into_iter().chain([wanted]) {
             self.duration_ms = self.duration_ms.min(terms.duration_ms);
         }
     }
@@ -87,11 +86,11 @@ mod tests {
     fn a_longer_lease_is_used_only_after_the_region_has_recorded_it() {
         let mut declaration = Declaration::new(30_000);
 
-        declaration.update(terms(5, 30_000), terms(1, 4_000));
+        declaration.update(terms(5, 30_000).unwrap(), terms(1, 4_000));
         declaration.mark_enforced();
         assert_eq!((declaration.duration_ms, declaration.due()), (4_000, terms(5, 30_000)));
 
-        declaration.update(terms(6, 30_000), terms(5, 30_000));
+        declaration.update(terms(6, 30_000).unwrap(), terms(5, 30_000));
         assert_eq!((declaration.duration_ms, declaration.due()), (30_000, None));
     }
 
@@ -99,14 +98,14 @@ mod tests {
     fn a_shorter_lease_is_enforced_first_and_lasts_while_its_declaration_may_be_in_transit() {
         let (mut declaration, recorded) = (Declaration::new(30_000), terms(1, 30_000));
 
-        declaration.update(terms(5, 4_000), recorded);
+        declaration.update(terms(5, 4_000).unwrap(), recorded);
         assert_eq!((declaration.duration_ms, declaration.due()), (4_000, None));
         declaration.mark_enforced();
         assert_eq!(declaration.due(), terms(5, 4_000));
 
-        declaration.update(terms(5, 30_000), recorded);
+        declaration.update(terms(5, 30_000).unwrap(), recorded);
         assert_eq!(declaration.duration_ms, 4_000);
-        declaration.update(terms(6, 30_000), terms(5, 4_000));
+        declaration.update(terms(6, 30_000).unwrap(), terms(5, 4_000));
         declaration.mark_enforced();
         assert_eq!((declaration.duration_ms, declaration.due()), (4_000, terms(6, 30_000)));
     }

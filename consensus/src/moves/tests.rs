@@ -21,24 +21,19 @@ fn ids(numbers: &[u8]) -> BTreeSet<SandboxId> {
 }
 
 fn plan(world: &World, n: u8) -> MovePlan {
-    let mut drain = Drain::of(&world.state, NodeId(1), MoveSupport::ALL);
-    drain.take(&world.state, sandbox_id(n), MoveSupport::ALL).unwrap()
+    let mut drain = Drain::of(&world.state, NodeId(1));
+    drain.take(&world.state, sandbox_id(n)).unwrap()
 }
 
 #[test]
-fn what_can_move_depends_on_the_cluster_and_on_the_other_users_of_a_volume() {
-    let without_groups = MoveSupport { groups: false, ..MoveSupport::ALL };
+fn what_can_move_depends_on_the_other_users_of_a_volume() {
     let mut paused = world();
     paused.accept(paused.set_desired(2, Desired::Paused));
-    let table: [(World, MoveSupport, &[u8], u32); 4] = [
-        (world(), MoveSupport::ALL, &[1, 2, 3, 4], 0),
-        (world(), without_groups, &[3, 4], 1),
-        (world(), MoveSupport { volumes: false, ..without_groups }, &[3], 1),
-        (paused, MoveSupport::ALL, &[3, 4], 0),
-    ];
-    for (world, support, movable, staying) in table {
-        assert_eq!(Drain::of(&world.state, NodeId(1), support), Drain { movable: ids(movable), staying });
-    }
+    let drain = |movable, staying| Drain { movable: ids(movable), staying };
+
+    assert_eq!(Drain::of(&world().state, NodeId(1)), drain(&[1, 2, 3, 4], 0));
+    assert_eq!(Drain::without_groups(&world().state, NodeId(1)), drain(&[3, 4], 1));
+    assert_eq!(Drain::of(&paused.state, NodeId(1)), drain(&[3, 4], 0));
 }
 
 #[test]
@@ -111,15 +106,10 @@ fn move_command(world: &World, n: u8) -> RegionCommand {
 
 #[test]
 fn a_paused_sandbox_and_its_volume_move_only_if_its_memory_can() {
-    let during_upgrade = MoveSupport { paused: false, ..MoveSupport::ALL };
-    let table: [(World, MoveSupport, &[u8]); 3] = [
-        (world_with_gvisor(2), MoveSupport::ALL, &[1, 2, 3, 4]),
-        (world_with_gvisor(2), during_upgrade, &[3, 4]),
-        (world(), MoveSupport::ALL, &[3, 4]),
-    ];
-    for (mut world, support, movable) in table {
+    let table: [(World, &[u8]); 2] = [(world_with_gvisor(2), &[1, 2, 3, 4]), (world(), &[3, 4])];
+    for (mut world, movable) in table {
         pause(&mut world, 2);
-        assert_eq!(Drain::of(&world.state, NodeId(1), support).movable, ids(movable));
+        assert_eq!(Drain::of(&world.state, NodeId(1)).movable, ids(movable));
     }
 }
 

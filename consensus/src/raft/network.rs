@@ -58,14 +58,14 @@ type Metrics = watch::Receiver<RaftMetrics<u64, openraft::EmptyNode>>;
 enum RaftRequest {
     Append(AppendEntriesRequest<TypeConfig>),
     Vote(VoteRequest<u64>),
-    /// An append after which the next heartbeat may be late. Requires [`crate::Feature::IdleHeartbeats`].
+    /// An append after which the next heartbeat may be late.
     IdleAppend {
         rpc: AppendEntriesRequest<TypeConfig>,
         heartbeat_delay_ms: u16,
     },
-    /// See [`super::contact`]. Requires [`crate::Feature::Keepalives`].
+    /// See [`super::contact`].
     Keepalive(LeaderId),
-    /// See [`super::pre_vote`]. Requires [`crate::Feature::PreVotes`].
+    /// See [`super::pre_vote`].
     PreVote {
         candidate: u64,
     },

@@ -41,12 +41,10 @@ pub struct ReplicaSetup {
     /// The group's space on the disk.
     pub space: String,
     pub timings: Timings,
-    /// See [`crate::Consensus::set_idle_schedule`].
+    /// See [`crate::Consensus::enable_extensions`].
     pub idle_epoch: watch::Receiver<Option<Instant>>,
-    /// See [`crate::Consensus::set_keepalives`].
-    pub keepalives: watch::Receiver<bool>,
-    /// See [`crate::Consensus::set_pre_votes`].
-    pub pre_votes: watch::Receiver<bool>,
+    /// Whether keepalives and pre-votes are enabled.
+    pub extensions: watch::Receiver<bool>,
     pub compaction: Compaction,
     pub disk: Arc<dyn Disk>,
     pub executor: DiskExecutor,
@@ -115,8 +113,7 @@ impl Replica {
             space,
             timings,
             idle_epoch,
-            keepalives,
-            pre_votes,
+            extensions,
             compaction,
             disk,
             executor,
@@ -181,7 +178,7 @@ impl Replica {
             node_id.0,
             raft.clone(),
             timings,
-            PreVote::new(node_id.0, network.clone(), heartbeat, pre_votes),
+            PreVote::new(node_id.0, network.clone(), heartbeat, extensions.clone()),
             Arc::clone(&recheck),
             vote_floor,
             latest_vote,
@@ -193,7 +190,7 @@ impl Replica {
                 election,
                 log,
                 pacer,
-                keepalives,
+                keepalives: extensions,
                 recheck,
                 led_at: Arc::new(Mutex::new(Instant::now())),
                 growth,

@@ -222,7 +222,7 @@ impl NodeRecord {
 pub struct NodeAddresses {
     /// `host:port`, UDP.
     pub mesh: String,
-    /// The mesh address for other regions, if it differs. Requires `Feature::PublicAddresses`.
+    /// The mesh address for other regions, if it differs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub public_mesh: Option<String>,
     /// Base URLs as clients see them.
@@ -299,7 +299,7 @@ pub enum ClusterCommand {
         expires_at_ms: u64,
         now_ms: u64,
     },
-    /// Succeeds even if the token does not exist. Requires [`crate::Feature::JoinTokenRevocation`].
+    /// Succeeds even if the token does not exist.
     RevokeJoinToken {
         token_hash: TokenHash,
     },
@@ -315,7 +315,7 @@ pub enum ClusterCommand {
     /// Updates a node's addresses, capacity and version. Proposed whenever the node starts.
     UpdateNode {
         node_id: NodeId,
-        /// Requires [`crate::Feature::ClusterSettings`]. This is not a command of its own, because a node of an earlier
+        /// This is not a command of its own, because a node of an earlier
         /// release may join later and replay the log.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         settings: Option<Box<SettingsReport>>,
@@ -384,16 +384,13 @@ pub enum ClusterCommand {
         node_id: NodeId,
         cas: NodeCas,
     },
-    /// Proposed only if every node supports it.
     ChangeDefaultQuota {
         change: QuotaChange,
     },
-    /// Requires [`crate::Feature::DefaultIsolation`].
     SetDefaultIsolation {
         isolation: Isolation,
     },
     /// Rejected unless the revision is the next one, and the cluster secret has been rotated `secret_rotations` times.
-    /// Requires [`crate::Feature::ClusterSettings`].
     PutSettings {
         settings: SettingsRecord,
         secret_rotations: usize,
@@ -413,7 +410,7 @@ pub enum ClusterCommand {
         key_hash: TokenHash,
         key: ApiKeyRecord,
     },
-    /// Succeeds even if the key does not exist.
+    /// Replay only. Succeeds even if the key does not exist.
     DeleteApiKey {
         key_hash: TokenHash,
     },
@@ -421,7 +418,7 @@ pub enum ClusterCommand {
     RemoveApiKey {
         key_hash: TokenHash,
     },
-    /// Records when a node last saw each key used. Only appears in logs of versions 13 to 16.
+    /// Replay only. Records when a node last saw each key used.
     NoteKeyUses {
         used: BTreeMap<TokenHash, u64>,
     },
@@ -430,7 +427,7 @@ pub enum ClusterCommand {
         name: String,
         snapshot: SnapshotRecord,
     },
-    /// Deletes a global snapshot, if it exists.
+    /// Replay only. Deletes a global snapshot, if it exists.
     DeleteSnapshot {
         name: String,
     },
@@ -487,7 +484,6 @@ pub enum ClusterCommand {
         activation: Activation,
         now_ms: u64,
     },
-    /// Requires [`crate::Feature::TemplateTags`].
     TagSnapshot {
         key: SnapshotKey,
         change: TagChange,
@@ -500,7 +496,7 @@ pub enum ClusterCommand {
     /// Deletes a snapshot, if it exists. Sandboxes created from it are unaffected.
     RemoveSnapshot {
         key: SnapshotKey,
-        /// Timestamp of the webhook event. Earlier releases ignore it.
+        /// Timestamp of the webhook event.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         now_ms: Option<u64>,
     },
@@ -556,7 +552,6 @@ pub enum ClusterCommand {
         organization_id: OrganizationId,
         change: OrganizationChange,
     },
-    /// Requires [`crate::Feature::EgressRuleSets`].
     SwapRuleSet(Box<RuleSetSwap>),
     /// Creates the user and a personal organization on first login. Later logins only update the name and
     /// email address.
@@ -602,7 +597,7 @@ pub enum ClusterCommand {
         joining: Box<Invitee>,
         now_ms: u64,
     },
-    /// Gives the membership behind an API key to an SSO user. Requires `Feature::LoginLinks`.
+    /// Gives the membership behind an API key to an SSO user.
     LinkLogin {
         key_hash: TokenHash,
         user_id: UserId,
@@ -611,23 +606,18 @@ pub enum ClusterCommand {
     EndInvitation {
         invitation_id: uuid::Uuid,
     },
-    /// Proposed only if every node supports it.
     Webhook(WebhookCommand),
-    /// Requires [`crate::Feature::ScheduledBackups`].
     Backup(Box<BackupCommand>),
-    /// Proposed only if every node supports it.
     Acme(Box<AcmeCommand>),
-    /// Proposed only if every node supports it.
     Domain(Box<DomainCommand>),
-    /// Proposed only if every node supports it.
     ClusterDomain(Box<ClusterDomainCommand>),
-    /// Rejected while the name is reserved for another region. Proposed only if every node supports it.
+    /// Replay only. Rejected while the name is reserved for another region.
     ReserveName {
         id: uuid::Uuid,
         reservation: NameReservation,
         now_ms: u64,
     },
-    /// Succeeds even if the reservation does not exist.
+    /// Replay only. Succeeds even if the reservation does not exist.
     ReleaseName {
         id: uuid::Uuid,
     },
@@ -650,6 +640,8 @@ pub enum ClusterRejection {
     JoinTokenUsedUp,
     #[error("the join token has expired")]
     JoinTokenExpired,
+    #[error("the cluster runs a newer release; install that release on this machine, and join again")]
+    NodeOutdated,
     #[error("the node was removed from the cluster")]
     NodeRemoved,
     #[error("another node was removed at the same time; try again")]

@@ -169,8 +169,7 @@ pub enum OutboxCommand {
         number: u64,
         endpoint_id: Option<Uuid>,
         now_ms: u64,
-        /// Rejects the command if the queue is full. Older nodes ignore this field, so it requires
-        /// [`crate::Feature::BoundedResends`].
+        /// Rejects the command if the queue is full.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         is_bounded: bool,
     },

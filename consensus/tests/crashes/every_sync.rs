@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_consensus::Offline;
-use atoll_consensus::disk::Disk;
 use atoll_consensus::disk::journaled::JournaledDisk;
 use atoll_consensus::disk::sled::SledDisk;
 use atoll_consensus::simulation::Simulation;
@@ -54,7 +53,6 @@ impl Workload {
         // Each commit now depends on the node, first as a follower and then as the leader.
         self.simulation.crash(N2).await;
         self.write(10).await;
-        self.disk.as_ref().unwrap().upgrade_format().unwrap();
         self.simulation.crash(N1).await;
         self.simulation.start(N2).await;
         eventually(TIMEOUT, "the node leads", async || self.simulation.node(N3).cluster().is_leader()).await;

@@ -39,7 +39,7 @@ pub struct NodeReport {
     pub dns_fault: Option<String>,
     /// The challenges in the zone that the node serves.
     pub challenges: Vec<DnsChallenge>,
-    /// The regions to which the node cannot forward requests. Older releases omit this.
+    /// The regions to which the node cannot forward requests.
     #[serde(default)]
     pub unreachable_regions: BTreeSet<RegionName>,
 }

@@ -34,7 +34,6 @@ use atoll_api::ids::{NodeId, RegionName, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement};
 use atoll_api::termination::TerminationReason;
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::region::{CaptureOutcome, RegionCommand, RegionOutcome, SandboxRecord};
 use atoll_reconciler::{Report, ReportKind, RunnerHandle};
@@ -137,7 +136,6 @@ impl Owner {
                 self.repair_idle_policies().await;
                 // Earlier activity is unknown, so the idle timers of running sandboxes start at this time.
                 let known_since_ms = self.activity.known_since_ms();
-                let archives_lost = self.cluster.supports(Feature::LostNodeArchives);
                 let clock = self.peers.timer_clock();
                 let checked_at_ms = clock.now_ms;
                 let idle: Vec<(SandboxId, Desired)> = self.region.read(|state| {
@@ -175,8 +173,7 @@ impl Owner {
                         (Desired::Archived, Some(record)) if record.phase == Phase::Lost => {
                             // Require a replica on a live node, because the copy in the bucket may be older.
                             let has_replica = |last| state.has_other_replica(record.placement.node_id, last);
-                            archives_lost
-                                && record.storage.last_restore_point.as_ref().is_some_and(has_replica)
+                            record.storage.last_restore_point.as_ref().is_some_and(has_replica)
                                 && state.may_restart(record)
                         }
                         _ => true,
@@ -192,11 +189,11 @@ impl Owner {
                     let is_lost = |record: &SandboxRecord| record.phase == Phase::Lost;
                     let is_lost = region.read(|state| state.sandboxes.get(&sandbox_id).is_some_and(is_lost));
                     let transition = match desired {
-                        Desired::Archived if is_lost && archives_lost => {
+                        Desired::Archived if is_lost => {
                             RegionCommand::ArchiveLost { sandbox_id, now_ms: now_ms() }
                         }
                         Desired::Stopped | Desired::Deleted => {
-                            terminate(&owner.cluster, sandbox_id, desired, TerminationReason::Idle, None)
+                            terminate(sandbox_id, desired, TerminationReason::Idle, None)
                         }
                         _ => {
                             RegionCommand::SetDesired { sandbox_id, desired, now_ms: now_ms(), reason: None }
@@ -246,32 +243,21 @@ impl Owner {
             is_saved,
         };
         let in_phase = |phase, reason| report_phase(phase, reason, None);
-        // Replicas on older releases would discard the reason and diverge.
-        let with_reason = |phase, reason| {
-            let is_supported = self.cluster.supports(Feature::SuspendToDisk);
-            in_phase(phase, Some(reason).filter(|_| is_supported))
-        };
         let volumes = self.volumes_after(sandbox_id, &kind);
         let command = match kind {
-            ReportKind::Phase(Phase::Failed { reason }) => {
-                match failure_cause.filter(|_| self.cluster.supports(Feature::FailureCauses)) {
-                    Some(cause) => RegionCommand::ReportFailure {
-                        sandbox_id,
-                        placement,
-                        desired_version,
-                        reason,
-                        cause,
-                        now_ms: now_ms(),
-                    },
-                    None => in_phase(Phase::Failed { reason }, None),
-                }
-            }
+            ReportKind::Phase(Phase::Failed { reason }) => match failure_cause {
+                Some(cause) => RegionCommand::ReportFailure {
+                    sandbox_id,
+                    placement,
+                    desired_version,
+                    reason,
+                    cause,
+                    now_ms: now_ms(),
+                },
+                None => in_phase(Phase::Failed { reason }, None),
+            },
             ReportKind::Phase(phase) => in_phase(phase, None),
-            ReportKind::StoppedUnsaved => report_phase(
-                Phase::Stopped,
-                None,
-                self.cluster.supports(Feature::RestorePointStatus).then_some(false),
-            ),
+            ReportKind::StoppedUnsaved => report_phase(Phase::Stopped, None, Some(false)),
             ReportKind::FinalCheckpoint { checkpoint, taken_at_ms } => {
                 let is_disk_saved = self
                     .captures
@@ -282,18 +268,15 @@ impl Owner {
                 }
                 report_phase(Phase::Stopped, None, Some(true))
             }
-            ReportKind::ColdStarted { reason, cause } if self.cluster.supports(Feature::ColdStartReports) => {
-                RegionCommand::ReportColdStart {
-                    sandbox_id,
-                    placement,
-                    desired_version,
-                    reason,
-                    cause,
-                    now_ms: now_ms(),
-                }
-            }
-            ReportKind::ColdStarted { reason, .. } => with_reason(Phase::Running, reason),
-            ReportKind::OnlyFrozen { reason } => with_reason(Phase::Paused, reason),
+            ReportKind::ColdStarted { reason, cause } => RegionCommand::ReportColdStart {
+                sandbox_id,
+                placement,
+                desired_version,
+                reason,
+                cause,
+                now_ms: now_ms(),
+            },
+            ReportKind::OnlyFrozen { reason } => in_phase(Phase::Paused, Some(reason)),
             ReportKind::Deleted => {
                 RegionCommand::ReportDeleted { sandbox_id, placement, now_ms: Some(now_ms()) }
             }
@@ -312,13 +295,7 @@ impl Owner {
                 if !self.region.read(|state| state.sandboxes.get(&sandbox_id).is_some_and(is_newest)) {
                     return;
                 }
-                terminate(
-                    &self.cluster,
-                    sandbox_id,
-                    Desired::Stopped,
-                    TerminationReason::NodeRestarted,
-                    Some(reason),
-                )
+                terminate(sandbox_id, Desired::Stopped, TerminationReason::NodeRestarted, Some(reason))
             }
             ReportKind::Captured { number, result } => {
                 return self.captures.complete(incarnation, number, result).await;

@@ -3,7 +3,6 @@
 use atoll_api::access::Caller;
 use atoll_api::permissions::{Permission, Permissions};
 use atoll_api::tokens::TokenHash;
-use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_ops::OpError;
 use atoll_ops::callers::is_login;
@@ -13,7 +12,6 @@ use crate::region::unavailable;
 /// The caller's API key. Both fields are `None` for a login.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct CallerKey {
-    /// Also `None` during an upgrade, because replicas of earlier releases would drop it from their state.
     pub(crate) hash: Option<TokenHash>,
     pub(crate) expires_at_ms: Option<u64>,
 }
@@ -27,10 +25,7 @@ impl CallerKey {
             cluster.read(|state| {
                 let (hash, key) =
                     state.api_key_named(caller.organization_id, caller.user_id, &caller.key_name)?;
-                Some(CallerKey {
-                    hash: state.supports(Feature::KeyBoundTokens).then_some(hash),
-                    expires_at_ms: key.expires_at_ms,
-                })
+                Some(CallerKey { hash: Some(hash), expires_at_ms: key.expires_at_ms })
             })
         };
         if let Some(key) = find() {
@@ -39,16 +34,6 @@ impl CallerKey {
         // Another node may have authenticated a key that this replica has not received yet.
         cluster.linearize().await.map_err(unavailable)?;
         find().ok_or_else(|| OpError::Forbidden("your API key has been deleted".into()))
-    }
-
-    /// Looks up an inviter's key. Rejects an expiring key until invitations can record it, because the
-    /// invited user's key would never expire.
-    pub(crate) async fn for_inviter(cluster: &ClusterGroup, caller: &Caller) -> Result<CallerKey, OpError> {
-        let key = CallerKey::lookup(cluster, caller).await?;
-        if key.expires_at_ms.is_some() {
-            cluster.require(Feature::KeyBoundTokens, "cannot bind an invitation to an expiring key")?;
-        }
-        Ok(key)
     }
 
     /// Limits an expiry time to the key's.

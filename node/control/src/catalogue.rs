@@ -16,7 +16,6 @@ use atoll_cluster::settings::LiveSettings;
 use atoll_common::clock::now_ms;
 use atoll_common::config::DEFAULT_RESOURCES;
 use atoll_common::secrets::Secrets;
-use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::{
     Activation, ClusterCommand, ClusterOutcome, ClusterRejection, Listing, RegistryRecord, SnapshotRecord,
@@ -147,7 +146,6 @@ impl CatalogueHandler {
         caller: &Caller,
         warm: ops::WarmSnapshot,
     ) -> Result<SnapshotWarming, OpError> {
-        self.cluster.require(Feature::LazyImages, "cannot warm snapshots")?;
         self.linearize().await?;
         let (name, snapshot) = self.snapshot(caller, &warm.id_or_name)?;
         let region = warm.region.unwrap_or_else(|| default_region(&self.cluster, &self.home, caller));
@@ -196,16 +194,9 @@ impl CatalogueHandler {
         let NewSnapshot { name, source, entrypoint, cpu, memory_gib, disk_gib, region, isolation, tags } =
             new;
         self.linearize().await?;
-        if tags.is_some() {
-            self.require_tags()?;
-        }
         // A request names a class, which stands for its weakest level.
         let linux_vm_class = self.settings.current().config.linux_vm_class.unwrap_or(Isolation::Gvisor);
         let isolation = if isolation.is_default() { isolation } else { isolation.max(linux_vm_class) };
-        if !isolation.is_default() {
-            self.cluster.require(Feature::SandboxClasses, "does not support sandbox classes")?;
-            self.cluster.read(|state| state.require_level(isolation))?;
-        }
         if let Some(region) = &region {
             require_region(&self.cluster, region)?;
         }
@@ -296,13 +287,8 @@ impl CatalogueHandler {
         change: TagChange,
     ) -> Result<(), OpError> {
         self.linearize().await?;
-        self.require_tags()?;
         let (name, snapshot) = self.snapshot_for_update(caller, id_or_name)?;
         self.propose(ClusterCommand::TagSnapshot { key: snapshot.key(&name), change }).await
-    }
-
-    fn require_tags(&self) -> Result<(), OpError> {
-        Ok(self.cluster.require(Feature::TemplateTags, "supports only the tag in a template's name")?)
     }
 
     async fn delete_snapshot(&self, caller: &Caller, id_or_name: &str) -> Result<(), OpError> {
@@ -419,7 +405,6 @@ impl CatalogueHandler {
     }
 
     pub(crate) async fn propose(&self, command: ClusterCommand) -> Result<(), OpError> {
-        self.cluster.require(Feature::Catalogue, "does not support this operation")?;
         match self.cluster.propose(command).await.map_err(unavailable)? {
             ClusterOutcome::Applied => Ok(()),
             ClusterOutcome::Rejected(rejection) => Err(map_rejection(rejection)),

@@ -42,7 +42,7 @@ use atoll_consensus::state::cluster::{
     ApiKeyRecord, ClusterCommand, ClusterOutcome, ClusterRejection, ClusterState,
 };
 use atoll_consensus::state::region::NodeHealth;
-use atoll_consensus::{Consensus, Feature, RegionGroup};
+use atoll_consensus::{Consensus, RegionGroup};
 use atoll_mesh::endpoint::MeshEndpoint;
 use atoll_mesh::link::Link;
 use atoll_ops::callers::{PUSH_GRANT_NAME_PREFIX, may_administer};
@@ -191,7 +191,6 @@ impl ClusterHandler {
             }
             ClusterOp::HoldVersion(ops::HoldVersion { held }) => {
                 self.require_admin(caller)?;
-                self.cluster.require(Feature::Cordons, "does not support upgrade holds")?;
                 let current = self.cluster.read(ClusterState::command_version);
                 let hold = ClusterCommand::HoldVersion { command_version: held.then_some(current) };
                 ops::HoldVersion::reply(self.propose(hold).await?)
@@ -305,7 +304,6 @@ impl ClusterHandler {
     }
 
     async fn remove_region(&self, name: RegionName) -> Result<(), OpError> {
-        self.cluster.require(Feature::RegionLifecycle, "cannot remove regions")?;
         if !self.cluster.read(|state| state.regions.contains_key(&name)) {
             return Err(OpError::NotFound(format!("there is no region {name}; see `atoll region list`")));
         }
@@ -313,7 +311,6 @@ impl ClusterHandler {
     }
 
     async fn cordon(&self, node_id: NodeId, cordoned: bool) -> Result<(), OpError> {
-        self.cluster.require(Feature::Cordons, "cannot be cordoned")?;
         self.propose(ClusterCommand::CordonNode { node_id, cordoned }).await?;
         let applied = async {
             loop {
@@ -334,7 +331,6 @@ impl ClusterHandler {
     /// Moves one sandbox off the node. The node must be cordoned, or the drain might never finish.
     async fn drain(&self, drain: ops::DrainNode) -> Result<DrainStep, OpError> {
         let ops::DrainNode { node_id, dry_run, .. } = drain;
-        self.cluster.require(Feature::RestorePoints, "cannot be drained")?;
         let is_cordoned = self.cluster.read(|state| state.nodes.get(&node_id).map(|node| node.cordoned));
         let is_cordoned =
             is_cordoned.ok_or_else(|| OpError::NotFound("no such node in the cluster".into()))?;
@@ -376,10 +372,6 @@ impl ClusterHandler {
 
     /// Returns the mesh addresses for a join token, starting with the nodes that are known to be up.
     fn join_peers(&self) -> Vec<String> {
-        // During an upgrade, the joining node may run a release that rejects a token with addresses.
-        if !self.cluster.supports(Feature::JoinTokenPeers) {
-            return Vec::new();
-        }
         let (me, reachable) = (self.peers.me(), self.peers.reachable());
         self.cluster.read(|state| {
             let mut nodes: Vec<_> = state.nodes.iter().collect();

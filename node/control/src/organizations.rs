@@ -15,7 +15,6 @@ mod users;
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, RegionName};
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::{ClusterCommand, OrganizationChange, OrganizationRecord, Suspension};
 use atoll_ops::OpError;
@@ -46,7 +45,6 @@ impl ClusterHandler {
     ) -> Result<(OrganizationId, OrganizationRecord), OpError> {
         let CreateOrganization { name, default_region } = create;
         self.require_admin(caller)?;
-        self.cluster.require(Feature::Organizations, "supports only one organization")?;
         if let Some(region) = &default_region {
             require_region(&self.cluster, region)?;
         }
@@ -73,7 +71,6 @@ impl ClusterHandler {
         organization_id: OrganizationId,
     ) -> Result<(), OpError> {
         self.require_admin(caller)?;
-        self.cluster.require(Feature::Organizations, "supports only one organization")?;
         if organization_id == caller.organization_id {
             let message =
                 "your API key belongs to this organization; delete it with another organization's key";
@@ -103,7 +100,6 @@ impl ClusterHandler {
         minutes: Option<u32>,
     ) -> Result<(), OpError> {
         self.require_owner(caller, organization_id)?;
-        self.cluster.require(Feature::CreateQueue, "does not support queued creates")?;
         self.update_organization(organization_id, OrganizationChange::DefaultQueueMinutes(minutes)).await
     }
 
@@ -130,7 +126,6 @@ impl ClusterHandler {
         organization_id: OrganizationId,
         change: OrganizationChange,
     ) -> Result<(), OpError> {
-        self.cluster.require(Feature::Members, "cannot change organizations")?;
         self.require_organization(organization_id).await?;
         self.propose(ClusterCommand::ReviseOrganization { organization_id, change }).await
     }

@@ -1,6 +1,7 @@
 //! The entry point of the control plane: applies the deadline and hands each operation to its handler or region.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -28,6 +29,7 @@ use atoll_consensus::group::ClusterGroup;
 use atoll_images::store::Store;
 use atoll_mesh::dial::Dial;
 use atoll_mesh::endpoint::MeshEndpoint;
+use atoll_ops::cluster::{ClusterOp, RemoveNode};
 use atoll_ops::regional::RegionOp;
 use atoll_ops::*;
 use atoll_reconciler::RunnerHandle;
@@ -97,6 +99,8 @@ pub struct ControlPlane {
     pub(crate) tasks: TaskTracker,
     pub(crate) webhook_policy: Arc<DestinationPolicy>,
     node_memory: NodeMemory,
+    /// Set if the cluster was outdated at startup, until this node has started its controllers.
+    awaits_upgrade: AtomicBool,
 
     // The handlers of cluster-wide operations.
     pub(crate) bucket_handler: BucketHandler,
@@ -154,6 +158,28 @@ impl ControlPlane {
             tasks: dependencies.tasks,
             webhook_policy: dependencies.webhook_policy,
             node_memory: NodeMemory::default(),
+            awaits_upgrade: AtomicBool::new(node.cluster.read(|state| state.outdated().is_some())),
+        })
+    }
+
+    /// Returns whether this node performs only the operations that an administrator needs to finish the upgrade.
+    pub fn awaits_upgrade(&self) -> bool {
+        self.awaits_upgrade.load(Ordering::Relaxed)
+    }
+
+    pub fn end_upgrade_wait(&self) {
+        self.awaits_upgrade.store(false, Ordering::Relaxed);
+    }
+
+    fn require_upgrade(&self) -> Result<(), OpError> {
+        if !self.awaits_upgrade() {
+            return Ok(());
+        }
+        Err(match self.cluster.read(|state| state.outdated()) {
+            Some(outdated) => {
+                OpError::unavailable(format!("the cluster's upgrade is not finished: {outdated}"), 5)
+            }
+            None => OpError::unavailable("this node is starting", 1),
         })
     }
 
@@ -177,6 +203,16 @@ pub(crate) fn mailer(settings: &EffectiveSettings, cluster: &ClusterGroup) -> an
 #[async_trait]
 impl Control for ControlPlane {
     async fn perform(&self, caller: &Caller, request_id: &RequestId, op: Op) -> Result<OpResponse, OpError> {
+        if !matches!(
+            op,
+            Op::Cluster(
+                ClusterOp::ClusterStatus(_)
+                    | ClusterOp::HoldVersion(_)
+                    | ClusterOp::RemoveNode(RemoveNode { force: true, .. })
+            )
+        ) {
+            self.require_upgrade()?;
+        }
         let span = info_span!(target: SPANS, "verb", "otel.name" = op.name());
         with_op_timeout(op.timeout_ms(), async {
             confirm_rejection(&self.cluster, || check_suspension(&self.cluster, caller, &op)).await?;
@@ -215,6 +251,7 @@ async fn with_op_timeout(
 impl ControlPlane {
     /// Executes an operation forwarded from another region. Never forwards it again.
     pub async fn perform_forwarded(&self, caller: &Caller, op: RegionOp) -> Result<OpResponse, OpError> {
+        self.require_upgrade()?;
         // Outbox operations authorize the caller again, whose key or organization may be new.
         if matches!(op, RegionOp::Outbox(_)) {
             self.cluster.catch_up().await;

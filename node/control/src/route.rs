@@ -6,7 +6,6 @@ use atoll_api::access::Caller;
 use atoll_api::ids::{RegionName, RequestId};
 use atoll_api::secrets::HeaderRule;
 use atoll_api::tokens::SshToken;
-use atoll_consensus::Feature;
 use atoll_ops::regional::{
     self as ops, AccessOp, AuditOp, DiskOp, EgressOp, ListOp, RegionOp, SandboxOp, SettingsOp, UsageOp,
     VolumeOp,
@@ -37,20 +36,19 @@ impl ControlPlane {
         request_id: &RequestId,
         mut op: RegionOp,
     ) -> Result<OpResponse, OpError> {
-        if sets_timeout(&op) {
-            self.cluster.require(Feature::Timeouts, "does not support sandbox timeouts")?;
-        }
         if let Some(attached) = secrets_with_header_rules(&mut op) {
             Box::pin(seal_header_rules(&self.cluster, &self.secrets, attached)).await?;
         }
         match op {
             RegionOp::Sandbox(op) => Box::pin(self.route_sandbox(caller, request_id, op)).await,
             RegionOp::Settings(SettingsOp::UpdateEgressPolicy(op)) => {
-                Box::pin(self.update_egress_policy(caller, request_id, op)).await
+                Box::pin(prepare_policy(&self.cluster, &self.secrets, &op.update.rules.new_rules())).await?;
+                self.perform_for(op.sandbox.clone(), caller, request_id, op.into()).await
             }
-            RegionOp::Settings(op) => Box::pin(self.route_settings(caller, request_id, op)).await,
+            RegionOp::Settings(op) => {
+                self.perform_for(op.sandbox().clone(), caller, request_id, op.into()).await
+            }
             RegionOp::Service(op) => {
-                self.cluster.require(Feature::Services, "does not support services")?;
                 self.perform_for_part(op.target().0.clone(), caller, request_id, op.into()).await
             }
             RegionOp::Egress(op) => Box::pin(self.route_egress(caller, request_id, op)).await,
@@ -76,7 +74,7 @@ impl ControlPlane {
     ) -> Result<OpResponse, OpError> {
         let sandbox = match &op {
             SandboxOp::Create(ops::Create(create)) => {
-                // Checked before forwarding, because the receiver may run an earlier release.
+                // Checked before forwarding too, because the receiver's replica may lag behind a new requirement.
                 confirm_rejection(&self.cluster, || validate_isolation(&self.cluster, caller, create))
                     .await?;
                 if let Some(policy) = &create.egress.policy {
@@ -92,15 +90,9 @@ impl ControlPlane {
                 }
                 return created;
             }
-            SandboxOp::GetTimeline(ops::GetTimeline { sandbox }) => {
-                self.cluster.require(Feature::Timelines, "does not record sandbox events")?;
-                sandbox.clone()
-            }
-            SandboxOp::GetTermination(ops::GetTermination { sandbox }) => {
-                self.cluster.require(Feature::TerminationReasons, "does not record termination reasons")?;
-                sandbox.clone()
-            }
             SandboxOp::Get(ops::Get { sandbox })
+            | SandboxOp::GetTimeline(ops::GetTimeline { sandbox })
+            | SandboxOp::GetTermination(ops::GetTermination { sandbox })
             | SandboxOp::Start(ops::Start { sandbox })
             | SandboxOp::Stop(ops::Stop { sandbox, .. })
             | SandboxOp::Delete(ops::Delete { sandbox })
@@ -145,12 +137,8 @@ impl ControlPlane {
                 };
             }
             AccessOp::ListSshTokens(ops::ListSshTokens { sandbox })
-            | AccessOp::RevokeSshById(ops::RevokeSshById { sandbox, .. }) => {
-                self.cluster
-                    .require(Feature::ConcurrentSshTokens, "cannot list SSH tokens or revoke them by ID")?;
-                sandbox.clone()
-            }
-            AccessOp::PreviewToken(ops::PreviewToken { sandbox, .. })
+            | AccessOp::RevokeSshById(ops::RevokeSshById { sandbox, .. })
+            | AccessOp::PreviewToken(ops::PreviewToken { sandbox, .. })
             | AccessOp::SignPreview(ops::SignPreview { sandbox, .. })
             | AccessOp::ExpirePreview(ops::ExpirePreview { sandbox, .. })
             | AccessOp::ExpirePreviews(ops::ExpirePreviews { sandbox })
@@ -169,25 +157,6 @@ impl ControlPlane {
         request_id: &RequestId,
         op: DiskOp,
     ) -> Result<OpResponse, OpError> {
-        // Checked before forwarding, because an earlier release cannot decode these operations.
-        if let DiskOp::ForkMany(_)
-        | DiskOp::CreateCheckpoint(_)
-        | DiskOp::DeleteCheckpoint(_)
-        | DiskOp::RollBack(_)
-        | DiskOp::DiffCheckpoints(_) = op
-        {
-            self.cluster
-                .require(Feature::CheckpointHistory, "does not support named checkpoints or fork counts")?;
-        }
-        if matches!(&op, DiskOp::Snapshot(snapshot) if snapshot.requires_memory) {
-            self.cluster.require(Feature::RequiredSnapshotMemory, "does not support includeMemory")?;
-        }
-        if matches!(&op, DiskOp::DiffCheckpoints(diff) if diff.to.is_none()) {
-            self.cluster.require(Feature::LiveDiffs, "cannot compare the live disk")?;
-        }
-        if matches!(&op, DiskOp::ForkMany(batch) if !batch.names.is_empty() || !batch.labels.is_empty()) {
-            self.cluster.require(Feature::NamedForks, "cannot name or label several forks")?;
-        }
         if let DiskOp::DeleteCheckpoint(_) | DiskOp::RollBack(_) | DiskOp::DiffCheckpoints(_) = op {
             return self.perform_for_part(op.sandbox().clone(), caller, request_id, op.into()).await;
         }
@@ -325,12 +294,5 @@ impl ControlPlane {
             }
             SandboxReference::Name(_) => self.perform_by_name(caller, request_id, op).await,
         }
-    }
-}
-
-fn sets_timeout(op: &RegionOp) -> bool {
-    match op {
-        RegionOp::Sandbox(SandboxOp::Create(ops::Create(create))) => create.timeout.is_some(),
-        _ => matches!(op, RegionOp::Settings(SettingsOp::SetTimeout(_))),
     }
 }

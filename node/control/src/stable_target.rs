@@ -3,7 +3,6 @@
 
 use atoll_api::access::Caller;
 use atoll_api::ids::RegionName;
-use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::ClusterState;
 use atoll_ops::Op;
 use atoll_ops::catalogue::CatalogueOp;
@@ -54,11 +53,8 @@ fn has_default_region(state: &ClusterState, caller: &Caller) -> bool {
     organization.and_then(|own| own.default_region.as_ref()).is_some_and(|region| state.has_nodes_in(region))
 }
 
-/// Returns the oldest region that is not cordoned. Without probes, a node could not notice that region's failure.
+/// Returns the oldest region that is not cordoned.
 fn oldest_open_region(state: &ClusterState) -> Option<RegionName> {
-    if !state.supports(Feature::RegionProbes) {
-        return None;
-    }
     let is_open = |name: &RegionName| state.nodes.values().any(|node| node.region == *name && !node.cordoned);
     let open = state.regions.iter().filter(|(name, _)| is_open(name));
     open.min_by_key(|(_, region)| (region.created_at_ms, region.ordinal)).map(|(name, _)| name.clone())
@@ -95,7 +91,7 @@ mod tests {
                     total: Resources { cpu: 1, memory_gib: 1, disk_gib: 1 },
                     sandboxes_max: 1,
                 },
-                command_version: Feature::RegionProbes.since(),
+                command_version: atoll_consensus::version::COMMAND_VERSION,
                 joined_at_ms: created_at_ms,
                 cordoned: false,
                 cas: NodeCas::default(),
@@ -118,14 +114,5 @@ mod tests {
         state.nodes.get_mut(&NodeId(1)).unwrap().cordoned = true;
 
         assert_eq!(oldest_open_region(&state).unwrap().as_str(), "eu");
-    }
-
-    #[test]
-    fn there_is_no_default_during_an_upgrade_from_a_release_without_probes() {
-        let mut state = cluster();
-
-        state.nodes.get_mut(&NodeId(2)).unwrap().command_version -= 1;
-
-        assert_eq!(oldest_open_region(&state), None);
     }
 }

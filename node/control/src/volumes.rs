@@ -12,7 +12,6 @@ use atoll_api::sandbox::{Desired, Egress, Phase, Resources, SandboxSpec, VolumeM
 use atoll_api::tokens::PreviewToken;
 use atoll_cluster::owner::moves::move_volume;
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
 use atoll_consensus::architecture;
 use atoll_consensus::create::{BESIDE_VOLUMES, PlacementConstraint};
 use atoll_consensus::place::{RequiredCapabilities, Requirements, is_eligible};
@@ -101,7 +100,6 @@ impl ControlPlane {
         create: &CreateSandbox,
     ) -> Result<Option<RegionName>, OpError> {
         let Some(first) = create.volumes.first() else { return Ok(None) };
-        self.cluster.require(Feature::Volumes, "does not support volumes")?;
         let region = match &first.volume {
             SandboxReference::Id(id) => {
                 self.region_by_ordinal(id.region()).ok_or_else(|| not_found(&first.volume))?
@@ -186,7 +184,6 @@ impl RegionHandler {
         create: CreateVolume,
     ) -> Result<VolumeView, OpError> {
         let CreateVolume { name, disk_gib, labels, target: _ } = create;
-        self.cluster.require(Feature::Volumes, "does not support volumes")?;
         if !self.peers.features(self.peers.me()).volumes {
             return Err(OpError::BadRequest(format!(
                 "cannot create a volume in this region: {DOCKER_UNSUPPORTED}"
@@ -308,13 +305,12 @@ impl RegionHandler {
         else {
             return Ok(None);
         };
-        let can_move = self.cluster.supports(Feature::VolumeMoves);
         for VolumeMount { volume, name, .. } in mounts {
             let Some((is_free, _, from)) = locate(*volume).filter(|(.., node_id)| *node_id != volume_node)
             else {
                 continue;
             };
-            if !is_free || !can_move {
+            if !is_free {
                 return Err(OpError::Conflict(format!(
                     "volume {name} is on another node than the other volumes, and cannot move while a sandbox mounts it"
                 )));

@@ -9,7 +9,6 @@ use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, RegionName, RequestId};
 use atoll_api::webhooks::MessageId;
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
 use atoll_consensus::replicated::HasOutbox;
 use atoll_consensus::state::cluster::{ClusterCommand, WebhookCommand};
 use atoll_consensus::state::outbox::{DeliveryState, Message, OutboxCommand};
@@ -26,8 +25,6 @@ use crate::plane::ControlPlane;
 use crate::records::Records;
 use crate::region::unavailable;
 
-const UNSUPPORTED: &str = "does not support webhooks";
-
 impl ControlPlane {
     pub(crate) async fn webhooks(
         &self,
@@ -35,7 +32,6 @@ impl ControlPlane {
         request_id: &RequestId,
         op: WebhookOp,
     ) -> Result<OpResponse, OpError> {
-        self.cluster.require(Feature::Webhooks, UNSUPPORTED)?;
         // Make changes committed through other nodes visible (read-your-writes).
         match &op {
             WebhookOp::ListWebhooks(_) | WebhookOp::GetWebhook(_) => self.cluster.catch_up().await,
@@ -117,10 +113,8 @@ impl ControlPlane {
         let ops::ResendMessage { organization_id, message_id, webhook_id } = resend;
         require_owner(&self.cluster, caller, organization_id)?;
         let Some(ordinal) = message_id.region else {
-            let is_bounded = self.cluster.supports(Feature::BoundedResends);
-            let command = self
-                .cluster
-                .read(|state| resend_command(state, organization_id, message_id, webhook_id, is_bounded))?;
+            let command =
+                self.cluster.read(|state| resend_command(state, organization_id, message_id, webhook_id))?;
             return self.webhook_handler.propose(WebhookCommand::Outbox(command)).await;
         };
         let region = self.region_by_ordinal(ordinal).ok_or_else(|| message_not_found(message_id))?;
@@ -185,11 +179,10 @@ impl OutboxHandler {
         let ResendInRegion { organization_id, message_id, webhook_id } = resend;
         require_owner(&self.records.cluster, caller, organization_id)?;
         self.records.linearize().await?;
-        let is_bounded = self.records.cluster.supports(Feature::BoundedResends);
         let command = self
             .records
             .group
-            .read(|state| resend_command(state, organization_id, message_id, webhook_id, is_bounded))?;
+            .read(|state| resend_command(state, organization_id, message_id, webhook_id))?;
         self.records.propose(RegionCommand::Outbox(command)).await
     }
 }
@@ -220,7 +213,6 @@ fn resend_command(
     organization_id: OrganizationId,
     message_id: MessageId,
     endpoint_id: Option<Uuid>,
-    is_bounded: bool,
 ) -> Result<OutboxCommand, OpError> {
     let mailbox = state.outbox().mailboxes.get(&organization_id);
     let message = mailbox.and_then(|mailbox| mailbox.message(message_id.number));
@@ -242,7 +234,7 @@ fn resend_command(
         number: message_id.number,
         endpoint_id,
         now_ms: now_ms(),
-        is_bounded,
+        is_bounded: true,
     })
 }
 

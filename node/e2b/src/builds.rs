@@ -5,7 +5,6 @@
 
 use atoll_api_rest::Timestamp;
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{SnapshotSource, SnapshotState};
 use atoll_ops::{BuildSpec, NewSnapshot, OpError, catalogue as ops};
 use atoll_rest::RestState;
@@ -21,7 +20,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use crate::dockerfile::{Base, CopyMode, Recipe, Steps};
+use crate::dockerfile::{Base, Recipe, Steps};
 use crate::present::MIB_PER_GIB;
 use crate::protocol::reject_fields;
 use crate::versions::{DEFAULT_TAG, ID_SEPARATOR, Reference, Version, tagged_name};
@@ -67,11 +66,9 @@ impl<'a> Target<'a> {
         tagged_name(self.name, &self.tags[0])
     }
 
-    /// Clients reject a colon in the ID of a template, but older nodes know no other form.
-    fn id(&self, state: &RestState) -> String {
-        if self.tags == [DEFAULT_TAG]
-            || (self.tags.len() == 1 && !state.facts.supports(Feature::TemplateTags))
-        {
+    /// Clients reject a colon in the ID of a template.
+    fn id(&self) -> String {
+        if self.tags == [DEFAULT_TAG] {
             return self.tagged_name();
         }
         self.tags.iter().fold(self.name.to_owned(), |id, tag| format!("{id}{ID_SEPARATOR}{tag}"))
@@ -79,7 +76,6 @@ impl<'a> Target<'a> {
 }
 
 pub(crate) async fn prepare(
-    State(state): State<RestState>,
     _: Requester,
     Body(request): Body<PrepareRequest>,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
@@ -97,7 +93,7 @@ pub(crate) async fn prepare(
     let target = Target::parse(&template, &request.tags.unwrap_or_default())?;
     templates::version_name(&target.tagged_name(), build)?;
     let body = json!({
-        "templateID": target.id(&state),
+        "templateID": target.id(),
         "buildID": build,
         "public": false,
         "names": [target.name],
@@ -153,11 +149,7 @@ pub(crate) async fn start(
     let template = target.tagged_name();
     let (_, cpu, memory_gib, _) = build.as_fields();
     let base = resolve_base(&state, &requester, &request).await?;
-    let copy_mode = match state.facts.supports(Feature::ArchiveCopies) {
-        true => CopyMode::OwnArchive,
-        false => CopyMode::MergedContext,
-    };
-    let BuildSpec { dockerfile, context_hashes } = request.recipe.to_build(&base, build, copy_mode)?;
+    let BuildSpec { dockerfile, context_hashes } = request.recipe.to_build(&base, build)?;
     let snapshot = NewSnapshot {
         name: templates::version_name(&template, build)?,
         tags: Some(target.tags).filter(|tags| tags.len() > 1),

@@ -53,14 +53,6 @@ pub(crate) enum Base {
     },
 }
 
-/// How a copy step finds its files.
-#[derive(Clone, Copy)]
-pub(crate) enum CopyMode {
-    OwnArchive,
-    /// Matches the source again in the files of all steps, because an older node may run the build.
-    MergedContext,
-}
-
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Recipe {
@@ -82,17 +74,12 @@ struct Step {
 
 /// Returns the build that derives the template `base` from the default snapshot.
 pub(crate) fn base_template(name: String, id: SnapshotId) -> Result<BuildSpec, ApiError> {
-    Recipe::default().to_build(&Base::Default { name, id }, Uuid::nil(), CopyMode::OwnArchive)
+    Recipe::default().to_build(&Base::Default { name, id }, Uuid::nil())
 }
 
 impl Recipe {
-    pub(crate) fn to_build(
-        &self,
-        base: &Base,
-        build: Uuid,
-        copy_mode: CopyMode,
-    ) -> Result<BuildSpec, ApiError> {
-        let mut dockerfile = Dockerfile::new(base, copy_mode).map_err(ApiError::Invalid)?;
+    pub(crate) fn to_build(&self, base: &Base, build: Uuid) -> Result<BuildSpec, ApiError> {
+        let mut dockerfile = Dockerfile::new(base).map_err(ApiError::Invalid)?;
         let first_forced = self.steps.iter().position(|step| self.force || step.force);
         for (index, step) in self.steps.iter().enumerate() {
             let number = (index + 1).to_string();
@@ -147,13 +134,12 @@ fn after_login(script: &str) -> String {
 struct Dockerfile {
     lines: Vec<String>,
     user: String,
-    copy_mode: CopyMode,
     /// The hashes of the uploads that the copy steps read.
     archives: Vec<String>,
 }
 
 impl Dockerfile {
-    fn new(base: &Base, copy_mode: CopyMode) -> Result<Dockerfile, String> {
+    fn new(base: &Base) -> Result<Dockerfile, String> {
         let (image, user, summary) = match base {
             Base::Image(image) => (image, DEFAULT_USER, format!("FROM {image}")),
             Base::Snapshot { name, user } => (name, word(user)?, format!("FROM {name}")),
@@ -163,7 +149,7 @@ impl Dockerfile {
             }
         };
         let lines = vec![marker(BASE_STEP, &summary), format!("FROM {}", word(image)?)];
-        let mut dockerfile = Dockerfile { lines, user: user.to_owned(), copy_mode, archives: Vec::new() };
+        let mut dockerfile = Dockerfile { lines, user: user.to_owned(), archives: Vec::new() };
         dockerfile.lines.push(format!("USER {user}"));
         let add_files = |may_grant_root: &str| {
             // A base that is a template itself has already decided whether it allows root.
@@ -209,12 +195,9 @@ impl Dockerfile {
                 let mode = optional(3)?.map(|mode| format!(" --chmod={mode}")).unwrap_or_default();
                 // The client took the source literally, without expanding variables.
                 let paths = json!([quoted(source)?.replace('$', r"\$"), quoted(destination)?]);
-                let archive = match self.copy_mode {
-                    CopyMode::OwnArchive => format!(" --atoll-archive={}", self.archives.len()),
-                    CopyMode::MergedContext => String::new(),
-                };
+                let archive = self.archives.len();
                 self.archives.push(step.files_hash.clone().ok_or("a COPY step needs filesHash")?);
-                self.lines.push(format!("COPY{archive} --chown={owner}{mode} {paths}"));
+                self.lines.push(format!("COPY --atoll-archive={archive} --chown={owner}{mode} {paths}"));
             }
             ("ENV", pairs) if pairs.len() % 2 == 0 => {
                 for pair in pairs.chunks(2) {
@@ -286,9 +269,7 @@ mod tests {
             json!({ "steps": [{ "type": kind, "args": args, "filesHash": "0".repeat(64) }] }),
         )
         .unwrap();
-        recipe
-            .to_build(&Base::Image("debian:12".into()), Uuid::nil(), CopyMode::OwnArchive)
-            .map(|build| build.dockerfile)
+        recipe.to_build(&Base::Image("debian:12".into()), Uuid::nil()).map(|build| build.dockerfile)
     }
 
     #[test]

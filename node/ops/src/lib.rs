@@ -17,7 +17,6 @@ use atoll_api_rest::{
     BackupSchedule, ClusterCredential, ClusterDiagnostics, ClusterDomain, ClusterSetting, ReplicationStatus,
     SnapshotWarming, SshTokenInfo, TimelineEvent,
 };
-use atoll_consensus::feature::Unsupported;
 use atoll_consensus::state::cluster::{
     ApiKeyRecord, OrganizationRecord, RegistryRecord, SecretRecord, SnapshotRecord, WebhookRecord,
 };
@@ -440,11 +439,5 @@ impl OpError {
     pub fn node_lost(detail: &str) -> OpError {
         let message = format!("the sandbox's node was lost {detail}");
         OpError::Unavailable { message, retry_after_s: 5, cause: Some(ErrorCause::NodeLost) }
-    }
-}
-
-impl From<Unsupported> for OpError {
-    fn from(unsupported: Unsupported) -> Self {
-        OpError::unavailable(unsupported.to_string(), 60)
     }
 }

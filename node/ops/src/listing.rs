@@ -47,7 +47,7 @@ pub struct Bounds {
     pub isolation: Option<Isolation>,
     pub public: Option<bool>,
     pub recoverable: Option<bool>,
-    /// Narrows the state `error`, unless empty. Older releases ignore this filter.
+    /// Narrows the state `error`, unless empty.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub error_cases: Vec<ErrorCase>,
     pub created_at_ms: Between,

@@ -18,8 +18,8 @@ use atoll_common::backup_job::{BACKUP_JOB, BackupJob, BackupReport};
 use atoll_common::clock::now_ms;
 use atoll_common::local_access::LocalAccess;
 use atoll_common::secrets::Secrets;
+use atoll_consensus::ClusterGroup;
 use atoll_consensus::state::cluster::{BackupCommand, ClusterCommand, ClusterOutcome};
-use atoll_consensus::{ClusterGroup, Feature};
 use atoll_ops::callers::local_admin;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
@@ -48,8 +48,7 @@ impl BackupScheduler {
             sleep(POLL_INTERVAL).await;
             let due = self.cluster.read(|state| {
                 let record = state.backups.as_ref()?;
-                let is_due = state.supports(Feature::ScheduledBackups) && record.schedule.is_due(now_ms());
-                is_due.then_some(record.revision)
+                record.schedule.is_due(now_ms()).then_some(record.revision)
             });
             if let Some(revision) = due.filter(|_| self.cluster.is_leader()) {
                 self.attempt(revision).await;

@@ -4,6 +4,9 @@
 //! - `sandboxes`: the runner client, the image store and builds.
 //! - `control`: the control plane, connections into sandboxes and the controllers.
 //! - `listeners`: SSH, REST, the registry and the edge. They open last and close first.
+//!
+//! In an outdated cluster, the listeners open before the controllers start, so that an administrator can end the wait
+//! in `upgrade`.
 
 mod control;
 mod host;
@@ -14,6 +17,7 @@ mod replicas;
 mod sandboxes;
 mod tasks;
 mod threads;
+mod upgrade;
 
 use std::os::fd::AsFd;
 use std::time::Duration;
@@ -80,7 +84,7 @@ pub fn run(
         std::fs::write(layout.pid_file(), std::process::id().to_string()).context("write the pid file")?;
         config.record_own_address();
 
-        let (replicas, sandboxes, control, listeners) = match start(&process, assets).await {
+        let (replicas, sandboxes, control, listeners) = match start(&process, assets, on_ready).await {
             Ok(started) => started,
             // The stop was requested, so do not report a failure to the service manager.
             Err(error) if stop.is_cancelled() => {
@@ -137,14 +141,31 @@ pub fn run(
     })
 }
 
-async fn start(process: &Process, assets: Assets) -> Result<(Replicas, Sandboxes, Control, Listeners)> {
+async fn start(
+    process: &Process,
+    assets: Assets,
+    on_ready: fn(),
+) -> Result<(Replicas, Sandboxes, Control, Listeners)> {
     let replicas = Replicas::start(process).await?;
     let (sandboxes, reports) = Sandboxes::start(process, &replicas, assets.daemon).await?;
-    let (control, controller) = tokio::select! {
-        started = Control::start(process, &replicas, &sandboxes, reports) => started?,
+    let control = Control::new(process, &replicas, &sandboxes)?;
+    let open = || Listeners::open(process, &replicas, &sandboxes, &control, assets.pages.clone());
+    let mut listeners = None;
+    if control.plane.awaits_upgrade() {
+        listeners = Some(open().await?);
+        // The wait lasts until the other machines are upgraded, and the service manager would time out.
+        on_ready();
+        upgrade::wait_for_all_nodes(process, &replicas).await?;
+    }
+    let controller = tokio::select! {
+        started = control.start(process, &replicas, &sandboxes, reports) => started?,
         error = detect_removal(&replicas.cluster, &*replicas.link, &[]) => return Err(error),
     };
-    let listeners = Listeners::open(process, &replicas, &sandboxes, &control, assets.pages).await?;
+    let listeners = match listeners {
+        Some(listeners) => listeners,
+        None => open().await?,
+    };
+    listeners.start_controllers(process, &replicas, &control)?;
     let announce = async move {
         controller.announce().await;
         controller.report_settings().await;

@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use atoll_api::ids::{NodeId, RegionName};
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::cluster::{
     ABANDONED_REASON, ClusterCommand, ClusterOutcome, SnapshotFailureCause, SnapshotReport, SnapshotSource,
@@ -151,7 +150,7 @@ impl Catalogue {
             }
         }
         info!(snapshot = key.name, snapshot_id = %key.id, attempt, "preparing a snapshot");
-        let mut report = tokio::select! {
+        let report = tokio::select! {
             report = self.prepare(&task) => report,
             () = abandon.cancelled() => SnapshotReport::Failed {
                 reason: ABANDONED_REASON.to_owned(),
@@ -170,14 +169,6 @@ impl Catalogue {
             }
             SnapshotReport::Failed { reason, .. } => {
                 info!(snapshot = key.name, snapshot_id = %key.id, reason, "snapshot failed");
-            }
-        }
-        match &mut report {
-            SnapshotReport::Ready { architecture, .. } => {
-                *architecture = architecture.filter(|_| self.cluster.supports(Feature::Architectures));
-            }
-            SnapshotReport::Failed { cause, .. } => {
-                *cause = cause.filter(|_| self.cluster.supports(Feature::FailureCauses));
             }
         }
         let command = ClusterCommand::ReportSnapshot { key, attempt, report, now_ms: now_ms() };

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use atoll_api::ids::{ImageRef, OrganizationId};
-use atoll_consensus::Feature;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::cluster::SnapshotRecord;
 use atoll_images::store::{LOCAL_HOST, Reference, Store, StoreError};
@@ -80,10 +79,7 @@ impl GarbageCollector {
     }
 
     async fn discard_layers(&self) {
-        // An older runner may share the directory of layers.
-        if self.cluster.supports(Feature::SandboxLayerClaims)
-            && let Err(error) = self.layers.discard_collected().await
-        {
+        if let Err(error) = self.layers.discard_collected().await {
             debug!(%error, "cannot remove the layers of collected blobs; will retry");
         }
     }

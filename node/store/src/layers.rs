@@ -16,7 +16,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use async_trait::async_trait;
 use atoll_api::ids::{ImageRef, NodeId, RegionName};
-use atoll_consensus::{ClusterGroup, Feature, RegionGroup};
+use atoll_consensus::{ClusterGroup, RegionGroup};
 use atoll_images::ImageSource;
 use atoll_images::store::{BLOB_BYTES_MAX, LayerIndexer, Store};
 use atoll_runtime::{
@@ -150,12 +150,10 @@ impl LayerCache {
         let is_suitable =
             |layer: &Layer| layer.compression != Compression::None && layer.blob_bytes >= INDEXED_BYTES_MIN;
         let layers: Vec<Layer> = image.layers.iter().copied().filter(is_suitable).collect();
-        // Until the upgrade is finished, this node may return to a release that cannot mount indexed layers.
-        if layers.is_empty() || !self.is_enabled || !self.node.cluster.supports(Feature::LazyImages) {
+        if layers.is_empty() || !self.is_enabled {
             return Vec::new();
         }
         let Some(indexed) = self.node.runtime.indexed_layers() else { return Vec::new() };
-        // An older runner does not know this call, and unpacks the layers.
         indexed.importable_layers(&image_of(layers)).await.unwrap_or_default()
     }
 

@@ -17,7 +17,6 @@ use std::time::Duration;
 use atoll_api::ids::{NodeId, RegionName};
 use atoll_api_rest::{DiskAtRisk, UnderReplicatedObject};
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
 use atoll_consensus::capture::report_restore_point;
 use atoll_consensus::group::GroupError;
 use atoll_consensus::state::cluster::ClusterState;
@@ -83,14 +82,6 @@ impl Replication {
         }
     }
 
-    /// Whether every node can report its inventory. An upgrade hold does not matter, because no new command is used.
-    pub fn is_supported(&self) -> bool {
-        let required = Feature::Inventories.since();
-        self.replicator
-            .cluster
-            .read(|state| state.nodes.values().all(|node| node.command_version >= required))
-    }
-
     /// The number of objects that lacked replicas in the last survey. It is 0 unless this node is the leader.
     pub fn under_replicated(&self) -> usize {
         self.under_replicated.load(Ordering::Relaxed)
@@ -152,7 +143,7 @@ impl Replication {
                 Scope::Cluster => self.replicator.cluster.is_leader(),
             };
             let mut surveyed = Vec::new();
-            if is_leader && self.is_supported() {
+            if is_leader {
                 surveyed = self.survey_or_skip(None).await;
             }
             let interval = SURVEY_INTERVAL + INTERVAL_PER_OBJECT * surveyed.len() as u32;
@@ -248,12 +239,7 @@ impl Replication {
             // An unreachable node may return with its replica.
             holders.extend(saved.holders.iter().filter(|node_id| !candidates.contains(node_id)));
         }
-        // A node that is rolled back during an upgrade hold would misread the report for an archive or a fork.
-        let has_restore_point = self.replicator.region.read(|state| {
-            state.sandboxes.get(&sandbox_id).is_some_and(|record| record.storage.last_restore_point.is_some())
-        });
-        let can_report = has_restore_point || self.replicator.cluster.supports(Feature::Inventories);
-        if holders == saved.holders || !can_report {
+        if holders == saved.holders {
             return;
         }
         // The state machine ignores this report if the sandbox has a newer restore point or owner by now.

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use atoll_api::architecture::Architecture;
 use atoll_api::ids::{ImageRef, NodeId};
-use atoll_consensus::Feature;
 use atoll_consensus::capture::{Replicas, Retention, TieBreaker};
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::region::{LiveNodes, NodeHealth};
@@ -70,8 +69,7 @@ impl Replicator {
     /// Replicates an image from an external registry to one more node. Does nothing for an internal image.
     pub(crate) async fn copy_pulled(&self, reference: &ImageRef) {
         let is_external = reference.parse::<Reference>().is_ok_and(|name| !name.is_local());
-        // Older nodes accept only internal images.
-        if !is_external || !self.cluster.supports(Feature::LazyImages) {
+        if !is_external {
             return;
         }
         let hold = HoldRequest {

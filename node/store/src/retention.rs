@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use atoll_api::ids::ImageRef;
 use atoll_api::sandbox::Desired;
-use atoll_consensus::Feature;
 use atoll_images::store::{Reference, Store};
 use atoll_runtime::Digest;
 use futures_util::future::BoxFuture;
@@ -99,10 +98,6 @@ impl BlobRetention {
     }
 
     async fn prune(&self, recently_used: &BTreeSet<Digest>) -> anyhow::Result<()> {
-        // Until the upgrade is finished, this node may return to a release that does not fetch pruned blobs.
-        if !self.replicator.cluster.supports(Feature::LazyImages) {
-            return Ok(());
-        }
         let surplus = surplus::find(&self.store, &self.replicator, recently_used).await?;
         if surplus.is_empty() {
             return Ok(());

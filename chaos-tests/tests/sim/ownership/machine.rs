@@ -348,8 +348,9 @@ impl Process {
         let duration_ms = self.machine.fence_after_ms.load(Ordering::Relaxed);
         let wanted = LeaseTerms { serial, duration_ms, raft_heartbeat_ms: Timings::default().heartbeat_ms };
         let recorded = self.region.read(|state| state.nodes.get(&self.machine.id)?.lease);
-        let declares = !self.machine.has_bug(InjectedBug::LateFencing);
-        self.grants.update_terms(declares.then_some(wanted), recorded);
+        if !self.machine.has_bug(InjectedBug::LateFencing) {
+            self.grants.update_terms(wanted, recorded);
+        }
     }
 
     fn has_declared_fencing(&self) -> bool {

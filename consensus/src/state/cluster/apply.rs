@@ -11,6 +11,9 @@ use super::{
 
 pub(super) type ApplyResult = Result<(), ClusterRejection>;
 
+/// Clusters below this command version have admitted older nodes, and their logs must replay unchanged.
+const FIRST_VERSION_WITH_FLOOR: u32 = 23;
+
 impl ClusterState {
     pub fn apply(&mut self, command: ClusterCommand) -> ClusterOutcome {
         use ClusterCommand::*;
@@ -216,6 +219,11 @@ impl ClusterState {
         self.check_join_token(token_hash, now_ms)?;
         if self.nodes.values().any(|member| member.name == node.name) {
             return Err(ClusterRejection::NodeNameTaken(node.name.clone()));
+        }
+        // The log may already have commands that the node cannot apply.
+        let version = self.command_version();
+        if version >= FIRST_VERSION_WITH_FLOOR && node.command_version < version {
+            return Err(ClusterRejection::NodeOutdated);
         }
         Ok(())
     }

@@ -1,5 +1,4 @@
-//! Name reservations, which stop two regions from concurrently creating sandboxes with the same name. Only
-//! regions store the names in use.
+//! Replays the name reservations in old logs. New ones are in the regions' logs.
 
 use atoll_api::ids::{OrganizationId, RegionName};
 use serde::{Deserialize, Serialize};

@@ -61,7 +61,6 @@ pub struct Collector {
 pub enum OrganizationChange {
     DefaultRegion(Option<RegionName>),
     Suspension(Option<Suspension>),
-    /// This variant and the following ones are proposed only if every node supports them.
     DefaultQueueMinutes(Option<u32>),
     Collector(Option<Collector>),
     Isolation(Isolation),

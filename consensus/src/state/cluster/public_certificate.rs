@@ -46,7 +46,6 @@ impl fmt::Debug for PublicCertificateRecord {
 pub enum AcmeCommand {
     PutAccount(AcmeAccountRecord),
     PutCertificate(PublicCertificateRecord),
-    /// Proposed only if every node supports it.
     PutProofs(BTreeMap<String, [u8; 32]>),
 }
 

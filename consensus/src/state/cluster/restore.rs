@@ -16,6 +16,8 @@ impl ClusterState {
         let home = node.region.clone();
         let region = self.regions.get_mut(&home).ok_or(ClusterRejection::RegionUnknown(home.clone()))?;
         region.bootstrap_node = node_id;
+        // No node remains that could be rolled back.
+        self.held_version = None;
         let others = self.regions.iter().filter(|(name, _)| **name != home);
         self.unrestored_regions.extend(others.map(|(name, region)| (name.clone(), region.ordinal)));
         self.regions.retain(|name, _| *name == home);

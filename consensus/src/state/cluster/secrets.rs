@@ -30,7 +30,6 @@ pub struct SecretRecord {
     pub sealed_value: Vec<u8>,
     pub created_at_ms: u64,
     pub updated_at_ms: u64,
-    /// Requires [`crate::Feature::SecretMetadata`], as does `version`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub metadata: BTreeMap<String, String>,
     /// Counts the values that the secret has had. `None` for the first.

@@ -28,7 +28,7 @@ pub const SNAPSHOTS_PER_ORGANIZATION_MAX: usize = 1_000;
 pub const UNLISTED_PER_ORGANIZATION_MAX: usize = 200;
 /// Minimum interval between updates of a snapshot's last-use time.
 pub const USE_RESOLUTION_MS: u64 = 60 * 60 * 1_000;
-/// The failure message of an abandoned build. Releases before 0.4.0 match on this text.
+/// The failure message of an abandoned build.
 pub const ABANDONED_REASON: &str = "nobody waited for this build any more; create again to have it done";
 
 pub const TAGS_PER_SNAPSHOT_MAX: usize = 64;
@@ -82,22 +82,22 @@ pub struct SnapshotRecord {
     /// The node that ran the latest attempt and has its log.
     #[serde(default)]
     pub worker: Option<NodeId>,
-    /// The memory of a running sandbox. Set only if every node supports it.
+    /// The memory of a running sandbox.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<SnapshotMemory>,
-    /// See [`SnapshotRecord::min_isolation`]. Set only if every node supports it.
+    /// See [`SnapshotRecord::min_isolation`].
     #[serde(default, skip_serializing_if = "Isolation::is_default")]
     pub isolation: Isolation,
     /// The cause that the worker reported with the last failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reported_cause: Option<SnapshotFailureCause>,
-    /// Set only if every node supports it. Read it with [`crate::architecture::of_snapshot`].
+    /// Read it with [`crate::architecture::of_snapshot`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub architecture: Option<Architecture>,
-    /// `None` if the snapshot has only the tag in its name. Requires [`crate::Feature::TemplateTags`].
+    /// `None` if the snapshot has only the tag in its name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tags: Option<Tags>,
-    /// The network settings of the source sandbox. Requires [`crate::Feature::SnapshotEgress`].
+    /// The network settings of the source sandbox.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress: Option<Box<Egress>>,
 }
@@ -126,8 +126,7 @@ pub struct SnapshotMemory {
     /// Pinned by digest.
     pub image: ImageRef,
     pub bytes: u64,
-    /// Whether sandboxes resume from it without asking, which API v1 cannot do. Requires
-    /// [`crate::Feature::RequiredSnapshotMemory`].
+    /// Whether sandboxes resume from it without asking, which API v1 cannot do.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub resumes_by_default: bool,
 }
@@ -236,13 +235,11 @@ pub enum SnapshotReport {
         /// The image's default. A value set when the snapshot was created takes precedence.
         user: String,
         entrypoint: Vec<String>,
-        /// Requires [`crate::Feature::Architectures`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         architecture: Option<Architecture>,
     },
     Failed {
         reason: String,
-        /// Requires [`crate::Feature::FailureCauses`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         cause: Option<SnapshotFailureCause>,
     },

@@ -9,6 +9,7 @@ use proptest::prelude::*;
 
 use super::ClusterRejection::*;
 use super::*;
+use crate::version::{COMMAND_VERSION, MIN_COMMAND_VERSION, Outdated};
 
 mod buckets;
 mod catalogue;
@@ -356,6 +357,46 @@ fn cordon_survives_node_update() {
 
     assert!(!world.state.nodes[&NodeId(1)].cordoned);
     world.reject(cordon(2, true), NodeUnknown);
+}
+
+fn announce(world: &mut World, node_id: u64, command_version: u32) {
+    let NodeRecord { addresses, capacity, .. } = world.state.nodes[&NodeId(node_id)].clone();
+    let node_id = NodeId(node_id);
+    world.accept(ClusterCommand::UpdateNode {
+        node_id,
+        settings: None,
+        addresses,
+        capacity,
+        command_version,
+    });
+}
+
+#[test]
+fn cluster_is_outdated_while_a_node_or_a_hold_is_below_the_floor() {
+    let mut world = World::bootstrapped(1);
+    world.accept(admit(Some("t"), 2, record("n2", "eu"), NOW_MS));
+    world.accept(ClusterCommand::HoldVersion { command_version: Some(1) });
+
+    announce(&mut world, 1, COMMAND_VERSION);
+    assert_eq!(world.state.outdated(), Some(Outdated::Nodes(vec!["n2".into()])));
+    announce(&mut world, 2, MIN_COMMAND_VERSION);
+    assert_eq!(world.state.outdated(), Some(Outdated::Hold));
+    world.accept(ClusterCommand::HoldVersion { command_version: None });
+    assert_eq!((world.state.outdated(), world.state.is_upgraded()), (None, false));
+    announce(&mut world, 2, COMMAND_VERSION);
+    assert!(world.state.is_upgraded());
+}
+
+#[test]
+fn previous_release_joins_only_until_the_upgrade_is_finished() {
+    let mut world = World::bootstrapped(1);
+    let node = NodeRecord { command_version: MIN_COMMAND_VERSION, ..record("n2", "eu") };
+    announce(&mut world, 1, COMMAND_VERSION);
+
+    world.reject(admit(Some("t"), 2, node.clone(), NOW_MS), ClusterRejection::NodeOutdated);
+
+    world.accept(ClusterCommand::HoldVersion { command_version: Some(MIN_COMMAND_VERSION) });
+    world.accept(admit(Some("t"), 2, node, NOW_MS));
 }
 
 #[test]

@@ -38,7 +38,7 @@ pub enum RegionCommand {
         /// Start time of usage metering per sandbox. The first value wins.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         itemized_since_ms: Option<u64>,
-        /// Starts to record the events of sandboxes. Requires [`crate::Feature::Timelines`].
+        /// Starts to record the events of sandboxes.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         enables_timelines: bool,
     },
@@ -49,19 +49,19 @@ pub enum RegionCommand {
         total: Resources,
         sandboxes_max: u32,
         now_ms: u64,
-        /// `None` keeps the fencing setting and clears `away_ms`. Earlier releases ignore it.
+        /// `None` keeps the fencing setting and clears `away_ms`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         fence: Option<FencePromise>,
-        /// `None` keeps the current value. Earlier releases ignore it.
+        /// `None` keeps the current value.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         isolation: Option<Isolation>,
-        /// `None` keeps the current value. Requires [`crate::Feature::MinIsolation`].
+        /// `None` keeps the current value.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         min_isolation: Option<Isolation>,
-        /// `None` keeps the current value. `Some(true)` requires [`crate::Feature::VmIsolation`].
+        /// `None` keeps the current value.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         vm: Option<bool>,
-        /// `None` keeps the current value. Requires [`crate::Feature::Architectures`].
+        /// `None` keeps the current value.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         architecture: Option<Architecture>,
     },
@@ -118,7 +118,7 @@ pub enum RegionCommand {
         sandbox_id: SandboxId,
         desired: Desired,
         now_ms: u64,
-        /// The reason for an automatic change, shown to the user. Earlier releases ignore it.
+        /// The reason for an automatic change, shown to the user.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         reason: Option<String>,
     },
@@ -129,7 +129,7 @@ pub enum RegionCommand {
         reason: TerminationReason,
         /// See [`SandboxRecord::stop_reason`].
         message: Option<String>,
-        /// The `desired_version` that the proposer has read. Requires [`crate::Feature::ConditionalStops`].
+        /// The `desired_version` that the proposer has read.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         expected_version: Option<u64>,
         now_ms: u64,
@@ -165,12 +165,11 @@ pub enum RegionCommand {
         /// The reason for an unrequested transition. See [`SandboxRecord::stop_reason`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         reason: Option<String>,
-        /// With `Stopped`: whether the recorded restore point has the final contents of the disk. Earlier releases
-        /// ignore it.
+        /// With `Stopped`: whether the recorded restore point has the final contents of the disk.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         is_saved: Option<bool>,
     },
-    /// A [`RegionCommand::ReportPhase`] of the failed phase, with its cause. Requires [`crate::Feature::FailureCauses`].
+    /// A [`RegionCommand::ReportPhase`] of the failed phase, with its cause.
     ReportFailure {
         sandbox_id: SandboxId,
         placement: Placement,
@@ -180,7 +179,7 @@ pub enum RegionCommand {
         now_ms: u64,
     },
     /// A [`RegionCommand::ReportPhase`] of the running phase, for a sandbox that has lost its processes and restarted
-    /// from its files. Requires [`crate::Feature::ColdStartReports`].
+    /// from its files.
     ReportColdStart {
         sandbox_id: SandboxId,
         placement: Placement,
@@ -189,29 +188,26 @@ pub enum RegionCommand {
         cause: TerminationReason,
         now_ms: u64,
     },
-    /// Records a problem that has not changed the sandbox's phase, in [`SandboxRecord::stop_reason`]. Requires
-    /// [`crate::Feature::LazyImages`].
+    /// Records a problem that has not changed the sandbox's phase, in [`SandboxRecord::stop_reason`].
     ReportFault {
         sandbox_id: SandboxId,
         placement: Placement,
         reason: String,
     },
-    /// Records whether the owner has frozen the sandbox for lack of disk space. Requires
-    /// [`crate::Feature::DiskPressureReports`].
+    /// Records whether the owner has frozen the sandbox for lack of disk space.
     ReportDiskPressure {
         sandbox_id: SandboxId,
         placement: Placement,
         is_frozen: bool,
     },
-    /// Records whether the sandbox's daemon has stopped responding. Requires
-    /// [`crate::Feature::UnresponsiveReports`].
+    /// Records whether the sandbox's daemon has stopped responding.
     ReportUnresponsive {
         sandbox_id: SandboxId,
         placement: Placement,
         desired_version: u64,
         is_unresponsive: bool,
     },
-    /// Adds the incidents that are newer than the last recorded one. Requires [`crate::Feature::Timelines`].
+    /// Adds the incidents that are newer than the last recorded one.
     ReportIncidents {
         sandbox_id: SandboxId,
         placement: Placement,
@@ -221,7 +217,7 @@ pub enum RegionCommand {
     SetEgressPolicy {
         sandbox_id: SandboxId,
         policy: Option<Box<EgressPolicy>>,
-        /// The value that the proposer has read. Requires [`crate::Feature::EgressPolicyUpdates`].
+        /// The value that the proposer has read.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         expected: Option<Box<EgressPolicy>>,
         now_ms: u64,
@@ -230,7 +226,7 @@ pub enum RegionCommand {
     SetEgress {
         sandbox_id: SandboxId,
         egress: Egress,
-        /// The value that the proposer has read. Requires [`crate::Feature::ConditionalUpdates`].
+        /// The value that the proposer has read.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         expected: Option<Box<Egress>>,
         now_ms: u64,
@@ -239,7 +235,7 @@ pub enum RegionCommand {
     SetSecrets {
         sandbox_id: SandboxId,
         secrets: BTreeMap<String, uuid::Uuid>,
-        /// The value that the proposer has read. Requires [`crate::Feature::ConditionalUpdates`].
+        /// The value that the proposer has read.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         expected: Option<BTreeMap<String, uuid::Uuid>>,
         now_ms: u64,
@@ -256,7 +252,7 @@ pub enum RegionCommand {
     ReportDeleted {
         sandbox_id: SandboxId,
         placement: Placement,
-        /// Timestamp of the webhook event. Earlier releases ignore it.
+        /// Timestamp of the webhook event.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         now_ms: Option<u64>,
     },
@@ -266,7 +262,6 @@ pub enum RegionCommand {
         labels: BTreeMap<String, String>,
         now_ms: u64,
     },
-    /// Requires [`crate::Feature::LabelUpdates`].
     UpdateLabels {
         sandbox_id: SandboxId,
         update: LabelUpdate,
@@ -277,7 +272,7 @@ pub enum RegionCommand {
         public: bool,
         now_ms: u64,
     },
-    /// Sets whether the preview of one port is public. Proposed only if every node supports it.
+    /// Sets whether the preview of one port is public.
     SetPublicPort {
         sandbox_id: SandboxId,
         port: u16,
@@ -287,7 +282,7 @@ pub enum RegionCommand {
     SetIntervals {
         sandbox_id: SandboxId,
         intervals: Intervals,
-        /// The value that the proposer has read. Requires [`crate::Feature::ConditionalUpdates`].
+        /// The value that the proposer has read.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         expected: Option<Intervals>,
         now_ms: u64,
@@ -305,10 +300,8 @@ pub enum RegionCommand {
         sandbox_id: SandboxId,
         expires_at_ms: u64,
         now_ms: u64,
-        /// Set only if every node supports it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         issuer: Option<Issuer>,
-        /// Requires [`crate::Feature::ConcurrentSshTokens`].
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         is_concurrent: bool,
     },
@@ -322,17 +315,16 @@ pub enum RegionCommand {
         sandbox_id: SandboxId,
         port: u16,
         expires_at_ms: u64,
-        /// Set only if every node supports it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         issuer: Option<Issuer>,
     },
     /// Revokes the SSH tokens and signed previews from these issuers, and the browser sessions for signed
-    /// previews of the affected sandboxes. Proposed only if every node supports it.
+    /// previews of the affected sandboxes.
     EndAccess {
         issuers: BTreeSet<Issuer>,
         now_ms: u64,
     },
-    /// Revokes all signed previews of the sandbox. Proposed only if every node supports it.
+    /// Revokes all signed previews of the sandbox.
     RevokePreviewTokens {
         sandbox_id: SandboxId,
         now_ms: u64,
@@ -355,18 +347,18 @@ pub enum RegionCommand {
         source: ForkSource,
     },
     /// Creates forks that share one capture, in order, until the quota or the nodes are full. Rejected only if none
-    /// can be created. Proposed only if every node supports it.
+    /// can be created.
     ForkMany {
         batch: Box<ForkBatch>,
         now_ms: u64,
     },
-    /// Replaces a reservation, or releases it if it has no names. Requires [`crate::Feature::RegionalReservations`].
+    /// Replaces a reservation, or releases it if it has no names.
     SetReservedNames {
         id: uuid::Uuid,
         reserved: ReservedNames,
         now_ms: u64,
     },
-    /// Changes a sandbox's checkpoint history, or rolls the sandbox back. Proposed only if every node supports it.
+    /// Changes a sandbox's checkpoint history, or rolls the sandbox back.
     History {
         sandbox_id: SandboxId,
         command: HistoryCommand,
@@ -382,19 +374,18 @@ pub enum RegionCommand {
     },
     /// Creates a sandbox at the end of the queue for capacity, where it stays until `PlaceSandbox`. With
     /// `snapshot_id`, its image is still being built, as for `CreateUnbuilt`. Duplicates are handled as for
-    /// `CreateSandbox`. Proposed only if every node supports it.
+    /// `CreateSandbox`.
     QueueSandbox {
         sandbox_id: SandboxId,
         snapshot_id: Option<SnapshotId>,
         minutes: u32,
-        /// The organization's queue limit. Set only if every node supports it.
+        /// The organization's queue limit.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         waiting_max: Option<u64>,
         sandbox: Box<NewSandbox>,
         now_ms: u64,
     },
-    /// Deletes a sandbox that timed out in the queue. Its record stays readable for a day. Proposed only if
-    /// every node supports it.
+    /// Deletes a sandbox that timed out in the queue. Its record stays readable for a day.
     TimeOutSandbox {
         sandbox_id: SandboxId,
         now_ms: u64,
@@ -488,7 +479,7 @@ pub enum RegionCommand {
         failure: Option<String>,
         now_ms: u64,
     },
-    /// Moves the sandbox's deadline. Proposed only if every node supports it.
+    /// Moves the sandbox's deadline.
     SetTimeout {
         sandbox_id: SandboxId,
         change: TimeoutChange,
@@ -513,7 +504,7 @@ pub enum RegionCommand {
         placement: Placement,
         checkpoint: Box<SavedDisk>,
         now_ms: u64,
-        /// See [`SandboxRecord::memory`]. Proposed only if every node supports it.
+        /// See [`SandboxRecord::memory`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         memory: Option<ImageRef>,
     },
@@ -525,27 +516,25 @@ pub enum RegionCommand {
         #[serde(rename = "news")]
         update: BucketUpdate,
     },
-    /// Changes an organization's quota without affecting running sandboxes. Proposed only if every node
-    /// supports it.
+    /// Changes an organization's quota without affecting running sandboxes.
     ChangeQuota {
         organization_id: OrganizationId,
         change: QuotaChange,
-        /// Keeps the quota as an override even if it equals the default. Set only if every node supports it.
+        /// Keeps the quota as an override even if it equals the default.
         #[serde(default, skip_serializing_if = "std::ops::Not::not", rename = "stays")]
         pinned: bool,
     },
-    /// Copies the cluster's default quota into the region. Older versions are ignored. Proposed only if every
-    /// node supports it.
+    /// Copies the cluster's default quota into the region. Older versions are ignored.
     SetDefaultQuota(DefaultQuota),
     /// Raises the lowest revision of the organization's egress rule sets that owners may enforce. An owner whose
-    /// cluster replica is older denies the traffic instead. Requires [`crate::Feature::EgressRuleSets`].
+    /// cluster replica is older denies the traffic instead.
     RequireRuleSets {
         organization_id: OrganizationId,
         revision: u64,
     },
-    /// Updates the webhook outbox. Proposed only if every node supports it.
+    /// Updates the webhook outbox.
     Outbox(OutboxCommand),
-    /// `MoveSandbox` for volumes and the running sandboxes that mount them. Proposed only if every node supports it.
+    /// `MoveSandbox` for volumes and the running sandboxes that mount them.
     MoveGroup {
         moves: Vec<Move>,
         now_ms: u64,
@@ -559,7 +548,7 @@ pub enum RegionCommand {
 pub struct FencePromise {
     pub fences: bool,
     pub away_ms: u64,
-    /// `None` keeps the recorded terms. Requires [`crate::Feature::LeaseTerms`].
+    /// `None` keeps the recorded terms.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseTerms>,
 }
@@ -580,20 +569,19 @@ pub struct NewSandbox {
     pub name: String,
     pub spec: SandboxSpec,
     pub labels: BTreeMap<String, String>,
-    /// See [`SandboxRecord::pinned_labels`]. Set only if every node supports it.
+    /// See [`SandboxRecord::pinned_labels`].
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub pinned_labels: BTreeSet<String>,
     pub public: bool,
     pub intervals: Intervals,
     pub preview_token_hash: TokenHash,
     pub node_id: NodeId,
-    /// See [`SandboxRecord::destroy_at_ms`]. Set only if every node supports it.
+    /// See [`SandboxRecord::destroy_at_ms`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub destroy_at_ms: Option<u64>,
-    /// Set only if every node supports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<IdempotencyKey>,
-    /// See [`SandboxRecord::memory`]. Set only if every node supports it.
+    /// See [`SandboxRecord::memory`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<ImageRef>,
 }
@@ -605,11 +593,10 @@ pub struct Intervals {
     pub auto_pause_minutes: u32,
     pub auto_archive_minutes: u32,
     pub auto_delete_minutes: i32,
-    /// Whether auto-stop deletes the sandbox. `None` if the intervals were set without
-    /// [`crate::Feature::IdlePolicies`].
+    /// Whether auto-stop deletes the sandbox. `None` in older log entries and records.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deletes_when_idle: Option<bool>,
-    /// Set only if every node supports it. `SetIntervals` leaves it unchanged.
+    /// `SetIntervals` leaves it unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout: Option<Timeout>,
 }

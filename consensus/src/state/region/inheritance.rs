@@ -41,7 +41,8 @@ impl SandboxRecord {
     /// on a clone of the parent's record.
     ///
     /// The patterns must not use `..`, so that a new field does not compile until it is listed. A copy must inherit
-    /// every restriction. Replicas run the arms with a placement, so changing those requires a new `Feature`.
+    /// every restriction. Replicas run the arms with a placement, so changing those requires the gate in
+    /// [`crate::version`].
     pub fn pass_to(&mut self, successor: Successor<'_>) {
         let SandboxRecord {
             organization_id,

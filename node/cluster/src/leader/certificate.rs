@@ -22,8 +22,8 @@ use anyhow::{Context, Result, bail, ensure};
 use atoll_certs::public_tls::{CsrKey, PublicCertificate, PublicName};
 use atoll_common::config::AcmeConfig;
 use atoll_common::secrets::Secrets;
+use atoll_consensus::ClusterGroup;
 use atoll_consensus::state::cluster::{AcmeCommand, ClusterCommand, ClusterOutcome, PublicCertificateRecord};
-use atoll_consensus::{ClusterGroup, Feature};
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -101,7 +101,7 @@ impl CertificateController {
 
     fn is_responsible(&self) -> bool {
         // A leader that is partitioned from its peers is about to lose leadership.
-        self.cluster.is_leader() && self.cluster.leader().is_some() && self.cluster.supports(Feature::Acme)
+        self.cluster.is_leader() && self.cluster.leader().is_some()
     }
 
     fn renewer<'a>(
@@ -247,7 +247,6 @@ impl CertificateRenewer<'_> {
 }
 
 async fn publish_challenges(cluster: &ClusterGroup, digests: BTreeMap<String, [u8; 32]>) -> Result<()> {
-    cluster.require(Feature::TlsAlpnChallenges, "does not support TLS-ALPN-01")?;
     propose(cluster, AcmeCommand::PutProofs(digests)).await?;
     tokio::time::sleep(REPLICATION_DELAY).await;
     Ok(())

@@ -4,26 +4,19 @@ use std::sync::Arc;
 
 use atoll_common::config::Timing;
 use atoll_consensus::state::region::ChangeCursor;
-use atoll_consensus::{Consensus, Feature, RegionGroup};
+use atoll_consensus::version::MIN_COMMAND_VERSION;
+use atoll_consensus::{Consensus, RegionGroup};
 use futures_util::future::BoxFuture;
 
 use crate::ticker::EPOCH;
 
-/// Enables slower heartbeats in idle groups, keepalives and pre-votes, while every node supports them.
+/// Enables slower heartbeats in idle groups, keepalives and pre-votes, unless the cluster is outdated.
 pub fn configure_heartbeats(consensus: Arc<Consensus>, timing: &Timing) -> BoxFuture<'static, ()> {
     // An operator who has changed the timing expects failures to be detected accordingly.
     let idle_epoch = (!timing.is_tuned()).then_some(*EPOCH);
     Box::pin(async move {
-        let cluster = consensus.cluster();
-        let mut changes = cluster.changes();
-        loop {
-            consensus.set_idle_schedule(idle_epoch.filter(|_| cluster.supports(Feature::IdleHeartbeats)));
-            consensus.set_keepalives(cluster.supports(Feature::Keepalives));
-            consensus.set_pre_votes(cluster.supports(Feature::PreVotes));
-            if changes.changed().await.is_err() {
-                return;
-            }
-        }
+        consensus.cluster().wait_for_version(MIN_COMMAND_VERSION).await;
+        consensus.enable_extensions(idle_epoch);
     })
 }
 

@@ -58,7 +58,7 @@ impl RegionController {
         let mut snapshots =
             region.queued_organizations().filter_map(|id| cluster.snapshot_named(id, &spec.snapshot));
         let snapshot = snapshots.find(|snapshot| snapshot.image == spec.image);
-        snapshot.map(|snapshot| self.layers.image_holders(cluster, snapshot, &self.home)).unwrap_or_default()
+        snapshot.map(|snapshot| self.layers.image_holders(snapshot, &self.home)).unwrap_or_default()
     }
 
     fn queue_commands(&self, throttle: &mut StartThrottle, now_ms: u64) -> Vec<RegionCommand> {

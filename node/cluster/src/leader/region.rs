@@ -15,7 +15,6 @@ use atoll_api::termination::TerminationReason;
 use atoll_common::clock::now_ms;
 use atoll_common::config::Config;
 use atoll_consensus::expiry::plan_expiry;
-use atoll_consensus::feature::COMMAND_VERSION;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::lease::leads_with_quorum;
 use atoll_consensus::plan::{Cordoned, PlanConfig, plan};
@@ -27,7 +26,8 @@ use atoll_consensus::state::outbox::OutboxCommand;
 use atoll_consensus::state::region::{
     FencePromise, Issuer, NodeHealth, RegionCommand, RegionOutcome, SandboxRecord,
 };
-use atoll_consensus::{Consensus, Feature, GroupError};
+use atoll_consensus::version::COMMAND_VERSION;
+use atoll_consensus::{Consensus, GroupError};
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::GroupName;
 use atoll_store::layers::LayerCache;
@@ -115,23 +115,7 @@ impl RegionController {
                 retry_until_decided("read this node's registration", || self.region.linearize()).await;
                 let existing = self.region.read(|state| state.nodes.get(&self.me).cloned());
                 let fencing_node = existing.filter(|node| node.fences);
-                let offer = RegionCommand::OfferNode {
-                    node_id: self.me,
-                    total: self.capacity.total,
-                    sandboxes_max: self.capacity.sandboxes_max,
-                    now_ms: now_ms(),
-                    fence: fencing_node.map(|node| FencePromise {
-                        fences: true,
-                        away_ms: node.away_ms,
-                        lease: None,
-                    }),
-                    isolation: Some(self.isolation),
-                    min_isolation: self.cluster.supports(Feature::MinIsolation).then_some(self.min_isolation),
-                    vm: (!self.has_vm).then_some(false),
-                    architecture: self.architecture(),
-                };
-                retry_until_decided("register this node's capacity", || self.region.propose(offer.clone()))
-                    .await;
+                self.offer(fencing_node.map(|node| node.away_ms), (!self.has_vm).then_some(false)).await;
                 // The region's decisions about this node must be in its replica before it reports that it is ready.
                 retry_until_decided("read the region", || self.region.linearize()).await;
                 Ok(())
@@ -156,67 +140,30 @@ impl RegionController {
     }
 
     pub(super) async fn update_node(&self, settings: Option<Box<SettingsReport>>) {
-        let mut addresses = self.addresses.clone();
-        addresses.public_mesh.take_if(|_| !self.cluster.supports(Feature::PublicAddresses));
         let update = ClusterCommand::UpdateNode {
             node_id: self.me,
             settings,
-            addresses,
+            addresses: self.addresses.clone(),
             capacity: self.capacity,
             command_version: COMMAND_VERSION,
         };
         retry_until_decided("announce this node's addresses", || self.cluster.propose(update.clone())).await;
     }
 
-    fn architecture(&self) -> Option<Architecture> {
-        self.cluster.supports(Feature::Architectures).then_some(Architecture::HOST)
-    }
-
-    /// Registers this node again as soon as all nodes support its isolation level, which replicas on older releases
-    /// discarded, and then its architecture and minimum level.
-    pub fn reregister(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            if !self.isolation.is_default() && !self.cluster.supports(Feature::Isolation) {
-                self.offer_once_supported(Feature::Isolation, None).await;
-            }
-            if self.region.read(|state| state.node_architecture(self.me)) != Some(Architecture::HOST) {
-                self.offer_once_supported(Feature::Architectures, None).await;
-            }
-            let registered =
-                self.region.read(|state| state.nodes.get(&self.me).map(|node| node.min_isolation));
-            if registered != Some(self.min_isolation) {
-                self.offer_once_supported(Feature::MinIsolation, None).await;
-            }
-        })
-    }
-
-    pub(super) async fn offer_once_supported(&self, feature: Feature, vm: Option<bool>) {
-        let mut changes = self.cluster.changes();
-        while !self.cluster.supports(feature) {
-            if changes.changed().await.is_err() {
-                return;
-            }
-        }
-        // An offer would bring back a node that has left.
-        let Some(node) = self.region.read(|state| state.nodes.get(&self.me).cloned()) else { return };
-        // An offer without a promise would end the grace period, while the runner may still hold the extended lease.
-        let has_grace_period = node.fences && node.away_ms > 0;
+    /// Registers this node with its region. `away_ms` repeats its promise to fence, with that grace period.
+    pub(super) async fn offer(&self, away_ms: Option<u64>, vm: Option<bool>) {
         let offer = RegionCommand::OfferNode {
             node_id: self.me,
             total: self.capacity.total,
             sandboxes_max: self.capacity.sandboxes_max,
             now_ms: now_ms(),
-            fence: has_grace_period.then_some(FencePromise {
-                fences: true,
-                away_ms: node.away_ms,
-                lease: None,
-            }),
+            fence: away_ms.map(|away_ms| FencePromise { fences: true, away_ms, lease: None }),
             isolation: Some(self.isolation),
-            min_isolation: self.cluster.supports(Feature::MinIsolation).then_some(self.min_isolation),
+            min_isolation: Some(self.min_isolation),
             vm,
-            architecture: self.architecture(),
+            architecture: Some(Architecture::HOST),
         };
-        retry_until_decided("register this node's features", || self.region.propose(offer.clone())).await;
+        retry_until_decided("register this node's capacity", || self.region.propose(offer.clone())).await;
     }
 
     /// Waits until the region exists. The node that bootstraps the region creates its Raft group, and the
@@ -240,7 +187,7 @@ impl RegionController {
                     ordinal: record.ordinal,
                     metered_since_ms: None,
                     itemized_since_ms: None,
-                    enables_timelines: self.cluster.supports(Feature::Timelines),
+                    enables_timelines: true,
                 };
                 retry_until_decided("initialize the region", || self.region.propose(bootstrap.clone())).await;
             }
@@ -344,18 +291,14 @@ impl RegionController {
     /// Returns commands for removed nodes that are down. A node is withdrawn if it has no sandboxes other
     /// than those being deleted. Otherwise it is abandoned.
     fn withdrawals(&self) -> Vec<RegionCommand> {
-        let (removed, has_restore_points) = self.cluster.read(|state| {
-            let removed: Vec<NodeId> = state.removed_nodes.keys().copied().collect();
-            (removed, state.supports(Feature::RestorePoints))
-        });
+        let removed: Vec<NodeId> = self.cluster.read(|state| state.removed_nodes.keys().copied().collect());
         self.region.read(|state| {
             let removal_command = |node_id: NodeId| {
                 let node = state.nodes.get(&node_id).filter(|node| node.health == NodeHealth::Down)?;
                 if state.assignments(node_id).all(|(_, record)| record.desired == Desired::Deleted) {
                     return Some(RegionCommand::WithdrawNode { node_id });
                 }
-                let is_due = !node.is_given_up && has_restore_points;
-                is_due.then_some(RegionCommand::GiveUpNode { node_id })
+                (!node.is_given_up).then_some(RegionCommand::GiveUpNode { node_id })
             };
             removed.into_iter().filter_map(removal_command).collect()
         })
@@ -368,17 +311,13 @@ impl RegionController {
     }
 
     fn interrupted_archives(&self, now_ms: u64) -> Vec<RegionCommand> {
-        if !self.cluster.supports(Feature::InterruptedArchives) {
-            return Vec::new();
-        }
         let complete = |sandbox_id| RegionCommand::CompleteArchive { sandbox_id, now_ms };
         self.region.read(|state| state.interrupted_archives().map(complete).collect())
     }
 
     fn enable_metering(&self, now_ms: u64) -> Option<RegionCommand> {
         let ordinal = self.region.read(|state| state.ordinal.filter(|_| state.metered_since_ms.is_none()))?;
-        let is_supported = self.cluster.supports(Feature::Members);
-        is_supported.then_some(RegionCommand::BootstrapRegion {
+        Some(RegionCommand::BootstrapRegion {
             ordinal,
             metered_since_ms: Some(now_ms),
             itemized_since_ms: None,
@@ -389,9 +328,8 @@ impl RegionController {
     fn enable_itemized_usage(&self, now_ms: u64) -> Option<RegionCommand> {
         let ordinal =
             self.region.read(|state| state.ordinal.filter(|_| state.itemized.since_ms.is_none()))?;
-        let is_supported = self.cluster.supports(Feature::ItemizedUsage);
         let itemized_since_ms = Some(now_ms);
-        is_supported.then_some(RegionCommand::BootstrapRegion {
+        Some(RegionCommand::BootstrapRegion {
             ordinal,
             metered_since_ms: None,
             itemized_since_ms,
@@ -401,7 +339,7 @@ impl RegionController {
 
     fn enable_timelines(&self) -> Option<RegionCommand> {
         let ordinal = self.region.read(|state| state.ordinal.filter(|_| state.timelines.is_disabled()))?;
-        self.cluster.supports(Feature::Timelines).then_some(RegionCommand::BootstrapRegion {
+        Some(RegionCommand::BootstrapRegion {
             ordinal,
             metered_since_ms: None,
             itemized_since_ms: None,
@@ -492,13 +430,7 @@ impl RegionController {
         };
         let stop = |sandbox_id| {
             let message = Some("the organization is suspended".to_owned());
-            terminate(
-                &self.cluster,
-                sandbox_id,
-                Desired::Stopped,
-                TerminationReason::OrganizationSuspended,
-                message,
-            )
+            terminate(sandbox_id, Desired::Stopped, TerminationReason::OrganizationSuspended, message)
         };
         let running: Vec<_> = self.region.read(|state| {
             let affected = state.sandboxes.iter().filter(|(_, record)| due.contains(&record.organization_id));

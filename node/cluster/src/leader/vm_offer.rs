@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use atoll_api::isolation::Isolation;
-use atoll_consensus::Feature;
 use atoll_runtime::{Runtime, RuntimeError, Unsupported};
 use futures_util::future::BoxFuture;
 use tracing::warn;
@@ -49,9 +48,12 @@ impl RegionController {
     }
 
     async fn register_vm(&self, is_offered: bool) {
-        if self.region.read(|state| state.nodes.get(&self.me).map(|node| node.vm)) != Some(is_offered) {
-            self.offer_once_supported(Feature::VmIsolation, Some(is_offered)).await;
-        }
+        // An offer would bring back a node that has left.
+        let node = self.region.read(|state| state.nodes.get(&self.me).cloned());
+        let Some(node) = node.filter(|node| node.vm != is_offered) else { return };
+        // An offer without a promise would end the grace period, while the runner may still hold the extended lease.
+        let away_ms = Some(node.away_ms).filter(|away_ms| node.fences && *away_ms > 0);
+        self.offer(away_ms, Some(is_offered)).await;
     }
 }
 

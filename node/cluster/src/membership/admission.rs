@@ -7,18 +7,16 @@ use std::time::SystemTime;
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use atoll_api::ids::{NodeId, RegionName};
-use atoll_api::isolation::Isolation;
 use atoll_certs::ca::node_id_of_request;
 use atoll_certs::seal::ClusterSecret;
 use atoll_common::clock::now_ms;
 use atoll_common::secrets::Secrets;
-use atoll_consensus::Feature;
-use atoll_consensus::group::{ClusterGroup, RegionGroup};
+use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::{
     ClusterCommand, ClusterIdentity, ClusterOutcome, ClusterRejection, ClusterState, NodeAddresses,
     NodeCapacity, NodeCas, NodeRecord,
 };
-use atoll_consensus::state::region::{RegionState, SandboxRecord};
+use atoll_consensus::version::{MIN_COMMAND_VERSION, PREVIOUS_RELEASE};
 use atoll_mesh::endpoint::Members;
 use atoll_mesh::join::{JoinHandler, JoinPeer, JoinRefusal, JoinRequest, JoinResponse};
 use atoll_mesh::link::Link;
@@ -28,8 +26,6 @@ use tracing::info;
 use crate::membership::startup::RESET_HINT;
 use crate::membership::trust::cluster_ca;
 use crate::settings::LiveSettings;
-
-const USES_VM: &str = "this cluster uses virtual machines; upgrade the node to 0.4.0 or later first";
 
 /// The members of the mesh and their addresses. Falls back to the addresses from the join response until the
 /// replica has them.
@@ -104,7 +100,6 @@ impl Members for Membership {
 pub struct Admission {
     pub link: Arc<dyn Link>,
     pub cluster: ClusterGroup,
-    pub region: RegionGroup,
     pub secrets: Arc<Secrets>,
     pub settings: Arc<LiveSettings>,
 }
@@ -133,7 +128,7 @@ impl JoinHandler for Admission {
             joined_at_ms: now_ms(),
             cordoned: false,
             cas: NodeCas::default(),
-            is_joining: self.cluster.supports(Feature::RegionLifecycle),
+            is_joining: true,
         };
         let token_hash = Some(request.token_secret.hash());
         // Only the holder of a valid token may read settings or make this node send probes. The token may be newer than
@@ -147,25 +142,17 @@ impl JoinHandler for Admission {
                 return Err(JoinRefusal::TokenUnknown);
             }
             check_retry(state, &request, node_id).map_err(JoinRefusal::Unacceptable)?;
-            check_isolation(state, request.command_version).map_err(JoinRefusal::Unacceptable)?;
-            check_settings(state, request.command_version).map_err(JoinRefusal::Unacceptable)?;
+            check_version(state, request.command_version).map_err(JoinRefusal::Unacceptable)?;
             check_restore(state, &request, node_id).map_err(JoinRefusal::Unacceptable)
         })?;
-        let checked = self.region.read(|state| check_region_isolation(state, request.command_version));
-        checked.map_err(JoinRefusal::Unacceptable)?;
         let settings =
             self.settings_for(&request).map_err(|error| JoinRefusal::Unacceptable(format!("{error:#}")))?;
-        if node.addresses.public_mesh.is_some() {
-            let supported =
-                self.cluster.require(Feature::PublicAddresses, "does not support public addresses");
-            supported.map_err(|error| JoinRefusal::Unacceptable(error.to_string()))?;
-        }
         self.check_reachability(&request, node_id, &node).await?;
         let admit = match request.restored_ordinal {
-            Some(ordinal) if self.cluster.supports(Feature::LostRegionRestore) => {
+            Some(ordinal) => {
                 ClusterCommand::RestoreRegion { token_hash, node_id, node, ordinal, now_ms: now_ms() }
             }
-            _ => {
+            None => {
                 self.remove_region_if_empty(&request.region).await?;
                 ClusterCommand::AdmitNode { token_hash, node_id, node, now_ms: now_ms() }
             }
@@ -212,9 +199,6 @@ impl Admission {
     /// An empty region has lost its Raft group. Removing its record makes the joining node bootstrap a new group.
     async fn remove_region_if_empty(&self, name: &RegionName) -> Result<(), JoinRefusal> {
         if self.cluster.read(|state| state.regions.contains_key(name) && !state.has_nodes_in(name)) {
-            let supported =
-                self.cluster.require(Feature::RegionLifecycle, "cannot bootstrap an empty region again");
-            supported.map_err(|error| JoinRefusal::Unacceptable(error.to_string()))?;
             // A rejection means that a concurrent join has already recreated the region.
             self.propose(ClusterCommand::RemoveRegion { name: name.clone() }).await?;
         }
@@ -251,51 +235,21 @@ fn check_retry(state: &ClusterState, request: &JoinRequest, node_id: NodeId) -> 
     }
 }
 
-/// An older node can neither replay nor apply the cluster-wide settings, and its membership would stop scheduled backups.
-fn check_settings(state: &ClusterState, command_version: u32) -> Result<(), String> {
-    if !state.settings.is_unused() && command_version < Feature::ClusterSettings.since() {
-        return Err("this cluster stores cluster-wide settings; upgrade the node first".into());
+fn check_version(state: &ClusterState, command_version: u32) -> Result<(), String> {
+    if let Some(outdated) = state.outdated() {
+        return Err(format!("the cluster must finish its upgrade first: {outdated}"));
     }
-    if state.backups.is_some() && command_version < Feature::ScheduledBackups.since() {
-        return Err("this cluster has a backup schedule; upgrade the node first".into());
-    }
-    Ok(())
-}
-
-/// An older node would ignore the default level, and create sandboxes with weaker isolation.
-fn check_isolation(state: &ClusterState, command_version: u32) -> Result<(), String> {
-    if !state.default_isolation.is_default() && command_version < Feature::DefaultIsolation.since() {
-        return Err(
-            "this cluster has a default isolation level; upgrade the node to 0.4.0 or later first".into()
-        );
-    }
-    let mut levels = state
-        .organizations
-        .values()
-        .map(|organization| organization.settings.isolation)
-        .chain(state.snapshots.values().map(|snapshot| snapshot.isolation));
-    if command_version < Feature::VmIsolation.since() && levels.any(|level| level == Isolation::Vm) {
-        return Err(USES_VM.into());
-    }
-    Ok(())
-}
-
-/// An older node cannot parse the level `vm` in a region's state. Only this node's region is known here.
-fn check_region_isolation(state: &RegionState, command_version: u32) -> Result<(), String> {
-    let of_nodes = state.nodes.values().map(|node| node.min_isolation);
-    let mut levels = of_nodes.chain(state.sandboxes.values().map(SandboxRecord::isolation));
-    if command_version < Feature::VmIsolation.since() && levels.any(|level| level == Isolation::Vm) {
-        return Err(USES_VM.into());
+    if command_version < MIN_COMMAND_VERSION {
+        let release = env!("CARGO_PKG_VERSION");
+        return Err(format!(
+            "this machine runs a release before {PREVIOUS_RELEASE}; install {release} on it, and join again"
+        ));
     }
     Ok(())
 }
 
 /// Prevents a restored region from competing with a running region of the same name.
 fn check_restore(state: &ClusterState, request: &JoinRequest, node_id: NodeId) -> Result<(), String> {
-    // An older node would assign other ordinals to the regions that are still to be restored.
-    if !state.unrestored_regions.is_empty() && request.command_version < Feature::RegionRestore.since() {
-        return Err("this cluster was restored by a newer release; upgrade the node first".into());
-    }
     let Some(cluster_id) = request.restores else { return Ok(()) };
     if state.identity.as_ref().is_none_or(|identity| identity.cluster_id != cluster_id) {
         return Err("the backup belongs to another cluster; omit --token to restore it separately".into());
@@ -311,11 +265,6 @@ fn check_restore(state: &ClusterState, request: &JoinRequest, node_id: NodeId) -
              `atoll cluster remove-node --force`. To add a node, use `atoll node join`",
             members.join(", ")
         ));
-    }
-    if request.restored_ordinal.is_none() || !state.supports(Feature::LostRegionRestore) {
-        return Err(
-            "to restore a region into a running cluster, first upgrade all nodes and this machine".into()
-        );
     }
     Ok(())
 }
@@ -335,108 +284,15 @@ fn refusal(rejection: ClusterRejection) -> JoinRefusal {
 
 #[cfg(test)]
 mod tests {
-    use atoll_api::ids::{Generation, OrganizationId, RegionOrdinal, SandboxId};
-    use atoll_api::isolation::Isolation::{Gvisor, SharedKernel, Vm};
-    use atoll_api::sandbox::{Desired, Phase, Placement, Resources, SandboxSpec};
-    use atoll_api::tokens::TokenHash;
-    use atoll_consensus::state::cluster::BackupScheduleRecord;
-    use atoll_consensus::state::region::{Access, Intervals};
-
     use super::*;
 
-    fn region_with_sandbox(isolation: Isolation) -> RegionState {
-        let resources = Resources { cpu: 1, memory_gib: 1, disk_gib: 1 };
-        let record = SandboxRecord {
-            organization_id: OrganizationId(uuid::Uuid::nil()),
-            name: "s".into(),
-            spec: SandboxSpec { isolation, ..SandboxSpec::new("base", "root", resources) },
-            labels: BTreeMap::new(),
-            pinned_labels: Default::default(),
-            intervals: Intervals {
-                auto_stop_minutes: 0,
-                auto_pause_minutes: 0,
-                auto_archive_minutes: 0,
-                auto_delete_minutes: -1,
-                deletes_when_idle: None,
-                timeout: None,
-            },
-            access: Access::new(false, TokenHash::of("")),
-            desired: Desired::Stopped,
-            phase: Phase::Stopped,
-            placement: Placement { node_id: NodeId(1), generation: Generation::FIRST },
-            created_at_ms: 0,
-            updated_at_ms: 0,
-            desired_version: 1,
-            stop_reason: None,
-            termination: None,
-            reported_cause: None,
-            unresponsive_at: None,
-            node_isolation: Default::default(),
-            destroy_at_ms: None,
-            storage: Default::default(),
-            origin: Default::default(),
-            resize: Default::default(),
-            untouched_since_ms: None,
-            waiting: None,
-        };
-        let mut region = RegionState::default();
-        region.sandboxes.insert(SandboxId::new(RegionOrdinal::new(0).unwrap(), [1; 14]), record);
-        region
-    }
-
     #[test]
-    fn older_node_cannot_join_once_settings_were_stored() {
-        let (mut state, current) = (ClusterState::default(), Feature::ClusterSettings.since());
-        assert_eq!(check_settings(&state, current - 1), Ok(()));
+    fn node_before_the_previous_release_is_told_what_to_install() {
+        let state = ClusterState::default();
 
-        state.settings.revision = 1;
+        let refusal = check_version(&state, MIN_COMMAND_VERSION - 1).unwrap_err();
 
-        assert!(check_settings(&state, current - 1).is_err());
-        assert_eq!(check_settings(&state, current), Ok(()));
-    }
-
-    #[test]
-    fn older_node_cannot_join_while_backups_are_scheduled() {
-        let (mut state, current) = (ClusterState::default(), Feature::ScheduledBackups.since());
-
-        state.backups = Some(BackupScheduleRecord {
-            revision: uuid::Uuid::nil(),
-            schedule: Default::default(),
-            sealed_secrets: Vec::new(),
-        });
-
-        assert!(check_settings(&state, current - 1).is_err());
-        assert_eq!(check_settings(&state, current), Ok(()));
-    }
-
-    #[test]
-    fn older_node_cannot_join_while_a_sandbox_is_a_virtual_machine() {
-        let current = Feature::VmIsolation.since();
-        for (isolation, version, is_admitted) in
-            [(Gvisor, current - 1, true), (Vm, current - 1, false), (Vm, current, true)]
-        {
-            let checked = check_region_isolation(&region_with_sandbox(isolation), version);
-
-            assert_eq!(checked.is_ok(), is_admitted, "{isolation:?}, version {version}");
-        }
-    }
-
-    #[test]
-    fn older_node_cannot_join_a_cluster_with_a_default_isolation_level() {
-        let current = Feature::DefaultIsolation.since();
-        let mut state = ClusterState::default();
-        for (isolation, version, is_admitted) in [
-            (SharedKernel, 1, true),
-            (Gvisor, 1, false),
-            (Gvisor, current - 1, false),
-            (Gvisor, current, true),
-        ] {
-            state.default_isolation = isolation;
-
-            let checked = check_isolation(&state, version);
-
-            assert_eq!(checked.is_ok(), is_admitted, "{isolation:?}, version {version}");
-            assert!(checked.err().is_none_or(|message| message.contains("upgrade the node")));
-        }
+        assert!(refusal.contains(&format!("install {}", env!("CARGO_PKG_VERSION"))), "{refusal}");
+        assert_eq!(check_version(&state, MIN_COMMAND_VERSION), Ok(()));
     }
 }

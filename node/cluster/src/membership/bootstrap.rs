@@ -15,10 +15,10 @@ use atoll_certs::ssh_host_key::SshHostKeySeed;
 use atoll_common::clock::now_ms;
 use atoll_common::config::{BASE_SNAPSHOT, Config, DEFAULT_RESOURCES, EXTRA_SNAPSHOTS};
 use atoll_common::files::{private_dir, write_private};
-use atoll_consensus::feature::COMMAND_VERSION;
 use atoll_consensus::state::cluster::{
     ApiKeyRecord, ClusterCommand, ClusterIdentity, NodeCas, NodeRecord, OrganizationRecord, SnapshotRecord,
 };
+use atoll_consensus::version::COMMAND_VERSION;
 
 use crate::membership::trust::SEALED_CA_KEY;
 
@@ -152,11 +152,8 @@ pub fn init_cluster(
                 )
             },
         },
+        ClusterCommand::SetDefaultIsolation { isolation },
     ];
-    // Earlier releases cannot replay this command, so it is proposed only if necessary.
-    if !isolation.is_default() {
-        commands.push(ClusterCommand::SetDefaultIsolation { isolation });
-    }
     // An optional snapshot is registered only if its image was built before bootstrap.
     for name in EXTRA_SNAPSHOTS.into_iter().filter(|name| *name != config.default_snapshot) {
         if config.runtime.seeds.iter().any(|seed| seed.ends_with(format!("{name}.oci")) && seed.exists()) {

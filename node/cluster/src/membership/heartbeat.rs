@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use atoll_api::ids::{NodeId, RegionName};
-use atoll_consensus::Feature;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::lease::{Grant, Grants, heartbeat_relays};
 use atoll_consensus::rpc::{RpcClient, serve_requests};
@@ -72,7 +71,7 @@ impl Heartbeats {
             tick.tick().await;
             let mut due = self.peers.reachable();
             due.retain(|node_id, gaps| synced.get(node_id) != Some(gaps));
-            if due.is_empty() || !self.cluster.supports(Feature::LastUses) {
+            if due.is_empty() {
                 continue;
             }
             let mut responses = Vec::new();
@@ -127,11 +126,10 @@ impl Heartbeats {
             self.peers.record_heartbeat(self.peers.me(), load);
             while sending.try_join_next().is_some() {}
             let relays = heartbeat_relays(&self.region, sender.was_granted.swap(false, Ordering::Relaxed));
-            let (route, receivers) =
-                match relays.filter(|_| self.cluster.supports(Feature::RelayedHeartbeats)) {
-                    Some(relays) => (Route::Relayed, relays),
-                    None => (Route::Direct, self.region_peers()),
-                };
+            let (route, receivers) = match relays {
+                Some(relays) => (Route::Relayed, relays),
+                None => (Route::Direct, self.region_peers()),
+            };
             if matches!(route, Route::Relayed) {
                 sender.direct.retain_peers(&[]);
                 sender.relayed.retain_peers(&receivers);
@@ -146,9 +144,6 @@ impl Heartbeats {
     /// [`Heartbeats::resync_activity`]. Relayed heartbeats can hide a broken link, so other reports are resent.
     fn broadcast_activity(&self, sending: &mut JoinSet<()>) {
         let waiters = Arc::new(self.activity.take_waiters());
-        if !self.cluster.supports(Feature::ActivityReports) {
-            return;
-        }
         let Some(report) = self.activity.take_report() else { return };
         // A broadcast may have to connect to every peer, which costs more than a short-lived sandbox itself.
         let Some(report) = self.region.read(|state| report.without(|id| state.is_gone(id))) else { return };

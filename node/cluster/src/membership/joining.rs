@@ -9,7 +9,7 @@ use atoll_certs::identity::{NodeIdentity, NodeKey};
 use atoll_certs::join_token::JoinToken;
 use atoll_common::config::{Config, Settings};
 use atoll_common::files::write_private;
-use atoll_consensus::feature::COMMAND_VERSION;
+use atoll_consensus::version::COMMAND_VERSION;
 use atoll_mesh::dial_back::DialBack;
 use atoll_mesh::join::{
     JoinError, JoinRefusal, JoinRequest, JoinResponse, NodeAddresses, NodeCapacity, join,
@@ -64,7 +64,7 @@ impl JoinTarget {
             };
             ensure!(
                 restores.is_none() || response.bootstraps_region,
-                "the region cannot be restored: another node has joined it first, or the peer runs an older release"
+                "the region cannot be restored: another node has joined it first"
             );
             save_response(config, &response)?;
             response.identity(key, SystemTime::now()).context("read the node's certificate")

@@ -26,10 +26,9 @@ const CLOCK_RETENTION: Duration = Duration::from_secs(60);
 pub struct Load {
     /// Sandboxes that are being created or started.
     pub creates_in_flight: u32,
-    /// The host's one-minute load average per CPU, in thousandths and capped at 1,000. Older releases send 0.
+    /// The host's one-minute load average per CPU, in thousandths and capped at 1,000.
     #[serde(default)]
     pub cpu_busy_permille: u32,
-    /// Older releases omit this.
     #[serde(default)]
     pub pressure: Pressure,
     /// The node cannot run sandboxes, because its runner is unresponsive or the host lacks a prerequisite.
@@ -44,13 +43,12 @@ pub struct Load {
     /// Sandbox creation or startup has failed repeatedly on the node, or its runner is unreachable.
     #[serde(default)]
     pub is_failing: bool,
-    /// Older releases omit this.
     #[serde(default)]
     pub host: Option<HostResources>,
-    /// The node's wall clock at the time of the heartbeat, in Unix milliseconds. Older releases omit this.
+    /// The node's wall clock at the time of the heartbeat, in Unix milliseconds.
     #[serde(default)]
     pub clock_ms: Option<u64>,
-    /// Set while the node's machine is shutting down. Older releases omit this.
+    /// Set while the node's machine is shutting down.
     #[serde(default)]
     pub shutdown: Option<ShutdownStage>,
 }

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use atoll_api::ids::NodeId;
-use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::NodeRecord;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::dial_back::DialBack;
@@ -32,10 +31,11 @@ impl Admission {
     ) -> Result<(), JoinRefusal> {
         let Some(dial_back) = request.dial_back else { return Ok(()) };
         let me = self.link.local_node();
-        let asks_others = request.probes_members && self.cluster.supports(Feature::PublicAddresses);
         let mut members: Vec<(NodeId, NodeRecord)> =
             self.cluster.read(|state| state.nodes.iter().map(|(id, member)| (*id, member.clone())).collect());
-        members.retain(|(id, member)| *id == me || asks_others && *id != node_id && !member.is_joining);
+        members.retain(|(id, member)| {
+            *id == me || request.probes_members && *id != node_id && !member.is_joining
+        });
         members.sort_by_key(|(id, member)| (*id != me, member.region != node.region));
         members.truncate(PROBING_MEMBERS_MAX);
 

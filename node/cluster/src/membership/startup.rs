@@ -6,7 +6,7 @@ use anyhow::{Result, anyhow, bail};
 use atoll_api::ids::{NodeId, RegionName};
 use atoll_common::clock::now_ms;
 use atoll_consensus::state::cluster::{ClusterCommand, ClusterState};
-use atoll_consensus::{ClusterGroup, Feature, RegionGroup};
+use atoll_consensus::{ClusterGroup, RegionGroup};
 use atoll_mesh::link::{Link, LinkError, RefusalKind};
 use atoll_mesh::stream::StreamHeader;
 use futures_util::future::{BoxFuture, join_all};
@@ -91,7 +91,6 @@ fn is_orphaned(state: &ClusterState, name: &RegionName) -> bool {
 }
 
 async fn reset_region(cluster: &ClusterGroup, name: &RegionName, me: NodeId) -> Result<()> {
-    cluster.require(Feature::RegionLifecycle, "cannot bootstrap a region again")?;
     // Another node may hold part of the previous group's log, which must not mix with a new log.
     let others: Vec<String> = cluster.read(|state| {
         state.node_ids_of_region(name).filter(|node| *node != me).map(|node| state.node_name(node)).collect()

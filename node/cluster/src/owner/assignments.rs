@@ -12,7 +12,7 @@ use atoll_api::sandbox::{Desired, Phase, Volumes};
 use atoll_consensus::state::cluster::UnknownOrganization;
 use atoll_consensus::state::region::{ChangeCursor, RegionState, SandboxRecord, Warm};
 use atoll_reconciler::{Assignment, CaptureRequest, CheckpointPolicy, CheckpointTaken, Origin};
-use atoll_runtime::CommittedImage;
+use atoll_runtime::{CommittedImage, LayerFormat};
 use atoll_store::names::image_name;
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
@@ -203,7 +203,7 @@ impl Owner {
         Assignment {
             sandbox_id,
             generation: record.placement.generation,
-            spec: specs.get_or_build(&self.home, sandbox_id, record, self.captures.supports_dir_redirects()),
+            spec: specs.get_or_build(&self.home, sandbox_id, record),
             desired: if has_stale_mounts { Desired::Stopped } else { record.desired },
             desired_version: record.desired_version,
             phase: record.phase.clone(),
@@ -214,7 +214,7 @@ impl Owner {
                 with_memory: record.is_memory_requested(),
                 last: last_checkpoint(record),
                 restore_point_ms: restore_point_ms(record),
-                format: self.captures.layer_format(),
+                format: LayerFormat::Patches,
             }),
             checkpoint: self.checkpoint_policy(sandbox_id, record),
             resizing: record.resize.previous.is_some(),
@@ -234,9 +234,8 @@ impl Owner {
         sandbox_id: SandboxId,
         record: &SandboxRecord,
     ) -> Option<CheckpointPolicy> {
-        let needs_restore_points = record.takes_restore_points()
-            && !matches!(record.desired, Desired::Deleted | Desired::Archived)
-            && self.captures.supports_restore_points();
+        let needs_restore_points =
+            record.takes_restore_points() && !matches!(record.desired, Desired::Deleted | Desired::Archived);
         let interval_s = record.durability().checkpoint_interval_s;
         needs_restore_points.then(|| CheckpointPolicy {
             name: image_name(record.organization_id, sandbox_id),
@@ -244,7 +243,7 @@ impl Owner {
             last: last_checkpoint(record),
             restore_point_ms: restore_point_ms(record),
             is_stale: record.storage.is_unsaved || record.storage.restore_point_failure.is_some(),
-            format: self.captures.layer_format(),
+            format: LayerFormat::Patches,
         })
     }
 }

@@ -10,12 +10,11 @@ use std::sync::Arc;
 
 use atoll_api::ids::{ImageRef, NodeId, SandboxId};
 use atoll_api::sandbox::Placement;
-use atoll_consensus::Feature;
 use atoll_consensus::capture::{Replicas, Retention};
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::region::{SandboxRecord, SavedDisk};
 use atoll_images::store::{Origin, Reference, Store};
-use atoll_runtime::{CommittedImage, Incarnation, LayerFormat};
+use atoll_runtime::{CommittedImage, Incarnation};
 use atoll_store::bucket::Bucket;
 use atoll_store::replicator::Replicator;
 use atoll_store::retention::fetch_base;
@@ -25,7 +24,7 @@ use tracing::warn;
 use super::checkpoint_size::HistoryMeter;
 use super::diff_marks::DiffMarks;
 
-pub use snapshots::{flatten_disk, register_snapshot, require_inheritance, snapshot_named};
+pub use snapshots::{flatten_disk, register_snapshot, snapshot_named};
 
 /// Histories are never evicted, so they stop growing before the runner has to freeze sandboxes that write.
 const HISTORY_FREE_BYTES_MIN: u64 = 2 << 30;
@@ -63,21 +62,6 @@ impl Captures {
             diff_marks,
             in_progress: Mutex::default(),
         }
-    }
-
-    /// Returns whether all nodes can save renamed image directories, and none may be rolled back.
-    pub fn supports_dir_redirects(&self) -> bool {
-        self.cluster.supports(Feature::DirRedirects)
-    }
-
-    /// Returns whether all nodes run a release that supports restore points.
-    pub fn supports_restore_points(&self) -> bool {
-        self.cluster.supports(Feature::RestorePoints)
-    }
-
-    /// Returns the best format that all nodes can read, also after a rollback of an upgrade.
-    pub fn layer_format(&self) -> LayerFormat {
-        if self.cluster.supports(Feature::FilePatches) { LayerFormat::Patches } else { LayerFormat::Oci }
     }
 
     fn placement(&self, incarnation: Incarnation) -> Placement {

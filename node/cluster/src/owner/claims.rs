@@ -27,7 +27,7 @@ const MAX_REQUEST_BYTES: usize = 1024;
 pub struct ClaimRequest {
     pub sandbox_id: SandboxId,
     pub claim_id: ClaimId,
-    /// Trace context of the create request, if any. Older nodes neither send nor read it.
+    /// Trace context of the create request, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trace: Option<TraceParent>,
 }

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_consensus::Feature;
 use atoll_consensus::state::region::RegionCommand;
 use atoll_runtime::Incarnation;
 use futures_util::future::BoxFuture;
@@ -40,9 +39,6 @@ impl Owner {
     }
 
     async fn record_frozen(&self, frozen: &[Incarnation]) {
-        if !self.cluster.supports(Feature::DiskPressureReports) {
-            return;
-        }
         let commands: Vec<RegionCommand> =
             self.region.read(|state| {
                 let outdated =

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Desired, Phase};
-use atoll_consensus::Feature;
-use atoll_consensus::group::{ClusterGroup, RegionGroup};
+use atoll_consensus::group::RegionGroup;
 use atoll_consensus::state::region::{PendingSave, RegionState, SandboxRecord, SaveNeed, SaveProgress};
 use atoll_ops::OpError;
 use atoll_ops::volume_names::volume_name;
@@ -84,7 +83,6 @@ impl From<Unsaved> for OpError {
 }
 
 pub struct DiskSaver {
-    cluster: ClusterGroup,
     region: RegionGroup,
     replicator: Replicator,
     restore_point_trigger: Arc<RestorePointTrigger>,
@@ -99,13 +97,7 @@ impl DiskSaver {
         restore_point_trigger: Arc<RestorePointTrigger>,
         draining: CancellationToken,
     ) -> DiskSaver {
-        DiskSaver {
-            cluster: node.cluster.clone(),
-            region: node.region.clone(),
-            replicator,
-            restore_point_trigger,
-            draining,
-        }
+        DiskSaver { region: node.region.clone(), replicator, restore_point_trigger, draining }
     }
 
     pub fn diff_marks(&self) -> &Arc<DiffMarks> {
@@ -115,7 +107,7 @@ impl DiskSaver {
     /// Returns whether a saved disk survives the loss of its node. Otherwise only an explicit request waits for a
     /// restore point.
     pub fn can_replicate(&self) -> bool {
-        self.cluster.supports(Feature::RestorePoints) && self.replicator.live_nodes().can_replicate()
+        self.replicator.live_nodes().can_replicate()
     }
 
     /// Returns the volumes to save together with a sandbox.
@@ -150,8 +142,7 @@ impl DiskSaver {
                 SaveNeed::Nothing | SaveNeed::Unsupported => return Ok(()),
                 SaveNeed::NodeLost => return Err(Cause::NodeLost),
                 SaveNeed::Archiving => return Err(Cause::InProgress),
-                SaveNeed::RestorePoint if self.cluster.supports(Feature::ConfirmedSaves) => {}
-                SaveNeed::RestorePoint => return self.save_during_upgrade(id, record).await,
+                SaveNeed::RestorePoint => {}
             }
             let saved_mark = record.saved_mark(&self.replicator.live_nodes());
             let scheduled = self.restore_point_trigger.request(id, &record, saved_mark, purpose).await;
@@ -185,20 +176,6 @@ impl DiskSaver {
                 debug!(sandbox_id = %id, reason, "cannot repeat the request for a restore point");
             }
         }
-    }
-
-    /// Saves a disk whose owner may run a release before 0.4.0, which does not say which restore point to wait for.
-    async fn save_during_upgrade(&self, id: SandboxId, mut record: SandboxRecord) -> Result<(), Cause> {
-        // The first restore point to complete may have started before this request.
-        for _ in 0..2 {
-            if !self.restore_point_trigger.request_if_changed(id, &record).await.map_err(Cause::Failed)? {
-                break;
-            }
-            let due_ms = record.restore_point().map_or(0, |last| last.taken_at_ms.saturating_add(1));
-            self.wait_for_restore_point(id, &record, due_ms).await?;
-            record = self.read_disk(id, |_, record| record.clone())?;
-        }
-        Ok(())
     }
 
     /// Waits until the disk is [`SaveProgress::Saved`] or [`SaveProgress::Replaced`].

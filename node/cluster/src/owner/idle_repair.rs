@@ -2,7 +2,6 @@
 
 use atoll_api::sandbox::Desired;
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
 use atoll_consensus::state::region::RegionCommand;
 use futures_util::future::join_all;
 use tracing::warn;
@@ -12,9 +11,6 @@ use super::{MAX_PROPOSALS_IN_FLIGHT, Owner};
 impl Owner {
     /// Repairs the next batch of this node's sandboxes.
     pub(super) async fn repair_idle_policies(&self) {
-        if !self.cluster.supports(Feature::IdlePolicies) {
-            return;
-        }
         let repairs: Vec<RegionCommand> = self.region.read(|state| {
             let repairs = state.assignments(self.me).filter_map(|(sandbox_id, record)| {
                 let intervals = record.repaired_intervals().filter(|_| record.desired != Desired::Deleted)?;

@@ -8,7 +8,6 @@ use atoll_api::ids::SandboxId;
 use atoll_api::incidents::{INCIDENTS_PATH, RESPONSE_BYTES_MAX};
 use atoll_api::sandbox::{Desired, Phase, Placement};
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
 use atoll_consensus::group::RegionGroup;
 use atoll_daemon_client::{Connection, Limits, Request};
 use atoll_runtime::Incarnation;
@@ -31,7 +30,7 @@ const QUIET_AFTER_MS: u64 = 15_000;
 const QUIET_ROUNDS: u64 = 20;
 const CONCURRENT_POLLS_MAX: usize = 8;
 
-/// Reads a daemon's incidents, and records the new ones. Requires [`Feature::Timelines`].
+/// Reads a daemon's incidents, and records the new ones.
 pub async fn collect(
     region: &RegionGroup,
     sandbox_id: SandboxId,
@@ -67,9 +66,6 @@ impl Owner {
     }
 
     fn due_for_incidents(&self, round: u64) -> Vec<(SandboxId, Placement)> {
-        if !self.cluster.supports(Feature::Timelines) {
-            return Vec::new();
-        }
         let now_ms = now_ms();
         self.region.read(|state| {
             let due = state.assignments(self.me).filter(|(sandbox_id, record)| {

@@ -9,8 +9,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
-use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::lease::{Grant, Grants, LeaseHolder, renew};
 use atoll_consensus::state::region::{
     FencePromise, LeaseTerms, NodeHealth, RegionCommand, RegionNode, RegionOutcome,
@@ -33,7 +31,6 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub struct LeaseController {
     owner: Arc<Owner>,
-    cluster: ClusterGroup,
     grants: Arc<Grants>,
     settings: Arc<LiveSettings>,
     /// Without restore points, this node's sandboxes cannot fail over.
@@ -45,19 +42,11 @@ pub struct LeaseController {
 impl LeaseController {
     pub fn new(
         owner: Arc<Owner>,
-        cluster: ClusterGroup,
         grants: Arc<Grants>,
         settings: Arc<LiveSettings>,
         takes_restore_points: bool,
     ) -> LeaseController {
-        LeaseController {
-            owner,
-            cluster,
-            grants,
-            settings,
-            takes_restore_points,
-            lease_sent: AtomicBool::new(false),
-        }
+        LeaseController { owner, grants, settings, takes_restore_points, lease_sent: AtomicBool::new(false) }
     }
 
     /// Runs until `shutdown` is cancelled, which happens before any other component stops.
@@ -131,7 +120,7 @@ impl LeaseController {
             raft_heartbeat_ms: self.settings.raft_timing.raft_heartbeat_ms,
         };
         let recorded = region.read(|state| state.nodes.get(&me)?.lease);
-        self.grants.update_terms(self.cluster.supports(Feature::LeaseTerms).then_some(wanted), recorded);
+        self.grants.update_terms(wanted, recorded);
     }
 
     async fn set_runner_lease(&self, ttl: Option<Duration>) -> Result<bool, RuntimeError> {
@@ -164,7 +153,6 @@ impl LeaseController {
     /// Returns whether this node's sandboxes could fail over to another node.
     fn needs_fencing(&self) -> bool {
         self.takes_restore_points
-            && self.cluster.supports(Feature::RestorePoints)
             && self.owner.region.read(|state| state.nodes.values().filter(|node| !node.is_given_up).count())
                 >= MIN_FAILOVER_NODES
     }

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::Desired;
-use atoll_consensus::moves::{Drain, MoveSupport};
+use atoll_consensus::moves::Drain;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamHeader, call, read_message, respond};
@@ -131,16 +131,17 @@ impl Mover {
         if !dry_run && requested.is_none() {
             mover.release_standby().await;
         }
-        let mut support = mover.owner.cluster.read(MoveSupport::of);
-        support.groups &= requested.is_none();
         let (next, drain, unmovable, restarting, volumes_left, mut only_here) =
             mover.owner.region.read(|state| {
-                let mut drain = Drain::of(state, mover.owner.me, support);
-                let unmovable = describe_unmovable(state, mover.owner.me, &drain.movable, support);
+                let mut drain = match requested {
+                    Some(_) => Drain::without_groups(state, mover.owner.me),
+                    None => Drain::of(state, mover.owner.me),
+                };
+                let unmovable = describe_unmovable(state, mover.owner.me, &drain.movable);
                 let restarting = describe_restarting(state, &drain.movable);
                 let next = requested.or_else(|| drain.next_after(*cursor)).filter(|_| !dry_run);
                 let next = next.and_then(|id| {
-                    Some((id, state.sandboxes.get(&id)?.name.clone(), drain.take(state, id, support)?))
+                    Some((id, state.sandboxes.get(&id)?.name.clone(), drain.take(state, id)?))
                 });
                 let volumes =
                     drain.movable.iter().filter_map(|id| state.sandboxes.get(id).filter(|it| it.is_volume()));
@@ -194,7 +195,6 @@ impl Mover {
 
     /// A drained node gets no new sandboxes, so it needs no standby instances. They also expire, so a failure is harmless.
     async fn release_standby(&self) {
-        // A runner before 0.4.0 rejects the call, and has no instances.
         if let Ok(Err(error)) =
             tokio::time::timeout(RELEASE_TIMEOUT, self.owner.runner.release_standby()).await
         {

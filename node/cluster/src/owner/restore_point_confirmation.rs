@@ -8,7 +8,6 @@ use std::time::Duration;
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
 use atoll_consensus::state::region::{CaptureOutcome, SandboxRecord, SavedDisk};
 use atoll_runtime::{Flush, Incarnation};
 use futures_util::future::BoxFuture;
@@ -31,9 +30,6 @@ impl Owner {
             // Sandboxes whose disk has changed. A new restore point is pending for each.
             let mut changed: HashMap<SandboxId, Version> = HashMap::new();
             while cancel.run_until_cancelled(tick.tick()).await.is_some() {
-                if !self.cluster.supports(Feature::LostNodeArchives) {
-                    continue;
-                }
                 let started_at_ms = now_ms();
                 let candidates: Vec<_> = self.region.read(|state| {
                     let candidates = state.assignments(self.me).filter_map(|(sandbox_id, record)| {

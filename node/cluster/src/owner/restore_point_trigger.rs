@@ -3,14 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_api::ids::{Generation, NodeId, SandboxId};
+use atoll_api::ids::{Generation, SandboxId};
 use atoll_consensus::state::region::SandboxRecord;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamHeader, call, read_message, respond};
 use atoll_reconciler::RunnerHandle;
 use atoll_runtime::{Flush, Incarnation, RuntimeError};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::assignments::restore_point_ms;
@@ -25,9 +24,7 @@ struct RestorePointRequest {
     generation: Generation,
     /// The mark of the last restore point, if that is enough for an unchanged disk.
     mark: Option<u64>,
-    /// Set by [`RestorePointTrigger::request`], whose response has another type.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    restore_point_ms: Option<u64>,
+    restore_point_ms: u64,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_for_diff: bool,
     #[serde(default)]
@@ -35,18 +32,6 @@ struct RestorePointRequest {
 }
 
 impl RestorePointRequest {
-    fn new(sandbox_id: SandboxId, record: &SandboxRecord) -> RestorePointRequest {
-        let mark = record.storage.last_restore_point.as_ref().and_then(|saved| saved.mark);
-        RestorePointRequest {
-            sandbox_id,
-            generation: record.placement.generation,
-            mark,
-            restore_point_ms: None,
-            is_for_diff: false,
-            flush: Flush::BestEffort,
-        }
-    }
-
     fn incarnation(&self) -> Incarnation {
         Incarnation { sandbox_id: self.sandbox_id, generation: self.generation }
     }
@@ -82,8 +67,8 @@ pub struct RestorePointTrigger {
 }
 
 impl RestorePointTrigger {
-    /// Requests a restore point, unless the disk is unchanged since [`SandboxRecord::saved_mark`]. Requires
-    /// [`atoll_consensus::Feature::ConfirmedSaves`]. The error is a message for the user.
+    /// Requests a restore point, unless the disk is unchanged since [`SandboxRecord::saved_mark`]. The error is a
+    /// message for the user.
     pub async fn request(
         &self,
         sandbox_id: SandboxId,
@@ -91,58 +76,29 @@ impl RestorePointTrigger {
         saved_mark: Option<u64>,
         purpose: Purpose,
     ) -> Result<Scheduled, String> {
-        let (owner, restore_point_ms) = (record.placement.node_id, restore_point_ms(record));
+        let owner = record.placement.node_id;
         let request = RestorePointRequest {
+            sandbox_id,
+            generation: record.placement.generation,
             mark: saved_mark,
-            restore_point_ms: Some(restore_point_ms),
+            restore_point_ms: restore_point_ms(record),
             is_for_diff: purpose == Purpose::Diff,
             flush: if purpose == Purpose::FlushedSave { Flush::Required } else { Flush::BestEffort },
-            ..RestorePointRequest::new(sandbox_id, record)
         };
-        match owner == self.link.local_node() {
-            true => self.schedule(request, restore_point_ms).await,
-            false => self.call(owner, request).await,
+        if owner == self.link.local_node() {
+            return self.schedule(request).await;
         }
-    }
-
-    /// Requests a restore point from an owner of any release, unless the last one is current. Returns whether one is in
-    /// progress.
-    pub async fn request_if_changed(
-        &self,
-        sandbox_id: SandboxId,
-        record: &SandboxRecord,
-    ) -> Result<bool, String> {
-        let (owner, request) = (record.placement.node_id, RestorePointRequest::new(sandbox_id, record));
-        match owner == self.link.local_node() {
-            true => self.schedule_if_changed(request).await,
-            false => self.call(owner, request).await,
-        }
-    }
-
-    pub async fn serve(&self, mut stream: ByteStream) -> anyhow::Result<()> {
-        let request: RestorePointRequest = read_message(&mut stream, MAX_REQUEST_BYTES).await?;
-        match request.restore_point_ms {
-            Some(time_ms) => respond(&mut stream, &self.schedule(request, time_ms).await).await?,
-            None => respond(&mut stream, &self.schedule_if_changed(request).await).await?,
-        }
-        Ok(())
-    }
-
-    async fn call<T: DeserializeOwned>(
-        &self,
-        owner: NodeId,
-        request: RestorePointRequest,
-    ) -> Result<T, String> {
         let result =
             call(self.link.as_ref(), owner, StreamHeader::RestorePoint, &request, REQUEST_TIMEOUT).await;
         result.unwrap_or_else(|error| Err(format!("its node was not reached: {error}")))
     }
 
-    async fn schedule(
-        &self,
-        request: RestorePointRequest,
-        restore_point_ms: u64,
-    ) -> Result<Scheduled, String> {
+    pub async fn serve(&self, mut stream: ByteStream) -> anyhow::Result<()> {
+        let request = read_message(&mut stream, MAX_REQUEST_BYTES).await?;
+        Ok(respond(&mut stream, &self.schedule(request).await).await?)
+    }
+
+    async fn schedule(&self, request: RestorePointRequest) -> Result<Scheduled, String> {
         match self.runner.has_changed(request.incarnation(), request.mark, request.flush).await {
             Ok(true) => {}
             Ok(false) if request.mark.is_some() => return Ok(Scheduled::Unchanged),
@@ -156,11 +112,7 @@ impl RestorePointTrigger {
         if request.is_for_diff {
             self.diff_marks.request(request.sandbox_id);
         }
-        let due_ms = self.runner.request_checkpoint(request.incarnation(), restore_point_ms).await;
+        let due_ms = self.runner.request_checkpoint(request.incarnation(), request.restore_point_ms).await;
         due_ms.map(Scheduled::DueAt).map_err(|error| error.to_string())
-    }
-
-    async fn schedule_if_changed(&self, request: RestorePointRequest) -> Result<bool, String> {
-        self.runner.save(request.incarnation(), request.mark).await.map_err(|error| error.to_string())
     }
 }

@@ -30,19 +30,15 @@ impl SpecCache {
         home: &RegionName,
         sandbox_id: SandboxId,
         record: &SandboxRecord,
-        dir_redirects: bool,
     ) -> Arc<RunnerSpec> {
         let image = record.image().unwrap_or(&record.spec.image);
         if let Some(cached) = self.entries.get_mut(&sandbox_id).filter(|cached| {
-            cached.source == record.spec
-                && cached.name == record.name
-                && cached.spec.image == *image
-                && cached.spec.dir_redirects == dir_redirects
+            cached.source == record.spec && cached.name == record.name && cached.spec.image == *image
         }) {
             cached.round = self.round;
             return cached.spec.clone();
         }
-        let spec = Arc::new(RunnerSpec { dir_redirects, ..effective_spec(home, sandbox_id, record) });
+        let spec = Arc::new(effective_spec(home, sandbox_id, record));
         self.entries.insert(
             sandbox_id,
             CachedSpec {
@@ -67,6 +63,7 @@ impl SpecCache {
 fn effective_spec(home: &RegionName, sandbox_id: SandboxId, record: &SandboxRecord) -> RunnerSpec {
     let mut spec = RunnerSpec::from(record.spec.clone());
     spec.organization_id = Some(record.organization_id);
+    spec.dir_redirects = true;
     if let Some(image) = record.image() {
         spec.image = image.to_owned();
     }
@@ -83,8 +80,8 @@ fn effective_spec(home: &RegionName, sandbox_id: SandboxId, record: &SandboxReco
     if spec.env.contains_key("E2B_TEMPLATE_ID") {
         spec.env.entry("E2B_SANDBOX_ID".to_owned()).or_insert_with(|| sandbox_id.to_string());
     }
-    // An unnamed sandbox has its ID as its name. A warm pool sandbox receives its identity again after an
-    // upgrade, and a 0.1.0 daemon discards the changes from `POST /env` if that identity differs.
+    // An unnamed sandbox has its ID as its name. A warm pool sandbox keeps the identity that it started
+    // with, because an old daemon discards the changes from `POST /env` if it receives another one.
     if record.name != sandbox_id.to_string() && record.origin.warm.is_none() {
         spec.env
             .entry("ATOLL_SANDBOX_NAME".to_owned())

@@ -10,8 +10,6 @@ use std::time::Duration;
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::trace::{SPANS, TraceParent};
 use atoll_common::traces;
-use atoll_consensus::Feature;
-use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::region::RegionCommand;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
@@ -39,12 +37,7 @@ pub struct PropagationGuard(
 );
 
 /// Sends the current trace context, in the background, to the node on which `command` places a sandbox.
-pub fn propagate(
-    cluster: &ClusterGroup,
-    link: &Arc<dyn Link>,
-    node_id: NodeId,
-    command: &RegionCommand,
-) -> PropagationGuard {
+pub fn propagate(link: &Arc<dyn Link>, node_id: NodeId, command: &RegionCommand) -> PropagationGuard {
     let sandbox_id = match command {
         RegionCommand::CreateSandbox { sandbox_id, .. } | RegionCommand::ForkSandbox { sandbox_id, .. } => {
             *sandbox_id
@@ -52,9 +45,6 @@ pub fn propagate(
         _ => return PropagationGuard(None),
     };
     let Some(trace) = traces::current() else { return PropagationGuard(None) };
-    if !cluster.supports(Feature::Traces) {
-        return PropagationGuard(None);
-    }
     let link = link.clone();
     let task = async move {
         let send = async {

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::sandbox::{Desired, Phase};
-use atoll_consensus::Feature;
 use atoll_consensus::state::region::RegionCommand;
 use atoll_runtime::Incarnation;
 use futures_util::future::BoxFuture;
@@ -32,9 +31,6 @@ impl Owner {
     }
 
     async fn record_unresponsive(&self) {
-        if !self.cluster.supports(Feature::UnresponsiveReports) {
-            return;
-        }
         let unresponsive = self.runner.unresponsive();
         let commands: Vec<RegionCommand> = self.region.read(|state| {
             let outdated = state.assignments(self.me).filter_map(|(sandbox_id, record)| {

@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use atoll_api::ids::{ImageRef, NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Placement};
-use atoll_consensus::Feature;
-use atoll_consensus::group::{ClusterGroup, RegionGroup};
+use atoll_consensus::group::RegionGroup;
 use atoll_consensus::state::region::{BucketUpdate, RegionCommand, RegionOutcome, RegionState, SavedDisk};
 use atoll_images::store::Store;
 use atoll_store::bucket::{Bucket, BucketError};
@@ -33,7 +32,6 @@ const VERIFY_INTERVAL: Duration = Duration::from_secs(3600);
 
 pub struct RestorePointUploader {
     pub me: NodeId,
-    pub cluster: ClusterGroup,
     pub region: RegionGroup,
     pub store: Store,
     /// `None` if no bucket is configured, although one may have been in the past.
@@ -75,7 +73,7 @@ impl RestorePointUploader {
                 }
                 _ = tick.tick() => {
                     busy.retain(|_, until| until.is_none_or(|until| until > Instant::now()));
-                    if paused_until > Instant::now() || !self.is_supported() {
+                    if paused_until > Instant::now()  {
                         continue;
                     }
                     let free = MAX_CONCURRENT_UPLOADS - in_flight.len();
@@ -149,11 +147,6 @@ impl RestorePointUploader {
             }
             Err(error) => Err(BucketError::Transient(format!("cannot record the upload: {error}"))),
         }
-    }
-
-    /// Returns whether all nodes support bucket replicas. Older releases would diverge.
-    fn is_supported(&self) -> bool {
-        self.cluster.supports(Feature::ReplicaBucket)
     }
 }
 

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::Phase;
-use atoll_consensus::Feature;
 use atoll_consensus::state::region::{CaptureOutcome, SandboxRecord};
 use atoll_reconciler::ReportKind;
 use atoll_runtime::Incarnation;
@@ -30,7 +29,7 @@ impl Owner {
             self.record_with_volumes(incarnation.sandbox_id)
                 .filter(|record| record.desired_version == desired_version)
         };
-        let volumes = record().map(|record| self.writable_volumes(&record)).unwrap_or_default();
+        let volumes = record().map(|record| self.disks.volumes_to_save(&record)).unwrap_or_default();
         match self.disks.save(volumes, Instant::now() + SAVE_TIMEOUT).await {
             Ok(()) => return true,
             Err(Unsaved { cause: Cause::InProgress, .. }) => {}
@@ -55,7 +54,7 @@ impl Owner {
         is_due
             .then(|| self.record_with_volumes(sandbox_id))
             .flatten()
-            .map(|record| self.writable_volumes(&record))
+            .map(|record| self.disks.volumes_to_save(&record))
             .unwrap_or_default()
     }
 
@@ -64,13 +63,6 @@ impl Owner {
             && let Err(unsaved) = self.disks.save(volumes, Instant::now() + SAVE_TIMEOUT).await
         {
             warn!(%sandbox_id, %unsaved, "a sandbox's last changes to a volume are not saved yet");
-        }
-    }
-
-    fn writable_volumes(&self, record: &SandboxRecord) -> Vec<Disk> {
-        match self.cluster.supports(Feature::ConfirmedSaves) {
-            true => self.disks.volumes_to_save(record),
-            false => Vec::new(),
         }
     }
 

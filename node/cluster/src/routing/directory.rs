@@ -12,7 +12,6 @@ use atoll_api::permissions::{Permission, intersect};
 use atoll_api::sandbox::{Phase, Placement};
 use atoll_api::tokens::{ApiKey, Login, SignedPreviewToken, SshToken, TokenHash};
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
 use atoll_consensus::group::{ClusterGroup, GroupError, RegionGroup};
 use atoll_consensus::state::cluster::ClusterState;
 use atoll_consensus::state::region::RegionState;
@@ -59,7 +58,6 @@ pub enum LocateRequest {
     Sandbox(SandboxId),
     SignedPreview(TokenHash),
     SshToken(TokenHash),
-    /// Requires [`Feature::PlacementLookups`].
     Placement(SandboxId),
 }
 
@@ -244,9 +242,6 @@ impl MeshDirectory {
         let region = self.region_of(sandbox_id.region()).ok()?;
         if region == self.home {
             return self.local_status(sandbox_id);
-        }
-        if !self.cluster.supports(Feature::PlacementLookups) {
-            return self.facts(sandbox_id, Freshness::Linearizable).await.ok().map(PlacementStatus::estimate);
         }
         let response = self.locate_remote(&region, &LocateRequest::Placement(sandbox_id)).await;
         let Ok(LocateResponse::Placement(status)) = response else { return None };
@@ -468,7 +463,7 @@ impl MeshDirectory {
         request: LocateRequest,
         result: LocateResponse,
     ) {
-        if facts.phase == Phase::Running && self.cluster.supports(Feature::LookupWatches) {
+        if facts.phase == Phase::Running {
             self.watches.start(facts.placement.node_id, &self.forwarder.nodes_of(region), request, result);
         }
     }

@@ -10,7 +10,6 @@ use std::time::Duration;
 use atoll_api::tokens::TokenHash;
 use atoll_common::clock::now_ms;
 use atoll_common::files::write_private;
-use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
@@ -59,15 +58,9 @@ impl KeyUses {
         link: &dyn Link,
         keys: &[TokenHash],
     ) -> BTreeMap<TokenHash, u64> {
-        let others: Vec<_> = cluster.read(|state| {
-            let is_supported = state.supports(Feature::LastUses);
-            state
-                .nodes
-                .keys()
-                .copied()
-                .filter(|node_id| is_supported && *node_id != link.local_node())
-                .collect()
-        });
+        let me = link.local_node();
+        let others: Vec<_> =
+            cluster.read(|state| state.nodes.keys().copied().filter(|id| *id != me).collect());
         let query = |node_id| call::<_, Uses>(link, node_id, StreamHeader::KeyUses, keys, REQUEST_TIMEOUT);
         self.merge(join_all(others.into_iter().map(query)).await.into_iter().flatten().flatten());
         self.lookup(keys).into_iter().collect()

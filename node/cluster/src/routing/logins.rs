@@ -13,7 +13,6 @@ use atoll_api::tokens::Login;
 use atoll_common::clock::now_ms;
 use atoll_common::config::LoginConfig;
 use atoll_common::config::stored::LOGIN_SECRET;
-use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::{
     ClusterCommand, ClusterOutcome, ClusterState, OrganizationRecord, UserRecord,
@@ -108,9 +107,6 @@ impl Logins {
         let Some(mut user) = pending_update() else { return Ok(()) };
         self.check_email_domain(&user, person)?;
         let unavailable = |error: &dyn std::fmt::Display| DirectoryError::Unreachable(error.to_string());
-        self.cluster
-            .require(Feature::Members, "does not support logins")
-            .map_err(|error| unavailable(&error))?;
         let personal = OrganizationId(derive_id(&["personal", &user_id.to_string()]));
         user.personal = user.personal.or(Some(personal));
         let organization = OrganizationRecord {

@@ -1,6 +1,5 @@
 //! Decides from a sandbox's status in its region whether a failed dial is retried.
 
-use atoll_api::access::SandboxFacts;
 use atoll_api::sandbox::{Desired, Phase, Placement};
 use atoll_consensus::state::region::{RegionState, SandboxRecord};
 use atoll_mesh::dial::DialError;
@@ -33,13 +32,6 @@ impl PlacementStatus {
             desired: record.desired,
             may_return: state.may_return(record),
         }
-    }
-
-    /// Estimates the status in a region of an earlier release, which cannot report it.
-    pub(super) fn estimate(SandboxFacts { placement, phase, .. }: SandboxFacts) -> PlacementStatus {
-        let is_active = matches!(phase, Phase::Pending | Phase::Starting | Phase::Resuming | Phase::Running);
-        let desired = if is_active { Desired::Running } else { Desired::Stopped };
-        PlacementStatus { placement, phase, desired, may_return: false }
     }
 
     /// Returns whether another attempt may succeed soon.

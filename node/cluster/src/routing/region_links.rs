@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use atoll_api::ids::{NodeId, RegionName};
 use atoll_consensus::rpc::{RpcClient, serve_requests};
-use atoll_consensus::{ClusterGroup, Feature, RegionGroup};
+use atoll_consensus::{ClusterGroup, RegionGroup};
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::stream::StreamHeader;
 use futures_util::future::{BoxFuture, join_all};
@@ -141,9 +141,6 @@ impl RegionLinks {
     }
 
     fn probed_regions(&self) -> Vec<RegionName> {
-        if !self.cluster.supports(Feature::RegionProbes) {
-            return Vec::new();
-        }
         self.cluster
             .read(|state| state.active_regions().filter(|region| **region != self.home).cloned().collect())
     }

@@ -5,7 +5,6 @@ use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, SnapshotId};
 use atoll_common::clock::now_ms;
 use atoll_common::config::DEFAULT_RESOURCES;
-use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{
     Activation, ClusterCommand, ClusterOutcome, Listing, SnapshotKey, SnapshotRecord, SnapshotSource,
     SnapshotState,
@@ -35,7 +34,6 @@ impl RegionHandler {
             return Ok((name, snapshot));
         }
         self.cluster.linearize().await.map_err(unavailable)?;
-        self.cluster.require(Feature::Builds, "does not build images")?;
         for _ in 0..MAX_ATTEMPTS {
             let command = match lookup() {
                 None => self.first_build(organization_id, &name, params),

@@ -10,7 +10,6 @@ use atoll_cluster::owner::restore_point_trigger::{Purpose, Scheduled};
 use atoll_cluster::routing::forward::MAX_FORWARD_BYTES;
 use atoll_common::clock::now_ms;
 use atoll_common::secrets::newest;
-use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::ClusterState;
 use atoll_consensus::state::region::{RegionState, SandboxRecord};
 use atoll_mesh::dial::ByteStream;
@@ -76,7 +75,7 @@ impl ClusterHandler {
             file_settings: Some(self.file_settings.clone()),
             saves: None,
         };
-        if changes && self.cluster.supports(Feature::ConfirmedSaves) {
+        if changes {
             let saves = self.request_changes(&backup).await;
             backup.saves = Some(saves);
         }
@@ -162,29 +161,18 @@ impl ClusterHandler {
         if matches!(record.phase, Phase::Pending | Phase::Starting) || record.storage.is_unsaved {
             return (sandbox_id, Prospect::Awaited);
         }
-        let trigger = &self.restore_point_trigger;
-        let prospect =
-            match self.cluster.supports(Feature::ConfirmedSaves) {
-                true => trigger.request(sandbox_id, record, None, Purpose::Save).await.map(|scheduled| {
-                    match scheduled {
-                        Scheduled::DueAt(_) => Prospect::Awaited,
-                        Scheduled::NoDisk if record.failure_cause() != Some(FailureCause::DiskGone) => {
-                            Prospect::NoDisk
-                        }
-                        Scheduled::NoDisk | Scheduled::Unchanged | Scheduled::Unsupported => {
-                            Prospect::Unavailable
-                        }
-                    }
-                }),
-                false => trigger.request_if_changed(sandbox_id, record).await.map(|is_due| match is_due {
-                    true => Prospect::Awaited,
-                    false => Prospect::Unavailable,
-                }),
-            };
-        let prospect = prospect.unwrap_or_else(|reason| {
-            tracing::info!(%sandbox_id, reason, "cannot request a restore point for a backup");
-            Prospect::Unavailable
-        });
+        let prospect = match self.restore_point_trigger.request(sandbox_id, record, None, Purpose::Save).await
+        {
+            Ok(Scheduled::DueAt(_)) => Prospect::Awaited,
+            Ok(Scheduled::NoDisk) if record.failure_cause() != Some(FailureCause::DiskGone) => {
+                Prospect::NoDisk
+            }
+            Ok(Scheduled::NoDisk | Scheduled::Unchanged | Scheduled::Unsupported) => Prospect::Unavailable,
+            Err(reason) => {
+                tracing::info!(%sandbox_id, reason, "cannot request a restore point for a backup");
+                Prospect::Unavailable
+            }
+        };
         (sandbox_id, prospect)
     }
 

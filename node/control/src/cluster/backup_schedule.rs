@@ -4,7 +4,6 @@ use atoll_api::backups::SEAL_PURPOSE;
 use atoll_api_rest::{BackupSchedule, SetBackupSchedule};
 use atoll_common::clock::now_ms;
 use atoll_common::config::BucketConfig;
-use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{BackupCommand, ClusterCommand};
 use atoll_ops::OpError;
 
@@ -24,7 +23,6 @@ impl ClusterHandler {
         &self,
         request: Option<Box<SetBackupSchedule>>,
     ) -> Result<(), OpError> {
-        self.cluster.require(Feature::ScheduledBackups, "does not support scheduled backups")?;
         let command = match request {
             Some(request) => self.seal_schedule(*request)?,
             None => BackupCommand::Remove,

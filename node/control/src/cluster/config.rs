@@ -6,7 +6,6 @@ use atoll_api_rest::ClusterSetting;
 use atoll_cluster::routing::logins::Logins;
 use atoll_cluster::settings::EffectiveSettings;
 use atoll_common::config::stored::storable_keys;
-use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::ClusterCommand;
 use atoll_ops::OpError;
 use atoll_ops::cluster::UpdateClusterConfig;
@@ -26,7 +25,6 @@ impl ClusterHandler {
     }
 
     pub(super) async fn update_cluster_config(&self, update: UpdateClusterConfig) -> Result<(), OpError> {
-        self.cluster.require(Feature::ClusterSettings, "does not support cluster-wide settings")?;
         // Read this before the secret, so that a concurrent rotation causes the command to be rejected.
         let secret_rotations = self.cluster.read(|state| state.new_secrets.len());
         let current = self.latest_settings()?;

@@ -4,7 +4,6 @@ use atoll_api::access::Caller;
 use atoll_api::ids::OrganizationId;
 use atoll_api::permissions::{Permission, intersect};
 use atoll_api_rest::{ClusterCredential, ClusterCredentialKind as Kind, Timestamp};
-use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{ClusterCommand, ClusterState, Sealed};
 use atoll_ops::OpError;
 use uuid::Uuid;
@@ -96,7 +95,6 @@ fn owned_entry(
 /// Returns the command with which an administrator revokes a join token or an administrator key.
 pub(super) fn revocation(state: &ClusterState, caller: &Caller, id: Uuid) -> Result<ClusterCommand, OpError> {
     if let Some(&token_hash) = state.join_tokens.keys().find(|hash| hash.id() == id) {
-        state.require(Feature::JoinTokenRevocation, "cannot revoke a single join token")?;
         return Ok(ClusterCommand::RevokeJoinToken { token_hash });
     }
     let found = state.api_keys.iter().find(|(hash, key)| key.may_administer && hash.id() == id);
@@ -105,7 +103,6 @@ pub(super) fn revocation(state: &ClusterState, caller: &Caller, id: Uuid) -> Res
             "there is no join token or administrator key {id}; see `atoll cluster credential list`"
         ))
     })?;
-    state.require(Feature::ApiKeys, "does not support additional API keys")?;
     let needed = Permission::ManageApiKeys;
     if !caller.has_permission(needed) || intersect(&key.permissions, &caller.permissions) != key.permissions {
         return Err(OpError::Forbidden(format!(

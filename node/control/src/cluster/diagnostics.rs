@@ -6,7 +6,6 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use atoll_api::ids::{NodeId, RegionName};
 use atoll_api_rest::{ClusterDiagnostics, LinkDiagnostics, LinkFault, NodeDiagnostics, Timestamp};
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::endpoint::{Direction, PeerConnection};
 use atoll_mesh::link::LinkError;
@@ -47,7 +46,7 @@ struct Pong {
 
 impl ClusterHandler {
     pub(super) async fn diagnose(&self) -> ClusterDiagnostics {
-        let nodes = join_all(self.diagnosable_nodes().into_keys().map(|id| self.diagnose_node(id))).await;
+        let nodes = join_all(self.node_regions().into_keys().map(|id| self.diagnose_node(id))).await;
         ClusterDiagnostics { now: Timestamp(now_ms()), nodes }
     }
 
@@ -59,13 +58,8 @@ impl ClusterHandler {
         Ok(())
     }
 
-    /// Uses each node's own version, so that upgraded nodes are measured during an upgrade.
-    fn diagnosable_nodes(&self) -> BTreeMap<NodeId, RegionName> {
-        self.cluster.read(|state| {
-            let nodes =
-                state.nodes.iter().filter(|(_, node)| node.command_version >= Feature::Diagnostics.since());
-            nodes.map(|(id, node)| (*id, node.region.clone())).collect()
-        })
+    fn node_regions(&self) -> BTreeMap<NodeId, RegionName> {
+        self.cluster.read(|state| state.nodes.iter().map(|(id, node)| (*id, node.region.clone())).collect())
     }
 
     async fn diagnose_node(&self, id: NodeId) -> NodeDiagnostics {
@@ -93,7 +87,7 @@ impl ClusterHandler {
 
     async fn own_diagnostics(&self) -> NodeDiagnostics {
         let me = self.link.local_node();
-        let peers = select_peers(me, &self.diagnosable_nodes());
+        let peers = select_peers(me, &self.node_regions());
         NodeDiagnostics {
             release: Some(env!("CARGO_PKG_VERSION").to_owned()),
             certificate_expires_at: Some(timestamp(self.mesh.certificate_expires_at())),

@@ -12,7 +12,6 @@ use atoll_cluster::domain::addresses::ssh_port;
 use atoll_cluster::domain::zone::{addresses_of, delegation_check};
 use atoll_cluster::leader::certificate::account;
 use atoll_cluster::membership::public_certificate::unseal_certificate;
-use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{
     AcmeCommand, ClusterCommand, ClusterDomainCommand, ClusterDomainRecord, ClusterState, NodeRecord,
 };
@@ -22,7 +21,6 @@ use super::ClusterHandler;
 
 impl ClusterHandler {
     pub(super) async fn enable_cluster_domain(&self, request: ClusterDomainSettings) -> Result<(), OpError> {
-        self.cluster.require(Feature::ClusterDomain, "cannot serve a domain")?;
         let external = request.acme.as_ref().and_then(|acme| acme.external_account.clone());
         let settings = self.cluster.read(|state| settings::parse(request, state))?;
         // A request for a second domain is rejected below, and must not replace the first domain's account.

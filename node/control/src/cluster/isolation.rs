@@ -1,7 +1,6 @@
 //! Changes the cluster's default isolation level.
 
 use atoll_api::isolation::{Isolation, IsolationSet};
-use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::ClusterCommand;
 use atoll_ops::OpError;
 
@@ -11,7 +10,6 @@ impl ClusterHandler {
     /// Rejects a level that no node offers, because creates and builds would fail everywhere. If only some nodes
     /// lack it, the cluster's status warns about them.
     pub(super) async fn set_default_isolation(&self, isolation: Isolation) -> Result<(), OpError> {
-        self.cluster.require(Feature::DefaultIsolation, "does not support a default isolation level")?;
         let nodes = self.status().await?.nodes;
         let offers =
             |strongest: Isolation, vm: bool| IsolationSet::of_node(strongest, vm).contains(isolation);

@@ -9,7 +9,6 @@ use atoll_api::ids::{NodeId, RegionName, SandboxId};
 use atoll_cluster::membership::removal::confirm_removal;
 use atoll_cluster::owner::restore_point_trigger::{Purpose, Scheduled};
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::ClusterCommand;
 use atoll_consensus::state::region::{RegionCommand, RemovalLock, RemovalRisk, SandboxRecord};
 use atoll_mesh::dial::ByteStream;
@@ -52,13 +51,9 @@ impl ClusterHandler {
         let Some(node) = node.filter(|node| !is_forced && !node.is_joining) else {
             return self.propose_removal(node_id, unchecked).await;
         };
-        if !self.cluster.supports(Feature::GuardedRemoval) {
-            refuse_losses(&node.name, self.losses(&node.region, node_id, None).await)?;
-            return self.propose_removal(node_id, unchecked).await;
-        }
 
         let lock = RemovalLock { id: rand::random(), expires_at_ms: now_ms() + LOCK_TTL_MS };
-        let losses = timeout(CHECK_TIMEOUT, self.losses(&node.region, node_id, Some(lock))).await;
+        let losses = timeout(CHECK_TIMEOUT, self.losses(&node.region, node_id, lock)).await;
         let mut result = refuse_losses(&node.name, losses.unwrap_or_else(|_| Err("timed out".to_owned())));
         if result.is_ok() {
             let checked = ClusterCommand::RemoveCheckedNode { node_id, removed_before, now_ms: now_ms() };
@@ -101,29 +96,21 @@ impl ClusterHandler {
         Ok(groups.find(is_sole_voter).map(|group| group.name))
     }
 
-    /// Checks the node's own sandboxes, and then the replicas that it stores. There is no `lock` during an upgrade.
-    async fn losses(&self, region: &RegionName, node_id: NodeId, lock: Option<RemovalLock>) -> Losses {
-        if let Some(lock) = lock {
-            let losses = self.set_lock_in(region, LockRequest { node_id, lock, is_held: true }).await?;
-            if !losses.is_empty() {
-                return Ok(losses);
-            }
+    /// Checks the node's own sandboxes, and then the replicas that it stores.
+    async fn losses(&self, region: &RegionName, node_id: NodeId, lock: RemovalLock) -> Losses {
+        let losses = self.set_lock_in(region, LockRequest { node_id, lock, is_held: true }).await?;
+        if !losses.is_empty() {
+            return Ok(losses);
         }
         let check = CheckReplication { leaving: Some(node_id), evacuate: false };
         let status = self.check_replication(check).await.map_err(|error| error.to_string())?;
         if !status.unreachable_regions.is_empty() {
             return Err(format!("region {region} does not respond"));
         }
-        let mut losses = Vec::new();
-        for object in status.objects.iter().filter(|object| object.nodes.is_empty()) {
-            losses.push(format!("{} {}: {}", object.kind.name(), object.name, RemovalRisk::Files));
-        }
-        if lock.is_none() {
-            for disk in &status.disks_at_risk {
-                losses.push(format!("{} {}: {}", disk.kind.name(), disk.name, RemovalRisk::Unconfirmed));
-            }
-        }
-        Ok(losses)
+        let lost = status.objects.iter().filter(|object| object.nodes.is_empty());
+        Ok(lost
+            .map(|object| format!("{} {}: {}", object.kind.name(), object.name, RemovalRisk::Files))
+            .collect())
     }
 
     async fn set_lock_in(&self, region: &RegionName, request: LockRequest) -> Losses {

@@ -23,9 +23,6 @@ impl ClusterHandler {
         &self,
         check: CheckReplication,
     ) -> Result<ReplicationStatus, OpError> {
-        if !self.image_replication.is_supported() {
-            return Err(OpError::Conflict("replicas cannot be counted until all nodes are upgraded".into()));
-        }
         let regions = self.cluster.read(|state| match check.leaving {
             Some(node_id) => state.nodes.get(&node_id).map(|node| vec![node.region.clone()]),
             None => Some(state.active_regions().cloned().collect()),

@@ -11,7 +11,6 @@ use atoll_cluster::membership::trust::SEALED_CA_KEY;
 use atoll_cluster::owner::buckets;
 use atoll_cluster::owner::secrets::{AUTHORITY_SEED, seal_purpose};
 use atoll_common::secrets::{NEXT_SECRET, SETTINGS_SECRETS};
-use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{
     ClusterCommand, ClusterIdentity, ClusterOutcome, ClusterRejection, Resealed, Sealed,
 };
@@ -28,7 +27,6 @@ const MAX_ATTEMPTS: usize = 10;
 
 impl ClusterHandler {
     pub(crate) async fn rotate(&self, kind: RotationTarget) -> Result<(), OpError> {
-        self.cluster.require(Feature::KeyRotation, "does not support key rotation")?;
         if matches!(kind, RotationTarget::Secret | RotationTarget::Ca) {
             // A joining node receives the current keys, so the tokens must be gone before the new keys exist.
             self.propose(ClusterCommand::revoke_all_join_tokens()).await?;

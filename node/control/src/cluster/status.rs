@@ -37,7 +37,6 @@ pub struct RegionStatus {
     pub latencies: Vec<RegionLatency>,
     #[serde(default)]
     pub broken_links: Vec<BrokenLink>,
-    /// Releases before 0.4.0 omit this, and include volumes in `sandboxes`.
     #[serde(default)]
     pub volumes: BTreeMap<NodeId, u32>,
 }

@@ -6,7 +6,6 @@ use atoll_api::access::Caller;
 use atoll_api::ids::{RegionName, WarmPoolId};
 use atoll_api::sandbox::Resources;
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{
     ClusterCommand, ClusterOutcome, ClusterRejection, ClusterState, WarmPoolRecord,
 };
@@ -38,7 +37,6 @@ impl ClusterHandler {
         create: CreateWarmPool,
     ) -> Result<WarmPoolView, OpError> {
         let CreateWarmPool { snapshot, size, target } = create;
-        self.cluster.require(Feature::WarmPools, "does not support warm pools")?;
         let found = self
             .cluster
             .read(|state| state.snapshot(caller.organization_id, &snapshot).map(|(name, _)| name.clone()));

@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use atoll_api::access::Caller;
 use atoll_api::ids::{RegionName, RequestId, SandboxId};
 use atoll_api::wire;
-use atoll_consensus::Feature;
 use atoll_ops::regional::{self as ops, RegionOp};
 use atoll_ops::*;
 use futures_util::future::join_all;
@@ -38,15 +37,6 @@ impl ControlPlane {
         }
         let has_order = list.cursor.as_deref().is_some_and(OrderCursor::has_prefix);
         let newest_first = list.sort == Sort::default() && list.page.is_none() && !list.bounds.with_warm;
-        let needs_sorted_lists =
-            !newest_first || list.bounds != Bounds { isolation: list.bounds.isolation, ..Bounds::default() };
-        if needs_sorted_lists {
-            self.cluster.require(Feature::SortedLists, "does not support this sort order or filter")?;
-        }
-        // Older releases list all sandboxes as containers.
-        if list.bounds.isolation.is_some_and(|isolation| !isolation.is_default()) {
-            self.cluster.require(Feature::ClassFilter, "cannot filter by class")?;
-        }
         match newest_first && !has_order {
             true => self.list_newest_first(caller, request_id, list).await,
             false => self.list_sorted(caller, request_id, list).await,

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{NodeId, RequestId};
-use atoll_consensus::Feature;
 use atoll_ops::audit::{AuditPage, AuditQuery};
 use atoll_ops::callers::may_administer;
 use atoll_ops::regional::AuditOfNode;
@@ -24,7 +23,6 @@ impl ControlPlane {
         request_id: &RequestId,
         query: &AuditQuery,
     ) -> Result<AuditPage, OpError> {
-        self.cluster.require(Feature::Members, "has no audit log")?;
         let allowed = caller.organization_id == query.organization_id
             || self.cluster.read(|state| may_administer(state, caller));
         if !allowed {

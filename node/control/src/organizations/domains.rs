@@ -1,7 +1,6 @@
 //! Operations on custom domains.
 
 use atoll_api::access::Caller;
-use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{
     ClusterCommand, ClusterOutcome, ClusterRejection, ClusterState, DomainCommand,
 };
@@ -39,7 +38,6 @@ impl ClusterHandler {
     }
 
     async fn change_domain(&self, command: DomainCommand) -> Result<(), OpError> {
-        self.cluster.require(Feature::CustomDomains, "does not support custom domains")?;
         let outcome =
             self.cluster.propose(ClusterCommand::Domain(Box::new(command))).await.map_err(unavailable)?;
         let ClusterOutcome::Rejected(rejection) = outcome else { return Ok(()) };

@@ -3,7 +3,6 @@
 use atoll_api::access::Caller;
 use atoll_api::egress::{EgressPolicy, Rule, RuleSetName, RuleSets};
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{
     ClusterCommand, ClusterOutcome, ClusterRejection, OrganizationChange, RuleSetSwap,
 };
@@ -11,7 +10,7 @@ use atoll_ops::{OpError, cluster as ops};
 
 use crate::cluster::ClusterHandler;
 use crate::region::{bad_request, unavailable};
-use crate::sandboxes::egress::{prepare_policy, require_rule_sets, unsupported_runtime};
+use crate::sandboxes::egress::{prepare_policy, unsupported_runtime};
 
 /// An attempt fails only if another update succeeds, so this many simultaneous updates all succeed.
 const ATTEMPTS_MAX: usize = 32;
@@ -43,12 +42,9 @@ impl ClusterHandler {
             let current = current.map_err(|error| OpError::NotFound(error.to_string()))?;
             let policy = update.apply_to(&current).map_err(bad_request)?;
             self.require_enforceable(&policy)?;
-            let change = match self.cluster.supports(Feature::EgressPolicyUpdates) {
-                true => OrganizationChange::SwapEgressPolicy {
-                    expected: Box::new(current),
-                    policy: Box::new(policy.clone()),
-                },
-                false => OrganizationChange::EgressPolicy(policy.clone().non_empty()),
+            let change = OrganizationChange::SwapEgressPolicy {
+                expected: Box::new(current),
+                policy: Box::new(policy.clone()),
             };
             Ok((ClusterCommand::ReviseOrganization { organization_id, change }, policy))
         })
@@ -68,7 +64,6 @@ impl ClusterHandler {
     ) -> Result<Vec<Rule>, OpError> {
         let ops::UpdateRuleSet { name, update } = op;
         self.require_owner(caller, caller.organization_id)?;
-        require_rule_sets(&self.cluster)?;
         self.prepare_rules(&update.new_rules()).await?;
         self.compare_and_swap(|| {
             let current = self.rule_set(caller, &name);

@@ -51,7 +51,7 @@ impl MemberHandler {
         self.require_owner(caller, organization_id)?;
         let email = normalize_address(&email).map_err(OpError::BadRequest)?;
         let now_ms = now_ms();
-        let key = CallerKey::for_inviter(&self.cluster, caller).await?;
+        let key = CallerKey::lookup(&self.cluster, caller).await?;
         let expires_at_ms =
             key.cap(validate_expiry(expires_at_ms, now_ms)?.unwrap_or(now_ms + DEFAULT_TTL_MS));
         let token = hex::encode(rand::random::<[u8; 32]>());
@@ -95,7 +95,7 @@ impl MemberHandler {
         let now_ms = now_ms();
         let existing =
             self.find_invitation(invitation_id, |existing| existing.organization_id == organization_id)?;
-        let key = CallerKey::for_inviter(&self.cluster, caller).await?;
+        let key = CallerKey::lookup(&self.cluster, caller).await?;
         let expires_at_ms =
             key.cap(validate_expiry(expires_at_ms, now_ms)?.unwrap_or(existing.expires_at_ms));
         let invitation = InvitationRecord {

@@ -3,7 +3,6 @@
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, RequestId};
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
 use atoll_consensus::state::region::Span;
 use atoll_ops::regional::{UseBySandbox, UseBySandboxInRegion, UseOfSandbox};
 use atoll_ops::*;
@@ -19,7 +18,6 @@ impl ControlPlane {
         request_id: &RequestId,
         op: UseOfSandbox,
     ) -> Result<OpResponse, OpError> {
-        self.require_itemized_usage()?;
         let region = self.region_by_ordinal(op.sandbox_id.region());
         let region = region.ok_or_else(|| not_found(&op.sandbox_id))?;
         self.perform_in(&region, caller, request_id, op.into()).await
@@ -32,7 +30,6 @@ impl ControlPlane {
         request_id: &RequestId,
         UseBySandbox { organization_id, from_ms, until_ms }: UseBySandbox,
     ) -> Result<ItemizedUse, OpError> {
-        self.require_itemized_usage()?;
         let mut all = self.usage_handler.usage_by_sandbox(caller, organization_id, from_ms, until_ms).await?;
         let others = self.other_regions();
         let op = || UseBySandboxInRegion { organization_id, from_ms, until_ms }.into();
@@ -41,10 +38,6 @@ impl ControlPlane {
             all.extend(UseBySandboxInRegion::read(response)?);
         }
         Ok(all)
-    }
-
-    fn require_itemized_usage(&self) -> Result<(), OpError> {
-        Ok(self.cluster.require(Feature::ItemizedUsage, "does not record usage per sandbox")?)
     }
 }
 

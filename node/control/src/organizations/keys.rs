@@ -6,7 +6,6 @@ use atoll_api::permissions::{Permission, Permissions, allow, intersect};
 use atoll_api::tokens::{ApiKey, TokenHash};
 use atoll_cluster::membership::bootstrap::hint;
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{ApiKeyRecord, ClusterCommand, ClusterState};
 use atoll_ops::callers::{
     LOGIN_NAME_PREFIX, PUSH_GRANT_NAME_PREFIX, is_local_admin, is_login, may_administer,
@@ -41,7 +40,6 @@ impl ClusterHandler {
             may_administer: is_admin_key,
             expires_at_ms,
         } = create;
-        self.cluster.require(Feature::ApiKeys, "does not support additional API keys")?;
         let (organization_id, user_id, own) = match organization_id {
             Some(other) if other != caller.organization_id => match self.permissions_in(caller, other) {
                 Some(own) if !allow(&own, Permission::ManageApiKeys) => {
@@ -114,7 +112,6 @@ impl ClusterHandler {
         user_id: Option<UserId>,
         name: &str,
     ) -> Result<(), OpError> {
-        self.cluster.require(Feature::ApiKeys, "does not support additional API keys")?;
         let user_id = user_id.unwrap_or(caller.user_id);
         let is_limited_member = caller.permissions.is_some()
             && self.cluster.read(|state| state.users.contains_key(&caller.user_id));

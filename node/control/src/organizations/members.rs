@@ -9,7 +9,6 @@ use atoll_api::permissions::{MemberRole, Permission};
 use atoll_cluster::mail::Mailer;
 use atoll_cluster::settings::Live;
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::{
     BUILT_IN_ROLES, BuiltInRole, ClusterCommand, ClusterOutcome, ClusterRejection, ClusterState,
@@ -149,7 +148,6 @@ impl MemberHandler {
     }
 
     async fn link_login(&self, caller: &Caller, user_id: UserId) -> Result<MemberView, OpError> {
-        self.cluster.require(Feature::LoginLinks, "cannot link accounts")?;
         let key_hash = CallerKey::lookup(&self.cluster, caller).await?.hash.ok_or_else(|| {
             OpError::BadRequest("authenticate with an API key of the account that you want to link".into())
         })?;
@@ -216,7 +214,6 @@ impl MemberHandler {
     }
 
     pub(crate) async fn propose(&self, command: ClusterCommand) -> Result<(), OpError> {
-        self.cluster.require(Feature::Members, "does not support members")?;
         match self.cluster.propose(command).await.map_err(unavailable)? {
             ClusterOutcome::Applied => Ok(()),
             ClusterOutcome::Rejected(ClusterRejection::NotFound) => Err(no_member()),

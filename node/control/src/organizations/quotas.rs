@@ -5,7 +5,6 @@ use std::sync::Arc;
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, RegionName, RequestId};
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::ClusterCommand;
 use atoll_consensus::state::region::{Quota, RegionCommand};
 use atoll_ops::callers::may_administer;
@@ -18,8 +17,6 @@ use crate::plane::ControlPlane;
 use crate::records::Records;
 use crate::requirements::{confirm_rejection, require_region};
 
-const UNSUPPORTED: &str = "does not support quotas";
-
 impl ControlPlane {
     /// Collects usage from all regions, omitting unreachable regions.
     pub(crate) async fn usage(
@@ -28,7 +25,6 @@ impl ControlPlane {
         request_id: &RequestId,
         organization_id: OrganizationId,
     ) -> Result<Vec<RegionUsage>, OpError> {
-        self.cluster.require(Feature::Members, UNSUPPORTED)?;
         let mut all = self.usage_handler.usage(caller, organization_id).await?;
         let others = self.other_regions();
         let op = UsageOfRegion { organization_id };
@@ -47,7 +43,6 @@ impl ControlPlane {
         request_id: &RequestId,
         set: SetQuota,
     ) -> Result<Vec<RegionUsage>, OpError> {
-        self.cluster.require(Feature::Members, UNSUPPORTED)?;
         self.cluster.catch_up().await;
         self.cluster_handler.require_admin(caller)?;
         self.cluster_handler.require_organization(set.organization_id).await?;
@@ -71,7 +66,6 @@ impl ControlPlane {
 impl ClusterHandler {
     pub(crate) async fn default_quota(&self, change: QuotaChange) -> Result<Quota, OpError> {
         if change != QuotaChange::default() {
-            self.cluster.require(Feature::DefaultQuota, "does not support a default quota")?;
             self.propose(ClusterCommand::ChangeDefaultQuota { change }).await?;
         }
         Ok(self.cluster.read(|state| state.default_quota.quota))
@@ -159,8 +153,7 @@ impl UsageHandler {
     ) -> Result<Vec<RegionUsage>, OpError> {
         self.require_admin(caller, "only cluster administrators can set quotas").await?;
         let SetQuota { organization_id, region: _, change } = set;
-        let stays = self.records.cluster.supports(Feature::DefaultQuota);
-        self.records.propose(RegionCommand::ChangeQuota { organization_id, change, pinned: stays }).await?;
+        self.records.propose(RegionCommand::ChangeQuota { organization_id, change, pinned: true }).await?;
         self.records.linearize().await?;
         Ok(vec![self.current_usage(&self.records.region, organization_id)])
     }

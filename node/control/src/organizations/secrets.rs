@@ -12,7 +12,6 @@ use atoll_cluster::owner::secrets::{
 };
 use atoll_common::clock::now_ms;
 use atoll_common::secrets::Secrets;
-use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::{ClusterCommand, ClusterOutcome, ClusterRejection, SecretRecord};
 use atoll_ops::{OpError, Password, SecretSpec};
@@ -97,7 +96,7 @@ impl CatalogueHandler {
                     "to add hosts or to set everywhere, send the value again or ask an owner".into(),
                 ));
             }
-            let version = match value.is_some() && self.cluster.supports(Feature::SecretMetadata) {
+            let version = match value.is_some() {
                 true => Some(before.version.unwrap_or(1) + 1),
                 false => before.version,
             };
@@ -129,19 +128,10 @@ impl CatalogueHandler {
         mut secret: SecretRecord,
         value: Option<Password>,
     ) -> Result<Option<(Uuid, SecretRecord)>, OpError> {
-        self.cluster.require(Feature::Secrets, "does not support secrets")?;
-        if !secret.metadata.is_empty() {
-            self.cluster.require(Feature::SecretMetadata, "does not support metadata on secrets")?;
-        }
         let has_control_chars =
             value.as_ref().is_some_and(|Password(value)| value.chars().any(char::is_control));
         if has_control_chars && !secret.everywhere {
             return Err(OpError::BadRequest(CONTROL_CHARS_ERROR.into()));
-        }
-        let is_scoped =
-            |host: &String| host.parse::<SecretHost>().is_ok_and(|host| !host.scope.is_unlimited());
-        if secret.hosts.iter().any(is_scoped) {
-            self.cluster.require(Feature::EgressPolicies, "does not support scoped secrets")?;
         }
         ensure_authority_seed(&self.cluster, &self.secrets).await?;
         loop {
@@ -204,7 +194,6 @@ pub(crate) async fn seal_header_rules(
     secrets: &Secrets,
     attached: &mut BTreeMap<String, String>,
 ) -> Result<(), OpError> {
-    cluster.require(Feature::HeaderRules, "does not support header rules")?;
     ensure_authority_seed(cluster, secrets).await?;
     let seed = unseal_seed(cluster, secrets).ok_or_else(rotation_in_progress)?;
     let seal = |(key, name): (String, String)| match HeaderRule::from_key(&key) {
@@ -233,7 +222,6 @@ pub(crate) async fn resolve_secrets(
     if names.is_empty() {
         return Ok(BTreeMap::new());
     }
-    cluster.require(Feature::Secrets, "does not support secrets")?;
     let lookup = || {
         cluster.read(|state| {
             let by_name: BTreeMap<&str, Uuid> =
@@ -268,13 +256,8 @@ pub(crate) fn are_secrets_replicated(cluster: &ClusterGroup, secrets: &BTreeMap<
 
 /// Validates the outbound proxy setting. Traffic through a user's proxy bypasses the node's proxy, which
 /// injects secrets.
-pub(crate) fn validate_proxy(
-    cluster: &ClusterGroup,
-    egress: &Egress,
-    has_secrets: bool,
-) -> Result<(), OpError> {
+pub(crate) fn validate_proxy(egress: &Egress, has_secrets: bool) -> Result<(), OpError> {
     match &egress.proxy {
-        None => Ok(()),
         Some(_) if egress.policy.as_deref().is_some_and(EgressPolicy::restricts) => Err(OpError::BadRequest(
             "outboundProxyUrl cannot be used with egress rules, which apply only to direct requests".into(),
         )),
@@ -282,7 +265,7 @@ pub(crate) fn validate_proxy(
             "outboundProxyUrl cannot be used with secrets, which are injected only into direct requests"
                 .into(),
         )),
-        Some(_) => Ok(cluster.require(Feature::OutboundProxies, "does not support outbound proxies")?),
+        _ => Ok(()),
     }
 }
 

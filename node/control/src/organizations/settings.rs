@@ -1,8 +1,6 @@
 //! Operations on the settings of an organization.
 
 use atoll_api::access::Caller;
-use atoll_api::ids::OrganizationId;
-use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::OrganizationChange;
 use atoll_ops::{OpError, cluster as ops};
 
@@ -14,7 +12,7 @@ impl ClusterHandler {
         let ops::SetCollector { organization_id, endpoint, headers } = set;
         self.require_owner(caller, organization_id)?;
         let Some(endpoint) = endpoint else {
-            return self.update_setting(organization_id, OrganizationChange::Collector(None)).await;
+            return self.update_organization(organization_id, OrganizationChange::Collector(None)).await;
         };
         let endpoint = self
             .destination_policy
@@ -23,7 +21,7 @@ impl ClusterHandler {
         let secret = self.secrets.current();
         let collector = telemetry::collector(&secret, organization_id, &endpoint, &headers)
             .map_err(OpError::BadRequest)?;
-        self.update_setting(organization_id, OrganizationChange::Collector(Some(collector))).await?;
+        self.update_organization(organization_id, OrganizationChange::Collector(Some(collector))).await?;
         if self.secrets.current().reveal() != secret.reveal() {
             let message = "the cluster secret was rotated concurrently; try again";
             return Err(OpError::unavailable(message, 1));
@@ -39,8 +37,7 @@ impl ClusterHandler {
         set: ops::RequireIsolation,
     ) -> Result<(), OpError> {
         self.require_admin(caller)?;
-        self.cluster.read(|state| state.require_level(set.isolation))?;
-        self.update_setting(set.organization_id, OrganizationChange::Isolation(set.isolation)).await
+        self.update_organization(set.organization_id, OrganizationChange::Isolation(set.isolation)).await
     }
 
     pub(crate) async fn set_ssh_authorities(
@@ -49,22 +46,13 @@ impl ClusterHandler {
         set: ops::SetSshAuthorities,
     ) -> Result<(), OpError> {
         self.require_owner(caller, set.organization_id)?;
-        self.update_setting(set.organization_id, OrganizationChange::SshAuthorities(set.keys)).await
+        self.update_organization(set.organization_id, OrganizationChange::SshAuthorities(set.keys)).await
     }
 
     /// Assigns domains to an organization. Restricted to administrators, because a domain's holder receives
     /// all its requests, including any that carry API keys.
     pub(crate) async fn assign_domains(&self, caller: &Caller, set: ops::GiveDomains) -> Result<(), OpError> {
         self.require_admin(caller)?;
-        self.update_setting(set.organization_id, OrganizationChange::Domains(set.domains)).await
-    }
-
-    async fn update_setting(
-        &self,
-        organization_id: OrganizationId,
-        change: OrganizationChange,
-    ) -> Result<(), OpError> {
-        self.cluster.require(Feature::OrganizationSettings, "does not support this setting")?;
-        self.update_organization(organization_id, change).await
+        self.update_organization(set.organization_id, OrganizationChange::Domains(set.domains)).await
     }
 }

@@ -8,7 +8,6 @@ use atoll_cluster::mail::normalize_address;
 use atoll_cluster::membership::bootstrap::hint;
 use atoll_cluster::routing::logins::derive_id;
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{ApiKeyRecord, ClusterCommand, OrganizationRecord, UserRecord};
 use atoll_ops::cluster::CreateUser;
 use atoll_ops::{NewApiKey, OpError, Password};
@@ -27,7 +26,6 @@ impl ClusterHandler {
         create: CreateUser,
     ) -> Result<NewApiKey, OpError> {
         self.require_admin(caller)?;
-        self.cluster.require(Feature::Members, "does not support users")?;
         let email = normalize_address(&create.email).map_err(OpError::BadRequest)?;
         let (user_id, organization_id) = self.ids_for(&email);
         let has_key = |key: &ApiKeyRecord| key.user_id == user_id && key.organization_id == organization_id;

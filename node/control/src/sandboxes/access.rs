@@ -11,7 +11,6 @@ use atoll_api_rest::{SshTokenInfo, Timestamp};
 use atoll_cluster::membership::trust::signing_secret;
 use atoll_common::clock::now_ms;
 use atoll_common::secrets::Secrets;
-use atoll_consensus::Feature;
 use atoll_consensus::state::region::{Issuer, RegionCommand};
 use atoll_ops::regional::{self as ops, AccessOp};
 use atoll_ops::*;
@@ -96,7 +95,6 @@ impl AccessHandler {
     }
 
     async fn expire_previews(&self, caller: &Caller, sandbox: &SandboxReference) -> Result<(), OpError> {
-        self.records.cluster.require(Feature::SandboxTokens, "cannot revoke all signed previews at once")?;
         let sandbox_id = self.records.find_latest(caller, sandbox).await?.sandbox_id;
         self.records.propose(RegionCommand::RevokePreviewTokens { sandbox_id, now_ms: now_ms() }).await
     }
@@ -129,19 +127,10 @@ impl AccessHandler {
                 sandbox_id: view.sandbox_id,
                 port,
                 expires_at_ms: key.cap(now_ms() + expires_in_s * 1000),
-                issuer: self.issuer(caller, key),
+                issuer: Some(caller.issuer(key.hash)),
             })
             .await?;
         Ok(SignedPreview { sandbox_id: view.sandbox_id, port, token: token.reveal().to_owned() })
-    }
-
-    fn issuer(&self, caller: &Caller, key: CallerKey) -> Option<Issuer> {
-        self.records.cluster.require(Feature::TokenIssuers, "does not record the issuers of tokens").ok()?;
-        Some(caller.issuer(key.hash))
-    }
-
-    fn require_signing_keys(&self) -> Result<(), OpError> {
-        Ok(self.records.cluster.require(Feature::SigningKeys, "does not support signed links to files")?)
     }
 
     async fn rotate_signing_key(
@@ -149,7 +138,6 @@ impl AccessHandler {
         caller: &Caller,
         sandbox: &SandboxReference,
     ) -> Result<Password, OpError> {
-        self.require_signing_keys()?;
         let view = self.records.find_latest(caller, sandbox).await?;
         let version = view.record.access.signing_key_version.saturating_add(1);
         self.records
@@ -163,13 +151,11 @@ impl AccessHandler {
     }
 
     async fn signing_key(&self, caller: &Caller, sandbox: &SandboxReference) -> Result<Password, OpError> {
-        self.require_signing_keys()?;
         let view = self.records.find_latest(caller, sandbox).await?;
         Ok(self.derive_signing_key(view.sandbox_id, view.record.access.signing_key_version))
     }
 
     async fn grant_access(&self, caller: &Caller, grant: ops::GrantAccess) -> Result<Password, OpError> {
-        self.records.cluster.require(Feature::SandboxTokens, "does not support sandbox tokens")?;
         let ops::GrantAccess { sandbox, operations, ports, expires_at_ms } = grant;
         let view = self.records.find_latest(caller, &sandbox).await?;
         let key = CallerKey::lookup(&self.records.cluster, caller).await?;
@@ -192,9 +178,7 @@ impl AccessHandler {
 
     async fn issue_ssh(&self, caller: &Caller, issue: ops::IssueSsh) -> Result<SshAccess, OpError> {
         let ops::IssueSsh { sandbox, expires_in_minutes, concurrent } = issue;
-        // A node of an earlier release would ignore the option, so the response reports whether it was applied.
-        let is_concurrent =
-            concurrent == Some(true) && self.records.cluster.supports(Feature::ConcurrentSshTokens);
+        let is_concurrent = concurrent == Some(true);
         if !(1..=MAX_SSH_EXPIRY_MINUTES).contains(&expires_in_minutes) {
             return Err(OpError::BadRequest(format!(
                 "expiresInMinutes must be 1 to {MAX_SSH_EXPIRY_MINUTES}"
@@ -212,7 +196,7 @@ impl AccessHandler {
                 expires_at_ms,
                 now_ms: created_at_ms,
                 is_concurrent,
-                issuer: self.issuer(caller, key),
+                issuer: Some(caller.issuer(key.hash)),
             })
             .await?;
         Ok(SshAccess {

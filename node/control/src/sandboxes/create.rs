@@ -10,11 +10,11 @@ use atoll_api::sandbox::{Desired, Egress, Link, Phase, SandboxSpec, VolumeMount,
 use atoll_api::tokens::PreviewToken;
 use atoll_api_rest::BuildProgress;
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
 use atoll_consensus::create::{
     Admitted, Attempts, CreatePlan, SandboxRequest, admit, check_isolation, plan_create,
 };
 use atoll_consensus::group::ClusterGroup;
+use atoll_consensus::queue::QUEUE_DEPTH_MAX;
 use atoll_consensus::state::cluster::{ClusterCommand, SnapshotKey, SnapshotRecord};
 use atoll_consensus::state::region::{IdempotencyKey, Intervals, NewSandbox, RegionCommand};
 use atoll_ops::spec::{AUTO_ARCHIVE_MINUTES, egress_of, spec_of};
@@ -23,7 +23,7 @@ use tracing::{debug, info};
 use uuid::Uuid;
 
 use super::placement::map_create_rejection;
-use super::resources::{expiry_after, require_resizing};
+use super::resources::expiry_after;
 use crate::organizations::secrets::{are_secrets_replicated, resolve_secrets, validate_proxy};
 use crate::plane::not_found;
 use crate::region::{RegionHandler, SETTLE_TIMEOUT, unavailable};
@@ -36,11 +36,8 @@ impl RegionHandler {
         caller: &Caller,
         mut create: CreateSandbox,
     ) -> Result<SandboxView, OpError> {
-        if let Some(request) = create.request {
-            self.cluster.require(Feature::SandboxTokens, "does not support idempotent creates")?;
-            if let Some(sandbox_id) = self.created_by(caller, request) {
-                return self.wait_until_created(sandbox_id).await;
-            }
+        if let Some(sandbox_id) = create.request.and_then(|request| self.created_by(caller, request)) {
+            return self.wait_until_created(sandbox_id).await;
         }
         self.validate_egress(caller, &create, &create.egress).await?;
         let linked_to = match &create.linked_to {
@@ -95,7 +92,7 @@ impl RegionHandler {
         create: &CreateSandbox,
         egress: &Egress,
     ) -> Result<(), OpError> {
-        validate_proxy(&self.cluster, egress, !create.secrets.is_empty())?;
+        validate_proxy(egress, !create.secrets.is_empty())?;
         match &egress.policy {
             Some(policy) => self.confirm_rule_sets(caller, &policy.rules).await,
             None => Ok(()),
@@ -119,9 +116,6 @@ impl RegionHandler {
             .group
             .read(|state| state.ordinal)
             .ok_or_else(|| OpError::unavailable(format!("region {} is initializing", self.region), 1))?;
-        if create.ttl_minutes.is_some() {
-            require_resizing(&self.cluster)?;
-        }
         let settings = LabelSettings::parse(&create.labels).map_err(OpError::BadRequest)?;
         let request = SandboxRequest {
             organization_id: caller.organization_id,
@@ -152,21 +146,18 @@ impl RegionHandler {
             to_name: view.record.name.clone(),
             name: name(sandbox_id),
         };
-        let deletes_when_idle =
-            self.cluster.supports(Feature::IdlePolicies).then_some(create.deletes_when_idle);
-        let pins_labels = self.cluster.supports(Feature::LabelUpdates);
         let sandbox = |sandbox_id: SandboxId| NewSandbox {
             organization_id: caller.organization_id,
             name: name(sandbox_id),
             labels: create.labels.clone(),
-            pinned_labels: if pins_labels { create.pinned_labels.clone() } else { Default::default() },
+            pinned_labels: create.pinned_labels.clone(),
             public: create.public,
             intervals: Intervals {
                 auto_stop_minutes: create.auto_stop_minutes.unwrap_or(AUTO_STOP_MINUTES),
                 auto_pause_minutes: create.auto_pause_minutes.unwrap_or(0),
                 auto_archive_minutes: create.auto_archive_minutes.unwrap_or(AUTO_ARCHIVE_MINUTES),
                 auto_delete_minutes: create.auto_delete_minutes.unwrap_or(-1),
-                deletes_when_idle,
+                deletes_when_idle: Some(create.deletes_when_idle),
                 timeout: create.timeout,
             },
             preview_token_hash: PreviewToken::derive(self.secrets.current().reveal(), sandbox_id).hash(),
@@ -221,12 +212,12 @@ impl RegionHandler {
                         return self.view_of_waiting(sandbox_id, admitted).await;
                     }
                 }
-                CreatePlan::Queue { minutes, waiting_max } => {
+                CreatePlan::Queue { minutes } => {
                     self.propose(RegionCommand::QueueSandbox {
                         sandbox_id,
                         snapshot_id: admitted.pending_build,
                         minutes,
-                        waiting_max,
+                        waiting_max: Some(QUEUE_DEPTH_MAX),
                         sandbox: Box::new(sandbox(sandbox_id)),
                         now_ms: now_ms(),
                     })
@@ -312,7 +303,7 @@ pub(super) fn new_sandbox_id(region: RegionOrdinal, is_e2b: bool) -> SandboxId {
     if is_e2b { sandbox_id.with_e2b_mark() } else { sandbox_id }
 }
 
-/// Checks that the organization allows the requested isolation level, and that no node would ignore it.
+/// Checks that the organization allows the requested isolation level.
 pub(crate) fn validate_isolation(
     cluster: &ClusterGroup,
     caller: &Caller,

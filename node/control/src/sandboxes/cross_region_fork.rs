@@ -7,7 +7,6 @@ use std::time::Duration;
 use atoll_api::access::Caller;
 use atoll_api::ids::{RegionName, RequestId};
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
 use atoll_consensus::capture::Replicas;
 use atoll_consensus::create::PlacementConstraint;
 use atoll_consensus::place::Requirements;
@@ -36,7 +35,6 @@ impl ControlPlane {
     ) -> Result<OpResponse, OpError> {
         let ops::Fork { sandbox, name, request, memory, target: _ } = fork;
         confirm_rejection(&self.cluster, || require_region(&self.cluster, target)).await?;
-        self.cluster.require(Feature::CrossRegionForks, "cannot fork into another region")?;
         if memory == Some(true) {
             return Err(bad_request(
                 "a fork into another region copies only files; omit memory, or use a snapshot",

@@ -6,7 +6,6 @@ use atoll_api::ids::OrganizationId;
 use atoll_api::isolation::{DOCKER, ISOLATION, Isolation};
 use atoll_api::labels::LabelSettings;
 use atoll_common::config::LabelRule;
-use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{SnapshotRecord, SnapshotSource};
 use atoll_consensus::state::region::NodeHealth;
 use atoll_images::build::base_image;
@@ -44,13 +43,12 @@ impl RegionHandler {
     }
 
     fn can_run_docker(&self, level: Isolation) -> bool {
-        self.cluster.supports(Feature::DockerInSandbox)
-            && self.group.read(|state| {
-                state
-                    .nodes
-                    .values()
-                    .any(|node| node.isolation_levels().contains(level) && node.health == NodeHealth::Ready)
-            })
+        self.group.read(|state| {
+            state
+                .nodes
+                .values()
+                .any(|node| node.isolation_levels().contains(level) && node.health == NodeHealth::Ready)
+        })
     }
 }
 

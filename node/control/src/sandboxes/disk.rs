@@ -8,10 +8,9 @@ use atoll_api::ids::{Generation, NodeId, SandboxId, SnapshotId};
 use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::{Desired, Phase, Placement};
 use atoll_api::tokens::PreviewToken;
-use atoll_cluster::owner::captures::{flatten_disk, register_snapshot, require_inheritance, snapshot_named};
+use atoll_cluster::owner::captures::{flatten_disk, register_snapshot, snapshot_named};
 use atoll_cluster::owner::disk_saver;
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
 use atoll_consensus::capture::{Replicas, report_restore_point};
 use atoll_consensus::place::Requirements;
 use atoll_consensus::state::region::{
@@ -68,7 +67,6 @@ impl RegionHandler {
             return Err(OpError::Conflict(format!("a snapshot named {name} already exists")));
         }
         self.cluster.read(|state| base_images::authorize_name(state, caller, &name))?;
-        require_inheritance(&self.cluster, &view.record)?;
         let deadline = self.save_before_capture(&view).await?;
         let (sandbox_id, id) = (view.sandbox_id, SnapshotId(uuid::Uuid::new_v4()));
         if let DiskSource::Image(mut disk) = source {
@@ -104,11 +102,8 @@ impl RegionHandler {
 
     pub(crate) async fn fork(&self, caller: &Caller, fork: ops::Fork) -> Result<SandboxView, OpError> {
         let ops::Fork { sandbox, name, request, memory, target: _ } = fork;
-        if let Some(request) = request {
-            self.cluster.require(Feature::SandboxTokens, "does not support idempotent forks")?;
-            if let Some(sandbox_id) = self.created_by(caller, request) {
-                return self.wait_until_created(sandbox_id).await;
-            }
+        if let Some(sandbox_id) = request.and_then(|request| self.created_by(caller, request)) {
+            return self.wait_until_created(sandbox_id).await;
         }
         let view = self.find_forkable(caller, &sandbox).await?;
         let memory = self.memory_to_capture(&view.record, memory)?;
@@ -198,17 +193,16 @@ impl RegionHandler {
             let refusal = format!("the memory of a sandbox with {obstacle} cannot be copied; omit memory");
             return requested.map_or(Ok(MemoryPolicy::Nothing), |_| Err(OpError::Conflict(refusal)));
         }
-        let supported = self.cluster.require(Feature::MemoryForks, "cannot copy memory");
         let saves_memory = self.group.read(|state| {
             let owner = state.nodes.get(&parent.placement.node_id);
             owner.is_some_and(|node| node.isolation_levels().levels().any(Isolation::saves_memory))
         });
         match requested {
-            Some(true) if saves_memory => Ok(supported.map(|()| MemoryPolicy::Required)?),
+            Some(true) if saves_memory => Ok(MemoryPolicy::Required),
             Some(true) => Err(OpError::Conflict(format!(
                 "the sandbox shares the kernel of its node, which cannot copy memory: {FORK_WITHOUT_MEMORY}"
             ))),
-            _ if saves_memory && supported.is_ok() => Ok(MemoryPolicy::BestEffort),
+            _ if saves_memory => Ok(MemoryPolicy::BestEffort),
             _ => Ok(MemoryPolicy::Nothing),
         }
     }
@@ -324,7 +318,6 @@ impl RegionHandler {
     ) -> Result<SandboxView, OpError> {
         let deadline = Instant::now() + RESTORE_POINT_TIMEOUT;
         let view = self.find_latest(caller, sandbox).await?;
-        self.cluster.require(Feature::RestorePoints, "does not support restore points")?;
         if !view.record.takes_restore_points() {
             return Err(OpError::BadRequest(
                 "a linked sandbox has no restore points; take a snapshot instead".into(),

@@ -6,7 +6,6 @@ use std::time::Duration;
 use atoll_api::access::Caller;
 use atoll_api::ids::NodeId;
 use atoll_api::sandbox::Phase;
-use atoll_consensus::Feature;
 use atoll_consensus::capture::{NO_REPLICA, Replicas};
 use atoll_consensus::state::region::{ForkSource, SandboxRecord, SavedDisk};
 use atoll_images::store::Reference;
@@ -38,7 +37,6 @@ impl RegionHandler {
             Phase::Archived => record.restore_point().cloned(),
             Phase::Lost => {
                 let image = self.group.read(|state| state.disk_without_owner(record));
-                let image = image.filter(|_| self.cluster.supports(Feature::OwnerlessDisks));
                 Some(image.ok_or_else(|| self.unreachable(record))?)
             }
             _ => None,

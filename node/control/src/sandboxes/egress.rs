@@ -11,40 +11,30 @@ use atoll_api::sandbox::Egress;
 use atoll_cluster::membership::peers::Peers;
 use atoll_common::clock::now_ms;
 use atoll_common::secrets::Secrets;
-use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::region::{RegionCommand, SandboxRecord};
-use atoll_ops::regional::{EgressOp, Get, ReadEgressLog, SetEgressPolicy, UpdateEgressPolicy};
+use atoll_ops::regional::{EgressOp, Get, ReadEgressLog, SetEgressPolicy};
 use atoll_ops::{OpError, OpResponse, SandboxView, TypedOp};
 use atoll_reconciler::RunnerHandle;
 
 use crate::organizations::secrets::{NO_PROXY, ensure_authority_seed, validate_proxy};
 use crate::plane::ControlPlane;
 use crate::records::Records;
-use crate::region::{bad_request, unavailable};
+use crate::region::unavailable;
 
 /// Time limit for the owner to return a log. The owner may wait for its region's leader and for its runner.
 const LOG_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Checks that every node can enforce the rules, and creates the CA seed if the rules need it. Call this before
-/// forwarding a policy, which an older node would ignore.
+/// Creates the CA seed if the rules need it.
 pub(crate) async fn prepare_policy(
     cluster: &ClusterGroup,
     secrets: &Secrets,
     rules: &[Rule],
 ) -> Result<(), OpError> {
-    cluster.require(Feature::EgressPolicies, "does not support egress policies")?;
-    if rules.iter().any(|rule| rule.included().is_some()) {
-        require_rule_sets(cluster)?;
-    }
     match rules.iter().any(Rule::needs_proxy) {
         true => ensure_authority_seed(cluster, secrets).await,
         false => Ok(()),
     }
-}
-
-pub(crate) fn require_rule_sets(cluster: &ClusterGroup) -> Result<(), OpError> {
-    Ok(cluster.require(Feature::EgressRuleSets, "does not support egress rule sets")?)
 }
 
 impl Records {
@@ -82,13 +72,12 @@ pub(crate) fn unsupported_runtime() -> OpError {
 
 /// Checks that the sandbox can have the policy, and returns its stored form.
 pub(crate) fn validate_policy(
-    cluster: &ClusterGroup,
     peers: &Peers,
     record: &SandboxRecord,
     policy: EgressPolicy,
 ) -> Result<Option<Box<EgressPolicy>>, OpError> {
     let egress = Egress { policy: policy.non_empty(), ..record.spec.egress.clone() };
-    validate_proxy(cluster, &egress, false)?;
+    validate_proxy(&egress, false)?;
     if egress.has_policy() && record.has_node() && !peers.features(record.placement.node_id).egress_control {
         return Err(unsupported_runtime());
     }
@@ -96,25 +85,6 @@ pub(crate) fn validate_policy(
 }
 
 impl ControlPlane {
-    pub(crate) async fn update_egress_policy(
-        &self,
-        caller: &Caller,
-        request_id: &RequestId,
-        op: UpdateEgressPolicy,
-    ) -> Result<OpResponse, OpError> {
-        prepare_policy(&self.cluster, &self.secrets, &op.update.rules.new_rules()).await?;
-        if self.cluster.supports(Feature::EgressPolicyUpdates) {
-            return self.perform_for(op.sandbox.clone(), caller, request_id, op.into()).await;
-        }
-        // Older nodes can only replace a policy, so updates are not atomic during an upgrade.
-        let get = Get { sandbox: op.sandbox.clone() }.into();
-        let view = Get::read(self.perform_for(op.sandbox, caller, request_id, get).await?)?;
-        let current = view.record.spec.egress.policy.unwrap_or_default();
-        let policy = op.update.apply_to(&current).map_err(bad_request)?;
-        let set = SetEgressPolicy { sandbox: view.sandbox_id.into(), policy };
-        self.perform_for(set.sandbox.clone(), caller, request_id, set.into()).await
-    }
-
     /// Reads the log from the sandbox's owner.
     pub(crate) async fn egress_log(
         &self,
@@ -122,7 +92,6 @@ impl ControlPlane {
         request_id: &RequestId,
         read: ReadEgressLog,
     ) -> Result<OpResponse, OpError> {
-        self.cluster.require(Feature::EgressPolicies, "has no egress log")?;
         let get = Get { sandbox: read.sandbox.clone() }.into();
         let view = Get::read(self.perform_for(read.sandbox, caller, request_id, get).await?)?;
         self.cluster.catch_up().await;
@@ -169,7 +138,7 @@ impl EgressHandler {
     async fn set_egress_policy(&self, caller: &Caller, set: SetEgressPolicy) -> Result<SandboxView, OpError> {
         let SandboxView { sandbox_id, record, .. } = self.records.find_latest(caller, &set.sandbox).await?;
         self.records.confirm_rule_sets(caller, &set.policy.rules).await?;
-        let policy = validate_policy(&self.records.cluster, &self.peers, &record, set.policy)?;
+        let policy = validate_policy(&self.peers, &record, set.policy)?;
         self.records
             .propose(RegionCommand::SetEgressPolicy { sandbox_id, policy, expected: None, now_ms: now_ms() })
             .await?;

@@ -8,12 +8,11 @@ use atoll_api::ids::{CheckpointId, Generation, NodeId, SandboxId};
 use atoll_api::sandbox::{Phase, Placement};
 use atoll_cluster::owner::checkpoint_size::HistoryMeter;
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
 use atoll_consensus::capture::{NO_REPLICA, Replicas};
 use atoll_consensus::place::Requirements;
 use atoll_consensus::plan::rollback_target;
 use atoll_consensus::state::region::{
-    HistoryCommand, HistoryEntry, MemoryPolicy, RegionCommand, RegionRejection, SandboxRecord, SavedDisk,
+    HistoryCommand, HistoryEntry, RegionCommand, RegionRejection, SandboxRecord, SavedDisk,
 };
 use atoll_ops::{OpError, SandboxView, regional as ops};
 use futures_util::future::join;
@@ -44,7 +43,6 @@ impl RegionHandler {
         let (id, memory) = (CheckpointId(Uuid::new_v4()), self.memory_to_capture(&view.record, memory)?);
         let kept = keep.map(|checkpoint| find_checkpoint(&view.record, &checkpoint)).transpose()?;
         if let Some(entry) = kept.filter(|entry| entry.is_automatic) {
-            self.cluster.require(Feature::PinnedCheckpoints, "cannot keep an automatic checkpoint")?;
             self.propose(history_command(view.sandbox_id, HistoryCommand::Pin { id: entry.id })).await?;
         }
         let deadline = self.save_before_capture(&view).await?;
@@ -79,10 +77,6 @@ impl RegionHandler {
         deadline: tokio::time::Instant,
     ) -> Result<HistoryCommand, OpError> {
         let meter = HistoryMeter { store: &self.store, region: &self.group, sandbox_id: *sandbox_id, record };
-        if !self.cluster.supports(Feature::OwnerlessDisks) {
-            let archive_layers = meter.layers(&disk).await;
-            return Ok(HistoryCommand::Create { id, name, memory: MemoryPolicy::Nothing, archive_layers });
-        }
         let pruned = meter.prune_to_fit(&disk, None).await;
         if let Some(pruned) = &pruned {
             disk.image.clone_from(&pruned.reference);
@@ -120,14 +114,13 @@ impl RegionHandler {
         let generation = Generation(record.placement.generation.0.saturating_add(1));
         let target = self.rollback_node(sandbox_id, record)?;
         let holders = self.prepare_rollback(target.unwrap_or(self.peers.me()), record, &entry).await?;
-        let is_listed = self.cluster.supports(Feature::RollbackMarks);
         let with_memory = memory.unwrap_or(!record.writes_outside_its_disk());
         let roll_back = |node_id| {
             let placement = Placement { node_id, generation };
             let (id, holders) = (entry.id, holders.clone());
             history_command(
                 sandbox_id,
-                HistoryCommand::RollBack { id, placement, with_memory, holders, is_listed },
+                HistoryCommand::RollBack { id, placement, with_memory, holders, is_listed: true },
             )
         };
         match target {
@@ -158,8 +151,7 @@ impl RegionHandler {
         sandbox_id: SandboxId,
         record: &SandboxRecord,
     ) -> Result<Option<NodeId>, OpError> {
-        let may_move = self.group.read(|state| state.may_roll_back_elsewhere(record))
-            && (record.is_archived() || self.cluster.supports(Feature::OwnerlessDisks));
+        let may_move = self.group.read(|state| state.may_roll_back_elsewhere(record));
         match record.phase {
             _ if may_move => {
                 let loads = self.peers.loads();

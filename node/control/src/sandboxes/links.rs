@@ -3,7 +3,6 @@
 use atoll_api::access::Caller;
 use atoll_api::ids::{RegionName, RequestId};
 use atoll_api::sandbox::{Desired, Phase};
-use atoll_consensus::Feature;
 use atoll_ops::regional::Get;
 use atoll_ops::*;
 
@@ -26,7 +25,6 @@ impl ControlPlane {
         }
         if let Some(node_id) = create.node_id {
             self.cluster_handler.require_admin(caller)?;
-            self.cluster.require(Feature::RequestedNodes, "cannot create a sandbox on a given node")?;
             let region = self.cluster.read(|state| state.nodes.get(&node_id).map(|node| node.region.clone()));
             let region = region.filter(|region| create.target.as_ref().is_none_or(|target| target == region));
             return region.ok_or_else(|| {
@@ -44,7 +42,6 @@ impl ControlPlane {
                 .clone()
                 .unwrap_or_else(|| default_region(&self.cluster, &self.home, caller)));
         };
-        self.cluster.require(Feature::LinkedSandboxes, "does not support linked sandboxes")?;
         let region = match sandbox {
             SandboxReference::Id(id) => self.region_by_ordinal(id.region()).ok_or_else(|| not_found(id))?,
             SandboxReference::Name(_) => {

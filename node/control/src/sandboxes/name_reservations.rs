@@ -4,6 +4,8 @@
 //! At least one of two concurrent requests therefore sees the other. As in Dekker's algorithm, one of them withdraws
 //! its reservation while it waits: the one whose region sorts last.
 
+use std::time::Duration;
+
 use atoll_api::access::Caller;
 use atoll_api::ids::{RegionName, RequestId};
 use atoll_api::sandbox::Desired;
@@ -15,9 +17,14 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, warn};
 use uuid::Uuid;
 
-use super::names::{RELEASE_TIMEOUT, REQUEST_TIMEOUT, RETRY_DELAY};
 use crate::plane::ControlPlane;
 use crate::records::Records;
+
+/// Allows several intercontinental round trips.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long to wait for a request that has just finished to release its reservation.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// One request's claim to names in a region.
 pub(super) struct NameClaim<'a> {

@@ -70,7 +70,7 @@ impl RegionHandler {
         }
         let command = command(node_id);
         self.check_footprint(&command)?;
-        let trace_guard = propagate(&self.cluster, &self.claims.link, node_id, &command);
+        let trace_guard = propagate(&self.claims.link, node_id, &command);
         match self.group.propose(command).await.map_err(unavailable)? {
             RegionOutcome::Applied => Ok(Some(trace_guard)),
             RegionOutcome::Rejected(rejection) => {
@@ -102,7 +102,6 @@ impl RegionHandler {
 
 pub(crate) fn map_create_rejection(rejection: CreateRejection) -> OpError {
     match rejection {
-        CreateRejection::Unsupported(unsupported) => unsupported.into(),
         CreateRejection::WeakerThanOrganization(required) => OpError::Forbidden(format!(
             "your organization's sandboxes run on {}; remove the label {ISOLATION}",
             required.title()

@@ -5,8 +5,6 @@ use std::time::Duration;
 use atoll_api::access::Caller;
 use atoll_api::sandbox::{Desired, Phase, Resources};
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
-use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::region::{NodeUsage, RegionCommand};
 use atoll_ops::public_state::is_recoverable;
 use atoll_ops::regional::Resize;
@@ -21,7 +19,6 @@ const RESIZE_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl RegionHandler {
     pub(crate) async fn resize(&self, caller: &Caller, resize: Resize) -> Result<SandboxView, OpError> {
-        require_resizing(&self.cluster)?;
         let Resize { sandbox, cpu, memory_gib, disk_gib } = resize;
         // The command includes unchanged fields too, so the record must be current.
         let view = self.find_latest(caller, &sandbox).await?;
@@ -85,10 +82,6 @@ impl RegionHandler {
         });
         settled.await?.ok_or_else(|| not_found(&sandbox))
     }
-}
-
-pub(crate) fn require_resizing(cluster: &ClusterGroup) -> Result<(), OpError> {
-    Ok(cluster.require(Feature::Resizing, "does not support resizing or TTLs")?)
 }
 
 /// Returns the time `minutes` from now, in milliseconds since the epoch.

@@ -1,6 +1,5 @@
 //! Operations that change a setting in a sandbox's record. They do not wait for the sandbox's owner.
 
-mod mixed_versions;
 mod partial_update;
 
 use std::collections::BTreeMap;
@@ -13,12 +12,11 @@ use atoll_api::labels::{LABELS_MAX, LabelSettings, keep_pinned};
 use atoll_api::sandbox::SandboxSpec;
 use atoll_cluster::membership::peers::Peers;
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
 use atoll_consensus::state::region::{RegionCommand, SandboxRecord};
 use atoll_ops::regional::{self as ops, SetSecrets, SetTimeout, SettingsOp};
 use atoll_ops::*;
 
-use super::resources::{expiry_after, require_resizing};
+use super::resources::expiry_after;
 use crate::organizations::secrets::{NO_PROXY, resolve_secrets, validate_proxy};
 use crate::records::Records;
 
@@ -75,7 +73,6 @@ impl SettingsHandler {
         caller: &Caller,
         set: ops::SetPublicPort,
     ) -> Result<SandboxView, OpError> {
-        self.records.cluster.require(Feature::SandboxTokens, "does not support individual public ports")?;
         let ops::SetPublicPort { sandbox, port, public } = set;
         let command =
             |sandbox_id, _: &_| RegionCommand::SetPublicPort { sandbox_id, port, public, now_ms: now_ms() };
@@ -100,7 +97,6 @@ impl SettingsHandler {
         sandbox: SandboxReference,
         minutes: u32,
     ) -> Result<SandboxView, OpError> {
-        require_resizing(&self.records.cluster)?;
         let destroy_at_ms = (minutes > 0).then(|| expiry_after(minutes));
         self.records
             .update_record(caller, sandbox, |sandbox_id, _| RegionCommand::SetDestroyAt {
@@ -113,14 +109,13 @@ impl SettingsHandler {
 
     async fn set_secrets(&self, caller: &Caller, set: SetSecrets) -> Result<SandboxView, OpError> {
         let SetSecrets { sandbox, secrets, expected } = set;
-        let expected = expected.filter(|_| self.records.cluster.supports(Feature::ConditionalUpdates));
         // A name may have been deleted or reused through another node.
         self.records.cluster.catch_up().await;
         let secrets = resolve_secrets(&self.records.cluster, caller, &secrets).await?;
         if !secrets.is_empty() {
             let view = self.records.find_latest(caller, &sandbox).await?;
             let node_id = view.record.placement.node_id;
-            validate_proxy(&self.records.cluster, &view.record.spec.egress, true)?;
+            validate_proxy(&view.record.spec.egress, true)?;
             if view.record.has_node() && !self.peers.features(node_id).egress_control {
                 return Err(OpError::BadRequest(format!("this sandbox cannot have secrets: {NO_PROXY}")));
             }

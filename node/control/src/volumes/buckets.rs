@@ -17,7 +17,6 @@ use atoll_cluster::owner::buckets::seal_purpose;
 use atoll_cluster::owner::secrets::unseal_value;
 use atoll_common::clock::now_ms;
 use atoll_common::secrets::Secrets;
-use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::{BucketRecord, ClusterCommand, ClusterOutcome};
 use atoll_consensus::state::region::{RegionRejection, summarize_names};
@@ -34,7 +33,6 @@ use crate::region::unavailable;
 use service::Detail;
 pub use service::destination_policy;
 
-const UNSUPPORTED: &str = "cannot mount buckets";
 /// The AWS default. Requests to other S3 services must name a region too.
 const DEFAULT_REGION: &str = "us-east-1";
 /// More than the number of sandboxes that an error message lists.
@@ -275,7 +273,6 @@ impl ControlPlane {
         request_id: &RequestId,
         spec: BucketSpec,
     ) -> Result<AnyVolume, OpError> {
-        self.cluster.require(Feature::BucketMounts, UNSUPPORTED)?;
         let name = SandboxReference::Name(spec.name.clone());
         match Box::pin(self.find_volume(caller, request_id, &name)).await {
             Ok(_) => return Err(OpError::Conflict(format!("a volume named {name} already exists"))),
@@ -339,9 +336,6 @@ impl ControlPlane {
             let read_only = read_only || record.read_only;
             let mount = VolumeMount { volume: bucket_id, name: record.name, path, sub_path, read_only };
             create.buckets.push(BucketMount { mount, access: None });
-        }
-        if !create.buckets.is_empty() {
-            self.cluster.require(Feature::BucketMounts, UNSUPPORTED)?;
         }
         Ok(create)
     }

@@ -10,8 +10,8 @@ use atoll_api::access::Caller;
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_api::termination::TerminationReason;
-use atoll_cluster::termination::{if_unchanged, terminate};
-use atoll_consensus::state::region::{RegionOutcome, RegionRejection};
+use atoll_common::clock::now_ms;
+use atoll_consensus::state::region::{RegionCommand, RegionOutcome, RegionRejection};
 use atoll_ops::OpError;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
@@ -82,10 +82,14 @@ impl RegionHandler {
     /// Records the stop with its reason, which would otherwise be that of a client's request. Returns `false` if a
     /// client has changed the desired state since `desired_version`.
     async fn record_left_behind(&self, sandbox_id: SandboxId, desired_version: u64) -> Result<bool, OpError> {
-        let message = Some("its volumes restarted on another node".to_owned());
-        let stop =
-            terminate(&self.cluster, sandbox_id, Desired::Stopped, TerminationReason::NodeLost, message);
-        let stop = if_unchanged(&self.cluster, desired_version, stop);
+        let stop = RegionCommand::Terminate {
+            sandbox_id,
+            desired: Desired::Stopped,
+            reason: TerminationReason::NodeLost,
+            message: Some("its volumes restarted on another node".to_owned()),
+            expected_version: Some(desired_version),
+            now_ms: now_ms(),
+        };
         match self.group.propose(stop).await.map_err(unavailable)? {
             RegionOutcome::Applied => Ok(true),
             RegionOutcome::Rejected(RegionRejection::StaleSetting) => Ok(false),

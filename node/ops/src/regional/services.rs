@@ -17,7 +17,6 @@ regional_operations! {
             sandbox: SandboxReference,
             name: String,
             offset: u64,
-            /// Earlier releases ignore it.
             #[serde(default)]
             timestamps: bool,
         } -> ServiceLogs,

@@ -4,7 +4,6 @@ use atoll_api::access::Caller;
 use atoll_api::cluster_domain::DomainName;
 use atoll_api::ids::{OrganizationId, RegionName, RegionOrdinal, UserId};
 use atoll_api::tokens::TokenHash;
-use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::{
     ApiKeyRecord, ClusterState, DomainRecord, NodeRecord, OrganizationRecord, RegionRecord, UserRecord,
@@ -37,7 +36,6 @@ pub trait ClusterFacts: Send + Sync + 'static {
     /// Returns the host for SSH commands to a region's sandboxes, if it differs from the cluster's.
     fn region_ssh_host(&self, region: RegionOrdinal) -> Option<String>;
     fn may_administer(&self, caller: &Caller) -> bool;
-    fn supports(&self, feature: Feature) -> bool;
 }
 
 impl ClusterFacts for ClusterGroup {
@@ -92,17 +90,9 @@ impl ClusterFacts for ClusterGroup {
     fn may_administer(&self, caller: &Caller) -> bool {
         self.read(|state| may_administer(state, caller))
     }
-
-    fn supports(&self, feature: Feature) -> bool {
-        ClusterGroup::supports(self, feature)
-    }
 }
 
 impl ClusterFacts for ClusterState {
-    fn supports(&self, feature: Feature) -> bool {
-        ClusterState::supports(self, feature)
-    }
-
     fn refresh(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }

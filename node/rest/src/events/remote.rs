@@ -10,9 +10,7 @@ use std::time::Duration;
 
 use atoll_api::ids::{NodeId, OrganizationId, RegionName};
 use atoll_api_rest::SandboxState;
-use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
-use atoll_consensus::state::cluster::ClusterState;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamHeader, read_message, write_message};
@@ -166,13 +164,9 @@ impl RemoteEvents {
         }
     }
 
-    /// Returns the other regions, or none until all nodes support remote events.
     fn other_regions(&self) -> Vec<RegionName> {
-        self.cluster.read(|state: &ClusterState| {
-            let is_supported = state.supports(Feature::RemoteEvents);
-            let regions = state.active_regions().filter(|region| is_supported && **region != self.home);
-            regions.cloned().collect()
-        })
+        self.cluster
+            .read(|state| state.active_regions().filter(|region| **region != self.home).cloned().collect())
     }
 
     /// Relays the events of one region. When another organization gains a subscriber, a new stream is opened

@@ -35,8 +35,8 @@ use atoll_cluster::routing::local::LocalSandboxes;
 use atoll_cluster::routing::logins::Logins;
 use atoll_cluster::routing::region_links::RegionLinks;
 use atoll_common::config::RuntimeKind;
+use atoll_consensus::ClusterGroup;
 use atoll_consensus::state::cluster::ClusterState;
-use atoll_consensus::{ClusterGroup, Feature};
 use atoll_control::Telemetry;
 use atoll_control::plane::{ControlPlane, Dependencies};
 use atoll_mesh::endpoint::MeshEndpoint;
@@ -55,7 +55,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-use tracing::{error, info};
+use tracing::info;
 
 use super::Process;
 use super::replicas::Replicas;
@@ -86,49 +86,41 @@ pub(super) struct Control {
 }
 
 impl Control {
+    /// Registers this node, and starts the controllers.
     pub(super) async fn start(
+        &self,
         process: &Process,
         replicas: &Replicas,
         sandboxes: &Sandboxes,
         reports: mpsc::Receiver<Report>,
-    ) -> Result<(Control, Arc<RegionController>)> {
-        let control = Control::new(process, replicas, sandboxes)?;
+    ) -> Result<Arc<RegionController>> {
         let Process { config, tasks, cancel, .. } = process;
         let controller = Arc::new(RegionController::new(
-            &control.node,
+            &self.node,
             config,
             sandboxes.layers.clone(),
             replicas.is_joining,
         ));
         controller.register(cancel).await?;
-        let (task_controller, stop) = (controller.clone(), cancel.clone());
-        process.tasks.spawn(async move { stop.run_until_cancelled(task_controller.reregister()).await });
         let (task_controller, runtime, stop) =
             (controller.clone(), atoll_process::runner::remote(config), cancel.clone());
         process
             .tasks
             .spawn(async move { stop.run_until_cancelled(task_controller.offer_vm(&*runtime)).await });
-        control.spawn_owner_tasks(process, replicas, sandboxes, reports);
-        control.spawn_leader_tasks(process, replicas, sandboxes, controller.clone());
+        self.spawn_owner_tasks(process, replicas, sandboxes, reports);
+        self.spawn_leader_tasks(process, replicas, sandboxes, controller.clone());
         spawn_webhook_tasks(process, replicas)?;
-        let telemetry = Telemetry::new(&control.plane)?;
+        let telemetry = Telemetry::new(&self.plane)?;
         tasks.spawn(telemetry.run(cancel.clone()));
-        control.spawn_snapshot_tasks(process, sandboxes);
+        self.spawn_snapshot_tasks(process, sandboxes);
         tasks.spawn(watch_members(replicas.mesh.clone(), replicas.cluster.clone(), cancel.clone()));
-        let (consensus, stop) = (replicas.consensus.clone(), cancel.clone());
-        tasks.spawn(async move {
-            let migrated =
-                stop.run_until_cancelled(consensus.upgrade_storage_format(Feature::Journal.since())).await;
-            if let Some(Err(error)) = migrated {
-                error!(%error, "the Raft log continues without a journal");
-            }
-        });
-        control.region_links.set_serving(true);
-        Ok((control, controller))
+        self.plane.end_upgrade_wait();
+        self.region_links.set_serving(true);
+        Ok(controller)
     }
 
     /// Creates the control plane and its dependencies, and starts serving peer requests.
-    fn new(process: &Process, replicas: &Replicas, sandboxes: &Sandboxes) -> Result<Control> {
+    pub(super) fn new(process: &Process, replicas: &Replicas, sandboxes: &Sandboxes) -> Result<Control> {
         let Process { config, .. } = process;
         let Replicas { me, link, cluster, region, .. } = replicas;
         let node = replicas.context(config);
@@ -292,7 +284,6 @@ impl Control {
         tasks.spawn(owner.clone().propose_reports(reports, cancel.clone()));
         let uploads = RestorePointUploader {
             me: replicas.me,
-            cluster: replicas.cluster.clone(),
             region: replicas.region.clone(),
             store: sandboxes.store.clone(),
             bucket: sandboxes.bucket.clone(),
@@ -306,10 +297,13 @@ impl Control {
             failed_with_memory: Default::default(),
         };
         let _ = replicas.streams.moves.set(Arc::new(moves));
-        let (cluster, grants) = (replicas.cluster.clone(), replicas.grants.clone());
         let supports_restore_points = config.runtime.kind != RuntimeKind::Docker;
-        let leasing =
-            LeaseController::new(owner, cluster, grants, replicas.settings.clone(), supports_restore_points);
+        let leasing = LeaseController::new(
+            owner,
+            replicas.grants.clone(),
+            replicas.settings.clone(),
+            supports_restore_points,
+        );
         let leasing = tasks.spawn(leasing.run(self.leaving.clone()));
         *self.lease_task.lock() = Some(leasing);
         let build_watcher = BuildWatcher::new(&self.node, self.build_logs.clone());

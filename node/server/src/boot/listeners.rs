@@ -53,6 +53,7 @@ const FILES_RESERVED: u64 = 2048;
 pub(super) struct Listeners {
     edge: EdgeHandle,
     ssh: SshHandle,
+    objects: Issuer,
     /// Whether the readiness check reports the node as up.
     serving: Arc<AtomicBool>,
     /// Opens the edge's ports again, for a node that was removed.
@@ -160,6 +161,28 @@ impl Listeners {
             Box::new(move || Edge::start_removed(config, tls, directory, dial))
         };
         let edge = Edge::start(edge_config, tls, control.directory.clone(), dial).context("open the edge")?;
+        let root = LocalRoot {
+            node_name: config.name.clone(),
+            http: mcp::connect_address(config.listen.http),
+            cluster: replicas.cluster.clone(),
+            keys: control.directory.local_keys.clone(),
+            audit: control.audit.clone(),
+        };
+        let socket = bind_private_socket(&layout.root_socket())?;
+        // Like scheduled backups, this must stop before the edge releases its port.
+        tasks.spawn(control.draining.clone().run_until_cancelled_owned(root.serve(socket)));
+        Ok(Listeners { edge, ssh, objects, serving, start_removed_edge })
+    }
+
+    /// Starts the controllers that need the listeners, and reports the node as up.
+    pub(super) fn start_controllers(
+        &self,
+        process: &Process,
+        replicas: &Replicas,
+        control: &Control,
+    ) -> Result<()> {
+        let Process { config, layout, tasks, cancel } = process;
+        let Listeners { edge, ssh, objects, serving, .. } = self;
         let trust = TrustController {
             me: replicas.me,
             cluster: replicas.cluster.clone(),
@@ -168,7 +191,7 @@ impl Listeners {
             mesh: replicas.mesh.clone(),
             public: replicas.public.clone(),
             public_names: public_names(config)?,
-            keys: ListenerKeys { edge: edge.keys(), objects, ssh: ssh.host_key().clone() },
+            keys: ListenerKeys { edge: edge.keys(), objects: objects.clone(), ssh: ssh.host_key().clone() },
         };
         tasks.spawn(trust.run(cancel.clone()));
         let domain = DomainController {
@@ -184,9 +207,17 @@ impl Listeners {
         tasks.spawn(domain.run(control.draining.clone()));
         // The CA validates domains through the edge, so start renewal only after the edge is listening.
         reconfigure::spawn_certificate_tasks(process, replicas, control);
-        spawn_local_administration(process, replicas, control)?;
+        let backups = BackupScheduler {
+            node_name: config.name.clone(),
+            data_dir: config.data_dir.clone(),
+            http: mcp::connect_address(config.listen.http),
+            cluster: replicas.cluster.clone(),
+            secrets: replicas.secrets.clone(),
+            keys: control.directory.local_keys.clone(),
+        };
+        tasks.spawn(control.draining.clone().run_until_cancelled_owned(backups.run()));
         serving.store(true, Ordering::Release);
-        Ok(Listeners { edge, ssh, serving, start_removed_edge })
+        Ok(())
     }
 
     pub(super) async fn close(self, control: &Control) {
@@ -198,31 +229,6 @@ impl Listeners {
         drain(self.edge, self.ssh, &self.serving, control).await;
         (self.start_removed_edge)().context("reopen the edge")
     }
-}
-
-/// Starts the tasks that let processes on this machine use the API. They stop before the edge releases its port.
-fn spawn_local_administration(process: &Process, replicas: &Replicas, control: &Control) -> Result<()> {
-    let Process { config, layout, tasks, .. } = process;
-    let (http, keys) = (mcp::connect_address(config.listen.http), &control.directory.local_keys);
-    let root = LocalRoot {
-        node_name: config.name.clone(),
-        http,
-        cluster: replicas.cluster.clone(),
-        keys: keys.clone(),
-        audit: control.audit.clone(),
-    };
-    let socket = bind_private_socket(&layout.root_socket())?;
-    tasks.spawn(control.draining.clone().run_until_cancelled_owned(root.serve(socket)));
-    let backups = BackupScheduler {
-        node_name: config.name.clone(),
-        data_dir: config.data_dir.clone(),
-        http,
-        cluster: replicas.cluster.clone(),
-        secrets: replicas.secrets.clone(),
-        keys: keys.clone(),
-    };
-    tasks.spawn(control.draining.clone().run_until_cancelled_owned(backups.run()));
-    Ok(())
 }
 
 async fn drain(edge: EdgeHandle, ssh: SshHandle, serving: &AtomicBool, control: &Control) {
@@ -396,7 +402,11 @@ fn readiness(
     let down = |name: &str, down: Option<String>| Component { name: name.to_owned(), down, warning: None };
     Arc::new(move || {
         let no_leader = |leader: Option<NodeId>| leader.is_none().then(|| "no leader is known".to_owned());
-        let starting = (!serving.load(Ordering::Acquire)).then(|| "starting or stopping".to_owned());
+        let starting =
+            (!serving.load(Ordering::Acquire)).then(|| match cluster.read(|state| state.outdated()) {
+                Some(_) => "waiting for the cluster's upgrade".to_owned(),
+                None => "starting or stopping".to_owned(),
+            });
         // A region works without the others, so a load balancer must keep its nodes.
         let cluster_component = if cluster.read(|state| state.active_regions().count() > 1) {
             let warning = no_leader(cluster.leader().filter(|_| !cluster.is_cut_off()));

@@ -123,7 +123,6 @@ impl Replicas {
         let admission = Arc::new(Admission {
             link: link.clone(),
             cluster: cluster.clone(),
-            region: region.clone(),
             secrets: secrets.clone(),
             settings: settings.clone(),
         });

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::ids::SandboxId;
-use atoll_consensus::Feature;
 use atoll_consensus::state::region::RegionCommand;
 use atoll_runtime::{Layer, LayerEvent, LayerPart};
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
@@ -72,7 +71,7 @@ impl LayerCache {
             let is_new = record.stop_reason.as_ref() != Some(&reason);
             (is_new && record.placement.node_id == self.node.me).then_some(record.placement)
         });
-        if let Some(placement) = placement.filter(|_| self.node.cluster.supports(Feature::LazyImages))
+        if let Some(placement) = placement
             && let Err(error) =
                 self.node.region.propose(RegionCommand::ReportFault { sandbox_id, placement, reason }).await
         {

@@ -6,8 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use atoll_api::ids::{ImageRef, NodeId, RegionName};
-use atoll_consensus::Feature;
-use atoll_consensus::state::cluster::{ClusterState, SnapshotRecord};
+use atoll_consensus::state::cluster::SnapshotRecord;
 use atoll_consensus::state::region::NodeHealth;
 use parking_lot::Mutex;
 use rand::seq::IndexedRandom;
@@ -54,7 +53,7 @@ impl LayerCache {
     /// Returns the node that placement should prefer: this node, unless only others have the snapshot's image.
     pub fn preferred_node(self: &Arc<Self>, snapshot: &SnapshotRecord, region: &RegionName) -> NodeId {
         let me = self.node.me;
-        let mut holders = self.node.cluster.read(|cluster| self.image_holders(cluster, snapshot, region));
+        let mut holders = self.image_holders(snapshot, region);
         if holders.is_empty() || holders.contains(&me) {
             return me;
         }
@@ -68,15 +67,9 @@ impl LayerCache {
 
     /// Returns the last known nodes that have the snapshot's image, or none if the image is too small to matter.
     /// It locks no Raft state, so a planner may call it.
-    pub fn image_holders(
-        self: &Arc<Self>,
-        cluster: &ClusterState,
-        snapshot: &SnapshotRecord,
-        region: &RegionName,
-    ) -> Vec<NodeId> {
+    pub fn image_holders(self: &Arc<Self>, snapshot: &SnapshotRecord, region: &RegionName) -> Vec<NodeId> {
         let is_large = snapshot.size_bytes >= Some(IMAGE_BYTES_MIN);
-        let Some(worker) = snapshot.worker.filter(|_| is_large && cluster.supports(Feature::LazyImages))
-        else {
+        let Some(worker) = snapshot.worker.filter(|_| is_large) else {
             return Vec::new();
         };
         let (holders, is_stale) = self.holders.get(&snapshot.image, worker, Instant::now());

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use atoll_api::ids::{NodeId, SandboxId};
-use atoll_consensus::moves::{Drain, Handover, MovePlan, MoveSupport, barrier};
+use atoll_consensus::moves::{Drain, Handover, MovePlan, barrier};
 use atoll_consensus::state::region::{RegionOutcome, SandboxRecord, SavedDisk};
 use tokio::time::{sleep, timeout};
 
@@ -21,9 +21,9 @@ impl Process {
             }
             let loads = self.loads();
             let planned = self.region.read(|state| {
-                let mut drain = Drain::of(state, self.machine.id, MoveSupport::ALL);
+                let mut drain = Drain::of(state, self.machine.id);
                 last = drain.next_after(last);
-                let plan = drain.take(state, last?, MoveSupport::ALL)?;
+                let plan = drain.take(state, last?)?;
                 Some((plan.target(state, &loads)?, plan))
             });
             if let Some((to, plan)) = planned

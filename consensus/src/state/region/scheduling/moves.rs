@@ -19,7 +19,7 @@ pub struct Move {
     pub checkpoint: SavedDisk,
     /// The memory image to resume from.
     pub memory: Option<ImageRef>,
-    /// The [`SandboxRecord::paused_version`] that the owner has read. Requires [`crate::Feature::PausedMoves`].
+    /// The [`SandboxRecord::paused_version`] that the owner has read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub paused_version: Option<u64>,
 }

@@ -88,8 +88,7 @@ pub enum CapturePurpose {
     },
 }
 
-/// Whether a fork or snapshot includes the sandbox's memory. Non-default values are used only if every node
-/// supports them.
+/// Whether a fork or snapshot includes the sandbox's memory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemoryPolicy {
     #[default]
@@ -108,8 +107,7 @@ pub enum ForkSource {
     /// A capture by the parent's owner.
     #[default]
     Owner,
-    /// The restore point of a parent that had stopped before its node was lost. Requires
-    /// [`crate::Feature::OwnerlessDisks`].
+    /// The restore point of a parent that had stopped before its node was lost.
     RestorePoint,
 }
 

@@ -21,7 +21,7 @@ pub struct ForkBatch {
     pub template: NewSandbox,
     /// The ID of each fork, and the hash of its preview token.
     pub forks: Vec<(SandboxId, TokenHash)>,
-    /// The name of each fork. If this is empty, the names are the IDs. Requires [`crate::Feature::NamedForks`].
+    /// The name of each fork. If this is empty, the names are the IDs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<String>,
     /// The nodes that receive the forks in round-robin order. Full nodes are skipped.

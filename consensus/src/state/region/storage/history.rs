@@ -67,7 +67,6 @@ pub enum HistoryCommand {
         archive_layers: Vec<RetainedLayer>,
     },
     /// Adds a manual checkpoint that the proposer has replicated, because the sandbox is archived or its node is lost.
-    /// Requires [`crate::Feature::OwnerlessDisks`].
     Add { id: CheckpointId, name: Option<String>, disk: Box<SavedDisk>, layers: Vec<RetainedLayer> },
     /// Records the layers of a pending manual checkpoint before it is replicated. Rejected if they do not fit.
     Admit { id: CheckpointId, layers: Vec<RetainedLayer> },
@@ -76,11 +75,11 @@ pub enum HistoryCommand {
         id: CheckpointId,
         image: ImageRef,
         layers: Vec<RetainedLayer>,
-        /// An image with the same files to retain instead. Requires [`crate::Feature::OwnerlessDisks`].
+        /// An image with the same files to retain instead.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pruned: Option<Box<SavedDisk>>,
     },
-    /// Makes an automatic checkpoint a manual one. Requires [`crate::Feature::PinnedCheckpoints`].
+    /// Makes an automatic checkpoint a manual one.
     Pin { id: CheckpointId },
     /// Succeeds if the checkpoint is already gone.
     Delete { id: CheckpointId },
@@ -91,7 +90,7 @@ pub enum HistoryCommand {
         placement: Placement,
         with_memory: bool,
         holders: BTreeSet<NodeId>,
-        /// Whether to add it to [`History::rollbacks`]. Requires [`crate::Feature::RollbackMarks`].
+        /// Whether to add it to [`History::rollbacks`].
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         is_listed: bool,
     },

@@ -80,7 +80,7 @@ impl Captures {
         self.admit_checkpoints(&meter, &mut plan, &disk, memory_image).await?;
         self.replicate_capture(&mut plan, &mut disk, memory_image).await;
         let mut has_advanced = false;
-        if plan.advances_restore_point() && mark.is_some() && self.supports_restore_points() {
+        if plan.advances_restore_point() && mark.is_some() {
             // Later saves build on the layers of the original image.
             has_advanced = self.advance_restore_point(incarnation, original).await?;
             let Some(current) = self.record(incarnation) else { return Ok(()) };

@@ -2,7 +2,6 @@
 
 use atoll_api::ids::{CheckpointId, SandboxId};
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
 use atoll_consensus::capture::{Replicas, is_stop_saved, report_restore_point, restore_point_outcome};
 use atoll_consensus::group::GroupError;
 use atoll_consensus::state::region::{
@@ -98,17 +97,13 @@ impl Captures {
         let Some(record) = self.record(incarnation).filter(|record| record.history_length() > 0) else {
             return;
         };
-        let is_supported = self.cluster.supports(Feature::CheckpointHistory);
-        let Some(last) = record.storage.last_restore_point.as_ref().filter(|_| is_supported) else { return };
+        let Some(last) = record.storage.last_restore_point.as_ref() else { return };
         if self.is_low_on_disk() {
             warn!(%sandbox_id, reason = LOW_DISK, "checkpoint not added to the history");
             return;
         }
         let meter = self.meter(sandbox_id, &record);
-        let smaller = match self.cluster.supports(Feature::OwnerlessDisks) {
-            true => meter.prune_to_fit(last, None).await,
-            false => None,
-        };
+        let smaller = meter.prune_to_fit(last, None).await;
         let mut pruned = smaller
             .as_ref()
             .map(|smaller| Box::new(SavedDisk { image: smaller.reference.clone(), ..last.clone() }));
@@ -150,9 +145,6 @@ impl Captures {
 
     async fn report(&self, incarnation: Incarnation, outcome: CaptureOutcome) -> Result<(), GroupError> {
         let outcome = match outcome {
-            CaptureOutcome::Failed { .. } if !self.cluster.supports(Feature::RestorePointStatus) => {
-                return Ok(());
-            }
             CaptureOutcome::Failed { reason } => {
                 CaptureOutcome::Failed { reason: reason.chars().take(MAX_REASON_CHARS).collect() }
             }

@@ -1,9 +1,7 @@
 //! Registers captured disks as snapshots in the catalogue.
 
 use atoll_api::ids::{SandboxId, SnapshotId};
-use atoll_api::sandbox::Egress;
 use atoll_common::clock::now_ms;
-use atoll_consensus::feature::{Feature, Unsupported};
 use atoll_consensus::group::{ClusterGroup, GroupError, RegionGroup};
 use atoll_consensus::state::cluster::{
     ClusterCommand, ClusterOutcome, ClusterState, SnapshotMemory, SnapshotRecord, SnapshotSource,
@@ -16,17 +14,6 @@ use tracing::debug;
 /// Looks up a snapshot by name in the sandbox's organization.
 pub fn snapshot_named(state: &ClusterState, record: &SandboxRecord, name: &str) -> Option<SnapshotRecord> {
     state.snapshot_named(record.organization_id, name).cloned()
-}
-
-/// Fails if a node would create sandboxes from this sandbox's snapshot without its restrictions.
-pub fn require_inheritance(cluster: &ClusterGroup, record: &SandboxRecord) -> Result<(), Unsupported> {
-    if !record.spec.isolation.is_default() {
-        cluster.require(Feature::SandboxClasses, "does not keep the isolation level in a snapshot")?;
-    }
-    if record.spec.egress != Egress::default() {
-        cluster.require(Feature::SnapshotEgress, "does not keep the network policy in a snapshot")?;
-    }
-    Ok(())
 }
 
 /// Replaces a disk that has patches with an ordinary OCI image, as a snapshot requires. The caller must replicate
@@ -58,9 +45,6 @@ pub async fn register_snapshot(
         Some(snapshot) if snapshot.id == id => return Ok(Ok(())),
         Some(_) => return Ok(Err(format!("a snapshot named {name} already exists"))),
         None => {}
-    }
-    if let Err(unsupported) = require_inheritance(cluster, record) {
-        return Ok(Err(unsupported.to_string()));
     }
     let base = SnapshotRecord::preloaded(id, saved.image.clone(), record.spec.resources, now_ms());
     let source = SnapshotSource::Sandbox { sandbox_id };

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
-use atoll_consensus::moves::{MovePlan, MoveSupport};
+use atoll_consensus::moves::{MovePlan, is_pinned_by_memory};
 use atoll_consensus::state::region::{RegionState, SandboxRecord};
 use atoll_ops::volume_names::strip_volume_prefix;
 
@@ -15,7 +15,6 @@ pub(super) fn describe_unmovable(
     state: &RegionState,
     owner: NodeId,
     movable: &BTreeSet<SandboxId>,
-    support: MoveSupport,
 ) -> Vec<String> {
     let active = state.assignments(owner).filter(|(sandbox_id, record)| {
         let should_run = matches!(record.desired, Desired::Running | Desired::Paused)
@@ -27,7 +26,7 @@ pub(super) fn describe_unmovable(
     let explain = |(sandbox_id, record): (SandboxId, &SandboxRecord)| {
         let reason = match state.move_blocker(sandbox_id, record) {
             Some(reason) => reason,
-            None if support.is_pinned_by_memory(record) => "it is paused, and its memory cannot move",
+            None if is_pinned_by_memory(record) => "it is paused, and its memory cannot move",
             None if record.is_volume() => "a sandbox that mounts it cannot move",
             None => "it mounts a volume that cannot move",
         };

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::Phase;
-use atoll_consensus::moves::{Drain, MovePlan, MoveSupport};
+use atoll_consensus::moves::{Drain, MovePlan};
 use atoll_consensus::shutdown::{ShutdownStage, Shutdowns};
 use atoll_consensus::state::region::{NodeHealth, RegionState, SandboxRecord};
 use atoll_reconciler::{MigrationScope, Released};
@@ -32,7 +32,7 @@ const SAVE_DEADLINE: Duration = Duration::from_secs(20);
 const MOVE_DEADLINE: Duration = Duration::from_secs(90);
 const FINAL_DEADLINE: Duration = Duration::from_secs(120);
 
-/// How long the region may take to act on a heartbeat. Nodes of earlier releases never do.
+/// How long the region may take to act on a heartbeat.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longer than an election.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
@@ -113,15 +113,9 @@ impl Mover {
     }
 
     fn plans(&self) -> Vec<(SandboxId, MovePlan)> {
-        let support = self.owner.cluster.read(MoveSupport::of);
         let mut plans: Vec<_> = self.owner.region.read(|state| {
-            let mut drain = Drain::of(state, self.owner.me, support);
-            drain
-                .movable
-                .clone()
-                .into_iter()
-                .filter_map(|id| Some((id, drain.take(state, id, support)?)))
-                .collect()
+            let mut drain = Drain::of(state, self.owner.me);
+            drain.movable.clone().into_iter().filter_map(|id| Some((id, drain.take(state, id)?))).collect()
         });
         plans.sort_by_cached_key(|(_, plan)| {
             let records = || plan.members.iter().map(|(_, record)| record);
@@ -147,13 +141,11 @@ impl Mover {
 
     async fn try_move(&self, sandbox_id: SandboxId, plan: &MovePlan) {
         self.save_before_move(plan).await;
-        let (shutdowns, support) = (self.owner.shutdowns(), self.owner.cluster.read(MoveSupport::of));
+        let shutdowns = self.owner.shutdowns();
         // The records may have changed while the plan waited for its turn.
         let current = self.owner.region.read(|state| {
             let movable = plan.members.iter().map(|(id, _)| *id).collect();
-            Drain { movable, staying: 0 }
-                .take(state, sandbox_id, support)
-                .filter(|_| shutdowns.should_move(state))
+            Drain { movable, staying: 0 }.take(state, sandbox_id).filter(|_| shutdowns.should_move(state))
         });
         if let Some(plan) = current
             && let Err(reason) = self.transfer(sandbox_id, &plan, None).await

@@ -6,7 +6,6 @@ use atoll_api::egress::EgressUpdate;
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::Egress;
 use atoll_common::clock::now_ms;
-use atoll_consensus::Feature;
 use atoll_consensus::state::region::{
     Intervals, RegionCommand, RegionOutcome, RegionRejection, SandboxRecord,
 };
@@ -31,11 +30,10 @@ impl SettingsHandler {
         self.compare_and_swap(caller, sandbox, attempts, |sandbox_id, record| {
             let current = &record.spec.egress;
             let egress = change.apply_to(current).map_err(bad_request)?;
-            validate_proxy(&self.records.cluster, &egress, !record.spec.secrets.is_empty())?;
+            validate_proxy(&egress, !record.spec.secrets.is_empty())?;
             let expected =
                 expected.clone().unwrap_or_else(|| Box::new(Egress { policy: None, ..current.clone() }));
-            let expected = self.records.cluster.supports(Feature::ConditionalUpdates).then_some(expected);
-            Ok(RegionCommand::SetEgress { sandbox_id, egress, expected, now_ms: now_ms() })
+            Ok(RegionCommand::SetEgress { sandbox_id, egress, expected: Some(expected), now_ms: now_ms() })
         })
         .await
     }
@@ -50,7 +48,7 @@ impl SettingsHandler {
         self.compare_and_swap(caller, sandbox, ATTEMPTS_MAX, |sandbox_id, record| {
             let current = record.spec.egress.policy.clone().unwrap_or_default();
             let policy = update.apply_to(&current).map_err(bad_request)?;
-            let policy = validate_policy(&self.records.cluster, &self.peers, record, policy)?;
+            let policy = validate_policy(&self.peers, record, policy)?;
             Ok(RegionCommand::SetEgressPolicy {
                 sandbox_id,
                 policy,
@@ -68,12 +66,7 @@ impl SettingsHandler {
     ) -> Result<SandboxView, OpError> {
         let SetIntervals { sandbox, change } = set;
         self.compare_and_swap(caller, sandbox, ATTEMPTS_MAX, |sandbox_id, record| {
-            let mut intervals = changed_intervals(record, change)?;
-            if !self.records.cluster.supports(Feature::IdlePolicies) {
-                intervals.deletes_when_idle = None;
-            }
-            let expected =
-                self.records.cluster.supports(Feature::ConditionalUpdates).then_some(record.intervals);
+            let (intervals, expected) = (changed_intervals(record, change)?, Some(record.intervals));
             Ok(RegionCommand::SetIntervals { sandbox_id, intervals, expected, now_ms: now_ms() })
         })
         .await
@@ -116,10 +109,7 @@ impl SettingsHandler {
     }
 }
 
-pub(super) fn changed_intervals(
-    record: &SandboxRecord,
-    change: IntervalChange,
-) -> Result<Intervals, OpError> {
+fn changed_intervals(record: &SandboxRecord, change: IntervalChange) -> Result<Intervals, OpError> {
     // Setting one interval of a deletion policy ends the policy, so that a shorter auto-stop deletes nothing.
     let separate = Intervals { deletes_when_idle: Some(false), ..record.intervals };
     Ok(match change {
