@@ -2,12 +2,13 @@
 
 use serde::{Deserialize, Serialize};
 
+// Old log entries identify their cause only by these messages, which therefore must not change.
 /// The start of the failure message of an OOM-killed sandbox.
 pub const OUT_OF_MEMORY: &str = "the sandbox ran out of memory";
 /// The failure message of a sandbox whose disk is lost.
 pub const DISK_GONE: &str =
     "the sandbox's container is no longer on its node; starting it again makes an empty one";
-/// The failure message of a paused sandbox whose memory is lost. Releases before 0.5.0 record only this text.
+/// The failure message of a paused sandbox whose memory is lost.
 pub const MEMORY_LOST: &str =
     "the paused sandbox was terminated and its memory is lost; its files are kept, start it again";
 
@@ -20,18 +21,6 @@ pub enum FailureCause {
     MemoryLost,
     #[serde(other)]
     Other,
-}
-
-impl FailureCause {
-    /// Classifies a failure that was recorded without a cause, as in releases before 0.4.0.
-    pub fn from_legacy_message(message: &str) -> FailureCause {
-        match message {
-            DISK_GONE => FailureCause::DiskGone,
-            MEMORY_LOST => FailureCause::MemoryLost,
-            _ if message.starts_with(OUT_OF_MEMORY) => FailureCause::OutOfMemory,
-            _ => FailureCause::Other,
-        }
-    }
 }
 
 /// The cause of a failed request, or of a sandbox's `error` state, on which a client can act.
@@ -99,28 +88,4 @@ impl TerminationReason {
 pub struct Termination {
     pub reason: TerminationReason,
     pub at_ms: u64,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::FailureCause::{self, *};
-
-    #[test]
-    fn messages_of_earlier_releases_keep_their_causes() {
-        for (message, cause) in [
-            ("the sandbox ran out of memory", OutOfMemory),
-            ("the sandbox ran out of memory before it was ready", OutOfMemory),
-            (
-                "the sandbox's container is no longer on its node; starting it again makes an empty one",
-                DiskGone,
-            ),
-            (
-                "the paused sandbox was terminated and its memory is lost; its files are kept, start it again",
-                MemoryLost,
-            ),
-            ("the sandbox was killed (exit code 137)", Other),
-        ] {
-            assert_eq!(FailureCause::from_legacy_message(message), cause, "{message}");
-        }
-    }
 }

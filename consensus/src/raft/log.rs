@@ -239,7 +239,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 /// Makes the log contiguous with the snapshot that ends at `snapshot`, after a crash has interrupted a snapshot's
 /// installation. The replica must not be running.
 ///
-/// If the new snapshot was saved, this completes the purge. Releases before 0.4.0 could also purge first. Such a
+/// If the new snapshot was saved, this completes the purge. Old data may also have been purged first. Such a
 /// replica falls back to its previous snapshot, and the leader sends the rest again.
 pub(super) fn repair(disk: &dyn Disk, space: &str, snapshot: Option<LogId>) -> io::Result<VoteFloor> {
     let LogState { last_purged_log_id: purged, last_log_id: last } = log_state(disk, space)?;

@@ -18,6 +18,7 @@ mod durability;
 mod index;
 mod inheritance;
 mod invariants;
+mod migrate;
 mod query;
 mod record;
 mod restore;
@@ -104,6 +105,8 @@ pub struct RegionState {
     pub timelines: Timelines,
     /// Webhook events for sandboxes and volumes.
     pub outbox: Outbox,
+    /// Set by [`RegionCommand::Migrate`].
+    format: u32,
     /// Derived from the fields above, so it is never stored.
     #[serde(skip_serializing)]
     index: index::Index,
@@ -142,6 +145,8 @@ struct StoredRegion {
     timelines: Timelines,
     #[serde(default)]
     outbox: Outbox,
+    #[serde(default)]
+    format: u32,
 }
 
 impl From<StoredRegion> for RegionState {
@@ -165,6 +170,7 @@ impl From<StoredRegion> for RegionState {
             terminations,
             timelines,
             outbox,
+            format,
         } = stored;
         let index = index::Index::default();
         let mut state = RegionState {
@@ -186,6 +192,7 @@ impl From<StoredRegion> for RegionState {
             terminations,
             timelines,
             outbox,
+            format,
             index,
         };
         state.index = index::Index::build(&state);

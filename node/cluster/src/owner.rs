@@ -13,7 +13,6 @@ pub mod disk_saver;
 pub mod egress_policies;
 pub mod egress_proxy;
 mod idle;
-mod idle_repair;
 pub mod incidents;
 pub mod lease;
 pub mod moves;
@@ -133,7 +132,6 @@ impl Owner {
                     _ = cancel.cancelled() => return,
                     _ = tick.tick() => {}
                 }
-                self.repair_idle_policies().await;
                 // Earlier activity is unknown, so the idle timers of running sandboxes start at this time.
                 let known_since_ms = self.activity.known_since_ms();
                 let clock = self.peers.timer_clock();

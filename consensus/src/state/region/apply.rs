@@ -24,6 +24,10 @@ impl RegionState {
             BootstrapRegion { ordinal, metered_since_ms, itemized_since_ms, enables_timelines } => self
                 .bootstrap_region(ordinal, metered_since_ms, itemized_since_ms)
                 .map(|()| self.timelines.is_enabled |= enables_timelines),
+            Migrate { now_ms } => {
+                self.migrate(now_ms);
+                Ok(())
+            }
             OfferNode {
                 node_id,
                 total,

@@ -31,8 +31,7 @@ pub enum RegionCommand {
     #[serde(rename = "FoundRegion")]
     BootstrapRegion {
         ordinal: RegionOrdinal,
-        /// Start time of usage metering per organization. The command is repeated with this field once every
-        /// node supports metering. Earlier releases ignore it, so their nodes can still join.
+        /// Start time of usage metering per organization. The first value wins.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         metered_since_ms: Option<u64>,
         /// Start time of usage metering per sandbox. The first value wins.
@@ -41,6 +40,10 @@ pub enum RegionCommand {
         /// Starts to record the events of sandboxes.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         enables_timelines: bool,
+    },
+    /// Converts the state of earlier releases. Requires [`crate::ClusterGroup::is_upgraded`].
+    Migrate {
+        now_ms: u64,
     },
     /// A node announces or changes its capacity. An unknown node becomes Ready; the health of a known one does not
     /// change.

@@ -116,6 +116,10 @@ impl RegionController {
                 let existing = self.region.read(|state| state.nodes.get(&self.me).cloned());
                 let fencing_node = existing.filter(|node| node.fences);
                 self.offer(fencing_node.map(|node| node.away_ms), (!self.has_vm).then_some(false)).await;
+                // This node's controllers must not act on records that the leader has yet to convert.
+                if let Some(migrate) = self.migration() {
+                    retry_until_decided("migrate the region", || self.region.propose(migrate.clone())).await;
+                }
                 // The region's decisions about this node must be in its replica before it reports that it is ready.
                 retry_until_decided("read the region", || self.region.linearize()).await;
                 Ok(())
@@ -185,8 +189,8 @@ impl RegionController {
                 }
                 let bootstrap = RegionCommand::BootstrapRegion {
                     ordinal: record.ordinal,
-                    metered_since_ms: None,
-                    itemized_since_ms: None,
+                    metered_since_ms: Some(now_ms()),
+                    itemized_since_ms: Some(now_ms()),
                     enables_timelines: true,
                 };
                 retry_until_decided("initialize the region", || self.region.propose(bootstrap.clone())).await;
@@ -273,9 +277,7 @@ impl RegionController {
         decisions.extend(self.interrupted_archives(now_ms));
         decisions.extend(self.delete_orphans(now_ms));
         decisions.extend(self.stop_suspended());
-        decisions.extend(self.enable_metering(now_ms));
-        decisions.extend(self.enable_itemized_usage(now_ms));
-        decisions.extend(self.enable_timelines());
+        decisions.extend(self.migration());
         decisions.extend(self.sync_default_quota());
         decisions.extend(self.sync_rule_set_revisions());
         self.propose_in_order(decisions).await;
@@ -315,36 +317,9 @@ impl RegionController {
         self.region.read(|state| state.interrupted_archives().map(complete).collect())
     }
 
-    fn enable_metering(&self, now_ms: u64) -> Option<RegionCommand> {
-        let ordinal = self.region.read(|state| state.ordinal.filter(|_| state.metered_since_ms.is_none()))?;
-        Some(RegionCommand::BootstrapRegion {
-            ordinal,
-            metered_since_ms: Some(now_ms),
-            itemized_since_ms: None,
-            enables_timelines: false,
-        })
-    }
-
-    fn enable_itemized_usage(&self, now_ms: u64) -> Option<RegionCommand> {
-        let ordinal =
-            self.region.read(|state| state.ordinal.filter(|_| state.itemized.since_ms.is_none()))?;
-        let itemized_since_ms = Some(now_ms);
-        Some(RegionCommand::BootstrapRegion {
-            ordinal,
-            metered_since_ms: None,
-            itemized_since_ms,
-            enables_timelines: false,
-        })
-    }
-
-    fn enable_timelines(&self) -> Option<RegionCommand> {
-        let ordinal = self.region.read(|state| state.ordinal.filter(|_| state.timelines.is_disabled()))?;
-        Some(RegionCommand::BootstrapRegion {
-            ordinal,
-            metered_since_ms: None,
-            itemized_since_ms: None,
-            enables_timelines: true,
-        })
+    fn migration(&self) -> Option<RegionCommand> {
+        let is_due = self.region.read(|state| state.needs_migration()) && self.cluster.is_upgraded();
+        is_due.then(|| RegionCommand::Migrate { now_ms: now_ms() })
     }
 
     fn sync_default_quota(&self) -> Option<RegionCommand> {

@@ -4,9 +4,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::state::region::{Intervals, SandboxRecord};
 
-/// Daytona's 0.x SDKs add this label to the sandboxes that they create.
-const V1_SDK_LABEL: &str = "code-toolbox-language";
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IdleAction {
     Stop,
@@ -72,10 +69,8 @@ impl SandboxRecord {
         if pause > 0 && (stop == 0 || pause <= stop) {
             return Some(IdlePolicy { minutes: pause, action: IdleAction::Pause });
         }
-        // During an upgrade, only the two intervals of a deletion policy can be stored.
-        let deletes_later =
-            self.has_unmarked_v2_policy() && i64::from(self.intervals.auto_delete_minutes) == i64::from(stop);
-        let deletes = pause == 0 && (self.deletes_when_idle() || self.is_ephemeral() || deletes_later);
+        let deletes = pause == 0
+            && (self.deletes_when_idle() || self.is_ephemeral() || self.has_deletion_policy_as_intervals());
         let action = if deletes { IdleAction::Delete } else { IdleAction::Stop };
         (stop > 0).then_some(IdlePolicy { minutes: stop, action })
     }
@@ -92,23 +87,5 @@ impl SandboxRecord {
             deletes_when_idle: Some(policy.deletes() && !stays_ephemeral),
             ..self.intervals
         })
-    }
-
-    /// Releases up to 0.4.0 stored a deletion policy as an ephemeral sandbox. Returns the intended intervals of such
-    /// a sandbox. A false match only delays the deletion after a stop by the auto-stop interval.
-    pub fn repaired_intervals(&self) -> Option<Intervals> {
-        if !self.is_ephemeral() || !self.has_unmarked_v2_policy() {
-            return None;
-        }
-        self.intervals_after(IdleChange { minutes: None, action: Some(IdleAction::Delete) })
-    }
-
-    /// Records do not name the API that created them, but only SDK 2 sends an idempotency key with every create.
-    fn has_unmarked_v2_policy(&self) -> bool {
-        self.intervals.deletes_when_idle.is_none()
-            && self.intervals.auto_pause_minutes == 0
-            && self.origin.request.is_some()
-            && self.spec.link.is_none()
-            && !self.labels.contains_key(V1_SDK_LABEL)
     }
 }

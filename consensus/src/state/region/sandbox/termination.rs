@@ -9,7 +9,7 @@ use atoll_api::sandbox::{Desired, Phase};
 use atoll_api::termination::{FailureCause, Termination, TerminationReason};
 use serde::{Deserialize, Serialize};
 
-use crate::state::region::{RegionState, SandboxRecord};
+use crate::state::region::{RegionState, SandboxRecord, migrate};
 
 /// How long a deleted sandbox's termination stays readable.
 const RETENTION_MS: u64 = 24 * 60 * 60 * 1_000;
@@ -84,7 +84,7 @@ impl SandboxRecord {
     /// Returns why the sandbox has failed, or `None` if it has not.
     pub fn failure_cause(&self) -> Option<FailureCause> {
         let Phase::Failed { reason } = &self.phase else { return None };
-        Some(self.reported_cause.unwrap_or_else(|| FailureCause::from_legacy_message(reason)))
+        Some(self.reported_cause.unwrap_or_else(|| migrate::cause_of_message(reason)))
     }
 
     fn terminated_by(&self, reason: TerminationReason) -> bool {

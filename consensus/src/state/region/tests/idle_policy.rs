@@ -6,7 +6,7 @@ use atoll_api::wire;
 use super::world::*;
 use crate::state::region::*;
 
-/// Returns a sandbox with `on_idle_timeout="delete"` after an hour, as 0.4.0 stored it.
+/// Returns a sandbox with `on_idle_timeout="delete"` after an hour, stored as an ephemeral one.
 fn released() -> SandboxRecord {
     let mut record = World::with_nodes(1).running(1, 1).record(1).clone();
     (record.intervals.auto_stop_minutes, record.intervals.auto_delete_minutes) = (60, 0);
@@ -16,11 +16,16 @@ fn released() -> SandboxRecord {
 
 #[test]
 fn released_deletion_policy_is_repaired_once() {
-    let mut record = released();
+    let mut world = World::with_nodes(1).running(1, 1);
+    world.state.sandboxes.insert(sandbox_id(1), released());
+    assert!(world.state.needs_migration());
 
-    record.intervals = record.repaired_intervals().unwrap();
+    world.state.apply(RegionCommand::Migrate { now_ms: NOW_MS });
 
-    let record: SandboxRecord = wire::decode(&wire::encode(&record).unwrap()).unwrap();
+    let state: RegionState = wire::decode(&wire::encode(&world.state).unwrap()).unwrap();
+    let record = &state.sandboxes[&sandbox_id(1)];
+    assert!(!state.needs_migration() && !state.timelines.is_disabled());
+    assert_eq!((state.metered_since_ms, state.itemized.since_ms), (Some(NOW_MS), Some(NOW_MS)));
     assert_eq!((record.intervals.auto_delete_minutes, record.deletes_when_idle()), (60, true));
     assert_eq!(record.idle_policy(), released().idle_policy());
     assert_eq!(record.repaired_intervals(), None);

@@ -64,8 +64,7 @@ impl Meter {
 }
 
 impl RegionState {
-    /// Starts metering. The start is explicit because earlier releases cannot meter, and all replicas must
-    /// agree.
+    /// Starts metering, unless it has started.
     pub(crate) fn begin_metering(&mut self, now_ms: u64) {
         if self.metered_since_ms.is_some() {
             return;
