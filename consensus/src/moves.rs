@@ -12,6 +12,7 @@ use atoll_api::ids::{ImageRef, NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement};
 
 use crate::plan::{Loads, next_owner};
+use crate::state::cluster::ClusterState;
 use crate::state::region::{Move, RegionCommand, RegionState, SandboxRecord, SavedDisk};
 
 /// Returns whether the sandbox is paused and its memory cannot move. Nobody would notice the loss until the next start,
@@ -117,8 +118,8 @@ impl MovePlan {
 ///
 /// A proposal that has timed out may still be committed, even after a linearizable read. The members would then lose the
 /// changes made since they resumed. Commit this command with [`crate::RegionGroup::propose_barrier`].
-pub fn barrier() -> RegionCommand {
-    RegionCommand::ExpireTokens { now_ms: 0 }
+pub fn barrier(cluster: &ClusterState) -> RegionCommand {
+    if cluster.is_upgraded() { RegionCommand::Barrier } else { RegionCommand::ExpireTokens { now_ms: 0 } }
 }
 
 /// The images of a frozen sandbox, which the target of its move has confirmed.

@@ -28,7 +28,7 @@ fn terms(simulation: &Simulation) -> Vec<u64> {
 }
 
 async fn write(simulation: &Simulation, node: NodeId) -> Result<(), GroupError> {
-    let outcome = region(simulation, node).propose(RegionCommand::ExpireTokens { now_ms: 0 }).await?;
+    let outcome = region(simulation, node).propose(RegionCommand::Barrier).await?;
     assert_eq!(outcome, RegionOutcome::Applied);
     Ok(())
 }

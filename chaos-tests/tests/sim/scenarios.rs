@@ -236,7 +236,7 @@ impl Harness {
     async fn probe(&self, node: NodeId) -> Result<(), atoll_consensus::GroupError> {
         let group =
             self.simulation.node(node).region(&Simulation::region()).expect("every node hosts the region");
-        group.propose(RegionCommand::ExpireTokens { now_ms: 0 }).await.map(|_| ())
+        group.propose(RegionCommand::Barrier).await.map(|_| ())
     }
 
     fn nodes_except(&self, node: NodeId) -> Vec<NodeId> {

@@ -312,11 +312,15 @@ pub enum ClusterCommand {
         node: NodeRecord,
         now_ms: u64,
     },
+    /// Records the settings that a node runs with. Requires [`ClusterState::is_upgraded`].
+    ReportSettings {
+        node_id: NodeId,
+        report: Box<SettingsReport>,
+    },
     /// Updates a node's addresses, capacity and version. Proposed whenever the node starts.
     UpdateNode {
         node_id: NodeId,
-        /// This is not a command of its own, because a node of an earlier
-        /// release may join later and replay the log.
+        /// Replaced by [`ClusterCommand::ReportSettings`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         settings: Option<Box<SettingsReport>>,
         addresses: NodeAddresses,

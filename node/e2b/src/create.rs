@@ -108,6 +108,7 @@ fn parse(body: &Value) -> Result<(String, CreateSandbox), ApiError> {
         memory_gib: validate::gib_from_mib("memoryMB", new.memory_mib.map(i64::from), MEMORY_GIB_MAX)?,
         auto_stop_minutes: Some(0),
         timeout: Some(Timeout::new(timeout_seconds(new.timeout)?, action)),
+        is_e2b: true,
         egress: network.to_egress()?,
         volumes: volumes::parse_mounts(new.volume_mounts.unwrap_or_default())?,
         secrets: header_rules::parse(network.rules.as_ref())?,

@@ -67,6 +67,9 @@ pub struct CreateSandbox {
     pub ttl_minutes: Option<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout: Option<Timeout>,
+    /// Whether the request came through E2B's API, which marks the sandbox's ID.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_e2b: bool,
     /// How long to wait for capacity. If `None`, the organization's default applies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queue_minutes: Option<u32>,

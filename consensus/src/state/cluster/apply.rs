@@ -33,6 +33,7 @@ impl ClusterState {
             UpdateNode { node_id, settings, addresses, capacity, command_version } => self
                 .update_node(node_id, addresses, capacity, command_version)
                 .map(|()| self.node_settings.extend(settings.map(|report| (node_id, *report)))),
+            ReportSettings { node_id, report } => self.report_settings(node_id, *report),
             RemoveNode { node_id, now_ms } => self.remove_node(node_id, now_ms),
             RemoveCheckedNode { node_id, removed_before, now_ms } => {
                 self.remove_checked_node(node_id, removed_before, now_ms)
@@ -240,6 +241,12 @@ impl ClusterState {
         node.capacity = capacity;
         node.command_version = command_version;
         node.is_joining = false;
+        Ok(())
+    }
+
+    fn report_settings(&mut self, node_id: NodeId, report: super::SettingsReport) -> ApplyResult {
+        self.member_mut(node_id)?;
+        self.node_settings.insert(node_id, report);
         Ok(())
     }
 

@@ -167,6 +167,7 @@ impl RegionState {
                 self.replace_preview_tokens(tokens);
                 Ok(())
             }
+            Barrier => Ok(()),
             ExpireTokens { now_ms } => self.expire_tokens(now_ms),
             CreateWarm { sandbox_id, pool_id, sandbox, now_ms } => {
                 self.create_sandbox(sandbox_id, Some(pool_id), *sandbox, InitialPlacement::OnNode, now_ms)

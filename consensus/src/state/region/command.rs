@@ -434,6 +434,8 @@ pub enum RegionCommand {
         placement: Placement,
         now_ms: u64,
     },
+    /// Has no effect. See [`crate::moves::barrier`].
+    Barrier,
     /// Drops tokens and tombstones that have expired by `now_ms`. Proposed by the leader on its tick.
     ExpireTokens {
         now_ms: u64,

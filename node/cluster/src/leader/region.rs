@@ -138,20 +138,22 @@ impl RegionController {
             if self.is_announced.load(Ordering::Relaxed) {
                 return;
             }
-            self.update_node(None).await;
+            retry_until_decided("announce this node's addresses", || {
+                self.cluster.propose(self.update_node(None))
+            })
+            .await;
             self.is_announced.store(true, Ordering::Relaxed);
         })
     }
 
-    pub(super) async fn update_node(&self, settings: Option<Box<SettingsReport>>) {
-        let update = ClusterCommand::UpdateNode {
+    pub(super) fn update_node(&self, settings: Option<Box<SettingsReport>>) -> ClusterCommand {
+        ClusterCommand::UpdateNode {
             node_id: self.me,
             settings,
             addresses: self.addresses.clone(),
             capacity: self.capacity,
             command_version: COMMAND_VERSION,
-        };
-        retry_until_decided("announce this node's addresses", || self.cluster.propose(update.clone())).await;
+        }
     }
 
     /// Registers this node with its region. `away_ms` repeats its promise to fence, with that grace period.

@@ -170,8 +170,9 @@ impl RegionHandler {
             request: create.request,
             memory: admitted.memory.clone(),
         };
-        // Only E2B's API creates sandboxes with a timeout.
-        self.perform_create(new_sandbox_id(ordinal, create.timeout.is_some()), &admitted, &sandbox).await
+        // The previous release forwards only the timeout.
+        let is_e2b = create.is_e2b || !self.cluster.is_upgraded() && create.timeout.is_some();
+        self.perform_create(new_sandbox_id(ordinal, is_e2b), &admitted, &sandbox).await
     }
 
     /// Performs planned steps until one ends the request. `sandbox` returns the new sandbox for a given ID, because

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use atoll_api::ids::{NodeId, SandboxId};
-use atoll_consensus::moves::{Drain, Handover, MovePlan, barrier};
-use atoll_consensus::state::region::{RegionOutcome, SandboxRecord, SavedDisk};
+use atoll_consensus::moves::{Drain, Handover, MovePlan};
+use atoll_consensus::state::region::{RegionCommand, RegionOutcome, SandboxRecord, SavedDisk};
 use tokio::time::{sleep, timeout};
 
 use super::{Process, REQUEST_TIMEOUT, TICK_INTERVAL};
@@ -64,7 +64,7 @@ impl Process {
     }
 
     async fn resume_unmoved(&self, plan: &MovePlan) {
-        while self.region.propose_barrier(barrier()).await.is_err() {
+        while self.region.propose_barrier(RegionCommand::Barrier).await.is_err() {
             sleep(TICK_INTERVAL).await;
         }
         self.machine.wait_while_stopped().await;

@@ -125,7 +125,7 @@ impl Mover {
     /// Resumes the members that this node still owns, and returns whether there are any. A proposal that has failed may
     /// have been committed anyway.
     async fn resume_unmoved(&self, group: &[Member]) -> bool {
-        while self.owner.region.propose_barrier(barrier()).await.is_err() {
+        while self.owner.region.propose_barrier(self.owner.cluster.read(barrier)).await.is_err() {
             tokio::time::sleep(RETRY_DELAY).await;
         }
         let mut has_resumed = false;

@@ -144,6 +144,7 @@ pub(crate) fn parse(body: CreateBody) -> Result<CreateSandbox, ApiError> {
         request: None,
         resume_memory: false,
         timeout: None,
+        is_e2b: false,
         node_id,
     })
 }
@@ -269,6 +270,7 @@ mod tests {
                 node_id: None,
                 resume_memory: false,
                 timeout: None,
+                is_e2b: false,
             }
         );
     }
