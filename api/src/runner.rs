@@ -7,13 +7,13 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use uuid::Uuid;
 
 use crate::buckets::BucketMount;
 use crate::egress::EgressPolicy;
 use crate::ids::{ImageRef, OrganizationId};
 use crate::isolation::Isolation;
 use crate::sandbox::{Egress, Link, Resources, SandboxSpec, Volumes, yes};
+use crate::secrets::AttachedSecrets;
 use crate::services::DeclaredServices;
 
 /// The environment variable that tells a sandbox its organization.
@@ -41,8 +41,8 @@ pub struct RunnerSpec {
     pub volumes: Volumes,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub buckets: Vec<BucketMount>,
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub secrets: BTreeMap<String, Uuid>,
+    #[serde(default, skip_serializing_if = "AttachedSecrets::is_empty")]
+    pub secrets: AttachedSecrets,
     #[serde(default, skip_serializing_if = "DeclaredServices::is_unused")]
     pub services: DeclaredServices,
     #[serde(default, skip_serializing_if = "Isolation::is_default")]
@@ -180,6 +180,8 @@ impl From<Egress> for RunnerEgress {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, from_value, json, to_value};
+
+    use uuid::Uuid;
 
     use super::*;
     use crate::wire;

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use uuid::Uuid;
 
 use crate::architecture::Architecture;
 use crate::buckets::BucketMount;
 use crate::egress::EgressPolicy;
 use crate::ids::{Generation, ImageRef, NodeId, SandboxId};
 use crate::isolation::Isolation;
+use crate::secrets::AttachedSecrets;
 use crate::services::DeclaredServices;
 
 /// The maximum number of forks in one request.
@@ -50,9 +50,8 @@ pub struct SandboxSpec {
     pub volumes: Volumes,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub buckets: Vec<BucketMount>,
-    /// Secret IDs, keyed by the environment variable that holds the placeholder. A key can also be a [`crate::secrets::HeaderRule`].
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub secrets: BTreeMap<String, Uuid>,
+    #[serde(default, skip_serializing_if = "AttachedSecrets::is_empty")]
+    pub secrets: AttachedSecrets,
     #[serde(default, skip_serializing_if = "DeclaredServices::is_unused")]
     pub services: DeclaredServices,
     /// The minimum isolation level.
@@ -82,7 +81,7 @@ impl SandboxSpec {
             link: None,
             volumes: Volumes::None,
             buckets: Vec::new(),
-            secrets: BTreeMap::new(),
+            secrets: AttachedSecrets::default(),
             services: DeclaredServices::default(),
             isolation: Isolation::default(),
             docker: false,

@@ -1,11 +1,13 @@
 //! Secrets that sandboxes can use but not read. The sandbox sees a placeholder, which the node replaces with
 //! the value in requests to allowed hosts.
 
+mod attached;
 mod header_rule;
 
 use std::fmt;
 use std::str::FromStr;
 
+pub use attached::{AttachedSecrets, SealedRule};
 pub use header_rule::HeaderRule;
 
 use crate::egress::{Domain, Scope};

@@ -1,9 +1,8 @@
 //! Headers that the node sets in a sandbox's HTTPS requests, as E2B's `network.rules` ask for.
 //!
-//! A rule is a second way to attach a secret. Its [key](HeaderRule::to_key) takes the place of a variable's name in
-//! [`crate::sandbox::SandboxSpec::secrets`], so it is stored, inherited and placed like any attached secret. A key has
-//! spaces, which no variable has. A rule without a secret maps to the nil ID. The control plane encrypts a key before
-//! it is stored, because a value may be a credential.
+//! The control plane encrypts a rule before it is stored or forwarded, because a value may be a credential.
+
+use std::fmt;
 
 use super::HTTPS_PORT;
 use crate::egress::Domain;
@@ -12,13 +11,22 @@ const REFERENCE_PREFIX: &str = "${e2b.secrets.";
 /// These decide where a request goes, where it ends, or whether its response can be masked.
 const RESERVED_HEADERS: &str = "accept-encoding connection content-length expect host keep-alive proxy-connection te trailer transfer-encoding upgrade";
 
-/// Has no `Debug`, because a value may be a credential.
 #[derive(Clone, PartialEq, Eq)]
 pub struct HeaderRule {
     pub domain: Domain,
     /// In lowercase.
     pub header: String,
     value: String,
+}
+
+/// Omits the value.
+impl fmt::Debug for HeaderRule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HeaderRule")
+            .field("domain", &self.domain)
+            .field("header", &self.header)
+            .finish_non_exhaustive()
+    }
 }
 
 impl HeaderRule {
@@ -40,19 +48,15 @@ impl HeaderRule {
         }
     }
 
-    pub fn to_key(&self) -> String {
+    /// Returns the text that is encrypted.
+    pub fn to_plaintext(&self) -> String {
         format!("{} {} {}", self.domain, self.header, self.value)
     }
 
-    /// Returns `None` for the name of a variable, and for an encrypted key.
-    pub fn from_key(key: &str) -> Option<HeaderRule> {
-        let (domain, rest) = key.split_once(' ')?;
+    pub fn from_plaintext(text: &str) -> Option<HeaderRule> {
+        let (domain, rest) = text.split_once(' ')?;
         let (header, value) = rest.split_once(' ')?;
         Some(HeaderRule { domain: domain.parse().ok()?, header: header.to_owned(), value: value.to_owned() })
-    }
-
-    pub fn is_key(key: &str) -> bool {
-        key.contains(' ')
     }
 
     pub fn secret_name(&self) -> Option<&str> {
@@ -82,12 +86,12 @@ mod tests {
     #[test]
     fn header_rule_survives_its_key_and_fills_in_its_secret() {
         let rule = HeaderRule::new("*.A.org".parse().unwrap(), "X-Key", "Bearer ${e2b.secrets.k} x").unwrap();
-        let rule = HeaderRule::from_key(&rule.to_key()).unwrap();
+        let rule = HeaderRule::from_plaintext(&rule.to_plaintext()).unwrap();
 
         assert_eq!((rule.secret_name(), rule.value_with("v").as_str()), (Some("k"), "Bearer v x"));
         assert!(rule.precedence("b.a.org", 443).is_some());
         assert_eq!([rule.precedence("a.org", 443), rule.precedence("b.a.org", 8443)], [None, None]);
-        assert!(HeaderRule::from_key("TOKEN").is_none());
+        assert!(!format!("{rule:?}").contains("Bearer"));
     }
 
     #[test]

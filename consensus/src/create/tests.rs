@@ -13,6 +13,7 @@ use uuid::Uuid;
 
 use super::*;
 use crate::place::{Reason, RuntimeFeatures};
+use crate::queue::QUEUE_DEPTH_MAX;
 use crate::state::cluster::{
     NodeAddresses, NodeCapacity, NodeRecord, OrganizationRecord, SnapshotMemory, SnapshotRecord,
     SnapshotSource, SnapshotState, WarmPoolRecord,
@@ -161,7 +162,7 @@ impl Case {
     }
 
     fn secret(&mut self) -> &mut Case {
-        self.spec.secrets.insert("TOKEN".into(), Uuid::nil());
+        self.spec.secrets.variables.insert("TOKEN".into(), Uuid::nil());
         self
     }
 

@@ -103,7 +103,7 @@ fn order_is_kept_across_sizes() {
 fn unmet_constraint_does_not_block_sandboxes_of_the_same_size() {
     let mut world = World::with_nodes(1);
     let mut secret = with_cpus("secret", 1);
-    secret.spec.secrets = [("KEY".to_owned(), uuid::Uuid::nil())].into();
+    secret.spec.secrets.variables = [("KEY".to_owned(), uuid::Uuid::nil())].into();
     world.accept(queue(1, secret, 5));
     world.accept(queue(2, with_cpus("plain", 1), 5));
 
@@ -200,7 +200,7 @@ fn warm_members_are_evicted_when_full() {
 fn exclusions_are_respected() {
     let mut world = World::with_nodes(1);
     let mut secret = with_cpus("secret", 1);
-    secret.spec.secrets = [("KEY".to_owned(), uuid::Uuid::nil())].into();
+    secret.spec.secrets.variables = [("KEY".to_owned(), uuid::Uuid::nil())].into();
     world.accept(queue(1, secret, 5));
     world.accept(queue(2, NewSandbox { organization_id: organization(2), ..with_cpus("other", 1) }, 5));
     let mut bucket = with_cpus("bucket", 1);

@@ -1,10 +1,9 @@
 //! Decides which region executes a regional operation, or gathers its result from all regions.
 
-use std::collections::BTreeMap;
+use std::mem;
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{RegionName, RequestId};
-use atoll_api::secrets::HeaderRule;
 use atoll_api::tokens::SshToken;
 use atoll_ops::regional::{
     self as ops, AccessOp, AuditOp, DiskOp, EgressOp, ListOp, RegionOp, SandboxOp, SettingsOp, UsageOp,
@@ -19,16 +18,6 @@ use crate::requirements::confirm_rejection;
 use crate::sandboxes::create::validate_isolation;
 use crate::sandboxes::egress::prepare_policy;
 
-/// Returns the secrets that the operation attaches, if they include header rules.
-fn secrets_with_header_rules(op: &mut RegionOp) -> Option<&mut BTreeMap<String, String>> {
-    let secrets = match op {
-        RegionOp::Sandbox(SandboxOp::Create(ops::Create(create))) => &mut create.secrets,
-        RegionOp::Settings(SettingsOp::SetSecrets(set)) => &mut set.secrets,
-        _ => return None,
-    };
-    Some(secrets).filter(|secrets| secrets.keys().any(|key| HeaderRule::is_key(key)))
-}
-
 impl ControlPlane {
     pub(crate) async fn route(
         &self,
@@ -36,8 +25,16 @@ impl ControlPlane {
         request_id: &RequestId,
         mut op: RegionOp,
     ) -> Result<OpResponse, OpError> {
-        if let Some(attached) = secrets_with_header_rules(&mut op) {
-            Box::pin(seal_header_rules(&self.cluster, &self.secrets, attached)).await?;
+        let attachments = match &mut op {
+            RegionOp::Sandbox(SandboxOp::Create(ops::Create(it))) => {
+                Some((&mut it.header_rules, &mut it.secrets))
+            }
+            RegionOp::Settings(SettingsOp::SetSecrets(it)) => Some((&mut it.header_rules, &mut it.secrets)),
+            _ => None,
+        };
+        if let Some((rules, attached)) = attachments.filter(|(rules, _)| !rules.is_empty()) {
+            attached.header_rules =
+                Box::pin(seal_header_rules(&self.cluster, &self.secrets, mem::take(rules))).await?;
         }
         match op {
             RegionOp::Sandbox(op) => Box::pin(self.route_sandbox(caller, request_id, op)).await,

@@ -111,7 +111,7 @@ fn parse(body: &Value) -> Result<(String, CreateSandbox), ApiError> {
         is_e2b: true,
         egress: network.to_egress()?,
         volumes: volumes::parse_mounts(new.volume_mounts.unwrap_or_default())?,
-        secrets: header_rules::parse(network.rules.as_ref())?,
+        header_rules: header_rules::parse(network.rules.as_ref())?,
         resume_memory: true,
         ..CreateSandbox::default()
     };

@@ -1,4 +1,4 @@
-//! Converts `network.rules` to [`HeaderRule`]s, which are stored among a sandbox's secrets.
+//! Converts `network.rules` to [`HeaderRule`]s.
 
 use std::collections::BTreeMap;
 
@@ -31,8 +31,7 @@ fn invalid(reason: impl std::fmt::Display) -> ApiError {
     ApiError::Invalid(format!("network.rules: {reason}"))
 }
 
-/// Returns the name of each rule's secret by the rule's key. The name is empty if the rule has no secret.
-pub(crate) fn parse(rules: Option<&Rules>) -> Result<BTreeMap<String, String>, ApiError> {
+pub(crate) fn parse(rules: Option<&Rules>) -> Result<Vec<HeaderRule>, ApiError> {
     let (mut parsed, mut without_headers) = (BTreeMap::new(), Vec::new());
     for (name, rules) in rules.into_iter().flatten() {
         let domain = name.parse::<Domain>().map_err(invalid)?;
@@ -48,16 +47,13 @@ pub(crate) fn parse(rules: Option<&Rules>) -> Result<BTreeMap<String, String>, A
             parsed.insert((domain.clone(), rule.header.clone()), rule);
         }
     }
-    let secrets: BTreeMap<String, String> = parsed
-        .values()
-        .map(|rule| (rule.to_key(), rule.secret_name().unwrap_or_default().to_owned()))
-        .collect();
-    if secrets.len() > HEADERS_MAX || secrets.keys().map(String::len).sum::<usize>() > BYTES_MAX {
+    let bytes: usize = parsed.values().map(|rule| rule.to_plaintext().len()).sum();
+    if parsed.len() > HEADERS_MAX || bytes > BYTES_MAX {
         return Err(invalid(format!("at most {HEADERS_MAX} headers and {BYTES_MAX} bytes are allowed")));
     }
     match without_headers.into_iter().find(|name| parsed.values().any(|rule| rule.domain.matches(name))) {
         Some(name) => Err(invalid(format!("to exempt {name} from a wildcard, give it a header of its own"))),
-        None => Ok(secrets),
+        None => Ok(parsed.into_values().collect()),
     }
 }
 
@@ -65,17 +61,20 @@ pub(crate) fn parse(rules: Option<&Rules>) -> Result<BTreeMap<String, String>, A
 pub(crate) async fn replace(
     requester: &Requester,
     view: &SandboxView,
-    mut secrets: BTreeMap<String, String>,
+    header_rules: Vec<HeaderRule>,
 ) -> Result<(), ApiError> {
     let attached = &view.record.spec.secrets;
-    if secrets.is_empty() && !attached.keys().any(|key| HeaderRule::is_key(key)) {
+    if header_rules.is_empty() && attached.header_rules.is_empty() {
         return Ok(());
     }
-    if !attached.keys().all(|key| HeaderRule::is_key(key)) {
+    let mut variables = BTreeMap::new();
+    if !attached.variables.is_empty() {
         let all: BTreeMap<_, _> = requester.perform(catalogue::ListSecrets {}).await?.into_iter().collect();
-        let variables = attached.iter().filter(|(key, _)| !HeaderRule::is_key(key));
-        secrets.extend(variables.filter_map(|(key, id)| Some((key.clone(), all.get(id)?.name.clone()))));
+        variables.extend(
+            attached.variables.iter().filter_map(|(key, id)| Some((key.clone(), all.get(id)?.name.clone()))),
+        );
     }
-    let set = ops::SetSecrets { sandbox: view.sandbox_id.into(), secrets, expected: Some(attached.clone()) };
+    let (sandbox, expected) = (view.sandbox_id.into(), Some(attached.clone()));
+    let set = ops::SetSecrets { sandbox, secrets: variables.into(), header_rules, expected };
     requester.perform(set).await.map(drop)
 }

@@ -10,6 +10,7 @@ use atoll_api::ids::{
 use atoll_api::isolation::Isolation;
 use atoll_api::permissions::{MemberRole, Permission};
 use atoll_api::sandbox::{Egress, Resources};
+use atoll_api::secrets::{AttachedSecrets, HeaderRule};
 use atoll_api::webhooks::MessageId;
 use atoll_api_rest::BuildProgress;
 use atoll_consensus::group::GroupStatus;
@@ -82,9 +83,11 @@ pub struct CreateSandbox {
     /// The requested volumes that resolved to buckets.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub buckets: Vec<BucketMount>,
-    /// Secret names by environment variable.
     #[serde(default)]
-    pub secrets: BTreeMap<String, String>,
+    pub secrets: AttachedSecrets<String>,
+    /// The receiving node encrypts these rules into `secrets`.
+    #[serde(skip)]
+    pub header_rules: Vec<HeaderRule>,
     /// Idempotency key. If an earlier request with this key created a sandbox, that sandbox is returned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<IdempotencyKey>,

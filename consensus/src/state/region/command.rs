@@ -11,6 +11,7 @@ use atoll_api::incidents::Incident;
 use atoll_api::isolation::Isolation;
 use atoll_api::labels::LabelUpdate;
 use atoll_api::sandbox::{Desired, Egress, Phase, Placement, Resources, SandboxSpec};
+use atoll_api::secrets::AttachedSecrets;
 use atoll_api::services::ServiceSpec;
 use atoll_api::termination::{FailureCause, TerminationReason};
 use atoll_api::tokens::TokenHash;
@@ -237,10 +238,10 @@ pub enum RegionCommand {
     /// Replaces the mapping from environment variables to secrets.
     SetSecrets {
         sandbox_id: SandboxId,
-        secrets: BTreeMap<String, uuid::Uuid>,
+        secrets: AttachedSecrets,
         /// The value that the proposer has read.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        expected: Option<BTreeMap<String, uuid::Uuid>>,
+        expected: Option<AttachedSecrets>,
         now_ms: u64,
     },
     /// Declares or replaces a service, or removes it if `spec` is `None`.

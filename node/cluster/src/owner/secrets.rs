@@ -4,14 +4,13 @@
 //! node. The node looks up the sandbox's secrets, and `atoll_egress` substitutes their values on the way to
 //! the host.
 
-use std::cell::LazyCell;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use atoll_api::ids::SandboxId;
 use atoll_api::runner::{Interception, RunnerSpec};
-use atoll_api::secrets::{HTTPS_PORT, HeaderRule, SecretHost};
+use atoll_api::secrets::{HTTPS_PORT, HeaderRule, SealedRule, SecretHost};
 use atoll_certs::sandbox_authority::SandboxAuthority;
 use atoll_certs::seal::ClusterSecret;
 use atoll_common::secrets::Secrets;
@@ -34,8 +33,6 @@ pub const AUTHORITY_SEED: &str = "seed of sandboxes' authorities";
 
 /// Purpose label for sealed header rules.
 const HEADER_RULE: &str = "header rule";
-/// Its space marks a sealed key as that of a rule.
-const SEALED_RULE_PREFIX: &str = "rule ";
 
 /// Returns the purpose label that binds a sealed key and value to their secret.
 pub fn seal_purpose(secret_id: Uuid) -> String {
@@ -60,15 +57,14 @@ pub fn unseal_seed(cluster: &ClusterGroup, secrets: &Secrets) -> Option<ClusterS
     Some(ClusterSecret::from_bytes(seed.try_into().ok()?))
 }
 
-/// Returns the key under which a rule is stored. It is sealed with the seed, because a rotation of the cluster secret
-/// cannot reseal the regions' records.
-pub fn seal_rule(seed: &ClusterSecret, rule: &HeaderRule) -> String {
-    format!("{SEALED_RULE_PREFIX}{}", STANDARD.encode(seed.seal(HEADER_RULE, rule.to_key().as_bytes())))
+/// Encrypts a rule with the seed, because a rotation of the cluster secret cannot reseal the regions' records.
+pub fn seal_rule(seed: &ClusterSecret, rule: &HeaderRule) -> SealedRule {
+    SealedRule(STANDARD.encode(seed.seal(HEADER_RULE, rule.to_plaintext().as_bytes())))
 }
 
-fn unseal_rule(seed: &ClusterSecret, key: &str) -> Option<HeaderRule> {
-    let sealed = STANDARD.decode(key.strip_prefix(SEALED_RULE_PREFIX)?).ok()?;
-    HeaderRule::from_key(&String::from_utf8(seed.unseal(HEADER_RULE, &sealed).ok()?).ok()?)
+fn unseal_rule(seed: &ClusterSecret, SealedRule(sealed): &SealedRule) -> Option<HeaderRule> {
+    let plaintext = seed.unseal(HEADER_RULE, &STANDARD.decode(sealed).ok()?).ok()?;
+    HeaderRule::from_plaintext(&String::from_utf8(plaintext).ok()?)
 }
 
 pub struct SandboxSecrets {
@@ -92,12 +88,11 @@ impl SandboxSecrets {
         let mut ports: BTreeSet<u16> = BTreeSet::new();
         let mut is_complete = true;
         self.cluster.read(|state| {
-            for (variable, secret_id) in &spec.secrets {
-                if HeaderRule::is_key(variable) {
-                    ports.insert(HTTPS_PORT);
-                    is_complete &= secret_id.is_nil() || state.secrets.contains_key(secret_id);
-                    continue;
-                }
+            for secret_id in spec.secrets.header_rules.values() {
+                ports.insert(HTTPS_PORT);
+                is_complete &= secret_id.is_none_or(|id| state.secrets.contains_key(&id));
+            }
+            for (variable, secret_id) in &spec.secrets.variables {
                 let Some(secret) = state.secrets.get(secret_id) else {
                     is_complete = false;
                     continue;
@@ -161,24 +156,8 @@ impl SandboxSecrets {
                 .then(|| (record.organization_id, record.spec.secrets.clone()))
         });
         let Some((organization_id, attached)) = attached else { return Vec::new() };
-        let (key, mut seen) = (secrets.current(), BTreeSet::new());
-        let seed = LazyCell::new(|| unseal_seed(cluster, secrets));
-        let unseal = |(name, id): (String, Uuid)| {
-            let rule = match HeaderRule::is_key(&name) {
-                true => {
-                    let Some(rule) = (*seed).as_ref().and_then(|seed| unseal_rule(seed, &name)) else {
-                        error!(%sandbox_id, "cannot decrypt a header rule; set the network rules again");
-                        return None;
-                    };
-                    Some(rule)
-                }
-                false if seen.insert(id) => None,
-                // Another variable holds the same placeholder.
-                false => return None,
-            };
-            if id.is_nil() {
-                return rule.map(Secret::literal);
-            }
+        let key = secrets.current();
+        let unseal = |id: Uuid, rule: Option<HeaderRule>| {
             let record = cluster.read(|state| state.secrets.get(&id).cloned());
             let record = record.filter(|secret| secret.organization_id == organization_id)?;
             let Some(value) = unseal_value(&key, id, &record) else {
@@ -195,7 +174,20 @@ impl SandboxSecrets {
                 rule,
             })
         };
-        attached.into_iter().filter_map(unseal).collect()
+        // Several variables may hold the same placeholder.
+        let ids: BTreeSet<Uuid> = attached.variables.into_values().collect();
+        let rules = attached.header_rules.into_iter().filter_map(|(sealed, id)| {
+            let Some(rule) = unseal_seed(cluster, secrets).and_then(|seed| unseal_rule(&seed, &sealed))
+            else {
+                error!(%sandbox_id, "cannot decrypt a header rule; set the network rules again");
+                return None;
+            };
+            match id {
+                Some(id) => unseal(id, Some(rule)),
+                None => Some(Secret::literal(rule)),
+            }
+        });
+        ids.into_iter().filter_map(|id| unseal(id, None)).chain(rules).collect()
     }
 }
 
@@ -213,11 +205,10 @@ mod tests {
         let rule = HeaderRule::new("a.org".parse().unwrap(), "X-Key", "Bearer hush-hush").unwrap();
         let seed = ClusterSecret::generate();
 
-        let key = seal_rule(&seed, &rule);
+        let sealed = seal_rule(&seed, &rule);
 
-        assert!(HeaderRule::is_key(&key) && HeaderRule::from_key(&key).is_none(), "{key}");
-        assert!(!key.contains("hush-hush"), "{key}");
-        assert!(unseal_rule(&seed, &key) == Some(rule));
-        assert!(unseal_rule(&ClusterSecret::generate(), &key).is_none());
+        assert!(!String::from_utf8_lossy(&STANDARD.decode(&sealed.0).unwrap()).contains("hush-hush"));
+        assert_eq!(unseal_rule(&seed, &sealed), Some(rule));
+        assert_eq!(unseal_rule(&ClusterSecret::generate(), &sealed), None);
     }
 }

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use atoll_api::access::Caller;
 use atoll_api::egress::EgressPolicy;
 use atoll_api::sandbox::Egress;
-use atoll_api::secrets::{HTTPS_PORT, HeaderRule, PLACEHOLDER_PREFIX, SecretHost};
+use atoll_api::secrets::{
+    AttachedSecrets, HTTPS_PORT, HeaderRule, PLACEHOLDER_PREFIX, SealedRule, SecretHost,
+};
 use atoll_certs::seal::ClusterSecret;
 use atoll_cluster::owner::secrets::{
     AUTHORITY_SEED, REPLICATION_TIMEOUT, seal_purpose, seal_rule, unseal_seed, unseal_value,
@@ -188,20 +190,15 @@ fn rotation_in_progress() -> OpError {
     OpError::unavailable("the cluster's secret is being replaced", 1)
 }
 
-/// Encrypts the header rules among the secrets that a request attaches to a sandbox.
+/// Returns each encrypted rule with the name of its secret.
 pub(crate) async fn seal_header_rules(
     cluster: &ClusterGroup,
     secrets: &Secrets,
-    attached: &mut BTreeMap<String, String>,
-) -> Result<(), OpError> {
+    rules: Vec<HeaderRule>,
+) -> Result<BTreeMap<SealedRule, Option<String>>, OpError> {
     ensure_authority_seed(cluster, secrets).await?;
     let seed = unseal_seed(cluster, secrets).ok_or_else(rotation_in_progress)?;
-    let seal = |(key, name): (String, String)| match HeaderRule::from_key(&key) {
-        Some(rule) => (seal_rule(&seed, &rule), name),
-        None => (key, name),
-    };
-    *attached = std::mem::take(attached).into_iter().map(seal).collect();
-    Ok(())
+    Ok(rules.iter().map(|rule| (seal_rule(&seed, rule), rule.secret_name().map(str::to_owned))).collect())
 }
 
 /// An empty list stands for every host on port 443.
@@ -213,30 +210,31 @@ fn adds_hosts(before: &[String], after: &[String]) -> bool {
     after.is_empty() && !before.is_empty() || !after.iter().all(was_allowed)
 }
 
-/// Resolves a map from environment variables to secret names into a map to secret IDs.
+/// Replaces the names of secrets with their IDs.
 pub(crate) async fn resolve_secrets(
     cluster: &ClusterGroup,
     caller: &Caller,
-    names: &BTreeMap<String, String>,
-) -> Result<BTreeMap<String, Uuid>, OpError> {
+    names: &AttachedSecrets<String>,
+) -> Result<AttachedSecrets, OpError> {
     if names.is_empty() {
-        return Ok(BTreeMap::new());
+        return Ok(AttachedSecrets::default());
     }
     let lookup = || {
         cluster.read(|state| {
             let by_name: BTreeMap<&str, Uuid> =
                 state.secrets_of(caller.organization_id).map(|(id, secret)| (&*secret.name, *id)).collect();
-            let id_of = |(variable, name): (&String, &String)| {
-                let exact = by_name.get(name.as_str()).copied();
-                let id = match HeaderRule::is_key(variable) {
-                    false => exact,
-                    true if name.is_empty() => Some(Uuid::nil()),
-                    // E2B's API stores names in lowercase.
-                    true => exact.or_else(|| by_name.get(name.to_ascii_lowercase().as_str()).copied()),
-                };
-                Ok((variable.clone(), id.ok_or_else(|| name.clone())?))
-            };
-            names.iter().map(id_of).collect::<Result<BTreeMap<_, _>, String>>()
+            let id_of = |name: &String| by_name.get(name.as_str()).copied().ok_or_else(|| name.clone());
+            // E2B's API stores names in lowercase.
+            let id_in_rule =
+                |name: &String| id_of(name).or_else(|name| id_of(&name.to_ascii_lowercase()).or(Err(name)));
+            let mut ids = AttachedSecrets::default();
+            for (variable, name) in &names.variables {
+                ids.variables.insert(variable.clone(), id_of(name)?);
+            }
+            for (rule, name) in &names.header_rules {
+                ids.header_rules.insert(rule.clone(), name.as_ref().map(id_in_rule).transpose()?);
+            }
+            Ok::<_, String>(ids)
         })
     };
     if let Ok(found) = lookup() {
@@ -248,10 +246,12 @@ pub(crate) async fn resolve_secrets(
 }
 
 /// Returns whether the secrets are old enough to have replicated to every node.
-pub(crate) fn are_secrets_replicated(cluster: &ClusterGroup, secrets: &BTreeMap<String, Uuid>) -> bool {
+pub(crate) fn are_secrets_replicated(cluster: &ClusterGroup, attached: &AttachedSecrets) -> bool {
     let since_ms = now_ms().saturating_sub(REPLICATION_TIMEOUT.as_millis() as u64);
     let is_old = |secret: &SecretRecord| secret.created_at_ms < since_ms;
-    cluster.read(|state| secrets.values().all(|id| state.secrets.get(id).is_some_and(is_old)))
+    // A rule also needs the seed, whose age is unknown.
+    attached.header_rules.values().all(Option::is_some)
+        && cluster.read(|state| attached.secrets().all(|id| state.secrets.get(id).is_some_and(is_old)))
 }
 
 /// Validates the outbound proxy setting. Traffic through a user's proxy bypasses the node's proxy, which

@@ -1,12 +1,12 @@
 //! Creates sandboxes: resolves the request's names, and performs the steps that [`atoll_consensus::create`] plans.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{RegionOrdinal, SandboxId};
 use atoll_api::labels::LabelSettings;
 use atoll_api::sandbox::{Desired, Egress, Link, Phase, SandboxSpec, VolumeMount, Volumes};
+use atoll_api::secrets::AttachedSecrets;
 use atoll_api::tokens::PreviewToken;
 use atoll_api_rest::BuildProgress;
 use atoll_common::clock::now_ms;
@@ -20,7 +20,6 @@ use atoll_consensus::state::region::{IdempotencyKey, Intervals, NewSandbox, Regi
 use atoll_ops::spec::{AUTO_ARCHIVE_MINUTES, egress_of, spec_of};
 use atoll_ops::*;
 use tracing::{debug, info};
-use uuid::Uuid;
 
 use super::placement::map_create_rejection;
 use super::resources::expiry_after;
@@ -319,6 +318,5 @@ pub(crate) fn validate_isolation(
 struct Attachments {
     linked_to: Option<SandboxView>,
     mounts: Vec<VolumeMount>,
-    /// Secret IDs by environment variable.
-    secrets: BTreeMap<String, Uuid>,
+    secrets: AttachedSecrets,
 }

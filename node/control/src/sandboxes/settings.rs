@@ -108,7 +108,7 @@ impl SettingsHandler {
     }
 
     async fn set_secrets(&self, caller: &Caller, set: SetSecrets) -> Result<SandboxView, OpError> {
-        let SetSecrets { sandbox, secrets, expected } = set;
+        let SetSecrets { sandbox, secrets, header_rules: _, expected } = set;
         // A name may have been deleted or reused through another node.
         self.records.cluster.catch_up().await;
         let secrets = resolve_secrets(&self.records.cluster, caller, &secrets).await?;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use atoll_api::egress::PolicyUpdate;
 use atoll_api::labels::LabelUpdate;
 use atoll_api::sandbox::Egress;
+use atoll_api::secrets::{AttachedSecrets, HeaderRule};
 use atoll_consensus::state::region::TimeoutChange;
-use uuid::Uuid;
 
 use crate::{IntervalChange, SandboxReference, SandboxView};
 
@@ -24,12 +24,15 @@ regional_operations! {
         } -> SandboxView,
         /// Changes parts of the egress policy atomically.
         UpdateEgressPolicy { sandbox: SandboxReference, update: PolicyUpdate } -> SandboxView,
-        /// Replaces the sandbox's secrets. The map is from environment variable to secret name.
+        /// Replaces the sandbox's secrets.
         /// Fails with a conflict if the current secrets differ from `expected`.
         SetSecrets {
             sandbox: SandboxReference,
-            secrets: BTreeMap<String, String>,
-            expected: Option<BTreeMap<String, Uuid>>,
+            secrets: AttachedSecrets<String>,
+            /// The receiving node encrypts these rules into `secrets`.
+            #[serde(skip)]
+            header_rules: Vec<HeaderRule>,
+            expected: Option<AttachedSecrets>,
         } -> SandboxView,
         SetLabels { sandbox: SandboxReference, labels: BTreeMap<String, String> } -> SandboxView,
         /// Sets and removes individual labels atomically.

@@ -272,7 +272,7 @@ fn route_cases() -> Vec<RouteCase> {
             Some(catalogue::UpdateSecret { secret_id: registry_id, secret: secret(None, Some("b.org")) }.into()), "Secret"),
         ("DELETE", format!("/api/secret/{registry_id}"), Value::Null, 204, Some(catalogue::DeleteSecret { secret_id: registry_id }.into()), ""),
         ("PUT", format!("/api/sandbox/{NAME}/secrets"), json!({"secrets": [{"KEY": "prod"}]}), 200,
-            Some(regional::SetSecrets { sandbox: by_name(), secrets: [("KEY".into(), "prod".into())].into(), expected: None }.into()), "Sandbox"),
+            Some(regional::SetSecrets { sandbox: by_name(), secrets: std::collections::BTreeMap::from([("KEY".into(), "prod".into())]).into(), header_rules: Vec::new(), expected: None }.into()), "Sandbox"),
         ("GET", format!("/api/sandbox/{NAME}/services"), Value::Null, 200,
             Some(regional::ListServices { sandbox: by_name() }.into()), ""),
         ("GET", format!("/api/sandbox/{NAME}/services/web?wait=5"), Value::Null, 200,

@@ -79,7 +79,7 @@ pub(super) fn parse(request: CreateRequest) -> Result<CreateSandbox, ApiError> {
         deletes_when_idle: idle.is_some_and(IdlePolicy::deletes),
         ttl_minutes,
         volumes: validate::mounts(MOUNT_FIELDS, volumes.into_iter().flatten().map(mount).collect())?,
-        secrets,
+        secrets: secrets.into(),
         ..CreateSandbox::default()
     })
 }
@@ -168,7 +168,7 @@ mod tests {
         assert_eq!((create.name.as_deref(), create.snapshot.as_deref()), (Some("a"), Some("py")));
         assert_eq!(create.labels, [("x".into(), "y".into())].into());
         assert_eq!((create.cpu, create.memory_gib, create.disk_gib), (Some(3), Some(2), Some(10)));
-        assert_eq!(create.secrets, [("KEY".into(), "KEY".into()), ("B".into(), "b".into())].into());
+        assert_eq!(create.secrets.variables, [("KEY".into(), "KEY".into()), ("B".into(), "b".into())].into());
         assert_eq!((create.auto_pause_minutes, create.ttl_minutes), (Some(2), Some(60)));
         assert_eq!(create.egress.domains, ["a.example"]);
         assert!(!create.egress.block_all);

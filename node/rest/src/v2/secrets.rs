@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use atoll_api::secrets::HeaderRule;
 use atoll_api_rest::{Timestamp, UpdateSecret};
 use atoll_consensus::state::cluster::SecretRecord;
 use atoll_ops::{SandboxView, catalogue, regional as ops};
@@ -174,8 +173,14 @@ pub(crate) async fn replace_attached(
     let secrets = checked(vec![by_variable(secrets)])?;
     let before = requester.perform(ops::Get { sandbox: sandbox.clone() }).await?;
     let current = before.record.spec.secrets.clone();
-    let precondition = Precondition::check(&headers, revision(&current), "STALE_SECRETS_REVISION")?;
-    let set = ops::SetSecrets { sandbox, secrets, expected: precondition.expected(current) };
+    let precondition =
+        Precondition::check(&headers, revision(&current.to_stored()), "STALE_SECRETS_REVISION")?;
+    let set = ops::SetSecrets {
+        sandbox,
+        secrets: secrets.into(),
+        header_rules: Vec::new(),
+        expected: precondition.expected(current),
+    };
     let view = requester.perform(set).await.map_err(|error| precondition.map_conflict(error))?;
     Ok((StatusCode::ACCEPTED, attached_response(&requester, &view).await?).into_response())
 }
@@ -191,11 +196,11 @@ async fn attached_response(requester: &Requester, view: &SandboxView) -> Result<
     };
     // Skip secrets that have since been deleted.
     let bindings: Vec<SecretBinding> = attached
+        .variables
         .iter()
-        .filter(|(env, _)| !HeaderRule::is_key(env))
         .filter_map(|(env, id)| Some(SecretBinding { name: names.get(id)?.clone(), env: env.clone() }))
         .collect();
-    let revision = revision(attached);
+    let revision = revision(&attached.to_stored());
     let response = SandboxSecrets {
         secrets: bindings.iter().map(|binding| binding.name.clone()).collect(),
         bindings,

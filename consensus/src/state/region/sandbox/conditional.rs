@@ -1,11 +1,9 @@
 //! Sandbox settings that support compare-and-swap updates.
 
-use std::collections::BTreeMap;
-
 use atoll_api::egress::EgressPolicy;
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Desired, Egress};
-use uuid::Uuid;
+use atoll_api::secrets::AttachedSecrets;
 
 use crate::state::region::apply::ApplyResult;
 use crate::state::region::{Intervals, RegionRejection, RegionState};
@@ -42,8 +40,8 @@ impl RegionState {
     pub(crate) fn set_secrets(
         &mut self,
         sandbox_id: SandboxId,
-        secrets: BTreeMap<String, Uuid>,
-        expected: Option<&BTreeMap<String, Uuid>>,
+        secrets: AttachedSecrets,
+        expected: Option<&AttachedSecrets>,
         now_ms: u64,
     ) -> ApplyResult {
         require_unmodified(&self.live_record(sandbox_id)?.spec.secrets, expected, &secrets)?;

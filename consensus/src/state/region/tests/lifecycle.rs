@@ -6,6 +6,8 @@ use atoll_api::egress::{Action, EgressPolicy};
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Egress, Phase, Resources};
 
+use atoll_api::secrets::AttachedSecrets;
+
 use super::world::*;
 use crate::state::region::RegionRejection::*;
 use crate::state::region::*;
@@ -697,7 +699,8 @@ fn conditional_egress_update_is_rejected_after_a_concurrent_change() {
 #[test]
 fn conditional_secrets_update_is_rejected_after_a_concurrent_change() {
     let mut world = World::with_nodes(1).running(1, 1);
-    let secrets = |id: u128| BTreeMap::from([("KEY".to_owned(), uuid::Uuid::from_u128(id))]);
+    let secrets =
+        |id: u128| AttachedSecrets::from(BTreeMap::from([("KEY".to_owned(), uuid::Uuid::from_u128(id))]));
     let swap = |expected: Option<u128>, new: u128| RegionCommand::SetSecrets {
         sandbox_id: sandbox_id(1),
         secrets: secrets(new),

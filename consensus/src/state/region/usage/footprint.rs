@@ -84,7 +84,7 @@ impl RegionState {
                 (
                     record.organization_id,
                     0,
-                    text_bytes(secrets.keys()).saturating_sub(text_bytes(record.spec.secrets.keys())),
+                    text_bytes(secrets.texts()).saturating_sub(text_bytes(record.spec.secrets.texts())),
                 )
             }),
             SetService { sandbox_id, name, spec: Some(spec), .. } => {
@@ -111,7 +111,7 @@ pub(crate) fn stored_bytes(record: &SandboxRecord) -> usize {
 fn record_bytes(spec: &SandboxSpec, labels: &BTreeMap<String, String>) -> usize {
     let mounts = spec.volumes.mounted().iter().chain(spec.buckets.iter().map(|bucket| &bucket.mount));
     let paths = mounts.flat_map(|mount| [&mount.path, &mount.sub_path]);
-    let others = spec.entrypoint.iter().chain(spec.secrets.keys()).chain(paths);
+    let others = spec.entrypoint.iter().chain(spec.secrets.texts()).chain(paths);
     let services: usize = spec.services.specs.iter().map(service_bytes).sum();
     services + map_bytes(labels) + map_bytes(&spec.env) + egress_bytes(&spec.egress) + text_bytes(others)
 }

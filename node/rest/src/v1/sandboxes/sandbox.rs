@@ -236,9 +236,9 @@ pub(crate) async fn set_secrets(
     path: PathParams,
     Body(body): Body<UpdateSandboxSecrets>,
 ) -> Result<Json<Sandbox>, ApiError> {
-    let secrets = secrets::by_variable(body.secrets)?;
-    perform_and_present(&requester, ops::SetSecrets { sandbox: path.sandbox()?, secrets, expected: None })
-        .await
+    let secrets = secrets::by_variable(body.secrets)?.into();
+    let set = ops::SetSecrets { sandbox: path.sandbox()?, secrets, header_rules: Vec::new(), expected: None };
+    perform_and_present(&requester, set).await
 }
 
 /// Replaces all labels, except for omitted settings that were given as fields.
