@@ -12,7 +12,7 @@ use crate::buckets::BucketMount;
 use crate::egress::EgressPolicy;
 use crate::ids::{ImageRef, OrganizationId};
 use crate::isolation::Isolation;
-use crate::sandbox::{Egress, Link, Resources, SandboxSpec, Volumes, yes};
+use crate::sandbox::{Egress, Link, RecordKind, Resources, SandboxSpec, yes};
 use crate::secrets::AttachedSecrets;
 use crate::services::DeclaredServices;
 
@@ -37,8 +37,8 @@ pub struct RunnerSpec {
     pub allow_sudo: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub link: Option<Link>,
-    #[serde(default, skip_serializing_if = "Volumes::is_none")]
-    pub volumes: Volumes,
+    #[serde(default, rename = "volumes", skip_serializing_if = "RecordKind::is_plain_sandbox")]
+    pub kind: RecordKind,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub buckets: Vec<BucketMount>,
     #[serde(default, skip_serializing_if = "AttachedSecrets::is_empty")]
@@ -130,7 +130,7 @@ impl From<SandboxSpec> for RunnerSpec {
             egress,
             allow_sudo,
             link,
-            volumes,
+            kind,
             buckets,
             secrets,
             services,
@@ -148,7 +148,7 @@ impl From<SandboxSpec> for RunnerSpec {
             egress: egress.into(),
             allow_sudo,
             link,
-            volumes,
+            kind,
             buckets,
             secrets,
             services,

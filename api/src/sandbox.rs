@@ -46,8 +46,8 @@ pub struct SandboxSpec {
     pub allow_sudo: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub link: Option<Link>,
-    #[serde(default, skip_serializing_if = "Volumes::is_none")]
-    pub volumes: Volumes,
+    #[serde(default, rename = "volumes", skip_serializing_if = "RecordKind::is_plain_sandbox")]
+    pub kind: RecordKind,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub buckets: Vec<BucketMount>,
     #[serde(default, skip_serializing_if = "AttachedSecrets::is_empty")]
@@ -79,7 +79,7 @@ impl SandboxSpec {
             egress: Egress::default(),
             allow_sudo: true,
             link: None,
-            volumes: Volumes::None,
+            kind: RecordKind::default(),
             buckets: Vec::new(),
             secrets: AttachedSecrets::default(),
             services: DeclaredServices::default(),
@@ -95,26 +95,65 @@ impl SandboxSpec {
     }
 }
 
-/// Whether a sandbox mounts volumes or is itself a volume.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Volumes {
-    #[default]
+/// Whether a spec describes a sandbox or a volume. Both have a disk, which is placed, saved and moved in the same way.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredKind", into = "StoredKind")]
+pub enum RecordKind {
+    Sandbox {
+        /// The mounted volumes, which are all on the sandbox's node.
+        volumes: Vec<VolumeMount>,
+    },
+    /// A disk that sandboxes mount. It accepts no connections.
+    Volume,
+}
+
+impl Default for RecordKind {
+    fn default() -> RecordKind {
+        RecordKind::Sandbox { volumes: Vec::new() }
+    }
+}
+
+impl RecordKind {
+    /// Returns whether this is a sandbox that mounts no volume.
+    pub fn is_plain_sandbox(&self) -> bool {
+        *self == RecordKind::default()
+    }
+
+    pub fn is_volume(&self) -> bool {
+        *self == RecordKind::Volume
+    }
+
+    pub fn mounts(&self) -> &[VolumeMount] {
+        match self {
+            RecordKind::Sandbox { volumes } => volumes,
+            RecordKind::Volume => &[],
+        }
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+enum StoredKind {
     None,
-    /// The mounted volumes, which are all on the sandbox's node.
     Mounted(Vec<VolumeMount>),
-    /// The record is a volume: a disk that other sandboxes mount. It accepts no connections.
     Itself,
 }
 
-impl Volumes {
-    pub fn is_none(&self) -> bool {
-        *self == Volumes::None
+impl From<StoredKind> for RecordKind {
+    fn from(stored: StoredKind) -> RecordKind {
+        match stored {
+            StoredKind::None => RecordKind::default(),
+            StoredKind::Mounted(volumes) => RecordKind::Sandbox { volumes },
+            StoredKind::Itself => RecordKind::Volume,
+        }
     }
+}
 
-    pub fn mounted(&self) -> &[VolumeMount] {
-        match self {
-            Volumes::Mounted(volumes) => volumes,
-            Volumes::None | Volumes::Itself => &[],
+impl From<RecordKind> for StoredKind {
+    fn from(kind: RecordKind) -> StoredKind {
+        match kind {
+            RecordKind::Sandbox { volumes } if volumes.is_empty() => StoredKind::None,
+            RecordKind::Sandbox { volumes } => StoredKind::Mounted(volumes),
+            RecordKind::Volume => StoredKind::Itself,
         }
     }
 }

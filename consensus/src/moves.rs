@@ -52,7 +52,7 @@ impl Drain {
         for (id, record) in state.assignments(owner).filter(|(_, record)| !is_pinned_by_memory(record)) {
             if grouped.contains(&id) || state.is_movable(id, record) {
                 drain.movable.insert(id);
-            } else if record.phase == Phase::Running && !record.is_volume() && record.warm_pool().is_none() {
+            } else if record.phase == Phase::Running && record.is_user_sandbox() {
                 drain.staying += 1;
             }
         }

@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use atoll_api::ids::{NodeId, SandboxId};
-use atoll_api::sandbox::{Desired, Phase, VolumeMount, Volumes};
+use atoll_api::sandbox::{Desired, Phase, RecordKind, VolumeMount};
 use atoll_consensus::RegionGroup;
 use atoll_consensus::membership::voter_count;
 use atoll_consensus::simulation::Simulation;
@@ -206,10 +206,12 @@ impl Region {
         let (name, path) = ("volume".to_owned(), "/mnt".to_owned());
         let mount =
             VolumeMount { volume: sandbox_id(VOLUME), name, path, sub_path: String::new(), read_only: false };
-        for (sandbox, volumes) in [(VOLUME, Volumes::Itself), (VOLUME_USER, Volumes::Mounted(vec![mount]))] {
+        for (sandbox, volumes) in
+            [(VOLUME, RecordKind::Volume), (VOLUME_USER, RecordKind::Sandbox { volumes: vec![mount] })]
+        {
             let mut command = create(sandbox, 1, sandbox);
             if let RegionCommand::CreateSandbox { sandbox, .. } = &mut command {
-                sandbox.spec.volumes = volumes;
+                sandbox.spec.kind = volumes;
             }
             self.group().propose(command).await.expect("no fault has been injected yet");
             let is_running = async || self.check_sandbox(sandbox_id(sandbox)).is_none();

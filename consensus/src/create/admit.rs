@@ -95,7 +95,7 @@ pub fn admit(
         }
         (requested, actual) => requested.or(actual),
     };
-    let mut mounts = spec.volumes.mounted().iter().chain(spec.buckets.iter().map(|bucket| &bucket.mount));
+    let mut mounts = spec.kind.mounts().iter().chain(spec.buckets.iter().map(|bucket| &bucket.mount));
     if spec.docker && mounts.any(|mount| Path::new(&mount.path).starts_with(DOCKER_DATA)) {
         return Err(CreateRejection::MountHidesDocker);
     }
@@ -145,7 +145,7 @@ fn resumable_memory<'a>(
     let (settings, snapshot, spec) = (&request.settings, request.snapshot, &request.spec);
     // Resumed processes would keep their user and lack these attachments.
     let is_plain_copy = spec.user == snapshot.default_user
-        && spec.volumes.mounted().is_empty()
+        && spec.kind.mounts().is_empty()
         && spec.buckets.is_empty()
         && spec.secrets.is_empty();
     let memory = snapshot.memory.as_ref()?;

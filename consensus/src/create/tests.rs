@@ -5,7 +5,7 @@ use atoll_api::egress::EgressPolicy;
 use atoll_api::ids::{SandboxId, SnapshotId, UserId};
 use atoll_api::isolation::Isolation::{Gvisor, SharedKernel, Vm};
 use atoll_api::labels::LabelSettings;
-use atoll_api::sandbox::{Phase, Resources, VolumeMount, Volumes};
+use atoll_api::sandbox::{Phase, RecordKind, Resources, VolumeMount};
 
 use super::CreateRejection::*;
 use super::placement::{MAX_PROPOSALS, PEER_DISCOVERY_MS};
@@ -282,7 +282,7 @@ fn isolation_is_never_weaker_than_anyone_asks_for() {
         ),
         (
             "volume in Docker's directory",
-            |c| c.docker().spec.volumes = Volumes::Mounted(vec![mount("/var/lib/docker")]),
+            |c| c.docker().spec.kind = RecordKind::Sandbox { volumes: vec![mount("/var/lib/docker")] },
             Err(MountHidesDocker),
         ),
         ("beside Docker's directory", |c| _ = c.docker().bucket("/var/lib/docker2"), Ok(Gvisor)),

@@ -42,7 +42,7 @@ pub use durability::{
 pub use index::NodeUsage;
 pub use inheritance::Successor;
 pub use query::{Cursor, Page, SandboxFilter, is_claimable_as};
-pub use record::{Access, Failover, Origin, RecordKind, Resize, RestorePointFailure, SandboxRecord, Storage};
+pub use record::{Access, Failover, Origin, Resize, RestorePointFailure, SandboxRecord, Storage};
 pub use sandbox::build::BuildOutcome;
 pub use sandbox::idle_policy::{IdleAction, IdleChange, IdlePolicy};
 pub use sandbox::lifecycle::{PUBLIC_PORTS_MAX, RETRY_WINDOW_MS};

@@ -86,8 +86,7 @@ impl Records {
                 let record = state.sandboxes.get(&sandbox_id)?;
                 let is_visible = record.organization_id == caller.organization_id
                     && record.desired != Desired::Deleted
-                    && record.warm_pool().is_none()
-                    && !record.is_volume();
+                    && record.is_user_sandbox();
                 is_visible.then(|| self.view(state, sandbox_id, record))
             })
             .map(|view| self.with_build(view))

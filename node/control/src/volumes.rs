@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{NodeId, RegionName, RequestId, SandboxId};
-use atoll_api::sandbox::{Desired, Egress, Phase, Resources, SandboxSpec, VolumeMount, Volumes};
+use atoll_api::sandbox::{Desired, Egress, Phase, RecordKind, Resources, SandboxSpec, VolumeMount};
 use atoll_api::tokens::PreviewToken;
 use atoll_cluster::owner::moves::move_volume;
 use atoll_common::clock::now_ms;
@@ -203,7 +203,7 @@ impl RegionHandler {
                 resources,
                 entrypoint: Vec::new(),
                 egress: Egress { block_all: true, ..Egress::default() },
-                volumes: Volumes::Itself,
+                kind: RecordKind::Volume,
                 ..default_spec(snapshot_name, snapshot)
             },
             labels,

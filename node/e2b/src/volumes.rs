@@ -73,7 +73,7 @@ pub(crate) fn parse_mounts(mounts: Vec<Mount>) -> Result<Vec<MountSpec>, ApiErro
 }
 
 pub(crate) fn describe_mounts(spec: &SandboxSpec) -> Vec<Value> {
-    let disks = spec.volumes.mounted().iter();
+    let disks = spec.kind.mounts().iter();
     let all = disks.chain(spec.buckets.iter().map(|bucket| &bucket.mount));
     all.map(|mount| json!({ "name": mount.name, "path": mount.path })).collect()
 }

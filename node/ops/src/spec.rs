@@ -29,7 +29,7 @@ pub fn spec_of(create: &CreateSandbox, snapshot_name: String, snapshot: Snapshot
         egress: egress_of(create, snapshot.egress.as_deref()),
         allow_sudo: snapshot.allow_sudo,
         link: None,
-        volumes: Default::default(),
+        kind: Default::default(),
         secrets: Default::default(),
         buckets: create.buckets.clone(),
         isolation: snapshot.isolation,

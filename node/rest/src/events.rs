@@ -156,7 +156,7 @@ fn published_view(
     sandbox_id: SandboxId,
 ) -> Option<Arc<SandboxView>> {
     let record = state.sandboxes.get(&sandbox_id);
-    let record = record.filter(|record| record.warm_pool().is_none() && !record.is_volume())?;
+    let record = record.filter(|record| record.is_user_sandbox())?;
     Some(Arc::new(SandboxView {
         sandbox_id,
         region: home.clone(),

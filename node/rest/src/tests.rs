@@ -30,7 +30,7 @@ use atoll_api::ids::{
     Generation, NodeId, OrganizationId, RegionOrdinal, RequestId, SandboxId, UserId, WarmPoolId,
 };
 use atoll_api::permissions::{MemberRole, Permission};
-use atoll_api::sandbox::{Desired, Phase, Placement, Resources, SandboxSpec, Volumes};
+use atoll_api::sandbox::{Desired, Phase, Placement, Resources, SandboxSpec};
 use atoll_api::tokens::{ApiKey, SignedPreviewToken, SshToken, TokenHash};
 use atoll_api::webhooks::{MessageId, WebhookEvent};
 use atoll_api_rest::{BuildProgress, SandboxState, Timestamp};

@@ -20,7 +20,6 @@ use std::sync::Arc;
 use atoll_api::daemon::{DaemonConfig, Hello, Trust};
 use atoll_api::ids::Generation;
 use atoll_api::runner::RunnerSpec;
-use atoll_api::sandbox::Volumes;
 use rand::RngCore;
 use tokio::io::AsyncReadExt;
 use tokio::net::{UnixListener, UnixStream};
@@ -152,7 +151,7 @@ impl Mounts {
     ) -> Result<HelloListener, RuntimeError> {
         let mount = self.prepare(incarnation)?;
         let secret = Secret::generate();
-        let runs_services = !incarnation.is_build() && spec.volumes != Volumes::Itself;
+        let runs_services = !incarnation.is_build() && !spec.kind.is_volume();
         let config = DaemonConfig {
             sandbox_id: incarnation.sandbox_id.to_string(),
             secret: secret.reveal().to_owned(),

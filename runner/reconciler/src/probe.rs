@@ -82,7 +82,7 @@ pub(crate) fn spec(image: &str) -> RunnerSpec {
         egress: RunnerEgress { block_all: true, ..RunnerEgress::default() },
         allow_sudo: false,
         link: None,
-        volumes: Default::default(),
+        kind: Default::default(),
         secrets: Default::default(),
         buckets: Default::default(),
         isolation: Default::default(),

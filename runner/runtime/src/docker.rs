@@ -446,7 +446,7 @@ impl Runtime for DockerRuntime {
         container::check_isolation(spec)?;
         egress::reject_allowlists(&spec.egress)?;
         egress::reject_links(spec)?;
-        if !spec.volumes.is_none() {
+        if !spec.kind.is_plain_sandbox() {
             return Err(RuntimeError::Spec(
                 "the docker runtime has no volumes: use nodes with the embedded runtime".into(),
             ));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use atoll_api::runner::RunnerSpec;
-use atoll_api::sandbox::{Phase, VolumeMount, Volumes};
+use atoll_api::sandbox::{Phase, RecordKind, VolumeMount};
 use atoll_reconciler::ReportKind;
 use atoll_runtime::{Flush, FoundState, LayerFormat, Runtime};
 use tokio::io::AsyncReadExt;
@@ -22,14 +22,14 @@ pub const TESTS: &[TestCase] = &[
 pub const VOLUME: u8 = 9;
 
 pub fn volume_spec(image: &str) -> RunnerSpec {
-    RunnerSpec { volumes: Volumes::Itself, ..spec(image) }
+    RunnerSpec { kind: RecordKind::Volume, ..spec(image) }
 }
 
 pub fn spec_with_mount(user: &str, path: &str, sub_path: &str) -> RunnerSpec {
     let (path, sub_path) = (path.to_owned(), sub_path.to_owned());
     let volume =
         VolumeMount { volume: sandbox(VOLUME), name: "data".into(), path, sub_path, read_only: false };
-    RunnerSpec { user: user.into(), volumes: Volumes::Mounted(vec![volume]), ..spec(IMAGE) }
+    RunnerSpec { user: user.into(), kind: RecordKind::Sandbox { volumes: vec![volume] }, ..spec(IMAGE) }
 }
 
 async fn with_volume(host: &Host) -> Harness {
@@ -46,7 +46,7 @@ fn are_shared(host: &Host) {
         harness.place(2, spec_with_mount("user", "/mnt/data", ""));
         harness.place(3, spec_with_mount("user", "/part", "some/part"));
         let mut reader = spec_with_mount("root", "/mnt/data", "");
-        if let Volumes::Mounted(volumes) = &mut reader.volumes {
+        if let RecordKind::Sandbox { volumes } = &mut reader.kind {
             volumes[0].read_only = true;
         }
         harness.place(4, reader);

@@ -210,7 +210,7 @@ impl Index {
         if let Some(link) = &record.spec.link {
             self.linked.entry(link.to).or_default().insert(sandbox_id);
         }
-        for mounted in record.spec.volumes.mounted() {
+        for mounted in record.spec.kind.mounts() {
             self.users.entry(mounted.volume).or_default().insert(sandbox_id);
         }
         match record.warm_pool() {
@@ -283,7 +283,7 @@ impl Index {
         if let Some(link) = &record.spec.link {
             remove_dependent(&mut self.linked, link.to, sandbox_id);
         }
-        for mounted in record.spec.volumes.mounted() {
+        for mounted in record.spec.kind.mounts() {
             remove_dependent(&mut self.users, mounted.volume, sandbox_id);
         }
         if record.is_volume() {

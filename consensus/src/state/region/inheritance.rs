@@ -87,7 +87,7 @@ impl SandboxRecord {
             snapshot: _,
             image: _,
             env: _,
-            volumes: _,
+            kind: _,
             buckets: _,
             secrets: _,
             services: _,

@@ -121,7 +121,7 @@ fn check_link(state: &RegionState, sandbox_id: SandboxId, record: &SandboxRecord
 }
 
 fn check_volumes(state: &RegionState, sandbox_id: SandboxId, record: &SandboxRecord) {
-    for mounted in record.spec.volumes.mounted().iter().filter(|_| record.desired != Desired::Deleted) {
+    for mounted in record.spec.kind.mounts().iter().filter(|_| record.desired != Desired::Deleted) {
         let volume =
             state.sandboxes.get(&mounted.volume).expect("a volume outlives the sandboxes that mount it");
         assert_ne!(

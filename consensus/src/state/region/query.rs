@@ -129,9 +129,8 @@ impl RegionState {
     /// Returns the data needed for access control and routing. Returns `None` for deleted sandboxes, volumes
     /// and warm pool members, which accept no connections.
     pub fn facts(&self, sandbox_id: SandboxId) -> Option<SandboxFacts> {
-        let is_connectable = |record: &&SandboxRecord| {
-            record.desired != Desired::Deleted && record.warm_pool().is_none() && !record.is_volume()
-        };
+        let is_connectable =
+            |record: &&SandboxRecord| record.desired != Desired::Deleted && record.is_user_sandbox();
         let record = self.sandboxes.get(&sandbox_id).filter(is_connectable)?;
         Some(record.facts_of(sandbox_id))
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::ids::{ImageRef, OrganizationId, SandboxId, SnapshotId};
 use atoll_api::isolation::Isolation;
-use atoll_api::sandbox::{Desired, Phase, Placement, Resources, SandboxSpec, Volumes};
+use atoll_api::sandbox::{Desired, Phase, Placement, Resources, SandboxSpec};
 use atoll_api::termination::{FailureCause, Termination};
 use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
@@ -57,14 +57,6 @@ pub struct SandboxRecord {
     pub storage: Storage,
     pub origin: Origin,
     pub resize: Resize,
-}
-
-/// Whether a [`SandboxRecord`] describes a sandbox or a volume.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RecordKind {
-    Sandbox,
-    /// A disk that sandboxes mount. Clients cannot connect to it.
-    Volume,
 }
 
 /// The settings and keys that control access to a sandbox's previews and file links.
@@ -181,15 +173,12 @@ impl SandboxRecord {
         self.phase == Phase::Running && self.unresponsive_at == Some((self.placement, self.desired_version))
     }
 
-    /// The stored format keeps the kind in `spec.volumes`, from where it also reaches the runner.
-    pub fn kind(&self) -> RecordKind {
-        match self.spec.volumes {
-            Volumes::Itself => RecordKind::Volume,
-            Volumes::None | Volumes::Mounted(_) => RecordKind::Sandbox,
-        }
+    pub fn is_volume(&self) -> bool {
+        self.spec.kind.is_volume()
     }
 
-    pub fn is_volume(&self) -> bool {
-        self.kind() == RecordKind::Volume
+    /// Returns whether clients know this record as a sandbox. It is neither a volume nor a member of a warm pool.
+    pub fn is_user_sandbox(&self) -> bool {
+        !self.is_volume() && self.warm_pool().is_none()
     }
 }

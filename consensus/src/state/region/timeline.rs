@@ -149,10 +149,7 @@ impl Timelines {
     }
 
     fn covers(&self, record: &SandboxRecord) -> bool {
-        self.is_enabled
-            && record.desired != Desired::Deleted
-            && record.warm_pool().is_none()
-            && !record.is_volume()
+        self.is_enabled && record.desired != Desired::Deleted && record.is_user_sandbox()
     }
 }
 

@@ -401,9 +401,8 @@ impl RegionController {
         let is_running = |record: &SandboxRecord| {
             matches!(record.desired, Desired::Running | Desired::Paused)
                 && !matches!(record.phase, Phase::Failed { .. })
-                && record.warm_pool().is_none()
                 && record.waiting.is_none()
-                && !record.is_volume()
+                && record.is_user_sandbox()
         };
         let stop = |sandbox_id| {
             let message = Some("the organization is suspended".to_owned());

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use atoll_api::durability::OnPartition;
 use atoll_api::egress::EgressPolicy;
 use atoll_api::ids::{Generation, OrganizationId, SandboxId};
-use atoll_api::sandbox::{Desired, Phase, Volumes};
+use atoll_api::sandbox::{Desired, Phase};
 use atoll_consensus::state::cluster::UnknownOrganization;
 use atoll_consensus::state::region::{ChangeCursor, RegionState, SandboxRecord, Warm};
 use atoll_reconciler::{Assignment, CaptureRequest, CheckpointPolicy, CheckpointTaken, Origin};
@@ -161,7 +161,7 @@ impl Owner {
         mut assignment: Assignment,
         organization_id: OrganizationId,
     ) -> Option<Assignment> {
-        if assignment.spec.volumes == Volumes::Itself {
+        if assignment.spec.kind.is_volume() {
             return Some(assignment);
         }
         let own = &assignment.spec.egress;
@@ -265,7 +265,7 @@ pub(super) fn restore_point_ms(record: &SandboxRecord) -> u64 {
 
 fn is_dependent(record: &SandboxRecord) -> bool {
     let spec = &record.spec;
-    !(spec.volumes.is_none() && spec.buckets.is_empty() && spec.secrets.is_empty())
+    !(spec.kind.is_plain_sandbox() && spec.buckets.is_empty() && spec.secrets.is_empty())
 }
 
 /// Returns whether the sandbox can be assigned. A sandbox that waits for its disk (a fork or a pending build)
@@ -275,12 +275,12 @@ fn is_ready(state: &RegionState, record: &SandboxRecord) -> bool {
         |volume: SandboxId| state.sandboxes.get(&volume).is_some_and(|volume| volume.phase == Phase::Running);
     let may_mount = record.phase != Phase::Pending
         || record.desired == Desired::Deleted
-        || record.spec.volumes.mounted().iter().all(|mounted| is_running(mounted.volume));
+        || record.spec.kind.mounts().iter().all(|mounted| is_running(mounted.volume));
     may_mount && !record.is_disk_awaited()
 }
 
 /// Returns whether the sandbox keeps running during a partition. A sandbox that mounts a volume is always
 /// fenced, because the volume may fail over and must not be written here.
 pub(super) fn is_fencing_exempt(record: &SandboxRecord) -> bool {
-    record.durability().on_partition == OnPartition::KeepRunning && record.spec.volumes.mounted().is_empty()
+    record.durability().on_partition == OnPartition::KeepRunning && record.spec.kind.mounts().is_empty()
 }

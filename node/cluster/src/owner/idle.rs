@@ -73,7 +73,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use atoll_api::ids::{Generation, ImageRef, NodeId, OrganizationId};
-    use atoll_api::sandbox::{Placement, Resources, SandboxSpec, Volumes};
+    use atoll_api::sandbox::{Placement, RecordKind, Resources, SandboxSpec};
     use atoll_api::tokens::TokenHash;
     use atoll_consensus::clock::Skew;
     use atoll_consensus::state::region::{Access, Intervals, SavedDisk};
@@ -244,7 +244,7 @@ mod tests {
     fn failed_volume_restarts_but_failed_sandbox_does_not() {
         let sandbox = record(Phase::Failed { reason: "killed".into() }, Desired::Running, 0, -1);
         let mut volume = sandbox.clone();
-        volume.spec.volumes = Volumes::Itself;
+        volume.spec.kind = RecordKind::Volume;
 
         assert_eq!(idle_target(&sandbox, None, MINUTE_MS), None);
         assert_eq!(idle_target(&volume, None, VOLUME_RETRY_DELAY_MS - 1), None);

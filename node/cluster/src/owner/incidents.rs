@@ -73,8 +73,7 @@ impl Owner {
                 let active_ms =
                     used_ms.max(record.updated_at_ms).max(state.timelines.last_incident_ms(*sandbox_id));
                 matches!((record.desired, &record.phase), (Desired::Running, Phase::Running))
-                    && record.warm_pool().is_none()
-                    && !record.is_volume()
+                    && record.is_user_sandbox()
                     && !record.is_unresponsive()
                     && is_due(round, record.created_at_ms, now_ms.saturating_sub(active_ms))
             });

@@ -67,7 +67,7 @@ impl Owner {
     }
 
     fn record_with_volumes(&self, sandbox_id: SandboxId) -> Option<SandboxRecord> {
-        let has_volumes = |record: &&SandboxRecord| !record.spec.volumes.mounted().is_empty();
+        let has_volumes = |record: &&SandboxRecord| !record.spec.kind.mounts().is_empty();
         self.region.read(|state| state.sandboxes.get(&sandbox_id).filter(has_volumes).cloned())
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use atoll_api::access::Caller;
 use atoll_api::ids::{RegionOrdinal, SandboxId};
 use atoll_api::labels::LabelSettings;
-use atoll_api::sandbox::{Desired, Egress, Link, Phase, SandboxSpec, VolumeMount, Volumes};
+use atoll_api::sandbox::{Desired, Egress, Link, Phase, RecordKind, SandboxSpec, VolumeMount};
 use atoll_api::secrets::AttachedSecrets;
 use atoll_api::tokens::PreviewToken;
 use atoll_api_rest::BuildProgress;
@@ -129,7 +129,7 @@ impl RegionHandler {
             linked_node: linked_to.as_ref().map(|view| view.record.placement.node_id),
             are_secrets_replicated: are_secrets_replicated(&self.cluster, &secrets),
             spec: SandboxSpec {
-                volumes: if mounts.is_empty() { Volumes::None } else { Volumes::Mounted(mounts) },
+                kind: RecordKind::Sandbox { volumes: mounts },
                 secrets,
                 ..spec_of(&create, snapshot_name, snapshot.clone())
             },
@@ -138,7 +138,7 @@ impl RegionHandler {
         let mut admitted = admitted.map_err(map_create_rejection)?;
         admitted.requested_node = create.node_id;
         admitted.volume_node =
-            self.colocate_volumes(admitted.spec.volumes.mounted(), admitted.requirements()).await?;
+            self.colocate_volumes(admitted.spec.kind.mounts(), admitted.requirements()).await?;
         let name = |sandbox_id: SandboxId| create.name.clone().unwrap_or_else(|| sandbox_id.to_string());
         let link = |view: &SandboxView, sandbox_id| Link {
             to: view.sandbox_id,

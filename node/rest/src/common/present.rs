@@ -120,7 +120,7 @@ pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, compat: SdkCompat) 
         linked_sandbox_id: record.spec.link.map(|link| link.to),
         volumes: {
             let buckets = record.spec.buckets.iter().map(|bucket| &bucket.mount);
-            record.spec.volumes.mounted().iter().chain(buckets).map(volume_mount).collect()
+            record.spec.kind.mounts().iter().chain(buckets).map(volume_mount).collect()
         },
         build_info: build.map(build_info),
         auto_stop_interval: record.intervals.auto_stop_minutes,

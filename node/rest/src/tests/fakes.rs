@@ -1,6 +1,7 @@
 //! Fakes of the API's dependencies: the control plane, the directory and build logs.
 
 use atoll_api::ids::{CheckpointId, SnapshotId};
+use atoll_api::sandbox::RecordKind;
 use atoll_api::services::{Service, ServiceSource, ServiceState};
 use atoll_api::termination::{Termination, TerminationReason};
 use atoll_ops::regional::ServiceOp;
@@ -234,7 +235,7 @@ pub fn healthy_sandboxes(op: &RegionOp) -> Result<OpResponse, OpError> {
 
 fn volume() -> VolumeView {
     let mut disk = view();
-    (disk.record.name, disk.record.spec.volumes) = ("volume/data".to_owned(), Volumes::Itself);
+    (disk.record.name, disk.record.spec.kind) = ("volume/data".to_owned(), RecordKind::Volume);
     VolumeView { disk, used_bytes: Some(5) }
 }
 

@@ -355,7 +355,7 @@ fn spec(
         },
         allow_sudo: true,
         link: None,
-        volumes: Default::default(),
+        kind: Default::default(),
         secrets: Default::default(),
         buckets: Default::default(),
         isolation,

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use atoll_api::ids::ImageRef;
 use atoll_api::runner::RunnerSpec;
-use atoll_api::sandbox::Volumes;
 use atoll_runtime::{Exit, Found, Incarnation};
 
 use crate::assignment::{Assignment, CaptureRequest, Captured, CheckpointPolicy, CheckpointTaken, Report};
@@ -254,7 +253,7 @@ impl AfterRestart {
     pub(super) fn restarts(self, spec: &RunnerSpec) -> bool {
         match self {
             // No client can start a volume.
-            _ if spec.volumes == Volumes::Itself => true,
+            _ if spec.kind.is_volume() => true,
             AfterRestart::Auto => !spec.services.specs.is_empty() || !spec.entrypoint.is_empty(),
             AfterRestart::Stop => false,
             AfterRestart::Start => true,

@@ -36,7 +36,7 @@
 
 use std::time::Instant;
 
-use atoll_api::sandbox::{Desired, Volumes};
+use atoll_api::sandbox::Desired;
 use atoll_runtime::Incarnation;
 
 use super::slot::{Container, Identity, ImageStatus, InFlight, Kind, Ownership, Slot};
@@ -111,7 +111,7 @@ impl Reconciler {
         let egress = spec.as_ref().map(|spec| spec.egress.clone());
         let identity = spec.as_ref().map(|spec| Identity::from_spec(spec));
         let resources = spec.as_ref().map(|spec| spec.resources);
-        let is_volume = spec.as_ref().is_some_and(|spec| spec.volumes == Volumes::Itself);
+        let is_volume = spec.as_ref().is_some_and(|spec| spec.kind.is_volume());
         let operation = match (kind, spec) {
             (Kind::Provide, Some(spec)) => Operation::Provide(spec),
             (Kind::Create, Some(spec)) => match memory {

@@ -22,7 +22,7 @@ use std::time::Instant;
 
 use atoll_api::ids::SandboxId;
 use atoll_api::runner::RunnerSpec;
-use atoll_api::sandbox::{Resources, Volumes};
+use atoll_api::sandbox::Resources;
 use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_bind, mount_change, unmount};
 
 use super::admission;
@@ -200,7 +200,7 @@ impl HostContext {
         let result = (|| {
             self.disks.destroy(dir)?;
             self.disk_pool.claim(record.spec.resources.disk_gib.max(1), dir)?;
-            if record.spec.volumes == Volumes::Itself {
+            if record.spec.kind.is_volume() {
                 volumes::create(&self.mounter, dir, &layers)?;
             } else {
                 self.layers.restore_hard_links(&record.image, &layers, &fs_dir(dir).join("upper"))?;

@@ -24,7 +24,7 @@ use async_trait::async_trait;
 use atoll_api::buckets::BucketMount;
 use atoll_api::ids::SandboxId;
 use atoll_api::runner::{RunnerEgress, RunnerSpec};
-use atoll_api::sandbox::{Resources, VolumeMount, Volumes};
+use atoll_api::sandbox::{RecordKind, Resources, VolumeMount};
 use futures_util::StreamExt;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::net::TcpStream;
@@ -115,7 +115,7 @@ impl Shared {
             let newest = local.max_by_key(|(found, _)| found.generation).map(|(_, volume)| volume.clone());
             newest.ok_or_else(|| RuntimeError::Host(format!("the volume {} is not on this node", mount.name)))
         };
-        spec.volumes.mounted().iter().map(find).collect()
+        spec.kind.mounts().iter().map(find).collect()
     }
 }
 
@@ -180,7 +180,7 @@ impl EmbeddedRuntime {
             RuntimeError::TimedOut("sandboxes that mount the volume are still starting or stopping".into())
         })?;
         let mounts = |sandbox: &&Arc<Sandbox>| {
-            sandbox.record().spec.volumes.mounted().iter().any(|mounted| mounted.volume == volume)
+            sandbox.record().spec.kind.mounts().iter().any(|mounted| mounted.volume == volume)
         };
         Ok((guard, self.sandboxes().values().filter(mounts).filter_map(|user| user.live()).collect()))
     }
@@ -443,9 +443,9 @@ impl Runtime for EmbeddedRuntime {
             }
             let live = sandbox.live().ok_or(RuntimeError::NotRunning)?;
             blocking(move || live.pause().map_err(host("freeze a sandbox"))).await?;
-            match sandbox.record().spec.volumes {
-                Volumes::Itself => runtime.freeze_volume_users(incarnation.sandbox_id, &sandbox).await,
-                Volumes::None | Volumes::Mounted(_) => Ok(()),
+            match sandbox.record().spec.kind {
+                RecordKind::Volume => runtime.freeze_volume_users(incarnation.sandbox_id, &sandbox).await,
+                RecordKind::Sandbox { .. } => Ok(()),
             }
         });
         pausing.await

@@ -154,7 +154,7 @@ fn launch(
     let program_dir =
         mounts::executable(&context.daemon_dir(daemon, kernel)).map_err(host("mount the daemon"))?;
     let buckets = &record.spec.buckets;
-    let mounted = record.spec.volumes.mounted();
+    let mounted = record.spec.kind.mounts();
     for volume in volumes {
         context.disks.mount(&volume.dir).map_err(host("mount a volume's disk"))?;
     }

@@ -25,7 +25,7 @@ impl SandboxRecord {
     /// checkpoint would overwrite the newer contents of those files.
     pub fn writes_outside_its_disk(&self) -> bool {
         let buckets = self.spec.buckets.iter().map(|bucket| &bucket.mount);
-        self.spec.volumes.mounted().iter().chain(buckets).any(|mount| !mount.read_only)
+        self.spec.kind.mounts().iter().chain(buckets).any(|mount| !mount.read_only)
     }
 
     /// Returns whether a start would find no memory to resume, although no client has asked to discard it.

@@ -182,7 +182,7 @@ impl RegionState {
         &self,
         record: &SandboxRecord,
     ) -> impl Iterator<Item = (SandboxId, &SandboxRecord)> {
-        let writable = record.spec.volumes.mounted().iter().filter(|mount| !mount.read_only);
+        let writable = record.spec.kind.mounts().iter().filter(|mount| !mount.read_only);
         let volumes: BTreeSet<SandboxId> = writable.map(|mount| mount.volume).collect();
         volumes.into_iter().filter_map(|volume| Some((volume, self.sandboxes.get(&volume)?)))
     }

@@ -67,8 +67,7 @@ impl RegionState {
     pub(super) fn retain_termination(&mut self, sandbox_id: SandboxId) {
         if let Some(record) = self.sandboxes.get(&sandbox_id)
             && let Some(termination) = record.termination
-            && record.warm_pool().is_none()
-            && !record.is_volume()
+            && record.is_user_sandbox()
         {
             self.terminations.push(record.organization_id, sandbox_id, termination, record.updated_at_ms);
         }

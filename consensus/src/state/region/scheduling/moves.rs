@@ -35,7 +35,7 @@ impl RegionState {
     /// Returns whether the sandbox can move on its own now. A volume can if no sandbox mounts it.
     pub fn is_movable(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> bool {
         self.is_ready_to_move(sandbox_id, record)
-            && record.spec.volumes.mounted().is_empty()
+            && record.spec.kind.mounts().is_empty()
             && self.users_of(sandbox_id).next().is_none()
     }
 
@@ -57,7 +57,7 @@ impl RegionState {
                 }
                 group.insert(id);
             }
-            let volumes = record.spec.volumes.mounted().iter().map(|mount| mount.volume);
+            let volumes = record.spec.kind.mounts().iter().map(|mount| mount.volume);
             let users = self.users_of(id).map(|(user, _)| user);
             pending.extend(volumes.chain(users).filter(|neighbor| seen.insert(*neighbor)));
         }

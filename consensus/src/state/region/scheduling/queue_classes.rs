@@ -25,7 +25,7 @@ impl Class {
             organization_id: record.organization_id,
             resources: [cpu, memory_gib, disk_gib],
             capabilities: RequiredCapabilities::from(&record.spec),
-            volumes: record.spec.volumes.mounted().iter().map(|mount| mount.volume).collect(),
+            volumes: record.spec.kind.mounts().iter().map(|mount| mount.volume).collect(),
         }
     }
 }

@@ -56,10 +56,10 @@ impl RegionState {
             self.users_of(mount.volume).any(|(other_id, other)| {
                 other_id != sandbox_id
                     && !(shares_locks && other.isolation().shares_file_locks())
-                    && other.spec.volumes.mounted().iter().any(|theirs| share_writes(mount, theirs))
+                    && other.spec.kind.mounts().iter().any(|theirs| share_writes(mount, theirs))
             })
         };
-        let affected = record.spec.volumes.mounted().iter().filter(is_affected);
+        let affected = record.spec.kind.mounts().iter().filter(is_affected);
         let mut names: Vec<String> = affected.map(|mount| mount.name.clone()).collect();
         names.sort();
         names.dedup();
@@ -81,8 +81,8 @@ impl RegionState {
     }
 
     pub(crate) fn check_volumes(&self, sandbox: &NewSandbox, pool_id: Option<WarmPoolId>) -> ApplyResult {
-        let mounted = sandbox.spec.volumes.mounted();
-        if sandbox.spec.volumes.is_none() {
+        let mounted = sandbox.spec.kind.mounts();
+        if sandbox.spec.kind.is_plain_sandbox() {
             return Ok(());
         }
         if pool_id.is_some() || mounted.len() > VOLUMES_MAX {
@@ -116,11 +116,11 @@ impl RegionState {
     /// Returns where the record may be placed. A sandbox follows its volumes, and a volume follows the other
     /// volumes of its sandboxes.
     pub fn volume_affinity(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> VolumeAffinity {
-        if record.spec.volumes.is_none() {
+        if record.spec.kind.is_plain_sandbox() {
             return VolumeAffinity::Any;
         }
         let users = self.users_of(sandbox_id).map(|(_, user)| user);
-        let mounts = users.chain([record]).flat_map(|user| user.spec.volumes.mounted());
+        let mounts = users.chain([record]).flat_map(|user| user.spec.kind.mounts());
         let others = mounts.map(|mounted| mounted.volume).filter(|volume| *volume != sandbox_id);
         let mut node = None;
         for volume in others {

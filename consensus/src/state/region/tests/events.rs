@@ -1,6 +1,6 @@
 //! Tests for sandbox webhook events.
 
-use atoll_api::sandbox::{Desired, Phase, Volumes};
+use atoll_api::sandbox::{Desired, Phase, RecordKind};
 
 use super::warm::{claim, claim_request, create_warm};
 use super::world::*;
@@ -82,7 +82,7 @@ fn fork_and_volume_each_emit_one_create_event() {
     let mut world = world.running(1, 1);
     let before = events(&world.state, 1).len();
     let mut volume = new_sandbox("volume/data", 1);
-    volume.spec.volumes = Volumes::Itself;
+    volume.spec.kind = RecordKind::Volume;
 
     world.accept(RegionCommand::ForkSandbox {
         parent: sandbox_id(1),

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::ids::{ClaimId, Generation, ImageRef, NodeId, SandboxId, SnapshotId, WarmPoolId};
-use atoll_api::sandbox::{Desired, Link, Phase, Placement, Resources, Volumes};
+use atoll_api::sandbox::{Desired, Link, Phase, Placement, RecordKind, Resources};
 use atoll_api::wire;
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -96,9 +96,9 @@ fn any_command() -> impl Strategy<Value = RegionCommand> {
     let a_new_sandbox = || {
         let a_link = prop::option::weighted(0.3, (1..=4u8).prop_map(sandbox_id));
         let volumes = prop_oneof![
-            4 => Just(Volumes::None),
-            1 => Just(Volumes::Itself),
-            2 => vec(1..=4u8, 1..3).prop_map(|mounted| Volumes::Mounted(mounted.into_iter().map(mount).collect())),
+            4 => Just(RecordKind::default()),
+            1 => Just(RecordKind::Volume),
+            2 => vec(1..=4u8, 1..3).prop_map(|mounted| RecordKind::Sandbox { volumes: mounted.into_iter().map(mount).collect() }),
         ];
         let a_request = prop::option::weighted(0.3, 1..=2u8);
         (1..=2u128, 1..=3u8, resources(), a_node(), -1..2i32, a_link, volumes, a_request).prop_map(
@@ -108,7 +108,7 @@ fn any_command() -> impl Strategy<Value = RegionCommand> {
                 sandbox.spec.resources = resources;
                 sandbox.node_id = node_id;
                 sandbox.intervals.auto_delete_minutes = auto_delete_minutes;
-                sandbox.spec.volumes = volumes;
+                sandbox.spec.kind = volumes;
                 sandbox.request = request.map(|key| IdempotencyKey { key: token(key), content: token(name) });
                 sandbox.spec.link =
                     link.map(|to| Link { to, to_name: "to".into(), name: sandbox.name.clone() });
@@ -307,7 +307,7 @@ impl Step {
                     sandbox.node_id = record.placement.node_id;
                     sandbox.intervals.auto_delete_minutes = 0;
                 }
-                let mounted = sandbox.spec.volumes.mounted().first();
+                let mounted = sandbox.spec.kind.mounts().first();
                 if let Some(record) = mounted.and_then(|mounted| state.sandboxes.get(&mounted.volume)) {
                     sandbox.organization_id = record.organization_id;
                     sandbox.node_id = record.placement.node_id;
@@ -633,7 +633,7 @@ proptest! {
             let whole = last.list(organization(number), |_, _| true, None, usize::MAX).items;
             let of_organization =
                 last.sandboxes.values().filter(|record| {
-                    record.organization_id == organization(number) && record.warm_pool().is_none() && !record.is_volume()
+                    record.organization_id == organization(number) && record.is_user_sandbox()
                 }).count();
             prop_assert_eq!(whole.len(), of_organization);
             let mut joined = Vec::new();

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use atoll_api::durability::ON_NODE_LOSS;
 use atoll_api::ids::NodeId;
-use atoll_api::sandbox::{Desired, Phase, VolumeMount, Volumes};
+use atoll_api::sandbox::{Desired, Phase, RecordKind, VolumeMount};
 use atoll_api::termination::FailureCause;
 
 use super::bucket::uploaded;
@@ -271,7 +271,8 @@ fn the_backup_state_follows_the_final_checkpoint() {
 fn only_writable_volumes_are_saved_with_a_sandbox() {
     let mut world = volumes::world(1);
     let mut reader = volumes::user(3, &[], 1);
-    reader.spec.volumes = Volumes::Mounted(vec![VolumeMount { read_only: true, ..volumes::mount(1) }]);
+    reader.spec.kind =
+        RecordKind::Sandbox { volumes: vec![VolumeMount { read_only: true, ..volumes::mount(1) }] };
     world.accept(create(3, reader));
 
     let saved = |n| world.state.volumes_to_save(world.record(n)).map(|(id, _)| id).collect::<Vec<_>>();

@@ -1,7 +1,7 @@
 //! Volumes, and the sandboxes that mount them.
 
 use atoll_api::isolation::Isolation::{Gvisor, SharedKernel};
-use atoll_api::sandbox::{Desired, Phase, VolumeMount, Volumes};
+use atoll_api::sandbox::{Desired, Phase, RecordKind, VolumeMount};
 
 use super::durability::{declare_fencing, held_by, report_checkpoint};
 use super::world::*;
@@ -14,14 +14,14 @@ pub(super) fn mount(volume: u8) -> VolumeMount {
 
 pub(crate) fn volume(n: u8, node: u64) -> NewSandbox {
     let mut sandbox = new_sandbox(&format!("s{n}"), node);
-    sandbox.spec.volumes = Volumes::Itself;
+    sandbox.spec.kind = RecordKind::Volume;
     sandbox.intervals.auto_delete_minutes = -1;
     sandbox
 }
 
 pub(crate) fn user(n: u8, volumes: &[u8], node: u64) -> NewSandbox {
     let mut sandbox = new_sandbox(&format!("s{n}"), node);
-    sandbox.spec.volumes = Volumes::Mounted(volumes.iter().copied().map(mount).collect());
+    sandbox.spec.kind = RecordKind::Sandbox { volumes: volumes.iter().copied().map(mount).collect() };
     sandbox
 }
 
@@ -75,7 +75,8 @@ fn locks_are_missing_only_if_gvisor_shares_writable_files() {
         let add = |world: &mut World, n: u8, (isolation, sub_path, read_only): (_, &str, bool)| {
             let mut sandbox = user(n, &[], 1);
             let mounted = VolumeMount { sub_path: sub_path.to_owned(), read_only, ..mount(1) };
-            (sandbox.spec.isolation, sandbox.spec.volumes) = (isolation, Volumes::Mounted(vec![mounted]));
+            (sandbox.spec.isolation, sandbox.spec.kind) =
+                (isolation, RecordKind::Sandbox { volumes: vec![mounted] });
             world.accept(create(n, sandbox));
         };
         add(&mut world, 2, first);

@@ -1,4 +1,4 @@
-use atoll_api::sandbox::Volumes;
+use atoll_api::sandbox::RecordKind;
 
 use super::*;
 
@@ -17,7 +17,7 @@ fn rebooted(policy: AfterRestart, state: FoundState, spec: &RunnerSpec) -> Harne
 fn the_policy_decides_which_sandboxes_restart() {
     let plain = RunnerSpec { entrypoint: Vec::new(), ..(*spec()).clone() };
     let server = RunnerSpec { entrypoint: vec!["server".into()], ..plain.clone() };
-    let volume = RunnerSpec { volumes: Volumes::Itself, ..plain.clone() };
+    let volume = RunnerSpec { kind: RecordKind::Volume, ..plain.clone() };
     let table = [
         (AfterRestart::Auto, &plain, false),
         (AfterRestart::Auto, &server, true),

@@ -157,7 +157,7 @@ fn is_writing(incarnation: Incarnation, sandbox: &Sandbox, grown: &[Incarnation]
         return false;
     }
     let record = sandbox.record();
-    let mut mounted = record.spec.volumes.mounted().iter();
+    let mut mounted = record.spec.kind.mounts().iter();
     grown.contains(&incarnation)
         || mounted.any(|volume| grown.iter().any(|grown| grown.sandbox_id == volume.volume))
 }

@@ -4,7 +4,6 @@ use std::io;
 
 use async_trait::async_trait;
 use atoll_api::ids::SandboxId;
-use atoll_api::sandbox::Volumes;
 use tokio::runtime::Handle;
 
 use super::EmbeddedRuntime;
@@ -74,7 +73,7 @@ impl EmbeddedRuntime {
     /// emulates them with ordinary writes, from processes in the same cgroup, and so does virtiofsd.
     fn wait_for_writes(&self, sandbox_id: SandboxId, sandbox: &Sandbox) -> io::Result<()> {
         let _guard = sandbox.operation_lock.blocking_lock();
-        if sandbox.record().spec.volumes != Volumes::Itself {
+        if !sandbox.record().spec.kind.is_volume() {
             return sandbox.live().map_or(Ok(()), |live| live.wait_for_syscalls());
         }
         if sandbox.volume_freeze().is_some() {

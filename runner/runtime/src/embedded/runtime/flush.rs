@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use atoll_api::ids::SandboxId;
-use atoll_api::sandbox::Volumes;
+use atoll_api::sandbox::RecordKind;
 
 use super::Shared;
 use crate::capabilities::Flush;
@@ -27,13 +27,11 @@ impl Shared {
         flush: Flush,
     ) -> Result<(), RuntimeError> {
         let guest = |sandbox: &Sandbox| sandbox.live().filter(|live| live.run.kernel.properties().is_guest);
-        let writers = match sandbox.record().spec.volumes {
-            Volumes::None | Volumes::Mounted(_) => {
-                Vec::from_iter(guest(sandbox).map(|live| (sandbox_id, live)))
-            }
-            Volumes::Itself => {
+        let writers = match sandbox.record().spec.kind {
+            RecordKind::Sandbox { .. } => Vec::from_iter(guest(sandbox).map(|live| (sandbox_id, live))),
+            RecordKind::Volume => {
                 let mounts = |user: &Sandbox| {
-                    user.record().spec.volumes.mounted().iter().any(|mount| mount.volume == sandbox_id)
+                    user.record().spec.kind.mounts().iter().any(|mount| mount.volume == sandbox_id)
                 };
                 self.all()
                     .iter()

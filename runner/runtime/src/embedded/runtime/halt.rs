@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::runner::RunnerEgress;
-use atoll_api::sandbox::Volumes;
 use futures_util::{StreamExt, stream};
 
 use super::lifecycle::thaw_volume_users;
@@ -69,7 +68,7 @@ impl EmbeddedRuntime {
     async fn suspend_if_possible(&self, (incarnation, sandbox): Running) -> Result<(), RuntimeError> {
         let record = sandbox.record();
         let has_user_processes =
-            !record.is_suspended && !incarnation.is_build() && record.spec.volumes != Volumes::Itself;
+            !record.is_suspended && !incarnation.is_build() && !record.spec.kind.is_volume();
         if has_user_processes
             && sandbox.live().is_some_and(|live| live.run.kernel.properties().can_save_memory)
         {

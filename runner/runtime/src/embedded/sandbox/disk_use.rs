@@ -6,8 +6,6 @@
 use std::io;
 use std::sync::Arc;
 
-use atoll_api::sandbox::Volumes;
-
 use super::Sandbox;
 use super::checkpoints::DiskActivity;
 use crate::embedded::storage::disk::{DiskHold, Disks, device};
@@ -51,7 +49,7 @@ impl Sandbox {
         let mut disk_use = self.disk_use.lock();
         let is_due = disk_use.end_round(self.live().is_some()) && device(&self.dir)?.is_some();
         // Other sandboxes write to a volume's disk.
-        if !is_due || self.record().spec.volumes == Volumes::Itself {
+        if !is_due || self.record().spec.kind.is_volume() {
             return Ok(());
         }
         // The next loop device has another write counter.

@@ -74,7 +74,7 @@ impl Template {
             resources,
             allow_sudo,
             dir_redirects,
-            volumes,
+            kind,
             buckets,
             docker,
             isolation: _,
@@ -92,7 +92,7 @@ impl Template {
             link: _,
             organization_id: _,
         } = record.spec;
-        if !volumes.is_none() || !buckets.is_empty() || docker {
+        if !kind.is_plain_sandbox() || !buckets.is_empty() || docker {
             return None;
         }
         let defaults = RunnerSpec::from(SandboxSpec::new("standby", "root", resources));
