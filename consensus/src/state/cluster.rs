@@ -299,6 +299,8 @@ pub enum ClusterCommand {
         expires_at_ms: u64,
         now_ms: u64,
     },
+    /// Revokes every join token. Requires [`ClusterState::is_upgraded`].
+    RevokeJoinTokens,
     /// Succeeds even if the token does not exist.
     RevokeJoinToken {
         token_hash: TokenHash,

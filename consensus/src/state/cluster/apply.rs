@@ -23,6 +23,10 @@ impl ClusterState {
             CreateJoinToken { token_hash, uses, expires_at_ms, now_ms } => {
                 self.create_join_token(token_hash, uses, expires_at_ms, now_ms)
             }
+            RevokeJoinTokens => {
+                self.join_tokens.clear();
+                Ok(())
+            }
             RevokeJoinToken { token_hash } => {
                 self.join_tokens.remove(&token_hash);
                 Ok(())

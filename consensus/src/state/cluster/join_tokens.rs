@@ -7,10 +7,13 @@ use super::{ApplyResult, ClusterCommand, ClusterRejection, ClusterState, JoinTok
 /// How long an expired join token is kept, so that it is reported as expired instead of unknown.
 pub const JOIN_TOKEN_RETENTION_MS: u64 = 24 * 60 * 60 * 1_000;
 
-impl ClusterCommand {
-    /// Revokes every join token. Creating an unusable token at the end of time prunes all others, and every release
-    /// applies that command, so this also works during an upgrade.
-    pub fn revoke_all_join_tokens() -> ClusterCommand {
+impl ClusterState {
+    /// Returns the command that revokes every join token.
+    pub fn revoke_all_join_tokens(&self) -> ClusterCommand {
+        if self.is_upgraded() {
+            return ClusterCommand::RevokeJoinTokens;
+        }
+        // An unusable token that is created at the end of time prunes all others.
         ClusterCommand::CreateJoinToken {
             token_hash: TokenHash::of(""),
             uses: 0,
@@ -18,9 +21,7 @@ impl ClusterCommand {
             now_ms: u64::MAX,
         }
     }
-}
 
-impl ClusterState {
     pub(super) fn create_join_token(
         &mut self,
         token_hash: TokenHash,

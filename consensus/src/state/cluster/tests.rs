@@ -230,7 +230,7 @@ fn revoking_all_join_tokens_leaves_none_usable() {
     let mut world = World::bootstrapped(1);
     world.accept(join_token("forever", 1, u64::MAX));
 
-    world.accept(ClusterCommand::revoke_all_join_tokens());
+    world.accept(world.state.revoke_all_join_tokens());
 
     for (token, rejection) in [("t", JoinTokenUnknown), ("forever", JoinTokenUnknown), ("", JoinTokenExpired)]
     {
@@ -385,6 +385,17 @@ fn cluster_is_outdated_while_a_node_or_a_hold_is_below_the_floor() {
     assert_eq!((world.state.outdated(), world.state.is_upgraded()), (None, false));
     announce(&mut world, 2, COMMAND_VERSION);
     assert!(world.state.is_upgraded());
+}
+
+#[test]
+fn upgraded_cluster_revokes_all_join_tokens() {
+    let mut world = World::bootstrapped(1);
+    announce(&mut world, 1, COMMAND_VERSION);
+    assert!(!world.state.join_tokens.is_empty());
+
+    world.accept(world.state.revoke_all_join_tokens());
+
+    assert!(world.state.join_tokens.is_empty());
 }
 
 #[test]

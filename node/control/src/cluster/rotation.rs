@@ -29,7 +29,7 @@ impl ClusterHandler {
     pub(crate) async fn rotate(&self, kind: RotationTarget) -> Result<(), OpError> {
         if matches!(kind, RotationTarget::Secret | RotationTarget::Ca) {
             // A joining node receives the current keys, so the tokens must be gone before the new keys exist.
-            self.propose(ClusterCommand::revoke_all_join_tokens()).await?;
+            self.propose(self.cluster.read(|state| state.revoke_all_join_tokens())).await?;
         }
         for _ in 0..MAX_ATTEMPTS {
             self.cluster.linearize().await.map_err(unavailable)?;
