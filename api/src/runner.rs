@@ -1,7 +1,7 @@
 //! The spec that a sandbox's owner sends to its runner: the stored [`SandboxSpec`], plus what the owner derives from
 //! the rest of the cluster's state.
 //!
-//! Releases before 0.4.0 used one type for both. These types keep its encoding, because the node and the runner of
+//! The fields that both specs share have the same encoding. It must not change, because the node and the runner of
 //! adjacent releases talk to each other, and the runner stores the spec.
 
 use std::collections::BTreeMap;
@@ -49,8 +49,8 @@ pub struct RunnerSpec {
     pub isolation: Isolation,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub docker: bool,
-    /// Whether the sandbox's disk may use overlayfs redirects for renamed directories. 0.2.0 cannot checkpoint
-    /// them, so the owner sets this only once a rollback is impossible.
+    /// Whether the sandbox's disk may use overlayfs redirects for renamed directories. Every owner sets this, but
+    /// an old record keeps the value with which its disk was created.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dir_redirects: bool,
     /// Read it with [`RunnerSpec::organization`].
@@ -59,7 +59,7 @@ pub struct RunnerSpec {
 }
 
 impl RunnerSpec {
-    /// Returns the organization whose share of the node the sandbox uses. A spec from before 0.4.0 has it only in a
+    /// Returns the organization whose share of the node the sandbox uses. An old stored spec has it only in a
     /// variable, which the sandbox's creator could override.
     pub fn organization(&self) -> Option<OrganizationId> {
         self.organization_id.or_else(|| self.env.get(ORGANIZATION_VARIABLE)?.parse().ok().map(OrganizationId))

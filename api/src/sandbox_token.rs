@@ -127,8 +127,7 @@ pub struct Claims {
     /// `None` allows all ports except the reserved ones.
     pub ports: Option<BTreeSet<u16>>,
     pub expires_at_ms: u64,
-    /// The issuing user, if known. The token becomes invalid when that user leaves the organization. Nodes
-    /// from earlier releases ignore this field.
+    /// The issuing user, if known. The token becomes invalid when that user leaves the organization.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer: Option<UserId>,
     /// See [`Issuer::key`].

@@ -39,7 +39,7 @@ pub fn of_requested_snapshot(
 }
 
 fn known_for_snapshot(region: &RegionState, snapshot: &SnapshotRecord) -> Option<Architecture> {
-    // The record has no architecture if the snapshot is not ready yet, or is older than 0.4.0.
+    // The record has no architecture if the snapshot is not ready yet, or predates this field.
     let worker = snapshot.worker.filter(|_| !snapshot.image.is_empty() || snapshot.state.is_in_progress());
     snapshot.architecture.or_else(|| region.node_architecture(worker?))
 }

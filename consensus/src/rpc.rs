@@ -93,7 +93,7 @@ where
         let request = match read_message(&mut stream, MESSAGE_BYTES_MAX).await {
             Ok(request) => request,
             // Dropping an unfinished stream resets it, which discards a response that the peer has yet to
-            // read. Older releases finish their side of a heartbeat before they read the lease grant.
+            // read.
             Err(StreamError::Ended) => {
                 // This fails only if the peer no longer reads.
                 let _ = stream.shutdown().await;

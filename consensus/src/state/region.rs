@@ -208,8 +208,7 @@ pub struct RegionNode {
     pub health: NodeHealth,
     /// When `health` last changed.
     pub changed_at_ms: u64,
-    /// Whether the node was `Cordoned` when it was last up. Leaders of earlier releases read this when the
-    /// node returns; newer ones use [`crate::state::cluster::NodeRecord::cordoned`].
+    /// Whether the node was `Cordoned` when it was last up.
     #[serde(default)]
     pub cordoned: bool,
     /// See [`FencePromise`].

@@ -1,5 +1,5 @@
-//! Tests replicas that lack entries which they once had. Releases before 0.4.0 could purge the log and then crash
-//! before they saved the snapshot.
+//! Tests replicas that lack entries which they once had. In old data, the log may have been purged before the
+//! snapshot was saved.
 
 use std::sync::Arc;
 use std::time::Duration;

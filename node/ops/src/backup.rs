@@ -25,7 +25,7 @@ pub struct Backup {
     pub secret: ClusterSecret,
     pub cluster: ClusterState,
     pub regions: BTreeMap<RegionName, RegionState>,
-    /// `None` if the node's release is older than 0.4.0.
+    /// `None` in old backups.
     #[serde(default)]
     pub tags: Option<BackupTags>,
     /// The sandboxes and volumes with an unsaved disk for which a restore point is on its way.

@@ -118,9 +118,9 @@ pub fn state_of(view: &SandboxView) -> SandboxState {
 pub enum ErrorCase {
     Failed,
     /// The sandbox waits for its lost node.
+    // The previous release adds this name to its list filters.
+    #[serde(alias = "FailingOver")]
     Lost,
-    /// Only for list filters that are exchanged with 0.3.0, which puts some lost sandboxes in this case.
-    FailingOver,
 }
 
 impl ErrorCase {

@@ -47,7 +47,6 @@ pub struct SandboxRecord {
     pub created_at_ms: u64,
     pub updated_at_ms: u64,
     /// The value of `updated_at_ms` before the sandbox was lost or moved, until something else changes the record.
-    /// The state machine never reads it, so replicas of releases without this field make the same decisions.
     pub untouched_since_ms: Option<u64>,
     /// When the sandbox is deleted regardless of its state, in Unix milliseconds.
     pub destroy_at_ms: Option<u64>,

@@ -193,8 +193,7 @@ struct RelayResponse {
     digest: Digest,
 }
 
-/// Sends heartbeats on long-lived streams. Older releases close a stream after one heartbeat, and the client
-/// then opens another.
+/// Sends heartbeats on long-lived streams.
 struct Sender {
     direct: RpcClient,
     relayed: RpcClient,

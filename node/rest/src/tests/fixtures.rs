@@ -276,7 +276,7 @@ pub fn cluster_state() -> ClusterState {
 pub fn backup() -> atoll_ops::Backup {
     atoll_ops::Backup {
         taken_at_ms: NOW_MS,
-        version: "0.1.0".into(),
+        version: "1.2.3".into(),
         secret: atoll_certs::seal::ClusterSecret::from_bytes([1; 32]),
         cluster: cluster_state(),
         regions: Default::default(),

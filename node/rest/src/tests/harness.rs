@@ -80,7 +80,7 @@ impl TestApi {
             listeners: TenantPool::new(listeners_max),
             shutdown: shutdown.clone(),
             settings: Arc::new(RestSettings {
-                version: "0.1.0".into(),
+                version: "1.2.3".into(),
                 node_id: NodeId(5),
                 http_base: "http://127.0.0.1:9100".parse().unwrap(),
                 https_base: Some("https://127.0.0.1:9101".parse().unwrap()),

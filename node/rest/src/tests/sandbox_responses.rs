@@ -89,10 +89,10 @@ async fn lost_sandbox_is_booting_only_while_its_region_fails_it_over() {
 
 #[tokio::test]
 async fn status_filter_finds_lost_sandboxes_only_under_lost() {
-    use atoll_ops::public_state::ErrorCase::{FailingOver, Lost};
+    use atoll_ops::public_state::ErrorCase::Lost;
 
     let api = TestApi::new();
-    for (status, cases) in [("booting", vec![]), ("lost", vec![Lost, FailingOver])] {
+    for (status, cases) in [("booting", vec![]), ("lost", vec![Lost])] {
         api.request("GET", &format!("/api/v2/sandboxes/search?status={status}"), Value::Null).await;
 
         let Some(Op::Region(RegionOp::List(ListOp::List(regional::List(list))))) = api.last_op() else {

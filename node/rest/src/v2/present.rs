@@ -27,7 +27,7 @@ pub(super) fn status(view: &SandboxView) -> &'static str {
     match state_of(view) {
         SandboxState::Error => match ErrorCase::of(record) {
             ErrorCase::Failed => "failed",
-            ErrorCase::Lost | ErrorCase::FailingOver => "lost",
+            ErrorCase::Lost => "lost",
         },
         SandboxState::BuildFailed => "failed",
         SandboxState::Creating

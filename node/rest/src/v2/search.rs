@@ -145,7 +145,7 @@ fn v1_states(status: &str) -> Result<&'static [SandboxState], ApiError> {
 fn error_cases(status: &str) -> &'static [ErrorCase] {
     match status {
         "failed" => &[ErrorCase::Failed],
-        "lost" => &[ErrorCase::Lost, ErrorCase::FailingOver],
+        "lost" => &[ErrorCase::Lost],
         _ => &[],
     }
 }

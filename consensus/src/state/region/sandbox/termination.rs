@@ -1,6 +1,4 @@
 //! Records why each sandbox terminated, and retains the reason after the sandbox is deleted.
-//!
-//! No command's outcome depends on these records, so replicas of releases without them make the same decisions.
 
 use std::collections::{BTreeMap, VecDeque};
 

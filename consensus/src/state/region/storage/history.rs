@@ -59,7 +59,7 @@ pub struct HistoryEntry {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HistoryCommand {
     /// Requests a manual checkpoint from the owner. An archived sandbox gets it immediately, with
-    /// `archive_layers` as its layers.
+    /// `archive_layers` as its layers. Only old log entries do that.
     Create {
         id: CheckpointId,
         name: Option<String>,

@@ -255,7 +255,7 @@ pub(crate) async fn replace_labels(
 ) -> Result<Json<SandboxLabels>, ApiError> {
     let labels = validate::labels("labels", body.labels)?;
     let view = requester.perform(ops::SetLabels { sandbox: path.sandbox()?, labels: labels.clone() }).await?;
-    // Earlier CLIs remove a label by omitting it.
+    // A client may expect to remove a pinned label by omitting it.
     let kept: Vec<&str> = view
         .record
         .pinned_labels
