@@ -58,14 +58,19 @@ fn series(feature_version: u32) -> &'static str {
 mod tests {
     use super::*;
 
-    /// The package's version may lag behind the series until the release is made.
     #[cfg(feature = "node")]
     #[test]
     fn this_release_has_a_series() {
-        let series = series(atoll_consensus::feature::COMMAND_VERSION);
+        let expected = concat!(env!("CARGO_PKG_VERSION_MAJOR"), ".", env!("CARGO_PKG_VERSION_MINOR"), ".x");
 
-        assert!(series.ends_with(".x"), "{series}");
-        assert!(numbers(series)[..] >= numbers(env!("CARGO_PKG_VERSION"))[..2], "{series}");
+        assert_eq!(series(atoll_consensus::version::COMMAND_VERSION), expected);
+    }
+
+    /// The client-only build lacks the crate with the nodes' constant.
+    #[cfg(feature = "node")]
+    #[test]
+    fn the_cli_and_the_nodes_have_the_same_minimum_version() {
+        assert_eq!(MIN_VERSION, atoll_consensus::version::MIN_COMMAND_VERSION);
     }
 
     #[test]
