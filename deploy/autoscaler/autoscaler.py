@@ -78,7 +78,7 @@ class Autoscaler:
     def queue_depth(self) -> float:
         if sample := re.search(r"^atoll_queue_sandboxes (\S+)$", get("/metrics"), re.MULTILINE):
             return float(sample[1])
-        raise ScalingError("the node exports no queue metrics; upgrade it to 0.3.0 or later")
+        raise ScalingError("the node exports no queue metrics")
 
     def nodes(self) -> dict[str, Node]:
         # Only running and paused sandboxes have memory allocated.
