@@ -52,7 +52,6 @@ pub fn pages(docs: &Path) -> Vec<File> {
     for (path, media_type, content) in [
         ("search.json", "application/json", index.as_bytes()),
         ("search.js", "text/javascript; charset=utf-8", include_bytes!("manual/search.js")),
-        ("redirects.js", "text/javascript; charset=utf-8", include_bytes!("manual/redirects.js")),
         ("examples.js", "text/javascript; charset=utf-8", include_bytes!("manual/examples.js")),
         ("rest-api.js", "text/javascript; charset=utf-8", include_bytes!("manual/rest-api.js")),
         ("theme.js", "text/javascript; charset=utf-8", include_bytes!("manual/theme.js")),

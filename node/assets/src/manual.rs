@@ -19,28 +19,12 @@ const CACHE_CONTROL: &str = "no-cache";
 pub fn router() -> Router {
     let index = |headers: HeaderMap| async move { serve(&FILES[0], &headers) };
     let by_path = |Path(path): Path<String>, headers: HeaderMap| async move {
-        match page(&path) {
-            Some(file) if file.path == path => serve(file, &headers),
-            Some(file) => Redirect::permanent(&format!("/docs/{}", file.path)).into_response(),
-            None => not_found(),
-        }
+        FILES.iter().find(|file| file.path == path).map_or_else(not_found, |file| serve(file, &headers))
     };
     Router::new()
         .route("/docs", get(|| async { Redirect::permanent("/docs/") }))
         .route("/docs/", get(index))
         .route("/docs/{*path}", get(by_path))
-}
-
-/// Finds a page by its URL, its path in the source tree, or the name of a page that it replaces.
-fn page(path: &str) -> Option<&'static File> {
-    let name = path.rsplit('/').next()?.to_lowercase();
-    let name = [".md", ".html"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(&name);
-    let name = match name {
-        "features" => "overview",
-        "operating" => "create-cluster",
-        name => name,
-    };
-    FILES.iter().find(|file| file.path == name)
 }
 
 fn serve(file: &File, headers: &HeaderMap) -> Response {
@@ -72,18 +56,13 @@ mod tests {
     }
 
     #[test]
-    fn all_links_and_redirects_resolve() {
+    fn all_links_resolve() {
         let texts: BTreeMap<&str, String> = FILES.iter().map(|file| (file.path, text(file))).collect();
         let ids: BTreeMap<&str, BTreeSet<&str>> =
             texts.iter().map(|(path, text)| (*path, values(text, " id=\"").into_iter().collect())).collect();
         let mut followed = 0;
-        for file in FILES {
-            let prefixes: &[&str] = match file.path {
-                "redirects.js" => &[", \""],
-                _ if file.media_type.starts_with("text/html") => &[" href=\"", " src=\""],
-                _ => &[],
-            };
-            for link in prefixes.iter().flat_map(|before| values(&texts[file.path], before)) {
+        for file in FILES.iter().filter(|file| file.media_type.starts_with("text/html")) {
+            for link in [" href=\"", " src=\""].iter().flat_map(|before| values(&texts[file.path], before)) {
                 if ["https://", "http://", "/dashboard/", "./"].iter().any(|start| link.starts_with(start)) {
                     continue;
                 }
@@ -115,18 +94,6 @@ mod tests {
     }
 
     #[test]
-    fn no_redirect_hides_a_page() {
-        for file in FILES {
-            assert_eq!(page(file.path).unwrap().path, file.path);
-        }
-    }
-
-    #[test]
-    fn the_links_in_errors_of_version_0_3_resolve() {
-        assert_eq!(page("get-started/from-e2b").unwrap().path, "from-e2b");
-    }
-
-    #[test]
     fn the_summary_lists_every_page_under_a_unique_url() {
         let listed: BTreeSet<_> = pages().into_iter().map(|page| page.path).collect();
         let docs = listed.iter().find(|path| path.ends_with("SECURITY.md")).unwrap().parent().unwrap();
@@ -144,14 +111,6 @@ mod tests {
                 let target = page.path.with_file_name(link.split('#').next().unwrap());
                 assert!(target.exists(), "{}: {link}", page.path.display());
             }
-        }
-    }
-
-    #[test]
-    fn the_urls_of_version_0_2_still_resolve() {
-        let names = "first-steps sdk features commands images secrets compatibility from-daytona from-e2b operating configuration security faults";
-        for name in names.split(' ') {
-            assert!(page(name).is_some(), "{name}");
         }
     }
 

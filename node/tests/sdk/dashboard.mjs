@@ -275,23 +275,8 @@ async function cleanUp() {
   await shows('API key')
 }
 
-async function manualRedirectsOnlyMovedSections() {
-  await page.evaluateOnNewDocument(() => {
-    navigation.addEventListener('navigate', (event) => {
-      window.redirect = event.destination.url.split('/').pop()
-      event.preventDefault()
-    })
-  })
-  // `previews` is both a page and a section that has moved.
-  const redirects = { 'previews#cors': 'network-limits#cors', 'first-steps#previews': 'previews', previews: undefined }
-  for (const [address, target] of Object.entries(redirects)) {
-    await page.goto(`${base}/docs/${address}`, { ...PATIENCE, waitUntil: 'domcontentloaded' })
-    assert.equal(await page.evaluate(() => window.redirect), target, address)
-  }
-}
-
 await play(async () => {
-  for (const part of [served, logIn, create, terminal, files, services, preview, copies, keys, lists, theRest, topology, drain, byKeyboard, many, cleanUp, manualRedirectsOnlyMovedSections]) {
+  for (const part of [served, logIn, create, terminal, files, services, preview, copies, keys, lists, theRest, topology, drain, byKeyboard, many, cleanUp]) {
     await part()
     console.log(part.name)
   }

@@ -1,4 +1,4 @@
-// Searches the manual, follows old links, copies an example and reads the REST reference in Chromium. Argument: a node's base URL.
+// Searches the manual, copies an example and reads the REST reference in Chromium. Argument: a node's base URL.
 import assert from 'node:assert/strict'
 
 import { PATIENCE, copiedBy, newPage, play } from './chromium.mjs'
@@ -27,10 +27,6 @@ await play(async () => {
     const link = await page.waitForSelector('search li a', PATIENCE)
     assert.equal(await link.evaluate((link) => link.getAttribute('href')), expected, query)
   }
-  await page.goto(`${docs}/operating#upgrading`, PATIENCE)
-  await page.waitForSelector('h1#upgrade', PATIENCE)
-  await page.goto(`${docs}/memory#thresholds`, PATIENCE)
-  await page.waitForSelector('h2#memory-thresholds', PATIENCE)
 
   await page.goto(`${docs}/first-steps`, PATIENCE)
   const copied = await copiedBy(page, '.example button')

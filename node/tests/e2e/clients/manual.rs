@@ -31,7 +31,7 @@ pub fn tests() -> Vec<Trial> {
     };
     vec![
         test("manual::operator_examples_work", operator_examples),
-        test("manual::search_and_old_links_work_in_a_browser", browser),
+        test("manual::search_and_examples_work_in_a_browser", browser),
     ]
 }
 
@@ -130,7 +130,7 @@ fn served(world: &World) {
         assert!(first.body.contains("<h1 id=\"what-is-atoll\">"), "{}", first.body);
         let policy = first.headers["content-security-policy"].to_str().unwrap();
         assert!(policy.starts_with("default-src 'none'"), "{policy}");
-        assert!(get("/docs/OPERATING.md").expect(200).body.contains("id=\"create-a-cluster\""));
+        assert!(get("/docs/create-cluster").expect(200).body.contains("id=\"create-a-cluster\""));
         assert_eq!(get("/docs/style.css").expect(200).headers["content-type"], "text/css; charset=utf-8");
         get("/docs/none").expect(404);
     }
