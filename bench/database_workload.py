@@ -1,4 +1,4 @@
-"""Runs in a sandbox of `bench/run.sh database`. Each commit changes one random row, or appends one line to a log.
+"""Runs in a sandbox of `bench/run.sh database`. Each commit changes one random row.
 
 database_workload.py ENGINE MIB fill
 database_workload.py ENGINE MIB COMMITS SECONDS    prints the longest stall in microseconds
@@ -12,7 +12,6 @@ import sys
 import time
 from collections.abc import Callable
 
-MIB = 1 << 20
 ROW_BYTES = 4000
 POSTGRESQL = "/opt/postgresql/bin"
 PSQL = [f"{POSTGRESQL}/psql", "-qAt", "-v", "ON_ERROR_STOP=1", "-h", "/tmp", "postgres"]
@@ -35,24 +34,6 @@ def open_sqlite(mib: int) -> Commit:
     db = sqlite3.connect("db", isolation_level=None)
     update = f"update t set data = randomblob({ROW_BYTES}) where rowid = ?"
     return lambda: db.execute(update, [random.randint(1, mib * SQLITE_ROWS_PER_MIB)])
-
-
-def fill_log(mib: int) -> None:
-    with open("log", "wb") as log:
-        for _ in range(mib):
-            log.write(os.urandom(MIB))
-        log.flush()
-        os.fsync(log)
-
-
-def open_log(_mib: int) -> Commit:
-    log = os.open("log", os.O_WRONLY | os.O_APPEND)
-
-    def commit() -> None:
-        os.write(log, os.urandom(ROW_BYTES))
-        os.fsync(log)
-
-    return commit
 
 
 def fill_postgresql(mib: int) -> None:
@@ -105,9 +86,9 @@ def longest_stall_s(commit: Commit, commits: int, seconds: float) -> float:
 
 def main(engine: str, mib: str, commits: str, seconds: str = "0") -> None:
     if commits == "fill":
-        {"sqlite": fill_sqlite, "log": fill_log, "postgresql": fill_postgresql}[engine](int(mib))
+        {"sqlite": fill_sqlite, "postgresql": fill_postgresql}[engine](int(mib))
     else:
-        commit = {"sqlite": open_sqlite, "log": open_log, "postgresql": open_postgresql}[engine](int(mib))
+        commit = {"sqlite": open_sqlite, "postgresql": open_postgresql}[engine](int(mib))
         print(int(1e6 * longest_stall_s(commit, int(commits), float(seconds))))
 
 

@@ -1,11 +1,8 @@
 #!/usr/bin/env python3
-"""Measures commands, pauses, forks and file operations on gVisor, interleaved with Docker and an earlier release.
+"""Measures commands, pauses and file operations on gVisor, interleaved with Docker.
 
-    bench/gvisor_operations.py [--atoll target/release/atoll] [--baseline ATOLL] [--rounds 20] [--forks 100]
-
-Needs root, Docker, the default snapshot (deploy/base/build.sh) and a recent runsc in PATH. Each binary runs a cluster
-of three nodes, and both clusters stay up. Docker also uses runsc if it was started with `--add-runtime runsc=PATH`.
-For comparison, `--runtime embedded --forks 0` measures the same operations on the shared kernel.
+Needs root, Docker, the default snapshot (deploy/base/build.sh) and a recent runsc in PATH. Docker also uses runsc if
+it was started with `--add-runtime runsc=PATH`. `--runtime embedded` measures the same operations on the shared kernel.
 """
 
 import argparse
@@ -25,17 +22,15 @@ from typing import Any
 import dev_cluster
 
 BASE_PORT = 12_700
-PORTS_PER_CLUSTER = 100
-MIN_SANDBOXES_PER_NODE = 10
+SANDBOXES_PER_NODE = 10
 IMAGE = "atoll-base:latest"
 USER = "daytona"
+REQUEST_TIMEOUT_S = 900
 STATE_POLL_INTERVAL_S = 0.003
-FORK_POLL_INTERVAL_S = 0.25
 # A deleted sandbox is cleaned up in the background.
 SETTLE_S = 0.2
-SETTLE_S_PER_FORK = 0.05
 
-ATOLL, BASELINE, RUNC, RUNSC = COLUMNS = "Atoll", "baseline", "Docker with runc", "Docker with runsc"
+ATOLL, RUNC, RUNSC = COLUMNS = "Atoll", "Docker with runc", "Docker with runsc"
 SECOND_COMMAND = "the second command"
 LATER_COMMAND = "a later command"
 TREE = "copy, search and delete a tree"
@@ -53,15 +48,22 @@ def docker(*arguments: str) -> str:
     return subprocess.run(["docker", *arguments], check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
 
 
+def docker_runtimes() -> dict[str, str]:
+    """Returns the runtimes that Docker has, by their column."""
+    available = json.loads(docker("info", "--format", "{{json .Runtimes}}"))
+    return {name: runtime for name, runtime in [(RUNC, "runc"), (RUNSC, "runsc")] if runtime in available}
+
+
 def tree_command(tree: str) -> str:
     return f"cp -a {shlex.quote(tree)} /tmp/t && grep -rl e /tmp/t | wc -l && rm -r /tmp/t"
 
 
-class Release:
+class Atoll:
     """The measurements of one cluster. Each starts with a new sandbox."""
 
     def __init__(self, cluster: dev_cluster.Cluster) -> None:
         self.client = cluster.client(0)
+        self.client.timeout_s = REQUEST_TIMEOUT_S
 
     @contextlib.contextmanager
     def sandbox(self) -> Iterator[Any]:
@@ -105,29 +107,16 @@ class Release:
         with self.sandbox() as sandbox:
             yield TREE, timed(self.client.run, sandbox, tree_command(tree))
 
-    def forks(self, count: int) -> Iterator[Sample]:
-        def verify(result: Any) -> Any:
-            fork = result["sandbox"]
-            assert fork, result
-            if fork["state"] != "started":
-                dev_cluster.wait_until(
-                    lambda: self.client.get(fork)["state"] == "started",
-                    f"{fork['id']} has started",
-                    interval_s=FORK_POLL_INTERVAL_S,
-                )
-            # /dev/shm survives only in a fork with memory.
-            self.client.run(fork, "grep -qx parent /dev/shm/line")
-            return fork
 
-        with self.sandbox() as parent, ThreadPoolExecutor(count) as pool:
-            self.client.run(parent, "echo parent > /dev/shm/line")
-            start = time.monotonic()
-            batch = self.client.api("POST", f"/sandbox/{parent['id']}/forks", {"count": count})
-            forks = list(pool.map(verify, batch["results"]))
-            yield f"{count} forks, and a command in each", time.monotonic() - start
-            for fork in forks:
-                self.client.delete(fork)
-            time.sleep(SETTLE_S_PER_FORK * count)
+@contextlib.contextmanager
+def start_cluster(binary: str, runtime: str, nodes: int) -> Iterator[Atoll]:
+    options = [f"--nodes={nodes}", "--regions=eu", f"--runtime={runtime}"]
+    options += [f"--sandboxes-max={SANDBOXES_PER_NODE}", f"--base-port={BASE_PORT}"]
+    with dev_cluster.start_cluster(binary, *options) as cluster:
+        atoll = Atoll(cluster)
+        # The first sandbox also unpacks the snapshot and copies gVisor.
+        list(atoll.commands())
+        yield atoll
 
 
 def in_container(runtime: str, commands: list[tuple[str, str]]) -> Iterator[Sample]:
@@ -141,24 +130,17 @@ def in_container(runtime: str, commands: list[tuple[str, str]]) -> Iterator[Samp
         docker("rm", "--force", container)
 
 
-def measure(
-    releases: dict[str, Release], runtimes: dict[str, str], args: argparse.Namespace
-) -> Iterator[tuple[str, Iterator[Sample]]]:
+def measure(atoll: Atoll, runtimes: dict[str, str], args: argparse.Namespace) -> Iterator[tuple[str, Iterator[Sample]]]:
     """Yields each column's name with its next samples."""
     for _ in range(args.rounds):
-        for name, release in releases.items():
-            yield name, release.commands()
-            yield name, release.pauses()
+        yield ATOLL, atoll.commands()
+        yield ATOLL, atoll.pauses()
         for name, runtime in runtimes.items():
             yield name, in_container(runtime, [(SECOND_COMMAND, "true"), (LATER_COMMAND, "true")])
     for _ in range(args.batches):
-        for name, release in releases.items():
-            yield name, release.tree(args.tree)
+        yield ATOLL, atoll.tree(args.tree)
         for name, runtime in runtimes.items():
             yield name, in_container(runtime, [(TREE, tree_command(args.tree))])
-    for _ in range(args.batches if args.forks else 0):
-        for name, release in releases.items():
-            yield name, release.forks(args.forks)
 
 
 def print_table(rows: dict[str, dict[str, list[float]]]) -> None:
@@ -178,36 +160,17 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--atoll", default="target/release/atoll")
     parser.add_argument("--runtime", default="gvisor", choices=["gvisor", "embedded"])
-    parser.add_argument("--baseline", help="the binary of an earlier release")
-    parser.add_argument("--baseline-gvisor", metavar="DIR", help="the directory of its runsc, if that differs")
     parser.add_argument("--rounds", type=int, default=20, help="the samples of commands and pauses")
-    parser.add_argument("--batches", type=int, default=3, help="the samples of the tree and the forks")
-    parser.add_argument("--forks", type=int, default=100, help="the size of a batch; 0 skips the forks")
+    parser.add_argument("--batches", type=int, default=3, help="the samples of the tree")
     parser.add_argument("--tree", default="/usr/share", help="a directory of the default snapshot")
     parser.add_argument("--no-docker", action="store_true")
     parser.add_argument("--verbose", action="store_true", help="print each sample to stderr")
     args = parser.parse_args()
-    if args.forks and args.runtime != "gvisor":
-        parser.error("only gVisor forks memory; add --forks 0")
-    available = {} if args.no_docker else json.loads(docker("info", "--format", "{{json .Runtimes}}"))
-    runtimes = {name: runtime for name, runtime in [(RUNC, "runc"), (RUNSC, "runsc")] if runtime in available}
-    baseline_path = os.pathsep.join(filter(None, [args.baseline_gvisor, os.environ["PATH"]]))
-    binaries = [(ATOLL, args.atoll, os.environ["PATH"])]
-    if args.baseline:
-        binaries.append((BASELINE, args.baseline, baseline_path))
+    runtimes = {} if args.no_docker else docker_runtimes()
     rows: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
     load = os.getloadavg()[0]
-    with contextlib.ExitStack() as stack:
-        releases = {}
-        for number, (name, binary, path) in enumerate(binaries):
-            options = ["--nodes=3", "--regions=eu", f"--runtime={args.runtime}"]
-            options.append(f"--sandboxes-max={max(args.forks, MIN_SANDBOXES_PER_NODE)}")
-            options.append(f"--base-port={BASE_PORT + number * PORTS_PER_CLUSTER}")
-            cluster = stack.enter_context(dev_cluster.start_cluster(binary, *options, variables={"PATH": path}))
-            releases[name] = Release(cluster)
-            # The first sandbox also unpacks the snapshot and copies gVisor.
-            list(releases[name].commands())
-        for name, samples in measure(releases, runtimes, args):
+    with start_cluster(args.atoll, args.runtime, nodes=3) as atoll:
+        for name, samples in measure(atoll, runtimes, args):
             for label, seconds in samples:
                 rows[label][name].append(seconds)
                 if args.verbose:

@@ -42,7 +42,7 @@ STOP_TIMEOUT_S = 660
 # A step waits this long for the machine to use less than this share of its CPU time.
 IDLE_TIMEOUT_S, IDLE_CPU_SHARE, IDLE_SAMPLE_S = 60, 0.1, 2
 # These variables of bench/run.sh would change what the steps measure.
-IGNORED_VARIABLES = ["RUNTIME", "MANY", "SMOKE", "REFERENCE"]
+IGNORED_VARIABLES = ["RUNTIME", "MANY", "SMOKE"]
 # Only a build with debug assertions contains this message of Rust's standard library.
 DEBUG_MESSAGE = b"unsafe precondition(s) violated"
 REFERENCES = {

@@ -28,7 +28,7 @@ def run_sh_on_gvisor(benchmark: str, minutes: float) -> Step:
     return Step(f"RUNTIME=gvisor bench/run.sh {benchmark}", minutes, needs_runsc=True)
 
 
-OPERATIONS = 'bench/gvisor_operations.py --atoll "$ATOLL" --forks 0 --runtime'
+OPERATIONS = 'bench/gvisor_operations.py --atoll "$ATOLL" --runtime'
 # The image consists of the default snapshot and a source tree.
 IMAGES = """container=$(docker create atoll-base:latest true)
 trap 'docker rm "$container" >&2' EXIT
@@ -44,7 +44,7 @@ STEPS = {
     "burst-gvisor": run_sh_on_gvisor("burst", 1.5),
     "operations": Step(f"{OPERATIONS} embedded", 1.5),
     "operations-gvisor": Step(f"{OPERATIONS} gvisor", 2, needs_runsc=True),
-    "projects": Step('bench/gvisor_fleets.py --atoll "$ATOLL" --only projects --no-plain', 6, needs_runsc=True),
+    "projects": Step('bench/gvisor_project.py --atoll "$ATOLL"', 6, needs_runsc=True),
     "e2b": run_sh("e2b", 0.5),
     "idle": run_sh("idle", 1.5),
     "preview": run_sh("preview", 2.5),

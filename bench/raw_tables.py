@@ -79,13 +79,6 @@ def overload_rows(rows: list[list[str]]) -> Iterator[RawRow]:
             yield RawRow(label, result.partition(" (")[0])
 
 
-def fleets_rows(rows: list[list[str]]) -> Iterator[RawRow]:
-    """The reference's cell also holds a ratio."""
-    for label, result, _, _, runsc, _ in rows:
-        reference = "" if runsc == "–" else runsc.partition(" (")[0].replace(",", "")
-        yield RawRow(label, result.replace(",", ""), reference_name="Docker with runsc", reference=reference)
-
-
 # The formats, by their header.
 FORMATS: dict[str, Callable[[list[list[str]]], Iterator[RawRow]]] = {
     "| measurement | Atoll: median | p99 | n | reference | median | p99 | n | Atoll ÷ reference |": comparison_rows,
@@ -93,7 +86,6 @@ FORMATS: dict[str, Callable[[list[list[str]]], Iterator[RawRow]]] = {
     "| Measurement | Atoll | Docker |": images_rows,
     "| Measurement | Result |": scale_rows,
     "| Measurement | Result | Reference | Target | Status |": overload_rows,
-    "| On gVisor | Atoll | baseline | plain runsc | Docker with runsc | Docker with runc |": fleets_rows,
 }
 
 

@@ -1,14 +1,13 @@
 #!/usr/bin/env bash
 # Measures a release build beside its references and prints the raw tables. Progress goes to stderr.
 #
-#   bench/run.sh                  everything
-#   bench/run.sh create delete    only these
-#                                 (see ALL below; only when named: gvisor and gvisor-create, which need runsc, and mixed, which takes 80 minutes)
-#   bench/run.sh database-log     a variant of database: -log, -volume, -postgresql, or -tenfold, which needs 35 GiB in TMPDIR
+#   bench/run.sh                     the benchmarks in ALL below
+#   bench/run.sh create ssh          only these
+#   bench/run.sh gvisor              like gvisor-create, runs only when named, and needs runsc
+#   bench/run.sh database-tenfold    a variant of database, like database-postgresql; needs 35 GiB in TMPDIR
 #
 # RUNTIME=docker    measures the docker runtime's nodes instead of the embedded runtime's
 # RUNTIME=gvisor    runs the sandboxes on gVisor, which needs a recent runsc in PATH (deploy/gvisor.sh)
-# REFERENCE=FILE    the program of another release, which gvisor-create runs as a second cluster on the next thirty ports
 # RUNTIME=vm        runs the sandboxes in virtual machines, which needs KVM and deploy/vm.sh; lower MANY to fit the memory
 # MANY=500          idle sandboxes kept at once
 # DATABASE_MIB=1000 the size of the large database
@@ -18,11 +17,10 @@ set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/../deploy/lib.sh"
 . "$root/scripts/fixtures.sh"
 need_root
-ALL=(create starts warm burst delete exec e2b files live idle commit month preview connections hostile ssh secrets keys checkpoints forks database loss records)
+ALL=(create burst e2b idle commit preview ssh forks database loss)
 [ $# -gt 0 ] || set -- "${ALL[@]}"
 ulimit -n "$(ulimit -Hn)"
-: "${RUNTIME:=embedded}" "${MANY:=500}" "${BASE_PORT:=9400}" "${SMOKE:=}" "${REFERENCE:=}"
-reference=
+: "${RUNTIME:=embedded}" "${MANY:=500}" "${BASE_PORT:=9400}" "${SMOKE:=}"
 
 install_packages "${BUILD_PACKAGES[@]}" "${BASE_PACKAGES[@]}" "${RUNTIME_PACKAGES[@]}" etcd-server nginx-light openssh-client openssh-server wrk
 install_npm
@@ -53,21 +51,9 @@ start_nodes() {
     "$@" --ready-file "$dir/ready.json" >"$dir/dev.log" 2>&1 &
   dev=$!
   trap stop_nodes EXIT
-  wait_for_nodes "$dev" "$dir/ready.json" "$dir/dev.log"
-}
-
-start_reference() {
-  "$REFERENCE" dev --nodes 3 --runtime "$RUNTIME" --base-port $((BASE_PORT + 30)) --sandboxes-max 300 --data-dir "$dir/reference" \
-    --ready-file "$dir/reference.json" >"$dir/reference.log" 2>&1 &
-  reference=$!
-  wait_for_nodes "$reference" "$dir/reference.json" "$dir/reference.log"
-}
-
-# wait_for_nodes PID READY_FILE LOG
-wait_for_nodes() {
   for _ in $(seq 600); do
-    [ -s "$2" ] && return
-    kill -0 "$1" 2>/dev/null || { tail -n 30 "$3" >&2; die "atoll dev exited"; }
+    [ -s "$dir/ready.json" ] && return
+    kill -0 "$dev" 2>/dev/null || { tail -n 30 "$dir/dev.log" >&2; die "atoll dev exited"; }
     sleep 0.1
   done
   die "the cluster is not ready after 60 s"
@@ -75,18 +61,14 @@ wait_for_nodes() {
 
 stop_nodes() {
   trap - EXIT
-  for pid in "$dev" ${reference:+"$reference"}; do
-    kill -TERM "$pid" 2>/dev/null || true
-    wait "$pid" 2>/dev/null || true
-  done
-  reference=
+  kill -TERM "$dev" 2>/dev/null || true
+  wait "$dev" 2>/dev/null || true
   rm -rf --one-file-system "$dir"
 }
 
 print_section() {
   printf '### %s\n\n%s, %s, runtime %s, Linux %s.\n\n' "$1" "$(date -u '+%Y-%m-%d %H:%M UTC')" "$profile" "$RUNTIME" "$(uname -r)"
   cat "$dir/figures.md"
-  [ -z "$reference" ] || echo "- The reference release is $("$REFERENCE" --version)."
   echo
 }
 
@@ -94,14 +76,11 @@ say "comparing with Docker $(docker version --format '{{.Server.Version}}'), etc
 failed=0
 # Each has a new cluster, so that its figures do not depend on what was measured before.
 for what in "$@"; do
-  # As after a reboot. A program that was just linked lies in the page cache in large pieces, of which the kernel maps some 3 MiB more.
-  if [ "$what" = mixed ]; then sync "$ATOLL" && dd if="$ATOLL" iflag=nocache count=0 status=none; fi
   if [ "$what" = database-postgresql ]; then with_postgresql >&2; fi
   if [[ $what = forks || $what = database* ]]; then start_nodes --separate-layers; else start_nodes; fi
-  if [ "$what" = gvisor-create ] && [ -n "$REFERENCE" ]; then start_reference; fi
-  if ! "$ATOLL_BENCH" run --ready-file "$dir/ready.json" ${reference:+--reference-ready-file "$dir/reference.json"} \
+  if ! "$ATOLL_BENCH" run --ready-file "$dir/ready.json" \
     --many "$MANY" --database-mib "${DATABASE_MIB:-1000}" ${ATOLL_POSTGRESQL:+--postgresql "$ATOLL_POSTGRESQL"} \
-    --seed "$(cache_dir)/base/atoll-base.oci" ${SMOKE:+--smoke} "$what" >"$dir/figures.md"; then
+    ${SMOKE:+--smoke} "$what" >"$dir/figures.md"; then
     failed=1
     tail -n 15 "$dir"/nodes/*/node.log >&2
   fi

@@ -49,4 +49,4 @@ python3 -m sdk.generator --check
 node/dashboard/node_modules/.bin/eslint --config node/dashboard/eslint.config.js sdk/typescript/src
 
 say "cargo clippy"
-cargo clippy "${FAST_BUILD[@]}" --all-targets --features atoll-bench/criterion --quiet -- -D warnings
+cargo clippy "${FAST_BUILD[@]}" --all-targets --quiet -- -D warnings

@@ -7,4 +7,3 @@ pub mod nodes;
 pub mod process;
 pub mod report;
 pub mod serve;
-pub mod standalone;

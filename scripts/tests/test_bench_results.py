@@ -14,8 +14,8 @@ from xml.etree import ElementTree
 sys.path.insert(0, str(Path(__file__).parents[2] / "bench"))
 import chart  # noqa: E402
 import figures  # noqa: E402
-import gvisor_fleets  # noqa: E402
 import gvisor_operations  # noqa: E402
+import gvisor_project  # noqa: E402
 import measure  # noqa: E402
 import overload  # noqa: E402
 import render  # noqa: E402
@@ -62,7 +62,7 @@ def operations_output():
 
 def projects_output():
     samples = {gvisor_operations.ATOLL: [20.5], gvisor_operations.RUNSC: [15]}
-    return printed(gvisor_fleets.print_table, {"install, build and test a Node.js project": samples})
+    return printed(gvisor_operations.print_table, {gvisor_project.LABEL: samples})
 
 
 def overload_output(workload):
@@ -114,7 +114,7 @@ class Extraction(unittest.TestCase):
             "create.shared": Figure(17.7, "ms", 279.6, 200),
             "command.gvisor": Figure(21.1, "ms", 82.5, 100),
             "preview.gvisor": Figure(14646, "/s", 9396, 5),
-            "project.gvisor": Figure(20_500, "ms", 15_000),
+            "project.gvisor": Figure(20_500, "ms", 15_000, 1),
             "resume.shared": Figure(20, "ms", None, 2),
             "failover.shared": Figure(7793, "ms", None, 50),
             "new-image.shared": Figure(5960, "ms", 18000),

@@ -1,7 +1,6 @@
 //! The Docker baseline, driven through the CLI or the Engine API. The API avoids starting a client process,
 //! so it is the lower bound for any product built on Docker.
 
-use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -109,14 +108,6 @@ async fn run(name: &str, spec: &ContainerSpec, options: &[&str], command: &[&str
 
 pub async fn exec(name: &str) -> Result<()> {
     docker(&["exec", name, "true"]).await.map(drop)
-}
-
-pub async fn copy_in(name: &str, from: &Path, to: &str) -> Result<()> {
-    docker(&["cp", &from.to_string_lossy(), &format!("{name}:{to}")]).await.map(drop)
-}
-
-pub async fn copy_out(name: &str, from: &str, to: &Path) -> Result<()> {
-    docker(&["cp", &format!("{name}:{from}"), &to.to_string_lossy()]).await.map(drop)
 }
 
 pub async fn remove(name: &str) -> Result<()> {

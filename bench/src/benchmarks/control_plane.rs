@@ -1,8 +1,4 @@
-//! Measures replicated writes, failover, and nodes under sustained load.
+//! Measures replicated writes and failover.
 
 pub mod commit;
 pub mod failover;
-pub mod keys;
-pub mod mixed;
-pub mod month;
-pub mod records;

@@ -21,8 +21,6 @@ struct ReadyFile {
     api_key: String,
     preview_domain: String,
     default_snapshot: String,
-    organization_id: String,
-    ca_cert: PathBuf,
     nodes: Vec<Node>,
 }
 
@@ -33,7 +31,6 @@ pub struct Node {
     pub region: String,
     pub pid: i32,
     pub http: String,
-    pub https: String,
     /// `host:port`.
     pub ssh: String,
     pub data_dir: PathBuf,
@@ -46,13 +43,6 @@ impl Node {
         let mut name = self.data_dir.clone().into_os_string();
         name.push(".runner");
         name.into()
-    }
-
-    /// Returns the path of the daemon binary that the node runs in its sandboxes.
-    pub fn daemon(&self) -> Result<PathBuf> {
-        let dir = self.data_dir.join("runner/daemon");
-        let entry = std::fs::read_dir(&dir).with_context(|| format!("list {}", dir.display()))?.next();
-        Ok(entry.with_context(|| format!("no daemon in {}", dir.display()))??.path())
     }
 
     /// Returns the embedded runtime's directory, if the node uses that runtime.
@@ -112,14 +102,6 @@ impl Cluster {
 
     pub fn preview_domain(&self) -> &str {
         &self.ready.preview_domain
-    }
-
-    pub fn ca_cert(&self) -> &Path {
-        &self.ready.ca_cert
-    }
-
-    pub fn organization_id(&self) -> &str {
-        &self.ready.organization_id
     }
 
     pub fn default_snapshot(&self) -> &str {

@@ -7,7 +7,6 @@ use crate::harness::measure::{Samples, Unit};
 pub struct Report {
     rows: Vec<Row>,
     figures: Vec<Figure>,
-    breakdowns: Vec<Breakdown>,
     notes: Vec<String>,
     initial_load: String,
     loads: Vec<String>,
@@ -27,20 +26,11 @@ struct Figure {
     target: String,
 }
 
-/// A table that splits a measurement into rows, with one column per variant.
-pub struct Breakdown {
-    pub label: String,
-    pub columns: Vec<String>,
-    /// Each row's label and its samples for each column.
-    pub rows: Vec<(String, Vec<Samples>)>,
-}
-
 impl Report {
     pub fn new() -> Report {
         Report {
             rows: Vec::new(),
             figures: Vec::new(),
-            breakdowns: Vec::new(),
             notes: Vec::new(),
             initial_load: load_average(),
             loads: Vec::new(),
@@ -77,10 +67,6 @@ impl Report {
         self.figures.push(Figure { label, samples: samples.clone(), target });
     }
 
-    pub fn add_breakdown(&mut self, breakdown: Breakdown) {
-        self.breakdowns.push(breakdown);
-    }
-
     /// Adds a note on methodology.
     pub fn note(&mut self, text: impl Into<String>) {
         self.notes.push(text.into());
@@ -107,9 +93,6 @@ impl fmt::Display for Report {
         for Figure { label, samples, target } in &self.figures {
             writeln!(f, "| {label} | {} | {target} |", cells(samples))?;
         }
-        for breakdown in &self.breakdowns {
-            write!(f, "\n{breakdown}")?;
-        }
         writeln!(f)?;
         for note in &self.notes {
             writeln!(f, "- {note}")?;
@@ -121,24 +104,6 @@ impl fmt::Display for Report {
             "- Load averages (1, 5, 15 minutes) before and after each benchmark: {}.",
             self.loads.join("; ")
         )
-    }
-}
-
-impl fmt::Display for Breakdown {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "| {} |", self.label)?;
-        self.columns.iter().try_for_each(|column| write!(f, " {column}: median | p99 |"))?;
-        writeln!(f, "\n|---|{}", "---|".repeat(2 * self.columns.len()))?;
-        for (row, columns) in &self.rows {
-            write!(f, "| {row} |")?;
-            for samples in columns {
-                let [median, p99] =
-                    [samples.median(), samples.p99()].map(|number| format_value(number, samples.unit()));
-                write!(f, " {median} | {p99} |")?;
-            }
-            writeln!(f)?;
-        }
-        Ok(())
     }
 }
 
@@ -194,23 +159,13 @@ mod tests {
     }
 
     #[test]
-    fn figures_and_breakdowns_have_separate_tables() {
+    fn figure_shows_result_and_target() {
         let mut report = Report::new();
-        let latencies =
-            |ms: &[u64]| Samples::from_latencies(ms.iter().map(|ms| Duration::from_millis(*ms))).unwrap();
 
         report.figure("memory", &Samples::from_mebibytes(vec![2.5]).unwrap(), "≤ 5 MB");
-        report.add_breakdown(Breakdown {
-            label: "step".into(),
-            columns: vec!["parked".into(), "in line".into()],
-            rows: vec![("exec".into(), vec![latencies(&[1, 2, 3]), latencies(&[4])])],
-        });
 
         let table = report.to_string();
         assert!(table.contains("\n| memory | 2.50 MiB | – | 1 | ≤ 5 MB |\n"), "{table}");
-        let rows = "| step | parked: median | p99 | in line: median | p99 |\n|---|---|---|---|---|\n\
-                     | exec | 2.00 ms | 3.00 ms | 4.00 ms | 4.00 ms |\n";
-        assert!(table.contains(rows), "{table}");
     }
 
     #[test]

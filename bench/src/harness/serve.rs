@@ -19,9 +19,6 @@ const RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent
 /// The response to `/large`.
 static LARGE: LazyLock<String> =
     LazyLock::new(|| format!("HTTP/1.1 200 OK\r\nContent-Length: 65536\r\n\r\n{}", "x".repeat(65_536)));
-/// The response to `/socket`. The connection then stays idle.
-const UPGRADED: &[u8] =
-    b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
 
 /// Serves until killed. Listens on all addresses, because an external proxy connects over the bridge.
 pub async fn serve(port: u16) -> Result<()> {
@@ -50,7 +47,6 @@ async fn serve_connection(mut stream: TcpStream) -> Result<()> {
         }
         let response = match head.split(|byte| *byte == b' ').nth(1) {
             Some(b"/large") => LARGE.as_bytes(),
-            Some(b"/socket") => UPGRADED,
             _ => RESPONSE,
         };
         head.clear();

@@ -210,7 +210,7 @@ fn labels_request(cluster: &Cluster, node: usize, sandbox: &Sandbox) -> RequestB
     cluster.api(node, Method::PUT, &format!("/sandbox/{}/labels", sandbox.id))
 }
 
-pub async fn put_labels(cluster: &Cluster, node: usize, sandbox: &Sandbox, value: &str) -> Result<()> {
+async fn put_labels(cluster: &Cluster, node: usize, sandbox: &Sandbox, value: &str) -> Result<()> {
     let body = json!({ "labels": { "bench": value } });
     send_ok(labels_request(cluster, node, sandbox).json(&body)).await.map(drop)
 }
@@ -221,7 +221,7 @@ fn labels(value: &str) -> String {
 }
 
 /// Returns a unique 40-character value, so that no commit is a no-op.
-pub fn unique_value(client: usize, number: usize) -> String {
+fn unique_value(client: usize, number: usize) -> String {
     format!("{client:08}{number:032}")
 }
 

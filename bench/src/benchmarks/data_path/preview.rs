@@ -104,7 +104,7 @@ pub async fn measure_interleaved(
         .collect()
 }
 
-pub fn preview_host(cluster: &Cluster, sandbox: &Sandbox) -> String {
+fn preview_host(cluster: &Cluster, sandbox: &Sandbox) -> String {
     format!("{SERVER_PORT}-{}.{}", sandbox.id, cluster.preview_domain())
 }
 

@@ -74,25 +74,25 @@ pub async fn measure(cluster: &Cluster, work_dir: &Path, effort: Effort, report:
 }
 
 /// Creates an SSH token, which replaces the previous one.
-pub async fn token_for(cluster: &Cluster, node: usize, sandbox: &Sandbox) -> Result<String> {
+async fn token_for(cluster: &Cluster, node: usize, sandbox: &Sandbox) -> Result<String> {
     let issue = cluster.api(node, Method::POST, &format!("/sandbox/{}/ssh-access", sandbox.id));
     let access: Value = serde_json::from_str(&send_ok(issue).await?)?;
     Ok(access["token"].as_str().context("the response has no token")?.to_owned())
 }
 
-pub struct Login {
+struct Login {
     port: String,
     destination: String,
     key: Option<String>,
 }
 
 impl Login {
-    pub fn via_node(cluster: &Cluster, node: usize, token: &str) -> Result<Login> {
+    fn via_node(cluster: &Cluster, node: usize, token: &str) -> Result<Login> {
         let (host, port) = cluster.nodes()[node].ssh.rsplit_once(':').context("an SSH address has a port")?;
         Ok(Login { port: port.to_owned(), destination: format!("{token}@{host}"), key: None })
     }
 
-    pub async fn run(&self, program: &str) -> Result<()> {
+    async fn run(&self, program: &str) -> Result<()> {
         let mut command = Command::new("ssh");
         command.args(["-F", "none", "-p", &self.port]);
         for option in

@@ -16,7 +16,6 @@ const PROGRAM: &str = include_str!("../../../database_workload.py");
 /// The uploads are in memory, so that they do not change the disk.
 const PROGRAM_PATH: &str = "/dev/shm/workload.py";
 const ARCHIVE_PATH: &str = "/dev/shm/postgresql.tar";
-const VOLUME_PATH: &str = "/data";
 const SMALL_MIB: usize = 10;
 /// A larger database is not forked, because the first write in a fork would copy it for longer than a request may take.
 const FORKED_MIB_MAX: usize = 2000;
@@ -37,8 +36,6 @@ pub enum Workload<'a> {
     /// The only workload that is forked, and that runs all of [`LOADS`].
     Sqlite,
     TenfoldSqlite,
-    SqliteOnVolume,
-    Log,
     /// Holds the archive from `with_postgresql` in `scripts/fixtures.sh`.
     Postgresql(&'a Path),
 }
@@ -48,8 +45,6 @@ impl Workload<'_> {
     fn names(self) -> (&'static str, &'static str) {
         match self {
             Workload::Sqlite | Workload::TenfoldSqlite => ("sqlite", "SQLite"),
-            Workload::SqliteOnVolume => ("sqlite", "SQLite on a volume"),
-            Workload::Log => ("log", "log"),
             Workload::Postgresql(_) => ("postgresql", "PostgreSQL"),
         }
     }
@@ -65,7 +60,6 @@ struct Database<'a> {
     cluster: &'a Cluster,
     workload: Workload<'a>,
     sandbox: Sandbox,
-    volume_id: Option<String>,
     mib: usize,
 }
 
@@ -83,7 +77,7 @@ pub async fn measure(
 
     let small = Database::create(cluster, workload, SMALL_MIB).await?;
     let references = small.measure_operations(forks).await;
-    let removed = small.remove().await;
+    let removed = remove(cluster, &small.sandbox).await;
     let references = references?;
     removed?;
 
@@ -103,34 +97,14 @@ pub async fn measure(
     }
     .await;
     report.note("Database: the bytes are all writes to the host's disks, so keep the host otherwise idle.");
-    result.and(large.remove().await)
+    result.and(remove(cluster, &large.sandbox).await)
 }
 
 impl<'a> Database<'a> {
     async fn create(cluster: &'a Cluster, workload: Workload<'a>, mib: usize) -> Result<Database<'a>> {
-        let disk_gib = mib / 900 + 2;
-        let mut settings = json!({ "disk": disk_gib, "labels": interval_label(0) });
-        let mut volume_id = None;
-        if workload == Workload::SqliteOnVolume {
-            // A volume's labels cannot be changed later.
-            let (name, labels) = (uuid::Uuid::new_v4().to_string(), interval_label(DOUBLE_PACE.interval_s));
-            let body = json!({ "name": format!("db-{name}"), "size": disk_gib, "labels": labels });
-            let volume: Value =
-                serde_json::from_str(&send_ok(cluster.api(0, Method::POST, "/volumes").json(&body)).await?)?;
-            let id = volume["id"].as_str().context("the volume has no ID")?;
-            settings["volumes"] = json!([{ "volumeId": id, "mountPath": VOLUME_PATH }]);
-            volume_id = Some(id.to_owned());
-        }
+        let settings = json!({ "disk": mib / 900 + 2, "labels": interval_label(0) });
         let sandbox = cluster.create_with(0, settings).await?;
-        Ok(Database { cluster, workload, sandbox, volume_id, mib })
-    }
-
-    async fn remove(&self) -> Result<()> {
-        remove(self.cluster, &self.sandbox).await?;
-        if let Some(id) = &self.volume_id {
-            send_ok(self.cluster.api(0, Method::DELETE, &format!("/volumes/{id}"))).await?;
-        }
-        Ok(())
+        Ok(Database { cluster, workload, sandbox, mib })
     }
 
     /// Fills the database, and returns the same labels for every size.
@@ -202,9 +176,8 @@ impl<'a> Database<'a> {
 
     /// Runs the workload's program, and returns its output.
     async fn run(&self, arguments: &str) -> Result<String> {
-        let dir = if self.volume_id.is_some() { VOLUME_PATH } else { "." };
         let (engine, mib) = (self.workload.names().0, self.mib);
-        let command = format!("cd {dir} && python3 -B {PROGRAM_PATH} {engine} {mib} {arguments}");
+        let command = format!("python3 -B {PROGRAM_PATH} {engine} {mib} {arguments}");
         let body = json!({ "command": command, "timeout": TIMEOUT.as_secs() });
         let response: Value =
             serde_json::from_str(&send_ok(self.toolbox("/process/execute").json(&body)).await?)?;

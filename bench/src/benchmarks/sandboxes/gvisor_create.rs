@@ -1,5 +1,5 @@
 //! Measures the time from a create request to the first exec response on gVisor, and the memory that standby
-//! instances hold. The references are Docker on the same `runsc`, and a cluster of another release.
+//! instances hold. The reference is Docker on the same `runsc`.
 
 use std::time::Duration;
 
@@ -19,29 +19,18 @@ const SINGLE_ROUNDS: usize = 20;
 /// Lets the background work of one series end before the next.
 const SETTLE: Duration = Duration::from_secs(1);
 const DOCKER: &str = "`docker run --runtime runsc`";
-const OTHER_RELEASE: &str = "the reference release";
 
 enum Subject<'a> {
     Atoll(&'a Cluster),
     Docker(ContainerSpec),
 }
 
-pub async fn measure(
-    cluster: &Cluster,
-    reference: Option<&Cluster>,
-    image: &str,
-    effort: Effort,
-    report: &mut Report,
-) -> Result<()> {
+pub async fn measure(cluster: &Cluster, image: &str, effort: Effort, report: &mut Report) -> Result<()> {
     let spec = warm_up(cluster, image).await?;
     let mut subjects = vec![("Atoll", Subject::Atoll(cluster))];
     match docker::has_runsc().await? {
         true => subjects.push((DOCKER, Subject::Docker(spec))),
         false => report.note("Docker was skipped: start it with `--add-runtime runsc=PATH`."),
-    }
-    if let Some(reference) = reference {
-        warm_up(reference, image).await?;
-        subjects.push((OTHER_RELEASE, Subject::Atoll(reference)));
     }
     let count = effort.samples(CONSECUTIVE);
     let series = [
