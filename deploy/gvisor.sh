@@ -14,8 +14,8 @@ PROGRAMS=("$MODULE/runsc" "$MODULE/runsc/cmd/sentry")
 GENERATOR=$(dirname "$script")/gvisor-seccomp.go
 STUB_FILTERS=$(dirname "$script")/gvisor-stub-filters.go
 PATCHES=("$(dirname "$script")"/gvisor-patches/*.patch)
-# The runner recognizes the included build by this suffix of its version.
-SUFFIX=+atoll.modified
+# The runner recognizes the included build by "+atoll." in its version. The number identifies the patch series.
+SUFFIX=+atoll.modified.2
 umask 022
 
 # apply_patch DIR FILE OPTION…

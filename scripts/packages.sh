@@ -28,7 +28,7 @@ included_gvisor() {
   tested=$("$root/deploy/gvisor.sh" --cached)
   diff -r --exclude runsc.copyright "$tested" "$1/usr/lib/atoll/gvisor" >&2 || die "$2 does not have the gVisor that the tests use"
   same "$("$1/usr/lib/atoll/gvisor/runsc" --version | sed -n 's/^runsc version //p')" \
-    "$(sed -n 's/^VERSION=//p' "$root/deploy/gvisor.sh")+atoll.modified" "the version of runsc in $2"
+    "$(sed -n 's/^VERSION=//p' "$root/deploy/gvisor.sh")+atoll.modified.2" "the version of runsc in $2"
   grep -q '^======== gvisor.dev/gvisor@' "$1/usr/share/doc/atoll/gvisor.copyright" &&
     grep -q 'Apache License' "$1/usr/share/doc/atoll/gvisor.copyright" || die "$2 lacks gVisor's licence"
 }

@@ -27,20 +27,36 @@ use crate::embedded::sys::SYSTEM_PATH;
 const UNUSED_BUILDS_MAX: usize = 4;
 const FLAGS_FILE: &str = "flags";
 const PARTIAL_DIR: &str = "partial";
-const SUBSTITUTES: [Substitute; 1] = [Substitute {
-    // Atoll 0.4.0. The ID is that of its build for amd64 on Debian 12.
-    released_id: "7d0f9d1bcef1bb2ce4795edf6ea4a2d2805ceb1a8d44551960ca137f39029277",
-    released_version: "v0.0.0-20261203234649-79e94b173005",
+/// The version of the build that `deploy/gvisor.sh` makes.
+const INCLUDED_VERSION: &str = "v0.0.0-20261203234649-79e94b173005+atoll.modified.2";
+const BUILD_OF_0_4_0: Released = Released {
+    id: "7d0f9d1bcef1bb2ce4795edf6ea4a2d2805ceb1a8d44551960ca137f39029277",
+    version: "v0.0.0-20261203234649-79e94b173005",
+};
+const BUILD_OF_0_5_0: Released = Released {
+    id: "730527798f414c57fc09b7d13c866bf45c4f410b5dd603f17b6799ad768ccdf9",
     version: "v0.0.0-20261203234649-79e94b173005+atoll.modified",
-}];
+};
+/// In order of preference.
+const SUBSTITUTES: [Substitute; 3] = [
+    Substitute { released: BUILD_OF_0_5_0, version: INCLUDED_VERSION },
+    Substitute { released: BUILD_OF_0_4_0, version: INCLUDED_VERSION },
+    // An upgrade from source does not replace the installed gVisor.
+    Substitute { released: BUILD_OF_0_4_0, version: BUILD_OF_0_5_0.version },
+];
+
+/// A build that a release of Atoll included.
+struct Released {
+    /// The release ID for amd64 on Debian 12. It identifies the build on a node that has no copy of it.
+    id: &'static str,
+    /// Identifies a copy, whose ID depends on the architecture and the C compiler.
+    version: &'static str,
+}
 
 /// A build that replaces a released one. Each restores the other's memory, so a sandbox keeps its release ID while it
 /// runs on a substitute.
 struct Substitute {
-    /// Identifies the released build on a node that has no copy of it.
-    released_id: &'static str,
-    /// Identifies a copy, whose ID depends on the architecture and the C compiler.
-    released_version: &'static str,
+    released: Released,
     version: &'static str,
 }
 
@@ -99,9 +115,9 @@ impl Builds {
             return Ok(exact);
         }
         let version = exact.as_ref().and_then(|build| build.version.as_deref());
-        let substitute =
-            SUBSTITUTES.iter().find(|it| it.released_id == id || Some(it.released_version) == version);
-        let source = substitute.and_then(|substitute| {
+        let mut substitutes =
+            SUBSTITUTES.iter().filter(|it| it.released.id == id || Some(it.released.version) == version);
+        let source = substitutes.find_map(|substitute| {
             self.sources().find(|source| version_of(&source.path).as_deref() == Some(substitute.version))
         });
         match source {
@@ -323,23 +339,32 @@ mod tests {
 
     #[test]
     fn missing_build_is_replaced_only_by_its_substitute() {
-        let root = tempfile::tempdir().unwrap();
-        let Substitute { released_id: id, version, .. } = SUBSTITUTES[0];
-        let builds = open(root.path(), &[]);
-        install(root.path(), "another-version");
-        assert!(builds.find(id).unwrap().is_none());
+        for Substitute { released: Released { id, .. }, version } in SUBSTITUTES {
+            let root = tempfile::tempdir().unwrap();
+            let builds = open(root.path(), &[]);
+            install(root.path(), "another-version");
+            assert!(builds.find(id).unwrap().is_none());
 
-        install(root.path(), version);
+            install(root.path(), version);
 
-        assert_eq!(builds.find(id).unwrap().unwrap().dir, builds.preferred().unwrap().dir);
-        assert!(builds.find(&"0".repeat(64)).unwrap().is_none());
+            assert_eq!(builds.find(id).unwrap().unwrap().dir, builds.preferred().unwrap().dir);
+            assert!(builds.find(&"0".repeat(64)).unwrap().is_none());
+        }
+    }
+
+    #[test]
+    fn substitutes_name_the_version_that_the_script_builds() {
+        let script = include_str!("../../../../../deploy/gvisor.sh");
+        let value = |name: &str| script.lines().find_map(|line| line.strip_prefix(name)).unwrap();
+
+        assert_eq!([value("VERSION="), value("SUFFIX=")].concat(), INCLUDED_VERSION);
     }
 
     #[test]
     fn substitute_is_preferred_to_a_copy_of_the_released_build() {
         let root = tempfile::tempdir().unwrap();
         let builds = open(root.path(), &[]);
-        install(root.path(), SUBSTITUTES[0].released_version);
+        install(root.path(), SUBSTITUTES[0].released.version);
         let released = builds.preferred().unwrap();
         install(root.path(), "another-version");
         let other = builds.preferred().unwrap();
@@ -355,7 +380,7 @@ mod tests {
     #[test]
     fn preferred_build_is_not_replaced() {
         let root = tempfile::tempdir().unwrap();
-        install(root.path(), SUBSTITUTES[0].released_version);
+        install(root.path(), SUBSTITUTES[0].released.version);
         let flags = format!("{OLDEST_FLAG} {}", SUBSTITUTES[0].version);
         let builds = open(root.path(), &[fake_runsc(&root.path().join("included"), &flags)]);
         let preferred = builds.preferred().unwrap();
