@@ -2,17 +2,21 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::isolation::Isolation;
+use atoll_runtime::embedded::{EmbeddedConfig, EmbeddedRuntime};
 use atoll_runtime::{Incarnation, MountDir, Runtime};
 
 use crate::TestCase;
-use crate::host::{Host, IMAGE, run};
+use crate::host::{Host, IMAGE, ZYGOTE_MODE, run};
 use crate::world::{incarnation, spec};
 
 pub const TESTS: &[TestCase] = &[
     ("sandbox_runs_from_noexec_state_and_layer_directories", noexec),
+    ("runner_restarts_below_a_symlink", below_a_symlink),
+    ("runner_restarts_in_a_path_with_a_space", path_with_a_space),
     ("self_test_leaves_nothing_and_disturbs_no_sandbox", self_test),
     ("runner_restart_removes_the_sandbox_of_an_interrupted_self_test", interrupted_self_test),
     ("runner_starts_while_a_layer_cleanup_is_stalled", stalled_cleanup),
@@ -51,6 +55,63 @@ fn noexec(host: &Host) {
         harness.runner.shutdown().await;
         runtime.teardown().await.unwrap();
     });
+}
+
+fn below_a_symlink(host: &Host) {
+    let link = host.dir.path().join("link");
+    std::os::unix::fs::symlink(host.dir.path(), &link).unwrap();
+    restart_keeps_disks_mounted(host, link.join("state"));
+}
+
+fn path_with_a_space(host: &Host) {
+    let state_dir = host.dir.path().join("state with a space");
+    // The test's helpers and its cleanup use the default path.
+    std::os::unix::fs::symlink(&state_dir, &host.config.state_dir).unwrap();
+    restart_keeps_disks_mounted(host, state_dir);
+}
+
+fn restart_keeps_disks_mounted(host: &Host, state_dir: PathBuf) {
+    let config = EmbeddedConfig { state_dir, ..host.config.clone() };
+    let open = || Arc::new(EmbeddedRuntime::open(config.clone()).unwrap());
+    let first = tokio::runtime::Runtime::new().unwrap();
+    first.block_on(async {
+        let mut harness = host.harness(open()).await;
+        harness.place(1, spec(IMAGE));
+        harness.until_running(1).await;
+        run(&harness.runner, 1, "echo before > /root/note").await;
+        harness.runner.shutdown().await;
+    });
+    drop(first);
+
+    host.tokio.block_on(async {
+        let mut harness = host.harness(open()).await;
+        let note = std::fs::read_to_string(host.upper().join("root/note"));
+        assert_eq!(note.expect("the disk is still visible"), "before\n");
+
+        // This starts a zygote while the first sandbox's disk is mounted.
+        for number in [1, 2] {
+            harness.place(number, spec(IMAGE));
+            harness.until_running(number).await;
+        }
+        let zygotes = mounts_of_zygotes(&config.state_dir.canonicalize().unwrap());
+        assert!(!zygotes.is_empty());
+        assert!(zygotes.iter().all(|mounts| !mounts.contains("/sandboxes/")), "{zygotes:?}");
+        assert_eq!(run(&harness.runner, 1, "cat /root/note").await.output, "before\n");
+        harness.runner.destroy_all().await.unwrap();
+    });
+    assert_eq!(host.leftovers(), Vec::<String>::new());
+}
+
+/// Returns the lines about the state directory in the mount table of each zygote and parked init.
+fn mounts_of_zygotes(state_dir: &Path) -> Vec<String> {
+    let state_dir = state_dir.to_str().unwrap();
+    let (arguments, escaped) = (format!("{ZYGOTE_MODE}\0{state_dir}\0"), state_dir.replace(' ', "\\040"));
+    let mounts = |process: std::fs::DirEntry| {
+        let read = |name: &str| std::fs::read_to_string(process.path().join(name)).ok();
+        let table = read("cmdline")?.ends_with(&arguments).then(|| read("mountinfo"))??;
+        Some(table.lines().filter(|line| line.contains(&escaped)).collect())
+    };
+    std::fs::read_dir("/proc").unwrap().flatten().filter_map(mounts).collect()
 }
 
 fn self_test(host: &Host) {

@@ -23,6 +23,7 @@ use std::time::Instant;
 use atoll_api::ids::SandboxId;
 use atoll_api::runner::RunnerSpec;
 use atoll_api::sandbox::Resources;
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_bind, mount_change, unmount};
 
 use super::admission;
@@ -88,15 +89,17 @@ pub(crate) struct HostContext {
 }
 
 impl HostContext {
-    pub(crate) fn open(config: EmbeddedConfig) -> io::Result<HostContext> {
-        let state = &config.state_dir;
-        if !state.is_absolute() {
+    pub(crate) fn open(mut config: EmbeddedConfig) -> io::Result<HostContext> {
+        if !config.state_dir.is_absolute() {
             return Err(io::Error::other(format!(
                 "the directory {} must be an absolute path",
-                state.display()
+                config.state_dir.display()
             )));
         }
-        ensure_private_dir(state)?;
+        ensure_private_dir(&config.state_dir)?;
+        // The kernel reports paths without symlinks.
+        config.state_dir = config.state_dir.canonicalize()?;
+        let state = &config.state_dir;
         ensure_private_mount(state)?;
         for name in ["sandboxes", "trash", "staging", "scratch"] {
             ensure_private_dir(&state.join(name))?;
@@ -487,11 +490,10 @@ fn enable_disk_limits(cgroups: &Cgroups, disks: &Disks) -> io::Result<()> {
     })
 }
 
-/// Makes the directory a mount point with private propagation.
+/// Makes the directory a mount point with private propagation. A second bind mount would hide the mounted disks.
 fn ensure_private_mount(dir: &Path) -> io::Result<()> {
-    let mounts = fs::read_to_string("/proc/self/mountinfo")?;
-    let path = dir.to_str().ok_or_else(|| io::Error::other("the state directory's path is not UTF-8"))?;
-    if !mounts.lines().any(|line| line.split(' ').nth(4) == Some(path)) {
+    let stat = statx(CWD, dir, AtFlags::empty(), StatxFlags::empty())?;
+    if !stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT) {
         mount_bind(dir, dir)?;
     }
     Ok(mount_change(dir, MountPropagationFlags::PRIVATE)?)

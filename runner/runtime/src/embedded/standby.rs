@@ -55,7 +55,7 @@ struct Boot {
 impl Standby {
     /// Removes the disks that a previous runner left. Their instances exited with that runner. Blocking.
     pub(crate) fn open(context: Arc<HostContext>) -> io::Result<Standby> {
-        let dir = context.config.state_dir.canonicalize()?.join("standby");
+        let dir = context.config.state_dir.join("standby");
         ensure_private_dir(&dir)?;
         for entry in std::fs::read_dir(&dir)? {
             let entry = entry?;

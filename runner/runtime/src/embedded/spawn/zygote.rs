@@ -17,7 +17,8 @@ use std::time::Instant;
 
 use rustix::fs::{CWD, FileType, Mode, makedev, mknodat, symlinkat};
 use rustix::mount::{
-    MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_change, mount_remount, unmount,
+    MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags, mount, mount_change,
+    mount_remount, move_mount, open_tree, unmount,
 };
 use rustix::process::{Signal, Uid};
 use rustix::thread::{capabilities, set_capabilities, set_thread_res_uid};
@@ -82,15 +83,10 @@ pub(crate) fn reset_priority() -> io::Result<()> {
 pub(crate) fn detach_runtime_mounts(state_dir: &Path) -> io::Result<()> {
     sys::unshare(libc::CLONE_NEWNS)?;
     mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE)?;
-    let mounts = fs::read_to_string("/proc/self/mountinfo")?;
-    let below = mounts.lines().filter_map(|line| line.split(' ').nth(4)).filter(|mount_point| {
-        Path::new(mount_point) != state_dir && Path::new(mount_point).starts_with(state_dir)
-    });
-    for mount_point in below {
-        // Nested mounts may already be gone with their parent.
-        let _ = unmount(mount_point, UnmountFlags::DETACH);
-    }
-    Ok(())
+    // The state directory is a mount point. This replaces it with a copy that has no mounts below it.
+    let copy = open_tree(CWD, state_dir, OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::OPEN_TREE_CLONE)?;
+    unmount(state_dir, UnmountFlags::DETACH)?;
+    Ok(move_mount(copy, "", CWD, state_dir, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
 }
 
 /// Creates a mount namespace and the staging directory that all inits share.
