@@ -101,6 +101,12 @@ impl Disks {
             return Ok(());
         }
         if !is_clean(&image)? {
+            if is_attached(&image)? {
+                return Err(io::Error::other(format!(
+                    "{} is in use, but its mount is hidden; reboot the host",
+                    image.display()
+                )));
+            }
             tracing::warn!(disk = %image.display(), "the disk was in use when the host went down; checking it");
             run("e2fsck", &["-y"], &image)?;
         }
@@ -257,6 +263,13 @@ fn is_clean(image: &Path) -> io::Result<bool> {
     Ok(u16::from_le_bytes(state) == VALID)
 }
 
+/// Returns whether a loop device has this image as its backing file.
+fn is_attached(image: &Path) -> io::Result<bool> {
+    let line = [image.canonicalize()?.as_os_str().as_encoded_bytes(), b"\n"].concat();
+    let mut devices = fs::read_dir("/sys/block").into_iter().flatten().flatten();
+    Ok(devices.any(|device| fs::read(device.path().join("loop/backing_file")).is_ok_and(|path| path == line)))
+}
+
 /// Runs a program of e2fsprogs. `e2fsck` exits with 1 after it has repaired something.
 fn run(program: &str, arguments: &[&str], image: &Path) -> io::Result<()> {
     let output = Command::new(program)
@@ -390,6 +403,23 @@ mod tests {
         assert_eq!(fs::read(fs_dir(&disk).join("upper/kept")).unwrap(), b"kept");
         disks.unmount(&disk).unwrap();
         run("e2fsck", &["-f", "-n"], &image(&disk)).unwrap();
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn disk_with_a_hidden_mount_is_not_checked_or_mounted_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let (disks, disk) = (Disks::open(dir.path().join("templates")).unwrap(), dir.path().join("a disk"));
+        disks.create(&disk, 1).unwrap();
+        rustix::mount::mount_bind(&disk, &disk).unwrap();
+
+        let mounted = disks.mount(&disk);
+
+        let was_checked = is_clean(&image(&disk)).unwrap();
+        unmount(&disk, UnmountFlags::DETACH).unwrap();
+        disks.destroy(&disk).unwrap();
+        assert!(mounted.unwrap_err().to_string().contains("is in use"));
+        assert!(!was_checked);
     }
 
     #[test]
