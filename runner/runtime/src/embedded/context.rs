@@ -40,7 +40,7 @@ use super::private_dir::ensure_private_dir;
 use super::sandbox::kernel::Kernel;
 use super::sandbox::machine_files::{self, Processors};
 use super::sandbox::meminfo::MemInfo;
-use super::sandbox::record::{Record, dir_name};
+use super::sandbox::record::{Durability, Record, dir_name};
 use super::sandbox::timings::{Timings, micros};
 use super::sandbox::{Sandbox, checkpoints, size};
 use super::spawn::pool::Pool;
@@ -208,7 +208,7 @@ impl HostContext {
             } else {
                 self.layers.restore_hard_links(&record.image, &layers, &fs_dir(dir).join("upper"))?;
             }
-            record.save(dir)
+            record.save(dir, Durability::Deferred)
         })();
         result.map_err(host("create a sandbox's disk"))
     }

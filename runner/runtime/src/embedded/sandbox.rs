@@ -26,7 +26,7 @@ use tokio::sync::{OwnedMutexGuard, watch};
 use self::checkpoints::DiskActivity;
 use self::disk_use::DiskUse;
 use self::live::{FreezeGuard, Live};
-use self::record::{BinaryVersions, LastExit, Record};
+use self::record::{BinaryVersions, Durability, LastExit, Record};
 use crate::runtime::RuntimeError;
 
 pub(crate) struct Sandbox {
@@ -40,6 +40,8 @@ pub(crate) struct Sandbox {
     /// See [`timings::StartTimings`].
     pub(crate) create_us: u64,
     state: Mutex<State>,
+    /// Says how the record is saved. The lock serializes the saves, so that readers of `state` do not wait for the disk.
+    durability: Mutex<Durability>,
     /// Notified on every change to the record.
     changed: watch::Sender<()>,
     disk_activity: Mutex<DiskActivity>,
@@ -62,7 +64,8 @@ struct State {
 impl Sandbox {
     /// Returns a sandbox that has never been started.
     pub(crate) fn new(dir: PathBuf, record: Record, create_us: u64) -> Sandbox {
-        Sandbox { create_us, ..Sandbox::existing(dir, record, None) }
+        let durability = Mutex::new(Durability::Deferred);
+        Sandbox { create_us, durability, ..Sandbox::existing(dir, record, None) }
     }
 
     /// Returns a sandbox that a previous process created.
@@ -75,6 +78,7 @@ impl Sandbox {
             volume_freeze: Mutex::default(),
             create_us: 0,
             state,
+            durability: Mutex::new(Durability::Synced),
             changed: watch::channel(()).0,
             disk_activity: Mutex::default(),
             disk_use: Mutex::default(),
@@ -123,13 +127,13 @@ impl Sandbox {
         self.state.lock().record.last_exit
     }
 
-    /// Changes the record, on disk first and then in memory.
+    /// Changes the record, on disk first and then in memory. Blocking.
     pub(crate) fn update_record(&self, change: impl FnOnce(&mut Record)) -> io::Result<()> {
-        let mut state = self.state.lock();
-        let mut record = state.record.clone();
+        let durability = self.durability.lock();
+        let mut record = self.record();
         change(&mut record);
-        record.save(&self.dir)?;
-        state.record = record;
+        record.save(&self.dir, *durability)?;
+        self.state.lock().record = record;
         self.changed.send_replace(());
         Ok(())
     }
@@ -147,13 +151,14 @@ impl Sandbox {
         }
     }
 
-    /// Records that the sandbox has started.
+    /// Records that the sandbox has started. The first start does not wait for the disk; see [`Record::sync`].
     pub(crate) fn record_start(&self, live: Arc<Live>, programs: Option<BinaryVersions>) -> io::Result<()> {
         self.update_record(|record| {
             record.run = Some(live.run);
             record.last_exit = None;
             record.programs = programs;
         })?;
+        *self.durability.lock() = Durability::Synced;
         self.state.lock().live = Some(live);
         Ok(())
     }
@@ -167,15 +172,19 @@ impl Sandbox {
 
     /// Records that a run has exited. Does nothing if a later run has already started.
     pub(crate) fn record_exit(&self, exited: &Arc<Live>, exit: LastExit) -> io::Result<()> {
+        let durability = self.durability.lock();
         let mut state = self.state.lock();
         if !state.live.as_ref().is_some_and(|live| Arc::ptr_eq(live, exited)) {
             return Ok(());
         }
-        state.live = None;
-        state.record.run = None;
-        state.record.last_exit = Some(exit);
+        let record = Record { run: None, last_exit: Some(exit), ..state.record.clone() };
+        let saved = match state.is_removing {
+            true => Ok(()),
+            false => MutexGuard::unlocked(&mut state, || record.save(&self.dir, *durability)),
+        };
+        *state = State { record, live: None, is_removing: false };
         self.changed.send_replace(());
-        if std::mem::take(&mut state.is_removing) { Ok(()) } else { state.record.save(&self.dir) }
+        saved
     }
 
     pub(crate) fn volume_freeze(&self) -> MutexGuard<'_, Option<VolumeFreeze>> {
@@ -184,5 +193,53 @@ impl Sandbox {
 
     pub(crate) fn disk_activity(&self) -> MutexGuard<'_, DiskActivity> {
         self.disk_activity.lock()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::process::Command;
+
+    use atoll_api::sandbox::{Resources, SandboxSpec};
+
+    use super::record::StoredMountDir;
+    use super::*;
+    use crate::embedded::storage::test_mount::{TestMount, format};
+    use crate::image::Image;
+
+    /// Reads the record from a copy of the block device, which lacks everything that is only in the page cache.
+    fn load_after_power_loss(device: &Path) -> io::Result<Record> {
+        let copy = device.with_extension("copy");
+        assert!(Command::new("cp").arg(device).arg(&copy).status().unwrap().success());
+        Record::load(&TestMount::new(&copy, &["-o", "loop"]).path().join("sandbox"))
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn record_survives_a_power_loss_once_it_is_synced_and_after_each_update() {
+        let temp = tempfile::tempdir().unwrap();
+        let device = temp.path().join("host");
+        format(&device, "ext4", 32 << 20);
+        // Nothing reaches the device without a sync.
+        let host = TestMount::new(&device, &["-o", "loop,noauto_da_alloc,noinit_itable,commit=600"]);
+        let dir = host.path().join("sandbox");
+        std::fs::create_dir(&dir).unwrap();
+        let record = Record {
+            spec: SandboxSpec::new("image", "root", Resources { cpu: 1, memory_gib: 1, disk_gib: 1 }).into(),
+            image: Image::named("image"),
+            mount_dir: StoredMountDir { path: "/mount".into(), owner: 0 },
+            run: None,
+            last_exit: None,
+            programs: None,
+            is_suspended: false,
+        };
+
+        record.save(&dir, Durability::Deferred).unwrap();
+        Record::sync(&dir);
+        assert!(!load_after_power_loss(&device).unwrap().is_suspended);
+
+        Sandbox::existing(dir, record, None).update_record(|record| record.is_suspended = true).unwrap();
+        assert!(load_after_power_loss(&device).unwrap().is_suspended);
     }
 }

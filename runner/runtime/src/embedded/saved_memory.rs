@@ -112,11 +112,8 @@ pub(crate) fn write(context: &HostContext, sandbox: &Sandbox, live: &Live) -> io
     if written.is_err() {
         let _ = live.cgroup.limit(&live.run.kernel.cgroup_limits(context.limits(&sandbox.record().spec)));
         let _ = remove(&dir);
-        return written;
     }
-    // Otherwise a host crash could revert the record and lose the saved memory.
-    sync_record(sandbox);
-    Ok(())
+    written
 }
 
 /// Pauses the guest and saves its memory to `dir`, which is emptied first. Leaves the cgroup's memory limit
@@ -205,15 +202,6 @@ fn ensure_can_fork(versions: Option<BinaryVersions>) -> io::Result<BinaryVersion
     versions.ok_or_else(|| {
         io::Error::other("it was started by an earlier release of Atoll: stop it and start it again once")
     })
-}
-
-/// Fsyncs the record. Errors are only logged, because the update has already taken effect.
-pub(crate) fn sync_record(sandbox: &Sandbox) {
-    for path in [&sandbox.dir.join("record.json"), &sandbox.dir] {
-        if let Err(error) = File::open(path).and_then(|file| file.sync_all()) {
-            tracing::warn!(path = %path.display(), %error, "cannot sync a sandbox's saved memory; a host crash may lose it");
-        }
-    }
 }
 
 /// Returns why a suspended sandbox's memory can never be restored, or `None` if it can be. An error leaves
@@ -417,8 +405,6 @@ fn create_dir_beneath(disk: &Path, path: &str) -> io::Result<OwnedFd> {
 pub(crate) fn discard(sandbox: &Sandbox) -> io::Result<()> {
     if sandbox.record().is_suspended {
         sandbox.update_record(|record| record.is_suspended = false)?;
-        // Otherwise a host crash could revert the record and pair stale memory with a newer disk.
-        sync_record(sandbox);
         remove(&dir(&sandbox.dir))?;
     }
     Ok(())

@@ -13,4 +13,4 @@ pub(crate) mod volumes;
 pub(crate) mod write_tracking;
 
 #[cfg(test)]
-mod test_mount;
+pub(crate) mod test_mount;

@@ -1,5 +1,6 @@
 //! Starts, suspends, restores and stops one run of a sandbox.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use crate::blocking::blocking;
 use crate::embedded::context::HostContext;
 use crate::embedded::sandbox::Sandbox;
 use crate::embedded::sandbox::live::Live;
-use crate::embedded::sandbox::record::{LastExit, StartMode};
+use crate::embedded::sandbox::record::{LastExit, Record, StartMode};
 use crate::embedded::sandbox::stderr_log::StderrLog;
 use crate::embedded::saved_memory;
 use crate::embedded::start;
@@ -23,6 +24,8 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 const BOOT_TIMEOUT: Duration = Duration::from_secs(25);
 /// Build steps and self-tests have no such deadline.
 const BUILD_BOOT_TIMEOUT: Duration = Duration::from_secs(90);
+/// Keeps the sync of a new sandbox's record from slowing down its boot and its first command.
+const FIRST_SYNC_DELAY: Duration = Duration::from_secs(1);
 const NO_FIREWALL: &str = "the sandbox network rules are not in place; run `atoll doctor` to find the cause";
 
 impl Shared {
@@ -38,11 +41,15 @@ impl Shared {
         }
         let volumes = self.volumes_of(sandbox)?;
         let _volume_guards = lock_volumes(&volumes).await;
+        let is_first_run = sandbox.last_exit().is_none();
         let live = match self.standby.start(sandbox, incarnation).await {
             Some(live) => live,
             None => start::start(&self.context, sandbox, incarnation, volumes, mode).await?,
         };
         tokio::spawn(watch(self.context.clone(), sandbox.clone(), live.clone()));
+        if is_first_run {
+            tokio::spawn(sync_first_record(sandbox.dir.clone()));
+        }
         Ok(live)
     }
 
@@ -80,13 +87,7 @@ impl Shared {
             _ = terminating => {}
             () = sandbox.wait_until_not_running() => {}
         }
-        // Recording the exit has replaced the record, and a host crash could leave the new file empty.
-        let task_sandbox = sandbox.clone();
-        blocking(move || {
-            saved_memory::sync_record(&task_sandbox);
-            Ok(())
-        })
-        .await
+        Ok(())
     }
 
     /// Restores a sandbox from its saved memory. The caller must hold its operation lock.
@@ -114,6 +115,11 @@ impl Shared {
         discard_memory(sandbox).await?;
         Err(RuntimeError::MemoryLost(lost))
     }
+}
+
+async fn sync_first_record(dir: PathBuf) {
+    tokio::time::sleep(FIRST_SYNC_DELAY).await;
+    tokio::task::spawn_blocking(move || Record::sync(&dir));
 }
 
 /// Waits until a new run's kernel has booted, and kills the run if that fails. The caller must not hold the

@@ -6,8 +6,8 @@
 //!                                     /memory/ /memory-copy-<n>/    see saved_memory
 //! ```
 
-use std::fs;
-use std::io;
+use std::fs::{self, File};
+use std::io::{self, Write};
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
@@ -20,6 +20,8 @@ use crate::boot_id::BootId;
 use crate::image::Image;
 use crate::mount_dir::MountDir;
 use crate::runtime::Incarnation;
+
+const FILE: &str = "record.json";
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Record {
@@ -115,6 +117,15 @@ pub(crate) enum StartMode {
     Restore,
 }
 
+/// Whether a save waits for the host's disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Durability {
+    Synced,
+    /// A host crash before [`Record::sync`] may leave the record empty, which loses the sandbox's disk. This is only
+    /// for a sandbox that has never run, whose disk can be created again.
+    Deferred,
+}
+
 impl Record {
     /// Returns the binaries that the next run must use, or `None` if it starts new processes.
     pub(crate) fn saved_programs(&self, mode: StartMode) -> Option<&BinaryVersions> {
@@ -128,15 +139,37 @@ impl Record {
     }
 
     pub(crate) fn load(dir: &Path) -> io::Result<Record> {
-        let bytes = fs::read(dir.join("record.json"))?;
+        let bytes = fs::read(dir.join(FILE))?;
         serde_json::from_slice(&bytes).map_err(io::Error::other)
     }
 
-    pub(crate) fn save(&self, dir: &Path) -> io::Result<()> {
-        let bytes = serde_json::to_vec(self).map_err(io::Error::other)?;
+    pub(crate) fn save(&self, dir: &Path, durability: Durability) -> io::Result<()> {
         let partial = dir.join("record.json.partial");
-        fs::write(&partial, bytes)?;
-        fs::rename(partial, dir.join("record.json"))
+        let mut file = File::create(&partial)?;
+        file.write_all(&serde_json::to_vec(self)?)?;
+        if durability == Durability::Synced {
+            file.sync_all()?;
+        }
+        fs::rename(partial, dir.join(FILE))?;
+        if durability == Durability::Synced {
+            sync_path(dir);
+        }
+        Ok(())
+    }
+
+    /// Syncs a record that was saved with [`Durability::Deferred`], and the name of its directory.
+    pub(crate) fn sync(dir: &Path) {
+        [&dir.join(FILE), dir, &dir.join("..")].into_iter().for_each(sync_path);
+    }
+}
+
+/// Errors are only logged, because the update has already taken effect.
+fn sync_path(path: &Path) {
+    // The sandbox may have been removed.
+    if let Err(error) = File::open(path).and_then(|file| file.sync_all())
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        tracing::warn!(path = %path.display(), %error, "cannot sync a sandbox's record; a host crash may revert it");
     }
 }
 

@@ -25,7 +25,7 @@ use crate::embedded::sandbox::Sandbox;
 use crate::embedded::sandbox::etc_files::{self, NetworkIdentity};
 use crate::embedded::sandbox::live::Live;
 use crate::embedded::sandbox::node_files::NodeFiles;
-use crate::embedded::sandbox::record::{Record, StartMode, StoredMountDir, dir_name};
+use crate::embedded::sandbox::record::{Durability, Record, StartMode, StoredMountDir, dir_name};
 use crate::embedded::start;
 use crate::embedded::storage::disk::fs_dir;
 use crate::image::Image;
@@ -282,7 +282,7 @@ async fn wait_until_ready(listener: UnixListener) -> io::Result<UnixStream> {
 /// crashes at any point, the sandbox has its record and an unused disk.
 fn exchange(instance: &Path, sandbox: &Path, record: &Record) -> io::Result<()> {
     fs::remove_dir_all(instance.join(RUN_DIR))?;
-    record.save(instance)?;
+    record.save(instance, Durability::Deferred)?;
     let parent = File::open(sandbox.join(".."))?;
     renameat_with(CWD, instance, CWD, sandbox, RenameFlags::EXCHANGE)?;
     // If a power loss undid the swap later, the sandbox would return with an empty disk. The start need not wait,

@@ -9,26 +9,26 @@ use rustix::mount::{UnmountFlags, unmount};
 use crate::embedded::sys::SYSTEM_PATH;
 
 /// A file system that stays mounted until dropped.
-pub(super) struct TestMount {
+pub(crate) struct TestMount {
     dir: tempfile::TempDir,
 }
 
 impl TestMount {
     /// Mounts a new file system on a loop device.
-    pub(super) fn format(file_system: &str, bytes: u64) -> TestMount {
+    pub(crate) fn format(file_system: &str, bytes: u64) -> TestMount {
         let image = tempfile::NamedTempFile::new().unwrap();
         format(image.path(), file_system, bytes);
         TestMount::new(image.path(), &["-o", "loop"])
     }
 
     /// Runs `mount ARGUMENTS… SOURCE`.
-    pub(super) fn new(source: &Path, arguments: &[&str]) -> TestMount {
+    pub(crate) fn new(source: &Path, arguments: &[&str]) -> TestMount {
         let mount = TestMount { dir: tempfile::tempdir().unwrap() };
         run(Command::new("mount").args(arguments).arg(source).arg(mount.path()));
         mount
     }
 
-    pub(super) fn path(&self) -> PathBuf {
+    pub(crate) fn path(&self) -> PathBuf {
         self.dir.path().to_owned()
     }
 }
@@ -39,7 +39,7 @@ impl Drop for TestMount {
     }
 }
 
-pub(super) fn format(image: &Path, file_system: &str, bytes: u64) {
+pub(crate) fn format(image: &Path, file_system: &str, bytes: u64) {
     File::create(image).unwrap().set_len(bytes).unwrap();
     run(Command::new(format!("mkfs.{file_system}")).arg("-q").arg(image));
 }
