@@ -184,6 +184,17 @@ impl Mounts {
         self.write_secret(incarnation, SECRET_NAME, secret)
     }
 
+    /// Syncs the secret, without which a daemon in saved memory is unusable after a host crash. A start does not wait
+    /// for this, because a daemon that is only running ends with the host.
+    pub fn sync_secret(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
+        let dir = self.dir(incarnation);
+        [&dir.join(SECRET_NAME), &dir].into_iter().try_for_each(|path| {
+            fs::File::open(path)
+                .and_then(|file| file.sync_all())
+                .map_err(|error| disk_error("sync", path, error))
+        })
+    }
+
     /// Generates a new secret for a fork, and stores the parent's secret until the daemon has switched to the
     /// new one.
     pub fn inherit(&self, incarnation: Incarnation, parent_secret: &Secret) -> Result<(), RuntimeError> {

@@ -151,10 +151,15 @@ impl Operations {
 
     /// Pauses the sandbox, and moves its memory to disk if the runtime can.
     pub(crate) async fn suspend(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
-        match self.runtime.memory_images() {
-            Some(memory_images) => memory_images.suspend(incarnation).await,
-            None => self.runtime.pause(incarnation).await,
+        let Some(memory_images) = self.runtime.memory_images() else {
+            return self.runtime.pause(incarnation).await;
+        };
+        memory_images.suspend(incarnation).await?;
+        let mounts = self.mounts.clone();
+        if let Err(error) = blocking(move || mounts.sync_secret(incarnation)).await {
+            tracing::warn!(%error, "a host crash may lose a paused sandbox's processes");
         }
+        Ok(())
     }
 
     async fn restore_memory(
