@@ -466,7 +466,7 @@ impl RunnerHandle {
         })
     }
 
-    /// See [`Runtime::refusal`]. Returns `None` if that is unknown, because the runner may be of an earlier release.
+    /// See [`Runtime::refusal`]. Returns `None` if the runner does not respond.
     pub async fn refusal(&self) -> Option<String> {
         self.runtime.refusal().await.ok()?
     }

@@ -197,7 +197,7 @@ impl Operations {
         let Some(checkpoints) = self.runtime.checkpoints() else { return Ok(()) };
         match checkpoints.oversized_changes(incarnation, since, space.writable_bytes()).await {
             Ok(Some(bytes)) => space.ensure(bytes).map_err(|error| RuntimeError::disk_full(&error)),
-            // An older runner does not know this call. The store still stops the write at the reserve.
+            // Without an estimate, the store still stops the write at the reserve.
             Ok(None) | Err(_) => Ok(()),
         }
     }

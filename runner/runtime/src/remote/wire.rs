@@ -1,4 +1,4 @@
-//! Messages between node and runner. Their versions may differ during an upgrade, so changes must be
+//! Messages between node and runner. They may differ by one release during an upgrade, so changes must be
 //! additive: new fields need defaults, and an older runner rejects unknown calls with an explanation.
 
 use std::net::SocketAddrV4;
@@ -21,7 +21,6 @@ use crate::runtime::{Exit, Finding, Found, FoundState, Incarnation, RuntimeError
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Request {
     /// The node's version, for the runner's log.
-    #[serde(default)]
     pub(super) version: String,
     pub(super) call: Call,
 }
@@ -107,25 +106,20 @@ pub(super) enum Call {
     HasChanged {
         which: WireIncarnation,
         since: Option<u64>,
-        /// A runner before 0.4.0 ignores this, and has no virtual machines.
-        #[serde(default)]
         flush: Flush,
     },
     Changes {
         which: WireIncarnation,
         since: Option<u64>,
-        #[serde(default)]
         format: LayerFormat,
     },
     ReadAhead {
         which: WireIncarnation,
         since: Option<u64>,
-        #[serde(default)]
         format: LayerFormat,
     },
     Lease {
         ms: Option<u64>,
-        #[serde(default)]
         spared: Vec<WireIncarnation>,
     },
     Outgoing,
@@ -233,14 +227,12 @@ pub(super) enum Reply {
     Changes {
         mark: u64,
         replaces: Option<u32>,
-        #[serde(default)]
         is_repair: bool,
     },
     /// Sent with the connected socket.
     Outgoing {
         which: WireIncarnation,
         to: SocketAddrV4,
-        #[serde(default)]
         names: Vec<String>,
     },
     EgressLog(EgressLog),
@@ -267,9 +259,7 @@ pub(super) struct FoundSandbox {
     pub(super) which: WireIncarnation,
     pub(super) running: bool,
     /// Only set together with `running`.
-    #[serde(default)]
     pub(super) paused: bool,
-    #[serde(default)]
     pub(super) exit_code: Option<i64>,
 }
 
@@ -277,7 +267,6 @@ pub(super) struct FoundSandbox {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Diagnostic {
     pub(super) kind: String,
-    #[serde(default)]
     pub(super) text: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     cause: Option<LimitationCause>,
@@ -372,9 +361,6 @@ pub(super) fn runtime_error(diagnostic: Diagnostic) -> RuntimeError {
     }
 }
 
-/// The start of [`Finding::NoLazyImages`] from a runner before 0.4.0, which sends no cause.
-const LEGACY_NO_LAZY_IMAGES: &str = "images are fetched and unpacked in full";
-
 impl From<Finding> for Diagnostic {
     fn from(finding: Finding) -> Diagnostic {
         let (kind, cause, text) = match finding {
@@ -393,7 +379,6 @@ impl From<Diagnostic> for Finding {
         match (kind.as_str(), cause) {
             ("limitation", Some(LimitationCause::NoLazyImages)) => Finding::NoLazyImages(text),
             ("limitation", Some(LimitationCause::NoWriteTracking)) => Finding::NoWriteTracking(text),
-            ("limitation", None) if text.starts_with(LEGACY_NO_LAZY_IMAGES) => Finding::NoLazyImages(text),
             ("limitation", _) => Finding::Limitation(text),
             _ => Finding::Fault(text),
         }
@@ -461,18 +446,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lack_of_lazy_images_is_recognized_by_its_cause_or_by_the_text_of_an_earlier_runner() {
-        let legacy = "images are fetched and unpacked in full: lazy loading needs Linux 6.16 and FUSE";
+    fn findings_round_trip() {
         for finding in [
-            Finding::NoLazyImages("reworded".into()),
+            Finding::NoLazyImages("no FUSE".into()),
             Finding::NoWriteTracking("no tracefs".into()),
-            Finding::Limitation(legacy.into()),
+            Finding::Limitation("no AppArmor".into()),
+            Finding::Fault("no overlayfs".into()),
         ] {
             let sent = encode(&Diagnostic::from(finding.clone())).unwrap();
             assert_eq!(Finding::from(decode::<Diagnostic>(&sent).unwrap()), finding);
         }
-        let from_earlier_runner = Diagnostic { kind: "limitation".into(), text: legacy.into(), cause: None };
-        assert_eq!(Finding::from(from_earlier_runner), Finding::NoLazyImages(legacy.into()));
     }
 
     #[test]
@@ -495,24 +478,6 @@ mod tests {
         for error in errors {
             assert_eq!(runtime_error(error.clone().into()), error);
         }
-    }
-
-    #[test]
-    fn earlier_releases_neither_send_nor_reject_a_flush() {
-        #[derive(Serialize, Deserialize)]
-        enum EarlierCall {
-            HasChanged { which: WireIncarnation, since: Option<u64> },
-        }
-        let which = Incarnation::for_build([0; 14]).into();
-
-        let earlier = encode(&EarlierCall::HasChanged { which, since: None }).unwrap();
-        let current = encode(&Call::HasChanged { which, since: None, flush: Flush::Required }).unwrap();
-
-        assert!(matches!(
-            decode::<Call>(&earlier).unwrap(),
-            Call::HasChanged { flush: Flush::BestEffort, .. }
-        ));
-        assert!(decode::<EarlierCall>(&current).is_ok());
     }
 
     #[test]

@@ -1,11 +1,11 @@
-//! Tests the runner's responses for capabilities that its runtime lacks. Nodes of every release depend on them.
+//! Tests the runner's responses for capabilities that its runtime lacks.
 
 use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::isolation::Isolation;
-use atoll_runtime::fake::FakeRuntime;
+use atoll_runtime::fake::{FakeCall, FakeRuntime, Fault};
 use atoll_runtime::remote::RemoteRuntime;
 use atoll_runtime::{
     BucketMounts, Checkpoints, Compression, Digest, DiskPressure, EgressTraffic, EngineCommits, Flush, Image,
@@ -98,4 +98,14 @@ async fn suspend_without_memory_images_freezes_the_sandbox() {
     runtime.suspend(incarnation(1, 1)).await.unwrap();
 
     assert!(fake.is_paused(incarnation(1, 1)));
+}
+
+#[tokio::test]
+async fn failed_suspend_is_reported_without_another_attempt() {
+    let (fake, dir) = (FakeRuntime::new(), TestDir::new());
+    let error = RuntimeError::Host("the freezer is broken".into());
+    fake.set_fault(FakeCall::Pause, Some(Fault::Error(error.clone())));
+
+    assert_eq!(serve(&fake, &dir).suspend(incarnation(1, 1)).await, Err(error));
+    assert_eq!(fake.calls(FakeCall::Pause), 1);
 }

@@ -16,17 +16,16 @@ use crate::embedded::isolation::cgroup::Limits;
 use crate::embedded::isolation::seccomp::Filters;
 use crate::embedded::sandbox::record::{BinaryVersions, StartMode};
 
-/// What a sandbox's init process executes. The zygote may be of another release, which knows this as an optional
-/// gVisor command.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+/// What a sandbox's init process executes. The zygote may be one release apart from the runner, so the encoding
+/// must not change.
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(untagged)]
 pub(crate) enum Launch {
     /// The daemon itself, on the host's kernel.
-    #[default]
     Daemon,
     /// `runsc`, which then starts the daemon.
     Gvisor(GvisorCommand),
-    /// The script that runs QEMU. An older zygote cannot parse this, and so starts nothing.
+    /// The script that runs QEMU.
     Vm { vm: () },
 }
 
@@ -83,34 +82,5 @@ impl Launch {
             Launch::Gvisor(command) => gvisor::exec(command, filters),
             Launch::Vm { .. } => vm::exec(request, filters),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_launch_is_sent_as_an_optional_gvisor_command() {
-        let command = GvisorCommand {
-            program: "/gvisor/runsc".into(),
-            arguments: vec!["runsc".into()],
-            spec: "{}".into(),
-            by_standard_streams: true,
-        };
-        for command in [None, Some(command)] {
-            let sent = rmp_serde::to_vec_named(&command).unwrap();
-            let launch: Launch = rmp_serde::from_slice(&sent).unwrap();
-            assert_eq!(launch.uses_standard_streams(), command.is_some());
-            assert_eq!(rmp_serde::to_vec_named(&launch).unwrap(), sent);
-        }
-    }
-
-    #[test]
-    fn an_older_zygote_rejects_a_virtual_machine() {
-        let sent = rmp_serde::to_vec_named(&Launch::Vm { vm: () }).unwrap();
-
-        assert!(matches!(rmp_serde::from_slice(&sent), Ok(Launch::Vm { .. })));
-        assert!(rmp_serde::from_slice::<Option<GvisorCommand>>(&sent).is_err());
     }
 }

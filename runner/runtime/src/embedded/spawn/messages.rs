@@ -66,14 +66,13 @@ pub(crate) struct StartRequest {
     /// The image's working directory. Ignored if it does not exist.
     pub work_dir: Option<String>,
     pub no_new_privileges: bool,
-    #[serde(default)]
     pub seccomp: Profile,
     /// Size of `/dev/shm`.
     pub shared_memory_bytes: u64,
     /// Where each volume is mounted: absolute paths.
     pub volumes: Vec<String>,
     /// What to execute. [`Launch::Gvisor`] ignores `env`, `program`, `arguments` and `work_dir`.
-    #[serde(default, rename = "kernel")]
+    #[serde(rename = "kernel")]
     pub launch: Launch,
 }
 

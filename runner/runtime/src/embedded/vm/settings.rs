@@ -77,6 +77,7 @@ mod tests {
     use std::process::Command;
 
     use super::*;
+    use crate::embedded::spawn::launch::Launch;
 
     #[test]
     fn the_shell_reads_every_string_unchanged() {
@@ -99,7 +100,7 @@ mod tests {
             seccomp: Default::default(),
             shared_memory_bytes: 1,
             volumes: vec![odd.into()],
-            launch: Default::default(),
+            launch: Launch::Vm { vm: () },
         };
         let print =
             r#"printf '%s|' "$guest_mib" "$work_dir"; with_volumes printf '%s|'; with_command printf '%s|'"#;

@@ -19,7 +19,7 @@ use crate::capabilities::{
 use crate::image::{CommittedImage, Digest, Image, Layer, LayerFormat};
 use crate::layer_part::{LayerEvent, LayerPart, ObjectId};
 use crate::remote::wire::{Call, Reply, WireIncarnation};
-use crate::runtime::{Incarnation, LayerTar, Runtime, RuntimeError};
+use crate::runtime::{Incarnation, LayerTar, RuntimeError};
 
 #[async_trait]
 impl Checkpoints for RemoteRuntime {
@@ -84,14 +84,7 @@ impl Checkpoints for RemoteRuntime {
 #[async_trait]
 impl MemoryImages for RemoteRuntime {
     async fn suspend(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
-        match self.call_unit(Call::Suspend { which: incarnation.into() }).await {
-            // An older runner does not support `Suspend`.
-            Err(RuntimeError::Host(reason)) => {
-                tracing::debug!(reason, "a sandbox is frozen instead of suspended");
-                self.pause(incarnation).await
-            }
-            result => result,
-        }
+        self.call_unit(Call::Suspend { which: incarnation.into() }).await
     }
 
     async fn memory(&self, incarnation: Incarnation) -> Result<Option<LayerTar>, RuntimeError> {
