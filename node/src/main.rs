@@ -113,12 +113,9 @@ fn run_without_node(command: Command) -> Result<ExitCode> {
             atoll_runtime::embedded::buckets::run(&args).context("mount a bucket")?;
             Ok(ExitCode::SUCCESS)
         }
-        Command::ControlGroup { legacy_cgroup } => {
-            let moved = atoll_runtime::embedded::prepare_cgroup_parent(&legacy_cgroup)
+        Command::ControlGroup => {
+            atoll_runtime::embedded::prepare_cgroup_parent()
                 .context("set up this service's cgroup for sandboxes")?;
-            if moved > 0 {
-                tracing::info!(moved, "moved sandboxes out of the legacy cgroup");
-            }
             service_manager::notify_ready();
             // systemd keeps the cgroup only while it contains a process, and `sleep` has the smallest
             // footprint.

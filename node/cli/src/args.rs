@@ -209,11 +209,7 @@ pub enum Command {
     /// Internal: holds the cgroup of `atoll-sandboxes.service`.
     #[cfg(feature = "node")]
     #[command(hide = true)]
-    ControlGroup {
-        /// The cgroup from which to move the sandboxes of version 0.1.0.
-        #[arg(long = "earlier", value_name = "GROUP", default_value = "/system.slice/atoll-runner.service")]
-        legacy_cgroup: PathBuf,
-    },
+    ControlGroup,
 }
 
 #[cfg(feature = "node")]

@@ -82,7 +82,7 @@ pub fn run(
             | Command::Zygote { .. }
             | Command::ImageGate
             | Command::BucketClient { .. }
-            | Command::ControlGroup { .. } => {
+            | Command::ControlGroup => {
                 unreachable!("main runs these commands")
             }
         }

@@ -59,7 +59,7 @@ mod sys;
 mod tests;
 
 pub use config::EmbeddedConfig;
-pub use isolation::cgroup::migration::prepare_cgroup_parent;
+pub use isolation::cgroup::prepare_cgroup_parent;
 pub use runtime::EmbeddedRuntime;
 pub use sandbox::timings::StartTimings;
 pub use spawn::zygote;

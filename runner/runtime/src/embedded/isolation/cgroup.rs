@@ -10,7 +10,6 @@
 
 mod bandwidth;
 mod hierarchy;
-pub(crate) mod migration;
 mod swap;
 mod weight;
 
@@ -23,6 +22,7 @@ use std::time::{Duration, Instant};
 
 use atoll_api::ids::NodeId;
 
+pub use hierarchy::prepare_cgroup_parent;
 use hierarchy::{Hierarchies, Version};
 pub use weight::CpuWeight;
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-pub(super) const UNIFIED: &str = "/sys/fs/cgroup";
+const UNIFIED: &str = "/sys/fs/cgroup";
 /// The child group for processes that would otherwise be in the parent of sandboxes' groups.
 const SUPERVISOR: &str = "supervisor";
 const CONTROLLERS: [&str; 3] = ["memory", "cpu", "pids"];
@@ -26,7 +26,7 @@ pub(super) struct Hierarchies {
 }
 
 /// Whether cgroup v2 has all the controllers that we need.
-pub(super) fn is_unified(unified: &Path) -> bool {
+fn is_unified(unified: &Path) -> bool {
     let controllers = fs::read_to_string(unified.join("cgroup.controllers")).unwrap_or_default();
     CONTROLLERS.iter().all(|wanted| controllers.split_whitespace().any(|name| name == *wanted))
 }
@@ -64,6 +64,24 @@ impl Hierarchies {
     }
 }
 
+/// Prepares this process's cgroup as the parent of all sandboxes. Does nothing on cgroup v1.
+///
+/// systemd cannot restart a service whose cgroup has populated children, so sandboxes need a service of their own.
+pub fn prepare_cgroup_parent() -> io::Result<()> {
+    let unified = Path::new(UNIFIED);
+    if !is_unified(unified) {
+        return Ok(());
+    }
+    let own = fs::read_to_string("/proc/self/cgroup")?;
+    let own = own.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
+    if own.is_empty() {
+        return Err(io::Error::other("this command must run as a service with its own cgroup"));
+    }
+    let parent = unified.join(own);
+    move_to_leaf(&parent, std::process::id())?;
+    enable_controllers(&parent)
+}
+
 /// Resolves the configured parent cgroup, which a service manager provides.
 fn configured_parent(unified: &Path, parent: &Path) -> io::Result<PathBuf> {
     let base = unified.join(parent.strip_prefix("/").unwrap_or(parent));
@@ -90,7 +108,7 @@ fn detect_parent(unified: &Path, own: &str, is_delegated: impl Fn(&Path) -> bool
 }
 
 /// Moves a process into a leaf cgroup to satisfy the "no internal processes" rule of cgroup v2.
-pub(super) fn move_to_leaf(base: &Path, pid: u32) -> io::Result<()> {
+fn move_to_leaf(base: &Path, pid: u32) -> io::Result<()> {
     let supervisor = base.join(SUPERVISOR);
     fs::create_dir_all(&supervisor)?;
     fs::write(supervisor.join("cgroup.procs"), pid.to_string())
@@ -126,7 +144,7 @@ fn v2_hierarchies(base: &Path, name: &str) -> io::Result<Hierarchies> {
     })
 }
 
-pub(super) fn enable_controllers(dir: &Path) -> io::Result<()> {
+fn enable_controllers(dir: &Path) -> io::Result<()> {
     let file = dir.join("cgroup.subtree_control");
     fs::write(&file, "+memory +cpu +pids").map_err(|error| {
         io::Error::new(
