@@ -74,7 +74,7 @@ impl Source {
         match text.strip_prefix("fd:") {
             None => Ok(Source::Path(text.into())),
             Some(number) => match number.parse() {
-                Ok(number @ (0 | 1 | 3..)) => Ok(Source::Inherited(number)),
+                Ok(number @ 3..) => Ok(Source::Inherited(number)),
                 _ => Err(format!("not an inheritable file descriptor: {text}")),
             },
         }
@@ -416,6 +416,7 @@ mod tests {
     #[test]
     fn invalid_flags_are_rejected() {
         assert!(parse(&["--config"]).is_err());
+        assert!(parse(&["--config", "fd:0"]).is_err());
         assert!(parse(&["--config", "fd:2"]).is_err());
         assert!(parse(&["--config", "fd:x"]).is_err());
         assert!(parse(&["--frobnicate", "1"]).is_err());

@@ -4,8 +4,7 @@ use std::path::{Path, PathBuf};
 
 use atoll_api::isolation::Isolation;
 use atoll_api::runner::RunnerSpec;
-use atoll_api::sandbox::{Desired, Phase, Resources};
-use atoll_reconciler::ReportKind;
+use atoll_api::sandbox::{Desired, Resources};
 use atoll_runtime::Runtime;
 use atoll_runtime::embedded::gvisor::{GvisorConfig, installed_runsc};
 use atoll_runtime::embedded::zygote::IDS_PER_SANDBOX;
@@ -20,7 +19,6 @@ pub const TESTS: &[TestCase] = &[
     ("gvisor_root_cannot_change_host", changes_nothing_outside),
     #[cfg(target_arch = "x86_64")]
     ("gvisor_cpu_features_can_be_limited", limited_cpu_features),
-    ("old_debian_runsc_is_supported", old_release),
     ("gvisor_exposes_no_host_files_sockets_or_descriptors", exposes_no_host_resources),
     ("gvisor_root_has_net_raw_but_no_raw_sockets", has_no_raw_sockets),
     ("gvisor_processes_are_unprivileged_and_filtered", is_confined),
@@ -145,32 +143,6 @@ fn memory_cgroup(host: &Host) {
         runtime.resize(incarnation(1, 1), &larger).await.unwrap();
 
         assert_eq!(run(&harness.runner, 1, SCRIPT).await.output, "2147483648\n");
-    });
-}
-
-fn old_release(host: &Host) {
-    let runsc = atoll_testkit::fixture("ATOLL_OLD_RUNSC");
-    let gvisor = Some(GvisorConfig { runsc: runsc.into(), ..installed(true) });
-    host.tokio.block_on(async {
-        let runtime = EmbeddedRuntime::open(EmbeddedConfig { gvisor, ..host.config.clone() }).unwrap();
-        let mut harness = host.harness(std::sync::Arc::new(runtime)).await;
-        harness.place(1, spec(IMAGE));
-        harness.until_running(1).await;
-        let output = run(&harness.runner, 1, "dmesg | head -n 1; echo kept > /root/note").await.output;
-        assert!(output.contains("gVisor"), "{output}");
-
-        harness.set_desired(1, Desired::Paused);
-        harness
-            .until(1, |kind| matches!(kind, ReportKind::OnlyFrozen { .. } | ReportKind::Phase(Phase::Paused)))
-            .await;
-        harness.set_desired(1, Desired::Running);
-        harness.until_running(1).await;
-        harness.set_desired(1, Desired::Stopped);
-        harness.until_stopped(1).await;
-        harness.set_desired(1, Desired::Running);
-        harness.until_running(1).await;
-
-        assert_eq!(run(&harness.runner, 1, "cat /root/note").await.output, "kept\n");
     });
 }
 

@@ -3,7 +3,6 @@
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::Arc;
 
 use atoll_api::sandbox::Desired;
@@ -37,11 +36,11 @@ async fn start_on_own_build(host: &Host) -> (Harness, PathBuf) {
     (host.harness(Arc::new(runtime)).await, runsc)
 }
 
-/// Installs Debian's old release, which can neither control the sandbox nor read its memory.
-fn replace_with_old_release(runsc: &Path) {
-    fs::remove_dir_all(runsc.parent().unwrap()).unwrap();
-    let old = atoll_testkit::fixture("ATOLL_OLD_RUNSC");
-    assert!(Command::new("install").arg("-D").arg(old).arg(runsc).status().unwrap().success());
+/// Installs another build in place of the one from [`start_on_own_build`].
+fn replace(runsc: &Path) {
+    let dir = runsc.parent().unwrap();
+    fs::remove_dir_all(dir).unwrap();
+    copy_installed(dir);
 }
 
 fn keeps_its_build(host: &Host) {
@@ -50,7 +49,7 @@ fn keeps_its_build(host: &Host) {
         start_counter(&mut harness).await;
         let before = count(&harness.runner).await;
 
-        replace_with_old_release(&runsc);
+        replace(&runsc);
 
         // Repeat, so that a restored sandbox is saved again.
         for _ in 0..2 {
@@ -64,8 +63,8 @@ fn keeps_its_build(host: &Host) {
         harness.until_running(2).await;
         let size = |path: &Path| fs::metadata(path).unwrap().len();
         let pids = host.init_pids();
-        let on_old = pids.iter().filter(|pid| size(Path::new(&format!("/proc/{pid}/exe"))) == size(&runsc));
-        assert_eq!((pids.len(), on_old.count()), (2, 1), "only the new sandbox uses the replacement");
+        let on_new = pids.iter().filter(|pid| size(Path::new(&format!("/proc/{pid}/exe"))) == size(&runsc));
+        assert_eq!((pids.len(), on_new.count()), (2, 1), "only the new sandbox uses the replacement");
     });
 }
 
@@ -75,7 +74,7 @@ fn missing_build(host: &Host) {
         start_counter(&mut harness).await;
         run(&harness.runner, 1, "echo kept > /root/kept").await;
         pause(&mut harness).await;
-        replace_with_old_release(&runsc);
+        replace(&runsc);
         fs::remove_dir_all(host.config.state_dir.join("gvisor")).unwrap();
 
         harness.set_desired(1, Desired::Running);

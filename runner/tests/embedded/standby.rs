@@ -34,7 +34,6 @@ pub const TESTS: &[TestCase] = &[
     ("standby_instances_yield_their_memory", yield_memory),
     ("standby_instances_are_released_for_a_drain_and_return_with_the_next_create", are_released),
     ("standby_instances_release_a_deleted_image", release_layers),
-    ("standby_falls_back_on_old_debian_runsc", old_release),
 ];
 
 /// The sandbox that causes the first instance to boot.
@@ -326,23 +325,5 @@ fn release_layers(host: &Host) {
 
         assert!(has_exited(instance));
         assert_eq!(runtime.missing_blobs(&image).await.unwrap(), blobs);
-    });
-}
-
-/// On this release, the daemon cannot set the host name.
-fn old_release(host: &Host) {
-    let runsc = atoll_testkit::fixture("ATOLL_OLD_RUNSC");
-    let gvisor = Some(GvisorConfig { runsc: runsc.into(), standby: 4, ..installed(false) });
-    host.tokio.block_on(async {
-        let mut harness = host.harness(open(EmbeddedConfig { gvisor, ..host.config.clone() })).await;
-
-        for number in 1..=3 {
-            start(&mut harness, number, on_gvisor()).await;
-            assert_eq!(
-                run(&harness.runner, number, "hostname").await.output,
-                format!("{}\n", sandbox(number))
-            );
-        }
-        eventually("no instance waits", async || instances(host).is_empty()).await;
     });
 }

@@ -37,15 +37,12 @@ pub use discovery::{included_runsc, installed_runsc};
 /// The container ID passed to `runsc`. Each instance runs a single container.
 const CONTAINER_ID: &str = "sandbox";
 
-/// The flag that passes descriptors to the daemon, available since 2023. Older releases pass them as stdin
-/// and stdout.
+/// The flag that passes descriptors to the daemon. Every supported release has it, which excludes those before 2023.
 const PASS_FD: &str = "pass-fd";
-/// A flag that every supported release has. Debian 12 ships one of the oldest.
-const OLDEST_FLAG: &str = "overlay2";
 const INSTALL_HINT: &str = "use the runsc that is included with Atoll, or a newer one; see \"Isolate sandboxes with gVisor\" in the manual";
 const ALLOW_SUID: &str = "allow-suid";
-/// Builds without this flag do not default to netstack. Some, such as Debian 12's, mistake a sandbox's network
-/// namespace for the host's on recent kernels, and refuse to start.
+/// Builds without this flag do not default to netstack. Some mistake a sandbox's network namespace for the host's on
+/// recent kernels, and refuse to start.
 const TCP_MIGRATION: &str = "allow-live-tcp-migration";
 /// The process name of the gVisor kernel.
 const KERNEL_PROCESS: &str = "runsc-sandbox";
@@ -116,10 +113,6 @@ impl Gvisor {
         self.builds.find(release_id)?.ok_or_else(|| io::Error::other(missing_build(release_id)))
     }
 
-    pub(crate) fn passes_descriptors(&self, release_id: &str) -> io::Result<bool> {
-        Ok(self.build(release_id)?.flags.contains(PASS_FD))
-    }
-
     /// Chooses the network stack for a sandbox that starts new processes on this build.
     pub(crate) fn network_mode(&self, release_id: &str, spec: &RunnerSpec) -> io::Result<NetworkMode> {
         // Docker needs bridges.
@@ -163,17 +156,13 @@ impl Gvisor {
         mode: StartMode,
     ) -> io::Result<(GvisorCommand, OwnedFd)> {
         let build = self.build(program.release_id)?;
-        let by_standard_streams = !build.flags.contains(PASS_FD);
-        if program.docker && by_standard_streams {
-            return Err(io::Error::other(format!("this gVisor is too old for Docker: {INSTALL_HINT}")));
-        }
         let has_sidecars = build.dir.join(SIDECAR_DIR).is_dir();
         let polling = if program.is_colocated { Polling::Disabled } else { Polling::Adaptive };
         let arguments =
             arguments::build(&build.flags, program.network, program.docker, has_sidecars, polling, mode);
         let spec = spec::build(program, root, &self.config.cpu_features).to_string();
         let program = format!("/{BINARIES_DIR}/{RUNSC}");
-        Ok((GvisorCommand { program, arguments, spec, by_standard_streams }, mounts::executable(&build.dir)?))
+        Ok((GvisorCommand { program, arguments, spec }, mounts::executable(&build.dir)?))
     }
 
     pub(crate) fn check(&self) -> Option<Finding> {
@@ -214,6 +203,14 @@ fn missing_build(release_id: &str) -> String {
 
 /// Returns the flags that this `runsc` supports. Errors include an installation hint.
 fn supported_flags(runsc: &Path) -> Result<BTreeSet<String>, String> {
+    let flags = listed_flags(runsc)?;
+    match flags.contains(PASS_FD) {
+        true => Ok(flags),
+        false => Err(format!("{} is too old; {INSTALL_HINT}", runsc.display())),
+    }
+}
+
+fn listed_flags(runsc: &Path) -> Result<BTreeSet<String>, String> {
     let run_runsc = |args: &[&str]| {
         let run = Command::new(runsc).args(args).stdin(Stdio::null()).env_clear().output();
         let output =
@@ -224,11 +221,7 @@ fn supported_flags(runsc: &Path) -> Result<BTreeSet<String>, String> {
         let names = text.lines().filter_map(|line| line.trim_start().strip_prefix('-'));
         names.filter_map(|line| line.split_whitespace().next().map(str::to_owned)).collect::<BTreeSet<_>>()
     };
-    let flags = flags(run_runsc(&["help", "run"])? + &run_runsc(&["flags"])?);
-    match flags.contains(OLDEST_FLAG) {
-        true => Ok(flags),
-        false => Err(format!("{} is too old; {INSTALL_HINT}", runsc.display())),
-    }
+    Ok(flags(run_runsc(&["help", "run"])? + &run_runsc(&["flags"])?))
 }
 
 /// Sends SIGTERM to the gVisor kernel, which forwards it to the daemon. The sandbox's first process, `runsc`,
@@ -284,8 +277,8 @@ mod tests {
                 GvisorConfig { runsc, always: false, cpu_features: Vec::new(), network: None, standby: 0 };
             format!("{:?}", Gvisor::new(config, root.path()).check())
         };
-        assert!(finding("overlay2").contains("sudo does not work"));
-        assert!(finding("overlay2 allow-suid").contains("the host's network stack"));
-        assert!(finding("root").contains("gVisor is unavailable"));
+        assert!(finding("pass-fd").contains("sudo does not work"));
+        assert!(finding("pass-fd allow-suid").contains("the host's network stack"));
+        assert!(finding("overlay2").contains("is too old"));
     }
 }

@@ -3,7 +3,7 @@
 //! The methods of [`Kernel`] in this module dispatch to [`gvisor`] and [`vm`]. [`Launch`] covers the steps that
 //! differ in the sandbox's init process.
 
-use std::os::fd::{OwnedFd, RawFd};
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,6 @@ use super::isolation::cgroup::Limits;
 use super::sandbox::kernel::Kernel;
 use super::sandbox::live::Live;
 use super::sandbox::record::{BinaryVersions, NetworkMode, Record, StartMode};
-use super::spawn::init::{CONFIG_FD, HELLO_FD};
 use super::spawn::launch::{Launch, LaunchPlan};
 use super::spawn::messages::StartRequest;
 use super::storage::disk::fs_dir;
@@ -141,27 +140,6 @@ impl Kernel {
             Kernel::Host | Kernel::Vm => false,
             Kernel::Gvisor => self.has_own_network_stack(programs),
         }
-    }
-
-    /// The file descriptors on which the daemon finds its configuration and its hello socket. `programs` comes
-    /// from [`Kernel::programs`].
-    pub(crate) fn daemon_fds(
-        self,
-        kernels: &Kernels,
-        programs: Option<&BinaryVersions>,
-    ) -> Result<(RawFd, RawFd), RuntimeError> {
-        let passes_descriptors = match self {
-            Kernel::Host | Kernel::Vm => true,
-            Kernel::Gvisor => {
-                let programs = programs.expect("a run on gVisor has programs");
-                kernels
-                    .require_gvisor()?
-                    .passes_descriptors(&programs.gvisor)
-                    .map_err(host("start gVisor"))?
-            }
-        };
-        // Old releases of gVisor pass on only the standard streams.
-        Ok(if passes_descriptors { (CONFIG_FD, HELLO_FD) } else { (0, 1) })
     }
 
     /// Adapts the request for the init process to this kernel. Returns the mounts that the kernel needs, which must

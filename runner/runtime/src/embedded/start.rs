@@ -23,6 +23,7 @@ use super::sandbox::stderr_log::StderrLog;
 use super::sandbox::timings::{StartTimings, micros};
 use super::sandbox::{Sandbox, machine_files};
 use super::saved_memory;
+use super::spawn::init::{CONFIG_FD, HELLO_FD};
 use super::spawn::launch::{Launch, LaunchPlan};
 use super::spawn::messages::StartRequest;
 use super::spawn::zygote_client::{InitError, ParkedInit};
@@ -181,7 +182,6 @@ fn launch(
         context.network.add_relay_veth(init.network_namespace.as_fd())?;
     }
     let stderr_log = StderrLog::new().map_err(host("create a sandbox's log"))?;
-    let (config_fd, hello_fd) = kernel.daemon_fds(&context.kernels, programs.as_ref())?;
     let mut request = StartRequest {
         hostname,
         env: environment(&record.image, &limits),
@@ -189,9 +189,9 @@ fn launch(
         arguments: [
             "atoll-daemon",
             "--config",
-            &format!("fd:{config_fd}"),
+            &format!("fd:{CONFIG_FD}"),
             "--hello",
-            &format!("fd:{hello_fd}"),
+            &format!("fd:{HELLO_FD}"),
         ]
         .map(str::to_owned)
         .to_vec(),

@@ -80,9 +80,7 @@ pub(super) fn build(
     match mode {
         StartMode::Fresh => {
             arguments.extend(["run".to_owned(), bundle]);
-            if known.contains(PASS_FD) {
-                arguments.extend([CONFIG_FD, HELLO_FD].map(|fd| format!("--{PASS_FD}={fd}:{fd}")));
-            }
+            arguments.extend([CONFIG_FD, HELLO_FD].map(|fd| format!("--{PASS_FD}={fd}:{fd}")));
         }
         StartMode::Restore => {
             arguments.extend([
@@ -102,7 +100,7 @@ mod tests {
 
     #[test]
     fn unsupported_flags_are_omitted() {
-        let known = ["root", "network", "overlay2", PASS_FD, SIDECAR_POLICY].map(str::to_owned).into();
+        let known = ["root", "network", "overlay2", SIDECAR_POLICY].map(str::to_owned).into();
 
         let fresh = build(&known, NetworkMode::Host, false, false, Polling::Adaptive, StartMode::Fresh);
         assert_eq!(fresh[..4], ["runsc", "--root=/run", "--network=host", "--overlay2=none"]);

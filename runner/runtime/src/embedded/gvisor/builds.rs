@@ -19,7 +19,7 @@ use std::time::SystemTime;
 use parking_lot::Mutex;
 
 use super::release::{Release, ReleaseCache, is_digest, sidecars_in};
-use super::{OLDEST_FLAG, RUNSC, SIDECAR_DIR, supported_flags};
+use super::{PASS_FD, RUNSC, SIDECAR_DIR, supported_flags};
 use crate::embedded::sys::SYSTEM_PATH;
 
 /// How many builds are kept although no running or suspended sandbox needs them. They serve the memory in
@@ -245,7 +245,7 @@ fn load(dir: PathBuf, id: &str) -> io::Result<Option<Build>> {
         read => read?,
     };
     let flags: BTreeSet<String> = serde_json::from_slice(&flags).unwrap_or_default();
-    let is_intact = release.id == id && flags.contains(OLDEST_FLAG);
+    let is_intact = release.id == id && flags.contains(PASS_FD);
     Ok(is_intact.then(|| Build::new(dir, release, flags)))
 }
 
@@ -297,7 +297,7 @@ mod tests {
 
     /// Installs a build that has `marker` as a flag and as its version, in place of the previous one.
     fn install(root: &Path, marker: &str) -> PathBuf {
-        fake_runsc(&root.join("installed"), &format!("{OLDEST_FLAG} {marker}"))
+        fake_runsc(&root.join("installed"), &format!("{PASS_FD} {marker}"))
     }
 
     fn open(root: &Path, others: &[PathBuf]) -> Builds {
@@ -328,7 +328,7 @@ mod tests {
     fn other_installed_build_is_kept_once_a_sandbox_names_it() {
         let root = tempfile::tempdir().unwrap();
         install(root.path(), "included");
-        let own = fake_runsc(&root.path().join("own"), "overlay2 own");
+        let own = fake_runsc(&root.path().join("own"), "pass-fd own");
         let id = Source::new(own.clone()).release().unwrap().id;
 
         open(root.path(), std::slice::from_ref(&own)).keep(&id).unwrap();
@@ -381,7 +381,7 @@ mod tests {
     fn preferred_build_is_not_replaced() {
         let root = tempfile::tempdir().unwrap();
         install(root.path(), SUBSTITUTES[0].released.version);
-        let flags = format!("{OLDEST_FLAG} {}", SUBSTITUTES[0].version);
+        let flags = format!("{PASS_FD} {}", SUBSTITUTES[0].version);
         let builds = open(root.path(), &[fake_runsc(&root.path().join("included"), &flags)]);
         let preferred = builds.preferred().unwrap();
 

@@ -3,16 +3,17 @@
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
-use super::{PASS_FD, supported_flags};
+use super::{PASS_FD, listed_flags};
 
 /// Where `deploy/gvisor.sh` and the packages install the build that is included with Atoll.
 const INCLUDED_DIRS: [&str; 2] = ["/usr/local/lib/atoll/gvisor", "/usr/lib/atoll/gvisor"];
 
 /// Chooses the `runsc` for new sandboxes: the operator's own in the search path, or else the included one.
-/// A release from before 2023 is the last resort, and `atoll doctor` reports its limitations.
 pub fn installed_runsc() -> Option<PathBuf> {
-    choose(&all_installed())
+    static CHOSEN: LazyLock<Option<PathBuf>> = LazyLock::new(|| choose(&all_installed()));
+    CHOSEN.clone()
 }
 
 /// Returns the `runsc` that is included with Atoll, if it is installed.
@@ -38,11 +39,12 @@ fn is_executable(path: &Path) -> bool {
 }
 
 fn choose(found: &[PathBuf]) -> Option<PathBuf> {
-    let usable = found
-        .iter()
-        .filter(|_| found.len() > 1)
-        .find(|runsc| supported_flags(runsc).is_ok_and(|flags| flags.contains(PASS_FD)));
-    usable.or(found.first()).cloned()
+    found.iter().find(|runsc| !is_too_old(runsc)).cloned()
+}
+
+/// Returns `false` if `runsc` cannot be run, as the node's restrictions may cause. The runner then reports any problem.
+fn is_too_old(runsc: &Path) -> bool {
+    listed_flags(runsc).is_ok_and(|flags| !flags.is_empty() && !flags.contains(PASS_FD))
 }
 
 #[cfg(test)]
@@ -53,7 +55,7 @@ mod tests {
     #[test]
     fn own_runsc_is_preferred_to_the_included_one_unless_it_is_old() {
         let root = tempfile::tempdir().unwrap();
-        let [debian, own, included] =
+        let [_, own, included] =
             [("debian", "overlay2"), ("own", "overlay2 pass-fd"), ("included", "overlay2 pass-fd")]
                 .map(|(name, flags)| Some(fake_runsc(&root.path().join(name), flags)));
         let chosen = |names: &[&str]| choose(&find_in(names.iter().map(|name| root.path().join(name))));
@@ -61,7 +63,7 @@ mod tests {
         assert_eq!(chosen(&["none", "included"]), included);
         assert_eq!(chosen(&["debian", "own", "included"]), own);
         assert_eq!(chosen(&["debian", "included"]), included);
-        assert_eq!(chosen(&["none", "debian"]), debian);
+        assert_eq!(chosen(&["none", "debian"]), None);
         assert_eq!(chosen(&["none"]), None);
     }
 }

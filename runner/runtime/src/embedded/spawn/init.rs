@@ -142,19 +142,14 @@ fn start_sandbox(
         rustix::fs::Mode::empty(),
     )
     .step("open /dev/null")?;
-    let by_standard_streams = request.launch.uses_standard_streams();
-    match by_standard_streams {
-        true => remap_fds([(config, 0), (hello, 1), (stderr, 2)])?,
-        false => remap_fds([
-            (null.try_clone().step("copy a descriptor")?, 0),
-            (null, 1),
-            (stderr, 2),
-            (config, CONFIG_FD),
-            (hello, HELLO_FD),
-        ])?,
-    }
-    let last = if by_standard_streams { 2 } else { HELLO_FD };
-    sys::close_from_on_exec(last as u32 + 1).step("mark descriptors")?;
+    remap_fds([
+        (null.try_clone().step("copy a descriptor")?, 0),
+        (null, 1),
+        (stderr, 2),
+        (config, CONFIG_FD),
+        (hello, HELLO_FD),
+    ])?;
+    sys::close_from_on_exec(HELLO_FD as u32 + 1).step("mark descriptors")?;
 
     let no_core = Rlimit { current: Some(0), maximum: Some(0) };
     setrlimit(Resource::Core, no_core).step("forbid core dumps")?;

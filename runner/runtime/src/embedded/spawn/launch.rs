@@ -67,14 +67,6 @@ impl Launch {
         }
     }
 
-    /// Whether the daemon reads its configuration from stdin and sends its hello to stdout.
-    pub(crate) fn uses_standard_streams(&self) -> bool {
-        match self {
-            Launch::Daemon | Launch::Vm { .. } => false,
-            Launch::Gvisor(command) => command.by_standard_streams,
-        }
-    }
-
     /// Drops the init process's privileges and replaces the process. Returns only on failure.
     pub(crate) fn exec(&self, request: &StartRequest, filters: &Filters) -> Result<Infallible, Fault> {
         match self {

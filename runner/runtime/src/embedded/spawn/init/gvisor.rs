@@ -42,9 +42,6 @@ pub(crate) struct GvisorCommand {
     pub(crate) arguments: Vec<String>,
     /// The OCI runtime configuration, as JSON.
     pub(crate) spec: String,
-    /// The daemon reads its configuration from stdin and sends its hello to stdout.
-    #[serde(default)]
-    pub(crate) by_standard_streams: bool,
 }
 
 /// Builds the root file system for `runsc` and pivots into it. `root` must already be populated, and
