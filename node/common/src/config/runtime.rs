@@ -73,8 +73,8 @@ pub struct RuntimeConfig {
     /// Budget of the build cache in GiB, including `RUN --mount=type=cache`. Above it, the least recently used entries
     /// are deleted.
     pub builds_budget_gib: u32,
-    /// The path of gVisor's `runsc`. Default: search `PATH`, then use the
-    /// [included one](../operate/gvisor.md#use-your-own-runsc).
+    /// The path of gVisor's `runsc`. Default: the
+    /// [included one](../operate/gvisor.md#use-your-own-runsc), or else one in `PATH`.
     pub runsc: Option<PathBuf>,
     /// The CPU features that sandboxes on gVisor see, so that their memory can move between
     /// [different CPU models](../operate/gvisor.md#different-cpu-models). Default: all features of the host.

@@ -28,7 +28,7 @@ const UNUSED_BUILDS_MAX: usize = 4;
 const FLAGS_FILE: &str = "flags";
 const PARTIAL_DIR: &str = "partial";
 /// The version of the build that `deploy/gvisor.sh` makes.
-const INCLUDED_VERSION: &str = "v0.0.0-20261203234649-79e94b173005+atoll.modified.2";
+pub(super) const INCLUDED_VERSION: &str = "v0.0.0-20261203234649-79e94b173005+atoll.modified.2";
 const BUILD_OF_0_4_0: Released = Released {
     id: "7d0f9d1bcef1bb2ce4795edf6ea4a2d2805ceb1a8d44551960ca137f39029277",
     version: "v0.0.0-20261203234649-79e94b173005",
@@ -76,7 +76,7 @@ pub(super) struct Builds {
     dir: PathBuf,
     /// The `runsc` for new sandboxes.
     preferred: Source,
-    /// The other installed builds, which a sandbox of an earlier release of Atoll may have run on.
+    /// The other installed builds, which may have saved memory on this node or another one.
     others: Vec<Source>,
     /// The builds that this process has verified. The lock also serializes changes to the directory.
     loaded: Mutex<BTreeMap<String, Arc<Build>>>,
@@ -249,7 +249,7 @@ fn load(dir: PathBuf, id: &str) -> io::Result<Option<Build>> {
     Ok(is_intact.then(|| Build::new(dir, release, flags)))
 }
 
-fn version_of(runsc: &Path) -> Option<String> {
+pub(super) fn version_of(runsc: &Path) -> Option<String> {
     let output = Command::new(runsc).arg("--version").stdin(Stdio::null()).env_clear().output().ok()?;
     let text = String::from_utf8_lossy(&output.stdout);
     Some(text.lines().next()?.strip_prefix("runsc version ")?.to_owned())
