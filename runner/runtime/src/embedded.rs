@@ -23,6 +23,7 @@
 //! - `start`: the steps that start a sandbox
 //! - `saved_memory`: suspending and restoring a sandbox
 //! - `context`: the resources that all sandboxes share
+//! - `migrate`: updating the files of earlier releases
 //! - `config`, `kernels`: the settings, and the choice of a kernel
 //! - `buckets`, `gvisor`, `vm`: bucket mounts, and the kernels other than the host's
 //! - `cpu`, `pressure`, `spawn`: sharing the host among sandboxes, and creating their init processes
@@ -44,6 +45,7 @@ mod cpu;
 mod daemon_binary;
 mod isolation;
 mod kernels;
+mod migrate;
 mod pressure;
 mod private_dir;
 mod runtime;

@@ -27,6 +27,7 @@ mod images;
 mod isolation;
 mod lifecycle;
 mod linux;
+mod migration;
 mod neighbours;
 mod netstack;
 mod node;
@@ -100,6 +101,7 @@ fn main() -> ExitCode {
         idle::TESTS,
         image_fallback::TESTS,
         images::TESTS,
+        migration::TESTS,
         neighbours::TESTS,
         node::TESTS,
         exhaustion::TESTS,
@@ -112,6 +114,7 @@ fn main() -> ExitCode {
         gvisor_limits::TESTS,
         gvisor_performance::TESTS,
         exhaustion::ON_GVISOR,
+        migration::ON_GVISOR,
         suspending::TESTS,
         netstack::TESTS,
         runsc_upgrades::TESTS,

@@ -35,6 +35,7 @@ use super::daemon_binary;
 use super::isolation::apparmor;
 use super::isolation::cgroup::{Cgroup, Cgroups, Limits};
 use super::kernels::Kernels;
+use super::migrate;
 use super::network::Network;
 use super::private_dir::ensure_private_dir;
 use super::sandbox::kernel::Kernel;
@@ -120,6 +121,8 @@ impl HostContext {
         if matches!(gates, Ok(Some(_))) {
             layers = layers.with_indexed_layers().map_err(io::Error::other)?;
         }
+        let kernels = Kernels::new(config.gvisor.clone(), config.vm.clone(), state);
+        migrate::run(&config.layers_dir, &state.join("sandboxes"), kernels.gvisor())?;
         Ok(HostContext {
             cpus: std::thread::available_parallelism().map_or(1, |cpus| cpus.get() as u32),
             processors: Processors::from_host(),
@@ -139,7 +142,7 @@ impl HostContext {
             gates,
             namespaces: Namespaces::spawn()?,
             timings: Timings::default(),
-            kernels: Kernels::new(config.gvisor.clone(), config.vm.clone(), state),
+            kernels,
             apparmor: apparmor::load(),
             write_tracer: WriteTracer::default(),
             next_trash_id: AtomicU64::new(rand::random()),

@@ -137,14 +137,16 @@ impl Gvisor {
         })
     }
 
-    /// Keeps the builds that these sandboxes have run on, and limits the number of other builds.
+    /// Keeps the builds that running and suspended sandboxes need, and limits the number of other builds.
     pub(crate) fn retain_builds(&self, records: &[Record]) -> io::Result<()> {
         let release_id = |record: &Record| Some(record.programs.as_ref()?.gvisor.clone());
         let in_use = records.iter().filter(|record| record.run.is_some() || record.is_suspended);
-        self.builds.collect(&in_use.filter_map(release_id).collect())?;
-        // Releases before 0.4.0 made no copy. A stopped sandbox may have checkpoints that need one.
-        let used: BTreeSet<String> = records.iter().filter_map(release_id).collect();
-        used.iter().try_for_each(|id| self.builds.keep(id))
+        self.builds.collect(&in_use.filter_map(release_id).collect())
+    }
+
+    /// Copies a build if it is installed and has no copy yet.
+    pub(crate) fn keep_build(&self, release_id: &str) -> io::Result<()> {
+        self.builds.keep(release_id)
     }
 
     /// Returns the command that runs `program` on gVisor, and a read-only mount of the directory that

@@ -6,8 +6,8 @@
 //!     <hex of diff_id>/      complete as soon as it has this name
 //!         root/              the overlayfs lower directory, with the image's user ids
 //!         about.json         size on disk; its mtime is the layer's last use
-//!         blobs/<hex>        compressed blobs verified to have this content; absent in older versions
-//!         unlisted           directories that exist only as parents of entries; absent in older versions
+//!         blobs/<hex>        compressed blobs verified to have this content
+//!         unlisted           directories that exist only as parents of entries
 //!         hard-links         the names of hard-linked files, if there are few; see hard_links.rs
 //!         patches assembled/ the patched and deferred files, and which are complete; see assembly.rs
 //!         orphaned           its blob was deleted; see orphans.rs
@@ -39,7 +39,6 @@ use assembly::{Blobs, deferred};
 use hard_links::Paths;
 use indexed::{IndexedLayer, ObjectPool};
 use oversized::OversizedLayers;
-use unlisted::Unlisted;
 
 mod assembly;
 mod block_list;
@@ -52,12 +51,12 @@ mod missed_writes;
 mod orphans;
 mod oversized;
 mod sudo;
-mod unlisted;
 mod unpack;
 
 pub mod diff;
 pub(crate) mod indexed;
 pub mod overlay;
+pub(crate) mod unlisted;
 
 pub use index::Index;
 pub use unpack::Limits;
@@ -71,9 +70,9 @@ const HOLDER_MAX_AGE: Duration = Duration::from_secs(30 * 24 * 3600);
 /// because the directory may be visible only to a live holder that keeps renewing its claims.
 const ORPHAN_MAX_AGE: Duration = Duration::from_secs(3600);
 const HOME: &str = "home ";
-const BLOBS: &str = "blobs";
-const TOP: &str = "top";
-const UNLISTED: &str = "unlisted";
+pub(crate) const BLOBS: &str = "blobs";
+pub(crate) const TOP: &str = "top";
+pub(crate) const UNLISTED: &str = "unlisted";
 /// A layer up to this size is synced file by file, so that it does not wait for other writers' dirty data.
 const FSYNC_ENTRIES_MAX: u64 = 32;
 /// Maximum size of a tar beyond the content of its files.
@@ -162,8 +161,7 @@ impl LayerStore {
     /// could access another image's layer by listing its digest.
     fn is_verified(&self, layer: &Layer) -> bool {
         let blobs = self.layer_dir(&layer.diff_id).join(BLOBS);
-        !self.is_top(layer)
-            && (layer.blob == layer.diff_id || blobs.join(layer.blob.hex()).exists() || !blobs.exists())
+        !self.is_top(layer) && (layer.blob == layer.diff_id || blobs.join(layer.blob.hex()).exists())
     }
 
     fn is_top(&self, layer: &Layer) -> bool {
@@ -340,8 +338,8 @@ impl LayerStore {
 
     fn create_top(&self, layers: &[Digest], partial: &Path) -> Result<(), LayerError> {
         let layer = |diff_id: &Digest| {
-            let (root, unlisted) = (self.layer_dir(diff_id).join("root"), self.unlisted(diff_id)?);
-            Ok(unlisted::Layer { root, unlisted })
+            let dir = self.layer_dir(diff_id);
+            Ok(unlisted::Layer { root: dir.join("root"), unlisted: unlisted::read(&dir.join(UNLISTED))? })
         };
         let layers: Vec<_> = layers.iter().map(layer).collect::<io::Result<_>>()?;
         let entries = unlisted::create_top(&layers, &partial.join("root"))?;
@@ -351,31 +349,11 @@ impl LayerStore {
 
     fn is_all_listed(&self, layers: &[Digest]) -> io::Result<bool> {
         for diff_id in layers {
-            match fs::metadata(self.layer_dir(diff_id).join(UNLISTED)) {
-                Ok(list) if list.len() == 0 => {}
-                Err(error)
-                    if error.kind() == io::ErrorKind::NotFound && self.unlisted(diff_id)?.is_empty() => {}
-                Ok(_) => return Ok(false),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-                Err(error) => return Err(error),
+            if fs::metadata(self.layer_dir(diff_id).join(UNLISTED))?.len() > 0 {
+                return Ok(false);
             }
         }
         Ok(true)
-    }
-
-    /// Returns the layer's unlisted directories. If an older version unpacked it, they are detected and
-    /// recorded first.
-    fn unlisted(&self, diff_id: &Digest) -> io::Result<Unlisted> {
-        let dir = self.layer_dir(diff_id);
-        match unlisted::read(&dir.join(UNLISTED)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            read => return read,
-        }
-        let found = unlisted::find(&dir.join("root"))?;
-        let temp_path = dir.join(format!("{UNLISTED}.{:016x}", rand::random::<u64>()));
-        unlisted::write(&temp_path, &found)?;
-        fs::rename(temp_path, dir.join(UNLISTED))?;
-        Ok(found)
     }
 
     /// The lock is held until the returned file is dropped.
@@ -548,7 +526,7 @@ fn create_root(partial: &Path) -> io::Result<File> {
     Ok(root)
 }
 
-fn parse_hex(hex: &str) -> Option<Digest> {
+pub(crate) fn parse_hex(hex: &str) -> Option<Digest> {
     format!("sha256:{hex}").parse().ok()
 }
 

@@ -40,31 +40,6 @@ pub fn read(path: &Path) -> io::Result<Unlisted> {
     Ok(bytes.split(|byte| *byte == 0).filter(|path| !path.is_empty()).map(<[u8]>::to_vec).collect())
 }
 
-/// Detects the unlisted directories of a layer that an older version unpacked. Their mtime equals their
-/// ctime, whereas listed directories had their mtime set explicitly.
-pub fn find(root: &Path) -> io::Result<Unlisted> {
-    let mut found = Unlisted::new();
-    let mut pending = vec![root.to_owned()];
-    while let Some(dir) = pending.pop() {
-        for entry in fs::read_dir(&dir)? {
-            let entry = entry?;
-            if !entry.file_type()?.is_dir() {
-                continue;
-            }
-            let (path, metadata) = (entry.path(), entry.metadata()?);
-            let is_plain = (metadata.mode() & 0o7777, metadata.uid(), metadata.gid()) == (MODE, 0, 0);
-            if is_plain
-                && (metadata.mtime(), metadata.mtime_nsec()) == (metadata.ctime(), metadata.ctime_nsec())
-            {
-                let relative = path.strip_prefix(root).expect("the path is under the root");
-                found.insert(relative.as_os_str().as_bytes().to_vec());
-            }
-            pending.push(path);
-        }
-    }
-    Ok(found)
-}
-
 /// Creates the top layer for `layers` (lowest first) and returns its number of directories. Creates nothing
 /// if the stack does not need one.
 pub fn create_top(layers: &[Layer], top: &Path) -> Result<u64, LayerError> {

@@ -4,6 +4,7 @@
 use serde_json::json;
 
 use super::*;
+use crate::embedded::storage::layers::unlisted::{self, Unlisted};
 use crate::layer_tar::Type;
 
 const IMAGES: u64 = 50;
@@ -135,7 +136,8 @@ fn compare(case: &str, layers: &[Vec<u8>]) -> bool {
     let mut unlisted = Unlisted::new();
     for tar in layers {
         lowers.push(fixture.add(tar).unwrap_or_else(|error| panic!("{case}\n{error}")));
-        unlisted.extend(fixture.store.unlisted(&layer_of(tar).diff_id).unwrap());
+        let list = fixture.store.layer_dir(&layer_of(tar).diff_id).join(UNLISTED);
+        unlisted.extend(unlisted::read(&list).unwrap());
     }
     let overlay = Overlay::mount(&fixture.subdir("merged"), &lowers, None);
     assert_eq!(describe(&overlay.merged, &unlisted), describe(&expected, &unlisted), "{case}");

@@ -89,16 +89,6 @@ fn unlisted_dirs_inherit_attributes_from_lower_layers() {
     assert_eq!(inspect(&image), expected);
     // The shared middle layer also works as another image's top layer.
     assert_eq!(inspect(&image_of(&[&base, &unlisted]))[4], "700 1000 2");
-
-    // Simulate an older version's store, which has no `unlisted` files or top layers.
-    for entry in fs::read_dir(fixture.dir.path().join("layers")).unwrap().map(|entry| entry.unwrap().path()) {
-        match entry.join("unlisted").exists() {
-            true => fs::remove_file(entry.join("unlisted")).unwrap(),
-            false if entry.join("about.json").exists() => fs::remove_dir_all(entry).unwrap(),
-            false => {}
-        }
-    }
-    assert_eq!(inspect(&image), expected, "unpacked by an older version");
 }
 
 #[test]
