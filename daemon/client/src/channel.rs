@@ -12,8 +12,8 @@ use crate::{Connection, DaemonError, head};
 
 /// Covers the upgrade and the `Opened` frame. A node detects a hung daemon sooner, and reports a clearer error.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
-/// The start of the reason with which the 0.1.0 daemon refuses a program that it does not have. Nothing else
-/// identifies that daemon: a refusal has no code, and the next release reports the same version.
+/// The start of the reason with which a daemon refuses a program that it does not have. A sandbox keeps its daemon
+/// across upgrades, and a refusal has no code.
 const UNKNOWN_PROGRAM: &[u8] = b"malformed open frame: unknown variant";
 
 /// A channel whose program has started.
@@ -131,7 +131,6 @@ mod tests {
 
     #[tokio::test]
     async fn the_first_frame_decides_whether_the_channel_opens() {
-        // The 0.1.0 daemon sends this text.
         let unknown = "malformed open frame: unknown variant `listen`, expected one of `shell`, `exec`";
         let malformed = |text: &str| Err(DaemonError::Malformed(text.to_owned()));
         for (response, expected) in [

@@ -13,8 +13,8 @@ use crate::embedded::sandbox::live::Live;
 use crate::embedded::spawn::init::gvisor::STATE_DIR;
 use crate::embedded::sys;
 
-/// The `runsc` that started the sandbox, which is its first process. Releases before 0.4.0 mounted the
-/// installed binary instead of a copy, so its path may now lead to another build, or to none.
+/// The `runsc` that started the sandbox, which is its first process. The path that it was started from may
+/// now lead to another build, or to none.
 const PROGRAM: &str = "/proc/1/exe";
 const POLL_INTERVALS: RangeInclusive<Duration> = Duration::from_micros(500)..=Duration::from_millis(5);
 /// Polling delays the end of a wait by at most the wait's duration divided by this.

@@ -16,7 +16,7 @@ pub(crate) enum Kernel {
     Vm,
 }
 
-/// A [`Kernel`] in a sandbox's record. Releases before 0.4.0 know only the boolean, and leave other records untouched.
+/// A [`Kernel`] in a sandbox's record. The previous release must be able to read it after a rollback.
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
 enum StoredKernel {
@@ -108,7 +108,7 @@ mod tests {
     use crate::embedded::sandbox::record::Run;
 
     #[test]
-    fn the_kernel_is_recorded_in_the_format_of_earlier_releases() {
+    fn the_stored_format_of_the_kernel_is_stable() {
         for (flag, kernel) in [("false", Kernel::Host), ("true", Kernel::Gvisor), ("\"vm\"", Kernel::Vm)] {
             let stored = format!(
                 r#"{{"slot":1,"pid":2,"started_at":3,"boot_id":null,"own_kernel":{flag},"own_network_stack":false,"holds_programs":false}}"#

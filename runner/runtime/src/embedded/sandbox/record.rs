@@ -50,7 +50,7 @@ pub(crate) struct BinaryVersions {
     /// daemons cannot.
     #[serde(default)]
     pub(crate) can_fork: bool,
-    /// Absent before 0.4.0, which could only save sandboxes that used the host's stack.
+    /// Saved memory that does not name a stack uses the host's.
     #[serde(default)]
     pub(crate) network: NetworkMode,
 }
@@ -87,7 +87,7 @@ pub(crate) struct Run {
     pub(crate) pid: i32,
     /// In clock ticks after boot. With the pid, it identifies one process of a boot.
     pub(crate) started_at: u64,
-    /// `None` if an earlier release wrote the record.
+    /// `None` if it is unknown.
     #[serde(default)]
     pub(crate) boot_id: Option<BootId>,
     #[serde(default, rename = "own_kernel")]

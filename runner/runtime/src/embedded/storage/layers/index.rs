@@ -32,7 +32,7 @@ pub struct Index {
     /// Size of the image's files in renamed directories. They are in the checkpoint but not on the disk.
     #[serde(default)]
     pub renamed_bytes: u64,
-    /// The saved content of large files, by path. Omitted if empty, so that earlier releases can read the index.
+    /// The saved content of large files, by path. Omitted if empty.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) tables: BTreeMap<Vec<u8>, BlockTable>,
     /// Whether the layer that was just written has patches.

@@ -2,7 +2,7 @@
 //! mounted before its objects have arrived. See `docs/internals/lazy-images.md`.
 //!
 //! ```text
-//! <dir>/<hex>.indexed/       like an unpacked layer; the suffix hides it from older versions
+//! <dir>/<hex>.indexed/       like an unpacked layer
 //!     root/                  the lower directory, with a stub for each file that has an object
 //!     index                  see layer_tar::split; compressed with zstd
 //!     table                  the digest and size of each object
