@@ -23,6 +23,7 @@ pub const TESTS: &[TestCase] = &[
     ("named_pipe_survives_a_fork_unless_gvisor_omits_memory", named_pipes::in_a_fork),
     ("sqlite_and_git_keep_working_after_memory_is_restored", open_files::database),
     ("open_log_is_rotated_by_another_sandbox_during_a_pause", open_files::rotated_log),
+    ("open_files_are_moved_and_swapped_by_another_sandbox_during_a_pause", open_files::moved_files),
     ("terminals_process_random_input_alike_at_both_levels", linux_behavior::line_discipline),
     ("terminals_have_job_control", linux_behavior::job_control),
     ("unread_terminal_input_survives_a_fork_with_memory", open_files::terminal),

@@ -65,6 +65,19 @@ pub(super) fn rotated_log(world: &World) {
     }
 }
 
+pub(super) fn moved_files(world: &World) {
+    let _volume = Volume::new(world, 0, "moved");
+    let [writer, mover] = [GVISOR; 2].map(|level| world.create_with(0, request_with_volume(level, "moved")));
+    run(world, &writer, &format!("cd /data && {}", python(PROGRAM, "logs")));
+
+    let swap = "mv a/log old && mv b/log a/log && mv old b/log";
+    let moves = "mkdir -p a/x/y && mv c a/x/y && mv d/log d.log && touch d/log";
+    while_paused(world, &writer, || drop(run(world, &mover, &format!("cd /data && {swap} && {moves}"))));
+
+    assert_eq!(use_file(world, &writer), "1\n");
+    assert_eq!(run(world, &mover, "cd /data && cat b/log a/log a/x/y/c/log d.log d/log"), "aabbccdd");
+}
+
 pub(super) fn terminal(world: &World) {
     let parent = world.create_with(0, create_request(GVISOR));
     run(world, &parent, &python(PROGRAM, "terminal"));

@@ -1,7 +1,7 @@
 """Keeps a file open in a background process, to use it after the sandbox's memory was saved and restored.
 
-Usage: open_files.py database|log|deleted_pipe|terminal|listener    starts the process
-       open_files.py use                                            makes it use its file, and prints the result
+Usage: open_files.py database|log|logs|deleted_pipe|terminal|listener    starts the process
+       open_files.py use                                                 makes it use its file, and prints the result
 """
 
 import itertools
@@ -32,6 +32,17 @@ def log():
         for count in itertools.count():
             print(count, file=file, flush=True)
             yield count
+
+
+def logs():
+    files = {}
+    for name in "abcd":
+        os.mkdir(name)
+        files[name] = os.open(f"{name}/log", os.O_WRONLY | os.O_CREAT)
+    for count in itertools.count():
+        for name, fd in files.items():
+            os.write(fd, name.encode())
+        yield count
 
 
 def deleted_pipe():
@@ -87,7 +98,7 @@ with socket.socket(socket.AF_UNIX) as channel:
         channel.connect(ADDRESS)
         print(channel.recv(4096).decode())
     else:
-        steps = {use.__name__: use for use in (database, log, deleted_pipe, terminal, listener)}[sys.argv[1]]()
+        steps = {use.__name__: use for use in (database, log, logs, deleted_pipe, terminal, listener)}[sys.argv[1]]()
         channel.bind(ADDRESS)
         channel.listen()
         next(steps)
