@@ -332,11 +332,6 @@ with_gvisor() {
   PATH=$build:$PATH
 }
 
-with_old_gvisor() {
-  cached unpack_package runsc
-  export ATOLL_OLD_RUNSC=$fixture/usr/bin/runsc
-}
-
 with_docker() {
   start_docker
   with_snapshot base
