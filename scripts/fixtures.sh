@@ -421,9 +421,14 @@ with_debian_machines() {
   export ATOLL_DEBIAN_13=$fixture/root.tar
 }
 
-with_previous_packages() {
-  cached released_packages "${RELEASES[-1]}"
-  export ATOLL_PREVIOUS_PACKAGES=$fixture/packages
+# with_released_packages COMMIT…
+with_released_packages() {
+  local release
+  export ATOLL_RELEASED_PACKAGES=
+  for release in "$@"; do
+    cached released_packages "$release"
+    ATOLL_RELEASED_PACKAGES+=${ATOLL_RELEASED_PACKAGES:+ }$fixture/packages
+  done
 }
 
 with_linters() {

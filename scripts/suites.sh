@@ -6,7 +6,7 @@
 
 SUITES=(
   unprivileged "the tests of 'cargo test --workspace': unit tests, simulations and servers on loopback"
-  default "those tests, real clusters on gVisor and the shared kernel, the pinned SDKs, and the previous release's data"
+  default "those tests, real clusters on gVisor and the shared kernel, the pinned SDKs, and the data of every release"
   lint "formatters, linters, type checkers, and the unit tests of the dashboard and the test runner"
   slow "the slow tests that need only the default suite's fixtures (scripts/slow-tests.txt)"
   sdks "older and newest versions of the Daytona SDKs"
@@ -32,12 +32,11 @@ SUITES=(
   soak "mixed work through the SDKs with random node faults, on a release build (ATOLL_SOAK_OPTIONS has options of node/tests/soak/soak.py)"
   join "joining, replacing and resetting nodes, cluster checks, support bundles and clients on another machine, in network namespaces"
   regions "three regions of installed machines on slow links: partitions, a lost region, and ATOLL_REGIONS_MINUTES of random faults"
-  region_upgrade "a rolling upgrade from the previous release by install.sh, on six machines in two regions"
   region_soak "that cluster with reboots, power cuts, cut links and backups for ATOLL_SOAK_MINUTES (120), and then its restore"
   fuzz "parser fuzzing, and more generated API requests"
-  upgrade "rolling upgrades from each release (ATOLL_RELEASES=DIR has prebuilt atoll-COMMIT[.xz])"
+  upgrade "upgrades of installed machines: node by node from the previous release, and all at once from older ones (ATOLL_RELEASES=DIR has prebuilt atoll-COMMIT[.xz])"
   packages "Debian packages, tarballs, the container image, the Helm chart and the Terraform module"
-  install "install.sh on clean Debian 12 and 13 machines with systemd, in namespaces: init, join, upgrades and damaged files"
+  install "install.sh on clean Debian 12 and 13 machines with systemd, in namespaces: init, join, reboots and damaged files"
   cli "the client-only CLI: its static binary and wheel, used without root"
   vm "installation and sandboxes on Debian 12 and 13 with systemd, in QEMU"
   kubelet "the Helm chart's pod on a kubelet and containerd, in QEMU"
@@ -48,8 +47,8 @@ SUITES=(
 SUITE_NAMES=()
 for ((index = 0; index < ${#SUITES[@]}; index += 2)); do SUITE_NAMES+=("${SUITES[index]}"); done
 
-# The releases, which wrote the data formats 1 to 4.
-RELEASES=(8a9a4c5 72d8b7a b3e536b fabb6f8)
+# The commits of the releases. The last one is the previous release.
+RELEASES=(8a9a4c5 72d8b7a b3e536b fabb6f8 3e21b71)
 
 # The tests of the suites `default` and `slow` that mount a FUSE file system.
 NEEDS_FUSE='^atoll-(faulty-disk/|consensus/durability )|_share_a_bucket|shared_bucket_maps|bucket_mount_failure|killed_bucket_client'
@@ -271,13 +270,13 @@ run_stopped() {
     node/tests/machines/run.sh stopped
 }
 
-prepare_benchmarks() { with_docker; with_gvisor; with_previous_packages; install_packages procps; }
+prepare_benchmarks() { with_docker; with_gvisor; with_released_packages "${RELEASES[-1]}"; install_packages procps; }
 run_benchmarks() {
   local options previous
   read -ra options <<<"${ATOLL_BENCHMARKS_OPTIONS:-}"
   previous=$(cache_dir)/released/unpacked
   rm -rf "$previous"
-  (umask 022 && mkdir -p "$previous" && tar -C "$previous" -xzf "$ATOLL_PREVIOUS_PACKAGES"/*.tar.gz)
+  (umask 022 && mkdir -p "$previous" && tar -C "$previous" -xzf "$ATOLL_RELEASED_PACKAGES"/*.tar.gz)
   # scripts/released.sh builds with the same profile.
   [ -n "${ATOLL_BINARY:-}" ] || cargo build --release --locked -p atoll-node
   [ -n "${ATOLL_BENCH:-}" ] || cargo build --release --locked -p atoll-bench
@@ -311,30 +310,21 @@ run_regions() {
     node/tests/machines/run.sh regions -k "${ATOLL_TEST_FILTER:-test}"
 }
 
-prepare_region_upgrade() { prepare_install; }
-run_region_upgrade() {
-  build_portable
-  ATOLL_TEST_TIMEOUT_S=${ATOLL_TEST_TIMEOUT_S:-3600} node/tests/machines/run.sh production -k test_upgrade
-}
-
-prepare_region_soak() { with_snapshot; with_gvisor; with_debian_machines; with_previous_packages; }
+prepare_region_soak() { with_snapshot; with_gvisor; with_debian_machines; with_released_packages "${RELEASES[-1]}"; }
 run_region_soak() {
   build_portable
   export ATOLL_SOAK_MINUTES=${ATOLL_SOAK_MINUTES:-120}
-  ATOLL_TEST_TIMEOUT_S=${ATOLL_TEST_TIMEOUT_S:-$((60 * (ATOLL_SOAK_MINUTES + 90)))} node/tests/machines/run.sh production -k test_soak
+  ATOLL_TEST_TIMEOUT_S=${ATOLL_TEST_TIMEOUT_S:-$((60 * (ATOLL_SOAK_MINUTES + 90)))} node/tests/machines/run.sh upgrade region_soak
 }
 
 prepare_fuzz() { with_snapshot; with_schemathesis; }
 run_fuzz() { rust_tests fuzz; scripts/fuzz.sh; count_passed "$(find chaos-tests/fuzz/targets -maxdepth 1 -name '*.rs' | wc -l)"; }
 
-prepare_upgrade() { with_snapshot; with_gvisor; install_packages xz-utils; }
+# The first two releases cannot save memory, and node/tests/formats covers the rest of their data.
+prepare_upgrade() { prepare_install; with_released_packages "${RELEASES[@]:2}"; }
 run_upgrade() {
-  local release directory
-  for release in "${RELEASES[@]}"; do
-    say "upgrade from $release"
-    directory=$(scripts/released.sh "$release")
-    ATOLL_RELEASED_COMMIT=$release ATOLL_RELEASED=$directory/target/release/atoll rust_tests upgrade
-  done
+  build_portable
+  ATOLL_TEST_TIMEOUT_S=${ATOLL_TEST_TIMEOUT_S:-3600} node/tests/machines/run.sh upgrade -k "${ATOLL_TEST_FILTER:-test}"
 }
 
 prepare_packages() { with_snapshot; with_pinned_sdks; }
@@ -347,7 +337,7 @@ run_packages() {
   ATOLL_SHIPPED_DAEMON=$CARGO_TARGET_DIR/daemon-static/$(uname -m)-unknown-linux-gnu/daemon/atoll-daemon rust_tests packages
 }
 
-prepare_install() { with_snapshot; with_gvisor; with_debian_machines; with_previous_packages; with_postgresql; }
+prepare_install() { with_snapshot; with_gvisor; with_debian_machines; with_postgresql; }
 # Ten rolling reboots of an unoptimized build take longer than the default limit.
 run_install() { build_portable; ATOLL_TEST_TIMEOUT_S=${ATOLL_TEST_TIMEOUT_S:-1800} node/tests/machines/run.sh install -k "${ATOLL_TEST_FILTER:-test}"; }
 

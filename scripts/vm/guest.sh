@@ -58,11 +58,6 @@ install_from() {
   install -D -m 644 deploy/systemd/atoll.sysusers.conf /etc/sysusers.d/atoll.conf && systemd-sysusers
   install -m 644 deploy/systemd/atoll.tmpfiles.conf /etc/tmpfiles.d/atoll.conf && systemd-tmpfiles --create
   install -m 644 deploy/systemd/node.toml /etc/atoll/node.toml
-  if [[ $(atoll cluster init --help) = *--enable* ]]; then
-    atoll cluster init --enable --region eu >/root/key || fail "cluster init --enable"
-  else
-    atoll cluster init --region eu --config /etc/atoll/node.toml 2>/dev/null >/root/key
-    systemctl enable --now atoll-runner atoll-node 2>/dev/null
-  fi
+  atoll cluster init --enable --region eu >/root/key || fail "cluster init --enable"
   note "installed"
 }

@@ -3,7 +3,7 @@
 # virtual machine in software emulation, so no KVM is needed. Installs as docs/get-started/install.md says, then does what happens to machines.
 #
 #   scripts/vm/test.sh                        the short trials on each host of hosts.sh, or on the one that SUITE names
-#   scripts/vm/test.sh --all                  every trial, on Debian 12 and 13; builds the first release, too
+#   scripts/vm/test.sh --all                  every trial, on Debian 12 and 13; builds the previous release, too
 #   SUITE=trixie scripts/vm/test.sh reboot    one trial: see scripts/vm/trials
 #
 # The trials `upgrade`, `package`, `container`, `pod`, `kvm`, `stopped` and `overcommit` run on a default installation, without the settings of hosts.sh.
@@ -18,6 +18,7 @@
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 . "$here/../../deploy/lib.sh"
+. "$here/../suites.sh"
 . "$here/hosts.sh"
 
 SETUP=(harden install doctor)
@@ -52,7 +53,7 @@ boot() {
   local suite=$1 released='' more='' emulator='' kernel_arguments=''
   case $2 in
     harden) kernel_arguments=$host_kernel_arguments ;;
-    upgrade) released=$("$here/../released.sh" 8a9a4c5) ;;
+    upgrade) released=$("$here/../released.sh" "${RELEASES[-1]}") ;;
     package) released=$CARGO_TARGET_DIR/packages-vm && "$here/../../deploy/package.sh" --up-to base --binary "$program" --out "$released" >/dev/null ;;
     container) released=$CARGO_TARGET_DIR/packages-vm more=docker.io && with_compose "$released" ;;
     # On the SVM that Debian 12's QEMU emulates, about half of all nested guests hang.

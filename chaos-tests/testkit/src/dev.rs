@@ -381,26 +381,11 @@ impl DevCluster {
 
     /// Restarts a killed runner, without waiting for readiness.
     pub fn restart_runner(&self, index: usize) -> Result<()> {
-        self.restart_runner_as(index, Path::new(&self.node(index).restart_command[0]))
-    }
-
-    pub fn restart_runner_as(&self, index: usize, atoll: &Path) -> Result<()> {
-        self.restart_runner_with(index, atoll, &[])
-    }
-
-    /// Like [`DevCluster::restart_runner_as`], with additional environment variables.
-    pub fn restart_runner_with(
-        &self,
-        index: usize,
-        atoll: &Path,
-        variables: &[(&str, String)],
-    ) -> Result<()> {
         let config = self.node(index).restart_command.last().context("no restart command")?;
         let log = self.runner_dir(index).join("runner.log");
         let log = fs::OpenOptions::new().append(true).create(true).open(log)?;
-        let child = Command::new(atoll)
+        let child = Command::new(&self.node(index).restart_command[0])
             .args(["runner", "--config", config])
-            .envs(variables.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)

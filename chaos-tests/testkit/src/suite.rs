@@ -29,7 +29,6 @@ pub enum Suite {
     Sdks,
     Slow,
     Toolchains,
-    Upgrade,
     VmIsolation,
 }
 
@@ -66,7 +65,6 @@ impl Suite {
             Suite::Sdks => "sdks",
             Suite::Slow => "slow",
             Suite::Toolchains => "toolchains",
-            Suite::Upgrade => "upgrade",
             Suite::VmIsolation => "vm_isolation",
         };
         format!("{suite}::{name}")

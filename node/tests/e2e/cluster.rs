@@ -1,4 +1,4 @@
-//! Tests cluster operation: membership, failures, restarts, upgrades and hosted services.
+//! Tests cluster operation: membership, failures, restarts and hosted services.
 
 pub mod clock_skew;
 pub mod credentials;
@@ -10,4 +10,3 @@ pub mod providers;
 pub mod quorum;
 pub mod raft_snapshots;
 pub mod restarts;
-pub mod upgrade;

@@ -51,7 +51,6 @@ fn main() -> ExitCode {
         storage::durability::tests(),
         clients::e2b::own_cluster::tests(),
         observability::traces::tests(),
-        cluster::upgrade::tests(),
         storage::bucket::tests(),
         storage::node_disk::tests(),
         storage::backups::tests(),

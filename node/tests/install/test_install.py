@@ -1,9 +1,8 @@
-"""Installs and upgrades nodes with a release's install.sh."""
+"""Installs nodes with a release's install.sh."""
 
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
 import time
@@ -124,37 +123,3 @@ class InstallTest(MachineTest):
         self.assertEqual(machine.output(f"cat {snapshot}/index.json"), "previous")
         machine.run(f"mount -o remount,size=2g /var/cache/atoll; {INSTALL}")
         machine.run(f"diff -r {snapshot}/ /usr/lib/atoll-base/image.oci")
-
-    def upgrade_from_previous_release(self, machine, install_previous):
-        shutil.copytree(os.environ["ATOLL_PREVIOUS_PACKAGES"], machine.root / "root/previous")
-        machine.run(f"{DEPENDENCIES}; {install_previous}")
-        machine.run("atoll cluster init --enable --region eu")
-        machine.eventually("atoll sandbox create --name old")
-        machine.eventually("atoll sandbox exec old 'echo kept >note; setsid nohup sleep 7777 >/dev/null 2>&1 &'")
-        state = "atoll sandbox exec old 'cat note; pgrep -x sleep'; cat /etc/atoll/node.toml"
-        before = machine.eventually(state)
-        previous = machine.output("dpkg-deb --field previous/atoll_*.deb Version")
-        self.assertNotEqual(previous, VERSION)
-        self.assertEqual(machine.output("atoll --version"), f"atoll {previous}")
-
-        machine.run(INSTALL)
-
-        self.assert_runs_this_release(machine)
-        self.assertEqual(machine.eventually(state), before)
-        self.assertIn("shared-kernel", machine.output("atoll cluster isolation"))
-        self.assertEqual(machine.eventually("atoll run -- echo new"), "new")
-        return previous
-
-    def test_package_upgrade_keeps_sandboxes_running(self):
-        machine = self.clean_machine(12)
-        install_previous = f"dpkg -i previous/*.deb /srv/release/atoll-base_*_{ARCH}.deb"
-        previous = self.upgrade_from_previous_release(machine, install_previous)
-
-        machine.run(f"sed 's/^VERSION=.*/VERSION={previous}/' /srv/release/install.sh >older.sh")
-        self.assertIn("--allow-downgrade", machine.fails("sh older.sh --from /srv/release"))
-
-    def test_tarball_upgrade_keeps_sandboxes_running(self):
-        install_previous = f"""tar -C / -xzf previous/*.tar.gz; systemd-sysusers; systemd-tmpfiles --create atoll.conf
-            tar -C / -xf /srv/release/atoll-base-*-{ARCH}.tar; /usr/lib/atoll-base/activate
-            cp /etc/atoll/node.toml.example /etc/atoll/node.toml; systemctl daemon-reload"""
-        self.upgrade_from_previous_release(self.clean_machine(13), install_previous)

@@ -35,7 +35,7 @@ class Writer:
         if archive:
             self.upload(archive, "/dev/shm/files.tar")
             admin.run(f"atoll sandbox exec {name} 'sudo tar -xf /dev/shm/files.tar -C / && rm /dev/shm/files.tar'")
-        admin.run(f"atoll service set {name} db --port 8000 -- python3 writer.py {arguments}")
+        admin.run(f"atoll service set {name} db --port 8000 --wait 0 -- python3 writer.py {arguments}")
         self.url = urlsplit(json.loads(admin.output(f"atoll api sandbox/{name}/ports/8000/preview-url"))["url"])
         self.tls = ssl.create_default_context(cadata=admin.output("cat /var/lib/atoll/ca.pem"))
         self.stopped = threading.Event()

@@ -1,14 +1,13 @@
 #!/usr/bin/env bash
-# Installs Kubernetes, builds images of ATOLL_BINARY and of two earlier releases, and runs the tests of this directory.
+# Installs Kubernetes, builds images of ATOLL_BINARY and of the previous release, and runs the tests of this directory.
 # The arguments are those of Python's unittest. The logs stay in target/test-logs/kubernetes.
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/../../../deploy/lib.sh"
 . "$root/scripts/machines.sh"
 . "$root/scripts/pod-images.sh"
+. "$root/scripts/suites.sh"
 KUBERNETES=1.34.3
-# 0.3.0, whose chart has no agent, and 0.4.0.
-EARLIER_RELEASES=(b3e536b fabb6f8)
 
 chart_version() { sed -n 's/^version: //p' "$1/helm/atoll/Chart.yaml"; }
 
@@ -23,16 +22,13 @@ install_programs() {
 }
 
 make_images() {
-  local release released deploy
+  local released deploy=$directory/previous
   make_pause_image "$directory/pause.oci"
   make_node_image "$directory/current.oci" "$(chart_version "$root/deploy")" "$ATOLL_BINARY" "$root/deploy"
-  for release in "${EARLIER_RELEASES[@]}"; do
-    released=$("$root/scripts/released.sh" "$release")
-    deploy=$directory/$release
-    mkdir "$deploy"
-    git -C "$root" archive "$release:deploy" | tar -x -C "$deploy"
-    make_node_image "$deploy.oci" "$(chart_version "$deploy")" "$released/target/release/atoll" "$deploy"
-  done
+  released=$("$root/scripts/released.sh" "${RELEASES[-1]}")
+  mkdir "$deploy"
+  git -C "$root" archive "${RELEASES[-1]}:deploy" | tar -x -C "$deploy"
+  make_node_image "$deploy.oci" "$(chart_version "$deploy")" "$released/target/release/atoll" "$deploy"
 }
 
 prepare_machines kubernetes

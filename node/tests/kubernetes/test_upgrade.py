@@ -1,12 +1,12 @@
-"""An earlier chart and image, installed as its notes said, is upgraded in place."""
+"""The previous release's chart and image are upgraded in place."""
 
 from cluster import TIMEOUT_S, is_ready, wait_until
 from machines import WORK
 from release import CHART, WAIT, ReleaseTest
 
 
-class Upgrade:
-    # The earlier releases' certificates do not cover the Service.
+class Upgrade(ReleaseTest):
+    images = ["previous", "current"]
     api_url = "http://atoll.default.svc.cluster.local:9100/api"
 
     def wait_for_ready_pods(self, count):
@@ -17,7 +17,9 @@ class Upgrade:
         return {(pod["metadata"]["uid"], pod["status"]["containerStatuses"][0]["restartCount"]) for pod in pods}
 
     def test_upgrade_keeps_the_cluster_and_its_data(self):
-        self.install_earlier_release()
+        self.helm(f"install atoll {WORK}/previous/helm/atoll --set region=eu,basePort=9200 {WAIT}")
+        self.read_credentials()
+        self.wait_until_healthy()
         names = [f"sandbox-{number}" for number in range(3)]
         for name in names:
             self.atoll(f"sandbox create {name} --auto-stop 0")
@@ -28,7 +30,6 @@ class Upgrade:
         self.kubectl(f"rollout status deployment atoll-agent --timeout {TIMEOUT_S - 10}s")
         self.wait_until_healthy()
         self.assertEqual(self.pod_identities(), pods)
-        self.read_credentials()
 
         for machine, pod in self.pods("atoll").items():
             self.eventually(f"node drain --strict {machine}")
@@ -39,7 +40,6 @@ class Upgrade:
         self.assertEqual(self.node_ids(), nodes)
         wait_until(lambda: self.cluster()["version"] > before["version"], "the cluster uses the new version")
 
-        # After 0.3.0, `founder` still names this machine, and the join Secret still has its used token.
         self.drain("m1")
         self.kubernetes.delete_machine("m1")
         self.kubernetes.add_machine("m1")
@@ -56,27 +56,3 @@ class Upgrade:
         self.assertEqual(self.cluster()["clusterId"], before["clusterId"])
         for name in names:
             self.assert_has_file(name)
-
-
-class UpgradeFrom030(Upgrade, ReleaseTest):
-    images = ["b3e536b", "current"]
-
-    def install_earlier_release(self):
-        self.helm(f"install atoll {WORK}/b3e536b/helm/atoll --set founder=m1,region=eu,basePort=9200")
-        self.wait_for_ready_pods(1)
-        var_lib = self.kubernetes.machines["m1"].var_lib
-        type(self).key = (var_lib / "atoll.runner/first-key").read_text().strip()
-        self.ca.write_text((var_lib / "atoll/ca.pem").read_text())
-        token = self.eventually("cluster token create --uses 2")
-        self.kubectl(f"create secret generic atoll-join --from-literal=token={token}")
-        self.wait_for_ready_pods(3)
-        wait_until(lambda: all(len(group["voters"]) == 3 for group in self.cluster()["groups"]), "three nodes vote")
-
-
-class UpgradeFrom040(Upgrade, ReleaseTest):
-    images = ["fabb6f8", "current"]
-
-    def install_earlier_release(self):
-        self.helm(f"install atoll {WORK}/fabb6f8/helm/atoll --set region=eu,basePort=9200 {WAIT}")
-        self.read_credentials()
-        self.wait_until_healthy()

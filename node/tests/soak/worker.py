@@ -124,8 +124,8 @@ class Worker:
         clients = self.pick_clients()
         with self.call(sandbox_id, f"GET after {origin}", clients):
             record = clients.api("GET", f"/sandbox/{sandbox_id}")
-        # A sandbox without a node reports only the level that it asked for. Releases before 0.4.0 report none.
-        if record["state"] == "started" and "isolation" in record:
+        # A sandbox without a node reports only the level that it asked for.
+        if record["state"] == "started":
             expect(record["isolation"], self.run.isolation, f"the isolation level of {sandbox_id}")
         self.sandboxes.append(Sandbox(self.run, record, files, **options))
         self.open(self.sandboxes[-1]).verify()

@@ -263,7 +263,7 @@ fn private_networks(world: &World) {
 }
 
 /// Removes the network and firewall rules of an embedded-runtime node that will not start again.
-pub fn clean_up_runtime(data_dir: &Path) -> std::io::Result<Output> {
+fn clean_up_runtime(data_dir: &Path) -> std::io::Result<Output> {
     let state = data_dir.with_extension("runner");
     // Wait for the node's runner to exit, since only one runner may run at a time.
     File::open(state.join("runner.lock"))?.lock()?;

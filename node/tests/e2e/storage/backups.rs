@@ -8,8 +8,8 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use atoll_testkit::Suite;
 use atoll_testkit::dev::{DevCluster, Runtime};
-use atoll_testkit::{Suite, fixture};
 use libtest_mimic::Trial;
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -19,8 +19,6 @@ use super::durability::cluster::{Cluster, TIMEOUT};
 use crate::catch_panic;
 
 const ATOLL: &str = env!("CARGO_BIN_EXE_atoll");
-/// The variable with the path of the earlier release's binary.
-const RELEASED: &str = "ATOLL_RELEASED";
 /// The layers that the tests write are smaller than this, and those of the base image are larger.
 const MAX_LAYER_BYTES: u64 = 1 << 20;
 const WAITING: &str = "for unreachable nodes";
@@ -29,7 +27,7 @@ pub fn tests() -> Vec<Trial> {
     let test = |suite: Suite, name: &str, body: fn()| {
         suite.test(&format!("backups::{name}"), move || catch_panic(body))
     };
-    let mut tests = vec![
+    vec![
         test(Suite::Default, "writes_since_the_last_restore_point_are_included", latest_writes),
         test(Suite::Faults, "every_kind_of_data_is_saved_or_named", every_kind_of_data),
         test(Suite::Faults, "a_schedule_survives_its_leader_and_is_restored_from_s3", schedule::to_a_bucket),
@@ -38,15 +36,7 @@ pub fn tests() -> Vec<Trial> {
         test(Suite::Faults, "a_lost_region_is_restored_into_the_surviving_cluster", lost_region),
         test(Suite::Faults, "a_backup_waits_for_a_region_that_returns", short_outage),
         test(Suite::Faults, "a_backup_waits_for_a_region_that_is_down_at_its_start", outage_at_the_start),
-    ];
-    // 0.1.0 cannot make backups.
-    let has_backups =
-        |atoll: std::ffi::OsString| run(Command::new(atoll).args(["cluster", "backup", "--help"])).0;
-    if std::env::var_os(RELEASED).is_none_or(has_backups) {
-        let name = "a_backup_of_an_earlier_release_restores_what_is_intact";
-        tests.push(test(Suite::Upgrade, name, earlier_release));
-    }
-    tests
+    ]
 }
 
 struct BackupFile {
@@ -64,7 +54,7 @@ impl BackupFile {
         BackupFile { dir, path, passphrase }
     }
 
-    /// Backs up the cluster through one of its initial nodes, with the cluster's own release.
+    /// Backs up the cluster through one of its initial nodes.
     fn write(&self, cluster: &Cluster, node: usize) -> (bool, String) {
         run(&mut self.command(cluster, node))
     }
@@ -79,7 +69,7 @@ impl BackupFile {
 
     fn command(&self, cluster: &Cluster, node: usize) -> Command {
         let dev = &cluster.world.cluster;
-        let mut command = Command::new(&dev.ready.join_command[0]);
+        let mut command = Command::new(ATOLL);
         command
             .args(["cluster", "backup", &self.path, "--passphrase-file", &self.passphrase, "--disks"])
             .env("DAYTONA_API_URL", dev.api(node))
@@ -105,7 +95,6 @@ impl BackupFile {
         while let Some(name) = cluster.nodes.first().map(|node| node.name.clone()) {
             cluster.kill(&name);
         }
-        ATOLL.clone_into(&mut cluster.world.cluster.ready.join_command[0]);
         cluster.add(&self.restore_arguments()).unwrap();
     }
 }
@@ -449,27 +438,4 @@ fn corrupt_replicas() {
     assert_file(&cluster, &user, "user-content");
     assert_eq!(cluster.exec(&user, "ls /data"), "");
     cluster.world.send(cluster.request(Method::GET, &format!("/api/sandbox/{lost}"))).expect(404);
-}
-
-/// Releases before 0.4.0 copy a corrupt replica into the backup. Later ones omit and name it.
-fn earlier_release() {
-    let dev = DevCluster::start(Path::new(&fixture(RELEASED)), Runtime::Embedded, 1, "eu").unwrap();
-    let (mut cluster, file) = (Cluster::new(dev), BackupFile::new());
-    let [intact, damaged] = ["intact", "damaged"].map(|name| create(&cluster, name, json!({})));
-    for id in [&intact, &damaged] {
-        cluster.act(id, "stop");
-        cluster.world.eventually(TIMEOUT, || {
-            let sandbox = cluster.sandbox(id);
-            (sandbox["backupState"] == "Completed", sandbox)
-        });
-    }
-    assert!(corrupt(&cluster, 0, "damaged-content"));
-    let (is_complete, output) = file.write(&cluster, 0);
-    assert!(is_complete || output.contains(&damaged), "{output}");
-
-    let (is_intact, output) = file.dry_run();
-    assert_eq!(is_intact, !is_complete, "only a backup that omits the corrupt replica is intact: {output}");
-    assert!(output.contains(&damaged) && !output.contains(&intact), "{output}");
-    file.restore(&mut cluster);
-    assert_file(&cluster, &intact, "intact-content");
 }

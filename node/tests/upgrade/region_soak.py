@@ -18,6 +18,8 @@ BACKUP_AGE_MAX = timedelta(minutes=6 * BACKUP_MINUTES)
 
 
 class Soak(Deployment):
+    node_counts = {"eu": 3, "us": 3}
+
     def test_faults_and_a_restore_lose_no_saved_data(self):
         seed = int(os.environ.get("ATOLL_REGIONS_SEED") or random.randrange(2**32))
         self.upgrade()

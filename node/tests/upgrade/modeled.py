@@ -79,8 +79,8 @@ class Files:
 class Database:
     """SQLite, to which a client keeps committing through one signed preview URL."""
 
-    def __init__(self, world: World, region: str, path: str, options: str = "") -> None:
-        self.world, self.region, self.path, name = world, region, path, f"sqlite-{region}"
+    def __init__(self, world: World, name: str, region: str, path: str, options: str = "") -> None:
+        self.world, self.region, self.path = world, region, path
         self.writer = Writer(world, name, f"sqlite {path}", f"--region {region} {options}")
         self.id = world.api(world.admin, "GET", f"/sandbox/{name}")["id"]
         self.writer.url = urlsplit(world.admin.output(f"atoll sandbox url {name} 8000 --ttl-s {URL_LIFETIME_S}"))
