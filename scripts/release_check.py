@@ -30,11 +30,10 @@ SCRIPTS = {
 }
 # These variables change how much a suite tests, so the report shows them.
 SUITE_OPTIONS = {
-    "soak": "ATOLL_SOAK_OPTIONS",
-    "region_soak": "ATOLL_SOAK_MINUTES",
-    "scale": "ATOLL_SCALE_OPTIONS",
-    "stopped": "ATOLL_STOPPED_COUNT",
-    "benchmarks": "ATOLL_BENCHMARKS_OPTIONS",
+    "soak": ["ATOLL_SOAK_OPTIONS", "ATOLL_SOAK_MINUTES"],
+    "scale": ["ATOLL_SCALE_OPTIONS"],
+    "stopped": ["ATOLL_STOPPED_COUNT"],
+    "benchmarks": ["ATOLL_BENCHMARKS_OPTIONS"],
 }
 
 
@@ -92,8 +91,9 @@ def run_step(step: str, directory: Path, state: Path) -> Result:
         summary = lines[-1].partition("summary: ")[2] if lines else ""
         return Result(status, summary, [] if status == PASSED else lines[-6:])
     result = judge_suite(report.read_text().splitlines() if report.exists() else [], lines[-1] if lines else "")
-    if options := os.environ.get(SUITE_OPTIONS.get(step, "")):
-        result.notes.append(f"with {SUITE_OPTIONS[step]}={options}")
+    for name in SUITE_OPTIONS.get(step, []):
+        if options := os.environ.get(name):
+            result.notes.append(f"with {name}={options}")
     return result
 
 

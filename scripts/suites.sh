@@ -29,18 +29,16 @@ SUITES=(
   scale "200 simulated nodes; 50 real nodes and a large job on a release build (ATOLL_SCALE_OPTIONS overrides options of bench/scale.py)"
   stopped "the mounts, loop devices and create latency of an installed node with ATOLL_STOPPED_COUNT (2000) stopped sandboxes"
   benchmarks "the main rows of bench/RESULTS.md beside the previous release (ATOLL_BENCHMARKS_OPTIONS has options of bench/compare.py)"
-  soak "mixed work through the SDKs with random node faults, on a release build (ATOLL_SOAK_OPTIONS has options of node/tests/soak/soak.py)"
+  soak "random faults on a release build: SDK work on three nodes (ATOLL_SOAK_OPTIONS), then two regions of machines (ATOLL_SOAK_MINUTES)"
   join "joining, replacing and resetting nodes, cluster checks, support bundles and clients on another machine, in network namespaces"
   regions "three regions of installed machines on slow links: partitions, a lost region, and ATOLL_REGIONS_MINUTES of random faults"
-  region_soak "that cluster with reboots, power cuts, cut links and backups for ATOLL_SOAK_MINUTES (120), and then its restore"
   fuzz "parser fuzzing, and more generated API requests"
   upgrade "upgrades of installed machines: node by node from the previous release, and all at once from older ones (ATOLL_RELEASES=DIR has prebuilt atoll-COMMIT[.xz])"
   packages "Debian packages, tarballs, the container image, the Helm chart and the Terraform module"
   install "install.sh on clean Debian 12 and 13 machines with systemd, in namespaces: init, join, reboots and damaged files"
   cli "the client-only CLI: its static binary and wheel, used without root"
   vm "installation and sandboxes on Debian 12 and 13 with systemd, in QEMU"
-  kubelet "the Helm chart's pod on a kubelet and containerd, in QEMU"
-  kubernetes "the Helm chart on an API server and three kubelets, in namespaces: installation, machine replacement and an upgrade"
+  kubernetes "the Helm chart on three kubelets in namespaces: installation, machine replacement and an upgrade; its pod on cgroup v2 in QEMU"
   arm64 "a cross build, and a sandbox on arm64 in QEMU"
   sources "cargo install without a checkout"
 )
@@ -95,6 +93,9 @@ build_portable() {
   ATOLL_DAEMON_PROFILE=daemon cargo fast --locked
   install -D "$CARGO_TARGET_DIR/debug/atoll" "$ATOLL_BINARY"
 }
+
+# is_selected PART: succeeds unless ATOLL_TEST_FILTER excludes that part of a suite.
+is_selected() { [[ $1 =~ ${ATOLL_TEST_FILTER:-.} ]]; }
 
 # The quick tests of the release scripts, which install nothing.
 release_script_tests() (
@@ -286,18 +287,19 @@ run_benchmarks() {
   count_passed
 }
 
-prepare_soak() {
-  with_snapshot
-  with_soak_sdks
-  [[ ${ATOLL_SOAK_OPTIONS:-} != *gvisor* ]] || with_gvisor
-}
+prepare_soak() { with_snapshot; with_gvisor; with_soak_sdks; with_debian_machines; with_released_packages "${RELEASES[-1]}"; }
 run_soak() {
   local options
   read -ra options <<<"${ATOLL_SOAK_OPTIONS:-}"
   [ -n "${ATOLL_BINARY:-}" ] || cargo build --release --locked -p atoll-node
-  ATOLL_BINARY=${ATOLL_BINARY:-$CARGO_TARGET_DIR/release/atoll} node/tests/soak/run.sh \
-    --logs "$CARGO_TARGET_DIR/test-logs/soak" "${options[@]}"
-  count_passed
+  export ATOLL_BINARY=${ATOLL_BINARY:-$CARGO_TARGET_DIR/release/atoll} ATOLL_SOAK_MINUTES=${ATOLL_SOAK_MINUTES:-120}
+  if is_selected sdk_work; then
+    node/tests/soak/run.sh --logs "$CARGO_TARGET_DIR/test-logs/soak" "${options[@]}"
+    count_passed
+  fi
+  if is_selected regions; then
+    ATOLL_TEST_TIMEOUT_S=${ATOLL_TEST_TIMEOUT_S:-$((60 * (ATOLL_SOAK_MINUTES + 90)))} node/tests/machines/run.sh upgrade region_soak
+  fi
 }
 
 prepare_join() { with_snapshot; with_gvisor; with_pinned_sdks; with_e2b_sdks; with_debian_machines; install_packages openssh-client; }
@@ -308,13 +310,6 @@ run_regions() {
   build_portable
   ATOLL_TEST_TIMEOUT_S=${ATOLL_TEST_TIMEOUT_S:-$((60 * (${ATOLL_REGIONS_MINUTES:-2} + 10)))} \
     node/tests/machines/run.sh regions -k "${ATOLL_TEST_FILTER:-test}"
-}
-
-prepare_region_soak() { with_snapshot; with_gvisor; with_debian_machines; with_released_packages "${RELEASES[-1]}"; }
-run_region_soak() {
-  build_portable
-  export ATOLL_SOAK_MINUTES=${ATOLL_SOAK_MINUTES:-120}
-  ATOLL_TEST_TIMEOUT_S=${ATOLL_TEST_TIMEOUT_S:-$((60 * (ATOLL_SOAK_MINUTES + 90)))} node/tests/machines/run.sh upgrade region_soak
 }
 
 prepare_fuzz() { with_snapshot; with_schemathesis; }
@@ -353,13 +348,12 @@ run_vm() {
   ATOLL_RUNTIME_TESTS=$tests scripts/vm/test.sh
 }
 
-prepare_kubelet() { with_snapshot; }
-run_kubelet() { build_portable; scripts/vm/test.sh pod; }
-
-prepare_kubernetes() { :; }
+prepare_kubernetes() { with_snapshot; }
 run_kubernetes() {
   [ -n "${ATOLL_BINARY:-}" ] || cargo build --release --locked -p atoll-node
-  ATOLL_BINARY=${ATOLL_BINARY:-$CARGO_TARGET_DIR/release/atoll} node/tests/kubernetes/run.sh -k "${ATOLL_TEST_FILTER:-test}"
+  export ATOLL_BINARY=${ATOLL_BINARY:-$CARGO_TARGET_DIR/release/atoll}
+  node/tests/kubernetes/run.sh -k "${ATOLL_TEST_FILTER:-test}"
+  [ -n "${ATOLL_TEST_FILTER:-}" ] || scripts/vm/test.sh pod
 }
 
 prepare_arm64() { with_snapshot; }
