@@ -8,10 +8,12 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from typing import Self
+from urllib.parse import SplitResult, urlsplit
 
 from dev_cluster import ApiError
 from machines import wait_until
 from machines.machine import Machine
+from modeled import URL_LIFETIME_S
 from world import REQUEST_ERRORS, REQUEST_TIMEOUT_S
 
 PAUSE_S = 0.2
@@ -22,6 +24,7 @@ class Load:
 
     def __init__(self, deployment) -> None:
         self.world = deployment
+        self.urls = [self._serve(sandbox.id) for sandbox in deployment.running]
         self.succeeded: Counter[str] = Counter()
         self.failures: list[str] = []
         # The last acknowledged value of each sandbox's label.
@@ -62,7 +65,7 @@ class Load:
         self.world.execute(node, self.world.running[step % len(self.world.running)].id, "true")
 
     def preview(self, node: Machine, step: int) -> None:
-        url = self.world.databases[step % len(self.world.databases)].writer.url
+        url = self.urls[step % len(self.urls)]
         connection = http.client.HTTPSConnection(node.address, 9101, timeout=REQUEST_TIMEOUT_S, context=self.world.tls)
         with closing(connection):
             connection.request("GET", url.path, headers={"Host": url.netloc})
@@ -74,6 +77,11 @@ class Load:
         sandbox = self.world.create(node)
         self.world.execute(node, sandbox, "true")
         self.world.api(node, "DELETE", f"/sandbox/{sandbox}")
+
+    def _serve(self, sandbox: str) -> SplitResult:
+        """The databases cannot serve the previews, because they close a connection that is idle for a second."""
+        self.world.admin.run(f"atoll service set {sandbox} web --port 8000 -- python3 -m http.server 8000")
+        return urlsplit(self.world.admin.output(f"atoll sandbox url {sandbox} 8000 --ttl-s {URL_LIFETIME_S}"))
 
     def _repeat(self, call) -> None:
         name, steps = call.__name__, itertools.count()
@@ -88,5 +96,6 @@ class Load:
                 self.succeeded[name] += 1
             except REQUEST_ERRORS as error:
                 self.failures.append(f"{time.strftime('%X')} {name} through {node.name}: {error!r}")
+                print(self.failures[-1], flush=True)
             finally:
                 del self.in_flight[name]

@@ -35,5 +35,7 @@ class AllAtOnce(ReleasesTest):
         for node in nodes:
             self.assert_runs(node, VERSION)
 
-        self.assertIn(f"install {VERSION}", self.released_machine(OLDER).fails(self.join_line("eu")))
+        # An old node would reject the token's regions before it asks the cluster.
+        join = self.join_line("eu").removesuffix(".eu")
+        self.assertIn(f"install {VERSION}", self.released_machine(OLDER).fails(join))
         self.assertEqual(len(self.health()), 3)

@@ -24,7 +24,7 @@ class ThreeNodes(Deployment):
 
         print(f"{len(load.failures)} calls failed, and these succeeded: {dict(load.succeeded)}")
         with self.subTest("calls"):
-            self.assertFalse(load.failures, "\n".join(["", *load.failures]))
+            self.assertFalse(load.failures)
             for sandbox, step in load.labels.items():
                 self.assertEqual(self.api(self.admin, "GET", f"/sandbox/{sandbox}")["labels"], {"step": step})
         postgres.check()

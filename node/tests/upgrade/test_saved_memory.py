@@ -48,8 +48,8 @@ class SavedMemory(ReleasesTest):
             node.eventually(f"atoll sandbox create --name {name} --label atoll/isolation=gvisor")
             node.eventually(f"atoll sandbox exec {name} 'setsid nohup sleep 7777 >/dev/null 2>&1 &'")
             self.pids[name] = node.eventually(f"atoll sandbox exec {name} 'pgrep -x sleep'")
-        node.run("""atoll api -X POST sandbox/paused/pause
-            atoll api -X POST sandbox/checkpointed/checkpoints -f name=before
+        node.run("""atoll sandbox pause paused
+            atoll checkpoint create checkpointed before
             atoll sandbox exec checkpointed 'pkill -x sleep'""")
         node.run(INSTALL)
         self.wait_until_upgraded()
