@@ -37,5 +37,5 @@ class AllAtOnce(ReleasesTest):
 
         # An old node would reject the token's regions before it asks the cluster.
         join = self.join_line("eu").removesuffix(".eu")
-        self.assertIn(f"install {VERSION}", self.released_machine(OLDER).fails(join))
+        self.assertIn("install that release on this machine", self.released_machine(OLDER).fails(join))
         self.assertEqual(len(self.health()), 3)
