@@ -126,7 +126,7 @@ pub fn run(
                 mover.evacuate().await;
             }
             control.leave().await;
-            listeners.close(&control).await;
+            tokio::join!(listeners.close(&control), replicas.streams.drain_tunnels());
         }
         cancel.cancel();
         sandboxes.stop().await;

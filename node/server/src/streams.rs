@@ -1,6 +1,7 @@
 //! Dispatches incoming peer streams to their handlers, based on the stream header.
 
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use atoll_api::ids::NodeId;
@@ -26,16 +27,20 @@ use atoll_control::forward::{
 };
 use atoll_control::plane::ControlPlane;
 use atoll_images::store::Store;
-use atoll_mesh::dial::ByteStream;
+use atoll_mesh::dial::{ByteStream, DialError};
 use atoll_mesh::link::StreamHandler;
-use atoll_mesh::stream::StreamHeader;
+use atoll_mesh::stream::{StreamHeader, respond};
+use atoll_mesh::tunnel::TunnelResponse;
 use atoll_rest::events::remote::EventServer;
 use atoll_store::blobs::BlobServer;
 use atoll_store::build_logs::BuildLogs;
 use atoll_store::replicator::serve_hold;
 use tokio::runtime::Handle;
-use tokio_util::task::AbortOnDropHandle;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tracing::{Instrument, debug, info_span};
+
+/// How long a stopping node waits for open tunnels. Idle ones never end, and new requests wait meanwhile.
+const TUNNEL_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The peer stream handler. Raft streams are served before `services` is set, because startup waits for the
 /// replicated state.
@@ -45,6 +50,8 @@ pub struct Streams {
     pub region: RegionGroup,
     pub moves: LocalMover,
     pub tunnels: TunnelExecutor,
+    /// Closed once the node is stopping.
+    pub open_tunnels: TaskTracker,
     /// The runtime that drives peer connections.
     pub drivers: Handle,
     pub services: OnceLock<Services>,
@@ -76,12 +83,23 @@ impl StreamHandler for Streams {
 }
 
 impl Streams {
+    /// Lets the requests that other nodes have relayed finish. Those nodes retry new ones until this node is back.
+    pub async fn drain_tunnels(&self) {
+        self.open_tunnels.close();
+        let _ = tokio::time::timeout(TUNNEL_DRAIN_TIMEOUT, self.open_tunnels.wait()).await;
+    }
+
     async fn heartbeats(&self, peer: NodeId, route: Route, stream: ByteStream) -> anyhow::Result<()> {
         let served = serve_heartbeats(self.peers.clone(), self.region.clone(), peer, route, stream);
         AbortOnDropHandle::new(self.drivers.spawn(served)).await?
     }
 
-    async fn dispatch(&self, peer: NodeId, header: StreamHeader, stream: ByteStream) -> anyhow::Result<()> {
+    async fn dispatch(
+        &self,
+        peer: NodeId,
+        header: StreamHeader,
+        mut stream: ByteStream,
+    ) -> anyhow::Result<()> {
         match header {
             StreamHeader::Raft { .. } | StreamHeader::RaftSnapshot { .. } | StreamHeader::Propose { .. } => {
                 self.consensus.serve(peer, header, stream).await;
@@ -90,6 +108,11 @@ impl Streams {
             StreamHeader::Heartbeat => self.heartbeats(peer, Route::Direct, stream).await,
             StreamHeader::RelayedHeartbeat => self.heartbeats(peer, Route::Relayed, stream).await,
             StreamHeader::Tunnel { sandbox_id, generation, target, request_id, idle_timer, trace } => {
+                let _open = self.open_tunnels.token();
+                if self.open_tunnels.is_closed() {
+                    let refusal = DialError::Unreachable("its node is stopping".to_owned());
+                    return Ok(respond(&mut stream, &TunnelResponse::Refused(refusal.into())).await?);
+                }
                 let sandboxes = self.services()?.sandboxes.clone();
                 let span = info_span!("tunnel", %sandbox_id, %generation, %request_id);
                 let traced = traces::continued(

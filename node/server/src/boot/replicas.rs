@@ -115,6 +115,7 @@ impl Replicas {
             region: region.clone(),
             moves: LocalMover::default(),
             tunnels: threads.tunnels.clone(),
+            open_tunnels: Default::default(),
             drivers: threads.drivers.clone(),
             services: OnceLock::new(),
         });

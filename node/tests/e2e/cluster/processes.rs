@@ -200,4 +200,15 @@ fn outliving_command(world: &World) {
     let logs = get(&format!("{command_url}/logs")).expect(200);
     let expected: String = (1..=60).map(|number| format!("{number}\n")).collect();
     assert_eq!(logs.body, expected, "the log must include output from while the node was down");
+
+    // A node that stops cleanly also finishes a request that another node has relayed.
+    let execute = |node: usize, command: &str| {
+        post(session(node).replace("/session", "/execute"), json!({ "command": command })).expect(200).json()
+    };
+    std::thread::scope(|scope| {
+        let relayed = scope.spawn(|| execute(other, "touch /tmp/started; sleep 1; echo finished"));
+        execute(owner, "until [ -e /tmp/started ]; do sleep 0.02; done");
+        cluster.stop(owner).unwrap();
+        assert_eq!(relayed.join().unwrap()["result"], "finished\n");
+    });
 }
