@@ -201,6 +201,12 @@ fn outliving_command(world: &World) {
     let expected: String = (1..=60).map(|number| format!("{number}\n")).collect();
     assert_eq!(logs.body, expected, "the log must include output from while the node was down");
 
+    // The node serves its peers before it opens its own ports.
+    world.eventually(TIMEOUT, || {
+        let health = world.try_send(world.http.get(format!("{}/health", cluster.api(owner))));
+        let status = health.ok().map(|response| response.status);
+        (status == Some(200), status)
+    });
     // A node that stops cleanly also finishes a request that another node has relayed.
     let execute = |node: usize, command: &str| {
         post(session(node).replace("/session", "/execute"), json!({ "command": command })).expect(200).json()
