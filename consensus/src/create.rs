@@ -74,8 +74,8 @@ pub enum CreatePlan {
 /// Why a sandbox is not created or placed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CreateRejection {
-    /// The labels ask for weaker isolation than the organization requires.
-    WeakerThanOrganization(Isolation),
+    /// The labels ask for weaker isolation than the cluster or the organization requires.
+    WeakerThanMinimum(Isolation),
     /// The labels ask for weaker isolation than this snapshot requires.
     WeakerThanSnapshot(String, Isolation),
     /// A volume or bucket would hide Docker's data directory.

@@ -103,6 +103,9 @@ pub struct Cluster {
     pub ca_awaits: Vec<String>,
     /// The isolation level of new sandboxes that have no `atoll/isolation` label.
     pub default_isolation: Isolation,
+    /// The weakest level that the label can select. Omitted if that is the default level.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min_isolation: Option<Isolation>,
     /// The state of scheduled backups. Omitted without a schedule.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backups: Option<crate::BackupHealth>,
@@ -121,6 +124,9 @@ pub struct Cluster {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DefaultIsolation {
     pub isolation: Isolation,
+    /// The weakest level that the label `atoll/isolation` can select. Default: `isolation`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub minimum: Option<Isolation>,
 }
 
 /// A problem that needs an operator's attention.

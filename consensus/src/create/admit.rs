@@ -120,7 +120,7 @@ pub fn admit(
 }
 
 /// Returns the isolation level that the labels ask for, or else the default. Fails if it is weaker than the
-/// organization requires.
+/// cluster or the organization requires.
 pub fn check_isolation(
     cluster: &ClusterState,
     organization_id: OrganizationId,
@@ -131,7 +131,7 @@ pub fn check_isolation(
     let isolation =
         settings.isolation.unwrap_or_else(|| cluster.default_isolation_for(organization_id).max(weakest));
     if isolation < required {
-        return Err(CreateRejection::WeakerThanOrganization(required));
+        return Err(CreateRejection::WeakerThanMinimum(required));
     }
     Ok(isolation)
 }

@@ -265,7 +265,7 @@ fn isolation_is_never_weaker_than_anyone_asks_for() {
         (
             "label against organization",
             |c| (c.settings.isolation, c.organization().settings.isolation) = (Some(SharedKernel), Gvisor),
-            Err(WeakerThanOrganization(Gvisor)),
+            Err(WeakerThanMinimum(Gvisor)),
         ),
         (
             "label against snapshot",
@@ -294,7 +294,38 @@ fn isolation_is_never_weaker_than_anyone_asks_for() {
 }
 
 #[test]
-fn a_label_overrides_the_clusters_default_but_no_requirement() {
+fn the_clusters_level_is_its_minimum_unless_that_is_lowered() {
+    for (default, lowered, label, expected) in [
+        (Gvisor, None, SharedKernel, Err(WeakerThanMinimum(Gvisor))),
+        (Gvisor, None, Gvisor, Ok(Gvisor)),
+        (Gvisor, None, Vm, Ok(Vm)),
+        (Gvisor, Some(SharedKernel), SharedKernel, Ok(SharedKernel)),
+        (Vm, None, Gvisor, Err(WeakerThanMinimum(Vm))),
+        (Vm, Some(Gvisor), Gvisor, Ok(Gvisor)),
+        (Vm, Some(Gvisor), SharedKernel, Err(WeakerThanMinimum(Gvisor))),
+    ] {
+        let mut case = Case::new(|_| {});
+        (case.cluster.default_isolation, case.cluster.lowered_isolation) = (default, lowered);
+        case.settings.isolation = Some(label);
+
+        let level = case.admit().map(|sandbox| sandbox.spec.isolation);
+
+        assert_eq!(level, expected, "{:?}", (default, lowered, label));
+    }
+}
+
+#[test]
+fn the_clusters_minimum_waits_for_the_end_of_an_upgrade() {
+    let mut case = Case::new(|c| c.cluster.default_isolation = Gvisor);
+    case.cluster.held_version = Some(crate::version::MIN_COMMAND_VERSION);
+    assert_eq!(case.admit().map(|sandbox| sandbox.spec.isolation), Ok(Gvisor));
+
+    case.settings.isolation = Some(SharedKernel);
+    assert_eq!(case.admit().map(|sandbox| sandbox.spec.isolation), Ok(SharedKernel));
+}
+
+#[test]
+fn with_a_lowered_minimum_a_label_overrides_the_default_but_no_requirement() {
     for (default, organization, snapshot, label, expected) in [
         (SharedKernel, SharedKernel, SharedKernel, None, Ok(SharedKernel)),
         (SharedKernel, SharedKernel, SharedKernel, Some(Gvisor), Ok(Gvisor)),
@@ -303,11 +334,11 @@ fn a_label_overrides_the_clusters_default_but_no_requirement() {
         (Gvisor, SharedKernel, SharedKernel, None, Ok(Gvisor)),
         (Gvisor, SharedKernel, SharedKernel, Some(Gvisor), Ok(Gvisor)),
         (Gvisor, SharedKernel, SharedKernel, Some(SharedKernel), Ok(SharedKernel)),
-        (Gvisor, Gvisor, SharedKernel, Some(SharedKernel), Err(WeakerThanOrganization(Gvisor))),
+        (Gvisor, Gvisor, SharedKernel, Some(SharedKernel), Err(WeakerThanMinimum(Gvisor))),
         (Gvisor, SharedKernel, Gvisor, Some(SharedKernel), Err(WeakerThanSnapshot("base".into(), Gvisor))),
     ] {
         let mut case = Case::new(|_| {});
-        case.cluster.default_isolation = default;
+        (case.cluster.default_isolation, case.cluster.lowered_isolation) = (default, Some(SharedKernel));
         case.organization().settings.isolation = organization;
         (case.snapshot.isolation, case.settings.isolation) = (snapshot, label);
 
@@ -323,7 +354,7 @@ fn a_label_overrides_the_level_of_a_snapshots_source() {
         (SharedKernel, None, Ok(Vm)),
         (SharedKernel, Some(SharedKernel), Ok(SharedKernel)),
         (Gvisor, Some(Gvisor), Ok(Gvisor)),
-        (Gvisor, Some(SharedKernel), Err(WeakerThanOrganization(Gvisor))),
+        (Gvisor, Some(SharedKernel), Err(WeakerThanMinimum(Gvisor))),
     ] {
         let mut case = Case::new(|_| {});
         case.organization().settings.isolation = organization;
@@ -344,7 +375,14 @@ fn an_unavailable_default_never_falls_back() {
     assert_plans(&[
         ("no node", |c| _ = strict(c), rejected()),
         ("no node, with a queue", |c| strict(c).queue_minutes = Some(5), rejected()),
-        ("label", |c| strict(c).settings.isolation = Some(SharedKernel), on(1)),
+        (
+            "label with a lowered minimum",
+            |c| {
+                strict(c).cluster.lowered_isolation = Some(SharedKernel);
+                c.settings.isolation = Some(SharedKernel);
+            },
+            on(1),
+        ),
         ("one node", |c| strict(c).world.state.nodes.get_mut(&NodeId(2)).unwrap().isolation = Gvisor, on(2)),
     ]);
 }

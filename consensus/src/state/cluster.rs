@@ -162,6 +162,9 @@ pub struct ClusterState {
     /// The level of new sandboxes that ask for none. Read it with [`ClusterState::default_isolation_for`].
     #[serde(default, skip_serializing_if = "Isolation::is_default")]
     pub default_isolation: Isolation,
+    /// The weaker level that an administrator lets labels select. Read it with [`ClusterState::required_isolation`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lowered_isolation: Option<Isolation>,
     /// Names reserved for sandboxes that are being created.
     #[serde(default)]
     pub reserved_names: BTreeMap<uuid::Uuid, NameReservation>,
@@ -395,6 +398,9 @@ pub enum ClusterCommand {
     },
     SetDefaultIsolation {
         isolation: Isolation,
+        /// A minimum below `isolation`. Requires [`ClusterState::is_upgraded`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        minimum: Option<Isolation>,
     },
     /// Rejected unless the revision is the next one, and the cluster secret has been rotated `secret_rotations` times.
     PutSettings {

@@ -438,11 +438,14 @@ pub enum ClusterCommand {
         #[command(flatten)]
         show: ShowArgs,
     },
-    /// Show or set the default isolation level of new sandboxes and builds.
+    /// Show or set the isolation level of new sandboxes and builds.
     Isolation {
-        /// The new default. Existing sandboxes keep their level.
+        /// The new default and minimum. Existing sandboxes keep their level.
         #[arg(value_parser = values::isolation_level())]
         level: Option<Isolation>,
+        /// Let the label atoll/isolation select weaker levels, down to this one.
+        #[arg(long, value_name = "LEVEL", requires = "level", value_parser = values::isolation_level())]
+        minimum: Option<Isolation>,
         #[command(flatten)]
         api: ApiArgs,
     },

@@ -173,9 +173,11 @@ impl ClusterHandler {
                 self.require_admin(caller)?;
                 ops::DisableClusterDomain::reply(self.disable_cluster_domain().await?)
             }
-            ClusterOp::SetDefaultIsolation(ops::SetDefaultIsolation { isolation }) => {
+            ClusterOp::SetDefaultIsolation(ops::SetDefaultIsolation { isolation, minimum }) => {
                 self.require_admin(caller)?;
-                ops::SetDefaultIsolation::reply(Box::pin(self.set_default_isolation(isolation)).await?)
+                ops::SetDefaultIsolation::reply(
+                    Box::pin(self.set_default_isolation(isolation, minimum)).await?,
+                )
             }
             ClusterOp::GetClusterConfig(_) => {
                 self.require_admin(caller)?;

@@ -224,7 +224,7 @@ impl RegionHandler {
             memory: None,
         };
         // Sandboxes that mount the volume run on its node, so the node must support their isolation level. In a
-        // region without the default level, they can only run with a label that overrides it.
+        // region without the default level, they can only run if the minimum level is lower.
         let default = self.cluster.read(|state| state.default_isolation_for(caller.organization_id));
         let is_offered = self
             .group

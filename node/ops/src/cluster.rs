@@ -39,8 +39,8 @@ operations! {
         EnableClusterDomain { settings: Box<ClusterDomainSettings> } -> (),
         /// Disables the cluster's domain, if it has one. Administrators only.
         DisableClusterDomain {} -> (),
-        /// Sets the level of new sandboxes that ask for none, and of builds. Administrators only.
-        SetDefaultIsolation { isolation: Isolation } -> (),
+        /// Sets the default level of new sandboxes and builds, which is also the minimum unless one is given. Administrators only.
+        SetDefaultIsolation { isolation: Isolation, minimum: Option<Isolation> } -> (),
         /// Lists the settings that the cluster can store. Administrators only.
         GetClusterConfig {} -> Vec<ClusterSetting>,
         /// Changes the cluster-wide settings. Any value may be a secret. Administrators only.

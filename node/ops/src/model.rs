@@ -400,6 +400,9 @@ pub struct ClusterView {
     pub broken_links: Vec<atoll_api_rest::BrokenLink>,
     #[serde(default)]
     pub default_isolation: Isolation,
+    /// The weakest level of new sandboxes, if it is below the default.
+    #[serde(default)]
+    pub min_isolation: Option<Isolation>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

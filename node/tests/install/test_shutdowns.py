@@ -127,7 +127,7 @@ class ThreeMachines(ThreeNodeTest):
 class OneMachine(ClusterTest):
     def test_services_survive_reboots_power_cuts_and_a_reinstallation(self):
         machine = self.create_cluster()
-        machine.run("atoll volume create data --size 1")
+        machine.run("atoll cluster isolation gvisor --minimum shared-kernel; atoll volume create data --size 1")
         resumed = Writer(self, "resumed", "sqlite /data/db", "--volume data:/data")
         restarted = Writer(self, "restarted", "sqlite db", "--label atoll/isolation=shared-kernel")
 

@@ -62,6 +62,7 @@ class Lifecycle(ClusterTest):
         volume = sdk.volume.create("data")
         mount = VolumeMount(volume_id=volume.id, mount_path="/data")
         # Paused memory cannot move on the shared kernel.
+        self.admin.run("atoll cluster isolation gvisor --minimum shared-kernel")
         params = CreateSandboxFromSnapshotParams(
             name="held", volumes=[mount], labels={"atoll/isolation": "shared-kernel"}
         )

@@ -65,6 +65,7 @@ class Stopped(ClusterTest):
     def single_node(self):
         capacity = f"ATOLL_CAPACITY_DISK_GIB={100 * (COUNT + 1)} ATOLL_CAPACITY_SANDBOXES_MAX={COUNT + 10}"
         machine = self.create_cluster(capacity)
+        machine.run("atoll cluster isolation gvisor --minimum shared-kernel")
         node = Node(machine, self.key)
         self.addCleanup(node.close)
         return node

@@ -153,8 +153,8 @@ impl ClusterState {
             Backup(command) => self.apply_to_backups(*command),
             Acme(command) => self.apply_to_acme(*command),
             ClusterDomain(command) => self.apply_to_cluster_domain(*command),
-            SetDefaultIsolation { isolation } => {
-                self.default_isolation = isolation;
+            SetDefaultIsolation { isolation, minimum } => {
+                (self.default_isolation, self.lowered_isolation) = (isolation, minimum);
                 Ok(())
             }
             Domain(command) => self.apply_to_domains(*command),

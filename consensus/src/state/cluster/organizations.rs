@@ -96,8 +96,19 @@ impl ClusterState {
         Ok(organization.settings.egress_policy.as_deref().cloned().unwrap_or_default())
     }
 
+    /// Returns the weakest level that the cluster allows for new sandboxes. There is none during an upgrade, in which
+    /// an administrator could not lower it.
+    pub fn min_isolation(&self) -> Isolation {
+        match self.is_upgraded() {
+            true => self.lowered_isolation.unwrap_or(self.default_isolation),
+            false => Isolation::SharedKernel,
+        }
+    }
+
+    /// Returns the weakest level that both the cluster and the organization allow for new sandboxes.
     pub fn required_isolation(&self, organization_id: OrganizationId) -> Isolation {
-        self.organizations.get(&organization_id).map(|it| it.settings.isolation).unwrap_or_default()
+        let of_organization = self.organizations.get(&organization_id).map(|it| it.settings.isolation);
+        self.min_isolation().max(of_organization.unwrap_or_default())
     }
 
     /// Returns the level of the organization's builds, and of its new sandboxes that have no isolation label.

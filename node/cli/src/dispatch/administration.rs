@@ -35,7 +35,9 @@ pub(super) async fn run_cluster(command: ClusterCommand) -> Result<ExitCode> {
         ClusterCommand::Quota { quota, show } => {
             commands::organizations::quota(quota, show).await?;
         }
-        ClusterCommand::Isolation { level, api } => cluster::isolation::run(level, &api).await?,
+        ClusterCommand::Isolation { level, minimum, api } => {
+            cluster::isolation::run(level, minimum, &api).await?
+        }
         ClusterCommand::UpgradeStatus(show) => {
             cluster::nodes::upgrade_status(show).await?;
         }

@@ -20,6 +20,7 @@ pub fn status(description: &str, cluster: &Cluster, replication: Option<&Replica
         ("Cluster", Cell::new(description)),
         ("Nodes", Cell::new(format!("{ready} of {} ready{unknown}", cluster.nodes.len()))),
         ("Default isolation", Cell::new(cluster.default_isolation.name())),
+        ("Minimum isolation", Cell::optional(cluster.min_isolation.map(Isolation::name))),
         ("Replication", replication.map_or_else(|| Cell::dim("unknown"), replication_health)),
         ("Upgrade", Cell::optional(cluster.held.then_some("on hold; see `atoll cluster upgrade-status`"))),
         ("CA rotation awaits", Cell::new(cluster.ca_awaits.join(", "))),

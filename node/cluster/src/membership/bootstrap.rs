@@ -152,7 +152,7 @@ pub fn init_cluster(
                 )
             },
         },
-        ClusterCommand::SetDefaultIsolation { isolation },
+        ClusterCommand::SetDefaultIsolation { isolation, minimum: None },
     ];
     // An optional snapshot is registered only if its image was built before bootstrap.
     for name in EXTRA_SNAPSHOTS.into_iter().filter(|name| *name != config.default_snapshot) {

@@ -89,7 +89,8 @@ impl ClusterHandler {
         });
         let nodes = nodes.collect();
         let RegionStatus { groups, latencies, broken_links, .. } = all;
-        let default_isolation = self.cluster.read(|state| state.default_isolation);
+        let (default_isolation, minimum) =
+            self.cluster.read(|state| (state.default_isolation, state.min_isolation()));
         Ok(ClusterView {
             cluster_id,
             setting_warnings: Vec::new(),
@@ -103,6 +104,7 @@ impl ClusterHandler {
             latencies,
             broken_links,
             default_isolation,
+            min_isolation: (minimum < default_isolation).then_some(minimum),
         })
     }
 

@@ -303,7 +303,7 @@ pub(super) fn new_sandbox_id(region: RegionOrdinal, is_e2b: bool) -> SandboxId {
     if is_e2b { sandbox_id.with_e2b_mark() } else { sandbox_id }
 }
 
-/// Checks that the organization allows the requested isolation level.
+/// Checks that the cluster and the organization allow the requested isolation level.
 pub(crate) fn validate_isolation(
     cluster: &ClusterGroup,
     caller: &Caller,

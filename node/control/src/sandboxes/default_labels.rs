@@ -30,7 +30,8 @@ impl RegionHandler {
         let minimum = snapshot.min_isolation(requested);
         apply_rules(&mut create.labels, &self.settings.current().config.default_labels, &names);
         if requested.is_none() {
-            remove_weaker_level(&mut create.labels, minimum);
+            let required = self.cluster.read(|state| state.required_isolation(organization_id));
+            remove_weaker_level(&mut create.labels, minimum.max(required));
         }
         // Volumes and links tie a sandbox to one node, which may lack the isolation level.
         let is_standalone = create.volumes.is_empty() && create.linked_to.is_none();
@@ -52,7 +53,7 @@ impl RegionHandler {
     }
 }
 
-/// Only the request may lower a snapshot's level, and an operator's rule may not.
+/// Ignores a rule's level if it is too weak. Rejecting it would name a label that the caller cannot remove.
 fn remove_weaker_level(labels: &mut Labels, minimum: Isolation) {
     if Isolation::from_labels(labels).ok().flatten().is_some_and(|level| level < minimum) {
         labels.remove(ISOLATION);

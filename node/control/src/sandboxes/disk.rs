@@ -142,7 +142,7 @@ impl RegionHandler {
         let required = self.cluster.read(|state| state.required_isolation(caller.organization_id));
         if view.record.spec.isolation < required {
             return Err(OpError::Forbidden(format!(
-                "your organization requires {}, which this sandbox does not use; take a snapshot and create a sandbox from it",
+                "the cluster or your organization requires {}, which this sandbox does not use; take a snapshot and create a sandbox from it",
                 required.title()
             )));
         }

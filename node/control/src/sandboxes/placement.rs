@@ -102,8 +102,8 @@ impl RegionHandler {
 
 pub(crate) fn map_create_rejection(rejection: CreateRejection) -> OpError {
     match rejection {
-        CreateRejection::WeakerThanOrganization(required) => OpError::Forbidden(format!(
-            "your organization's sandboxes run on {}; remove the label {ISOLATION}",
+        CreateRejection::WeakerThanMinimum(required) => OpError::Forbidden(format!(
+            "the cluster or your organization requires {}; remove the label {ISOLATION}, or ask an administrator to lower the minimum isolation level",
             required.title()
         )),
         CreateRejection::WeakerThanSnapshot(snapshot, required) => OpError::BadRequest(format!(

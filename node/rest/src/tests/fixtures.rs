@@ -236,6 +236,7 @@ pub fn cluster_view() -> ClusterView {
         latencies: Vec::new(),
         broken_links: Vec::new(),
         default_isolation: Default::default(),
+        min_isolation: None,
     }
 }
 

@@ -211,7 +211,7 @@ fn route_cases() -> Vec<RouteCase> {
             Some(cluster::ScheduleBackups { request: Some(Box::default()) }.into()), ""),
         ("DELETE", "/api/cluster/backup-schedule".to_owned(), Value::Null, 204, Some(cluster::ScheduleBackups { request: None }.into()), ""),
         ("GET", "/api/cluster/backup".to_owned(), Value::Null, 200, Some(cluster::BackUp { partial: false, checkpoint: false, changes: false }.into()), ""),
-        ("PUT", "/api/cluster/isolation".to_owned(), json!({"isolation": "gvisor"}), 204, Some(cluster::SetDefaultIsolation { isolation: atoll_api::isolation::Isolation::Gvisor }.into()), ""),
+        ("PUT", "/api/cluster/isolation".to_owned(), json!({"isolation": "gvisor"}), 204, Some(cluster::SetDefaultIsolation { isolation: atoll_api::isolation::Isolation::Gvisor, minimum: None }.into()), ""),
         ("GET", "/api/cluster/domain".to_owned(), Value::Null, 200, Some(cluster::CheckClusterDomain {}.into()), ""),
         ("PUT", "/api/cluster/domain".to_owned(), json!({"name": ""}), 204, Some(cluster::EnableClusterDomain { settings: Box::default() }.into()), ""),
         ("DELETE", "/api/cluster/domain".to_owned(), Value::Null, 204, Some(cluster::DisableClusterDomain {}.into()), ""),

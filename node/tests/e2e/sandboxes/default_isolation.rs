@@ -1,4 +1,5 @@
-//! Tests the cluster's default isolation level and the level that sandboxes report. Each test has its own cluster.
+//! Tests the cluster's default and minimum isolation levels, and the level that sandboxes report. Each test has its
+//! own cluster.
 
 use std::path::Path;
 use std::process::Command;
@@ -21,7 +22,7 @@ const SHARED: &str = "shared-kernel";
 
 pub fn tests() -> Vec<Trial> {
     vec![
-        trial("applies_only_to_new_sandboxes_without_a_label", Runtime::Embedded, new_sandboxes),
+        trial("applies_only_to_new_sandboxes", Runtime::Embedded, new_sandboxes),
         trial("applies_to_warm_pools_and_builds", Runtime::Embedded, pools_and_builds),
         trial("is_set_by_cluster_init", Runtime::Embedded, init),
         trial("cannot_lower_the_level_of_a_node", Runtime::Gvisor, node_minimum),
@@ -41,15 +42,21 @@ fn trial(name: &str, runtime: Runtime, body: fn(&World)) -> Trial {
     })
 }
 
-/// Changes the default, and waits until both nodes have the change.
-fn set_default(world: &World, level: &str) {
-    world.atoll(&["cluster", "isolation", level]).unwrap();
+/// Changes the default and the minimum, and waits until both nodes have the change.
+fn set_levels(world: &World, level: &str, minimum: Option<&str>) {
+    let mut command = vec!["cluster", "isolation", level];
+    command.extend(minimum.into_iter().flat_map(|minimum| ["--minimum", minimum]));
+    world.atoll(&command).unwrap();
     for node in 0..2 {
         world.eventually(TIMEOUT, || {
             let cluster = world.get(node, "/cluster").expect(200).json();
-            (cluster["defaultIsolation"] == level, cluster)
+            (cluster["defaultIsolation"] == level && cluster["minIsolation"] == json!(minimum), cluster)
         });
     }
+}
+
+fn on_shared_kernel() -> Value {
+    json!({ "labels": { "atoll/isolation": SHARED } })
 }
 
 /// Checks both the level that the API reports and the kernel that the sandbox sees.
@@ -104,7 +111,6 @@ fn assert_level_is_kept(world: &World, sandbox: &TestSandbox<'_>, level: &str) {
         });
     }
     assert_level(world, sandbox, level);
-    assert_level(world, &world.track(&post(world, sandbox, "fork")), level);
 }
 
 fn new_sandboxes(world: &World) {
@@ -113,13 +119,21 @@ fn new_sandboxes(world: &World) {
     let tenant = Tenant::new(world, "guest");
     tenant.request(0, Method::PUT, "/cluster/isolation", Some(json!({ "isolation": GVISOR }))).expect(403);
     world.api(0, Method::PUT, "/cluster/isolation", Some(json!({ "isolation": "kata" }))).expect(400);
+    let inverted = json!({ "isolation": SHARED, "minimum": GVISOR });
+    world.api(0, Method::PUT, "/cluster/isolation", Some(inverted)).expect(400);
 
-    set_default(world, GVISOR);
+    set_levels(world, GVISOR, Some(SHARED));
 
     let later = world.create(1);
     assert_level(world, &later, GVISOR);
-    assert_level(world, &world.create_with(1, json!({ "labels": { "atoll/isolation": SHARED } })), SHARED);
+    assert_level(world, &world.create_with(1, on_shared_kernel()), SHARED);
     assert_e2b_level(world, GVISOR);
+    assert_level(world, &world.track(&post(world, &earlier, "fork")), SHARED);
+
+    set_levels(world, GVISOR, None);
+
+    world.api(1, Method::POST, "/sandbox", Some(on_shared_kernel())).expect(403);
+    world.api(1, Method::POST, &format!("/sandbox/{}/fork", earlier.id), Some(json!({}))).expect(403);
     assert_level_is_kept(world, &earlier, SHARED);
 
     let url = format!("{}/v2/sandboxes", world.cluster.api(0));
@@ -127,11 +141,12 @@ fn new_sandboxes(world: &World) {
     let info = tenant.send(Method::GET, format!("{url}/{}", created["id"].as_str().unwrap()), None);
     assert_eq!(info.expect(200).json()["isolation"], GVISOR);
 
-    set_default(world, SHARED);
+    set_levels(world, SHARED, None);
 
     assert_level(world, &world.create(1), SHARED);
     assert_e2b_level(world, SHARED);
     assert_level_is_kept(world, &later, GVISOR);
+    assert_level(world, &world.track(&post(world, &later, "fork")), GVISOR);
 }
 
 fn pools_and_builds(world: &World) {
@@ -147,7 +162,7 @@ fn pools_and_builds(world: &World) {
     };
     member_at(SHARED);
 
-    set_default(world, GVISOR);
+    set_levels(world, GVISOR, None);
 
     let member = member_at(GVISOR);
     let claimed = world.create(0);

@@ -11,7 +11,7 @@ fn default_isolation_survives_a_backup_and_restore() {
     for command in [
         ClusterCommand::Bootstrap { identity: identity(1) },
         ClusterCommand::AdmitNode { token_hash: None, node_id: NodeId(1), node, now_ms: NOW_MS },
-        ClusterCommand::SetDefaultIsolation { isolation: Isolation::Gvisor },
+        ClusterCommand::SetDefaultIsolation { isolation: Isolation::Vm, minimum: Some(Isolation::Gvisor) },
     ] {
         assert_eq!(state.apply(command), APPLIED);
     }
@@ -19,5 +19,8 @@ fn default_isolation_survives_a_backup_and_restore() {
     let backup: ClusterState = wire::decode(&wire::encode(&state).unwrap()).unwrap();
     let restored = backup.restored_on(NodeId(2), record("n2", "eu"), NOW_MS).unwrap();
 
-    assert_eq!(restored.default_isolation, Isolation::Gvisor);
+    assert_eq!(
+        (restored.default_isolation, restored.lowered_isolation),
+        (Isolation::Vm, Some(Isolation::Gvisor))
+    );
 }

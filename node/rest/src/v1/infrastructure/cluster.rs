@@ -43,6 +43,7 @@ pub(crate) async fn status(
         ca_awaits,
         backups: view.backups,
         default_isolation: view.default_isolation,
+        min_isolation: view.min_isolation,
         latencies: view.latencies,
         broken_links: view.broken_links,
         warnings: [view.setting_warnings, view.certificate_warnings].concat(),
@@ -126,7 +127,7 @@ pub(crate) async fn uncordon_node(requester: Requester, path: PathParams) -> Res
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Sets the isolation level of builds, and of new sandboxes that ask for none. For administrators.
+/// Sets the default and minimum isolation levels of new sandboxes. Builds use the default. For administrators.
 #[utoipa::path(
     put, path = "/cluster/isolation", operation_id = "setDefaultIsolation", tag = "cluster", security(("bearer" = [])),
     request_body = DefaultIsolation,
@@ -136,7 +137,7 @@ pub(crate) async fn set_default_isolation(
     requester: Requester,
     Body(body): Body<DefaultIsolation>,
 ) -> Result<StatusCode, ApiError> {
-    requester.perform(ops::SetDefaultIsolation { isolation: body.isolation }).await?;
+    requester.perform(ops::SetDefaultIsolation { isolation: body.isolation, minimum: body.minimum }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

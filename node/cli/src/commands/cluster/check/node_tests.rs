@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use atoll_api::isolation::ISOLATION;
+use atoll_api::isolation::{ISOLATION, Isolation};
 use atoll_api::percent;
 use atoll_api::tokens::SshToken;
 use atoll_api_rest::{Cluster, ClusterNode, CreateSandbox, PortPreviewUrl, SandboxState, SshAccessDto};
@@ -198,8 +198,10 @@ impl<'a> NodeTests<'a> {
     }
 
     async fn create(&self, node: &ClusterNode, id: &RefCell<Option<String>>) -> Result<responses::Sandbox> {
-        // The cluster's warnings report a node without the default level. Test the level that it has.
-        let level = node.isolation.filter(|_| node.lacks(self.cluster.default_isolation));
+        // The cluster's warnings report a node without the default level. Test the level that it has, if allowed.
+        let is_allowed =
+            |level: &Isolation| self.cluster.min_isolation.is_some_and(|minimum| minimum <= *level);
+        let level = node.isolation.filter(|_| node.lacks(self.cluster.default_isolation)).filter(is_allowed);
         let level = level.map(|level| (ISOLATION.to_owned(), level.name().to_owned()));
         let body = serde_json::to_value(CreateSandbox {
             snapshot: self.snapshot.map(str::to_owned),
