@@ -221,6 +221,14 @@ pub enum NodeCommand {
     Start(StartArgs),
     /// Join a cluster with a token, then run the node.
     Join(Box<JoinArgs>),
+    /// Build and install the included gVisor, after an installation from source. Requires gcc, patch, and Go or python3-venv.
+    InstallGvisor {
+        /// The directory to install in. Default: /usr/local/lib/atoll/gvisor, where nodes find it.
+        dir: Option<PathBuf>,
+        /// The directory that keeps the build for later installations.
+        #[arg(long, value_name = "DIR", env = "ATOLL_CACHE_DIR", default_value = atoll_common::config::CACHE_DIR)]
+        cache_dir: PathBuf,
+    },
     /// Erase this machine's node and its sandboxes, so that the machine can join a cluster again.
     Reset {
         /// The configuration file.

@@ -3,9 +3,11 @@
 pub mod addresses;
 pub(crate) mod base_snapshot;
 pub mod config_file;
+mod deploy_scripts;
 pub(crate) mod dev;
 pub(crate) mod doctor;
 pub mod enable;
+pub(crate) mod gvisor;
 mod host_ranges;
 pub mod new_region;
 mod readiness;

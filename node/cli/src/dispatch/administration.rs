@@ -5,11 +5,11 @@ use std::process::ExitCode;
 use anyhow::Result;
 use atoll_common::config::Config;
 use atoll_process::runtimes::LoadDaemon;
-use atoll_process::shutdown;
+use atoll_process::{shutdown, signals};
 
 use crate::args::{ClusterCommand, NodeCommand, TokenCommand};
 use crate::commands::{self, backup, cluster};
-use crate::host::reset;
+use crate::host::{gvisor, reset};
 
 pub(super) async fn run_cluster(command: ClusterCommand) -> Result<ExitCode> {
     match command {
@@ -63,6 +63,9 @@ pub(super) async fn run_node(command: NodeCommand, daemon: LoadDaemon) -> Result
         NodeCommand::Uncordon(node) => cluster::nodes::cordon(&node, false).await?,
         NodeCommand::Drain { node, strict } => cluster::nodes::drain(&node, strict).await?,
         NodeCommand::PrepareShutdown { config } => shutdown::announce(&Config::load(&config)?)?,
+        NodeCommand::InstallGvisor { dir, cache_dir } => {
+            gvisor::install(dir.as_deref(), &cache_dir, &signals::stop_requested()?).await?;
+        }
         NodeCommand::Reset { config, yes } => reset::run(&config, yes, daemon).await?,
         NodeCommand::Start(_) | NodeCommand::Join(_) => unreachable!("main runs these commands"),
     }

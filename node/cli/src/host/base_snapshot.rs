@@ -1,16 +1,16 @@
 //! Builds the images of the built-in snapshots. The scripts in `deploy/base` are embedded, so users do not
 //! need the source tree.
 
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
+use std::fs;
 use std::path::Path;
-use std::process::Stdio;
 
 use anyhow::{Context, Result, bail, ensure};
 use atoll_common::config::base_layout;
-use rustix::process::{Pid, Signal, geteuid, kill_process_group};
+use rustix::process::geteuid;
 use tokio::process::Command;
 use tokio_util::sync::CancellationToken;
+
+use super::deploy_scripts::{self, Files, from_deploy, run};
 
 /// The script in the `atoll-base` package that installs its image into a cache directory.
 const ACTIVATE_PACKAGED: &str = "/usr/lib/atoll-base/activate";
@@ -19,11 +19,7 @@ const REQUIRED_PROGRAMS: [(&str, &str); 2] = [("debootstrap", "debootstrap"), ("
 /// The programs with which debootstrap unpacks packages on a host without dpkg.
 const UNPACKERS: [(&str, &str); 3] = [("ar", "binutils"), ("xz", "xz"), ("perl", "perl")];
 
-macro_rules! from_deploy {
-    ($($path:literal),* $(,)?) => { &[$(($path, include_str!(concat!("../../../../deploy/", $path)))),*] };
-}
-
-const FILES: &[(&str, &str)] = from_deploy![
+const FILES: Files = from_deploy![
     "cache.sh",
     "base/build.sh",
     "base/debian.sh",
@@ -84,7 +80,7 @@ pub async fn build(
     // Avoid /tmp, which is often mounted `noexec`.
     fs::create_dir_all(cache_dir).with_context(|| format!("create {}", cache_dir.display()))?;
     let scripts = tempfile::Builder::new().prefix("scripts.").tempdir_in(cache_dir)?;
-    write_scripts(scripts.path()).context("write the build scripts")?;
+    deploy_scripts::write(FILES, scripts.path()).context("write the build scripts")?;
     eprintln!(
         "building the {name} snapshot in {}; the first build takes several minutes",
         cache_dir.display()
@@ -106,34 +102,9 @@ fn install_command(has: impl Fn(&str) -> bool) -> Option<String> {
     (!missing.is_empty()).then(|| format!("{installer} install {}", missing.join(" ")))
 }
 
-fn write_scripts(dir: &Path) -> std::io::Result<()> {
-    fs::create_dir(dir.join("base"))?;
-    for (path, text) in FILES {
-        fs::write(dir.join(path), text)?;
-        fs::set_permissions(dir.join(path), Permissions::from_mode(0o755))?;
-    }
-    Ok(())
-}
-
 fn is_in_path(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).any(|dir| dir.join(program).is_file())
-}
-
-/// Runs a script with its output redirected to stderr, because stdout is reserved for this command's results.
-async fn run(command: &mut Command, cache_dir: &Path, cancel: &CancellationToken) -> Result<()> {
-    command.env("ATOLL_CACHE_DIR", std::path::absolute(cache_dir)?);
-    command.stdin(Stdio::null()).stdout(std::io::stderr()).process_group(0);
-    let mut child = command.spawn().context("start the build script")?;
-    let group = child.id().and_then(|id| Pid::from_raw(id as i32)).context("the build script has no PID")?;
-    let Some(status) = cancel.run_until_cancelled(child.wait()).await else {
-        let _ = kill_process_group(group, Signal::TERM);
-        child.wait().await?;
-        bail!("the build was interrupted");
-    };
-    let status = status?;
-    ensure!(status.success(), "the build script failed with {status}; see its output above");
-    Ok(())
 }
 
 #[cfg(test)]
@@ -152,7 +123,7 @@ mod tests {
     #[test]
     fn an_update_replaces_an_old_image_and_keeps_its_blobs() {
         let dir = tempfile::tempdir().unwrap();
-        write_scripts(dir.path()).unwrap();
+        deploy_scripts::write(FILES, dir.path()).unwrap();
         // Each root file system is a tar that differs from the others, which takes no time to build.
         fs::write(dir.path().join("base/rootfs.sh"), "#!/bin/sh\necho \"$2\" >\"$2\"\n").unwrap();
         let cache = dir.path().join("cache");
@@ -173,9 +144,6 @@ mod tests {
 
     #[test]
     fn all_deploy_base_files_are_embedded() {
-        for entry in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/base")).unwrap() {
-            let path = format!("base/{}", entry.unwrap().file_name().display());
-            assert!(FILES.iter().any(|(embedded, _)| *embedded == path), "{path} is not in FILES");
-        }
+        assert_eq!(deploy_scripts::missing_from(FILES, "base"), [""; 0]);
     }
 }
