@@ -150,6 +150,8 @@ def start_cluster(
     atoll: str, *options: str, variables: Mapping[str, str] | None = None, save_logs_to: Path | None = None
 ) -> Iterator[Cluster]:
     """Runs `atoll dev` with these options. Fails if a process panics or the cluster does not stop cleanly."""
+    if not any(option.startswith("--runtime") for option in options):
+        options = (*options, "--runtime=embedded")
     with tempfile.TemporaryDirectory(prefix="atoll-cluster-") as name:
         directory = Path(name)
         # Each node runs as a separate user.

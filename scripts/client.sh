@@ -9,7 +9,7 @@ use_client() {
   local initialize='{"protocolVersion":"2025-06-18","capabilities":{},"clientInfo":{"name":"test","version":"1"}}' reply
   ip link set lo up
   trap stop_dev EXIT
-  start_dev "$ATOLL_BINARY" "$scratch"
+  start_dev "$ATOLL_BINARY" "$scratch" --runtime embedded
   local url=$DAYTONA_API_URL key=$DAYTONA_API_KEY
   install -d -o nobody "$scratch/home" && cd "$scratch/home"
   atoll() { setpriv --reuid nobody --regid nogroup --clear-groups env -i HOME="$PWD" "$scratch/python/bin/atoll" "$@"; }

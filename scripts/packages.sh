@@ -121,9 +121,8 @@ EOF
   [[ $(inside nft list ruleset) = *192.168.0.0/16*198.51.100.0/24* ]] || die "ATOLL_DENIED_NETWORKS has no effect"
   [[ $(inside atoll doctor --config /etc/atoll/node.toml || true) = *"gVisor at /usr/lib/atoll/gvisor/runsc"*"(included with Atoll)"* ]] ||
     die "atoll doctor does not name the included gVisor"
-  atoll sandbox create --name isolated --label atoll/isolation=gvisor >/dev/null
-  [[ $(atoll sandbox exec isolated 'sudo dmesg') = *gVisor* ]] || die "the sandbox does not run on the included gVisor"
-  atoll sandbox delete isolated >/dev/null
+  [[ $(atoll sandbox exec first 'sudo dmesg') = *gVisor* ]] || die "the sandbox does not run on the included gVisor"
+  if atoll sandbox create --label atoll/isolation=shared-kernel >/dev/null 2>&1; then die "a label selected the shared kernel"; fi
   # As in an upgrade: another container on the same volumes.
   atoll sandbox stop first >/dev/null
   up --force-recreate

@@ -45,12 +45,14 @@ make_pause_image() {
 
 # make_node_image LAYOUT TAG ATOLL DEPLOY_DIRECTORY
 make_node_image() {
-  local node=$1.rootfs scripts=/usr/share/atoll/deploy/container system
+  local node=$1.rootfs scripts=/usr/share/atoll/deploy/container system gvisor
   system=$(small_system "$(sed -n 's/^PACKAGES=//p' "${root:?}/deploy/container/image.sh")")
   mkdir -p "$node/etc/atoll" "$node$scripts"
   tar -C "$node" --numeric-owner -xf "$system" --exclude={rclone,doc,gconv,perl-base,zoneinfo}
   useradd --prefix "$node" --system --user-group atoll
   install --strip "$3" "$node/usr/bin/atoll"
+  gvisor=$("$root/deploy/gvisor.sh" --cached)
+  mkdir -p "$node/usr/lib/atoll" && cp -r "$gvisor" "$node/usr/lib/atoll/gvisor"
   cp -r "$4/container/." "$node$scripts"
   install -D "$4/package/activate" "$node/usr/lib/atoll-base/activate"
   make_busybox_rootfs "$1.snapshot"

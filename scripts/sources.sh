@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Tries the two ways to a program without a checkout, on the last commit: `cargo install --git`, and a build in an unpacked archive.
-# With their sources gone, both programs must serve the dashboard and run a sandbox. The first one finds no base snapshot and makes it.
+# With their sources gone, both programs must serve the dashboard and run a sandbox. The first one builds gVisor and the base snapshot.
 # They are not optimized, and take the dependencies that the target folder has.
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/../deploy/lib.sh"
@@ -39,7 +39,7 @@ from_archive() {
 
 says_what_it_lacks() {
   local said
-  said=$(PATH=/nowhere "$1" dev --base-port "$port" --cache-dir "$work/cache" 2>&1) && die "atoll dev unexpectedly succeeded without a snapshot"
+  said=$(PATH=/nowhere "$1" dev --runtime embedded --base-port "$port" --cache-dir "$work/cache" 2>&1) && die "atoll dev unexpectedly succeeded without a snapshot"
   [[ $said = *"apt-get install debootstrap npm"* ]] || die "atoll dev printed no installation hint: $said"
 }
 
@@ -50,11 +50,12 @@ runs_a_sandbox() {
   curl -fsS --noproxy '*' -o /dev/null "http://127.0.0.1:$port$script"
   "$atoll" sandbox create --name first >/dev/null
   [ "$("$atoll" sandbox exec first 'python3 -c "print(6 * 7)"')" = 42 ] || die "the sandbox did not respond"
+  [[ $("$atoll" sandbox exec first 'sudo dmesg') = *gVisor* ]] || die "the sandbox does not run on gVisor"
   stop_dev
 }
 
 need_root
-install_packages "${BUILD_PACKAGES[@]}" "${BASE_PACKAGES[@]}" "${RUNTIME_PACKAGES[@]}" jq
+install_packages "${BUILD_PACKAGES[@]}" "${BASE_PACKAGES[@]}" "${RUNTIME_PACKAGES[@]}" jq patch python3-venv
 install_npm
 install_rust
 [ ! -e /usr/lib/atoll-base ] || die "the package atoll-base is installed, so no snapshot would be made"
@@ -66,6 +67,8 @@ cd "$work"
 copy_target
 timed "cargo install" by_cargo_install
 says_what_it_lacks "$work/installed/bin/atoll"
+timed gVisor "$work/installed/bin/atoll" node install-gvisor "$work/gvisor" --cache-dir "$work/cache"
+PATH=$work/gvisor:$PATH
 timed "first start" runs_a_sandbox "$work/installed/bin/atoll"
 timed archive from_archive
 timed "second start" runs_a_sandbox "$work/unpacked/bin/atoll"

@@ -42,7 +42,7 @@ build() {
   cp "$root/deploy/container/Dockerfile" "$work/context/"
   # A cache of its own, so that no layer of this build stays behind.
   mkdir "$work/cache" && ln -s "$(cache_dir)/base" "$work/cache/base"
-  start_dev "$atoll" "$work" --base-port "$port" --cache-dir "$work/cache"
+  start_dev "$atoll" "$work" --runtime embedded --base-port "$port" --cache-dir "$work/cache"
   "$atoll" snapshot create node --dockerfile "$work/context/Dockerfile" >&2
 }
 

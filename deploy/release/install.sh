@@ -24,7 +24,7 @@ Install Atoll $VERSION on this machine, or upgrade to it
 Usage: sh install.sh [OPTIONS] [COMMAND]
 
 Commands:
-  init [OPTIONS]      Install, then create a cluster that runs sandboxes on gVisor by default.
+  init [OPTIONS]      Install, then create a cluster that runs sandboxes on gVisor.
                       Takes the options of 'atoll cluster init'
   join [OPTIONS]      Install, then join a cluster. Takes the options of 'atoll node join'
   restore SOURCE      Install, then restore a cluster from a backup file, a directory or an s3:// URL.
@@ -233,14 +233,6 @@ download() {
   say "Saved the release in $1. Copy that directory to each machine, and run its install.sh."
 }
 
-create_cluster() {
-  for argument in "$@"; do
-    case $argument in --isolation | --isolation=*) has_isolation=yes ;; esac
-  done
-  [ -n "$has_isolation" ] || set -- --isolation gvisor "$@"
-  $ATOLL cluster init --enable "$@"
-}
-
 join_cluster() {
   # The command asks before it creates a region.
   if [ -t 1 ] && (: </dev/tty) 2>/dev/null; then input=/dev/tty; else input=/dev/null; fi
@@ -253,7 +245,7 @@ clean_up() {
 }
 
 main() {
-  from=${ATOLL_DOWNLOAD_URL:-} format='' arch='' command='' allow_downgrade='' is_remote='' has_isolation=''
+  from=${ATOLL_DOWNLOAD_URL:-} format='' arch='' command='' allow_downgrade='' is_remote=''
   installed_format='' installed_version='' was_running='' with_vm='' vm=''
   while [ $# -gt 0 ] && [ -z "$command" ]; do
     case $1:${2:-} in
@@ -291,7 +283,7 @@ main() {
   case $command in
     download) download "$1" ;;
     restore) install_node; $ATOLL cluster restore --enable "$@" ;;
-    init) install_node; create_cluster "$@" ;;
+    init) install_node; $ATOLL cluster init --enable "$@" ;;
     join) install_node; join_cluster "$@" ;;
     *) install_node; start_reinstalled_node ;;
   esac

@@ -20,6 +20,7 @@ use atoll_cli::commands::backup;
 use atoll_cli::host::addresses::join_target;
 use atoll_cli::host::config_file::{NewConfig, load_or_generate};
 use atoll_cli::host::enable;
+use atoll_cli::host::isolation;
 use atoll_cli::host::new_region;
 use atoll_cli::host::recover::Recovery;
 use atoll_cli::host::restore::{self, restore, restore_region};
@@ -70,11 +71,8 @@ fn run_without_node(command: Command) -> Result<ExitCode> {
             let NewConfig { mut config, path, .. } =
                 load_or_generate(setup.config.as_deref(), &setup.generate, setup.region.as_ref(), None)?;
             privileges::switch_to_node_user(&mut config)?;
-            let created = bootstrap::init_cluster(
-                &config,
-                bootstrap::PrivateNetworks::Denied,
-                args.isolation.unwrap_or_default(),
-            )?;
+            let level = isolation::for_new_cluster(&config.runtime, args.isolation)?;
+            let created = bootstrap::init_cluster(&config, bootstrap::PrivateNetworks::Denied, level)?;
             eprintln!(
                 "Created the cluster: organization {}, node {}",
                 created.organization_id, created.node_id
@@ -85,7 +83,6 @@ fn run_without_node(command: Command) -> Result<ExitCode> {
                     "Save this administrator API key, which is shown only once.\n{}",
                     start_hint(&path)
                 );
-                enable::recommend_gvisor(&args);
             }
             Ok(ExitCode::SUCCESS)
         }

@@ -66,7 +66,7 @@ kernel=$(/usr/lib/atoll/gvisor/runsc --network=none --ignore-cgroups --host-sett
 echo "$kernel" | grep -q 'Starting gVisor' || fail "gVisor does not run a command: $kernel"
 note "gVisor runs a command"
 rm -r /usr/lib/atoll/gvisor
-atoll dev --data-dir /root/dev --ready-file /root/ready.json >/root/dev.log 2>&1 &
+atoll dev --runtime embedded --data-dir /root/dev --ready-file /root/ready.json >/root/dev.log 2>&1 &
 dev=$!
 until [ -s /root/ready.json ]; do
   kill -0 $dev || fail "atoll dev exited"

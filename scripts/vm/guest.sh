@@ -58,6 +58,6 @@ install_from() {
   install -D -m 644 deploy/systemd/atoll.sysusers.conf /etc/sysusers.d/atoll.conf && systemd-sysusers
   install -m 644 deploy/systemd/atoll.tmpfiles.conf /etc/tmpfiles.d/atoll.conf && systemd-tmpfiles --create
   install -m 644 deploy/systemd/node.toml /etc/atoll/node.toml
-  atoll cluster init --enable --region eu >/root/key || fail "cluster init --enable"
+  atoll cluster init --enable --isolation shared-kernel --region eu >/root/key || fail "cluster init --enable"
   note "installed"
 }

@@ -121,6 +121,11 @@ impl DevCluster {
         DevCluster::start_in(temp_dir()?, Vec::new(), atoll, runtime, nodes, regions, variables, &[])
     }
 
+    /// Starts a single-region cluster without naming a runtime.
+    pub fn start_with_default_runtime(atoll: &Path, nodes: usize) -> Result<DevCluster> {
+        DevCluster::start_in(temp_dir()?, Vec::new(), atoll, None, nodes, "eu", &relaxed_timing(), &[])
+    }
+
     /// Starts a single-region cluster whose nodes each have capacity for `sandboxes_max` sandboxes.
     pub fn start_small(atoll: &Path, nodes: usize, sandboxes_max: u32) -> Result<DevCluster> {
         let small = ["--sandboxes-max".to_owned(), sandboxes_max.to_string()];
@@ -169,19 +174,24 @@ impl DevCluster {
         dir: tempfile::TempDir,
         disks: Vec<FaultyDisk>,
         atoll: &Path,
-        runtime: Runtime,
+        runtime: impl Into<Option<Runtime>>,
         nodes: usize,
         regions: &str,
         variables: &[(&str, String)],
         arguments: &[String],
     ) -> Result<DevCluster> {
-        let runtime = isolation::selected().filter(|_| runtime == Runtime::Embedded).unwrap_or(runtime);
+        let runtime = runtime.into();
+        let substitute = isolation::selected().filter(|_| runtime == Some(Runtime::Embedded));
+        let runtime = substitute.or(runtime);
         let ready_file = dir.path().join("ready.json");
         let log_path = dir.path().join("dev.log");
         let log = fs::File::create(&log_path)?;
         let base_port = free_base_port(nodes)?;
         let mut dev = Command::new(atoll)
-            .args(["dev", "--nodes", &nodes.to_string(), "--regions", regions, "--runtime", runtime.name()])
+            .args(["dev", "--nodes", &nodes.to_string(), "--regions", regions])
+            .args(runtime.map(|runtime| format!("--runtime={}", runtime.name())))
+            // The shared kernel's tests may ask for that level. The nodes raise it.
+            .args(substitute.map(|_| "--isolation=shared-kernel"))
             .args(["--base-port", &base_port.to_string()])
             .args(arguments)
             .arg("--data-dir")
@@ -217,7 +227,7 @@ impl DevCluster {
             std::thread::sleep(POLL_INTERVAL);
         };
         let cluster = DevCluster {
-            runtime,
+            runtime: runtime.unwrap_or(Runtime::Embedded),
             dev,
             disks,
             dir,

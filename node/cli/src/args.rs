@@ -332,7 +332,8 @@ pub struct JoinArgs {
 #[cfg(feature = "node")]
 #[derive(Debug, Args)]
 pub struct InitArgs {
-    /// The default isolation level of sandboxes. Use gvisor for untrusted code. Default: shared-kernel.
+    /// The default and minimum isolation level of sandboxes. Use shared-kernel only for trusted code. Default: gvisor, or vm
+    /// with that runtime.
     #[arg(long, value_name = "LEVEL", value_parser = values::isolation_level())]
     pub isolation: Option<Isolation>,
     #[command(flatten)]
@@ -595,9 +596,13 @@ pub struct DevArgs {
     /// Comma-separated regions, assigned to the nodes round-robin.
     #[arg(long, value_delimiter = ',', default_value = "local")]
     pub regions: Vec<RegionName>,
-    /// The sandbox runtime.
-    #[arg(long, value_enum, default_value_t)]
-    pub runtime: atoll_common::config::RuntimeKind,
+    /// The sandbox runtime. With embedded and docker, sandboxes share the host's kernel. Default: sandboxes run on gVisor, as in
+    /// a new installed cluster.
+    #[arg(long, value_enum)]
+    pub runtime: Option<atoll_common::config::RuntimeKind>,
+    /// The cluster's isolation level, for tests that need a weaker one than the nodes enforce.
+    #[arg(long, hide = true, value_parser = values::isolation_level())]
+    pub isolation: Option<Isolation>,
     /// The first node's HTTP port, followed by HTTPS, SSH and mesh. Each further node adds 10.
     #[arg(long, default_value_t = 9100)]
     pub base_port: u16,

@@ -9,6 +9,7 @@ pub(crate) mod doctor;
 pub mod enable;
 pub(crate) mod gvisor;
 mod host_ranges;
+pub mod isolation;
 pub mod new_region;
 mod readiness;
 pub mod recover;

@@ -16,8 +16,8 @@ use crate::network::{audits, data_path, domains, links, protocols, secrets};
 use crate::observability::{events, monitoring, telemetry};
 use crate::rest::{api, bad_input, coverage, lists, names, regions, warnings};
 use crate::sandboxes::{
-    commands, isolation, moves, ordinary_tasks, resources, resumed_memory, services, settings, termination,
-    toolbox, warm_pools,
+    commands, default_isolation, isolation, moves, ordinary_tasks, resources, resumed_memory, services,
+    settings, termination, toolbox, warm_pools,
 };
 use crate::storage::{buckets, checkpoints, databases, disks, volumes};
 use crate::{TestCase, catch_panic};
@@ -48,7 +48,7 @@ pub fn groups() -> Vec<Group> {
         Group {
             suite: Suite::Default,
             runtime: Runtime::Gvisor,
-            concurrent: ON_GVISOR.concat(),
+            concurrent: [&ON_GVISOR.concat(), default_isolation::GVISOR_TESTS].concat(),
             exclusive: [moves::EXCLUSIVE_TESTS, resumed_memory::EXCLUSIVE_TESTS, services::NODE_LOSS_TESTS]
                 .concat(),
         },

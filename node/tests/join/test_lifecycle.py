@@ -13,7 +13,7 @@ from machines import TIMEOUT_S, WORK, ClusterTest, wait_until
 class Lifecycle(ClusterTest):
     def test_five_nodes_in_two_regions_are_joined_and_replaced(self):
         first = self.create_cluster()
-        self.assertIn("sudo atoll cluster init --enable --isolation gvisor", first.install_output)
+        self.assertIn("sudo atoll cluster init --enable", first.install_output)
         self.assertNotRegex(first.install_output, "(?m)^wrong.*runner")
         os.environ["SSL_CERT_FILE"] = shutil.copy(first.var_lib / "atoll/ca.pem", WORK)
         nodes = {first: "eu"} | {self.join(region): region for region in ("eu", "eu", "us", "us")}

@@ -23,13 +23,16 @@ class Install(ReleaseTest):
         self.wait_until_healthy()
         self.assertEqual(self.cluster()["clusterId"], self.cluster_id)
 
-    def test_1_one_install_creates_one_cluster(self):
+    def test_1_one_install_creates_one_cluster_on_gvisor(self):
         machines = self.kubernetes.running_machines()
         founders = [machine for machine in machines if (machine.var_lib / "atoll.runner/first-key").exists()]
         self.assertEqual(len(founders), 1)
         self.assertEqual(
             {(machine.var_lib / "atoll/ca.pem").read_text() for machine in machines}, {self.ca.read_text()}
         )
+        self.assertIn("gVisor", self.eventually("run -- dmesg"))
+        # The later tests need sandboxes whose paused memory cannot move.
+        self.eventually("cluster isolation shared-kernel")
 
     def test_2_the_service_carries_the_api_previews_and_ssh(self):
         address = self.get("service atoll")["spec"]["clusterIP"]

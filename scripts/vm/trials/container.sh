@@ -12,6 +12,8 @@ note "the node is ready"
 mkdir -p /root/small/bin && cp /srv/atoll/released/busybox /root/small/bin/sh
 tar -C /root/small -c . | docker import - small:1 >/dev/null && docker save --output /root/small.tar small:1
 atoll() { DAYTONA_API_KEY=$(cat /root/key) /srv/atoll/target/release/atoll "$@" >/dev/null; }
+# In emulation, gVisor could miss the sandbox's start deadline.
+atoll cluster isolation shared-kernel
 atoll image import /root/small.tar
 atoll snapshot create small --image small:1
 id=$(create '{"snapshot": "small"}')

@@ -1,4 +1,4 @@
-# Installs gVisor and makes it the default level, as install.sh does.
+# Installs gVisor and makes it the default level.
 # shellcheck shell=bash disable=SC2154
 if [ -s /root/sandbox ]; then ask -X DELETE "$api/api/sandbox/$(cat /root/sandbox)" >/dev/null; fi
 rm -f /root/sandbox

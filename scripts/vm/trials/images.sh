@@ -61,7 +61,7 @@ cli snapshot delete compressed
 note "the image is $host_images"
 if [ "$host_images" = unpacked ]; then exit 0; fi
 
-atoll dev --nodes 2 --separate-layers --base-port 9300 --image seed:latest --cache-dir "$work/cache" --data-dir "$work/dev" \
+atoll dev --runtime embedded --nodes 2 --separate-layers --base-port 9300 --image seed:latest --cache-dir "$work/cache" --data-dir "$work/dev" \
   --ready-file "$work/ready.json" >"$work/dev.log" 2>&1 &
 dev=$!
 trap '[ $? = 0 ] || tail -n 20 "$work/dev.log" "$work"/dev/*/*.log; kill $dev; wait $dev' EXIT

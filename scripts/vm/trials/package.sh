@@ -19,7 +19,7 @@ rm -r /var/cache/atoll && traces >/root/before
 
 dpkg -i "$package" "$base"
 [ "$(systemctl is-active atoll-node atoll-runner | sort -u)" = inactive ] || fail "a service started without a cluster"
-atoll cluster init --enable >/root/key || fail "cluster init --enable"
+atoll cluster init --enable --isolation shared-kernel >/root/key || fail "cluster init --enable"
 note "installed"
 id=$(create)
 run "$id" 'echo kept >/home/daytona/note; setsid nohup sleep 7777 >/dev/null 2>&1 & echo' >/dev/null

@@ -55,6 +55,9 @@ until_prints 120 200 curl -s --cacert /var/lib/atoll/ca.pem -o /dev/null -w '%{h
 if curl -s -o /dev/null http://$machine:9100/api/health; then fail "plain HTTP is served despite httpsOnly"; fi
 note "only HTTPS is served"
 
+# The checks below concern the host's AppArmor and OOM killer.
+ask --fail -X PUT "$api/api/cluster/isolation" -d '{"isolation": "shared-kernel"}'
+
 id=$(create)
 [ "$(find /sys/fs/cgroup -name 'atoll-*' -printf '%h\n')" = "$cgroup" ] || fail "the sandboxes' cgroups are outside the pod"
 runner=$(pgrep --oldest --full '^atoll runner')

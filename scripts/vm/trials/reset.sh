@@ -5,6 +5,6 @@ atoll node reset --yes || fail "node reset"
 [ "$(systemctl is-enabled atoll-runner atoll-node | sort -u)" = disabled ] || fail "the services are still enabled"
 [ -z "$(pgrep atoll-daemon)" ] || fail "a sandbox still runs"
 rm -f /root/sandbox
-atoll cluster init --enable >/root/key || fail "cluster init --enable after a reset"
+atoll cluster init --enable --isolation shared-kernel >/root/key || fail "cluster init --enable after a reset"
 create >/dev/null
 note "reset and initialized again"

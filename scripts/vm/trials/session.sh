@@ -1,5 +1,5 @@
 # README's first way: a throwaway cluster from a login session, beside the services.
-atoll dev --nodes 1 --base-port 9300 --ready-file /root/ready.json >/root/dev.log 2>&1 &
+atoll dev --runtime embedded --nodes 1 --base-port 9300 --ready-file /root/ready.json >/root/dev.log 2>&1 &
 dev=$!
 until_prints 120 there bash -c 'test -s /root/ready.json && echo there'
 (

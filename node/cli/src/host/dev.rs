@@ -19,7 +19,7 @@ use atoll_api::ids::NodeId;
 use atoll_api::isolation::Isolation;
 use atoll_certs::identity::NodeIdentity;
 use atoll_cluster::membership::bootstrap;
-use atoll_common::config::{RuntimeKind, default_image};
+use atoll_common::config::{RuntimeConfig, RuntimeKind, default_image};
 use atoll_process::runtimes::LoadDaemon;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
@@ -28,7 +28,7 @@ use crate::args::{ApiArgs, DevArgs};
 use crate::client::Client;
 use crate::commands::login;
 use crate::host::host_ranges::{HostRanges, UID_RANGES};
-use crate::host::{base_snapshot, readiness};
+use crate::host::{base_snapshot, isolation, readiness};
 use crate::terminal;
 use member::Member;
 
@@ -74,13 +74,17 @@ pub async fn run(args: DevArgs, daemon: LoadDaemon, cancel: CancellationToken) -
     ensure!(!args.regions.is_empty(), "--regions needs at least one name");
     let last_port = u32::from(args.base_port) + args.nodes as u32 * u32::from(PORTS_PER_NODE);
     ensure!(last_port <= u32::from(u16::MAX), "--base-port is too high for {} nodes", args.nodes);
+    let kind = args.runtime.unwrap_or_default();
+    if cluster_level(&args) == Isolation::Gvisor {
+        isolation::require_gvisor(&RuntimeConfig { kind, ..RuntimeConfig::default() }, "--runtime embedded")?;
+    }
 
     let (root, _temporary) = data_dir(&args)?;
     if let Some(path) = &args.ready_file {
         remove_stale_ready_file(path)?;
     }
     // Docker has its own image store, and a non-default image may come from a registry.
-    if args.runtime != RuntimeKind::Docker && args.image == default_image() {
+    if kind != RuntimeKind::Docker && args.image == default_image() {
         base_snapshot::ensure_cached(&args.cache_dir, &cancel).await?;
     }
     let mut nodes = configure(&args, &root)?;
@@ -91,6 +95,15 @@ pub async fn run(args: DevArgs, daemon: LoadDaemon, cancel: CancellationToken) -
         (Err(error), Err(cleanup_error)) => bail!("{error:#}; cleanup also failed: {cleanup_error:#}"),
         (outcome, cleanup) => outcome.and(cleanup),
     }
+}
+
+fn cluster_level(args: &DevArgs) -> Isolation {
+    args.isolation.unwrap_or(match args.runtime {
+        None | Some(RuntimeKind::Gvisor) => Isolation::Gvisor,
+        Some(RuntimeKind::Embedded | RuntimeKind::Docker) => Isolation::SharedKernel,
+        // These nodes run every sandbox in a virtual machine, but offer that level only once a test guest has booted.
+        Some(RuntimeKind::Vm) => Isolation::SharedKernel,
+    })
 }
 
 /// Starts the cluster and runs it until cancelled. The caller tears down `nodes`.
@@ -105,7 +118,7 @@ async fn serve(
         node.start_runner()?;
     }
     let bootstrapped =
-        bootstrap::init_cluster(&nodes[0].config, bootstrap::PrivateNetworks::Open, Isolation::SharedKernel)
+        bootstrap::init_cluster(&nodes[0].config, bootstrap::PrivateNetworks::Open, cluster_level(args))
             .context("bootstrap the cluster")?;
     let api = |node: &Member| ApiArgs {
         api_url: Some(format!("http://{}/api", node.config.listen.http)),
@@ -145,7 +158,7 @@ async fn serve(
             "--region".into(),
             nodes[0].config.region.to_string(),
             "--runtime".into(),
-            args.runtime.to_string(),
+            nodes[0].config.runtime.kind.to_string(),
             "--image".into(),
             args.image.clone(),
             "--cache-dir".into(),

@@ -2,7 +2,7 @@
 //!
 //! The node is created by a child process, which drops its privileges. This process stays root to start the services.
 
-use std::io::{ErrorKind, IsTerminal};
+use std::io::ErrorKind;
 use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use atoll_certs::ca::CaCertificate;
 use atoll_certs::identity::NodeIdentity;
 use atoll_cluster::membership::bootstrap::ensure_uninitialized;
 use atoll_cluster::membership::joining::JoinTarget;
-use atoll_common::config::{Config, RuntimeKind, SYSTEM_CONFIG, setting_variables};
+use atoll_common::config::{Config, SYSTEM_CONFIG, setting_variables};
 use atoll_common::files::write_public;
 use futures_util::future::LocalBoxFuture;
 
@@ -64,20 +64,8 @@ pub fn init(args: &InitArgs) -> LocalBoxFuture<'_, Result<ExitCode>> {
         }
         start(&config).await?;
         eprintln!("To add a machine, run: sudo atoll cluster token create");
-        recommend_gvisor(args);
         Ok(ExitCode::SUCCESS)
     })
-}
-
-/// Recommends gVisor to an operator at a terminal who has not chosen a level.
-pub fn recommend_gvisor(args: &InitArgs) {
-    let is_chosen = args.isolation.is_some() || args.setup.generate.runtime != RuntimeKind::default();
-    if !is_chosen && std::io::stderr().is_terminal() {
-        eprintln!(
-            "By default, sandboxes share this host's kernel. For untrusted code, we recommend gVisor:\n  \
-             atoll cluster isolation gvisor"
-        );
-    }
 }
 
 /// Joins the cluster, or completes an earlier join that did not start the services.
@@ -172,7 +160,9 @@ pub(super) fn create_node_with(
 fn child_command(target: Option<&JoinTarget>, isolation: Option<Isolation>) -> Result<Command> {
     let mut command = Command::new(std::env::current_exe().context("find this program")?);
     match target {
-        None => command.args(["cluster", "init", "--isolation", isolation.unwrap_or_default().name()]),
+        None => command
+            .args(["cluster", "init"])
+            .args(isolation.map(|level| format!("--isolation={}", level.name()))),
         Some(JoinTarget { token, peers }) => {
             let token = token.clone().with_peers(peers.clone());
             command.args(["node", "join", "--no-start"]).env("ATOLL_JOIN_TOKEN", token.reveal())

@@ -3,9 +3,9 @@
 
 use std::time::SystemTime;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use atoll_api::ids::{NodeId, OrganizationId, SnapshotId, UserId};
-use atoll_api::isolation::{Isolation, IsolationSet};
+use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::Resources;
 use atoll_api::tokens::ApiKey;
 use atoll_certs::ca::ClusterCa;
@@ -76,11 +76,6 @@ pub fn init_cluster(
     private_networks: PrivateNetworks,
     isolation: Isolation,
 ) -> Result<Bootstrapped> {
-    ensure!(
-        IsolationSet::of_node(config.runtime.isolation(), config.runtime.vm().is_some()).contains(isolation),
-        "this node does not offer {}; install it and use the embedded runtime, or omit --isolation",
-        isolation.title()
-    );
     let layout = config.layout();
     prepare_data_dir(config)?;
     let denies_private_networks = private_networks == PrivateNetworks::Denied;

@@ -115,7 +115,16 @@ fn exhausted_token(world: &World) {
 fn wrong_pin(world: &World) {
     let dir = tempfile::tempdir().unwrap();
     let foreign = Command::new(env!("CARGO_BIN_EXE_atoll"))
-        .args(["cluster", "init", "--region", "eu", "--base-port", "40020", "--data-dir"])
+        .args([
+            "cluster",
+            "init",
+            "--isolation=shared-kernel",
+            "--region",
+            "eu",
+            "--base-port",
+            "40020",
+            "--data-dir",
+        ])
         .arg(dir.path().join("other"))
         .output()
         .expect("atoll runs");
@@ -227,7 +236,16 @@ fn join_and_remove(world: &World) {
 fn stopped_early(world: &World) {
     let dir = tempfile::tempdir().unwrap();
     let atoll = || Command::new(env!("CARGO_BIN_EXE_atoll"));
-    let init = ["cluster", "init", "--region", "eu", "--base-port", "30520", "--data-dir"];
+    let init = [
+        "cluster",
+        "init",
+        "--isolation=shared-kernel",
+        "--region",
+        "eu",
+        "--base-port",
+        "30520",
+        "--data-dir",
+    ];
     assert!(atoll().args(init).arg(dir.path()).output().unwrap().status.success());
     // The node blocks during startup, because there is no runner.
     let start = ["node", "start", "--config"];
@@ -242,7 +260,12 @@ fn stopped_early(world: &World) {
 
 fn private_networks(world: &World) {
     let denied = |config: &Path| Config::load(config).unwrap().denied().unwrap().networks.len();
-    let first = ExtraNode::create(&world.cluster, "first", &["cluster", "init", "--region", "eu"]).unwrap();
+    let first = ExtraNode::create(
+        &world.cluster,
+        "first",
+        &["cluster", "init", "--isolation=shared-kernel", "--region", "eu"],
+    )
+    .unwrap();
     let token = world.eventually(TIMEOUT, || {
         let request = world.http.post(format!("{}/api/cluster/tokens", first.http()));
         let response = world.try_send(request.bearer_auth(first.output.trim()).json(&json!({})));

@@ -1,5 +1,4 @@
-//! Tests the cluster's default and minimum isolation levels, and the level that sandboxes report. Each test has its
-//! own cluster.
+//! Tests the cluster's default and minimum isolation levels, and the level that sandboxes report.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,32 +6,45 @@ use std::process::Command;
 use atoll_testkit::Suite;
 use atoll_testkit::dev::{DevCluster, Runtime};
 use atoll_testkit::extra_node::ExtraNode;
+use atoll_testkit::s3::{ACCESS_KEY_ID, BUCKET, S3, SECRET_KEY};
 use atoll_wait::TIMEOUT;
 use libtest_mimic::Trial;
 use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::auth::organizations::Tenant;
-use crate::catch_panic;
 use crate::harness::world::{TestSandbox, World};
+use crate::{TestCase, catch_panic};
 
 const ATOLL: &str = env!("CARGO_BIN_EXE_atoll");
 const GVISOR: &str = "gvisor";
 const SHARED: &str = "shared-kernel";
 
+/// Tests for a shared cluster whose level is gVisor.
+pub const GVISOR_TESTS: &[TestCase] = &[
+    ("no_api_accepts_a_label_below_the_clusters_level", weaker_label),
+    ("a_new_cluster_without_gvisor_fails_with_both_remedies", without_gvisor),
+    ("the_binary_installs_the_included_gvisor", install_gvisor),
+];
+
+/// Each of these tests has its own cluster.
 pub fn tests() -> Vec<Trial> {
     vec![
-        trial("applies_only_to_new_sandboxes", Runtime::Embedded, new_sandboxes),
-        trial("applies_to_warm_pools_and_builds", Runtime::Embedded, pools_and_builds),
-        trial("is_set_by_cluster_init", Runtime::Embedded, init),
-        trial("cannot_lower_the_level_of_a_node", Runtime::Gvisor, node_minimum),
+        trial("applies_only_to_new_sandboxes", Some(Runtime::Embedded), new_sandboxes),
+        trial("applies_to_warm_pools_and_builds", Some(Runtime::Embedded), pools_and_builds),
+        trial("is_gvisor_after_cluster_init", Some(Runtime::Embedded), init),
+        trial("is_gvisor_in_a_development_cluster", None, development_cluster),
+        trial("cannot_lower_the_level_of_a_node", Some(Runtime::Gvisor), node_minimum),
     ]
 }
 
-fn trial(name: &str, runtime: Runtime, body: fn(&World)) -> Trial {
+fn trial(name: &str, runtime: Option<Runtime>, body: fn(&World)) -> Trial {
     Suite::Gvisor.test(&format!("default_isolation::{name}"), move || {
-        let cluster =
-            DevCluster::start(Path::new(ATOLL), runtime, 2, "eu").map_err(|error| format!("{error:#}"))?;
+        let cluster = match runtime {
+            Some(runtime) => DevCluster::start(Path::new(ATOLL), runtime, 2, "eu"),
+            None => DevCluster::start_with_default_runtime(Path::new(ATOLL), 2),
+        };
+        let cluster = cluster.map_err(|error| format!("{error:#}"))?;
         let world = World::new(cluster);
         let result = catch_panic(|| body(&world));
         if result.is_err() {
@@ -175,14 +187,14 @@ fn pools_and_builds(world: &World) {
 }
 
 fn init(world: &World) {
-    let command = ["cluster", "init", "--region", "eu", "--isolation", GVISOR];
+    let command = ["cluster", "init", "--region", "eu"];
     let first = ExtraNode::create(&world.cluster, "first", &command).unwrap();
     world.eventually(TIMEOUT, || {
         let request =
             world.http.get(format!("{}/api/cluster", first.http())).bearer_auth(first.output.trim());
         let response = world.try_send(request).ok().filter(|response| response.status == 200);
         let cluster = response.map(|response| response.json()).unwrap_or_default();
-        (cluster["defaultIsolation"] == GVISOR, cluster)
+        (cluster["defaultIsolation"] == GVISOR && cluster["minIsolation"].is_null(), cluster)
     });
 
     let dir = tempfile::tempdir().unwrap();
@@ -193,11 +205,88 @@ fn init(world: &World) {
     assert!(!refused.status.success() && message.contains("does not offer gVisor"), "{message}");
 }
 
+fn weaker_label(world: &World) {
+    let (ready, base) = (&world.cluster.ready, &world.cluster.node(1).http);
+    let labels = &on_shared_kernel()["labels"];
+    let build = json!({ "dockerfileContent": format!("FROM {}", ready.default_snapshot) });
+    for (path, body) in [
+        ("api/sandbox", json!({ "labels": labels })),
+        ("api/sandbox", json!({ "labels": labels, "buildInfo": build })),
+        ("api/v2/sandboxes", json!({ "labels": labels })),
+        ("e2b/sandboxes", json!({ "templateID": ready.default_snapshot, "metadata": labels })),
+    ] {
+        let request = world.http.post(format!("{base}/{path}")).json(&body);
+        let request = match path.starts_with("e2b") {
+            true => request.header("x-api-key", &ready.api_key),
+            false => request.bearer_auth(&ready.api_key),
+        };
+        let refusal = world.send(request).expect(403).body;
+        assert!(refusal.contains("requires gVisor"), "{path}: {refusal}");
+    }
+}
+
+fn without_gvisor(_: &World) {
+    const HIDE_RUNSC: &str = r#"
+        for runsc in /usr/{,local/}{bin,lib/atoll/gvisor}/runsc; do
+            [ ! -e $runsc ] || mount --bind /dev/null $runsc
+        done
+        exec timeout 60 env PATH=/nowhere "$@""#;
+    let init = ["cluster", "init", "--region", "eu"];
+    for (command, opt_out) in [(&init[..], "--isolation shared-kernel"), (&["dev"], "--runtime embedded")] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut atoll = Command::new("unshare");
+        atoll.args(["--mount", "bash", "-ec", HIDE_RUNSC, "bash", ATOLL]).args(command);
+
+        let output = atoll.arg("--data-dir").arg(dir.path()).output().unwrap();
+
+        let message = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{message}");
+        assert!(message.contains("atoll node install-gvisor") && message.contains(opt_out), "{message}");
+        assert!(!dir.path().join("identity").exists(), "{command:?} created a node");
+    }
+}
+
+/// The embedded scripts equal those of the checkout, so they find the suite's build in the cache.
+fn install_gvisor(_: &World) {
+    let dir = tempfile::tempdir().unwrap();
+    let mut atoll = Command::new(ATOLL);
+
+    let output = atoll.args(["node", "install-gvisor", "gvisor"]).current_dir(dir.path()).output().unwrap();
+
+    let log = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && !log.contains("building gVisor"), "{log}");
+    let version = Command::new(dir.path().join("gvisor/runsc")).arg("--version").output().unwrap().stdout;
+    assert!(String::from_utf8_lossy(&version).contains("+atoll."), "{version:?}");
+}
+
+/// The nodes also offer the shared kernel, so only the cluster's level keeps anything on gVisor.
+fn development_cluster(world: &World) {
+    let dir = tempfile::tempdir().unwrap();
+    let s3 = S3::start(dir.path()).unwrap();
+    let bucket = json!({
+        "endpoint": s3.endpoint(), "bucket": BUCKET, "accessKeyId": ACCESS_KEY_ID, "secretAccessKey": SECRET_KEY,
+    });
+    for volume in [json!({ "name": "disk" }), json!({ "name": "bucket", "bucket": bucket })] {
+        world.api(0, Method::POST, "/volumes", Some(volume.clone())).expect(200);
+        let mut request = json!({ "volumes": [{ "volumeId": volume["name"], "mountPath": "/data" }] });
+        assert_level(world, &world.create_with(0, request.clone()), GVISOR);
+        request["labels"] = on_shared_kernel()["labels"].take();
+        world.api(0, Method::POST, "/sandbox", Some(request)).expect(403);
+    }
+    assert_level(world, &world.create(1), GVISOR);
+    weaker_label(world);
+
+    set_levels(world, GVISOR, Some(SHARED));
+
+    assert_level(world, &world.create_with(1, on_shared_kernel()), SHARED);
+}
+
 fn node_minimum(world: &World) {
+    set_levels(world, SHARED, None);
     let sandbox = world.create(0);
     assert_level(world, &sandbox, GVISOR);
     let info = world.get(0, &format!("/sandbox/{}", sandbox.id)).expect(200).json();
     assert_eq!(info["sandboxClass"], "container", "the class must not depend on the node");
     assert_e2b_level(world, GVISOR);
-    assert_level(world, &world.create_with(0, json!({ "labels": { "atoll/isolation": SHARED } })), GVISOR);
+    assert_level(world, &world.create_with(0, on_shared_kernel()), GVISOR);
 }

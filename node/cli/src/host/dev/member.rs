@@ -70,13 +70,17 @@ impl Member {
             base_port: args.base_port + index as u16 * PORTS_PER_NODE,
             image: args.image.clone(),
             cache_dir: args.cache_dir.clone(),
-            runtime: args.runtime,
+            runtime: args.runtime.unwrap_or_default(),
             preview_domain: None,
             node_user: geteuid().is_root().then(|| Account::from_uid(FIRST_NODE_UID + number)),
         };
         let region = &args.regions[index % args.regions.len()];
         let mut config = config_file::from_options(&options, region)?;
         let config_path = config_file::prepare_path(&config)?;
+        if args.runtime.is_none() {
+            // The node must offer gVisor even if its user cannot see the directory, or it restarts with another PATH.
+            config.runtime.runsc = config.runtime.gvisor().map(|gvisor| gvisor.runsc);
+        }
         // Users who try out Atoll often run a registry on the same machine.
         config.runtime.private_registries = ["*".to_owned()].into();
         config.runtime.private_buckets = LOOPBACK.map(str::to_owned).into();
