@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds Atoll on Debian, starts a three-node cluster, and runs a command in a sandbox through a node that does not own it.
+# Builds Atoll and gVisor on Debian, starts a three-node cluster, and runs a command in a sandbox through a node that does not own it.
 # Prints the duration of each step and leaves the cluster running. A second run reuses the packages and the build.
 #
 #   deploy/quickstart.sh              NODES=3  REGIONS=local  BASE_PORT=9100  may be set
@@ -22,6 +22,26 @@ stop_mesh() {
     for _ in $(seq 300); do kill -0 "$pid" 2>/dev/null || break; sleep 0.1; done
   fi
   rm -f "$state/dev.pid"
+}
+
+start_gvisor_build() {
+  gvisor_log=$(mktemp)
+  # In a process group of its own, so that stop_gvisor_build reaches the compilers.
+  set -m
+  "$root/deploy/gvisor.sh" --cached >"$gvisor_log" 2>&1 </dev/null &
+  gvisor_pid=$!
+  set +m
+}
+finish_gvisor_build() {
+  local gvisor
+  wait "$gvisor_pid" || { tail -n 30 "$gvisor_log" >&2; die "could not build gVisor; see the messages above"; }
+  gvisor_pid=
+  gvisor=$("$root/deploy/gvisor.sh" --cached)
+  PATH=$gvisor:$PATH
+}
+stop_gvisor_build() {
+  [ -z "${gvisor_pid:-}" ] || kill -- -"$gvisor_pid" 2>/dev/null || true
+  rm -f "${gvisor_log:-}"
 }
 
 base_snapshot() {
@@ -60,7 +80,7 @@ first_sandbox() {
   owner_pid=$(jq -r --arg owner "$owner" '.nodes[] | select(.id == $owner) | .pid' "$ready")
   # Use a node that does not own the sandbox, to show that any node can serve the request.
   other=$(jq -r --arg owner "$owner" '[.nodes[] | select(.id != $owner)][0] // .nodes[0] | .http' "$ready")
-  note "sandbox $sandbox runs on node $owner; running a command through $other:"
+  note "sandbox $sandbox runs on node $owner, isolated by $(jq -r .isolation <<<"$answer"); running a command through $other:"
   curl -fsS -X POST "$other/toolbox/$sandbox/process/execute" -H "Authorization: Bearer $key" \
     -H 'Content-Type: application/json' -d '{"command": "echo \"hello from $(hostname), as $(whoami), $(python3 --version)\""}' |
     jq -r .result | sed 's/^/   /' >&2
@@ -96,11 +116,6 @@ Next steps:
   # cluster status
   $atoll cluster status
 
-These sandboxes share this machine's kernel. For untrusted code, we recommend gVisor. To add it:
-
-  deploy/gvisor.sh /usr/local/bin && deploy/quickstart.sh    # replaces this cluster; export the new API key
-  $atoll cluster isolation gvisor
-
 This is the fast, unoptimized build: $atoll
 For installs and benchmarks, use 'cargo build --release --locked -p atoll-node', which makes target/release/atoll.
 
@@ -112,15 +127,17 @@ if [ "${1:-}" = stop ]; then
   exit
 fi
 need_root
-timed packages install_packages "${BUILD_PACKAGES[@]}" "${BASE_PACKAGES[@]}" "${RUNTIME_PACKAGES[@]}" jq openssh-client python3-venv
+timed packages install_packages "${BUILD_PACKAGES[@]}" "${BASE_PACKAGES[@]}" "${RUNTIME_PACKAGES[@]}" jq openssh-client patch python3-venv
 timed npm install_npm
 install_rust
-trap stop_build EXIT
-say "compiling Atoll in the background"
+trap 'stop_build; stop_gvisor_build' EXIT
+say "compiling Atoll and gVisor in the background"
 start_build fast --locked
+start_gvisor_build
 timed "base snapshot" base_snapshot
 say "waiting for the compiler"
 timed "rest of the build" finish_build
+timed "rest of gVisor" finish_gvisor_build
 timed mesh start_mesh
 timed "first sandbox" first_sandbox
 next_steps
