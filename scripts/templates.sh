@@ -48,9 +48,13 @@ check_chart() {
   rendered 12
   grep -q 'karpenter.sh/do-not-disrupt: "true"' "$work/objects.yml" || die "the pod lacks its annotation"
   [ "$(grep -c 'key: karpenter.sh/disrupted' "$work/objects.yml")" = 1 ] || die "only the node's pod must tolerate Karpenter's drain"
-  rendered 13 --set httpsOnly=true,ingress.enabled=true,filesSecret=files,env.ATOLL_RUNTIME_PARKED=4,priorityClassName=
+  rendered 13 --set ingress.enabled=true,filesSecret=files,env.ATOLL_RUNTIME_PARKED=4,priorityClassName=
+  grep -q 'ATOLL_LISTEN_HTTP, value: "127.0.0.1:9100"' "$work/objects.yml" || die "by default, nodes must serve plain HTTP on loopback only"
+  if grep -q 'targetPort: http }\|name: http }' "$work/objects.yml"; then die "the Service or the ingress uses plain HTTP by default"; fi
+  grep -q 'backend-protocol: HTTPS' "$work/objects.yml" || die "ingress-nginx would send plain HTTP to the HTTPS port"
   rendered 13 --set founder=one,basePort=9200,nodeSelector.pool=sandboxes,tolerations[0].operator=Exists,resources.limits.memory=8Gi \
-    --set ingress.enabled=true,ingress.className=nginx,ingress.tlsSecret=tls,ingress.annotations.a=b
+    --set httpsOnly=false,ingress.enabled=true,ingress.className=nginx,ingress.tlsSecret=tls,ingress.annotations.a=b
+  if grep -q 'ATOLL_LISTEN_HTTP\|backend-protocol' "$work/objects.yml"; then die "httpsOnly=false has no effect"; fi
   if sed s/hostNetwork/hostNet/ "$work/objects.yml" | conforms >/dev/null; then die "kubeconform takes a misspelt field"; fi
 }
 
@@ -64,5 +68,26 @@ check_module() (
   tofu test -no-color
 )
 
+# prepare_member LISTEN_HTTP HTTPS_ONLY: runs the module's first step on a simulated member of a cluster.
+prepare_member() {
+  unshare --map-root-user --mount bash -es "$@" "$root/deploy/terraform/machine.sh" <<'SCRIPT'
+mount -t tmpfs none /etc && mount -t tmpfs none /var/lib
+install -D /dev/null /var/lib/atoll/identity/node.pem
+mkdir /etc/atoll && echo "http = \"$1\"" >/etc/atoll/node.toml
+exec bash "$3" prepare "$2"
+SCRIPT
+}
+
+check_module_upgrade() {
+  local said
+  said=$(prepare_member 0.0.0.0:9100 unset 2>&1) && die "an upgrade would close the HTTP port without being told to"
+  [[ $said = *"https_only = false"* ]] || die "the error lacks its remedy: $said"
+  prepare_member 0.0.0.0:9100 true
+  prepare_member 0.0.0.0:9100 false
+  prepare_member 127.0.0.1:9100 unset
+}
+
+check_module_upgrade
+count_passed
 if provide helm $HELM; then check_chart; count_passed; else count_skipped "the Helm chart" "helm is missing"; fi
 if provide tofu $TOFU; then check_module; count_passed; else count_skipped "the Terraform module" "tofu is missing"; fi

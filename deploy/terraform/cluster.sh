@@ -39,7 +39,7 @@ prepare() {
   as_root "$MACHINE" "cat >$staged/machine.sh" <"$here/machine.sh"
   as_root "$MACHINE" "cat >$staged/atoll.deb" <"$PACKAGE"
   as_root "$MACHINE" "cat >$staged/node.toml" <<<"$CONFIGURATION"
-  step "$MACHINE" prepare </dev/null
+  step "$MACHINE" prepare "$HTTPS_ONLY" </dev/null
 }
 
 bring_up() {

@@ -9,6 +9,7 @@ first_key=/var/lib/atoll.runner/first-key
 export DEBIAN_FRONTEND=noninteractive
 
 is_member() { [ -e /var/lib/atoll/identity/node.pem ]; }
+serves_plain_http() { grep -q '^http = "0.0.0.0' $config; }
 
 # By its content: two builds may have one version. A node that runs is restarted by it.
 install_package() {
@@ -20,7 +21,13 @@ install_package() {
   echo "$sum" >installed
 }
 
+# prepare HTTPS_ONLY
 prepare() {
+  if [ "$1" = unset ] && is_member && serves_plain_http; then
+    echo "error: $(hostname) accepts API keys over plain HTTP, which is no longer the default." \
+      "Set https_only = true once its clients use HTTPS, or https_only = false to keep plain HTTP" >&2
+    exit 1
+  fi
   # It may be setting up apt. Whether all went well there is not ours to judge.
   if command -v cloud-init >/dev/null; then cloud-init status --wait >/dev/null || true; fi
   is_member && return
@@ -65,7 +72,7 @@ run() {
   systemctl enable --quiet --now --no-block atoll-runner atoll-node
   until is_ready "$1" 2>/dev/null; do wait_a_little; done
   echo "The API is at $(sed -n 's,^https = "\(https://.*\)",\1,p' $config)/api, and its CA certificate is in /var/lib/atoll/ca.pem"
-  if grep -q '^http = "0.0.0.0' $config; then echo "warning: port $1 serves unencrypted HTTP; set https_only = true" >&2; fi
+  if serves_plain_http; then echo "warning: port $1 serves unencrypted HTTP; set https_only = true" >&2; fi
 }
 
 # Without curl, which not every machine has.

@@ -7,6 +7,7 @@ terraform {
 
 locals {
   package_sha256 = filesha256(var.package)
+  https_only     = var.https_only != false
   ssh_addresses  = { for name, machine in var.machines : name => coalesce(machine.ssh_address, machine.address) }
   https_api_urls = { for name, machine in var.machines : name => "https://${machine.address}:${var.base_port + 1}/api" }
   configurations = {
@@ -14,7 +15,7 @@ locals {
       name             = name
       machine          = machine
       port             = var.base_port
-      https_only       = var.https_only
+      https_only       = local.https_only
       preview_domain   = var.preview_domain
       settings         = var.settings
       runtime_settings = var.runtime_settings
@@ -47,6 +48,7 @@ resource "terraform_data" "prepared" {
       MACHINE       = local.ssh_addresses[each.key]
       PACKAGE       = abspath(var.package)
       CONFIGURATION = local.configurations[each.key]
+      HTTPS_ONLY    = var.https_only == null ? "unset" : tostring(var.https_only)
     })
   }
 }

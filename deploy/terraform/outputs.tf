@@ -5,7 +5,7 @@ output "https_api_urls" {
 }
 
 output "api_urls" {
-  description = "Deprecated: use https_api_urls. These URLs are unencrypted unless https_only is set."
-  value       = var.https_only ? local.https_api_urls : { for name, machine in var.machines : name => "http://${machine.address}:${var.base_port}/api" }
+  description = "Deprecated: use https_api_urls. These URLs are unencrypted if https_only is false."
+  value       = local.https_only ? local.https_api_urls : { for name, machine in var.machines : name => "http://${machine.address}:${var.base_port}/api" }
   depends_on  = [terraform_data.cluster]
 }

@@ -51,9 +51,9 @@ variable "base_port" {
 }
 
 variable "https_only" {
-  description = "Serve plain HTTP on loopback only. Recommended; off by default so that existing HTTP clients keep working."
+  description = "Serve plain HTTP on loopback only. Null means true, but fails on a cluster that serves plain HTTP, whose clients would be disconnected."
   type        = bool
-  default     = false
+  default     = null
 }
 
 variable "settings" {

@@ -14,7 +14,7 @@ HELM=kubernetes-helm=4.2.0
 static_pod() {
   printf 'apiVersion: v1\nkind: Pod\nmetadata: { name: atoll }\n'
   helm template atoll "$root/deploy/helm/atoll" --show-only templates/daemonset.yaml \
-    --set agent.enabled=false,founder=sandboxes,image.tag=test,httpsOnly=true,resources.limits.memory=768Mi |
+    --set agent.enabled=false,founder=sandboxes,image.tag=test,resources.limits.memory=768Mi |
     sed -n '/^    spec:/,$ { s/^    //; s/secret: {[^}]*}/emptyDir: {}/; p }'
 }
 

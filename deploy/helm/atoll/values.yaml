@@ -32,8 +32,9 @@ service:
 # The first of the four ports that a node takes on its machine: HTTP, HTTPS, SSH, and UDP between nodes.
 basePort: 9100
 
-# Serve plain HTTP on loopback only, so that clients and the ingress must use HTTPS. Recommended for new installations.
-httpsOnly: false
+# Serve plain HTTP on loopback only, so that clients and the ingress must use HTTPS. null means true, but fails the upgrade
+# of a release that serves plain HTTP, whose clients would be disconnected.
+httpsOnly: null
 
 # Previews are served at {port}-{sandbox}.{previewDomain}: its wildcard must lead to the ingress, or to the machines' HTTPS port.
 previewDomain: preview.localhost

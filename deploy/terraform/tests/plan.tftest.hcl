@@ -54,8 +54,9 @@ run "a_region_that_is_not_one_word_is_refused" {
   expect_failures = [var.machines]
 }
 
-run "existing_http_urls_keep_working" {
+run "plain_http_is_served_on_request" {
   command = plan
+  variables { https_only = false }
 
   assert {
     condition     = output.api_urls.n1 == "http://n1.example.org:9100/api" && strcontains(local.configurations.n1, "http = \"0.0.0.0:9100\"")
@@ -63,9 +64,8 @@ run "existing_http_urls_keep_working" {
   }
 }
 
-run "https_only_keeps_plain_http_on_loopback" {
+run "plain_http_stays_on_loopback_by_default" {
   command = plan
-  variables { https_only = true }
 
   assert {
     condition     = strcontains(local.configurations.n1, "http = \"127.0.0.1:9100\"") && !strcontains(local.configurations.n1, "http://")

@@ -188,8 +188,8 @@ class Kubernetes:
     def kubectl(self, arguments, **options):
         return run("kubectl", *arguments.split(), env=self.environment, **options)
 
-    def helm(self, arguments):
-        return run("helm", *arguments.split(), env=self.environment, timeout_s=TIMEOUT_S + 60)
+    def helm(self, arguments, **options):
+        return run("helm", *arguments.split(), env=self.environment, timeout_s=TIMEOUT_S + 60, **options)
 
     def get(self, arguments):
         result = json.loads(self.kubectl(f"get {arguments} --output json").stdout)

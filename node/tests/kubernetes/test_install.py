@@ -15,7 +15,7 @@ class Install(ReleaseTest):
     @classmethod
     def setUpClass(cls):
         super().setUpClass()
-        cls.helm(f"install atoll {CHART} --set httpsOnly=true,service.host={SERVICE} {WAIT}")
+        cls.helm(f"install atoll {CHART} --set service.host={SERVICE} {WAIT}")
         cls.read_credentials()
         cls.cluster_id = cls.cluster()["clusterId"]
 

@@ -26,7 +26,9 @@ class Upgrade(ReleaseTest):
             self.eventually(f"sandbox exec {name}", f"echo {name} >~/file")
         before, nodes, pods = self.cluster(), self.node_ids(), self.pod_identities()
 
-        self.helm(f"upgrade atoll {CHART} --reuse-values")
+        upgrade = f"upgrade atoll {CHART} --reset-then-reuse-values"
+        self.assertIn("Set httpsOnly=true", self.helm(upgrade, check=False).stderr)
+        self.helm(f"{upgrade} --set httpsOnly=false")
         self.kubectl(f"rollout status deployment atoll-agent --timeout {TIMEOUT_S - 10}s")
         self.wait_until_healthy()
         self.assertEqual(self.pod_identities(), pods)
@@ -50,7 +52,7 @@ class Upgrade(ReleaseTest):
         for name in names:
             self.eventually(f"sandbox stop {name}")
         self.helm(f"uninstall atoll --cascade foreground {WAIT}")
-        self.helm(f"install atoll {CHART} --set region=eu,basePort=9200 {WAIT}")
+        self.helm(f"install atoll {CHART} --set region=eu,basePort=9200,httpsOnly=false {WAIT}")
         self.wait_until_healthy()
 
         self.assertEqual(self.cluster()["clusterId"], before["clusterId"])

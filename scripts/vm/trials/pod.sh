@@ -52,7 +52,7 @@ find_container() {
 find_container
 cp /var/lib/atoll.runner/first-key /root/key
 until_prints 120 200 curl -s --cacert /var/lib/atoll/ca.pem -o /dev/null -w '%{http_code}' https://$machine:9101/api/health/ready
-if curl -s -o /dev/null http://$machine:9100/api/health; then fail "plain HTTP is served despite httpsOnly"; fi
+if curl -s -o /dev/null http://$machine:9100/api/health; then fail "plain HTTP is served by default"; fi
 note "only HTTPS is served"
 
 # The checks below concern the host's AppArmor and OOM killer.

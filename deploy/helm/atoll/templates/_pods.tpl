@@ -4,6 +4,19 @@
 {{- mergeOverwrite $defaults (.Values.agent | default dict) | toYaml }}
 {{- end }}
 
+{{- /* Expands to nothing if the nodes serve plain HTTP to other machines. */}}
+{{- define "atoll.httpsOnly" -}}
+{{- if kindIs "invalid" .Values.httpsOnly }}
+{{- $service := lookup "v1" "Service" .Release.Namespace .Release.Name | default dict }}
+{{- range dig "spec" "ports" list $service }}
+{{- if eq .name "http" }}
+{{- fail "this release accepts API keys over plain HTTP, which is no longer the default. Set httpsOnly=true once its clients use HTTPS, or httpsOnly=false to keep plain HTTP" }}
+{{- end }}
+{{- end }}true
+{{- else if .Values.httpsOnly }}true
+{{- end }}
+{{- end }}
+
 {{- /* Shared by the nodes and the agents, which must run on the same machines. */}}
 {{- define "atoll.podSpec" -}}
 # A Service named atoll would add ATOLL_* variables, which is the prefix of the node's settings.

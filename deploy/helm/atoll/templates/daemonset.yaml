@@ -59,7 +59,7 @@ spec:
             {{- else }}
             - { name: ATOLL_FOUNDER, value: {{ .Values.founder | quote }} }
             {{- end }}
-            {{- if .Values.httpsOnly }}
+            {{- if include "atoll.httpsOnly" . }}
             - { name: ATOLL_LISTEN_HTTP, value: "127.0.0.1:{{ .Values.basePort }}" }
             {{- end }}
             {{- range $name, $value := $env }}
@@ -72,7 +72,7 @@ spec:
             - { name: mesh, containerPort: {{ add .Values.basePort 3 }}, protocol: UDP }
           readinessProbe:
             # With httpsOnly, this port is open only on loopback, which the pod shares with the kubelet.
-            httpGet: { {{ if .Values.httpsOnly }}host: 127.0.0.1, {{ end }}path: /api/health, port: http }
+            httpGet: { {{ if include "atoll.httpsOnly" . }}host: 127.0.0.1, {{ end }}path: /api/health, port: http }
             periodSeconds: 5
             timeoutSeconds: 5
           resources: {{- toYaml .Values.resources | nindent 12 }}

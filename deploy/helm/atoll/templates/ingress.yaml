@@ -1,11 +1,13 @@
 {{- if .Values.ingress.enabled }}
 {{- $previews := printf "*.%s" .Values.previewDomain }}
+{{- $httpsOnly := include "atoll.httpsOnly" . }}
+{{- $defaults := empty $httpsOnly | ternary dict (dict "nginx.ingress.kubernetes.io/backend-protocol" "HTTPS") }}
 apiVersion: networking.k8s.io/v1
 kind: Ingress
 metadata:
   name: {{ .Release.Name }}
   labels: {{- include "atoll.labels" . | nindent 4 }}
-  {{- with .Values.ingress.annotations }}
+  {{- with merge (deepCopy (.Values.ingress.annotations | default dict)) $defaults }}
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:
@@ -23,6 +25,6 @@ spec:
         paths:
           - path: /
             pathType: Prefix
-            backend: { service: { name: {{ $.Release.Name }}, port: { name: {{ if $.Values.httpsOnly }}https{{ else }}http{{ end }} } } }
+            backend: { service: { name: {{ $.Release.Name }}, port: { name: {{ if $httpsOnly }}https{{ else }}http{{ end }} } } }
     {{- end }}
 {{- end }}

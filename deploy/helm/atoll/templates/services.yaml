@@ -25,7 +25,7 @@ spec:
   {{- end }}
   selector: {{- include "atoll.selector" . | nindent 4 }}
   ports:
-    {{- if not .Values.httpsOnly }}
+    {{- if not (include "atoll.httpsOnly" .) }}
     - { name: http, port: 9100, targetPort: http }
     {{- end }}
     - { name: https, port: 9101, targetPort: https, appProtocol: https }
