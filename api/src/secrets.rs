@@ -15,6 +15,8 @@ use crate::egress::{Domain, Scope};
 /// The prefix of every placeholder. Random hex digits follow it.
 pub const PLACEHOLDER_PREFIX: &str = "dtn_secret_";
 pub const HTTPS_PORT: u16 = 443;
+/// Allows any host on [`HTTPS_PORT`]. It is stored as an empty list of hosts.
+pub const ANY_HOST: &str = "*";
 
 /// A host that may receive a secret, such as `api.example.org`, `*.example.org` or `example.org:8443`. The
 /// port defaults to 443. Methods and a path limit the requests, as in `GET example.org/docs/**`.

@@ -15,8 +15,11 @@ pub struct Secret {
     pub description: Option<String>,
     /// The text that a sandbox sees instead of the value.
     pub placeholder: String,
-    /// The hosts that may receive the value. An empty list allows any host.
+    /// The hosts that may receive the value. An empty list allows any host, unless `headerRulesOnly` is set.
     pub hosts: Vec<String>,
+    /// Whether only the header rules of E2B's API can use the secret. Setting `hosts` clears it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub header_rules_only: bool,
     /// Whether the value is also put into the path, query and body of requests.
     pub everywhere: bool,
     pub created_at: Timestamp,
@@ -32,7 +35,7 @@ pub struct CreateSecret {
     pub value: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub description: Option<String>,
-    /// Hosts such as `api.example.org` or `*.example.org`, with an optional port. If omitted or empty, any
+    /// Hosts such as `api.example.org` or `*.example.org`, with an optional port. If omitted, empty or `*`, any
     /// host is allowed on port 443. Methods and a path limit the requests, as in `GET example.org/docs/**`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hosts: Option<Vec<String>>,

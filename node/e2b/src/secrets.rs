@@ -1,4 +1,5 @@
-//! Secrets. They are Atoll's own, and clients address them by ID or by name.
+//! Secrets. They are Atoll's own, and clients address them by ID or by name. This API has no hosts, so its secrets
+//! reach only the domains of the header rules that refer to them.
 
 use std::collections::BTreeMap;
 

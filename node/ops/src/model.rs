@@ -198,6 +198,7 @@ pub struct RegistrySpec {
 pub struct SecretSpec {
     pub value: Option<Password>,
     pub description: Option<String>,
+    /// An empty list allows any host. By default, only header rules can use the secret.
     pub hosts: Option<Vec<String>>,
     pub everywhere: Option<bool>,
     #[serde(default, skip_serializing_if = "Option::is_none")]

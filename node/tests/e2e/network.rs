@@ -8,4 +8,5 @@ pub mod egress;
 pub mod frameworks;
 pub mod links;
 pub mod protocols;
+mod secret_hosts;
 pub mod secrets;

@@ -20,8 +20,12 @@ pub struct SecretRecord {
     /// The immutable placeholder that sandboxes see instead of the value.
     pub placeholder: String,
     /// Hosts allowed to receive the value, in [`atoll_api::secrets::SecretHost`] format. Empty allows any
-    /// host.
+    /// host, unless `header_rules_only` is set.
     pub hosts: Vec<String>,
+    /// Whether the secret was created without a choice of hosts, so that only the domains of a sandbox's header rules
+    /// may receive it. No variable may hold its placeholder. Set only once the cluster is upgraded.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub header_rules_only: bool,
     /// Whether the value is also substituted in query strings and request bodies.
     pub everywhere: bool,
     /// The data key for `sealed_value`, sealed with the cluster secret and a label that includes the secret's

@@ -436,7 +436,7 @@ pub enum SecretCommand {
         /// The secret's name.
         name: String,
         /// A host that may receive the value, or a scope such as "GET example.org/docs/**". Repeatable.
-        /// Default: the current hosts, or any host for a new secret.
+        /// Required for a new secret; "*" allows any host. Default: the current hosts.
         #[arg(long = "host", value_name = "HOST")]
         hosts: Vec<String>,
         #[command(flatten)]

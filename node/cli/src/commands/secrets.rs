@@ -1,6 +1,7 @@
 //! `atoll secret`.
 
-use anyhow::Result;
+use anyhow::{Result, bail};
+use atoll_api::secrets::ANY_HOST;
 use atoll_api_rest::Secret;
 use reqwest::Method;
 use serde_json::json;
@@ -15,12 +16,19 @@ pub async fn run(command: SecretCommand) -> Result<()> {
     match command {
         SecretCommand::Set { name, hosts, api } => {
             let client = Client::new(&api)?;
-            let value = input::read_secret("value")?;
-            let mut body = json!({ "value": value });
-            if !hosts.is_empty() {
+            let existing = find_secret(&client, &name).await?;
+            if existing.is_none() && hosts.is_empty() {
+                bail!(
+                    "a new secret needs the hosts that may receive it: add --host HOST, or --host '*' for any host"
+                );
+            }
+            let mut body = json!({ "value": input::read_secret("value")? });
+            if hosts == [ANY_HOST] {
+                body["hosts"] = json!([]);
+            } else if !hosts.is_empty() {
                 body["hosts"] = json!(hosts);
             }
-            match find_secret(&client, &name).await? {
+            match existing {
                 Some(existing) => {
                     client.send(Method::PATCH, &format!("/secret/{}", existing.id), Some(body)).await?;
                 }
@@ -37,10 +45,7 @@ pub async fn run(command: SecretCommand) -> Result<()> {
                 views::resources::secrets(&items);
                 return Ok(());
             }
-            let hosts = |secret: &Secret| match secret.hosts.is_empty() {
-                true => "any host".to_owned(),
-                false => secret.hosts.join(" "),
-            };
+            let hosts = |secret: &Secret| views::resources::secret_hosts(secret, " ");
             if let Some(output) = output {
                 let rows = items.iter().map(|secret| [secret.name.clone(), hosts(secret)]);
                 return show(output, &items, || Table::new(["NAME", "HOSTS"], rows));

@@ -107,10 +107,17 @@ fn gib(size: u32) -> Cell {
     Cell::new(format!("{size} GiB"))
 }
 
+pub fn secret_hosts(secret: &Secret, separator: &str) -> String {
+    match (secret.header_rules_only, secret.hosts.is_empty()) {
+        (true, _) => "header rules only".to_owned(),
+        (false, true) => "any host".to_owned(),
+        (false, false) => secret.hosts.join(separator),
+    }
+}
+
 pub fn secrets(secrets: &[Secret]) {
     let rows = secrets.iter().map(|secret| {
-        let hosts = if secret.hosts.is_empty() { "any host".to_owned() } else { secret.hosts.join(", ") };
-        [Cell::new(&secret.name), Cell::time(secret.updated_at), Cell::new(hosts)]
+        [Cell::new(&secret.name), Cell::time(secret.updated_at), Cell::new(secret_hosts(secret, ", "))]
     });
     Table::new(["NAME", "UPDATED", "HOSTS"], rows)
         .sorted()

@@ -69,6 +69,7 @@ impl CatalogueHandler {
             name,
             description,
             placeholder: format!("{PLACEHOLDER_PREFIX}{}", hex::encode(rand::random::<[u8; 16]>())),
+            header_rules_only: hosts.is_none() && self.cluster.is_upgraded(),
             hosts: hosts.unwrap_or_default(),
             everywhere: everywhere.unwrap_or_default(),
             sealed_key: Vec::new(),
@@ -91,7 +92,9 @@ impl CatalogueHandler {
         for _ in 0..MAX_ATTEMPTS {
             let (_, before) = self.secret(caller, secret_id).await?;
             let SecretSpec { value, description, hosts, everywhere, metadata } = params.clone();
-            let is_widened = hosts.as_ref().is_some_and(|hosts| adds_hosts(&before.hosts, hosts))
+            let is_widened = hosts
+                .as_ref()
+                .is_some_and(|hosts| before.header_rules_only || adds_hosts(&before.hosts, hosts))
                 || everywhere == Some(true) && !before.everywhere;
             if is_widened && value.is_none() && caller.permissions.is_some() {
                 return Err(OpError::Forbidden(
@@ -107,6 +110,7 @@ impl CatalogueHandler {
             let key = Some(before.sealed_key.clone());
             let secret = SecretRecord {
                 description: description.or_else(|| before.description.clone()),
+                header_rules_only: before.header_rules_only && hosts.is_none(),
                 hosts: hosts.unwrap_or_else(|| before.hosts.clone()),
                 everywhere: everywhere.unwrap_or(before.everywhere),
                 updated_at_ms: now_ms(),
@@ -223,13 +227,21 @@ pub(crate) async fn resolve_secrets(
         cluster.read(|state| {
             let by_name: BTreeMap<&str, Uuid> =
                 state.secrets_of(caller.organization_id).map(|(id, secret)| (&*secret.name, *id)).collect();
-            let id_of = |name: &String| by_name.get(name.as_str()).copied().ok_or_else(|| name.clone());
+            let id_of = |name: &String| {
+                by_name.get(name.as_str()).copied().ok_or_else(|| format!("there is no secret named {name:?}"))
+            };
             // E2B's API stores names in lowercase.
             let id_in_rule =
-                |name: &String| id_of(name).or_else(|name| id_of(&name.to_ascii_lowercase()).or(Err(name)));
+                |name: &String| id_of(name).or_else(|error| id_of(&name.to_ascii_lowercase()).or(Err(error)));
             let mut ids = AttachedSecrets::default();
             for (variable, name) in &names.variables {
-                ids.variables.insert(variable.clone(), id_of(name)?);
+                let id = id_of(name)?;
+                if state.secrets.get(&id).is_some_and(|secret| secret.header_rules_only) {
+                    return Err(format!(
+                        "{name} has no hosts, so only header rules can use it; run `atoll secret set {name} --host HOST`"
+                    ));
+                }
+                ids.variables.insert(variable.clone(), id);
             }
             for (rule, name) in &names.header_rules {
                 ids.header_rules.insert(rule.clone(), name.as_ref().map(id_in_rule).transpose()?);
@@ -240,9 +252,9 @@ pub(crate) async fn resolve_secrets(
     if let Ok(found) = lookup() {
         return Ok(found);
     }
-    // The secret may have just been created through another node.
+    // The secret may have just been created or changed through another node.
     cluster.linearize().await.map_err(unavailable)?;
-    lookup().map_err(|name| OpError::BadRequest(format!("secrets: there is no secret named {name:?}")))
+    lookup().map_err(|reason| OpError::BadRequest(format!("secrets: {reason}")))
 }
 
 /// Returns whether the secrets are old enough to have replicated to every node.

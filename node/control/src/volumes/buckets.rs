@@ -190,7 +190,7 @@ impl BucketHandler {
             };
             // As in a sandbox, a secret without hosts is for any HTTPS server on port 443.
             let is_allowed = match secret.hosts.is_empty() {
-                true => endpoint.port == HTTPS_PORT,
+                true => endpoint.port == HTTPS_PORT && !secret.header_rules_only,
                 false => secret.hosts.iter().any(matches_endpoint),
             };
             // Owners may change the hosts anyway, and their private S3 servers often have no name or certificate.

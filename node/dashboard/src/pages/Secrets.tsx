@@ -24,7 +24,7 @@ export function Secrets(): ReactNode {
   const remove = useAction((id: string) => api.DELETE('/secret/{secretId}', { params: { path: { secretId: id } } }), 'secrets')
   const columns: Column<Secret>[] = [
     { name: 'Name', render: (row) => row.name },
-    { name: 'Allowed hosts', render: (row) => <Text>{row.hosts.join(', ') || 'any host, port 443'}</Text> },
+    { name: 'Allowed hosts', render: (row) => <Text>{row.hosts.join(', ') || (row.headerRulesOnly ? 'header rules only' : 'any host, port 443')}</Text> },
     { name: 'Placeholder', render: (row) => <Code>{row.placeholder}</Code> },
     { name: 'Updated', render: (row) => <RelativeTime timestamp={row.updatedAt} /> },
     {
@@ -53,7 +53,7 @@ export function Secrets(): ReactNode {
         <Dialog label="New secret" onSubmit={create}>
           <TextInput name="name" label="Name" required data-autofocus />
           <PasswordInput name="value" label="Value" description="You cannot view the value later." required autoComplete="off" />
-          <TextInput name="hosts" label="Allowed hosts" description="Separate hosts with commas." placeholder="*.example.org, GET api.example.com/repos/**" />
+          <TextInput name="hosts" label="Allowed hosts" description="Separate hosts with commas. * allows any host." required pattern=".*[^\s,].*" placeholder="*.example.org, GET api.example.com/repos/**" />
           <Checkbox name="everywhere" label="Substitute in paths, queries and bodies as well as headers" />
         </Dialog>
       }

@@ -148,6 +148,7 @@ pub fn secret(n: u64) -> (uuid::Uuid, SecretRecord) {
         sealed_value: b"sealed".to_vec(),
         metadata: Default::default(),
         version: None,
+        header_rules_only: false,
         created_at_ms: NOW_MS + n,
         updated_at_ms: NOW_MS + n,
     };

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use atoll_api::secrets::SecretHost;
+use atoll_api::secrets::{ANY_HOST, SecretHost};
 use atoll_api_rest::{CreateSecret, ErrorBody, ListSecretsResponse, Secret, Timestamp, UpdateSecret};
 use atoll_consensus::state::cluster::SecretRecord;
 use atoll_ops::{Password, SecretSpec, catalogue as ops};
@@ -35,6 +35,8 @@ pub(crate) async fn create(
     Body(body): Body<CreateSecret>,
 ) -> Result<(StatusCode, Json<Secret>), ApiError> {
     let CreateSecret { name, value, description, hosts, everywhere } = body;
+    // Daytona's SDKs document that omitted hosts allow any host.
+    let hosts = Some(hosts.unwrap_or_default());
     let update = UpdateSecret { value: Some(value), description, hosts, everywhere };
     let op = ops::CreateSecret { name: secret_name(name)?, secret: parse_spec(update)? };
     Ok((StatusCode::CREATED, Json(to_dto(requester.perform(op).await?))))
@@ -155,10 +157,28 @@ pub(crate) fn by_variable(
 
 fn to_dto((id, secret): (uuid::Uuid, SecretRecord)) -> Secret {
     let SecretRecord {
-        name, description, placeholder, hosts, everywhere, created_at_ms, updated_at_ms, ..
+        name,
+        description,
+        placeholder,
+        hosts,
+        header_rules_only,
+        everywhere,
+        created_at_ms,
+        updated_at_ms,
+        ..
     } = secret;
     let (created_at, updated_at) = (Timestamp(created_at_ms), Timestamp(updated_at_ms));
-    Secret { id, name, description, placeholder, hosts, everywhere, created_at, updated_at }
+    Secret {
+        id,
+        name,
+        description,
+        placeholder,
+        hosts,
+        header_rules_only,
+        everywhere,
+        created_at,
+        updated_at,
+    }
 }
 
 fn secret_id(path: &PathParams) -> Result<uuid::Uuid, ApiError> {
@@ -192,6 +212,7 @@ pub fn parse_spec(body: UpdateSecret) -> Result<SecretSpec, ApiError> {
         let host: Result<SecretHost, _> = host.trim().parse();
         host.map(|host| host.to_string()).map_err(|error| ApiError::Invalid(format!("hosts: {error}")))
     };
+    let hosts = hosts.map(|hosts| if hosts == [ANY_HOST] { Vec::new() } else { hosts });
     let hosts = hosts.map(|hosts| hosts.into_iter().map(host).collect::<Result<Vec<_>, _>>()).transpose()?;
     if hosts.as_ref().is_some_and(|hosts| hosts.len() > HOSTS_MAX) {
         return Err(ApiError::Invalid(format!("hosts: at most {HOSTS_MAX} are allowed")));

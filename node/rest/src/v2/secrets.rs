@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::secrets::ANY_HOST;
 use atoll_api_rest::{Timestamp, UpdateSecret};
 use atoll_consensus::state::cluster::SecretRecord;
 use atoll_ops::{SandboxView, catalogue, regional as ops};
@@ -20,9 +21,6 @@ use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, PathParams, QueryParams};
 use crate::v1::secrets::{by_variable as checked, parse_spec, secret_name};
-
-/// Allows any host. API v1 represents this as an empty list.
-const ANY: &str = "*";
 
 #[utoipa::path(
     get, path = "/secrets", operation_id = "listSecrets", tag = "secrets", security(("bearer" = [])),
@@ -90,11 +88,10 @@ pub(crate) async fn put(
             "allowed_domains must list the hosts that may receive the value, or \"*\"".to_owned(),
         ));
     }
-    let hosts = if hosts == [ANY] { Vec::new() } else { hosts };
     let secret =
         parse_spec(UpdateSecret { value: Some(value), description, hosts: Some(hosts), everywhere: None })?;
     let before = find_by_name(&requester, &name).await?;
-    if before.is_some() && headers.get(IF_NONE_MATCH).is_some_and(|tag| tag == ANY) {
+    if before.is_some() && headers.get(IF_NONE_MATCH).is_some_and(|tag| tag == "*") {
         return Err(ApiError::Coded {
             status: StatusCode::PRECONDITION_FAILED,
             code: "SECRET_ALREADY_EXISTS",
@@ -135,13 +132,18 @@ fn not_found(name: &str) -> ApiError {
 }
 
 fn to_dto(secret: SecretRecord) -> Secret {
-    let SecretRecord { name, description, hosts, created_at_ms, updated_at_ms, .. } = secret;
+    let SecretRecord { name, description, hosts, header_rules_only, created_at_ms, updated_at_ms, .. } =
+        secret;
     Secret {
         cursor: name.clone(),
         name,
         kind: "value",
         description: description.unwrap_or_default(),
-        allowed_domains: if hosts.is_empty() { vec![ANY.to_owned()] } else { hosts },
+        allowed_domains: if hosts.is_empty() && !header_rules_only {
+            vec![ANY_HOST.to_owned()]
+        } else {
+            hosts
+        },
         created_at: Timestamp(created_at_ms),
         updated_at: Timestamp(updated_at_ms),
     }

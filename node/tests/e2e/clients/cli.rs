@@ -236,6 +236,13 @@ fn resources(world: &World) {
             .lines()
             .any(|line| line.contains("2 GiB") && line.ends_with("cli-data"))
     );
+    assert!(user.run_err(&["secret", "set", "cli-key"]).contains("add --host HOST"));
+    user.run_with_input(&["secret", "set", "cli-key", "--host", "*"], "first");
+    assert!(
+        user.run_ok(&["secret", "list"])
+            .lines()
+            .any(|it| it.starts_with("cli-key") && it.ends_with("any host"))
+    );
     user.run_with_input(&["secret", "set", "cli-key", "--host", "api.example.org"], "first\n");
     user.run_with_input(&["secret", "set", "cli-key"], "second");
     assert!(

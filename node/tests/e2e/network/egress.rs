@@ -9,6 +9,7 @@ use atoll_wait::TIMEOUT;
 use reqwest::Method;
 use serde_json::json;
 
+use super::secret_hosts::e2b_secret_reaches_only_the_domains_of_its_rules;
 use crate::harness::internet::{HOST, Internet, OTHER_HOST, TestCase};
 use crate::harness::world::{TestSandbox, World};
 
@@ -56,6 +57,7 @@ fn enforce(internet: &Internet, isolation: &str) {
     check_updates(&world, &sandbox, &policy);
     check_follow(&world, &sandbox);
     check_scoped_secret(internet, &world, &sandbox);
+    e2b_secret_reaches_only_the_domains_of_its_rules(internet, &world);
     check_organization_policy(&world, &sandbox);
     check_rule_set(&world, isolation);
 

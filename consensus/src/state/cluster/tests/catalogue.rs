@@ -354,6 +354,7 @@ pub fn secret(org: u128, name: &str) -> SecretRecord {
         sealed_value: vec![7, 7],
         metadata: Default::default(),
         version: None,
+        header_rules_only: false,
         created_at_ms: NOW_MS,
         updated_at_ms: NOW_MS,
     }
