@@ -566,7 +566,7 @@ pub enum ClusterCommand {
     },
     SwapRuleSet(Box<RuleSetSwap>),
     /// Creates the user and a personal organization on first login. Later logins only update the name and
-    /// email address.
+    /// email address. Once the cluster is upgraded, the user may have no personal organization.
     LogIn {
         user_id: UserId,
         user: Box<UserRecord>,

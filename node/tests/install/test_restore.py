@@ -70,7 +70,7 @@ class RestoreTest(ThreeNodeTest):
         return run(*curl, *options, url, check=False).stdout.strip()
 
     def set_up_sso(self):
-        settings = f"login.issuer={self.provider.issuer} login.client_id={CLIENT_ID}"
+        settings = f"login.issuer={self.provider.issuer} login.client_id={CLIENT_ID} login.domains=example.org"
         self.admin.run(f"echo {CLIENT_SECRET} | atoll cluster config set {settings} login.client_secret")
 
     def log_in(self, node):

@@ -105,7 +105,7 @@ impl ClusterState {
         self.members.iter().filter(move |(_, members)| is_member(members)).map(|(id, _)| *id)
     }
 
-    /// Records a login. The first login creates the user and their personal organization.
+    /// Records a login. The first login creates the user, and their personal organization if they have one.
     pub(super) fn log_in(
         &mut self,
         user_id: UserId,
@@ -118,16 +118,17 @@ impl ClusterState {
             existing.email_verified = user.email_verified;
             return Ok(());
         }
-        let Some(organization_id) = user.personal else { return Err(ClusterRejection::NotFound) };
         self.check_user_limit()?;
-        if self.deleted_organizations.contains_key(&organization_id)
-            || self.organizations.contains_key(&organization_id)
-        {
-            return Err(ClusterRejection::NotFound);
+        if let Some(organization_id) = user.personal {
+            if self.deleted_organizations.contains_key(&organization_id)
+                || self.organizations.contains_key(&organization_id)
+            {
+                return Err(ClusterRejection::NotFound);
+            }
+            let owner = MemberRecord::owner(user.created_at_ms);
+            self.organizations.insert(organization_id, organization);
+            self.members.entry(organization_id).or_default().insert(user_id, owner);
         }
-        let owner = MemberRecord::owner(user.created_at_ms);
-        self.organizations.insert(organization_id, organization);
-        self.members.entry(organization_id).or_default().insert(user_id, owner);
         self.grant_ownership_from_keys(user_id, user.created_at_ms);
         self.add_user(user_id, user);
         Ok(())

@@ -1,5 +1,5 @@
-//! Authenticates users through the cluster's OpenID Connect provider. The first login creates a user and a
-//! personal organization.
+//! Authenticates users through the cluster's OpenID Connect provider. The first login creates a user, who
+//! gets a personal organization if the configured domains admit them. Without domains, a user needs an invitation.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -30,13 +30,15 @@ use crate::settings::EffectiveSettings;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_NAME_CHARS: usize = 255;
+/// Admits all users of the provider, with or without an email address.
+const ANY_DOMAIN: &str = "*";
 
 pub struct Logins {
     provider: Provider,
     client: Arc<Client>,
     /// See [`LoginConfig::trust_email`].
     trust_email: bool,
-    /// Allowed email domains. If empty, all users of the provider are allowed.
+    /// Allowed email domains. If empty, only invited and existing users are allowed.
     domains: Vec<String>,
     cluster: ClusterGroup,
     /// Serializes user updates, because a new user's first requests often arrive concurrently.
@@ -81,16 +83,20 @@ impl Logins {
         }
         let user_id = UserId(derive_id(&[self.provider.issuer(), &person.subject]));
         self.upsert_user(user_id, &person).await?;
-        // The allowed domains may have changed since the user's first login.
-        if let Some(user) = self.cluster.read(|state| state.users.get(&user_id).cloned()) {
-            self.check_email_domain(&user, &person)?;
-        }
+        // The user may have lost their admission since the first login.
+        let admit = || {
+            self.cluster.read(|state| match state.users.get(&user_id) {
+                Some(user) => self.admit(state, user_id, user, &person),
+                None => Ok(()),
+            })
+        };
         let caller = || self.cluster.read(|state| caller(state, user_id, login.organization));
-        if let Some(caller) = caller() {
+        if let (Ok(()), Some(caller)) = (admit(), caller()) {
             return Ok(caller);
         }
-        // The user may have just joined through another node.
+        // The user may have just been invited, or have joined, through another node.
         self.cluster.linearize().await.map_err(|error| DirectoryError::Unreachable(error.to_string()))?;
+        admit()?;
         caller().ok_or_else(|| {
             let requested = login.organization.map(|id| id.to_string()).unwrap_or_default();
             DirectoryError::Forbidden(format!("you are not a member of organization {requested}"))
@@ -105,10 +111,13 @@ impl Logins {
         let _guard = self.upsert_lock.lock().await;
         self.cluster.linearize().await.map_err(|error| DirectoryError::Unreachable(error.to_string()))?;
         let Some(mut user) = pending_update() else { return Ok(()) };
-        self.check_email_domain(&user, person)?;
+        self.cluster.read(|state| self.admit(state, user_id, &user, person))?;
         let unavailable = |error: &dyn std::fmt::Display| DirectoryError::Unreachable(error.to_string());
         let personal = OrganizationId(derive_id(&["personal", &user_id.to_string()]));
-        user.personal = user.personal.or(Some(personal));
+        // Any owner can invite, so an invitation must not bring an organization with a quota of its own.
+        if !self.domains.is_empty() || !self.cluster.is_upgraded() {
+            user.personal = user.personal.or(Some(personal));
+        }
         let organization = OrganizationRecord {
             name: user.name.clone(),
             created_by: user_id,
@@ -129,10 +138,23 @@ impl Logins {
         self.cluster.linearize().await.map_err(|error| unavailable(&error))
     }
 
-    fn check_email_domain(&self, user: &UserRecord, person: &UserIdentity) -> Result<(), DirectoryError> {
+    fn admit(
+        &self,
+        state: &ClusterState,
+        user_id: UserId,
+        user: &UserRecord,
+        person: &UserIdentity,
+    ) -> Result<(), DirectoryError> {
+        let is_open = self.domains.iter().any(|allowed| allowed == ANY_DOMAIN);
+        if is_open || self.domains.is_empty() && state.memberships(user_id).next().is_some() {
+            return Ok(());
+        }
         let domain = user.email.rsplit_once('@').map(|(_, domain)| domain);
-        let is_listed = domain.is_some_and(|domain| self.domains.iter().any(|allowed| allowed == domain));
-        if self.domains.is_empty() || (is_listed && user.email_verified) {
+        let is_listed = domain.is_some_and(|domain| match self.domains.is_empty() {
+            true => is_expected(state, &user.email),
+            false => self.domains.iter().any(|allowed| allowed == domain),
+        });
+        if is_listed && user.email_verified {
             return Ok(());
         }
         let email = &user.email;
@@ -146,11 +168,23 @@ impl Logins {
                 "the token has no email claim; the operator must add the claim at the identity provider"
                     .to_owned()
             }
+            (false, _) if self.domains.is_empty() => {
+                format!(
+                    "{email} has no invitation; ask an owner for one, or the operator to set login.domains"
+                )
+            }
             (false, _) => {
                 format!("only users with an email address in {} may log in", self.domains.join(", "))
             }
         }))
     }
+}
+
+/// Returns whether the address has an invitation to accept, or a member's account to link.
+fn is_expected(state: &ClusterState, email: &str) -> bool {
+    let now_ms = now_ms();
+    state.invitations.values().any(|it| it.email == email && now_ms < it.expires_at_ms)
+        || state.users.iter().any(|(id, it)| it.email == email && state.memberships(*id).next().is_some())
 }
 
 fn read_secret(path: &Path) -> Result<String> {

@@ -92,7 +92,7 @@ impl StoredSettings {
         next.0.retain(|key, _| !unset.iter().any(|name| name == key || name == section(key)));
         next.0.extend(set);
         next.check(file)?;
-        // Otherwise, moving [login] into the cluster could silently lift its restriction to some domains.
+        // Otherwise, moving [login] into the cluster could silently change who may log in.
         let after = next.values(file)?;
         let mut dropped = self.values(file)?;
         dropped.retain(|key, value| {

@@ -22,7 +22,8 @@ pub struct LoginConfig {
     /// Additional token audiences to accept.
     #[serde(default)]
     pub audiences: Vec<String>,
-    /// The email domains that may log in. Default: all users of the provider.
+    /// The email domains whose users may log in and get an organization, or `*` for all users of the provider.
+    /// Default: only invited and existing users.
     #[serde(default)]
     pub domains: Vec<String>,
     /// Treat an email address as verified if the token has no `email_verified` claim. Enable this only if users cannot

@@ -36,7 +36,7 @@ export function LinkAccountButton(): ReactNode {
   return canSwitchOrganization() ? <LinkDialog label="Link an account" Icon={Link2} /> : null
 }
 
-/** Offers the link to an SSO user who has only their personal organization. */
+/** Offers the link to an SSO user who has at most one organization. */
 export function LinkAccountOffer(): ReactNode {
   const [isDismissed, setDismissed] = useState(localStorage.getItem(DISMISSED_STORAGE_KEY) !== null)
   const enabled = canSwitchOrganization() && !isDismissed
@@ -45,7 +45,7 @@ export function LinkAccountOffer(): ReactNode {
     localStorage.setItem(DISMISSED_STORAGE_KEY, 'true')
     setDismissed(true)
   }
-  return enabled && data?.length === 1 ? (
+  return enabled && data && data.length <= 1 ? (
     <Alert title="Did you use this cluster before single sign-on?" role="note" mb="md" withCloseButton closeButtonLabel="Dismiss" onClose={dismiss}>
       <Group>
         <LinkDialog label="Link your earlier account" />

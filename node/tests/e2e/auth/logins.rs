@@ -1,6 +1,7 @@
 //! Tests OpenID Connect logins and invitations, against a certified provider and a mail server that run
 //! locally.
 
+mod admission;
 mod cluster_config;
 
 use std::fs::OpenOptions;
@@ -60,6 +61,7 @@ fn all_flows(env: &LoginEnv) {
     invitations(env);
     browser_login(env);
     cluster_config::replace_the_files(env);
+    admission::only_invited_and_existing_users_by_default(env);
 }
 
 struct LoginEnv {
