@@ -95,7 +95,8 @@ pub struct RunnerEgress {
 pub struct Interception {
     /// The TCP ports to intercept, for destinations outside the host.
     pub ports: Vec<u16>,
-    /// The certificate of the CA used to terminate TLS. Programs in the sandbox must trust it.
+    /// The certificate of the CA used to terminate TLS. Programs in the sandbox must trust it. Empty in a build step,
+    /// whose image must not contain a CA.
     pub authority_pem: String,
 }
 
@@ -113,7 +114,7 @@ impl RunnerEgress {
     }
 
     pub fn authority_pem(&self) -> Option<&str> {
-        self.interception.as_ref().map(|interception| interception.authority_pem.as_str())
+        Some(self.interception.as_ref()?.authority_pem.as_str()).filter(|pem| !pem.is_empty())
     }
 }
 

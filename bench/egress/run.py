@@ -1,4 +1,4 @@
-"""Measures the cost of egress rules and the egress log, beside a sandbox without a policy.
+"""Measures the cost of egress rules and the egress log, beside a sandbox without a policy, on gVisor.
 
 Run as root. The cluster and the server that its sandboxes contact each get a new network namespace.
 """
@@ -24,6 +24,7 @@ POLICIES = {
     "No policy": [],
     "Log": ["--egress-log"],
     "20 denied networks": [f"--egress-rule=deny 192.0.2.{2 * number}" for number in range(20)],
+    "Allowed host": [f"--egress-rule=allow {HOST}", "--egress-default-deny"],
     "20 denied hosts": [f"--egress-rule=deny {number}.example.org" for number in range(20)],
     "20 HTTP rules": [*HTTP_RULES, "--egress-default-deny"],
     "20 HTTP rules and log": [*HTTP_RULES, "--egress-default-deny", "--egress-log"],
@@ -70,7 +71,7 @@ def cluster(atoll: str) -> Iterator[None]:
     os.environ["SSL_CERT_FILE"] = os.path.abspath("ca.pem")
     with background("unshare", "--net", sys.executable, str(HERE / "server.py")) as server:
         run("sh", "-ec", NETWORK, "sh", str(server.pid))
-        with start_cluster(atoll, "--nodes=1") as dev:
+        with start_cluster(atoll, "--nodes=1", "--runtime=gvisor") as dev:
             os.environ.pop("ATOLL_PROFILE", None)
             os.environ.update(DAYTONA_API_URL=dev.nodes[0]["http"] + "/api", DAYTONA_API_KEY=dev.key)
             yield

@@ -35,12 +35,12 @@ impl EgressPolicy {
         self.default == Action::Deny || self.rules.iter().any(|rule| rule.action == Action::Deny)
     }
 
-    pub fn needs_proxy(&self) -> bool {
-        self.rules.iter().any(Rule::needs_proxy)
+    pub fn needs_interception(&self) -> bool {
+        self.rules.iter().any(Rule::needs_interception)
     }
 
-    /// Narrows the policy for a build step, which has neither the proxy nor a log.
-    pub fn without_proxy(&self) -> EgressPolicy {
+    /// Narrows the policy for a build step, which has no log, and no CA with which to terminate TLS.
+    pub fn for_build(&self) -> EgressPolicy {
         let has_http_rules = self.has_http_rules();
         let narrow = |rule: &Rule| match (rule.action, &rule.target) {
             (Action::Deny, Target::Http(domain, _)) => {
@@ -98,8 +98,9 @@ impl Rule {
         if includes > INCLUDES_MAX { Err(PolicyError::TooManyIncludes) } else { Ok(()) }
     }
 
-    /// Returns whether the rule needs the egress proxy, because the firewall sees neither names nor requests.
-    pub fn needs_proxy(&self) -> bool {
+    /// Returns whether the rule needs the egress proxy on the HTTP ports of all addresses, because the firewall sees
+    /// neither names nor requests. An address that is allowed only by name always goes through the proxy.
+    pub fn needs_interception(&self) -> bool {
         matches!((self.action, &self.target), (_, Target::Http(..)) | (Action::Deny, Target::Host(_)))
     }
 }
@@ -240,11 +241,11 @@ mod tests {
     }
 
     #[test]
-    fn http_rules_fail_closed_without_the_proxy() {
+    fn http_rules_fail_closed_in_builds() {
         let policy = |rules: &[&str]| EgressPolicy::parse(rules, Action::Deny, false).unwrap();
         let hosts = policy(&["deny x.a.org", "allow *.a.org"]);
-        assert_eq!(hosts.without_proxy(), hosts);
+        assert_eq!(hosts.for_build(), hosts);
         let http = policy(&["allow GET a.org", "deny PUT b.org", "allow c.org", "allow 192.0.2.1"]);
-        assert_eq!(http.without_proxy(), policy(&["deny b.org", "allow 192.0.2.1"]));
+        assert_eq!(http.for_build(), policy(&["deny b.org", "allow 192.0.2.1"]));
     }
 }

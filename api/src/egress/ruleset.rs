@@ -81,8 +81,11 @@ impl Ruleset {
         self.policies().any(EgressPolicy::restricts)
     }
 
-    pub fn needs_proxy(&self) -> bool {
-        self.layers.iter().any(|(source, policy)| *source == RuleSource::Platform || policy.needs_proxy())
+    /// See [`Rule::needs_interception`].
+    pub fn needs_interception(&self) -> bool {
+        self.layers
+            .iter()
+            .any(|(source, policy)| *source == RuleSource::Platform || policy.needs_interception())
     }
 
     pub fn has_http_rules(&self) -> bool {

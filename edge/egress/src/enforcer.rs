@@ -3,7 +3,9 @@
 use std::net::SocketAddrV4;
 use std::sync::Arc;
 
-use atoll_api::egress::{Decision, EgressEvent, HttpRequest, Protocol, Reason, RuleSource, Ruleset, Verdict};
+use atoll_api::egress::{
+    Decision, EgressEvent, HTTP_PORTS, HttpRequest, Protocol, Reason, RuleSource, Ruleset, Verdict,
+};
 use http::header::{HOST, UPGRADE};
 use http::uri::Authority;
 use http::{HeaderValue, Method, Request, Uri, Version};
@@ -50,31 +52,44 @@ pub(crate) struct Admitted {
 }
 
 impl Enforcer {
-    pub(crate) fn new(
-        guest: Arc<dyn Guest>,
-        destination: Destination,
-        server_name: Option<String>,
-    ) -> Enforcer {
-        Enforcer { rules: guest.rules(), guest, destination, server_name }
+    pub(crate) fn new(guest: Arc<dyn Guest>, destination: Destination) -> Enforcer {
+        Enforcer { rules: guest.rules(), guest, destination, server_name: None }
     }
 
     pub(crate) fn rules(&self) -> Arc<Ruleset> {
         self.rules.borrow().clone()
     }
 
+    /// Returns whether the sandbox has been given a CA to trust.
+    pub(crate) fn terminates_tls(&self) -> bool {
+        self.rules().needs_interception() || !self.guest.secrets().is_empty()
+    }
+
+    /// Returns whether the host matters. Otherwise the firewall has already decided.
+    pub(crate) fn checks_names(&self, rules: &Ruleset) -> bool {
+        rules.needs_interception() || !rules.allows_address(*self.destination.address.ip())
+    }
+
     /// Decides whether the connection may pass through, must be inspected, or is denied.
     pub(crate) fn decide_connection<'a>(&self, rules: &'a Ruleset) -> Decision<'a> {
-        if !rules.needs_proxy() {
+        if !self.checks_names(rules) {
             return self.firewall_decision(rules);
         }
         let address = *self.destination.address.ip();
         let hosts = self.hosts(self.server_name.as_deref());
         let decision = Decision::strictest(hosts.map(|host| rules.connection(host, address)));
         // A fully allowed host may share its server with one that has HTTP rules, so `Host` must be checked.
-        match decision.verdict == Verdict::Allow && rules.has_http_rules() && !rules.allows_address(address) {
+        let is_shared = rules.has_http_rules() && !rules.allows_address(address) && self.is_http_port();
+        match decision.verdict == Verdict::Allow && is_shared {
             true => Decision { verdict: Verdict::Inspect, ..decision },
             false => decision,
         }
+    }
+
+    fn is_http_port(&self) -> bool {
+        let port = self.destination.address.port();
+        HTTP_PORTS.contains(&port)
+            || self.guest.secrets().iter().flat_map(|it| &it.hosts).any(|it| it.port == port)
     }
 
     /// Explains why the firewall let the connection reach the proxy.
@@ -131,10 +146,11 @@ impl Enforcer {
                 .map_err(|error| Denied(error.to_string()))?;
         }
         // An upgrade to another protocol, such as h2c, could carry requests that no rule sees.
-        let upgrades = request.headers().get_all(UPGRADE);
-        if rules.has_http_rules()
-            && upgrades.iter().any(|it| !it.as_bytes().eq_ignore_ascii_case(b"websocket"))
-        {
+        let hides_requests = |protocols: &HeaderValue| match rules.has_http_rules() {
+            true => !protocols.as_bytes().eq_ignore_ascii_case(b"websocket"),
+            false => protocols.as_bytes().windows(3).any(|name| name.eq_ignore_ascii_case(b"h2c")),
+        };
+        if self.checks_names(&rules) && request.headers().get_all(UPGRADE).iter().any(hides_requests) {
             request.headers_mut().remove(UPGRADE);
         }
         Ok(admitted)
@@ -200,7 +216,7 @@ impl Enforcer {
     fn decide_request<'a>(&self, rules: &'a Ruleset, admitted: &Admitted) -> Decision<'a> {
         let decide = |host| rules.request(host, *self.destination.address.ip(), &admitted.request);
         match admitted.host.as_deref() {
-            _ if !rules.needs_proxy() => self.firewall_decision(rules),
+            _ if !self.checks_names(rules) => self.firewall_decision(rules),
             None => WRONG_HOST,
             host => Decision::strictest(self.hosts(host).map(decide)),
         }

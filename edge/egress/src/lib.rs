@@ -10,18 +10,22 @@
 //! [`Proxy::serve`] takes a connection from a sandbox and connects to its original destination. The TLS
 //! server name (SNI) decides whether the connection is intercepted. The upstream must present a valid
 //! certificate for that name, so a sandbox cannot send a secret to its own server.
+//!
+//! If the rules allow the address only by name, the server name or each plain request's `Host` must be allowed too,
+//! because other sites may share the address. That check does not terminate TLS.
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 
 mod body;
-mod client_hello;
 mod enforcer;
 mod local_reply;
 mod mask;
 mod needles;
+mod opening;
 mod placeholders;
 mod proxy;
 mod relay;
+mod splice;
 mod tls;
 
 use std::fmt;
@@ -37,7 +41,8 @@ pub use proxy::Proxy;
 
 /// The sandbox whose connection is served.
 pub trait Guest: Send + Sync + 'static {
-    fn authority(&self) -> Arc<SandboxAuthority>;
+    /// Returns the CA with which the proxy terminates TLS. A build step has none.
+    fn authority(&self) -> Option<Arc<SandboxAuthority>>;
     /// Returns the current secrets. Called for every request, so changes also apply to open connections.
     fn secrets(&self) -> Vec<Secret>;
     /// Subscribes to the egress rules. Changes also apply to open connections.

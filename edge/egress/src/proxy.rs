@@ -5,8 +5,9 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_api::egress::{Decision, Verdict};
-use atoll_linger::{LINGER, OnReset, ServerStream};
+use atoll_api::egress::{Decision, HTTP_PORTS, Verdict};
+use atoll_certs::sandbox_authority::SandboxAuthority;
+use atoll_linger::LINGER;
 use http::StatusCode;
 use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepcnt, set_tcp_keepidle, set_tcp_keepintvl};
 use rustls::RootCertStore;
@@ -17,14 +18,19 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::Guest;
-use crate::client_hello::{self, Hello, Rewound};
 use crate::enforcer::{Denied, Destination, Enforcer};
+use crate::opening::{self, Hello, Opening, Rewound};
 use crate::relay::{self, Version};
+use crate::splice;
 use crate::tls::{HTTP_1_0, HTTP_1_1, HTTP_2, Tls};
 
 const HTTP_PORT: u16 = 80;
 const CONNECT_DEADLINE: Duration = Duration::from_secs(15);
 const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(15);
+/// A TLS record with the fatal alert `access_denied`.
+const ACCESS_DENIED: [u8; 7] = [21, 3, 3, 0, 2, 2, 49];
+const NO_NAME: Decision<'static> =
+    Decision::platform_denial("a host rule requires a TLS server name or Host");
 
 pub struct Proxy {
     tls: Tls,
@@ -43,55 +49,86 @@ impl Proxy {
         destination: Destination,
         client: TcpStream,
     ) -> io::Result<()> {
-        let server = with_timeout(CONNECT_DEADLINE, TcpStream::connect(destination.address)).await;
+        let address = destination.address;
+        let mut server = with_timeout(CONNECT_DEADLINE, TcpStream::connect(address)).await;
         for stream in [Some(&client), server.as_ref().ok()].into_iter().flatten() {
             stream.set_nodelay(true)?;
             keep_alive(stream)?;
         }
-        let peeked = client_hello::peek(client, server.as_ref().ok());
-        let (client, hello) = match server.is_ok() {
-            true => peeked.await?,
-            false => with_timeout(HANDSHAKE_DEADLINE, peeked).await?,
+        let mut enforcer = Enforcer::new(guest, destination);
+        let (client, opening) = match &mut server {
+            Ok(server) => opening::read(client, Some(server), address.port()).await?,
+            // An HTTPS client can be told why the connection failed.
+            Err(_) if enforcer.terminates_tls() => {
+                with_timeout(HANDSHAKE_DEADLINE, opening::read(client, None, address.port())).await?
+            }
+            Err(error) => {
+                enforcer.log_connection(&enforcer.firewall_decision(&enforcer.rules()));
+                return reset(&client, error.kind().into());
+            }
         };
-        let is_plain_http = hello.is_none() && destination.address.port() == HTTP_PORT;
-        let enforcer = Enforcer::new(guest, destination, hello.as_ref().map(|hello| hello.host.clone()));
         let rules = enforcer.rules();
-        if is_plain_http && rules.needs_proxy() {
-            enforcer.log_connection(&enforcer.firewall_decision(&rules));
-            return match server {
-                Ok(server) => {
-                    let socket = client.duplicate();
-                    let served = relay::serve(enforcer, Version::Http1, client, server).await;
-                    linger(socket).await;
-                    served
-                }
-                Err(error) => reset(client, error),
-            };
-        }
+        let (hello, lacks_name) = match opening {
+            Opening::Http(version) if enforcer.checks_names(&rules) => {
+                enforcer.log_connection(&enforcer.firewall_decision(&rules));
+                let server = match server {
+                    Ok(server) => server,
+                    Err(error) => return reset(&client.into_parts().1, error),
+                };
+                let socket = client.duplicate();
+                let served = relay::serve(enforcer, version, client, server).await;
+                linger(socket).await;
+                return served;
+            }
+            Opening::Http(_) => (None, false),
+            Opening::Tls(hello) => (Some(hello), false),
+            // Many clients of databases and message queues send no server name.
+            Opening::TlsWithoutName => (None, HTTP_PORTS.contains(&address.port())),
+            Opening::Unreadable => (None, true),
+            Opening::Other => (None, address.port() == HTTP_PORT),
+        };
+        enforcer.server_name = hello.as_ref().map(|hello| hello.host.clone());
         let hello = hello.filter(speaks_http);
         let decision = match enforcer.decide_connection(&rules) {
             Decision { verdict: Verdict::Inspect, .. } if hello.is_none() => Decision::NOT_HTTP,
+            Decision { verdict: Verdict::Allow, .. }
+                if lacks_name && !rules.allows_address(*address.ip()) =>
+            {
+                NO_NAME
+            }
             decision => decision,
         };
         enforcer.log_connection(&decision);
-        match (hello, decision.verdict, server) {
-            (Some(hello), Verdict::Deny, _) => {
+        let is_intercepted = match decision.verdict {
+            Verdict::Allow => !enforcer.secrets().is_empty(),
+            Verdict::Inspect => true,
+            Verdict::Deny => enforcer.terminates_tls(),
+        };
+        let interception =
+            hello.filter(|_| is_intercepted).and_then(|it| Some((it, enforcer.guest.authority()?)));
+        match (interception, decision.verdict, server) {
+            (Some((hello, authority)), Verdict::Deny, _) => {
                 let denied = Err((StatusCode::FORBIDDEN, Denied::by(&decision).0));
-                self.intercept(enforcer, hello, client, denied).await
+                self.intercept(enforcer, &authority, hello, client, denied).await
             }
-            (Some(hello), verdict, server)
-                if verdict == Verdict::Inspect || !enforcer.secrets().is_empty() =>
-            {
+            (Some((hello, authority)), _, server) => {
                 let server = async { self.connect_tls(server?, &hello.host, &hello.protocols).await }.await;
                 let server = server.map_err(|error| {
-                    let (host, address) = (&hello.host, enforcer.destination.address);
+                    let host = &hello.host;
                     (StatusCode::BAD_GATEWAY, format!("cannot connect to {host} at {address}: {error}"))
                 });
-                self.intercept(enforcer, hello, client, server).await
+                self.intercept(enforcer, &authority, hello, client, server).await
             }
-            (_, Verdict::Allow, Ok(server)) => passthrough(&enforcer, client, server).await,
-            (_, Verdict::Allow, Err(error)) => reset(client, error),
-            _ => reset(client, io::Error::other(Denied::by(&decision).0)),
+            (None, Verdict::Allow, Ok(server)) => passthrough(&enforcer, client, server).await,
+            (None, Verdict::Allow, Err(error)) => reset(&client.into_parts().1, error),
+            (None, Verdict::Inspect | Verdict::Deny, _) => {
+                let (mut client, error) = (client.into_parts().1, io::Error::other(Denied::by(&decision).0));
+                if enforcer.server_name.is_none() {
+                    return reset(&client, error);
+                }
+                client.write_all(&ACCESS_DENIED).await?;
+                Err(error)
+            }
         }
     }
 
@@ -99,6 +136,7 @@ impl Proxy {
     async fn intercept(
         &self,
         enforcer: Enforcer,
+        authority: &SandboxAuthority,
         Hello { host, protocols }: Hello,
         client: Rewound,
         server: Result<TlsStream<TcpStream>, (StatusCode, String)>,
@@ -110,7 +148,7 @@ impl Proxy {
             Err(_) => offered.next(),
         };
         let version = if alpn == Some(HTTP_2) { Version::Http2 } else { Version::Http1 };
-        let config = self.tls.server_config(&enforcer.guest.authority(), &host, alpn)?;
+        let config = self.tls.server_config(authority, &host, alpn)?;
         let socket = if version == Version::Http1 { client.duplicate() } else { None };
         let client = with_timeout(HANDSHAKE_DEADLINE, TlsAcceptor::from(config).accept(client))
             .await
@@ -156,12 +194,17 @@ fn is_http(protocol: &[u8]) -> bool {
     [HTTP_1_0, HTTP_1_1, HTTP_2].contains(&protocol)
 }
 
-async fn passthrough(enforcer: &Enforcer, mut client: Rewound, server: TcpStream) -> io::Result<()> {
-    let mut server = ServerStream::new(server, OnReset::Eof);
+async fn passthrough(enforcer: &Enforcer, client: Rewound, mut server: TcpStream) -> io::Result<()> {
+    let (opening, mut client) = client.into_parts();
+    let relayed = async {
+        // If the server has already closed, the relay still delivers its response.
+        let _ = server.write_all(&opening).await;
+        splice::relay(&mut client, &mut server).await
+    };
     tokio::select! {
         biased;
-        () = enforcer.revoked(None) => reset(client, io::Error::other("the egress rules have changed")),
-        copied = tokio::io::copy_bidirectional(&mut client, &mut server) => copied.map(drop),
+        () = enforcer.revoked(None) => reset(&client, io::Error::other("the egress rules have changed")),
+        relayed = relayed => relayed,
     }
 }
 
@@ -173,8 +216,9 @@ async fn linger(socket: Option<OwnedFd>) {
     let _ = tokio::time::timeout(LINGER, tokio::io::copy(&mut client, &mut tokio::io::sink())).await;
 }
 
-fn reset(client: Rewound, error: io::Error) -> io::Result<()> {
-    client.reset();
+/// Makes the connection end with a TCP reset when it is dropped.
+fn reset(client: &TcpStream, error: io::Error) -> io::Result<()> {
+    let _ = client.set_zero_linger();
     Err(error)
 }
 

@@ -56,6 +56,7 @@ fn main() -> ExitCode {
         storage::backups::tests(),
         internet::tests(Suite::Default, network::secrets::TESTS),
         internet::tests(Suite::Gvisor, network::secrets::GVISOR_TESTS),
+        internet::tests(Suite::Default, network::allow_list::TESTS),
         internet::tests(Suite::Slow, network::egress::TESTS),
         internet::tests(Suite::Default, network::egress::GVISOR_TESTS),
         internet::tests(Suite::DockerInside, sandboxes::docker_inside::TESTS),

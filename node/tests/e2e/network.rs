@@ -1,5 +1,6 @@
 //! Tests traffic into, out of and between sandboxes.
 
+pub mod allow_list;
 pub mod audits;
 pub mod certificate;
 pub mod data_path;

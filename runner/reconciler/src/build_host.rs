@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use atoll_api::egress::EgressPolicy;
+use atoll_api::egress::{EgressPolicy, Ruleset};
 use atoll_api::ids::OrganizationId;
 use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::Resources;
@@ -18,10 +18,10 @@ use atoll_images::build::{
     StepOutput, read_config,
 };
 use atoll_images::store::{Progress, Store, StoreError};
-use atoll_runtime::{AsyncKeyedMutex, Digest, Image, Layer, Runtime, RuntimeError, blocking};
+use atoll_runtime::{AsyncKeyedMutex, Digest, Image, Incarnation, Layer, Runtime, RuntimeError, blocking};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -124,6 +124,11 @@ impl SandboxBuildHost {
         self.0.cache.blobs()
     }
 
+    /// Returns the egress rules of a running step. The channel closes when the step ends.
+    pub fn egress_rules(&self, incarnation: Incarnation) -> Option<watch::Receiver<Arc<Ruleset>>> {
+        self.0.steps.egress_rules.lock().get(&incarnation).map(watch::Sender::subscribe)
+    }
+
     /// Cancels running steps and waits until their sandboxes are removed. Call it after
     /// [`atoll_images::build::Builds::shutdown`].
     pub async fn close(&self) {
@@ -218,7 +223,7 @@ impl BuildHost for SandboxBuildHost {
             run: run.clone(),
             isolation,
             organization_id,
-            policy: egress.without_proxy(),
+            policy: egress.for_build(),
             output,
             cancel: cancel.clone(),
         };

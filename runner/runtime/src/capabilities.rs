@@ -112,7 +112,8 @@ pub trait IndexedLayers: Send + Sync {
 /// Intercepts and logs the outbound connections of sandboxes.
 #[async_trait]
 pub trait EgressTraffic: Send + Sync {
-    /// Waits for a sandbox's next connection to one of its [`RunnerEgress::intercepted_ports`].
+    /// Waits for a sandbox's next connection to one of its [`RunnerEgress::intercepted_ports`], or to an
+    /// address that it may reach only by name.
     async fn outgoing(&self) -> Result<Outgoing, RuntimeError>;
     /// Returns the sandbox's egress events after the given time. The log lasts until the sandbox is removed.
     async fn egress_log(&self, sandbox_id: SandboxId, after_us: u64) -> Result<EgressLog, RuntimeError>;

@@ -52,7 +52,7 @@ fn resolving_allowed_name_allows_only_its_address() {
         // The address is blocked until its name has been resolved.
         assert!(!sandbox.reaches(SITE).await);
         assert_eq!(look_up(&sandbox, "www.a.org.").await, Ok(vec![SITE.into()]));
-        assert!(sandbox.reaches(SITE).await && sandbox.reaches_by_udp(SITE).await);
+        assert!(sandbox.reaches_through_proxy(&network, SITE).await && sandbox.reaches_by_udp(SITE).await);
         assert!(!neighbour.reaches(SITE).await);
         queries.take();
 
@@ -61,6 +61,27 @@ fn resolving_allowed_name_allows_only_its_address() {
         // Denied queries are not forwarded upstream.
         assert!(queries.take().is_empty());
         assert!(!sandbox.reaches(OTHER_SITE).await);
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn address_of_an_allowed_name_gets_neither_quic_nor_direct_tcp() {
+    const QUIC_INITIALS: [&[u8]; 2] = [b"\xc0\x00\x00\x00\x01", b"\xd0\x6b\x33\x43\xcf"];
+    with_world(|world| async move {
+        serve(&world.internet, ZONE);
+        let network = prepared().await;
+        let sandbox = Namespace::for_sandbox(&network, 0, &allow_all()).await;
+        let mut direct = sandbox.connect(&format!("{SITE}:7")).await.unwrap();
+
+        network.set_egress(0, &allow_only(&["203.0.113.11/32"], &["*.a.org"])).await.unwrap();
+        look_up(&sandbox, "www.a.org.").await.unwrap();
+
+        assert!(!still_echoes(&mut direct).await && sandbox.reaches(OTHER_SITE).await);
+        for initial in QUIC_INITIALS {
+            assert!(!sandbox.echoes_datagram(SITE, initial).await);
+            assert!(sandbox.echoes_datagram(OTHER_SITE, initial).await);
+        }
     });
 }
 
@@ -75,14 +96,16 @@ fn revoked_name_is_blocked_immediately() {
         for name in ["www.a.org.", "other.org."] {
             look_up(&sandbox, name).await.unwrap();
         }
-        let mut revoked = sandbox.connect(&format!("{SITE}:7")).await.unwrap();
-        let mut allowed = sandbox.connect(&format!("{OTHER_SITE}:7")).await.unwrap();
+        let mut revoked = sandbox.connect_through_proxy(&network, SITE).await.unwrap();
+        let mut allowed = sandbox.connect_through_proxy(&network, OTHER_SITE).await.unwrap();
         assert!(still_echoes(&mut revoked).await && still_echoes(&mut allowed).await);
 
         network.set_egress(0, &allow_only(&[], &["other.org"])).await.unwrap();
 
-        assert!(!still_echoes(&mut revoked).await && !sandbox.reaches(SITE).await);
-        assert!(still_echoes(&mut allowed).await && sandbox.reaches(OTHER_SITE).await);
+        assert!(!still_echoes(&mut revoked).await && sandbox.connect(&format!("{SITE}:7")).await.is_err());
+        assert!(
+            still_echoes(&mut allowed).await && sandbox.reaches_through_proxy(&network, OTHER_SITE).await
+        );
         assert_eq!(look_up(&sandbox, "www.a.org.").await, Err(ResponseCode::NXDomain));
     });
 }
@@ -143,7 +166,7 @@ fn truncated_response_is_complete_over_tcp_and_allowed() {
 
         assert!(send_query(&sandbox, "many.org.", RecordType::A).await.metadata.truncation);
         assert_eq!(look_up_by_tcp(&sandbox, "many.org.").await, Ok(many));
-        assert!(sandbox.reaches(SITE).await);
+        assert!(sandbox.reaches_through_proxy(&network, SITE).await);
     });
 }
 
@@ -156,8 +179,9 @@ fn resolved_addresses_survive_restart_until_revoked() {
         let crashed = prepared().await;
         let sandbox = Namespace::for_sandbox(&crashed, 0, &egress).await;
         look_up(&sandbox, "www.a.org.").await.unwrap();
-        let mut connection = sandbox.connect(&format!("{SITE}:7")).await.unwrap();
+        let mut connection = sandbox.connect_through_proxy(&crashed, SITE).await.unwrap();
         drop(crashed);
+        tokio::task::yield_now().await;
 
         let network = prepared().await;
         // Until the policy is set again, allowed addresses stay allowed and no new ones are added.

@@ -70,7 +70,9 @@ fn allowed_traffic_returns_after_each_flush() {
         let flushes = async {
             for _ in 0..3 {
                 command("nft", "flush ruleset");
-                while timeout(Duration::from_millis(100), sandbox.reaches(SITE)).await != Ok(true) {}
+                while timeout(Duration::from_millis(100), sandbox.reaches_through_proxy(&network, SITE)).await
+                    != Ok(true)
+                {}
                 assert!(!sandbox.reaches(OTHER_SITE).await);
             }
         };

@@ -58,7 +58,7 @@ fn deny_list_applies_to_open_connections_and_survives_a_restart() {
         let network = Network::new(NetworkConfig { nameservers, ..config(1, "10.88.0.0/16") }).unwrap();
         network.expect_interception(0, &egress).unwrap();
         network.prepare().await.unwrap();
-        assert!(sandbox.reaches(SITE).await && sandbox.reaches("203.0.113.12").await);
+        assert!(sandbox.reaches_through_proxy(&network, SITE).await && sandbox.reaches("203.0.113.12").await);
         assert!(!sandbox.reaches(OTHER_SITE).await);
 
         network.set_egress(0, &policy(&["deny 203.0.113.12"], Action::Allow)).await.unwrap();
@@ -86,7 +86,7 @@ fn host_with_http_rules_is_reachable_only_through_the_proxy() {
         assert_eq!(network.resolved_names(slot, *to.ip()).await, ["www.a.org"]);
 
         network.set_egress(0, &policy(&["allow www.a.org"], Action::Deny)).await.unwrap();
-        assert!(sandbox.reaches(SITE).await);
+        assert!(sandbox.reaches_through_proxy(&network, SITE).await);
     });
 }
 
@@ -96,7 +96,7 @@ fn log_names_the_deciding_rule_and_stays_with_its_sandbox() {
     with_world(|world| async move {
         serve(&world.internet, ZONE);
         let network = prepared().await;
-        let egress = policy(&["allow *.a.org", &format!("allow {HOST}")], Action::Deny);
+        let egress = policy(&["allow *.a.org", "allow 203.0.113.12", &format!("allow {HOST}")], Action::Deny);
         let sandbox = Namespace::for_sandbox(&network, 0, &egress).await;
         network.register(0, id(1), None).unwrap();
         // Logging continues after the rules are reloaded.
@@ -105,7 +105,7 @@ fn log_names_the_deciding_rule_and_stays_with_its_sandbox() {
         assert!(
             look_up(&sandbox, "www.a.org.").await.is_ok() && look_up(&sandbox, "other.org.").await.is_err()
         );
-        assert!(sandbox.reaches(SITE).await && sandbox.reaches_by_udp(SITE).await);
+        assert!(sandbox.reaches("203.0.113.12").await && sandbox.reaches_by_udp(SITE).await);
         assert!(!sandbox.reaches(OTHER_SITE).await && !sandbox.reaches(HOST).await);
         network.detach(0).await.unwrap();
         let successor = Namespace::for_sandbox(&network, 0, &allow_all()).await;
@@ -117,7 +117,7 @@ fn log_names_the_deciding_rule_and_stays_with_its_sandbox() {
             [
                 "allow dns www.a.org:0 sandbox: allow *.a.org",
                 "deny dns other.org:0 sandbox: default deny",
-                "allow tcp www.a.org:7 sandbox: allow *.a.org",
+                "allow tcp 203.0.113.12:7 sandbox: allow 203.0.113.12/32",
                 "allow udp www.a.org:7 sandbox: allow *.a.org",
                 "deny tcp 203.0.113.11:7 sandbox: default deny",
                 "deny tcp 198.51.100.2:7 platform: network isolation or limit",

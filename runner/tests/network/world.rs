@@ -120,9 +120,32 @@ impl Namespace {
         }
     }
 
+    /// Connects to port 7 and echoes in place of the node's proxy. Returns `None` unless the connection is intercepted.
+    pub async fn connect_through_proxy(&self, network: &Network, address: &str) -> Option<TcpStream> {
+        let stream = self.connect(&format!("{address}:{ECHO}")).await.ok()?;
+        let (_, to, mut accepted) = timeout(REACH_TIMEOUT, network.accept_intercepted()).await.ok()?.unwrap();
+        assert_eq!(to.to_string(), format!("{address}:{ECHO}"));
+        tokio::spawn(async move {
+            let (mut from, mut to) = accepted.split();
+            let _ = tokio::io::copy(&mut from, &mut to).await;
+        });
+        Some(stream)
+    }
+
+    pub async fn reaches_through_proxy(&self, network: &Network, address: &str) -> bool {
+        match self.connect_through_proxy(network, address).await {
+            Some(mut stream) => still_echoes(&mut stream).await,
+            None => false,
+        }
+    }
+
     pub async fn reaches_by_udp(&self, address: &str) -> bool {
+        self.echoes_datagram(address, b"line\n").await
+    }
+
+    pub async fn echoes_datagram(&self, address: &str, datagram: &[u8]) -> bool {
         let socket = self.run(|| std::net::UdpSocket::bind("0.0.0.0:0").unwrap());
-        udp_echoes(socket, &format!("{address}:{ECHO}")).await
+        udp_echoes(socket, &format!("{address}:{ECHO}"), datagram).await
     }
 }
 
@@ -137,15 +160,15 @@ pub async fn still_echoes(stream: &mut TcpStream) -> bool {
     matches!(timeout(REACH_TIMEOUT, round_trip).await, Ok(Ok(true)))
 }
 
-async fn udp_echoes(socket: std::net::UdpSocket, address: &str) -> bool {
+async fn udp_echoes(socket: std::net::UdpSocket, address: &str, datagram: &[u8]) -> bool {
     socket.set_nonblocking(true).unwrap();
     let socket = UdpSocket::from_std(socket).unwrap();
     let round_trip = async {
         socket.connect(address).await?;
-        socket.send(b"line\n").await?;
+        socket.send(datagram).await?;
         let mut reply = [0; 16];
         let length = socket.recv(&mut reply).await?;
-        Ok::<_, io::Error>(reply[..length] == *b"line\n")
+        Ok::<_, io::Error>(reply[..length] == *datagram)
     };
     matches!(timeout(REACH_TIMEOUT, round_trip).await, Ok(Ok(true)))
 }

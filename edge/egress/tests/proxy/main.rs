@@ -1,5 +1,6 @@
 //! Tests the proxy with real clients and a real upstream, over TLS on loopback.
 
+mod names;
 mod rules;
 mod world;
 

@@ -21,7 +21,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use parking_lot::Mutex;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::CertificateDer;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio_rustls::client::TlsStream;
@@ -60,8 +60,8 @@ pub struct Sandbox {
 }
 
 impl Guest for Sandbox {
-    fn authority(&self) -> Arc<SandboxAuthority> {
-        self.authority.clone()
+    fn authority(&self) -> Option<Arc<SandboxAuthority>> {
+        Some(self.authority.clone())
     }
 
     fn secrets(&self) -> Vec<Secret> {
@@ -145,12 +145,32 @@ impl World {
         handshake(stream, name, roots(&self.real_ca), &["http/1.1"]).await
     }
 
+    /// Starts a second upstream, without TLS, and returns its address.
+    pub async fn serve_plain_http(&self) -> SocketAddr {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        tokio::spawn(async move {
+            let (received_tx, _received) = mpsc::unbounded_channel();
+            while let Ok((stream, _)) = listener.accept().await {
+                let received_tx = received_tx.clone();
+                let service = service_fn(move |request| respond(request, received_tx.clone()));
+                tokio::spawn(
+                    hyper::server::conn::http1::Builder::new()
+                        .serve_connection(TokioIo::new(stream), service),
+                );
+            }
+        });
+        address
+    }
+
     pub fn authority_name(&self) -> String {
         format!("{HOST}:{}", self.address.port())
     }
 }
 
-pub async fn http1(stream: TlsStream<TcpStream>) -> hyper::client::conn::http1::SendRequest<Body> {
+pub async fn http1(
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+) -> hyper::client::conn::http1::SendRequest<Body> {
     let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
     tokio::spawn(connection.with_upgrades());
     sender

@@ -179,7 +179,7 @@ impl Owner {
                 return None;
             }
         }
-        if assignment.spec.egress.policies().any(EgressPolicy::needs_proxy) {
+        if assignment.spec.egress.policies().any(EgressPolicy::needs_interception) {
             let authority = self.secrets.authority(assignment.sandbox_id);
             if authority.is_none() && is_new(&assignment) {
                 return None;

@@ -10,6 +10,7 @@ use atoll_certs::sandbox_authority::SandboxAuthority;
 use atoll_certs::system_roots::SystemRoots;
 use atoll_egress::{Destination, Guest, Proxy, Secret};
 use atoll_reconciler::RunnerHandle;
+use atoll_reconciler::build_host::SandboxBuildHost;
 use atoll_runtime::{Incarnation, Outgoing};
 use futures_util::future::{BoxFuture, join, join_all};
 use parking_lot::Mutex;
@@ -37,20 +38,22 @@ struct EgressProxy {
     proxy: Proxy,
     secrets: Arc<SandboxSecrets>,
     policies: Arc<EgressPolicies>,
+    builds: Option<SandboxBuildHost>,
     events: mpsc::Sender<(SandboxId, EgressEvent)>,
     connections: Mutex<HashMap<SandboxId, Weak<Semaphore>>>,
 }
 
-/// One incarnation of a sandbox, as seen by [`Proxy`].
+/// One incarnation of a sandbox, or a build step, as seen by [`Proxy`].
 struct SandboxGuest {
     incarnation: Incarnation,
-    authority: Arc<SandboxAuthority>,
+    rules: watch::Receiver<Arc<Ruleset>>,
     node: Arc<EgressProxy>,
 }
 
 pub fn run(
     secrets: Arc<SandboxSecrets>,
     policies: Arc<EgressPolicies>,
+    builds: Option<SandboxBuildHost>,
     runner: RunnerHandle,
     roots: SystemRoots,
     cancel: CancellationToken,
@@ -58,7 +61,8 @@ pub fn run(
     Box::pin(async move {
         let (events, queued) = mpsc::channel(MAX_QUEUED_EVENTS);
         let (proxy, connections) = (Proxy::new(roots.store), TaskTracker::new());
-        let node = Arc::new(EgressProxy { proxy, secrets, policies, events, connections: Mutex::default() });
+        let node =
+            Arc::new(EgressProxy { proxy, secrets, policies, builds, events, connections: Mutex::default() });
         let accept_loop = async || {
             loop {
                 match runner.outgoing().await {
@@ -100,8 +104,12 @@ impl EgressProxy {
             debug!(%sandbox_id, "too many connections through the egress proxy");
             return;
         };
-        let Some(authority) = self.secrets.authority(sandbox_id) else { return };
-        let guest = Arc::new(SandboxGuest { incarnation, authority, node: self.clone() });
+        let rules = match incarnation.is_build() {
+            true => self.builds.as_ref().and_then(|builds| builds.egress_rules(incarnation)),
+            false => Some(self.policies.subscribe(sandbox_id)),
+        };
+        let Some(rules) = rules else { return };
+        let guest = Arc::new(SandboxGuest { incarnation, rules, node: self.clone() });
         if let Err(error) = self.proxy.serve(guest, Destination { address: to, names }, stream).await {
             debug!(%sandbox_id, %to, %error, "outbound sandbox connection failed");
         }
@@ -120,8 +128,11 @@ impl EgressProxy {
 }
 
 impl Guest for SandboxGuest {
-    fn authority(&self) -> Arc<SandboxAuthority> {
-        self.authority.clone()
+    fn authority(&self) -> Option<Arc<SandboxAuthority>> {
+        match self.incarnation.is_build() {
+            true => None,
+            false => self.node.secrets.authority(self.incarnation.sandbox_id),
+        }
     }
 
     fn secrets(&self) -> Vec<Secret> {
@@ -129,7 +140,7 @@ impl Guest for SandboxGuest {
     }
 
     fn rules(&self) -> watch::Receiver<Arc<Ruleset>> {
-        self.node.policies.subscribe(self.incarnation.sandbox_id)
+        self.rules.clone()
     }
 
     fn record(&self, event: EgressEvent) {

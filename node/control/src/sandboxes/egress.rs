@@ -31,7 +31,7 @@ pub(crate) async fn prepare_policy(
     secrets: &Secrets,
     rules: &[Rule],
 ) -> Result<(), OpError> {
-    match rules.iter().any(Rule::needs_proxy) {
+    match rules.iter().any(Rule::needs_interception) {
         true => ensure_authority_seed(cluster, secrets).await,
         false => Ok(()),
     }

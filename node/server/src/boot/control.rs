@@ -253,6 +253,7 @@ impl Control {
         tasks.spawn(egress_proxy::run(
             secrets.clone(),
             egress_policies.clone(),
+            sandboxes.builds.as_ref().map(|images| images.host.clone()),
             sandboxes.runner.clone(),
             sandboxes.roots.clone(),
             cancel.clone(),

@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use atoll_api::access::Target;
 use atoll_api::channel::RunProgram;
-use atoll_api::egress::EgressPolicy;
+use atoll_api::egress::{EgressPolicy, HTTP_PORTS, Ruleset};
 use atoll_api::ids::OrganizationId;
 use atoll_api::isolation::Isolation;
-use atoll_api::runner::{RunnerEgress, RunnerSpec};
+use atoll_api::runner::{Interception, RunnerEgress, RunnerSpec};
 use atoll_api::sandbox::Resources;
 use atoll_images::build::{BuildError, Network, RunOutput, RunStep};
 use atoll_images::store::Store;
@@ -26,7 +26,7 @@ use atoll_runtime::{
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::{OnceCell, mpsc};
+use tokio::sync::{OnceCell, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::exec::run_program;
@@ -56,6 +56,8 @@ pub(super) struct StepContext {
     pub(super) mounts: Mounts,
     pub(super) resources: Resources,
     running: Mutex<BTreeSet<Incarnation>>,
+    /// The rules that the egress proxy applies to each running step.
+    pub(super) egress_rules: Mutex<BTreeMap<Incarnation, watch::Sender<Arc<Ruleset>>>>,
     /// Set when a removal failed, so that the next step retries it.
     needs_cleanup: AtomicBool,
     supports_layers: OnceCell<bool>,
@@ -87,6 +89,7 @@ impl StepContext {
             mounts,
             resources,
             running: Mutex::default(),
+            egress_rules: Mutex::default(),
             needs_cleanup: AtomicBool::new(false),
             supports_layers: OnceCell::new(),
         }
@@ -179,6 +182,7 @@ impl Step {
         let context = self.context.clone();
         context.running.lock().insert(incarnation);
         let result = self.run_in(incarnation).await;
+        context.egress_rules.lock().remove(&incarnation);
         context.remove_with_retries(incarnation).await;
         result
     }
@@ -194,6 +198,8 @@ impl Step {
         }
 
         let spec = Arc::new(spec(&image, &run, isolation, organization_id, policy, context.resources));
+        let rules = Ruleset::new(&spec.egress).map_err(|error| BuildError::Host(error.to_string()))?;
+        context.egress_rules.lock().insert(incarnation, watch::Sender::new(Arc::new(rules)));
         create(&context, incarnation, &spec, &image, &cancel).await?;
         let secret = start(&context, incarnation, spec, &output, &cancel).await?;
         let exit_code = cancellable(&cancel, execute(&context, incarnation, &secret, run, &output)).await?;
@@ -350,6 +356,9 @@ fn spec(
         resources,
         egress: RunnerEgress {
             block_all: run.network == Network::Blocked,
+            interception: policy
+                .needs_interception()
+                .then(|| Interception { ports: HTTP_PORTS.to_vec(), authority_pem: String::new() }),
             organization_policy: policy.non_empty(),
             ..RunnerEgress::default()
         },

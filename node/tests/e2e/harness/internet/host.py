@@ -1,17 +1,20 @@
 """A host of the internet: repeats the headers and body of each request, and prints them.
-It serves HTTP and HTTPS, and resolves every name to its own address.
+It serves HTTP and HTTPS on two ports each, and resolves every name to its own address.
+The directory `mirror` beside the certificate is served as `/mirror/` and by git's protocol.
 
 Arguments: its certificate, and the key."""
 
 import http.server
 import json
+import os
 import socket
 import ssl
+import subprocess
 import sys
 import threading
 
 
-class Host(http.server.BaseHTTPRequestHandler):
+class Host(http.server.SimpleHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
 
     def do_POST(self) -> None:
@@ -23,7 +26,11 @@ class Host(http.server.BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(seen.encode())
 
-    do_GET = do_POST
+    def do_GET(self) -> None:
+        if self.path.startswith("/mirror/"):
+            super().do_GET()
+        else:
+            self.do_POST()
 
     def log_message(self, *_: object) -> None:
         pass
@@ -45,10 +52,20 @@ def serve_dns(listener: socket.socket) -> None:
         listener.sendto(query[:2] + one_answer + question + record, client)
 
 
+def serve_git(listener: socket.socket) -> None:
+    while True:
+        with listener.accept()[0] as client:
+            command = ["git", "daemon", "--inetd", "--export-all", "--base-path=mirror"]
+            subprocess.run(command, stdin=client.fileno(), stdout=client.fileno(), check=False)
+
+
+os.chdir(os.path.dirname(os.path.abspath(sys.argv[1])))
 dns = socket.socket(type=socket.SOCK_DGRAM)
 dns.bind(("", 53))
 threading.Thread(target=serve_dns, args=[dns], daemon=True).start()
-threading.Thread(target=Server(("", 80), Host).serve_forever, daemon=True).start()
-server = Server(("", 443), Host)
-server.socket = context.wrap_socket(server.socket, server_side=True, do_handshake_on_connect=False)
-server.serve_forever()
+for port in [80, 8080, 443, 8443]:
+    server = Server(("", port), Host)
+    if port in [443, 8443]:
+        server.socket = context.wrap_socket(server.socket, server_side=True, do_handshake_on_connect=False)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+serve_git(socket.create_server(("", 9418)))

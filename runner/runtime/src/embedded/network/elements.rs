@@ -43,7 +43,8 @@ pub(super) enum Set {
     ProxyOnly,
     /// Sandboxes that keep an egress log.
     Logged,
-    /// Pairs of a sandbox and an address that an allowed name resolved to. They expire.
+    /// Pairs of a sandbox and an address that an allowed name resolved to. They expire. Other sites may
+    /// share the address, so TCP to it goes through the node's proxy.
     Pinned,
     /// Pairs of sandboxes that share a private network.
     Linked,

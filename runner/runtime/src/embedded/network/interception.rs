@@ -32,7 +32,7 @@ impl Interception {
     }
 
     /// Binds the listener if needed. A failure is only logged, because it affects only sandboxes with
-    /// intercepted ports.
+    /// secrets or rules for hosts.
     pub(super) async fn ensure(&self) {
         if self.listener().is_some() {
             return;
@@ -40,7 +40,7 @@ impl Interception {
         match TcpListener::bind((self.gateway, PORT)).await {
             Ok(listener) => *self.listener.lock() = Some(Arc::new(listener)),
             Err(error) => {
-                tracing::warn!(%error, gateway = %self.gateway, port = PORT, "cannot listen for intercepted connections; secret injection is unavailable");
+                tracing::warn!(%error, gateway = %self.gateway, port = PORT, "cannot listen for intercepted connections; secrets and allowed hosts are unavailable");
             }
         }
     }
@@ -51,10 +51,7 @@ impl Interception {
 
     pub(super) async fn accept(&self) -> Result<Intercepted, RuntimeError> {
         let listener = self.listener().ok_or_else(|| {
-            RuntimeError::Host(format!(
-                "the secret injection proxy is not listening on {} port {PORT}",
-                self.gateway
-            ))
+            RuntimeError::Host(format!("the egress proxy is not listening on {} port {PORT}", self.gateway))
         })?;
         loop {
             let (stream, from) = listener.accept().await.map_err(|error| {

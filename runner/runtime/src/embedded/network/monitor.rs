@@ -73,7 +73,7 @@ impl Monitor {
     /// Returns `None` unless the sandbox keeps a log or the proxy needs its DNS answers.
     pub(super) fn recorder(&self, sandbox: Ipv4Addr) -> Option<Recorder> {
         let Restriction::Known(rules) = self.restrictions.restriction_for(sandbox)? else { return None };
-        if !rules.logs() && !rules.needs_proxy() {
+        if !rules.logs() && !rules.restricts() && !rules.needs_interception() {
             return None;
         }
         let mut histories = self.histories.lock();

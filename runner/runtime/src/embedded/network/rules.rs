@@ -31,6 +31,10 @@ const LOG_RATE: &str = "100/second burst 500 packets";
 /// Never a valid destination beyond the gateway: this host, loopback, link-local with the clouds' metadata services,
 /// multicast, reserved and broadcast.
 const BOGONS: &str = "0.0.0.0/8, 127.0.0.0/8, 169.254.0.0/16, 224.0.0.0/4, 240.0.0.0/4";
+/// QUIC versions 1 and 2, the IETF's drafts, and Google's and Meta's versions.
+const QUIC_VERSIONS: [&str; 5] =
+    ["0x00000001", "0x6b3343cf", "0xff000000-0xff0000ff", "0x51303030-0x54303939", "0xfaceb000-0xfaceb0ff"];
+
 /// Returns a script that creates or refreshes the table, preserving the elements of per-sandbox sets.
 /// `uplinks` are the devices that lead off this host.
 pub(super) fn script(
@@ -125,16 +129,26 @@ pub(super) fn script(
         &[
             format!("ip daddr . ip saddr {proxy_only} drop"),
             format!("ip daddr . ip saddr {allowed} ip daddr . ip saddr != {blocked} accept"),
-            format!("ip daddr . ip saddr {pinned} accept"),
+            format!("meta l4proto != tcp ip daddr . ip saddr {pinned} accept"),
             // Allow ICMP errors from intermediate routers.
             "ct state related icmp type { destination-unreachable, time-exceeded } accept".into(),
             "drop".into(),
         ],
     );
+    // These rules use no set, whose key description could crash an older `nft`.
+    chain("refuse_quic", "", &QUIC_VERSIONS.map(|version| format!("@th,72,32 {version} goto refuse")));
     chain(
         "limited_direct",
         "",
-        &[format!("ip saddr . ip daddr {proxy_only} goto refuse"), "goto limited".into()],
+        &[
+            format!("ip saddr . ip daddr {proxy_only} goto refuse"),
+            format!("ip saddr . ip daddr {allowed} ip saddr . ip daddr != {blocked} accept"),
+            // Only pinned addresses remain, at which these protocols could select another site.
+            "meta l4proto tcp goto refuse".into(),
+            // The first bit of a QUIC packet marks a long header, which has the version.
+            "meta l4proto udp @th,64,1 1 jump refuse_quic".into(),
+            "goto limited".into(),
+        ],
     );
     let flow_limit = format!("ct state new add @flows {{ ip saddr ct count over {FLOWS_MAX} }} goto refuse");
     chain("to_linked", "", &[flow_limit.clone(), "accept".into()]);
@@ -182,15 +196,16 @@ pub(super) fn script(
             "ip daddr @denied goto refuse".into(),
         ],
     );
-    let intercept_rule = |protocol: &str, verdict: &str| -> Vec<String> {
+    let [udp_port, tcp_port] =
+        ["udp", "tcp"].map(|protocol| format!("ip saddr . {protocol} dport {intercepted}"));
+    let tcp_by_name = format!("meta l4proto tcp ip saddr . ip daddr {pinned}");
+    let intercept_rule = |condition: &str, verdict: &str| -> Vec<String> {
         if uplinks.is_empty() {
             return Vec::new();
         }
         // `nft` does not take `@uplinks` here.
         let via_uplink = format!("fib daddr oifname {{ {} }}", quoted(uplinks).join(", "));
-        vec![format!(
-            "iifname {our_devices} ip saddr . {protocol} dport {intercepted} {via_uplink} {verdict}"
-        )]
+        vec![format!("iifname {our_devices} {condition} {via_uplink} {verdict}")]
     };
     // Repeat the checks of `forward`, which these packets bypass. Rejecting QUIC makes clients fall back to
     // TCP.
@@ -199,7 +214,7 @@ pub(super) fn script(
         "intercept",
         "",
         &[
-            format!("ip saddr {restricted} tcp dport != {{ {http}, {https} }} goto limited_direct"),
+            format!("tcp dport != {{ {http}, {https} }} ip saddr . ip daddr {proxy_only} goto refuse"),
             format!("ip saddr {restricted} goto limited"),
         ],
     );
@@ -207,8 +222,9 @@ pub(super) fn script(
         "before_interception",
         "{ type filter hook prerouting priority mangle; policy accept; }",
         &[
-            intercept_rule("udp", "goto refuse"),
-            intercept_rule("tcp", "goto intercept"),
+            intercept_rule(&udp_port, "goto refuse"),
+            intercept_rule(&tcp_port, "goto intercept"),
+            intercept_rule(&tcp_by_name, "goto intercept"),
             // Redirected connections stay redirected, even if their port is no longer intercepted.
             vec![format!(
                 "iifname {our_devices} meta l4proto tcp ct status dnat ct reply ip saddr {gateway} ct reply proto-src {} goto intercept",
@@ -217,10 +233,11 @@ pub(super) fn script(
         ]
         .concat(),
     );
+    let redirect = format!("dnat ip to {gateway}:{}", interception::PORT);
     chain(
         "interception",
         "{ type nat hook prerouting priority dstnat; policy accept; }",
-        &intercept_rule("tcp", &format!("dnat ip to {gateway}:{}", interception::PORT)),
+        &[intercept_rule(&tcp_port, &redirect), intercept_rule(&tcp_by_name, &redirect)].concat(),
     );
     // Only packets for the resolver and intercepted connections get this far. Over the limit they are dropped silently, so that clients retry.
     chain(

@@ -61,7 +61,7 @@ pub(super) fn decide(question: &Question, restriction: Option<&Restriction>) -> 
         // Sandboxes have no IPv6.
         (RecordType::AAAA, _) => Verdict::NoData,
         (_, FilterMode::Unfiltered) => Verdict::Forward(mode),
-        // These records may carry address hints that would not be pinned.
+        // These records may carry address hints that would not be pinned, and keys for encrypting the TLS server name.
         (RecordType::HTTPS | RecordType::SVCB, _) => Verdict::NoData,
         (RecordType::A, _) | (_, FilterMode::Pin(_)) => Verdict::Forward(mode),
         (_, FilterMode::AllowedNetworks(_)) => Verdict::Deny,
