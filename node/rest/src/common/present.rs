@@ -1,8 +1,10 @@
 //! Converts operation responses to the types of the public API.
 
+use atoll_api::access::Caller;
 use atoll_api::daemon::Unresponsive;
 use atoll_api::ids::RegionName;
-use atoll_api::sandbox::{Desired, Phase, VolumeMount};
+use atoll_api::permissions::Permission;
+use atoll_api::sandbox::{Desired, Phase, SandboxSpec, VolumeMount};
 use atoll_api_rest::{
     BucketOfVolume, BuildInfo, Sandbox, SandboxState, SandboxVolume, SnapshotDto, SnapshotState, Timestamp,
     VolumeDto, VolumeState, WarmPool,
@@ -18,6 +20,7 @@ use atoll_ops::{AnyVolume, BucketView, BuildView, SandboxView, VolumeView, WarmP
 use axum::response::Response;
 use http::HeaderValue;
 
+use super::auth::Requester;
 use super::base_url::BaseUrl;
 use super::sdk_compat::SdkCompat;
 
@@ -56,7 +59,30 @@ const FROZEN_FOR_DISK: &str = "the sandbox is frozen, because its node is almost
                                the node has 1 GiB free, so delete sandboxes or snapshots, or enlarge the node's disk";
 const FAILING_OVER: &str = "the sandbox's node was lost; the sandbox restarts from its restore point as soon as another node has capacity";
 
-pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, compat: SdkCompat) -> Sandbox {
+/// Removes the values of variables and the proxy's credentials, unless the caller could read them inside the sandbox.
+pub(crate) fn redact(spec: &mut SandboxSpec, caller: &Caller) {
+    if caller.has_permission(Permission::WriteSandboxes) {
+        return;
+    }
+    spec.env.values_mut().for_each(String::clear);
+    if let Some(url) = &mut spec.egress.proxy
+        && let Some((scheme_end, at)) = url.find("://").zip(url.rfind('@'))
+    {
+        url.replace_range(scheme_end + "://".len()..=at, "");
+    }
+}
+
+pub(crate) fn sandbox(view: SandboxView, requester: &Requester) -> Sandbox {
+    sandbox_for(view, &requester.caller, &requester.base_url, requester.compat)
+}
+
+pub(crate) fn sandbox_for(
+    mut view: SandboxView,
+    caller: &Caller,
+    base_url: &BaseUrl,
+    compat: SdkCompat,
+) -> Sandbox {
+    redact(&mut view.record.spec, caller);
     let (state, desired_state) = compat.sandbox(state_of(&view), view.record.desired.into());
     let SandboxView { sandbox_id, region, record, last_activity_at_ms, build, is_failing_over, .. } = view;
     let (backup_state, last_backup) = backup(&record);

@@ -155,7 +155,7 @@ impl Listener {
     async fn listen(&mut self) -> Result<std::convert::Infallible, DisconnectReason> {
         self.send(open_packet()).await?;
         let deadline = Duration::from_millis(CONNECT_TIMEOUT_MS);
-        let (credential, caller) =
+        let (credential, mut caller) =
             timeout(deadline, self.connect()).await.map_err(|_| DisconnectReason::TooSlow)??;
         let Some(_permit) = self.state.listeners.try_acquire(caller.organization_id) else {
             return self.reject("", "too many clients listen for events").await;
@@ -184,7 +184,7 @@ impl Listener {
                     Packet::Disconnect => return Err(DisconnectReason::ClientClosed),
                     Packet::Connect { .. } | Packet::ForeignNamespace(_) | Packet::Other => {}
                 },
-                _ = recheck.tick() => self.revalidate(&credential).await?,
+                _ = recheck.tick() => self.revalidate(&credential, &mut caller).await?,
                 _ = ping.tick() => {
                     self.send("2".to_owned()).await?;
                     pong_due.get_or_insert(Instant::now() + Duration::from_millis(PONG_TIMEOUT_MS));
@@ -221,17 +221,23 @@ impl Listener {
         Err(DisconnectReason::Unauthorized)
     }
 
-    /// Fails if the key was deleted or the login is no longer valid. Succeeds if the directory is
-    /// unreachable.
-    async fn revalidate(&mut self, credential: &BearerCredential) -> Result<(), DisconnectReason> {
-        let caller = match credential {
+    /// Updates the caller's permissions. Fails if the key was deleted or the login is no longer valid. Succeeds if the
+    /// directory is unreachable.
+    async fn revalidate(
+        &mut self,
+        credential: &BearerCredential,
+        caller: &mut Caller,
+    ) -> Result<(), DisconnectReason> {
+        let current = match credential {
             BearerCredential::Key(key) => self.state.directory.api_key(key).await,
             BearerCredential::Login(login) => self.state.directory.login(login).await,
         };
-        match caller {
-            Ok(_) | Err(DirectoryError::Unreachable(_)) => Ok(()),
-            Err(_) => Err(DisconnectReason::Unauthorized),
+        match current {
+            Ok(current) => *caller = current,
+            Err(DirectoryError::Unreachable(_)) => {}
+            Err(_) => return Err(DisconnectReason::Unauthorized),
         }
+        Ok(())
     }
 
     async fn send_event(
@@ -248,7 +254,7 @@ impl Listener {
         if !event.is_visible_to(caller.organization_id) {
             return Ok(());
         }
-        for packet in event_packets(event, &self.base_url) {
+        for packet in event_packets(event, caller, &self.base_url) {
             self.send(packet).await?;
         }
         Ok(())
@@ -324,16 +330,16 @@ fn open_packet() -> String {
     format!("0{open}")
 }
 
-fn event_packets(event: Event, base_url: &BaseUrl) -> Vec<String> {
+fn event_packets(event: Event, caller: &Caller, base_url: &BaseUrl) -> Vec<String> {
     let packets = match event {
-        Event::Sandbox(event) => sandbox_packets(event, base_url),
+        Event::Sandbox(event) => sandbox_packets(event, caller, base_url),
         Event::Snapshot(event) => vec![snapshot_packet(event)],
     };
     packets.into_iter().map(|packet| format!("42{packet}")).collect()
 }
 
-fn sandbox_packets(event: SandboxEvent, base_url: &BaseUrl) -> Vec<Value> {
-    let sandbox = present::sandbox(event.view().clone(), base_url, SdkCompat::LATEST);
+fn sandbox_packets(event: SandboxEvent, caller: &Caller, base_url: &BaseUrl) -> Vec<Value> {
+    let sandbox = present::sandbox_for(event.view().clone(), caller, base_url, SdkCompat::LATEST);
     let full_sandbox = || json!(["sandbox.created", sandbox]);
     match event {
         SandboxEvent::Created(_) => vec![full_sandbox()],

@@ -199,7 +199,10 @@ impl StatusUpdate {
         let has_failed = matches!(status, "failed" | "lost");
         // Reuse the v1 error reason.
         let error = has_failed
-            .then(|| v1_view::sandbox(view.clone(), base_url, SdkCompat::LATEST).error_reason)
+            .then(|| {
+                v1_view::sandbox_for(view.clone(), &Caller::anonymous(), base_url, SdkCompat::LATEST)
+                    .error_reason
+            })
             .flatten();
         StatusUpdate { status, error }
     }

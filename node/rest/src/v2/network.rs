@@ -85,7 +85,8 @@ pub(super) fn to_update(request: NetworkRequest) -> Result<PolicyUpdate, ApiErro
     responses((status = 200, body = NetworkPolicy), (status = "4XX"), (status = "5XX"))
 )]
 pub(crate) async fn read(requester: Requester, path: PathParams) -> Result<Response, ApiError> {
-    let view = requester.perform(ops::Get { sandbox: sandboxes::id_param(&path)? }).await?;
+    let mut view = requester.perform(ops::Get { sandbox: sandboxes::id_param(&path)? }).await?;
+    crate::common::present::redact(&mut view.record.spec, &requester.caller);
     Ok(policy_response(&view.record.spec.egress).into_response())
 }
 

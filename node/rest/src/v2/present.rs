@@ -59,7 +59,7 @@ pub(super) fn sandbox(state: &RestState, requester: &Requester, view: SandboxVie
     let toolbox_proxy_url = requester.base_url.near(&view.region).toolbox_v2();
     let isolation = view.record.isolation();
     // Reuse the v1 representation, including its error reason.
-    let dto = v1_view::sandbox(view, &requester.base_url, SdkCompat::LATEST);
+    let dto = v1_view::sandbox_for(view, &requester.caller, &requester.base_url, SdkCompat::LATEST);
     let cores = f64::from(dto.cpu) / 2.0;
     let (memory_mib, disk_mib) = (u64::from(dto.memory) * MIB_PER_GIB, u64::from(dto.disk) * MIB_PER_GIB);
     Sandbox {

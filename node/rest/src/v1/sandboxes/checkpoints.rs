@@ -56,7 +56,7 @@ pub(crate) async fn fork_many(
     results.iter().flatten().try_for_each(|view| idempotency::check_key_reuse(view, request))?;
     let results = results.into_iter().map(|result| match result {
         Ok(view) => {
-            let sandbox = present::sandbox(view, &requester.base_url, requester.compat);
+            let sandbox = present::sandbox(view, &requester);
             ForkResult { sandbox: Some(sandbox), error: None }
         }
         Err(error) => ForkResult { sandbox: None, error: Some(ApiError::Op(error).into()) },
@@ -125,7 +125,7 @@ pub(crate) async fn restore(
     if body.memory.is_none() {
         cold_starts::check_default_rollback(&requester, &view.record);
     }
-    Ok(Json(present::sandbox(view, &requester.base_url, requester.compat)))
+    Ok(Json(present::sandbox(view, &requester)))
 }
 
 /// Lists the sandbox's last 20 rollbacks, oldest first.

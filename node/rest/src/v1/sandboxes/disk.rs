@@ -72,9 +72,7 @@ pub(crate) async fn list_forks(
 ) -> Result<Json<Vec<Sandbox>>, ApiError> {
     queries.flag("includeDestroyed")?;
     let forks = requester.perform(ops::Forks { sandbox: path.sandbox()? }).await?;
-    Ok(Json(
-        forks.into_iter().map(|view| present::sandbox(view, &requester.base_url, requester.compat)).collect(),
-    ))
+    Ok(Json(forks.into_iter().map(|view| present::sandbox(view, &requester)).collect()))
 }
 
 /// Returns the sandbox that this one was forked from, if it still exists.
@@ -89,7 +87,7 @@ pub(crate) async fn read_parent(requester: Requester, path: PathParams) -> Resul
     let parent = parent.ok_or_else(|| {
         ApiError::NotFound("the sandbox is not a fork, or its parent was deleted".to_owned())
     })?;
-    Ok(Json(present::sandbox(parent, &requester.base_url, requester.compat)))
+    Ok(Json(present::sandbox(parent, &requester)))
 }
 
 /// Lists the sandbox that this one was forked from, that one's parent, and so on.
@@ -103,12 +101,7 @@ pub(crate) async fn list_ancestors(
     path: PathParams,
 ) -> Result<Json<Vec<Sandbox>>, ApiError> {
     let ancestors = requester.perform(ops::Ancestors { sandbox: path.sandbox()? }).await?;
-    Ok(Json(
-        ancestors
-            .into_iter()
-            .map(|view| present::sandbox(view, &requester.base_url, requester.compat))
-            .collect(),
-    ))
+    Ok(Json(ancestors.into_iter().map(|view| present::sandbox(view, &requester)).collect()))
 }
 
 /// Stores a stopped sandbox's files as an image, and frees the resources on its node.

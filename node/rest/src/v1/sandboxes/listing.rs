@@ -53,11 +53,7 @@ const RESOURCE_MAX: i64 = 1 << 32;
 pub(crate) async fn list(requester: Requester, queries: QueryParams) -> Result<Response, ApiError> {
     let request = parse_query(&queries, Pagination::Cursor)?;
     let page = requester.perform(ops::List(request)).await?;
-    let items = page
-        .items
-        .into_iter()
-        .map(|view| present::sandbox(view, &requester.base_url, requester.compat).into())
-        .collect();
+    let items = page.items.into_iter().map(|view| present::sandbox(view, &requester).into()).collect();
     let response = Json(ListSandboxesResponse { items, next_cursor: page.next_cursor }).into_response();
     Ok(present::with_unreachable_regions(response, &page.unreachable_regions))
 }
@@ -91,11 +87,7 @@ pub(crate) async fn list_numbered(requester: Requester, queries: QueryParams) ->
     let (number, limit) = (u64::from(request.page.unwrap_or(1)), u64::from(request.limit));
     let page = requester.perform(ops::List(request)).await?;
     let total = page.total.unwrap_or(page.items.len() as u64);
-    let items = page
-        .items
-        .into_iter()
-        .map(|view| present::sandbox(view, &requester.base_url, requester.compat))
-        .collect();
+    let items = page.items.into_iter().map(|view| present::sandbox(view, &requester)).collect();
     let body = PaginatedSandboxes { items, total, page: number, total_pages: total.div_ceil(limit) };
     Ok(present::with_unreachable_regions(Json(body).into_response(), &page.unreachable_regions))
 }

@@ -47,7 +47,7 @@ pub(crate) async fn create(
     let view =
         requester.perform(ops::Create(atoll_ops::CreateSandbox { request, ..create::parse(body)? })).await?;
     idempotency::check_key_reuse(&view, request)?;
-    Ok(Json(present::sandbox(view, &requester.base_url, requester.compat)))
+    Ok(Json(present::sandbox(view, &requester)))
 }
 
 #[utoipa::path(
@@ -559,5 +559,5 @@ pub(crate) async fn perform_and_present(
     requester: &Requester,
     op: impl TypedOp<Response = SandboxView>,
 ) -> Result<Json<Sandbox>, ApiError> {
-    Ok(Json(present::sandbox(requester.perform(op).await?, &requester.base_url, requester.compat)))
+    Ok(Json(present::sandbox(requester.perform(op).await?, requester)))
 }
