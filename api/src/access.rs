@@ -86,13 +86,13 @@ pub struct SandboxFacts {
     pub preview_token_hash: TokenHash,
     pub phase: Phase,
     pub placement: Placement,
-    /// The version of the key that signs file links.
+    /// The version of the keys that sign file links and sandbox tokens.
     #[serde(default)]
     pub signing_key_version: u32,
     /// Ports that need no credential, even if `public` is false.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub public_ports: BTreeSet<u16>,
-    /// Preview cookies issued before this time are invalid.
+    /// Preview cookies that name no source are invalid if they were issued before this time.
     #[serde(default)]
     pub previews_revoked_at_ms: u64,
     /// See [`crate::durability::wakes_on_request`].
@@ -120,6 +120,10 @@ impl SandboxFacts {
                 !is_reserved_port(port) && (self.public || self.public_ports.contains(&port))
             }
         }
+    }
+
+    fn accepts_legacy_token(&self, target: Target) -> bool {
+        self.signing_key_version == 0 && matches!(target, Target::Port(port) if !is_reserved_port(port))
     }
 }
 
@@ -157,8 +161,12 @@ impl FileGrant {
 pub enum Credential {
     /// `Authorization: Bearer`, already resolved.
     Caller(Caller),
-    /// The hash of the token from `X-Daytona-Preview-Token` or the query string.
-    PreviewToken(TokenHash),
+    /// The hash of a [`crate::tokens::PreviewToken`]. Former members may have one, so an upgraded cluster accepts it
+    /// only for the user's own ports, until the sandbox's signing key is rotated.
+    LegacyPreviewToken {
+        hash: TokenHash,
+        is_upgraded: bool,
+    },
     SignedPreview(PreviewGrant),
     /// Grants access to the daemon. The edge restricts the request to the signed file.
     FileLink(FileGrant),
@@ -224,7 +232,9 @@ pub fn authorize(
             return Err(Denied::Forbidden);
         }
         Credential::Caller(_) => {}
-        Credential::PreviewToken(hash) if *hash == sandbox.preview_token_hash => {}
+        Credential::LegacyPreviewToken { hash, is_upgraded }
+            if *hash == sandbox.preview_token_hash
+                && (!is_upgraded || sandbox.accepts_legacy_token(target)) => {}
         Credential::SignedPreview(grant)
             if grant.sandbox_id == sandbox.sandbox_id && Target::port(grant.port) == target =>
         {
@@ -245,8 +255,9 @@ pub fn authorize(
         Credential::SshCertificate(sandbox_id) if *sandbox_id == sandbox.sandbox_id => {}
         Credential::Anonymous if sandbox.is_public(target) => {}
         // A public port needs no credential, so an invalid token is ignored there.
-        Credential::PreviewToken(_) | Credential::SignedPreview(_) if sandbox.is_public(target) => {}
-        Credential::PreviewToken(_)
+        Credential::LegacyPreviewToken { .. } | Credential::SignedPreview(_) if sandbox.is_public(target) => {
+        }
+        Credential::LegacyPreviewToken { .. }
         | Credential::SignedPreview(_)
         | Credential::FileLink(_)
         | Credential::Token(..)
@@ -315,13 +326,26 @@ mod tests {
         let web = Target::port(3000);
         check(caller(1), false, Target::Daemon, Ok(()));
         check(caller(2), true, web, Err(NotFound));
-        check(Credential::PreviewToken(TokenHash::of("right")), false, web, Ok(()));
-        check(Credential::PreviewToken(TokenHash::of("wrong")), false, web, Err(Unauthorized));
         check(signed(3000, NOW_MS + 1), false, web, Ok(()));
         check(signed(3000, NOW_MS), false, web, Err(Expired));
         check(signed(3001, NOW_MS + 1), false, web, Err(Unauthorized));
         check(Credential::Anonymous, false, web, Err(Unauthorized));
         check(Credential::Anonymous, true, web, Ok(()));
+    }
+
+    #[test]
+    fn legacy_preview_token_opens_only_user_ports_until_a_rotation() {
+        let token =
+            |text, is_upgraded| Credential::LegacyPreviewToken { hash: TokenHash::of(text), is_upgraded };
+        let web = Target::port(3000);
+        check(token("right", true), false, web, Ok(()));
+        check(token("wrong", true), false, web, Err(Denied::Unauthorized));
+        for port in [DAEMON_PORT, WEB_TERMINAL_PORT, RECORDING_PORT, VNC_PORT, NOVNC_PORT] {
+            check(token("right", true), false, Target::port(port), Err(Denied::Unauthorized));
+            check(token("right", false), false, Target::port(port), Ok(()));
+        }
+        let rotated = SandboxFacts { signing_key_version: 1, ..sandbox(false) };
+        assert_eq!(authorize(&token("right", true), &rotated, web, NOW_MS), Err(Denied::Unauthorized));
     }
 
     #[test]

@@ -3,10 +3,10 @@
 //! - `GET {toolbox}/{sandbox id}/files/download?path=P&expires=E&signature=S`
 //! - `POST {toolbox}/{sandbox id}/files/upload-v2?path=P&expires=E&signature=S`
 //!
-//! `S` is `v1_` followed by the unpadded base64url HMAC-SHA-256 of `v1:files:{method}:{P}:{E}` under the
-//! sandbox's signing key. `E` is the expiry in Unix seconds, or 0 for none. Clients fetch the key and sign
-//! links locally. The key is never stored: any node can derive it from the cluster secret and the key version
-//! in the sandbox record.
+//! `S` is `v1_` followed by the unpadded base64url HMAC-SHA-256 of `v1:files:{method}:{P}:{E}` under a
+//! signing key. `E` is the expiry in Unix seconds, or 0 for none. Clients fetch the key and sign
+//! links locally. The key is never stored: any node can derive it from the cluster secret, the key version
+//! in the sandbox record, and the issuer that requested it.
 
 use std::fmt;
 
@@ -15,7 +15,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 
-use crate::access::FileGrant;
+use crate::access::{FileGrant, Issuer};
 use crate::ids::SandboxId;
 
 const SIGNATURE_PREFIX: &str = "v1_";
@@ -80,10 +80,15 @@ impl SigningSecret {
         SigningSecret(secret)
     }
 
-    /// Derives a sandbox's signing key. `version` is the key version from the sandbox record.
-    pub fn derive_key(&self, sandbox_id: SandboxId, version: u32) -> SigningKey {
+    /// Derives an issuer's signing key for a sandbox. `version` is the key version from the sandbox record. Until the
+    /// cluster is upgraded, all callers share the key that has no issuer.
+    pub fn derive_key(&self, sandbox_id: SandboxId, version: u32, issuer: Option<Issuer>) -> SigningKey {
         let mut mac = mac(&self.0);
         mac.update(format!("{sandbox_id}\0{version}").as_bytes());
+        if let Some(Issuer { user_id, key, .. }) = issuer {
+            let name = key.map_or_else(|| user_id.0.to_string(), |key| key.to_hex());
+            mac.update(format!("\0{name}").as_bytes());
+        }
         SigningKey { sandbox_id, text: hex::encode(mac.finalize().into_bytes()) }
     }
 
@@ -150,7 +155,11 @@ mod tests {
     use crate::ids::RegionOrdinal;
 
     fn key(version: u32) -> SigningKey {
-        SigningSecret([7; 32]).derive_key(SandboxId::new(RegionOrdinal::new(1).unwrap(), [1; 14]), version)
+        SigningSecret([7; 32]).derive_key(
+            SandboxId::new(RegionOrdinal::new(1).unwrap(), [1; 14]),
+            version,
+            None,
+        )
     }
 
     fn link(key: &SigningKey, path: &str, expires: &str) -> FileLink {

@@ -1,4 +1,4 @@
-//! Expiring tokens scoped to one sandbox. A token grants access to parts of the toolbox, to ports and to
+//! Tokens scoped to one sandbox. A token grants access to parts of the toolbox, to ports and to
 //! lifecycle operations. The API issues tokens to callers who may use the sandbox.
 //!
 //! The format is `sbx_{claims}.{signature}`: the MessagePack claims and their HMAC-SHA-256, both in unpadded
@@ -50,6 +50,9 @@ pub enum Operation {
     /// Managing the contexts of E2B's code interpreter, without running code. Only [`crate::e2b`] grants it.
     #[serde(rename = "e2b:contexts")]
     Contexts,
+    /// Makes "all ports" include the reserved ones. Only [`SandboxToken::for_previews`] grants it.
+    #[serde(rename = "preview")]
+    Preview,
 }
 
 impl Operation {
@@ -76,11 +79,16 @@ impl Operation {
             Operation::Pause => "sandbox:pause",
             Operation::Delete => "sandbox:delete",
             Operation::Contexts => "e2b:contexts",
+            Operation::Preview => "preview",
         }
     }
 
     fn is_toolbox(self) -> bool {
-        !matches!(self, Operation::Stop | Operation::Pause | Operation::Delete | Operation::Contexts)
+        !self.is_lifecycle() && !matches!(self, Operation::Contexts | Operation::Preview)
+    }
+
+    fn is_lifecycle(self) -> bool {
+        matches!(self, Operation::Stop | Operation::Pause | Operation::Delete)
     }
 
     pub fn parse(name: &str) -> Option<Operation> {
@@ -137,38 +145,52 @@ pub struct Claims {
 
 /// Claims with a verified signature. Only [`SandboxToken::verify`] constructs this type.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TokenGrant(Claims);
+pub struct TokenGrant {
+    claims: Claims,
+    key_version: u32,
+}
 
 impl TokenGrant {
     pub fn sandbox_id(&self) -> SandboxId {
-        self.0.sandbox_id
+        self.claims.sandbox_id
     }
 
     pub fn expires_at_ms(&self) -> u64 {
-        self.0.expires_at_ms
+        self.claims.expires_at_ms
     }
 
     pub fn issuer(&self, organization_id: OrganizationId) -> Option<Issuer> {
-        Some(Issuer { organization_id, user_id: self.0.issuer?, key: self.0.issuer_key })
+        Some(Issuer { organization_id, user_id: self.claims.issuer?, key: self.claims.issuer_key })
     }
 
     pub fn has(&self, operation: Operation) -> bool {
-        self.0.operations.contains(&operation)
+        self.claims.operations.contains(&operation)
     }
 
     /// Returns whether the token grants access to `target`. `scope` applies only to the daemon.
     pub fn allows(&self, target: Target, scope: ToolboxScope) -> bool {
-        let Claims { operations, ports, .. } = &self.0;
+        let Claims { operations, ports, .. } = &self.claims;
         match (target, scope) {
             (Target::Port(port), _) => match ports {
                 Some(ports) => ports.contains(&port),
-                None => !is_reserved_port(port),
+                None => !is_reserved_port(port) || operations.contains(&Operation::Preview),
             },
             (Target::Daemon, ToolboxScope::Info) => operations.iter().any(|operation| operation.is_toolbox()),
             (Target::Daemon, ToolboxScope::Operation(operation)) => {
                 operations.contains(&Operation::Toolbox) || operations.contains(&operation)
             }
         }
+    }
+
+    /// Returns a token with the same issuer and expiry that grants only `target`, which this grant must allow.
+    pub fn narrow(&self, secret: &SigningSecret, target: Target) -> SandboxToken {
+        let mut claims = self.claims.clone();
+        claims.operations.retain(|operation| target == Target::Daemon && !operation.is_lifecycle());
+        claims.ports = Some(match target {
+            Target::Daemon => BTreeSet::new(),
+            Target::Port(port) => [port].into(),
+        });
+        SandboxToken::sign(secret, self.key_version, &claims).expect("claims can always be encoded")
     }
 }
 
@@ -190,6 +212,25 @@ impl SandboxToken {
         Ok(SandboxToken(format!("{PREFIX}{claims_text}.{signature}")))
     }
 
+    /// Returns the issuer's preview token. It grants every port, and the toolbox, because Daytona's SDK opens its
+    /// WebSockets with this token in a browser.
+    pub fn for_previews(
+        secret: &SigningSecret,
+        version: u32,
+        sandbox_id: SandboxId,
+        issuer: Issuer,
+    ) -> SandboxToken {
+        let claims = Claims {
+            sandbox_id,
+            operations: [Operation::Toolbox, Operation::Preview].into(),
+            ports: None,
+            expires_at_ms: u64::MAX,
+            issuer: Some(issuer.user_id),
+            issuer_key: issuer.key,
+        };
+        SandboxToken::sign(secret, version, &claims).expect("claims can always be encoded")
+    }
+
     /// Returns `None` if the token is for another sandbox or was not signed with this key version. Expiry is
     /// checked by [`crate::access::authorize`].
     pub fn verify(&self, secret: &SigningSecret, version: u32, sandbox_id: SandboxId) -> Option<TokenGrant> {
@@ -198,7 +239,7 @@ impl SandboxToken {
         mac.update(claims_text.as_bytes());
         mac.verify_slice(&URL_SAFE_NO_PAD.decode(signature).ok()?).ok()?;
         let claims: Claims = wire::decode(&URL_SAFE_NO_PAD.decode(claims_text).ok()?).ok()?;
-        (claims.sandbox_id == sandbox_id).then_some(TokenGrant(claims))
+        (claims.sandbox_id == sandbox_id).then_some(TokenGrant { claims, key_version: version })
     }
 
     /// Returns whether the unverified claims name this sandbox and have not expired. Use
@@ -279,12 +320,32 @@ mod tests {
     }
 
     #[test]
+    fn narrowed_preview_token_keeps_its_issuer_and_grants_one_target() {
+        let secret = SigningSecret::new(SECRET);
+        let issuer = crate::access::Caller::anonymous().issuer(Some(TokenHash::of("key")));
+        let grant = SandboxToken::for_previews(&secret, 3, id(1), issuer).verify(&secret, 3, id(1)).unwrap();
+        let targets = [Target::Daemon, Target::Port(3000), Target::Port(WEB_TERMINAL_PORT)];
+        let scope = ToolboxScope::Operation(Operation::Exec);
+
+        for target in targets {
+            let narrowed = grant.narrow(&secret, target).verify(&secret, 3, id(1)).unwrap();
+
+            assert!(grant.allows(target, scope));
+            assert_eq!(
+                targets.map(|other| narrowed.allows(other, scope)),
+                targets.map(|other| other == target)
+            );
+            assert_eq!(narrowed.issuer(issuer.organization_id), Some(issuer));
+        }
+    }
+
+    #[test]
     fn token_is_bound_to_sandbox_and_key() {
         let claims = claims(&Operation::ALL, Some(&[80, 443]));
         let token: SandboxToken = signed(&claims).reveal().parse().unwrap();
         let secret = SigningSecret::new(SECRET);
 
-        assert_eq!(token.verify(&secret, 3, id(1)), Some(TokenGrant(claims)));
+        assert_eq!(token.verify(&secret, 3, id(1)), Some(TokenGrant { claims, key_version: 3 }));
         assert_eq!(token.verify(&secret, 4, id(1)), None);
         assert_eq!(token.verify(&secret, 3, id(2)), None);
         assert_eq!(token.verify(&SigningSecret::new([8; 32]), 3, id(1)), None);
@@ -311,7 +372,7 @@ mod tests {
     #[test]
     fn paths_require_their_operation_and_default_to_exec() {
         let allows = |operations: &[Operation], path| {
-            let grant = TokenGrant(claims(operations, None));
+            let grant = TokenGrant { claims: claims(operations, None), key_version: 0 };
             grant.allows(Target::Daemon, ToolboxScope::for_path(path))
         };
         for (path, operation) in [
@@ -339,8 +400,10 @@ mod tests {
 
     #[test]
     fn default_ports_exclude_reserved_ports() {
-        let allows =
-            |ports, port| TokenGrant(claims(&[], ports)).allows(Target::port(port), ToolboxScope::Info);
+        let allows = |ports, port| {
+            TokenGrant { claims: claims(&[], ports), key_version: 0 }
+                .allows(Target::port(port), ToolboxScope::Info)
+        };
 
         assert!(allows(None, 3000) && allows(Some(&[3000]), 3000) && !allows(Some(&[3000]), 3001));
         assert!(!allows(None, WEB_TERMINAL_PORT) && allows(Some(&[WEB_TERMINAL_PORT]), WEB_TERMINAL_PORT));

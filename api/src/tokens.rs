@@ -90,7 +90,8 @@ secret_text!(
     |t| t.len() == 16 && t.bytes().all(is_base36)
 );
 secret_text!(
-    /// A sandbox's permanent preview token: 32 characters from `a-z0-9`. It is derived, never stored.
+    /// The preview token of releases before 0.6.0, which has no issuer: 32 characters from `a-z0-9`. It is derived,
+    /// never stored.
     PreviewToken, "preview token", "32 of a-z and 0-9",
     |t| t.len() == 32 && t.bytes().all(is_base36)
 );

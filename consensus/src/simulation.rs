@@ -210,6 +210,7 @@ impl Simulation {
             uses: JOIN_TOKEN_USES,
             expires_at_ms: u64::MAX,
             now_ms: self.now_ms(),
+            issuer_key: None,
         };
         self.commit(node, token).await;
         let region = Simulation::region();

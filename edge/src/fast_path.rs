@@ -118,19 +118,20 @@ impl Forwarder {
 
     async fn exchange(&self, in_flight: &mut InFlight<'_>) -> Result<(), Failure> {
         // `None` means that the request goes to the API.
-        let destination = match self.gateway.resolve(&in_flight.request, None, &mut in_flight.info).await? {
-            Resolution::Sandbox(destination) => Some(destination),
-            Resolution::Api => None,
-            Resolution::Reply(reply) => return in_flight.send_reply(reply).await,
-        };
+        let mut destination =
+            match self.gateway.resolve(&in_flight.request, None, &mut in_flight.info).await? {
+                Resolution::Sandbox(destination) => Some(destination),
+                Resolution::Api => None,
+                Resolution::Reply(reply) => return in_flight.send_reply(reply).await,
+            };
         // Pooled connections outlive a request, so the request is cancelled and the stream is not guarded.
-        let revocation = destination.as_ref().and_then(|destination| destination.revocation);
+        let revocation = destination.as_mut().and_then(|destination| destination.revocation.take());
         let forwarding = std::pin::pin!(self.forward(in_flight, destination));
         let Some(revocation) = revocation else { return forwarding.await };
         tokio::select! {
             biased;
             result = forwarding => result,
-            () = revocation.wait(self.gateway.directory.clone()) => Err(Failure::Revoked),
+            () = revocation.wait(&self.gateway) => Err(Failure::Revoked),
         }
     }
 

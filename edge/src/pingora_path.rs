@@ -151,7 +151,7 @@ impl EdgeProxy {
                 }
                 Exchange::Upgrade => upstream::api_upgrade_peer(self.gateway.connect_api().await?),
             })),
-            Resolution::Sandbox(destination) => {
+            Resolution::Sandbox(mut destination) => {
                 let is_grpc = matches!(destination.audience, Audience::UserCode { .. })
                     && grpc::is_call(session.req_header());
                 let alpn = if is_grpc { "h2" } else { "http/1.1" };
@@ -161,10 +161,10 @@ impl EdgeProxy {
                 };
                 ctx.e2b_stream = E2bStream::of(&destination);
                 if let Some(e2b) = &ctx.e2b_stream {
-                    stream = Revocation::Frozen(e2b.sandbox_id).guard(stream, self.gateway.directory.clone());
+                    stream = Revocation::Frozen(e2b.sandbox_id).guard(stream, self.gateway.clone());
                 }
-                if let Some(revocation) = destination.revocation {
-                    stream = revocation.guard(stream, self.gateway.directory.clone());
+                if let Some(revocation) = destination.revocation.take() {
+                    stream = revocation.guard(stream, self.gateway.clone());
                 }
                 if is_grpc {
                     return Ok(Prepared::Grpc(Box::new(destination), stream));

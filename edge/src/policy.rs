@@ -3,6 +3,7 @@
 
 pub mod admission;
 pub mod api_headers;
+pub mod authentication;
 pub mod client_info;
 pub mod cookie;
 pub mod cors;

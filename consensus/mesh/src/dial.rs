@@ -117,13 +117,20 @@ pub trait Directory: Send + Sync + 'static {
     async fn login(&self, _: &Login) -> Result<Caller, DirectoryError> {
         Err(no_identity_provider())
     }
-    /// Whether the issuer of a token or a connection still has the permission.
-    async fn issuer_may(&self, _: Issuer, _: Permission) -> bool {
+    /// Whether the issuer of a token or a connection is still valid and, unless the list is empty, has one of the
+    /// permissions.
+    async fn issuer_may(&self, _: Issuer, _any_of: &[Permission]) -> bool {
         true
     }
-    /// Returns an issuer for each of the organization's API keys.
-    fn key_issuers(&self, _: OrganizationId) -> Vec<Issuer> {
+    /// Returns an issuer for each of the organization's API keys and members.
+    fn issuers(&self, _: OrganizationId) -> Vec<Issuer> {
         Vec::new()
+    }
+    /// Waits until `issuers` includes the keys and members that were just added through other nodes, if possible.
+    async fn refresh_issuers(&self) {}
+    /// Whether every node understands this release's credentials.
+    fn is_upgraded(&self) -> bool {
+        true
     }
 
     /// Resolves a custom domain to its sandbox and port.

@@ -247,6 +247,9 @@ pub struct NodeCapacity {
 pub struct JoinTokenRecord {
     pub uses_left: u32,
     pub expires_at_ms: u64,
+    /// The API key that created the token. Deleting the key revokes the token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub issuer_key: Option<TokenHash>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -284,6 +287,10 @@ pub struct ApiKeyRecord {
     /// Time of last use, with a resolution of one minute.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_used_at_ms: Option<u64>,
+    /// The API key that requested this push credential, and revokes it when deleted. Requires
+    /// [`ClusterState::is_upgraded`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub issuer_key: Option<TokenHash>,
 }
 
 /// The commands in the cluster's log. Variants and fields may be added but never removed.
@@ -301,6 +308,9 @@ pub enum ClusterCommand {
         uses: u32,
         expires_at_ms: u64,
         now_ms: u64,
+        /// Requires [`ClusterState::is_upgraded`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        issuer_key: Option<TokenHash>,
     },
     /// Revokes every join token. Requires [`ClusterState::is_upgraded`].
     RevokeJoinTokens,

@@ -1,11 +1,13 @@
 //! The session cookie that a browser receives after opening a preview with a query token or a signed link.
 //!
 //! The name is `daytona-sandbox-auth-{sandbox id or signed token}`, as in the host label. The value is
-//! `{sandbox id}.{port}.{expiry, Unix seconds}.{base64url HMAC-SHA-256}`. The MAC also covers the label, so a
-//! value is valid for one label, sandbox and port. The cookie lasts an hour even if the link expires sooner,
-//! so that a page can load its subresources. It is stateless, so all nodes must share the key.
+//! `{sandbox id}.{port}.{expiry, Unix seconds}.{base64url HMAC-SHA-256}.{source}`. The MAC also covers the label,
+//! so a value is valid for one label, sandbox and port. Every request checks the source again, so the cookie ends
+//! with it. It is stateless, so all nodes must share the key.
 
 use atoll_api::ids::SandboxId;
+use atoll_api::sandbox_token::SandboxToken;
+use atoll_api::tokens::SignedPreviewToken;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hmac::{Hmac, KeyInit, Mac};
@@ -32,6 +34,7 @@ impl CookieKey {
         mac.update(
             format!("{label}\0{}\0{}\0{}", claim.sandbox_id, claim.port, claim.expires_at_s).as_bytes(),
         );
+        mac.update(claim.source.suffix().as_bytes());
         mac
     }
 
@@ -65,6 +68,32 @@ pub struct Claim {
     pub sandbox_id: SandboxId,
     pub port: u16,
     pub expires_at_s: u64,
+    pub source: Source,
+}
+
+/// The credential that was exchanged for a cookie.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Source {
+    /// A token that is narrowed to the cookie's port.
+    Token(SandboxToken),
+    SignedUrl(SignedPreviewToken),
+    /// A legacy preview token, or any credential before the cluster is upgraded.
+    Legacy,
+}
+
+impl Source {
+    fn suffix(&self) -> String {
+        match self {
+            Source::Token(token) => format!(".{}", token.reveal()),
+            Source::SignedUrl(token) => format!(".{}", token.reveal()),
+            Source::Legacy => String::new(),
+        }
+    }
+
+    fn parse(text: Option<&str>) -> Option<Source> {
+        let Some(text) = text else { return Some(Source::Legacy) };
+        text.parse().map(Source::Token).or_else(|_| text.parse().map(Source::SignedUrl)).ok()
+    }
 }
 
 impl Claim {
@@ -96,9 +125,10 @@ pub fn issue(key: &CookieKey, label: &str, claim: &Claim, transport: Transport) 
         Transport::Plain => "",
         Transport::Tls => "; Secure",
     };
-    let Claim { sandbox_id, port, expires_at_s } = claim;
+    let Claim { sandbox_id, port, expires_at_s, source } = claim;
+    let source = source.suffix();
     format!(
-        "{PREFIX}{label}={sandbox_id}.{port}.{expires_at_s}.{signature}; Path=/; Max-Age={MAX_AGE_S}; HttpOnly; SameSite=Lax{secure}"
+        "{PREFIX}{label}={sandbox_id}.{port}.{expires_at_s}.{signature}{source}; Path=/; Max-Age={MAX_AGE_S}; HttpOnly; SameSite=Lax{secure}"
     )
 }
 
@@ -113,13 +143,12 @@ pub fn find_valid(key: &CookieKey, fields: &Fields, label: &str, port: u16, now_
 }
 
 fn verify(key: &CookieKey, label: &str, value: &str) -> Option<Claim> {
-    let mut parts = value.splitn(4, '.');
-    let claim = Claim {
-        sandbox_id: parts.next()?.parse().ok()?,
-        port: parts.next()?.parse().ok()?,
-        expires_at_s: parts.next()?.parse().ok()?,
-    };
+    let mut parts = value.splitn(5, '.');
+    let sandbox_id = parts.next()?.parse().ok()?;
+    let port = parts.next()?.parse().ok()?;
+    let expires_at_s = parts.next()?.parse().ok()?;
     let signature = URL_SAFE_NO_PAD.decode(parts.next()?).ok()?;
+    let claim = Claim { sandbox_id, port, expires_at_s, source: Source::parse(parts.next())? };
     key.mac(label, &claim).verify_slice(&signature).is_ok().then_some(claim)
 }
 
@@ -153,7 +182,8 @@ mod tests {
 
     fn claim(port: u16) -> Claim {
         let sandbox_id = SandboxId::new(RegionOrdinal::new(0).unwrap(), [1; 14]);
-        Claim { sandbox_id, port, expires_at_s: NOW_S + MAX_AGE_S }
+        let source = Source::Token("sbx_a.bc".parse().unwrap());
+        Claim { sandbox_id, port, expires_at_s: NOW_S + MAX_AGE_S, source }
     }
 
     fn key() -> CookieKey {
@@ -192,6 +222,7 @@ mod tests {
         let good = pair("l", 80);
         for bad in [
             good.replace(".80.", ".81."),
+            good.replace(".sbx_a.bc", ""),
             good[..good.len() - 1].to_owned(),
             format!("{PREFIX}l="),
             "x".into(),

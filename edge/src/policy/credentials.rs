@@ -22,13 +22,15 @@ pub enum Presented {
     /// for their own users and must not see ours.
     Login(Login),
     SandboxToken(SandboxToken),
-    TokenInHeader(TokenHash),
     /// Exchanged for a cookie, because the browser's next request will not have the key in its URL.
-    TokenInQuery(TokenHash),
+    TokenInQuery(SandboxToken),
+    LegacyTokenInHeader(TokenHash),
+    /// Exchanged for a cookie, like [`Presented::TokenInQuery`].
+    LegacyTokenInQuery(TokenHash),
     Cookie(Claim),
-    /// The signed host label. Exchanged for a cookie, because a page may stay open after its link expires.
+    /// The token of a signed URL, from the host label or the login callback. Exchanged for a cookie.
     SignedLabel(SignedPreviewToken),
-    /// A link signed with the sandbox's signing key. Grants daemon access to one file.
+    /// A link signed with a signing key. Grants daemon access to one file.
     FileLink(FileLink),
     /// Always tried last, as the sandbox may be public.
     Anonymous,
@@ -56,13 +58,15 @@ pub fn extract(
         text.parse().ok().map(Presented::ApiKey).or_else(|| sandbox_token(text)).or_else(|| login(text))
     }));
     let in_header = fields.text(Name::PreviewToken).map(str::trim);
-    all.extend(
-        in_header
-            .map(|text| sandbox_token(text).unwrap_or_else(|| Presented::TokenInHeader(TokenHash::of(text)))),
-    );
+    all.extend(in_header.map(|text| {
+        sandbox_token(text).unwrap_or_else(|| Presented::LegacyTokenInHeader(TokenHash::of(text)))
+    }));
     all.extend(fields.text(Name::E2bTrafficToken).and_then(sandbox_token));
     all.extend(query_token.and_then(sandbox_token));
-    all.extend(query_key.map(|token| Presented::TokenInQuery(TokenHash::of(token))));
+    all.extend(query_key.map(|text| {
+        text.parse()
+            .map_or_else(|_| Presented::LegacyTokenInQuery(TokenHash::of(text)), Presented::TokenInQuery)
+    }));
     all.extend(cookie.map(Presented::Cookie));
     if let Some(PreviewSubject::Signed(token)) = subject {
         all.push(Presented::SignedLabel(token.clone()));
@@ -102,6 +106,7 @@ mod tests {
             sandbox_id: "00000000-0000-8000-8000-000000000000".parse().unwrap(),
             port: 1,
             expires_at_s: 2,
+            source: crate::policy::cookie::Source::Legacy,
         };
         let headers = Fields::from_pairs(&[
             ("authorization", &format!("bearer {}", key.reveal())),
@@ -120,8 +125,8 @@ mod tests {
 
         let expected = [
             Presented::ApiKey(key),
-            Presented::TokenInHeader(TokenHash::of("h")),
-            Presented::TokenInQuery(TokenHash::of("q")),
+            Presented::LegacyTokenInHeader(TokenHash::of("h")),
+            Presented::LegacyTokenInQuery(TokenHash::of("q")),
             Presented::Cookie(claim),
             Presented::SignedLabel(label),
             Presented::FileLink(link),

@@ -36,6 +36,7 @@ const ORIGIN_WIDE_HEADERS: [&str; 12] = [
 pub struct Destination {
     pub sandbox: AuthorizedSandbox,
     pub _permit: RequestPermit,
+    /// Taken by the code that forwards the request.
     pub revocation: Option<Revocation>,
     /// Whether the sandbox was running when the request was admitted.
     pub is_running: bool,

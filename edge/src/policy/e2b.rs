@@ -142,7 +142,7 @@ impl Gateway {
         Ok(Resolution::Sandbox(Destination {
             sandbox: admitted.sandbox,
             _permit: admitted.permit,
-            revocation: admitted.revocation,
+            revocation: Some(admitted.revocation),
             is_running: admitted.is_running,
             audience,
             target,
@@ -155,22 +155,15 @@ impl Gateway {
         }))
     }
 
-    /// Returns the access token that signed the link. A link does not name its API key, so this tries the token of
-    /// each key in the organization.
+    /// Returns the access token that signed the link.
     async fn signer_of(&self, link: &SignedLink, sandbox_id: SandboxId) -> Result<SandboxToken, Refusal> {
         if link.expires_at_s.is_some_and(|expires_at_s| expires_at_s < unix_now().as_secs()) {
             return Err(Refusal::Expired);
         }
         let facts = self.facts(sandbox_id).await?;
-        let secret = self.keys.signing_secret();
-        for issuer in self.directory.key_issuers(facts.organization_id) {
-            let token = TokenKind::Access.derive(&secret, &facts, issuer);
-            if link.is_signed_with(&token) {
-                return Ok(token);
-            }
-            // An organization can have thousands of keys, and other requests share this thread.
-            tokio::task::coop::consume_budget().await;
-        }
-        Err(Refusal::WrongSignature)
+        let token = self.find_signer(&facts, |secret, facts, issuer| {
+            Some(TokenKind::Access.derive(secret, facts, issuer)).filter(|token| link.is_signed_with(token))
+        });
+        token.await?.ok_or(Refusal::WrongSignature)
     }
 }

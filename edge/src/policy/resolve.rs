@@ -210,22 +210,13 @@ impl Gateway {
         });
         let cookie = cookie.flatten();
 
-        // Only the directory knows the sandbox of a signed label. If the link has expired, a cookie that outlives it
-        // names the sandbox.
-        let grant = match (&preview.subject, &cookie) {
-            (PreviewSubject::Sandbox(_), _) => None,
-            (PreviewSubject::Signed(token), cookie) => match self.signed_preview(token).await {
-                Ok(grant) => Some(grant),
-                Err(_) if cookie.is_some() => None,
+        let (sandbox_id, grant) = match &preview.subject {
+            PreviewSubject::Sandbox(id) => (*id, None),
+            PreviewSubject::Signed(token) => match self.signed_preview(token).await {
+                Ok(grant) => (grant.sandbox_id, Some(grant)),
                 Err(DirectoryError::NotFound) => return Err(Refusal::Expired),
                 Err(error) => return Err(error.into()),
             },
-        };
-        let sandbox_id = match (&preview.subject, &grant, &cookie) {
-            (PreviewSubject::Sandbox(id), _, _) => *id,
-            (PreviewSubject::Signed(_), Some(grant), _) => grant.sandbox_id,
-            (PreviewSubject::Signed(_), None, Some(claim)) => claim.sandbox_id,
-            (PreviewSubject::Signed(_), None, None) => return Err(Refusal::Expired),
         };
         let cookie = cookie.filter(|claim| claim.sandbox_id == sandbox_id);
         let presented = credentials::extract(
@@ -262,7 +253,7 @@ impl Gateway {
         Ok(Destination {
             sandbox: admitted.sandbox,
             _permit: admitted.permit,
-            revocation: admitted.revocation,
+            revocation: Some(admitted.revocation),
             is_running: admitted.is_running,
             audience,
             target: target.into_owned(),
@@ -311,7 +302,7 @@ impl Gateway {
         Ok(Destination {
             sandbox: admitted.sandbox,
             _permit: admitted.permit,
-            revocation: admitted.revocation,
+            revocation: Some(admitted.revocation),
             is_running: admitted.is_running,
             audience: Audience::Daemon,
             target: target.into_owned(),

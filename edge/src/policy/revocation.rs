@@ -1,4 +1,4 @@
-//! Closes long-lived requests, such as WebSockets and log streams, when the credential that opened them is revoked.
+//! Closes long-lived requests, such as WebSockets and log streams, when the access that admitted them ends.
 
 use std::io;
 use std::pin::Pin;
@@ -6,76 +6,93 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use atoll_api::access::{Credential, Issuer, SandboxFacts};
+use atoll_api::access::{self, Issuer, SandboxFacts, Target};
 use atoll_api::ids::SandboxId;
-use atoll_api::permissions::Permission;
 use atoll_api::sandbox::Phase;
-use atoll_api::tokens::TokenHash;
-use atoll_mesh::dial::{ByteStream, Directory};
+use atoll_api::sandbox_token::ToolboxScope;
+use atoll_mesh::dial::ByteStream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::gateway::Gateway;
+use crate::policy::admission::unix_now_ms;
+use crate::policy::credentials::Presented;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 type Revoked = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// The event that ends an admitted request's access.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 pub enum Revocation {
-    /// The issuer loses the permission to use sandboxes.
-    Issuer(Issuer),
-    /// The sandbox's signed previews are revoked after this time.
-    Previews { sandbox_id: SandboxId, after_ms: u64 },
+    /// The same request would no longer be admitted.
+    Denied(Admission),
     /// The sandbox is paused or its node is lost. Either can leave a connection open but silent.
     Frozen(SandboxId),
 }
 
+/// How a request was admitted.
+#[derive(Debug)]
+pub struct Admission {
+    pub presented: Presented,
+    pub issuer: Option<Issuer>,
+    pub sandbox_id: SandboxId,
+    pub target: Target,
+    pub scope: ToolboxScope,
+    pub at_ms: u64,
+}
+
+impl Admission {
+    /// A failed lookup does not count as revocation.
+    async fn has_ended(&self, gateway: &Gateway) -> bool {
+        let facts = gateway.facts(self.sandbox_id).await;
+        if facts.as_ref().is_ok_and(|facts| facts.is_public(self.target)) {
+            return false;
+        }
+        if !gateway.may_use_sandboxes(self.issuer).await {
+            return true;
+        }
+        // These depend only on their issuer. A login's token is replaced every few minutes.
+        if matches!(self.presented, Presented::ApiKey(_) | Presented::Login(_)) {
+            return false;
+        }
+        let Ok(facts) = facts else { return false };
+        // Daytona's SDK 2 runs commands with an access token, and they may take longer than the token's hour.
+        let now_ms = if self.target == Target::Daemon { self.at_ms } else { unix_now_ms() };
+        match gateway.authenticate(&self.presented, &facts, self.scope, None, now_ms).await {
+            Ok(Some(valid)) => access::authorize(&valid.credential, &facts, self.target, now_ms).is_err(),
+            Ok(None) => true,
+            Err(_) => false,
+        }
+    }
+}
+
 impl Revocation {
-    /// `key` is the API key that the request has presented, if any.
-    pub fn for_credential(
-        credential: &Credential,
-        key: Option<TokenHash>,
-        facts: &SandboxFacts,
-    ) -> Option<Revocation> {
-        match credential {
-            Credential::Caller(caller) => Some(Revocation::Issuer(caller.issuer(key))),
-            Credential::Token(grant, _) => grant.issuer(facts.organization_id).map(Revocation::Issuer),
-            Credential::SignedPreview(_) => Some(Revocation::Previews {
-                sandbox_id: facts.sandbox_id,
-                after_ms: facts.previews_revoked_at_ms,
-            }),
-            _ => None,
+    /// Resolves once the event has happened.
+    pub async fn wait(&self, gateway: &Gateway) {
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            // Most requests finish before the first check, so the box keeps their futures small.
+            if Box::pin(self.has_happened(gateway)).await {
+                return;
+            }
         }
     }
 
-    /// Resolves once the event has happened.
-    pub fn wait(self, directory: Arc<dyn Directory>) -> Revoked {
-        Box::pin(async move {
-            loop {
-                tokio::time::sleep(CHECK_INTERVAL).await;
-                let is_revoked = match self {
-                    Revocation::Issuer(issuer) => {
-                        !directory.issuer_may(issuer, Permission::WriteSandboxes).await
-                    }
-                    Revocation::Previews { sandbox_id, after_ms } => directory
-                        .sandbox(sandbox_id)
-                        .await
-                        .is_ok_and(|facts| facts.previews_revoked_at_ms > after_ms),
-                    // A replica may not know yet that the sandbox has resumed.
-                    Revocation::Frozen(sandbox_id) => {
-                        directory.sandbox(sandbox_id).await.is_ok_and(is_frozen)
-                            && directory.sandbox_consistent(sandbox_id).await.is_ok_and(is_frozen)
-                    }
-                };
-                if is_revoked {
-                    return;
-                }
+    async fn has_happened(&self, gateway: &Gateway) -> bool {
+        match self {
+            Revocation::Denied(admission) => admission.has_ended(gateway).await,
+            // A replica may not know yet that the sandbox has resumed.
+            Revocation::Frozen(sandbox_id) => {
+                gateway.directory.sandbox(*sandbox_id).await.is_ok_and(is_frozen)
+                    && gateway.directory.sandbox_consistent(*sandbox_id).await.is_ok_and(is_frozen)
             }
-        })
+        }
     }
 
     /// Wraps a stream so that its reads and writes fail once the event has happened.
-    pub fn guard(self, stream: ByteStream, directory: Arc<dyn Directory>) -> ByteStream {
-        Box::new(Guarded { stream, pending: Some(self.wait(directory)) })
+    pub fn guard(self, stream: ByteStream, gateway: Arc<Gateway>) -> ByteStream {
+        let revoked = Box::pin(async move { self.wait(&gateway).await });
+        Box::new(Guarded { stream, pending: Some(revoked) })
     }
 }
 

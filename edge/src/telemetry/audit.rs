@@ -4,6 +4,7 @@ use std::fmt;
 
 use atoll_api::access::{Caller, Credential, SandboxFacts};
 use atoll_api::ids::SandboxId;
+use atoll_api::sandbox_token::Operation;
 use http::Method;
 
 use crate::message::Request;
@@ -36,7 +37,8 @@ impl AuditSink for () {
 pub(crate) fn caller_for(credential: Credential, sandbox: &SandboxFacts) -> Caller {
     let presented = match credential {
         Credential::Caller(caller) => return caller,
-        Credential::PreviewToken(_) => "a preview token",
+        Credential::LegacyPreviewToken { .. } => "a preview token",
+        Credential::Token(grant, _) if grant.has(Operation::Preview) => "a preview token",
         Credential::SignedPreview(_) => "a signed preview",
         Credential::FileLink(_) => "a link to a file",
         Credential::Token(..) => "a sandbox's token",

@@ -47,7 +47,8 @@ async fn query_key_issues_cookie_for_one_port(via: ProxyPath) {
     let world = World::new(via).await;
     let host = preview(3000, PRIVATE);
 
-    let first = world.send(get_from(&host, "/a?x=%2F&DAYTONA_SANDBOX_AUTH_KEY=right&y")).await;
+    let target = format!("/a?x=%2F&DAYTONA_SANDBOX_AUTH_KEY={}&y", preview_token());
+    let first = world.send(get_from(&host, &target)).await;
     let set = first.header("set-cookie").unwrap().to_owned();
     let pair = set.split(';').next().unwrap();
     let again = world.send(get_from(&host, "/b").header("cookie", format!("mine=1; {pair}"))).await;
@@ -62,42 +63,77 @@ async fn query_key_issues_cookie_for_one_port(via: ProxyPath) {
     assert_eq!((again.status, again.upstream_header("cookie").as_deref()), (200, Some("mine=1")));
     assert_eq!(again.header("set-cookie"), None);
     assert_eq!((elsewhere.status, forged.status), (401, 401));
+    let source = get_from(&preview(2280, PRIVATE), "/")
+        .header("x-daytona-preview-token", &pair[pair.find("sbx_").unwrap()..]);
+    assert_eq!(world.send(source).await.status, 403, "the cookie's token is limited to its port");
 }
 
 on_both_paths!(daemon_cookie_is_ignored_from_other_sandbox);
 async fn daemon_cookie_is_ignored_from_other_sandbox(via: ProxyPath) {
     let world = World::new(via).await;
     let host = preview(2280, PRIVATE);
-    let first = world.send(get_from(&host, "/?DAYTONA_SANDBOX_AUTH_KEY=right")).await;
+    let first = world.send(get_from(&host, &format!("/?DAYTONA_SANDBOX_AUTH_KEY={}", preview_token()))).await;
     let pair = first.header("set-cookie").unwrap().split(';').next().unwrap().to_owned();
     let with_origin = |origin: String| get_from(&host, "/").header("cookie", &pair).header("origin", origin);
 
     let own = world.send(with_origin(format!("http://{host}"))).await;
     let foreign = world.send(with_origin(format!("http://{}", preview(3000, PUBLIC)))).await;
-    let with_a_key =
-        world.send(with_origin("http://elsewhere".into()).header("x-daytona-preview-token", "right")).await;
+    let with_a_key = world
+        .send(with_origin("http://elsewhere".into()).header("x-daytona-preview-token", preview_token()))
+        .await;
 
     assert_eq!((own.status, foreign.status, with_a_key.status), (200, 401, 200));
 }
 
-on_both_paths!(signed_link_cookie_outlives_link_until_revoked);
-async fn signed_link_cookie_outlives_link_until_revoked(via: ProxyPath) {
+on_both_paths!(signed_link_cookie_ends_with_its_link);
+async fn signed_link_cookie_ends_with_its_link(via: ProxyPath) {
     let world = World::new(via).await;
+    let mut requests = Vec::new();
+    for (host, target) in [
+        (format!("3000-{SIGNED}.{DOMAIN}"), "/".to_owned()),
+        (preview(3000, PRIVATE), format!("/.atoll/login?token={SIGNED}")),
+    ] {
+        let first = world.send(get_from(&host, &target)).await;
+        let pair = first.header("set-cookie").unwrap().split(';').next().unwrap().to_owned();
+        assert_eq!(world.send(get_from(&host, "/").header("cookie", &pair)).await.status, 200);
+        requests.push(get_from(&host, "/").header("cookie", pair));
+    }
 
-    let first = world.send(get_from(&format!("3000-{SIGNED}.{DOMAIN}"), "/")).await;
-    let pair = first.header("set-cookie").unwrap().split(';').next().unwrap().to_owned();
     world.directory.signed_links_revoked.store(true, Ordering::SeqCst);
-    let without = world.send(get_from(&format!("3000-{SIGNED}.{DOMAIN}"), "/")).await;
-    let with = world.send(get_from(&format!("3000-{SIGNED}.{DOMAIN}"), "/").header("cookie", &pair)).await;
-    let on_another_label =
-        world.send(get_from(&format!("3000-{SIGNED_EXPIRED}.{DOMAIN}"), "/").header("cookie", &pair)).await;
 
-    assert!(pair.starts_with(&format!("daytona-sandbox-auth-{SIGNED}=")), "{pair}");
-    assert_eq!((without.status, with.status, on_another_label.status), (401, 200, 401));
-    let now_ms = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
-    world.directory.previews_revoked_at_ms.store(now_ms + 1, Ordering::SeqCst);
-    let revoked = world.send(get_from(&format!("3000-{SIGNED}.{DOMAIN}"), "/").header("cookie", &pair)).await;
-    assert_eq!(revoked.status, 401);
+    for request in requests {
+        assert_eq!(world.send(request).await.status, 401);
+    }
+}
+
+on_both_paths!(legacy_credentials_open_the_toolbox_only_until_the_upgrade);
+async fn legacy_credentials_open_the_toolbox_only_until_the_upgrade(via: ProxyPath) {
+    let world = World::new(via).await;
+    world.directory.is_upgrading.store(true, Ordering::SeqCst);
+    let (id, terminal) = (sandbox_id(PRIVATE), preview(22222, PRIVATE));
+    let signature = signing_secret().derive_key(id, 0, None).sign(FileOperation::Download, "x", "0");
+    let first = world.send(get_from(&terminal, "/?DAYTONA_SANDBOX_AUTH_KEY=right")).await;
+    let cookie = first.header("set-cookie").unwrap().split(';').next().unwrap();
+    let statuses = async || {
+        let mut statuses = Vec::new();
+        for request in [
+            get_from(&preview(3000, PRIVATE), "/").header("x-daytona-preview-token", PREVIEW_TOKEN),
+            get_from(&terminal, "/").header("cookie", cookie),
+            get_from("localhost", &format!("/toolbox/{id}/version?DAYTONA_SANDBOX_AUTH_KEY=right")),
+            get_from(
+                "localhost",
+                &format!("/toolbox/{id}/files/download?path=x&expires=0&signature={signature}"),
+            ),
+        ] {
+            statuses.push(world.send(request).await.status);
+        }
+        statuses
+    };
+    assert_eq!(statuses().await, [200; 4]);
+
+    world.directory.is_upgrading.store(false, Ordering::SeqCst);
+
+    assert_eq!(statuses().await, [200, 401, 401, 401]);
 }
 
 on_both_paths!(public_port_issues_no_cookie);
@@ -297,9 +333,12 @@ async fn toolbox_requires_credential_for_sandbox(via: ProxyPath) {
         let foreign = world.send(request(PUBLIC).header("authorization", bearer(&key_of(2)))).await;
         let unknown = world.send(request(99).header("authorization", bearer(&key_of(1)))).await;
         let malformed = world.send(get_from("localhost", &at("box", "/version"))).await;
-        let token = world.send(request(PRIVATE).header("x-daytona-preview-token", PREVIEW_TOKEN)).await;
+        let token = world.send(request(PRIVATE).header("x-daytona-preview-token", preview_token())).await;
         let query = world
-            .send(get_from("localhost", &format!("{}?DAYTONA_SANDBOX_AUTH_KEY=right", target(PRIVATE))))
+            .send(get_from(
+                "localhost",
+                &format!("{}?DAYTONA_SANDBOX_AUTH_KEY={}", target(PRIVATE), preview_token()),
+            ))
             .await;
         let channel = world
             .send(
@@ -319,7 +358,7 @@ async fn toolbox_requires_credential_for_sandbox(via: ProxyPath) {
 on_both_paths!(signed_link_is_limited_to_its_file);
 async fn signed_link_is_limited_to_its_file(via: ProxyPath) {
     let world = World::new(via).await;
-    let key = |version| signing_secret().derive_key(sandbox_id(PRIVATE), version);
+    let key = |version| signing_secret().derive_key(sandbox_id(PRIVATE), version, Some(issuer()));
     let link = |version, operation: FileOperation, path: &str, expires: &str| {
         let signature = key(version).sign(operation, path, expires);
         format!("{}?path={path}&expires={expires}&signature={signature}", operation.path())
@@ -409,8 +448,11 @@ on_both_paths!(rotating_signing_key_invalidates_links);
 async fn rotating_signing_key_invalidates_links(via: ProxyPath) {
     let world = World::new(via).await;
     let get = |version| {
-        let signature =
-            signing_secret().derive_key(sandbox_id(PRIVATE), version).sign(FileOperation::Download, "x", "0");
+        let signature = signing_secret().derive_key(sandbox_id(PRIVATE), version, Some(issuer())).sign(
+            FileOperation::Download,
+            "x",
+            "0",
+        );
         let id = sandbox_id(PRIVATE);
         get_from("localhost", &format!("/toolbox/{id}/files/download?path=x&expires=0&signature={signature}"))
     };

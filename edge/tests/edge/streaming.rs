@@ -47,6 +47,21 @@ async fn server_sent_events_are_not_buffered(via: ProxyPath) {
     assert_eq!(second.into_data().unwrap(), "data: second\n\n");
 }
 
+on_both_paths!(anonymous_stream_closes_when_the_sandbox_becomes_private);
+async fn anonymous_stream_closes_when_the_sandbox_becomes_private(via: ProxyPath) {
+    let world = World::new(via).await;
+    let (host, mut client) = (preview(3000, PUBLIC), world.client().await);
+    let mut with_key = web_socket(&world, &host, "/ws").await;
+    let mut response = client.open(get_from(&host, "/sse"), Bytes::new()).await;
+    tokio::time::timeout(TIMEOUT, response.body_mut().frame()).await.unwrap().unwrap().unwrap();
+
+    world.directory.all_private.store(true, std::sync::atomic::Ordering::SeqCst);
+
+    let next = tokio::time::timeout(TIMEOUT, response.body_mut().frame()).await.expect("the stream closes");
+    assert!(matches!(next, Some(Err(_))), "{next:?}");
+    echo(&mut with_key, Message::text("still open")).await;
+}
+
 on_both_paths!(large_bodies_pass_both_ways_unchanged);
 async fn large_bodies_pass_both_ways_unchanged(via: ProxyPath) {
     let world = World::new(via).await;

@@ -7,10 +7,11 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering}
 use std::time::Duration;
 
 use async_trait::async_trait;
-use atoll_api::access::{AuthorizedSandbox, Caller, PreviewGrant, SandboxFacts, SshGrant, Target};
+use atoll_api::access::{AuthorizedSandbox, Caller, Issuer, PreviewGrant, SandboxFacts, SshGrant, Target};
 use atoll_api::file_link::SigningSecret;
 use atoll_api::ids::{Generation, NodeId, OrganizationId, RegionOrdinal, RequestId, SandboxId, UserId};
 use atoll_api::sandbox::{Phase, Placement};
+use atoll_api::sandbox_token::SandboxToken;
 use atoll_api::tokens::{ApiKey, SignedPreviewToken, SshToken, TokenHash};
 pub use atoll_edge::ProxyPath;
 use atoll_edge::{Access, AccessLog, CookieKey, Edge, EdgeConfig, EdgeHandle, EdgeLimits, Traffic};
@@ -38,6 +39,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
 pub const DOMAIN: &str = "preview.localhost";
+/// The legacy preview token of every sandbox.
 pub const PREVIEW_TOKEN: &str = "right";
 pub const SIGNED: &str = "00aaaaaaaaaaaaaa";
 pub const SIGNED_EXPIRED: &str = "00bbbbbbbbbbbbbb";
@@ -63,6 +65,19 @@ macro_rules! on_both_paths {
     };
 }
 pub(crate) use on_both_paths;
+
+pub fn issuer() -> Issuer {
+    Issuer {
+        organization_id: OrganizationId(uuid::Uuid::from_u128(1)),
+        user_id: UserId(uuid::Uuid::nil()),
+        key: None,
+    }
+}
+
+/// Returns the preview token of the private sandbox.
+pub fn preview_token() -> String {
+    SandboxToken::for_previews(&signing_secret(), 0, sandbox_id(PRIVATE), issuer()).reveal().to_owned()
+}
 
 pub fn sandbox_id(n: u8) -> SandboxId {
     SandboxId::new(RegionOrdinal::new(0).unwrap(), [n; 14])
@@ -291,6 +306,8 @@ pub async fn raw(address: SocketAddr, bytes: &[u8]) -> String {
 pub struct FakeDirectory {
     pub region_down: AtomicBool,
     pub signed_links_revoked: AtomicBool,
+    pub is_upgrading: AtomicBool,
+    pub all_private: AtomicBool,
     pub paused: AtomicBool,
     pub is_e2b: AtomicBool,
     pub request_host: Mutex<Option<String>>,
@@ -310,7 +327,7 @@ impl Directory for FakeDirectory {
         Ok(SandboxFacts {
             sandbox_id: id,
             organization_id: OrganizationId(uuid::Uuid::from_u128(1)),
-            public: n != PRIVATE,
+            public: n != PRIVATE && !self.all_private.load(Ordering::SeqCst),
             preview_token_hash: TokenHash::of(PREVIEW_TOKEN),
             phase: if self.paused.load(Ordering::SeqCst) { Phase::Paused } else { Phase::Running },
             placement: Placement { node_id: NodeId(1), generation: Generation(1) },
@@ -353,6 +370,14 @@ impl Directory for FakeDirectory {
             key_name: "k".into(),
             permissions: None,
         })
+    }
+
+    fn issuers(&self, _: OrganizationId) -> Vec<Issuer> {
+        vec![issuer()]
+    }
+
+    fn is_upgraded(&self) -> bool {
+        !self.is_upgrading.load(Ordering::SeqCst)
     }
 
     async fn ssh_token_ended(&self, _grant: &SshGrant) {

@@ -365,10 +365,18 @@ impl ClusterHandler {
         let ca = CaCertificate::from_pem(&ca.unwrap_or_default());
         let ca = ca.map_err(|error| OpError::Internal(error.to_string()))?;
         let token = JoinToken::generate(ca.fingerprint()).with_peers(self.join_peers());
-        let expires_at_ms = CallerKey::lookup(&self.cluster, caller).await?.cap(now_ms() + ttl_s * 1000);
+        let caller_key = CallerKey::lookup(&self.cluster, caller).await?;
+        let expires_at_ms = caller_key.cap(now_ms() + ttl_s * 1000);
         let token_hash: TokenHash = token.hash();
-        self.propose(ClusterCommand::CreateJoinToken { token_hash, uses, expires_at_ms, now_ms: now_ms() })
-            .await?;
+        let issuer_key = caller_key.hash.filter(|_| self.cluster.is_upgraded());
+        self.propose(ClusterCommand::CreateJoinToken {
+            token_hash,
+            uses,
+            expires_at_ms,
+            now_ms: now_ms(),
+            issuer_key,
+        })
+        .await?;
         Ok(IssuedJoinToken { token: token.reveal(), expires_at_ms })
     }
 
@@ -403,7 +411,8 @@ impl ClusterHandler {
             )));
         }
         let key = ApiKey::from_random(rand::random());
-        let expires_at_ms = CallerKey::lookup(&self.cluster, caller).await?.cap(now_ms + PUSH_GRANT_TTL_MS);
+        let caller_key = CallerKey::lookup(&self.cluster, caller).await?;
+        let expires_at_ms = caller_key.cap(now_ms + PUSH_GRANT_TTL_MS);
         let record = ApiKeyRecord {
             name: format!("{PUSH_GRANT_NAME_PREFIX}{}", hex::encode(rand::random::<[u8; 8]>())),
             organization_id: caller.organization_id,
@@ -414,6 +423,7 @@ impl ClusterHandler {
             expires_at_ms: Some(expires_at_ms),
             permissions: push_permissions(caller),
             last_used_at_ms: None,
+            issuer_key: caller_key.hash.filter(|_| self.cluster.is_upgraded()),
         };
         self.propose(ClusterCommand::PutApiKey { key_hash: key.hash(), key: record }).await?;
         Ok(PushGrant { secret: key.reveal().to_owned(), expires_at_ms })

@@ -118,7 +118,7 @@ pub(crate) async fn upload_link(
         &requester.base_url.base(),
         organization_id,
         &hash,
-        requester.key_expiry_ms(),
+        requester.upload_limits(),
     );
     Ok((StatusCode::CREATED, Json(json!({ "present": stored.is_some(), "url": url }))))
 }

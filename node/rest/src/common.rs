@@ -10,7 +10,7 @@ pub(crate) mod input;
 mod label_typos;
 mod memory_size;
 pub(crate) mod middleware;
-mod permissions;
+pub(crate) mod permissions;
 pub(crate) mod present;
 mod region_hosts;
 mod sandbox_token;

@@ -197,7 +197,12 @@ fn build_router(state: RestState) -> Router {
         .route("/runners/healthcheck", post(errors::no_such_path))
         .method_not_allowed_fallback(errors::no_such_method)
         .fallback(errors::no_such_path);
-    let s3 = s3::router(state.objects.clone());
+    let directory = state.directory.clone();
+    let may_upload: s3::MayUpload = Arc::new(move |issuer| {
+        let directory = directory.clone();
+        Box::pin(async move { directory.issuer_may(issuer, common::permissions::UPLOAD).await })
+    });
+    let s3 = s3::router(state.objects.clone(), may_upload);
     Router::new()
         .route("/", get(service::welcome))
         .route("/metrics", get(prometheus::metrics))

@@ -40,7 +40,7 @@ mod xml;
 pub use contexts::ContextHash;
 pub use contexts::Contexts;
 pub use credentials::{Issued, Issuer};
-pub use handlers::{ObjectStorage, router};
+pub use handlers::{CredentialLimits, MayUpload, ObjectStorage, router};
 
 /// The only bucket. Path-style requests only: `https://node/<bucket>/…`.
 pub const BUCKET: &str = "atoll-contexts";

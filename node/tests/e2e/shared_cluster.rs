@@ -127,6 +127,7 @@ const ON_GVISOR: &[&[TestCase]] = &[
     disks::TESTS,
     e2b::TESTS,
     links::TESTS,
+    organizations::revocation::TESTS,
     protocols::TESTS,
     regions::TESTS,
     sdk::RECENT_FEATURES,

@@ -8,6 +8,7 @@ import subprocess
 import time
 from datetime import UTC, datetime
 from pathlib import Path
+from urllib.parse import urlsplit
 
 # run.sh mounts a temporary directory here.
 ROOT = Path("/var/opt")
@@ -70,6 +71,15 @@ class Client:
         if response.status >= 300:
             raise OSError(f"{method} {path}: {response.status} {text}")
         return text
+
+    def accepts_preview_token(self, url, token):
+        parts = urlsplit(url)
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=TIMEOUT_S)) as connection:
+            connection.request("GET", parts.path or "/", None, {"Host": parts.netloc, "X-Daytona-Preview-Token": token})
+            # 502 means that nothing listens on the port.
+            status = connection.getresponse().status
+        assert status in (200, 401, 502), f"{url}: {status}"
+        return status != 401
 
     def call(self, method, path, **body):
         return json.loads(self.send(method, path, None if method == "GET" else json.dumps(body)) or "null")

@@ -105,19 +105,28 @@ class StoredRelease:
         self.stored["files"]["running"]["/tmp/unsaved"] = "only on the disk"
         self.check_cluster(PORTS, VOLATILE)
 
-    def check_cluster(self, nodes, ignored):
+    def check_cluster(self, nodes, ignored, is_restored=False):
         with runners(nodes), running(nodes, self.stored["key"]):
             for node in nodes:
                 eventually(partial(self.check_records, Client(self.stored["key"], node), ignored))
                 if "second_key" in self.stored:
                     self.check_keys(node)
             client = Client(self.stored["key"])
-            self.assertEqual(
-                client.get("/sandbox/running/ports/8000/preview-url")["token"], self.stored["preview_token"]
-            )
             self.check_sandboxes(client)
+            eventually(partial(self.check_preview_tokens, client, is_restored))
             self.check_requests(client)
             self.check_snapshots_and_checkpoints(client)
+
+    def check_preview_tokens(self, client, is_restored):
+        """The stored token has no issuer, so it opens only the application's ports, and a restore revokes it."""
+        application, terminal = (client.get(f"/sandbox/running/ports/{port}/preview-url") for port in (8000, 22222))
+        toolbox = f"http://127.0.0.1{client.toolbox('running')}/version"
+
+        def accepted(token):
+            return [client.accepts_preview_token(url, token) for url in (application["url"], terminal["url"], toolbox)]
+
+        self.assertEqual(accepted(self.stored["preview_token"]), [not is_restored, False, False])
+        self.assertEqual(accepted(application["token"]), [True, True, True])
 
     def check_records(self, client, ignored):
         expected = dict(self.stored["responses"])
@@ -176,7 +185,7 @@ class StoredReleaseWithBackup(StoredRelease):
         else:
             atoll(*restore, "--dry-run")
         atoll(*restore)
-        self.check_cluster(["n1"], VOLATILE | PLACEMENT)
+        self.check_cluster(["n1"], VOLATILE | PLACEMENT, is_restored=True)
 
 
 def load_tests(loader, *_):

@@ -20,8 +20,8 @@ impl ClusterState {
         let previous = self.snapshot_before(&command);
         let result = match command {
             Bootstrap { identity } => self.bootstrap(identity),
-            CreateJoinToken { token_hash, uses, expires_at_ms, now_ms } => {
-                self.create_join_token(token_hash, uses, expires_at_ms, now_ms)
+            CreateJoinToken { token_hash, uses, expires_at_ms, now_ms, issuer_key } => {
+                self.create_join_token(token_hash, uses, expires_at_ms, now_ms, issuer_key)
             }
             RevokeJoinTokens => {
                 self.join_tokens.clear();
@@ -76,6 +76,7 @@ impl ClusterState {
             }
             DeleteApiKey { key_hash } => {
                 self.api_keys.remove(&key_hash);
+                self.revoke_derived_credentials();
                 Ok(())
             }
             PutSnapshot { name, snapshot } => {

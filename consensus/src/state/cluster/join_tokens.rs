@@ -19,6 +19,7 @@ impl ClusterState {
             uses: 0,
             expires_at_ms: 0,
             now_ms: u64::MAX,
+            issuer_key: None,
         }
     }
 
@@ -28,11 +29,17 @@ impl ClusterState {
         uses: u32,
         expires_at_ms: u64,
         now_ms: u64,
+        issuer_key: Option<TokenHash>,
     ) -> ApplyResult {
+        self.check_issuer_key(issuer_key)?;
         let is_retained =
             |token: &JoinTokenRecord| now_ms < token.expires_at_ms.saturating_add(JOIN_TOKEN_RETENTION_MS);
         self.join_tokens.retain(|hash, token| *hash == token_hash || is_retained(token));
-        self.join_tokens.entry(token_hash).or_insert(JoinTokenRecord { uses_left: uses, expires_at_ms });
+        self.join_tokens.entry(token_hash).or_insert(JoinTokenRecord {
+            uses_left: uses,
+            expires_at_ms,
+            issuer_key,
+        });
         Ok(())
     }
 

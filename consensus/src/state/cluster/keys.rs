@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use atoll_api::access::Issuer;
 use atoll_api::ids::{OrganizationId, UserId};
-use atoll_api::permissions::{Permission, allow};
+use atoll_api::permissions::{Permission, Permissions, allow, intersect};
 use atoll_api::tokens::TokenHash;
 
 use super::{ApiKeyRecord, ApplyResult, ClusterRejection, ClusterState};
@@ -31,6 +31,7 @@ impl ClusterState {
         if self.member_permissions(key.organization_id, key.user_id).is_none() {
             return Err(ClusterRejection::NotMember);
         }
+        self.check_issuer_key(key.issuer_key)?;
         // Prune expired keys, since many are valid for only an hour.
         self.api_keys
             .retain(|_, existing| existing.expires_at_ms.is_none_or(|at_ms| at_ms > key.created_at_ms));
@@ -69,6 +70,7 @@ impl ClusterState {
             return Err(ClusterRejection::LastAdministrator);
         }
         self.api_keys.remove(&key_hash);
+        self.revoke_derived_credentials();
         self.invitations.retain(|_, invitation| invitation.inviter_key != Some(key_hash));
         Ok(())
     }
@@ -82,20 +84,41 @@ impl ClusterState {
         }
     }
 
+    /// Deletes the push credentials and join tokens whose API key no longer exists.
+    pub(super) fn revoke_derived_credentials(&mut self) {
+        let orphans = self.api_keys.iter().filter(|(_, key)| self.check_issuer_key(key.issuer_key).is_err());
+        for key_hash in orphans.map(|(key_hash, _)| *key_hash).collect::<Vec<_>>() {
+            self.api_keys.remove(&key_hash);
+        }
+        self.join_tokens
+            .retain(|_, token| token.issuer_key.is_none_or(|key| self.api_keys.contains_key(&key)));
+    }
+
+    /// Rejects a credential whose API key was deleted while the request was in progress.
+    pub(super) fn check_issuer_key(&self, issuer_key: Option<TokenHash>) -> ApplyResult {
+        match issuer_key {
+            Some(key_hash) if !self.api_keys.contains_key(&key_hash) => Err(ClusterRejection::NotFound),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the permissions that the issuer's roles and API key both grant, or `None` if the issuer is revoked.
+    pub fn issuer_permissions(&self, issuer: Issuer, now_ms: u64) -> Option<Permissions> {
+        let Issuer { organization_id, user_id, key } = issuer;
+        let roles = self.member_permissions(organization_id, user_id)?;
+        match key {
+            Some(hash) => {
+                // Linking a login gives a key to another user.
+                let key = self.api_key(hash, now_ms).filter(|key| key.user_id == user_id)?;
+                Some(intersect(&key.permissions, &roles))
+            }
+            None => (!self.has_left(organization_id, user_id)).then_some(roles),
+        }
+    }
+
     /// Whether the issuer's membership, roles and API key all still grant the permission.
     pub fn issuer_may(&self, issuer: Issuer, permission: Permission, now_ms: u64) -> bool {
-        let Issuer { organization_id, user_id, key } = issuer;
-        let credential_allows = match key {
-            // Linking a login gives a key to another user.
-            Some(hash) => self
-                .api_key(hash, now_ms)
-                .is_some_and(|key| key.user_id == user_id && allow(&key.permissions, permission)),
-            None => !self.has_left(organization_id, user_id),
-        };
-        credential_allows
-            && self
-                .member_permissions(organization_id, user_id)
-                .is_some_and(|roles| allow(&roles, permission))
+        self.issuer_permissions(issuer, now_ms).is_some_and(|granted| allow(&granted, permission))
     }
 
     /// Looks up a user's key by name.

@@ -235,6 +235,7 @@ impl ClusterState {
         }
         self.ensure_user(user_id, now_ms)?;
         self.api_keys.retain(|_, key| key.user_id != user_id || key.organization_id != organization_id);
+        self.revoke_derived_credentials();
         self.remove_membership(organization_id, user_id);
         self.revoke_invitations_by(organization_id, user_id);
         Ok(())

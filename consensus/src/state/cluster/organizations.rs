@@ -212,6 +212,7 @@ impl ClusterState {
         self.organizations.remove(&organization_id);
         self.deleted_organizations.insert(organization_id, now_ms);
         self.api_keys.retain(|_, key| is_retained(key));
+        self.revoke_derived_credentials();
         self.own_snapshots.remove(&organization_id);
         self.rule_sets.remove(&organization_id);
         self.warm_pools.retain(|_, pool| pool.organization_id != organization_id);

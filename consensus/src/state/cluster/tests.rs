@@ -77,7 +77,13 @@ fn hash(text: &str) -> TokenHash {
 }
 
 fn join_token(text: &str, uses: u32, expires_at_ms: u64) -> ClusterCommand {
-    ClusterCommand::CreateJoinToken { token_hash: hash(text), uses, expires_at_ms, now_ms: NOW_MS }
+    ClusterCommand::CreateJoinToken {
+        token_hash: hash(text),
+        uses,
+        expires_at_ms,
+        now_ms: NOW_MS,
+        issuer_key: None,
+    }
 }
 
 fn admit(token: Option<&str>, node: u64, node_record: NodeRecord, now_ms: u64) -> ClusterCommand {
@@ -100,6 +106,7 @@ fn api_key(organization_number: u128, expires_at_ms: Option<u64>) -> ApiKeyRecor
         expires_at_ms,
         permissions: None,
         last_used_at_ms: None,
+        issuer_key: None,
     }
 }
 
@@ -242,6 +249,7 @@ fn revoking_all_join_tokens_leaves_none_usable() {
 fn long_expired_join_tokens_are_pruned() {
     let mut world = World::bootstrapped(1);
     let later = |now_ms| ClusterCommand::CreateJoinToken {
+        issuer_key: None,
         token_hash: hash("later"),
         uses: 1,
         expires_at_ms: now_ms + 1,
@@ -592,7 +600,7 @@ fn any_command() -> impl Strategy<Value = ClusterCommand> {
     prop_oneof![
         1 => (1..3u128).prop_map(|n| ClusterCommand::Bootstrap { identity: identity(n) }),
         4 => (a_token(), 0..3u32, a_time(), a_time()).prop_map(|(token_hash, uses, expires_at_ms, now_ms)| {
-            ClusterCommand::CreateJoinToken { token_hash, uses, expires_at_ms, now_ms }
+            ClusterCommand::CreateJoinToken { token_hash, uses, expires_at_ms, now_ms, issuer_key: None }
         }),
         1 => a_token().prop_map(|token_hash| ClusterCommand::RevokeJoinToken { token_hash }),
         8 => (prop::option::weighted(0.9, a_token()), a_node(), a_record(), a_time())

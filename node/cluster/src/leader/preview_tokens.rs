@@ -1,5 +1,5 @@
-//! Rotates preview tokens. Each sandbox's token is derived from the cluster secret, and the region stores its
-//! hash. After the secret is rotated, the region leader replaces the hashes, which invalidates the old
+//! Rotates legacy preview tokens. Each sandbox's token is derived from the cluster secret, and the region stores
+//! its hash. After the secret is rotated, the region leader replaces the hashes, which invalidates the old
 //! tokens.
 
 use std::collections::BTreeMap;

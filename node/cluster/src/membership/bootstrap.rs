@@ -133,6 +133,7 @@ pub fn init_cluster(
                 expires_at_ms: None,
                 permissions: None,
                 last_used_at_ms: None,
+                issuer_key: None,
             },
         },
         ClusterCommand::PutSnapshot {

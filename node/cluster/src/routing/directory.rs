@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use atoll_api::access::{Caller, Issuer, PreviewGrant, SandboxFacts, SshGrant};
 use atoll_api::ids::{NodeId, OrganizationId, RegionName, RegionOrdinal, SandboxId};
-use atoll_api::permissions::{Permission, intersect};
+use atoll_api::permissions::{Permission, Permissions, allow, intersect};
 use atoll_api::sandbox::{Phase, Placement};
 use atoll_api::tokens::{ApiKey, Login, SignedPreviewToken, SshToken, TokenHash};
 use atoll_common::clock::now_ms;
@@ -172,19 +172,35 @@ impl Directory for MeshDirectory {
         })
     }
 
-    async fn issuer_may(&self, issuer: Issuer, permission: Permission) -> bool {
-        let is_allowed = || self.cluster.read(|state| state.issuer_may(issuer, permission, now_ms()));
+    async fn issuer_may(&self, issuer: Issuer, any_of: &[Permission]) -> bool {
+        let suffices = |granted: Option<Permissions>| {
+            granted.is_some_and(|granted| {
+                any_of.is_empty() || any_of.iter().any(|permission| allow(&granted, *permission))
+            })
+        };
+        let is_allowed = || suffices(self.cluster.read(|state| state.issuer_permissions(issuer, now_ms())));
         // The key or the role may have just been created through another node.
         (is_allowed() || self.cluster.linearize().await.is_ok() && is_allowed())
-            && self.revocations().allows(issuer, permission)
+            && suffices(self.revocations().limit(issuer))
     }
 
-    fn key_issuers(&self, organization_id: OrganizationId) -> Vec<Issuer> {
+    fn issuers(&self, organization_id: OrganizationId) -> Vec<Issuer> {
         self.cluster.read(|state| {
             let keys = state.api_keys.iter().filter(|(_, key)| key.organization_id == organization_id);
-            keys.map(|(hash, key)| Issuer { organization_id, user_id: key.user_id, key: Some(*hash) })
-                .collect()
+            let keys = keys.map(|(hash, key)| (key.user_id, Some(*hash)));
+            let members = state.members.get(&organization_id).into_iter().flat_map(|members| members.keys());
+            let all = keys.chain(members.map(|user_id| (*user_id, None)));
+            all.map(|(user_id, key)| Issuer { organization_id, user_id, key }).collect()
         })
+    }
+
+    async fn refresh_issuers(&self) {
+        // A node that is cut off serves from its own replica.
+        let _ = self.cluster.linearize_promptly().await;
+    }
+
+    fn is_upgraded(&self) -> bool {
+        self.cluster.is_upgraded()
     }
 
     fn domain(&self, name: &str) -> Option<(SandboxId, u16)> {

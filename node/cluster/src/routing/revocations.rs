@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use atoll_api::access::{Caller, Issuer};
 use atoll_api::ids::NodeId;
-use atoll_api::permissions::{Permission, Permissions, allow, intersect};
+use atoll_api::permissions::{Permissions, intersect};
 use atoll_api::tokens::TokenHash;
 use atoll_consensus::ClusterGroup;
 use atoll_consensus::state::cluster::ClusterState;
@@ -81,10 +81,6 @@ impl Revocations {
         Some(Caller { permissions: intersect(&caller.permissions, &Some(limit)), ..caller })
     }
 
-    pub(super) fn allows(&self, issuer: Issuer, permission: Permission) -> bool {
-        self.limit(issuer).is_some_and(|limit| allow(&limit, permission))
-    }
-
     /// Returns the last index that the local replica has applied.
     pub(super) fn applied(&self) -> u64 {
         *self.cluster.changes().borrow()
@@ -118,7 +114,8 @@ impl Revocations {
         })
     }
 
-    fn limit(&self, issuer: Issuer) -> Option<Permissions> {
+    /// Returns the most that the local replica may grant, or `None` if the issuer is revoked.
+    pub(super) fn limit(&self, issuer: Issuer) -> Option<Permissions> {
         self.list.read().as_ref().map_or(Some(None), |list| list.limit(issuer, self.applied()))
     }
 
@@ -129,6 +126,7 @@ impl Revocations {
 
 #[cfg(test)]
 mod tests {
+    use atoll_api::permissions::Permission;
     use atoll_api::wire;
 
     use super::*;

@@ -123,7 +123,9 @@ mod tests {
     fn only_usable_join_tokens_are_listed() {
         let mut state = ClusterState::default();
         for (token, uses_left, expires_at_ms) in [("usable", 1, 11), ("spent", 0, 11), ("expired", 1, 10)] {
-            state.join_tokens.insert(TokenHash::of(token), JoinTokenRecord { uses_left, expires_at_ms });
+            state
+                .join_tokens
+                .insert(TokenHash::of(token), JoinTokenRecord { uses_left, expires_at_ms, issuer_key: None });
         }
 
         let tokens = inventory(&state, 10).into_iter().filter(|listed| listed.kind == Kind::JoinToken);

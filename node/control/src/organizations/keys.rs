@@ -93,6 +93,7 @@ impl ClusterHandler {
             expires_at_ms,
             permissions,
             last_used_at_ms: None,
+            issuer_key: None,
         };
         self.propose(ClusterCommand::CreateApiKey { key_hash: key.hash(), key: record.clone() }).await?;
         info!(name = record.name, by = caller.key_name, "API key created");

@@ -94,5 +94,6 @@ pub(crate) fn first_key(
         expires_at_ms,
         permissions,
         last_used_at_ms: None,
+        issuer_key: None,
     }
 }

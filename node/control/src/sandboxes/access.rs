@@ -75,9 +75,24 @@ impl AccessHandler {
         sandbox: &SandboxReference,
         port: u16,
     ) -> Result<PreviewAccess, OpError> {
-        let sandbox_id = self.records.find_latest(caller, sandbox).await?.sandbox_id;
-        let token = PreviewToken::derive(self.secrets.current().reveal(), sandbox_id);
-        Ok(PreviewAccess { sandbox_id, port, token: token.reveal().to_owned() })
+        let view = self.records.find_latest(caller, sandbox).await?;
+        let (sandbox_id, version) = (view.sandbox_id, view.record.access.signing_key_version);
+        let secret = self.secrets.current();
+        let token = match self.issuer(caller).await? {
+            Some(issuer) => SandboxToken::for_previews(&signing_secret(&secret), version, sandbox_id, issuer)
+                .reveal()
+                .to_owned(),
+            None => PreviewToken::derive(secret.reveal(), sandbox_id).reveal().to_owned(),
+        };
+        Ok(PreviewAccess { sandbox_id, port, token })
+    }
+
+    /// Returns the issuer of a preview token or signing key, or `None` while some node would not accept the result.
+    async fn issuer(&self, caller: &Caller) -> Result<Option<Issuer>, OpError> {
+        if !self.records.cluster.is_upgraded() {
+            return Ok(None);
+        }
+        Ok(Some(caller.issuer(CallerKey::lookup(&self.records.cluster, caller).await?.hash)))
     }
 
     async fn expire_preview(
@@ -139,6 +154,7 @@ impl AccessHandler {
         sandbox: &SandboxReference,
     ) -> Result<Password, OpError> {
         let view = self.records.find_latest(caller, sandbox).await?;
+        let issuer = self.issuer(caller).await?;
         let version = view.record.access.signing_key_version.saturating_add(1);
         self.records
             .propose(RegionCommand::RotateSigningKey {
@@ -147,12 +163,13 @@ impl AccessHandler {
                 now_ms: now_ms(),
             })
             .await?;
-        Ok(self.derive_signing_key(view.sandbox_id, version))
+        Ok(self.derive_signing_key(view.sandbox_id, version, issuer))
     }
 
     async fn signing_key(&self, caller: &Caller, sandbox: &SandboxReference) -> Result<Password, OpError> {
         let view = self.records.find_latest(caller, sandbox).await?;
-        Ok(self.derive_signing_key(view.sandbox_id, view.record.access.signing_key_version))
+        let issuer = self.issuer(caller).await?;
+        Ok(self.derive_signing_key(view.sandbox_id, view.record.access.signing_key_version, issuer))
     }
 
     async fn grant_access(&self, caller: &Caller, grant: ops::GrantAccess) -> Result<Password, OpError> {
@@ -172,8 +189,9 @@ impl AccessHandler {
         Ok(Password(token.map_err(|error| OpError::Internal(error.to_string()))?.reveal().to_owned()))
     }
 
-    fn derive_signing_key(&self, sandbox_id: SandboxId, version: u32) -> Password {
-        Password(signing_secret(&self.secrets.current()).derive_key(sandbox_id, version).reveal().to_owned())
+    fn derive_signing_key(&self, sandbox_id: SandboxId, version: u32, issuer: Option<Issuer>) -> Password {
+        let key = signing_secret(&self.secrets.current()).derive_key(sandbox_id, version, issuer);
+        Password(key.reveal().to_owned())
     }
 
     async fn issue_ssh(&self, caller: &Caller, issue: ops::IssueSsh) -> Result<SshAccess, OpError> {

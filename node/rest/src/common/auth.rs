@@ -4,14 +4,15 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use atoll_api::access::Caller;
+use atoll_api::access::{Caller, Issuer};
 use atoll_api::ids::{OrganizationId, RequestId};
 use atoll_api::sandbox_token::SandboxToken;
 use atoll_api::tokens::{ApiKey, Login, TokenHash};
 use atoll_common::clock::now_ms;
 use atoll_consensus::state::cluster::ApiKeyRecord;
-use atoll_ops::callers::is_push_credential;
+use atoll_ops::callers::{is_local_admin, is_push_credential};
 use atoll_ops::{Op, OpError, OpResponse, TypedOp, suspension};
+use atoll_store::s3::CredentialLimits;
 use axum::extract::{FromRequestParts, MatchedPath, RawPathParams};
 use futures_util::future::BoxFuture;
 use http::HeaderMap;
@@ -45,6 +46,17 @@ impl Requester {
     /// Limits the expiry time of a derived credential to that of the request's API key.
     pub(crate) fn cap_expiry(&self, expires_at_ms: u64) -> u64 {
         expires_at_ms.min(self.key_expiry_ms().unwrap_or(u64::MAX))
+    }
+
+    /// Returns the issuer to record in an event ticket or upload credentials. `None` if some node would not accept it,
+    /// or for root on a node, which is not a member.
+    pub(crate) fn issuer(&self) -> Option<Issuer> {
+        (self.state.directory.is_upgraded() && !is_local_admin(&self.caller))
+            .then(|| self.caller.issuer(self.key_hash()))
+    }
+
+    pub fn upload_limits(&self) -> CredentialLimits {
+        CredentialLimits { not_after_ms: self.key_expiry_ms(), requester: self.issuer() }
     }
 
     pub fn key_expiry_ms(&self) -> Option<u64> {

@@ -32,9 +32,7 @@ fn required_permissions(method: &Method, path: &str) -> &'static [Permission] {
         "sandbox" if rest.ends_with("/ssh-access") => &[WriteSandboxes],
         // A diff reveals the names and contents of files.
         "sandbox" if rest.ends_with("/diff") => &[WriteSandboxes],
-        "docker-registry" | "object-storage" if rest.ends_with("push-access") => {
-            &[WriteSnapshots, WriteSandboxes]
-        }
+        "docker-registry" | "object-storage" if rest.ends_with("push-access") => UPLOAD,
         "audit" if rest != "scenarios" => &[ReadAuditLogs],
         "api-keys" if rest == "current" => &[],
         "api-keys" => &[ManageApiKeys],
@@ -58,6 +56,9 @@ fn required_permissions(method: &Method, path: &str) -> &'static [Permission] {
         _ => &[],
     }
 }
+
+/// Either permission allows pushing an image or uploading a build context.
+pub(crate) const UPLOAD: &[Permission] = &[Permission::WriteSnapshots, Permission::WriteSandboxes];
 
 /// Maps a v2 resource name to its v1 name.
 fn v1_resource_name(resource: &str) -> &str {

@@ -56,7 +56,7 @@ pub(crate) async fn authenticate(
     let required =
         if operation == Operation::Delete { Permission::DeleteSandboxes } else { Permission::WriteSandboxes };
     if let Some(issuer) = grant.issuer(facts.organization_id)
-        && !state.directory.issuer_may(issuer, required).await
+        && !state.directory.issuer_may(issuer, &[required]).await
     {
         return Err(REVOKED);
     }

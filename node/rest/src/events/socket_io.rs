@@ -34,7 +34,7 @@ use crate::common::sdk_compat::SdkCompat;
 
 const PING_INTERVAL_MS: u64 = 25_000;
 /// How often the credential of an open socket is checked.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 const PONG_TIMEOUT_MS: u64 = 20_000;
 const CONNECT_TIMEOUT_MS: u64 = 10_000;
 const SEND_TIMEOUT_MS: u64 = 5_000;

@@ -4,14 +4,13 @@ use std::collections::BTreeSet;
 
 use super::*;
 
-/// The credential is limited by the caller's key. The end-to-end tests and the control plane's unit tests check that.
+/// The credential is limited by the caller's key. List a new kind in the end-to-end test `revocation.rs` too.
 const LIMITED: &str = "createApiKey createBuildContext createEventTicket createJoinToken createOrganizationInvitation \
     createSandbox createSandboxFromSnapshot createSignedPreviewUrl createSshAccess createUser exchangeToken \
-    getPushAccess getSignedPortPreviewUrl getTransientPushAccess grantAccess redeemInvitation signFileUrl";
+    createPreviewUrl getPortPreviewUrl getPushAccess getSandboxSigningKey getSignedPortPreviewUrl getTransientPushAccess \
+    grantAccess redeemInvitation rotateSigningKey signFileUrl";
 /// The manual lists these credentials as exceptions.
-const EXCEPTIONS: [(&str, &str); 4] = [
-    ("A sandbox's preview token", "createPreviewUrl getPortPreviewUrl"),
-    ("A sandbox's file signing key", "getSandboxSigningKey rotateSigningKey"),
+const EXCEPTIONS: [(&str, &str); 2] = [
     (
         "A webhook's signing secret",
         "createWebhookEndpoint getWebhookEndpointSecret rotateWebhookEndpointSecret",

@@ -336,12 +336,12 @@ async fn v2_event_socket_requires_valid_ticket() {
     let issuer = Issuer::new([1; 32]);
     let expires_at_ms = atoll_common::clock::now_ms() + 1_000;
 
-    assert!(server.connect_v2(&issuer.ticket(organization_id(), expires_at_ms)).await.is_ok());
+    assert!(server.connect_v2(&issuer.ticket(organization_id(), expires_at_ms, None)).await.is_ok());
     for invalid in [
         String::new(),
         "x".into(),
-        issuer.ticket(organization_id(), 1),
-        Issuer::new([2; 32]).ticket(organization_id(), expires_at_ms),
+        issuer.ticket(organization_id(), 1, None),
+        Issuer::new([2; 32]).ticket(organization_id(), expires_at_ms, None),
     ] {
         assert!(server.connect_v2(&invalid).await.is_err(), "{invalid}");
     }

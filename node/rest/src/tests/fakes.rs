@@ -588,11 +588,7 @@ impl Directory for FakeDirectory {
             })
             .ok_or(DirectoryError::NotFound)
     }
-    async fn issuer_may(
-        &self,
-        issuer: atoll_api::access::Issuer,
-        _: atoll_api::permissions::Permission,
-    ) -> bool {
+    async fn issuer_may(&self, issuer: atoll_api::access::Issuer, _: &[Permission]) -> bool {
         issuer.user_id != FORMER_MEMBER
     }
     async fn ssh_token_ended(&self, _: &SshGrant) {

@@ -264,6 +264,7 @@ pub fn cluster_state() -> ClusterState {
         expires_at_ms: None,
         permissions: None,
         last_used_at_ms: None,
+        issuer_key: None,
     };
     state.api_keys.insert(key().hash(), record);
     let region = RegionRecord {

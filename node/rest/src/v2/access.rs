@@ -164,7 +164,7 @@ pub(crate) async fn sign_file(
     Ok(Json(SignedFile { signature, expires_at: Timestamp(expires_s * 1000), method, path: file, url }))
 }
 
-/// Rotates the sandbox's signing key. This revokes its access tokens, SSH tokens and signed file URLs.
+/// Rotates the sandbox's signing key. This revokes its access tokens, preview tokens, SSH tokens and signed file URLs.
 #[utoipa::path(
     post, path = "/sandboxes/{id}/signing-key/rotate", operation_id = "rotateSigningKey", tag = "sandboxes", security(("bearer" = [])),
     params(("id" = String, Path)),

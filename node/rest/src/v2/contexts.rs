@@ -87,7 +87,7 @@ pub(crate) async fn begin(
         &requester.base_url.base(),
         requester.caller.organization_id,
         &upload.sha256,
-        requester.key_expiry_ms(),
+        requester.upload_limits(),
     );
     Ok((StatusCode::CREATED, Json(to_dto(upload, bytes, region_id, Some(url)))))
 }

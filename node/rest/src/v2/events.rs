@@ -13,7 +13,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_api::access::Caller;
+use atoll_api::access::{Caller, Issuer};
 use atoll_api::ids::{OrganizationId, RequestId, SandboxId, UserId};
 use atoll_common::clock::now_ms;
 use atoll_ops::{Control, OpError, SandboxReference, SandboxView, TypedOp, regional as ops};
@@ -41,7 +41,7 @@ use crate::common::base_url::BaseUrl;
 use crate::common::errors::ApiError;
 use crate::common::present as v1_view;
 use crate::common::sdk_compat::SdkCompat;
-use crate::events::socket_io::Event;
+use crate::events::socket_io::{Event, RECHECK_INTERVAL};
 
 const PROTOCOL: &str = "daytona.events.v1";
 const TICKET_PREFIX: &str = "daytona.ticket.";
@@ -73,7 +73,7 @@ pub(crate) async fn ticket(State(state): State<RestState>, requester: Requester)
     let now_ms = now_ms();
     let expires_at_ms = requester.cap_expiry(now_ms + TICKET_TTL_MS);
     Json(EventTicket {
-        ticket: state.issuer.ticket(requester.caller.organization_id, expires_at_ms),
+        ticket: state.issuer.ticket(requester.caller.organization_id, expires_at_ms, requester.issuer()),
         expires_in_ms: expires_at_ms.saturating_sub(now_ms),
         subprotocol: PROTOCOL,
     })
@@ -86,11 +86,13 @@ pub(crate) async fn listen(
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
     let upgrade = upgrade.map_err(|rejection| ApiError::Invalid(rejection.body_text()))?;
-    let organization_id =
-        extract_ticket(&headers).and_then(|ticket| state.issuer.verify_ticket(ticket, now_ms()));
-    let organization_id = organization_id.ok_or(ApiError::Unauthorized(
+    let verified = extract_ticket(&headers).and_then(|ticket| state.issuer.verify_ticket(ticket, now_ms()));
+    let (organization_id, issuer) = verified.ok_or(ApiError::Unauthorized(
         "a ticket of POST /events/{region}/ticket is required, at most 30 s old: Sec-WebSocket-Protocol: daytona.ticket.…",
     ))?;
+    if is_revoked(&state, issuer).await {
+        return Err(ApiError::Unauthorized("the API key or member that requested the ticket was revoked"));
+    }
     let permit = state
         .listeners
         .try_acquire(organization_id)
@@ -111,6 +113,7 @@ pub(crate) async fn listen(
             },
             socket,
             state,
+            issuer,
             subscriptions: HashMap::new(),
         };
         let Err(ended) = listener.listen().await;
@@ -121,6 +124,13 @@ pub(crate) async fn listen(
         }
         drop(permit);
     }))
+}
+
+async fn is_revoked(state: &RestState, issuer: Option<Issuer>) -> bool {
+    match issuer {
+        Some(issuer) => !state.directory.issuer_may(issuer, &[]).await,
+        None => false,
+    }
 }
 
 fn extract_ticket(headers: &HeaderMap) -> Option<&str> {
@@ -306,6 +316,7 @@ impl LookupQueue {
 struct Listener {
     socket: WebSocket,
     state: RestState,
+    issuer: Option<Issuer>,
     lookups: LookupQueue,
     /// Keyed by the ID or name that the client used.
     subscriptions: HashMap<String, Subscription>,
@@ -317,6 +328,7 @@ impl Listener {
         let expires_at = Instant::now() + MAX_SOCKET_AGE;
         let mut ping = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
         ping.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut recheck = interval_at(Instant::now() + RECHECK_INTERVAL, RECHECK_INTERVAL);
         // Hold a receiver only while needed. Any receiver makes the node publish changes, which costs more
         // than an idle socket.
         let mut events: Option<broadcast::Receiver<Event>> = None;
@@ -357,6 +369,11 @@ impl Listener {
                     let polled = self.subscriptions.values().filter(|subscription| subscription.needs_polling());
                     polled.for_each(|subscription| self.lookups.refresh(subscription.sandbox_id));
                     next_poll = Instant::now() + waiting::poll_interval(self.subscriptions.len());
+                }
+                _ = recheck.tick() => {
+                    if is_revoked(&self.state, self.issuer).await {
+                        return Err(CloseReason::Expired);
+                    }
                 }
                 _ = ping.tick() => {
                     if used_at.elapsed() > IDLE_TIMEOUT {

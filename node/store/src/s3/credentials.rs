@@ -1,12 +1,13 @@
-//! Stateless credentials for an organization's build contexts. The session token contains the organization
-//! and the expiry, authenticated by an HMAC derived from the cluster secret. The secret key is derived from
-//! the same claim.
+//! Stateless credentials for an organization's build contexts. The session token contains the organization,
+//! the expiry and the requester, authenticated by an HMAC derived from the cluster secret. The secret key is
+//! derived from the same claim.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use atoll_api::ids::OrganizationId;
+use atoll_api::{access, wire};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::hmac;
@@ -18,9 +19,9 @@ use super::errors::S3Error;
 /// before the upload completes.
 pub const CREDENTIALS_TTL: Duration = Duration::from_secs(45 * 60);
 const VERSION: u8 = 1;
-/// Layout: version, organization ID, expiry in Unix seconds, salt.
+/// Layout: version, organization ID, expiry in Unix seconds, salt. The requester may follow.
 const CLAIM_BYTES: usize = 1 + 16 + 8 + 8;
-/// Layout: organization ID, expiry in Unix milliseconds.
+/// Layout: organization ID, expiry in Unix milliseconds. The requester may follow.
 const TICKET_CLAIM_BYTES: usize = 16 + 8;
 const MAC_BYTES: usize = 32;
 
@@ -45,6 +46,7 @@ impl std::fmt::Debug for Issued {
 pub(super) struct VerifiedSession {
     pub(super) organization_id: OrganizationId,
     pub(super) secret: String,
+    pub(super) requester: Option<access::Issuer>,
 }
 
 impl Issuer {
@@ -58,12 +60,19 @@ impl Issuer {
         self.0.store(Arc::new(hmac::Key::new(hmac::HMAC_SHA256, &key)));
     }
 
-    pub fn issue(&self, organization_id: OrganizationId, expires_at_s: u64, salt: [u8; 8]) -> Issued {
+    pub fn issue(
+        &self,
+        organization_id: OrganizationId,
+        expires_at_s: u64,
+        salt: [u8; 8],
+        requester: Option<access::Issuer>,
+    ) -> Issued {
         let mut claim = [0; CLAIM_BYTES];
         claim[0] = VERSION;
         claim[1..17].copy_from_slice(organization_id.0.as_bytes());
         claim[17..25].copy_from_slice(&expires_at_s.to_be_bytes());
         claim[25..].copy_from_slice(&salt);
+        let claim = with_requester(&claim, requester);
         let token = [&claim[..], &self.sign("session", &[&claim])].concat();
         Issued {
             access_key: access_key(&salt),
@@ -79,8 +88,9 @@ impl Issuer {
         now_s: u64,
     ) -> Result<VerifiedSession, S3Error> {
         let token = URL_SAFE_NO_PAD.decode(session_token).map_err(|_| S3Error::InvalidToken)?;
-        let (claim, mac) = token.split_first_chunk::<CLAIM_BYTES>().ok_or(S3Error::InvalidToken)?;
-        if claim[0] != VERSION || !self.verify("session", &[claim], mac) {
+        let (signed, mac) = token.split_last_chunk::<MAC_BYTES>().ok_or(S3Error::InvalidToken)?;
+        let (claim, requester) = signed.split_first_chunk::<CLAIM_BYTES>().ok_or(S3Error::InvalidToken)?;
+        if claim[0] != VERSION || !self.verify("session", &[signed], mac) {
             return Err(S3Error::InvalidToken);
         }
         let mut organization_id = [0; 16];
@@ -95,23 +105,37 @@ impl Issuer {
         }
         Ok(VerifiedSession {
             organization_id: OrganizationId(uuid::Uuid::from_bytes(organization_id)),
-            secret: self.secret(claim),
+            secret: self.secret(signed),
+            requester: parse_requester(requester).ok_or(S3Error::InvalidToken)?,
         })
     }
 
     /// Issues a bearer ticket for subscribing to the organization's sandbox events until it expires.
-    pub fn ticket(&self, organization_id: OrganizationId, expires_at_ms: u64) -> String {
+    pub fn ticket(
+        &self,
+        organization_id: OrganizationId,
+        expires_at_ms: u64,
+        requester: Option<access::Issuer>,
+    ) -> String {
         let claim = [organization_id.0.as_bytes().as_slice(), &expires_at_ms.to_be_bytes()].concat();
+        let claim = with_requester(&claim, requester);
         URL_SAFE_NO_PAD.encode([claim.as_slice(), &self.sign("ticket", &[&claim])].concat())
     }
 
-    pub fn verify_ticket(&self, ticket: &str, now_ms: u64) -> Option<OrganizationId> {
+    /// Returns the ticket's organization and requester. The caller must check that the requester is not revoked.
+    pub fn verify_ticket(
+        &self,
+        ticket: &str,
+        now_ms: u64,
+    ) -> Option<(OrganizationId, Option<access::Issuer>)> {
         let ticket = URL_SAFE_NO_PAD.decode(ticket).ok()?;
-        let (claim, mac) = ticket.split_first_chunk::<TICKET_CLAIM_BYTES>()?;
+        let (signed, mac) = ticket.split_last_chunk::<MAC_BYTES>()?;
+        let (claim, requester) = signed.split_first_chunk::<TICKET_CLAIM_BYTES>()?;
         let (organization_id, expires_at_ms) = claim.split_first_chunk::<16>()?;
-        let is_valid = self.verify("ticket", &[claim], mac)
+        let is_valid = self.verify("ticket", &[signed], mac)
             && now_ms < u64::from_be_bytes(expires_at_ms.try_into().ok()?);
-        is_valid.then(|| OrganizationId(uuid::Uuid::from_bytes(*organization_id)))
+        let organization_id = is_valid.then(|| OrganizationId(uuid::Uuid::from_bytes(*organization_id)))?;
+        Some((organization_id, parse_requester(requester)?))
     }
 
     fn secret(&self, claim: &[u8]) -> String {
@@ -129,6 +153,16 @@ impl Issuer {
     pub(super) fn verify(&self, purpose: &str, fields: &[&[u8]], mac: &[u8]) -> bool {
         hmac::verify(&self.0.load(), &framed(purpose, fields), mac).is_ok()
     }
+}
+
+fn with_requester(claim: &[u8], requester: Option<access::Issuer>) -> Vec<u8> {
+    let encoded =
+        requester.map(|requester| wire::encode(&requester).expect("an issuer can always be encoded"));
+    [claim, &encoded.unwrap_or_default()].concat()
+}
+
+fn parse_requester(bytes: &[u8]) -> Option<Option<access::Issuer>> {
+    if bytes.is_empty() { Some(None) } else { wire::decode(bytes).ok() }
 }
 
 /// Length-prefixes each field, so that the encoding is unambiguous.
@@ -159,22 +193,27 @@ mod tests {
         OrganizationId(uuid::Uuid::from_u128(9))
     }
 
+    fn requester() -> Option<access::Issuer> {
+        Some(access::Caller::anonymous().issuer(None))
+    }
+
     #[test]
     fn credentials_are_valid_on_any_node_until_expiry() {
         let expires_at_s = NOW_S + 60;
-        let issued = issuer().issue(organization(), expires_at_s, [1; 8]);
+        let issued = issuer().issue(organization(), expires_at_s, [1; 8], requester());
 
         let verified =
             issuer().verify_session(&issued.access_key, &issued.session_token, expires_at_s - 1).unwrap();
 
         assert_eq!((verified.organization_id, verified.secret), (organization(), issued.secret));
+        assert_eq!(verified.requester, requester());
         let expired = issuer().verify_session(&issued.access_key, &issued.session_token, expires_at_s);
         assert!(matches!(expired, Err(S3Error::ExpiredToken)));
     }
 
     #[test]
     fn tampered_token_is_rejected() {
-        let issued = issuer().issue(organization(), NOW_S + 60, [1; 8]);
+        let issued = issuer().issue(organization(), NOW_S + 60, [1; 8], requester());
         let token = URL_SAFE_NO_PAD.decode(&issued.session_token).unwrap();
 
         for at in 0..token.len() * 8 {
@@ -194,7 +233,7 @@ mod tests {
 
     #[test]
     fn foreign_cluster_or_wrong_access_key_is_rejected() {
-        let issued = issuer().issue(organization(), NOW_S + 60, [1; 8]);
+        let issued = issuer().issue(organization(), NOW_S + 60, [1; 8], requester());
 
         let foreign = Issuer::new([8; 32]).verify_session(&issued.access_key, &issued.session_token, NOW_S);
         let other = issuer().verify_session("ATOLL0000000000000000", &issued.session_token, NOW_S);
@@ -205,12 +244,12 @@ mod tests {
 
     #[test]
     fn expired_or_tampered_ticket_is_rejected() {
-        let ticket = issuer().ticket(organization(), 5);
+        let ticket = issuer().ticket(organization(), 5, requester());
 
-        assert_eq!(issuer().verify_ticket(&ticket, 4), Some(organization()));
+        assert_eq!(issuer().verify_ticket(&ticket, 4), Some((organization(), requester())));
         assert_eq!(issuer().verify_ticket(&ticket, 5), None);
         assert_eq!(Issuer::new([8; 32]).verify_ticket(&ticket, 4), None);
-        let session = issuer().issue(organization(), NOW_S + 60, [1; 8]).session_token;
+        let session = issuer().issue(organization(), NOW_S + 60, [1; 8], None).session_token;
         for other in ["", "AAAA", &ticket[1..], &format!("{ticket}AAAA"), &session] {
             assert_eq!(issuer().verify_ticket(other, 4), None, "{other}");
         }

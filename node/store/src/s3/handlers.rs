@@ -5,6 +5,7 @@ use std::io::SeekFrom;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use atoll_api::access;
 use atoll_api::ids::{OrganizationId, RequestId};
 use atoll_images::store::Artifact;
 use atoll_runtime::Digest;
@@ -14,6 +15,7 @@ use axum::extract::{Request, State};
 use axum::response::Response;
 use axum::routing::any;
 use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
 use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, EXPECT, LAST_MODIFIED};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, StatusCode};
@@ -54,6 +56,16 @@ pub struct ObjectStorage {
     uploads: Arc<Mutex<HashMap<OrganizationId, usize>>>,
 }
 
+/// The limits that upload credentials inherit from their requester.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct CredentialLimits {
+    pub not_after_ms: Option<u64>,
+    pub requester: Option<access::Issuer>,
+}
+
+/// Returns whether the requester of upload credentials may still upload.
+pub type MayUpload = Arc<dyn Fn(access::Issuer) -> BoxFuture<'static, bool> + Send + Sync>;
+
 /// A permit for one upload, released when it is dropped.
 pub(super) struct UploadPermit {
     uploads: Arc<Mutex<HashMap<OrganizationId, usize>>>,
@@ -74,20 +86,23 @@ impl Drop for UploadPermit {
 
 /// Returns the routes under the bucket's path. They are separate from the REST API because timeouts, request
 /// IDs and errors follow S3 conventions.
-pub fn router(objects: ObjectStorage) -> Router {
+pub fn router(objects: ObjectStorage, may_upload: MayUpload) -> Router {
     Router::new()
         .route(&format!("/{BUCKET}"), any(handle))
         .route(&format!("/{BUCKET}/"), any(handle))
         .route(&format!("/{BUCKET}/{{*key}}"), any(handle))
-        .with_state(objects)
+        .with_state((objects, may_upload))
 }
 
-async fn handle(State(objects): State<ObjectStorage>, request: Request) -> Response {
+async fn handle(
+    State((objects, may_upload)): State<(ObjectStorage, MayUpload)>,
+    request: Request,
+) -> Response {
     let (parts, body) = request.into_parts();
     let mut body = Incoming(body.into_data_stream());
     let request_id = parts.headers.get(RequestId::HEADER).and_then(|id| id.to_str().ok()?.parse().ok());
     let request_id: RequestId = request_id.unwrap_or_else(|| RequestId::from_random(rand::random()));
-    let mut response = match objects.dispatch(&parts, &mut body).await {
+    let mut response = match objects.dispatch(&parts, &mut body, &may_upload).await {
         Ok(response) => response,
         Err(error) => {
             // A client that waits for `100 Continue` has not sent its body.
@@ -140,11 +155,11 @@ impl ObjectStorage {
         ObjectStorage { issuer, contexts, uploads: Arc::default() }
     }
 
-    /// Issues credentials for an organization's build contexts. They expire no later than `not_after_ms`.
-    pub fn issue(&self, organization_id: OrganizationId, not_after_ms: Option<u64>) -> Issued {
-        let not_after_s = not_after_ms.map_or(u64::MAX, |at_ms| at_ms / 1000);
+    /// Issues credentials for an organization's build contexts.
+    pub fn issue(&self, organization_id: OrganizationId, limits: CredentialLimits) -> Issued {
+        let not_after_s = limits.not_after_ms.map_or(u64::MAX, |at_ms| at_ms / 1000);
         let expires_at_s = not_after_s.min(now_s() + CREDENTIALS_TTL.as_secs());
-        self.issuer.issue(organization_id, expires_at_s, rand::random())
+        self.issuer.issue(organization_id, expires_at_s, rand::random(), limits.requester)
     }
 
     /// Returns a presigned PUT URL for the context with this SHA-256. The URL expires with its credentials.
@@ -153,9 +168,9 @@ impl ObjectStorage {
         base: &str,
         organization_id: OrganizationId,
         hash: &ContextHash,
-        not_after_ms: Option<u64>,
+        limits: CredentialLimits,
     ) -> String {
-        self.presign(base, organization_id, hash, &hash.to_string(), not_after_ms)
+        self.presign(base, organization_id, hash, &hash.to_string(), limits)
     }
 
     /// Like [`Self::upload_url`], for a context whose hash is not the SHA-256 of its archive.
@@ -164,9 +179,9 @@ impl ObjectStorage {
         base: &str,
         organization_id: OrganizationId,
         hash: &ContextHash,
-        not_after_ms: Option<u64>,
+        limits: CredentialLimits,
     ) -> String {
-        self.presign(base, organization_id, hash, "UNSIGNED-PAYLOAD", not_after_ms)
+        self.presign(base, organization_id, hash, "UNSIGNED-PAYLOAD", limits)
     }
 
     fn presign(
@@ -175,12 +190,12 @@ impl ObjectStorage {
         organization_id: OrganizationId,
         hash: &ContextHash,
         payload: &str,
-        not_after_ms: Option<u64>,
+        limits: CredentialLimits,
     ) -> String {
         let key = Key { organization_id, hash: hash.clone() };
         let host = base.split_once("://").map_or(base, |(_, host)| host);
         let path = format!("/{BUCKET}/{key}");
-        let issued = self.issue(organization_id, not_after_ms);
+        let issued = self.issue(organization_id, limits);
         let query = presigned_put(host, &path, payload, &issued, now_s(), CREDENTIALS_TTL.as_secs());
         format!("{base}{path}?{query}")
     }
@@ -189,7 +204,12 @@ impl ObjectStorage {
         &self.contexts
     }
 
-    async fn dispatch(&self, parts: &Parts, body: &mut Incoming) -> Result<Response, S3Error> {
+    async fn dispatch(
+        &self,
+        parts: &Parts,
+        body: &mut Incoming,
+        may_upload: &MayUpload,
+    ) -> Result<Response, S3Error> {
         let head = Head { method: &parts.method, uri: &parts.uri, headers: &parts.headers };
         let query = Query::parse(parts.uri.query().unwrap_or_default())?;
         let claim = Claim::read(&head, &query, REGION)?;
@@ -197,6 +217,13 @@ impl ObjectStorage {
         let session = self.issuer.verify_session(&claim.access_key, &claim.session_token, now_s)?;
         let payload = claim.payload.clone();
         let chain = claim.check(&head, &query, &session.secret, now_s)?;
+        if let Some(requester) = session.requester
+            && !may_upload(requester).await
+        {
+            return Err(S3Error::AccessDenied(
+                "the API key or member that requested these credentials was revoked",
+            ));
+        }
         let signed = Signed { head, session, payload, chain };
 
         let operation = Operation::parse(&parts.method, &parts.uri, &query)?;

@@ -42,7 +42,12 @@ impl Node {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(StoreConfig { dir: dir.path().into(), ..StoreConfig::default() }).unwrap();
         let objects = ObjectStorage::new(Issuer::new([3; 32]), Contexts::new(store.clone()));
-        Node { router: router(objects.clone()), objects, store, _dir: dir }
+        Node {
+            router: router(objects.clone(), std::sync::Arc::new(|_| Box::pin(async { true }))),
+            objects,
+            store,
+            _dir: dir,
+        }
     }
 
     fn pair() -> (Node, Node) {
@@ -53,7 +58,8 @@ impl Node {
     }
 
     async fn send(&self, request: Signer) -> TestResponse {
-        self.send_raw(request.request(&self.objects.issue(organization(1), None))).await
+        self.send_raw(request.request(&self.objects.issue(organization(1), CredentialLimits::default())))
+            .await
     }
 
     async fn send_raw(&self, request: Request<Body>) -> TestResponse {
@@ -316,7 +322,7 @@ async fn directory_marker_is_accepted_but_not_stored() {
     node.send(marker().body("a file")).await.assert_error(400, "EntityTooLarge");
     node.send(signer("DELETE", dir.clone())).await.ok();
     assert_eq!(node.content().await.as_deref(), Some("the context"));
-    let foreign = marker().request(&node.objects.issue(organization(2), None));
+    let foreign = marker().request(&node.objects.issue(organization(2), CredentialLimits::default()));
     node.send_raw(foreign).await.assert_error(403, "AccessDenied");
 }
 
@@ -425,12 +431,16 @@ async fn body_must_match_declared_length_and_checksums() {
         let header = format!("x-amz-checksum-{name}");
         node.send(put().header(&header, "AAAAAA==")).await.assert_error(400, "BadDigest");
     }
-    let mut request = put().payload("UNSIGNED-PAYLOAD").request(&node.objects.issue(organization(1), None));
+    let mut request = put()
+        .payload("UNSIGNED-PAYLOAD")
+        .request(&node.objects.issue(organization(1), CredentialLimits::default()));
     request.headers_mut().insert("content-length", "8".parse().unwrap());
     node.send_raw(request).await.assert_error(400, "IncompleteBody");
     node.send(put().header("if-none-match", "*")).await.assert_error(501, "NotImplemented");
     node.send(put().header("x-amz-copy-source", "/x")).await.assert_error(501, "NotImplemented");
-    let mut request = put().payload("UNSIGNED-PAYLOAD").request(&node.objects.issue(organization(1), None));
+    let mut request = put()
+        .payload("UNSIGNED-PAYLOAD")
+        .request(&node.objects.issue(organization(1), CredentialLimits::default()));
     request.headers_mut().insert("content-length", (contexts::MAX_CONTEXT_BYTES + 1).into());
     node.send_raw(request).await.assert_error(400, "EntityTooLarge");
     assert_eq!(node.content().await, None);
@@ -453,10 +463,13 @@ async fn unsigned_chunks_are_verified_by_trailing_checksum() {
     let send = |trailer: String| {
         let request = streaming("STREAMING-UNSIGNED-PAYLOAD-TRAILER", "content")
             .header("x-amz-trailer", "x-amz-checksum-crc32")
-            .chunked_request(&node.objects.issue(organization(1), None), |_, _, body| {
-                let (a, b) = body.split_at(3);
-                [b"3\r\n", a, b"\r\n4\r\n", b, b"\r\n0\r\n", trailer.as_bytes(), b"\r\n"].concat()
-            });
+            .chunked_request(
+                &node.objects.issue(organization(1), CredentialLimits::default()),
+                |_, _, body| {
+                    let (a, b) = body.split_at(3);
+                    [b"3\r\n", a, b"\r\n4\r\n", b, b"\r\n0\r\n", trailer.as_bytes(), b"\r\n"].concat()
+                },
+            );
         node.send_raw(request)
     };
     let crc32 = STANDARD.encode(crc32fast::hash(b"content").to_be_bytes());
@@ -473,7 +486,7 @@ async fn each_signed_chunk_is_checked() {
     let node = Node::new();
     let send = |break_at: Option<usize>| {
         let request = streaming("STREAMING-AWS4-HMAC-SHA256-PAYLOAD", "content").chunked_request(
-            &node.objects.issue(organization(1), None),
+            &node.objects.issue(organization(1), CredentialLimits::default()),
             |key, (begin, seed), body| {
                 let mut framed = Vec::new();
                 let mut previous = seed.to_owned();
@@ -505,7 +518,7 @@ async fn each_signed_chunk_is_checked() {
 #[tokio::test]
 async fn auth_failures_return_specific_error_codes() {
     let node = Node::new();
-    let issued = node.objects.issue(organization(1), None);
+    let issued = node.objects.issue(organization(1), CredentialLimits::default());
     let get = |path: &str| signer("GET", path.to_owned());
 
     let unsigned = Request::get(path()).header("host", HOST).body(Body::empty()).unwrap();
@@ -514,9 +527,11 @@ async fn auth_failures_return_specific_error_codes() {
     node.send_raw(get(&path()).request(&wrong)).await.assert_error(403, "SignatureDoesNotMatch");
     let wrong = Issued { access_key: "ATOLL00".into(), ..issued.clone() };
     node.send_raw(get(&path()).request(&wrong)).await.assert_error(403, "InvalidAccessKeyId");
-    let foreign = Issuer::new([4; 32]).issue(organization(1), 4_000_000_000, [0; 8]);
+    let foreign = Issuer::new([4; 32]).issue(organization(1), 4_000_000_000, [0; 8], None);
     node.send_raw(get(&path()).request(&foreign)).await.assert_error(400, "InvalidToken");
-    let expired = node.objects.issue(organization(1), Some(1_000_000_000_000));
+    let expired = node
+        .objects
+        .issue(organization(1), CredentialLimits { not_after_ms: Some(1_000_000_000_000), requester: None });
     node.send_raw(get(&path()).request(&expired)).await.assert_error(400, "ExpiredToken");
     node.send(get(&path()).aged(16 * 60)).await.assert_error(403, "RequestTimeTooSkewed");
     let others = path().replace(&organization(1).to_string(), &organization(2).to_string());

@@ -2,6 +2,7 @@
 
 mod credentials;
 mod isolation;
+pub mod revocation;
 
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
@@ -16,7 +17,7 @@ use crate::harness::world::{EU, TestResponse, US, World};
 
 pub const TESTS: &[TestCase] = &[
     ("organizations_are_isolated_from_each_other", isolation::check),
-    ("derived_credentials_are_revoked_with_their_key_or_role", credentials::lifetime),
+    ("only_keys_that_may_enter_a_sandbox_read_its_variables", credentials::variables),
     ("a_key_gives_no_access_beyond_its_permissions", credentials::permissions),
     ("first_keys_have_the_limits_of_the_callers_key", credentials::limited_key),
     ("deleted_and_expired_keys_are_rejected_on_every_node", revoked_keys),

@@ -47,3 +47,24 @@ fn last_admin_key_cannot_be_removed() {
 
     world.reject(remove("second"), LastAdministrator);
 }
+
+#[test]
+fn push_credentials_and_join_tokens_are_deleted_with_their_key() {
+    let mut world = World::bootstrapped(1);
+    world.accept(put_organization(1));
+    world.accept(create("parent", named("parent", None)));
+    let issuer_key = Some(hash("parent"));
+    let push = || create("push", ApiKeyRecord { issuer_key, ..named("push", None) });
+    let (token_hash, expires_at_ms) = (hash("join"), NOW_MS + 10);
+    let join =
+        || ClusterCommand::CreateJoinToken { token_hash, uses: 1, expires_at_ms, now_ms: NOW_MS, issuer_key };
+    world.accept(push());
+    world.accept(join());
+
+    world.accept(ClusterCommand::RemoveApiKey { key_hash: hash("parent") });
+
+    assert!(world.state.api_key(hash("push"), NOW_MS).is_none());
+    assert!(!world.state.join_tokens.contains_key(&token_hash));
+    world.reject(push(), NotFound);
+    world.reject(join(), NotFound);
+}

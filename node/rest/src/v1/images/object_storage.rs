@@ -22,7 +22,7 @@ pub(crate) async fn push_access(
     requester.authorize_upload()?;
     let organization_id = requester.caller.organization_id;
     let Issued { access_key, secret, session_token } =
-        state.objects.issue(organization_id, requester.key_expiry_ms());
+        state.objects.issue(organization_id, requester.upload_limits());
     Ok(Json(StorageAccessDto {
         access_key,
         secret,

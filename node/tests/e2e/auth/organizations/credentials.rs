@@ -1,178 +1,94 @@
 //! Anything derived from a credential has at most its permissions and its lifetime.
 
-use std::io::Read;
-use std::process::Stdio;
 use std::time::{Duration, SystemTime};
 
 use atoll_api_rest::Timestamp;
-use futures_util::StreamExt;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use reqwest::Method;
 use serde_json::{Value, json};
-use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 
 use super::Tenant;
 use crate::clients::e2b;
 use crate::harness::world::{TestResponse, US, World};
-use crate::network::data_path::{ECHO, Ssh};
-
-const KEY_LIFETIME: Duration = Duration::from_secs(15);
-const REVOCATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Sends requests through a node outside the sandboxes' region.
-struct Client<'w> {
-    world: &'w World,
-    token: String,
+pub(super) struct Client<'w> {
+    pub(super) world: &'w World,
+    pub(super) token: String,
 }
 
 impl<'w> Client<'w> {
-    fn send(&self, method: Method, path: &str, body: Value) -> TestResponse {
+    pub(super) fn send(&self, method: Method, path: &str, body: Value) -> TestResponse {
         let url = format!("{}{path}", self.world.cluster.node(US).http);
         let request = self.world.http.request(method, url).bearer_auth(&self.token);
         self.world.send(if body.is_null() { request } else { request.json(&body) })
     }
 
-    fn get(&self, path: &str) -> TestResponse {
+    pub(super) fn get(&self, path: &str) -> TestResponse {
         self.send(Method::GET, path, Value::Null)
     }
 
     #[track_caller]
-    fn post(&self, path: &str, body: Value) -> Value {
+    pub(super) fn post(&self, path: &str, body: Value) -> Value {
         let response = self.send(Method::POST, path, body);
         assert!(response.status < 300, "{path}: {}", response.body);
         response.json()
     }
 
-    fn with_token(&self, token: &Value) -> Client<'w> {
+    pub(super) fn with_token(&self, token: &Value) -> Client<'w> {
         Client { world: self.world, token: text(token).to_owned() }
     }
 
-    fn create_key(&self, body: Value) -> Client<'w> {
+    pub(super) fn create_key(&self, body: Value) -> Client<'w> {
         self.with_token(&self.post("/api/api-keys", body)["value"])
     }
 
-    fn invite(&self, organization: &str, name: &str) -> String {
+    pub(super) fn invite(&self, organization: &str, name: &str) -> String {
         let body = json!({ "email": format!("{name}@example.org"), "role": "owner", "assignedRoleIds": [] });
         let invitation = self.post(&format!("/api/organizations/{organization}/invitations"), body);
         text(&invitation["link"]).split_once("#invitation=").unwrap().1.to_owned()
     }
 }
 
-fn text(value: &Value) -> &str {
+pub(super) fn text(value: &Value) -> &str {
     value.as_str().unwrap()
 }
 
-fn redeem(world: &World, invitation: &str) -> TestResponse {
+pub(super) fn redeem(world: &World, invitation: &str) -> TestResponse {
     let request = world.http.post(format!("{}/invitations/redeem", world.cluster.api(US)));
     world.send(request.json(&json!({ "token": invitation, "name": "New" })))
 }
 
-fn after(duration: Duration) -> Timestamp {
+pub(super) fn after(duration: Duration) -> Timestamp {
     Timestamp((SystemTime::UNIX_EPOCH.elapsed().unwrap() + duration).as_millis() as u64)
 }
 
-#[derive(Debug, Clone, Copy, PartialEq)]
-enum Revocation {
-    KeyDeleted,
-    KeyExpired,
-    RoleLost,
-}
+pub fn variables(world: &World) {
+    let tenant = Tenant::new(world, "variables");
+    let owner = Client { world, token: tenant.key.clone() };
+    let body = json!({ "env": { "TOKEN": "hidden-value" }, "outboundProxyUrl": "http://me:hidden-value@proxy.invalid" });
+    let id = text(&owner.post("/api/sandbox", body)["id"]).to_owned();
+    let path = format!("/api/sandbox/{id}");
+    let key = |permission: &str| owner.create_key(json!({ "name": permission, "permissions": [permission] }));
+    let (reader, deleter) =
+        (owner.create_key(json!({ "name": "none", "permissions": [] })), key("delete:sandboxes"));
 
-pub fn lifetime(world: &World) {
-    std::thread::scope(|scope| {
-        for revocation in [Revocation::KeyDeleted, Revocation::KeyExpired, Revocation::RoleLost] {
-            std::thread::Builder::new()
-                .name(format!("{revocation:?}"))
-                .spawn_scoped(scope, move || check_lifetime(world, revocation))
-                .unwrap();
-        }
-    });
-}
-
-fn check_lifetime(world: &World, revocation: Revocation) {
-    let tenant = Tenant::new(world, &format!("{revocation:?}"));
-    let (owner, organization) = (Client { world, token: tenant.key.clone() }, tenant.id());
-    let id = text(&owner.post("/api/sandbox", json!({}))["id"]).to_owned();
-    let serve = format!(
-        "cat > echo.py <<'END'{ECHO}END\nsetsid python3 echo.py >/dev/null 2>&1 </dev/null &\n\
-         until bash -c ': </dev/tcp/127.0.0.1/8001'; do sleep 0.1; done"
-    );
-    owner.post(&format!("/toolbox/{id}/process/execute"), json!({ "command": serve }));
-    let member = owner.with_token(&redeem(world, &owner.invite(&organization, "member")).json()["key"]);
-    let user = member.get("/api/api-keys/current").json()["userId"].clone();
-    let expiry = (revocation == Revocation::KeyExpired).then(|| after(KEY_LIFETIME));
-    let key = member.create_key(json!({ "name": "issuer", "expiresAt": expiry }));
-
-    let token =
-        key.with_token(&key.post(&format!("/api/v2/sandboxes/{id}/access-token"), json!({}))["access_token"]);
-    let e2b = e2b::Connection::new(world, &key.token, &id);
-    assert_eq!(e2b.statuses(), [200; 3]);
-    let invitation = key.invite(&organization, "pending");
-    let invited = key.with_token(&redeem(world, &key.invite(&organization, "redeemed")).json()["key"]);
-    assert_eq!(invited.get("/api/api-keys/current").json()["expiresAt"], json!(expiry));
-    let link = json!({ "method": "GET", "path": "echo.py", "expires_at": after(Duration::from_secs(3600)) });
-    let link = key.post(&format!("/api/v2/sandboxes/{id}/files/sign"), link);
-    let signed =
-        key.get(&format!("/api/sandbox/{id}/ports/8001/signed-preview-url?expiresInSeconds=3600")).json();
-    let context = json!({ "bytes": 1, "sha256": "0".repeat(64) });
-    let upload = key.post("/api/v2/build-contexts", context)["parts"][0]["url"].clone();
-    let preview = format!("8001-{}", text(&signed["token"]));
-    let connect = |path: &str, header: &'static str, value: String| {
-        let url = format!("{}{path}", world.cluster.node(US).http.replace("http:", "ws:"));
-        let mut request = url.into_client_request().unwrap();
-        request.headers_mut().insert(header, value.parse().unwrap());
-        world.block_on(tokio_tungstenite::connect_async(request)).unwrap().0
-    };
-    let terminal = |name: &str, client: &Client<'_>| {
-        connect(
-            &format!("/toolbox/{id}/process/pty/create-connect?id={name}"),
-            "authorization",
-            format!("Bearer {}", client.token),
-        )
-    };
-    let sockets = [
-        ("the key's terminal", terminal("key", &key)),
-        ("the token's terminal", terminal("token", &token)),
-        (
-            "the signed preview",
-            connect("/", "host", format!("{preview}.{}", world.cluster.ready.preview_domain)),
-        ),
-    ];
-    let mut unrelated = terminal("owner", &owner);
-    let ssh = Ssh::with_access(world, &key.post(&format!("/api/sandbox/{id}/ssh-access"), Value::Null), US);
-    let mut session = ssh.command(&["echo; sleep 60"]).stdout(Stdio::piped()).spawn().unwrap();
-    session.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
-
-    match revocation {
-        Revocation::KeyDeleted => {
-            drop(member.send(Method::DELETE, "/api/api-keys/issuer", Value::Null).expect(204))
-        }
-        Revocation::KeyExpired => {}
-        Revocation::RoleLost => {
-            let access = format!("/api/organizations/{organization}/users/{}/access", text(&user));
-            owner.post(&access, json!({ "role": "member", "assignedRoleIds": [] }));
-        }
-    }
-
-    assert!(!session.wait().unwrap().success(), "the SSH session stayed open");
-    for (name, mut socket) in sockets {
-        assert!(closes_within(world, &mut socket, REVOCATION_TIMEOUT), "{name} stayed open");
-    }
-    assert!(!closes_within(world, &mut unrelated, Duration::from_secs(1)));
-    assert!(!ssh.run(&["true"]).status.success());
-    token.get(&format!("/toolbox/{id}/version")).expect(401);
-    token.send(Method::POST, &format!("/api/v2/sandboxes/{id}/stop"), json!({})).expect(401);
-    assert!((400..500).contains(&world.send(world.preview(US, &preview, Method::GET, "/")).status));
-    redeem(world, &invitation).expect(404);
-    assert_eq!(e2b.statuses(), [401; 3]);
-    let uploaded = world.send(world.http.put(text(&upload)).body("x")).body;
-    assert_eq!(uploaded.contains("ExpiredToken"), revocation == Revocation::KeyExpired, "{uploaded}");
-    // File links are signed with the sandbox's key, so only their expiry follows the API key.
+    assert_eq!(key("write:sandboxes").get(&path).json()["env"]["TOKEN"], "hidden-value");
+    let seen = reader.get(&path).expect(200).json();
     assert_eq!(
-        world.send(world.http.get(text(&link["url"]))).status != 200,
-        revocation == Revocation::KeyExpired
+        (&seen["env"], &seen["outboundProxyUrl"]),
+        (&json!({ "TOKEN": "" }), &json!("http://proxy.invalid"))
     );
+    let v2 = format!("/api/v2/sandboxes/{id}");
+    let lists = ["/api/sandbox", "/api/sandbox/paginated", "/api/v2/sandboxes"];
+    let reads = lists.map(str::to_owned).into_iter().chain([format!("{v2}/network-policy"), v2]);
+    for response in reads
+        .map(|path| reader.get(&path))
+        .chain([&path].iter().map(|path| deleter.send(Method::DELETE, path, Value::Null)))
+    {
+        assert!(response.status == 200 && !response.body.contains("hidden-value"), "{}", response.body);
+    }
 }
 
 pub fn limited_key(world: &World) {
@@ -180,10 +96,15 @@ pub fn limited_key(world: &World) {
     let [owner, inviter] = tenants.each_ref().map(|tenant| Client { world, token: tenant.key.clone() });
     let (expiry, permissions) = (after(Duration::from_secs(600)), json!(["write:snapshots"]));
     let key = owner.create_key(json!({ "name": "brief", "permissions": permissions, "expiresAt": expiry }));
+    let key_to_invite = owner.create_key(json!({ "name": "inviting", "expiresAt": expiry }));
     let limits = |client: Client<'_>| {
         let current = client.get("/api/api-keys/current").expect(200).json();
         (current["permissions"].clone(), current["expiresAt"].clone())
     };
+
+    let invited =
+        key.with_token(&redeem(world, &key_to_invite.invite(&tenants[0].id(), "invited")).json()["key"]);
+    assert_eq!(limits(invited).1, json!(expiry));
 
     let invitation = inviter.invite(&tenants[1].id(), "limited");
     let joined = key.post("/api/invitations/redeem", json!({ "token": invitation }));
@@ -198,15 +119,6 @@ pub fn limited_key(world: &World) {
     for path in [organization.as_str(), "/api/api-keys/limited-admin"] {
         administrator.send(Method::DELETE, path, Value::Null).expect(204);
     }
-}
-
-fn closes_within<T, E>(
-    world: &World,
-    socket: &mut (impl StreamExt<Item = Result<T, E>> + Unpin),
-    limit: Duration,
-) -> bool {
-    let closed = async { while let Some(Ok(_)) = socket.next().await {} };
-    world.block_on(async { tokio::time::timeout(limit, closed).await.is_ok() })
 }
 
 pub fn permissions(world: &World) {
