@@ -62,7 +62,10 @@ class RestoreTest(ThreeNodeTest):
         self.assertIn("7000", new.output("atoll cluster config get timing.node_down_after_ms"))
         self.assertEqual(new.eventually(f"echo {ci_key} | {login} >&2; atoll sandbox exec web cat file"), "latest")
         self.assertEqual(self.log_in(new), user)
-        wait_until(lambda: self.fetch(new, url) == "latest", description="the old preview URL works")
+        new_url = new.output("atoll sandbox url web 8000").rstrip("/") + "/file"
+        self.assertIn(DOMAIN, new_url)
+        wait_until(lambda: self.fetch(new, new_url) == "latest", description="a new preview URL works")
+        self.assertEqual(self.fetch(new, url), "", "the restore has revoked the earlier signed URL")
 
     def fetch(self, node, url, *options):
         """Requests a URL as if its host resolved to `node`. Returns an empty string after an error."""

@@ -22,7 +22,10 @@ impl ClusterState {
         self.unrestored_regions.extend(others.map(|(name, region)| (name.clone(), region.ordinal)));
         self.regions.retain(|name, _| *name == home);
         self.warm_pools.retain(|_, pool| pool.region == home);
+        // These may have been used or revoked since the backup.
         self.join_tokens.clear();
+        self.invitations.clear();
+        self.api_keys.retain(|_, key| key.issuer_key.is_none());
         self.node_settings.clear();
         if let Some(record) = &mut self.backups {
             record.schedule.is_paused = true;

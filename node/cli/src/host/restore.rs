@@ -12,7 +12,7 @@ use std::io::{self, Read};
 use std::time::SystemTime;
 
 use anyhow::{Context, Result, ensure};
-use atoll_api::ids::{ImageRef, NodeId, RegionName, SandboxId};
+use atoll_api::ids::{ImageRef, NodeId, RegionName};
 use atoll_api::sandbox::Desired;
 use atoll_certs::identity::NodeKey;
 use atoll_cluster::membership::bootstrap::{node_record, prepare_data_dir};
@@ -45,6 +45,10 @@ pub async fn dry_run<R: Read>(file: BackupFile<R>, region_name: &RegionName) -> 
     Ok(restored_region(&mut file.read(None).await?, region_name, NodeId(1), BTreeSet::new())?.1)
 }
 
+/// More rotations than a sandbox can have had since its backup. The amount is random, so that two restores of one backup
+/// give different keys.
+const SIGNING_KEY_ADVANCE: std::ops::Range<u32> = 1 << 20..1 << 22;
+
 /// Takes a region's state out of the backup, without the objects whose images are incomplete.
 fn restored_region(
     contents: &mut Contents,
@@ -74,7 +78,8 @@ fn restored_region(
     let of_users =
         region.sandboxes.iter().filter(|(_, it)| it.desired != Desired::Deleted && it.warm_pool().is_none());
     let before: Vec<_> = of_users.map(|(id, record)| (*id, BackupObject::disk(*id, record))).collect();
-    let region = region.restored_on(node_id, &images, backup.taken_at_ms, now_ms());
+    let mut region = region.restored_on(node_id, &images, backup.taken_at_ms, now_ms());
+    region.revoke_all_access(rand::random_range(SIGNING_KEY_ADVANCE), now_ms());
     let (mut sandboxes, mut sandboxes_lost) = (0, 0);
     for (sandbox_id, object) in before {
         // A skipped sandbox keeps its record, with the restore point, until the leader withdraws its node.
@@ -98,7 +103,6 @@ fn restored_region(
         sandboxes_lost,
         skipped,
         rolled_back,
-        with_tokens: region.sandboxes_with_tokens(now_ms()),
         omitted_regions: backup.regions.keys().cloned().collect(),
     };
     Ok((region, outcome))
@@ -118,8 +122,6 @@ pub struct Outcome {
     pub skipped: BTreeSet<BackupObject>,
     /// The sandboxes that get a checkpoint of their history in place of their disk, with its name.
     pub rolled_back: Vec<(BackupObject, String)>,
-    /// The sandboxes with tokens that may have been revoked after the backup.
-    pub with_tokens: BTreeSet<SandboxId>,
     pub omitted_regions: Vec<RegionName>,
 }
 
@@ -162,19 +164,9 @@ impl Display for Outcome {
         if *sandboxes > 0 {
             write!(
                 f,
-                "\nSandboxes get the tokens, signing keys, public ports and egress rules that they had in the backup. \
-                 Repeat any later revocation or restriction."
+                "\nSandboxes need new SSH tokens, preview links and file links. They get the public ports and egress \
+                 rules that they had in the backup, so repeat any later restriction."
             )?;
-        }
-        if !self.with_tokens.is_empty() {
-            write!(
-                f,
-                "\nThese sandboxes have unexpired SSH tokens or signed preview URLs. To revoke them, use \
-                 `atoll sandbox ssh-token revoke ID --all` and `POST /api/v2/sandboxes/ID/signed-preview-urls/revoke`."
-            )?;
-        }
-        for sandbox_id in &self.with_tokens {
-            write!(f, "\n  {sandbox_id}")?;
         }
         Ok(())
     }

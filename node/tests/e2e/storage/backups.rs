@@ -219,14 +219,20 @@ fn lost_region() {
     let dev = DevCluster::start(Path::new(ATOLL), Runtime::Gvisor, 2, "us,eu").unwrap();
     let (mut cluster, file) = (Cluster::new(dev), BackupFile::new());
     let id = create(&cluster, "web", json!({ "target": "eu" }));
-    let preview_path = format!("/api/sandbox/{id}/ports/8000/preview-url");
-    let (preview, ssh) = (cluster.get(&preview_path), cluster.act(&id, "ssh-access"));
+    let issue = |cluster: &Cluster, route: &str| {
+        let link = cluster.get(&format!("/api/sandbox/{id}/ports/8000/{route}"));
+        link["token"].as_str().unwrap().to_owned()
+    };
+    let ssh = cluster.act(&id, "ssh-access");
+    let signed = issue(&cluster, "signed-preview-url?expiresInSeconds=3600");
+    let earlier = issue(&cluster, "preview-url");
     let key = cluster.post("/api/api-keys", json!({ "name": "revoked" }));
     let (is_complete, output) = file.write(&cluster, 0);
     assert!(is_complete, "{output}");
     cluster.call(Method::DELETE, "/api/api-keys/revoked", None);
-    let (_, report) = file.dry_run();
-    assert!(report.contains("unexpired SSH tokens") && report.contains(&format!("\n  {id}")), "{report}");
+    // This revokes the SSH token and the preview token.
+    cluster.call(Method::POST, &format!("/api/v2/sandboxes/{id}/signing-key/rotate"), None);
+    let later = issue(&cluster, "preview-url");
 
     // The node's runner keeps the sandbox running.
     cluster.kill("n2");
@@ -238,9 +244,14 @@ fn lost_region() {
     cluster.add(&[&file.restore_arguments()[..], &join[..]].concat()).unwrap();
 
     assert_file(&cluster, &id, "web-content");
-    assert_eq!(cluster.get(&preview_path)["token"], preview["token"]);
+    let status = |subject: &str, token: &str| {
+        let request = cluster.world.preview(0, &format!("8000-{subject}"), Method::GET, "/");
+        cluster.world.send(request.header("x-daytona-preview-token", token)).status
+    };
+    assert_eq!([status(&signed, ""), status(&id, &earlier), status(&id, &later)], [401; 3]);
+    assert_eq!(status(&id, &issue(&cluster, "preview-url")), 502, "nothing listens on the port");
     let validate = format!("/api/sandbox/ssh-access/validate?token={}", ssh["token"].as_str().unwrap());
-    assert_eq!(cluster.get(&validate)["valid"], true);
+    assert_eq!(cluster.get(&validate)["valid"], false);
     // The remaining requests go to the restored node.
     cluster.nodes.reverse();
     let url = cluster.request(Method::GET, "/api/sandbox").build().unwrap().url().clone();
@@ -370,7 +381,7 @@ fn access_settings() {
     let login = json!({ "login.issuer": "https://login.example", "login.client_id": "c", "login.client_secret": "s" });
     cluster.call(Method::PATCH, "/api/cluster/config", Some(json!({ "set": login })));
     write(Method::PUT, DOMAIN, Some(json!({ "name": "sandboxes.example" })));
-    let check = |cluster: &Cluster| {
+    let check = |cluster: &Cluster, valid_tokens: &[&Value]| {
         let mut rules: Vec<String> = serde_json::from_value(cluster.get(RULE_SET)["rules"].take()).unwrap();
         rules.sort();
         assert_eq!(rules, ["deny a.example", "deny b.example"]);
@@ -378,20 +389,17 @@ fn access_settings() {
         assert!(cluster.get("/api/cluster/config").as_array().unwrap().contains(&secret));
         assert_eq!(cluster.get("/api/config")["oidc"]["issuer"], "https://login.example");
         let listed = cluster.get(&tokens);
-        assert_eq!(
-            Vec::from_iter(listed.as_array().unwrap().iter().map(|token| &token["id"])),
-            [&kept["id"]]
-        );
+        assert_eq!(Vec::from_iter(listed.as_array().unwrap().iter().map(|token| &token["id"])), valid_tokens);
         assert_eq!(cluster.get(DOMAIN)["settings"]["name"], "sandboxes.example");
         assert_file(cluster, &id, "user-content");
     };
-    check(&cluster);
+    check(&cluster, &[&kept["id"]]);
 
     let (is_complete, output) = file.write(&cluster, 0);
     assert!(is_complete, "{output}");
     file.restore(&mut cluster);
 
-    check(&cluster);
+    check(&cluster, &[]);
 }
 
 fn corrupt_replicas() {

@@ -128,12 +128,17 @@ impl RegionState {
         Ok(())
     }
 
-    /// Returns the sandboxes that have an unexpired SSH token or signed preview URL.
-    pub fn sandboxes_with_tokens(&self, now_ms: u64) -> BTreeSet<SandboxId> {
-        let ssh = self.ssh_tokens.values().map(|token| (token.sandbox_id, token.expires_at_ms));
-        let previews = self.preview_tokens.values().map(|token| (token.sandbox_id, token.expires_at_ms));
-        let valid = ssh.chain(previews).filter(|(_, expires_at_ms)| now_ms < *expires_at_ms);
-        valid.map(|(sandbox_id, _)| sandbox_id).collect()
+    /// Revokes every token, link and cookie in a backup's state, because any of them may have been revoked since. The
+    /// signing keys may have been rotated too, so `key_advance` must be large and random.
+    pub fn revoke_all_access(&mut self, key_advance: u32, now_ms: u64) {
+        for sandbox_id in self.sandboxes.keys().copied().collect::<Vec<_>>() {
+            self.drop_tokens_of(sandbox_id);
+            self.update_record(sandbox_id, |record| {
+                record.access.signing_key_version =
+                    record.access.signing_key_version.saturating_add(key_advance);
+                record.access.previews_revoked_at_ms = record.access.previews_revoked_at_ms.max(now_ms);
+            });
+        }
     }
 
     /// Returns the issuers of all stored tokens.

@@ -32,16 +32,17 @@ fn token_is_valid_until_expiry() {
 }
 
 #[test]
-fn a_sandbox_is_listed_until_its_tokens_expire() {
+fn a_restore_revokes_tokens_and_advances_signing_keys() {
     let mut world = World::with_nodes(1).running(1, 1).running(2, 1);
     world.accept(ssh_token(1, 1, NOW_MS + 10));
     world.accept(preview_token(2, 2, 3000, NOW_MS + 20));
 
-    let listed = |now_ms| Vec::from_iter(world.state.sandboxes_with_tokens(now_ms));
+    world.state.revoke_all_access(1_000, NOW_MS);
 
-    assert_eq!(listed(NOW_MS + 9), [sandbox_id(1), sandbox_id(2)]);
-    assert_eq!(listed(NOW_MS + 10), [sandbox_id(2)]);
-    assert!(listed(NOW_MS + 20).is_empty());
+    world.state.check_invariants();
+    assert_eq!(ssh_target(&world, 1, NOW_MS), None);
+    assert_eq!(world.state.preview_grant(token(2), NOW_MS), None);
+    assert_eq!([1, 2].map(|n| world.record(n).access.signing_key_version), [1_000; 2]);
 }
 
 /// Issues a token for sandbox 1 that is valid for 10 ms.
